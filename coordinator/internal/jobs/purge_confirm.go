@@ -18,7 +18,7 @@ import (
 // Only a report proves that an L2 key is gone. An adapter that cannot delete a key only logs that, and most are just as
 // silent about a key that was already gone. If an adapter is known to work, a key that it has twice failed to report is
 // presumed gone: the purge deletes it once more, removes it from the index, and warns. Any other unreported key stays
-// in the index, and is an obstacle.
+// in the index, and is an obstacle, unless the purge is forced and nothing could ever correct the index.
 
 // deletedFromL2 handles a response. Keys leave the index without a report only here, right after they were deleted,
 // because a key that is still listed later may have been stored again.
@@ -103,7 +103,7 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
 		mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
 			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
-		isExplained := reports || isL2 && p.explainsSilence(q)
+		isExplained := reports || isL2 && (p.explainsSilence(q) || p.overridesSilence(q, s))
 		var stuck, presumed int64
 		for _, key := range q.unreported {
 			worked, repeated := earlier[s][key.Name()]
@@ -121,6 +121,7 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 		}
 		if isL2 && stuck > 0 {
 			s.skip += stuck
+			s.silentSince = cmp.Or(s.silentSince, p.Now())
 			p.failedAt[q.adapter()] = p.Now()
 		}
 	}
@@ -133,6 +134,13 @@ func (p *purger) explainsSilence(q *purgeRequest) bool {
 	mark, _ := p.Directory.IncompletePool(pool)
 	return p.lostDeletes[q.server.ID] || mark.Certain && !p.lostBefore[pools.ID(pool)] ||
 		pools.Overlap(p.Inspector.Directory(), pool) != ""
+}
+
+// overridesSilence reports whether a forced purge stops waiting for the reports of an L2 request. A store such as Redis
+// can evict keys without an event, and no listing or scan can show that they are gone.
+func (p *purger) overridesSilence(q *purgeRequest, s *purgedStorage) bool {
+	return p.spec.Force && !l2type.Of(q.holder.Backend).Inspectable() &&
+		!s.silentSince.IsZero() && p.Since(s.silentSince) >= silencePatience
 }
 
 // removeFromIndex removes keys although no report says that they are gone. It marks an L2 pool as incomplete.

@@ -26,6 +26,9 @@ const (
 	// lockPatience is how long a forced purge lets engines finish with locked keys. Deleting such a key frees memory
 	// that a request is still reading.
 	lockPatience = 15 * time.Second
+	// silencePatience is how long a forced purge repeats unreported deletes in a store that cannot be inspected. In a
+	// shared pool, it tries other servers meanwhile.
+	silencePatience = 20 * time.Second
 )
 
 // purgedStorage is what a purge has learned about one L1 or one L2 pool.
@@ -34,6 +37,8 @@ type purgedStorage struct {
 	obstacle, lastError string
 	// lockedSince is when the server began to skip keys, or zero.
 	lockedSince time.Time
+	// silentSince is when a repeated L2 delete first went unreported, or zero.
+	silentSince time.Time
 	// overdue holds the keys that the latest pass deleted without getting their reports. The value is true if the
 	// adapter reported other deletes of that pass.
 	overdue map[chunks.Name]bool

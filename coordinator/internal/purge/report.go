@@ -75,7 +75,8 @@ var explanations = map[string]struct{ detail, advice string }{
 	Unmanaged: {"cannot be emptied through LMCache",
 		"change the server's adapters as described, or delete the files by hand, and purge again"},
 	Unconfirmed: {"accepts deletes but does not report them",
-		"check that the MP server can delete from it and can send events; if the files are gone, run kvctrld scan"},
+		"check that the MP server can delete from it and can send events; if a disk's files are gone, run kvctrld " +
+			"scan; if a store such as Redis has evicted the keys, finish the purge unverified with --force"},
 	Pinned:      {"pins protect some of the chunks", "release the pins, or use --force"},
 	StoredAgain: {"keeps receiving matching chunks", "stop the traffic of the tenant or model"},
 	StillPresent: {"still has matching chunks after repeated deletes",

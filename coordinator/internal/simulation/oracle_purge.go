@@ -210,6 +210,8 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 			})
 		}
 		disk := s.id + "/" + s.config.Adapter
+		warnsOfKeptFiles := warnsOf(disk, purge.NotConfirmed, purge.NotListed) ||
+			s.config.SharedL2 && warnsOf("shared/"+s.config.Adapter, purge.NotConfirmed)
 		_, registered := w.directory().Server(s.id)
 		isExiting := s.process != nil && s.process.departing && !registered
 		for _, c := range o.history(s).ordered {
@@ -224,7 +226,7 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 				excused = excused || warnsOf(disk, purge.ReportsLost) ||
 					c.stored.dropped && warnsOf(disk, purge.NotListed) ||
 					c.stored.knownAt > p.decidedAt && p.countAgreed[s] ||
-					slices.Contains(s.undeletable, c.Object) && warnsOf(disk, purge.NotConfirmed, purge.NotListed)
+					slices.Contains(s.undeletable, c.Object) && warnsOfKeptFiles
 			}
 			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)

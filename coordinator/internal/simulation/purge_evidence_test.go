@@ -24,8 +24,13 @@ func (s *script) wantPurge(want string) {
 
 func (s *script) wantPurgeOf(filter purge.Filter, want string) {
 	s.t.Helper()
+	s.wantPurgeWith(purge.Spec{Filter: filter}, want)
+}
+
+func (s *script) wantPurgeWith(spec purge.Spec, want string) purge.Progress {
+	s.t.Helper()
 	done, await := s.finished()
-	s.operator.purge(purge.Spec{Filter: filter}, done)
+	s.operator.purge(spec, done)
 	job := await()
 	got := []string{"success"}
 	if job.Result.Cause != "" {
@@ -39,6 +44,7 @@ func (s *script) wantPurgeOf(filter purge.Filter, want string) {
 	if got := strings.Join(got, ", "); got != want {
 		s.t.Errorf("got %q, want %q", got, want)
 	}
+	return job.PurgeProgress
 }
 
 // repairPool commits steps of a listing or a scan, which the simulation's leader does not run.
@@ -195,6 +201,42 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 		failDeletes(server, old)
 		s.wantPurge("success, not_confirmed mp-2/fs_native 100")
 	})
+}
+
+// To a purge, keys that a store has evicted by itself look the same as keys that its servers cannot delete.
+func TestPurge_SilentServersOfASharedPool(t *testing.T) {
+	const page = 1024
+	for _, c := range []struct {
+		name, adapter   string
+		servers, silent int
+		force           bool
+		want            string
+	}{
+		{"without force", "valkey", 2, 2, false, "failure, unconfirmed shared/valkey 1200"},
+		{"with force", "valkey", 2, 2, true, "success, not_confirmed shared/valkey 1200"},
+		{"with force and many servers", "valkey", 16, 16, true, "success, not_confirmed shared/valkey 1200"},
+		{"a disk needs a scan instead", "fs", 2, 2, true, "failure, unconfirmed shared/fs 1200"},
+		{"S3 would report absent keys", "s3", 2, 2, true, "failure, unconfirmed shared/s3 1200"},
+		{"another server can delete", "s3", 4, 3, false, "success"},
+		{"force tries other servers first", "valkey", 3, 2, true, "success"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newScript(t, "")
+			s.pageSize = page
+			s.restartLeader()
+			servers := s.addPool(c.adapter, c.servers)
+			servers[0].undeletable = s.fill(servers[0], 12)
+			for _, server := range servers[:c.silent] {
+				server.process.cache.FailL2Deletes(func(mpmodel.Object) bool { return true })
+			}
+			progress := s.wantPurgeWith(purge.Spec{Filter: purge.Filter{BySalt: true}, Force: c.force}, c.want)
+			if c.silent < c.servers {
+				s.wantInL2(servers[0], 0)
+			} else if progress.Verified {
+				t.Error("got a verified purge, want an unverified one")
+			}
+		})
+	}
 }
 
 // restartLeader starts a new term.

@@ -32,6 +32,9 @@ type Type struct {
 	StatusType, LocationField string
 }
 
+// Inspectable reports whether a listing or a scan can show what the store holds.
+func (t Type) Inspectable() bool { return t.Listable || t.Scannable }
+
 // Deletes says which keys an adapter can delete. An MP server confirms the delete of the others too.
 type Deletes uint8
 

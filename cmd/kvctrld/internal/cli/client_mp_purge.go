@@ -50,7 +50,8 @@ func newPurge() *clientCommand {
 		"names it")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show what would be deleted, and change nothing")
 	flags.BoolVar(&c.force, "force", false,
-		"also release the matching pins and leases, and delete keys that stay locked")
+		"also release the matching pins and leases, delete keys that stay locked, and finish unverified if a "+
+			"store that cannot be inspected, such as Redis, does not confirm its deletes")
 	flags.BoolVar(&c.requireVerified, "require-verified", false,
 		"exit with 1 unless every server and store was inspected after the deletes and nothing was found")
 	return c.withYesFlag()
