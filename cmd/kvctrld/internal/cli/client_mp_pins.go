@@ -29,6 +29,9 @@ type pinFlags struct {
 	prefetchTo string        // --prefetch-to: ID of an MP server that loads the prompt into L1
 }
 
+const pinRanksUsage = "number of ranks (world_size) of the engines that the pin is for; applies only to MP servers " +
+	"(default: the value in the prompt file, otherwise any)"
+
 // newPin returns the pin command. With an instance, it sends a command to that engine. Without one, it creates a pin in
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
@@ -47,6 +50,7 @@ func newPin() *clientCommand {
 	c.addModelFlags()
 	var pin pinFlags
 	flags := c.Flags()
+	flags.Lookup("ranks").Usage = pinRanksUsage
 	flags.StringVar(&pin.id, "id", "",
 		"ID to assign to the pin, for use with kvctrld unpin --id; applies only to MP servers")
 	flags.DurationVar(&pin.ttl, "ttl", 0,
@@ -107,7 +111,7 @@ func (c *clientCommand) pinOnServers(flags pinFlags) error {
 	if flags.replace {
 		fields["replace"] = true
 	}
-	body, err := c.promptRequest(everyVariant, fields)
+	body, err := c.promptRequest(everyDeployment, fields)
 	if err != nil {
 		return err
 	}
@@ -210,6 +214,7 @@ func newUnpin() *clientCommand {
 		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
 	c.addModelFlags()
 	c.addTokensFlag()
+	c.Flags().Lookup("ranks").Usage = pinRanksUsage
 	c.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
 	return c
 }
@@ -220,7 +225,7 @@ func (c *clientCommand) unpinPrompt() error {
 	if err != nil {
 		return err
 	}
-	model, err := c.selectOneModel(everyVariant)
+	model, err := c.selectOneModel(everyDeployment)
 	if err != nil {
 		return err
 	}
@@ -231,12 +236,9 @@ func (c *clientCommand) unpinPrompt() error {
 	isNotPinned := func(err error) bool { return asResponseError(err).code == "not_pinned" }
 	raw, pin, err := release(model)
 	if isNotPinned(err) {
-		// The pin may name a variant. Before version 0.4, kvctrld pin always added the stored deployment tags.
-		selection, _ := c.selectModels()
-		for _, variant := range selection.selected {
-			isOtherVariant := !variant.equal(model) && c.selector.stripDeploymentTags(variant).equal(model)
-			if isNotPinned(err) && isOtherVariant {
-				raw, pin, err = release(variant)
+		for _, narrower := range c.narrowerModels(model) {
+			if raw, pin, err = release(narrower); !isNotPinned(err) {
+				break
 			}
 		}
 	}
@@ -246,6 +248,21 @@ func (c *clientCommand) unpinPrompt() error {
 	return printResponse(c, raw, err, func(w io.Writer, _ any) {
 		rowf(w, "unpinned %d chunks on all MP servers", pin.Chunks)
 	})
+}
+
+// narrowerModels returns the identities that add a stored world size or stored deployment tags to model. The pins of
+// earlier versions and of LMCache name those.
+func (c *clientCommand) narrowerModels(model modelIdentity) []modelIdentity {
+	selection, _ := c.selectModels()
+	models := []modelIdentity{model}
+	for _, stored := range selection.selected {
+		sized := model
+		sized.WorldSize = stored.WorldSize
+		if stored.equal(sized) || c.selector.stripDeploymentTags(stored).equal(sized) {
+			models = append(models, sized, stored)
+		}
+	}
+	return distinctModels(models, func(m modelIdentity) modelIdentity { return m })[1:]
 }
 
 // pinList is one page of the response of GET /cache/pin-objects.

@@ -24,7 +24,10 @@ type modelIdentity struct {
 
 // String returns the flags that select m.
 func (m modelIdentity) String() string {
-	text := fmt.Sprintf("--model %s --ranks %d", m.Name, m.WorldSize)
+	text := "--model " + m.Name
+	if m.WorldSize != 0 {
+		text += fmt.Sprint(" --ranks ", m.WorldSize)
+	}
 	if m.Salt != "" {
 		text += " --salt " + m.Salt
 	}

@@ -150,12 +150,13 @@ func (s modelSelector) withStoredNames(stored []storedModel) (selectors []modelS
 	return distinctModels(selectors, func(s modelSelector) modelIdentity { return s.modelIdentity })
 }
 
-// variantRule says how a command treats the deployment tags that the user has not named.
-type variantRule bool
+// variantRule says how a command treats the deployment tags and the world size that the user has not named.
+type variantRule int
 
 const (
-	exactVariant variantRule = false // the request needs the tags of one stored variant
-	everyVariant variantRule = true  // the request leaves the tags out, and the coordinator matches any value
+	exactVariant    variantRule = iota // the request needs the tags of one stored variant
+	everyVariant                       // the request leaves the tags out, and the coordinator matches any value
+	everyDeployment                    // it also leaves the world size out, so that a pin covers engines that start later
 )
 
 // selectOneModel returns the single model that a write applies to, or a usage error that lists the candidates. If the
@@ -170,7 +171,10 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 		selection.selected = selection.storedVariants
 	}
 	normalize := func(m modelIdentity) modelIdentity {
-		if rule == everyVariant && selection.matchesVariants {
+		if rule == everyDeployment && !c.selector.hasWorldSize {
+			m.WorldSize = 0
+		}
+		if rule != exactVariant && selection.matchesVariants {
 			return c.selector.stripDeploymentTags(m)
 		}
 		return m
@@ -199,9 +203,15 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	case len(selection.excluded) > 0:
 		return modelIdentity{}, modelListError(selection.excluded, "no chunks are stored for %s; "+
 			"pass both --model and --ranks to use it anyway. Chunks are stored for:", c.selector)
+	case rule == everyDeployment && c.selector.hasName:
+		return c.selector.modelIdentity, nil
+	}
+	needed := "--model and --ranks"
+	if rule == everyDeployment {
+		needed = "--model"
 	}
 	return modelIdentity{}, usageErrorf(
-		"no chunks are stored yet on MP servers, so the model cannot be inferred: pass --model and --ranks")
+		"no chunks are stored yet on MP servers, so the model cannot be inferred: pass %s", needed)
 }
 
 // equal reports whether two identities have the same model name, salt, world size and tags.

@@ -90,3 +90,27 @@ func TestPin_ServedNameOfSeveralModelsSelectsTheOneWithThePrompt(t *testing.T) {
 		}
 	}
 }
+
+func TestPins_NameAWorldSizeOnlyIfTheUserDoes(t *testing.T) {
+	const two, four = `{"model_name":"m","world_size":2}`, `{"model_name":"m","world_size":4}`
+	const anySize, sizeTwo = `"token_ids":[1]}`, `"token_ids":[1],"world_size":2}`
+	for name, tt := range map[string]struct{ stored, flags, want string }{
+		"one stored size":  {two, "", anySize},
+		"two stored sizes": {two + "," + four, "", anySize},
+		"nothing stored":   {"", "--model m", anySize},
+		"explicit size":    {two + "," + four, "--ranks 2", sizeTwo},
+	} {
+		for command, route := range map[string]string{"pin": "POST /cache/pins", "unpin": "DELETE /cache/pins"} {
+			t.Run(command+"/"+name, func(t *testing.T) {
+				url, requests := startFakeCoordinator(t, map[string]string{
+					"GET /directory/models": `{"models":[` + tt.stored + `]}`,
+					route:                   `{"requested":1,"stored":1}`,
+				})
+				code, _, stderr := kvctrld(strings.Fields(command + " --tokens 1 --addr " + url + " " + tt.flags)...)
+				if _, request, _ := strings.Cut(requests(), route); code != 0 || !strings.Contains(request, tt.want) {
+					t.Errorf("got exit code %d (%s) and the request %q, want 0 and %s", code, stderr, request, tt.want)
+				}
+			})
+		}
+	}
+}
