@@ -8,12 +8,12 @@ import (
 	"errors"
 	"math"
 	"net/netip"
+	"os"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 )
 
 // Type describes how the values of one flag type are parsed.
@@ -152,14 +152,22 @@ func parseDuration(text string) (time.Duration, bool) {
 }
 
 // ParseList splits a list whose items are separated by commas or whitespace. The items may be quoted, and the list may
-// be in brackets: a,b and "a", "b" and [a, b] are the same list. Empty items are dropped.
+// be in brackets: a,b and "a", "b" and [a, b] are the same list. Empty items are dropped. The path of an existing file
+// is not split at its spaces.
 func ParseList(text string) []string {
 	text = trimListBrackets(Unquote(text))
 	items := []string{}
-	for _, item := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' || unicode.IsSpace(r) }) {
-		item = Unquote(item)
-		if item != "" {
-			items = append(items, item)
+	for _, part := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' || r == '\n' }) {
+		words := strings.Fields(part)
+		if len(words) > 1 {
+			if _, err := os.Stat(Unquote(part)); err == nil {
+				words = []string{part}
+			}
+		}
+		for _, word := range words {
+			if item := Unquote(word); item != "" {
+				items = append(items, item)
+			}
 		}
 	}
 	return items

@@ -1,6 +1,9 @@
 package values
 
 import (
+	"os"
+	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 )
@@ -33,6 +36,24 @@ func TestParseDuration_AcceptsDaysAndWeeks(t *testing.T) {
 	for _, text := range []string{"d", ".d", "1.2.3d", "1dd", "1day", "1e3d", "999999d"} {
 		if got, ok := parseDuration(text); ok {
 			t.Errorf("parseDuration(%q): got %s, want an error", text, got)
+		}
+	}
+}
+
+func TestParseList_KeepsTheSpacesInAnExistingPath(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "my api.key")
+	if err := os.WriteFile(path, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for text, want := range map[string][]string{
+		path:                    {path},
+		"a.key, " + path:        {"a.key", path},
+		path + "\r\na.key":      {path, "a.key"},
+		`["` + path + `", "a"]`: {path, "a"},
+		"a.key b.key":           {"a.key", "b.key"},
+	} {
+		if got := ParseList(text); !slices.Equal(got, want) {
+			t.Errorf("ParseList(%q) = %q, want %q", text, got, want)
 		}
 	}
 }
