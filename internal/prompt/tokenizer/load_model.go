@@ -21,7 +21,16 @@ func (b *bpe) load(raw json.RawMessage) error {
 		Vocab        map[string]int64  `json:"vocab"`
 		Merges       []json.RawMessage `json:"merges"`
 	}
-	if err := decode(raw, "BPE", &m); err != nil {
+	// Older files, such as GPT-2's, do not name the model's type. Only BPE has merges.
+	var header struct {
+		Type   string
+		Merges json.RawMessage
+	}
+	modelType := "BPE"
+	if json.Unmarshal(raw, &header) == nil && header.Type == "" && header.Merges != nil {
+		modelType = ""
+	}
+	if err := decode(raw, modelType, &m); err != nil {
 		return err
 	}
 	empty := func(s *string) bool { return s == nil || *s == "" }

@@ -47,6 +47,10 @@ func TestLoad_RefusesWhatItDoesNotKnow(t *testing.T) {
 		change     func(f map[string]any)
 		want       string
 	}{
+		{"another model without a type", "gpt2", func(f map[string]any) {
+			delete(in(f, "model"), "type")
+			delete(in(f, "model"), "merges")
+		}, "is not supported"},
 		{"another model", "gpt2", func(f map[string]any) { in(f, "model")["type"] = "Unigram" },
 			`model: "Unigram" is not supported`},
 		{"no model", "gpt2", func(f map[string]any) { delete(f, "model") }, "model: "},
@@ -149,9 +153,10 @@ func TestLoad_Same(t *testing.T) {
 				}
 			}
 		},
-		"use_regex not named": func(f map[string]any) { delete(in(f, "pre_tokenizer"), "use_regex") },
-		"no end":              func(f map[string]any) { delete(f, "post_processor") },
-		"cut to a length":     func(f map[string]any) { f["truncation"] = map[string]any{"max_length": 3} },
+		"model without a type": func(f map[string]any) { delete(in(f, "model"), "type") },
+		"use_regex not named":  func(f map[string]any) { delete(in(f, "pre_tokenizer"), "use_regex") },
+		"no end":               func(f map[string]any) { delete(f, "post_processor") },
+		"cut to a length":      func(f map[string]any) { f["truncation"] = map[string]any{"max_length": 3} },
 		"GPT-2's expression by name": func(f map[string]any) {
 			f["pre_tokenizer"] = map[string]any{"type": "Sequence", "pretokenizers": []any{
 				map[string]any{"type": "Split", "pattern": map[string]any{"Regex": patternGPT2}, "behavior": "Isolated",
