@@ -1,7 +1,8 @@
 package problem
 
 // RenewAdvice is the remedy for a certificate that has expired or is about to.
-const RenewAdvice = "replace the certificate files; no restart is needed"
+const RenewAdvice = "run kvctrld init DIR --renew and copy the directories that it lists, or if you use your own " +
+	"CA, replace the certificate files; no restart is needed"
 
 // leaderless names the alerts for a replica without a leader, whether or not the others have one.
 var leaderless = []string{"KvctrlNoLeader", "KvctrlReplicaWithoutLeader"}

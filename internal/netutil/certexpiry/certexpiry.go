@@ -11,10 +11,10 @@ import (
 )
 
 // A warning starts in the last tenth of a certificate's lifetime, by when automatic renewal is overdue, but no earlier
-// than a week before its end.
+// than 30 days before its end.
 const (
 	warningFraction  = 10
-	maxWarningPeriod = 7 * 24 * time.Hour
+	maxWarningPeriod = 30 * 24 * time.Hour
 )
 
 // Expiry describes the certificates that a port depends on. The zero value stands for a port without TLS.

@@ -51,6 +51,8 @@ func TestOf(t *testing.T) {
 	}{
 		"healthy":                    {[][]byte{leaf}, [][]byte{file(root)}, 90 * day, ""},
 		"last week, without CA file": {[][]byte{cert("leaf", "root", year, 6*day)}, [][]byte{nil}, 6 * day, "leaf"},
+		"last month":                 {[][]byte{cert("leaf", "root", year, 29*day)}, nil, 29 * day, "leaf"},
+		"before automatic renewal":   {[][]byte{cert("leaf", "root", 90*day, 29*day)}, nil, 29 * day, ""},
 		"short-lived":                {[][]byte{daily}, [][]byte{file(root)}, 8 * time.Hour, ""},
 		"short-lived and overdue":    {[][]byte{cert("leaf", "root", day, time.Hour)}, nil, time.Hour, "leaf"},
 		"CA expires":                 {[][]byte{leaf}, [][]byte{file(oldRoot)}, 3 * day, "CN=root"},

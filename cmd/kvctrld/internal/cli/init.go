@@ -66,7 +66,8 @@ func newInit() *cobra.Command {
 		"settings of kvctrld serve for all replicas, as SETTING=VALUE,... An empty value restores the default")
 	f.StringVar(&r.Kubernetes, "kubernetes", "", "write the Secrets for the Helm chart in a namespace instead, as "+
 		"NAMESPACE[/NAME]. NAME is that of the chart's Service, kvctrl by default")
-	f.BoolVar(&r.Renew, "renew", false, "replace the TLS keys and certificates, which are valid for a year")
+	f.BoolVar(&r.Renew, "renew", false, "replace the TLS keys and certificates, which are valid for a year. "+
+		"In their last four months, every run replaces them")
 	f.StringVar(&r.RotateCA, "rotate-ca", "", "take a step of a CA rotation: start, switch or finish. Copy the "+
 		"changed directories to all machines before the next step")
 	return cmd
@@ -89,7 +90,11 @@ func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error 
 		fmt.Fprintf(cmd.OutOrStdout(), "Removed %s.\n", name)
 	}
 	if len(result.Changed) == 0 {
-		fmt.Fprintf(cmd.OutOrStdout(), "The directories in %s are up to date.\n", dir)
+		state := "up to date"
+		if result.CAExpires {
+			state = "unchanged"
+		}
+		fmt.Fprintf(cmd.OutOrStdout(), "The directories in %s are %s.\n", dir, state)
 		return nil
 	}
 	err := printTable(cmd, func(w io.Writer) {

@@ -23,6 +23,8 @@ const (
 	caLifetime          = 10 * 365 * 24 * time.Hour
 	certificateLifetime = 365 * 24 * time.Hour
 	clockSkew           = time.Hour // how long before its creation a certificate becomes valid
+	// renewalPeriod is how long before its end a certificate is replaced without being asked.
+	renewalPeriod = certificateLifetime / 3
 
 	caStateFile = "private/ca.yaml"
 )
@@ -187,6 +189,26 @@ func (a *authority) hasIssued(pair keyPair, hosts []string) bool {
 	}
 	slices.Sort(named)
 	return cert.Leaf.CheckSignatureFrom(a.issuer.Leaf) == nil && slices.Equal(named, hosts)
+}
+
+// isDueForRenewal reports whether a certificate expires soon, and a new one would last longer.
+func (a *authority) isDueForRenewal(pair keyPair, now time.Time) bool {
+	cert, err := tls.X509KeyPair(pair.cert, pair.key)
+	if err != nil {
+		return true
+	}
+	end, caEnd := cert.Leaf.NotAfter, a.issuer.Leaf.NotAfter
+	return end.Sub(now) < renewalPeriod && end.Before(caEnd) && now.Before(caEnd)
+}
+
+// expiryWarning returns a warning if the CA ends too soon to issue certificates with their full lifetime, or else "".
+func (a *authority) expiryWarning(now time.Time) string {
+	end := a.issuer.Leaf.NotAfter
+	if end.Sub(now) >= certificateLifetime {
+		return ""
+	}
+	return fmt.Sprintf("the CA and all its certificates are valid only until %s; replace it with --rotate-ca: "+
+		"docs/security.md#rotating-the-ca", end.Format(time.DateOnly))
 }
 
 // sign creates a key and its certificate. Without an issuer, the certificate is self-signed.

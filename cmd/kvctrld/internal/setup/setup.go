@@ -1,8 +1,8 @@
 // Package setup implements kvctrld init. It keeps a directory with the description of a cluster, its CA and its
 // tokens, and derives from these one directory of files for each machine and client.
 //
-// A run prepares all files in memory before it writes any. Running it again without a change writes nothing, and
-// completes a run that was interrupted.
+// A run prepares all files in memory before it writes any. Running it again without a change writes nothing, unless
+// a certificate is due for renewal or the previous run was interrupted.
 package setup
 
 import (
@@ -31,6 +31,8 @@ type Result struct {
 	Changed  []Target // the directories whose files were created or changed
 	Removed  []string // the names that were removed from the cluster
 	Warnings []string
+	// CAExpires is true if the CA must be replaced soon. A warning has the details.
+	CAExpires bool
 }
 
 // Target is a directory that the user hands to a machine or a client.
@@ -86,6 +88,13 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 		if t.changes(target.Name) {
 			result.Changed = append(result.Changed, target)
 		}
+	}
+	if w.hasRenewed {
+		result.Warnings = append(result.Warnings,
+			"certificates that expire soon or have expired were renewed; the cluster needs the new files")
+	}
+	if warning := ca.expiryWarning(now); warning != "" {
+		result.Warnings, result.CAExpires = append(result.Warnings, warning), true
 	}
 	result.IsNew, result.Removed = isNew, r.Remove
 	return result, t.commit()

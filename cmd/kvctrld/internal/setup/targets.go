@@ -63,6 +63,8 @@ type writer struct {
 	engineKey string            // for engines to present to their MP servers; the replicas do not accept it
 	tokens    map[string]string // by name
 	authFile  []byte
+
+	hasRenewed bool // whether a certificate was replaced only because of its age
 }
 
 // loadSecrets reads the keys and the tokens, and creates the tokens that are missing. It deletes those of former
@@ -113,7 +115,11 @@ func (w *writer) secret(name string, mayCreate bool) (string, error) {
 // certificate returns the key pair that is stored under a name, after replacing it if necessary.
 func (w *writer) certificate(name, subject string, hosts []string, usages ...x509.ExtKeyUsage) (keyPair, error) {
 	pair, err := readKeyPair(w.tree, name)
-	if err != nil || w.renew || !w.ca.hasIssued(pair, hosts) {
+	isKept := err == nil && !w.renew && w.ca.hasIssued(pair, hosts)
+	if isKept && w.ca.isDueForRenewal(pair, w.now) {
+		isKept, w.hasRenewed = false, true
+	}
+	if !isKept {
 		if pair, err = w.ca.issue(subject, hosts, usages, w.now); err != nil {
 			return pair, err
 		}
