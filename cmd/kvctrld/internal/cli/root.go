@@ -18,6 +18,7 @@ import (
 // Main runs the command in os.Args and exits the process. version and commit identify the build, and may be empty.
 func Main(version, commit string) {
 	linkedBuild = buildID{version: version, commit: commit}
+	excludeMemoryFromCoreDumps()
 	exit(runCommandLine(signalContext(), os.Args[1:], os.Stdout, os.Stderr))
 }
 
