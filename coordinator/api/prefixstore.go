@@ -3,7 +3,10 @@ package api
 import (
 	"cmp"
 	"fmt"
+	"maps"
+	"slices"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -51,12 +54,16 @@ const minUntraceable = 16
 
 // describePrefixStore adds the prefix store to the replica's status. It reports a problem if the store is degraded, or
 // if more than 1% of the cached chunks cannot be traced to the start of a prompt.
-func describePrefixStore(store replica.PrefixStore, status *replica.Status, problems *replica.Problems) {
+func (s *Server) describePrefixStore(store replica.PrefixStore, status *replica.Status, problems *replica.Problems) {
 	status.PrefixStore = &store
 	if p, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
 		loss := cmp.Or(store.Error, fmt.Sprintf("%d chunks rejected, %d damaged", store.Rejected, store.Damaged))
-		problems.AddFinding(p.Newf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
-			status.NodeID, p.cause, loss).On(status.NodeID))
+		f := p.Newf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
+			status.NodeID, p.cause, loss)
+		if p.Type == problem.PrefixStoreBudgetReached || p.Type == problem.PrefixStoreDiskFull {
+			f.Advice += s.departedDisksAdvice()
+		}
+		problems.AddFinding(f.On(status.NodeID))
 	}
 	untraceable := store.CachedChunks - store.Traceable
 	// If no chunk has token IDs, the checks of the servers name the cause.
@@ -68,6 +75,26 @@ func describePrefixStore(store replica.PrefixStore, status *replica.Status, prob
 		}
 		problems.AddFinding(notice)
 	}
+}
+
+// departedDisksAdvice returns a clause about the disks of servers that have left, whose chunks keep their token IDs,
+// or "" if there are none. Only the operator knows whether such a disk still exists, in which case purges need it.
+func (s *Server) departedDisksAdvice() string {
+	departed := map[string]bool{}
+	var departedKeys, allKeys int64
+	for _, usage := range s.opts.Directory.Chunks().StorageUsage() {
+		allKeys += usage.Keys
+		if usage.Tier == chunks.L2 && !usage.Shared && usage.Keys > 0 && !s.opts.Directory.IsActive(usage.Instance) {
+			departed[usage.Instance] = true
+			departedKeys += usage.Keys
+		}
+	}
+	if len(departed) == 0 {
+		return ""
+	}
+	return fmt.Sprintf(", or run kvctrld forget ID --storage for each MP server whose disk has been destroyed: "+
+		"%d of the %d indexed keys are on the disks of servers that have left, such as %s (see kvctrld storage)",
+		departedKeys, allKeys, slices.Min(slices.Collect(maps.Keys(departed))))
 }
 
 // prefixStoreFeature returns the metrics of the prefix store. Each replica has its own store, so the values differ.

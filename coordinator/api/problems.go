@@ -40,7 +40,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	status.Servers = len(sample.Servers)
 	status.ChunkSize = sample.ChunkSize
 	status.HitRate = s.hitRateReport()
-	describePrefixStore(sample.prefixStore, status, problems)
+	s.describePrefixStore(sample.prefixStore, status, problems)
 	s.addRejectedEvents(problems)
 	s.addVanishedServers(sample.vanished, problems)
 	s.addAddressProblems(sample.Servers, problems)

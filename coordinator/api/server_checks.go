@@ -48,6 +48,7 @@ type serverCheck struct {
 	discardsTokenIDs bool
 	// routersNeedTokenIDs is true if KV events are published, and no engine's own events supply the token IDs.
 	routersNeedTokenIDs bool
+	hasPins             bool   // whether the cluster has any pin or lease
 	hashAlgorithm       string // this replica's hash algorithm
 	nodeID              string // this replica's ID
 }
@@ -60,6 +61,7 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 		hasEngineEvents[engine.Server] = hasEngineEvents[engine.Server] || engine.Connected
 	}
 	dir := s.opts.Directory
+	pinnedKeys, _ := dir.PinUsage()
 	var findings []replica.Finding
 	var peers []probedPeer
 	for _, server := range sample.Servers {
@@ -70,6 +72,7 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 			omitsTokenIDs:       dir.OmitsTokenIDs(server.ID),
 			discardsTokenIDs:    s.opts.DiscardsTokenIDs,
 			routersNeedTokenIDs: report.Summary.KVEvents != nil && !hasEngineEvents[server.ID],
+			hasPins:             pinnedKeys > 0,
 			hashAlgorithm:       s.opts.HashAlgorithm,
 			nodeID:              s.opts.Node.NodeID(),
 		}
@@ -108,6 +111,10 @@ func (c *serverCheck) findings() (all []replica.Finding) {
 	}
 	if f, found := c.checkTokenIDs(); found {
 		add(f.NoticeIf(!c.routersNeedTokenIDs))
+	}
+	if c.probe.EvictsFromL2 {
+		add(problem.AdapterEvicts.New("an L2 adapter has its own eviction policy, which also deletes pinned chunks").
+			NoticeIf(!c.hasPins))
 	}
 	if c.probe.NoEngines {
 		add(problem.NoEngines.New("no engine is connected, so nothing is cached or copied there"))

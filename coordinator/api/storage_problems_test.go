@@ -144,3 +144,14 @@ func TestStorage_ACrashedServerRaisesNoStall(t *testing.T) {
 		}
 	}, withSilence)
 }
+
+func TestDescribeStall_AdvisesAScanOnlyForADisk(t *testing.T) {
+	for adapter, want := range map[string]string{
+		"fs": "kvctrld scan", "valkey": "#let-only-kvctrl-evict", "s3": "can send its events",
+	} {
+		_, advice := describeStall(&l2policy.Stall{Cause: l2policy.Unreported}, adapter)
+		if !strings.HasSuffix(advice, want) {
+			t.Errorf("%s: got the advice %q, want it to end with %q", adapter, advice, want)
+		}
+	}
+}

@@ -16,7 +16,7 @@ func TestAliases_HaveExactlyTheReleasedMembers(t *testing.T) {
 			"ProbeL1"},
 		{new(Prober), "Result Serve TrackEngines"},
 		{new(ProbeResult), "PortError BehindProxy Unhealthy WasReachable Version KeyRejected NoEngines EngineDriven " +
-			"LMCacheDriven HasL1Keys HashAlgorithm"},
+			"LMCacheDriven HasL1Keys HashAlgorithm EvictsFromL2"},
 		{new(Deletion), "Keys Tier Force Adapter"},
 		{new(Deleted), "Deleted Skipped"},
 		{new(Page), "Adapter Shared Entries Next"},

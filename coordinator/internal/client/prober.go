@@ -83,6 +83,8 @@ type ProbeResult struct {
 	HasL1Keys bool
 	// HashAlgorithm is the algorithm with which the server hashes chunks, or empty if it is not known.
 	HashAlgorithm string
+	// EvictsFromL2 is true if an L2 adapter has its own eviction policy.
+	EvictsFromL2 bool
 }
 
 // Prober checks the HTTP ports of the registered MP servers in the background, so that a closed port or a wrong

@@ -73,6 +73,7 @@ func parseProbeStatus(s *serverStatus) (ProbeResult, []attached.Engine) {
 		LMCacheDriven: len(s.LMCacheDriven) > 0,
 		HasL1Keys:     s.summary().ResidentKeys > 0,
 		HashAlgorithm: s.HashAlgorithm,
+		EvictsFromL2:  slices.ContainsFunc(s.l2Eviction.Adapters, evictionStatus.evicts),
 	}
 	if healthy, known := s.Healthy.(bool); known && !healthy {
 		result.Unhealthy = cmp.Or(s.unhealthyParts(), "is_healthy is false")

@@ -24,6 +24,8 @@ type serverStatus struct {
 	l1s       []l1Status
 	evictions []evictionStatus
 	adapters  []adapterStatus
+	// l2Eviction has an element for each adapter whose "eviction" block is in effect.
+	l2Eviction struct{ Adapters []evictionStatus }
 }
 
 // statusBody is the top level of the JSON response. A server omits the fields of a transfer mode that it does not
@@ -68,7 +70,7 @@ type l1Status struct {
 	ConfiguredBytes int64 `json:"memory_configured_bytes"`
 }
 
-// evictionStatus describes one L1 eviction controller.
+// evictionStatus describes the eviction of one L1 or one L2 adapter.
 type evictionStatus struct {
 	// Policy is the eviction policy, such as "LRU", or "noop" for a server that never evicts.
 	Policy string `json:"eviction_policy"`
@@ -77,6 +79,8 @@ type evictionStatus struct {
 	// Ratio is the share of keys that one eviction removes.
 	Ratio float64 `json:"eviction_ratio"`
 }
+
+func (e evictionStatus) evicts() bool { return e.Policy != "" && e.Policy != "noop" }
 
 // decodeStatus decodes a response to GET /status with any HTTP status.
 func decodeStatus(resp response) *serverStatus {
@@ -97,6 +101,7 @@ func decodeStatus(resp response) *serverStatus {
 		s.l1s, s.evictions = l1s, evictions
 	}
 	_ = json.Unmarshal(s.Storage["l2_adapters"], &s.adapters) // Adapters of different types use a name differently.
+	_ = json.Unmarshal(s.Storage["l2_eviction_controller"], &s.l2Eviction)
 	return s
 }
 

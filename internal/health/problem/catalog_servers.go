@@ -37,6 +37,13 @@ var (
 			"operator: spec.server.hashAlgorithm): docs/mp-servers.md#hash-algorithm",
 		Alerts: []string{"KvctrlMPServerMisconfigured"},
 	})
+	AdapterEvicts = ServerSettings.define(Type{
+		Code: "adapter_evicts", Severity: Urgent,
+		NoticeIf: "nothing is pinned",
+		Cause:    "An L2 adapter has LMCache's [own eviction](../storage.md#let-only-kvctrl-evict), which ignores pins",
+		Remedy: `start all replicas with --l2-limit, and then remove the "eviction" block from the server's ` +
+			"--l2-adapter",
+	})
 	NoEvents = ServerSettings.define(Type{
 		Code: "no_events", Severity: Urgent, NormalTime: electionTime,
 		NoticeIf: "it holds no chunks",

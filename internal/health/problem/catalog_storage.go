@@ -1,12 +1,16 @@
 package problem
 
+// FailingStoresAdvice begins every remedy for L2StoresFailing.
+const FailingStoresAdvice = "read the error in the server's log: restart a server that has not reconnected to its " +
+	"storage, and shorten the model's path or the cache_salt if file names are too long; "
+
 // The problems of L2 pools, quotas and pins.
 var (
 	L2StoresFailing = Storage.define(Type{
 		Code: "l2_stores_failing", Severity: Urgent,
 		Cause: "According to a server's `/metrics`, at least 1% of its recent L2 stores have failed or taken over " +
 			"15 s",
-		Remedy: "check the server's log and the free space; to keep the storage from filling, set --l2-limit",
+		Remedy: FailingStoresAdvice + "if the storage is full, set --l2-limit",
 		Alerts: []string{"KvctrlL2StoresFail"},
 	})
 	PoolOverLimit = Storage.define(Type{
@@ -112,7 +116,8 @@ var prefixStoreDegraded = []string{"KvctrlPrefixStoreDegraded"}
 var (
 	PrefixStoreBudgetReached = PrefixStore.define(Type{
 		Code: "prefix_store_budget_reached", Severity: Urgent,
-		Cause:  "The file has reached its budget",
+		Cause: "The file has reached its budget. Chunks on the disks of [departed servers](../sizing.md#prefix-store) " +
+			"count too",
 		Remedy: "raise --token-disk",
 		Alerts: prefixStoreDegraded,
 	})
