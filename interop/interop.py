@@ -40,6 +40,7 @@ from mp_servers import (
     steps_purges,
     steps_restarts,
     steps_storage,
+    steps_valkey,
     steps_zones,
 )
 from mp_servers.fixture_adapters import QUICK, AdaptersFixture
@@ -70,6 +71,7 @@ STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEP
          "plugin": steps_plugin.STEPS, "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
+         "storage-valkey": steps_valkey.STEPS,
          **steps_zones.SCRIPTS, **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
@@ -168,7 +170,8 @@ def main():
         if name in STORES:
             adapter = name.removeprefix("storage-")
             pool = (bucket.Bucket(rclone, ports, home) if adapter == "s3" else
-                    pools.Valkey(valkey, ports, home) if adapter == "valkey" else Disk(adapter, os.path.join(home, "disk")))
+                    pools.Valkey(valkey, ports, home, steps_valkey.settings()) if adapter == "valkey" else
+                    Disk(adapter, os.path.join(home, "disk")))
             return StorageFixture(binary, package, ports, home, pool)
         if name in ZONES:
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)

@@ -21,6 +21,7 @@ LIMIT = 8 << 20
 PROMPT_BYTES = CHUNKS * 2 * CHUNK_KIB << 10  # an engine has two workers
 PROMPTS = 5 * LIMIT // PROMPT_BYTES
 SLACK_SECONDS = 10  # the usage may exceed the limit by this many seconds of writes
+PAUSE = 0.8  # seconds between two prompts
 FLOOR = 0.7  # of the limit, once it has been reached
 
 
@@ -50,7 +51,8 @@ class StorageFixture(AdaptersFixture):
         self.pool = pool
         self.server = "mp-0"
         self.usage: list[int] = []  # in bytes, several times a second
-        self.pause = 0.8  # seconds between two prompts
+        self.pause = PAUSE
+        self.adapter_settings: dict[str, Any] = {}  # added to the adapter of the next server
         self._address = self._ports[self.server]
         self._done = threading.Event()
         self._meter = threading.Thread(target=self._measure, daemon=True)
@@ -85,8 +87,8 @@ class StorageFixture(AdaptersFixture):
                        "--coordinator-event-reporting"]
         pid: int = self.do("start", server, os.path.join(self.cluster.run_dir, server + ".log"), [
             "--instance-id", server, "--host", "127.0.0.1", "--port", str(engines), "--http-host", "127.0.0.1", "--http-port", str(http),
-            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", "--l2-adapter", json.dumps(self.pool.adapter()),
-            *(coordinator if reports else [])])
+            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU",
+            "--l2-adapter", json.dumps(self.pool.adapter() | self.adapter_settings), *(coordinator if reports else [])])
         return pid
 
     def replace_server(self, signal: str, new_id: str) -> None:
@@ -95,10 +97,13 @@ class StorageFixture(AdaptersFixture):
         self.start_again(new_id)
 
     def scan(self) -> dict[str, Any]:
-        """Runs kvctrld scan, and returns its result or its error."""
         assert isinstance(self.pool, Disk)
-        done = subprocess.run([self.cluster.binary, "scan", self.pool.path, "--instance", self.server, "--json",
-                               "--addr", url(self.cluster.endpoint)], capture_output=True, text=True, timeout=300)
+        return self.kvctrld("scan", self.pool.path, "--instance", self.server)
+
+    def kvctrld(self, *command: str) -> dict[str, Any]:
+        """Runs a command of the CLI, and returns its result or its error."""
+        done = subprocess.run([self.cluster.binary, *command, "--json", "--addr", url(self.cluster.endpoint)],
+                              capture_output=True, text=True, timeout=300)
         result: dict[str, Any] = json.loads(done.stdout) if done.returncode == 0 else {"error": done.stderr}
         return result
 

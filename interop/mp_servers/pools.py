@@ -79,22 +79,26 @@ class Valkey:
     type = "valkey"
     _LIST = "local all = {} for _, key in ipairs(redis.call('keys', '*')) do all[#all + 1] = redis.call('strlen', key) .. ' ' .. key end return all"
 
-    def __init__(self, server: str, ports: Ports, run_dir: str) -> None:
+    def __init__(self, server: str, ports: Ports, run_dir: str, settings: tuple[str, ...] = ()) -> None:
         self._server, self._run_dir, self._port = server, run_dir, str(ports.take())
+        self._settings = settings
 
     def start(self) -> None:
-        process = Process("valkey", [self._server, "--bind", "127.0.0.1", "--port", self._port, "--save", "", "--dir", self._run_dir],
-                          os.path.join(self._run_dir, "valkey.log"), None, self._run_dir)
-        wait_until("valkey answers", lambda: self._ask("ping") == "PONG\n", process=process)
+        command = [self._server, "--bind", "127.0.0.1", "--port", self._port, "--save", "", "--dir", self._run_dir, *self._settings]
+        process = Process("valkey", command, os.path.join(self._run_dir, "valkey.log"), None, self._run_dir)
+        wait_until("valkey answers", lambda: self.ask("ping") == "PONG\n", process=process)
 
     def adapter(self) -> dict[str, Any]:
         return {"type": self.type, "shared": True, "startup_nodes": f"127.0.0.1:{self._port}", "num_workers": 2,
                 "connection_timeout": START, "request_timeout": 30}
 
     def stored(self) -> dict[Key, int]:
-        lines = (line.split(" ", 1) for line in self._ask("eval", self._LIST, "0").splitlines() if line)
+        lines = (line.split(" ", 1) for line in self.ask("eval", self._LIST, "0").splitlines() if line)
         return {key_of(name): int(size) for size, name in lines}
 
-    def _ask(self, *command: str) -> str:
+    def info(self) -> dict[str, str]:
+        return dict(line.split(":", 1) for line in self.ask("info").splitlines() if ":" in line)
+
+    def ask(self, *command: str) -> str:
         client = os.path.join(os.path.dirname(self._server), "valkey-cli")
         return subprocess.run([client, "-p", self._port, "--raw", *command], capture_output=True, text=True, timeout=30).stdout
