@@ -116,7 +116,7 @@ var bodyDiagnose = rest.Schema{
 // fieldEventID is kvctrl's own field in every command.
 var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: executor.MaxEventID,
 	Doc: "Idempotency key: reusing an ID returns the outcome of the first command and sends nothing to the workers. " +
-		"The response then has the header Idempotent-Replayed. Default: generated."}
+		"The response then has the field replayed, a warning and the header Idempotent-Replayed. Default: generated."}
 
 // What most commands act on.
 var (

@@ -62,8 +62,10 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 				m.t.Errorf("%s %s %s: got %d %s, want %d with %s", method, path, body, w.Code, w.Body, status, wantText)
 			}
 		}
+		const drain = `{"event_id":"1","max_requests":2}`
+		check(0, "POST", "/instances/a/drain", drain, 202, `{"event_id":"1"}`)
 		for r := range 3 { // The request is idempotent across replicas.
-			check(r, "POST", "/instances/a/drain", `{"event_id":"1","max_requests":2}`, 202, `{"event_id":"1"}`)
+			check(r, "POST", "/instances/a/drain", drain, 202, asReplay(`{"event_id":"1"}`, "1"))
 		}
 		check(1, "POST", "/instances/a/drain", "", 202, `{"event_id":"1"}`) // The response names the running drain.
 		m.wantBodyOnAll("while running", "/instances",

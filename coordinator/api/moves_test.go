@@ -91,9 +91,9 @@ func TestMoves_DeleteSourceOnlyAfterTargetReportsWholePrompt(t *testing.T) {
 	withMoveFixture(t, func(m *moveFixture) {
 		const submitted = `{"move_id":"1","source_instance_id":"a","target_instance_id":"b","requested":2,` +
 			`"status":"submitted"}`
-		for r := range 3 { // The request is idempotent across replicas.
-			if got := m.requestMove(r, `"target_instance_id":"b","event_id":"1"`, 200); got != submitted {
-				m.t.Errorf("got %s, want %s", got, submitted)
+		for r, want := range []string{submitted, asReplay(submitted, "1"), asReplay(submitted, "1")} {
+			if got := m.requestMove(r, `"target_instance_id":"b","event_id":"1"`, 200); got != want {
+				m.t.Errorf("got %s, want %s", got, want)
 			}
 		}
 		m.wantMove("at first", "1",

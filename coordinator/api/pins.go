@@ -149,6 +149,10 @@ type pinResponse struct {
 	Model  string `json:"model_name,omitempty"` // the stored name
 	World  int    `json:"world_size,omitempty"` // omitted if the pin covers every world size
 	Stored *int   `json:"stored,omitempty"`     // the number of chunks that any server or pool stores
+
+	// These fields are set only when a release reuses an idempotency key.
+	Replayed bool     `json:"replayed,omitempty"`
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // pinSpec is a parsed request of POST /cache/pins.

@@ -104,6 +104,7 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 		return pinResponse{}, err
 	}
 	number := requestNumber("release", key, prompt)
+	response := s.newReleaseResponse(w, number, key)
 	retryAdvice := adviceRetry
 	if key == "" {
 		retryAdvice = adviceCheckPins
@@ -147,7 +148,19 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 	if err == nil && mustBePinned && status == directory.PinNotFound {
 		err = errPromptNotPinned()
 	}
-	return pinResponse{Chunks: numChunks, Keys: s.numPinnedKeys(scope, numChunks), Status: "unpinned"}, err
+	response.Chunks, response.Keys = numChunks, s.numPinnedKeys(scope, numChunks)
+	return response, err
+}
+
+// newReleaseResponse starts the response to a release that has not been proposed yet. If the log has already applied a
+// request with that number, the response is marked as a replay.
+func (s *Server) newReleaseResponse(w http.ResponseWriter, number uint64, key string) pinResponse {
+	response := pinResponse{Status: "unpinned", Replayed: s.opts.Directory.HasPinRequest(number)}
+	if response.Replayed {
+		w.Header().Set(replica.HeaderReplayed, "true")
+		response.Warnings = []string{replica.ReplayWarning(key)}
+	}
+	return response
 }
 
 // scopeToRelease returns the scope in which a prompt has a pin, or else the scope in which it would get one.
@@ -207,6 +220,7 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSele
 		keyScope.Salt = *sel.tenant
 	}
 	request.Request = requestNumber("release "+sel.id, key, &keyScope)
+	response := s.newReleaseResponse(w, request.Request, key)
 
 	var status directory.PinStatus
 	var pin directory.PinInfo
@@ -232,7 +246,8 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSele
 	if pin.Kind != directory.PinLegacy {
 		pin.Keys = s.numPinnedKeys(pin.Scope, pin.Chunks)
 	}
-	return pinResponse{Chunks: pin.Chunks, Keys: pin.Keys, Status: "unpinned", ID: sel.id}, err
+	response.Chunks, response.Keys, response.ID = pin.Chunks, pin.Keys, sel.id
+	return response, err
 }
 
 // ownsPin reports whether a pin was created for this prompt.

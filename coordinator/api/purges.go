@@ -189,6 +189,11 @@ func (s *Server) purgeMutation(opts replica.RequestOptions, body rest.Values) (*
 		return nil, err
 	}
 	id := s.AssignOperationID(mutation, opts, body["event_id"].Str, servers.NewEventID(registry.CommandPurge))
+	mutation.ReplayWarning = purge.FindingReport{
+		Reason: "replayed",
+		Detail: fmt.Sprintf("purge %q was not run again, and this is its earlier result", id),
+		Advice: "to delete what has been stored since it ended, use a new event ID",
+	}
 	mutation.Recorded = func() (int, any, bool, error) {
 		operation, known := s.Operation(id)
 		if !known {

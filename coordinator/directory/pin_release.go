@@ -109,6 +109,14 @@ func (d *Directory) ApplyRelease(r *ReleaseRequest) PinStatus {
 	return status
 }
 
+// HasPinRequest reports whether a pin or release request with this number has been applied, and is still remembered.
+func (d *Directory) HasPinRequest(number uint64) bool {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	status, _ := d.pinTable.history.find(requestKey(number))
+	return status != 0
+}
+
 // releaseByID applies a ReleaseByID request: it releases the pin object or the legacy group with r.ID. The caller holds
 // d.mu.
 func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {

@@ -111,6 +111,9 @@ func (call *mutationCall) send(ctx context.Context, remaining time.Duration) (*h
 	if call.mutation.EventID != "" {
 		req.Header.Set(HeaderEventID, call.mutation.EventID)
 	}
+	if call.unknownOutcome != nil && !call.mutation.replayed {
+		req.Header.Set(headerRetry, "true")
+	}
 	if vars := pathVarsOf(call.request); vars != "" {
 		req.Header.Set(headerPathVars, vars)
 	}

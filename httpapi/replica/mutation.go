@@ -43,7 +43,7 @@ func (o RequestOptions) Var(name string) string {
 //
 // Writes that only propose a log entry do not need a Mutation; see coordinator/api/propose.go.
 type Mutation struct {
-	// What describes the mutation in error messages, for example: clear on instance "a".
+	// What describes the mutation in error messages and in the log, for example: clear on instance "a".
 	What string
 	// EventID is the generated operation ID that is forwarded with every attempt. EventID is empty if the body
 	// contains the ID or the mutation needs none.
@@ -54,6 +54,13 @@ type Mutation struct {
 	leaderWait time.Duration
 	// replayed is true if the client's operation ID was already in use when the request arrived.
 	replayed bool
+	// ReplayWarning is added to the warnings of a replayed response. AssignOperationID sets it to a string, which a
+	// route whose warnings have another type must replace.
+	ReplayWarning any
+	// operationID is the result of AssignOperationID, or "".
+	operationID string
+	// automatic is true for a request that the fleet sends routinely, which is logged only at the debug level.
+	automatic bool
 	// Repeats is true if the mutation is idempotent, and may therefore be retried after an unknown outcome.
 	Repeats bool
 	// DoneIf is an optional error code. If a retry after an unknown outcome fails with this code, the earlier
@@ -89,32 +96,19 @@ func jsonResponse(status int, body any) (*bufferedResponse, error) {
 	return &bufferedResponse{status: status, header: http.Header{"Content-Type": {"application/json"}}, body: b}, err
 }
 
-// HeaderReplayed marks a response with the result of an earlier request that had the same operation ID.
-const HeaderReplayed = "Idempotent-Replayed"
-
 // writeMutationResponse writes a mutation's response, or returns err if it is not nil. The replica headers are
 // refreshed first, so that a read with the returned index as min_index observes the mutation on any replica.
 func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, response *bufferedResponse,
 	err error) error {
 	s.SetReplicaHeaders(w.Header())
-	if m.replayed && s.isResult(response, err) {
-		w.Header().Set(HeaderReplayed, "true")
+	if m.replayed {
+		err = s.markReplay(w.Header(), m, response, err)
 	}
 	if err == nil {
 		maps.Copy(w.Header(), response.header)
 		s.Write(w, response.status, response.header.Get("Content-Type"), response.body)
 	}
 	return err
-}
-
-// isResult reports whether a response or an error is the result of an operation, as opposed to a refusal.
-// A forwarded error already has the leader's HeaderReplayed.
-func (s *Server) isResult(response *bufferedResponse, err error) bool {
-	if err == nil {
-		return response.status < http.StatusBadRequest
-	}
-	_, failed := s.Explain(err).More.(FailedEvent)
-	return failed
 }
 
 // mutationHandler returns the handler for client requests to a route with a Mutator.
@@ -167,6 +161,7 @@ func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, erro
 	m, err := rt.Mutate(opts, vs)
 	if err == nil {
 		m.leaderWait = cmp.Or(opts.Timeout, DefaultHold)
+		m.automatic = rt.Fleet && vs["event_id"].Str == "" // The CLI always sends an ID.
 	}
 	return m, err
 }
@@ -176,7 +171,9 @@ func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, erro
 func (s *Server) executeLocally(ctx context.Context, m *Mutation, deadline time.Time) (*bufferedResponse, error) {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
+	began := time.Now()
 	status, body, err := m.Act(ctx)
+	s.logMutation(m, status, err, time.Since(began))
 	switch {
 	case err == nil:
 		return jsonResponse(status, body)

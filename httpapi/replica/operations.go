@@ -79,7 +79,9 @@ func (s *Server) AssignOperationID(m *Mutation, opts RequestOptions, clientID, n
 		m.EventID = id
 	} else {
 		_, m.replayed = s.Operation(id)
+		m.ReplayWarning = ReplayWarning(id)
 	}
+	m.operationID = id
 	m.Repeats = true
 	m.Open = func(code rest.Code, running bool, detail string) error {
 		operation := FailedEvent{ID: id, State: registry.EventRunning}

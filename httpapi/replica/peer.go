@@ -24,6 +24,8 @@ func peerPath(rt Route) string { return peerPrefix + PathVariable.ReplaceAllStri
 const (
 	// HeaderEventID carries the operation ID, which is the same for every attempt and serves as the idempotency key.
 	HeaderEventID = "Kvctrl-Event-Id"
+	// headerRetry marks the forwarding replica's own retry of a new operation, which is not a replay to the client.
+	headerRetry = "Kvctrl-Retry"
 	// headerPathVars carries the values of the path variables, encoded as a URL query.
 	headerPathVars = "Kvctrl-Path-Vars"
 	// headerRemainingMs carries the milliseconds until the mutation's deadline on the forwarding replica.
@@ -69,6 +71,7 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 				return cluster.ErrNotLeader
 			}
 			defer s.mutations.Leave()
+			m.replayed = m.replayed && r.Header.Get(headerRetry) == ""
 			response, err := s.executeLocally(ctx, m, arrived.Add(remainingTime(r, m.Longest)))
 			return s.writeMutationResponse(w, m, response, err)
 		})

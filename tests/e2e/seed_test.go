@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
@@ -67,8 +68,10 @@ func TestSeedCurlLines(t *testing.T) {
 	lookup(`{"event_id":"Lookup<uuid>","layout_info":{"lmcache_instance_1":["LocalCPUBackend",4]}}`)
 
 	tokens := strconv.Itoa(lmcache.DefaultChunkSize) // the simulated worker counts whole chunks
-	for range 2 {                                    // the same id again is the same event
-		d := differences(mustJSON(`{"event_id":"clear_001","num_tokens":`+tokens+`}`), curl(t, r, seedClear), false)
+	result := `{"event_id":"clear_001","num_tokens":` + tokens
+	replay := `,"replayed":true,"warnings":[` + strconv.Quote(replica.ReplayWarning("clear_001")) + `]`
+	for _, want := range []string{result + "}", result + replay + "}"} {
+		d := differences(mustJSON(want), curl(t, r, seedClear), false)
 		if len(d) > 0 {
 			t.Fatalf("clear as the seed writes it: %q", d)
 		}

@@ -62,7 +62,8 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	if body["should_copy"] == true {
 		pastTense = "copied"
 	}
-	body["event_id"] = cmp.Or(op.operationID, c.newOperationID())
+	operationID := cmp.Or(op.operationID, c.newOperationID())
+	body["event_id"] = operationID
 	var tokens []int64
 	if c.tokensArg != "" {
 		tokens, err = c.readPrompt()
@@ -95,11 +96,7 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		Remaining   int64  `json:"remaining_chunks"`
 		Warnings    []string
 	}](response, err)
-	defer func() { // after the result
-		for _, warning := range append(result.Warnings, asResponseError(err).warnings...) {
-			warnf(c.Command, "%s", warning)
-		}
-	}()
+	defer c.printOperationWarnings(operationID, result.Warnings, err) // after the result
 	if c.Name() == "move" && result.Remaining > 0 {
 		pastTense = "copied"
 	}

@@ -40,8 +40,6 @@ type restRequest struct {
 	openBody func() (io.ReadCloser, error)
 	// readResponse, if set, consumes the body of a successful response, which is then not buffered in memory.
 	readResponse func(io.Reader) error
-	// replayed, if set, receives whether the response is that of an earlier request with the same operation ID.
-	replayed *bool
 
 	// idempotent allows a retry on another replica after an attempt with an unknown outcome. Without this guard, a
 	// stalled replica could later apply a write a second time, or overwrite a newer write.
@@ -100,9 +98,6 @@ func (c *restClient) send(ctx context.Context, baseURL string, req restRequest) 
 		return nil, transportError(ctx, err)
 	}
 	defer resp.Body.Close()
-	if req.replayed != nil {
-		*req.replayed = resp.Header.Get(replica.HeaderReplayed) != ""
-	}
 	succeeded := resp.StatusCode/100 == 2
 	if succeeded && req.readResponse != nil {
 		err := req.readResponse(resetTimerOnRead(resp.Body))

@@ -83,6 +83,8 @@ type moveStatus struct {
 	Deleted     int // keys that the source deleted
 	Skipped     int // keys that the source kept
 	Unconfirmed int // keys whose copies on the target may be temporary
+
+	Warnings []string
 }
 
 // moveBetweenServers moves the prompt's chunks from the L1 of one MP server to another, and prints the result. With
@@ -90,12 +92,13 @@ type moveStatus struct {
 func (c *clientCommand) moveBetweenServers(source, target string, keepSource bool) error {
 	wait, _ := c.Flags().GetBool("wait")
 	operationID, _ := c.Flags().GetString("event-id")
+	operationID = cmp.Or(operationID, c.newOperationID())
 	deadline, _ := c.Flags().GetDuration("deadline")
 	body, err := c.promptRequest(everyVariant, map[string]any{
 		"source_instance_id": source,
 		"target_instance_id": target,
 		"keep_source":        keepSource,
-		"event_id":           cmp.Or(operationID, c.newOperationID()),
+		"event_id":           operationID,
 	})
 	if err != nil {
 		return err
@@ -106,6 +109,7 @@ func (c *clientCommand) moveBetweenServers(source, target string, keepSource boo
 
 	response, err := c.mutate(replica.Servers, http.MethodPost, "/cache/moves", body)
 	status, err := decodeResponse[moveStatus](response, err)
+	defer c.printOperationWarnings(operationID, status.Warnings, err) // after the result
 	if status.Status == "noop" {
 		return errPromptTooShort
 	}

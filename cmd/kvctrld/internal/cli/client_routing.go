@@ -75,7 +75,7 @@ func noReplicaError(failedProbes []probeResult) error {
 		errs = append(errs, fmt.Errorf("%s. %s", probe.describeFailure(), connectionAdvice(probe.err)))
 	}
 	if allUnreachable {
-		const advice = "To start a local replica, run kvctrld coordinator (for in-process engines: kvctrld serve). " +
+		const advice = "To start a local replica, run kvctrld serve (for MP servers: kvctrld coordinator). " +
 			"For a remote cluster, set --addr or KVCTRL_ADDR."
 		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
 		errs = append(errs, errors.New(advice))
@@ -161,18 +161,13 @@ func (c *clientCommand) postQuery(plane replica.Plane, path string, body any) ([
 // idempotency key: the request can then fail over, and errors name the operation if it exists or may exist.
 func (c *clientCommand) mutate(plane replica.Plane, method, path string, body map[string]any) ([]byte, error) {
 	operationID := body["event_id"]
-	var replayed bool
 	response, err := c.send(restRequest{
 		plane:      plane,
 		method:     method,
 		path:       path,
 		body:       body,
 		idempotent: operationID != nil,
-		replayed:   &replayed,
 	})
-	if replayed && c.Flags().Changed("event-id") { // A generated ID repeats only in this command's own retries.
-		warnf(c.Command, "operation %q was not run again; this is its earlier result", operationID)
-	}
 	if err == nil && !json.Valid(response) { // The response may be a proxy's HTML page.
 		err = fmt.Errorf("%w: unexpected response: %.200q", errNoResponse, response)
 	}
@@ -187,6 +182,16 @@ func (c *clientCommand) mutate(plane replica.Plane, method, path string, body ma
 		return nil, fmt.Errorf("operation %q: %w", operationID, err)
 	}
 	return nil, err
+}
+
+// printOperationWarnings prints the warnings of an operation's response or error. It omits the warning about a replay
+// if the ID was generated, because only this command's own retry can have repeated it.
+func (c *clientCommand) printOperationWarnings(operationID string, warnings []string, err error) {
+	for _, warning := range slices.Concat(warnings, asResponseError(err).warnings) {
+		if c.Flags().Changed("event-id") || warning != replica.ReplayWarning(operationID) {
+			warnf(c.Command, "%s", warning)
+		}
+	}
 }
 
 // newOperationID returns a unique operation ID that starts with the command's name, such as "Move-<uuid>".

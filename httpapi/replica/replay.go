@@ -1,0 +1,90 @@
+package replica
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// HeaderReplayed marks a response with the result of an earlier request that had the same operation ID.
+const HeaderReplayed = "Idempotent-Replayed"
+
+// ReplayWarning returns the warning in the response to a request that reuses an operation ID.
+func ReplayWarning(id string) string {
+	return fmt.Sprintf("operation %q was not run again, and this is its earlier result; to run it again, use a new "+
+		"event ID", id)
+}
+
+// markReplay marks the result of a replayed mutation, which is either response or err, and returns the marked error.
+// A refusal is not a result, and the leader has already marked a forwarded error.
+func (s *Server) markReplay(header http.Header, m *Mutation, response *bufferedResponse, err error) error {
+	if err == nil {
+		if response.status < http.StatusBadRequest {
+			header.Set(HeaderReplayed, "true")
+			response.body, err = withReplayFields(response.body, m.ReplayWarning)
+		}
+		return err
+	}
+	problem := *s.Explain(err)
+	operation, isResult := problem.More.(FailedEvent)
+	if !isResult {
+		return err
+	}
+	header.Set(HeaderReplayed, "true")
+	problem.More = replayedFailure{operation: operation, warning: m.ReplayWarning}
+	return &problem
+}
+
+// replayedFailure is a FailedEvent with the fields of a replay.
+type replayedFailure struct {
+	operation FailedEvent
+	warning   any
+}
+
+// MarshalJSON is part of json.Marshaler.
+func (f replayedFailure) MarshalJSON() ([]byte, error) {
+	object, err := f.operation.MarshalJSON()
+	if err != nil {
+		return nil, err
+	}
+	return withReplayFields(object, f.warning)
+}
+
+// withReplayFields adds "replayed": true and a first warning to a JSON object, unless it is already marked. The other
+// fields keep their order.
+func withReplayFields(object []byte, warning any) ([]byte, error) {
+	decoder := json.NewDecoder(bytes.NewReader(object))
+	if _, err := decoder.Token(); err != nil {
+		return nil, err
+	}
+	marked := []byte("{")
+	var earlier []json.RawMessage
+	for decoder.More() {
+		name, err := decoder.Token()
+		if err != nil {
+			return nil, err
+		}
+		switch name {
+		case "replayed":
+			return object, nil
+		case "warnings":
+			err = decoder.Decode(&earlier)
+		default:
+			var value json.RawMessage
+			err = decoder.Decode(&value)
+			marked = fmt.Appendf(marked, "%q:%s,", name, value)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	warnings := []any{warning}
+	for _, w := range earlier {
+		warnings = append(warnings, w)
+	}
+	list, err := rest.PlainJSON(warnings)
+	return fmt.Appendf(marked, `"replayed":true,"warnings":%s}`, list), err
+}
