@@ -267,9 +267,10 @@ class LoopsTest(unittest.TestCase):
         real = httpx.AsyncClient
         with patch("httpx.AsyncClient", connect):
             client = kvctrl.AsyncClient("http://a", deadline=FOREVER)
+            initial = len(made)
             for _ in range(2):
                 self.assertEqual(asyncio.run(client.lookup(TOKENS)).error, "")
-            self.assertEqual(len(made), 2)
+            self.assertEqual(len(made), initial + 1)
             asyncio.run(client.aclose())
         self.assertTrue(made[-1].is_closed)
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import unittest
 from unittest import mock
 
 import httpx
 
-from fakes import Fleet, gone, hangs, says
-from kvctrl import CommandResult, _commands
+from fakes import FOREVER, Fleet, gone, hangs, says
+from kvctrl import AsyncClient, CommandResult, _commands
 
 DONE = says({"event_id": "e", "num_tokens": 256})
+BUSY = says({"code": "busy", "detail": "too many commands for x"}, 503)
 
 
 async def bad_gateway(request: httpx.Request) -> httpx.Response:
@@ -52,6 +54,52 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
             result = await client.compress("x", [1], deadline=0.01)
         self.assertEqual(result.code, "unknown_outcome")
         self.assertIn(f"event_id='{result.event_id}'", result.error)
+
+    async def test_replay_warning_is_kept_only_for_a_given_event_id(self) -> None:
+        warnings = ('operation "e" was not run again, and this is its earlier result', "nothing was pinned")
+        async with Fleet(a=says({"num_tokens": 0, "replayed": True, "warnings": warnings})).client() as client:
+            repeated, retried = await client.pin("x", [1], event_id="e"), await client.pin("x", [1])
+        self.assertEqual((repeated.replayed, repeated.warnings), (True, warnings))
+        self.assertEqual((retried.replayed, retried.warnings), (True, warnings[1:]))
+
+    async def test_busy_is_retried(self) -> None:
+        responses = iter([BUSY, DONE])
+        async with Fleet(a=lambda request: next(responses)(request)).client() as client:
+            self.assertEqual((await client.clear("x")).num_tokens, 256)
+
+    async def test_busy_is_reported_unless_an_attempt_may_have_run(self) -> None:
+        for other, want in (BUSY, "busy"), (gone, "busy"), (bad_gateway, "unknown_outcome"):
+            with self.subTest(other.__name__), mock.patch.object(_commands, "FIRST_PAUSE", FOREVER):
+                async with Fleet(a=other, b=BUSY).client() as client:
+                    result = await client.clear("x", deadline=FOREVER)
+                self.assertEqual(result.code, want)
+                self.assertIn("too many commands for x", result.error)
+
+    async def test_hung_engines_block_neither_lookups_nor_other_engines(self) -> None:
+        engines = 13  # Their commands take more than 100 connections.
+        received = asyncio.Semaphore(0)
+
+        async def replica(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            if b"hung" in await reader.readuntil(b"}"):
+                received.release()
+                await reader.read()
+            else:
+                writer.write(b'HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{"layout_info": {}, "num_tokens": 256}')
+            writer.close()
+
+        asyncio.get_running_loop().set_debug(False)
+        server = await asyncio.start_server(replica, "127.0.0.1", 0, backlog=256)
+        async with server, AsyncClient(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=FOREVER) as client:
+            waiting = asyncio.gather(*(client.clear(f"hung-{i % engines}") for i in range(1000)), return_exceptions=True)
+            try:
+                for _ in range(engines * _commands.MAX_IN_FLIGHT):
+                    await asyncio.wait_for(received.acquire(), FOREVER)
+                self.assertEqual((await client.lookup([1])).error, "")
+                self.assertEqual((await client.clear("healthy", deadline=FOREVER)).num_tokens, 256)
+                self.assertEqual((await client.clear("hung-0", deadline=0.01)).code, "busy")
+            finally:
+                waiting.cancel()
+                await asyncio.gather(waiting, return_exceptions=True)
 
     async def test_invalid_tokens_are_not_sent(self) -> None:
         fleet = Fleet(a=DONE)

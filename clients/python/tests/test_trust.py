@@ -1,4 +1,4 @@
-"""The client follows a rotation of the CA."""
+"""The client follows a rotation of the CA, and does not retry an untrusted certificate."""
 
 import asyncio
 import shutil
@@ -41,3 +41,6 @@ class TrustTest(unittest.IsolatedAsyncioTestCase):
                     for contents, want in [(old, rejected), (old + new, "reached"), ("", "reached"), (old, rejected)]:
                         ca_file.write_text(contents)
                         self.assertIn(want, str((await client.lookup([1])).error))
+                    result = await asyncio.wait_for(client.clear("x", deadline=3600), 60)
+                    self.assertRegex(result.error, "KVCTRL_CACERT.*was not sent")
+                    self.assertEqual(result.code, "")

@@ -23,6 +23,7 @@ class Addresses:
     def __init__(self, fetch: Callable[[], Awaitable[Any]]) -> None:
         self._fetch = fetch
         self._known: dict[str, str] | None = None
+        self.suspects: set[str] = set()  # the IDs of the engines with a suspect worker
         self._fetched = -math.inf
         self._task: asyncio.Task[None] | None = None
 
@@ -48,8 +49,11 @@ class Addresses:
 
     async def _load(self) -> None:
         try:
-            self._known = by_address((await self._fetch())["instances"])
+            rows = (await self._fetch())["instances"]
+            self._known = by_address(rows)
+            self.suspects = {row["instance_id"] for row in rows for worker in row.get("workers", ()) if worker.get("liveness") == "suspect"}
         except Exception as e:  # the old list is still the best there is
+            self.suspects = set()  # They may recover while kvctrl is unreachable.
             logger.info("the instances are not known: %s", e)
 
     async def aclose(self) -> None:

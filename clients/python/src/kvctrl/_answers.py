@@ -226,11 +226,12 @@ class Reach:
 @dataclass(frozen=True)
 class Query(Answer):
     """Who has the beginning of a prompt: pods by their addresses if kvctrld has a map of them, and
-    else engines and MP servers by their ids."""
+    else engines and MP servers by their ids. unavailable names those that hold the prompt but cannot serve it."""
 
     instances: Mapping[str, Reach] = field(default_factory=dict)
+    unavailable: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Query:
         found = {name: Reach(r["longest_matched"], r["gpu"], r["cpu"], r["disk"]) for name, r in body["instances"].items()}
-        return cls(replica=replica, instances=found)
+        return cls(replica=replica, instances=found, unavailable=tuple(body.get("unavailable", ())))

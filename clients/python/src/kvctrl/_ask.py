@@ -8,11 +8,13 @@ import importlib
 import re
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 import httpx
 
 from ._answers import NoAnswer
 from ._replicas import Replica, Replicas
+from ._trust import is_untrusted
 
 # httpx loads this with its first request otherwise, which takes that request longer than its deadline.
 with contextlib.suppress(ImportError):
@@ -25,12 +27,40 @@ STALE = 10_000
 # Requests go on after their deadline, so that a connection that takes longer is there for the next one: so
 # many, and each step of them for so long (seconds).
 MOST_LATE, LATE_STEP = 64, 1.0
+CONNECT_TIMEOUT = 5.0  # seconds
 # An event loop that is late by more (seconds) has more to do than it can: answers may be there, unread.
 BUSY = 0.002
 # The response for an unknown route, as opposed to an unknown model or server.
 NO_SUCH_ROUTE = re.compile(r'"detail":\s*"Not Found"')
 
-Outcome = httpx.Response | str  # or why there is none
+
+@dataclass(frozen=True)
+class Failure:
+    """Why a replica gave no answer."""
+
+    text: str
+    response: httpx.Response | None = None
+    sent: bool = True  # The request may have reached the replica.
+    untrusted: bool = False  # The replica's certificate failed verification.
+
+    @classmethod
+    def from_error(cls, url: str, error: Exception) -> Failure:
+        text = f"{url}: {type(error).__name__}: {error}"
+        if is_untrusted(error):
+            advice = "KVCTRL_CACERT must name the cluster's CA file, and the certificate must be valid for this address"
+            return cls(f"{text} ({advice})", sent=False, untrusted=True)
+        return cls(text, sent=not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout))
+
+
+class AllFailed(NoAnswer):
+    """Every replica that was asked has failed."""
+
+    def __init__(self, failures: list[Failure]) -> None:
+        super().__init__("; ".join(failure.text for failure in failures))
+        self.failures = failures
+
+
+Outcome = httpx.Response | Failure
 
 
 def is_answer(response: httpx.Response) -> bool:
@@ -60,7 +90,7 @@ class Asker:
     ) -> tuple[str, httpx.Response]:
         """Returns the first answer and the URL that it is from. While there is none, it asks one replica more
         as soon as one has failed, or has said nothing for hedge_after, unless that is this program's own fault.
-        Raises NoAnswer.
+        Raises AllFailed.
 
         is_final: tells an answer from a replica's failure
         probe: also send the request to a failed replica, to learn whether it has recovered
@@ -72,7 +102,7 @@ class Asker:
             self._leave(asyncio.create_task(self._send(trial, method, path, body, deadline, is_final)))
         asked: dict[asyncio.Task[Outcome], Replica] = {}
         slow: set[Replica] = set()
-        failures: list[str] = []
+        failures: list[Failure] = []
         busy = False
         try:
             while waiting or asked:
@@ -86,15 +116,15 @@ class Asker:
                 busy = not done and time.monotonic() - now > pause + BUSY
                 for task in done:
                     replica, outcome = asked.pop(task), task.result()
-                    if not isinstance(outcome, str):
+                    if not isinstance(outcome, Failure):
                         return replica.url, outcome
                     failures.append(outcome)
                 if not done:
                     slow.update(asked.values())
                     if time.monotonic() >= end:
-                        failures += [f"{replica.url}: no answer within {deadline * 1000:g} ms" for replica in asked.values()]
+                        failures += [Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms") for replica in asked.values()]
                         break
-            raise NoAnswer("; ".join(failures))
+            raise AllFailed(failures)
         finally:
             for task, replica in asked.items():
                 if replica in slow:
@@ -104,15 +134,16 @@ class Asker:
     async def _send(
         self, replica: Replica, method: str, path: str, body: str | None, deadline: float, is_final: Callable[[httpx.Response], bool]
     ) -> Outcome:
-        began = time.monotonic()
+        began, step = time.monotonic(), max(deadline, LATE_STEP)
+        timeout = httpx.Timeout(step, connect=min(step, CONNECT_TIMEOUT))
         try:
-            response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=max(deadline, LATE_STEP))
+            response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=timeout)
         except Exception as e:  # httpx has many, and none of them may reach a user's request
             replica.failed()
-            return f"{replica.url}: {type(e).__name__}: {e}"
+            return Failure.from_error(replica.url, e)
         if not is_final(response):
             replica.failed()
-            return f"{replica.url}: {reason(response)}"
+            return Failure(f"{replica.url}: {reason(response)}", response)
         staleness = response.headers.get("x-kvctrl-staleness-ms", "0")
         if not staleness.isdigit() or int(staleness) > STALE:  # without digits, it has never heard from a leader
             replica.failed()

@@ -14,7 +14,7 @@ import httpx
 from ._addresses import Addresses
 from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release, Worths
 from ._ask import Asker, reason
-from ._commands import CPU, DEADLINE, CommandResult, run_command
+from ._commands import CPU, DEADLINE, CommandResult, Commands
 from ._copying import copy
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
@@ -51,15 +51,22 @@ class AsyncClient:
         replicas = bases(urls)
         # Reading the system's certificates takes long, and only https needs them.
         verify = trusted() if any(url.startswith("https:") for url in replicas) else False
-        limits = httpx.Limits(max_connections=100, keepalive_expiry=60)
         self._lent = http is not None
         headers = {"Content-Type": "application/json"}
         if key := (api_key or "").strip():  # files with a key end with a line break
             if not (key.isascii() and key.isprintable()):  # httpx's own error would show the key
                 raise ValueError("api_key has characters that a header cannot have")
             headers["Authorization"] = f"Bearer {key}"
-        # HTTP_PROXY is for the world outside.
-        self._asker = Asker(lambda: http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False), replicas, headers)
+
+        def asker(limits: httpx.Limits) -> Asker:
+            return Asker(lambda: http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False), replicas, headers)  # ignores HTTP_PROXY
+
+        # Other requests can wait for an engine or a leader, so lookups have their own connections and their own record
+        # of slow replicas. Commands are limited per target, because a few hung engines could use up a common limit.
+        self._lookups = asker(httpx.Limits(max_connections=100, keepalive_expiry=60))
+        self._asker = asker(httpx.Limits(max_connections=100, keepalive_expiry=60))
+        self._command_asker = asker(httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=60))
+        self._commands = Commands(self._command_asker)
         self._addresses = Addresses(self._instances)
 
     async def lookup(self, tokens: Tokens, *, deadline: float | None = None) -> Lookup:
@@ -78,22 +85,22 @@ class AsyncClient:
         deadline: float = DEADLINE,
     ) -> CommandResult:
         """Moves a prompt from one engine's location to another's CPU cache (port 9000). With copy, the source keeps it.
-        The chunks take the destination's memory until it restarts.
+        Without the engine plugin, the chunks take memory on both engines until they restart.
 
         Like the other commands, it is retried until the deadline, and runs at most once for an event_id."""
         fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
-        return await run_command(self._asker, "/move", fields, tokens, event_id, deadline)
+        return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline)
 
     async def pin(
         self, instance_id: str, tokens: Tokens, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE
     ) -> CommandResult:
         """Protects a prompt from eviction in an engine (port 9000). From LMCache 0.5.7, the pin lasts until the engine
         restarts. For MP servers, use lease()."""
-        return await run_command(self._asker, "/pin", {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
+        return await self._commands.run("/pin", instance_id, {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
 
     async def clear(self, instance_id: str, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE) -> CommandResult:
-        """Empties an engine's CPU cache (port 9000). Pinned and moved chunks stay; see the result's remaining_chunks."""
-        return await run_command(self._asker, "/clear", {"instance_id": instance_id, "location": location}, None, event_id, deadline)
+        """Empties an engine's CPU cache (port 9000). Some chunks can stay, such as pinned ones; see the result's remaining_chunks."""
+        return await self._commands.run("/clear", instance_id, {"instance_id": instance_id, "location": location}, None, event_id, deadline)
 
     async def compress(
         self,
@@ -106,9 +113,9 @@ class AsyncClient:
         deadline: float = DEADLINE,
     ) -> CommandResult:
         """Compresses a prompt's chunks in an engine, with some loss (port 9000). Until decompress(), a request that
-        starts with those chunks crashes the engine."""
+        starts with those chunks crashes an engine that lacks the engine plugin."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await run_command(self._asker, "/compress", fields, tokens, event_id, deadline)
+        return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline)
 
     async def decompress(
         self,
@@ -122,7 +129,7 @@ class AsyncClient:
     ) -> CommandResult:
         """Makes a compressed prompt usable again (port 9000)."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await run_command(self._asker, "/decompress", fields, tokens, event_id, deadline)
+        return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline)
 
     async def match(
         self,
@@ -299,11 +306,17 @@ class AsyncClient:
         and none of them has the port."""
         return await self._addresses.find(address, self.deadline if deadline is None else deadline)
 
+    async def is_suspect(self, address: str, *, deadline: float | None = None) -> bool:
+        """Reports whether the in-process engine at an address has stopped responding (port 9000). Like instance(), it
+        uses a cached list."""
+        return await self.instance(address, deadline=deadline) in self._addresses.suspects
+
     async def aclose(self) -> None:
         await self._addresses.aclose()
-        await self._asker.aclose()
-        if not self._lent:
-            await self._asker.http.aclose()
+        for asker in self._lookups, self._asker, self._command_asker:
+            await asker.aclose()
+            if not self._lent:
+                await asker.http.aclose()
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -312,14 +325,22 @@ class AsyncClient:
         await self.aclose()
 
     async def _post(self, kind: type[A], path: str, body: Callable[[], str], deadline: float | None) -> A:
-        return await self._ask(kind, "POST", path, body, self.deadline if deadline is None else deadline, self.hedge_after)
+        return await self._ask(kind, "POST", path, body, self.deadline if deadline is None else deadline, self.hedge_after, asker=self._lookups)
 
     async def _ask(
-        self, kind: type[A], method: str, path: str, body: Callable[[], str | None], deadline: float, hedge_after: float, empty_on: str = ""
+        self,
+        kind: type[A],
+        method: str,
+        path: str,
+        body: Callable[[], str | None],
+        deadline: float,
+        hedge_after: float,
+        empty_on: str = "",
+        asker: Asker | None = None,
     ) -> A:
         """Sends a request. A 404 with the error code empty_on gives an empty result without an error."""
         try:
-            replica, response = await self._asker.ask(method, path, body(), deadline, hedge_after)
+            replica, response = await (asker or self._asker).ask(method, path, body(), deadline, hedge_after)
             if empty_on and response.status_code == 404 and response.json().get("code") == empty_on:
                 return kind(replica=replica)
             if not response.is_success:
@@ -331,7 +352,7 @@ class AsyncClient:
             return kind(error=f"{type(e).__name__}: {e}")
 
     async def _instances(self) -> Any:
-        _, response = await self._asker.ask("GET", "/instances", None, LIST, LIST / 5)
+        _, response = await self._lookups.ask("GET", "/instances", None, LIST, LIST / 5)
         return response.raise_for_status().json()
 
 

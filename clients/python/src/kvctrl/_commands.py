@@ -8,19 +8,22 @@ import struct
 import time
 import uuid
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+from weakref import WeakValueDictionary
 
 import httpx
 
-from ._answers import Answer, NoAnswer
-from ._ask import Asker, reason
+from ._answers import Answer
+from ._ask import AllFailed, Asker, Failure, reason
 from ._tokens import Tokens, as_json
 
 CPU = "local_cpu"
 DEADLINE = 120.0  # seconds; longer than a replica waits for an engine by default
 HEDGE_AFTER = 5.0  # seconds after which a replica may be frozen, so that the next one gets the request too
 FIRST_PAUSE, LONGEST_PAUSE = 0.1, 1.0  # seconds between two rounds through the replicas
+MAX_IN_FLIGHT = 8  # commands per target; each can hold a connection to every replica
+REPLAY_WARNING = "was not run again"
 FINISHED = ("done", "partial", "failed", "timed_out", "interrupted")
 
 
@@ -30,10 +33,11 @@ class CommandResult(Answer):
 
     event_id: identifies the operation. Pass it to the same call again to retry without running the command twice
     num_tokens: how many tokens the engine acted on
-    warnings: side effects and doubts, such as memory that stays in use until the engine restarts
+    warnings: say that the command did nothing, or describe a side effect, such as memory that stays in use
     remaining_chunks: how many chunks a clear or move has left at the source
     replayed: an earlier request with this event_id ran the command. That may be an earlier attempt of this call
-    code: kvctrl's error code, if it gave one. After unknown_outcome, interrupted or timeout, the command may have run
+    code: kvctrl's error code, if it gave one. After unknown_outcome, interrupted or timeout, the command may have run.
+        After busy, this call has not run it
     """
 
     event_id: str = ""
@@ -44,28 +48,68 @@ class CommandResult(Answer):
     code: str = ""
 
 
-async def run_command(
-    asker: Asker, path: str, fields: Mapping[str, object], tokens: Tokens | None, event_id: str | None, deadline: float
-) -> CommandResult:
-    """Sends a command until a replica gives its outcome. Every attempt has the same event_id, so it runs at most once."""
-    event_id = event_id or str(uuid.uuid4())
-    try:
-        prompt = {} if tokens is None else {"tokens": json.loads(as_json(tokens))}
-        body = json.dumps({"event_id": event_id, **fields, **prompt})
-    except (TypeError, ValueError, struct.error) as e:
-        return CommandResult(error=f"{type(e).__name__}: {e}", event_id=event_id)
+class Commands:
+    """Sends commands. Only a few are in flight for each target, so that a hung engine cannot use up the connections."""
 
-    end, pause = time.monotonic() + deadline, FIRST_PAUSE
-    while True:
+    def __init__(self, asker: Asker) -> None:
+        self._asker = asker
+        self._slots: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore] = WeakValueDictionary()
+
+    async def run(
+        self, path: str, target: str, fields: Mapping[str, object], tokens: Tokens | None, event_id: str | None, deadline: float
+    ) -> CommandResult:
+        is_new = not event_id
+        event_id, end = event_id or str(uuid.uuid4()), time.monotonic() + deadline
         try:
-            replica, response = await asker.ask("POST", path, body, end - time.monotonic(), HEDGE_AFTER, is_final=has_outcome, probe=False)
-            return result_of(replica, response, event_id)
-        except NoAnswer as e:
-            if time.monotonic() + pause >= end:
-                error = f"{e}; the command may still run, so retry it only with event_id={event_id!r}"
-                return CommandResult(error=error, event_id=event_id, code="unknown_outcome")
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, LONGEST_PAUSE)
+            body = json.dumps({"event_id": event_id, **fields})
+            if tokens is not None:
+                body = f'{body[:-1]},"tokens":{as_json(tokens)}}}'
+        except (TypeError, ValueError, struct.error) as e:
+            return CommandResult(error=f"{type(e).__name__}: {e}", event_id=event_id)
+
+        slots = self._slots.setdefault((asyncio.get_running_loop(), target), asyncio.Semaphore(MAX_IN_FLIGHT))
+        try:
+            await asyncio.wait_for(slots.acquire(), deadline)
+        except asyncio.TimeoutError:
+            error = f"the command was not sent within {deadline:g} s, because earlier commands are still waiting for {target}"
+            return CommandResult(error=error, event_id=event_id, code="busy")
+        try:
+            result = await self._send(path, body, event_id, end)
+        finally:
+            slots.release()
+        if is_new:  # Only this call can have run the command, so the warning about a replay would mislead.
+            return replace(result, warnings=tuple(warning for warning in result.warnings if REPLAY_WARNING not in warning))
+        return result
+
+    async def _send(self, path: str, body: str, event_id: str, end: float) -> CommandResult:
+        """Retries until a replica gives the outcome. Every attempt has the same event_id, so the command runs at most once."""
+        pause, may_have_run = FIRST_PAUSE, False
+        while True:
+            try:
+                replica, response = await self._asker.ask("POST", path, body, end - time.monotonic(), HEDGE_AFTER, is_final=has_outcome, probe=False)
+                return result_of(replica, response, event_id)
+            except AllFailed as e:
+                error, failures = str(e), e.failures
+            sent = [failure for failure in failures if failure.sent]
+            may_have_run = may_have_run or not all(map(is_busy, sent))
+            untrusted = not sent and any(failure.untrusted for failure in failures)
+            # An attempt just before the deadline would only put the outcome in doubt.
+            if untrusted or time.monotonic() + 2 * pause >= end:
+                break
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE)
+
+        if not may_have_run and untrusted:
+            return CommandResult(error=f"{error}; the command was not sent", event_id=event_id)
+        if not may_have_run and sent:
+            return CommandResult(error=f"{error}; the command was not run", event_id=event_id, code="busy")
+        error += f"; the command may still run, so retry it only with event_id={event_id!r}"
+        return CommandResult(error=error, event_id=event_id, code="unknown_outcome")
+
+
+def is_busy(failure: Failure) -> bool:
+    """Reports whether a replica refused the command because of a limit, in which case it has done nothing."""
+    return failure.response is not None and fields_of(failure.response).get("code") == "busy"
 
 
 def has_outcome(response: httpx.Response) -> bool:
@@ -89,7 +133,7 @@ def result_of(replica: str, response: httpx.Response, event_id: str) -> CommandR
         num_tokens=fields.get("num_tokens", 0),
         warnings=tuple(fields.get("warnings", ())),
         remaining_chunks=fields.get("remaining_chunks", 0),
-        replayed=response.headers.get("Idempotent-Replayed") == "true",
+        replayed=fields.get("replayed") is True or response.headers.get("Idempotent-Replayed") == "true",
         code=fields.get("code", ""),
     )
 

@@ -29,6 +29,13 @@ class ReloadingContext(ssl.SSLContext):
         return self.current.wrap_bio(*args, **kwargs)
 
 
+def is_untrusted(error: BaseException | None) -> bool:
+    """Reports whether an error was caused by a certificate that failed verification."""
+    while error is not None and not isinstance(error, ssl.SSLCertVerificationError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def trusted() -> ssl.SSLContext:
     """Returns a context that trusts only the CAs in KVCTRL_CACERT, as kvctrld's own commands do, or else httpx's."""
     ca_file = os.getenv("KVCTRL_CACERT")
