@@ -6,6 +6,8 @@ import re
 import unittest
 from typing import Any
 
+from kvctrl._load import WORK_WEIGHT, Hit
+
 PAGE = pathlib.Path(__file__).parents[3] / "docs" / "routing.md"
 
 
@@ -30,6 +32,12 @@ class CostFunctionTest(unittest.TestCase):
         instances = {"l1": {"cpu": 1000, "disk": 1000}, "l2": {"cpu": 0, "disk": 1000}}
         self.assertEqual(self.choose(1000, instances, {"cold": 0, "l2": 0, "l1": 0}), ("l1", 0))
         self.assertEqual(self.choose(1000, instances, {"cold": 0, "l2": 0}), ("l2", 200))
+
+    def test_wrapper_uses_the_same_weights(self) -> None:
+        instances, work = {"a": {"cpu": 256, "disk": 768}}, Hit(768, 256).work(1000)
+        saved = WORK_WEIGHT * (1000 - work)
+        self.assertEqual(self.choose(1000, instances, {"a": saved - 1, "b": 0}), ("a", work))
+        self.assertEqual(self.choose(1000, instances, {"a": saved + 1, "b": 0}), ("b", 1000))
 
     def test_spreads_new_prompts_over_an_idle_fleet(self) -> None:
         self.assertEqual({self.choose(1000, {}, {"a": 0, "b": 0})[0] for _ in range(64)}, {"a", "b"})

@@ -10,6 +10,7 @@ import tempfile
 import threading
 import unittest
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -17,21 +18,26 @@ from typing import Any
 from fakes import FOREVER
 from replicas import BINARY, PROMPT, Ports, Process, Replicas, wait_until
 
+BURST = 24  # requests
+
 
 class Engine(BaseHTTPRequestHandler):
     """Says who it is. A prompt is a number, and its tokens are those below it."""
 
-    protocol_version = "HTTP/1.1"
+    burst = threading.Barrier(BURST)
 
     def do_GET(self) -> None:
-        self.answer({})
+        self.send_response(200)  # /metrics is empty.
+        self.end_headers()
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path == "/tokenize":
             prompt = body["prompt"] if "prompt" in body else body["messages"][0]["content"]
             self.answer({"tokens": list(range(int(prompt)))})
-        else:
+        elif not body.get("fail"):
+            if body.get("burst"):
+                self.burst.wait(FOREVER)
             self.answer({"engine": self.headers["Host"]})
 
     def answer(self, body: Any) -> None:
@@ -65,7 +71,9 @@ def knows(replica: str) -> bool:
 class RouterProcessTest(unittest.TestCase):
     def setUp(self) -> None:
         servers = [ThreadingHTTPServer((ip, 0), Engine) for ip in ("127.0.0.2", "127.0.0.1")]  # kvctrl's MP server has the second ip
+        self.holder = servers[1]
         for server in servers:
+            server.socket.listen(BURST)
             threading.Thread(target=server.serve_forever, daemon=True).start()
             self.addCleanup(server.server_close)
             self.addCleanup(server.shutdown)
@@ -77,7 +85,7 @@ class RouterProcessTest(unittest.TestCase):
 
         port = Ports().take()
         self.url = f"http://127.0.0.1:{port}"
-        command = f"-m kvctrl.production_stack --host 127.0.0.1 --port {port} --routing-logic kvaware --kv-aware-threshold 10"
+        command = f"-m kvctrl.production_stack --host 127.0.0.1 --port {port} --routing-logic kvaware --kv-aware-threshold 3000"
         command += f" --service-discovery static --static-models sim,sim --static-backends {','.join('http://' + engine for engine in self.engines)}"
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.servers), "KVCTRL_DEADLINE": str(FOREVER)}
         router = Process("router", [sys.executable, *command.split()], os.path.join(directory.name, "log"), env, directory.name)
@@ -106,6 +114,22 @@ class RouterProcessTest(unittest.TestCase):
             self.assertEqual(self.ask("chat/completions", messages=[{"role": "user", "content": "1030"}]), second)
             self.assertEqual(self.ask("completions", prompt=list(range(512))), second)
         self.assertEqual(self.ask("completions", prompt="5000"), first)  # most of it is nowhere, and second has had more requests
+
+    def test_load_and_failures(self) -> None:
+        first, second = self.engines
+        wait_until("it knows who has the prompt", partial(knows, self.replicas.servers[0]))
+        with self.subTest("failed requests do not count as load"):
+            for _ in range(12):
+                self.assertEqual(self.ask("completions", prompt="2500", fail=True), "")
+            self.assertEqual(self.ask("completions", prompt="2500"), second)
+        with self.subTest("a burst is spread"), ThreadPoolExecutor(BURST) as pool:
+            chosen = list(pool.map(lambda _: self.ask("completions", prompt="3000", burst=True), range(BURST)))
+            self.assertGreaterEqual(min(chosen.count(first), chosen.count(second)), BURST / 3, chosen)
+        with self.subTest("a dead engine is avoided"):
+            self.holder.shutdown()
+            self.holder.server_close()
+            self.ask("completions", prompt="1024")  # fails if it is the live engine's turn to tokenize
+            self.assertEqual([self.ask("completions", prompt="1024") for _ in range(5)], [first] * 5)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,53 @@
+"""Corrects production-stack's counts of unfinished requests."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from vllm_router.stats.request_stats import RequestStatsMonitor
+
+
+@dataclass
+class Attempt:
+    """A request to one engine."""
+
+    engine_url: str
+    counted_in: dict[str, int] | None  # the monitor's counts for its current phase; None once it has ended
+
+    def abandon(self) -> None:
+        if self.counted_in is not None:
+            self.counted_in[self.engine_url] = max(self.counted_in[self.engine_url] - 1, 0)
+            self.counted_in = None
+
+
+# Clients can choose request IDs, so those need not be unique. The task that streams a response inherits this variable.
+current_attempt: ContextVar[Attempt] = ContextVar("current_attempt")
+
+
+class AbortAwareMonitor(RequestStatsMonitor):
+    """Stops counting a request when the task that handles it ends.
+
+    The router's own monitor counts a failed or canceled request forever, so an engine would still look busy long after
+    it has recovered from a crash.
+    """
+
+    def on_new_request(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        super().on_new_request(engine_url, request_id, timestamp)
+        attempt = Attempt(engine_url, self.in_prefill_requests)
+        current_attempt.set(attempt)
+        if task := asyncio.current_task():
+            task.add_done_callback(lambda _: attempt.abandon())
+
+    def on_request_response(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        super().on_request_response(engine_url, request_id, timestamp)
+        if attempt := current_attempt.get(None):
+            attempt.counted_in = self.in_decoding_requests
+
+    def on_request_complete(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        if attempt := current_attempt.get(None):
+            if attempt.counted_in is self.in_prefill_requests:  # The response had no body.
+                self.on_request_response(engine_url, request_id, timestamp)
+            attempt.counted_in = None
+        super().on_request_complete(engine_url, request_id, timestamp)

@@ -1,0 +1,19 @@
+"""The request counts of production-stack's router, for tests where the real one is not installed."""
+
+from collections import defaultdict
+
+
+class RequestStatsMonitor:
+    def __init__(self, sliding_window_size: float) -> None:
+        self.in_prefill_requests: dict[str, int] = defaultdict(int)
+        self.in_decoding_requests: dict[str, int] = defaultdict(int)
+
+    def on_new_request(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        self.in_prefill_requests[engine_url] += 1
+
+    def on_request_response(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        self.in_prefill_requests[engine_url] -= 1
+        self.in_decoding_requests[engine_url] += 1
+
+    def on_request_complete(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        self.in_decoding_requests[engine_url] -= 1
