@@ -116,6 +116,10 @@ var serverExamples = []example{
 	{route: "POST /admin/chunk-size", body: `{"chunk_size": 512}`,
 		before: func(c *exampleCluster) { c.stopServers() }},
 	{route: "POST /admin/restore", target: "/admin/restore?replace=$CLUSTER_ID", see: seeBackups},
+}
+
+// membershipExamples work on both ports, and are shown for port 9000. They change the leader, so they run last.
+var membershipExamples = []example{
 	{route: "POST /admin/join", body: `{"node_id": "n2", "peer_addr": "127.0.0.1:9401"}`,
 		before: (*exampleCluster).startSecondReplica},
 	{route: "POST /admin/transfer", body: `{"node_id": "n2"}`},

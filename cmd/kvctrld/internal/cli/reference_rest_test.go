@@ -23,7 +23,8 @@ const serverPage, enginePage = "rest-mp-servers.md", "rest-engines.md"
 // checks that the two pages match this build. make docs regenerates them.
 //
 // Responses contain times and random IDs. So that the pages do not change with every run, a recorded response stays
-// for as long as its request is the same and it matches the schema.
+// for as long as its request is the same and it matches the schema. make docs also replaces it if its warnings have
+// changed.
 func TestReference_REST(t *testing.T) {
 	t.Parallel()
 	c := startExampleCluster(t)
@@ -31,7 +32,8 @@ func TestReference_REST(t *testing.T) {
 	servers := restReference{port: 9300, file: serverPage, title: "MP servers", other: enginePage}
 	engines.run(c, engineExamples)
 	servers.run(c, serverExamples)
-	engines.elsewhere = servers.examples
+	engines.run(c, membershipExamples)
+	engines.elsewhere, servers.elsewhere = servers.examples, engines.examples
 	for _, reference := range []restReference{servers, engines} {
 		checkReferencePage(t, reference.file, reference.page(t))
 	}
@@ -61,10 +63,13 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 	c.port = r.port
 	document := c.send("GET", "/openapi.json", "").body
 	validator := apidoc.Read(t, document)
-	r.api, r.examples = mustDecode[openAPI](document), map[string]recording{}
+	r.api = mustDecode[openAPI](document)
+	if r.examples == nil {
+		r.examples = map[string]recording{}
+	}
 	current, _ := os.ReadFile(repoRoot + "/docs/reference/" + r.file) // A missing page has no recordings.
 
-	for i, e := range examples {
+	for _, e := range examples {
 		method, path, _ := strings.Cut(e.route, " ")
 		target := cmp.Or(e.target, path)
 		if e.before != nil {
@@ -83,7 +88,7 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 			c.variables[e.capture] = fmt.Sprint(mustDecode[map[string]any](result.body)[strings.ToLower(e.capture)])
 		}
 
-		recorded := recording{example: e, position: i, command: curlCommand(r.port, method, target, e)}
+		recorded := recording{example: e, position: len(r.examples), command: curlCommand(r.port, method, target, e)}
 		for prefix, language := range map[string]string{"application/json": "json", "text/": "text"} {
 			if strings.HasPrefix(result.contentType, prefix) {
 				recorded.language = language
@@ -92,6 +97,9 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		_, rest, _ := strings.Cut(string(current), recorded.command+"\n```\n\n```"+recorded.language+"\n")
 		recorded.response, _, _ = strings.Cut(rest, "\n```\n")
 		isValid := recorded.response != "" && !*recordExamples && check([]byte(recorded.response)) == nil
+		if *updateReference && !slices.Equal(commandWarnings([]byte(recorded.response)), commandWarnings(result.body)) {
+			isValid = false
+		}
 		if !isValid && recorded.language != "" {
 			if *updateReference && e.until != "" && !regexp.MustCompile(e.until).Match(result.body) {
 				result = c.await(method, target, e.body, e.until)
@@ -100,6 +108,15 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		}
 		r.examples[e.route] = recorded
 	}
+}
+
+// commandWarnings returns the warnings in the response to an engine's command, or nil for any other response.
+func commandWarnings(response []byte) []string {
+	var fields struct{ Warnings []string }
+	if json.Unmarshal(response, &fields) != nil {
+		return nil
+	}
+	return fields.Warnings
 }
 
 // curlCommand returns the shell command for an example.
