@@ -39,6 +39,10 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
 		flags[name] = true // LMCache's flags that remove its counters from /metrics
 	}
+	for _, name := range strings.Fields("python service-discovery static-backends static-models static-model-types " +
+		"static-backend-health-checks max-instance-failover-reroute-attempts") {
+		flags[name] = true // flags of uv and of production-stack's router
+	}
 	for _, cmd := range allSubcommands(newRootCommand()) {
 		commands[cmd.Name()] = true
 		cmd.InitDefaultHelpFlag()
@@ -68,6 +72,9 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		// Metric names that the code builds from parts appear whole in the generated reference, or in tests.
 		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(
 			text, -1) {
+			if name == "kvctrl_lmcache" { // the engine plugin's Python module
+				continue
+			}
 			name = strings.TrimSuffix(name, "_bucket")
 			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
 				!strings.Contains(string(metricList), "`"+name+"`") {
