@@ -68,7 +68,7 @@ func (e *Executor) checkEmptyEngines(ctx context.Context, known map[process]bool
 // checkCache records the result of a worker's health check, and reports whether its cache has started.
 func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo) bool {
 	code, message := e.healthOf(ctx, w, "CacheCheck")
-	if code == CodeNotAnswering || code == CodeNotReached || code == CodeNotAsked {
+	if !isResponse(code) {
 		return false
 	}
 	// Releases without health checks respond with an error too, but one that names the message.

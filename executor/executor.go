@@ -25,6 +25,7 @@ type Executor struct {
 	opts         Options
 	commands     *lifecycle.Runner
 	queues       workerQueues
+	stalled      stalledPartners
 	reservations reservations
 	stats        *counters
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.

@@ -20,6 +20,11 @@ const (
 	maxHealthDeadline = 10 * time.Second
 )
 
+// isResponse reports whether a health check's code comes from a response of the worker.
+func isResponse(code int64) bool {
+	return code != CodeNotAnswering && code != CodeNotReached && code != CodeNotAsked
+}
+
 // WorkerHealth is the result of a worker's own check: 0 for healthy, -1 for unhealthy, or
 // one of the codes above.
 type WorkerHealth struct {

@@ -14,12 +14,7 @@ import (
 // otherwise the reason. The move must then not be sent: the source would wait for its partner forever, on the loop that
 // sends its heartbeats and events, and stay silent until its engine restarts. The probe does not depend on whether the
 // registry suspects the partner.
-//
-// A move within one instance needs no partner.
 func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) string {
-	if c.Kind != registry.CommandMove || c.Source.Instance == c.Dest.Instance {
-		return ""
-	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	faults := mapConcurrently(tasks, func(t task) string {

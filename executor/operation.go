@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
@@ -41,11 +42,12 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	op.execution = execution
 	e, c, termCtx := op.executor, op.command, execution.Context()
 	defer op.releaseWorkers()
-	if err := op.acquireWorkers(termCtx); err != nil {
+	fault, err := op.acquireWithPartners(termCtx)
+	if err != nil {
 		return f, err
 	}
-	if gone := e.checkPartners(termCtx, c, op.tasks); gone != "" {
-		return failure(CauseUnreachable, gone), nil
+	if fault != "" {
+		return failure(CauseUnreachable, fault), nil
 	}
 	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
@@ -66,7 +68,9 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	}
 	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, proof), c.Deadline)
 	defer cancel()
+	began := time.Now()
 	f = op.run(ctx)
+	op.recordStall(f, time.Since(began))
 	if err := op.recordEffects(); err != nil && termCtx.Err() == nil {
 		e.opts.Logger.Warn("cannot record the side effects of a command", "event_id", c.EventID, "error", err)
 	}
