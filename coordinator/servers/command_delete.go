@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -11,6 +12,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
+
+// writerTimeout is the time per request that a delete allows the server that wrote a shared copy. It is short, because
+// that server is not the command's target, and may hang.
+const writerTimeout = 5 * time.Second
 
 // Removed is the result of a delete command.
 type Removed struct {
@@ -55,7 +60,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 		return len(protected) > 0 && protected[key.Name()]
 	}
-	send := func(server directory.Server, d Deletion) (Deleted, error) {
+	send := func(ctx context.Context, server directory.Server, d Deletion) (Deleted, error) {
 		if len(d.Keys) == 0 {
 			return Deleted{}, nil
 		}
@@ -75,7 +80,10 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 			continue
 		}
 		adapter := writer.Parameter(c.opts.Directory)
-		if _, err := send(other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
+		writerCtx, cancel := context.WithTimeout(ctx, time.Duration(1+len(keys)/MaxDelete)*writerTimeout)
+		_, err := send(writerCtx, other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter})
+		cancel()
+		if err != nil {
 			c.opts.Logger.Warn("cannot delete chunks from shared L2 storage through the MP server that wrote them; "+
 				"that server may still consider the chunks stored",
 				"server", writer.Server, "backend", writer.Backend, "keys", len(keys), "error", err)
@@ -92,7 +100,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 	}
 	var total Deleted
 	for _, deletion := range deletions {
-		result, err := send(server, deletion)
+		result, err := send(ctx, server, deletion)
 		total.Deleted += result.Deleted
 		total.Skipped += result.Skipped
 		if err != nil {

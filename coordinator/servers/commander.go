@@ -84,6 +84,8 @@ type Commander struct {
 	commands *lifecycle.Runner
 	// jobs runs the replicated moves, drains and warm-ups (format level 4 and later).
 	jobs *jobRunner
+	// moveShares bounds the running moves of each server.
+	moveShares moveShares
 	// level3 runs moves, drains and warm-ups while the cluster is below format level 4.
 	level3 *level3Jobs
 	// evicted counts the L2 copies in eviction requests that succeeded (confirmed) and that failed (failed).

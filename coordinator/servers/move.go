@@ -191,6 +191,11 @@ func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 // submitMove commits a move job to the log. A prompt that is too long for one entry is appended in further entries.
 // If an earlier call committed only part of the prompt, this call appends the remainder.
 func (c *Commander) submitMove(ctx context.Context, job directory.Job) error {
+	submitted, err := c.moveShares.admit(c.opts.Directory, &job)
+	if err != nil {
+		return err
+	}
+	defer submitted()
 	tokens, hashes := job.Move.Prompt.Tokens, job.Move.Prompt.Hashes
 	partAt := func(tokenOffset, hashOffset int) directory.PromptPart {
 		return directory.PromptPart{

@@ -22,6 +22,8 @@ const (
 	cleanupTTL = 10 * time.Minute
 	// maxCleanupQueue limits the prefetches that wait for their cleanup. Further prefetches are dropped.
 	maxCleanupQueue = 4096
+	// maxCleanupsPerServer is one server's share of the queue.
+	maxCleanupsPerServer = maxCleanupQueue / 4
 	// maxCleanupPolls limits the status requests that the prefetchCleaner has in flight.
 	maxCleanupPolls = 8
 	// maxCleanupPollsPerRound limits the request rate if many prefetches hang.
@@ -63,11 +65,17 @@ func (c *prefetchCleaner) add(serverID, requestID string) {
 	c.enqueue(unpolledPrefetch{serverID: serverID, requestID: requestID, expires: time.Now().Add(cleanupTTL)})
 }
 
-// enqueue appends a prefetch to the queue, or drops it if the queue already holds maxCleanupQueue entries.
+// enqueue appends a prefetch to the queue, or drops it if the queue or its server's share is full.
 func (c *prefetchCleaner) enqueue(prefetch unpolledPrefetch) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.queue) < maxCleanupQueue {
+	ofServer := 0
+	for _, queued := range c.queue {
+		if queued.serverID == prefetch.serverID {
+			ofServer++
+		}
+	}
+	if len(c.queue) < maxCleanupQueue && ofServer < maxCleanupsPerServer {
 		c.queue = append(c.queue, prefetch)
 	}
 }
@@ -85,12 +93,17 @@ func (c *prefetchCleaner) dequeue() []unpolledPrefetch {
 // for each, at most maxCleanupPolls at a time. It runs until ctx ends.
 func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
 	for backoff.Sleep(ctx, cleanupInterval) {
+		var hung sync.Map // IDs of the servers whose remaining polls wait for a later round
 		var polls errgroup.Group
 		polls.SetLimit(maxCleanupPolls)
 		for _, prefetch := range c.dequeue() {
 			polls.Go(func() error {
 				defer panics.Recover(ctx)
-				c.poll(ctx, prefetch)
+				if _, skip := hung.Load(prefetch.serverID); skip {
+					c.enqueue(prefetch)
+				} else if timedOut := c.poll(ctx, prefetch); timedOut {
+					hung.Store(prefetch.serverID, true)
+				}
 				return nil
 			})
 		}
@@ -102,14 +115,15 @@ func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
 // poll requests the status of one prefetch, which makes the server discard the record of a completed prefetch. It
 // queues the prefetch again if it has not ended or the request fails. It drops the prefetch without a request if the
 // server is no longer registered or cleanupTTL has passed.
-func (c *prefetchCleaner) poll(ctx context.Context, prefetch unpolledPrefetch) {
+func (c *prefetchCleaner) poll(ctx context.Context, prefetch unpolledPrefetch) (timedOut bool) {
 	server, registered := c.servers.Server(prefetch.serverID)
 	if !registered || time.Now().After(prefetch.expires) {
-		return
+		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, cleanupPollTimeout)
 	defer cancel()
 	if _, ended := client.Poll(ctx, c.client, server, prefetch.requestID); !ended {
 		c.enqueue(prefetch)
 	}
+	return ctx.Err() != nil
 }

@@ -1,0 +1,101 @@
+package servers
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// hangServer makes all requests to a server hang, and returns the number of requests to the others.
+func (f *jobFleet) hangServer(hung string) *atomic.Int64 {
+	others := new(atomic.Int64)
+	f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+		if server == hung {
+			return hang(server, r)
+		}
+		others.Add(1)
+		return nil, nil
+	})
+	return others
+}
+
+func TestHungServer_LeavesRoomForOthers(t *testing.T) {
+	for name, send := range map[string]func(*jobFleet, Move) error{
+		"moves": func(f *jobFleet, m Move) error { return f.Move(f.t.Context(), m) },
+		"prefetches": func(f *jobFleet, m Move) error {
+			r := Request{EventID: m.EventID, Kind: registry.CommandPrefetch, Server: m.To, Prompt: m.Prompt}
+			return second(f.Prefetch(f.t.Context(), r))
+		},
+		"deletes": func(f *jobFleet, m Move) error {
+			r := Request{EventID: m.EventID, Kind: registry.CommandDelete, Server: m.To, Prompt: m.Prompt, Tier: "l1"}
+			return second(f.Delete(f.t.Context(), r, m.Keys, 1, 0))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFleet(t, 3, nil, func(f *jobFleet) {
+				f.Store(0, 1, 1)
+				toHung := f.newMove("", 0, 1, testPrompt(1))
+				f.hangServer(toHung.To)
+				results := make(chan error, 1000)
+				for i := range cap(results) {
+					m := toHung
+					m.EventID = fmt.Sprint(i)
+					go func() { results <- send(f, m) }()
+				}
+				synctest.Wait()
+				began := time.Now()
+				if err := <-results; !errors.Is(err, lifecycle.ErrBusy) || !strings.Contains(err.Error(), toHung.To) {
+					t.Errorf("hung server: got %v, want ErrBusy with its name", err)
+				}
+				err := send(f, f.newMove("healthy", 0, 2, testPrompt(1)))
+				if took := time.Since(began); err != nil || took > time.Second {
+					t.Errorf("healthy server: got %v after %v, want success within a second", err, took)
+				}
+			})
+		})
+	}
+}
+
+func TestHungServer_DoesNotStopTheCleanupOfPrefetches(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		m := f.newMove("", 0, 1, testPrompt(1))
+		hung, healthy := m.From, m.To
+		polls := f.hangServer(hung)
+		for i := range maxCleanupQueue {
+			f.cleaner.add(hung, fmt.Sprint(i))
+		}
+		f.cleaner.add(healthy, "r")
+		time.Sleep(time.Minute)
+		if got := polls.Load(); got != 1 {
+			t.Errorf("got %d polls of the healthy server, want 1", got)
+		}
+	})
+}
+
+func TestHungWriter_DelaysADeleteBriefly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, Eviction{}, "healthy", "hung")
+		f.store(chunks.Holder{Instance: "healthy", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "01")
+		f.store(chunks.Holder{Instance: "hung", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "02")
+		f.servers["hung"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
+			<-r.Context().Done()
+			return true
+		}
+		defer f.lead()()
+		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
+		began := time.Now()
+		got, err := f.Delete(t.Context(), r, []chunks.Key{{Hash: []byte("02"), Model: "m", Rank: 1<<24 | 1<<8}}, 1, 0)
+		if took := time.Since(began); err != nil || got.Deleted != 1 || took != writerTimeout {
+			t.Errorf("got %+v, %v after %v, want 1 deleted key after %v", got, err, took, writerTimeout)
+		}
+	})
+}
