@@ -345,12 +345,13 @@ func (w *rareWorker) leaveSyncOpen() {
 // failMove runs a move whose destination never reports the chunks. It takes 10 s to fail.
 func (w *rareWorker) failMove() {
 	w.t.Helper()
+	w.c.startScriptedWorker("taker", tokenSequence(700_000, 256), nil)
 	w.c.startScriptedWorker("mover", releasedPrompt, map[string]simworker.Scripted{
 		"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}},
 	})
 	w.c.mustPost(w.c.replicas[1], http.StatusBadGateway, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
-			"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
+			"new_position": []string{"taker", rareLocation}, "tokens": releasedPrompt[:256]})
 }
 
 // startScriptedWorker starts a worker that holds a prompt, and waits until lookups find it.
@@ -358,7 +359,7 @@ func (c *Cluster) startScriptedWorker(instance string, prompt []int64, script ma
 	c.t.Helper()
 	at := c.replicas[0]
 	worker, err := simworker.New(simworker.Options{
-		Instance: instance, Pull: at.PullAddr(), Reply: at.ReplyAddr(), Script: script,
+		Instance: instance, Pull: at.PullAddr(), Reply: at.ReplyAddr(), Script: script, Peers: &simworker.Peers{},
 	})
 	if err == nil {
 		err = worker.Start(c.t.Context())
