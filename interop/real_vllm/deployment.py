@@ -48,14 +48,15 @@ class DeploymentTest:
         self._machines.reset()
         for number in recipe.REPLICAS:
             self._machines.boot(number)
-        shared = (*_python_directories(self._installation.bin_dir), self._model.path, CPU_PLUGINS, *self._installation.paths)
+        shared = (*_python_directories(self._installation.bin_dir), self._model.path, CPU_PLUGINS,
+                  self._installation.cache_dir, *self._installation.paths)
         for number in recipe.ENGINES:
             self._machines.boot(number, shared)
         for block in recipe.cluster():
             self._machines.follow(block)
 
     def _start_engines(self) -> None:
-        variables = ENVIRONMENT | {"UCX_NET_DEVICES": "eth0", "VLLM_TARGET_DEVICE": "cpu",
+        variables = ENVIRONMENT | {"UCX_NET_DEVICES": "eth0", "VLLM_TARGET_DEVICE": "cpu", "VLLM_CACHE_ROOT": self._installation.cache_dir,
                                    "PYTHONPATH": os.pathsep.join([CPU_PLUGINS, *self._installation.paths])}
         del variables["VLLM_ENABLE_V1_MULTIPROCESSING"]  # Here, the scheduler and the worker are separate processes, as usual.
         engines = {}

@@ -40,6 +40,7 @@ class Recipe:
         })
         text += self._page.block("enable_p2p:", {"8200": str(ports.take()), "8201": str(ports.take())})
         text += f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
+        text += "extra_config: {p2p_socket_recv_timeout_ms: 100000}\n"  # On a busy machine, a held transfer can exceed 30 s.
         if disk:
             text += "local_disk: disk\nmax_local_disk_size: 1\n"
         return text

@@ -31,6 +31,7 @@ class Installation:
     versions: dict[str, str]  # by package
     paths: list[str]  # for PYTHONPATH
     plugin_path: str  # where kvctrl-lmcache is installed, so that engines can also run without it
+    cache_dir: str  # saves vLLM from inspecting the model in a subprocess at every start
     user_supplied: bool
     gpu: bool
     full_model: str
@@ -56,13 +57,15 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
     plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair}")
     run("install kvctrl-lmcache", os.path.join(bin_dir, "python3"), "-m", "pip", "install", "--target", plugin_path,
         os.path.join(ROOT, "clients", "lmcache-plugin"))
+    cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
+    os.makedirs(cache_dir, exist_ok=True)
 
     full_model = run_setup(bin_dir, f"download {model.NAME} (260 MB)", "download", model.NAME)
     truncated_model = os.path.join(HOME, f"{os.path.basename(model.NAME)}-{model.TRUNCATED_LAYERS}-layers")
     if not os.path.isdir(truncated_model):
         run_setup(bin_dir, "truncate the model", "truncate", full_model, truncated_model, str(model.TRUNCATED_LAYERS))
     return Installation(
-        kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path,
+        kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
         user_supplied=bool(vllm), gpu=bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu"),
         full_model=full_model, truncated_model=truncated_model)
 

@@ -32,6 +32,7 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "TORCHDYNAMO_DISABLE": "1",
+    "HUMMING_DISABLE_PARALLEL_BUILD": "1",
 }
 
 
@@ -40,7 +41,7 @@ class Launcher:
 
     def __init__(self, installation: Installation, run_dir: str, with_plugin: bool = False) -> None:
         self.installation, self.run_dir, self.with_plugin = installation, os.path.realpath(run_dir), with_plugin
-        self.env = inherited_environment() | ENVIRONMENT
+        self.env = inherited_environment() | ENVIRONMENT | {"VLLM_CACHE_ROOT": installation.cache_dir}
         paths = [*installation.paths, installation.plugin_path if with_plugin else None, self.env.get("PYTHONPATH")]
         if not installation.gpu:
             self.env["VLLM_TARGET_DEVICE"] = "cpu"
