@@ -30,6 +30,12 @@ class PluginEngine(Engine):
     def request(self, prompt: Prompt) -> dict[str, int]:
         return self.admit(prompt)()
 
+    def read_from(self, peer: Engine, prompt: Prompt) -> Any:
+        return self._post(f"/interop/read_from?start={prompt[0]}&end={prompt[1]}&peer=127.0.0.1:{peer.p2p_port}")
+
+    def age_reservations(self) -> None:
+        self._post("/interop/age_reservations")
+
     def room(self) -> Any:
         """Returns the number of usable pages, or the details if the disk has lost space."""
         room = self._post("/interop/room")

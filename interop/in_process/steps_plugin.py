@@ -28,12 +28,13 @@ def fails_with(text: str, response: Any) -> Any:
     return (isinstance(response, dict) and text in str(response.get("detail"))) or response
 
 
-@step("start", "inst0 and inst1 start with the plugin, and inst2 without", whole_caches())
+@step("start", "inst0 and inst1 start with the plugin, and inst2 without", whole_caches(detected=["inst0", "inst1"]))
 def _(f: PluginFixture) -> Any:
     f.start()
     f.new_prompt(f.first, 1)
     f.first.load_compression()
-    return f.with_room()
+    _, fleet = f.controller.endpoint.request("GET", "/instances")
+    return f.with_room(detected=sorted(i["instance_id"] for i in fleet["instances"] if i["workers"][0].get("plugin")))
 
 
 @step("compress", "compress a prompt that a request waits for; decompress, move and evict it",
@@ -49,14 +50,15 @@ def _(f: PluginFixture) -> Any:
 
 
 @step("compress-overlap", "compress a pinned prefix and then its prompt; store the prefix again; decompress and move",
-      whole_caches(compressed=[1, 2], stored=exact(1), decompressed=2, moved=2, loaded={"exact": 1, "lossy": 1}))
+      whole_caches(compressed=[1, 2], stored=exact(1), read_by_peer=1, decompressed=2, moved=2, loaded={"exact": 1, "lossy": 1}))
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.first, 2)
     prefix = (prompt[0], prompt[0] + CHUNK)
     f.command("/pin", f.first, prefix)
     compressed = [f.command("/compress", f.first, tokens) for tokens in (prefix, prompt)]
     f.first.store(*prefix)
-    return f.with_room(compressed=compressed, stored=f.first.request(prompt), decompressed=f.command("/decompress", f.first, prompt),
+    return f.with_room(compressed=compressed, stored=f.first.request(prompt), read_by_peer=f.second.read_from(f.first, prompt),
+                       decompressed=f.command("/decompress", f.first, prompt),
                        moved=f.send(f.first, f.second, prompt), loaded=f.second.request(prompt))
 
 
@@ -106,6 +108,17 @@ def _(f: PluginFixture) -> Any:
         f.refill(f.first)
         waiting.append(finish())
     return f.with_room(moved=moved, new=new, waiting=waiting)
+
+
+@step("aborted", "move a prompt whose request never finishes; serve another five minutes later", whole_caches(reserved=4))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    f.first.admit(prompt)
+    f.send(f.first, f.second, prompt)
+    reserved = CACHE_CHUNKS - f.first.room()
+    f.first.age_reservations()
+    f.first.request(prompt)
+    return f.with_room(reserved=reserved)
 
 
 @step("waiting-disk", "move a prompt from disk while a request waits for half of it", whole_caches(moved=4, waiting=exact(2), left=exact(2)))

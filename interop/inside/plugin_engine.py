@@ -58,6 +58,32 @@ def load(request: Request, start: int, end: int, id: str) -> list[str]:
     return verdicts
 
 
+@cache_api.router.post("/interop/read_from")
+def read_from(request: Request, start: int, end: int, peer: str) -> int:
+    """Counts the chunks that a peer delivers, whether or not the controller would offer it."""
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    p2p = engine.storage_manager.storage_backends["P2PBackend"]
+    _, ends, keys = zip(*engine.token_database.process_tokens(list(range(start, end))))
+
+    async def read() -> Any:
+        await p2p._ensure_peer_connection(peer)
+        p2p.lookup_id_to_peer_mapping["interop"] = (peer, "LocalCPUBackend")
+        return await p2p.batched_get_non_blocking("interop", list(keys), {"cum_chunk_lengths": [0, *ends]})
+
+    chunks = asyncio.run_coroutine_threadsafe(read(), p2p.loop).result(60)
+    for chunk in chunks:
+        chunk.unpin()
+        chunk.ref_count_down()
+    return len(chunks)
+
+
+@cache_api.router.post("/interop/age_reservations")
+def age_reservations() -> None:
+    from kvctrl_lmcache import _requests
+    for reservation in _requests._reservations.values():
+        reservation.expires -= _requests.RESERVATION_SECONDS
+
+
 @cache_api.router.post("/interop/room")
 def room(request: Request) -> dict[str, int]:
     """Counts the pages that are free or evictable, and the bytes that the disk counts as used but no chunk takes."""
