@@ -1,11 +1,10 @@
 package executor
 
 import (
-	"crypto/sha256"
-	"encoding/binary"
 	"slices"
 	"sort"
 
+	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -134,24 +133,11 @@ func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKi
 	})
 }
 
-// headTokens is the smallest chunk size in LMCache's examples. Prompts that differ within it share no chunk.
-const headTokens = 8
-
 // head returns the registry.Mark.Head of the command's prompt.
-func (c *Command) head() uint64 { return hashTokens(c.tokens()[:min(headTokens, len(c.tokens()))]) }
+func (c *Command) head() uint64 { return prompthash.Head(c.tokens()) }
 
 // promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
-func (c *Command) promptKey() registry.Key { return registry.Key(hashTokens(c.tokens())) }
-
-// hashTokens must not change, because its results are stored.
-func hashTokens(tokens []lmcache.Token) uint64 {
-	var buf []byte
-	for _, t := range tokens {
-		buf = t.Append(buf)
-	}
-	sum := sha256.Sum256(buf)
-	return binary.LittleEndian.Uint64(sum[:])
-}
+func (c *Command) promptKey() registry.Key { return registry.Key(prompthash.Sum(c.tokens())) }
 
 // without returns the keys that are not in except.
 func without(keys, except []registry.Key) []registry.Key {

@@ -122,6 +122,11 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys[0])
 		}, want: []string{"hit", "prefix_only"}, words: `instance "a" does not hold chunk 2 of 2 (tokens 256 to 511)`},
+		{name: "compressed_prompts", fleet: func(r *rig, keys []lmcache.Key) {
+			r.register("a", 1)
+			r.admit("a", 1, cpu, keys...)
+			r.markPrompt("a", registry.MarkCompressed, prompt, registry.EvictionsPerCompression)
+		}, want: []string{"hit", "compressed_prompts"}, words: `compressed on "a"`},
 		{name: "worker_suspect", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -65,7 +66,8 @@ func (c *candidate) search(reg *registry.Registry, p Prompt) (first registry.Key
 	}
 	hits = search.Hits()
 	reg.FlagCompressed(hits, func() ([]registry.Key, uint64) {
-		return c.keysOf(p.Tokens).keys, Head(lmcache.TokensOf(p.Tokens[:min(headTokens, len(p.Tokens))]...))
+		head := lmcache.TokensOf(p.Tokens[:min(prompthash.HeadTokens, len(p.Tokens))]...)
+		return c.keysOf(p.Tokens).keys, prompthash.Head(head)
 	})
 	return first, hits
 }
