@@ -41,7 +41,7 @@ func TestPage_Engines(t *testing.T) {
 	p.Await(`texts("tbody tr").filter(row => /^<b>sim.* healthy 2 [\d,]+ CPU/.test(row)).length === 4`)
 	checkLayout(p)
 	p.Click("tbody a", name+"1")
-	awaitRow(p, "^worker 1 .* alive")
+	awaitRow(p, "^worker 1 .* alive .* ago .* ago")
 	checkLayout(p)
 	p.Click("button", "Check health")
 	confirmAction(p, "worker 0: healthy and worker 1: healthy")
@@ -60,11 +60,12 @@ func TestPage_Engines(t *testing.T) {
 	awaitText(p, ".description", "Protects this prompt's chunks in LocalCPUBackend on "+name+"0 from eviction")
 	confirmAction(p, name+"0, workers 0 and 1: done, 1,024 tokens")
 	visit(p, "operations")
-	awaitRow(p, "^pin "+name+"0 LocalCPUBackend done .*0, workers 0 and 1: done, 1,024 tokens")
+	awaitRow(p, "^pin "+name+"0 CPU done .*0, workers 0 and 1: done, 1,024 tokens")
 
 	// The charts include the lookups of another replica. 1,024 of the tokens are cached.
 	visit(p, "")
 	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), jsonMap{"tokens": tokenRange(0, 2048)})
+	checkPromptActions(t, p, all[1], name)
 
 	proxy := startProxy(t, all[0], "")
 	proxied := b.Open(proxy.URL+"/#/cluster", 390, 844)
@@ -85,6 +86,33 @@ func TestPage_Engines(t *testing.T) {
 	proxy.use(all[1])
 	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + browser.Quote(proxy.URL) + `)`)
 	checkManyEngines(proxied, proxy)
+}
+
+// checkPromptActions runs actions from the lookup of a prompt that the first of the engines with this name holds.
+func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) {
+	visit(p, "lookup")
+	chooseAction(p, name+"0", "Move to another engine")
+	confirmAction(p, "Moved 1,024 tokens")
+	awaitRow(p, name+"1 CPU 1,024")
+	p.Expect(`$$("tbody tr").length`, "1")
+
+	send(t, "POST", r.URL("/move"), jsonMap{
+		"old_position": []string{name + "1", "local_cpu"}, "new_position": []string{name + "2", "local_cpu"},
+		"tokens": tokenRange(0, 1024),
+	})
+	chooseAction(p, name+"1", "Pin")
+	confirmAction(p, "Nothing was pinned. did nothing")
+
+	chooseAction(p, name+"2", "Compress")
+	p.Await(`$("dialog button.danger") && text(".description").includes("crashes")`)
+	confirmAction(p, "Compressed 1,024 tokens")
+	awaitRow(p, name+"2 compressed")
+
+	// Engines with the plugin pay no lasting cost, and only those with the same ranks are destinations.
+	actions := call("actions/engine.js", `enginePromptActions([], {instance_id: "a"}, [1, 1, 2].map((ranks, i) =>
+		({instance_id: "abc"[i], workers: Array(ranks).fill({plugin: true})})))`)
+	p.Expect(actions+`.then(all => all.slice(1).some(a => /crash|restart/.test(a.describe({to: "b"}))))`, "false")
+	p.Expect(actions+`.then(all => all[1].fields[0].options.join())`, "b")
 }
 
 // checkManyEngines lists 3,000 engines, of which the last has a problem with one worker.

@@ -37,7 +37,7 @@ func startDemo(t *testing.T) (servers, engines string) {
 	})
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		if urls := regexp.MustCompile(`http://[\d.:]+`).FindAllString(lines.Text(), -1); len(urls) == 2 {
-			return urls[0], urls[1]
+			return urls[1], urls[0]
 		}
 	}
 	t.Fatal("the demo printed no address")
@@ -52,6 +52,13 @@ func TestPage_Screenshots(t *testing.T) {
 	servers, engines := startDemo(t)
 	time.Sleep(*shotsLoad / 2) // The charts fill in real time.
 	send(t, "POST", servers+"/instances/mp-1/drain", jsonMap{})
+	prompt := tokenRange(0, 1024)
+	send(t, "POST", engines+"/clear", jsonMap{"instance_id": "lmcache_instance_1", "location": "local_cpu"})
+	send(t, "POST", engines+"/move", jsonMap{
+		"old_position": []string{"sim-0", "local_cpu"}, "new_position": []string{"sim-1", "local_cpu"},
+		"tokens": prompt, "should_copy": true,
+	})
+	send(t, "POST", engines+"/pin", jsonMap{"instance_id": "sim-1", "location": "local_cpu", "tokens": prompt})
 	time.Sleep(*shotsLoad / 2)
 	b := browser.Start(t)
 	save := func(p *browser.Page, name string) {
@@ -62,6 +69,8 @@ func TestPage_Screenshots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
+	save(b.Open(engines, 1440, 660), "page-controller.png")
 
 	p := b.Open(servers, 1440, 880)
 	save(p, "page.png")

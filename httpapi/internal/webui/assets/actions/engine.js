@@ -1,7 +1,15 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation} from "../lib/engines.js";
+import {chunksByLocation, cpuLocation, hasPlugin} from "../lib/engines.js";
 import {list, plural} from "../lib/format.js";
+import {compareText} from "../lib/rows.js";
+
+// tokenResult returns the properties with which an action reports the tokens that it has affected.
+const tokenResult = pastTense => ({
+  didNothing: body => body.num_tokens === 0,
+  result: body => body.num_tokens ? `${pastTense} ${plural(body.num_tokens, "token")}.`
+    : `Nothing was ${pastTense.toLowerCase()}.`,
+});
 
 export function engineActions({instance_id: id, key_count: keys, workers}) {
   const chunks = chunksByLocation(workers);
@@ -15,10 +23,11 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   const clear = { // LMCache cannot clear any other location.
     name: "Clear CPU cache", confirm: "Clear", danger: true,
     describe: () => `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
-      + `(${plural(workers.length, "worker")}), except chunks that are pinned, in use or moved. `
+      + `(${plural(workers.length, "worker")}), except chunks that are `
+      + (hasPlugin({workers}) ? "pinned or in use. " : "pinned, in use or moved. ")
       + "Prompts that need the deleted chunks are recomputed or read from another tier.",
     request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
-    result: body => `Cleared ${plural(body.num_tokens, "token")}.`,
+    ...tokenResult("Cleared"),
   };
   const forget = {
     name: "Forget", confirm: "Forget", danger: true,
@@ -30,33 +39,43 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   return chunks.has(cpuLocation) ? [check, clear, forget] : [check, forget];
 }
 
-// enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, and the IDs of all engines.
-export function enginePromptActions(tokens, {instance_id: source, location}, engineIds) {
-  const targets = engineIds.filter(id => id !== source).map(id => [id]);
+// enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, and the engines of GET /instances.
+export function enginePromptActions(tokens, {instance_id: source, location}, engines) {
+  const byId = new Map(engines.map(engine => [engine.instance_id, engine]));
+  // A move sends the chunks of each rank to the same rank of the destination.
+  const ranksOf = id => byId.get(id)?.workers.length;
+  const targets = [...byId.keys()].filter(id => id !== source && ranksOf(id) === ranksOf(source))
+    .sort(compareText).map(id => [id]);
+  const isUnmodified = id => !hasPlugin(byId.get(id));
+  const memoryCost = ids => ids.length
+    ? ` Without the plugin kvctrl-lmcache, the chunks take memory on ${list(ids)} until a restart.` : "";
   const transfer = (verb, pastTense, keepsSource) => ({
     name: verb + " to another engine", confirm: verb,
     fields: [{name: "to", label: "Destination", options: targets}],
     describe: ({to}) => `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. `
-      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy. `
-      + `LMCache never evicts moved chunks, so they take memory on ${to} until it restarts.`,
+      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy.` + memoryCost([source, to].filter(isUnmodified)),
     request: ({to}) => ({
       path: "/move",
       body: {old_position: [source, location], new_position: [to, cpuLocation], tokens, should_copy: keepsSource},
     }),
-    result: body => `${pastTense} ${plural(body.num_tokens, "token")}.`,
+    ...tokenResult(pastTense),
   });
   const inPlace = (verb, pastTense, description, options) => ({
     name: verb, confirm: verb, describe: () => description,
     request: () => ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location, tokens, ...options}}),
-    result: body => `${pastTense} ${plural(body.num_tokens, "token")}.`,
+    ...tokenResult(pastTense),
   });
   const chunks = `this prompt's chunks in ${location} on ${source}`, cachegen = {method: "cachegen"};
   return [
     inPlace("Pin", "Pinned", `Protects ${chunks} from eviction. Since LMCache 0.5.7, a pin lasts until the engine `
       + "restarts. In earlier versions, it expires after the engine's pin_timeout_sec (default: 5 minutes)."),
     ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
-    inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy. `
-      + `Until you decompress them, a request with this prefix crashes ${source}.`, cachegen),
+    {
+      ...inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy. `
+        + "Until you decompress them, a request with this prefix "
+        + (isUnmodified(source) ? `crashes ${source}.` : "is a cache miss."), cachegen),
+      danger: isUnmodified(source),
+    },
     inPlace("Decompress", "Decompressed", `Decompresses ${chunks}.`, cachegen),
   ];
 }

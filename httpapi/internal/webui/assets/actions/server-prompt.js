@@ -48,6 +48,7 @@ export function serverPromptActions(tokenIds, holder, serverIds) {
     request: ({to, keep}) => ({
       path: "/cache/moves", body: {...prompt, source_instance_id: id, target_instance_id: to, keep_source: keep},
     }),
+    didNothing: body => !body.requested,
     result: body => body.requested ? `Started moving ${plural(body.requested, "chunk")}.`
       : "Nothing to move: the prompt is shorter than one chunk.",
   };
@@ -67,6 +68,7 @@ export function serverPromptActions(tokenIds, holder, serverIds) {
       + `on ${id}, ${force ? "including" : "except"} chunks that are pinned or in use. `
       + "Prompts that need the deleted chunks are recomputed.",
     request: ({tier, force}) => ({path: "/cache/delete", body: {...prompt, instance_id: id, tier, force}}),
+    didNothing: body => !body.affected,
     result: body => `Deleted ${plural(body.affected, "key")}.`
       + (body.skipped ? ` Skipped ${plural(body.skipped, "key")} (pinned or in use).` : ""),
   };

@@ -6,6 +6,8 @@
 //   describe(values)  returns the description of its effect
 //   request(values)   returns the request to send: {path, method, body}
 //   result(body)      returns the message for a successful response
+//   didNothing(body)  optional; reports whether a successful response means that nothing has changed
+//   after()           optional; is called when the action has ended, with any outcome
 
 import {useLayoutEffect, useRef, useState} from "preact/hooks";
 import {ApiError, get, request, sleep} from "../lib/api.js";
@@ -74,7 +76,8 @@ export function Dialog({title, actions}) {
     let response, result;
     try {
       response = await request(path, {method, body, timeoutMs: 60000});
-      result = {tone: "text-good", message: action.result(response.body)};
+      const tone = action.didNothing?.(response.body) ? "text-warn" : "text-good";
+      result = {tone, message: action.result(response.body)};
     } catch (error) {
       response = error;
       result = {tone: "text-bad", message: error instanceof ApiError ? error.message
@@ -85,6 +88,7 @@ export function Dialog({title, actions}) {
       setOutcome({...result, operation});
       return dialog.current?.open;
     });
+    action.after?.();
     refresh();
   };
 

@@ -2,6 +2,7 @@
 
 import {skipReasons} from "../generated/skip-reasons.js";
 import {el, joined} from "../lib/dom.js";
+import {tierName} from "../lib/engines.js";
 import {bytes, duration, isKnown, list, number, percent, plural, words} from "../lib/format.js";
 import {amount, errorOf, isCopyJob, reportOf, statusOf, toneOf, unitOf} from "../lib/operations.js";
 import {now} from "../lib/store.js";
@@ -29,7 +30,7 @@ export function operationTarget(operation) {
     if (!ids.length) return "L2"; // A round that has not begun has no servers yet.
     return ids.length === 1 ? instanceLink(operation, ids[0]) : plural(ids.length, "server");
   }
-  const place = p => joined([instanceLink(operation, p.instance_id), p.location && dim(p.location)], " ");
+  const place = p => joined([instanceLink(operation, p.instance_id), p.location && dim(tierName(p.location))], " ");
   return [place(operation.source), operation.destination && [" → ", place(operation.destination)]];
 }
 

@@ -13,3 +13,6 @@ export function chunksByLocation(workers) {
   }
   return new Map([...counts].sort());
 }
+
+// hasPlugin reports whether an engine runs kvctrl-lmcache, which repairs moves and compression.
+export const hasPlugin = engine => Boolean(engine?.workers.every(worker => worker.plugin));

@@ -27,15 +27,18 @@ export function errorOf(operation) {
 
 // statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
 // Releases up to 0.3.0 recorded both outcomes as "partial" if only a part was copied.
-// A successful purge is either verified or unverified.
+// A successful purge is either verified or unverified. A command that has affected nothing is not shown as done.
 export function statusOf(operation) {
   if (isCopyJob(operation) && operation.status === "partial") return errorOf(operation) ? "failed" : "done";
   const purge = operation.kind === "purge" && operation.status === "done" && (operation.purge ?? reportOf(operation));
   if (purge) return purge.verified ? "verified" : "unverified";
-  return operation.status;
+  const isCommand = unitOf(operation) === "token" || operation.kind === "delete";
+  return isCommand && operation.status === "done" && operation.num_tokens === 0 ? "did_nothing" : operation.status;
 }
 
-const tones = {done: "good", verified: "good", unverified: "warn", pending: "busy", running: "busy"};
+const tones = {
+  done: "good", verified: "good", unverified: "warn", did_nothing: "warn", pending: "busy", running: "busy",
+};
 export const toneOf = status => tones[status] ?? "bad";
 
 export const getOperation = (id, params) => getOptional("/events/" + encodeURIComponent(id), params);

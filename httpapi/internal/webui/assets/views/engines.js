@@ -36,6 +36,9 @@ const workerColumns = [
   {label: "Liveness", cell: w => badge(w.liveness === "alive" ? "good" : "bad", w.liveness)},
   {label: "Full sync", value: w => w.sync_state},
   {label: "Registered", cell: w => relativeTime(w.registration_time)},
+  // Until the first heartbeat, the API reports the time of the registration.
+  {label: "Last heartbeat",
+    cell: w => w.last_heartbeat_time > w.registration_time ? relativeTime(w.last_heartbeat_time) : dim("none")},
   {label: "Cached chunks", numeric: true, cell: w => cachedChunks([w])},
 ];
 
@@ -44,12 +47,13 @@ const engine = {
   render({data: found, problemsOf}) {
     if (!found) return el("section.card", emptyState("No such engine", "No engine with this ID is registered."));
     const id = found.instance_id, problems = problemsOf("engine", id);
+    const workers = [...found.workers].sort((a, b) => a.worker_id - b.worker_id);
     return [
       actionBar(`Engine ${id}`, engineActions(found), healthBadge(problems),
         link("Operations", "operations", null, {instance: id})),
       problemCard(problems),
       card("Workers", null,
-        simpleTable({label: "Workers", columns: workerColumns, rows: found.workers, keyOf: w => w.worker_id})),
+        simpleTable({label: "Workers", columns: workerColumns, rows: workers, keyOf: w => w.worker_id})),
     ];
   },
 };
@@ -57,13 +61,15 @@ const engine = {
 export const engines = {
   title: document.body.dataset.fleet, icon: "servers", detail: engine,
   load: () => get("/instances"),
-  render({data, problemsOf}) {
+  render({data, status, problemsOf}) {
     const rows = data.instances.map(e => ({...e, problems: problemsOf("engine", e.instance_id)}));
     return el(Table, {
       label: "Engines", noun: "engine", columns, rows, defaultSort: "-status", keyOf: e => e.instance_id,
       textOf: e => [e.instance_id, hostsOf(e), problemText(e)].join(" "), filters: [problemFilter(rows)],
       actions: e => actionsButton(`Engine ${e.instance_id}`, () => engineActions(e)),
-      empty: emptyState("No in-process engines are registered", "Start LMCache with this cluster as its controller."),
+      empty: emptyState("No in-process engines are registered", status?.engine_ports_closed
+        ? "This replica's ports for engines are closed. To open them, set in-process=true and restart the replicas."
+        : "Start LMCache with this cluster as its controller."),
     });
   },
 };

@@ -31,14 +31,15 @@ async function diagnoseOnEngines(ids) {
   const [{reasons, profiles}, {instances}] = await Promise.all([query("/diagnose", {tokens: ids}), get("/instances")]);
   return {reasons, holders: profiles.flatMap(profile => profile.instances).map(h => ({
     name: h.instance_id, view: "engines", tokens: h.tokens, detail: tierName(h.location),
-    warning: h.suspect ? "unresponsive" : h.lossy && "events lost",
-    actions: () => enginePromptActions(ids, h, sortedIds(instances)),
+    warning: h.compressed ? "compressed" : h.suspect ? "unresponsive" : h.lossy && "events lost",
+    actions: () => enginePromptActions(ids, h, instances),
   }))};
 }
 
 const diagnose = plane === "engines" ? diagnoseOnEngines : diagnoseOnServers;
 
-const results = ({length, holders, reasons, time}) => [
+// results shows a diagnosis. An action may change it, and therefore calls repeat.
+const results = ({ids: {length}, holders, reasons, time}, repeat) => [
   el(Table, {
     label: "Locations", noun: "location", defaultSort: "-tokens",
     rows: holders.map((holder, i) => ({...holder, key: `${holder.name} ${i}`})), keyOf: h => h.key,
@@ -50,7 +51,8 @@ const results = ({length, holders, reasons, time}) => [
       {id: "tokens", label: "Cached tokens", descending: true, value: h => h.tokens,
         cell: h => meter(h.tokens / length, `${number(h.tokens)} of ${number(length)}`)},
     ],
-    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`, h.actions),
+    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`,
+      () => h.actions().map(action => ({...action, after: repeat}))),
     empty: emptyState("Cache miss", "No prefix of this prompt is cached."),
   }),
   reasons.length > 0 && card("Diagnosis", el("span.dim", clock(time)), el("ul.problems", reasons.map(reason =>
@@ -66,18 +68,21 @@ function Lookup() {
   const set = changes => redraw(saved = {...saved, ...changes});
   const {text, asText, file, hasSpecialTokens, busy, error, result} = saved;
 
-  const onSubmit = async event => {
-    event.preventDefault();
+  const lookUp = async getIds => {
     if (saved.busy) return;
     set({busy: true, error: null});
     try {
-      const ids = saved.asText ? await tokenize(saved.text, saved.file, !saved.hasSpecialTokens)
-        : parseTokenIds(saved.text);
-      set({result: {...await diagnose(ids), length: ids.length, time: Date.now()}, busy: false});
+      const ids = await getIds();
+      set({result: {...await diagnose(ids), ids, time: Date.now()}, busy: false});
     } catch (failure) {
       set({error: failure.message, result: null, busy: false});
     }
   };
+  const onSubmit = event => {
+    event.preventDefault();
+    lookUp(() => saved.asText ? tokenize(saved.text, saved.file, !saved.hasSpecialTokens) : parseTokenIds(saved.text));
+  };
+  const repeat = () => saved.result && lookUp(() => saved.result.ids);
   const format = (label, value) => el("label.check",
     el("input", {type: "radio", name: "format", checked: asText === value, onChange: () => set({asText: value})}),
     label);
@@ -99,7 +104,7 @@ function Lookup() {
       el("div.inline", el("button.primary", "Look up"), el("span.dim", {role: "status"},
         busy ? "Looking up…" : result && `Found in ${plural(result.holders.length, "location")}.`))),
     error && banner("bad", "Lookup failed.", error),
-    result && results(result),
+    result && results(result, repeat),
   ];
 }
 

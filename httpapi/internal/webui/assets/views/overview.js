@@ -61,7 +61,8 @@ function clusterTile(status) {
 function engineTiles(status) {
   const predicted = recentPredictedHitRate();
   const problems = status.problems.filter(p => p.urgent && (p.kind === "engine" || p.kind === "worker")).length;
-  const fine = status.workers ? "no problems" : "none registered";
+  const fine = status.workers ? "no problems"
+    : status.engine_ports_closed ? "ports closed (in-process=false)" : "none registered";
   return [
     {label: "Predicted hit rate", value: rate(predicted),
       detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
