@@ -5,7 +5,7 @@
 # servers, in-process engines and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
 # addresses. On exit, it stops every process that it started and removes its temporary data directory.
 #
-# With SCRIPTED=1, as in `make demo`, it runs the suggested commands itself, and then exits.
+# With SCRIPTED=1, as in `make demo`, it runs a short failover demo, and then exits.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
@@ -90,8 +90,8 @@ start_replicas() {
 		start "n$n" serve --config "$dir/demo.yaml" --node-id "n$n" --host "$1.$n" --peer-addr "$1.$n:$peer" \
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
 			--join "$urls" --bootstrap-expect 3
+		echo $! >"$dir/n$n.pid"
 	done
-	n3_pid=$!
 	until "$kvctrld" status --addr "$urls" >/dev/null 2>&1; do
 		if ! all_running; then
 			if grep -q 'address already in use' "$dir"/*.log; then return 1; fi
@@ -115,8 +115,7 @@ if ! start_replicas "$net" 0; then
 	fi
 fi
 
-# The failover demo kills the leader. Making n3 the leader keeps the web UI on n1 available. A real fleet
-# connects through a load balancer that skips a dead replica; the simulated fleet connects to n1 and n2.
+# The failover demo kills the leader. Making n3 the leader keeps the web UI on n1 available.
 n3_leads() {
 	"$kvctrld" transfer n3 --addr "$urls" || true
 	"$kvctrld" status --strict --addr "$urls" | grep -q '^n3  *leader '
@@ -124,9 +123,10 @@ n3_leads() {
 wait_for "n3 to become the leader" n3_leads
 
 echo "Starting simulated MP servers, in-process engines and their routers"
-start servers simulate --prompt 0..1023 --coordinator "http://$net.1:$mp,http://$net.2:$mp" \
+start servers simulate --prompt 0..1023 --coordinator "$mp_urls" \
 	--routing cache-aware --lookup-url "$mp_urls"
-start engines simulate --prompt 0..1023 --pull "$net.1:$pull,$net.2:$pull" --reply "$net.1:$reply,$net.2:$reply" \
+start engines simulate --prompt 0..1023 \
+	--pull "$net.1:$pull,$net.2:$pull,$net.3:$pull" --reply "$net.1:$reply,$net.2:$reply,$net.3:$reply" \
 	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
@@ -141,8 +141,8 @@ wait_for "the first hit rate" measured
 
 commands="  export KVCTRL_ADDR=$urls
   $kvctrld lookup --tokens 0..1023
-  kill -9 $n3_pid
-  $kvctrld pin sim-0 --tokens 0..1023
+  kill -9 $(cat "$dir/n3.pid")
+  $kvctrld move sim-0 sim-1 --tokens 0..1023
   $kvctrld status"
 if [ "${SCRIPTED:-}" = 1 ]; then
 	PS4='$ ' sh -exc "$commands"
@@ -150,25 +150,24 @@ if [ "${SCRIPTED:-}" = 1 ]; then
 fi
 
 if [ "$rest" = 9000 ]; then
-	readme_files="bin/n3.pid bin/demo.yaml"
+	readme_files="bin/n1.pid bin/n2.pid bin/n3.pid bin/demo.yaml"
 	mkdir -p bin
-	echo "$n3_pid" >bin/n3.pid
-	cp "$dir/demo.yaml" bin/
+	cp "$dir"/n?.pid "$dir/demo.yaml" bin/
 	advice="Follow the README's quick start in another terminal."
 else
 	advice="WARNING: do not run the README's commands. Another program uses their ports, and could receive them,
-including /clear. To follow the README, stop that program and start this demo again."
+including /clear. To follow the README, stop that program and start this demo again.
+
+These commands look up a prompt, kill the leader (n3), and show that the cluster keeps working:
+
+$commands"
 fi
 
 cat <<TEXT
 
-Web UI: http://$net.1:$mp (in-process engines: http://$net.1:$rest)
+Web UI: http://$net.1:$rest (MP servers: http://$net.1:$mp)
 
 $advice
-
-These commands look up a prompt, kill the leader (n3), and show that the cluster keeps working:
-
-$commands
 
 Press Ctrl-C to stop all processes and delete their data.
 TEXT

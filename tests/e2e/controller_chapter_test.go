@@ -52,6 +52,9 @@ func TestControllerChapter(t *testing.T) {
 	// The addresses end in 201 to 204, because TestQuickStart uses the same network.
 	hosts := fmt.Sprintf("127.%d.%d.20", 1+os.Getpid()%250, 1+os.Getpid()/250%250)
 	steps := parseChapterSteps(strings.ReplaceAll(string(page), "127.0.0.", hosts))
+	// sim-2 was connected to the replica that the page kills. A move succeeds only if its destination's events arrive.
+	steps = append(steps,
+		readmeStep{"kvctrld move sim-0 sim-2 --tokens 5000..5511 --addr $N4\n", []string{"moved 512…"}})
 	steps = append(steps, readmeStep{command: "until kvctrld status --strict --addr $N4; do sleep 1; done\n"})
 
 	const separator = "--- end of step ---"

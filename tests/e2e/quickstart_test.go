@@ -52,9 +52,21 @@ func (s readmeStep) checkOutput(got []byte) error {
 }
 
 // TestQuickStart starts what make run starts, runs the README's commands, and compares their output with the README's.
-// Only reads are repeated. Stopping make run leaves no process and no file behind.
+// The README kills n3, and promises that any other replica would do.
 func TestQuickStart(t *testing.T) {
 	t.Parallel()
+	for i, victim := range []string{"n3", "n1", "n2"} {
+		t.Run("kill "+victim, func(t *testing.T) {
+			t.Parallel()
+			// Others may be using 127.0.0.1.
+			runQuickStart(t, fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+i+os.Getpid()/250%250), victim)
+		})
+	}
+}
+
+// runQuickStart follows the README, but kills and replaces the replica victim. Only reads are repeated. Stopping make
+// run must leave no process and no file behind.
+func runQuickStart(t *testing.T, network, victim string) {
 	root, err := moduleRoot()
 	if err != nil {
 		t.Fatal(err)
@@ -63,9 +75,8 @@ func TestQuickStart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	network := fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250) // Others may be using 127.0.0.1.
-	steps := parseReadmeSteps(strings.ReplaceAll(string(readme), "127.0.0.", network+"."))
-	for _, want := range []string{"/lookup", "/clear", "kill -9", "leave", "--join", "drain"} {
+	steps := parseReadmeSteps(strings.NewReplacer("127.0.0.", network+".", "n3", victim).Replace(string(readme)))
+	for _, want := range []string{"/lookup", "/clear", "kill -9", "move", "leave", "--join", "drain"} {
 		if !slices.ContainsFunc(steps, func(s readmeStep) bool { return strings.Contains(s.command, want) }) {
 			t.Fatalf("got the steps %q, want one with %q", steps, want)
 		}
@@ -97,28 +108,28 @@ func TestQuickStart(t *testing.T) {
 	if err := run.Start(); err != nil {
 		t.Fatal(err)
 	}
-	var suggested []readmeStep // the kvctrld commands that make run prints
 	for lines := bufio.NewScanner(out); lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C"); {
 		t.Log(lines.Text())
 		if strings.HasPrefix(lines.Text(), "  bin/kvctrld ") {
-			suggested = append(suggested, readmeStep{command: lines.Text()})
+			t.Errorf("make run suggests %q, want only a reference to the README", lines.Text())
 		}
 	}
-	if len(suggested) == 0 {
-		t.Fatal("make run printed no commands")
-	}
 
+	exported := []string{fmt.Sprintf("KVCTRL_ADDR=http://%s.1:9000,http://%[1]s.1:9300", network)} // the default
 	shellTemp := testutil.MemoryDir(t)
 	shell := func(line string) *exec.Cmd {
 		cmd := command("sh", "-c", line)
-		cmd.Env = append(cmd.Env, "TMPDIR="+shellTemp, "no_proxy=*",
-			fmt.Sprintf("KVCTRL_ADDR=http://%s.1:9000,http://%[1]s.1:9300", network)) // the default, on this network
+		cmd.Env = slices.Concat(cmd.Env, []string{"TMPDIR=" + shellTemp, "no_proxy=*"}, exported)
 		return cmd
 	}
 	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well", "Served hit rate …%…recomputed …%"}}
 	drained := readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
 		[]string{"mp-… 1024 1024 …"}}
-	for _, step := range slices.Concat([]readmeStep{healthy}, suggested, steps, []readmeStep{drained, healthy}) {
+	for _, step := range slices.Concat([]readmeStep{healthy}, steps, []readmeStep{drained, healthy}) {
+		if variable, ok := strings.CutPrefix(step.command, "export "); ok {
+			exported = append(exported, variable)
+			continue
+		}
 		if line, ok := strings.CutSuffix(step.command, "&"); ok {
 			background := shell("exec " + line)
 			if err := background.Start(); err != nil {

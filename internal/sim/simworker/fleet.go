@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +25,8 @@ type FleetOptions struct {
 	Seed uint64
 	// Endpoints are distributed: worker i uses endpoint i mod len.
 	Endpoints []Endpoint
+	// Failover makes a worker switch to the next endpoint when its own fails, as it would behind a load balancer.
+	Failover bool
 	// Name is the prefix of the instance names; instance i is called Name followed by i.
 	// Default "sim-".
 	Name string
@@ -47,6 +50,9 @@ type Fleet struct {
 	zctx  *zmq.Context
 	peers Peers
 	work  *Workload
+
+	endpoints []Endpoint  // o.Endpoints, or the balancers in front of them
+	balancers []*balancer // with o.Failover
 
 	mu      sync.Mutex
 	workers []*Worker // rank r of instance i is at i*Ranks+r
@@ -87,7 +93,12 @@ func (f *Fleet) Start(ctx context.Context) error {
 	if err := zctx.SetMaxSockets(64 + socketsPerWorker*len(f.workers)); err != nil {
 		return errors.Join(fmt.Errorf("simulated fleet: %d workers: %w", len(f.workers), err), zctx.Term())
 	}
-	f.zctx = zctx
+	f.zctx, f.endpoints = zctx, slices.Clone(f.o.Endpoints)
+	if f.o.Failover {
+		if err := f.startBalancers(); err != nil {
+			return errors.Join(fmt.Errorf("simulated fleet: %w", err), f.Stop())
+		}
+	}
 	starting, startCtx := errgroup.WithContext(ctx)
 	starting.SetLimit(f.o.Parallel)
 	for i := range f.workers {
@@ -102,6 +113,33 @@ func (f *Fleet) Start(ctx context.Context) error {
 	return nil
 }
 
+// startBalancers replaces each address in f.endpoints with that of a balancer that prefers it.
+func (f *Fleet) startBalancers() error {
+	for i := range f.endpoints {
+		var pull, reply []string
+		for _, e := range slices.Concat(f.o.Endpoints[i:], f.o.Endpoints[:i]) {
+			pull, reply = append(pull, e.Pull), append(reply, e.Reply)
+		}
+		var err error
+		if f.endpoints[i].Pull, err = f.addBalancer(pull); err != nil {
+			return err
+		}
+		if f.endpoints[i].Reply, err = f.addBalancer(reply); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (f *Fleet) addBalancer(replicas []string) (addr string, err error) {
+	b, err := startBalancer(replicas)
+	if err != nil {
+		return "", err
+	}
+	f.balancers = append(f.balancers, b)
+	return b.listener.Addr().String(), nil
+}
+
 func (f *Fleet) startWorker(ctx context.Context, i int) error {
 	o := f.o.Worker
 	o.Instance = fmt.Sprintf("%s%d", f.o.Name, i/f.o.Ranks)
@@ -109,8 +147,11 @@ func (f *Fleet) startWorker(ctx context.Context, i int) error {
 		o.Instance = f.o.Idle
 	}
 	o.Rank = int64(i % f.o.Ranks)
-	e := f.o.Endpoints[i%len(f.o.Endpoints)]
+	e := f.endpoints[i%len(f.endpoints)]
 	o.Pull, o.Reply = e.Pull, e.Reply
+	if f.o.Failover { // A replica advertises its own heartbeat port, but also accepts heartbeats on its reply port.
+		o.heartbeatAddr = e.Reply
+	}
 	o.Seed, o.Peers, o.Context = f.o.Seed+uint64(i), &f.peers, f.zctx
 	w, err := New(o)
 	if err != nil {
@@ -136,6 +177,10 @@ func (f *Fleet) Stop() error {
 		err = errors.Join(err, f.zctx.Term())
 		f.zctx = nil
 	}
+	for _, b := range f.balancers {
+		b.stop()
+	}
+	f.balancers = nil
 	return err
 }
 

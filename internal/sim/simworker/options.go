@@ -23,6 +23,8 @@ type Options struct {
 	Rank     int64
 	// Pull and Reply are the controller's sockets, host:port.
 	Pull, Reply string
+	// heartbeatAddr, if set, replaces the address that the controller advertises for heartbeats.
+	heartbeatAddr string
 
 	// IP is the address that the worker registers and binds its command port to. Default
 	// 127.0.0.1.

@@ -1,6 +1,7 @@
 package simworker
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -173,7 +174,7 @@ func (w *Worker) register(ctx context.Context) error {
 	for _, pair := range ret.ExtraConfig {
 		if pair.Key == "heartbeat_url" {
 			w.mu.Lock()
-			w.heartbeatURL = pair.Value
+			w.heartbeatURL = cmp.Or(w.opts.heartbeatAddr, pair.Value)
 			w.mu.Unlock()
 		}
 	}

@@ -53,7 +53,8 @@ func newSimulate() *cobra.Command {
 		Short: "run simulated engines or MP servers, for trying kvctrl without GPUs",
 		Long: "Runs simulated in-process engines, or MP servers with --mp. They use LMCache's protocols to register, " +
 			"send heartbeats and cache events, and carry out operations. Instances are spread evenly over the " +
-			"replicas. With --routing cache-aware, a simulated router looks up each request in kvctrl. " +
+			"replicas, and switch to another if theirs fails, as real ones do behind a load balancer. " +
+			"With --routing cache-aware, a simulated router looks up each request in kvctrl. " +
 			"The simulation runs until SIGTERM, SIGINT or the end of --duration.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
@@ -199,6 +200,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+	opts.Failover = len(s.pull) > 1
 	opts.Parallel = 8
 	if opts.Instances*opts.Ranks <= 64 {
 		opts.Parallel = 1 // A small fleet registers sequentially, so that lookup results are reproducible.
