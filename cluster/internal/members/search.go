@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -85,10 +86,14 @@ func (m *Membership) setWaitReason(format string, args ...any) {
 	m.setAdvisedWaitReason(advisedError{error: fmt.Errorf(format, args...)})
 }
 
+// localAddress matches the local end of a connection in a network error. Its port differs in every attempt.
+var localAddress = regexp.MustCompile(`\S+:\d+->`)
+
 // setAdvisedWaitReason is like setWaitReason, for a reason that has its own remedy.
 func (m *Membership) setAdvisedWaitReason(reason advisedError) {
 	s := &m.search
 	text := strings.ReplaceAll(reason.Error(), "\n", "; ") // of errors that are joined
+	text = localAddress.ReplaceAllString(text, "")
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.waitAdvice = reason.advice
@@ -216,6 +221,9 @@ func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 		m.setWaitReason(
 			"a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
 				"in a cluster yet; %s", d.summary(candidates))
+	case m.Expect <= 1 && !m.Alone && len(d.missing) == len(m.JoinURLs):
+		m.setWaitReason("this node can only join an existing cluster, and no replica in --join responds; %s",
+			d.missingText())
 	case m.Expect <= 1 && !m.Alone:
 		m.setWaitReason(
 			"this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+

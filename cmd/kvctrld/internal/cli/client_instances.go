@@ -75,6 +75,7 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 		}
 		if len(fleet.Instances) == 0 {
 			row(w, "no engine or MP server is registered yet")
+			c.printClosedEnginePorts(w)
 			return
 		}
 		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY")
@@ -95,6 +96,13 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			}
 		}
 	})
+}
+
+// printClosedEnginePorts prints a line if the fleet has no engines, and none can connect to the preferred replica.
+func (c *clientCommand) printClosedEnginePorts(w io.Writer) {
+	if status := c.preferredReplica().Status; status.EnginePortsClosed && status.Workers == 0 {
+		row(w, enginePortsClosed)
+	}
 }
 
 // registrationSuffix returns a suffix for the table cell of a worker that is not registered, or whose ID is also used

@@ -110,6 +110,7 @@ func (c *clientCommand) lookupEngines(tokens []int64, instance string) error {
 					result.MissCause)
 			}
 			row(w, message)
+			c.printClosedEnginePorts(w)
 			return
 		}
 		row(w, "INSTANCE", "LOCATION", "TOKENS")

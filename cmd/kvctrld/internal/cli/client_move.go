@@ -34,7 +34,8 @@ func newMove() *clientCommand {
 		"move or copy a prompt's chunks between instances", "moved", buildEngineRequest)
 	c.Long = "Move a prompt's chunks from one engine to another, or from one MP server's L1 to another's.\n\n" +
 		"Engines need P2P, and the destination needs a CPU cache. The source deletes the chunks after the " +
-		"destination has reported them. With --copy, the source keeps and pins them.\n\n" +
+		"destination has reported them. With --copy, the source keeps them. Without the plugin kvctrl-lmcache, " +
+		"the chunks take memory on both engines until they restart.\n\n" +
 		"MP servers need P2P or shared L2 storage. The source deletes only chunks that have a confirmed copy on " +
 		"the target, including chunks that the prompt shares with other prompts. With --copy, the source " +
 		"deletes nothing."

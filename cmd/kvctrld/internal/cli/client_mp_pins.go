@@ -38,15 +38,15 @@ func newPin() *clientCommand {
 	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
 		"protect a prompt's chunks from eviction in an engine, or in the MP servers' L2",
 		"pinned", (*clientCommand).locationRequest)
-	c.Long = "Pin protects a prompt's chunks from L2 eviction and deletes.\n\n" +
-		"Without an INSTANCE, the pin covers all MP servers: L2 eviction skips the chunks until kvctrld unpin, or " +
-		"until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the command is " +
-		"idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin to that " +
-		"prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +
+	c.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
 		"With an INSTANCE, the pin is sent to that engine, whose LMCache decides how long it lasts. Up to LMCache " +
 		"0.5.6, a pin expires after the engine's pin_timeout_sec (5 minutes by default), so repeat it as needed. " +
 		"From 0.5.7, a pin lasts until the engine restarts. No command releases it, and the engine has that much " +
-		"less cache for other prompts."
+		"less cache for other prompts.\n\n" +
+		"Without an INSTANCE, the pin covers all MP servers: L2 eviction and deletes skip the chunks until kvctrld " +
+		"unpin, or until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the " +
+		"command is idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin " +
+		"to that prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin."
 	c.addModelFlags()
 	var pin pinFlags
 	flags := c.Flags()

@@ -82,9 +82,13 @@ func printOperations(w io.Writer, list struct {
 }) {
 	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, op := range list.Events {
+		detail := formatOperationDetail(op)
+		if detail == "" && op.NumTokens == 0 { // The warnings say why the operation did nothing.
+			detail = strings.Join(op.Warnings, "; ")
+		}
 		row(w, formatTimestamp(int64(op.Created)), op.ID, op.Kind, formatOperationTarget(op), op.Status,
 			cmp.Or(op.Confirmed, "-"), formatOperationAmount(op, op.NumTokens),
-			formatOperationDuration(op), formatOperationDetail(op))
+			formatOperationDuration(op), detail)
 	}
 	if list.More {
 		row(w, "older operations are not listed; use --offset or --limit")

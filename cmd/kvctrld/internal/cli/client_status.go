@@ -171,7 +171,7 @@ func showsEngines(status replica.Status) bool {
 }
 
 // printFleet prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add MP
-// servers.
+// servers, and whether the ports for engines are closed.
 func printFleet(w io.Writer, status replica.Status) {
 	var parts []string
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
@@ -192,12 +192,19 @@ func printFleet(w io.Writer, status replica.Status) {
 	row(w, strings.Join(parts, ". "))
 	switch {
 	case status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status):
+		return
 	case status.Ports.Servers != 0:
 		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
 	case status.Ports.Engines != 0:
 		row(w, "    this replica serves no MP servers; for those, restart it with --coordinator-port 9300")
 	}
+	if status.EnginePortsClosed {
+		row(w, "    "+enginePortsClosed)
+	}
 }
+
+const enginePortsClosed = "the ports for in-process engines are closed; to open them, set in-process=true and " +
+	"restart the replicas"
 
 // printProblems prints the number of problems, then each problem and each notice with its advice.
 func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage string) {

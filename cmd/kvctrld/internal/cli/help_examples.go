@@ -164,7 +164,8 @@ kvctrld pins`,
 kvctrld clear vllm-0`,
 
 	"compress": `
-# Until you decompress it, a request with this prefix crashes the engine
+# Until you decompress it, a request with this prefix crashes the engine,
+# or is a cache miss if the engine has the plugin kvctrl-lmcache
 kvctrld compress vllm-0 --tokens @prompt.json`,
 
 	"decompress": `

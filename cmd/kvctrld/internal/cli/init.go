@@ -23,7 +23,7 @@ func newInit() *cobra.Command {
 		Short:      "write the certificates, tokens and settings for each machine of a cluster",
 		Long: "Creates a CA and API tokens in DIRECTORY, and one subdirectory for each replica, the GPU nodes, the " +
 			"operator and Prometheus. The cluster has TLS and authentication enabled, and its ZeroMQ ports " +
-			"closed.\n\n" +
+			"closed: for in-process engines, open them with --set in-process=true.\n\n" +
 			"Run it again to change the cluster: it remembers the earlier flags in DIRECTORY/cluster.yaml, and lists " +
 			"the subdirectories that you have to copy again. It contacts no machine, and never overwrites the CA.",
 		Example: `  # A new cluster
@@ -103,6 +103,10 @@ func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error 
 			row(w, filepath.Join(dir, target.Name), target.Use)
 		}
 	})
+	if err == nil && result.EnginePortsClosed {
+		fmt.Fprintln(cmd.OutOrStdout(), "The ZeroMQ ports for in-process engines (8300, 8400 and 8082) are closed. "+
+			"To open them, add --set in-process=true; see docs/in-process.md#setup")
+	}
 	if err == nil && result.IsNew {
 		fmt.Fprintln(cmd.OutOrStdout(), "These files have new keys. If the cluster already exists, first see "+
 			"docs/backup.md#recreating-the-init-directory")

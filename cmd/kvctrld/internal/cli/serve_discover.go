@@ -39,10 +39,19 @@ func (c replicaConfig) discover(ctx context.Context, url string) (cluster.Identi
 		err := fmt.Errorf("%s: %w", url, s.err)
 		if advice := tlsAdvice(s.err, "--join", "--join-ca", "--tls-cert and --tls-key"); advice != "" {
 			err = fmt.Errorf("%w. %s", err, advice)
+		} else if isNotHTTP(s.err) { // The cause varies between attempts, so each would be logged.
+			err = fmt.Errorf("%s: this port does not respond to HTTP; --join takes REST URLs, usually with port "+
+				"9000 or 9300, not Raft addresses", url)
 		}
 		return cluster.Identity{}, err
 	}
 	return cluster.Identity{NodeID: s.NodeID, PeerAddr: s.PeerAddr, URL: s.URL, ClusterID: s.ClusterID}, nil
+}
+
+// isNotHTTP reports whether a server accepted the connection, and then closed it or spoke another protocol.
+func isNotHTTP(err error) bool {
+	return errors.Is(err, errNoResponse) && !errors.Is(err, errTimeout) && !errors.Is(err, context.DeadlineExceeded) &&
+		!errors.Is(err, context.Canceled) && !strings.Contains(err.Error(), "tls:")
 }
 
 // client returns the REST client with which this replica calls other replicas. The client presents this replica's own

@@ -31,6 +31,9 @@ func TestDiscovery(t *testing.T) {
 	if err != nil || got != want {
 		t.Errorf("%+v, %v", got, err)
 	}
+	hangUp := func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
+	raftPort := httptest.NewServer(http.HandlerFunc(hangUp))
+	defer raftPort.Close()
 	for _, tt := range []struct {
 		url, has string
 	}{
@@ -43,6 +46,7 @@ func TestDiscovery(t *testing.T) {
 			map[string]string{"/admin/status": `{"detail":"Invalid or missing API key","code":"unauthorized"}`}).URL,
 			"--token-file"},
 		{closedPortURL(t), "connection refused"},
+		{raftPort.URL, "--join takes REST URLs"},
 	} {
 		got, err := (replicaConfig{}).discover(context.Background(), tt.url)
 		if err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) ||

@@ -31,6 +31,9 @@ type Result struct {
 	Changed  []Target // the directories whose files were created or changed
 	Removed  []string // the names that were removed from the cluster
 	Warnings []string
+
+	// EnginePortsClosed is true if the settings that were written keep in-process engines from connecting.
+	EnginePortsClosed bool
 	// CAExpires is true if the CA must be replaced soon. A warning has the details.
 	CAExpires bool
 }
@@ -97,5 +100,6 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 		result.Warnings, result.CAExpires = append(result.Warnings, warning), true
 	}
 	result.IsNew, result.Removed = isNew, r.Remove
+	result.EnginePortsClosed = c.Kubernetes == "" && !c.config.InProcess
 	return result, t.commit()
 }
