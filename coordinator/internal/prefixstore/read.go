@@ -36,17 +36,19 @@ func (s *Store) Needs(hash []byte) bool {
 	needed := func(n *node) bool {
 		return n == nil || !n.hasTokens() || !n.parentKnown() || n.localOnly || n.lastUsedCycle < s.lastMarkedCycle
 	}
-	s.mu.RLock()
-	_, n := s.index.find(hash)
-	isNeeded := needed(n)
-	isRetained := !isNeeded && n.omittedFromReport
-	s.mu.RUnlock()
+	isNeeded, isRetained := func() (bool, bool) {
+		s.mu.RLock()
+		defer s.mu.RUnlock()
+		_, n := s.index.find(hash)
+		return needed(n), n != nil && n.omittedFromReport
+	}()
 	if isNeeded || isRetained {
 		return isNeeded
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, n = s.index.find(hash); needed(n) {
+	_, n := s.index.find(hash)
+	if needed(n) {
 		return true
 	}
 	n.omittedFromReport = true
