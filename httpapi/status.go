@@ -7,6 +7,8 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/limitreport"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -27,6 +29,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	engines := reg.Instances()
 	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.AddFinding)
+	s.addCommandTimeouts(engines, wrong)
 	for _, engine := range engines {
 		diagnose.ReportHazards(reg, engine, s.opts.Node.NodeID(), wrong.AddFinding)
 		lostEvents := hasLostEvents(engine)
@@ -35,6 +38,21 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 				wrong.AddFinding(f)
 			}
 		})
+	}
+}
+
+// addCommandTimeouts adds a problem for each engine whose latest command timed out.
+func (s *Server) addCommandTimeouts(engines []registry.InstanceInfo, problems *replica.Problems) {
+	unanswered := timeouts.Find(s.opts.State.Registry(), s.opts.Now(), registry.CommandClear, registry.CommandPin,
+		registry.CommandCompress, registry.CommandDecompress, registry.CommandMove)
+	for _, engine := range engines {
+		var registered registry.Micros
+		for _, worker := range engine.Workers {
+			registered = max(registered, worker.Registered)
+		}
+		if finding, ok := unanswered.Finding(problem.EngineTimeouts, engine.Instance, registered); ok {
+			problems.AddFinding(finding.Of(problem.Engine, engine.Instance))
+		}
 	}
 }
 

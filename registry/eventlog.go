@@ -3,6 +3,7 @@ package registry
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 )
@@ -250,6 +251,20 @@ func (r *Registry) Events(f EventFilter, limit int) []Event {
 		}
 	}
 	return out
+}
+
+// FinishedSince yields the operations that have finished at or after a time, the latest first. The registry is locked
+// meanwhile, so the loop must not call it, and must neither change nor keep the pointers.
+func (r *Registry) FinishedSince(since Micros) iter.Seq[*Event] {
+	return func(yield func(*Event) bool) {
+		r.mu.RLock()
+		defer r.mu.RUnlock()
+		for _, e := range slices.Backward(r.events.finished) {
+			if e.Finished < since || !yield(&e.Event) {
+				return
+			}
+		}
+	}
 }
 
 // Workers respond to a move before the destination's cache events report the moved chunks, and the registry trusts only

@@ -14,7 +14,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/health/limitreport"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file finds the problems that GET /status and GET /admin/status report to operators.
@@ -47,6 +49,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addFinishedDrains(problems)
 	s.addOrphanedStorage(problems)
 	s.addMissedHeartbeats(sample, problems)
+	s.addCommandTimeouts(sample.Servers, problems)
 	s.addCountedFailures(status.HitRate, problems)
 	s.addAgentProblems(sample.Servers, problems)
 	s.describeRouting(sample, status, problems)
@@ -127,6 +130,16 @@ func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Prob
 		if age := sample.heartbeatAges[server.ID]; age > heartbeatWarningAge {
 			silent := problem.Silent.New("no heartbeat for " + replica.Ago(age)).WithAdvice(advice)
 			problems.AddFinding(silent.Of(problem.Server, server.ID))
+		}
+	}
+}
+
+// addCommandTimeouts adds a problem for each MP server whose latest delete or prefetch timed out.
+func (s *Server) addCommandTimeouts(registered []directory.Server, problems *replica.Problems) {
+	unanswered := timeouts.Find(s.opts.State.Registry(), s.opts.Now(), registry.CommandDelete, registry.CommandPrefetch)
+	for _, server := range registered {
+		if finding, ok := unanswered.Finding(problem.ServerTimeouts, server.ID, server.At); ok {
+			problems.AddFinding(finding.Of(problem.Server, server.ID))
 		}
 	}
 }

@@ -110,6 +110,12 @@ var (
 		Cause:  "The server has sent no heartbeat for 20 s",
 		Remedy: "check that the server is running; if it is permanently gone, run kvctrld forget NAME",
 	})
+	ServerTimeouts = ServerHealth.define(Type{
+		Code: "server_commands_time_out", Severity: Urgent,
+		NoticeIf: "the command ended within a second",
+		Cause:    "The server's latest delete or prefetch timed out, within the last ten minutes",
+		Remedy:   "check the server's log, and restart it if it hangs; this report ends when it responds to a command",
+	})
 	Vanished = ServerHealth.define(Type{
 		Code: "vanished", Severity: Urgent,
 		Cause: "The server has [expired without being drained](../mp-servers.md#vanished-servers)",

@@ -8,6 +8,12 @@ var (
 		Remedy: "check that the engine is running; if it is permanently gone, run kvctrld forget NAME",
 		Alerts: []string{"KvctrlWorkersSuspect"},
 	})
+	EngineTimeouts = Workers.define(Type{
+		Code: "engine_commands_time_out", Severity: Urgent,
+		NoticeIf: "the command ended within a second",
+		Cause:    "An engine's latest command timed out, within the last ten minutes",
+		Remedy:   "check the engine's log, and restart it if it hangs; this report ends when it responds to a command",
+	})
 	WorkerExpired = Workers.define(Type{
 		Code: "worker_expired", Severity: Urgent,
 		NoticeIf: "a new engine may have replaced it",

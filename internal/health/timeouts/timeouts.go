@@ -1,0 +1,69 @@
+// Package timeouts finds the engines and MP servers whose commands time out. It reads the replicated records of
+// operations, so all replicas report the same, also after a change of leader.
+//
+// Callers: the status of both planes.
+package timeouts
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const (
+	// window is how long a timeout is reported if no further command is sent.
+	window = 10 * time.Minute
+	// minWait is the time below which a timeout says more about the client's deadline than about the member.
+	minWait = time.Second
+)
+
+// Unanswered holds, for each member that has responded to no command since, the latest command that timed out.
+type Unanswered map[string]registry.Event
+
+// Find returns the recent timeouts of the given kinds of commands.
+func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) Unanswered {
+	unanswered, decided := Unanswered{}, map[string]bool{}
+	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) {
+		member := command.Source.Instance
+		if decided[member] || !slices.Contains(kinds, command.Kind) {
+			continue
+		}
+		if hasTimedOut(command) {
+			unanswered[member], decided[member] = *command, true
+		} else if hasWorker(command, registry.EventDone) || command.Cause == "worker_error" {
+			decided[member] = true
+		}
+	}
+	return unanswered
+}
+
+// hasTimedOut reports whether a command waited in vain for a response or, as with a frozen process, for a connection.
+func hasTimedOut(command *registry.Event) bool {
+	return hasWorker(command, registry.EventTimedOut) ||
+		command.Cause == "unreachable" && hasWorker(command, registry.EventFailed) && duration(command) >= minWait
+}
+
+func hasWorker(command *registry.Event, state registry.EventState) bool {
+	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool { return w.State == state })
+}
+
+func duration(command *registry.Event) time.Duration {
+	return time.Duration(command.Finished-command.Created) * time.Microsecond
+}
+
+// Finding returns the finding for a member, without a subject. A command from before the member's latest registration
+// does not count, because it may have gone to another process.
+func (u Unanswered) Finding(t *problem.Type, member string, registered registry.Micros) (_ problem.Finding, ok bool) {
+	command, ok := u[member]
+	if !ok || command.Created < registered {
+		return problem.Finding{}, false
+	}
+	what := string(command.Kind)
+	if command.Dest.Instance != "" {
+		what += fmt.Sprintf(" to %q", command.Dest.Instance)
+	}
+	return t.Newf("its latest command (%s) timed out", what).NoticeIf(duration(&command) < minWait), true
+}

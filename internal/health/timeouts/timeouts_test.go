@@ -1,0 +1,85 @@
+package timeouts
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// outcome describes a finished pin on the member "a".
+type outcome struct {
+	cause string
+	took  time.Duration
+	ranks []registry.EventState
+}
+
+func outcomeOf(cause string, took time.Duration, ranks ...registry.EventState) outcome {
+	return outcome{cause, took, ranks}
+}
+
+// record runs the commands one after another, and returns the time at which the last one ended.
+func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time {
+	t.Helper()
+	var now registry.Micros
+	for i, o := range outcomes {
+		id := fmt.Sprint(i)
+		source := registry.Target{Instance: "a"}
+		reg.CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandPin, Source: source, At: now})
+		now += registry.Micros(o.took.Microseconds())
+		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
+		for _, state := range o.ranks {
+			finish.State, finish.Workers = state, append(finish.Workers, registry.WorkerOutcome{State: state})
+		}
+		if err := reg.FinishEvent(finish); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return time.UnixMicro(int64(now))
+}
+
+func TestFind(t *testing.T) {
+	var (
+		timeout     = outcomeOf("timeout", time.Minute, registry.EventTimedOut)
+		impatient   = outcomeOf("timeout", time.Millisecond, registry.EventTimedOut)
+		oneRank     = outcomeOf("partial", time.Minute, registry.EventDone, registry.EventTimedOut)
+		frozen      = outcomeOf("unreachable", 5*time.Second, registry.EventFailed)
+		refused     = outcomeOf("unreachable", time.Millisecond, registry.EventFailed)
+		lostPartner = outcomeOf("unreachable", 5*time.Second)
+		unsent      = outcomeOf("unsent", time.Minute)
+		success     = outcomeOf("", time.Millisecond, registry.EventDone)
+		workerError = outcomeOf("worker_error", time.Millisecond, registry.EventFailed)
+	)
+	for name, tt := range map[string]struct {
+		outcomes   []outcome
+		age        time.Duration
+		registered registry.Micros
+		want       problem.Severity
+	}{
+		"timeout":                 {outcomes: []outcome{success, timeout}, want: problem.Urgent},
+		"one rank":                {outcomes: []outcome{oneRank}, want: problem.Urgent},
+		"frozen process":          {outcomes: []outcome{frozen}, want: problem.Urgent},
+		"later command is unsent": {outcomes: []outcome{timeout, unsent}, want: problem.Urgent},
+		"short deadline":          {outcomes: []outcome{impatient}, want: problem.Notice},
+		"closed port":             {outcomes: []outcome{refused}},
+		"unreachable destination": {outcomes: []outcome{lostPartner}},
+		"later success":           {outcomes: []outcome{timeout, success}},
+		"later error response":    {outcomes: []outcome{timeout, workerError}},
+		"restart":                 {outcomes: []outcome{timeout}, registered: 1},
+		"long ago":                {outcomes: []outcome{timeout}, age: window + time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reg := registry.New(registry.Options{})
+			now := record(t, reg, tt.outcomes).Add(tt.age)
+			got, ok := Find(reg, now, registry.CommandPin).Finding(problem.EngineTimeouts, "a", tt.registered)
+			if ok != (tt.want != "") || got.Urgent != (tt.want == problem.Urgent) {
+				t.Errorf("got the finding %+v, want the severity %q", got, tt.want)
+			}
+			if got := Find(reg, now, registry.CommandDelete); len(got) > 0 {
+				t.Errorf("got %v for the other plane's commands, want none", got)
+			}
+		})
+	}
+}
