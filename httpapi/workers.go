@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -242,6 +243,11 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 		return err // A state that has not caught up may lack the instance.
 	}
 	instance := vs["instance_id"].Str
+	release, err := s.AdmitFor(share.Target{Member: instance})
+	if err != nil {
+		return err
+	}
+	defer release()
 	all, err := s.opts.Executor.Health(r.Context(), instance, deadline)
 	if err != nil {
 		return err

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -101,6 +102,11 @@ func (s *Server) handlePrefetchStatus(w http.ResponseWriter, r *http.Request) er
 	if err != nil {
 		return err
 	}
+	release, err := s.AdmitFor(share.Target{Member: server.ID})
+	if err != nil {
+		return err
+	}
+	defer release()
 	ctx, cancel := context.WithTimeout(r.Context(), servers.DefaultDeadline)
 	defer cancel()
 	status, body, err := s.opts.Servers.Prefetched(ctx, server, id.requestID)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
 // Mutator builds a Mutation from a request's options and validated body, without executing it.
@@ -50,6 +51,8 @@ type Mutation struct {
 	EventID string
 	// Longest is the timeout of the whole mutation, including retries.
 	Longest time.Duration
+	// target holds the members that the route's Targets name.
+	target share.Target
 	// leaderWait is how long the mutation waits while the cluster has no leader.
 	leaderWait time.Duration
 	// replayed is true if the client's operation ID was already in use when the request arrived.
@@ -160,6 +163,7 @@ func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, erro
 	}
 	m, err := rt.Mutate(opts, vs)
 	if err == nil {
+		m.target = rt.membersOf(vs)
 		m.leaderWait = cmp.Or(opts.Timeout, DefaultHold)
 		m.automatic = rt.Fleet && vs["event_id"].Str == "" // The CLI always sends an ID.
 	}

@@ -27,6 +27,8 @@ type mutationCall struct {
 	body       []byte    // the request body, for forwarding
 	bodyCopied bool      // true once body no longer refers to a pooled buffer
 	deadline   time.Time // when Mutation.Longest expires
+	// leaderDeadline is when the wait for a leader ends.
+	leaderDeadline time.Time
 	// unknownOutcome is the error of the last attempt that may have taken effect, or nil if no attempt can have.
 	unknownOutcome error
 }
@@ -35,6 +37,11 @@ type mutationCall struct {
 // if it certainly had no effect, or if its outcome is unknown and the mutation is idempotent. Retries end when the
 // request is canceled, after m.Longest, or after m.leaderWait without a leader.
 func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []byte) (*bufferedResponse, error) {
+	release, err := s.AdmitFor(m.target)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	call := &mutationCall{
 		server:   s,
 		request:  r,
@@ -43,7 +50,7 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		body:     body,
 		deadline: time.Now().Add(m.Longest),
 	}
-	leaderDeadline := time.Now().Add(m.leaderWait)
+	call.leaderDeadline = time.Now().Add(m.leaderWait)
 	for range backoff.Attempts(r.Context(), minLeaderPoll, maxLeaderPoll) {
 		response, verdict, err := call.attempt(r.Context())
 		if verdict == rest.Final {
@@ -53,13 +60,13 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		if verdict == rest.MaybeDone {
 			call.unknownOutcome = err
 			// A leader was lost, so the wait for a leader starts again, unless the attempt has already used it up.
-			leaderDeadline = now.Add(m.leaderWait)
+			call.leaderDeadline = now.Add(m.leaderWait)
 			if errors.Is(err, errLeaderless) {
-				leaderDeadline = now
+				call.leaderDeadline = now
 			}
 		}
 		mayHaveExecuted := call.unknownOutcome != nil
-		leaderWaitOver := !now.Before(leaderDeadline)
+		leaderWaitOver := !now.Before(call.leaderDeadline)
 		switch {
 		case r.Context().Err() != nil: // The loop ends.
 		case mayHaveExecuted && !now.Before(call.deadline):
@@ -93,6 +100,11 @@ func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.
 		}
 		return nil, call.classify(err), err
 	}
+	release, err := call.reserveConnection(ctx)
+	if err != nil {
+		return nil, call.classify(err), err
+	}
+	defer release()
 	return call.forward(ctx)
 }
 

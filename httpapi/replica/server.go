@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -104,6 +105,8 @@ type Server struct {
 	forwardMetrics *forwardMetrics
 
 	commandMemory admission.Budget
+	waiting       *share.Pool      // requests that wait for an engine or MP server
+	forwarding    *share.Semaphore // connections to the leader
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -118,6 +121,7 @@ func New(o Options) *Server {
 		o.Planes = &Planes{}
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
+	s.waiting, s.forwarding = share.NewPool(waitingLimits), share.NewSemaphore(forwardingLimits)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s
