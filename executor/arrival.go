@@ -43,7 +43,7 @@ func (a *arrival) keys() []registry.Key { return a.op.chunks.within(a.tokens) }
 // await waits for the destination's cache events. Only a failure is worth the whole arrivalTimeout.
 func (a *arrival) await(ctx context.Context) (v verdict) {
 	c, began := a.op.command, time.Now()
-	awaitIndex(ctx, arrivalTimeout, func() bool {
+	a.op.awaitIndex(ctx, arrivalTimeout, func() bool {
 		known := a.op.findChunks(c.Source.Instance) || a.op.findChunks(c.Dest.Instance)
 		v = confirmed
 		for _, partner := range a.partners {

@@ -5,6 +5,7 @@ import (
 	"sort"
 
 	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -14,7 +15,7 @@ import (
 // KeysOf returns a function that computes the keys under which an instance stores the
 // chunks of a prompt, judging by what the instance holds now. last returns the key of the
 // last chunk within the first n tokens, and is called for every chunk. ok is false if the
-// instance does not hold the start of the prompt under any known profile.
+// instance does not hold the start of the prompt under any known profile. tokens is reused after the final call of last.
 type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
 
 // promptChunks are the chunks of a command's prompt. The zero value means that their keys are unknown.
@@ -41,11 +42,17 @@ func (op *operation) findChunks(instance string) bool {
 	return op.chunks.known()
 }
 
+// tokenIDBuffers holds the arguments of KeysOf, which a waiting move may call many times.
+var tokenIDBuffers warmpool.Pool[[]int64]
+
 func (e *Executor) chunksOf(tokens []lmcache.Token, instance string) (p promptChunks) {
 	if e.opts.KeysOf == nil || len(tokens) == 0 {
 		return p
 	}
-	ids := make([]int64, len(tokens))
+	buf := tokenIDBuffers.Get()
+	*buf = slices.Grow((*buf)[:0], len(tokens))
+	defer tokenIDBuffers.Put(buf, 8*cap(*buf))
+	ids := (*buf)[:len(tokens)]
 	for i, t := range tokens {
 		id, ok := t.Int64()
 		if !ok { // No vocabulary contains such a number.
@@ -83,6 +90,9 @@ func (op *operation) prefixChunks(stream registry.StreamRef) (n int) {
 
 // marked returns the keys of a stream's marks of one kind, in ascending order.
 func (op *operation) marked(stream registry.StreamRef, kind registry.MarkKind) (keys []registry.Key) {
+	if !op.registry().HasMarks(stream.WorkerRef, kind) {
+		return nil
+	}
 	for _, set := range op.registry().Marks(stream.WorkerRef) {
 		if set.Stream == stream && set.Kind == kind {
 			for _, m := range set.Marks {
@@ -96,7 +106,7 @@ func (op *operation) marked(stream registry.StreamRef, kind registry.MarkKind) (
 
 // anyMarked reports whether any of the keys has a mark of the given kind.
 func (op *operation) anyMarked(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key) bool {
-	return len(keys) > 0 && len(without(keys, op.marked(stream, kind))) < len(keys)
+	return len(op.registry().Marked(stream, kind, keys)) > 0
 }
 
 // markState is what a command has learned about some chunks. Its value is the registry.MarkChange.Evictions that
@@ -137,10 +147,13 @@ func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKi
 func (c *Command) head() uint64 { return prompthash.Head(c.tokens()) }
 
 // promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
-func (c *Command) promptKey() registry.Key { return registry.Key(prompthash.Sum(c.tokens())) }
+func (op *operation) promptKey() registry.Key { return registry.Key(prompthash.Sum(op.prompt)) }
 
 // without returns the keys that are not in except.
 func without(keys, except []registry.Key) []registry.Key {
+	if len(keys) == 0 || slices.Equal(keys, except) {
+		return nil
+	}
 	excluded := setOf(except)
 	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return excluded[key] })
 }

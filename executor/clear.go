@@ -27,7 +27,7 @@ const evictionsSettle = 100 * time.Millisecond
 func (op *operation) awaitEvictions(ctx context.Context, f *registry.EventFinish) {
 	var previous int64
 	lastChange := time.Now()
-	awaitIndex(ctx, eventLag, func() bool {
+	op.awaitIndex(ctx, eventLag, func() bool {
 		var total, left int64
 		for i, t := range op.tasks {
 			evicted, now := op.evictedSince(t.source)

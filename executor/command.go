@@ -74,15 +74,17 @@ func (c *Command) deletes() bool {
 	return c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy)
 }
 
-// job returns the command's description for package lifecycle.
-func (c *Command) job() lifecycle.Job {
-	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest, Fingerprint: c.Fingerprint(),
-		Tokens: int64(len(c.tokens()))}
+// job returns the command's description for package lifecycle. prompt is the encoding of its tokens.
+func (c *Command) job(prompt *lmcache.EncodedTokens) lifecycle.Job {
+	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest,
+		Fingerprint: c.fingerprint(prompt), Tokens: int64(len(c.tokens()))}
 }
 
 // Fingerprint distinguishes different commands with the same event id. It does not
 // include Deadline and Detach.
-func (c Command) Fingerprint() [16]byte {
+func (c Command) Fingerprint() [16]byte { return c.fingerprint(lmcache.EncodeTokens(c.tokens())) }
+
+func (c *Command) fingerprint(prompt *lmcache.EncodedTokens) [16]byte {
 	var buf []byte
 	for _, text := range []string{string(c.Kind), c.Source.Instance, c.Source.Location, c.Dest.Instance,
 		c.Dest.Location, c.Method} {
@@ -95,10 +97,8 @@ func (c Command) Fingerprint() [16]byte {
 	if c.Tokens != nil {
 		flags |= 2
 	}
-	buf = append(buf, flags)
-	for _, t := range c.tokens() {
-		buf = t.Append(buf)
-	}
-	sum := sha256.Sum256(buf)
-	return [16]byte(sum[:16])
+	hash := sha256.New()
+	hash.Write(append(buf, flags))
+	hash.Write(prompt.Bytes())
+	return [16]byte(hash.Sum(nil))
 }

@@ -18,7 +18,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	c := op.command
 	kind, keys := registry.MarkCompressed, op.chunks.keys
 	if !op.chunks.known() {
-		kind, keys = registry.MarkCompressedPrompt, []registry.Key{c.promptKey()}
+		kind, keys = registry.MarkCompressedPrompt, []registry.Key{op.promptKey()}
 	}
 	for _, t := range op.tasks {
 		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mayBeCompressed)
@@ -74,7 +74,7 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		stream, keys := streamOf(op.tasks[i].source, c.Source.Location), op.chunks.within(result.NumTokens)
 		// The evictions of the compressed chunks end their marks. If they arrived later, they would count toward the
 		// marks of the next compression.
-		isCurrent := awaitIndex(lagCtx, eventLag, func() bool {
+		isCurrent := op.awaitIndex(lagCtx, eventLag, func() bool {
 			return !op.anyMarked(stream, registry.MarkCompressed, keys) && op.prefixChunks(stream) >= len(keys)
 		})
 		if isCurrent {
@@ -104,7 +104,7 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 // markedPrompt returns the key of the command's prompt if a stream has compressed it while it was not indexed.
 func (op *operation) markedPrompt(stream registry.StreamRef) []registry.Key {
 	if marked := op.marked(stream, registry.MarkCompressedPrompt); len(marked) > 0 {
-		if key := op.command.promptKey(); slices.Contains(marked, key) {
+		if key := op.promptKey(); slices.Contains(marked, key) {
 			return []registry.Key{key}
 		}
 	}
@@ -137,8 +137,12 @@ func (op *operation) compressedInstance() string {
 // mayBeCompressedOn reports whether a worker may hold a compressed chunk of the command's prompt. If the keys of either
 // prompt are unknown, it compares their first tokens.
 func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {
+	reg := op.registry()
+	if !reg.HasMarks(w.WorkerRef, registry.MarkCompressed, registry.MarkCompressedPrompt) {
+		return false
+	}
 	head := op.command.head()
-	return slices.ContainsFunc(op.registry().Marks(w.WorkerRef), func(set registry.MarkSetState) bool {
+	return slices.ContainsFunc(reg.Marks(w.WorkerRef), func(set registry.MarkSetState) bool {
 		switch {
 		case set.Kind == registry.MarkMoved:
 			return false

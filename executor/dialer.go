@@ -9,6 +9,8 @@ import (
 	"time"
 
 	zmq "github.com/pebbe/zmq4"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 // Dialer sends requests to workers. LMCache's in-process workers answer on a ZMQ REP
@@ -24,6 +26,15 @@ type Dialer interface {
 	//
 	// Concurrency: may be called from any number of goroutines.
 	Ask(ctx context.Context, addr string, request []byte) ([]byte, error)
+}
+
+// ask is like Dialer.Ask, but takes a function that appends the request to a buffer. With the default dialer, a long
+// request then needs memory only while it is being sent, and not while the worker connects or executes it.
+func (e *Executor) ask(ctx context.Context, addr string, appendRequest func(dst []byte) []byte) ([]byte, error) {
+	if e.opts.Dialer != nil {
+		return e.opts.Dialer.Ask(ctx, addr, appendRequest(nil))
+	}
+	return e.zmq.ask(ctx, addr, appendRequest)
 }
 
 // errUnreachable is returned by Dialer.Ask, together with the reason, if there was no
@@ -57,13 +68,18 @@ const (
 type zmqDialer struct {
 	// sockets limits the number of simultaneous connections: a libzmq context holds 1 023
 	// sockets, and each one that waits occupies an OS thread.
-	sockets chan struct{}
+	sockets  chan struct{}
+	requests warmpool.Pool[[]byte]
 }
 
 func newZMQDialer() *zmqDialer { return &zmqDialer{sockets: make(chan struct{}, 512)} }
 
 // Ask implements Dialer.
-func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply []byte, err error) {
+func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+	return d.ask(ctx, addr, func(dst []byte) []byte { return append(dst, request...) })
+}
+
+func (d *zmqDialer) ask(ctx context.Context, addr string, appendRequest func([]byte) []byte) (reply []byte, err error) {
 	select {
 	case d.sockets <- struct{}{}:
 		defer func() { <-d.sockets }()
@@ -89,10 +105,16 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply
 	}
 	var deposed error
 	err = poll(connecting, func() error {
+		if err := awaitHandshake(s); err != nil {
+			return err
+		}
+		request := d.requests.Get()
+		*request = appendRequest((*request)[:0])
+		defer d.requests.Put(request, cap(*request)) // libzmq makes a copy.
 		if deposed = confirmLeadership(ctx); deposed != nil {
 			return deposed
 		}
-		_, err := s.SendBytes(request, 0)
+		_, err := s.SendBytes(*request, 0)
 		return err
 	})
 	if deposed != nil {
@@ -107,6 +129,17 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply
 		return nil, err
 	}
 	return parts[0], nil // LMCache's answers have one part; further parts are ignored
+}
+
+// awaitHandshake waits until a socket can send. Like a send, it returns EAGAIN after contextPollInterval.
+func awaitHandshake(s *zmq.Socket) error {
+	poller := zmq.NewPoller()
+	poller.Add(s, zmq.POLLOUT)
+	ready, err := poller.Poll(contextPollInterval)
+	if err == nil && len(ready) == 0 {
+		return zmq.Errno(syscall.EAGAIN)
+	}
+	return err
 }
 
 // probe checks that something listens at host:port, and returns the resolved endpoint for

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,18 +22,6 @@ const (
 
 // eventLag is how far the index may trail a worker's response. It is normally about 20 ms behind.
 const eventLag = 2 * time.Second
-
-// awaitIndex polls a condition on the index, and reports whether it became true before the timeout or the end of ctx.
-func awaitIndex(ctx context.Context, timeout time.Duration, condition func() bool) bool {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	for range backoff.Attempts(ctx, 5*time.Millisecond, 100*time.Millisecond) {
-		if condition() {
-			return true
-		}
-	}
-	return condition()
-}
 
 // expectsEffect reports whether the index lists chunks that the command should act on: any chunk in the location for a
 // clear, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
@@ -75,7 +62,7 @@ func locationOf(w registry.WorkerInfo, location string) registry.LocationInfo {
 func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	c := op.command
 	if f.State != registry.EventDone || f.NumTokens != 0 ||
-		awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() }) {
+		op.awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() }) {
 		return
 	}
 	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,6 +24,7 @@ type Log = cluster.Log
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
 	opts         Options
+	zmq          *zmqDialer // used unless opts has a Dialer
 	commands     *lifecycle.Runner
 	queues       workerQueues
 	stalled      stalledPartners
@@ -44,7 +46,7 @@ func New(o Options) (*Executor, error) {
 		e.pauseClock = o.Now
 	}
 	o = o.withDefaults()
-	e.opts = o
+	e.opts, e.zmq = o, newZMQDialer()
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished, Panics: o.Panics,
@@ -76,7 +78,8 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	if c.Deadline <= 0 {
 		c.Deadline = e.opts.Deadline
 	}
-	ev, err := e.commands.Run(ctx, c.job(), c.Detach, &operation{executor: e, command: &c})
+	op := &operation{executor: e, command: &c, prompt: lmcache.EncodeTokens(c.tokens())}
+	ev, err := e.commands.Run(ctx, c.job(op.prompt), c.Detach, op)
 	return ev, convertError(err)
 }
 
@@ -84,7 +87,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 // this replica's own state, so it does not need the leader. known is false if there is no
 // such event or it has not ended.
 func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool, err error) {
-	ev, known, err = lifecycle.Recorded(reg, c.job())
+	ev, known, err = lifecycle.Recorded(reg, c.job(lmcache.EncodeTokens(c.tokens())))
 	return ev, known, convertError(err)
 }
 
@@ -97,6 +100,7 @@ const DefaultDeadline = 40 * time.Second
 type Options struct {
 	Log      Log
 	Registry func() *registry.Registry // called for each command
+	Progress Progress                  // default: commands poll the registry
 	KeysOf   KeysOf                    // default: moves are not confirmed by their destination
 	Dialer   Dialer                    // default: ZMQ REQ
 	// PeerAnswers returns nil if an engine's P2P port answers; see p2pport.Check, the default.
@@ -112,8 +116,8 @@ type Options struct {
 	// MaxOpen is the largest number of open commands (2,048, and at most 512 for one engine); more are refused with
 	// ErrBusy.
 	MaxOpen int
-	// MaxTokens limits the token ids held by open commands (16 Mi: 256 MB, and half as
-	// much again for moves); more are refused with ErrBusy. A single command may exceed
+	// MaxTokens limits the token ids held by open commands (16 Mi, which take
+	// 224 MiB); more are refused with ErrBusy. A single command may exceed
 	// the limit if no other open command has tokens.
 	MaxTokens int
 	// Now is the clock for timestamps in entries (the cluster time of Log).
@@ -127,7 +131,6 @@ func (o Options) withDefaults() Options {
 	if o.Now == nil {
 		o.Now = clustertime.Of(o.Log).Now
 	}
-	o.Dialer = cmp.Or[Dialer](o.Dialer, newZMQDialer())
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)
 	o.LogWait = cmp.Or(o.LogWait, 10*time.Second)

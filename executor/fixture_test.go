@@ -48,7 +48,7 @@ func newFixture(t *testing.T, o Options) *fixture {
 // newFixtureWithLog is like newFixture, for an Options.Log that wraps log.
 func newFixtureWithLog(t *testing.T, log *memlog.Log, o Options) *fixture {
 	t.Helper()
-	o.Registry = log.Registry
+	o.Registry, o.Progress = log.Registry, log
 	e, err := New(o)
 	if err != nil {
 		t.Fatal(err)

@@ -65,7 +65,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 		return CodeNotAsked, ""
 	}
 	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
-	reply, err := e.opts.Dialer.Ask(ctx, asked[0].addr, lmcache.Append(nil, msg))
+	reply, err := e.ask(ctx, asked[0].addr, func(dst []byte) []byte { return lmcache.Append(dst, msg) })
 	switch {
 	case errors.Is(err, errUnreachable):
 		return CodeNotReached, ""

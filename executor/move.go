@@ -110,7 +110,7 @@ func (op *operation) transfer(ctx context.Context, m movePlan, transfers []rankT
 		if t.hangsOldEngine() {
 			return op.listedResult(t)
 		}
-		return op.executor.send(ctx, op.command.Deadline, t.task)
+		return op.send(ctx, t.task)
 	})
 }
 
@@ -160,7 +160,7 @@ func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *re
 	case f.State != registry.EventDone:
 	case !op.chunks.known():
 		op.awaitEvictions(ctx, f)
-	case !awaitIndex(ctx, eventLag, func() bool { return op.countOnSource(keys) == 0 }):
+	case !op.awaitIndex(ctx, eventLag, func() bool { return !op.anyOnSource(keys) }):
 		op.effects.Remaining = op.countOnSource(keys)
 		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them",
 			op.effects.Remaining, op.command.Source.Instance)
@@ -195,6 +195,19 @@ func moveStep(tasks []task, from string, tokens []lmcache.Token, keep bool) []ta
 		step[i].msg = &msg
 	}
 	return step
+}
+
+// anyOnSource reports whether a rank holds any of the keys in the source location.
+func (op *operation) anyOnSource(keys []registry.Key) bool {
+	reg := op.registry()
+	for _, key := range slices.Backward(keys) { // The last chunk is evicted last.
+		for i := range op.tasks {
+			if reg.Holds(streamOf(op.tasks[i].source, op.command.Source.Location), key) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // countOnSource returns the largest number of the keys that a rank holds in the source location.

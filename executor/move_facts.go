@@ -104,7 +104,7 @@ func destHasCPUCache(transfers []rankTransfer) fact {
 func (op *operation) wasLoadedByMove(transfers []rankTransfer) (loaded bool) {
 	for _, t := range transfers {
 		cpu := streamOf(t.source, cpuBackend)
-		evictable := len(without(t.chunks, op.marked(cpu, registry.MarkMoved)))
+		evictable := len(t.chunks) - len(op.registry().Marked(cpu, registry.MarkMoved, t.chunks))
 		holdsAll := evictable == 0
 		if isComplete(t.source, cpuBackend) {
 			holdsAll = op.prefixChunks(cpu) >= len(t.chunks)

@@ -22,7 +22,11 @@ type movedChunks struct {
 func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks []movedChunks, err error) {
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
 		m := movedChunks{task: task, stream: streamOf(w, cpuBackend)}
-		m.exempt = append(op.marked(m.stream, registry.MarkMoved), skipped...)
+		if op.chunks.known() {
+			m.exempt = append(op.registry().Marked(m.stream, registry.MarkMoved, op.chunks.keys), skipped...)
+		} else { // The keys may become known during the move.
+			m.exempt = op.marked(m.stream, registry.MarkMoved)
+		}
 		m.expected = without(transfers[task].chunks, m.exempt)
 		op.changeMarks(m.stream, registry.MarkMoved, m.expected, untilEvicted)
 		marks = append(marks, m)

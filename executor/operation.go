@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -15,6 +16,7 @@ import (
 type operation struct {
 	executor  *Executor
 	command   *Command
+	prompt    *lmcache.EncodedTokens // the command's tokens
 	execution *lifecycle.Execution
 
 	tasks   []task // one for each rank of the source

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -40,13 +39,16 @@ func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 
 // sendAll sends each task to its worker, and returns the results in the same order.
 func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
-	return mapConcurrently(tasks, func(t task) workerResult { return op.executor.send(ctx, op.command.Deadline, t) })
+	return mapConcurrently(tasks, func(t task) workerResult { return op.send(ctx, t) })
 }
 
 // send sends a task to its worker and waits for the response. ctx ends at the deadline, or when leadership is lost.
-func (e *Executor) send(ctx context.Context, deadline time.Duration, t task) workerResult {
+func (op *operation) send(ctx context.Context, t task) workerResult {
+	e := op.executor
 	began := e.opts.Now()
-	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
+	reply, err := e.ask(ctx, t.worker.addr, func(dst []byte) []byte {
+		return lmcache.AppendWith(dst, t.msg, lmcache.Options{Tokens: op.prompt})
+	})
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {
@@ -60,7 +62,7 @@ func (e *Executor) send(ctx context.Context, deadline time.Duration, t task) wor
 		a.Error = fmt.Sprintf("could not be reached at %s, so nothing was sent: %v", t.worker.addr, err)
 		return a
 	case errors.Is(err, context.DeadlineExceeded):
-		a.Error = fmt.Sprintf("did not respond within %s", deadline)
+		a.Error = fmt.Sprintf("did not respond within %s", op.command.Deadline)
 	case errors.Is(err, context.Canceled):
 		a.Error = "had not responded when this replica lost leadership"
 	default:

@@ -127,6 +127,7 @@ func (t *markTable) apply(c MarkChange, now Micros) {
 		set := t.find(ref, c.Kind)
 		if set == nil {
 			set = t.add(MarkSetState{Stream: ref, Kind: c.Kind, Seen: now})
+			set.byKey = make(map[Key]Mark, len(c.Keys))
 		}
 		for _, key := range c.Keys {
 			if c.Evictions == 0 {
@@ -210,6 +211,24 @@ func (t *markTable) mayServeCompressed(w WorkerRef, keys []Key) bool {
 		}
 	}
 	return false
+}
+
+// HasMarks reports whether a worker has a mark of any of the kinds.
+func (r *Registry) HasMarks(w WorkerRef, kinds ...MarkKind) bool {
+	r.marks.mu.RLock()
+	defer r.marks.mu.RUnlock()
+	return slices.ContainsFunc(r.marks.byWorker[w], func(set *markSet) bool { return slices.Contains(kinds, set.Kind) })
+}
+
+// Marked returns those of the keys that have a mark of one kind in a stream.
+func (r *Registry) Marked(stream StreamRef, kind MarkKind, keys []Key) []Key {
+	r.marks.mu.RLock()
+	defer r.marks.mu.RUnlock()
+	set := r.marks.find(stream, kind)
+	if set == nil {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(keys), func(key Key) bool { return set.byKey[key].Evictions == 0 })
 }
 
 // Marks returns copies of a worker's marks. Neither the sets nor their marks are in any particular order.

@@ -13,14 +13,12 @@ import (
 const HeadTokens = 8
 
 // Head returns the registry.Mark.Head of a prompt.
-func Head(tokens []lmcache.Token) uint64 { return Sum(tokens[:min(HeadTokens, len(tokens))]) }
+func Head(tokens []lmcache.Token) uint64 {
+	return Sum(lmcache.EncodeTokens(tokens[:min(HeadTokens, len(tokens))]))
+}
 
 // Sum returns the hash of a whole prompt.
-func Sum(tokens []lmcache.Token) uint64 {
-	var buf []byte
-	for _, t := range tokens {
-		buf = t.Append(buf)
-	}
-	sum := sha256.Sum256(buf)
+func Sum(prompt *lmcache.EncodedTokens) uint64 {
+	sum := sha256.Sum256(prompt.Bytes())
 	return binary.LittleEndian.Uint64(sum[:])
 }

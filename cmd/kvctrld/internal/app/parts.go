@@ -211,7 +211,7 @@ func (p *process) registeredInstances() (all []podmap.Instance) {
 // addController adds the controller plane, which serves engines with in-process LMCache.
 func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
-		Log: p.node, Registry: p.state.Registry, Deadline: p.WorkerDeadline,
+		Log: p.node, Registry: p.state.Registry, Progress: p.state, Deadline: p.WorkerDeadline,
 		Logger: p.log.Named("executor"), Panics: p.panics,
 		KeysOf: func(r *registry.Registry, instance string, tokens []int64) (func(int) (registry.Key, bool), bool) {
 			keys, ok := p.prompts.KeysOf(r, instance, tokens)
