@@ -44,7 +44,7 @@ func (c *Command) caveats(sourcePlugin, destPlugin bool) []string {
 	default:
 		return nil
 	}
-	return []string{cost + "; " + pluginName + " prevents this"}
+	return []string{cost + ". Install " + pluginName + " to fix this bug"}
 }
 
 // pluginsOf reports whether the plugin handles a command on all ranks of the source, and of the destination. It leaves

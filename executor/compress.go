@@ -68,10 +68,17 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 	defer cancel()
 	isIncomplete := false
 	for i, result := range results {
-		if result.NumTokens == 0 {
+		stream := streamOf(op.tasks[i].source, c.Source.Location)
+		if result.cause != "" {
 			continue
 		}
-		stream, keys := streamOf(op.tasks[i].source, c.Source.Location), op.chunks.within(result.NumTokens)
+		if result.NumTokens == 0 { // No events follow, so only time shows that the index has caught up.
+			marked := op.marked(stream, registry.MarkCompressed)
+			op.awaitIndex(lagCtx, eventLag, func() bool { return len(op.held(stream, marked)) == len(marked) })
+			op.unmarkAbsent(stream, marked)
+			continue
+		}
+		keys := op.chunks.within(result.NumTokens)
 		// The evictions of the compressed chunks end their marks. If they arrived later, they would count toward the
 		// marks of the next compression.
 		isCurrent := op.awaitIndex(lagCtx, eventLag, func() bool {

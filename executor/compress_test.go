@@ -174,7 +174,32 @@ func TestDecompress_StopsAtMissingChunk(t *testing.T) {
 	}
 }
 
+// With an MLA model, only rank 0 has chunks, but an unknown outcome marks them on all ranks.
+func TestDecompress_UnmarksRankWithoutChunks(t *testing.T) {
+	withFleet(t, "after a timeout", func(t *testing.T, f *fleet) {
+		f.startEngine("mla", replyTokens(4), func(m lmcache.Message) []byte {
+			if _, isCompress := m.(*lmcache.CompressWorkerMsg); isCompress {
+				return nil
+			}
+			return replyTokens(0)(m)
+		})
+		f.admit("mla", 0, cpu, 4)
+		f.wantFailure(compressOf("mla", 4), registry.EventPartial, CausePartial, "")
+		f.wantDone(decompressOf("mla", 4), 4)
+		if got := f.log.Registry().Marks(workerRef("mla", 1)); len(got) != 0 {
+			t.Errorf("got marks %+v, want none", got)
+		}
+	})
+}
+
 func TestCompress_Plugin(t *testing.T) {
+	withFleet(t, "a copy from disk replaces compressed chunks", func(t *testing.T, f *fleet) {
+		f.store("a", disk, 4)
+		f.store("plugin-b", cpu, 4)
+		f.wantDone(compressOf("plugin-b", 4), 4)
+		f.wantDone(copyFromDisk("a", "plugin-b", 4), 4)
+		f.engines["a"].wantRequests(t, 1)
+	})
 	withFleet(t, "has no cost", func(t *testing.T, f *fleet) {
 		f.store("plugin-a", cpu, 4)
 		f.store("plugin-b", cpu, 4)

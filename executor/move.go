@@ -66,6 +66,9 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		if held := op.listedResult(transfers[0]).NumTokens; f.NumTokens < held && transfers[0].sourceKnown {
 			op.warnf("instance %q sent only %d of the %d tokens that the index listed there: it lacked the memory "+
 				"to load the rest, or has evicted them", op.command.Source.Instance, f.NumTokens, held)
+			if m.strategy == copyAndDelete && facts.fromDisk {
+				m = movePlan{strategy: copyOnly, reason: "the rest would be useless without its beginning"}
+			}
 		}
 		op.completeMove(ctx, m, facts.destPlugin, &f)
 	}

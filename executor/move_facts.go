@@ -28,7 +28,7 @@ func (op *operation) readTransfers() []rankTransfer {
 			chunks:      op.chunks.keys[:op.prefixChunks(streamOf(t.source, from))],
 			onDest:      op.held(streamOf(t.partner, cpuBackend), op.chunks.keys),
 			sourceKnown: isComplete(t.source, from),
-			destKnown:   isComplete(t.partner, cpuBackend),
+			destKnown:   isComplete(t.partner, cpuBackend) && !op.mayBeCompressedOn(t.partner),
 		}
 		r.lacked = without(r.chunks, r.onDest)
 		transfers[i] = r

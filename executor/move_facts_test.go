@@ -198,11 +198,30 @@ func TestMove_FailedTransfer(t *testing.T) {
 			f.wantFailure(moveOf("source", tt.dest, 4), registry.EventFailed, tt.wantCause, tt.wantDetail)
 		})
 	}
-	withFleet(t, "cut short, and evicted at once", func(t *testing.T, f *fleet) {
+	withFleet(t, "the source reports its loaded chunks after the error", func(t *testing.T, f *fleet) {
+		f.startEngine("source", func(lmcache.Message) []byte {
+			return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "no room in its CPU cache"})
+		})
+		f.admit("source", 0, disk, 4, 8)
+		f.wantFailure(copyFromDisk("source", "plugin-b", 8), registry.EventFailed, CauseNoRoom, "")
+		f.admit("source", 0, cpu, 4, 8)
+		if got := f.lostToMoves("source"); got != 2 {
+			t.Errorf("got %d lost chunks, want 2", got)
+		}
+	})
+	withFleet(t, "cut short", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", disk, 4)
+		f.admit("plugin-a", 0, disk, 8)
+		c := moveOf("plugin-a", "plugin-b", 8)
+		c.Source.Location = disk
+		wantWarnings(t, f.wantDone(c, 4), "only 4 of the 8 tokens", "keeps the prompt")
+		f.engines["plugin-a"].wantRequests(t, 1)
+	})
+	withFleet(t, "evicted at once", func(t *testing.T, f *fleet) {
 		source := f.startEngine("plugin-source", replyTokens(4))[0]
-		f.admit("plugin-source", 0, cpu, 4, 8)
+		f.admit("plugin-source", 0, cpu, 4)
 		ev := f.wantDone(moveOf("plugin-source", "plugin-b", 8), 4)
-		wantWarnings(t, ev, "only 4 of the 8 tokens", "evicted it again", "keeps the prompt")
+		wantWarnings(t, ev, "evicted it again", "keeps the prompt")
 		source.wantRequests(t, 1)
 	})
 }

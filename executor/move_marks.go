@@ -12,6 +12,7 @@ import (
 // movedChunks are the marks that a move adds to one CPU cache.
 type movedChunks struct {
 	task     int // the index of the rank's task
+	isSource bool
 	stream   registry.StreamRef
 	exempt   []registry.Key // already marked, or skipped by the destination
 	expected []registry.Key // marked before the transfer
@@ -21,7 +22,8 @@ type movedChunks struct {
 // an error if this replica may no longer be the leader. The limit on marks does not stop a move.
 func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks []movedChunks, err error) {
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
-		m := movedChunks{task: task, stream: streamOf(w, cpuBackend)}
+		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
+			stream: streamOf(w, cpuBackend)}
 		if op.chunks.known() {
 			m.exempt = append(op.registry().Marked(m.stream, registry.MarkMoved, op.chunks.keys), skipped...)
 		} else { // The keys may become known during the move.
@@ -58,6 +60,8 @@ func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResu
 		switch result := results[m.task]; {
 		case !mayHaveTransferred(result):
 		case result.cause == CauseTimeout, op.current(m.stream.WorkerRef, cpuBackend).Lossy:
+			continue
+		case m.isSource && len(m.expected) > 0: // It reports what it has loaded only after its response.
 			continue
 		default:
 			actual = without(op.held(m.stream, op.chunks.keys), m.exempt)

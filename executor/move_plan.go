@@ -99,7 +99,7 @@ func (f moveFacts) destWillStore() bool {
 
 // refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
 func (r room) refusal() movePlan {
-	advice := "restart it"
+	advice := "restart it, because other moves have filled its cache"
 	if r.free > 0 {
 		advice = fmt.Sprintf("move at most %d tokens, or restart it if earlier moves have filled its cache",
 			r.free*r.chunkSize)

@@ -15,7 +15,7 @@ import (
 // destination has wasted a source's time, further moves check it outside the source's queues.
 
 const (
-	// partnerPatience is how long a destination may hold up a source in vain before it counts as stalled.
+	// partnerPatience is how long a destination may block a source before it counts as stalled.
 	partnerPatience = time.Second
 	// stalledTTL is how long a destination counts as stalled if no check succeeds.
 	stalledTTL = 10 * time.Minute
@@ -97,8 +97,8 @@ func (op *operation) acquireWithPartners(termCtx context.Context) (fault string,
 	return e.checkPartners(termCtx, c, op.tasks), nil
 }
 
-// checkStalledPartners is like checkPartners, but also fails if a health check times out, because libzmq greets
-// even if the engine hangs.
+// checkStalledPartners is like checkPartners, but also fails if a health check times out, because libzmq
+// completes the handshake even if the engine hangs.
 func (op *operation) checkStalledPartners(ctx context.Context) (fault string) {
 	e, c := op.executor, op.command
 	if fault := e.checkPartners(ctx, c, op.tasks); fault != "" {

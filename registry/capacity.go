@@ -13,9 +13,13 @@ const (
 // sizeEstimate is what a stream's events have shown about the size of its cache.
 type sizeEstimate struct {
 	peak      int64 // the most keys that it has held without lost events
-	hasFilled bool  // it has evicted a chunk without a command
+	evictedAt int64 // the peak when it last evicted a chunk without a command, or 0
 	movedAway int64 // the chunks that moves have deleted from it
 }
+
+// isKnown reports whether the cache has been full. An eviction does not show that if the cache has doubled since, as
+// after a clear through the engine's own API.
+func (s sizeEstimate) isKnown() bool { return s.peak < 2*s.evictedAt }
 
 // observeSize updates the estimate for a run that has been applied. The stream held before keys until then.
 func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
@@ -28,7 +32,7 @@ func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 	}
 	st.size.peak = max(st.size.peak, before, st.Holder.Count())
 	if command == "" && o.Evict.count() > marked.moved+marked.compressed {
-		st.size.hasFilled = true
+		st.size.evictedAt = st.size.peak
 	}
 }
 
@@ -65,7 +69,7 @@ func (w *worker) evictingCommand(at Micros) CommandKind {
 func (r *Registry) Capacity(ref StreamRef) int64 {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	if size := r.sizeOf(ref); size.hasFilled {
+	if size := r.sizeOf(ref); size.isKnown() {
 		return size.peak
 	}
 	return 0
@@ -85,7 +89,7 @@ func (r *Registry) LostToMoves(ref StreamRef) (chunks int64) {
 			}
 		}
 	}
-	if size := r.sizeOf(ref); size.hasFilled {
+	if size := r.sizeOf(ref); size.isKnown() {
 		return min(chunks+max(size.movedAway-size.peak, 0), size.peak)
 	}
 	return chunks

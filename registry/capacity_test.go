@@ -108,6 +108,16 @@ func TestCapacity(t *testing.T) {
 	}
 }
 
+func TestCapacity_Outgrown(t *testing.T) {
+	c := newTestCache(t)
+	c.admit(1, 2)
+	c.evict(1, 2)
+	c.admit(1, 2, 3, 4)
+	if got := c.Capacity(c.ref); got != 0 {
+		t.Errorf("got capacity %d, want it unknown", got)
+	}
+}
+
 func TestLostToMoves(t *testing.T) {
 	c := newTestCache(t)
 	c.admit(1, 2, 3, 4)

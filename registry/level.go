@@ -16,7 +16,7 @@ const (
 	Level6 = 6 // the layout of the L2 stores, vanished servers and verified purges
 	Level7 = 7 // stores have IDs
 	Level8 = 8 // operations have warnings, and compressed and moved chunks have marks
-	Level9 = 9 // workers can have the engine plugin, and the marks of removed workers give way to new ones
+	Level9 = 9 // workers can have the engine plugin, and the marks of removed workers make room for new ones
 
 	// NewestLevel is the highest level that this build reads.
 	NewestLevel = Level9

@@ -10,7 +10,7 @@ import (
 const maxMarks = 1 << 18
 
 // makeRoomForMarks returns an error if a change could exceed maxMarks. From Level9 on, the marks of removed workers
-// give way to it, starting with those that have been gone longest.
+// are dropped to make room, starting with those that have been gone longest.
 func (r *Registry) makeRoomForMarks(c MarkChange) error {
 	if c.Evictions <= 0 {
 		return nil
