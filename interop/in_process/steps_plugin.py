@@ -147,7 +147,7 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(refused=fails_with("no room", response), source=exact(f.second.verify(*prompt)), destination=f.first.request(other))
 
 
-@step("full-source", "move 8 chunks from the disk of an engine with room for 4", whole_caches(moved=4, arrived=exact(4), deleted=4))
+@step("full-source", "move 8 chunks from the disk of an engine with room for 4", whole_caches(moved=4, arrived=exact(4), deleted=0))
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.second, 8)
     finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS - 4))
