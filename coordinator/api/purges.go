@@ -42,7 +42,8 @@ var bodyPurgeFilter = rest.Schema{
 
 // bodyPurge is the body of POST /cache/purges.
 var bodyPurge = slices.Concat(rest.Schema{
-	{Name: "force", Kind: rest.KindBool, Doc: "Also release the matching pins, and delete keys that stay locked."},
+	{Name: "force", Kind: rest.KindBool, Doc: "Also release the matching pins, delete keys that stay locked, " +
+		"and finish unverified if a store that cannot be inspected, such as Redis, does not confirm its deletes."},
 	fieldEventID,
 }, bodyPurgeFilter)
 
