@@ -25,6 +25,8 @@ type coordinator struct {
 	now  atomic.Uint32 // the place in urls of the one that answered last
 	key  string
 	http *http.Client
+
+	retryLost bool
 }
 
 func newCoordinator(o Options) *coordinator {
@@ -34,7 +36,7 @@ func newCoordinator(o Options) *coordinator {
 		network.TLSClientConfig = o.TLS.Clone() // the transport modifies its config
 		transport = network
 	}
-	return &coordinator{urls: o.Coordinators, key: o.Key, http: &http.Client{
+	return &coordinator{urls: o.Coordinators, key: o.Key, retryLost: o.RetryLost, http: &http.Client{
 		Transport: transport,
 		// a redirect is an error for LMCache
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -74,7 +76,9 @@ func (c *coordinator) fetchWithin(
 		n := c.now.Load()
 		response, err := c.send(ctx, method, strings.TrimSuffix(c.urls[n], "/")+path, body)
 		var dial *net.OpError
-		if !errors.As(err, &dial) || dial.Op != "dial" {
+		unreachable := errors.As(err, &dial) && dial.Op == "dial"
+		lost := err != nil && ctx.Err() == nil && !errors.As(err, new(*refusal))
+		if retry := unreachable || lost && c.retryLost; !retry {
 			return response, err
 		}
 		errs = append(errs, err)

@@ -20,6 +20,9 @@ type Options struct {
 	// Coordinators are URLs of replicas. An LMCache server knows one URL, whose host name may resolve to several
 	// addresses. Likewise, a Server stays with one replica until that replica is unreachable.
 	Coordinators []string
+	// RetryLost also sends a request to the next replica if its connection breaks, as an agent or HAProxy does.
+	// LMCache itself would drop the request's events.
+	RetryLost bool
 	// Key is the API key, or "".
 	Key string
 	// TLS configures HTTPS connections to coordinators. If nil, the system's CAs are trusted.

@@ -253,6 +253,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 		return configError(fmt.Errorf("--coordinator: %w", err))
 	}
 	opts.IP = common.Worker.IP
+	opts.RetryLost = true
 	opts.Ranks = common.Ranks
 	opts.Capacity = common.Worker.Capacity
 	opts.Keep = common.Worker.Keep
