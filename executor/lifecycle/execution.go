@@ -99,7 +99,7 @@ func (e *Execution) execute(task Task) (registry.Event, error) {
 	}
 	if err == nil && finish.Cause != "" {
 		e.runner.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
-			"instance", j.Source.Instance, "detail", ev.Detail)
+			"kind", string(j.Kind), "instance", j.Source.Instance, "detail", ev.Detail)
 		err = &CommandError{ev}
 	}
 	return ev, err
