@@ -4,7 +4,7 @@ package problem
 var (
 	WorkerSuspect = Workers.define(Type{
 		Code: "worker_suspect", Severity: Urgent,
-		Cause:  "A worker has sent no heartbeat or event for too long",
+		Cause: "A worker has sent no heartbeat or event for too long",
 		Remedy: "check that the engine is running and can reach a replica through its load balancer; if it is " +
 			"permanently gone, run kvctrld forget NAME",
 		Alerts: []string{"KvctrlWorkersSuspect"},
