@@ -116,8 +116,8 @@ var prefixStoreDegraded = []string{"KvctrlPrefixStoreDegraded"}
 var (
 	PrefixStoreBudgetReached = PrefixStore.define(Type{
 		Code: "prefix_store_budget_reached", Severity: Urgent,
-		Cause: "The file has reached its budget. Chunks on the disks of [departed servers](../sizing.md#prefix-store) " +
-			"count too",
+		Cause: "The file has reached its budget. Chunks on the disks of " +
+			"[departed servers](../sizing.md#prefix-store) count too",
 		Remedy: "raise --token-disk",
 		Alerts: prefixStoreDegraded,
 	})

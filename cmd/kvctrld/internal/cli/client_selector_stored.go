@@ -156,7 +156,7 @@ type variantRule int
 const (
 	exactVariant    variantRule = iota // the request needs the tags of one stored variant
 	everyVariant                       // the request leaves the tags out, and the coordinator matches any value
-	everyDeployment                    // it also leaves the world size out, so that a pin covers engines that start later
+	everyDeployment                    // it also leaves the world size out, so that a pin covers later engines
 )
 
 // selectOneModel returns the single model that a write applies to, or a usage error that lists the candidates. If the
