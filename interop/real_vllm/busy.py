@@ -31,8 +31,9 @@ class BusyTest:
 
     def run_unmodified(self) -> None:
         """Runs as many commands as unmodified engines survive, and then confirms that they fail the plugin's tests."""
-        self._run(self.caches_keep_their_size, self.move_with_waiting_request, self.few_moves, self.clear, self.pin)
+        self._run(self.caches_keep_their_size, self.move_with_waiting_request, self.few_moves, self.clear)
         self._must_fail(self.caches_keep_their_size, "without the plugin", "chunks that fit")
+        self._run(self.pin)  # An earlier pin would have explained that failure.
         self._must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
 
     def run_with_plugin(self) -> None:
