@@ -4,13 +4,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
 const (
@@ -39,10 +38,10 @@ func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
 	if len(body) <= shortBody {
 		return f(body)
 	}
-	if err := reserve(body, int64(cap(body))); err != nil { // The target may come after the prompt.
+	if err := reserve(body, int64(len(body))); err != nil { // The target may come after the prompt.
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), remainingTime(r, cmp.Or(rest.QueryOf(r).Timeout(), admissionWait)))
+	ctx, cancel := context.WithTimeout(r.Context(), admissionTimeout(r))
 	defer cancel()
 	if err := ticket.Expand(ctx, estimateTokens(body)); err != nil {
 		return cmp.Or(r.Context().Err(), notAdmitted(err))
@@ -50,12 +49,23 @@ func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
 	return f(body)
 }
 
-// notAdmitted converts an error of package admission, or nil, to the error for the client.
+// admissionTimeout returns how long a request may wait until its prompt is decoded.
+func admissionTimeout(r *http.Request) time.Duration {
+	q := rest.QueryOf(r)
+	timeout := cmp.Or(q.Timeout(), admissionWait)
+	if !q.Boolean("wait", true) {
+		timeout = min(timeout, DefaultHold)
+	}
+	return remainingTime(r, timeout)
+}
+
+// notAdmitted converts an error of package admission, or nil, to the error for the client. An earlier request with
+// the same operation ID may still be running.
 func notAdmitted(err error) error {
 	if err == nil {
 		return nil
 	}
-	return rest.Problemf(rest.CodeBusy, "nothing was done: %v", err)
+	return rest.Problemf(rest.CodeBusy, "this request was not started, so keep its event ID if you retry: %v", err)
 }
 
 // estimateTokens returns the approximate length of the prompt in a body, as an array or in base64.
@@ -63,10 +73,9 @@ func estimateTokens(body []byte) int64 {
 	return int64(max(bytes.Count(body, []byte(",")), len(body)/8))
 }
 
-// targetOf returns the quoted names in the route's Targets, or "" if one is missing. The body may be incomplete or
-// invalid.
-func (rt Route) targetOf(body []byte) string {
-	names := make([]string, len(rt.Targets))
+// targetOf returns the members that a body names in the route's Targets. The body may be incomplete or invalid.
+func (rt Route) targetOf(body []byte) share.Target {
+	var names [2]string
 	for field, value := range rest.RawFields(body) {
 		i := slices.Index(rt.Targets, field)
 		if i < 0 {
@@ -74,13 +83,8 @@ func (rt Route) targetOf(body []byte) string {
 		}
 		value = bytes.TrimLeft(value, "[ \t\r\n")
 		if end, ok := rest.Skip(value, 0, 0); ok {
-			if name, ok := rest.Text(value[:end]); ok {
-				names[i] = fmt.Sprintf("%.256q", name)
-			}
+			names[i], _ = rest.Text(value[:end])
 		}
 	}
-	if slices.Contains(names, "") {
-		return ""
-	}
-	return strings.Join(names, " and ")
+	return share.Target{Member: names[0], Partner: names[1]}
 }

@@ -7,18 +7,20 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
 func TestTargetOf(t *testing.T) {
 	move := Route{Targets: []string{"from", "to"}}
-	for body, want := range map[string]string{
-		`{"from":"a","to":"b"}`:                                   `"a" and "b"`,
-		`{"tokens":[1,2], "to": [ "b","cpu"], "from":["\u0061"]}`: `"a" and "b"`,
-		`{"from":"a","to":"b","tokens":[1,`:                       `"a" and "b"`,
-		`{"from":"a","tokens":[1,`:                                "",
-		`{"from":[],"to":null}`:                                   "",
-		`{"from":"a","to":"b`:                                     "",
+	for body, want := range map[string]share.Target{
+		`{"from":"a","to":"b"}`:                                   {Member: "a", Partner: "b"},
+		`{"tokens":[1,2], "to": [ "b","cpu"], "from":["\u0061"]}`: {Member: "a", Partner: "b"},
+		`{"from":"a","to":"b","tokens":[1,`:                       {Member: "a", Partner: "b"},
+		`{"from":"a","tokens":[1,`:                                {Member: "a"},
+		`{"from":[],"to":null}`:                                   {},
+		`{"from":"a","to":"b`:                                     {Member: "a"},
 	} {
 		if got := move.targetOf([]byte(body)); got != want {
 			t.Errorf("%s: got %q, want %q", body, got, want)
@@ -29,6 +31,7 @@ func TestTargetOf(t *testing.T) {
 func TestAdmission_HungTargetBlocksOnlyItsOwnCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{Server: &rest.Server{Options: rest.Options{MaxBody: 1 << 20, MaxBodies: 1 << 20}}}
+		s.commandMemory = admission.NewBudget()
 		pin, lookup := Route{Command: true, Targets: []string{"instance_id"}}, Route{}
 		prompt := `{"tokens":[` + strings.Repeat("1,", 20_000) + `1],`
 		send := func(rt Route, instance string, takes time.Duration) error {
@@ -47,7 +50,7 @@ func TestAdmission_HungTargetBlocksOnlyItsOwnCommands(t *testing.T) {
 			return results
 		}
 
-		hung := burst(300, "hung", time.Minute)
+		hung := burst(600, "hung", time.Minute)
 		if len(hung) == 0 {
 			t.Error("no command for the hung engine was refused at once")
 		}
@@ -68,8 +71,8 @@ func TestAdmission_HungTargetBlocksOnlyItsOwnCommands(t *testing.T) {
 				t.Errorf("pin on the hung engine: got %s %q, want busy with its name", p.Code, p.Detail)
 			}
 		}
-		if decoded == 0 || decoded > 30 {
-			t.Errorf("got %d decoded prompts for the hung engine, want 1 to 30", decoded)
+		if decoded == 0 || decoded > 70 {
+			t.Errorf("got %d decoded prompts for the hung engine, want 1 to 70", decoded)
 		}
 	})
 }

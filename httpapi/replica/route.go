@@ -35,7 +35,7 @@ type Route struct {
 	// their own, so they never displace lookups or cache events. The route needs Fields or Mutate.
 	Command bool
 	// Targets are the body fields that name the engines or MP servers for which a command may have to wait. Each is a
-	// string, or an array that begins with one.
+	// string, or an array that begins with one. Only a move has two: its source and its destination.
 	Targets []string
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.

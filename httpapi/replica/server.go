@@ -104,7 +104,7 @@ type Server struct {
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
 
-	commandMemory admission.Budget
+	commandMemory *admission.Budget
 	waiting       *share.Pool      // requests that wait for an engine or MP server
 	forwarding    *share.Semaphore // connections to the leader
 
@@ -120,7 +120,7 @@ func New(o Options) *Server {
 	if o.Planes == nil {
 		o.Planes = &Planes{}
 	}
-	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
+	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, commandMemory: admission.NewBudget()}
 	s.waiting, s.forwarding = share.NewPool(waitingLimits), share.NewSemaphore(forwardingLimits)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())

@@ -8,12 +8,20 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
+
+// targetOf parses a member's name, or "SOURCE to DESTINATION".
+func targetOf(text string) share.Target {
+	member, partner, _ := strings.Cut(text, " to ")
+	return share.Target{Member: member, Partner: partner}
+}
 
 // fill reserves bodies until one is refused, and returns their number and the refusal.
 func fill(b *Budget, target string, size int64) (n int, err error) {
 	for ; ; n++ {
-		if err := b.NewTicket().Reserve(target, size); err != nil {
+		if err := b.NewTicket().Reserve(targetOf(target), size); err != nil {
 			return n, err
 		}
 	}
@@ -24,18 +32,18 @@ func TestReserve_LimitsOneTarget(t *testing.T) {
 		size        int64
 		least, most int
 	}{
-		"8,000 tokens":     {56_000, 200, maxCommandsPerTarget},
-		"128,000 tokens":   {920_000, 200, maxCommandsPerTarget},
+		"8,000 tokens":     {56_000, 200, 512},
+		"128,000 tokens":   {920_000, 200, 512},
 		"a million tokens": {7_200_000, 4, 10},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var b Budget
-			n, err := fill(&b, "hung", c.size)
+			b := NewBudget()
+			n, err := fill(b, "hung", c.size)
 			if n < c.least || n > c.most || !strings.Contains(err.Error(), "hung") {
 				t.Errorf("got %d bodies and %q, want %d to %d and the target's name", n, err, c.least, c.most)
 			}
-			_, _ = fill(&b, "also hung", c.size)
-			if err := b.NewTicket().Reserve("healthy", c.size); err != nil {
+			_, _ = fill(b, "also hung", c.size)
+			if err := b.NewTicket().Reserve(targetOf("healthy"), c.size); err != nil {
 				t.Errorf("beside two hung targets: got %v, want room for a third", err)
 			}
 		})
@@ -43,10 +51,10 @@ func TestReserve_LimitsOneTarget(t *testing.T) {
 }
 
 func TestReserve_LimitsAllBodies(t *testing.T) {
-	if n, _ := fill(new(Budget), "", 1<<20); n != maxBytes>>20 {
-		t.Errorf("got %d bodies of 1 MiB, want %d", n, maxBytes>>20)
+	if n, _ := fill(NewBudget(), "", 1<<20); n != 256 {
+		t.Errorf("got %d bodies of 1 MiB, want 256", n)
 	}
-	if n, _ := fill(new(Budget), "a", 2*maxBytes); n != 1 {
+	if n, _ := fill(NewBudget(), "a", 2*byteLimits.Total); n != 1 {
 		t.Errorf("got %d bodies that exceed the budget, want 1", n)
 	}
 }
@@ -59,7 +67,7 @@ type command struct {
 
 func start(t *testing.T, b *Budget, target string, tokens int64) command {
 	c := command{b.NewTicket(), make(chan error, 1)}
-	if err := errors.Join(c.Reserve("", 1), c.Reserve(target, 2)); err != nil {
+	if err := errors.Join(c.Reserve(targetOf(""), 1), c.Reserve(targetOf(target), 2)); err != nil {
 		t.Fatal(err)
 	}
 	go func() {
@@ -78,9 +86,9 @@ func (c command) waits() bool {
 
 func TestExpand_QueuesEachTargetSeparately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var b Budget
-		first, long, short := start(t, &b, "hung", 1000), start(t, &b, "hung", 1e6), start(t, &b, "hung", 1000)
-		other := start(t, &b, "healthy", 1e6)
+		b := NewBudget()
+		first, long, short := start(t, b, "hung", 5e5), start(t, b, "hung", 1e6), start(t, b, "hung", 5e5)
+		other := start(t, b, "healthy", 1e6)
 		if first.waits() || other.waits() || !long.waits() || !short.waits() {
 			t.Fatal("want only the first command of each target admitted")
 		}
@@ -88,40 +96,50 @@ func TestExpand_QueuesEachTargetSeparately(t *testing.T) {
 		if err := <-long.result; err != nil || !short.waits() {
 			t.Fatalf("after the first command: got %v, want only the next one admitted", err)
 		}
-		if err := <-short.result; !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "hung") {
-			t.Errorf("got %v, want a timeout with the target's name", err)
+		if err := <-short.result; err == nil || !strings.Contains(err.Error(), "hung") {
+			t.Errorf("got %v, want an error with the target's name", err)
 		}
 		for _, c := range []command{short, long, other} {
 			c.Release()
 		}
-		if b.total != (usage{}) || len(b.byTarget)+len(b.waiting) > 0 {
-			t.Errorf("got %+v, %v and %d waiting tickets, want an empty budget", b.total, b.byTarget, len(b.waiting))
+		if start(t, b, "hung", 2*tokenLimits.Total).waits() { // Only an empty pool admits that much.
+			t.Error("the budget is not empty after all commands have ended")
 		}
 	})
 }
 
 func TestExpand_LimitsAllTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var b Budget
+		b := NewBudget()
 		for i := range 8 {
-			if got, want := start(t, &b, fmt.Sprint(i), 1e6).waits(), i >= 4; got != want {
+			if got, want := start(t, b, fmt.Sprint(i), 1e6).waits(), i >= 4; got != want {
 				t.Errorf("command %d of a million tokens waits: got %t, want %t", i, got, want)
 			}
 		}
-		if start(t, &b, "other", 100_000).waits() {
+		if start(t, b, "other", 100_000).waits() {
 			t.Error("a prompt that fits waits behind those of other targets")
 		}
 	})
 }
 
-func TestExpand_ManyHungTargetsLeaveRoom(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var b Budget
-		for i := range 16 * 8 {
-			start(t, &b, fmt.Sprint(i/8), 128_000)
-		}
-		if start(t, &b, "healthy", 128_000).waits() {
-			t.Error("a command for a healthy target waits for 16 hung ones")
-		}
-	})
+func TestExpand_HungMembersLeaveRoom(t *testing.T) {
+	for name, c := range map[string]struct {
+		format string
+		tokens int64
+	}{
+		"six hung engines":         {"hung-%d", 128_000},
+		"moves to one hung engine": {"source-%d to hung", 1e6},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := NewBudget()
+				for i := range 6 * 16 {
+					start(t, b, fmt.Sprintf(c.format, i/16), c.tokens)
+				}
+				if start(t, b, "source-0", 128_000).waits() {
+					t.Error("a command for a healthy engine waits")
+				}
+			})
+		})
+	}
 }
