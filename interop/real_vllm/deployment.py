@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import shlex
 import subprocess
 from typing import Any
@@ -20,6 +21,7 @@ from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import CheckFailed, eventually, expect
 
 CONVERSATIONS = 8
+EVENTS_PORT = 8300
 
 
 class DeploymentTest:
@@ -81,11 +83,11 @@ class DeploymentTest:
         engines = list(recipe.ENGINES)
         lengths = [self._next_turn(conversation, engines[i % 2])["prompt_tokens"] for i, conversation in enumerate(conversations)]
 
-        def follow_up(when: str) -> None:
+        def follow_up(when: str, tokens: int = CHUNK_TOKENS) -> None:
             for number in engines:  # Every hit must come from LMCache.
                 expect("result of a cache reset", self._post(number, "/reset_prefix_cache", {})["success"], True)
             for i in self._rng.sample(range(CONVERSATIONS), CONVERSATIONS):
-                usage = self._next_turn(conversations[i], recipe.ROUTER)
+                usage = self._next_turn(conversations[i], recipe.ROUTER, tokens)
                 cached, want = usage["prompt_tokens_details"]["cached_tokens"], lengths[i] // CHUNK_TOKENS * CHUNK_TOKENS
                 if cached < want:
                     raise CheckFailed(f"a follow-up chat {when} had {cached} cached tokens, want {want}")
@@ -96,19 +98,30 @@ class DeploymentTest:
         follow_up("with three replicas")
         self._wait_indexed(lengths)
         self._machines.type("kvctrld status --strict")
-        self._machines.power_off(int(self._kvctrld("status")["leader"]["node_id"].removeprefix("n")))
-        follow_up("right after the leader's machine failed")
+
+        # In the worst case, the leader is also the replica that the engines use.
+        [victim] = self._connected_replicas(engines[0])
+        if self._kvctrld("status")["leader"]["node_id"] != f"n{victim}":
+            self._machines.type(f"kvctrld transfer n{victim}")
+        self._machines.power_off(victim)
+        follow_up("right after the leader's machine failed", tokens=1)  # The event of a new chunk could be lost.
+        wait_until("the engines reconnect", lambda: all(self._connected_replicas(number) - {victim} for number in engines))
         follow_up("with two replicas")
         self._wait_indexed(lengths)
+
+    def _connected_replicas(self, node: int) -> set[int]:
+        """Returns the replicas to which a GPU node's HAProxy is forwarding events."""
+        established = rf" (\w\w)00000A:{EVENTS_PORT:04X} 01 "  # to 10.0.0.N, with its bytes reversed
+        return {int(number, 16) for number in re.findall(established, self._machines[node].run("cat /proc/net/tcp"))}
 
     def _wait_indexed(self, lengths: list[int]) -> None:
         """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and the one from the page's check."""
         want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + 1
         eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["in_process"]["instances"]), want)
 
-    def _next_turn(self, conversation: Conversation, machine: int) -> Any:
-        """Extends a conversation by about one chunk, and returns the token usage of its response."""
-        conversation.user_messages.append(random_text(self._rng, CHUNK_TOKENS))
+    def _next_turn(self, conversation: Conversation, machine: int, tokens: int = CHUNK_TOKENS) -> Any:
+        """Adds a message to a conversation, and returns the token usage of its response."""
+        conversation.user_messages.append(random_text(self._rng, tokens))
         return self._post(machine, "/v1/chat/completions", conversation.request() | {"model": recipe.SERVED_MODEL})["usage"]
 
     def _post(self, machine: int, path: str, body: Any) -> Any:
