@@ -40,7 +40,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // LMCache's flags that remove its counters from /metrics
 	}
 	for _, name := range strings.Fields("python service-discovery static-backends static-models static-model-types " +
-		"static-backend-health-checks max-instance-failover-reroute-attempts") {
+		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold " +
+		"engine-stats-interval") {
 		flags[name] = true // flags of uv and of production-stack's router
 	}
 	for _, name := range strings.Fields("dtype kv-cache-dtype maxmemory maxmemory-policy") {
