@@ -116,6 +116,7 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
             results = await self.run_all(http)
         self.assertEqual([(r.error, r.num_tokens, r.replayed) for r in results], [("", 512, True)] * len(COMMANDS))
         self.assertIn("decompress", " ".join(results[2].warnings))
+        self.assertEqual([w for r in results for w in r.warnings if r.event_id in w], [], "the client's own retry is no reason to warn")
 
     async def test_leader_dies_while_the_engine_works(self) -> None:
         self.kill_on_arrival = True

@@ -49,6 +49,7 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.found: dict[str, Any] = {}
         self.status = 200  # of /query
         self.scraped, self.suspect, self.unavailable, self.dead = "abc", "", "", ""
+        self.frozen = self.slow = ""
         self.queries: list[Any] = []
         self.tokenized: Any = None
         self.start()
@@ -73,6 +74,10 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
     async def engine(self, request: httpx.Request) -> httpx.Response:
         if request.url.host in self.dead:
             raise httpx.ConnectError("connection refused")
+        if request.url.host in self.frozen or (request.url.host in self.slow and request.url.path == "/tokenize"):
+            raise httpx.ReadTimeout("timed out")
+        if request.url.path == "/health":
+            return httpx.Response(200)
         self.tokenized = json.loads(request.content)
         return httpx.Response(200, json={"tokens": list(range(self.prompt_tokens))}) if self.prompt_tokens else httpx.Response(404)
 
@@ -148,7 +153,7 @@ class CostTest(RouterTest):
 
 class FailureTest(RouterTest):
     async def test_idle_engine_that_cannot_serve_is_avoided(self) -> None:
-        for sign, engines in {"suspect": "a", "unavailable": "a", "dead": "a", "scraped": "bc"}.items():
+        for sign, engines in {"frozen": "a", "unavailable": "a", "dead": "a", "scraped": "bc"}.items():
             with self.subTest(sign):
                 self.setUp()
                 setattr(self, sign, engines)
@@ -157,8 +162,18 @@ class FailureTest(RouterTest):
                 self.assertEqual(set(await self.spread()), set("bc"))
                 self.assertNotIn("a", [await self.route(user=f"user-{i}") for i in range(9)])
 
+    async def test_suspect_is_avoided_until_it_responds(self) -> None:
+        self.suspect = "a"
+        self.assertEqual({await self.route({"prompt": [1]}) for _ in range(9)}, set("bc"))
+        self.assertIn("a", await self.spread())
+
+    async def test_engine_that_tokenizes_slowly_keeps_its_conversations(self) -> None:
+        self.slow, self.found = "a", {"a": hit(4096)}
+        await self.route()
+        self.assertEqual(await self.route(), "a")
+
     async def test_check_that_all_engines_fail_is_ignored(self) -> None:
-        for sign, engines in {"suspect": "abc", "unavailable": "abc", "dead": "abc", "scraped": ""}.items():
+        for sign, engines in {"frozen": "abc", "unavailable": "abc", "dead": "abc", "scraped": ""}.items():
             with self.subTest(sign):
                 self.setUp()
                 setattr(self, sign, engines)

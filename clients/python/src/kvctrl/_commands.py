@@ -23,6 +23,7 @@ DEADLINE = 120.0  # seconds; longer than a replica waits for an engine by defaul
 HEDGE_AFTER = 5.0  # seconds after which a replica may be frozen, so that the next one gets the request too
 FIRST_PAUSE, LONGEST_PAUSE = 0.1, 1.0  # seconds between two rounds through the replicas
 MAX_IN_FLIGHT = 8  # commands per target; each can hold a connection to every replica
+QUEUE_SHARE = 0.9  # of the deadline; a command that is sent later is likely to end with an unknown outcome
 REPLAY_WARNING = "was not run again"
 FINISHED = ("done", "partial", "failed", "timed_out", "interrupted")
 
@@ -69,9 +70,9 @@ class Commands:
 
         slots = self._slots.setdefault((asyncio.get_running_loop(), target), asyncio.Semaphore(MAX_IN_FLIGHT))
         try:
-            await asyncio.wait_for(slots.acquire(), deadline)
+            await asyncio.wait_for(slots.acquire(), QUEUE_SHARE * deadline)
         except asyncio.TimeoutError:
-            error = f"the command was not sent within {deadline:g} s, because earlier commands are still waiting for {target}"
+            error = f"the command was not sent, because earlier commands are still waiting for {target}"
             return CommandResult(error=error, event_id=event_id, code="busy")
         try:
             result = await self._send(path, body, event_id, end)

@@ -30,6 +30,7 @@ UNMATCHED_LOOKUPS = 3  # consecutive lookups that name only unknown engines, aft
 # In seconds:
 TOKENIZE_TIMEOUT = 1.0
 UNREACHABLE_FOR = 10.0  # how long an engine is avoided after a failed connection
+ALIVE_FOR = 10.0  # how long a response from an engine overrides kvctrl's suspicion
 FORGET_AFTER = 3600.0  # how long an engine is remembered after the router last offered it
 WARNING_INTERVAL = 60.0
 
@@ -41,6 +42,7 @@ class Engine:
     load: Load = field(default_factory=Load)
     offered_at: float = -math.inf
     tokenized_at: float = -math.inf
+    alive_until: float = -math.inf
     unreachable_until: float = -math.inf
 
 
@@ -68,8 +70,11 @@ class KvctrlRouter(routing_logic.KvawareRouter):
     async def route_request(self, endpoints: list[Any], engine_stats: Any, request_stats: Any, request: Any, request_json: dict[str, Any]) -> str:
         # The statistics are current only until the first await.
         snapshots = {endpoint.url: self._snapshot(endpoint.url, request_stats.get(endpoint.url)) for endpoint in endpoints}
-        urls = await self._healthy(list(snapshots), engine_stats)
+        # A dead engine would attract requests by being idle. Each check for one is ignored if all engines fail it.
+        urls = self._reachable(list(snapshots))
+        urls = [url for url in urls if url in engine_stats] or urls  # The router drops an engine when a scrape fails.
         tokens = _prompts.truncate(await self._tokenize(urls, request, request_json), request_json)
+        urls = [url for url in urls if not await self._is_silent(url)] or urls
         hits = dict.fromkeys(urls, Hit())
         if tokens:
             model, adapter = model_and_adapter(endpoints, request_json["model"])
@@ -113,11 +118,9 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         engine.offered_at = now
         return Snapshot(getattr(stats, "in_prefill_requests", 0), getattr(stats, "in_decoding_requests", 0), engine.load.routed)
 
-    async def _healthy(self, urls: list[str], engine_stats: Any) -> list[str]:
-        """Omits the engines that seem dead, which would attract requests by being idle. A check that all fail is ignored."""
-        urls = self._reachable(urls)
-        urls = [url for url in urls if url in engine_stats] or urls  # The router drops an engine when a scrape fails.
-        return [url for url in urls if not await self.kvctrl.is_suspect(url)] or urls
+    async def _is_silent(self, url: str) -> bool:
+        """Reports whether neither kvctrl nor the wrapper hears from an engine. A suspect may only be cut off from kvctrl."""
+        return time.monotonic() >= self._fleet[url].alive_until and await self.kvctrl.is_suspect(url)
 
     def _reachable(self, urls: list[str]) -> list[str]:
         now = time.monotonic()
@@ -134,19 +137,30 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             return prompt if isinstance(prompt, list) else []
         headers = {"Authorization": request.headers.get("authorization", "")}
         for url in sorted(urls, key=lambda url: self._fleet[url].tokenized_at)[:TOKENIZE_ATTEMPTS]:
-            self._fleet[url].tokenized_at = time.monotonic()
+            engine = self._fleet[url]
+            engine.tokenized_at = time.monotonic()
             try:
-                response = await self.engines.post(f"{url}/tokenize", json=body, headers=headers)
-                return list(response.raise_for_status().json()["tokens"])
-            except (httpx.ConnectError, httpx.ConnectTimeout) as e:
-                self._fleet[url].unreachable_until = time.monotonic() + UNREACHABLE_FOR
-                self._warn("avoiding the unreachable engine %s: %r", url, e)
-            except (httpx.NetworkError, httpx.RemoteProtocolError) as e:
-                self._warn("lost the connection to %s while tokenizing a prompt: %r", url, e)
+                response = (await self.engines.post(f"{url}/tokenize", json=body, headers=headers)).raise_for_status()
+                engine.alive_until = time.monotonic() + ALIVE_FOR
+                return list(response.json()["tokens"])
             except (httpx.HTTPError, KeyError, TypeError, ValueError) as e:
-                self._warn("routing without cache information, because %s did not tokenize the prompt: %s: %s", url, type(e).__name__, e)
-                break
+                if await self._is_down(url, e):
+                    engine.unreachable_until = time.monotonic() + UNREACHABLE_FOR
+                    self._warn("avoiding the unreachable engine %s: %r", url, e)
+                    continue
+                self._warn("%s did not tokenize a prompt: %s: %s", url, type(e).__name__, e)
+                if not isinstance(e, httpx.NetworkError | httpx.RemoteProtocolError):  # Another engine would do no better.
+                    break
         return []
+
+    async def _is_down(self, url: str, error: Exception) -> bool:
+        """Reports whether an error means that the engine is dead or frozen. A timeout may only be due to a long prompt."""
+        if not isinstance(error, httpx.ReadTimeout | httpx.WriteTimeout):
+            return isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+        try:
+            return (await self.engines.get(f"{url}/health")).is_server_error
+        except httpx.HTTPError:
+            return True
 
     async def held(
         self, urls: list[str], tokens: list[int], model: str, adapter: str | None = None, salt: str | None = None, tags: dict[str, str] | None = None
