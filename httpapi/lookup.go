@@ -189,7 +189,8 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	*slice = tokens
 	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {
 		if !hit.CanServe() {
-			if hit.Suspect || !hasPlugin(reg, hit.Instance) {
+			// A suspect is not banned: it may be idle and only unreachable from kvctrl, and a request would clear it.
+			if hit.Compressed && !hasPlugin(reg, hit.Instance) {
 				holder := routers.Holder{Server: hit.Instance}
 				into = append(into, routers.PrefixMatch{Holder: holder, Unavailable: true})
 			}
@@ -204,9 +205,10 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	return into
 }
 
-// hasPlugin reports whether an engine is known to treat compressed chunks as misses. It never waits for the writer.
+// hasPlugin reports whether an engine is known to treat compressed chunks as misses. It takes the registry's
+// lock, so only lookups of compressed prompts call it.
 func hasPlugin(reg *registry.Registry, instance string) bool {
-	workers, _ := reg.TryWorkers(instance)
+	workers := reg.Workers(instance)
 	return len(workers) > 0 && !slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return !w.Plugin })
 }
 

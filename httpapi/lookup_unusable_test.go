@@ -105,7 +105,7 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			if !slices.Equal(slices.Sorted(maps.Keys(offered.Instances)), wantOffered) {
 				t.Errorf("/query: got %s, want only %q", w.Body, wantOffered)
 			}
-			wantUnavailable := tt.wantReason != "" && !tt.plugin
+			wantUnavailable := tt.wantReason == "crashes vLLM"
 			if strings.Contains(w.Body.String(), `"unavailable":["a"]`) != wantUnavailable {
 				t.Errorf("/query: got %s, want a to be unavailable: %t", w.Body, wantUnavailable)
 			}
