@@ -29,6 +29,16 @@ class Operation(msgspec.Struct, gc=False):
     seq_num: int
 
 
+def decode(message: memoryview) -> Command:
+    """Decodes a command without its tokens, because even skipping them takes milliseconds. Only "copy" can follow them."""
+    head, tokens_key, _ = bytes(message[:1024]).partition(msgspec.msgpack.encode("tokens"))
+    if tokens_key:
+        head += tokens_key + msgspec.msgpack.encode(None)
+    if b"MoveWorkerMsg" in head:
+        head += message[-len(msgspec.msgpack.encode("copy")) - 1:]
+    return msgspec.msgpack.decode(head, type=Command)
+
+
 class Rank:
     """One worker. Its command port doubles as its P2P port, which kvctrl probes before a move."""
 
@@ -65,7 +75,7 @@ class Rank:
             self.events.send(msgspec.msgpack.encode(batch))
 
     def answer(self, peers: dict[str, "Rank"]) -> None:
-        command = msgspec.msgpack.decode(self.commands.recv(copy=False).buffer, type=Command)
+        command = decode(self.commands.recv(copy=False).buffer)
         result = {"num_tokens": len(self.keys) * CHUNK_TOKENS}
         match command.type:
             case "HealthWorkerMsg":
