@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor"
@@ -18,13 +19,10 @@ import (
 // This file handles the commands of LMCache's controller. Each command is recorded as an operation in the log, and the
 // executor's result becomes the response.
 
-// commandOf makes a command from the fields of its body.
-func commandOf(kind registry.CommandKind, vs rest.Values) (c executor.Command, err error) {
-	c = executor.Command{Kind: kind, EventID: vs["event_id"].Str, Method: vs["method"].Str,
+// commandOf makes a command from the fields of its body, except its tokens.
+func commandOf(kind registry.CommandKind, vs rest.Values) executor.Command {
+	c := executor.Command{Kind: kind, EventID: vs["event_id"].Str, Method: vs["method"].Str,
 		Source: registry.Target{Instance: vs["instance_id"].Str, Location: vs["location"].Str}}
-	if kind != registry.CommandClear {
-		c.Tokens, err = commandTokens(vs["tokens"])
-	}
 	if kind == registry.CommandMove {
 		from, to, keep := vs["old_position"].Pair, vs["new_position"].Pair, vs["should_copy"]
 		if old := vs["copy"]; !keep.Present && old.Present {
@@ -36,29 +34,37 @@ func commandOf(kind registry.CommandKind, vs rest.Values) (c executor.Command, e
 		c.Source = registry.Target{Instance: from[0], Location: from[1]}
 		c.Dest = registry.Target{Instance: to[0], Location: to[1]}
 	}
-	return c, err
+	return c
+}
+
+// checkTokens returns an error if a token cannot be sent to a worker.
+func checkTokens(v rest.Value) error {
+	for _, n := range v.Large {
+		if !n.IsUint64() {
+			return &rest.UnparsableBodyError{Why: "a token ID does not fit in 64 bits"}
+		}
+	}
+	return nil
 }
 
 // commandTokens returns the tokens in the form that a worker gets them: an empty list if
 // the field is absent, null if it is null.
-func commandTokens(v rest.Value) (*[]lmcache.Token, error) {
-	if v.Null {
-		return nil, nil
+func commandTokens(kind registry.CommandKind, v rest.Value) *[]lmcache.Token {
+	if v.Null || kind == registry.CommandClear {
+		return nil
 	}
 	tokens := lmcache.TokensOf(v.Ints...)
 	for i, n := range v.Large {
-		if !n.IsUint64() {
-			return nil, &rest.UnparsableBodyError{Why: "a token ID does not fit in 64 bits"}
-		}
 		tokens[i] = lmcache.LargeTokenOf(n.Uint64())
 	}
-	return &tokens, nil
+	return &tokens
 }
 
 // commandRequest is a validated request for a command. Its methods are the steps of a replica.Mutation.
 type commandRequest struct {
 	server  *Server
 	command executor.Command
+	tokens  func() *[]lmcache.Token // converts them on first use, since a follower rarely needs them
 }
 
 // commandEndpoint handles the requests for one kind of command.
@@ -69,8 +75,8 @@ type commandEndpoint struct {
 
 // parse converts a request to a mutation, which the replica then executes or forwards to the leader.
 func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
-	c, err := commandOf(e.kind, vs)
-	if err != nil {
+	c, tokens := commandOf(e.kind, vs), vs["tokens"]
+	if err := checkTokens(tokens); err != nil {
 		return nil, err
 	}
 	c.Deadline, c.Detach = opts.Timeout, !opts.Wait
@@ -79,6 +85,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	}
 	c.EventID = e.server.AssignOperationID(m, opts, c.EventID, executor.NewEventID(c.Kind))
 	request := commandRequest{server: e.server, command: c}
+	request.tokens = sync.OnceValue(func() *[]lmcache.Token { return commandTokens(e.kind, tokens) })
 	m.Act, m.Recorded = request.execute, request.recorded
 	return m, nil
 }
@@ -86,6 +93,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 // execute runs the command on the leader.
 func (r commandRequest) execute(ctx context.Context) (status int, body any, err error) {
 	opts := &r.server.opts
+	r.command.Tokens = r.tokens()
 	ev, err := opts.Executor.Do(ctx, resolveLocations(opts.State.Registry(), r.command))
 	return r.responseOf(ev, err)
 }
@@ -93,6 +101,7 @@ func (r commandRequest) execute(ctx context.Context) (status int, body any, err 
 // recorded returns the command's result from this replica's state, if it has one.
 func (r commandRequest) recorded() (status int, body any, known bool, err error) {
 	reg := r.server.opts.State.Registry()
+	r.command.Tokens = r.tokens()
 	ev, known, err := executor.Recorded(reg, resolveLocations(reg, r.command))
 	if !known {
 		return 0, nil, false, nil
