@@ -96,6 +96,9 @@ the number of servers. To provision a replica, use [Sizing](sizing.md), which ad
 
 Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./tests/e2e -fleet-chunks 256000`. With
 `-bench SnapshotInstallUnderMemoryLimit`, it checks that a follower can install a snapshot within the recommended memory.
+
+With `-bench LongCommandsUnderMemoryLimit`, it limits three replicas to 1 GiB each, and sends 64 concurrent commands of a million tokens to
+each route. All succeed or get `busy`, and the leader does not change. Its anonymous memory peaks at 367 MiB, or 653 MiB with `wait=false`.
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
@@ -141,7 +144,7 @@ METHOD = """
 The machines are virtual, with an AMD EPYC or an Intel Xeon. Comparisons with LMCache run on the same machine under the
 same load, one after the other. Unless a section says otherwise, replicas use neither TLS nor API tokens.
 They have the default settings, except that the MP benchmarks set `--instance-timeout 3600`,
-the cost of a request is measured with `--raft-multiplier 5`, and
+the cost of a request and the latency of commands are measured with `--raft-multiplier 5`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
 `make bench` regenerates this page. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact

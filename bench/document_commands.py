@@ -19,7 +19,7 @@ is the median of {rounds} requests.{notes}
 |---|---|---|---|---|---|
 {rows}
 
-Commands with a short prompt, or none, take longer than with LMCache, because kvctrl commits at least three log entries for each.
+Commands with a short prompt take longer than with LMCache, because kvctrl commits at least three log entries for each.
 A move, a decompression and a clear also wait until the index shows their result.
 
 Command: `make bench LEGS=commands`

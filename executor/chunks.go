@@ -15,7 +15,8 @@ import (
 // KeysOf returns a function that computes the keys under which an instance stores the
 // chunks of a prompt, judging by what the instance holds now. last returns the key of the
 // last chunk within the first n tokens, and is called for every chunk. ok is false if the
-// instance does not hold the start of the prompt under any known profile. tokens is reused after the final call of last.
+// instance does not hold the start of the prompt under any known profile. tokens is
+// reused after the final call of last.
 type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
 
 // promptChunks are the chunks of a command's prompt. The zero value means that their keys are unknown.

@@ -66,7 +66,8 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 		defer cancel()
 		defer context.AfterFunc(s.Life, cancel)()
 		arrived := time.Now() // The sender's deadline includes the wait for admission.
-		return s.readMutation(w, r.WithContext(ctx), rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
+		r = r.WithContext(ctx)
+		return s.readMutation(w, r, rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
 			if !s.opts.Node.IsLeader() || !s.mutations.Enter() {
 				return cluster.ErrNotLeader
 			}
