@@ -133,6 +133,8 @@ class Run:
                 self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
             DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
             return
+        if part == "plugin":
+            install.install_plugin(installation)
         env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory])}
         with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
             try:

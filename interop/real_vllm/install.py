@@ -55,8 +55,6 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
     paths = [] if vllm else install_packages(os.path.dirname(bin_dir), Recipe().pairs()[pair])
     versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router", *(["nixl"] if vllm else []))
     plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair}")
-    run("install kvctrl-lmcache", os.path.join(bin_dir, "python3"), "-m", "pip", "install", "--target", plugin_path,
-        os.path.join(ROOT, "clients", "lmcache-plugin"))
     cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
     os.makedirs(cache_dir, exist_ok=True)
 
@@ -79,6 +77,11 @@ def install_packages(venv: str, packages: list[str]) -> list[str]:
     lmcache = release.Release(release.BASE, venv, None)
     lmcache.add_p2p()
     return [lmcache.env()["PYTHONPATH"]]
+
+
+def install_plugin(installation: Installation) -> None:
+    run("install kvctrl-lmcache", os.path.join(installation.bin_dir, "python3"), "-m", "pip", "install",
+        "--target", installation.plugin_path, os.path.join(ROOT, "clients", "lmcache-plugin"))
 
 
 def check_kernels(installation: Installation) -> None:
