@@ -115,16 +115,19 @@ func (op *operation) checkStalledPartners(ctx context.Context) (fault string) {
 		code, _ := e.healthOf(ctx, t.partner, "Health")
 		return !isResponse(code) && time.Since(began) >= connectTimeout // A move does not need the command port.
 	})
-	if !slices.Contains(timedOut, true) {
+	if !slices.Contains(timedOut, true) || !e.stalled.get(c.Dest.Instance).isCurrent() {
 		return ""
 	}
 	return fmt.Sprintf("move: nothing was sent to instance %q, because instance %q has stalled a move and does not "+
 		"respond to a health check", c.Source.Instance, c.Dest.Instance)
 }
 
-// recordStall marks the destination of a move as stalled if the move took long and failed.
+// recordStall marks the destination of a move as stalled if the move took long and failed. An engine that completes a
+// command is not stalled.
 func (op *operation) recordStall(f registry.EventFinish, took time.Duration) {
-	if op.command.hasPartner() && f.State != registry.EventDone && took >= partnerPatience {
+	if f.State == registry.EventDone {
+		op.executor.stalled.remove(op.command.Source.Instance)
+	} else if op.command.hasPartner() && took >= partnerPatience {
 		op.executor.stalled.add(op.tasks)
 	}
 }

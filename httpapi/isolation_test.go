@@ -28,15 +28,19 @@ func postConcurrently(r *rig, n int, path, body string) chan *httptest.ResponseR
 
 func TestForward_HungEngineHasABoundedShare(t *testing.T) {
 	for _, tt := range []struct {
-		path, body         string
+		name, path, body   string
+		level              int
 		waiting, forwarded int
 	}{
-		{"/clear", clearHung, 512, 32},
-		{"/move", moveToHung, 256, 16},
+		{"clear", "/clear", clearHung, registry.Level9, 512, 32},
+		{"older leader", "/clear", clearHung, registry.Level8, 512, 16},
+		{"move", "/move", moveToHung, registry.Level9, 256, 16},
 	} {
-		runInVirtualTime(t, tt.path[1:], func(t *testing.T) {
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
 			c := newFakeCluster(t, 2)
 			leader, follower := c.rigs[0], c.rigs[1]
+			follower.state.Registry().RaiseLevel(tt.level)
+			follower.state.Registry().CreateEvent(registry.EventCreate{ID: "running"})
 			leader.exec.do = func(ctx context.Context, cmd executor.Command) (registry.Event, error) {
 				if cmd.Source.Instance == "hung" || cmd.Dest.Instance == "hung" {
 					defer time.Sleep(time.Minute)
@@ -48,6 +52,8 @@ func TestForward_HungEngineHasABoundedShare(t *testing.T) {
 			wantResponse(t, <-responses, 503, `"busy"`, "waiting requests", "hung")
 			wantEqual(t, "forwarded commands", len(c.attempts()), tt.forwarded)
 			wantResponse(t, follower.post("/clear", clearE1), 200)
+			retry := `{"event_id":"running",` + tt.body[1:]
+			wantContains(t, "response to a retry", follower.post(tt.path, retry).Body.String(), `"unknown_outcome"`)
 			wantElapsed(t, start, 0, 0)
 
 			for range tt.waiting - tt.forwarded {

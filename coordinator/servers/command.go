@@ -150,6 +150,11 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 			return registry.EventFinish{}, err
 		}
 		result, affected, err := send(turn.Context(), server)
+		if err == nil {
+			c.hung.remove(r.Server)
+		} else if plan.FailureOf(planError(err)) == NoAnswer {
+			c.hung.add(r.Server)
+		}
 		return commandOutcome(r.Server, action, asJSON(result), affected, err), nil
 	}
 	operation, err := c.commands.Do(ctx, r.operation(), false, func() (lifecycle.Work, error) {

@@ -2,6 +2,7 @@ package servers
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -16,6 +17,8 @@ import (
 // writerTimeout is the time per request that a delete allows the server that wrote a shared copy. It is short, because
 // that server is not the command's target, and may hang.
 const writerTimeout = 5 * time.Second
+
+var errWriterHangs = errors.New("request not sent: an earlier one to this server timed out")
 
 // Removed is the result of a delete command.
 type Removed struct {
@@ -60,13 +63,17 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 		return len(protected) > 0 && protected[key.Name()]
 	}
-	send := func(ctx context.Context, server directory.Server, d Deletion) (Deleted, error) {
+	send := func(server directory.Server, d Deletion) (Deleted, error) {
 		if len(d.Keys) == 0 {
 			return Deleted{}, nil
 		}
 		d.Force = &r.Force
 		d.Keys = slices.Clone(d.Keys)
-		return c.deleteGated(ctx, server, func() (Deletion, error) {
+		deleteOn := c.deleteGated
+		if server.ID != r.Server {
+			deleteOn = c.deleteOnWriter
+		}
+		return deleteOn(ctx, server, func() (Deletion, error) {
 			d.Keys = slices.DeleteFunc(d.Keys, isProtected)
 			return d, nil
 		})
@@ -80,10 +87,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 			continue
 		}
 		adapter := writer.Parameter(c.opts.Directory)
-		writerCtx, cancel := context.WithTimeout(ctx, time.Duration(1+len(keys)/MaxDelete)*writerTimeout)
-		_, err := send(writerCtx, other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter})
-		cancel()
-		if err != nil {
+		if _, err := send(other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
 			c.opts.Logger.Warn("cannot delete chunks from shared L2 storage through the MP server that wrote them; "+
 				"that server may still consider the chunks stored",
 				"server", writer.Server, "backend", writer.Backend, "keys", len(keys), "error", err)
@@ -100,7 +104,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 	}
 	var total Deleted
 	for _, deletion := range deletions {
-		result, err := send(ctx, server, deletion)
+		result, err := send(server, deletion)
 		total.Deleted += result.Deleted
 		total.Skipped += result.Skipped
 		if err != nil {
@@ -121,6 +125,29 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 	}
 	return total, nil
+}
+
+// deleteOnWriter is deleteGated for the server that wrote a shared copy. It skips a hung server, and limits each
+// request to writerTimeout. The wait for a request slot does not count, because that server may merely be busy.
+func (c *Commander) deleteOnWriter(ctx context.Context, writer directory.Server,
+	plan func() (Deletion, error)) (Deleted, error) {
+	if c.hung.contains(writer.ID) {
+		return Deleted{}, errWriterHangs
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	timeout := time.AfterFunc(DefaultDeadline, func() {
+		c.hung.add(writer.ID)
+		cancel()
+	})
+	defer timeout.Stop()
+	return c.deleteGated(ctx, writer, func() (Deletion, error) {
+		if c.hung.contains(writer.ID) {
+			return Deletion{}, errWriterHangs
+		}
+		timeout.Reset(writerTimeout)
+		return plan()
+	})
 }
 
 // l2Copies groups the L2 copies that a delete command affects.

@@ -86,6 +86,8 @@ type Commander struct {
 	jobs *jobRunner
 	// moveShares bounds the running moves of each server.
 	moveShares moveShares
+	// hung holds the servers that deletes on other servers do not wait for.
+	hung hungServers
 	// level3 runs moves, drains and warm-ups while the cluster is below format level 4.
 	level3 *level3Jobs
 	// evicted counts the L2 copies in eviction requests that succeeded (confirmed) and that failed (failed).

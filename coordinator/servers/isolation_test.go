@@ -81,7 +81,7 @@ func TestHungServer_DoesNotStopTheCleanupOfPrefetches(t *testing.T) {
 	})
 }
 
-func TestHungWriter_DelaysADeleteBriefly(t *testing.T) {
+func TestHungWriter_DelaysOnlyTheFirstDelete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "healthy", "hung")
 		f.store(chunks.Holder{Instance: "healthy", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "01")
@@ -91,11 +91,14 @@ func TestHungWriter_DelaysADeleteBriefly(t *testing.T) {
 			return true
 		}
 		defer f.lead()()
-		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
-		began := time.Now()
-		got, err := f.Delete(t.Context(), r, []chunks.Key{{Hash: []byte("02"), Model: "m", Rank: 1<<24 | 1<<8}}, 1, 0)
-		if took := time.Since(began); err != nil || got.Deleted != 1 || took != writerTimeout {
-			t.Errorf("got %+v, %v after %v, want 1 deleted key after %v", got, err, took, writerTimeout)
+		keys := []chunks.Key{{Hash: []byte("02"), Model: "m", Rank: 1<<24 | 1<<8}}
+		for i, want := range []time.Duration{writerTimeout, 0} {
+			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
+			began := time.Now()
+			got, err := f.Delete(t.Context(), r, keys, 1, 0)
+			if took := time.Since(began); err != nil || got.Deleted != 1 || took != want {
+				t.Errorf("got %+v, %v after %v, want 1 deleted key after %v", got, err, took, want)
+			}
 		}
 	})
 }

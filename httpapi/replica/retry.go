@@ -37,11 +37,6 @@ type mutationCall struct {
 // if it certainly had no effect, or if its outcome is unknown and the mutation is idempotent. Retries end when the
 // request is canceled, after m.Longest, or after m.leaderWait without a leader.
 func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []byte) (*bufferedResponse, error) {
-	release, err := s.AdmitFor(m.target)
-	if err != nil {
-		return nil, err
-	}
-	defer release()
 	call := &mutationCall{
 		server:   s,
 		request:  r,
@@ -50,6 +45,11 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		body:     body,
 		deadline: time.Now().Add(m.Longest),
 	}
+	release, err := s.AdmitFor(m.target)
+	if err != nil {
+		return call.refuse(err)
+	}
+	defer release()
 	call.leaderDeadline = time.Now().Add(m.leaderWait)
 	for range backoff.Attempts(r.Context(), minLeaderPoll, maxLeaderPoll) {
 		response, verdict, err := call.attempt(r.Context())
@@ -102,7 +102,8 @@ func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.
 	}
 	release, err := call.reserveConnection(ctx)
 	if err != nil {
-		return nil, call.classify(err), err
+		response, err := call.refuse(err)
+		return response, rest.Final, err
 	}
 	defer release()
 	return call.forward(ctx)

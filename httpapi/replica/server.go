@@ -107,6 +107,7 @@ type Server struct {
 	commandMemory *admission.Budget
 	waiting       *share.Pool      // requests that wait for an engine or MP server
 	forwarding    *share.Semaphore // connections to the leader
+	oldForwarding *share.Semaphore // replaces forwarding below format level 9
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -122,6 +123,7 @@ func New(o Options) *Server {
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, commandMemory: admission.NewBudget()}
 	s.waiting, s.forwarding = share.NewPool(waitingLimits), share.NewSemaphore(forwardingLimits)
+	s.oldForwarding = share.NewSemaphore(oldForwardingLimits)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s

@@ -31,13 +31,14 @@ func (t Target) String() string {
 	if t.Partner == "" {
 		return fmt.Sprintf("%.256q", t.Member)
 	}
-	return fmt.Sprintf("moves from %.256q to %.256q", t.Member, t.Partner)
+	return fmt.Sprintf("moves between %.256q and %.256q", t.Member, t.Partner)
 }
 
 // accounts yields the pair and the members that a request counts against.
 func (t Target) accounts(yield func(Target) bool) {
 	if t.Partner != "" && t.Partner != t.Member {
-		if !yield(t) || !yield(Target{Member: t.Partner}) {
+		pair := Target{min(t.Member, t.Partner), max(t.Member, t.Partner)} // the same for both directions
+		if !yield(pair) || !yield(Target{Member: t.Partner}) {
 			return
 		}
 	}

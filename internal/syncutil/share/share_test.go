@@ -31,7 +31,8 @@ func TestPool_Shares(t *testing.T) {
 			{Target{"a", ""}, 16, `"a"`}, {Target{"b", ""}, 12, `"b"`}, {Target{"c", ""}, 9, `"c"`},
 		},
 		"a pair leaves room for its members": {
-			{Target{"a", "hung"}, 8, `from "a" to "hung"`}, {Target{"a", ""}, 8, `for "a"`},
+			{Target{"a", "hung"}, 8, `between "a" and "hung"`}, {Target{"hung", "a"}, 0, "between"},
+			{Target{"a", ""}, 8, `for "a"`},
 		},
 		"moves from all sources count against the destination": {
 			{Target{"a", "hung"}, 8, `"hung"`}, {Target{"b", "hung"}, 7, `"hung"`},
