@@ -24,16 +24,21 @@ type workerQueues struct {
 // queues.
 type ticket chan struct{}
 
-// recheckInterval is how often a queued command checks whether its workers' processes have been replaced.
-const recheckInterval = 100 * time.Millisecond
+// recheckInterval is how often a queued command checks whether its workers' processes have been replaced. It
+// grows by that much for every recheckGroup commands ahead, so that the queue of a hung engine costs little CPU.
+const (
+	recheckInterval = 100 * time.Millisecond
+	recheckGroup    = 8
+)
 
 // acquire blocks until the caller is at the head of the queues of all workers. acquired is false if ctx ends, or if
 // current returns false during the wait. The caller must call release in either case.
 func (l *workerQueues) acquire(ctx context.Context, workers []process, current func() bool) (release func(),
 	acquired bool) {
-	mine := make(ticket)
+	mine, ahead := make(ticket), 0
 	l.mu.Lock()
 	for _, w := range workers {
+		ahead = max(ahead, len(l.byWorker[w]))
 		l.byWorker[w] = append(l.byWorker[w], mine)
 	}
 	l.mu.Unlock()
@@ -48,7 +53,7 @@ func (l *workerQueues) acquire(ctx context.Context, workers []process, current f
 		}
 		close(mine)
 	}
-	look := time.NewTicker(recheckInterval)
+	look := time.NewTicker(recheckInterval * time.Duration(1+ahead/recheckGroup))
 	defer look.Stop()
 	for first := l.blocker(mine, workers); first != nil; first = l.blocker(mine, workers) {
 		select {
