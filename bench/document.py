@@ -8,6 +8,7 @@ import re
 from typing import Any
 
 import document_commands
+import document_production_stack
 import document_restarts
 import document_routing
 import document_secured
@@ -211,6 +212,8 @@ def page(legs):
         sections.append(document_server.section(legs["server-costs"], value))
     if "routers" in legs:
         sections.append(document_routing.routers_section(legs["routers"]))
+    if "production-stack" in legs:
+        sections.append(document_production_stack.section(legs["production-stack"]))
     if "trace" in legs:
         sections.append(document_routing.trace_section(legs["trace"]))
     if "vllm" in legs:

@@ -21,12 +21,8 @@ WITH_LOOPBACK = "import namespace, os, sys; namespace.loopback_up(); os.execv(sy
 
 def compare(leg: Leg) -> list[Row]:
     """Runs routerbench, and kvctrld estimate on the same workloads. A trial runs one setup in two cases, at one load."""
-    if not os.environ.get("AGENT_TRACE"):
-        raise GaveUp("name the traces of https://github.com/callanjfox/kv-cache-tester in AGENT_TRACE, such as 'traces/*.json'")
     home = leg.systems.home()
-    program = os.path.join(home, "routerbench")
-    subprocess.run(["go", "build", "-o", program, "./bench/internal/routerbench"], cwd=ROOT, check=True)
-    flags = ["-chat", os.path.abspath(path_of_trace()), "-agents", os.path.abspath(os.environ["AGENT_TRACE"])]
+    program, *flags = build_routerbench(home)
     if leg.part_of(100) < 100:
         flags += ["-run", r"^(agents-l2|rollout-stable)/3/kv_aware\+kvctrl$", "-seeds", "1", "-goodput=false"]
     else:
@@ -40,6 +36,15 @@ def compare(leg: Leg) -> list[Row]:
         raise GaveUp(f"routerbench has failed, after these results:\n{done.stdout}")
     subprocess.run([program, *flags, "-write-workloads", home], check=True)
     return rows(leg, [json.loads(line) for line in done.stdout.splitlines()], home)
+
+
+def build_routerbench(directory: str) -> list[str]:
+    """Builds routerbench, and returns its path and the flags for the traces."""
+    if not os.environ.get("AGENT_TRACE"):
+        raise GaveUp("name the traces of https://github.com/callanjfox/kv-cache-tester in AGENT_TRACE, such as 'traces/*.json'")
+    program = os.path.join(directory, "routerbench")
+    subprocess.run(["go", "build", "-o", program, "./bench/internal/routerbench"], cwd=ROOT, check=True)
+    return [program, "-chat", os.path.abspath(path_of_trace()), "-agents", os.path.abspath(os.environ["AGENT_TRACE"])]
 
 
 def install_picker() -> str:

@@ -1,6 +1,6 @@
-// Command routerbench measures real routers in front of simulated engines: vllm-router and llm-d's endpoint picker,
-// each with and without kvctrl. It prints one JSON object per case, router setup and seed, with the goodput, and with
-// the hit rate and the p90 time to first token at the case's reference load.
+// Command routerbench measures real routers in front of simulated engines: vllm-router, llm-d's endpoint picker and
+// production-stack's routing logic, each with and without kvctrl. It prints one JSON object per case, router setup and
+// seed, with the goodput, and with the hit rate and the p90 time to first token at the case's reference load.
 //
 //	routerbench -chat FILE -agents FILE -kvctrld PATH -python PATH -epp PATH [-run REGEXP]
 //
@@ -10,13 +10,14 @@
 //
 //   - cases.go: what is measured
 //   - goodput.go, journal.go: the search for the goodput, and the record of finished runs
-//   - workload.go, replay.go, engine.go: one run
-//   - vllmrouter.go, llmd.go, extproc.go: the routers
+//   - workload.go, shortchats.go, replay.go, engine.go: one run
+//   - vllmrouter.go, llmd.go, extproc.go, productionstack.go: the routers
 //   - events.go, kvctrl.go, outlet.go: the KV events, from the engines or from kvctrl
+//   - index.go: the lookups for production-stack
 //
 // It needs Linux. The endpoint picker listens on all interfaces, so make bench runs it in a network namespace.
 //
-// Callers: make bench LEGS=routers.
+// Callers: make bench LEGS=routers,production-stack.
 package main
 
 import (
@@ -56,7 +57,8 @@ func main() {
 		agents: flag.String("agents", "", "path of kv-cache-tester's traces, or a pattern such as 'traces/*'"),
 	}}
 	flag.StringVar(&o.kvctrld, "kvctrld", "bin/kvctrld", "path of kvctrld")
-	flag.StringVar(&o.python, "python", "python3", "path of a Python that has vllm-router")
+	flag.StringVar(&o.python, "python", "python3",
+		"path of a Python that has vllm-router, or production-stack and kvctrl's client for the setups stack:*")
 	flag.StringVar(&o.epp, "epp", "epp", "path of llm-d's endpoint picker")
 	flag.StringVar(&o.pattern, "run", "",
 		"measure what matches this regular expression, such as rollout/3/precise (default: the published table)")
@@ -88,7 +90,7 @@ func run(ctx context.Context, o options) error {
 	traces := map[traffic]*trace.Trace{}
 	for _, e := range selected {
 		if traces[e.traffic] == nil {
-			if traces[e.traffic], err = readTrace(ctx, e.traffic, *o.traces[e.traffic]); err != nil {
+			if traces[e.traffic], err = readTrace(ctx, e.traffic, o.traces); err != nil {
 				return err
 			}
 		}
@@ -146,7 +148,11 @@ func selectExperiments(pattern string) (selected []experiment, err error) {
 	return selected, nil
 }
 
-func readTrace(ctx context.Context, kind traffic, pattern string) (*trace.Trace, error) {
+func readTrace(ctx context.Context, kind traffic, patterns map[traffic]*string) (*trace.Trace, error) {
+	if kind == shortChats {
+		return generateShortChats()
+	}
+	pattern := *patterns[kind]
 	paths, _ := filepath.Glob(pattern) // A malformed pattern matches nothing.
 	if len(paths) == 0 {
 		return nil, fmt.Errorf("-%s is %q, want the path of a trace", kind, pattern)

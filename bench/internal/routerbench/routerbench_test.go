@@ -7,7 +7,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
@@ -91,6 +94,41 @@ func TestSimulate_AgreesWithTheEstimateOnItsWrittenWorkload(t *testing.T) {
 			t.Errorf("%+v: got a hit rate of %.3f and the error %v, want %.3f", s, got.HitRate, err, want.HitRate())
 		}
 	}
+}
+
+func TestModelIndex_ShowsOnlyDeliveredChanges(t *testing.T) {
+	hasher, err := tokens.New(tokens.Blake3, chunkSize)
+	if err != nil {
+		t.Fatal(err)
+	}
+	index, e := &modelIndex{}, &engine{chunkTokens: agents.chunkTokens()}
+	withDisk := experiment{scenario: scenario{traffic: agents, l2: true}}
+	e.cache = newCache(0, 1, withDisk, func(change mpmodel.Change) { index.changed(e, change) })
+	if err := index.start(t.Context(), nil); err != nil {
+		t.Fatal(err)
+	}
+	store := func(token int64, chunks int) mpmodel.Prompt {
+		prompt := mpmodel.NewPrompt(hasher, modelEngine, "", slices.Repeat([]int64{token}, chunks*chunkSize))
+		e.cache.Store(time.Time{}, prompt)
+		return prompt
+	}
+	prompt := store(0, 2)
+	wantChange := func(before, after cachedPrefix) {
+		t.Helper()
+		if got := index.lookup(e, prompt); got != before {
+			t.Errorf("before the delivery: got %+v, want %+v", got, before)
+		}
+		err := index.deliver(t.Context())
+		if got := index.lookup(e, prompt); err != nil || got != after {
+			t.Errorf("after the delivery: got %+v and the error %v, want %+v", got, err, after)
+		}
+	}
+	inL1 := cachedPrefix{CPU: 2048, Disk: 2048}
+	wantChange(cachedPrefix{}, inL1)
+	for token := range int64(10) { // fills L1
+		store(1+token, l1Tokens/e.chunkTokens/10)
+	}
+	wantChange(inL1, cachedPrefix{Disk: 2048})
 }
 
 func TestFields_FindsNestedFieldsAndSurvivesTruncation(t *testing.T) {
