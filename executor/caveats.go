@@ -44,7 +44,13 @@ func (c *Command) caveats(sourcePlugin, destPlugin bool) []string {
 	default:
 		return nil
 	}
-	return []string{cost + ". Install " + pluginName + " to fix this bug"}
+	warnings := []string{cost + ". Install " + pluginName + " to fix this bug"}
+	if c.deletes() && !sourcePlugin {
+		warnings = append(warnings, fmt.Sprintf("if a request on instance %q is waiting for chunks that a move "+
+			"deletes, LMCache can store wrong KV data for it, which corrupts later answers. On a busy engine, copy "+
+			"instead, or install the plugin", c.Source.Instance))
+	}
+	return warnings
 }
 
 // pluginsOf reports whether the plugin handles a command on all ranks of the source, and of the destination. It leaves

@@ -171,8 +171,12 @@ func TestMove_Plugin(t *testing.T) {
 			if want := c.CaveatsIn(f.log.Registry()); !slices.Equal(ev.Warnings, want) {
 				t.Errorf("got warnings %q, want those of a detached move: %q", ev.Warnings, want)
 			}
+			warnings := strings.Join(ev.Warnings, "")
+			if got, want := strings.Contains(warnings, "wrong KV"), !hasPlugin(pair[0]); got != want {
+				t.Errorf("got a warning of wrong answers = %t, want %t", got, want)
+			}
 			for _, name := range pair {
-				named := strings.Contains(strings.Join(ev.Warnings, ""), `"`+name+`"`)
+				named := strings.Contains(warnings, `"`+name+`"`)
 				if marked, want := f.lostToMoves(name) > 0, !hasPlugin(name); named != want || marked != want {
 					t.Errorf("%s: got a warning = %t and marks = %t, want %t", name, named, marked, want)
 				}
