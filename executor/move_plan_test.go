@@ -83,7 +83,8 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 		loadsAndLeaks := sends && f.fromDisk && !f.sourcePlugin && !m.readsCPU
 		sourceFull, destFull := !f.sourcePlugin && f.sourceRoom == tooSmall, !f.destPlugin && f.destRoom == tooSmall
 
-		want("a reason, and a cause only for a refusal", true, m.reason != "" && (m.cause != "") == (m.strategy == refuse))
+		want("a reason", true, m.reason != "")
+		want("a cause only for a refusal", true, (m.cause != "") == (m.strategy == refuse))
 		want("no move of compressed chunks", f.compressedOn != "", m.cause == CauseCompressed)
 		want("a refusal only on evidence", m.strategy == refuse, f.compressedOn != "" || sourceFull || destFull)
 		want("nothing only on evidence", m.strategy == sendNothing && !f.old.involved, f.destHasPrompt == yes)

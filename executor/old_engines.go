@@ -6,8 +6,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Before LMCache 0.3.10, a destination never responds to a transfer of chunks that it already has, and the source hangs.
-// This file detects those engines and such empty transfers. The second message of a move is always one.
+// Before LMCache 0.3.10, a destination never responds to a transfer of chunks that it already has, and the source
+// hangs. This file detects those engines and such empty transfers. The second message of a move is always one.
 
 const reasonOldEngine = "deleting it would hang an engine before LMCache 0.3.10"
 

@@ -102,7 +102,8 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, pending = from.address, x.registering })
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
-		info.IP, info.Port, info.PeerInitURL, info.Plugin = pending.IP, pending.Port, pending.PeerInitURL, pending.Plugin
+		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
+		info.Plugin = pending.Plugin
 	}
 	if (known || pending != nil) && sameAddress(info, reg) && info.Plugin == reg.Plugin {
 		return func() bool { return known }, nil

@@ -52,7 +52,8 @@ func TestReportHazards(t *testing.T) {
 					t.Fatal(err)
 				}
 				if tt.evicts {
-					reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[tt.stored-3 : tt.stored], Evict: registry.Bitmap{7}})
+					newest := keys[tt.stored-3 : tt.stored]
+					reg.ApplyOps(registry.Ops{Stream: stream, Keys: newest, Evict: registry.Bitmap{7}})
 				}
 				if tt.asksPeers {
 					reg.RecordP2PLookup(w)
