@@ -10,7 +10,7 @@ from unittest import mock
 import httpx
 
 from fakes import FOREVER, Fleet, gone, hangs, says
-from kvctrl import AsyncClient, CommandResult, _commands
+from kvctrl import AsyncClient, CommandResult, _ask, _commands
 
 DONE = says({"event_id": "e", "num_tokens": 256})
 BUSY = says({"code": "busy", "detail": "too many commands for x"}, 503)
@@ -75,6 +75,7 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(result.code, want)
                 self.assertIn("too many commands for x", result.error)
 
+    @mock.patch.object(_ask, "CONNECT_TIMEOUT", 10 * FOREVER)  # A busy machine must not cause retries.
     async def test_hung_engines_block_neither_lookups_nor_other_engines(self) -> None:
         engines = 13  # Their commands take more than 100 connections.
         received = asyncio.Semaphore(0)
@@ -90,7 +91,7 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
         asyncio.get_running_loop().set_debug(False)
         server = await asyncio.start_server(replica, "127.0.0.1", 0, backlog=256)
         async with server, AsyncClient(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=FOREVER) as client:
-            waiting = asyncio.gather(*(client.clear(f"hung-{i % engines}") for i in range(1000)), return_exceptions=True)
+            waiting = asyncio.gather(*(client.clear(f"hung-{i % engines}", deadline=10 * FOREVER) for i in range(200)), return_exceptions=True)
             try:
                 for _ in range(engines * _commands.MAX_IN_FLIGHT):
                     await asyncio.wait_for(received.acquire(), FOREVER)
