@@ -31,14 +31,17 @@ class BusyTest:
 
     def run_unmodified(self) -> None:
         """Runs as many commands as unmodified engines survive, and then confirms that they fail the plugin's tests."""
-        self._run(self.caches_keep_their_size, self.move_with_waiting_request, self.few_moves, self.clear)
+        self._run(self.caches_keep_their_size, self.move_with_waiting_request, self.copies, self.clear)
         self._must_fail(self.caches_keep_their_size, "without the plugin", "chunks that fit")
         self._run(self.pin)  # An earlier pin would have explained that failure.
+        for scenario in self.failed_load, self.move_of_awaited_prefix:
+            self._must_fail(scenario, "without the plugin", "wrong output")
         self._must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
 
     def run_with_plugin(self) -> None:
-        self._run(self.move_with_waiting_request, self.slow_transfers, self.compress_with_waiting_request,
-                  self.requests_for_compressed_prompt, self.decompress, self.many_moves, self.clear, self.caches_keep_their_size, self.pin)
+        self._run(self.failed_load, self.move_of_awaited_prefix, self.move_with_waiting_request, self.slow_transfers,
+                  self.compress_with_waiting_request, self.requests_for_compressed_prompt, self.decompress, self.many_moves,
+                  self.clear, self.caches_keep_their_size, self.pin)
         with self._fixture.probes[self._a].enabled("release-early"):
             self._must_fail(self.slow_transfers, "if the plugin releases pages too early", "wrong output")
 
@@ -53,9 +56,26 @@ class BusyTest:
             self._wait_in_memory(self._a, prompt, 0)
         self._outputs.check(self._b, prompt, cached=prompt.hit)
 
-    def few_moves(self) -> None:
-        for source, destination, copy in (self._b, self._a, False), (self._a, self._b, True):
-            self._move_while_busy(self._cache(source, next(self._shared)), source, CPU, destination, copy)
+    def move_of_awaited_prefix(self) -> None:
+        """Moves the beginning of a waiting request's prompt. What the request then adds to the cache must be right."""
+        moved, waiting = self._outputs.with_shared_prefix(self._b, 2, CHUNKS)
+        self._cache(self._b, moved)
+        with traffic.waiting_request(self._outputs, self._b, waiting):
+            self._move(moved, self._b, CPU, self._a)
+        self._outputs.check(self._b, self._cache(self._b, waiting), cached=waiting.hit)
+
+    def failed_load(self) -> None:
+        """A request that cannot load its prefix must not leave wrong chunks in the cache."""
+        cached, prompt = self._outputs.with_shared_prefix(self._b, 2, PROMPT_CHUNKS)
+        self._cache(self._b, cached)
+        with self._fixture.probes[self._b].enabled("fail-loads"):
+            self._outputs.check(self._b, prompt, cached=None)
+        self._outputs.check(self._b, self._cache(self._b, prompt))
+
+    def copies(self) -> None:
+        """Unlike a move, a copy is safe on a busy engine without the plugin. See move_of_awaited_prefix."""
+        for source, destination in (self._b, self._a), (self._a, self._b):
+            self._move_while_busy(self._cache(source, next(self._shared)), source, CPU, destination, copy=True)
 
     def many_moves(self) -> None:
         """Moves and copies ten times a cache's size, and kills the leader halfway."""

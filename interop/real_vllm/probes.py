@@ -37,7 +37,7 @@ class Probes:
 
     @contextmanager
     def enabled(self, switch: str) -> Iterator[None]:
-        """Turns on "hold" or "release-early"."""
+        """Turns on "hold", "fail-loads" or "release-early"."""
         (self._dir / switch).touch()
         try:
             yield

@@ -3,6 +3,7 @@
     transfers       gets a line with the number of chunks whenever the engine is about to read from a peer
     hold            delays those reads while it exists
     loads/          if it exists, gets the bytes of each chunk that a request loads, named after its first position
+    fail-loads      makes loads from the CPU cache fail while it exists
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
 """
 
@@ -41,6 +42,12 @@ def watch_loads() -> None:
     BlockCopier.batched_to_gpu = load
 
 
+def allow_failed_loads() -> None:
+    backend = in_process_module("storage_backend.local_cpu_backend").LocalCPUBackend
+    original = backend.get_blocking
+    backend.get_blocking = lambda self, key: None if Path("fail-loads").exists() else original(self, key)
+
+
 def allow_early_release() -> None:
     """Lets the source of a move release its pages before the destination has read them, instead of afterward."""
     source = importlib.import_module("kvctrl_lmcache._source")
@@ -62,5 +69,6 @@ def register() -> None:
         return
     watch_transfers()
     watch_loads()
+    allow_failed_loads()
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()

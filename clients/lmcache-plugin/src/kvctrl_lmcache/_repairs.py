@@ -31,6 +31,7 @@ def prepare(package: str) -> list[tuple[Any, str, Any]]:
         (engine, "decompress", functools.partial(_compression.decompress, create_serde)),
         (engine, "lookup", _requests.lookup),
         (engine, "retrieve", _requests.retrieve),
+        (engine, "store", _requests.store),
         (engine, "lookup_unpin", _requests.lookup_unpin),
         (cpu, "contains", _requests.contains),
         (cpu, "get_blocking", _requests.get_blocking),

@@ -6,6 +6,7 @@ from the CPU cache in the meantime, the pin becomes a reservation: a reference t
 
 import threading
 import time
+from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -29,6 +30,7 @@ _reservations_lock = threading.Lock()
 
 _reservations: dict[tuple[Any, str], _Reservation] = {}  # by engine and request ID
 _loading: ContextVar[Any] = ContextVar("loading", default=None)  # the engine and ID of the request that is being loaded
+_failed_loads: deque[str] = deque(maxlen=4096)  # request IDs; far more than an engine runs at once
 
 
 def remove_from_memory(engine: Any, keys: list[Any]) -> None:
@@ -71,12 +73,22 @@ def lookup(original: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
         return tokens
 
 
-def retrieve(original: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
-    token = _loading.set((engine, kwargs.get("req_id")))
+def retrieve(original: Any, engine: Any, tokens: Any, mask: Any = None, **kwargs: Any) -> Any:
+    request = kwargs.get("req_id")
+    token = _loading.set((engine, request))
     try:
-        return original(engine, *args, **kwargs)
+        loaded = original(engine, tokens, mask, **kwargs)
     finally:
         _loading.reset(token)
+    if request is not None and loaded.sum() < (len(tokens) if mask is None else mask.sum()):
+        _failed_loads.append(request)
+    return loaded
+
+
+def store(original: Any, engine: Any, *args: Any, **kwargs: Any) -> None:
+    """Stores nothing for a request whose load failed. vLLM notices only after it has computed chunks from invalid memory."""
+    if kwargs.get("req_id") not in _failed_loads:
+        original(engine, *args, **kwargs)
 
 
 def lookup_unpin(original: Any, engine: Any, lookup_id: str) -> None:
