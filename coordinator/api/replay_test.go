@@ -18,7 +18,7 @@ func TestReplay_IsMarkedInTheBody(t *testing.T) {
 	const prompt = `"instance_id":"a",` + tokens
 	for _, tt := range []struct{ name, method, path, body string }{
 		{"prefetch", "POST", "/cache/prefetches", `{"event_id":"e",` + prompt + `}`},
-		{"delete", "POST", "/cache/delete", `{"event_id":"e",` + prompt + `}`},
+		{"delete", "POST", "/cache/delete", `{"event_id":"e","force":true,` + prompt + `}`},
 		{"warm-up", "POST", "/instances/b/warm", `{"event_id":"e"}`},
 		{"purge", "POST", "/cache/purges", `{"event_id":"e","model_name":"m","force":true}`},
 		{"unpin by prompt", "DELETE", "/cache/pins", `{"event_id":"e",` + tokens + `}`},
