@@ -176,7 +176,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 	r := &rig{t: t, node: &fakeNode{}, state: newState(), exec: &fakeExecutor{}, in: &fakeIngest{}}
 	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Addr: "127.0.0.1:0", Version: "test",
 		Finder: finder(t, "builtin@0")}
-	if testing.Verbose() {
+	if _, isFuzzer := t.(*testing.F); testing.Verbose() && !isFuzzer { // A fuzz target must not log to its F.
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug})
 	}
 	for _, f := range change {
