@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
 // simulateBehind runs a fleet that only knows the front. Instance sim-0 stores the tokens 0 to 1023.
@@ -167,6 +169,10 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		f.AwaitState("workers", name, "UP")
 		c.Converge()
 		record := f.request(t, http.MethodGet, "/events/"+id).body
+		if !strings.Contains(pinned, `"replayed"`) { // f.pin may have had to repeat the request.
+			marks := fmt.Sprintf(`"replayed":true,"warnings":[%q,`, replica.ReplayWarning(id))
+			pinned = strings.Replace(pinned, `"warnings":[`, marks, 1)
+		}
 		for range o.Replicas { // HAProxy takes them in turn.
 			if got, err := f.post(t.Context(), "/pin", pinRequest(t, id)); err != nil || got != pinned {
 				t.Errorf("repeating %s: got %q and error %v, want %q", id, got, err, pinned)
