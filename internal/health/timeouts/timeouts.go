@@ -40,7 +40,7 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 	return unanswered
 }
 
-// hasTimedOut reports whether a command waited in vain for a response or, as with a frozen process, for a connection.
+// hasTimedOut reports whether a command timed out while it waited for a response or a connection.
 func hasTimedOut(command *registry.Event) bool {
 	return hasWorker(command, registry.EventTimedOut) ||
 		command.Cause == "unreachable" && hasWorker(command, registry.EventFailed) && duration(command) >= minWait
