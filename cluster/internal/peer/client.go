@@ -15,6 +15,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
 const (
@@ -24,6 +26,9 @@ const (
 	// context ends. Each plane divides half of maxForwardConns among its members, so forwarded requests wait there.
 	maxCallConns    = 8
 	maxForwardConns = 512
+	// maxPoolDials limits the connections that a pool opens to one replica at a time. Until their handshakes end, the
+	// dials of all replicas count against that replica's maxConns, above which it closes the oldest.
+	maxPoolDials = 16
 	// callTimeout applies to calls whose ctx has no deadline.
 	callTimeout = 10 * time.Second
 	// maxResponseBytes limits the response to a call. The largest response is the result of a worker batch.
@@ -55,10 +60,11 @@ func targetOf(host string) Target {
 
 // newPool returns an HTTP transport over the peer port, with the given connection limit and idle timeout.
 func (p *Port) newPool(conns int, idle time.Duration) *http.Transport {
+	dials := share.NewSemaphore(share.Limits{Of: "handshakes", Total: maxConns, PerMember: maxPoolDials})
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, hostport string) (net.Conn, error) {
 			host, _, _ := strings.Cut(hostport, ":")
-			return p.dial(ctx, streamHTTP, targetOf(host))
+			return p.dialInTurn(ctx, dials, targetOf(host))
 		},
 		MaxConnsPerHost:        conns,
 		MaxIdleConnsPerHost:    conns,
@@ -67,6 +73,18 @@ func (p *Port) newPool(conns int, idle time.Duration) *http.Transport {
 		DisableCompression:     true,
 		WriteBufferSize:        64 << 10, // entries
 	}
+}
+
+// dialInTurn opens a connection for requests once dials has a free slot. The wait counts against the dial's timeout.
+func (p *Port) dialInTurn(ctx context.Context, dials *share.Semaphore, to Target) (net.Conn, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout, errDialTimeout)
+	defer cancel()
+	replica := share.Target{Member: to.Addr}
+	if dials.Acquire(ctx, replica) != nil {
+		return nil, context.Cause(ctx)
+	}
+	defer dials.Release(replica)
+	return p.dial(ctx, streamHTTP, to)
 }
 
 // Forward sends a request to one of the replica's HandleBelow handlers. Only the path and query of

@@ -20,6 +20,8 @@ const (
 // byte, hello and response.
 const helloTimeout = 5 * time.Second
 
+var errDialTimeout = fmt.Errorf("no response within %v: %w", helloTimeout, context.DeadlineExceeded)
+
 // receive passes an accepted connection to its consumer. It ends within helloTimeout,
 // when the consumer accepts the connection, or at Close.
 func (p *Port) receive(c *conn) {
@@ -117,8 +119,7 @@ func (p *Port) admit(c *conn, kind byte, frame []byte) *Refusal {
 // dial opens a connection of this kind to a replica. If it returns an error, nothing from the
 // caller was sent.
 func (p *Port) dial(ctx context.Context, kind byte, to Target) (net.Conn, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout,
-		fmt.Errorf("no response within %v: %w", helloTimeout, context.DeadlineExceeded))
+	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout, errDialTimeout)
 	defer cancel()
 	defer context.AfterFunc(p.lifetime, cancel)()
 	raw, err := p.Network.Dial(ctx, to.Addr)

@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -106,16 +108,7 @@ func TestPort_ForwardsDoNotBlockCalls(t *testing.T) {
 	client := startPort(t, Config{}, "n2", "c")
 	done := make(chan error, maxForwardConns+1)
 	for range maxForwardConns + 1 {
-		go func() {
-			r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "http://x/rest/", nil)
-			if err == nil {
-				var w *http.Response
-				if w, err = client.Forward(r, server.target()); err == nil {
-					w.Body.Close()
-				}
-			}
-			done <- err
-		}()
+		go func() { done <- forward(client, server.target()) }()
 	}
 	for range maxForwardConns {
 		select {
@@ -136,6 +129,55 @@ func TestPort_ForwardsDoNotBlockCalls(t *testing.T) {
 			t.Error(err)
 		}
 	}
+}
+
+// TestPort_BurstOfForwards tests that the leader closes no connection when all followers fill their pools at once, and
+// that their dials to an unreachable former leader delay nothing.
+func TestPort_BurstOfForwards(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const followers = 4
+		net := memnet.New(1)
+		var arrived atomic.Int64
+		release := make(chan struct{})
+		leader := startPort(t, Config{Network: net.Host("leader"), Listen: "leader:1"}, "leader", "c",
+			handleBelow("/rest/", func(http.ResponseWriter, *http.Request) { arrived.Add(1); <-release }))
+		var requests sync.WaitGroup
+		for i := range followers {
+			name := fmt.Sprint("follower", i)
+			net.Delay(name, "leader", time.Millisecond, 0)
+			net.Cut(name, "former")
+			follower := startPort(t, Config{Network: net.Host(name), Listen: name + ":1"}, name, "c")
+			for _, to := range []Target{{"former", "former:1"}, leader.target()} {
+				for range maxForwardConns {
+					requests.Go(func() { _ = forward(follower, to) })
+				}
+				synctest.Wait()
+			}
+		}
+		began := time.Now()
+		time.Sleep(time.Second)
+		if got, want := arrived.Load(), int64(followers*maxForwardConns); got != want {
+			t.Errorf("got %d requests at the leader after a second, want %d", got, want)
+		}
+		close(release)
+		requests.Wait()
+		if took := time.Since(began); took > helloTimeout {
+			t.Errorf("the requests to the former leader failed after %v, want at most %v", took, helloTimeout)
+		}
+	})
+}
+
+// forward sends an empty request to a replica's /rest/ handler.
+func forward(from testPort, to Target) error {
+	r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "http://x/rest/", nil)
+	if err != nil {
+		return err
+	}
+	response, err := from.Forward(r, to)
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
 }
 
 // TestPort_CancelsHandlers tests that a handler's context is canceled when the caller gives up or the port closes. The
