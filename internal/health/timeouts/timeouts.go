@@ -5,7 +5,6 @@
 package timeouts
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -26,18 +25,40 @@ type Unanswered map[string]registry.Event
 // Find returns the recent timeouts of the given kinds of commands.
 func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) Unanswered {
 	unanswered, decided := Unanswered{}, map[string]bool{}
+	// The commands come newest first, so the first verdict on a member stands. timedOut is nil if it has responded.
+	decide := func(member string, timedOut *registry.Event) {
+		if !decided[member] && timedOut != nil {
+			unanswered[member] = *timedOut
+		}
+		decided[member] = true
+	}
 	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) {
-		member := command.Source.Instance
-		if decided[member] || !slices.Contains(kinds, command.Kind) {
+		if !slices.Contains(kinds, command.Kind) {
 			continue
 		}
-		if hasTimedOut(command) {
-			unanswered[member], decided[member] = *command, true
-		} else if hasWorker(command, registry.EventDone) || command.Cause == "worker_error" {
-			decided[member] = true
+		source, dest := command.Source.Instance, command.Dest.Instance
+		_, destHangs := unanswered[dest]
+		switch {
+		case hasDestinationTimedOut(command):
+			decide(dest, command)
+		case hasTimedOut(command):
+			if !destHangs { // Otherwise the source was only waiting for it.
+				decide(source, command)
+			}
+		case command.State == registry.EventDone && dest != "":
+			decide(source, nil)
+			decide(dest, nil)
+		case hasWorker(command, registry.EventDone) || command.Cause == "worker_error":
+			decide(source, nil)
 		}
 	}
 	return unanswered
+}
+
+// hasDestinationTimedOut reports whether a move was not sent because its destination did not respond to a probe.
+func hasDestinationTimedOut(command *registry.Event) bool {
+	return command.Dest.Instance != "" && command.Cause == "unreachable" && len(command.Workers) == 0 &&
+		duration(command) >= minWait
 }
 
 // hasTimedOut reports whether a command timed out while it waited for a response or a connection.
@@ -61,9 +82,12 @@ func (u Unanswered) Finding(t *problem.Type, member string, registered registry.
 	if !ok || command.Created < registered {
 		return problem.Finding{}, false
 	}
-	what := string(command.Kind)
-	if command.Dest.Instance != "" {
-		what += fmt.Sprintf(" to %q", command.Dest.Instance)
+	finding := t.Newf("its latest command (%s) timed out", command.Kind)
+	if dest := command.Dest.Instance; hasDestinationTimedOut(&command) {
+		finding = t.Newf("its latest command (%s from %q) timed out", command.Kind, command.Source.Instance)
+	} else if dest != "" && dest != member {
+		finding = t.Newf("its latest command (%s to %q) timed out", command.Kind, dest).WithAdvice(
+			"either engine may be the cause, so check both with kvctrld health, and restart one that hangs")
 	}
-	return t.Newf("its latest command (%s) timed out", what).NoticeIf(duration(&command) < minWait), true
+	return finding.NoticeIf(duration(&command) < minWait), true
 }

@@ -2,6 +2,8 @@ package timeouts
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
@@ -9,15 +11,21 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// outcome describes a finished pin on the member "a".
+// outcome describes a finished command on the member "a": a move if dest is set, and a pin otherwise.
 type outcome struct {
 	cause string
 	took  time.Duration
 	ranks []registry.EventState
+	dest  string
+}
+
+func (o outcome) to(dest string) outcome {
+	o.dest = dest
+	return o
 }
 
 func outcomeOf(cause string, took time.Duration, ranks ...registry.EventState) outcome {
-	return outcome{cause, took, ranks}
+	return outcome{cause: cause, took: took, ranks: ranks}
 }
 
 // record runs the commands one after another, and returns the time at which the last one ended.
@@ -27,7 +35,11 @@ func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time 
 	for i, o := range outcomes {
 		id := fmt.Sprint(i)
 		source := registry.Target{Instance: "a"}
-		reg.CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandPin, Source: source, At: now})
+		create := registry.EventCreate{ID: id, Kind: registry.CommandPin, Source: source, At: now}
+		if o.dest != "" {
+			create.Kind, create.Dest.Instance = registry.CommandMove, o.dest
+		}
+		reg.CreateEvent(create)
 		now += registry.Micros(o.took.Microseconds())
 		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
 		for _, state := range o.ranks {
@@ -47,7 +59,6 @@ func TestFind(t *testing.T) {
 		oneRank     = outcomeOf("partial", time.Minute, registry.EventDone, registry.EventTimedOut)
 		frozen      = outcomeOf("unreachable", 5*time.Second, registry.EventFailed)
 		refused     = outcomeOf("unreachable", time.Millisecond, registry.EventFailed)
-		lostPartner = outcomeOf("unreachable", 5*time.Second)
 		unsent      = outcomeOf("unsent", time.Minute)
 		success     = outcomeOf("", time.Millisecond, registry.EventDone)
 		workerError = outcomeOf("worker_error", time.Millisecond, registry.EventFailed)
@@ -64,7 +75,6 @@ func TestFind(t *testing.T) {
 		"later command is unsent": {outcomes: []outcome{timeout, unsent}, want: problem.Urgent},
 		"short deadline":          {outcomes: []outcome{impatient}, want: problem.Notice},
 		"closed port":             {outcomes: []outcome{refused}},
-		"unreachable destination": {outcomes: []outcome{lostPartner}},
 		"later success":           {outcomes: []outcome{timeout, success}},
 		"later error response":    {outcomes: []outcome{timeout, workerError}},
 		"restart":                 {outcomes: []outcome{timeout}, registered: 1},
@@ -79,6 +89,34 @@ func TestFind(t *testing.T) {
 			}
 			if got := Find(reg, now, registry.CommandDelete); len(got) > 0 {
 				t.Errorf("got %v for the other plane's commands, want none", got)
+			}
+		})
+	}
+}
+
+func TestFind_Moves(t *testing.T) {
+	var (
+		timeout      = outcomeOf("timeout", time.Minute, registry.EventTimedOut)
+		probeTimeout = outcomeOf("unreachable", 5*time.Second).to("b")
+		closedPort   = outcomeOf("unreachable", time.Millisecond).to("b")
+		success      = outcomeOf("", time.Millisecond, registry.EventDone)
+	)
+	for name, tt := range map[string]struct {
+		outcomes []outcome
+		want     []string
+	}{
+		"cause is unknown":        {[]outcome{timeout.to("b")}, []string{"a"}},
+		"destination hangs":       {[]outcome{timeout.to("b"), probeTimeout}, []string{"b"}},
+		"both hang":               {[]outcome{timeout, probeTimeout}, []string{"a", "b"}},
+		"closed port":             {[]outcome{closedPort}, nil},
+		"destination recovers":    {[]outcome{probeTimeout, success.to("b")}, nil},
+		"another one is selected": {[]outcome{probeTimeout, success.to("c")}, []string{"b"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reg := registry.New(registry.Options{})
+			unanswered := Find(reg, record(t, reg, tt.outcomes), registry.CommandPin, registry.CommandMove)
+			if got := slices.Sorted(maps.Keys(unanswered)); !slices.Equal(got, tt.want) {
+				t.Errorf("got timeouts of %q, want %q", got, tt.want)
 			}
 		})
 	}
