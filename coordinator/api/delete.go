@@ -25,6 +25,8 @@ type deleteResponse struct {
 	servers.Removed
 	Status  string `json:"status"`             // "deleted", or "noop" if the prompt is shorter than one chunk
 	EventID string `json:"event_id,omitempty"` // the operation ID; empty for "noop"
+
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // deleteMutation returns the mutation for POST /cache/delete, which deletes a prompt's chunks on one MP server. Pinned
@@ -59,7 +61,12 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 		if outcome.Chunks == 0 {
 			return deleteResponse{Server: request.Server, Removed: outcome, Status: "noop"}
 		}
-		return deleteResponse{Server: request.Server, Removed: outcome, Status: "deleted", EventID: operationID}
+		operation, isRecorded := s.Operation(operationID)
+		if !isRecorded && outcome.Deleted == 0 {
+			operation.Warnings = []string{"delete did nothing: all chunks of the prompt are pinned"}
+		}
+		return deleteResponse{Server: request.Server, Removed: outcome, Status: "deleted", EventID: operationID,
+			Warnings: operation.Warnings}
 	}
 	return newCommandMutation(s, opts, request, body, execute, toResponse)
 }

@@ -40,3 +40,22 @@ func TestReplay_IsMarkedInTheBody(t *testing.T) {
 		})
 	}
 }
+
+func TestDelete_WarnsIfItDidNothing(t *testing.T) {
+	const prompt = `"model_name":"m","world_size":2,"token_ids":[90,91,92,93]`
+	const fromL1 = `{"event_id":"e","instance_id":"a","tier":"l1",` + prompt + `}`
+	withMoveFixture(t, func(m *moveFixture) {
+		want(m.t, m.all[0].send(m.t, "POST", "/cache/pins", `{`+prompt+`}`), 200, "")
+		for _, step := range []struct{ name, method, path, body string }{
+			{"absent prompt", "POST", "/cache/delete", fromL1},
+			{"its replay", "POST", "/cache/delete", fromL1},
+			{"its record", "GET", "/events/e?consistency=linearizable", ""},
+			{"pinned prompt", "POST", "/cache/delete", `{"instance_id":"a",` + prompt + `}`},
+		} {
+			w := m.all[1].send(m.t, step.method, step.path, step.body)
+			if w.Code != 200 || strings.Count(w.Body.String(), "delete did nothing") != 1 {
+				m.t.Errorf("%s: got %d %s, want 200 and one warning that it did nothing", step.name, w.Code, w.Body)
+			}
+		}
+	})
+}

@@ -124,18 +124,23 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 //
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
 func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
-	send := func(ctx context.Context, server directory.Server) (Submitted, int64, error) {
+	send := func(ctx context.Context, server directory.Server, _ *warnings) (Submitted, int64, error) {
 		submitted, err := c.opts.Client.Prefetch(ctx, server, r.Prompt)
 		return submitted, submitted.Chunks, err
 	}
 	return runCommand(ctx, c, r, "prefetch submit to", send)
 }
 
+// warnings collects what a command's record and response must tell the client.
+type warnings []string
+
+func (w *warnings) addf(format string, args ...any) { *w = append(*w, fmt.Sprintf(format, args...)) }
+
 // runCommand records a command as an operation in the log, executes it at most once by calling send, and returns the
 // recorded result. A retry with the same event ID returns that result without sending again. send returns the result
 // and the number of affected keys or chunks. action starts the error message, in LMCache's wording.
 func runCommand[Result any](ctx context.Context, c *Commander, r Request, action string,
-	send func(context.Context, directory.Server) (Result, int64, error)) (Result, error) {
+	send func(context.Context, directory.Server, *warnings) (Result, int64, error)) (Result, error) {
 	findServer := Registered
 	if r.Kind == registry.CommandPrefetch {
 		findServer = Receiving
@@ -149,7 +154,13 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 		if err != nil {
 			return registry.EventFinish{}, err
 		}
-		result, affected, err := send(turn.Context(), server)
+		var warned warnings
+		result, affected, err := send(turn.Context(), server, &warned)
+		if len(warned) > 0 {
+			if err := turn.Record(registry.EventEffects{Warnings: warned}); err != nil && turn.Context().Err() == nil {
+				c.opts.Logger.Warn("cannot record the warnings of a command", "event_id", r.EventID, "error", err)
+			}
+		}
 		if err == nil {
 			c.hung.remove(r.Server)
 		} else if plan.FailureOf(planError(err)) == NoAnswer {

@@ -14,9 +14,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
-// writerTimeout is the time per request that a delete allows the server that wrote a shared copy. It is short, because
-// that server is not the command's target, and may hang.
-const writerTimeout = 5 * time.Second
+// writerTimeout returns the time per request that a delete allows the server that wrote a shared copy. It is short,
+// because that server is not the command's target, and may hang. A remote store can take a round trip for each key.
+func writerTimeout(keys int) time.Duration {
+	return min(5*time.Second+time.Duration(keys)*50*time.Millisecond, DefaultDeadline)
+}
 
 var errWriterHangs = errors.New("request not sent: an earlier one to this server timed out")
 
@@ -38,11 +40,34 @@ type Removed struct {
 //
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
 func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
-	send := func(ctx context.Context, server directory.Server) (Removed, int64, error) {
-		result, err := c.executeDelete(ctx, r, server, keys)
+	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
+		wasListed := isAnyListed(c.opts.Directory, r, keys)
+		result, err := c.executeDelete(ctx, r, server, keys, w)
+		if err == nil && result.Deleted == 0 {
+			w.addf("delete did nothing: MP server %q holds no chunk of the prompt that it may delete", r.Server)
+		} else if err == nil && !wasListed { // For L2, LMCache also counts the keys that did not exist.
+			w.addf("delete did nothing, as far as the index shows: it listed none of these chunks for MP server %q",
+				r.Server)
+		}
 		return Removed{Chunks: chunks, Deleted: result.Deleted, Skipped: pinned + result.Skipped}, result.Deleted, err
 	}
 	return runCommand(ctx, c, r, "delete to", send)
+}
+
+// isAnyListed reports whether the index lists one of the keys in the request's tier, on its server or in a pool that
+// the server mounts.
+func isAnyListed(d *directory.Directory, r Request, keys []chunks.Key) bool {
+	isAffected := func(p chunks.Placement) bool {
+		if p.Tier == chunks.L2 && r.Tier == "l1" || p.Tier != chunks.L2 && r.Tier == "l2" {
+			return false
+		}
+		_, mounts := d.MountingServer(r.Server, directory.PoolOf(&p.Holder))
+		return p.Instance == r.Server || mounts
+	}
+	var entry chunks.Entry
+	return slices.ContainsFunc(keys, func(key chunks.Key) bool {
+		return d.Chunks().Find(key, &entry) && slices.ContainsFunc(entry.Placements, isAffected)
+	})
 }
 
 // executeDelete deletes keys on the command's server, with separate requests for each L2 adapter, and returns the
@@ -50,7 +75,7 @@ func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, ch
 // directory the copies whose deletion no server will report. A forced delete that includes L2 also releases the
 // keys' pins.
 func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
-	keys []chunks.Key) (Deleted, error) {
+	keys []chunks.Key, w *warnings) (Deleted, error) {
 	pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
 	var copies l2Copies
 	if r.Tier != "l1" {
@@ -81,6 +106,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 
 	// In a shared pool, the server that stored a copy deletes it first; see l2adapter.Adapter. A failure is not
 	// fatal, because the command's own server deletes the copy as well.
+	var missed []string
 	for writer, keys := range copies.byOtherWriter {
 		other, registered := c.opts.Directory.Server(writer.Server)
 		if !registered {
@@ -91,7 +117,12 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 			c.opts.Logger.Warn("cannot delete chunks from shared L2 storage through the MP server that wrote them; "+
 				"that server may still consider the chunks stored",
 				"server", writer.Server, "backend", writer.Backend, "keys", len(keys), "error", err)
+			missed = append(missed, writer.Server)
 		}
+	}
+	if len(missed) > 0 {
+		w.addf("a server that wrote these chunks to shared storage did not confirm the delete, so it may still "+
+			"consider them stored; check MP server %q", slices.Min(missed))
 	}
 
 	// A request reaches one L2 adapter, so each further adapter gets its own request.
@@ -145,8 +176,9 @@ func (c *Commander) deleteOnWriter(ctx context.Context, writer directory.Server,
 		if c.hung.contains(writer.ID) {
 			return Deletion{}, errWriterHangs
 		}
-		timeout.Reset(writerTimeout)
-		return plan()
+		deletion, err := plan()
+		timeout.Reset(writerTimeout(len(deletion.Keys)))
+		return deletion, err
 	})
 }
 

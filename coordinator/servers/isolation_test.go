@@ -92,12 +92,16 @@ func TestHungWriter_DelaysOnlyTheFirstDelete(t *testing.T) {
 		}
 		defer f.lead()()
 		keys := []chunks.Key{{Hash: []byte("02"), Model: "m", Rank: 1<<24 | 1<<8}}
-		for i, want := range []time.Duration{writerTimeout, 0} {
+		for i, want := range []time.Duration{writerTimeout(1), 0} {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
 			began := time.Now()
 			got, err := f.Delete(t.Context(), r, keys, 1, 0)
 			if took := time.Since(began); err != nil || got.Deleted != 1 || took != want {
 				t.Errorf("got %+v, %v after %v, want 1 deleted key after %v", got, err, took, want)
+			}
+			record, _ := f.opts.Registry().Event(r.EventID)
+			if !strings.Contains(fmt.Sprint(record.Warnings), `"hung"`) {
+				t.Errorf("got the warnings %q, want one that names the writer", record.Warnings)
 			}
 		}
 	})

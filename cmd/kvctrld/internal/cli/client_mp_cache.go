@@ -46,11 +46,16 @@ func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]a
 	if err != nil {
 		return nil, err
 	}
-	body["event_id"] = c.newOperationID()
+	operationID := c.newOperationID()
+	body["event_id"] = operationID
 	response, err := c.mutate(replica.Servers, http.MethodPost, path, body)
 	err = c.explainWrongPlane(err, replica.Servers, body["instance_id"])
 	// A delete reports the number of chunks in "requested", and a prefetch in "chunks".
-	result, err := decodeResponse[struct{ Requested, Chunks int }](response, err)
+	result, err := decodeResponse[struct {
+		Requested, Chunks int
+		Warnings          []string
+	}](response, err)
+	c.printOperationWarnings(operationID, result.Warnings, err)
 	if err == nil && result.Requested+result.Chunks == 0 {
 		err = errPromptTooShort
 	}
