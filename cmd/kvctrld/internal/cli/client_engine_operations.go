@@ -76,9 +76,9 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		body["tokens"] = tokens
 	}
 	if !c.Flags().Changed("timeout") {
-		// Allow two worker deadlines, because the operation may be queued behind an earlier one.
+		// Allow three worker deadlines: the operation may wait for admission, and then behind an earlier one.
 		deadline := cmp.Or(op.workerDeadline, executor.DefaultDeadline)
-		c.client.idleTimeout = max(c.timeout, 2*deadline+c.timeout/2)
+		c.client.idleTimeout = max(c.timeout, 3*deadline+c.timeout/2)
 	}
 	query := url.Values{}
 	if op.workerDeadline != 0 {

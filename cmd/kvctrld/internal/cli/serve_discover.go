@@ -40,8 +40,8 @@ func (c replicaConfig) discover(ctx context.Context, url string) (cluster.Identi
 		if advice := tlsAdvice(s.err, "--join", "--join-ca", "--tls-cert and --tls-key"); advice != "" {
 			err = fmt.Errorf("%w. %s", err, advice)
 		} else if isNotHTTP(s.err) { // The cause varies between attempts, so each would be logged.
-			err = fmt.Errorf("%s: this port does not respond to HTTP; --join takes REST URLs, usually with port "+
-				"9000 or 9300, not Raft addresses", url)
+			err = fmt.Errorf("%s: no HTTP response; check that the replica is running, and note that --join takes "+
+				"REST URLs, usually with port 9000 or 9300, not Raft addresses", url)
 		}
 		return cluster.Identity{}, err
 	}
