@@ -61,11 +61,12 @@ leader() { kvctrld front status --json | sed -n 's,.*"leader": *{[^}]*"url": *"h
 has_other_leader() { leader | grep -v "$1"; }
 is_healthy() { [ "$(docker inspect --format '{{.State.Health.Status}}' "$(docker compose ps -q "$1")")" = healthy ]; }
 
-# readme_request PATH runs the README's curl command for that path, and compares the response with the README's.
+# readme_request PATH [replayed] runs the README's curl command for that path, and compares the response with the README's.
 readme_request() {
 	local block got want
 	block=$(sed -n "\\,^\$ curl .*$1 ,,/^{/p" README.md)
 	want=$(tail -n 1 <<<"$block")
+	[ "${2:-}" != replayed ] || want=${want%?}',"replayed":true,"warnings":[…]}'
 	got=$(sh -c "$(sed '$d; s/^\$ curl/curl -sS --max-time 60/' <<<"$block")")
 	echo "POST $1: got $got, want $want"
 	grep -qx "$(sed 's/[.[]/\\&/g; s/…/.*/g' <<<"$want")" <<<"$got"
@@ -75,7 +76,7 @@ readme_request() {
 check_cluster() {
 	await readme_request /lookup
 	readme_request /lookup
-	readme_request /clear || fail "the README's clear request"
+	readme_request /clear "$@" || fail "the README's clear request"
 	await holds kv-1 rack-1-0 0..1023
 	await holds kv-2 rack-2-0 5000..6023
 	await holds kv-3 rack-3-0 9000..10023
@@ -133,6 +134,6 @@ say "down and up: the cluster keeps its state, and reports no problem"
 kvctrld front quota tenant-a 1GiB
 docker compose down
 docker compose up -d
-check_cluster
+check_cluster replayed # The cluster remembers the clear's event ID.
 kvctrld front quota | grep tenant-a
 say "all steps passed"
