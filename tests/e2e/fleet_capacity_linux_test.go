@@ -47,6 +47,7 @@ func BenchmarkFleetCapacity(b *testing.B) {
 			}
 			shape := shapeOf(source, *fleetRequests, smallFleet, 8)
 			b.Run("latency", func(b *testing.B) { measureQueryLatency(b, shape) })
+			b.Run("log", func(b *testing.B) { measureLogGrowth(b, shape) })
 			b.Run("lmcache", func(b *testing.B) { compareWithLMCache(b, shapeOf(source, *fleetRequests/25+1, 1, 8)) })
 			if c.name == "coding" { // Its sample has too few conversations for a large fleet.
 				return
@@ -162,6 +163,21 @@ func measureAlone(b *testing.B, shape fleetShape) {
 	d.measure(shape.requests, total)
 	total["apply-ms"] = d.applyTime()
 	total.report(b, "")
+}
+
+// measureLogGrowth reports the size of a request's log entries, which the leader sends to each follower.
+func measureLogGrowth(b *testing.B, shape fleetShape) {
+	d := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape)
+	follower := d.replicas[0]
+	snapshot := metricOf(b, follower, "kvctrl_raft_snapshot_index")
+	before := metricOf(b, follower, "kvctrl_raft_log_bytes_since_snapshot")
+	d.replay(shape.requests)
+	d.settle()
+	grown := metricOf(b, follower, "kvctrl_raft_log_bytes_since_snapshot") - before
+	if metricOf(b, follower, "kvctrl_raft_snapshot_index") != snapshot {
+		b.Skip("a snapshot has reset the size of the log; reduce -fleet-requests")
+	}
+	costs{"log-kB": grown / 1e3 / float64(len(shape.requests))}.report(b, "")
 }
 
 // compareWithLMCache sends the same reports to LMCache's coordinator, which has neither agents nor POST /query.
