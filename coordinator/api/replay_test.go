@@ -42,19 +42,27 @@ func TestReplay_IsMarkedInTheBody(t *testing.T) {
 }
 
 func TestDelete_WarnsIfItDidNothing(t *testing.T) {
-	const prompt = `"model_name":"m","world_size":2,"token_ids":[90,91,92,93]`
-	const fromL1 = `{"event_id":"e","instance_id":"a","tier":"l1",` + prompt + `}`
+	const (
+		stored = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3]}`
+		absent = `"model_name":"m","world_size":2,"token_ids":[90,91,92,93]}`
+	)
 	withMoveFixture(t, func(m *moveFixture) {
-		want(m.t, m.all[0].send(m.t, "POST", "/cache/pins", `{`+prompt+`}`), 200, "")
-		for _, step := range []struct{ name, method, path, body string }{
-			{"absent prompt", "POST", "/cache/delete", fromL1},
-			{"its replay", "POST", "/cache/delete", fromL1},
-			{"its record", "GET", "/events/e?consistency=linearizable", ""},
-			{"pinned prompt", "POST", "/cache/delete", `{"instance_id":"a",` + prompt + `}`},
+		for _, step := range []struct {
+			name, method, path, body string
+			wantWarnings             int
+		}{
+			{"absent prompt", "POST", "/cache/delete", `{"event_id":"e","instance_id":"a",` + absent, 1},
+			{"its replay", "POST", "/cache/delete", `{"event_id":"e","instance_id":"a",` + absent, 1},
+			{"its record", "GET", "/events/e?consistency=linearizable", "", 1},
+			{"prompt of another server", "POST", "/cache/delete", `{"instance_id":"b",` + stored, 1},
+			{"unreported prompt in L1", "POST", "/cache/delete", `{"instance_id":"a","tier":"l1",` + absent, 0},
+			{"stored prompt", "POST", "/cache/delete", `{"instance_id":"a",` + stored, 0},
+			{"pin", "POST", "/cache/pins", `{` + stored, 0},
+			{"pinned prompt", "POST", "/cache/delete", `{"instance_id":"a",` + stored, 1},
 		} {
 			w := m.all[1].send(m.t, step.method, step.path, step.body)
-			if w.Code != 200 || strings.Count(w.Body.String(), "delete did nothing") != 1 {
-				m.t.Errorf("%s: got %d %s, want 200 and one warning that it did nothing", step.name, w.Code, w.Body)
+			if w.Code != 200 || strings.Count(w.Body.String(), "did nothing") != step.wantWarnings {
+				m.t.Errorf("%s: got %d %s, want 200 and %d warnings", step.name, w.Code, w.Body, step.wantWarnings)
 			}
 		}
 	})

@@ -41,28 +41,24 @@ type Removed struct {
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
 func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
 	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
-		wasListed := isAnyListed(c.opts.Directory, r, keys)
+		// For L2, LMCache also counts the keys that did not exist, so only the index can tell.
+		seemsAbsent := r.Tier != "l1" && !isAnyListed(c.opts.Directory, r, keys)
 		result, err := c.executeDelete(ctx, r, server, keys, w)
 		if err == nil && result.Deleted == 0 {
 			w.addf("delete did nothing: MP server %q holds no chunk of the prompt that it may delete", r.Server)
-		} else if err == nil && !wasListed { // For L2, LMCache also counts the keys that did not exist.
-			w.addf("delete did nothing, as far as the index shows: it listed none of these chunks for MP server %q",
-				r.Server)
+		} else if err == nil && seemsAbsent {
+			w.addf("delete probably did nothing: the index listed none of these chunks for MP server %q", r.Server)
 		}
 		return Removed{Chunks: chunks, Deleted: result.Deleted, Skipped: pinned + result.Skipped}, result.Deleted, err
 	}
 	return runCommand(ctx, c, r, "delete to", send)
 }
 
-// isAnyListed reports whether the index lists one of the keys in the request's tier, on its server or in a pool that
-// the server mounts.
+// isAnyListed reports whether the index lists a copy that a delete from L2, or from all tiers, would remove.
 func isAnyListed(d *directory.Directory, r Request, keys []chunks.Key) bool {
 	isAffected := func(p chunks.Placement) bool {
-		if p.Tier == chunks.L2 && r.Tier == "l1" || p.Tier != chunks.L2 && r.Tier == "l2" {
-			return false
-		}
 		_, mounts := d.MountingServer(r.Server, directory.PoolOf(&p.Holder))
-		return p.Instance == r.Server || mounts
+		return (p.Instance == r.Server || mounts) && (p.Tier == chunks.L2 || r.Tier != "l2")
 	}
 	var entry chunks.Entry
 	return slices.ContainsFunc(keys, func(key chunks.Key) bool {
