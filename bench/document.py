@@ -28,6 +28,7 @@ INTRO = """# Benchmarks
   recovers only part of the lost hits, because every copy displaces something.
 - **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
 exceeds its limit by less than ten seconds of writes.
+- **[Commands](#command-latency) with short prompts are slower than with LMCache's controller,** because they are replicated. Long ones are faster.
 - **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
 than LMCache's own services.
 

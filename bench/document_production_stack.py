@@ -27,7 +27,8 @@ SECTION = """
 ## Routing with production-stack
 
 This benchmark compares [kvctrl's wrapper](routing.md#production-stack) with production-stack's round robin and session affinity, and with the
-longest prefix, which is the rule of the router's own `kvaware` logic and of the wrapper in kvctrl 0.9.0. Sample by sample, the wrapper's p90
+longest prefix, which is the rule of the router's own `kvaware` logic and of the wrapper in kvctrl 0.9.0. That rule has its default threshold,
+so it ignores a hit that leaves more than 2,000 tokens to compute. Sample by sample, the wrapper's p90
 time to first token is the following multiple of the best of those policies:
 
 {ratios}
