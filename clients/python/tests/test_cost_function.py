@@ -14,13 +14,14 @@ PAGE = pathlib.Path(__file__).parents[3] / "docs" / "routing.md"
 class CostFunctionTest(unittest.TestCase):
 
     def setUp(self) -> None:
-        self.section = PAGE.read_text().split("## Custom routers")[1]
+        self.section = PAGE.read_text(encoding="utf-8").split("## Custom routers")[1]
         names: dict[str, Any] = {}
         exec(re.findall(r"```python\n(.*?)```", self.section, re.S)[0], names)
         self.choose = names["choose"]
 
     def test_reads_the_documented_response(self) -> None:
-        response = json.loads(re.findall(r'^\{"scores".*', self.section, re.M)[0])
+        example = re.findall(r'^\{"scores".*', self.section, re.M)[0]
+        response = json.loads(example.replace("…", ""))  # The page omits the demo's other engines.
         self.assertEqual(self.choose(1100, response["instances"], {"mp-0": 0, "mp-1": 0}), ("mp-0", 76))
 
     def test_leaves_a_cache_only_for_a_much_shorter_queue(self) -> None:
