@@ -194,7 +194,7 @@ func (r *rankRun) markGapFree(st *stream, step int) {
 
 // Hits returns the instances that hold the beginning of the prompt, each once, in the order of CompareHits. A hit's
 // location is the one that alone holds the longest prefix on all storing ranks. Ties go to a location that has lost no
-// events, and then to the location that was used first.
+// events, then to the CPU cache, and then to the location that was used first.
 func (s *Search) Hits() []Hit {
 	for i := range s.ranks {
 		rank := &s.ranks[i]
@@ -319,15 +319,15 @@ func (s *Search) bestLocation(c *candidate) (name string, inMemory int) {
 		}
 		return l.steps
 	}
-	for _, l := range locs {
-		if l.name == CPULocation && commonSteps(l) > 0 {
-			inMemory = s.ends[commonSteps(l)-1]
-		}
+	isMemoryHit := func(l locationRun) bool { return l.name == CPULocation && commonSteps(l) > 0 }
+	if i := slices.IndexFunc(locs, isMemoryHit); i >= 0 {
+		inMemory = s.ends[locs[i].steps-1]
 	}
 	return slices.MinFunc(locs, func(a, b locationRun) int {
 		return cmp.Or(
 			cmp.Compare(commonSteps(b), commonSteps(a)),
 			falseFirst(a.lossy, b.lossy),
+			falseFirst(!isMemoryHit(a), !isMemoryHit(b)),
 			cmp.Compare(a.first, b.first),
 		)
 	}).name, inMemory

@@ -50,14 +50,17 @@ func commonPrefix(workers []*Worker, keys []registry.Key, location string) int {
 	return len(keys)
 }
 
-// bestLocation returns the location with the longest prefix. Ties go to one that is not lossy, and then to the oldest.
+// bestLocation returns the location with the longest prefix. Ties go to one that is not lossy, then to the CPU
+// cache, and then to the oldest.
 func bestLocation(ranks []*Worker, keys []registry.Key) (best string) {
 	candidates := streamsHolding(ranks, keys[0])
 	slices.SortFunc(candidates, func(a, b *Stream) int { return cmp.Compare(a.order, b.order) })
 	var bestScore []int
 	for _, s := range candidates {
 		lossy := slices.ContainsFunc(candidates, func(c *Stream) bool { return c.location == s.location && c.Lossy })
-		if score := []int{commonPrefix(ranks, keys, s.location), btoi(!lossy)}; slices.Compare(score, bestScore) > 0 {
+		prefix := commonPrefix(ranks, keys, s.location)
+		inMemory := s.location == registry.CPULocation && prefix > 0
+		if score := []int{prefix, btoi(!lossy), btoi(inMemory)}; slices.Compare(score, bestScore) > 0 {
 			best, bestScore = s.location, score
 		}
 	}
