@@ -225,19 +225,25 @@ func TestServer_BodyTimeout(t *testing.T) {
 		}
 	}
 	base, _ := r.serve()
-	client := newClient(t)
-	resp, err := client.Post(base+"/clear", "application/json", strings.NewReader(`{"instance_id":"a","location":"l"}`))
-	wantHTTPResponse(t, resp, err, 200)
-	conn := dialTCP(t, r)
-	fmt.Fprintf(conn, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
-	half, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	wantHTTPResponse(t, half, err, 400, "incomplete request body")
-	// The same applies if the handler does not need the body.
-	idle := dialTCP(t, r)
-	fmt.Fprintf(idle, "POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
-	if _, err := io.Copy(io.Discard, idle); err != nil {
-		t.Errorf("got error %v, want the server to close the connection", err)
-	}
+	// These requests time out while the first subtest waits for its command.
+	needed, unneeded := dialTCP(t, r), dialTCP(t, r)
+	fmt.Fprintf(needed, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
+	fmt.Fprintf(unneeded, "POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
+
+	t.Run("a command may outlast the timeout", func(t *testing.T) {
+		body := strings.NewReader(`{"instance_id":"a","location":"l"}`)
+		resp, err := newClient(t).Post(base+"/clear", "application/json", body)
+		wantHTTPResponse(t, resp, err, 200)
+	})
+	t.Run("an incomplete body is rejected", func(t *testing.T) {
+		resp, err := http.ReadResponse(bufio.NewReader(needed), nil)
+		wantHTTPResponse(t, resp, err, 400, "incomplete request body")
+	})
+	t.Run("a body that no handler reads also times out", func(t *testing.T) {
+		if _, err := io.Copy(io.Discard, unneeded); err != nil {
+			t.Errorf("got error %v, want the server to close the connection", err)
+		}
+	})
 }
 
 func TestServer_DisconnectsClientsThatDoNotRead(t *testing.T) {

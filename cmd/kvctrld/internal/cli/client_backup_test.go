@@ -91,37 +91,39 @@ func TestInspect_ReadsDataDirectoriesOfAllReleasesWithoutModifyingThem(t *testin
 		t.Fatalf("got no released data directories (error %v), want at least one", err)
 	}
 	for _, file := range files {
-		var want struct {
-			LogStore string `json:"log_store"`
-			NodeID   string `json:"node_id"`
-			Index    uint64 `json:"index"`
-			Digest   string `json:"digest"`
-		}
-		text, err := os.ReadFile(file)
-		if err == nil {
-			err = json.Unmarshal(text, &want)
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		dir := t.TempDir()
-		archive := strings.TrimSuffix(file, ".json") + ".tar.gz"
-		if out, err := exec.Command("tar", "-xzf", archive, "-C", dir).CombinedOutput(); err != nil {
-			t.Fatalf("unpack: %v %s", err, out)
-		}
-		before := snapshotFiles(t, dir)
-		code, stdout, stderr := kvctrld("inspect", "--json", dir)
-		var got inspectReport
-		if err := json.Unmarshal([]byte(stdout), &got); code != 0 || err != nil {
-			t.Fatalf("%s: got exit code %d, error %v and stderr %q, want a JSON report", file, code, err, stderr)
-		}
-		if got.Digest != want.Digest || got.Index != want.Index || got.NodeID != want.NodeID ||
-			got.Log.Store != want.LogStore || got.FormatLevel < 1 || got.Engines.Workers == 0 {
-			t.Errorf("%s: got %s\nwant %+v", file, stdout, want)
-		}
-		if diff := cmp.Diff(before, snapshotFiles(t, dir)); diff != "" {
-			t.Errorf("%s: inspect modified the directory (-before +after):\n%.500s", file, diff)
-		}
+		t.Run(filepath.Base(file), func(t *testing.T) {
+			var want struct {
+				LogStore string `json:"log_store"`
+				NodeID   string `json:"node_id"`
+				Index    uint64 `json:"index"`
+				Digest   string `json:"digest"`
+			}
+			text, err := os.ReadFile(file)
+			if err == nil {
+				err = json.Unmarshal(text, &want)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			dir := t.TempDir()
+			archive := strings.TrimSuffix(file, ".json") + ".tar.gz"
+			if out, err := exec.Command("tar", "-xzf", archive, "-C", dir).CombinedOutput(); err != nil {
+				t.Fatalf("unpack: %v %s", err, out)
+			}
+			before := snapshotFiles(t, dir)
+			code, stdout, stderr := kvctrld("inspect", "--json", dir)
+			var got inspectReport
+			if err := json.Unmarshal([]byte(stdout), &got); code != 0 || err != nil {
+				t.Fatalf("got exit code %d, error %v and stderr %q, want a JSON report", code, err, stderr)
+			}
+			if got.Digest != want.Digest || got.Index != want.Index || got.NodeID != want.NodeID ||
+				got.Log.Store != want.LogStore || got.FormatLevel < 1 || got.Engines.Workers == 0 {
+				t.Errorf("got %s\nwant %+v", stdout, want)
+			}
+			if diff := cmp.Diff(before, snapshotFiles(t, dir)); diff != "" {
+				t.Errorf("inspect modified the directory (-before +after):\n%.500s", diff)
+			}
+		})
 	}
 }
 

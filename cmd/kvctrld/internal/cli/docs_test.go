@@ -154,6 +154,9 @@ func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
 func allGoSource(t *testing.T) string {
 	var all strings.Builder
 	err := filepath.WalkDir(repoRoot, func(path string, entry fs.DirEntry, err error) error {
+		if err == nil && entry.IsDir() && path != repoRoot && strings.HasPrefix(entry.Name(), ".") {
+			return fs.SkipDir // .git, or the programs that the tests have installed
+		}
 		if err != nil || filepath.Ext(path) != ".go" {
 			return err
 		}
