@@ -11,6 +11,7 @@ from typing import Any
 from engine import CHUNK, CHUNK_GB, Engine
 from processes import wait_until
 from stand import CPU, Stand
+from steps import DISK
 
 PLUGIN_RELEASES = ("0.5.6", "0.5.7.post1")
 CACHE_CHUNKS = 16
@@ -81,11 +82,13 @@ class PluginFixture(Stand):
         self.wait_settled()
 
     def new_prompt(self, engine: PluginEngine, chunks: int) -> Prompt:
-        """Stores a new prompt, and waits until the controller and the engine's disk have it."""
+        """Stores a new prompt, and waits until the index lists it in memory, and on disk if the engine has one."""
         prompt = self._take_tokens(chunks)
         engine.store(*prompt)
-        wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance, [CPU, 0])[1] == chunks * CHUNK, 30)
+        wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance) == [CPU, chunks * CHUNK], 30)
         wait_until("the prompt is on disk", lambda: isinstance(engine.room(), int), 30)
+        if engine.disk_gb:  # Each location sends its own events.
+            wait_until("the disk is indexed", lambda: self._indexed_on_disk(engine) == len(os.listdir(engine.disk_path)), 30)
         return prompt
 
     def refill(self, engine: PluginEngine) -> int:
@@ -110,6 +113,11 @@ class PluginFixture(Stand):
     def with_room(self, **results: Any) -> Callable[[], dict[str, Any]]:
         """Returns a step's results together with the current room of both engines that have the plugin."""
         return lambda: {**results, "room": [self.first.room(), self.second.room()]}
+
+    def _indexed_on_disk(self, engine: PluginEngine) -> int:
+        instances = self.controller.endpoint.request("GET", "/instances")[1]["instances"]
+        (worker,) = next(i["workers"] for i in instances if i["instance_id"] == engine.instance)
+        return sum(row["key_count"] for row in worker["locations"] if row["location"] == DISK)
 
     def _take_tokens(self, chunks: int) -> Prompt:
         start, self._next_token = self._next_token, self._next_token + chunks * CHUNK

@@ -57,12 +57,7 @@ class InProcessFixture:
         replicas = self.cluster.running()
 
         def lookup(replica: Any) -> Any:
-            found = replica.endpoint.request("POST", "/lookup", {"tokens": prompt.tokens})[1].get("layout_info")
-            if not found:
-                return found
-            # For a prompt in both locations, /lookup names the one that reported first, which can be the disk. /query tells them apart.
-            tiers = replica.endpoint.request("POST", "/query", {"model_name": self._model.path, "token_ids": prompt.tokens})[1]["instances"]
-            return {name: [CPU if tiers.get(name, {}).get("cpu") == tokens else location, tokens] for name, (location, tokens) in found.items()}
+            return replica.endpoint.request("POST", "/lookup", {"tokens": prompt.tokens})[1].get("layout_info")
 
         def lookups() -> list[Any]:
             return [lookup(replica) for replica in replicas]
