@@ -226,9 +226,9 @@ func TestServer_BodyTimeout(t *testing.T) {
 	}
 	base, _ := r.serve()
 	// These requests time out while the first subtest waits for its command.
-	needed, unneeded := dialTCP(t, r), dialTCP(t, r)
-	fmt.Fprintf(needed, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
-	fmt.Fprintf(unneeded, "POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
+	lookupConn, notFoundConn := dialTCP(t, r), dialTCP(t, r)
+	fmt.Fprintf(lookupConn, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
+	fmt.Fprintf(notFoundConn, "POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
 
 	t.Run("a command may outlast the timeout", func(t *testing.T) {
 		body := strings.NewReader(`{"instance_id":"a","location":"l"}`)
@@ -236,11 +236,11 @@ func TestServer_BodyTimeout(t *testing.T) {
 		wantHTTPResponse(t, resp, err, 200)
 	})
 	t.Run("an incomplete body is rejected", func(t *testing.T) {
-		resp, err := http.ReadResponse(bufio.NewReader(needed), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(lookupConn), nil)
 		wantHTTPResponse(t, resp, err, 400, "incomplete request body")
 	})
 	t.Run("a body that no handler reads also times out", func(t *testing.T) {
-		if _, err := io.Copy(io.Discard, unneeded); err != nil {
+		if _, err := io.Copy(io.Discard, notFoundConn); err != nil {
 			t.Errorf("got error %v, want the server to close the connection", err)
 		}
 	})
