@@ -630,8 +630,12 @@ func restoreAnything(t *testing.T, body []byte) {
 		return
 	}
 	state := a.Capture()
-	if state == nil {
-		t.Fatalf("%x is a state that nobody has changed", body)
+	if state == nil { // A replica omits the section of an empty state, but may load one.
+		empty := digest(&directory.FullState{DefaultQuota: directory.NoQuota}, chunks.New(chunks.Options{}).Digest())
+		if first != empty {
+			t.Errorf("%x is omitted from snapshots: got digest %v, want %v of the empty state", body, first, empty)
+		}
+		return
 	}
 	defer state.Release()
 	again := slices.Concat(slices.Collect(cloned(state.Parts()))...)
