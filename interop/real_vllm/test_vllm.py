@@ -96,7 +96,7 @@ class InProcessRecipeTest(unittest.TestCase):
             self.assertIn("PYTHONHASHSEED", variables)
             self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
             config = json.loads(flag(command, "--kv-transfer-config"))
-            self.assertEqual((config["kv_connector"], config["kv_load_failure_policy"]), (want, "recompute"))
+            self.assertEqual((config["kv_connector"], config.get("kv_load_failure_policy")), (want, None))
 
 
 class OutputTest(unittest.TestCase):
