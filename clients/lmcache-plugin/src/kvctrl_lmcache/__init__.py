@@ -8,7 +8,7 @@ from typing import Any
 
 from ._hooks import after_import, wrap
 
-__version__ = "0.10.0.dev0"
+__version__ = "0.11.0.dev0"
 __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds the in-process engine in each.
