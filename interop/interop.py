@@ -18,15 +18,15 @@ import front
 import programs
 import release
 import report
-import steps
-import steps_cluster
-import steps_repair
-import steps_soak
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
-from in_process import steps_gone, steps_plugin, steps_transfers
+from in_process import steps, steps_cluster, steps_gone, steps_plugin, steps_repair, steps_soak, steps_transfers
 from in_process.fixture_plugin import PLUGIN_RELEASES, PluginFixture
+from in_process.stand import Stand
+from in_process.stand_cluster import ClusterStand
+from in_process.stand_repair import RepairStand
+from in_process.stand_soak import SoakStand
 from mp_servers import (
     bucket,
     pools,
@@ -56,10 +56,6 @@ from mp_servers.fixture_storage import Disk, StorageFixture
 from mp_servers.fixture_zones import FLAGS as ZONES_FLAGS
 from mp_servers.fixture_zones import ZonesFixture
 from processes import CannotHave, GaveUp, Ports, Process, end_all
-from stand import Stand
-from stand_cluster import ClusterStand
-from stand_repair import RepairStand
-from stand_soak import SoakStand
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"

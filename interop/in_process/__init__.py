@@ -1,1 +1,1 @@
-"""Further steps for in-process engines, which use the fixtures at the top level."""
+"""The steps and fixtures of the tests with in-process engines."""

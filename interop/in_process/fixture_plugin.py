@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from engine import CHUNK, CHUNK_GB, Engine
+from in_process.stand import CPU, Stand
+from in_process.steps import DISK
 from processes import wait_until
-from stand import CPU, Stand
-from steps import DISK
 
 PLUGIN_RELEASES = ("0.5.6", "0.5.7.post1")
 CACHE_CHUNKS = 16

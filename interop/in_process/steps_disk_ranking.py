@@ -5,8 +5,8 @@ import signal
 from typing import Any
 
 from engine import CHUNK, Engine
+from in_process.stand import CPU
 from processes import wait_until
-from stand import CPU
 
 DISK = "LocalDiskBackend"
 EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000  # first tokens

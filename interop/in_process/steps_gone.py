@@ -6,8 +6,8 @@ restarted, and with it everything else that it should do. So here no engine has 
 
 from typing import Any
 
+from in_process.stand import CPU, Stand
 from script import Script, error
-from stand import CPU, Stand
 
 HELD, LOST, LATER, AGAIN = (0, 1024), (10000, 10512), (20000, 20512), (30000, 30512)
 IN_TIME = 10  # seconds; an engine that waits for a peer that is gone does not answer at all

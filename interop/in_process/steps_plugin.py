@@ -6,10 +6,10 @@ from typing import Any
 
 from engine import CHUNK
 from in_process.fixture_plugin import CACHE_CHUNKS, PluginFixture
+from in_process.stand import CPU
+from in_process.steps import DISK
 from processes import wait_until
 from script import Script
-from stand import CPU
-from steps import DISK
 
 STEPS = Script()
 step = STEPS.step

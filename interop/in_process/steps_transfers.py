@@ -3,9 +3,9 @@
 from typing import Any
 
 from engine import CHUNK, CHUNK_GB
+from in_process.stand import CPU, Stand
+from in_process.steps import DISK
 from script import Script, error
-from stand import CPU, Stand
-from steps import DISK
 
 CACHE_CHUNKS, LONG_CHUNKS = 32, 20
 LONG = (0, LONG_CHUNKS * CHUNK)

@@ -4,12 +4,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from audit import Audit
 from engine import LMCACHES_SYNC, SHORT_SYNC
+from in_process.audit import Audit
+from in_process.stand import CPU, Stand
+from in_process.traffic import Traffic, Watch
 from lossy import LossyLink
 from processes import wait_until
-from stand import CPU, Stand
-from traffic import Traffic, Watch
 
 NO_SYNCS_AT_FIRST = 11  # seconds in which a new leader asks nobody for a full sync, plus one
 

@@ -5,9 +5,9 @@ Every step builds on the previous ones. Each prompt has its own tokens, so that 
 
 from contextlib import suppress
 
+from in_process.stand import CPU
 from processes import GaveUp
 from script import Script, error
-from stand import CPU
 
 DISK = "LocalDiskBackend"
 COPIED, PINNED, MOVED, CLEARED = (0, 1024), (10000, 10512), (20000, 20512), (30000, 30768)

@@ -10,9 +10,9 @@ import time
 from dataclasses import replace
 
 from in_process import steps_disk_ranking
+from in_process.stand import CPU
+from in_process.steps import MISS, compressing
 from script import Script, error
-from stand import CPU
-from steps import MISS, compressing
 
 KEPT, WITHOUT_LEADER = (0, 1024), (10000, 10512)
 PINNED, MOVED, COPIED, CLEARED = (20000, 20512), (30000, 30512), (40000, 41024), (50000, 50768)

@@ -7,9 +7,9 @@ until that sync is complete.
 
 import time
 
+from in_process.stand import CPU
+from in_process.steps import MISS
 from script import Script
-from stand import CPU
-from steps import MISS
 
 KEPT, ADMITTED, SHOWN = (0, 1024), [(10000 + 1000 * i, 10512 + 1000 * i) for i in range(10)], (20000, 20256)
 AGAIN, EVICTED, SHOWN_AGAIN = (30000, 31024), [(40000, 40512), (41000, 41512)], (50000, 50256)

@@ -3,8 +3,8 @@
 import time
 
 from engine import Engine
+from in_process.stand import Stand
 from processes import wait_until
-from stand import Stand
 
 PATIENCE = 30  # how long an engine waits for a controller that does not answer: LMCache's default
 

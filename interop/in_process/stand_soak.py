@@ -2,9 +2,9 @@
 
 import time
 
-from audit import Audit
-from stand_cluster import ClusterStand
-from traffic import Traffic
+from in_process.audit import Audit
+from in_process.stand_cluster import ClusterStand
+from in_process.traffic import Traffic
 
 CPU_GB = 0.05  # about 400 chunks: fewer than all prompts have, so that engines also evict by themselves
 LOOK_EVERY = 30  # seconds

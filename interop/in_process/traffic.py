@@ -7,8 +7,8 @@ from collections import Counter
 from typing import Any
 
 from engine import CHUNK, Engine
+from in_process.stand import CPU
 from script import error
-from stand import CPU
 
 PROMPTS, LONGEST = 64, 8  # the longest prompt, in chunks; a shorter one is the beginning of it
 FIRST = 1_000_000  # the first token; no step uses prompts there
