@@ -72,6 +72,20 @@ class InstallTest(unittest.TestCase):
         self.assertRegex(line, "inactive.*found 0.5.6.post1")
         self.assertEqual(result, "unmodified")
 
+    def test_checks_the_engine_host(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.6")
+
+        def install(value: str) -> list[str]:
+            return self.python(f"import os; os.environ['KVCTRL_ENGINE_HOST'] = {value!r}",
+                               "try:", f"    {INSTALL}", "except ValueError as error:", "    print(error)")
+
+        for value in "", "10.0.0.5":
+            self.assertEqual(install(value), [])
+        for value in "gpu-1", "10.0.0.5:8500", "0.0.0.0", "255.255.255.255", "fd00::5":
+            (line,) = install(value)
+            self.assertIn(f"KVCTRL_ENGINE_HOST is {value!r}: set it to the IPv4 address", line)
+
     def test_engine_starts_unmodified_if_repairs_cannot_load(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.6")

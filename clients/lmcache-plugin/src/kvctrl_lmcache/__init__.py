@@ -6,6 +6,7 @@ import logging
 from types import ModuleType
 from typing import Any
 
+from . import _address
 from ._hooks import after_import, wrap
 
 __version__ = "0.11.0.dev0"
@@ -31,6 +32,7 @@ def install() -> bool:
     if version not in _PACKAGES:
         _logger.warning("kvctrl-lmcache is inactive: it supports LMCache %s, but found %s", " and ".join(_PACKAGES), version)
         return False
+    _address.configured()  # LMCache would catch a later error, and run without a cache.
 
     def create_engine(original: Any, *args: Any, **kwargs: Any) -> None:
         _activate(_PACKAGES[version])

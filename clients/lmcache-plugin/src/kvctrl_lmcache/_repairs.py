@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from . import _cache, _compression, _destination, _requests, _source
+from . import _address, _cache, _compression, _destination, _requests, _source
 from ._hooks import wrap
 
 PROTOCOL = 1  # the value of kvctrl_plugin in registrations and heartbeats
@@ -26,6 +26,7 @@ def prepare(package: str) -> list[tuple[Any, str, Any]]:
     worker = load("cache_controller.worker")
 
     wrappers: list[tuple[Any, str, Any]] = [
+        (worker, "get_ip", _address.get_ip),
         (engine, "move", functools.partial(_source.move, p2p)),
         (engine, "compress", functools.partial(_compression.compress, create_serde)),
         (engine, "decompress", functools.partial(_compression.decompress, create_serde)),
