@@ -38,7 +38,7 @@ func (p promptChunks) within(n int64) []registry.Key {
 // findChunks sets op.chunks if an instance holds the start of the prompt, and reports whether they are known.
 func (op *operation) findChunks(instance string) bool {
 	if !op.chunks.known() {
-		op.chunks = op.executor.chunksOf(op.command.tokens(), instance)
+		op.chunks = op.executor.chunksOf(op.prompt, instance)
 	}
 	return op.chunks.known()
 }
@@ -46,20 +46,16 @@ func (op *operation) findChunks(instance string) bool {
 // tokenIDBuffers holds the arguments of KeysOf, which a waiting move may call many times.
 var tokenIDBuffers warmpool.Pool[[]int64]
 
-func (e *Executor) chunksOf(tokens []lmcache.Token, instance string) (p promptChunks) {
-	if e.opts.KeysOf == nil || len(tokens) == 0 {
+func (e *Executor) chunksOf(prompt *lmcache.EncodedTokens, instance string) (p promptChunks) {
+	if e.opts.KeysOf == nil || prompt.Len() == 0 {
 		return p
 	}
 	buf := tokenIDBuffers.Get()
-	*buf = slices.Grow((*buf)[:0], len(tokens))
-	defer tokenIDBuffers.Put(buf, 8*cap(*buf))
-	ids := (*buf)[:len(tokens)]
-	for i, t := range tokens {
-		id, ok := t.Int64()
-		if !ok { // No vocabulary contains such a number.
-			return p
-		}
-		ids[i] = id
+	ids, ok := prompt.AppendIDs((*buf)[:0])
+	*buf = ids
+	defer tokenIDBuffers.Put(buf, 8*cap(ids))
+	if !ok { // No vocabulary contains such a number.
+		return p
 	}
 	last, ok := e.opts.KeysOf(e.opts.Registry(), instance, ids)
 	if !ok {
@@ -139,13 +135,13 @@ func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKi
 		}
 	}
 	op.effects.Marks = append(op.effects.Marks, registry.MarkChange{
-		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: op.command.head(),
+		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: op.head(),
 		Evictions: int64(state),
 	})
 }
 
 // head returns the registry.Mark.Head of the command's prompt.
-func (c *Command) head() uint64 { return prompthash.Head(c.tokens()) }
+func (op *operation) head() uint64 { return prompthash.Sum(op.prompt.Prefix(prompthash.HeadTokens)) }
 
 // promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
 func (op *operation) promptKey() registry.Key { return registry.Key(prompthash.Sum(op.prompt)) }

@@ -62,11 +62,15 @@ func (c *Command) validate() error {
 	return nil
 }
 
-func (c *Command) tokens() []lmcache.Token {
+// takePrompt returns the command's tokens in their compact form, and leaves an empty list unless Tokens is nil. An open
+// command may wait for long, so it must not hold the decoded tokens, which take more than twice the memory.
+func (c *Command) takePrompt() *lmcache.EncodedTokens {
 	if c.Tokens == nil {
-		return nil
+		return lmcache.EncodeTokens(nil)
 	}
-	return *c.Tokens
+	prompt := lmcache.EncodeTokens(*c.Tokens)
+	c.Tokens = new([]lmcache.Token)
+	return prompt
 }
 
 // deletes reports whether the command removes chunks from its source.
@@ -77,12 +81,12 @@ func (c *Command) deletes() bool {
 // job returns the command's description for package lifecycle. prompt is the encoding of its tokens.
 func (c *Command) job(prompt *lmcache.EncodedTokens) lifecycle.Job {
 	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest,
-		Fingerprint: c.fingerprint(prompt), Tokens: int64(len(c.tokens()))}
+		Fingerprint: c.fingerprint(prompt), Tokens: int64(prompt.Len())}
 }
 
 // Fingerprint distinguishes different commands with the same event id. It does not
 // include Deadline and Detach.
-func (c Command) Fingerprint() [16]byte { return c.fingerprint(lmcache.EncodeTokens(c.tokens())) }
+func (c Command) Fingerprint() [16]byte { return c.fingerprint(c.takePrompt()) }
 
 func (c *Command) fingerprint(prompt *lmcache.EncodedTokens) [16]byte {
 	var buf []byte

@@ -89,7 +89,7 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		} else {
 			op.changeMarks(stream, registry.MarkCompressed, keys, unmarked)
 		}
-		if prompt := op.markedPrompt(stream); int64(len(c.tokens()))-result.NumTokens < lmcache.DefaultChunkSize {
+		if prompt := op.markedPrompt(stream); int64(op.prompt.Len())-result.NumTokens < lmcache.DefaultChunkSize {
 			op.changeMarks(stream, registry.MarkCompressedPrompt, prompt, unmarked)
 		} else if len(prompt) > 0 {
 			isIncomplete = true
@@ -148,7 +148,7 @@ func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {
 	if !reg.HasMarks(w.WorkerRef, registry.MarkCompressed, registry.MarkCompressedPrompt) {
 		return false
 	}
-	head := op.command.head()
+	head := op.head()
 	return slices.ContainsFunc(reg.Marks(w.WorkerRef), func(set registry.MarkSetState) bool {
 		switch {
 		case set.Kind == registry.MarkMoved:

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
-	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -78,7 +77,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	if c.Deadline <= 0 {
 		c.Deadline = e.opts.Deadline
 	}
-	op := &operation{executor: e, command: &c, prompt: lmcache.EncodeTokens(c.tokens())}
+	op := &operation{executor: e, command: &c, prompt: c.takePrompt()}
 	ev, err := e.commands.Run(ctx, c.job(op.prompt), c.Detach, op)
 	return ev, convertError(err)
 }
@@ -87,7 +86,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 // this replica's own state, so it does not need the leader. known is false if there is no
 // such event or it has not ended.
 func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool, err error) {
-	ev, known, err = lifecycle.Recorded(reg, c.job(lmcache.EncodeTokens(c.tokens())))
+	ev, known, err = lifecycle.Recorded(reg, c.job(c.takePrompt()))
 	return ev, known, convertError(err)
 }
 

@@ -106,7 +106,7 @@ func (op *operation) transfer(ctx context.Context, m movePlan, transfers []rankT
 		from = cpuBackend
 	}
 	step := slices.Clone(transfers)
-	for i, t := range moveStep(op.tasks, from, op.command.tokens(), m.strategy != oneMove) {
+	for i, t := range moveStep(op.tasks, from, op.prompt, m.strategy != oneMove) {
 		step[i].task = t
 	}
 	return mapConcurrently(step, func(t rankTransfer) workerResult {
@@ -177,7 +177,7 @@ func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
 	if err := op.execution.CheckDeletes(); err != nil {
 		f.Detail = err.Error()
 	} else {
-		copied := c.tokens()[:min(f.NumTokens, int64(len(c.tokens())))]
+		copied := op.prompt.Prefix(int(f.NumTokens))
 		deleted := finishOf(c, op.sendAll(ctx, moveStep(op.tasks, c.Source.Location, copied, false)))
 		f.Workers, f.Detail = deleted.Workers, deleted.Detail
 	}
@@ -189,13 +189,13 @@ func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
 }
 
 // moveStep returns the tasks for one message of a move.
-func moveStep(tasks []task, from string, tokens []lmcache.Token, keep bool) []task {
+func moveStep(tasks []task, from string, prompt *lmcache.EncodedTokens, keep bool) []task {
 	step := slices.Clone(tasks)
 	for i, t := range tasks {
 		msg := *t.msg.(*lmcache.MoveWorkerMsg)
 		msg.WorkerEventID = "Move" + newWorkerEventID(t.worker.Worker)
-		msg.OldPosition, msg.Tokens, msg.Copy = from, &tokens, &keep
-		step[i].msg = &msg
+		msg.OldPosition, msg.Tokens, msg.Copy = from, new([]lmcache.Token), &keep
+		step[i].msg, step[i].prompt = &msg, prompt
 	}
 	return step
 }

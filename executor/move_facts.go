@@ -44,7 +44,7 @@ func isComplete(w registry.WorkerInfo, location string) bool {
 // readMoveFacts collects the facts for decideMove. It reserves room on the destination, which the caller must release.
 func (op *operation) readMoveFacts(transfers []rankTransfer) moveFacts {
 	c := op.command
-	hasChunks := op.chunks.known() || len(c.tokens()) >= lmcache.DefaultChunkSize
+	hasChunks := op.chunks.known() || op.prompt.Len() >= lmcache.DefaultChunkSize
 	f := moveFacts{
 		deletes:         c.deletes(),
 		fromDisk:        c.Source.Location != cpuBackend,

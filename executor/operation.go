@@ -16,7 +16,7 @@ import (
 type operation struct {
 	executor  *Executor
 	command   *Command
-	prompt    *lmcache.EncodedTokens // the command's tokens
+	prompt    *lmcache.EncodedTokens // the command's tokens, which command.Tokens no longer has
 	execution *lifecycle.Execution
 
 	tasks   []task // one for each rank of the source

@@ -27,7 +27,8 @@ func processOf(w registry.WorkerInfo) process {
 // task is one worker's part of a command.
 type task struct {
 	worker process
-	msg    lmcache.Message
+	msg    lmcache.Message        // without its tokens
+	prompt *lmcache.EncodedTokens // the tokens of msg, if they are not the whole prompt
 
 	// The workers as they were before the command was sent.
 	source  registry.WorkerInfo
@@ -79,7 +80,7 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 		case registry.CommandClear:
 			t.msg = &lmcache.ClearWorkerMsg{WorkerEventID: known, Location: at}
 		case registry.CommandPin:
-			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: at, Tokens: c.tokens()}
+			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: at}
 		case registry.CommandCompress:
 			t.msg = &lmcache.CompressWorkerMsg{WorkerEventID: "Compress" + fresh, Location: at,
 				Method: c.Method, Tokens: c.Tokens}

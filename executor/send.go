@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,7 +48,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	e := op.executor
 	began := e.opts.Now()
 	reply, err := e.ask(ctx, t.worker.addr, func(dst []byte) []byte {
-		return lmcache.AppendWith(dst, t.msg, lmcache.Options{Tokens: op.prompt})
+		return lmcache.AppendWith(dst, t.msg, lmcache.Options{Prompt: cmp.Or(t.prompt, op.prompt)})
 	})
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}

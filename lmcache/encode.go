@@ -30,8 +30,10 @@ type Options struct {
 	// are written as uint64, as workers with a digest do. A Key itself does not have this
 	// information.
 	SignedKeys bool
-	// Tokens saves encoding a prompt again, if the message has the same slice of tokens or a prefix of it.
+	// Deprecated: Tokens has no effect. Use Prompt.
 	Tokens *EncodedTokens
+	// Prompt, if set, is written in place of the message's list of tokens. A nil pointer to a list stays null.
+	Prompt *EncodedTokens
 }
 
 // Append appends m as MessagePack, byte for byte as msgspec writes it in LMCache 0.5.6:
@@ -110,7 +112,7 @@ func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
 			dst = msgpack.AppendInt(dst, n)
 		}
 	case *[]Token:
-		dst = appendTokenArray(dst, *p, o.Tokens)
+		dst = appendTokenArray(dst, *p, o.Prompt)
 	case *[]byte:
 		if *p == nil {
 			return msgpack.AppendNil(dst)

@@ -8,36 +8,84 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
-// EncodedTokens is a prompt with its MessagePack form, which the messages to all ranks can share. It is immutable.
+// EncodedTokens is a prompt in MessagePack, which takes about four bytes per token. The messages to all ranks can share
+// it. It is immutable.
 type EncodedTokens struct {
-	tokens []Token
-	bytes  []byte
+	count int
+	bytes []byte
 }
 
-// EncodeTokens encodes a prompt, which must not change afterward.
+// EncodeTokens encodes a prompt. The result does not refer to tokens.
 func EncodeTokens(tokens []Token) *EncodedTokens {
-	return &EncodedTokens{tokens, appendTokens(nil, tokens)}
+	return &EncodedTokens{len(tokens), appendTokens(nil, tokens)}
 }
 
 // Bytes returns what Token.Append yields for each token in turn. The caller must not change it.
 func (e *EncodedTokens) Bytes() []byte { return e.bytes }
 
-// covers reports whether tokens is the slice that was encoded, or a prefix of it. e may be nil.
-func (e *EncodedTokens) covers(tokens []Token) bool {
-	return e != nil && len(tokens) > 0 && len(tokens) <= len(e.tokens) && &tokens[0] == &e.tokens[0]
+// Len returns the number of tokens.
+func (e *EncodedTokens) Len() int { return e.count }
+
+// Prefix returns the first n tokens, or all if there are fewer. It copies nothing.
+func (e *EncodedTokens) Prefix(n int) *EncodedTokens {
+	if n >= e.count {
+		return e
+	}
+	end := 0
+	for range n {
+		end += 1 + payloadSize(e.bytes[end])
+	}
+	return &EncodedTokens{n, e.bytes[:end]}
+}
+
+// AppendIDs appends the tokens to dst. ok is false if one is above 2^63-1.
+func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
+	dst = slices.Grow(dst, e.count)
+	for b := e.bytes; len(b) > 0; {
+		// As in appendTokens, the two usual formats share a path without a branch.
+		if wide := uint(b[0]) - formatUint16; wide <= 1 && len(b) >= 5 {
+			dst = append(dst, int64(binary.BigEndian.Uint32(b[1:])>>((16-16*wide)&31)))
+			b = b[3+2*wide:]
+			continue
+		}
+		size := payloadSize(b[0])
+		id := int64(int8(b[0]))
+		if size > 0 {
+			var payload [8]byte
+			copy(payload[:], b[1:1+size])
+			bits, unused := binary.BigEndian.Uint64(payload[:]), 64-8*size
+			if b[0] >= formatInt8 {
+				id = int64(bits) >> unused
+			} else if id = int64(bits >> unused); id < 0 {
+				return dst, false
+			}
+		}
+		dst, b = append(dst, id), b[1+size:]
+	}
+	return dst, true
+}
+
+// MessagePack has four unsigned and then four signed integer formats, with payloads of 1, 2, 4 and 8 bytes.
+const formatUint8, formatUint16, formatInt8, formatInt64 = 0xcc, 0xcd, 0xd0, 0xd3
+
+// payloadSize returns the number of bytes that follow the first byte of an integer.
+func payloadSize(first byte) int {
+	if first < formatUint8 || first > formatInt64 {
+		return 0
+	}
+	return 1 << (first & 3)
 }
 
 // roomAfterTokens is enough for the fields that follow a message's tokens.
 const roomAfterTokens = 16
 
-// appendTokenArray appends an array of tokens, and copies their encoding from shared if it has them.
-func appendTokenArray(dst []byte, tokens []Token, shared *EncodedTokens) []byte {
-	dst = msgpack.AppendArray(dst, len(tokens))
-	if !shared.covers(tokens) || len(tokens) < len(shared.tokens)/2 {
-		return appendTokens(dst, tokens)
+// appendTokenArray appends an array of tokens. Unless prompt is nil, it takes their place.
+func appendTokenArray(dst []byte, tokens []Token, prompt *EncodedTokens) []byte {
+	if prompt == nil {
+		return appendTokens(msgpack.AppendArray(dst, len(tokens)), tokens)
 	}
-	size := len(shared.bytes) - len(appendTokens(nil, shared.tokens[len(tokens):]))
-	return append(slices.Grow(dst, size+roomAfterTokens), shared.bytes[:size]...)
+	dst = msgpack.AppendArray(dst, prompt.count)
+	return append(slices.Grow(dst, len(prompt.bytes)+roomAfterTokens), prompt.bytes...)
 }
 
 // appendTokens calls Token.Append for each token, with a fast path for the IDs of real vocabularies.
@@ -51,7 +99,7 @@ func appendTokens(dst []byte, tokens []Token) []byte {
 		}
 		// IDs fall on both sides of 65,536 unpredictably, so the format is selected without a branch.
 		wide := (math.MaxUint16 - id) >> 63
-		binary.BigEndian.PutUint64(dst[end:end+8], (0xcd+wide)<<56|id<<((40-16*wide)&63))
+		binary.BigEndian.PutUint64(dst[end:end+8], (formatUint16+wide)<<56|id<<((40-16*wide)&63))
 		dst = dst[:end+3+2*int(wide)]
 	}
 	return dst

@@ -26,17 +26,34 @@ func TestEncodeTokens_EqualsEachTokensEncoding(t *testing.T) {
 	}
 }
 
-func TestAppendWith_SharedTokensChangeNoMessage(t *testing.T) {
-	all := tokensOfEveryWidth()
-	prompt := all[:len(all)-1]
-	shared := Options{Tokens: EncodeTokens(prompt)}
-	for name, tokens := range map[string][]Token{
-		"the prompt": prompt, "a long prefix": prompt[:len(prompt)-70], "a short prefix": prompt[:2], "none": {},
-		"a suffix": prompt[1:], "a longer prompt": all, "another prompt": slices.Repeat(prompt[:1], len(prompt)),
-	} {
-		m := &MoveWorkerMsg{Tokens: &tokens, Copy: new(true)}
-		if got, want := AppendWith(nil, m, shared), Append(nil, m); !bytes.Equal(got, want) {
-			t.Errorf("%s: got %x, want %x", name, got, want)
+func TestAppendWith_PromptReplacesTheList(t *testing.T) {
+	tokens := tokensOfEveryWidth()
+	prompt := EncodeTokens(tokens)
+	for n := range len(tokens) + 2 {
+		got := AppendWith(nil, &MoveWorkerMsg{Tokens: new([]Token), Copy: new(true)}, Options{Prompt: prompt.Prefix(n)})
+		want := Append(nil, &MoveWorkerMsg{Tokens: new(tokens[:min(n, len(tokens))]), Copy: new(true)})
+		if !bytes.Equal(got, want) {
+			t.Fatalf("%d tokens: got %x, want %x", n, got, want)
+		}
+	}
+	null := &MoveWorkerMsg{}
+	if got, want := AppendWith(nil, null, Options{Prompt: prompt}), Append(nil, null); !bytes.Equal(got, want) {
+		t.Errorf("null: got %x, want %x", got, want)
+	}
+}
+
+func TestEncodedTokens_AppendIDs(t *testing.T) {
+	var want []int64
+	for _, token := range tokensOfEveryWidth() {
+		id, fits := token.Int64()
+		if _, ok := EncodeTokens([]Token{token}).AppendIDs(nil); ok != fits {
+			t.Errorf("token %s: got ok %t, want %t", token, ok, fits)
+		}
+		if fits {
+			want = append(want, id)
+		}
+		if got, ok := EncodeTokens(TokensOf(want...)).AppendIDs(nil); !ok || !slices.Equal(got, want) {
+			t.Fatalf("got %d, %t, want %d", got, ok, want)
 		}
 	}
 }
