@@ -67,6 +67,9 @@ func (e *Executor) checkEmptyEngines(ctx context.Context, known map[process]bool
 
 // checkCache records the result of a worker's health check, and reports whether its cache has started.
 func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo) bool {
+	if !ownsAddress(e.opts.Registry(), w) {
+		return false
+	}
 	code, message := e.healthOf(ctx, w, "CacheCheck")
 	if !isResponse(code) {
 		return false

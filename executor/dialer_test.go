@@ -48,8 +48,8 @@ func TestDo_AddressByNameAndFamily(t *testing.T) {
 	f := newFixture(t, Options{})
 	w := startWorker(t, 0, replyTokens(1))
 	for _, ip := range []string{"127.0.0.1", "localhost", "::ffff:127.0.0.1", "[::ffff:127.0.0.1]"} {
-		f.registerAt(ip, ip, w.port)
-		f.wantDone(clearOf(ip), 1)
+		f.registerAt("i", ip, w.port)
+		f.wantDone(clearOf("i"), 1)
 	}
 }
 
@@ -89,7 +89,7 @@ func TestDo_ManyDeadWorkers(t *testing.T) {
 	const dead = 1000
 	port := freePort(t)
 	for i := range dead {
-		f.registerAt(fmt.Sprint("dead", i), "127.0.0.1", port)
+		f.registerAt(fmt.Sprint("dead", i), fmt.Sprintf("127.0.%d.%d", i/250, 1+i%250), port)
 	}
 	f.startEngine("live", replyTokens(1))
 	var wg sync.WaitGroup

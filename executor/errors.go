@@ -26,7 +26,7 @@ func (e *UnknownInstanceError) Error() string {
 // Nothing was sent. Nothing was logged either, unless the workers changed while the
 // command waited.
 type PlanError struct {
-	Code   string // "ranks", "no_p2p", "same_place", "unregistered", "unverified" or "compressed"
+	Code   string // such as "ranks" or "address_shared"; docs/reference/codes.md lists them
 	Detail string
 }
 

@@ -40,6 +40,9 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 	if err != nil { // it is unknown
 		return nil, nil
 	}
+	if err := checkAddresses(e.opts.Registry(), ws, nil); err != nil {
+		return nil, err
+	}
 	if deadline <= 0 || deadline > maxHealthDeadline {
 		deadline = min(e.opts.Deadline, maxHealthDeadline)
 	}

@@ -72,6 +72,9 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 				"contacted this cluster: retry after its next heartbeat or cache event", w.Worker, w.Instance)
 		}
 	}
+	if err := checkAddresses(r, source, dest); err != nil {
+		return nil, err
+	}
 	tasks := make([]task, len(source))
 	for i, w := range source {
 		t := task{worker: processOf(w), source: w}

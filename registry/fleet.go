@@ -52,6 +52,7 @@ type worker struct {
 	duplicates   duplicateDetector
 	asksForPeers atomic.Bool
 	cacheFailed  atomic.Bool
+	addressHints addressHints
 }
 
 // resetForRegistration resets a worker's state when a new process registers.
@@ -64,6 +65,7 @@ func (w *worker) resetForRegistration(at Micros) {
 	w.Suspect.Store(false)
 	w.asksForPeers.Store(false)
 	w.cacheFailed.Store(false)
+	w.addressHints.Store(nil)
 }
 
 // registeredAfter reports whether the worker registered after the given time, by more than the clock skew allowed

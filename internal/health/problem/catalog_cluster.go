@@ -66,6 +66,12 @@ var (
 		Remedy: "read the replica's log, and restart it if it does not recover",
 		Alerts: []string{"KvctrlReplicaBehind"},
 	})
+	CommitsStalled = Cluster.define(Type{
+		Code: "commits_stalled", Severity: Urgent,
+		Cause: "A member has been unable to commit a write for 10 s, although the cluster has a leader",
+		Remedy: "small messages arrive, so check whether the network between the replicas drops large packets, for " +
+			"example with ping -M do -s 1472 HOST, and lower the MTU of their interfaces if it does",
+	})
 	ReplicaNotServing = Cluster.define(Type{
 		Code: "replica_not_serving", Severity: Urgent, NormalTime: restartTime,
 		Cause:  "A member turns its clients away",

@@ -32,6 +32,29 @@ var (
 		Cause:  "Two engines share an instance ID and overwrite each other's entries",
 		Remedy: "give each engine its own lmcache_instance_id, and restart them",
 	})
+	AddressShared = Workers.define(Type{
+		Code: "address_shared", Severity: Urgent,
+		NoticeIf: "no command has been refused in the last ten minutes",
+		Cause:    "Two engines have registered the same address, so commands for them are refused",
+		Remedy: "give each engine its own address, and restart it: run its container on the host's network, or " +
+			"publish its lmcache_worker_ports and set KVCTRL_ENGINE_HOST to the host's IP address, which needs the " +
+			"engine plugin. If one of the engines has stopped, remove it with kvctrld forget",
+	})
+	AddressUnreachable = Workers.define(Type{
+		Code: "address_unreachable", Severity: Urgent,
+		NoticeIf: "no command has failed in the last ten minutes",
+		Cause:    "A replica cannot connect to the address that a running engine has registered",
+		Remedy: "commands need this address, but lookups do not. If it is on the wrong network, set " +
+			"KVCTRL_ENGINE_HOST to one that the replicas can reach, which needs the engine plugin, and restart the " +
+			"engine. Otherwise, publish its lmcache_worker_ports or open them in the firewall",
+	})
+	WrongP2PAddress = Workers.define(Type{
+		Code: "wrong_p2p_address", Severity: Urgent,
+		NoticeIf: "no move has been refused in the last ten minutes",
+		Cause:    "An engine's P2P address may lead to another engine, so moves to it are refused",
+		Remedy: "set p2p_host to the address of the engine's own machine, give engines on one machine different " +
+			"p2p_init_ports, and restart the engine",
+	})
 	CacheNotStarted = Workers.define(Type{
 		Code: "cache_not_started", Severity: Urgent,
 		Cause: "An engine has stored nothing and fails its health check, 45 s or more after it registered",
@@ -73,8 +96,10 @@ var (
 	})
 	StreamLossy = Workers.define(Type{
 		Code: "stream_lossy", Severity: Notice,
-		Cause: "Events were lost for a cache location that a full sync does not cover, such as a disk",
-		Remedy: "no action needed: the index is complete again once the engine has evicted everything in that " +
-			"location, or restarts. If new gaps appear, check the network and the engine's log",
+		Cause: "The index of a disk, or of another location that a full sync does not cover, is incomplete, because " +
+			"events were lost or the engine was removed while it was running",
+		Remedy: "no action needed: the engine still uses those chunks, and its new ones are indexed. The report ends " +
+			"when it has evicted everything in that location, or restarts. If this recurs, check its connection to " +
+			"the replicas, and raise --lmcache-worker-timeout to outlast such outages",
 	})
 )

@@ -1,0 +1,145 @@
+// Package addresses decides whether the address that a worker has registered can be trusted to lead to that worker.
+//
+// LMCache's commands and transfers name no engine, so whichever process listens at an address executes them. An address
+// is therefore only a claim: containers on different machines can have the same one, a new engine can get that of a
+// stopped one, and a copied configuration file has another machine's p2p_host. The package compares claims with each
+// other. It does no I/O, and never proposes a better address.
+//
+// Callers: executor refuses the commands that have a conflict, httpapi reports conflicts in the status, and ingest
+// looks for signs of life from contested workers.
+package addresses
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Book holds the claims of a fleet by address.
+type Book struct {
+	claims   map[registry.WorkerRef]*registry.Claim
+	commands map[endpoint][]*registry.Claim // newest registration first, as in the following maps
+	peers    map[endpoint][]*registry.Claim
+	routable map[int64][]*registry.Claim // by command port, the workers whose IP is not a loopback address
+	// machines has a P2P worker from each of two machines, which is enough to find one that differs from a third.
+	machines []*registry.Claim
+}
+
+// endpoint is an address in a form that can be compared.
+type endpoint struct{ host, port string }
+
+// Read returns the claims of all workers.
+func Read(reg *registry.Registry) *Book { return read(reg, func(*registry.Claim) bool { return true }) }
+
+// ReadFor returns the claims of the given workers, and of those that may conflict with them. It scans the fleet once,
+// but allocates only for the claims that it keeps.
+func ReadFor(reg *registry.Registry, workers []registry.WorkerInfo) *Book {
+	var hosts, ports []string // of the P2P addresses
+	for _, w := range workers {
+		if w.PeerInitURL == nil {
+			continue
+		}
+		if at, ok := parsePeerURL(*w.PeerInitURL); ok && loopback.Is(at.host) {
+			ports = append(ports, ":"+at.port)
+		} else if ok && !slices.Contains(hosts, at.host) {
+			hosts = append(hosts, at.host)
+		}
+	}
+	ips := map[int64][]string{} // by command port
+	for _, w := range workers {
+		ips[w.Port] = append(ips[w.Port], normalHost(w.IP))
+	}
+	return read(reg, func(c *registry.Claim) bool {
+		return slices.ContainsFunc(ips[c.Port], func(ip string) bool { return ip == c.IP || ip == localhost }) ||
+			slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.Instance == c.Instance }) ||
+			slices.ContainsFunc(hosts, func(host string) bool { return strings.Contains(c.PeerInitURL, host) }) ||
+			slices.ContainsFunc(ports, func(port string) bool { return strings.HasSuffix(c.PeerInitURL, port) })
+	})
+}
+
+func read(reg *registry.Registry, keep func(*registry.Claim) bool) *Book {
+	var claims []registry.Claim
+	var current registry.Claim // escapes once, instead of once for each worker
+	for current = range reg.Claims() {
+		if keep(&current) {
+			claims = append(claims, current)
+		}
+	}
+	slices.SortStableFunc(claims, func(a, b registry.Claim) int { return cmp.Compare(b.Registered, a.Registered) })
+	b := &Book{claims: make(map[registry.WorkerRef]*registry.Claim, len(claims)),
+		commands: map[endpoint][]*registry.Claim{}, peers: map[endpoint][]*registry.Claim{},
+		routable: map[int64][]*registry.Claim{}}
+	for i := range claims {
+		b.add(&claims[i])
+	}
+	return b
+}
+
+func (b *Book) add(c *registry.Claim) {
+	b.claims[c.WorkerRef] = c
+	if c.Port > 0 {
+		at := commandEndpoint(c)
+		b.commands[at] = append(b.commands[at], c)
+		if !loopback.Is(c.IP) {
+			b.routable[c.Port] = append(b.routable[c.Port], c)
+		}
+	}
+	if at, ok := parsePeerURL(c.PeerInitURL); ok {
+		b.peers[at] = append(b.peers[at], c)
+		if len(b.machines) == 0 || len(b.machines) == 1 && !sameMachine(b.machines[0], c) {
+			b.machines = append(b.machines, c)
+		}
+	}
+}
+
+// Claim returns a worker's claim, or the zero value if it has none.
+func (b *Book) Claim(w registry.WorkerRef) registry.Claim {
+	if c := b.claims[w]; c != nil {
+		return *c
+	}
+	return registry.Claim{}
+}
+
+// localhost stands for all the usual names of the local machine.
+const localhost = "127.0.0.1"
+
+// normalHost returns the comparable form of a host. Other addresses in 127.0.0.0/8 stay distinct, because a process
+// uses one only if it was told to.
+func normalHost(host string) string {
+	host = strings.Trim(host, "[]")
+	if !strings.HasPrefix(host, "127.") && loopback.Is(host) {
+		return localhost
+	}
+	return host
+}
+
+func commandEndpoint(c *registry.Claim) endpoint {
+	return endpoint{normalHost(c.IP), strconv.FormatInt(c.Port, 10)}
+}
+
+// parsePeerURL splits a peer_init_url at its last colon, as libzmq does.
+func parsePeerURL(url string) (_ endpoint, ok bool) {
+	url = strings.TrimPrefix(url, "tcp://")
+	i := strings.LastIndexByte(url, ':')
+	if i < 0 {
+		return endpoint{}, false
+	}
+	return endpoint{normalHost(url[:i]), url[i+1:]}, true
+}
+
+// sameMachine reports whether two workers have registered the same IP. All workers of a machine find the same one.
+func sameMachine(a, b *registry.Claim) bool { return normalHost(a.IP) == normalHost(b.IP) }
+
+// contactError is how far a last-seen time can be ahead of the message, because a follower reports only its age.
+const contactError = registry.Micros(time.Second / time.Microsecond)
+
+// HasReplaced reports whether a worker may have taken the place of another: it registered later, and the other has
+// given no sign of life since. Two processes cannot listen on one port, so a restart always looks like this.
+func HasReplaced(successor, other *registry.Claim) bool {
+	return max(other.Registered, other.LastEvent, other.LastHeard-contactError) < successor.Registered
+}

@@ -1,0 +1,150 @@
+package addresses
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Conflict is the reason why a worker's address may lead to another worker.
+type Conflict struct {
+	// Finding has no subject. Its detail is a clause about the worker, such as "its address ... belongs to ...".
+	problem.Finding
+	// Replaced is true if the worker has probably stopped, as the old process of an ordinary restart has.
+	Replaced bool
+}
+
+// CommandConflict returns the reason why a command for a worker could reach another one, or nil.
+func (b *Book) CommandConflict(worker registry.WorkerRef) *Conflict {
+	w := b.claims[worker]
+	if w == nil || w.Port <= 0 {
+		return nil
+	}
+	at := commandEndpoint(w)
+	if other := contender(w, b.commands[at], nil); other != nil {
+		return conflict(problem.AddressShared, "address "+w.Address(), w, other)
+	}
+	if at.host != localhost {
+		return nil
+	}
+	// Workers listen on all interfaces, so a replica's loopback address leads to any worker on the replica's machine.
+	if other := contender(w, b.routable[w.Port], nil); other != nil {
+		return &Conflict{Replaced: HasReplaced(other, w), Finding: problem.AddressShared.Newf(
+			"its address %s leads to %s if that runs on the replica's machine", w.Address(), nameOf(other, w))}
+	}
+	return nil
+}
+
+// MoveConflict returns the reason why a transfer from source might not arrive at dest, or nil. A worker that connects
+// to itself, or to an address where nothing listens, hangs until its engine restarts.
+func (b *Book) MoveConflict(source, dest registry.WorkerRef) *Conflict {
+	from, to := b.claims[source], b.claims[dest]
+	if from == nil || to == nil {
+		return nil
+	}
+	at, ok := parsePeerURL(to.PeerInitURL)
+	if !ok {
+		return nil
+	}
+	if slices.ContainsFunc(b.peers[at], func(c *registry.Claim) bool { return c.Instance == from.Instance }) {
+		return &Conflict{Finding: problem.WrongP2PAddress.Newf(
+			"its P2P address %s is also that of the source, which would connect to itself", to.PeerInitURL)}
+	}
+	if c := loopbackConflict(from, to, at); c != nil {
+		return c
+	}
+	return b.sharedPeerAddress(to, at)
+}
+
+// PeerConflict returns the reason why moves to a worker would be refused, from at least one source in the fleet, or
+// nil. The Book must come from Read.
+func (b *Book) PeerConflict(worker registry.WorkerRef) *Conflict {
+	w := b.claims[worker]
+	if w == nil {
+		return nil
+	}
+	at, ok := parsePeerURL(w.PeerInitURL)
+	if !ok {
+		return nil
+	}
+	for _, source := range b.machines {
+		if c := loopbackConflict(source, w, at); c != nil {
+			return c
+		}
+	}
+	return b.sharedPeerAddress(w, at)
+}
+
+// loopbackConflict returns a conflict if the P2P address of dest is on loopback, and source is on another machine.
+func loopbackConflict(source, dest *registry.Claim, at endpoint) *Conflict {
+	allOnLoopback := loopback.Is(source.IP) && at.host == normalHost(dest.IP)
+	if !loopback.Is(at.host) || sameMachine(source, dest) || allOnLoopback {
+		return nil
+	}
+	return &Conflict{Finding: problem.WrongP2PAddress.Newf(
+		"its P2P address %s does not lead to it from other machines, such as that of %s",
+		dest.PeerInitURL, nameOf(source, dest))}
+}
+
+// sharedPeerAddress returns a conflict if another worker may own the P2P address of w.
+func (b *Book) sharedPeerAddress(w *registry.Claim, at endpoint) *Conflict {
+	// If p2p_host was copied, the address belongs to the worker whose own IP it is, whichever registered first.
+	owns := func(c *registry.Claim) bool { return normalHost(c.IP) == at.host }
+	claims := b.peers[at]
+	var ignore func(*registry.Claim) bool
+	if at.host == localhost || owns(w) {
+		ignore = func(c *registry.Claim) bool { return !sameMachine(c, w) }
+	} else if i := slices.IndexFunc(claims, owns); i >= 0 {
+		return &Conflict{Finding: problem.WrongP2PAddress.Newf(
+			"its P2P address %s belongs to %s", w.PeerInitURL, nameOf(claims[i], w))}
+	}
+	if other := contender(w, claims, ignore); other != nil {
+		return conflict(problem.WrongP2PAddress, "P2P address "+w.PeerInitURL, w, other)
+	}
+	return nil
+}
+
+// contender returns the newest of the claims that w has not replaced, or nil. ignore may be nil.
+func contender(w *registry.Claim, claims []*registry.Claim, ignore func(*registry.Claim) bool) *registry.Claim {
+	for _, other := range claims {
+		if other != w && !HasReplaced(w, other) && (ignore == nil || !ignore(other)) {
+			return other
+		}
+	}
+	return nil
+}
+
+// conflict describes an address that both w and other have registered.
+func conflict(t *problem.Type, address string, w, other *registry.Claim) *Conflict {
+	if !HasReplaced(other, w) {
+		return &Conflict{Finding: t.Newf("its %s is also registered by %s", address, nameOf(other, w))}
+	}
+	return &Conflict{Replaced: true, Finding: t.Newf("its %s has been taken over by %s", address, nameOf(other, w)).
+		WithAdvice("if it has stopped, run kvctrld forget NAME. If both engines are running, " + t.Remedy)}
+}
+
+// nameOf returns how a message about subject refers to another worker.
+func nameOf(other, subject *registry.Claim) string {
+	if other.Instance == subject.Instance {
+		return fmt.Sprintf("its own worker %d", other.Worker)
+	}
+	return fmt.Sprintf("engine %q", other.Instance)
+}
+
+// Contested returns the workers that seem to have been replaced at one of their addresses. A sign of life from one of
+// them would turn that into a conflict.
+func (b *Book) Contested() (workers []registry.Claim) {
+	for _, c := range b.claims {
+		at, _ := parsePeerURL(c.PeerInitURL)
+		for _, claims := range [][]*registry.Claim{b.commands[commandEndpoint(c)], b.peers[at]} {
+			if len(claims) > 1 && HasReplaced(claims[0], c) {
+				workers = append(workers, *c)
+				break
+			}
+		}
+	}
+	return workers
+}
