@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -52,12 +53,26 @@ func (n *Node) submit(ctx context.Context, entry []byte, forward bool) (Applied,
 		return Applied{}, err
 	}
 	defer n.calls.Leave()
-	if len(entry) > n.opts.MaxEntry {
-		return Applied{}, fmt.Errorf("%w: %d bytes, the limit is %d", ErrTooLarge, len(entry), n.opts.MaxEntry)
+	if err := n.checkSize(entry); err != nil {
+		return Applied{}, err
 	}
 	level := n.level()
 	applied, err := n.propose(ctx, entry, forward)
 	return applied, n.levelError(entry, level, err)
+}
+
+func (n *Node) checkSize(entry []byte) error {
+	if len(entry) > n.opts.MaxEntry {
+		return fmt.Errorf("%w: %d bytes, the limit is %d", ErrTooLarge, len(entry), n.opts.MaxEntry)
+	}
+	return nil
+}
+
+func (n *Node) checkEntry(entry []byte) error {
+	if err := n.machine.Check(entry); err != nil {
+		return fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	return nil
 }
 
 // enter registers a call, or returns the reason why the node accepts none.
@@ -83,11 +98,15 @@ func (n *Node) propose(ctx context.Context, entry []byte, forward bool) (applied
 		case forward:
 			applied, retry, err = n.submitTo(ctx, s.leader, entry)
 		default:
-			err = &NotLeaderError{Leader: Leader{NodeID: s.leader.ID, URL: n.urlOf(s.leader.ID)}}
+			err = n.notLeader(s)
 		}
 		return retry, err
 	})
 	return applied, err
+}
+
+func (n *Node) notLeader(s viewState) error {
+	return &NotLeaderError{Leader: Leader{NodeID: s.leader.ID, URL: n.urlOf(s.leader.ID)}}
 }
 
 // proposeLocal proposes an entry on this node, which is the leader. retry is true if Raft rejected the entry for a
@@ -95,13 +114,21 @@ func (n *Node) propose(ctx context.Context, entry []byte, forward bool) (applied
 func (n *Node) proposeLocal(ctx context.Context, entry []byte) (applied Applied, retry bool, err error) {
 	start := time.Now()
 	applied, err = n.apply(ctx, entry)
+	n.countProposal(start, err)
+	return applied, isTransient(err), err
+}
+
+func (n *Node) countProposal(start time.Time, err error) {
 	outcome := n.proposals.count(err, time.Since(start))
 	if n.opts.Hooks.Proposed != nil {
 		n.opts.Hooks.Proposed(outcome, time.Since(start))
 	}
-	retry = !errors.Is(err, ErrUnknownOutcome) &&
+}
+
+// isTransient reports whether Raft has rejected an entry that the same or another leader may soon accept.
+func isTransient(err error) bool {
+	return !errors.Is(err, ErrUnknownOutcome) &&
 		(errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress))
-	return applied, retry, err
 }
 
 // maxEnqueue is how long raft's main loop may take to accept an entry. It accepts
@@ -116,44 +143,59 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 
 // applyLog is apply for an entry with extensions.
 func (n *Node) applyLog(ctx context.Context, entry raft.Log) (Applied, error) {
-	if err := n.machine.Check(entry.Data); err != nil {
-		return Applied{}, fmt.Errorf("%w: %w", ErrInvalid, err)
-	}
-	if err := n.awaitYield(ctx); err != nil {
+	if err := n.checkEntry(entry.Data); err != nil {
 		return Applied{}, err
+	}
+	applied, err := n.applyLogs(ctx, entry)
+	if err != nil {
+		return Applied{}, err
+	}
+	return applied[0], nil
+}
+
+// applyLogs hands valid entries to raft, and then waits for them all. It returns the results before the first failure.
+func (n *Node) applyLogs(ctx context.Context, entries ...raft.Log) (applied []Applied, err error) {
+	if err := n.awaitYield(ctx); err != nil {
+		return nil, err
 	}
 	select {
 	case n.slots <- struct{}{}:
 	case <-ctx.Done():
-		return Applied{}, context.Cause(ctx)
+		return nil, context.Cause(ctx)
 	case <-n.abandoned.Done():
-		return Applied{}, context.Cause(n.abandoned)
+		return nil, context.Cause(n.abandoned)
 	}
 	timeout := maxEnqueue
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, max(time.Until(deadline), time.Millisecond)) // for raft, 0 means no limit
 	}
-	var applied Applied
-	var failed error
-	err := n.await(ctx, func() error {
+	futures := make([]raft.ApplyFuture, len(entries))
+	err = n.await(ctx, func() error {
 		defer func() { <-n.slots }()
-		f := n.raft().ApplyLog(entry, timeout)
-		if failed = f.Error(); failed == nil {
-			applied.Result = f.Response()
+		for i, entry := range entries {
+			futures[i] = n.raft().ApplyLog(entry, timeout)
 		}
-		applied.Index = f.Index()
+		for _, f := range futures {
+			_ = f.Error() // The future keeps it.
+		}
 		return nil
 	})
-	if err != nil { // raft has not answered, and may still write to applied
-		return Applied{}, unknown(err)
+	if err != nil { // raft has not answered, and may still write to the futures
+		return nil, unknown(err)
 	}
-	n.watchTransfer(failed)
-	if err := proposalError(failed, applied.Index); err != nil {
-		return Applied{}, err
-	}
-	if refused := fsm.Refusal(applied.Result); refused != nil {
-		// Committed, but the state machine of this replica stopped before applying it.
-		return Applied{}, unknown(refused)
+	for i, f := range futures {
+		n.watchTransfer(f.Error())
+		if err := proposalError(f.Error(), f.Index()); err != nil {
+			if slices.ContainsFunc(futures[i+1:], func(later raft.ApplyFuture) bool { return later.Index() > 0 }) {
+				err = unknown(err) // A retry would repeat the later entry.
+			}
+			return applied, err
+		}
+		if refused := fsm.Refusal(f.Response()); refused != nil {
+			// Committed, but the state machine of this replica stopped before applying it.
+			return applied, unknown(refused)
+		}
+		applied = append(applied, Applied{Index: f.Index(), Result: f.Response()})
 	}
 	return applied, nil
 }

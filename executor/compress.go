@@ -24,7 +24,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mayBeCompressed)
 	}
 	op.addCaveats()
-	if err := op.recordEffects(); err != nil {
+	if err := op.begin(); err != nil {
 		return op.failUnrecorded(err)
 	}
 

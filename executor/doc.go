@@ -6,12 +6,11 @@
 //
 //  1. Plan the command: which workers get which message. An impossible command is refused
 //     here, and nothing is logged.
-//  2. Commit the entry "event created". From now on, the event id stands for this
-//     command.
+//  2. Admit the command. From now on, the event id stands for it.
 //  3. Wait until every worker of the command is free (each has at most one request in
 //     flight), and look up the workers again.
-//  4. Commit the entry "event running". From now on, workers may have received the
-//     command.
+//  4. Commit the entries "event created" and "event running" in one round, unless the first
+//     is in the log already. From now on, workers may have received the command.
 //  5. Send the messages to all workers at the same time, each with a deadline.
 //  6. Commit the entry "event finished" with the outcome of every worker.
 //

@@ -16,8 +16,8 @@ import (
 // Detached commands hold no connection, so only the executor bounds them.
 func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 	for name, tt := range map[string]struct{ tokens, wantOpen int }{
-		"commands": {tokens: 8, wantOpen: 512},
-		"tokens":   {tokens: 1 << 20, wantOpen: 12},
+		"commands": {tokens: 8, wantOpen: 896},
+		"tokens":   {tokens: 1 << 20, wantOpen: 28},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {

@@ -3,6 +3,7 @@ package executor
 import (
 	"errors"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,8 +19,8 @@ type movedChunks struct {
 	expected []registry.Key // marked before the transfer
 }
 
-// markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it. It returns
-// an error if this replica may no longer be the leader. The limit on marks does not stop a move.
+// markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it, and calls
+// begin. It returns an error if this replica may no longer be the leader. The limit on marks does not stop a move.
 func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks []movedChunks, err error) {
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
 		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
@@ -44,10 +45,7 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks
 			mark(i, t.partner, t.onDest)
 		}
 	}
-	if len(op.effects.Marks) > 0 {
-		err = op.recordEffects()
-	}
-	if errors.Is(err, ErrNotLeading) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrBusy) {
+	if err := op.begin(); err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) {
 		return nil, err
 	}
 	return marks, nil

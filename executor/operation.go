@@ -1,7 +1,9 @@
 package executor
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -19,10 +21,14 @@ type operation struct {
 	prompt    *lmcache.EncodedTokens // the command's tokens, which command.Tokens no longer has
 	execution *lifecycle.Execution
 
+	proof    *leadershipProof
+	hasBegun bool  // messages may be sent
+	beginErr error // why they may not
+
 	tasks   []task // one for each rank of the source
 	release func() // leaves the workers' queues; nil while the command is not in them
 	chunks  promptChunks
-	effects registry.EventEffects // recorded when the command ends
+	effects registry.EventEffects // recorded by begin, and when the command ends
 
 	recordedWarnings []string // those that the log already has
 }
@@ -56,27 +62,49 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 			return failure(CauseUnsent, err.Error()), nil
 		}
 	}
-	proof := &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: fence.DetectPauses(e.pauseClock)}
-	defer proof.pauses.Stop()
-	if err := execution.Begin(proof.workers); err != nil {
-		return f, err
+	pauses := fence.DetectPauses(e.pauseClock)
+	defer pauses.Stop()
+	op.proof = &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: pauses}
+	if !c.marksChunks() {
+		if err := op.begin(); err != nil {
+			return f, err
+		}
 	}
-	if err := proof.renew(); err != nil {
-		return f, err
-	}
-	// The state is current only now. A restore may have made the workers unverified in the meantime.
-	if _, err := plan(op.registry(), c); err != nil {
-		return f, err
-	}
-	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, proof), c.Deadline)
+	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, op.proof), c.Deadline)
 	defer cancel()
 	began := time.Now()
 	f = op.run(ctx)
-	op.recordStall(f, time.Since(began))
-	if err := op.recordEffects(); err != nil && termCtx.Err() == nil {
-		e.opts.Logger.Warn("cannot record the side effects of a command", "event_id", c.EventID, "error", err)
+	if op.beginErr != nil {
+		return f, op.beginErr
 	}
+	op.recordStall(f, time.Since(began))
+	op.stageEffects()
 	return f, nil
+}
+
+// marksChunks reports whether a command calls begin itself, so that its marks share the commit.
+func (c *Command) marksChunks() bool {
+	return c.Kind == registry.CommandCompress || c.Kind == registry.CommandMove
+}
+
+// begin commits the entry "running", with the marks and warnings so far. It must precede the first message. After any
+// error but lifecycle.ErrEffectsRefused, nothing may be sent, and Execute returns that error.
+func (op *operation) begin() error {
+	if len(op.effects.Marks) > 0 {
+		op.stageEffects()
+	}
+	err := op.execution.Begin(op.proof.workers)
+	if !errors.Is(err, lifecycle.ErrEffectsRefused) {
+		op.beginErr = err
+	}
+	if op.beginErr == nil {
+		op.beginErr = op.proof.renew()
+	}
+	if op.beginErr == nil { // The state is current only now. A restore may have made the workers unverified.
+		_, op.beginErr = plan(op.registry(), op.command)
+	}
+	op.hasBegun = op.beginErr == nil
+	return cmp.Or(op.beginErr, err)
 }
 
 // run sends the command, and compares the responses with the index.
@@ -144,12 +172,12 @@ func (op *operation) addCaveats() {
 	op.effects.Warnings = append(op.effects.Warnings, op.command.caveats(pluginsOf(op.command, op.tasks))...)
 }
 
-// recordEffects commits the warnings and the changes to marks, unless nothing has changed since the last call.
-func (op *operation) recordEffects() error {
+// stageEffects adds the warnings and the changes to marks to the next commit, unless nothing has changed since the last
+// call.
+func (op *operation) stageEffects() {
 	effects := op.effects
-	if len(effects.Marks) == 0 && slices.Equal(effects.Warnings, op.recordedWarnings) {
-		return nil
+	if len(effects.Marks) > 0 || !slices.Equal(effects.Warnings, op.recordedWarnings) {
+		op.effects.Marks, op.recordedWarnings = nil, effects.Warnings
+		op.execution.Stage(effects)
 	}
-	op.effects.Marks, op.recordedWarnings = nil, effects.Warnings
-	return op.execution.Record(effects)
 }

@@ -45,6 +45,9 @@ func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
 
 // send sends a task to its worker and waits for the response. ctx ends at the deadline, or when leadership is lost.
 func (op *operation) send(ctx context.Context, t task) workerResult {
+	if !op.hasBegun {
+		panic("bug: a command is sent before it is recorded as running")
+	}
 	e := op.executor
 	began := e.opts.Now()
 	reply, err := e.ask(ctx, t.worker.addr, func(dst []byte) []byte {

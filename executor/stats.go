@@ -43,7 +43,7 @@ func newCounters() *counters {
 		finishes: map[Outcome]int64{},
 	}
 	for kind := range eventIDPrefixes {
-		// From a worker's answer and three commits to the default deadline twice: once
+		// From a worker's answer and two commits to the default deadline twice: once
 		// waiting for the workers and once for their answers.
 		c.commands[kind] = histogram.New(.0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120)
 	}

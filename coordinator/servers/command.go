@@ -157,9 +157,7 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 		var warned warnings
 		result, affected, err := send(turn.Context(), server, &warned)
 		if len(warned) > 0 {
-			if err := turn.Record(registry.EventEffects{Warnings: warned}); err != nil && turn.Context().Err() == nil {
-				c.opts.Logger.Warn("cannot record the warnings of a command", "event_id", r.EventID, "error", err)
-			}
+			turn.Stage(registry.EventEffects{Warnings: warned})
 		}
 		if err == nil {
 			c.hung.remove(r.Server)

@@ -5,54 +5,60 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Execution is a running command.
+// Execution is a running command. Its fields are pointers where that keeps it comparable.
 type Execution struct {
-	runner *Runner
-	ctx    context.Context
-	term   uint64
-	job    Job
+	runner   *Runner
+	termCtx  context.Context
+	ctx      context.Context // also ends if the operation cannot be created
+	term     uint64
+	job      Job
+	accepted registry.Micros
 
-	checker statecheck.Checker     // from the entry that created the event; may be nil
-	effects *registry.EventEffects // from the last call of Record, or nil
+	creating atomic.Bool // the entry "created" has been proposed
+	creation *creation
 
-	created chan struct{} // closed once the event is in the log; may stay open if the command fails
-	done    chan struct{}
-	event   *registry.Event // event and err are set before done is closed; a pointer keeps Execution comparable
-	err     error
+	effects *registry.EventEffects // from the last call of Stage, or nil
+	staged  bool                   // effects has not been proposed yet
+
+	done  chan struct{}
+	event *registry.Event // event and err are set before done is closed
+	err   error
 }
 
-// Context ends when leadership is lost. The command must then end, too.
+// Context ends when leadership is lost, or the operation cannot be created. The command must then end, too.
 func (e *Execution) Context() context.Context { return e.ctx }
 
 // CheckDeletes returns an error if the command must not delete cached data, because the replicas' states have diverged.
 func (e *Execution) CheckDeletes() error {
-	if e.checker == nil {
-		return nil
+	if e.runner.checker.Load() == nil { // It comes with the first commit.
+		if err := e.create(); err != nil {
+			return err
+		}
 	}
-	return e.checker.CheckDeletes()
+	if checker := *e.runner.checker.Load(); checker != nil {
+		return checker.CheckDeletes()
+	}
+	return nil
 }
 
 // run executes the command, on a goroutine that Lead waits for.
-func (e *Execution) run(task Task) {
+func (e *Execution) run(task Task, createFirst bool) {
 	r, began := e.runner, e.runner.opts.Now()
-	event, err := e.execute(task)
+	defer e.creation.cancel()
+	event, err := e.execute(task, createFirst)
 	e.event = &event
 	e.err = err
 	took := time.Duration(0)
-	select {
-	case <-e.created:
-		if e.event.State.Final() {
-			took = r.opts.Now().Sub(began)
-		}
-	default:
+	if e.creation.err == nil && event.State.Final() {
+		took = r.opts.Now().Sub(began)
 	}
 	r.mu.Lock()
 	delete(r.executions, e.job.ID)
@@ -65,32 +71,23 @@ func (e *Execution) run(task Task) {
 }
 
 // execute runs steps 2 to 4 of the package comment.
-func (e *Execution) execute(task Task) (registry.Event, error) {
+func (e *Execution) execute(task Task, createFirst bool) (registry.Event, error) {
 	j := e.job
-	blank := registry.Event{ID: j.ID, Kind: j.Kind}
-	applied, err := e.propose(fsm.EncodeCreateEvent(registry.EventCreate{
-		ID: j.ID, Kind: j.Kind, Source: j.Source, Dest: j.Dest,
-		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.now(),
-	}))
-	switch {
-	case errors.Is(err, ErrOutcomeUnknown):
-		return e.abandon(err)
-	case err != nil: // the event was not created
-		return blank, err
+	var finish registry.EventFinish
+	var err error
+	if !createFirst || e.create() == nil {
+		timer := time.AfterFunc(createDelay, func() { _ = e.create() }) // The call below waits for it.
+		finish, err = e.runGuarded(task)
+		timer.Stop()
 	}
-	switch created, ok := applied.Result.(registry.EventCreateResult); {
-	case !ok:
-		return blank, fmt.Errorf("bug: creating an event returned %T", applied.Result)
-	case created.Refused != "":
-		return blank, fmt.Errorf("%s: %w", created.Refused, ErrBusy)
-	case created.Existing:
-		return created.Event, errorOf(j, created.Event)
-	}
-	e.checker = applied.Checker
-	close(e.created)
-
-	finish, err := e.runGuarded(task)
-	if err != nil {
+	switch createErr := e.create(); {
+	case errors.Is(createErr, errExists):
+		return e.creation.existing, errorOf(j, e.creation.existing)
+	case errors.Is(createErr, ErrOutcomeUnknown):
+		return e.abandon(createErr)
+	case createErr != nil:
+		return registry.Event{ID: j.ID, Kind: j.Kind}, createErr
+	case err != nil:
 		return e.abandon(err)
 	}
 	ev, err := e.finish(finish)
@@ -122,17 +119,32 @@ func (e *Execution) runGuarded(task Task) (finish registry.EventFinish, err erro
 	}, nil
 }
 
-// Record commits the command's side effects, and fills in their ID and term. Below registry.Level8 it commits nothing,
-// and only the waiting clients get the warnings.
-func (e *Execution) Record(effects registry.EventEffects) error {
+// Stage adds the command's side effects to its next commit, which is that of Begin or of its outcome. It replaces any
+// that are still staged. Below registry.Level8 they are not committed, and only the waiting clients get the warnings.
+func (e *Execution) Stage(effects registry.EventEffects) {
 	effects.ID, effects.Term = e.job.ID, e.term
-	e.effects = &effects
-	if e.runner.opts.Registry().Level() < registry.Level8 {
-		return nil
+	e.effects, e.staged = &effects, e.runner.opts.Registry().Level() >= registry.Level8
+}
+
+// takeStaged returns the entry with the staged effects, if there are any. It is not idempotent, so it is proposed once.
+func (e *Execution) takeStaged() (entries [][]byte) {
+	if e.staged {
+		entries = append(entries, fsm.EncodeEventEffects(*e.effects))
 	}
-	applied, err := e.propose(fsm.EncodeEventEffects(effects))
-	if refusal, refused := applied.Result.(error); refused {
-		return refusal
+	e.staged = false
+	return entries
+}
+
+// Record is like Stage, but commits the effects at once.
+func (e *Execution) Record(effects registry.EventEffects) error {
+	e.Stage(effects)
+	return errorOfEffects(e.commit(e.takeStaged()...))
+}
+
+// errorOfEffects returns the error of committing the result of takeStaged, or the state's reason to refuse it.
+func errorOfEffects(applied []cluster.Applied, err error) error {
+	if len(applied) > 0 {
+		err, _ = applied[0].Result.(error)
 	}
 	return err
 }
@@ -142,16 +154,20 @@ func (e *Execution) Record(effects registry.EventEffects) error {
 // paused.
 const pauseLimit = time.Second
 
-// Begin commits the entry "running". If it returns no error, workers may receive the
-// command from now on, and this replica was the leader a moment ago. If the process was
-// paused meanwhile, it may have been deposed without knowing it yet, so it proposes the
-// entry again before anything is sent.
-func (e *Execution) Begin(workers []registry.WorkerRef) error {
+// Begin commits the entry "running", and any staged effects. If it returns no error, workers may receive the command
+// from now on, and this replica was the leader a moment ago. The same holds after ErrEffectsRefused. If the process was
+// paused meanwhile, it may have been deposed without knowing it yet, so it proposes the entry again.
+func (e *Execution) Begin(workers []registry.WorkerRef) (refused error) {
 	entry := fsm.EncodeRunEvent(registry.EventRun{ID: e.job.ID, Term: e.term, Workers: workers, At: e.now()})
 	for {
 		began := e.runner.opts.Now()
-		if _, err := e.propose(entry); err != nil {
+		applied, err := e.commit(append([][]byte{entry}, e.takeStaged()...)...)
+		isUnfit := errors.Is(err, cluster.ErrTooLarge) || errors.Is(err, cluster.ErrInvalid)
+		if len(applied) == 0 || err != nil && !isUnfit {
 			return err
+		}
+		if err := errorOfEffects(applied[1:], err); err != nil {
+			refused = fmt.Errorf("%w: %w", ErrEffectsRefused, err)
 		}
 		// The state machine refuses the entry if the event is running already, which does no harm, or if
 		// the next leader has interrupted it.
@@ -160,7 +176,7 @@ func (e *Execution) Begin(workers []registry.WorkerRef) error {
 			return fmt.Errorf("the event is now %q in term %d: %w", ev.State, ev.Term, ErrNotLeading)
 		}
 		if e.runner.opts.Now().Sub(began) <= pauseLimit {
-			return nil
+			return refused
 		}
 	}
 }
@@ -168,6 +184,7 @@ func (e *Execution) Begin(workers []registry.WorkerRef) error {
 // abandon finishes an operation as failed before anything was sent to a worker.
 func (e *Execution) abandon(why error) (registry.Event, error) {
 	why = fmt.Errorf("event %q: nothing was sent: %w", e.job.ID, why)
+	e.staged = false
 	ev, err := e.finish(registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()})
 	if err != nil {
 		return ev, err
@@ -184,16 +201,15 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 	f.ID, f.Term, f.At = e.job.ID, e.term, e.now()
 	ev := registry.Event{ID: e.job.ID, Kind: e.job.Kind, Source: e.job.Source, Dest: e.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
-	for {
+	for committed := e.finishWithEffects(f); !committed; {
 		// A refusal by the state means that an earlier attempt was committed after all, or that the
 		// event was never created. In both cases there is nothing left to write.
-		_, err := cluster.Commit(e.ctx, func(ctx context.Context) (cluster.Applied, error) {
-			return e.proposeOnce(ctx, fsm.EncodeFinishEvent(f))
+		_, err := cluster.Commit(e.termCtx, func(ctx context.Context) (cluster.Applied, error) {
+			_, err := e.runner.proposeAll(ctx, [][]byte{fsm.EncodeFinishEvent(f)})
+			return cluster.Applied{}, err
 		})
-		if err == nil {
-			break
-		}
-		if !errors.Is(err, cluster.ErrTooLarge) || !shrinkEntry(&f) {
+		committed = err == nil
+		if !committed && (!errors.Is(err, cluster.ErrTooLarge) || !shrinkEntry(&f)) {
 			return ev, fmt.Errorf("event %q: %w", e.job.ID, ErrOutcomeUnknown)
 		}
 	}
@@ -203,6 +219,19 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 		return ev, &CommandError{ev}
 	}
 	return ev, nil
+}
+
+// finishWithEffects makes one attempt to commit the staged effects and the entry "finished" in one round, and reports
+// whether the latter is committed. Without effects, it does nothing.
+func (e *Execution) finishWithEffects(f registry.EventFinish) bool {
+	if !e.staged {
+		return false
+	}
+	applied, err := e.propose(append(e.takeStaged(), fsm.EncodeFinishEvent(f)))
+	if err := errorOfEffects(applied, err); err != nil && e.termCtx.Err() == nil {
+		e.runner.opts.Logger.Warn("cannot record the side effects of a command", "event_id", e.job.ID, "error", err)
+	}
+	return err == nil
 }
 
 // shrinkEntry makes the final entry of a command with very many workers smaller. It removes the workers' error texts
@@ -217,36 +246,6 @@ func shrinkEntry(f *registry.EventFinish) bool {
 	some := len(f.Workers) > 0
 	f.Workers = nil
 	return some
-}
-
-// proposeOnce proposes an entry without retries, and waits for at most Options.LogWait.
-func (e *Execution) proposeOnce(ctx context.Context, entry []byte) (cluster.Applied, error) {
-	ctx, cancel := context.WithTimeout(ctx, e.runner.opts.LogWait)
-	defer cancel()
-	return e.runner.opts.Log.Propose(ctx, entry)
-}
-
-// propose commits an entry of this leadership. If it returns an error, the entry may be
-// in the log only if the error is ErrOutcomeUnknown.
-func (e *Execution) propose(entry []byte) (cluster.Applied, error) {
-	applied, err := e.proposeOnce(e.ctx, entry)
-	is := func(targets ...error) bool {
-		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
-	}
-	switch {
-	case err == nil:
-		return applied, nil
-	case is(cluster.ErrUnknownOutcome):
-		return applied, fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
-	case is(cluster.ErrTooLarge, cluster.ErrInvalid):
-		return applied, err
-	case is(cluster.ErrNotLeader, cluster.ErrNoLeader, cluster.ErrStopped, context.Cause(e.ctx)):
-		return applied, fmt.Errorf("%w: %w", ErrNotLeading, err)
-	case is(cluster.ErrBusy, context.DeadlineExceeded):
-		return applied, fmt.Errorf("%w: %w", ErrBusy, err)
-	default:
-		return applied, fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
-	}
 }
 
 func (e *Execution) now() registry.Micros { return registry.Micros(e.runner.opts.Now().UnixMicro()) }

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -38,10 +40,11 @@ type Options struct {
 // Runner runs commands while this replica leads.
 type Runner struct {
 	opts    Options
-	limits  limits
-	running sync.WaitGroup // goroutines of this term's commands
+	running sync.WaitGroup                     // goroutines of this term's commands
+	checker atomic.Pointer[statecheck.Checker] // of the latest commit, or nil before the first
 
 	mu         sync.Mutex
+	limits     limits
 	ctx        context.Context       // ends when leadership is lost
 	term       uint64                // 0 while this replica does not lead
 	executions map[string]*Execution // event ID -> running command of this term
@@ -58,8 +61,8 @@ type Job struct {
 	Tokens       int64    // number of tokens in the command
 }
 
-// Work executes a command whose operation has been created in the log, and returns the entry that finishes the
-// operation. The Runner fills in the entry's ID, term and time. An error means that nothing was sent.
+// Work executes a command, and returns the entry that finishes its operation. The Runner fills in the entry's ID, term
+// and time. An error means that nothing was sent. The operation may not be in the log until Execution.Begin returns.
 type Work func(t *Execution) (registry.EventFinish, error)
 
 // Task is a command that a Runner can run.
@@ -137,18 +140,27 @@ func (r *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, 
 // at the next leader. A command that this leader had begun returns a *CommandError with
 // an interrupted event there. A command that never got into the log is carried out.
 func (r *Runner) Run(ctx context.Context, j Job, detach bool, task Task) (registry.Event, error) {
-	e, ev, err := r.start(ctx, j, task)
+	e, ev, err := r.start(ctx, j, detach, task)
 	if e == nil {
 		return ev, err
 	}
+	return r.await(ctx, e, detach)
+}
+
+// await waits for the outcome of a command or, if detach is set, for its creation.
+func (r *Runner) await(ctx context.Context, e *Execution, detach bool) (registry.Event, error) {
+	j := e.job
 	var created chan struct{}
 	if detach {
-		created = e.created
+		created = e.creation.ended
 	}
 	select {
 	case <-e.done:
 		return *e.event, e.err
 	case <-created:
+		if e.creation.err != nil {
+			return r.await(ctx, e, false)
+		}
 		if ev, ok := r.opts.Registry().Event(j.ID); ok {
 			return ev, nil
 		}
@@ -160,7 +172,7 @@ func (r *Runner) Run(ctx context.Context, j Job, detach bool, task Task) (regist
 
 // start starts a command, or returns the running execution with the same event ID. If the ID belongs to a recorded
 // operation that is not running, start returns that operation and a nil execution.
-func (r *Runner) start(ctx context.Context, j Job, task Task) (e *Execution, ev registry.Event, err error) {
+func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *Execution, ev registry.Event, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.awaitResume(ctx) || r.term == 0 || r.ctx.Err() != nil {
@@ -181,9 +193,13 @@ func (r *Runner) start(ctx context.Context, j Job, task Task) (e *Execution, ev 
 	if err := r.limits.admit(j); err != nil {
 		return nil, ev, err
 	}
-	e = &Execution{runner: r, ctx: r.ctx, term: r.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
+	e = &Execution{runner: r, termCtx: r.ctx, term: r.term, job: j, done: make(chan struct{})}
+	e.accepted, e.creation = e.now(), &creation{ended: make(chan struct{})}
+	e.ctx, e.creation.cancel = context.WithCancel(r.ctx)
 	r.executions[j.ID] = e
-	r.running.Go(func() { e.run(task) }) // ends with the last deadline of the command or with x.ctx
+	// A command that may have to wait for another one must be visible meanwhile.
+	createFirst := detach || r.limits.commands.held[j.Source.Instance] > 1
+	r.running.Go(func() { e.run(task, createFirst) }) // ends with the command's last deadline, or with the term
 	return e, ev, nil
 }
 
@@ -221,6 +237,9 @@ var (
 	// ErrBusy is returned when there are too many open commands, in total or for the target, or when earlier commands
 	// kept a worker busy for the whole deadline. Nothing was sent.
 	ErrBusy = errors.New("too many commands are waiting")
+
+	// ErrEffectsRefused is returned by Execution.Begin if the staged effects exceed a limit.
+	ErrEffectsRefused = errors.New("the log refused the effects")
 
 	// ErrOutcomeUnknown is returned when leadership or the log was lost while the command
 	// ran. The event shows the outcome once the cluster has a leader again.

@@ -1,42 +1,68 @@
 package lifecycle
 
-import (
-	"fmt"
+import "fmt"
 
-	"github.com/kvctrl/kvctrl/internal/syncutil/share"
-)
-
-// limits divides Options.MaxOpen and Options.MaxTokens among the engines or MP servers.
-type limits struct{ commands, tokens *share.Pool }
+// limits is the only bound on open commands. It counts them and their tokens, in total and for each engine or MP
+// server. A move counts for its source, in whose queue it waits. Runner.mu guards it.
+type limits struct{ commands, tokens limit }
 
 func newLimits(o Options) limits {
 	return limits{
-		commands: share.NewPool(share.Limits{
-			Of: "open commands", Total: int64(o.MaxOpen), PerMember: 512, PerPair: 256,
-		}),
-		tokens: share.NewPool(share.Limits{
-			Of: "tokens in open commands", Total: o.MaxTokens, PerMember: 12 << 20, PerPair: 8 << 20,
-		}),
+		commands: limit{of: "open commands", total: int64(o.MaxOpen), held: map[string]int64{}},
+		tokens:   limit{of: "tokens in open commands", total: o.MaxTokens, held: map[string]int64{}},
 	}
 }
 
-// admit counts a command until release is called, or returns an error that wraps ErrBusy.
-func (l limits) admit(j Job) error {
-	if err := l.commands.Take(j.target(), 1); err != nil {
-		return fmt.Errorf("%w: %w", ErrBusy, err)
+// admit counts a command until release is called. Otherwise it returns an error that wraps ErrBusy, and counts nothing.
+func (l *limits) admit(j Job) error {
+	member := j.Source.Instance
+	if err := l.commands.check(member, 1); err != nil {
+		return err
 	}
-	if err := l.tokens.Take(j.target(), j.Tokens); err != nil {
-		l.commands.Release(j.target(), 1)
-		return fmt.Errorf("%w: %w", ErrBusy, err)
+	if err := l.tokens.check(member, j.Tokens); err != nil {
+		return err
+	}
+	l.commands.add(member, 1)
+	l.tokens.add(member, j.Tokens)
+	return nil
+}
+
+func (l *limits) release(j Job) {
+	l.commands.add(j.Source.Instance, -1)
+	l.tokens.add(j.Source.Instance, -j.Tokens)
+}
+
+// limit is a total that the members of a fleet share.
+type limit struct {
+	of          string // what is counted, for error messages
+	total, used int64
+	held        map[string]int64 // by member
+}
+
+// share returns how much a member may hold: half of what the others leave, not counting a reserve of an eighth of the
+// total. It is large in an idle fleet, which allows for bursts, and each member that hangs leaves room for the rest.
+func (l *limit) share(member string) int64 {
+	others := l.used - l.held[member]
+	return max(0, l.total-l.total/8-others) / 2
+}
+
+// check returns an error unless a member may take n more. Its first command may exceed its share, which is what the
+// reserve is for. The first command of all may even exceed the total. Eviction has no member, and no share.
+func (l *limit) check(member string, n int64) error {
+	switch held := l.held[member]; {
+	case n == 0 || l.used == 0:
+	case member != "" && held > 0 && held+n > l.share(member):
+		return fmt.Errorf("%w: the share of %s for %.256q is used up (%d of %d in total)",
+			ErrBusy, l.of, member, held, l.total)
+	case l.used+n > l.total:
+		return fmt.Errorf("%w: the limit of %d %s leaves no room for %.256q", ErrBusy, l.total, l.of, member)
 	}
 	return nil
 }
 
-func (l limits) release(j Job) {
-	l.commands.Release(j.target(), 1)
-	l.tokens.Release(j.target(), j.Tokens)
-}
-
-func (j Job) target() share.Target {
-	return share.Target{Member: j.Source.Instance, Partner: j.Dest.Instance}
+func (l *limit) add(member string, n int64) {
+	l.used += n
+	if l.held[member] += n; l.held[member] == 0 {
+		delete(l.held, member)
+	}
 }

@@ -1,0 +1,84 @@
+package lifecycle
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func jobFor(member any, tokens int64) Job {
+	return Job{Source: registry.Target{Instance: fmt.Sprint(member)}, Tokens: tokens}
+}
+
+// fill admits a job until it is refused, and returns how often it was admitted.
+func (l *limits) fill(j Job) (n int) {
+	for l.admit(j) == nil {
+		n++
+	}
+	return n
+}
+
+// newExecutorLimits returns limits with the executor's defaults.
+func newExecutorLimits() limits { return newLimits(Options{MaxOpen: 2048, MaxTokens: 64 << 20}) }
+
+func TestLimits_AllowBursts(t *testing.T) {
+	for tokens, want := range map[int64]int{2048: 896, 131_072: 224, 1 << 30: 1} {
+		l := newExecutorLimits()
+		if got := l.fill(jobFor("a", tokens)); got != want {
+			t.Errorf("admitted %d commands of %d tokens, want %d", got, tokens, want)
+		}
+	}
+}
+
+func TestLimits_HungMembersLeaveRoom(t *testing.T) {
+	for _, tokens := range []int64{0, 2048, 131_072} {
+		l := newExecutorLimits()
+		for hung := range 64 {
+			l.fill(jobFor(hung, tokens))
+		}
+		if err := l.admit(jobFor("healthy", tokens)); err != nil {
+			t.Errorf("%d tokens beside 64 flooded members: got %v, want admission", tokens, err)
+		}
+	}
+}
+
+func TestLimits_MoveCountsOnlyForItsSource(t *testing.T) {
+	l := newExecutorLimits()
+	move := jobFor("hung", 1)
+	move.Dest.Instance = "healthy"
+	l.fill(move)
+	if got, want := l.fill(jobFor("healthy", 1)), 448; got != want {
+		t.Errorf("admitted %d commands for the destination, want %d, as for any other engine", got, want)
+	}
+}
+
+// In particular, a command that is refused for its tokens does not keep a slot.
+func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 1))
+	l := newLimits(Options{MaxOpen: 32, MaxTokens: 256})
+	var open []Job
+	var tokens int64
+	for step := range 10_000 {
+		if j := jobFor(rng.IntN(40), rng.Int64N(20)); len(open) > 0 && rng.IntN(3) == 0 {
+			l.release(open[0])
+			open, tokens = open[1:], tokens-open[0].Tokens
+		} else if err := l.admit(j); err == nil {
+			open, tokens = append(open, j), tokens+j.Tokens
+		} else if !errors.Is(err, ErrBusy) {
+			t.Fatalf("got %v, want ErrBusy", err)
+		}
+		if l.commands.used != int64(len(open)) || l.tokens.used != tokens || len(open) > 32 || tokens > 256 {
+			t.Fatalf("step %d: counted %d commands and %d tokens, want %d and %d, within the limits",
+				step, l.commands.used, l.tokens.used, len(open), tokens)
+		}
+	}
+	for _, j := range open {
+		l.release(j)
+	}
+	if n := len(l.commands.held) + len(l.tokens.held); n != 0 {
+		t.Errorf("got %d accounts after the last command, want none", n)
+	}
+}
