@@ -151,7 +151,7 @@ func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {
 	head := op.head()
 	return slices.ContainsFunc(reg.Marks(w.WorkerRef), func(set registry.MarkSetState) bool {
 		switch {
-		case set.Kind == registry.MarkMoved:
+		case !set.Kind.IsCompression():
 			return false
 		case set.Kind == registry.MarkCompressed && op.findChunks(op.command.Source.Instance):
 			inPrompt := setOf(op.chunks.keys)

@@ -26,7 +26,8 @@ func generateLogWithMarks(seed uint64, entries int) []*raft.Log {
 		case 2:
 			g.now = sampleAt + registry.Micros(entry.Index)*3_000_000 // not before the worker's registration
 			b := NewBatch(registry.SessionID{0xff})
-			b.Register(registry.Registration{WorkerRef: g.worker(), At: g.now, ByHeartbeat: true, Plugin: true})
+			b.Register(registry.Registration{WorkerRef: g.worker(), At: g.now, ByHeartbeat: true, Plugin: true,
+				ReleasesPins: entry.Index%2 == 0})
 			g.add(b.Encode(entry.Index, sampleAt))
 		}
 	}
@@ -39,7 +40,7 @@ func (g *logGenerator) markChunks() {
 	g.add(EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandCompress, Term: g.term, At: g.now}))
 	effects := registry.EventEffects{ID: id, Term: g.term, Warnings: []string{id}}
 	for _, kind := range []registry.MarkKind{
-		registry.MarkCompressed, registry.MarkCompressedPrompt, registry.MarkMoved,
+		registry.MarkCompressed, registry.MarkCompressedPrompt, registry.MarkMoved, registry.MarkPinned,
 	} {
 		stream := g.stream()
 		effects.Marks = append(effects.Marks, registry.MarkChange{

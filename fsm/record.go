@@ -94,7 +94,7 @@ func (x *recordCodec) codeOps(o *registry.Ops) {
 // codeRegister encodes or decodes a registration record.
 func (x *recordCodec) codeRegister(g *registry.Registration) {
 	hasPeerURL := g.PeerInitURL != nil
-	x.codeTag(recRegister, &g.ByHeartbeat, &hasPeerURL, &g.Plugin)
+	x.codeTag(recRegister, &g.ByHeartbeat, &hasPeerURL, &g.Plugin, &g.ReleasesPins)
 	x.dict.codeWorker(&x.f, &g.WorkerRef)
 	x.codeTime(&g.At)
 	x.f.Name("ip", &g.IP)

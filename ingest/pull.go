@@ -4,6 +4,7 @@ import (
 	"math"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -182,10 +183,12 @@ func stream(instance string, id lmcache.WorkerID, location string) registry.Stre
 	return registry.StreamRef{WorkerRef: worker(instance, id), Location: location}
 }
 
-// registration converts a worker's message. Older replicas cannot read the plugin flag, so below level 9 it is left to
-// a later heartbeat.
+// registration converts a worker's message. Older replicas cannot read what the plugin announces, so below the format
+// level of a flag, it is left to a later heartbeat.
 func (s *Server) registration(m *lmcache.RegisterMsg, at registry.Micros) registry.Registration {
+	level := s.opts.State.Registry().Level()
 	return registry.Registration{WorkerRef: worker(m.InstanceID, m.WorkerID),
 		IP: m.IP, Port: m.Port, PeerInitURL: m.PeerInitURL, At: at,
-		Plugin: m.Plugin > 0 && s.opts.State.Registry().Level() >= registry.Level9}
+		Plugin:       m.Plugin >= pluginwire.Repairs && level >= registry.Level9,
+		ReleasesPins: m.Plugin >= pluginwire.ReleasesPins && level >= registry.Level10}
 }

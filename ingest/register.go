@@ -103,9 +103,10 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
 		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
-		info.Plugin = pending.Plugin
+		info.Plugin, info.ReleasesPins = pending.Plugin, pending.ReleasesPins
 	}
-	if (known || pending != nil) && sameAddress(info, reg) && info.Plugin == reg.Plugin {
+	samePlugin := info.Plugin == reg.Plugin && info.ReleasesPins == reg.ReleasesPins
+	if (known || pending != nil) && sameAddress(info, reg) && samePlugin {
 		return func() bool { return known }, nil
 	}
 	applied := s.await(s.opts.LogPatience)

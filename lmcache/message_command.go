@@ -40,7 +40,11 @@ type (
 	ClearWorkerRetMsg struct {
 		NumTokens int64 `wire:"num_tokens"`
 	}
-	PinWorkerRetMsg        ClearWorkerRetMsg
+	PinWorkerRetMsg struct {
+		NumTokens int64 `wire:"num_tokens"`
+		// Limited is true if the engine plugin has cut the pin short, because pins may take only half of a cache.
+		Limited bool `wire:"kvctrl_limited,optional" omit:"zero"`
+	}
 	CompressWorkerRetMsg   ClearWorkerRetMsg
 	DecompressWorkerRetMsg ClearWorkerRetMsg
 	MoveWorkerRetMsg       ClearWorkerRetMsg

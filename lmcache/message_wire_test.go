@@ -173,6 +173,9 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	if got["plugin"] == "0" { // LMCache lacks this field.
 		delete(got, "plugin")
 	}
+	if got["limited"] == false { // And this one.
+		delete(got, "limited")
+	}
 	adaptOld(got, gen)
 	if g, w := canonical(got), canonical(want); g != w {
 		t.Errorf("decoded value differs\n got %s\nwant %s", g, w)

@@ -95,6 +95,23 @@ func (r *Registry) LostToMoves(ref StreamRef) (chunks int64) {
 	return chunks
 }
 
+// LostToPins returns the number of a location's chunks that are pinned on an engine that cannot release pins, without
+// those that LostToMoves counts.
+func (r *Registry) LostToPins(ref StreamRef) (chunks int64) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	pinned, moved := r.marks.find(ref, MarkPinned), r.marks.find(ref, MarkMoved)
+	if pinned == nil {
+		return 0
+	}
+	for key := range pinned.byKey {
+		if r.Holds(ref, key) && (moved == nil || moved.byKey[key].Evictions == 0) {
+			chunks++
+		}
+	}
+	return chunks
+}
+
 func (r *Registry) sizeOf(ref StreamRef) sizeEstimate {
 	if w := r.workers[ref.WorkerRef]; w != nil {
 		if st := w.stream(ref.Location); st != nil {

@@ -47,6 +47,8 @@ type Registration struct {
 	ByHeartbeat bool
 	// Plugin is true if the process runs the engine plugin, kvctrl-lmcache. It must not be set below Level9.
 	Plugin bool
+	// ReleasesPins is true if its plugin can end a pin, after a TTL or on request. It must not be set below Level10.
+	ReleasesPins bool
 }
 
 // RegisterResult is the result of applying a Registration.

@@ -16,7 +16,7 @@ type compressedRanks struct {
 // update records whether any of a worker's mark sets is one of compression.
 func (c *compressedRanks) update(w WorkerRef, sets []*markSet) {
 	ranks := slices.DeleteFunc(c.byInstance[w.Instance], func(rank int64) bool { return rank == w.Worker })
-	if slices.ContainsFunc(sets, func(set *markSet) bool { return set.Kind != MarkMoved }) {
+	if slices.ContainsFunc(sets, func(set *markSet) bool { return set.Kind.IsCompression() }) {
 		ranks = append(ranks, w.Worker)
 	}
 	switch {

@@ -82,7 +82,7 @@ const registrationWait = 30 * second
 func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
-		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin &&
+		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins &&
 		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
@@ -162,6 +162,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	defer r.mu.Unlock()
 
 	g.Plugin = g.Plugin && r.state.Level >= Level9
+	g.ReleasesPins = g.ReleasesPins && r.state.Level >= Level10
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
 	if !known {
@@ -180,7 +181,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
 		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
-	w.IP, w.Port, w.Plugin = g.IP, g.Port, g.Plugin
+	w.IP, w.Port, w.Plugin, w.ReleasesPins = g.IP, g.Port, g.Plugin, g.ReleasesPins
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeerURL(g.PeerInitURL)

@@ -26,8 +26,11 @@ func (r *Registry) LimitUsage() []limits.Usage {
 		Advice: "decompress or clear some prompts, or remove departed engines with kvctrld forget"}
 	moves := limits.Group{Effect: "a move that does not fit may no longer be refused",
 		Advice: "install the engine plugin kvctrl-lmcache, or restart the engines that took part in moves"}
+	pins := limits.Group{Effect: "status may no longer report pins that fill a cache",
+		Advice: "install the engine plugin kvctrl-lmcache, or restart the engines that hold pins"}
 	compressed, _ := r.markUsage(MarkCompressed)
 	moved, _ := r.markUsage(MarkMoved)
+	pinned, _ := r.markUsage(MarkPinned)
 	return []limits.Usage{
 		fleet.Usage("workers", "in-process workers", int64(len(r.workers)), int64(r.opts.MaxWorkers)),
 		engine.Usage("workers_per_engine", "workers of one engine", int64(ranks), int64(r.opts.MaxRanks)),
@@ -35,5 +38,6 @@ func (r *Registry) LimitUsage() []limits.Usage {
 		ops.Usage("open_operations", "open operations", int64(r.events.openCount()), int64(r.opts.MaxOpenEvents)),
 		compressions.Usage("compressed_chunks", "compressed chunks", int64(compressed), maxMarks),
 		moves.Usage("moved_chunks", "moved chunks", int64(moved), maxMarks),
+		pins.Usage("pinned_chunks", "chunks that are pinned permanently", int64(pinned), maxMarks),
 	}
 }

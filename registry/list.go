@@ -35,6 +35,8 @@ type WorkerInfo struct {
 	Unverified bool
 	// Plugin is true if the worker runs the engine plugin, which repairs moves and compression.
 	Plugin bool
+	// ReleasesPins is true if its plugin can end a pin, after a TTL or on request.
+	ReleasesPins bool
 	// Rival is the address of another engine that uses the same instance ID, or "". Both engines overwrite this
 	// worker's keys, so the keys are unreliable until one engine is renamed.
 	Rival        string
@@ -244,6 +246,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		Unregistered:  w.unregistered(),
 		Unverified:    w.restored.Load(),
 		Plugin:        w.Plugin,
+		ReleasesPins:  w.ReleasesPins,
 		Rival:         w.duplicateAddress(now),
 		Liveness:      Alive,
 		Stores:        w.stores(),
@@ -344,4 +347,16 @@ func (r *Registry) Totals() Totals {
 		}
 	}
 	return t
+}
+
+// Plugins reports for each instance whether all its workers run the engine plugin.
+func (r *Registry) Plugins() map[string]bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	plugins := make(map[string]bool, len(r.byID))
+	for ref, w := range r.workers {
+		others, seen := plugins[ref.Instance]
+		plugins[ref.Instance] = w.Plugin && (others || !seen)
+	}
+	return plugins
 }

@@ -19,10 +19,15 @@ const (
 	MarkCompressedPrompt MarkKind = "compressed prompt"
 	// MarkMoved is a chunk that was sent or received in a move. Without the plugin, LMCache never evicts it.
 	MarkMoved MarkKind = "moved"
+	// MarkPinned is a chunk that was pinned on an engine that cannot release pins. It exists from Level10 on.
+	MarkPinned MarkKind = "pinned"
 )
 
+// IsCompression reports whether marks of this kind stand for compressed chunks.
+func (k MarkKind) IsCompression() bool { return k == MarkCompressed || k == MarkCompressedPrompt }
+
 // markKinds is append-only, because a kind's index is its encoding.
-var markKinds = []MarkKind{MarkCompressed, MarkCompressedPrompt, MarkMoved}
+var markKinds = []MarkKind{MarkCompressed, MarkCompressedPrompt, MarkMoved, MarkPinned}
 
 // markRetention is how long marks outlive their worker, which may have been removed while its engine still runs.
 const markRetention = 24 * hour
@@ -157,7 +162,7 @@ func (t *markTable) countEvictions(st *stream, o Ops) (n markedEvictions) {
 			set.adjust(m, -1)
 			if set.Kind == MarkMoved {
 				n.moved++
-			} else {
+			} else if set.Kind.IsCompression() {
 				n.compressed++
 			}
 		}

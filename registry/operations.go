@@ -12,6 +12,7 @@ const (
 	CommandCompress   CommandKind = "compress"
 	CommandDecompress CommandKind = "decompress"
 	CommandMove       CommandKind = "move"
+	CommandUnpin      CommandKind = "unpin"
 
 	// Commands to MP servers. Their counts are keys or chunks, not tokens.
 	CommandDelete   CommandKind = "delete"
@@ -29,6 +30,7 @@ var CommandKinds = []CommandKind{
 	CommandDelete, CommandPrefetch, CommandEvict, // since Level2
 	CommandDrain, CommandWarm, // since Level3
 	CommandPurge, // since Level5
+	CommandUnpin, // since Level10
 }
 
 // EventState is the state of an operation. EventPending and EventRunning are open states, and all others are final.

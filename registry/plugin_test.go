@@ -33,3 +33,27 @@ func TestRegister_Plugin(t *testing.T) {
 		})
 	}
 }
+
+func TestRegister_ReleasesPins(t *testing.T) {
+	current := Registration{WorkerRef: WorkerRef{"a", 0}, Plugin: true, ReleasesPins: true}
+	older := Registration{WorkerRef: current.WorkerRef, At: second, Plugin: true}
+	for _, tt := range []struct {
+		name  string
+		level int
+		then  func(*Registry)
+		want  bool
+	}{
+		{"level 10", Level10, func(*Registry) {}, true},
+		{"below level 10", Level9, func(*Registry) {}, false},
+		{"immediate restart with an older plugin", Level10, func(r *Registry) { r.Register(older) }, false},
+		{"restored from a backup", Level10, func(r *Registry) { r.MarkAllLossy(hour) }, false},
+	} {
+		r := New(Options{Shards: 1})
+		r.RaiseLevel(tt.level)
+		r.Register(current)
+		tt.then(r)
+		if w, _ := r.Worker(current.WorkerRef); w.ReleasesPins != tt.want {
+			t.Errorf("%s: got ReleasesPins = %t, want %t", tt.name, w.ReleasesPins, tt.want)
+		}
+	}
+}

@@ -8,7 +8,7 @@ package registry
 // the replicated state, so a replica that starts from a later snapshot does not have it.
 func (w *worker) markUnverified(level int) {
 	w.Unverified = level >= Level4
-	w.Plugin = false // The engine may have restarted without it.
+	w.Plugin, w.ReleasesPins = false, false // The engine may have restarted without the plugin.
 	w.restored.Store(true)
 }
 

@@ -86,6 +86,8 @@ type WorkerState struct {
 	// Unverified is true for a worker from a backup that has not contacted this cluster. From Level4 on.
 	Unverified bool
 	Plugin     bool // see Registration.Plugin; from Level9 on
+
+	ReleasesPins bool // see Registration.ReleasesPins; from Level10 on
 }
 
 // fields encodes, decodes or hashes the worker and its streams.
@@ -112,6 +114,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	}
 	if f.Version >= Level9 {
 		f.Flags(&w.Plugin)
+	}
+	if f.Version >= Level10 {
+		f.Flags(&w.ReleasesPins)
 	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }

@@ -121,14 +121,15 @@ func recoveryAdvice(survivors []cluster.NodeStatus) string {
 
 // levelFeatures names what each format level enables. docs/reference/older-versions.md has the details.
 var levelFeatures = map[int]string{
-	registry.Level2: "MP servers",
-	registry.Level3: "drains, warm-ups",
-	registry.Level4: "the repair of L1 indexes",
-	registry.Level5: "purges, growing pins",
-	registry.Level6: "reports of crashed MP servers, verified purges, separate shared pools",
-	registry.Level7: "store IDs, volatile L2 adapters, drain --restart",
-	registry.Level8: "the protection of compressed chunks",
-	registry.Level9: "the detection of the engine plugin",
+	registry.Level2:  "MP servers",
+	registry.Level3:  "drains, warm-ups",
+	registry.Level4:  "the repair of L1 indexes",
+	registry.Level5:  "purges, growing pins",
+	registry.Level6:  "reports of crashed MP servers, verified purges, separate shared pools",
+	registry.Level7:  "store IDs, volatile L2 adapters, drain --restart",
+	registry.Level8:  "the protection of compressed chunks",
+	registry.Level9:  "the detection of the engine plugin",
+	registry.Level10: "unpin and pins with a TTL on engines",
 }
 
 // addUpgradeProblems adds a notice if an upgrade is unfinished, because some replicas still run another version or

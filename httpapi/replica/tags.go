@@ -25,7 +25,7 @@ var tags = []tag{
 	{"Lookups", "Find the servers that hold a prompt's KV cache, and explain cache misses.",
 		[]string{"/lookup", "/diagnose", "/query", "/directory/", "/tokenize", "/controller/key-stats"}},
 	{"Cache management", "Pin, move, prefetch, compress and delete cached chunks.",
-		[]string{"/cache/", "/clear", "/pin", "/compress", "/decompress", "/move"}},
+		[]string{"/cache/", "/clear", "/pin", "/unpin", "/compress", "/decompress", "/move"}},
 	{"Command history", "Status and outcome of operations.", []string{"/events", "/check_finish"}},
 	{"Instances", "Register, inspect, drain and remove engines and MP servers.",
 		[]string{"/instances", "/query_instance", "/query_worker_info", "/controller/", "/health", "/admin/forget"}},

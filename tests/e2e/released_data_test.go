@@ -48,6 +48,7 @@ var fieldLevels = map[string]int{
 	"State.Events.Event.Remaining": registry.Level8,
 	"State.Events.Event.Warnings":  registry.Level8,
 	"State.Workers.Plugin":         registry.Level9,
+	"State.Workers.ReleasesPins":   registry.Level10,
 	"State.MarkSets":               registry.Level8,
 }
 

@@ -1,0 +1,47 @@
+// Package pluginwire defines what the engine plugin, kvctrl-lmcache, adds to LMCache's worker protocol.
+package pluginwire
+
+import (
+	"strconv"
+	"strings"
+	"time"
+)
+
+// The protocol versions that an engine announces in its registration and heartbeats. Each includes the earlier ones.
+const (
+	Repairs      = 1 // moves return their memory, and compressed chunks are misses
+	ReleasesPins = 2 // the engine understands every Pin
+)
+
+// Pin is the location field of a PinWorkerMsg. A TTL or a release is a suffix of the location, so an engine that does
+// not understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.
+type Pin struct {
+	Location string
+	TTL      time.Duration // 0 if the pin does not expire
+	Release  bool          // ends the prompt's pin instead
+}
+
+const ttlSuffix, releaseSuffix = ";ttl=", ";unpin"
+
+// String returns the field's value.
+func (p Pin) String() string {
+	switch {
+	case p.Release:
+		return p.Location + releaseSuffix
+	case p.TTL > 0:
+		return p.Location + ttlSuffix + strconv.FormatFloat(p.TTL.Seconds(), 'f', -1, 64)
+	}
+	return p.Location
+}
+
+// ParsePin is the inverse of Pin.String.
+func ParsePin(field string) Pin {
+	if location, ok := strings.CutSuffix(field, releaseSuffix); ok {
+		return Pin{Location: location, Release: true}
+	}
+	location, seconds, _ := strings.Cut(field, ttlSuffix)
+	if ttl, err := time.ParseDuration(seconds + "s"); err == nil && ttl > 0 {
+		return Pin{Location: location, TTL: ttl}
+	}
+	return Pin{Location: field}
+}
