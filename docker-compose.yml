@@ -105,14 +105,14 @@ services:
   # Each simulated fleet has its own IP address, so the proxy assigns each one to a single replica.
   fleet-1:
     <<: *fleet
-    command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-1-, --seed, "1", --prompt, 0..1023,
+    command: [simulate, --plugin, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-1-, --seed, "1", --prompt, 0..1023,
       --idle-engine, "lmcache_instance_1=1,2,3,4"]
   fleet-2:
     <<: *fleet
-    command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-2-, --seed, "2", --prompt, 5000..6023]
+    command: [simulate, --plugin, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-2-, --seed, "2", --prompt, 5000..6023]
   fleet-3:
     <<: *fleet
-    command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-3-, --seed, "3", --prompt, 9000..10023]
+    command: [simulate, --plugin, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-3-, --seed, "3", --prompt, 9000..10023]
   mp-servers:
     <<: *fleet
     command: [simulate, --coordinator, "http://front:9300", --instances, "3", --rate, "2", --prompt, 0..1023]

@@ -2,12 +2,9 @@ package executor
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-const pluginName = "the engine plugin kvctrl-lmcache"
 
 // Caveats returns the warnings that apply whenever the command has an effect on unmodified engines.
 func (c Command) Caveats() []string { return c.caveats(false, false) }
@@ -21,43 +18,56 @@ func (c Command) CaveatsIn(reg *registry.Registry) []string {
 	return c.caveats(pluginsOf(&c, tasks))
 }
 
-func (c *Command) caveats(sourcePlugin, destPlugin bool) []string {
-	var cost string
-	switch {
-	case c.Kind == registry.CommandPin:
-		return []string{"from LMCache 0.5.7, a pin lasts until the engine restarts, and no command releases it"}
-	case c.Kind == registry.CommandCompress && !sourcePlugin:
-		cost = fmt.Sprintf("LMCache cannot load compressed chunks: until you decompress this prompt, a request that "+
-			"shares its first chunk crashes instance %q", c.Source.Instance)
-	case c.Kind == registry.CommandDecompress && !sourcePlugin:
-		cost = fmt.Sprintf("LMCache can neither evict nor move decompressed chunks, so they take memory beyond "+
-			"max_local_cpu_size until instance %q restarts", c.Source.Instance)
-	case c.Kind == registry.CommandMove && !(sourcePlugin && destPlugin):
-		engines := fmt.Sprintf("both %q and %q", c.Source.Instance, c.Dest.Instance)
-		if sourcePlugin {
-			engines = fmt.Sprintf("%q", c.Dest.Instance)
-		} else if destPlugin || c.Source.Instance == c.Dest.Instance {
-			engines = fmt.Sprintf("%q", c.Source.Instance)
-		}
-		cost = fmt.Sprintf("LMCache never evicts or frees moved chunks, so %s can lose that CPU memory until a "+
-			"restart. An engine that runs out stops caching, or hangs if it has a disk", engines)
-	default:
-		return nil
+// caveats returns a command's warnings, with the worst effect first.
+func (c *Command) caveats(sourcePlugin, destPlugin bool) (warnings []string) {
+	bug := func(format string, args ...any) {
+		warnings = append(warnings, fmt.Sprintf(format, args...)+". Install "+pluginName+" to fix this bug")
 	}
-	warnings := []string{cost + ". Install " + pluginName + " to fix this bug"}
-	if c.deletes() && !sourcePlugin {
-		warnings = append(warnings, fmt.Sprintf("if a request on instance %q is waiting for chunks that a move "+
-			"deletes, LMCache can store wrong KV data for it, which corrupts later answers. On a busy engine, copy "+
-			"instead, or install the plugin", c.Source.Instance))
+	source := c.Source.Instance
+	switch c.Kind {
+	case registry.CommandClear:
+		if !sourcePlugin && c.Source.Location == cpuBackend {
+			bug("if a request reaches instance %q during a clear, LMCache can store wrong KV data for it, which "+
+				"corrupts later answers. Clear only engines that get no requests", source)
+		}
+	case registry.CommandPin:
+		if !sourcePlugin {
+			bug("from LMCache 0.5.7, a pin lasts until instance %q restarts. An engine whose cache is full of pins "+
+				"stops caching, or hangs if it has a disk", source)
+		}
+	case registry.CommandCompress:
+		if !sourcePlugin {
+			bug("compression destroys the values of an FP8 cache. LMCache also cannot load compressed chunks: until "+
+				"you decompress this prompt, a request that shares its first chunk crashes instance %q", source)
+		}
+		warnings = append(warnings, "compression is lossy: once decompressed, this prompt can get different answers")
+	case registry.CommandDecompress:
+		if !sourcePlugin {
+			bug("LMCache can neither evict nor move decompressed chunks, so they take memory beyond "+
+				"max_local_cpu_size until instance %q restarts", source)
+		}
+	case registry.CommandMove:
+		if c.deletes() && !sourcePlugin {
+			bug("if a request on instance %q is waiting for chunks that a move deletes, LMCache can store wrong KV "+
+				"data for it, which corrupts later answers. On a busy engine, copy instead", source)
+		}
+		if engines := c.unmodifiedEngines(sourcePlugin, destPlugin); engines != "" {
+			bug("LMCache never evicts or frees moved chunks, so %s can lose that CPU memory until a restart. An "+
+				"engine that runs out stops caching, or hangs if it has a disk", engines)
+		}
 	}
 	return warnings
 }
 
-// pluginsOf reports whether the plugin handles a command on all ranks of the source, and of the destination. It leaves
-// backends other than the CPU cache and the local disk to LMCache.
-func pluginsOf(c *Command, tasks []task) (source, dest bool) {
-	isRepaired := c.Source.Location == cpuBackend || c.Source.Location == diskBackend
-	source = isRepaired && !slices.ContainsFunc(tasks, func(t task) bool { return !t.source.Plugin })
-	dest = !slices.ContainsFunc(tasks, func(t task) bool { return !t.partner.Plugin })
-	return source, dest
+// unmodifiedEngines names those engines of a move that lack the plugin, or returns "".
+func (c *Command) unmodifiedEngines(sourcePlugin, destPlugin bool) string {
+	switch {
+	case sourcePlugin && destPlugin:
+		return ""
+	case sourcePlugin:
+		return fmt.Sprintf("%q", c.Dest.Instance)
+	case destPlugin || c.Source.Instance == c.Dest.Instance:
+		return fmt.Sprintf("%q", c.Source.Instance)
+	}
+	return fmt.Sprintf("both %q and %q", c.Source.Instance, c.Dest.Instance)
 }

@@ -115,7 +115,7 @@ const (
 	mayBeCompressed markState = registry.EvictionsPerCompression
 	// compressionSkipped undoes mayBeCompressed, and leaves the marks of earlier compressions.
 	compressionSkipped = -mayBeCompressed
-	// untilEvicted is the state of a moved chunk.
+	// untilEvicted is the state of a moved or pinned chunk.
 	untilEvicted markState = 1
 	// unmarked chunks are ordinary, or gone.
 	unmarked markState = 0

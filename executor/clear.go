@@ -11,6 +11,9 @@ import (
 // clear sends the command and waits for its evictions, so that a lookup with the response's index sees them.
 func (op *operation) clear(ctx context.Context) registry.EventFinish {
 	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
+	if f.NumTokens > 0 {
+		op.addCaveats()
+	}
 	op.awaitEvictions(ctx, &f)
 	if f.State == registry.EventDone && op.command.Source.Location == cpuBackend {
 		op.unmarkCleared()

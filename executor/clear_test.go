@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"slices"
 	"testing"
 	"time"
 )
@@ -10,8 +11,9 @@ func TestClear(t *testing.T) {
 		withFleet(t, "waits for the evictions of "+name, func(t *testing.T, f *fleet) {
 			f.store(name, cpu, 4, 8)
 			ev := f.wantDone(clearOf(name), 8)
-			if keys := f.log.Registry().Totals().Keys; keys != 0 || ev.Warnings != nil {
-				t.Errorf("got %d keys and warnings %q, want none", keys, ev.Warnings)
+			keys := f.log.Registry().Totals().Keys
+			if keys != 0 || !slices.Equal(ev.Warnings, clearOf(name).Caveats()) {
+				t.Errorf("got %d keys and warnings %q, want no keys, and the hazard of a clear", keys, ev.Warnings)
 			}
 		})
 	}

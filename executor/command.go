@@ -29,16 +29,21 @@ type Command struct {
 	Method  string           // for compress and decompress
 	Tokens  *[]lmcache.Token // nil is sent as nil; clear sends none
 	Copy    *bool            // for a move: keep the chunks at the source; nil is sent as nil and means false
+	// TTL makes a pin expire; 0 means never. Like unpin, it needs an engine that releases pins.
+	TTL time.Duration
 	// Deadline limits the wait for each worker's answer; 0 means the executor's default.
 	Deadline time.Duration
 	// Detach makes Do return once the event is in the log.
 	Detach bool
+
+	requiresPlugin bool // Options.RequirePlugin
 }
 
 // eventIDPrefixes are the strings that LMCache puts before the UUID of an event ID.
 var eventIDPrefixes = map[registry.CommandKind]string{
 	registry.CommandClear:      "Clear",
 	registry.CommandPin:        "Pin",
+	registry.CommandUnpin:      "Unpin",
 	registry.CommandCompress:   "Compress",
 	registry.CommandDecompress: "Decompress",
 	registry.CommandMove:       "Move",
@@ -51,13 +56,16 @@ func NewEventID(kind registry.CommandKind) string { return eventIDPrefixes[kind]
 // validate refuses commands that no worker could carry out.
 func (c *Command) validate() error {
 	if _, ok := eventIDPrefixes[c.Kind]; !ok {
-		return fmt.Errorf("command %q is not one of clear, pin, compress, decompress, move", c.Kind)
+		return fmt.Errorf("command %q is not one of clear, pin, unpin, compress, decompress, move", c.Kind)
 	}
 	if n := utf8.RuneCountInString(c.EventID); n > MaxEventID {
 		return fmt.Errorf("event_id has %d characters, want at most %d", n, MaxEventID)
 	}
-	if c.Kind == registry.CommandPin && c.Tokens == nil {
-		return errors.New("pin requires tokens")
+	if (c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin) && c.Tokens == nil {
+		return fmt.Errorf("%s requires tokens", c.Kind)
+	}
+	if c.TTL < 0 || c.TTL > 0 && c.Kind != registry.CommandPin {
+		return errors.New("only a pin can have a TTL, which must be positive")
 	}
 	return nil
 }
@@ -100,6 +108,9 @@ func (c *Command) fingerprint(prompt *lmcache.EncodedTokens) [16]byte {
 	}
 	if c.Tokens != nil {
 		flags |= 2
+	}
+	if c.TTL > 0 { // Other commands keep the fingerprints that earlier releases have stored.
+		buf, flags = binary.LittleEndian.AppendUint64(buf, uint64(c.TTL)), flags|4
 	}
 	hash := sha256.New()
 	hash.Write(append(buf, flags))

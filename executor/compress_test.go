@@ -2,6 +2,7 @@ package executor
 
 import (
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -200,15 +201,16 @@ func TestCompress_Plugin(t *testing.T) {
 		f.wantDone(copyFromDisk("a", "plugin-b", 4), 4)
 		f.engines["a"].wantRequests(t, 1)
 	})
-	withFleet(t, "has no cost", func(t *testing.T, f *fleet) {
+	withFleet(t, "has no cost but the loss", func(t *testing.T, f *fleet) {
 		f.store("plugin-a", cpu, 4)
 		f.store("plugin-b", cpu, 4)
 		for _, c := range []Command{
 			compressOf("plugin-a", 4), decompressOf("plugin-a", 4),
 			compressOf("plugin-b", 4), moveOf("plugin-a", "plugin-b", 4),
 		} {
-			if ev := f.wantDone(c, 4); len(ev.Warnings) != 0 {
-				t.Errorf("%s: got warnings %q, want none", c.Kind, ev.Warnings)
+			warnings := f.wantDone(c, 4).Warnings
+			if len(warnings) > 1 || len(warnings) == 1 && !strings.Contains(warnings[0], "lossy") {
+				t.Errorf("%s: got warnings %q, want at most that compression is lossy", c.Kind, warnings)
 			}
 		}
 	})

@@ -27,6 +27,9 @@ const eventLag = 2 * time.Second
 // clear, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
 func (op *operation) expectsEffect() bool {
 	c, reg := op.command, op.registry()
+	if c.Kind == registry.CommandUnpin { // The index does not show pins.
+		return false
+	}
 	return slices.ContainsFunc(reg.Workers(c.Source.Instance), func(w registry.WorkerInfo) bool {
 		l := locationOf(w, c.Source.Location)
 		if c.Kind != registry.CommandClear {
@@ -103,6 +106,9 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	c := op.command
 	switch {
 	case f.State != registry.EventDone || f.NumTokens != 0:
+	case c.Kind == registry.CommandUnpin:
+		op.warnf("unpin did nothing: this prompt is not pinned in %s of instance %q",
+			c.Source.Location, c.Source.Instance)
 	case c.Kind != registry.CommandClear:
 		op.warnf("%s did nothing: instance %q does not hold the prompt's first chunk in %s",
 			c.Kind, c.Source.Instance, c.Source.Location)

@@ -77,6 +77,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	if c.Deadline <= 0 {
 		c.Deadline = e.opts.Deadline
 	}
+	c.requiresPlugin = e.opts.RequirePlugin
 	op := &operation{executor: e, command: &c, prompt: c.takePrompt()}
 	ev, err := e.commands.Run(ctx, c.job(op.prompt), c.Detach, op)
 	return ev, convertError(err)
@@ -107,6 +108,8 @@ type Options struct {
 	Logger      hclog.Logger
 	Panics      *panics.Guard // counts the panics of commands; may be nil
 
+	// RequirePlugin refuses to move, clear or compress on an engine without the engine plugin.
+	RequirePlugin bool
 	// Deadline is the longest wait for a worker's answer (DefaultDeadline), and also for
 	// earlier commands to release the workers.
 	Deadline time.Duration

@@ -125,7 +125,7 @@ func (op *operation) roomOn(w registry.WorkerInfo, chunks, incoming []registry.K
 		return room{}
 	}
 	reserved := without(incoming, append(op.held(cpu, incoming), chunks...))
-	free := capacity - reg.LostToMoves(cpu) - int64(len(reserved))
+	free := capacity - reg.LostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
 	return room{instance: w.Instance, need: int64(len(chunks)), free: max(free, 0), chunkSize: op.chunks.size}
 }
 

@@ -117,6 +117,8 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 		f = op.clear(ctx)
 	case registry.CommandPin:
 		f = op.pin(ctx)
+	case registry.CommandUnpin:
+		f = finishOf(c, op.sendAll(ctx, op.tasks))
 	case registry.CommandCompress:
 		f = op.compress(ctx)
 	case registry.CommandDecompress:
@@ -140,14 +142,6 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 	}
 	op.reportNothingDone(&f)
 	op.explainWorkerError(&f)
-	return f
-}
-
-func (op *operation) pin(ctx context.Context) registry.EventFinish {
-	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
-	if f.NumTokens > 0 {
-		op.addCaveats()
-	}
 	return f
 }
 

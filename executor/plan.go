@@ -72,6 +72,9 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 				"contacted this cluster: retry after its next heartbeat or cache event", w.Worker, w.Instance)
 		}
 	}
+	if err := c.checkPlugin(r, source, dest); err != nil {
+		return nil, err
+	}
 	if err := checkAddresses(r, source, dest); err != nil {
 		return nil, err
 	}
@@ -82,8 +85,8 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 		switch known, fresh := "Worker"+rank+c.EventID, newWorkerEventID(w.Worker); c.Kind {
 		case registry.CommandClear:
 			t.msg = &lmcache.ClearWorkerMsg{WorkerEventID: known, Location: at}
-		case registry.CommandPin:
-			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: at}
+		case registry.CommandPin, registry.CommandUnpin:
+			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: c.pinLocation()}
 		case registry.CommandCompress:
 			t.msg = &lmcache.CompressWorkerMsg{WorkerEventID: "Compress" + fresh, Location: at,
 				Method: c.Method, Tokens: c.Tokens}

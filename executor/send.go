@@ -82,6 +82,8 @@ type workerResult struct {
 	registry.WorkerOutcome
 	stores bool  // the worker has held chunks since it registered
 	cause  Cause // "" if the worker executed the command
+
+	pinLimited bool // see lmcache.PinWorkerRetMsg.Limited
 }
 
 // finishOf combines the workers' results into the entry that finishes the operation.
@@ -161,7 +163,7 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	case *lmcache.ClearWorkerRetMsg:
 		a.NumTokens = m.NumTokens
 	case *lmcache.PinWorkerRetMsg:
-		a.NumTokens = m.NumTokens
+		a.NumTokens, a.pinLimited = m.NumTokens, m.Limited
 	case *lmcache.CompressWorkerRetMsg:
 		a.NumTokens = m.NumTokens
 	case *lmcache.DecompressWorkerRetMsg:

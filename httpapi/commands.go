@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"sync"
 	"time"
@@ -23,6 +24,9 @@ import (
 func commandOf(kind registry.CommandKind, vs rest.Values) executor.Command {
 	c := executor.Command{Kind: kind, EventID: vs["event_id"].Str, Method: vs["method"].Str,
 		Source: registry.Target{Instance: vs["instance_id"].Str, Location: vs["location"].Str}}
+	if kind == registry.CommandPin { // Rounding down could make a pin permanent.
+		c.TTL = time.Duration(math.Ceil(vs["ttl_seconds"].Float*1000)) * time.Millisecond
+	}
 	if kind == registry.CommandMove {
 		from, to, keep := vs["old_position"].Pair, vs["new_position"].Pair, vs["should_copy"]
 		if old := vs["copy"]; !keep.Present && old.Present {
@@ -77,6 +81,9 @@ type commandEndpoint struct {
 func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	c, tokens := commandOf(e.kind, vs), vs["tokens"]
 	if err := checkTokens(tokens); err != nil {
+		return nil, err
+	}
+	if err := c.CheckLevel(e.server.opts.State.Registry()); err != nil {
 		return nil, err
 	}
 	c.Deadline, c.Detach = opts.Timeout, !opts.Wait
@@ -255,6 +262,7 @@ var (
 	_ = rest.Define("wrong_p2p_address", rest.ErrorClass{Status: 409})
 	_ = rest.Define("same_place", rest.ErrorClass{Status: 409})
 	_ = rest.Define("compressed", rest.ErrorClass{Status: 409})
+	_ = rest.Define("plugin_required", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_room", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_location", rest.ErrorClass{Status: 404})
 	_ = rest.Define("unregistered", rest.ErrorClass{Status: 409})

@@ -51,6 +51,10 @@ func TestCommand_Parsing(t *testing.T) {
 			executor.Command{Kind: registry.CommandClear, Source: cpu, Deadline: 1500 * time.Millisecond}},
 		{"asynchronous", "/clear?timeout=2&wait=no", `{"instance_id":"a","location":"LocalCPUBackend"}`,
 			executor.Command{Kind: registry.CommandClear, Source: cpu, Deadline: 2 * time.Second, Detach: true}},
+		{"pin with a TTL", "/pin", `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":0.0001}`,
+			executor.Command{Kind: registry.CommandPin, Source: cpu, Tokens: tokens(1), TTL: time.Millisecond}},
+		{"unpin", "/unpin", `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":60}`,
+			executor.Command{Kind: registry.CommandUnpin, Source: cpu, Tokens: tokens(1)}},
 		{"pin", "/pin", `{"instance_id":"a","location":"LocalCPUBackend","tokens":[1,"2"]}`,
 			executor.Command{Kind: registry.CommandPin, Source: cpu, Tokens: tokens(1, 2)}},
 		{"compress without tokens", "/compress", `{"instance_id":"a","method":"m","location":"LocalCPUBackend"}`,
@@ -81,6 +85,7 @@ func TestCommand_Parsing(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newRig(t)
+			r.state.Registry().RaiseLevel(registry.NewestLevel)
 			r.register("literal", 0)
 			r.admit("literal", 0, "local_cpu", 1)
 			var got executor.Command
@@ -90,7 +95,7 @@ func TestCommand_Parsing(t *testing.T) {
 			}
 			w := r.post(tt.target, tt.body)
 			if tt.want.Detach {
-				want(t, w, 202, `{"event_id":"E1"}`)
+				want(t, w, 202, fmt.Sprintf(`{"event_id":"E1","warnings":[%q]}`, tt.want.Caveats()[0]))
 			} else {
 				want(t, w, 200, `{"event_id":"E1","num_tokens":12}`)
 			}
@@ -267,5 +272,19 @@ func TestHealth(t *testing.T) {
 			w := r.post("/health?timeout=3s", `{"instance_id":"a"}`)
 			wantResponse(t, w, tt.wantStatus, tt.wantBody)
 		})
+	}
+}
+
+// A leader of an older release would ignore the TTL, so the replica that gets the request refuses it.
+func TestCommand_TTLBelowLevel10(t *testing.T) {
+	r := newRig(t)
+	r.state.Registry().RaiseLevel(registry.Level9)
+	r.exec.do = func(context.Context, executor.Command) (registry.Event, error) {
+		t.Error("the command was executed")
+		return registry.Event{}, nil
+	}
+	for _, path := range []string{"/pin", "/unpin"} {
+		w := r.post(path, `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":60}`)
+		wantResponse(t, w, 409, "plugin_required")
 	}
 }

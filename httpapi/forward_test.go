@@ -118,7 +118,7 @@ func TestForward_ReadsAreServedLocally(t *testing.T) {
 	}
 	slices.Sort(forwarded)
 	wantEqual(t, "forwarded routes", strings.Join(forwarded, " "),
-		"/admin/forget /admin/join /admin/leave /admin/transfer /clear /compress /decompress /move /pin")
+		"/admin/forget /admin/join /admin/leave /admin/transfer /clear /compress /decompress /move /pin /unpin")
 }
 
 // TestForward_RetriesOnNextLeader tests that a request without a response goes to the next leader under the same

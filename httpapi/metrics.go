@@ -63,6 +63,7 @@ type sample struct {
 	ingest   ingest.Stats
 	executor executor.Stats
 	hash     promptkeys.Stats
+	plugins  map[string]bool
 }
 
 type family = scrape.Family[*sample]
@@ -70,7 +71,7 @@ type family = scrape.Family[*sample]
 func (s *Server) sample() *sample {
 	reg := s.opts.State.Registry()
 	return &sample{totals: reg.Totals(), syncs: reg.SyncCounts(), ingest: s.opts.Ingest.Stats(),
-		executor: s.opts.Executor.Stats(), hash: s.opts.Finder.Stats(reg)}
+		executor: s.opts.Executor.Stats(), hash: s.opts.Finder.Stats(reg), plugins: reg.Plugins()}
 }
 
 // lmcacheMetrics are the gauges of LMCache's controller, with the same names, labels and
@@ -135,6 +136,13 @@ func registryMetrics() []family {
 		scrape.One("kvctrl_registry_rival_workers",
 			"Number of workers whose instance ID (lmcache_instance_id) is used by two engines at the same time.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.RivalWorkers) }),
+		{Name: "kvctrl_engine_plugin", Help: "1 if all workers of an in-process engine run the engine plugin, and " +
+			"otherwise 0.", Kind: scrape.Gauge, Labels: []string{"instance_id"},
+			Values: func(s *sample, emit func(float64, ...string)) {
+				for instance, hasPlugin := range s.plugins {
+					emit(scrape.Flag(hasPlugin), instance)
+				}
+			}},
 		scrape.One("kvctrl_registry_keys", "Exact number of chunk copies in the index. A chunk counts once for each "+
 			"worker storage backend that holds it.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Keys) }),
@@ -375,7 +383,7 @@ func hashMetrics() []family {
 
 // All values of the labels of command metrics.
 var (
-	commandKinds = []registry.CommandKind{registry.CommandClear, registry.CommandPin,
+	commandKinds = []registry.CommandKind{registry.CommandClear, registry.CommandPin, registry.CommandUnpin,
 		registry.CommandCompress, registry.CommandDecompress, registry.CommandMove}
 	commandEnds = []string{"done", "partial", "failed", "timed_out", "interrupted", "refused", "unknown"}
 )

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
@@ -23,14 +24,19 @@ func (s *Server) routeTable() []replica.Route {
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup,
 			Summary: "Find the instances that hold a prefix of a prompt, best match first",
 			Body:    bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
-		s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove all chunks from an instance's location"),
-		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction"),
-		s.commandRoute("/compress", registry.CommandCompress, bodyCompress,
-			"Compress a prompt's chunks in place; until they are decompressed, loading them crashes the engine"),
-		s.commandRoute("/decompress", registry.CommandDecompress, bodyCompress,
-			"Decompress a prompt's chunks in place"),
-		s.commandRoute("/move", registry.CommandMove, bodyMove,
-			"Move or copy a prompt's chunks to another instance, which cannot evict them until it restarts"),
+		s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove all chunks from an instance's location; "+
+			"without the engine plugin, this can make a busy engine give wrong answers"),
+		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction; without the "+
+			"engine plugin, pins last until a restart, and can hang an engine by filling its cache"),
+		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin, "Release a prompt's pin; needs the engine plugin"),
+		s.commandRoute("/compress", registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place; "+
+			"this is lossy, and can change answers. Without the engine plugin, it destroys an FP8 cache, and loading "+
+			"a compressed chunk crashes the engine"),
+		s.commandRoute("/decompress", registry.CommandDecompress, bodyCompress, "Decompress a prompt's chunks in "+
+			"place; compression is lossy, so they can give different answers than the originals"),
+		s.commandRoute("/move", registry.CommandMove, bodyMove, "Move or copy a prompt's chunks to another instance; "+
+			"without the engine plugin, a move can make a busy source give wrong answers, and both engines lose the "+
+			"chunks' memory until they restart"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health,
 			Summary: "Run a health check on every worker of an instance",
 			Body:    bodyHealth, Params: []string{"timeout"}, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
@@ -129,12 +135,20 @@ var (
 
 var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
 
-var bodyPin = rest.Schema{
+var bodyUnpin = rest.Schema{
 	fieldInstance,
 	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
 }
+
+// bodyPin: ttl_seconds is kvctrl's own field.
+var bodyPin = slices.Concat(bodyUnpin, rest.Schema{
+	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Most: pinttl.MaxSeconds,
+		Doc: "End the pin after this time, which needs the engine plugin. Repeating a pin replaces its expiry. " +
+			"Default: 0, which pins the prompt until it is unpinned."},
+	rest.Misspelled(pinttl.Lookalikes, pinttl.Hint),
+})
 
 var bodyCompress = rest.Schema{
 	fieldInstance,
@@ -152,7 +166,8 @@ var bodyMove = rest.Schema{
 	{Name: "new_position", Kind: rest.KindPair, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "Destination: instance and location."},
 	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Doc: tokensDoc + " Default: none.", Shape: rest.Int64s},
-	{Name: "should_copy", Kind: rest.KindBool, Nullable: true, Doc: "Keep the chunks at the source. Default: false."},
+	{Name: "should_copy", Kind: rest.KindBool, Nullable: true,
+		Doc: "Keep the chunks at the source. Default: false, which also deletes those that other prompts share."},
 	{Name: "copy", Kind: rest.KindBool, Nullable: true,
 		Doc: "Older name of should_copy, which takes precedence if both are set."},
 	fieldEventID,
@@ -227,7 +242,7 @@ func amend(path string, operation map[string]any) {
 		headers[rest.HeaderMiss] = map[string]any{"description": "The most likely reason for an empty result. " +
 			"/diagnose explains it in detail.", "schema": replica.SchemaRef("Why")}
 		out["200"].(map[string]any)["headers"] = headers
-	case "/clear", "/pin", "/compress", "/decompress", "/move":
+	case "/clear", "/pin", "/unpin", "/compress", "/decompress", "/move":
 		out["202"] = replica.Response("Accepted. GET /events/{id} shows the outcome.",
 			"application/json", replica.SchemaRef("Accepted"))
 	case "/periodic-threads":

@@ -41,10 +41,13 @@ type countedWorker struct {
 	// Not in LMCache, and only present where something is wrong.
 	Unregistered bool   `json:"unregistered,omitempty"`
 	Rival        string `json:"rival,omitempty"`
+	// Not in LMCache, and only present with the engine plugin.
+	Plugin       bool `json:"plugin,omitempty"`
+	ReleasesPins bool `json:"releases_pins,omitempty"`
 }
 
 func counted(w registry.WorkerInfo) countedWorker {
-	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival}
+	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins}
 }
 
 // Workers is the response of GET /controller/workers.
@@ -204,6 +207,7 @@ type listedWorker struct {
 	Unregistered  bool                    `json:"unregistered,omitempty"`
 	Rival         string                  `json:"rival,omitempty"`
 	Plugin        bool                    `json:"plugin,omitempty"`
+	ReleasesPins  bool                    `json:"releases_pins,omitempty"`
 	Registered    rest.Seconds            `json:"registration_time"`
 	LastHeartbeat rest.Seconds            `json:"last_heartbeat_time"`
 	Keys          int64                   `json:"key_count"`
@@ -221,7 +225,8 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 		for _, x := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorker{
 				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
-				x.Unregistered, x.Rival, x.Plugin, rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
+				x.Unregistered, x.Rival, x.Plugin, x.ReleasesPins,
+				rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
 				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
 			})
 		}

@@ -125,7 +125,7 @@ wait_for "n3 to become the leader" n3_leads
 echo "Starting simulated MP servers, in-process engines and their routers"
 start servers simulate --prompt 0..1023 --coordinator "$mp_urls" \
 	--routing cache-aware --lookup-url "$mp_urls"
-start engines simulate --prompt 0..1023 \
+start engines simulate --plugin --prompt 0..1023 \
 	--pull "$net.1:$pull,$net.2:$pull,$net.3:$pull" --reply "$net.1:$reply,$net.2:$reply,$net.3:$reply" \
 	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
 

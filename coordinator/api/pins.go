@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -88,14 +89,9 @@ func (s *Server) pinRoutes() []replica.Route {
 	return all
 }
 
-// maxTTLSeconds is the longest TTL of a lease: ten years.
-const maxTTLSeconds = 10 * 366 * 24 * 3600
-
-// The body of POST /cache/pins, and the patterns that validate it.
+// The body of POST /cache/pins, and the pattern of a pin ID.
 var (
 	pinIDPattern = regexp.MustCompile(`^[A-Za-z0-9._:-]+$`)
-	// ttlLookalikes matches the names that other APIs give to a TTL. Ignoring such a field would pin forever.
-	ttlLookalikes = regexp.MustCompile(`(?i)^(ttl|expir|lease|duration|lifetime|time_?to_?live)|_ttl($|_)`)
 
 	fieldPinID = rest.Field{Name: "pin_id", Kind: rest.KindString, Nullable: true, MaxChars: directory.MaxPinID,
 		Pattern: pinIDPattern}
@@ -110,14 +106,14 @@ var (
 		{Name: "event_id", Kind: rest.KindString, Nullable: true,
 			Doc: "An idempotency key: the request cannot create a second pin after the first was released. " +
 				"Without pin_id, the key is also the pin's ID. Default: the Idempotency-Key header."},
-		{Name: "ttl_seconds", Kind: rest.KindInt, Nullable: true, Most: maxTTLSeconds,
+		{Name: "ttl_seconds", Kind: rest.KindInt, Nullable: true, Most: pinttl.MaxSeconds,
 			Doc: "Make the pin a lease that expires after this time. A repeated request extends the lease and never " +
 				"shortens it. Default: 0, which pins the prompt until the pin is released."},
 		{Name: "renew", Kind: rest.KindBool, Nullable: true,
 			Doc: "Restart the TTL whenever an engine reads the prompt's last chunk."},
 		{Name: "prefetch_to", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 			Doc: "An MP server that prefetches the chunks from L2 into L1, once."},
-		rest.Misspelled(ttlLookalikes, "set the TTL with ttl_seconds"),
+		rest.Misspelled(pinttl.Lookalikes, pinttl.Hint),
 	})
 )
 

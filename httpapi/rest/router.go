@@ -55,7 +55,7 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 // The hint cannot be part of the detail, because clients compare that with "Not Found".
 func wrongPortHint(path string) json.Marshaler {
 	switch path {
-	case "/lookup", "/move", "/pin", "/clear", "/compress", "/decompress":
+	case "/lookup", "/move", "/pin", "/unpin", "/clear", "/compress", "/decompress":
 		return json.RawMessage(`{"hint":"this route is for in-process engines, on port 9000 by default; ` +
 			`MP servers have /directory/match and /cache/ on this port"}`)
 	case "/directory/match", "/directory/lookup":

@@ -92,6 +92,7 @@ func TestPage_Engines(t *testing.T) {
 func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) {
 	visit(p, "lookup")
 	chooseAction(p, name+"0", "Move to another engine")
+	p.Await(`$("dialog button.danger") && /^[^.]*wrong answers/.test(text(".description"))`)
 	confirmAction(p, "Moved 1,024 tokens")
 	awaitRow(p, name+"1 CPU 1,024")
 	p.Expect(`$$("tbody tr").length`, "1")
@@ -113,6 +114,12 @@ func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) 
 		({instance_id: "abc"[i], workers: Array(ranks).fill({plugin: true})})))`)
 	p.Expect(actions+`.then(all => all.slice(1).some(a => /crash|restart/.test(a.describe({to: "b"}))))`, "false")
 	p.Expect(actions+`.then(all => all[1].fields[0].options.join())`, "b")
+
+	// With the current plugin, a pin can expire and be released.
+	actions = call("actions/engine.js",
+		`enginePromptActions([], {instance_id: "a"}, [{instance_id: "a", workers: [{releases_pins: true}]}])`)
+	p.Expect(actions+`.then(([pin, unpin]) => pin.request({ttl: "600"}).body.ttl_seconds + unpin.request().path)`,
+		"600/unpin")
 }
 
 // checkManyEngines lists 3,000 engines, of which the last has a problem with one worker.

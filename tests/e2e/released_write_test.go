@@ -65,6 +65,7 @@ func TestReleased_WriteData(t *testing.T) {
 			})
 			rare.continues()
 			c.writeLevel8("marked-in-snapshot", 800_000)
+			c.writeLevel9("plugin-in-snapshot", 1_000_000)
 			level6.beforeSnapshot()
 			level7.beforeSnapshot()
 			level4.beforeSnapshot()
@@ -75,6 +76,7 @@ func TestReleased_WriteData(t *testing.T) {
 			}
 			rare.failMove()
 			c.writeLevel8("marked-in-log", 900_000)
+			c.writeLevel9("plugin-in-log", 1_100_000)
 			level6.afterSnapshot()
 			level7.afterSnapshot()
 			level5.afterSnapshot()
@@ -357,10 +359,15 @@ func (w *rareWorker) failMove() {
 // startScriptedWorker starts a worker that holds a prompt, and waits until lookups find it.
 func (c *Cluster) startScriptedWorker(instance string, prompt []int64, script map[string]simworker.Scripted) {
 	c.t.Helper()
-	at := c.replicas[0]
-	worker, err := simworker.New(simworker.Options{
-		Instance: instance, Pull: at.PullAddr(), Reply: at.ReplyAddr(), Script: script, Peers: &simworker.Peers{},
-	})
+	c.startWorkerWith(prompt, simworker.Options{Instance: instance, Script: script})
+}
+
+// startWorkerWith starts a worker at the first replica, and waits until lookups find the prompt on it.
+func (c *Cluster) startWorkerWith(prompt []int64, opts simworker.Options) {
+	c.t.Helper()
+	at, instance := c.replicas[0], opts.Instance
+	opts.Pull, opts.Reply, opts.Peers = at.PullAddr(), at.ReplyAddr(), &simworker.Peers{}
+	worker, err := simworker.New(opts)
 	if err == nil {
 		err = worker.Start(c.t.Context())
 	}

@@ -14,8 +14,10 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // The two command lines from the project's original description, unchanged.
@@ -31,8 +33,11 @@ const (
 // TestSeedCurlLines runs these commands against a replica and a simulated worker.
 func TestSeedCurlLines(t *testing.T) {
 	t.Parallel()
-	r := Start(t, Options{})
-	w, err := simworker.New(simworker.Options{Instance: "lmcache_instance_1", Pull: r.PullAddr(), Reply: r.ReplyAddr()})
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r := c.Leader()
+	w, err := simworker.New(simworker.Options{Instance: "lmcache_instance_1", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
+		Plugin: pluginwire.ReleasesPins})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -36,6 +36,21 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual([json.loads(request.content)["event_id"] for request in fleet.asked], [first.event_id] * 6)
                 self.assertNotEqual((await client.pin("x", [1])).event_id, first.event_id)
 
+    async def test_pin_with_a_ttl_and_unpin(self) -> None:
+        listing = says({"workers": [{"releases_pins": True}]})
+        fleet = Fleet(a=lambda request: (listing if request.method == "GET" else DONE)(request))
+        async with fleet.client() as client:
+            for call in client.pin("x", [1], ttl=1.5), client.pin("y", [1], ttl=60), client.unpin("x", [1]):
+                (await call).raise_for_status()
+        sent = [(request.url.path, json.loads(request.content or "{}").get("ttl_seconds")) for request in fleet.asked]
+        self.assertEqual(sent, [("/controller/workers", None), ("/pin", 1.5), ("/pin", 60), ("/unpin", None)])
+
+    async def test_a_ttl_is_not_sent_to_a_cluster_that_would_ignore_it(self) -> None:
+        fleet = Fleet(a=says({"workers": [{"worker_id": 0}], "num_tokens": 256}))
+        async with fleet.client() as client:
+            result = await client.pin("x", [1], ttl=60)
+        self.assertEqual((result.code, [request.method for request in fleet.asked]), ("plugin_required", ["GET"]))
+
     async def test_a_single_url_is_retried(self) -> None:
         responses = iter([bad_gateway, gone, DONE])
         async with Fleet(a=lambda request: next(responses)(request)).client() as client:

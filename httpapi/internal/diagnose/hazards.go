@@ -25,12 +25,12 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 			report(problem.AsyncLoading.New("asynchronous loading is on, so vLLM can answer from another " +
 				"request's KV cache").On(nodeID))
 		}
+		report(filledCache(reg, w))
 		if w.Plugin {
 			continue
 		}
-		report(filledByMoves(reg, w))
 		for _, set := range reg.Marks(w.WorkerRef) {
-			if set.Kind != registry.MarkMoved && holdsCompressed(reg, w, set) {
+			if set.Kind.IsCompression() && holdsCompressed(reg, w, set) {
 				report(problem.CompressedPrompts.New("compressed prompts are cached, and loading one crashes vLLM"))
 			}
 		}
@@ -44,20 +44,38 @@ func holdsCompressed(reg *registry.Registry, w registry.WorkerInfo, set registry
 	return slices.ContainsFunc(set.Marks, func(m registry.Mark) bool { return reg.Holds(set.Stream, m.Key) })
 }
 
-// minMovedChunks keeps a short prompt on a new engine from being reported.
-const minMovedChunks = 16
+// minLostChunks keeps a short prompt on a new engine from being reported.
+const minLostChunks = 16
 
-// filledByMoves returns a finding if moves have taken most of a worker's CPU cache, and otherwise the zero value. While
-// the size of the cache is unknown, that is only a notice.
-func filledByMoves(reg *registry.Registry, w registry.WorkerInfo) problem.Finding {
+// filledCache returns a finding if moves and pins have taken most of a worker's CPU cache permanently, and otherwise
+// the zero value. While the size of the cache is unknown, that is only a notice.
+func filledCache(reg *registry.Registry, w registry.WorkerInfo) problem.Finding {
 	cpu := registry.StreamRef{WorkerRef: w.WorkerRef, Location: registry.CPULocation}
-	lost, capacity := reg.LostToMoves(cpu), reg.Capacity(cpu)
-	size := max(capacity, keysIn(w, cpu.Location))
-	if 2*lost <= size || capacity == 0 && lost < minMovedChunks {
+	var moved, pinned int64
+	if !w.Plugin {
+		moved = reg.LostToMoves(cpu)
+	}
+	if !w.ReleasesPins {
+		pinned = reg.LostToPins(cpu)
+	}
+	if moved+pinned == 0 {
 		return problem.Finding{}
 	}
-	return problem.FilledByMoves.Newf("moves have taken the memory of %d of the %d chunks in its CPU cache",
-		lost, size).NoticeIf(capacity == 0)
+	capacity := reg.Capacity(cpu)
+	size := max(capacity, keysIn(w, cpu.Location))
+	lost := min(moved+pinned, size)
+	if 2*lost <= size || capacity == 0 && lost < minLostChunks {
+		return problem.Finding{}
+	}
+	kind, cause := problem.FilledByMoves, "moves"
+	if pinned > moved {
+		kind, cause = problem.FilledByPins, "pins"
+	}
+	if moved > 0 && pinned > 0 {
+		cause = "moves and pins"
+	}
+	return kind.Newf("%s have taken the memory of %d of the %d chunks in its CPU cache",
+		cause, lost, size).NoticeIf(capacity == 0)
 }
 
 func keysIn(w registry.WorkerInfo, location string) int64 {

@@ -31,6 +31,12 @@ func TestReportHazards(t *testing.T) {
 		{name: "many moves", kind: registry.MarkMoved, stored: 80, marked: 48, want: "filled_by_moves notice"},
 		{name: "many moves to a full cache", kind: registry.MarkMoved, stored: 80, marked: 48, evicts: true,
 			want: "filled_by_moves problem"},
+		{name: "few pins", kind: registry.MarkPinned, stored: 80, marked: 32, evicts: true},
+		{name: "many pins", kind: registry.MarkPinned, stored: 80, marked: 48, want: "filled_by_pins notice"},
+		{name: "many pins in a full cache", kind: registry.MarkPinned, stored: 80, marked: 48, evicts: true,
+			want: "filled_by_pins problem"},
+		{name: "many pins, with a plugin that cannot release them", kind: registry.MarkPinned, stored: 80, marked: 48,
+			evicts: true, plugin: true, want: "filled_by_pins problem"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			keys := make([]registry.Key, 80)

@@ -80,6 +80,13 @@ var (
 		Remedy: "restart the engine, because it stops caching when it runs out, or hangs if it has a disk; moves " +
 			"cost both engines memory, unless they have the engine plugin kvctrl-lmcache",
 	})
+	FilledByPins = Workers.define(Type{
+		Code: "filled_by_pins", Severity: Urgent,
+		NoticeIf: "the size of the cache is unknown",
+		Cause:    "Pins have taken most of the CPU cache of an engine that cannot release them",
+		Remedy: "restart the engine, because it stops caching when it runs out, or hangs if it has a disk; with the " +
+			"current engine plugin kvctrl-lmcache, pins can end, and take at most half of a cache",
+	})
 	Syncing = Workers.define(Type{
 		Code: "syncing", Severity: Urgent,
 		NoticeIf: "no sync has failed",

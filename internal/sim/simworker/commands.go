@@ -71,9 +71,7 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 		}
 		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(cleared)}
 	case *lmcache.PinWorkerMsg:
-		keys := w.Chunks(toTokenIDs(m.Tokens))
-		pinned := keys[:w.store.prefix(m.Location, keys, true)]
-		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(pinned)}
+		return w.pin(m)
 	case *lmcache.CompressWorkerMsg:
 		n, bad := w.compress(m.Method, m.Location, m.Tokens)
 		if bad != nil {
@@ -119,7 +117,7 @@ func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int
 		return 0, nil
 	}
 	keys := w.Chunks(toTokenIDs(*tokens))
-	n := w.store.prefix(location, keys, false)
+	n := w.store.prefix(location, keys)
 	w.store.replace(location, keys[:n])
 	return w.tokens(keys[:n]), nil
 }
@@ -136,7 +134,7 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 		return &lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}
 	}
 	keys := w.Chunks(toTokenIDs(*m.Tokens))
-	keys = keys[:w.store.prefix(m.OldPosition, keys, false)]
+	keys = keys[:w.store.prefix(m.OldPosition, keys)]
 	if len(keys) == 0 {
 		return &lmcache.MoveWorkerRetMsg{}
 	}

@@ -39,6 +39,10 @@ type Options struct {
 	// Peers are the workers to which chunks can be moved.
 	Peers *Peers
 
+	// Plugin is the protocol version of the engine plugin that the worker announces and follows; see package
+	// pluginwire. 0 is an unmodified engine.
+	Plugin int64
+
 	// HeartbeatEvery is the time between heartbeats; 0 means none, which is LMCache's
 	// default. HeartbeatDelay is the time before the first one; default HeartbeatEvery.
 	HeartbeatEvery, HeartbeatDelay time.Duration

@@ -29,8 +29,8 @@ type lruCache struct {
 }
 
 type chunk struct {
-	key    lmcache.Key
-	pinned bool
+	key  lmcache.Key
+	pins pinSet
 }
 
 func newStore(capacity int, keep []lmcache.Key, emit func(string, lmcache.OpKind, lmcache.Key)) *store {
@@ -79,7 +79,7 @@ func (s *store) put(location string, keys []lmcache.Key) int {
 // evictOne makes room for a chunk. The caller holds mu.
 func (s *store) evictOne(location string, sh *lruCache) bool {
 	for e := sh.used.Back(); e != nil; e = e.Prev() {
-		if c := e.Value.(*chunk); !c.pinned && !s.keep[c.key] {
+		if c := e.Value.(*chunk); !c.pins.isActive() && !s.keep[c.key] {
 			s.drop(location, sh, e)
 			return true
 		}
@@ -114,9 +114,9 @@ func (s *store) replace(location string, keys []lmcache.Key) {
 	sh := s.cacheOf(location)
 	for _, k := range keys {
 		if e := sh.chunks[k]; e != nil {
-			pinned := e.Value.(*chunk).pinned
+			pins := e.Value.(*chunk).pins
 			s.drop(location, sh, e)
-			sh.chunks[k] = sh.used.PushFront(&chunk{key: k, pinned: pinned})
+			sh.chunks[k] = sh.used.PushFront(&chunk{key: k, pins: pins})
 			s.emit(location, lmcache.Admit, k)
 		}
 	}
@@ -129,7 +129,7 @@ func (s *store) clear(location string) (cleared []lmcache.Key) {
 	sh := s.cacheOf(location)
 	for e := sh.used.Back(); e != nil; {
 		prev := e.Prev()
-		if c := e.Value.(*chunk); !c.pinned {
+		if c := e.Value.(*chunk); !c.pins.isActive() {
 			s.drop(location, sh, e)
 			cleared = append(cleared, c.key)
 		}
@@ -138,18 +138,14 @@ func (s *store) clear(location string) (cleared []lmcache.Key) {
 	return cleared
 }
 
-// prefix returns how many leading keys are there, and pins them if requested.
-func (s *store) prefix(location string, keys []lmcache.Key, pin bool) int {
+// prefix returns how many leading keys are there.
+func (s *store) prefix(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	sh := s.cacheOf(location)
 	for i, k := range keys {
-		e := sh.chunks[k]
-		if e == nil {
+		if sh.chunks[k] == nil {
 			return i
-		}
-		if pin {
-			e.Value.(*chunk).pinned = true
 		}
 	}
 	return len(keys)

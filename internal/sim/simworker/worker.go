@@ -161,7 +161,7 @@ func (w *Worker) open() error {
 // them.
 func (w *Worker) register(ctx context.Context) error {
 	m, err := w.requester.callWithin(ctx, &lmcache.RegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
-		IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL}, w.opts.RegisterTimeout)
+		IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL, Plugin: w.opts.Plugin}, w.opts.RegisterTimeout)
 	if err != nil {
 		return err
 	}
@@ -206,7 +206,7 @@ func (w *Worker) sendHeartbeats(ctx context.Context) error {
 		}
 		syncsBefore := w.Stats().Syncs
 		m, err := asks.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
-			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
+			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL, Plugin: w.opts.Plugin})
 		if err != nil {
 			if ctx.Err() == nil {
 				w.opts.Logger.Warn("heartbeat request failed", "worker", w.String(), "error", err)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
@@ -85,21 +86,45 @@ class AsyncClient:
         deadline: float = DEADLINE,
     ) -> CommandResult:
         """Moves a prompt from one engine's location to another's CPU cache (port 9000). With copy, the source keeps it.
-        Without the engine plugin, the chunks take memory on both engines until they restart.
+
+        Without the engine plugin, a move can make a busy source give wrong answers, and even a copy takes memory on both
+        engines until they restart. A move also deletes a prefix that other prompts share.
 
         Like the other commands, it is retried until the deadline, and runs at most once for an event_id."""
         fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
         return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline)
 
     async def pin(
+        self,
+        instance_id: str,
+        tokens: Tokens,
+        *,
+        ttl: float | None = None,
+        location: str = CPU,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
+    ) -> CommandResult:
+        """Protects a prompt from eviction in an engine (port 9000). For MP servers, use lease().
+
+        Without the engine plugin, pins last until the engine restarts, and can hang it by filling its cache. With it, a
+        pin lasts until unpin(), or for ttl seconds. Repeating a pin replaces its expiry."""
+        fields: dict[str, object] = {"instance_id": instance_id, "location": location}
+        if ttl is None:
+            return await self._commands.run("/pin", instance_id, fields, tokens, event_id, deadline)
+        began = time.monotonic()
+        if refusal := await self._commands.check_ttl(instance_id, deadline):
+            return refusal
+        return await self._commands.run("/pin", instance_id, fields | {"ttl_seconds": ttl}, tokens, event_id, deadline - (time.monotonic() - began))
+
+    async def unpin(
         self, instance_id: str, tokens: Tokens, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE
     ) -> CommandResult:
-        """Protects a prompt from eviction in an engine (port 9000). From LMCache 0.5.7, the pin lasts until the engine
-        restarts. For MP servers, use lease()."""
-        return await self._commands.run("/pin", instance_id, {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
+        """Releases a prompt's pin in an engine that has the engine plugin (port 9000). For MP servers, use release()."""
+        return await self._commands.run("/unpin", instance_id, {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
 
     async def clear(self, instance_id: str, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE) -> CommandResult:
-        """Empties an engine's CPU cache (port 9000). Some chunks can stay, such as pinned ones; see the result's remaining_chunks."""
+        """Empties an engine's CPU cache (port 9000). Without the engine plugin, this can make a busy engine give wrong
+        answers. Some chunks can stay, such as pinned ones; see the result's remaining_chunks."""
         return await self._commands.run("/clear", instance_id, {"instance_id": instance_id, "location": location}, None, event_id, deadline)
 
     async def compress(
@@ -112,8 +137,9 @@ class AsyncClient:
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
-        """Compresses a prompt's chunks in an engine, with some loss (port 9000). Until decompress(), a request that
-        starts with those chunks crashes an engine that lacks the engine plugin."""
+        """Compresses a prompt's chunks in an engine (port 9000). This is lossy, and can change the prompt's answers.
+
+        Without the engine plugin, it destroys an FP8 cache, and a request for a compressed prompt crashes the engine."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
         return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline)
 
@@ -127,7 +153,7 @@ class AsyncClient:
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
-        """Makes a compressed prompt usable again (port 9000)."""
+        """Makes a compressed prompt usable again (port 9000). Its answers can differ, because compression is lossy."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
         return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline)
 

@@ -10,12 +10,13 @@ import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
+from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 import httpx
 
 from ._answers import Answer
-from ._ask import AllFailed, Asker, Failure, reason
+from ._ask import AllFailed, Asker, Failure, NoAnswer, reason
 from ._tokens import Tokens, as_json
 
 CPU = "local_cpu"
@@ -30,7 +31,7 @@ FINISHED = ("done", "partial", "failed", "timed_out", "interrupted")
 
 @dataclass(frozen=True)
 class CommandResult(Answer):
-    """The result of a move, pin, clear, compress or decompress.
+    """The result of a move, pin, unpin, clear, compress or decompress.
 
     event_id: identifies the operation. Pass it to the same call again to retry without running the command twice
     num_tokens: how many tokens the engine acted on
@@ -55,6 +56,26 @@ class Commands:
     def __init__(self, asker: Asker) -> None:
         self._asker = asker
         self._slots: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._cluster_honors_ttl = False
+
+    async def check_ttl(self, instance_id: str, deadline: float) -> CommandResult | None:
+        """Returns a refusal unless the cluster honors a pin's TTL. Replicas before 0.11.0 would ignore it, and pin forever.
+
+        Once any engine is listed as releasing pins, all replicas are newer, and they refuse what an engine cannot do."""
+        if self._cluster_honors_ttl:
+            return None
+        path = "/controller/workers?" + urlencode({"instance_id": instance_id})
+        try:
+            replica, response = await self._asker.ask("GET", path, None, deadline, HEDGE_AFTER)
+        except NoAnswer as e:
+            return CommandResult(error=f"{e}; the command was not sent")
+        if not response.is_success:
+            return result_of(replica, response, "")
+        if not any(worker.get("releases_pins") for worker in fields_of(response).get("workers", ())):
+            error = f"{instance_id} would ignore the TTL: it needs version 0.11 or later of the engine plugin, and a cluster at format level 10"
+            return CommandResult(error=error, replica=replica, code="plugin_required")
+        self._cluster_honors_ttl = True
+        return None
 
     async def run(
         self, path: str, target: str, fields: Mapping[str, object], tokens: Tokens | None, event_id: str | None, deadline: float

@@ -51,10 +51,11 @@ type Config struct {
 	HashSeeds  []string // candidate values of PYTHONHASHSEED; this process's own value is first
 	ChunkSizes []int    // candidate chunk sizes; the value of --chunk-size is first
 
-	SyncThreshold  float64
-	SyncTimeout    time.Duration
-	MaxSyncs       int
-	WorkerDeadline time.Duration
+	SyncThreshold       float64
+	SyncTimeout         time.Duration
+	MaxSyncs            int
+	WorkerDeadline      time.Duration
+	RequireEnginePlugin bool
 
 	MaxBody     int64
 	TLSCert     string

@@ -74,11 +74,11 @@ func newClientCommands() []*clientCommand {
 		newStatus(), newJoin(), newLeave(), newTransfer(), newSnapshot(), newDigest(), newBackup(), newRestore(),
 		newDetach(),
 		// Both planes.
-		newLookup(), newDiagnose(), newEvents(), newInstances(), newPin(), newMove(), newForget(),
+		newLookup(), newDiagnose(), newEvents(), newInstances(), newPin(), newUnpin(), newMove(), newForget(),
 		// In-process engines only.
 		newHealth(), newCheckFinish(), newWorkers(), newClear(), newCompress("compress"), newCompress("decompress"),
 		// MP servers only.
-		newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
+		newDelete(), newPrefetch(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
 		newWarm(), newStorage(), newPurge(), newScan(),
 	}
 	for _, c := range commands {

@@ -15,7 +15,7 @@ import (
 )
 
 // This file has the operations that the workers of an in-process engine execute: clear, compress and decompress, and
-// the shared implementation that pin and move use too.
+// the shared implementation that pin, unpin and move use too.
 
 // requestBuilder converts a command's arguments to the JSON body of its request.
 type requestBuilder func(c *clientCommand, args []string) (body map[string]any, err error)
@@ -101,6 +101,9 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		pastTense = "copied"
 	}
 	if err == nil && op.wait && result.Tokens == 0 && tokens != nil {
+		if c.Name() == "unpin" { // The response's warning has the reason.
+			return fmt.Errorf("%s 0 tokens (operation %s)", pastTense, result.OperationID)
+		}
 		return fmt.Errorf("%s 0 tokens (operation %s): %s",
 			pastTense, result.OperationID, c.explainNoEffect(tokens, body))
 	}
@@ -142,9 +145,23 @@ func (c *clientCommand) locationRequest(args []string) (map[string]any, error) {
 
 // newClear returns the clear command, which empties one storage backend of an in-process engine.
 func newClear() *clientCommand {
-	return newEngineOperation("clear INSTANCE[/LOCATION]",
+	c := newEngineOperation("clear INSTANCE[/LOCATION]",
 		"remove all unpinned chunks from an in-process engine's CPU cache",
 		"cleared", (*clientCommand).locationRequest)
+	c.Long = "Clear removes all unpinned chunks from an in-process engine's CPU cache.\n\n" +
+		"Without the plugin kvctrl-lmcache, a clear can make a busy engine give wrong answers from then on, so stop " +
+		"its traffic first. kvctrld instances shows which engines have the plugin."
+	return c
+}
+
+var compressHelp = map[string]string{
+	"compress": "Compress shrinks a prompt's chunks on an in-process engine with CacheGen, which is lossy: once " +
+		"decompressed, the prompt can get different answers.\n\n" +
+		"Without the plugin kvctrl-lmcache, compression destroys the values of an FP8 cache, and a request for a " +
+		"compressed prompt crashes the engine. With it, FP8 is refused, and such a request is a cache miss.",
+	"decompress": "Decompress makes a compressed prompt usable again. Compression is lossy, so the prompt can get " +
+		"different answers than before.\n\n" +
+		"Without the plugin kvctrl-lmcache, the decompressed chunks take memory until the engine restarts.",
 }
 
 // newCompress returns the command with the given name, which is "compress" or "decompress".
@@ -157,6 +174,7 @@ func newCompress(name string) *clientCommand {
 	}
 	c := newEngineOperation(name+" INSTANCE[/LOCATION] --tokens ...",
 		name+" a prompt's chunks on an in-process engine", name+"ed", buildRequest)
+	c.Long = compressHelp[name]
 	c.Flags().StringVar(&method, "method", "cachegen", "compression method")
 	return c
 }

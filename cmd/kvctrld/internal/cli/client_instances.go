@@ -78,7 +78,7 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			c.printClosedEnginePorts(w)
 			return
 		}
-		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY")
+		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY", "PLUGIN")
 		for _, engine := range fleet.Instances {
 			for _, worker := range engine.Workers {
 				liveness := string(worker.Liveness) + registrationSuffix(worker.Unregistered, worker.Rival)
@@ -86,12 +86,13 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 				if worker.SyncFailures > 0 {
 					syncState += fmt.Sprintf(" (%d failed)", worker.SyncFailures)
 				}
+				plugin := formatPlugin(worker.Plugin, worker.ReleasesPins)
 				if len(worker.Locations) == 0 {
-					row(w, engine.Instance, worker.Worker, liveness, syncState, "-", 0, 0, "no")
+					row(w, engine.Instance, worker.Worker, liveness, syncState, "-", 0, 0, "no", plugin)
 				}
 				for _, backend := range worker.Locations {
 					row(w, engine.Instance, worker.Worker, liveness, syncState,
-						backend.Location, backend.Keys, backend.Gaps, formatYesNo(backend.Lossy))
+						backend.Location, backend.Keys, backend.Gaps, formatYesNo(backend.Lossy), plugin)
 				}
 			}
 		}
@@ -132,7 +133,7 @@ func newWorkers() *clientCommand {
 
 // printWorkers prints a table with the addresses, registration time and key count of each worker.
 func printWorkers(w io.Writer, list httpapi.Workers) {
-	row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS")
+	row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS", "PLUGIN")
 	for _, worker := range list.Workers {
 		address := "-"
 		if !worker.Unregistered {
@@ -143,7 +144,8 @@ func printWorkers(w io.Writer, list httpapi.Workers) {
 		if worker.PeerInitURL != nil {
 			peer = *worker.PeerInitURL
 		}
-		row(w, worker.Instance, worker.Worker, address, peer, formatTimestamp(int64(worker.Registered)), worker.Keys)
+		row(w, worker.Instance, worker.Worker, address, peer, formatTimestamp(int64(worker.Registered)), worker.Keys,
+			formatPlugin(worker.Plugin, worker.ReleasesPins))
 	}
 }
 

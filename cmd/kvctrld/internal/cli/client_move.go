@@ -33,9 +33,11 @@ func newMove() *clientCommand {
 	c := newEngineOperation("move FROM[/LOCATION] TO[/LOCATION] --tokens ...",
 		"move or copy a prompt's chunks between instances", "moved", buildEngineRequest)
 	c.Long = "Move a prompt's chunks from one engine to another, or from one MP server's L1 to another's.\n\n" +
+		"Without the plugin kvctrl-lmcache, a move can make a busy source engine give wrong answers, so use --copy " +
+		"there. Even a copy then takes memory on both engines until they restart.\n\n" +
 		"Engines need P2P, and the destination needs a CPU cache. The source deletes the chunks after the " +
-		"destination has reported them. With --copy, the source keeps them. Without the plugin kvctrl-lmcache, " +
-		"the chunks take memory on both engines until they restart.\n\n" +
+		"destination has reported them, including a prefix that other prompts share. To empty an engine, copy its " +
+		"prompts, and then clear it.\n\n" +
 		"MP servers need P2P or shared L2 storage. The source deletes only chunks that have a confirmed copy on " +
 		"the target, including chunks that the prompt shares with other prompts. With --copy, the source " +
 		"deletes nothing."

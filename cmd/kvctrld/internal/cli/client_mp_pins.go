@@ -20,7 +20,7 @@ import (
 
 // This file has the commands pin, unpin and pins.
 
-// pinFlags are the flags of kvctrld pin that apply only to MP servers.
+// pinFlags are the flags of kvctrld pin. Only the TTL also applies to engines.
 type pinFlags struct {
 	id         string        // --id: name of the pin; "" for an anonymous pin
 	ttl        time.Duration // --ttl or --for; 0 for no expiry
@@ -35,26 +35,28 @@ const pinRanksUsage = "number of ranks (world_size) of the engines that the pin 
 // newPin returns the pin command. With an instance, it sends a command to that engine. Without one, it creates a pin in
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
+	var pin pinFlags
 	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
 		"protect a prompt's chunks from eviction in an engine, or in the MP servers' L2",
-		"pinned", (*clientCommand).locationRequest)
+		"pinned", func(c *clientCommand, args []string) (map[string]any, error) {
+			return c.enginePinRequest(args, pin.ttl)
+		})
 	c.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
-		"With an INSTANCE, the pin is sent to that engine, whose LMCache decides how long it lasts. Up to LMCache " +
-		"0.5.6, a pin expires after the engine's pin_timeout_sec (5 minutes by default), so repeat it as needed. " +
-		"From 0.5.7, a pin lasts until the engine restarts. No command releases it, and the engine has that much " +
-		"less cache for other prompts.\n\n" +
+		"With an INSTANCE, the pin is sent to that engine. Without the plugin kvctrl-lmcache, pins last until the " +
+		"engine restarts (or 5 minutes, up to LMCache 0.5.6), and an engine that is full of them stops caching or " +
+		"hangs. With the plugin, a pin lasts until kvctrld unpin INSTANCE, or until the --ttl expires. Repeating it " +
+		"replaces its expiry, and pins take at most half of a cache.\n\n" +
 		"Without an INSTANCE, the pin covers all MP servers: L2 eviction and deletes skip the chunks until kvctrld " +
 		"unpin, or until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the " +
 		"command is idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin " +
 		"to that prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin."
 	c.addModelFlags()
-	var pin pinFlags
 	flags := c.Flags()
 	flags.Lookup("ranks").Usage = pinRanksUsage
 	flags.StringVar(&pin.id, "id", "",
 		"ID to assign to the pin, for use with kvctrld unpin --id; applies only to MP servers")
 	flags.DurationVar(&pin.ttl, "ttl", 0,
-		"time after which the pin expires, such as 10m; applies only to MP servers (default: no expiry)")
+		"time after which the pin expires, such as 10m; an engine needs the plugin for it (default: no expiry)")
 	flags.DurationVar(&pin.ttl, "for", 0, "alias for --ttl")
 	flags.BoolVar(&pin.replace, "replace", false,
 		"move the pin with this --id to the prompt, even if the prompt does not continue the pinned one")
@@ -70,15 +72,16 @@ func newPin() *clientCommand {
 			return usageErrorf("--ttl and --for are the same flag: give only one of them")
 		case pin.replace && pin.id == "":
 			return usageErrorf("--replace needs the --id of the pin")
-		case len(args) == 1 && pin != pinFlags{}:
-			return usageErrorf("--id, --ttl, --for, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
+		case len(args) == 1 && pin != pinFlags{ttl: pin.ttl}:
+			return usageErrorf("--id, --replace, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
 		case pin.ttl < 0 || pin.renew && pin.ttl == 0:
 			return usageErrorf("--ttl or --for has to be a time such as 10m")
-		case len(args) == 1:
-			return pinOnEngine(cmd, args)
 		}
 		if pin.ttl == 0 {
 			warnIgnored(cmd, "a TTL of 0 means no expiry; kvctrld unpin releases a pin", "ttl", "for")
+		}
+		if len(args) == 1 {
+			return pinOnEngine(cmd, args)
 		}
 		warnIgnored(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
 			"event-id", "wait", "deadline")
@@ -184,31 +187,33 @@ func formatExpiry(unixSeconds float64) string {
 	return time.Unix(int64(unixSeconds), 0).Format(time.DateTime)
 }
 
-// newUnpin returns the unpin command, which releases a pin on MP servers by its ID or by its prompt.
+// newUnpin returns the unpin command. With an instance, it sends a command to that engine. Without one, it releases a
+// pin on MP servers by its ID or by its prompt.
 func newUnpin() *clientCommand {
 	var id string
-	c := newClientCommand("unpin --id ID | --tokens ...", "release a pin or a lease (a pin with a TTL) on MP servers",
-		func(c *clientCommand, _ []string) error {
-			switch {
-			case (id == "") == (c.tokensArg == ""):
-				return usageErrorf("give either --id or --tokens; kvctrld pins lists the IDs")
-			case id == "":
-				return c.unpinPrompt()
-			}
-			warnIgnored(c.Command, "--id selects the pin", "model", "tag", "ranks")
-			path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(c.newOperationID())
-			if c.Flags().Changed("salt") {
-				path += "&cache_salt=" + url.QueryEscape(c.modelFlags.Salt)
-			}
-			raw, pin, err := c.changePin(restRequest{method: http.MethodDelete, path: path, idempotent: true})
-			return printResponse(c, raw, err, func(w io.Writer, _ any) {
-				rowf(w, "released pin %s of %d chunks", id, pin.Chunks)
-			})
-		})
-	c.Long = "Unpin releases one pin or lease on MP servers. " +
+	c := newEngineOperation("unpin [INSTANCE[/LOCATION]] [flags]", "release a pin on an engine, or on the MP servers",
+		"unpinned", (*clientCommand).locationRequest)
+	unpinOnEngine := c.RunE
+	c.RunE = func(cmd *cobra.Command, args []string) error {
+		switch {
+		case len(args) == 1 && (id != "" || c.tokensArg == ""):
+			return usageErrorf("on an engine, --tokens selects the pin; --id is for MP servers")
+		case len(args) == 1:
+			return unpinOnEngine(cmd, args)
+		case (id == "") == (c.tokensArg == ""):
+			return usageErrorf("give either --id or --tokens; kvctrld pins lists the IDs")
+		}
+		warnIgnored(cmd, "it is for engines", "event-id", "wait", "deadline")
+		if id == "" {
+			return c.unpinPrompt()
+		}
+		return c.unpinByID(id)
+	}
+	c.Long = "With an INSTANCE, unpin releases the pin of the prompt in --tokens on that engine, which needs the " +
+		"plugin kvctrl-lmcache. Without one, it releases one pin or lease on MP servers. " +
 		"Chunks stay protected while any other pin names them.\n\n" +
-		"With --id, unpin releases exactly that pin. IDs belong to a tenant, so add --tenant if several tenants use " +
-		"the ID (--tenant _default for the tenant without a salt). " +
+		"On MP servers, --id releases exactly that pin. IDs belong to a tenant, so add --tenant if several " +
+		"tenants use the ID (--tenant _default for the tenant without a salt). " +
 		"With --tokens, it releases the prompt's lease without an ID, or " +
 		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
 		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
@@ -217,6 +222,19 @@ func newUnpin() *clientCommand {
 	c.Flags().Lookup("ranks").Usage = pinRanksUsage
 	c.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
 	return c
+}
+
+// unpinByID releases the pin with an ID on the MP servers, and prints the result.
+func (c *clientCommand) unpinByID(id string) error {
+	warnIgnored(c.Command, "--id selects the pin", "model", "tag", "ranks")
+	path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(c.newOperationID())
+	if c.Flags().Changed("salt") {
+		path += "&cache_salt=" + url.QueryEscape(c.modelFlags.Salt)
+	}
+	raw, pin, err := c.changePin(restRequest{method: http.MethodDelete, path: path, idempotent: true})
+	return printResponse(c, raw, err, func(w io.Writer, _ any) {
+		rowf(w, "released pin %s of %d chunks", id, pin.Chunks)
+	})
 }
 
 // unpinPrompt releases one pin of the prompt in --tokens, and prints the result.

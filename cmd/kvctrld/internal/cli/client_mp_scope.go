@@ -9,7 +9,7 @@ import (
 // engineAlternatives says, for the commands that act on MP servers, what to do for in-process engines instead.
 var engineAlternatives = map[string]string{
 	"pin":        "to pin on an engine, run kvctrld pin INSTANCE --tokens ...",
-	"unpin":      "an engine's pin ends when it expires or the engine restarts",
+	"unpin":      "to unpin on an engine, run kvctrld unpin INSTANCE --tokens ...",
 	"pins":       "kvctrld events lists the pins that were sent to engines",
 	"purge":      clearAlternative,
 	"delete":     clearAlternative,
@@ -52,9 +52,9 @@ func (c *clientCommand) seemsToCoverEngines(args []string) bool {
 	}
 	hasOnlyEngines := c.preferredReplica().Servers == 0
 	switch c.Name() {
-	case "pin":
+	case "pin", "unpin":
 		return len(args) == 0 // With an argument, it does act on an engine.
-	case "unpin", "purge":
+	case "purge":
 		return true
 	case "quota", "chunk-size":
 		return len(args) > 0 || hasOnlyEngines

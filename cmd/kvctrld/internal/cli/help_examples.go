@@ -139,7 +139,7 @@ kvctrld workers vllm-0`,
 	"move": `
 kvctrld move mp-1 mp-2 --tokens @prompt.json
 
-# Copy between in-process engines. Neither can evict the chunks until it restarts
+# Copy between in-process engines
 kvctrld move vllm-0 vllm-1 --tokens @prompt.json --copy`,
 
 	"pin": `
@@ -149,12 +149,16 @@ kvctrld pin --tokens @prompt.json
 # Pin it for ten minutes under an ID; repeating the command extends the lease
 kvctrld pin --tokens @prompt.json --id system-prompt --ttl 10m
 
-# Pin a prompt on one in-process engine
-kvctrld pin vllm-0 --tokens @prompt.json`,
+# Pin a prompt on one in-process engine for an hour
+kvctrld pin vllm-0 --tokens @prompt.json --ttl 1h`,
 
 	"unpin": `
+# On all MP servers
 kvctrld unpin --tokens @prompt.json
-kvctrld unpin --id system-prompt`,
+kvctrld unpin --id system-prompt
+
+# On one in-process engine
+kvctrld unpin vllm-0 --tokens @prompt.json`,
 
 	"pins": `
 kvctrld pins`,
@@ -164,8 +168,6 @@ kvctrld pins`,
 kvctrld clear vllm-0`,
 
 	"compress": `
-# Until you decompress it, a request with this prefix crashes the engine,
-# or is a cache miss if the engine has the plugin kvctrl-lmcache
 kvctrld compress vllm-0 --tokens @prompt.json`,
 
 	"decompress": `

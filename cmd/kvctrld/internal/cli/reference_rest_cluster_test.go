@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/testutil"
@@ -102,7 +103,7 @@ func (c *exampleCluster) startFleets(prompt []int64) {
 
 	engines, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2,
 		Endpoints: []simworker.Endpoint{{Pull: c.address(8300), Reply: c.address(8400)}},
-		Worker:    simworker.Options{IP: "127.0.0.1", HeartbeatEvery: time.Second}})
+		Worker:    simworker.Options{IP: "127.0.0.1", HeartbeatEvery: time.Second, Plugin: pluginwire.ReleasesPins}})
 	must(err)
 	must(engines.Start(c.t.Context()))
 	c.t.Cleanup(func() { _ = engines.Stop() })

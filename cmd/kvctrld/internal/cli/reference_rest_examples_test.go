@@ -138,8 +138,9 @@ var engineExamples = []example{
 	{route: "POST /query_instance", body: `{"event_id": "1", "ip": "127.0.0.1"}`},
 	{route: "POST /query_worker_info", body: `{"instance_id": "sim-0"}`},
 	{route: "POST /health", body: `{"instance_id": "sim-0"}`},
-	{route: "POST /pin", body: `{"event_id": "pin-1", ` + engineBody + `, "tokens": [$TOKENS]}`},
+	{route: "POST /pin", body: `{"event_id": "pin-1", ` + engineBody + `, "ttl_seconds": 3600, "tokens": [$TOKENS]}`},
 	{route: "POST /check_finish", body: `{"event_id": "pin-1"}`},
+	{route: "POST /unpin", body: "{" + engineBody + `, "tokens": [$TOKENS]}`},
 	{route: "POST /move", body: `{"old_position": ["sim-0", "LocalCPUBackend"], ` +
 		`"new_position": ["sim-1", "LocalCPUBackend"], "should_copy": true, "tokens": [$TOKENS]}`},
 	{route: "POST /compress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},

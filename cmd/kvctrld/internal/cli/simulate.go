@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
@@ -37,6 +38,7 @@ type simulation struct {
 	lookupURLs []string // --lookup-url
 
 	promptArgs       []string      // each --prompt, not yet parsed
+	plugin           bool          // --plugin
 	idleEngine       string        // --idle-engine, not yet parsed
 	promptsPerSecond float64       // --rate for the whole fleet; 0 is unlimited, and a negative value stores nothing
 	duration         time.Duration // --duration; 0 runs until a signal
@@ -83,6 +85,9 @@ func newSimulate() *cobra.Command {
 			if err := s.readIdleEngine(cmd); err != nil {
 				return configError(fmt.Errorf("--idle-engine: %w", err))
 			}
+			if s.plugin {
+				s.engines.Worker.Plugin = pluginwire.ReleasesPins
+			}
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
@@ -108,6 +113,7 @@ func newSimulate() *cobra.Command {
 		"stores at startup and never evicts; repeatable")
 	f.StringVar(&s.idleEngine, "idle-engine", "",
 		"NAME=TOKENS adds an engine that holds only this prompt, such as lmcache_instance_1=1,2,3,4")
+	f.BoolVar(&s.plugin, "plugin", false, "simulate engines with the engine plugin kvctrl-lmcache")
 
 	f.BoolVar(&s.simulateMP, "mp", false,
 		"simulate MP servers instead of engines; implied by --coordinator, --model, --salt and --chunk-size")
@@ -122,6 +128,7 @@ func newSimulate() *cobra.Command {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
 		cmd.MarkFlagsMutuallyExclusive(flag, "reply")
 		cmd.MarkFlagsMutuallyExclusive(flag, "idle-engine")
+		cmd.MarkFlagsMutuallyExclusive(flag, "plugin")
 	}
 	return cmd
 }

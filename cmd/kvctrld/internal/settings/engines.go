@@ -185,5 +185,8 @@ func workerSettings(c *Config) Group {
 		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "",
 			"timeout for a worker's response to a cache operation, such as move or clear",
 			between(10*time.Millisecond, 24*time.Hour)),
+		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
+			"refuse to move, clear or compress on an in-process engine without the engine plugin kvctrl-lmcache, "+
+				"where these commands can cause wrong answers. The leader's value applies, so set it on all replicas"),
 	}}
 }

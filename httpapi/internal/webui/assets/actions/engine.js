@@ -1,8 +1,10 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation, hasPlugin} from "../lib/engines.js";
+import {chunksByLocation, cpuLocation, hasPlugin, releasesPins} from "../lib/engines.js";
 import {list, plural} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
+
+const ttls = [["0", "none (until unpinned)"], ["600", "10 minutes"], ["3600", "1 hour"], ["86400", "1 day"]];
 
 // tokenResult returns the properties with which an action reports the tokens that it has affected.
 const tokenResult = pastTense => ({
@@ -10,6 +12,10 @@ const tokenResult = pastTense => ({
   result: body => body.num_tokens ? `${pastTense} ${plural(body.num_tokens, "token")}.`
     : `Nothing was ${pastTense.toLowerCase()}.`,
 });
+
+// wrongAnswers returns the warning for a command that deletes chunks on an engine without the plugin.
+const wrongAnswers = (command, id, advice) =>
+  `If ${id} is busy, ${command} can make it give wrong answers, because it lacks the plugin kvctrl-lmcache. ${advice} `;
 
 export function engineActions({instance_id: id, key_count: keys, workers}) {
   const chunks = chunksByLocation(workers);
@@ -22,7 +28,8 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   };
   const clear = { // LMCache cannot clear any other location.
     name: "Clear CPU cache", confirm: "Clear", danger: true,
-    describe: () => `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
+    describe: () => (hasPlugin({workers}) ? "" : wrongAnswers("a clear", id, "Stop its traffic first."))
+      + `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
       + `(${plural(workers.length, "worker")}), except chunks that are `
       + (hasPlugin({workers}) ? "pinned or in use. " : "pinned, in use or moved. ")
       + "Prompts that need the deleted chunks are recomputed or read from another tier.",
@@ -50,10 +57,12 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
   const memoryCost = ids => ids.length
     ? ` Without the plugin kvctrl-lmcache, the chunks take memory on ${list(ids)} until a restart.` : "";
   const transfer = (verb, pastTense, keepsSource) => ({
-    name: verb + " to another engine", confirm: verb,
+    name: verb + " to another engine", confirm: verb, danger: !keepsSource && isUnmodified(source),
     fields: [{name: "to", label: "Destination", options: targets}],
-    describe: ({to}) => `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. `
-      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy.` + memoryCost([source, to].filter(isUnmodified)),
+    describe: ({to}) => (keepsSource || !isUnmodified(source) ? "" : wrongAnswers("a move", source, "Copy instead."))
+      + `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. ${source} `
+      + (keepsSource ? "keeps its copy." : "then deletes its copy, including a prefix that other prompts share.")
+      + memoryCost([source, to].filter(isUnmodified)),
     request: ({to}) => ({
       path: "/move",
       body: {old_position: [source, location], new_position: [to, cpuLocation], tokens, should_copy: keepsSource},
@@ -66,16 +75,27 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     ...tokenResult(pastTense),
   });
   const chunks = `this prompt's chunks in ${location} on ${source}`, cachegen = {method: "cachegen"};
+  const permanentPin = inPlace("Pin", "Pinned", `Pins can fill the cache of ${source}, which then stops caching or `
+    + "hangs. Without the current plugin kvctrl-lmcache, a pin lasts until the engine restarts (or 5 minutes, up to "
+    + `LMCache 0.5.6). Protects ${chunks} from eviction.`);
+  const expiringPin = {
+    ...inPlace("Pin", "Pinned", `Protects ${chunks} from eviction until the pin expires or is released. `
+      + "Pins take at most half of the cache."),
+    fields: [{name: "ttl", label: "TTL", options: ttls}],
+    request: ({ttl}) => ({path: "/pin", body: {instance_id: source, location, tokens, ttl_seconds: Number(ttl)}}),
+  };
+  const unpin = inPlace("Unpin", "Unpinned", `Releases the pin of ${chunks}.`);
+  const lossy = "Compression is lossy, so this prompt can get different answers";
   return [
-    inPlace("Pin", "Pinned", `Protects ${chunks} from eviction. Since LMCache 0.5.7, a pin lasts until the engine `
-      + "restarts. In earlier versions, it expires after the engine's pin_timeout_sec (default: 5 minutes)."),
+    ...releasesPins(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
     ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
     {
-      ...inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy. `
-        + "Until you decompress them, a request with this prefix "
+      ...inPlace("Compress", "Compressed", `${lossy} afterwards. `
+        + (isUnmodified(source) ? "Without the plugin kvctrl-lmcache, it destroys the values of an FP8 cache. " : "")
+        + `Compresses ${chunks} with CacheGen. Until you decompress them, a request with this prefix `
         + (isUnmodified(source) ? `crashes ${source}.` : "is a cache miss."), cachegen),
       danger: isUnmodified(source),
     },
-    inPlace("Decompress", "Decompressed", `Decompresses ${chunks}.`, cachegen),
+    inPlace("Decompress", "Decompressed", `${lossy} than before. Decompresses ${chunks}.`, cachegen),
   ];
 }

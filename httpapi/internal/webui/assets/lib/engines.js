@@ -16,3 +16,6 @@ export function chunksByLocation(workers) {
 
 // hasPlugin reports whether an engine runs kvctrl-lmcache, which repairs moves and compression.
 export const hasPlugin = engine => Boolean(engine?.workers.every(worker => worker.plugin));
+
+// releasesPins reports whether an engine's plugin can end a pin, after a TTL or on request.
+export const releasesPins = engine => Boolean(engine?.workers.every(worker => worker.releases_pins));

@@ -7,7 +7,7 @@ import {simpleTable, Table} from "../components/table.js";
 import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {chunksByLocation, tierName} from "../lib/engines.js";
+import {chunksByLocation, hasPlugin, releasesPins, tierName} from "../lib/engines.js";
 import {hostPort, number} from "../lib/format.js";
 
 function cachedChunks(workers) {
@@ -20,6 +20,8 @@ function workerCount({workers}) {
   return alive === workers.length ? number(alive) : `${alive} of ${workers.length}`;
 }
 
+const pluginText = engine => !hasPlugin(engine) ? "no" : releasesPins(engine) ? "yes" : "yes (no unpin)";
+
 const hostsOf = engine => [...new Set(engine.workers.map(worker => worker.ip))].join(", ");
 
 const columns = [
@@ -28,12 +30,14 @@ const columns = [
   statusColumn,
   {id: "workers", label: "Workers", numeric: true, value: e => e.workers.length, cell: workerCount},
   {id: "chunks", label: "Cached chunks", numeric: true, value: e => e.key_count, cell: e => cachedChunks(e.workers)},
+  {id: "plugin", label: "Plugin", value: pluginText},
 ];
 
 const workerColumns = [
   {label: "Worker", value: w => `worker ${w.worker_id}`},
   {label: "Address", value: w => w.unregistered ? "not registered" : hostPort(w.ip, w.port)},
   {label: "Liveness", cell: w => badge(w.liveness === "alive" ? "good" : "bad", w.liveness)},
+  {label: "Plugin", value: w => pluginText({workers: [w]})},
   {label: "Full sync", value: w => w.sync_state},
   {label: "Registered", cell: w => relativeTime(w.registration_time)},
   // Until the first heartbeat, the API reports the time of the registration.

@@ -13,7 +13,7 @@ import {route} from "../lib/route.js";
 import {now} from "../lib/store.js";
 
 const kinds = [
-  "clear", "compress", "decompress", "delete", "drain", "evict", "move", "pin", "prefetch", "purge", "warm",
+  "clear", "compress", "decompress", "delete", "drain", "evict", "move", "pin", "prefetch", "purge", "unpin", "warm",
 ];
 const statuses = ["pending", "running", "done", "partial", "failed", "timed_out", "interrupted"];
 

@@ -1,0 +1,56 @@
+package executor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// An engine with the current plugin keeps the clock of its own pins, and limits them. On any other engine, a pin is
+// permanent, so the executor marks its chunks, and status reports a cache that pins have filled.
+
+// endsPin reports whether the command is an unpin, or a pin with a TTL.
+func (c *Command) endsPin() bool { return c.Kind == registry.CommandUnpin || c.TTL > 0 }
+
+// pinLocation returns the location field of the message for a pin or an unpin.
+func (c *Command) pinLocation() string {
+	return pluginwire.Pin{Location: c.Source.Location, TTL: c.TTL, Release: c.Kind == registry.CommandUnpin}.String()
+}
+
+func (op *operation) pin(ctx context.Context) registry.EventFinish {
+	c, results := op.command, op.sendAll(ctx, op.tasks)
+	op.markPinned(results)
+	f := finishOf(c, results)
+	if slices.ContainsFunc(results, func(r workerResult) bool { return r.pinLimited }) {
+		limit := fmt.Sprintf("pins may take at most half of %s on instance %q; unpin another prompt first",
+			c.Source.Location, c.Source.Instance)
+		if f.State == registry.EventDone && f.NumTokens == 0 {
+			f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseNoRoom), "nothing was pinned: "+limit
+		} else {
+			op.warnf("only the beginning of the prompt was pinned: %s", limit)
+		}
+	}
+	if f.NumTokens > 0 {
+		op.addCaveats()
+	}
+	return f
+}
+
+// markPinned marks the chunks of the CPU cache that workers have pinned permanently.
+func (op *operation) markPinned(results []workerResult) {
+	reg := op.registry()
+	if op.command.Source.Location != cpuBackend || reg.Level() < registry.Level10 {
+		return
+	}
+	for i, t := range op.tasks {
+		if t.source.ReleasesPins || results[i].NumTokens == 0 || !op.findChunks(t.source.Instance) {
+			continue
+		}
+		stream, pinned := streamOf(t.source, cpuBackend), op.chunks.within(results[i].NumTokens)
+		added := without(pinned, reg.Marked(stream, registry.MarkPinned, pinned))
+		op.changeMarks(stream, registry.MarkPinned, added, untilEvicted)
+	}
+}

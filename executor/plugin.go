@@ -1,0 +1,79 @@
+package executor
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const (
+	pluginName         = "the engine plugin kvctrl-lmcache"
+	codePluginRequired = "plugin_required"
+)
+
+// checkPlugin refuses a command that needs more than the plugins of its workers have announced.
+func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.WorkerInfo) error {
+	if c.endsPin() {
+		return c.checkReleasesPins(reg, source)
+	}
+	// Pins change no answer, and a decompression is the remedy for a compressed prompt.
+	if !c.requiresPlugin || c.Kind == registry.CommandPin || c.Kind == registry.CommandDecompress {
+		return nil
+	}
+	for _, w := range slices.Concat(source, dest) {
+		if w.Plugin {
+			continue
+		}
+		advice := "Install it and restart the engine. If it is installed, the engine's log says why it is inactive"
+		if reg.Level() < registry.Level9 {
+			advice = "The cluster recognizes it only from format level 9, so finish the upgrade"
+		}
+		return planErrorf(codePluginRequired, "%s is refused, because require-engine-plugin is set and instance %q "+
+			"lacks %s. %s", c.Kind, w.Instance, pluginName, advice)
+	}
+	return nil
+}
+
+// CheckLevel refuses a command that the cluster's format level does not support. A follower must call it before it
+// forwards a command, because a leader of an older release would ignore a TTL, and pin forever.
+func (c Command) CheckLevel(reg *registry.Registry) error {
+	if c.endsPin() && reg.Level() < registry.Level10 {
+		return planErrorf(codePluginRequired, "unpin and a pin's TTL need format level 10, at which the cluster "+
+			"learns which engines support them; finish the upgrade")
+	}
+	return nil
+}
+
+func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.WorkerInfo) error {
+	if err := c.CheckLevel(reg); err != nil {
+		return err
+	}
+	var reason string
+	switch {
+	case !isRepaired(c.Source.Location):
+		reason = fmt.Sprintf("a pin can end only in %s or %s, not in %q", cpuBackend, diskBackend, c.Source.Location)
+	case slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return !w.ReleasesPins }):
+		reason = fmt.Sprintf("instance %q cannot end a pin; install version 0.11 or later of %s, and restart it",
+			c.Source.Instance, pluginName)
+	default:
+		return nil
+	}
+	if c.Kind == registry.CommandUnpin {
+		return planErrorf(codePluginRequired, "nothing was unpinned: %s", reason)
+	}
+	return planErrorf(codePluginRequired, "nothing was pinned, because the TTL would be ignored: %s", reason)
+}
+
+// isRepaired reports whether the plugin handles commands for a location. It leaves the others to LMCache.
+func isRepaired(location string) bool { return location == cpuBackend || location == diskBackend }
+
+// pluginsOf reports whether the plugin handles a command on all ranks of the source, and of the destination.
+func pluginsOf(c *Command, tasks []task) (source, dest bool) {
+	lacksPlugin := func(t task) bool {
+		return !t.source.Plugin || c.Kind == registry.CommandPin && !t.source.ReleasesPins
+	}
+	source = isRepaired(c.Source.Location) && !slices.ContainsFunc(tasks, lacksPlugin)
+	dest = !slices.ContainsFunc(tasks, func(t task) bool { return !t.partner.Plugin })
+	return source, dest
+}
