@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.9.0. testdata/released/README.md lists their format levels.
+// The commits of releases 0.1.0 to 0.10.0. testdata/released/README.md lists their format levels.
 const (
 	firstRelease    = "075946ad2b73"
 	secondRelease   = "63fd4a1d58d3"
@@ -20,7 +20,8 @@ const (
 	sixthRelease    = "09fe55def415"
 	seventhRelease  = "d8770b0653fe"
 	eighthRelease   = "559673e7dc45"
-	previousRelease = "afa88be286a4"
+	ninthRelease    = "afa88be286a4"
+	previousRelease = "375511ba1544"
 )
 
 // releases holds the binaries of earlier releases that this test process has built.

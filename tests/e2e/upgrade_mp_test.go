@@ -81,7 +81,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 // CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
 func TestUpgrade_PreviousRelease(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	upgradeBothPlanes(t, previousRelease, registry.Level8)
+	upgradeBothPlanes(t, previousRelease, registry.Level9)
 }
 
 // TestUpgrade_BothPlanes covers the older releases that have both planes.
@@ -94,6 +94,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
 	t.Run(seventhRelease, func(t *testing.T) { upgradeBothPlanes(t, seventhRelease, registry.Level7) })
 	t.Run(eighthRelease, func(t *testing.T) { upgradeBothPlanes(t, eighthRelease, registry.Level7) })
+	t.Run(ninthRelease, func(t *testing.T) { upgradeBothPlanes(t, ninthRelease, registry.Level8) })
 }
 
 // upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades
