@@ -37,7 +37,6 @@ const workerColumns = [
   {label: "Worker", value: w => `worker ${w.worker_id}`},
   {label: "Address", value: w => w.unregistered ? "not registered" : hostPort(w.ip, w.port)},
   {label: "Liveness", cell: w => badge(w.liveness === "alive" ? "good" : "bad", w.liveness)},
-  {label: "Plugin", value: w => pluginText({workers: [w]})},
   {label: "Full sync", value: w => w.sync_state},
   {label: "Registered", cell: w => relativeTime(w.registration_time)},
   // Until the first heartbeat, the API reports the time of the registration.
@@ -53,7 +52,8 @@ const engine = {
     const id = found.instance_id, problems = problemsOf("engine", id);
     const workers = [...found.workers].sort((a, b) => a.worker_id - b.worker_id);
     return [
-      actionBar(`Engine ${id}`, engineActions(found), healthBadge(problems),
+      actionBar(`Engine ${id}`, engineActions(found),
+        [healthBadge(problems), dim(`Plugin: ${pluginText(found)}`)],
         link("Operations", "operations", null, {instance: id})),
       problemCard(problems),
       card("Workers", null,
