@@ -259,7 +259,7 @@ kafka: go
 soak: build
 	LMCACHE=$(LMCACHE) SOAK=$(SOAK) interop/run.sh --only soak
 
-# Run the tutorial in docs/walkthrough.md on clean Debian 12 machines.
+# Run the tutorial in docs/mp/tutorial.md on clean Debian 12 machines.
 walkthrough: go
 	@cd interop && python3 -m acceptance --only tutorial
 

@@ -20,6 +20,7 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
 README = os.path.join(ROOT, "README.md")
 OVERVIEW = os.path.join(ROOT, "docs", "overview.md")
+MP_OVERVIEW = os.path.join(ROOT, "docs", "mp", "README.md")
 
 INTRO = """# Benchmarks
 
@@ -56,12 +57,13 @@ def ingest_row_name(replicas: int, ranks: int) -> str:
     return f"POST /events with all token IDs kept, replicas: {replicas}, ranks: {ranks}"
 
 
+ENGINE_EVENTS_ROW = "events taken in for a minute, 1000 lookups/s beside them, three replicas"
+
 # Each table row is (leg, name of the row in benchmarks.json, label on the page).
 THREE_REPLICAS = (
     ("mp-reports", ingest_row_name(3, 1), "Cache events, 64 MP servers, 1 rank"),
     ("mp-reports", ingest_row_name(3, 8), "Cache events, 64 MP servers, 8 ranks"),
-    ("events", "events taken in for a minute, 1000 lookups/s beside them, three replicas",
-     "Cache events, in-process engines, with 1,000 lookups/s"),
+    ("events", ENGINE_EVENTS_ROW, "Cache events, in-process engines, with 1,000 lookups/s"),
     ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p99",
      "Time until all replicas show an event, p99, at 200,000 stores/s"),
 )
@@ -86,7 +88,7 @@ FLEET_SIZE = """
 
 A single replica without TLS serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
 sends a query for every 100 new chunks. The replica is then killed and restarted. Times vary by half or more between runs, and grow with
-the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom, and the CPU time of replication and TLS.
+the number of servers. To provision a replica, use [Sizing](mp/sizing.md), which adds headroom, and the CPU time of replication and TLS.
 
 | Cached chunks | 256,000 | 2,560,000 |
 |---|---|---|
@@ -131,10 +133,10 @@ VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 VLLM = """
 ## Predicted hits with real engines
 
-Two vLLM engines with MP servers run on the CPU in the [documented setup](reference/vllm.md).
+Two vLLM engines with MP servers run on the CPU in the [documented setup](mp/vllm.md).
 The benchmark compares `POST /query` with the `cached_tokens`
 that the engine reports, over {requests} chat requests with evictions, two tenants and a restarted MP server. The prediction was exact
-for {exact} requests. The others differed by the [recomputed last block](reference/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
+for {exact} requests. The others differed by the [recomputed last block](mp/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
 P2P hit ({p2p_hits}).
 
 Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
@@ -177,9 +179,16 @@ def save(path, legs):
 def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
     """Returns the figures that other pages quote, by page and by section of docs/benchmarks.md."""
     leg, what = FREEZE_ROW
+    headlines = {
+        "failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds",
+        "the-secured-deployment": document_secured.lookup_gain(legs["secured"]),
+        "command-latency": document_commands.short_command_cost(legs["commands"]),
+    }
+    events = next(row for row in legs["events"]["rows"] if row["what"] == ENGINE_EVENTS_ROW)
     return {
-        README: {"failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds"},
-        OVERVIEW: {
+        README: headlines,
+        OVERVIEW: headlines | {"event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events"},
+        MP_OVERVIEW: {
             "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
             "storage-limit": document_storage.largest_excess(legs["storage"]),
             "routing-with-real-routers": document_routing.rollout_gain(legs["routers"]).average,
@@ -190,7 +199,7 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
 def with_figures(text: str, figures: dict[str, str]) -> str:
     """Returns a page with its figures updated. Each is the text of a link to its section."""
     for section, figure in figures.items():
-        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/)?benchmarks\.md#{section}\))", f"[{figure}]", text)
+        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/|\.\./)?benchmarks\.md#{section}\))", f"[{figure}]", text)
         if count != 1:
             raise ValueError(f"the page has {count} links to benchmarks.md#{section}, want 1")
     return text

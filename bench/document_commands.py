@@ -35,6 +35,14 @@ def older_row_name(command: str, length: int) -> str:
     return f"{row_name(command, length)}, with {OLDER}"
 
 
+def short_command_cost(leg: dict[str, Any]) -> str:
+    """Returns the figure that the README and the overview quote."""
+    named = {row["what"]: row for row in leg["rows"]}
+    rows = [named[row_name(command, min(LENGTHS))] for command in COMMANDS if command != "lookup"]
+    ratios = [row["ours"] / row["lmcache"] for row in rows]
+    return f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
+
+
 def section(leg: dict[str, Any]) -> str:
     named = {row["what"]: row for row in leg["rows"]}
     lines = []

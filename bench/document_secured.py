@@ -58,6 +58,12 @@ def conclusion(leg: dict[str, Any]) -> str:
     return CONCLUSION.format(least=min(overheads), most=max(overheads), lmcache=lmcache)
 
 
+def lookup_gain(leg: dict[str, Any]) -> str:
+    """Returns the figure that the README and the overview quote."""
+    secured, _ = rows_of(leg, CPU)[LOOKUP]
+    return f"{secured['ours'] / secured['lmcache']:.0%} of the CPU time"
+
+
 def section(leg: dict[str, Any], value: Callable[[float | None, str], str]) -> str:
     """Returns the section. value formats a figure with its unit."""
     tables = ""

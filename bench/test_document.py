@@ -96,7 +96,7 @@ class QuotedFiguresTest(unittest.TestCase):
                 for seed, goodput in enumerate((10, 20, 20, 30), 1):
                     self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
                     self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
-                self.assertIn("[2.0 times as many requests]", self.updated(document.OVERVIEW))
+                self.assertIn("[2.0 times as many requests]", self.updated(document.MP_OVERVIEW))
                 self.assertIn("1.0 to 3.0 times", document.page(self.legs))
 
     def test_missing_figure_is_an_error(self):

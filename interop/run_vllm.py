@@ -6,7 +6,7 @@
   plugin      the same with kvctrl-lmcache, and many more moves and compressions
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
-  mp          docs/reference/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
+  mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
 The first three parts run with both supported pairs of vLLM and LMCache, and the others with the recommended one. The first

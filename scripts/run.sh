@@ -150,9 +150,9 @@ if [ "${SCRIPTED:-}" = 1 ]; then
 fi
 
 if [ "$rest" = 9000 ]; then
-	readme_files="bin/n1.pid bin/n2.pid bin/n3.pid bin/demo.yaml"
+	readme_files="bin/n1.pid bin/n2.pid bin/n3.pid"
 	mkdir -p bin
-	cp "$dir"/n?.pid "$dir/demo.yaml" bin/
+	cp "$dir"/n?.pid bin/
 	advice="Follow the README's quick start in another terminal."
 else
 	advice="WARNING: do not run the README's commands. Another program uses their ports, and could receive them,

@@ -18,7 +18,7 @@ tar -C "$base" -xzf "${archive%.deb}.tar.gz"
 shown() { echo "\$ $*" | sed 's/^\$ on \([0-9]\)/\1$/'; "$@"; }
 # follow N TEXT runs the first commands after a text in the installation pages on a machine.
 follow() {
-	awk -v text="$2" 'index($0, text) { on = 1 } on && /^```$/ { exit } on == 2 { print } on && /^```sh$/ { on = 2 }' docs/install.md docs/reference/install.md |
+	awk -v text="$2" 'index($0, text) { on = 1 } on && /^```$/ { exit } on == 2 { print } on && /^```sh$/ { on = 2 }' docs/install.md docs/reference/without-init.md |
 		sed "s/^\(KVCTRL_PEER_ADDR=10.0.0\).1/\1.$1/; s/^KVCTRL_NODE_ID=n1/KVCTRL_NODE_ID=n$1/" >"$dir/commands"
 	[ -s "$dir/commands" ] || fail "the installation pages have no commands after $2"
 	on "$1" sh -ec "cd ${3:-/}; . /dev/stdin" <"$dir/commands" >"$dir/log" 2>&1 || { cat "$dir/commands"; tail "$dir/log"; fail "these commands failed"; }

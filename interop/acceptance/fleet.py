@@ -57,7 +57,7 @@ class Fleet:
         self.machines.follow(commands.CHECK_REPLICAS)
 
     def add_nodes(self, *names: str) -> None:
-        """Sets up GPU nodes as docs/install.md does, starts their servers, and sends them traffic."""
+        """Sets up GPU nodes as docs/mp/install.md does, starts their servers, and sends them traffic."""
         for name in names:
             node = self.nodes[name] = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
             if name == SMALL_NODE:

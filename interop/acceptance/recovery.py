@@ -39,11 +39,13 @@ def upgrade(fleet: Fleet) -> None:
     fleet.type(commands.HOLD_FORMAT_LEVEL)
     fleet.type(commands.UPGRADE_FILES)
     fleet.type(commands.UPGRADE_PACKAGES)
+    fleet.type(commands.UPGRADE_AGENTS)
     _check_versions(fleet, is_previous=False)
 
 
 def roll_back(fleet: Fleet) -> None:
     _use_package(fleet, "/previous.deb")
+    fleet.type(commands.ROLL_BACK_AGENTS)
     fleet.type(commands.ROLL_BACK)
     _check_versions(fleet, is_previous=True)
 
@@ -150,17 +152,17 @@ def lose_quorum(fleet: Fleet) -> None:
     _expect_advice(fleet, "to peers.json")
     fleet.machines[1].run("sed -i '1i umask 077' ~/.bashrc")  # as on a hardened system
     fleet.type(commands.RECOVER_QUORUM)
+    fleet.type(commands.UPDATE_AGENTS_AFTER_RECOVERY)
 
 
 def lose_all_replicas(fleet: Fleet) -> None:
-    """Stops before the last line of the procedure, until the cluster has reported the servers as missing."""
+    """Does not update the agents until the cluster has reported the servers as missing."""
     fleet.type(commands.BACK_UP)
     _replace_machines(fleet, lost=fleet.replicas, new=[11, 12, 13])
-    restore, _, restart_agents = commands.RESTORE.rpartition("&&\n")
-    fleet.type(restore)
+    fleet.type(commands.RESTORE)
     fleet.expect_signal("problem vanished", 240)
     _expect_advice(fleet, "restart every agent")
-    fleet.type(restart_agents)
+    fleet.type(commands.UPDATE_AGENTS_AFTER_RESTORE)
 
 
 def restore_into_empty_cluster(fleet: Fleet) -> None:

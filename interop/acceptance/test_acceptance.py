@@ -18,7 +18,7 @@ class PagesTest(unittest.TestCase):
     def test_the_manual_shows_the_command_of_the_example_unit(self):
         with open(os.path.join(ROOT, "deploy", "lmcache.service"), encoding="utf-8") as file:
             command = re.search(r"^ExecStart=/opt/lmcache/bin/(.*?[^\\])$", file.read(), re.M | re.S)[1]
-        shown = block("mp-servers.md", "Starting the MP server", "lmcache server").adapted({"$(hostname)": "%H", "$NODE_IP": "${NODE_IP}"})
+        shown = block("mp/servers.md", "Starting the MP server", "lmcache server").adapted({"$(hostname)": "%H", "$NODE_IP": "${NODE_IP}"})
         self.assertEqual(shlex.split(shown), shlex.split(command))
         self.assertIn("--l1-size-gb 60 ", command)
 

@@ -1,4 +1,4 @@
-"""Follows docs/install.md and docs/walkthrough.md word for word, and compares the output with the pages."""
+"""Follows docs/mp/install.md and docs/mp/tutorial.md word for word, and compares the output with the pages."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def follow(machines: Machines) -> list[str]:
 
 def _blocks() -> list[pages.Block]:
     """Adds the rotation of the CA before the tutorial's step 2, whose restarts make every machine connect again."""
-    installation = [block for block in pages.blocks("install.md") if block.heading[0].isdigit()]
-    blocks = pages.blocks("walkthrough.md")
+    installation = [block for block in pages.blocks("mp/install.md") if block.heading[0].isdigit()]
+    blocks = pages.blocks("mp/tutorial.md")
     step2 = next(i for i, block in enumerate(blocks) if block.heading.startswith("2. "))
-    functions = pages.Block("Rotating the CA", commands.define_copy_files(f"10.0.0.{GPU_NODE}"))
+    functions = pages.Block("Rotating the CA", commands.define_functions(f"10.0.0.{GPU_NODE}"))
     return [*installation, *blocks[:step2], functions, pages.block("security.md", "Rotating the CA"), *blocks[step2:]]

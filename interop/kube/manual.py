@@ -1,4 +1,4 @@
-"""Reads the commands and manifests of the Kubernetes guide and its reference."""
+"""Reads the commands and manifests of the Kubernetes guides and the chart's reference."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 
 from acceptance.pages import ROOT, PageError
 
-PAGES = ("docs/kubernetes.md", "docs/reference/kubernetes.md")
+PAGES = ("docs/mp/kubernetes.md", "docs/kubernetes.md", "docs/reference/helm-chart.md")
 PLACEHOLDERS = {"REGISTRY": "localhost", "ENGINE": "cache", "DAEMONSET": "own-servers", "NAMESPACE": "default", "NODE": "node-3"}
 
 

@@ -1,4 +1,4 @@
-"""The procedures of docs/kubernetes.md on real kubelets, with real MP servers under traffic, and then the operator's recipe."""
+"""The procedures of the Kubernetes guides on real kubelets, with real MP servers under traffic, and then the operator's recipe."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ _RESTARTS = [one.id for one in steps_storage.STEPS].index("write")
 def settings() -> tuple[str, ...]:
     """Returns the guide's flags for Valkey, with the size that its rule gives for this test."""
     maxmemory = int(HEADROOM * (LIMIT + SLACK_SECONDS * PROMPT_BYTES / PAUSE))
-    commands = pages.block("storage.md", "Let only kvctrl evict", "valkey-server").adapted({"100gb": str(maxmemory)})
+    commands = pages.block("mp/storage.md", "Let only kvctrl evict", "valkey-server").adapted({"100gb": str(maxmemory)})
     return tuple(commands.splitlines()[0].split()[1:])
 
 

@@ -1,4 +1,4 @@
-"""The processes of docs/reference/vllm.md on one machine: three replicas, HAProxy, two MP servers, two engines and the routers."""
+"""The processes of docs/mp/vllm.md on one machine: three replicas, HAProxy, two MP servers, two engines and the routers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads the commands and files of docs/reference/vllm.md, and adapts them to a single machine.
+"""Reads the commands and files of docs/mp/vllm.md, and adapts them to a single machine.
 
 Every adaptation is in this file, and one that no longer matches the page is an error.
 """
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from real_vllm.manual import NETWORK, ROOT, Page
 from real_vllm.model import BLOCK_TOKENS, Model
 
-PAGE = os.path.join(ROOT, "docs", "reference", "vllm.md")
+PAGE = os.path.join(ROOT, "docs", "mp", "vllm.md")
 
 DOCUMENTED_MODEL_PATH = "/models/llama"
 SERVED_MODEL = "llama"

@@ -80,10 +80,6 @@ class InProcessRecipeTest(unittest.TestCase):
                     self.assertIn(packages.split(), pairs.values())
                     self.assertIn(self.recipe.import_check()[-1], text)
 
-    def test_readme_deploys_with_the_commands_of_the_guide(self):
-        init, replicas, *_ = deployment_recipe.cluster()
-        self.assertIn(init.commands + replicas.commands, Path(ROOT, "README.md").read_text())
-
     def test_router_asks_the_controller_about_the_started_engines(self):
         router = deployment_recipe.router()
         self.assertIn("https://10.0.0.1:9000", router)

@@ -24,7 +24,7 @@ UNBUILT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "unbuilt")
 INSTALL_SECONDS = 600
 MODEL = "llama"  # as requests name it
 BLOCK = 16
-SCORING = ("--kv-penalty-host", "1", "--kv-penalty-disk", "1", "--router-temperature", "1")  # as docs/routing.md recommends
+SCORING = ("--kv-penalty-host", "1", "--kv-penalty-disk", "1", "--router-temperature", "1")  # as docs/mp/routing.md recommends
 # What they write into their logs when they cannot use a frame or an event: Dynamo's words, and vllm-router's.
 FAULTS = re.compile("Failed to |kv_index decode|WARN.*kv_index")
 

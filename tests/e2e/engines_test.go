@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// Engines as they come and go: see docs/in-process.md, "Engine liveness".
+// Engines as they come and go: see docs/engines.md, "Engine liveness".
 
 // engine starts a simulated engine; the test ends it.
 func engine(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {

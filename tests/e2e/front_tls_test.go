@@ -128,7 +128,7 @@ func TestFront_TLSEverywhere(t *testing.T) {
 	}
 }
 
-// TestFront_CertificatesOfTheGuide runs the commands in docs/reference/security.md that create
+// TestFront_CertificatesOfTheGuide runs the commands in docs/reference/without-init.md that create
 // certificates, and checks that they suit both servers and clients.
 func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	t.Parallel()
@@ -139,7 +139,7 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	guide, err := os.ReadFile(filepath.Join(root, "docs", "reference", "security.md"))
+	guide, err := os.ReadFile(filepath.Join(root, "docs", "reference", "without-init.md"))
 	if err != nil {
 		t.Fatal(err)
 	}

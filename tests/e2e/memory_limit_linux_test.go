@@ -10,14 +10,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// recommendedMemory returns the bytes that docs/sizing.md recommends for a replica that publishes KV events, if each
+// recommendedMemory returns the bytes that docs/mp/sizing.md recommends for a replica that publishes KV events, if each
 // chunk has one placement.
 func recommendedMemory(chunks int) uint64 {
 	const base, perPlacement, perChunk, perPublishedChunk = 1 << 30, 200, 350, 450
 	return base + uint64(chunks)*(perPlacement+perChunk+perPublishedChunk)
 }
 
-// BenchmarkSnapshotInstallUnderMemoryLimit checks the recommendation of docs/sizing.md in its worst case. A follower
+// BenchmarkSnapshotInstallUnderMemoryLimit checks the recommendation of docs/mp/sizing.md in its worst case. A follower
 // that holds a full index is paused while the fleet replaces all of its chunks. It then installs the leader's snapshot
 // next to its old state, and updates a router. Run it with -benchtime 1x, and set the size with -fleet-chunks.
 //

@@ -64,19 +64,23 @@ func TestQuickStart(t *testing.T) {
 	}
 }
 
-// runQuickStart follows the README, but kills and replaces the replica victim. Only reads are repeated. Stopping make
-// run must leave no process and no file behind.
+// runQuickStart follows the README, but kills the replica victim. It then drains a server, as the first page
+// about MP servers does. Only reads are repeated. Stopping make run must leave no process and no file behind.
 func runQuickStart(t *testing.T, network, victim string) {
 	root, err := moduleRoot()
 	if err != nil {
 		t.Fatal(err)
 	}
-	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
-	if err != nil {
-		t.Fatal(err)
+	var steps []readmeStep
+	for _, page := range []string{"README.md", "docs/mp/README.md"} {
+		readme, err := os.ReadFile(filepath.Join(root, page))
+		if err != nil {
+			t.Fatal(err)
+		}
+		text := strings.NewReplacer("127.0.0.", network+".", "n3", victim).Replace(string(readme))
+		steps = append(steps, parseReadmeSteps(text)...)
 	}
-	steps := parseReadmeSteps(strings.NewReplacer("127.0.0.", network+".", "n3", victim).Replace(string(readme)))
-	for _, want := range []string{"/lookup", "/clear", "kill -9", "move", "leave", "--join", "drain"} {
+	for _, want := range []string{"/lookup", "/clear", "kill -9", "move", "drain"} {
 		if !slices.ContainsFunc(steps, func(s readmeStep) bool { return strings.Contains(s.command, want) }) {
 			t.Fatalf("got the steps %q, want one with %q", steps, want)
 		}
@@ -116,26 +120,17 @@ func runQuickStart(t *testing.T, network, victim string) {
 	}
 
 	exported := []string{fmt.Sprintf("KVCTRL_ADDR=http://%s.1:9000,http://%[1]s.1:9300", network)} // the default
-	shellTemp := testutil.MemoryDir(t)
 	shell := func(line string) *exec.Cmd {
 		cmd := command("sh", "-c", line)
-		cmd.Env = slices.Concat(cmd.Env, []string{"TMPDIR=" + shellTemp, "no_proxy=*"}, exported)
+		cmd.Env = slices.Concat(cmd.Env, []string{"no_proxy=*"}, exported)
 		return cmd
 	}
 	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well", "Served hit rate …%…recomputed …%"}}
 	drained := readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
 		[]string{"mp-… 1024 1024 …"}}
-	for _, step := range slices.Concat([]readmeStep{healthy}, steps, []readmeStep{drained, healthy}) {
+	for _, step := range slices.Concat([]readmeStep{healthy}, steps, []readmeStep{drained}) {
 		if variable, ok := strings.CutPrefix(step.command, "export "); ok {
 			exported = append(exported, variable)
-			continue
-		}
-		if line, ok := strings.CutSuffix(step.command, "&"); ok {
-			background := shell("exec " + line)
-			if err := background.Start(); err != nil {
-				t.Fatal(err)
-			}
-			t.Cleanup(func() { _ = background.Wait() }) // The end of ctx kills it.
 			continue
 		}
 		try := func() error {

@@ -40,7 +40,7 @@ inProcess:
   enabled: true
 
 # Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks. Both are off by default.
-# docs/storage.md in the kvctrl repository explains them.
+# docs/mp/storage.md in the kvctrl repository explains them.
 l2:
   # The limit of each disk or shared store, as [POOLS=]SIZE or a list of them: 500GiB, declared,
   # or [fs=500GiB, big-*/fs=2TiB, s3=10TB].
@@ -205,7 +205,7 @@ mpServers:
     enabled: true
     hostPath: /var/cache/lmcache
   # Lets the servers load chunks from each other. It needs IPv4, and an image with NIXL. Every
-  # miss asks each peer in turn, so it suits only small fleets; see docs/sizing.md.
+  # miss asks each peer in turn, so it suits only small fleets; see docs/mp/sizing.md.
   p2p:
     enabled: false
   # Copies a server's chunks to the others before its pod stops. It needs P2P or shared L2 storage.

@@ -1,5 +1,5 @@
 # Limits each disk or shared store of the MP servers, by deleting the least recently used chunks
-# (docs/storage.md). Set your own size below. Several limits are separated by commas: fs=500GiB,s3=10TB.
+# (docs/mp/storage.md). Set your own size below. Several limits are separated by commas: fs=500GiB,s3=10TB.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

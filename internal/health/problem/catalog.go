@@ -18,7 +18,7 @@ const (
 var (
 	Cluster        = &Area{Title: "Cluster"}
 	ServerSettings = &Area{Title: "MP server settings",
-		Intro: "Replicas find these by [probing](observability.md#probes-of-mp-servers) the servers. Changing a " +
+		Intro: "Replicas find these by [probing](../mp/monitoring.md#probes) the servers. Changing a " +
 			"server's settings requires a restart, which empties its L1, so leave notices until the next planned one."}
 	ServerHealth = &Area{Title: "MP server health"}
 	Workers      = &Area{Title: "In-process workers"}
@@ -26,7 +26,7 @@ var (
 	Routing      = &Area{Title: "Routing"}
 	PrefixStore  = &Area{Title: "Prefix store",
 		Intro: "KV events and drains miss the chunks whose token IDs a replica " +
-			"[cannot store](prefix-store.md#a-degraded-prefix-store)."}
+			"[cannot store](../mp/reference/prefix-store.md#a-degraded-prefix-store)."}
 )
 
 // Areas lists the areas in the order of the reference.

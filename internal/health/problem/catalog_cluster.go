@@ -174,7 +174,7 @@ var (
 	})
 	CertificateExpires = Cluster.define(Type{
 		Code: "certificate_expires", Severity: Urgent,
-		Cause:  "A replica's certificate or CA [expires soon](security.md#reloading-and-expiry)",
+		Cause:  "A replica's certificate or CA [expires soon](../security.md#reloading-and-expiry)",
 		Remedy: RenewAdvice,
 		Alerts: []string{"KvctrlCertificateExpires"},
 	})

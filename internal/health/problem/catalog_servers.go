@@ -18,7 +18,7 @@ var (
 	})
 	APIKeyRejected = ServerSettings.define(Type{
 		Code: "api_key_rejected", Severity: Urgent,
-		Cause: "The server rejects kvctrl's [API key](../security.md#api-keys-for-mp-servers)",
+		Cause: "The server rejects kvctrl's [API key](../mp/security.md#api-keys)",
 		Remedy: "give the replicas and the server the same key with --api-key-file (LMCache operator: " +
 			"LMCACHE_API_KEY in spec.env)",
 		Alerts: []string{"KvctrlMPServerMisconfigured"},
@@ -34,13 +34,14 @@ var (
 		Code: "hash_mismatch", Severity: Urgent,
 		Cause: "Either kvctrl or the server hashes chunks with `blake3`, but not both, so lookups find nothing",
 		Remedy: "restart the replicas with the server's --hash-algorithm, or change the server's (LMCache " +
-			"operator: spec.server.hashAlgorithm): docs/mp-servers.md#hash-algorithm",
+			"operator: spec.server.hashAlgorithm): docs/mp/servers.md#hash-algorithm",
 		Alerts: []string{"KvctrlMPServerMisconfigured"},
 	})
 	AdapterEvicts = ServerSettings.define(Type{
 		Code: "adapter_evicts", Severity: Urgent,
 		NoticeIf: "nothing is pinned",
-		Cause:    "An L2 adapter has LMCache's [own eviction](../storage.md#let-only-kvctrl-evict), which ignores pins",
+		Cause: "An L2 adapter has LMCache's [own eviction](../mp/storage.md#let-only-kvctrl-evict), which ignores " +
+			"pins",
 		Remedy: `start all replicas with --l2-limit, and then remove the "eviction" block from the server's ` +
 			"--l2-adapter",
 	})
@@ -56,7 +57,8 @@ var (
 		Code: "no_token_ids", Severity: Urgent, NormalTime: electionTime,
 		NoticeIf: "no router depends on token IDs",
 		Cause: "An engine uses the transfer mode `engine_driven`, or kvctrl runs with `--token-memory 0`. Drains " +
-			"and KV events skip the chunks whose [token IDs are missing](prefix-store.md#missing-token-ids)",
+			"and KV events skip the chunks whose [token IDs are " +
+			"missing](../mp/reference/prefix-store.md#missing-token-ids)",
 		Remedy: `set "lmcache.mp.mp_transfer_mode":"lmcache_driven" in the engines' kv_connector_extra_config; ` +
 			"the server's --supported-transfer-mode must be lmcache_driven or auto",
 		Alerts: []string{"KvctrlMPServerMisconfigured"},
@@ -76,7 +78,7 @@ var (
 	RandomInstanceID = ServerSettings.define(Type{
 		Code: "random_instance_id", Severity: Notice,
 		Cause: "The server gets a new ID at each restart, so at a new IP address its local L2 chunks stay under " +
-			"the old ID until a [scan](scan.md#disks-and-server-ids) runs",
+			"the old ID until a [scan](../mp/reference/scan.md#disks-and-server-ids) runs",
 		Remedy: "at the next restart, give each server a stable --instance-id (LMCache operator: add " +
 			"--instance-id=$(KVCTRL_INSTANCE_ID) to spec.extraArgs, and set KVCTRL_INSTANCE_ID from spec.nodeName in " +
 			"spec.env)",
@@ -90,14 +92,15 @@ var (
 	})
 	P2PPortUnreachable = ServerSettings.define(Type{
 		Code: "p2p_port_unreachable", Severity: Urgent,
-		Cause: "One of the server's [P2P ports](p2p.md#ports) refuses connections while its HTTP port responds, or " +
-			"it advertises a local address to other machines. Its peers cannot read from it",
+		Cause: "One of the server's [P2P ports](../mp/reference/p2p.md#ports) refuses connections while its HTTP " +
+			"port responds, or it advertises a local address to other machines. Its peers cannot read from it",
 		Remedy: "start the server with --host set to the address that it registers, or to 0.0.0.0. That also " +
 			"exposes its engine port, so admit only the fleet and the replicas in the firewall",
 	})
 	MixedP2PTransports = ServerSettings.define(Type{
 		Code: "mixed_p2p_transports", Severity: Urgent,
-		Cause: "Some P2P servers use ZeroMQ and others gRPC, so they [cannot read from each other](p2p.md#transports)",
+		Cause: "Some P2P servers use ZeroMQ and others gRPC, so they [cannot read from each " +
+			"other](../mp/reference/p2p.md#transports)",
 		Remedy: "give all servers the same --transport (LMCache 0.5.8 always uses grpc for P2P), or remove " +
 			"--p2p-advertise-url until all have been upgraded",
 	})
@@ -118,7 +121,7 @@ var (
 	})
 	Vanished = ServerHealth.define(Type{
 		Code: "vanished", Severity: Urgent,
-		Cause: "The server has [expired without being drained](../mp-servers.md#vanished-servers)",
+		Cause: "The server has [expired without being drained](../mp/servers.md#vanished-servers)",
 		Remedy: "check whether the server has crashed or lost its network, and restart or replace it; if it is " +
 			"permanently gone, run kvctrld forget NAME",
 		Alerts: []string{"KvctrlMPServerVanished"},
@@ -139,27 +142,28 @@ var (
 	})
 	L1StoresFailing = ServerHealth.define(Type{
 		Code: "l1_stores_failing", Severity: Urgent,
-		Cause: "The server [keeps dropping](hit-rates.md#failures) computed or loaded chunks, because L1 has no " +
-			"room for them",
+		Cause: "The server [keeps dropping](../mp/monitoring.md#failures) computed or loaded chunks, because L1 has " +
+			"no room for them",
 		Remedy: "LMCache evicts only above --eviction-trigger-watermark, so the rest of L1 must hold the longest " +
 			"prompts: lower that watermark, or raise --l1-size-gb",
 	})
 	L1ReadsFailing = ServerHealth.define(Type{
 		Code: "l1_reads_failing", Severity: Urgent,
-		Cause: "Chunks [keep disappearing](hit-rates.md#failures) from L1 before an engine or L2 has read them",
+		Cause: "Chunks [keep disappearing](../mp/monitoring.md#failures) from L1 before an engine or L2 has read them",
 		Remedy: "check the server's log; if requests wait longer than --l1-read-ttl-seconds for their engine, raise " +
 			"it, and otherwise raise --l1-size-gb",
 	})
 	L2LoadsFailing = ServerHealth.define(Type{
 		Code: "l2_loads_failing", Severity: Urgent,
-		Cause: "The server finds chunks in L2 or at a peer, but [keeps failing](hit-rates.md#failures) to load them",
+		Cause: "The server finds chunks in L2 or at a peer, but [keeps failing](../mp/monitoring.md#failures) to " +
+			"load them",
 		Remedy: "check the server's log, that its storage and peers are readable, and that all servers of a shared " +
 			"store use the same serde and key",
 	})
 	AgentBacklog = ServerHealth.define(Type{
 		Code: "agent_backlog", Severity: Urgent, NormalTime: restartTime,
-		Cause: "Cache events have waited at the server's [agent](agent.md#monitoring) for more than 30 s. Lookups " +
-			"are out of date, and drains and purges cannot be verified",
+		Cause: "Cache events have waited at the server's [agent](../mp/reference/agent.md#monitoring) for more than " +
+			"30 s. Lookups are out of date, and drains and purges cannot be verified",
 		Remedy: "see the agent's log for the replicas' error, and check the network and the replicas' load",
 	})
 	AgentRejectsEvents = ServerHealth.define(Type{
@@ -178,7 +182,7 @@ var (
 	})
 	Incomplete = ServerHealth.define(Type{
 		Code: "incomplete", Severity: Notice,
-		Cause: "The index of a server may lack chunks, because [events were lost](../mp-servers.md#lost-events) " +
+		Cause: "The index of a server may lack chunks, because [events were lost](../mp/servers.md#lost-events) " +
 			"or its bucket has not been listed for an hour",
 		Remedy: "no action needed for L1 or a bucket, whose index is repaired automatically; scan a disk",
 	})

@@ -17,13 +17,13 @@ var (
 		Code: "pool_over_limit", Severity: Urgent,
 		NoticeIf: "no running server uses the pool", NoticeTime: rolloutTime,
 		Cause:  "A pool exceeds its limit, and eviction has made no progress for 30 s",
-		Remedy: "remove the cause that the message gives: docs/reference/eviction.md#failures",
+		Remedy: "remove the cause that the message gives: docs/mp/reference/eviction.md#failures",
 		Alerts: []string{"KvctrlEvictionStalled"},
 	})
 	PoolExpiryStalled = Storage.define(Type{
 		Code: "pool_expiry_stalled", Severity: Urgent,
 		Cause:  "Deletes of idle chunks fail or are not reported",
-		Remedy: "remove the cause that the message gives: docs/reference/eviction.md#failures",
+		Remedy: "remove the cause that the message gives: docs/mp/reference/eviction.md#failures",
 		Alerts: []string{"KvctrlEvictionStalled"},
 	})
 	PoolOverCapacity = Storage.define(Type{
@@ -51,36 +51,36 @@ var (
 		Code: "pool_unmanaged", Severity: Urgent,
 		NoticeIf: "there is no limit, expiry or quota",
 		Cause:    "LMCache cannot delete all that the pool's servers store",
-		Remedy:   "change the servers' adapters: docs/reference/pools.md#unmanaged-pools",
+		Remedy:   "change the servers' adapters: docs/mp/reference/pools.md#unmanaged-pools",
 		Alerts:   []string{"KvctrlStorageMisconfigured"},
 	})
 	PoolSharedUndeclared = Storage.define(Type{
 		Code: "pool_shared_undeclared", Severity: Urgent,
 		NoticeIf: "there is no limit",
-		Cause: "Several pools have one [store ID or endpoint](pools.md#one-store-in-several-pools), so a limit " +
-			"applies to each of them and not to the store",
+		Cause: "Several pools have one [store ID or endpoint](../mp/reference/pools.md#one-store-in-several-pools), " +
+			"so a limit applies to each of them and not to the store",
 		Remedy: `give all servers that use the store the same adapter type and "shared": true, and restart them`,
 		Alerts: []string{"KvctrlStorageMisconfigured"},
 	})
 	PoolUnconfirmed = Storage.define(Type{
 		Code: "pool_unconfirmed", Severity: Notice, NormalTime: settlingTime,
-		Cause: "An agent cannot [confirm](scan.md#confirming-a-directory) its directory, so the limit misses the " +
-			"files that no event has reported. Or a server of a shared directory has no " +
-			"[store ID](pools.md#store-ids), so the limit may apply to the sum of several stores",
+		Cause: "An agent cannot [confirm](../mp/reference/scan.md#confirming-a-directory) its directory, so the " +
+			"limit misses the files that no event has reported. Or a server of a shared directory has no [store " +
+			"ID](../mp/reference/pools.md#store-ids), so the limit may apply to the sum of several stores",
 		Remedy: "no action needed if the server is idle; otherwise read the log of its agent",
 	})
 	PoolAmbiguous = Storage.define(Type{
 		Code: "pool_ambiguous", Severity: Urgent, NormalTime: settlingTime,
 		Cause: "A directory lacks the recent files of a server that should use it, so the pool is " +
-			"[ambiguous](pools.md#ambiguous-pools): scans correct nothing, and purges are not verified",
+			"[ambiguous](../mp/reference/pools.md#ambiguous-pools): scans correct nothing, and purges are not verified",
 		Remedy: "run kvctrld agent next to each server, and give each store its own name in a file .kvctrl-store; " +
 			"if the files were deleted by hand, run kvctrld scan --force",
 	})
 	PoolUnservedModels = Storage.define(Type{
 		Code: "pool_unserved_models", Severity: Urgent,
 		NoticeIf: "they take at most half of the limit",
-		Cause: "The pool holds [models that this fleet has never served](eviction.md#unserved-models), which are " +
-			"not evicted",
+		Cause: "The pool holds [models that this fleet has never " +
+			"served](../mp/reference/eviction.md#unserved-models), which are not evicted",
 		Remedy: "if no other fleet uses the store, start all replicas with --l2-evict-unserved MODEL; otherwise " +
 			"give each fleet its own store, or a limit with room for both",
 		Alerts: []string{"KvctrlStorageMisconfigured"},
@@ -104,8 +104,8 @@ var (
 	})
 	PinsUnmatched = Storage.define(Type{
 		Code: "pins_unmatched", Severity: Notice, NormalTime: restartTime,
-		Cause: "Pins name a [model or world size](pins.md#models-and-world-sizes) that no MP server stores or " +
-			"runs, so they protect nothing",
+		Cause: "Pins name a [model or world size](../mp/reference/pins.md#models-and-world-sizes) that no MP server " +
+			"stores or runs, so they protect nothing",
 		Remedy: "correct the name or the world size, and pin the prompts again",
 	})
 )
@@ -117,7 +117,7 @@ var (
 	PrefixStoreBudgetReached = PrefixStore.define(Type{
 		Code: "prefix_store_budget_reached", Severity: Urgent,
 		Cause: "The file has reached its budget. Chunks on the disks of " +
-			"[departed servers](../sizing.md#prefix-store) count too",
+			"[departed servers](../mp/sizing.md#prefix-store) count too",
 		Remedy: "raise --token-disk",
 		Alerts: prefixStoreDegraded,
 	})
@@ -143,7 +143,7 @@ var (
 	PrefixStoreDamaged = PrefixStore.define(Type{
 		Code: "prefix_store_damaged", Severity: Urgent,
 		Cause: "Token IDs failed their checksum, or a part of the file is " +
-			"[missing](prefix-store.md#damaged-files)",
+			"[missing](../mp/reference/prefix-store.md#damaged-files)",
 		Remedy: "check the disk that holds the data directory; the replica fetches the lost token IDs from its " +
 			"peers",
 		Alerts: prefixStoreDegraded,

@@ -110,7 +110,7 @@ func describeKind(p *Type) string {
 }
 
 var (
-	manualPage = regexp.MustCompile(`docs/((?:\w+/)?([\w-]+\.md)(?:#[\w-]+)?)`)
+	manualPage = regexp.MustCompile(`docs/((?:\w+/)*([\w-]+\.md)(?:#[\w-]+)?)`)
 	// literal matches commands and flags with their values, routes, JSON, and the names of settings.
 	literal = regexp.MustCompile(`(?:kvctrld [a-z]+|--[a-z0-9-]+(?:=\S*[\w)])?)` +
 		`(?: (?:[A-Z][A-Z:=]+|--[a-z-]+|[\d.]+|declared)\b)*` +

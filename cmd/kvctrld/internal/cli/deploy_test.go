@@ -23,7 +23,7 @@ func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 		repoRoot + "/deploy/kubernetes/kvctrl.yaml", repoRoot + "/deploy/kubernetes/backups/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/l2-limit/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/tokens/kustomization.yaml", repoRoot + "/deploy/debian/kvctrld.default",
-		repoRoot + "/docs/reference/install.md"} {
+		repoRoot + "/docs/reference/without-init.md"} {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -142,7 +142,7 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 // Following the documented steps in order must give one cluster of three replicas, not three clusters.
 func TestDeploy_ClusterSettingsComeBeforeTheFirstStart(t *testing.T) {
 	for file, steps := range map[string]struct{ from, setting, start string }{
-		repoRoot + "/docs/reference/install.md": {
+		repoRoot + "/docs/reference/without-init.md": {
 			from:    "## Three nodes",
 			setting: `(?m)^(KVCTRL_.*)$`,
 			start:   "\napt install",

@@ -112,24 +112,21 @@ func TestDocs_ExamplesForThePackageNameExistingSettings(t *testing.T) {
 
 // manualPages returns the paths of the README and the hand-written pages of the manual.
 func manualPages(t *testing.T) []string {
-	pages, err := filepath.Glob(repoRoot + "/docs/*.md")
-	if err != nil || len(pages) < 10 {
-		t.Fatalf("got pages %v and error %v, want at least 10 pages", pages, err)
-	}
-	reference, err := filepath.Glob(repoRoot + "/docs/reference/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	generated := []string{"serve.md", "coordinator.md", "commands.md", "metrics.md", "rest-engines.md",
 		"rest-mp-servers.md"}
-	reference = slices.DeleteFunc(reference, func(p string) bool {
-		return slices.Contains(generated, filepath.Base(p))
-	})
-	return slices.Concat(pages, reference, []string{repoRoot + "/README.md"})
+	pages := []string{repoRoot + "/README.md"}
+	for _, dir := range []string{"docs", "docs/reference", "docs/mp", "docs/mp/reference"} {
+		found, err := filepath.Glob(filepath.Join(repoRoot, dir, "*.md"))
+		if err != nil || len(found) < 10 {
+			t.Fatalf("got the pages %v in %s and error %v, want at least 10 pages", found, dir, err)
+		}
+		pages = append(pages, found...)
+	}
+	return slices.DeleteFunc(pages, func(p string) bool { return slices.Contains(generated, filepath.Base(p)) })
 }
 
 func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
-	page, err := os.ReadFile(repoRoot + "/docs/operating.md")
+	page, err := os.ReadFile(repoRoot + "/docs/reference/without-init.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -171,15 +168,20 @@ func allGoSource(t *testing.T) string {
 }
 
 func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
-	b, err := os.ReadFile(repoRoot + "/docs/routing.md")
-	if err != nil {
-		t.Fatal(err)
+	var b []byte
+	for _, name := range []string{"/docs/routing.md", "/docs/mp/routing.md"} {
+		page, err := os.ReadFile(repoRoot + name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		b = append(b, page...)
 	}
 	maps, files := 0, 0
 	for _, m := range regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(b, -1) {
 		text := m[1]
+		var err error
 		switch key, _, _ := strings.Cut(string(text), ":"); key {
-		case "block_size", "kubernetes", "vllm_hash":
+		case "servers", "block_size", "kubernetes", "vllm_hash":
 			maps++
 			_, err = podmap.Parse(text)
 		case "pods":
@@ -194,7 +196,7 @@ func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
 			t.Errorf("got error %v, want none for the example\n%s", err, text)
 		}
 	}
-	if maps != 3 || files != 1 {
-		t.Errorf("got %d pod maps and %d engine lists, want 3 and 1", maps, files)
+	if maps != 4 || files != 1 {
+		t.Errorf("got %d pod maps and %d engine lists, want 4 and 1", maps, files)
 	}
 }

@@ -34,7 +34,7 @@ func newEstimate() *cobra.Command {
 			"The policies are observed (the server that logged the request), round_robin, session_affinity, " +
 			"router_history (a cache-aware router that knows only its own earlier decisions), kvctrl (the same " +
 			"router with knowledge of all caches), vllm_router_history and kvctrl_vllm_router (the same two as " +
-			"vllm-router implements them) and unlimited (the upper bound). docs/evaluating.md explains the results.",
+			"vllm-router implements them) and unlimited (the upper bound). docs/mp/evaluating.md explains the results.",
 		Args: func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) },
 		RunE: func(cmd *cobra.Command, paths []string) error {
 			options.CapacityTokens, options.L2Tokens = int64(capacityTokens), int64(l2Tokens)

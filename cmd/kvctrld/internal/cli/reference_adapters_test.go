@@ -11,21 +11,22 @@ import (
 const adaptersIntroduction = `# Supported storage
 
 kvctrl indexes every L2 adapter of LMCache from its cache events, and what else it can do depends on the adapter.
-[Managing L2 storage](../storage.md) describes the features.
+[Managing L2 storage](../mp/storage.md) describes the features.
 
 `
 
 const adaptersLegend = `
 - **Deletes.** Limits, expiry, quotas and purges all delete through an MP server. If the adapter cannot delete a key,
-  its pool is [unmanaged](pools.md#unmanaged-pools).
+  its pool is [unmanaged](../mp/reference/pools.md#unmanaged-pools).
 - **Delete events** confirm that a delete has worked. Where an adapter sends none, kvctrl relies on the server's
   response, which is the same for a delete that has failed.
 - **Inspection** finds the keys that no event has reported, such as those from before kvctrl. Without it, they count
-  toward no limit, and a purge cannot be [verified](purges.md#verification).
+  toward no limit, and a purge cannot be [verified](../mp/reference/purges.md#verification).
 - **Survives a restart** of the MP server, provided that the volume or service does. If not, the adapter's chunks leave
   the index when the server restarts or deregisters, and a drain does not count them as a safe copy. This needs format
   level 7.
-- **Location** is the field of the server's ~GET /status~ by which kvctrl tells shared [pools](pools.md) apart.
+- **Location** is the field of the server's ~GET /status~ by which kvctrl tells shared
+  [pools](../mp/reference/pools.md) apart.
 
 kvctrl treats an adapter that is not in the table like ~plugin~. The table follows the source of LMCache 0.5.7.post1.
 Only the first five adapters have been tried with real storage.
@@ -58,7 +59,7 @@ func TestReference_Adapters(t *testing.T) {
 		case row.Listable:
 			inspection = "Listing"
 		case row.Scannable:
-			inspection = "[Scan](scan.md)"
+			inspection = "[Scan](../mp/reference/scan.md)"
 		}
 		page.row(inlineCode(row.Name), row.Storage, deletes[row.Deletes], events, inspection, survives[row.Restart],
 			inlineCode(row.LocationField))

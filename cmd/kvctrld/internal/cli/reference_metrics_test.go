@@ -15,8 +15,8 @@ func metricsPage(engines, servers, agent []byte) string {
 	p.WriteString("# Metrics\n\n" +
 		"Replicas serve Prometheus metrics at `GET /metrics` on ports 9000 and 9300. [Monitoring](../monitoring.md) " +
 		"lists the ones to watch. The standard Go runtime and process metrics (`go_*`, `process_*`) are exported " +
-		"too. The [Kafka transport](kafka.md) adds metrics of its own. A metric with labels may have no series " +
-		"until something has been counted.\n")
+		"too. The [Kafka transport](../mp/reference/kafka.md) adds metrics of its own. A metric with labels may " +
+		"have no series until something has been counted.\n")
 	for _, section := range []struct {
 		title    string
 		includes func(name string) bool

@@ -24,12 +24,12 @@ const (
 	promptBody = `"model_name": "sim", "world_size": 1, "token_ids": [$TOKENS]`
 	engineBody = `"instance_id": "sim-0", "location": "LocalCPUBackend"`
 
-	seeLookups = "[Lookups](lookups.md)"
-	seePins    = "[Pins](pins.md)"
-	seeMoves   = "[Moves, prefetches and deletes](../prompts.md#moving-prefetching-and-deleting)"
-	seeDrains  = "[Drains and warm-ups](drains.md)"
-	seePurges  = "[Purges](purges.md)"
-	seeStorage = "[Storage](../storage.md)"
+	seeLookups = "[Lookups](../mp/reference/lookups.md)"
+	seePins    = "[Pins](../mp/reference/pins.md)"
+	seeMoves   = "[Moves, prefetches and deletes](../mp/prompts.md#moving-prefetching-and-deleting)"
+	seeDrains  = "[Drains and warm-ups](../mp/reference/drains.md)"
+	seePurges  = "[Purges](../mp/reference/purges.md)"
+	seeStorage = "[Storage](../mp/storage.md)"
 	seeBackups = "[Backups](../backup.md)"
 	seeStatus  = "[Status codes](codes.md#status-codes)"
 	seeMisses  = "[Cache miss codes](codes.md#cache-miss-codes)"
@@ -42,7 +42,7 @@ var serverExamples = []example{
 	{route: "POST /directory/match", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
 	{route: "POST /directory/lookup", body: "{" + promptBody + "}", see: seeLookups},
 	{route: "POST /directory/blend-lookup", body: `{"model_name": "sim", "token_ids": [7, 8, $TOKENS]}`,
-		see: "[CacheBlend](cacheblend.md)"},
+		see: "[CacheBlend](../mp/reference/cacheblend.md)"},
 	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`, see: seeMisses},
 	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
 	{route: "GET /directory/models"},
@@ -129,7 +129,7 @@ var membershipExamples = []example{
 // engineExamples are the examples of port 9000. For a route that only has an example on port 9300, the page links
 // there.
 var engineExamples = []example{
-	{route: "POST /lookup", body: `{"tokens": [$TOKENS]}`, see: "[In-process mode](../in-process.md#lookups)"},
+	{route: "POST /lookup", body: `{"tokens": [$TOKENS]}`, see: "[In-process mode](../engines.md#lookups)"},
 	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
 	{route: "POST /diagnose", body: `{"instance_id": "sim-1", "tokens": [$TOKENS]}`, see: seeMisses},
 	{route: "GET /controller/key-stats"},

@@ -111,10 +111,10 @@ func TestAllComponentsHaveTheSameDevelopmentVersion(t *testing.T) {
 
 func TestReleaseNotesAcceptOnlyAVersionThatTheChangelogReleases(t *testing.T) {
 	changelog := tempFile(t, "# Changelog\n\n## 0.5.0 (unreleased)\n\nFuture.\n\n## 0.4.0 (2027-01-05)\n\n"+
-		"### Added\n\n- [Pins](docs/prompts.md), [LMCache](https://lmcache.ai).\n\n## 0.3.0 (2b37e00b)\n\nPast.\n")
+		"### Added\n\n- [Pins](docs/engines.md), [LMCache](https://lmcache.ai).\n\n## 0.3.0 (2b37e00b)\n\nPast.\n")
 	for tag, want := range map[string]string{ // An empty value stands for a failure.
 		"v0.4.0": "### Added\n\n" +
-			"- [Pins](https://host.example/blob/docs/prompts.md), [LMCache](https://lmcache.ai).",
+			"- [Pins](https://host.example/blob/docs/engines.md), [LMCache](https://lmcache.ai).",
 		"v0.5.0-rc.1": "Future.",
 		"v0.5.0":      "",
 		"v0.6.0":      "",
