@@ -104,7 +104,7 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 For the same workloads, `kvctrld estimate` predicts the hit rates of `kv_aware` with kvctrl, `cache_aware` and `consistent_hash`. The mean of
 each case was within {mean_error:.1f} points of what vllm-router reached, and each single workload within {largest_error:.1f}. The error is largest
 where a policy overloads a server, because a few chance decisions then change the result. In {agreed} of {compared} comparisons, the
-[verdict](design/estimate.md#the-verdict) agreed with the real router's results.
+[verdict](../cmd/kvctrld/internal/estimate/DESIGN.md#the-verdict) agreed with the real router's results.
 
 These commands print one of the estimates:
 
