@@ -71,7 +71,7 @@ tools: go haproxy promtool netns python chromium
 build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
-docs: go ## regenerate docs/reference (settings, commands, REST API, metrics, status codes) and the chart's copies of the alerts and dashboard
+docs: go ## regenerate the reference pages (settings, commands, REST API, metrics, status codes) and the chart's copies of the alerts and dashboard
 	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli ./internal/health/problem -update
 
 check: go ## run gofmt, the unit tests and the deterministic simulation; needs no tools beyond those of make build

@@ -53,10 +53,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { flags[f.Name] = true })
 	}
 	source := allGoSource(t)
-	metricList, err := os.ReadFile(repoRoot + "/docs/reference/metrics.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	metricList := readPages(t, "reference/metrics.md", "mp/reference/metrics.md")
 	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/run.sh") {
 		b, err := os.ReadFile(file)
 		if err != nil {
@@ -110,10 +107,23 @@ func TestDocs_ExamplesForThePackageNameExistingSettings(t *testing.T) {
 	}
 }
 
+// readPages returns the concatenated text of pages in docs.
+func readPages(t *testing.T, paths ...string) (text []byte) {
+	t.Helper()
+	for _, path := range paths {
+		page, err := os.ReadFile(filepath.Join(repoRoot, "docs", path))
+		if err != nil {
+			t.Fatal(err)
+		}
+		text = append(text, page...)
+	}
+	return text
+}
+
 // manualPages returns the paths of the README and the hand-written pages of the manual.
 func manualPages(t *testing.T) []string {
 	generated := []string{"serve.md", "coordinator.md", "commands.md", "metrics.md", "rest-engines.md",
-		"rest-mp-servers.md"}
+		"rest-cluster.md", "rest.md"}
 	pages := []string{repoRoot + "/README.md"}
 	for _, dir := range []string{"docs", "docs/reference", "docs/mp", "docs/mp/reference"} {
 		found, err := filepath.Glob(filepath.Join(repoRoot, dir, "*.md"))
@@ -168,14 +178,7 @@ func allGoSource(t *testing.T) string {
 }
 
 func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
-	var b []byte
-	for _, name := range []string{"/docs/routing.md", "/docs/mp/routing.md"} {
-		page, err := os.ReadFile(repoRoot + name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		b = append(b, page...)
-	}
+	b := readPages(t, "routing.md", "mp/routing.md")
 	maps, files := 0, 0
 	for _, m := range regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(b, -1) {
 		text := m[1]

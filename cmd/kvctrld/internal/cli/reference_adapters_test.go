@@ -70,5 +70,5 @@ func TestReference_Adapters(t *testing.T) {
 			fmt.Fprintf(&page, "- `%s`: %s\n", row.Name, row.Note)
 		}
 	}
-	checkReferencePage(t, "adapters.md", page.String())
+	checkReferencePage(t, "mp/reference/adapters.md", page.String())
 }

@@ -1,8 +1,9 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
-	"regexp"
+	"maps"
 	"slices"
 	"strings"
 
@@ -20,7 +21,7 @@ func servePage() string {
 		"`KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags override environment " +
 		"variables, which override the file. The setting names of LMCache's controller also work, in all three " +
 		"places and as `key=value` arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`. " +
-		"[Configuration](../operating.md#configuration) has an example file.\n\n")
+		"See also the [rules](configuration.md), and an [example file](without-init.md#three-nodes-without-tls).\n\n")
 	fmt.Fprintf(&p, "Most deployments need only these settings: %s.\n", flagList(settings.Serve.CommonFlags))
 	for _, g := range settings.Serve.Groups {
 		fmt.Fprintf(&p, "\n## %s\n", groupHeading(g))
@@ -82,35 +83,77 @@ func settingRow(o *settings.Option) []string {
 		inlineCode("KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))), text}
 }
 
-var envVariablePattern = regexp.MustCompile(`KVCTRL_[A-Z_]+`)
-
 // commandsPage generates the reference page for all commands except the server commands.
 func commandsPage() string {
 	var p markdownPage
 	p.WriteString("# CLI reference\n\n" +
 		"The server commands have their own pages: [`kvctrld serve`](serve.md) and [`kvctrld " +
-		"coordinator`](coordinator.md). See also [Using the CLI](../cli.md).\n\n")
+		"coordinator`](../mp/reference/coordinator.md). See also [Using the CLI](../cli.md).\n\n")
 	shared := newClientCommand("all", "", nil)
 	configureParsing(shared.Command)
 	root := newRootCommand()
 	p.header("Command", "Description")
 	commands := documentedCommands(root)
 	for _, cmd := range commands {
-		title := strings.TrimPrefix(cmd.CommandPath(), "kvctrld ")
+		title := commandTitle(cmd)
 		p.row(fmt.Sprintf("[%s](#%s)", title, strings.ReplaceAll(title, " ", "-")), cmd.Short)
 	}
+	common := flagRows(shared.Flags())
 	p.WriteString("\n## Flags of all client commands\n")
-	writeFlagTable(&p, shared.Flags(), nil)
+	writeFlagTable(&p, common)
+
+	own := func(cmd *cobra.Command) []flagRow {
+		return slices.DeleteFunc(flagRows(cmd.Flags()), func(f flagRow) bool { return slices.Contains(common, f) })
+	}
+	users := map[flagRow][]string{}
 	for _, cmd := range commands {
-		fmt.Fprintf(&p, "\n## %s\n", strings.TrimPrefix(cmd.CommandPath(), "kvctrld "))
+		for _, f := range own(cmd) {
+			users[f] = append(users[f], commandTitle(cmd))
+		}
+	}
+	maps.DeleteFunc(users, func(_ flagRow, names []string) bool { return len(names) < minSharingCommands })
+	writeSharedFlags(&p, users)
+
+	for _, cmd := range commands {
+		fmt.Fprintf(&p, "\n## %s\n", commandTitle(cmd))
 		fmt.Fprintf(&p, "`%s`\n\n", strings.TrimSuffix(cmd.UseLine(), " [flags]"))
 		fmt.Fprintf(&p, "%s\n", longDescription(cmd))
 		if cmd.Example != "" {
 			fmt.Fprintf(&p, "\n```sh%s\n```\n", strings.ReplaceAll("\n"+cmd.Example, "\n  ", "\n"))
 		}
-		writeFlagTable(&p, cmd.Flags(), shared.Flags())
+		var listed []flagRow
+		var mentioned []string
+		for _, f := range own(cmd) {
+			if users[f] == nil {
+				listed = append(listed, f)
+			} else {
+				mentioned = append(mentioned, f.name)
+			}
+		}
+		writeFlagTable(&p, listed)
+		if len(mentioned) > 0 {
+			fmt.Fprintf(&p, "\n[Shared flags](#shared-flags): %s.\n", flagList(mentioned))
+		}
 	}
 	return p.String()
+}
+
+// minSharingCommands is the number of commands from which a flag that they all have is described only once.
+const minSharingCommands = 3
+
+func commandTitle(cmd *cobra.Command) string {
+	return strings.TrimPrefix(cmd.CommandPath(), "kvctrld ")
+}
+
+// writeSharedFlags writes the section about the flags that several commands have, given the names of those commands.
+func writeSharedFlags(p *markdownPage, users map[flagRow][]string) {
+	p.WriteString("\n## Shared flags\n\n")
+	p.header("Flag", "Default", "Description", "Commands")
+	for _, f := range slices.SortedFunc(maps.Keys(users), func(a, b flagRow) int {
+		return cmp.Or(cmp.Compare(a.name, b.name), slices.Compare(users[a], users[b]))
+	}) {
+		p.row(append(f.cells(), strings.Join(users[f], ", "))...)
+	}
 }
 
 // documentedCommands returns the commands of commandsPage, in the order of commandGroups, each with its subcommands.
@@ -127,35 +170,36 @@ func documentedCommands(root *cobra.Command) (all []*cobra.Command) {
 	return all
 }
 
-// writeFlagTable writes a table of flags to p. It omits flags that are also in shared with the same description.
-func writeFlagTable(p *markdownPage, flags, shared *pflag.FlagSet) {
-	var rows [][]string
+// flagRow is what the reference says about a flag.
+type flagRow struct{ name, shorthand, defaultValue, usage string }
+
+func flagRows(flags *pflag.FlagSet) (rows []flagRow) {
 	flags.VisitAll(func(f *pflag.Flag) {
-		if f.Name == "help" || f.Hidden {
-			return
+		if f.Name != "help" && !f.Hidden {
+			rows = append(rows, flagRow{f.Name, f.Shorthand, f.DefValue, f.Usage})
 		}
-		if shared != nil {
-			if same := shared.Lookup(f.Name); same != nil && same.Usage == f.Usage {
-				return
-			}
-		}
-		defaultValue := f.DefValue
-		if oneOf(defaultValue, "false", "0", "[]") {
-			defaultValue = ""
-		}
-		name := inlineCode("--" + f.Name)
-		if f.Shorthand != "" {
-			name = inlineCode("-"+f.Shorthand) + " " + name
-		}
-		rows = append(rows,
-			[]string{name, inlineCode(defaultValue), inlineCode(envVariablePattern.FindString(f.Usage)), f.Usage})
 	})
-	if len(rows) == 0 {
-		return
+	return rows
+}
+
+func (f flagRow) cells() []string {
+	name, defaultValue := inlineCode("--"+f.name), f.defaultValue
+	if f.shorthand != "" {
+		name = inlineCode("-"+f.shorthand) + " " + name
 	}
-	p.WriteString("\n")
-	p.header("Flag", "Default", "Environment variable", "Description")
-	for _, r := range rows {
-		p.row(r...)
+	if oneOf(defaultValue, "false", "0", "[]") {
+		defaultValue = ""
+	}
+	return []string{name, inlineCode(defaultValue), f.usage}
+}
+
+// writeFlagTable writes a table of flags, unless there are none.
+func writeFlagTable(p *markdownPage, rows []flagRow) {
+	if len(rows) > 0 {
+		p.WriteString("\n")
+		p.header("Flag", "Default", "Description")
+	}
+	for _, f := range rows {
+		p.row(f.cells()...)
 	}
 }

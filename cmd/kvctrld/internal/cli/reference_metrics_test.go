@@ -1,42 +1,46 @@
 package cli
 
 import (
-	"fmt"
 	"maps"
 	"regexp"
 	"slices"
 	"strings"
 )
 
-// metricsPage generates the metrics reference from the /metrics responses of both ports and of an agent.
-func metricsPage(engines, servers, agent []byte) string {
-	controllerMetrics, coordinatorMetrics := parseMetrics(engines), parseMetrics(servers)
+// metricsPage generates the reference of port 9000's metrics, given those of both ports.
+func metricsPage(controller, coordinator map[string]*metricDoc) string {
 	var p markdownPage
 	p.WriteString("# Metrics\n\n" +
-		"Replicas serve Prometheus metrics at `GET /metrics` on ports 9000 and 9300. [Monitoring](../monitoring.md) " +
-		"lists the ones to watch. The standard Go runtime and process metrics (`go_*`, `process_*`) are exported " +
-		"too. The [Kafka transport](../mp/reference/kafka.md) adds metrics of its own. A metric with labels may " +
-		"have no series until something has been counted.\n")
-	for _, section := range []struct {
-		title    string
-		includes func(name string) bool
-	}{
-		{"Cluster metrics, both ports", func(name string) bool {
-			return controllerMetrics[name] != nil && coordinatorMetrics[name] != nil
-		}},
-		{"In-process engines, port 9000", func(name string) bool { return coordinatorMetrics[name] == nil }},
-		{"MP servers, port 9300", func(name string) bool { return controllerMetrics[name] == nil }},
-	} {
-		fmt.Fprintf(&p, "\n## %s\n", section.title)
-		allMetrics := maps.Clone(controllerMetrics)
-		maps.Copy(allMetrics, coordinatorMetrics)
-		maps.DeleteFunc(allMetrics, func(name string, _ *metricDoc) bool { return !section.includes(name) })
-		p.metrics(allMetrics)
-	}
+		"Replicas serve Prometheus metrics at `GET /metrics` on port 9000. [Monitoring](../monitoring.md) lists the " +
+		"ones to watch. The standard Go runtime and process metrics (`go_*`, `process_*`) are exported too. A metric " +
+		"with labels may have no series until something has been counted. " +
+		"[MP servers](../mp/reference/metrics.md) have their own metrics on port 9300.\n")
+	engines := withoutMetrics(controller, coordinator)
+	p.WriteString("\n## Cluster\n\n")
+	p.metrics(withoutMetrics(controller, engines))
+	p.WriteString("\n## Engines\n\n")
+	p.metrics(engines)
+	return p.String()
+}
+
+// serverMetricsPage generates the reference of the metrics that only port 9300 and the agent have.
+func serverMetricsPage(controller, coordinator, agent map[string]*metricDoc) string {
+	var p markdownPage
+	p.WriteString("# Metrics of MP servers\n\n" +
+		"Port 9300 serves these at `GET /metrics`, along with the [metrics of the cluster](metrics.md#cluster). " +
+		"[Monitoring MP servers](../mp/monitoring.md) lists the ones to watch, and the " +
+		"[Kafka transport](../mp/reference/kafka.md) adds metrics of its own.\n\n")
+	p.metrics(withoutMetrics(coordinator, controller))
 	p.WriteString("\n## Agent\n\n`kvctrld agent` serves these at `/metrics` on its `--metrics-listen` address. " +
 		"The agent and `kvctrld relay` also serve `kvctrl_relay_*` at `/relay/metrics` on their main port.\n\n")
-	p.metrics(parseMetrics(agent))
+	p.metrics(agent)
 	return p.String()
+}
+
+func withoutMetrics(all, omitted map[string]*metricDoc) map[string]*metricDoc {
+	rest := maps.Clone(all)
+	maps.DeleteFunc(rest, func(name string, _ *metricDoc) bool { return omitted[name] != nil })
+	return rest
 }
 
 func (p *markdownPage) metrics(byName map[string]*metricDoc) {

@@ -29,12 +29,12 @@ type exampleCluster struct {
 	// port is the documented port to which requests go.
 	port        int
 	variables   map[string]string
+	prompt      []int64 // 0..1023
 	backup      []byte
 	stopServers func()
 }
 
-// startExampleCluster starts the replica n1, three MP servers and two in-process engines. mp-0 and sim-0 hold the
-// prompt 0..1023, and mp-2 holds it for the tenant team-a.
+// startExampleCluster starts the replica n1.
 func startExampleCluster(t *testing.T) *exampleCluster {
 	c := &exampleCluster{t: t, ports: map[int]int{}, variables: map[string]string{}}
 	documented := []int{9000, 9300, 9400, 8300, 8400, 8082, 9301, 9401}
@@ -57,7 +57,7 @@ func startExampleCluster(t *testing.T) *exampleCluster {
 		prompt[i], ids[i] = int64(i), strconv.Itoa(i)
 	}
 	c.variables["TOKENS"] = strings.Join(ids, ",")
-	c.startFleets(prompt)
+	c.prompt = prompt
 	return c
 }
 
@@ -82,7 +82,8 @@ func (c *exampleCluster) startReplica(args ...string) {
 	})
 }
 
-func (c *exampleCluster) startFleets(prompt []int64) {
+// startServers starts three MP servers. mp-0 holds the prompt, and mp-2 holds it for the tenant team-a.
+func (c *exampleCluster) startServers() {
 	servers, err := simserver.NewFleet(simserver.FleetOptions{Servers: 3,
 		Server: simserver.Options{Coordinators: []string{"http://" + c.address(9300)}, Capacity: 4096,
 			Flush: 100 * time.Millisecond, Patience: time.Minute, PeerDiscovery: -1},
@@ -97,19 +98,23 @@ func (c *exampleCluster) startFleets(prompt []int64) {
 	c.stopServers = sync.OnceFunc(func() { _ = servers.Stop() })
 	c.t.Cleanup(c.stopServers)
 	for range 4 {
-		servers.Server(0).Serve(prompt)
-		servers.Server(2).Serve(prompt)
+		servers.Server(0).Serve(c.prompt)
+		servers.Server(2).Serve(c.prompt)
 	}
+	c.port = 9300
+	c.await("GET", "/directory/stats", "", `"num_placements":16\b`)
+}
 
+// startEngines starts two in-process engines, of which sim-0 holds the prompt.
+func (c *exampleCluster) startEngines() {
 	engines, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2,
 		Endpoints: []simworker.Endpoint{{Pull: c.address(8300), Reply: c.address(8400)}},
 		Worker:    simworker.Options{IP: "127.0.0.1", HeartbeatEvery: time.Second, Plugin: pluginwire.ReleasesPins}})
 	must(err)
 	must(engines.Start(c.t.Context()))
 	c.t.Cleanup(func() { _ = engines.Stop() })
-	engines.Worker(0, 0).Store(prompt)
+	engines.Worker(0, 0).Store(c.prompt)
 
-	c.await("GET", "/directory/stats", "", `"num_placements":16\b`)
 	c.port = 9000
 	c.await("POST", "/lookup", `{"tokens": [$TOKENS]}`, `"sim-0":.*1024`)
 }

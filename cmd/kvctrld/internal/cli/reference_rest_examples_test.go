@@ -33,7 +33,7 @@ const (
 	seeBackups = "[Backups](../backup.md)"
 	seeStatus  = "[Status codes](codes.md#status-codes)"
 	seeMisses  = "[Cache miss codes](codes.md#cache-miss-codes)"
-	seeProbes  = "[Load balancing](load-balancing.md)"
+	seeProbes  = "[Health checks](../operating.md#health-checks)"
 )
 
 // serverExamples are the examples of port 9300.
@@ -47,7 +47,6 @@ var serverExamples = []example{
 	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
 	{route: "GET /directory/models"},
 	{route: "GET /directory/stats"},
-	{route: "POST /tokenize", body: `{text: "Hello, world", tokenizer: .}`},
 
 	{route: "GET /instances"},
 	{route: "GET /instances/usage"},
@@ -90,16 +89,8 @@ var serverExamples = []example{
 	{route: "POST /instances/{instance_id}/warm", target: "/instances/mp-1/warm",
 		body: `{"max_bytes_per_second": 10000000}`, see: seeDrains},
 	{route: "DELETE /instances/{instance_id}/warm", target: "/instances/mp-1/warm"},
-	{route: "GET /events", target: "/events?kind=delete"},
 
-	{route: "GET /admin/status", until: `"served":0\.`, capture: "CLUSTER_ID", see: seeStatus},
 	{route: "GET /status", see: seeStatus},
-	{route: "GET /admin/history", until: `"time_ms":\[\d`},
-	{route: "GET /healthz"},
-	{route: "GET /readyz", see: seeProbes},
-	{route: "GET /servingz", see: seeProbes},
-	{route: "GET /metrics", grep: "kvctrl_coordinator_served_hit", see: "[Metrics](metrics.md)"},
-	{route: "GET /loglevel"},
 
 	{route: "POST /cache/purge-preview", body: `{"cache_salt": "team-a"}`, see: seePurges},
 	{route: "POST /cache/purges", body: `{"event_id": "purge-1", "cache_salt": "team-a"}`, see: seePurges},
@@ -110,27 +101,41 @@ var serverExamples = []example{
 
 	{route: "POST /admin/forget", body: `{"instance_id": "mp-2", "storage": true}`},
 	{route: "GET /admin/chunk-size"},
+	{route: "POST /admin/chunk-size", body: `{"chunk_size": 512}`,
+		before: func(c *exampleCluster) { c.stopServers() }},
+}
+
+// clusterExamples work on both ports, and are shown for port 9000.
+var clusterExamples = []example{
+	{route: "GET /admin/status", capture: "CLUSTER_ID", see: seeStatus},
+	{route: "GET /healthz", see: seeProbes},
+	{route: "GET /readyz", see: seeProbes},
+	{route: "GET /servingz", see: seeProbes},
+	{route: "GET /metrics", grep: "kvctrl_raft_has_leader", see: "[Metrics](metrics.md)"},
+	{route: "GET /admin/history", until: `"time_ms":\[\d`},
+	{route: "GET /loglevel"},
+	{route: "GET /events", target: "/events?kind=pin"},
+	{route: "GET /events/{id}", target: "/events/pin-1"},
+	{route: "POST /tokenize", body: `{text: "Hello, world", tokenizer: .}`},
 	{route: "GET /admin/digest"},
 	{route: "POST /admin/snapshot"},
 	{route: "GET /admin/backup", see: seeBackups},
-	{route: "POST /admin/chunk-size", body: `{"chunk_size": 512}`,
-		before: func(c *exampleCluster) { c.stopServers() }},
-	{route: "POST /admin/restore", target: "/admin/restore?replace=$CLUSTER_ID", see: seeBackups},
 }
 
-// membershipExamples work on both ports, and are shown for port 9000. They change the leader, so they run last.
-var membershipExamples = []example{
+// disruptiveExamples are the cluster's examples that replace the state or change the leader, so they run last.
+var disruptiveExamples = []example{
+	{route: "POST /admin/restore", target: "/admin/restore?replace=$CLUSTER_ID", see: seeBackups},
 	{route: "POST /admin/join", body: `{"node_id": "n2", "peer_addr": "127.0.0.1:9401"}`,
 		before: (*exampleCluster).startSecondReplica},
 	{route: "POST /admin/transfer", body: `{"node_id": "n2"}`},
 	{route: "POST /admin/leave", body: `{"node_id": "n2"}`},
 }
 
-// engineExamples are the examples of port 9000. For a route that only has an example on port 9300, the page links
-// there.
+// engineExamples are the examples of port 9000.
 var engineExamples = []example{
-	{route: "POST /lookup", body: `{"tokens": [$TOKENS]}`, see: "[In-process mode](../engines.md#lookups)"},
-	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
+	{route: "POST /lookup", body: `{"tokens": [$TOKENS]}`, see: "[Lookups](../engines.md#lookups)"},
+	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`,
+		see: "[Custom routers](../routing.md#custom-routers)"},
 	{route: "POST /diagnose", body: `{"instance_id": "sim-1", "tokens": [$TOKENS]}`, see: seeMisses},
 	{route: "GET /controller/key-stats"},
 	{route: "GET /controller/workers"},
@@ -146,18 +151,19 @@ var engineExamples = []example{
 	{route: "POST /compress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
 	{route: "POST /decompress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
 	{route: "POST /clear", body: `{"instance_id": "sim-1", "location": "LocalCPUBackend"}`},
-	{route: "GET /healthz"},
 	{route: "POST /admin/forget", body: `{"instance_id": "sim-1"}`},
 }
 
+// clusterRoutesWithoutExample are those on the cluster's page that need no example.
+var clusterRoutesWithoutExample = []string{"GET /", "GET /openapi.json", "GET /admin/members"}
+
 // routesWithoutExample are those that users do not call by hand.
 var routesWithoutExample = []string{
-	"GET /", "GET /openapi.json",
 	// MP servers call these.
 	"POST /instances", "DELETE /instances/{instance_id}", "PUT /instances/{instance_id}/heartbeat", "POST /events",
 	"PUT /config/chunk-size",
 	// The agent and kvctrld scan call these.
-	"PUT /instances/{instance_id}/agent", "GET /admin/members",
+	"PUT /instances/{instance_id}/agent",
 	"GET /cache/purge-scans", "POST /cache/purge-scans", "GET /storage/scan", "POST /storage/scan",
 	// These exist for compatibility with LMCache's debugging tools.
 	"GET /env", "GET /threads", "POST /metrics/reset", "GET /periodic-threads", "GET /periodic-threads-health",

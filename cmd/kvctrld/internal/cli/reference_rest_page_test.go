@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// This file writes a page of the REST reference.
+// This file writes the pages of the REST reference.
 
 // commonReadParameters are the query parameters that every read endpoint accepts.
 var commonReadParameters = []string{"consistency", "max_staleness", "min_index", "timeout"}
@@ -29,56 +29,89 @@ type restWriter struct {
 	markdownPage
 	*restReference
 	t *testing.T
-	// described says where the fields of each named schema are listed.
-	described map[string]fieldList
 }
 
-// fieldList is a place in the table of a route's response fields.
-type fieldList struct{ route, path string }
-
-// mention refers to the list from the section of a route.
-func (l fieldList) mention(from string) string {
-	field, link := inlineCode(strings.TrimSuffix(l.path, ".")), fmt.Sprintf("[%s](#%s)", l.route, anchorOf(l.route))
-	switch {
-	case l.route == from:
-		return field
-	case field == "":
-		return link
+// clusterPage generates the page of the routes that work alike on both ports, with what applies to all routes.
+func (r *restReference) clusterPage(t *testing.T, otherPort *restReference) string {
+	p := &restWriter{restReference: r, t: t}
+	routes := slices.DeleteFunc(r.routes(), func(route restRoute) bool { return !r.isClusterRoute(route) })
+	// The document's order suits a port, which begins with lookups. This page begins with the status.
+	slices.SortStableFunc(routes, func(a, b restRoute) int { return r.api.tagIndex(b) - r.api.tagIndex(a) })
+	for _, route := range routes {
+		if !slices.ContainsFunc(otherPort.routes(), func(other restRoute) bool { return other.name == route.name }) {
+			t.Errorf("%s is on the cluster's page, but port %d lacks it", route.name, otherPort.port)
+		}
 	}
-	return field + " in " + link
+	p.WriteString("# REST API for the cluster\n\n" +
+		"These endpoints operate the cluster itself, and any replica accepts them. The examples use port 9000, which " +
+		"also has the [API for engines](rest-engines.md). They work in the same way on the port for " +
+		"[MP servers](../mp/reference/rest.md).\n\n")
+	p.writeIntroduction("openapi.json")
+	p.writeIndex(routes, func(restRoute) bool { return false })
+	p.writeConventions()
+	p.writeRoutes(routes)
+	return p.String()
 }
 
-func (r *restReference) page(t *testing.T) string {
-	p := &restWriter{restReference: r, t: t, described: map[string]fieldList{}}
-	routes := r.routes()
-	fmt.Fprintf(p, "# REST API for %s (port %d)\n\n%s `GET /openapi.json` returns the full OpenAPI document. "+
-		"See also the [API of the other port](%s).\n\n", r.title, r.port, r.api.Info.Description, r.other)
-	p.WriteString("The examples use the names of the demo that `make run` starts, and a prompt of 1,024 tokens:\n\n" +
-		"```sh\nTOKENS=$(seq 0 1023 | paste -sd, -)\n```\n\n" +
-		"The responses were recorded from a real replica, with long lists shortened. If " +
-		"[authentication](../security.md) is enabled, add `-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token " +
-		"that has the endpoint's role.\n\n")
+// planePage generates the page of one port. It refers to the cluster's page for the routes that both ports have, unless
+// it has its own example.
+func (r *restReference) planePage(t *testing.T, subject, document string, cluster *restReference) string {
+	p := &restWriter{restReference: r, t: t}
+	isElsewhere := func(route restRoute) bool {
+		_, hasExample := r.examples[route.name]
+		return !hasExample && cluster.isClusterRoute(route)
+	}
+	fmt.Fprintf(p, "# REST API for %s (port %d)\n\n%s The [API for the cluster](rest-cluster.md) describes the "+
+		"endpoints that both ports have, the [parameters](rest-cluster.md#reads) of those marked *Read*, and "+
+		"[errors](rest-cluster.md#errors).\n\n", subject, r.port, r.api.Info.Description)
+	p.writeIntroduction(document)
+	p.WriteString("The examples use a prompt of 1,024 tokens:\n\n```sh\nTOKENS=$(seq 0 1023 | paste -sd, -)\n```\n\n")
+	p.writeIndex(r.routes(), isElsewhere)
+	p.writeRoutes(slices.DeleteFunc(r.routes(), isElsewhere))
+	return p.String()
+}
+
+// isClusterRoute reports whether a route belongs on the cluster's page, which r must be.
+func (r *restReference) isClusterRoute(route restRoute) bool {
+	_, hasExample := r.examples[route.name]
+	return hasExample || slices.Contains(clusterRoutesWithoutExample, route.name)
+}
+
+func (p *restWriter) writeIntroduction(document string) {
+	fmt.Fprintf(p, "The [OpenAPI document](%s), which `GET /openapi.json` also returns, describes every field of "+
+		"the responses. Those below were recorded from a real replica, with long lists shortened, and use the names "+
+		"of the demo that `make run` starts. If [authentication](../security.md#authentication) is enabled, add "+
+		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document)
+}
+
+// writeIndex writes the table of routes. Those that are elsewhere link to the cluster's page.
+func (p *restWriter) writeIndex(routes []restRoute, isElsewhere func(restRoute) bool) {
 	p.header("Endpoint", "Description", "Role")
 	for _, route := range routes {
 		role, page := "none", ""
 		if m := rolePattern.FindStringSubmatch(route.Description); m != nil {
 			role = m[1]
 		}
-		if r.isElsewhere(route) {
-			page = r.other
+		if isElsewhere(route) {
+			page = "rest-cluster.md"
 		}
 		p.row(fmt.Sprintf("[%s](%s#%s)", route.name, page, anchorOf(route.name)), route.Summary, role)
 	}
-	p.writeConventions()
+}
+
+func (p *restWriter) writeRoutes(routes []restRoute) {
 	section := ""
-	for _, route := range slices.DeleteFunc(routes, r.isElsewhere) {
+	for _, route := range routes {
 		if route.Tags[0] != section {
 			section = route.Tags[0]
 			fmt.Fprintf(p, "\n## %s\n", section)
 		}
 		p.writeRoute(route)
 	}
-	return p.String()
+}
+
+func (api openAPI) tagIndex(route restRoute) int {
+	return slices.Index(api.Tags, tagSpec{Name: route.Tags[0]})
 }
 
 // routes returns the routes by tag, and then in the order of their examples.
@@ -88,7 +121,7 @@ func (r *restReference) routes() (routes []restRoute) {
 			routes = append(routes, restRoute{name: strings.ToUpper(method) + " " + path, operationSpec: op})
 		}
 	}
-	tag := func(route restRoute) int { return slices.Index(r.api.Tags, tagSpec{Name: route.Tags[0]}) }
+	tag := r.api.tagIndex
 	position := func(route restRoute) int {
 		if e, ok := r.examples[route.name]; ok {
 			return e.position
@@ -99,13 +132,6 @@ func (r *restReference) routes() (routes []restRoute) {
 		return cmp.Or(tag(a)-tag(b), cmp.Compare(position(a), position(b)), cmp.Compare(a.name, b.name))
 	})
 	return routes
-}
-
-// isElsewhere reports whether both ports have a route, and only the other page describes it.
-func (r *restReference) isElsewhere(route restRoute) bool {
-	_, here := r.examples[route.name]
-	_, there := r.elsewhere[route.name]
-	return there && !here
 }
 
 // writeConventions writes what applies to many routes.
@@ -125,7 +151,7 @@ func (p *restWriter) writeConventions() {
 
 func (p *restWriter) writeRoute(route restRoute) {
 	e, hasExample := p.examples[route.name]
-	if !hasExample && !slices.Contains(routesWithoutExample, route.name) {
+	if !hasExample && !slices.Contains(slices.Concat(routesWithoutExample, clusterRoutesWithoutExample), route.name) {
 		p.t.Errorf("%s has no working example: see reference_rest_examples_test.go", route.name)
 	}
 	parameters := slices.DeleteFunc(slices.Clone(route.Parameters), func(param parameterSpec) bool {
@@ -139,7 +165,7 @@ func (p *restWriter) writeRoute(route restRoute) {
 		p.WriteString(" *Read.*")
 	} else if has("timeout") {
 		parameters = append(parameters, parameterSpec{Name: "timeout", In: "query", Schema: schema{Type: "string"},
-			Description: "See [Reads](#reads)."})
+			Description: "See [Reads](rest-cluster.md#reads)."})
 	}
 	if e.see != "" {
 		fmt.Fprintf(p, " See %s.", e.see)
@@ -158,17 +184,9 @@ func (p *restWriter) writeRoute(route restRoute) {
 		fmt.Fprintf(p, "\n```%s\n%s\n```\n", e.language, e.response)
 	}
 	p.writeRequestFields(route, parameters)
-
-	success, isSynchronous := route.Responses["200"]
-	if !isSynchronous { // The operation continues after the response.
-		success = route.Responses["202"]
+	for _, status := range []string{"200", "202"} {
+		p.requireDescriptions(route.name, "", route.Responses[status].Content["application/json"].Schema)
 	}
-	body := success.Content["application/json"].Schema
-	if other, ok := p.described[body.Ref]; ok {
-		fmt.Fprintf(p, "\nThe response has the same fields as %s.\n", other.mention(route.name))
-		return
-	}
-	p.table(p.responseFields(route.name, "", body), "Response field", "Type", "Description")
 }
 
 func (p *restWriter) writeRequestFields(route restRoute, parameters []parameterSpec) {
@@ -196,44 +214,17 @@ func (p *restWriter) writeRequestFields(route restRoute, parameters []parameterS
 	p.table(rows, "Request field", "In", "Type", "Description")
 }
 
-// responseFields returns a table row for each field below a path, in the order of the recorded response. A named
-// schema is described where it first appears.
-func (p *restWriter) responseFields(route, path string, s schema) (rows [][]string) {
-	if s.Ref != "" && len(p.api.resolve(s).Properties) > 0 {
-		p.described[s.Ref] = fieldList{route: route, path: path}
-	}
+// requireDescriptions checks the fields of a response below a path. Only the OpenAPI document describes them.
+func (p *restWriter) requireDescriptions(route, path string, s schema) {
 	s = p.api.resolve(s)
 	if len(s.OneOf) > 0 {
-		return p.responseFields(route, path, s.OneOf[0])
+		s = p.api.resolve(s.OneOf[0])
 	}
-	response := p.examples[route].response
-	if parent := strings.TrimRight(path, "[].*"); parent != "" {
-		_, response, _ = strings.Cut(response, `"`+parent[strings.LastIndex(parent, ".")+1:]+`":`)
-	}
-	offset := func(name string) uint { return uint(strings.Index(response, `"`+name+`":`)) } // absent fields last
-	names := slices.SortedFunc(maps.Keys(s.Properties), func(a, b string) int {
-		return cmp.Or(cmp.Compare(offset(a), offset(b)), s.requiredFirst(a, b))
-	})
-	for _, name := range names {
-		field := s.Properties[name]
-		kind, description := p.api.typeOf(field), cmp.Or(field.Description, p.api.resolve(field).Description)
-		p.requireDescription(route, path+name, description)
-		if p.api.resolve(field).isNullable() {
-			kind += " or null"
-		}
-		if !slices.Contains(s.Required, name) {
-			kind += ", optional"
-		}
+	for name, field := range s.Properties {
+		p.requireDescription(route, path+name, cmp.Or(field.Description, p.api.resolve(field).Description))
 		element, suffix := p.api.elementOf(field)
-		var children [][]string
-		if other, ok := p.described[element.Ref]; ok {
-			description += " Same fields as " + other.mention(route) + "."
-		} else {
-			children = p.responseFields(route, path+name+suffix+".", element)
-		}
-		rows = append(append(rows, []string{inlineCode(path + name), kind, description}), children...)
+		p.requireDescriptions(route, path+name+suffix+".", element)
 	}
-	return rows
 }
 
 func (p *restWriter) requireDescription(route, field, description string) {
@@ -242,8 +233,8 @@ func (p *restWriter) requireDescription(route, field, description string) {
 	}
 }
 
-// pageMention matches the name of a page of the reference, with an optional heading.
-var pageMention = regexp.MustCompile(`docs/reference/(([\w-]+\.md)(?:#[\w-]+)?)`)
+// pageMention matches the name of a page of the manual, with an optional heading.
+var pageMention = regexp.MustCompile(`docs/((?:\w+/)*([\w-]+\.md)(?:#[\w-]+)?)`)
 
 // table writes a table, unless it has no rows. Its last column holds descriptions.
 func (p *restWriter) table(rows [][]string, columns ...string) {
@@ -253,7 +244,7 @@ func (p *restWriter) table(rows [][]string, columns ...string) {
 	}
 	for _, row := range rows {
 		description := &row[len(row)-1]
-		*description = pageMention.ReplaceAllString(*description, "[$2]($1)")
+		*description = pageMention.ReplaceAllString(*description, "[$2](../$1)")
 		p.row(row...)
 	}
 }

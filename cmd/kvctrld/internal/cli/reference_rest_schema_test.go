@@ -61,11 +61,6 @@ func (s *schema) UnmarshalJSON(b []byte) error {
 	return json.Unmarshal(b, (*plain)(s))
 }
 
-func (s schema) isNullable() bool {
-	types, _ := s.Type.([]any)
-	return slices.Contains(types, "null")
-}
-
 // requiredFirst compares two property names, so that required properties sort first, and then by name.
 func (s schema) requiredFirst(a, b string) int {
 	if x, y := slices.Contains(s.Required, a), slices.Contains(s.Required, b); x != y {

@@ -17,36 +17,40 @@ import (
 
 var recordExamples = flag.Bool("record", false, "with -update, record all responses of the REST reference again")
 
-const serverPage, enginePage = "rest-mp-servers.md", "rest-engines.md"
-
 // TestReference_REST runs every example of the REST reference, checks the responses against the OpenAPI documents, and
-// checks that the two pages match this build. make docs regenerates them.
+// checks that the pages and the copies of those documents match this build. make docs regenerates them.
 //
 // Responses contain times and random IDs. So that the pages do not change with every run, a recorded response stays
-// for as long as its request is the same and it matches the schema. make docs also replaces it if its warnings have
-// changed.
+// for as long as its request is the same and it matches the schema. make docs also replaces it if its warnings or its
+// format level have changed.
 func TestReference_REST(t *testing.T) {
 	t.Parallel()
+	cluster := &restReference{port: 9000, file: "reference/rest-cluster.md"}
+	engines := &restReference{port: 9000, file: "reference/rest-engines.md"}
+	servers := &restReference{port: 9300, file: "mp/reference/rest.md"}
 	c := startExampleCluster(t)
-	engines := restReference{port: 9000, file: enginePage, title: "in-process engines", other: serverPage}
-	servers := restReference{port: 9300, file: serverPage, title: "MP servers", other: enginePage}
+	c.startEngines()
 	engines.run(c, engineExamples)
+	cluster.run(c, clusterExamples)
+	c.startServers()
 	servers.run(c, serverExamples)
-	engines.run(c, membershipExamples)
-	engines.elsewhere, servers.elsewhere = servers.examples, engines.examples
-	for _, reference := range []restReference{servers, engines} {
-		checkReferencePage(t, reference.file, reference.page(t))
-	}
+	cluster.run(c, disruptiveExamples)
+
+	checkReferencePage(t, cluster.file, cluster.clusterPage(t, servers))
+	checkReferencePage(t, engines.file, engines.planePage(t, "engines", "openapi.json", cluster))
+	checkReferencePage(t, servers.file, servers.planePage(t, "MP servers", "../mp/reference/openapi.json", cluster))
+	checkGeneratedFile(t, "reference/openapi.json", formatDocument(engines.document))
+	checkGeneratedFile(t, "mp/reference/openapi.json", formatDocument(servers.document))
 }
 
-// restReference is the REST reference of one port.
+// restReference is one page of the REST reference.
 type restReference struct {
-	port               int
-	file, title, other string
+	port int    // of its examples
+	file string // below docs
 
-	api       openAPI
-	examples  map[string]recording // by route
-	elsewhere map[string]recording // the examples of the other page, if this one may refer to them
+	document []byte // the port's OpenAPI document
+	api      openAPI
+	examples map[string]recording // by route
 }
 
 // recording is an example with its response.
@@ -61,13 +65,13 @@ type recording struct {
 func (r *restReference) run(c *exampleCluster, examples []example) {
 	t := c.t
 	c.port = r.port
-	document := c.send("GET", "/openapi.json", "").body
-	validator := apidoc.Read(t, document)
-	r.api = mustDecode[openAPI](document)
+	r.document = c.send("GET", "/openapi.json", "").body
+	validator := apidoc.Read(t, r.document)
+	r.api = mustDecode[openAPI](r.document)
 	if r.examples == nil {
 		r.examples = map[string]recording{}
 	}
-	current, _ := os.ReadFile(repoRoot + "/docs/reference/" + r.file) // A missing page has no recordings.
+	current, _ := os.ReadFile(repoRoot + "/docs/" + r.file) // A missing page has no recordings.
 
 	for _, e := range examples {
 		method, path, _ := strings.Cut(e.route, " ")
@@ -97,7 +101,7 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		_, rest, _ := strings.Cut(string(current), recorded.command+"\n```\n\n```"+recorded.language+"\n")
 		recorded.response, _, _ = strings.Cut(rest, "\n```\n")
 		isValid := recorded.response != "" && !*recordExamples && check([]byte(recorded.response)) == nil
-		if *updateReference && !slices.Equal(commandWarnings([]byte(recorded.response)), commandWarnings(result.body)) {
+		if *updateReference && stableFields([]byte(recorded.response)) != stableFields(result.body) {
 			isValid = false
 		}
 		if !isValid && recorded.language != "" {
@@ -110,13 +114,17 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 	}
 }
 
-// commandWarnings returns the warnings in the response to an engine's command, or nil for any other response.
-func commandWarnings(response []byte) []string {
-	var fields struct{ Warnings []string }
-	if json.Unmarshal(response, &fields) != nil {
-		return nil
+// stableFields returns the parts of a response that are the same in every run: a command's warnings, and the format
+// level.
+func stableFields(response []byte) string {
+	var fields struct {
+		Warnings    []string
+		FormatLevel int `json:"format_level"`
 	}
-	return fields.Warnings
+	if json.Unmarshal(response, &fields) != nil {
+		return ""
+	}
+	return fmt.Sprint(fields)
 }
 
 // curlCommand returns the shell command for an example.
