@@ -22,7 +22,7 @@ class CostFunctionTest(unittest.TestCase):
     def test_reads_the_documented_response(self) -> None:
         example = re.findall(r'^\{"scores".*', self.section, re.M)[0]
         response = json.loads(example.replace("…", ""))  # The page omits the demo's other engines.
-        self.assertEqual(self.choose(1100, response["instances"], {"mp-0": 0, "mp-1": 0}), ("mp-0", 76))
+        self.assertEqual(self.choose(1100, response["instances"], {"sim-0": 0, "sim-1": 0}), ("sim-0", 76))
 
     def test_leaves_a_cache_only_for_a_much_shorter_queue(self) -> None:
         instances = {"a": {"cpu": 10_000, "disk": 10_000}}
