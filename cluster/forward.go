@@ -115,6 +115,9 @@ func (n *Node) callLeader(ctx context.Context, path string, body []byte) ([]byte
 	return n.port.Call(ctx, to, path, body)
 }
 
+// MaxForwardedRequests is the number of requests that LeaderTransport sends at a time. Further ones wait.
+const MaxForwardedRequests = peer.MaxForwardConns
+
 // LeaderTransport returns a RoundTripper that sends each request over the peer port to the PeerHandlers of the current
 // leader. It uses only the path and the query of the URL, and does not wait for a leader. A request fails if the leader
 // changes, or is lost and found again, before the response arrives.

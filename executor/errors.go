@@ -22,6 +22,9 @@ func (e *UnknownInstanceError) Error() string {
 	return fmt.Sprintf("no worker of instance %q is registered", e.Instance)
 }
 
+// Cause returns the cause in the record of a command whose instance left while it waited.
+func (e *UnknownInstanceError) Cause() string { return "unknown_instance" }
+
 // PlanError is returned when a command is not possible with the workers of its instances.
 // Nothing was sent. Nothing was logged either, unless the workers changed while the
 // command waited.
@@ -31,6 +34,9 @@ type PlanError struct {
 }
 
 func (e *PlanError) Error() string { return e.Detail }
+
+// Cause returns the cause in the record of a command that became impossible while it waited.
+func (e *PlanError) Cause() string { return e.Code }
 
 func planErrorf(code, format string, args ...any) error {
 	return &PlanError{Code: code, Detail: fmt.Sprintf(format, args...)}
@@ -65,6 +71,9 @@ type CommandError struct {
 }
 
 func (e *CommandError) Error() string { return e.Event.Detail }
+
+// ErrorOf returns the error with which Do ends for those who wait while a command runs, given its final record.
+func ErrorOf(ev registry.Event) error { return convertError(lifecycle.ErrorOf(ev)) }
 
 // convertError converts a *lifecycle.CommandError to this package's *CommandError, and returns other errors unchanged.
 func convertError(err error) error {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,6 +19,7 @@ type Stats struct {
 	// commands that were created and ended here.
 	Commands map[registry.CommandKind]histogram.Snapshot
 	Answers  histogram.Snapshot // seconds until a worker answered or the wait ended
+	Limits   []limits.Usage     // of open commands
 }
 
 // Outcome is a kind of command and how it ended: an event state, "refused" if nothing was
@@ -72,7 +74,7 @@ func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, 
 // Stats returns the current counters.
 func (e *Executor) Stats() Stats {
 	c := e.stats
-	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(),
+	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(), Limits: e.commands.LimitUsage(),
 		Commands: make(map[registry.CommandKind]histogram.Snapshot, len(c.commands))}
 	for kind, h := range c.commands {
 		s.Commands[kind] = h.Snapshot()

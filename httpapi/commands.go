@@ -94,6 +94,9 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	request := commandRequest{server: e.server, command: c}
 	request.tokens = sync.OnceValue(func() *[]lmcache.Token { return commandTokens(e.kind, tokens) })
 	m.Act, m.Recorded = request.execute, request.recorded
+	if opts.Wait {
+		m.Outcome = commandRequest{server: e.server, command: c}.outcome // without the tokens
+	}
 	return m, nil
 }
 
@@ -115,6 +118,11 @@ func (r commandRequest) recorded() (status int, body any, known bool, err error)
 	}
 	status, body, err = r.responseOf(ev, err)
 	return status, body, true, err
+}
+
+// outcome returns the result of a command that the request has followed to its end.
+func (r commandRequest) outcome(ev registry.Event) (status int, body any, err error) {
+	return r.responseOf(ev, executor.ErrorOf(ev))
 }
 
 // responseOf converts the executor's result for a command to a response. A detached command is accepted as soon as it

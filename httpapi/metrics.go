@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"slices"
 	"strconv"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -23,7 +24,9 @@ func (s *Server) registerMetrics() {
 		.0005, .001, .0025, .005, .01, .025, .1)
 	s.lookupChunks = histogram.New(0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 	s.lookupHits = s.HitCounter("/lookup")
-	limitUsage := func(*sample) []limits.Usage { return s.opts.State.Registry().LimitUsage() }
+	limitUsage := func(sample *sample) []limits.Usage {
+		return slices.Concat(s.opts.State.Registry().LimitUsage(), s.LimitUsage(), sample.executor.Limits)
+	}
 	s.Metrics.MustRegister(scrape.New(s.sample, lmcacheMetrics(), ingestMetrics(),
 		registryMetrics(), commandMetrics(), hashMetrics(), limitreport.Metrics("kvctrl_", limitUsage), []family{
 			scrape.Spread("kvctrl_lookup_seconds",

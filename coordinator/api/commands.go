@@ -56,8 +56,8 @@ func (s *Server) newMutation(opts replica.RequestOptions, kind registry.CommandK
 }
 
 // newCommandMutation returns the mutation for a delete or a prefetch on one MP server. The leader calls execute to send
-// the command, and toResponse converts the outcome to the response body. The mutation is idempotent: if the operation
-// ID already has a recorded outcome, that outcome is returned and execute is not called.
+// the command, and toResponse converts the outcome to the response body, without referring to the prompt. The mutation
+// is idempotent: if the operation ID already has a recorded outcome, that is returned and execute is not called.
 func newCommandMutation[Outcome any](s *Server, opts replica.RequestOptions, request servers.Request, body rest.Values,
 	execute func(ctx context.Context, request servers.Request) (Outcome, error),
 	toResponse func(operationID string, outcome Outcome) any,
@@ -74,6 +74,10 @@ func newCommandMutation[Outcome any](s *Server, opts replica.RequestOptions, req
 		}
 		outcome, known, err := servers.Recorded[Outcome](s.opts.State.Registry(), request)
 		return http.StatusOK, toResponse(request.EventID, outcome), known, err
+	}
+	mutation.Outcome = func(operation registry.Event) (int, any, error) {
+		outcome, err := servers.ResultOf[Outcome](operation)
+		return http.StatusOK, toResponse(operation.ID, outcome), err
 	}
 	mutation.Act = func(ctx context.Context) (int, any, error) {
 		if status, response, known, err := mutation.Recorded(); known {

@@ -57,15 +57,16 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 		}
 		return s.opts.Commander.Delete(ctx, request, keys, int64(numChunks), numSkipped)
 	}
+	server := request.Server
 	toResponse := func(operationID string, outcome servers.Removed) any {
 		if outcome.Chunks == 0 {
-			return deleteResponse{Server: request.Server, Removed: outcome, Status: "noop"}
+			return deleteResponse{Server: server, Removed: outcome, Status: "noop"}
 		}
 		operation, isRecorded := s.Operation(operationID)
 		if !isRecorded && outcome.Deleted == 0 {
 			operation.Warnings = []string{"delete did nothing: all chunks of the prompt are pinned"}
 		}
-		return deleteResponse{Server: request.Server, Removed: outcome, Status: "deleted", EventID: operationID,
+		return deleteResponse{Server: server, Removed: outcome, Status: "deleted", EventID: operationID,
 			Warnings: operation.Warnings}
 	}
 	return newCommandMutation(s, opts, request, body, execute, toResponse)

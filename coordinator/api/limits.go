@@ -1,6 +1,7 @@
 package api
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -16,7 +17,7 @@ import (
 // limitFeature returns the metrics of how much of each limit is in use.
 func limitFeature() feature {
 	return feature{metrics: limitreport.Metrics("kvctrl_coordinator_",
-		func(sample *planeSample) []limits.Usage { return sample.limits() })}
+		func(sample *planeSample) []limits.Usage { return slices.Concat(sample.limits(), sample.requestLimits) })}
 }
 
 // rejectionVisibleFor is how long a rejected event batch is listed as a problem.

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"time"
 
 	"github.com/gorilla/mux"
 
@@ -35,7 +36,6 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Fleet:   true,
 			Mutate:  s.prefetchMutation,
 			Command: true,
-			Targets: []string{"instance_id"},
 			Body:    bodyPrefetch,
 			Params:  commandParams,
 			Answer:  "Submitted",
@@ -75,23 +75,38 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 		Server: body["instance_id"].Str,
 		Prompt: toServerPrompt(prompt),
 	}
+	server := request.Server
 	execute := func(ctx context.Context, request servers.Request) (servers.Submitted, error) {
 		start := s.opts.Now()
 		outcome, err := s.opts.Commander.Prefetch(ctx, request)
-		now := s.opts.Now()
-		switch {
-		case err == nil:
-			s.prefetches.recordSubmission(request.Server, outcome, now.Sub(start), now)
-		case errors.As(err, new(*lifecycle.CommandError)):
-			s.prefetches.submissions.WithLabelValues("server_error").Inc()
-		}
+		s.countPrefetch(server, outcome, err, s.opts.Now().Sub(start))
 		return outcome, err
 	}
 	toResponse := func(operationID string, outcome servers.Submitted) any {
 		outcome.Status = cmp.Or(outcome.Status, "submitted")
-		return prefetchResponse{Server: request.Server, Submitted: outcome, EventID: operationID}
+		return prefetchResponse{Server: server, Submitted: outcome, EventID: operationID}
 	}
-	return newCommandMutation(s, opts, request, body, execute, toResponse)
+	mutation, err := newCommandMutation(s, opts, request, body, execute, toResponse)
+	if err != nil {
+		return nil, err
+	}
+	respond := mutation.Outcome
+	mutation.Outcome = func(operation registry.Event) (int, any, error) { // The leader has not counted this one.
+		outcome, err := servers.ResultOf[servers.Submitted](operation)
+		s.countPrefetch(server, outcome, err, time.Duration(operation.Finished-operation.Created)*time.Microsecond)
+		return respond(operation)
+	}
+	return mutation, nil
+}
+
+// countPrefetch adds the result of a prefetch to the metrics, unless it was refused or is unknown.
+func (s *Server) countPrefetch(server string, outcome servers.Submitted, err error, took time.Duration) {
+	switch {
+	case err == nil:
+		s.prefetches.recordSubmission(server, outcome, took, s.opts.Now())
+	case errors.As(err, new(*lifecycle.CommandError)):
+		s.prefetches.submissions.WithLabelValues("server_error").Inc()
+	}
 }
 
 // handlePrefetchStatus handles GET /cache/prefetches/{instance_id}/{request_id}. It proxies the request to the MP

@@ -48,7 +48,9 @@ type planeSample struct {
 	routing func() replica.RoutingReport
 	streams func() []streamStatus
 	limits  func() []limits.Usage
-	storage func() *storageView
+	// requestLimits are those of this replica. Any burst reaches them, so they are not problems in the status.
+	requestLimits []limits.Usage
+	storage       func() *storageView
 }
 
 // takeSample collects the current statistics. It may block for up to heartbeatAgesTimeout while it queries the leader.
@@ -76,10 +78,12 @@ func (s *Server) takeSample() *planeSample {
 		limits:      sync.OnceValue(dir.LimitUsage),
 	}
 	sample.storage = sync.OnceValue(func() *storageView { return s.viewStorage(s.Life, heartbeatAgesTimeout, false) })
+	sample.requestLimits = s.LimitUsage()
 	olderReplicas, tooManyTags := dir.OmittedKeys()
 	sample.unindexedKeys = map[string]uint64{"older_replicas": olderReplicas, "too_many_tags": tooManyTags}
 	if s.opts.Commander != nil {
 		sample.evictedKeys["confirmed"], sample.evictedKeys["failed"] = s.opts.Commander.Evicted()
+		sample.requestLimits = append(sample.requestLimits, s.opts.Commander.LimitUsage()...)
 	}
 	if s.opts.Kafka != nil {
 		sample.kafka = new(s.opts.Kafka.Stats())

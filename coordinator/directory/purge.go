@@ -11,7 +11,7 @@ import (
 
 // This file holds the changes that a purge makes to the state, apart from its own record. They need format level 5.
 
-// admitPurge is admitJob for a purge. The caller holds d.mu.
+// admitPurge checks the limit on running purges. The caller holds d.mu.
 func (d *Directory) admitPurge() JobVerdict {
 	running := 0
 	for id := range d.jobs.active {

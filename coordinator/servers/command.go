@@ -10,6 +10,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -110,6 +111,15 @@ func Recorded[Answer any](reg *registry.Registry, r Request) (result Answer, kno
 	return result, true, err
 }
 
+// ResultOf returns the result of a command for those who wait while it runs, given its final record. Answer is as for
+// Recorded.
+func ResultOf[Answer any](operation registry.Event) (result Answer, err error) {
+	if err := lifecycle.ErrorOf(operation); err != nil {
+		return result, err
+	}
+	return decodeCommandResult[Answer](operation)
+}
+
 // decodeCommandResult returns the result that a successful command stored in its operation record.
 func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 	var result Result
@@ -124,11 +134,12 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 //
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
 func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
+	prompt := client.Compact(r.Prompt)
 	send := func(ctx context.Context, server directory.Server, _ *warnings) (Submitted, int64, error) {
-		submitted, err := c.opts.Client.Prefetch(ctx, server, r.Prompt)
+		submitted, err := prompt.Prefetch(ctx, c.opts.Client, server)
 		return submitted, submitted.Chunks, err
 	}
-	return runCommand(ctx, c, r, "prefetch submit to", send)
+	return runCommand(ctx, c, r.operation(), "prefetch submit to", send)
 }
 
 // warnings collects what a command's record and response must tell the client.
@@ -138,19 +149,20 @@ func (w *warnings) addf(format string, args ...any) { *w = append(*w, fmt.Sprint
 
 // runCommand records a command as an operation in the log, executes it at most once by calling send, and returns the
 // recorded result. A retry with the same event ID returns that result without sending again. send returns the result
-// and the number of affected keys or chunks. action starts the error message, in LMCache's wording.
-func runCommand[Result any](ctx context.Context, c *Commander, r Request, action string,
+// and the number of affected keys or chunks. action starts the error message, in LMCache's wording. The command
+// may wait for long, so send must not refer to the decoded prompt.
+func runCommand[Result any](ctx context.Context, c *Commander, job lifecycle.Job, action string,
 	send func(context.Context, directory.Server, *warnings) (Result, int64, error)) (Result, error) {
-	findServer := Registered
-	if r.Kind == registry.CommandPrefetch {
+	serverID, findServer := job.Source.Instance, Registered
+	if job.Kind == registry.CommandPrefetch {
 		findServer = Receiving
 	}
 	work := func(turn *lifecycle.Execution) (registry.EventFinish, error) {
-		if err := turn.Begin([]registry.WorkerRef{{Instance: r.Server}}); err != nil {
+		if err := turn.Begin([]registry.WorkerRef{{Instance: serverID}}); err != nil {
 			return registry.EventFinish{}, err
 		}
 		// The state is current only now. The server may have moved, or a restore may have replaced it.
-		server, err := findServer(c.opts.Directory, r.Server)
+		server, err := findServer(c.opts.Directory, serverID)
 		if err != nil {
 			return registry.EventFinish{}, err
 		}
@@ -160,14 +172,14 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 			turn.Stage(registry.EventEffects{Warnings: warned})
 		}
 		if err == nil {
-			c.hung.remove(r.Server)
+			c.hung.remove(serverID)
 		} else if plan.FailureOf(planError(err)) == NoAnswer {
-			c.hung.add(r.Server)
+			c.hung.add(serverID)
 		}
-		return commandOutcome(r.Server, action, asJSON(result), affected, err), nil
+		return commandOutcome(serverID, action, asJSON(result), affected, err), nil
 	}
-	operation, err := c.commands.Do(ctx, r.operation(), false, func() (lifecycle.Work, error) {
-		_, err := findServer(c.opts.Directory, r.Server)
+	operation, err := c.commands.Do(ctx, job, false, func() (lifecycle.Work, error) {
+		_, err := findServer(c.opts.Directory, serverID)
 		return work, err
 	})
 	if err != nil {

@@ -40,10 +40,16 @@ type Removed struct {
 //
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
 func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
+	job := r.operation()
+	var pins pinnedPrompt
+	if r.Force {
+		pins = pinnedPrompt{worldSize: int(r.Prompt.WorldSize), digest: directory.DigestPrompt(r.Prompt.Tokens)}
+	}
+	r.Prompt.Tokens = nil
 	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
 		// For L2, LMCache also counts the keys that did not exist, so only the index can tell.
 		seemsAbsent := r.Tier != "l1" && !isAnyListed(c.opts.Directory, r, keys)
-		result, err := c.executeDelete(ctx, r, server, keys, w)
+		result, err := c.executeDelete(ctx, r, server, keys, pins, w)
 		if err == nil && result.Deleted == 0 {
 			w.addf("delete did nothing: MP server %q holds no chunk of the prompt that it may delete", r.Server)
 		} else if err == nil && seemsAbsent {
@@ -51,7 +57,7 @@ func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, ch
 		}
 		return Removed{Chunks: chunks, Deleted: result.Deleted, Skipped: pinned + result.Skipped}, result.Deleted, err
 	}
-	return runCommand(ctx, c, r, "delete to", send)
+	return runCommand(ctx, c, job, "delete to", send)
 }
 
 // isAnyListed reports whether the index lists a copy that a delete from L2, or from all tiers, would remove.
@@ -71,7 +77,7 @@ func isAnyListed(d *directory.Directory, r Request, keys []chunks.Key) bool {
 // directory the copies whose deletion no server will report. A forced delete that includes L2 also releases the
 // keys' pins.
 func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
-	keys []chunks.Key, w *warnings) (Deleted, error) {
+	keys []chunks.Key, pins pinnedPrompt, w *warnings) (Deleted, error) {
 	pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
 	var copies l2Copies
 	if r.Tier != "l1" {
@@ -147,7 +153,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 	}
 	if r.Force && r.Tier != "l1" {
-		if err := c.releasePins(ctx, r.Prompt, keys, pinRevision); err != nil {
+		if err := c.releasePins(ctx, pins, keys, pinRevision); err != nil {
 			return total, fmt.Errorf("%d keys deleted, but some are still pinned: %w", total.Deleted, err)
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -64,7 +65,7 @@ const (
 	maxCommandsInFlight = 2048
 	// maxTokensInFlight is the maximum total size of the running commands, counted in prompt tokens and evicted
 	// keys.
-	maxTokensInFlight = 16 << 20
+	maxTokensInFlight = 64 << 20
 )
 
 // Commander performs all changes to the caches of MP servers while this replica is the Raft leader. It runs commands
@@ -139,6 +140,9 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 		{Name: "shared pools", Run: c.scheduleSharedPoolRepairs},
 	}
 }
+
+// LimitUsage returns the usage of the limits on open commands.
+func (c *Commander) LimitUsage() []limits.Usage { return c.commands.LimitUsage() }
 
 // InFlightOperations returns the number of running operations that a leader change would interrupt: deletes,
 // prefetches, eviction rounds, and jobs below format level 4. Replicated jobs are not counted, because the next

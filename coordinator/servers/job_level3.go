@@ -86,7 +86,7 @@ func newLevel3Jobs(view level3View, runner *jobRunner, options lifecycle.Options
 		defer l.mu.Unlock()
 		delete(l.running, event.ID)
 	}
-	options.MaxOpen = directory.MaxRunningMoves
+	options.MaxOpen, options.MaxTokens = directory.MaxRunningMoves, directory.MaxMoveTokens
 	l.moves = lifecycle.New(options)
 	options.MaxOpen = directory.MaxRunningCopies
 	l.copies = lifecycle.New(options)

@@ -13,17 +13,23 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
+// pinnedPrompt identifies the prompt whose pins a forced delete releases.
+type pinnedPrompt struct {
+	worldSize int
+	digest    directory.PromptDigest
+}
+
 // releasePins releases the pins on a prompt's keys after a forced delete: the prompt's own pins that existed at the
 // given pin revision, and the keys' counted pins (LMCache's anonymous, reference-counted pins). Leases and named
 // pins of other prompts stay.
 //
 // A pin that omits a deployment tag of the keys, or the world size, also covers other keys. Such a pin is released
 // only if none of these is stored.
-func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
+func (c *Commander) releasePins(ctx context.Context, prompt pinnedPrompt, keys []chunks.Key, revision uint64) error {
 	if len(keys) == 0 {
 		return nil
 	}
-	table, world := c.opts.Directory.Chunks(), int(prompt.WorldSize)
+	table, world := c.opts.Directory.Chunks(), prompt.worldSize
 	hasAnyWorldPins := c.opts.Directory.PinTargets()[directory.PinTarget{Model: keys[0].Model}] > 0
 	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
 		if selector != keys[0].Tags && selectsOtherVariant(table, selector, keys) {
@@ -84,13 +90,13 @@ func withTags(keys []chunks.Key, tags chunks.Tags) []chunks.Key {
 // releasePinsOfScope releases the pins of a force-deleted prompt that have exactly the tags of keys and the given
 // world size, and that existed at the given pin revision. It does nothing if no key is pinned. Below format level 4, or
 // if the prompt has no world size, it calls removeLegacyPins instead.
-func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys []chunks.Key, world int,
+func (c *Commander) releasePinsOfScope(ctx context.Context, prompt pinnedPrompt, keys []chunks.Key, world int,
 	revision uint64) error {
 	pinned := func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) > 0 }
 	if !slices.ContainsFunc(keys, pinned) {
 		return nil
 	}
-	if !c.opts.Directory.KnowsLevel4() || prompt.WorldSize == 0 {
+	if !c.opts.Directory.KnowsLevel4() || prompt.worldSize == 0 {
 		return c.removeLegacyPins(ctx, keys)
 	}
 
@@ -104,7 +110,7 @@ func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys 
 	release := coordinator.EncodeRelease(directory.ReleaseRequest{
 		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced, Level5: world == directory.AnyWorld,
 		Scope:  directory.PinScope{Space: keys[0].Space(), World: world},
-		Prompt: directory.DigestPrompt(prompt.Tokens), Width: len(keys[0].Hash), Payload: payload,
+		Prompt: prompt.digest, Width: len(keys[0].Hash), Payload: payload,
 	})
 	for _, entry := range append(uploads, release) {
 		if err := c.proposeRelease(ctx, entry); err != nil {

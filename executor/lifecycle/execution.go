@@ -185,7 +185,11 @@ func (e *Execution) Begin(workers []registry.WorkerRef) (refused error) {
 func (e *Execution) abandon(why error) (registry.Event, error) {
 	why = fmt.Errorf("event %q: nothing was sent: %w", e.job.ID, why)
 	e.staged = false
-	ev, err := e.finish(registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()})
+	f := registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()}
+	if refusal := (interface{ Cause() string })(nil); errors.As(why, &refusal) {
+		f.Cause = refusal.Cause()
+	}
+	ev, err := e.finish(f)
 	if err != nil {
 		return ev, err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -62,7 +63,9 @@ type Job struct {
 }
 
 // Work executes a command, and returns the entry that finishes its operation. The Runner fills in the entry's ID, term
-// and time. An error means that nothing was sent. The operation may not be in the log until Execution.Begin returns.
+// and time. The operation may not be in the log until Execution.Begin returns.
+//
+// An error means that nothing was sent. If it has a method Cause() string, that becomes the cause in the record.
 type Work func(t *Execution) (registry.EventFinish, error)
 
 // Task is a command that a Runner can run.
@@ -215,6 +218,18 @@ func errorOf(j Job, ev registry.Event) error {
 	}
 	// The event is from this term, and its goroutine has just ended without committing the last entry.
 	return fmt.Errorf("event %q: %w", ev.ID, ErrOutcomeUnknown)
+}
+
+// ErrorOf returns the error with which Run ends for those who wait while a command runs, given its final record. Unlike
+// a later request with the same ID, they get ErrBusy if the command never got its turn.
+func ErrorOf(ev registry.Event) error {
+	switch before, after, wasBusy := strings.Cut(ev.Detail, ErrBusy.Error()); {
+	case ev.State == registry.EventDone:
+		return nil
+	case ev.Cause == CauseUnsent && wasBusy: // abandon has recorded the error's text.
+		return fmt.Errorf("%s%w%s", before, ErrBusy, after)
+	}
+	return &CommandError{ev}
 }
 
 // Recorded returns what Do would return for a command whose event has ended. It uses only

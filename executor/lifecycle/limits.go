@@ -1,6 +1,17 @@
 package lifecycle
 
-import "fmt"
+import (
+	"fmt"
+
+	telemetry "github.com/kvctrl/kvctrl/internal/telemetry/limits"
+)
+
+// LimitUsage returns the usage of the limits on open commands. For a share, it is that of the member that holds most.
+func (r *Runner) LimitUsage() []telemetry.Usage {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return append(r.limits.commands.usage("open_commands"), r.limits.tokens.usage("command_tokens")...)
+}
 
 // limits is the only bound on open commands. It counts them and their tokens, in total and for each engine or MP
 // server. A move counts for its source, in whose queue it waits. Runner.mu guards it.
@@ -58,6 +69,16 @@ func (l *limit) check(member string, n int64) error {
 		return fmt.Errorf("%w: the limit of %d %s leaves no room for %.256q", ErrBusy, l.total, l.of, member)
 	}
 	return nil
+}
+
+func (l *limit) usage(name string) []telemetry.Usage {
+	highest := telemetry.Usage{Name: name + "_per_member", Max: l.share("")}
+	for member, held := range l.held {
+		if member != "" && held > highest.Used {
+			highest.Used, highest.Max = held, max(held, l.share(member))
+		}
+	}
+	return []telemetry.Usage{{Name: name, Used: l.used, Max: l.total}, highest}
 }
 
 func (l *limit) add(member string, n int64) {

@@ -1,78 +1,134 @@
 package replica
 
 import (
+	"io"
+	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
-func TestTargetOf(t *testing.T) {
-	move := Route{Targets: []string{"from", "to"}}
-	for body, want := range map[string]share.Target{
-		`{"from":"a","to":"b"}`:                                   {Member: "a", Partner: "b"},
-		`{"tokens":[1,2], "to": [ "b","cpu"], "from":["\u0061"]}`: {Member: "a", Partner: "b"},
-		`{"from":"a","to":"b","tokens":[1,`:                       {Member: "a", Partner: "b"},
-		`{"from":"a","tokens":[1,`:                                {Member: "a"},
-		`{"from":[],"to":null}`:                                   {},
-		`{"from":"a","to":"b`:                                     {Member: "a"},
+func newAdmittingServer() *Server {
+	return &Server{Server: rest.New(rest.Options{}.WithDefaults()), bodies: newBodyBudget()}
+}
+
+// postCommand sends a body that is declared to have the given size, and calls handle once it has been read.
+func (s *Server) postCommand(target string, size int64, handle func(*http.Request)) error {
+	r := httptest.NewRequest("POST", target, strings.NewReader(strings.Repeat(" ", shortBody+1)))
+	r.ContentLength = size
+	return s.withRouteBody(httptest.NewRecorder(), r, Route{Command: true}, func(r *http.Request, _ []byte) error {
+		handle(r)
+		return nil
+	})
+}
+
+func TestAdmission_BoundsTheBodies(t *testing.T) {
+	for name, tt := range map[string]struct {
+		size     int64
+		released bool
+		want     int64
+	}{
+		"long":           {size: 4 << 20, want: 8},
+		"longest":        {size: 9 << 20, want: 4},
+		"unknown length": {size: -1, want: 4},
+		"released":       {size: -1, released: true, want: 10},
 	} {
-		if got := move.targetOf([]byte(body)); got != want {
-			t.Errorf("%s: got %q, want %q", body, got, want)
-		}
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newAdmittingServer()
+				var admitted atomic.Int64
+				var requests sync.WaitGroup
+				for range 10 {
+					requests.Go(func() {
+						err := s.postCommand("/", tt.size, func(r *http.Request) {
+							if admitted.Add(1); tt.released {
+								releaseBody(r)
+							}
+							time.Sleep(time.Second)
+						})
+						if err != nil {
+							t.Errorf("got %v, want admission after a wait", err)
+						}
+					})
+				}
+				synctest.Wait()
+				if got := admitted.Load(); got != tt.want {
+					t.Errorf("got %d commands at a time, want %d", got, tt.want)
+				}
+				requests.Wait()
+				if !s.bodies.bytes.TryAcquire(bodyBudgetBytes) || s.bodies.used.Load() != 0 {
+					t.Errorf("got %d bytes in use after the last command, want none", s.bodies.used.Load())
+				}
+			})
+		})
 	}
 }
 
-func TestAdmission_HungTargetBlocksOnlyItsOwnCommands(t *testing.T) {
+func TestAdmission_WaitIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{Server: &rest.Server{Options: rest.Options{MaxBody: 1 << 20, MaxBodies: 1 << 20}}}
-		s.commandMemory = admission.NewBudget()
-		pin, lookup := Route{Command: true, Targets: []string{"instance_id"}}, Route{}
-		prompt := `{"tokens":[` + strings.Repeat("1,", 20_000) + `1],`
-		send := func(rt Route, instance string, takes time.Duration) error {
-			r := httptest.NewRequest("POST", "/?timeout=5s", strings.NewReader(prompt+`"instance_id":"`+instance+`"}`))
-			return s.withRouteBody(httptest.NewRecorder(), r, rt, func([]byte) error {
-				time.Sleep(takes)
-				return nil
-			})
-		}
-		burst := func(n int, instance string, takes time.Duration) chan error {
-			results := make(chan error, n)
-			for range n {
-				go func() { results <- send(pin, instance, takes) }()
+		s := newAdmittingServer()
+		s.bodies.bytes.TryAcquire(bodyBudgetBytes)
+		wantBusyAfter := func(target string, want time.Duration) {
+			began := time.Now()
+			err := s.postCommand(target, -1, func(*http.Request) {})
+			if took := time.Since(began); err == nil || rest.ProblemOf(err).Code != rest.CodeBusy || took != want {
+				t.Errorf("%s: got %v after %v, want busy after %v", target, err, took, want)
 			}
-			synctest.Wait()
-			return results
 		}
+		wantBusyAfter("/", admissionWait)
+		wantBusyAfter("/?timeout=7s", 7*time.Second)
+		wantBusyAfter("/?wait=false", DefaultHold)
+		s.bodies.queued.Store(maxQueuedBodies)
+		wantBusyAfter("/", 0)
 
-		hung := burst(600, "hung", time.Minute)
-		if len(hung) == 0 {
-			t.Error("no command for the hung engine was refused at once")
-		}
-		if err := send(lookup, "hung", 0); err != nil {
-			t.Errorf("lookup: got %v, want success", err)
-		}
-		healthy := burst(200, "healthy", 10*time.Millisecond)
-		for range cap(healthy) {
-			if err := <-healthy; err != nil {
-				t.Errorf("pin on the healthy engine: got %v, want success", err)
-			}
-		}
-		decoded := 0
-		for range cap(hung) {
-			if err := <-hung; err == nil {
-				decoded++
-			} else if p := rest.ProblemOf(err); p.Code != rest.CodeBusy || !strings.Contains(p.Detail, `"hung"`) {
-				t.Errorf("pin on the hung engine: got %s %q, want busy with its name", p.Code, p.Detail)
-			}
-		}
-		if decoded == 0 || decoded > 70 {
-			t.Errorf("got %d decoded prompts for the hung engine, want 1 to 70", decoded)
+		short := httptest.NewRequest("POST", "/", strings.NewReader("{}"))
+		accept := func(*http.Request, []byte) error { return nil }
+		if err := s.withRouteBody(httptest.NewRecorder(), short, Route{Command: true}, accept); err != nil {
+			t.Errorf("short command: got %v, want it to need no budget", err)
 		}
 	})
+}
+
+// The streams of an HTTP/2 connection share a window, which the bodies that wait must not use up.
+func TestAdmission_BurstOnOneHTTP2Connection(t *testing.T) {
+	const commands = 16
+	s := newAdmittingServer()
+	var arrived sync.WaitGroup
+	arrived.Add(commands)
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodPost {
+			return
+		}
+		arrived.Done()
+		arrived.Wait()
+		accept := func(*http.Request, []byte) error { return nil }
+		if err := s.withRouteBody(w, r, Route{Command: true}, accept); err != nil || r.ProtoMajor != 2 {
+			t.Errorf("got %v over %s, want success over HTTP/2", err, r.Proto)
+		}
+	}))
+	server.EnableHTTP2, server.Config.HTTP2 = true, s.HTTP.HTTP2
+	server.StartTLS()
+	defer server.Close()
+	check := func(response *http.Response, err error) {
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		response.Body.Close()
+	}
+	check(server.Client().Get(server.URL)) // This opens the connection.
+	body := strings.Repeat(" ", 2<<20)
+	var requests sync.WaitGroup
+	for range commands {
+		requests.Go(func() { // Without a length, only four are admitted at a time.
+			check(server.Client().Post(server.URL, "", io.MultiReader(strings.NewReader(body))))
+		})
+	}
+	requests.Wait()
 }

@@ -4,6 +4,8 @@
 //     table (route.go, openapi.go).
 //   - A Mutation is a write that only the leader can execute. Any replica accepts the request, and executes it or
 //     forwards it to the leader, with retries (mutation.go, retry.go, forward.go, peer.go).
+//   - A command is a mutation with a prompt, which may wait for an engine. Its body needs a byte budget until the
+//     leader has accepted it (admit.go). If it is slow, its request then follows the replicated record (follow.go).
 //   - Middleware authenticates, authorizes and rate-limits clients (auth.go).
 //   - Both planes serve the same routes for membership, backups, operations, status, metrics and the web UI
 //     (admin.go, backup.go, operations.go, status.go, metrics.go, page.go).
@@ -18,6 +20,6 @@
 // Callers: httpapi and coordinator/api. docs/glossary.md defines the terms; in this package, "event" is the legacy
 // name of an operation.
 //
-// Goroutines: Serve owns one that samples the activity history. Each forwarding attempt owns one that watches for the
-// loss of the leader.
+// Goroutines: Serve owns one that samples the activity history. An attempt of a mutation may own one that watches for
+// the loss of the leader, or for a slow command.
 package replica

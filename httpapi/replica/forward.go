@@ -14,7 +14,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -43,14 +42,17 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 	}
 	count := func(outcome string) { s.forwardMetrics.attempts.WithLabelValues(call.route.Path, outcome).Inc() }
 	start := time.Now()
-	remaining := time.Until(call.deadline)
+	remaining := time.Until(call.mutation.deadline)
 	if remaining <= 0 {
 		return nil, rest.NotDone, context.DeadlineExceeded
 	}
-	ctx, cancel := context.WithDeadline(ctx, call.deadline.Add(forwardTimeoutSlack))
+	ctx, cancel := context.WithDeadline(ctx, call.mutation.deadline.Add(forwardTimeoutSlack))
 	defer cancel()
-	ctx, stopWatching := s.cancelWhenLeaderless(ctx, call.mutation.leaderWait)
+	// A request to a frozen leader would otherwise hang on its open connection.
+	ctx, stopWatching := cancelWhen(ctx, maxLeaderPoll, errLeaderless, s.leaderless(call.mutation.leaderWait))
 	defer stopWatching()
+	s.forwarding.Add(1)
+	defer s.forwarding.Add(-1)
 	resp, body, err := call.send(ctx, remaining)
 	verdict := call.classify(err)
 	switch {
@@ -83,6 +85,10 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 	}
 	count("answered")
 	s.forwardMetrics.seconds.WithLabelValues(call.route.Path).Observe(time.Since(start).Seconds())
+	if resp.Header.Get(headerFollow) != "" {
+		call.mutation.replayed = call.mutation.replayed || resp.Header.Get(HeaderReplayed) != ""
+		return nil, rest.Final, errFollow
+	}
 	if success := call.earlierSuccess(problem.Code); success != nil {
 		return success, rest.Final, nil
 	}
@@ -111,8 +117,11 @@ func (call *mutationCall) send(ctx context.Context, remaining time.Duration) (*h
 	if call.mutation.EventID != "" {
 		req.Header.Set(HeaderEventID, call.mutation.EventID)
 	}
-	if call.unknownOutcome != nil && !call.mutation.replayed {
+	if call.mutation.retried {
 		req.Header.Set(headerRetry, "true")
+	}
+	if call.mutation.Outcome != nil {
+		req.Header.Set(headerFollow, "true")
 	}
 	if vars := pathVarsOf(call.request); vars != "" {
 		req.Header.Set(headerPathVars, vars)
@@ -177,28 +186,4 @@ func copyResponse(resp *http.Response, body []byte) *bufferedResponse {
 		}
 	}
 	return &bufferedResponse{status: resp.StatusCode, header: header, body: body}
-}
-
-// cancelWhenLeaderless returns a context that is canceled with errLeaderless once no leader has been known for
-// longer than timeout. Without it, a request to a frozen leader would hang on an open connection. The caller must
-// call stop.
-func (s *Server) cancelWhenLeaderless(ctx context.Context, timeout time.Duration) (_ context.Context, stop func()) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	done := make(chan struct{})
-	// stop ends this goroutine and waits for it.
-	go func() {
-		defer close(done)
-		leaderLastSeen := time.Now()
-		for range backoff.Attempts(ctx, maxLeaderPoll, maxLeaderPoll) {
-			if _, known := s.opts.Node.Leader(); known {
-				leaderLastSeen = time.Now()
-			} else if time.Since(leaderLastSeen) > timeout {
-				cancel(errLeaderless)
-			}
-		}
-	}()
-	return ctx, func() {
-		cancel(nil)
-		<-done
-	}
 }

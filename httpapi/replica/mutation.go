@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Mutator builds a Mutation from a request's options and validated body, without executing it.
@@ -51,12 +51,14 @@ type Mutation struct {
 	EventID string
 	// Longest is the timeout of the whole mutation, including retries.
 	Longest time.Duration
-	// target holds the members that the route's Targets name.
-	target share.Target
+	// arrived is when the request was validated, and deadline is when Longest ends.
+	arrived, deadline time.Time
 	// leaderWait is how long the mutation waits while the cluster has no leader.
 	leaderWait time.Duration
-	// replayed is true if the client's operation ID was already in use when the request arrived.
+	// replayed is true if another request has started the operation with the client's ID.
 	replayed bool
+	// retried is true if an earlier attempt of this request may have started it.
+	retried bool
 	// ReplayWarning is added to the warnings of a replayed response. AssignOperationID sets it to a string, which a
 	// route whose warnings have another type must replace.
 	ReplayWarning any
@@ -77,6 +79,10 @@ type Mutation struct {
 	// Recorded looks up the result of Act in this replica's state after the leader's response was lost. known is
 	// false if the state has no result yet. Recorded is nil if the result is never recorded.
 	Recorded func() (status int, body any, known bool, err error)
+	// Outcome converts the final record of the operation to the result of Act. It is set for a command that waits for
+	// an engine or MP server, so that its request can follow the record; see follow.go. It must not refer to the prompt.
+	// Act must then return the error of its context when that ends, and let the command continue.
+	Outcome func(operation registry.Event) (status int, body any, err error)
 	// Open builds the error for an unknown outcome. running is true if the mutation is certainly still in progress.
 	// If Open is nil, the error refers the client to /admin/status.
 	Open func(code rest.Code, running bool, detail string) error
@@ -118,7 +124,7 @@ func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, respo
 func (s *Server) mutationHandler(rt Route) rest.Handler {
 	destructive := isDestructive(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
-		return s.readMutation(w, r, rt, "", func(m *Mutation, body []byte) error {
+		return s.readMutation(w, r, rt, "", func(r *http.Request, m *Mutation, body []byte) error {
 			if destructive {
 				if err := strict.CheckBody(body, rt.Body); err != nil {
 					return err
@@ -131,9 +137,9 @@ func (s *Server) mutationHandler(rt Route) rest.Handler {
 }
 
 // readMutation validates a request and calls f with its mutation and its body. eventID is the operation ID that a
-// forwarding replica assigned, or "". body is valid only until f returns.
+// forwarding replica assigned, or "". See withRouteBody for the arguments of f.
 func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
-	eventID string, f func(m *Mutation, body []byte) error) error {
+	eventID string, f func(r *http.Request, m *Mutation, body []byte) error) error {
 	q := rest.QueryOf(r)
 	opts := RequestOptions{Wait: true, EventID: eventID, pathVars: pathVarsOf(r)}
 	if slices.Contains(rt.Params, "wait") {
@@ -143,7 +149,7 @@ func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
 	if err := q.Err(); err != nil {
 		return err
 	}
-	return s.withRouteBody(w, r, rt, func(body []byte) error {
+	return s.withRouteBody(w, r, rt, func(r *http.Request, body []byte) error {
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}
@@ -151,7 +157,7 @@ func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
 		if err != nil {
 			return err
 		}
-		return f(m, body)
+		return f(r, m, body)
 	})
 }
 
@@ -163,34 +169,52 @@ func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, erro
 	}
 	m, err := rt.Mutate(opts, vs)
 	if err == nil {
-		m.target = rt.membersOf(vs)
+		m.arrived = time.Now()
+		m.deadline = m.arrived.Add(m.Longest)
 		m.leaderWait = cmp.Or(opts.Timeout, DefaultHold)
 		m.automatic = rt.Fleet && vs["event_id"].Str == "" // The CLI always sends an ID.
 	}
 	return m, err
 }
 
-// executeLocally runs m.Act with a deadline, on a replica that believes that it is the leader. If the deadline or a
-// shutdown interrupts the call, the error states that the mutation is still in progress.
-func (s *Server) executeLocally(ctx context.Context, m *Mutation, deadline time.Time) (*bufferedResponse, error) {
-	ctx, cancel := context.WithDeadline(ctx, deadline)
+// executeLocally runs m.Act on a replica that believes that it is the leader. It returns errFollow for a slow command.
+func (s *Server) executeLocally(ctx context.Context, m *Mutation) (*bufferedResponse, error) {
+	ctx, cancel := context.WithDeadline(ctx, m.deadline)
 	defer cancel()
-	began := time.Now()
+	release, err := s.claimOperationID(ctx, m)
+	if err != nil {
+		return nil, s.explainInterruption(m, err)
+	}
+	defer release()
+	ctx, stop := s.cancelWhenSlow(ctx, m)
+	defer stop()
 	status, body, err := m.Act(ctx)
-	s.logMutation(m, status, err, time.Since(began))
+	if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), errFollow) {
+		s.logMutation(m, http.StatusAccepted, nil)
+		return nil, errFollow
+	}
+	s.logMutation(m, status, err)
 	switch {
 	case err == nil:
 		return jsonResponse(status, body)
 	case ctx.Err() == nil:
 		return nil, err
+	}
+	return nil, s.explainInterruption(m, err)
+}
+
+// explainInterruption converts the error of a context that has ended during a mutation. After the deadline or at a
+// shutdown, the result states that the mutation is still in progress.
+func (s *Server) explainInterruption(m *Mutation, err error) error {
+	switch {
 	case errors.Is(err, context.DeadlineExceeded):
-		return nil, m.unknownOutcomeError(rest.CodeTimeout, true,
+		return m.unknownOutcomeError(rest.CodeTimeout, true,
 			fmt.Sprintf("%s is still in progress after %s", m.What, m.Longest))
 	case errors.Is(err, context.Canceled) && s.Life.Err() != nil:
-		return nil, m.unknownOutcomeError(rest.CodeUnknownOutcome, true,
+		return m.unknownOutcomeError(rest.CodeUnknownOutcome, true,
 			fmt.Sprintf("%s is still in progress and this replica is stopping", m.What))
 	}
-	return nil, err
+	return err
 }
 
 // unknownOutcomeError returns the error for a mutation without a known outcome, using m.Open if it is set.
@@ -202,7 +226,8 @@ func (m *Mutation) unknownOutcomeError(code rest.Code, running bool, detail stri
 }
 
 // Perform executes the mutation of another route as part of request r. path identifies the route, and body is a
-// request body for that route. A successful response is discarded, and an error response is returned as an error.
+// request body for that route. A successful response is discarded, and an error response is returned as an error. The
+// caller must no longer need the body of r.
 func (s *Server) Perform(r *http.Request, path string, body []byte) error {
 	r = r.Clone(r.Context())
 	r.URL.RawQuery = "" // The query parameters apply only to the original route.

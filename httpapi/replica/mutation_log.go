@@ -11,9 +11,9 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// logMutation logs the result of a mutation that this replica has executed as the leader. It never logs the request's
-// body, which may contain a prompt.
-func (s *Server) logMutation(m *Mutation, status int, err error, took time.Duration) {
+// logMutation logs the result of a mutation that this replica has executed as the leader, or has followed. It never
+// logs the request's body, which may contain a prompt.
+func (s *Server) logMutation(m *Mutation, status int, err error) {
 	level, message := hclog.Info, "command succeeded"
 	if m.automatic {
 		level = hclog.Debug
@@ -44,5 +44,5 @@ func (s *Server) logMutation(m *Mutation, status int, err error, took time.Durat
 	case recorded:
 		fields = append(fields, "affected", operation.NumTokens)
 	}
-	s.Logger.Log(level, message, append(fields, "took", took.Round(time.Millisecond))...)
+	s.Logger.Log(level, message, append(fields, "took", time.Since(m.arrived).Round(time.Millisecond))...)
 }

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -26,6 +27,9 @@ const (
 	HeaderEventID = "Kvctrl-Event-Id"
 	// headerRetry marks the forwarding replica's own retry of a new operation, which is not a replay to the client.
 	headerRetry = "Kvctrl-Retry"
+	// headerFollow in a request says that the sender can follow the operation's record, and in a response that it must.
+	// Releases before 0.11.0 ignore it.
+	headerFollow = "Kvctrl-Follow"
 	// headerPathVars carries the values of the path variables, encoded as a URL query.
 	headerPathVars = "Kvctrl-Path-Vars"
 	// headerRemainingMs carries the milliseconds until the mutation's deadline on the forwarding replica.
@@ -67,16 +71,32 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 		defer context.AfterFunc(s.Life, cancel)()
 		arrived := time.Now() // The sender's deadline includes the wait for admission.
 		r = r.WithContext(ctx)
-		return s.readMutation(w, r, rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
-			if !s.opts.Node.IsLeader() || !s.mutations.Enter() {
-				return cluster.ErrNotLeader
-			}
-			defer s.mutations.Leave()
-			m.replayed = m.replayed && r.Header.Get(headerRetry) == ""
-			response, err := s.executeLocally(ctx, m, arrived.Add(remainingTime(r, m.Longest)))
-			return s.writeMutationResponse(w, m, response, err)
+		eventID := r.Header.Get(HeaderEventID)
+		return s.readMutation(w, r, rt, eventID, func(r *http.Request, m *Mutation, _ []byte) error {
+			m.deadline = arrived.Add(remainingTime(r, m.Longest))
+			return s.executeForwarded(w, r, m)
 		})
 	}
+}
+
+// executeForwarded executes a mutation for another replica, and writes the response.
+func (s *Server) executeForwarded(w http.ResponseWriter, r *http.Request, m *Mutation) error {
+	if !s.opts.Node.IsLeader() || !s.mutations.Enter() {
+		return cluster.ErrNotLeader
+	}
+	defer s.mutations.Leave()
+	m.retried = r.Header.Get(headerRetry) != ""
+	m.replayed = m.replayed && !m.retried
+	response, err := s.executeLocally(r.Context(), m)
+	switch {
+	case !errors.Is(err, errFollow):
+	case r.Header.Get(headerFollow) == "": // The sender is older, and needs the outcome.
+		response, err = s.follow(r, m)
+	default:
+		w.Header().Set(headerFollow, "true")
+		response, err = jsonResponse(http.StatusAccepted, struct{}{})
+	}
+	return s.writeMutationResponse(w, m, response, err)
 }
 
 // pathVarsOf returns a request's path variables, encoded as a URL query. For a forwarded request, they come from

@@ -2,11 +2,13 @@ package replica
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // HeaderReplayed marks a response with the result of an earlier request that had the same operation ID.
@@ -16,6 +18,27 @@ const HeaderReplayed = "Idempotent-Replayed"
 func ReplayWarning(id string) string {
 	return fmt.Sprintf("operation %q was not run again, and this is its earlier result; to run it again, use a new "+
 		"event ID", id)
+}
+
+// claimOperationID decides on the leader whether a request is a replay. Of concurrent requests with a new ID, one gets
+// the claim. The others wait until the operation is recorded, which makes them replays, or until the claim is released.
+func (s *Server) claimOperationID(ctx context.Context, m *Mutation) (release func(), err error) {
+	id := m.operationID
+	if id == "" || id == m.EventID { // A generated ID belongs to one request.
+		return func() {}, nil
+	}
+	for range backoff.Attempts(ctx, minLeaderPoll, maxLeaderPoll) {
+		_, isTaken := s.claims.LoadOrStore(id, nil)
+		_, isRecorded := s.Operation(id)
+		m.replayed = m.replayed || isRecorded && !m.retried
+		if !isTaken {
+			return func() { s.claims.Delete(id) }, nil
+		}
+		if isRecorded {
+			return func() {}, nil
+		}
+	}
+	return nil, ctx.Err()
 }
 
 // markReplay marks the result of a replayed mutation, which is either response or err, and returns the marked error.

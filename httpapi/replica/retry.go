@@ -24,32 +24,28 @@ type mutationCall struct {
 	request    *http.Request
 	route      Route
 	mutation   *Mutation
-	body       []byte    // the request body, for forwarding
-	bodyCopied bool      // true once body no longer refers to a pooled buffer
-	deadline   time.Time // when Mutation.Longest expires
+	body       []byte // the request body, for forwarding
+	bodyCopied bool   // true once body no longer refers to a pooled buffer
 	// leaderDeadline is when the wait for a leader ends.
 	leaderDeadline time.Time
 	// unknownOutcome is the error of the last attempt that may have taken effect, or nil if no attempt can have.
 	unknownOutcome error
 }
 
-// executeOnLeader executes a mutation on the leader, locally or by forwarding. An attempt is retried with backoff
-// if it certainly had no effect, or if its outcome is unknown and the mutation is idempotent. Retries end when the
-// request is canceled, after m.Longest, or after m.leaderWait without a leader.
+// executeOnLeader executes a mutation on the leader, and returns the result for the client.
 func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []byte) (*bufferedResponse, error) {
-	call := &mutationCall{
-		server:   s,
-		request:  r,
-		route:    rt,
-		mutation: m,
-		body:     body,
-		deadline: time.Now().Add(m.Longest),
+	response, err := (&mutationCall{server: s, request: r, route: rt, mutation: m, body: body}).submit()
+	if errors.Is(err, errFollow) {
+		return s.follow(r, m)
 	}
-	release, err := s.AdmitFor(m.target)
-	if err != nil {
-		return call.refuse(err)
-	}
-	defer release()
+	return response, err
+}
+
+// submit makes attempts until the leader has finished the mutation, or has let go of it with errFollow. An attempt is
+// retried with backoff if it certainly had no effect, or if its outcome is unknown and the mutation is idempotent.
+// Retries end when the request is canceled, at the mutation's deadline, or after its leaderWait without a leader.
+func (call *mutationCall) submit() (*bufferedResponse, error) {
+	r, m := call.request, call.mutation
 	call.leaderDeadline = time.Now().Add(m.leaderWait)
 	for range backoff.Attempts(r.Context(), minLeaderPoll, maxLeaderPoll) {
 		response, verdict, err := call.attempt(r.Context())
@@ -58,7 +54,7 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		}
 		now := time.Now()
 		if verdict == rest.MaybeDone {
-			call.unknownOutcome = err
+			call.unknownOutcome, m.retried = err, !m.replayed
 			// A leader was lost, so the wait for a leader starts again, unless the attempt has already used it up.
 			call.leaderDeadline = now.Add(m.leaderWait)
 			if errors.Is(err, errLeaderless) {
@@ -69,7 +65,7 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		leaderWaitOver := !now.Before(call.leaderDeadline)
 		switch {
 		case r.Context().Err() != nil: // The loop ends.
-		case mayHaveExecuted && !now.Before(call.deadline):
+		case mayHaveExecuted && !now.Before(m.deadline):
 			return call.resolveUnknownOutcome(rest.CodeTimeout,
 				fmt.Sprintf("has an unknown outcome after %s (%v)", m.Longest, call.unknownOutcome))
 		case mayHaveExecuted && (!m.Repeats || leaderWaitOver):
@@ -91,21 +87,15 @@ func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.
 	s := call.server
 	if s.opts.Node.IsLeader() && s.mutations.Enter() {
 		defer s.mutations.Leave()
-		response, err := s.executeLocally(ctx, call.mutation, call.deadline)
-		if err == nil {
-			return response, rest.Final, nil
+		response, err := s.executeLocally(ctx, call.mutation)
+		if err == nil || errors.Is(err, errFollow) {
+			return response, rest.Final, err
 		}
 		if response := call.earlierSuccess(s.Explain(err).Code); response != nil {
 			return response, rest.Final, nil
 		}
 		return nil, call.classify(err), err
 	}
-	release, err := call.reserveConnection(ctx)
-	if err != nil {
-		response, err := call.refuse(err)
-		return response, rest.Final, err
-	}
-	defer release()
 	return call.forward(ctx)
 }
 

@@ -31,11 +31,10 @@ type Route struct {
 	Role    access.Role // minimum role of the client; if unset, see requiredRole
 	File    bool        // the request body (POST) or the response (other methods) is a binary file
 	Fleet   bool        // engines or MP servers call the route automatically, so it is not rate-limited
-	// Command is true if the route acts on a prompt, and may hold it for long. Such requests have a memory budget of
-	// their own, so they never displace lookups or cache events. The route needs Fields or Mutate.
+	// Command is true if the route acts on a prompt. Such requests have a memory budget of their own, so they never
+	// displace lookups or cache events. The route needs Fields or Mutate.
 	Command bool
-	// Targets are the body fields that name the engines or MP servers for which a command may have to wait. Each is a
-	// string, or an array that begins with one. Only a move has two: its source and its destination.
+	// Deprecated: Targets has no effect.
 	Targets []string
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.
@@ -90,7 +89,7 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 func (s *Server) fieldsHandler(rt Route) rest.Handler {
 	destructive := isDestructive(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
-		return s.withRouteBody(w, r, rt, func(body []byte) error {
+		return s.withRouteBody(w, r, rt, func(r *http.Request, body []byte) error {
 			if err := rest.ContentType(r, body); err != nil {
 				return err
 			}

@@ -15,7 +15,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
-	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -104,10 +103,10 @@ type Server struct {
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
 
-	commandMemory *admission.Budget
-	waiting       *share.Pool      // requests that wait for an engine or MP server
-	forwarding    *share.Semaphore // connections to the leader
-	oldForwarding *share.Semaphore // replaces forwarding below format level 9
+	bodies     *bodyBudget  // of the commands that are being read and decoded
+	checks     *share.Pool  // requests that ask an engine or MP server directly
+	forwarding atomic.Int64 // requests to the leader
+	claims     sync.Map     // the operation IDs from clients that are being executed here
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -121,9 +120,8 @@ func New(o Options) *Server {
 	if o.Planes == nil {
 		o.Planes = &Planes{}
 	}
-	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, commandMemory: admission.NewBudget()}
-	s.waiting, s.forwarding = share.NewPool(waitingLimits), share.NewSemaphore(forwardingLimits)
-	s.oldForwarding = share.NewSemaphore(oldForwardingLimits)
+	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
+	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s

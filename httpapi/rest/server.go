@@ -82,9 +82,18 @@ func New(o Options) *Server {
 		BaseContext:       func(net.Listener) context.Context { return s.Life },
 		// net/http's handler for "OPTIONS *" reads the body without a deadline, so Router handles that request.
 		DisableGeneralOptionsHandler: true,
+		// A body that waits for admission fills its stream's window, which must leave room for all other streams.
+		HTTP2: &http.HTTP2Config{
+			MaxConcurrentStreams:          http2Streams,
+			MaxReceiveBufferPerStream:     http2StreamWindow,
+			MaxReceiveBufferPerConnection: http2Streams * http2StreamWindow,
+		},
 	}
 	return s
 }
+
+// The flow control of an HTTP/2 connection.
+const http2Streams, http2StreamWindow = 250, 256 << 10
 
 // Handle sets the handler for all requests. Call it once, before Serve.
 func (s *Server) Handle(h http.Handler) {

@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// maxCallConns and maxForwardConns limit the connections to one replica: for the node's own requests, and for
-	// forwarded client requests, which can take as long as a worker does. The separate pools keep an operator's
-	// commands from delaying log entries and liveness reports. Further requests wait for a connection until their
-	// context ends. Each plane divides half of maxForwardConns among its members, so forwarded requests wait there.
+	// maxCallConns and MaxForwardConns limit the connections to one replica: for the node's own requests, and for
+	// forwarded client requests. The separate pools keep an operator's commands from delaying log entries and liveness
+	// reports. Further requests wait for a connection until their context ends. A leader before 0.11.0 holds the
+	// connection of a command until its engine responds.
 	maxCallConns    = 8
-	maxForwardConns = 512
+	MaxForwardConns = 512
 	// maxPoolDials limits the connections that a pool opens to one replica at a time. Until their handshakes end, the
 	// dials of all replicas count against that replica's maxConns, above which it closes the oldest.
 	maxPoolDials = 16

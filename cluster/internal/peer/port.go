@@ -30,7 +30,7 @@ const (
 	maxConns = 256
 	// maxMemberConns limits the inbound connections from cluster members; further ones are rejected. Each other replica
 	// opens up to six connections for Raft, plus those of its two pools (client.go).
-	maxMemberConns = 4*maxForwardConns + 256
+	maxMemberConns = 4*MaxForwardConns + 256
 )
 
 // Port is the single port for traffic between replicas. The first byte of a
@@ -128,7 +128,7 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	p.calls = p.newPool(maxCallConns, idleTimeout/2)
 	// net/http also pools connections that it dialed but never used, which the server closes after helloTimeout. A call
 	// on such a connection is retried, but a forwarded command would have an unknown outcome.
-	p.forwards = p.newPool(maxForwardConns, helloTimeout/2)
+	p.forwards = p.newPool(MaxForwardConns, helloTimeout/2)
 	p.routes, p.server = p.newServer()
 	if !c.TLS.Set() {
 		p.warnIfUnprotected()

@@ -106,11 +106,11 @@ func TestPort_ForwardsDoNotBlockCalls(t *testing.T) {
 		handleBelow("/rest/", func(http.ResponseWriter, *http.Request) { started <- struct{}{}; <-release }),
 		handle("/x/log", func(context.Context, Identity, []byte) ([]byte, error) { return nil, nil }))
 	client := startPort(t, Config{}, "n2", "c")
-	done := make(chan error, maxForwardConns+1)
-	for range maxForwardConns + 1 {
+	done := make(chan error, MaxForwardConns+1)
+	for range MaxForwardConns + 1 {
 		go func() { done <- forward(client, server.target()) }()
 	}
-	for range maxForwardConns {
+	for range MaxForwardConns {
 		select {
 		case <-started:
 		case err := <-done:
@@ -124,7 +124,7 @@ func TestPort_ForwardsDoNotBlockCalls(t *testing.T) {
 	}
 	close(release)
 	<-started // the last one has waited for a connection
-	for range maxForwardConns + 1 {
+	for range MaxForwardConns + 1 {
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
@@ -148,7 +148,7 @@ func TestPort_BurstOfForwards(t *testing.T) {
 			net.Cut(name, "former")
 			follower := startPort(t, Config{Network: net.Host(name), Listen: name + ":1"}, name, "c")
 			for _, to := range []Target{{"former", "former:1"}, leader.target()} {
-				for range maxForwardConns {
+				for range MaxForwardConns {
 					requests.Go(func() { _ = forward(follower, to) })
 				}
 				synctest.Wait()
@@ -156,7 +156,7 @@ func TestPort_BurstOfForwards(t *testing.T) {
 		}
 		began := time.Now()
 		time.Sleep(time.Second)
-		if got, want := arrived.Load(), int64(followers*maxForwardConns); got != want {
+		if got, want := arrived.Load(), int64(followers*MaxForwardConns); got != want {
 			t.Errorf("got %d requests at the leader after a second, want %d", got, want)
 		}
 		close(release)

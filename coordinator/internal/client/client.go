@@ -153,15 +153,18 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 	}
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
-	req, err := c.newRequest(ctx, server, method, path, query, body)
-	if err != nil {
-		return response{}, err
-	}
 	release, err := c.acquireSlot(ctx, server.ID)
 	if err != nil {
 		return response{}, err
 	}
 	defer release()
+	if prompt, isCompact := body.(CompactPrompt); isCompact {
+		body = prompt.Expand()
+	}
+	req, err := c.newRequest(ctx, server, method, path, query, body)
+	if err != nil {
+		return response{}, err
+	}
 
 	resp, err := c.http.Do(req)
 	if err != nil {

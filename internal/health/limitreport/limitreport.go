@@ -1,4 +1,4 @@
-// Package limitreport reports the usage of the replicated state's limits as metrics and as problems in the status.
+// Package limitreport reports the usage of limits as metrics and as problems in the status.
 //
 // Callers: the REST APIs of both planes.
 package limitreport
@@ -25,9 +25,9 @@ func Metrics[Sample any](prefix string, usage func(Sample) []limits.Usage) []scr
 			}}
 	}
 	return []scrape.Family[Sample]{
-		gauge("limit_usage", "Current usage of each cluster-wide limit of this port's plane.",
+		gauge("limit_usage", "Current usage of each limit of this port's plane.",
 			func(u limits.Usage) int64 { return u.Used }),
-		gauge("limit_max", "Value of each cluster-wide limit of this port's plane. Writes beyond it are rejected.",
+		gauge("limit_max", "Value of each limit of this port's plane. Requests beyond it wait or are rejected.",
 			func(u limits.Usage) int64 { return u.Max }),
 	}
 }

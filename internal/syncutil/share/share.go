@@ -3,8 +3,8 @@
 // A member's share is a fixed fraction of what the other members leave. It is large while the pool is idle, which
 // allows for bursts, and each further member that hangs leaves room for the rest.
 //
-// A move counts against both of its members, because either may be the one that hangs. The moves between one pair have
-// a smaller share, so the healthy partner keeps a part of its own.
+// A move between MP servers counts against both, because either may be the one that hangs. The moves between one pair
+// have a smaller share, so the healthy partner keeps a part of its own.
 //
 // docs/reference/limits.md lists the limits that are shared.
 package share
@@ -16,7 +16,7 @@ import (
 
 // Limits are the size of a pool, and the shares of one member and one pair while nothing else uses it.
 type Limits struct {
-	// Of names what is counted, for error messages, such as "open commands".
+	// Of names what is counted, for error messages, such as "running moves".
 	Of                        string
 	Total, PerMember, PerPair int64
 }
@@ -125,6 +125,13 @@ func (p *Pool) Add(t Target, n int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.ledger.add(t, n)
+}
+
+// Used returns the number of units in use.
+func (p *Pool) Used() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.ledger.used
 }
 
 // Release returns n units to the pool.

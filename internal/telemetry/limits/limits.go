@@ -1,5 +1,5 @@
-// Package limits describes how much of a fixed limit of the replicated state is in use, so that operators hear of a
-// limit before it rejects anything.
+// Package limits describes how much of a fixed limit is in use, so that operators hear of it before it rejects
+// anything.
 //
 // Callers: both planes measure their limits, and limitreport turns the results into metrics and problems.
 package limits

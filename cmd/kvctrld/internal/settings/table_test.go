@@ -273,7 +273,7 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 		if strings.Contains(o.Name, "tls-") || o.Name == "kv-events-connect" {
 			continue
 		}
-		if o.Name != "coordinator-port" && isMPSetting(o.Name) { // serve_parity_test.go covers these settings.
+		if o.Name != "coordinator-port" && isMPSetting(o.Name) { // parity_test.go covers these settings.
 			continue
 		}
 		t.Run(o.Name, func(t *testing.T) {

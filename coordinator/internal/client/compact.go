@@ -1,0 +1,45 @@
+package client
+
+import (
+	"context"
+	"encoding/binary"
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// CompactPrompt is a Prompt that takes about three bytes per token instead of eight, for a command that may have to
+// wait for its server.
+type CompactPrompt struct {
+	prompt Prompt // without its tokens
+	count  int
+	tokens []byte // varints
+}
+
+// Compact returns the compact form of a prompt, which does not refer to its tokens.
+func Compact(p Prompt) CompactPrompt {
+	compact := CompactPrompt{prompt: p, count: len(p.Tokens), tokens: make([]byte, 0, 3*len(p.Tokens))}
+	compact.prompt.Tokens = nil
+	for _, id := range p.Tokens {
+		compact.tokens = binary.AppendUvarint(compact.tokens, uint64(id))
+	}
+	return compact
+}
+
+// Expand returns the original prompt. Its tokens are never nil.
+func (p CompactPrompt) Expand() Prompt {
+	prompt, rest := p.prompt, p.tokens
+	prompt.Tokens = make([]int64, p.count)
+	for i := range prompt.Tokens {
+		id, size := binary.Uvarint(rest)
+		prompt.Tokens[i], rest = int64(id), rest[size:]
+	}
+	return prompt
+}
+
+// Prefetch is like Client.Prefetch, but expands the prompt only when the request has a slot.
+func (p CompactPrompt) Prefetch(ctx context.Context, c *Client, server directory.Server) (Submitted, error) {
+	var submitted Submitted
+	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
+	return submitted, err
+}

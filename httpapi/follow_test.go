@@ -1,0 +1,243 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const hangs = time.Hour
+
+// commandFleet is a leader and a follower with a real executor. They share one log, and its engines accept only pins.
+type commandFleet struct {
+	*fakeCluster
+	log      *memlog.Log
+	delays   map[string]time.Duration // the response time of each address
+	requests atomic.Int64             // received by engines
+	stepDown context.CancelFunc
+}
+
+// The ways in which a command reaches the leader. In a mixed cluster, one side does not know the header Kvctrl-Follow.
+var commandPaths = []string{"leader", "follower", "mixed versions"}
+
+// onEveryPath runs a test in virtual time for each of commandPaths. r is the replica that serves the client.
+func onEveryPath(t *testing.T, test func(t *testing.T, f *commandFleet, r *rig)) {
+	for _, path := range commandPaths {
+		runInVirtualTime(t, path, func(t *testing.T) {
+			f := newCommandFleet(t)
+			if path == "mixed versions" {
+				f.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
+					req.Header.Del("Kvctrl-Follow")
+					return f.sendToLeader(req)
+				})
+			}
+			if path == "leader" {
+				test(t, f, f.rigs[0])
+			} else {
+				test(t, f, f.rigs[1])
+			}
+		})
+	}
+}
+
+func newCommandFleet(t *testing.T) *commandFleet {
+	f := &commandFleet{log: memlog.New(), delays: map[string]time.Duration{}}
+	exec, err := executor.New(executor.Options{Log: f.log, Registry: f.log.Registry, Dialer: f})
+	must(t, err)
+	f.fakeCluster = newFakeCluster(t, 2, func(o *Options) { o.State, o.Executor = f.log, exec })
+	f.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
+	f.log.Commit(t, fsm.EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n0", At: 1}))
+	ctx, stepDown := context.WithCancel(t.Context())
+	f.stepDown = stepDown
+	go func() { _ = exec.Lead(ctx, 1) }()
+	synctest.Wait()
+	t.Cleanup(func() {
+		for _, r := range f.rigs { // This ends the requests that still wait.
+			must(t, r.s.Close(context.Background()))
+		}
+		time.Sleep(hangs)
+	})
+	return f
+}
+
+// addEngine registers an engine with one rank, which responds after the given time.
+func (f *commandFleet) addEngine(instance string, delay time.Duration) {
+	port := int64(len(f.delays) + 1)
+	f.delays[fmt.Sprint("127.0.0.1:", port)] = delay
+	f.log.Registry().Register(registry.Registration{
+		WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port, At: 1,
+	})
+}
+
+// Ask implements executor.Dialer.
+func (f *commandFleet) Ask(ctx context.Context, addr string, _ []byte) ([]byte, error) {
+	f.requests.Add(1)
+	select {
+	case <-time.After(f.delays[addr]):
+		return lmcache.Append(nil, &lmcache.PinWorkerRetMsg{NumTokens: 5}), nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// pinBody returns the body of a pin. An empty id is left out.
+func pinBody(instance, id string, tokens int) string {
+	if id != "" {
+		id = fmt.Sprintf(`"event_id":%q,`, id)
+	}
+	return fmt.Sprintf(`{%s"instance_id":%q,"location":"l","tokens":[%s1]}`,
+		id, instance, strings.Repeat("100000,", tokens-1))
+}
+
+// postConcurrently sends n requests, and returns once each has a response or waits.
+func postConcurrently(r *rig, n int, path, body string) chan *httptest.ResponseRecorder {
+	responses := make(chan *httptest.ResponseRecorder, n)
+	for range n {
+		go func() { responses <- r.post(path, body) }()
+	}
+	synctest.Wait()
+	return responses
+}
+
+func TestFollow_SlowCommandGetsTheSameResponse(t *testing.T) {
+	onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
+		f.addEngine("fast", 0)
+		f.addEngine("slow", 15*time.Second)
+		start := time.Now()
+		fast := r.post("/pin", pinBody("fast", "e1", 1))
+		wantResponse(t, fast, 200, `"num_tokens":5`, `"warnings"`)
+		wantElapsed(t, start, 0, 0)
+
+		slow := r.post("/pin", pinBody("slow", "e2", 1))
+		wantElapsed(t, start, 15*time.Second, 250*time.Millisecond)
+		want(t, slow, 200, strings.NewReplacer("e1", "e2", "fast", "slow").Replace(fast.Body.String()))
+		wantEqual(t, "requests to the engines", f.requests.Load(), 2)
+	})
+}
+
+func TestFollow_Failures(t *testing.T) {
+	for name, tt := range map[string]struct {
+		fault                func(f *commandFleet)
+		running, queued      string // the codes of a running command, and of one behind it
+		replayOfTheQueuedOne string
+	}{
+		"the engine hangs": {func(*commandFleet) {}, "timeout", "busy", "unsent"},
+		"the engine leaves": {func(f *commandFleet) {
+			f.log.Registry().Deregister(registry.WorkerRef{Instance: "a"}, 2)
+		}, "timeout", "unknown_instance", "unknown_instance"},
+		"another leader is elected": {func(f *commandFleet) {
+			f.stepDown()
+			f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n2", At: 2}))
+		}, "interrupted", "interrupted", ""},
+		"no leader is elected": {func(f *commandFleet) {
+			f.stepDown()
+			f.leader.Store(noLeader)
+		}, "unknown_outcome", "unknown_outcome", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
+				f.addEngine("a", hangs)
+				running := postConcurrently(r, 1, "/pin", pinBody("a", "running", 1))
+				queued := postConcurrently(r, 1, "/pin?timeout=10s", pinBody("a", "queued", 1))
+				time.Sleep(time.Second)
+				tt.fault(f)
+				wantContains(t, "queued command", (<-queued).Body.String(), `"code":"`+tt.queued+`"`)
+				wantContains(t, "running command", (<-running).Body.String(), `"code":"`+tt.running+`"`)
+				if code := tt.replayOfTheQueuedOne; code != "" {
+					wantContains(t, "replay", r.post("/pin", pinBody("a", "queued", 1)).Body.String(),
+						`"code":"`+code+`"`, `"replayed":true`)
+				}
+				wantEqual(t, "requests to the engine", f.requests.Load(), 1)
+			})
+		})
+	}
+}
+
+func TestFollow_ConcurrentRequestsWithOneIDAreReplays(t *testing.T) {
+	for _, delay := range []time.Duration{0, 50 * time.Millisecond, time.Second} {
+		t.Run(delay.String(), func(t *testing.T) {
+			onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
+				f.addEngine("a", delay)
+				_, commit := f.log.Hold() // All requests arrive before the operation is recorded.
+				responses := postConcurrently(r, 8, "/pin", pinBody("a", "e", 1))
+				commit()
+				originals := 0
+				for range cap(responses) {
+					w := <-responses
+					wantResponse(t, w, 200, `"num_tokens":5`)
+					isReplay := w.Header().Get(replica.HeaderReplayed) != ""
+					wantEqual(t, "the body is marked", strings.Contains(w.Body.String(), `"replayed":true`), isReplay)
+					if !isReplay {
+						originals++
+					}
+				}
+				wantEqual(t, "responses that are not replays", originals, 1)
+				wantEqual(t, "requests to the engine", f.requests.Load(), 1)
+			})
+		})
+	}
+}
+
+func liveHeap() int {
+	var stats runtime.MemStats
+	runtime.GC()
+	runtime.GC() // This empties the pools.
+	runtime.ReadMemStats(&stats)
+	return int(stats.HeapAlloc)
+}
+
+func TestFollow_WaitingCommandHoldsOnlyItsCompactPrompt(t *testing.T) {
+	const engines, tokens = 64, 32 << 10
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		f := newCommandFleet(t)
+		follower := f.rigs[1]
+		var bodies []string
+		for i := range engines {
+			f.addEngine(fmt.Sprint(i), hangs)
+			bodies = append(bodies, pinBody(fmt.Sprint(i), "", tokens))
+		}
+		f.addEngine("healthy", 0)
+		before := liveHeap()
+		for _, body := range bodies {
+			postConcurrently(follower, 3, "/pin", body)
+		}
+		time.Sleep(time.Second)
+
+		// A token takes five bytes in the compact prompt, and seven in the body.
+		wantAtMost(t, "bytes per token", (liveHeap()-before)/(3*engines*tokens), 6)
+		runtime.KeepAlive(bodies)
+		for _, r := range f.rigs {
+			wantMetrics(t, r, `kvctrl_limit_usage{limit="command_body_bytes"} 0`,
+				`kvctrl_limit_usage{limit="forwarded_requests"} 0`, `kvctrl_limit_usage{limit="open_commands"} 192`,
+				`kvctrl_limit_usage{limit="open_commands_per_member"} 3`)
+		}
+		start := time.Now()
+		wantResponse(t, follower.post("/pin", pinBody("healthy", "", tokens)), 200)
+		wantElapsed(t, start, 0, 0)
+	})
+}
+
+func TestFollow_BurstForOneEngine(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		f := newCommandFleet(t)
+		f.addEngine("a", 10*time.Millisecond)
+		responses := postConcurrently(f.rigs[1], 800, "/pin", pinBody("a", "", 1))
+		for range cap(responses) {
+			wantResponse(t, <-responses, 200)
+		}
+	})
+}

@@ -1,0 +1,106 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A command may wait a minute for its engine. Its outcome is replicated, so the request does not have to stay with the
+// executor meanwhile. The leader lets go of it, and the replica that serves the client follows the operation's record.
+// The request then holds only the client's connection. A fast command gets its response directly, because a follower
+// learns of a commit several milliseconds after the leader.
+
+const (
+	// maxHold is how long the leader holds the request of a running command.
+	maxHold = 200 * time.Millisecond
+	// holdCheckInterval is how often it checks whether to let go.
+	holdCheckInterval = 25 * time.Millisecond
+
+	// A record is polled after a sixteenth of the time so far, within these bounds.
+	minRecordPoll, maxRecordPoll = 5 * time.Millisecond, 250 * time.Millisecond
+)
+
+// errFollow is the result of an attempt whose command is in the log and continues on the leader.
+var errFollow = errors.New("the command is in the log, and its record will have the outcome")
+
+// cancelWhenSlow returns a context that is canceled with errFollow once a mutation's command is waiting in a queue, or
+// has been running for maxHold. The caller must call stop.
+func (s *Server) cancelWhenSlow(ctx context.Context, m *Mutation) (_ context.Context, stop func()) {
+	if m.Outcome == nil || s.opts.State.Registry().Level() < registry.Level8 { // Older records lack the warnings.
+		return ctx, func() {}
+	}
+	began := time.Now()
+	return cancelWhen(ctx, holdCheckInterval, errFollow, func() bool {
+		operation, known := s.Operation(m.operationID)
+		return operation.State == registry.EventPending || known && time.Since(began) >= maxHold
+	})
+}
+
+// leaderless returns a function that reports whether no leader has been known for longer than timeout. It must be
+// called regularly.
+func (s *Server) leaderless(timeout time.Duration) func() bool {
+	lastSeen := time.Now()
+	return func() bool {
+		if _, known := s.opts.Node.Leader(); known {
+			lastSeen = time.Now()
+		}
+		return time.Since(lastSeen) > timeout
+	}
+}
+
+// cancelWhen returns a context that is canceled with cause once a polled condition is true. The caller must call stop.
+func cancelWhen(ctx context.Context, interval time.Duration, cause error,
+	condition func() bool) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	done := make(chan struct{})
+	go func() { // stop ends this goroutine and waits for it.
+		defer close(done)
+		for backoff.Sleep(ctx, interval) {
+			if condition() {
+				cancel(cause)
+			}
+		}
+	}()
+	return ctx, func() {
+		cancel(nil)
+		<-done
+	}
+}
+
+// follow waits until this replica's record of a command is final, and returns the response. The command is never sent
+// again: if the leader is lost, the next one ends the record as interrupted.
+func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error) {
+	m.Act, m.Recorded = nil, nil // They refer to the prompt.
+	releaseBody(r)
+	isLeaderless := s.leaderless(m.leaderWait)
+	for {
+		if operation, _ := s.Operation(m.operationID); operation.State.Final() {
+			// The index in the response must cover the record, which is visible before its batch has been applied.
+			_ = s.UpToDate(r, progressCatchUpTimeout)
+			status, body, err := m.Outcome(operation)
+			s.logMutation(m, status, err)
+			if err != nil {
+				return nil, err
+			}
+			return jsonResponse(status, body)
+		}
+		switch {
+		case !time.Now().Before(m.deadline):
+			return nil, s.explainInterruption(m, context.DeadlineExceeded)
+		case isLeaderless():
+			return nil, m.unknownOutcomeError(rest.CodeUnknownOutcome, false,
+				fmt.Sprintf("%s may have completed, but %v", m.What, errLeaderless))
+		}
+		poll := min(max(time.Since(m.arrived)/16, minRecordPoll), maxRecordPoll, time.Until(m.deadline))
+		if !backoff.Sleep(r.Context(), poll) {
+			return nil, s.explainInterruption(m, r.Context().Err())
+		}
+	}
+}

@@ -1,0 +1,29 @@
+package replica
+
+import (
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
+)
+
+// checkLimits keep the health checks and polls of a hung member from using up a replica's connections.
+var checkLimits = share.Limits{Of: "waiting requests", Total: 2048, PerMember: 512}
+
+// AdmitFor counts a request that asks an engine or MP server directly, until release is called. It fails with
+// rest.CodeBusy if too many do. Commands are not counted here, because package lifecycle limits them.
+func (s *Server) AdmitFor(target share.Target) (release func(), err error) {
+	if err := s.checks.Take(target, 1); err != nil {
+		return nil, notAdmitted(err)
+	}
+	return func() { s.checks.Release(target, 1) }, nil
+}
+
+// LimitUsage returns the usage of this replica's limits on the requests of its plane.
+func (s *Server) LimitUsage() []limits.Usage {
+	return []limits.Usage{
+		{Name: "command_body_bytes", Used: s.bodies.used.Load(), Max: bodyBudgetBytes},
+		{Name: "queued_command_bodies", Used: min(s.bodies.queued.Load(), maxQueuedBodies), Max: maxQueuedBodies},
+		{Name: "forwarded_requests", Used: s.forwarding.Load(), Max: cluster.MaxForwardedRequests},
+		{Name: "waiting_checks", Used: s.checks.Used(), Max: checkLimits.Total},
+	}
+}
