@@ -12,11 +12,11 @@ TEXT = """
 ## Command latency
 
 Two mock engines with {ranks} ranks each report their cache events and answer at once, so the figures omit the work of a real engine.
-kvctrl runs as three replicas, and both the client and the engines connect to a follower. The three systems take turns, and each figure
+kvctrl runs as three replicas, and both the client and the engines connect to a follower. The systems take turns, and each figure
 is the median of {rounds} requests.{notes}
 
-| Request | Tokens | LMCache | kvctrl {older} | kvctrl | Ratio to LMCache |
-|---|---|---|---|---|---|
+| Request | Tokens | LMCache | kvctrl | Ratio to LMCache |
+|---|---|---|---|---|
 {rows}
 
 Commands with a short prompt take longer than with LMCache, because kvctrl commits at least three log entries for each.
@@ -48,7 +48,7 @@ def section(leg: dict[str, Any]) -> str:
     lines = []
     for length in LENGTHS:
         for command in COMMANDS:
-            row, older = named[row_name(command, length)], named[older_row_name(command, length)]
-            times = " | ".join(f"{ms:.1f} ms" for ms in (row["lmcache"], older["ours"], row["ours"]))
+            row = named[row_name(command, length)]
+            times = " | ".join(f"{ms:.1f} ms" for ms in (row["lmcache"], row["ours"]))
             lines.append(f"| `POST /{command}` | {length:,} | {times} | {row['ours'] / row['lmcache']:.2f} |")
-    return TEXT.format(ranks=RANKS, rounds=ROUNDS, older=OLDER, notes="".join(" " + note for note in leg["notes"]), rows="\n".join(lines))
+    return TEXT.format(ranks=RANKS, rounds=ROUNDS, notes="".join(" " + note for note in leg["notes"]), rows="\n".join(lines))

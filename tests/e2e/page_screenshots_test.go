@@ -51,7 +51,6 @@ func TestPage_Screenshots(t *testing.T) {
 	}
 	servers, engines := startDemo(t)
 	time.Sleep(*shotsLoad / 2) // The charts fill in real time.
-	send(t, "POST", servers+"/instances/mp-1/drain", jsonMap{})
 	prompt := tokenRange(0, 1024)
 	send(t, "POST", engines+"/clear", jsonMap{"instance_id": "lmcache_instance_1", "location": "local_cpu"})
 	send(t, "POST", engines+"/move", jsonMap{
@@ -71,8 +70,14 @@ func TestPage_Screenshots(t *testing.T) {
 	}
 
 	save(b.Open(engines, 1440, 660), "page-controller.png")
+	p := b.Open(engines+"/#/lookup", 1440, 680)
+	lookUpInPage(p, "0..1023")
+	p.Await(`$("tbody tr")`)
+	save(p, "page-engines.png")
 
-	p := b.Open(servers, 1440, 880)
+	send(t, "POST", servers+"/instances/mp-1/drain", jsonMap{}) // Its notice would show in the controller's UI too.
+	time.Sleep(*shotsLoad / 6)
+	p = b.Open(servers, 1440, 880)
 	save(p, "page.png")
 	p.Resize(1440, 520)
 	visit(p, "servers")
@@ -84,9 +89,4 @@ func TestPage_Screenshots(t *testing.T) {
 	phone := b.Open(servers, 390, 844)
 	phone.SetDarkMode(true)
 	save(phone, "page-phone.png")
-
-	p = b.Open(engines+"/#/lookup", 1440, 680)
-	lookUpInPage(p, "0..1023")
-	p.Await(`$("tbody tr")`)
-	save(p, "page-engines.png")
 }

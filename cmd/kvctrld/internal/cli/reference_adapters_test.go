@@ -23,8 +23,7 @@ const adaptersLegend = `
 - **Inspection** finds the keys that no event has reported, such as those from before kvctrl. Without it, they count
   toward no limit, and a purge cannot be [verified](../mp/reference/purges.md#verification).
 - **Survives a restart** of the MP server, provided that the volume or service does. If not, the adapter's chunks leave
-  the index when the server restarts or deregisters, and a drain does not count them as a safe copy. This needs format
-  level 7.
+  the index when the server restarts or deregisters, and a drain does not count them as a safe copy.
 - **Location** is the field of the server's ~GET /status~ by which kvctrl tells shared
   [pools](../mp/reference/pools.md) apart.
 
