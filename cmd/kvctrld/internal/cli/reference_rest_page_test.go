@@ -79,12 +79,14 @@ func (r *restReference) isClusterRoute(route restRoute) bool {
 
 func (p *restWriter) writeIntroduction(document string) {
 	fmt.Fprintf(p, "The [OpenAPI document](%s), which `GET /openapi.json` also returns, describes every field of "+
-		"the responses. Those below were recorded from a real replica, with long lists shortened, and use the names "+
-		"of the demo that `make run` starts. If [authentication](../security.md#authentication) is enabled, add "+
+		"the responses, and the endpoints that have no example here. The responses below were recorded from a real "+
+		"replica, with long lists shortened, and use the names of the demo that `make run` starts. If "+
+		"[authentication](../security.md#authentication) is enabled, add "+
 		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document)
 }
 
-// writeIndex writes the table of routes. Those that are elsewhere link to the cluster's page.
+// writeIndex writes the table of routes. Those that are elsewhere link to the cluster's page, and those that users do
+// not call by hand are only listed.
 func (p *restWriter) writeIndex(routes []restRoute, isElsewhere func(restRoute) bool) {
 	p.header("Endpoint", "Description", "Role")
 	for _, route := range routes {
@@ -95,13 +97,27 @@ func (p *restWriter) writeIndex(routes []restRoute, isElsewhere func(restRoute) 
 		if isElsewhere(route) {
 			page = "rest-cluster.md"
 		}
-		p.row(fmt.Sprintf("[%s](%s#%s)", route.name, page, anchorOf(route.name)), route.Summary, role)
+		name := fmt.Sprintf("[%s](%s#%s)", route.name, page, anchorOf(route.name))
+		if needsNoExample(route) {
+			name = route.name
+		}
+		p.row(name, route.Summary, role)
 	}
+}
+
+func needsNoExample(route restRoute) bool {
+	return slices.Contains(routesWithoutExample, route.name) || slices.Contains(clusterRoutesWithoutExample, route.name)
 }
 
 func (p *restWriter) writeRoutes(routes []restRoute) {
 	section := ""
 	for _, route := range routes {
+		for _, status := range []string{"200", "202"} {
+			p.requireDescriptions(route.name, "", route.Responses[status].Content["application/json"].Schema)
+		}
+		if needsNoExample(route) {
+			continue
+		}
 		if route.Tags[0] != section {
 			section = route.Tags[0]
 			fmt.Fprintf(p, "\n## %s\n", section)
@@ -151,7 +167,7 @@ func (p *restWriter) writeConventions() {
 
 func (p *restWriter) writeRoute(route restRoute) {
 	e, hasExample := p.examples[route.name]
-	if !hasExample && !slices.Contains(slices.Concat(routesWithoutExample, clusterRoutesWithoutExample), route.name) {
+	if !hasExample {
 		p.t.Errorf("%s has no working example: see reference_rest_examples_test.go", route.name)
 	}
 	parameters := slices.DeleteFunc(slices.Clone(route.Parameters), func(param parameterSpec) bool {
@@ -177,16 +193,11 @@ func (p *restWriter) writeRoute(route restRoute) {
 		}
 	}
 	p.WriteString("\n")
-	if hasExample {
-		fmt.Fprintf(p, "\n```sh\n%s\n```\n", e.command)
-	}
+	fmt.Fprintf(p, "\n```sh\n%s\n```\n", e.command)
 	if e.language != "" {
 		fmt.Fprintf(p, "\n```%s\n%s\n```\n", e.language, e.response)
 	}
 	p.writeRequestFields(route, parameters)
-	for _, status := range []string{"200", "202"} {
-		p.requireDescriptions(route.name, "", route.Responses[status].Content["application/json"].Schema)
-	}
 }
 
 func (p *restWriter) writeRequestFields(route restRoute, parameters []parameterSpec) {
