@@ -66,7 +66,7 @@ func TestCompress_ProtectsChunks(t *testing.T) {
 		}, false},
 		{"restarted", func(f *fleet) {
 			f.settle()
-			f.register("a", 0, f.engines["a"].port, f.engines["a"].peerURL())
+			f.engines["a"].restart()
 			f.store("a", cpu, 4, 8)
 		}, false},
 	} {
@@ -106,7 +106,7 @@ func TestCompress_Uncertain(t *testing.T) {
 		f.wantProtected(true)
 	})
 	withFleet(t, "prompt is not indexed", func(t *testing.T, f *fleet) {
-		f.engines["a"].put(cpu, 4, chunk{})
+		f.engines["a"].put(cpu, chunk{}, 4)
 		wantWarnings(t, f.wantDone(compressOf("a", 8), 4), "not in the index")
 		f.wantProtected(true)
 		f.wantDone(decompressOf("a", 8), 4)
@@ -158,9 +158,7 @@ func TestCompress_ClearAfterLostEvents(t *testing.T) {
 func TestDecompress_StopsAtMissingChunk(t *testing.T) {
 	for name, isIndexed := range map[string]bool{"indexed prompt": true, "unindexed prompt": false} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			for _, key := range []registry.Key{4, 8, 12} {
-				f.engines["a"].put(cpu, key, chunk{})
-			}
+			f.engines["a"].put(cpu, chunk{}, 4, 8, 12)
 			if isIndexed {
 				f.settle()
 			}

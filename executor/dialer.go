@@ -1,11 +1,11 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
-	"syscall"
 	"time"
 
 	zmq "github.com/pebbe/zmq4"
@@ -28,13 +28,37 @@ type Dialer interface {
 	Ask(ctx context.Context, addr string, request []byte) ([]byte, error)
 }
 
+// restartPollInterval is how often a request checks whether its worker has restarted.
+const restartPollInterval = 500 * time.Millisecond
+
+var errRestarted = errors.New("the worker has restarted")
+
 // ask is like Dialer.Ask, but takes a function that appends the request to a buffer. With the default dialer, a long
 // request then needs memory only while it is being sent, and not while the worker connects or executes it.
-func (e *Executor) ask(ctx context.Context, addr string, appendRequest func(dst []byte) []byte) ([]byte, error) {
-	if e.opts.Dialer != nil {
-		return e.opts.Dialer.Ask(ctx, addr, appendRequest(nil))
+//
+// If another process takes the worker's place, ask returns errRestarted, so that the queue does not wait for the old one.
+func (e *Executor) ask(ctx context.Context, w process, appendRequest func([]byte) []byte) (reply []byte, err error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var watch func()
+	watch = func() {
+		if now, ok := e.opts.Registry().Worker(w.WorkerRef); ok && processOf(now) != w {
+			cancel(errRestarted)
+		} else if ctx.Err() == nil {
+			time.AfterFunc(restartPollInterval, watch)
+		}
 	}
-	return e.zmq.ask(ctx, addr, appendRequest)
+	defer time.AfterFunc(restartPollInterval, watch).Stop()
+
+	if e.opts.Dialer != nil {
+		reply, err = e.opts.Dialer.Ask(ctx, w.addr, appendRequest(nil))
+	} else {
+		reply, err = e.zmq.ask(ctx, w.addr, appendRequest)
+	}
+	if err != nil && !errors.Is(err, errUnreachable) && errors.Is(context.Cause(ctx), errRestarted) {
+		return nil, errRestarted
+	}
+	return reply, err
 }
 
 // errUnreachable is returned by Dialer.Ask, together with the reason, if there was no
@@ -49,9 +73,6 @@ const (
 	connectTimeout = 5 * time.Second
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
 	maxReply = 1 << 20
-	// contextPollInterval is how often a blocked Ask checks its context, because libzmq cannot wait for a socket and a
-	// context together. Responses are received without that delay.
-	contextPollInterval = 50 * time.Millisecond
 )
 
 // zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket
@@ -66,13 +87,11 @@ const (
 // sockets, keeps trying an address that refuses connections, never reports the reason,
 // and takes port 70000 for 4464.
 type zmqDialer struct {
-	// sockets limits the number of simultaneous connections: a libzmq context holds 1 023
-	// sockets, and each one that waits occupies an OS thread.
-	sockets  chan struct{}
+	sockets  chan struct{} // a semaphore; see socketLimit
 	requests warmpool.Pool[[]byte]
 }
 
-func newZMQDialer() *zmqDialer { return &zmqDialer{sockets: make(chan struct{}, 512)} }
+func newZMQDialer() *zmqDialer { return &zmqDialer{sockets: make(chan struct{}, socketLimit())} }
 
 // Ask implements Dialer.
 func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
@@ -92,53 +111,40 @@ func (d *zmqDialer) ask(ctx context.Context, addr string, appendRequest func([]b
 	if err != nil {
 		return nil, unreachable(err)
 	}
-	s, err := zmq.NewSocket(zmq.REQ)
+	s, err := connect(endpoint)
 	if err != nil {
 		return nil, unreachable(err)
 	}
-	defer func() { err = errors.Join(err, s.Close()) }()
-	if err := configure(s); err != nil {
-		return nil, unreachable(err)
-	}
-	if err := s.Connect(endpoint); err != nil {
-		return nil, unreachable(fmt.Errorf("connect %s: %w", endpoint, err))
-	}
-	var deposed error
-	err = poll(connecting, func() error {
-		if err := awaitHandshake(s); err != nil {
-			return err
-		}
-		request := d.requests.Get()
-		*request = appendRequest((*request)[:0])
-		defer d.requests.Put(request, cap(*request)) // libzmq makes a copy.
-		if deposed = confirmLeadership(ctx); deposed != nil {
-			return deposed
-		}
-		_, err := s.SendBytes(*request, 0)
-		return err
-	})
-	if deposed != nil {
-		return nil, unreachable(deposed)
-	}
-	if err != nil {
+	defer func() { err = errors.Join(err, s.close()) }()
+	if err := s.await(connecting, zmq.POLLOUT); err != nil {
 		return nil, unreachable(fmt.Errorf("the port accepts connections but does not speak ZeroMQ: %w", err))
 	}
-	var parts [][]byte
-	err = poll(ctx, func() (err error) { parts, err = s.RecvMessageBytes(0); return err })
+	if err := d.send(ctx, s, appendRequest); err != nil {
+		return nil, unreachable(err)
+	}
+	if err := s.await(ctx, zmq.POLLIN); err != nil {
+		return nil, err
+	}
+	parts, err := s.RecvMessageBytes(zmq.DONTWAIT)
 	if err != nil {
 		return nil, err
 	}
 	return parts[0], nil // LMCache's answers have one part; further parts are ignored
 }
 
-// awaitHandshake waits until a socket can send. Like a send, it returns EAGAIN after contextPollInterval.
-func awaitHandshake(s *zmq.Socket) error {
-	poller := zmq.NewPoller()
-	poller.Add(s, zmq.POLLOUT)
-	ready, err := poller.Poll(contextPollInterval)
-	if err == nil && len(ready) == 0 {
-		return zmq.Errno(syscall.EAGAIN)
+// send sends a request if this replica still leads and ctx has not ended. It compares the deadline with the clock,
+// because in a process that was paused, the deadline's timer may not have fired yet.
+func (d *zmqDialer) send(ctx context.Context, s *reqSocket, appendRequest func([]byte) []byte) error {
+	request := d.requests.Get()
+	*request = appendRequest((*request)[:0])
+	defer d.requests.Put(request, cap(*request)) // libzmq makes a copy.
+	if err := cmp.Or(confirmLeadership(ctx), ctx.Err()); err != nil {
+		return err
 	}
+	if deadline, ok := ctx.Deadline(); ok && !time.Now().Before(deadline) {
+		return context.DeadlineExceeded
+	}
+	_, err := s.SendBytes(*request, zmq.DONTWAIT)
 	return err
 }
 
@@ -159,34 +165,4 @@ func probe(ctx context.Context, addr string) (endpoint string, err error) {
 	}
 	defer conn.Close()
 	return "tcp://" + conn.RemoteAddr().String(), nil
-}
-
-func configure(s *zmq.Socket) error {
-	return errors.Join(
-		s.SetLinger(0),
-		s.SetImmediate(true),
-		s.SetSndtimeo(contextPollInterval),
-		s.SetRcvtimeo(contextPollInterval),
-		s.SetMaxmsgsize(maxReply),
-		s.SetIpv6(true),
-	)
-}
-
-// poll repeats a socket call that times out after contextPollInterval, until it succeeds or ctx
-// ends. It compares the deadline with the clock, because in a process that was paused,
-// the deadline's timer may not have fired yet.
-func poll(ctx context.Context, call func() error) error {
-	deadline, limited := ctx.Deadline()
-	for {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		if limited && !time.Now().Before(deadline) {
-			return context.DeadlineExceeded
-		}
-		err := call()
-		if n := zmq.AsErrno(err); n != zmq.Errno(syscall.EAGAIN) && n != zmq.Errno(syscall.EINTR) {
-			return err
-		}
-	}
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -106,6 +107,8 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	c := op.command
 	switch {
 	case f.State != registry.EventDone || f.NumTokens != 0:
+	case c.Kind != registry.CommandClear && op.prompt.Len() == 0:
+		op.warnf(`%s did nothing: the request has no "tokens"`, c.Kind)
 	case c.Kind == registry.CommandUnpin:
 		op.warnf("unpin did nothing: this prompt is not pinned in %s of instance %q",
 			c.Source.Location, c.Source.Instance)
@@ -147,9 +150,7 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 // explainWorkerError adds the likely cause to a worker's error, which is often a bare Python exception.
 func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	c, source, partner := op.command, op.tasks[0].source, op.tasks[0].partner
-	// This is how LMCache and the plugin report that the destination has not responded.
-	isStuck := strings.Contains(f.Detail, "Resource temporarily unavailable") ||
-		strings.Contains(f.Detail, "did not finish the transfer")
+	isStuck := timeouts.IsPeerSilent(f.Detail)
 	switch {
 	case c.Kind == registry.CommandMove && !partner.Plugin && (isStuck || f.Cause == string(CauseTimeout)):
 		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",

@@ -28,7 +28,7 @@ func TestDo_NoEffect(t *testing.T) {
 	} {
 		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 			f.startEngine("a", replyTokens(0))
-			f.startEngine("b", noReply)
+			f.startEngine("b", replyTokens(0))
 			f.admit("a", 0, cpu, 4)   // the prompt's first chunk
 			f.admit("a", 0, disk, 99) // another prompt
 			c := moveOf("a", "b", 8)

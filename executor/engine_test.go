@@ -1,181 +1,342 @@
 package executor
 
 import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
 	"slices"
-	"strings"
-	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// fleet is a set of engines with one rank each. They behave like real LMCache, and fail the test if they get a message
-// that would harm a real engine.
-type fleet struct {
-	*fixture
-	engines map[string]*engine
-}
+// This file models what an LMCache worker does with a command, with and without the engine plugin. The parts
+// "transfers" and "plugin" of interop check the same behavior with real engines.
 
-type engine struct {
+// How long a source waits for a destination that does not respond.
+const (
+	transferTimeout       = 30 * time.Second
+	pluginTransferTimeout = 15 * time.Second
+)
+
+// rank is one worker process. Its methods expect the caller to hold fleet.mu, unless the fleet is idle.
+type rank struct {
 	*worker
-	fleet  *fleet
-	name   string
+	engine *engine
+	id     int64
+	alive  context.Context
+	kill   context.CancelFunc
+	// loop is held while the worker executes a request. It sends no cache events meanwhile.
+	loop chan struct{}
+
 	chunks map[string]map[registry.Key]*chunk // by location
-	events chan delayedEvent
-	silent bool // executes commands without responding
+	free   []*page                            // of the CPU cache, in the order of reuse
+	leaked int                                // pages that are lost for good
+	uses   int                                // the clock of the LRU policy
+
+	peers    map[*rank]bool // those that it has connected to
+	silent   bool           // executes commands without responding
+	stuck    bool           // waits for memory on the loop that serves its peers
+	lastDrop time.Time      // when it last removed a chunk for another reason than a move
+
+	lastReport chan struct{}    // closed once the latest cache events have been delivered
+	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
 }
 
-type chunk struct{ compressed, moved bool }
-
-type delayedEvent struct {
-	due    time.Time
-	report func()
+type chunk struct {
+	compressed  bool
+	pinnedUntil time.Time
+	moved       bool // has a reference that LMCache never releases
+	page        *page
+	used        int
 }
 
-// reportDelay is how long after a response its cache events arrive.
-const reportDelay = 300 * time.Millisecond
+func (c *chunk) isEvictable() bool { return !c.moved && !time.Now().Before(c.pinnedUntil) }
 
-// withFleet runs a subtest in virtual time. See fixture.report for engines whose names start with "old".
-func withFleet(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
-	t.Run(name, func(t *testing.T) {
-		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, base *fixture) {
-			base.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
-			f := &fleet{fixture: base, engines: map[string]*engine{}}
-			defer f.settle()
-			for _, name := range []string{"a", "b", "c", "old-a", "old-b", "plugin-a", "plugin-b"} {
-				e := &engine{fleet: f, name: name, events: make(chan delayedEvent, 100)}
-				e.chunks = map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}
-				e.worker, f.engines[name] = base.startEngine(name, e.execute)[0], e
-				defer close(e.events)
-				go func() {
-					for event := range e.events {
-						time.Sleep(time.Until(event.due))
-						event.report()
-					}
-				}()
-			}
-			test(t, f)
-		})
-	})
-}
+// page is the memory of one chunk.
+type page struct{ finalized bool }
 
-// settle advances the virtual time until all cache events have arrived.
-func (f *fleet) settle() { time.Sleep(2 * reportDelay) }
-
-func (f *fleet) store(name, location string, keys ...registry.Key) {
+// put stores chunks without allocating memory.
+func (r *rank) put(location string, c chunk, keys ...registry.Key) {
 	for _, key := range keys {
-		f.engines[name].put(location, key, chunk{})
+		r.uses++
+		c.used = r.uses
+		r.chunks[location][key] = new(c)
 	}
-	f.settle()
+	r.report(location, keys, false)
 }
 
-func (e *engine) put(location string, key registry.Key, c chunk) {
-	e.chunks[location][key] = &c
-	e.events <- delayedEvent{time.Now().Add(reportDelay), func() { e.fleet.admit(e.name, 0, location, key) }}
-}
-
-func (e *engine) remove(location string, keys ...registry.Key) {
+func (r *rank) remove(location string, keys ...registry.Key) {
 	for _, key := range keys {
-		delete(e.chunks[location], key)
-		e.events <- delayedEvent{time.Now().Add(reportDelay), func() { e.fleet.evict(e.name, 0, location, key) }}
-	}
-}
-
-// prefix returns the leading chunks of a prompt that a location holds.
-func (e *engine) prefix(location string, tokens []lmcache.Token) (keys []registry.Key) {
-	first, _ := tokens[0].Int64()
-	for end := chunkSize; end <= len(tokens); end += chunkSize {
-		key := registry.Key(int(first) + end)
-		if e.chunks[location][key] == nil {
-			break
+		if c := r.chunks[location][key]; c != nil {
+			r.release(c.page, c.moved)
 		}
-		keys = append(keys, key)
+		delete(r.chunks[location], key)
+	}
+	r.report(location, keys, true)
+}
+
+// release returns a page. One that is still referenced is freed only by its finalizer, which Python runs once.
+func (r *rank) release(p *page, referenced bool) {
+	switch {
+	case p == nil:
+	case referenced && p.finalized:
+		r.leaked++
+	default:
+		p.finalized = p.finalized || referenced
+		r.free = append(r.free, p)
+	}
+}
+
+// evictable returns the chunks that can make room, except those of keep, with the least recently used first.
+func (r *rank) evictable(keep []registry.Key) []registry.Key {
+	held := r.chunks[cpu]
+	keys := slices.DeleteFunc(slices.Collect(maps.Keys(held)), func(key registry.Key) bool {
+		return !held[key].isEvictable() || slices.Contains(keep, key)
+	})
+	slices.SortFunc(keys, func(a, b registry.Key) int { return cmp.Compare(held[a].used, held[b].used) })
+	return keys
+}
+
+// allocate returns n pages, or as many as it can free.
+func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
+	if r.engine.capacity == 0 {
+		return make([]*page, n)
+	}
+	if missing := n - len(r.free); missing > 0 {
+		victims := r.evictable(keep)
+		r.remove(cpu, victims[:min(missing, len(victims))]...)
+		r.lastDrop = time.Now()
+	}
+	n = min(n, len(r.free))
+	pages, r.free = r.free[:n:n], r.free[n:]
+	return pages
+}
+
+// admit puts chunks into the CPU cache, one for each page.
+func (r *rank) admit(keys []registry.Key, pages []*page, moved bool) {
+	r.put(cpu, chunk{moved: moved}, keys[:len(pages)]...)
+	for i, p := range pages {
+		r.chunks[cpu][keys[i]].page = p
+	}
+}
+
+// serve caches a prompt, as a request does.
+func (r *rank) serve(keys []registry.Key) {
+	missing := r.lacks(cpu, keys)
+	r.admit(missing, r.allocate(len(missing), keys), false)
+	if r.engine.hasDisk {
+		r.put(disk, chunk{}, r.lacks(disk, r.prefix(cpu, keys))...)
+	}
+}
+
+func (r *rank) lacks(location string, keys []registry.Key) []registry.Key {
+	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return r.chunks[location][key] != nil })
+}
+
+// prefix returns the leading keys that a location holds.
+func (r *rank) prefix(location string, keys []registry.Key) []registry.Key {
+	if i := slices.IndexFunc(keys, func(key registry.Key) bool { return r.chunks[location][key] == nil }); i >= 0 {
+		return keys[:i]
 	}
 	return keys
 }
 
-func (e *engine) execute(m lmcache.Message) []byte {
-	var keys []registry.Key
-	ok := true
-	switch m := m.(type) {
+// execute runs a request, and returns the chunks that it has acted on.
+func (r *rank) execute(req *request) (keys []registry.Key, err error) {
+	keysOf := r.engine.fleet.keys
+	switch m := req.msg.(type) {
 	case *lmcache.ClearWorkerMsg:
-		for key, c := range e.chunks[cpu] {
-			if !c.moved {
-				keys = append(keys, key)
-			}
-		}
-		e.remove(cpu, keys...)
+		keys = r.evictable(nil)
+		r.remove(cpu, keys...)
+		r.lastDrop = time.Now()
+	case *lmcache.PinWorkerMsg:
+		keys = r.pin(pluginwire.ParsePin(m.Location), keysOf(m.Tokens))
 	case *lmcache.CompressWorkerMsg:
-		keys, ok = e.convert(*m.Tokens, true)
+		return r.convert(keysOf(*m.Tokens), true)
 	case *lmcache.DecompressWorkerMsg:
-		keys, ok = e.convert(*m.Tokens, false)
+		return r.convert(keysOf(*m.Tokens), false)
 	case *lmcache.MoveWorkerMsg:
-		keys = e.move(m)
+		return r.move(req, m)
 	}
-	switch {
-	case e.silent:
-		return nil
-	case !ok:
-		return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: "})
-	}
-	return replyTokens(int64(chunkSize * len(keys)))(m)
+	return keys, nil
 }
 
-func (e *engine) convert(tokens []lmcache.Token, compressed bool) (keys []registry.Key, ok bool) {
-	keys = e.prefix(cpu, tokens)
-	if slices.ContainsFunc(keys, func(key registry.Key) bool { return e.chunks[cpu][key].compressed == compressed }) {
-		return nil, false
-	}
-	e.remove(cpu, keys...)
+// pin sets or ends the pins of a prompt's chunks. Unlike the plugin, it does not count the prompts that share one.
+func (r *rank) pin(p pluginwire.Pin, keys []registry.Key) []registry.Key {
+	keys = r.prefix(p.Location, keys)
 	for _, key := range keys {
-		e.put(cpu, key, chunk{compressed: compressed})
+		c := r.chunks[p.Location][key]
+		c.pinnedUntil = time.Now().Add(cmp.Or(p.TTL, 24*time.Hour))
+		if p.Release {
+			c.pinnedUntil = time.Time{}
+		}
 	}
-	return keys, true
+	return keys
 }
 
-func (e *engine) move(m *lmcache.MoveWorkerMsg) []registry.Key {
-	t, keys := e.fleet.t, e.prefix(m.OldPosition, *m.Tokens)
-	var dest *engine
-	for _, other := range e.fleet.engines {
-		if other.peerURL() == m.NewPosition[0] {
-			dest = other
-		}
-	}
-	if strings.HasPrefix(dest.name, "old") && len(dest.prefix(cpu, *m.Tokens)) >= len(keys) {
-		t.Errorf("%s hangs: %s already has every chunk", e.name, dest.name)
+func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, error) {
+	keys = r.prefix(cpu, keys)
+	if slices.ContainsFunc(keys, func(key registry.Key) bool { return r.chunks[cpu][key].compressed == compressed }) {
+		return nil, errors.New("") // a failed assertion
 	}
 	for _, key := range keys {
-		switch loaded := e.chunks[cpu][key]; {
-		case hasPlugin(e.name):
-		case loaded == nil:
-			e.put(cpu, key, chunk{moved: true})
-		case m.OldPosition == disk && loaded.moved:
-			t.Errorf("%s hangs: it loads chunk %d from disk again", e.name, key)
-		case loaded.compressed:
-			t.Errorf("%s sends wrong data for the compressed chunk %d", e.name, key)
-		default:
-			loaded.moved = true
+		r.chunks[cpu][key].compressed = compressed
+	}
+	r.report(cpu, keys, true)
+	r.report(cpu, keys, false)
+	return keys, nil
+}
+
+func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
+	f := r.engine.fleet
+	keys = r.prefix(m.OldPosition, f.keys(*m.Tokens))
+	if r.engine.plugin {
+		var pages []*page
+		if keys, pages, err = r.readWithPlugin(m.OldPosition, keys); len(pages) > 0 {
+			defer func() { r.free = append(r.free, pages...) }()
 		}
-		if held := dest.chunks[cpu][key]; held != nil && held.compressed && hasPlugin(dest.name) {
-			dest.remove(cpu, key)
-		}
-		if dest.chunks[cpu][key] == nil {
-			dest.put(cpu, key, chunk{moved: !hasPlugin(dest.name)})
-		}
+	} else {
+		err = r.read(req, m.OldPosition, keys)
+	}
+	if err != nil || len(keys) == 0 {
+		return nil, err
+	}
+
+	req.peer = f.ranks[m.NewPosition[0]]
+	if err := r.transfer(req, keys); err != nil {
+		return nil, err
+	}
+	if err := r.sleep(f.timing.reply(r)); err != nil {
+		return nil, err
 	}
 	if m.Copy == nil || !*m.Copy {
-		e.remove(m.OldPosition, keys...)
+		req.longestBefore = f.longestPrefix(r.id, req.prompt)
+		r.remove(m.OldPosition, keys...)
+		req.deleted, req.longestAfter = true, f.longestPrefix(r.id, req.prompt)
+		req.peerDropped = req.peer.lastDrop.After(req.began) || req.peer.alive.Err() != nil
 	}
-	return keys
+	return keys, nil
 }
 
-func wantWarnings(t *testing.T, ev registry.Event, want ...string) {
-	t.Helper()
-	for _, text := range want {
-		if !strings.Contains(strings.Join(ev.Warnings, "\n"), text) {
-			t.Errorf("got warnings %q, want one with %q", ev.Warnings, text)
+// read takes a reference to each chunk of a move, and never releases it. It loads a chunk from disk into a new page
+// even if the CPU cache has it.
+func (r *rank) read(req *request, location string, keys []registry.Key) error {
+	if location == cpu {
+		for _, key := range keys {
+			r.chunks[cpu][key].moved = true
+			if r.chunks[cpu][key].compressed {
+				req.harm = harmWrongData
+			}
+		}
+		return nil
+	}
+	isLoaded := func(key registry.Key) bool { return r.chunks[cpu][key] != nil && r.chunks[cpu][key].moved }
+	if r.engine.capacity == 0 && slices.ContainsFunc(keys, isLoaded) {
+		req.harm = harmSecondLoad
+	}
+	pages := r.allocate(len(keys), nil)
+	if len(pages) < len(keys) {
+		return r.hang(req, harmNoMemory, r)
+	}
+	for i, key := range keys {
+		if r.chunks[cpu][key] == nil {
+			r.admit(keys[i:], pages[i:i+1], true)
+		} else {
+			r.release(pages[i], true)
 		}
 	}
+	return nil
+}
+
+// readWithPlugin returns the chunks that a move can send, and the pages that it has borrowed for them.
+func (r *rank) readWithPlugin(location string, keys []registry.Key) ([]registry.Key, []*page, error) {
+	if location == cpu {
+		if i := slices.IndexFunc(keys, func(key registry.Key) bool { return r.chunks[cpu][key].compressed }); i >= 0 {
+			keys = keys[:i]
+		}
+		return keys, nil, nil
+	}
+	pages := r.allocate(len(keys), nil)
+	if len(pages) == 0 && len(keys) > 0 {
+		return nil, nil, errors.New("no room in the source's CPU cache to load a chunk, or its file is unreadable")
+	}
+	return keys[:len(pages)], pages, nil
+}
+
+// transfer has the destination store the chunks that it lacks.
+func (r *rank) transfer(req *request, keys []registry.Key) error {
+	dest := req.peer
+	timeout, silence := transferTimeout, errors.New("Resource temporarily unavailable")
+	if r.engine.plugin {
+		timeout = pluginTransferTimeout
+		silence = errors.New("the destination " + dest.peerURL() + " does not respond; nothing was transferred")
+	} else if dest.alive.Err() != nil && !r.peers[dest] { // Only the first connection has no timeout.
+		return r.hang(req, harmDeadPeer, dest)
+	}
+	deadline := time.Now().Add(timeout)
+	giveUp := func() error {
+		req.peerSilent = true
+		return cmp.Or(r.sleep(time.Until(deadline)), silence)
+	}
+	if !r.awaitPeer(dest, timeout) || dest.stuck {
+		return giveUp()
+	}
+
+	r.peers[dest] = true
+
+	switch {
+	case dest.engine.plugin:
+		if err := dest.receiveWithPlugin(keys); err != nil {
+			return err
+		}
+	case dest.engine.old && len(dest.lacks(cpu, keys)) == 0:
+		return r.hang(req, harmEmptyTransfer, dest)
+	case !dest.receive(keys):
+		dest.stuck, req.harm, req.culprit = true, harmNoMemory, dest
+		dest.engine.fail()
+		return giveUp()
+	}
+	req.transferred = len(dest.prefix(cpu, keys))
+	return nil
+}
+
+// receive reports whether it has found the memory for a transfer. It may evict the chunks that it has just skipped.
+func (r *rank) receive(keys []registry.Key) bool {
+	var missing []registry.Key
+	var pages []*page
+	for _, key := range keys {
+		if r.chunks[cpu][key] == nil {
+			missing, pages = append(missing, key), append(pages, r.allocate(1, nil)...)
+		}
+	}
+	if len(pages) < len(missing) {
+		return false
+	}
+	r.admit(missing, pages, true)
+	return true
+}
+
+// receiveWithPlugin stores all chunks of a transfer or none, and replaces compressed ones.
+func (r *rank) receiveWithPlugin(keys []registry.Key) error {
+	r.remove(cpu, slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool {
+		return r.chunks[cpu][key] == nil || !r.chunks[cpu][key].compressed
+	})...)
+	missing := r.lacks(cpu, keys)
+	if r.engine.capacity > 0 && len(missing) > len(r.free)+len(r.evictable(keys)) {
+		return errors.New("the destination stored nothing: no room in its CPU cache")
+	}
+	r.admit(missing, r.allocate(len(missing), keys), false)
+	return nil
+}
+
+// hang blocks the worker until it is killed. culprit is the worker whose state is the cause.
+func (r *rank) hang(req *request, h harm, culprit *rank) error {
+	req.harm, req.culprit = h, culprit
+	r.engine.fail()
+	r.engine.fleet.unlocked(func() { <-r.alive.Done() })
+	return r.alive.Err()
 }

@@ -22,13 +22,13 @@ type Log = cluster.Log
 
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
-	opts         Options
-	zmq          *zmqDialer // used unless opts has a Dialer
-	commands     *lifecycle.Runner
-	queues       workerQueues
-	stalled      stalledPartners
-	reservations reservations
-	stats        *counters
+	opts     Options
+	zmq      *zmqDialer // used unless opts has a Dialer
+	commands *lifecycle.Runner
+	queues   workerQueues
+	checks   partnerChecks
+	moves    runningMoves
+	stats    *counters
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
 	pauseClock func() time.Time
 }
@@ -38,9 +38,7 @@ func New(o Options) (*Executor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("executor: %w", err)
 	}
-	e := &Executor{
-		queues: workerQueues{byWorker: map[process][]ticket{}}, stats: newCounters(), pauseClock: time.Now,
-	}
+	e := &Executor{stats: newCounters(), pauseClock: time.Now}
 	if o.Now != nil {
 		e.pauseClock = o.Now
 	}
@@ -78,7 +76,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 		c.Deadline = e.opts.Deadline
 	}
 	c.requiresPlugin = e.opts.RequirePlugin
-	op := &operation{executor: e, command: &c, prompt: c.takePrompt()}
+	op := &operation{executor: e, accepted: e.opts.Now(), command: &c, prompt: c.takePrompt()}
 	ev, err := e.commands.Run(ctx, c.job(op.prompt), c.Detach, op)
 	return ev, convertError(err)
 }

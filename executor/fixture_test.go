@@ -166,7 +166,7 @@ func (f *fixture) loseEvent(instance string) {
 func (f *fixture) report(instance string, rank int64, location string, ops registry.Ops) {
 	w, _ := f.log.Registry().Worker(workerRef(instance, rank))
 	ops.Stream = registry.StreamRef{WorkerRef: workerRef(instance, rank), Location: location}
-	ops.Numbered, ops.At = !strings.HasPrefix(instance, "old"), w.Registered
+	ops.Numbered, ops.At = !strings.HasPrefix(instance, "old"), max(ops.At, w.Registered)
 	ops.First += locationOf(w, location).NextSeq
 	f.commitBatch(1, func(b *fsm.Batch) { b.Ops(ops) })
 }
@@ -239,11 +239,23 @@ func workerRef(instance string, rank int64) registry.WorkerRef {
 	return registry.WorkerRef{Instance: instance, Worker: rank}
 }
 
-// keysOf is a KeysOf in which a chunk's key is the position of its end (4, 8, 12 and so on), plus the
-// prompt's first token.
-func keysOf(r *registry.Registry, instance string, ids []int64) (last func(int) (registry.Key, bool), ok bool) {
-	last = func(n int) (registry.Key, bool) { return registry.Key(int(ids[0]) + n - n%chunkSize), n >= chunkSize }
-	return last, r.HeldBy(registry.Key(ids[0]+chunkSize), instance)
+// keyOf returns the key of the chunk that ends at a position, given the first token of its prompt and its own last one.
+// The keys of a prompt of zeros are 4, 8, 12 and so on.
+func keyOf(first, last int64, end int) registry.Key {
+	return registry.Key(first + int64(end) + 10_000*last)
+}
+
+var keysOf = keysOfSize(chunkSize)
+
+func keysOfSize(size int) KeysOf {
+	return func(r *registry.Registry, instance string, ids []int64) (func(int) (registry.Key, bool), bool) {
+		last := func(n int) (registry.Key, bool) {
+			end := n - n%size
+			return keyOf(ids[0], ids[max(end-1, 0)], end), end > 0
+		}
+		first, ok := last(min(size, len(ids)))
+		return last, ok && r.HeldBy(first, instance)
+	}
 }
 
 func prompt(tokens int) *[]lmcache.Token { return new(lmcache.TokensOf(make([]int64, tokens)...)) }
@@ -267,4 +279,10 @@ func pinOf(instance string, tokens int) Command {
 
 func moveOf(from, to string, tokens int) Command {
 	return Command{Kind: registry.CommandMove, Source: cpuOf(from), Dest: cpuOf(to), Tokens: prompt(tokens)}
+}
+
+func copyOf(from, to string, tokens int) Command {
+	c := moveOf(from, to, tokens)
+	c.Copy = new(true)
+	return c
 }

@@ -61,14 +61,19 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 	if w.Unverified {
 		return CodeNotReached, ""
 	}
-	asked := []process{processOf(w)}
-	release, free := e.queues.acquire(ctx, asked, func() bool { return true })
-	defer release()
-	if !free {
-		return CodeNotAsked, ""
+	place := e.queues.join(nil, queueName{WorkerRef: w.WorkerRef})
+	defer e.queues.leave(place)
+	if !place.isFirst() {
+		select {
+		case <-place.first:
+		case <-ctx.Done():
+			return CodeNotAsked, ""
+		}
+		if now, ok := e.opts.Registry().Worker(w.WorkerRef); ok && !now.Unverified { // It may have restarted.
+			w = now
+		}
 	}
-	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
-	reply, err := e.ask(ctx, asked[0].addr, func(dst []byte) []byte { return lmcache.Append(dst, msg) })
+	reply, err := e.askForHealth(ctx, w, idPrefix)
 	switch {
 	case errors.Is(err, errUnreachable):
 		return CodeNotReached, ""
@@ -86,4 +91,9 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 		return CodeErrorAnswer, m.Error
 	}
 	return CodeOtherAnswer, ""
+}
+
+func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string) ([]byte, error) {
+	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
+	return e.ask(ctx, processOf(w), func(dst []byte) []byte { return lmcache.Append(dst, msg) })
 }

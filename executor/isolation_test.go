@@ -1,15 +1,15 @@
 package executor
 
 import (
-	"context"
 	"errors"
+	"maps"
+	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -40,54 +40,88 @@ func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 	}
 }
 
-// Only the first of many moves to a hung destination holds up their source.
-func TestHungDestination_ReleasesTheSource(t *testing.T) {
-	const transferTimeout = 30 * time.Second // LMCache's
-	for name, tt := range map[string]struct {
-		greets   bool
-		wantWait time.Duration
-	}{
-		"frozen process": {greets: false, wantWait: partnerPatience},
-		"hung engine":    {greets: true, wantWait: transferTimeout},
-	} {
-		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
-				var recovered atomic.Bool
-				f.exec.opts.PeerAnswers = func(ctx context.Context, _, _ string) error {
-					if !tt.greets && !recovered.Load() {
-						<-ctx.Done()
-					}
-					return ctx.Err()
-				}
-				f.startEngine("a", func(m lmcache.Message) []byte {
-					if _, isMove := m.(*lmcache.MoveWorkerMsg); isMove && !recovered.Load() {
-						time.Sleep(transferTimeout)
-						return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "no response from the peer"})
-					}
-					return replyTokens(8)(m)
-				})
-				f.startEngine("b", func(m lmcache.Message) []byte {
-					if !recovered.Load() {
-						return nil
-					}
-					return replyTokens(8)(m)
-				})
-				var last Command
-				for range 20 {
-					last = f.detach(moveOf("a", "b", 8))
-					synctest.Wait()
+// However many moves wait for hung destinations, they hold up their source for one check.
+func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
+	for name, frozen := range map[string]bool{"frozen processes": true, "hung engines": false} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("a", cpu, 4)
+			hung := []string{"b", "c", "plugin-b"}
+			for _, name := range hung {
+				f.engines[name].pause(frozen)
+			}
+			wantDelay := func(want time.Duration) {
+				t.Helper()
+				var moves []Command
+				for i := range 20 {
+					moves = append(moves, f.detach(moveOf("a", hung[i%len(hung)], 4)))
 				}
 				began := time.Now()
-				f.wantDone(pinOf("a", 8), 8)
-				if took := time.Since(began); took != tt.wantWait {
-					t.Errorf("a pin on the source took %v, want %v", took, tt.wantWait)
+				f.wantDone(pinOf("a", 4), 4)
+				if took := time.Since(began); took > want+checkPollInterval {
+					t.Errorf("a pin on the source took %v, want %v", took, want)
 				}
-				f.wantFailure(last, registry.EventFailed, CauseUnreachable, `"b"`)
+				for _, move := range moves {
+					f.wantFailure(move, registry.EventFailed, CauseUnreachable, move.Dest.Instance)
+				}
+			}
+			wantDelay(idleTimeout)
+			wantDelay(knownHungTimeout)
+			f.wantHung(hung...)
 
-				synctest.Wait()
-				recovered.Store(true)
-				f.wantDone(moveOf("a", "b", 8), 8)
-			})
+			f.engines["b"].resume()
+			f.wantDone(moveOf("a", "b", 4), 4)
+			f.wantHung("c", "plugin-b")
 		})
+	}
+}
+
+// A destination that is executing a command cannot respond to its check, and may be slow or hung.
+func TestBusyDestination(t *testing.T) {
+	occupy := func(f *fleet) {
+		f.store("a", cpu, 4)
+		f.engines["b"].pause(false)
+		f.detach(pinOf("b", 4))
+	}
+	withFleet(t, "its moves wait", func(t *testing.T, f *fleet) {
+		occupy(f)
+		first, second := f.detach(copyOf("a", "b", 4)), f.detach(moveOf("a", "b", 4))
+		time.Sleep(DefaultDeadline / 2)
+		f.engines["b"].resume()
+		f.wantDone(first, 4)
+		f.wantDone(second, 4)
+	})
+	withFleet(t, "other commands do not", func(t *testing.T, f *fleet) {
+		occupy(f)
+		move, began := f.start(moveOf("a", "b", 4)), time.Now()
+		synctest.Wait()
+		f.wantDone(pinOf("a", 4), 4)
+		if took := time.Since(began); took != busyTimeout {
+			t.Errorf("a pin on the source took %v, want %v", took, busyTimeout)
+		}
+		wantError(t, <-move, ErrBusy)
+		f.wantHung()
+	})
+}
+
+// An unmodified engine that has run out of memory passes its health check, but ends no transfer.
+func TestStuckDestination_FailsTheWaitingMoves(t *testing.T) {
+	withFleet(t, "five moves", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", cpu, 4)
+		f.engines["b"].stuck = true
+		var last Command
+		for range 5 {
+			last = f.detach(moveOf("plugin-a", "b", 4))
+		}
+		f.wantFailure(last, registry.EventFailed, CauseUnreachable, "earlier move")
+		f.engines["plugin-a"].wantRequests(t, 1)
+		f.wantHung("b")
+	})
+}
+
+// wantHung checks which engines status would name.
+func (f *fleet) wantHung(want ...string) {
+	f.t.Helper()
+	if got := slices.Sorted(maps.Keys(timeouts.FindEngines(f.log.Registry(), time.Now()))); !slices.Equal(got, want) {
+		f.t.Errorf("got timeouts of %q, want %q", got, want)
 	}
 }

@@ -4,51 +4,35 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// checkPartners probes the peer_init_url of every destination worker of a move. It returns "" if all respond, and
-// otherwise the reason. The move must then not be sent: the source would wait for its partner forever, on the loop that
-// sends its heartbeats and events, and stay silent until its engine restarts. The probe does not depend on whether the
-// registry suspects the partner.
-func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) string {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-	faults := mapConcurrently(tasks, func(t task) string {
-		p := t.partner
-		if err := e.opts.PeerAnswers(ctx, *p.PeerInitURL, p.Address()); err != nil {
-			return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
-				p.Instance, p.Worker, *p.PeerInitURL, err)
-		}
-		return ""
-	})
-	faults = slices.DeleteFunc(faults, func(fault string) bool { return fault == "" })
-	if len(faults) == 0 {
-		return ""
-	}
-	return fmt.Sprintf(
-		"move: nothing was sent to instance %q, because its workers would wait for the destination forever: %s",
-		c.Source.Instance, strings.Join(faults, "; "))
-}
-
-// move decides how to run a move or a copy, and runs it.
+// move runs a move or a copy. decideMove chooses its first message, and reasonToKeep decides about the second.
 func (op *operation) move(ctx context.Context) registry.EventFinish {
-	defer op.executor.reservations.release(op)
-	transfers := op.readTransfers()
-	facts := op.readMoveFacts(transfers)
+	c, moves, transfers := op.command, &op.executor.moves, op.readTransfers()
+	running := op.describeRunning(transfers)
+	taken := moves.add(running)
+	defer moves.remove(running)
+	facts := op.readMoveFacts(transfers, taken)
 	m := decideMove(facts)
-	switch m.strategy {
-	case refuse:
+	switch {
+	case m.strategy == refuse:
 		return failure(m.cause, "move: nothing was sent, because "+m.reason)
-	case sendNothing:
+	case m.strategy == sendNothing:
 		return op.skipMove(transfers, m.reason)
+	case m.strategy == oneMove && !facts.tooShort && !moves.beginDelete(running):
+		m.strategy, m.reason = copyOnly, reasonCrossed
 	}
 
+	from := c.Source.Location
+	if m.readsCPU {
+		from = cpuBackend
+	}
 	op.addCaveats()
-	marks, err := op.markMoved(transfers, facts)
+	marks, err := op.markMoved(transfers, facts, from)
 	if err != nil {
 		return op.failUnrecorded(err)
 	}
@@ -56,23 +40,23 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	if facts.tooShort {
 		results = op.sendAll(ctx, op.tasks)
 	} else {
-		results = op.transfer(ctx, m, transfers)
+		results = op.transfer(ctx, transfers, from, m.strategy != oneMove)
 	}
 	if !slices.ContainsFunc(results, mayHaveTransferred) {
 		op.effects.Warnings = nil
 	}
-	f := finishOf(op.command, results)
+	f := finishOf(c, results)
 	if f.NumTokens > 0 && !facts.tooShort {
 		if held := op.listedResult(transfers[0]).NumTokens; f.NumTokens < held && transfers[0].sourceKnown {
 			op.warnf("instance %q sent only %d of the %d tokens that the index listed there: it lacked the memory "+
-				"to load the rest, or has evicted them", op.command.Source.Instance, f.NumTokens, held)
-			if m.strategy == copyAndDelete && facts.fromDisk {
-				m = movePlan{strategy: copyOnly, reason: "the rest would be useless without its beginning"}
-			}
+				"to load the rest, or has evicted them", c.Source.Instance, f.NumTokens, held)
 		}
-		op.completeMove(ctx, m, facts.destPlugin, &f)
+		op.completeMove(ctx, m, facts, running, &f)
 	}
-	op.correctMovedMarks(marks, results)
+	if from != cpuBackend && !facts.sourcePlugin {
+		op.awaitLoad(ctx, results)
+	}
+	op.correctMovedMarks(marks, results, from)
 	return f
 }
 
@@ -93,20 +77,18 @@ func (op *operation) skipMove(transfers []rankTransfer, reason string) registry.
 	return f
 }
 
-// listedResult returns the result that the index predicts for a rank.
+// listedResult returns the result that the index predicts for a rank that gets no message.
 func (op *operation) listedResult(t rankTransfer) workerResult {
 	tokens := min(int64(len(t.chunks))*op.chunks.size, op.chunks.tokens)
-	return workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef, NumTokens: tokens}}
+	return workerResult{WorkerOutcome: registry.WorkerOutcome{
+		WorkerRef: t.worker.WorkerRef, NumTokens: tokens, Error: timeouts.NoRequest,
+	}}
 }
 
 // transfer sends the first message of a move.
-func (op *operation) transfer(ctx context.Context, m movePlan, transfers []rankTransfer) []workerResult {
-	from := op.command.Source.Location
-	if m.readsCPU {
-		from = cpuBackend
-	}
+func (op *operation) transfer(ctx context.Context, transfers []rankTransfer, from string, keep bool) []workerResult {
 	step := slices.Clone(transfers)
-	for i, t := range moveStep(op.tasks, from, op.prompt, m.strategy != oneMove) {
+	for i, t := range moveStep(op.tasks, from, op.prompt, keep) {
 		step[i].task = t
 	}
 	return mapConcurrently(step, func(t rankTransfer) workerResult {
@@ -119,7 +101,8 @@ func (op *operation) transfer(ctx context.Context, m movePlan, transfers []rankT
 
 // completeMove waits for the destination to report a successful transfer, and then deletes the source's chunks if that
 // is safe.
-func (op *operation) completeMove(ctx context.Context, m movePlan, destPlugin bool, f *registry.EventFinish) {
+func (op *operation) completeMove(ctx context.Context, m movePlan, facts moveFacts, running *runningMove,
+	f *registry.EventFinish) {
 	c, a := op.command, newArrival(op, *f)
 	v := a.await(ctx)
 	switch {
@@ -127,7 +110,7 @@ func (op *operation) completeMove(ctx context.Context, m movePlan, destPlugin bo
 		f.Confirm = a.confirmation()
 	case v == doubtful:
 		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
-	case destPlugin: // It would have made the transfer fail.
+	case facts.destPlugin: // It would have made the transfer fail.
 		op.warnf("instance %q has stored the prompt, but the index does not list it there: the engine has evicted "+
 			"it again, or cannot reach a replica", c.Dest.Instance)
 	default:
@@ -136,25 +119,36 @@ func (op *operation) completeMove(ctx context.Context, m movePlan, destPlugin bo
 		return
 	}
 
-	keys := a.keys()
-	keepBecause := func(reason string) {
-		op.effects.Remaining = op.countOnSource(keys)
+	if !c.deletes() {
+		return
+	}
+	reason := reasonToKeep(transferFacts{
+		plan: m, arrival: v, sentAll: op.hasSentAll(*f), destIsOld: op.destinationIsOld(),
+		crossed: m.strategy == copyAndDelete && !op.executor.moves.beginDelete(running),
+	})
+	if reason != "" {
+		op.effects.Remaining = op.countOnSource(a.keys())
 		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, reason)
+		return
 	}
-	switch {
-	case !c.deletes():
-	case m.strategy == copyOnly:
-		keepBecause(m.reason)
-	case m.strategy == oneMove:
-		op.awaitDelete(ctx, keys, f)
-	case v != confirmed:
-		keepBecause("the copy is not confirmed")
-	case op.destinationIsOld():
-		keepBecause(reasonOldEngine)
-	default:
+	if m.strategy == copyAndDelete {
 		op.sendDelete(ctx, f)
-		op.awaitDelete(ctx, keys, f)
 	}
+	op.awaitDelete(ctx, a.keys(), f)
+}
+
+// awaitLoad waits until an unmodified source has reported the chunks that it has loaded into its CPU cache, which it
+// does only after its response.
+func (op *operation) awaitLoad(ctx context.Context, results []workerResult) {
+	op.awaitIndex(ctx, eventLag, func() bool {
+		for i, r := range results {
+			loaded := len(op.chunks.within(r.NumTokens))
+			if r.Error == "" && op.prefixChunks(streamOf(op.tasks[i].source, cpuBackend)) < loaded {
+				return false
+			}
+		}
+		return true
+	})
 }
 
 // awaitDelete waits for the source's evictions, and reports the chunks that it still has.

@@ -1,9 +1,9 @@
 package executor
 
 import (
-	"slices"
-	"sync"
+	"cmp"
 
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -41,8 +41,22 @@ func isComplete(w registry.WorkerInfo, location string) bool {
 	return !locationOf(w, location).Lossy && w.Liveness == registry.Alive
 }
 
-// readMoveFacts collects the facts for decideMove. It reserves room on the destination, which the caller must release.
-func (op *operation) readMoveFacts(transfers []rankTransfer) moveFacts {
+// describeRunning returns the move's entry for runningMoves.
+func (op *operation) describeRunning(transfers []rankTransfer) *runningMove {
+	m := &runningMove{command: op.command, head: op.head(), takes: map[registry.WorkerRef][]registry.Key{}}
+	if op.chunks.known() {
+		m.firstChunk = op.chunks.keys[0]
+	}
+	for _, t := range transfers {
+		m.takes[t.partner.WorkerRef] = t.lacked
+		m.takes[t.source.WorkerRef] = t.chunks
+	}
+	return m
+}
+
+// readMoveFacts collects the facts for decideMove. taken has the chunks of the other running moves.
+func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.WorkerRef][]registry.Key) moveFacts {
+	since := max(registry.Micros(op.accepted.UnixMicro()), transfers[0].partner.Registered)
 	c := op.command
 	hasChunks := op.chunks.known() || op.prompt.Len() >= lmcache.DefaultChunkSize
 	f := moveFacts{
@@ -50,6 +64,7 @@ func (op *operation) readMoveFacts(transfers []rankTransfer) moveFacts {
 		fromDisk:        c.Source.Location != cpuBackend,
 		tooShort:        !hasChunks || op.executor.opts.KeysOf == nil,
 		compressedOn:    op.compressedInstance(),
+		destStalled:     timeouts.HasStalledTransfer(op.registry(), c.Dest.Instance, since),
 		destHasPrompt:   destHasPrompt(transfers),
 		destHasCPUCache: destHasCPUCache(transfers),
 		old:             readOldEngineFacts(transfers),
@@ -61,11 +76,12 @@ func (op *operation) readMoveFacts(transfers []rankTransfer) moveFacts {
 			continue
 		}
 		if f.fromDisk && f.sourceRoom.shortfall() == 0 {
-			f.sourceRoom = op.roomOn(t.source, t.chunks, nil)
+			f.sourceRoom = op.roomOn(t.source, len(t.chunks), taken[t.source.WorkerRef])
 		}
-		if f.destRoom.shortfall() == 0 {
-			incoming := op.executor.reservations.add(op, t.partner.WorkerRef, t.lacked)
-			f.destRoom = op.roomOn(t.partner, t.lacked, incoming)
+		if f.destRoom.shortfall() == 0 && len(t.lacked) > 0 {
+			// The chunks that it holds need room too, unless they are marked, or it would evict them for the others.
+			marked := op.registry().Marked(streamOf(t.partner, cpuBackend), registry.MarkMoved, t.chunks)
+			f.destRoom = op.roomOn(t.partner, len(t.chunks)-len(marked), without(taken[t.partner.WorkerRef], t.chunks))
 		}
 	}
 	return f
@@ -100,72 +116,48 @@ func destHasCPUCache(transfers []rankTransfer) fact {
 }
 
 // wasLoadedByMove reports whether the source's CPU cache holds all the chunks to transfer, and cannot evict some of
-// them. If it has lost events, only the marks show what it holds.
+// them. A marked chunk counts even if its event is late or lost, unless the source has never reported a CPU cache.
 func (op *operation) wasLoadedByMove(transfers []rankTransfer) (loaded bool) {
 	for _, t := range transfers {
 		cpu := streamOf(t.source, cpuBackend)
-		evictable := len(t.chunks) - len(op.registry().Marked(cpu, registry.MarkMoved, t.chunks))
-		holdsAll := evictable == 0
-		if isComplete(t.source, cpuBackend) {
-			holdsAll = op.prefixChunks(cpu) >= len(t.chunks)
-		}
-		if !holdsAll {
+		evictable := without(t.chunks, op.registry().Marked(cpu, registry.MarkMoved, t.chunks))
+		holdsRest := isComplete(t.source, cpuBackend) && len(op.held(cpu, evictable)) == len(evictable)
+		if len(t.chunks) > 0 && (locationOf(t.source, cpuBackend).Location == "" || len(evictable) > 0 && !holdsRest) {
 			return false
 		}
-		loaded = loaded || evictable < len(t.chunks)
+		loaded = loaded || len(evictable) < len(t.chunks)
 	}
 	return loaded
 }
 
-// roomOn returns the room for some chunks in a worker's CPU cache, to which other moves are sending those of incoming.
-func (op *operation) roomOn(w registry.WorkerInfo, chunks, incoming []registry.Key) room {
+// roomOn returns the room for a number of chunks in a worker's CPU cache, in which other moves take those of taken.
+func (op *operation) roomOn(w registry.WorkerInfo, need int, taken []registry.Key) room {
 	reg, cpu := op.registry(), streamOf(w, cpuBackend)
 	capacity := reg.Capacity(cpu)
 	if capacity == 0 || !isComplete(w, cpuBackend) {
 		return room{}
 	}
-	reserved := without(incoming, append(op.held(cpu, incoming), chunks...))
-	free := capacity - reg.LostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
-	return room{instance: w.Instance, need: int64(len(chunks)), free: max(free, 0), chunkSize: op.chunks.size}
+	reserved := setOf(without(taken, reg.Marked(cpu, registry.MarkMoved, taken)))
+	free := capacity - reg.MayBeLostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
+	return room{instance: w.Instance, need: int64(need), free: max(free, 0), chunkSize: op.chunks.size}
 }
 
-// reservations holds the chunks that running moves send to each worker, so that concurrent moves do not count on the
-// same room. The zero value is ready for concurrent use.
-type reservations struct {
-	mu     sync.Mutex
-	byDest map[registry.WorkerRef][]reservation
-}
-
-type reservation struct {
-	owner  *operation
-	chunks []registry.Key
-}
-
-// add reserves room for chunks, and returns the distinct chunks of the earlier reservations.
-func (r *reservations) add(op *operation, dest registry.WorkerRef, chunks []registry.Key) (earlier []registry.Key) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, other := range r.byDest[dest] {
-		earlier = append(earlier, other.chunks...)
+// hasSentAll reports whether a transfer has covered all of the prompt that the source holds now. From the CPU cache, a
+// source sends all that it has at the time. From a disk, it sends only what it can load.
+func (op *operation) hasSentAll(transfer registry.EventFinish) fact {
+	if int64(op.prompt.Len())-transfer.NumTokens < cmp.Or(op.chunks.size, lmcache.DefaultChunkSize) {
+		return yes
 	}
-	if r.byDest == nil {
-		r.byDest = map[registry.WorkerRef][]reservation{}
-	}
-	r.byDest[dest] = append(r.byDest[dest], reservation{op, chunks})
-	slices.Sort(earlier)
-	return slices.Compact(earlier)
-}
-
-// release removes an operation's reservations.
-func (r *reservations) release(op *operation) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, t := range op.tasks {
-		dest := t.partner.WorkerRef
-		if rest := slices.DeleteFunc(r.byDest[dest], func(x reservation) bool { return x.owner == op }); len(rest) > 0 {
-			r.byDest[dest] = rest
-		} else {
-			delete(r.byDest, dest)
+	from, sent, all := op.command.Source.Location, len(op.chunks.within(transfer.NumTokens)), yes
+	for _, outcome := range transfer.Workers {
+		w, _ := op.registry().Worker(outcome.WorkerRef)
+		switch listed := op.prefixChunks(streamOf(w, from)); {
+		case outcome.NumTokens == 0:
+		case listed > sent:
+			return no
+		case from != cpuBackend && (listed < sent || !op.chunks.known() || !isComplete(w, from)):
+			all = unknown
 		}
 	}
+	return all
 }

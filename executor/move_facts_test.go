@@ -28,8 +28,8 @@ func secondPrompt(c Command) Command {
 }
 
 func copyFromDisk(from, to string, tokens int) Command {
-	c := moveOf(from, to, tokens)
-	c.Source.Location, c.Copy = disk, new(true)
+	c := copyOf(from, to, tokens)
+	c.Source.Location = disk
 	return c
 }
 
@@ -60,8 +60,8 @@ func TestMove_RoomOnDestination(t *testing.T) {
 		time.Sleep(reportDelay / 2)
 		f.wantFailure(secondPrompt(moveOf("c", "b", 8)), registry.EventFailed, CauseNoRoom, `"b"`)
 		f.wantDone(first, 8)
-		if got := f.exec.reservations.byDest; len(got) != 0 {
-			t.Errorf("got reservations %v, want none", got)
+		if got := f.exec.moves.byEngine; len(got) != 0 {
+			t.Errorf("got running moves %v, want none", got)
 		}
 	})
 	withFleet(t, "interrupted moves count", func(t *testing.T, f *fleet) {

@@ -4,11 +4,13 @@ import (
 	"errors"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // An unmodified engine never evicts a chunk that it has sent or received. The executor marks those chunks, so that it
-// can refuse a move that does not fit, and status can report a cache that moves have filled.
+// can refuse a move that does not fit, and status can report a cache that moves have filled. Marks follow the requests
+// and their responses, so the next command sees them however late the cache events are.
 
 // movedChunks are the marks that a move adds to one CPU cache.
 type movedChunks struct {
@@ -21,8 +23,9 @@ type movedChunks struct {
 
 // markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it, and calls
 // begin. It returns an error if this replica may no longer be the leader. The limit on marks does not stop a move.
-func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks []movedChunks, err error) {
+func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from string) (marks []movedChunks, _ error) {
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
+		chunks := transfers[task].chunks
 		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
 			stream: streamOf(w, cpuBackend)}
 		if op.chunks.known() {
@@ -30,8 +33,13 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks
 		} else { // The keys may become known during the move.
 			m.exempt = op.marked(m.stream, registry.MarkMoved)
 		}
-		m.expected = without(transfers[task].chunks, m.exempt)
-		op.changeMarks(m.stream, registry.MarkMoved, m.expected, untilEvicted)
+		m.expected = without(chunks, m.exempt)
+		if m.isSource && from != cpuBackend { // The registry counts the chunks that are loaded again.
+			op.changeMarks(m.stream, registry.MarkMoved, chunks, untilEvicted)
+			op.changeMarks(m.stream, registry.MarkMoved, without(chunks, m.expected), -untilEvicted)
+		} else {
+			op.changeMarks(m.stream, registry.MarkMoved, m.expected, untilEvicted)
+		}
 		marks = append(marks, m)
 	}
 	for i, t := range transfers {
@@ -51,23 +59,27 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts) (marks
 	return marks, nil
 }
 
-// correctMovedMarks makes the marks agree with the outcome. Where that is unknown, they stay.
-func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResult) {
+// correctMovedMarks makes the marks agree with the responses to the transfer. Where the outcome is unknown, they stay.
+func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResult, from string) {
 	for _, m := range marks {
-		var actual []registry.Key
-		switch result := results[m.task]; {
-		case !mayHaveTransferred(result):
-		case result.cause == CauseTimeout, op.current(m.stream.WorkerRef, cpuBackend).Lossy:
+		result := results[m.task]
+		if mayHaveTransferred(result) && result.cause != "" &&
+			(m.isSource || result.cause != CauseWorkerError || timeouts.IsPeerSilent(result.Error)) {
 			continue
-		case m.isSource && len(m.expected) > 0: // It reports what it has loaded only after its response.
-			continue
-		default:
-			actual = without(op.held(m.stream, op.chunks.keys), m.exempt)
 		}
-		op.changeMarks(m.stream, registry.MarkMoved, without(actual, m.expected), untilEvicted)
-		if absent := without(m.expected, actual); op.anyMarked(m.stream, registry.MarkMoved, absent) {
-			op.changeMarks(m.stream, registry.MarkMoved, absent, unmarked)
+		var sent []registry.Key
+		if result.NumTokens > 0 {
+			sent = op.chunks.within(result.NumTokens)
 		}
+		missed, surplus := without(without(sent, m.exempt), m.expected), without(m.expected, sent)
+		if m.isSource && from == cpuBackend && result.cause == "" {
+			// The move may have deleted the former. An interrupted one may have marked chunks that were never loaded.
+			missed = op.held(m.stream, missed)
+			rest := op.chunks.keys[len(sent):]
+			surplus = append(surplus, without(without(rest, m.expected), op.held(m.stream, rest))...)
+		}
+		op.changeMarks(m.stream, registry.MarkMoved, missed, untilEvicted)
+		op.changeMarks(m.stream, registry.MarkMoved, op.registry().Marked(m.stream, registry.MarkMoved, surplus), unmarked)
 	}
 }
 

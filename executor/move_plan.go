@@ -39,6 +39,9 @@ type moveFacts struct {
 	tooShort bool
 	// compressedOn is the instance whose compressed chunks may be in the way, or "".
 	compressedOn string
+	// destStalled means that the source of another move has given up on the destination while this one waited. An
+	// engine whose transfers hang may still pass its health check.
+	destStalled bool
 	// loadedByMove means that an earlier move has left the prompt in the source's CPU cache.
 	loadedByMove bool
 
@@ -67,6 +70,9 @@ func decideMove(f moveFacts) movePlan {
 	switch {
 	case f.compressedOn != "":
 		return movePlan{strategy: refuse, cause: CauseCompressed, reason: explainCompressed(f.compressedOn)}
+	case f.destStalled:
+		return movePlan{strategy: refuse, cause: CauseUnreachable,
+			reason: "the destination did not respond to the transfer of an earlier move"}
 	case f.old.allTransfersEmpty, loadLeaks && !f.deletes && f.destHasPrompt == yes:
 		return plan(sendNothing, "the index already lists the prompt on the destination, and another transfer "+
 			"could hang the source")
@@ -95,6 +101,41 @@ func decideMove(f moveFacts) movePlan {
 // eventually, but not with those from a disk.
 func (f moveFacts) destWillStore() bool {
 	return f.destPlugin || f.destHasCPUCache == yes || f.destHasCPUCache == unknown && !f.fromDisk
+}
+
+// transferFacts is everything that the second half of a deleting move depends on.
+type transferFacts struct {
+	plan    movePlan
+	arrival verdict
+	// sentAll says whether the source has sent all of the prompt that it holds.
+	sentAll fact
+	// crossed means that the move has met another one of the same chunks; see runningMoves.
+	crossed bool
+	// destIsOld is read after the transfer, because a new engine shows its version only when it reports chunks.
+	destIsOld bool
+}
+
+const reasonCrossed = "a concurrent move of the same chunks relies on that copy, or deletes the destination's"
+
+// reasonToKeep returns why the source must keep its chunks after the transfer, or "". It is a pure function.
+func reasonToKeep(f transferFacts) string {
+	switch {
+	case f.plan.strategy == oneMove: // It has deleted them already.
+		return ""
+	case f.plan.strategy != copyAndDelete:
+		return f.plan.reason
+	case f.arrival != confirmed:
+		return "the copy is not confirmed"
+	case f.sentAll == no:
+		return "the rest would be useless without its beginning"
+	case f.sentAll == unknown:
+		return "it may hold more of it than the index lists, and the rest would be useless without its beginning"
+	case f.crossed:
+		return reasonCrossed
+	case f.destIsOld:
+		return reasonOldEngine
+	}
+	return ""
 }
 
 // refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.

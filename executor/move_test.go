@@ -105,7 +105,7 @@ func TestMove_DistrustsEarlierReports(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 				source := f.startEngine("a", replyTokens(4))[0]
-				f.startEngine("b", noReply)
+				f.startEngine("b", replyTokens(0))
 				f.admit("a", 0, cpu, key)
 				f.admit("b", 0, cpu, key)
 				if name == "lossy index" {
@@ -124,7 +124,7 @@ func TestMove_DistrustsEarlierReports(t *testing.T) {
 func TestMove_Copy(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 		source := f.startEngine("a", replyTokens(4))[0]
-		f.startEngine("b", noReply)
+		f.startEngine("b", replyTokens(0))
 		f.admit("a", 0, cpu, 4)
 		c := moveOf("a", "b", 4)
 		c.Copy = new(true)
@@ -150,7 +150,7 @@ func TestMove_FailedDelete(t *testing.T) {
 			}
 			return nil
 		})[0]
-		f.startEngine("b", noReply)
+		f.startEngine("b", replyTokens(0))
 		f.admit("a", 0, cpu, 4)
 		f.admit("b", 0, cpu, 4)
 		ev, _ := f.do(moveOf("a", "b", 12))
@@ -170,7 +170,7 @@ func TestMove_ComputesKeysBeforeSending(t *testing.T) {
 			f.register("a", 0, 100, "") // This drops the worker's keys.
 			return replyTokens(4)(m)
 		})
-		f.startEngine("b", noReply)
+		f.startEngine("b", replyTokens(0))
 		f.admit("a", 0, cpu, 4)
 		f.admit("b", 0, cpu, 99)
 		if ev, _ := f.do(moveOf("a", "b", 4)); Cause(ev.Cause) != CauseNotArrived {
@@ -183,7 +183,7 @@ func TestMove_ComputesKeysBeforeSending(t *testing.T) {
 func TestMove_HugeTokenID(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 		f.startEngine("a", replyTokens(4))
-		f.startEngine("b", noReply)
+		f.startEngine("b", replyTokens(0))
 		f.admit("a", 0, cpu, 4)
 		c := moveOf("a", "b", 4)
 		(*c.Tokens)[0] = lmcache.LargeTokenOf(1 << 63)

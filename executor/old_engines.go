@@ -42,18 +42,16 @@ func readOldEngineFacts(transfers []rankTransfer) oldEngineFacts {
 	}
 }
 
-// destinationIsOld checks the destination again after a transfer, because a new engine shows its version only when it
-// reports the chunks.
 func (op *operation) destinationIsOld() bool {
 	return slices.ContainsFunc(op.registry().Workers(op.command.Dest.Instance), isOld)
 }
 
 // oldDestinations returns a queue for each destination of a move that involves an old engine. Concurrent moves of one
 // prompt would each find it missing there, and the later transfer would be empty.
-func oldDestinations(tasks []task) (queues []process) {
+func oldDestinations(tasks []task) (queues []queueName) {
 	for _, t := range tasks {
 		if t.partner.Instance != "" && t.involvesOldEngine() {
-			queues = append(queues, process{WorkerRef: t.partner.WorkerRef})
+			queues = append(queues, queueName{WorkerRef: t.partner.WorkerRef, incoming: true})
 		}
 	}
 	return queues

@@ -9,16 +9,18 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// operation is a command on its way through the steps of the package comment. It implements lifecycle.Task.
+// operation is a command on its way through the steps of the package comment. It is a lifecycle.QueuedTask.
 type operation struct {
 	executor  *Executor
 	command   *Command
 	prompt    *lmcache.EncodedTokens // the command's tokens, which command.Tokens no longer has
+	accepted  time.Time
 	execution *lifecycle.Execution
 
 	proof    *leadershipProof
@@ -26,12 +28,14 @@ type operation struct {
 	beginErr error // why they may not
 
 	tasks   []task // one for each rank of the source
-	release func() // leaves the workers' queues; nil while the command is not in them
+	place   *place
 	chunks  promptChunks
 	effects registry.EventEffects // recorded by begin, and when the command ends
 
 	recordedWarnings []string // those that the log already has
 }
+
+var _ lifecycle.QueuedTask = (*operation)(nil)
 
 // Plan runs step 1 of the package comment.
 func (op *operation) Plan() (err error) {
@@ -49,13 +53,12 @@ func (op *operation) Plan() (err error) {
 func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFinish, err error) {
 	op.execution = execution
 	e, c, termCtx := op.executor, op.command, execution.Context()
-	defer op.releaseWorkers()
-	fault, err := op.acquireWithPartners(termCtx)
-	if err != nil {
+	if err := op.awaitTurn(termCtx); errors.As(err, new(partnerError)) {
+		return failure(CauseUnreachable, fmt.Sprintf(
+			"move: nothing was sent to instance %q, because it would wait for the destination: %v",
+			c.Source.Instance, err)), nil
+	} else if err != nil {
 		return f, err
-	}
-	if fault != "" {
-		return failure(CauseUnreachable, fault), nil
 	}
 	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
@@ -72,12 +75,13 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	}
 	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, op.proof), c.Deadline)
 	defer cancel()
-	began := time.Now()
 	f = op.run(ctx)
 	if op.beginErr != nil {
 		return f, op.beginErr
 	}
-	op.recordStall(f, time.Since(began))
+	if f.State == registry.EventDone && len(op.effects.Marks) == 0 {
+		op.dequeue() // The next command needs nothing from this one's last commit.
+	}
 	op.stageEffects()
 	return f, nil
 }
@@ -128,7 +132,8 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 	}
 	if f.Workers == nil {
 		for _, w := range refsOf(op.tasks) {
-			f.Workers = append(f.Workers, registry.WorkerOutcome{WorkerRef: w, State: f.State, Error: "got no request"})
+			outcome := registry.WorkerOutcome{WorkerRef: w, State: f.State, Error: timeouts.NoRequest}
+			f.Workers = append(f.Workers, outcome)
 		}
 	}
 	checkSupported(c, &f)

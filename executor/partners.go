@@ -2,132 +2,177 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file keeps moves to a hung destination from blocking the other commands of their healthy source. Once a
-// destination has wasted a source's time, further moves check it outside the source's queues.
+// A move is sent only after every worker of its destination has responded. LMCache's source would otherwise wait for a
+// hung peer for 30 s, and for a dead one forever, on the loop that also sends its heartbeats and cache events.
 
+// How long a move waits for the check of its destination.
 const (
-	// partnerPatience is how long a destination may block a source before it counts as stalled.
-	partnerPatience = time.Second
-	// stalledTTL is how long a destination counts as stalled if no check succeeds.
-	stalledTTL = 10 * time.Minute
+	// idleTimeout is how long the destination may be silent without a command to execute.
+	idleTimeout = 3 * time.Second
+	// The other two apply only to a move that holds up other commands.
+	busyTimeout      = 5 * time.Second
+	knownHungTimeout = 500 * time.Millisecond
+
+	checkPollInterval = 250 * time.Millisecond
 )
 
-// stalledPartners is the set of stalled destinations.
-//
-// Concurrency: safe for concurrent use.
-type stalledPartners struct {
-	mu         sync.Mutex
-	byInstance map[string]stall
-}
-
-// stall describes a destination at the time of the move that it held up.
-type stall struct {
-	at      time.Time
-	nextSeq map[registry.WorkerRef]int64 // of each worker's CPU cache
-}
-
-func (s stall) isCurrent() bool { return time.Since(s.at) < stalledTTL }
-
-// add records the destination of a move's tasks.
-func (s *stalledPartners) add(tasks []task) {
-	added := stall{at: time.Now(), nextSeq: map[registry.WorkerRef]int64{}}
-	for _, t := range tasks {
-		added.nextSeq[t.partner.WorkerRef] = locationOf(t.partner, cpuBackend).NextSeq
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.byInstance == nil {
-		s.byInstance = map[string]stall{}
-	}
-	maps.DeleteFunc(s.byInstance, func(_ string, old stall) bool { return !old.isCurrent() })
-	s.byInstance[tasks[0].partner.Instance] = added
-}
-
-func (s *stalledPartners) remove(instance string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.byInstance, instance)
-}
-
-func (s *stalledPartners) get(instance string) stall {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.byInstance[instance]
-}
+// partnerError is the reason why a move's destination cannot take it.
+type partnerError struct{ error }
 
 // hasPartner reports whether the command is a move to another engine.
 func (c *Command) hasPartner() bool {
 	return c.Kind == registry.CommandMove && c.Source.Instance != c.Dest.Instance
 }
 
-// acquireWithPartners calls acquireWorkers, and then probes the destination of a move. fault says why the move must not
-// be sent. A move to a stalled destination loses its place in the queues.
-func (op *operation) acquireWithPartners(termCtx context.Context) (fault string, err error) {
-	e, c := op.executor, op.command
-	if err := op.acquireWorkers(termCtx); err != nil || !c.hasPartner() {
-		return "", err
+// awaitPartner checks the destination of a move. It returns a partnerError if the destination does not respond, and
+// ErrBusy if it may only be executing a command.
+func (op *operation) awaitPartner(ctx context.Context) error {
+	e, dest := op.executor, op.tasks[0].partner
+	check := e.checks.join(ctx, e, op.tasks)
+	defer e.checks.leave(check)
+	poll := time.NewTicker(checkPollInterval)
+	defer poll.Stop()
+	for turn, idleSince := op.place.first, check.began; ; {
+		select {
+		case <-check.done:
+			return check.result()
+		case <-turn:
+			turn = nil
+		case <-poll.C:
+		case <-ctx.Done():
+		}
+		waited := time.Since(check.began)
+		if waited < knownHungTimeout && ctx.Err() == nil {
+			continue
+		}
+		isKnownHung, holdsUpOthers := check.isKnownHung(), e.queues.holdsUpOthers(op.place)
+		if !isKnownHung && e.queues.isBusy(dest.WorkerRef) {
+			idleSince = time.Now()
+		}
+		switch idle := time.Since(idleSince); {
+		case idle > idleTimeout, isKnownHung && holdsUpOthers, ctx.Err() != nil && idle >= timeouts.MinWait:
+			return partnerError{fmt.Errorf("instance %q at %s has not responded to a health check for %s",
+				dest.Instance, dest.Address(), waited.Round(100*time.Millisecond))}
+		case waited >= busyTimeout && holdsUpOthers, ctx.Err() != nil:
+			return errBusy(dest.Instance, waited.Round(time.Millisecond))
+		}
 	}
-	if !e.stalled.get(c.Dest.Instance).isCurrent() {
-		began := time.Now()
-		ctx, cancel := context.WithTimeout(termCtx, partnerPatience)
+}
+
+// partnerChecks holds the running checks. The moves that wait for one destination share a check, so a hung engine has
+// one request per worker. The zero value is ready for concurrent use.
+type partnerChecks struct {
+	mu      sync.Mutex
+	running map[process]*partnerCheck // by the destination's first worker
+}
+
+type partnerCheck struct {
+	of    process
+	began time.Time
+	// isKnownHung reports whether status already names the engine.
+	isKnownHung func() bool
+	// result waits for the check. If the check panics, so does result.
+	result  func() error
+	done    chan struct{}
+	cancel  context.CancelFunc
+	waiting int // guarded by partnerChecks.mu
+}
+
+// join returns the running check of the tasks' destination, or starts one. It runs until all callers have left.
+func (s *partnerChecks) join(ctx context.Context, e *Executor, tasks []task) *partnerCheck {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	dest := tasks[0].partner
+	if check := s.running[processOf(dest)]; check != nil {
+		check.waiting++
+		return check
+	}
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	check := &partnerCheck{
+		of: processOf(dest), began: time.Now(), done: make(chan struct{}), cancel: cancel, waiting: 1,
+		isKnownHung: sync.OnceValue(func() bool {
+			return timeouts.FindEngines(e.opts.Registry(), e.opts.Now()).IsHung(dest.Instance, dest.Registered)
+		}),
+		result: sync.OnceValue(func() error { return e.checkPartners(ctx, tasks) }),
+	}
+	if s.running == nil {
+		s.running = map[process]*partnerCheck{}
+	}
+	s.running[check.of] = check
+	go func() {
+		defer close(check.done)
+		defer func() { _ = recover() }() // The waiting moves get the panic.
+		defer s.forget(check)
+		_ = check.result()
+	}()
+	return check
+}
+
+func (s *partnerChecks) forget(check *partnerCheck) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.running[check.of] == check {
+		delete(s.running, check.of)
+	}
+}
+
+// leave ends a check, and waits for it, if no other move needs it.
+func (s *partnerChecks) leave(check *partnerCheck) {
+	s.mu.Lock()
+	check.waiting--
+	isLast := check.waiting == 0
+	if isLast && s.running[check.of] == check {
+		delete(s.running, check.of)
+	}
+	s.mu.Unlock()
+	if isLast {
+		check.cancel()
+		<-check.done
+	}
+}
+
+// checkPartners checks every worker of a destination. The probe of the P2P port alone would not do, because libzmq
+// completes the handshake even if the engine hangs. The health check bypasses the worker's queue, where two moves in
+// opposite directions would wait for each other.
+func (e *Executor) checkPartners(ctx context.Context, tasks []task) error {
+	faults := mapConcurrently(tasks, func(t task) string {
+		p := t.partner
+		probing, cancel := context.WithTimeout(ctx, idleTimeout)
 		defer cancel()
-		if fault := e.checkPartners(ctx, c, op.tasks); fault == "" || time.Since(began) < partnerPatience {
-			return fault, nil
+		if err := e.opts.PeerAnswers(probing, *p.PeerInitURL, p.Address()); err != nil {
+			return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
+				p.Instance, p.Worker, *p.PeerInitURL, err)
 		}
-		e.stalled.add(op.tasks)
-	}
-
-	op.releaseWorkers()
-	if fault := op.checkStalledPartners(termCtx); fault != "" {
-		return fault, nil
-	}
-	e.stalled.remove(c.Dest.Instance)
-	if err := op.acquireWorkers(termCtx); err != nil {
-		return "", err
-	}
-	return e.checkPartners(termCtx, c, op.tasks), nil
-}
-
-// checkStalledPartners is like checkPartners, but also fails if a health check times out, because libzmq
-// completes the handshake even if the engine hangs.
-func (op *operation) checkStalledPartners(ctx context.Context) (fault string) {
-	e, c := op.executor, op.command
-	if fault := e.checkPartners(ctx, c, op.tasks); fault != "" {
-		return fault
-	}
-	began := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-	stall := e.stalled.get(c.Dest.Instance)
-	timedOut := mapConcurrently(op.tasks, func(t task) bool {
-		if locationOf(t.partner, cpuBackend).NextSeq != stall.nextSeq[t.partner.WorkerRef] {
-			return false // It has sent cache events since, so it does not hang.
+		// Any response will do. A move does not need the command port, so a firewall may reject the connection.
+		_, err := e.askForHealth(ctx, p, "Check")
+		if err != nil && (!errors.Is(err, errUnreachable) || errors.Is(err, context.DeadlineExceeded)) {
+			return fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v",
+				p.Instance, p.Worker, p.Address(), err)
 		}
-		code, _ := e.healthOf(ctx, t.partner, "Health")
-		return !isResponse(code) && time.Since(began) >= connectTimeout // A move does not need the command port.
-	})
-	if !slices.Contains(timedOut, true) || !e.stalled.get(c.Dest.Instance).isCurrent() {
 		return ""
+	})
+	if faults = slices.DeleteFunc(faults, func(fault string) bool { return fault == "" }); len(faults) > 0 {
+		return partnerError{errors.New(strings.Join(faults, "; "))}
 	}
-	return fmt.Sprintf("move: nothing was sent to instance %q, because instance %q has stalled a move and does not "+
-		"respond to a health check", c.Source.Instance, c.Dest.Instance)
+	return nil
 }
 
-// recordStall marks the destination of a move as stalled if the move took long and failed. An engine that completes a
-// command is not stalled.
-func (op *operation) recordStall(f registry.EventFinish, took time.Duration) {
-	if f.State == registry.EventDone {
-		op.executor.stalled.remove(op.command.Source.Instance)
-	} else if op.command.hasPartner() && took >= partnerPatience {
-		op.executor.stalled.add(op.tasks)
+// partnersOf returns the processes of a move's destination.
+func partnersOf(tasks []task) []process {
+	partners := make([]process, len(tasks))
+	for i, t := range tasks {
+		partners[i] = processOf(t.partner)
 	}
+	return partners
 }

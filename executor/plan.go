@@ -134,3 +134,12 @@ func destinations(r *registry.Registry, c *Command, source []registry.WorkerInfo
 	}
 	return dest, nil
 }
+
+// refsOf returns the identities of the tasks' workers, as recorded in the log.
+func refsOf(tasks []task) []registry.WorkerRef {
+	refs := make([]registry.WorkerRef, len(tasks))
+	for i, t := range tasks {
+		refs[i] = t.worker.WorkerRef
+	}
+	return refs
+}

@@ -1,148 +1,96 @@
 package executor
 
 import (
-	"context"
-	"fmt"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// workerQueues allows one request at a time per worker process. A command joins the FIFO queues of all of its workers
-// atomically, and sends nothing until it is at the head of each queue. Two commands therefore reach every rank in the
-// same order, and can neither deadlock nor starve.
-//
-// Concurrency: safe for concurrent use.
+// workerQueues has a FIFO queue for each worker. A command joins the queues of all its workers at once, and keeps its
+// place until it ends. Commands therefore reach every rank in the order in which they were accepted, and cannot
+// deadlock. The zero value is ready for concurrent use.
 type workerQueues struct {
-	mu       sync.Mutex
-	byWorker map[process][]ticket
+	mu     sync.Mutex
+	byName map[queueName][]*place
 }
 
-// ticket represents a command or health check in the queues of its workers. It is closed when its owner leaves the
-// queues.
-type ticket chan struct{}
+type queueName struct {
+	registry.WorkerRef
+	incoming bool // the queue of the moves to the worker; see oldDestinations
+}
 
-// recheckInterval is how often a queued command checks whether its workers' processes have been replaced. It
-// grows by that much for every recheckGroup commands ahead, so that the queue of a hung engine costs little CPU.
-const (
-	recheckInterval = 100 * time.Millisecond
-	recheckGroup    = 8
-)
+// place is the position of a command or a health check in its queues.
+type place struct {
+	command *Command // nil for a health check
+	names   []queueName
+	behind  int           // the number of queues in which it is not first
+	first   chan struct{} // closed when it is first in all
+}
 
-// acquire blocks until the caller is at the head of the queues of all workers. acquired is false if ctx ends, or if
-// current returns false during the wait. The caller must call release in either case.
-func (l *workerQueues) acquire(ctx context.Context, workers []process, current func() bool) (release func(),
-	acquired bool) {
-	mine, ahead := make(ticket), 0
-	l.mu.Lock()
-	for _, w := range workers {
-		ahead = max(ahead, len(l.byWorker[w]))
-		l.byWorker[w] = append(l.byWorker[w], mine)
+func (p *place) isFirst() bool {
+	select {
+	case <-p.first:
+		return true
+	default:
+		return false
 	}
-	l.mu.Unlock()
-	release = func() {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		for _, w := range workers {
-			l.byWorker[w] = slices.DeleteFunc(l.byWorker[w], func(p ticket) bool { return p == mine })
-			if len(l.byWorker[w]) == 0 {
-				delete(l.byWorker, w)
+}
+
+// join takes the last place in the queues. The caller must call leave.
+func (q *workerQueues) join(c *Command, names ...queueName) *place {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.byName == nil {
+		q.byName = map[queueName][]*place{}
+	}
+	p := &place{command: c, names: names, first: make(chan struct{})}
+	for _, name := range names {
+		p.behind += min(len(q.byName[name]), 1)
+		q.byName[name] = append(q.byName[name], p)
+	}
+	if p.behind == 0 {
+		close(p.first)
+	}
+	return p
+}
+
+// leave gives up a place. It is idempotent.
+func (q *workerQueues) leave(p *place) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, name := range p.names {
+		i := slices.Index(q.byName[name], p)
+		rest := slices.Delete(q.byName[name], i, i+1)
+		if len(rest) == 0 {
+			delete(q.byName, name)
+			continue
+		}
+		q.byName[name] = rest
+		if next := rest[0]; i == 0 {
+			if next.behind--; next.behind == 0 {
+				close(next.first)
 			}
 		}
-		close(mine)
 	}
-	look := time.NewTicker(recheckInterval * time.Duration(1+ahead/recheckGroup))
-	defer look.Stop()
-	for first := l.blocker(mine, workers); first != nil; first = l.blocker(mine, workers) {
-		select {
-		case <-first:
-		case <-ctx.Done():
-			return release, false
-		case <-look.C:
-			if !current() {
-				return release, false
-			}
-		}
-	}
-	return release, true
+	p.names = nil
 }
 
-// blocker returns the ticket at the head of one of the workers' queues if that ticket is not mine, and otherwise nil.
-func (l *workerQueues) blocker(mine ticket, workers []process) ticket {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, w := range workers {
-		if first := l.byWorker[w][0]; first != mine {
-			return first
-		}
-	}
-	return nil
+// isBusy reports whether it is a command's turn on a worker.
+func (q *workerQueues) isBusy(w registry.WorkerRef) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	queue := q.byName[queueName{WorkerRef: w}]
+	return len(queue) > 0 && queue[0].command != nil
 }
 
-// acquireWorkers waits for exclusive use of the command's workers. It then plans again, because a worker may have
-// restarted during the wait, possibly at another address. The new process is available even if the old process still
-// hangs. The caller must call releaseWorkers, also after an error.
-func (op *operation) acquireWorkers(termCtx context.Context) error {
-	e, c := op.executor, op.command
-	ctx, cancel := context.WithTimeout(termCtx, c.Deadline)
-	defer cancel()
-	for {
-		workers := workersOf(op.tasks)
-		unchanged := func() bool { return e.workersUnchanged(c.Source.Instance, workers) }
-		var free bool
-		op.release, free = e.queues.acquire(ctx, append(oldDestinations(op.tasks), workers...), unchanged)
-		again, err := plan(e.opts.Registry(), c)
-		switch {
-		case termCtx.Err() != nil:
-			return ErrNotLeading
-		case !free && ctx.Err() != nil:
-			return fmt.Errorf("the workers of instance %q were busy with earlier commands for %s: %w",
-				c.Source.Instance, c.Deadline, ErrBusy)
-		case err != nil:
-			return err
-		case !slices.Equal(refsOf(again), refsOf(op.tasks)):
-			return planErrorf("ranks", "the workers of instance %q changed while the %s command waited for "+
-				"them: send it again with a new event id", c.Source.Instance, c.Kind)
-		}
-		op.tasks = again
-		if free && slices.Equal(workersOf(again), workers) {
-			return nil
-		}
-		op.releaseWorkers()
-	}
-}
-
-// releaseWorkers leaves the workers' queues, if the command is in them.
-func (op *operation) releaseWorkers() {
-	if op.release != nil {
-		op.release()
-		op.release = nil
-	}
-}
-
-// workersUnchanged reports whether the given processes are still the workers of an instance.
-func (e *Executor) workersUnchanged(instance string, workers []process) bool {
-	ws, err := ranks(e.opts.Registry(), instance)
-	return err == nil &&
-		slices.EqualFunc(ws, workers, func(w registry.WorkerInfo, p process) bool { return processOf(w) == p })
-}
-
-// workersOf returns the processes to which the tasks are sent.
-func workersOf(tasks []task) []process {
-	out := make([]process, len(tasks))
-	for i, t := range tasks {
-		out[i] = t.worker
-	}
-	return out
-}
-
-// refsOf returns the identities of the tasks' workers, as recorded in the log.
-func refsOf(tasks []task) []registry.WorkerRef {
-	out := make([]registry.WorkerRef, len(tasks))
-	for i, t := range tasks {
-		out[i] = t.worker.WorkerRef
-	}
-	return out
+// holdsUpOthers reports whether it is a move's turn, and a command that does not need its destination waits behind it.
+func (q *workerQueues) holdsUpOthers(move *place) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return move.behind == 0 && slices.ContainsFunc(move.names, func(name queueName) bool {
+		return slices.ContainsFunc(q.byName[name], func(p *place) bool {
+			return p.command != nil && p.command.Dest.Instance != move.command.Dest.Instance
+		})
+	})
 }

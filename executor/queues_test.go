@@ -1,7 +1,6 @@
 package executor
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -51,17 +50,19 @@ func TestDo_RestartedWorkerHasANewQueue(t *testing.T) {
 // times out does not block the queue.
 func TestQueues_FIFO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := workerQueues{byWorker: map[process][]ticket{}}
-		a, b := process{addr: "a"}, process{addr: "b"}
+		var s workerQueues
+		a, b := queueName{WorkerRef: workerRef("i", 0)}, queueName{WorkerRef: workerRef("i", 1)}
 		var running sync.WaitGroup
 		order := make(chan string, 4)
-		start := func(name string, timeout time.Duration, workers ...process) {
+		start := func(name string, timeout time.Duration, workers ...queueName) {
 			running.Go(func() {
-				ctx, cancel := context.WithTimeout(t.Context(), timeout)
-				defer cancel()
-				release, acquired := s.acquire(ctx, workers, func() bool { return true })
-				defer release()
-				order <- fmt.Sprint(name, " ", acquired)
+				place := s.join(nil, workers...)
+				defer s.leave(place)
+				select {
+				case <-place.first:
+				case <-time.After(timeout):
+				}
+				order <- fmt.Sprint(name, " ", place.isFirst())
 				time.Sleep(time.Minute)
 			})
 			synctest.Wait()
@@ -79,8 +80,8 @@ func TestQueues_FIFO(t *testing.T) {
 		if want := []string{"hung true", "timed-out false", "both true", "last true"}; !slices.Equal(got, want) {
 			t.Errorf("got order %q, want %q", got, want)
 		}
-		if len(s.byWorker) != 0 {
-			t.Errorf("got queues %v, want none", s.byWorker)
+		if len(s.byName) != 0 {
+			t.Errorf("got queues %v, want none", s.byName)
 		}
 	})
 }

@@ -50,7 +50,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	}
 	e := op.executor
 	began := e.opts.Now()
-	reply, err := e.ask(ctx, t.worker.addr, func(dst []byte) []byte {
+	reply, err := e.ask(ctx, t.worker, func(dst []byte) []byte {
 		return lmcache.AppendWith(dst, t.msg, lmcache.Options{Prompt: cmp.Or(t.prompt, op.prompt)})
 	})
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
@@ -64,6 +64,9 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	case errors.Is(err, errUnreachable):
 		a.cause = CauseUnreachable
 		a.Error = fmt.Sprintf("could not be reached at %s, so nothing was sent: %v", t.worker.addr, err)
+		return a
+	case errors.Is(err, errRestarted):
+		a.Error = "registered again before it responded; it may have executed the command"
 		return a
 	case errors.Is(err, context.DeadlineExceeded):
 		a.Error = fmt.Sprintf("did not respond within %s", op.command.Deadline)

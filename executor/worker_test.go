@@ -91,11 +91,15 @@ func (w *worker) handle(t *testing.T, command []byte) []byte {
 		t.Errorf("decode request: %v", err)
 		return nil
 	}
-	w.mu.Lock()
-	w.received = append(w.received, m)
-	w.mu.Unlock()
+	w.record(m)
 	w.arrived <- m
 	return w.reply(m)
+}
+
+func (w *worker) record(m lmcache.Message) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.received = append(w.received, m)
 }
 
 // fakeDialer delivers requests to workers without using sockets. It refuses all other addresses.

@@ -43,8 +43,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 
 // addCommandTimeouts adds a problem for each engine whose latest command timed out.
 func (s *Server) addCommandTimeouts(engines []registry.InstanceInfo, problems *replica.Problems) {
-	unanswered := timeouts.Find(s.opts.State.Registry(), s.opts.Now(), registry.CommandClear, registry.CommandPin,
-		registry.CommandUnpin, registry.CommandCompress, registry.CommandDecompress, registry.CommandMove)
+	unanswered := timeouts.FindEngines(s.opts.State.Registry(), s.opts.Now())
 	for _, engine := range engines {
 		var registered registry.Micros
 		for _, worker := range engine.Workers {

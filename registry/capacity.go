@@ -15,6 +15,7 @@ type sizeEstimate struct {
 	peak      int64 // the most keys that it has held without lost events
 	evictedAt int64 // the peak when it last evicted a chunk without a command, or 0
 	movedAway int64 // the chunks that moves have deleted from it
+	reloaded  int64 // the chunks that moves have loaded from a disk although it held them
 }
 
 // isKnown reports whether the cache has been full. An eviction does not show that if the cache has doubled since, as
@@ -33,6 +34,23 @@ func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 	st.size.peak = max(st.size.peak, before, st.Holder.Count())
 	if command == "" && o.Evict.count() > marked.moved+marked.compressed {
 		st.size.evictedAt = st.size.peak
+	}
+}
+
+// observeReloads updates the estimates for a change of marks that is about to be applied. A move from disk marks every
+// chunk that it loads.
+func (r *Registry) observeReloads(e *EventEntry, c MarkChange) {
+	if c.Kind != MarkMoved || c.Evictions <= 0 || c.Target.Instance != e.Source.Instance || c.Target == e.Source {
+		return
+	}
+	for _, rank := range c.Ranks {
+		ref := StreamRef{WorkerRef{c.Target.Instance, rank}, c.Target.Location}
+		size, marked := r.sizeOf(ref), r.marks.find(ref, MarkMoved)
+		for _, key := range c.Keys {
+			if marked != nil && marked.byKey[key].Evictions > 0 || r.Holds(ref, key) {
+				size.reloaded++
+			}
+		}
 	}
 }
 
@@ -95,6 +113,19 @@ func (r *Registry) LostToMoves(ref StreamRef) (chunks int64) {
 	return chunks
 }
 
+// MayBeLostToMoves is like LostToMoves, but returns an upper bound. It includes the chunks that the index does not list
+// yet. A chunk that is loaded again takes a second page, which is left to the finalizer like that of a deleted one, and
+// every other such page may be lost.
+func (r *Registry) MayBeLostToMoves(ref StreamRef) (chunks int64) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if set := r.marks.find(ref, MarkMoved); set != nil {
+		chunks = int64(len(set.byKey))
+	}
+	size := r.sizeOf(ref)
+	return chunks + (size.movedAway+size.reloaded)/2
+}
+
 // LostToPins returns the number of a location's chunks that are pinned on an engine that cannot release pins, without
 // those that LostToMoves counts.
 func (r *Registry) LostToPins(ref StreamRef) (chunks int64) {
@@ -112,11 +143,12 @@ func (r *Registry) LostToPins(ref StreamRef) (chunks int64) {
 	return chunks
 }
 
-func (r *Registry) sizeOf(ref StreamRef) sizeEstimate {
+// sizeOf returns a stream's estimate, or an empty one if there is no such stream.
+func (r *Registry) sizeOf(ref StreamRef) *sizeEstimate {
 	if w := r.workers[ref.WorkerRef]; w != nil {
 		if st := w.stream(ref.Location); st != nil {
-			return st.size
+			return &st.size
 		}
 	}
-	return sizeEstimate{}
+	return &sizeEstimate{}
 }

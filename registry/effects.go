@@ -51,6 +51,7 @@ func (r *Registry) RecordEffects(e EventEffects) error {
 		if err := r.makeRoomForMarks(change); err != nil {
 			return err
 		}
+		r.observeReloads(ev, change)
 		r.marks.apply(change, r.state.Time)
 	}
 	return nil

@@ -50,10 +50,11 @@ func (e *Execution) CheckDeletes() error {
 }
 
 // run executes the command, on a goroutine that Lead waits for.
-func (e *Execution) run(task Task, createFirst bool) {
+func (e *Execution) run(task Task, createFirst bool, dequeue func()) {
 	r, began := e.runner, e.runner.opts.Now()
 	defer e.creation.cancel()
 	event, err := e.execute(task, createFirst)
+	dequeue()
 	e.event = &event
 	e.err = err
 	took := time.Duration(0)

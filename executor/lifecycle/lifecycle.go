@@ -76,6 +76,14 @@ type Task interface {
 	Execute(*Execution) (registry.EventFinish, error)
 }
 
+// QueuedTask is a Task that must run in order with others.
+type QueuedTask interface {
+	Task
+	// Enqueue is called when the command is accepted, in the order of acceptance, and must not block. dequeue is called
+	// once the outcome is in the log.
+	Enqueue() (dequeue func())
+}
+
 // funcTask is the Task of Runner.Do.
 type funcTask struct {
 	plan func() (Work, error)
@@ -202,7 +210,11 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 	r.executions[j.ID] = e
 	// A command that may have to wait for another one must be visible meanwhile.
 	createFirst := detach || r.limits.commands.held[j.Source.Instance] > 1
-	r.running.Go(func() { e.run(task, createFirst) }) // ends with the command's last deadline, or with the term
+	dequeue := func() {}
+	if queued, ok := task.(QueuedTask); ok {
+		dequeue = queued.Enqueue()
+	}
+	r.running.Go(func() { e.run(task, createFirst, dequeue) }) // ends with the last deadline, or with the term
 	return e, ev, nil
 }
 

@@ -1,11 +1,12 @@
-// Package timeouts finds the engines and MP servers whose commands time out. It reads the replicated records of
-// operations, so all replicas report the same, also after a change of leader.
+// Package timeouts is the record of the engines and MP servers that are not responding. It is derived from the
+// replicated operations, so all replicas agree on it, also after a change of leader.
 //
-// Callers: the status of both planes.
+// Callers: the status of both planes, and the executor before a move.
 package timeouts
 
 import (
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -15,24 +16,33 @@ import (
 const (
 	// window is how long a timeout is reported if no further command is sent.
 	window = 10 * time.Minute
-	// minWait is the time below which a timeout says more about the client's deadline than about the member.
-	minWait = time.Second
+	// MinWait is the time below which a timeout says more about the client's deadline than about the member.
+	MinWait = time.Second
+	// NoRequest is the error text of a worker to which a command sent nothing. Its state says nothing about its health.
+	NoRequest = "got no request"
 )
 
 // Unanswered holds, for each member that has responded to no command since, the latest command that timed out.
 type Unanswered map[string]registry.Event
 
+// FindEngines returns the recent timeouts of in-process engines.
+func FindEngines(reg *registry.Registry, now time.Time) Unanswered {
+	return Find(reg, now, registry.CommandClear, registry.CommandPin, registry.CommandUnpin, registry.CommandCompress,
+		registry.CommandDecompress, registry.CommandMove)
+}
+
 // Find returns the recent timeouts of the given kinds of commands.
 func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) Unanswered {
-	unanswered, decided := Unanswered{}, map[string]bool{}
-	// The commands come newest first, so the first verdict on a member stands. timedOut is nil if it has responded.
-	decide := func(member string, timedOut *registry.Event) {
-		if !decided[member] && timedOut != nil {
-			unanswered[member] = *timedOut
+	unanswered, responded := Unanswered{}, map[string]registry.Micros{}
+	blame := func(member string, command *registry.Event) {
+		if at, ok := responded[member]; ok && at >= command.Finished {
+			return
 		}
-		decided[member] = true
+		if other, ok := unanswered[member]; !ok || isBetterEvidence(command, &other) {
+			unanswered[member] = *command
+		}
 	}
-	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) {
+	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) { // newest first
 		if !slices.Contains(kinds, command.Kind) {
 			continue
 		}
@@ -40,54 +50,109 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 		_, destHangs := unanswered[dest]
 		switch {
 		case hasDestinationTimedOut(command):
-			decide(dest, command)
-		case hasTimedOut(command):
-			if !destHangs { // Otherwise the source was only waiting for it.
-				decide(source, command)
+			blame(dest, command)
+		case hasTimedOut(command) && !destHangs: // Otherwise the source was only waiting for it.
+			blame(source, command)
+		}
+		if hasResponded(command) {
+			responded[source] = max(responded[source], command.Finished)
+		}
+		if command.State == registry.EventDone && dest != "" && dest != source {
+			// The destination has passed its check at some point, and may have responded to the transfer later.
+			at := command.Created
+			if command.Confirmed == registry.MoveConfirmed && hasResponded(command) {
+				at = command.Finished
 			}
-		case command.State == registry.EventDone && dest != "":
-			decide(source, nil)
-			decide(dest, nil)
-		case hasWorker(command, registry.EventDone) || command.Cause == "worker_error":
-			decide(source, nil)
+			responded[dest] = max(responded[dest], at)
 		}
 	}
 	return unanswered
 }
 
-// hasDestinationTimedOut reports whether a move was not sent because its destination did not respond to a probe.
+// isBetterEvidence prefers a timeout that has lasted MinWait, and then the command that was created later, which is
+// more likely to have gone to the member's current process.
+func isBetterEvidence(a, b *registry.Event) bool {
+	if isLong := duration(a) >= MinWait; isLong != (duration(b) >= MinWait) {
+		return isLong
+	}
+	return a.Created > b.Created
+}
+
+// IsPeerSilent reports whether an error text is how LMCache or the engine plugin says that the destination of a move
+// has not responded.
+func IsPeerSilent(text string) bool {
+	return slices.ContainsFunc([]string{
+		"Resource temporarily unavailable", "did not finish the transfer", "does not respond; nothing was transferred",
+	}, func(phrase string) bool { return strings.Contains(text, phrase) })
+}
+
+// HasStalledTransfer reports whether the source of a move has given up on an engine since the given time.
+func HasStalledTransfer(reg *registry.Registry, engine string, since registry.Micros) bool {
+	for command := range reg.FinishedSince(since) {
+		if command.Dest.Instance == engine && isTransferStalled(command) {
+			return true
+		}
+	}
+	return false
+}
+
+func isTransferStalled(command *registry.Event) bool {
+	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool { return IsPeerSilent(w.Error) })
+}
+
+// hasDestinationTimedOut reports whether the destination of a move did not respond to its check, or to the source.
 func hasDestinationTimedOut(command *registry.Event) bool {
-	return command.Dest.Instance != "" && command.Cause == "unreachable" && len(command.Workers) == 0 &&
-		duration(command) >= minWait
+	hasFailedCheck := command.Cause == "unreachable" && len(command.Workers) == 0
+	return command.Dest.Instance != "" && (hasFailedCheck || isTransferStalled(command)) && duration(command) >= MinWait
 }
 
 // hasTimedOut reports whether a command timed out while it waited for a response or a connection.
 func hasTimedOut(command *registry.Event) bool {
 	return hasWorker(command, registry.EventTimedOut) ||
-		command.Cause == "unreachable" && hasWorker(command, registry.EventFailed) && duration(command) >= minWait
+		command.Cause == "unreachable" && hasWorker(command, registry.EventFailed) && duration(command) >= MinWait
 }
 
+// hasResponded reports whether a command's source has responded, if only with an error.
+func hasResponded(command *registry.Event) bool {
+	return !hasTimedOut(command) && (hasWorker(command, registry.EventDone) || command.Cause == "worker_error")
+}
+
+// hasWorker reports whether the request to one of a command's workers has ended in the given state.
 func hasWorker(command *registry.Event, state registry.EventState) bool {
-	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool { return w.State == state })
+	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool {
+		return w.State == state && w.Error != NoRequest
+	})
 }
 
 func duration(command *registry.Event) time.Duration {
 	return time.Duration(command.Finished-command.Created) * time.Microsecond
 }
 
-// Finding returns the finding for a member, without a subject. A command from before the member's latest registration
-// does not count, because it may have gone to another process.
-func (u Unanswered) Finding(t *problem.Type, member string, registered registry.Micros) (_ problem.Finding, ok bool) {
+// of returns a member's timeout. A command from before its latest registration does not count, because it may have
+// gone to another process.
+func (u Unanswered) of(member string, registered registry.Micros) (_ *registry.Event, ok bool) {
 	command, ok := u[member]
-	if !ok || command.Created < registered {
+	return &command, ok && command.Created >= registered
+}
+
+// IsHung reports whether a member's finding is urgent.
+func (u Unanswered) IsHung(member string, registered registry.Micros) bool {
+	command, ok := u.of(member, registered)
+	return ok && duration(command) >= MinWait
+}
+
+// Finding returns the finding for a member, without a subject.
+func (u Unanswered) Finding(t *problem.Type, member string, registered registry.Micros) (_ problem.Finding, ok bool) {
+	command, ok := u.of(member, registered)
+	if !ok {
 		return problem.Finding{}, false
 	}
 	finding := t.Newf("its latest command (%s) timed out", command.Kind)
-	if dest := command.Dest.Instance; hasDestinationTimedOut(&command) {
+	if dest := command.Dest.Instance; hasDestinationTimedOut(command) {
 		finding = t.Newf("its latest command (%s from %q) timed out", command.Kind, command.Source.Instance)
 	} else if dest != "" && dest != member {
 		finding = t.Newf("its latest command (%s to %q) timed out", command.Kind, dest).WithAdvice(
 			"either engine may be the cause, so check both with kvctrld health, and restart one that hangs")
 	}
-	return finding.NoticeIf(duration(&command) < minWait), true
+	return finding.NoticeIf(!u.IsHung(member, registered)), true
 }

@@ -1,0 +1,427 @@
+package executor
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// fleet connects model engines to an executor, in virtual time. It delivers their requests and cache events, and
+// records what each request has done.
+type fleet struct {
+	*fixture
+	chunkSize int
+	timing    timing
+	onSend    func(*request) // may be nil; called with mu held
+	running   sync.WaitGroup
+
+	mu       sync.Mutex // guards the engines too
+	engines  map[string]*engine
+	ranks    map[string]*rank // by address, including dead ones
+	requests []*request
+}
+
+// timing decides how long things take.
+type timing interface {
+	network(what ...any) time.Duration
+	execution(*rank, lmcache.Message) time.Duration
+	// reply is the time between a transfer and the end of its move.
+	reply(*rank) time.Duration
+	events(*rank) (lag time.Duration, lost bool)
+}
+
+// reportDelay is how long after a response its cache events arrive, with fixedTiming.
+const reportDelay = 300 * time.Millisecond
+
+// fixedTiming delays only cache events.
+type fixedTiming struct{}
+
+func (fixedTiming) network(...any) time.Duration                   { return 0 }
+func (fixedTiming) execution(*rank, lmcache.Message) time.Duration { return 0 }
+func (fixedTiming) reply(*rank) time.Duration                      { return 0 }
+func (fixedTiming) events(*rank) (time.Duration, bool)             { return reportDelay, false }
+
+// engine is an instance. It embeds its first rank.
+type engine struct {
+	*rank
+	ranks []*rank
+	fleet *fleet
+	name  string
+
+	plugin, old, hasDisk bool
+	capacity             int // of each rank's CPU cache, in chunks; 0 means that it is never full
+
+	frozen  bool          // it hangs, and does not even complete a handshake
+	resumed chan struct{} // nil unless it hangs
+	outages []interval    // the times in which it was not healthy
+}
+
+// interval is a span of time. One that has not ended has no end.
+type interval struct{ from, to time.Time }
+
+// harm is what a request has done to an engine.
+type harm string
+
+const (
+	harmWrongData     harm = "transfers a compressed chunk, which delivers wrong data"
+	harmNoMemory      harm = "waits forever for memory"
+	harmSecondLoad    harm = "loads a chunk from disk again, which may not fit"
+	harmDeadPeer      harm = "waits forever for a dead peer"
+	harmEmptyTransfer harm = "waits forever for an old engine that has every chunk"
+)
+
+// request is the record of a message that has reached a worker.
+type request struct {
+	rank                         *rank
+	msg                          lmcache.Message
+	asked, arrived, began, ended time.Time
+	tokens                       int64
+	err                          error
+	answered                     bool // the executor has received the response
+	harm                         harm
+	culprit                      *rank
+
+	// Only for moves.
+	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
+	peer                        *rank
+	transferred                 int // the leading chunks that the peer held after the transfer
+	peerSilent, peerDropped     bool
+	deleted                     bool
+	longestBefore, longestAfter int
+}
+
+func newFleet(base *fixture, chunkSize int, timing timing) *fleet {
+	base.log.Commit(base.t, fsm.EncodeRaiseLevel(registry.NewestLevel))
+	return &fleet{fixture: base, chunkSize: chunkSize, timing: timing,
+		engines: map[string]*engine{}, ranks: map[string]*rank{}}
+}
+
+// withFleet runs a subtest with engines of one rank, and fails it if a request harms one. See fixture.report for
+// engines whose names start with "old".
+func withFleet(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
+	t.Run(name, func(t *testing.T) {
+		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, base *fixture) {
+			f := newFleet(base, chunkSize, fixedTiming{})
+			f.exec.opts.Dialer, f.exec.opts.PeerAnswers = f, f.peerAnswers
+			for _, name := range []string{"a", "b", "c", "old-a", "old-b", "plugin-a", "plugin-b", "plugin-c"} {
+				f.add(&engine{name: name}, 1)
+			}
+			defer func() {
+				f.close()
+				for _, req := range f.requests {
+					if req.harm != "" {
+						t.Errorf("engine %s %s", req.rank.engine.name, req.harm)
+					}
+				}
+			}()
+			test(t, f)
+		})
+	})
+}
+
+func (f *fleet) close() {
+	f.mu.Lock()
+	for _, r := range f.ranks {
+		r.kill()
+	}
+	f.mu.Unlock()
+	f.running.Wait()
+}
+
+// add starts an engine.
+func (f *fleet) add(e *engine, ranks int) {
+	e.fleet, e.plugin, e.old = f, hasPlugin(e.name), strings.HasPrefix(e.name, "old")
+	e.ranks = make([]*rank, ranks)
+	f.engines[e.name] = e
+	e.restart()
+}
+
+// restart replaces the workers with new ones, which have empty caches and other ports.
+func (e *engine) restart() {
+	f := e.fleet
+	for id, old := range e.ranks {
+		if old != nil {
+			old.kill()
+		}
+		r := &rank{
+			worker: &worker{port: int64(1000 + len(f.ranks))}, engine: e, id: int64(id), loop: make(chan struct{}, 1),
+			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
+			peers: map[*rank]bool{},
+		}
+		r.alive, r.kill = context.WithCancel(context.Background())
+		for range e.capacity {
+			r.free = append(r.free, &page{})
+		}
+		e.ranks[id], f.ranks[r.peerURL()] = r, r
+	}
+	e.rank = e.ranks[0]
+	e.resume()
+	f.commitBatch(clockMicros(), func(b *fsm.Batch) {
+		for _, r := range e.ranks {
+			b.Register(registry.Registration{WorkerRef: workerRef(e.name, r.id), IP: "127.0.0.1", Port: r.port,
+				PeerInitURL: new(r.peerURL()), Plugin: e.plugin, ReleasesPins: e.plugin, At: clockMicros()})
+		}
+	})
+}
+
+func clockMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
+
+// pause hangs an engine. Unless it is frozen, libzmq still accepts requests, which it executes after resume.
+func (e *engine) pause(frozen bool) {
+	e.frozen, e.resumed = frozen, make(chan struct{})
+	e.fail()
+}
+
+func (e *engine) resume() {
+	if e.resumed != nil {
+		close(e.resumed)
+	}
+	e.frozen, e.resumed = false, nil
+	if e.isFailing() {
+		e.outages[len(e.outages)-1].to = time.Now()
+	}
+}
+
+func (e *engine) crash() {
+	for _, r := range e.ranks {
+		r.kill()
+	}
+	e.fail()
+}
+
+func (e *engine) fail() {
+	if !e.isFailing() {
+		e.outages = append(e.outages, interval{from: time.Now()})
+	}
+}
+
+func (e *engine) isFailing() bool {
+	return len(e.outages) > 0 && e.outages[len(e.outages)-1].to.IsZero()
+}
+
+// settle advances the virtual time until all cache events have arrived.
+func (f *fleet) settle() { time.Sleep(2 * reportDelay) }
+
+func (f *fleet) store(name, location string, keys ...registry.Key) {
+	f.engines[name].put(location, chunk{}, keys...)
+	f.settle()
+}
+
+// keys returns the keys of a prompt's full chunks.
+func (f *fleet) keys(tokens []lmcache.Token) (keys []registry.Key) {
+	for end := f.chunkSize; end <= len(tokens); end += f.chunkSize {
+		first, _ := tokens[0].Int64()
+		last, _ := tokens[end-1].Int64()
+		keys = append(keys, keyOf(first, last, end))
+	}
+	return keys
+}
+
+// longestPrefix returns the most leading chunks that one location of any engine holds on a rank.
+func (f *fleet) longestPrefix(rank int64, keys []registry.Key) (n int) {
+	for _, e := range f.engines {
+		if r := e.ranks[rank]; r.alive.Err() == nil {
+			n = max(n, len(r.prefix(cpu, keys)), len(r.prefix(disk, keys)))
+		}
+	}
+	return n
+}
+
+// unlocked releases mu while it waits.
+func (f *fleet) unlocked(wait func()) {
+	f.mu.Unlock()
+	defer f.mu.Lock()
+	wait()
+}
+
+// sleep returns an error if the worker is killed meanwhile.
+func (r *rank) sleep(d time.Duration) error {
+	if d > 0 {
+		r.engine.fleet.unlocked(func() {
+			select {
+			case <-time.After(d):
+			case <-r.alive.Done():
+			}
+		})
+	}
+	return r.alive.Err()
+}
+
+// awaitPeer waits while another worker hangs, and reports whether it runs.
+func (r *rank) awaitPeer(peer *rank, timeout time.Duration) bool {
+	if resumed := peer.engine.resumed; resumed != nil {
+		r.engine.fleet.unlocked(func() {
+			select {
+			case <-resumed:
+			case <-time.After(timeout):
+			case <-r.alive.Done():
+			}
+		})
+	}
+	return peer.engine.resumed == nil && peer.alive.Err() == nil && r.alive.Err() == nil
+}
+
+// onLoop calls do, with fleet.mu held, once the worker is free and does not hang.
+func (r *rank) onLoop(do func()) {
+	select {
+	case r.loop <- struct{}{}:
+		defer func() { <-r.loop }()
+	case <-r.alive.Done():
+		return
+	}
+	r.engine.fleet.mu.Lock()
+	defer r.engine.fleet.mu.Unlock()
+	if r.awaitPeer(r, time.Hour) {
+		do()
+	}
+}
+
+// report sends cache events, in order.
+func (r *rank) report(location string, keys []registry.Key, evict bool) {
+	if len(keys) == 0 {
+		return
+	}
+	f := r.engine.fleet
+	lag, lost := f.timing.events(r)
+	if lost {
+		r.skipped[location] += int64(len(keys))
+		return
+	}
+	ops := registry.Ops{Keys: keys, First: r.skipped[location]}
+	if evict {
+		ops.Evict = bytes.Repeat([]byte{0xff}, len(keys))
+	}
+	previous, done := r.lastReport, make(chan struct{})
+	r.lastReport, r.skipped[location] = done, 0
+	f.running.Go(func() {
+		defer close(done)
+		r.onLoop(func() {})
+		time.Sleep(lag)
+		if previous != nil {
+			<-previous
+		}
+		if ops.At = clockMicros(); r.alive.Err() == nil {
+			f.report(r.engine.name, r.id, location, ops)
+		}
+	})
+}
+
+// connect waits for a worker's handshake.
+func (f *fleet) connect(ctx context.Context, r *rank, what string) error {
+	asked := time.Now()
+	time.Sleep(f.timing.network(r.peerURL(), what))
+	f.mu.Lock()
+	frozen, resumed := r.engine.frozen, r.engine.resumed
+	f.mu.Unlock()
+	if frozen {
+		select {
+		case <-resumed:
+			time.Sleep(f.timing.network(r.peerURL(), what, asked))
+		case <-r.alive.Done():
+		case <-ctx.Done():
+		}
+	}
+	if r.alive.Err() != nil {
+		return errors.New("connection refused")
+	}
+	return ctx.Err()
+}
+
+func (f *fleet) rankAt(addr string) *rank {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ranks[addr]
+}
+
+// peerAnswers is an Options.PeerAnswers.
+func (f *fleet) peerAnswers(ctx context.Context, url, _ string) error {
+	if r := f.rankAt(url); r != nil {
+		return f.connect(ctx, r, "probe")
+	}
+	return nil
+}
+
+// Ask implements Dialer. It leaves other addresses to the fixture's scripted workers.
+func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, error) {
+	r := f.rankAt(addr)
+	if r == nil {
+		return f.dialer.Ask(ctx, addr, message)
+	}
+	asked := time.Now()
+	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	msg, err := lmcache.Decode(message)
+	if err == nil {
+		err = f.connect(connecting, r, msg.Type())
+	}
+	if err != nil {
+		return nil, unreachable(err)
+	}
+	req, replies := f.record(r, msg, asked), make(chan []byte, 1)
+	f.running.Go(func() { r.onLoop(func() { r.handle(req, replies) }) })
+	select {
+	case reply := <-replies:
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		req.answered = true
+		return reply, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func (f *fleet) record(r *rank, msg lmcache.Message, asked time.Time) *request {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	req := &request{rank: r, msg: msg, asked: asked, arrived: time.Now()}
+	f.requests = append(f.requests, req)
+	if !req.isHealthCheck() {
+		r.worker.record(msg)
+	}
+	if f.onSend != nil {
+		f.onSend(req)
+	}
+	return req
+}
+
+func (req *request) isHealthCheck() bool {
+	_, ok := req.msg.(*lmcache.HealthWorkerMsg)
+	return ok
+}
+
+func (r *rank) handle(req *request, replies chan<- []byte) {
+	f := r.engine.fleet
+	req.began = time.Now()
+	if r.sleep(f.timing.execution(r, req.msg)) != nil {
+		return
+	}
+	keys, err := r.execute(req)
+	if r.alive.Err() != nil {
+		return
+	}
+	req.ended, req.tokens, req.err = time.Now(), int64(f.chunkSize*len(keys)), err
+	switch {
+	case r.silent:
+	case err != nil:
+		replies <- lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()})
+	default:
+		replies <- replyTokens(req.tokens)(req.msg)
+	}
+}
+
+func wantWarnings(t *testing.T, ev registry.Event, want ...string) {
+	t.Helper()
+	for _, text := range want {
+		if !strings.Contains(strings.Join(ev.Warnings, "\n"), text) {
+			t.Errorf("got warnings %q, want one with %q", ev.Warnings, text)
+		}
+	}
+}

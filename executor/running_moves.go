@@ -1,0 +1,80 @@
+package executor
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// runningMoves lets the moves of different sources take each other into account. They must neither count on the same
+// room, nor each delete the copy that the other relies on. The zero value is ready for concurrent use.
+type runningMoves struct {
+	mu       sync.Mutex
+	byEngine map[string][]*runningMove // each move is listed for its source and its destination
+}
+
+type runningMove struct {
+	command    *Command
+	head       uint64       // see registry.Mark.Head
+	firstChunk registry.Key // 0 if it is unknown
+	// takes has the chunks that the move makes unevictable on each worker, and that have no marks until it begins.
+	takes map[registry.WorkerRef][]registry.Key
+
+	// Guarded by runningMoves.mu.
+	isDeleting, mustKeep bool
+}
+
+func (m *runningMove) engines() []string {
+	return slices.Compact([]string{m.command.Source.Instance, m.command.Dest.Instance})
+}
+
+// feeds reports whether m relies on chunks that next may delete.
+func (m *runningMove) feeds(next *runningMove) bool {
+	mayShareChunks := m.head == next.head && (m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0)
+	return m.command.Dest == next.command.Source && m.command.deletes() && next.command.deletes() && mayShareChunks
+}
+
+// add registers a move until remove is called, and returns the chunks that the earlier ones take on its workers.
+//
+// If one move feeds another, the latter keeps its chunks. If it is too late for that, the former does.
+func (r *runningMoves) add(m *runningMove) (taken map[registry.WorkerRef][]registry.Key) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.byEngine == nil {
+		r.byEngine = map[string][]*runningMove{}
+	}
+	taken = map[registry.WorkerRef][]registry.Key{}
+	for _, engine := range m.engines() {
+		for _, other := range r.byEngine[engine] {
+			m.mustKeep = m.mustKeep || other.feeds(m) || m.feeds(other) && other.isDeleting
+			other.mustKeep = other.mustKeep || m.feeds(other)
+			for w, keys := range other.takes {
+				if w.Instance == engine {
+					taken[w] = append(taken[w], keys...)
+				}
+			}
+		}
+		r.byEngine[engine] = append(r.byEngine[engine], m)
+	}
+	return taken
+}
+
+// beginDelete reports whether a move may delete its source's chunks, and if so, records that it does.
+func (r *runningMoves) beginDelete(m *runningMove) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	m.isDeleting = !m.mustKeep
+	return m.isDeleting
+}
+
+func (r *runningMoves) remove(m *runningMove) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, engine := range m.engines() {
+		r.byEngine[engine] = slices.DeleteFunc(r.byEngine[engine], func(other *runningMove) bool { return other == m })
+		if len(r.byEngine[engine]) == 0 {
+			delete(r.byEngine, engine)
+		}
+	}
+}
