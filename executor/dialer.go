@@ -11,6 +11,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
 // Dialer sends requests to workers. LMCache's in-process workers answer on a ZMQ REP
@@ -92,6 +93,12 @@ type zmqDialer struct {
 }
 
 func newZMQDialer() *zmqDialer { return &zmqDialer{sockets: make(chan struct{}, socketLimit())} }
+
+func (d *zmqDialer) limitUsage() limits.Usage {
+	requests := limits.Group{Effect: "commands and health checks wait for a socket",
+		Advice: "restart the engines that hang, or raise the limit on open files"}
+	return requests.Usage("worker_sockets", "requests to workers", int64(len(d.sockets)), int64(cap(d.sockets)))
+}
 
 // Ask implements Dialer.
 func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {

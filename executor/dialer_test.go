@@ -2,9 +2,11 @@ package executor
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"net"
+	"runtime/pprof"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -132,4 +134,37 @@ func TestDo_RecoversFromLostReply(t *testing.T) {
 	}
 	responsive.Store(true)
 	f.wantDone(clearOf("i"), 7)
+}
+
+// Requests that wait for hung workers take neither threads nor the sockets that a healthy worker needs.
+func TestDialer_ManyHungRequests(t *testing.T) {
+	const hungRequests = 1100 // more than libzmq's default context holds
+	if socketLimit() <= hungRequests {
+		t.Skip("the limit on file descriptors is too low")
+	}
+	d, hung, healthy := newZMQDialer(), startWorker(t, 0, noReply), startWorker(t, 0, replyTokens(1))
+	request := lmcache.Append(nil, &lmcache.ClearWorkerMsg{})
+	threadsBefore := pprof.Lookup("threadcreate").Count()
+	ctx, cancel := context.WithCancel(t.Context())
+	var waiting sync.WaitGroup
+	defer waiting.Wait()
+	defer cancel()
+	for range hungRequests {
+		failed := make(chan error, 1)
+		waiting.Go(func() { _, err := d.Ask(ctx, hung.peerURL(), request); failed <- err })
+		select {
+		case <-hung.arrived:
+		case err := <-failed:
+			t.Fatalf("got %v, want the request to wait", err)
+		}
+	}
+	if _, err := d.Ask(ctx, healthy.peerURL(), request); err != nil {
+		t.Errorf("healthy worker: got %v, want a response", err)
+	}
+	if got := d.limitUsage().Used; got != hungRequests {
+		t.Errorf("got %d sockets in use, want %d", got, hungRequests)
+	}
+	if got := pprof.Lookup("threadcreate").Count() - threadsBefore; got > hungRequests/10 {
+		t.Errorf("got %d new threads, want few", got)
+	}
 }

@@ -1,18 +1,19 @@
-// Package executor sends commands to LMCache workers: clear, pin, compress, decompress
-// and move. Only the leader does that. The package also asks workers for their health, on
-// any replica.
+// Package executor sends commands to LMCache workers: clear, pin, unpin, compress,
+// decompress and move. Only the leader does that. The package also asks workers for their
+// health, on any replica.
 //
 // A command is an event in the log. Do takes these steps:
 //
 //  1. Plan the command: which workers get which message. An impossible command is refused
 //     here, and nothing is logged.
-//  2. Admit the command. From now on, the event id stands for it.
-//  3. Wait until every worker of the command is free (each has at most one request in
-//     flight), and look up the workers again.
+//  2. Admit the command, and join the queues of its workers. From now on, the event id stands
+//     for it.
+//  3. Wait until it is first in those queues, and look up the workers again. A move also
+//     checks that its destination responds.
 //  4. Commit the entries "event created" and "event running" in one round, unless the first
 //     is in the log already. From now on, workers may have received the command.
 //  5. Send the messages to all workers at the same time, each with a deadline.
-//  6. Commit the entry "event finished" with the outcome of every worker.
+//  6. Commit the entry "event finished" with the outcome of every worker, and leave the queues.
 //
 // Steps 2, 4 and 6 are those of executor/lifecycle, which commands of all planes share. No leader
 // repeats a command that may have been sent, and the transport never resends, so a worker gets it

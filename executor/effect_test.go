@@ -117,3 +117,14 @@ func TestDo_NothingDone(t *testing.T) {
 		f.wantFailure(c, registry.EventFailed, CauseNoEffect, "remote store")
 	})
 }
+
+// A request that names its prompt differently has no tokens, which is not the engine's fault.
+func TestDo_WithoutTokens(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		f.startEngine("a", replyTokens(0))
+		c := compressOf("a", 0)
+		for _, c.Tokens = range []*[]lmcache.Token{nil, prompt(0)} {
+			wantWarnings(t, f.wantDone(c, 0), `has no "tokens"`)
+		}
+	})
+}

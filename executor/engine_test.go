@@ -194,6 +194,7 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
 	f := r.engine.fleet
 	keys = r.prefix(m.OldPosition, f.keys(*m.Tokens))
+	req.peer, req.found = f.ranks[m.NewPosition[0]], len(keys)
 	if r.engine.plugin {
 		var pages []*page
 		if keys, pages, err = r.readWithPlugin(m.OldPosition, keys); len(pages) > 0 {
@@ -206,7 +207,6 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 		return nil, err
 	}
 
-	req.peer = f.ranks[m.NewPosition[0]]
 	if err := r.transfer(req, keys); err != nil {
 		return nil, err
 	}
@@ -295,8 +295,9 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 		}
 	case dest.engine.old && len(dest.lacks(cpu, keys)) == 0:
 		return r.hang(req, harmEmptyTransfer, dest)
-	case !dest.receive(keys):
-		dest.stuck, req.harm, req.culprit = true, harmNoMemory, dest
+	case !dest.receive(req, keys):
+		dest.stuck = true
+		req.blame(harmNoMemory, dest)
 		dest.engine.fail()
 		return giveUp()
 	}
@@ -305,18 +306,17 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 }
 
 // receive reports whether it has found the memory for a transfer. It may evict the chunks that it has just skipped.
-func (r *rank) receive(keys []registry.Key) bool {
-	var missing []registry.Key
+func (r *rank) receive(req *request, keys []registry.Key) bool {
 	var pages []*page
 	for _, key := range keys {
 		if r.chunks[cpu][key] == nil {
-			missing, pages = append(missing, key), append(pages, r.allocate(1, nil)...)
+			req.received, pages = append(req.received, key), append(pages, r.allocate(1, nil)...)
 		}
 	}
-	if len(pages) < len(missing) {
+	if len(pages) < len(req.received) {
 		return false
 	}
-	r.admit(missing, pages, true)
+	r.admit(req.received, pages, true)
 	return true
 }
 
@@ -333,10 +333,17 @@ func (r *rank) receiveWithPlugin(keys []registry.Key) error {
 	return nil
 }
 
-// hang blocks the worker until it is killed. culprit is the worker whose state is the cause.
+// hang blocks the worker until it is killed.
 func (r *rank) hang(req *request, h harm, culprit *rank) error {
-	req.harm, req.culprit = h, culprit
+	req.blame(h, culprit)
 	r.engine.fail()
 	r.engine.fleet.unlocked(func() { <-r.alive.Done() })
 	return r.alive.Err()
+}
+
+func (req *request) blame(h harm, culprit *rank) {
+	req.harm, req.culprit = h, culprit
+	for _, c := range culprit.chunks[cpu] {
+		req.culpritHasPins = req.culpritHasPins || time.Now().Before(c.pinnedUntil)
+	}
 }

@@ -87,12 +87,15 @@ type request struct {
 	err                          error
 	answered                     bool // the executor has received the response
 	harm                         harm
-	culprit                      *rank
+	culprit                      *rank // the worker whose state has caused the harm
+	culpritHasPins               bool
 
 	// Only for moves.
 	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
 	peer                        *rank
-	transferred                 int // the leading chunks that the peer held after the transfer
+	found                       int            // the leading chunks that the source held
+	received                    []registry.Key // the chunks that an unmodified peer lacked
+	transferred                 int            // the leading chunks that the peer held after the transfer
 	peerSilent, peerDropped     bool
 	deleted                     bool
 	longestBefore, longestAfter int

@@ -3,6 +3,7 @@ package executor
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -119,3 +120,87 @@ func TestMove_ConcurrentlyToOldEngine(t *testing.T) {
 		wantError(t, <-second, nil)
 	})
 }
+
+// With a cache of 32 chunks, real LMCache hangs at the fourth of these copies, because it loads their common prefix
+// again each time, and loses those pages.
+func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
+	withFleet(t, "is refused before the source hangs", func(t *testing.T, f *fleet) {
+		source := &engine{name: "small", capacity: 32, hasDisk: true}
+		f.add(source, 1)
+		source.serve(f.keys(*prompt(20 * chunkSize)))
+		source.serve(f.keys(*secondPrompt(pinOf("", 32*chunkSize)).Tokens))
+		f.settle()
+		f.wantDone(copyFromDisk("small", "plugin-b", 12*chunkSize), 12*chunkSize)
+		f.wantDone(copyFromDisk("small", "plugin-b", 13*chunkSize), 13*chunkSize)
+		for chunks := 14; chunks <= 20; chunks++ {
+			f.wantFailure(copyFromDisk("small", "plugin-b", chunks*chunkSize), registry.EventFailed, CauseNoRoom, "")
+		}
+	})
+}
+
+// lateEvents delays the cache events of one engine.
+type lateEvents struct {
+	fixedTiming
+	of string
+}
+
+func (l lateEvents) events(r *rank) (time.Duration, bool) {
+	if r.engine.name == l.of {
+		return 2 * eventLag, false
+	}
+	return reportDelay, false
+}
+
+func TestMove_LoadsOnceIfEventsAreLate(t *testing.T) {
+	withFleet(t, "two copies from disk", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 104)
+		f.store("a", disk, 4, 8)
+		f.timing = lateEvents{of: "a"}
+		first, second := f.detach(copyFromDisk("a", "b", 8)), f.detach(copyFromDisk("a", "c", 8))
+		f.wantDone(first, 8)
+		f.wantDone(second, 8)
+	})
+}
+
+// Moves that meet at an engine leave the prompt on at least one.
+func TestMove_Crossing(t *testing.T) {
+	for name, ring := range map[string][]string{
+		"opposite": {"plugin-a", "plugin-b"},
+		"cycle":    {"plugin-a", "plugin-b", "plugin-c"},
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.timing = slowReplies{}
+			for _, name := range ring {
+				f.store(name, cpu, 4, 8)
+			}
+			var moves []Command
+			for i, name := range ring {
+				moves = append(moves, f.detach(moveOf(name, ring[(i+1)%len(ring)], 8)))
+			}
+			var all registry.Event
+			for _, move := range moves {
+				all.Warnings = append(all.Warnings, f.wantDone(move, 8).Warnings...)
+			}
+			wantWarnings(t, all, "concurrent move")
+			if got := f.longestPrefix(0, []registry.Key{4, 8}); got != 2 {
+				t.Errorf("got a longest prefix of %d chunks, want 2", got)
+			}
+		})
+	}
+	withFleet(t, "unrelated prompts", func(t *testing.T, f *fleet) {
+		f.timing = slowReplies{}
+		f.store("plugin-a", cpu, 4)
+		f.store("plugin-b", cpu, 104)
+		there, back := moveOf("plugin-a", "plugin-b", 4), secondPrompt(moveOf("plugin-b", "plugin-a", 4))
+		for _, move := range []Command{f.detach(there), f.detach(back)} {
+			if ev := f.wantDone(move, 4); len(ev.Warnings) > 0 {
+				t.Errorf("got warnings %q, want none", ev.Warnings)
+			}
+		}
+	})
+}
+
+// slowReplies leaves time between a transfer and its delete.
+type slowReplies struct{ fixedTiming }
+
+func (slowReplies) reply(*rank) time.Duration { return time.Second }

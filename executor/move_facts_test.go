@@ -1,11 +1,13 @@
 package executor
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -228,4 +230,65 @@ func TestMove_FailedTransfer(t *testing.T) {
 		wantWarnings(t, ev, "evicted it again", "keeps the prompt")
 		source.wantRequests(t, 1)
 	})
+}
+
+// A source that may hold more than it has sent keeps the beginning, without which the rest is useless.
+func TestMove_PartOfAPrompt(t *testing.T) {
+	for name, tt := range map[string]struct {
+		location    string
+		lossy       bool
+		wantWarning string // "" if the source deletes
+	}{
+		"all that the disk holds":    {location: disk},
+		"the disk has lost events":   {location: disk, lossy: true, wantWarning: "may hold more"},
+		"the memory has lost events": {location: cpu, lossy: true},
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("plugin-a", tt.location, 4)
+			if tt.lossy {
+				f.report("plugin-a", 0, tt.location, registry.Ops{Keys: []registry.Key{999}, First: 1})
+			}
+			c := moveOf("plugin-a", "plugin-b", 16)
+			c.Source.Location = tt.location
+			wantWarnings(t, f.wantDone(c, 4), tt.wantWarning)
+			if got, want := len(f.engines["plugin-a"].chunks[tt.location]) > 0, tt.wantWarning != ""; got != want {
+				t.Errorf("got kept = %t, want %t", got, want)
+			}
+		})
+	}
+}
+
+// The events of a suspect worker may not be arriving, so its index is no reason to skip a copy.
+func TestMove_DistrustsSuspectWorker(t *testing.T) {
+	withFleet(t, "destination", func(t *testing.T, f *fleet) {
+		f.store("a", disk, 4)
+		f.admit("b", 0, cpu, 4) // It has evicted the chunk since.
+		now := clockMicros()
+		heard := []registry.Heard{{WorkerRef: workerRef("b", 0), Any: now, Heartbeat: now}}
+		f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: now, Heard: heard}))
+		f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: now + 3_600_000_000}))
+		f.wantDone(copyFromDisk("a", "b", 4), 4)
+		if got := len(f.engines["b"].chunks[cpu]); got != 1 {
+			t.Errorf("got %d chunks on the destination, want 1", got)
+		}
+	})
+}
+
+// A move whose marks may not be in the log is not sent, because the next leader would not count its chunks.
+func TestMove_IsNotSentWithoutItsMarks(t *testing.T) {
+	for _, err := range []error{cluster.ErrUnknownOutcome, cluster.ErrBusy, &cluster.NotLeaderError{}} {
+		withFleet(t, err.Error(), func(t *testing.T, f *fleet) {
+			f.store("a", cpu, 4)
+			f.log.SetFault(func(_ context.Context, entry []byte) (bool, error) {
+				if fsm.Type(entry[0]) == fsm.TypeEventEffects {
+					return false, err
+				}
+				return true, nil
+			})
+			if ev, _ := f.do(moveOf("a", "b", 4)); Cause(ev.Cause) != CauseUnsent {
+				t.Errorf("got %+v, want the cause %q", ev, CauseUnsent)
+			}
+			f.engines["a"].wantRequests(t, 0)
+		})
+	}
 }

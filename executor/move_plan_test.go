@@ -44,7 +44,7 @@ func TestDecideMove(t *testing.T) {
 }
 
 // vary returns a copy of each element of all for each value of a field.
-func vary[T any](all []moveFacts, field func(*moveFacts) *T, values ...T) (varied []moveFacts) {
+func vary[F, T any](all []F, field func(*F) *T, values ...T) (varied []F) {
 	for _, f := range all {
 		for _, v := range values {
 			*field(&f) = v
@@ -63,6 +63,7 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 	all = vary(all, func(f *moveFacts) *bool { return &f.destPlugin }, false, true)
 	all = vary(all, func(f *moveFacts) *bool { return &f.tooShort }, false, true)
 	all = vary(all, func(f *moveFacts) *bool { return &f.loadedByMove }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.destStalled }, false, true)
 	all = vary(all, func(f *moveFacts) *string { return &f.compressedOn }, "", "x")
 	all = vary(all, func(f *moveFacts) *fact { return &f.destHasPrompt }, unknown, no, yes)
 	all = vary(all, func(f *moveFacts) *fact { return &f.destHasCPUCache }, unknown, no, yes)
@@ -86,10 +87,11 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 		want("a reason", true, m.reason != "")
 		want("a cause only for a refusal", true, (m.cause != "") == (m.strategy == refuse))
 		want("no move of compressed chunks", f.compressedOn != "", m.cause == CauseCompressed)
-		want("a refusal only on evidence", m.strategy == refuse, f.compressedOn != "" || sourceFull || destFull)
+		want("a refusal only on evidence", m.strategy == refuse,
+			f.compressedOn != "" || f.destStalled || sourceFull || destFull)
 		want("nothing only on evidence", m.strategy == sendNothing && !f.old.involved, f.destHasPrompt == yes)
 		want("no delete in a copy", !f.deletes, !deletes)
-		want("no transfer to a full destination", destFull, !sends)
+		want("no transfer to a full or stalled destination", destFull || f.destStalled, !sends)
 		want("no load on a full source", loadsAndLeaks, !sourceFull)
 		want("no second load", loadsAndLeaks, !f.loadedByMove && m.strategy != copyAndDelete)
 		want("no second message to an old engine", f.old.involved, m.strategy != copyAndDelete)
@@ -98,8 +100,24 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 			want("no delete from another location", m.readsCPU, !deletes)
 			want("no blind delete without a CPU cache", f.destHasCPUCache == no && !f.destPlugin, m.strategy != oneMove)
 			want("a confirmed move with the plugin",
-				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "",
+				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "" && !f.destStalled,
 				m.strategy == copyAndDelete)
+		}
+	}
+}
+
+func TestReasonToKeep_EveryCombination(t *testing.T) {
+	all := []transferFacts{{plan: movePlan{reason: "planned"}}}
+	all = vary(all, func(f *transferFacts) *strategy { return &f.plan.strategy }, copyAndDelete, oneMove, copyOnly)
+	all = vary(all, func(f *transferFacts) *verdict { return &f.arrival }, missing, doubtful, confirmed)
+	all = vary(all, func(f *transferFacts) *fact { return &f.sentAll }, unknown, no, yes)
+	all = vary(all, func(f *transferFacts) *bool { return &f.crossed }, false, true)
+	all = vary(all, func(f *transferFacts) *bool { return &f.destIsOld }, false, true)
+	for _, f := range all {
+		isSafe := f.arrival == confirmed && f.sentAll == yes && !f.crossed && !f.destIsOld
+		wantDelete := f.plan.strategy == oneMove || f.plan.strategy == copyAndDelete && isSafe
+		if reason := reasonToKeep(f); (reason == "") != wantDelete {
+			t.Errorf("got the reason %q for %+v, want a delete = %t", reason, f, wantDelete)
 		}
 	}
 }

@@ -135,7 +135,7 @@ func TestDo_WorkersChangeWhileQueued(t *testing.T) {
 			queued := f.detach(clearOf("i"))
 			f.register("i", rank, added.port, "")
 			close(release)
-			wantError(t, <-first, nil)
+			<-first // It fails if it notices the restart before the response arrives.
 
 			if rank == 0 {
 				f.wantDone(queued, 2)

@@ -19,7 +19,7 @@ type Stats struct {
 	// commands that were created and ended here.
 	Commands map[registry.CommandKind]histogram.Snapshot
 	Answers  histogram.Snapshot // seconds until a worker answered or the wait ended
-	Limits   []limits.Usage     // of open commands
+	Limits   []limits.Usage     // of open commands and of sockets
 }
 
 // Outcome is a kind of command and how it ended: an event state, "refused" if nothing was
@@ -74,7 +74,8 @@ func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, 
 // Stats returns the current counters.
 func (e *Executor) Stats() Stats {
 	c := e.stats
-	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(), Limits: e.commands.LimitUsage(),
+	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(),
+		Limits:   append(e.commands.LimitUsage(), e.zmq.limitUsage()),
 		Commands: make(map[registry.CommandKind]histogram.Snapshot, len(c.commands))}
 	for kind, h := range c.commands {
 		s.Commands[kind] = h.Snapshot()

@@ -15,7 +15,9 @@ type sizeEstimate struct {
 	peak      int64 // the most keys that it has held without lost events
 	evictedAt int64 // the peak when it last evicted a chunk without a command, or 0
 	movedAway int64 // the chunks that moves have deleted from it
-	reloaded  int64 // the chunks that moves have loaded from a disk although it held them
+	// finalized is the most pages that can have been left to the finalizer: those of evicted chunks with a mark of a
+	// move, and those into which a move has loaded a chunk again.
+	finalized int64
 }
 
 // isKnown reports whether the cache has been full. An eviction does not show that if the cache has doubled since, as
@@ -25,6 +27,7 @@ func (s sizeEstimate) isKnown() bool { return s.peak < 2*s.evictedAt }
 // observeSize updates the estimate for a run that has been applied. The stream held before keys until then.
 func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 	command := st.worker.evictingCommand(o.At)
+	st.size.finalized += marked.moved
 	if command == CommandMove {
 		st.size.movedAway += marked.moved
 	}
@@ -48,7 +51,7 @@ func (r *Registry) observeReloads(e *EventEntry, c MarkChange) {
 		size, marked := r.sizeOf(ref), r.marks.find(ref, MarkMoved)
 		for _, key := range c.Keys {
 			if marked != nil && marked.byKey[key].Evictions > 0 || r.Holds(ref, key) {
-				size.reloaded++
+				size.finalized++
 			}
 		}
 	}
@@ -114,16 +117,14 @@ func (r *Registry) LostToMoves(ref StreamRef) (chunks int64) {
 }
 
 // MayBeLostToMoves is like LostToMoves, but returns an upper bound. It includes the chunks that the index does not list
-// yet. A chunk that is loaded again takes a second page, which is left to the finalizer like that of a deleted one, and
-// every other such page may be lost.
+// yet, and assumes that every second page that was left to the finalizer is lost.
 func (r *Registry) MayBeLostToMoves(ref StreamRef) (chunks int64) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	if set := r.marks.find(ref, MarkMoved); set != nil {
 		chunks = int64(len(set.byKey))
 	}
-	size := r.sizeOf(ref)
-	return chunks + (size.movedAway+size.reloaded)/2
+	return chunks + r.sizeOf(ref).finalized/2
 }
 
 // LostToPins returns the number of a location's chunks that are pinned on an engine that cannot release pins, without

@@ -135,3 +135,29 @@ func TestLostToMoves(t *testing.T) {
 		}
 	}
 }
+
+func TestMayBeLostToMoves(t *testing.T) {
+	c := newTestCache(t)
+	want := func(step string, lower, upper int64) {
+		t.Helper()
+		if l, u := c.LostToMoves(c.ref), c.MayBeLostToMoves(c.ref); l != lower || u != upper {
+			t.Errorf("%s: got between %d and %d lost chunks, want between %d and %d", step, l, u, lower, upper)
+		}
+	}
+	moveFrom := func(location string, keys ...Key) {
+		c.commands++
+		id := fmt.Sprint(c.commands)
+		c.CreateEvent(EventCreate{ID: id, Kind: CommandMove, Source: Target{"a", location}})
+		c.must(c.RunEvent(EventRun{ID: id, Workers: []WorkerRef{c.ref.WorkerRef}}))
+		c.must(c.mark("a", MarkMoved, keys...))
+	}
+	c.admit(1, 2, 3, 4)
+	moveFrom(CPULocation, 1, 2)
+	want("sent from the CPU cache", 2, 2)
+	c.evict(1, 2)
+	want("deleted", 0, 1)
+	moveFrom("LocalDiskBackend", 5, 6)
+	want("loaded, but not reported yet", 0, 3)
+	moveFrom("LocalDiskBackend", 3, 4, 5, 6)
+	want("loaded again", 2, 7)
+}

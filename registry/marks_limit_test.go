@@ -1,6 +1,9 @@
 package registry
 
-import "testing"
+import (
+	"fmt"
+	"testing"
+)
 
 func TestMarks_RemovedWorkersMakeRoom(t *testing.T) {
 	keys := make([]Key, maxMarks/3)
@@ -38,4 +41,30 @@ func TestMarks_RemovedWorkersMakeRoom(t *testing.T) {
 	c.RaiseLevel(Level9)
 	c.must(c.mark("a", MarkCompressed, keys...))
 	wantMarked(map[string]bool{"live": true, "removed first": false, "removed last": true, "a": true})
+}
+
+// The sets are collected from a map, so without a tie-break, replicas would drop different ones and diverge.
+func TestMarks_RoomIsMadeInTheSameOrder(t *testing.T) {
+	const engines = 16
+	keys := make([]Key, maxMarks/engines)
+	for i := range keys {
+		keys[i] = Key(i)
+	}
+	c := newTestCache(t)
+	c.begin(CommandCompress)
+	for i := range engines { // None is registered, and all were last seen at the same time.
+		c.must(c.mark(fmt.Sprintf("gone-%02d", i), MarkCompressed, keys...))
+	}
+	for dropped := 1; dropped <= 4; dropped++ {
+		for i := range keys {
+			keys[i] += Key(len(keys))
+		}
+		c.must(c.mark("a", MarkCompressed, keys...))
+		for i := range engines {
+			name := fmt.Sprintf("gone-%02d", i)
+			if got, want := c.HasMarks(WorkerRef{name, 0}, MarkCompressed), i < engines-dropped; got != want {
+				t.Fatalf("after %d changes, %s: got marked = %t, want %t", dropped, name, got, want)
+			}
+		}
+	}
 }

@@ -17,10 +17,16 @@ type outcome struct {
 	took  time.Duration
 	ranks []registry.EventState
 	dest  string
+	error string // of each rank
 }
 
 func (o outcome) to(dest string) outcome {
 	o.dest = dest
+	return o
+}
+
+func (o outcome) saying(text string) outcome {
+	o.error = text
 	return o
 }
 
@@ -43,7 +49,8 @@ func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time 
 		now += registry.Micros(o.took.Microseconds())
 		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
 		for _, state := range o.ranks {
-			finish.State, finish.Workers = state, append(finish.Workers, registry.WorkerOutcome{State: state})
+			finish.State = state
+			finish.Workers = append(finish.Workers, registry.WorkerOutcome{State: state, Error: o.error})
 		}
 		if err := reg.FinishEvent(finish); err != nil {
 			t.Fatal(err)
@@ -69,16 +76,18 @@ func TestFind(t *testing.T) {
 		registered registry.Micros
 		want       problem.Severity
 	}{
-		"timeout":                 {outcomes: []outcome{success, timeout}, want: problem.Urgent},
-		"one rank":                {outcomes: []outcome{oneRank}, want: problem.Urgent},
-		"frozen process":          {outcomes: []outcome{frozen}, want: problem.Urgent},
-		"later command is unsent": {outcomes: []outcome{timeout, unsent}, want: problem.Urgent},
-		"short deadline":          {outcomes: []outcome{impatient}, want: problem.Notice},
-		"closed port":             {outcomes: []outcome{refused}},
-		"later success":           {outcomes: []outcome{timeout, success}},
-		"later error response":    {outcomes: []outcome{timeout, workerError}},
-		"restart":                 {outcomes: []outcome{timeout}, registered: 1},
-		"long ago":                {outcomes: []outcome{timeout}, age: window + time.Second},
+		"timeout":                  {outcomes: []outcome{success, timeout}, want: problem.Urgent},
+		"one rank":                 {outcomes: []outcome{oneRank}, want: problem.Urgent},
+		"frozen process":           {outcomes: []outcome{frozen}, want: problem.Urgent},
+		"later command is unsent":  {outcomes: []outcome{timeout, unsent}, want: problem.Urgent},
+		"short deadline":           {outcomes: []outcome{impatient}, want: problem.Notice},
+		"short deadline on a hung": {outcomes: []outcome{timeout, impatient}, want: problem.Urgent},
+		"later command is skipped": {outcomes: []outcome{timeout, success.saying(NoRequest)}, want: problem.Urgent},
+		"closed port":              {outcomes: []outcome{refused}},
+		"later success":            {outcomes: []outcome{timeout, success}},
+		"later error response":     {outcomes: []outcome{timeout, workerError}},
+		"restart":                  {outcomes: []outcome{timeout}, registered: 1},
+		"long ago":                 {outcomes: []outcome{timeout}, age: window + time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
@@ -100,17 +109,23 @@ func TestFind_Moves(t *testing.T) {
 		probeTimeout = outcomeOf("unreachable", 5*time.Second).to("b")
 		closedPort   = outcomeOf("unreachable", time.Millisecond).to("b")
 		success      = outcomeOf("", time.Millisecond, registry.EventDone)
+		failed       = outcomeOf("worker_error", 30*time.Second, registry.EventFailed).to("b")
+		stalled      = failed.saying("Resource temporarily unavailable")
+		refused      = outcomeOf("unreachable", time.Minute, registry.EventFailed).to("b").saying(NoRequest)
 	)
 	for name, tt := range map[string]struct {
 		outcomes []outcome
 		want     []string
 	}{
-		"cause is unknown":        {[]outcome{timeout.to("b")}, []string{"a"}},
-		"destination hangs":       {[]outcome{timeout.to("b"), probeTimeout}, []string{"b"}},
-		"both hang":               {[]outcome{timeout, probeTimeout}, []string{"a", "b"}},
-		"closed port":             {[]outcome{closedPort}, nil},
-		"destination recovers":    {[]outcome{probeTimeout, success.to("b")}, nil},
-		"another one is selected": {[]outcome{probeTimeout, success.to("c")}, []string{"b"}},
+		"cause is unknown":          {[]outcome{timeout.to("b")}, []string{"a"}},
+		"destination hangs":         {[]outcome{timeout.to("b"), probeTimeout}, []string{"b"}},
+		"both hang":                 {[]outcome{timeout, probeTimeout}, []string{"a", "b"}},
+		"closed port":               {[]outcome{closedPort}, nil},
+		"source gives up":           {[]outcome{timeout, stalled}, []string{"b"}},
+		"source has another error":  {[]outcome{failed}, nil},
+		"refusal after a long wait": {[]outcome{refused}, nil},
+		"destination recovers":      {[]outcome{probeTimeout, success.to("b")}, nil},
+		"another one is selected":   {[]outcome{probeTimeout, success.to("c")}, []string{"b"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
