@@ -45,7 +45,7 @@ class Engine:
         self._starts += 1
         if not same_ports:
             self.worker_port, self.p2p_port, self._lookup_port, self._api_port = (self._ports.take() for _ in range(4))
-        home = os.path.join(self._run_dir, f"{self.instance}-{self._starts}")
+        self.home = home = os.path.join(self._run_dir, f"{self.instance}-{self._starts}")
         os.makedirs(home)
         config = {
             "chunk_size": CHUNK,

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from engine import CHUNK, CHUNK_GB, Engine
@@ -22,10 +23,10 @@ Prompt = tuple[int, int]  # the tokens [start, end)
 class PluginEngine(Engine):
     """An engine with the routes of inside/plugin_engine.py."""
 
-    def admit(self, prompt: Prompt) -> Callable[[], dict[str, int]]:
+    def admit(self, prompt: Prompt, during_clear: bool = False) -> Callable[[], dict[str, int]]:
         """Starts a request, and returns the function that finishes it and counts its exact, lossy and wrong chunks."""
         query = f"id={uuid.uuid4()}&start={prompt[0]}"
-        hit = self._post(f"/interop/admit?{query}&end={prompt[1]}")
+        hit = self._post(f"/interop/admit{'_during_clear' if during_clear else ''}?{query}&end={prompt[1]}")
         return lambda: dict(Counter(self._post(f"/interop/load?{query}&end={prompt[0] + hit}")))
 
     def request(self, prompt: Prompt) -> dict[str, int]:
@@ -34,8 +35,24 @@ class PluginEngine(Engine):
     def read_from(self, peer: Engine, prompt: Prompt) -> Any:
         return self._post(f"/interop/read_from?start={prompt[0]}&end={prompt[1]}&peer=127.0.0.1:{peer.p2p_port}")
 
-    def age_reservations(self) -> None:
-        self._post("/interop/age_reservations")
+    def files(self, prompt: Prompt) -> Any:
+        """Returns the path of each of a prompt's chunks on disk, and whether it is pinned."""
+        return self._post(f"/interop/files?start={prompt[0]}&end={prompt[1]}")
+
+    @contextmanager
+    def state(self, name: str) -> Iterator[None]:
+        """Turns on "freeze" or "fp8"."""
+        self._post(f"/interop/{name}?on=true")
+        yield
+        self._post(f"/interop/{name}?on=false")
+
+    @contextmanager
+    def without(self, repair: str) -> Iterator[None]:
+        """See inside/vllm_plugins/plugin_switches.py."""
+        switch = Path(self.home, f"without-{repair}")
+        switch.touch()
+        yield
+        switch.unlink()
 
     def room(self) -> Any:
         """Returns the number of usable pages, or the details if the disk has lost space."""
@@ -88,7 +105,7 @@ class PluginFixture(Stand):
         wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance) == [CPU, chunks * CHUNK], 30)
         wait_until("the prompt is on disk", lambda: isinstance(engine.room(), int), 30)
         if engine.disk_gb:  # Each location sends its own events.
-            wait_until("the disk is indexed", lambda: self._indexed_on_disk(engine) == len(os.listdir(engine.disk_path)), 30)
+            wait_until("the disk is indexed", lambda: self.indexed_on_disk(engine) == len(os.listdir(engine.disk_path)), 30)
         return prompt
 
     def refill(self, engine: PluginEngine) -> int:
@@ -102,10 +119,16 @@ class PluginFixture(Stand):
         return _chunks(self.post("/move", 60, old_position=[source.instance, location], new_position=[destination.instance, CPU],
                                  tokens=list(range(*prompt)), should_copy=copy))
 
-    def command(self, path: str, engine: PluginEngine, prompt: Prompt, location: str = CPU) -> Any:
-        """Pins, compresses or decompresses a prompt, and returns the number of chunks or the error."""
-        method = {} if path == "/pin" else {"method": "cachegen"}
-        return _chunks(self.post(path, 60, instance_id=engine.instance, location=location, tokens=list(range(*prompt)), **method))
+    def command(self, path: str, engine: PluginEngine, prompt: Prompt, location: str = CPU, **fields: Any) -> Any:
+        """Pins, unpins, compresses or decompresses a prompt, and returns the number of chunks or the error."""
+        if path.endswith("compress"):
+            fields["method"] = "cachegen"
+        return _chunks(self.post(path, 60, instance_id=engine.instance, location=location, tokens=list(range(*prompt)), **fields))
+
+    def survivors(self, engine: PluginEngine, prompt: Prompt) -> int:
+        """Turns the CPU cache over, and counts the prompt's chunks that are still in it."""
+        self.refill(engine)
+        return engine.verify(*prompt)
 
     def clear(self, engine: PluginEngine) -> None:
         self.post("/clear", instance_id=engine.instance, location=CPU)
@@ -114,7 +137,7 @@ class PluginFixture(Stand):
         """Returns a step's results together with the current room of both engines that have the plugin."""
         return lambda: {**results, "room": [self.first.room(), self.second.room()]}
 
-    def _indexed_on_disk(self, engine: PluginEngine) -> int:
+    def indexed_on_disk(self, engine: PluginEngine) -> int:
         instances = self.controller.endpoint.request("GET", "/instances")[1]["instances"]
         (worker,) = next(i["workers"] for i in instances if i["instance_id"] == engine.instance)
         return sum(row["key_count"] for row in worker["locations"] if row["location"] == DISK)

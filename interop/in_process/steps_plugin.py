@@ -1,5 +1,6 @@
 """The engine plugin. The steps check the contents of what requests load, and that no page is lost or freed twice."""
 
+import itertools
 import os
 from collections import Counter
 from typing import Any
@@ -82,6 +83,14 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(refused=fails_with("compressed", response), kept=f.second.request(prompt))
 
 
+@step("compress-fp8", "compress a prompt in an FP8 cache", whole_caches(refused=True, kept=exact(2)))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 2)
+    with f.first.state("fp8"):
+        response = f.command("/compress", f.first, prompt)
+    return f.with_room(refused=fails_with("would destroy", response), kept=f.first.request(prompt))
+
+
 @step("many", "move and copy twelve times the cache, from memory and disk",
       whole_caches(arrived=exact(12 * CACHE_CHUNKS), left=exact(4 * CACHE_CHUNKS), stored=[CACHE_CHUNKS, CACHE_CHUNKS]))
 def _(f: PluginFixture) -> Any:
@@ -110,15 +119,57 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(moved=moved, new=new, waiting=waiting)
 
 
-@step("aborted", "move a prompt whose request never finishes; serve another five minutes later", whole_caches(reserved=4))
+@step("clear", "a request arrives during a clear, and the memory is reused", whole_caches(waiting=exact(4), unrepaired={}))
 def _(f: PluginFixture) -> Any:
-    prompt = f.new_prompt(f.first, 4)
-    f.first.admit(prompt)
-    f.send(f.first, f.second, prompt)
-    reserved = CACHE_CHUNKS - f.first.room()
-    f.first.age_reservations()
-    f.first.request(prompt)
-    return f.with_room(reserved=reserved)
+    def request() -> Any:
+        finish = f.first.admit(f.new_prompt(f.first, 4), during_clear=True)
+        f.refill(f.first)
+        return finish()
+
+    with f.first.without("lookup"):
+        unrepaired = request()
+    return f.with_room(waiting=request(), unrepaired=unrepaired)
+
+
+@step("full-sync", "a full sync begins while a request waits for a prompt on disk", whole_caches(waiting=exact(2), new={}, unrepaired={}))
+def _(f: PluginFixture) -> Any:
+    def requests() -> tuple[dict[str, int], dict[str, int]]:
+        prompt = f.new_prompt(f.second, 2)
+        f.clear(f.second)
+        finish = f.second.admit(prompt)
+        with f.second.state("freeze"):
+            return f.second.request(prompt), finish()
+
+    with f.second.without("get_active_storage_backends"):
+        _, unrepaired = requests()
+    new, waiting = requests()
+    return f.with_room(waiting=waiting, new=new, unrepaired=unrepaired)
+
+
+@step("lost-files", "load prompts whose last file is missing or truncated, and store them again",
+      whole_caches(loaded=2 * [{}, exact(1)], stored_again=2 * [exact(1), exact(2)], indexed=True))
+def _(f: PluginFixture) -> Any:
+    loaded, stored_again = [], []
+    for damage, chunks in itertools.product((os.remove, lambda path: os.truncate(path, 1000)), (1, 2)):  # LMCache has a path for one chunk.
+        prompt = f.new_prompt(f.second, chunks)
+        f.clear(f.second)
+        damage(f.second.files(prompt)[-1]["path"])
+        loaded.append(f.second.request(prompt))
+        f.second.store(*prompt)
+        wait_until("the prompt is on disk", lambda prompt=prompt, chunks=chunks: len(f.second.files(prompt)) == chunks)  # type: ignore[misc]
+        f.clear(f.second)
+        stored_again.append(f.second.request(prompt))
+    results = f.with_room(loaded=loaded, stored_again=stored_again)
+    return lambda: {**results(), "indexed": f.indexed_on_disk(f.second) == len(os.listdir(f.second.disk_path))}
+
+
+@step("truncated", "without that repair, load a truncated file", whole_caches(unrepaired={"wrong": 1}))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 1)
+    f.refill(f.second)
+    os.truncate(f.second.files(prompt)[0]["path"], 1000)
+    with f.second.without("read_file"):
+        return f.with_room(unrepaired=f.second.request(prompt))
 
 
 @step("waiting-disk", "move a prompt from disk while a request waits for half of it", whole_caches(moved=4, waiting=exact(2), left=exact(2)))
@@ -157,12 +208,21 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(moved=moved, arrived=f.first.request(prompt), deleted=files - len(os.listdir(f.second.disk_path)))
 
 
-@step("full-load", "load from disk while another request holds all memory, and afterward", whole_caches(during=[{}, {}], afterward=exact(2)))
+@step("full-load", "load 4 chunks from disk while another request waits for all that are in memory",
+      whole_caches(loaded=exact(4), waiting=exact(CACHE_CHUNKS), unrepaired=exact(1)))
 def _(f: PluginFixture) -> Any:
-    prompt = f.new_prompt(f.second, 2)
+    prompt = f.new_prompt(f.second, 4)
     finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS))
-    during = [f.second.request((prompt[0], prompt[0] + CHUNK)), f.second.request(prompt)]  # LMCache has a path for each.
-    finish()
+    with f.second.without("retrieve"):
+        unrepaired = f.second.request(prompt)
+    return f.with_room(loaded=f.second.request(prompt), waiting=finish(), unrepaired=unrepaired)
+
+
+@step("no-memory", "load from disk while a transfer holds all memory, and afterward", whole_caches(during={}, afterward=exact(2)))
+def _(f: PluginFixture) -> Any:
+    prompt, other = f.new_prompt(f.second, 2), f.new_prompt(f.second, CACHE_CHUNKS)
+    with f.first.pausing(lambda: f.send(f.second, f.first, other, copy=True)):
+        during = f.second.request(prompt)
     return f.with_room(during=during, afterward=f.second.request(prompt))
 
 
@@ -185,6 +245,56 @@ def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.unmodified, CACHE_CHUNKS + 1)
     response = f.send(f.unmodified, f.second, prompt)
     return f.with_room(moved=moved, arrived=arrived, left=left, refused=fails_with("no room", response), kept=f.unmodified.request(prompt))
+
+
+@step("unpin", "pin a prompt twice and its first half once, and unpin them in turn",
+      whole_caches(pinned=[4, 4, 2], released=[4, 0, 2], kept=[4, 2, 2, 0]))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    half = (prompt[0], prompt[0] + 2 * CHUNK)
+    pinned = [f.command("/pin", f.first, tokens) for tokens in (prompt, prompt, half)]
+    f.clear(f.first)
+    released, kept = [], [f.survivors(f.first, prompt)]
+    for tokens in prompt, prompt, half:
+        released.append(f.command("/unpin", f.first, tokens))
+        kept.append(f.survivors(f.first, prompt))
+    return f.with_room(pinned=pinned, released=released, kept=kept)
+
+
+@step("pin-limit", "pin more than half of the cache", whole_caches(pinned=[6, 2], warned=[False, True], stored=CACHE_CHUNKS // 2, released=[6, 2]))
+def _(f: PluginFixture) -> Any:
+    prompts = [f.new_prompt(f.first, 6) for _ in range(2)]
+    responses = [f.controller.endpoint.request("POST", "/pin", {"instance_id": "inst0", "location": CPU, "tokens": list(range(*prompt))})[1]
+                 for prompt in prompts]
+    return f.with_room(pinned=[response["num_tokens"] // CHUNK for response in responses],
+                       warned=["half" in str(response.get("warnings")) for response in responses], stored=f.refill(f.first),
+                       released=[f.command("/unpin", f.first, prompt) for prompt in prompts])
+
+
+@step("pin-disk", "pin a prompt on disk and unpin it; pin it again and move it", whole_caches(pinned=[[True] * 2, [False] * 2], left=[], released=0))
+def _(f: PluginFixture) -> Any:
+    prompt, pinned = f.new_prompt(f.second, 2), []
+    for path in "/pin", "/unpin":
+        f.command(path, f.second, prompt, DISK)
+        pinned.append([file["pinned"] for file in f.second.files(prompt)])
+    f.command("/pin", f.second, prompt, DISK, ttl_seconds=3600)
+    f.send(f.second, f.first, prompt, location=DISK)
+    return f.with_room(pinned=pinned, left=f.second.files(prompt), released=f.command("/unpin", f.second, prompt, DISK))
+
+
+@step("pin-ttl", "pin a prompt for an hour and then for two seconds, and stop the controller", whole_caches(kept=[4, 0], unmodified=409))
+def _(f: PluginFixture) -> Any:
+    unmodified = f.command("/pin", f.unmodified, f.new_prompt(f.unmodified, 1), ttl_seconds=2)
+    prompt = f.new_prompt(f.first, 4)
+    f.command("/pin", f.first, prompt, ttl_seconds=3600)
+    kept = [f.survivors(f.first, prompt)]
+    f.command("/pin", f.first, prompt, ttl_seconds=2)
+    f.controller.kill()
+    wait_until("the pin expires", lambda: f.first.room() == CACHE_CHUNKS)
+    kept.append(f.survivors(f.first, prompt))
+    f.controller.start()
+    f.wait_settled()
+    return f.with_room(kept=kept, unmodified=unmodified["status"])
 
 
 @step("late", "the destination reads after the move has timed out and the source has stored other prompts",

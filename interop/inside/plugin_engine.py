@@ -16,8 +16,9 @@ import torch
 from starlette.requests import Request
 
 if os.environ["INTEROP_PLUGIN"] != "off":
-    sys.path.append(str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"))
+    sys.path += [str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"), str(Path(__file__).parent / "vllm_plugins")]
     assert importlib.import_module("kvctrl_lmcache").install()
+    importlib.import_module("plugin_switches").install()
     importlib.import_module("kvctrl_lmcache._cache").REQUEST_WAIT_SECONDS = 1  # A step waits for this limit.
 if os.environ["INTEROP_PLUGIN"] == "mutant":
     from kvctrl_lmcache import _cache, _source
@@ -36,6 +37,22 @@ def admit(request: Request, start: int, end: int, id: str) -> int:
     return request.app.state.lmcache_adapter.lmcache_engine.lookup(list(range(start, end)), lookup_id=id, pin=True)
 
 
+@cache_api.router.post("/interop/admit_during_clear")
+def admit_during_clear(request: Request, start: int, end: int, id: str) -> int:
+    """Looks a request up after a clear has chosen its chunks, and before it removes them."""
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    cpu, hits = engine.storage_manager.local_cpu_backend, []
+
+    def remove(keys: list[Any]) -> Any:
+        del cpu.batched_remove
+        hits.append(admit(request, start, end, id))
+        return cpu.batched_remove(keys)
+
+    cpu.batched_remove = remove
+    engine.clear(locations=["LocalCPUBackend"])
+    return hits[0]
+
+
 @cache_api.router.post("/interop/load")
 def load(request: Request, start: int, end: int, id: str) -> list[str]:
     engine = request.app.state.lmcache_adapter.lmcache_engine
@@ -52,8 +69,11 @@ def load(request: Request, start: int, end: int, id: str) -> list[str]:
             verdicts.append("exact" if error == 0 else "lossy" if error < LOSSY_TOLERANCE else "wrong")
 
     engine.gpu_connector.batched_to_gpu = check
-    if tokens:
-        engine.retrieve(tokens, req_id=id)
+    try:
+        if tokens:
+            engine.retrieve(tokens, req_id=id)
+    except Exception:
+        verdicts.append("crashed")
     engine.lookup_unpin(id)
     return verdicts
 
@@ -77,11 +97,28 @@ def read_from(request: Request, start: int, end: int, peer: str) -> int:
     return len(chunks)
 
 
-@cache_api.router.post("/interop/age_reservations")
-def age_reservations() -> None:
-    from kvctrl_lmcache import _requests
-    for reservation in _requests._reservations.values():
-        reservation.expires -= _requests.RESERVATION_SECONDS
+@cache_api.router.post("/interop/freeze")
+def freeze(request: Request, on: bool) -> None:
+    """Does what a full sync does to the engine."""
+    request.app.state.lmcache_adapter.lmcache_engine.freeze(on)
+
+
+@cache_api.router.post("/interop/fp8")
+def fp8(request: Request, on: bool) -> None:
+    """Makes the engine report the type that vLLM gives an FP8 cache."""
+    metadata = request.app.state.lmcache_adapter.lmcache_engine.metadata
+    if on:
+        metadata.get_dtypes = lambda: [torch.uint8]
+    else:
+        del metadata.get_dtypes
+
+
+@cache_api.router.post("/interop/files")
+def files(request: Request, start: int, end: int) -> list[dict[str, Any]]:
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    disk = engine.storage_manager.storage_backends["LocalDiskBackend"]
+    found = (disk.dict.get(key) for _, _, key in engine.token_database.process_tokens(list(range(start, end))))
+    return [{"path": file.path, "pinned": file.is_pinned} for file in found if file]
 
 
 @cache_api.router.post("/interop/room")

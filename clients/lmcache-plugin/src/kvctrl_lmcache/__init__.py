@@ -1,10 +1,11 @@
-"""Repairs move, compress and decompress in engines with in-process LMCache."""
+"""Repairs the bugs of in-process LMCache that give wrong answers or use up the cache, and adds pins that end."""
 
 import functools
 import importlib.metadata
 import logging
+import sys
+from collections.abc import Callable
 from types import ModuleType
-from typing import Any
 
 from . import _address
 from ._hooks import after_import, wrap
@@ -12,8 +13,9 @@ from ._hooks import after_import, wrap
 __version__ = "0.11.0.dev0"
 __all__ = ["install"]
 
-# The tested LMCache releases, and the package that holds the in-process engine in each.
-_PACKAGES = {"0.5.6": "lmcache.v1", "0.5.7.post1": "lmcache.inprocess.v1"}
+# The tested LMCache releases, and the package that holds in-process mode in each.
+_PACKAGES = {"0.5.6": "lmcache", "0.5.7.post1": "lmcache.inprocess"}
+_CONNECTOR = "integration.vllm.vllm_v1_adapter"
 
 _logger = logging.getLogger(__name__)
 
@@ -23,26 +25,33 @@ def install() -> bool:
     """Enables the plugin, and reports whether it supports the installed LMCache. Call it before creating the engine.
 
     vLLM calls this in all of its processes, so it does not import LMCache. The repairs are applied when a process
-    creates an in-process engine.
+    creates an in-process engine or its connector.
     """
-    try:
-        version = importlib.metadata.version("lmcache")
-    except importlib.metadata.PackageNotFoundError:
-        version = "none"
+    version = _version("lmcache")
     if version not in _PACKAGES:
         _logger.warning("kvctrl-lmcache is inactive: it supports LMCache %s, but found %s", " and ".join(_PACKAGES), version)
         return False
     _address.configured()  # LMCache would catch a later error, and run without a cache.
+    package = _PACKAGES[version]
 
-    def create_engine(original: Any, *args: Any, **kwargs: Any) -> None:
-        _activate(_PACKAGES[version])
+    def create(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        _activate(package)
         original(*args, **kwargs)
 
-    def watch(module: ModuleType) -> None:
-        module.LMCacheEngine.__init__ = wrap(module.LMCacheEngine.__init__, create_engine)
+    def watch(name: str, module: ModuleType) -> None:
+        owner = getattr(module, name)
+        owner.__init__ = wrap(owner.__init__, create)
 
-    after_import(f"{_PACKAGES[version]}.cache_engine", watch)
+    after_import(f"{package}.v1.cache_engine", functools.partial(watch, "LMCacheEngine"))
+    after_import(f"{package}.{_CONNECTOR}", functools.partial(watch, "LMCacheConnectorV1Impl"))
     return True
+
+
+def _version(package: str) -> str:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return "none"
 
 
 @functools.cache
@@ -52,9 +61,13 @@ def _activate(package: str) -> None:
 
         from . import _repairs
 
-        repairs = _repairs.prepare(package)
+        repairs = _repairs.of_engine(package)
+        if connector := sys.modules.get(f"{package}.{_CONNECTOR}"):
+            repairs += _repairs.of_connector(package, connector)
+            if _version("lmcache") == "0.5.7.post1" and _version("vllm").startswith("0.36."):
+                repairs += _repairs.for_vllm_0_36()
     except (ImportError, AttributeError) as error:
-        _logger.warning("kvctrl-lmcache is inactive: this LMCache differs from the tested release: %s", error)
+        _logger.warning("kvctrl-lmcache is inactive: this LMCache or vLLM differs from the tested release: %s", error)
         return
     for owner, name, replacement in repairs:
         setattr(owner, name, replacement)

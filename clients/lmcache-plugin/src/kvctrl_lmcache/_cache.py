@@ -7,30 +7,45 @@ reused while someone other than the cache holds a reference to it.
 import itertools
 import logging
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from dataclasses import dataclass
+from typing import TypeVar
 
-from lmcache.v1.memory_management import BytesBufferMemoryObj
+from ._lmcache import CPUBackend, Entry, Key
 
-CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
+T = TypeVar("T")
 
 # How long a command, and a request that loads from disk, wait for memory.
 COMMAND_WAIT_SECONDS = 2.0
 REQUEST_WAIT_SECONDS = 10.0
 POLL_SECONDS = 0.02
 
+
+@dataclass
+class _Wait:
+    deadline: float
+    for_one_page: bool
+    has_failed: bool = False
+
+
 _logger = logging.getLogger(__package__)
-_deadline: ContextVar[float | None] = ContextVar("deadline", default=None)
-_leaked: list[Any] = []
+_wait: ContextVar[_Wait | None] = ContextVar("wait", default=None)
+_leaked: list[Entry] = []
 
 
-def is_compressed(entry: Any) -> bool:
-    return isinstance(entry, BytesBufferMemoryObj)
+def is_compressed(entry: Entry | None) -> bool:
+    return entry is not None and entry.get_dtype() is None
 
 
-def acquire(cpu: Any, key: Any) -> Any:
+def capacity(cpu: CPUBackend) -> int:
+    """Returns the size of the memory pool in bytes."""
+    allocator = cpu.memory_allocator
+    return allocator.cpu_allocator.buffer_size if hasattr(allocator, "cpu_allocator") else allocator.size
+
+
+def acquire(cpu: CPUBackend, key: Key) -> Entry | None:
     """Returns a chunk's page with a new reference, or None if the chunk is missing or compressed."""
     with cpu.cpu_lock:
         page = cpu.hot_cache.get(key)
@@ -40,29 +55,42 @@ def acquire(cpu: Any, key: Any) -> Any:
         return page
 
 
-def acquire_prefix(cpu: Any, keys: Iterable[Any]) -> list[Any]:
+def acquire_prefix(cpu: CPUBackend, keys: Iterable[Key]) -> list[Entry]:
     return prefix(acquire(cpu, key) for key in keys)
 
 
-def prefix(entries: Iterable[Any]) -> list[Any]:
-    """Returns the entries before the first None."""
-    return list(itertools.takewhile(lambda entry: entry is not None, entries))
+def prefix(items: Iterable[T | None]) -> list[T]:
+    """Returns the items before the first None."""
+    found = []
+    for item in items:
+        if item is None:
+            break
+        found.append(item)
+    return found
 
 
-def release(pages: Iterable[Any]) -> None:
+def release(pages: Iterable[Entry | None]) -> None:
     for page in pages:
         if page is not None:
             page.ref_count_down()
 
 
-def leak(pages: list[Any], reason: str) -> None:
+def leak(pages: list[Entry], reason: str) -> None:
     """Keeps pages out of the pool for good, because a transfer may still access them."""
     _leaked.extend(pages)  # Otherwise, their finalizers would free them.
     _logger.warning("kvctrl-lmcache: the memory of %d chunks stays reserved until the engine restarts: %s", len(pages), reason)
 
 
-def evict_locked(cpu: Any, key: Any) -> None:
-    """Removes an entry and its pins. The caller holds cpu_lock, so the event precedes that of a new store."""
+def evict(cpu: CPUBackend, keys: Iterable[Key]) -> None:
+    """Removes chunks from the cache. Requests that hold their pages can still load them."""
+    with cpu.cpu_lock:
+        for key in keys:
+            if key in cpu.hot_cache:
+                _evict_locked(cpu, key)
+
+
+def _evict_locked(cpu: CPUBackend, key: Key) -> None:
+    """The caller holds cpu_lock, so the event precedes that of a new store."""
     entry = cpu.hot_cache[key]
     while entry.is_pinned:
         entry.unpin()
@@ -71,45 +99,40 @@ def evict_locked(cpu: Any, key: Any) -> None:
 
 
 @contextmanager
-def waiting_at_most(seconds: float) -> Iterator[None]:
-    """Makes allocations return None instead of waiting beyond a deadline. An enclosing deadline takes precedence."""
-    token = _deadline.set(_deadline.get() or time.monotonic() + seconds)
+def waiting_at_most(seconds: float, for_one_page: bool = False) -> Iterator[None]:
+    """Makes allocations fail instead of waiting beyond a deadline, or beyond the first page. An enclosing limit takes precedence."""
+    token = _wait.set(_wait.get() or _Wait(time.monotonic() + seconds, for_one_page))
     try:
         yield
     finally:
-        _deadline.reset(token)
+        _wait.reset(token)
 
 
-def allocate(original: Any, cpu: Any, shapes: Any, dtypes: Any, fmt: Any = None, eviction: bool = True, busy_loop: bool = True) -> Any:
-    deadline = _deadline.get()
-    if deadline is None or not busy_loop:
+def allocate(original: Callable[..., Entry | None], cpu: CPUBackend, shapes: object, dtypes: object, fmt: object = None,
+             eviction: bool = True, busy_loop: bool = True) -> Entry | None:
+    wait = _wait.get()
+    if wait is None or not busy_loop:
         return original(cpu, shapes, dtypes, fmt, eviction, busy_loop)
-    while (page := original(cpu, shapes, dtypes, fmt, eviction, False)) is None and time.monotonic() < deadline:
+    if wait.has_failed:
+        return None  # The chunks after a missing one are useless.
+    while (page := original(cpu, shapes, dtypes, fmt, eviction, False)) is None and time.monotonic() < wait.deadline:
         time.sleep(POLL_SECONDS)
+    wait.has_failed = page is None
+    if wait.for_one_page:
+        wait.deadline = 0
     return page
 
 
-def load_from_disk(original: Any, disk: Any, keys: list[Any]) -> Any:
-    """Misses the chunks that do not fit in memory. LMCache would block all inference, forever if pages have leaked."""
-    with waiting_at_most(REQUEST_WAIT_SECONDS):
-        try:
-            return original(disk, keys)
-        except AssertionError:
-            if len(keys) > 1:
-                raise
-            return [None]  # For a single chunk, LMCache asserts that the allocation succeeds.
-
-
-def submit_put_task(original: Any, cpu: Any, key: Any, *args: Any, **kwargs: Any) -> Any:
+def submit_put_task(original: Callable[..., object], cpu: CPUBackend, key: Key, *args: object, **kwargs: object) -> object:
     """Replaces a compressed chunk. LMCache would keep it, and every later request would miss."""
     with cpu.cpu_lock:
         if is_compressed(cpu.hot_cache.get(key)):
-            evict_locked(cpu, key)
+            _evict_locked(cpu, key)
     return original(cpu, key, *args, **kwargs)
 
 
-def touch_cache(original: Any, cpu: Any) -> None:
-    """Skips chunks that were removed after a peer read them. LMCache would fail this lookup and all later ones."""
+def touch_cache(original: Callable[..., None], cpu: CPUBackend) -> None:
+    """Skips chunks that were removed after their lookup."""
     try:
         original(cpu)
     except KeyError:
@@ -117,13 +140,14 @@ def touch_cache(original: Any, cpu: Any) -> None:
             cpu.keys_in_request = [key for key in cpu.keys_in_request if key in cpu.hot_cache]  # for the next lookup
 
 
-async def batched_async_contains(original: Any, cpu: Any, lookup_id: str, keys: list[Any], pin: bool = False) -> Any:
+async def batched_async_contains(original: Callable[..., Awaitable[int]], cpu: CPUBackend, lookup_id: str, keys: list[Key], pin: bool = False) -> int:
     with cpu.cpu_lock:
         keys = list(itertools.takewhile(lambda key: not is_compressed(cpu.hot_cache.get(key)), keys))
     return await original(cpu, lookup_id, keys, pin)
 
 
-async def batched_get_non_blocking(original: Any, cpu: Any, lookup_id: str, keys: list[Any], transfer_spec: Any = None) -> Any:
+async def batched_get_non_blocking(original: Callable[..., Awaitable[list[Entry]]], cpu: CPUBackend, lookup_id: str, keys: list[Key],
+                                   transfer_spec: object = None) -> list[Entry]:
     """Treats a chunk that was compressed after its lookup as LMCache treats a deleted one."""
     entries = await original(cpu, lookup_id, keys, transfer_spec)
     if any(map(is_compressed, entries)):

@@ -1,25 +1,27 @@
 """The compress and decompress commands. Each replacement of a chunk reports an eviction and an admission."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 
-from . import _cache, _requests
-from ._cache import CPU, DISK
+from . import _cache, _pins
+from ._lmcache import CPU, DISK, Codec, Engine, Entry, Key, Tokens
+
+CreateSerde = Callable[..., tuple[Codec, Codec]]
 
 
 @dataclass
 class _Chunk:
     start: int
     end: int
-    key: Any
-    entry: Any
+    key: Key
+    entry: Entry
 
 
-def compress(create_serde: Any, original: Any, engine: Any, tokens: Any, method: str, location: str, event_id: str) -> Any:
+def compress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
+             event_id: str) -> int:
     if not _applies(engine, method, location):
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
@@ -31,17 +33,19 @@ def compress(create_serde: Any, original: Any, engine: Any, tokens: Any, method:
             if cpu.hot_cache.get(key) is entry:
                 # kvctrl expects two evictions for each compression, so report the end of the previous one.
                 cpu.submit_put_task(key, entry)
-        _requests.remove_from_memory(engine, list(compressed))
+        _pins.cut(cpu, compressed)
+        _cache.evict(cpu, compressed)
         cpu.batched_submit_put_task(list(compressed), list(compressed.values()))
         return chunks[-1].end if chunks else 0
 
 
-def decompress(create_serde: Any, original: Any, engine: Any, tokens: Any, method: str, location: str, event_id: str) -> Any:
+def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
+               event_id: str) -> int:
     if not _applies(engine, method, location):
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
     _, deserializer = create_serde(method, engine.metadata, engine.config)
-    pages: list[Any] = []  # held to the end, so that a long prompt does not evict its own beginning
+    pages: list[Entry] = []  # held to the end, so that a long prompt does not evict its own beginning
     with _cached_prefix(engine, tokens) as chunks, torch.inference_mode():
         try:
             for chunk in chunks:
@@ -61,17 +65,20 @@ def decompress(create_serde: Any, original: Any, engine: Any, tokens: Any, metho
             _cache.release(pages)
 
 
-def _applies(engine: Any, method: str, location: str) -> bool:
+def _applies(engine: Engine, method: str, location: str) -> bool:
     """Reports whether the plugin handles a command, instead of leaving it to LMCache."""
     if location not in engine.storage_manager.storage_backends or method != "cachegen" or not engine.is_healthy():
         return False
     if location == DISK:  # LMCache would delete the chunks, and then fail to write their compressed form.
         raise RuntimeError(f"{DISK} cannot hold compressed chunks")
+    for dtype in engine.metadata.get_dtypes():
+        if dtype not in (torch.float16, torch.bfloat16, torch.float32):  # vLLM presents FP8 as bytes, which CacheGen would round.
+            raise RuntimeError(f"CacheGen would destroy a KV cache of type {dtype}; it needs 16-bit or 32-bit floats")
     return location == CPU
 
 
 @contextmanager
-def _cached_prefix(engine: Any, tokens: Any) -> Iterator[list[_Chunk]]:
+def _cached_prefix(engine: Engine, tokens: Tokens) -> Iterator[list[_Chunk]]:
     """Yields a prompt's chunks up to the first missing one, compressed or not, and protects them from eviction."""
     cpu = engine.storage_manager.local_cpu_backend
     prompt = list(engine.token_database.process_tokens(tokens))

@@ -3,15 +3,17 @@
 import asyncio
 import itertools
 import time
-from typing import Any
+from collections.abc import Awaitable, Callable
+from types import ModuleType
 
 import msgspec
 from lmcache.utils import CacheEngineKey
 
 from . import _cache
+from ._lmcache import CPUBackend, Entry, GetRequest, P2PBackend, PutRequest
 
 
-async def receive(protocol: Any, _original: Any, p2p: Any, request: Any) -> Any:
+async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, request: PutRequest) -> object:
     """Stores all chunks of a move, or none.
 
     An unmodified source deletes its chunks after any regular response, whatever the count in it. A failure is therefore
@@ -23,7 +25,7 @@ async def receive(protocol: Any, _original: Any, p2p: Any, request: Any) -> Any:
         return {"type": f"the destination stored nothing: {error}"}
 
 
-async def _store(p2p: Any, request: Any) -> int:
+async def _store(p2p: P2PBackend, request: PutRequest) -> int:
     cpu = p2p.local_cpu_backend
     if not cpu.use_hot:
         raise RuntimeError("its CPU cache is disabled")
@@ -34,7 +36,7 @@ async def _store(p2p: Any, request: Any) -> int:
     keys = [CacheEngineKey.from_string(key) for key in request.keys]
     present = [_cache.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
     missing = [i for i, page in enumerate(present) if page is None]
-    pages: list[Any] = []
+    pages: list[Entry] = []
     try:
         if missing:
             pages = await _allocate(p2p, [request.offsets[i] for i in missing])
@@ -42,10 +44,10 @@ async def _store(p2p: Any, request: Any) -> int:
             cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
     finally:
-        _cache.release(present + pages)
+        _cache.release([*present, *pages])
 
 
-async def _allocate(p2p: Any, lengths: list[int]) -> list[Any]:
+async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
     """Returns a page for each chunk. While it waits, it holds none of them, and lets the event loop finish disk writes."""
     cpu = p2p.local_cpu_backend
     deadline = time.monotonic() + _cache.COMMAND_WAIT_SECONDS
@@ -61,7 +63,7 @@ async def _allocate(p2p: Any, lengths: list[int]) -> list[Any]:
         await asyncio.sleep(_cache.POLL_SECONDS)
 
 
-def _count_room(cpu: Any, limit: int) -> int:
+def _count_room(cpu: CPUBackend, limit: int) -> int:
     """Counts the free and evictable pages, up to a limit."""
     with cpu.cpu_lock:
         free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
@@ -69,7 +71,7 @@ def _count_room(cpu: Any, limit: int) -> int:
         return free + len(list(itertools.islice(evictable, limit - free)))
 
 
-async def _read(p2p: Any, peer: str, addresses: list[int], pages: list[Any]) -> None:
+async def _read(p2p: P2PBackend, peer: str, addresses: list[int], pages: list[Entry]) -> None:
     try:
         await p2p.transfer_channel.async_batched_read(pages, {"sender_id": peer, "remote_indexes": addresses})
     except Exception as error:
@@ -81,7 +83,7 @@ async def _read(p2p: Any, peer: str, addresses: list[int], pages: list[Any]) -> 
         raise RuntimeError(f"the transfer failed: {error}") from error
 
 
-async def serve_read(protocol: Any, original: Any, p2p: Any, request: Any) -> Any:
+async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:
     """Holds the pages that a peer reads. If a command removed one meanwhile, LMCache would free it twice."""
     cpu = p2p.local_cpu_backend
     pages = _cache.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])

@@ -1,52 +1,110 @@
-"""The list of everything that the plugin changes in LMCache."""
+"""The list of everything that the plugin changes, by the upstream bug that each change repairs.
 
-import functools
+The functions return the attributes to set. They change nothing, so an error leaves LMCache and vLLM intact.
+"""
+
 import importlib
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
 
 import msgspec
 
-from . import _address, _cache, _compression, _destination, _requests, _source
+from . import _address, _cache, _compression, _connector, _destination, _disk, _pins, _requests, _source
 from ._hooks import wrap
 
-PROTOCOL = 1  # the value of kvctrl_plugin in registrations and heartbeats
+PROTOCOL = 2  # the value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end.
+
+Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
 
-def prepare(package: str) -> list[tuple[Any, str, Any]]:
-    """Returns the attributes to set, as (owner, name, value). It changes nothing, so an error leaves LMCache intact."""
-
-    def load(module: str) -> Any:
-        return importlib.import_module(f"{package}.{module}")
+def of_engine(package: str) -> list[Repair]:
+    def load(module: str) -> ModuleType:
+        return importlib.import_module(f"{package}.v1.{module}")
 
     engine = load("cache_engine").LMCacheEngine
+    storage = load("storage_backend.storage_manager").StorageManager
     cpu = load("storage_backend.local_cpu_backend").LocalCPUBackend
     disk = load("storage_backend.local_disk_backend").LocalDiskBackend
     p2p = load("storage_backend.p2p_backend")
     create_serde = load("storage_backend.naive_serde").CreateSerde
     worker = load("cache_controller.worker")
+    eviction = load("cache_controller.message").OpType.EVICT
+    pin_response = _extend(worker.PinWorkerRetMsg, "kvctrl_limited", False)
 
-    wrappers: list[tuple[Any, str, Any]] = [
-        (worker, "get_ip", _address.get_ip),
-        (engine, "move", functools.partial(_source.move, p2p)),
-        (engine, "compress", functools.partial(_compression.compress, create_serde)),
-        (engine, "decompress", functools.partial(_compression.decompress, create_serde)),
-        (engine, "lookup", _requests.lookup),
-        (engine, "retrieve", _requests.retrieve),
-        (engine, "store", _requests.store),
-        (engine, "lookup_unpin", _requests.lookup_unpin),
-        (cpu, "contains", _requests.contains),
-        (cpu, "get_blocking", _requests.get_blocking),
-        (cpu, "batched_async_contains", _cache.batched_async_contains),
-        (cpu, "batched_get_non_blocking", _cache.batched_get_non_blocking),
-        (cpu, "submit_put_task", _cache.submit_put_task),
-        (cpu, "allocate", _cache.allocate),
-        (cpu, "touch_cache", _cache.touch_cache),
-        (disk, "batched_get_blocking", _cache.load_from_disk),
-        (p2p.P2PBackend, "_handle_batched_lookup_and_put", functools.partial(_destination.receive, p2p)),
-        (p2p.P2PBackend, "_handle_batched_lookup_and_get", functools.partial(_destination.serve_read, p2p)),
+    return [
+        (worker, "RegisterMsg", _extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL)),
+        (worker, "HeartbeatMsg", _extend(worker.HeartbeatMsg, "kvctrl_plugin", PROTOCOL)),
+        # The worker registers the address of the default route.
+        _wrapped(worker, "get_ip", _address.get_ip),
+        # Pins never end, and can fill a cache.
+        (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
+        # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
+        _wrapped(engine, "lookup", _requests.lookup),
+        _wrapped(engine, "lookup_unpin", _requests.lookup_unpin),
+        _wrapped(engine, "retrieve", _requests.retrieve),
+        _wrapped(storage, "batched_contains", _requests.batched_contains),
+        _wrapped(storage, "get_block_mapping", _requests.get_block_mapping),
+        _wrapped(storage, "get_active_storage_backends", _requests.get_active_storage_backends),
+        _wrapped(cpu, "contains", _requests.memory_contains),
+        _wrapped(cpu, "get_blocking", _requests.get_blocking),
+        _wrapped(disk, "contains", _requests.disk_contains),
+        # After a pinned chunk is removed, every lookup fails.
+        _wrapped(cpu, "touch_cache", _cache.touch_cache),
+        _wrapped(disk, "touch_cache", _disk.touch_cache),
+        # A load from disk waits forever for memory.
+        _wrapped(cpu, "allocate", _cache.allocate),
+        _wrapped(disk, "batched_get_blocking", _disk.batched_get_blocking),
+        # A missing file crashes the engine, and a truncated one gives a wrong answer.
+        _wrapped(disk, "read_file", _disk.read_file),
+        _wrapped(disk, "remove", partial(_disk.remove, eviction)),
+        # Moves leak pages on both engines, and cannot report a failure.
+        _wrapped(engine, "move", partial(_source.move, p2p)),
+        _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),
+        _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_get", partial(_destination.serve_read, p2p)),
+        # Compressed chunks are taken for pages, and decompressed ones are outside the pool.
+        _wrapped(engine, "compress", partial(_compression.compress, create_serde)),
+        _wrapped(engine, "decompress", partial(_compression.decompress, create_serde)),
+        _wrapped(cpu, "submit_put_task", _cache.submit_put_task),
+        _wrapped(cpu, "batched_async_contains", _cache.batched_async_contains),
+        _wrapped(cpu, "batched_get_non_blocking", _cache.batched_get_non_blocking),
     ]
-    repairs = [(owner, name, wrap(getattr(owner, name), wrapper)) for owner, name, wrapper in wrappers]
-    for name in "RegisterMsg", "HeartbeatMsg":
-        message = msgspec.defstruct(name, [("kvctrl_plugin", int, PROTOCOL)], bases=(getattr(worker, name),), tag=name)
-        repairs.append((worker, name, message))
-    return repairs
+
+
+def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
+    connector = adapter.LMCacheConnectorV1Impl
+    storage = importlib.import_module(f"{package}.v1.storage_backend.storage_manager").StorageManager
+    scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
+    return [
+        # Loads are skipped without an error: before a full CUDA graph, and for the output of a preempted request.
+        _wrapped(connector, "build_connector_meta", _connector.build_connector_meta),
+        _wrapped(connector, "start_load_kv", _connector.start_load_kv),
+        _wrapped(adapter.RequestTracker, "from_new_request", _connector.from_new_request),
+        # What the model computes from a failed load is stored.
+        _wrapped(connector, "wait_for_save", _connector.wait_for_save),
+        _wrapped(storage, "batched_put", _connector.batched_put),
+        # vLLM recomputes wrongly after a failed load (vLLM issue 49250), and overlooks requests that have stopped running.
+        _wrapped(scheduler, "_handle_invalid_blocks", _connector.handle_invalid_blocks),
+        # A request that ends while it waits keeps its pins (since LMCache pull request 4512, forever).
+        _wrapped(connector, "get_finished", _connector.get_finished),
+    ]
+
+
+def for_vllm_0_36() -> list[Repair]:
+    """Restores two attributes that LMCache 0.5.7.post1 still uses."""
+    requests = importlib.import_module("vllm.v1.core.sched.output").CachedRequestData
+    speculation = importlib.import_module("vllm.config.speculative").SpeculativeConfig
+    return [
+        (requests, "resumed_req_ids", frozenset()),  # The V2 model runner gets resumed requests as new ones.
+        (speculation, "use_eagle", lambda config: config.uses_target_hidden_states),
+    ]
+
+
+def _wrapped(owner: object, name: str, wrapper: Callable[..., object]) -> Repair:
+    return owner, name, wrap(getattr(owner, name), wrapper)
+
+
+def _extend(message: type, field: str, default: object) -> Callable[..., object]:
+    """Returns a message type with one more field. Controllers that do not know the field ignore it."""
+    extended: Callable[..., object] = msgspec.defstruct(message.__name__, [(field, type(default), default)], bases=(message,), tag=message.__name__)
+    return extended

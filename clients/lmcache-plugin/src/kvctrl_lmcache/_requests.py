@@ -1,121 +1,164 @@
-"""Protects requests from commands.
+"""Makes sure that a request can load what its lookup has promised.
 
-A request pins its chunks in a lookup, loads them when it is scheduled, and then unpins them. If a command removes one
-from the CPU cache in the meantime, the pin becomes a reservation: a reference to the page that only this request sees.
+vLLM looks a request up, loads its chunks when it is scheduled, and then unpins them. In between, the request holds
+them, so it finds them in the same locations whatever commands have done to the cache.
 """
 
-import threading
-import time
-from collections import deque
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakKeyDictionary
 
-from . import _cache
-from ._cache import CPU, DISK
+from . import _cache, _pins
+from ._holds import hold_file, hold_page
+from ._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Entry, Key, StorageManager, Tokens
+from ._promises import Promise, Promises
 
-# A request that is aborted while it waits never unpins. This is the default pin timeout of LMCache 0.5.6.
-RESERVATION_SECONDS = 300.0
+if TYPE_CHECKING:
+    from torch import Tensor
 
+T = TypeVar("T")
+Chunk = tuple[Key, int, int]  # with its first token and its end
 
-@dataclass
-class _Reservation:
-    expires: float
-    pages: dict[Any, Any] = field(default_factory=dict)
-
-
-# Locks are taken in this order, and before those of the backends.
-_lookup_lock = threading.Lock()  # held from a lookup's first pin until LMCache has recorded all of them
-_reservations_lock = threading.Lock()
-
-_reservations: dict[tuple[Any, str], _Reservation] = {}  # by engine and request ID
-_loading: ContextVar[Any] = ContextVar("loading", default=None)  # the engine and ID of the request that is being loaded
-_failed_loads: deque[str] = deque(maxlen=4096)  # request IDs; far more than an engine runs at once
+_by_engine: WeakKeyDictionary[Engine, Promises] = WeakKeyDictionary()
+_looking_up: ContextVar[tuple[Engine, Promise] | None] = ContextVar("looking_up", default=None)
+_loading: ContextVar[Promise | None] = ContextVar("loading", default=None)
+_loaded: ContextVar[dict[str, int] | None] = ContextVar("loaded", default=None)
 
 
-def remove_from_memory(engine: Any, keys: list[Any]) -> None:
-    """Removes chunks from the CPU cache, and reserves their pages for the requests that have pinned them."""
-    cpu = engine.storage_manager.local_cpu_backend
-    with _lookup_lock, _reservations_lock, cpu.cpu_lock:
-        entries = {key: cpu.hot_cache[key] for key in keys if key in cpu.hot_cache}
-        pinned = {key for key, entry in entries.items() if entry.is_pinned and not _cache.is_compressed(entry)}
-        for request, pins in engine.lookup_pins.copy().items():
-            if needed := pinned.intersection(pins.get(CPU, ())):
-                reservation = _reservations.setdefault((engine, request), _Reservation(time.monotonic() + RESERVATION_SECONDS))
-                for key in needed - reservation.pages.keys():
-                    entries[key].ref_count_up()
-                    reservation.pages[key] = entries[key]
-                # LMCache unpins by key, which could end another request's pin on a new copy of the chunk.
-                pins[CPU] = [key for key in pins[CPU] if key not in needed]
-        for key in entries:
-            _cache.evict_locked(cpu, key)
-
-
-def remove_from_disk(engine: Any, keys: list[Any]) -> None:
-    """Removes chunks from the disk, except those that requests have pinned."""
-    disk = engine.storage_manager.storage_backends[DISK]
-    with _lookup_lock, disk.disk_lock:
-        needed = {key for pins in engine.lookup_pins.copy().values() for key in pins.get(DISK, ())}
-        for key in keys:
-            if key in disk.dict and key not in needed:
-                disk.current_cache_size -= disk.dict[key].size  # LMCache does this only for its own evictions.
-                disk.cache_policy.update_on_force_evict(key)
-                disk.remove(key, force=False)
-
-
-def lookup(original: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
-    with _lookup_lock:
-        tokens = original(engine, *args, **kwargs)
-        is_command = engine.lmcache_worker is not None and threading.current_thread() is engine.lmcache_worker.thread
-        if is_command and kwargs.get("search_range") in ([CPU], [DISK]):
-            # The pin command's pins stay, but must not look like a request's, because nobody will load or unpin them.
-            engine.lookup_pins.pop(kwargs.get("lookup_id"), None)
-        return tokens
-
-
-def retrieve(original: Any, engine: Any, tokens: Any, mask: Any = None, **kwargs: Any) -> Any:
-    request = kwargs.get("req_id")
-    token = _loading.set((engine, request))
+@contextmanager
+def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    token = variable.set(value)
     try:
-        loaded = original(engine, tokens, mask, **kwargs)
+        yield
     finally:
-        _loading.reset(token)
-    if request is not None and loaded.sum() < (len(tokens) if mask is None else mask.sum()):
-        _failed_loads.append(request)
+        variable.reset(token)
+
+
+@contextmanager
+def recording_loads() -> Iterator[dict[str, int]]:
+    """Yields a dict that gets the length of the prefix of each request whose load succeeds."""
+    loaded: dict[str, int] = {}
+    with setting(_loaded, loaded):
+        yield loaded
+
+
+def finish(engine: Engine, request: str) -> None:
+    """Releases everything that a request still holds."""
+    _promises(engine).finish(request)
+    if request in engine.lookup_pins:
+        engine.lookup_unpin(request)
+
+
+def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None = None, hashes: object = None, offsets: object = None,
+           search_range: list[str] | None = None, lookup_id: str | None = None, pin: bool = False, request_configs: object = None) -> int:
+    def run(pin: bool) -> int:
+        return original(engine, tokens, hashes, offsets, search_range, lookup_id, pin, request_configs)
+
+    if pin and tokens is not None and search_range and _pins.is_command(engine, search_range):
+        return _pins.run(engine, tokens, search_range[0])
+    if not pin or lookup_id is None or engine.use_layerwise:
+        return run(pin)
+    promise = _promises(engine).open(lookup_id)
+    if promise is None:
+        return run(pin=False)
+    try:
+        with setting(_looking_up, (engine, promise)):
+            return run(pin)
+    finally:
+        if not promise.locations:
+            _promises(engine).close(lookup_id)
+
+
+def memory_contains(original: Callable[..., bool], cpu: CPUBackend, key: Key, pin: bool = False) -> bool:
+    if not pin or not (context := _looking_up.get()):
+        return not _cache.is_compressed(cpu.hot_cache.get(key)) and original(cpu, key, pin)
+    engine, promise = context
+    # Loads from disk pass through memory, and the requests that hold it may be scheduled after them.
+    if not promise.hold(CPU, key, lambda: hold_page(cpu, key, keep_a_page_free=bool(engine.config.local_disk))):
+        return False
+    with cpu.cpu_lock:
+        cpu.keys_in_request.append(key)  # for the eviction policy
+    return True
+
+
+def disk_contains(original: Callable[..., bool], disk: DiskBackend, key: Key, pin: bool = False) -> bool:
+    if not pin or not (context := _looking_up.get()):
+        return original(disk, key, pin)
+    _, promise = context
+    if not promise.hold(DISK, key, lambda: hold_file(disk, key)):
+        return False
+    with disk.disk_lock:
+        disk.keys_in_request.append(key)
+    return True
+
+
+def batched_contains(original: Callable[..., tuple[int, dict[str, list[Key]]]], storage: StorageManager, *args: object,
+                     **kwargs: object) -> tuple[int, dict[str, list[Key]]]:
+    """Records where a lookup has found its chunks, and hides the held ones from the list that LMCache will unpin."""
+    hits, found = original(storage, *args, **kwargs)
+    if not (context := _looking_up.get()):
+        return hits, found
+    _, promise = context
+    promise.locations.update((key, location) for location, keys in found.items() for key in keys)
+    return hits, {location: [] if location in (CPU, DISK) else keys for location, keys in found.items()}
+
+
+def lookup_unpin(original: Callable[..., None], engine: Engine, lookup_id: str) -> None:
+    original(engine, lookup_id)
+    _promises(engine).close(lookup_id)
+
+
+def retrieve(original: Callable[..., Tensor], engine: Engine, tokens: Tokens, mask: Tensor | None = None, **kwargs: object) -> Tensor:
+    """Loads a prompt in several parts if the memory has no room for all the chunks that come from disk.
+
+    With MLA, all ranks take part in each call, so the number of calls depends only on what they share.
+    """
+    request = kwargs.get("req_id")
+    if not isinstance(request, str):
+        return original(engine, tokens, mask, **kwargs)
+    promise = _promises(engine).get(request)
+    with setting(_loading, promise):
+        loaded = part = original(engine, tokens, mask, **kwargs)
+        missing = ~loaded if mask is None else mask & ~loaded
+        while missing.any() and part.any() and engine.config.local_disk and not engine.async_loading:
+            if promise:
+                promise.release_pages()  # The chunks in memory precede those on disk.
+            part = original(engine, tokens, missing, **kwargs)
+            loaded, missing = loaded | part, missing & ~part
+    if (record := _loaded.get()) is not None and not missing.any():
+        record[request] = len(tokens)
     return loaded
 
 
-def store(original: Any, engine: Any, *args: Any, **kwargs: Any) -> None:
-    """Stores nothing for a request whose load failed. vLLM notices only after it has computed chunks from invalid memory."""
-    if kwargs.get("req_id") not in _failed_loads:
-        original(engine, *args, **kwargs)
+def get_block_mapping(original: Callable[..., dict[str, list[Chunk]]], storage: StorageManager, chunks: list[Chunk]) -> dict[str, list[Chunk]]:
+    """Sends a load to the copies that it holds. LMCache would search again, and could choose one that is about to be evicted."""
+    promise = _loading.get()
+    if promise is None or any(key not in promise.locations for key, _, _ in chunks):
+        return original(storage, chunks)
+    mapping: dict[str, list[Chunk]] = {}
+    for chunk in chunks:
+        mapping.setdefault(promise.locations[chunk[0]], []).append(chunk)
+    return mapping
 
 
-def lookup_unpin(original: Any, engine: Any, lookup_id: str) -> None:
-    original(engine, lookup_id)
-    with _reservations_lock:
-        for owner, reservation in list(_reservations.items()):
-            if owner == (engine, lookup_id) or reservation.expires < time.monotonic():
-                _cache.release(_reservations.pop(owner).pages.values())
+def get_active_storage_backends(original: Callable[..., Iterable[tuple[str, object]]], storage: StorageManager, location: str | None = None,
+                                search_range: list[str] | None = None) -> Iterable[tuple[str, object]]:
+    """Lets a request load its chunks during a full sync, which hides all locations but the CPU cache."""
+    if _loading.get() and location and (backend := storage.storage_backends.get(location)) is not None:
+        return [(location, backend)]
+    return original(storage, location, search_range)
 
 
-def contains(original: Any, cpu: Any, key: Any, pin: bool = False) -> bool:
-    if not _cache.is_compressed(cpu.hot_cache.get(key)) and original(cpu, key, pin):
-        return True
-    with _reservations_lock:
-        return _reserved_page(key) is not None
-
-
-def get_blocking(original: Any, cpu: Any, key: Any) -> Any:
+def get_blocking(original: Callable[..., Entry | None], cpu: CPUBackend, key: Key) -> Entry | None:
+    if (promise := _loading.get()) and (held := promise.acquire_page(key)) is not None:
+        return held
     page = original(cpu, key)
-    if page is not None and not _cache.is_compressed(page):
-        return page
-    with _reservations_lock:
-        if (page := _reserved_page(key)) is not None:
-            page.ref_count_up()
-        return page
+    return None if _cache.is_compressed(page) else page
 
 
-def _reserved_page(key: Any) -> Any:
-    reservation = _reservations.get(_loading.get())
-    return reservation.pages.get(key) if reservation else None
+def _promises(engine: Engine) -> Promises:
+    return _by_engine.get(engine) or _by_engine.setdefault(engine, Promises())

@@ -8,63 +8,71 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from typing import Any
+from collections.abc import Callable
+from types import ModuleType
+from typing import cast
 
 import msgspec
 import zmq
 
-from . import _cache, _requests
-from ._cache import CPU, DISK
+from . import _cache, _disk, _pins
+from ._holds import hold_file
+from ._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
 
 CONNECT_SECONDS = 15.0
 LATE_RESPONSE_SECONDS = 600.0
 
 
-def move(protocol: Any, original: Any, engine: Any, tokens: Any, old_position: str, new_position: Any, event_id: str, do_copy: bool = True) -> Any:
+def move(protocol: ModuleType, original: Callable[..., int], engine: Engine, tokens: Tokens, old_position: str, new_position: tuple[str, str],
+         event_id: str, do_copy: bool = True) -> int:
     backends = engine.storage_manager.storage_backends
     if old_position not in (CPU, DISK):
         return original(engine, tokens, old_position, new_position, event_id, do_copy)
     if old_position not in backends or not engine.is_healthy():
         return 0
-    p2p, peer = backends["P2PBackend"], new_position[0]
+    cpu, disk = engine.storage_manager.local_cpu_backend, cast(DiskBackend, backends.get(DISK))
+    p2p, peer = cast(P2PBackend, backends[P2P]), new_position[0]
     chunks = list(engine.token_database.process_tokens(tokens))
     keys = [key for _, _, key in chunks]
-    pages = _cache.acquire_prefix(backends[CPU], keys) if old_position == CPU else _load_prefix(backends[DISK], keys)
+    pages = _cache.acquire_prefix(cpu, keys) if old_position == CPU else _load_prefix(disk, keys)
     if not pages:
         return 0
     keys = keys[:len(pages)]
     try:
         if peer == p2p.peer_init_url:
-            backends[CPU].batched_submit_put_task(keys, pages)
-            do_copy = do_copy or old_position == CPU or not backends[CPU].use_hot  # Never delete the only copy.
+            cpu.batched_submit_put_task(keys, pages)
+            do_copy = do_copy or old_position == CPU or not cpu.use_hot  # Never delete the only copy.
         else:
             _transfer(protocol, p2p, peer, keys, pages)
     finally:
         _cache.release(pages)
     if not do_copy:
-        remove = _requests.remove_from_memory if old_position == CPU else _requests.remove_from_disk
-        remove(engine, keys)
+        _pins.cut(backends[old_position], keys)
+        if old_position == CPU:
+            _cache.evict(cpu, keys)
+        else:
+            _disk.evict(disk, keys)
     _, end, _ = chunks[len(keys) - 1]
     return end
 
 
-def _load_prefix(disk: Any, keys: list[Any]) -> list[Any]:
+def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
     """Loads as much of a prompt as fits in memory, without adding it to the CPU cache."""
-    keys = _cache.prefix(key if disk.pin(key) else None for key in keys)
+    holds = _cache.prefix(hold_file(disk, key) for key in keys)
     try:
         with _cache.waiting_at_most(_cache.COMMAND_WAIT_SECONDS):
-            loaded = disk.batched_get_blocking(keys)
+            loaded = disk.batched_get_blocking(keys[:len(holds)])
     finally:
-        for key in keys:
-            disk.unpin(key)
+        for hold in holds:
+            hold.release()
     pages = _cache.prefix(loaded)
     _cache.release(loaded[len(pages):])
-    if keys and not pages:
+    if holds and not pages:
         raise RuntimeError("no room in the source's CPU cache to load a chunk, or its file is unreadable")
     return pages
 
 
-def _transfer(protocol: Any, p2p: Any, peer: str, keys: list[Any], pages: list[Any]) -> None:
+def _transfer(protocol: ModuleType, p2p: P2PBackend, peer: str, keys: list[Key], pages: list[Entry]) -> None:
     """Has the destination read the pages, and raises an error unless it reports success."""
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=p2p.peer_init_url,
@@ -85,7 +93,7 @@ def _transfer(protocol: Any, p2p: Any, peer: str, keys: list[Any], pages: list[A
         raise RuntimeError(outcome)  # See _destination.receive.
 
 
-def _release_after_response(socket: Any, peer: str, pages: list[Any]) -> None:
+def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -> None:
     with socket:
         if socket.poll(int(LATE_RESPONSE_SECONDS * 1000)):
             _cache.release(pages)
@@ -93,7 +101,7 @@ def _release_after_response(socket: Any, peer: str, pages: list[Any]) -> None:
             _cache.leak(pages, f"{peer} never finished reading them")
 
 
-def _connect(protocol: Any, p2p: Any, peer: str) -> Any:
+def _connect(protocol: ModuleType, p2p: P2PBackend, peer: str) -> zmq.Socket:
     """Returns a new socket on which the destination has just responded to an empty read.
 
     This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new

@@ -1,0 +1,269 @@
+"""The parts of LMCache and vLLM that the plugin relies on, as structural types."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from torch import Size, Tensor, dtype
+
+CPU, DISK, P2P = "LocalCPUBackend", "LocalDiskBackend", "P2PBackend"
+
+Tokens = Sequence[int]
+
+
+class Key(Protocol):
+    """CacheEngineKey."""
+
+    chunk_hash: int
+
+    def to_string(self) -> str: ...
+    def split_layers(self, num_layers: int) -> list[Key]: ...
+
+
+class Entry(Protocol):
+    """MemoryObj: a page of the memory pool, or a compressed chunk."""
+
+    tensor: Tensor
+    is_pinned: bool
+    can_evict: bool
+
+    def pin(self) -> bool: ...
+    def unpin(self) -> bool: ...
+    def ref_count_up(self) -> None: ...
+    def ref_count_down(self) -> None: ...
+    def get_dtype(self) -> dtype | None: ...
+    def get_num_tokens(self) -> int: ...
+    def get_physical_size(self) -> int: ...
+
+
+class File(Protocol):
+    """DiskCacheMetadata."""
+
+    size: int
+    is_pinned: bool
+
+    def pin(self) -> bool: ...
+    def unpin(self) -> bool: ...
+
+
+class Policy(Protocol):
+    def update_on_force_evict(self, key: Key) -> None: ...
+
+
+class EventSender(Protocol):
+    def add_kv_op(self, op_type: object, key: int) -> None: ...
+
+
+class PagePool(Protocol):
+    buffer_size: int
+    free_blocks: Sequence[Entry]
+
+
+class Allocator(Protocol):
+    """It has cpu_allocator if P2P is enabled, and otherwise size."""
+
+    cpu_allocator: PagePool
+    size: int
+
+
+class CPUBackend(Protocol):
+    cpu_lock: threading.Lock
+    hot_cache: MutableMapping[Key, Entry]
+    keys_in_request: list[Key]
+    cache_policy: Policy
+    memory_allocator: Allocator
+    use_hot: bool
+
+    def allocate(self, shapes: list[Size], dtypes: list[dtype], fmt: object, busy_loop: bool = True) -> Entry | None: ...
+    def submit_put_task(self, key: Key, entry: Entry) -> object: ...
+    def batched_submit_put_task(self, keys: Sequence[Key], entries: Sequence[Entry]) -> None: ...
+    def remove(self, key: Key, force: bool) -> bool: ...
+
+
+class DiskBackend(Protocol):
+    disk_lock: threading.Lock
+    dict: MutableMapping[Key, File]
+    keys_in_request: list[Key]
+    cache_policy: Policy
+    batched_msg_sender: EventSender | None
+    current_cache_size: float
+    max_cache_size: int
+
+    def batched_get_blocking(self, keys: list[Key]) -> list[Entry | None]: ...
+    def remove(self, key: Key, force: bool) -> bool: ...
+
+
+class TransferChannel(Protocol):
+    def remote_xfer_handler_exists(self, peer: str) -> bool: ...
+    def get_local_mem_indices(self, pages: list[Entry]) -> list[int]: ...
+    async def async_batched_read(self, pages: list[Entry], spec: Mapping[str, object]) -> object: ...
+
+
+class Peer(Protocol):
+    peer_lookup_url: str
+
+
+class P2PBackend(Protocol):
+    local_cpu_backend: CPUBackend
+    transfer_channel: TransferChannel
+    target_peer_info_mapping: Mapping[str, Peer]
+    loop: asyncio.AbstractEventLoop
+    peer_init_url: str
+    socket_recv_timeout_ms: int
+    chunk_size: int
+    dtypes: list[dtype]
+    fmt: object
+
+    def _get_unfull_chunk_shapes(self, num_tokens: int) -> list[Size]: ...
+    async def _ensure_peer_connection(self, peer: str, force_update: bool) -> None: ...
+
+
+class PutRequest(Protocol):
+    """BatchedLookupAndPutMsg."""
+
+    sender_id: str
+    keys: list[str]
+    offsets: list[int]
+    mem_indexes: list[int]
+
+
+class GetRequest(Protocol):
+    """BatchedLookupAndGetMsg."""
+
+    receiver_id: str
+    keys: list[str]
+
+
+class Codec(Protocol):
+    """CacheGen's serializer or deserializer."""
+
+    def serialize(self, page: Entry) -> Entry: ...
+    def deserialize(self, compressed: Entry) -> Entry: ...
+
+
+class StorageManager(Protocol):
+    storage_backends: Mapping[str, object]
+    local_cpu_backend: CPUBackend
+
+
+class TokenDatabase(Protocol):
+    def process_tokens(self, tokens: Tokens) -> Iterable[tuple[int, int, Key]]: ...
+
+
+class Metadata(Protocol):
+    def get_shapes(self, num_tokens: int) -> list[Size]: ...
+    def get_dtypes(self) -> list[dtype]: ...
+
+
+class Config(Protocol):
+    local_disk: str | None
+
+
+class Worker(Protocol):
+    """LMCacheWorker, whose thread runs all commands in its event loop."""
+
+    thread: threading.Thread
+    loop: asyncio.AbstractEventLoop
+
+
+class Engine(Protocol):
+    storage_manager: StorageManager
+    token_database: TokenDatabase
+    metadata: Metadata
+    config: Config
+    lmcache_worker: Worker | None
+    lookup_pins: Mapping[str, object]
+    async_loading: bool
+    use_layerwise: bool
+    num_layers: int
+    fmt: object
+
+    def is_healthy(self) -> bool: ...
+    def lookup_unpin(self, lookup_id: str) -> None: ...
+
+
+class LoadSpec(Protocol):
+    vllm_cached_tokens: int
+    lmcache_cached_tokens: int
+    can_load: bool
+
+
+class ScheduledRequest(Protocol):
+    """ReqMeta."""
+
+    req_id: str
+    load_spec: LoadSpec | None
+
+
+class StepMetadata(Protocol):
+    """LMCacheConnectorMetadata, which vLLM sends to every rank. The plugin adds the last two attributes."""
+
+    requests: list[ScheduledRequest]
+    kvctrl_step: int
+    kvctrl_loads: dict[str, tuple[int, list[int]]]  # by request: the length of the promised prefix, and the blocks to fill
+
+
+class Tracker(Protocol):
+    """RequestTracker."""
+
+    token_ids: list[int]
+    allocated_block_ids: list[int]
+
+
+class ParallelConfig(Protocol):
+    pipeline_parallel_size: int
+    data_parallel_rank: int
+    world_size: int
+
+
+class SchedulerConfig(Protocol):
+    async_scheduling: bool
+
+
+class VllmConfig(Protocol):
+    parallel_config: ParallelConfig
+    scheduler_config: SchedulerConfig
+
+
+class VllmConnector(Protocol):
+    def _get_connector_metadata(self) -> StepMetadata: ...
+
+
+class Connector(Protocol):
+    """LMCacheConnectorV1Impl. vLLM's scheduler has one, and so does each rank."""
+
+    lmcache_engine: Engine | None
+    use_layerwise: bool
+    _parent: VllmConnector
+    _vllm_config: VllmConfig
+    _block_size: int
+    _request_trackers: Mapping[str, Tracker]
+    _invalid_block_ids: set[int]
+
+
+class ForwardContext(Protocol):
+    attn_metadata: object
+
+
+class SchedulerOutput(Protocol):
+    num_scheduled_tokens: Mapping[str, int]
+
+
+class BlockManager(Protocol):
+    def evict_blocks(self, block_ids: set[int]) -> None: ...
+
+
+class Scheduler(Protocol):
+    kv_cache_manager: BlockManager
+    recompute_kv_load_failures: bool
+
+
+class Store(Protocol):
+    """torch.distributed.Store."""
+
+    def get(self, key: str) -> bytes: ...
+    def compare_set(self, key: str, expected: str, desired: str) -> bytes: ...

@@ -1,0 +1,106 @@
+"""Tests the bookkeeping of the pin command."""
+
+import asyncio
+import random
+import unittest
+from unittest import mock
+
+from fakes import PAGE_BYTES, Memory, Page, key
+from kvctrl_lmcache import _pins
+from kvctrl_lmcache._holds import hold_page
+
+
+class PinsTest(unittest.TestCase):
+    """A prompt is a string, with a token and a chunk for each character. The limit is four chunks."""
+
+    def setUp(self) -> None:
+        self.memory, self.now = Memory("abcdefgh"), 0.0
+        self.loop = asyncio.new_event_loop()
+        self.addCleanup(self.loop.close)
+        self.loop.time = lambda: self.now  # type: ignore[method-assign]
+        self.pins = _pins.Pins(4 * PAGE_BYTES, self.loop)
+
+    def advance(self, seconds: float) -> None:
+        self.now += seconds
+        self.loop.run_until_complete(asyncio.sleep(0))
+
+    def pin(self, prompt: str, ttl: float | None = None) -> int:
+        chunks = ((length, hold_page(self.memory.backend, key(chunk))) for length, chunk in enumerate(prompt, 1))
+        return self.pins.pin(list(map(ord, prompt)), chunks, ttl)
+
+    def unpin(self, prompt: str) -> int:
+        return self.pins.unpin(list(map(ord, prompt)))
+
+    def test_pins_the_cached_prefix(self) -> None:
+        pinned = self.pin("ab?c")
+        self.assertEqual((pinned, type(pinned), self.memory.held()), (2, int, "ab"))
+        self.assertEqual((self.unpin("ab?c"), self.unpin("ab?c"), self.memory.held()), (2, 0, ""))
+
+    def test_prompts_that_share_chunks_end_independently(self) -> None:
+        self.pin("abc", ttl=10)
+        self.pin("abd")
+        self.pin("ab?")  # the same chunks as the next one
+        self.pin("ab!", ttl=20)
+        self.advance(10)
+        self.assertEqual(self.memory.held(), "abd")
+        self.unpin("abd")
+        self.advance(10)
+        self.assertEqual(self.memory.held(), "ab")
+        self.unpin("ab?")
+        self.assertEqual(self.memory.held(), "")
+
+    def test_repeating_a_pin_replaces_its_expiry(self) -> None:
+        for first, second, held in (5, 20, ["a", "a", ""]), (20, 5, ["a", "", ""]), (None, 5, ["a", "", ""]), (5, None, ["a", "a", "a"]):
+            with self.subTest(first=first, second=second):
+                self.pin("a", first)
+                self.pin("a", second)
+                seen = []
+                for seconds in 4, 6, 10:
+                    self.advance(seconds)
+                    seen.append(self.memory.held())
+                self.assertEqual(seen, held)
+
+    def test_limit_counts_shared_chunks_once(self) -> None:
+        results = [self.pin(prompt) for prompt in ("abc", "abd", "abc", "abef", "g")]
+        self.assertEqual([(tokens, isinstance(tokens, _pins.Limited)) for tokens in results],
+                         [(3, False), (3, False), (3, False), (2, True), (0, True)])
+        self.assertEqual(self.memory.held(), "abcd")
+
+    def test_number_of_pins_is_limited(self) -> None:
+        with mock.patch.object(_pins, "MAX_PINS", 2):
+            self.assertEqual([self.pin(prompt) for prompt in ("a1", "a2", "a3", "a2")], [1, 1, 0, 1])
+
+    def test_removal_of_a_chunk_ends_each_pin_there(self) -> None:
+        self.pin("abc")
+        self.pin("bd", ttl=5)
+        self.pins.cut([key("b")])
+        self.assertEqual(self.memory.held(), "a")
+        self.pin("bd")
+        self.advance(5)
+        self.assertEqual((self.unpin("abc"), self.memory.held()), (1, "bd"))
+
+    def test_pin_moves_to_a_new_copy_when_it_is_repeated(self) -> None:
+        self.pin("a")
+        old, self.memory.hot_cache["a"] = self.memory.hot_cache["a"], Page()
+        self.pin("a")
+        self.assertEqual((old.references, self.memory.held()), (1, "a"))
+
+    def test_random_commands_hold_exactly_the_pinned_prefixes(self) -> None:
+        rng = random.Random(1)
+        pinned: dict[str, tuple[str, float]] = {}  # the prefix and its expiry
+        for _ in range(2000):
+            prompt, ttl = rng.choice(["a", "ab", "abc", "abde", "fg", "fh?"]), rng.choice([None, 1.5, 3.5])
+            if rng.random() < 0.6:
+                pinned[prompt] = prompt[:self.pin(prompt, ttl)], self.now + (ttl or 1e9)
+            else:
+                self.assertEqual(self.unpin(prompt), len(pinned.pop(prompt, ("", 0))[0]))
+            self.advance(rng.randrange(2))
+            pinned = {prompt: pin for prompt, pin in pinned.items() if pin[1] > self.now}
+            self.assertEqual(set(self.memory.held()), {chunk for prefix, _ in pinned.values() for chunk in prefix})
+            self.assertLessEqual(len(self.memory.held()), 4)
+
+    def test_parses_only_a_positive_ttl(self) -> None:
+        self.assertEqual(_pins.parse_ttl("ttl=90.5"), 90.5)
+        for option in "ttl=0", "ttl=-1", "ttl=inf", "ttl=nan", "ttl=", "ttl", "lease=5":
+            with self.subTest(option), self.assertRaises(ValueError):
+                _pins.parse_ttl(option)

@@ -1,0 +1,34 @@
+"""Turns single repairs of kvctrl-lmcache off, so that a test can show that it fails without them.
+
+A repair is off while the engine's directory has a file without-NAME, where NAME is that of the plugin's function.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+
+def switched(name: str, repaired: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda *args, **kwargs: (original if Path(f"without-{name}").exists() else repaired)(*args, **kwargs)
+
+
+def install() -> None:
+    """Call it before the engine is created."""
+    from kvctrl_lmcache import _connector, _hooks, _repairs, _steps
+
+    def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+        return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
+
+    _repairs.wrap = wrap
+    _connector.with_attention_metadata = switched("with_attention_metadata", _connector.with_attention_metadata, lambda context: context)
+
+    # With without-shared_failures, each rank knows only of its own.
+    failures = _steps.Failures
+    record, may_affect = failures.record, failures.may_affect
+
+    def record_own(self: Any, step: int) -> None:
+        self.own_step = step
+        record(self, step)
+
+    failures.record = record_own
+    failures.may_affect = switched("shared_failures", may_affect, lambda self, step: step <= getattr(self, "own_step", -1))
