@@ -3,14 +3,15 @@
 
   in-process  docs/in-process.md: the model's outputs across the five operations
   busy        the same page: commands on unmodified engines that are serving requests
-  plugin      the same with kvctrl-lmcache, and many more moves and compressions
+  plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs and pins that end
+  ranks       the plugin on engines with two ranks
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
-The first three parts run with both supported pairs of vLLM and LMCache, and the others with the recommended one. The first
-run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
+The first four parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
+first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
 network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
 Exit codes: 0 if all checks pass, 1 if a check fails, and 3 if a prerequisite is missing.
@@ -47,7 +48,8 @@ from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.outputs import CheckFailed
 
-PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin")
+PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks")
+PARTS_WITH_PLUGIN = ("plugin", "ranks", "deployment")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "mp", "routing")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -127,14 +129,14 @@ class Run:
             return
         directory = os.path.join(self.directory, f"{part}-{installation.versions['vllm']}")
         os.mkdir(directory)
+        if part in PARTS_WITH_PLUGIN:
+            install.install_plugin(installation)
         if part == "deployment":
             checkout = os.environ.get("PRODUCTION_STACK")
             if not checkout:
                 self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
             DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
             return
-        if part == "plugin":
-            install.install_plugin(installation)
         env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory])}
         with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
             try:
@@ -152,6 +154,8 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return None
     if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
         return "this LMCache has no in-process mode"
+    if part not in PARTS_WITH_PLUGIN and release.numbers(installation.versions["vllm"]) >= (0, 34):
+        return "this vLLM needs the engine plugin"
     if part != "in-process" and installation.gpu:
         return "it needs the test plugins for CPUs"
     if part == "deployment" and subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
@@ -162,7 +166,7 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
 def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str) -> int:
     """Runs one part inside its network namespace."""
     namespace.loopback_up()
-    launcher = Launcher(install.Installation(**installation), directory, with_plugin=part == "plugin")
+    launcher = Launcher(install.Installation(**installation), directory, with_plugin=part in PARTS_WITH_PLUGIN)
     try:
         run_part(part, launcher, args.seed, args.output)
     except FAILURES as error:
@@ -182,6 +186,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         BusyTest(InProcessFixture(launcher, truncated), seed).run_unmodified()
     elif part == "plugin":
         BusyTest(InProcessFixture(launcher, truncated), seed).run_with_plugin()
+    elif part == "ranks":
+        BusyTest(InProcessFixture(launcher, model.Model(installation.two_rank_model, ranks=2), recompute=True), seed).run_with_two_ranks()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:

@@ -7,6 +7,7 @@ The fork takes its directory, environment and output from the `run` process, and
 """
 
 import contextlib
+import gc
 import importlib
 import json
 import multiprocessing
@@ -26,9 +27,11 @@ def serve(path: str) -> None:
     with contextlib.redirect_stdout(sys.stderr):
         for module in PRELOADED:
             importlib.import_module(module)
+    gc.freeze()  # Each engine collects garbage eight times while it starts.
     # vLLM's CPU backend would spawn its subprocesses, which would import everything again.
     context = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: context
+    sys.modules["vllm.model_executor.models.registry"]._run_in_subprocess = lambda inspect_model: inspect_model()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(path)
         listener.listen()

@@ -3,7 +3,7 @@
     vllm_setup.py versions PACKAGE...        the version of each package, or null
     vllm_setup.py has-gpu
     vllm_setup.py download MODEL             the model's directory
-    vllm_setup.py truncate SOURCE TARGET N   copies a model with only its first N layers
+    vllm_setup.py truncate SOURCE TARGET N H copies a model with only its first N layers and H heads for keys and values
 """
 
 import importlib.metadata
@@ -35,19 +35,24 @@ def download(model: str) -> str:
     return huggingface_hub.snapshot_download(model, allow_patterns=["*.json", "*.txt", "*.safetensors"])
 
 
-def truncate(source: str, target: str, layers: str) -> None:
+def truncate(source: str, target: str, layers: str, kv_heads: str) -> None:
     from safetensors.torch import load_file, save_file
 
     partial = Path(target + ".part")
     shutil.copytree(source, partial, ignore=shutil.ignore_patterns("*.safetensors"), dirs_exist_ok=True)
+    config = json.loads((partial / "config.json").read_text())
+    head_size = config["hidden_size"] // config["num_attention_heads"]
+    heads = config["num_attention_heads"] // config["num_key_value_heads"] * int(kv_heads)
+    queries, keys = slice(heads * head_size), slice(int(kv_heads) * head_size)
+    kept = {"q_proj": queries, "k_proj": keys, "v_proj": keys, "o_proj": (slice(None), queries)}
     weights = {}
     for name, tensor in load_file(Path(source, "model.safetensors")).items():
         layer = re.match(r"model\.layers\.(\d+)\.", name)
         if not layer or int(layer[1]) < int(layers):
-            weights[name] = tensor
+            weights[name] = tensor[kept.get(name.split(".")[-2], slice(None))].contiguous()
     save_file(weights, partial / "model.safetensors")
-    config = partial / "config.json"
-    config.write_text(json.dumps({**json.loads(config.read_text()), "num_hidden_layers": int(layers)}))
+    config.update(num_hidden_layers=int(layers), num_attention_heads=heads, num_key_value_heads=int(kv_heads), head_dim=head_size)
+    (partial / "config.json").write_text(json.dumps(config))
     partial.rename(target)
 
 

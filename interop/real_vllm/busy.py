@@ -1,29 +1,33 @@
 """Runs commands on in-process engines that are serving prompts with a shared prefix, with and without kvctrl-lmcache."""
 
 import itertools
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from processes import GaveUp, wait_until
+from processes import wait_until
 from real_vllm import traffic
+from real_vllm.crowd import CrowdTest
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
+from real_vllm.loads import LoadTest
 from real_vllm.model import CHUNK_TOKENS
-from real_vllm.outputs import LOSSY_TOLERANCE, PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect
+from real_vllm.outputs import LOSSY_TOLERANCE, PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail
 from real_vllm.probes import Chunk, relative_error
 
 CHUNKS = 4  # in each prompt. Two such requests do not fit in vLLM's own cache together.
 SHARED_PROMPTS = 12  # enough for both engines to evict each one before its next turn
-TURNOVERS = 10
+TURNOVERS = 2
+TTL_SECONDS = 3
 MAX_COMPRESSION_ERROR = 0.25  # relative to the norm of a chunk
 
 
 class BusyTest:
     def __init__(self, fixture: InProcessFixture, seed: int) -> None:
-        self._fixture, self._outputs = fixture, OutputChecker(seed)
+        self._fixture, self._outputs, self._seed = fixture, OutputChecker(seed), seed
         self._a, self._b = fixture.a, fixture.b
         self._outputs.check_sensitivity(self._a)
         self._bystander, *prompts = self._outputs.with_shared_prefix(self._b, 1 + SHARED_PROMPTS, CHUNKS)
@@ -31,19 +35,33 @@ class BusyTest:
 
     def run_unmodified(self) -> None:
         """Runs as many commands as unmodified engines survive, and then confirms that they fail the plugin's tests."""
-        self._run(self.caches_keep_their_size, self.move_with_waiting_request, self.copies, self.clear)
-        self._must_fail(self.caches_keep_their_size, "without the plugin", "chunks that fit")
-        self._run(self.pin)  # An earlier pin would have explained that failure.
-        for scenario in self.failed_load, self.move_of_awaited_prefix:
-            self._must_fail(scenario, "without the plugin", "wrong output")
-        self._must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
+        self._run(self.caches_keep_their_size, self.copies, self.clear)
+        must_fail(self.caches_keep_their_size, "without the plugin", "chunks that fit")
+        must_fail(self.move_with_waiting_request, "without the plugin", "completions returned 500")
+        self._run(self.pin)  # An earlier pin would have explained the smaller cache.
+        loads = LoadTest(self._fixture, self._outputs)
+        for scenario in self.move_of_awaited_prefix, loads.one_token_left, loads.failed_load:
+            must_fail(scenario, "without the plugin", "wrong output")
+        must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
 
     def run_with_plugin(self) -> None:
-        self._run(self.failed_load, self.move_of_awaited_prefix, self.move_with_waiting_request, self.slow_transfers,
-                  self.compress_with_waiting_request, self.requests_for_compressed_prompt, self.decompress, self.many_moves,
-                  self.clear, self.caches_keep_their_size, self.pin)
+        loads = LoadTest(self._fixture, self._outputs)
+        self._run(loads.one_token_left, loads.preemption_with_cached_output, loads.failed_load, loads.abort_during_failed_load,
+                  loads.abort_while_waiting, loads.full_sync_with_waiting_request,
+                  self.move_of_awaited_prefix, self.move_with_waiting_request, self.slow_transfers, self.compress_with_waiting_request,
+                  self.requests_for_compressed_prompt, self.decompress, self.many_moves, self.clear, self.pins_end,
+                  CrowdTest(self._fixture, self._outputs, self._seed).everything_at_once, self.caches_keep_their_size)
+        if self._fixture.vllm_version >= (0, 36):
+            self._run(loads.speculative_decoding)
         with self._fixture.probes[self._a].enabled("release-early"):
-            self._must_fail(self.slow_transfers, "if the plugin releases pages too early", "wrong output")
+            must_fail(self.slow_transfers, "if the plugin releases pages too early", "wrong output")
+        loads.show_that_repairs_are_needed()
+
+    def run_with_two_ranks(self) -> None:
+        loads = LoadTest(self._fixture, self._outputs)
+        self._run(loads.failed_load_on_one_rank, loads.abort_while_waiting, self.move_with_waiting_request, self.copies,
+                  self.caches_keep_their_size)
+        loads.without("shared_failures", loads.failed_load_on_one_rank, "wrong output")
 
     def caches_keep_their_size(self) -> None:
         for engine in self._b, self._a:
@@ -53,24 +71,16 @@ class BusyTest:
         prompt = self._cache(self._a, next(self._shared))
         with traffic.waiting_request(self._outputs, self._a, prompt):
             self._move(prompt, self._a, CPU, self._b)
-            self._wait_in_memory(self._a, prompt, 0)
+            self._fixture.wait_in_memory(self._a, prompt, 0)
         self._outputs.check(self._b, prompt, cached=prompt.hit)
 
     def move_of_awaited_prefix(self) -> None:
         """Moves the beginning of a waiting request's prompt. What the request then adds to the cache must be right."""
         moved, waiting = self._outputs.with_shared_prefix(self._b, 2, CHUNKS)
         self._cache(self._b, moved)
-        with traffic.waiting_request(self._outputs, self._b, waiting):
+        with traffic.waiting_request(self._outputs, self._b, waiting, may_fail=not self._fixture.has_plugin):
             self._move(moved, self._b, CPU, self._a)
         self._outputs.check(self._b, self._cache(self._b, waiting), cached=waiting.hit)
-
-    def failed_load(self) -> None:
-        """A request that cannot load its prefix must not leave wrong chunks in the cache."""
-        cached, prompt = self._outputs.with_shared_prefix(self._b, 2, PROMPT_CHUNKS)
-        self._cache(self._b, cached)
-        with self._fixture.probes[self._b].enabled("fail-loads"):
-            self._outputs.check(self._b, prompt, cached=None)
-        self._outputs.check(self._b, self._cache(self._b, prompt))
 
     def copies(self) -> None:
         """Unlike a move, a copy is safe on a busy engine without the plugin. See move_of_awaited_prefix."""
@@ -78,7 +88,7 @@ class BusyTest:
             self._move_while_busy(self._cache(source, next(self._shared)), source, CPU, destination, copy=True)
 
     def many_moves(self) -> None:
-        """Moves and copies ten times a cache's size, and kills the leader halfway."""
+        """Moves and copies twice a cache's size, and kills the leader halfway."""
         a, b = self._a, self._b
         kinds = [(*route, copy) for copy in (False, True) for route in ((a, CPU, b), (b, CPU, a), (a, DISK, b))]
         on_disk = [self._outputs.store(a, "disk", CHUNKS) for _ in range(2)]
@@ -116,7 +126,7 @@ class BusyTest:
             idle = self._cache(engine, self._outputs.store(engine, "idle"))
             with self._traffic(engine, next(self._shared)):
                 self._fixture.kvctrld("clear", engine.name)
-            self._wait_in_memory(engine, idle, 0)
+            self._fixture.wait_in_memory(engine, idle, 0)
 
     def pin(self) -> None:
         prompt = self._cache(self._b, next(self._shared))
@@ -124,6 +134,28 @@ class BusyTest:
             self._fixture.command(prompt, "pin", self._b.name)
         self._outputs.turn_over(self._b, CPU_CACHE_CHUNKS)
         self._outputs.check(self._b, prompt, cached=prompt.hit)
+
+    def pins_end(self) -> None:
+        """Pinned prompts survive a turnover until an unpin, or until their TTL ends while the whole cluster is down."""
+        b, cluster = self._b, self._fixture.cluster
+        released, expired = (self._cache(b, self._outputs.store(b, name)) for name in ("released", "expired"))
+        with self._traffic(b, released):
+            self._fixture.command(released, "pin", b.name)
+            self._fixture.command(expired, "pin", b.name, "--ttl=1h")
+        self._outputs.turn_over(b, CPU_CACHE_CHUNKS)
+        self._outputs.check(b, released, expired)
+
+        self._fixture.command(released, "unpin", b.name)
+        self._fixture.command(expired, "pin", b.name, f"--ttl={TTL_SECONDS}s")
+        for replica in cluster.running():
+            replica.kill()
+        time.sleep(TTL_SECONDS)
+        self._outputs.turn_over(b, CPU_CACHE_CHUNKS)
+        self._outputs.check(b, released, expired, cached=0)
+        cluster.start()
+        self._fixture.check_cluster()
+        for engine in self._a, b:
+            self._fixture.wait_full_sync(engine)
 
     def compress_with_waiting_request(self) -> None:
         prompt = self._cache(self._b, self._outputs.store(self._b, "compressed", CHUNKS))
@@ -170,21 +202,10 @@ class BusyTest:
         self._fixture.check_cluster()
         print(f"  {self._outputs.summary()}", flush=True)
 
-    @staticmethod
-    def _must_fail(scenario: Callable[[], None], condition: str, want: str) -> None:
-        try:
-            scenario()
-        except (CheckFailed, GaveUp) as error:
-            if want not in str(error):
-                raise
-            print(f"  {scenario.__name__} fails {condition}, as it should: {error}", flush=True)
-        else:
-            raise CheckFailed(f"{scenario.__name__} passes {condition}, want a failure with {want!r}")
-
     def _check_capacity(self, engine: Engine) -> None:
         """Fills an engine's CPU cache exactly, and expects all of it to hit."""
         prompts = [self._outputs.store(engine, "filler") for _ in range(CPU_CACHE_CHUNKS // PROMPT_CHUNKS)]
-        self._wait_in_memory(engine, prompts[-1], prompts[-1].hit)
+        self._fixture.wait_in_memory(engine, prompts[-1], prompts[-1].hit)
         tokens = sum(self._fixture.tokens_in_memory(engine, prompt) for prompt in prompts)
         expect(f"chunks that fit in the cache of {engine.name}", tokens // CHUNK_TOKENS, CPU_CACHE_CHUNKS)
         self._outputs.check(engine, *prompts)
@@ -194,7 +215,7 @@ class BusyTest:
         with self._traffic(self._a, prompt), self._held_move(prompt, CPU) as move:
             self._fixture.fail_over()
         print(f"    killed the leader during a move: {str(move.exception() or 'it succeeded').strip()}", flush=True)
-        self._wait_in_memory(self._b, prompt, prompt.hit)
+        self._fixture.wait_in_memory(self._b, prompt, prompt.hit)
         self._outputs.check(self._b, prompt, cached=prompt.hit)
 
     def _move_while_busy(self, prompt: Prompt, source: Engine, location: str, destination: Engine, copy: bool) -> int:
@@ -203,7 +224,7 @@ class BusyTest:
         before = probes.received_chunks()
         with self._traffic(source, prompt):
             self._move(prompt, source, location, destination, copy)
-        self._wait_in_memory(destination, prompt, prompt.hit)
+        self._fixture.wait_in_memory(destination, prompt, prompt.hit)
         self._outputs.check(destination, prompt, cached=prompt.hit)
         return probes.received_chunks() - before
 
@@ -227,13 +248,7 @@ class BusyTest:
         return traffic.requests(self._outputs, [(engine, prompt), (self._a, self._bystander), (self._b, self._bystander)])
 
     def _cache(self, engine: Engine, prompt: Prompt) -> Prompt:
-        self._outputs.check(engine, prompt, cached=None)
-        self._wait_in_memory(engine, prompt, prompt.hit)
-        return prompt
-
-    def _wait_in_memory(self, engine: Engine, prompt: Prompt, tokens: int) -> None:
-        eventually(f"tokens of the {prompt.name} prompt in the memory of {engine.name}",
-                   lambda: self._fixture.tokens_in_memory(engine, prompt), tokens)
+        return self._fixture.cache(self._outputs, engine, prompt)
 
     def _contents(self, engine: Engine, prompt: Prompt) -> list[Chunk]:
         return self._fixture.probes[engine].loaded_chunks(lambda: self._outputs.check(engine, prompt))

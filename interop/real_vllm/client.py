@@ -8,11 +8,15 @@ from routing.routers import ask
 TIMEOUT_SECONDS = 120
 
 
+class ServerError(GaveUp):
+    """A response with the status 500, as after a failed load."""
+
+
 def call(url: str, body: Any = None) -> Any:
     """Sends a GET request, or a POST request if there is a body, and returns the body of the 200 response."""
     status, response = ask(url, body, timeout=TIMEOUT_SECONDS)
     if status != 200:
-        raise GaveUp(f"{url} returned {status}: {response}")
+        raise (ServerError if status == 500 else GaveUp)(f"{url} returned {status}: {response}")
     return response
 
 

@@ -16,7 +16,7 @@ from processes import Process, end_all, wait_until
 from real_vllm import deployment_recipe as recipe
 from real_vllm.chat import Conversation, random_text
 from real_vllm.install import Installation, Router
-from real_vllm.launcher import CPU_PLUGINS, ENVIRONMENT, START_TIMEOUT_SECONDS
+from real_vllm.launcher import CPU_ENVIRONMENT, CPU_PLUGINS, ENVIRONMENT, START_TIMEOUT_SECONDS
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import CheckFailed, eventually, expect
 
@@ -51,15 +51,16 @@ class DeploymentTest:
         for number in recipe.REPLICAS:
             self._machines.boot(number)
         shared = (*_python_directories(self._installation.bin_dir), self._model.path, CPU_PLUGINS,
-                  self._installation.cache_dir, *self._installation.paths)
+                  self._installation.cache_dir, self._installation.plugin_path, *self._installation.paths)
         for number in recipe.ENGINES:
             self._machines.boot(number, shared)
         for block in recipe.cluster():
             self._machines.follow(block)
 
     def _start_engines(self) -> None:
-        variables = ENVIRONMENT | {"UCX_NET_DEVICES": "eth0", "VLLM_TARGET_DEVICE": "cpu", "VLLM_CACHE_ROOT": self._installation.cache_dir,
-                                   "PYTHONPATH": os.pathsep.join([CPU_PLUGINS, *self._installation.paths])}
+        variables = ENVIRONMENT | CPU_ENVIRONMENT | {
+            "UCX_NET_DEVICES": "eth0", "VLLM_CACHE_ROOT": self._installation.cache_dir,
+            "PYTHONPATH": os.pathsep.join([CPU_PLUGINS, self._installation.plugin_path, *self._installation.paths])}
         del variables["VLLM_ENABLE_V1_MULTIPROCESSING"]  # Here, the scheduler and the worker are separate processes, as usual.
         engines = {}
         for number, name in recipe.ENGINES.items():

@@ -6,12 +6,13 @@ import json
 import os
 from typing import Any
 
+import release
 from cluster import Cluster
-from processes import Ports, Process
+from processes import Ports, Process, wait_until
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher, wait_healthy
-from real_vllm.model import Model
-from real_vllm.outputs import CheckFailed, Engine, Prompt, eventually, expect
+from real_vllm.model import CHUNK_TOKENS, Model
+from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually, expect
 from real_vllm.probes import Probes
 
 CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
@@ -21,17 +22,25 @@ SLOW = "--deadline=100s", "--timeout=110s"  # for held transfers, and for CacheG
 class InProcessFixture:
     """Engine a has a disk, and engine b has only its CPU cache."""
 
-    def __init__(self, launcher: Launcher, model: Model) -> None:
-        """Starts all processes."""
-        self._launcher, self._model, self._ports = launcher, model, Ports()
+    def __init__(self, launcher: Launcher, model: Model, recompute: bool = False) -> None:
+        """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended."""
+        self._launcher, self._model, self._recompute, self._ports = launcher, model, recompute, Ports()
         self._processes: dict[Engine, Process] = {}
         self.probes: dict[Engine, Probes] = {}
-        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir)
+        self.has_plugin = launcher.with_plugin
+        self.vllm_version = release.numbers(launcher.installation.versions["vllm"])
+        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir,
+                               init_flags=["--set", "require-engine-plugin=true"] if launcher.with_plugin else [])
         self.cluster.start()
         self.a, self.b = self._start_engine("vllm-a", disk=True), self._start_engine("vllm-b", disk=False)
-        for engine, process in self._processes.items():
-            wait_healthy(process, f"{engine.url}/health")
-        eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2)
+        for engine in self.a, self.b:
+            self._wait_started(engine)
+        eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2 * model.ranks)
+
+    def add_engine(self, name: str, *flags: str) -> Engine:
+        engine = self._start_engine(name, *flags, disk=False)
+        self._wait_started(engine)
+        return engine
 
     def kvctrld(self, *arguments: str) -> Any:
         """Runs a client command that must succeed, and returns its JSON output."""
@@ -63,6 +72,32 @@ class InProcessFixture:
             return [lookup(replica) for replica in replicas]
 
         eventually(f"each replica's lookup of the {prompt.name} prompt", lookups, [want] * len(replicas))
+
+    def cache(self, outputs: OutputChecker, engine: Engine, prompt: Prompt) -> Prompt:
+        """Sends a prompt, and waits until the index lists it in the engine's memory."""
+        outputs.check(engine, prompt, cached=None)
+        self.wait_in_memory(engine, prompt, len(prompt.tokens) // CHUNK_TOKENS * CHUNK_TOKENS)
+        return prompt
+
+    def wait_in_memory(self, engine: Engine, prompt: Prompt, tokens: int, seconds: float = 60) -> None:
+        eventually(f"tokens of the {prompt.name} prompt in the memory of {engine.name}",
+                   lambda: self.tokens_in_memory(engine, prompt), tokens, seconds)
+
+    def start_full_sync(self, engine: Engine) -> None:
+        """Returns when the engine has frozen its cache for the sync."""
+        def syncs() -> int:
+            return self._processes[engine].log().count("freeze mode set to True")
+
+        before = syncs()
+        self.kvctrld("forget", engine.name)
+        wait_until(f"{engine.name} starts a full sync", lambda: syncs() > before)
+
+    def wait_full_sync(self, engine: Engine) -> None:
+        def is_done() -> bool:
+            log = self._processes[engine].log()
+            return log.count("freeze mode set to True") == log.count("freeze mode set to False")
+
+        wait_until(f"{engine.name} finishes its full sync", is_done)
 
     def fail_over(self) -> None:
         """Restarts the previous victim, kills the leader with SIGKILL, and waits for its successor."""
@@ -96,13 +131,20 @@ class InProcessFixture:
         _, response = self.cluster.endpoint.request("GET", "/instances")
         return [bool(worker.get("plugin")) for instance in response["instances"] for worker in instance["workers"]]
 
-    def _start_engine(self, name: str, disk: bool) -> Engine:
+    def _wait_started(self, engine: Engine) -> None:
+        wait_healthy(self._processes[engine], f"{engine.url}/health")
+        self._launcher.check_gpu_defaults(self._processes[engine])
+
+    def _start_engine(self, name: str, *flags: str, disk: bool) -> Engine:
         recipe, port, directory = Recipe(), self._ports.take(), os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
             config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self._ports, self._model, disk))
         variables, command = recipe.engine(self._model, self._launcher.installation.versions["lmcache"], port)
+        if self._recompute:
+            index = command.index("--kv-transfer-config") + 1
+            command[index] = json.dumps(json.loads(command[index]) | {"kv_load_failure_policy": "recompute"})
         engine = Engine(name, f"http://127.0.0.1:{port}")
         self.probes[engine] = Probes(directory)
-        self._processes[engine] = self._launcher.start(name, command, directory, variables)
+        self._processes[engine] = self._launcher.start(name, [*command, *flags], directory, variables)
         return engine

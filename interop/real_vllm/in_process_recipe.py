@@ -13,6 +13,7 @@ from real_vllm.model import BLOCK_TOKENS, Model
 PAGE = os.path.join(ROOT, "docs", "in-process.md")
 CPU_CACHE_CHUNKS = 24
 DOCUMENTED_MODEL = "Qwen/Qwen3-0.6B"
+PLUGIN = "./clients/lmcache-plugin"
 
 
 def engine_flags(model: Model) -> list[str]:
@@ -23,22 +24,29 @@ class Recipe:
     def __init__(self, page_path: str = PAGE) -> None:
         self._page = Page(page_path)
 
-    def pairs(self) -> dict[str, list[str]]:
-        """Returns the packages of each supported pair by vLLM's minor version, such as 0.33. The recommended pair is first."""
-        return {match[2]: match[1].split() for match in re.finditer(r"pip install (vllm==(\d+\.\d+)[^`\n]*)", self._page.text)}
+    def pairs(self) -> dict[str, list[list[str]]]:
+        """Returns each supported pair by vLLM's minor version, such as 0.33, as the packages of each pip command.
+
+        The recommended pair is first.
+        """
+        return {match[2]: [command.split() for command in match[1].split(" && pip install ")]
+                for match in re.finditer(r"pip install (vllm==(\d+\.\d+)[^`#\n]*)", self._page.text)}
 
     def import_check(self) -> list[str]:
         """Returns the command that checks LMCache's GPU kernels."""
         return self._page.commands("pip install vllm", {})[1]
 
     def lmcache_yaml(self, instance: str, controller: Endpoint, ports: Ports, model: Model, disk: bool) -> str:
+        def rank_ports() -> str:
+            return ", ".join(str(ports.take()) for _ in range(model.ranks))
+
         text = self._page.block("enable_controller:", {
             "vllm-a": instance,
             "127.0.0.1:8300": controller.address("pull"),
             "127.0.0.1:8400": controller.address("reply"),
-            "8500": str(ports.take()),
+            "8500": rank_ports(),
         })
-        text += self._page.block("enable_p2p:", {"8200": str(ports.take()), "8201": str(ports.take())})
+        text += self._page.block("enable_p2p:", {"8200": rank_ports(), "8201": rank_ports()})
         text += f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
         text += "extra_config: {p2p_socket_recv_timeout_ms: 100000}\n"  # On a busy machine, a held transfer can exceed 30 s.
         if disk:

@@ -14,7 +14,7 @@ import release
 from engine import INSIDE
 from processes import CannotHave
 from real_vllm import model
-from real_vllm.in_process_recipe import Recipe
+from real_vllm.in_process_recipe import PLUGIN, Recipe
 from real_vllm.manual import ROOT
 from real_vllm.outputs import CheckFailed
 
@@ -36,6 +36,7 @@ class Installation:
     gpu: bool
     full_model: str
     truncated_model: str
+    two_rank_model: str  # The model's three heads for keys and values cannot be divided between two ranks.
 
 
 @dataclass(frozen=True)
@@ -59,20 +60,25 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
     os.makedirs(cache_dir, exist_ok=True)
 
     full_model = run_setup(bin_dir, f"download {model.NAME} (260 MB)", "download", model.NAME)
-    truncated_model = os.path.join(HOME, f"{os.path.basename(model.NAME)}-{model.TRUNCATED_LAYERS}-layers")
-    if not os.path.isdir(truncated_model):
-        run_setup(bin_dir, "truncate the model", "truncate", full_model, truncated_model, str(model.TRUNCATED_LAYERS))
+
+    def truncate(kv_heads: int) -> str:
+        path = os.path.join(HOME, f"{os.path.basename(model.NAME)}-{model.TRUNCATED_LAYERS}-layers-{kv_heads}-heads")
+        if not os.path.isdir(path):
+            run_setup(bin_dir, "truncate the model", "truncate", full_model, path, str(model.TRUNCATED_LAYERS), str(kv_heads))
+        return path
+
     return Installation(
         kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
         user_supplied=bool(vllm), gpu=bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu"),
-        full_model=full_model, truncated_model=truncated_model)
+        full_model=full_model, truncated_model=truncate(model.KV_HEADS), two_rank_model=truncate(2))
 
 
-def install_packages(venv: str, packages: list[str]) -> list[str]:
-    """Installs the guide's packages, and returns the directories for PYTHONPATH."""
+def install_packages(venv: str, commands: list[list[str]]) -> list[str]:
+    """Installs the packages of the guide's commands, except the plugin, and returns the directories for PYTHONPATH."""
     nixl = release.NIXL[0]  # The tests share a copy that does not spin while it is idle.
-    release.prepare_environment(venv, (3, 11), ROUTER, *(package for package in packages if package != nixl))
-    if nixl not in packages:
+    for packages in commands:
+        release.prepare_environment(venv, (3, 11), ROUTER, *(package for package in packages if package not in (nixl, PLUGIN)))
+    if nixl not in commands[-1]:
         return []  # The tests fail, as a reader's engines would.
     lmcache = release.Release(release.BASE, venv, None)
     lmcache.add_p2p()
@@ -80,8 +86,10 @@ def install_packages(venv: str, packages: list[str]) -> list[str]:
 
 
 def install_plugin(installation: Installation) -> None:
+    if os.path.isdir(installation.plugin_path):
+        return
     run("install kvctrl-lmcache", os.path.join(installation.bin_dir, "python3"), "-m", "pip", "install",
-        "--target", installation.plugin_path, os.path.join(ROOT, "clients", "lmcache-plugin"))
+        "--target", installation.plugin_path, os.path.join(ROOT, PLUGIN))
 
 
 def check_kernels(installation: Installation) -> None:

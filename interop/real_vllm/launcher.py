@@ -11,9 +11,11 @@ from engine import INSIDE
 from processes import Process, end_all, wait_until
 from real_vllm.client import is_healthy
 from real_vllm.install import Installation
+from real_vllm.outputs import CheckFailed
 
 START_TIMEOUT_SECONDS = 1800  # An engine that is not forked takes six minutes to start on two busy cores.
 CPU_PLUGINS = os.path.join(INSIDE, "vllm_plugins")
+GPU_DEFAULTS = "V2 model runner with async_scheduling=True"  # from inside/vllm_plugins/vllm_gpu_defaults.py
 
 ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1",
@@ -34,6 +36,13 @@ ENVIRONMENT = {
     "TORCHDYNAMO_DISABLE": "1",
     "HUMMING_DISABLE_PARALLEL_BUILD": "1",
 }
+CPU_ENVIRONMENT = {
+    "VLLM_TARGET_DEVICE": "cpu",
+    # The V2 model runner is the default on GPUs. See inside/vllm_plugins/vllm_gpu_defaults.py for the others.
+    "VLLM_USE_V2_MODEL_RUNNER": "1",
+    "TRITON_INTERPRET": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+}
 
 
 class Launcher:
@@ -42,9 +51,10 @@ class Launcher:
     def __init__(self, installation: Installation, run_dir: str, with_plugin: bool = False) -> None:
         self.installation, self.run_dir, self.with_plugin = installation, os.path.realpath(run_dir), with_plugin
         self.env = inherited_environment() | ENVIRONMENT | {"VLLM_CACHE_ROOT": installation.cache_dir}
+        self.env.pop("PYTHONDONTWRITEBYTECODE", None)  # Compiling vLLM's modules is most of its start time.
         paths = [*installation.paths, installation.plugin_path if with_plugin else None, self.env.get("PYTHONPATH")]
         if not installation.gpu:
-            self.env["VLLM_TARGET_DEVICE"] = "cpu"
+            self.env |= CPU_ENVIRONMENT
             paths.append(CPU_PLUGINS)
         self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         self._fork_server: Process | None = None
@@ -57,6 +67,11 @@ class Launcher:
         if command[0] in ("vllm", "lmcache") and not self.installation.user_supplied:
             command = self._forked(command, env)
         return Process(name, command, os.path.join(self.run_dir, f"{name}.log"), env, directory or self.run_dir)
+
+    def check_gpu_defaults(self, engine: Process) -> None:
+        """Checks that an engine which has started behaves as on a GPU."""
+        if not self.installation.gpu and GPU_DEFAULTS not in engine.log():
+            raise CheckFailed(f"the log of {engine.name} lacks {GPU_DEFAULTS!r}")
 
     def stop(self) -> None:
         """Stops all processes, and removes the shared memory that they leave behind."""

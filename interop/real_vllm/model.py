@@ -6,7 +6,7 @@ NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LAYERS = 30
 TRUNCATED_LAYERS = 2  # This model writes nonsense, but its log probabilities depend on the whole KV cache.
 VOCABULARY = range(1000, 49000)  # ordinary tokens
-KV_VALUES_PER_LAYER = 2 * 3 * 64  # a key and a value in three heads, for each token
+KV_HEADS, HEAD_SIZE = 3, 64
 
 BLOCK_TOKENS = 32  # vLLM's CPU backend rejects the documented 16.
 CHUNK_TOKENS = 256  # LMCache's default
@@ -19,14 +19,16 @@ class Model:
     path: str
     layers: int = TRUNCATED_LAYERS
     dtype: str = "float32"  # With 16 bits, rounding would hide small errors.
+    ranks: int = 1  # With more than one, the model has a head for keys and values on each.
 
     def gib(self, chunks: int) -> float:
-        """Returns the size of a cache for this many chunks."""
+        """Returns the size of a rank's cache for this many chunks."""
         value_bytes = 4 if self.dtype == "float32" else 2
-        return chunks * CHUNK_TOKENS * self.layers * KV_VALUES_PER_LAYER * value_bytes / (1 << 30)
+        heads = KV_HEADS if self.ranks == 1 else 1
+        return chunks * CHUNK_TOKENS * self.layers * 2 * heads * HEAD_SIZE * value_bytes / (1 << 30)
 
     def engine_flags(self) -> list[str]:
         return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", str(MAX_MODEL_TOKENS), "--max-num-seqs", "4",
-                "--gpu-memory-utilization", "0.2", "--kv-cache-memory-bytes", "200000000",
+                "--gpu-memory-utilization", "0.05", "--kv-cache-memory-bytes", "200000000", "--tensor-parallel-size", str(self.ranks),
                 "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS),
                 "--compilation-config", '{"custom_ops": ["none"]}']

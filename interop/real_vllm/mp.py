@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from processes import wait_until
+from real_vllm import traffic
 from real_vllm.client import call
 from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
 from real_vllm.mp_recipe import NODES
@@ -17,12 +18,12 @@ class MPTest:
     """Each scenario returns its prompt, whose output must then survive a turnover of both L1 caches."""
 
     def __init__(self, fixture: MPFixture, seed: int) -> None:
-        self._fixture, self._outputs = fixture, OutputChecker(seed)
+        self._fixture, self._outputs, self._seed = fixture, OutputChecker(seed), seed
 
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS, p2p=True)
         self._outputs.check_sensitivity(A)
-        for scenario in self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain:
+        for scenario in self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain, self.crowd:
             print(f"  {scenario.__name__}", flush=True)
             prompt = scenario()
             for engine in A, B:
@@ -91,6 +92,27 @@ class MPTest:
             self._wait_lookup(prompt, {B: L1})
         self._outputs.check(B, *prompts)
         self._kvctrld("undrain", A.name)
+        return prompts[0]
+
+    def crowd(self) -> Prompt:
+        """Makes loads fail among requests that share prefixes, are aborted and are preempted. None of them may fail."""
+        prompts = self._outputs.with_shared_prefix(A, 6, 4, traffic.CROWD_SUFFIX)
+        crowd = traffic.Crowd(self._outputs, [A], prompts, self._seed)
+
+        def failures() -> int:
+            return self._fixture.engine_log(NODES[0]).count("KV load failure")
+
+        def delete_all() -> bool:
+            for prompt in prompts:
+                self._kvctrld("delete", A.name, "--force", "--tier", L1, prompt.flag)
+            return failures() >= want
+
+        want = failures() + 3
+        with crowd.running():
+            wait_until("forced deletes make three loads fail", delete_all, 600)
+            crowd.wait("aborted")
+            crowd.wait("answered", 2 * len(prompts))
+        self._outputs.check(A, *prompts, cached=None)
         return prompts[0]
 
     def _store(self, engine: Engine, name: str) -> Prompt:

@@ -93,6 +93,7 @@ class MPFixture:
             self._engines[node] = self._launcher.start(f"engine-{i}", self._recipe.engine(node))
         for node, engine in self._engines.items():
             wait_healthy(engine, f"{node.engine_url}/health")
+            self._launcher.check_gpu_defaults(engine)
 
     def restart_routers(self, setup: str) -> None:
         """Kills the router replicas of a setup, if they are running, and starts them."""

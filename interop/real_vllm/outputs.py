@@ -11,7 +11,7 @@ from typing import Any
 
 from processes import GaveUp, wait_until
 from real_vllm.client import call
-from real_vllm.model import CHUNK_TOKENS, VOCABULARY
+from real_vllm.model import CHUNK_TOKENS, MAX_MODEL_TOKENS, VOCABULARY
 
 # The largest accepted difference in a log probability. The first allows for rounding, and the second for lossy compression.
 TOLERANCE = 0.001
@@ -37,11 +37,23 @@ def expect(what: str, got: object, want: object) -> None:
         raise CheckFailed(f"{what}: got {got}, want {want}")
 
 
-def eventually(what: str, get: Callable[[], object], want: object) -> None:
+def eventually(what: str, get: Callable[[], object], want: object, seconds: float = 60) -> None:
     try:
-        wait_until(what, lambda: get() == want)
+        wait_until(what, lambda: get() == want, seconds)
     except GaveUp:
         expect(what, get(), want)
+
+
+def must_fail(scenario: Callable[[], None], condition: str, want: str) -> None:
+    """Shows that a scenario can detect a fault."""
+    try:
+        scenario()
+    except (CheckFailed, GaveUp) as error:
+        if want not in str(error):
+            raise
+        print(f"  {scenario.__name__} fails {condition}, as it should: {error}", flush=True)
+    else:
+        raise CheckFailed(f"{scenario.__name__} passes {condition}, want a failure with {want!r}")
 
 
 @dataclass(frozen=True)
@@ -60,7 +72,7 @@ class Prompt:
     @property
     def hit(self) -> int:
         """The cached tokens of a complete hit."""
-        return len(self.tokens) - len(SUFFIX)
+        return min(len(self.tokens) // CHUNK_TOKENS * CHUNK_TOKENS, len(self.tokens) - 1)
 
     @property
     def flag(self) -> str:
@@ -108,19 +120,37 @@ class OutputChecker:
         """Runs a new prompt, which the engine then caches."""
         return self._store(engine, name, 1, chunks=chunks)[0]
 
-    def with_shared_prefix(self, engine: Engine, count: int, chunks: int) -> list[Prompt]:
-        """Returns new prompts with the same first chunk. An in-process engine runs each of them without caching it."""
-        prefix, prompts = self._random_chunk(), []
-        for number in range(count):
-            tokens = prefix + self._random_prompt(chunks - 1)
-            cached_tokens, output = _request(engine, tokens, **_new_salt(), **DO_NOT_STORE)
-            expect(f"cached tokens of a cold run on {engine.name}", cached_tokens, 0)
-            prompts.append(Prompt(f"shared-{number}", tokens, output))
-        return prompts
+    def with_shared_prefix(self, engine: Engine, count: int, chunks: int, suffix: Sequence[int] = SUFFIX) -> list[Prompt]:
+        """Returns new prompts with the same first chunk, which are not cached yet."""
+        prefix = self._random_chunk()
+        return [self.cold(engine, f"shared-{number}", [*prefix, *self.random_tokens((chunks - 1) * CHUNK_TOKENS), *suffix])
+                for number in range(count)]
 
-    def check_while_busy(self, engine: Engine, prompt: Prompt) -> None:
-        """Checks a prompt's output, hit or miss, on an in-process engine that other threads are using too."""
-        self._compare(engine, prompt, *_request(engine, prompt.tokens, **_new_salt()))
+    def cold(self, engine: Engine, name: str, tokens: list[int], output_tokens: int = OUTPUT_TOKENS) -> Prompt:
+        """Runs a new prompt without caching it. MP servers cache it for another tenant."""
+        cached_tokens, output = _request(engine, tokens, max_tokens=output_tokens, **_new_salt(), **DO_NOT_STORE)
+        expect(f"cached tokens of a cold run on {engine.name}", cached_tokens, 0)
+        return Prompt(name, tokens, output)
+
+    def check_while_busy(self, engine: Engine, prompt: Prompt, salted: bool = True) -> None:
+        """Checks a prompt's output, hit or miss, on an engine that other threads are using too."""
+        self._compare(engine, prompt, *_request(engine, prompt.tokens, **(_new_salt() if salted else {})))
+
+    def check_together(self, engine: Engine, *prompts: Prompt) -> None:
+        """Sends prompts in one request, so that vLLM schedules them together and in this order."""
+        _reset_prefix_cache(engine)
+        response = _post(engine, [prompt.tokens for prompt in prompts], max_tokens=len(prompts[0].cold_output))
+        for prompt, choice in zip(prompts, response["choices"], strict=True):
+            self._compare(engine, prompt, 0, choice["logprobs"]["top_logprobs"])
+
+    def overwrite_blocks(self, engine: Engine) -> None:
+        """Fills vLLM's own cache with other prompts. Otherwise, a load that is skipped could find the right values there."""
+        _reset_prefix_cache(engine)
+        for length in MAX_MODEL_TOKENS - 1, 2 * CHUNK_TOKENS + 1:
+            _request(engine, self.random_tokens(length), max_tokens=1, **DO_NOT_STORE)
+
+    def random_tokens(self, count: int) -> list[int]:
+        return [token for _ in range(0, count, CHUNK_TOKENS) for token in self._random_chunk()][:count]
 
     def check(self, engine: Engine, *prompts: Prompt, cached: int | None = HIT) -> None:
         """Sends prompts concurrently, and checks their outputs. With cached=None, they may hit or miss."""
@@ -156,7 +186,7 @@ class OutputChecker:
             self._hit_differences.setdefault(prompt.tolerance, []).append(change)
 
     def _random_prompt(self, chunks: int) -> list[int]:
-        return [token for _ in range(chunks) for token in self._random_chunk()] + SUFFIX
+        return self.random_tokens(chunks * CHUNK_TOKENS) + SUFFIX
 
     def _random_chunk(self) -> list[int]:
         # Each chunk repeats a few tokens. With many different ones, attention would average all chunks to similar values.
@@ -165,15 +195,23 @@ class OutputChecker:
     @staticmethod
     def _complete(engine: Engine, prompts: list[list[int]]) -> list[tuple[int, Output]]:
         """Returns the cached tokens and the output of each prompt."""
-        wait_until(f"{engine.name} resets its prefix cache", lambda: call(f"{engine.url}/reset_prefix_cache", {})["success"])
+        _reset_prefix_cache(engine)
         with ThreadPoolExecutor(CONCURRENCY) as pool:
             return list(pool.map(lambda tokens: _request(engine, tokens), prompts))
 
 
-def _request(engine: Engine, tokens: list[int], **fields: Any) -> tuple[int, Output]:
-    response = call(f"{engine.url}/v1/completions", {
-        "prompt": tokens, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
+def _reset_prefix_cache(engine: Engine) -> None:
+    wait_until(f"{engine.name} resets its prefix cache", lambda: call(f"{engine.url}/reset_prefix_cache", {})["success"])
+
+
+def _post(engine: Engine, prompt: list[int] | list[list[int]], **fields: Any) -> Any:
+    return call(f"{engine.url}/v1/completions", {
+        "prompt": prompt, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
         "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True, **fields})
+
+
+def _request(engine: Engine, tokens: list[int], **fields: Any) -> tuple[int, Output]:
+    response = _post(engine, tokens, **fields)
     return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
 
 

@@ -35,11 +35,18 @@ class Probes:
         finally:
             shutil.rmtree(loads)
 
+    def has(self, file: str) -> bool:
+        return (self._dir / file).exists()
+
+    def disk_files(self) -> list[Path]:
+        return sorted((self._dir / "disk").iterdir())
+
     @contextmanager
     def enabled(self, switch: str) -> Iterator[None]:
-        """Turns on "hold", "fail-loads" or "release-early"."""
+        """Turns on a switch, such as "hold", or one of inside/vllm_plugins/plugin_switches.py."""
+        (self._dir / "load-failed").unlink(missing_ok=True)
         (self._dir / switch).touch()
         try:
             yield
         finally:
-            (self._dir / switch).unlink()
+            (self._dir / switch).unlink(missing_ok=True)

@@ -72,12 +72,16 @@ class InProcessRecipeTest(unittest.TestCase):
 
     def test_every_page_installs_a_tested_pair_and_checks_its_kernels(self):
         pairs = self.recipe.pairs()
-        self.assertEqual(list(pairs), ["0.33", "0.32"])
+        self.assertEqual(list(pairs), ["0.33", "0.36", "0.32"])
+        self.assertEqual([commands[-1][-1] for commands in pairs.values()], 3 * [in_process_recipe.PLUGIN])
         for page in Path(ROOT, "docs").rglob("*.md"):
             text = page.read_text()
             for packages in re.findall(r"pip install (vllm==[^`\n]*)", text):
                 with self.subTest(page.name):
-                    self.assertIn(packages.split(), pairs.values())
+                    commands = [command.split() for command in packages.split(" && pip install ")]
+                    if page.parent.name == "mp":  # MP servers need no plugin.
+                        commands[-1].append(in_process_recipe.PLUGIN)
+                    self.assertIn(commands, pairs.values())
                     self.assertIn(self.recipe.import_check()[-1], text)
 
     def test_router_asks_the_controller_about_the_started_engines(self):

@@ -3,16 +3,20 @@
     transfers       gets a line with the number of chunks whenever the engine is about to read from a peer
     hold            delays those reads while it exists
     loads/          if it exists, gets the bytes of each chunk that a request loads, named after its first position
-    fail-loads      makes loads from the CPU cache fail while it exists
+    fail-loads      makes loads from the CPU cache fail while it exists, and fail-loads-N only those of rank N
+    load-failed     is created by such a load
+    await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
 """
 
 import asyncio
 import importlib
 import importlib.util
+import time
 from pathlib import Path
 from typing import Any
 
+import plugin_switches
 from lmcache_cpu_connector import BlockCopier, in_process_module
 
 
@@ -44,8 +48,29 @@ def watch_loads() -> None:
 
 def allow_failed_loads() -> None:
     backend = in_process_module("storage_backend.local_cpu_backend").LocalCPUBackend
-    original = backend.get_blocking
-    backend.get_blocking = lambda self, key: None if Path("fail-loads").exists() else original(self, key)
+    original = backend.batched_get_blocking
+
+    def get(self: Any, keys: list[Any]) -> Any:
+        if Path("fail-loads").exists() or Path(f"fail-loads-{self.metadata.worker_id}").exists():
+            Path("load-failed").touch()
+            return [None] * len(keys)
+        return original(self, keys)
+
+    backend.batched_get_blocking = get
+
+
+def allow_awaited_aborts() -> None:
+    from vllm.v1.engine.core import EngineCore
+    original = EngineCore._process_aborts_queue
+
+    def process(self: Any) -> None:
+        if Path("await-abort").exists() and Path("load-failed").exists():
+            while self.aborts_queue.empty():
+                time.sleep(0.02)
+            Path("await-abort").unlink()
+        original(self)
+
+    EngineCore._process_aborts_queue = process
 
 
 def allow_early_release() -> None:
@@ -70,5 +95,7 @@ def register() -> None:
     watch_transfers()
     watch_loads()
     allow_failed_loads()
+    allow_awaited_aborts()
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()
+        plugin_switches.install()

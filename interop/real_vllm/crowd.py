@@ -1,0 +1,80 @@
+"""Runs every command, and a series of faults, on engines with the plugin while a crowd of clients keeps them saturated."""
+
+import contextlib
+import random
+
+from processes import wait_until
+from real_vllm import traffic
+from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
+from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt
+
+CHUNKS = 4
+EXACT_PROMPTS, LOSSY_PROMPTS = 8, 2  # Together, they exceed a CPU cache.
+ATTEMPTS = 30
+
+
+class CrowdTest:
+    """Every response must equal a cold run's, and only lost files may cause errors."""
+
+    def __init__(self, fixture: InProcessFixture, outputs: OutputChecker, seed: int) -> None:
+        self._fixture, self._outputs, self._seed = fixture, outputs, seed
+        self._a, self._b, self._rng = fixture.a, fixture.b, random.Random(f"commands-{seed}")
+
+    def everything_at_once(self) -> None:
+        a, b, fixture = self._a, self._b, self._fixture
+        exact, lossy = (self._outputs.with_shared_prefix(b, count, CHUNKS, traffic.CROWD_SUFFIX) for count in (EXACT_PROMPTS, LOSSY_PROMPTS))
+        for prompt in lossy:
+            prompt.tolerance = LOSSY_TOLERANCE
+        self._crowd = crowd = traffic.Crowd(self._outputs, [a, b], exact + lossy, self._seed)
+        preemptions = crowd.preemptions()
+        with crowd.running():
+            self._run_commands(exact, lossy)
+            fixture.start_full_sync(a)
+            crowd.wait("answered", 4)
+            fixture.wait_full_sync(a)
+            fixture.fail_over()
+            self._run_commands(exact, lossy)
+            wait_until("a request is preempted", lambda: crowd.preemptions() > preemptions, 600)
+            crowd.wait("aborted")
+
+            crowd.may_fail = [a]
+            for file in fixture.probes[a].disk_files():
+                with contextlib.suppress(FileNotFoundError):
+                    file.unlink()
+            wait_until("a lost file fails a request", self._clear_until_failure, 600)
+            crowd.wait("answered", 10)
+
+    def _run_commands(self, exact: list[Prompt], lossy: list[Prompt]) -> None:
+        a, b = self._a, self._b
+        for source, location, destination, copy in (a, CPU, b, False), (b, CPU, a, True), (a, DISK, b, False), (b, CPU, a, False):
+            self._on_any(exact, "move", f"{source.name}/{location}", destination.name, f"--copy={copy}")
+        for engine in a, b:
+            pinned = self._on_any(exact, "pin", engine.name, "--ttl=1h")
+            self._clear(engine)
+            self._fixture.kvctrld("unpin", engine.name, pinned.flag)
+            compressed = self._on_any(lossy, "compress", engine.name)
+            self._finds(compressed, "decompress", engine.name)
+
+    def _on_any(self, prompts: list[Prompt], *command: str) -> Prompt:
+        """Runs a command for random prompts until it finds one in the cache."""
+        for _ in range(ATTEMPTS):
+            prompt = self._rng.choice(prompts)
+            if self._finds(prompt, *command):
+                return prompt
+        raise CheckFailed(f"kvctrld {' '.join(command)} found none of {ATTEMPTS} prompts")
+
+    def _finds(self, prompt: Prompt, *command: str) -> bool:
+        """Runs a command, which may fail only because the prompt is not cached."""
+        result = self._fixture.cluster.cli(*command, prompt.flag, *SLOW)
+        if result.returncode and " 0 tokens" not in result.stderr:
+            raise CheckFailed(f"kvctrld {' '.join(command)} exited with {result.returncode}: {result.stdout}{result.stderr}")
+        self._crowd.wait("answered")
+        return result.returncode == 0
+
+    def _clear(self, engine: Engine) -> None:
+        self._fixture.kvctrld("clear", engine.name)
+        self._crowd.wait("answered")
+
+    def _clear_until_failure(self) -> bool:
+        self._clear(self._a)
+        return self._crowd.counts["failed"] > 0
