@@ -67,7 +67,7 @@ func (s *Server) appendLookupResponse(body, into []byte, counted bool, fresh fun
 	if counted {
 		s.countHits(len(p.Tokens), hits)
 	}
-	return appendHits(into, hits, why), miss, nil
+	return appendHits(into, hits, unavailable(s.opts.State.Registry(), hits), why), miss, nil
 }
 
 func putTokens(slice *[]int64) {
@@ -122,9 +122,25 @@ func promptOf(vs rest.Values) promptkeys.Prompt {
 	return promptkeys.Prompt{Tokens: tokens.Ints, Beyond: tokens.OverflowsInt64(), Instance: vs["instance_id"].Str}
 }
 
-// appendHits appends {"event_id":…,"layout_info":{instance:[location,tokens]}}, and why it is
-// empty as "miss". It keeps the order of the hits, because LMCache's clients use the first one.
-func appendHits(b []byte, hits []promptkeys.Hit, why string) []byte {
+// unavailable returns the instances among the hits that a client must not choose. They are listed last, but a client
+// that parses layout_info into a map cannot see that. Unlike /query, which omits suspects, /lookup has to name them.
+func unavailable(reg *registry.Registry, hits []promptkeys.Hit) (instances []string) {
+	for i := range hits {
+		if hit := &hits[i]; hit.Suspect || wouldCrash(reg, hit) {
+			instances = append(instances, hit.Instance)
+		}
+	}
+	return instances
+}
+
+// wouldCrash reports whether the prompt of a hit would crash its engine.
+func wouldCrash(reg *registry.Registry, hit *promptkeys.Hit) bool {
+	return hit.Compressed && !hasPlugin(reg, hit.Instance)
+}
+
+// appendHits appends {"event_id":…,"layout_info":{instance:[location,tokens]}}, with "unavailable" if there are such
+// instances, and why it is empty as "miss". It keeps the order of the hits, because LMCache's clients use the first.
+func appendHits(b []byte, hits []promptkeys.Hit, unavailable []string, why string) []byte {
 	b = append(b, `{"event_id":"Lookup`...)
 	b = append(b, uuid.NewString()...)
 	b = append(b, `","layout_info":{`...)
@@ -140,6 +156,14 @@ func appendHits(b []byte, hits []promptkeys.Hit, why string) []byte {
 		b = append(b, ']')
 	}
 	b = append(b, '}')
+	if len(unavailable) > 0 {
+		separator := `,"unavailable":[`
+		for _, instance := range unavailable {
+			b = rest.AppendString(append(b, separator...), instance)
+			separator = ","
+		}
+		b = append(b, ']')
+	}
 	if why != "" {
 		b = append(append(append(b, `,"miss":"`...), why...), '"')
 	}
@@ -190,7 +214,7 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {
 		if !hit.CanServe() {
 			// A suspect is not banned: it may be idle and only unreachable from kvctrl, and a request would clear it.
-			if hit.Compressed && !hasPlugin(reg, hit.Instance) {
+			if wouldCrash(reg, &hit) {
 				holder := routers.Holder{Server: hit.Instance}
 				into = append(into, routers.PrefixMatch{Holder: holder, Unavailable: true})
 			}

@@ -88,6 +88,11 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			if tt.wantReason != "" {
 				wantLayout, wantOffered = b+","+a, []string{"b"}
 			}
+			wouldCrash := tt.wantReason == "crashes vLLM"
+			if wantLayout += "}"; wouldCrash || tt.name == "suspect" {
+				wantLayout += `,"unavailable":["a"]`
+			}
+			wantLayout += "}"
 			body := lookupBody(prompt, "")
 			if got := r.post("/lookup", body).Body.String(); !strings.Contains(got, wantLayout) {
 				t.Errorf("/lookup: got %s, want %s", got, wantLayout)
@@ -105,9 +110,8 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			if !slices.Equal(slices.Sorted(maps.Keys(offered.Instances)), wantOffered) {
 				t.Errorf("/query: got %s, want only %q", w.Body, wantOffered)
 			}
-			wantUnavailable := tt.wantReason == "crashes vLLM"
-			if strings.Contains(w.Body.String(), `"unavailable":["a"]`) != wantUnavailable {
-				t.Errorf("/query: got %s, want a to be unavailable: %t", w.Body, wantUnavailable)
+			if strings.Contains(w.Body.String(), `"unavailable":["a"]`) != wouldCrash {
+				t.Errorf("/query: got %s, want a to be unavailable: %t", w.Body, wouldCrash)
 			}
 
 			reasons := fmt.Sprint(r.diagnose(prompt, "").Reasons)
