@@ -40,6 +40,26 @@ async def gone(request: httpx.Request) -> httpx.Response:
     raise httpx.ConnectError("connection refused")
 
 
+class VirtualTime:
+    """Makes the running event loop skip to its next timer instead of waiting. Adding to now stands for work that blocks the loop."""
+
+    def __init__(self) -> None:
+        loop: Any = asyncio.get_running_loop()
+        self.now, select = loop.time(), loop._selector.select
+
+        def skip(timeout: float | None) -> Any:
+            self.now += timeout or 0
+            return select(timeout and 0)
+
+        loop.time, loop._selector.select = lambda: self.now, skip
+
+    async def block(self, seconds: float) -> None:
+        """Gives the loop a backlog: for this long, each of its iterations takes 20 ms."""
+        for _ in range(round(seconds / 0.02)):
+            self.now += 0.02
+            await asyncio.sleep(0)
+
+
 class Fleet:
     """Replicas a, b, ... that behave as they are told, and what they were asked."""
 

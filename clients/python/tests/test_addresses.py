@@ -42,7 +42,14 @@ class AddressesTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(await client.instance(address), want, address)
             self.assertEqual(fleet.hosts(), "a")  # once for all
 
+    async def test_all_have_plugin(self) -> None:
+        worker = {"ip": "10.0.0.1", "port": 1}
+        for workers, want in ([worker | {"plugin": True}], True), ([worker | {"plugin": True}, worker], False), ([], True):
+            async with Fleet(a=says({"instances": [{"instance_id": "i1", "workers": workers}, *SERVERS]})).client() as client:
+                self.assertEqual(await client.all_have_plugin(), want, workers)
+
     async def test_no_answer(self) -> None:
         for bad in (hangs, gone, says([]), says({"detail": "no"}, 401)):
             async with Fleet(a=bad).client(deadline=0.001) as client:
                 self.assertIsNone(await client.instance("10.0.0.1"))
+                self.assertFalse(await client.all_have_plugin())

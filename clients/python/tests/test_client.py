@@ -14,7 +14,7 @@ import certifi
 import httpx
 
 import kvctrl
-from fakes import FOREVER, Fleet, found, gone, hangs, says
+from fakes import FOREVER, Fleet, VirtualTime, found, gone, hangs, says
 from kvctrl import Copied, Holder, Lookup, NoAnswer, Pool, Query, Reach, Server, Unsaved, Worth
 
 TOKENS = [1, 2, 70000]
@@ -52,6 +52,10 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((fleet.asked[0].method, fleet.asked[0].url.path), ("POST", "/lookup"))
         self.assertEqual(fleet.asked[0].headers["authorization"], "Bearer secret")
         self.assertEqual(fleet.asked[0].extensions["timeout"]["read"], FOREVER)
+
+    async def test_lookup_names_unavailable_engines(self) -> None:
+        async with Fleet(a=says({"layout_info": {"i1": ["LocalCPUBackend", 256]}, "unavailable": ["i1"]})).client() as client:
+            self.assertEqual((await client.lookup(TOKENS)).unavailable, ("i1",))
 
     async def test_match(self) -> None:
         fleet = Fleet(a=says(MATCH))
@@ -297,6 +301,28 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
         async with fleet.client(hedge_after=0.05) as client:
             self.assertEqual((await client.lookup(TOKENS)).replica, "http://a")
             self.assertEqual(fleet.hosts(), "a")
+
+    async def test_own_delay_does_not_count_against_a_lookup(self) -> None:
+        clock = VirtualTime()
+
+        async def answers_after_backlog(request: httpx.Request) -> httpx.Response:
+            await clock.block(1)
+            return await found("i1")(request)
+
+        fleet = Fleet(a=answers_after_backlog, b=gone)
+        async with fleet.client(deadline=0.01, hedge_after=0.004) as client:
+            self.assertEqual([(await client.lookup(TOKENS)).error for _ in range(2)], ["", ""])
+            self.assertEqual(fleet.hosts(), "aa")
+
+    async def test_lookup_ends_although_the_backlog_does_not(self) -> None:
+        clock = VirtualTime()
+        async with Fleet(a=hangs).client(deadline=0.01) as client:
+            for backlog, want in (0, 0.01), (1, 1.01), (60, 5.01):
+                with self.subTest(backlog=backlog):
+                    began, busy = clock.now, asyncio.create_task(clock.block(backlog))
+                    self.assertIn("no answer", (await client.lookup(TOKENS)).error)
+                    self.assertAlmostEqual(clock.now - began, want, delta=0.1 * want)
+                    busy.cancel()
 
     async def test_a_stale_one_is_used_once(self) -> None:
         for staleness in ("60000", ""):  # "" without a leader since it started

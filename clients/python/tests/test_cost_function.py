@@ -6,7 +6,7 @@ import re
 import unittest
 from typing import Any
 
-from kvctrl._load import WORK_WEIGHT, Hit
+from kvctrl._routing.load import WORK_WEIGHT, Hit
 
 PAGE = pathlib.Path(__file__).parents[3] / "docs" / "routing.md"
 

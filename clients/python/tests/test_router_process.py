@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -32,9 +33,9 @@ class Engine(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if self.path == "/tokenize":
+        if self.path.endswith("/render"):
             prompt = body["prompt"] if "prompt" in body else body["messages"][0]["content"]
-            self.answer({"tokens": list(range(int(prompt)))})
+            self.answer({"token_ids": list(range(int(prompt)))})
         elif not body.get("fail"):
             if body.get("burst"):
                 self.burst.wait(FOREVER)
@@ -86,6 +87,7 @@ class RouterProcessTest(unittest.TestCase):
         port = Ports().take()
         self.url = f"http://127.0.0.1:{port}"
         command = f"-m kvctrl.production_stack --host 127.0.0.1 --port {port} --routing-logic kvaware --kv-aware-threshold 3000"
+        command += " --max-instance-failover-reroute-attempts 1"
         command += f" --service-discovery static --static-models sim,sim --static-backends {','.join('http://' + engine for engine in self.engines)}"
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.servers), "KVCTRL_DEADLINE": str(FOREVER)}
         router = Process("router", [sys.executable, *command.split()], os.path.join(directory.name, "log"), env, directory.name)
@@ -114,6 +116,8 @@ class RouterProcessTest(unittest.TestCase):
             self.assertEqual(self.ask("chat/completions", messages=[{"role": "user", "content": "1030"}]), second)
             self.assertEqual(self.ask("completions", prompt=list(range(512))), second)
         self.assertEqual(self.ask("completions", prompt="5000"), first)  # most of it is nowhere, and second has had more requests
+        with urllib.request.urlopen(self.url + "/metrics") as response:
+            self.assertIn(b'kvctrl_router_requests_total{source="index"} 31.0', response.read())
 
     def test_load_and_failures(self) -> None:
         first, second = self.engines
@@ -128,8 +132,17 @@ class RouterProcessTest(unittest.TestCase):
         with self.subTest("a dead engine is avoided"):
             self.holder.shutdown()
             self.holder.server_close()
-            self.ask("completions", prompt="1024")  # fails if it is the live engine's turn to tokenize
             self.assertEqual([self.ask("completions", prompt="1024") for _ in range(5)], [first] * 5)
+
+
+@unittest.skipIf(importlib.util.find_spec("vllm_router") is None, "production-stack's router is not installed")
+class StartTest(unittest.TestCase):
+    def test_refuses_a_routing_logic_that_ignores_kvctrl(self) -> None:
+        flags = "--routing-logic roundrobin --service-discovery static --static-models m --static-backends http://127.0.0.1:1"
+        done = subprocess.run([sys.executable, "-m", "kvctrl.production_stack", "--host", "127.0.0.1", *flags.split()],
+                              env=os.environ | {"KVCTRL_ADDR": "http://127.0.0.1:1"}, capture_output=True, text=True, timeout=10 * FOREVER)
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("use --routing-logic kvaware", done.stderr)
 
 
 if __name__ == "__main__":

@@ -1,93 +1,15 @@
-"""Tests the wrapper with the real router's modules if they are installed, and otherwise with a stand-in."""
+"""Tests how the wrapper weighs index, history, load and health."""
 
 from __future__ import annotations
 
 import asyncio
-import importlib.util
-import json
-import logging
-import os
 import sys
-import time
-import unittest
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
+from unittest import IsolatedAsyncioTestCase, mock
 
-import httpx
-
-from fakes import Fleet
-
-if importlib.util.find_spec("vllm_router") is None:
-    sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "stand_in"))
-
-from kvctrl import production_stack
-from kvctrl._router_stats import AbortAwareMonitor
-from kvctrl.production_stack import KvctrlRouter
-
-logging.getLogger("kvctrl").addHandler(logging.NullHandler())
-
-CHAT = {"messages": [{"role": "user", "content": "hello"}]}
-
-
-def url(engine: str) -> str:
-    return f"http://{engine}:8000"
-
-
-def hit(tokens: int, on_disk: int = 0) -> dict[str, int]:
-    return {"longest_matched": tokens, "gpu": 0, "cpu": tokens - on_disk, "disk": tokens}
-
-
-class RouterTest(unittest.IsolatedAsyncioTestCase):
-    """A router with the engines a, b and c, which are idle and have empty caches."""
-
-    def setUp(self) -> None:
-        self.endpoints = [SimpleNamespace(url=url(name)) for name in "abc"]
-        self.stats = {url(name): SimpleNamespace(qps=0, in_prefill_requests=0, in_decoding_requests=0) for name in "abc"}
-        self.prompt_tokens = 5000
-        self.found: dict[str, Any] = {}
-        self.status = 200  # of /query
-        self.scraped, self.suspect, self.unavailable, self.dead = "abc", "", "", ""
-        self.frozen = self.slow = ""
-        self.queries: list[Any] = []
-        self.tokenized: Any = None
-        self.start()
-
-    def start(self, threshold: int | None = 2000) -> None:
-        self.router = object.__new__(KvctrlRouter)  # The real base class is a singleton.
-        with mock.patch.dict(os.environ, KVCTRL_ADDR="http://replica"), mock.patch.object(httpx, "AsyncClient"):
-            KvctrlRouter.__init__(self.router, session_key="x-user", kv_aware_threshold=threshold, lmcache_controller_port=9000)
-        self.router.start_kv_manager()
-        self.router.kvctrl = Fleet(replica=self.replica).client()
-        self.router.engines = httpx.AsyncClient(transport=httpx.MockTransport(self.engine))
-        self.addAsyncCleanup(self.router.kvctrl.aclose)
-
-    async def replica(self, request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/instances":
-            workers = [{"ip": name, "port": 1, "liveness": "suspect" if name in self.suspect else "alive"} for name in "abc"]
-            return httpx.Response(200, json={"instances": [{"instance_id": worker["ip"], "workers": [worker]} for worker in workers]})
-        self.queries.append(json.loads(request.content))
-        found = {} if "tags" in self.queries[-1] else self.found
-        return httpx.Response(self.status, json={"instances": found, "unavailable": list(self.unavailable)})
-
-    async def engine(self, request: httpx.Request) -> httpx.Response:
-        if request.url.host in self.dead:
-            raise httpx.ConnectError("connection refused")
-        if request.url.host in self.frozen or (request.url.host in self.slow and request.url.path == "/tokenize"):
-            raise httpx.ReadTimeout("timed out")
-        if request.url.path == "/health":
-            return httpx.Response(200)
-        self.tokenized = json.loads(request.content)
-        return httpx.Response(200, json={"tokens": list(range(self.prompt_tokens))}) if self.prompt_tokens else httpx.Response(404)
-
-    async def route(self, body: dict[str, Any] = CHAT, user: str = "") -> str:
-        scraped, request = {url(name): object() for name in self.scraped}, SimpleNamespace(headers={"x-user": user})
-        return httpx.URL(await self.router.route_request(self.endpoints, scraped, self.stats, request, {"model": "llama"} | body)).host
-
-    async def spread(self, requests: int = 9, user: str = "") -> Counter[str]:
-        """Routes requests that do not overlap, and counts them by engine."""
-        return Counter([await self.route(user=user) for _ in range(requests)])
+from router_rig import CHAT, AbortAwareMonitor, RouterTest, chat, hit, url
 
 
 class CostTest(RouterTest):
@@ -97,6 +19,8 @@ class CostTest(RouterTest):
             "pod map": {"c:8000": hit(4096)},
             "unknown holder": {"c": hit(4096), "z": hit(4352)},
             "memory before disk": {"a": hit(4096, on_disk=4096), "c": hit(4096)},
+            "longer of the GPU's and LMCache's entries": {"a": hit(2048), "c:8000": hit(1024), "c": hit(4096)},
+            "longer of LMCache's and the GPU's entries": {"a": hit(2048), "c:8000": hit(4096), "c": hit(1024)},
             "long new turn": {"c": hit(1024)},
         }.items():
             with self.subTest(name):
@@ -144,105 +68,211 @@ class CostTest(RouterTest):
     async def test_session_decides_unless_another_cache_is_better(self) -> None:
         (home,) = await self.spread(user="ann")
         self.start()
-        self.found = dict.fromkeys("abc", hit(256))
+        self.found = dict.fromkeys("abc", hit(2048))
         self.stats[url(home)].qps = 1
         self.assertEqual(await self.route(user="ann"), home)
         del self.found[home]
         self.assertNotEqual(await self.route(user="ann"), home)
 
+    async def test_session_finds_a_turn_that_another_router_has_routed(self) -> None:
+        (home,) = await self.spread(user="ann")
+        self.stats[url(home)].in_prefill_requests = 2
+        self.assertNotEqual(await self.route(chat(1), user="ann"), home)
+        self.assertEqual(await self.route(chat(2, turn=1), user="ann"), home)
+
+    async def test_stored_responses_stay_on_the_sessions_engine(self) -> None:
+        (home,) = await self.spread(user="ann")
+        self.stats[url(home)].in_prefill_requests = 8
+        for fields, want_home in ({}, True), ({"store": False, "previous_response_id": "1"}, True), ({"store": False}, False):
+            chosen = await self.route({"input": chat(1)["messages"]} | fields, user="ann", path="/v1/responses")
+            self.assertEqual(chosen == home, want_home, fields)
+
+
+class HistoryTest(RouterTest):
+    async def test_follow_ups_return_without_the_index(self) -> None:
+        for cause, setting, value, source in (
+            ("only on the GPU", "found", {}, "index"),
+            ("kvctrl fails", "status", 503, "history"),
+            ("kvctrl hangs", "status", 0, "history"),
+            ("no tokens", "prompt_tokens", 0, "history"),
+        ):
+            with self.subTest(cause):
+                self.reset()
+                setattr(self, setting, value)
+                first = {i: await self.route(chat(i)) for i in range(8)}
+                self.assertEqual(set(first.values()), set("abc"))
+                self.assertEqual({i: await self.route(chat(i, turn=1)) for i in reversed(first)}, first)
+                want = {"index": 16} if source == "index" else {"none": 8, "history": 8}
+                self.assertEqual(+Counter(self.router.counts.requests), want)
+
+    async def test_longer_prefix_wins_and_history_ages(self) -> None:
+        for indexed, age, want in (1024, 0, "a"), (1024, 600, "a"), (4096, 0, "a"), (4096, 600, "c"), (5000, 0, "c"), (0, 3000, "a"):
+            with self.subTest(indexed=indexed, age=age):
+                self.reset()
+                self.assertEqual(await self.route(chat(1)), "a")
+                await asyncio.sleep(age)
+                self.found = {"c": hit(indexed)}
+                self.assertEqual(await self.route(chat(1, turn=1)), want)
+
+    async def test_tenants_do_not_share_history(self) -> None:
+        for other in {"cache_salt": "b"}, {"model": "adapter"}, {"kv_transfer_params": {"lmcache.tag.team": "b"}}:
+            with self.subTest(other=other):
+                self.reset()
+                self.assertNotEqual(await self.route(chat(1)), await self.route(chat(1) | other))
+
+    async def test_history_never_leads_to_an_engine_that_cannot_serve(self) -> None:
+        for sign in "dead", "frozen", "crashed", "unavailable":
+            with self.subTest(sign):
+                self.reset()
+                self.assertEqual(await self.route(chat(1)), "a")
+                setattr(self, sign, "a")
+                await asyncio.sleep(1)
+                self.assertNotEqual(await self.route(chat(1, turn=1)), "a")
+
+    async def test_engine_loses_its_history_only_with_its_process(self) -> None:
+        for sign, want in ("dead", "b"), ("frozen", "a"):
+            with self.subTest(sign):
+                self.reset()
+                self.assertEqual(await self.route(chat(1)), "a")
+                for faulty in "a", "":
+                    setattr(self, sign, faulty)
+                    await asyncio.sleep(5)
+                    await self.spread(3)
+                await asyncio.sleep(5)
+                self.found = {"b": hit(1024)}
+                self.assertEqual(await self.route(chat(1, turn=1)), want)
+
+    async def test_prompt_that_would_crash_an_engine_leaves_its_history(self) -> None:
+        self.assertEqual(await self.route(chat(1)), "a")
+        self.unavailable = "a"
+        other = await self.route(chat(1))
+        self.status, self.stats[url(other)].in_decoding_requests = 503, 8
+        self.assertEqual(await self.route(chat(1)), other)
+
+    async def test_lookup_is_skipped_only_if_it_can_add_nothing(self) -> None:
+        for name, has_plugin, pause, turn, want in (
+            ("next turn", True, 1, 1, "skipped"),
+            ("a chunk could be compressed", False, 1, 1, "ok"),
+            ("old history", True, 600, 1, "ok"),
+            ("another router had the previous turn", True, 1, 3, "ok"),
+            ("first turn", True, 1, 0, "ok"),
+        ):
+            with self.subTest(name):
+                self.reset()
+                self.has_plugin = has_plugin
+                first = await self.route(chat(1))
+                await asyncio.sleep(pause)
+                self.assertEqual(await self.route(chat(1, turn)), first)
+                self.assertEqual(+Counter(self.router.counts.lookups), Counter(["ok", want]))
+                self.assertEqual(len(self.tokenized), self.router.counts.lookups["ok"])
+
+    async def test_only_a_short_session_goes_home_without_a_lookup(self) -> None:
+        self.has_plugin = True
+        short = {"messages": chat(1, turn=3)["messages"][1:]}
+        for body, user, want in (short, "", 1), (short | {"cache_salt": "new"}, "ann", 0), (chat(2, turn=1), "ann", 1):
+            self.queries.clear()
+            await self.route(body, user)
+            self.assertEqual(len(self.queries), want, user)
+
 
 class FailureTest(RouterTest):
     async def test_idle_engine_that_cannot_serve_is_avoided(self) -> None:
-        for sign, engines in {"frozen": "a", "unavailable": "a", "dead": "a", "scraped": "bc"}.items():
+        for sign in "frozen", "crashed", "unavailable", "dead":
             with self.subTest(sign):
-                self.setUp()
-                setattr(self, sign, engines)
+                self.reset()
+                setattr(self, sign, "a")
                 for name in "bc":
                     self.stats[url(name)].in_prefill_requests = 10
                 self.assertEqual(set(await self.spread()), set("bc"))
                 self.assertNotIn("a", [await self.route(user=f"user-{i}") for i in range(9)])
 
-    async def test_suspect_is_avoided_until_it_responds(self) -> None:
-        self.suspect = "a"
-        self.assertEqual({await self.route({"prompt": [1]}) for _ in range(9)}, set("bc"))
-        self.assertIn("a", await self.spread())
+    async def test_burst_waits_for_the_check_of_a_frozen_engine(self) -> None:
+        self.frozen, self.found = "a", {"a": hit(4096), "c": hit(1024)}
+        self.assertEqual(set(await asyncio.gather(*(self.route() for _ in range(30)))), set("bc"))
+
+    async def test_suspect_is_used_only_if_it_responds(self) -> None:
+        for frozen, want in ("a", "bc"), ("", "abc"):
+            self.reset()
+            self.suspect, self.frozen, began = "a", frozen, self.clock.now
+            self.assertEqual(set(await self.spread()), set(want))
+            self.assertLess(self.clock.now - began, 0.1, "a request has waited for the suspect")
 
     async def test_engine_that_tokenizes_slowly_keeps_its_conversations(self) -> None:
         self.slow, self.found = "a", {"a": hit(4096)}
-        await self.route()
-        self.assertEqual(await self.route(), "a")
+        self.assertEqual(await self.spread(3), {"a": 3})
 
     async def test_check_that_all_engines_fail_is_ignored(self) -> None:
-        for sign, engines in {"frozen": "abc", "unavailable": "abc", "dead": "abc", "scraped": ""}.items():
+        for sign in "frozen", "crashed", "unavailable", "dead":
             with self.subTest(sign):
-                self.setUp()
-                setattr(self, sign, engines)
+                self.reset()
+                setattr(self, sign, "abc")
                 self.assertEqual(set(await self.spread()), set("abc"))
 
-    async def test_unreachable_engine_is_checked_before_it_is_used_again(self) -> None:
+    async def test_engine_is_used_again_after_it_has_passed_a_check(self) -> None:
         self.found = {"a": hit(4096), "c": hit(2048)}
-        for minutes, (dead, want) in enumerate([("a", "c"), ("a", "c"), ("", "a")]):
-            self.dead = dead
-            clock = SimpleNamespace(monotonic=lambda minutes=minutes: time.monotonic() + 60 * minutes)
-            with mock.patch.object(production_stack, "time", clock):
-                self.assertEqual(await self.spread(3), {want: 3}, f"after {minutes} minutes")
+        for self.dead, want in ("a", "c"), ("a", "c"), ("", "a"):
+            await asyncio.sleep(60)
+            self.assertEqual(await self.spread(3), {want: 3})
+
+    async def test_backlog_costs_no_lookup_and_no_engine(self) -> None:
+        self.found = {"c": hit(4096)}
+        backlog = asyncio.create_task(self.clock.block(4))
+        self.assertEqual(await self.route(), "c")
+        self.assertEqual(+Counter(self.router.counts.lookups), {"ok": 1})
+        backlog.cancel()
+
+    async def test_requests_do_not_wait_for_kvctrl_during_an_outage(self) -> None:
+        self.status, self.found = 0, {"c": hit(4096)}
+        await self.spread(3)
+        began, self.tokenized = self.clock.now, []
+        await self.spread()
+        self.assertEqual((self.clock.now - began, self.tokenized, self.router.counts.lookups["failed"]), (0, [], 12))
+        self.status = 200
+        await asyncio.sleep(1)
+        self.found = {"c:8000": hit(4096)}
+        self.assertEqual(await self.spread(3), {"c": 3})
 
     async def test_failures_fall_back_to_load_and_sessions_with_one_warning(self) -> None:
-        for setting, value, warning in ("status", 401, "401"), ("prompt_tokens", 0, "did not tokenize"), ("found", {"z": hit(256)}, "port 9000"):
+        for setting, value, warning in (
+            ("status", 401, "401"), ("status", 404, "404"), ("prompt_tokens", 0, "cannot tokenize"), ("render_status", 403, "--enable-scale-out"),
+            ("found", {"z": hit(256)}, "second network card"),
+        ):
             with self.subTest(warning):
-                self.setUp()
+                self.reset()
                 setattr(self, setting, value)
                 with self.assertLogs("kvctrl", "WARNING") as logs:
                     self.assertEqual(await self.spread(), dict.fromkeys("abc", 3))
                     self.assertEqual(len(await self.spread(user="ann")), 1)
                 self.assertEqual([warning in line for line in logs.output], [True], logs.output)
 
+    async def test_empty_index_does_not_hide_a_later_outage(self) -> None:
+        with self.assertLogs("kvctrl", "WARNING") as logs:
+            for status in 404, 503:
+                self.status = status
+                await self.route()
+        self.assertEqual(len(logs.output), 2, logs.output)
+
     async def test_malformed_requests_are_left_to_the_engine(self) -> None:
-        values: list[Any] = [None, 7, "x", [], [[]], [None], {"x": 1}]
-        for name in "prompt", "messages", "chat_template_kwargs", "kv_transfer_params", "cache_salt", "truncate_prompt_tokens":
-            for value in values:
-                with self.subTest(name, value=value):
-                    self.assertIn(await self.route(({} if name == "prompt" else CHAT) | {name: value}), "abc")
+        nested: list[Any] = []
+        for _ in range(2000):
+            nested = [nested]
+        values: list[Any] = [None, 7, "x", "\ud800" * 2000, [], [[]], [None], [-1], [2**70], {"x": 1}, [{"type": [], "url": {}}], nested]
+        names = "prompt", "messages", "input", "system", "tools", "kv_transfer_params", "cache_salt", "truncate_prompt_tokens", "store"
+        for name in names:
+            for number, value in enumerate(values):
+                with self.subTest(name, number=number):
+                    self.assertIn(await self.route(({} if name in ("prompt", "input") else CHAT) | {name: value}), "abc")
 
 
-class PromptTest(RouterTest):
-    async def test_tokenize_request(self) -> None:
-        options = CHAT | {"tools": [{"type": "function"}], "chat_template": "t", "add_generation_prompt": False, "continue_final_message": True}
-        reasoning = {"reasoning_effort": "low", "documents": [{"text": "d"}]}
-        cases: list[tuple[Any, Any]] = [
-            (options | {"stream": True, "cache_salt": "s"}, options),
-            (CHAT | reasoning | {"chat_template_kwargs": {"x": 1}}, CHAT | {"chat_template_kwargs": reasoning | {"x": 1, "enable_thinking": True}}),
-            ({"prompt": ["one", "two"], "add_special_tokens": False}, {"prompt": "one", "add_special_tokens": False}),
-        ]
-        for body, want in cases:
-            with self.subTest(body=body):
-                await self.route(body)
-                self.assertEqual(self.tokenized, want | {"model": "llama"})
-
-    async def test_query(self) -> None:
-        self.endpoints[0].model_info = {"sql": SimpleNamespace(parent="llama")}
-        cases: list[tuple[Any, Any]] = [
-            ({"prompt": [[7, 8, 9], [1]]}, {}),
-            ({"cache_salt": "tenant"}, {"cache_salt": "tenant"}),
-            ({"model": "sql"}, {"lora_name": "sql"}),
-            ({"kv_transfer_params": {"lmcache.tag.team": "x", "lmcache.ttl": 1}}, {"tags": {"team": "x"}}),
-            ({"truncate_prompt_tokens": 2}, {"token_ids": [8, 9]}),
-            ({"truncate_prompt_tokens": 2, "truncation_side": "right"}, {"token_ids": [7, 8]}),
-        ]
-        for body, want in cases:
-            with self.subTest(body=body):
-                self.queries.clear()
-                await self.route({"prompt": [7, 8, 9]} | body)
-                self.assertEqual(self.queries[0], {"model_name": "llama", "token_ids": [7, 8, 9]} | want)
-
-    async def test_tagged_request_finds_a_server_that_ignores_tags(self) -> None:
-        self.found = {"c": hit(4096)}
-        self.assertEqual(await self.route(CHAT | {"kv_transfer_params": {"lmcache.tag.team": "x"}}), "c")
+def new_monitor() -> AbortAwareMonitor:
+    monitor = object.__new__(AbortAwareMonitor)  # The real base class is a singleton.
+    AbortAwareMonitor.__init__(monitor, 60)
+    return monitor
 
 
-class MonitorTest(unittest.IsolatedAsyncioTestCase):
+class MonitorTest(IsolatedAsyncioTestCase):
     async def test_request_is_counted_until_it_ends_in_any_way(self) -> None:
-        monitor = AbortAwareMonitor(60)
+        monitor = new_monitor()
         new, respond, complete = monitor.on_new_request, monitor.on_request_response, monitor.on_request_complete
 
         async def handle(*steps: Any) -> None:
@@ -254,3 +284,14 @@ class MonitorTest(unittest.IsolatedAsyncioTestCase):
             with self.subTest(name):
                 await asyncio.wait([asyncio.create_task(handle(*steps))])
                 self.assertEqual((monitor.in_prefill_requests, monitor.in_decoding_requests), ({"a": 1}, {"a": 1}))
+
+    async def test_ended_requests_take_no_memory(self) -> None:
+        monitor = new_monitor()
+
+        async def handle(request_id: str) -> None:
+            monitor.on_new_request("b", request_id, 1)
+            monitor.on_request_response("b", request_id, 1)
+            monitor.on_request_complete("b", request_id, 1)
+
+        await asyncio.gather(*(handle(str(i)) for i in range(3)))
+        self.assertNotIn("b", [engine for engine, _ in monitor.request_start_time | monitor.first_token_time])

@@ -24,6 +24,7 @@ class Addresses:
         self._fetch = fetch
         self._known: dict[str, str] | None = None
         self.suspects: set[str] = set()  # the IDs of the engines with a suspect worker
+        self._have_plugin = False
         self._fetched = -math.inf
         self._task: asyncio.Task[None] | None = None
 
@@ -31,13 +32,22 @@ class Addresses:
         """Returns the instance at an address. Calls wait only for the very first list, and not longer than a
         deadline all together."""
         instance = self._at(address)
-        if time.monotonic() - self._fetched > (REFRESH if instance else REFRESH_UNKNOWN) and (self._task is None or self._task.done()):
+        return self._at(address) if await self._refresh(REFRESH if instance else REFRESH_UNKNOWN, deadline) else instance
+
+    async def have_plugin(self, deadline: float) -> bool:
+        """Reports whether every in-process engine runs the engine plugin."""
+        await self._refresh(REFRESH, deadline)
+        return self._have_plugin
+
+    async def _refresh(self, max_age: float, deadline: float) -> bool:
+        """Starts to fetch the list if it is too old, and reports whether it has waited for the first one."""
+        if time.monotonic() - self._fetched > max_age and (self._task is None or self._task.done()):
             self._fetched = time.monotonic()
             self._task = asyncio.create_task(self._load())
         if self._known is None and self._task is not None:
             await asyncio.wait({self._task}, timeout=max(0.0, self._fetched + deadline - time.monotonic()))
-            instance = self._at(address)
-        return instance
+            return True
+        return False
 
     def _at(self, address: str) -> str | None:
         known = self._known or {}
@@ -52,6 +62,7 @@ class Addresses:
             rows = (await self._fetch())["instances"]
             self._known = by_address(rows)
             self.suspects = {row["instance_id"] for row in rows for worker in row.get("workers", ()) if worker.get("liveness") == "suspect"}
+            self._have_plugin = all(worker.get("plugin") for row in rows for worker in row.get("workers", ()))
         except Exception as e:  # the old list is still the best there is
             self.suspects = set()  # They may recover while kvctrl is unreachable.
             logger.info("the instances are not known: %s", e)

@@ -43,15 +43,17 @@ class Holder:
 @dataclass(frozen=True)
 class Lookup(Answer):
     """The engines that have the beginning of a prompt, best first. If there is none, miss is the code of the most
-    likely reason, such as not_stored or all_evicted."""
+    likely reason, such as not_stored or all_evicted. Do not choose the engines in unavailable: they are suspect, or the
+    prompt would crash them."""
 
     instances: tuple[Holder, ...] = ()
     miss: str = ""
+    unavailable: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Lookup:
         holders = tuple(Holder(name, where, tokens) for name, (where, tokens) in body["layout_info"].items())
-        return cls(replica=replica, instances=holders, miss=body.get("miss", ""))
+        return cls(replica=replica, instances=holders, miss=body.get("miss", ""), unavailable=tuple(body.get("unavailable", ())))
 
 
 @dataclass(frozen=True)

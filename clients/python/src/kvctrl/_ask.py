@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib
+import math
 import re
 import time
 from collections.abc import Callable, Iterable
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 import httpx
 
 from ._answers import NoAnswer
+from ._deadline import Deadline
 from ._replicas import Replica, Replicas
 from ._trust import is_untrusted
 
@@ -28,8 +30,6 @@ STALE = 10_000
 # many, and each step of them for so long (seconds).
 MOST_LATE, LATE_STEP = 64, 1.0
 CONNECT_TIMEOUT = 5.0  # seconds
-# An event loop that is late by more (seconds) has more to do than it can: answers may be there, unread.
-BUSY = 0.002
 # The response for an unknown route, as opposed to an unknown model or server.
 NO_SUCH_ROUTE = re.compile(r'"detail":\s*"Not Found"')
 
@@ -68,8 +68,10 @@ def is_answer(response: httpx.Response) -> bool:
 
 
 class Asker:
-    def __init__(self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str]) -> None:
+    def __init__(self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str], grace: float = 0) -> None:
+        """grace is the most by which a late event loop extends a deadline."""
         self._connect = connect
+        self._grace = grace
         self.http = connect()
         self._loop: asyncio.AbstractEventLoop | None = None  # that of http's connections
         self._closed = False
@@ -96,24 +98,19 @@ class Asker:
         probe: also send the request to a failed replica, to learn whether it has recovered
         """
         self._enter_loop()
-        end = time.monotonic() + deadline
+        limit = Deadline(deadline, self._grace)
         waiting = self._replicas.order()
         if probe and (trial := self._replicas.on_trial()):
             self._leave(asyncio.create_task(self._send(trial, method, path, body, deadline, is_final)))
         asked: dict[asyncio.Task[Outcome], Replica] = {}
         slow: set[Replica] = set()
         failures: list[Failure] = []
-        busy = False
         try:
             while waiting or asked:
-                if waiting and not busy:
+                if waiting:
                     replica = waiting.pop(0)
                     asked[asyncio.create_task(self._send(replica, method, path, body, deadline, is_final))] = replica
-                now = time.monotonic()
-                left = max(0.0, end - now)
-                pause = min(left, hedge_after) if waiting else left
-                done, _ = await asyncio.wait(asked, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
-                busy = not done and time.monotonic() - now > pause + BUSY
+                done = await limit.wait(asked, hedge_after if waiting else math.inf)
                 for task in done:
                     replica, outcome = asked.pop(task), task.result()
                     if not isinstance(outcome, Failure):
@@ -121,7 +118,7 @@ class Asker:
                     failures.append(outcome)
                 if not done:
                     slow.update(asked.values())
-                    if time.monotonic() >= end:
+                    if limit.has_passed:
                         failures += [Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms") for replica in asked.values()]
                         break
             raise AllFailed(failures)
@@ -134,7 +131,7 @@ class Asker:
     async def _send(
         self, replica: Replica, method: str, path: str, body: str | None, deadline: float, is_final: Callable[[httpx.Response], bool]
     ) -> Outcome:
-        began, step = time.monotonic(), max(deadline, LATE_STEP)
+        began, step = time.monotonic(), max(deadline, self._grace, LATE_STEP)
         timeout = httpx.Timeout(step, connect=min(step, CONNECT_TIMEOUT))
         try:
             response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=timeout)

@@ -17,6 +17,7 @@ from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release,
 from ._ask import Asker, reason
 from ._commands import CPU, DEADLINE, CommandResult, Commands
 from ._copying import copy
+from ._deadline import GRACE
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 from ._trust import trusted
@@ -29,7 +30,8 @@ class AsyncClient:
     """Asks the replicas of one kvctrl cluster, on port 9000 or 9300.
 
     A question takes no longer than its deadline and raises nothing. Without an answer, the
-    result is empty and its error says why; raise_for_status() raises it.
+    result is empty and its error says why; raise_for_status() raises it. The deadline of a
+    lookup does not count the time in which your own event loop is late, up to five seconds.
 
     urls: of the replicas, those to prefer first; several in one string have commas between them
     api_key: sent as Authorization: Bearer
@@ -59,12 +61,13 @@ class AsyncClient:
                 raise ValueError("api_key has characters that a header cannot have")
             headers["Authorization"] = f"Bearer {key}"
 
-        def asker(limits: httpx.Limits) -> Asker:
-            return Asker(lambda: http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False), replicas, headers)  # ignores HTTP_PROXY
+        def asker(limits: httpx.Limits, grace: float = 0) -> Asker:
+            # trust_env=False ignores HTTP_PROXY.
+            return Asker(lambda: http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False), replicas, headers, grace)
 
         # Other requests can wait for an engine or a leader, so lookups have their own connections and their own record
         # of slow replicas. Commands are limited per target, because a few hung engines could use up a common limit.
-        self._lookups = asker(httpx.Limits(max_connections=100, keepalive_expiry=60))
+        self._lookups = asker(httpx.Limits(max_connections=100, keepalive_expiry=60), GRACE)
         self._asker = asker(httpx.Limits(max_connections=100, keepalive_expiry=60))
         self._command_asker = asker(httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=60))
         self._commands = Commands(self._command_asker)
@@ -336,6 +339,11 @@ class AsyncClient:
         """Reports whether the in-process engine at an address has stopped responding (port 9000). Like instance(), it
         uses a cached list."""
         return await self.instance(address, deadline=deadline) in self._addresses.suspects
+
+    async def all_have_plugin(self) -> bool:
+        """Reports whether every in-process engine runs the engine plugin, so that query() names none as unavailable.
+        Like instance(), it uses a cached list, and is false until that is known."""
+        return await self._addresses.have_plugin(self.deadline)
 
     async def aclose(self) -> None:
         await self._addresses.aclose()

@@ -15,8 +15,8 @@ from weakref import WeakValueDictionary
 
 import httpx
 
-from ._answers import Answer
-from ._ask import AllFailed, Asker, Failure, NoAnswer, reason
+from ._answers import Answer, NoAnswer
+from ._ask import AllFailed, Asker, Failure, reason
 from ._tokens import Tokens, as_json
 
 CPU = "local_cpu"

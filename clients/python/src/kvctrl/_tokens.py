@@ -8,7 +8,8 @@ import struct
 import sys
 from base64 import b64encode
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -17,7 +18,27 @@ if TYPE_CHECKING:
 Tokens: TypeAlias = "Sequence[int] | Buffer"
 
 
+class JsonTokens(Sequence[int]):
+    """Token IDs that are already a JSON array. A request includes them without parsing them."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self._length = text.count(",") + 1 if text[1:-1].strip() else 0
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._parsed[index]
+
+    @cached_property
+    def _parsed(self) -> Any:
+        return json.loads(self.text)
+
+
 def as_json(tokens: Tokens) -> str:
+    if isinstance(tokens, JsonTokens):
+        return tokens.text
     return json.dumps(_integers(tokens), separators=(",", ":"), default=operator.index)  # which numpy's integers need
 
 

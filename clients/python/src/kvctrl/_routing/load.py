@@ -21,7 +21,7 @@ RECENT_REQUESTS = 32  # per engine
 RECENT_REQUEST_COST = 64
 RECENT_WORK_WEIGHT = 0.05
 
-MAX_HISTORY = 1024  # requests per engine
+MAX_QUEUED = 1024  # requests per engine
 
 
 class Hit(NamedTuple):
@@ -33,6 +33,10 @@ class Hit(NamedTuple):
     def work(self, prompt_tokens: int) -> float:
         """Returns the prefill work that a prompt adds to the engine."""
         return prompt_tokens - self.tokens + DISK_COST * (self.tokens - self.in_memory)
+
+    def extended(self, tokens: int, confidence: float) -> Hit:
+        """Returns the hit to expect if, with the given probability, the engine also has this many tokens on its GPU."""
+        return Hit(*(known + round(confidence * max(tokens - known, 0)) for known in self))
 
 
 @dataclass(frozen=True)
@@ -49,7 +53,7 @@ class Load:
 
     def __init__(self) -> None:
         self.routed = 0
-        self._history: deque[float] = deque(maxlen=MAX_HISTORY)  # the work of each request, newest first
+        self._work: deque[float] = deque(maxlen=MAX_QUEUED)  # the work of each request, newest first
         self._recent = 0.0
 
     def cost(self, snapshot: Snapshot, hit: Hit, prompt_tokens: int, longest_hit: int) -> float:
@@ -58,14 +62,14 @@ class Load:
         prefilling = snapshot.prefilling + self.routed - snapshot.routed
         # Engines prefill in order of arrival, so the newest requests are the ones that still wait. Requests of unknown
         # size are assumed to resemble this one.
-        queued = sum(itertools.islice(self._history, prefilling)) + max(prefilling - len(self._history), 0) * prompt_tokens
+        queued = sum(itertools.islice(self._work, prefilling)) + max(prefilling - len(self._work), 0) * prompt_tokens
         unfinished = (prefilling + snapshot.decoding) / MAX_IMBALANCE * max(longest_hit, MIN_HIT)
         return queued + WORK_WEIGHT * (hit.work(prompt_tokens) + unfinished) + self._recent
 
     def add(self, work: float) -> None:
         """Records a request that was routed to this engine."""
         self.routed += 1
-        self._history.appendleft(work)
+        self._work.appendleft(work)
         self._recent += RECENT_REQUEST_COST + RECENT_WORK_WEIGHT * work
 
     def decay(self, engines: int) -> None:

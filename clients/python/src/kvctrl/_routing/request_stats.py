@@ -1,4 +1,4 @@
-"""Corrects production-stack's counts of unfinished requests."""
+"""Corrects production-stack's records of unfinished requests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class AbortAwareMonitor(RequestStatsMonitor):
     """Stops counting a request when the task that handles it ends.
 
     The router's own monitor counts a failed or canceled request forever, so an engine would still look busy long after
-    it has recovered from a crash.
+    it has recovered from a crash. It also keeps the times of every request that it has ever seen.
     """
 
     def on_new_request(self, engine_url: str, request_id: str, timestamp: float) -> None:
@@ -38,9 +38,10 @@ class AbortAwareMonitor(RequestStatsMonitor):
         attempt = Attempt(engine_url, self.in_prefill_requests)
         current_attempt.set(attempt)
         if task := asyncio.current_task():
-            task.add_done_callback(lambda _: attempt.abandon())
+            task.add_done_callback(lambda _: self._end(attempt, request_id))
 
     def on_request_response(self, engine_url: str, request_id: str, timestamp: float) -> None:
+        self.request_start_time.setdefault((engine_url, request_id), timestamp)  # Another request with this ID may have ended.
         super().on_request_response(engine_url, request_id, timestamp)
         if attempt := current_attempt.get(None):
             attempt.counted_in = self.in_decoding_requests
@@ -51,3 +52,8 @@ class AbortAwareMonitor(RequestStatsMonitor):
                 self.on_request_response(engine_url, request_id, timestamp)
             attempt.counted_in = None
         super().on_request_complete(engine_url, request_id, timestamp)
+
+    def _end(self, attempt: Attempt, request_id: str) -> None:
+        attempt.abandon()
+        for times in self.request_start_time, self.first_token_time:
+            times.pop((attempt.engine_url, request_id), None)

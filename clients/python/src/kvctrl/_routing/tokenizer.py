@@ -1,0 +1,99 @@
+"""Asks the engines for the token IDs of a request's prompt."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import httpx
+
+from .._deadline import within
+from .._tokens import JsonTokens
+from .engine import Engine
+from .log import Warnings
+from .prompt import first_prompt, token_ids
+
+COMPLETIONS, CHATS = "/v1/completions", "/v1/chat/completions"
+APIS = (COMPLETIONS, CHATS, "/v1/responses", "/v1/messages")
+# The fields that /tokenize shares with completions and with chats. vLLM logs a warning for any other.
+COMPLETION_FIELDS = ("model", "add_special_tokens")
+CHAT_FIELDS = (
+    *COMPLETION_FIELDS, "messages", "tools", "chat_template", "chat_template_kwargs", "add_generation_prompt", "continue_final_message",
+    "media_io_kwargs", "mm_processor_kwargs",
+)
+TOKENS_START = re.compile(rb'"(?:token_ids|tokens)":\s*\[')  # cannot match inside a JSON string, where quotes are escaped
+
+ATTEMPTS = 2
+# In seconds. Tokens are worth waiting for as long as it would take to prefill them.
+TIMEOUT, TIMEOUT_PER_TOKEN = 1.0, 1 / 10_000
+RENDER_RETRY = 60.0  # how long an engine that lacks /render is not asked for it
+
+
+class Tokenizer:
+    """Posts the unchanged request to its path plus /render, which returns exactly the tokens that the engine would prefill.
+
+    Without vLLM's --enable-scale-out, it falls back to /tokenize, which knows only plain completions and chats.
+    """
+
+    def __init__(self, http: httpx.AsyncClient, min_timeout: float) -> None:
+        self._http = http
+        self._min_timeout = max(TIMEOUT, min_timeout)
+        self._warnings = Warnings()
+
+    async def tokens(self, engines: list[Engine], request: Any, body: Mapping[str, Any], estimated_tokens: int) -> Sequence[int]:
+        """Returns the prompt's token IDs, or none if they are unknown. The engines take turns."""
+        if (ids := token_ids(body)) is not None and body.get("truncate_prompt_tokens") is None:
+            return ids
+        path = getattr(request, "scope", {}).get("path", "")
+        api = next((api for api in APIS if path.endswith(api)), None)  # The path may begin with --root-path.
+        headers = {"Content-Type": "application/json"}
+        if key := request.headers.get("authorization"):
+            headers["Authorization"] = key
+        now, timeout = asyncio.get_running_loop().time, self._min_timeout + TIMEOUT_PER_TOKEN * estimated_tokens
+        for engine in sorted(engines, key=lambda engine: engine.asked_at)[:ATTEMPTS]:
+            engine.asked_at = now()
+            try:
+                return await within(timeout, self._ask(engine, api, body, headers))
+            except (httpx.TransportError, TimeoutError) as e:
+                self._warnings.log("%s did not tokenize a prompt: %s: %s", engine.url, type(e).__name__, e)
+                engine.doubt(now())
+            except Exception as e:  # Another engine would do no better.
+                self._warnings.log("%s cannot tokenize a request for %s: %s", engine.url, path, e)
+                break
+        return ()
+
+    async def _ask(self, engine: Engine, api: str | None, body: Mapping[str, Any], headers: dict[str, str]) -> Sequence[int]:
+        now, plain = asyncio.get_running_loop().time(), tokenize_request(body) if api in (COMPLETIONS, CHATS, None) else None
+        should_render = api is not None and (plain is None or now >= engine.lacks_render_until)
+        if should_render:
+            # With mm_payload, the response omits the tensors of images.
+            request = body if api == COMPLETIONS else {**body, "mm_payload": "none"}
+            response = await self._http.post(f"{engine.url}{api}/render", content=json.dumps(request), headers=headers)
+            if plain is None or response.status_code not in (403, 404):
+                return tokens_in(response)
+        if plain is None:
+            return ()
+        tokens = tokens_in(await self._http.post(f"{engine.url}/tokenize", content=json.dumps(plain), headers=headers))
+        if should_render:
+            engine.lacks_render_until = now + RENDER_RETRY
+            self._warnings.log("%s does not serve /render, so some lookups will miss. Start vLLM with --enable-scale-out", engine.url)
+        return tokens
+
+
+def tokenize_request(body: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the body for /tokenize, or None if the request has no text for it."""
+    if body.get("messages"):
+        return {name: body[name] for name in CHAT_FIELDS if body.get(name) is not None}
+    if (prompt := first_prompt(body)) and isinstance(prompt, str):
+        return {name: body[name] for name in COMPLETION_FIELDS if body.get(name) is not None} | {"prompt": prompt}
+    return None
+
+
+def tokens_in(response: httpx.Response) -> JsonTokens:
+    """Returns the first array of token IDs in a response. Parsing it, and encoding it again, would double the cost of a long prompt."""
+    if not response.is_success or not (start := TOKENS_START.search(response.content)):
+        raise ValueError(f"status {response.status_code}: {response.text[:300]}")
+    return JsonTokens(response.content[start.end() - 1:response.content.index(b"]", start.end()) + 1].decode())

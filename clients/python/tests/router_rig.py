@@ -1,0 +1,112 @@
+"""The wrapper in virtual time, with the real router's modules if they are installed, and otherwise with a stand-in."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import json
+import logging
+import os
+import sys
+import unittest
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import httpx
+
+from fakes import VirtualTime, hangs
+
+if importlib.util.find_spec("vllm_router") is None:
+    sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "stand_in"))
+
+from kvctrl import production_stack
+from kvctrl._routing.request_stats import AbortAwareMonitor
+
+__all__ = ["CHAT", "CHATS", "AbortAwareMonitor", "RouterTest", "chat", "hit", "url"]
+
+logging.getLogger("kvctrl").addHandler(logging.NullHandler())
+
+CHATS = "/v1/chat/completions"
+CHAT = {"messages": [{"role": "user", "content": "hello"}]}  # too short for the history
+
+
+def url(engine: str) -> str:
+    return f"http://{engine}:8000"
+
+
+def hit(tokens: int, on_disk: int = 0) -> dict[str, int]:
+    return {"longest_matched": tokens, "gpu": 0, "cpu": tokens - on_disk, "disk": tokens}
+
+
+def chat(conversation: int, turn: int = 0) -> dict[str, Any]:
+    """Returns a turn of a conversation, with about 5,000 tokens."""
+    messages = [{"role": "user", "content": f"{conversation:10}" * 2000}]
+    return {"messages": messages + [{"role": "assistant", "content": "Yes."}, {"role": "user", "content": "Go on. " * 200}] * turn}
+
+
+class RouterTest(unittest.IsolatedAsyncioTestCase):
+    """A router with the engines a, b and c, which are idle and have empty caches. Attributes name the engines that have a fault."""
+
+    async def asyncSetUp(self) -> None:
+        self.clock = VirtualTime()
+        self.reset()
+
+    def reset(self) -> None:
+        self.endpoints = [SimpleNamespace(url=url(name)) for name in "abc"]
+        self.stats = {url(name): SimpleNamespace(qps=0, in_prefill_requests=0, in_decoding_requests=0) for name in "abc"}
+        self.prompt_tokens = 5000  # With 0, the engines reject every request for tokens.
+        self.found: dict[str, Any] = {}
+        self.status = 200  # of /query. With 0, kvctrl hangs.
+        self.has_plugin, self.render_status = False, 200
+        self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.slow = ""
+        self.queries: list[Any] = []
+        self.tokenized: list[httpx.Request] = []
+        self.start()
+
+    def start(self, threshold: int | None = 2000) -> None:
+        clients = [httpx.AsyncClient(transport=httpx.MockTransport(handler)) for handler in (self.replica, self.engine)]
+        self.router = object.__new__(production_stack.KvctrlRouter)  # The real base class is a singleton.
+        with mock.patch.dict(os.environ, KVCTRL_ADDR="http://replica"), mock.patch.object(production_stack, "http_client", side_effect=clients):
+            type(self.router).__init__(self.router, session_key="x-user", kv_aware_threshold=threshold, lmcache_controller_port=9000)
+        self.router.start_kv_manager()
+        self.addAsyncCleanup(self.router.aclose)
+
+    async def replica(self, request: httpx.Request) -> httpx.Response:
+        if not self.status:
+            await hangs(request)
+        for _ in range(10):  # Like a real request, it takes several iterations of the event loop.
+            await asyncio.sleep(0)
+        if request.url.path == "/instances":
+            workers = [{"ip": name, "port": 1, "liveness": "suspect" if name in self.suspect else "alive", "plugin": self.has_plugin}
+                       for name in "abc"]
+            return httpx.Response(200, json={"instances": [{"instance_id": worker["ip"], "workers": [worker]} for worker in workers]})
+        self.queries.append(json.loads(request.content))
+        found = {} if "tags" in self.queries[-1] else self.found
+        return httpx.Response(self.status, json={"instances": found, "unavailable": list(self.unavailable)})
+
+    async def engine(self, request: httpx.Request) -> httpx.Response:
+        name, path = request.url.host, request.url.path
+        if name in self.dead:
+            raise httpx.ConnectError("connection refused")
+        if name in self.frozen or (name in self.slow and path != "/health"):
+            await hangs(request)
+        if path == "/health":
+            return httpx.Response(503 if name in self.crashed else 200)
+        self.tokenized.append(request)
+        tokens = list(range(self.prompt_tokens))
+        if not tokens:
+            return httpx.Response(400)
+        if path == "/tokenize":
+            return httpx.Response(200, json={"count": len(tokens), "tokens": tokens, "token_strs": None})
+        rendered = {"request_id": '"token_ids":[0]', "token_ids": tokens, "sampling_params": {"stop_token_ids": [1]}}
+        return httpx.Response(self.render_status, json=[rendered, {"token_ids": [2]}] if path == "/v1/completions/render" else rendered)
+
+    async def route(self, body: dict[str, Any] = CHAT, user: str = "", path: str = CHATS) -> str:
+        request = SimpleNamespace(headers={"x-user": user, "authorization": "Bearer key"}, scope={"path": path})
+        return httpx.URL(await self.router.route_request(self.endpoints, {}, self.stats, request, {"model": "llama"} | body)).host
+
+    async def spread(self, requests: int = 9, user: str = "") -> Counter[str]:
+        """Routes requests that do not overlap, and counts them by engine."""
+        return Counter([await self.route(user=user) for _ in range(requests)])
