@@ -28,7 +28,7 @@ def cluster() -> list[Block]:
 
 
 def lmcache_yaml(instance: str, model: Model) -> str:
-    return Page(PAGE).block("enable_controller:", {"vllm-a": instance}) + f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
+    return Page(PAGE).block("enable_controller:", {"vllm-a": instance, "size: 160": f"size: {model.gib(CPU_CACHE_CHUNKS)}"})
 
 
 def engine(model: Model) -> str:

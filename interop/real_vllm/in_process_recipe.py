@@ -45,9 +45,9 @@ class Recipe:
             "127.0.0.1:8300": controller.address("pull"),
             "127.0.0.1:8400": controller.address("reply"),
             "8500": rank_ports(),
+            "size: 160": f"size: {model.gib(CPU_CACHE_CHUNKS)}",
         })
         text += self._page.block("enable_p2p:", {"8200": rank_ports(), "8201": rank_ports()})
-        text += f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
         text += "extra_config: {p2p_socket_recv_timeout_ms: 100000}\n"  # On a busy machine, a held transfer can exceed 30 s.
         if disk:
             text += "local_disk: disk\nmax_local_disk_size: 1\n"

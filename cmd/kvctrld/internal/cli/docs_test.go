@@ -39,9 +39,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
 		flags[name] = true // LMCache's flags that remove its counters from /metrics
 	}
-	for _, name := range strings.Fields("python service-discovery static-backends static-models static-model-types " +
-		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold " +
-		"engine-stats-interval") {
+	for _, name := range strings.Fields("python service-discovery static-backends static-models " +
+		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold") {
 		flags[name] = true // flags of uv and of production-stack's router
 	}
 	for _, name := range strings.Fields("dtype kv-cache-dtype maxmemory maxmemory-policy") {
@@ -52,7 +51,11 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		cmd.InitDefaultHelpFlag()
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { flags[f.Name] = true })
 	}
-	source := allGoSource(t)
+	wrapperMetrics, err := os.ReadFile(repoRoot + "/clients/python/src/kvctrl/_routing/metrics.py")
+	if err != nil {
+		t.Fatal(err)
+	}
+	source := allGoSource(t) + string(wrapperMetrics)
 	metricList := readPages(t, "reference/metrics.md", "mp/reference/metrics.md")
 	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/run.sh") {
 		b, err := os.ReadFile(file)
