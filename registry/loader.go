@@ -217,7 +217,7 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.members.Store(old.members.Load())
 	r.sessions = maps.Clone(old.sessions)
 	for w := range old.marks.byWorker { // A restore does not change the engines' caches.
-		delete(r.marks.byWorker, w)
+		r.marks.drop(w)
 		for _, set := range old.marks.appendSets(nil, w) {
 			r.marks.add(set)
 		}

@@ -59,7 +59,27 @@ type MarkChange struct {
 // markSet holds the marks of one kind in one location of a worker. byKey shadows MarkSetState.Marks.
 type markSet struct {
 	MarkSetState
-	byKey map[Key]Mark
+	byKey map[Key]Mark     // changed only by put and remove
+	index *compressedIndex // of the table
+}
+
+func (set *markSet) put(m Mark) {
+	set.remove(m.Key)
+	set.byKey[m.Key] = m
+	set.index.count(set.Kind, m, 1)
+}
+
+func (set *markSet) remove(key Key) {
+	if m, marked := set.byKey[key]; marked {
+		delete(set.byKey, key)
+		set.index.count(set.Kind, m, -1)
+	}
+}
+
+func (set *markSet) clear() {
+	for key := range set.byKey {
+		set.remove(key)
+	}
 }
 
 // markTable holds all marks. The writer holds both Registry.mu and mu, and a reader needs either, so that P2P lookups
@@ -68,7 +88,7 @@ type markTable struct {
 	mu       sync.RWMutex
 	byWorker map[WorkerRef][]*markSet // no set is empty
 
-	compressed compressedRanks // derived from byWorker
+	compressed compressedIndex // derived from byWorker
 }
 
 // find returns a set, or nil.
@@ -83,10 +103,10 @@ func (t *markTable) find(ref StreamRef, kind MarkKind) *markSet {
 
 // add creates a set.
 func (t *markTable) add(state MarkSetState) *markSet {
-	set := &markSet{MarkSetState: state, byKey: make(map[Key]Mark, len(state.Marks))}
+	set := &markSet{MarkSetState: state, byKey: make(map[Key]Mark, len(state.Marks)), index: &t.compressed}
 	set.Marks = nil
 	for _, m := range state.Marks {
-		set.byKey[m.Key] = m
+		set.put(m)
 	}
 	t.byWorker[state.Stream.WorkerRef] = append(t.byWorker[state.Stream.WorkerRef], set)
 	t.compressed.update(state.Stream.WorkerRef, t.byWorker[state.Stream.WorkerRef])
@@ -118,9 +138,9 @@ func (t *markTable) prune(w WorkerRef) {
 func (set *markSet) adjust(m Mark, evictions int64) {
 	m.Evictions += evictions
 	if m.Evictions > 0 {
-		set.byKey[m.Key] = m
+		set.put(m)
 	} else {
-		delete(set.byKey, m.Key)
+		set.remove(m.Key)
 	}
 }
 
@@ -136,7 +156,7 @@ func (t *markTable) apply(c MarkChange, now Micros) {
 		}
 		for _, key := range c.Keys {
 			if c.Evictions == 0 {
-				delete(set.byKey, key)
+				set.remove(key)
 			} else {
 				set.adjust(Mark{Key: key, Head: c.Head, Evictions: set.byKey[key].Evictions}, c.Evictions)
 			}
@@ -171,7 +191,7 @@ func (t *markTable) countEvictions(st *stream, o Ops) (n markedEvictions) {
 }
 
 // drop removes the marks of a worker whose engine has restarted.
-func (t *markTable) drop(w WorkerRef) { t.update(w, func(set *markSet) { clear(set.byKey) }) }
+func (t *markTable) drop(w WorkerRef) { t.update(w, (*markSet).clear) }
 
 // dropMarksMissingFromSync removes the marks of the chunks that a completed full sync did not list. A chunk that was
 // evicted during the sync keeps its mark, because its compressed form may be about to be reported.
@@ -180,10 +200,11 @@ func (r *Registry) dropMarksMissingFromSync(st *stream, s *fullSync) {
 		if set.Stream.Location != st.Location || set.Kind == MarkCompressedPrompt {
 			return
 		}
-		maps.DeleteFunc(set.byKey, func(key Key, _ Mark) bool {
-			_, evicted := s.Evicted[key]
-			return !evicted && !r.Holds(set.Stream, key)
-		})
+		for key := range set.byKey {
+			if _, evicted := s.Evicted[key]; !evicted && !r.Holds(set.Stream, key) {
+				set.remove(key)
+			}
+		}
 	})
 }
 
@@ -194,7 +215,7 @@ func (r *Registry) expireMarks() {
 			if r.workers[w] != nil || set.Seen == 0 {
 				set.Seen = r.state.Time
 			} else if r.state.Time-set.Seen > markRetention {
-				clear(set.byKey)
+				set.clear()
 			}
 		})
 	}

@@ -29,7 +29,7 @@ func (r *Registry) makeRoomForMarks(c MarkChange) error {
 	for _, set := range droppable {
 		room -= len(set.byKey)
 		if room < 0 {
-			clear(set.byKey)
+			set.clear()
 			r.marks.prune(set.Stream.WorkerRef)
 		}
 	}

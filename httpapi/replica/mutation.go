@@ -80,8 +80,8 @@ type Mutation struct {
 	// false if the state has no result yet. Recorded is nil if the result is never recorded.
 	Recorded func() (status int, body any, known bool, err error)
 	// Outcome converts the final record of the operation to the result of Act. It is set for a command that waits for
-	// an engine or MP server, so that its request can follow the record; see follow.go. It must not refer to the prompt.
-	// Act must then return the error of its context when that ends, and let the command continue.
+	// an engine or MP server, so that its request can follow the record; see follow.go. It must not refer to the
+	// prompt. Act must then return the error of its context when that ends, and let the command continue.
 	Outcome func(operation registry.Event) (status int, body any, err error)
 	// Open builds the error for an unknown outcome. running is true if the mutation is certainly still in progress.
 	// If Open is nil, the error refers the client to /admin/status.

@@ -53,21 +53,23 @@ func newCandidates(profiles []lmcache.Profile, sizes []int) []*candidate {
 func (c *candidate) canHash(p Prompt) bool { return !p.Beyond || c.builtin }
 
 // search returns the key of the prompt's first chunk and the instances that hold a prefix of the prompt. Chunks are
-// hashed one at a time, and hashing stops at the first chunk that extends no instance's prefix.
-func (c *candidate) search(reg *registry.Registry, p Prompt) (first registry.Key, hits []registry.Hit) {
+// hashed one at a time, and hashing stops at the first chunk that extends no instance's prefix. keys is a buffer.
+func (c *candidate) search(reg *registry.Registry, p Prompt, keys *[]registry.Key) (registry.Key, []registry.Hit) {
 	h := c.acquireHasher(p.Tokens)
 	defer c.releaseHasher(h)
 	search := reg.NewSearch(p.Instance)
 	defer search.Close()
 	key, _, ok := h.Next()
-	first = registry.Key(key)
+	first, found := registry.Key(key), (*keys)[:0]
 	for ok && search.Next(registry.Key(key)) {
+		found = append(found, registry.Key(key))
 		key, _, ok = h.Next()
 	}
-	hits = search.Hits()
+	*keys = found
+	hits := search.Hits()
 	reg.FlagCompressed(hits, func() ([]registry.Key, uint64) {
 		head := lmcache.TokensOf(p.Tokens[:min(prompthash.HeadTokens, len(p.Tokens))]...)
-		return c.keysOf(p.Tokens).keys, prompthash.Head(head)
+		return found, prompthash.Head(head)
 	})
 	return first, hits
 }
@@ -93,7 +95,8 @@ type lookup struct {
 	// firstChunks has one entry per element of Finder.sizes, which hashes the prompt's first chunk at that size. All
 	// builtin candidates of the same size share one pass over the tokens.
 	firstChunks []lmcache.FirstChunk
-	matches     []match // one entry per candidate that has hit
+	matches     []match        // one entry per candidate that has hit
+	keys        []registry.Key // the buffer of candidate.search
 }
 
 // acquireLookup returns a pooled lookup for a prompt. The caller must call releaseLookup.
@@ -112,7 +115,7 @@ func (f *Finder) releaseLookup(l *lookup) {
 		l.firstChunks[i].Reset(nil) // releases the tokens but keeps the buffers
 	}
 	clear(l.matches)
-	*l = lookup{firstChunks: l.firstChunks, matches: l.matches[:0]}
+	*l = lookup{firstChunks: l.firstChunks, matches: l.matches[:0], keys: l.keys}
 	f.lookups.Put(l)
 }
 
@@ -125,7 +128,7 @@ func (l *lookup) firstKey(c *candidate) registry.Key {
 // search looks up the prompt with one candidate and appends any hits to l.matches. It returns the key of the first
 // chunk.
 func (l *lookup) search(c *candidate) registry.Key {
-	first, hits := c.search(l.reg, l.prompt)
+	first, hits := c.search(l.reg, l.prompt, &l.keys)
 	if len(hits) > 0 {
 		l.matches = append(l.matches, match{candidate: c, hits: hits})
 	}

@@ -110,7 +110,7 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 	if len(p.Tokens) == 0 || !c.canHash(p) {
 		return finding
 	}
-	firstKey, hits := c.search(reg, p)
+	firstKey, hits := c.search(reg, p, new([]registry.Key))
 	finding.Evicted = len(hits) == 0 && reg.WasEvicted(firstKey) && !reg.Held(firstKey)
 	for _, h := range hits {
 		finding.HitChunks = max(finding.HitChunks, h.Chunks)
