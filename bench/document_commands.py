@@ -6,7 +6,7 @@ COMMANDS = ("lookup", "pin", "compress", "decompress", "move", "clear")  # in th
 LENGTHS = (2048, 131_072)
 RANKS = 8
 ROUNDS = 31
-OLDER, OLDER_COMMIT = "0.9.0", "afa88be2"
+OLDER, OLDER_COMMIT = "0.10.0", "375511ba"
 
 TEXT = """
 ## Command latency
@@ -19,7 +19,7 @@ is the median of {rounds} requests.{notes}
 |---|---|---|---|---|
 {rows}
 
-Commands with a short prompt take longer than with LMCache, because kvctrl commits at least three log entries for each.
+Commands with a short prompt take longer than with LMCache, because kvctrl replicates each one before it is sent, and then its outcome.
 A move, a decompression and a clear also wait until the index shows their result.
 
 Command: `make bench LEGS=commands`
