@@ -5,12 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -19,22 +17,11 @@ import (
 // deadline. If it panics, so does mapConcurrently, once all calls have ended.
 func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	results := make([]R, len(items))
-	var wg sync.WaitGroup
-	var panicked atomic.Value
+	var calls panics.Group
 	for i, item := range items {
-		wg.Go(func() {
-			defer func() {
-				if p := recover(); p != nil {
-					panicked.Store(fmt.Sprintf("%v\n%s", p, debug.Stack()))
-				}
-			}()
-			results[i] = do(item)
-		})
+		calls.Go(func() { results[i] = do(item) })
 	}
-	wg.Wait()
-	if p := panicked.Load(); p != nil {
-		panic(p)
-	}
+	calls.Wait()
 	return results
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // This file finds out when a withdrawn server can be stopped. The other servers drop it at their next poll of
@@ -157,7 +158,7 @@ func (s *peerSurvey) askBatch(ctx context.Context, batch []directory.Server) boo
 	requestCtx, cancel := context.WithTimeout(ctx, peerCheckTimeout)
 	defer cancel()
 	all := true
-	var requests sync.WaitGroup
+	var requests panics.Group
 	for _, peer := range batch {
 		requests.Go(func() {
 			uses, known := false, true

@@ -3,7 +3,6 @@ package heal
 import (
 	"context"
 	"maps"
-	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -35,12 +34,9 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 		}
 		paths := make([]map[string][]string, len(ask))
 		errs := make([]error, len(ask))
-		var requests sync.WaitGroup
+		var requests panics.Group
 		for i, server := range ask {
-			requests.Go(func() {
-				defer panics.Recover(ctx)
-				paths[i], errs[i] = h.locateAdapters(ctx, lister, server)
-			})
+			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, lister, server) })
 		}
 		requests.Wait()
 		for i, server := range ask {

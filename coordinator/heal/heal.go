@@ -3,7 +3,6 @@ package heal
 import (
 	"cmp"
 	"context"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -81,10 +80,9 @@ func (h *Healer) LeaderTask() cluster.LeaderTask {
 // runRepairs runs all repairs for one term. It returns when ctx has ended or the log has stopped, and its goroutines
 // have exited.
 func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
-	ctx, cancel := context.WithCancel(ctx)
-	var tasks sync.WaitGroup
-	defer tasks.Wait()
-	defer cancel()
+	var tasks panics.Group
+	ctx = tasks.Attach(ctx)
+	defer tasks.Stop()
 
 	adopter := &adopter{Healer: h, claims: map[processID]*streamClaim{}}
 	inbox := repair.NewInbox(h.opts.Directory)

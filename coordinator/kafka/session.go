@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -48,15 +47,13 @@ func (s *session) run(ctx context.Context) (err error) {
 	s.queue = outbox.New(outbox.Options{Log: leaderLog{s.opts.Log}, Directory: s.opts.Directory,
 		TokenMemory: s.opts.TokenMemory, MaxBytes: maxQueuedBytes, Logger: s.opts.Logger})
 	reading, stop := context.WithCancel(ctx)
-	var all errgroup.Group
-	all.Go(func() error {
+	var all panics.Group
+	all.GoErr(func() error {
 		defer stop()
-		defer panics.Recover(ctx)
 		return s.watchMetadata(reading, deferred)
 	})
-	all.Go(func() error {
+	all.GoErr(func() error {
 		defer stop()
-		defer panics.Recover(ctx)
 		return s.poll(reading)
 	})
 	s.queue.Run(reading, ctx) // Records that were already consumed are committed even if the topic changes.
@@ -167,11 +164,10 @@ func (s *session) poll(ctx context.Context) error {
 		if fetchErr != nil {
 			return fetchErr
 		}
-		var all errgroup.Group
+		var all panics.Group
 		all.SetLimit(maxDecoders)
 		fetches.EachPartition(func(p kgo.FetchTopicPartition) {
-			all.Go(func() error {
-				defer panics.Recover(ctx)
+			all.GoErr(func() error {
 				return s.enqueueRecords(&p.FetchPartition)
 			})
 		})

@@ -3,7 +3,6 @@ package liveness
 import (
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -31,14 +30,10 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 	if !t.expireRestored(ctx) {
 		return nil
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	var clearing sync.WaitGroup
-	defer clearing.Wait()
-	defer cancel()
-	clearing.Go(func() {
-		defer panics.Recover(ctx)
-		t.clearReplaced(ctx)
-	})
+	var clearing panics.Group
+	ctx = clearing.Attach(ctx)
+	defer clearing.Stop()
+	clearing.Go(func() { t.clearReplaced(ctx) })
 	if t.opts.CheckInterval <= 0 {
 		t.trackWithoutExpiry(ctx)
 		return nil

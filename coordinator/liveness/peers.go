@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // This file withdraws dead, departing and restarted servers from P2P, by the rules of package p2p. Every replica does
@@ -29,8 +30,9 @@ type peerWatch struct {
 // watchPeers updates the roster after each liveness report, when the leader's heartbeat ages are most current, and
 // probes the servers whose heartbeats are overdue. It returns when ctx ends.
 func (t *Tracker) watchPeers(ctx context.Context, reported <-chan struct{}) {
-	var probes sync.WaitGroup // at most one for each server
-	defer probes.Wait()
+	var probes panics.Group // at most one for each server
+	ctx = probes.Attach(ctx)
+	defer probes.Stop()
 	slots := make(chan struct{}, maxProbesInFlight)
 	for {
 		select {
@@ -41,8 +43,8 @@ func (t *Tracker) watchPeers(ctx context.Context, reported <-chan struct{}) {
 		for _, server := range t.observePeers(ctx) {
 			probes.Go(func() {
 				slots <- struct{}{} // Probes fail at once after ctx has ended.
+				defer func() { <-slots }()
 				result := t.probePeer(ctx, server)
-				<-slots
 				t.peers.mu.Lock()
 				defer t.peers.mu.Unlock()
 				t.peers.roster.RecordProbe(server.Lease, result, time.Now())

@@ -5,8 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
@@ -65,22 +63,20 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed []directory.Server, responded int) {
 	hasResponded := make([]bool, len(servers))
 	hasFailed := make([]bool, len(servers))
-	var probes errgroup.Group
+	var probes panics.Group
 	probes.SetLimit(maxProbesInFlight)
 	started := time.Now()
 	for i, server := range servers {
-		probes.Go(func() error {
-			defer panics.Recover(ctx)
+		probes.Go(func() {
 			if time.Since(started) < probeWindow {
 				probeCtx, cancel := context.WithTimeout(ctx, probeTimeout)
 				defer cancel()
 				hasResponded[i] = t.responds(probeCtx, server)
 				hasFailed[i] = !hasResponded[i] && ctx.Err() == nil
 			}
-			return nil
 		})
 	}
-	_ = probes.Wait() // No probe returns an error.
+	probes.Wait()
 	for i, server := range servers {
 		if hasFailed[i] {
 			failed = append(failed, server)

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net/http"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -18,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // The requests on the peer port. All numbers in their bodies are little endian.
@@ -104,8 +104,9 @@ func (t *Tracker) RecordHeartbeat(serverID string, registrationID uint64) {
 // Serve reports heartbeats to the leader once per second, and withdraws dead and restarted servers from P2P, until
 // ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
-	var watching sync.WaitGroup
-	defer watching.Wait()
+	var watching panics.Group
+	ctx = watching.Attach(ctx)
+	defer watching.Stop()
 	reported := make(chan struct{}, 1)
 	watching.Go(func() { t.watchPeers(ctx, reported) })
 	for backoff.Sleep(ctx, reportInterval) {

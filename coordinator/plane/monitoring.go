@@ -23,7 +23,7 @@ func (p *Plane) addProber() {
 	p.prober = p.client.NewProber(func() []directory.Server { return d.State().Servers })
 	p.prober.TrackEngines(d.Attached())
 	if p.opts.Addr != "" {
-		p.serve(p.prober.Serve)
+		p.supervise("server probes", p.prober.Serve)
 	}
 }
 
@@ -44,7 +44,7 @@ func (p *Plane) addHitMeter() {
 	}
 	p.hitMeter = hitrate.New(options)
 	p.parts.PeerHandlers[hitrate.PeerPrefix] = p.hitMeter.PeerHandler()
-	p.serve(p.hitMeter.Follow)
+	p.supervise("hit rate copies", p.hitMeter.Follow)
 	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})
 }
 

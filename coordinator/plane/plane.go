@@ -88,7 +88,8 @@ func New(o Options) (*Plane, error) {
 		Panics: o.Panics, Logger: o.Logger.Named("healing"),
 	})
 
-	p.serve(p.tracker.Serve, p.servePrefixes)
+	p.supervise("heartbeat reports", p.tracker.Serve)
+	p.serve(p.servePrefixes)
 	p.lead(p.tracker.LeaderTask(), p.healer.LeaderTask())
 	p.lead(p.commander.LeaderTasks()...)
 	p.parts.PeerHandlers["/coordinator/"] = p.tracker.PeerHandler()
@@ -100,6 +101,11 @@ func New(o Options) (*Plane, error) {
 
 // apiKey returns the key for requests to MP servers, which accept the same keys as the plane.
 func (p *Plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
+
+// supervise is like serve for a function that can start over after a panic.
+func (p *Plane) supervise(name string, run func(context.Context) error) {
+	p.serve(func(ctx context.Context) error { return p.opts.Panics.Supervise(ctx, p.opts.Logger, name, run) })
+}
 
 // serve adds functions that run on every replica.
 func (p *Plane) serve(run ...func(context.Context) error) {

@@ -6,8 +6,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -94,20 +92,18 @@ func (c *prefetchCleaner) dequeue() []unpolledPrefetch {
 func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
 	for backoff.Sleep(ctx, cleanupInterval) {
 		var hung sync.Map // IDs of the servers whose remaining polls wait for a later round
-		var polls errgroup.Group
+		var polls panics.Group
 		polls.SetLimit(maxCleanupPolls)
 		for _, prefetch := range c.dequeue() {
-			polls.Go(func() error {
-				defer panics.Recover(ctx)
+			polls.Go(func() {
 				if _, skip := hung.Load(prefetch.serverID); skip {
 					c.enqueue(prefetch)
 				} else if timedOut := c.poll(ctx, prefetch); timedOut {
 					hung.Store(prefetch.serverID, true)
 				}
-				return nil
 			})
 		}
-		_ = polls.Wait() // The polls return no errors.
+		polls.Wait()
 	}
 	return nil
 }

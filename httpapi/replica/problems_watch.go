@@ -2,13 +2,13 @@ package replica
 
 import (
 	"context"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // This file checks for problems in the background, so that a replica knows how long each has lasted.
@@ -42,7 +42,9 @@ func (s *Server) WatchProblems() (run func(context.Context) error) {
 	watch := &s.opts.Planes.watch
 	watch.cluster, watch.fleet = &problem.Tracker{}, &problem.Tracker{}
 	return func(ctx context.Context) error {
-		var checks sync.WaitGroup // A check of the fleet can wait for the leader, so it has its own goroutine.
+		var checks panics.Group // A check of the fleet can wait for the leader, so it has its own goroutine.
+		ctx = checks.Attach(ctx)
+		defer checks.Stop()
 		checks.Go(func() {
 			for backoff.Sleep(ctx, clusterCheckInterval) {
 				s.checkCluster()
@@ -51,7 +53,6 @@ func (s *Server) WatchProblems() (run func(context.Context) error) {
 		for backoff.Sleep(ctx, fleetCheckInterval) {
 			s.recentFleetProblems(ctx)
 		}
-		checks.Wait()
 		return nil
 	}
 }

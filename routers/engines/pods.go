@@ -4,9 +4,9 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -150,15 +150,12 @@ func (e *Engines) subscribe(ctx context.Context, address string, config Pod) {
 		p.streams = append(p.streams, s)
 	}
 
-	ctx, cancel := context.WithCancel(ctx)
-	var wg sync.WaitGroup
+	var wg panics.Group
+	ctx = wg.Attach(ctx)
 	for _, s := range p.streams {
 		wg.Go(func() { s.run(ctx) })
 	}
-	p.stop = func() {
-		cancel()
-		wg.Wait()
-	}
+	p.stop = wg.Stop
 
 	e.index.mu.Lock()
 	e.pods[address] = p

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // pollInterval is the interval at which a Watcher checks the file, the cached pods and the registered instances for
@@ -136,16 +137,13 @@ func (w *Watcher) Serve(ctx context.Context) error {
 // startDiscovery runs the pod caches of all current discoverers in the background. The returned function stops the
 // caches and waits for their goroutines.
 func (w *Watcher) startDiscovery(ctx context.Context) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	var wg sync.WaitGroup
+	var wg panics.Group
+	ctx = wg.Attach(ctx)
 	for _, d := range w.discoverers {
 		wg.Go(func() { d.engines.run(ctx) })
 		wg.Go(func() { d.servers.run(ctx) })
 	}
-	return func() {
-		cancel()
-		wg.Wait()
-	}
+	return wg.Stop
 }
 
 // reloadFile polls the file. If there is a new valid version, reloadFile adopts it and clears the last reload error.

@@ -20,21 +20,27 @@ const (
 // bridgeGaps publishes the chunks that a server lacks but its engines can get elsewhere, so that routers accept the
 // server's chunks that follow them. It also retracts the bridges that are no longer valid or needed.
 func (p *Publisher) bridgeGaps(source routers.AncestorSource) {
-	p.mu.Lock()
-	if !p.tree.HasGaps() {
-		p.mu.Unlock()
-		return
-	}
-	resolve := p.gapResolverLocked(source)
-	p.tree.RecheckGaps(resolve, gapCheckBudget)
-	p.notifySessionsLocked()
-	p.mu.Unlock()
-
-	for round, more := 0, true; more && round < maxNewGapRounds; round++ {
+	var resolve tree.GapResolver
+	recheck := func() bool {
 		p.mu.Lock()
-		more = p.tree.BridgeNewGaps(resolve, gapCheckBudget)
+		defer p.mu.Unlock()
+		if !p.tree.HasGaps() {
+			return false
+		}
+		resolve = p.gapResolverLocked(source)
+		p.tree.RecheckGaps(resolve, gapCheckBudget)
 		p.notifySessionsLocked()
-		p.mu.Unlock()
+		return true
+	}
+	bridgeNew := func() bool {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		more := p.tree.BridgeNewGaps(resolve, gapCheckBudget)
+		p.notifySessionsLocked()
+		return more
+	}
+	for round, more := 0, recheck(); more && round < maxNewGapRounds; round++ {
+		more = bridgeNew()
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -12,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
@@ -67,7 +67,7 @@ type listeners struct {
 	log      hclog.Logger
 
 	sockets map[podEndpoints]*podSockets
-	wg      sync.WaitGroup
+	wg      panics.Group
 	// errors is Health.ListenErrors. Any goroutine may load it.
 	errors atomic.Pointer[map[string]string]
 }
@@ -194,7 +194,7 @@ func (l *listeners) close() {
 		sockets.close()
 	}
 	l.sockets = nil
-	l.wg.Wait()
+	l.wg.Stop()
 }
 
 func (s *podSockets) replayPort() int {

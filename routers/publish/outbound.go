@@ -5,7 +5,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -28,7 +27,8 @@ const (
 // llm-d counts references and would count the events of several replicas more than once.
 func (p *Publisher) LeaderTask() cluster.LeaderTask {
 	return cluster.LeaderTask{Name: "KV events for routers", Run: func(ctx context.Context, _ uint64) error {
-		var wg sync.WaitGroup
+		var wg panics.Group
+		ctx = wg.Attach(ctx)
 		for _, endpoint := range p.opts.Connect {
 			wg.Go(func() { p.maintainEndpoint(ctx, endpoint) })
 		}
@@ -44,9 +44,9 @@ func (p *Publisher) LeaderTask() cluster.LeaderTask {
 func (p *Publisher) maintainEndpoint(ctx context.Context, endpoint string) {
 	address, _ := hostPort(endpoint) // checked by Options.Validate
 	host, port, _ := net.SplitHostPort(address)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	defer panics.Recover(ctx)
+	var wg panics.Group
+	ctx = wg.Attach(ctx)
+	defer wg.Stop()
 	ticker := time.NewTicker(resolveInterval)
 	defer ticker.Stop()
 
@@ -70,7 +70,6 @@ func (p *Publisher) maintainEndpoint(ctx context.Context, endpoint string) {
 			}
 			active[ip] = true
 			wg.Go(func() {
-				defer panics.Recover(ctx)
 				isResolved := func() bool { return slices.Contains(*resolved.Load(), ip) }
 				p.maintainConnection(ctx, endpoint, net.JoinHostPort(ip, port), isResolved)
 				select {

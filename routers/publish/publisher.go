@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
@@ -86,6 +87,7 @@ func (p *Publisher) Resync(pod string) {
 func (p *Publisher) Serve(ctx context.Context) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
+	ctx = p.listeners.wg.Attach(ctx)
 	defer p.listeners.close()
 	expiry, listenRetry := time.NewTicker(expiryInterval), time.NewTicker(listenRetryInterval)
 	defer expiry.Stop()
@@ -167,8 +169,8 @@ func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail cont
 	if m.BlockSize == 0 { // the empty map
 		return func() {}
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	var wg sync.WaitGroup
+	var wg panics.Group
+	ctx = wg.Attach(ctx)
 	wg.Go(func() {
 		err := p.follow(ctx, func(chunks []routers.Chunk) {
 			p.mu.Lock()
@@ -180,10 +182,7 @@ func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail cont
 			fail(fmt.Errorf("KV events for routers: %w", err))
 		}
 	})
-	return func() {
-		cancel()
-		wg.Wait()
-	}
+	return wg.Stop
 }
 
 // expire discards old removals, old retired pods and all cached batches.

@@ -9,8 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -84,16 +82,11 @@ func (p *Publisher) runSession(
 	connections.Add(1)
 	defer connections.Add(-1)
 
-	group, ctx := errgroup.WithContext(ctx)
+	var group panics.Group
+	ctx = group.Attach(ctx)
 	defer context.AfterFunc(ctx, func() { link.Close() })()
-	group.Go(func() error {
-		defer panics.Recover(ctx)
-		return s.subscriptions.receive(link)
-	})
-	group.Go(func() error {
-		defer panics.Recover(ctx)
-		return s.sendLoop(ctx)
-	})
+	group.GoErr(func() error { return s.subscriptions.receive(link) })
+	group.GoErr(func() error { return s.sendLoop(ctx) })
 	return group.Wait()
 }
 

@@ -10,12 +10,11 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // A port that stops responding is reported after at most healthInterval plus failureThreshold times the sum of
@@ -176,14 +175,13 @@ func (p *Prober) Result(serverID string) ProbeResult {
 
 // Serve probes the servers until ctx ends.
 func (p *Prober) Serve(ctx context.Context) error {
-	var probes errgroup.Group
+	var probes panics.Group
+	ctx = probes.Attach(ctx)
+	defer probes.Stop()
 	probes.SetLimit(maxProbesInFlight)
 	start := func(targets []*probeTarget, probe func(context.Context, *probeTarget)) {
 		for _, target := range targets {
-			probes.Go(func() error {
-				probe(ctx, target)
-				return nil
-			})
+			probes.Go(func() { probe(ctx, target) })
 		}
 	}
 	ticker := time.NewTicker(probeTick)
@@ -191,7 +189,7 @@ func (p *Prober) Serve(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
-			return probes.Wait()
+			return nil
 		case <-ticker.C:
 		}
 		p.updateTargets(p.listServers())

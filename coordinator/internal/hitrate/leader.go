@@ -6,8 +6,6 @@ import (
 	"maps"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -33,7 +31,7 @@ type leadership struct {
 	term    uint64
 	watcher *storeWatcher
 	targets map[string]*target
-	scrapes errgroup.Group
+	scrapes panics.Group
 }
 
 // Lead measures the fleet until ctx ends. It is a leader task.
@@ -41,8 +39,8 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 	l := &leadership{Meter: m, term: term, watcher: newStoreWatcher(m.opts.Directory), targets: map[string]*target{}}
 	l.scrapes.SetLimit(maxScrapesInFlight)
 	defer m.opts.Directory.ObserveDeletes(l.watcher)()
-	defer l.scrapes.Wait() // Scrapes return no errors.
-	defer panics.Recover(ctx)
+	ctx = l.scrapes.Attach(ctx)
+	defer l.scrapes.Stop()
 
 	m.fetchFromAll(ctx) // This replica may have just restarted, or missed the last rounds.
 	for pause := followInterval; backoff.Sleep(ctx, pause); {
@@ -110,9 +108,9 @@ func (l *leadership) startScrapes(ctx context.Context, servers []directory.Serve
 		}
 		s := &scrape{done: make(chan struct{})}
 		t.running, started = s, append(started, s)
-		l.scrapes.Go(func() error {
+		l.scrapes.Go(func() {
 			l.runScrape(ctx, id, s)
-			return nil
+			close(s.done) // not after a panic, which leaves s incomplete
 		})
 	}
 	return started

@@ -8,7 +8,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 const (
@@ -56,8 +55,6 @@ type scrape struct {
 
 // runScrape takes a server's stores and then reads its counters.
 func (l *leadership) runScrape(ctx context.Context, id string, s *scrape) {
-	defer close(s.done)
-	defer panics.Recover(ctx)
 	ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
 	defer cancel()
 	s.stores = l.watcher.take(id)

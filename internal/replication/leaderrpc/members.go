@@ -4,7 +4,8 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"sync"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // Asker sends requests to other replicas. *cluster.Node implements it.
@@ -35,7 +36,7 @@ func AskAll(ctx context.Context, asker Asker, ids []string, path string, request
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	replies := make([]Reply[[]byte], len(ids))
-	var requests sync.WaitGroup
+	var requests panics.Group
 	for i, id := range ids {
 		requests.Go(func() {
 			response, err := asker.AskMember(ctx, id, path, request)

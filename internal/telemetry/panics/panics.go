@@ -2,8 +2,8 @@
 //
 // It must not be used for the state machine or for Raft, whose state a panic may have damaged.
 //
-// Callers: kvctrld supervises all leader tasks. Commands, jobs and repairs are also guarded one by one, so that a
-// panic in one does not interrupt the others.
+// Callers: kvctrld supervises all leader tasks, and the background services that can start over. Commands, jobs and
+// repairs are also guarded one by one, so that a panic in one does not interrupt the others.
 package panics
 
 import (
@@ -35,8 +35,7 @@ func NewGuard() *Guard {
 func (g *Guard) Metrics() prometheus.Collector { return g.recovered }
 
 // Run calls work. If that panics, Run logs the stack under the name of the task, and returns ErrPanicked. work must
-// release its locks with defer, and each goroutine that it starts needs a Run of its own. A nil Guard recovers
-// without counting.
+// release its locks with defer, and start its goroutines with a Group. A nil Guard recovers without counting.
 func (g *Guard) Run(logger hclog.Logger, task string, work func()) (err error) {
 	defer func() {
 		if cause := recover(); cause != nil {

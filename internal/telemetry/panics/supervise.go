@@ -16,14 +16,14 @@ const (
 	maxRestartDelay   = 30 * time.Second
 )
 
-// handlerKey is the context key of the function that reports a panic and cancels the supervised task.
-type handlerKey struct{}
+// restartKey is the context key of the function that reports a panic and cancels the supervised task.
+type restartKey struct{}
 
 // Supervise calls run and returns its error. If run panics or returns ErrPanicked, Supervise cancels its context and
 // calls it again after a backoff, until ctx ends. A nil Guard calls run once and does not recover, so that simulations
 // fail on any panic.
 //
-// run must release its locks with defer, and each goroutine that it starts must defer Recover.
+// run must release its locks with defer, and start its goroutines with a Group.
 func (g *Guard) Supervise(ctx context.Context, logger hclog.Logger, task string,
 	run func(context.Context) error) error {
 	if g == nil {
@@ -45,28 +45,15 @@ func (g *Guard) runOnce(ctx context.Context, logger hclog.Logger, task string,
 	run func(context.Context) error) (err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	ctx = context.WithValue(ctx, handlerKey{}, func(cause any) {
+	restart := func(cause any) {
 		g.report(logger, task, cause)
 		cancel(ErrPanicked)
-	})
-	func() {
-		defer Recover(ctx)
-		err = run(ctx)
-	}()
+	}
+	if g.Run(logger, task, func() { err = run(context.WithValue(ctx, restartKey{}, restart)) }) != nil {
+		return ErrPanicked
+	}
 	if errors.Is(context.Cause(ctx), ErrPanicked) {
 		return ErrPanicked
 	}
 	return err
-}
-
-// Recover, when deferred, turns a panic into a restart of the supervised task that ctx belongs to. Outside such a task,
-// the panic continues.
-//
-// Recover cancels ctx, so a function that defers a wait for its goroutines must defer Recover after that wait.
-func Recover(ctx context.Context) {
-	if handle, supervised := ctx.Value(handlerKey{}).(func(any)); supervised {
-		if cause := recover(); cause != nil {
-			handle(cause)
-		}
-	}
 }

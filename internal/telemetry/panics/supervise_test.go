@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,17 +18,21 @@ func TestSupervise_RestartsAfterPanic(t *testing.T) {
 		"in the task":       func(context.Context, *Guard) error { panic("planted bug") },
 		"in a nested guard": func(_ context.Context, g *Guard) error { return g.Run(logger, "job", faultyWork) },
 		"in a goroutine": func(ctx context.Context, _ *Guard) error {
-			go func() {
-				defer Recover(ctx)
-				faultyWork()
-			}()
+			var running Group
+			running.Attach(ctx)
+			running.Go(faultyWork)
 			<-ctx.Done()
 			return nil
 		},
+		"in a goroutine that is awaited at once": func(context.Context, *Guard) error {
+			var running Group
+			running.Go(faultyWork)
+			return running.Wait()
+		},
 		"before a wait for goroutines": func(ctx context.Context, _ *Guard) error {
-			var running sync.WaitGroup
-			defer running.Wait()
-			defer Recover(ctx)
+			var running Group
+			ctx = running.Attach(ctx)
+			defer running.Stop()
 			running.Go(func() { <-ctx.Done() })
 			panic("planted bug")
 		},
@@ -65,7 +68,21 @@ func TestSupervise_NilGuardDoesNotRecover(t *testing.T) {
 	}()
 	var guard *Guard
 	_ = guard.Supervise(t.Context(), hclog.NewNullLogger(), "task", func(ctx context.Context) error {
-		defer Recover(ctx)
-		panic("planted bug")
+		var running Group
+		ctx = running.Attach(ctx)
+		defer running.Stop()
+		running.Go(faultyWork)
+		<-ctx.Done()
+		return nil
 	})
+}
+
+func TestGroup_ReturnsTheFirstError(t *testing.T) {
+	var running Group
+	ctx := running.Attach(t.Context())
+	running.GoErr(func() error { <-ctx.Done(); return ctx.Err() })
+	running.GoErr(func() error { return io.EOF })
+	if err := running.Wait(); !errors.Is(err, io.EOF) {
+		t.Errorf("got %v, want the error that ended the context", err)
+	}
 }

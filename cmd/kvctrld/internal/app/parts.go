@@ -127,7 +127,8 @@ func (p *process) addRouters() error {
 		// chunk that was prefetched, so no tier can be left to it.
 		events.HasOnGPU, events.ModelOf = e.HasOnGPU, e.ModelOf
 		p.routing.Engines = e
-		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
+		finders, p.metrics = append(finders, e), append(p.metrics, e.Metrics())
+		p.supervise("engine events", e.Serve)
 	}
 	if pods == nil {
 		p.query = query.New(finders, nil)
@@ -144,7 +145,8 @@ func (p *process) addRouters() error {
 	p.routing.Pods, p.routing.Publisher = pods, publisher
 	resync = publisher.Resync // Assigned before any engine's stream is consumed.
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
-	p.serve = append(p.serve, pods.Serve, publisher.Serve)
+	p.supervise("pod map", pods.Serve)
+	p.supervise("KV event publisher", publisher.Serve)
 	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
 	return nil
 }
@@ -158,7 +160,7 @@ func (p *process) addRouteMonitor() error {
 	p.routeMonitor = routehealth.New(p.routing)
 	p.peers[routehealth.PeerPrefix] = p.routeMonitor.PeerHandler()
 	if p.routing.Pods != nil || p.routing.Engines != nil {
-		p.serve = append(p.serve, p.routeMonitor.Serve)
+		p.supervise("routing checks", p.routeMonitor.Serve)
 	}
 	return nil
 }
@@ -335,7 +337,7 @@ func (p *process) addCoordinator() error {
 	}
 	p.rest = append(p.rest, parts.REST)
 	p.serve = append(p.serve, parts.Serve...)
-	p.serve = append(p.serve, parts.REST.WatchProblems())
+	p.supervise("problem checks", parts.REST.WatchProblems())
 	p.tasks = append(p.tasks, parts.LeaderTasks...)
 	maps.Copy(p.peers, parts.PeerHandlers)
 	return nil

@@ -20,3 +20,8 @@ func (p *process) supervisedTasks() []cluster.LeaderTask {
 	}
 	return tasks
 }
+
+// supervise adds a service that runs on every replica, and restarts after a panic.
+func (p *process) supervise(name string, run func(context.Context) error) {
+	p.serve = append(p.serve, func(ctx context.Context) error { return p.panics.Supervise(ctx, p.log, name, run) })
+}
