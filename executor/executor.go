@@ -113,10 +113,10 @@ type Options struct {
 	Deadline time.Duration
 	// LogWait is the longest wait for an entry to be committed (10 s).
 	LogWait time.Duration
-	// MaxOpen is the largest number of open commands (2,048); more are refused with ErrBusy. One engine may use less
-	// than half of this limit and the next.
+	// MaxOpen is the largest number of open commands (2,048); more are refused with ErrBusy. One engine may use
+	// only a share of this limit and the next.
 	MaxOpen int
-	// MaxTokens limits the tokens of open commands (64 Mi, at about four bytes each); more are refused with ErrBusy. A
+	// MaxTokens limits the tokens of open commands (40 Mi, at about four bytes each); more are refused with ErrBusy. A
 	// single command may exceed the limit if no other open command has tokens.
 	MaxTokens int
 	// Now is the clock for timestamps in entries (the cluster time of Log).
@@ -134,7 +134,7 @@ func (o Options) withDefaults() Options {
 	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)
 	o.LogWait = cmp.Or(o.LogWait, 10*time.Second)
 	o.MaxOpen = cmp.Or(o.MaxOpen, 2048)
-	o.MaxTokens = cmp.Or(o.MaxTokens, 64<<20)
+	o.MaxTokens = cmp.Or(o.MaxTokens, 40<<20)
 	return o
 }
 

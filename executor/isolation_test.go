@@ -16,8 +16,8 @@ import (
 // Detached commands hold no connection, so only the executor bounds them.
 func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 	for name, tt := range map[string]struct{ tokens, wantOpen int }{
-		"commands": {tokens: 8, wantOpen: 896},
-		"tokens":   {tokens: 1 << 20, wantOpen: 28},
+		"commands": {tokens: 8, wantOpen: 819},
+		"tokens":   {tokens: 1 << 20, wantOpen: 25},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {

@@ -65,7 +65,7 @@ const (
 	maxCommandsInFlight = 2048
 	// maxTokensInFlight is the maximum total size of the running commands, counted in prompt tokens and evicted
 	// keys.
-	maxTokensInFlight = 64 << 20
+	maxTokensInFlight = 40 << 20
 )
 
 // Commander performs all changes to the caches of MP servers while this replica is the Raft leader. It runs commands

@@ -17,10 +17,12 @@ func (r *Runner) LimitUsage() []telemetry.Usage {
 // server. A move counts for its source, in whose queue it waits. Runner.mu guards it.
 type limits struct{ commands, tokens limit }
 
+// newLimits returns limits under which one member of an idle fleet can have 800 commands, or 200 of 131,072 tokens, by
+// default. Tokens cost memory, so their total is small and their share is large.
 func newLimits(o Options) limits {
 	return limits{
-		commands: limit{of: "open commands", total: int64(o.MaxOpen), held: map[string]int64{}},
-		tokens:   limit{of: "tokens in open commands", total: o.MaxTokens, held: map[string]int64{}},
+		commands: limit{of: "open commands", total: int64(o.MaxOpen), percent: 50, held: map[string]int64{}},
+		tokens:   limit{of: "tokens in open commands", total: o.MaxTokens, percent: 80, held: map[string]int64{}},
 	}
 }
 
@@ -47,14 +49,15 @@ func (l *limits) release(j Job) {
 type limit struct {
 	of          string // what is counted, for error messages
 	total, used int64
+	percent     int64            // see share
 	held        map[string]int64 // by member
 }
 
-// share returns how much a member may hold: half of what the others leave, not counting a reserve of an eighth of the
-// total. It is large in an idle fleet, which allows for bursts, and each member that hangs leaves room for the rest.
+// share returns how much a member may hold: a percentage of what the others leave, not counting a reserve of a fifth
+// of the total. It is large in an idle fleet, and each member that hangs leaves room for the rest.
 func (l *limit) share(member string) int64 {
 	others := l.used - l.held[member]
-	return max(0, l.total-l.total/8-others) / 2
+	return max(0, l.total-l.total/5-others) * l.percent / 100
 }
 
 // check returns an error unless a member may take n more. Its first command may exceed its share, which is what the

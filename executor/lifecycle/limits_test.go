@@ -22,10 +22,10 @@ func (l *limits) fill(j Job) (n int) {
 }
 
 // newExecutorLimits returns limits with the executor's defaults.
-func newExecutorLimits() limits { return newLimits(Options{MaxOpen: 2048, MaxTokens: 64 << 20}) }
+func newExecutorLimits() limits { return newLimits(Options{MaxOpen: 2048, MaxTokens: 40 << 20}) }
 
 func TestLimits_AllowBursts(t *testing.T) {
-	for tokens, want := range map[int64]int{2048: 896, 131_072: 224, 1 << 30: 1} {
+	for tokens, want := range map[int64]int{2048: 819, 131_072: 204, 1 << 30: 1} {
 		l := newExecutorLimits()
 		if got := l.fill(jobFor("a", tokens)); got != want {
 			t.Errorf("admitted %d commands of %d tokens, want %d", got, tokens, want)
@@ -50,7 +50,7 @@ func TestLimits_MoveCountsOnlyForItsSource(t *testing.T) {
 	move := jobFor("hung", 1)
 	move.Dest.Instance = "healthy"
 	l.fill(move)
-	if got, want := l.fill(jobFor("healthy", 1)), 448; got != want {
+	if got, want := l.fill(jobFor("healthy", 1)), 410; got != want {
 		t.Errorf("admitted %d commands for the destination, want %d, as for any other engine", got, want)
 	}
 }
