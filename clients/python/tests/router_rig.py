@@ -61,6 +61,7 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.status = 200  # of /query. With 0, kvctrl hangs.
         self.has_plugin, self.render_status = False, 200
         self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.slow = ""
+        self.seconds_per_call, self.busy = 0.0, {name: asyncio.Lock() for name in "abc"}
         self.queries: list[Any] = []
         self.tokenized: list[httpx.Request] = []
         self.start()
@@ -92,6 +93,9 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
             raise httpx.ConnectError("connection refused")
         if name in self.frozen or (name in self.slow and path != "/health"):
             await hangs(request)
+        if self.seconds_per_call:
+            async with self.busy[name]:
+                await asyncio.sleep(self.seconds_per_call)
         if path == "/health":
             return httpx.Response(503 if name in self.crashed else 200)
         self.tokenized.append(request)

@@ -221,6 +221,11 @@ class FailureTest(RouterTest):
         self.assertEqual(+Counter(self.router.counts.lookups), {"ok": 1})
         backlog.cancel()
 
+    async def test_engines_that_work_through_a_burst_are_waited_for(self) -> None:
+        self.found, self.seconds_per_call = {"c": hit(4096)}, 0.3
+        await asyncio.gather(*(self.route() for _ in range(30)))
+        self.assertEqual((len(self.tokenized), self.router.counts.lookups["ok"]), (30, 30))
+
     async def test_requests_do_not_wait_for_kvctrl_during_an_outage(self) -> None:
         self.status, self.found = 0, {"c": hit(4096)}
         await self.spread(3)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Collection
+from typing import TypeVar
 
 T = TypeVar("T")
 
@@ -41,14 +41,3 @@ class Deadline:
                 at_most -= counted
             if done or at_most <= 0 or self.has_passed:
                 return done
-
-
-async def within(seconds: float, call: Coroutine[Any, Any, T]) -> T:
-    """Returns the result of a call, or cancels it and raises TimeoutError after a Deadline."""
-    task = asyncio.create_task(call)
-    try:
-        if await Deadline(seconds).wait([task]):
-            return task.result()
-        raise TimeoutError(f"no response within {seconds:.1f} s")
-    finally:
-        task.cancel()

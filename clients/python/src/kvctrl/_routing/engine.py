@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Coroutine
+from typing import Any
 
 import httpx
 
-from .._deadline import within
+from .._deadline import Deadline, T
 from .history import History
 from .load import Load
 from .log import logger
@@ -15,6 +17,8 @@ from .log import logger
 # In seconds:
 CHECK_INTERVAL = 1.0
 CHECK_TIMEOUT = 3.0
+
+MAX_TIMEOUTS = 4  # that one call waits for a busy engine
 
 
 class Engine:
@@ -28,12 +32,27 @@ class Engine:
         self.load = Load()
         self.history = History()
         self.offered_at = -math.inf  # when the router last named it as a candidate
-        self.asked_at = -math.inf  # when it was last asked for a prompt's tokens
+        self.last_turn = 0  # the number of the last call that asked it for a prompt's tokens
+        self.answered_at = -math.inf  # when it last returned tokens
         self.lacks_render_until = -math.inf
         self.is_down = False  # It has failed its last check.
         self._http = http
         self._checked_at = -math.inf
         self._check: asyncio.Task[None] | None = None
+
+    async def wait_for(self, timeout: float, call: Coroutine[Any, Any, T]) -> T:
+        """Returns the result of a call to the engine, or raises TimeoutError. One that answers other calls meanwhile is busy, and gets more time."""
+        task, now = asyncio.create_task(call), asyncio.get_running_loop().time
+        try:
+            for _ in range(MAX_TIMEOUTS):
+                began = now()
+                if await Deadline(timeout).wait([task]):
+                    return task.result()
+                if self.answered_at < began:
+                    break
+            raise TimeoutError(f"no response within {timeout:.1f} s")
+        finally:
+            task.cancel()
 
     def has_responded_since(self, when: float) -> bool:
         return self._checked_at >= when and not self.is_down
@@ -56,7 +75,7 @@ class Engine:
 
     async def _run_check(self) -> None:
         try:
-            response = await within(CHECK_TIMEOUT, self._http.get(f"{self.url}/health"))
+            response = await self.wait_for(CHECK_TIMEOUT, self._http.get(f"{self.url}/health"))
             failure = f"status {response.status_code}" if response.is_server_error else ""
         except TimeoutError as e:
             failure = str(e)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -10,7 +11,6 @@ from typing import Any
 
 import httpx
 
-from .._deadline import within
 from .._tokens import JsonTokens
 from .engine import Engine
 from .log import Warnings
@@ -41,6 +41,7 @@ class Tokenizer:
     def __init__(self, http: httpx.AsyncClient, min_timeout: float) -> None:
         self._http = http
         self._min_timeout = max(TIMEOUT, min_timeout)
+        self._turns = itertools.count(1)
         self._warnings = Warnings()
 
     async def tokens(self, engines: list[Engine], request: Any, body: Mapping[str, Any], estimated_tokens: int) -> Sequence[int]:
@@ -53,10 +54,12 @@ class Tokenizer:
         if key := request.headers.get("authorization"):
             headers["Authorization"] = key
         now, timeout = asyncio.get_running_loop().time, self._min_timeout + TIMEOUT_PER_TOKEN * estimated_tokens
-        for engine in sorted(engines, key=lambda engine: engine.asked_at)[:ATTEMPTS]:
-            engine.asked_at = now()
+        for engine in sorted(engines, key=lambda engine: engine.last_turn)[:ATTEMPTS]:
+            engine.last_turn = next(self._turns)
             try:
-                return await within(timeout, self._ask(engine, api, body, headers))
+                if tokens := await engine.wait_for(timeout, self._ask(engine, api, body, headers)):
+                    engine.answered_at = now()
+                return tokens
             except (httpx.TransportError, TimeoutError) as e:
                 self._warnings.log("%s did not tokenize a prompt: %s: %s", engine.url, type(e).__name__, e)
                 engine.doubt(now())
