@@ -7,6 +7,7 @@
   ranks       the plugin on engines with two ranks
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
+  apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
@@ -37,6 +38,7 @@ from acceptance.pages import PageError
 from acceptance.shell import CommandFailed
 from processes import CannotHave, GaveUp
 from real_vllm import install, model, routing
+from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.deployment import DeploymentTest
 from real_vllm.in_process import InProcessTest
@@ -50,7 +52,7 @@ from real_vllm.outputs import CheckFailed
 
 PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks")
 PARTS_WITH_PLUGIN = ("plugin", "ranks", "deployment")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "mp", "routing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "mp", "routing")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
 FAILURES = (CheckFailed, CommandFailed, GaveUp, PageError, RecipeError, OSError)
@@ -137,7 +139,8 @@ class Run:
                 self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
             DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
             return
-        env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory])}
+        router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"])) if part == "apis" else None
+        env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory, router])}
         with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
             try:
                 if job.wait():
@@ -158,17 +161,22 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return "this vLLM needs the engine plugin"
     if part != "in-process" and installation.gpu:
         return "it needs the test plugins for CPUs"
+    if part == "apis" and not os.environ.get("PRODUCTION_STACK"):
+        return "set PRODUCTION_STACK to a checkout of production-stack"
     if part == "deployment" and subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
         return "Debian machines cannot be started"
     return None
 
 
-def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str) -> int:
+def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str, router: dict[str, str] | None) -> int:
     """Runs one part inside its network namespace."""
     namespace.loopback_up()
     launcher = Launcher(install.Installation(**installation), directory, with_plugin=part in PARTS_WITH_PLUGIN)
     try:
-        run_part(part, launcher, args.seed, args.output)
+        if router:
+            APIsTest(launcher, model.Model(launcher.installation.truncated_model), install.Router(**router), args.seed).run()
+        else:
+            run_part(part, launcher, args.seed, args.output)
     except FAILURES as error:
         print(f"  {error}", flush=True)
         return 1
