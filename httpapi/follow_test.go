@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -126,6 +127,23 @@ func TestFollow_SlowCommandGetsTheSameResponse(t *testing.T) {
 		wantElapsed(t, start, 15*time.Second, 250*time.Millisecond)
 		want(t, slow, 200, strings.NewReplacer("e1", "e2", "fast", "slow").Replace(fast.Body.String()))
 		wantEqual(t, "requests to the engines", f.requests.Load(), 2)
+	})
+}
+
+// A follower can hear from the leader before it has applied the command's first entry.
+func TestFollow_WaitsForTheRecordToArrive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		follower := newFakeCluster(t, 2).rigs[1]
+		follower.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
+			header := http.Header{rest.HeaderNode: {"n0"}, "Kvctrl-Follow": {"true"}}
+			return &http.Response{StatusCode: http.StatusAccepted, Header: header, Body: http.NoBody}, nil
+		})
+		time.AfterFunc(time.Second, func() {
+			reg := follower.state.Registry()
+			reg.CreateEvent(registry.EventCreate{ID: "e1", Kind: registry.CommandClear})
+			_ = reg.FinishEvent(registry.EventFinish{ID: "e1", State: registry.EventDone, NumTokens: 7})
+		})
+		want(t, follower.post("/clear", clearE1), 200, `{"event_id":"e1","num_tokens":7}`)
 	})
 }
 

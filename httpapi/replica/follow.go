@@ -81,7 +81,7 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 	releaseBody(r)
 	isLeaderless := s.leaderless(m.leaderWait)
 	for {
-		if operation, _ := s.Operation(m.operationID); operation.State.Final() {
+		if operation, known := s.Operation(m.operationID); known && operation.State.Final() {
 			// The index in the response must cover the record, which is visible before its batch has been applied.
 			_ = s.UpToDate(r, progressCatchUpTimeout)
 			status, body, err := m.Outcome(operation)
