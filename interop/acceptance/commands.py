@@ -6,6 +6,8 @@ drain, the test does not.
 
 from __future__ import annotations
 
+import re
+
 from acceptance.pages import block, previous_release
 
 L1_GB = 0.0625
@@ -46,7 +48,8 @@ _SMALL_LIMIT = {"5GiB": f"{SMALL_LIMIT_MIB}MiB"}
 SET_SMALL_LIMIT = block("mp/tutorial.md", "2. Limit the storage", "--set").adapted(_SMALL_LIMIT)
 RESTART_TWO_SERVERS = block("mp/draining.md", "Rolling restart of MP servers").adapted({" mp-3": ""})
 UPGRADE_FUNCTIONS = define_functions("mp-1", "mp-2") + block("upgrades.md", "Before you start").commands
-HOLD_FORMAT_LEVEL = block("upgrades.md", "Rollback", "format-level").adapted({"level=8": f"level={previous_release().format_level}"})
+HOLD_FORMAT_LEVEL = re.sub(r"(?<=format-level=)\d+", str(previous_release().format_level),
+                           block("upgrades.md", "Rollback", "format-level=").commands)
 UPGRADE_FILES = block("upgrades.md", "Rolling upgrade", "kvctrld backup").commands
 UPGRADE_PACKAGES = block("upgrades.md", "Rolling upgrade", "on_replicas").commands
 UPGRADE_AGENTS = block("mp/operating.md", "Upgrading the agents", "copy_files").commands
