@@ -1,15 +1,20 @@
 """The client follows a rotation of the CA, and does not retry an untrusted certificate."""
 
 import asyncio
+import importlib.util
 import shutil
 import ssl
 import subprocess
 import unittest
+from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
+import httpx
+
 import kvctrl
+from kvctrl._trust import trusted
 
 
 async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -22,6 +27,19 @@ async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class TrustTest(unittest.IsolatedAsyncioTestCase):
     async def test_ca_file_is_reloaded(self) -> None:
+        await self.check_reload(lambda: None)
+
+    @unittest.skipUnless(importlib.util.find_spec("aiohttp"), "needs aiohttp, which comes with production-stack's router")
+    async def test_wrapper_reloads_it_too(self) -> None:
+        from kvctrl._routing.transport import AiohttpClient
+
+        def connect() -> httpx.AsyncClient:
+            self.addAsyncCleanup((http := AiohttpClient(trusted())).aclose)
+            return http
+
+        await self.check_reload(connect)
+
+    async def check_reload(self, connect: Callable[[], httpx.AsyncClient | None]) -> None:
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # The server logs each rejected handshake.
         with TemporaryDirectory() as name:
             directory = Path(name)
@@ -35,7 +53,7 @@ class TrustTest(unittest.IsolatedAsyncioTestCase):
             context.load_cert_chain(directory / "new.crt", directory / "new.key")
             async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
                 with patch.dict("os.environ", KVCTRL_CACERT=str(ca_file)):
-                    client = kvctrl.AsyncClient(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=60)
+                    client = kvctrl.AsyncClient(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=60, http=connect())
                 async with client:
                     rejected = "CERTIFICATE_VERIFY_FAILED"
                     for contents, want in [(old, rejected), (old + new, "reached"), ("", "reached"), (old, rejected)]:

@@ -168,9 +168,9 @@ def http_client(verify: ssl.SSLContext | bool = True) -> httpx.AsyncClient:
     """Returns a client that ignores HTTP_PROXY, and leaves timeouts to its callers."""
     if not importlib.util.find_spec("aiohttp"):  # It comes with the router.
         return httpx.AsyncClient(verify=verify, timeout=None, trust_env=False)
-    from ._routing.transport import AiohttpTransport
+    from ._routing.transport import AiohttpClient
 
-    return httpx.AsyncClient(transport=AiohttpTransport(verify), timeout=None, trust_env=False)
+    return AiohttpClient(verify)
 
 
 def explicit_threshold(value: int | None) -> float:
