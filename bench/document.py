@@ -187,7 +187,10 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
     events = next(row for row in legs["events"]["rows"] if row["what"] == ENGINE_EVENTS_ROW)
     return {
         README: headlines,
-        OVERVIEW: headlines | {"event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events"},
+        OVERVIEW: headlines | {
+            "event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events",
+            "routing-with-production-stack": document_production_stack.Results(legs["production-stack"]).gain("three"),
+        },
         MP_OVERVIEW: {
             "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
             "storage-limit": document_storage.largest_excess(legs["storage"]),
@@ -224,6 +227,8 @@ def page(legs):
         sections.append(document_routing.routers_section(legs["routers"]))
     if "production-stack" in legs:
         sections.append(document_production_stack.section(legs["production-stack"]))
+    if "production-stack-cpu" in legs:
+        sections.append(document_production_stack.cpu_section(legs["production-stack-cpu"]))
     if "trace" in legs:
         sections.append(document_routing.trace_section(legs["trace"]))
     if "vllm" in legs:

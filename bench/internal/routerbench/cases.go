@@ -32,7 +32,7 @@ type traffic string
 const (
 	chat   traffic = "chat"
 	agents traffic = "agents"
-	// shortChats is generated, so it has no flag.
+	// shortChats is generated, so it has no flag. Only -samples uses it.
 	shortChats traffic = "short"
 )
 
@@ -68,7 +68,6 @@ var scenarios = []scenario{
 	{label: "agents", traffic: agents, load: 0.25},
 	{label: "chat", traffic: chat, load: 0.75},
 	{label: "chat-l2", traffic: chat, load: 0.75, l2: true},
-	{label: "short", traffic: shortChats, load: 0.5},
 }
 
 // eventSource is where a router gets its KV events.
@@ -78,19 +77,15 @@ const (
 	noEvents eventSource = iota
 	fromEngines
 	fromKVCtrl
-	// fromModelIndex stands for lookups in a modelIndex.
-	fromModelIndex
 )
 
 // setup is a router with its settings.
 type setup struct {
 	label  string
 	events eventSource
-	// flags are those of vllm-router, unless picker or productionStack is set.
+	// flags are those of vllm-router, unless picker is set.
 	flags  string
 	picker *pickerConfig
-	// productionStack setups pass their flags to productionstack.py. They have a table of their own.
-	productionStack bool
 	// stateless setups choose the same engine on every replica, so they are measured with one.
 	stateless bool
 	// alternative marks settings that were tried, and that the published table omits.
@@ -104,10 +99,6 @@ const sessionAffinity = " --kv-aware-session-affinity-ttl-secs 3600"
 
 func cacheAware(balance int, threshold float64) string {
 	return fmt.Sprintf("--policy cache_aware --balance-abs-threshold %d --cache-threshold %g", balance, threshold)
-}
-
-func stackSetup(name, flags string) setup {
-	return setup{label: "stack:" + name, events: fromModelIndex, flags: flags, productionStack: true}
 }
 
 var setups = []setup{
@@ -124,14 +115,6 @@ var setups = []setup{
 	{label: "precise:affinity", events: fromEngines, picker: &pickerConfig{l1Weight: 1, sessionAffinity: true}},
 	{label: "approximate", picker: &pickerConfig{}},
 
-	stackSetup("wrapper", "wrapper"),
-	stackSetup("wrapper+sessions", "wrapper --sessions"),
-	stackSetup("wrapper+unstreamed", "wrapper --unstreamed"),
-	stackSetup("roundrobin", "roundrobin"),
-	stackSetup("session", "session --sessions"),
-	stackSetup("longest", "longest"),
-	stackSetup("longest+sessions", "longest --sessions"),
-
 	{label: "kv_aware+kvctrl:defaults", alternative: true, events: fromKVCtrl, flags: "--policy kv_aware"},
 	{label: "cache_aware:defaults", alternative: true, flags: "--policy cache_aware"},
 	{label: "cache_aware:4", alternative: true, flags: cacheAware(4, 0.1)},
@@ -142,12 +125,6 @@ var setups = []setup{
 
 // canRunIn reports whether a setup can be measured in a scenario.
 func (s setup) canRunIn(scenario scenario) bool {
-	if s.productionStack {
-		return !scenario.rollout
-	}
-	if scenario.traffic == shortChats {
-		return false
-	}
 	if s.picker != nil {
 		return !scenario.stableAddresses // llm-d routes to pod IPs, which a rollout changes.
 	}
@@ -178,5 +155,3 @@ func experiments() (all []experiment) {
 func (e experiment) name() string {
 	return fmt.Sprintf("%s/%d/%s", e.scenario.label, e.routers, e.setup.label)
 }
-
-func (e experiment) isPublished() bool { return !e.alternative && !e.productionStack }

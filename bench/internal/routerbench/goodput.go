@@ -14,8 +14,6 @@ type outcome struct {
 	Rate    float64 `json:"requests_per_second"`
 	HitRate float64 `json:"hit_rate"`
 	WaitP90 float64 `json:"wait_p90_seconds"`
-	// BusiestShare is the largest fraction of the requests that one engine served.
-	BusiestShare float64 `json:"busiest_share"`
 	// LoadAverage is that of the machine at the end of the run.
 	LoadAverage float64 `json:"load_average"`
 }

@@ -1,6 +1,7 @@
-// Command routerbench measures real routers in front of simulated engines: vllm-router, llm-d's endpoint picker and
-// production-stack's routing logic, each with and without kvctrl. It prints one JSON object per case, router setup and
-// seed, with the goodput, and with the hit rate and the p90 time to first token at the case's reference load.
+// Command routerbench measures real routers in front of simulated engines: vllm-router and llm-d's endpoint picker,
+// each with and without kvctrl. It prints one JSON object per case, router setup and seed, with the goodput, and with
+// the hit rate and the p90 time to first token at the case's reference load. It also draws the workloads that
+// bench/stack replays through production-stack.
 //
 //	routerbench -chat FILE -agents FILE -kvctrld PATH -python PATH -epp PATH [-run REGEXP]
 //
@@ -11,9 +12,8 @@
 //   - cases.go: what is measured
 //   - goodput.go, journal.go: the search for the goodput, and the record of finished runs
 //   - workload.go, shortchats.go, replay.go, engine.go: one run
-//   - vllmrouter.go, llmd.go, extproc.go, productionstack.go: the routers
+//   - vllmrouter.go, llmd.go, extproc.go: the routers
 //   - events.go, kvctrl.go, outlet.go: the KV events, from the engines or from kvctrl
-//   - index.go: the lookups for production-stack
 //
 // It needs Linux. The endpoint picker listens on all interfaces, so make bench runs it in a network namespace.
 //
@@ -30,6 +30,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"sync"
 	"syscall"
 
@@ -49,6 +50,7 @@ type options struct {
 	goodput         bool
 	journal         string
 	workloads       string
+	samples         string
 }
 
 func main() {
@@ -57,8 +59,7 @@ func main() {
 		agents: flag.String("agents", "", "path of kv-cache-tester's traces, or a pattern such as 'traces/*'"),
 	}}
 	flag.StringVar(&o.kvctrld, "kvctrld", "bin/kvctrld", "path of kvctrld")
-	flag.StringVar(&o.python, "python", "python3",
-		"path of a Python that has vllm-router, or production-stack and kvctrl's client for the setups stack:*")
+	flag.StringVar(&o.python, "python", "python3", "path of a Python that has vllm-router")
 	flag.StringVar(&o.epp, "epp", "epp", "path of llm-d's endpoint picker")
 	flag.StringVar(&o.pattern, "run", "",
 		"measure what matches this regular expression, such as rollout/3/precise (default: the published table)")
@@ -68,8 +69,10 @@ func main() {
 	flag.StringVar(&o.journal, "journal", "", "file that records each run; runs that it already has are not repeated")
 	flag.StringVar(&o.workloads, "write-workloads", "",
 		"write the workloads at the reference load to this directory, as traces for kvctrld estimate, and exit")
+	flag.StringVar(&o.samples, "samples", "",
+		"with -write-workloads, the traffic and loads to write instead of the cases, such as agents:0.2,short:0.5")
 	flag.Parse()
-	if flag.NArg() > 0 || o.seeds < 1 || o.parallel < 1 {
+	if flag.NArg() > 0 || o.seeds < 1 || o.parallel < 1 || o.samples != "" && o.workloads == "" {
 		flag.Usage()
 		os.Exit(2)
 	}
@@ -87,16 +90,25 @@ func run(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
-	traces := map[traffic]*trace.Trace{}
+	var cases []scenario
 	for _, e := range selected {
-		if traces[e.traffic] == nil {
-			if traces[e.traffic], err = readTrace(ctx, e.traffic, o.traces); err != nil {
+		cases = append(cases, e.scenario)
+	}
+	if cases = slices.Compact(cases); o.samples != "" {
+		if cases, err = parseSamples(o.samples); err != nil {
+			return err
+		}
+	}
+	traces := map[traffic]*trace.Trace{}
+	for _, s := range cases {
+		if traces[s.traffic] == nil {
+			if traces[s.traffic], err = readTrace(ctx, s.traffic, o.traces); err != nil {
 				return err
 			}
 		}
 	}
 	if o.workloads != "" {
-		return writeWorkloads(o.workloads, selected, traces, o.seeds)
+		return writeWorkloads(o.workloads, cases, traces, o.seeds)
 	}
 	runs, err := openJournal(o.journal)
 	if err != nil {
@@ -138,7 +150,7 @@ func selectExperiments(pattern string) (selected []experiment, err error) {
 		return nil, fmt.Errorf("-run: %w", err)
 	}
 	for _, e := range experiments() {
-		if pattern == "" && e.isPublished() || pattern != "" && expression.MatchString(e.name()) {
+		if pattern == "" && !e.alternative || pattern != "" && expression.MatchString(e.name()) {
 			selected = append(selected, e)
 		}
 	}

@@ -57,7 +57,6 @@ type simulation struct {
 	// unannounced has the time of the oldest change of each chunk that the routers have not been told.
 	unannounced map[string]time.Duration
 	result      *routing.Result
-	served      [servers]int // the measured requests of each engine
 }
 
 // replay starts the programs of an experiment, and sends them a workload.
@@ -79,9 +78,6 @@ func replay(ctx context.Context, paths programs, e experiment, w *workload) (out
 		f = &engineFeed{outbound: e.picker != nil}
 	case fromKVCtrl:
 		f = &kvctrlFeed{env: env, outbound: e.picker != nil}
-	case fromModelIndex:
-		index := &modelIndex{}
-		r, f = &stackRouters{env: env, experiment: e, index: index}, index
 	}
 	result, err := simulate(env.ctx, e, w, r, f)
 	if err != nil {
@@ -126,7 +122,7 @@ func simulate(ctx context.Context, e experiment, w *workload, r routers, f feed)
 	}
 	return outcome{
 		Rate: float64(measured) / (duration - warmUp).Seconds(), HitRate: s.result.HitRate(),
-		WaitP90: s.result.Wait(90).Seconds(), BusiestShare: float64(slices.Max(s.served[:])) / float64(measured),
+		WaitP90: s.result.Wait(90).Seconds(),
 	}, nil
 }
 
@@ -261,7 +257,6 @@ func (s *simulation) prefill(ctx context.Context, e *engine) {
 		c.firstTokenAt = s.now
 		if c.arrival >= warmUp {
 			s.result.Add(e.index, int(c.Length), c.hitTokens, s.now-c.sentAt)
-			s.served[e.index]++
 		}
 		if len(e.queue) > 0 {
 			s.prefill(ctx, e)

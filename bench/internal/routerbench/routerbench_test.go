@@ -7,10 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
@@ -96,39 +93,18 @@ func TestSimulate_AgreesWithTheEstimateOnItsWrittenWorkload(t *testing.T) {
 	}
 }
 
-func TestModelIndex_ShowsOnlyDeliveredChanges(t *testing.T) {
-	hasher, err := tokens.New(tokens.Blake3, chunkSize)
-	if err != nil {
-		t.Fatal(err)
+func TestParseSamples(t *testing.T) {
+	want := []scenario{
+		{label: "agents:0.2", traffic: agents, load: 0.2}, {label: "short:1", traffic: shortChats, load: 1},
 	}
-	index, e := &modelIndex{}, &engine{chunkTokens: agents.chunkTokens()}
-	withDisk := experiment{scenario: scenario{traffic: agents, l2: true}}
-	e.cache = newCache(0, 1, withDisk, func(change mpmodel.Change) { index.changed(e, change) })
-	if err := index.start(t.Context(), nil); err != nil {
-		t.Fatal(err)
+	if got, err := parseSamples("agents:0.2,short:1"); err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %+v and the error %v, want %+v", got, err, want)
 	}
-	store := func(token int64, chunks int) mpmodel.Prompt {
-		prompt := mpmodel.NewPrompt(hasher, modelEngine, "", slices.Repeat([]int64{token}, chunks*chunkSize))
-		e.cache.Store(time.Time{}, prompt)
-		return prompt
-	}
-	prompt := store(0, 2)
-	wantChange := func(before, after cachedPrefix) {
-		t.Helper()
-		if got := index.lookup(e, prompt); got != before {
-			t.Errorf("before the delivery: got %+v, want %+v", got, before)
-		}
-		err := index.deliver(t.Context())
-		if got := index.lookup(e, prompt); err != nil || got != after {
-			t.Errorf("after the delivery: got %+v and the error %v, want %+v", got, err, after)
+	for _, list := range []string{"agents", "agents:0", "agents:NaN", "agents:Inf", "other:1", "chat:1,"} {
+		if got, err := parseSamples(list); err == nil {
+			t.Errorf("%q: got %+v, want an error", list, got)
 		}
 	}
-	inL1 := cachedPrefix{CPU: 2048, Disk: 2048}
-	wantChange(cachedPrefix{}, inL1)
-	for token := range int64(10) { // fills L1
-		store(1+token, l1Tokens/e.chunkTokens/10)
-	}
-	wantChange(inL1, cachedPrefix{Disk: 2048})
 }
 
 func TestFields_FindsNestedFieldsAndSurvivesTruncation(t *testing.T) {

@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
@@ -104,21 +106,34 @@ func (w *workload) appendTrace(out *bytes.Buffer) error {
 	return nil
 }
 
+// parseSamples returns a scenario for each element of a list such as "agents:0.2,chat:0.75".
+func parseSamples(list string) (samples []scenario, err error) {
+	const maxLoad = 100
+	for label := range strings.SplitSeq(list, ",") {
+		kind, number, _ := strings.Cut(label, ":")
+		load, err := strconv.ParseFloat(number, 64)
+		isKnown := slices.Contains([]traffic{chat, agents, shortChats}, traffic(kind))
+		if err != nil || !isKnown || !(load > 0 && load <= maxLoad) {
+			return nil, fmt.Errorf("-samples has %q, want chat, agents or short with a load, such as chat:0.75", label)
+		}
+		samples = append(samples, scenario{label: label, traffic: traffic(kind), load: load})
+	}
+	return samples, nil
+}
+
 // writeWorkloads writes a file CASE-SEED.jsonl for each scenario and seed.
-func writeWorkloads(dir string, selected []experiment, traces map[traffic]*trace.Trace, seeds int) error {
-	written := map[scenario]bool{}
-	for _, e := range selected {
-		for seed := 1; seed <= seeds && !written[e.scenario]; seed++ {
+func writeWorkloads(dir string, cases []scenario, traces map[traffic]*trace.Trace, seeds int) error {
+	for _, s := range cases {
+		for seed := 1; seed <= seeds; seed++ {
 			var out bytes.Buffer
-			if err := newWorkload(traces[e.traffic], e.traffic, e.load, uint64(seed)).appendTrace(&out); err != nil {
+			if err := newWorkload(traces[s.traffic], s.traffic, s.load, uint64(seed)).appendTrace(&out); err != nil {
 				return err
 			}
-			path := filepath.Join(dir, fmt.Sprintf("%s-%d.jsonl", e.scenario.label, seed))
+			path := filepath.Join(dir, fmt.Sprintf("%s-%d.jsonl", s.label, seed))
 			if err := os.WriteFile(path, out.Bytes(), 0o666); err != nil {
 				return err
 			}
 		}
-		written[e.scenario] = true
 	}
 	return nil
 }
