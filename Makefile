@@ -34,7 +34,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts sim-commands bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
@@ -148,6 +148,10 @@ sim-purges: go
 # Like sim-planners, with a random layout of stores in every seed.
 sim-layouts: go
 	go test -count=1 -timeout 60m -run '^TestLayouts$$' $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
+
+# Like sim-planners, for the commands to in-process engines.
+sim-commands: go
+	go test -count=1 -timeout 60m -run Simulation -v $(GOTESTFLAGS) ./executor -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
 # Run the simulated cluster with SIMRUNS (200) seeds.
 sim: go

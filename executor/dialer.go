@@ -37,7 +37,7 @@ var errRestarted = errors.New("the worker has restarted")
 // ask is like Dialer.Ask, but takes a function that appends the request to a buffer. With the default dialer, a long
 // request then needs memory only while it is being sent, and not while the worker connects or executes it.
 //
-// If another process takes the worker's place, ask returns errRestarted, so that the queue does not wait for the old one.
+// It returns errRestarted if another process replaces the worker, so that the queue does not wait for the old one.
 func (e *Executor) ask(ctx context.Context, w process, appendRequest func([]byte) []byte) (reply []byte, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

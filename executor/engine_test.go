@@ -25,10 +25,11 @@ const (
 // rank is one worker process. Its methods expect the caller to hold fleet.mu, unless the fleet is idle.
 type rank struct {
 	*worker
-	engine *engine
-	id     int64
-	alive  context.Context
-	kill   context.CancelFunc
+	engine  *engine
+	id      int64
+	started time.Time
+	alive   context.Context
+	kill    context.CancelFunc
 	// loop is held while the worker executes a request. It sends no cache events meanwhile.
 	loop chan struct{}
 
@@ -37,10 +38,11 @@ type rank struct {
 	leaked int                                // pages that are lost for good
 	uses   int                                // the clock of the LRU policy
 
-	peers    map[*rank]bool // those that it has connected to
-	silent   bool           // executes commands without responding
-	stuck    bool           // waits for memory on the loop that serves its peers
-	lastDrop time.Time      // when it last removed a chunk for another reason than a move
+	peers      map[*rank]bool // those that it has connected to
+	silent     bool           // executes commands without responding
+	stuck      bool           // waits for memory on the loop that serves its peers
+	lastServed time.Time
+	lastDrop   time.Time // when it last evicted or cleared a chunk
 
 	lastReport chan struct{}    // closed once the latest cache events have been delivered
 	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
@@ -126,6 +128,7 @@ func (r *rank) admit(keys []registry.Key, pages []*page, moved bool) {
 
 // serve caches a prompt, as a request does.
 func (r *rank) serve(keys []registry.Key) {
+	r.lastServed = time.Now()
 	missing := r.lacks(cpu, keys)
 	r.admit(missing, r.allocate(len(missing), keys), false)
 	if r.engine.hasDisk {
@@ -184,7 +187,8 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 		return nil, errors.New("") // a failed assertion
 	}
 	for _, key := range keys {
-		r.chunks[cpu][key].compressed = compressed
+		c := r.chunks[cpu][key]
+		c.compressed, c.moved = compressed, false // LMCache replaces the object.
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)
@@ -210,6 +214,7 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 	if err := r.transfer(req, keys); err != nil {
 		return nil, err
 	}
+	transferred := time.Now()
 	if err := r.sleep(f.timing.reply(r)); err != nil {
 		return nil, err
 	}
@@ -217,7 +222,8 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 		req.longestBefore = f.longestPrefix(r.id, req.prompt)
 		r.remove(m.OldPosition, keys...)
 		req.deleted, req.longestAfter = true, f.longestPrefix(r.id, req.prompt)
-		req.peerDropped = req.peer.lastDrop.After(req.began) || req.peer.alive.Err() != nil
+		req.peerDropped = !req.peer.lastDrop.Before(transferred) || req.peer.alive.Err() != nil
+		req.lastServed = r.lastServed
 	}
 	return keys, nil
 }

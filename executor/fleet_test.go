@@ -92,11 +92,14 @@ type request struct {
 
 	// Only for moves.
 	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
+	indexed                     int            // the leading chunks that the index listed on the source; set by onSend
 	peer                        *rank
 	found                       int            // the leading chunks that the source held
 	received                    []registry.Key // the chunks that an unmodified peer lacked
 	transferred                 int            // the leading chunks that the peer held after the transfer
-	peerSilent, peerDropped     bool
+	peerSilent                  bool
+	peerDropped                 bool      // the peer has removed chunks between the transfer and the delete
+	lastServed                  time.Time // of the source, at the delete
 	deleted                     bool
 	longestBefore, longestAfter int
 }
@@ -157,7 +160,7 @@ func (e *engine) restart() {
 		r := &rank{
 			worker: &worker{port: int64(1000 + len(f.ranks))}, engine: e, id: int64(id), loop: make(chan struct{}, 1),
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
-			peers: map[*rank]bool{},
+			peers: map[*rank]bool{}, started: time.Now(),
 		}
 		r.alive, r.kill = context.WithCancel(context.Background())
 		for range e.capacity {

@@ -204,3 +204,20 @@ func TestMove_Crossing(t *testing.T) {
 type slowReplies struct{ fixedTiming }
 
 func (slowReplies) reply(*rank) time.Duration { return time.Second }
+
+// A move that is interrupted after its marks, and before its request, makes the next one look for chunks in memory that
+// were never loaded. That one corrects the marks.
+func TestMove_AfterMarksWithoutALoad(t *testing.T) {
+	withFleet(t, "the retry succeeds", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 104)
+		f.store("a", disk, 4)
+		f.engines["a"].pause(true)
+		f.detach(copyFromDisk("a", "b", 4))
+		f.settle()
+		f.stepDown()
+		f.lead(2)
+		f.engines["a"].resume()
+		f.wantFailure(copyFromDisk("a", "b", 4), registry.EventFailed, CauseNoEffect, "")
+		f.wantDone(copyFromDisk("a", "b", 4), 4)
+	})
+}

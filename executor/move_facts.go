@@ -54,9 +54,8 @@ func (op *operation) describeRunning(transfers []rankTransfer) *runningMove {
 	return m
 }
 
-// readMoveFacts collects the facts for decideMove. taken has the chunks of the other running moves.
-func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.WorkerRef][]registry.Key) moveFacts {
-	since := max(registry.Micros(op.accepted.UnixMicro()), transfers[0].partner.Registered)
+// readMoveFacts collects the facts for decideMove. taken is from runningMoves.add.
+func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.WorkerRef]takenRoom) moveFacts {
 	c := op.command
 	hasChunks := op.chunks.known() || op.prompt.Len() >= lmcache.DefaultChunkSize
 	f := moveFacts{
@@ -64,7 +63,7 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 		fromDisk:        c.Source.Location != cpuBackend,
 		tooShort:        !hasChunks || op.executor.opts.KeysOf == nil,
 		compressedOn:    op.compressedInstance(),
-		destStalled:     timeouts.HasStalledTransfer(op.registry(), c.Dest.Instance, since),
+		destStalled:     timeouts.HasStalledTransfer(op.registry(), transfers[0].partner, op.accepted),
 		destHasPrompt:   destHasPrompt(transfers),
 		destHasCPUCache: destHasCPUCache(transfers),
 		old:             readOldEngineFacts(transfers),
@@ -76,12 +75,14 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 			continue
 		}
 		if f.fromDisk && f.sourceRoom.shortfall() == 0 {
-			f.sourceRoom = op.roomOn(t.source, len(t.chunks), taken[t.source.WorkerRef])
+			f.sourceRoom = op.roomOn(t.source, len(t.chunks), taken[t.source.WorkerRef].chunks)
 		}
 		if f.destRoom.shortfall() == 0 && len(t.lacked) > 0 {
 			// The chunks that it holds need room too, unless they are marked, or it would evict them for the others.
-			marked := op.registry().Marked(streamOf(t.partner, cpuBackend), registry.MarkMoved, t.chunks)
-			f.destRoom = op.roomOn(t.partner, len(t.chunks)-len(marked), without(taken[t.partner.WorkerRef], t.chunks))
+			others := taken[t.partner.WorkerRef]
+			shared := without(t.chunks, others.loading)
+			marked := op.registry().Marked(streamOf(t.partner, cpuBackend), registry.MarkMoved, shared)
+			f.destRoom = op.roomOn(t.partner, len(t.chunks)-len(marked), without(others.chunks, shared))
 		}
 	}
 	return f

@@ -72,14 +72,17 @@ func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResu
 			sent = op.chunks.within(result.NumTokens)
 		}
 		missed, surplus := without(without(sent, m.exempt), m.expected), without(m.expected, sent)
-		if m.isSource && from == cpuBackend && result.cause == "" {
-			// The move may have deleted the former. An interrupted one may have marked chunks that were never loaded.
-			missed = op.held(m.stream, missed)
+		if m.isSource && from == cpuBackend {
+			missed = op.held(m.stream, missed) // The move may have deleted them.
+		}
+		if m.isSource && from != op.command.Source.Location && result.cause == "" {
+			// It has relied on the marks of an earlier load, which a failover may have prevented.
 			rest := op.chunks.keys[len(sent):]
 			surplus = append(surplus, without(without(rest, m.expected), op.held(m.stream, rest))...)
 		}
 		op.changeMarks(m.stream, registry.MarkMoved, missed, untilEvicted)
-		op.changeMarks(m.stream, registry.MarkMoved, op.registry().Marked(m.stream, registry.MarkMoved, surplus), unmarked)
+		surplus = op.registry().Marked(m.stream, registry.MarkMoved, surplus)
+		op.changeMarks(m.stream, registry.MarkMoved, surplus, unmarked)
 	}
 }
 

@@ -100,7 +100,8 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 			want("no delete from another location", m.readsCPU, !deletes)
 			want("no blind delete without a CPU cache", f.destHasCPUCache == no && !f.destPlugin, m.strategy != oneMove)
 			want("a confirmed move with the plugin",
-				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "" && !f.destStalled,
+				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "" &&
+					!f.destStalled,
 				m.strategy == copyAndDelete)
 		}
 	}

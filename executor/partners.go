@@ -94,7 +94,7 @@ func (s *partnerChecks) join(ctx context.Context, e *Executor, tasks []task) *pa
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	dest := tasks[0].partner
-	if check := s.running[processOf(dest)]; check != nil {
+	if check := s.running[processOf(dest)]; check != nil && !isClosed(check.done) {
 		check.waiting++
 		return check
 	}
@@ -113,18 +113,9 @@ func (s *partnerChecks) join(ctx context.Context, e *Executor, tasks []task) *pa
 	go func() {
 		defer close(check.done)
 		defer func() { _ = recover() }() // The waiting moves get the panic.
-		defer s.forget(check)
 		_ = check.result()
 	}()
 	return check
-}
-
-func (s *partnerChecks) forget(check *partnerCheck) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.running[check.of] == check {
-		delete(s.running, check.of)
-	}
 }
 
 // leave ends a check, and waits for it, if no other move needs it.

@@ -28,9 +28,11 @@ type place struct {
 	first   chan struct{} // closed when it is first in all
 }
 
-func (p *place) isFirst() bool {
+func (p *place) isFirst() bool { return isClosed(p.first) }
+
+func isClosed(c <-chan struct{}) bool {
 	select {
-	case <-p.first:
+	case <-c:
 		return true
 	default:
 		return false

@@ -25,34 +25,48 @@ type runningMove struct {
 	isDeleting, mustKeep bool
 }
 
+// takenRoom is what running moves take of a worker's CPU cache.
+type takenRoom struct {
+	chunks []registry.Key
+	// loading are those that it loads from a disk. They need pages of their own even if a peer sends the same chunks.
+	loading []registry.Key
+}
+
 func (m *runningMove) engines() []string {
 	return slices.Compact([]string{m.command.Source.Instance, m.command.Dest.Instance})
 }
 
 // feeds reports whether m relies on chunks that next may delete.
 func (m *runningMove) feeds(next *runningMove) bool {
-	mayShareChunks := m.head == next.head && (m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0)
+	mayShareChunks := m.head == next.head &&
+		(m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0)
 	return m.command.Dest == next.command.Source && m.command.deletes() && next.command.deletes() && mayShareChunks
 }
 
-// add registers a move until remove is called, and returns the chunks that the earlier ones take on its workers.
+// add registers a move until remove is called, and returns the room that the earlier ones take on its workers.
 //
 // If one move feeds another, the latter keeps its chunks. If it is too late for that, the former does.
-func (r *runningMoves) add(m *runningMove) (taken map[registry.WorkerRef][]registry.Key) {
+func (r *runningMoves) add(m *runningMove) (taken map[registry.WorkerRef]takenRoom) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.byEngine == nil {
 		r.byEngine = map[string][]*runningMove{}
 	}
-	taken = map[registry.WorkerRef][]registry.Key{}
+	taken = map[registry.WorkerRef]takenRoom{}
 	for _, engine := range m.engines() {
 		for _, other := range r.byEngine[engine] {
 			m.mustKeep = m.mustKeep || other.feeds(m) || m.feeds(other) && other.isDeleting
 			other.mustKeep = other.mustKeep || m.feeds(other)
 			for w, keys := range other.takes {
-				if w.Instance == engine {
-					taken[w] = append(taken[w], keys...)
+				if w.Instance != engine {
+					continue
 				}
+				room := taken[w]
+				room.chunks = append(room.chunks, keys...)
+				if source := other.command.Source; source.Instance == engine && source.Location != cpuBackend {
+					room.loading = append(room.loading, keys...)
+				}
+				taken[w] = room
 			}
 		}
 		r.byEngine[engine] = append(r.byEngine[engine], m)

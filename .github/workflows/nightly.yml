@@ -18,6 +18,7 @@ jobs:
           - sim-planners
           - sim-purges
           - sim-layouts
+          - sim-commands
           - fuzz
           - openapi kafka
           - interop

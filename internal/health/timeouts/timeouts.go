@@ -86,10 +86,11 @@ func IsPeerSilent(text string) bool {
 	}, func(phrase string) bool { return strings.Contains(text, phrase) })
 }
 
-// HasStalledTransfer reports whether the source of a move has given up on an engine since the given time.
-func HasStalledTransfer(reg *registry.Registry, engine string, since registry.Micros) bool {
-	for command := range reg.FinishedSince(since) {
-		if command.Dest.Instance == engine && isTransferStalled(command) {
+// HasStalledTransfer reports whether the source of a move has given up on a worker's current process since the given
+// time.
+func HasStalledTransfer(reg *registry.Registry, w registry.WorkerInfo, since time.Time) bool {
+	for command := range reg.FinishedSince(registry.Micros(since.UnixMicro())) {
+		if command.Dest.Instance == w.Instance && command.Created >= w.Registered && isTransferStalled(command) {
 			return true
 		}
 	}

@@ -1,0 +1,122 @@
+package executor
+
+import (
+	"bytes"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file records what the oracle needs to know about a moment of the run.
+
+// indexView is what the index said about one rank's part of a move when the executor decided on it.
+type indexView struct {
+	prefix    int                      // the prompt's leading chunks in the source location
+	isLossy   bool                     // of that location
+	inMemory  map[*rank][]registry.Key // the prompt's chunks in the CPU caches of the source and the destination
+	isChecked map[*rank]bool           // whether those caches had a known size, and no lost events
+}
+
+// statusSample is what status said at the end of a command.
+type statusSample struct {
+	at    time.Time
+	after *simCommand
+	named map[string]bool // the value is false for a notice
+}
+
+// observeEntry is called when an entry is proposed. For the entry "running", that is the moment of the decision.
+func (s *simulation) observeEntry(entry []byte) {
+	if fsm.Type(entry[0]) != fsm.TypeRunEvent {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.commands[slices.IndexFunc(s.commands, func(c *simCommand) bool {
+		return bytes.Contains(entry[:16], []byte(c.EventID))
+	})]
+	reg := s.log.Registry()
+	c.hasEmptyRank = slices.ContainsFunc(reg.Workers(c.Source.Instance), func(w registry.WorkerInfo) bool {
+		return !w.Stores
+	})
+	if c.Kind != registry.CommandMove {
+		return
+	}
+	c.views = map[*rank]indexView{}
+	for i, source := range s.fleet.engines[c.Source.Instance].ranks {
+		view := indexView{
+			prefix: s.indexedPrefix(c, source), isLossy: s.isLossy(source, c.Source.Location),
+			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{},
+		}
+		for _, r := range []*rank{source, s.fleet.engines[c.Dest.Instance].ranks[i]} {
+			view.inMemory[r] = slices.DeleteFunc(slices.Clone(c.keys), func(key registry.Key) bool {
+				return !reg.Holds(r.stream(cpu), key)
+			})
+			view.isChecked[r] = reg.Capacity(r.stream(cpu)) > 0 && !s.isLossy(r, cpu)
+		}
+		c.views[source] = view
+	}
+}
+
+func (r *rank) stream(location string) registry.StreamRef {
+	return registry.StreamRef{WorkerRef: workerRef(r.engine.name, r.id), Location: location}
+}
+
+func (s *simulation) isLossy(r *rank, location string) bool {
+	w, _ := s.log.Registry().Worker(workerRef(r.engine.name, r.id))
+	return locationOf(w, location).Lossy
+}
+
+func (s *simulation) indexedPrefix(c *simCommand, source *rank) (n int) {
+	for n < len(c.keys) && s.log.Registry().Holds(source.stream(c.Source.Location), c.keys[n]) {
+		n++
+	}
+	return n
+}
+
+func (s *simulation) observeRequest(req *request) {
+	if c := s.senderOf(req.msg); c != nil {
+		s.commandOf[req], c.requests = c, append(c.requests, req)
+		req.prompt, req.indexed = c.keys, s.indexedPrefix(c, req.rank)
+	}
+}
+
+func (s *simulation) senderOf(m lmcache.Message) *simCommand {
+	var tokens []lmcache.Token
+	switch m := m.(type) {
+	case *lmcache.HealthWorkerMsg:
+		return nil
+	case *lmcache.ClearWorkerMsg:
+		_, number, _ := strings.Cut(m.WorkerEventID, "#")
+		i, _ := strconv.Atoi(number)
+		return s.commands[i]
+	case *lmcache.PinWorkerMsg:
+		tokens = m.Tokens
+	case *lmcache.CompressWorkerMsg:
+		tokens = *m.Tokens
+	case *lmcache.DecompressWorkerMsg:
+		tokens = *m.Tokens
+	case *lmcache.MoveWorkerMsg:
+		tokens = *m.Tokens
+	}
+	i, _ := tokens[tagIndex].Int64()
+	return s.commands[i]
+}
+
+func (s *simulation) sampleStatus(after *simCommand) {
+	reg, sample := s.log.Registry(), statusSample{at: time.Now(), after: after, named: map[string]bool{}}
+	unanswered := timeouts.FindEngines(reg, time.Now())
+	for name := range unanswered {
+		w, _ := reg.Worker(workerRef(name, 0))
+		if finding, ok := unanswered.Finding(problem.EngineTimeouts, name, w.Registered); ok {
+			sample.named[name] = finding.Urgent
+		}
+	}
+	s.statuses = append(s.statuses, sample)
+}

@@ -1,0 +1,81 @@
+package executor
+
+import (
+	"flag"
+	"fmt"
+	"maps"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"github.com/google/go-cmp/cmp"
+)
+
+var (
+	runsFlag   = flag.Int("sim.runs", 300, "number of seeds")
+	firstFlag  = flag.Uint64("sim.first", 1, "first seed")
+	replayFlag = flag.Uint64("sim.replay", 0, "run only this seed, and print its trace")
+)
+
+func runSeed(t *testing.T, seed uint64) (s *simulation) {
+	synctest.Test(t, func(t *testing.T) { s = simulate(t, seed) })
+	return s
+}
+
+func TestSimulation_Seeds(t *testing.T) {
+	if *replayFlag != 0 {
+		s := runSeed(t, *replayFlag)
+		fmt.Print(s.formatTrace())
+		for _, v := range s.judge().violations {
+			t.Error(v)
+		}
+		return
+	}
+	// The live heap is tiny, so the default setting would collect garbage far too often.
+	defer debug.SetGCPercent(debug.SetGCPercent(1600))
+	var mu sync.Mutex
+	seedsWith := map[string]int{}
+	t.Run("workers", func(t *testing.T) {
+		workers := runtime.GOMAXPROCS(0)
+		for worker := range workers {
+			t.Run(fmt.Sprint(worker), func(t *testing.T) {
+				t.Parallel()
+				for n := worker; n < *runsFlag; n += workers {
+					seed := *firstFlag + uint64(n)
+					o := runSeed(t, seed).judge()
+					for _, v := range o.violations {
+						t.Errorf("make sim-commands REPLAY=%d: %s", seed, v)
+					}
+					mu.Lock()
+					for what := range o.seen {
+						seedsWith[what]++
+					}
+					mu.Unlock()
+				}
+			})
+		}
+	})
+	t.Logf("of %d seeds from %d:", *runsFlag, *firstFlag)
+	for _, what := range slices.Sorted(maps.Keys(seedsWith)) {
+		t.Logf("%6d %s", seedsWith[what], what)
+	}
+	for _, what := range expectedCoverage {
+		if seedsWith[what] == 0 && *runsFlag >= 300 {
+			t.Errorf("got no seed with %q, want some", what)
+		}
+	}
+}
+
+func TestSimulation_SameSeedGivesSameTrace(t *testing.T) {
+	for seed := *firstFlag; seed < *firstFlag+10; seed++ {
+		first := strings.Split(runSeed(t, seed).formatTrace(), "\n")
+		second := strings.Split(runSeed(t, seed).formatTrace(), "\n")
+		if diff := cmp.Diff(first, second); diff != "" {
+			t.Errorf("seed %d: the traces differ:\n%.2000s", seed, diff)
+		}
+	}
+}

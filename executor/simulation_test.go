@@ -1,0 +1,407 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// The simulation runs the executor, its lifecycle and the registry against model engines. DESIGN.md describes it.
+
+const (
+	simChunk = lmcache.DefaultChunkSize
+	// tagIndex is the token that tells which command a message belongs to. No key or mark depends on it.
+	tagIndex = 100
+)
+
+// simulation is the run of one seed.
+type simulation struct {
+	*fleet
+	conditions
+	engines []*engine
+	prompts [][]int64
+	actors  sync.WaitGroup
+
+	// Guarded by fleet.mu.
+	leader    *Executor
+	commands  []*simCommand
+	commandOf map[*request]*simCommand // without health checks
+	statuses  []statusSample
+	trace     []traceLine
+}
+
+// conditions are the faults of a seed. Each is absent from many seeds, so that it does not mask the others. They
+// implement timing with hashes, so that no delay depends on how goroutines are scheduled.
+type conditions struct {
+	seed                                             uint64
+	eventLag                                         time.Duration
+	slow, lostEvents, hangs, leaderChanges, deadline bool
+}
+
+// simCommand is the record of a client's command.
+type simCommand struct {
+	Command
+	keys                       []registry.Key
+	submitted, accepted, ended time.Time
+	event                      registry.Event
+	err                        error
+	requests                   []*request
+	hasEmptyRank               bool                // the index listed no chunk of a rank
+	views                      map[*rank]indexView // by the source's rank; only for moves
+}
+
+type traceLine struct {
+	at   time.Time
+	text string
+}
+
+// draw returns a duration below limit that depends only on the seed, the time and what.
+func (c conditions) draw(limit time.Duration, what ...any) time.Duration {
+	h := fnv.New64a()
+	fmt.Fprint(h, what...)
+	return time.Duration(rand.NewPCG(c.seed^h.Sum64(), uint64(time.Now().UnixNano())).Uint64() % uint64(limit))
+}
+
+func (c conditions) network(what ...any) time.Duration { return c.draw(time.Millisecond, what...) }
+func (c conditions) reply(r *rank) time.Duration       { return c.draw(50*time.Millisecond, "reply", r.port) }
+
+func (c conditions) execution(r *rank, m lmcache.Message) time.Duration {
+	if _, isCheck := m.(*lmcache.HealthWorkerMsg); isCheck {
+		return c.draw(3*time.Millisecond, r.port)
+	}
+	if c.slow && c.draw(5, "slow", r.port) == 0 {
+		return c.draw(8*time.Second, r.port)
+	}
+	return c.draw(50*time.Millisecond, r.port)
+}
+
+func (c conditions) events(r *rank) (time.Duration, bool) {
+	return time.Millisecond + c.draw(c.eventLag, "lag", r.port), c.lostEvents && c.draw(15, "loss", r.port) == 0
+}
+
+// commit is a memlog.Fault that delays entries. Those of a deposed leader may or may not be committed.
+func (s *simulation) commit(ctx context.Context, entry []byte) (bool, error) {
+	s.observeEntry(entry)
+	time.Sleep(time.Millisecond + s.draw(4*time.Millisecond, string(entry)))
+	if ctx.Err() != nil {
+		return s.draw(2, string(entry)) == 0, cluster.ErrUnknownOutcome
+	}
+	return true, nil
+}
+
+func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values))] }
+
+func pause(r *rand.Rand, limit time.Duration) { time.Sleep(time.Duration(r.Int64N(int64(limit)))) }
+
+// simulate runs a seed. It must be called in a synctest bubble.
+func simulate(t *testing.T, seed uint64) *simulation {
+	r := rand.New(rand.NewPCG(seed, 0))
+	s := &simulation{commandOf: map[*request]*simCommand{}, conditions: conditions{
+		seed: seed, eventLag: oneOf(r, 20*time.Millisecond, 20*time.Millisecond, 500*time.Millisecond, 5*time.Second),
+		slow: r.IntN(4) == 0, lostEvents: r.IntN(4) == 0, hangs: r.IntN(2) == 0, leaderChanges: r.IntN(4) == 0,
+		deadline: r.IntN(3) == 0,
+	}}
+	s.fleet = newFleet(&fixture{t: t, log: memlog.New(), dialer: &fakeDialer{t: t}}, simChunk, s.conditions)
+	s.onSend = s.observeRequest
+	s.log.SetFault(s.commit)
+	s.elect(1)
+	s.logf("%+v", s.conditions)
+	s.populate(r)
+
+	background, stop := context.WithCancel(t.Context())
+	var others sync.WaitGroup
+	actor := func(group *sync.WaitGroup, run func(*rand.Rand)) {
+		own := rand.New(rand.NewPCG(seed, r.Uint64()))
+		group.Go(func() { run(own) })
+	}
+	repeat := func(interval time.Duration, step func(*rand.Rand)) {
+		actor(&others, func(r *rand.Rand) {
+			for pause(r, interval); background.Err() == nil; pause(r, interval) {
+				step(r)
+			}
+		})
+	}
+	repeat(oneOf(r, time.Second, 5*time.Second), s.serveRequest)
+	repeat(20*time.Second, s.injectFault)
+	if term := uint64(1); s.leaderChanges {
+		repeat(15*time.Second, func(r *rand.Rand) {
+			s.stepDown()
+			pause(r, time.Second)
+			term++
+			s.elect(term)
+		})
+	}
+	for client := range 1 + r.IntN(3) {
+		actor(&s.actors, func(r *rand.Rand) { s.runClient(r, client) })
+	}
+	s.actors.Wait()
+	stop()
+	others.Wait()
+	s.stepDown()
+	s.close()
+	return s
+}
+
+// elect starts a term on a new executor, which knows only the replicated state.
+func (s *simulation) elect(term uint64) {
+	e, err := New(Options{Log: s.log, Registry: s.log.Registry, Progress: s.log, KeysOf: keysOfSize(simChunk),
+		Dialer: s.fleet, PeerAnswers: s.peerAnswers})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.exec = e
+	ready := time.After(5 * time.Millisecond) // The time that lead takes depends on the scheduler.
+	s.lead(term)
+	<-ready
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.leader = e
+	s.logf("term %d begins", term)
+}
+
+// populate creates the prompts and the engines, and fills the caches.
+func (s *simulation) populate(r *rand.Rand) {
+	for i := range 1 + r.IntN(4) {
+		// Prompts with the same first token share a system prompt of two chunks.
+		prompt := make([]int64, (3+r.IntN(6))*simChunk+r.IntN(2)*simChunk/2)
+		prompt[0] = oneOf[int64](r, 1, 2)
+		for j := 2 * simChunk; j < len(prompt); j++ {
+			prompt[j] = int64(1 + i)
+		}
+		s.prompts = append(s.prompts, prompt)
+	}
+	ranks, withPlugin := oneOf(r, 1, 1, 2, 3), oneOf(r, 0, 0.5, 1)
+	s.mu.Lock()
+	for i := range 2 + r.IntN(5) {
+		e := &engine{name: fmt.Sprint("engine-", i), capacity: oneOf(r, 6, 12, 20, 40), hasDisk: r.IntN(2) == 0}
+		if r.Float64() < withPlugin {
+			e.name = fmt.Sprint("plugin-", i)
+		}
+		s.add(e, ranks)
+		s.engines = append(s.engines, e)
+		s.logf("%s has %d ranks, room for %d chunks, disk: %t", e.name, ranks, e.capacity, e.hasDisk)
+		s.fill(e)
+		for range 1 + r.IntN(3) {
+			s.serve(e, oneOf(r, s.prompts...))
+		}
+	}
+	s.mu.Unlock()
+	time.Sleep(2 * s.eventLag)
+}
+
+// fill turns an engine's cache over, which reveals its size.
+func (s *simulation) fill(e *engine) {
+	keys := make([]registry.Key, e.capacity+1)
+	for i := range keys {
+		keys[i] = registry.Key(1<<40 + i)
+	}
+	for _, r := range e.ranks {
+		r.serve(keys[1:])
+		r.serve(keys[:1])
+	}
+}
+
+func (s *simulation) serve(e *engine, prompt []int64) {
+	keys := s.keys(lmcache.TokensOf(prompt...))
+	s.logf("%s serves %d", e.name, keys)
+	for _, r := range e.ranks {
+		r.serve(keys)
+	}
+}
+
+// pickPrompt returns a copy of a prompt, or sometimes of its beginning.
+func (s *simulation) pickPrompt(r *rand.Rand) []int64 {
+	prompt := oneOf(r, s.prompts...)
+	if r.IntN(5) == 0 {
+		prompt = prompt[:(1+r.IntN(len(prompt)/simChunk))*simChunk]
+	}
+	return slices.Clone(prompt)
+}
+
+func (s *simulation) serveRequest(r *rand.Rand) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if e, prompt := oneOf(r, s.engines...), s.pickPrompt(r); !e.isFailing() {
+		s.serve(e, prompt)
+	}
+}
+
+// injectFault repairs some engines, and makes others fail together, as those of a node do.
+func (s *simulation) injectFault(r *rand.Rand) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	fault := oneOf(r, "hangs", "hangs", "hangs", "freezes", "crashes")
+	for _, e := range s.engines {
+		isChosen, restarts := r.IntN(4) == 0, r.IntN(2) == 0
+		switch {
+		case !isChosen:
+		case e.isFailing() && (restarts || e.resumed == nil || s.isDamaged(e)):
+			s.logf("%s restarts", e.name)
+			e.restart()
+			s.fill(e)
+		case e.isFailing():
+			s.logf("%s resumes", e.name)
+			e.resume()
+		case s.hangs && fault == "crashes":
+			s.logf("%s crashes", e.name)
+			e.crash()
+		case s.hangs:
+			s.logf("%s %s", e.name, fault)
+			e.pause(fault == "freezes")
+		}
+	}
+}
+
+// isDamaged reports whether a request has hung an engine for good.
+func (s *simulation) isDamaged(e *engine) bool {
+	return slices.ContainsFunc(s.requests, func(req *request) bool {
+		return req.culprit != nil && (slices.Contains(e.ranks, req.rank) || slices.Contains(e.ranks, req.culprit))
+	})
+}
+
+// runClient sends batches of commands without waiting in between, as a script does with wait=false. A batch has either
+// one engine or one prompt in common.
+func (s *simulation) runClient(r *rand.Rand, client int) {
+	for range 6 {
+		pause(r, 4*time.Second)
+		source, prompt, sameSource := oneOf(r, s.engines...), s.pickPrompt(r), r.IntN(2) == 0
+		var batch sync.WaitGroup
+		for range oneOf(r, 1, 1, 2, 4, 6) {
+			if !sameSource {
+				source = oneOf(r, s.engines...)
+			} else if r.IntN(2) == 0 {
+				prompt = s.pickPrompt(r)
+			}
+			if c := s.newCommand(r, source, prompt); s.submit(c) {
+				batch.Go(func() { s.await(c) })
+			}
+		}
+		batch.Wait()
+	}
+}
+
+func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *simCommand {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	prompt[tagIndex] = int64(len(s.commands))
+	c := &simCommand{Command: Command{
+		EventID: fmt.Sprintf("#%03d", len(s.commands)), Source: cpuOf(source.name),
+		Tokens: new(lmcache.TokensOf(prompt...)),
+	}}
+	s.commands, c.keys = append(s.commands, c), s.keys(*c.Tokens)
+	if s.deadline && r.IntN(4) == 0 {
+		c.Deadline = oneOf(r, 30*time.Millisecond, 2*time.Second, 10*time.Second)
+	}
+	switch n := r.IntN(20); {
+	case n < 3:
+		c.Kind, c.Tokens = registry.CommandClear, nil
+	case n < 5:
+		c.Kind = registry.CommandPin
+		if source.plugin && r.IntN(3) == 0 {
+			c.Kind = registry.CommandUnpin
+		} else if source.plugin {
+			c.TTL = oneOf(r, 0, 5*time.Second)
+		}
+	case n < 6:
+		c.Kind, c.Method = oneOf(r, registry.CommandCompress, registry.CommandDecompress), "cachegen"
+	default:
+		others := slices.DeleteFunc(slices.Clone(s.engines), func(e *engine) bool { return e == source })
+		c.Kind, c.Dest, c.Copy = registry.CommandMove, cpuOf(oneOf(r, others...).name), new(r.IntN(3) == 0)
+		if source.hasDisk && r.IntN(2) == 0 {
+			c.Source.Location = disk
+		}
+	}
+	return c
+}
+
+// send sends a command to the leader, and repeats it with the same ID after a change of leader, as a follower does.
+func (s *simulation) send(c Command) (registry.Event, error) {
+	for {
+		s.mu.Lock()
+		leader := s.leader
+		s.mu.Unlock()
+		ev, err := leader.Do(context.Background(), c)
+		if !errors.Is(err, ErrNotLeading) && !errors.Is(err, ErrOutcomeUnknown) {
+			return ev, err
+		}
+		time.Sleep(s.draw(time.Second, c.EventID))
+	}
+}
+
+// submit reports whether a command has been accepted.
+func (s *simulation) submit(c *simCommand) bool {
+	c.submitted = time.Now()
+	detached := c.Command
+	detached.Detach = true
+	_, err := s.send(detached)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, isLogged := s.log.Registry().Event(c.EventID); !isLogged {
+		s.logf("%s is refused: %v", c, err)
+		c.err = err
+		return false
+	}
+	s.logf("%s is accepted", c)
+	c.accepted = time.Now()
+	return true
+}
+
+func (s *simulation) await(c *simCommand) {
+	_, err := s.send(c.Command)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c.event, _ = s.log.Registry().Event(c.EventID)
+	c.ended, c.err = time.UnixMicro(int64(c.event.Finished)), err
+	warnings := slices.DeleteFunc(slices.Clone(c.event.Warnings), func(w string) bool {
+		return strings.Contains(w, pluginName)
+	})
+	s.logf("%s is %s with %d tokens: %s %q", c.EventID, c.event.State, c.event.NumTokens, c.event.Detail, warnings)
+	s.sampleStatus(c)
+}
+
+func (c *simCommand) String() string {
+	text := fmt.Sprintf("%s (%s of %d on %s", c.EventID, c.Kind, c.keys, c.Source.Instance)
+	if c.Kind == registry.CommandMove {
+		text += fmt.Sprintf(" from %s to %s, copy: %t", c.Source.Location, c.Dest.Instance, *c.Copy)
+	}
+	return text + fmt.Sprintf(", deadline %s)", cmp.Or(c.Deadline, DefaultDeadline))
+}
+
+func (s *simulation) logf(format string, args ...any) {
+	s.trace = append(s.trace, traceLine{time.Now(), fmt.Sprintf(format, args...)})
+}
+
+// formatTrace returns everything that has happened, in order.
+func (s *simulation) formatTrace() string {
+	lines := slices.Clone(s.trace)
+	for _, req := range s.requests {
+		name, what := fmt.Sprint(req.rank.engine.name, "/", req.rank.id), "a health check"
+		if c := s.commandOf[req]; c != nil {
+			what = c.EventID
+		}
+		lines = append(lines, traceLine{req.arrived, fmt.Sprintf("  %s receives %s", name, what)})
+		if !req.ended.IsZero() && !req.isHealthCheck() {
+			lines = append(lines, traceLine{req.ended, fmt.Sprintf("  %s ends %s: %d tokens, deleted: %t, error: %v",
+				name, what, req.tokens, req.deleted, req.err)})
+		}
+	}
+	slices.SortFunc(lines, func(a, b traceLine) int { return cmp.Or(a.at.Compare(b.at), cmp.Compare(a.text, b.text)) })
+	var text strings.Builder
+	for _, line := range lines {
+		fmt.Fprintf(&text, "%10.6f %s\n", line.at.Sub(lines[0].at).Seconds(), line.text)
+	}
+	return text.String()
+}
