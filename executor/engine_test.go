@@ -244,6 +244,9 @@ func (r *rank) read(req *request, location string, keys []registry.Key) error {
 	if r.engine.capacity == 0 && slices.ContainsFunc(keys, isLoaded) {
 		req.harm = harmSecondLoad
 	}
+	req.reloaded = slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool {
+		return r.chunks[cpu][key] == nil || isLoaded(key)
+	})
 	pages := r.allocate(len(keys), nil)
 	if len(pages) < len(keys) {
 		return r.hang(req, harmNoMemory, r)

@@ -282,7 +282,7 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 }
 
 // hasUnforeseenChunks reports whether a move has taken room on a worker for chunks that the index did not list on its
-// source, or listed in a CPU cache that no longer had them.
+// source, or about which it was wrong in a CPU cache.
 func (o *oracle) hasUnforeseenChunks(r *rank) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		if req.peer == nil || req.rank != r && req.peer != r {
@@ -291,7 +291,8 @@ func (o *oracle) hasUnforeseenChunks(r *rank) bool {
 		c := o.commandOf[req]
 		view, isDelete := c.views[req.rank], c.requestsTo(req.rank)[0] != req
 		wasListed := func(key registry.Key) bool { return isDelete || slices.Contains(view.inMemory[r], key) }
-		return req.found > view.prefix || req.peer == r && slices.ContainsFunc(req.received, wasListed)
+		return req.found > view.prefix || req.rank == r && len(without(req.reloaded, view.inMemory[r])) > 0 ||
+			req.peer == r && slices.ContainsFunc(req.received, wasListed)
 	})
 }
 
