@@ -112,7 +112,7 @@ func (f *fixture) commitBatch(at registry.Micros, add func(*fsm.Batch)) {
 // register registers a worker on loopback. An empty peerURL disables P2P.
 func (f *fixture) register(instance string, rank, port int64, peerURL string) {
 	r := registry.Registration{WorkerRef: workerRef(instance, rank), IP: "127.0.0.1", Port: port, At: 1}
-	r.Plugin = hasPlugin(instance)
+	r.Plugin, r.ReleasesPins = hasPlugin(instance), hasPlugin(instance)
 	if peerURL != "" {
 		r.PeerInitURL = &peerURL
 	}

@@ -68,7 +68,8 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 		destHasCPUCache: destHasCPUCache(transfers),
 		old:             readOldEngineFacts(transfers),
 	}
-	f.sourcePlugin, f.destPlugin = pluginsOf(c, op.tasks)
+	has := pluginsOf(c, op.tasks)
+	f.sourcePlugin, f.destPlugin = has.source, has.dest
 	f.loadedByMove = f.fromDisk && op.wasLoadedByMove(transfers)
 	for _, t := range transfers {
 		if !t.sourceKnown {

@@ -140,9 +140,9 @@ func reasonToKeep(f transferFacts) string {
 
 // refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
 func (r room) refusal() movePlan {
-	advice := "restart it, because other moves have filled its cache"
+	advice := "restart it, because pins or other moves have filled its cache"
 	if r.free > 0 {
-		advice = fmt.Sprintf("move at most %d tokens, or restart it if earlier moves have filled its cache",
+		advice = fmt.Sprintf("move at most %d tokens, or restart it if pins or earlier moves have filled its cache",
 			r.free*r.chunkSize)
 	}
 	return movePlan{strategy: refuse, cause: CauseNoRoom, reason: fmt.Sprintf(

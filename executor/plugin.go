@@ -68,12 +68,18 @@ func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.W
 // isRepaired reports whether the plugin handles commands for a location. It leaves the others to LMCache.
 func isRepaired(location string) bool { return location == cpuBackend || location == diskBackend }
 
-// pluginsOf reports whether the plugin handles a command on all ranks of the source, and of the destination.
-func pluginsOf(c *Command, tasks []task) (source, dest bool) {
-	lacksPlugin := func(t task) bool {
-		return !t.source.Plugin || c.Kind == registry.CommandPin && !t.source.ReleasesPins
+// plugins says what the plugin repairs on all ranks of a command's engines. The zero value is nothing.
+type plugins struct {
+	source, dest bool
+	// sourceIsCurrent is false for the plugin of 0.10.0, which repairs neither pins nor clears, and compresses FP8.
+	sourceIsCurrent bool
+}
+
+func pluginsOf(c *Command, tasks []task) plugins {
+	p := plugins{source: isRepaired(c.Source.Location), dest: true, sourceIsCurrent: isRepaired(c.Source.Location)}
+	for _, t := range tasks {
+		p.source, p.dest = p.source && t.source.Plugin, p.dest && t.partner.Plugin
+		p.sourceIsCurrent = p.sourceIsCurrent && t.source.ReleasesPins
 	}
-	source = isRepaired(c.Source.Location) && !slices.ContainsFunc(tasks, lacksPlugin)
-	dest = !slices.ContainsFunc(tasks, func(t task) bool { return !t.partner.Plugin })
-	return source, dest
+	return p
 }

@@ -51,6 +51,12 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
             result = await client.pin("x", [1], ttl=60)
         self.assertEqual((result.code, [request.method for request in fleet.asked]), ("plugin_required", ["GET"]))
 
+    async def test_a_ttl_that_has_run_out_does_not_pin_forever(self) -> None:
+        fleet = Fleet(a=DONE)
+        async with fleet.client() as client:
+            self.assertIn("TTL", (await client.pin("x", [1], ttl=0)).error)
+        self.assertEqual(fleet.asked, [])
+
     async def test_a_single_url_is_retried(self) -> None:
         responses = iter([bad_gateway, gone, DONE])
         async with Fleet(a=lambda request: next(responses)(request)).client() as client:

@@ -84,8 +84,8 @@ var (
 		Code: "filled_by_pins", Severity: Urgent,
 		NoticeIf: "the size of the cache is unknown",
 		Cause:    "Pins have taken most of the CPU cache of an engine that cannot release them",
-		Remedy: "restart the engine, because it stops caching when it runs out, or hangs if it has a disk; with the " +
-			"current engine plugin kvctrl-lmcache, pins can end, and take at most half of a cache",
+		Remedy: "from LMCache 0.5.7, where pins never expire, restart the engine, because it stops caching when it " +
+			"runs out, or hangs if it has a disk; with the current engine plugin kvctrl-lmcache, pins can end",
 	})
 	Syncing = Workers.define(Type{
 		Code: "syncing", Severity: Urgent,

@@ -114,6 +114,8 @@ class AsyncClient:
         fields: dict[str, object] = {"instance_id": instance_id, "location": location}
         if ttl is None:
             return await self._commands.run("/pin", instance_id, fields, tokens, event_id, deadline)
+        if not ttl > 0:  # The API takes 0 for no expiry.
+            return CommandResult(error=f"ValueError: a TTL of {ttl} seconds")
         began = time.monotonic()
         if refusal := await self._commands.check_ttl(instance_id, deadline):
             return refusal
