@@ -196,6 +196,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		w.resetForRegistration(g.At)
 		w.Beats, w.Adopted = true, true
 		w.Wanted = ReasonReRegistered
+		r.reopenUnindexedLocations(w)
 	default:
 		r.dropStreams(w)
 		r.marks.drop(w.WorkerRef)
@@ -222,6 +223,7 @@ func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
 // mu.
 func (r *Registry) deregister(w *worker, at Micros, why string) {
 	r.recordDeparture(w, at, why)
+	r.markUnindexedLocations(w)
 	r.dropStreams(w)
 	delete(r.workers, w.WorkerRef)
 	inst := w.instance
@@ -292,6 +294,7 @@ func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
 	w.resetForRegistration(at)
 	w.Adopted = true
 	w.Wanted = ReasonReRegistered
+	r.reopenUnindexedLocations(w)
 	return w
 }
 

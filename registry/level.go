@@ -18,7 +18,7 @@ const (
 	Level8 = 8 // operations have warnings, and compressed and moved chunks have marks
 	Level9 = 9 // workers can have the engine plugin, and the marks of removed workers make room for new ones
 
-	Level10 = 10 // workers can release pins, and permanent pins have marks
+	Level10 = 10 // workers can release pins; permanent pins and the disks of removed workers have marks
 
 	// NewestLevel is the highest level that this build reads.
 	NewestLevel = Level10

@@ -279,10 +279,11 @@ func (f *modelFixture) reportLiveness(t *rapid.T) {
 	f.model.ApplyLivenessReport(report)
 }
 
-func (f *modelFixture) raiseLevel(*rapid.T) {
-	f.reg.RaiseLevel(registry.Level2)
-	f.variant.RaiseLevel(registry.Level2)
-	f.model.RaiseLevel(registry.Level2)
+func (f *modelFixture) raiseLevel(t *rapid.T) {
+	level := rapid.SampledFrom([]int{registry.Level2, registry.NewestLevel}).Draw(t, "level")
+	f.reg.RaiseLevel(level)
+	f.variant.RaiseLevel(level)
+	f.model.RaiseLevel(level)
 }
 
 func (f *modelFixture) lookup(t *rapid.T) {

@@ -16,14 +16,15 @@ import (
 const (
 	second = registry.Micros(1_000_000)
 
-	maxClockSkew       = second        // timestamps that are closer than this do not order two messages
-	maxTimeStep        = 60 * second   // how far one entry may advance the registry's time
-	maxAdoptionAge     = 10 * second   // older operations do not adopt an unknown worker
-	registrationWindow = 30 * second   // how long an identical registration counts as a retry
-	lateWait           = 10 * second   // how long skipped sequence numbers are still expected
-	quietAfter         = 60 * second   // lookups rank a worker lower once it has been silent for this long
-	confirmTimeout     = 30 * second   // how long a move waits for its destination to report the chunks
-	sessionTTL         = 3600 * second // how long an idle session is retained
+	maxClockSkew       = second             // timestamps that are closer than this do not order two messages
+	maxTimeStep        = 60 * second        // how far one entry may advance the registry's time
+	maxAdoptionAge     = 10 * second        // older operations do not adopt an unknown worker
+	registrationWindow = 30 * second        // how long an identical registration counts as a retry
+	lateWait           = 10 * second        // how long skipped sequence numbers are still expected
+	quietAfter         = 60 * second        // lookups rank a worker lower once it has been silent for this long
+	confirmTimeout     = 30 * second        // how long a move waits for its destination to report the chunks
+	removedTTL         = 24 * 3600 * second // how long the disks of a removed worker are remembered
+	sessionTTL         = 3600 * second      // how long an idle session is retained
 
 	defaultMaxSyncEvicts = 1 << 18
 )
@@ -39,6 +40,7 @@ type Model struct {
 	term      uint64
 	now       registry.Micros
 	instances []*instance // in order of registration
+	removed   map[registry.WorkerRef]removedWorker
 	sessions  map[registry.SessionID]session
 	events    []*registry.Event
 
@@ -58,6 +60,7 @@ func New(opts registry.Options) *Model {
 		Cases:         make(map[string]int),
 		maxSyncEvicts: cmp.Or(opts.MaxSyncEvicts, defaultMaxSyncEvicts),
 		level:         registry.Level1,
+		removed:       make(map[registry.WorkerRef]removedWorker),
 		sessions:      make(map[registry.SessionID]session),
 	}
 }
@@ -109,6 +112,13 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	for _, e := range m.events {
 		if e.Confirmed == registry.MoveAwaited {
 			m.confirmMove(e, report.At)
+		}
+	}
+	for ref, w := range m.removed {
+		if w.at == 0 {
+			m.removed[ref] = removedWorker{w.locations, m.now}
+		} else if m.now-w.at > removedTTL {
+			delete(m.removed, ref)
 		}
 	}
 	for id, s := range m.sessions {

@@ -92,7 +92,7 @@ func (m *Model) ApplyOps(run registry.Ops) (late int) {
 		}
 		m.Cases["workers adopted by their events"]++
 		w = m.addWorker(registry.Registration{WorkerRef: run.Stream.WorkerRef, At: run.At})
-		w.adopt()
+		m.adopt(w)
 	}
 	s := m.ensureStream(w, run.Stream.Location)
 	if !run.Continues {

@@ -56,12 +56,13 @@ func (m *Model) workers() (all []*Worker) {
 
 // Register applies a registration or a heartbeat.
 func (m *Model) Register(r registry.Registration) {
+	defer delete(m.removed, r.WorkerRef)
 	switch w := m.Worker(r.WorkerRef); {
 	case w == nil:
 		w = m.addWorker(r)
 		if r.ByHeartbeat {
 			m.Cases["workers adopted by a heartbeat"]++
-			w.adopt()
+			m.adopt(w)
 		}
 	case w.knownOnlyByEvents() && !r.ByHeartbeat && r.At <= w.registeredAt:
 		// The events came from this same process, so its keys are kept.
@@ -113,6 +114,14 @@ func (m *Model) addWorker(r registry.Registration) *Worker {
 }
 
 func (m *Model) removeWorker(ref registry.WorkerRef) {
+	removed := removedWorker{at: m.now}
+	for _, s := range m.Worker(ref).streams {
+		if m.level >= registry.Level10 && s.location != registry.CPULocation && (len(s.keys) > 0 || s.Lossy) {
+			removed.locations = append(removed.locations, s.location)
+		}
+	}
+	slices.Sort(removed.locations)
+	m.removed[ref] = removed
 	for _, inst := range m.instances {
 		inst.workers = slices.DeleteFunc(inst.workers, func(w *Worker) bool { return w.ref == ref })
 	}
@@ -125,9 +134,21 @@ func (w *Worker) isRetry(r registry.Registration) bool {
 	return sameAddress && !w.adopted && len(w.streams) == 0 && r.At <= w.registeredAt+registrationWindow
 }
 
-func (w *Worker) adopt() {
+// adopt marks a worker that has appeared without registering. The disks that it had when it was removed are lossy.
+func (m *Model) adopt(w *Worker) {
 	w.adopted = true
 	w.requireSync(registry.ReasonReRegistered)
+	for _, location := range m.removed[w.ref].locations {
+		m.Cases["disks of workers that returned"]++
+		m.ensureStream(w, location)
+	}
+	delete(m.removed, w.ref)
+}
+
+// removedWorker is what the registry remembers of a worker that may still be running.
+type removedWorker struct {
+	locations []string // sorted; without the CPU cache
+	at        registry.Micros
 }
 
 func (w *Worker) recordHeartbeat(at registry.Micros) {
