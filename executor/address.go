@@ -23,7 +23,8 @@ func checkAddresses(r *registry.Registry, source, dest []registry.WorkerInfo) er
 	}
 	for i, w := range dest {
 		if w.Instance == source[i].Instance {
-			continue
+			return planErrorf("same_place", "instance %q cannot move a prompt between its own locations, because it "+
+				"would connect to itself and hang: choose another destination", w.Instance)
 		}
 		if conflict := book.MoveConflict(source[i].WorkerRef, w.WorkerRef); conflict != nil {
 			r.UpdateAddressHints(w.WorkerRef, func(h *registry.AddressHints) { h.MoveRefused = now })

@@ -62,12 +62,15 @@ func TestMove_ToASuspect(t *testing.T) {
 	f.wantDone(moveOf("a", "b", 8), 8)
 }
 
-// A move between two locations of one engine needs no probe.
+// LMCache would send a move between two locations of one engine to its own P2P port.
 func TestMove_WithinAnInstance(t *testing.T) {
 	f := newFixture(t, Options{})
 	w := startWorker(t, 0, replyTokens(8))
 	f.register("a", 0, w.port, fmt.Sprintf("127.0.0.1:%d", freePort(t)))
 	c := moveOf("a", "a", 8)
 	c.Source.Location = "LocalDiskBackend"
-	f.wantDone(c, 8)
+	if _, err := f.do(c); !isA[*PlanError](err) {
+		t.Errorf("got %v, want a refusal", err)
+	}
+	w.wantRequests(t, 0)
 }

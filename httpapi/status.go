@@ -29,7 +29,8 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	engines := reg.Instances()
 	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.AddFinding)
-	s.addCommandTimeouts(engines, wrong)
+	reachable := diagnose.ReportAddresses(reg, engines, s.opts.Node.NodeID(), s.opts.Now(), wrong.AddFinding)
+	s.addCommandTimeouts(reachable, wrong)
 	for _, engine := range engines {
 		diagnose.ReportHazards(reg, engine, s.opts.Node.NodeID(), wrong.AddFinding)
 		lostEvents := hasLostEvents(engine)

@@ -78,11 +78,12 @@ const (
 
 // runPeriodicTasks runs the server's periodic work every Options.HeardEvery. A follower reports its workers' last-seen
 // times to the leader. The leader expires sync slots, and warns about workers that need an operator. Every replica
-// probes unresponsive peers again.
+// probes unresponsive peers again, and looks for signs of life from workers whose address is contested.
 //
 // Owner: Serve. The function returns after a final report when ctx ends, and blocks in requests to the leader.
 func (s *Server) runPeriodicTasks(ctx context.Context) {
 	var warned map[registry.WorkerRef]bool
+	var contested contestedWorkers
 	for backoff.Sleep(ctx, s.opts.HeardEvery) {
 		s.updateSlotTerm()
 		if s.opts.Leader.IsLeader() {
@@ -90,6 +91,7 @@ func (s *Server) runPeriodicTasks(ctx context.Context) {
 		}
 		s.peers.reprobe()
 		warned = s.warnAboutWorkers(warned)
+		s.confirmContestedWorkers(&contested)
 		s.sendContacts(ctx)
 	}
 	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderrpc.Timeout)

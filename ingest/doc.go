@@ -27,8 +27,8 @@
 //
 // Goroutines: Serve starts all of them and waits for them. There is one reader per socket, one goroutine per pending
 // request, the batcher's, one per batch whose waiters are being notified, one for the periodic tasks
-// (runPeriodicTasks), up to 64 that probe the ports of engines, and those of the sockets (internal/netutil/zmtp).
-// Outcome callbacks must not block.
+// (runPeriodicTasks), one that checks new addresses, a bounded number that probe the ports of engines, and those of the
+// sockets (internal/netutil/zmtp). Outcome callbacks must not block.
 //
 // Locks: batcher.mu, router.mu, senders.mu, syncSlots.mu, peerPorts.mu, and the lock of Server.contacts. No goroutine
 // holds two of these locks, or holds one while it calls the log or a socket. counters.mu is a leaf lock and may be

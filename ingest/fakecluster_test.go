@@ -109,7 +109,7 @@ func (n *fakeNode) post(path string, body []byte) (status int, resp []byte) {
 // createServers gives every replica a Server without sockets.
 func (c *fakeCluster) createServers(configure func(id int, o *Options)) {
 	for _, n := range c.nodes {
-		o := Options{Submitter: n, State: n, Leader: n, Session: newSession()}
+		o := Options{Submitter: n, State: n, Leader: n, Session: newSession(), PeerAnswers: probeAlwaysSucceeds}
 		if configure != nil {
 			configure(n.id, &o)
 		}

@@ -63,7 +63,8 @@ type Options struct {
 	AdvertiseHost string
 
 	// PeerAnswers probes an engine's process, and returns nil if the process responds. url is the engine's
-	// peer_init_url, and command is the host:port of its command socket. Default: p2pport.Alive.
+	// peer_init_url, or "" to probe only command, which is the host:port of its command socket.
+	// Default: p2pport.Alive.
 	PeerAnswers func(ctx context.Context, url, command string) error
 
 	// MaxSyncs is how many workers in the cluster may run a full sync at the same time; a

@@ -47,7 +47,7 @@ func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 func (s *Server) registerNewProcess(reg registry.Registration, from origin, prio priority, notify func(outcome)) error {
 	s.recordContact(reg.WorkerRef, reg.At, false)
 	s.removeReplaced(reg, from.address)
-	s.senders.update(reg.WorkerRef, func(x *sender) { x.address = from.address })
+	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, x.connection = from.address, from.connection })
 	return s.enqueueRegistration(reg, prio, notify)
 }
 
@@ -99,7 +99,9 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	reg.ByHeartbeat = true
 	s.recordContact(reg.WorkerRef, reg.At, true)
 	var pending *registry.Registration // Read before the state: it stays set until the state has it.
-	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, pending = from.address, x.registering })
+	s.senders.update(reg.WorkerRef, func(x *sender) {
+		x.address, x.connection, pending = from.address, from.connection, x.registering
+	})
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
 		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
@@ -145,6 +147,7 @@ type senders struct {
 // sender is this replica's local data about one worker.
 type sender struct {
 	address     string                 // source address of the last registration or heartbeat
+	connection  connection             // on which that message arrived
 	registering *registry.Registration // registration from a heartbeat that is not yet applied
 }
 

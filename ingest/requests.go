@@ -38,6 +38,15 @@ type router struct {
 	last map[string]chan struct{} // connection -> closed when its latest request has its response
 }
 
+// connection identifies a worker's connection to a router.
+type connection struct {
+	sock *zmtp.Socket
+	peer string
+}
+
+// responds reports whether the process at the other end is still running.
+func (c connection) responds() bool { return c.sock != nil && c.sock.Responds(c.peer) }
+
 // handler starts to process a request, and returns the function that produces the response. It must not block.
 type handler func(m lmcache.Message, from origin) responder
 
@@ -73,7 +82,7 @@ var errLayout = errors.New("one frame, want an empty delimiter and the payload: 
 
 // handleRequest dispatches one request, and starts the goroutine that sends its response.
 func (r *router) handleRequest(ctx context.Context, m zmtp.Message) {
-	from := origin{address: m.From, local: m.To, socket: r.name}
+	from := origin{address: m.From, local: m.To, socket: r.name, connection: connection{r.sock, m.Peer}}
 	if len(m.Parts) < 2 {
 		r.s.stats.count(func(*Stats) { r.counts.Messages++ })
 		r.s.rejectBadFrame(reasonLayout, from, errLayout)

@@ -159,6 +159,7 @@ func (s *Server) Serve(ctx context.Context) error {
 		})
 	}
 	others.Go(func() { s.runPeriodicTasks(ctx) })
+	others.Go(func() { (&addressChecker{opts: s.opts}).run(ctx) })
 	proposing.Go(func() { s.queue.run(logCtx) }) // ends when the queue is closed and empty, or with logCtx
 
 	<-ctx.Done()

@@ -17,6 +17,8 @@ type origin struct {
 	address string // the sender's network address
 	local   string // the address of this machine that the sender has connected to
 	socket  string // name of the receiving socket
+
+	connection connection // zero for a PULL socket
 }
 
 // rejectBadFrame logs a warning about the sender of a frame that cannot be decoded, and then counts the frame.

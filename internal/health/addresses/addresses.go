@@ -25,7 +25,8 @@ type Book struct {
 	claims   map[registry.WorkerRef]*registry.Claim
 	commands map[endpoint][]*registry.Claim // newest registration first, as in the following maps
 	peers    map[endpoint][]*registry.Claim
-	routable map[int64][]*registry.Claim // by command port, the workers whose IP is not a loopback address
+	routable map[int64][]*registry.Claim  // by command port, the workers whose IP is not a loopback address
+	owners   map[endpoint]*registry.Claim // by P2P address, a worker whose own IP is the host of that address
 	// machines has a P2P worker from each of two machines, which is enough to find one that differs from a third.
 	machines []*registry.Claim
 }
@@ -73,7 +74,7 @@ func read(reg *registry.Registry, keep func(*registry.Claim) bool) *Book {
 	slices.SortStableFunc(claims, func(a, b registry.Claim) int { return cmp.Compare(b.Registered, a.Registered) })
 	b := &Book{claims: make(map[registry.WorkerRef]*registry.Claim, len(claims)),
 		commands: map[endpoint][]*registry.Claim{}, peers: map[endpoint][]*registry.Claim{},
-		routable: map[int64][]*registry.Claim{}}
+		routable: map[int64][]*registry.Claim{}, owners: map[endpoint]*registry.Claim{}}
 	for i := range claims {
 		b.add(&claims[i])
 	}
@@ -91,6 +92,9 @@ func (b *Book) add(c *registry.Claim) {
 	}
 	if at, ok := parsePeerURL(c.PeerInitURL); ok {
 		b.peers[at] = append(b.peers[at], c)
+		if normalHost(c.IP) == at.host && b.owners[at] == nil {
+			b.owners[at] = c
+		}
 		if len(b.machines) == 0 || len(b.machines) == 1 && !sameMachine(b.machines[0], c) {
 			b.machines = append(b.machines, c)
 		}
@@ -141,5 +145,10 @@ const contactError = registry.Micros(time.Second / time.Microsecond)
 // HasReplaced reports whether a worker may have taken the place of another: it registered later, and the other has
 // given no sign of life since. Two processes cannot listen on one port, so a restart always looks like this.
 func HasReplaced(successor, other *registry.Claim) bool {
-	return max(other.Registered, other.LastEvent, other.LastHeard-contactError) < successor.Registered
+	return other.Registered < successor.Registered && !IsAliveAfter(other, successor.Registered)
+}
+
+// IsAliveAfter reports whether a worker is known to have been running after the given time.
+func IsAliveAfter(c *registry.Claim, t registry.Micros) bool {
+	return max(c.LastEvent, c.LastHeard-contactError) > t
 }

@@ -92,16 +92,14 @@ func loopbackConflict(source, dest *registry.Claim, at endpoint) *Conflict {
 // sharedPeerAddress returns a conflict if another worker may own the P2P address of w.
 func (b *Book) sharedPeerAddress(w *registry.Claim, at endpoint) *Conflict {
 	// If p2p_host was copied, the address belongs to the worker whose own IP it is, whichever registered first.
-	owns := func(c *registry.Claim) bool { return normalHost(c.IP) == at.host }
-	claims := b.peers[at]
 	var ignore func(*registry.Claim) bool
-	if at.host == localhost || owns(w) {
+	if at.host == localhost || at.host == normalHost(w.IP) {
 		ignore = func(c *registry.Claim) bool { return !sameMachine(c, w) }
-	} else if i := slices.IndexFunc(claims, owns); i >= 0 {
+	} else if owner := b.owners[at]; owner != nil {
 		return &Conflict{Finding: problem.WrongP2PAddress.Newf(
-			"its P2P address %s belongs to %s", w.PeerInitURL, nameOf(claims[i], w))}
+			"its P2P address %s belongs to %s", w.PeerInitURL, nameOf(owner, w))}
 	}
-	if other := contender(w, claims, ignore); other != nil {
+	if other := contender(w, b.peers[at], ignore); other != nil {
 		return conflict(problem.WrongP2PAddress, "P2P address "+w.PeerInitURL, w, other)
 	}
 	return nil
@@ -123,7 +121,7 @@ func conflict(t *problem.Type, address string, w, other *registry.Claim) *Confli
 		return &Conflict{Finding: t.Newf("its %s is also registered by %s", address, nameOf(other, w))}
 	}
 	return &Conflict{Replaced: true, Finding: t.Newf("its %s has been taken over by %s", address, nameOf(other, w)).
-		WithAdvice("if it has stopped, run kvctrld forget NAME. If both engines are running, " + t.Remedy)}
+		WithAdvice("if it has stopped, run kvctrld forget NAME")}
 }
 
 // nameOf returns how a message about subject refers to another worker.

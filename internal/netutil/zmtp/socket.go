@@ -127,6 +127,15 @@ func (s *Socket) Send(peer string, parts ...[]byte) error {
 	return c.send(append(head, last...))
 }
 
+// Responds reports whether a peer is connected, and has responded to one of the last two PINGs. libzmq does so for as
+// long as its process runs.
+func (s *Socket) Responds(peer string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.conns[peer]
+	return c != nil && c.established && len(c.ping) > 0 && c.silence.Load() <= 1
+}
+
 // Stop closes the listener, and reads only the data that has already arrived. The caller must keep consuming messages,
 // or call Close. A Pull socket disconnects its peers, so that their further messages stay queued at the peers. A Router
 // can still send responses until Close.

@@ -1,0 +1,99 @@
+package diagnose
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/addresses"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// affectedTime is how long an address is reported as a problem after it has made a command fail.
+const affectedTime = 10 * time.Minute
+
+// ReportAddresses calls add for each engine whose addresses keep commands from reaching it. That is only a notice until
+// a command is affected, because a fleet that only serves lookups needs no route to its engines. nodeID is this
+// replica, and now is cluster time. The result lists the other engines, whose failed commands have another cause.
+func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, nodeID string, now time.Time,
+	add func(problem.Finding)) (others []registry.InstanceInfo) {
+	r := addressReport{book: addresses.Read(reg), nodeID: nodeID, unreached: lastUnreached(reg, now),
+		refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
+	for _, engine := range engines {
+		command, move := worstOf(engine, r.commandFinding), worstOf(engine, r.moveFinding)
+		if command.Code == problem.AddressShared.Code && !move.Urgent {
+			move = problem.Finding{} // A container's P2P address is usually shared for the same reason.
+		}
+		for _, f := range []problem.Finding{command, move} {
+			if f.Code != "" {
+				add(f.Of(problem.Engine, engine.Instance))
+			}
+		}
+		if command.Code == "" {
+			others = append(others, engine)
+		}
+	}
+	return others
+}
+
+// addressReport holds the inputs of ReportAddresses. Its methods return the zero Finding if there is nothing to report.
+type addressReport struct {
+	book         *addresses.Book
+	nodeID       string
+	unreached    map[registry.WorkerRef]registry.Micros
+	refusedSince registry.Micros
+}
+
+func (r addressReport) commandFinding(w registry.WorkerInfo) problem.Finding {
+	claim := r.book.Claim(w.WorkerRef)
+	if conflict := r.book.CommandConflict(w.WorkerRef); conflict != nil {
+		return r.conflictFinding(conflict, claim.CommandRefused)
+	}
+	if claim.Unreachable == "" || w.Beats && w.Liveness != registry.Alive {
+		return problem.Finding{}
+	}
+	return problem.AddressUnreachable.Newf("its address %s cannot be reached: %s", w.Address(), claim.Unreachable).
+		NoticeIf(r.unreached[w.WorkerRef] < w.Registered).On(r.nodeID)
+}
+
+func (r addressReport) moveFinding(w registry.WorkerInfo) problem.Finding {
+	return r.conflictFinding(r.book.PeerConflict(w.WorkerRef), r.book.Claim(w.WorkerRef).MoveRefused)
+}
+
+// conflictFinding returns the finding for a conflict, which may be nil. refused is the time of the latest refusal.
+func (r addressReport) conflictFinding(c *addresses.Conflict, refused registry.Micros) problem.Finding {
+	switch {
+	case c == nil:
+	case refused > r.refusedSince:
+		return c.On(r.nodeID) // The other replicas do not know of the refusal.
+	case !c.Replaced: // The old process of an ordinary restart is not worth a notice.
+		return c.NoticeIf(true)
+	}
+	return problem.Finding{}
+}
+
+// worstOf returns the first problem among the findings of an engine's workers, or else the first notice.
+func worstOf(engine registry.InstanceInfo, find func(registry.WorkerInfo) problem.Finding) (worst problem.Finding) {
+	for _, w := range engine.Workers {
+		if f := find(w); worst.Code == "" || f.Urgent && !worst.Urgent {
+			worst = f
+		}
+	}
+	return worst
+}
+
+// lastUnreached returns, for each worker, when the latest command was created that recently failed to connect to it.
+func lastUnreached(reg *registry.Registry, now time.Time) map[registry.WorkerRef]registry.Micros {
+	last := map[registry.WorkerRef]registry.Micros{}
+	for command := range reg.FinishedSince(registry.Micros(now.Add(-affectedTime).UnixMicro())) {
+		if !slices.Contains([]string{"unreachable", "partial"}, command.Cause) {
+			continue
+		}
+		for _, w := range command.Workers {
+			if w.State == registry.EventFailed {
+				last[w.WorkerRef] = max(last[w.WorkerRef], command.Created)
+			}
+		}
+	}
+	return last
+}

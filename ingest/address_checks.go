@@ -1,0 +1,178 @@
+package ingest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/addresses"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file gathers the evidence about the workers' addresses, on which package addresses and the status rely.
+
+const (
+	addressCheckInterval = time.Second
+	maxAddressChecks     = 128 // per interval, all at once
+	// A failed check is repeated after a delay that doubles from firstAddressRetry to maxAddressRetry.
+	firstAddressRetry = 2 * time.Second
+	maxAddressRetry   = 30 * time.Second
+	// newWorkerTime is how long after its registration a worker without heartbeats is assumed to be running.
+	newWorkerTime = 15 * time.Second
+)
+
+// addressChecker connects once to the command port of each running worker, and repeats the checks that fail. Every
+// replica does so for itself, because any of them may have to send commands. Only run's goroutine uses it.
+type addressChecker struct {
+	opts   Options
+	checks map[addressOwner]*addressCheck
+}
+
+// addressOwner identifies one process of a worker at one address.
+type addressOwner struct {
+	registry.WorkerRef
+	ip         string
+	port       int64
+	registered registry.Micros
+}
+
+// addressCheck is the state of the checks of one addressOwner.
+type addressCheck struct {
+	worker       registry.WorkerInfo // as of the latest check
+	reached      bool
+	failures     int
+	reason       string // of the latest failure
+	firstFailure time.Time
+	nextAt       time.Time
+}
+
+// run checks addresses until ctx ends. Owner: Serve.
+func (a *addressChecker) run(ctx context.Context) {
+	for backoff.Sleep(ctx, addressCheckInterval) {
+		var checks sync.WaitGroup
+		for _, c := range a.update() {
+			checks.Go(func() { a.check(ctx, c) }) // ends after probeTimeout
+		}
+		checks.Wait()
+	}
+}
+
+// update publishes the results of earlier checks as hints in the registry, and returns the checks that are due.
+func (a *addressChecker) update() (due []*addressCheck) {
+	reg, now := a.opts.State.Registry(), a.opts.Now()
+	previous := a.checks
+	a.checks = make(map[addressOwner]*addressCheck, len(previous))
+	changed := map[registry.WorkerRef]string{}
+	for claim := range reg.Claims() {
+		owner := addressOwner{claim.WorkerRef, claim.IP, claim.Port, claim.Registered}
+		c := previous[owner]
+		if c == nil {
+			c = &addressCheck{worker: registry.WorkerInfo{WorkerRef: claim.WorkerRef}}
+		}
+		a.checks[owner] = c
+		verdict := c.verdict(claim, now)
+		if verdict != claim.Unreachable {
+			changed[claim.WorkerRef] = verdict
+		}
+		isRunning := micros(now)-max(claim.LastHeard, claim.LastEvent) <= registry.DefaultSuspectAfter
+		if !c.reached && claim.Port != 0 && !now.Before(c.nextAt) && (isRunning || verdict != "") {
+			due = append(due, c)
+		}
+	}
+	for worker, verdict := range changed {
+		reg.UpdateAddressHints(worker, func(h *registry.AddressHints) { h.Unreachable = verdict })
+	}
+	slices.SortStableFunc(due, func(x, y *addressCheck) int {
+		return cmp.Or(cmp.Compare(x.priority(), y.priority()), x.nextAt.Compare(y.nextAt))
+	})
+	return due[:min(len(due), maxAddressChecks)]
+}
+
+// priority puts the confirmation of a failure first, so that the first report is early even in a large fleet.
+func (c *addressCheck) priority() int {
+	switch c.failures {
+	case 1:
+		return 0
+	case 0:
+		return 1
+	}
+	return 2
+}
+
+// verdict returns the reason why a worker is unreachable, or "". A failed check also results from an engine that has
+// stopped, as in a rolling restart, so it counts only if the worker was running at the time.
+func (c *addressCheck) verdict(claim registry.Claim, now time.Time) string {
+	if c.reached || c.failures < 2 {
+		return ""
+	}
+	wasNew := micros(c.firstFailure.Add(-newWorkerTime)) < claim.Registered
+	sendsNoHeartbeats := !c.worker.Beats && now.Sub(c.firstFailure) >= newWorkerTime
+	if addresses.IsAliveAfter(&claim, micros(c.firstFailure)) || wasNew && sendsNoHeartbeats {
+		return c.reason
+	}
+	return ""
+}
+
+// check connects to a worker's command port, and waits for its greeting. It sends nothing.
+func (a *addressChecker) check(ctx context.Context, c *addressCheck) {
+	w, known := a.opts.State.Registry().Worker(c.worker.WorkerRef)
+	if !known || w.Unverified {
+		c.nextAt = a.opts.Now().Add(firstAddressRetry)
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	err := a.opts.PeerAnswers(ctx, "", w.Address())
+	if c.reached = err == nil; c.reached {
+		return
+	}
+	now := a.opts.Now()
+	if c.failures == 0 {
+		c.firstFailure = now
+	}
+	c.worker, c.reason = w, shortReason(err)
+	c.nextAt = now.Add(min(firstAddressRetry<<min(c.failures, 8), maxAddressRetry))
+	c.failures++
+}
+
+// shortReason describes a failed connection without its addresses, so that all replicas use the same words.
+func shortReason(err error) string {
+	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+		return "no response"
+	}
+	for errors.Unwrap(err) != nil {
+		err = errors.Unwrap(err)
+	}
+	return err.Error()
+}
+
+// contestedWorkers caches the result of addresses.Book.Contested. Only runPeriodicTasks uses it.
+type contestedWorkers struct {
+	workers []registry.Claim
+	fleet   registry.Micros // the sum of all registration times when workers was computed; 0 if it is outdated
+}
+
+// confirmContestedWorkers records a contact for each worker that seems to have been replaced at its address, but whose
+// connection to this replica still responds. An idle worker without heartbeats gives no other sign of life, and would
+// receive the commands for its supposed successor.
+func (s *Server) confirmContestedWorkers(contested *contestedWorkers) {
+	reg := s.opts.State.Registry()
+	var fleet registry.Micros
+	for claim := range reg.Claims() {
+		fleet += claim.Registered
+	}
+	if fleet != contested.fleet {
+		contested.workers, contested.fleet = addresses.Read(reg).Contested(), fleet
+	}
+	for _, w := range contested.workers {
+		if s.senders.get(w.WorkerRef).connection.responds() {
+			s.recordContact(w.WorkerRef, micros(s.opts.Now()), false)
+			contested.fleet = 0
+		}
+	}
+}

@@ -1,0 +1,213 @@
+package addresses
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const minute = registry.Micros(60e6)
+
+// fleet is a registry whose clock advances by a minute with each message.
+type fleet struct {
+	*registry.Registry
+	now registry.Micros
+}
+
+func newFleet() *fleet { return &fleet{Registry: registry.New(registry.Options{Shards: 1})} }
+
+func ref(name string) registry.WorkerRef { return registry.WorkerRef{Instance: name} }
+
+func (f *fleet) register(name, ip string, port int64, peerURL string) {
+	f.now += minute
+	f.Register(registry.Registration{WorkerRef: ref(name), IP: ip, Port: port, PeerInitURL: &peerURL, At: f.now})
+}
+
+func (f *fleet) hear(name string) {
+	f.now += minute
+	heard := registry.Heard{WorkerRef: ref(name), Any: f.now}
+	f.ApplyLivenessReport(registry.LivenessReport{At: f.now, Heard: []registry.Heard{heard}})
+}
+
+// run applies a script of registrations ("NAME IP PORT P2P"), contacts ("heard NAME") and events ("stores NAME").
+func (f *fleet) run(script string) *fleet {
+	for line := range strings.SplitSeq(script, "; ") {
+		var port int64
+		switch words := strings.Fields(line); words[0] {
+		case "heard":
+			f.hear(words[1])
+		case "stores":
+			stream := registry.StreamRef{WorkerRef: ref(words[1]), Location: registry.CPULocation}
+			f.ApplyOps(registry.Ops{Stream: stream, Keys: []registry.Key{1}, At: f.now + 1})
+		default:
+			fmt.Sscan(words[2], &port)
+			f.register(words[0], words[1], port, words[3])
+		}
+	}
+	return f
+}
+
+// bookFor returns what the executor reads for a command.
+func (f *fleet) bookFor(names ...string) *Book {
+	var workers []registry.WorkerInfo
+	for _, name := range names {
+		workers = append(workers, f.Workers(name)...)
+	}
+	return ReadFor(f.Registry, workers)
+}
+
+func TestCommandConflict(t *testing.T) {
+	for _, tt := range []struct{ name, script, refused string }{
+		{"two machines", "a 10.0.0.1 8500 -; b 10.0.0.2 8500 -; heard a", ""},
+		{"one machine", "a 10.0.0.1 8500 -; b 10.0.0.1 8501 -; heard a", ""},
+		{"one machine without a route", "a 127.0.0.1 8500 -; b 127.0.0.1 8501 -; heard a", ""},
+		{"restart", "a 172.17.0.2 8500 -; heard a; a 172.17.0.2 8500 -", ""},
+		{"restart with a new ID", "a 172.17.0.2 8500 -; heard a; b 172.17.0.2 8500 -", "a"},
+		{"shared", "a 172.17.0.2 8500 -; b 172.17.0.2 8500 -; heard a", "a b"},
+		{"shared, as an event shows at once", "a 172.17.0.2 8500 -; b 172.17.0.2 8500 -; stores a", "a b"},
+		{"shared, and then corrected", "a 172.17.0.2 8500 -; b 172.17.0.2 8500 -; heard a; b 10.0.0.2 8500 -", ""},
+		{"shared with the oldest of three", "a ::1 1 -; b localhost 1 -; c 127.0.0.1 1 -; heard a", "a b c"},
+		{"brackets", "a [fd00::1] 8500 -; b fd00::1 8500 -; heard a", "a b"},
+		{"loopback of another machine", "a 10.0.0.1 8500 -; b 127.0.0.1 8500 -; heard a", "b"},
+		{"no command port", "a 10.0.0.1 0 -; b 10.0.0.1 0 -; heard a", ""},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f := newFleet().run(tt.script)
+			var refused []string
+			for _, w := range f.Workers("") {
+				if f.bookFor(w.Instance).CommandConflict(w.WorkerRef) != nil {
+					refused = append(refused, w.Instance)
+				}
+			}
+			if got := strings.Join(refused, " "); got != tt.refused {
+				t.Errorf("got refusals for %q, want %q", got, tt.refused)
+			}
+		})
+	}
+}
+
+func TestMoveConflict(t *testing.T) {
+	const a, c = "a 10.0.0.1 8500 10.0.0.1:8200; ", "; c 10.0.0.3 8500 10.0.0.3:8200"
+	for _, tt := range []struct{ name, script, refused, reported string }{
+		{"two machines", a + "b 10.0.0.2 8500 10.0.0.2:8200", "", ""},
+		{"a second network", a + "b 10.0.0.2 8500 192.168.0.2:8200", "", ""},
+		{"LMCache's example", "a 10.0.0.1 8500 localhost:8200; b 10.0.0.1 8501 localhost:8202", "", ""},
+		{"restart with a new ID", a + "b 10.0.0.1 8500 10.0.0.1:8200" + c, "a>b b>a c>a", "a"},
+		{"copied p2p_host", a + "b 10.0.0.2 8500 tcp://10.0.0.1:8200" + c, "a>b b>a c>b", "b"},
+		{"copied on a second network", "a 10.0.0.1 1 h:1; b 10.0.0.2 1 h:1; heard a" + c, "a>b b>a c>a c>b", "a b"},
+		{"copied ports", "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 127.0.0.1:1; heard a", "a>b b>a", "a b"},
+		{"localhost on two machines", "a 10.0.0.1 1 localhost:1; b 10.0.0.2 1 0.0.0.0:2", "a>b b>a", "a b"},
+		{"localhost in pairs", "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 localhost:2; c 10.0.0.2 2 localhost:2",
+			"a>c b>c c>a c>b", "a b c"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f := newFleet().run(tt.script)
+			var refused, reported []string
+			for _, from := range f.Workers("") {
+				for _, to := range f.Workers("") {
+					book := f.bookFor(from.Instance, to.Instance)
+					if from.Instance != to.Instance && book.MoveConflict(from.WorkerRef, to.WorkerRef) != nil {
+						refused = append(refused, from.Instance+">"+to.Instance)
+					}
+				}
+				if Read(f.Registry).PeerConflict(from.WorkerRef) != nil {
+					reported = append(reported, from.Instance)
+				}
+			}
+			if got := strings.Join(refused, " "); got != tt.refused {
+				t.Errorf("got refusals for %q, want %q", got, tt.refused)
+			}
+			if got := strings.Join(reported, " "); got != tt.reported {
+				t.Errorf("got conflicts for %q, want %q", got, tt.reported)
+			}
+		})
+	}
+}
+
+// Engines start and stop on machines whose addresses may be equal. Once every running engine has been heard from, a
+// command is allowed only if no other running engine has its address. It is always allowed right after a start. ReadFor
+// must give the same verdicts as Read.
+func TestConflicts_RandomFleets(t *testing.T) {
+	ips := []string{"172.17.0.2", "172.17.0.2", "10.0.0.1", "10.0.0.2"} // by machine
+	rapid.Check(t, func(t *rapid.T) {
+		f := newFleet()
+		running := map[[2]int]string{} // by machine and port
+		for range rapid.IntRange(1, 12).Draw(t, "starts") {
+			place := [2]int{rapid.IntRange(0, 3).Draw(t, "machine"), rapid.IntRange(1, 2).Draw(t, "port")}
+			name := rapid.SampledFrom([]string{"a", "b", "c", "d", "e"}).Draw(t, "name")
+			for other := range running {
+				if running[other] == name {
+					delete(running, other)
+				}
+			}
+			running[place] = name
+			host := rapid.SampledFrom([]string{ips[place[0]], "10.0.0.1", "localhost"}).Draw(t, "p2p_host")
+			f.register(name, ips[place[0]], int64(place[1]), fmt.Sprint(host, ":", place[1]))
+			if f.bookFor(name).CommandConflict(ref(name)) != nil {
+				t.Fatalf("got a conflict for %s immediately after its start", name)
+			}
+		}
+		for _, name := range running {
+			f.hear(name)
+		}
+		all := Read(f.Registry)
+		for _, w := range f.Workers("") {
+			allowed := f.bookFor(w.Instance).CommandConflict(w.WorkerRef) == nil
+			for place, name := range running {
+				if allowed && name != w.Instance && ips[place[0]] == w.IP && int64(place[1]) == w.Port {
+					t.Fatalf("a command for %s is allowed, but may reach %s", w.Instance, name)
+				}
+			}
+			for _, to := range f.Workers("") {
+				got := f.bookFor(w.Instance, to.Instance).MoveConflict(w.WorkerRef, to.WorkerRef)
+				if want := all.MoveConflict(w.WorkerRef, to.WorkerRef); (got == nil) != (want == nil) {
+					t.Fatalf("move from %s to %s: got %+v, want %+v", w.Instance, to.Instance, got, want)
+				}
+			}
+		}
+	})
+}
+
+func TestContested(t *testing.T) {
+	f := newFleet().run("a 172.17.0.2 1 -; b 172.17.0.2 1 -; c 10.0.0.1 1 h:1; d 10.0.0.2 1 h:1; e 10.0.0.3 1 -")
+	for _, want := range [][]string{{"a", "c"}, {"c"}} {
+		var got []string
+		for _, c := range Read(f.Registry).Contested() {
+			got = append(got, c.Instance)
+		}
+		if slices.Sort(got); !slices.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+		f.hear("a")
+	}
+}
+
+// BenchmarkFleet measures the check of one move, and the report of a whole fleet, with 1,000 engines of eight ranks.
+func BenchmarkFleet(b *testing.B) {
+	reg := registry.New(registry.Options{Shards: 1})
+	for i := range int64(8000) {
+		ip := fmt.Sprintf("10.0.%d.%d", i/8/250, i/8%250)
+		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: fmt.Sprint(i / 8), Worker: i % 8},
+			IP: ip, Port: 8500 + i%8, PeerInitURL: new(fmt.Sprint(ip, ":", 8200+i%8))})
+	}
+	b.Run("move", func(b *testing.B) {
+		workers := append(reg.Workers("500"), reg.Workers("501")...)
+		for b.Loop() {
+			ReadFor(reg, workers)
+		}
+	})
+	b.Run("status", func(b *testing.B) {
+		for b.Loop() {
+			book := Read(reg)
+			for w := range book.claims {
+				book.CommandConflict(w)
+				book.PeerConflict(w)
+			}
+		}
+	})
+}
