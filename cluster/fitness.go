@@ -159,14 +159,14 @@ func (n *Node) handicap(id raft.ServerID) int {
 	return 0
 }
 
-// Lagging returns an error if the cluster has a working leader and this replica's state is far behind it, so that
-// clients are better served by another replica. It is cheap enough to be called for every request.
+// Lagging returns an error if the cluster has a working leader and this replica's state is far behind it, or its writes
+// do not get through. Clients are then better served by another replica. It is cheap enough for every request.
 func (n *Node) Lagging() error {
 	if lag := time.Duration(n.lag.Load()); lag > maxServingLag {
 		return fmt.Errorf("this replica is %v behind the leader; its disk or network is too slow",
 			lag.Round(time.Second))
 	}
-	return nil
+	return n.cannotCommit()
 }
 
 // watchLag measures how far the state is behind a live leader. Staleness alone is no fault: without a leader, all

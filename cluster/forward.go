@@ -38,8 +38,11 @@ func (n *Node) Submit(ctx context.Context, entry []byte) (Applied, error) {
 
 // submitTo proposes an entry at another replica.
 func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (applied Applied, retry bool, err error) {
-	start := time.Now()
-	defer func() { n.forwards.count(err, time.Since(start)) }()
+	start, end := time.Now(), n.commits.beginForward(entry)
+	defer func() {
+		n.forwards.count(err, time.Since(start))
+		end(err)
+	}()
 	ctx, release := n.view.whileLeading(ctx, to)
 	defer release()
 	ctx, cancel := context.WithTimeoutCause(ctx, submitTimeout,

@@ -93,6 +93,7 @@ func (n *Node) ownHealth() statecheck.Health {
 	if voter, end, _ := n.newestHistory(); n.history.get().Before(end) && !n.hasCaughtUp() {
 		h.AwaitedVoter = voter
 	}
+	h.CommitWait, h.ShedsClients = n.commitWait(), n.cannotCommit() != nil
 	n.progress.mu.Lock()
 	servingAt := cmp.Or(n.progress.servingAt, n.startedAt)
 	n.progress.mu.Unlock()

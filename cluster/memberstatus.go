@@ -42,14 +42,32 @@ type NodeStatus struct {
 	DiskSlow   bool     `json:"disk_slow,omitempty"`
 }
 
-// memberStatuses returns the members for a status: the leader's list if there is one, and
-// otherwise what this node knows.
+// memberStatuses returns the members for a status. A follower shows their health as the leader has reported it. That
+// report can be a second old, so the follower's own configuration decides who is a member, unless its log is older.
 func (n *Node) memberStatuses(s Status) []NodeStatus {
-	leading, now := n.IsLeader(), time.Now()
 	list := n.leaderInfo.members.Load()
-	if !leading && s.Leader.NodeID != "" && list != nil && len(list.nodes) > 0 {
-		return n.addAge(list.nodes, s.Leader.NodeID, now.Sub(list.receivedAt))
+	if n.IsLeader() || s.Leader.NodeID == "" || list == nil || len(list.nodes) == 0 {
+		return n.ownMemberStatuses(s)
 	}
+	reported := n.addAge(list.nodes, s.Leader.NodeID, time.Since(list.receivedAt))
+	if n.raft().LastIndex() <= list.commit {
+		return reported
+	}
+	nodes := n.ownMemberStatuses(s)
+	for i, own := range nodes {
+		if k := slices.IndexFunc(reported, func(r NodeStatus) bool {
+			return r.NodeID == own.NodeID && r.PeerAddr == own.PeerAddr
+		}); k >= 0 {
+			nodes[i] = reported[k]
+			nodes[i].Voter, nodes[i].Joining = own.Voter, !own.Voter && (own.Joining || reported[k].Joining)
+		}
+	}
+	return nodes
+}
+
+// ownMemberStatuses returns the members of this replica's configuration, with what it knows about them itself.
+func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
+	leading, now := n.IsLeader(), time.Now()
 	var out []NodeStatus
 	for _, server := range n.configuration().Servers {
 		id := string(server.ID)

@@ -64,6 +64,8 @@ type Node struct {
 	clock  *clustertime.Clock
 	vitals vitalsTable
 	lag    atomic.Int64 // nanoseconds by which the state is behind a live leader; written by watchLag
+
+	commits commitWatch
 	// yielding is closed when the handover in progress has ended. It is nil without one.
 	yielding atomic.Pointer[chan struct{}]
 	// ticks is the durable value of peer.Progress.Ticks.

@@ -122,13 +122,14 @@ type leaderInfo struct {
 // memberList is the leader's view of the members.
 type memberList struct {
 	nodes      []NodeStatus
+	commit     uint64 // the leader's commit index when it made the list
 	receivedAt time.Time
 }
 
 // update stores the contents of a response.
 func (l *leaderInfo) update(response reportResponse, receivedAt time.Time) {
 	l.clock.Store(&leaderClock{term: response.Term, reading: response.Clock, received: receivedAt})
-	l.members.Store(&memberList{nodes: response.Members, receivedAt: receivedAt})
+	l.members.Store(&memberList{nodes: response.Members, commit: response.Commit, receivedAt: receivedAt})
 }
 
 // reportToLeader sends reports while this replica follows a leader. Owner: Node, until it stops.

@@ -273,7 +273,7 @@ func (n *Node) run() {
 	detectPartitions := func() { n.partition.Run(n.lifetime) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
-		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, n.hashAndRepair,
+		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.watchCommits, n.probeDisk, n.hashAndRepair,
 		join, watchForOriginal, detectPartitions,
 	} {
 		n.loops.Go(loop)

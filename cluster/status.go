@@ -80,7 +80,8 @@ const maxReadyStaleness = 5 * time.Second
 
 // Ready returns nil if this replica has a leader and has caught up with it: the state
 // includes everything that the leader of this term had committed at first contact, and
-// has not fallen far behind since. Otherwise the error says what is missing.
+// has not fallen far behind since. Its writes must also get through, unless no replica's do.
+// Otherwise the error says what is missing.
 func (n *Node) Ready() error {
 	if n.awaitingCertificate.Load() {
 		return fmt.Errorf("%w: its peer certificate has expired or is not yet valid; replace the files, or correct "+
@@ -126,7 +127,7 @@ func (n *Node) Ready() error {
 		return fmt.Errorf("catching up with leader %q: the state at applied index %d is %v old, or the leader has "+
 			"been silent since then", s.leader.ID, applied, old.Round(time.Millisecond))
 	}
-	return nil
+	return n.cannotCommit()
 }
 
 // snapshotIndex returns the index of the newest snapshot.

@@ -21,7 +21,7 @@ func (s *Server) CommonRoutes() []Route {
 			Errors: []int{503}},
 		{Method: "GET", Path: "/servingz", Handle: s.servingz,
 			Summary: "Readiness probe, also for load balancers: fails if this replica is starting, stopping, " +
-				"partitioned or far behind",
+				"partitioned, far behind or unable to commit",
 			Params: []string{"require_leader"}, Answer: "Probe", Errors: []int{422, 503}},
 		{Method: "GET", Path: logLevelPath, Role: access.Admin, Handle: s.logLevel,
 			Summary: "Get or set the log level of the process",

@@ -49,6 +49,10 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 		case st.Leader.NodeID == "" && h.AwaitedVoter != "":
 			add(problem.AwaitingVoter.Newf("replica %s votes only for a leader that has the newer entries of %s",
 				name, h.AwaitedVoter))
+		case h.CommitWait >= statecheck.MaxCommitWait:
+			if f, ok := stalledCommits(st, n, health); ok {
+				add(f)
+			}
 		case st.Leader.NodeID == "" || n.DiskSlow || n.Reachable != nil && !*n.Reachable:
 			// Another problem already names the cause.
 		case h.Stalled > 0:
@@ -69,12 +73,34 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 	}
 }
 
+// stalledCommits returns the problem of a member whose writes are stalled. ok is false if another problem names the
+// cause.
+func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]statecheck.Health) (_ Finding, ok bool) {
+	h, leader := health[n.NodeID], st.Leader.NodeID
+	switch {
+	case leader == "" || slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool {
+		return n.DiskSlow && (n.NodeID == leader || health[leader].CommitWait > 0)
+	}):
+		return Finding{}, false
+	case n.NodeID == leader:
+		return problem.CommitsStalled.Newf("the leader %s has been unable to replicate its log for %s, so cache "+
+			"events and commands wait at all replicas; lookups still work", displayName(n), Ago(h.CommitWait)), true
+	}
+	f := problem.CommitsStalled.Newf("replica %s has been unable to commit a write through the leader for %s, so the "+
+		"cache events that it receives are not indexed", displayName(n), Ago(h.CommitWait))
+	if h.ShedsClients {
+		f.Detail += "; it sends its clients to other replicas"
+	}
+	return f, health[leader].CommitWait < statecheck.MaxCommitWait
+}
+
 // deferToDispute replaces the usual advice for members that are down or behind. During a dispute, the leader withholds
 // its snapshots and admits no empty replica, so neither a restart nor a replacement helps.
 func deferToDispute(problems *Problems) {
 	advice := "keep its data, and end the dispute first: " + problem.StateDisputed.Remedy
 	affected := []*problem.Type{
 		problem.ReplicaSilent, problem.ReplicaBehind, problem.ReplicaStalled, problem.ReplicaNotServing, problem.Stale,
+		problem.CommitsStalled,
 	}
 	for i, f := range problems.findings {
 		if slices.ContainsFunc(affected, func(t *problem.Type) bool { return t.Code == f.Code }) {

@@ -47,6 +47,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 		var advised interface{ Advice() string }
 		if errors.As(notReady, &advised) {
 			forming = forming.WithAdvice(advised.Advice())
+			forming.Detail = strings.TrimSuffix(forming.Detail, "; "+forming.Advice)
 		}
 		add(forming)
 		return

@@ -10,7 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
-// This file chooses the advice for a replica that cannot join a cluster.
+// This file chooses the advice for a replica that cannot form or join a cluster.
 
 // adviceFollowRefusal is the advice for a replica that the leader has refused. Each refusal names its own remedy.
 const adviceFollowRefusal = "resolve the conflict that the leader has named; this replica keeps trying"
@@ -18,6 +18,24 @@ const adviceFollowRefusal = "resolve the conflict that the leader has named; thi
 // adviceCheckPeers is the advice for a replica that has found its cluster, but was not added to it.
 const adviceCheckPeers = "check that the cluster has a leader, and that the leader and this replica can reach each " +
 	"other's Raft addresses (--peer-addr)"
+
+// The advice for the other reasons to wait.
+const (
+	adviceAwaitLeader  = "if this lasts, " + adviceCheckPeers
+	adviceSameSettings = "if this lasts, check that all replicas have the same --join and --bootstrap-expect, and " +
+		"can reach each other"
+	adviceCheckRaftPorts = "check that the replicas can reach each other's Raft addresses (--peer-addr)"
+	adviceCheckDisk      = "check that this replica can write to its data directory"
+)
+
+// adviceForTooFew returns the advice if fewer replicas were found than --bootstrap-expect requires.
+func (d discovery) adviceForTooFew() string {
+	if len(d.missing) == 0 {
+		return "list all replicas in --join, or lower --bootstrap-expect to their number"
+	}
+	return "start the missing replicas; if they are running, check their URLs in --join, and that this replica can " +
+		"reach their REST and Raft ports"
+}
 
 // advisedError is an error with a remedy. The status of a replica shows the remedy instead of its default advice.
 type advisedError struct {

@@ -197,13 +197,14 @@ func (m *Membership) continueAttempt(ctx context.Context) (*Attempt, bool) {
 		return m.pollFounder(ctx, a), true
 	case m.HasCommitted(): // The previous process stopped before it wrote the first entry.
 		if err := m.commit(ctx, a); err != nil {
-			m.setWaitReason("all nodes agreed to bootstrap the cluster, but the log cannot be created: %v", err)
+			m.setWaitReason(adviceCheckDisk,
+				"all nodes agreed to bootstrap the cluster, but the log cannot be created: %v", err)
 		}
 		return nil, false
 	}
 	// The previous process stopped during the prepare phase.
 	if err := m.abort(ctx, a); err != nil {
-		m.setWaitReason("cannot cancel the bootstrap attempt: %v", err)
+		m.setWaitReason(adviceCheckDisk, "cannot cancel the bootstrap attempt: %v", err)
 		return nil, false
 	}
 	return nil, true

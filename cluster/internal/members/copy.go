@@ -63,7 +63,9 @@ func (m *Membership) Withheld() error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return fmt.Errorf("%w: its address has changed from %s: %s", peer.ErrForming, p.formerAddr, p.reason)
+	return advisedError{fmt.Errorf("%w: its address has changed from %s: %s", peer.ErrForming, p.formerAddr, p.reason),
+		"no action needed if it has moved, as long as the other replicas are running; if its data directory is a " +
+			"copy of another replica's, restart it with an empty one"}
 }
 
 // WatchForOriginal ends the probation, or stops this replica if it is a copy. It runs until ctx ends.

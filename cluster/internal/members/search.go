@@ -35,7 +35,7 @@ type joinState struct {
 	emptyPeers       []string  // the ids of the empty replicas found by the last discovery
 	cluster          string    // the cluster found by the last discovery, "" if none
 	waitReason       string    // description of what the replica waits for
-	waitAdvice       string    // the remedy for waitReason, or "" for the default
+	waitAdvice       string    // the remedy for waitReason
 	waitLoggedAt     time.Time // when waitReason was last logged
 
 	clusterSeenAt time.Time // when the cluster of the replica's attempt was first discovered; used only by Run
@@ -66,8 +66,8 @@ func (m *Membership) Run(ctx context.Context) {
 				m.findCluster(ctx)
 			}
 		case len(conf.Servers) > 0:
-			m.setWaitReason("the local log of cluster %q does not list this node as a member, but may be incomplete; "+
-				"checking with the other replicas", m.Cluster.ID())
+			m.setWaitReason(adviceAwaitLeader, "the local log of cluster %q does not list this node as a member, but "+
+				"may be incomplete; checking with the other replicas", m.Cluster.ID())
 			if m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
@@ -80,16 +80,16 @@ func (m *Membership) Run(ctx context.Context) {
 	}
 }
 
-// setWaitReason records what this replica is waiting for. It logs the reason when the reason changes, and repeats it
-// every waitLogInterval.
-func (m *Membership) setWaitReason(format string, args ...any) {
-	m.setAdvisedWaitReason(advisedError{error: fmt.Errorf(format, args...)})
+// setWaitReason records what this replica is waiting for, and the advice for that. It logs the reason when the reason
+// changes, and repeats it every waitLogInterval.
+func (m *Membership) setWaitReason(advice, format string, args ...any) {
+	m.setAdvisedWaitReason(advisedError{fmt.Errorf(format, args...), advice})
 }
 
 // localAddress matches the local end of a connection in a network error. Its port differs in every attempt.
 var localAddress = regexp.MustCompile(`\S+:\d+->`)
 
-// setAdvisedWaitReason is like setWaitReason, for a reason that has its own remedy.
+// setAdvisedWaitReason is like setWaitReason, for an error that contains its advice.
 func (m *Membership) setAdvisedWaitReason(reason advisedError) {
 	s := &m.search
 	text := strings.ReplaceAll(reason.Error(), "\n", "; ") // of errors that are joined
@@ -99,16 +99,12 @@ func (m *Membership) setAdvisedWaitReason(reason advisedError) {
 	s.waitAdvice = reason.advice
 	if text != s.waitReason || time.Since(s.waitLoggedAt) >= waitLogInterval {
 		s.waitReason, s.waitLoggedAt = text, time.Now()
-		fields := []any{"node", m.NodeID, "reason", text}
-		if reason.advice != "" {
-			fields = append(fields, "advice", reason.advice)
-		}
-		m.Log.Info("not in a cluster yet", fields...)
+		m.Log.Info("not in a cluster yet", "node", m.NodeID, "reason", text, "advice", reason.advice)
 	}
 }
 
-// Waiting returns an error that says what a replica without a cluster waits for, or nil if
-// the replica is in one.
+// Waiting returns an error that says what a replica without a cluster waits for and what to do about it, or nil if the
+// replica is in one.
 func (m *Membership) Waiting() error {
 	if m.inConfiguration() {
 		return m.Withheld()
@@ -116,11 +112,9 @@ func (m *Membership) Waiting() error {
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	err := fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waitReason, "starting up"))
-	if s.waitAdvice != "" {
-		return advisedError{err, s.waitAdvice}
-	}
-	return err
+	reason := cmp.Or(s.waitReason, "starting up")
+	advice := cmp.Or(s.waitAdvice, "wait until it has looked for the other replicas")
+	return advisedError{fmt.Errorf("%w: %s; %s", peer.ErrForming, reason, advice), advice}
 }
 
 // recordJoined records that this replica has become a member.
@@ -154,25 +148,27 @@ func (m *Membership) findCluster(ctx context.Context) {
 	m.search.mu.Unlock()
 	switch own := m.Cluster.ID(); {
 	case id == severalClusters:
-		m.setWaitReason("the replicas in --join belong to different clusters (%s): list replicas of one cluster only",
-			d.clusters())
+		m.setWaitReason("list the replicas of only one cluster in --join",
+			"the replicas in --join belong to different clusters (%s)", d.clusters())
 	case own != "" && id != "" && own != id:
-		m.setWaitReason("this node belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
-			"start it with an empty --data-dir, or correct --join", own, id)
+		m.setWaitReason("start this replica with an empty --data-dir, or correct --join",
+			"this node belongs to cluster %q, but the replicas in --join belong to cluster %q", own, id)
 	case bound != nil && id != "" && id != bound.Cluster:
-		m.setWaitReason("discovered cluster %q, but already agreed to bootstrap another cluster with node %q: %s",
-			id, bound.Founder().NodeID, bound.recoveryHint(m.DataDir))
+		m.setWaitReason(bound.recoveryHint(m.DataDir),
+			"discovered cluster %q, but already agreed to bootstrap another cluster with node %q",
+			id, bound.Founder().NodeID)
 	case bound != nil && id != "" && m.expectsLeader():
-		m.setWaitReason("cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
+		m.setWaitReason(adviceAwaitLeader,
+			"cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
 	case id != "":
 		m.askToJoin(ctx, id, d)
 	case bound != nil:
-		m.setWaitReason("waiting for node %q at %s to finish bootstrapping cluster %q: %s",
-			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster, bound.recoveryHint(m.DataDir))
+		m.setWaitReason(bound.recoveryHint(m.DataDir), "waiting for node %q at %s to finish bootstrapping cluster %q",
+			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster)
 	case own != "":
-		m.setWaitReason("added to cluster %q and waiting for the leader; %s", own, d.missingText())
+		m.setWaitReason(adviceAwaitLeader, "added to cluster %q and waiting for the leader; %s", own, d.missingText())
 	case len(m.JoinURLs) == 0:
-		m.setWaitReason(
+		m.setWaitReason("add this replica with kvctrld join, or restart it with the cluster's replicas in --join",
 			"waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of the cluster",
 			m.NodeID, m.Identity().PeerAddr)
 	default:
@@ -205,7 +201,7 @@ func (m *Membership) askToJoin(ctx context.Context, cluster string, d discovery)
 		m.setAdvisedWaitReason(explainFailedJoin(d, self, cluster, err))
 		return
 	}
-	m.setWaitReason("added to cluster %q; waiting for the leader to contact this node", cluster)
+	m.setWaitReason(adviceAwaitLeader, "added to cluster %q; waiting for the leader to contact this node", cluster)
 }
 
 // tryBootstrap bootstraps a cluster if this replica is the founder and enough empty replicas are ready.
@@ -218,34 +214,36 @@ func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 	slices.SortFunc(candidates, func(a, b peer.Identity) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	switch {
 	case m.NoVote:
-		m.setWaitReason(
+		m.setWaitReason("form the cluster from the voters first; this replica then joins it",
 			"a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
 				"in a cluster yet; %s", d.summary(candidates))
 	case m.Expect <= 1 && !m.Alone && len(d.missing) == len(m.JoinURLs):
-		m.setWaitReason("this node can only join an existing cluster, and no replica in --join responds; %s",
-			d.missingText())
+		m.setWaitReason("start the missing replicas, or correct their URLs in --join; to form a new cluster, start "+
+			"all of its replicas with --bootstrap-expect",
+			"this node can only join an existing cluster, and no replica in --join responds; %s", d.missingText())
 	case m.Expect <= 1 && !m.Alone:
-		m.setWaitReason(
+		m.setWaitReason(fmt.Sprintf("to form a cluster together, restart all of them with --bootstrap-expect %d; to "+
+			"form a single-node cluster, restart this replica without --join", total),
 			"this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+
-				"--join is in one; %s; to form a cluster together, start all of them with --bootstrap-expect; "+
-				"to form a single-node cluster, start this replica without --join", m.Expect, d.summary(candidates))
+				"--join is in one; %s", m.Expect, d.summary(candidates))
 	case 2*m.Expect <= total:
-		m.setWaitReason(
-			"--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
-			m.Expect, total)
+		m.setWaitReason(fmt.Sprintf("restart all replicas with --bootstrap-expect %d", total),
+			"--bootstrap-expect=%d with %d replicas could form two clusters", m.Expect, total)
 	case len(candidates) < m.Expect && d.localOnly != nil:
 		m.setAdvisedWaitReason(*d.localOnly)
 	case len(candidates) < m.Expect:
-		m.setWaitReason("waiting until %d replicas can form a cluster; %s", m.Expect, d.summary(candidates))
+		m.setWaitReason(d.adviceForTooFew(), "waiting until %d replicas can form a cluster; %s", m.Expect,
+			d.summary(candidates))
 	case candidates[0].NodeID != m.NodeID:
-		m.setWaitReason("waiting for node %q to form the cluster, because that node has the smallest id; %s",
+		m.setWaitReason(adviceSameSettings,
+			"waiting for node %q to form the cluster, because that node has the smallest id; %s",
 			candidates[0].NodeID, d.summary(candidates))
 	default:
 		set := candidates[:m.Expect]
 		if err := d.checkReady(set, m.Expect); err != nil {
-			m.setWaitReason("about to form a cluster of %d: %v", m.Expect, err)
+			m.setWaitReason(adviceSameSettings, "about to form a cluster of %d: %v", m.Expect, err)
 		} else if err := m.bootstrap(ctx, set); err != nil {
-			m.setWaitReason("failed to form a cluster of %d and will retry: %v", m.Expect, err)
+			m.setWaitReason(adviceCheckRaftPorts, "failed to form a cluster of %d and will retry: %v", m.Expect, err)
 		}
 	}
 }

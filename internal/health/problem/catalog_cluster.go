@@ -17,8 +17,9 @@ var (
 	})
 	Forming = Cluster.define(Type{
 		Code: "forming", Severity: Urgent, NormalTime: restartTime, EarlyNotice: true,
-		Cause:  "The replica has not formed or joined a cluster yet",
-		Remedy: "start the missing replicas; each replica must list all of them in --join",
+		Cause: "The replica has not formed or joined a cluster yet",
+		Remedy: "depends on the cause, which the status names; all replicas of a new cluster must be running, with " +
+			"the same --join and --bootstrap-expect",
 		Alerts: leaderless,
 	})
 	NoLeader = Cluster.define(Type{

@@ -2,6 +2,9 @@ package statecheck
 
 import "time"
 
+// MaxCommitWait is the Health.CommitWait from which a replica's writes count as stalled.
+const MaxCommitWait = 10 * time.Second
+
 // Health is what a replica reports about its ability to serve. Replicas exchange it as JSON.
 type Health struct {
 	// Diverged is set while the replica differs from the majority. It then serves no reads and does not lead.
@@ -18,6 +21,10 @@ type Health struct {
 	AwaitedVoter string `json:"awaited_voter,omitempty"`
 	// NotServing says why the replica has been turning its clients away for several seconds.
 	NotServing string `json:"not_serving,omitempty"`
+	// CommitWait is how long its oldest write has been waiting under the current leader, or 0 if that is not unusual.
+	CommitWait time.Duration `json:"commit_wait_ns,omitempty"`
+	// ShedsClients is true if it turns its clients away because of that wait.
+	ShedsClients bool `json:"sheds_clients,omitempty"`
 
 	// The remaining fields are observations of the replica that returns the Health.
 

@@ -31,6 +31,7 @@ type conn struct {
 
 	closed          bool // closed by its owner
 	broken          bool // broken by the network
+	jammed          bool // nothing more arrives; see Network.LimitWrites
 	readBy, writeBy time.Time
 }
 
@@ -128,7 +129,8 @@ func (c *conn) opError(op string, err error) error {
 // send puts data in flight to this end, or without any the end of the stream. It arrives after
 // what was sent earlier. The caller holds mu.
 func (c *conn) send(data []byte) {
-	if c.closed || c.broken { // discarded, until the sender learns of it
+	c.jammed = c.jammed || c.way.mtu > 0 && len(data) > c.way.mtu
+	if c.closed || c.broken || c.jammed { // discarded, until the sender learns of it
 		return
 	}
 	s := segment{data: bytes.Clone(data)}

@@ -26,6 +26,7 @@ type Network struct {
 type link struct {
 	cut           time.Time // since when it is cut; zero if it works
 	delay, jitter time.Duration
+	mtu           int // see LimitWrites
 }
 
 // New creates an empty network. The seed determines the jitter.
@@ -143,6 +144,14 @@ func (n *Network) Delay(from, to string, d, jitter time.Duration) {
 	defer n.mu.Unlock()
 	l := n.link(from, to)
 	l.delay, l.jitter = d, jitter
+}
+
+// LimitWrites makes the link from one host to the other lose large packets, as one with a wrong MTU does. A write of
+// more than size bytes never arrives, and neither does anything after it on that connection. 0 removes the limit.
+func (n *Network) LimitWrites(from, to string, size int) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.link(from, to).mtu = size
 }
 
 // Reset breaks every connection between the two hosts, at both ends and immediately, even

@@ -44,9 +44,10 @@ func disconnectWhilePartitioned(ctx context.Context, connectivity func() cluster
 	}
 }
 
-// connectivity counts a diverged replica as partitioned, because its workers and routers should move too.
+// connectivity counts a replica as partitioned if it has diverged or cannot commit, because its workers and routers
+// should move then too.
 func (p *process) connectivity() cluster.Connectivity {
-	if p.node.Health()[p.node.NodeID()].Diverged != nil {
+	if health := p.node.Health()[p.node.NodeID()]; health.Diverged != nil || health.ShedsClients {
 		return cluster.Partitioned
 	}
 	return p.node.Connectivity()

@@ -212,6 +212,8 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage str
 	switch {
 	case len(problems) > 0:
 		row(w, formatCount(len(problems), "problem"))
+	case slices.ContainsFunc(notices, func(p replica.Problem) bool { return p.Code == problem.NoQuorum.Code }):
+		row(w, "No quorum: writes are blocked until a majority of the replicas is running")
 	case outage != "":
 		row(w, "No problem yet: "+outage+", which is normal during a start or a restart")
 	default:
@@ -236,7 +238,7 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage str
 // memberHealth holds the problems that replace "ok" in the member table, by code.
 var memberHealth = map[string]string{
 	"replica_diverged": "diverged", "logs_conflict": "log conflict", "replica_stalled": "stalled",
-	"replica_not_serving": "not serving",
+	"replica_not_serving": "not serving", "commits_stalled": "cannot commit",
 }
 
 // printMembers prints a table with the role, replication lag and health of each member of the cluster.

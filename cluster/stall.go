@@ -1,0 +1,125 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// A replica can be in contact with its leader and still be unable to commit, for example if the network drops large
+// packets but delivers heartbeats. This file measures how long writes have been waiting, whichever plane made them.
+
+const (
+	// minCommitWait is the shortest wait that a replica reports to the others.
+	minCommitWait = 2 * time.Second
+	// retryWindow is how soon a failed entry must be submitted again to count as still waiting.
+	retryWindow = 2 * time.Second
+)
+
+// commitWatch holds the state of watchCommits. It is safe for concurrent use.
+type commitWatch struct {
+	wait        atomic.Int64 // nanoseconds for which the oldest write has been waiting
+	shedClients atomic.Bool  // writes are stalled here, but not at the leader
+
+	mu sync.Mutex
+	// forwarded has the entries that this replica is trying to commit through the leader, by their first byte. A retry
+	// submits the same slice. Each entry is tracked by itself, because small ones can succeed while a large one fails.
+	forwarded map[*byte]*forwardedEntry
+}
+
+type forwardedEntry struct {
+	since    time.Time // start of the first attempt
+	failedAt time.Time // end of the latest attempt; zero while one is running
+}
+
+// beginForward records an attempt to forward an entry. The caller must pass its outcome to end.
+func (w *commitWatch) beginForward(entry []byte) (end func(error)) {
+	if len(entry) == 0 {
+		return func(error) {}
+	}
+	key := &entry[0]
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	e := w.forwarded[key]
+	if e == nil {
+		if w.forwarded == nil {
+			w.forwarded = map[*byte]*forwardedEntry{}
+		}
+		e = &forwardedEntry{since: time.Now()}
+		w.forwarded[key] = e
+	}
+	e.failedAt = time.Time{}
+	return func(err error) {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		e.failedAt = time.Now()
+		if err == nil || errors.Is(err, ErrInvalid) || errors.Is(err, ErrTooLarge) { // The leader has decided.
+			delete(w.forwarded, key)
+		}
+	}
+}
+
+// oldestForward returns how long the oldest forwarded entry has been waiting, and forgets the abandoned ones.
+func (w *commitWatch) oldestForward() (wait time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for key, e := range w.forwarded {
+		if !e.failedAt.IsZero() && time.Since(e.failedAt) > retryWindow {
+			delete(w.forwarded, key)
+		} else {
+			wait = max(wait, time.Since(e.since))
+		}
+	}
+	return wait
+}
+
+// watchCommits measures how long writes have been waiting under the current leader. A follower's writes are the entries
+// that it forwards, and the leader's are the uncommitted entries in its log. Owner: Node, until it stops.
+func (n *Node) watchCommits() {
+	var committed uint64
+	var wait time.Duration
+	advancedAt := time.Now()
+	for backoff.Sleep(n.lifetime, fitnessInterval) {
+		r := n.raft()
+		leading := r.State() == raft.Leader
+		if index := r.CommitIndex(); !leading || index != committed || index >= r.LastIndex() {
+			committed, advancedAt = index, time.Now()
+		}
+		oldest := max(n.commits.oldestForward(), time.Since(advancedAt))
+		wait = min(oldest, n.view.leaderKnownFor(), wait+time.Second) // A pause of this process does not count.
+		n.commits.wait.Store(int64(wait))
+		n.commits.shedClients.Store(!leading && wait >= statecheck.MaxCommitWait && n.leaderCommits())
+	}
+}
+
+// leaderCommits reports whether the leader has recently said that it serves clients and commits their writes. If it
+// does not, no replica can, so clients gain nothing by moving.
+func (n *Node) leaderCommits() bool {
+	_, id := n.raft().LeaderWithID()
+	v, responds := n.vitalsOf(id)
+	return responds && v.Health.CommitWait == 0 && v.Health.NotServing == "" && v.Health.Diverged == nil
+}
+
+// commitWait returns how long this replica's oldest write has been waiting, or 0 if that is not unusual.
+func (n *Node) commitWait() time.Duration {
+	if wait := time.Duration(n.commits.wait.Load()); wait >= minCommitWait {
+		return wait
+	}
+	return 0
+}
+
+// cannotCommit returns an error if this replica's writes are stalled, and another replica can commit them.
+func (n *Node) cannotCommit() error {
+	if !n.commits.shedClients.Load() {
+		return nil
+	}
+	return fmt.Errorf("this replica has been unable to commit a write through the leader for %v",
+		n.commitWait().Round(time.Second))
+}
