@@ -39,7 +39,7 @@ func (s *Server) handleListKeys(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	total, page := s.opts.Directory.Chunks().List(filter, int(offset), int(limit))
+	total, page := s.keyPages.page(s.opts.Directory.Chunks(), filter, int(offset), int(limit))
 	out := listWriter{server: s, w: w}
 	out.begin("total", total, "keys")
 	for _, entry := range page {

@@ -29,6 +29,7 @@ type Server struct {
 	footprintCache    footprintCache
 	reviews           *reviewCache
 	instanceListCache atomic.Pointer[cachedInstanceList]
+	keyPages          keyPager
 
 	// Statistics of this replica. They are not replicated, and are reset by a restart.
 	unknownHeartbeats atomic.Uint64             // number of heartbeats from servers that are not registered

@@ -52,7 +52,7 @@ func (t *Table) locatePage(filter Filter, offset, limit int) (total int, minPref
 		isFirstPass := shift == firstDigitShift
 		keysByDigit := make([]int, radixBuckets)
 		t.scanRows(filter.predicate(), func(rowNum uint32, row *rows.Row, ranks uint16) {
-			prefix := t.rowHashPrefix(rowNum, row)
+			prefix := t.hashWord(rowNum, row, 0)
 			if isFirstPass || prefix>>(shift+radixBits) == minPrefix>>(shift+radixBits) {
 				keysByDigit[prefix>>shift&(radixBuckets-1)] += bits.OnesCount16(ranks)
 			}
@@ -83,7 +83,7 @@ func (t *Table) smallestKeys(filter Filter, minPrefix uint64, count int) []Key {
 	smallest := smallestN[Key]{limit: count, compare: Key.compare}
 	maxPrefix := uint64(math.MaxUint64) // Rows beyond this prefix are skipped before their keys are built.
 	t.scanRows(filter.predicate(), func(rowNum uint32, row *rows.Row, ranks uint16) {
-		if prefix := t.rowHashPrefix(rowNum, row); prefix < minPrefix || prefix > maxPrefix {
+		if prefix := t.hashWord(rowNum, row, 0); prefix < minPrefix || prefix > maxPrefix {
 			return
 		}
 		family := &t.families.entries[row.Family()].key
@@ -115,11 +115,3 @@ func (k Key) compare(other Key) int {
 // hashPrefix returns the first 8 bytes of a chunk hash as a big-endian number, which sorts like the hash. A shorter
 // hash is padded with zeros.
 func hashPrefix(hash []byte) uint64 { return rows.NewHash(hash[:min(len(hash), 8)])[0] }
-
-// rowHashPrefix returns the hashPrefix of a row's chunk hash. The caller must hold t.mu.
-func (t *Table) rowHashPrefix(rowNum uint32, row *rows.Row) uint64 {
-	if len(t.longHashes) > 0 && t.longHashes[rowNum] != "" {
-		return hashPrefix([]byte(t.longHashes[rowNum]))
-	}
-	return row.Hash[0]
-}

@@ -300,6 +300,12 @@ func (m *modelTest) checkList(table *Table, reference *referenceTable, filter Fi
 	wantTotal, wantPage := reference.List(filter, offset, limit)
 	m.requireEqual("total of List", gotTotal, wantTotal)
 	m.requireEqual("page of List", gotPage, wantPage)
+	orderTotal, orderPage, ok := table.Order(filter).Page(offset, limit)
+	m.requireEqual("ok of Order.Page", ok, offset < wantTotal && len(wantPage) == limit)
+	if ok {
+		m.requireEqual("total of Order.Page", orderTotal, wantTotal)
+		m.requireEqual("page of Order.Page", orderPage, wantPage)
+	}
 }
 
 // checkFullScans compares a table with a reference on the queries that cover all of its contents.
