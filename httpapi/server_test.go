@@ -373,6 +373,15 @@ func TestOptions_Validate(t *testing.T) {
 	}
 }
 
+func TestUnknownRoute_HasAHint(t *testing.T) {
+	r := newRig(t)
+	for path, want := range map[string]string{"/docs": "/openapi.json", "/join": "did you mean POST /admin/join?"} {
+		if got := r.post(path, "{}").Body.String(); !strings.Contains(got, want) {
+			t.Errorf("%s: got %s, want a hint with %q", path, got, want)
+		}
+	}
+}
+
 func TestRouteOfTheOtherPort_HasAHint(t *testing.T) {
 	got := newRig(t).post("/directory/match", "{}").Body.String()
 	if !strings.Contains(got, `"detail":"Not Found"`) || !strings.Contains(got, "port 9300") {

@@ -46,22 +46,27 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 				return redirect(w, r, to)
 			}
 		}
-		return &Problem{Code: CodeNotFound, Detail: "Not Found", Plain: true, More: wrongPortHint(r.URL.Path)}
+		hint, _ := json.Marshal(map[string]string{"hint": notFoundHint(r.URL.Path, allow)}) // Strings always encode.
+		return &Problem{Code: CodeNotFound, Detail: "Not Found", Plain: true, More: json.RawMessage(hint)}
 	})
 	return m
 }
 
-// wrongPortHint returns the field "hint" for an unknown path that is a common request to the other REST port, or nil.
-// The hint cannot be part of the detail, because clients compare that with "Not Found".
-func wrongPortHint(path string) json.Marshaler {
+// notFoundHint returns the field "hint" for an unknown path. methods has the methods of each known path. The hint
+// cannot be part of the detail, because clients compare that with "Not Found".
+func notFoundHint(path string, methods map[string][]string) string {
 	switch path {
 	case "/lookup", "/move", "/pin", "/unpin", "/clear", "/compress", "/decompress":
-		return json.RawMessage(`{"hint":"this route is for in-process engines, on port 9000 by default; ` +
-			`MP servers have /directory/match and /cache/ on this port"}`)
+		return "this route is for in-process engines, on port 9000 by default; MP servers have /directory/match and " +
+			"/cache/ on this port"
 	case "/directory/match", "/directory/lookup":
-		return json.RawMessage(`{"hint":"this route is for MP servers, on port 9300 by default"}`)
+		return "this route is for MP servers, on port 9300 by default"
 	}
-	return nil
+	const routes = "GET /openapi.json lists the routes of this port"
+	if admin := methods["/admin"+path]; admin != nil {
+		return "did you mean " + admin[0] + " /admin" + path + "? " + routes
+	}
+	return routes
 }
 
 // addPath adds a route for a path template and the given methods, or for all methods if there are none. The router

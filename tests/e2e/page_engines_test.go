@@ -38,7 +38,7 @@ func TestPage_Engines(t *testing.T) {
 	awaitText(p, ".tiles", "In-process workers 8 no problems")
 	p.Expect(`text(".attention").includes("All is well") === !$(".pill")`, "true") // A busy machine has slow disks.
 	visit(p, "engines")
-	p.Await(`texts("tbody tr").filter(row => /^<b>sim.* healthy 2 [\d,]+ CPU/.test(row)).length === 4`)
+	p.Await(`texts("tbody tr").filter(row => /^<b>sim.* healthy 2 [\d,]+ in memory/.test(row)).length === 4`)
 	checkLayout(p)
 	p.Click("tbody a", name+"1")
 	awaitRow(p, "^worker 1 .* alive .* ago .* ago")

@@ -152,7 +152,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	}
 	defer p.close()
 	if err := p.addComponents(); err != nil {
-		return err
+		p.close()
+		return c.withBusyPorts(err)
 	}
 
 	// Owner: this function, which waits for all servers below. They end with serversCtx, or
@@ -237,6 +238,7 @@ func (p *process) close() {
 	for _, end := range slices.Backward(p.closers) {
 		end()
 	}
+	p.closers = nil
 }
 
 // listen binds a REST server's port, and registers serve to run the server.

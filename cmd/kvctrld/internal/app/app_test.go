@@ -1,7 +1,11 @@
 package app
 
 import (
+	"errors"
+	"fmt"
+	"net"
 	"runtime"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -95,5 +99,23 @@ func TestMaxConns(t *testing.T) {
 		if got := tt.c.maxConns(); got != tt.want {
 			t.Errorf("%s: %d connections, want %d", tt.what, got, tt.want)
 		}
+	}
+}
+
+func TestWithBusyPorts_NamesAllOfThem(t *testing.T) {
+	var ports []int
+	for range 2 {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		ports = append(ports, l.Addr().(*net.TCPAddr).Port)
+	}
+	c := Config{Controller: true, Host: "127.0.0.1", Port: ports[0], ReplyPort: ports[1]}
+	err := c.withBusyPorts(syscall.EADDRINUSE)
+	want := fmt.Sprintf("in use: --port %d, --monitor-ports reply %d.", ports[0], ports[1])
+	if !errors.Is(err, syscall.EADDRINUSE) || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want the original error and %q", err, want)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -61,21 +62,54 @@ func (c Config) checkPeerTLS() error {
 	return err
 }
 
-// checkPorts returns an error if two of the replica's listeners have the same address.
-func (c Config) checkPorts() error {
-	type listener struct{ name, addr string }
-	listeners := []listener{{"the Raft port", c.PeerAddr}, {"the port for MP servers", c.Coordinator.Addr}}
+// listener is an address that a replica binds, with the flag that sets it.
+type listener struct{ name, flag, addr string }
+
+// boundAddresses returns the replica's listeners.
+func (c Config) boundAddresses() []listener {
+	listeners := []listener{{"the Raft port", "--peer-addr", c.PeerAddr},
+		{"the port for MP servers", "--coordinator-port", c.Coordinator.Addr}}
 	if c.Controller {
-		add := func(name string, port int) {
-			listeners = append(listeners, listener{name, net.JoinHostPort(c.Host, strconv.Itoa(port))})
+		add := func(name, flag string, port int) {
+			listeners = append(listeners, listener{name, flag, net.JoinHostPort(c.Host, strconv.Itoa(port))})
 		}
-		add("the REST port", c.Port)
-		add("the reply port", c.ReplyPort)
-		add("the heartbeat port", c.HeartbeatPort)
-		for _, port := range c.PullPorts {
-			add("a pull port", port)
+		add("the REST port", "--port", c.Port)
+		add("the reply port", "--monitor-ports reply", c.ReplyPort)
+		add("the heartbeat port", "--monitor-ports heartbeat", c.HeartbeatPort)
+		for i, port := range c.PullPorts {
+			add("a pull port", []string{"--monitor-ports pull", "--monitor-port"}[min(i, 1)], port)
 		}
 	}
+	return listeners
+}
+
+// withBusyPorts adds the list of all ports that are in use to the error about the first one, so that a second replica
+// on one machine does not fail once for each. The replica's own listeners must be closed.
+func (c Config) withBusyPorts(err error) error {
+	if !errors.Is(err, syscall.EADDRINUSE) {
+		return err
+	}
+	var busy []string
+	for _, l := range c.boundAddresses() {
+		if _, port, _ := net.SplitHostPort(l.addr); port == "" || port == "0" {
+			continue
+		} else if trial, err := net.Listen("tcp", l.addr); err == nil {
+			trial.Close()
+		} else if errors.Is(err, syscall.EADDRINUSE) {
+			busy = append(busy, l.flag+" "+port)
+		}
+	}
+	if len(busy) < 2 {
+		return err
+	}
+	return fmt.Errorf("%w. These ports are all in use: %s. Another replica on this machine needs its own, as in "+
+		"--port 9010 --peer-addr 127.0.0.1:9410 --monitor-ports pull=8310,reply=8410,heartbeat=8092",
+		err, strings.Join(busy, ", "))
+}
+
+// checkPorts returns an error if two of the replica's listeners have the same address.
+func (c Config) checkPorts() error {
+	listeners := c.boundAddresses()
 	isWildcard := func(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
 	var errs []error
 	for i, a := range listeners {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
@@ -18,7 +19,7 @@ import (
 func newJoin() *clientCommand {
 	var nodeID, peerAddr, restAddr string
 	var noVote bool
-	c := newRequestCommand("join --node-id ID --peer-addr HOST:PORT",
+	c := newRequestCommand("join NODE --peer-addr HOST:PORT",
 		"add a running replica to the cluster, or change its address",
 		func(c *clientCommand, _ []string) ([]byte, error) {
 			if _, err := values.ParseHostPort(peerAddr); err != nil {
@@ -45,9 +46,10 @@ func newJoin() *clientCommand {
 		})
 	c.Long = "Join adds a running replica to the cluster, or changes a member's address. Start a new replica with an " +
 		"empty data directory and --bootstrap-expect 0, so that it waits instead of forming its own cluster. One " +
-		"that you start with --join adds itself, and does not need this command."
+		"that you start with --join adds itself, and does not need this command.\n\n" +
+		"NODE is the replica's node ID, as shown by kvctrld status --addr REPLICA."
 	flags := c.Flags()
-	flags.StringVar(&nodeID, "node-id", "", "node ID of the replica to add, as shown by kvctrld status --addr REPLICA")
+	flags.StringVar(&nodeID, "node-id", "", "node ID of the replica to add, instead of the argument NODE")
 	flags.StringVar(&peerAddr, "peer-addr", "",
 		"Raft address (host:port) at which the other replicas reach the replica")
 	flags.StringVar(&restAddr, "url", "",
@@ -58,9 +60,13 @@ func newJoin() *clientCommand {
 			return fmt.Errorf("unexpected argument %q: to join that cluster, start the new replica with --join %[1]s "+
 				"(or KVCTRL_JOIN)", args[0])
 		}
+		if cmd.Flags().Changed("node-id") {
+			args = append([]string{cmp.Or(nodeID, "-")}, args...) // An empty flag gets the usual warning.
+		} else if len(args) > 0 {
+			nodeID = args[0]
+		}
 		return checkArguments(cmd, args)
 	}
-	must(c.MarkFlagRequired("node-id"))
 	must(c.MarkFlagRequired("peer-addr"))
 	return c
 }

@@ -170,11 +170,12 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 			args: []string{"instances"},
 			path: "/instances",
 			response: `{"instances":[{"instance_id":"i",` +
-				`"workers":[{"worker_id":0,"liveness":"alive","sync_state":"none","locations":[{"location":"L",` +
+				`"workers":[{"worker_id":0,"ip":"fd00::1","port":8500,` +
+				`"liveness":"alive","sync_state":"none","locations":[{"location":"L",` +
 				`"key_count":3,"gaps":1,"lossy":true}]},{"worker_id":1,"liveness":"suspect",` +
 				`"sync_state":"unrepaired","sync_failures":2}]}]}`,
 			wantRequest: "GET",
-			wantStdout:  []string{"alive", "yes", "suspect", "unrepaired (2 failed)"},
+			wantStdout:  []string{"alive", "yes", "suspect", "unrepaired (2 failed)", "[fd00::1]:8500"},
 		},
 		{
 			name: "duplicate and unregistered workers",
@@ -292,7 +293,7 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 		},
 		{
 			name:        "join",
-			args:        []string{"join", "--node-id", "n3", "--peer-addr", "h3:9400", "--url", "h3:9000/"},
+			args:        []string{"join", "n3", "--peer-addr", "h3:9400", "--url", "h3:9000/"},
 			path:        "/admin/join",
 			response:    `{"node_id":"n3","voter":false,"changed":true}`,
 			wantRequest: `{"node_id":"n3","peer_addr":"h3:9400","url":"http://h3:9000","voter":true}`,

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file has the commands that list and check the fleet: instances, workers and health. client_mp_instances.go lists
@@ -78,7 +79,7 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			c.printClosedEnginePorts(w)
 			return
 		}
-		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY", "PLUGIN")
+		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY", "PLUGIN", "ADDRESS")
 		for _, engine := range fleet.Instances {
 			for _, worker := range engine.Workers {
 				liveness := string(worker.Liveness) + registrationSuffix(worker.Unregistered, worker.Rival)
@@ -87,12 +88,13 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 					syncState += fmt.Sprintf(" (%d failed)", worker.SyncFailures)
 				}
 				plugin := formatPlugin(worker.Plugin, worker.ReleasesPins)
+				address := formatWorkerAddress(worker.IP, worker.Port, worker.Unregistered)
 				if len(worker.Locations) == 0 {
-					row(w, engine.Instance, worker.Worker, liveness, syncState, "-", 0, 0, "no", plugin)
+					row(w, engine.Instance, worker.Worker, liveness, syncState, "-", 0, 0, "no", plugin, address)
 				}
 				for _, backend := range worker.Locations {
 					row(w, engine.Instance, worker.Worker, liveness, syncState,
-						backend.Location, backend.Keys, backend.Gaps, formatYesNo(backend.Lossy), plugin)
+						backend.Location, backend.Keys, backend.Gaps, formatYesNo(backend.Lossy), plugin, address)
 				}
 			}
 		}
@@ -104,6 +106,14 @@ func (c *clientCommand) printClosedEnginePorts(w io.Writer) {
 	if status := c.preferredReplica().Status; status.EnginePortsClosed && status.Workers == 0 {
 		row(w, enginePortsClosed)
 	}
+}
+
+// formatWorkerAddress returns the table cell for the address at which a worker receives commands.
+func formatWorkerAddress(ip string, port int64, unregistered bool) string {
+	if unregistered {
+		return "-"
+	}
+	return registry.WorkerInfo{IP: ip, Port: port}.Address()
 }
 
 // registrationSuffix returns a suffix for the table cell of a worker that is not registered, or whose ID is also used
@@ -135,10 +145,7 @@ func newWorkers() *clientCommand {
 func printWorkers(w io.Writer, list httpapi.Workers) {
 	row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS", "PLUGIN")
 	for _, worker := range list.Workers {
-		address := "-"
-		if !worker.Unregistered {
-			address = fmt.Sprintf("%s:%d", worker.IP, worker.Port)
-		}
+		address := formatWorkerAddress(worker.IP, worker.Port, worker.Unregistered)
 		address += registrationSuffix(worker.Unregistered, worker.Rival)
 		peer := "-"
 		if worker.PeerInitURL != nil {

@@ -217,12 +217,27 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 		return fmt.Errorf("missing argument %s; usage: %s %s",
 			names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
 	case len(args) > len(names):
-		return fmt.Errorf("unexpected argument %q%s", args[len(names)], values.ArgumentHint(args[len(names)]))
+		return fmt.Errorf("unexpected argument %q%s", args[len(names)], argumentHint(cmd, args[len(names)]))
 	case slices.Contains(args, "") && cmd.Name() != "transfer": // For transfer, an empty NODE means any voter.
 		name, _, _ := strings.Cut(strings.Trim(names[slices.Index(args, "")], "[]"), "[")
 		return fmt.Errorf("argument %s is empty (is a shell variable unset?)", name)
 	}
 	return nil
+}
+
+// argumentHint returns a suggestion for an unexpected argument, or "".
+func argumentHint(cmd *cobra.Command, arg string) string {
+	hasBoolFlag := false
+	cmd.Flags().Visit(func(f *pflag.Flag) { hasBoolFlag = hasBoolFlag || f.Value.Type() == "bool" })
+	_, isBool := values.ParseBool(arg)
+	_, isNumber := values.ParseInteger(arg)
+	switch {
+	case isNumber && strings.Contains(cmd.Use, "--tokens"):
+		return "; separate token IDs with commas, as in --tokens 1,2,3"
+	case isBool && !hasBoolFlag:
+		return ""
+	}
+	return values.ArgumentHint(arg)
 }
 
 // argumentNames returns the positional arguments in a usage line such as "move FROM TO --tokens ...", and how many of

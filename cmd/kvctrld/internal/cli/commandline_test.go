@@ -32,7 +32,10 @@ func TestCommandLine_UsageErrorsExitWithCode2AndNameTheCause(t *testing.T) {
 		{[]string{"move", "a", "--tokens", "1"},
 			"missing argument TO[/LOCATION]; usage: kvctrld move FROM"},
 		{[]string{"status", "extra"}, "extra"},
-		{[]string{"join"}, "missing --node-id and --peer-addr"},
+		{[]string{"join"}, "missing argument NODE"},
+		{[]string{"join", "a", "--node-id", "b", "--peer-addr", "b:1"}, `unexpected argument "a"`},
+		{[]string{"lookup", "1", "2", "3"}, "as in --tokens 1,2,3"},
+		{[]string{"status", "1"}, `unexpected argument "1"; see`},
 		{[]string{"join", "--node-id", "a", "--peer-addr", "b:1", "--url", "ftp://c"},
 			"--url: \"ftp://c\", want a URL"},
 		{[]string{"leave"}, "missing argument NODE"},
@@ -102,7 +105,7 @@ func TestCommandLine_WarnsAboutFlagsWithoutEffect(t *testing.T) {
 
 func TestUsageErrorsNameTheFlags(t *testing.T) {
 	for line, want := range map[string]string{
-		"join":                        "missing --node-id and --peer-addr;",
+		"join a":                      "missing --peer-addr;",
 		"lookup":                      "missing --tokens or --text;",
 		"lookup --tokens 1 --text a":  "--text and --tokens cannot be used together;",
 		"lookup --tokens":             "--tokens needs a value;",

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -36,7 +37,7 @@ var commandGroups = []struct {
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
 // wrapped at helpWidth.
 func installHelp(root *cobra.Command) {
-	defaultHelp, defaultUsage := root.HelpFunc(), root.UsageFunc()
+	defaultHelp, defaultUsage, template := root.HelpFunc(), root.UsageFunc(), root.UsageTemplate()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout())) // A running command can print its own help.
 		if cmd == root {
@@ -51,10 +52,34 @@ func installHelp(root *cobra.Command) {
 			printRootHelp(cmd.OutOrStderr(), root)
 			return nil
 		}
+		cmd.SetUsageTemplate(strings.Replace(template, "Flags:\n{{.LocalFlags.FlagUsages",
+			"{{"+strconv.Quote(flagSections(cmd.LocalFlags())), 1))
 		return defaultUsage(cmd)
 	})
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages",
-		fmt.Sprintf(".FlagUsagesWrapped %d", helpWidth)))
+}
+
+// generalFlags are the flags that all client commands have.
+var generalFlags = []string{"addr", "cacert", "cert", "help", "json", "key", "output", "timeout", "token-file"}
+
+// flagSections describes a command's flags. For a client command, its own flags come first, in a separate section.
+func flagSections(flags *pflag.FlagSet) string {
+	var own, general pflag.FlagSet
+	isClient := flags.Lookup("addr") != nil && flags.Lookup("json") != nil
+	flags.VisitAll(func(f *pflag.Flag) {
+		if isClient && slices.Contains(generalFlags, f.Name) {
+			general.AddFlag(f)
+		} else {
+			own.AddFlag(f)
+		}
+	})
+	var sections []string
+	if own.HasAvailableFlags() {
+		sections = append(sections, "Flags:\n"+own.FlagUsagesWrapped(helpWidth))
+	}
+	if general.HasAvailableFlags() {
+		sections = append(sections, "General flags:\n"+general.FlagUsagesWrapped(helpWidth))
+	}
+	return strings.Join(sections, "\n")
 }
 
 // longDescription returns a command's long description, or its summary as a sentence.

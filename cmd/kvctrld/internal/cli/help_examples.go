@@ -53,10 +53,10 @@ kvctrld status --addr http://10.0.0.1:9000,http://10.0.0.2:9000,http://10.0.0.3:
 kvctrld status --strict`,
 
 	"join": `
-kvctrld join --node-id n4 --peer-addr 10.0.0.4:9400
+kvctrld join n4 --peer-addr 10.0.0.4:9400
 
 # Add a non-voting replica that serves lookups next to a router
-kvctrld join --node-id edge-1 --peer-addr 10.0.1.7:9400 --no-vote`,
+kvctrld join edge-1 --peer-addr 10.0.1.7:9400 --no-vote`,
 
 	"leave": `
 kvctrld leave n3`,

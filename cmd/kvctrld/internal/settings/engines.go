@@ -37,7 +37,8 @@ func engineSettings(c *Config) Group {
 				"makes --coordinator-port default to 9300"),
 		setting(&monitorPorts, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`,
 			"controller_monitor_ports",
-			"ZeroMQ ports for workers, as JSON; without a heartbeat port, workers send no heartbeats"),
+			"ZeroMQ ports for workers, as JSON or as pull=PORT,reply=PORT,heartbeat=PORT; without a heartbeat port, "+
+				"workers send no heartbeats"),
 		setting(&legacyPort, "monitor-port", defaultLegacyPort, "",
 			"event port for engines with LMCache older than 0.3.12; 0 disables it. The port is also disabled if you "+
 				"set --monitor-ports but not this flag",

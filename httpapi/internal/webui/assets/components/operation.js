@@ -93,8 +93,11 @@ function workerResults(operation) {
     el("div", dim(label(group) + ": "), el("span", {class: group.tone === "bad" && "text-bad"}, group.result)));
 }
 
+const allWarnings = ({warnings}) => warnings.map(warning => note(`Warning: ${warning}`));
+const warningCount = ({warnings, event_id: id}) => note(link(plural(warnings.length, "warning"), "operations", id));
+
 // operationResults shows everything that is known about the outcome of an operation.
-export function operationResults(operation) {
+export function operationResults(operation, showWarnings = allWarnings) {
   if (operation.purge) return purgeResults(operation);
   if (isCopyJob(operation)) return jobResults(operation);
   const skipped = operation.kind === "move" && reportOf(operation)?.skipped;
@@ -104,14 +107,14 @@ export function operationResults(operation) {
       : operation.num_tokens > 0 && el("div", amount(operation.num_tokens, operation)),
     showsError && errorOf(operation) && note(errorOf(operation)),
     operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
-    (operation.warnings ?? []).map(warning => note(`Warning: ${warning}`)),
+    operation.warnings?.length > 0 && showWarnings(operation),
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),
   ];
 }
 
 // evictionSummary stands in for the eviction rounds in a list of operations. params are those of its link.
 export const evictionSummary = ({rounds, failed_rounds: failed, keys, first_us: first}, params) => [
-  `Evicted ${plural(keys, "key")} in the last ${duration(now() - first / 1e6)}, in `,
+  `Evicted ${plural(keys, "key")} from MP servers in the last ${duration(now() - first / 1e6)}, in `,
   link(plural(rounds, "round"), "operations", null, {...params, kind: "evict"}),
   failed > 0 && [", ", el("span.text-bad", `of which ${number(failed)} failed`)],
   ".",
@@ -119,9 +122,11 @@ export const evictionSummary = ({rounds, failed_rounds: failed, keys, first_us: 
 
 const maxListedInstances = 3;
 
-// operationSummary is like operationResults, but links to the results of an operation on many servers.
+// operationSummary is like operationResults, but links to the warnings, and to the results on many servers.
 export function operationSummary(operation) {
-  if (operation.purge || instancesOf(operation).length <= maxListedInstances) return operationResults(operation);
+  if (operation.purge || instancesOf(operation).length <= maxListedInstances) {
+    return operationResults(operation, warningCount);
+  }
   const failures = operation.workers.filter(worker => toneOf(worker.status) === "bad").length;
   return joined([amount(operation.num_tokens, operation),
     failures > 0 && el("span.text-bad", plural(failures, "failure")),

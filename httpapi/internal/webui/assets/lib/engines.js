@@ -5,6 +5,11 @@ export const cpuLocation = "LocalCPUBackend";
 const tierNames = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
 export const tierName = location => Object.hasOwn(tierNames, location) ? tierNames[location] : location;
 
+// tierPhrase follows a number of chunks, as in "53 in memory".
+const tierPhrases = {LocalCPUBackend: "in memory", LocalDiskBackend: "on disk"};
+export const tierPhrase = location =>
+  Object.hasOwn(tierPhrases, location) ? tierPhrases[location] : `in ${location}`;
+
 // chunksByLocation returns the number of chunks that some workers hold in each location.
 export function chunksByLocation(workers) {
   const counts = new Map();

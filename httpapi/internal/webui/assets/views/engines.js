@@ -7,11 +7,11 @@ import {simpleTable, Table} from "../components/table.js";
 import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {chunksByLocation, hasPlugin, releasesPins, tierName} from "../lib/engines.js";
+import {chunksByLocation, hasPlugin, releasesPins, tierPhrase} from "../lib/engines.js";
 import {hostPort, number} from "../lib/format.js";
 
 function cachedChunks(workers) {
-  const counts = [...chunksByLocation(workers)].map(([location, n]) => [number(n), " ", dim(tierName(location))]);
+  const counts = [...chunksByLocation(workers)].map(([location, n]) => [number(n), " ", dim(tierPhrase(location))]);
   return counts.length ? joined(counts, ", ") : dim("none");
 }
 

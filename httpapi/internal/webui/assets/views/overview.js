@@ -76,10 +76,12 @@ function attention(problems, outage) {
   const urgent = problems.filter(isUrgent).length, hidden = problems.length - maxProblems;
   const notices = problems.length - urgent;
   const counts = joined([urgent > 0 && plural(urgent, "problem"), notices > 0 && plural(notices, "notice")], ", ");
+  const hasNoQuorum = problems.some(problem => problem.code === "no_quorum");
   return el("div.attention", card(urgent ? "Needs attention" : "Health",
     counts.length > 0 && link(counts, "problems"),
-    el("div", {role: "status"}, !urgent && (outage
-      ? el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`)
+    el("div", {role: "status"}, !urgent && (hasNoQuorum
+      ? el("p.card-foot.text-bad", "No quorum: writes are blocked until a majority of the replicas is running.")
+      : outage ? el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`)
       : el("p.all-well", icon("check"), "All is well"))),
     problemList(problems.slice(0, maxProblems)),
     hidden > 0 && el("p.card-foot", link(`View ${number(hidden)} more`, "problems"))));
