@@ -214,7 +214,7 @@ interop-stores: build
 	done
 
 # Run the parts of make interop that CI runs for the controller.
-interop-controller: build haproxy
+interop-controller: build haproxy netns
 	LMCACHE=$(LMCACHE) interop/run.sh --plane controller
 
 # Run the parts of make interop that CI runs for the coordinator.

@@ -36,6 +36,8 @@ class Engine:
         self.p2p_seconds = 3  # how long a move waits for a dead peer
         self.script = "engine.py"  # in INSIDE
         self.env = {}
+        self.settings = {}  # They override those of start().
+        self.prefix = []  # a command that runs the engine, such as nsenter
         self._release, self._controller, self._ports, self._run_dir = release, controller, ports, run_dir
         self._patience = patience
         self._starts = 0
@@ -68,6 +70,7 @@ class Engine:
             "p2p_lookup_ports": [self._lookup_port],
             "transfer_channel": "nixl",
             **self._release.settings,
+            **self.settings,
             "extra_config": {
                 **self.sync,
                 "worker_socket_recv_timeout_ms": self._patience * 1000,
@@ -84,12 +87,12 @@ class Engine:
         with open(os.path.join(home, "model", "config.json"), "w") as f:
             json.dump(MODEL, f)
         env = self._release.env()
-        env.update(self.env, UCX_TLS="tcp,self", UCX_NET_DEVICES="lo")
+        env.update({"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo", **self.env})
         if self.source:
             env.update(INTEROP_SOURCE=self.source, INTEROP_CONTROLLER=self._controller.host)
         self.process = Process(
             f"{self.instance} (start {self._starts})",
-            [self._release.python, os.path.join(INSIDE, self.script), "--config", path, "--model-name", "model"],
+            [*self.prefix, self._release.python, os.path.join(INSIDE, self.script), "--config", path, "--model-name", "model"],
             home + ".log", env, home)
 
     def kill(self):

@@ -21,7 +21,7 @@ import report
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
-from in_process import steps, steps_cluster, steps_gone, steps_plugin, steps_repair, steps_soak, steps_transfers
+from in_process import fixture_networks, steps, steps_cluster, steps_gone, steps_networks, steps_plugin, steps_repair, steps_soak, steps_transfers
 from in_process.fixture_plugin import PLUGIN_RELEASES, PluginFixture
 from in_process.stand import Stand
 from in_process.stand_cluster import ClusterStand
@@ -64,7 +64,8 @@ ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
-         "plugin": steps_plugin.STEPS, "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
+         "plugin": steps_plugin.STEPS, "networks": steps_networks.STEPS,
+         "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
          "storage-valkey": steps_valkey.STEPS,
@@ -72,11 +73,12 @@ STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEP
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",),
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("networks",),
           ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
           ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
               "purges", *RESTARTS}
+NEED_THE_PLUGIN = {"plugin", "networks"}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
@@ -111,11 +113,17 @@ def main():
     if "transfers" in names and release.numbers(version) < (0, 4, 7):
         print("not tested: transfers of compressed chunks, because this release compresses only on a GPU")
         steps_transfers.STEPS[:] = [step for step in steps_transfers.STEPS if not step.id.startswith("compressed")]
-    if "plugin" in names and version not in PLUGIN_RELEASES:
-        print("not tested: the engine plugin, because it does not support this release")
-        names.remove("plugin")
+    if NEED_THE_PLUGIN & set(names) and version not in PLUGIN_RELEASES:
+        print("not tested: the parts that need the engine plugin, because it does not support this release")
+        names = [name for name in names if name not in NEED_THE_PLUGIN]
         if not names:
             sys.exit(0 if optional else 3)
+    if "networks" in names:
+        try:
+            fixture_networks.prepare()
+        except CannotHave as why:
+            skip("ENGINES ON SEPARATE NETWORKS", why)
+            names.remove("networks")
     if MP_SERVERS & set(names) and release.numbers(version) < (0, 5, 7):
         print("not tested: the MP coordinator, because engines of this release do not ask it for their chunk size")
         names = [name for name in names if name not in MP_SERVERS]
@@ -188,6 +196,8 @@ def main():
             return GapsFixture(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
         if name == "lmcache":
             return Stand(LMCacheController(package, Endpoint.take(ports), home), package, ports)
+        if name == "networks":
+            return fixture_networks.NetworksFixture(binary, package, ports, home)
         if name == "plugin":
             return PluginFixture(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand
@@ -234,7 +244,7 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, transfers from disk and of compressed chunks, "
-                        "the engine plugin, MP servers with three coordinators, the same with "
+                        "the engine plugin, engines on separate networks, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
