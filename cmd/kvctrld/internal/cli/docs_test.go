@@ -33,7 +33,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, name := range strings.Fields("short build-arg push platform set reuse-values type patch-file from-file " +
-		"cascade only logs allow-downgrades") {
+		"cascade only logs allow-downgrades version") {
 		flags[name] = true // flags of apt-get, git, docker buildx, helm, kubectl and interop/run.sh
 	}
 	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
