@@ -98,13 +98,13 @@ class PluginFixture(Stand):
             engine.start()
         self.wait_settled()
 
-    def new_prompt(self, engine: PluginEngine, chunks: int) -> Prompt:
+    def new_prompt(self, engine: PluginEngine, chunks: int, on_disk: bool = True) -> Prompt:
         """Stores a new prompt, and waits until the index lists it in memory, and on disk if the engine has one."""
         prompt = self._take_tokens(chunks)
         engine.store(*prompt)
         wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance) == [CPU, chunks * CHUNK], 30)
-        wait_until("the prompt is on disk", lambda: isinstance(engine.room(), int), 30)
-        if engine.disk_gb:  # Each location sends its own events.
+        wait_until("the disk has no writes in progress", lambda: isinstance(engine.room(), int), 30)
+        if engine.disk_gb and on_disk:  # Each location sends its own events.
             wait_until("the disk is indexed", lambda: self.indexed_on_disk(engine) == len(os.listdir(engine.disk_path)), 30)
         return prompt
 

@@ -172,6 +172,14 @@ def _(f: PluginFixture) -> Any:
         return f.with_room(unrepaired=f.second.request(prompt))
 
 
+@step("failed-writes", "store while the disk's directory is gone", whole_caches(hit=exact(2), files=[]))
+def _(f: PluginFixture) -> Any:
+    os.rename(f.second.disk_path, f.second.disk_path + "-gone")
+    prompt = f.new_prompt(f.second, 2, on_disk=False)
+    os.rename(f.second.disk_path + "-gone", f.second.disk_path)
+    return f.with_room(hit=f.second.request(prompt), files=f.second.files(prompt))
+
+
 @step("waiting-disk", "move a prompt from disk while a request waits for half of it", whole_caches(moved=4, waiting=exact(2), left=exact(2)))
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.second, 4)

@@ -1,14 +1,14 @@
-"""The bookkeeping of the disk, whose files can vanish or be cut short."""
+"""The bookkeeping of the disk, which can fail, and whose files can vanish or be cut short."""
 
+import contextlib
+import logging
 import os
 from collections.abc import Callable, Iterable, Sized
 
 from . import _cache, _pins
 from ._lmcache import DiskBackend, Entry, Key
 
-
-class _Truncated(OSError):
-    pass
+_logger = logging.getLogger(__package__)
 
 
 def evict(disk: DiskBackend, keys: Iterable[Key]) -> None:
@@ -36,9 +36,9 @@ def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer
     """Fails unless the whole chunk was read. LMCache would leave the previous contents of the page in place of the rest."""
     try:
         if os.path.getsize(path) < len(buffer):
-            raise _Truncated(f"{path} is truncated")
+            raise OSError(f"{path} is truncated")
         original(disk, key, buffer, path)
-    except (FileNotFoundError, _Truncated):
+    except OSError:
         _pins.cut(disk, [key])
         with disk.disk_lock:
             if key in disk.dict:
@@ -46,11 +46,26 @@ def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer
         raise
 
 
+def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, **kwargs: object) -> None:
+    """Gives up a write that fails. LMCache would keep its page, until the CPU cache has none left."""
+    try:
+        original(disk, key, memory_obj, **kwargs)
+    except OSError as error:
+        _logger.warning("kvctrl-lmcache: a chunk was not written to disk: %s", error)
+        with contextlib.suppress(OSError):
+            os.remove(disk._key_to_path(key))
+        with disk.disk_lock:
+            disk.current_cache_size -= memory_obj.get_physical_size()
+            disk.cache_policy.update_on_force_evict(key)
+        memory_obj.ref_count_down()
+        disk.disk_worker.remove_put_task(key)
+
+
 def remove(eviction: object, original: Callable[..., bool], disk: DiskBackend, key: Key, force: bool = True) -> bool:
-    """Finishes the removal of a chunk whose file is already gone."""
+    """Finishes the removal of a chunk whose file is gone or inaccessible."""
     try:
         return original(disk, key, force)
-    except FileNotFoundError:
+    except OSError:
         if force:
             with disk.disk_lock:
                 disk.cache_policy.update_on_force_evict(key)

@@ -84,15 +84,21 @@ class CPUBackend(Protocol):
     def remove(self, key: Key, force: bool) -> bool: ...
 
 
+class DiskWorker(Protocol):
+    def remove_put_task(self, key: Key) -> None: ...
+
+
 class DiskBackend(Protocol):
     disk_lock: threading.Lock
     dict: MutableMapping[Key, File]
     keys_in_request: list[Key]
     cache_policy: Policy
     batched_msg_sender: EventSender | None
+    disk_worker: DiskWorker
     current_cache_size: float
     max_cache_size: int
 
+    def _key_to_path(self, key: Key) -> str: ...
     def batched_get_blocking(self, keys: list[Key]) -> list[Entry | None]: ...
     def remove(self, key: Key, force: bool) -> bool: ...
 

@@ -58,6 +58,8 @@ def of_engine(package: str) -> list[Repair]:
         # A missing file crashes the engine, and a truncated one gives a wrong answer.
         _wrapped(disk, "read_file", _disk.read_file),
         _wrapped(disk, "remove", partial(_disk.remove, eviction)),
+        # A failed write leaks its page.
+        _wrapped(disk, "async_save_bytes_to_disk", _disk.async_save_bytes_to_disk),
         # Moves leak pages on both engines, and cannot report a failure.
         _wrapped(engine, "move", partial(_source.move, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),
