@@ -10,7 +10,7 @@ from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecke
 
 CHUNKS = 4
 EXACT_PROMPTS, LOSSY_PROMPTS = 8, 2  # Together, they exceed a CPU cache.
-ATTEMPTS = 30
+ATTEMPTS = 10
 
 
 class CrowdTest:
@@ -47,33 +47,35 @@ class CrowdTest:
     def _run_commands(self, exact: list[Prompt], lossy: list[Prompt]) -> None:
         a, b = self._a, self._b
         for source, location, destination, copy in (a, CPU, b, False), (b, CPU, a, True), (a, DISK, b, False), (b, CPU, a, False):
-            self._on_any(exact, "move", f"{source.name}/{location}", destination.name, f"--copy={copy}")
+            self._on_any(source, exact, "move", f"{source.name}/{location}", destination.name, f"--copy={copy}")
         for engine in a, b:
-            pinned = self._on_any(exact, "pin", engine.name, "--ttl=1h")
+            pinned = self._on_any(engine, exact, "pin", engine.name, "--ttl=1h")
             self._clear(engine)
             self._fixture.kvctrld("unpin", engine.name, pinned.flag)
-            compressed = self._on_any(lossy, "compress", engine.name)
+            compressed = self._on_any(engine, lossy, "compress", engine.name)
             self._finds(compressed, "decompress", engine.name)
 
-    def _on_any(self, prompts: list[Prompt], *command: str) -> Prompt:
-        """Runs a command for random prompts until it finds one in the cache."""
+    def _on_any(self, engine: Engine, prompts: list[Prompt], *command: str) -> Prompt:
+        """Sends a random prompt and runs a command for it. If the crowd has evicted it by then, it tries another."""
         for _ in range(ATTEMPTS):
             prompt = self._rng.choice(prompts)
+            self._outputs.check_while_busy(engine, prompt, salted=False)
             if self._finds(prompt, *command):
                 return prompt
         raise CheckFailed(f"kvctrld {' '.join(command)} found none of {ATTEMPTS} prompts")
 
     def _finds(self, prompt: Prompt, *command: str) -> bool:
-        """Runs a command, which may fail only because the prompt is not cached."""
-        result = self._fixture.cluster.cli(*command, prompt.flag, *SLOW)
-        if result.returncode and " 0 tokens" not in result.stderr:
-            raise CheckFailed(f"kvctrld {' '.join(command)} exited with {result.returncode}: {result.stdout}{result.stderr}")
-        self._crowd.wait("answered")
-        return result.returncode == 0
+        return self._run(" 0 tokens", *command, prompt.flag, *SLOW)
 
     def _clear(self, engine: Engine) -> None:
-        self._fixture.kvctrld("clear", engine.name)
+        self._run("no_effect", "clear", engine.name)  # Requests may be holding every chunk.
         self._crowd.wait("answered")
+
+    def _run(self, harmless_error: str, *command: str) -> bool:
+        result = self._fixture.cluster.cli(*command)
+        if result.returncode and harmless_error not in result.stderr:
+            raise CheckFailed(f"kvctrld {command[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
+        return result.returncode == 0
 
     def _clear_until_failure(self) -> bool:
         self._clear(self._a)

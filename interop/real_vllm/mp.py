@@ -104,7 +104,7 @@ class MPTest:
 
         def delete_all() -> bool:
             for prompt in prompts:
-                self._kvctrld("delete", A.name, "--force", "--tier", L1, prompt.flag)
+                self._kvctrld("delete", A.name, "--force", "--tier", L1, "--tenant", "_default", prompt.flag)  # Cold runs have others.
             return failures() >= want
 
         want = failures() + 3
