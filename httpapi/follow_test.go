@@ -149,19 +149,20 @@ func TestFollow_WaitsForTheRecordToArrive(t *testing.T) {
 
 func TestFollow_Failures(t *testing.T) {
 	for name, tt := range map[string]struct {
+		timeout              string // of the queued command; the running one has 40 s
 		fault                func(f *commandFleet)
 		running, queued      string // the codes of a running command, and of one behind it
 		replayOfTheQueuedOne string
 	}{
-		"the engine hangs": {func(*commandFleet) {}, "timeout", "busy", "unsent"},
-		"the engine leaves": {func(f *commandFleet) {
+		"the engine hangs": {"10s", func(*commandFleet) {}, "timeout", "busy", "unsent"},
+		"the engine leaves": {"60s", func(f *commandFleet) {
 			f.log.Registry().Deregister(registry.WorkerRef{Instance: "a"}, 2)
 		}, "timeout", "unknown_instance", "unknown_instance"},
-		"another leader is elected": {func(f *commandFleet) {
+		"another leader is elected": {"10s", func(f *commandFleet) {
 			f.stepDown()
 			f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n2", At: 2}))
 		}, "interrupted", "interrupted", ""},
-		"no leader is elected": {func(f *commandFleet) {
+		"no leader is elected": {"10s", func(f *commandFleet) {
 			f.stepDown()
 			f.leader.Store(noLeader)
 		}, "unknown_outcome", "unknown_outcome", ""},
@@ -170,7 +171,7 @@ func TestFollow_Failures(t *testing.T) {
 			onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
 				f.addEngine("a", hangs)
 				running := postConcurrently(r, 1, "/pin", pinBody("a", "running", 1))
-				queued := postConcurrently(r, 1, "/pin?timeout=10s", pinBody("a", "queued", 1))
+				queued := postConcurrently(r, 1, "/pin?timeout="+tt.timeout, pinBody("a", "queued", 1))
 				time.Sleep(time.Second)
 				tt.fault(f)
 				wantContains(t, "queued command", (<-queued).Body.String(), `"code":"`+tt.queued+`"`)
