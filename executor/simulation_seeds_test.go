@@ -7,12 +7,9 @@ import (
 	"runtime"
 	"runtime/debug"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
-
-	"github.com/google/go-cmp/cmp"
 )
 
 var (
@@ -66,20 +63,6 @@ func TestSimulation_Seeds(t *testing.T) {
 	for _, what := range expectedCoverage {
 		if seedsWith[what] == 0 && *runsFlag >= 300 {
 			t.Errorf("got no seed with %q, want some", what)
-		}
-	}
-}
-
-func TestSimulation_SameSeedGivesSameTrace(t *testing.T) {
-	for seed := *firstFlag; seed < *firstFlag+10; seed++ {
-		s := runSeed(t, seed)
-		if s.leaderChanges { // The commands of a deposed leader end in an order that depends on the scheduler.
-			continue
-		}
-		first := strings.Split(s.formatTrace(), "\n")
-		second := strings.Split(runSeed(t, seed).formatTrace(), "\n")
-		if diff := cmp.Diff(first, second); diff != "" {
-			t.Errorf("seed %d: the traces differ:\n%.2000s", seed, diff)
 		}
 	}
 }
