@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -127,6 +129,18 @@ func TestIsolation_BurstBesideHungMember(t *testing.T) {
 	}
 }
 
+func TestIsolation_BurstForOneEngine(t *testing.T) {
+	testutil.SkipUnlessLong(t)
+	f := startHungEngine(t)
+	for _, r := range f.LeaderLast()[1:] {
+		var burst sync.WaitGroup
+		for range 800 {
+			burst.Go(func() { f.timeHealthy(r) })
+		}
+		burst.Wait()
+	}
+}
+
 func TestIsolation_EveryReplicaNamesHungMember(t *testing.T) {
 	t.Parallel()
 	for name, start := range hungFleets {
@@ -152,23 +166,78 @@ func BenchmarkHungMember(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			quiet, flooded := start(b), start(b)
 			flooded.flood()
-			quietReplicas, floodedReplicas := quiet.LeaderLast(), flooded.LeaderLast()
-			var usual, beside [3][]time.Duration
-			for b.Loop() {
-				for i := range usual {
-					usual[i] = append(usual[i], quiet.timeHealthy(quietReplicas[i]))
-					beside[i] = append(beside[i], flooded.timeHealthy(floodedReplicas[i]))
-				}
-			}
-			median := func(d []time.Duration) float64 { return slices.Sorted(slices.Values(d))[len(d)/2].Seconds() }
-			for i, replica := range []string{"follower1", "follower2", "leader"} {
-				ratio := median(beside[i]) / median(usual[i])
-				b.ReportMetric(1000*median(usual[i]), replica+"-usual-ms")
-				b.ReportMetric(ratio, replica+"-ratio")
-				if ratio > 2 {
-					b.Errorf("%s: commands took %.1f times as long as usual, want at most 2", replica, ratio)
-				}
-			}
+			compareMedians(b, quiet, flooded)
 		})
+	}
+}
+
+// BenchmarkHungRack is like BenchmarkHungMember, beside 64 hung engines of eight ranks. Each gets one command of
+// 131,072 tokens through every replica, and the healthy engine's commands have that length too. Use -benchtime 50x.
+func BenchmarkHungRack(b *testing.B) {
+	const engines, ranks = 64, 8
+	encoded, _ := json.Marshal(promptOfLength(131_072))
+	start := func() *hungFleet {
+		c := StartCluster(b, 3, ClusterOptions{Args: []string{"--worker-deadline", "10m"}})
+		c.awaitLevel(registry.NewestLevel)
+		for rank := range int64(ranks) {
+			engine(b, c.Leader(), simworker.Options{Instance: "healthy", Rank: rank, DiscardCommands: true}).
+				Script("PinWorkerMsg", simworker.Scripted{Message: &lmcache.PinWorkerRetMsg{NumTokens: 131_072}})
+		}
+		return &hungFleet{Cluster: c, path: "/pin", command: func(member string) map[string]any {
+			return map[string]any{"instance_id": member, "location": "local_cpu", "tokens": json.RawMessage(encoded)}
+		}}
+	}
+	quiet, flooded := start(), start()
+	var requests sync.WaitGroup
+	b.Cleanup(requests.Wait)
+	leader := flooded.Leader()
+	for i := range engines {
+		instance := fmt.Sprint("hung-", i)
+		for rank := range int64(ranks) {
+			engine(b, leader, simworker.Options{Instance: instance, Rank: rank, DiscardCommands: true}).
+				Script("*", simworker.Scripted{Silent: true})
+		}
+		body, _ := json.Marshal(flooded.command(instance))
+		for _, r := range flooded.Replicas() {
+			requests.Go(func() { postAndNotify(b.Context(), r.URL("/pin"), body, func() {}) })
+		}
+	}
+	Eventually(b, formTimeout, "the commands for the hung engines", func() error {
+		var list struct{ Events []struct{} }
+		if err := flooded.get(leader, "/events?limit=1000", &list); err != nil || len(list.Events) < 3*engines {
+			return fmt.Errorf("%d are recorded (%v)", len(list.Events), err)
+		}
+		return nil
+	})
+	compareMedians(b, quiet, flooded)
+}
+
+// promptOfLength returns token IDs from a vocabulary of the usual size.
+func promptOfLength(length int) []int64 {
+	rng, tokens := rand.New(rand.NewPCG(1, 1)), make([]int64, length)
+	for i := range tokens {
+		tokens[i] = rng.Int64N(128_000)
+	}
+	return tokens
+}
+
+// compareMedians times commands for the healthy member through each replica of both clusters in turn.
+func compareMedians(b *testing.B, quiet, flooded *hungFleet) {
+	quietReplicas, floodedReplicas := quiet.LeaderLast(), flooded.LeaderLast()
+	var usual, beside [3][]time.Duration
+	for b.Loop() {
+		for i := range usual {
+			usual[i] = append(usual[i], quiet.timeHealthy(quietReplicas[i]))
+			beside[i] = append(beside[i], flooded.timeHealthy(floodedReplicas[i]))
+		}
+	}
+	median := func(d []time.Duration) float64 { return slices.Sorted(slices.Values(d))[len(d)/2].Seconds() }
+	for i, replica := range []string{"follower1", "follower2", "leader"} {
+		ratio := median(beside[i]) / median(usual[i])
+		b.ReportMetric(1000*median(usual[i]), replica+"-usual-ms")
+		b.ReportMetric(ratio, replica+"-ratio")
+		if ratio > 2 {
+			b.Errorf("%s: commands took %.1f times as long as usual, want at most 2", replica, ratio)
+		}
 	}
 }
