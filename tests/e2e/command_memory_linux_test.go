@@ -22,6 +22,7 @@ const (
 	burstTokens   = 1_000_000
 	burstRanks    = 8
 	burstMemory   = 1 << 30
+	burstIndex    = "{index}" // in a body, this stands for the request's position in its burst
 )
 
 // burstRoute is a route with the fields of its body, up to the name of the prompt's field.
@@ -48,6 +49,20 @@ func BenchmarkLongCommandsUnderMemoryLimit(b *testing.B) {
 			{"POST /compress", onA},
 			{"POST /decompress", onA},
 			{"POST /pin?wait=false", onA},
+		})
+	})
+
+	// Each command has an engine of its own, which never responds, so the leader holds as many as its limits allow.
+	b.Run("hung", func(b *testing.B) {
+		c := StartCluster(b, 3, ClusterOptions{})
+		leader := c.Leader()
+		for i := range burstCommands * burstRanks {
+			engine(b, leader, simworker.Options{
+				Instance: fmt.Sprint(i / burstRanks), Rank: int64(i % burstRanks), DiscardCommands: true,
+			}).Script("*", simworker.Scripted{Silent: true})
+		}
+		sendBursts(b, c, tokens, []burstRoute{
+			{"POST /pin?wait=false", `"instance_id":"` + burstIndex + `","location":"local_cpu","tokens"`},
 		})
 	})
 
@@ -124,6 +139,7 @@ func sendBurst(b *testing.B, route string, body []byte, clients ...*client) int6
 	var requests sync.WaitGroup
 	for i := range burstCommands {
 		requests.Go(func() {
+			body := bytes.Replace(body, []byte(burstIndex), fmt.Append(nil, i), 1)
 			status, response, err := clients[i%len(clients)].do(method, path, body)
 			if err == nil && status < http.StatusMultipleChoices {
 				succeeded.Add(1)
