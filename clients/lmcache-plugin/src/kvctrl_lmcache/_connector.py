@@ -35,7 +35,7 @@ def build_connector_meta(original: Callable[..., StepMetadata], connector: Conne
     """Tells the ranks the step's number, and what the scheduler expects them to load."""
     metadata = original(connector, output)
     if connector not in _schedules:
-        _schedules[connector] = Schedule(_steps_in_flight(connector))
+        _schedules[connector] = Schedule(connector._vllm_config.max_concurrent_batches)
     trackers, size = connector._request_trackers, connector._block_size
     blocks = {request: trackers[request].allocated_block_ids for request in output.num_scheduled_tokens if request in trackers}
     metadata.kvctrl_step, metadata.kvctrl_loads = _schedules[connector].add(blocks), {}
@@ -108,12 +108,7 @@ def get_finished(original: Callable[..., object], connector: Connector, finished
 
 def _failures_of(connector: Connector) -> Failures:
     if connector not in _failures:
-        parallel = connector._vllm_config.parallel_config
+        parallel, steps_in_flight = connector._vllm_config.parallel_config, connector._vllm_config.max_concurrent_batches
         store = torch.distributed.distributed_c10d._get_default_store() if parallel.world_size > 1 else None
-        _failures[connector] = Failures(_steps_in_flight(connector), store, f"kvctrl/failed-step/{parallel.data_parallel_rank}")
+        _failures[connector] = Failures(steps_in_flight, store, f"kvctrl/failed-step/{parallel.data_parallel_rank}")
     return _failures[connector]
-
-
-def _steps_in_flight(connector: Connector) -> int:
-    config = connector._vllm_config
-    return config.parallel_config.pipeline_parallel_size + bool(config.scheduler_config.async_scheduling)

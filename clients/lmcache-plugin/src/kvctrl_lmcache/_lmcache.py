@@ -221,18 +221,13 @@ class Tracker(Protocol):
 
 
 class ParallelConfig(Protocol):
-    pipeline_parallel_size: int
     data_parallel_rank: int
     world_size: int
 
 
-class SchedulerConfig(Protocol):
-    async_scheduling: bool
-
-
 class VllmConfig(Protocol):
     parallel_config: ParallelConfig
-    scheduler_config: SchedulerConfig
+    max_concurrent_batches: int  # the steps that are scheduled before the first one's result is known
 
 
 class VllmConnector(Protocol):

@@ -110,7 +110,7 @@ def run(engine: Engine, prompt: Tokens, target: str) -> int:
     """Runs the command for a target such as LocalCPUBackend, LocalCPUBackend;ttl=90.5 or LocalDiskBackend;unpin."""
     location, _, option = target.partition(";")
     ttl = None if option in ("", "unpin") else parse_ttl(option)
-    backend = engine.storage_manager.storage_backends.get(location) if engine.is_healthy() else None
+    backend = engine.storage_manager.storage_backends.get(location) if option == "unpin" or engine.is_healthy() else None
     if backend is None or engine.lmcache_worker is None:
         return 0
     hold: Callable[[Key], Hold | None]
