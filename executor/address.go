@@ -22,9 +22,13 @@ func checkAddresses(r *registry.Registry, source, dest []registry.WorkerInfo) er
 		}
 	}
 	for i, w := range dest {
-		if w.Instance == source[i].Instance {
-			return planErrorf("same_place", "instance %q cannot move a prompt between its own locations, because it "+
-				"would connect to itself and hang: choose another destination", w.Instance)
+		switch {
+		case w.Instance != source[i].Instance:
+		case w.Plugin: // It copies the chunks without a transfer.
+			continue
+		default:
+			return planErrorf("same_place", "instance %q cannot move a prompt between its own locations without %s, "+
+				"because it would connect to itself and hang", w.Instance, pluginName)
 		}
 		if conflict := book.MoveConflict(source[i].WorkerRef, w.WorkerRef); conflict != nil {
 			r.UpdateAddressHints(w.WorkerRef, func(h *registry.AddressHints) { h.MoveRefused = now })

@@ -73,6 +73,17 @@ func TestPlan_PluginRequired(t *testing.T) {
 	}
 }
 
+// Only the plugin moves a prompt from an engine's disk to its own CPU cache.
+func TestPlan_MoveWithinAnInstance(t *testing.T) {
+	for instance, wantRefusal := range map[string]bool{"none": true, "mixed": true, "older": false, "current": false} {
+		c := moveOf(instance, instance, 4)
+		c.Source.Location = disk
+		if _, err := plan(registryWithPlugins(registry.NewestLevel), &c); (err != nil) != wantRefusal {
+			t.Errorf("%s: got %v, want a refusal: %t", instance, err, wantRefusal)
+		}
+	}
+}
+
 // The first warning of a command is its worst effect on those engines.
 func TestCaveats_WorstFirst(t *testing.T) {
 	reg := registryWithPlugins(registry.NewestLevel)
