@@ -23,6 +23,8 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		return failure(m.cause, "move: nothing was sent, because "+m.reason)
 	case m.strategy == sendNothing:
 		return op.skipMove(transfers, m.reason)
+	case m.strategy != copyOnly && !facts.tooShort && op.overtakesClear():
+		m.strategy, m.reason = copyOnly, "the destination is about to be cleared"
 	case m.strategy == oneMove && !facts.tooShort && !moves.beginDelete(running):
 		m.strategy, m.reason = copyOnly, reasonCrossed
 	}
@@ -58,6 +60,13 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	}
 	op.correctMovedMarks(marks, results, from)
 	return f
+}
+
+// overtakesClear reports whether a transfer may reach the destination before one of its clears has ended. A move does
+// not wait in the destination's queues, so it can pass a clear that was accepted first.
+func (op *operation) overtakesClear() bool {
+	return op.command.Dest.Instance != op.command.Source.Instance &&
+		op.executor.queues.hasClear(op.tasks[0].partner.WorkerRef)
 }
 
 // skipMove finishes a move whose destination already has the prompt.

@@ -221,3 +221,17 @@ func TestMove_AfterMarksWithoutALoad(t *testing.T) {
 		f.wantDone(copyFromDisk("a", "b", 4), 4)
 	})
 }
+
+// A move waits only for its source, so it can reach the destination before a clear that was accepted earlier.
+func TestMove_OvertakesClearOfDestination(t *testing.T) {
+	withFleet(t, "keeps the source's copy", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", cpu, 4, 8)
+		queues, clear := &f.exec.queues, clearOf("plugin-b")
+		defer queues.leave(queues.join(&clear, queueName{WorkerRef: workerRef("plugin-b", 0)}))
+		ev := f.wantDone(moveOf("plugin-a", "plugin-b", 8), 8)
+		wantWarnings(t, ev, "about to be cleared")
+		if ev.Remaining != 2 {
+			t.Errorf("got %d chunks at the source, want 2", ev.Remaining)
+		}
+	})
+}

@@ -86,6 +86,15 @@ func (q *workerQueues) isBusy(w registry.WorkerRef) bool {
 	return len(queue) > 0 && queue[0].command != nil
 }
 
+// hasClear reports whether a clear is running on a worker, or waiting for it.
+func (q *workerQueues) hasClear(w registry.WorkerRef) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return slices.ContainsFunc(q.byName[queueName{WorkerRef: w}], func(p *place) bool {
+		return p.command != nil && p.command.Kind == registry.CommandClear
+	})
+}
+
 // holdsUpOthers reports whether it is a move's turn, and a command that does not need its destination waits behind it.
 func (q *workerQueues) holdsUpOthers(move *place) bool {
 	q.mu.Lock()
