@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 const (
@@ -23,6 +24,10 @@ const (
 	// forwardTimeoutSlack is how long the forwarding replica waits beyond the mutation's deadline, so that the
 	// leader times out first and can report the mutation's status.
 	forwardTimeoutSlack = 2 * time.Second
+	// maxForwarding is one plane's half of the peer port's connections for forwarded requests.
+	maxForwarding = cluster.MaxForwardedRequests / 2
+	// maxOldForwarding applies while the leader may be older than 0.10.0, and accept only 256 connections in all.
+	maxOldForwarding = 32
 )
 
 // errLeaderless cancels a forwarding attempt after the cluster has had no leader for too long. If a new leader is
@@ -41,6 +46,12 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 		return nil, rest.NotDone, cluster.ErrNoLeader
 	}
 	count := func(outcome string) { s.forwardMetrics.attempts.WithLabelValues(call.route.Path, outcome).Inc() }
+	release, err := call.reserveConnection(ctx)
+	if err != nil {
+		count("unsent")
+		return nil, call.classify(err), err
+	}
+	defer release()
 	start := time.Now()
 	remaining := time.Until(call.mutation.deadline)
 	if remaining <= 0 {
@@ -51,8 +62,6 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 	// A request to a frozen leader would otherwise hang on its open connection.
 	ctx, stopWatching := cancelWhen(ctx, maxLeaderPoll, errLeaderless, s.leaderless(call.mutation.leaderWait))
 	defer stopWatching()
-	s.forwarding.Add(1)
-	defer s.forwarding.Add(-1)
 	resp, body, err := call.send(ctx, remaining)
 	verdict := call.classify(err)
 	switch {
@@ -93,6 +102,34 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 		return success, rest.Final, nil
 	}
 	return copyResponse(resp, body), rest.Final, nil
+}
+
+// reserveConnection waits until the mutation may use a connection to the leader, but leaves the leader at least half of
+// the mutation's time. A request that waited inside the transport would expire before it was sent.
+func (call *mutationCall) reserveConnection(ctx context.Context) (release func(), err error) {
+	slots := call.server.forwardingSlots()
+	began := time.Now()
+	select {
+	case slots <- struct{}{}:
+	default:
+		select {
+		case slots <- struct{}{}:
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		case <-time.After(time.Until(call.mutation.deadline) - call.mutation.Longest/2):
+			return nil, notAdmitted(fmt.Errorf("all %d connections to the leader are in use", cap(slots)))
+		}
+	}
+	call.leaderDeadline = call.leaderDeadline.Add(time.Since(began)) // This was no wait for an election.
+	return func() { <-slots }, nil
+}
+
+// forwardingSlots returns the semaphore of this plane's connections to the leader.
+func (s *Server) forwardingSlots() chan struct{} {
+	if s.opts.State.Registry().Level() < registry.Level9 {
+		return s.oldForwarding
+	}
+	return s.forwarding
 }
 
 // send sends the client's request to the leader once, and returns the response and its whole body. remaining is the

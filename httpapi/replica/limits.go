@@ -1,7 +1,6 @@
 package replica
 
 import (
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
@@ -20,10 +19,11 @@ func (s *Server) AdmitFor(target share.Target) (release func(), err error) {
 
 // LimitUsage returns the usage of this replica's limits on the requests of its plane.
 func (s *Server) LimitUsage() []limits.Usage {
+	slots := s.forwardingSlots()
 	return []limits.Usage{
 		{Name: "command_body_bytes", Used: s.bodies.used.Load(), Max: bodyBudgetBytes},
 		{Name: "queued_command_bodies", Used: min(s.bodies.queued.Load(), maxQueuedBodies), Max: maxQueuedBodies},
-		{Name: "forwarded_requests", Used: s.forwarding.Load(), Max: cluster.MaxForwardedRequests},
+		{Name: "forwarded_requests", Used: int64(len(slots)), Max: int64(cap(slots))},
 		{Name: "waiting_checks", Used: s.checks.Used(), Max: checkLimits.Total},
 	}
 }

@@ -103,10 +103,10 @@ type Server struct {
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
 
-	bodies     *bodyBudget  // of the commands that are being read and decoded
-	checks     *share.Pool  // requests that ask an engine or MP server directly
-	forwarding atomic.Int64 // requests to the leader
-	claims     sync.Map     // the operation IDs from clients that are being executed here
+	bodies                    *bodyBudget   // of the commands that are being read and decoded
+	checks                    *share.Pool   // requests that ask an engine or MP server directly
+	forwarding, oldForwarding chan struct{} // see forwardingSlots
+	claims                    sync.Map      // the operation IDs from clients that are being executed here
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -122,6 +122,7 @@ func New(o Options) *Server {
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
 	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
+	s.forwarding, s.oldForwarding = make(chan struct{}, maxForwarding), make(chan struct{}, maxOldForwarding)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s
