@@ -96,8 +96,12 @@ func (b *Book) sharedPeerAddress(w *registry.Claim, at endpoint) *Conflict {
 	if at.host == localhost || at.host == normalHost(w.IP) {
 		ignore = func(c *registry.Claim) bool { return !sameMachine(c, w) }
 	} else if owner := b.owners[at]; owner != nil {
-		return &Conflict{Finding: problem.WrongP2PAddress.Newf(
-			"its P2P address %s belongs to %s", w.PeerInitURL, nameOf(owner, w))}
+		finding := problem.WrongP2PAddress.Newf("its P2P address %s belongs to %s", w.PeerInitURL, nameOf(owner, w))
+		if owner.Instance != w.Instance && HasReplaced(w, owner) { // as after a restart with a new ID and IP address
+			finding = finding.WithAdvice(fmt.Sprintf("%s; or if %q has stopped, run kvctrld forget %s",
+				finding.Advice, owner.Instance, owner.Instance))
+		}
+		return &Conflict{Finding: finding}
 	}
 	if other := contender(w, b.peers[at], ignore); other != nil {
 		return conflict(problem.WrongP2PAddress, "P2P address "+w.PeerInitURL, w, other)
