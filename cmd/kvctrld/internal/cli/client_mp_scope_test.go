@@ -16,7 +16,7 @@ func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 		{onlyEngines, "pin vllm-0 --tokens 0..255", ""},
 		{both, "pin --tokens 0..255 --model m --ranks 1", "kvctrld pin INSTANCE"},
 		{both, "purge --model m --dry-run", "kvctrld clear INSTANCE"},
-		{both, "unpin --id p", "restarts"},
+		{both, "unpin --id p", "kvctrld unpin INSTANCE"},
 		{both, "quota tenant 1GiB", "max_local_cpu_size"},
 		{both, "storage", ""},
 		{onlyServers, "pin --tokens 0..255", ""},

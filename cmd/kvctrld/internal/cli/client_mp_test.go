@@ -308,7 +308,8 @@ func TestMPCommands_RejectInvalidArguments(t *testing.T) {
 		{args: []string{"quota", "t", "inf"}, code: 2, wantStderr: "want a number of GiB"},
 		{args: []string{"quota", "t", "much"}, code: 2, wantStderr: "want a number of GiB"},
 		{args: []string{"clear", "a"}, code: 1, wantStderr: "serves MP servers only"},
-		{args: []string{"pin", "a", "--tokens", "1", "--for", "1m"}, code: 2, wantStderr: "for MP servers"},
+		{args: []string{"pin", "a", "--tokens", "1", "--renew"}, code: 2, wantStderr: "for MP servers"},
+		{args: []string{"unpin", "a", "--id", "x"}, code: 2, wantStderr: "for MP servers"},
 		{args: []string{"pin", "a", "--tokens", "1", "--id", "x"}, code: 2, wantStderr: "for MP servers"},
 		{args: []string{"pin", "--tokens", "1", "--id", ""}, code: 2, wantStderr: "--id is empty"},
 		{

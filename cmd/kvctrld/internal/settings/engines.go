@@ -53,6 +53,9 @@ func engineSettings(c *Config) Group {
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
+		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
+			"refuse to move, clear or compress on an in-process engine without the engine plugin kvctrl-lmcache, "+
+				"where these commands can cause wrong answers. The leader's value applies, so set it on all replicas"),
 	}, finish: func(s *loadState) {
 		if !c.InProcess {
 			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {
@@ -186,8 +189,5 @@ func workerSettings(c *Config) Group {
 		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "",
 			"timeout for a worker's response to a cache operation, such as move or clear",
 			between(10*time.Millisecond, 24*time.Hour)),
-		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
-			"refuse to move, clear or compress on an in-process engine without the engine plugin kvctrl-lmcache, "+
-				"where these commands can cause wrong answers. The leader's value applies, so set it on all replicas"),
 	}}
 }
