@@ -37,8 +37,8 @@ class BusyTest:
         """Runs as many commands as unmodified engines survive, and then confirms that they fail the plugin's tests."""
         self._run(self.caches_keep_their_size, self.copies, self.clear)
         must_fail(self.caches_keep_their_size, "without the plugin", "chunks that fit")
-        must_fail(self.move_with_waiting_request, "without the plugin", "completions returned 500")
         self._run(self.pin)  # An earlier pin would have explained the smaller cache.
+        must_fail(self.move_with_waiting_request, "without the plugin", "completions returned 500")
         loads = LoadTest(self._fixture, self._outputs)
         for scenario in self.move_of_awaited_prefix, loads.one_token_left, loads.failed_load:
             must_fail(scenario, "without the plugin", "wrong output")
