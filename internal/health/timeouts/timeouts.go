@@ -42,6 +42,7 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 			unanswered[member] = *command
 		}
 	}
+	var timedOutMoves []registry.Event
 	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) { // newest first
 		if !slices.Contains(kinds, command.Kind) {
 			continue
@@ -51,7 +52,9 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 		switch {
 		case hasDestinationTimedOut(command):
 			blame(dest, command)
-		case hasTimedOut(command) && !destHangs: // Otherwise the source was only waiting for it.
+		case hasTimedOut(command) && destHangs:
+			timedOutMoves = append(timedOutMoves, *command)
+		case hasTimedOut(command):
 			blame(source, command)
 		}
 		if hasResponded(command) {
@@ -64,6 +67,12 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 				at = command.Finished
 			}
 			responded[dest] = max(responded[dest], at)
+		}
+	}
+	// The source of such a move was only waiting for its destination, unless that has responded since the move began.
+	for _, move := range timedOutMoves {
+		if responded[move.Dest.Instance] > move.Created {
+			blame(move.Source.Instance, &move)
 		}
 	}
 	return unanswered
