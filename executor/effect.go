@@ -72,6 +72,8 @@ func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+
 		"Otherwise, the engine may be unhealthy, or may have evicted it without a report; see its log"
 	switch {
+	case c.Kind == registry.CommandClear && c.Source.Location == cpuBackend && op.tasks[0].source.ReleasesPins:
+		held, reason = "chunks", op.keptByClear()+"; unpin them, or retry when its requests have ended"
 	case c.Kind == registry.CommandClear && c.Source.Location == cpuBackend:
 		held, reason = "chunks", op.keptByClear()+"; restart the engine to remove them"
 	case c.Kind == registry.CommandClear:

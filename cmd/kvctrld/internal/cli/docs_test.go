@@ -43,7 +43,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold") {
 		flags[name] = true // flags of uv and of production-stack's router
 	}
-	for _, name := range strings.Fields("dtype kv-cache-dtype maxmemory maxmemory-policy") {
+	for _, name := range strings.Fields("dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy") {
 		flags[name] = true // flags of vLLM and Valkey
 	}
 	for _, cmd := range allSubcommands(newRootCommand()) {
