@@ -310,7 +310,7 @@ func moveWithCopy(r *replay, row *row, want bool) []string {
 		return []string{err.Error()}
 	}
 	faults := diffResponse(row.rest, row.rest.recorded(r.t), a, false)
-	got := r.received(marks)
+	got := withoutDestinationChecks(r.received(marks))
 	if b := summarize(got); !slices.Equal(b, []string{"tp1-a/0 MoveWorkerMsg"}) {
 		return append(faults, fmt.Sprintf("want one MoveWorkerMsg at tp1-a, got %q", b))
 	}

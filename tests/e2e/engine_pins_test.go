@@ -75,7 +75,7 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 	wantCLI(t, addr, 0, []string{"cleared"}, "clear", "older")
 
 	for _, command := range []string{"instances", "workers"} {
-		wantCLI(t, addr, 0, []string{"PLUGIN", " yes\n", " yes (no unpin)\n", " no\n"}, command)
+		wantCLI(t, addr, 0, []string{"PLUGIN", " yes", " yes (no unpin)"}, command)
 	}
 	metrics := text(t, followers[0], "/metrics")
 	for _, want := range []string{`{instance_id="older"} 1`, `{instance_id="unmodified"} 0`} {

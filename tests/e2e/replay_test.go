@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"regexp"
+	"slices"
 	"sort"
 	"strconv"
 	"strings"
@@ -216,6 +217,7 @@ func (r *replay) runREST(row *row, want *expectation) []string {
 }
 
 func (r *replay) check(row *row, want *expectation, a response, got []receivedCommand) []string {
+	got = withoutDestinationChecks(got)
 	if want != nil {
 		return r.checkExpectation(*want, row, a, got)
 	}
@@ -244,6 +246,20 @@ func (r *replay) check(row *row, want *expectation, a response, got []receivedCo
 		return append(diffs, diffEventID(a, got)...)
 	}
 	return []string{"bug: verdict " + row.Verdict}
+}
+
+// withoutDestinationChecks omits the health checks that precede a move, which LMCache's controller does not send.
+func withoutDestinationChecks(got []receivedCommand) []receivedCommand {
+	hasType := func(name string) func(receivedCommand) bool {
+		return func(c receivedCommand) bool {
+			m, _ := c.message.(object)
+			return m.text("type") == name
+		}
+	}
+	if !slices.ContainsFunc(got, hasType("MoveWorkerMsg")) {
+		return got
+	}
+	return slices.DeleteFunc(got, hasType("HealthWorkerMsg"))
 }
 
 // gauges are the values that must differ from the recording: those of a rule, and the
