@@ -27,7 +27,10 @@ def compressing(what):
     refused = error(502, "Worker error: Found no NVIDIA driver")
 
     def matches(answer):
-        return answer["lookup"] == {"inst0": [CPU, 1024]} and (answer[what] == 1024 or refused(answer[what]))
+        found = {"inst0": [CPU, 1024]}
+        # kvctrld also names an engine that a request for the compressed prompt would crash.
+        lookups = [found, {"layout_info": found, "unavailable": ["inst0"]}] if what == "compressed" else [found]
+        return answer["lookup"] in lookups and (answer[what] == 1024 or refused(answer[what]))
     matches.text = f"the tokens found, and {what} 1024 or {refused.text}"
     return matches
 
