@@ -66,7 +66,7 @@ func TestCompress_ProtectsChunks(t *testing.T) {
 		}, false},
 		{"restarted", func(f *fleet) {
 			f.settle()
-			f.engines["a"].restart()
+			f.locked(f.engines["a"].restart)
 			f.store("a", cpu, 4, 8)
 		}, false},
 	} {

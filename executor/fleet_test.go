@@ -432,3 +432,10 @@ func wantWarnings(t *testing.T, ev registry.Event, want ...string) {
 		}
 	}
 }
+
+// locked changes the model from a test's goroutine.
+func (f *fleet) locked(change func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change()
+}

@@ -47,7 +47,7 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			f.store("a", cpu, 4)
 			hung := []string{"b", "c", "plugin-b"}
 			for _, name := range hung {
-				f.engines[name].pause(frozen)
+				f.locked(func() { f.engines[name].pause(frozen) })
 			}
 			wantDelay := func(want time.Duration) {
 				t.Helper()
@@ -68,7 +68,7 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			wantDelay(knownHungTimeout)
 			f.wantHung(hung...)
 
-			f.engines["b"].resume()
+			f.locked(f.engines["b"].resume)
 			f.wantDone(moveOf("a", "b", 4), 4)
 			f.wantHung("c", "plugin-b")
 		})
@@ -79,14 +79,14 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 func TestBusyDestination(t *testing.T) {
 	occupy := func(f *fleet) {
 		f.store("a", cpu, 4)
-		f.engines["b"].pause(false)
+		f.locked(func() { f.engines["b"].pause(false) })
 		f.detach(pinOf("b", 4))
 	}
 	withFleet(t, "its moves wait", func(t *testing.T, f *fleet) {
 		occupy(f)
 		first, second := f.detach(copyOf("a", "b", 4)), f.detach(moveOf("a", "b", 4))
 		time.Sleep(DefaultDeadline / 2)
-		f.engines["b"].resume()
+		f.locked(f.engines["b"].resume)
 		f.wantDone(first, 4)
 		f.wantDone(second, 4)
 	})
