@@ -2,8 +2,10 @@ package ingest
 
 import (
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -11,6 +13,7 @@ import (
 // An engine that starts during an upgrade is recorded as having the plugin at its first heartbeat at level 9.
 func TestServer_RecordsPlugin(t *testing.T) {
 	ts := startServer(t, nil)
+	ts.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level8))
 	m := heartbeatMsg("i")
 	m.Plugin = 1
 	if ts.server.registration((*lmcache.RegisterMsg)(m), 1).Plugin {
@@ -22,4 +25,25 @@ func TestServer_RecordsPlugin(t *testing.T) {
 	ts.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level9))
 	ts.dialHeartbeat().call(m)
 	eventually(t, "the worker has the plugin", func() bool { return ts.worker("i").Plugin })
+}
+
+// An engine that starts together with a new cluster keeps its plugin, even if it sends no heartbeats.
+func TestServer_RecordsPluginInNewCluster(t *testing.T) {
+	ts := startServer(t, nil)
+	m := (*lmcache.RegisterMsg)(heartbeatMsg("i"))
+	m.Plugin = pluginwire.ReleasesPins
+	respond := ts.server.register(m, origin{})
+	ts.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
+	respond(t.Context())
+	if w := ts.worker("i"); !w.Plugin || !w.ReleasesPins {
+		t.Errorf("got %+v, want a worker with the plugin", w)
+	}
+}
+
+func TestServer_RegistersPluginAtLevel1(t *testing.T) {
+	ts := startServer(t, func(o *Options) { o.LogPatience = 100 * time.Millisecond })
+	m := (*lmcache.RegisterMsg)(heartbeatMsg("i"))
+	m.Plugin = pluginwire.ReleasesPins
+	ts.dialReply().call(m)
+	eventually(t, "the worker is registered", func() bool { return len(ts.log.Registry().Workers("i")) == 1 })
 }

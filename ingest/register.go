@@ -7,9 +7,11 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -18,8 +20,28 @@ import (
 // worker registered. A worker that gets no response within 30 s sends nothing more until its engine restarts, so
 // register responds even without a commit. The record then stays queued ahead of the worker's events. If the record is
 // lost, the first heartbeat registers the worker.
+//
+// A new cluster stays at Level1 until its leader has heard from all members, and cannot record the plugin before that.
+// Such a registration waits, because the worker may never send a heartbeat that corrects it.
 func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 	applied := s.await(s.opts.LogPatience)
+	mayBeNew := func() bool { return s.opts.State.Registry().Level() == registry.Level1 }
+	if m.Plugin == 0 || !mayBeNew() {
+		return s.registerNow(m, from, applied)
+	}
+	return func(ctx context.Context) lmcache.Message {
+		waiting, cancel := context.WithTimeout(ctx, s.opts.LogPatience/2)
+		defer cancel()
+		for mayBeNew() && backoff.Sleep(waiting, levelPollInterval) {
+		}
+		return s.registerNow(m, from, applied)(ctx)
+	}
+}
+
+const levelPollInterval = 50 * time.Millisecond
+
+// registerNow enqueues a registration, and returns the responder that waits for its outcome.
+func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, applied outcomeFuture) responder {
 	err := s.registerNewProcess(s.registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
 	ret := &lmcache.RegisterRetMsg{}
 	if port := s.ports.Heartbeat; port != 0 {
