@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -89,10 +88,7 @@ func TestDo_PortWithoutZeroMQ(t *testing.T) {
 // Commands to dead workers fail fast, so they do not exhaust the sockets that a live worker needs.
 func TestDo_ManyDeadWorkers(t *testing.T) {
 	f := newFixture(t, Options{Deadline: time.Minute})
-	dead := 250 // Each command scans all addresses, which is slow under the race detector.
-	if testutil.Long() {
-		dead = 1000
-	}
+	const dead = 1000
 	port := freePort(t)
 	for i := range dead {
 		f.registerAt(fmt.Sprint("dead", i), fmt.Sprintf("127.0.%d.%d", i/250, 1+i%250), port)

@@ -50,16 +50,37 @@ func (r *Registry) Claims() iter.Seq[Claim] {
 		r.mu.RLock()
 		defer r.mu.RUnlock()
 		for w := range r.workersOf("") {
-			c := Claim{WorkerRef: w.WorkerRef, IP: bareIP(w.IP), Port: w.Port, Registered: w.Registered,
-				LastHeard: w.LastHeard.load(), LastEvent: w.lastEvent, AddressHints: w.addressHints.get()}
-			if url := w.PeerInitURL.Load(); url != nil {
-				c.PeerInitURL = *url
-			}
-			if !w.unregistered() && !yield(c) {
+			if !w.unregistered() && !yield(w.claim()) {
 				return
 			}
 		}
 	}
+}
+
+// ClaimsAt is like Claims, but returns only the workers whose command or P2P address is among the endpoints. An endpoint
+// without a host stands for all hosts.
+func (r *Registry) ClaimsAt(endpoints []Endpoint) (claims []Claim) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	var workers []*worker
+	for _, at := range endpoints {
+		workers = r.byAddress.appendAt(workers, at)
+	}
+	for _, w := range inFleetOrder(workers) {
+		if !w.unregistered() {
+			claims = append(claims, w.claim())
+		}
+	}
+	return claims
+}
+
+func (w *worker) claim() Claim {
+	c := Claim{WorkerRef: w.WorkerRef, IP: bareIP(w.IP), Port: w.Port, Registered: w.Registered,
+		LastHeard: w.LastHeard.load(), LastEvent: w.lastEvent, AddressHints: w.addressHints.get()}
+	if url := w.PeerInitURL.Load(); url != nil {
+		c.PeerInitURL = *url
+	}
+	return c
 }
 
 // UpdateAddressHints changes the hints of a worker, if it is registered. change may be called more than once.

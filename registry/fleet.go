@@ -181,11 +181,13 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
 		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
+	r.byAddress.remove(w)
 	w.IP, w.Port, w.Plugin, w.ReleasesPins = g.IP, g.Port, g.Plugin, g.ReleasesPins
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeerURL(g.PeerInitURL)
 	}
+	r.byAddress.add(w)
 	switch {
 	case g.ByHeartbeat && known:
 		w.recordContact(g.At, g.At)
@@ -226,6 +228,7 @@ func (r *Registry) deregister(w *worker, at Micros, why string) {
 	r.markUnindexedLocations(w)
 	r.dropStreams(w)
 	delete(r.workers, w.WorkerRef)
+	r.byAddress.remove(w)
 	inst := w.instance
 	i := slices.Index(inst.workers, w)
 	inst.workers = slices.Delete(inst.workers, i, i+1)
@@ -291,6 +294,7 @@ func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
 		return nil
 	}
 	w := r.addWorker(ref)
+	r.byAddress.add(w)
 	w.resetForRegistration(at)
 	w.Adopted = true
 	w.Wanted = ReasonReRegistered

@@ -155,10 +155,15 @@ func (r *Registry) TryWorkers(instance string) ([]WorkerInfo, bool) {
 }
 
 // WorkersAt returns the workers that registered with an address, in order of registration.
-func (r *Registry) WorkersAt(ip string, port int64) []WorkerInfo {
+func (r *Registry) WorkersAt(ip string, port int64) (out []WorkerInfo) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.list("", func(w *worker) bool { return w.Port == port && bareIP(w.IP) == bareIP(ip) })
+	for _, w := range inFleetOrder(r.byAddress.appendAt(nil, Endpoint{bareIP(ip), strconv.FormatInt(port, 10)})) {
+		if w.Port == port && bareIP(w.IP) == bareIP(ip) { // not its P2P address
+			out = append(out, w.info(r.state.Time))
+		}
+	}
+	return out
 }
 
 // Attention returns the workers that need an operator, in order of registration: workers that are Unregistered or have

@@ -113,6 +113,7 @@ func (l *Loader) loadWorker(ws *WorkerState) {
 	w.restored.Store(ws.Unverified)
 	w.LastHeard.store(ws.LastHeard)
 	w.setPeerURL(ws.PeerInitURL)
+	l.reg.byAddress.add(w)
 	previous = 0
 	for i := range ws.Streams {
 		previous = l.claimNumber("a stream", ws.Streams[i].Number, previous)

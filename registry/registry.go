@@ -28,6 +28,7 @@ type Registry struct {
 	byID      map[string]*instance
 	names     sync.Map // the keys of byID, for readers without the lock
 	workers   map[WorkerRef]*worker
+	byAddress addressIndex
 
 	events   eventLog
 	marks    markTable
@@ -52,12 +53,13 @@ func New(opts Options) *Registry {
 		indexOpts.Memory = opts.Memory()
 	}
 	r := &Registry{
-		opts:     opts.withDefaults(),
-		idx:      index.New[*stream](indexOpts),
-		state:    State{Level: Level1},
-		byID:     make(map[string]*instance),
-		workers:  make(map[WorkerRef]*worker),
-		sessions: make(map[SessionID]SessionState),
+		opts:      opts.withDefaults(),
+		idx:       index.New[*stream](indexOpts),
+		state:     State{Level: Level1},
+		byID:      make(map[string]*instance),
+		workers:   make(map[WorkerRef]*worker),
+		byAddress: addressIndex{},
+		sessions:  make(map[SessionID]SessionState),
 	}
 	r.events.byID = make(map[string]*EventEntry)
 	r.marks.byWorker = make(map[WorkerRef][]*markSet)

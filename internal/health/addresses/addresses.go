@@ -35,42 +35,30 @@ type Book struct {
 type endpoint struct{ host, port string }
 
 // Read returns the claims of all workers.
-func Read(reg *registry.Registry) *Book { return read(reg, func(*registry.Claim) bool { return true }) }
+func Read(reg *registry.Registry) *Book { return newBook(slices.Collect(reg.Claims())) }
 
-// ReadFor returns the claims of the given workers, and of those that may conflict with them. It scans the fleet once,
-// but allocates only for the claims that it keeps.
+// ReadFor returns the claims of the given workers, and of those that may conflict with them.
 func ReadFor(reg *registry.Registry, workers []registry.WorkerInfo) *Book {
-	var hosts, ports []string // of the P2P addresses
+	var endpoints []registry.Endpoint
+	add := func(at registry.Endpoint) {
+		if at.Host = normalHost(at.Host); at.Host == localhost { // It has many spellings, and may lead to any worker.
+			at.Host = ""
+		}
+		endpoints = append(endpoints, at)
+	}
 	for _, w := range workers {
+		add(registry.Endpoint{Host: w.IP, Port: strconv.FormatInt(w.Port, 10)})
 		if w.PeerInitURL == nil {
 			continue
 		}
-		if at, ok := parsePeerURL(*w.PeerInitURL); ok && loopback.Is(at.host) {
-			ports = append(ports, ":"+at.port)
-		} else if ok && !slices.Contains(hosts, at.host) {
-			hosts = append(hosts, at.host)
+		if at, ok := registry.ParsePeerURL(*w.PeerInitURL); ok {
+			add(at)
 		}
 	}
-	ips := map[int64][]string{} // by command port
-	for _, w := range workers {
-		ips[w.Port] = append(ips[w.Port], normalHost(w.IP))
-	}
-	return read(reg, func(c *registry.Claim) bool {
-		return slices.ContainsFunc(ips[c.Port], func(ip string) bool { return ip == c.IP || ip == localhost }) ||
-			slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.Instance == c.Instance }) ||
-			slices.ContainsFunc(hosts, func(host string) bool { return strings.Contains(c.PeerInitURL, host) }) ||
-			slices.ContainsFunc(ports, func(port string) bool { return strings.HasSuffix(c.PeerInitURL, port) })
-	})
+	return newBook(reg.ClaimsAt(endpoints))
 }
 
-func read(reg *registry.Registry, keep func(*registry.Claim) bool) *Book {
-	var claims []registry.Claim
-	var current registry.Claim // escapes once, instead of once for each worker
-	for current = range reg.Claims() {
-		if keep(&current) {
-			claims = append(claims, current)
-		}
-	}
+func newBook(claims []registry.Claim) *Book {
 	slices.SortStableFunc(claims, func(a, b registry.Claim) int { return cmp.Compare(b.Registered, a.Registered) })
 	b := &Book{claims: make(map[registry.WorkerRef]*registry.Claim, len(claims)),
 		commands: map[endpoint][]*registry.Claim{}, peers: map[endpoint][]*registry.Claim{},
@@ -126,14 +114,9 @@ func commandEndpoint(c *registry.Claim) endpoint {
 	return endpoint{normalHost(c.IP), strconv.FormatInt(c.Port, 10)}
 }
 
-// parsePeerURL splits a peer_init_url at its last colon, as libzmq does.
 func parsePeerURL(url string) (_ endpoint, ok bool) {
-	url = strings.TrimPrefix(url, "tcp://")
-	i := strings.LastIndexByte(url, ':')
-	if i < 0 {
-		return endpoint{}, false
-	}
-	return endpoint{normalHost(url[:i]), url[i+1:]}, true
+	at, ok := registry.ParsePeerURL(url)
+	return endpoint{normalHost(at.Host), at.Port}, ok
 }
 
 // sameMachine reports whether two workers have registered the same IP. All workers of a machine find the same one.
