@@ -25,40 +25,42 @@ const (
 // Unanswered holds, for each member that has responded to no command since, the latest command that timed out.
 type Unanswered map[string]registry.Event
 
-// FindEngines returns the recent timeouts of in-process engines.
+// FindEngines returns the recent timeouts of in-process engines. It ignores those of earlier processes, which would
+// otherwise hide a current one.
 func FindEngines(reg *registry.Registry, now time.Time) Unanswered {
-	return Find(reg, now, registry.CommandClear, registry.CommandPin, registry.CommandUnpin, registry.CommandCompress,
-		registry.CommandDecompress, registry.CommandMove)
+	h := readHistory(reg, now, registry.CommandClear, registry.CommandPin, registry.CommandUnpin,
+		registry.CommandCompress, registry.CommandDecompress, registry.CommandMove)
+	return h.unanswered(func(instance string) (latest registry.Micros) {
+		for _, w := range reg.Workers(instance) {
+			latest = max(latest, w.Registered)
+		}
+		return latest
+	})
 }
 
 // Find returns the recent timeouts of the given kinds of commands.
 func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) Unanswered {
-	unanswered, responded := Unanswered{}, map[string]registry.Micros{}
-	blame := func(member string, command *registry.Event) {
-		if at, ok := responded[member]; ok && at >= command.Finished {
-			return
-		}
-		if other, ok := unanswered[member]; !ok || isBetterEvidence(command, &other) {
-			unanswered[member] = *command
-		}
-	}
-	var timedOutMoves []registry.Event
-	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) { // newest first
+	return readHistory(reg, now, kinds...).unanswered(func(string) registry.Micros { return 0 })
+}
+
+// history is what the recent commands say about the members' health.
+type history struct {
+	timeouts  []registry.Event           // newest first
+	responded map[string]registry.Micros // the time of each member's latest response
+}
+
+func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) history {
+	h := history{responded: map[string]registry.Micros{}}
+	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) {
 		if !slices.Contains(kinds, command.Kind) {
 			continue
 		}
-		source, dest := command.Source.Instance, command.Dest.Instance
-		_, destHangs := unanswered[dest]
-		switch {
-		case hasDestinationTimedOut(command):
-			blame(dest, command)
-		case hasTimedOut(command) && destHangs:
-			timedOutMoves = append(timedOutMoves, *command)
-		case hasTimedOut(command):
-			blame(source, command)
+		if hasDestinationTimedOut(command) || hasTimedOut(command) {
+			h.timeouts = append(h.timeouts, *command)
 		}
+		source, dest := command.Source.Instance, command.Dest.Instance
 		if hasResponded(command) {
-			responded[source] = max(responded[source], command.Finished)
+			h.responded[source] = max(h.responded[source], command.Finished)
 		}
 		if command.State == registry.EventDone && dest != "" && dest != source {
 			// The destination has passed its check at some point, and may have responded to the transfer later.
@@ -66,12 +68,37 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 			if command.Confirmed == registry.MoveConfirmed && hasResponded(command) {
 				at = command.Finished
 			}
-			responded[dest] = max(responded[dest], at)
+			h.responded[dest] = max(h.responded[dest], at)
+		}
+	}
+	return h
+}
+
+// unanswered blames a member for each timeout, unless it has responded or registered since.
+func (h history) unanswered(registered func(member string) registry.Micros) Unanswered {
+	unanswered := Unanswered{}
+	blame := func(member string, command *registry.Event) {
+		if at, ok := h.responded[member]; ok && at >= command.Finished || command.Created < registered(member) {
+			return
+		}
+		if other, ok := unanswered[member]; !ok || isBetterEvidence(command, &other) {
+			unanswered[member] = *command
+		}
+	}
+	var timedOutMoves []registry.Event
+	for _, command := range h.timeouts {
+		switch _, destHangs := unanswered[command.Dest.Instance]; {
+		case hasDestinationTimedOut(&command):
+			blame(command.Dest.Instance, &command)
+		case destHangs:
+			timedOutMoves = append(timedOutMoves, command)
+		default:
+			blame(command.Source.Instance, &command)
 		}
 	}
 	// The source of such a move was only waiting for its destination, unless that has responded since the move began.
 	for _, move := range timedOutMoves {
-		if responded[move.Dest.Instance] > move.Created {
+		if h.responded[move.Dest.Instance] > move.Created {
 			blame(move.Source.Instance, &move)
 		}
 	}

@@ -136,3 +136,26 @@ func TestFind_Moves(t *testing.T) {
 		})
 	}
 }
+
+// The timeouts of a process that has been replaced neither outrank a current one, nor excuse the source of a move.
+func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
+	timeout := outcomeOf("timeout", time.Minute, registry.EventTimedOut)
+	for name, tt := range map[string]struct {
+		outcomes  []outcome
+		restarted string
+		after     time.Duration
+	}{
+		"source":      {[]outcome{timeout, outcomeOf("timeout", time.Millisecond, registry.EventTimedOut)}, "a", time.Minute},
+		"destination": {[]outcome{timeout.to("b"), outcomeOf("unreachable", 5*time.Second).to("b")}, "b", time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reg := registry.New(registry.Options{})
+			now, at := record(t, reg, tt.outcomes), registry.Micros(tt.after.Microseconds())
+			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: tt.restarted}, At: at})
+			a, _ := reg.Worker(registry.WorkerRef{Instance: "a"})
+			if _, ok := FindEngines(reg, now).Finding(problem.EngineTimeouts, "a", a.Registered); !ok {
+				t.Error("got no finding for engine a, want one")
+			}
+		})
+	}
+}
