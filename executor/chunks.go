@@ -113,8 +113,6 @@ type markState int64
 const (
 	// mayBeCompressed lasts from just before a compression until the compressed form is evicted.
 	mayBeCompressed markState = registry.EvictionsPerCompression
-	// compressionSkipped undoes mayBeCompressed, and leaves the marks of earlier compressions.
-	compressionSkipped = -mayBeCompressed
 	// untilEvicted is the state of a moved or pinned chunk.
 	untilEvicted markState = 1
 	// unmarked chunks are ordinary, or gone.

@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -20,8 +21,9 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	if !op.chunks.known() {
 		kind, keys = registry.MarkCompressedPrompt, []registry.Key{op.promptKey()}
 	}
+	mark := mayBeCompressed + op.unreportedEvictions()
 	for _, t := range op.tasks {
-		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mayBeCompressed)
+		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mark)
 	}
 	op.addCaveats()
 	if err := op.begin(); err != nil {
@@ -39,7 +41,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 			continue
 		}
 		stream := streamOf(op.tasks[i].source, c.Source.Location)
-		op.changeMarks(stream, kind, unchanged, compressionSkipped)
+		op.changeMarks(stream, kind, unchanged, -mark) // This leaves the marks of earlier compressions.
 	}
 	switch {
 	case !slices.ContainsFunc(results, mayHaveCompressed):
@@ -52,6 +54,23 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 			"reads, and from moves of prompts that begin with the same tokens")
 	}
 	return finishOf(c, results)
+}
+
+// maxEventLag is how long the evictions of a command that has ended without them may still arrive.
+const maxEventLag = 30 * time.Second
+
+// unreportedEvictions returns how many of the source's recent commands may have removed chunks that the index still
+// lists. Their evictions would count toward a new mark, and end it while its chunk is compressed.
+func (op *operation) unreportedEvictions() (n markState) {
+	since := registry.Micros(op.executor.opts.Now().Add(-maxEventLag).UnixMicro())
+	for earlier := range op.registry().FinishedSince(since) {
+		mayEvict := earlier.Kind != registry.CommandPin && earlier.Kind != registry.CommandUnpin
+		isUnsettled := earlier.Remaining > 0 || earlier.State != registry.EventDone && earlier.State != registry.EventFailed
+		if earlier.Source.Instance == op.command.Source.Instance && mayEvict && isUnsettled {
+			n++
+		}
+	}
+	return n
 }
 
 // mayHaveCompressed reports whether a worker may have compressed chunks. LMCache compresses all of them before it

@@ -84,6 +84,19 @@ func TestCompress_ProtectsChunks(t *testing.T) {
 	}
 }
 
+// The late evictions of an earlier command do not end the marks of a compression.
+func TestCompress_AfterUnreportedEvictions(t *testing.T) {
+	withFleet(t, "clear", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.timing = lateEvents{of: "a"}
+		f.wantDone(clearOf("a"), 8)
+		f.locked(func() { f.engines["a"].serve([]registry.Key{4, 8}) })
+		f.wantDone(compressOf("a", 8), 8)
+		time.Sleep(3 * eventLag)
+		f.wantProtected(true)
+	})
+}
+
 func TestCompress_Uncertain(t *testing.T) {
 	withFleet(t, "timeout", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 4, 8)
