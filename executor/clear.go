@@ -94,9 +94,12 @@ func (op *operation) unmarkCleared() {
 	for _, t := range op.tasks {
 		stream := streamOf(t.source, cpuBackend)
 		op.unmarkAbsent(stream, op.marked(stream, registry.MarkCompressed))
+		prompts := op.marked(stream, registry.MarkCompressedPrompt)
+		if len(prompts) == 0 {
+			continue
+		}
 		onlyMovedRemain := op.uncleared(t.source) <= int64(len(op.held(stream, op.marked(stream, registry.MarkMoved))))
-		if onlyMovedRemain && !op.current(t.source.WorkerRef, cpuBackend).Lossy {
-			prompts := op.marked(stream, registry.MarkCompressedPrompt)
+		if onlyMovedRemain && op.isIndexCurrent(stream) {
 			op.changeMarks(stream, registry.MarkCompressedPrompt, prompts, unmarked)
 		}
 	}

@@ -3,7 +3,6 @@ package executor
 import (
 	"context"
 	"slices"
-	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -21,7 +20,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	if !op.chunks.known() {
 		kind, keys = registry.MarkCompressedPrompt, []registry.Key{op.promptKey()}
 	}
-	mark := mayBeCompressed + op.unreportedEvictions()
+	mark := mayBeCompressed + markState(op.readBacklog().evictions())
 	for _, t := range op.tasks {
 		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mark)
 	}
@@ -54,23 +53,6 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 			"reads, and from moves of prompts that begin with the same tokens")
 	}
 	return finishOf(c, results)
-}
-
-// maxEventLag is how long the evictions of a command that has ended without them may still arrive.
-const maxEventLag = 30 * time.Second
-
-// unreportedEvictions returns how many of the source's recent commands may have removed chunks that the index still
-// lists. Their evictions would count toward a new mark, and end it while its chunk is compressed.
-func (op *operation) unreportedEvictions() (n markState) {
-	since := registry.Micros(op.executor.opts.Now().Add(-maxEventLag).UnixMicro())
-	for earlier := range op.registry().FinishedSince(since) {
-		mayEvict := earlier.Kind != registry.CommandPin && earlier.Kind != registry.CommandUnpin
-		isUnsettled := earlier.Remaining > 0 || earlier.State != registry.EventDone && earlier.State != registry.EventFailed
-		if earlier.Source.Instance == op.command.Source.Instance && mayEvict && isUnsettled {
-			n++
-		}
-	}
-	return n
 }
 
 // mayHaveCompressed reports whether a worker may have compressed chunks. LMCache compresses all of them before it
@@ -138,10 +120,10 @@ func (op *operation) markedPrompt(stream registry.StreamRef) []registry.Key {
 }
 
 // unmarkAbsent removes the marks of the keys that a stream does not hold. A compression with an unknown outcome leaves
-// such marks, and no eviction ends them. The index must have caught up with the worker.
+// such marks, and no eviction ends them.
 func (op *operation) unmarkAbsent(stream registry.StreamRef, keys []registry.Key) {
 	absent := without(keys, op.held(stream, keys))
-	if !op.current(stream.WorkerRef, stream.Location).Lossy && op.anyMarked(stream, registry.MarkCompressed, absent) {
+	if op.anyMarked(stream, registry.MarkCompressed, absent) && op.isIndexCurrent(stream) {
 		op.changeMarks(stream, registry.MarkCompressed, absent, unmarked)
 	}
 }

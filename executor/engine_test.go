@@ -35,7 +35,7 @@ type rank struct {
 
 	chunks map[string]map[registry.Key]*chunk // by location
 	free   []*page                            // of the CPU cache, in the order of reuse
-	leaked int                                // pages that are lost for good
+	leaked int                                // pages that are permanently lost
 	uses   int                                // the clock of the LRU policy
 
 	peers      map[*rank]bool // those that it has connected to

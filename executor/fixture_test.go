@@ -74,7 +74,8 @@ func inVirtualTime(t *testing.T, o Options, test func(t *testing.T, f *fixture))
 // lead begins a term.
 func (f *fixture) lead(term uint64) {
 	f.t.Helper()
-	f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: term, Node: "n1", At: 1}))
+	now := registry.Micros(f.exec.opts.Now().UnixMicro())
+	f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: term, Node: "n1", At: now}))
 	f.stepDown = runLead(f.t, f.exec, term)
 }
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -136,7 +137,7 @@ func TestDo_UnregisteredWorker(t *testing.T) {
 	f := newFixture(t, Options{})
 	w := f.startEngine("known", replyTokens(1))[0]
 	f.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level2))
-	f.admit("i", 0, cpu, 1)
+	f.report("i", 0, cpu, registry.Ops{Keys: []registry.Key{1}, At: registry.Micros(time.Now().UnixMicro())})
 	for _, c := range []Command{clearOf("i"), moveOf("i", "known", 1), moveOf("known", "i", 1)} {
 		_, err := f.do(c)
 		var refused *PlanError

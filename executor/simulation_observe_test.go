@@ -22,6 +22,7 @@ type indexView struct {
 	isLossy   bool                     // of that location
 	inMemory  map[*rank][]registry.Key // the prompt's chunks in the CPU caches of the source and the destination
 	isChecked map[*rank]bool           // whether those caches had a known size, and no lost events
+	lostMarks map[*rank]bool           // whether they held moved chunks without marks
 }
 
 // statusSample is what status said at the end of a command.
@@ -52,13 +53,18 @@ func (s *simulation) observeEntry(entry []byte) {
 	for i, source := range s.fleet.engines[c.Source.Instance].ranks {
 		view := indexView{
 			prefix: s.indexedPrefix(c, source), isLossy: s.isLossy(source, c.Source.Location),
-			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{},
+			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{}, lostMarks: map[*rank]bool{},
 		}
 		for _, r := range []*rank{source, s.fleet.engines[c.Dest.Instance].ranks[i]} {
 			view.inMemory[r] = slices.DeleteFunc(slices.Clone(c.keys), func(key registry.Key) bool {
 				return !reg.Holds(r.stream(cpu), key)
 			})
 			view.isChecked[r] = reg.Capacity(r.stream(cpu)) > 0 && !s.isLossy(r, cpu)
+			for key, held := range r.chunks[cpu] {
+				if held.moved && len(reg.Marked(r.stream(cpu), registry.MarkMoved, []registry.Key{key})) == 0 {
+					view.lostMarks[r] = true
+				}
+			}
 		}
 		c.views[source] = view
 	}

@@ -269,6 +269,7 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		view := c.views[req.rank]
 		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, "a cache is not checked") ||
 			o.excuse(o.hasUnforeseenChunks(req.culprit), "the index is behind when a move is checked") ||
+			o.excuse(o.eventLag > eventLag && view.lostMarks[req.culprit], "late evictions end the marks of a move") ||
 			o.excuse(req.culpritHasPins, "pins fill a cache") {
 			return
 		}

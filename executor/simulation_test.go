@@ -265,7 +265,7 @@ func (s *simulation) injectFault(r *rand.Rand) {
 	}
 }
 
-// isDamaged reports whether a request has hung an engine for good.
+// isDamaged reports whether a request has hung an engine permanently.
 func (s *simulation) isDamaged(e *engine) bool {
 	return slices.ContainsFunc(s.requests, func(req *request) bool {
 		return req.culprit != nil && (slices.Contains(e.ranks, req.rank) || slices.Contains(e.ranks, req.culprit))

@@ -1,0 +1,49 @@
+package executor
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// maxEventLag is how long the events of a command may still arrive after it has stopped waiting for them.
+const maxEventLag = 30 * time.Second
+
+// backlog describes the recent commands of an engine that may have removed chunks. A late eviction from one of them
+// would count toward a newer mark, and end it early.
+type backlog struct {
+	commands  int
+	uncertain int  // those with an unknown outcome
+	isLate    bool // one has ended before the index showed its result, so the events of all may still be on their way
+}
+
+// readBacklog returns the backlog of the command's source.
+func (op *operation) readBacklog() (b backlog) {
+	since := registry.Micros(op.executor.opts.Now().Add(-maxEventLag).UnixMicro())
+	for earlier := range op.registry().FinishedSince(since) {
+		isPin := earlier.Kind == registry.CommandPin || earlier.Kind == registry.CommandUnpin
+		if earlier.Source.Instance != op.command.Source.Instance || isPin || earlier.State == registry.EventFailed {
+			continue
+		}
+		b.commands++
+		if earlier.State != registry.EventDone {
+			b.uncertain++
+		}
+		took := time.Duration(earlier.Finished-earlier.Created) * time.Microsecond
+		b.isLate = b.isLate || earlier.Remaining > 0 || earlier.Kind == registry.CommandDecompress && took >= eventLag
+	}
+	return b
+}
+
+// evictions returns how many evictions of one chunk the index may lack.
+func (b backlog) evictions() int {
+	if b.isLate {
+		return b.commands
+	}
+	return b.uncertain
+}
+
+// isIndexCurrent reports whether a chunk's absence from the index shows that a stream of the source lacks it.
+func (op *operation) isIndexCurrent(stream registry.StreamRef) bool {
+	return !op.current(stream.WorkerRef, stream.Location).Lossy && !op.readBacklog().isLate
+}
