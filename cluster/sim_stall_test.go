@@ -26,7 +26,7 @@ func commitLargeBatch(t *testing.T, node *simNode, session byte) <-chan error {
 	return done
 }
 
-// TestSim_LargePacketsAreLost tests that a replica that cannot commit says so to all others, and that it fails its
+// TestSim_LargePacketsAreLost tests that a replica that cannot commit informs all others, and that it fails its
 // probes only while the leader can serve its clients.
 func TestSim_LargePacketsAreLost(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {

@@ -60,7 +60,7 @@ func TestHealthProblems(t *testing.T) {
 			code: "replica_not_serving", words: "too slow"},
 		{name: "cannot commit", health: statecheck.Health{CommitWait: time.Minute, NotServing: "stalled"},
 			code: "commits_stalled", words: "n2 has been unable to commit"},
-		{name: "nobody can commit", health: statecheck.Health{CommitWait: time.Minute},
+		{name: "no replica can commit", health: statecheck.Health{CommitWait: time.Minute},
 			leader: statecheck.Health{CommitWait: time.Minute}, code: "commits_stalled", words: "the leader n1"},
 		{name: "slow commit", health: statecheck.Health{CommitWait: 3 * time.Second}},
 		{name: "cannot commit without a leader", health: statecheck.Health{CommitWait: time.Minute}, noLeader: true},

@@ -101,7 +101,7 @@ func (b *Book) Claim(w registry.WorkerRef) registry.Claim {
 const localhost = "127.0.0.1"
 
 // normalHost returns the comparable form of a host. Other addresses in 127.0.0.0/8 stay distinct, because a process
-// uses one only if it was told to.
+// uses one only if it is configured to.
 func normalHost(host string) string {
 	host = strings.Trim(host, "[]")
 	if !strings.HasPrefix(host, "127.") && loopback.Is(host) {

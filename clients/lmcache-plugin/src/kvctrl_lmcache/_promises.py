@@ -56,7 +56,7 @@ class Promises:
         self._lock = threading.Lock()
 
     def open(self, request: str) -> Promise | None:
-        """Returns None if the request has ended, as it can after its lookup has timed out. Nobody would close the promise."""
+        """Returns None if the request has ended, as it can after its lookup has timed out. The promise would never be closed."""
         with self._lock:
             return None if request in self._finished else self._open.setdefault(request, Promise())
 

@@ -14,7 +14,7 @@ class Failures:
     """The latest step in which a load has failed, on any rank.
 
     The ranks share it through a store, which needs no collective operation, and so also works for pipeline stages. A rank
-    records its failure before it runs the model, so whoever holds data that was computed from it also sees the record.
+    records its failure before it runs the model, so any rank with data that was computed from it also sees the record.
     """
 
     def __init__(self, steps_in_flight: int, store: Store | None, key: str) -> None:
