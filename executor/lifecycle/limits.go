@@ -1,6 +1,7 @@
 package lifecycle
 
 import (
+	"cmp"
 	"fmt"
 
 	telemetry "github.com/kvctrl/kvctrl/internal/telemetry/limits"
@@ -21,29 +22,31 @@ type limits struct{ commands, tokens limit }
 // default. Tokens cost memory, so their total is small and their share is large.
 func newLimits(o Options) limits {
 	return limits{
-		commands: limit{of: "open commands", total: int64(o.MaxOpen), percent: 50, held: map[string]int64{}},
-		tokens:   limit{of: "tokens in open commands", total: o.MaxTokens, percent: 80, held: map[string]int64{}},
+		commands: newLimit("open commands", int64(o.MaxOpen), 50),
+		tokens:   newLimit("tokens in open commands", o.MaxTokens, 80),
 	}
 }
 
 // admit counts a command until release is called. Otherwise it returns an error that wraps ErrBusy, and counts nothing.
 func (l *limits) admit(j Job) error {
-	member := j.Source.Instance
-	if err := l.commands.check(member, 1); err != nil {
+	r := routeOf(j)
+	if err := cmp.Or(l.commands.check(r, 1), l.tokens.check(r, j.Tokens)); err != nil {
 		return err
 	}
-	if err := l.tokens.check(member, j.Tokens); err != nil {
-		return err
-	}
-	l.commands.add(member, 1)
-	l.tokens.add(member, j.Tokens)
+	l.commands.add(r, 1)
+	l.tokens.add(r, j.Tokens)
 	return nil
 }
 
 func (l *limits) release(j Job) {
-	l.commands.add(j.Source.Instance, -1)
-	l.tokens.add(j.Source.Instance, -j.Tokens)
+	l.commands.add(routeOf(j), -1)
+	l.tokens.add(routeOf(j), -j.Tokens)
 }
+
+// route is the member of a command and, for a move, its destination.
+type route struct{ member, dest string }
+
+func routeOf(j Job) route { return route{j.Source.Instance, j.Dest.Instance} }
 
 // limit is a total that the members of a fleet share.
 type limit struct {
@@ -51,6 +54,11 @@ type limit struct {
 	total, used int64
 	percent     int64            // see share
 	held        map[string]int64 // by member
+	byRoute     map[route]int64
+}
+
+func newLimit(of string, total, percent int64) limit {
+	return limit{of: of, total: total, percent: percent, held: map[string]int64{}, byRoute: map[route]int64{}}
 }
 
 // share returns how much a member may hold: a percentage of what the others leave, not counting a reserve of a fifth
@@ -62,12 +70,18 @@ func (l *limit) share(member string) int64 {
 
 // check returns an error unless a member may take n more. Its first command may exceed its share, which is what the
 // reserve is for. The first command of all may even exceed the total. Eviction has no member, and no share.
-func (l *limit) check(member string, n int64) error {
+//
+// The moves to one destination may take only three quarters of what is left of the share, because it may hang.
+func (l *limit) check(r route, n int64) error {
+	member, onRoute := r.member, l.byRoute[r]
 	switch held := l.held[member]; {
 	case n == 0 || l.used == 0:
 	case member != "" && held > 0 && held+n > l.share(member):
 		return fmt.Errorf("%w: the share of %s for %.256q is used up (%d of %d in total)",
 			ErrBusy, l.of, member, held, l.total)
+	case r.dest != "" && onRoute > 0 && onRoute+n > (l.share(member)-held+onRoute)*3/4:
+		return fmt.Errorf("%w: the share of %s for moves from %.256q to %.256q is used up (%d of %d in total)",
+			ErrBusy, l.of, member, r.dest, onRoute, l.total)
 	case l.used+n > l.total:
 		return fmt.Errorf("%w: the limit of %d %s leaves no room for %.256q", ErrBusy, l.total, l.of, member)
 	}
@@ -84,9 +98,12 @@ func (l *limit) usage(name string) []telemetry.Usage {
 	return []telemetry.Usage{{Name: name, Used: l.used, Max: l.total}, highest}
 }
 
-func (l *limit) add(member string, n int64) {
+func (l *limit) add(r route, n int64) {
 	l.used += n
-	if l.held[member] += n; l.held[member] == 0 {
-		delete(l.held, member)
+	if l.held[r.member] += n; l.held[r.member] == 0 {
+		delete(l.held, r.member)
+	}
+	if l.byRoute[r] += n; l.byRoute[r] == 0 {
+		delete(l.byRoute, r)
 	}
 }

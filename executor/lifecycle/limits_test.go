@@ -50,8 +50,22 @@ func TestLimits_MoveCountsOnlyForItsSource(t *testing.T) {
 	move := jobFor("hung", 1)
 	move.Dest.Instance = "healthy"
 	l.fill(move)
-	if got, want := l.fill(jobFor("healthy", 1)), 410; got != want {
-		t.Errorf("admitted %d commands for the destination, want %d, as for any other engine", got, want)
+	if got, want := l.commands.share("healthy"), l.commands.share("other"); got != want {
+		t.Errorf("got a share of %d for the destination, want %d, as for any other engine", got, want)
+	}
+}
+
+func TestLimits_HungDestinationsLeaveRoomOnTheSource(t *testing.T) {
+	for _, tokens := range []int64{2048, 131_072} {
+		l, job := newExecutorLimits(), jobFor("source", tokens)
+		for _, job.Dest.Instance = range []string{"hung-1", "hung-2", "hung-3"} {
+			l.fill(job)
+		}
+		for _, job.Dest.Instance = range []string{"", "healthy"} {
+			if err := l.admit(job); err != nil {
+				t.Errorf("%d tokens to %q: got %v, want admission", tokens, job.Dest.Instance, err)
+			}
+		}
 	}
 }
 
@@ -78,7 +92,7 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 	for _, j := range open {
 		l.release(j)
 	}
-	if n := len(l.commands.held) + len(l.tokens.held); n != 0 {
+	if n := len(l.commands.held) + len(l.tokens.held) + len(l.commands.byRoute) + len(l.tokens.byRoute); n != 0 {
 		t.Errorf("got %d accounts after the last command, want none", n)
 	}
 }
