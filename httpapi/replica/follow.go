@@ -38,9 +38,14 @@ func (s *Server) cancelWhenSlow(ctx context.Context, m *Mutation) (_ context.Con
 	}
 	began := time.Now()
 	return cancelWhen(ctx, holdCheckInterval, errFollow, func() bool {
-		operation, known := s.Operation(m.operationID)
+		operation, known := s.recordOf(m)
 		return operation.State == registry.EventPending || known && time.Since(began) >= maxHold
 	})
+}
+
+// recordOf returns the record of a mutation's command. Unlike Operation, it ignores a job with the same ID.
+func (s *Server) recordOf(m *Mutation) (registry.Event, bool) {
+	return s.opts.State.Registry().Event(m.operationID)
 }
 
 // leaderless returns a function that reports whether no leader has been known for longer than timeout. It must be
@@ -81,7 +86,7 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 	releaseBody(r)
 	isLeaderless := s.leaderless(m.leaderWait)
 	for {
-		if operation, known := s.Operation(m.operationID); known && operation.State.Final() {
+		if operation, known := s.recordOf(m); known && operation.State.Final() {
 			// The index in the response must cover the record, which is visible before its batch has been applied.
 			_ = s.UpToDate(r, progressCatchUpTimeout)
 			status, body, err := m.Outcome(operation)
