@@ -42,18 +42,20 @@ type rank struct {
 	silent     bool           // executes commands without responding
 	stuck      bool           // waits for memory on the loop that serves its peers
 	lastServed time.Time
-	lastDrop   time.Time // when it last evicted or cleared a chunk
+	lastDrop   time.Time                  // when it last evicted or cleared a chunk
+	evicted    map[registry.Key]time.Time // when each chunk last made room for another
 
 	lastReport chan struct{}    // closed once the latest cache events have been delivered
 	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
 }
 
 type chunk struct {
-	compressed  bool
-	pinnedUntil time.Time
-	moved       bool // has a reference that LMCache never releases
-	page        *page
-	used        int
+	compressed    bool
+	sinceEviction time.Duration // at its compression, the time since it last made room for another chunk
+	pinnedUntil   time.Time
+	moved         bool // has a reference that LMCache never releases
+	page          *page
+	used          int
 }
 
 func (c *chunk) isEvictable() bool { return !c.moved && !time.Now().Before(c.pinnedUntil) }
@@ -110,7 +112,11 @@ func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
 	}
 	if missing := n - len(r.free); missing > 0 {
 		victims := r.evictable(keep)
-		r.remove(cpu, victims[:min(missing, len(victims))]...)
+		victims = victims[:min(missing, len(victims))]
+		r.remove(cpu, victims...)
+		for _, key := range victims {
+			r.evicted[key] = time.Now()
+		}
 		r.lastDrop = time.Now()
 	}
 	n = min(n, len(r.free))
@@ -189,6 +195,7 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
 		c.compressed, c.moved = compressed, false // LMCache replaces the object.
+		c.sinceEviction = time.Since(r.evicted[key])
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)
@@ -234,8 +241,8 @@ func (r *rank) read(req *request, location string, keys []registry.Key) error {
 	if location == cpu {
 		for _, key := range keys {
 			r.chunks[cpu][key].moved = true
-			if r.chunks[cpu][key].compressed {
-				req.harm = harmWrongData
+			if c := r.chunks[cpu][key]; c.compressed {
+				req.harm, req.sinceEviction = harmWrongData, max(req.sinceEviction, c.sinceEviction)
 			}
 		}
 		return nil

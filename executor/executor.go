@@ -77,6 +77,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	}
 	c.requiresPlugin = e.opts.RequirePlugin
 	op := &operation{executor: e, accepted: e.opts.Now(), command: &c, prompt: c.takePrompt()}
+	op.prepareCompressionCheck()
 	ev, err := e.commands.Run(ctx, c.job(op.prompt), c.Detach, op)
 	return ev, convertError(err)
 }

@@ -79,7 +79,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	if op.beginErr != nil {
 		return f, op.beginErr
 	}
-	if f.State == registry.EventDone && len(op.effects.Marks) == 0 {
+	if f.State == registry.EventDone && len(op.effects.Marks) == 0 && op.effects.Remaining == 0 {
 		op.dequeue() // The next command needs nothing from this one's last commit.
 	}
 	op.stageEffects()

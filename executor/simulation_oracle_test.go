@@ -269,8 +269,13 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		view := c.views[req.rank]
 		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, "a cache is not checked") ||
 			o.excuse(o.hasUnforeseenChunks(req.culprit), "the index is behind when a move is checked") ||
-			o.excuse(o.eventLag > eventLag && view.lostMarks[req.culprit], "late evictions end the marks of a move") ||
+			o.excuse(o.hasReliedOnStaleMarks(req.culprit), "late evictions end the marks of a move") ||
+			o.excuse(req.began.Sub(req.arrived) > 10*time.Second, "a transfer begins long after its check") ||
 			o.excuse(req.culpritHasPins, "pins fill a cache") {
+			return
+		}
+	case harmWrongData:
+		if o.excuse(o.eventLag > eventLag && req.sinceEviction < o.eventLag, "a late eviction ends a compression's mark") {
 			return
 		}
 	case harmDeadPeer:
@@ -280,6 +285,13 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		}
 	}
 	o.check(false, "no harm", "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
+}
+
+// hasReliedOnStaleMarks reports whether a move has found its chunks marked on a worker only because evictions were late.
+func (o *oracle) hasReliedOnStaleMarks(r *rank) bool {
+	return o.eventLag > eventLag && slices.ContainsFunc(o.commands, func(c *simCommand) bool {
+		return c.submitted.After(r.started) && c.views[r].staleMarks[r]
+	})
 }
 
 // hasUnforeseenChunks reports whether a move has taken room on a worker for chunks that the index did not list on its

@@ -70,6 +70,9 @@ func (op *operation) replan() error {
 		return planErrorf("ranks", "the workers of instance %q changed while the %s command waited for "+
 			"them: send it again with a new event id", c.Source.Instance, c.Kind)
 	}
+	if tasks[0].worker != op.tasks[0].worker { // The new process may hash differently.
+		op.chunks = promptChunks{}
+	}
 	op.tasks = tasks
 	return nil
 }
