@@ -1,17 +1,16 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"time"
 
-	zmq "github.com/pebbe/zmq4"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
+	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // Dialer sends requests to workers. LMCache's in-process workers answer on a ZMQ REP
@@ -34,11 +33,24 @@ const restartPollInterval = 500 * time.Millisecond
 
 var errRestarted = errors.New("the worker has restarted")
 
-// ask is like Dialer.Ask, but takes a function that appends the request to a buffer. With the default dialer, a long
-// request then needs memory only while it is being sent, and not while the worker connects or executes it.
-//
-// It returns errRestarted if another process replaces the worker, so that the queue does not wait for the old one.
-func (e *Executor) ask(ctx context.Context, w process, appendRequest func([]byte) []byte) (reply []byte, err error) {
+// payload is a request that is encoded only when it is sent. With the default dialer, a long one then takes no memory
+// while the worker connects or executes it.
+type payload struct {
+	appendTo func([]byte) []byte
+	size     int // of its long parts, in bytes
+}
+
+func payloadOf(m lmcache.Message, prompt *lmcache.EncodedTokens) (p payload) {
+	if prompt != nil {
+		p.size = len(prompt.Bytes())
+	}
+	p.appendTo = func(dst []byte) []byte { return lmcache.AppendWith(dst, m, lmcache.Options{Prompt: prompt}) }
+	return p
+}
+
+// ask is like Dialer.Ask. It returns errRestarted if another process replaces the worker, so that the queue does not
+// wait for the old one.
+func (e *Executor) ask(ctx context.Context, w process, conn *connection, request payload) (reply []byte, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var watch func()
@@ -52,9 +64,9 @@ func (e *Executor) ask(ctx context.Context, w process, appendRequest func([]byte
 	defer time.AfterFunc(restartPollInterval, watch).Stop()
 
 	if e.opts.Dialer != nil {
-		reply, err = e.opts.Dialer.Ask(ctx, w.addr, appendRequest(nil))
+		reply, err = e.opts.Dialer.Ask(ctx, w.addr, request.appendTo(nil))
 	} else {
-		reply, err = e.zmq.ask(ctx, w.addr, appendRequest)
+		reply, err = conn.ask(ctx, request)
 	}
 	if err != nil && !errors.Is(err, errUnreachable) && errors.Is(context.Cause(ctx), errRestarted) {
 		return nil, errRestarted
@@ -68,31 +80,19 @@ var errUnreachable = errors.New("no connection")
 
 func unreachable(cause error) error { return fmt.Errorf("%w: %w", errUnreachable, cause) }
 
-const (
-	// connectTimeout limits the wait for a connection. A worker that is alive but busy still
-	// accepts one, because libzmq handles its socket on a separate thread.
-	connectTimeout = 5 * time.Second
-	// maxReply limits a worker's answer, which is a few numbers or an error text.
-	maxReply = 1 << 20
-)
-
-// zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket
-// for each request. LMCache keeps one REQ socket for a worker's lifetime. One lost answer
-// blocks that socket for good, and its unsent requests are delivered to whichever process
-// appears at the address later. A new socket avoids both: it queues nothing without a
-// connection (IMMEDIATE) and drops unsent requests when it closes (LINGER 0). It costs a
-// local connection, about 0.2 ms.
-//
-// Before an address is given to libzmq, a plain TCP connection to it is opened and
-// closed. By itself, libzmq resolves host names in the single thread that serves all
-// sockets, keeps trying an address that refuses connections, never reports the reason,
-// and takes port 70000 for 4464.
+// zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket for each command. LMCache
+// keeps one for a worker's lifetime. One lost answer blocks that socket permanently, and its unsent requests are
+// delivered to whichever process appears at the address later. A new socket avoids both: it queues nothing without a
+// connection (IMMEDIATE) and drops unsent requests when it closes (LINGER 0).
 type zmqDialer struct {
-	sockets  chan struct{} // a semaphore; see socketLimit
+	sockets  chan struct{}       // a semaphore; see socketLimit
+	unsent   *semaphore.Weighted // see pace
 	requests warmpool.Pool[[]byte]
 }
 
-func newZMQDialer() *zmqDialer { return &zmqDialer{sockets: make(chan struct{}, socketLimit())} }
+func newZMQDialer() *zmqDialer {
+	return &zmqDialer{sockets: make(chan struct{}, socketLimit()), unsent: semaphore.NewWeighted(maxUnsent)}
+}
 
 func (d *zmqDialer) limitUsage() limits.Usage {
 	requests := limits.Group{Effect: "commands and health checks wait for a socket",
@@ -102,74 +102,33 @@ func (d *zmqDialer) limitUsage() limits.Usage {
 
 // Ask implements Dialer.
 func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
-	return d.ask(ctx, addr, func(dst []byte) []byte { return append(dst, request...) })
+	conn := d.connectionTo(addr)
+	defer conn.close()
+	return conn.ask(ctx, payload{func(dst []byte) []byte { return append(dst, request...) }, len(request)})
 }
 
-func (d *zmqDialer) ask(ctx context.Context, addr string, appendRequest func([]byte) []byte) (reply []byte, err error) {
-	select {
-	case d.sockets <- struct{}{}:
-		defer func() { <-d.sockets }()
-	case <-ctx.Done():
-		return nil, unreachable(fmt.Errorf("%d other requests were in progress until the deadline", cap(d.sockets)))
-	}
-	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-	endpoint, err := probe(connecting, addr)
-	if err != nil {
-		return nil, unreachable(err)
-	}
-	s, err := connect(endpoint)
-	if err != nil {
-		return nil, unreachable(err)
-	}
-	defer func() { err = errors.Join(err, s.close()) }()
-	if err := s.await(connecting, zmq.POLLOUT); err != nil {
-		return nil, unreachable(fmt.Errorf("the port accepts connections but does not speak ZeroMQ: %w", err))
-	}
-	if err := d.send(ctx, s, appendRequest); err != nil {
-		return nil, unreachable(err)
-	}
-	if err := s.await(ctx, zmq.POLLIN); err != nil {
-		return nil, err
-	}
-	parts, err := s.RecvMessageBytes(zmq.DONTWAIT)
-	if err != nil {
-		return nil, err
-	}
-	return parts[0], nil // LMCache's answers have one part; further parts are ignored
-}
+// libzmq copies each request, and does not report when it has written the copy to the network. A long request therefore
+// counts toward maxUnsent until its response arrives. So that hung engines cannot keep that budget, it also stops
+// counting once a slow connection would have taken it.
+const (
+	maxUnsent      = 32 << 20
+	slowConnection = 10 << 20 // bytes per second
+	shortRequest   = 64 << 10 // does not count
+)
 
-// send sends a request if this replica still leads and ctx has not ended. It compares the deadline with the clock,
-// because in a process that was paused, the deadline's timer may not have fired yet.
-func (d *zmqDialer) send(ctx context.Context, s *reqSocket, appendRequest func([]byte) []byte) error {
-	request := d.requests.Get()
-	*request = appendRequest((*request)[:0])
-	defer d.requests.Put(request, cap(*request)) // libzmq makes a copy.
-	if err := cmp.Or(confirmLeadership(ctx), ctx.Err()); err != nil {
-		return err
+// pace waits until a request of the given size may be sent. The caller must call done.
+func (d *zmqDialer) pace(ctx context.Context, size int) (done func(), err error) {
+	if size <= shortRequest {
+		return func() {}, nil
 	}
-	if deadline, ok := ctx.Deadline(); ok && !time.Now().Before(deadline) {
-		return context.DeadlineExceeded
+	cost := int64(min(size, maxUnsent))
+	if d.unsent.Acquire(ctx, cost) != nil {
+		return nil, errors.New("other long commands were being sent until the deadline")
 	}
-	_, err := s.SendBytes(*request, zmq.DONTWAIT)
-	return err
-}
-
-// probe checks that something listens at host:port, and returns the resolved endpoint for
-// libzmq.
-func probe(ctx context.Context, addr string) (endpoint string, err error) {
-	host, _, err := net.SplitHostPort(addr)
-	if err != nil {
-		return "", err
-	}
-	if host == "" { // package net would use this machine
-		return "", errors.New("the address has no host")
-	}
-	var dialer net.Dialer
-	conn, err := dialer.DialContext(ctx, "tcp", addr)
-	if err != nil {
-		return "", err
-	}
-	defer conn.Close()
-	return "tcp://" + conn.RemoteAddr().String(), nil
+	flushed := time.AfterFunc(time.Duration(size)*time.Second/slowConnection, func() { d.unsent.Release(cost) })
+	return func() {
+		if flushed.Stop() {
+			d.unsent.Release(cost)
+		}
+	}, nil
 }

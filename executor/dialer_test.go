@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -167,4 +168,26 @@ func TestDialer_ManyHungRequests(t *testing.T) {
 	if got := pprof.Lookup("threadcreate").Count() - threadsBefore; got > hungRequests/10 {
 		t.Errorf("got %d new threads, want few", got)
 	}
+}
+
+// Long requests to hung workers delay another one only while they may be unsent.
+func TestDialer_PacesLongRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, began := newZMQDialer(), time.Now()
+		pace := func(size int, want time.Duration) (done func()) {
+			t.Helper()
+			done, err := d.pace(t.Context(), size)
+			if got := time.Since(began); err != nil || got != want {
+				t.Fatalf("%d bytes: got error %v after %s, want none after %s", size, err, got, want)
+			}
+			return done
+		}
+		const flushTime = maxUnsent * time.Second / slowConnection
+		pace(2*maxUnsent, 0)()
+		late := pace(maxUnsent, 0)
+		pace(shortRequest, 0)
+		pace(maxUnsent, flushTime)
+		late()
+		pace(maxUnsent, 2*flushTime)()
+	})
 }

@@ -95,5 +95,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 
 func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string) ([]byte, error) {
 	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
-	return e.ask(ctx, processOf(w), func(dst []byte) []byte { return lmcache.Append(dst, msg) })
+	conn := e.zmq.connectionTo(w.Address())
+	defer conn.close()
+	return e.ask(ctx, processOf(w), conn, payloadOf(msg, nil))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -27,10 +28,11 @@ type operation struct {
 	hasBegun bool  // messages may be sent
 	beginErr error // why they may not
 
-	tasks   []task // one for each rank of the source
-	place   *place
-	chunks  promptChunks
-	effects registry.EventEffects // recorded by begin, and when the command ends
+	tasks       []task                             // one for each rank of the source
+	connections map[registry.WorkerRef]*connection // to those ranks
+	place       *place
+	chunks      promptChunks
+	effects     registry.EventEffects // recorded by begin, and when the command ends
 
 	recordedWarnings []string // those that the log already has
 }
@@ -65,11 +67,15 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 			return failure(CauseUnsent, err.Error()), nil
 		}
 	}
+	defer op.connect()()
 	pauses := fence.DetectPauses(e.pauseClock)
 	defer pauses.Stop()
 	op.proof = &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: pauses}
 	if !c.marksChunks() {
-		if err := op.begin(); err != nil {
+		var hashing panics.Group // The commit hides this time.
+		hashing.Go(func() { op.findChunks(c.Source.Instance) })
+		err := op.begin()
+		if _ = hashing.Wait(); err != nil {
 			return f, err
 		}
 	}

@@ -25,6 +25,24 @@ func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	return results
 }
 
+// connect begins to connect to the source's workers, so that the first commit hides that time.
+func (op *operation) connect() (disconnect func()) {
+	e := op.executor
+	op.connections = make(map[registry.WorkerRef]*connection, len(op.tasks))
+	for _, t := range op.tasks {
+		conn := e.zmq.connectionTo(t.worker.addr)
+		op.connections[t.worker.WorkerRef] = conn
+		if e.opts.Dialer == nil {
+			conn.prepare()
+		}
+	}
+	return func() {
+		for _, conn := range op.connections {
+			conn.close()
+		}
+	}
+}
+
 // sendAll sends each task to its worker, and returns the results in the same order.
 func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
 	return mapConcurrently(tasks, func(t task) workerResult { return op.send(ctx, t) })
@@ -37,9 +55,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	}
 	e := op.executor
 	began := e.opts.Now()
-	reply, err := e.ask(ctx, t.worker, func(dst []byte) []byte {
-		return lmcache.AppendWith(dst, t.msg, lmcache.Options{Prompt: cmp.Or(t.prompt, op.prompt)})
-	})
+	reply, err := e.ask(ctx, t.worker, op.connections[t.worker.WorkerRef], payloadOf(t.msg, cmp.Or(t.prompt, op.prompt)))
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -35,6 +36,7 @@ const (
 type bodyBudget struct {
 	bytes        *semaphore.Weighted
 	used, queued atomic.Int64
+	released     atomic.Int64 // in total
 }
 
 func newBodyBudget() *bodyBudget { return &bodyBudget{bytes: semaphore.NewWeighted(bodyBudgetBytes)} }
@@ -56,7 +58,17 @@ func (b *bodyBudget) acquire(ctx context.Context, size int64) (release func(), e
 	return sync.OnceFunc(func() {
 		b.used.Add(-size)
 		b.bytes.Release(size)
+		b.collectGarbage(size)
 	}), nil
+}
+
+// collectGarbage starts a collection whenever bodies worth half of the budget have been released. The runtime would
+// wait until the heap has doubled, although most of it may be the prompts of waiting commands.
+func (b *bodyBudget) collectGarbage(released int64) {
+	const interval = bodyBudgetBytes / 2
+	if total := b.released.Add(released); total/interval != (total-released)/interval {
+		go runtime.GC()
+	}
 }
 
 // withRouteBody reads a request's body and calls f with it. The long body of a command first waits for the budget, and
