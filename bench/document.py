@@ -102,7 +102,8 @@ Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./t
 `-bench SnapshotInstallUnderMemoryLimit`, it checks that a follower can install a snapshot within the recommended memory.
 
 With `-bench LongCommandsUnderMemoryLimit`, it limits three replicas to 1 GiB each, and sends 64 concurrent commands of a million tokens to
-each route. All succeed or get `busy`, and the leader does not change. Its anonymous memory peaks at 605 MiB for the controller, and at 675 MiB for the coordinator.
+each route. All succeed or get `busy`, and the leader does not change. Its anonymous memory peaks at 605 MiB for the controller,
+and at 675 MiB for the coordinator.
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -15,6 +14,11 @@ from .._tokens import JsonTokens
 from .engine import Engine
 from .log import Warnings
 from .prompt import first_prompt, token_ids
+
+try:
+    from pydantic_core import to_json  # It comes with the router, and encodes a long prompt nine times as fast.
+except ImportError:
+    from json import dumps as to_json
 
 COMPLETIONS, CHATS = "/v1/completions", "/v1/chat/completions"
 APIS = (COMPLETIONS, CHATS, "/v1/responses", "/v1/messages")
@@ -74,12 +78,12 @@ class Tokenizer:
         if should_render:
             # With mm_payload, the response omits the tensors of images.
             request = body if api == COMPLETIONS else {**body, "mm_payload": "none"}
-            response = await self._http.post(f"{engine.url}{api}/render", content=json.dumps(request), headers=headers)
+            response = await self._http.post(f"{engine.url}{api}/render", content=to_json(request), headers=headers)
             if plain is None or response.status_code not in (403, 404):
                 return tokens_in(response)
         if plain is None:
             return ()
-        tokens = tokens_in(await self._http.post(f"{engine.url}/tokenize", content=json.dumps(plain), headers=headers))
+        tokens = tokens_in(await self._http.post(f"{engine.url}/tokenize", content=to_json(plain), headers=headers))
         if should_render:
             engine.lacks_render_until = now + RENDER_RETRY
             self._warnings.log("%s does not serve /render, so some lookups will miss. Start vLLM with --enable-scale-out", engine.url)
