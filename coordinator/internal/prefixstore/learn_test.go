@@ -88,6 +88,7 @@ func TestOffer_TracesConversationsBehindAnUnreportedSystemPrompt(t *testing.T) {
 
 		// None of the conversations continues, but a new one has the same system prompt.
 		next := extend(random, system, 3)
+		time.Sleep(minSearchInterval / 2) // A search at the instant of the recheck could link the orphan first.
 		c.query(s, next)
 		time.Sleep(time.Second)
 		report(next)
