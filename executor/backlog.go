@@ -1,6 +1,8 @@
 package executor
 
 import (
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
@@ -8,6 +10,11 @@ import (
 
 // maxEventLag is how long the events of a command may still arrive after it has stopped waiting for them.
 const maxEventLag = 30 * time.Second
+
+// lateEvictions ends the warning of a command that has stopped waiting for its evictions.
+const lateEvictions = ", or their evictions have not been reported yet"
+
+func mentionsLateEvictions(warning string) bool { return strings.HasSuffix(warning, lateEvictions) }
 
 // backlog describes the recent commands of an engine that may have removed chunks. A late eviction from one of them
 // would count toward a newer mark, and end it early.
@@ -29,8 +36,7 @@ func (op *operation) readBacklog() (b backlog) {
 		if earlier.State != registry.EventDone {
 			b.uncertain++
 		}
-		took := time.Duration(earlier.Finished-earlier.Created) * time.Microsecond
-		b.isLate = b.isLate || earlier.Remaining > 0 || earlier.Kind == registry.CommandDecompress && took >= eventLag
+		b.isLate = b.isLate || slices.ContainsFunc(earlier.Warnings, mentionsLateEvictions)
 	}
 	return b
 }
@@ -45,5 +51,5 @@ func (b backlog) evictions() int {
 
 // isIndexCurrent reports whether a chunk's absence from the index shows that a stream of the source lacks it.
 func (op *operation) isIndexCurrent(stream registry.StreamRef) bool {
-	return !op.current(stream.WorkerRef, stream.Location).Lossy && !op.readBacklog().isLate
+	return !op.current(stream.WorkerRef, stream.Location).Lossy && !op.hasLateEvictions && !op.readBacklog().isLate
 }

@@ -14,7 +14,7 @@ func (op *operation) clear(ctx context.Context) registry.EventFinish {
 	if f.NumTokens > 0 {
 		op.addCaveats()
 	}
-	op.awaitEvictions(ctx, &f)
+	op.hasLateEvictions = !op.awaitEvictions(ctx, &f)
 	if f.State == registry.EventDone && op.command.Source.Location == cpuBackend {
 		op.unmarkCleared()
 	}
@@ -25,12 +25,12 @@ func (op *operation) clear(ctx context.Context) registry.EventFinish {
 // batch of events every 10 ms.
 const evictionsSettle = 100 * time.Millisecond
 
-// awaitEvictions waits up to eventLag for the evictions of a command whose keys are unknown. The responses count
-// tokens, so the number of chunks is only an estimate.
-func (op *operation) awaitEvictions(ctx context.Context, f *registry.EventFinish) {
+// awaitEvictions waits up to eventLag for the evictions of a command whose keys are unknown, and reports whether they
+// have arrived. The responses count tokens, so the number of chunks is only an estimate.
+func (op *operation) awaitEvictions(ctx context.Context, f *registry.EventFinish) bool {
 	var previous int64
 	lastChange := time.Now()
-	op.awaitIndex(ctx, eventLag, func() bool {
+	return op.awaitIndex(ctx, eventLag, func() bool {
 		var total, left int64
 		for i, t := range op.tasks {
 			evicted, now := op.evictedSince(t.source)
@@ -77,6 +77,9 @@ func (op *operation) reportUncleared(f *registry.EventFinish) {
 	}
 	source := op.command.Source
 	reason := op.keptByClear()
+	if op.hasLateEvictions {
+		reason += lateEvictions
+	}
 	for _, t := range op.tasks {
 		op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))
 		if op.current(t.source.WorkerRef, source.Location).Lossy {

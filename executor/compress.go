@@ -128,8 +128,8 @@ func (op *operation) unmarkAbsent(stream registry.StreamRef, keys []registry.Key
 	}
 }
 
-// prepareCompressionCheck hashes the prompt of a move if Plan will need its keys, because Plan holds up the admission of
-// all other commands.
+// prepareCompressionCheck hashes the prompt of a move if Plan will need its keys, because Plan holds up the admission
+// of all other commands.
 func (op *operation) prepareCompressionCheck() {
 	c, reg := op.command, op.registry()
 	hasMarks := func(w registry.WorkerInfo) bool { return reg.HasMarks(w.WorkerRef, registry.MarkCompressed) }

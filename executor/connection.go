@@ -23,7 +23,7 @@ const (
 )
 
 // connection carries one command's requests to a worker, one at a time. It connects when needed, and drops its socket
-// after any error. The owner must call close.
+// after any error, or if other requests may need it. The owner must call close.
 type connection struct {
 	dialer *zmqDialer
 	addr   string
@@ -32,7 +32,7 @@ type connection struct {
 
 func (d *zmqDialer) connectionTo(addr string) *connection { return &connection{dialer: d, addr: addr} }
 
-// prepare lets libzmq connect in the background, if that needs no wait for a socket or a name.
+// prepare lets libzmq connect in the background, unless it would have to wait for a socket or a DNS lookup.
 func (c *connection) prepare() {
 	if !isLiteral(c.addr) {
 		return
@@ -70,7 +70,7 @@ func (c *connection) close() {
 // ask is like Dialer.Ask.
 func (c *connection) ask(ctx context.Context, request payload) (reply []byte, err error) {
 	defer func() {
-		if err != nil {
+		if isScarce := len(c.dialer.sockets) > cap(c.dialer.sockets)/2; err != nil || isScarce {
 			c.close()
 		}
 	}()

@@ -85,13 +85,14 @@ func unreachable(cause error) error { return fmt.Errorf("%w: %w", errUnreachable
 // delivered to whichever process appears at the address later. A new socket avoids both: it queues nothing without a
 // connection (IMMEDIATE) and drops unsent requests when it closes (LINGER 0).
 type zmqDialer struct {
-	sockets  chan struct{}       // a semaphore; see socketLimit
-	unsent   *semaphore.Weighted // see pace
-	requests warmpool.Pool[[]byte]
+	sockets            chan struct{}       // a semaphore; see socketLimit
+	unsent, unsentHuge *semaphore.Weighted // see pace
+	requests           warmpool.Pool[[]byte]
 }
 
 func newZMQDialer() *zmqDialer {
-	return &zmqDialer{sockets: make(chan struct{}, socketLimit()), unsent: semaphore.NewWeighted(maxUnsent)}
+	return &zmqDialer{sockets: make(chan struct{}, socketLimit()),
+		unsent: semaphore.NewWeighted(maxUnsent), unsentHuge: semaphore.NewWeighted(maxUnsent)}
 }
 
 func (d *zmqDialer) limitUsage() limits.Usage {
@@ -109,11 +110,12 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byt
 
 // libzmq copies each request, and does not report when it has written the copy to the network. A long request therefore
 // counts toward maxUnsent until its response arrives. So that hung engines cannot keep that budget, it also stops
-// counting once a slow connection would have taken it.
+// counting once a slow connection would have transmitted it.
 const (
 	maxUnsent      = 32 << 20
 	slowConnection = 10 << 20 // bytes per second
 	shortRequest   = 64 << 10 // does not count
+	hugeRequest    = 1 << 20  // Larger ones have their own budget, because they hold it for longer.
 )
 
 // pace waits until a request of the given size may be sent. The caller must call done.
@@ -121,14 +123,17 @@ func (d *zmqDialer) pace(ctx context.Context, size int) (done func(), err error)
 	if size <= shortRequest {
 		return func() {}, nil
 	}
-	cost := int64(min(size, maxUnsent))
-	if d.unsent.Acquire(ctx, cost) != nil {
+	budget, cost := d.unsent, int64(min(size, maxUnsent))
+	if size > hugeRequest {
+		budget = d.unsentHuge
+	}
+	if budget.Acquire(ctx, cost) != nil {
 		return nil, errors.New("other long commands were being sent until the deadline")
 	}
-	flushed := time.AfterFunc(time.Duration(size)*time.Second/slowConnection, func() { d.unsent.Release(cost) })
+	flushed := time.AfterFunc(time.Duration(size)*time.Second/slowConnection, func() { budget.Release(cost) })
 	return func() {
 		if flushed.Stop() {
-			d.unsent.Release(cost)
+			budget.Release(cost)
 		}
 	}, nil
 }

@@ -185,7 +185,7 @@ func TestDialer_PacesLongRequests(t *testing.T) {
 		const flushTime = maxUnsent * time.Second / slowConnection
 		pace(2*maxUnsent, 0)()
 		late := pace(maxUnsent, 0)
-		pace(shortRequest, 0)
+		pace(hugeRequest, 0)()
 		pace(maxUnsent, flushTime)
 		late()
 		pace(maxUnsent, 2*flushTime)()

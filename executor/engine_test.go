@@ -43,7 +43,7 @@ type rank struct {
 	stuck      bool           // waits for memory on the loop that serves its peers
 	lastServed time.Time
 	lastDrop   time.Time                  // when it last evicted or cleared a chunk
-	evicted    map[registry.Key]time.Time // when each chunk last made room for another
+	evicted    map[registry.Key]time.Time // when each chunk was last decompressed, or made room for another
 
 	lastReport chan struct{}    // closed once the latest cache events have been delivered
 	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
@@ -51,7 +51,7 @@ type rank struct {
 
 type chunk struct {
 	compressed    bool
-	sinceEviction time.Duration // at its compression, the time since it last made room for another chunk
+	sinceEviction time.Duration // at its compression, the time since rank.evicted
 	pinnedUntil   time.Time
 	moved         bool // has a reference that LMCache never releases
 	page          *page
@@ -195,7 +195,9 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
 		c.compressed, c.moved = compressed, false // LMCache replaces the object.
-		c.sinceEviction = time.Since(r.evicted[key])
+		if c.sinceEviction = time.Since(r.evicted[key]); !compressed {
+			r.evicted[key] = time.Now()
+		}
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)

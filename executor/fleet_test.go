@@ -161,8 +161,9 @@ func (e *engine) restart() {
 		}
 		r := &rank{
 			worker: &worker{port: int64(1000 + len(f.ranks))}, engine: e, id: int64(id), loop: make(chan struct{}, 1),
-			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, evicted: map[registry.Key]time.Time{}, skipped: map[string]int64{},
-			peers: map[*rank]bool{}, started: time.Now(),
+			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
+			evicted: map[registry.Key]time.Time{},
+			peers:   map[*rank]bool{}, started: time.Now(),
 		}
 		r.alive, r.kill = context.WithCancel(context.Background())
 		for range e.capacity {

@@ -168,8 +168,8 @@ func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *re
 		op.awaitEvictions(ctx, f)
 	case !op.awaitIndex(ctx, eventLag, func() bool { return !op.anyOnSource(keys) }):
 		op.effects.Remaining = op.countOnSource(keys)
-		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them",
-			op.effects.Remaining, op.command.Source.Instance)
+		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them%s",
+			op.effects.Remaining, op.command.Source.Instance, lateEvictions)
 	}
 }
 

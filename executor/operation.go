@@ -35,6 +35,7 @@ type operation struct {
 	effects     registry.EventEffects // recorded by begin, and when the command ends
 
 	recordedWarnings []string // those that the log already has
+	hasLateEvictions bool     // a clear has stopped waiting for them
 }
 
 var _ lifecycle.QueuedTask = (*operation)(nil)
@@ -72,7 +73,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	defer pauses.Stop()
 	op.proof = &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: pauses}
 	if !c.marksChunks() {
-		var hashing panics.Group // The commit hides this time.
+		var hashing panics.Group // This overlaps with the commit.
 		hashing.Go(func() { op.findChunks(c.Source.Instance) })
 		err := op.begin()
 		if _ = hashing.Wait(); err != nil {

@@ -25,7 +25,7 @@ func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	return results
 }
 
-// connect begins to connect to the source's workers, so that the first commit hides that time.
+// connect begins to connect to the source's workers, which overlaps with the first commit.
 func (op *operation) connect() (disconnect func()) {
 	e := op.executor
 	op.connections = make(map[registry.WorkerRef]*connection, len(op.tasks))
@@ -55,7 +55,8 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	}
 	e := op.executor
 	began := e.opts.Now()
-	reply, err := e.ask(ctx, t.worker, op.connections[t.worker.WorkerRef], payloadOf(t.msg, cmp.Or(t.prompt, op.prompt)))
+	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt))
+	reply, err := e.ask(ctx, t.worker, op.connections[t.worker.WorkerRef], request)
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {

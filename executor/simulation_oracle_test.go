@@ -275,7 +275,8 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			return
 		}
 	case harmWrongData:
-		if o.excuse(o.eventLag > eventLag && req.sinceEviction < o.eventLag, "a late eviction ends a compression's mark") {
+		wasLate := o.eventLag > eventLag && req.sinceEviction < o.eventLag
+		if o.excuse(wasLate, "a late eviction ends a compression's mark") {
 			return
 		}
 	case harmDeadPeer:
@@ -287,7 +288,7 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	o.check(false, "no harm", "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }
 
-// hasReliedOnStaleMarks reports whether a move has found its chunks marked on a worker only because evictions were late.
+// hasReliedOnStaleMarks reports whether a move found its chunks marked on a worker only because of late evictions.
 func (o *oracle) hasReliedOnStaleMarks(r *rank) bool {
 	return o.eventLag > eventLag && slices.ContainsFunc(o.commands, func(c *simCommand) bool {
 		return c.submitted.After(r.started) && c.views[r].staleMarks[r]

@@ -24,25 +24,25 @@ import (
 // A new cluster stays at Level1 until its leader has heard from all members, and cannot record the plugin before that.
 // Such a registration waits, because the worker may never send a heartbeat that corrects it.
 func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
-	applied := s.await(s.opts.LogPatience)
+	applied, arrived := s.await(s.opts.LogPatience), micros(s.opts.Now())
 	mayBeNew := func() bool { return s.opts.State.Registry().Level() == registry.Level1 }
 	if m.Plugin == 0 || !mayBeNew() {
-		return s.registerNow(m, from, applied)
+		return s.registerNow(m, from, arrived, applied)
 	}
 	return func(ctx context.Context) lmcache.Message {
 		waiting, cancel := context.WithTimeout(ctx, s.opts.LogPatience/2)
 		defer cancel()
 		for mayBeNew() && backoff.Sleep(waiting, levelPollInterval) {
 		}
-		return s.registerNow(m, from, applied)(ctx)
+		return s.registerNow(m, from, arrived, applied)(ctx)
 	}
 }
 
 const levelPollInterval = 50 * time.Millisecond
 
 // registerNow enqueues a registration, and returns the responder that waits for its outcome.
-func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, applied outcomeFuture) responder {
-	err := s.registerNewProcess(s.registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
+func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, at registry.Micros, applied outcomeFuture) responder {
+	err := s.registerNewProcess(s.registration(m, at), from, priorityRegistration, applied.notify)
 	ret := &lmcache.RegisterRetMsg{}
 	if port := s.ports.Heartbeat; port != 0 {
 		url := heartbeatURL(s.opts.AdvertiseHost, s.opts.Host, addressFor(m.IP, from, s.ownIP), m.IP, port)

@@ -18,10 +18,11 @@ func TestRegistry_ClaimsAt(t *testing.T) {
 		reg := registry.New(registry.Options{Shards: 1})
 		t.Repeat(map[string]func(*rapid.T){
 			"register": func(t *rapid.T) {
-				g := registry.Registration{WorkerRef: drawWorker(t), IP: hosts.Draw(t, "IP"), Port: ports.Draw(t, "port"),
-					ByHeartbeat: rapid.Bool().Draw(t, "by heartbeat")}
+				g := registry.Registration{WorkerRef: drawWorker(t), IP: hosts.Draw(t, "IP"),
+					Port: ports.Draw(t, "port"), ByHeartbeat: rapid.Bool().Draw(t, "by heartbeat")}
 				if rapid.Bool().Draw(t, "has P2P") {
-					g.PeerInitURL = new(fmt.Sprintf("tcp://[%s]:%d", hosts.Draw(t, "P2P host"), ports.Draw(t, "P2P port")))
+					host, port := hosts.Draw(t, "P2P host"), ports.Draw(t, "P2P port")
+					g.PeerInitURL = new(fmt.Sprintf("tcp://[%s]:%d", host, port))
 				}
 				reg.Register(g)
 			},
@@ -32,7 +33,9 @@ func TestRegistry_ClaimsAt(t *testing.T) {
 				if rapid.Bool().Draw(t, "has host") {
 					at.Host = hosts.Draw(t, "host")
 				}
-				matches := func(e registry.Endpoint) bool { return e.Port == at.Port && (at.Host == "" || e.Host == at.Host) }
+				matches := func(e registry.Endpoint) bool {
+					return e.Port == at.Port && (at.Host == "" || e.Host == at.Host)
+				}
 				want := slices.DeleteFunc(slices.Collect(reg.Claims()), func(c registry.Claim) bool {
 					peer, _ := registry.ParsePeerURL(c.PeerInitURL)
 					return !matches(peer) && !matches(registry.Endpoint{Host: c.IP, Port: fmt.Sprint(c.Port)})

@@ -57,8 +57,8 @@ func (r *Registry) Claims() iter.Seq[Claim] {
 	}
 }
 
-// ClaimsAt is like Claims, but returns only the workers whose command or P2P address is among the endpoints. An endpoint
-// without a host stands for all hosts.
+// ClaimsAt is like Claims, but returns only the workers whose command or P2P address is among the endpoints. An
+// endpoint without a host stands for all hosts.
 func (r *Registry) ClaimsAt(endpoints []Endpoint) (claims []Claim) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()

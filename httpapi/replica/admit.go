@@ -58,7 +58,6 @@ func (b *bodyBudget) acquire(ctx context.Context, size int64) (release func(), e
 	return sync.OnceFunc(func() {
 		b.used.Add(-size)
 		b.bytes.Release(size)
-		b.collectGarbage(size)
 	}), nil
 }
 
@@ -87,7 +86,11 @@ func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
 		}
 		return err
 	})
-	if release != nil {
+	if releaseBudget, size := release, int64(len(body)); release != nil {
+		release = sync.OnceFunc(func() {
+			releaseBudget()
+			s.bodies.collectGarbage(size)
+		})
 		defer release()
 		r = r.WithContext(context.WithValue(r.Context(), releaseKey{}, release))
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 // A healthy fleet of 1,000 engines raises no problem or notice on any replica, and neither does its rolling restart.
-// Each engine has its own IP address. A third of them keeps its address and ID, a third gets a new ID, and the rest a
+// Each engine has its own IP address. A third of them keep their address and ID, a third get a new ID, and the rest a
 // new address.
 func TestEngines_LargeFleetIsQuiet(t *testing.T) {
 	testutil.SkipUnlessLong(t)
@@ -62,8 +62,9 @@ func TestEngines_LargeFleetIsQuiet(t *testing.T) {
 	}
 
 	inBatches(func(i int) {
-		options[i] = simworker.Options{Instance: fmt.Sprint("engine-", i), IP: fmt.Sprintf("127.1.%d.%d", i/250, 1+i%250),
-			Peers: peers, Plugin: pluginwire.ReleasesPins, HeartbeatEvery: 10 * time.Second, Context: sockets}
+		options[i] = simworker.Options{Instance: fmt.Sprint("engine-", i), Peers: peers,
+			IP: fmt.Sprintf("127.1.%d.%d", i/250, 1+i%250), Plugin: pluginwire.ReleasesPins,
+			HeartbeatEvery: 10 * time.Second, Context: sockets}
 		start(i)
 	})
 	c.wantNoProblems(t, 20*time.Second) // until all addresses have been checked

@@ -140,12 +140,13 @@ func TestFind_Moves(t *testing.T) {
 // The timeouts of a process that has been replaced neither outrank a current one, nor excuse the source of a move.
 func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
 	timeout := outcomeOf("timeout", time.Minute, registry.EventTimedOut)
+	impatient := outcomeOf("timeout", time.Millisecond, registry.EventTimedOut)
 	for name, tt := range map[string]struct {
 		outcomes  []outcome
 		restarted string
 		after     time.Duration
 	}{
-		"source":      {[]outcome{timeout, outcomeOf("timeout", time.Millisecond, registry.EventTimedOut)}, "a", time.Minute},
+		"source":      {[]outcome{timeout, impatient}, "a", time.Minute},
 		"destination": {[]outcome{timeout.to("b"), outcomeOf("unreachable", 5*time.Second).to("b")}, "b", time.Hour},
 	} {
 		t.Run(name, func(t *testing.T) {
