@@ -231,13 +231,18 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		"%s waited for %s while its engine was idle", c, idle)
 }
 
+// wasStuck reports whether an engine has run out of memory as a destination. It then still responds to health checks,
+// and only a transfer shows the fault.
+func (o *oracle) wasStuck(e *engine) bool {
+	return slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e
+	})
+}
+
 // checkPartnerWasChecked checks that a move does not occupy its source with a destination that was known to hang.
 func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
 	dest := o.fleet.engines[c.Dest.Instance]
-	isStuck := slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.harm == harmNoMemory && req.culprit.engine == dest && req.rank.engine != dest
-	})
-	if !isStuck { // Otherwise it responds to health checks, and only a transfer shows the fault.
+	if !o.wasStuck(dest) {
 		o.check(!dest.failedThroughout(first.asked.Add(-justNow), first.asked), "isolation",
 			"%s was sent to a destination that hung", c)
 	}
@@ -280,7 +285,8 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			return
 		}
 	case harmDeadPeer:
-		if o.excuse(!req.culprit.engine.failedThroughout(req.asked.Add(-justNow), req.began),
+		dest := req.culprit.engine
+		if o.excuse(!dest.failedThroughout(req.asked.Add(-justNow), req.began) || o.wasStuck(dest),
 			"a destination dies after its check") {
 			return
 		}

@@ -63,9 +63,10 @@ func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.Comman
 			h.responded[source] = max(h.responded[source], command.Finished)
 		}
 		if command.State == registry.EventDone && dest != "" && dest != source {
-			// The destination has passed its check at some point, and may have responded to the transfer later.
+			// The destination has passed its check at some point, and may have responded to the transfer later. A move
+			// that has left chunks behind may have waited for them since.
 			at := command.Created
-			if command.Confirmed == registry.MoveConfirmed && hasResponded(command) {
+			if command.Confirmed == registry.MoveConfirmed && hasResponded(command) && command.Remaining == 0 {
 				at = command.Finished
 			}
 			h.responded[dest] = max(h.responded[dest], at)
