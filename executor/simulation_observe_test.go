@@ -18,11 +18,10 @@ import (
 
 // indexView is what the index said about one rank's part of a move when the executor decided on it.
 type indexView struct {
-	prefix     int                      // the prompt's leading chunks in the source location
-	isLossy    bool                     // of that location
-	inMemory   map[*rank][]registry.Key // the prompt's chunks in the CPU caches of the source and the destination
-	isChecked  map[*rank]bool           // whether those caches had a known size, and no lost events
-	staleMarks map[*rank]bool           // whether they had marks of moved chunks whose evictions were on their way
+	prefix    int                      // the prompt's leading chunks in the source location
+	isLossy   bool                     // of that location
+	inMemory  map[*rank][]registry.Key // the prompt's chunks in the CPU caches of the source and the destination
+	isChecked map[*rank]bool           // whether those caches had a known size, and no lost events
 }
 
 // statusSample is what status said at the end of a command.
@@ -53,15 +52,13 @@ func (s *simulation) observeEntry(entry []byte) {
 	for i, source := range s.fleet.engines[c.Source.Instance].ranks {
 		view := indexView{
 			prefix: s.indexedPrefix(c, source), isLossy: s.isLossy(source, c.Source.Location),
-			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{}, staleMarks: map[*rank]bool{},
+			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{},
 		}
 		for _, r := range []*rank{source, s.fleet.engines[c.Dest.Instance].ranks[i]} {
 			view.inMemory[r] = slices.DeleteFunc(slices.Clone(c.keys), func(key registry.Key) bool {
 				return !reg.Holds(r.stream(cpu), key)
 			})
 			view.isChecked[r] = reg.Capacity(r.stream(cpu)) > 0 && !s.isLossy(r, cpu)
-			isStale := func(key registry.Key) bool { return r.chunks[cpu][key] != nil && !r.chunks[cpu][key].moved }
-			view.staleMarks[r] = slices.ContainsFunc(reg.Marked(r.stream(cpu), registry.MarkMoved, c.keys), isStale)
 		}
 		c.views[source] = view
 	}

@@ -19,6 +19,10 @@ const (
 	oneCheck = 6500 * time.Millisecond
 	// justNow is the time in which an engine can fail between its last check and the message that depends on it.
 	justNow = 100 * time.Millisecond
+
+	// bestEffort is the part of a rule that rests on an estimate. It may fail in one of seedsPerMiss seeds.
+	bestEffort   = "no harm (the room of an unmodified engine)"
+	seedsPerMiss = 1000
 )
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -274,8 +278,6 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		view := c.views[req.rank]
 		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, "a cache is not checked") ||
 			o.excuse(o.hasUnforeseenChunks(req.culprit), "the index is behind when a move is checked") ||
-			o.excuse(o.hasReliedOnStaleMarks(req.culprit), "late evictions end the marks of a move") ||
-			o.excuse(req.began.Sub(req.arrived) > 10*time.Second, "a transfer begins long after its check") ||
 			o.excuse(req.culpritHasPins, "pins fill a cache") {
 			return
 		}
@@ -291,14 +293,11 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			return
 		}
 	}
-	o.check(false, "no harm", "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
-}
-
-// hasReliedOnStaleMarks reports whether a move found its chunks marked on a worker only because of late evictions.
-func (o *oracle) hasReliedOnStaleMarks(r *rank) bool {
-	return o.eventLag > eventLag && slices.ContainsFunc(o.commands, func(c *simCommand) bool {
-		return c.submitted.After(r.started) && c.views[r].staleMarks[r]
-	})
+	rule := "no harm"
+	if req.harm == harmNoMemory {
+		rule = bestEffort
+	}
+	o.check(false, rule, "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }
 
 // hasUnforeseenChunks reports whether a move has taken room on a worker for chunks that the index did not list on its

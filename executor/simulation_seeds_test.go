@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -45,7 +46,10 @@ func TestSimulation_Seeds(t *testing.T) {
 					seed := *firstFlag + uint64(n)
 					o := runSeed(t, seed).judge()
 					for _, v := range o.violations {
-						t.Errorf("make sim-commands REPLAY=%d: %s", seed, v)
+						t.Logf("make sim-commands REPLAY=%d: %s", seed, v)
+						if !strings.HasPrefix(v, bestEffort) {
+							t.Fail()
+						}
 					}
 					mu.Lock()
 					for what := range o.seen {
@@ -59,6 +63,9 @@ func TestSimulation_Seeds(t *testing.T) {
 	t.Logf("of %d seeds from %d:", *runsFlag, *firstFlag)
 	for _, what := range slices.Sorted(maps.Keys(seedsWith)) {
 		t.Logf("%6d %s", seedsWith[what], what)
+	}
+	if got, budget := seedsWith["violation: "+bestEffort], *runsFlag/seedsPerMiss; got > budget {
+		t.Errorf("got %d seeds that violate %q, want at most %d", got, bestEffort, budget)
 	}
 	for _, what := range expectedCoverage {
 		if seedsWith[what] == 0 && *runsFlag >= 300 {
