@@ -226,6 +226,9 @@ func (o *oracle) checkIsolation(c *simCommand) {
 			work = append(work, o.busyTimes(partner.name)...)
 		case partner.failedWithin(c.accepted, c.accepted):
 			o.seen["a command waits behind a hung partner"] = true
+			work = append(work, slices.DeleteFunc(o.busyTimes(partner.name), func(busy interval) bool {
+				return busy.to.IsZero() || partner.failedWithin(busy.from, busy.to) // It may have recovered.
+			})...)
 		default:
 			allowed += oneCheck // It has failed later than the others.
 		}
