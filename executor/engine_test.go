@@ -42,20 +42,19 @@ type rank struct {
 	silent     bool           // executes commands without responding
 	stuck      bool           // waits for memory on the loop that serves its peers
 	lastServed time.Time
-	lastDrop   time.Time                  // when it last evicted or cleared a chunk
-	evicted    map[registry.Key]time.Time // when each chunk was last decompressed, or made room for another
+	lastDrop   time.Time // when it last evicted or cleared a chunk
 
 	lastReport chan struct{}    // closed once the latest cache events have been delivered
 	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
 }
 
 type chunk struct {
-	compressed    bool
-	sinceEviction time.Duration // at its compression, the time since rank.evicted
-	pinnedUntil   time.Time
-	moved         bool // has a reference that LMCache never releases
-	page          *page
-	used          int
+	compressed     bool
+	wasIndexBehind bool // cache events were on their way when it was compressed
+	pinnedUntil    time.Time
+	moved          bool // has a reference that LMCache never releases
+	page           *page
+	used           int
 }
 
 func (c *chunk) isEvictable() bool { return !c.moved && !time.Now().Before(c.pinnedUntil) }
@@ -112,11 +111,7 @@ func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
 	}
 	if missing := n - len(r.free); missing > 0 {
 		victims := r.evictable(keep)
-		victims = victims[:min(missing, len(victims))]
-		r.remove(cpu, victims...)
-		for _, key := range victims {
-			r.evicted[key] = time.Now()
-		}
+		r.remove(cpu, victims[:min(missing, len(victims))]...)
 		r.lastDrop = time.Now()
 	}
 	n = min(n, len(r.free))
@@ -195,9 +190,7 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
 		c.compressed, c.moved = compressed, false // LMCache replaces the object.
-		if c.sinceEviction = time.Since(r.evicted[key]); !compressed {
-			r.evicted[key] = time.Now()
-		}
+		c.wasIndexBehind = r.lastReport != nil && !isClosed(r.lastReport)
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)
@@ -244,7 +237,7 @@ func (r *rank) read(req *request, location string, keys []registry.Key) error {
 		for _, key := range keys {
 			r.chunks[cpu][key].moved = true
 			if c := r.chunks[cpu][key]; c.compressed {
-				req.harm, req.sinceEviction = harmWrongData, max(req.sinceEviction, c.sinceEviction)
+				req.harm, req.wasIndexCurrent = harmWrongData, req.wasIndexCurrent || !c.wasIndexBehind
 			}
 		}
 		return nil

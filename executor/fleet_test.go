@@ -89,7 +89,7 @@ type request struct {
 	harm                         harm
 	culprit                      *rank // the worker whose state has caused the harm
 	culpritHasPins               bool
-	sinceEviction                time.Duration // the longest of the compressed chunks that it has transferred
+	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
 
 	// Only for moves.
 	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
@@ -162,8 +162,7 @@ func (e *engine) restart() {
 		r := &rank{
 			worker: &worker{port: int64(1000 + len(f.ranks))}, engine: e, id: int64(id), loop: make(chan struct{}, 1),
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
-			evicted: map[registry.Key]time.Time{},
-			peers:   map[*rank]bool{}, started: time.Now(),
+			peers: map[*rank]bool{}, started: time.Now(),
 		}
 		r.alive, r.kill = context.WithCancel(context.Background())
 		for range e.capacity {

@@ -20,9 +20,11 @@ const (
 	// justNow is the time in which an engine can fail between its last check and the message that depends on it.
 	justNow = 100 * time.Millisecond
 
-	// bestEffort is the part of a rule that rests on an estimate. It may fail in one of seedsPerMiss seeds.
-	bestEffort   = "no harm (the room of an unmodified engine)"
-	seedsPerMiss = 1000
+	// These parts of a rule depend on when cache events arrive. Each may fail in one of seedsPerMiss seeds.
+	bestEffort      = "best effort"
+	bestEffortRoom  = bestEffort + ", the room in an unmodified engine"
+	bestEffortMarks = bestEffort + ", a compression while the index is behind"
+	seedsPerMiss    = 1000
 )
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -284,11 +286,6 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			o.excuse(req.culpritHasPins, "pins fill a cache") {
 			return
 		}
-	case harmWrongData:
-		wasLate := o.eventLag > eventLag && req.sinceEviction < o.eventLag
-		if o.excuse(wasLate, "a late eviction ends a compression's mark") {
-			return
-		}
 	case harmDeadPeer:
 		dest := req.culprit.engine
 		if o.excuse(!dest.failedThroughout(req.asked.Add(-justNow), req.began) || o.wasStuck(dest),
@@ -298,7 +295,9 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	}
 	rule := "no harm"
 	if req.harm == harmNoMemory {
-		rule = bestEffort
+		rule = bestEffortRoom
+	} else if req.harm == harmWrongData && !req.wasIndexCurrent {
+		rule = bestEffortMarks
 	}
 	o.check(false, rule, "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }

@@ -64,8 +64,10 @@ func TestSimulation_Seeds(t *testing.T) {
 	for _, what := range slices.Sorted(maps.Keys(seedsWith)) {
 		t.Logf("%6d %s", seedsWith[what], what)
 	}
-	if got, budget := seedsWith["violation: "+bestEffort], *runsFlag/seedsPerMiss; got > budget {
-		t.Errorf("got %d seeds that violate %q, want at most %d", got, bestEffort, budget)
+	for _, rule := range []string{bestEffortRoom, bestEffortMarks} {
+		if got, budget := seedsWith["violation: "+rule], *runsFlag/seedsPerMiss; got > budget {
+			t.Errorf("got %d seeds that violate %q, want at most %d", got, rule, budget)
+		}
 	}
 	for _, what := range expectedCoverage {
 		if seedsWith[what] == 0 && *runsFlag >= 300 {
