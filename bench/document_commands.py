@@ -20,7 +20,8 @@ is the median of {rounds} requests.{notes}
 {rows}
 
 Commands with a short prompt take longer than with LMCache, because kvctrl replicates each one before it is sent, and then its outcome.
-A move, a decompression and a clear also wait until the index shows their result.
+A move, a decompression and a clear also wait until the index shows their result. A move first checks its destination, and then sends
+the prompt twice: to copy it, and to delete it.
 
 Command: `make bench LEGS=commands`
 """

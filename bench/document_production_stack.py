@@ -19,7 +19,7 @@ CPU_GIB = {"small": 5, "large": 160}  # LMCache's default, and the guide's setti
 CODING = Workload("Coding", "large", "agents:0.2", 1024, 20, 5)
 WORKLOADS = (
     CODING,
-    Workload("Coding", "small", "agents:0.06", 1024, 20, 5),
+    Workload("Coding", "small", "agents:0.06", 1024, 20, 25),  # These vary the most.
     *(Workload("Mooncake's chats", cache, "chat:0.75", 512, 10, 2) for cache in ("large", "small")),
     *(Workload("Short chats", cache, "short:0.5", 256, 5, 1) for cache in ("large", "small")),
 )
@@ -41,6 +41,9 @@ usually a few percent behind, because it waits for the prompt's tokens.
 
 {worst}
 
+A CPU cache that is smaller than the GPU's cannot hold long conversations, so the index cannot find them. If the wrapper has moved a session
+away from a busy engine, another router, or the same one after a restart, then sends it back to a cold cache. Session affinity never moves one.
+
 The tables show the p90 time to first token, and the token hit rate. In the first, clients send no session IDs:
 
 | Traffic and CPU cache | Routers | Wrapper | History alone | Round robin |
@@ -53,8 +56,8 @@ In the second, they do:
 |---|---|---|---|---|
 {with_ids}
 
-Each figure is the median over five samples of the coding sessions, or two of Mooncake's chats. The coding samples differ widely, so the
-wrapper's p90 is followed by its range. The wrapper was tuned on other samples.
+Each figure is the median over five samples of the coding sessions (25 with the small cache), or two of Mooncake's chats. The coding samples
+differ widely, so the wrapper's p90 is followed by its range. The wrapper was tuned on other samples.
 
 **Traffic.** The two public traces are those of the [benchmark with other routers](#routing-with-real-routers). The short chats are generated. They
 share a system prompt of 1,024 tokens, and have one to five turns, 20 s apart, each of which adds 100 to 1,500 tokens. After 15 minutes of
