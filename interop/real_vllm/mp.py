@@ -28,7 +28,9 @@ class MPTest:
             prompt = scenario()
             for engine in A, B:
                 self._outputs.turn_over(engine, L1_CHUNKS, [prompt])
-                self._outputs.check(engine, prompt, self._store(engine, "new"))
+                new = self._store(engine, "new")
+                self._outputs.check(engine, prompt, cached=prompt.hit)
+                self._outputs.check(engine, new)
         print(f"  {self._outputs.summary()}", flush=True)
 
     def hit(self) -> Prompt:
