@@ -8,7 +8,7 @@
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
-  mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
+  mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
 The first four parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
@@ -51,7 +51,7 @@ from real_vllm.mp_fixture import MPFixture
 from real_vllm.outputs import CheckFailed
 
 PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks")
-PARTS_WITH_PLUGIN = ("plugin", "ranks", "deployment")
+PARTS_WITH_PLUGIN = ("plugin", "ranks", "deployment", "mp")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "mp", "routing")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3

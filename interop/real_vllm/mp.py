@@ -1,17 +1,20 @@
 """Checks the model's outputs while MP servers evict, load, share, move and drain its KV cache."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, suppress
 
 from processes import wait_until
 from real_vllm import traffic
-from real_vllm.client import call
+from real_vllm.client import ServerError, call, metric_sum
 from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
 from real_vllm.mp_recipe import NODES
-from real_vllm.outputs import CONCURRENCY, CheckFailed, Engine, OutputChecker, Prompt, eventually
+from real_vllm.outputs import CONCURRENCY, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, eventually
 
 L1_CHUNKS = 32
 A, B = (Engine(node.server_id, node.engine_url) for node in NODES)  # Each engine goes by the name of its MP server.
 L1, L2 = "l1", "l2"
+CRASH = "assert req_id in self.requests"  # from vLLM's scheduler
 
 
 class MPTest:
@@ -23,15 +26,20 @@ class MPTest:
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS, p2p=True)
         self._outputs.check_sensitivity(A)
-        for scenario in self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain, self.crowd:
-            print(f"  {scenario.__name__}", flush=True)
-            prompt = scenario()
-            for engine in A, B:
-                self._outputs.turn_over(engine, L1_CHUNKS, [prompt])
-                new = self._store(engine, "new")
-                self._outputs.check(engine, prompt, cached=prompt.hit)
-                self._outputs.check(engine, new)
+        with self._unmodified():
+            self._run(self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain)
+        self._run(self.crowd)
+        if self._fixture.has_probes:
+            self._run(self.abort_during_load)
+            self.show_that_repair_is_needed()
         print(f"  {self._outputs.summary()}", flush=True)
+
+    def show_that_repair_is_needed(self) -> None:
+        with self._unmodified():
+            with suppress(ServerError, OSError):
+                self.abort_during_load()
+            wait_until("the abort crashes the unmodified engine", lambda: CRASH in self._fixture.engine_log(NODES[0]))
+        print("  abort_during_load crashes the engine without the plugin's repair, as it should", flush=True)
 
     def hit(self) -> Prompt:
         prompt = self._store(A, "hit")
@@ -96,6 +104,20 @@ class MPTest:
         self._kvctrld("undrain", A.name)
         return prompts[0]
 
+    def abort_during_load(self) -> Prompt:
+        """A client gives up while its prompt is being loaded. The engine must survive, and get the blocks back."""
+        prompt, probes = self._store(A, "abandoned"), self._fixture.probes[NODES[0]]
+        self._outputs.overwrite_blocks(A)
+        before = probes.held_loads()
+        with probes.enabled("hold"):
+            with traffic.open_request(A, prompt.tokens):
+                wait_until("the load begins", lambda: probes.held_loads() > before)
+            traffic.wait_waiting(A, 0)
+            self._outputs.cold(A, "unrelated", SUFFIX)  # Its steps tell the connector of the abort.
+        self._outputs.check(A, prompt)
+        eventually("share of vLLM's blocks in use", lambda: metric_sum(A.url, "vllm:kv_cache_usage_perc"), 0)
+        return prompt
+
     def crowd(self) -> Prompt:
         """Makes loads fail among requests that share prefixes, are aborted and are preempted. None of them may fail."""
         prompts = self._outputs.with_shared_prefix(A, 6, 4, traffic.CROWD_SUFFIX)
@@ -116,6 +138,20 @@ class MPTest:
             crowd.wait("answered", 2 * len(prompts))
         self._outputs.check(A, *prompts, cached=None)
         return prompts[0]
+
+    def _run(self, *scenarios: Callable[[], Prompt]) -> None:
+        for scenario in scenarios:
+            print(f"  {scenario.__name__}", flush=True)
+            prompt = scenario()
+            for engine in A, B:
+                self._outputs.turn_over(engine, L1_CHUNKS, [prompt])
+                new = self._store(engine, "new")
+                self._outputs.check(engine, prompt, cached=prompt.hit)
+                self._outputs.check(engine, new)
+
+    def _unmodified(self) -> AbstractContextManager[None]:
+        """Turns off the plugin's repair on the engine whose loads fail or are aborted."""
+        return self._fixture.probes[NODES[0]].enabled("without-update_from_kv_xfer_finished")
 
     def _store(self, engine: Engine, name: str) -> Prompt:
         self._fixture.wait_index_current()  # A full server stores nothing until its next eviction.

@@ -13,6 +13,7 @@ from real_vllm.client import call, is_healthy
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import Model
 from real_vllm.mp_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
+from real_vllm.probes import MPProbes
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
@@ -79,6 +80,8 @@ class MPFixture:
         self._engines: dict[Node, Process] = {}
         self._routers: dict[int, Process] = {}  # by port
         self.cluster = Replicas(launcher.installation.kvctrld, self._recipe, self._run_dir)
+        self.probes: dict[Node, MPProbes] = {}
+        self.has_probes = not launcher.installation.gpu  # They are among the test plugins for CPUs.
         self.model = model
         self.p2p = False
 
@@ -90,7 +93,10 @@ class MPFixture:
         wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
         self._start_servers(NODES, l1_chunks)
         for i, node in enumerate(NODES, 1):
-            self._engines[node] = self._launcher.start(f"engine-{i}", self._recipe.engine(node))
+            directory = os.path.join(self._run_dir, f"engine-{i}")
+            os.mkdir(directory)
+            self.probes[node] = MPProbes(directory)
+            self._engines[node] = self._launcher.start(f"engine-{i}", self._recipe.engine(node), directory)
         for node, engine in self._engines.items():
             wait_healthy(engine, f"{node.engine_url}/health")
             self._launcher.check_gpu_defaults(engine)

@@ -14,11 +14,29 @@ def relative_error(got: Chunk, want: Chunk) -> float:
     return math.dist(got, want) / math.hypot(*want)
 
 
-class Probes:
-    """The probes of one engine. Create them before it starts."""
-
+class Switches:
     def __init__(self, engine_dir: str) -> None:
         self._dir = Path(engine_dir)
+
+    def has(self, file: str) -> bool:
+        return (self._dir / file).exists()
+
+    @contextmanager
+    def enabled(self, switch: str) -> Iterator[None]:
+        """Turns on a switch, such as "hold", or one of inside/vllm_plugins/plugin_switches.py."""
+        (self._dir / "load-failed").unlink(missing_ok=True)
+        (self._dir / switch).touch()
+        try:
+            yield
+        finally:
+            (self._dir / switch).unlink(missing_ok=True)
+
+
+class Probes(Switches):
+    """The probes of an in-process engine. Create them before it starts."""
+
+    def __init__(self, engine_dir: str) -> None:
+        super().__init__(engine_dir)
         (self._dir / "transfers").touch()
 
     def received_chunks(self) -> int:
@@ -35,18 +53,16 @@ class Probes:
         finally:
             shutil.rmtree(loads)
 
-    def has(self, file: str) -> bool:
-        return (self._dir / file).exists()
-
     def disk_files(self) -> list[Path]:
         return sorted((self._dir / "disk").iterdir())
 
-    @contextmanager
-    def enabled(self, switch: str) -> Iterator[None]:
-        """Turns on a switch, such as "hold", or one of inside/vllm_plugins/plugin_switches.py."""
-        (self._dir / "load-failed").unlink(missing_ok=True)
-        (self._dir / switch).touch()
-        try:
-            yield
-        finally:
-            (self._dir / switch).unlink(missing_ok=True)
+
+class MPProbes(Switches):
+    """The probes of an engine with an MP server. Create them before it starts."""
+
+    def __init__(self, engine_dir: str) -> None:
+        super().__init__(engine_dir)
+        (self._dir / "retrieves").touch()
+
+    def held_loads(self) -> int:
+        return len((self._dir / "retrieves").read_text().splitlines())

@@ -76,11 +76,9 @@ class InProcessRecipeTest(unittest.TestCase):
         self.assertEqual([commands[-1][-1] for commands in pairs.values()], 3 * [in_process_recipe.PLUGIN])
         for page in Path(ROOT, "docs").rglob("*.md"):
             text = page.read_text()
-            for packages in re.findall(r"pip install (vllm==[^`\n]*)", text):
+            for packages in re.findall(r"pip install (vllm==[^`#\n]*)", text):
                 with self.subTest(page.name):
                     commands = [command.split() for command in packages.split(" && pip install ")]
-                    if page.parent.name == "mp":  # MP servers need no plugin.
-                        commands[-1].append(in_process_recipe.PLUGIN)
                     self.assertIn(commands, pairs.values())
                     self.assertIn(self.recipe.import_check()[-1], text)
 

@@ -214,7 +214,7 @@ mpServers:
     timeoutSeconds: 570
   # A Secret with the key engine-key, which the servers accept from engines, and kvctrl does not.
   engineKeySecret: ""
-  # Sets vLLM's kv_load_failure_policy to recompute. Without it, a failed load can crash vLLM 0.32.
+  # Sets vLLM's kv_load_failure_policy to recompute. Without it, a failed load can crash vLLM.
   recomputeFailedLoads: false
   # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
   # /dev/shm, and so must the engines.

@@ -7,6 +7,11 @@
     load-failed     is created by such a load
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
+
+An engine with an MP server has only these:
+
+    retrieves       gets a line for each load that is delayed
+    hold            while it exists, the connector does not learn that a load has ended
 """
 
 import asyncio
@@ -89,13 +94,33 @@ def allow_early_release() -> None:
     source._transfer = transfer
 
 
+def allow_held_retrieves() -> None:
+    from lmcache.integration.vllm.vllm_multi_process_adapter import LMCacheMPWorkerAdapter
+    original, held = LMCacheMPWorkerAdapter.submit_retrieve_request, Path("hold")
+
+    def submit(self: Any, request: str, *args: Any, **kwargs: Any) -> None:
+        original(self, request, *args, **kwargs)
+        if held.exists():
+            future, _ = self.retrieve_futures[request]
+            has_ended = future.query
+            future.query = lambda: not held.exists() and has_ended()
+            with open("retrieves", "a") as file:
+                print(request, file=file)
+
+    LMCacheMPWorkerAdapter.submit_retrieve_request = submit
+
+
 def register() -> None:
-    if not Path("transfers").exists():  # The tests that need the probes create it.
+    # The tests that need the probes create one of these files.
+    if Path("transfers").exists():
+        watch_transfers()
+        watch_loads()
+        allow_failed_loads()
+        allow_awaited_aborts()
+    elif Path("retrieves").exists():
+        allow_held_retrieves()
+    else:
         return
-    watch_transfers()
-    watch_loads()
-    allow_failed_loads()
-    allow_awaited_aborts()
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()
         plugin_switches.install()

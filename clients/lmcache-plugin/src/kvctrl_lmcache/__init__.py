@@ -1,4 +1,4 @@
-"""Repairs the bugs of in-process LMCache that give wrong answers or use up the cache, and adds pins that end."""
+"""Repairs the bugs of LMCache that give wrong answers, crash an engine or use up its cache, and adds pins that end."""
 
 import functools
 import importlib.metadata
@@ -6,6 +6,7 @@ import logging
 import sys
 from collections.abc import Callable
 from types import ModuleType
+from typing import Literal
 
 from . import _address
 from ._hooks import after_import, wrap
@@ -17,6 +18,8 @@ __all__ = ["install"]
 _PACKAGES = {"0.5.6": "lmcache", "0.5.7.post1": "lmcache.inprocess"}
 _CONNECTOR = "integration.vllm.vllm_v1_adapter"
 
+_Mode = Literal["in-process", "mp"]
+
 _logger = logging.getLogger(__name__)
 
 
@@ -25,7 +28,7 @@ def install() -> bool:
     """Enables the plugin, and reports whether it supports the installed LMCache. Call it before creating the engine.
 
     vLLM calls this in all of its processes, so it does not import LMCache. The repairs are applied when a process
-    creates an in-process engine or its connector.
+    creates an in-process engine, or a connector for either mode.
     """
     version = _version("lmcache")
     if version not in _PACKAGES:
@@ -34,16 +37,17 @@ def install() -> bool:
     _address.configured()  # LMCache would catch a later error, and run without a cache.
     package = _PACKAGES[version]
 
-    def create(original: Callable[..., None], *args: object, **kwargs: object) -> None:
-        _activate(package)
-        original(*args, **kwargs)
+    def watch(name: str, mode: _Mode, module: ModuleType) -> None:
+        def create(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+            _activate(package, mode)
+            original(*args, **kwargs)
 
-    def watch(name: str, module: ModuleType) -> None:
         owner = getattr(module, name)
         owner.__init__ = wrap(owner.__init__, create)
 
-    after_import(f"{package}.v1.cache_engine", functools.partial(watch, "LMCacheEngine"))
-    after_import(f"{package}.{_CONNECTOR}", functools.partial(watch, "LMCacheConnectorV1Impl"))
+    after_import(f"{package}.v1.cache_engine", functools.partial(watch, "LMCacheEngine", "in-process"))
+    after_import(f"{package}.{_CONNECTOR}", functools.partial(watch, "LMCacheConnectorV1Impl", "in-process"))
+    after_import("lmcache.integration.vllm.lmcache_mp_connector", functools.partial(watch, "LMCacheMPConnector", "mp"))
     return True
 
 
@@ -55,14 +59,14 @@ def _version(package: str) -> str:
 
 
 @functools.cache
-def _activate(package: str) -> None:
+def _activate(package: str, mode: _Mode) -> None:
     try:
         from lmcache.logging import init_logger
 
         from . import _repairs
 
-        repairs = _repairs.of_engine(package)
-        if connector := sys.modules.get(f"{package}.{_CONNECTOR}"):
+        repairs = _repairs.of_mp_connector() if mode == "mp" else _repairs.of_engine(package)
+        if mode == "in-process" and (connector := sys.modules.get(f"{package}.{_CONNECTOR}")):
             repairs += _repairs.of_connector(package, connector)
             if _version("lmcache") == "0.5.7.post1" and _version("vllm").startswith("0.36."):
                 repairs += _repairs.for_vllm_0_36()

@@ -258,9 +258,21 @@ class BlockManager(Protocol):
     def evict_blocks(self, block_ids: set[int]) -> None: ...
 
 
+class Request(Protocol):
+    request_id: str
+
+
 class Scheduler(Protocol):
     kv_cache_manager: BlockManager
     recompute_kv_load_failures: bool
+    requests: Mapping[str, Request]  # until their blocks are freed
+
+
+class TransferReports(Protocol):
+    """KVConnectorOutput."""
+
+    finished_sending: set[str] | None  # the requests that have ended, and whose stores have too
+    finished_recving: set[str] | None  # the requests whose loads have ended
 
 
 class Store(Protocol):

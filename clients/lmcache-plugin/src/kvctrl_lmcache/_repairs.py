@@ -10,7 +10,7 @@ from types import ModuleType
 
 import msgspec
 
-from . import _address, _cache, _compression, _connector, _destination, _disk, _pins, _requests, _source
+from . import _address, _cache, _compression, _connector, _destination, _disk, _mp, _pins, _requests, _source
 from ._hooks import wrap
 
 PROTOCOL = 2  # the value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end.
@@ -89,6 +89,15 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(scheduler, "_handle_invalid_blocks", _connector.handle_invalid_blocks),
         # A request that ends while it waits keeps its pins (since LMCache pull request 4512, forever).
         _wrapped(connector, "get_finished", _connector.get_finished),
+    ]
+
+
+def of_mp_connector() -> list[Repair]:
+    scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
+    return [
+        # A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240).
+        _wrapped(scheduler, "_free_request", _mp.free_request),
+        _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp.update_from_kv_xfer_finished),
     ]
 
 
