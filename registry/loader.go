@@ -226,8 +226,8 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.events.interrupt(math.MaxUint64, at, r.state.Level, r.opts)
 }
 
-// MarkAllLossy marks the index of every worker as incomplete, after a restore from a backup. Each stream then accepts
-// any sequence number, and each worker needs a full sync. Last-seen times are reset to at. Every worker is unverified
+// MarkAllLossy marks the index of every worker as incomplete, after a restore from a backup. Each stream forgets its
+// sequence number, and each worker needs a full sync. Last-seen times are reset to at. Every worker is unverified
 // until it contacts this cluster.
 func (r *Registry) MarkAllLossy(at Micros) {
 	r.mu.Lock()

@@ -61,6 +61,14 @@ func TestAccess_QueryRole(t *testing.T) {
 	if got := slices.Sorted(maps.Keys(allowed)); !slices.Equal(got, want) {
 		t.Errorf("a router may use %q, want %q", got, want)
 	}
+
+	// Without the status, the CLI must still tell the two ports apart.
+	tokenFile, coordinator := filepath.Join(t.TempDir(), "token"), "http://"+addr(port)
+	writeConfig(t, tokenFile, "router")
+	wantCLI(t, r.URL(""), 0, []string{"no engine holds"}, "lookup", "--tokens", "1,2", "--token-file", tokenFile)
+	wantCLI(t, coordinator, 0, []string{"skipping in-process engines", "MP SERVER"},
+		"instances", "--token-file", tokenFile)
+	wantCLI(t, coordinator, 0, []string{`"instances"`}, "instances", "--json", "--token-file", tokenFile)
 }
 
 // With --token-memory 0, a replica discards the token IDs that it finds in its snapshot and in its log.

@@ -62,6 +62,9 @@ func workerProblem(w registry.WorkerInfo, now time.Time) problem.Finding {
 		return found(problem.Unrepaired, "a full sync cannot be requested, because none of its heartbeats has arrived")
 	case w.SyncFailures > 0:
 		return found(problem.Syncing, "full syncs are failing")
+	case w.SyncState == registry.SyncWanted && w.Unverified:
+		return found(problem.Syncing, "restored from a backup, and has not contacted this cluster yet").NoticeIf(true).
+			WithAdvice("if the replicas have new addresses, give them to the engine's load balancer")
 	case w.SyncState == registry.SyncWanted || w.SyncState == registry.SyncSyncing:
 		return found(problem.Syncing, "a full sync is pending or in progress").NoticeIf(true).
 			WithAdvice("no action needed: a full sync takes seconds, but may be queued behind other syncs")

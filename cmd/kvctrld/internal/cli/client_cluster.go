@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -82,11 +83,17 @@ func newLeave() *clientCommand {
 		if err := c.connect(); err != nil {
 			return nil, err
 		}
-		voters, quorum, risky := quorumAfterRemoval(c.preferredReplica().Nodes, nodeID)
+		nodes := c.preferredReplica().Nodes
+		voters, quorum, risky := quorumAfterRemoval(nodes, nodeID)
 		if risky {
 			c.assumeYes = c.assumeYes || force
-			err := c.confirm("replica %s is healthy. Without it, writes need %d of %d voters, so the cluster "+
-				"tolerates no further failure. It can rejoin only with an empty data directory", nodeID, quorum, voters)
+			state := "is healthy"
+			isUnknown := func(n cluster.NodeStatus) bool { return n.NodeID == nodeID && n.Reachable == nil }
+			if slices.ContainsFunc(nodes, isUnknown) { // A new leader has yet to hear from it.
+				state = "may still be running"
+			}
+			err := c.confirm("replica %s %s. Without it, writes need %d of %d voters, so the cluster tolerates "+
+				"no further failure. It can rejoin only with an empty data directory", nodeID, state, quorum, voters)
 			if err != nil {
 				return nil, err
 			}

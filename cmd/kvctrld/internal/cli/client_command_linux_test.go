@@ -46,7 +46,7 @@ func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
 	responses := map[string]string{
 		"/admin/status": `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines","workers":1,
 			"servers":1,"ports":{"engines":PORT,"mp_servers":PORT},
-			"nodes":[{"node_id":"n1"` + reachableVoter + `,{"node_id":"n2"` + reachableVoter +
+			"nodes":[{"node_id":"n1"` + reachableVoter + `,{"node_id":"n2","voter":true}` +
 			`,{"node_id":"n3"` + reachableVoter + `]}`,
 		"/quota": `{"by_cache_salt":[{"cache_salt":"","usage_gb":14.8},{"cache_salt":"own","usage_gb":9.0,` +
 			`"quota_exists":true,"quota_limit_gb":10.0}]}`,
@@ -88,6 +88,7 @@ func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
 		{args: "quota _others none"},
 		{args: "leave n3", wantStderr: "n3 is healthy. Without it, writes need 2 of 2 voters",
 			hasForce: true},
+		{args: "leave n2", wantStderr: "n2 may still be running", hasForce: true},
 		{args: "forget vllm-0", wantStderr: "engine vllm-0 is alive"},
 		{args: "forget vllm-0/0", wantStderr: "worker vllm-0/0 is alive"},
 		{args: "forget mp-0 --storage", wantStderr: "MP server mp-0 is alive"},

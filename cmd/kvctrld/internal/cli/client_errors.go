@@ -79,6 +79,9 @@ func isUnknownRoute(err error) bool {
 	return respErr.status == http.StatusNotFound && respErr.detail == "Not Found"
 }
 
+// isForbidden reports whether err says that the token's role does not allow the request.
+func isForbidden(err error) bool { return asResponseError(err).status == http.StatusForbidden }
+
 // isTransientError reports whether a failed read may succeed when it is repeated: no response arrived, the replica is
 // unavailable, or the replica has not applied the operation's log entry yet.
 func isTransientError(err error) bool {

@@ -85,6 +85,9 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 		return err
 	}
 	status, err := decodeResponse[coordinatorStatus](c.get(replica.Servers, "/status"))
+	if isForbidden(err) { // The role query can only list the servers.
+		return printResponse(c, response, nil, printServerAddresses)
+	}
 	if err != nil {
 		return err
 	}
@@ -125,7 +128,7 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 		for _, server := range fleet.Instances {
 			cells := []any{
 				server.ID,
-				net.JoinHostPort(strings.Trim(server.IP, "[]"), strconv.FormatInt(server.HTTPPort, 10)),
+				formatServerAddress(server),
 				status.formatLastHeartbeat(server.ID),
 				formatTierUsage(usageByID[server.ID], "l1", nil),
 				formatTierUsage(usageByID[server.ID], "l2", poolsByID[server.ID]),
@@ -141,6 +144,18 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 			row(w, cells...)
 		}
 	})
+}
+
+// printServerAddresses prints the first two columns of the table of MP servers.
+func printServerAddresses(w io.Writer, fleet serverList) {
+	row(w, "MP SERVER", "ADDRESS")
+	for _, server := range fleet.Instances {
+		row(w, server.ID, formatServerAddress(server))
+	}
+}
+
+func formatServerAddress(server api.Instance) string {
+	return net.JoinHostPort(strings.Trim(server.IP, "[]"), strconv.FormatInt(server.HTTPPort, 10))
 }
 
 // printServersAsJSON prints the response of GET /instances, with the data behind the other columns of the table.

@@ -86,7 +86,8 @@ func (c *clientCommand) restoreToDataDir(file string, dir cluster.NewDir) error 
 	if dir.NodeID == "" {
 		fmt.Fprintln(c.OutOrStdout(), "If that replica has a --node-id, the cluster gets another ID when it starts.")
 	}
-	fmt.Fprintln(c.OutOrStdout(), "If the replicas have new addresses, give them to the agents, and restart those.")
+	fmt.Fprintln(c.OutOrStdout(),
+		"If the replicas have new addresses, give them to your load balancers, routers and agents, and restart those.")
 	return nil
 }
 

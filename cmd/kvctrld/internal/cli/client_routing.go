@@ -206,6 +206,9 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 		return err
 	}
 	preferred := c.preferredReplica()
+	if isForbidden(preferred.err) {
+		return c.runOnOwnPlane(forEngines, forServers)
+	}
 	if !preferred.reportsPlane() {
 		if bytes.Contains(preferred.raw, []byte(`"servers":`)) { // Only the status of a coordinator has this field.
 			return forServers()
@@ -245,6 +248,21 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 	enginesErr := forEngines()
 	fmt.Fprintln(c.OutOrStdout())
 	return errors.Join(enginesErr, forServers())
+}
+
+// runOnOwnPlane calls the function for the plane of the port in --addr. It is for a token with the role query, which
+// cannot read the status and so cannot find the other port. Each plane's /healthz keeps its own wording.
+func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error {
+	health, err := decodeResponse[struct{ Status string }](c.get(anyPlane, "/healthz"))
+	if err != nil {
+		return err
+	}
+	if health.Status != "healthy" {
+		return forEngines()
+	}
+	warnf(c.Command, "skipping in-process engines: this token cannot find their port, so put it in --addr or "+
+		"KVCTRL_ADDR (9000 by default)")
+	return forServers()
 }
 
 // printPlanesAsJSON prints one JSON document. Its top level is the result for the port in --addr, on which scripts

@@ -170,8 +170,8 @@ func showsEngines(status replica.Status) bool {
 	return status.Workers > 0 || status.Keys > 0 || status.Ports.Servers == 0 && status.Servers == 0
 }
 
-// printFleet prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add MP
-// servers, and whether the ports for engines are closed.
+// printFleet prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add
+// engines and MP servers, and whether the ports for engines are closed.
 func printFleet(w io.Writer, status replica.Status) {
 	var parts []string
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
@@ -190,9 +190,13 @@ func printFleet(w io.Writer, status replica.Status) {
 			formatCount(status.Workers, "worker"), formatCount(status.Keys, "key")))
 	}
 	row(w, strings.Join(parts, ". "))
-	switch {
-	case status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status):
+	if status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status) {
 		return
+	}
+	if status.Ports.Engines != 0 && !status.EnginePortsClosed {
+		row(w, "    to register an in-process engine, set enable_controller and the controller's URLs in its LMCache")
+	}
+	switch {
 	case status.Ports.Servers != 0:
 		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
 	case status.Ports.Engines != 0:

@@ -147,21 +147,26 @@ func (w *writer) writeTargets() ([]Target, error) {
 		}
 		w.writeAgent()
 		w.writePrometheus()
-		targets = append(targets, Target{agentTarget, "copy its contents to /etc on every GPU node" + w.nodeRestarts()},
+		agentUse := "copy its contents to /etc on every node with an MP server" + w.nodeRestarts()
+		targets = append(targets, Target{agentTarget, agentUse},
 			Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
 	}
 	if c.hasProxy {
 		if err := w.writeProxy(); err != nil {
 			return nil, err
 		}
-		use := "if " + c.sharedHost + " is HAProxy, copy its contents to /etc there, and restart it"
+		use := "copy its contents to /etc on every machine that runs HAProxy, and restart it"
 		targets = append(targets, Target{proxyTarget, use})
 	} else {
 		w.removeProxy()
 	}
 	for _, name := range sortedKeys(c.Clients) {
 		w.writeClient(name)
-		targets = append(targets, Target{name, "source its env file to use the CLI with the role " + c.Clients[name]})
+		use := "source its env file to use the CLI with the role " + c.Clients[name]
+		if c.Clients[name] == "query" {
+			use = "copy it to the router's machine, and source its env file there"
+		}
+		targets = append(targets, Target{name, use})
 	}
 	return targets, nil
 }
