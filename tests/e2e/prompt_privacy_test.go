@@ -66,6 +66,7 @@ func TestAccess_QueryRole(t *testing.T) {
 	tokenFile, coordinator := filepath.Join(t.TempDir(), "token"), "http://"+addr(port)
 	writeConfig(t, tokenFile, "router")
 	wantCLI(t, r.URL(""), 0, []string{"no engine holds"}, "lookup", "--tokens", "1,2", "--token-file", tokenFile)
+	wantCLI(t, r.URL(""), 0, []string{"no in-process engine"}, "instances", "--token-file", tokenFile)
 	wantCLI(t, coordinator, 0, []string{"skipping in-process engines", "MP SERVER"},
 		"instances", "--token-file", tokenFile)
 	wantCLI(t, coordinator, 0, []string{`"instances"`}, "instances", "--json", "--token-file", tokenFile)

@@ -74,6 +74,10 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			row(w, "no engine matches the pattern")
 			return
 		}
+		if len(fleet.Instances) == 0 && isForbidden(c.preferredReplica().err) {
+			row(w, "no in-process engine is registered; for MP servers, pass their port (9300 by default) in --addr")
+			return
+		}
 		if len(fleet.Instances) == 0 {
 			row(w, "no engine or MP server is registered yet")
 			c.printClosedEnginePorts(w)

@@ -260,8 +260,8 @@ func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error
 	if health.Status != "healthy" {
 		return forEngines()
 	}
-	warnf(c.Command, "skipping in-process engines: this token cannot find their port, so put it in --addr or "+
-		"KVCTRL_ADDR (9000 by default)")
+	warnf(c.Command, "skipping in-process engines: this token cannot discover their port; "+
+		"pass that port (9000 by default) in --addr")
 	return forServers()
 }
 

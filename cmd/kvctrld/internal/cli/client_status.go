@@ -194,7 +194,7 @@ func printFleet(w io.Writer, status replica.Status) {
 		return
 	}
 	if status.Ports.Engines != 0 && !status.EnginePortsClosed {
-		row(w, "    to register an in-process engine, set enable_controller and the controller's URLs in its LMCache")
+		row(w, "    to register an in-process engine, set enable_controller and the URLs in its LMCache configuration")
 	}
 	switch {
 	case status.Ports.Servers != 0:

@@ -164,7 +164,7 @@ func (w *writer) writeTargets() ([]Target, error) {
 		w.writeClient(name)
 		use := "source its env file to use the CLI with the role " + c.Clients[name]
 		if c.Clients[name] == "query" {
-			use = "copy it to the router's machine, and source its env file there"
+			use = "copy it to the router's machine; its env file has port 9300, so use 9000 for in-process engines"
 		}
 		targets = append(targets, Target{name, use})
 	}
