@@ -7,9 +7,10 @@ from contextlib import AbstractContextManager, suppress
 from processes import wait_until
 from real_vllm import traffic
 from real_vllm.client import ServerError, call, metric_sum
+from real_vllm.model import ENGINE_CACHE_TOKENS
 from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
 from real_vllm.mp_recipe import NODES
-from real_vllm.outputs import CONCURRENCY, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, eventually
+from real_vllm.outputs import CONCURRENCY, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 
 L1_CHUNKS = 32
 A, B = (Engine(node.server_id, node.engine_url) for node in NODES)  # Each engine goes by the name of its MP server.
@@ -29,17 +30,19 @@ class MPTest:
         with self._unmodified():
             self._run(self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain)
         self._run(self.crowd)
-        if self._fixture.has_probes:
+        if self._fixture.is_supported_pair:
             self._run(self.abort_during_load)
             self.show_that_repair_is_needed()
+        else:
+            print("  abort_during_load was not run: it needs the test plugins for CPUs, and a supported pair", flush=True)
         print(f"  {self._outputs.summary()}", flush=True)
 
     def show_that_repair_is_needed(self) -> None:
         with self._unmodified():
+            must_fail(self.abort_during_load, "without the plugin's repair", "still has its blocks")
             with suppress(ServerError, OSError):
-                self.abort_during_load()
-            wait_until("the abort crashes the unmodified engine", lambda: CRASH in self._fixture.engine_log(NODES[0]))
-        print("  abort_during_load crashes the engine without the plugin's repair, as it should", flush=True)
+                self._outputs.cold(A, "unrelated", SUFFIX)  # Its steps deliver the second report.
+            wait_until("the unmodified engine crashes", lambda: CRASH in self._fixture.engine_log(NODES[0]))
 
     def hit(self) -> Prompt:
         prompt = self._store(A, "hit")
@@ -105,7 +108,7 @@ class MPTest:
         return prompts[0]
 
     def abort_during_load(self) -> Prompt:
-        """A client gives up while its prompt is being loaded. The engine must survive, and get the blocks back."""
+        """A client gives up while its prompt is being loaded. The MP server can write to its blocks until that load ends."""
         prompt, probes = self._store(A, "abandoned"), self._fixture.probes[NODES[0]]
         self._outputs.overwrite_blocks(A)
         before = probes.held_loads()
@@ -114,8 +117,9 @@ class MPTest:
                 wait_until("the load begins", lambda: probes.held_loads() > before)
             traffic.wait_waiting(A, 0)
             self._outputs.cold(A, "unrelated", SUFFIX)  # Its steps tell the connector of the abort.
+            expect("whether the request still has its blocks", _tokens_in_use(A) > prompt.hit / 2, True)
         self._outputs.check(A, prompt)
-        eventually("share of vLLM's blocks in use", lambda: metric_sum(A.url, "vllm:kv_cache_usage_perc"), 0)
+        eventually("tokens in vLLM's blocks", lambda: _tokens_in_use(A), 0)
         return prompt
 
     def crowd(self) -> Prompt:
@@ -182,3 +186,7 @@ class MPTest:
         result = self._fixture.kvctrld(*arguments)
         if result.returncode:
             raise CheckFailed(f"kvctrld {arguments[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
+
+
+def _tokens_in_use(engine: Engine) -> float:
+    return metric_sum(engine.url, "vllm:kv_cache_usage_perc") * ENGINE_CACHE_TOKENS

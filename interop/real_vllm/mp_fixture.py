@@ -81,7 +81,7 @@ class MPFixture:
         self._routers: dict[int, Process] = {}  # by port
         self.cluster = Replicas(launcher.installation.kvctrld, self._recipe, self._run_dir)
         self.probes: dict[Node, MPProbes] = {}
-        self.has_probes = not launcher.installation.gpu  # They are among the test plugins for CPUs.
+        self.is_supported_pair = not launcher.installation.user_supplied
         self.model = model
         self.p2p = False
 

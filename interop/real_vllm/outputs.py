@@ -44,7 +44,7 @@ def eventually(what: str, get: Callable[[], object], want: object, seconds: floa
         expect(what, get(), want)
 
 
-def must_fail(scenario: Callable[[], None], condition: str, want: str) -> None:
+def must_fail(scenario: Callable[[], object], condition: str, want: str) -> None:
     """Shows that a scenario can detect a fault."""
     try:
         scenario()
