@@ -101,34 +101,37 @@ func TestPort_HandleBelow(t *testing.T) {
 
 // TestPort_ForwardsDoNotBlockCalls tests that calls succeed while all connections for forwarded requests are busy.
 func TestPort_ForwardsDoNotBlockCalls(t *testing.T) {
-	release, started := make(chan struct{}), make(chan struct{})
-	server := startPort(t, Config{}, "n1", "c",
-		handleBelow("/rest/", func(http.ResponseWriter, *http.Request) { started <- struct{}{}; <-release }),
-		handle("/x/log", func(context.Context, Identity, []byte) ([]byte, error) { return nil, nil }))
-	client := startPort(t, Config{}, "n2", "c")
-	done := make(chan error, MaxForwardConns+1)
-	for range MaxForwardConns + 1 {
-		go func() { done <- forward(client, server.target()) }()
-	}
-	for range MaxForwardConns {
-		select {
-		case <-started:
-		case err := <-done:
-			t.Fatalf("forwarded request: got result %v, want it to block", err)
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		release, started := make(chan struct{}), make(chan struct{})
+		server := startPort(t, Config{Network: net.Host("n1"), Listen: "n1:1"}, "n1", "c",
+			handleBelow("/rest/", func(http.ResponseWriter, *http.Request) { started <- struct{}{}; <-release }),
+			handle("/x/log", func(context.Context, Identity, []byte) ([]byte, error) { return nil, nil }))
+		client := startPort(t, Config{Network: net.Host("n2"), Listen: "n2:1"}, "n2", "c")
+		done := make(chan error, MaxForwardConns+1)
+		for range MaxForwardConns + 1 {
+			go func() { done <- forward(client, server.target()) }()
 		}
-	}
-	for range 2 * maxCallConns {
-		if _, err := client.Call(testContext(t), server.target(), "/x/log", nil); err != nil {
-			t.Fatal(err)
+		for range MaxForwardConns {
+			select {
+			case <-started:
+			case err := <-done:
+				t.Fatalf("forwarded request: got result %v, want it to block", err)
+			}
 		}
-	}
-	close(release)
-	<-started // the last one has waited for a connection
-	for range MaxForwardConns + 1 {
-		if err := <-done; err != nil {
-			t.Error(err)
+		for range 2 * maxCallConns {
+			if _, err := client.Call(testContext(t), server.target(), "/x/log", nil); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
+		close(release)
+		<-started // the last one has waited for a connection
+		for range MaxForwardConns + 1 {
+			if err := <-done; err != nil {
+				t.Error(err)
+			}
+		}
+	})
 }
 
 // TestPort_BurstOfForwards tests that the leader closes no connection when all followers fill their pools at once, and
