@@ -18,7 +18,7 @@ def free_request(original: Callable[..., object], scheduler: Scheduler, request:
 
 
 def update_from_kv_xfer_finished(original: Callable[..., None], scheduler: Scheduler, reports: TransferReports) -> None:
-    """Drops the report of such a request's stores, whether it arrives before, with or after that of its load."""
+    """Drops the store report of a request that ended during its load, whichever report arrives first."""
     reports.finished_sending = {name for name in reports.finished_sending or () if name in scheduler.requests and name not in _loading}
     _loading.difference_update(reports.finished_recving or ())
     original(scheduler, reports)
