@@ -6,7 +6,7 @@ from ._commands import CommandResult
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
-__version__ = "0.11.0.dev0"
+__version__ = "0.12.0.dev0"
 
 __all__ = [
     "Answer",
