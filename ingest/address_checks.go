@@ -118,7 +118,7 @@ func (c *addressCheck) verdict(claim registry.Claim, now time.Time) string {
 	return ""
 }
 
-// check connects to a worker's command port, and waits for its greeting. It sends nothing.
+// check connects to a worker's command port, and exchanges greetings with it. It sends no command.
 func (a *addressChecker) check(ctx context.Context, c *addressCheck) {
 	w, known := a.opts.State.Registry().Worker(c.worker.WorkerRef)
 	if !known || w.Unverified {

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 )
 
 // Transport is the protocol in which a server sends and answers P2P lookups. Servers with different transports cannot
@@ -57,8 +59,10 @@ const (
 // greetingTimeout limits Greet.
 const greetingTimeout = 2 * time.Second
 
-// Greet connects to a P2P port, and identifies its transport by the bytes with which both protocols greet a client. It
-// sends nothing.
+// Greet connects to a P2P port, and identifies its transport by the bytes with which both protocols greet a client.
+//
+// It sends ZeroMQ's signature first, whatever the transport. A sidecar would respond to the preface of HTTP/2 itself,
+// and make every server look like one with gRPC.
 func Greet(ctx context.Context, address string) (PortState, Transport) {
 	ctx, cancel := context.WithTimeout(ctx, greetingTimeout)
 	defer cancel()
@@ -72,7 +76,8 @@ func Greet(ctx context.Context, address string) (PortState, Transport) {
 	defer context.AfterFunc(ctx, func() { conn.Close() })() // ends the read
 
 	const zmtpSignature, http2Settings = 0xff, 0x04
-	var greeting [4]byte // A frame of HTTP/2 begins with three bytes of length, and its type.
+	var greeting [4]byte                        // A frame of HTTP/2 begins with three bytes of length, and its type.
+	_, _ = io.WriteString(conn, zmtp.Signature) // The greeting may have arrived even if this fails.
 	_, err = io.ReadFull(conn, greeting[:])
 	switch {
 	case err == nil && greeting[0] == zmtpSignature:

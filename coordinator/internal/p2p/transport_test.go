@@ -4,6 +4,8 @@ import (
 	"net"
 	"sync"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 func TestGreet(t *testing.T) {
@@ -13,22 +15,37 @@ func TestGreet(t *testing.T) {
 		"SSH-2.0-OpenSSH":                          UnknownTransport,
 		"":                                         UnknownTransport,
 	} {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		var serving sync.WaitGroup
-		serving.Go(func() {
-			if conn, err := listener.Accept(); err == nil {
-				_, _ = conn.Write([]byte(greeting))
-				conn.Close()
+		server := greeter(t, greeting)
+		for route, address := range map[string]string{"direct": server, "sidecar": testutil.Sidecar(t, server)} {
+			if state, got := Greet(t.Context(), address); state != PortOpen || got != want {
+				t.Errorf("greeting %q, %s: got state %d and %q, want an open port with %q", greeting, route, state, got,
+					want)
 			}
-		})
-		state, got := Greet(t.Context(), listener.Addr().String())
-		listener.Close()
-		serving.Wait()
-		if state != PortOpen || got != want {
-			t.Errorf("greeting %q: got state %d and %q, want an open port with %q", greeting, state, got, want)
 		}
 	}
+}
+
+// greeter returns the address of a server that sends a greeting on each connection, and nothing else.
+func greeter(t *testing.T, greeting string) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var serving sync.WaitGroup
+	t.Cleanup(func() {
+		listener.Close()
+		serving.Wait()
+	})
+	serving.Go(func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			_, _ = conn.Write([]byte(greeting))
+			conn.Close()
+		}
+	})
+	return listener.Addr().String()
 }

@@ -2,7 +2,7 @@
 //
 // LMCache waits forever for a peer's first response (a REQ socket without a timeout), on the loop that also sends the
 // engine's heartbeats and events. An engine must therefore never be sent to a peer that has exited. Only a probe can
-// detect that, because most workers send no heartbeats and none deregisters.
+// detect that, because most workers send no heartbeats, and only those with the plugin deregister.
 package p2pport
 
 import (
@@ -16,9 +16,10 @@ import (
 	"syscall"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 )
 
-// Check connects to an engine's P2P port, and returns nil if the port sends a ZeroMQ greeting before ctx ends.
+// Check connects to an engine's P2P port, and returns nil if the port returns a ZeroMQ greeting before ctx ends.
 //
 // libzmq greets every new connection immediately. A port that accepts but does not greet belongs to a frozen process,
 // or to a proxy in front of an exited process.
@@ -43,7 +44,10 @@ func Check(ctx context.Context, url, command string) error {
 	defer conn.Close()
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // ends the read
 	defer stop()
-	var signature [10]byte
+	if _, err := io.WriteString(conn, zmtp.Signature); err != nil {
+		return fmt.Errorf("%s accepts connections but no handshake: %w", addr, cmp.Or(context.Cause(ctx), err))
+	}
+	var signature [len(zmtp.Signature)]byte
 	if _, err := io.ReadFull(conn, signature[:]); err != nil {
 		return fmt.Errorf("%s accepts connections but sends no handshake: %w", addr, cmp.Or(context.Cause(ctx), err))
 	}

@@ -45,7 +45,9 @@ func TestCheck(t *testing.T) {
 		{"with a scheme", "tcp://" + open, refuses, true},
 		{"a name", "localhost:" + port(open), refuses, true},
 		{"every interface", "0.0.0.0:" + port(open), refuses, true},
+		{"behind a sidecar", testutil.Sidecar(t, open), refuses, true},
 		{"refused", refuses, open, false},
+		{"only the sidecar is left", testutil.Sidecar(t, refuses), open, false},
 		{"no port", "127.0.0.1", open, false},
 		{"no such port", "127.0.0.1:70000", open, false},
 	} {

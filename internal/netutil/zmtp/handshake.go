@@ -18,6 +18,10 @@ const (
 	mechanismEnd = 32
 )
 
+// Signature is the part of its greeting that libzmq sends as soon as it has connected. A probe must send it before it
+// waits for the other side's, because the sidecars of service meshes forward a connection only after its first bytes.
+const Signature = "\xff\x00\x00\x00\x00\x00\x00\x00\x01\x7f"
+
 // maxCommand is the size in bytes of the largest command that is read.
 const maxCommand = 4096
 
