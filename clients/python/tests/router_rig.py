@@ -59,7 +59,10 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.prompt_tokens = 5000  # With 0, the engines reject every request for tokens.
         self.found: dict[str, Any] = {}
         self.status = 200  # of /query. With 0, kvctrl hangs.
-        self.has_plugin, self.render_status = False, 200
+        self.found_tags: dict[str, str] | None = None  # A query with other tags finds nothing.
+        self.has_plugin, self.has_mp_servers, self.render_status = False, False, 200
+        self.registered = "abc"
+        self.adapters = {"sql": "/adapters/sql"}
         self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.slow = ""
         self.seconds_per_call, self.busy = 0.0, {name: asyncio.Lock() for name in "abc"}
         self.queries: list[Any] = []
@@ -79,12 +82,14 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
             await hangs(request)
         for _ in range(10):  # Like a real request, it takes several iterations of the event loop.
             await asyncio.sleep(0)
+        if request.url.path == "/instances" and self.has_mp_servers:
+            return httpx.Response(200, json={"instances": [{"instance_id": name, "ip": name, "http_port": 1} for name in self.registered]})
         if request.url.path == "/instances":
             workers = [{"ip": name, "port": 1, "liveness": "suspect" if name in self.suspect else "alive", "plugin": self.has_plugin}
-                       for name in "abc"]
+                       for name in self.registered]
             return httpx.Response(200, json={"instances": [{"instance_id": worker["ip"], "workers": [worker]} for worker in workers]})
         self.queries.append(json.loads(request.content))
-        found = {} if "tags" in self.queries[-1] else self.found
+        found = self.found if self.queries[-1].get("tags") == self.found_tags else {}
         return httpx.Response(self.status, json={"instances": found, "unavailable": list(self.unavailable)})
 
     async def engine(self, request: httpx.Request) -> httpx.Response:
@@ -98,6 +103,10 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
                 await asyncio.sleep(self.seconds_per_call)
         if path == "/health":
             return httpx.Response(503 if name in self.crashed else 200)
+        if path == "/v1/models":
+            cards = [{"id": adapter, "root": root, "parent": "llama"} for adapter, root in self.adapters.items()]
+            status = 200 if request.headers.get("authorization") == "Bearer key" else 401
+            return httpx.Response(status, json={"data": [{"id": "llama", "root": "/llama", "parent": None}, *cards]})
         self.tokenized.append(request)
         tokens = list(range(self.prompt_tokens))
         if not tokens:

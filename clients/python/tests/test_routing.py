@@ -115,7 +115,7 @@ class HistoryTest(RouterTest):
                 self.assertEqual(await self.route(chat(1, turn=1)), want)
 
     async def test_tenants_do_not_share_history(self) -> None:
-        for other in {"cache_salt": "b"}, {"model": "adapter"}, {"kv_transfer_params": {"lmcache.tag.team": "b"}}:
+        for other in {"cache_salt": "b"}, {"model": "sql"}, {"kv_transfer_params": {"lmcache.tag.team": "b"}}:
             with self.subTest(other=other):
                 self.reset()
                 self.assertNotEqual(await self.route(chat(1)), await self.route(chat(1) | other))
@@ -244,11 +244,27 @@ class FailureTest(RouterTest):
         ):
             with self.subTest(warning):
                 self.reset()
+                self.registered = "ab"
                 setattr(self, setting, value)
                 with self.assertLogs("kvctrl", "WARNING") as logs:
                     self.assertEqual(await self.spread(), dict.fromkeys("abc", 3))
                     self.assertEqual(len(await self.spread(user="ann")), 1)
                 self.assertEqual([warning in line for line in logs.output], [True], logs.output)
+
+    async def test_useless_lookups_show_in_the_metrics(self) -> None:
+        for name, status, registered, holder, want in (
+            ("rejected", 422, "abc", "a", "rejected"),
+            ("an engine has registered with another address", 200, "abz", "z", "unmatched"),
+            ("the pod map has a wrong port", 200, "abc", "c:8001", "unmatched"),
+            ("another model has the prompt", 200, "abcz", "z", "ok"),
+        ):
+            with self.subTest(name):
+                self.reset()
+                self.status, self.registered, self.found = status, registered, {holder: hit(256)}
+                with self.assertNoLogs("kvctrl", "WARNING") if want == "ok" else self.assertLogs("kvctrl", "WARNING"):
+                    await self.spread(4)
+                self.assertEqual(+Counter(self.router.counts.lookups), {want: 4})
+                self.assertEqual(+Counter(self.router.counts.requests), {"index" if want == "ok" else "none": 4})
 
     async def test_empty_index_does_not_hide_a_later_outage(self) -> None:
         with self.assertLogs("kvctrl", "WARNING") as logs:

@@ -11,7 +11,10 @@ from typing import Any
 
 from kvctrl._routing.history import GENERATION_BLOCKS, History
 from kvctrl._routing.prompt import BLOCK_BYTES, MAX_BLOCKS, Prompt
-from router_rig import CHAT, CHATS, RouterTest, hit
+from kvctrl._routing.scope import Scope
+from router_rig import CHAT, CHATS, RouterTest, chat, hit
+
+SQL_TAG = "f1e373e435c011e6d47be051d306fe17"  # of the adapter sql at /adapters/sql
 
 
 class TokenizerTest(RouterTest):
@@ -57,7 +60,8 @@ class TokenizerTest(RouterTest):
         cases: list[tuple[Any, Any]] = [
             ({"prompt": [[7, 8, 9], [1]]}, {}),
             ({"cache_salt": "tenant"}, {"cache_salt": "tenant"}),
-            ({"model": "sql"}, {"lora_name": "sql"}),
+            ({"model": "sql"}, {"lora_name": "sql", "tags": {"lora": SQL_TAG}}),
+            ({"kv_transfer_params": {"lmcache.tag.lora": SQL_TAG, "lmcache.tag.shard": 7}}, {"tags": {"shard": "7"}}),
             ({"kv_transfer_params": {"lmcache.tag.team": "x", "lmcache.ttl": 1}}, {"tags": {"team": "x"}}),
             ({"truncate_prompt_tokens": 2}, {"token_ids": [0, 1]}),  # as the engine renders it
         ]
@@ -67,9 +71,72 @@ class TokenizerTest(RouterTest):
                 await self.route({"prompt": [7, 8, 9]} | body, path="/v1/completions")
                 self.assertEqual(self.queries[0], {"model_name": "llama", "token_ids": [7, 8, 9]} | want)
 
-    async def test_tagged_request_finds_a_server_that_ignores_tags(self) -> None:
-        self.found = {"c": hit(4096)}
-        self.assertEqual(await self.route(CHAT | {"kv_transfer_params": {"lmcache.tag.team": "x"}}), "c")
+
+class ScopeTest(RouterTest):
+    async def test_only_mp_servers_may_have_ignored_the_tags(self) -> None:
+        for has_mp_servers, want in (True, "c"), (False, "a"):
+            self.reset()
+            self.has_mp_servers, self.found = has_mp_servers, {"c": hit(4096)}
+            self.assertEqual(await self.route(CHAT | {"kv_transfer_params": {"lmcache.tag.team": "x"}}), want)
+
+    async def test_adapter_is_known_by_its_name_and_path(self) -> None:
+        self.found, self.found_tags = {"c": hit(4096)}, {"lora": SQL_TAG}
+        self.assertEqual(await asyncio.gather(*(self.route(chat(1) | {"model": "sql"}) for _ in range(2))), ["c", "c"])
+        self.adapters["sql"] = "/adapters/sql-2"
+        for _ in range(2):
+            await asyncio.sleep(10)
+            await self.route({"model": "sql"} | CHAT)
+        self.assertNotEqual(await self.route(chat(1) | {"model": "sql"}), "c", "neither the index nor history has the new adapter's prompt")
+
+    async def test_adapter_is_remembered_while_the_engines_do_not_list_it(self) -> None:
+        for _ in range(3):
+            await self.route({"model": "sql"} | CHAT)
+            self.adapters = {}
+            await asyncio.sleep(10)
+        self.assertEqual([query["tags"] for query in self.queries], [{"lora": SQL_TAG}] * 3)
+
+    async def test_request_that_is_not_cached_is_not_looked_up(self) -> None:
+        self.has_plugin = True
+        bodies: list[Any] = [CHAT | {"kv_transfer_params": {"lmcache.tag.team": value}} for value in (None, True, 1.5, [], {})]
+        bodies += [{"prompt": "x", "prompt_embeds": "AAAA"}, {"messages": [{"role": "user", "content": [{"type": "prompt_embeds", "data": "A"}]}]}]
+        for body in bodies:
+            await self.route(body)
+        self.assertEqual((self.tokenized, self.router.counts.lookups["skipped"]), ([], len(bodies)))
+
+
+class MediaTest(RouterTest):
+    async def test_no_engine_processes_media_for_a_lookup(self) -> None:
+        source = {"type": "image", "source": {"type": "base64", "data": "MEDIA"}}
+        parts: dict[str, list[Any]] = {
+            CHATS: [{"type": name, name: {"url": "MEDIA"}} for name in ("image_url", "video_url", "audio_url", "input_audio", "image_embeds")],
+            "/v1/responses": [{"type": "input_image", "image_url": "MEDIA"}, {"type": "input_file", "file_data": "MEDIA"}],
+            "/v1/messages": [source, {"type": "tool_result", "content": [source]}],
+        }
+        parts[CHATS].append({"image_url": "MEDIA"})
+        rng = random.Random(1)
+        for _ in range(100):
+            api, self.render_status = rng.choice(list(parts)), rng.choice([200, 200, 404])
+            contents: list[list[Any]] = [[{"type": "text", "text": "before"}] * rng.randrange(3) for _ in range(rng.randint(1, 3))]
+            before = sum(map(len, contents))
+            contents[-1] += [rng.choice(parts[api]), {"type": "text", "text": "after"}]
+            contents += [[rng.choice(parts[api])]] * rng.randrange(2)
+            items: list[Any] = [{"role": "user", "content": content} for content in contents]
+            if api == "/v1/responses" and rng.random() < 0.5:
+                items.insert(0, {"type": "function_call_output", "output": [parts[api][0]]})
+                before = 0
+            self.tokenized.clear()
+            await self.route({"input" if api == "/v1/responses" else "messages": items}, path=api)
+            self.assertEqual({tuple(sent.content.count(word) for word in (b"before", b"MEDIA", b"after")) for sent in self.tokenized},
+                             {(before, 0, 0)}, items)
+
+    async def test_arguments_of_a_tool_are_not_media(self) -> None:
+        body = {"messages": [{"role": "assistant", "content": [{"type": "tool_use", "input": {"image_url": "x", "type": "image"}}]}]}
+        await self.route(body, path="/v1/messages")
+        self.assertEqual(json.loads(self.tokenized[0].content)["messages"], body["messages"])
+
+
+def describe(body: dict[str, Any]) -> Prompt:
+    return Prompt.of(body, Scope())
 
 
 def text(name: str) -> str:
@@ -93,22 +160,22 @@ class PromptTest(unittest.TestCase):
         }
         for api, bodies in cases.items():
             with self.subTest(api):
-                first, second = map(Prompt.of, bodies)
+                first, second = map(describe, bodies)
                 self.assertGreaterEqual(len(first.blocks), 6)
                 self.assertEqual(second.blocks[:second.previous_turn], first.blocks)
 
     def test_completions_share_their_prefix(self) -> None:
         for short, long in (text("a"), [text("a") + text("b"), "other"]), (list(range(768)), list(range(1536))):
-            first, second = Prompt.of({"prompt": short}), Prompt.of({"prompt": long})
+            first, second = describe({"prompt": short}), describe({"prompt": long})
             self.assertEqual((len(first.blocks), first.blocks, second.previous_turn), (3, second.blocks[:3], 0))
 
     def test_image_counts_little_and_tells_prompts_apart(self) -> None:
-        first, second = (Prompt.of({"messages": [{"content": [{"image_url": {"url": name * 10**6}}, {"text": text("t")}]}]}) for name in "ab")
+        first, second = (describe({"messages": [{"content": [{"image_url": {"url": name * 10**6}}, {"text": text("t")}]}]}) for name in "ab")
         self.assertEqual(len(first.blocks), 3)
         self.assertFalse(set(first.blocks) & set(second.blocks))
 
     def test_huge_prompt_has_a_bounded_number_of_blocks(self) -> None:
-        self.assertEqual(len(Prompt.of({"prompt": "x" * BLOCK_BYTES * (MAX_BLOCKS + 9)}).blocks), MAX_BLOCKS)
+        self.assertEqual(len(describe({"prompt": "x" * BLOCK_BYTES * (MAX_BLOCKS + 9)}).blocks), MAX_BLOCKS)
 
 
 class HistoryTest(unittest.TestCase):

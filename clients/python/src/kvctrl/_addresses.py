@@ -25,6 +25,7 @@ class Addresses:
         self._known: dict[str, str] | None = None
         self.suspects: set[str] = set()  # the IDs of the engines with a suspect worker
         self._have_plugin = False
+        self._are_servers = False
         self._fetched = -math.inf
         self._task: asyncio.Task[None] | None = None
 
@@ -38,6 +39,11 @@ class Addresses:
         """Reports whether every in-process engine runs the engine plugin."""
         await self._refresh(REFRESH, deadline)
         return self._have_plugin
+
+    async def are_servers(self, deadline: float) -> bool:
+        """Reports whether the instances are MP servers."""
+        await self._refresh(REFRESH, deadline)
+        return self._are_servers
 
     async def _refresh(self, max_age: float, deadline: float) -> bool:
         """Starts to fetch the list if it is too old, and reports whether it has waited for the first one."""
@@ -63,6 +69,7 @@ class Addresses:
             self._known = by_address(rows)
             self.suspects = {row["instance_id"] for row in rows for worker in row.get("workers", ()) if worker.get("liveness") == "suspect"}
             self._have_plugin = all(worker.get("plugin") for row in rows for worker in row.get("workers", ()))
+            self._are_servers = any("http_port" in row for row in rows)
         except Exception as e:  # the old list is still the best there is
             self.suspects = set()  # They may recover while kvctrl is unreachable.
             logger.info("the instances are not known: %s", e)

@@ -347,6 +347,11 @@ class AsyncClient:
         Like instance(), it uses a cached list, and is false until that is known."""
         return await self._addresses.have_plugin(self.deadline)
 
+    async def has_mp_servers(self, *, deadline: float | None = None) -> bool:
+        """Reports whether the port lists MP servers, as 9300 does. Like instance(), it uses a cached list, and is false
+        until that is known."""
+        return await self._addresses.are_servers(self.deadline if deadline is None else deadline)
+
     async def aclose(self) -> None:
         await self._addresses.aclose()
         for asker in self._lookups, self._asker, self._command_asker:

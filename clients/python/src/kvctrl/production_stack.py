@@ -21,8 +21,10 @@ from ._routing.choice import Facts, can_do_without_index, cheapest, expected_hit
 from ._routing.engine import Engine
 from ._routing.index import Index, Indexed
 from ._routing.load import Snapshot
+from ._routing.media import before_media, has_embeddings
 from ._routing.metrics import Collector, Counts
 from ._routing.prompt import Prompt
+from ._routing.scope import Adapters, Scope
 from ._routing.tokenizer import Tokenizer
 from ._trust import trusted
 
@@ -53,6 +55,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self.engines = http_client()
         self.index = Index(AsyncClient(replicas, api_key=key, deadline=deadline, hedge_after=DEFAULT_DEADLINE / 10, http=self._replicas))
         self.tokenizer = Tokenizer(self.engines, deadline)
+        self.adapters = Adapters(self.engines)
         self._fleet: dict[str, Engine] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -67,6 +70,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
     async def aclose(self) -> None:
         for engine in self._fleet.values():
             engine.close()
+        self.adapters.close()
         await self.index.aclose()
         await self._replicas.aclose()
         await self.engines.aclose()
@@ -74,19 +78,19 @@ class KvctrlRouter(routing_logic.KvawareRouter):
     async def route_request(self, endpoints: list[Any], engine_stats: Any, request_stats: Any, request: Any, request_json: dict[str, Any]) -> str:
         self._loop = asyncio.get_running_loop()
         snapshots = self._snapshots(endpoints, request_stats)  # The statistics are current only until the first await.
-        prompt = Prompt.of(request_json)
         engines = await self._without_silent(list(snapshots))
-        session = self.extract_session_id(request, request_json)
+        scope = await self._scope(alive(engines), request, request_json)
+        prompt, session = Prompt.of(request_json, scope), self.extract_session_id(request, request_json)
         if self.index.is_down:
-            result, indexed = "failed", None
-        elif can_do_without_index(alive(engines), prompt, session, current_time()) and not await self.index.can_name_unavailable():
-            result, indexed = "skipped", None
+            indexed, tokens = Indexed("failed"), prompt.estimated_tokens
+        elif await self._can_skip_lookup(alive(engines), prompt, scope, session, request_json):
+            indexed, tokens = Indexed("skipped"), prompt.estimated_tokens
         else:
-            result, indexed = await self._look_up(engines, prompt, endpoints, request, request_json)
-        self.counts.lookups[result] += 1
-        if indexed and indexed.unavailable:
+            indexed, tokens = await self._look_up(engines, prompt, scope, endpoints, request, request_json)
+        self.counts.lookups[indexed.result] += 1
+        if indexed.unavailable:
             engines = without_unavailable(engines, indexed, prompt)
-        return await self._choose(engines, Facts(prompt, indexed, snapshots, session, self.threshold), request_stats)
+        return await self._choose(engines, Facts(prompt, tokens, indexed, snapshots, session, self.threshold), request_stats)
 
     def _snapshots(self, endpoints: list[Any], request_stats: Any) -> dict[Engine, Snapshot]:
         """Returns the current load of each engine, and starts to track those that are new."""
@@ -111,14 +115,28 @@ class KvctrlRouter(routing_logic.KvawareRouter):
                 heard.append(engine)
         return heard or engines
 
+    async def _scope(self, engines: list[Engine], request: Any, body: dict[str, Any]) -> Scope:
+        if await self.index.has_mp_servers():  # kvctrl's pod map translates the names of their adapters.
+            return Scope.of(body)
+        return Scope.of(body, await self.adapters.tag(body["model"], engines, request.headers.get("authorization")))
+
+    async def _can_skip_lookup(self, engines: list[Engine], prompt: Prompt, scope: Scope, session: Any, body: dict[str, Any]) -> bool:
+        if has_embeddings(body):
+            return True
+        if await self.index.can_name_unavailable():
+            return False
+        return can_do_without_index(engines, prompt, session, current_time()) or not (scope.is_valid or await self.index.has_mp_servers())
+
     async def _look_up(
-        self, engines: list[Engine], prompt: Prompt, endpoints: list[Any], request: Any, body: dict[str, Any]
-    ) -> tuple[str, Indexed | None]:
-        """Looks a prompt up in kvctrl. It also returns the result's name in the metrics."""
-        if not (tokens := await self.tokenizer.tokens(alive(engines), request, body, prompt.estimated_tokens)):
-            return "no_tokens", None
-        indexed = await self.index.look_up([engine.url for engine in engines], tokens, *model_and_adapter(endpoints, body["model"]), body)
-        return "ok" if indexed else "failed", indexed
+        self, engines: list[Engine], prompt: Prompt, scope: Scope, endpoints: list[Any], request: Any, body: dict[str, Any]
+    ) -> tuple[Indexed, int]:
+        """Looks a prompt up in kvctrl. It also returns the prompt's length in tokens."""
+        text_only = before_media(body)
+        tokens = await self.tokenizer.tokens(alive(engines), request, text_only, prompt.estimated_tokens)
+        if not tokens:
+            return Indexed("no_tokens"), prompt.estimated_tokens
+        indexed = await self.index.look_up(engines, tokens, *model_and_adapter(endpoints, body["model"]), scope)
+        return indexed, len(tokens) if text_only is body else max(len(tokens), prompt.estimated_tokens)
 
     async def _choose(self, engines: list[Engine], facts: Facts, request_stats: Any) -> str:
         """Chooses an engine that has just passed a health check, and records the request. A dead engine would attract requests by being idle."""
@@ -137,7 +155,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             engine.load.decay(len(candidates))
         chosen.load.add(hits[chosen].work(facts.prompt_tokens))
         chosen.history.add(facts.prompt.blocks, now)
-        self.counts.requests["index" if facts.indexed else "history" if any(hit.tokens for hit in hits.values()) else "none"] += 1
+        self.counts.requests["index" if facts.indexed.result == "ok" else "history" if any(hit.tokens for hit in hits.values()) else "none"] += 1
         return chosen.url
 
     def _session_engine(self, engines: list[Engine], session: Any) -> Engine | None:
@@ -159,9 +177,9 @@ def alive(engines: list[Engine]) -> list[Engine]:
 def without_unavailable(engines: list[Engine], indexed: Indexed, prompt: Prompt) -> list[Engine]:
     """Omits the engines that the prompt would crash, unless that is all. They also leave its history, in case the next lookup fails."""
     for engine in engines:
-        if engine.url in indexed.unavailable:
+        if engine in indexed.unavailable:
             engine.history.forget(prompt.blocks)
-    return [engine for engine in engines if engine.url not in indexed.unavailable] or engines
+    return [engine for engine in engines if engine not in indexed.unavailable] or engines
 
 
 def http_client(verify: ssl.SSLContext | bool = True) -> httpx.AsyncClient:

@@ -26,14 +26,11 @@ class Facts:
     """What is known about a request. The caches are ignored if the best hit leaves more than threshold tokens to compute."""
 
     prompt: Prompt
-    indexed: Indexed | None
+    prompt_tokens: int
+    indexed: Indexed
     snapshots: dict[Engine, Snapshot]
     session: Any
     threshold: float
-
-    @property
-    def prompt_tokens(self) -> int:
-        return self.indexed.prompt_tokens if self.indexed else self.prompt.estimated_tokens
 
 
 def can_do_without_index(engines: list[Engine], prompt: Prompt, session: Any, now: float) -> bool:
@@ -50,7 +47,7 @@ def expected_hits(facts: Facts, engines: list[Engine], home: Engine | None, now:
     """Returns the prefix that each engine is likely to have. The index is certain, and the rest counts with its confidence."""
     prompt, hits, longest = facts.prompt, {}, 0
     for engine in engines:
-        indexed = facts.indexed.hits.get(engine.url, Hit()) if facts.indexed else Hit()
+        indexed = facts.indexed.hits.get(engine, Hit())
         memory = engine.history.recall(prompt.blocks, now)
         remembered = prompt.tokens_in(memory.blocks, facts.prompt_tokens)
         hits[engine] = indexed.extended(remembered, memory.confidence)

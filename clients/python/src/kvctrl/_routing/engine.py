@@ -35,6 +35,7 @@ class Engine:
         self.last_turn = 0  # the number of the last call that asked it for a prompt's tokens
         self.answered_at = -math.inf  # when it last returned tokens
         self.lacks_render_until = -math.inf
+        self.is_in_index = False  # kvctrl has named it in the result of a lookup.
         self.is_down = False  # It has failed its last check.
         self._http = http
         self._checked_at = -math.inf

@@ -12,7 +12,7 @@ class Counts:
     """The requests by what was known about the caches, and by the result of their lookup."""
 
     requests: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("index", "history", "none"), 0))
-    lookups: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("ok", "skipped", "no_tokens", "failed"), 0))
+    lookups: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("ok", "skipped", "no_tokens", "failed", "rejected", "unmatched"), 0))
 
 
 class Collector:

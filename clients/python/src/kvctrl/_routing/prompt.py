@@ -11,11 +11,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from .scope import Scope
+
 BYTES_PER_TOKEN = 4  # typical of English and code, and exact for token IDs
 BLOCK_BYTES = 1024  # about one of LMCache's chunks
 MAX_BLOCKS = 8192
 
-TAG_PREFIX = "lmcache.tag."
 # These fields of a message are not text. Clients also move cache_control to the newest message in every turn.
 IGNORED_FIELDS = frozenset({"role", "type", "cache_control", "signature", "encrypted_content"})
 # The size of an image or a file says little about its tokens, so a short hash stands for it.
@@ -28,7 +29,7 @@ BILLING_HEADER = "x-anthropic-billing-header"
 class Prompt:
     """The hashes of a prompt's text.
 
-    blocks: a hash for each full block, which also covers the blocks before it, the model and the tenant
+    blocks: a hash for each full block, which also covers the blocks before it, the model and the scope
     size: the length of the text in bytes
     previous_turn: the number of blocks before the model's last reply, which the previous request also had. 0 in a first turn
     is_stateful: the responses API stores the conversation on its engine, or continues one that is stored there
@@ -40,10 +41,10 @@ class Prompt:
     is_stateful: bool = False
 
     @classmethod
-    def of(cls, body: Mapping[str, Any]) -> Prompt:
+    def of(cls, body: Mapping[str, Any], scope: Scope) -> Prompt:
         try:
             earlier, latest = split_text(body)
-            key = hash(repr((body.get("model"), body.get("cache_salt"), sorted(tags(body).items()))))
+            key = hash(repr((body.get("model"), scope)))
         except RecursionError:
             return cls([], 0, 0)
         text = earlier + latest
@@ -109,11 +110,3 @@ def token_ids(body: Mapping[str, Any]) -> array[int] | None:
         return array("I", prompt) if isinstance(prompt, list) else None
     except (TypeError, OverflowError):
         return None
-
-
-def tags(body: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the LMCache tags that the client has set."""
-    parameters = body.get("kv_transfer_params")
-    if not isinstance(parameters, dict):
-        return {}
-    return {name.removeprefix(TAG_PREFIX): str(value) for name, value in parameters.items() if name.startswith(TAG_PREFIX)}
