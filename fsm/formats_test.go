@@ -119,6 +119,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v8", registry.Level8, raised(registry.Level8)},
 		{"small.v9", registry.Level9, raised(registry.Level9)},
 		{"small.v10", registry.Level10, raised(registry.Level10)},
+		{"small.v11", registry.Level11, raised(registry.Level11)},
 	} {
 		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
 		source, _ := newFSM(t)

@@ -17,6 +17,9 @@ const (
 	recSyncStart  = 4
 	recSyncBatch  = 5
 	recSyncEnd    = 6
+
+	// recRegisterScoped is recRegister for a worker that separates scopes, because that tag has no flag left.
+	recRegisterScoped = 7
 )
 
 // recordCodec encodes or decodes the records of one worker batch in order. Its code methods decode if f.In is set,
@@ -55,8 +58,10 @@ func (x *recordCodec) decodeNext() any {
 		x.currentOps = registry.Ops{}
 		x.codeOps(&x.currentOps)
 		return &x.currentOps
-	case recRegister:
-		return decodeRecord(x.codeRegister)
+	case recRegister, recRegisterScoped:
+		g := decodeRecord(x.codeRegister)
+		g.SeparatesScopes = tag&0x0f == recRegisterScoped
+		return g
 	case recDeregister:
 		return decodeRecord(x.codeDeregister)
 	case recSyncStart:
@@ -93,8 +98,11 @@ func (x *recordCodec) codeOps(o *registry.Ops) {
 
 // codeRegister encodes or decodes a registration record.
 func (x *recordCodec) codeRegister(g *registry.Registration) {
-	hasPeerURL := g.PeerInitURL != nil
-	x.codeTag(recRegister, &g.ByHeartbeat, &hasPeerURL, &g.Plugin, &g.ReleasesPins)
+	kind, hasPeerURL := byte(recRegister), g.PeerInitURL != nil
+	if g.SeparatesScopes {
+		kind = recRegisterScoped
+	}
+	x.codeTag(kind, &g.ByHeartbeat, &hasPeerURL, &g.Plugin, &g.ReleasesPins)
 	x.dict.codeWorker(&x.f, &g.WorkerRef)
 	x.codeTime(&g.At)
 	x.f.Name("ip", &g.IP)

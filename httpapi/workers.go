@@ -42,12 +42,13 @@ type countedWorker struct {
 	Unregistered bool   `json:"unregistered,omitempty"`
 	Rival        string `json:"rival,omitempty"`
 	// Not in LMCache, and only present with the engine plugin.
-	Plugin       bool `json:"plugin,omitempty"`
-	ReleasesPins bool `json:"releases_pins,omitempty"`
+	Plugin          bool `json:"plugin,omitempty"`
+	ReleasesPins    bool `json:"releases_pins,omitempty"`
+	SeparatesScopes bool `json:"separates_scopes,omitempty"`
 }
 
 func counted(w registry.WorkerInfo) countedWorker {
-	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins}
+	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins, w.SeparatesScopes}
 }
 
 // Workers is the response of GET /controller/workers.
@@ -197,21 +198,22 @@ type listedInstance struct {
 }
 
 type listedWorker struct {
-	Worker        int64                   `json:"worker_id"`
-	IP            string                  `json:"ip"`
-	Port          int64                   `json:"port"`
-	PeerInitURL   *string                 `json:"peer_init_url"`
-	Liveness      registry.Liveness       `json:"liveness"`
-	SyncState     string                  `json:"sync_state"`
-	SyncFailures  int                     `json:"sync_failures"`
-	Unregistered  bool                    `json:"unregistered,omitempty"`
-	Rival         string                  `json:"rival,omitempty"`
-	Plugin        bool                    `json:"plugin,omitempty"`
-	ReleasesPins  bool                    `json:"releases_pins,omitempty"`
-	Registered    rest.Seconds            `json:"registration_time"`
-	LastHeartbeat rest.Seconds            `json:"last_heartbeat_time"`
-	Keys          int64                   `json:"key_count"`
-	Locations     []registry.LocationInfo `json:"locations"`
+	Worker          int64                   `json:"worker_id"`
+	IP              string                  `json:"ip"`
+	Port            int64                   `json:"port"`
+	PeerInitURL     *string                 `json:"peer_init_url"`
+	Liveness        registry.Liveness       `json:"liveness"`
+	SyncState       string                  `json:"sync_state"`
+	SyncFailures    int                     `json:"sync_failures"`
+	Unregistered    bool                    `json:"unregistered,omitempty"`
+	Rival           string                  `json:"rival,omitempty"`
+	Plugin          bool                    `json:"plugin,omitempty"`
+	ReleasesPins    bool                    `json:"releases_pins,omitempty"`
+	SeparatesScopes bool                    `json:"separates_scopes,omitempty"`
+	Registered      rest.Seconds            `json:"registration_time"`
+	LastHeartbeat   rest.Seconds            `json:"last_heartbeat_time"`
+	Keys            int64                   `json:"key_count"`
+	Locations       []registry.LocationInfo `json:"locations"`
 }
 
 // instances returns kvctrl's own, more detailed view of the fleet.
@@ -225,7 +227,7 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 		for _, x := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorker{
 				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
-				x.Unregistered, x.Rival, x.Plugin, x.ReleasesPins,
+				x.Unregistered, x.Rival, x.Plugin, x.ReleasesPins, x.SeparatesScopes,
 				rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
 				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
 			})

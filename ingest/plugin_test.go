@@ -27,6 +27,23 @@ func TestServer_RecordsPlugin(t *testing.T) {
 	eventually(t, "the worker has the plugin", func() bool { return ts.worker("i").Plugin })
 }
 
+// An engine that registered during an upgrade is known to separate scopes from its first heartbeat at level 11.
+func TestServer_RecordsScopes(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level10))
+	m := heartbeatMsg("i")
+	m.Plugin = pluginwire.SeparatesScopes
+	if g := ts.server.registration((*lmcache.RegisterMsg)(m), 1); g.SeparatesScopes || !g.ReleasesPins {
+		t.Errorf("got %+v at level 10, want the flags of that level", g)
+	}
+	ts.dialReply().call((*lmcache.RegisterMsg)(m))
+	ts.waitApplied()
+
+	ts.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level11))
+	ts.dialHeartbeat().call(m)
+	eventually(t, "the worker separates scopes", func() bool { return ts.worker("i").SeparatesScopes })
+}
+
 // An engine that starts together with a new cluster keeps its plugin, even if it sends no heartbeats.
 func TestServer_RecordsPluginInNewCluster(t *testing.T) {
 	ts := startServer(t, nil)

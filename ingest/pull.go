@@ -189,6 +189,7 @@ func (s *Server) registration(m *lmcache.RegisterMsg, at registry.Micros) regist
 	level := s.opts.State.Registry().Level()
 	return registry.Registration{WorkerRef: worker(m.InstanceID, m.WorkerID),
 		IP: m.IP, Port: m.Port, PeerInitURL: m.PeerInitURL, At: at,
-		Plugin:       m.Plugin >= pluginwire.Repairs && level >= registry.Level9,
-		ReleasesPins: m.Plugin >= pluginwire.ReleasesPins && level >= registry.Level10}
+		Plugin:          m.Plugin >= pluginwire.Repairs && level >= registry.Level9,
+		ReleasesPins:    m.Plugin >= pluginwire.ReleasesPins && level >= registry.Level10,
+		SeparatesScopes: m.Plugin >= pluginwire.SeparatesScopes && level >= registry.Level11}
 }

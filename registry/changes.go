@@ -49,6 +49,9 @@ type Registration struct {
 	Plugin bool
 	// ReleasesPins is true if its plugin can end a pin, after a TTL or on request. It must not be set below Level10.
 	ReleasesPins bool
+	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys. Such a plugin can
+	// also list its pins and release them all. It must not be set below Level11.
+	SeparatesScopes bool
 }
 
 // RegisterResult is the result of applying a Registration.

@@ -35,6 +35,7 @@ type worker struct {
 	slot     uint32
 	refuses  atomic.Bool // local hint, not replicated; see SetPeerRefuses
 	restored atomic.Bool // WorkerState.Unverified for readers without the lock; also set below Level4
+	scoped   atomic.Bool // WorkerState.SeparatesScopes for readers without the lock
 
 	// Published by the writer.
 	Suspect     atomic.Bool
@@ -83,6 +84,7 @@ func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
 		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins &&
+		w.SeparatesScopes == g.SeparatesScopes &&
 		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
@@ -163,6 +165,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 
 	g.Plugin = g.Plugin && r.state.Level >= Level9
 	g.ReleasesPins = g.ReleasesPins && r.state.Level >= Level10
+	g.SeparatesScopes = g.SeparatesScopes && r.state.Level >= Level11
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
 	if !known {
@@ -183,6 +186,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	}
 	r.byAddress.remove(w)
 	w.IP, w.Port, w.Plugin, w.ReleasesPins = g.IP, g.Port, g.Plugin, g.ReleasesPins
+	r.setSeparatesScopes(w, g.SeparatesScopes)
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeerURL(g.PeerInitURL)
@@ -228,6 +232,7 @@ func (r *Registry) deregister(w *worker, at Micros, why string) {
 	r.markUnindexedLocations(w)
 	r.dropStreams(w)
 	delete(r.workers, w.WorkerRef)
+	r.countUnscoped(w, -1)
 	r.byAddress.remove(w)
 	inst := w.instance
 	i := slices.Index(inst.workers, w)
@@ -279,6 +284,8 @@ func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
 	w := &worker{instance: inst, slot: r.workerSlots.allocate(), WorkerState: s}
 	inst.workers = append(inst.workers, w)
 	r.workers[w.WorkerRef] = w
+	w.scoped.Store(s.SeparatesScopes)
+	r.countUnscoped(w, 1)
 	return w
 }
 

@@ -37,6 +37,9 @@ type WorkerInfo struct {
 	Plugin bool
 	// ReleasesPins is true if its plugin can end a pin, after a TTL or on request.
 	ReleasesPins bool
+	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys. Such a plugin can
+	// also list its pins and release them all.
+	SeparatesScopes bool
 	// Rival is the address of another engine that uses the same instance ID, or "". Both engines overwrite this
 	// worker's keys, so the keys are unreliable until one engine is renamed.
 	Rival        string
@@ -240,26 +243,27 @@ func (r *Registry) InstanceByIP(ip string) (string, bool) {
 // info returns a description of the worker that shares no memory with it.
 func (w *worker) info(now Micros) WorkerInfo {
 	info := WorkerInfo{
-		WorkerRef:     w.WorkerRef,
-		IP:            w.IP,
-		Port:          w.Port,
-		PeerInitURL:   cloneString(w.PeerInitURL.Load()),
-		Registered:    w.Registered,
-		LastHeartbeat: w.LastHeartbeat,
-		LastHeard:     w.LastHeard.load(),
-		Beats:         w.Beats,
-		Unregistered:  w.unregistered(),
-		Unverified:    w.restored.Load(),
-		Plugin:        w.Plugin,
-		ReleasesPins:  w.ReleasesPins,
-		Rival:         w.duplicateAddress(now),
-		Liveness:      Alive,
-		Stores:        w.stores(),
-		SyncState:     w.syncState(),
-		SyncFailures:  w.SyncFailures,
-		SyncFailed:    w.SyncFailed,
-		AsksForPeers:  w.asksForPeers.Load(),
-		CacheFailed:   w.cacheFailed.Load(),
+		WorkerRef:       w.WorkerRef,
+		IP:              w.IP,
+		Port:            w.Port,
+		PeerInitURL:     cloneString(w.PeerInitURL.Load()),
+		Registered:      w.Registered,
+		LastHeartbeat:   w.LastHeartbeat,
+		LastHeard:       w.LastHeard.load(),
+		Beats:           w.Beats,
+		Unregistered:    w.unregistered(),
+		Unverified:      w.restored.Load(),
+		Plugin:          w.Plugin,
+		ReleasesPins:    w.ReleasesPins,
+		SeparatesScopes: w.SeparatesScopes,
+		Rival:           w.duplicateAddress(now),
+		Liveness:        Alive,
+		Stores:          w.stores(),
+		SyncState:       w.syncState(),
+		SyncFailures:    w.SyncFailures,
+		SyncFailed:      w.SyncFailed,
+		AsksForPeers:    w.asksForPeers.Load(),
+		CacheFailed:     w.cacheFailed.Load(),
 	}
 	if w.isSuspect() {
 		info.Liveness = Suspect

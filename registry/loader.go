@@ -235,7 +235,7 @@ func (r *Registry) MarkAllLossy(at Micros) {
 	for w := range r.workersOf("") {
 		w.requireSync(ReasonEventsLost)
 		w.recordContact(at, 0)
-		w.markUnverified(r.state.Level)
+		r.markUnverified(w)
 		for _, st := range w.Streams {
 			r.discardSync(st)
 			st.Sequence = SequenceState{}

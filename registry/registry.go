@@ -29,6 +29,7 @@ type Registry struct {
 	names     sync.Map // the keys of byID, for readers without the lock
 	workers   map[WorkerRef]*worker
 	byAddress addressIndex
+	unscoped  atomic.Int64 // number of workers that do not separate scopes, for readers without the lock
 
 	events   eventLog
 	marks    markTable

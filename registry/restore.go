@@ -6,9 +6,10 @@ package registry
 
 // markUnverified marks a worker that was restored from a backup. Below Level4, the mark is not part of
 // the replicated state, so a replica that starts from a later snapshot does not have it.
-func (w *worker) markUnverified(level int) {
-	w.Unverified = level >= Level4
+func (r *Registry) markUnverified(w *worker) {
+	w.Unverified = r.state.Level >= Level4
 	w.Plugin, w.ReleasesPins = false, false // The engine may have restarted without the plugin.
+	r.setSeparatesScopes(w, false)
 	w.restored.Store(true)
 }
 

@@ -29,6 +29,8 @@ type Search struct {
 	only     string // the instance to which the search is restricted, if filtered is set
 	filtered bool
 
+	skipsScoped bool // see SkipScoped
+
 	// A step is a run of chunks with the same holders; ends[i] counts the chunks of
 	// the steps up to i.
 	ends []int
@@ -74,7 +76,7 @@ type streamRun struct {
 // caller must close it.
 func (r *Registry) NewSearch(instance string) *Search {
 	s := r.searches.Get().(*Search)
-	s.only, s.filtered = instance, instance != ""
+	s.only, s.filtered, s.skipsScoped = instance, instance != "", false
 	return s
 }
 
@@ -123,7 +125,7 @@ func (s *Search) add(k Key) {
 // addFirstChunkHolder records a holder of the first chunk.
 func (s *Search) addFirstChunkHolder(st *stream) {
 	w := st.worker
-	if s.filtered && w.instance.ID != s.only {
+	if s.filtered && w.instance.ID != s.only || s.skipsScoped && w.scoped.Load() {
 		return
 	}
 	ci := s.instances.get(w.instance.slot)

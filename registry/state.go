@@ -87,7 +87,8 @@ type WorkerState struct {
 	Unverified bool
 	Plugin     bool // see Registration.Plugin; from Level9 on
 
-	ReleasesPins bool // see Registration.ReleasesPins; from Level10 on
+	ReleasesPins    bool // see Registration.ReleasesPins; from Level10 on
+	SeparatesScopes bool // see Registration.SeparatesScopes; from Level11 on
 }
 
 // fields encodes, decodes or hashes the worker and its streams.
@@ -117,6 +118,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	}
 	if f.Version >= Level10 {
 		f.Flags(&w.ReleasesPins)
+	}
+	if f.Version >= Level11 {
+		f.Flags(&w.SeparatesScopes)
 	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }

@@ -131,6 +131,7 @@ var levelFeatures = map[int]string{
 	registry.Level8:  "the protection of compressed chunks",
 	registry.Level9:  "the detection of the engine plugin",
 	registry.Level10: "unpin and pins with a TTL on engines",
+	registry.Level11: "tenants, tags and adapters in commands to engines",
 }
 
 // addUpgradeProblems adds a notice if an upgrade is unfinished, because some replicas still run another version or

@@ -9,8 +9,9 @@ import (
 
 // The protocol versions that an engine announces in its registration and heartbeats. Each includes the earlier ones.
 const (
-	Repairs      = 1 // moves return their memory, and compressed chunks are misses
-	ReleasesPins = 2 // the engine understands every Pin
+	Repairs         = 1 // moves return their memory, and compressed chunks are misses
+	ReleasesPins    = 2 // the engine understands every Pin
+	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
 )
 
 // Pin is the location field of a PinWorkerMsg. A TTL or a release is a suffix of the location, so an engine that does
