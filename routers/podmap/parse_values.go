@@ -2,15 +2,13 @@ package podmap
 
 import (
 	"cmp"
-	"encoding/hex"
 	"net"
 	"strconv"
 	"strings"
 
-	"golang.org/x/crypto/blake2b"
-
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -72,21 +70,10 @@ func parseAdapters(v yamlfile.Value) map[string]string {
 		if model == "" || path == "" {
 			entry.Fault("%s needs a model (LMCache's model name) and a path (as in vLLM's --lora-modules)", entry.Name)
 		}
-		storedName := routers.JoinLoRATag(model, loraTag(entry.Name, path))
+		storedName := routers.JoinLoRATag(model, promptscope.AdapterTag(entry.Name, path))
 		adapters[storedName] = entry.Name
 	})
 	return adapters
-}
-
-// loraTag computes the value of the routers.TagLoRA tag that LMCache's vLLM connector gives to the chunks of a LoRA
-// adapter: the 16-byte BLAKE2b hash of the adapter's name and path, in hexadecimal.
-func loraTag(name, path string) string {
-	hash, err := blake2b.New(16, nil)
-	if err != nil {
-		panic("bug: " + err.Error())
-	}
-	_, _ = hash.Write([]byte(name + "\x00" + path))
-	return hex.EncodeToString(hash.Sum(nil))
 }
 
 // parsePodAddress parses a pod's address, and returns it as HOST:PORT, or "" if it is invalid. It also accepts a URL,

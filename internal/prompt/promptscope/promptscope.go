@@ -1,0 +1,68 @@
+// Package promptscope computes how the engine plugin keeps tenants, tags and LoRA adapters apart. The plugin XORs a
+// digest of a request's scope into the first tokens that LMCache hashes. Hashes are chained, so all of the request's
+// keys change.
+//
+// Engines store these keys, so the results must not change. docs/reference/in-process.md specifies them, and
+// testdata/scopes.json has the vectors that this package shares with the plugin.
+package promptscope
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"slices"
+
+	"golang.org/x/crypto/blake2b"
+)
+
+// Mask is the digest of a scope, with one word for each of a prompt's first tokens. The zero value is no scope, and
+// changes no token.
+type Mask [sha256.Size / 4]uint32
+
+// Of returns the mask for a tenant's cache salt and a set of tags.
+func Of(salt string, tags map[string]string) Mask {
+	if salt == "" && len(tags) == 0 {
+		return Mask{}
+	}
+	// The capacities keep the usual scopes off the heap.
+	names, text := make([]string, 0, 8), make([]byte, 0, 256)
+	for name := range tags {
+		names = append(names, name)
+	}
+	slices.Sort(names)
+	text = appendText(text, salt)
+	for _, name := range names {
+		text = appendText(appendText(text, name), tags[name])
+	}
+	var m Mask
+	digest := sha256.Sum256(text)
+	for i := range m {
+		m[i] = binary.BigEndian.Uint32(digest[4*i:])
+	}
+	return m
+}
+
+func appendText(b []byte, text string) []byte {
+	return append(binary.BigEndian.AppendUint64(b, uint64(len(text))), text...)
+}
+
+// IsZero reports whether the mask stands for no scope.
+func (m Mask) IsZero() bool { return m == Mask{} }
+
+// Apply masks a prompt in place. A second call restores it.
+func (m Mask) Apply(tokens []int64) {
+	for i := range min(len(tokens), len(m)) {
+		tokens[i] ^= int64(m[i])
+	}
+}
+
+// AdapterTag returns the value of the tag "lora" for an adapter, given its name and path as in vLLM's --lora-modules.
+// LMCache uses the same value on MP servers.
+func AdapterTag(name, path string) string {
+	hash, err := blake2b.New(16, nil)
+	if err != nil {
+		panic("bug: " + err.Error())
+	}
+	_, _ = hash.Write([]byte(name + "\x00" + path))
+	return hex.EncodeToString(hash.Sum(nil))
+}
