@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -16,27 +17,28 @@ import (
 
 // newInit returns the command that writes the files of a cluster.
 func newInit() *cobra.Command {
-	var r setup.Request
+	r := setup.Request{Resolver: net.DefaultResolver}
 	cmd := &cobra.Command{
 		Use:        "init DIRECTORY",
 		SuggestFor: []string{"setup", "bootstrap"},
 		Short:      "write the certificates, tokens and settings for each machine of a cluster",
-		Long: "Creates a CA and API tokens in DIRECTORY, and one subdirectory for each replica, the GPU nodes, the " +
-			"operator and Prometheus. The cluster has TLS and authentication enabled, and its ZeroMQ ports " +
-			"closed: for in-process engines, open them with --set in-process=true.\n\n" +
+		Long: "Creates a CA and API tokens in DIRECTORY, and one subdirectory for each replica, the operator and " +
+			"Prometheus. The cluster has TLS and authentication enabled. For in-process engines, pass --planes " +
+			"controller, because their ZeroMQ ports have neither and are closed by default.\n\n" +
 			"Run it again to change the cluster: it remembers the earlier flags in DIRECTORY/cluster.yaml, and lists " +
-			"the subdirectories that you have to copy again. It contacts no machine, and never overwrites the CA.",
-		Example: `  # A new cluster
-  kvctrld init ~/kvctrl-cluster --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
+			"the subdirectories that you have to copy again. It changes no machine, and never overwrites the CA.",
+		Example: `  # A new cluster for in-process engines, with the files for HAProxy at one shared address
+  kvctrld init ~/kvctrl-cluster --planes controller --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3 \
+    --set advertise-host=kvctrl.example.com
 
-  # Limit every disk, and create a token for a router
-  kvctrld init ~/kvctrl-cluster --set l2-limit=500GiB --client router=query
-
-  # Serve in-process engines at one address, with the files for HAProxy
-  kvctrld init ~/kvctrl-cluster --set in-process=true,advertise-host=kvctrl.example.com
+  # Create a token for a router
+  kvctrld init ~/kvctrl-cluster --client router=query
 
   # Replace a replica
   kvctrld init ~/kvctrl-cluster --remove n3 --replica n4=10.0.0.4
+
+  # Serve MP servers too, and limit their disks
+  kvctrld init ~/kvctrl-cluster --planes controller,coordinator --set l2-limit=500GiB
 
   # Secrets for the Helm chart in the namespace llm
   kvctrld init ~/kvctrl-cluster --kubernetes llm`,
@@ -53,6 +55,9 @@ func newInit() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.SortFlags = false
+	f.StringSliceVar(&r.Planes, "planes", nil, "what the cluster serves: controller (in-process engines), "+
+		"coordinator (MP servers) or both. With the controller, clients get port 9000. By default, they get the "+
+		"coordinator's port, and --set in-process=true adds the controller")
 	f.StringSliceVar(&r.Replicas, "replica", nil,
 		"replicas to add or change, as NAME=ADDRESS, with an IP address or a host name")
 	f.StringSliceVar(&r.Agents, "agent", nil,
@@ -62,6 +67,8 @@ func newInit() *cobra.Command {
 	f.StringSliceVar(&r.SANs, "tls-san", nil,
 		"further host names or IP addresses for the certificates, besides each replica's own and advertise-host")
 	f.StringSliceVar(&r.Remove, "remove", nil, "names of replicas, GPU nodes, clients and TLS SANs to remove")
+	f.BoolVar(&r.RemoveOtherReplicas, "remove-other-replicas", false,
+		"remove all replicas that --replica does not name, as for a restore on new machines")
 	f.StringArrayVar(&r.Settings, "set", nil,
 		"settings of kvctrld serve for all replicas, as SETTING=VALUE,... An empty value restores the default")
 	f.StringVar(&r.Kubernetes, "kubernetes", "", "write the Secrets for the Helm chart in a namespace instead, as "+
@@ -105,7 +112,8 @@ func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error 
 	})
 	if err == nil && result.EnginePortsClosed {
 		fmt.Fprintln(cmd.OutOrStdout(), "The ZeroMQ ports for in-process engines (8300, 8400 and 8082) are closed. "+
-			"To open them, add --set in-process=true; see docs/in-process.md#setup")
+			"To open them, add --set in-process=true, or --planes controller if you have no MP servers; "+
+			"see docs/in-process.md#setup")
 	}
 	if err == nil && result.IsNew {
 		fmt.Fprintln(cmd.OutOrStdout(), "These files have new keys. If the cluster already exists, first see "+

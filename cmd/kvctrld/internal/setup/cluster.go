@@ -17,6 +17,7 @@ import (
 // cluster is the content of cluster.yaml.
 type cluster struct {
 	Kubernetes string            `yaml:"kubernetes,omitempty"` // NAMESPACE or NAMESPACE/NAME
+	Planes     []string          `yaml:"planes,omitempty"`     // see planes.go
 	Replicas   map[string]string `yaml:"replicas,omitempty"`   // addresses by name
 	Agents     map[string]string `yaml:"agents,omitempty"`     // addresses by name
 	Clients    map[string]string `yaml:"clients,omitempty"`    // roles by name
@@ -30,12 +31,17 @@ type cluster struct {
 	config     settings.Config // of the first replica
 	sharedHost string          // the load balancer or DNS name in front of the replicas, if any
 	hasProxy   bool            // whether to write HAProxy's files
+
+	ipv4Names []string // the replicas' host names that HAProxy must resolve to IPv4; set by chooseIPVersion
 }
 
 // apply changes the cluster as requested, and schedules the removal of the files of the names that go.
 func (c *cluster) apply(t *tree, r Request) (err error) {
 	c.Kubernetes = cmp.Or(r.Kubernetes, c.Kubernetes)
 	c.SANs = append(c.SANs, r.SANs...)
+	if len(r.Planes) > 0 {
+		c.Planes = slices.Clone(r.Planes)
+	}
 	if err := errors.Join(
 		assign(&c.Replicas, "--replica", "NAME=ADDRESS, such as n1=10.0.0.1", r.Replicas),
 		assign(&c.Agents, "--agent", "NAME=ADDRESS, such as gpu-1=10.0.0.5", r.Agents),
@@ -66,6 +72,16 @@ func (c *cluster) apply(t *tree, r Request) (err error) {
 		}
 	}
 	return nil
+}
+
+// otherReplicas returns the replicas that a request neither names nor removes.
+func (c *cluster) otherReplicas(r Request) []string {
+	mentioned := slices.Clone(r.Remove)
+	for _, pair := range r.Replicas {
+		name, _, _ := strings.Cut(pair, "=")
+		mentioned = append(mentioned, strings.TrimSpace(name))
+	}
+	return slices.DeleteFunc(sortedKeys(c.Replicas), func(name string) bool { return slices.Contains(mentioned, name) })
 }
 
 // assign adds the KEY=VALUE pairs of a flag to a map.
@@ -121,7 +137,8 @@ var (
 
 // validate checks the cluster, and brings its addresses into their canonical form.
 func (c *cluster) validate() (warnings []string, err error) {
-	errs := []error{validateAddresses("replica", c.Replicas), validateAddresses("agent", c.Agents), c.validateSANs()}
+	errs := []error{validateAddresses("replica", c.Replicas), validateAddresses("agent", c.Agents), c.validateSANs(),
+		c.validatePlanes()}
 	taken := map[string]bool{}
 	for _, name := range slices.Concat(sortedKeys(c.Replicas), sortedKeys(c.Agents), sortedKeys(c.Clients)) {
 		errs = append(errs, validateName(name))

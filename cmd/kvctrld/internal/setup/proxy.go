@@ -92,23 +92,34 @@ func (w *writer) removeProxy() {
 	}
 }
 
+// proxiedHosts returns the address for each server in haproxy.cfg. With fewer replicas, some occur twice.
+func (c *cluster) proxiedHosts() []string {
+	names, hosts := sortedKeys(c.Replicas), make([]string, proxiedReplicas)
+	for i := range hosts {
+		hosts[i] = c.Replicas[names[i%len(names)]]
+	}
+	return hosts
+}
+
 // proxySettings returns the variables of haproxy.cfg.
 func (c *cluster) proxySettings() map[string]string {
 	variables := map[string]string{
-		"FRONT_COORDINATOR_PORT": strconv.Itoa(coordinatorPort),
-		"FRONT_TLS_CA":           "/etc/haproxy/ca.crt",
-		"FRONT_TLS_CERT":         "/etc/haproxy/proxy.pem",
-		"FRONT_USER":             "haproxy",
-		"FRONT_SOCKET":           "/run/haproxy/admin.sock",
+		"FRONT_TLS_CA":   "/etc/haproxy/ca.crt",
+		"FRONT_TLS_CERT": "/etc/haproxy/proxy.pem",
+		"FRONT_USER":     "haproxy",
+		"FRONT_SOCKET":   "/run/haproxy/admin.sock",
 	}
-	names := sortedKeys(c.Replicas)
-	for i := range proxiedReplicas {
-		host := c.Replicas[names[i%len(names)]]
+	if c.hasCoordinator() {
+		variables["FRONT_COORDINATOR_PORT"] = strconv.Itoa(coordinatorPort)
+	}
+	for i, host := range c.proxiedHosts() {
 		if strings.Contains(host+c.sharedHost, ":") {
 			variables["FRONT_HOST"] = "[::]" // The default accepts only IPv4.
 		}
 		if strings.Contains(host, ":") {
 			host = "[" + host + "]"
+		} else if slices.Contains(c.ipv4Names, host) {
+			host = "ipv4@" + host
 		}
 		variables[fmt.Sprint("FRONT_REPLICA_", i+1)] = host
 	}

@@ -72,7 +72,7 @@ func TestRun_ProxyFollowsTheCluster(t *testing.T) {
 	}{
 		{Request{Settings: []string{"advertise-host=lb"}},
 			"REPLICA_1=10.0.0.1 REPLICA_2=kv-2.example.com REPLICA_3='[fd00::3]' HOST='[::]' COORDINATOR_PORT=9300"},
-		{Request{Settings: []string{"in-process=true,monitor-ports=pull=7001,reply=7002,heartbeat=7003"}},
+		{Request{Settings: []string{"host=::,in-process=true,monitor-ports=pull=7001,reply=7002,heartbeat=7003"}},
 			"PULL_PORT=7001 REPLY_PORT=7002 HEARTBEAT_PORT=7003"},
 		{Request{Settings: []string{"kv-events-map=/etc/kvctrl/map.yml"}}, "KV_EVENTS_PORTS=5601-5664"},
 		{Request{Remove: []string{"n2", "n3"}}, "REPLICA_2=10.0.0.1 REPLICA_3=10.0.0.1"},

@@ -25,7 +25,7 @@ func (w *writer) nodeRestarts() string {
 	hasNewAPIKey, hasNewEngineKey := w.tree.replaces(agentDir+"api.key"), w.tree.replaces(agentDir+"engine.key")
 	before, _, hasNewAddresses := w.tree.replacement(agentDir + "agent.env")
 	// An agent learns the new addresses from any replica that it still reaches.
-	knowsAReplica := slices.ContainsFunc(strings.Split(w.cluster.urls(), ","),
+	knowsAReplica := slices.ContainsFunc(strings.Split(w.cluster.urls(coordinatorPort), ","),
 		func(url string) bool { return strings.Contains(before, url) })
 
 	var services []string
@@ -50,7 +50,7 @@ func (w *writer) nodeRestarts() string {
 func (w *writer) podRestarts() string {
 	before, _, isReplaced := w.tree.replacement(secretsFile)
 	hasSameKeys := strings.Contains(before, w.apiKey) && strings.Contains(before, w.engineKey)
-	if isReplaced && !hasSameKeys {
+	if isReplaced && !hasSameKeys && w.cluster.hasCoordinator() {
 		return ", and restart the pods that use the new key"
 	}
 	return ""

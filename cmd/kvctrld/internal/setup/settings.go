@@ -23,14 +23,16 @@ type settingMap map[string]string
 var (
 	// managedSettings must match the certificates and the other directories, or differ between replicas.
 	managedSettings = strings.Fields("node-id peer-addr peer-advertise advertise-url join join-ca bootstrap-expect " +
-		"no-vote port coordinator-port auth-file token-file api-key-file tls-cert tls-key tls-ca peer-tls-cert " +
-		"peer-tls-key peer-tls-ca")
+		"no-vote port auth-file token-file api-key-file tls-cert tls-key tls-ca peer-tls-cert peer-tls-key peer-tls-ca")
 
 	// settingsWithPairs have values such as 500GiB,s3=10TiB.
 	settingsWithPairs = []string{"l2-limit", "monitor-ports", "hash"}
 
 	// variableSource is how a replica's messages name the source of a value. The user of init has set no variable.
 	variableSource = regexp.MustCompile(`(?m)^environment KVCTRL_\w+: `)
+
+	// coordinatorFlag is how a replica's messages advise serving MP servers.
+	coordinatorFlag = regexp.MustCompile(`--coordinator-port( 9300)?`)
 )
 
 // settingName returns the flag name of a setting that is spelled as a flag, a variable or a key of the config file.
@@ -93,10 +95,10 @@ func (c *cluster) replicaSettings(name string) settingMap {
 		"peer-addr":        hostPort("0.0.0.0", peerPort),
 		"peer-advertise":   hostPort(c.Replicas[name], peerPort),
 		"coordinator-port": strconv.Itoa(coordinatorPort),
-		"join":             c.urls(),
+		"join":             c.urls(c.clientPort()),
 		"bootstrap-expect": strconv.Itoa(len(c.Replicas)), // A replica that finds a cluster joins it instead.
 
-		"in-process":            "false",
+		"in-process":            strconv.FormatBool(c.namesController()),
 		"health-check-interval": "60", // With LMCache's default, dead in-process engines would never expire.
 
 		"auth-file":     etc + "tokens.yaml",
@@ -108,6 +110,10 @@ func (c *cluster) replicaSettings(name string) settingMap {
 		"peer-tls-cert": etc + "replica.crt",
 		"peer-tls-key":  etc + "replica.key",
 		"peer-tls-ca":   etc + "ca.crt",
+	}
+	if !c.hasCoordinator() {
+		all["coordinator-port"] = "0" // The systemd unit would open it.
+		delete(all, "api-key-file")
 	}
 	if len(c.Replicas) == 1 {
 		delete(all, "join") // It would wait for a cluster at that URL.
@@ -135,16 +141,25 @@ func (c *cluster) validateSettings() (warnings []string, err error) {
 		}
 	}
 	if c.config, err = settings.Serve.Parse(nil, environ); err != nil {
-		return nil, errors.New(variableSource.ReplaceAllString(err.Error(), ""))
+		return nil, errors.New(forInit(err.Error()))
+	}
+	if err := c.checkPlaneSettings(); err != nil {
+		return nil, err
 	}
 	if ip, err := netip.ParseAddr(c.config.Host); err == nil && !ip.IsUnspecified() && len(c.Replicas) > 1 {
 		return nil, fmt.Errorf("host is %s, which cannot be the address of every replica; set it in "+
 			"/etc/default/kvctrld on each, or set advertise-host for a load balancer", ip)
 	}
 	for _, warning := range c.config.Warnings {
-		warnings = append(warnings, variableSource.ReplaceAllString(warning, ""))
+		warnings = append(warnings, forInit(warning))
 	}
 	return warnings, c.config.CheckAddresses()
+}
+
+// forInit rewrites a replica's message about its settings for the user of init.
+func forInit(message string) string {
+	return coordinatorFlag.ReplaceAllString(variableSource.ReplaceAllString(message, ""),
+		"--planes controller,coordinator")
 }
 
 // validateSetting checks that a setting can be written to every replica's environment file.
@@ -152,6 +167,8 @@ func validateSetting(name, value string) error {
 	switch {
 	case settings.Serve.FindOption(name) == nil:
 		return settings.Serve.UnknownKeyError(name)
+	case name == "coordinator-port":
+		return errors.New("coordinator-port cannot be set, because init manages it; open or close it with --planes")
 	case slices.Contains(managedSettings, name):
 		return fmt.Errorf("%s cannot be set for the whole cluster, because init manages it; "+
 			"to override it on one replica, use /etc/default/kvctrld there", name)

@@ -25,12 +25,12 @@ func TestApply_SettingSyntax(t *testing.T) {
 
 func TestRun_InProcessEnginesExpire(t *testing.T) {
 	dir := newCluster(t)
-	run(t, dir, Request{Settings: []string{"in-process=true,advertise-host=lb"}})
+	run(t, dir, Request{Settings: []string{"in-process=true,advertise-host=lb,host=::"}})
 	c := replicaConfig(t, dir, "n1")
 	if c.HealthCheckInterval != time.Minute {
 		t.Errorf("got health-check-interval %v, want 1m", c.HealthCheckInterval)
 	}
-	if c.Coordinator.Addr != "0.0.0.0:9300" {
+	if c.Coordinator.Addr != "[::]:9300" {
 		t.Errorf("got the address %q for MP servers, want the port of the join URLs", c.Coordinator.Addr)
 	}
 }

@@ -9,11 +9,13 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"time"
 )
 
 // Request is what one run changes. Its lists have the syntax of the command's flags.
 type Request struct {
+	Planes     []string // controller, coordinator or both; replaces the earlier choice
 	Replicas   []string // NAME=ADDRESS
 	Agents     []string // NAME=ADDRESS
 	Clients    []string // NAME=ROLE
@@ -23,6 +25,9 @@ type Request struct {
 	Kubernetes string   // NAMESPACE or NAMESPACE/NAME
 	Renew      bool     // replace the certificates
 	RotateCA   string   // a step of the rotation: start, switch or finish
+
+	RemoveOtherReplicas bool     // remove the replicas that are not in Replicas
+	Resolver            Resolver // for the replicas' host names; without it, all are assumed to have IPv4
 }
 
 // Result describes a successful run.
@@ -32,7 +37,7 @@ type Result struct {
 	Removed  []string // the names that were removed from the cluster
 	Warnings []string
 
-	// EnginePortsClosed is true if the settings that were written keep in-process engines from connecting.
+	// EnginePortsClosed is true if in-process engines cannot connect, although the user has not chosen the planes.
 	EnginePortsClosed bool
 	// CAExpires is true if the CA must be replaced soon. A warning has the details.
 	CAExpires bool
@@ -63,12 +68,19 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	if err != nil {
 		return result, err
 	}
+	if r.RemoveOtherReplicas {
+		if len(r.Replicas) == 0 {
+			return result, inputErrorf("--remove-other-replicas needs --replica")
+		}
+		r.Remove = slices.Concat(r.Remove, c.otherReplicas(r))
+	}
 	if err := c.apply(t, r); err != nil {
 		return result, InputError{err}
 	}
 	if result.Warnings, err = c.validate(); err != nil {
 		return result, InputError{err}
 	}
+	result.Warnings = append(result.Warnings, c.chooseIPVersion(r.Resolver, isNew || hadClosedWorkerPorts(t))...)
 	if isNew && (r.Renew || r.RotateCA != "") {
 		return result, inputErrorf("%s is a new cluster, so it has no certificates to replace", dir)
 	}
@@ -92,6 +104,10 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 			result.Changed = append(result.Changed, target)
 		}
 	}
+	if _, err := t.read(agentDir + "agent.env"); err == nil && !c.hasCoordinator() {
+		result.Warnings = append(result.Warnings, "with these files, the replicas no longer serve MP servers; if you "+
+			"have any, run init again with --planes controller,coordinator")
+	}
 	if w.hasRenewed {
 		result.Warnings = append(result.Warnings,
 			"certificates that expire soon or have expired were renewed; the cluster needs the new files")
@@ -100,6 +116,6 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 		result.Warnings, result.CAExpires = append(result.Warnings, warning), true
 	}
 	result.IsNew, result.Removed = isNew, r.Remove
-	result.EnginePortsClosed = c.Kubernetes == "" && !c.config.InProcess
+	result.EnginePortsClosed = c.Kubernetes == "" && len(c.Planes) == 0 && !c.config.InProcess
 	return result, t.commit()
 }

@@ -378,6 +378,10 @@ func TestRun_BadInputChangesNothing(t *testing.T) {
 		"want tcp:":               {Settings: []string{"kv-events-map=/map.yml,kv-events-connect=router:5557"}},
 		"a TLS SAN":               {SANs: []string{"https://kv.example.com"}},
 		"takes no --replica":      {Kubernetes: "llm"},
+		`a plane is "mp"`:         {Planes: []string{"mp"}},
+		"contradicts the planes":  {Planes: []string{"controller"}, Settings: []string{"in-process=false"}},
+		"agents need":             {Planes: []string{"controller"}, Agents: []string{"gpu-1=10.0.0.5"}},
+		"close it with --planes":  {Settings: []string{"coordinator-port=0"}},
 		"want NAMESPACE":          {Kubernetes: "a/b/c"},
 	} {
 		t.Run(want, func(t *testing.T) {
@@ -427,6 +431,25 @@ func TestRun_RefusesADirectoryThatItCannotUse(t *testing.T) {
 				t.Errorf("the directory changed (-before +after):\n%s", diff)
 			}
 		})
+	}
+}
+
+func TestRun_RemovingOtherReplicasLeavesNoTraceOfThem(t *testing.T) {
+	dir := newCluster(t)
+	if _, err := Run(dir, Request{RemoveOtherReplicas: true}, now); !errors.As(err, new(InputError)) {
+		t.Errorf("without replicas: got %v, want an input error", err)
+	}
+	r := Request{Replicas: []string{"n2=10.0.1.2", "n4=10.0.1.4", "n5=10.0.1.5"}, RemoveOtherReplicas: true}
+	run(t, dir, r)
+	for name, content := range files(t, dir) {
+		for _, host := range hosts {
+			if strings.Contains(content, host) {
+				t.Errorf("%s still names %s", name, host)
+			}
+		}
+	}
+	if got := run(t, dir, r); got != "" {
+		t.Errorf("a second run changed %q", got)
 	}
 }
 

@@ -145,11 +145,15 @@ func (w *writer) writeTargets() ([]Target, error) {
 			use := "copy its contents to /etc on " + c.Replicas[name] + w.replicaRestart(name)
 			targets = append(targets, Target{name, use})
 		}
-		w.writeAgent()
+		if c.hasCoordinator() {
+			w.writeAgent()
+			use := "copy its contents to /etc on every node with an MP server" + w.nodeRestarts()
+			targets = append(targets, Target{agentTarget, use})
+		} else {
+			w.removeAgent()
+		}
 		w.writePrometheus()
-		agentUse := "copy its contents to /etc on every node with an MP server" + w.nodeRestarts()
-		targets = append(targets, Target{agentTarget, agentUse},
-			Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
+		targets = append(targets, Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
 	}
 	if c.hasProxy {
 		if err := w.writeProxy(); err != nil {
@@ -164,7 +168,10 @@ func (w *writer) writeTargets() ([]Target, error) {
 		w.writeClient(name)
 		use := "source its env file to use the CLI with the role " + c.Clients[name]
 		if c.Clients[name] == "query" {
-			use = "copy it to the router's machine; its env file has port 9300, so use 9000 for in-process engines"
+			use = "copy it to the router's machine"
+			if c.config.InProcess && c.clientPort() != restPort {
+				use += "; its env file has port 9300, so use 9000 for in-process engines"
+			}
 		}
 		targets = append(targets, Target{name, use})
 	}
@@ -185,7 +192,11 @@ func (w *writer) writeReplica(name string) error {
 	w.tree.put(dir+"ca.crt", w.ca.bundle)
 	w.tree.put(dir+"tokens.yaml", w.authFile)
 	w.tree.put(dir+"replica.token", []byte(w.tokens[replicaToken]+"\n"))
-	w.tree.put(dir+"api.key", []byte(w.apiKey+"\n"))
+	if c.hasCoordinator() {
+		w.tree.put(dir+"api.key", []byte(w.apiKey+"\n"))
+	} else {
+		w.tree.remove(dir + "api.key")
+	}
 	return nil
 }
 
@@ -195,7 +206,7 @@ func (w *writer) writeAgent() {
 	const dir, etc = agentDir, "/etc/kvctrl-agent/"
 	w.tree.put(dir+"agent.env", []byte(generatedHeader+
 		"# /etc/default/kvctrld-agent can override these settings on this machine.\n"+
-		variable("KVCTRL_COORDINATOR", w.cluster.urls())+
+		variable("KVCTRL_COORDINATOR", w.cluster.urls(coordinatorPort))+
 		variable("KVCTRL_CACERT", etc+"ca.crt")+
 		variable("KVCTRL_API_KEY_FILE", etc+"api.key")))
 	w.tree.put(dir+"ca.crt", w.ca.bundle)
@@ -203,10 +214,17 @@ func (w *writer) writeAgent() {
 	w.tree.put(dir+"engine.key", []byte(w.engineKey+"\n"))
 }
 
+// removeAgent removes the directory of the GPU nodes, if an earlier run has written it.
+func (w *writer) removeAgent() {
+	w.tree.remove(agentDir+"agent.env", agentDir+"ca.crt", agentDir+"api.key", agentDir+"engine.key", agentDir,
+		agentTarget)
+}
+
 func (w *writer) writeClient(name string) {
-	addr := w.cluster.urls()
+	port := w.cluster.clientPort()
+	addr := w.cluster.urls(port)
 	if w.cluster.Kubernetes != "" {
-		addr = "https://" + hostPort("localhost", coordinatorPort) // through kubectl port-forward
+		addr = "https://" + hostPort("localhost", port) // through kubectl port-forward
 	}
 	w.tree.put(name+"/env", []byte(generatedHeader+`# Source this file in bash or zsh.
 kvctrl_dir=$(CDPATH= cd -- "$(dirname -- "${BASH_SOURCE:-$0}")" && pwd)
@@ -228,8 +246,9 @@ scrape_configs:
     scheme: https
     tls_config: {ca_file: ca.crt}
     static_configs:
-` + staticConfig(w.cluster.Replicas, restPort) +
-		`  # Keeps only the metrics that are specific to this port. The others would duplicate the first job's.
+` + staticConfig(w.cluster.Replicas, restPort)
+	if w.cluster.hasCoordinator() {
+		text += `  # Keeps only the metrics that are specific to this port. The others would duplicate the first job's.
   - job_name: kvctrl-coordinator
     scheme: https
     tls_config: {ca_file: ca.crt}
@@ -237,6 +256,7 @@ scrape_configs:
 ` + staticConfig(w.cluster.Replicas, coordinatorPort) + `    metric_relabel_configs:
       - {source_labels: [__name__], regex: "(kvctrl_coordinator|kvctrl_http|lmcache_coordinator)_.*", action: keep}
 `
+	}
 	if len(w.cluster.Agents) > 0 {
 		text += "  - job_name: kvctrl-agent\n    static_configs:\n" + staticConfig(w.cluster.Agents, agentMetricsPort)
 	}
@@ -252,8 +272,8 @@ func staticConfig(machines map[string]string, port int) string {
 	return text
 }
 
-// writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret, and one each for
-// the agents and the engines, with only the credentials that they need.
+// writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret. With the
+// coordinator, the agents and the engines each get one with only the credentials that they need.
 func (w *writer) writeSecrets() error {
 	namespace, name := w.cluster.release()
 	service, pods := name+"."+namespace, "*."+name+"-peers."+namespace
@@ -268,21 +288,24 @@ func (w *writer) writeSecrets() error {
 			"metadata": map[string]string{"name": name + suffix, "namespace": namespace}}
 	}
 	bundle := string(w.ca.bundle)
-	text, err := encodeYAML(
-		secret("-tokens", map[string]string{
-			"tokens.yaml": string(w.authFile), "replica.token": w.tokens[replicaToken], "api-key": w.apiKey}),
-		secret("-tls", map[string]string{"tls.crt": string(pair.cert), "tls.key": string(pair.key), "ca.crt": bundle}),
-		secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}),
-		secret("-engine", map[string]string{"engine-key": w.engineKey}))
+	tokens := map[string]string{"tokens.yaml": string(w.authFile), "replica.token": w.tokens[replicaToken]}
+	var forNodes []any
+	if w.cluster.hasCoordinator() {
+		tokens["api-key"] = w.apiKey
+		forNodes = []any{secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}),
+			secret("-engine", map[string]string{"engine-key": w.engineKey})}
+	}
+	tls := map[string]string{"tls.crt": string(pair.cert), "tls.key": string(pair.key), "ca.crt": bundle}
+	text, err := encodeYAML(append([]any{secret("-tokens", tokens), secret("-tls", tls)}, forNodes...)...)
 	w.tree.put(secretsFile, append([]byte(generatedHeader), text...))
 	return err
 }
 
-// urls returns the comma-separated URLs of the replicas' port for MP servers.
-func (c *cluster) urls() string {
+// urls returns the comma-separated URLs of the replicas at a REST port.
+func (c *cluster) urls(port int) string {
 	var urls []string
 	for _, name := range sortedKeys(c.Replicas) {
-		urls = append(urls, "https://"+hostPort(c.Replicas[name], coordinatorPort))
+		urls = append(urls, "https://"+hostPort(c.Replicas[name], port))
 	}
 	return strings.Join(urls, ",")
 }
