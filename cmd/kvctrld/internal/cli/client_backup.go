@@ -166,6 +166,11 @@ func summarizeBackup(contents backup.Contents) backupSummary {
 
 // print writes the summary as a table with one row.
 func (s backupSummary) print(w io.Writer) {
+	if s.MPBytes == 0 {
+		row(w, "CLUSTER", "INDEX", "FORMAT LEVEL", "WORKERS", "ENGINE CHUNKS", "DIGEST")
+		row(w, s.ClusterID, s.Index, s.FormatLevel, s.Workers, s.Chunks, s.Digest)
+		return
+	}
 	row(w, "CLUSTER", "INDEX", "FORMAT LEVEL", "WORKERS", "ENGINE CHUNKS", "MP STATE", "DIGEST")
 	row(w, s.ClusterID, s.Index, s.FormatLevel, s.Workers, s.Chunks, fmt.Sprintf("%d bytes", s.MPBytes), s.Digest)
 }

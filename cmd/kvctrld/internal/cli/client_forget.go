@@ -52,7 +52,7 @@ func (c *clientCommand) forget(name string, includeStorage bool) ([]byte, error)
 	}
 	if oneOf(asResponseError(err).code, "unknown_instance", "unknown_server") {
 		return nil, unknownNameError{
-			fmt.Errorf("no engine or MP server is named %q; kvctrld instances lists them", name)}
+			fmt.Errorf("no instance is named %q; kvctrld instances lists them", name)}
 	}
 	return response, err
 }

@@ -46,7 +46,7 @@ func TestForget_InstanceIDTakesPrecedenceOverWorkerSuffix(t *testing.T) {
 			defer s.Close()
 			code, _, stderr := kvctrld("forget", tt.arg, "--addr", s.URL)
 			if code != tt.code || code == 0 && removed["worker_id"] != tt.wantWorker ||
-				code != 0 && !strings.Contains(stderr, "no engine or MP server is named") {
+				code != 0 && !strings.Contains(stderr, "no instance is named") {
 				t.Errorf("got exit code %d and request %v, want %d and worker %v\n%s",
 					code, removed, tt.code, tt.wantWorker, stderr)
 			}

@@ -62,6 +62,9 @@ type inspectReport struct {
 	MPServers coordinatorSummary `json:"mp_servers"`
 }
 
+// noCoordinatorState is the summary of a cluster that has never served MP servers.
+var noCoordinatorState = coordinatorSummary{DefaultQuotaBytes: -1}
+
 // memberSummary describes one replica of the cluster in an inspectReport.
 type memberSummary struct {
 	NodeID   string `json:"node_id"`
@@ -136,7 +139,7 @@ func (s offlineState) fillReport(report *inspectReport) {
 
 	capture := s.directory.Capture()
 	if capture == nil { // The coordinator has no state.
-		report.MPServers.DefaultQuotaBytes = -1
+		report.MPServers = noCoordinatorState
 		return
 	}
 	defer capture.Release()
@@ -257,6 +260,9 @@ func (r *inspectReport) print(w io.Writer) {
 	}
 	row(w, "engines", fmt.Sprintf("%d with %d workers, %d chunks, %d operations",
 		r.Engines.Instances, r.Engines.Workers, r.Engines.Chunks, r.Engines.Operations))
+	if r.MPServers == noCoordinatorState {
+		return
+	}
 	row(w, "MP servers", fmt.Sprintf("%d with %d chunks of %d tokens, %d quotas, %d pins",
 		r.MPServers.Servers, r.MPServers.Chunks, r.MPServers.ChunkSize, r.MPServers.Quotas, r.MPServers.PinnedKeys))
 }

@@ -21,17 +21,17 @@ import (
 
 // newInstances returns the instances command, which lists the instances of both planes.
 func newInstances() *clientCommand {
-	c := newClientCommand("instances [PATTERN]", "list MP servers and engines with their cache usage and health",
+	c := newClientCommand("instances [PATTERN]", "list engines and MP servers with their cache usage and health",
 		func(c *clientCommand, args []string) error {
 			filter := newNameFilter(args)
 			return c.runOnActivePlanes(
 				func() error { return c.listEngines(filter) }, func() error { return c.listServers(filter) })
 		})
-	c.Long = "Lists the MP servers and engines with their cache usage and health. A PATTERN selects instances by " +
+	c.Long = "Lists the engines and MP servers with their cache usage and health. A PATTERN selects instances by " +
 		"their ID, and may contain the wildcards * and ?.\n\n" +
 		"L2 shows the usage of each of a server's own disks against its limit, or against its declared capacity if " +
 		"it has no limit. For shared storage, see kvctrld storage."
-	c.Aliases = []string{"servers"}
+	c.Aliases = []string{"engines", "servers"}
 	return c.withWatchFlag()
 }
 
@@ -74,8 +74,9 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			row(w, "no engine matches the pattern")
 			return
 		}
-		if len(fleet.Instances) == 0 && isForbidden(c.preferredReplica().err) {
-			row(w, "no in-process engine is registered; for MP servers, pass their port (9300 by default) in --addr")
+		if len(fleet.Instances) == 0 && c.preferredReplica().Ports.Servers == 0 {
+			row(w, "no in-process engine is registered yet")
+			c.printClosedEnginePorts(w)
 			return
 		}
 		if len(fleet.Instances) == 0 {
@@ -190,7 +191,7 @@ func newHealth() *clientCommand {
 	c.Args = func(cmd *cobra.Command, args []string) error {
 		err := checkArguments(cmd, args)
 		if len(args) == 0 {
-			return fmt.Errorf("%w (to check the cluster and its MP servers, run kvctrld status)", err)
+			return fmt.Errorf("%w (to check the cluster, run kvctrld status)", err)
 		}
 		return err
 	}

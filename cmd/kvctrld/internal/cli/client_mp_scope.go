@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"errors"
+	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -36,6 +38,7 @@ func (c *clientCommand) addEngineWarning() {
 	run := c.RunE
 	c.RunE = func(cmd *cobra.Command, args []string) error {
 		err := run(cmd, args)
+		err = c.explainMissingServers(err, alternative)
 		isExplained := err != nil && strings.Contains(err.Error(), alternative)
 		if !isExplained && c.seemsToCoverEngines(args) {
 			warnf(cmd, "this command covers only MP servers, not the cluster's in-process engines; %s", alternative)
@@ -44,20 +47,52 @@ func (c *clientCommand) addEngineWarning() {
 	}
 }
 
+// explainMissingServers replaces an error that is due to the absence of MP servers with the alternative for engines.
+// It returns any other err, including nil, unchanged.
+func (c *clientCommand) explainMissingServers(err error, alternative string) error {
+	if err == nil || len(c.replicas) == 0 {
+		return err
+	}
+	takesEngine := oneOf(c.Name(), "pin", "unpin")
+	switch {
+	case takesEngine && errors.Is(err, errNoCoordinator) && c.servesOnlyEngines():
+		return fmt.Errorf("no engine is named; %s", alternative)
+	case takesEngine && errors.Is(err, errNoStoredModel) && c.hasOnlyEngines():
+		return usageErrorf("no engine is named; %s", alternative)
+	case errors.Is(err, errNoCoordinator) && c.servesOnlyEngines() && c.hasOnlyEngines():
+		return fmt.Errorf("%s does not apply to in-process engines; %s", c.Name(), alternative)
+	}
+	return err
+}
+
+// servesOnlyEngines reports whether no replica in --addr has a port for MP servers.
+func (c *clientCommand) servesOnlyEngines() bool {
+	for _, probe := range c.replicas {
+		if !probe.reportsPlane() || probe.Ports.Servers != 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// hasOnlyEngines reports whether engines are registered, and no MP servers.
+func (c *clientCommand) hasOnlyEngines() bool {
+	return c.preferredReplica().Workers > 0 && c.preferredReplica().Servers == 0
+}
+
 // seemsToCoverEngines reports whether a user could expect this command to act on registered engines: it changes the
 // whole fleet, or the fleet has nothing but engines.
 func (c *clientCommand) seemsToCoverEngines(args []string) bool {
 	if len(c.replicas) == 0 || c.preferredReplica().Workers == 0 {
 		return false
 	}
-	hasOnlyEngines := c.preferredReplica().Servers == 0
 	switch c.Name() {
 	case "pin", "unpin":
 		return len(args) == 0 // With an argument, it does act on an engine.
 	case "purge":
 		return true
 	case "quota", "chunk-size":
-		return len(args) > 0 || hasOnlyEngines
+		return len(args) > 0 || c.hasOnlyEngines()
 	}
-	return hasOnlyEngines
+	return c.hasOnlyEngines()
 }

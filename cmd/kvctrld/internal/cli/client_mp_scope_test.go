@@ -1,14 +1,20 @@
 package cli
 
 import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
 func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 	const onlyEngines, both, onlyServers = `,"workers":1`, `,"workers":1,"servers":1`, `,"servers":1`
 	for _, tt := range []struct{ fleet, command, wantAdvice string }{
-		{onlyEngines, "pin --tokens 0..255", "kvctrld pin INSTANCE"},
+		{onlyEngines, "pin --tokens 0..255 --model m", "kvctrld pin INSTANCE"},
 		{onlyEngines, "pins", "kvctrld events"},
 		{onlyEngines, "storage", "kvctrld instances"},
 		{onlyEngines, "delete vllm-0 --tokens 0..255", "kvctrld clear INSTANCE"},
@@ -26,6 +32,57 @@ func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 		_, advice, warned := strings.Cut(stderr, "covers only MP servers")
 		if warned != (tt.wantAdvice != "") || !strings.Contains(advice, tt.wantAdvice) {
 			t.Errorf("%s with %s: got stderr %q, want the advice %q", tt.command, tt.fleet, stderr, tt.wantAdvice)
+		}
+	}
+}
+
+func TestControllerOnly_NoOutputMentionsMPServers(t *testing.T) {
+	for workers, commands := range [][]string{
+		{"status", "status --verbose", "instances", "engines", "health", "pin --tokens 0..255"},
+		{"status", "pin --tokens 0..255", "pin --tokens 0..255 --model m", "unpin --tokens 0..255", "storage", "quota",
+			"purge --tenant t --yes", "chunk-size"},
+	} {
+		url := startFakeReplica(t, 200, map[string]string{"/admin/status": fmt.Sprintf(`{"node_id":"n1",`+
+			`"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":9000},"workers":%d}`, workers)}).URL
+		for _, command := range commands {
+			_, stdout, stderr := kvctrld(append(strings.Fields(command), "--addr", url)...)
+			if output := stdout + stderr; output == "" || strings.Contains(output, "MP") ||
+				strings.Contains(output, "coordinator") {
+				t.Errorf("%s with %d workers: got %q, want a message about engines only", command, workers, output)
+			}
+		}
+	}
+}
+
+func TestLookup_RoutersTokenFindsEnginesFromTheCoordinatorsDefaultPort(t *testing.T) {
+	start := func(statusCode int, responses map[string]string) (url string, port int) {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			response, isAllowed := responses[r.URL.Path]
+			if !isAllowed {
+				w.WriteHeader(statusCode)
+				response = `{"detail":"refused"}`
+			}
+			fmt.Fprint(w, response)
+		}))
+		t.Cleanup(server.Close)
+		port, _ = strconv.Atoi(portOf(server.URL))
+		return server.URL, port
+	}
+	hit := map[string]string{"/lookup": `{"layout_info":{"vllm-a":["LocalCPUBackend",256]}}`}
+	url, servers := start(http.StatusForbidden, map[string]string{"/healthz": `{"status":"healthy"}`})
+	_, sameCluster := start(http.StatusForbidden, hit)
+	_, otherCluster := start(http.StatusUnauthorized, hit)
+
+	defer func(ports replica.Ports) { defaultPorts = ports }(defaultPorts)
+	for ports, wantHit := range map[replica.Ports]bool{
+		{Engines: sameCluster, Servers: servers}:  true,
+		{Engines: otherCluster, Servers: servers}: false,
+		{Engines: sameCluster, Servers: 1}:        false,
+	} {
+		defaultPorts = ports
+		code, stdout, stderr := kvctrld("lookup", "--tokens", "0..255", "--addr", url)
+		if strings.Contains(stdout, "vllm-a") != wantHit || (code == 0 && stderr == "") != wantHit {
+			t.Errorf("with %+v: got exit code %d, %q and %q, want a hit: %t", ports, code, stdout, stderr, wantHit)
 		}
 	}
 }

@@ -237,6 +237,10 @@ func connectionAdvice(err error) string {
 		return replica.RenewAdvice
 	}
 	if advice := tlsAdvice(err, "--addr", "--cacert", "--cert and --key"); advice != "" {
+		if isTLSToPlaintext(err) {
+			return "The replica does not use TLS. If it should, it has started without its files from kvctrld init: " +
+				"see docs/in-process.md#2-start-the-replicas. Otherwise, use http:// in --addr."
+		}
 		if isPlaintextToTLS(err) || errors.As(err, new(x509.UnknownAuthorityError)) {
 			advice += " For a cluster from kvctrld init, source the file operator/env in its directory."
 		}

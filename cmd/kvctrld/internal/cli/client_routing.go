@@ -75,7 +75,7 @@ func noReplicaError(failedProbes []probeResult) error {
 		errs = append(errs, fmt.Errorf("%s. %s", probe.describeFailure(), connectionAdvice(probe.err)))
 	}
 	if allUnreachable {
-		const advice = "To start a local replica, run kvctrld serve (for MP servers: kvctrld coordinator). " +
+		const advice = "To start a local replica, run kvctrld serve. " +
 			"For a remote cluster, set --addr or KVCTRL_ADDR."
 		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
 		errs = append(errs, errors.New(advice))
@@ -251,7 +251,8 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 }
 
 // runOnOwnPlane calls the function for the plane of the port in --addr. It is for a token with the role query, which
-// cannot read the status and so cannot find the other port. Each plane's /healthz keeps its own wording.
+// cannot read the status and so cannot find the other port. Each plane's /healthz keeps its own wording. If the token
+// cannot run the command on MP servers either, as in a lookup without a model, the command is meant for engines.
 func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error {
 	health, err := decodeResponse[struct{ Status string }](c.get(anyPlane, "/healthz"))
 	if err != nil {
@@ -260,9 +261,34 @@ func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error
 	if health.Status != "healthy" {
 		return forEngines()
 	}
+	err = forServers()
+	if isForbidden(err) && !c.jsonOutput && c.switchToDefaultEnginePort() {
+		return forEngines()
+	}
 	warnf(c.Command, "skipping in-process engines: this token cannot discover their port; "+
 		"pass that port (9000 by default) in --addr")
-	return forServers()
+	return err
+}
+
+// defaultPorts are the REST ports of a cluster from kvctrld init. Tests change them.
+var defaultPorts = replica.Ports{Engines: 9000, Servers: 9300}
+
+// switchToDefaultEnginePort redirects the command from the coordinator's default port to the controller's, and reports
+// whether it has. The status is forbidden there too, but that shows that the port knows the token, and so belongs to
+// the same cluster.
+func (c *clientCommand) switchToDefaultEnginePort() bool {
+	var addrs []string
+	for _, probe := range c.replicas {
+		if probe.addr == withPort(probe.addr, defaultPorts.Servers) {
+			addrs = append(addrs, withPort(probe.addr, defaultPorts.Engines))
+		}
+	}
+	probes := c.client.probeConcurrently(c.Context(), addrs)
+	probes = slices.DeleteFunc(probes, func(p probeResult) bool { return !isForbidden(p.err) })
+	if len(probes) > 0 {
+		c.replicas = probes
+	}
+	return len(probes) > 0
 }
 
 // printPlanesAsJSON prints one JSON document. Its top level is the result for the port in --addr, on which scripts
@@ -290,6 +316,8 @@ func (c *clientCommand) printPlanesAsJSON(forOwn, forOther func() error, other r
 	return errors.Join(ownErr, otherErr, c.printJSONResponse(response))
 }
 
+var errNoCoordinator = errors.New("does not serve MP servers")
+
 // planeURL returns the base URL at which the target replica serves a plane. It prefers an address from --addr.
 // Otherwise it combines the target's host with the port that the target reports, and probes that URL first: behind a
 // tunnel or an Ingress, the port may belong to another cluster.
@@ -308,8 +336,8 @@ func (c *clientCommand) planeURL(target probeResult, plane replica.Plane) (strin
 	}
 	switch {
 	case port == 0 && plane == replica.Servers:
-		return "", fmt.Errorf("replica %s does not serve MP servers: start it with --coordinator-port 9300, "+
-			"or as kvctrld coordinator", target.NodeID)
+		return "", fmt.Errorf("replica %s %w: start it with --coordinator-port 9300, or run kvctrld init with "+
+			"--planes controller,coordinator", target.NodeID, errNoCoordinator)
 	case port == 0:
 		return "", fmt.Errorf("replica %s serves MP servers only: in-process engines need kvctrld serve", target.NodeID)
 	}

@@ -210,9 +210,10 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	if rule == everyDeployment {
 		needed = "--model"
 	}
-	return modelIdentity{}, usageErrorf(
-		"no chunks are stored yet on MP servers, so the model cannot be inferred: pass %s", needed)
+	return modelIdentity{}, usageErrorf("%w: pass %s", errNoStoredModel, needed)
 }
+
+var errNoStoredModel = errors.New("no chunks are stored yet on MP servers, so the model cannot be inferred")
 
 // equal reports whether two identities have the same model name, salt, world size and tags.
 func (m modelIdentity) equal(other modelIdentity) bool {

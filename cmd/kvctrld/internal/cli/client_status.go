@@ -196,11 +196,8 @@ func printFleet(w io.Writer, status replica.Status) {
 	if status.Ports.Engines != 0 && !status.EnginePortsClosed {
 		row(w, "    to register an in-process engine, set enable_controller and the URLs in its LMCache configuration")
 	}
-	switch {
-	case status.Ports.Servers != 0:
+	if status.Ports.Servers != 0 {
 		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
-	case status.Ports.Engines != 0:
-		row(w, "    this replica serves no MP servers; for those, restart it with --coordinator-port 9300")
 	}
 	if status.EnginePortsClosed {
 		row(w, "    "+enginePortsClosed)

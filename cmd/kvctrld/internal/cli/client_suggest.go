@@ -104,7 +104,7 @@ func (n clusterNames) instanceHint(command, name string) string {
 	case slices.Contains(n.nodes, name) && command == "forget":
 		return fmt.Sprintf("%q is a replica, which kvctrld leave removes", name)
 	case slices.Contains(n.nodes, name):
-		return fmt.Sprintf("%q is a replica, not an MP server or engine", name)
+		return fmt.Sprintf("%q is a replica, not an instance", name)
 	case len(n.serversByIP[name]) == 1:
 		return fmt.Sprintf("did you mean %q, which has this address?", n.serversByIP[name][0])
 	}
@@ -117,9 +117,9 @@ func (n clusterNames) nodeHint(command, name string) string {
 	case slices.Contains(n.nodes, name):
 		return ""
 	case slices.Contains(n.instances, name) && command == "leave":
-		return fmt.Sprintf("%q is an MP server or engine, which kvctrld forget removes", name)
+		return fmt.Sprintf("%q is an instance, which kvctrld forget removes", name)
 	case slices.Contains(n.instances, name):
-		return fmt.Sprintf("%q is an MP server or engine, not a replica", name)
+		return fmt.Sprintf("%q is an instance, not a replica", name)
 	}
 	return didYouMean(name, n.nodes)
 }

@@ -66,7 +66,7 @@ func TestMistakes_NameTheRightCommand(t *testing.T) {
 			t.Errorf("%s: got exit code %d and %q, want a failure that mentions %q", line, code, stderr, want)
 		}
 	}
-	checkExit(t, exitFailed, "kvctrld coordinator", "status", "--addr", closedPortURL(t))
+	checkExit(t, exitFailed, "kvctrld serve", "status", "--addr", closedPortURL(t))
 }
 
 func TestAliases_SendTheSameRequests(t *testing.T) {

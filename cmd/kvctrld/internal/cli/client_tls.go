@@ -96,6 +96,11 @@ func isPlaintextToTLS(err error) bool {
 	return strings.Contains(strings.ToLower(err.Error()), "client sent an http request to an https server")
 }
 
+// isTLSToPlaintext reports whether err is the result of a TLS handshake with a plain HTTP listener.
+func isTLSToPlaintext(err error) bool {
+	return strings.Contains(strings.ToLower(err.Error()), "server gave http response to https client")
+}
+
 // tlsAdvice returns advice for a TLS error, or "" for any other error. The advice names the flags that set the server's
 // address (addrFlag), the server's CA (caFlag), and the client certificate (certFlags).
 func tlsAdvice(err error, addrFlag, caFlag, certFlags string) string {
@@ -106,7 +111,7 @@ func tlsAdvice(err error, addrFlag, caFlag, certFlags string) string {
 		return "Pass the CA that signed the server's certificate with " + caFlag + "."
 	case mentions("tls: certificate required"), mentions("tls: bad certificate"):
 		return "The server requires a client certificate (--tls-ca). Pass one with " + certFlags + "."
-	case mentions("server gave http response to https client"):
+	case isTLSToPlaintext(err):
 		return "The server does not use TLS. Use http:// in " + addrFlag + "."
 	case isPlaintextToTLS(err):
 		return "The server uses TLS. Use https:// in " + addrFlag + "."

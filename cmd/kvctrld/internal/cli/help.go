@@ -24,14 +24,14 @@ var commandGroups = []struct {
 	described string // space-separated commands that are listed with their description
 	nameOnly  string // space-separated commands that are listed by name only
 }{
-	{title: "Set up", described: "init serve agent", nameOnly: "alive check-config coordinator relay"},
-	{title: "Prompts", described: "lookup move pin clear compress",
-		nameOnly: "decompress delete diagnose pins prefetch unpin"},
-	{title: "Cluster", described: "status join leave backup",
-		nameOnly: "detach digest inspect restore snapshot transfer"},
-	{title: "Fleet", described: "instances events storage drain quota purge",
-		nameOnly: "check-finish chunk-size forget health scan undrain warm workers"},
-	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
+	{title: "Setup and tools", described: "init serve",
+		nameOnly: "alive bench check-config completion help simulate version"},
+	{title: "Prompts", described: "lookup diagnose move pin unpin clear compress", nameOnly: "decompress pins"},
+	{title: "Fleet", described: "instances events forget", nameOnly: "check-finish health workers"},
+	{title: "Cluster", described: "status join leave backup restore",
+		nameOnly: "detach digest inspect snapshot transfer"},
+	{title: "Only for MP servers, LMCache's multiprocess mode", described: "agent storage drain quota purge",
+		nameOnly: "chunk-size coordinator delete estimate prefetch relay scan undrain warm"},
 }
 
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
@@ -92,7 +92,7 @@ func longDescription(cmd *cobra.Command) string {
 
 // printRootHelp prints the output of kvctrld --help: the commands, grouped as in commandGroups.
 func printRootHelp(w io.Writer, root *cobra.Command) {
-	fmt.Fprintf(w, "kvctrld is the server and the command-line client of kvctrl,\na %s.\n", root.Short)
+	fmt.Fprintf(w, "kvctrld is the server and the CLI of kvctrl, a %s.\n", root.Short)
 	for _, group := range commandGroups {
 		fmt.Fprintf(w, "\n%s\n", group.title)
 		for _, name := range strings.Fields(group.described) {

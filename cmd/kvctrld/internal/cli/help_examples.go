@@ -18,12 +18,15 @@ func addExamples(cmd *cobra.Command) {
 // examples are the help examples by command. A test checks that every line parses.
 var examples = map[string]string{
 	"serve": `
-# A single replica for in-process engines and MP servers
-kvctrld serve --coordinator-port 9300
+# A single replica
+kvctrld serve
 
 # One replica of a three-node cluster
 kvctrld serve --peer-addr 10.0.0.1:9400 --bootstrap-expect 3 \
-  --join http://10.0.0.1:9000,http://10.0.0.2:9000,http://10.0.0.3:9000`,
+  --join http://10.0.0.1:9000,http://10.0.0.2:9000,http://10.0.0.3:9000
+
+# Serve MP servers too
+kvctrld serve --coordinator-port 9300`,
 
 	"coordinator": `
 # A single replica
@@ -109,7 +112,7 @@ kvctrld lookup --text @request.json --tokenize-url http://vllm-0:8000`,
 kvctrld diagnose --tokens @prompt.json
 
 # Why does this instance not have the prompt?
-kvctrld diagnose --tokens @prompt.json --instance mp-1
+kvctrld diagnose --tokens @prompt.json --instance vllm-0
 
 # Plain text, tokenized locally
 kvctrld diagnose --text @prompt.txt --tokenizer tokenizer.json`,
@@ -117,7 +120,7 @@ kvctrld diagnose --text @prompt.txt --tokenizer tokenizer.json`,
 	"instances": `
 kvctrld instances
 
-# Follow some servers during a rolling update
+# Follow some instances during a rolling update
 kvctrld instances 'gpu-node-*' --watch`,
 
 	"events": `
@@ -137,28 +140,28 @@ kvctrld workers
 kvctrld workers vllm-0`,
 
 	"move": `
-kvctrld move mp-1 mp-2 --tokens @prompt.json
+kvctrld move vllm-0 vllm-1 --tokens @prompt.json
 
-# Copy between in-process engines
+# Keep the original
 kvctrld move vllm-0 vllm-1 --tokens @prompt.json --copy`,
 
 	"pin": `
-# Pin a prompt on all MP servers until kvctrld unpin
+# Pin a prompt on one engine for an hour
+kvctrld pin vllm-0 --tokens @prompt.json --ttl 1h
+
+# Pin it on all MP servers until kvctrld unpin
 kvctrld pin --tokens @prompt.json
 
-# Pin it for ten minutes under an ID; repeating the command extends the lease
-kvctrld pin --tokens @prompt.json --id system-prompt --ttl 10m
-
-# Pin a prompt on one in-process engine for an hour
-kvctrld pin vllm-0 --tokens @prompt.json --ttl 1h`,
+# Pin it there for ten minutes under an ID; repeating the command extends the lease
+kvctrld pin --tokens @prompt.json --id system-prompt --ttl 10m`,
 
 	"unpin": `
+# On one engine
+kvctrld unpin vllm-0 --tokens @prompt.json
+
 # On all MP servers
 kvctrld unpin --tokens @prompt.json
-kvctrld unpin --id system-prompt
-
-# On one in-process engine
-kvctrld unpin vllm-0 --tokens @prompt.json`,
+kvctrld unpin --id system-prompt`,
 
 	"pins": `
 kvctrld pins`,
