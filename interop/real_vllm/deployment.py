@@ -118,7 +118,7 @@ class DeploymentTest:
     def _wait_indexed(self, lengths: list[int]) -> None:
         """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and the one from the page's check."""
         want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + 1
-        eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["in_process"]["instances"]), want)
+        eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"]), want)
 
     def _next_turn(self, conversation: Conversation, machine: int, tokens: int = CHUNK_TOKENS) -> Any:
         """Adds a message to a conversation, and returns the token usage of its response."""
