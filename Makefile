@@ -33,15 +33,23 @@ GOTESTFLAGS ?=
 PACKAGES    ?= ./...
 AT          ?=
 
+EVERYDAY = run build test check docs test-all lint
+DESCRIBE = awk -F ':.*\#\# ' '{ printf "  make %-13s %s\n", $$1, $$2 }'
+
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts sim-commands bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help help-all run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts sim-commands bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-13s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
-		END { printf "Start here (missing tools are installed automatically):\n%s\nOther targets:\n%s\nThe Makefile describes the specialized ones.\n", first, others }' $(MAKEFILE_LIST)
+	@echo 'The everyday targets, which install any missing tools:'
+	@for target in $(EVERYDAY); do grep "^$$target:" Makefile; done | $(DESCRIBE)
+	@echo 'make help-all also lists those for simulations, benchmarks, real engines and releases.'
 
-run: build ## run three replicas with simulated engines and MP servers until Ctrl-C
+help-all:
+	@grep '^[a-z0-9-]*:.*## ' Makefile | $(DESCRIBE)
+	@echo 'The Makefile describes the specialized targets.'
+
+run: build ## run three replicas and a simulated fleet until Ctrl-C
 	@scripts/run.sh
 
 # Build dependencies.
@@ -71,16 +79,16 @@ tools: go haproxy promtool netns python chromium
 build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
-docs: go ## regenerate the reference pages (settings, commands, REST API, metrics, status codes) and the chart's copies of the alerts and dashboard
+docs: go ## regenerate the reference pages and the chart's copies of the alerts and dashboard
 	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli ./internal/health/problem -update
 
-check: go ## run gofmt, the unit tests and the deterministic simulation; needs no tools beyond those of make build
+check: go ## run gofmt and the tests that your change can affect, after each edit
 	@scripts/test.sh unit $(GOTESTFLAGS)
 
-test: go ## run the unit tests and real replicas of both planes; needs only the tools of make build
+test: go ## run the unit tests and real replicas, once on a new machine
 	@scripts/test.sh basic $(GOTESTFLAGS)
 
-test-all: tools build test ## run make test, and then the simulations and the other end-to-end, browser and Python tests
+test-all: tools build test ## run all short tests, including the browser and Python tests, before you submit
 	@scripts/test.sh extended $(GOTESTFLAGS)
 
 # Compile the tests without running them.
@@ -149,8 +157,7 @@ sim-purges: go
 sim-layouts: go
 	go test -count=1 -timeout 60m -run '^TestLayouts$$' $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
-# Like sim-planners, for the commands to in-process engines.
-sim-commands: go
+sim-commands: go ## like sim-planners, for the commands to in-process engines
 	go test -count=1 -timeout 60m -run Simulation -v $(GOTESTFLAGS) ./executor -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
 # Run the simulated cluster with SIMRUNS (200) seeds.
