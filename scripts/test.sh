@@ -1,6 +1,6 @@
 #!/bin/sh
 # test.sh TIER [FLAG...]: runs one tier of the tests, and passes the flags to go test. A failure does not stop the run,
-# and the last lines list all failures. CONTRIBUTING.md describes the tiers.
+# and the last lines list all failures. contributing/testing.md describes the tiers.
 set -eu
 cd "$(dirname "$0")/.."
 tier=$1
@@ -29,7 +29,7 @@ basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|C
 simulations="$planner_simulation ./internal/sim/... ./bench/... ./cmd/kvctrld/internal/simrouter"
 
 # CI runs these long end-to-end tests for every change, and the others nightly.
-long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Upgrade_PreviousRelease)$'
+long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Isolation_BurstBesideHungMember|Upgrade_PreviousRelease)$'
 
 # The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the others.
 race_packages='./cluster/... ./executor/... ./fsm ./httpapi/... ./ingest ./registry/... ./coordinator/outbox

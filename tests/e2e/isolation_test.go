@@ -114,6 +114,7 @@ func (f *hungFleet) timeHealthy(r *Replica) time.Duration {
 
 // While commands pile up for a hung member, a burst for a healthy one succeeds through every replica.
 func TestIsolation_BurstBesideHungMember(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	for name, start := range hungFleets {
 		t.Run(name, func(t *testing.T) {
 			f := start(t)

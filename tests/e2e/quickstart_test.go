@@ -52,12 +52,12 @@ func (s readmeStep) checkOutput(got []byte) error {
 }
 
 // TestQuickStart starts what make run starts, runs the README's commands, and compares their output with the README's.
-// The README kills n3, and promises that any other replica would do.
+// The README kills n3, and promises that any other replica would do. The cases run one after another, because
+// three clusters with real election timers can overload a small machine.
 func TestQuickStart(t *testing.T) {
 	t.Parallel()
 	for i, victim := range []string{"n3", "n1", "n2"} {
 		t.Run("kill "+victim, func(t *testing.T) {
-			t.Parallel()
 			// Others may be using 127.0.0.1.
 			runQuickStart(t, fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+i+os.Getpid()/250%250), victim)
 		})
