@@ -5,6 +5,7 @@ to most readers. It also updates the figures that other pages quote. Run as a pr
 import json
 import os
 import re
+from collections.abc import Callable
 from typing import Any
 
 import document_commands
@@ -24,18 +25,26 @@ MP_OVERVIEW = os.path.join(ROOT, "docs", "mp", "README.md")
 
 INTRO = """# Benchmarks
 
-{secured}{routing}\
-- **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
-  recovers only part of the lost hits, because every copy displaces something.
-- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
-exceeds its limit by less than ten seconds of writes.
-- **[Commands](#command-latency) with short prompts are slower than with LMCache's controller,** because they are replicated. Long ones are faster.
+- **[Failover](#failover-time)** typically takes less than a second.
+{commands}{secured}\
 - **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
 than LMCache's own services.
+{wrapper}
+With [MP servers](mp/README.md):
+
+{routing}\
+- **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
+  recovers only part of the lost hits, because every copy displaces something.
+- **[Storage](#storage-limit)** exceeds its limit by less than ten seconds of writes.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
 including the load generator, share two cores, and the machine varies between benchmarks, so ratios mean more than absolute figures.
 See [Method](#method) to repeat them.
+"""
+
+WRAPPER_CONCLUSION = """\
+- **[Routing](#routing-with-production-stack) gains most with several routers.** With three, and coding sessions without IDs, the p90 time to
+  first token was {gain} than with routers that know only their own history. A single router that never restarts gains little or nothing.
 """
 
 # New chunks per second that the mp-query benchmark offers.
@@ -209,11 +218,23 @@ def with_figures(text: str, figures: dict[str, str]) -> str:
     return text
 
 
+def summary(legs: dict[str, Any]) -> str:
+    """Returns the start of the page, with the results for the controller first."""
+    def item(leg: str, conclusion: Callable[[dict[str, Any]], str]) -> str:
+        return conclusion(legs[leg]) if leg in legs else ""
+
+    return INTRO.format(commands=item("commands", document_commands.conclusion), secured=item("secured", document_secured.conclusion),
+                        wrapper=item("production-stack", wrapper_conclusion), routing=item("routers", document_routing.conclusion))
+
+
+def wrapper_conclusion(leg: dict[str, Any]) -> str:
+    return WRAPPER_CONCLUSION.format(gain=document_production_stack.Results(leg).gain("three"))
+
+
 def page(legs):
     """Returns docs/benchmarks.md."""
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
-    sections = [INTRO.format(secured=document_secured.conclusion(legs["secured"]) if "secured" in legs else "",
-                             routing=document_routing.conclusion(legs["routers"]) if "routers" in legs else "")]
+    sections = [summary(legs)]
     if "secured" in legs:
         sections.append(document_secured.section(legs["secured"], value))
     if "secured-traces" in legs:

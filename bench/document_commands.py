@@ -44,6 +44,15 @@ def short_command_cost(leg: dict[str, Any]) -> str:
     return f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
 
 
+def conclusion(leg: dict[str, Any]) -> str:
+    """Returns the item for the summary at the top of the page."""
+    named = {row["what"]: row for row in leg["rows"]}
+    rows = [named[row_name(command, min(LENGTHS))] for command in COMMANDS if command != "lookup"]
+    delays = [row["ours"] - row["lmcache"] for row in rows]
+    return (f"- **[Commands](#command-latency) with short prompts take {min(delays):.0f} to {max(delays):.0f} ms longer than with LMCache's "
+            "controller,** because they are replicated.\n  Most commands with long prompts are faster.\n")
+
+
 def section(leg: dict[str, Any]) -> str:
     named = {row["what"]: row for row in leg["rows"]}
     lines = []

@@ -1,8 +1,8 @@
 #!/bin/sh
 # Usage: run.sh [NET]
 #
-# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated MP
-# servers, in-process engines and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
+# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines,
+# MP servers and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
 # addresses. On exit, it stops every process that it started and removes its temporary data directory.
 #
 # With SCRIPTED=1, as in `make demo`, it runs a short failover demo, and then exits.
@@ -122,12 +122,12 @@ n3_leads() {
 }
 wait_for "n3 to become the leader" n3_leads
 
-echo "Starting simulated MP servers, in-process engines and their routers"
-start servers simulate --prompt 0..1023 --coordinator "$mp_urls" \
-	--routing cache-aware --lookup-url "$mp_urls"
+echo "Starting a simulated fleet and its routers"
 start engines simulate --plugin --prompt 0..1023 \
 	--pull "$net.1:$pull,$net.2:$pull,$net.3:$pull" --reply "$net.1:$reply,$net.2:$reply,$net.3:$reply" \
 	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
+start servers simulate --prompt 0..1023 --coordinator "$mp_urls" \
+	--routing cache-aware --lookup-url "$mp_urls"
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
 finds() { "$kvctrld" lookup --tokens "${3:-0..1023}" --addr "$1" | grep -q "^$2 "; }
@@ -165,9 +165,11 @@ fi
 
 cat <<TEXT
 
-Web UI: http://$net.1:$rest (MP servers: http://$net.1:$mp)
+Web UI: http://$net.1:$rest
 
 $advice
+
+The demo also has MP servers (docs/mp/README.md), whose web UI is http://$net.1:$mp
 
 Press Ctrl-C to stop all processes and delete their data.
 TEXT

@@ -35,8 +35,12 @@ func startDemo(t *testing.T) (servers, engines string) {
 		_ = demo.Process.Signal(syscall.SIGTERM)
 		_ = demo.Wait()
 	})
+	var urls []string
 	for lines := bufio.NewScanner(out); lines.Scan(); {
-		if urls := regexp.MustCompile(`http://[\d.:]+`).FindAllString(lines.Text(), -1); len(urls) == 2 {
+		if match := regexp.MustCompile(`[Ww]eb UI.* (http://[\d.:]+)$`).FindStringSubmatch(lines.Text()); match != nil {
+			urls = append(urls, match[1])
+		}
+		if len(urls) == 2 {
 			return urls[1], urls[0]
 		}
 	}

@@ -155,13 +155,13 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
         await self.whole()
         with open(os.path.join(HERE, "..", "README.md")) as f:
             examples = re.findall(r"```python\n(.*?)```", f.read(), re.DOTALL)
-        for example, want in zip(examples, ("mp-0 127.0.0.1 1024\n", "vllm-0 1024\n"), strict=True):
-            for port, urls in (("9000", self.replicas.engines), ("9300", self.replicas.servers)):
-                for i, url in enumerate(urls, 1):
-                    example = example.replace(f"http://10.0.0.{i}:{port}", url)
+        env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.engines)}
+        for example, want in zip(examples, ("vllm-0 1024\n", "mp-0 127.0.0.1 1024\n"), strict=True):
+            for i, url in enumerate(self.replicas.servers, 1):
+                example = example.replace(f"http://10.0.0.{i}:9300", url)
             self.assertNotIn("10.0.0.", example)
             example = example.replace("AsyncClient(", f"AsyncClient(deadline={FOREVER}, urls=")
-            process = await asyncio.create_subprocess_exec(sys.executable, "-c", example, stdout=asyncio.subprocess.PIPE)
+            process = await asyncio.create_subprocess_exec(sys.executable, "-c", example, env=env, stdout=asyncio.subprocess.PIPE)
             printed, _ = await process.communicate()
             self.assertEqual(printed.decode(), want)
 

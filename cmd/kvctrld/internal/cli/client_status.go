@@ -174,6 +174,10 @@ func showsEngines(status replica.Status) bool {
 // engines and MP servers, and whether the ports for engines are closed.
 func printFleet(w io.Writer, status replica.Status) {
 	var parts []string
+	if showsEngines(status) {
+		parts = append(parts, fmt.Sprintf("In-process engines: %s, %s",
+			formatCount(status.Workers, "worker"), formatCount(status.Keys, "key")))
+	}
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
 		chunkSize := "chunk size not set yet"
 		if status.ChunkSize > 0 {
@@ -184,10 +188,6 @@ func printFleet(w io.Writer, status replica.Status) {
 	if hasVLLMEngines(status) {
 		engines := status.Routing.Engines
 		parts = append(parts, fmt.Sprintf("vLLM engines: %d of %d connected", engines.Connected, engines.Total))
-	}
-	if showsEngines(status) {
-		parts = append(parts, fmt.Sprintf("In-process engines: %s, %s",
-			formatCount(status.Workers, "worker"), formatCount(status.Keys, "key")))
 	}
 	row(w, strings.Join(parts, ". "))
 	if status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status) {

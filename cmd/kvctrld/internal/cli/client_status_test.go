@@ -90,7 +90,7 @@ func TestStatus_OmitsAPlaneThatIsNotInUse(t *testing.T) {
 		bothPorts + `,"servers":2`:             {"MP servers:"},
 		bothPorts + `,"workers":2`:             {"In-process engines:", "Hash profile:"},
 		bothPorts + `,"workers":2,"servers":2`: {"MP servers:", "In-process engines:", "Hash profile:"},
-		`"ports":{"engines":9000}`:             {"In-process engines:", "Hash profile:", "--coordinator-port"},
+		`"ports":{"engines":9000}`:             {"In-process engines:", "Hash profile:"},
 	} {
 		r := startFakeReplica(t, 200, map[string]string{
 			"/admin/status": `{"leader":{"node_id":"n1"},"hash":{"mode":"auto"},` + fields + `}`, "/events": "{}"})

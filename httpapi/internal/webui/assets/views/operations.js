@@ -12,9 +12,8 @@ import {errorOf, getOperation, statusOf, withProgress} from "../lib/operations.j
 import {route} from "../lib/route.js";
 import {now} from "../lib/store.js";
 
-const kinds = [
-  "clear", "compress", "decompress", "delete", "drain", "evict", "move", "pin", "prefetch", "purge", "unpin", "warm",
-];
+const engineKinds = ["clear", "compress", "decompress", "move", "pin", "unpin"];
+const allKinds = [...engineKinds, "delete", "drain", "evict", "prefetch", "purge", "warm"].sort();
 const statuses = ["pending", "running", "done", "partial", "failed", "timed_out", "interrupted"];
 
 const secondsOf = op => Math.max((op.finished_us ? op.finished_us / 1e6 : now()) - op.created_us / 1e6, 0);
@@ -57,7 +56,7 @@ export const operations = {
       {kind, status, evictions: kind ? null : "summary", limit: 500, maxPages: pagesToLoad(route)});
     return {...list, items: await withProgress(list.items)};
   },
-  render: ({data}) => [
+  render: ({status, data}) => [
     data.evictions && el("p.card.evictions",
       evictionSummary(data.evictions, {status: route.params.status, instance: route.params.instance})),
     el(Table, {
@@ -65,12 +64,13 @@ export const operations = {
       keyOf: op => op.event_id,
       textOf: op => [op.event_id, op.kind, words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
       filters: [
-        {param: "kind", label: "Kind", all: "Any kind", options: kinds.map(kind => [kind])},
+        {param: "kind", label: "Kind", all: "Any kind",
+          options: (status.ports.mp_servers ? allKinds : engineKinds).map(kind => [kind])},
         {param: "status", label: "Status", all: "Any status", options: statuses.map(name => [name, words(name)])},
         ...route.params.instance ? [instanceFilter] : [],
       ],
       empty: emptyState(`No ${data.evictions ? "other " : ""}operations in the last day`,
-        "Drains, moves, deletes and other operations appear here."),
+        "Moves, pins and other operations appear here."),
     }),
   ],
 };

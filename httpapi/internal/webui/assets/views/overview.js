@@ -134,6 +134,7 @@ export const overview = {
       attention(status.problems, describeOutage(status)),
       charts(status, ...totals ? [servedChart, recomputedChart] : [],
         predictedChart, lookupsChart, eventsChart, latencyChart),
-      el("div.recent", totals && busiestModels(status.hit_rate), recentOperations(events, evictions))),
+      el("div.recent", totals && busiestModels(status.hit_rate),
+        recentOperations(events, totals && evictions))),
   ],
 };
