@@ -25,7 +25,7 @@ EVENTS_PORT = 8300
 
 
 class DeploymentTest:
-    """Without a router, it stops after the step that looks a prompt up."""
+    """Without a router, it stops after looking a prompt up and testing a backup."""
 
     def __init__(self, installation: Installation, router: Router | None, run_dir: str, seed: int) -> None:
         self._installation, self._router, self._run_dir = installation, router, run_dir
@@ -38,6 +38,7 @@ class DeploymentTest:
             self._start_engines()
             for block in recipe.check():
                 self._machines.follow(block)
+            self._test_backup()
             if self._router:
                 self._start_router(self._router)
                 self._route_chats()
@@ -68,6 +69,13 @@ class DeploymentTest:
             engines[number] = self._start(name, self._machines[number], self._installation.bin_dir, variables, recipe.engine(self._model))
         for number, engine in engines.items():
             self._wait_healthy(engine, recipe.url(number))
+
+    def _test_backup(self) -> None:
+        self._machines.boot(recipe.SPARE)
+        for block in recipe.backup_test():
+            self._machines.follow(block)
+        expect("production's members", sorted(node["node_id"] for node in self._kvctrld("status")["nodes"]), [f"n{n}" for n in recipe.REPLICAS])
+        self._machines.power_off(recipe.SPARE)
 
     def _start_router(self, router: Router) -> None:
         print(f"  production-stack is at commit {router.commit}", flush=True)

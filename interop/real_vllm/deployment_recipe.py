@@ -11,6 +11,7 @@ from real_vllm.manual import Page
 from real_vllm.model import Model
 
 REPLICAS, ENGINES, ROUTER = (1, 2, 3), {5: "vllm-a", 6: "vllm-b"}, 10  # the last bytes of their addresses
+SPARE = 21  # the machine on which docs/backup.md tests a backup
 SERVED_MODEL = DOCUMENTED_MODEL
 CPU_CACHE_CHUNKS = 64  # Nothing is evicted.
 ROUTER_VARIABLES = {"KVCTRL_DEADLINE": "5"}  # All machines share the CPU with the engines.
@@ -38,6 +39,11 @@ def engine(model: Model) -> str:
 
 def check() -> list[Block]:
     return _step("5. Look up a prompt")
+
+
+def backup_test() -> list[Block]:
+    return [block("backup.md", "Taking a backup"), block("backup.md", "Testing a backup"),
+            Block("Testing a backup", "(. $drill/operator/env && kvctrld instances)", "".join(f"{name} …\n" for name in ENGINES.values()))]
 
 
 def copy_router_files() -> Block:
