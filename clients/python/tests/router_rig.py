@@ -10,8 +10,9 @@ import os
 import sys
 import unittest
 from collections import Counter
+from collections.abc import AsyncGenerator
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import httpx
@@ -22,14 +23,16 @@ if importlib.util.find_spec("vllm_router") is None:
     sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "stand_in"))
 
 from kvctrl import production_stack
+from kvctrl._routing.forwarding import EngineFailed, observed
 from kvctrl._routing.request_stats import AbortAwareMonitor
 
-__all__ = ["CHAT", "CHATS", "AbortAwareMonitor", "RouterTest", "chat", "hit", "url"]
+__all__ = ["CHAT", "CHATS", "TOKEN", "AbortAwareMonitor", "RouterTest", "chat", "hit", "url"]
 
 logging.getLogger("kvctrl").addHandler(logging.NullHandler())
 
 CHATS = "/v1/chat/completions"
 CHAT = {"messages": [{"role": "user", "content": "hello"}]}  # too short for the history
+TOKEN = b'data: {"choices":[{"delta":{"content":"x"}}]}\n\n'
 
 
 def url(engine: str) -> str:
@@ -46,10 +49,17 @@ def chat(conversation: int, turn: int = 0) -> dict[str, Any]:
     return {"messages": messages + [{"role": "assistant", "content": "Yes."}, {"role": "user", "content": "Go on. " * 200}] * turn}
 
 
+class Reply(NamedTuple):
+    engine: str
+    status: int
+    body: bytes
+
+
 class RouterTest(unittest.IsolatedAsyncioTestCase):
     """A router with the engines a, b and c, which are idle and have empty caches. Attributes name the engines that have a fault."""
 
     async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().set_debug(False)  # It records a traceback for every timer, which takes most of the time.
         self.clock = VirtualTime()
         self.reset()
 
@@ -63,8 +73,11 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.has_plugin, self.has_mp_servers, self.render_status = False, False, 200
         self.registered = "abc"
         self.adapters = {"sql": "/adapters/sql"}
-        self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.slow = ""
+        self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.draining = self.slow = ""
         self.seconds_per_call, self.busy = 0.0, {name: asyncio.Lock() for name in "abc"}
+        # What an engine does with a request: a status, followed by chunks, pauses in seconds and exceptions.
+        self.responses: dict[str, list[Any]] = {name: [200, TOKEN] for name in "abcd"}
+        self.attempts: list[str] = []  # the engines that have got a request
         self.queries: list[Any] = []
         self.tokenized: list[httpx.Request] = []
         self.start()
@@ -103,6 +116,8 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
                 await asyncio.sleep(self.seconds_per_call)
         if path == "/health":
             return httpx.Response(503 if name in self.crashed else 200)
+        if name in self.draining:
+            return httpx.Response(500)
         if path == "/v1/models":
             cards = [{"id": adapter, "root": root, "parent": "llama"} for adapter, root in self.adapters.items()]
             status = 200 if request.headers.get("authorization") == "Bearer key" else 401
@@ -116,9 +131,41 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         rendered = {"request_id": '"token_ids":[0]', "token_ids": tokens, "sampling_params": {"stop_token_ids": [1]}}
         return httpx.Response(self.render_status, json=[rendered, {"token_ids": [2]}] if path == "/v1/completions/render" else rendered)
 
+    async def process_request(self, request: Any, name: str) -> AsyncGenerator[Any, None]:
+        self.attempts.append(name)
+        response: list[Any] = [500, b"{}"] if name in self.draining else self.responses[name]
+        status, *steps = response
+        yield {"content-type": "text/event-stream" if status == 200 else "application/json"}, status
+        for step in steps:
+            if isinstance(step, Exception):
+                raise step
+            if isinstance(step, bytes):
+                yield step
+            else:
+                await asyncio.sleep(step)
+
+    async def send(self, body: dict[str, Any] = CHAT, user: str = "", path: str = CHATS, patience: float = 1e6) -> Reply:
+        """Handles a request as the router does. The client disconnects if it has no response after patience seconds."""
+        async def receive() -> dict[str, str]:
+            await asyncio.sleep(patience)
+            return {"type": "http.disconnect"}
+
+        request = SimpleNamespace(headers={"x-user": user, "authorization": "Bearer key"}, scope={"path": path}, receive=receive)
+        endpoints = self.endpoints
+        for retries in reversed(range(1 + self.router.max_instance_failover_reroute_attempts)):
+            name = httpx.URL(await self.router.route_request(endpoints, {}, self.stats, request, {"model": "llama"} | body)).host
+            response = observed(self.process_request)(request, name)
+            try:
+                _, status = await anext(response)
+                break
+            except (EngineFailed, ConnectionError):
+                endpoints = [endpoint for endpoint in endpoints if endpoint.url != url(name)]
+                if not (retries and endpoints):
+                    raise
+        return Reply(name, status, b"".join([chunk async for chunk in response]))
+
     async def route(self, body: dict[str, Any] = CHAT, user: str = "", path: str = CHATS) -> str:
-        request = SimpleNamespace(headers={"x-user": user, "authorization": "Bearer key"}, scope={"path": path})
-        return httpx.URL(await self.router.route_request(self.endpoints, {}, self.stats, request, {"model": "llama"} | body)).host
+        return (await self.send(body, user, path)).engine
 
     async def spread(self, requests: int = 9, user: str = "") -> Counter[str]:
         """Routes requests that do not overlap, and counts them by engine."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import importlib.util
 import json
 import os
@@ -26,6 +28,7 @@ class Engine(BaseHTTPRequestHandler):
     """Says who it is. A prompt is a number, and its tokens are those below it."""
 
     burst = threading.Barrier(BURST)
+    is_hanging, was_released = threading.Event(), threading.Event()
 
     def do_GET(self) -> None:
         self.send_response(200)  # /metrics is empty.
@@ -36,6 +39,12 @@ class Engine(BaseHTTPRequestHandler):
         if self.path.endswith("/render"):
             prompt = body["prompt"] if "prompt" in body else body["messages"][0]["content"]
             self.answer({"token_ids": list(range(int(prompt)))})
+        elif body.get("refuse") == self.headers["Host"]:
+            self.send_error(503)
+        elif body.get("hang") == self.headers["Host"]:
+            self.is_hanging.set()
+            self.rfile.read()  # until the router disconnects
+            self.was_released.set()
         elif not body.get("fail"):
             if body.get("burst"):
                 self.burst.wait(FOREVER)
@@ -126,6 +135,15 @@ class RouterProcessTest(unittest.TestCase):
             for _ in range(12):
                 self.assertEqual(self.ask("completions", prompt="2500", fail=True), "")
             self.assertEqual(self.ask("completions", prompt="2500"), second)
+        with self.subTest("a server error fails over"):
+            self.assertEqual(self.ask("completions", prompt="2501", refuse=second), first)
+        with self.subTest("the retry of a client that has given up goes elsewhere"):
+            body: dict[str, Any] = {"prompt": "2502", "hang": second}
+            with contextlib.closing(http.client.HTTPConnection(self.url.removeprefix("http://"))) as connection:
+                connection.request("POST", "/v1/completions", json.dumps(body | {"model": "sim"}))
+                self.assertTrue(Engine.is_hanging.wait(FOREVER))
+            self.assertTrue(Engine.was_released.wait(FOREVER))
+            self.assertEqual(self.ask("completions", **body), first)
         with self.subTest("a burst is spread"), ThreadPoolExecutor(BURST) as pool:
             chosen = list(pool.map(lambda _: self.ask("completions", prompt="3000", burst=True), range(BURST)))
             self.assertGreaterEqual(min(chosen.count(first), chosen.count(second)), BURST / 3, chosen)

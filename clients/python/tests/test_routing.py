@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import IsolatedAsyncioTestCase, mock
 
-from router_rig import CHAT, AbortAwareMonitor, RouterTest, chat, hit, url
+from router_rig import CHAT, CHATS, TOKEN, AbortAwareMonitor, RouterTest, chat, hit, url
 
 
 class CostTest(RouterTest):
@@ -37,15 +37,15 @@ class CostTest(RouterTest):
                 self.assertEqual(await self.route(), want)
 
     async def test_queue_is_measured_in_tokens(self) -> None:
-        self.found = {"c": hit(4096)}
-        self.assertEqual(await self.route({"prompt": [1] * 50_000}), "c")
-        self.stats[url("c")].in_prefill_requests = 1
-        self.assertEqual(await self.route(), "a")
-        self.stats[url("c")].in_prefill_requests = 0
-        self.assertEqual(await self.route(), "c")
+        for length, want in (5000, "c"), (50_000, "a"):
+            self.reset()
+            self.found, self.responses["c"] = {"c": hit(4096)}, [200, 10, TOKEN]
+            waiting = asyncio.create_task(self.route({"prompt": [1] * length}))
+            await asyncio.sleep(1)
+            self.assertEqual((await self.route(), await waiting, await self.route()), (want, "c", "c"))
 
     async def test_burst_is_spread_before_the_statistics_change(self) -> None:
-        self.found = {"c": hit(1024)}
+        self.found, self.responses = {"c": hit(1024)}, dict.fromkeys("abc", [200, 1, TOKEN])
         counts = Counter(await asyncio.gather(*(self.route() for _ in range(30))))
         self.assertLessEqual(max(counts.values()), 13, counts)
 
@@ -166,13 +166,13 @@ class HistoryTest(RouterTest):
                 self.assertEqual(+Counter(self.router.counts.lookups), Counter(["ok", want]))
                 self.assertEqual(len(self.tokenized), self.router.counts.lookups["ok"])
 
-    async def test_only_a_short_session_goes_home_without_a_lookup(self) -> None:
-        self.has_plugin = True
-        short = {"messages": chat(1, turn=3)["messages"][1:]}
-        for body, user, want in (short, "", 1), (short | {"cache_salt": "new"}, "ann", 0), (chat(2, turn=1), "ann", 1):
-            self.queries.clear()
-            await self.route(body, user)
-            self.assertEqual(len(self.queries), want, user)
+    async def test_routing_logic_works_without_the_outcomes(self) -> None:
+        async def route(body: dict[str, Any]) -> str:
+            request = SimpleNamespace(headers={}, scope={"path": CHATS})
+            return await asyncio.create_task(self.router.route_request(self.endpoints, {}, self.stats, request, {"model": "llama"} | body))
+
+        first = await route(chat(1))
+        self.assertEqual({await route(chat(1, turn)) for turn in range(1, 9)}, {first})
 
 
 class FailureTest(RouterTest):
@@ -187,7 +187,7 @@ class FailureTest(RouterTest):
                 self.assertNotIn("a", [await self.route(user=f"user-{i}") for i in range(9)])
 
     async def test_burst_waits_for_the_check_of_a_frozen_engine(self) -> None:
-        self.frozen, self.found = "a", {"a": hit(4096), "c": hit(1024)}
+        self.frozen, self.found, self.responses = "a", {"a": hit(4096), "c": hit(1024)}, dict.fromkeys("abc", [200, 1, TOKEN])
         self.assertEqual(set(await asyncio.gather(*(self.route() for _ in range(30)))), set("bc"))
 
     async def test_suspect_is_used_only_if_it_responds(self) -> None:

@@ -9,7 +9,7 @@ import unittest
 from types import SimpleNamespace
 from typing import Any
 
-from kvctrl._routing.history import GENERATION_BLOCKS, History
+from kvctrl._routing.history import GENERATION_BLOCKS, HALF_LIFE, History
 from kvctrl._routing.prompt import BLOCK_BYTES, MAX_BLOCKS, Prompt
 from kvctrl._routing.scope import Scope
 from router_rig import CHAT, CHATS, RouterTest, chat, hit
@@ -97,7 +97,8 @@ class ScopeTest(RouterTest):
 
     async def test_request_that_is_not_cached_is_not_looked_up(self) -> None:
         self.has_plugin = True
-        bodies: list[Any] = [CHAT | {"kv_transfer_params": {"lmcache.tag.team": value}} for value in (None, True, 1.5, [], {})]
+        values: list[Any] = [None, True, 1.5, [], {}]
+        bodies: list[Any] = [CHAT | {"kv_transfer_params": {"lmcache.tag.team": value}} for value in values]
         bodies += [{"prompt": "x", "prompt_embeds": "AAAA"}, {"messages": [{"role": "user", "content": [{"type": "prompt_embeds", "data": "A"}]}]}]
         for body in bodies:
             await self.route(body)
@@ -162,12 +163,12 @@ class PromptTest(unittest.TestCase):
             with self.subTest(api):
                 first, second = map(describe, bodies)
                 self.assertGreaterEqual(len(first.blocks), 6)
-                self.assertEqual(second.blocks[:second.previous_turn], first.blocks)
+                self.assertEqual((second.blocks[:len(first.blocks)], second.previous_key), (first.blocks, first.key))
 
     def test_completions_share_their_prefix(self) -> None:
         for short, long in (text("a"), [text("a") + text("b"), "other"]), (list(range(768)), list(range(1536))):
             first, second = describe({"prompt": short}), describe({"prompt": long})
-            self.assertEqual((len(first.blocks), first.blocks, second.previous_turn), (3, second.blocks[:3], 0))
+            self.assertEqual((len(first.blocks), first.blocks, second.previous_key), (3, second.blocks[:3], None))
 
     def test_image_counts_little_and_tells_prompts_apart(self) -> None:
         first, second = (describe({"messages": [{"content": [{"image_url": {"url": name * 10**6}}, {"text": text("t")}]}]}) for name in "ab")
@@ -179,22 +180,31 @@ class PromptTest(unittest.TestCase):
 
 
 class HistoryTest(unittest.TestCase):
-    def test_recalls_the_longest_prefix_with_its_age(self) -> None:
+    def test_counts_each_block_by_its_own_age(self) -> None:
         rng, history = random.Random(1), History()
-        sent: dict[int, int] = {}
-        for now in range(300):
+        accepted: dict[int, int] = {}
+        waiting: list[list[int]] = []
+        for now in range(0, 30_000, 30):
             path = rng.choices("ab", k=rng.randrange(12))
-            blocks = [hash(tuple(path[:i + 1])) for i in range(len(path))]
-            known = [block for block in blocks if block in sent]
-            self.assertEqual(history.recall(blocks, now), (len(known), now - sent[known[-1]] if known else 0))
-            history.add(blocks, now)
-            sent.update(dict.fromkeys(blocks, now))
+            blocks, start = [hash(tuple(path[:i + 1])) for i in range(len(path))], rng.randrange(4)
+            times = accepted | {block: now for prompt in waiting for block in prompt}
+            self.assertEqual(history.known(blocks), sum(block in times for block in blocks))
+            want = sum(HALF_LIFE / (HALF_LIFE + now - times[block]) for block in blocks[start:] if block in times)
+            self.assertAlmostEqual(history.likely(blocks, start, now), want)
+            history.expect(blocks)
+            waiting.append(blocks)
+            while waiting and rng.random() < 0.6:
+                ended = waiting.pop(rng.randrange(len(waiting)))
+                history.withdraw(ended)
+                if rng.random() < 0.5:
+                    history.add(ended, now)
+                    accepted.update(dict.fromkeys(ended, now))
 
     def test_keeps_only_recent_and_active_conversations(self) -> None:
         history, active = History(), [-1, -2, -3]
         conversations = [range(start, start + 8) for start in range(0, 10 * GENERATION_BLOCKS, 8)]
         for number, blocks in enumerate(conversations):
             history.add(active if number % 500 == 0 else list(blocks), 0)
-        recalled = [history.recall(list(blocks), 0).blocks for blocks in conversations]
+        recalled = [history.known(list(blocks)) for blocks in conversations]
         self.assertTrue(GENERATION_BLOCKS <= sum(recalled) <= 2 * (GENERATION_BLOCKS + 8), sum(recalled))
-        self.assertEqual((recalled[-1], history.recall(active, 0).blocks), (8, 3))
+        self.assertEqual((recalled[-1], history.known(active)), (8, 3))

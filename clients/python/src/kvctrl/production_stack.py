@@ -11,20 +11,25 @@ import math
 import os
 import ssl
 import sys
+from collections import defaultdict
+from dataclasses import dataclass, replace
 from typing import Any
 
 import httpx
 from vllm_router.routers import routing_logic
 
 from . import AsyncClient
-from ._routing.choice import Facts, can_do_without_index, cheapest, expected_hits
+from ._routing.attempt import Attempt
+from ._routing.choice import Facts, alive, cheapest, eligible, expected_hits, holds_previous_turn, preferring
 from ._routing.engine import Engine
+from ._routing.forwarding import announce, observed
 from ._routing.index import Index, Indexed
-from ._routing.load import Snapshot
+from ._routing.load import Hit, Untracked
 from ._routing.media import before_media, has_embeddings
 from ._routing.metrics import Collector, Counts
 from ._routing.prompt import Prompt
 from ._routing.scope import Adapters, Scope
+from ._routing.sharing import SharedPrefixes
 from ._routing.tokenizer import Tokenizer
 from ._trust import trusted
 
@@ -37,11 +42,22 @@ ALIVE_FOR = 10.0  # how long a response from an engine overrides kvctrl's suspic
 FORGET_AFTER = 3600.0  # how long an engine is remembered after the router last offered it
 
 
+@dataclass
+class Routing:
+    """What the attempts of one request share."""
+
+    facts: Facts
+    engines: list[Engine]  # that may get the request, and have not had it yet
+    attempts: int = 0
+
+
 class KvctrlRouter(routing_logic.KvawareRouter):
     """Chooses an engine by its cache and its load.
 
     It must be a subclass, because the router passes the request's body only to the classes that it knows.
     """
+
+    max_instance_failover_reroute_attempts = 0  # The router sets it from its flag.
 
     def __init__(self, session_key: str | None = None, kv_aware_threshold: int | None = None, **controller_settings: Any) -> None:
         # The constructor of the base class would create LMCache's controller.
@@ -57,6 +73,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self.tokenizer = Tokenizer(self.engines, deadline)
         self.adapters = Adapters(self.engines)
         self._fleet: dict[str, Engine] = {}
+        self._prefixes: defaultdict[str, SharedPrefixes] = defaultdict(SharedPrefixes)  # by model
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def start_kv_manager(self) -> None:
@@ -76,40 +93,51 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         await self.engines.aclose()
 
     async def route_request(self, endpoints: list[Any], engine_stats: Any, request_stats: Any, request: Any, request_json: dict[str, Any]) -> str:
+        """Returns the URL of an engine. To fail over, the router calls it again with the same request and fewer endpoints."""
         self._loop = asyncio.get_running_loop()
-        snapshots = self._snapshots(endpoints, request_stats)  # The statistics are current only until the first await.
-        engines = await self._without_silent(list(snapshots))
-        scope = await self._scope(alive(engines), request, request_json)
-        prompt, session = Prompt.of(request_json, scope), self.extract_session_id(request, request_json)
-        if self.index.is_down:
-            indexed, tokens = Indexed("failed"), prompt.estimated_tokens
-        elif await self._can_skip_lookup(alive(engines), prompt, scope, session, request_json):
-            indexed, tokens = Indexed("skipped"), prompt.estimated_tokens
-        else:
-            indexed, tokens = await self._look_up(engines, prompt, scope, endpoints, request, request_json)
-        self.counts.lookups[indexed.result] += 1
-        if indexed.unavailable:
-            engines = without_unavailable(engines, indexed, prompt)
-        return await self._choose(engines, Facts(prompt, tokens, indexed, snapshots, session, self.threshold), request_stats)
+        urls = {endpoint.url for endpoint in endpoints}
+        routing: Routing | None = getattr(request, "kvctrl_routing", None)
+        if routing is None or urls.issuperset(engine.url for engine in routing.facts.untracked):
+            routing = request.kvctrl_routing = await self._gather(endpoints, request_stats, request, request_json)
+        engines = routing.engines or [engine for engine in routing.facts.untracked if engine.url in urls]
+        chosen, hits = await self._choose(engines, routing.facts, request_stats)
+        announce(request, self._begin(routing, chosen, hits))
+        return chosen.url
 
-    def _snapshots(self, endpoints: list[Any], request_stats: Any) -> dict[Engine, Snapshot]:
-        """Returns the current load of each engine, and starts to track those that are new."""
-        now, snapshots = current_time(), {}
+    async def _gather(self, endpoints: list[Any], request_stats: Any, request: Any, body: dict[str, Any]) -> Routing:
+        """Finds out what is known about a new request."""
+        untracked = self._track(endpoints, request_stats)  # The statistics are current only until the first await.
+        engines = await self._without_silent(list(untracked))
+        scope = await self._scope(alive(engines), request, body)
+        prompt, session = Prompt.of(body, scope), self.extract_session_id(request, body)
+        known = max(engine.history.known(prompt.blocks) for engine in engines)
+        shared = self._prefixes[body["model"]].note(prompt.blocks, known, len(engines))
+        facts = Facts(prompt, prompt.estimated_tokens, Indexed("skipped"), shared, untracked, session, self.threshold)
+        if self.index.is_down:
+            facts = replace(facts, indexed=Indexed("failed"))
+        elif await self._needs_lookup(engines, facts, scope, body):
+            facts = await self._look_up(engines, facts, scope, endpoints, request, body)
+        self.counts.lookups[facts.indexed.result] += 1
+        return Routing(facts, without_unavailable(engines, facts.indexed, prompt))
+
+    def _track(self, endpoints: list[Any], request_stats: Any) -> dict[Engine, Untracked]:
+        """Starts to track the engines that are new, and returns the requests on each that the wrapper does not know."""
+        now, untracked = current_time(), {}
         for endpoint in endpoints:
             if endpoint.url not in self._fleet:
                 self._fleet = {url: engine for url, engine in self._fleet.items() if now - engine.offered_at < FORGET_AFTER}
                 self._fleet[endpoint.url] = Engine(endpoint.url, self.engines)
-            engine, stats = self._fleet[endpoint.url], request_stats.get(endpoint.url)  # There are none before its first request.
+            engine = self._fleet[endpoint.url]
             engine.offered_at = now
-            snapshots[engine] = Snapshot(getattr(stats, "in_prefill_requests", 0), getattr(stats, "in_decoding_requests", 0), engine.load.routed)
-        return snapshots
+            untracked[engine] = engine.load.untracked(request_stats.get(endpoint.url))
+        return untracked
 
     async def _without_silent(self, engines: list[Engine]) -> list[Engine]:
         """Omits the engines that neither kvctrl nor the wrapper hears from. A suspect may only be cut off from kvctrl."""
         now, heard = current_time(), []
         for engine in engines:
             is_suspect = await self.index.is_suspect(engine.url)
-            if is_suspect or engine.is_down:
+            if is_suspect or engine.is_down or engine.record.is_failing:
                 engine.check(now)  # No request would be routed to it, and so have it checked.
             if not is_suspect or engine.has_responded_since(now - ALIVE_FOR):
                 heard.append(engine)
@@ -120,58 +148,71 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             return Scope.of(body)
         return Scope.of(body, await self.adapters.tag(body["model"], engines, request.headers.get("authorization")))
 
-    async def _can_skip_lookup(self, engines: list[Engine], prompt: Prompt, scope: Scope, session: Any, body: dict[str, Any]) -> bool:
+    async def _needs_lookup(self, engines: list[Engine], facts: Facts, scope: Scope, body: dict[str, Any]) -> bool:
+        """Reports whether a lookup could change the choice. It could not if a conversation stays where its previous turn went."""
         if has_embeddings(body):
-            return True
-        if await self.index.can_name_unavailable():
             return False
-        return can_do_without_index(engines, prompt, session, current_time()) or not (scope.is_valid or await self.index.has_mp_servers())
+        if await self.index.can_name_unavailable():
+            return True
+        if not scope.is_valid and not await self.index.has_mp_servers():
+            return False
+        now = current_time()
+        holders = {engine for engine in engines if holds_previous_turn(engine, facts.prompt, now)}
+        return not holders or not holders.issuperset(self._best(engines, facts, now)[0])
 
-    async def _look_up(
-        self, engines: list[Engine], prompt: Prompt, scope: Scope, endpoints: list[Any], request: Any, body: dict[str, Any]
-    ) -> tuple[Indexed, int]:
-        """Looks a prompt up in kvctrl. It also returns the prompt's length in tokens."""
+    async def _look_up(self, engines: list[Engine], facts: Facts, scope: Scope, endpoints: list[Any], request: Any, body: dict[str, Any]) -> Facts:
         text_only = before_media(body)
-        tokens = await self.tokenizer.tokens(alive(engines), request, text_only, prompt.estimated_tokens)
+        tokens = await self.tokenizer.tokens(alive(engines), request, text_only, facts.prompt_tokens)
         if not tokens:
-            return Indexed("no_tokens"), prompt.estimated_tokens
+            return replace(facts, indexed=Indexed("no_tokens"))
         indexed = await self.index.look_up(engines, tokens, *model_and_adapter(endpoints, body["model"]), scope)
-        return indexed, len(tokens) if text_only is body else max(len(tokens), prompt.estimated_tokens)
+        return replace(facts, indexed=indexed, prompt_tokens=len(tokens) if text_only is body else max(len(tokens), facts.prompt_tokens))
 
-    async def _choose(self, engines: list[Engine], facts: Facts, request_stats: Any) -> str:
-        """Chooses an engine that has just passed a health check, and records the request. A dead engine would attract requests by being idle."""
+    async def _choose(self, engines: list[Engine], facts: Facts, request_stats: Any) -> tuple[Engine, dict[Engine, Hit]]:
+        """Chooses an engine that has just passed a health check. A dead one would attract requests by being idle."""
         checked: set[Engine] = set()
         while True:
-            now, candidates = current_time(), alive(engines)
-            home = self._session_engine(candidates, facts.session)
-            hits = expected_hits(facts, candidates, home, now)
-            chosen = self._fleet[self._qps_routing(cheapest(facts, hits, home), request_stats)]
-            if chosen in checked or chosen.is_down or not (check := chosen.check(now)):
-                break
+            now = current_time()
+            best, hits = self._best(engines, facts, now)
+            chosen = at_url(best, self._qps_routing(best, request_stats))
+            check = None if chosen in checked or chosen.is_down else chosen.check(now)
+            if not check:
+                return chosen, hits
             checked.add(chosen)
             await asyncio.wait([check])  # Other requests are routed meanwhile, so the choice is made again.
 
-        for engine in candidates:
-            engine.load.decay(len(candidates))
-        chosen.load.add(hits[chosen].work(facts.prompt_tokens))
-        chosen.history.add(facts.prompt.blocks, now)
-        self.counts.requests["index" if facts.indexed.result == "ok" else "history" if any(hit.tokens for hit in hits.values()) else "none"] += 1
-        return chosen.url
+    def _best(self, engines: list[Engine], facts: Facts, now: float) -> tuple[list[Engine], dict[Engine, Hit]]:
+        """Returns the cheapest of the eligible engines, and the hits of them all."""
+        candidates = eligible(engines, facts.prompt, now)
+        home = self._session_engine(candidates, facts.session)
+        hits = expected_hits(facts, candidates, home, now)
+        return cheapest(facts, hits, home), hits
+
+    def _begin(self, routing: Routing, chosen: Engine, hits: dict[Engine, Hit]) -> Attempt:
+        facts = routing.facts
+        if not routing.attempts:
+            self.counts.requests["index" if facts.indexed.result == "ok" else "history" if any(hit.tokens for hit in hits.values()) else "none"] += 1
+        for engine in routing.engines:
+            engine.load.decay(len(routing.engines))
+        routing.engines = [engine for engine in routing.engines if engine is not chosen]
+        routing.attempts += 1
+        can_fail_over = (routing.attempts <= self.max_instance_failover_reroute_attempts and not facts.prompt.continues_stored
+                         and any(not engine.is_down for engine in routing.engines))
+        return Attempt(chosen, facts.prompt, round(hits[chosen].work(facts.prompt_tokens)), can_fail_over)
 
     def _session_engine(self, engines: list[Engine], session: Any) -> Engine | None:
         if not session:
             return None
         self._update_hash_ring(engines)
-        return self._fleet[self.hash_ring.get_node(session)]
+        return at_url(engines, self.hash_ring.get_node(session))
 
 
 def current_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-def alive(engines: list[Engine]) -> list[Engine]:
-    """Omits the engines that have failed their health check, unless all have."""
-    return [engine for engine in engines if not engine.is_down] or engines
+def at_url(engines: list[Engine], url: str) -> Engine:
+    return next(engine for engine in engines if engine.url == url)
 
 
 def without_unavailable(engines: list[Engine], indexed: Indexed, prompt: Prompt) -> list[Engine]:
@@ -179,7 +220,7 @@ def without_unavailable(engines: list[Engine], indexed: Indexed, prompt: Prompt)
     for engine in engines:
         if engine in indexed.unavailable:
             engine.history.forget(prompt.blocks)
-    return [engine for engine in engines if engine not in indexed.unavailable] or engines
+    return preferring(engines, lambda engine: engine not in indexed.unavailable)
 
 
 def http_client(verify: ssl.SSLContext | bool = True) -> httpx.AsyncClient:
@@ -230,7 +271,9 @@ def main() -> None:
     request_stats.RequestStatsMonitor = AbortAwareMonitor  # type: ignore[misc]
     from vllm_router.app import app
     from vllm_router.app import main as run_router
+    from vllm_router.services.request_service import request as request_service
 
+    request_service.process_request = observed(request_service.process_request)
     REGISTRY.register(Collector(lambda: getattr(app.state.router, "counts", Counts())))
     run_router()
 

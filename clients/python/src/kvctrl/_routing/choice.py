@@ -5,20 +5,26 @@ A session's home is the engine to which every router hashes its ID.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from .engine import Engine
 from .index import Indexed
-from .load import Hit, Snapshot
-from .prompt import Prompt
+from .load import Hit, Untracked
+from .prompt import BLOCK_BYTES, Prompt
+from .sharing import Shared
 
-# Other routers look for a session at its home, so leaving it has a cost in tokens. A higher one would keep large
-# sessions on an engine whose cache is too small for them all.
-LEAVING_COST, LEAVING_COST_PER_TOKEN = 4096, 0.5
-HOME_CONFIDENCE = 0.9  # that a session's home has the turn which neither history nor index can find
+# In tokens. Other routers look for a session at its home, so leaving it has a cost. If neither history nor index finds
+# the previous turn, it is assumed to be there. Neither amount grows with a long prompt: the hash would then outweigh the
+# load, and keep large sessions on an engine whose cache is too small for them all.
+LEAVING_COST = 2048
+MAX_HOME_HIT = 4096
+SLACK = 256  # The index counts whole chunks, and history only estimates.
+
 TRUST_HISTORY_FOR = 300.0  # seconds after a conversation's previous turn, in which the next one needs no lookup
-SLACK = 256  # tokens. The index counts whole chunks, and history only estimates.
 
 
 @dataclass(frozen=True)
@@ -28,45 +34,77 @@ class Facts:
     prompt: Prompt
     prompt_tokens: int
     indexed: Indexed
-    snapshots: dict[Engine, Snapshot]
+    shared: Shared
+    untracked: dict[Engine, Untracked]
     session: Any
     threshold: float
 
+    def tokens_in(self, size: float) -> float:
+        """Estimates the tokens in a number of the prompt's bytes."""
+        return self.prompt_tokens * size / max(self.prompt.size, 1)
 
-def can_do_without_index(engines: list[Engine], prompt: Prompt, session: Any, now: float) -> bool:
-    """Reports whether it is clear where a conversation's previous turn is. The rest of its prompt is new, so no engine has that."""
-    if not (blocks := prompt.blocks[:prompt.previous_turn]):
-        return False
-    if session and prompt.tokens_in(len(blocks), prompt.estimated_tokens) <= LEAVING_COST:
-        return True  # So short a session rarely leaves its home, and costs little to recompute if it has.
-    memories = (engine.history.recall(blocks, now) for engine in engines)
-    return any(memory.blocks == len(blocks) and memory.age < TRUST_HISTORY_FOR for memory in memories)
+
+def preferring(engines: list[Engine], is_preferred: Callable[[Engine], object]) -> list[Engine]:
+    """Returns the preferred engines, or all if there is none. A poor engine is better than no engine."""
+    return [engine for engine in engines if is_preferred(engine)] or engines
+
+
+def alive(engines: list[Engine]) -> list[Engine]:
+    return preferring(engines, lambda engine: not engine.is_down)
+
+
+def eligible(engines: list[Engine], prompt: Prompt, now: float) -> list[Engine]:
+    """Returns the engines that are the most likely to serve a request. A retry is never a trial, and goes where it has not failed."""
+    engines = alive(engines)
+    failed_at = {engine: engine.record.failed_at(prompt.key, now) for engine in engines}
+    if prompt.continues_stored or max(failed_at.values()) == -math.inf:
+        return preferring(engines, lambda engine: not engine.record.is_failing or engine.record.is_due_for_trial(now))
+    engines = preferring(engines, lambda engine: not engine.record.is_failing)
+    earliest = min(failed_at[engine] for engine in engines)
+    return preferring([engine for engine in engines if failed_at[engine] == earliest], lambda engine: not engine.record.has_strikes)
+
+
+def holds_previous_turn(engine: Engine, prompt: Prompt, now: float) -> bool:
+    """Reports whether the engine has recently accepted the request that a prompt continues, and that is most of the prompt.
+
+    The rest is then new. A long rest could be a document that follows a common greeting.
+    """
+    return prompt.previous_key is not None and 2 * prompt.previous_size >= prompt.size and (
+        engine.history.age(prompt.previous_key, now) < TRUST_HISTORY_FOR)
 
 
 def expected_hits(facts: Facts, engines: list[Engine], home: Engine | None, now: float) -> dict[Engine, Hit]:
-    """Returns the prefix that each engine is likely to have. The index is certain, and the rest counts with its confidence."""
-    prompt, hits, longest = facts.prompt, {}, 0
-    for engine in engines:
-        indexed = facts.indexed.hits.get(engine, Hit())
-        memory = engine.history.recall(prompt.blocks, now)
-        remembered = prompt.tokens_in(memory.blocks, facts.prompt_tokens)
-        hits[engine] = indexed.extended(remembered, memory.confidence)
-        longest = max(longest, indexed.tokens, remembered)
-    if home and (previous_turn := prompt.tokens_in(prompt.previous_turn, facts.prompt_tokens)) > longest + SLACK:
-        hits[home] = hits[home].extended(previous_turn, HOME_CONFIDENCE)
+    """Returns the prefix that each engine is likely to have. The index is certain, and history counts for less as it ages."""
+    blocks, block_tokens = facts.prompt.blocks, facts.tokens_in(BLOCK_BYTES)
+
+    def remembered(engine: Engine, beyond: int) -> float:
+        return block_tokens * engine.history.likely(blocks, beyond / block_tokens, now) if blocks else 0
+
+    hits = {engine: facts.indexed.hits.get(engine, Hit()).extended(partial(remembered, engine)) for engine in engines}
+    if home:
+        previous_turn = facts.tokens_in(facts.prompt.previous_size)
+        found = max(max(hit.tokens, block_tokens * engine.history.known(blocks)) for engine, hit in hits.items())
+        if previous_turn > found + 2 * SLACK:
+            hits[home] = hits[home].extended(lambda beyond: min(max(previous_turn - beyond, 0), MAX_HOME_HIT))
     return hits
 
 
 def cheapest(facts: Facts, hits: dict[Engine, Hit], home: Engine | None) -> list[Engine]:
     """Returns the engines with the lowest cost."""
-    tokens, longest = facts.prompt_tokens, max(hit.tokens for hit in hits.values())
-    if ignores_caches := tokens - longest > facts.threshold:
+    prompt, tokens, longest = facts.prompt, facts.prompt_tokens, max(hit.tokens for hit in hits.values())
+    ignores_caches = tokens - longest > facts.threshold
+    if ignores_caches:
         hits, longest = dict.fromkeys(hits, Hit()), 0
-    is_untraceable = not (longest or facts.prompt.blocks)  # Only its session could lead the next turn to the same engine.
-    if home and (facts.prompt.is_stateful or ignores_caches or is_untraceable):
+    is_untraceable = not (longest or prompt.blocks)  # Only its session could lead the next turn to the same engine.
+    if home and (prompt.is_stored or prompt.continues_stored or ignores_caches or is_untraceable):
         return [home]
-    costs = {engine: engine.load.cost(facts.snapshots[engine], hit, tokens, longest) for engine, hit in hits.items()}
+    shared, costs = min(facts.tokens_in(facts.shared.blocks * BLOCK_BYTES) + SLACK, longest), {}
+    for engine, hit in hits.items():
+        work = hit.work(tokens)
+        if not engine.load.waiting:  # Computing a shared prefix delays nobody, and serves later requests too.
+            work -= facts.shared.saving * max(shared - hit.tokens, 0)
+        costs[engine] = engine.load.cost(facts.untracked[engine], work, tokens, longest)
     if home:
-        costs[home] -= LEAVING_COST + LEAVING_COST_PER_TOKEN * tokens
+        costs[home] -= LEAVING_COST
     lowest = min(costs.values())
     return [engine for engine, cost in costs.items() if cost == lowest]

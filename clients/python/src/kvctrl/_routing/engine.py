@@ -10,6 +10,7 @@ from typing import Any
 import httpx
 
 from .._deadline import Deadline, T
+from .health import Record
 from .history import History
 from .load import Load
 from .log import logger
@@ -31,6 +32,7 @@ class Engine:
         self.url = url
         self.load = Load()
         self.history = History()
+        self.record = Record(url)
         self.offered_at = -math.inf  # when the router last named it as a candidate
         self.last_turn = 0  # the number of the last call that asked it for a prompt's tokens
         self.answered_at = -math.inf  # when it last returned tokens
@@ -87,4 +89,5 @@ class Engine:
             logger.warning("avoiding %s, which has failed its health check: %s", self.url, failure)
         elif self.is_down and not failure:
             logger.warning("%s has passed its health check again", self.url)
+            self.record.forgive()
         self.is_down, self._checked_at, self._check = bool(failure), asyncio.get_running_loop().time(), None

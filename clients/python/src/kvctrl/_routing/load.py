@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
-from collections import deque
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 # The cost function of docs/routing.md. All costs are in tokens of prefill.
 WORK_WEIGHT = 4  # New work also delays the requests behind it.
@@ -21,8 +19,6 @@ RECENT_REQUESTS = 32  # per engine
 RECENT_REQUEST_COST = 64
 RECENT_WORK_WEIGHT = 0.05
 
-MAX_QUEUED = 1024  # requests per engine
-
 
 class Hit(NamedTuple):
     """The length of the prefix that an engine has cached, and the part of it that is in memory."""
@@ -34,43 +30,46 @@ class Hit(NamedTuple):
         """Returns the prefill work that a prompt adds to the engine."""
         return prompt_tokens - self.tokens + DISK_COST * (self.tokens - self.in_memory)
 
-    def extended(self, tokens: int, confidence: float) -> Hit:
-        """Returns the hit to expect if, with the given probability, the engine also has this many tokens on its GPU."""
-        return Hit(*(known + round(confidence * max(tokens - known, 0)) for known in self))
+    def extended(self, likely: Callable[[int], float]) -> Hit:
+        """Returns the hit to expect. likely estimates how many tokens beyond a known prefix the engine has on its GPU."""
+        tokens = self.tokens + likely(self.tokens)
+        return Hit(round(tokens), round(tokens if self.in_memory == self.tokens else self.in_memory + likely(self.in_memory)))
 
 
-@dataclass(frozen=True)
-class Snapshot:
-    """The router's statistics for an engine at the arrival of a request, and the engine's Load.routed at that time."""
+class Untracked(NamedTuple):
+    """The requests that the router counts for an engine but the wrapper has not routed, such as those that name their engine."""
 
-    prefilling: int
-    decoding: int
-    routed: int
+    waiting: int = 0
+    unfinished: int = 0
 
 
 class Load:
-    """The work that was routed to one engine. It supplies the sizes of the requests, which the router only counts."""
+    """The requests that were routed to one engine. One waits until its first output token, and then runs."""
 
     def __init__(self) -> None:
-        self.routed = 0
-        self._work: deque[float] = deque(maxlen=MAX_QUEUED)  # the work of each request, newest first
+        self.waiting = self.running = 0
+        self.queued = 0  # the work of the waiting requests
         self._recent = 0.0
 
-    def cost(self, snapshot: Snapshot, hit: Hit, prompt_tokens: int, longest_hit: int) -> float:
-        """Returns the cost of sending a prompt to this engine. longest_hit is the best hit of any engine."""
-        # In a burst, other requests are routed while this one waits for its lookup, and the snapshot lacks them.
-        prefilling = snapshot.prefilling + self.routed - snapshot.routed
-        # Engines prefill in order of arrival, so the newest requests are the ones that still wait. Requests of unknown
-        # size are assumed to resemble this one.
-        queued = sum(itertools.islice(self._work, prefilling)) + max(prefilling - len(self._work), 0) * prompt_tokens
-        unfinished = (prefilling + snapshot.decoding) / MAX_IMBALANCE * max(longest_hit, MIN_HIT)
-        return queued + WORK_WEIGHT * (hit.work(prompt_tokens) + unfinished) + self._recent
+    def untracked(self, stats: Any) -> Untracked:
+        """Compares the load with the router's current statistics. There are none before an engine's first request."""
+        prefilling, decoding = getattr(stats, "in_prefill_requests", 0), getattr(stats, "in_decoding_requests", 0)
+        return Untracked(max(prefilling - self.waiting, 0), max(prefilling + decoding - self.waiting - self.running, 0))
 
-    def add(self, work: float) -> None:
-        """Records a request that was routed to this engine."""
-        self.routed += 1
-        self._work.appendleft(work)
+    def cost(self, untracked: Untracked, work: float, prompt_tokens: int, longest_hit: int) -> float:
+        """Returns the cost of adding work to this engine. longest_hit is the best hit of any engine."""
+        queued = self.queued + untracked.waiting * prompt_tokens  # Requests of unknown size are assumed to resemble this one.
+        unfinished = (self.waiting + self.running + untracked.unfinished) / MAX_IMBALANCE * max(longest_hit, MIN_HIT)
+        return queued + WORK_WEIGHT * (work + unfinished) + self._recent
+
+    def enqueue(self, work: int) -> None:
+        self.waiting += 1
+        self.queued += work
         self._recent += RECENT_REQUEST_COST + RECENT_WORK_WEIGHT * work
+
+    def dequeue(self, work: int) -> None:
+        self.waiting -= 1
+        self.queued -= work
 
     def decay(self, engines: int) -> None:
         """Ages the recent requests. Call it for every request that one of this many engines could have served."""

@@ -8,8 +8,8 @@ from typing import Any
 EMBEDDINGS = "prompt_embeds"
 # The types of parts that are not text, in all APIs. In a chat, a part may omit its type, and only have a field of that name.
 MEDIA = frozenset({
-    "image", "image_url", "image_embeds", "input_image", "video", "video_url", "video_embeds", "input_video",
-    "audio_url", "audio_embeds", "input_audio", "file", "input_file", "document", EMBEDDINGS,
+    "image", "image_url", "image_embeds", "image_pil", "input_image", "video", "video_url", "video_embeds",
+    "input_video", "audio_url", "audio_embeds", "input_audio", "file", "input_file", "document", EMBEDDINGS,
 })
 
 

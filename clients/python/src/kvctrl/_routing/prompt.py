@@ -31,35 +31,44 @@ class Prompt:
 
     blocks: a hash for each full block, which also covers the blocks before it, the model and the scope
     size: the length of the text in bytes
-    previous_turn: the number of blocks before the model's last reply, which the previous request also had. 0 in a first turn
-    is_stateful: the responses API stores the conversation on its engine, or continues one that is stored there
+    key: a hash of the whole text, which the request's retries share
+    previous_key: the key of the text before the model's last reply, and so of the previous request. None in a first turn
+    previous_size: the length of that text
+    is_stored: the responses API stores the conversation on its engine
+    continues_stored: only the engine that has stored the conversation can serve the request
     """
 
     blocks: list[int]
     size: int
-    previous_turn: int
-    is_stateful: bool = False
+    key: int
+    previous_key: int | None = None
+    previous_size: int = 0
+    is_stored: bool = False
+    continues_stored: bool = False
 
     @classmethod
     def of(cls, body: Mapping[str, Any], scope: Scope) -> Prompt:
         try:
             earlier, latest = split_text(body)
-            key = hash(repr((body.get("model"), scope)))
+            text = earlier + latest
+            seed = hash(repr((body.get("model"), scope, None if text else body)))  # Other APIs have their text in other fields.
         except RecursionError:
             return cls([], 0, 0)
-        text = earlier + latest
-        starts = range(0, len(text) - BLOCK_BYTES + 1, BLOCK_BYTES)[:MAX_BLOCKS]
-        blocks = [key := hash((key, text[start:start + BLOCK_BYTES])) for start in starts]
-        is_stateful = "input" in body and (body.get("store") is not False or bool(body.get("previous_response_id")))
-        return cls(blocks, len(text), min(len(earlier) // BLOCK_BYTES, len(blocks)), is_stateful)
+        hashes = [seed]
+        for start in range(0, len(text) - BLOCK_BYTES + 1, BLOCK_BYTES)[:MAX_BLOCKS]:
+            hashes.append(hash((hashes[-1], text[start:start + BLOCK_BYTES])))
+
+        def key(size: int) -> int:
+            blocks = min(size // BLOCK_BYTES, MAX_BLOCKS)
+            return hash((hashes[blocks], text[blocks * BLOCK_BYTES:size], size))
+
+        is_response = "input" in body
+        return cls(hashes[1:], len(text), key(len(text)), key(len(earlier)) if earlier else None, len(earlier),
+                   is_response and body.get("store") is not False, is_response and bool(body.get("previous_response_id")))
 
     @property
     def estimated_tokens(self) -> int:
         return self.size // BYTES_PER_TOKEN
-
-    def tokens_in(self, blocks: int, prompt_tokens: int) -> int:
-        """Estimates how many of the prompt's tokens are in its first blocks."""
-        return prompt_tokens * blocks * BLOCK_BYTES // self.size if blocks else 0
 
 
 def split_text(body: Mapping[str, Any]) -> tuple[bytes, bytes]:

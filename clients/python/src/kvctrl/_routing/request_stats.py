@@ -10,8 +10,8 @@ from vllm_router.stats.request_stats import RequestStatsMonitor
 
 
 @dataclass
-class Attempt:
-    """A request to one engine."""
+class Counted:
+    """A request that the monitor counts for one engine."""
 
     engine_url: str
     counted_in: dict[str, int] | None  # the monitor's counts for its current phase; None once it has ended
@@ -23,7 +23,7 @@ class Attempt:
 
 
 # Clients can choose request IDs, so those need not be unique. The task that streams a response inherits this variable.
-current_attempt: ContextVar[Attempt] = ContextVar("current_attempt")
+current_request: ContextVar[Counted] = ContextVar("current_request")
 
 
 class AbortAwareMonitor(RequestStatsMonitor):
@@ -35,25 +35,25 @@ class AbortAwareMonitor(RequestStatsMonitor):
 
     def on_new_request(self, engine_url: str, request_id: str, timestamp: float) -> None:
         super().on_new_request(engine_url, request_id, timestamp)
-        attempt = Attempt(engine_url, self.in_prefill_requests)
-        current_attempt.set(attempt)
+        counted = Counted(engine_url, self.in_prefill_requests)
+        current_request.set(counted)
         if task := asyncio.current_task():
-            task.add_done_callback(lambda _: self._end(attempt, request_id))
+            task.add_done_callback(lambda _: self._end(counted, request_id))
 
     def on_request_response(self, engine_url: str, request_id: str, timestamp: float) -> None:
         self.request_start_time.setdefault((engine_url, request_id), timestamp)  # Another request with this ID may have ended.
         super().on_request_response(engine_url, request_id, timestamp)
-        if attempt := current_attempt.get(None):
-            attempt.counted_in = self.in_decoding_requests
+        if counted := current_request.get(None):
+            counted.counted_in = self.in_decoding_requests
 
     def on_request_complete(self, engine_url: str, request_id: str, timestamp: float) -> None:
-        if attempt := current_attempt.get(None):
-            if attempt.counted_in is self.in_prefill_requests:  # The response had no body.
+        if counted := current_request.get(None):
+            if counted.counted_in is self.in_prefill_requests:  # The response had no body.
                 self.on_request_response(engine_url, request_id, timestamp)
-            attempt.counted_in = None
+            counted.counted_in = None
         super().on_request_complete(engine_url, request_id, timestamp)
 
-    def _end(self, attempt: Attempt, request_id: str) -> None:
-        attempt.abandon()
+    def _end(self, counted: Counted, request_id: str) -> None:
+        counted.abandon()
         for times in self.request_start_time, self.first_token_time:
-            times.pop((attempt.engine_url, request_id), None)
+            times.pop((counted.engine_url, request_id), None)

@@ -36,6 +36,10 @@ TIMEOUT, TIMEOUT_PER_TOKEN = 1.0, 1 / 10_000
 RENDER_RETRY = 60.0  # how long an engine that lacks /render is not asked for it
 
 
+class ServerError(Exception):
+    """The engine is to blame. One that is draining still passes its health check."""
+
+
 class Tokenizer:
     """Posts the unchanged request to its path plus /render, which returns exactly the tokens that the engine would prefill.
 
@@ -58,13 +62,13 @@ class Tokenizer:
         if key := request.headers.get("authorization"):
             headers["Authorization"] = key
         now, timeout = asyncio.get_running_loop().time, self._min_timeout + TIMEOUT_PER_TOKEN * estimated_tokens
-        for engine in sorted(engines, key=lambda engine: engine.last_turn)[:ATTEMPTS]:
+        for engine in sorted(engines, key=lambda engine: (engine.record.is_failing, engine.last_turn))[:ATTEMPTS]:
             engine.last_turn = next(self._turns)
             try:
                 if tokens := await engine.wait_for(timeout, self._ask(engine, api, body, headers)):
                     engine.answered_at = now()
                 return tokens
-            except (httpx.TransportError, TimeoutError) as e:
+            except (httpx.TransportError, TimeoutError, ServerError) as e:
                 self._warnings.log("%s did not tokenize a prompt: %s: %s", engine.url, type(e).__name__, e)
                 engine.doubt(now())
             except Exception as e:  # Another engine would do no better.
@@ -101,6 +105,7 @@ def tokenize_request(body: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def tokens_in(response: httpx.Response) -> JsonTokens:
     """Returns the first array of token IDs in a response. Parsing it, and encoding it again, would double the cost of a long prompt."""
-    if not response.is_success or not (start := TOKENS_START.search(response.content)):
-        raise ValueError(f"status {response.status_code}: {response.text[:300]}")
+    start = TOKENS_START.search(response.content) if response.is_success else None
+    if not start:
+        raise (ServerError if response.is_server_error else ValueError)(f"status {response.status_code}: {response.text[:300]}")
     return JsonTokens(response.content[start.end() - 1:response.content.index(b"]", start.end()) + 1].decode())

@@ -1,0 +1,166 @@
+"""Reads the outcome of each attempt from its response, as the router forwards it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+from collections.abc import AsyncGenerator, Callable, Iterator
+from typing import Any
+
+from .attempt import Attempt, Phase
+from .request_stats import current_request
+
+# The router's process_request. It yields the response's headers and status, and then its body.
+Forward = Callable[..., AsyncGenerator[Any, None]]
+
+NOT_IMPLEMENTED = 501  # such as embeddings from a model that generates text
+CLIENT_CLOSED_REQUEST = 499
+PREAMBLE = "response.created", "response.queued", "response.in_progress", "ping"  # events that do not wait for the prefill
+MAX_EVENT_BYTES = 16 << 20  # response.created repeats the request's instructions and tools.
+
+
+class EngineFailed(RuntimeError):
+    """Makes the router fail over, which it otherwise does only if a connection fails."""
+
+
+def announce(request: Any, attempt: Attempt) -> None:
+    """Hands an attempt to the observer, which the router calls before it awaits anything else.
+
+    A program that uses only the routing logic has no observer, so its requests are taken to be served.
+    """
+    def assume_served() -> None:
+        attempt.accepted()
+        attempt.end()
+
+    request.kvctrl_attempt = attempt, asyncio.get_running_loop().call_soon(assume_served)
+
+
+def observed(forward: Forward) -> Forward:
+    """Wraps process_request, so that it reports to the attempts."""
+    def observer(request: Any, *arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
+        response = forward(request, *arguments, **options)
+        if not hasattr(request, "kvctrl_attempt"):  # The client has named its engine.
+            return response
+        attempt, assumption = request.kvctrl_attempt
+        assumption.cancel()
+        return follow(request, attempt, response)
+
+    return observer
+
+
+async def follow(request: Any, attempt: Attempt, response: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    """Passes a response on. Its headers wait for the first bytes of its body, because the router can fail over only until it has them."""
+    handler = asyncio.current_task()
+    assert handler
+
+    def on_handler_done(_: object) -> None:  # The router does not close a stream that its client has left.
+        attempt.abandoned()
+        attempt.end()
+
+    handler.add_done_callback(on_handler_done)
+    try:
+        reader = Reader(attempt)
+        beginning: list[Any] = [({}, CLIENT_CLOSED_REQUEST)]
+        with until_disconnect(request, handler):
+            headers, status = await anext(response)
+            reader.read_head(headers.get("content-type", ""), status)
+            chunk = await anext(response, b"")
+            reader.read(chunk)
+            if reader.failure and attempt.can_fail_over:
+                async for _ in response:  # The router counts the error when the response ends.
+                    pass
+                raise EngineFailed(reader.failure)
+            beginning = [(headers, status), chunk]
+        for item in beginning:
+            yield item
+        async for chunk in response:
+            reader.read(chunk)
+            yield chunk
+    except Exception as e:
+        attempt.failed(f"{type(e).__name__}: {e}")
+        attempt.engine.doubt(asyncio.get_running_loop().time())
+        counted = current_request.get(None)
+        if counted:
+            counted.abandon()
+        raise
+    finally:
+        on_handler_done(handler)
+        await response.aclose()
+
+
+@contextlib.contextmanager
+def until_disconnect(request: Any, handler: asyncio.Task[Any]) -> Iterator[None]:
+    """Leaves the block if the client disconnects, which the router notices only once it has a response."""
+    has_left = False
+
+    async def watch() -> None:
+        nonlocal has_left
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
+        has_left = True
+        handler.cancel()
+
+    watcher = asyncio.create_task(watch())
+    try:
+        yield
+    except asyncio.CancelledError:
+        if not has_left:
+            raise
+        if sys.version_info >= (3, 11):
+            handler.uncancel()
+    finally:
+        watcher.cancel()
+
+
+class Reader:
+    """Reads a response until its outcome is clear: an error, or the first output."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.failure = ""
+        self._attempt = attempt
+        self._line = bytearray()
+
+    def read_head(self, content_type: str, status: int) -> None:
+        if status >= 300:
+            self._read_error(status)
+        elif not content_type.startswith("text/event-stream"):
+            self._attempt.accepted()
+
+    def read(self, chunk: bytes) -> None:
+        if self._attempt.phase is not Phase.WAITING:
+            return
+        *ends, rest = chunk.split(b"\n")
+        for end in ends:
+            line, self._line = self._line + end, bytearray()
+            if line.startswith(b"data:") and self._attempt.phase is Phase.WAITING:
+                self._read_event(line.removeprefix(b"data:"))
+        self._line += rest
+        if len(self._line) > MAX_EVENT_BYTES:
+            self._attempt.accepted()
+
+    def _read_event(self, data: bytearray) -> None:
+        try:
+            event = json.loads(data)
+        except (ValueError, RecursionError):
+            event = None
+        fields = event if isinstance(event, dict) else {}
+        if fields.get("error") or fields.get("type") in ("error", "response.failed"):
+            self._read_error(status_of(fields.get("error")))
+        elif fields.get("type") not in PREAMBLE:
+            self._attempt.accepted()
+
+    def _read_error(self, status: int) -> None:
+        if status >= 500 and status != NOT_IMPLEMENTED:
+            self.failure = f"status {status}"
+            self._attempt.failed(self.failure)
+        else:
+            self._attempt.end()
+
+
+def status_of(error: Any) -> int:
+    """Returns the HTTP status that an error in a stream stands for. The messages API has types instead of codes."""
+    fields = error if isinstance(error, dict) else {}
+    code = fields.get("code")
+    return code if isinstance(code, int) else 400 if fields.get("type") == "invalid_request_error" else 500
