@@ -16,6 +16,7 @@ import importlib.metadata, sys
 print(plugin.name, plugin.load()(), "lmcache" in sys.modules)
 """
 INSTALL = "import kvctrl_lmcache; kvctrl_lmcache.install()"
+REPORT = "import kvctrl_lmcache; print(kvctrl_lmcache.install())"
 IMPORT = "from lmcache.v1.cache_engine import LMCacheEngine"
 
 
@@ -71,6 +72,32 @@ class InstallTest(unittest.TestCase):
         line, result = self.python(INSTALL, IMPORT, "print(LMCacheEngine().move())")
         self.assertRegex(line, "inactive.*found 0.5.6.post1")
         self.assertEqual(result, "unmodified")
+
+    def add_distribution(self, name: str, version: str) -> None:
+        (self.site / f"{name}-{version}.dist-info").mkdir()
+        (self.site / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+
+    def test_accepts_local_versions(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.7.post1+rocm7.2")
+        self.add_distribution("vllm", "0.33.0+rocm722")
+        self.assertEqual(self.python(REPORT), ["True"])
+
+    def test_warns_of_untested_vllm(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.7.post1")
+        self.add_distribution("vllm", "0.34.0")
+        line, result = self.python(REPORT)
+        self.assertRegex(line, "not been tested with vLLM 0.34.0.*use vLLM 0.33.0 or 0.36.0")
+        self.assertEqual(result, "True")
+
+    def test_leaves_the_separate_package_alone(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.7.post1")
+        self.add_distribution("lmcache_inprocess", "0.1.0")
+        line, result = self.python(REPORT)
+        self.assertRegex(line, "inactive.*lmcache_inprocess")
+        self.assertEqual(result, "False")
 
     def test_checks_the_engine_host(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)

@@ -16,6 +16,7 @@ __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds in-process mode in each.
 _PACKAGES = {"0.5.6": "lmcache", "0.5.7.post1": "lmcache.inprocess"}
+_TESTED_VLLM = {"0.5.6": ["0.32.0"], "0.5.7.post1": ["0.33.0", "0.36.0"]}
 _CONNECTOR = "integration.vllm.vllm_v1_adapter"
 
 _Mode = Literal["in-process", "mp"]
@@ -34,6 +35,12 @@ def install() -> bool:
     if version not in _PACKAGES:
         _logger.warning("kvctrl-lmcache is inactive: it supports LMCache %s, but found %s", " and ".join(_PACKAGES), version)
         return False
+    if _version("lmcache_inprocess") != "none":
+        _logger.warning("kvctrl-lmcache is inactive: the package lmcache_inprocess has replaced the files of LMCache %s", version)
+        return False
+    if _version("vllm") not in ("none", *_TESTED_VLLM[version]):
+        _logger.warning("kvctrl-lmcache has not been tested with vLLM %s, and may overlook a reason not to share a cache. With LMCache %s, "
+                        "use vLLM %s", _version("vllm"), version, " or ".join(_TESTED_VLLM[version]))
     _address.configured()  # LMCache would catch a later error, and run without a cache.
     package = _PACKAGES[version]
 
@@ -52,8 +59,9 @@ def install() -> bool:
 
 
 def _version(package: str) -> str:
+    """Omits a local version, such as the +rocm7.2 of a build for AMD GPUs."""
     try:
-        return importlib.metadata.version(package)
+        return importlib.metadata.version(package).partition("+")[0]
     except importlib.metadata.PackageNotFoundError:
         return "none"
 
