@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from . import _cache, _requests
-from ._lmcache import Connector, Entry, ForwardContext, Key, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
+from . import _cache, _layers, _requests, _reset, _sharing
+from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
 from ._steps import Failures, Schedule
 
 _logger = logging.getLogger(__package__)
@@ -23,17 +23,34 @@ _failures: WeakKeyDictionary[Connector, Failures] = WeakKeyDictionary()  # of a 
 _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 
 
-def from_new_request(original: Callable[..., Tracker], config: object, request: object, num_tokens: int, *args: object, **kwargs: object) -> Tracker:
+def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
+    engine = connector.lmcache_engine
+    if engine is None:  # LMCache has failed to start, and vLLM runs without it.
+        return original(connector, kv_caches)
+    _layers.check(connector, engine, kv_caches)
+    original(connector, kv_caches)
+    _reset.add_rank(engine, connector._vllm_config)
+
+
+def from_new_request(original: Callable[..., Tracker], config: object, request: NewRequest, num_tokens: int, *args: object,
+                     **kwargs: object) -> Tracker:
     """Includes the output of a preempted request. Its lookup covers that, but LMCache would load only its prompt."""
+    if request.prompt_token_ids is None:  # The prompt consists of embeddings. It is not cached, but LMCache counts its tokens.
+        request = copy.copy(request)
+        request.prompt_token_ids = [0] * len(request.prompt_embeds)
     tracker = original(config, request, num_tokens, *args, **kwargs)
     if tokens := getattr(request, "prefill_token_ids", None):  # The V2 model runner resumes requests as new ones.
         tracker.token_ids = list(tokens[:num_tokens])
     return tracker
 
 
-def build_connector_meta(original: Callable[..., StepMetadata], connector: Connector, output: SchedulerOutput) -> StepMetadata:
+def build_connector_meta(tracker: type[Tracker], original: Callable[..., StepMetadata], connector: Connector,
+                         output: SchedulerOutput) -> StepMetadata:
     """Tells the ranks the step's number, and what the scheduler expects them to load."""
     metadata = original(connector, output)
+    if connector.lookup_client is not None:
+        _sharing.track_mock_requests(tracker.from_new_request, connector, output)
+    _sharing.restrict_step(connector, metadata)
     if connector not in _schedules:
         _schedules[connector] = Schedule(connector._vllm_config.max_concurrent_batches)
     trackers, size = connector._request_trackers, connector._block_size

@@ -9,7 +9,7 @@ from types import ModuleType
 import msgspec
 from lmcache.utils import CacheEngineKey
 
-from . import _cache
+from . import _cache, _weights
 from ._lmcache import CPUBackend, Entry, GetRequest, P2PBackend, PutRequest
 
 
@@ -34,6 +34,8 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
     if max(request.offsets) > p2p.chunk_size:  # An unmodified source gives the length of a compressed chunk in bytes.
         raise RuntimeError("the chunks are compressed, or larger than its own")
     keys = [CacheEngineKey.from_string(key) for key in request.keys]
+    source = _weights.Identity.decode(request.kvctrl_weights)
+    _weights.check_move(cpu, keys[0], source)
     present = [_cache.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
     missing = [i for i, page in enumerate(present) if page is None]
     pages: list[Entry] = []
@@ -41,7 +43,8 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
         if missing:
             pages = await _allocate(p2p, [request.offsets[i] for i in missing])
             await _read(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
-            cpu.batched_submit_put_task([keys[i] for i in missing], pages)
+            with _weights.of(cpu).accepting(source):  # The weights may have changed during the transfer.
+                cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
     finally:
         _cache.release([*present, *pages])

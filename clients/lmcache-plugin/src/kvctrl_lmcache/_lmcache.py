@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -18,7 +18,9 @@ Tokens = Sequence[int]
 class Key(Protocol):
     """CacheEngineKey."""
 
+    model_name: str
     chunk_hash: int
+    dtype: dtype
 
     def to_string(self) -> str: ...
     def split_layers(self, num_layers: int) -> list[Key]: ...
@@ -76,8 +78,10 @@ class CPUBackend(Protocol):
     keys_in_request: list[Key]
     cache_policy: Policy
     memory_allocator: Allocator
+    metadata: Metadata
     use_hot: bool
 
+    def get_keys(self) -> list[Key]: ...
     def allocate(self, shapes: list[Size], dtypes: list[dtype], fmt: object, busy_loop: bool = True) -> Entry | None: ...
     def submit_put_task(self, key: Key, entry: Entry) -> object: ...
     def batched_submit_put_task(self, keys: Sequence[Key], entries: Sequence[Entry]) -> None: ...
@@ -85,6 +89,8 @@ class CPUBackend(Protocol):
 
 
 class DiskWorker(Protocol):
+    put_tasks: list[Key]
+
     def remove_put_task(self, key: Key) -> None: ...
 
 
@@ -129,8 +135,9 @@ class P2PBackend(Protocol):
 
 
 class PutRequest(Protocol):
-    """BatchedLookupAndPutMsg."""
+    """BatchedLookupAndPutMsg. The plugin adds the first attribute."""
 
+    kvctrl_weights: str
     sender_id: str
     keys: list[str]
     offsets: list[int]
@@ -161,12 +168,24 @@ class TokenDatabase(Protocol):
 
 
 class Metadata(Protocol):
+    model_name: str
+    kv_dtype: dtype
+    kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
+
     def get_shapes(self, num_tokens: int) -> list[Size]: ...
     def get_dtypes(self) -> list[dtype]: ...
 
 
 class Config(Protocol):
+    """LMCacheEngineConfig. The plugin adds the last attribute."""
+
+    lmcache_instance_id: str
     local_disk: str | None
+    enable_blending: bool
+    enable_controller: bool
+    enable_p2p: bool
+    use_gpu_connector_v3: bool
+    kvctrl_is_separated: bool
 
 
 class Worker(Protocol):
@@ -184,6 +203,7 @@ class Engine(Protocol):
     lmcache_worker: Worker | None
     lookup_pins: Mapping[str, object]
     async_loading: bool
+    save_only_first_rank: bool
     use_layerwise: bool
     num_layers: int
     fmt: object
@@ -198,11 +218,19 @@ class LoadSpec(Protocol):
     can_load: bool
 
 
+class SaveSpec(Protocol):
+    skip_leading_tokens: int
+    can_save: bool
+
+
 class ScheduledRequest(Protocol):
     """ReqMeta."""
 
     req_id: str
+    token_ids: Tokens
+    request_configs: dict[str, object] | None
     load_spec: LoadSpec | None
+    save_spec: SaveSpec
 
 
 class StepMetadata(Protocol):
@@ -218,54 +246,187 @@ class Tracker(Protocol):
 
     token_ids: list[int]
     allocated_block_ids: list[int]
+    from_new_request: Callable[..., Tracker]
+
+
+class LookupClient(Protocol):
+    lookup: Callable[..., int | None]
+
+    def clear_lookup_status(self, lookup_id: str) -> None: ...
 
 
 class ParallelConfig(Protocol):
     data_parallel_rank: int
+    data_parallel_rank_local: int | None
+    decode_context_parallel_size: int
+    pipeline_parallel_size: int
     world_size: int
 
 
+class ModelConfig(Protocol):
+    model: str
+    dtype: dtype
+    quantization: str | None
+    hf_config: object
+    hf_overrides: object
+    is_attention_free: bool
+    is_hybrid: bool
+    is_prefix_caching_supported: bool
+    rswa_window: int | None  # With it, a generated token has another KV cache than the same token in a prompt.
+
+
+class CacheConfig(Protocol):
+    cache_dtype: str
+    enable_prefix_caching: bool
+
+
+class TransferConfig(Protocol):
+    engine_id: str | None
+
+
 class VllmConfig(Protocol):
+    cache_config: CacheConfig
+    kv_transfer_config: TransferConfig
+    model_config: ModelConfig
     parallel_config: ParallelConfig
     max_concurrent_batches: int  # the steps that are scheduled before the first one's result is known
 
 
+class LayerSpec(Protocol):
+    """KVCacheSpec. That of an attention layer also has num_kv_heads."""
+
+    block_size: int
+    page_size_bytes: int
+
+
+class LayerGroup(Protocol):
+    layer_names: list[str]
+
+
+class CacheLayout(Protocol):
+    """KVCacheConfig."""
+
+    kv_cache_groups: list[LayerGroup]
+
+
 class VllmConnector(Protocol):
+    """KVConnectorBase_V1."""
+
+    _vllm_config: VllmConfig
+    _kv_cache_config: CacheLayout
+    _kv_cache_manager: BlockManager  # only in the scheduler
+
     def _get_connector_metadata(self) -> StepMetadata: ...
 
 
 class Connector(Protocol):
     """LMCacheConnectorV1Impl. vLLM's scheduler has one, and so does each rank."""
 
+    config: Config
+    kv_role: str
     lmcache_engine: Engine | None
+    lookup_client: LookupClient | None  # only in the scheduler
+    load_specs: dict[str, object]
     use_layerwise: bool
     _parent: VllmConnector
     _vllm_config: VllmConfig
     _block_size: int
-    _request_trackers: Mapping[str, Tracker]
+    _lmcache_chunk_size: int
+    _request_trackers: dict[str, Tracker]
+    _unfinished_requests: Mapping[str, Request]
     _invalid_block_ids: set[int]
+
+
+class MPTracker(Protocol):
+    """LMCacheMPRequestTracker. The plugin adds the last attribute."""
+
+    max_offload_tokens: object
+    mm_adjusted_prompt_ids: list[int]
+    kvctrl_has_states: bool
+
+
+class MPOperation(Protocol):
+    block_ids: list[list[int]]  # by group of layers
+
+
+class MPStore(Protocol):
+    """LMCacheMPRequestMetadata."""
+
+    op: MPOperation
+
+
+class MPConnector(VllmConnector, Protocol):
+    request_trackers: Mapping[str, MPTracker]
 
 
 class ForwardContext(Protocol):
     attn_metadata: object
 
 
+class NewRequest(Protocol):
+    """NewRequestData."""
+
+    req_id: str
+    num_computed_tokens: int
+    prompt_token_ids: list[int] | None
+    prompt_embeds: Sized  # if there are no token IDs
+
+
 class SchedulerOutput(Protocol):
+    scheduled_new_reqs: list[NewRequest]
     num_scheduled_tokens: Mapping[str, int]
 
 
 class BlockManager(Protocol):
     def evict_blocks(self, block_ids: set[int]) -> None: ...
+    def get_block_ids(self, request_id: str) -> tuple[list[int], ...]: ...
+
+
+class Adapter(Protocol):
+    """LoRARequest."""
+
+    lora_name: str
+    lora_path: str
 
 
 class Request(Protocol):
     request_id: str
+    all_token_ids: Tokens
+    output_token_ids: Tokens
+    prompt_embeds: object | None
+    cache_salt: str | None
+    lora_request: Adapter | None
+    kv_transfer_params: dict[str, object] | None
 
 
 class Scheduler(Protocol):
     kv_cache_manager: BlockManager
     recompute_kv_load_failures: bool
     requests: Mapping[str, Request]  # until their blocks are freed
+
+
+class Executor(Protocol):
+    is_sleeping: bool
+
+    def collective_rpc(self, method: Callable[..., bool], args: tuple[object, ...]) -> list[bool]: ...
+
+
+class EngineCore(Protocol):
+    scheduler: Scheduler
+    model_executor: Executor
+
+
+class Model(Protocol):
+    def parameters(self) -> Iterable[Tensor]: ...
+
+
+class RankWorker(Protocol):
+    """WorkerWrapperBase, which passes the methods that it lacks on to its worker."""
+
+    worker: RankWorker
+
+    def get_model(self) -> Model: ...
+    def compile_or_warm_up_model(self) -> object: ...
 
 
 class TransferReports(Protocol):

@@ -1,14 +1,48 @@
-"""Repairs vLLM's scheduler for LMCache's MP connector, so that it frees a request's blocks once, after its load has ended.
+"""Repairs LMCache's MP connector, so that it follows the rules of _sharing, and frees a request's blocks once, after its load.
 
 The connector reports the end of a request's stores even if it has none. If the request ends during its load, because its
 client gives up or the load fails, vLLM frees its blocks at the first of the two reports, and crashes at the second.
 """
 
+import uuid
 from collections.abc import Callable
 
-from ._lmcache import Request, Scheduler, TransferReports
+from . import _fields, _scope, _sharing
+from ._lmcache import MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
 
 _loading: set[str] = set()  # the requests that have ended before their loads
+
+
+def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:
+    """Masks the tokens of an adapter's request. The MP server separates tenants itself, and needs their names for its quotas."""
+    known = connector.request_trackers.get(request.request_id)
+    tracker = original(connector, request)
+    if tracker is known:
+        return tracker
+    if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
+        tracker.max_offload_tokens = None
+    words = _scope.mask("", _scope.adapter_tags(request))
+    if not _sharing.is_cacheable(connector, request):
+        words, tracker.max_offload_tokens = _scope.mask(uuid.uuid4().hex, {}), 0  # It finds nothing, and stores nothing.
+    if words:  # The connector hashes this list in place of the request's first tokens.
+        tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(words)], words))
+    model = connector._vllm_config.model_config
+    tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
+    return tracker
+
+
+def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTracker, *args: object, **kwargs: object) -> MPStore | None:
+    """Skips a store from before a sliding window. The server notices only chunks whose blocks are null in every layer."""
+    store = original(tracker, *args, **kwargs)
+    if store is None or tracker.kvctrl_has_states:  # The null blocks of Mamba's layers are normal.
+        return store
+    return None if any(_sharing.NULL_BLOCK in blocks for blocks in store.op.block_ids) else store
+
+
+def request_finished(original: Callable[..., object], connector: MPConnector, request: Request, block_ids: list[int]) -> object:
+    if request.request_id not in connector.request_trackers:  # It has ended before its lookup.
+        _fields.remove(request, "cached_token_stats")
+    return original(connector, request, block_ids)
 
 
 def free_request(original: Callable[..., object], scheduler: Scheduler, request: Request, **kwargs: object) -> object:

@@ -69,6 +69,10 @@ class Promises:
         if promise:
             promise.close()
 
+    def requests(self) -> list[str]:
+        with self._lock:
+            return list(self._open)
+
     def finish(self, request: str) -> None:
         with self._lock:
             self._finished[request] = None

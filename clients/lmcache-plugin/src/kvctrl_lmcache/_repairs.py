@@ -7,13 +7,30 @@ import importlib
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
+from typing import Union, get_args
 
 import msgspec
 
-from . import _address, _cache, _compression, _connector, _destination, _disk, _mp, _pins, _requests, _source
+from . import (
+    _address,
+    _cache,
+    _compression,
+    _connector,
+    _data_parallel,
+    _destination,
+    _disk,
+    _fields,
+    _mp,
+    _pins,
+    _requests,
+    _reset,
+    _sharing,
+    _source,
+)
 from ._hooks import wrap
 
-PROTOCOL = 2  # the value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end.
+# The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, and 3 scopes and the list of pins.
+PROTOCOL = 3
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
@@ -31,6 +48,8 @@ def of_engine(package: str) -> list[Repair]:
     worker = load("cache_controller.worker")
     eviction = load("cache_controller.message").OpType.EVICT
     pin_response = _extend(worker.PinWorkerRetMsg, "kvctrl_limited", False)
+    put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_weights", "")
+    peer_messages = tuple(put_request if kind is p2p.BatchedLookupAndPutMsg else kind for kind in get_args(p2p.P2PMsg))
 
     return [
         (worker, "RegisterMsg", _extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL)),
@@ -64,6 +83,9 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(engine, "move", partial(_source.move, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_get", partial(_destination.serve_read, p2p)),
+        # A move delivers the chunks of another model.
+        (p2p, "BatchedLookupAndPutMsg", put_request),
+        (p2p, "P2PMsg", Union[peer_messages]),  # noqa: UP007 (the members are not known statically)
         # Compressed chunks are taken for pages, and decompressed ones are outside the pool.
         _wrapped(engine, "compress", partial(_compression.compress, create_serde)),
         _wrapped(engine, "decompress", partial(_compression.decompress, create_serde)),
@@ -77,9 +99,25 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     connector = adapter.LMCacheConnectorV1Impl
     storage = importlib.import_module(f"{package}.v1.storage_backend.storage_manager").StorageManager
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
+    core = importlib.import_module("vllm.v1.engine.core").EngineCore
+    rank = importlib.import_module("vllm.v1.worker.worker_base").WorkerWrapperBase
     return [
+        # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
+        _wrapped(connector, "get_num_new_matched_tokens", partial(_sharing.get_num_new_matched_tokens, adapter.LoadSpec)),
+        # A reset reports success and removes nothing.
+        _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
+        _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
+        _wrapped(rank, "execute_model", _reset.execute_model),
+        (rank, "compile_or_warm_up_model", _reset.compile_or_warm_up_model),  # vLLM passes unknown methods on to the worker.
+        # Layers that LMCache cannot copy crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
+        _wrapped(connector, "register_kv_caches", _connector.register_kv_caches),
+        # A request's kv_transfer_params crash the engine.
+        _wrapped(scheduler, "add_request", _fields.add_request),
+        _wrapped(connector, "request_finished", _fields.request_finished),
+        # Data-parallel ranks claim the same ID, ports and files.
+        _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
         # Loads are skipped without an error: before a full CUDA graph, and for the output of a preempted request.
-        _wrapped(connector, "build_connector_meta", _connector.build_connector_meta),
+        _wrapped(connector, "build_connector_meta", partial(_connector.build_connector_meta, adapter.RequestTracker)),
         _wrapped(connector, "start_load_kv", _connector.start_load_kv),
         _wrapped(adapter.RequestTracker, "from_new_request", _connector.from_new_request),
         # What the model computes from a failed load is stored.
@@ -94,7 +132,16 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
 
 def of_mp_connector() -> list[Repair]:
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
+    connector = importlib.import_module("lmcache.integration.vllm.lmcache_mp_connector").LMCacheMPConnector
+    operation = importlib.import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestMetadata
     return [
+        # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
+        _wrapped(connector, "_get_or_create_request_tracker", _mp.get_or_create_request_tracker),
+        # Garbage is stored from before a sliding window.
+        _wrapped(operation, "GetStoreMetadata", _mp.get_store_metadata),
+        # A request's kv_transfer_params crash the engine.
+        _wrapped(scheduler, "add_request", _fields.add_request),
+        _wrapped(connector, "request_finished", _mp.request_finished),
         # A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240).
         _wrapped(scheduler, "_free_request", _mp.free_request),
         _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp.update_from_kv_xfer_finished),

@@ -53,6 +53,12 @@ def finish(engine: Engine, request: str) -> None:
         engine.lookup_unpin(request)
 
 
+def release_all(engine: Engine) -> None:
+    """Withdraws every promise. A request that loads without a new lookup then fails."""
+    for request in {*_promises(engine).requests(), *engine.lookup_pins}:
+        engine.lookup_unpin(request)
+
+
 def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None = None, hashes: object = None, offsets: object = None,
            search_range: list[str] | None = None, lookup_id: str | None = None, pin: bool = False, request_configs: object = None) -> int:
     def run(pin: bool) -> int:

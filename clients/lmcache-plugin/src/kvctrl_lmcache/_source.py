@@ -15,7 +15,7 @@ from typing import cast
 import msgspec
 import zmq
 
-from . import _cache, _disk, _pins
+from . import _cache, _disk, _pins, _weights
 from ._holds import hold_file
 from ._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
 
@@ -76,6 +76,7 @@ def _transfer(protocol: ModuleType, p2p: P2PBackend, peer: str, keys: list[Key],
     """Has the destination read the pages, and raises an error unless it reports success."""
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=p2p.peer_init_url,
+        kvctrl_weights=_weights.of(p2p.local_cpu_backend).identity.encode(),
         keys=[key.to_string() for key in keys],
         offsets=[page.get_num_tokens() for page in pages],
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))

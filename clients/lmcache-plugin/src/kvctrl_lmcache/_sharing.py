@@ -1,0 +1,104 @@
+"""Lets two requests share a chunk only if vLLM's own prefix cache would let them share its blocks.
+
+| In vLLM 0.32 to 0.36                                 | Here                                        |
+|------------------------------------------------------|---------------------------------------------|
+| A block's hash covers tokens, images and audio       | LMCache hashes them too                     |
+| It covers the cache_salt and the LoRA adapter        | They are part of the scope                  |
+| It covers prompt embeddings                          | The request bypasses LMCache                |
+| Some models turn the cache off                       | All their requests bypass LMCache           |
+| Some requests skip it, as for prompt_logprobs        | vLLM ignores the connector's hit too        |
+| It drops the blocks that have left a sliding window  | Nothing is stored from those blocks         |
+| It is reset, as for new weights                      | See _reset                                  |
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from . import _layers, _scope
+from ._hooks import wrap
+from ._lmcache import Connector, LookupClient, Request, ScheduledRequest, SchedulerOutput, StepMetadata, Tokens, Tracker, VllmConnector
+
+NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
+MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
+
+
+def is_cacheable(connector: VllmConnector, request: Request) -> bool:
+    """Reports whether the request's scope and tokens identify its KV cache, and the model can resume from that."""
+    if request.prompt_embeds is not None:
+        return False
+    config = connector._vllm_config
+    if config.cache_config.enable_prefix_caching:
+        return True
+    # Operators turn vLLM's cache off to use only LMCache, so look for vLLM's own reasons.
+    is_causal = not any(getattr(spec, "non_causal", False) for spec in _layers.specs(connector).values())
+    return is_causal and config.model_config.is_prefix_caching_supported and config.model_config.rswa_window is None
+
+
+def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Callable[..., int | None], connector: Connector, request: Request,
+                               num_computed_tokens: int) -> int | None:
+    if connector.lookup_client is None:
+        return original(connector, request, num_computed_tokens)
+    words = _mask_of(connector, request)
+    if words is None:
+        connector.load_specs[request.request_id] = load_spec(num_computed_tokens, 0, False)  # LMCache needs one after a preemption.
+        return 0
+    with _masking(connector.lookup_client, words):
+        return original(connector, request, num_computed_tokens)
+
+
+def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
+    """Masks the tokens of a step's loads and stores, and removes those that must not happen."""
+    allowed = []
+    for scheduled in metadata.requests:
+        words = _mask_of(connector, connector._unfinished_requests[scheduled.req_id])
+        if words is None:
+            continue
+        scheduled.token_ids = _scope.masked(scheduled.token_ids, words)
+        scheduled.request_configs = _scope.without_tags(scheduled.request_configs)
+        if _stores_dropped_blocks(connector, scheduled):
+            scheduled.save_spec.can_save = False
+            scheduled.save_spec.skip_leading_tokens = len(scheduled.token_ids)  # for a producer, which ignores can_save
+        allowed.append(scheduled)
+    metadata.requests = allowed
+
+
+def track_mock_requests(new_tracker: Callable[..., Tracker], connector: Connector, output: SchedulerOutput) -> None:
+    for request in output.scheduled_new_reqs:
+        if request.req_id.startswith(MOCK_PREFIX):
+            connector.load_specs.pop(request.req_id, None)
+            tokens = request.num_computed_tokens + output.num_scheduled_tokens[request.req_id]
+            connector._request_trackers[request.req_id] = new_tracker(connector.config, request, tokens, 0, True)
+
+
+def _mask_of(connector: Connector, request: Request) -> _scope.Mask | None:
+    """Returns None for a request that must be neither loaded nor stored."""
+    if request.request_id.startswith(MOCK_PREFIX) or not is_cacheable(connector._parent, request):
+        return None
+    words = _scope.mask_of(request)
+    if words and connector.config.enable_blending:
+        return None  # CacheBlend's hashes are not chained, so a mask would cover only the first.
+    return words
+
+
+@contextmanager
+def _masking(client: LookupClient, words: _scope.Mask) -> Iterator[None]:
+    """Masks the tokens on their way to the lookup client. By then, LMCache has replaced the placeholders of images."""
+
+    def look_up(original: Callable[..., int | None], tokens: Tokens, lookup_id: str, request_configs: dict[str, object] | None = None) -> int | None:
+        return original(_scope.masked(tokens, words), lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
+
+    client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
+    try:
+        yield
+    finally:
+        del client.lookup
+
+
+def _stores_dropped_blocks(connector: Connector, scheduled: ScheduledRequest) -> bool:
+    """Reports whether a store would read blocks that a sliding window has freed, or that the request has never had."""
+    if not scheduled.save_spec.can_save and connector.kv_role != "kv_producer":
+        return False
+    chunk, block = connector._lmcache_chunk_size, connector._block_size
+    start = scheduled.save_spec.skip_leading_tokens // chunk * chunk
+    blocks = connector._parent._kv_cache_manager.get_block_ids(scheduled.req_id)[0]  # LMCache's list keeps freed blocks.
+    return NULL_BLOCK in blocks[start // block:(len(scheduled.token_ids) + block - 1) // block]

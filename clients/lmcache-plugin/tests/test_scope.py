@@ -1,0 +1,66 @@
+"""Tests the scope of a request against the vectors that kvctrl's own tests use."""
+
+import json
+import unittest
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+from kvctrl_lmcache import _fields, _scope
+from kvctrl_lmcache._lmcache import Request, Scheduler
+
+VECTORS = Path(__file__).resolve().parents[3] / "testdata" / "scopes.json"
+
+
+def request(parameters: object = None, salt: str | None = None, adapter: dict[str, str] | None = None) -> Request:
+    lora = adapter and SimpleNamespace(lora_name=adapter["name"], lora_path=adapter["path"])
+    return cast(Request, SimpleNamespace(kv_transfer_params=parameters, cache_salt=salt, lora_request=lora))
+
+
+class ScopeTest(unittest.TestCase):
+    def test_vectors(self) -> None:
+        for vector in json.loads(VECTORS.read_text(encoding="utf-8")):
+            with self.subTest(vector["name"]):
+                tags, adapter = vector["tags"], vector["adapter"]
+                if _scope.ADAPTER_TAG in tags:  # Only kvctrl takes that tag from its clients.
+                    words: _scope.Mask | None = _scope.mask(vector["cache_salt"], tags)
+                else:
+                    words = _scope.mask_of(request({_scope.TAG_PREFIX + name: value for name, value in tags.items()}, vector["cache_salt"], adapter))
+                assert words is not None
+                self.assertEqual(_scope.masked(vector["tokens"], words), vector["masked"])
+
+    def test_client_cannot_choose_the_adapter(self) -> None:
+        adapter = {"name": "sql", "path": "/adapters/sql"}
+        forged = {"lmcache.tag.lora": _scope.adapter_tags(request(adapter=adapter))["lora"]}
+        self.assertEqual(_scope.mask_of(request(forged)), ())
+        self.assertEqual(_scope.mask_of(request({"lmcache.tag.lora": "x"}, adapter=adapter)), _scope.mask_of(request(adapter=adapter)))
+
+    def test_tags_need_one_spelling(self) -> None:
+        self.assertEqual(_scope.mask_of(request({"lmcache.tag.user": 7})), _scope.mask("", {"user": "7"}))
+        for value in ["a"], {"a": 1}, None, 0.5, True:
+            self.assertIsNone(_scope.mask_of(request({"lmcache.tag.user": value})))
+
+    def test_other_parameters_are_no_scope(self) -> None:
+        self.assertEqual(_scope.mask_of(request({"lmcache.skip_save": True, "do_remote_decode": True}, salt="")), ())
+        self.assertEqual(_scope.without_tags({"lmcache.tag.user": "a", "lmcache.ttl": 5}), {"lmcache.ttl": 5})
+
+
+class FieldsTest(unittest.TestCase):
+    def added(self, parameters: object) -> object:
+        added: list[Request] = []
+        _fields.add_request(lambda _, request: added.append(request), cast(Scheduler, None), request(parameters))
+        return added[0].kv_transfer_params
+
+    def test_keeps_what_a_prefill_proxy_sends(self) -> None:
+        spec = {"req_id": "1", "receiver_host": "10.0.0.6", "receiver_init_port": [7300], "receiver_alloc_port": [7400]}
+        self.assertEqual(self.added({"disagg_spec": spec, "ret_first_tok": True}), {"disagg_spec": spec, "ret_first_tok": True})
+
+    def test_removes_only_the_invalid_field(self) -> None:
+        shared = {"disagg_spec": {}, "lmcache.tag.user": "a"}
+        self.assertEqual(self.added(shared), {"lmcache.tag.user": "a"})
+        self.assertIn("disagg_spec", shared)
+        self.assertIsNone(self.added("disagg_spec"))
+
+
+if __name__ == "__main__":
+    unittest.main()
