@@ -5,13 +5,17 @@
   busy        the same page: commands on unmodified engines that are serving requests
   plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs and pins that end
   ranks       the plugin on engines with two ranks
+  sharing     the plugin with adapters, tenants, embeddings and new weights: what may hit, and what must not
+  setups      the plugin with other models, data-parallel ranks and odd request fields
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
+  tenants     the router with adapters, tenants and two models, which needs PRODUCTION_STACK too
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
+  mp-sharing  the same page with adapters, embeddings, a sliding window and odd request fields
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
-The first four parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
+The first six parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
 first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
 network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
@@ -48,11 +52,16 @@ from real_vllm.launcher import Launcher
 from real_vllm.manual import ROOT, RecipeError
 from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_sharing import MPSharingTest
 from real_vllm.outputs import CheckFailed
+from real_vllm.setups import SetupsTest
+from real_vllm.sharing import SharingTest
+from real_vllm.tenants import TenantsTest
 
-PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks")
-PARTS_WITH_PLUGIN = ("plugin", "ranks", "deployment", "mp")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "mp", "routing")
+PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks", "sharing", "setups")
+PARTS_WITH_PLUGIN = ("plugin", "ranks", "sharing", "setups", "deployment", "tenants", "mp", "mp-sharing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "tenants", "mp", "mp-sharing", "routing")
+PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
 FAILURES = (CheckFailed, CommandFailed, GaveUp, PageError, RecipeError, OSError)
@@ -139,7 +148,7 @@ class Run:
                 self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
             DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
             return
-        router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"])) if part == "apis" else None
+        router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"])) if part in PARTS_WITH_ROUTER else None
         env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory, router])}
         with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
             try:
@@ -161,7 +170,7 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return "this vLLM needs the engine plugin"
     if part != "in-process" and installation.gpu:
         return "it needs the test plugins for CPUs"
-    if part == "apis" and not os.environ.get("PRODUCTION_STACK"):
+    if part in PARTS_WITH_ROUTER and not os.environ.get("PRODUCTION_STACK"):
         return "set PRODUCTION_STACK to a checkout of production-stack"
     if part == "deployment" and subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
         return "Debian machines cannot be started"
@@ -173,7 +182,9 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
     namespace.loopback_up()
     launcher = Launcher(install.Installation(**installation), directory, with_plugin=part in PARTS_WITH_PLUGIN)
     try:
-        if router:
+        if router and part == "tenants":
+            TenantsTest(launcher, install.Router(**router), args.seed).run()
+        elif router:
             APIsTest(launcher, model.Model(launcher.installation.truncated_model), install.Router(**router), args.seed).run()
         else:
             run_part(part, launcher, args.seed, args.output)
@@ -196,6 +207,12 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         BusyTest(InProcessFixture(launcher, truncated), seed).run_with_plugin()
     elif part == "ranks":
         BusyTest(InProcessFixture(launcher, model.Model(installation.two_rank_model, ranks=2), recompute=True), seed).run_with_two_ranks()
+    elif part == "sharing":
+        SharingTest(launcher, seed).run()
+    elif part == "setups":
+        SetupsTest(launcher, seed).run()
+    elif part == "mp-sharing":
+        MPSharingTest(launcher, seed).run()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:

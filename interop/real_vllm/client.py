@@ -12,9 +12,9 @@ class ServerError(GaveUp):
     """A response with the status 500, as after a failed load."""
 
 
-def call(url: str, body: Any = None) -> Any:
+def call(url: str, body: Any = None, headers: dict[str, str] | None = None) -> Any:
     """Sends a GET request, or a POST request if there is a body, and returns the body of the 200 response."""
-    status, response = ask(url, body, timeout=TIMEOUT_SECONDS)
+    status, response = ask(url, body, timeout=TIMEOUT_SECONDS, headers=headers)
     if status != 200:
         raise (ServerError if status == 500 else GaveUp)(f"{url} returned {status}: {response}")
     return response

@@ -59,7 +59,7 @@ class CrowdTest:
         """Sends a random prompt and runs a command for it. If the crowd has evicted it by then, it tries another."""
         for _ in range(ATTEMPTS):
             prompt = self._rng.choice(prompts)
-            self._outputs.check_while_busy(engine, prompt, salted=False)
+            self._outputs.check_while_busy(engine, prompt, shares_blocks=True)
             if self._finds(prompt, *command):
                 return prompt
         raise CheckFailed(f"kvctrld {' '.join(command)} found none of {ATTEMPTS} prompts")

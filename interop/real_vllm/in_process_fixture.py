@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import release
@@ -22,25 +24,46 @@ SLOW = "--deadline=100s", "--timeout=110s"  # for held transfers, and for CacheG
 class InProcessFixture:
     """Engine a has a disk, and engine b has only its CPU cache."""
 
-    def __init__(self, launcher: Launcher, model: Model, recompute: bool = False) -> None:
-        """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended."""
-        self._launcher, self._model, self._recompute, self._ports = launcher, model, recompute, Ports()
+    def __init__(self, launcher: Launcher, model: Model, recompute: bool = False, flags: Sequence[str] = (),
+                 settings: Sequence[str] = ()) -> None:
+        """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended.
+
+        The flags are vLLM's, and the settings those of the replicas.
+        """
+        if launcher.with_plugin:
+            settings = ["require-engine-plugin=true", *settings]
+        self._launcher, self._model, self._recompute, self.ports = launcher, model, recompute, Ports()
         self._processes: dict[Engine, Process] = {}
         self.probes: dict[Engine, Probes] = {}
         self.has_plugin = launcher.with_plugin
         self.vllm_version = release.numbers(launcher.installation.versions["vllm"])
-        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir,
-                               init_flags=["--set", "require-engine-plugin=true"] if launcher.with_plugin else [])
+        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, launcher.run_dir,
+                               init_flags=[f"--set={setting}" for setting in settings])
         self.cluster.start()
-        self.a, self.b = self._start_engine("vllm-a", disk=True), self._start_engine("vllm-b", disk=False)
+        self.a, self.b = self._start_engine("vllm-a", model, flags, disk=True), self._start_engine("vllm-b", model, flags, disk=False)
         for engine in self.a, self.b:
             self._wait_started(engine)
         eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2 * model.ranks)
 
-    def add_engine(self, name: str, *flags: str) -> Engine:
-        engine = self._start_engine(name, *flags, disk=False)
-        self._wait_started(engine)
+    def add_engine(self, name: str, *flags: str, model: Model | None = None, disk: bool = False, without: str | None = None,
+                   has_gpu_defaults: bool = True) -> Engine:
+        """Starts another engine, optionally without one of the plugin's repairs."""
+        engine = self._start_engine(name, model or self._model, flags, disk, without)
+        self._wait_started(engine, has_gpu_defaults)
         return engine
+
+    def stop_engine(self, engine: Engine) -> None:
+        self._processes.pop(engine).terminate()
+
+    def log(self, name: str) -> str:
+        return next(process.log() for engine, process in self._processes.items() if engine.name == name)
+
+    def lookup(self, *flags: str) -> dict[str, list[object]]:
+        """Returns the location and the length of each engine's prefix, according to kvctrld lookup."""
+        result = self.cluster.cli("lookup", "--json", *flags)
+        if not result.stdout:
+            raise CheckFailed(f"kvctrld lookup exited with {result.returncode}: {result.stderr}")
+        return dict(json.loads(result.stdout)["layout_info"])
 
     def kvctrld(self, *arguments: str) -> Any:
         """Runs a client command that must succeed, and returns its JSON output."""
@@ -131,16 +154,19 @@ class InProcessFixture:
         _, response = self.cluster.endpoint.request("GET", "/instances")
         return [bool(worker.get("plugin")) for instance in response["instances"] for worker in instance["workers"]]
 
-    def _wait_started(self, engine: Engine) -> None:
+    def _wait_started(self, engine: Engine, has_gpu_defaults: bool = True) -> None:
         wait_healthy(self._processes[engine], f"{engine.url}/health")
-        self._launcher.check_gpu_defaults(self._processes[engine])
+        if has_gpu_defaults:
+            self._launcher.check_gpu_defaults(self._processes[engine])
 
-    def _start_engine(self, name: str, *flags: str, disk: bool) -> Engine:
-        recipe, port, directory = Recipe(), self._ports.take(), os.path.join(self._launcher.run_dir, name)
+    def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None) -> Engine:
+        recipe, port, directory = Recipe(), self.ports.take(), os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
+        if without:
+            Path(directory, f"without-{without}").touch()
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
-            config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self._ports, self._model, disk))
-        variables, command = recipe.engine(self._model, self._launcher.installation.versions["lmcache"], port)
+            config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self.ports, model, disk))
+        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
         if self._recompute:
             index = command.index("--kv-transfer-config") + 1
             command[index] = json.dumps(json.loads(command[index]) | {"kv_load_failure_policy": "recompute"})

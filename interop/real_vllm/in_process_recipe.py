@@ -38,7 +38,7 @@ class Recipe:
 
     def lmcache_yaml(self, instance: str, controller: Endpoint, ports: Ports, model: Model, disk: bool) -> str:
         def rank_ports() -> str:
-            return ", ".join(str(ports.take()) for _ in range(model.ranks))
+            return ", ".join(str(ports.take()) for _ in range(model.ranks * model.replicas))
 
         text = self._page.block("enable_controller:", {
             "vllm-a": instance,

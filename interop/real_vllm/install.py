@@ -37,6 +37,7 @@ class Installation:
     full_model: str
     truncated_model: str
     two_rank_model: str  # The model's three heads for keys and values cannot be divided between two ranks.
+    variants: str  # the directory that inside/vllm_variants.py writes
 
 
 @dataclass(frozen=True)
@@ -67,10 +68,15 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
             run_setup(bin_dir, "truncate the model", "truncate", full_model, path, str(model.TRUNCATED_LAYERS), str(kv_heads))
         return path
 
+    truncated_model = truncate(model.KV_HEADS)
+    variants = f"{truncated_model}-variants"
+    if not os.path.isdir(variants):
+        run("derive adapters and models", os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_variants.py"), truncated_model, variants)
+
     return Installation(
         kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
         user_supplied=bool(vllm), gpu=bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu"),
-        full_model=full_model, truncated_model=truncate(model.KV_HEADS), two_rank_model=truncate(2))
+        full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2), variants=variants)
 
 
 def install_packages(venv: str, commands: list[list[str]]) -> list[str]:

@@ -24,6 +24,7 @@ ENVIRONMENT = {
     "LMCACHE_TRACK_USAGE": "false",
     "PYTHONUNBUFFERED": "1",
     "VLLM_SERVER_DEV_MODE": "1",  # enables POST /reset_prefix_cache
+    "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1",
     # The network namespace has only a loopback interface.
     "VLLM_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",

@@ -69,7 +69,7 @@ class LoadTest:
                 wait_until("the load fails", lambda: self._probes.has("load-failed"))
             wait_until("the scheduler has the abort", lambda: not self._probes.has("await-abort"))
         self._outputs.cold(self._engine, "unrelated", SUFFIX)  # Its response shows that the failed step has ended.
-        self._outputs.check_while_busy(self._engine, prompt, salted=False)
+        self._outputs.check_while_busy(self._engine, prompt, shares_blocks=True)
 
     def abort_while_waiting(self) -> None:
         prompt = self._cache(self._outputs.store(self._engine, "abandoned", LONG_CHUNKS))

@@ -20,6 +20,7 @@ class Model:
     layers: int = TRUNCATED_LAYERS
     dtype: str = "float32"  # With 16 bits, rounding would hide small errors.
     ranks: int = 1  # With more than one, the model has a head for keys and values on each.
+    replicas: int = 1  # data-parallel ranks
 
     def gib(self, chunks: int) -> float:
         """Returns the size of a rank's cache for this many chunks."""
@@ -31,4 +32,5 @@ class Model:
         return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", str(MAX_MODEL_TOKENS), "--max-num-seqs", "4",
                 "--gpu-memory-utilization", "0.05", "--kv-cache-memory-bytes", "200000000", "--tensor-parallel-size", str(self.ranks),
                 "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS),
+                *(["--data-parallel-size", str(self.replicas), "--api-server-count", "1"] if self.replicas > 1 else []),
                 "--compilation-config", '{"custom_ops": ["none"]}']

@@ -74,8 +74,8 @@ class Replicas(Cluster):
 class MPFixture:
     """Starts and restarts the processes of the recipe."""
 
-    def __init__(self, launcher: Launcher, model: Model) -> None:
-        self._launcher, self._recipe, self._run_dir = launcher, Recipe(model), launcher.run_dir
+    def __init__(self, launcher: Launcher, model: Model, engine_flags: Sequence[str] = ()) -> None:
+        self._launcher, self._recipe, self._run_dir, self._engine_flags = launcher, Recipe(model), launcher.run_dir, engine_flags
         self._servers: dict[Node, Process] = {}
         self._engines: dict[Node, Process] = {}
         self._routers: dict[int, Process] = {}  # by port
@@ -96,7 +96,7 @@ class MPFixture:
             directory = os.path.join(self._run_dir, f"engine-{i}")
             os.mkdir(directory)
             self.probes[node] = MPProbes(directory)
-            self._engines[node] = self._launcher.start(f"engine-{i}", self._recipe.engine(node), directory)
+            self._engines[node] = self._launcher.start(f"engine-{i}", [*self._recipe.engine(node), *self._engine_flags], directory)
         for node, engine in self._engines.items():
             wait_healthy(engine, f"{node.engine_url}/health")
             self._launcher.check_gpu_defaults(engine)

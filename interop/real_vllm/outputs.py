@@ -60,6 +60,7 @@ def must_fail(scenario: Callable[[], object], condition: str, want: str) -> None
 class Engine:
     name: str
     url: str
+    rank: int | None = None  # selects a data-parallel rank
 
 
 @dataclass
@@ -127,27 +128,35 @@ class OutputChecker:
                 for number in range(count)]
 
     def cold(self, engine: Engine, name: str, tokens: list[int], output_tokens: int = OUTPUT_TOKENS) -> Prompt:
-        """Runs a new prompt without caching it. MP servers cache it for another tenant."""
-        cached_tokens, output = _request(engine, tokens, max_tokens=output_tokens, **_new_salt(), **DO_NOT_STORE)
+        """Runs a new prompt without caching it. MP servers ignore that request, and cache it for another tenant."""
+        cached_tokens, output = request(engine, tokens, max_tokens=output_tokens, cache_salt=uuid.uuid4().hex, **DO_NOT_STORE)
         expect(f"cached tokens of a cold run on {engine.name}", cached_tokens, 0)
         return Prompt(name, tokens, output)
 
-    def check_while_busy(self, engine: Engine, prompt: Prompt, salted: bool = True) -> None:
-        """Checks a prompt's output, hit or miss, on an engine that other threads are using too."""
-        self._compare(engine, prompt, *_request(engine, prompt.tokens, **(_new_salt() if salted else {})))
+    def check_while_busy(self, engine: Engine, prompt: Prompt, shares_blocks: bool = False) -> int:
+        """Checks a prompt's output, hit or miss, on an engine that other threads are using too, and returns its cached tokens.
+
+        Such an engine cannot reset its own cache, so the request bypasses that. See inside/vllm_plugins/lmcache_probes.py.
+        """
+        return self.check_with_fields(engine, prompt, {} if shares_blocks else {"vllm_xargs": {"own_blocks": True}})
+
+    def check_with_fields(self, engine: Engine, prompt: Prompt, fields: dict[str, Any]) -> int:
+        cached_tokens, output = request(engine, prompt.tokens, **fields)
+        self._compare(engine, prompt, cached_tokens, output)
+        return cached_tokens
 
     def check_together(self, engine: Engine, *prompts: Prompt) -> None:
         """Sends prompts in one request, so that vLLM schedules them together and in this order."""
-        _reset_prefix_cache(engine)
+        reset_prefix_cache(engine)
         response = _post(engine, [prompt.tokens for prompt in prompts], max_tokens=len(prompts[0].cold_output))
         for prompt, choice in zip(prompts, response["choices"], strict=True):
             self._compare(engine, prompt, 0, choice["logprobs"]["top_logprobs"])
 
     def overwrite_blocks(self, engine: Engine) -> None:
         """Fills vLLM's own cache with other prompts. Otherwise, a load that is skipped could find the right values there."""
-        _reset_prefix_cache(engine)
+        reset_prefix_cache(engine)
         for length in MAX_MODEL_TOKENS - 1, 2 * CHUNK_TOKENS + 1:
-            _request(engine, self.random_tokens(length), max_tokens=1, **DO_NOT_STORE)
+            request(engine, self.random_tokens(length), max_tokens=1, **DO_NOT_STORE)
 
     def random_tokens(self, count: int) -> list[int]:
         return [token for _ in range(0, count, CHUNK_TOKENS) for token in self._random_chunk()][:count]
@@ -195,26 +204,22 @@ class OutputChecker:
     @staticmethod
     def _complete(engine: Engine, prompts: list[list[int]]) -> list[tuple[int, Output]]:
         """Returns the cached tokens and the output of each prompt."""
-        _reset_prefix_cache(engine)
+        reset_prefix_cache(engine)
         with ThreadPoolExecutor(CONCURRENCY) as pool:
-            return list(pool.map(lambda tokens: _request(engine, tokens), prompts))
+            return list(pool.map(lambda tokens: request(engine, tokens), prompts))
 
 
-def _reset_prefix_cache(engine: Engine) -> None:
+def reset_prefix_cache(engine: Engine) -> None:
     wait_until(f"{engine.name} resets its prefix cache", lambda: call(f"{engine.url}/reset_prefix_cache", {})["success"])
 
 
-def _post(engine: Engine, prompt: list[int] | list[list[int]], **fields: Any) -> Any:
+def _post(engine: Engine, prompt: list[int] | list[list[int]] | None, **fields: Any) -> Any:
     return call(f"{engine.url}/v1/completions", {
         "prompt": prompt, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
-        "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True, **fields})
+        "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True, **fields},
+        {} if engine.rank is None else {"X-data-parallel-rank": str(engine.rank)})
 
 
-def _request(engine: Engine, tokens: list[int], **fields: Any) -> tuple[int, Output]:
+def request(engine: Engine, tokens: list[int] | None, **fields: Any) -> tuple[int, Output]:
     response = _post(engine, tokens, **fields)
     return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
-
-
-def _new_salt() -> dict[str, str]:
-    """Bypasses vLLM's own prefix cache, which a busy engine cannot reset. In-process LMCache ignores the salt."""
-    return {"cache_salt": uuid.uuid4().hex}

@@ -23,7 +23,7 @@ CROWD_SUFFIX = list(VOCABULARY[:3 * BLOCK_TOKENS])
 
 @contextmanager
 def requests(outputs: OutputChecker, clients: Sequence[tuple[Engine, Prompt]]) -> Iterator[None]:
-    """Has each client repeat its prompt without a pause until the block ends. A salt makes every request use LMCache."""
+    """Has each client repeat its prompt without a pause until the block ends. Every request bypasses vLLM's own cache."""
     done = threading.Event()
 
     def repeat(engine: Engine, prompt: Prompt) -> None:
@@ -42,7 +42,7 @@ def requests(outputs: OutputChecker, clients: Sequence[tuple[Engine, Prompt]]) -
 
 
 class Crowd:
-    """Clients that send random prompts without salts, so that they also share blocks in vLLM. Some give up early."""
+    """Clients that send random prompts, which also share blocks in vLLM. Some give up early."""
 
     def __init__(self, outputs: OutputChecker, engines: Sequence[Engine], prompts: Sequence[Prompt], seed: int) -> None:
         self.may_fail: Collection[Engine] = ()
@@ -86,7 +86,7 @@ class Crowd:
                 time.sleep(rng.uniform(0, 2))  # It may be waiting, loading or generating by then.
             return "aborted"
         try:
-            self._outputs.check_while_busy(engine, prompt, salted=False)
+            self._outputs.check_while_busy(engine, prompt, shares_blocks=True)
         except ServerError:
             if engine not in self.may_fail:
                 raise
@@ -129,4 +129,4 @@ def waiting_request(outputs: OutputChecker, engine: Engine, prompt: Prompt, may_
             finally:
                 call(f"{engine.url}/resume", {})
         with suppress(*([ServerError] if may_fail else [])):
-            request.result()
+            expect("whether the waiting request has hit LMCache", request.result() > 0, True)

@@ -63,9 +63,10 @@ def source_of(venv: str) -> str:
     return os.path.join(venv, VLLM.replace("==", "-"))
 
 
-def ask(url: str, body: Any = None, timeout: float = 10) -> tuple[int, Any]:
+def ask(url: str, body: Any = None, timeout: float = 10, headers: dict[str, str] | None = None) -> tuple[int, Any]:
     """Returns the status and the JSON, or the text that is none."""
-    request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), {"Content-Type": "application/json"})
+    request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(),
+                                     {"Content-Type": "application/json", **(headers or {})})
     try:
         with urllib.request.urlopen(request, timeout=timeout) as response:
             status, data = response.status, response.read()

@@ -8,6 +8,8 @@
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
 
+A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
+
 An engine with an MP server has only these:
 
     retrieves       gets a line for each load that is delayed
@@ -78,6 +80,19 @@ def allow_awaited_aborts() -> None:
     EngineCore._process_aborts_queue = process
 
 
+def allow_own_blocks() -> None:
+    from vllm.v1.core import kv_cache_utils
+    original = kv_cache_utils.generate_block_hash_extra_keys
+
+    def extra_keys(request: Any, *args: Any) -> Any:
+        keys, next_image = original(request, *args)
+        if request.sampling_params and (request.sampling_params.extra_args or {}).get("own_blocks"):
+            keys = (*(keys or ()), request.request_id)
+        return keys, next_image
+
+    kv_cache_utils.generate_block_hash_extra_keys = extra_keys
+
+
 def allow_early_release() -> None:
     """Lets the source of a move release its pages before the destination has read them, instead of afterward."""
     source = importlib.import_module("kvctrl_lmcache._source")
@@ -117,6 +132,7 @@ def register() -> None:
         watch_loads()
         allow_failed_loads()
         allow_awaited_aborts()
+        allow_own_blocks()
     elif Path("retrieves").exists():
         allow_held_retrieves()
     else:

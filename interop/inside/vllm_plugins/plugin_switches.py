@@ -14,13 +14,25 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 
 def install() -> None:
     """Call it before the engine is created."""
-    from kvctrl_lmcache import _connector, _hooks, _repairs, _steps
+    from kvctrl_lmcache import _connector, _hooks, _layers, _repairs, _scope, _sharing, _steps, _weights
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
 
     _repairs.wrap = wrap
-    _connector.with_attention_metadata = switched("with_attention_metadata", _connector.with_attention_metadata, lambda context: context)
+    # The repairs that wrap nothing, with what happens without them.
+    for owner, name, substitute in (
+        (_connector, "with_attention_metadata", lambda context: context),
+        (_layers, "check", lambda *_: None),
+        (_scope, "adapter_tags", lambda _: {}),
+        (_scope, "mask_of", lambda _: ()),
+        (_sharing, "is_cacheable", lambda *_: True),
+        (_sharing, "track_mock_requests", lambda *_: None),
+        (_sharing, "_stores_dropped_blocks", lambda *_: False),
+        (_weights, "check_move", lambda *_: None),
+        (_weights.Identity, "differs_from", lambda *_: False),
+    ):
+        setattr(owner, name, switched(name, getattr(owner, name), substitute))
 
     # With without-shared_failures, each rank knows only of its own.
     failures = _steps.Failures

@@ -1,0 +1,75 @@
+"""Requests with the same tokens that vLLM's own prefix cache keeps apart."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from real_vllm.client import call
+from real_vllm.mp_recipe import SERVED_MODEL
+from real_vllm.outputs import DO_NOT_STORE, OUTPUT_TOKENS, REPORTED_CANDIDATES, Engine, Output, request, reset_prefix_cache
+
+
+@dataclass(frozen=True)
+class Variant:
+    name: str
+    fields: dict[str, Any] = field(default_factory=dict, compare=False)  # of the request
+    flags: list[str] = field(default_factory=list, compare=False)  # of kvctrld
+    is_cached: bool = True
+
+    def send(self, engine: Engine, tokens: list[int], store: bool = True) -> tuple[int, Output]:
+        """Returns the tokens that came from LMCache, and the output."""
+        reset_prefix_cache(engine)
+        fields = {"model": SERVED_MODEL} | self.fields
+        if not store:
+            fields["kv_transfer_params"] = fields.get("kv_transfer_params", {}) | DO_NOT_STORE["kv_transfer_params"]
+        if "messages" in fields:
+            return _chat(engine, fields)
+        return request(engine, None if "prompt_embeds" in fields else tokens, **fields)
+
+
+PLAIN = Variant("plain")
+
+
+class Variants:
+    """The files of inside/vllm_variants.py."""
+
+    def __init__(self, directory: str) -> None:
+        self._dir = Path(directory)
+        self.tuned_model, self.windowed_model = str(self._dir / "tuned"), str(self._dir / "windowed")
+        self.adapters = {"sql": str(self._dir / "adapter-1"), "chat": str(self._dir / "adapter-2")}
+
+    def engine_flags(self) -> list[str]:
+        return ["--enable-prompt-embeds", "--enable-lora", "--max-lora-rank", "8",
+                "--lora-modules", *(f"{name}={path}" for name, path in self.adapters.items())]
+
+    def adapter(self, name: str, path: str | None = None) -> Variant:
+        return Variant(f"adapter {name}", {"model": name}, [f"--lora={name}={path or self.adapters[name]}"])
+
+    def embedded(self, number: int) -> Variant:
+        return Variant(f"embeddings {number}", {"prompt_embeds": self._embeddings(number)}, is_cached=False)
+
+    def chat(self, number: int) -> Variant:
+        content = [{"type": "prompt_embeds", "data": self._embeddings(number)}, {"type": "text", "text": "Summarize this."}]
+        return Variant(f"chat with embeddings {number}", {"messages": [{"role": "user", "content": content}]}, is_cached=False)
+
+    def _embeddings(self, number: int) -> str:
+        return (self._dir / f"embeddings-{number}").read_text()
+
+
+def tenant(name: str, within: Variant = PLAIN) -> Variant:
+    return Variant(f"{within.name}, tenant {name}", within.fields | {"cache_salt": name}, [*within.flags, f"--tenant={name}"])
+
+
+def tagged(value: str | int) -> Variant:
+    return Variant(f"tag {value}", {"kv_transfer_params": {"lmcache.tag.user": value}}, [f"--tag=user={value}"])
+
+
+def _chat(engine: Engine, fields: dict[str, Any]) -> tuple[int, Output]:
+    response = call(f"{engine.url}/v1/chat/completions", {
+        "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0, "logprobs": True, "top_logprobs": REPORTED_CANDIDATES,
+        "return_tokens_as_token_ids": True, **fields})
+    steps = response["choices"][0]["logprobs"]["content"]
+    output = [{candidate["token"]: candidate["logprob"] for candidate in step["top_logprobs"]} for step in steps]
+    return response["usage"]["prompt_tokens_details"]["cached_tokens"], output
