@@ -11,6 +11,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -29,6 +30,8 @@ type Command struct {
 	Method  string           // for compress and decompress
 	Tokens  *[]lmcache.Token // nil is sent as nil; clear sends none
 	Copy    *bool            // for a move: keep the chunks at the source; nil is sent as nil and means false
+	// Scope is the mask of the prompt's tenant, tags and adapter. Tokens are always the plain ones.
+	Scope promptscope.Mask
 	// TTL makes a pin expire; 0 means never. Like unpin, it needs an engine that releases pins.
 	TTL time.Duration
 	// Deadline limits the wait for each worker's answer; 0 means the executor's default.
@@ -36,7 +39,8 @@ type Command struct {
 	// Detach makes Do return once the event is in the log.
 	Detach bool
 
-	requiresPlugin bool // Options.RequirePlugin
+	requiresPlugin bool      // Options.RequirePlugin
+	form           tokenForm // set by applyScope
 }
 
 // eventIDPrefixes are the strings that LMCache puts before the UUID of an event ID.
@@ -111,6 +115,12 @@ func (c *Command) fingerprint(prompt *lmcache.EncodedTokens) [16]byte {
 	}
 	if c.TTL > 0 { // Other commands keep the fingerprints that earlier releases have stored.
 		buf, flags = binary.LittleEndian.AppendUint64(buf, uint64(c.TTL)), flags|4
+	}
+	if !c.Scope.IsZero() {
+		flags |= 0x80
+		for _, word := range c.Scope {
+			buf = binary.LittleEndian.AppendUint32(buf, word)
+		}
 	}
 	hash := sha256.New()
 	hash.Write(append(buf, flags))

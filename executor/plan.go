@@ -75,6 +75,9 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	if err := c.checkPlugin(r, source, dest); err != nil {
 		return nil, err
 	}
+	if err := c.checkScope(r, source, dest); err != nil {
+		return nil, err
+	}
 	if err := checkAddresses(r, source, dest); err != nil {
 		return nil, err
 	}

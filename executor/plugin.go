@@ -36,13 +36,13 @@ func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.Wo
 }
 
 // CheckLevel refuses a command that the cluster's format level does not support. A follower must call it before it
-// forwards a command, because a leader of an older release would ignore a TTL, and pin forever.
+// forwards a command, because a leader of an older release would ignore a TTL or a scope.
 func (c Command) CheckLevel(reg *registry.Registry) error {
 	if c.endsPin() && reg.Level() < registry.Level10 {
 		return planErrorf(codePluginRequired, "unpin and a pin's TTL need format level 10, at which the cluster "+
 			"learns which engines support them; finish the upgrade")
 	}
-	return nil
+	return c.checkScopeLevel(reg)
 }
 
 func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.WorkerInfo) error {

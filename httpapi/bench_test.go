@@ -93,8 +93,9 @@ func BenchmarkBody(b *testing.B) {
 				raw := []byte(tt.body)
 				var slice []int64
 				for b.Loop() {
-					var ok bool
-					if slice, _, ok = scanLookup(raw, slice); !ok {
+					p, ok := scanLookup(raw, slice)
+					slice = p.Tokens
+					if !ok {
 						b.Fatal("got a fallback, want the fast parser to accept the body")
 					}
 				}

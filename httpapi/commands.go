@@ -83,6 +83,11 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	if err := checkTokens(tokens); err != nil {
 		return nil, err
 	}
+	mask, err := scopeOf(vs).mask()
+	if err != nil {
+		return nil, err
+	}
+	c.Scope = mask
 	if err := c.CheckLevel(e.server.opts.State.Registry()); err != nil {
 		return nil, err
 	}

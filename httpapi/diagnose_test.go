@@ -398,6 +398,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			wantEqual(t, rest.HeaderMiss, r.miss(tokens, tt.instance), tt.miss)
 		})
 	}
+	provoked["other_scope"], provoked["scope_ignored"] = true, true // by TestScope_Diagnosis
 	var schemas struct{ Why struct{ Enum []string } }
 	must(t, json.Unmarshal(responseSchemas, &schemas))
 	page, err := os.ReadFile("../docs/reference/codes.md")

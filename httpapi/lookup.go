@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
@@ -105,21 +106,25 @@ func lookupPrompt(body []byte, slice *[]int64) (p promptkeys.Prompt, err error) 
 	if err := bodyLookup.CheckLengths(body); err != nil {
 		return p, err
 	}
-	tokens, instance, usual := scanLookup(body, *slice)
-	if *slice = tokens; usual {
-		return promptkeys.Prompt{Tokens: tokens, Instance: instance}, nil
+	p, usual := scanLookup(body, *slice)
+	*slice = p.Tokens
+	if usual {
+		return p, nil
 	}
 	vs, err := bodyLookup.Parse(body)
 	if err != nil {
 		return p, err
 	}
-	return promptOf(vs), nil
+	return promptOf(vs)
 }
 
 // promptOf returns the prompt in the fields of a lookup or a diagnosis.
-func promptOf(vs rest.Values) promptkeys.Prompt {
+func promptOf(vs rest.Values) (promptkeys.Prompt, error) {
 	tokens := vs["tokens"]
-	return promptkeys.Prompt{Tokens: tokens.Ints, Beyond: tokens.OverflowsInt64(), Instance: vs["instance_id"].Str}
+	mask, err := scopeOf(vs).mask()
+	return promptkeys.Prompt{
+		Tokens: tokens.Ints, Beyond: tokens.OverflowsInt64(), Instance: vs["instance_id"].Str, Scope: mask,
+	}, err
 }
 
 // unavailable returns the instances among the hits that a client must not choose. They are listed last, but a client
@@ -170,27 +175,33 @@ func appendHits(b []byte, hits []promptkeys.Hit, unavailable []string, why strin
 	return append(b, '}')
 }
 
-var lookupFields = []string{"tokens", "instance_id"}
+var lookupFields = bodyLookup.Names()
 
 // scanLookup parses the bodies that nearly all lookups have, in one pass and into the
-// caller's slice: an object with tokens and perhaps an instance_id. For anything unusual it
-// returns false, and the general parser (bodyLookup) decides. Whatever it accepts, the
-// general parser reads in the same way.
-func scanLookup(b []byte, into []int64) (tokens []int64, instance string, ok bool) {
-	var values [2][]byte
-	tokens, ok = rest.ScanObject(b, lookupFields, 0, values[:], into[:0])
+// caller's slice: an object with tokens and perhaps an instance_id and a scope. For anything
+// unusual it returns false, and the general parser (bodyLookup) decides. Whatever it accepts,
+// the general parser reads in the same way.
+func scanLookup(b []byte, into []int64) (p promptkeys.Prompt, ok bool) {
+	var values [6][]byte
+	p.Tokens, ok = rest.ScanObject(b, lookupFields, 0, values[:], into[:0])
 	if !ok || values[0] == nil {
-		return tokens, "", false
+		return p, false
 	}
 	if values[1] != nil {
-		instance, ok = rest.Text(values[1])
+		p.Instance, ok = rest.Text(values[1])
 	}
-	return tokens, instance, ok
+	within, isUsual := scanScope(values[2:])
+	if !ok || !isUsual {
+		return p, false
+	}
+	var err error
+	p.Scope, err = within.mask()
+	return p, err == nil
 }
 
 // Engines implements routers.Finder for the in-process engines. It finds what /lookup does, but reports no prefix for
-// an engine that cannot serve the prompt, because routers ignore the order. It ignores the model, salt and LoRA adapter
-// of a query, because these engines neither report nor distinguish them.
+// an engine that cannot serve the prompt, because routers ignore the order. It ignores the model of a query, because
+// these engines do not report it.
 type Engines struct {
 	State   State
 	Prompts *promptkeys.Finder
@@ -211,7 +222,9 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 		tokens[i] = int64(id)
 	}
 	*slice = tokens
-	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {
+	p := promptkeys.Prompt{Tokens: tokens, Scope: promptscope.Of(q.Salt, q.Tags)}
+	p.UnknownScope = q.LoRA != "" && q.Tags[routers.TagLoRA] == "" // The name alone does not identify an adapter.
+	for _, hit := range e.Prompts.Find(reg, p).Hits {
 		if !hit.CanServe() {
 			// A suspect is not banned: it may be idle and only unreachable from kvctrl, and a request would clear it.
 			if wouldCrash(reg, &hit) {

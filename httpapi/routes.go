@@ -102,18 +102,18 @@ const tokensDoc = "Token IDs of the prompt."
 
 // bodyLookup: instance_id is kvctrl's own field. LMCache ignores it, but its clients send
 // it, so its value may restrict the answer but never cause an error.
-var bodyLookup = rest.Schema{
+var bodyLookup = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc},
 	{Name: "instance_id", Kind: rest.KindAny,
 		Doc:   "Search only this instance. Ignored if the instance is not registered.",
 		Shape: map[string]any{"type": "string"}},
-}
+}, scopeFields)
 
-var bodyDiagnose = rest.Schema{
+var bodyDiagnose = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc},
 	{Name: "instance_id", Kind: rest.KindString, Nullable: true,
 		Doc: "Explain why this instance does not hold the prompt. Default: any instance."},
-}
+}, scopeFields)
 
 // fieldEventID is kvctrl's own field in every command.
 var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: executor.MaxEventID,
@@ -131,12 +131,12 @@ var (
 
 var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
 
-var bodyUnpin = rest.Schema{
+var bodyUnpin = slices.Concat(rest.Schema{
 	fieldInstance,
 	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
-}
+}, scopeFields)
 
 // bodyPin: ttl_seconds is kvctrl's own field.
 var bodyPin = slices.Concat(bodyUnpin, rest.Schema{
@@ -146,17 +146,17 @@ var bodyPin = slices.Concat(bodyUnpin, rest.Schema{
 	rest.Misspelled(pinttl.Lookalikes, pinttl.Hint),
 })
 
-var bodyCompress = rest.Schema{
+var bodyCompress = slices.Concat(rest.Schema{
 	fieldInstance,
 	{Name: "method", Kind: rest.KindString, Required: true, Doc: "Compression method. LMCache supports cachegen."},
 	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Doc: tokensDoc + " Default: none.", Shape: rest.Int64s},
 	fieldEventID,
-}
+}, scopeFields)
 
 // bodyMove: copy is the name of should_copy in releases up to 0.3.10. Release 0.5.6 ignores
 // it, which turns an old client's copy into a move that deletes the source.
-var bodyMove = rest.Schema{
+var bodyMove = slices.Concat(rest.Schema{
 	{Name: "old_position", Kind: rest.KindPair, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "Source: instance and location."},
 	{Name: "new_position", Kind: rest.KindPair, Required: true, MaxBytes: fsm.MaxName,
@@ -167,7 +167,7 @@ var bodyMove = rest.Schema{
 	{Name: "copy", Kind: rest.KindBool, Nullable: true,
 		Doc: "Older name of should_copy, which takes precedence if both are set."},
 	fieldEventID,
-}
+}, scopeFields)
 
 var bodyHealth = rest.Schema{
 	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance whose workers are checked."},

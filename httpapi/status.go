@@ -76,6 +76,10 @@ const maxDiagnoses = 2 // at the same time
 // takes a thousand times as long as a lookup, and longer in a large fleet, so at most
 // maxDiagnoses run at the same time.
 func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
+	p, err := promptOf(vs)
+	if err != nil {
+		return err
+	}
 	select {
 	case s.diagnosing <- struct{}{}:
 		defer func() { <-s.diagnosing }()
@@ -86,7 +90,7 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err != nil {
 		return err
 	}
-	d := diagnose.Explain(s.opts.Finder, s.opts.State.Registry(), promptOf(vs), fresh.Staleness, s.opts.Now())
+	d := diagnose.Explain(s.opts.Finder, s.opts.State.Registry(), p, fresh.Staleness, s.opts.Now())
 	if s.opts.EnginePortsClosed && s.opts.State.Registry().Totals().Workers == 0 {
 		diagnose.BlameClosedPorts(&d)
 	}

@@ -226,7 +226,8 @@ func FuzzLookupBody(f *testing.F) {
 		`{"tokens":[1],"instance_id":"a"}`, `{"instance_id":"é\"","tokens":[1]}`, `{"instance_id":null,"tokens":[1]}`,
 		`{"tokens":[1],"instance_id":"a","instance_id":"b"}`, `{"instance_id":"a"}`, `{"tokens":[1],}`,
 		`{,"tokens":[1]}`, `{"tokens":[1] "instance_id":"a"}`, "{\"tokens\":[1],\"instance_id\":\"\x80\"}",
-		"{\"tokens\":[1\u00a0]}",
+		"{\"tokens\":[1\u00a0]}", `{"tokens":[1],"cache_salt":"é" ,"tags":{"a":"1","a":"2"}}`,
+		`{"tokens":[1],"tags":null,"lora_name":"a","lora_path":"b"}`, `{"tokens":[1],"tags":{"a":null}}`,
 	} {
 		f.Add([]byte(s))
 	}
@@ -240,7 +241,7 @@ func FuzzLookupBody(f *testing.F) {
 		f.Add([]byte(body))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
-		fast, instance, ok := scanLookup(body, nil)
+		fast, ok := scanLookup(body, nil)
 		if !ok {
 			return
 		}
@@ -248,8 +249,12 @@ func FuzzLookupBody(f *testing.F) {
 		if !valid {
 			t.Fatalf("%q: got a result from the fast parser, want the general parser's error %s", body, slow)
 		}
-		if got := fmt.Sprint(fast, false, instance); got != slow {
+		if got := fmt.Sprint(fast.Tokens, false, fast.Instance); got != slow {
 			t.Fatalf("%q: got %s from the fast parser, want %s", body, got, slow)
+		}
+		vs, _ := bodyLookup.Parse(body)
+		if want, err := scopeOf(vs).mask(); err != nil || fast.Scope != want {
+			t.Fatalf("%q: got the scope %v from the fast parser, want %v (error %v)", body, fast.Scope, want, err)
 		}
 	})
 }
@@ -258,9 +263,10 @@ func TestScanLookup_AcceptsCommonBodies(t *testing.T) {
 	for _, s := range []string{
 		`{"tokens":[1],"instance_id":"vllm-0"}`, `{"instance_id": "инстанс", "tokens": [1]}`, `{"tokens":[1,2,3]}`,
 		`{"tokens": [1, 2, 3]}`, "\n{ \"tokens\":\t[\n-1 ,\r\n 20 ] }\n", `{"tokens":[]}`, `{"tokens":[0]}`,
-		lookupBody(counting(-50, 200), ""),
+		lookupBody(counting(-50, 200), ""), `{"tokens":[1],"cache_salt":"a","tags":{"b":"c"}` + sqlAdapter + `}`,
+		`{"tokens":[1],"cache_salt":null,"tags":null}`,
 	} {
-		if _, _, ok := scanLookup([]byte(s), nil); !ok {
+		if _, ok := scanLookup([]byte(s), nil); !ok {
 			t.Errorf("%s: got a fallback, want the fast parser to accept it", s)
 		}
 	}

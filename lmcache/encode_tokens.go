@@ -38,6 +38,12 @@ func (e *EncodedTokens) Prefix(n int) *EncodedTokens {
 	return &EncodedTokens{n, e.bytes[:end]}
 }
 
+// ReplacePrefix returns a copy of the prompt whose first tokens are head, which must not be longer than the prompt.
+func (e *EncodedTokens) ReplacePrefix(head []Token) *EncodedTokens {
+	rest := e.bytes[len(e.Prefix(len(head)).bytes):]
+	return &EncodedTokens{e.count, slices.Concat(appendTokens(nil, head), rest)}
+}
+
 // AppendIDs appends the tokens to dst. ok is false if one is above 2^63-1.
 func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
 	dst = slices.Grow(dst, e.count)

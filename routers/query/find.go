@@ -44,6 +44,9 @@ func (e *Endpoint) find(q *request) error {
 			case routers.PrefixExtender:
 				q.findByWorld(f, a, engines)
 			default:
+				if storedName == q.Model && isAdapterName(m, q.Model) {
+					break // Without the adapter's tag, the query would find the base model's chunks.
+				}
 				q.finderMatches = f.Find(&q.storedQuery, q.finderMatches)
 				q.addMatches(&a)
 			}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 )
 
 // This file implements the JSON protocol of Dynamo's standalone indexer. The indexer's routing groups are ignored.
@@ -25,13 +26,14 @@ const (
 	jsonModel
 	jsonSalt
 	jsonLoRA
+	jsonLoRAPath
 	jsonTags
 	numJSONFields
 )
 
 var (
 	// jsonFields holds the names of the request fields.
-	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "tags"}
+	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "lora_path", "tags"}
 	// jsonSchema validates a request body, and describes it in the OpenAPI document.
 	jsonSchema = rest.Schema{
 		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32,
@@ -41,8 +43,11 @@ var (
 		{Name: jsonFields[jsonSalt], Kind: rest.KindString, Nullable: true, Doc: "Tenant (cache salt). Default: none."},
 		{Name: jsonFields[jsonLoRA], Kind: rest.KindString, Nullable: true,
 			Doc: "LoRA adapter name, matched against the KV events of engines. Default: none."},
+		{Name: jsonFields[jsonLoRAPath], Kind: rest.KindString, Nullable: true,
+			Doc: "Path of that adapter, exactly as in vLLM's --lora-modules. The name and the path set the tag lora, " +
+				"under which LMCache stores the adapter's chunks. Default: the path in the pod map."},
 		{Name: jsonFields[jsonTags], Kind: rest.KindTexts, Nullable: true,
-			Doc: "Tags of the prompt's chunks on MP servers. revision and kv_dtype match any value unless they are " +
+			Doc: "Tags of the prompt's chunks. On MP servers, revision and kv_dtype match any value unless they are " +
 				"given. Default: no tags, which matches the base model."},
 	}
 )
@@ -77,7 +82,7 @@ func (q *request) decodeJSONFast(body []byte) (ok bool) {
 	}
 	isNull := func(raw []byte) bool { return raw[0] == 'n' }
 	var stringValues [numJSONFields]string
-	for field := jsonModel; field <= jsonLoRA; field++ {
+	for field := jsonModel; field <= jsonLoRAPath; field++ {
 		raw := rawValues[field]
 		if raw == nil || field != jsonModel && isNull(raw) {
 			continue
@@ -94,9 +99,11 @@ func (q *request) decodeJSONFast(body []byte) (ok bool) {
 	if raw := rawValues[jsonTags]; raw != nil && !isNull(raw) {
 		var validationErrs rest.Faults
 		q.Tags, validationErrs = rest.Texts(raw)
-		return len(validationErrs) == 0
+		if len(validationErrs) > 0 {
+			return false
+		}
 	}
-	return true
+	return q.addAdapterTag(stringValues[jsonLoRAPath]) == nil
 }
 
 // decodeJSONWithSchema parses any request body with jsonSchema, and returns the validation errors of an invalid one. It
@@ -111,6 +118,16 @@ func (q *request) decodeJSONWithSchema(body []byte) error {
 	q.LoRA = values[jsonFields[jsonLoRA]].Str
 	q.Tags = values[jsonFields[jsonTags]].Texts
 	q.rawTokenIDs = append(q.rawTokenIDs[:0], values[jsonFields[jsonTokens]].Ints...)
+	return q.addAdapterTag(values[jsonFields[jsonLoRAPath]].Str)
+}
+
+// addAdapterTag sets the tag of the adapter q.LoRA, if the request has its path.
+func (q *request) addAdapterTag(path string) (err error) {
+	q.Tags, err = promptscope.WithAdapter(q.Tags, q.LoRA, path)
+	if err != nil {
+		return rest.Faults{{Type: "value_error", Loc: []any{"body", jsonFields[jsonLoRAPath]},
+			Msg: "Value error, " + err.Error(), Input: rest.AppendString(nil, path)}}
+	}
 	return nil
 }
 

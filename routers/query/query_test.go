@@ -99,6 +99,7 @@ func TestFind_MatchesOnlyChunksOfRequestedLoRAAdapter(t *testing.T) {
 			`"model_name":"sql"`: 1, `"model_name":"MODEL","lora_name":"sql"`: 1,
 			`"model_name":"MODEL","tags":{"lora":"5b0c"}`: 1,
 			`"model_name":"MODEL","tags":{"lora":"77aa"}`: 0, `"model_name":"MODEL","lora_name":"chat"`: 0,
+			`"model_name":"MODEL","lora_name":"chat","lora_path":"/chat"`: 0,
 		} {
 			if pods == nil && strings.Contains(fields, "sql") {
 				continue

@@ -152,8 +152,8 @@ func (x *explainer) checkEvicted() bool {
 		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
 		"in use. kvctrld pin protects chunks for five minutes up to LMCache 0.5.6 (pin_timeout_sec). "+
 		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned. "+
-		"If requests have tags (lmcache.tag.*), the engine may still hold a copy with other tags, because its "+
-		"events do not tell the copies apart.",
+		"If requests have tags (lmcache.tag.*), an engine without the plugin may still hold a copy with other tags, "+
+		"because its events do not tell the copies apart.",
 		"the prompt's first chunk was stored (under %s), but its last holder has evicted it",
 		describeProfile(&x.Profiles[i]))
 	return true
@@ -260,6 +260,9 @@ func (x *explainer) addNotStored() {
 	advice := "Compare the tokens with those that the engine received, starting with the first one: chat template, " +
 		"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by " +
 		"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything."
+	if slices.ContainsFunc(x.engines, separatesScopes) {
+		advice = scopeAdvice + " " + advice
+	}
 	if silent := x.silentEngines(); len(silent) > 0 {
 		advice = fmt.Sprintf("No chunk has been reported by %s. If such an engine has served prompts, check that "+
 			"its controller_pull_url names the port for cache events (8300 by default), not the REST port (9000). "+

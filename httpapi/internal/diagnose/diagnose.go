@@ -34,7 +34,8 @@ const maxHolders = 256
 // each chunk.
 func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, staleness time.Duration,
 	now time.Time) Diagnosis {
-	x := explainer{finder: f, reg: reg, instance: p.Instance, staleness: staleness, now: now, departed: reg.Departed()}
+	x := explainer{finder: f, reg: reg, prompt: p, instance: p.Instance, staleness: staleness, now: now,
+		departed: reg.Departed()}
 	x.engines = slices.DeleteFunc(reg.Instances(), func(i registry.InstanceInfo) bool {
 		return p.Instance != "" && i.Instance != p.Instance
 	})
@@ -73,6 +74,7 @@ type explainer struct {
 	Diagnosis
 	finder    *promptkeys.Finder
 	reg       *registry.Registry
+	prompt    promptkeys.Prompt
 	instance  string // the requested instance; "" for all instances
 	staleness time.Duration
 	now       time.Time
@@ -110,6 +112,7 @@ func (x *explainer) explainHit() bool {
 		"instance %q holds the first %d of %d tokens in %s, found by %s",
 		hit.Instance, hit.Tokens, x.Tokens, hit.Location, describeProfile(profile))
 	x.Reasons = append(x.Reasons, unusable...)
+	x.checkIgnoredScope(profile)
 	switch {
 	case hit.Tokens == x.Tokens:
 	case hit.Chunks >= profile.FullChunks:
@@ -163,6 +166,7 @@ func (x *explainer) explainMiss() {
 	certain = x.checkOtherInstance() || certain
 	certain = x.checkEvicted() || certain
 	certain = x.checkMissingFirstChunk() || certain
+	certain = x.checkOtherScope() || certain
 	x.checkRemovedWorkers()
 	x.checkIncompleteIndex("")
 	switch {

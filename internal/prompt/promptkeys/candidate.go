@@ -59,6 +59,9 @@ func (c *candidate) search(reg *registry.Registry, p Prompt, keys *[]registry.Ke
 	defer c.releaseHasher(h)
 	search := reg.NewSearch(p.Instance)
 	defer search.Close()
+	if p.skipsScoped {
+		search.SkipScoped()
+	}
 	key, _, ok := h.Next()
 	first, found := registry.Key(key), (*keys)[:0]
 	for ok && search.Next(registry.Key(key)) {
@@ -99,14 +102,19 @@ type lookup struct {
 	keys        []registry.Key // the buffer of candidate.search
 }
 
-// acquireLookup returns a pooled lookup for a prompt. The caller must call releaseLookup.
-func (f *Finder) acquireLookup(reg *registry.Registry, p Prompt) *lookup {
+// acquireLookup returns a pooled lookup. The caller must call releaseLookup.
+func (f *Finder) acquireLookup(reg *registry.Registry) *lookup {
 	l := f.lookups.Get().(*lookup)
-	l.reg, l.prompt = reg, p
+	l.reg = reg
+	return l
+}
+
+// setPrompt sets the prompt that a lookup searches next. The lookup keeps its matches.
+func (f *Finder) setPrompt(l *lookup, p Prompt) {
+	l.prompt = p
 	for i, size := range f.sizes {
 		l.firstChunks[i].Reset(p.Tokens[:min(len(p.Tokens), size)])
 	}
-	return l
 }
 
 // releaseLookup resets a lookup and returns it to the pool.
@@ -145,9 +153,9 @@ func (l *lookup) searchCandidates(candidates []*candidate, maxMatches int, eligi
 	}
 }
 
-// probeUnused searches with the candidates that are not in use, and counts the outcome in the probe statistics. It
-// first tries the chunk sizes at which the prompt has a full chunk. If none of those hits, it tries one chunk size
-// that exceeds the prompt length. One is enough, because the prompt has the same key at all such sizes.
+// probeUnused searches with the candidates that are not in use. It first tries the chunk sizes at which the prompt has
+// a full chunk. If none of those hits, it tries one chunk size that exceeds the prompt length. One is enough, because
+// the prompt has the same key at all such sizes.
 func (f *Finder) probeUnused(l *lookup, unused []*candidate) {
 	matchesBefore := len(l.matches)
 	maxMatches := matchesBefore + maxInUse
@@ -156,11 +164,6 @@ func (f *Finder) probeUnused(l *lookup, unused []*candidate) {
 	if len(l.matches) == matchesBefore {
 		largerSizeIndex := slices.IndexFunc(f.sizes, func(size int) bool { return numTokens < size })
 		l.searchCandidates(unused, maxMatches, func(c *candidate) bool { return c.sizeIndex == largerSizeIndex })
-	}
-	if len(l.matches) > matchesBefore {
-		f.probesHit.Add(1)
-	} else {
-		f.probesMiss.Add(1)
 	}
 }
 
@@ -180,8 +183,9 @@ func (f *Finder) KeysOf(reg *registry.Registry, instance string, tokens []int64)
 	if len(tokens) == 0 || instance == "" {
 		return Keys{}, false
 	}
-	l := f.acquireLookup(reg, Prompt{Tokens: tokens})
+	l := f.acquireLookup(reg)
 	defer f.releaseLookup(l)
+	f.setPrompt(l, Prompt{Tokens: tokens})
 	sets := f.sets.Load()
 	var lastUsed []*candidate
 	if c := f.instances.candidate(instance); c != nil {

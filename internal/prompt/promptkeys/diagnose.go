@@ -83,8 +83,11 @@ func newDiagnosticCandidates(profiles []lmcache.Profile, sizes []int, candidates
 func (f *Finder) Diagnose(reg *registry.Registry, p Prompt) []Finding {
 	var findings []Finding
 	add := func(c *candidate, tried, inUse bool) {
-		if finding := c.diagnose(reg, p); tried || finding.HitChunks > 0 {
-			finding.Tried, finding.InUse, finding.Holders = tried, inUse, c.holders(reg, p)
+		finding := Finding{Profile: c.name, ChunkSize: c.size, FullChunks: len(p.Tokens) / c.size, Tried: tried,
+			InUse: inUse, Instances: []Instance{}}
+		p.eachForm(reg, func(form Prompt) { c.diagnose(reg, form, &finding) })
+		if tried || finding.HitChunks > 0 {
+			p.eachForm(reg, func(form Prompt) { finding.Holders = append(finding.Holders, c.holders(reg, form)...) })
 			findings = append(findings, finding)
 		}
 	}
@@ -104,14 +107,14 @@ func (f *Finder) Diagnose(reg *registry.Registry, p Prompt) []Finding {
 	return findings
 }
 
-// diagnose looks up a prompt with this candidate. The caller sets Tried, InUse and Holders in the result.
-func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
-	finding := Finding{Profile: c.name, ChunkSize: c.size, FullChunks: len(p.Tokens) / c.size, Instances: []Instance{}}
+// diagnose looks up one form of a prompt with this candidate, and adds the hits to a finding.
+func (c *candidate) diagnose(reg *registry.Registry, p Prompt, finding *Finding) {
 	if len(p.Tokens) == 0 || !c.canHash(p) {
-		return finding
+		return
 	}
 	firstKey, hits := c.search(reg, p, new([]registry.Key))
-	finding.Evicted = len(hits) == 0 && reg.WasEvicted(firstKey) && !reg.Held(firstKey)
+	isEvicted := reg.WasEvicted(firstKey) && !reg.Held(firstKey)
+	isSecondForm := len(finding.Instances) > 0
 	for _, h := range hits {
 		finding.HitChunks = max(finding.HitChunks, h.Chunks)
 		tokens := min(h.Chunks*c.size, len(p.Tokens))
@@ -120,7 +123,10 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 			Suspect: h.Suspect, Lossy: h.Lossy, Chunks: h.Chunks, Compressed: h.Compressed,
 		})
 	}
-	return finding
+	finding.Evicted = finding.HitChunks == 0 && (finding.Evicted || isEvicted)
+	if isSecondForm {
+		finding.Instances = mergeInstances(finding.Instances)
+	}
 }
 
 // holders returns the worker locations that hold any of the prompt's chunks under this candidate, including chunks
@@ -138,6 +144,9 @@ func (c *candidate) holders(reg *registry.Registry, p Prompt) (holders []Holder)
 			break
 		}
 		for _, ref := range reg.Holders(registry.Key(key)) {
+			if p.skipsScoped && separatesScopes(reg, ref.WorkerRef) {
+				continue
+			}
 			limit = maxChunksScanned
 			i, seen := indexByStream[ref]
 			if !seen {

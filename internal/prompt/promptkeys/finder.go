@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -146,11 +147,20 @@ func (f *Finder) SmallestChunk() int { return slices.Min(f.sizes) }
 
 // Prompt is the input of a lookup.
 type Prompt struct {
-	Tokens []int64 // must not be modified during the lookup
+	// Tokens must not be modified during the lookup. A scoped lookup masks them in place, and restores them.
+	Tokens []int64
 	// Beyond is true if a token overflows 64 bits and is stored in reduced form. Only Python's built-in hash can
 	// compute the keys of such a prompt.
 	Beyond   bool
 	Instance string // restricts the lookup to one instance; "" searches all instances
+
+	// Scope is the mask of the prompt's tenant, tags and adapter.
+	Scope promptscope.Mask
+	// UnknownScope is true for a prompt whose scope cannot be computed, so that it can be found only on the engines
+	// that do not separate scopes.
+	UnknownScope bool
+
+	skipsScoped bool // see registry.Search.SkipScoped
 }
 
 // Hit is an instance that holds a prefix of a prompt.
@@ -166,7 +176,7 @@ type Result struct {
 	// registry.Search.Hits.
 	Hits []Hit
 	// First is the key of the first chunk under the candidate that is tried first. First is zero if the prompt is
-	// empty or that candidate cannot hash it.
+	// empty or that candidate cannot hash it. If a prompt has two forms, a key that was evicted is preferred.
 	First registry.Key
 }
 
@@ -174,35 +184,56 @@ type Result struct {
 //
 // Cost: with one candidate in use, one hash per chunk, up to the first chunk that no instance holds. Each additional
 // candidate in use adds one hash of the first chunk. With Auto, a miss also hashes the first chunk with every unused
-// candidate, and so does one in sixteen hits.
+// candidate, and so does one in sixteen hits. A scoped prompt is searched twice unless all engines separate scopes.
 func (f *Finder) Find(reg *registry.Registry, p Prompt) (r Result) {
 	if len(p.Tokens) == 0 {
 		return r
 	}
-	l := f.acquireLookup(reg, p)
+	l := f.acquireLookup(reg)
 	defer f.releaseLookup(l)
 	sets := f.sets.Load()
-	primary := f.candidates[0]
-	if len(sets.inUse) > 0 {
-		primary = sets.inUse[0]
-	}
-	switch {
-	case len(sets.inUse) != 1:
-		if primary.canHash(p) {
-			r.First = l.firstKey(primary)
+	p.eachForm(reg, func(form Prompt) {
+		f.setPrompt(l, form)
+		first := f.searchInUse(l, sets.inUse)
+		if r.First == 0 || !reg.WasEvicted(r.First) {
+			r.First = first
 		}
-		l.searchCandidates(sets.inUse, maxInUse, func(*candidate) bool { return true })
-	case primary.canHash(p):
-		r.First = l.search(primary)
-	}
+	})
 	if len(sets.unused) > 0 && (len(l.matches) == 0 || f.probeDue()) {
-		f.probeUnused(l, sets.unused)
+		matchesBefore := len(l.matches)
+		p.eachForm(reg, func(form Prompt) {
+			f.setPrompt(l, form)
+			f.probeUnused(l, sets.unused)
+		})
+		if len(l.matches) > matchesBefore {
+			f.probesHit.Add(1)
+		} else {
+			f.probesMiss.Add(1)
+		}
 	}
 	if len(l.matches) > 0 {
 		f.recordMatches(reg, p, l.matches)
 		r.Hits = mergeMatches(l.matches, len(p.Tokens))
 	}
 	return r
+}
+
+// searchInUse searches with the candidates in use, and returns the key of the first chunk as in Result.First.
+func (f *Finder) searchInUse(l *lookup, inUse []*candidate) (first registry.Key) {
+	primary := f.candidates[0]
+	if len(inUse) > 0 {
+		primary = inUse[0]
+	}
+	switch {
+	case len(inUse) != 1:
+		if primary.canHash(l.prompt) {
+			first = l.firstKey(primary)
+		}
+		l.searchCandidates(inUse, len(l.matches)+maxInUse, func(*candidate) bool { return true })
+	case primary.canHash(l.prompt):
+		first = l.search(primary)
+	}
+	return first
 }
 
 // probeDue returns true for one in sixteen lookups that hit. The choice is pseudo-random, because with every 16th

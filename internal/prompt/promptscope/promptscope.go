@@ -10,6 +10,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"slices"
 
 	"golang.org/x/crypto/blake2b"
@@ -54,6 +55,29 @@ func (m Mask) Apply(tokens []int64) {
 	for i := range min(len(tokens), len(m)) {
 		tokens[i] ^= int64(m[i])
 	}
+}
+
+// adapterTagName equals routers.TagLoRA.
+const adapterTagName = "lora"
+
+// WithAdapter adds the tag for the REST fields lora_name and lora_path to tags, which may be nil, and returns the map.
+// Without a path, it adds nothing.
+func WithAdapter(tags map[string]string, name, path string) (map[string]string, error) {
+	if path == "" {
+		return tags, nil
+	}
+	if name == "" {
+		return nil, errors.New("lora_path needs lora_name")
+	}
+	tag := AdapterTag(name, path)
+	if given, ok := tags[adapterTagName]; ok && given != tag {
+		return nil, errors.New("lora_name and lora_path name another adapter than the tag lora")
+	}
+	if tags == nil {
+		tags = make(map[string]string, 1)
+	}
+	tags[adapterTagName] = tag
+	return tags, nil
 }
 
 // AdapterTag returns the value of the tag "lora" for an adapter, given its name and path as in vLLM's --lora-modules.
