@@ -7,15 +7,15 @@
   ranks       the plugin on engines with two ranks
   sharing     the plugin with adapters, tenants, embeddings and new weights: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
+  mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window and odd request fields
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
   tenants     the router with adapters, tenants and two models, which needs PRODUCTION_STACK too
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
-  mp-sharing  the same page with adapters, embeddings, a sliding window and odd request fields
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
-The first six parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
+The first seven parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
 first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
 network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
@@ -58,9 +58,9 @@ from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
 from real_vllm.tenants import TenantsTest
 
-PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks", "sharing", "setups")
+PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks", "sharing", "setups", "mp-sharing")
 PARTS_WITH_PLUGIN = ("plugin", "ranks", "sharing", "setups", "deployment", "tenants", "mp", "mp-sharing")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "tenants", "mp", "mp-sharing", "routing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -164,6 +164,8 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return "your vLLM has no GPU" if installation.user_supplied and not installation.gpu else None
     if part in ("mp", "routing"):
         return None
+    if part == "mp-sharing" and release.numbers(installation.versions["vllm"]) >= (0, 34):
+        return "this vLLM is not supported with MP servers"
     if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
         return "this LMCache has no in-process mode"
     if part not in PARTS_WITH_PLUGIN and release.numbers(installation.versions["vllm"]) >= (0, 34):

@@ -1,5 +1,6 @@
 """Checks that engines with MP servers share chunks only as vLLM would share blocks. Their model has a sliding window."""
 
+import release
 from processes import wait_until
 from real_vllm import odd_requests
 from real_vllm.launcher import Launcher
@@ -17,13 +18,17 @@ class MPSharingTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._files, self._outputs = Variants(launcher.installation.variants), OutputChecker(seed)
         self._fixture = MPFixture(launcher, Model(self._files.windowed_model), self._files.engine_flags())
+        self._lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
 
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS)
         for scenario in self.variants, self.sliding_window, self.odd_fields:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
-        for repair, scenario in ("adapter_tags", self.variants), ("is_cacheable", self.variants), ("get_store_metadata", self.sliding_window):
+        repairs = {"adapter_tags": self.variants, "is_cacheable": self.variants}
+        if self._lmcache_version < (0, 5, 7):  # Later releases store a prefix that vLLM has cached only with eager_prefetch.
+            repairs["get_store_metadata"] = self.sliding_window
+        for repair, scenario in repairs.items():
             with self._fixture.probes[NODES[0]].enabled(f"without-{repair}"):
                 must_fail(scenario, f"without the repair {repair}", "wrong output")
 
