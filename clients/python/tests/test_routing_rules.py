@@ -98,6 +98,14 @@ class NoNeedlessFailureTest(RuleTest):
             await asyncio.sleep(MAX_PAUSE)
             self.assertGreaterEqual((await self.spread())["a"], 3)
 
+    async def test_failover_is_never_a_trial(self) -> None:
+        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [503, b"{}"]
+        for number in range(3 * MAX_STRIKES):
+            await self.send(turns(str(number)))
+        await asyncio.sleep(MAX_PAUSE)
+        self.prompt_tokens, self.found, self.responses["b"] = 2048, {"a": hit(1024), "b": hit(2048)}, [503, b"{}"]
+        self.assertEqual(((await self.send()).status, self.attempts[-2:]), (200, ["b", "c"]))
+
     async def test_last_engines_error_reaches_the_client(self) -> None:
         for reroutes, dead, want_attempts in (0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1):
             self.reset()

@@ -97,9 +97,9 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self._loop = asyncio.get_running_loop()
         urls = {endpoint.url for endpoint in endpoints}
         routing: Routing | None = getattr(request, "kvctrl_routing", None)
-        if routing is None or urls.issuperset(engine.url for engine in routing.facts.untracked):
+        if routing is None or urls.issuperset(engine.url for engine in routing.facts.offered):
             routing = request.kvctrl_routing = await self._gather(endpoints, request_stats, request, request_json)
-        engines = routing.engines or [engine for engine in routing.facts.untracked if engine.url in urls]
+        engines = routing.engines or [engine for engine in routing.facts.offered if engine.url in urls]
         chosen, hits = await self._choose(engines, routing.facts, request_stats)
         announce(request, self._begin(routing, chosen, hits))
         return chosen.url
@@ -183,7 +183,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
 
     def _best(self, engines: list[Engine], facts: Facts, now: float) -> tuple[list[Engine], dict[Engine, Hit]]:
         """Returns the cheapest of the eligible engines, and the hits of them all."""
-        candidates = eligible(engines, facts.prompt, now)
+        candidates = eligible(engines, facts, now)
         home = self._session_engine(candidates, facts.session)
         hits = expected_hits(facts, candidates, home, now)
         return cheapest(facts, hits, home), hits

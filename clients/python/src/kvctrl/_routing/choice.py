@@ -39,6 +39,11 @@ class Facts:
     session: Any
     threshold: float
 
+    @property
+    def offered(self) -> list[Engine]:
+        """Returns all engines that serve the request's model."""
+        return list(self.untracked)
+
     def tokens_in(self, size: float) -> float:
         """Estimates the tokens in a number of the prompt's bytes."""
         return self.prompt_tokens * size / max(self.prompt.size, 1)
@@ -53,10 +58,10 @@ def alive(engines: list[Engine]) -> list[Engine]:
     return preferring(engines, lambda engine: not engine.is_down)
 
 
-def eligible(engines: list[Engine], prompt: Prompt, now: float) -> list[Engine]:
+def eligible(engines: list[Engine], facts: Facts, now: float) -> list[Engine]:
     """Returns the engines that are the most likely to serve a request. A retry is never a trial, and goes where it has not failed."""
-    engines = alive(engines)
-    failed_at = {engine: engine.record.failed_at(prompt.key, now) for engine in engines}
+    prompt, engines = facts.prompt, alive(engines)
+    failed_at = {engine: engine.record.failed_at(prompt.key, now) for engine in facts.offered}
     if prompt.continues_stored or max(failed_at.values()) == -math.inf:
         return preferring(engines, lambda engine: not engine.record.is_failing or engine.record.is_due_for_trial(now))
     engines = preferring(engines, lambda engine: not engine.record.is_failing)
