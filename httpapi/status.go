@@ -31,6 +31,9 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.AddFinding)
 	reachable := diagnose.ReportAddresses(reg, engines, s.opts.Node.NodeID(), s.opts.Now(), wrong.AddFinding)
 	s.addCommandTimeouts(reachable, wrong)
+	if s.opts.RequirePlugin {
+		diagnose.ReportMissingPlugins(reg, engines, wrong.AddFinding)
+	}
 	for _, engine := range engines {
 		diagnose.ReportHazards(reg, engine, s.opts.Node.NodeID(), wrong.AddFinding)
 		lostEvents := hasLostEvents(engine)

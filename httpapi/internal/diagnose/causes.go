@@ -150,8 +150,8 @@ func (x *explainer) checkEvicted() bool {
 	}
 	x.Reasons.Add("all_evicted", "No action needed after a clear. Otherwise, enlarge the engine's cache "+
 		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
-		"in use. kvctrld pin protects chunks for five minutes up to LMCache 0.5.6 (pin_timeout_sec). "+
-		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned. "+
+		"in use. On an engine with the plugin, kvctrld pin protects a prompt until its --ttl ends or you unpin it. "+
+		"Without the plugin, a pin lasts until the engine restarts, or for five minutes up to LMCache 0.5.6. "+
 		"If requests have tags (lmcache.tag.*), an engine without the plugin may still hold a copy with other tags, "+
 		"because its events do not tell the copies apart.",
 		"the prompt's first chunk was stored (under %s), but its last holder has evicted it",

@@ -1,5 +1,7 @@
 package problem
 
+import "time"
+
 // The problems of in-process engines.
 var (
 	WorkerSuspect = Workers.define(Type{
@@ -60,6 +62,16 @@ var (
 		Cause: "An engine has stored nothing and fails its health check, 45 s or more after it registered",
 		Remedy: "unless it is still starting, search its log for 'degraded mode', fix the cause and restart it; " +
 			"with enable_p2p, it needs the Python package nixl",
+	})
+	PluginMissing = Workers.define(Type{
+		Code: "plugin_missing", Severity: Urgent,
+		Cause: "`require-engine-plugin` is set, but an engine or one of its ranks runs without the " +
+			"[plugin](engine-plugin.md)",
+		Remedy: "install kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. If " +
+			"VLLM_PLUGINS is set, it must include kvctrl_lmcache. If the plugin is loaded but inactive, the " +
+			"engine's log says why",
+		// After a restore or a rise of the format level, a plugin is unknown until the worker's next heartbeat.
+		NormalTime: 45 * time.Second,
 	})
 	AsyncLoading = Workers.define(Type{
 		Code: "async_loading", Severity: Urgent,

@@ -54,8 +54,8 @@ func engineSettings(c *Config) Group {
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
 		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
-			"refuse to move, clear or compress on an in-process engine without the engine plugin kvctrl-lmcache, "+
-				"where these commands can cause wrong answers. The leader's value applies, so set it on all replicas"),
+			"report an in-process engine without the engine plugin kvctrl-lmcache as a problem, because it can give "+
+				"wrong answers, and refuse to move, clear or compress on it. Set it on all replicas"),
 	}, finish: func(s *loadState) {
 		if !c.InProcess {
 			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {
