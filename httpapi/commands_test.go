@@ -53,7 +53,7 @@ func TestCommand_Parsing(t *testing.T) {
 			executor.Command{Kind: registry.CommandClear, Source: cpu, Deadline: 2 * time.Second, Detach: true}},
 		{"pin with a TTL", "/pin", `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":0.0001}`,
 			executor.Command{Kind: registry.CommandPin, Source: cpu, Tokens: tokens(1), TTL: time.Millisecond}},
-		{"unpin", "/unpin", `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":60}`,
+		{"unpin", "/unpin", `{"instance_id":"a","location":"local_cpu","tokens":[1]}`,
 			executor.Command{Kind: registry.CommandUnpin, Source: cpu, Tokens: tokens(1)}},
 		{"pin", "/pin", `{"instance_id":"a","location":"LocalCPUBackend","tokens":[1,"2"]}`,
 			executor.Command{Kind: registry.CommandPin, Source: cpu, Tokens: tokens(1, 2)}},
@@ -283,8 +283,27 @@ func TestCommand_TTLBelowLevel10(t *testing.T) {
 		t.Error("the command was executed")
 		return registry.Event{}, nil
 	}
-	for _, path := range []string{"/pin", "/unpin"} {
-		w := r.post(path, `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":60}`)
-		wantResponse(t, w, 409, "plugin_required")
+	const prompt = `{"instance_id":"a","location":"local_cpu","tokens":[1]`
+	wantResponse(t, r.post("/pin", prompt+`,"ttl_seconds":60}`), 409, "plugin_required")
+	wantResponse(t, r.post("/unpin", prompt+`}`), 409, "plugin_required")
+}
+
+// Only a replica that has caught up knows the cluster's format level.
+func TestCommand_TTLOnAReplicaThatIsBehind(t *testing.T) {
+	const pin = `{"instance_id":"a","location":"local_cpu","tokens":[1],"ttl_seconds":60}`
+	r := newRig(t)
+	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
+		return registry.Event{ID: c.EventID}, nil
 	}
+	for _, err := range []error{cluster.ErrStarting, cluster.ErrNoLeader, context.DeadlineExceeded} {
+		r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) { return cluster.Freshness{}, err }
+		wantResponse(t, r.post("/pin", pin), 503, "")
+	}
+	r.node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
+		if read.Consistency == cluster.Linearizable {
+			r.state.Registry().RaiseLevel(registry.NewestLevel)
+		}
+		return cluster.Freshness{}, nil
+	}
+	wantResponse(t, r.post("/pin", pin), 200, "")
 }

@@ -32,6 +32,14 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 			{"POST /instances/a/drain?min_saved=1", ``, "belongs in the JSON body"},
 			{"POST /admin/forget", `{"instance_id":"a","dry_run":true}`, "dry_run"},
 			{"POST /admin/chunk-size?dry_run=true", `{"chunk_size":8}`, "dry_run"},
+			{"POST /cache/pins?ttl_seconds=60", prompt + `}`, "in the JSON body"},
+			{"POST /cache/pins", prompt + `,"dry_run":true}`, "no dry run"},
+			{"DELETE /cache/pins", prompt + `,"ttl_seconds":60}`, "takes no TTL"},
+			{"POST /cache/prefetches", remove + `,"ttl_seconds":60}`, "takes no TTL"},
+			{"PUT /quota/t", `{"limit_gb":1,"ttl":60}`, "takes no TTL"},
+			{"DELETE /instances/a?dry_run=true", ``, "no dry run"},
+			{"DELETE /instances/a", `{"dry_run":true}`, "no dry run"},
+			{"GET /loglevel?level=debug&ttl=60", ``, "takes no TTL"},
 		} {
 			method, target, _ := strings.Cut(tt.request, " ")
 			w := m.all[i%len(m.all)].send(m.t, method, target, tt.body)

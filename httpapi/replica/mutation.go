@@ -12,7 +12,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -122,13 +121,11 @@ func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, respo
 
 // mutationHandler returns the handler for client requests to a route with a Mutator.
 func (s *Server) mutationHandler(rt Route) rest.Handler {
-	destructive := isDestructive(rt)
+	checks := inputChecksOf(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
 		return s.readMutation(w, r, rt, "", func(r *http.Request, m *Mutation, body []byte) error {
-			if destructive {
-				if err := strict.CheckBody(body, rt.Body); err != nil {
-					return err
-				}
+			if err := checks.checkBody(body); err != nil {
+				return err
 			}
 			response, err := s.executeOnLeader(r, rt, m, body)
 			return s.writeMutationResponse(w, m, response, err)

@@ -9,7 +9,6 @@ import (
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/httpapi/access"
-	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -63,18 +62,17 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 	s.document = sync.OnceValue(func() []byte { return d.JSON(routes) })
 	var endpoints []rest.Endpoint
 	for _, rt := range routes {
+		checks := inputChecksOf(rt)
 		switch {
 		case rt.Mutate != nil:
 			s.forwardMetrics.initRoute(rt.Path)
 			rt.Handle = s.mutationHandler(rt)
 		case rt.Fields != nil:
 			rt.Handle = s.fieldsHandler(rt)
-		case isDestructive(rt) && !rt.File:
-			rt.Handle = s.checkingBody(rt)
+		case checks.writes && rt.Body == nil && !rt.File:
+			rt.Handle = s.checkingBody(checks)
 		}
-		if isDestructive(rt) {
-			rt.Handle = checkingQuery(rt)
-		}
+		rt.Handle = checks.checkingQuery(rt.Handle)
 		rt.Handle = s.authorize(rt)
 		methods := []string{rt.Method}
 		if slices.Contains(probePaths, rt.Path) {
@@ -87,15 +85,15 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 
 // fieldsHandler returns the handler of a route with Fields.
 func (s *Server) fieldsHandler(rt Route) rest.Handler {
-	destructive := isDestructive(rt)
+	checks := inputChecksOf(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
 		return s.withRouteBody(w, r, rt, func(r *http.Request, body []byte) error {
 			if err := rest.ContentType(r, body); err != nil {
 				return err
 			}
 			values, err := rt.Body.Parse(body)
-			if err == nil && destructive {
-				err = strict.CheckBody(body, rt.Body)
+			if err == nil {
+				err = checks.checkBody(body)
 			}
 			if err != nil {
 				return err

@@ -62,9 +62,10 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 	for _, w := range []*simworker.Worker{older, unmodified} {
 		body := jsonMap{"instance_id": w.Instance(), "location": "local_cpu", "tokens": prompt(0), "ttl_seconds": 60}
 		wantPluginRequired(t, c.mustPost(followers[0], http.StatusConflict, "/pin", body))
+		body["ttl_seconds"] = nil
 		wantPluginRequired(t, c.mustPost(followers[0], http.StatusConflict, "/unpin", body))
 		wantCLI(t, addr, 1, []string{"plugin_required"}, "pin", w.Instance(), "--tokens", "0..255", "--ttl", "1m")
-		body["ttl"], body["ttl_seconds"] = 60, nil
+		body["ttl"] = 60
 		c.mustPost(followers[0], http.StatusUnprocessableEntity, "/pin", body)
 	}
 	wantCLI(t, addr, 1, []string{"409 plugin_required"}, "clear", "unmodified", "--event-id", "refused")

@@ -1,7 +1,8 @@
-// Package strict rejects a request that deletes data if a part of it would be ignored.
+// Package strict rejects a request if ignoring a part of it would do harm.
 //
 // LMCache ignores unknown query parameters and body fields, and keeps the last value of a repeated one. kvctrl does the
-// same on most routes, but a delete that ignores "dry_run" or a misspelled "tier" destroys more than was asked for.
+// same on most routes, but a delete that ignores a misspelled "tier" destroys more than was asked for, and no write may
+// ignore a dry run or a TTL.
 //
 // Callers: httpapi/replica.
 package strict
