@@ -1,13 +1,17 @@
 """Tests the bookkeeping of the pin command."""
 
 import asyncio
+import json
 import random
 import unittest
+from types import SimpleNamespace
+from typing import Any, cast
 from unittest import mock
 
 from fakes import PAGE_BYTES, Memory, Page, key
 from kvctrl_lmcache import _pins
 from kvctrl_lmcache._holds import hold_page
+from kvctrl_lmcache._lmcache import CPU, DISK, Engine
 
 
 class PinsTest(unittest.TestCase):
@@ -26,10 +30,22 @@ class PinsTest(unittest.TestCase):
 
     def pin(self, prompt: str, ttl: float | None = None) -> int:
         chunks = ((length, hold_page(self.memory.backend, key(chunk))) for length, chunk in enumerate(prompt, 1))
-        return self.pins.pin(list(map(ord, prompt)), chunks, ttl)
+        return self.pins.pin(list(map(ord, prompt)), chunks, ttl, command_id=prompt)
 
     def unpin(self, prompt: str) -> int:
         return self.pins.unpin(list(map(ord, prompt)))
+
+    def command(self, target: str) -> Any:
+        """Runs a command without tokens on an engine that has only a CPU cache, and returns the fields of its response."""
+        engine = SimpleNamespace(storage_manager=SimpleNamespace(storage_backends={CPU: self.memory}))
+        with mock.patch.dict(_pins._by_backend, {self.memory: self.pins}):
+            return _pins.respond(dict, _pins.run(cast(Engine, engine), [], target, "command"))
+
+    def page(self, after: str = "", location: str = CPU) -> Any:
+        return json.loads(self.command(f"{location};list={after}")["kvctrl_pins"])
+
+    def listed(self) -> dict[str, tuple[int, float | None]]:
+        return {pin["id"]: (pin["tokens"], pin["ttl"]) for pin in self.page()["pins"]}
 
     def test_pins_the_cached_prefix(self) -> None:
         pinned = self.pin("ab?c")
@@ -85,6 +101,43 @@ class PinsTest(unittest.TestCase):
         self.pin("a")
         self.assertEqual((old.references, self.memory.held()), (1, "a"))
 
+    def test_lists_the_time_that_is_left(self) -> None:
+        self.now = 1e6
+        self.pin("ab?", ttl=10)
+        self.pin("c")
+        self.advance(4)
+        self.assertEqual(self.listed(), {"ab?": (2, 6), "c": (1, None)})
+        self.now += 7  # The loop has yet to run the timer.
+        self.assertEqual(self.listed()["ab?"], (2, 0))
+        self.assertEqual(self.page(location=DISK), {"pins": [], "more": False})
+
+    def test_pin_that_ends_between_two_pages_hides_no_other(self) -> None:
+        prompts = [f"a{i}" for i in range(4)]
+        for prompt in prompts:
+            self.pin(prompt)
+        with mock.patch.object(_pins, "PAGE_SIZE", 2):
+            first = self.page()
+            self.unpin(first["pins"][0]["id"])
+            second = self.page(after=first["pins"][-1]["prompt"])
+        self.assertEqual((first["more"], second["more"]), (True, False))
+        self.assertCountEqual([pin["id"] for pin in first["pins"] + second["pins"]], prompts)
+
+    def test_largest_page_fits_into_a_response(self) -> None:
+        for i in range(_pins.PAGE_SIZE + 1):
+            self.pins.pin([i], [(2**21, hold_page(self.memory.backend, key("a")))], 316_224_000.001, "\0" * 1000)
+        self.assertLess(len(self.command(f"{CPU};list=")["kvctrl_pins"].encode()), 2**20 - 1000)
+
+    def test_releases_all_pins(self) -> None:
+        for location in CPU, "":
+            with self.subTest(location=location):
+                self.pin("abc", ttl=5)
+                self.pin("ad")
+                self.assertEqual((self.command(f"{DISK};unpin-all")["num_tokens"], self.memory.held()), (0, "abcd"))
+                self.assertEqual((self.command(f"{location};unpin-all")["num_tokens"], self.memory.held()), (5, ""))
+                self.assertEqual(self.pin("abc"), 3)
+                self.advance(5)  # The earlier pin's timer must not end this one.
+                self.assertEqual(self.listed(), {"abc": (3, None)})
+
     def test_random_commands_hold_exactly_the_pinned_prefixes(self) -> None:
         rng = random.Random(1)
         pinned: dict[str, tuple[str, float]] = {}  # the prefix and its expiry
@@ -98,6 +151,8 @@ class PinsTest(unittest.TestCase):
             pinned = {prompt: pin for prompt, pin in pinned.items() if pin[1] > self.now}
             self.assertEqual(set(self.memory.held()), {chunk for prefix, _ in pinned.values() for chunk in prefix})
             self.assertLessEqual(len(self.memory.held()), 4)
+            self.assertEqual({name: tokens for name, (tokens, _) in self.listed().items()},
+                             {name: len(prefix) for name, (prefix, _) in pinned.items() if prefix})
 
     def test_parses_only_a_positive_ttl(self) -> None:
         self.assertEqual(_pins.parse_ttl("ttl=90.5"), 90.5)

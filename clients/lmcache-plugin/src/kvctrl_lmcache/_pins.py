@@ -1,6 +1,14 @@
-"""The pin command. kvctrl sends a TTL or an unpin as a suffix of the location, which other engines take for an unknown one."""
+"""The pin command. kvctrl sends its options as a suffix of the location, which other engines take for an unknown one.
+
+LocalCPUBackend             pins the prompt
+LocalCPUBackend;ttl=90.5    pins it for that many seconds
+LocalCPUBackend;unpin       releases its pin
+LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
+LocalCPUBackend;list=AFTER  lists the pins whose prompt digests sort after AFTER, one page at a time
+"""
 
 import hashlib
+import json
 import math
 import threading
 from array import array
@@ -16,14 +24,23 @@ from ._holds import Hold, Usage, hold_file, hold_page
 from ._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
 
 MAX_PINS = 10_000  # in one cache. Prompts that differ only after their last cached chunk take no more of its space.
+PAGE_SIZE, MAX_COMMAND_ID = 1000, 150  # These keep a page below 1 MiB, which is the most that kvctrl reads.
+UNPIN, UNPIN_ALL, LIST = "unpin", "unpin-all", "list="
 
 
 class Limited(int):
     """The length of a prefix that a limit has cut short."""
 
 
+class Listing(int):
+    """The result of a listing. LMCache passes nothing but a number from a command to its response."""
+
+    page: str  # in JSON
+
+
 @dataclass
 class _Pin:
+    command_id: str  # of the command that has made or last repeated it
     chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
     timer: TimerHandle | None
 
@@ -36,17 +53,17 @@ class Pins:
     """The pinned prompts of one cache. Each holds a prefix of its own, so prompts that share chunks end independently."""
 
     def __init__(self, max_bytes: int, loop: AbstractEventLoop) -> None:
-        """pin and unpin must be called in the loop's thread."""
+        """All methods but cut must be called in the loop's thread."""
         self._max_bytes, self._loop = max_bytes, loop
-        self._pins: dict[bytes, _Pin] = {}
+        self._pins: dict[str, _Pin] = {}
         self._usage = Usage()
         self._lock = threading.Lock()  # It is taken before those of the backends.
 
-    def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None) -> int:
+    def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> int:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
         name = _digest(prompt)
         with self._lock:
-            pin, is_limited = _Pin([], None), False
+            pin, is_limited = _Pin(command_id[:MAX_COMMAND_ID], [], None), False
             for length, hold in chunks:
                 if hold is None:
                     break
@@ -66,6 +83,17 @@ class Pins:
         """Returns the length of the prefix that was pinned."""
         return self._end(_digest(prompt))
 
+    def unpin_all(self) -> int:
+        """Returns the total length of the prefixes that were pinned."""
+        with self._lock:
+            return sum(self._remove(name) for name in list(self._pins))
+
+    def page(self, after: str) -> dict[str, object]:
+        """Describes the next pins in the order of their digests. A pin that ends between two pages shifts no other."""
+        with self._lock:
+            names = sorted(name for name in self._pins if name > after)
+            return {"pins": [self._describe(name) for name in names[:PAGE_SIZE]], "more": len(names) > PAGE_SIZE}
+
     def cut(self, keys: Iterable[Key]) -> None:
         """Ends every pin at the first of these chunks, which are leaving the cache."""
         leaving = set(keys)
@@ -75,11 +103,17 @@ class Pins:
                 if not pin.chunks:
                     self._remove(name)
 
-    def _end(self, name: bytes) -> int:
+    def _describe(self, name: str) -> dict[str, object]:
+        pin = self._pins[name]
+        # kvctrl gets the time that is left, because its clock may differ from ours.
+        remaining = None if pin.timer is None else round(max(pin.timer.when() - self._loop.time(), 0), 3)
+        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "ttl": remaining}
+
+    def _end(self, name: str) -> int:
         with self._lock:
             return self._remove(name)
 
-    def _remove(self, name: bytes) -> int:
+    def _remove(self, name: str) -> int:
         pin = self._pins.pop(name, None)
         if pin is None:
             return 0
@@ -103,14 +137,41 @@ def is_command(engine: Engine, search_range: list[str] | None) -> bool:
     """Reports whether a lookup is the worker's way of running a pin command that the plugin handles."""
     if engine.lmcache_worker is None or threading.current_thread() is not engine.lmcache_worker.thread:
         return False
-    return search_range is not None and len(search_range) == 1 and search_range[0].partition(";")[0] in (CPU, DISK)
+    if search_range is None or len(search_range) != 1:
+        return False
+    location, _, option = search_range[0].partition(";")
+    return location in (CPU, DISK) or (location, option) == ("", UNPIN_ALL)
 
 
-def run(engine: Engine, prompt: Tokens, target: str) -> int:
-    """Runs the command for a target such as LocalCPUBackend, LocalCPUBackend;ttl=90.5 or LocalDiskBackend;unpin."""
+def run(engine: Engine, prompt: Tokens, target: str, command_id: str) -> int:
+    """Runs the command for one of the targets in the module's docstring."""
     location, _, option = target.partition(";")
-    ttl = None if option in ("", "unpin") else parse_ttl(option)
-    backend = engine.storage_manager.storage_backends.get(location) if option == "unpin" or engine.is_healthy() else None
+    if option == UNPIN:
+        return sum(pins.unpin(prompt) for pins in _existing(engine, location))
+    if option == UNPIN_ALL:
+        return sum(pins.unpin_all() for pins in _existing(engine, location))
+    if option.startswith(LIST):
+        return _list(engine, location, option.removeprefix(LIST))
+    return _pin(engine, prompt, location, parse_ttl(option) if option else None, command_id)
+
+
+def _existing(engine: Engine, location: str) -> list[Pins]:
+    """Returns the pins of a location, or of all if it is empty. A cache that has never had a pin is left out."""
+    if engine.storage_manager is None:  # The engine registers before it creates its caches.
+        return []
+    backends = engine.storage_manager.storage_backends
+    return [_by_backend[backends[name]] for name in (CPU, DISK) if location in (name, "") and backends.get(name) in _by_backend]
+
+
+def _list(engine: Engine, location: str, after: str) -> Listing:
+    page = next((pins.page(after) for pins in _existing(engine, location)), {"pins": [], "more": False})
+    listing = Listing()
+    listing.page = json.dumps(page, ensure_ascii=False, separators=(",", ":"))
+    return listing
+
+
+def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, command_id: str) -> int:
+    backend = engine.storage_manager.storage_backends.get(location) if engine.is_healthy() else None
     if backend is None or engine.lmcache_worker is None:
         return 0
     hold: Callable[[Key], Hold | None]
@@ -121,15 +182,13 @@ def run(engine: Engine, prompt: Tokens, target: str) -> int:
         disk = cast(DiskBackend, backend)
         hold, capacity = partial(hold_file, disk), disk.max_cache_size
     pins = _by_backend.setdefault(backend, Pins(capacity // 2, engine.lmcache_worker.loop))
-    if option == "unpin":
-        return pins.unpin(prompt)
-    return pins.pin(prompt, ((length, hold(key)) for length, key in list(_keys(engine, prompt))), ttl)
+    return pins.pin(prompt, ((length, hold(key)) for length, key in list(_keys(engine, prompt))), ttl, command_id)
 
 
 def parse_ttl(option: str) -> float:
     name, _, value = option.partition("=")
     if name != "ttl" or not 0 < (seconds := float(value)) < math.inf:
-        raise ValueError(f"the pin has the option {option!r}, want ttl=SECONDS or unpin")
+        raise ValueError(f"the pin has the option {option!r}, want ttl=SECONDS, {UNPIN}, {UNPIN_ALL} or {LIST}AFTER")
     return seconds
 
 
@@ -139,7 +198,8 @@ def cut(backend: object, keys: Iterable[Key]) -> None:
 
 
 def respond(message: Callable[..., object], num_tokens: int) -> object:
-    return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited))
+    page = num_tokens.page if isinstance(num_tokens, Listing) else ""
+    return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited), kvctrl_pins=page)
 
 
 def _keys(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
@@ -149,5 +209,5 @@ def _keys(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
         yield end, last
 
 
-def _digest(prompt: Tokens) -> bytes:
-    return hashlib.sha256(array("q", prompt)).digest()
+def _digest(prompt: Tokens) -> str:
+    return hashlib.sha256(array("q", prompt)).hexdigest()[:32]

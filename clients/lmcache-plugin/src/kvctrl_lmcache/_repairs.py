@@ -47,7 +47,7 @@ def of_engine(package: str) -> list[Repair]:
     create_serde = load("storage_backend.naive_serde").CreateSerde
     worker = load("cache_controller.worker")
     eviction = load("cache_controller.message").OpType.EVICT
-    pin_response = _extend(worker.PinWorkerRetMsg, "kvctrl_limited", False)
+    pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
     put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_weights", "")
     peer_messages = tuple(put_request if kind is p2p.BatchedLookupAndPutMsg else kind for kind in get_args(p2p.P2PMsg))
 
@@ -162,7 +162,7 @@ def _wrapped(owner: object, name: str, wrapper: Callable[..., object]) -> Repair
     return owner, name, wrap(getattr(owner, name), wrapper)
 
 
-def _extend(message: type, field: str, default: object) -> Callable[..., object]:
+def _extend(message: type, field: str, default: object) -> type:
     """Returns a message type with one more field. Controllers that do not know the field ignore it."""
-    extended: Callable[..., object] = msgspec.defstruct(message.__name__, [(field, type(default), default)], bases=(message,), tag=message.__name__)
+    extended: type = msgspec.defstruct(message.__name__, [(field, type(default), default)], bases=(message,), tag=message.__name__)
     return extended

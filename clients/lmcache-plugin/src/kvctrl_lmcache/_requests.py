@@ -65,7 +65,7 @@ def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None =
         return original(engine, tokens, hashes, offsets, search_range, lookup_id, pin, request_configs)
 
     if pin and tokens is not None and search_range and _pins.is_command(engine, search_range):
-        return _pins.run(engine, tokens, search_range[0])
+        return _pins.run(engine, tokens, search_range[0], lookup_id or "")
     if not pin or lookup_id is None or engine.use_layerwise:
         return run(pin)
     promise = _promises(engine).open(lookup_id)
