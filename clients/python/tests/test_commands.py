@@ -10,7 +10,7 @@ from unittest import mock
 import httpx
 
 from fakes import FOREVER, Fleet, gone, hangs, says
-from kvctrl import AsyncClient, CommandResult, _ask, _commands
+from kvctrl import AsyncClient, CommandResult, Pin, Pins, _ask, _commands
 
 DONE = says({"event_id": "e", "num_tokens": 256})
 BUSY = says({"code": "busy", "detail": "too many commands for x"}, 503)
@@ -44,6 +44,22 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
                 (await call).raise_for_status()
         sent = [(request.url.path, json.loads(request.content or "{}").get("ttl_seconds")) for request in fleet.asked]
         self.assertEqual(sent, [("/controller/workers", None), ("/pin", 1.5), ("/pin", 60), ("/unpin", None)])
+
+    async def test_pins(self) -> None:
+        pin = {"event_id": "e", "location": "LocalCPUBackend", "num_tokens": 256, "expires_in_seconds": 1.5, "worker_ids": [0, 1]}
+        fleet = Fleet(a=says({"total": 3, "pins": [pin]}))
+        async with fleet.client() as client:
+            got = await client.pins("x&y", offset=2)
+        self.assertEqual(got, Pins(replica="http://a", pins=(Pin("e", "LocalCPUBackend", 256, 1.5, (0, 1)),), total=3))
+        self.assertEqual(dict(fleet.asked[0].url.params), {"instance_id": "x&y", "offset": "2", "limit": "10000"})
+
+    async def test_unpin_all(self) -> None:
+        fleet = Fleet(a=DONE)
+        async with fleet.client() as client:
+            for location in None, "local_disk":
+                (await client.unpin_all("x", location=location, event_id="e")).raise_for_status()
+        everywhere = {"event_id": "e", "instance_id": "x", "all": True}
+        self.assertEqual([json.loads(request.content) for request in fleet.asked], [everywhere, everywhere | {"location": "local_disk"}])
 
     async def test_a_ttl_is_not_sent_to_a_cluster_that_would_ignore_it(self) -> None:
         fleet = Fleet(a=says({"workers": [{"worker_id": 0}], "num_tokens": 256}))

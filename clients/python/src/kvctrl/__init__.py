@@ -3,6 +3,7 @@
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
 from ._commands import CommandResult
+from ._pins import Pin, Pins
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
@@ -20,6 +21,8 @@ __all__ = [
     "Lookup",
     "Match",
     "NoAnswer",
+    "Pin",
+    "Pins",
     "Pool",
     "PurgePreview",
     "Purged",

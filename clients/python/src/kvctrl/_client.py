@@ -8,16 +8,17 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import httpx
 
 from ._addresses import Addresses
 from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release, Worths
 from ._ask import Asker, reason
-from ._commands import CPU, DEADLINE, CommandResult, Commands
+from ._commands import CPU, DEADLINE, HEDGE_AFTER, CommandResult, Commands
 from ._copying import copy
 from ._deadline import GRACE
+from ._pins import Pins
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 from ._trust import trusted
@@ -126,6 +127,18 @@ class AsyncClient:
     ) -> CommandResult:
         """Releases a prompt's pin in an engine that has the engine plugin (port 9000). For MP servers, use release()."""
         return await self._commands.run("/unpin", instance_id, {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
+
+    async def unpin_all(
+        self, instance_id: str, *, location: str | None = None, event_id: str | None = None, deadline: float = DEADLINE
+    ) -> CommandResult:
+        """Releases all pins of an engine that has the engine plugin, or those in one location (port 9000)."""
+        fields = {"instance_id": instance_id, "all": True} | ({} if location is None else {"location": location})
+        return await self._commands.run("/unpin", instance_id, fields, None, event_id, deadline)
+
+    async def pins(self, instance_id: str, *, offset: int = 0, limit: int = 10_000, deadline: float = DEADLINE) -> Pins:
+        """Asks an engine that has the engine plugin what it has pinned, and for how long (port 9000)."""
+        path = "/pins?" + urlencode({"instance_id": instance_id, "offset": offset, "limit": limit})
+        return await self._ask(Pins, "GET", path, lambda: None, deadline, HEDGE_AFTER, asker=self._command_asker)
 
     async def clear(self, instance_id: str, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE) -> CommandResult:
         """Empties an engine's CPU cache (port 9000). Without the engine plugin, this can make a busy engine give wrong
