@@ -125,6 +125,11 @@ class PluginFixture(Stand):
             fields["method"] = "cachegen"
         return _chunks(self.post(path, 60, instance_id=engine.instance, location=location, tokens=list(range(*prompt)), **fields))
 
+    def pins(self, engine: PluginEngine) -> Any:
+        """Returns an engine's pins, or the HTTP status of an error."""
+        status, body = self.controller.endpoint.request("GET", f"/pins?instance_id={engine.instance}")
+        return body["pins"] if status == 200 else status
+
     def survivors(self, engine: PluginEngine, prompt: Prompt) -> int:
         """Turns the CPU cache over, and counts the prompt's chunks that are still in it."""
         self.refill(engine)

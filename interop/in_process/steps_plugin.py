@@ -290,6 +290,24 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(pinned=pinned, left=f.second.files(prompt), released=f.command("/unpin", f.second, prompt, DISK))
 
 
+@step("pin-lost", "list the pins that have used up the limit, and release them without their tokens",
+      whole_caches(listed=[["lost", CPU, CACHE_CHUNKS // 2, None], ["lost-on-disk", DISK, 2, 1]], blocked=True, released=CACHE_CHUNKS // 2 + 2,
+                   left=[], files=[False] * 2, kept=0, unmodified=409))
+def _(f: PluginFixture) -> Any:
+    on_disk = f.new_prompt(f.second, 2)
+    f.command("/pin", f.second, on_disk, DISK, ttl_seconds=3600, event_id="lost-on-disk")
+    lost = f.new_prompt(f.second, CACHE_CHUNKS // 2)
+    f.command("/pin", f.second, lost, event_id="lost")
+    blocked = fails_with("at most half", f.command("/pin", f.second, f.new_prompt(f.second, 1)))
+    listed = []
+    for pin in f.pins(f.second):
+        hours = pin["expires_in_seconds"] and round(pin["expires_in_seconds"] / 3600)
+        listed.append([pin["event_id"], pin["location"], pin["num_tokens"] // CHUNK, hours])
+    released = f.controller.endpoint.request("POST", "/unpin", {"instance_id": f.second.instance, "all": True})[1]["num_tokens"] // CHUNK
+    return f.with_room(listed=listed, blocked=blocked, released=released, left=f.pins(f.second),
+                       files=[file["pinned"] for file in f.second.files(on_disk)], kept=f.survivors(f.second, lost), unmodified=f.pins(f.unmodified))
+
+
 @step("pin-ttl", "pin a prompt for an hour and then for two seconds, and stop the controller", whole_caches(kept=[4, 0], unmodified=409))
 def _(f: PluginFixture) -> Any:
     unmodified = f.command("/pin", f.unmodified, f.new_prompt(f.unmodified, 1), ttl_seconds=2)
