@@ -34,6 +34,8 @@ type Command struct {
 	Scope promptscope.Mask
 	// TTL makes a pin expire; 0 means never. Like unpin, it needs an engine that releases pins.
 	TTL time.Duration
+	// All makes an unpin release all pins. It takes no tokens, and an empty location stands for all locations.
+	All bool
 	// Deadline limits the wait for each worker's answer; 0 means the executor's default.
 	Deadline time.Duration
 	// Detach makes Do return once the event is in the log.
@@ -65,7 +67,10 @@ func (c *Command) validate() error {
 	if n := utf8.RuneCountInString(c.EventID); n > MaxEventID {
 		return fmt.Errorf("event_id has %d characters, want at most %d", n, MaxEventID)
 	}
-	if (c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin) && c.Tokens == nil {
+	if c.All && (c.Kind != registry.CommandUnpin || c.Tokens != nil) {
+		return errors.New("only an unpin without tokens can apply to all pins")
+	}
+	if (c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin) && c.Tokens == nil && !c.All {
 		return fmt.Errorf("%s requires tokens", c.Kind)
 	}
 	if c.TTL < 0 || c.TTL > 0 && c.Kind != registry.CommandPin {
@@ -94,6 +99,16 @@ func (c *Command) deletes() bool {
 func (c *Command) job(prompt *lmcache.EncodedTokens) lifecycle.Job {
 	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest,
 		Fingerprint: c.fingerprint(prompt), Tokens: int64(prompt.Len())}
+}
+
+// recordedOptions returns what the operation's record can say about the command at a format level.
+func (c *Command) recordedOptions(level int) registry.CommandOptions {
+	hasOptions := c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin || c.Kind == registry.CommandMove
+	if !hasOptions || level < registry.Level11 {
+		return registry.CommandOptions{}
+	}
+	return registry.CommandOptions{Recorded: true, Copy: c.Kind == registry.CommandMove && !c.deletes(), All: c.All,
+		TTL: registry.Micros(c.TTL.Microseconds())}
 }
 
 // Fingerprint distinguishes different commands with the same event id. It does not

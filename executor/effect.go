@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -109,6 +110,9 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	c := op.command
 	switch {
 	case f.State != registry.EventDone || f.NumTokens != 0:
+	case c.All:
+		op.warnf("unpin did nothing: instance %q has no pins in %s", c.Source.Instance,
+			cmp.Or(c.Source.Location, "any location"))
 	case c.Kind != registry.CommandClear && op.prompt.Len() == 0:
 		op.warnf(`%s did nothing: the request has no "tokens"`, c.Kind)
 	case c.Kind == registry.CommandUnpin:
@@ -131,7 +135,7 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 // The command is still sent to the workers: some backends report no chunks, so only a worker knows all of its
 // locations. An instance that has reported no location yet is not checked.
 func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
-	if f.State != registry.EventDone || f.NumTokens != 0 {
+	if f.State != registry.EventDone || f.NumTokens != 0 || c.All {
 		return
 	}
 	var has []string
@@ -160,7 +164,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	case f.Cause != string(CauseWorkerError):
 	case strings.Contains(f.Detail, "no room in"): // from the plugin
 		f.Cause = string(CauseNoRoom)
-	case c.Kind != registry.CommandClear && c.Tokens == nil:
+	case c.Kind != registry.CommandClear && c.Tokens == nil && !c.All:
 		f.Detail += " (the request needs tokens)"
 	case c.Kind == registry.CommandMove && c.Dest.Location != cpuBackend:
 		f.Detail += " (the destination's location must be local_cpu)"

@@ -129,7 +129,7 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 	case registry.CommandPin:
 		f = op.pin(ctx)
 	case registry.CommandUnpin:
-		f = finishOf(c, op.sendAll(ctx, op.tasks))
+		f = op.unpin(ctx)
 	case registry.CommandCompress:
 		f = op.compress(ctx)
 	case registry.CommandDecompress:

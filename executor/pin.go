@@ -17,7 +17,19 @@ func (c *Command) endsPin() bool { return c.Kind == registry.CommandUnpin || c.T
 
 // pinLocation returns the location field of the message for a pin or an unpin.
 func (c *Command) pinLocation() string {
-	return pluginwire.Pin{Location: c.Source.Location, TTL: c.TTL, Release: c.Kind == registry.CommandUnpin}.String()
+	release := c.Kind == registry.CommandUnpin
+	return pluginwire.Pin{Location: c.Source.Location, TTL: c.TTL, Release: release, ReleaseAll: c.All}.String()
+}
+
+func (op *operation) unpin(ctx context.Context) registry.EventFinish {
+	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
+	if op.command.All && f.Cause == string(CauseDisagree) { // The ranks had different pins, and now none has any.
+		f.State, f.Cause, f.Detail = registry.EventDone, "", ""
+		for _, w := range f.Workers {
+			f.NumTokens = max(f.NumTokens, w.NumTokens)
+		}
+	}
+	return f
 }
 
 func (op *operation) pin(ctx context.Context) registry.EventFinish {

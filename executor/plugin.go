@@ -3,6 +3,7 @@ package executor
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -14,6 +15,12 @@ const (
 
 // checkPlugin refuses a command that needs more than the plugins of its workers have announced.
 func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.WorkerInfo) error {
+	if c.Kind == registry.CommandPin && strings.Contains(c.Source.Location, ";") { // It would be taken for an option.
+		return planErrorf(string(CauseNoLocation), "pin: no location is named %q", c.Source.Location)
+	}
+	if c.All {
+		return c.checkListsPins(reg, source)
+	}
 	if c.endsPin() {
 		return c.checkReleasesPins(reg, source)
 	}
@@ -39,6 +46,10 @@ func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.Wo
 // CheckLevel refuses a command that the cluster's format level does not support. A follower must call it before it
 // forwards a command, because a leader of an older release would ignore a TTL or a scope.
 func (c Command) CheckLevel(reg *registry.Registry) error {
+	if c.All && reg.Level() < registry.Level11 {
+		return planErrorf(codePluginRequired, "listing pins and releasing them all need format level 11, at which "+
+			"the cluster learns which engines support that; finish the upgrade")
+	}
 	if c.endsPin() && reg.Level() < registry.Level10 {
 		return planErrorf(codePluginRequired, "unpin and a pin's TTL need format level 10, at which the cluster "+
 			"learns which engines support them; finish the upgrade")
@@ -64,6 +75,22 @@ func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.W
 		return planErrorf(codePluginRequired, "nothing was unpinned: %s", reason)
 	}
 	return planErrorf(codePluginRequired, "nothing was pinned, because the TTL would be ignored: %s", reason)
+}
+
+// checkListsPins returns an error unless the workers can list their pins, and release them all.
+func (c *Command) checkListsPins(reg *registry.Registry, workers []registry.WorkerInfo) error {
+	if err := c.CheckLevel(reg); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return !w.SeparatesScopes }) {
+		return planErrorf(codePluginRequired, "instance %q can neither list its pins nor release them all; install "+
+			"version 0.12 or later of %s, and restart it", c.Source.Instance, pluginName)
+	}
+	if location := c.Source.Location; location != "" && !isRepaired(location) {
+		return planErrorf(codePluginRequired, "nothing was unpinned: a pin can end only in %s or %s, not in %q",
+			cpuBackend, diskBackend, location)
+	}
+	return nil
 }
 
 // isRepaired reports whether the plugin handles commands for a location. It leaves the others to LMCache.

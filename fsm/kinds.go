@@ -41,7 +41,8 @@ var entrySpecs = map[Type]entrySpec{
 		func(f *FSM, t registry.TermBegin) any { return f.Registry().BeginTerm(t) }),
 	TypeLivenessReport: {"lease", 1, 1, registry.Level1, (*decoder).decodeLivenessReport,
 		func(f *FSM, v any) any { f.Registry().ApplyLivenessReport(v.(registry.LivenessReport)); return nil }},
-	TypeCreateEvent: newEntrySpec("create event", 1, 1, registry.Level1, (*registry.EventCreate).Fields,
+	// Version 2 adds the command's options.
+	TypeCreateEvent: newEntrySpec("create event", 1, 2, registry.Level11, (*registry.EventCreate).Fields,
 		func(f *FSM, e registry.EventCreate) any { return f.Registry().CreateEvent(e) }),
 	TypeRunEvent: newEntrySpec("run event", 1, 1, registry.Level1, (*registry.EventRun).Fields,
 		func(f *FSM, e registry.EventRun) any { return f.Registry().RunEvent(e) }),
@@ -61,7 +62,11 @@ var entrySpecs = map[Type]entrySpec{
 
 // encode returns a complete log entry for value, in the newest version of type t.
 func encode[T any](t Type, value T, fields func(*T, *codec.Fields)) []byte {
-	f := codec.Fields{Out: appendHeader(nil, t), Version: int(entrySpecs[t].newest)}
+	return encodeVersion(t, entrySpecs[t].newest, value, fields)
+}
+
+func encodeVersion[T any](t Type, version uint8, value T, fields func(*T, *codec.Fields)) []byte {
+	f := codec.Fields{Out: []byte{byte(t), version, planeInProcess, keyWidth}, Version: int(version)}
 	fields(&value, &f)
 	return seal(f.Out)
 }
@@ -71,8 +76,12 @@ func EncodeTermBegin(t registry.TermBegin) []byte {
 	return encode(TypeTermBegin, t, (*registry.TermBegin).Fields)
 }
 
-// EncodeCreateEvent returns the entry that creates the record of an operation (a registry.Event).
+// EncodeCreateEvent returns the entry that creates the record of an operation (a registry.Event). Without options, it
+// has version 1, which every format level allows.
 func EncodeCreateEvent(e registry.EventCreate) []byte {
+	if e.Options == (registry.CommandOptions{}) {
+		return encodeVersion(TypeCreateEvent, 1, e, (*registry.EventCreate).Fields)
+	}
 	return encode(TypeCreateEvent, e, (*registry.EventCreate).Fields)
 }
 

@@ -87,6 +87,8 @@ func samples() []sample {
 		Dest:        registry.Target{Instance: "vllm-1", Location: "LocalDiskBackend"},
 		Fingerprint: [16]byte{0xde, 0xad, 0xbe, 0xef}, Tokens: 512, Term: 3, At: sampleAt,
 	}
+	createV1 := create
+	create.Options = registry.CommandOptions{Recorded: true, Copy: true}
 	run := registry.EventRun{ID: "Move-7d5e", Term: 3, Workers: []registry.WorkerRef{workerA, workerB},
 		At: sampleAt + 100}
 	finish := registry.EventFinish{
@@ -107,7 +109,7 @@ func samples() []sample {
 		{"worker-batch", TypeWorkerBatch, func() []byte { return encodeBatch(batch) }, batch, nil},
 		{"term-begin", TypeTermBegin, func() []byte { return EncodeTermBegin(term) }, term, nil},
 		{"lease", TypeLivenessReport, func() []byte { return EncodeLivenessReport(report) }, report, nil},
-		{"create-event", TypeCreateEvent, func() []byte { return EncodeCreateEvent(create) }, create, nil},
+		{"create-event", TypeCreateEvent, func() []byte { return EncodeCreateEvent(create) }, create, createV1},
 		{"run-event", TypeRunEvent, func() []byte { return EncodeRunEvent(run) }, run, nil},
 		{"finish-event", TypeFinishEvent, func() []byte { return EncodeFinishEvent(finish) }, finish, finishV1},
 		{"set-member", TypeSetMember, func() []byte { return EncodeSetMember(member) }, member, nil},

@@ -28,6 +28,7 @@ func commandOf(kind registry.CommandKind, vs rest.Values) executor.Command {
 	if kind == registry.CommandPin { // Rounding down could make a pin permanent.
 		c.TTL = time.Duration(math.Ceil(vs["ttl_seconds"].Float*1000)) * time.Millisecond
 	}
+	c.All = vs["all"].Boolean
 	if kind == registry.CommandMove {
 		from, to, keep := vs["old_position"].Pair, vs["new_position"].Pair, vs["should_copy"]
 		if old := vs["copy"]; !keep.Present && old.Present {
@@ -89,6 +90,12 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 		return nil, err
 	}
 	c.Scope = mask
+	if e.kind == registry.CommandUnpin {
+		if err := checkUnpinFields(vs); err != nil {
+			return nil, err
+		}
+		tokens.Null = c.All
+	}
 	if err := e.server.checkLevel(c); err != nil {
 		return nil, err
 	}

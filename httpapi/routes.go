@@ -28,7 +28,12 @@ func (s *Server) routeTable() []replica.Route {
 			"without the engine plugin, this can make a busy engine give wrong answers"),
 		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction; without the "+
 			"engine plugin, pins last until a restart, and can hang an engine by filling its cache"),
-		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin, "Release a prompt's pin; needs the engine plugin"),
+		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin,
+			"Release a prompt's pin, or all pins of an instance; needs the engine plugin"),
+		{Method: "GET", Path: "/pins", Handle: s.pins,
+			Summary: "Ask an instance for its pins, by location and longest first; needs the engine plugin",
+			Params:  []string{"instance_id:pins", "offset:pins", "limit:pins", "timeout"}, Answer: "EnginePins",
+			Errors: []int{404, 409, 422, 502, 503, 504}},
 		s.commandRoute("/compress", registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place; "+
 			"this is lossy, and can change answers. Without the engine plugin, it destroys an FP8 cache, and loading "+
 			"a compressed chunk crashes the engine"),
@@ -131,15 +136,25 @@ var (
 
 var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
 
+// bodyUnpin: checkUnpinFields requires location and tokens unless all is set.
 var bodyUnpin = slices.Concat(rest.Schema{
+	fieldInstance,
+	{Name: "location", Kind: rest.KindString, MaxBytes: fsm.MaxName,
+		Doc: "The location of the pin: local_cpu or local_disk. With all, the default is both."},
+	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Doc: tokensDoc + " Required unless all is set.",
+		Shape: rest.Int64s},
+	fieldEventID,
+	{Name: "all", Kind: rest.KindBool, Nullable: true,
+		Doc: "Release the pins of all prompts and tenants. num_tokens is then the sum of their lengths."},
+}, scopeFields)
+
+// bodyPin: ttl_seconds is kvctrl's own field.
+var bodyPin = slices.Concat(rest.Schema{
 	fieldInstance,
 	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
-}, scopeFields)
-
-// bodyPin: ttl_seconds is kvctrl's own field.
-var bodyPin = slices.Concat(bodyUnpin, rest.Schema{
+}, scopeFields, rest.Schema{
 	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Most: pinttl.MaxSeconds,
 		Doc: "End the pin after this time, which needs the engine plugin. Repeating a pin replaces its expiry. " +
 			"Default: 0, which pins the prompt until it is unpinned."},
@@ -203,7 +218,12 @@ var responseSchemas []byte
 var paramDocs = replica.WithParams(map[string]map[string]any{
 	"wait": {"type": "boolean", "default": true,
 		"description": "If false, respond with 202 and the event id without waiting for the command to finish."},
-	"instance_id": {"type": "string", "description": "Only the workers of this engine."},
+	"instance_id":      {"type": "string", "description": "Only the workers of this engine."},
+	"instance_id:pins": {"type": "string", "minLength": 1, "description": "The engine to ask."},
+	"offset:pins": {"type": "integer", "minimum": 0, "maximum": math.MaxInt32, "default": 0,
+		"description": "Number of pins to skip."},
+	"limit:pins": {"type": "integer", "minimum": 1, "maximum": maxPinLimit, "default": defaultPinLimit,
+		"description": "Maximum number of pins to list."},
 	"worker_id": {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64,
 		"description": "Only the worker with this rank."},
 	"name": {"type": "string", "description": "Only goroutines whose stack contains this text."},
@@ -241,6 +261,8 @@ func amend(path string, operation map[string]any) {
 	case "/clear", "/pin", "/unpin", "/compress", "/decompress", "/move":
 		out["202"] = replica.Response("Accepted. GET /events/{id} shows the outcome.",
 			"application/json", replica.SchemaRef("Accepted"))
+	case "/pins":
+		operation["parameters"].([]map[string]any)[0]["required"] = true // instance_id
 	case "/periodic-threads":
 		out["400"] = replica.Response(http.StatusText(400), "application/json", replica.SchemaRef("Object"))
 	case "/periodic-threads/{thread}":

@@ -60,6 +60,9 @@ type Options struct {
 	// those that it has removed; ingest.Server.Forget. Without it, /admin/forget is refused.
 	Forget func(ctx context.Context, instance string, worker *int64) ([]int64, error)
 
+	// Pins asks an engine for its pins; executor.Executor.Pins. Without it, /pins is refused.
+	Pins func(ctx context.Context, instance string, deadline time.Duration) ([]executor.Pin, error)
+
 	// Access authenticates clients; nil disables authentication. Pace limits the rate of their write requests.
 	Access *access.Authenticator
 	Pace   *access.RateLimiter

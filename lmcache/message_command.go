@@ -44,6 +44,8 @@ type (
 		NumTokens int64 `wire:"num_tokens"`
 		// Limited is true if the engine plugin has cut the pin short, because pins may take only half of a cache.
 		Limited bool `wire:"kvctrl_limited,optional" omit:"zero"`
+		// Pins is the engine plugin's response to a listing, in JSON.
+		Pins string `wire:"kvctrl_pins,optional" omit:"zero"`
 	}
 	CompressWorkerRetMsg   ClearWorkerRetMsg
 	DecompressWorkerRetMsg ClearWorkerRetMsg

@@ -57,6 +57,7 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 		Tokens:      c.Tokens,
 		Term:        c.Term,
 		Created:     c.At,
+		Options:     c.Options,
 	}}
 	l.add(e)
 	return EventCreateResult{Event: e.clone()}

@@ -77,6 +77,8 @@ type EventCreate struct {
 	Tokens      int64 // number of tokens in the command
 	Term        uint64
 	At          Micros
+	// Options must be zero below Level11.
+	Options CommandOptions
 }
 
 // Fields encodes or decodes the entry.
@@ -89,6 +91,9 @@ func (e *EventCreate) Fields(f *codec.Fields) {
 	f.Int(&e.Tokens)
 	f.Uint(&e.Term)
 	codec.Ints(f, &e.At)
+	if f.Version >= 2 {
+		e.Options.fields(f)
+	}
 }
 
 // EventCreateResult is the result of an EventCreate. Event is the operation with the requested ID. Existing is true if
@@ -216,6 +221,8 @@ type Event struct {
 	// From Level8 on.
 	Warnings  []string // read-only
 	Remaining int64    // chunks that a clear or move has left on its source
+
+	Options CommandOptions // from Level11 on
 }
 
 // fields encodes or decodes the record for a snapshot. Kinds and states are stored as strings, so that any value
@@ -243,5 +250,8 @@ func (e *Event) fields(f *codec.Fields) {
 	if f.Version >= Level8 {
 		codec.List(f, "warnings", 1, &e.Warnings, func(w *string) { f.Name("warning", w) })
 		f.Int(&e.Remaining)
+	}
+	if f.Version >= Level11 {
+		e.Options.fields(f)
 	}
 }

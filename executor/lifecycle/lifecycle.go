@@ -60,6 +60,8 @@ type Job struct {
 	Source, Dest registry.Target
 	Fingerprint  [16]byte // hash of the command; detects the reuse of an ID for another command
 	Tokens       int64    // number of tokens in the command
+
+	Options registry.CommandOptions // must be zero below registry.Level11
 }
 
 // Work executes a command, and returns the entry that finishes its operation. The Runner fills in the entry's ID, term

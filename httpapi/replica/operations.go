@@ -109,6 +109,11 @@ type Event struct {
 	Workers     []WorkerPart         `json:"workers"`
 	Remaining   int64                `json:"remaining_chunks,omitempty"`
 	Warnings    []string             `json:"warnings,omitempty"`
+
+	// The options of a pin, a move and an unpin. They are absent from the records of format levels below 11.
+	TTL  *float64 `json:"ttl_seconds,omitempty"` // 0 if the pin does not expire
+	Copy *bool    `json:"copy,omitempty"`
+	All  bool     `json:"all,omitempty"`
 }
 
 // DetailOf returns an operation's detail for users. It rewords that of an interrupted command, which cannot change in
@@ -125,10 +130,17 @@ func toEvent(e registry.Event) Event {
 	row := Event{
 		ID: e.ID, Kind: e.Kind, Status: e.State, Source: e.Source, NumTokens: e.NumTokens, Confirmed: e.Confirmed,
 		Detail: DetailOf(e), Created: e.Created, Finished: e.Finished, Workers: PartsOf(e.Workers),
-		Remaining: e.Remaining, Warnings: e.Warnings,
+		Remaining: e.Remaining, Warnings: e.Warnings, All: e.Options.All,
 	}
 	if e.Kind == registry.CommandMove {
 		row.Destination = &e.Dest
+	}
+	switch {
+	case !e.Options.Recorded:
+	case e.Kind == registry.CommandMove:
+		row.Copy = &e.Options.Copy
+	case e.Kind == registry.CommandPin:
+		row.TTL = new(float64(e.Options.TTL) / 1e6)
 	}
 	return row
 }

@@ -37,10 +37,22 @@ def before_call(context, case, kwargs):
                 case.body[name] = own
         if not case.body.get("ttl_seconds"):
             case.body.pop("renew", None)  # a pin without an end cannot be renewed
+        if case.path == "/unpin":
+            select_pins(case.body)
         if case.path == "/directory/blend-lookup" and case.body.get("model_name", "") == "":
             case.body["model_name"] = "model"  # required if the request has tokens
     if case.query:
         ask(case.query)
+
+
+def select_pins(body):
+    # An unpin names either one prompt or all pins.
+    if body.get("all") is True and body.keys() & {"tokens", "cache_salt", "tags"}:
+        body["all"] = False
+    if body.get("all") is not True:
+        body.setdefault("location", "local_cpu")
+        if body.get("tokens") is None:
+            body["tokens"] = []
 
 
 def ask(query):

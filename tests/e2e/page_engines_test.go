@@ -5,6 +5,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
@@ -138,4 +141,26 @@ func checkManyEngines(p *browser.Page, proxy *proxy) {
 	awaitText(p, ".count", "3,000 engines")
 	awaitText(p, "tbody tr:first-child", markup+"/2999 10.0.0.1 1 problem worker 1: no heartbeat")
 	checkLayout(p)
+}
+
+// TestPage_EnginePins lists the pins of an engine with the plugin, and releases them.
+func TestPage_EnginePins(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r := c.Leader()
+	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes}).Store(prompt(0))
+	send(t, "POST", r.URL("/pin"), jsonMap{"instance_id": "a", "location": "local_cpu", "tokens": prompt(0),
+		"ttl_seconds": 86400, "event_id": "<b>handbook"})
+
+	p := b.Open(r.URL("/#/engines/a"), 1440, 900)
+	awaitRow(p, "^<b>handbook CPU 0 256 in 24 h")
+	checkLayout(p)
+	p.Click("button", "Unpin all")
+	confirmAction(p, "Unpinned 256 tokens")
+	awaitText(p, ".empty", "No pins")
+	visit(p, "operations")
+	awaitRow(p, `^pin \(TTL 24 h\) a CPU done`)
+	awaitRow(p, `^unpin \(all\) a done`)
 }

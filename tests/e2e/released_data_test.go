@@ -44,13 +44,17 @@ type releasedChunk struct {
 // fieldLevels gives the format level of the state's fields that the first release lacks. Data of a lower level cannot
 // have them.
 var fieldLevels = map[string]int{
-	"State.Workers.Unverified":      registry.Level4,
-	"State.Events.Event.Remaining":  registry.Level8,
-	"State.Events.Event.Warnings":   registry.Level8,
-	"State.Workers.Plugin":          registry.Level9,
-	"State.Workers.ReleasesPins":    registry.Level10,
-	"State.Workers.SeparatesScopes": registry.Level11,
-	"State.MarkSets":                registry.Level8,
+	"State.Workers.Unverified":            registry.Level4,
+	"State.Events.Event.Remaining":        registry.Level8,
+	"State.Events.Event.Warnings":         registry.Level8,
+	"State.Events.Event.Options.Recorded": registry.Level11,
+	"State.Events.Event.Options.Copy":     registry.Level11,
+	"State.Events.Event.Options.All":      registry.Level11,
+	"State.Events.Event.Options.TTL":      registry.Level11,
+	"State.Workers.Plugin":                registry.Level9,
+	"State.Workers.ReleasesPins":          registry.Level10,
+	"State.Workers.SeparatesScopes":       registry.Level11,
+	"State.MarkSets":                      registry.Level8,
 }
 
 // releasedPrompt is what kvctrld simulate stores at the start.

@@ -228,6 +228,7 @@ func Event(j *directory.Job) registry.Event {
 func describeMove(j *directory.Job, event *registry.Event) {
 	event.Source.Location = "l1"
 	event.Dest = registry.Target{Instance: j.Move.Target.ID, Location: "l1"}
+	event.Options = registry.CommandOptions{Recorded: true, Copy: j.Move.KeepSource}
 	event.NumTokens = j.MoveProgress.LoadedKeys
 	event.Workers = []registry.WorkerOutcome{
 		outcome(j, j.Move.Target.ID, j.MoveProgress.LoadedKeys, Message(j)),

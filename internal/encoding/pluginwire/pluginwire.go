@@ -10,7 +10,7 @@ import (
 // The protocol versions that an engine announces in its registration and heartbeats. Each includes the earlier ones.
 const (
 	Repairs         = 1 // moves return their memory, and compressed chunks are misses
-	ReleasesPins    = 2 // the engine understands every Pin
+	ReleasesPins    = 2 // the engine understands a Pin's TTL and Release
 	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
 )
 
@@ -20,13 +20,17 @@ type Pin struct {
 	Location string
 	TTL      time.Duration // 0 if the pin does not expire
 	Release  bool          // ends the prompt's pin instead
+	// ReleaseAll ends all pins in the location, or in all locations if it is empty. It needs protocol version 3.
+	ReleaseAll bool
 }
 
-const ttlSuffix, releaseSuffix = ";ttl=", ";unpin"
+const ttlSuffix, releaseSuffix, releaseAllSuffix = ";ttl=", ";unpin", ";unpin-all"
 
 // String returns the field's value.
 func (p Pin) String() string {
 	switch {
+	case p.ReleaseAll:
+		return p.Location + releaseAllSuffix
 	case p.Release:
 		return p.Location + releaseSuffix
 	case p.TTL > 0:
@@ -37,6 +41,9 @@ func (p Pin) String() string {
 
 // ParsePin is the inverse of Pin.String.
 func ParsePin(field string) Pin {
+	if location, ok := strings.CutSuffix(field, releaseAllSuffix); ok {
+		return Pin{Location: location, ReleaseAll: true}
+	}
 	if location, ok := strings.CutSuffix(field, releaseSuffix); ok {
 		return Pin{Location: location, Release: true}
 	}

@@ -8,12 +8,19 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// pinSet holds the expiry of each pin on a chunk, by the last key of the pinned prompt. The zero time means never.
-type pinSet map[lmcache.Key]time.Time
+// pinSet holds the pins on a chunk, by the last key of the pinned prompt.
+type pinSet map[lmcache.Key]promptPin
+
+type promptPin struct {
+	commandID string
+	expiry    time.Time // The zero time means never.
+}
+
+func (p promptPin) isActive() bool { return p.expiry.IsZero() || time.Now().Before(p.expiry) }
 
 func (p pinSet) isActive() bool {
-	for _, expiry := range p {
-		if expiry.IsZero() || time.Now().Before(expiry) {
+	for _, pin := range p {
+		if pin.isActive() {
 			return true
 		}
 	}
@@ -29,20 +36,28 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 			limit = w.opts.Capacity / 2
 		}
 	}
+	if w.opts.Plugin >= pluginwire.SeparatesScopes {
+		if request, ok := pluginwire.ParseListPins(m.Location); ok {
+			return w.listPins(request)
+		}
+		if pin.ReleaseAll {
+			return w.unpinAll(pin.Location)
+		}
+	}
 	keys := w.Chunks(toTokenIDs(m.Tokens))
 	if pin.Release {
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, keys))}
 	}
-	var expiry time.Time
+	added := promptPin{commandID: m.WorkerEventID}
 	if pin.TTL > 0 {
-		expiry = time.Now().Add(pin.TTL)
+		added.expiry = time.Now().Add(pin.TTL)
 	}
-	n, limited := w.store.pin(pin.Location, keys, expiry, limit)
+	n, limited := w.store.pin(pin.Location, keys, added, limit)
 	return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(keys[:n]), Limited: limited}
 }
 
 // pin pins the leading keys that a location holds, until limit chunks are pinned there, and returns their number.
-func (s *store) pin(location string, keys []lmcache.Key, expiry time.Time, limit int) (n int, limited bool) {
+func (s *store) pin(location string, keys []lmcache.Key, pin promptPin, limit int) (n int, limited bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	cache := s.cacheOf(location)
@@ -62,7 +77,7 @@ func (s *store) pin(location string, keys []lmcache.Key, expiry time.Time, limit
 			limit--
 			c.pins = pinSet{}
 		}
-		c.pins[keys[len(keys)-1]] = expiry
+		c.pins[keys[len(keys)-1]] = pin
 	}
 	return n, false
 }
@@ -74,7 +89,7 @@ func (s *store) unpin(location string, keys []lmcache.Key) (released []lmcache.K
 	for _, key := range keys {
 		if e := s.cacheOf(location).chunks[key]; e != nil {
 			pins, prompt := e.Value.(*chunk).pins, keys[len(keys)-1]
-			if expiry, ok := pins[prompt]; ok && (pinSet{prompt: expiry}).isActive() {
+			if pin, ok := pins[prompt]; ok && pin.isActive() {
 				released = append(released, key)
 			}
 			delete(pins, prompt)

@@ -18,7 +18,7 @@ func (m *Model) CreateEvent(c registry.EventCreate) {
 	}
 	m.events = append(m.events, &registry.Event{
 		ID: c.ID, Kind: c.Kind, State: registry.EventPending, Source: c.Source, Dest: c.Dest,
-		Fingerprint: c.Fingerprint, Tokens: c.Tokens, Term: c.Term, Created: c.At,
+		Fingerprint: c.Fingerprint, Tokens: c.Tokens, Term: c.Term, Created: c.At, Options: c.Options,
 	})
 }
 

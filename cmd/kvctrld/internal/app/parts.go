@@ -247,7 +247,7 @@ func (p *process) addController() error {
 		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, Profiler: newProfiler(),
 		MaxBody: p.MaxBody, MaxConns: p.maxConns(), WorkerDeadline: p.WorkerDeadline, Environ: os.Environ(),
 		Version: p.Version, Logger: p.log.Named("http"), EnginePortsClosed: p.Controller && !listensForWorkers,
-		RequirePlugin: p.RequireEnginePlugin,
+		RequirePlugin: p.RequireEnginePlugin, Pins: exec.Pins,
 	})
 	if err != nil {
 		return Error{err}

@@ -19,6 +19,16 @@ func (c *clientCommand) enginePinRequest(args []string, ttl time.Duration) (map[
 	return body, c.checkReleasesPins(body["instance_id"].(string))
 }
 
+// unpinAllRequest returns the body of an unpin of all pins in INSTANCE[/LOCATION].
+func (c *clientCommand) unpinAllRequest(target string) (map[string]any, error) {
+	instance, location, err := c.parseTarget(target)
+	body := map[string]any{"instance_id": instance, "all": true}
+	if instance != target {
+		body["location"] = location
+	}
+	return body, err
+}
+
 // checkReleasesPins returns an error unless the cluster reports that an engine can end a pin. Replicas check this
 // too, but those before 0.11.0 would ignore the TTL, and pin forever.
 func (c *clientCommand) checkReleasesPins(instance string) error {

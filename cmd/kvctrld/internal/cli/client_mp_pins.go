@@ -18,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// This file has the commands pin, unpin and pins.
+// This file has the commands pin and unpin, and the table of the pins on MP servers.
 
 // pinFlags are the flags of kvctrld pin. Only the TTL also applies to engines.
 type pinFlags struct {
@@ -191,13 +191,23 @@ func formatExpiry(unixSeconds float64) string {
 // pin on MP servers by its ID or by its prompt.
 func newUnpin() *clientCommand {
 	var id string
+	var all bool
 	c := newEngineOperation("unpin [INSTANCE[/LOCATION]] [flags]", "release a pin on an engine, or on the MP servers",
-		"unpinned", (*clientCommand).locationRequest)
+		"unpinned", func(c *clientCommand, args []string) (map[string]any, error) {
+			if all {
+				return c.unpinAllRequest(args[0])
+			}
+			return c.locationRequest(args)
+		})
 	unpinOnEngine := c.RunE
 	c.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
-		case len(args) == 1 && (id != "" || c.tokensArg == ""):
-			return usageErrorf("on an engine, --tokens selects the pin; --id is for MP servers")
+		case all && len(args) == 0:
+			return usageErrorf("--all needs the INSTANCE of an in-process engine")
+		case all && slices.ContainsFunc([]string{"tokens", "id", "model", "salt", "tag"}, c.Flags().Changed):
+			return usageErrorf("--all releases the pins of all prompts and tenants, so no other flag can select any")
+		case len(args) == 1 && !all && (id != "" || c.tokensArg == ""):
+			return usageErrorf("on an engine, give either --tokens or --all; --id is for MP servers")
 		case len(args) == 1:
 			return unpinOnEngine(cmd, args)
 		case (id == "") == (c.tokensArg == ""):
@@ -210,9 +220,10 @@ func newUnpin() *clientCommand {
 		return c.unpinByID(id)
 	}
 	c.Long = "With an INSTANCE, unpin releases the pin of the prompt in --tokens on that engine, which needs the " +
-		"plugin kvctrl-lmcache. Without one, it releases one pin or lease on MP servers. " +
-		"Chunks stay protected while any other pin names them.\n\n" +
-		"On MP servers, --id releases exactly that pin. IDs belong to a tenant, so add --tenant if several " +
+		"plugin kvctrl-lmcache. Chunks stay protected while any other pin names them. With --all, it releases all " +
+		"of the engine's pins, in memory and on disk unless you name a LOCATION.\n\n" +
+		"Without an INSTANCE, it releases one pin or lease on MP servers. " +
+		"--id releases exactly that pin. IDs belong to a tenant, so add --tenant if several " +
 		"tenants use the ID (--tenant _default for the tenant without a salt). " +
 		"With --tokens, it releases the prompt's lease without an ID, or " +
 		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
@@ -221,6 +232,7 @@ func newUnpin() *clientCommand {
 	c.addTokensFlag()
 	c.Flags().Lookup("ranks").Usage = pinRanksUsage
 	c.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
+	c.Flags().BoolVar(&all, "all", false, "release all pins of the INSTANCE, without their tokens")
 	return c
 }
 
@@ -296,31 +308,6 @@ type pinList struct {
 		ExpiresAt    float64 `json:"expires_at"`    // Unix time in seconds; 0 if the pin does not expire
 		RenewSeconds int64   `json:"renew_seconds"` // TTL after each read; 0 if reads do not renew the pin
 	}
-}
-
-// newPins returns the pins command, which lists the pins on MP servers.
-func newPins() *clientCommand {
-	var model, salt string
-	var offset, limit int
-	c := newRequestCommand("pins", "list the pins and leases (pins with a TTL) on MP servers",
-		func(c *clientCommand, _ []string) ([]byte, error) {
-			if salt == unsaltedTenant {
-				warnf(c.Command, "the pins of the tenant without a salt cannot be selected; omit --tenant to list them")
-			}
-			query := url.Values{"model_name": {model}, "cache_salt": {salt},
-				"offset": {strconv.Itoa(offset)}, "limit": {strconv.Itoa(limit)}}
-			return c.get(replica.Servers, "/cache/pin-objects?"+query.Encode())
-		}, func(w io.Writer, list pinList) { printPins(w, list, offset) })
-	c.Long = "Pins lists the pins and leases on MP servers, oldest first.\n\n" +
-		"KIND is named for a pin with an --id, lease for one with only a --ttl, and counted for one with neither. " +
-		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
-		"from LMCache. kvctrld unpin --id releases any row."
-	flags := c.Flags()
-	flags.StringVar(&model, "model", "", "stored or served model name; only the pins of this model are listed")
-	flags.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
-	flags.IntVar(&offset, "offset", 0, "number of pins to skip")
-	flags.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
-	return c.withWatchFlag()
 }
 
 // printPins prints one page of pins as a table. offset is the number of pins before the page.

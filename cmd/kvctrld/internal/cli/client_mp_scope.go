@@ -12,7 +12,6 @@ import (
 var engineAlternatives = map[string]string{
 	"pin":        "to pin on an engine, run kvctrld pin INSTANCE --tokens ...",
 	"unpin":      "to unpin on an engine, run kvctrld unpin INSTANCE --tokens ...",
-	"pins":       "kvctrld events lists the pins that were sent to engines",
 	"purge":      clearAlternative,
 	"delete":     clearAlternative,
 	"prefetch":   copyAlternative,

@@ -15,7 +15,6 @@ func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 	const onlyEngines, both, onlyServers = `,"workers":1`, `,"workers":1,"servers":1`, `,"servers":1`
 	for _, tt := range []struct{ fleet, command, wantAdvice string }{
 		{onlyEngines, "pin --tokens 0..255 --model m", "kvctrld pin INSTANCE"},
-		{onlyEngines, "pins", "kvctrld events"},
 		{onlyEngines, "storage", "kvctrld instances"},
 		{onlyEngines, "delete vllm-0 --tokens 0..255", "kvctrld clear INSTANCE"},
 		{onlyEngines, "prefetch vllm-0 --tokens 0..255", "kvctrld move"},

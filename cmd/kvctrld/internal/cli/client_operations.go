@@ -55,7 +55,7 @@ func newEvents() *clientCommand {
 	c.Aliases = []string{"operations"}
 	flags := c.Flags()
 	flags.StringVar(&kind, "kind", "",
-		"kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
+		"kind of operation to list: clear, pin, unpin, compress, decompress or move for engines; delete, "+
 			"prefetch, move, evict, drain, warm or purge for MP servers. Without it, the table summarizes evictions")
 	flags.StringVar(&status, "status", "",
 		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
@@ -86,7 +86,7 @@ func printOperations(w io.Writer, list struct {
 		if detail == "" && op.NumTokens == 0 { // The warnings say why the operation did nothing.
 			detail = strings.Join(op.Warnings, "; ")
 		}
-		row(w, formatTimestamp(int64(op.Created)), op.ID, op.Kind, formatOperationTarget(op), op.Status,
+		row(w, formatTimestamp(int64(op.Created)), op.ID, formatOperationKind(op), formatOperationTarget(op), op.Status,
 			cmp.Or(op.Confirmed, "-"), formatOperationAmount(op, op.NumTokens),
 			formatOperationDuration(op), detail)
 	}
@@ -107,7 +107,7 @@ func printOperations(w io.Writer, list struct {
 func printOperation(w io.Writer, response operationResponse) {
 	op := response.Event
 	amount := formatOperationAmount(op, max(op.NumTokens, response.Copied.Copied))
-	rowf(w, "%s: %s on %s: %s, %s", op.ID, op.Kind, formatOperationTarget(op), op.Status, amount)
+	rowf(w, "%s: %s on %s: %s, %s", op.ID, formatOperationKind(op), formatOperationTarget(op), op.Status, amount)
 	detail := formatOperationDetail(op)
 	if op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm {
 		if response.Error != "" {
@@ -142,6 +142,19 @@ func printOperation(w io.Writer, response operationResponse) {
 	for _, worker := range op.Workers {
 		row(w, worker.Instance, worker.Worker, worker.Status, formatOperationAmount(op, worker.NumTokens), worker.Error)
 	}
+}
+
+// formatOperationKind formats an operation's kind with its options, such as "pin (TTL 1h0m0s)".
+func formatOperationKind(op replica.Event) string {
+	switch {
+	case op.TTL != nil && *op.TTL > 0:
+		return fmt.Sprintf("%s (TTL %s)", op.Kind, time.Duration(*op.TTL*float64(time.Second)).Round(time.Millisecond))
+	case op.Copy != nil && *op.Copy:
+		return string(op.Kind) + " (copy)"
+	case op.All:
+		return string(op.Kind) + " (all)"
+	}
+	return string(op.Kind)
 }
 
 // formatOperationTarget formats an operation's source as "instance/location". For a move, it appends " -> " and the

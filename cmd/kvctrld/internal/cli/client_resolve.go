@@ -166,7 +166,7 @@ func (c *clientCommand) explainWrongPlane(err error, queried replica.Plane, inst
 func (c *clientCommand) wrongPlaneError(queried replica.Plane, name string) error {
 	instance, _ := c.resolveInstance(name)
 	switch {
-	case instance.isKnownServer && queried == replica.Engines && (c.Name() == "pin" || c.Name() == "unpin"):
+	case instance.isKnownServer && queried == replica.Engines && oneOf(c.Name(), "pin", "pins", "unpin"):
 		return fmt.Errorf("%q is an MP server, and pins apply to all MP servers: omit the instance name", name)
 	case instance.isKnownServer && queried == replica.Engines:
 		return fmt.Errorf("%q is an MP server, but %s applies only to in-process engines", name, c.Name())

@@ -74,7 +74,7 @@ func (c *clientCommand) addNameCompletions() {
 	switch c.Name() {
 	case "delete", "drain", "prefetch", "scan", "undrain", "warm":
 		instances = servers
-	case "clear", "compress", "decompress", "health", "pin", "unpin", "workers":
+	case "clear", "compress", "decompress", "health", "pin", "pins", "unpin", "workers":
 		instances = engines
 	}
 

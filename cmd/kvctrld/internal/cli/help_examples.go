@@ -158,13 +158,15 @@ kvctrld pin --tokens @prompt.json --id system-prompt --ttl 10m`,
 	"unpin": `
 # On one engine
 kvctrld unpin vllm-0 --tokens @prompt.json
+kvctrld unpin vllm-0 --all
 
 # On all MP servers
 kvctrld unpin --tokens @prompt.json
 kvctrld unpin --id system-prompt`,
 
 	"pins": `
-kvctrld pins`,
+kvctrld pins
+kvctrld pins vllm-0`,
 
 	"clear": `
 # Clear the CPU cache, the only backend that LMCache can clear. Pinned chunks stay

@@ -145,6 +145,7 @@ var engineExamples = []example{
 	{route: "POST /health", body: `{"instance_id": "sim-0"}`},
 	{route: "POST /pin", body: `{"event_id": "pin-1", ` + engineBody + `, "ttl_seconds": 3600, "tokens": [$TOKENS]}`},
 	{route: "POST /check_finish", body: `{"event_id": "pin-1"}`},
+	{route: "GET /pins", target: "/pins?instance_id=sim-0"},
 	{route: "POST /unpin", body: "{" + engineBody + `, "tokens": [$TOKENS]}`},
 	{route: "POST /move", body: `{"old_position": ["sim-0", "LocalCPUBackend"], ` +
 		`"new_position": ["sim-1", "LocalCPUBackend"], "should_copy": true, "tokens": [$TOKENS]}`},

@@ -1,6 +1,6 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation, hasPlugin, releasesPins} from "../lib/engines.js";
+import {chunksByLocation, cpuLocation, hasPlugin, listsPins, releasesPins} from "../lib/engines.js";
 import {list, plural} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
@@ -36,6 +36,13 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
     ...tokenResult("Cleared"),
   };
+  const unpinAll = {
+    name: "Unpin all", confirm: "Unpin", danger: true,
+    describe: () => `Releases all pins of ${id}, in memory and on disk, whoever has made them. `
+      + "Their chunks stay cached until they are evicted.",
+    request: () => ({path: "/unpin", body: {instance_id: id, all: true}}),
+    ...tokenResult("Unpinned"),
+  };
   const forget = {
     name: "Forget", confirm: "Forget", danger: true,
     describe: () => `Removes ${id} and its ${plural(keys, "chunk")} from the index. Use this for an engine that is `
@@ -43,7 +50,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     request: () => ({path: "/admin/forget", body: {instance_id: id}}),
     result: () => `Removed ${id} from the index.`,
   };
-  return chunks.has(cpuLocation) ? [check, clear, forget] : [check, forget];
+  return [check, chunks.has(cpuLocation) && clear, listsPins({workers}) && unpinAll, forget].filter(Boolean);
 }
 
 // enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, and the engines of GET /instances.

@@ -1,7 +1,7 @@
 // Interprets the operations of GET /events.
 
 import {getOptional} from "./api.js";
-import {bytes, plural} from "./format.js";
+import {bytes, duration, plural} from "./format.js";
 
 export const isCopyJob = operation => operation.kind === "drain" || operation.kind === "warm";
 
@@ -9,6 +9,12 @@ export const isCopyJob = operation => operation.kind === "drain" || operation.ki
 const units = {prefetch: "chunk", delete: "key", evict: "key", purge: "key", drain: "byte", warm: "byte"};
 export const unitOf = operation => units[operation.kind] ?? (operation.source.location === "l1" ? "key" : "token");
 export const amount = (n, operation) => unitOf(operation) === "byte" ? bytes(n) : plural(n, unitOf(operation));
+
+// kindOf returns the kind of an operation with its options, such as "move (copy)".
+export function kindOf({kind, ttl_seconds: ttl, copy, all}) {
+  const option = ttl ? `TTL ${duration(ttl)}` : copy ? "copy" : all && "all";
+  return option ? `${kind} (${option})` : kind;
+}
 
 // reportOf returns the final report of a job, which its detail holds as JSON. Other operations have none.
 export function reportOf(operation) {

@@ -2,6 +2,7 @@
 
 import {engineActions} from "../actions/engine.js";
 import {actionBar, actionsButton} from "../components/dialog.js";
+import {loadPins, pinsCard} from "../components/engine-pins.js";
 import {healthBadge, problemCard, problemFilter, problemText, statusColumn} from "../components/problems.js";
 import {simpleTable, Table} from "../components/table.js";
 import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
@@ -46,7 +47,10 @@ const workerColumns = [
 ];
 
 const engine = {
-  load: async ({id}) => (await get("/instances")).instances.find(e => e.instance_id === id),
+  async load({id}) {
+    const found = (await get("/instances")).instances.find(e => e.instance_id === id);
+    return found && {...found, pins: await loadPins(found)};
+  },
   render({data: found, problemsOf}) {
     if (!found) return el("section.card", emptyState("No such engine", "No engine with this ID is registered."));
     const id = found.instance_id, problems = problemsOf("engine", id);
@@ -58,6 +62,7 @@ const engine = {
       problemCard(problems),
       card("Workers", null,
         simpleTable({label: "Workers", columns: workerColumns, rows: workers, keyOf: w => w.worker_id})),
+      pinsCard(found.pins),
     ];
   },
 };

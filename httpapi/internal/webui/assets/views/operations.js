@@ -8,7 +8,7 @@ import {card, dim, emptyState, facts, link, relativeTime} from "../components/wi
 import {getPages} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {dateTime, duration, latency, words} from "../lib/format.js";
-import {errorOf, getOperation, statusOf, withProgress} from "../lib/operations.js";
+import {errorOf, getOperation, kindOf, statusOf, withProgress} from "../lib/operations.js";
 import {route} from "../lib/route.js";
 import {now} from "../lib/store.js";
 
@@ -21,7 +21,7 @@ const durationOf = op => secondsOf(op) < 10 ? latency(secondsOf(op) * 1000) : du
 const instancesOf = op => [op.source, op.destination, ...op.workers].map(place => place?.instance_id);
 
 const columns = [
-  {id: "kind", label: "Operation", value: op => op.kind, cell: op => link(op.kind, "operations", op.event_id)},
+  {id: "kind", label: "Operation", value: op => op.kind, cell: op => link(kindOf(op), "operations", op.event_id)},
   {id: "target", label: "Target", value: op => op.source.instance_id, cell: operationTarget},
   {id: "status", label: "Status", value: statusOf, cell: operationBadge},
   {label: "Result", wide: true, cell: operationSummary},
@@ -39,7 +39,7 @@ const operation = {
   load: ({id}) => getOperation(id),
   render: ({data: op}) => op ? [
     card("Operation", operationBadge(op), facts(
-      ["Kind", op.kind],
+      ["Kind", kindOf(op)],
       ["Target", operationTarget(op)],
       ["Started", dateTime(op.created_us / 1000)],
       ["Finished", op.finished_us > 0 && dateTime(op.finished_us / 1000)],
@@ -62,7 +62,7 @@ export const operations = {
     el(Table, {
       label: "Operations", noun: "operation", columns, rows: data.items, partial: data, defaultSort: "-started",
       keyOf: op => op.event_id,
-      textOf: op => [op.event_id, op.kind, words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
+      textOf: op => [op.event_id, kindOf(op), words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
       filters: [
         {param: "kind", label: "Kind", all: "Any kind",
           options: (status.ports.mp_servers ? allKinds : engineKinds).map(kind => [kind])},

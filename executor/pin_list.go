@@ -1,0 +1,148 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Pin is a prompt that an engine has pinned. If its ranks differ, Tokens and Remaining are the lowest values.
+type Pin struct {
+	Location string
+	EventID  string // the operation that has made or last repeated the pin
+	Tokens   int64  // the length of the pinned prefix
+	Expires  bool
+	// Remaining is the time until it expires. The engine measures it, so no two clocks are compared.
+	Remaining time.Duration
+	Ranks     []int64 // the workers that have the pin, in ascending order
+
+	prompt string // its digest
+}
+
+// Pins asks every worker of an instance for its pins, and returns them by location, longest first. It fails unless all
+// workers respond within the deadline, which is the executor's default if it is 0. Pins changes nothing, so it needs
+// neither the leader nor a place in the workers' queues.
+//
+// Errors: *UnknownInstanceError, and *PlanError, which also reports a worker's failure.
+func (e *Executor) Pins(ctx context.Context, instance string, deadline time.Duration) ([]Pin, error) {
+	// A listing needs the same of an engine as the release of all its pins does.
+	tasks, err := plan(e.opts.Registry(), &Command{
+		Kind: registry.CommandUnpin, Source: registry.Target{Instance: instance}, All: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, cmp.Or(deadline, e.opts.Deadline))
+	defer cancel()
+	type listing struct {
+		pins []Pin
+		err  error
+	}
+	var all []Pin
+	for _, l := range mapConcurrently(tasks, func(t task) (l listing) {
+		l.pins, l.err = e.pinsOf(ctx, t.worker)
+		return l
+	}) {
+		if l.err != nil {
+			return nil, l.err
+		}
+		all = append(all, l.pins...)
+	}
+	return mergeRanks(all), nil
+}
+
+// pinsOf returns the pins in both caches of one worker.
+func (e *Executor) pinsOf(ctx context.Context, w process) (pins []Pin, err error) {
+	conn := e.zmq.connectionTo(w.addr)
+	defer conn.close()
+	idPrefix := "Worker" + strconv.FormatInt(w.Worker, 10) // see plan
+	for _, location := range []string{cpuBackend, diskBackend} {
+		request := pluginwire.ListPins{Location: location}
+		for range pluginwire.MaxPins / pluginwire.PageSize {
+			page, err := e.askForPins(ctx, w, conn, request)
+			if err != nil {
+				return nil, err
+			}
+			for _, listed := range page.Pins {
+				pin := Pin{Location: location, EventID: strings.TrimPrefix(listed.CommandID, idPrefix),
+					Tokens: listed.Tokens, Ranks: []int64{w.Worker}, prompt: listed.Prompt}
+				if listed.TTL != nil {
+					pin.Expires, pin.Remaining = true, time.Duration(*listed.TTL*float64(time.Second))
+				}
+				pins = append(pins, pin)
+				request.After = listed.Prompt
+			}
+			if !page.More {
+				break
+			}
+		}
+	}
+	return pins, nil
+}
+
+func (e *Executor) askForPins(ctx context.Context, w process, conn *connection,
+	request pluginwire.ListPins) (pluginwire.PinPage, error) {
+	fail := func(cause Cause, format string, args ...any) (pluginwire.PinPage, error) {
+		return pluginwire.PinPage{}, planErrorf(string(cause), "the pins cannot be listed: worker %q/%d %s",
+			w.Instance, w.Worker, fmt.Sprintf(format, args...))
+	}
+	msg := &lmcache.PinWorkerMsg{WorkerEventID: "Pins" + newWorkerEventID(w.Worker), Location: request.String()}
+	reply, err := e.ask(ctx, w, conn, payloadOf(msg, nil))
+	switch {
+	case errors.Is(err, errUnreachable):
+		return fail(CauseUnreachable, "could not be reached at %s: %v", w.addr, err)
+	case errors.Is(err, errRestarted):
+		return fail(CauseTimeout, "registered again before it responded")
+	case err != nil:
+		return fail(CauseTimeout, "did not respond in time; it may be busy with a command")
+	}
+	m, err := lmcache.Decode(reply)
+	if err != nil {
+		return fail(CauseBadAnswer, "sent a response that cannot be decoded: %v", err)
+	}
+	switch m := m.(type) {
+	case *lmcache.ErrorMsg:
+		return fail(CauseWorkerError, "returned an error: %.1000s", m.Error)
+	case *lmcache.PinWorkerRetMsg:
+		page, err := pluginwire.ParsePinPage(m.Pins, request)
+		if err != nil {
+			return fail(CauseBadAnswer, "sent an invalid response: %v", err)
+		}
+		return page, nil
+	}
+	return fail(CauseBadAnswer, "responded with %s, want PinWorkerRetMsg", m.Type())
+}
+
+// mergeRanks combines the pins that one operation has made on several ranks. pins must be in the order of their ranks.
+func mergeRanks(pins []Pin) (merged []Pin) {
+	type identity struct{ location, eventID, prompt string }
+	indexes := map[identity]int{}
+	for _, pin := range pins {
+		id := identity{pin.Location, pin.EventID, pin.prompt}
+		i, seen := indexes[id]
+		if !seen {
+			indexes[id] = len(merged)
+			merged = append(merged, pin)
+			continue
+		}
+		m := &merged[i]
+		m.Tokens, m.Ranks = min(m.Tokens, pin.Tokens), append(m.Ranks, pin.Ranks...)
+		if pin.Expires && (!m.Expires || pin.Remaining < m.Remaining) {
+			m.Expires, m.Remaining = true, pin.Remaining
+		}
+	}
+	slices.SortFunc(merged, func(a, b Pin) int {
+		return cmp.Or(cmp.Compare(a.Location, b.Location), cmp.Compare(b.Tokens, a.Tokens),
+			cmp.Compare(a.EventID, b.EventID), cmp.Compare(a.prompt, b.prompt))
+	})
+	return merged
+}

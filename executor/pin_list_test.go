@@ -1,0 +1,125 @@
+package executor
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// pinLister is a Dialer for the two ranks of engine "a". If it returns nil, the rank does not respond.
+type pinLister func(rank int, request pluginwire.ListPins) lmcache.Message
+
+func (l pinLister) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+	m, err := lmcache.Decode(request)
+	if err != nil {
+		return nil, err
+	}
+	listing, _ := pluginwire.ParseListPins(m.(*lmcache.PinWorkerMsg).Location)
+	if response := l(slices.Index([]string{"10.0.0.1:1", "10.0.0.1:2"}, addr), listing); response != nil {
+		return lmcache.Append(nil, response), nil
+	}
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+// pins lists the pins of an engine that has the current plugin on rank 0, and perhaps on rank 1.
+func (l pinLister) pins(t *testing.T, isUpgraded bool) ([]Pin, error) {
+	reg := registry.New(registry.Options{Shards: 1})
+	reg.RaiseLevel(registry.NewestLevel)
+	for rank := range int64(2) {
+		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, IP: "10.0.0.1",
+			Port: rank + 1, Plugin: true, ReleasesPins: true, SeparatesScopes: rank == 0 || isUpgraded})
+	}
+	e, err := New(Options{Log: struct{ Log }{}, Registry: func() *registry.Registry { return reg }, Dialer: l,
+		Now: time.Now})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return e.Pins(t.Context(), "a", 0)
+}
+
+func pinPage(more bool, pins ...pluginwire.ListedPin) lmcache.Message {
+	text, _ := json.Marshal(pluginwire.PinPage{Pins: pins, More: more})
+	return &lmcache.PinWorkerRetMsg{Pins: string(text)}
+}
+
+func TestPins_MergesTheRanks(t *testing.T) {
+	got, err := pinLister(func(rank int, request pluginwire.ListPins) lmcache.Message {
+		id := fmt.Sprint("Worker", rank)
+		if request.Location == diskBackend {
+			return pinPage(false, pluginwire.ListedPin{Prompt: "a", CommandID: id + fmt.Sprint(rank), Tokens: 1024})
+		}
+		return pinPage(false,
+			pluginwire.ListedPin{Prompt: "a", CommandID: id + "short", Tokens: 256},
+			pluginwire.ListedPin{Prompt: "b", CommandID: id + "long", Tokens: int64(768 - 256*rank),
+				TTL: new(60.5 - float64(rank))})
+	}).pins(t, true)
+	want := []Pin{
+		{Location: cpuBackend, EventID: "long", Tokens: 512, Expires: true, Remaining: 59500 * time.Millisecond,
+			Ranks: []int64{0, 1}, prompt: "b"},
+		{Location: cpuBackend, EventID: "short", Tokens: 256, Ranks: []int64{0, 1}, prompt: "a"},
+		{Location: diskBackend, EventID: "0", Tokens: 1024, Ranks: []int64{0}, prompt: "a"},
+		{Location: diskBackend, EventID: "1", Tokens: 1024, Ranks: []int64{1}, prompt: "a"},
+	}
+	if err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v (%v), want %+v", got, err, want)
+	}
+}
+
+func TestPins_ReadsPagesUpToTheLimit(t *testing.T) {
+	for held, want := range map[int]int{0: 0, 1000: 1000, 1001: 1001, 20_000: pluginwire.MaxPins} {
+		all := make([]pluginwire.ListedPin, held)
+		for i := range all {
+			all[i].Prompt = fmt.Sprintf("%05d", i)
+		}
+		got, err := pinLister(func(rank int, request pluginwire.ListPins) lmcache.Message {
+			if rank != 0 || request.Location != cpuBackend {
+				return pinPage(false)
+			}
+			rest := all[1+slices.IndexFunc(all, func(p pluginwire.ListedPin) bool { return p.Prompt == request.After }):]
+			return pinPage(len(rest) > pluginwire.PageSize, rest[:min(len(rest), pluginwire.PageSize)]...)
+		}).pins(t, true)
+		if err != nil || len(got) != want {
+			t.Errorf("of %d pins, got %d (%v), want %d", held, len(got), err, want)
+		}
+	}
+}
+
+// A rank whose pins are unknown must not look like one without pins.
+func TestPins_FailsUnlessEveryRankLists(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		older      bool
+		response   lmcache.Message // of rank 1
+		code, text string
+	}{
+		{name: "older plugin", older: true, code: "plugin_required", text: "version 0.12"},
+		{name: "hung", code: "timeout", text: `"a"/1 did not respond`},
+		{name: "error", response: &lmcache.ErrorMsg{Error: "broken"}, code: "worker_error", text: "broken"},
+		{name: "no list", response: &lmcache.PinWorkerRetMsg{}, code: "bad_answer", text: "missing"},
+		{name: "other message", response: &lmcache.ClearWorkerRetMsg{}, code: "bad_answer", text: "ClearWorkerRetMsg"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				_, err := pinLister(func(rank int, _ pluginwire.ListPins) lmcache.Message {
+					return []lmcache.Message{pinPage(false), tt.response}[rank]
+				}).pins(t, !tt.older)
+				got, ok := errors.AsType[*PlanError](err)
+				if !ok || got.Code != tt.code || !strings.Contains(got.Detail, tt.text) {
+					t.Errorf("got %#v, want the code %s and %q", err, tt.code, tt.text)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,112 @@
+package httpapi
+
+import (
+	"encoding/json"
+	"math"
+	"net/http"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+)
+
+// Pins is the response of GET /pins.
+type Pins struct {
+	Instance string `json:"instance_id"`
+	Total    int    `json:"total"` // on all pages
+	Pins     []Pin  `json:"pins"`
+}
+
+// Pin is a prompt that an engine has pinned.
+type Pin struct {
+	EventID   string   `json:"event_id"`
+	Location  string   `json:"location"`
+	NumTokens int64    `json:"num_tokens"`
+	ExpiresIn *float64 `json:"expires_in_seconds"` // nil if the pin does not expire
+	Workers   []int64  `json:"worker_ids"`
+}
+
+// The default and the maximum of the limit parameter of GET /pins.
+const (
+	defaultPinLimit = 1000
+	maxPinLimit     = 10_000
+)
+
+// pins handles GET /pins. The replicas do not know what an engine has pinned, so every request asks the engine.
+func (s *Server) pins(w http.ResponseWriter, r *http.Request) error {
+	if s.opts.Pins == nil {
+		return &rest.Problem{Code: rest.CodeNotFound, Detail: "this replica does not serve in-process engines"}
+	}
+	q := rest.QueryOf(r)
+	limit := int(q.Within("limit", defaultPinLimit, 1, maxPinLimit))
+	offset := int(q.Within("offset", 0, 0, math.MaxInt32))
+	deadline := q.Timeout()
+	if err := q.Err(); err != nil {
+		return err
+	}
+	instance := r.URL.Query().Get("instance_id")
+	if instance == "" {
+		return missing("query", "instance_id")
+	}
+	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
+		return err // A state that has not caught up may lack the instance.
+	}
+	release, err := s.AdmitFor(share.Target{Member: instance})
+	if err != nil {
+		return err
+	}
+	defer release()
+	all, err := s.opts.Pins(r.Context(), instance, deadline)
+	if r.Context().Err() != nil {
+		return r.Context().Err()
+	}
+	if err != nil {
+		p := problemOf(err)
+		p.Plain = p.Plain || p.Code == rest.CodeTimeout // That code's advice refers to an operation.
+		return p
+	}
+	response := Pins{Instance: instance, Total: len(all), Pins: []Pin{}}
+	for _, pin := range all[min(offset, len(all)):min(offset+limit, len(all))] {
+		response.Pins = append(response.Pins, pinOf(pin))
+	}
+	return s.WriteJSON(w, http.StatusOK, response)
+}
+
+func pinOf(p executor.Pin) Pin {
+	pin := Pin{EventID: p.EventID, Location: p.Location, NumTokens: p.Tokens, Workers: p.Ranks}
+	if p.Expires {
+		pin.ExpiresIn = new(math.Round(p.Remaining.Seconds()*1000) / 1000)
+	}
+	return pin
+}
+
+// checkUnpinFields checks that the body of an unpin selects either one prompt or all pins.
+func checkUnpinFields(vs rest.Values) error {
+	if !vs["all"].Boolean {
+		var faults rest.Faults
+		for _, name := range []string{"location", "tokens"} {
+			if !vs[name].Present {
+				faults = slices.Concat(faults, missing("body", name))
+			}
+		}
+		if len(faults) > 0 {
+			return faults
+		}
+		return nil
+	}
+	// An engine does not know the scopes of its pins, so it would release those of other tenants too.
+	for _, name := range []string{"tokens", "cache_salt", "tags"} {
+		if v := vs[name]; name == "tokens" && v.Present || v.Str != "" || len(v.Texts) > 0 {
+			return rest.Faults{{Type: "value_error", Loc: []any{"body", "all"}, Input: vs["all"].Raw,
+				Msg: "Value error, all releases every pin, so it cannot be combined with " + name}}
+		}
+	}
+	return nil
+}
+
+// missing returns the error for a required field or query parameter.
+func missing(where, name string) rest.Faults {
+	return rest.Faults{{Type: "missing", Loc: []any{where, name}, Msg: "Field required", Input: json.RawMessage("null")}}
+}

@@ -1,0 +1,77 @@
+package httpapi
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestPins(t *testing.T) {
+	r := newRig(t, func(o *Options) {
+		o.Pins = func(_ context.Context, instance string, deadline time.Duration) ([]executor.Pin, error) {
+			if instance != "a" {
+				return nil, &executor.PlanError{Code: instance, Detail: "after " + deadline.String()}
+			}
+			return []executor.Pin{
+				{Location: "cpu", EventID: "p", Tokens: 512, Ranks: []int64{0, 1}},
+				{Location: "cpu", EventID: "q", Tokens: 256, Ranks: []int64{1}, Expires: true, Remaining: time.Second / 2},
+			}, nil
+		}
+	})
+	const (
+		p = `{"event_id":"p","location":"cpu","num_tokens":512,"expires_in_seconds":null,"worker_ids":[0,1]}`
+		q = `{"event_id":"q","location":"cpu","num_tokens":256,"expires_in_seconds":0.5,"worker_ids":[1]}`
+	)
+	for _, tt := range []struct {
+		query  string
+		status int
+		want   string
+	}{
+		{"instance_id=a", 200, `{"instance_id":"a","total":2,"pins":[` + p + `,` + q + `]}`},
+		{"instance_id=a&limit=1", 200, `"total":2,"pins":[` + p + `]`},
+		{"instance_id=a&offset=1", 200, `"total":2,"pins":[` + q + `]`},
+		{"instance_id=a&offset=5", 200, `"total":2,"pins":[]`},
+		{"instance_id=a&limit=10001", 422, "limit"},
+		{"", 422, `["query","instance_id"]`},
+		{"instance_id=plugin_required", 409, "plugin_required"},
+		{"instance_id=timeout&timeout=2s", 504, `"after 2s"`},
+	} {
+		wantResponse(t, r.get("/pins?"+tt.query), tt.status, tt.want)
+	}
+}
+
+func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
+	r := newRig(t)
+	var got []executor.Command
+	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
+		got = append(got, c)
+		return registry.Event{}, nil
+	}
+	unpin := func(fields string, status int, want string) {
+		t.Helper()
+		wantResponse(t, r.post("/unpin", `{"instance_id":"a",`+fields+`}`), status, want)
+	}
+	r.state.Registry().RaiseLevel(registry.Level10)
+	unpin(`"all":true`, 409, "format level 11")
+	r.state.Registry().RaiseLevel(registry.NewestLevel)
+	unpin(`"location":"local_cpu"`, 422, `["body","tokens"]`)
+	unpin(`"location":"local_cpu","all":false,"tokens":null`, 422, `["body","tokens"]`)
+	unpin(`"tokens":[1]`, 422, `["body","location"]`)
+	for _, selector := range []string{`"tokens":[]`, `"tokens":[1]`, `"cache_salt":"t"`, `"tags":{"lora":"a"}`} {
+		name, _, _ := strings.Cut(selector[1:], `"`)
+		unpin(`"all":true,`+selector, 422, name)
+	}
+	wantEqual(t, "refused commands that were executed", len(got), 0)
+
+	unpin(`"all":true`, 200, "")
+	unpin(`"all":true,"location":"local_disk","tokens":null`, 200, "")
+	for i, location := range []string{"", "LocalDiskBackend"} {
+		if c := got[i]; !c.All || c.Tokens != nil || c.Source.Location != location {
+			t.Errorf("got %+v, want an unpin of all pins in %q", c, location)
+		}
+	}
+}
