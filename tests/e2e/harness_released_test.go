@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.10.0. testdata/released/README.md lists their format levels.
+// The commits of releases 0.1.0 to 0.11.0. testdata/released/README.md lists their format levels.
 const (
 	firstRelease    = "075946ad2b73"
 	secondRelease   = "63fd4a1d58d3"
@@ -21,7 +21,8 @@ const (
 	seventhRelease  = "d8770b0653fe"
 	eighthRelease   = "559673e7dc45"
 	ninthRelease    = "afa88be286a4"
-	previousRelease = "375511ba1544"
+	tenthRelease    = "375511ba1544"
+	previousRelease = "dc575adac4d4"
 )
 
 // releases holds the binaries of earlier releases that this test process has built.
