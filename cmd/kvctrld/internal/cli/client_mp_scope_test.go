@@ -37,7 +37,7 @@ func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 
 func TestControllerOnly_NoOutputMentionsMPServers(t *testing.T) {
 	for workers, commands := range [][]string{
-		{"status", "status --verbose", "instances", "engines", "health", "pin --tokens 0..255"},
+		{"status", "status --verbose", "instances", "engines", "health", "pin --tokens 0..255", "pins"},
 		{"status", "pin --tokens 0..255", "pin --tokens 0..255 --model m", "unpin --tokens 0..255", "storage", "quota",
 			"purge --tenant t --yes", "chunk-size"},
 	} {

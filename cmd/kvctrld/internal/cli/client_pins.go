@@ -85,7 +85,8 @@ func (c *pinsCommand) listFleet() error {
 		return err
 	}
 	status := c.preferredReplica()
-	if status.Workers == 0 || c.offset > 0 && status.Servers > 0 || c.model != "" || c.salt != "" {
+	selectsServers := c.model != "" || c.salt != "" || c.offset > 0 && status.Servers > 0
+	if selectsServers || status.Workers == 0 && !c.servesOnlyEngines() {
 		if status.Workers > 0 && c.offset == 0 {
 			warnf(c.Command, "--model and --tenant select only among the pins on MP servers; omit them to list "+
 				"those of the in-process engines")
@@ -96,11 +97,11 @@ func (c *pinsCommand) listFleet() error {
 		})
 	}
 	if c.offset > 0 {
-		return usageErrorf("--offset needs an INSTANCE, because the cluster has no MP servers")
+		return usageErrorf("--offset needs an INSTANCE")
 	}
 
 	response := []byte(`{"total":0,"pins":[]}`)
-	if !status.reportsPlane() || status.Ports.Servers > 0 {
+	if !c.servesOnlyEngines() {
 		pins, err := c.serverPins()
 		switch {
 		case err == nil:
