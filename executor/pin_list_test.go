@@ -87,7 +87,8 @@ func TestPins_ReadsPagesUpToTheLimit(t *testing.T) {
 			if rank != 0 || request.Location != cpuBackend {
 				return pinPage(false)
 			}
-			rest := all[1+slices.IndexFunc(all, func(p pluginwire.ListedPin) bool { return p.Prompt == request.After }):]
+			last := slices.IndexFunc(all, func(p pluginwire.ListedPin) bool { return p.Prompt == request.After })
+			rest := all[last+1:]
 			return pinPage(len(rest) > pluginwire.PageSize, rest[:min(len(rest), pluginwire.PageSize)]...)
 		}).pins(t, true)
 		if err != nil || len(got) != want {

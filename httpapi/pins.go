@@ -97,7 +97,7 @@ func checkUnpinFields(vs rest.Values) error {
 		return nil
 	}
 	// An engine does not know the scopes of its pins, so it would release those of other tenants too.
-	for _, name := range []string{"tokens", "cache_salt", "tags"} {
+	for _, name := range append(scopeFields.Names(), "tokens") {
 		if v := vs[name]; name == "tokens" && v.Present || v.Str != "" || len(v.Texts) > 0 {
 			return rest.Faults{{Type: "value_error", Loc: []any{"body", "all"}, Input: vs["all"].Raw,
 				Msg: "Value error, all releases every pin, so it cannot be combined with " + name}}
@@ -108,5 +108,6 @@ func checkUnpinFields(vs rest.Values) error {
 
 // missing returns the error for a required field or query parameter.
 func missing(where, name string) rest.Faults {
-	return rest.Faults{{Type: "missing", Loc: []any{where, name}, Msg: "Field required", Input: json.RawMessage("null")}}
+	return rest.Faults{{Type: "missing", Loc: []any{where, name}, Msg: "Field required",
+		Input: json.RawMessage("null")}}
 }

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"strings"
 	"testing"
 	"time"
 
@@ -18,7 +17,8 @@ func TestPins(t *testing.T) {
 			}
 			return []executor.Pin{
 				{Location: "cpu", EventID: "p", Tokens: 512, Ranks: []int64{0, 1}},
-				{Location: "cpu", EventID: "q", Tokens: 256, Ranks: []int64{1}, Expires: true, Remaining: time.Second / 2},
+				{Location: "cpu", EventID: "q", Tokens: 256, Ranks: []int64{1}, Expires: true,
+					Remaining: time.Second / 2},
 			}, nil
 		}
 	})
@@ -61,9 +61,10 @@ func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
 	unpin(`"location":"local_cpu"`, 422, `["body","tokens"]`)
 	unpin(`"location":"local_cpu","all":false,"tokens":null`, 422, `["body","tokens"]`)
 	unpin(`"tokens":[1]`, 422, `["body","location"]`)
-	for _, selector := range []string{`"tokens":[]`, `"tokens":[1]`, `"cache_salt":"t"`, `"tags":{"lora":"a"}`} {
-		name, _, _ := strings.Cut(selector[1:], `"`)
-		unpin(`"all":true,`+selector, 422, name)
+	for _, selector := range []string{
+		`"tokens":[]`, `"tokens":[1]`, `"cache_salt":"t"`, `"tags":{"lora":"a"}`, `"lora_name":"a","lora_path":"/a"`,
+	} {
+		unpin(`"all":true,`+selector, 422, "cannot be combined")
 	}
 	wantEqual(t, "refused commands that were executed", len(got), 0)
 

@@ -47,7 +47,7 @@ def before_call(context, case, kwargs):
 
 def select_pins(body):
     # An unpin names either one prompt or all pins.
-    if body.get("all") is True and body.keys() & {"tokens", "cache_salt", "tags"}:
+    if body.get("all") is True and body.keys() & {"tokens", "cache_salt", "tags", "lora_name", "lora_path"}:
         body["all"] = False
     if body.get("all") is not True:
         body.setdefault("location", "local_cpu")

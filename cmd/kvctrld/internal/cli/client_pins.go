@@ -35,7 +35,7 @@ type pinsCommand struct {
 // newPins returns the pins command.
 func newPins() *clientCommand {
 	var c pinsCommand
-	c.clientCommand = newClientCommand("pins [INSTANCE]", "list the pins on engines and MP servers, and when they expire",
+	c.clientCommand = newClientCommand("pins [INSTANCE]", "list the pins, and when they expire",
 		func(_ *clientCommand, args []string) error {
 			if len(args) == 1 {
 				return c.listEngine(args[0])
