@@ -202,6 +202,8 @@ const logWait = 20 * time.Second
 
 // aliases are readable names for locations.
 var aliases = map[string]string{
+	"cpu":        "LocalCPUBackend",
+	"disk":       "LocalDiskBackend",
 	"local_cpu":  "LocalCPUBackend",
 	"local_disk": "LocalDiskBackend",
 	"remote":     "RemoteBackend",

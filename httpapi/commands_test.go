@@ -39,6 +39,8 @@ func TestCommand_Parsing(t *testing.T) {
 		{"alias local_disk", "/clear", `{"event_id":null,"instance_id":"a","location":"local_disk"}`,
 			executor.Command{Kind: registry.CommandClear,
 				Source: registry.Target{Instance: "a", Location: "LocalDiskBackend"}}},
+		{"alias cpu", "/clear", `{"instance_id":"a","location":"cpu"}`,
+			executor.Command{Kind: registry.CommandClear, Source: cpu}},
 		{"alias remote", "/clear", `{"instance_id":"a","location":"remote"}`,
 			executor.Command{Kind: registry.CommandClear,
 				Source: registry.Target{Instance: "a", Location: "RemoteBackend"}}},

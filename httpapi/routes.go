@@ -130,8 +130,8 @@ var (
 	fieldInstance = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true,
 		Doc: "The instance to act on."}
 	fieldLocation = rest.Field{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Doc: "A storage backend of the instance. local_cpu, local_disk, remote and p2p are aliases of " +
-			"LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
+		Doc: "A storage backend of the instance. local_cpu (or cpu), local_disk (or disk), remote and p2p are " +
+			"aliases of LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
 )
 
 var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}

@@ -58,3 +58,16 @@ func (c *cluster) checkPlaneSettings() error {
 	}
 	return nil
 }
+
+// warnOfLostPlane warns if the cluster has lost a plane, because a user may expect --planes to add one.
+func (c *cluster) warnOfLostPlane(hadController, hadCoordinator bool) (warnings []string) {
+	const format = "with these files, the replicas no longer serve %s; if you have any, run init again with " +
+		"--planes controller,coordinator"
+	switch {
+	case hadCoordinator && !c.hasCoordinator():
+		return []string{fmt.Sprintf(format, "MP servers")}
+	case hadController && !c.namesController() && c.Kubernetes == "":
+		return []string{fmt.Sprintf(format, "in-process engines")}
+	}
+	return nil
+}

@@ -68,9 +68,14 @@ func TestRun_CoordinatorCanBeAddedAndRemoved(t *testing.T) {
 	}
 }
 
-func TestRun_SettingForMPServersNamesThePlanes(t *testing.T) {
-	result, err := Run(newController(t), Request{Settings: []string{"l2-limit=5GiB"}}, now)
-	if err != nil || len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], "add --planes") {
-		t.Errorf("got error %v and warnings %q, want advice to add the coordinator", err, result.Warnings)
+func TestRun_WarningsOfAController(t *testing.T) {
+	for want, r := range map[string]Request{
+		"add --planes controller,coordinator": {Settings: []string{"l2-limit=5GiB"}},
+		"no longer serve in-process engines":  {Planes: []string{"coordinator"}},
+	} {
+		result, err := Run(newController(t), r, now)
+		if err != nil || len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], want) {
+			t.Errorf("got error %v and warnings %q, want one with %q", err, result.Warnings, want)
+		}
 	}
 }

@@ -68,6 +68,7 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	if err != nil {
 		return result, err
 	}
+	hadCoordinator := !isNew && c.hasCoordinator()
 	if r.RemoveOtherReplicas {
 		if len(r.Replicas) == 0 {
 			return result, inputErrorf("--remove-other-replicas needs --replica")
@@ -80,7 +81,11 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	if result.Warnings, err = c.validate(); err != nil {
 		return result, InputError{err}
 	}
-	result.Warnings = append(result.Warnings, c.chooseIPVersion(r.Resolver, isNew || hadClosedWorkerPorts(t))...)
+	hadWorkerPorts := !isNew && !hadClosedWorkerPorts(t)
+	result.Warnings = append(result.Warnings, c.chooseIPVersion(r.Resolver, !hadWorkerPorts)...)
+	if len(r.Planes) > 0 {
+		result.Warnings = append(result.Warnings, c.warnOfLostPlane(hadWorkerPorts, hadCoordinator)...)
+	}
 	if isNew && (r.Renew || r.RotateCA != "") {
 		return result, inputErrorf("%s is a new cluster, so it has no certificates to replace", dir)
 	}
@@ -103,10 +108,6 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 		if t.changes(target.Name) {
 			result.Changed = append(result.Changed, target)
 		}
-	}
-	if _, err := t.read(agentDir + "agent.env"); err == nil && !c.hasCoordinator() {
-		result.Warnings = append(result.Warnings, "with these files, the replicas no longer serve MP servers; if you "+
-			"have any, run init again with --planes controller,coordinator")
 	}
 	if w.hasRenewed {
 		result.Warnings = append(result.Warnings,
