@@ -4,12 +4,14 @@ from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Po
 from ._client import AsyncClient
 from ._commands import CommandResult
 from ._pins import Pin, Pins
+from ._scope import Adapter
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
 __version__ = "0.12.0.dev0"
 
 __all__ = [
+    "Adapter",
     "Answer",
     "AsyncClient",
     "CommandResult",

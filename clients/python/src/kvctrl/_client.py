@@ -19,6 +19,7 @@ from ._commands import CPU, DEADLINE, HEDGE_AFTER, CommandResult, Commands
 from ._copying import copy
 from ._deadline import GRACE
 from ._pins import Pins
+from ._scope import Adapter, Scope, tags_of
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 from ._trust import trusted
@@ -74,9 +75,30 @@ class AsyncClient:
         self._commands = Commands(self._command_asker)
         self._addresses = Addresses(self._instances)
 
-    async def lookup(self, tokens: Tokens, *, deadline: float | None = None) -> Lookup:
-        """Which engines have the beginning of a prompt (port 9000)."""
-        return await self._post(Lookup, "/lookup", lambda: f'{{"tokens":{as_json(tokens)}}}', deadline)
+    async def lookup(
+        self,
+        tokens: Tokens,
+        *,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
+        deadline: float | None = None,
+    ) -> Lookup:
+        """Which engines have the beginning of a prompt (port 9000).
+
+        Engines with the plugin keep tenants, tags and adapters apart, so pass those of the request, here and in commands.
+
+        cache_salt: the tenant
+        tags: the request's lmcache.tag.NAME parameters, without that prefix
+        adapter: the LoRA adapter, such as Adapter("sql", "/adapters/sql")
+        """
+
+        def body() -> str:
+            fields = Scope(cache_salt, tags, adapter).fields()
+            rest = f",{json.dumps(fields)[1:]}" if fields else "}"
+            return f'{{"tokens":{as_json(tokens)}{rest}'
+
+        return await self._post(Lookup, "/lookup", body, deadline)
 
     async def move(
         self,
@@ -86,6 +108,9 @@ class AsyncClient:
         *,
         copy: bool = False,
         location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
@@ -96,7 +121,7 @@ class AsyncClient:
 
         Like the other commands, it is retried until the deadline, and runs at most once for an event_id."""
         fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
-        return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline)
+        return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
 
     async def pin(
         self,
@@ -105,6 +130,9 @@ class AsyncClient:
         *,
         ttl: float | None = None,
         location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
@@ -113,20 +141,32 @@ class AsyncClient:
         Without the engine plugin, pins last until the engine restarts, and can hang it by filling its cache. With it, a
         pin lasts until unpin(), or for ttl seconds. Repeating a pin replaces its expiry."""
         fields: dict[str, object] = {"instance_id": instance_id, "location": location}
+        scope = Scope(cache_salt, tags, adapter)
         if ttl is None:
-            return await self._commands.run("/pin", instance_id, fields, tokens, event_id, deadline)
+            return await self._commands.run("/pin", instance_id, fields, tokens, event_id, deadline, scope)
         if not ttl > 0:  # The API takes 0 for no expiry.
             return CommandResult(error=f"ValueError: a TTL of {ttl} seconds")
         began = time.monotonic()
         if refusal := await self._commands.check_ttl(instance_id, deadline):
             return refusal
-        return await self._commands.run("/pin", instance_id, fields | {"ttl_seconds": ttl}, tokens, event_id, deadline - (time.monotonic() - began))
+        remaining = deadline - (time.monotonic() - began)
+        return await self._commands.run("/pin", instance_id, fields | {"ttl_seconds": ttl}, tokens, event_id, remaining, scope)
 
     async def unpin(
-        self, instance_id: str, tokens: Tokens, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE
+        self,
+        instance_id: str,
+        tokens: Tokens,
+        *,
+        location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
     ) -> CommandResult:
         """Releases a prompt's pin in an engine that has the engine plugin (port 9000). For MP servers, use release()."""
-        return await self._commands.run("/unpin", instance_id, {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
+        fields = {"instance_id": instance_id, "location": location}
+        return await self._commands.run("/unpin", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
 
     async def unpin_all(
         self, instance_id: str, *, location: str | None = None, event_id: str | None = None, deadline: float = DEADLINE
@@ -152,6 +192,9 @@ class AsyncClient:
         *,
         method: str = "cachegen",
         location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
@@ -159,7 +202,7 @@ class AsyncClient:
 
         Without the engine plugin, it destroys an FP8 cache, and a request for a compressed prompt crashes the engine."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline)
+        return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
 
     async def decompress(
         self,
@@ -168,12 +211,15 @@ class AsyncClient:
         *,
         method: str = "cachegen",
         location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
         """Makes a compressed prompt usable again (port 9000). Its answers can differ, because compression is lossy."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline)
+        return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
 
     async def match(
         self,
@@ -183,6 +229,7 @@ class AsyncClient:
         world_size: int | None = None,
         cache_salt: str = "",
         tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         instance_ids: Iterable[str] = (),
         deadline: float | None = None,
     ) -> Match:
@@ -195,7 +242,7 @@ class AsyncClient:
                 "model_name": model_name,
                 "world_size": world_size,
                 "cache_salt": cache_salt,
-                "tags": dict(tags) if tags else None,
+                "tags": tags_of(tags, adapter),
                 "instance_ids": list(instance_ids),
             }
             return json.dumps({name: value for name, value in asked.items() if value is not None})
@@ -210,12 +257,14 @@ class AsyncClient:
         lora_name: str | None = None,
         cache_salt: str | None = None,
         tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         deadline: float | None = None,
     ) -> Query:
         """How much of a prompt each pod has (both ports)."""
 
         def body() -> str:
-            more = {"model_name": model_name, "lora_name": lora_name, "cache_salt": cache_salt, "tags": dict(tags) if tags else None}
+            adapter_name = adapter[0] if adapter and lora_name is None else lora_name
+            more = {"model_name": model_name, "lora_name": adapter_name, "cache_salt": cache_salt, "tags": tags_of(tags, adapter)}
             rest = json.dumps({name: value for name, value in more.items() if value is not None})
             return f'{{"token_ids":{as_json(tokens)},{rest[1:]}'
 
@@ -234,6 +283,7 @@ class AsyncClient:
         world_size: int | None = None,
         cache_salt: str = "",
         tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
         deadline: float = LIST,
     ) -> Lease:
         """Protects a prompt from eviction for a number of seconds (port 9300). Repeating the call extends the lease and
@@ -264,7 +314,7 @@ class AsyncClient:
                 "prefetch_to": prefetch_to,
                 "world_size": world_size,
                 "cache_salt": cache_salt,
-                "tags": dict(tags) if tags else None,
+                "tags": tags_of(tags, adapter),
             }
             rest = json.dumps({name: value for name, value in more.items() if value is not None})
             return f'{{"token_ids":{as_json(tokens)},{rest[1:]}'

@@ -17,6 +17,7 @@ import httpx
 
 from ._answers import Answer, NoAnswer
 from ._ask import AllFailed, Asker, Failure, reason
+from ._scope import NO_SCOPE, Scope
 from ._tokens import Tokens, as_json
 
 CPU = "local_cpu"
@@ -78,12 +79,19 @@ class Commands:
         return None
 
     async def run(
-        self, path: str, target: str, fields: Mapping[str, object], tokens: Tokens | None, event_id: str | None, deadline: float
+        self,
+        path: str,
+        target: str,
+        fields: Mapping[str, object],
+        tokens: Tokens | None,
+        event_id: str | None,
+        deadline: float,
+        scope: Scope = NO_SCOPE,
     ) -> CommandResult:
         is_new = not event_id
         event_id, end = event_id or str(uuid.uuid4()), time.monotonic() + deadline
         try:
-            body = json.dumps({"event_id": event_id, **fields})
+            body = json.dumps({"event_id": event_id, **fields, **scope.fields()})
             if tokens is not None:
                 body = f'{body[:-1]},"tokens":{as_json(tokens)}}}'
         except (TypeError, ValueError, struct.error) as e:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import itertools
 import math
 from collections.abc import Mapping
@@ -12,11 +11,11 @@ from typing import Any
 
 import httpx
 
+from .._scope import ADAPTER_TAG, Adapter
 from .engine import Engine
 from .log import Warnings
 
 TAG_PREFIX = "lmcache.tag."
-ADAPTER_TAG = "lora"
 
 # In seconds:
 REFRESH = 10.0  # An adapter can be reloaded from another path.
@@ -80,13 +79,9 @@ class Adapters:
         try:
             response = await engine.wait_for(TIMEOUT, self._http.get(f"{engine.url}/v1/models", headers=headers))
             card = {card["id"]: card for card in response.raise_for_status().json()["data"]}[name]
-            model.adapter_tag = adapter_tag(name, card["root"]) if card.get("parent") else None
+            model.adapter_tag = Adapter(name, card["root"]).tag if card.get("parent") else None
             lifetime = REFRESH
         except Exception as e:  # The previous answer is the best there is.
             self._warnings.log("%s did not say whether %s is an adapter: %s: %s", engine.url, name, type(e).__name__, e)
             lifetime = RETRY
         model.expires_at, model.is_new, model.refresh = asyncio.get_running_loop().time() + lifetime, False, None
-
-
-def adapter_tag(name: str, path: str) -> str:
-    return hashlib.blake2b(f"{name}\0{path}".encode(), digest_size=16).hexdigest()
