@@ -1,11 +1,14 @@
 package e2e
 
 import (
+	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/tests/internal/browser"
@@ -69,6 +72,7 @@ func TestPage_Engines(t *testing.T) {
 	visit(p, "")
 	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), jsonMap{"tokens": tokenRange(0, 2048)})
 	checkPromptActions(t, p, all[1], name)
+	checkScopedLookup(t, p, all[1])
 
 	proxy := startProxy(t, all[0], "")
 	proxied := b.Open(proxy.URL+"/#/cluster", 390, 844)
@@ -123,6 +127,34 @@ func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) 
 		`enginePromptActions([], {instance_id: "a"}, [{instance_id: "a", workers: [{releases_pins: true}]}])`)
 	p.Expect(actions+`.then(([pin, unpin]) => pin.request({ttl: "600"}).body.ttl_seconds + unpin.request().path)`,
 		"600/unpin")
+}
+
+// checkScopedLookup finds and pins a prompt that an engine holds only for one tenant, tag and adapter.
+func checkScopedLookup(t *testing.T, p *browser.Page, r *Replica) {
+	w := engine(t, r, simworker.Options{Instance: "scoped", Plugin: pluginwire.SeparatesScopes})
+	masked := tokenSequence(9000, 256)
+	promptscope.Of("alice", map[string]string{"app": "a=b", "lora": promptscope.AdapterTag("sql", "/sql")}).
+		Apply(masked)
+	w.Store(masked)
+	request, _ := json.Marshal(jsonMap{"tokens": masked})
+	Eventually(t, readyTimeout, "the page's replica has the prompt", func() error {
+		var response struct {
+			Layout map[string]any `json:"layout_info"`
+		}
+		err := p.Eval(call("lib/api.js", `query("/lookup", `+string(request)+`)`), &response)
+		if err == nil && len(response.Layout) == 0 {
+			return errors.New("the lookup misses")
+		}
+		return err
+	})
+	for field, text := range map[string]string{"tenant": "alice", "tags": "app=a=b", "adapter": "sql=/sql"} {
+		p.Fill("[name="+field+"]", text)
+	}
+	lookUpInPage(p, "9000..9255")
+	awaitRow(p, "^scoped CPU 256 of 256")
+	checkLayout(p)
+	chooseAction(p, "scoped", "Pin")
+	confirmAction(p, "Pinned 256 tokens")
 }
 
 // checkManyEngines lists 3,000 engines, of which the last has a problem with one worker.

@@ -1,6 +1,6 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation, hasPlugin, listsPins, releasesPins} from "../lib/engines.js";
+import {chunksByLocation, cpuLocation, hasPlugin, listsPins, releasesPins, separatesScopes} from "../lib/engines.js";
 import {list, plural} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
@@ -53,12 +53,16 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   return [check, chunks.has(cpuLocation) && clear, listsPins({workers}) && unpinAll, forget].filter(Boolean);
 }
 
-// enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, and the engines of GET /instances.
-export function enginePromptActions(tokens, {instance_id: source, location}, engines) {
+// enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, the engines of GET /instances, and
+// the request fields of the prompt's scope.
+export function enginePromptActions(tokens, {instance_id: source, location}, engines, scope = {}) {
   const byId = new Map(engines.map(engine => [engine.instance_id, engine]));
   // A move sends the chunks of each rank to the same rank of the destination.
   const ranksOf = id => byId.get(id)?.workers.length;
-  const targets = [...byId.keys()].filter(id => id !== source && ranksOf(id) === ranksOf(source))
+  const hasScope = Object.keys(scope).length > 0;
+  const hashesAlike = id => !hasScope || separatesScopes(byId.get(id)) === separatesScopes(byId.get(source));
+  const prompt = {tokens, ...scope};
+  const targets = [...byId.keys()].filter(id => id !== source && ranksOf(id) === ranksOf(source) && hashesAlike(id))
     .sort(compareText).map(id => [id]);
   const isUnmodified = id => !hasPlugin(byId.get(id));
   const memoryCost = ids => ids.length
@@ -72,13 +76,13 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
       + memoryCost([source, to].filter(isUnmodified)),
     request: ({to}) => ({
       path: "/move",
-      body: {old_position: [source, location], new_position: [to, cpuLocation], tokens, should_copy: keepsSource},
+      body: {old_position: [source, location], new_position: [to, cpuLocation], ...prompt, should_copy: keepsSource},
     }),
     ...tokenResult(pastTense),
   });
   const inPlace = (verb, pastTense, description, options) => ({
     name: verb, confirm: verb, describe: () => description,
-    request: () => ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location, tokens, ...options}}),
+    request: () => ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location, ...prompt, ...options}}),
     ...tokenResult(pastTense),
   });
   const chunks = `this prompt's chunks in ${location} on ${source}`, cachegen = {method: "cachegen"};
@@ -89,7 +93,7 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     ...inPlace("Pin", "Pinned", `Protects ${chunks} from eviction until the pin expires or is released. `
       + "Pins take at most half of the cache."),
     fields: [{name: "ttl", label: "TTL", options: ttls}],
-    request: ({ttl}) => ({path: "/pin", body: {instance_id: source, location, tokens, ttl_seconds: Number(ttl)}}),
+    request: ({ttl}) => ({path: "/pin", body: {instance_id: source, location, ...prompt, ttl_seconds: Number(ttl)}}),
   };
   const unpin = inPlace("Unpin", "Unpinned", `Releases the pin of ${chunks}.`);
   const lossy = "Compression is lossy, so this prompt can get different answers";

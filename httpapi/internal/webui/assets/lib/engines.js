@@ -25,5 +25,8 @@ export const hasPlugin = engine => Boolean(engine?.workers.every(worker => worke
 // releasesPins reports whether an engine's plugin can end a pin, after a TTL or on request.
 export const releasesPins = engine => Boolean(engine?.workers.every(worker => worker.releases_pins));
 
+// separatesScopes reports whether an engine's plugin keeps tenants, tags and adapters apart.
+export const separatesScopes = engine => Boolean(engine?.workers.every(worker => worker.separates_scopes));
+
 // listsPins reports whether an engine's plugin can list its pins and release them all, which came with scopes.
-export const listsPins = engine => Boolean(engine?.workers.every(worker => worker.separates_scopes));
+export const listsPins = separatesScopes;

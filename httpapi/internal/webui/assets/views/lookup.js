@@ -12,6 +12,7 @@ import {tierName} from "../lib/engines.js";
 import {clock, number, plural, tagList} from "../lib/format.js";
 import {parseTokenIds, tokenize} from "../lib/prompt.js";
 import {compareText} from "../lib/rows.js";
+import {parseScope} from "../lib/scope.js";
 
 const sortedIds = instances => instances.map(instance => instance.instance_id).sort(compareText);
 
@@ -27,12 +28,13 @@ async function diagnoseOnServers(ids) {
   }))};
 }
 
-async function diagnoseOnEngines(ids) {
-  const [{reasons, profiles}, {instances}] = await Promise.all([query("/diagnose", {tokens: ids}), get("/instances")]);
+async function diagnoseOnEngines(ids, scope) {
+  const [{reasons, profiles}, {instances}] =
+    await Promise.all([query("/diagnose", {tokens: ids, ...scope}), get("/instances")]);
   return {reasons, holders: profiles.flatMap(profile => profile.instances).map(h => ({
     name: h.instance_id, view: "engines", tokens: h.tokens, detail: tierName(h.location),
     warning: h.compressed ? "compressed" : h.suspect ? "unresponsive" : h.lossy && "events lost",
-    actions: () => enginePromptActions(ids, h, instances),
+    actions: () => enginePromptActions(ids, h, instances, scope),
   }))};
 }
 
@@ -61,28 +63,31 @@ const results = ({ids: {length}, holders, reasons, time}, repeat) => [
 
 // The form and its result outlive the view, so that the back button returns to them. A prompt is not put in the URL,
 // because it may be confidential.
-let saved = {text: "", asText: false, file: null, hasSpecialTokens: false};
+let saved = {text: "", asText: false, file: null, hasSpecialTokens: false, tenant: "", tags: "", adapter: ""};
 
 function Lookup() {
   const [, redraw] = useState();
   const set = changes => redraw(saved = {...saved, ...changes});
   const {text, asText, file, hasSpecialTokens, busy, error, result} = saved;
 
-  const lookUp = async getIds => {
+  const lookUp = async (getIds, getScope) => {
     if (saved.busy) return;
     set({busy: true, error: null});
     try {
-      const ids = await getIds();
-      set({result: {...await diagnose(ids), ids, time: Date.now()}, busy: false});
+      const scope = getScope(), ids = await getIds();
+      set({result: {...await diagnose(ids, scope), ids, scope, time: Date.now()}, busy: false});
     } catch (failure) {
       set({error: failure.message, result: null, busy: false});
     }
   };
   const onSubmit = event => {
     event.preventDefault();
-    lookUp(() => saved.asText ? tokenize(saved.text, saved.file, !saved.hasSpecialTokens) : parseTokenIds(saved.text));
+    lookUp(() => saved.asText ? tokenize(saved.text, saved.file, !saved.hasSpecialTokens) : parseTokenIds(saved.text),
+      () => parseScope(saved));
   };
-  const repeat = () => saved.result && lookUp(() => saved.result.ids);
+  const repeat = () => saved.result && lookUp(() => saved.result.ids, () => saved.result.scope);
+  const scopeField = (label, name, tag, properties) => el("label.field", label, el(tag,
+    {...properties, name, spellcheck: false, value: saved[name], onInput: event => set({[name]: event.target.value})}));
   const format = (label, value) => el("label.check",
     el("input", {type: "radio", name: "format", checked: asText === value, onChange: () => set({asText: value})}),
     label);
@@ -101,6 +106,10 @@ function Lookup() {
         note("The text must match the engine's prompt exactly, including the chat template."),
       ] : note("Enter a list (", el("code", "1, 2, 3"), "), a range (", el("code", "0..1023"),
         "), or the response of an engine's ", el("code", "/tokenize"), "."),
+      plane === "engines" && el("div.scope", // The diagnosis of MP servers lists all scopes.
+        scopeField("Tenant (cache_salt)", "tenant", "input", {type: "text", placeholder: "none"}),
+        scopeField("LoRA adapter", "adapter", "input", {type: "text", placeholder: "name=path"}),
+        scopeField("Tags, one per line", "tags", "textarea", {rows: 1, placeholder: "name=value"})),
       el("div.inline", el("button.primary", "Look up"), el("span.dim", {role: "status"},
         busy ? "Looking up…" : result && `Found in ${plural(result.holders.length, "location")}.`))),
     error && banner("bad", "Lookup failed.", error),
