@@ -40,6 +40,7 @@ type clientCommand struct {
 	tokensArg  string        // --tokens, not yet parsed
 	text       textFlags     // --text and the tokenizer flags
 	modelFlags modelIdentity // --model, --salt, --tag and --ranks
+	adapter    loraAdapter   // --lora
 
 	// Set by readPrompt.
 	prompt   *tokenids.Prompt // the parsed prompt

@@ -15,7 +15,7 @@ import (
 // newDiagnose returns the diagnose command, which explains why a lookup hits or misses.
 func newDiagnose() *clientCommand {
 	var instance string
-	c := newClientCommand("diagnose --tokens TOKENS | --text TEXT",
+	c := newClientCommand("diagnose "+promptUsage,
 		"explain why a prompt is or is not cached, and how to fix a miss", func(c *clientCommand, _ []string) error {
 			tokens, err := c.readPrompt()
 			if err != nil {

@@ -32,7 +32,7 @@ type engineOperation struct {
 
 // newEngineOperation returns a command that posts an operation to the controller route with the command's name, such as
 // /clear. Every request carries an operation ID as its idempotency key, so it can fail over after a lost response. If
-// the usage line contains --tokens, the command requires a prompt.
+// the usage line ends with promptUsage, the command requires a prompt.
 func newEngineOperation(use, short, pastTense string, buildRequest requestBuilder) *clientCommand {
 	op := &engineOperation{buildRequest: buildRequest, pastTense: pastTense}
 	c := newClientCommand(use, short, op.run)
@@ -44,9 +44,8 @@ func newEngineOperation(use, short, pastTense string, buildRequest requestBuilde
 		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
 	flags.DurationVar(&op.workerDeadline, "deadline", 0,
 		"timeout for each worker's response (default: the --worker-deadline of kvctrld serve)")
-	if strings.Contains(use, "--tokens") {
-		c.addTokensFlag()
-		must(c.MarkFlagRequired("tokens"))
+	if strings.HasSuffix(use, promptUsage) {
+		c.addPromptFlags()
 	}
 	return c
 }
@@ -57,7 +56,7 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	if err != nil {
 		return err
 	}
-	warnIgnored(c.Command, "it applies only to MP servers", "model", "salt", "tag", "ranks")
+	warnIgnored(c.Command, "it applies only to MP servers", "model", "ranks")
 	pastTense := op.pastTense
 	if body["should_copy"] == true {
 		pastTense = "copied"
@@ -65,15 +64,14 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	operationID := cmp.Or(op.operationID, c.newOperationID())
 	body["event_id"] = operationID
 	var tokens []int64
-	if c.tokensArg != "" {
+	if c.hasPrompt() {
 		tokens, err = c.readPrompt()
 		if err != nil {
 			return err
 		}
-		if err := c.checkPromptForEngines(); err != nil {
-			return err
-		}
+		c.warnOfModelForEngines()
 		body["tokens"] = tokens
+		c.addScope(body)
 	}
 	if !c.Flags().Changed("timeout") {
 		// Allow three worker deadlines: the operation may wait for admission, and then behind an earlier one.
@@ -125,7 +123,7 @@ func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) str
 	}
 	diagnosis, err := decodeResponse[httpapi.Diagnosis](c.queryEngines("/diagnose", tokens, instance))
 	if err != nil || len(diagnosis.Reasons) == 0 {
-		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same --tokens for the cause"
+		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same prompt for the cause"
 	}
 	switch reason := diagnosis.Reasons[0]; {
 	case reason.Code == "hit":
@@ -172,9 +170,10 @@ func newCompress(name string) *clientCommand {
 		body["method"] = method
 		return body, err
 	}
-	c := newEngineOperation(name+" INSTANCE[/LOCATION] --tokens ...",
+	c := newEngineOperation(name+" INSTANCE[/LOCATION] "+promptUsage,
 		name+" a prompt's chunks on an in-process engine", name+"ed", buildRequest)
 	c.Long = compressHelp[name]
+	c.addScopeFlags()
 	c.Flags().StringVar(&method, "method", "cachegen", "compression method")
 	return c
 }

@@ -15,7 +15,7 @@ import (
 // newLookup returns the lookup command, which lists the instances that have a prefix of a prompt cached.
 func newLookup() *clientCommand {
 	var instance string
-	c := newClientCommand("lookup --tokens TOKENS | --text TEXT",
+	c := newClientCommand("lookup "+promptUsage,
 		"show which engines and MP servers have a prompt's prefix cached", func(c *clientCommand, _ []string) error {
 			tokens, err := c.readPrompt()
 			if err != nil {
@@ -33,6 +33,8 @@ func newLookup() *clientCommand {
 		})
 	c.Long = "Shows which in-process engines and MP servers have a prefix of the prompt cached, and how many " +
 		"tokens that prefix has. A miss is not an error: the exit code is 0.\n\n" +
+		"Engines with the plugin keep tenants, tags and LoRA adapters apart, so pass those of the request with " +
+		"--tenant, --tag and --lora.\n\n" +
 		"Pass the prompt as token IDs (--tokens) or as text (--text). A prompt file can be a JSON list, a response " +
 		"of vLLM's /tokenize, a saved request, a vLLM log line, or a CSV file with a token_id column."
 	c.SuggestFor = []string{"find", "get", "query"}
@@ -82,6 +84,7 @@ func (h *engineHits) UnmarshalJSON(data []byte) error {
 // instance is not empty, the query is about that engine only.
 func (c *clientCommand) queryEngines(route string, tokens []int64, instance string) ([]byte, error) {
 	body := map[string]any{"tokens": tokens}
+	c.addScope(body)
 	if instance != "" {
 		body["instance_id"] = instance
 	}

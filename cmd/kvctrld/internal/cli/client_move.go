@@ -30,7 +30,7 @@ func newMove() *clientCommand {
 			"should_copy":  keepSource,
 		}, err
 	}
-	c := newEngineOperation("move FROM[/LOCATION] TO[/LOCATION] --tokens ...",
+	c := newEngineOperation("move FROM[/LOCATION] TO[/LOCATION] "+promptUsage,
 		"move or copy a prompt's chunks between instances", "moved", buildEngineRequest)
 	c.Long = "Move a prompt's chunks from one engine to another, or from one MP server's L1 to another's.\n\n" +
 		"Without the plugin kvctrl-lmcache, a move can make a busy source engine give wrong answers, so use --copy " +

@@ -18,11 +18,10 @@ import (
 var errPromptTooShort = errors.New(
 	"nothing was done: the prompt is shorter than a chunk (kvctrld chunk-size shows the size)")
 
-// withPromptSelection adds the required --tokens flag and the flags that select a model, and returns the command.
+// withPromptSelection adds the flags for a prompt and those that select a model, and returns the command.
 func (c *clientCommand) withPromptSelection() *clientCommand {
 	c.addModelFlags()
-	c.addTokensFlag()
-	must(c.MarkFlagRequired("tokens"))
+	c.addPromptFlags()
 	return c
 }
 
@@ -66,7 +65,7 @@ func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]a
 func newDelete() *clientCommand {
 	var tier string
 	var force bool
-	c := newRequestCommand("delete INSTANCE --tokens ...", "delete a prompt's chunks on an MP server",
+	c := newRequestCommand("delete INSTANCE "+promptUsage, "delete a prompt's chunks on an MP server",
 		func(c *clientCommand, args []string) ([]byte, error) {
 			return c.mutatePromptChunks("/cache/delete",
 				map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
@@ -98,7 +97,7 @@ type prefetchStatus struct {
 // newPrefetch returns the prefetch command, which makes one MP server load a prompt into L1.
 func newPrefetch() *clientCommand {
 	var wait bool
-	c := newRequestCommand("prefetch INSTANCE --tokens ...", "load a prompt's chunks into an MP server's memory (L1)",
+	c := newRequestCommand("prefetch INSTANCE "+promptUsage, "load a prompt's chunks into an MP server's memory (L1)",
 		func(c *clientCommand, args []string) ([]byte, error) { return c.prefetch(args[0], wait) },
 		func(w io.Writer, status prefetchStatus) {
 			if status.TotalKeys == 0 && status.Status == "" {

@@ -36,7 +36,7 @@ const pinRanksUsage = "number of ranks (world_size) of the engines that the pin 
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
 	var pin pinFlags
-	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
+	c := newEngineOperation("pin [INSTANCE[/LOCATION]] "+promptUsage,
 		"protect a prompt's chunks from eviction in an engine, or in the MP servers' L2",
 		"pinned", func(c *clientCommand, args []string) (map[string]any, error) {
 			return c.enginePinRequest(args, pin.ttl)
@@ -200,18 +200,19 @@ func newUnpin() *clientCommand {
 			return c.locationRequest(args)
 		})
 	unpinOnEngine := c.RunE
+	selectors := []string{"tokens", "text", "id", "model", "salt", "tag", "lora"}
 	c.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
 		case all && len(args) == 0:
 			return usageErrorf("--all needs the INSTANCE of an in-process engine")
-		case all && slices.ContainsFunc([]string{"tokens", "id", "model", "salt", "tag"}, c.Flags().Changed):
+		case all && slices.ContainsFunc(selectors, c.Flags().Changed):
 			return usageErrorf("--all releases the pins of all prompts and tenants, so no other flag can select any")
-		case len(args) == 1 && !all && (id != "" || c.tokensArg == ""):
+		case len(args) == 1 && !all && (id != "" || !c.hasPrompt()):
 			return usageErrorf("on an engine, give either --tokens or --all; --id is for MP servers")
 		case len(args) == 1:
 			return unpinOnEngine(cmd, args)
-		case (id == "") == (c.tokensArg == ""):
-			return usageErrorf("give either --id or --tokens; kvctrld pins lists the IDs")
+		case (id != "") == c.hasPrompt():
+			return usageErrorf("give either --id or --tokens (or --text); kvctrld pins lists the IDs")
 		}
 		warnIgnored(cmd, "it is for engines", "event-id", "wait", "deadline")
 		if id == "" {
@@ -229,7 +230,7 @@ func newUnpin() *clientCommand {
 		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
 		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
 	c.addModelFlags()
-	c.addTokensFlag()
+	c.addOptionalPromptFlags()
 	c.Flags().Lookup("ranks").Usage = pinRanksUsage
 	c.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
 	c.Flags().BoolVar(&all, "all", false, "release all pins of the INSTANCE, without their tokens")
@@ -238,7 +239,7 @@ func newUnpin() *clientCommand {
 
 // unpinByID releases the pin with an ID on the MP servers, and prints the result.
 func (c *clientCommand) unpinByID(id string) error {
-	warnIgnored(c.Command, "--id selects the pin", "model", "tag", "ranks")
+	warnIgnored(c.Command, "--id selects the pin", "model", "tag", "lora", "ranks")
 	path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(c.newOperationID())
 	if c.Flags().Changed("salt") {
 		path += "&cache_salt=" + url.QueryEscape(c.modelFlags.Salt)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
 // This file reads the LLM prompt of a command from --tokens, and checks the attributes of a prompt file.
@@ -31,8 +32,11 @@ func (c *clientCommand) addTokensFlag() {
 	c.Flags().StringVar(&c.tokensArg, "tokens", "",
 		"token IDs of the prompt: a list (1,2,3), a range (0..1023), @FILE, "+
 			"or - for standard input. If the input is a JSON request body, the command also reads the model, cache "+
-			"salt, tags and world size from the request")
+			"salt, tags, adapter and world size from the request")
 }
+
+// hasPrompt reports whether --tokens or --text is given.
+func (c *clientCommand) hasPrompt() bool { return c.tokensArg != "" || c.Flags().Changed("text") }
 
 // readPrompt returns the token IDs from --tokens or --text. It merges the attributes of a prompt file into r.selector,
 // and rejects a file that contradicts the command line. The input is read only once.
@@ -47,7 +51,7 @@ func (c *clientCommand) readPrompt() ([]int64, error) {
 	if err := checkTruncation(prompt); err != nil {
 		return nil, err
 	}
-	c.selector, err = c.flagSelector().merge(prompt.Attributes)
+	c.selector, err = c.selectorWith(prompt.Attributes)
 	if err != nil {
 		return nil, err
 	}
@@ -147,59 +151,38 @@ func (c *clientCommand) checkSavedOptions(fields map[string]json.RawMessage) err
 	return nil
 }
 
-// checkPromptForEngines rejects a prompt file that selects a tenant or an adapter, because LMCache's in-process
-// protocol identifies chunks by their tokens alone. An engine serves one model, so a model name only causes a warning.
-func (c *clientCommand) checkPromptForEngines() error {
-	if c.prompt == nil {
-		return nil
+// warnOfModelForEngines warns of a prompt file that names a model or a world size, because engines report neither.
+func (c *clientCommand) warnOfModelForEngines() {
+	hasModel := c.prompt.Model != "" && c.prompt.Model != c.adapter.name
+	if !hasModel && c.prompt.WorldSize == 0 {
+		return
 	}
-	if attribute := describeTenantAttribute(c.prompt.Attributes); attribute != "" {
-		return usageErrorf("the prompt file has %s, but in-process engines identify chunks by token IDs only; "+
-			"remove that field to use the tokens alone", attribute)
+	advice := ""
+	if hasModel && c.selector.Tags[adapterTag] == "" {
+		advice = fmt.Sprintf("; if %.80q is a LoRA adapter, add --lora NAME=PATH", c.prompt.Model)
 	}
-	if c.prompt.Model != "" || c.prompt.WorldSize != 0 {
-		warnf(c.Command, "in-process engines do not report a model or world size, "+
-			"so those fields of the prompt file are not checked for engines")
-	}
-	return nil
+	warnf(c.Command, "in-process engines do not report a model or world size, "+
+		"so those fields of the prompt file are not checked for engines%s", advice)
 }
 
-// describeTenantAttribute describes the cache salt, tags or adapter of a prompt file. It returns "" if the file has
-// none.
-func describeTenantAttribute(attrs tokenids.Attributes) string {
-	switch {
-	case attrs.Salt != nil && *attrs.Salt != "":
-		return fmt.Sprintf("cache_salt %q", *attrs.Salt)
-	case len(attrs.Tags) > 0:
-		return "tags (" + tagSet(attrs.Tags).join() + ")"
-	case attrs.Adapter != "":
-		return fmt.Sprintf("a LoRA adapter (%.80s)", attrs.Adapter)
-	}
-	return ""
-}
-
-// runPromptQuery runs a read-only query about the prompt on each plane that can serve it. If the flags select a model,
-// or the prompt file has a tenant or an adapter, only MP servers can. readPrompt must have succeeded.
+// runPromptQuery runs a read-only query about the prompt on each plane that can serve it. If the flags select a model
+// or a world size, only MP servers can. readPrompt must have succeeded.
 func (c *clientCommand) runPromptQuery(engines, servers func() error) error {
-	checkedEngines := func() error {
-		if err := c.checkPromptForEngines(); err != nil {
-			return err
-		}
-		return engines()
-	}
-	if len(c.flagSelector().requestFields()) > 0 {
+	if flags := c.flagSelector(); flags.hasName || flags.hasWorldSize {
 		return servers()
 	}
-	if describeTenantAttribute(c.prompt.Attributes) == "" {
-		return c.runOnActivePlanes(checkedEngines, servers)
+	checkedEngines := func() error {
+		c.warnOfModelForEngines()
+		return engines()
 	}
 	if err := c.connect(); err != nil {
 		return err
 	}
-	preferred := c.preferredReplica()
-	enginesOnly := preferred.Ports.Servers == 0 || preferred.Servers == 0 && preferred.Workers > 0
-	if preferred.reportsPlane() && enginesOnly {
-		return c.checkPromptForEngines()
+	// Scripts rely on the MP servers' result at the top level of a scoped query, whichever port they address.
+	status := c.preferredReplica()
+	hasOnlyEngines := status.Ports.Servers == 0 || status.Servers == 0 && status.Workers > 0
+	if c.jsonOutput && c.hasScope() && status.reportsPlane() && !hasOnlyEngines {
+		return c.printPlanesAsJSON(servers, checkedEngines, replica.Engines, status.Workers > 0)
 	}
-	return servers()
+	return c.runOnActivePlanes(checkedEngines, servers)
 }

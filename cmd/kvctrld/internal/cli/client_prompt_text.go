@@ -28,8 +28,17 @@ type textFlags struct {
 	noSpecialTokens bool   // --no-special-tokens
 }
 
+// promptUsage is the prompt in the usage line of a command that calls addPromptFlags.
+const promptUsage = "--tokens TOKENS | --text TEXT"
+
 // addPromptFlags adds --tokens, --text and the tokenizer flags. The command needs exactly one of --tokens and --text.
 func (c *clientCommand) addPromptFlags() {
+	c.addOptionalPromptFlags()
+	c.MarkFlagsOneRequired("tokens", "text")
+}
+
+// addOptionalPromptFlags is addPromptFlags for a command that also works without a prompt.
+func (c *clientCommand) addOptionalPromptFlags() {
 	c.addTokensFlag()
 	flags := c.Flags()
 	t := &c.text
@@ -43,7 +52,6 @@ func (c *clientCommand) addPromptFlags() {
 		"do not add special tokens to --text; use this flag if the text already has the chat template applied")
 	c.MarkFlagsMutuallyExclusive("tokens", "text")
 	c.MarkFlagsMutuallyExclusive("tokens", "no-special-tokens")
-	c.MarkFlagsOneRequired("tokens", "text")
 	c.MarkFlagsMutuallyExclusive("tokenizer", "tokenize-url")
 }
 

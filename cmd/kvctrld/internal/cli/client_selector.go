@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 )
 
 // On MP servers, the same tokens have separate chunks for each model, tenant, set of tags and world size. This file
@@ -103,11 +104,7 @@ func (c *clientCommand) addModelFlags() {
 	const inferred = "; applies only to MP servers (default: the value in the prompt file; otherwise a lookup " +
 		"searches all values, and a change applies to the only value under which the prompt is stored)"
 	flags.StringVar(&m.Name, "model", "", "model name, in LMCache or in requests according to the pod map"+inferred)
-	flags.StringVar(&m.Salt, "salt", "", "cache_salt that identifies the tenant"+inferred)
-	must(flags.SetAnnotation("salt", emptyIsValid, []string{"true"})) // It selects the requests without a salt.
-	flags.Var(&m.Tags, "tag",
-		"tag in the chunks' cache keys, such as lora=5b0c; repeatable; applies only to MP servers "+
-			"(default: the tags in the prompt file, otherwise the base model with any revision and kv_dtype)")
+	c.addScopeFlags()
 	flags.IntVar(&m.WorldSize, "ranks", 0, "number of ranks (world_size) of the engine"+inferred)
 }
 
@@ -162,11 +159,13 @@ func (s modelSelector) merge(file tokenids.Attributes) (modelSelector, error) {
 		merged[name] = value
 	}
 	if file.Adapter != "" && merged[adapterTag] == "" {
-		return s, usageErrorf("the prompt file names a LoRA adapter (%.80s), but MP servers identify adapters by "+
-			"a hash: add --tag lora=HASH (kvctrld diagnose without the adapter field shows the stored hashes)",
-			file.Adapter)
+		if file.AdapterName == "" || file.AdapterPath == "" {
+			return s, usageErrorf("the prompt file names a LoRA adapter (%.80s), but its chunks depend on both its "+
+				"name and its path: add --lora NAME=PATH, as in vLLM's --lora-modules", file.Adapter)
+		}
+		merged[adapterTag] = promptscope.AdapterTag(file.AdapterName, file.AdapterPath)
 	}
-	if len(file.Tags) > 0 || file.ExactTags || file.ImpliesNoTags {
+	if len(file.Tags) > 0 || file.ExactTags || file.ImpliesNoTags || file.Adapter != "" {
 		s.anyDeployment = !file.ExactTags
 		s.Tags = merged
 		s.hasTags = true

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 )
 
 // storedModels has a base model, an adapter, a tenant, a second world size, and a model with a pinned revision.
@@ -81,6 +83,14 @@ func TestPromptFileSelectsTheChunks(t *testing.T) {
 			}
 		}
 	}
+	for route, command := range promptCommands {
+		args := slices.Concat(command, strings.Fields(`--text {"prompt":[7]} --tokenizer no --model m --ranks 1 `+
+			`--lora sql=/a`))
+		want := `"lora":"` + promptscope.AdapterTag("sql", "/a") + `"`
+		if _, request, stderr := runWithPrompt(t, route, args...); !strings.Contains(request, want) {
+			t.Errorf("%q: got request %q (%s), want %s in it", args, request, stderr, want)
+		}
+	}
 	_, request, _ := runWithPrompt(t, "POST /directory/diagnose", "diagnose", "--tokenizer", "unused",
 		"--text", `{"model":"m","prompt":[1],"cache_salt":"carol"}`)
 	if want := `{"cache_salt":"carol","model_name":"m","token_ids":[1]}`; !strings.Contains(request, want) {
@@ -107,7 +117,10 @@ func TestPromptFileNeverSelectsOtherChunks(t *testing.T) {
 		{file: `{"token_ids":[1],"cache_salt":""}`, flags: []string{"--salt", "bob"}, want: `but --salt is "bob"`},
 		{file: `{"token_ids":[1],"tags":{"lora":"5b"}}`, flags: []string{"--tag", "lora=6c"}, want: "but --tag is"},
 		{file: `{"token_ids":[1],"tags":{}}`, flags: []string{"--tag", "lora=5b"}, want: "but --tag is"},
-		{file: `{"token_ids":[1],"model_name":"m","lora_name":"sql"}`, want: "--tag lora=HASH"},
+		{file: `{"token_ids":[1],"model_name":"m","lora_name":"sql"}`, want: "--lora NAME=PATH"},
+		{file: `{"token_ids":[1],"lora_name":"sql"}`, flags: []string{"--lora", "a=/a"}, want: "another LoRA adapter"},
+		{file: "1", flags: []string{"--lora", "a=/a", "--tag", "lora=5b"}, want: "different adapters"},
+		{file: "1", flags: []string{"--lora", "sql"}, want: "name=path"},
 		{file: `{"token_ids":[1],"cache_salt":"carol"}`, want: `no chunks are stored for cache_salt "carol"`},
 		{file: `{"prompt":[1],"model":"sql-adapter"}`, want: `no chunks are stored for model "sql-adapter"`},
 		{file: `{"prompt":[1],"model":"private"}`, want: `cache_salt ""`},
@@ -144,16 +157,26 @@ func TestSavedOptionsMustMatchTheFlags(t *testing.T) {
 	}
 }
 
-func TestEnginesRejectPromptFilesWithATenantOrTags(t *testing.T) {
+func TestEnginesGetThePromptsScope(t *testing.T) {
+	adapter := `"tags":{"lora":"` + promptscope.AdapterTag("sql", "/a") + `"}`
 	for _, command := range [][]string{
-		{"lookup"}, {"diagnose"}, {"pin", "a"}, {"compress", "a"}, {"decompress", "a"}, {"move", "a", "b"},
+		{"lookup"}, {"diagnose"}, {"pin", "a"}, {"unpin", "a"}, {"compress", "a"}, {"decompress", "a"},
+		{"move", "a", "b"},
 	} {
-		for _, field := range []string{`"cache_salt":"bob"`, `"request_configs":{"lmcache.tag.user":"u"}`} {
-			r := startFakeReplica(t, 200, nil)
-			code, _, stderr := kvctrld(append(command, "--tokens", `{"tokens":[1],`+field+`}`, "--addr", r.URL)...)
-			if code != exitConfig || len(r.requests) > 0 || !strings.Contains(stderr, "by token IDs only") {
-				t.Errorf("%q with %s: got exit code %d, requests %q, %q; want a rejection",
-					command, field, code, r.requests, stderr)
+		for args, want := range map[string]string{
+			`--tokens 1 --tenant bob`:                                          `"cache_salt":"bob"`,
+			`--tokens 1 --tag user=u`:                                          `"tags":{"user":"u"}`,
+			`--tokens 1 --lora sql=/a`:                                         adapter,
+			`--tokens {"tokens":[1],"cache_salt":"bob"}`:                       `"cache_salt":"bob"`,
+			`--tokens {"tokens":[1],"request_configs":{"lmcache.tag.u":"v"}}`:  `"tags":{"u":"v"}`,
+			`--tokens {"tokens":[1],"lora_name":"sql","lora_path":"/a"}`:       adapter,
+			`--text {"prompt":[1],"model":"sql"} --tokenizer no --lora sql=/a`: adapter,
+		} {
+			r := startFakeReplica(t, 200, map[string]string{"/" + command[0]: `{"num_tokens":1}`})
+			code, _, stderr := kvctrld(slices.Concat(command, strings.Fields(args), []string{"--addr", r.URL})...)
+			if code != 0 || stderr != "" || len(r.requests) != 1 || !strings.Contains(r.requests[0], want) {
+				t.Errorf("%q %s: got exit code %d, requests %q, %q; want one request with %s",
+					command, args, code, r.requests, stderr, want)
 			}
 		}
 		r := startFakeReplica(t, 200, map[string]string{"/" + command[0]: `{"num_tokens":1}`})

@@ -94,7 +94,7 @@ func TestCommandLine_WarnsAboutFlagsWithoutEffect(t *testing.T) {
 		"restore " + backup + " --data-dir " + t.TempDir() + addr:  "addr",
 		"restore " + backup + " --replace c --node-id n" + addr:    "node-id",
 		"pin --tokens 1 --model m --ranks 1 --event-id e" + addr:   "event-id",
-		"pin a --tokens 1 --salt s" + addr:                         "salt",
+		"pin a --tokens 1 --ranks 2" + addr:                        "ranks",
 		"move a/local_cpu b/local_cpu --tokens 1 --model m" + addr: "model",
 	} {
 		if _, _, stderr := kvctrld(strings.Fields(line)...); !strings.Contains(stderr, "--"+flag+" has no effect") {

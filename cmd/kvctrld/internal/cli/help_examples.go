@@ -102,8 +102,8 @@ kvctrld snapshot --addr http://10.0.0.1:9000`,
 	"lookup": `
 kvctrld lookup --tokens 0..1023
 
-# Token IDs from a file, for one tenant
-kvctrld lookup --tokens @prompt.json --salt tenant-a
+# Token IDs from a file, for one tenant and a LoRA adapter
+kvctrld lookup --tokens @prompt.json --tenant alice --lora sql=/adapters/sql
 
 # A saved chat request, tokenized by a vLLM server
 kvctrld lookup --text @request.json --tokenize-url http://vllm-0:8000`,

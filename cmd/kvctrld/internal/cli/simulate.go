@@ -154,8 +154,8 @@ func (s *simulation) readPrompts(cmd *cobra.Command) error {
 		if len(prompt.Tags) > 0 || prompt.Adapter != "" {
 			return errors.New("the prompt file has tags or a LoRA adapter, which the simulator does not support")
 		}
-		if attribute := describeTenantAttribute(prompt.Attributes); attribute != "" && !s.simulateMP {
-			return fmt.Errorf("the prompt file has %s, which only MP servers support: add --mp", attribute)
+		if prompt.Salt != nil && *prompt.Salt != "" && !s.simulateMP {
+			return errors.New("the prompt file has a cache_salt, which only simulated MP servers support: add --mp")
 		}
 		fleet, err = fleet.merge(prompt.Attributes)
 		if err != nil {

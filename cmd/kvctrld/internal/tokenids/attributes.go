@@ -23,6 +23,9 @@ type Attributes struct {
 	Adapter   string            // name or ID of a LoRA adapter, which is not the value of the lora tag
 	MaxTokens int               // truncate_prompt_tokens; 0 if the prompt is not truncated
 
+	// AdapterName and AdapterPath are lora_name and lora_path, which together determine the lora tag.
+	AdapterName, AdapterPath string
+
 	// A request without a salt refers to unsalted chunks, and a request without tags refers to the base model. A bare
 	// list of token IDs implies neither.
 	ImpliesNoSalt bool
@@ -113,8 +116,8 @@ func isAttribute(name string) bool {
 
 // add records the attribute or tag that one field of a prompt file sets. raw is the field's value as JSON text. A null
 // value or an unknown field is ignored. add returns an error for an invalid value, for non-text input such as images,
-// and for a value that contradicts an earlier field. Conflicting LoRA adapter fields are no error: the first one that
-// names an adapter wins, unless a lora_name field overrides it.
+// and for a value that contradicts an earlier field. Of the different fields that can name a LoRA adapter, the first
+// one sets Adapter, unless a lora_name field overrides it.
 func (a *Attributes) add(name string, raw json.RawMessage) error {
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(raw))
@@ -157,6 +160,12 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 		isAdapter := !isEmpty(value) && value != json.Number("0") && value != false
 		if isAdapter && (a.Adapter == "" || normalize(name) == "loraname") {
 			a.Adapter = strings.Trim(string(raw), `"`)
+		}
+		switch normalize(name) {
+		case "loraname":
+			return setOnce(&a.AdapterName, text, "LoRA adapters")
+		case "lorapath":
+			return setOnce(&a.AdapterPath, text, "LoRA adapters")
 		}
 	case attrNonText:
 		if !isEmpty(value) {

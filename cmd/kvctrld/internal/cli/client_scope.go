@@ -1,0 +1,82 @@
+package cli
+
+import (
+	"errors"
+	"maps"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
+)
+
+// This file has the flags for a prompt's scope: its tenant, its tags and its LoRA adapter. They apply to both planes.
+
+// addScopeFlags adds --salt, --tag and --lora. The command gets --tenant from addTenantFlag.
+func (c *clientCommand) addScopeFlags() {
+	flags := c.Flags()
+	flags.StringVar(&c.modelFlags.Salt, "salt", "", "cache_salt that identifies the tenant (default: the value in "+
+		"the prompt file, otherwise none on engines; on MP servers, a lookup searches all tenants, and a change "+
+		"applies to the only one that has the prompt)")
+	must(flags.SetAnnotation("salt", emptyIsValid, []string{"true"})) // It selects the requests without a salt.
+	flags.Var(&c.modelFlags.Tags, "tag", "tag of the request, such as app=chat for lmcache.tag.app; repeatable "+
+		"(default: the tags in the prompt file, otherwise none; on MP servers, any revision and kv_dtype)")
+	flags.Var(&c.adapter, "lora", "LoRA adapter, exactly as in vLLM's --lora-modules, such as sql=/adapters/sql "+
+		"(default: lora_name and lora_path in the prompt file, otherwise the base model)")
+}
+
+// loraAdapter is the pflag.Value of --lora.
+type loraAdapter struct{ name, path string }
+
+func (a *loraAdapter) Type() string { return "name=path" }
+
+func (a *loraAdapter) String() string {
+	if a.name == "" {
+		return ""
+	}
+	return a.name + "=" + a.path
+}
+
+func (a *loraAdapter) Set(text string) error {
+	name, path, _ := strings.Cut(text, "=")
+	if name == "" || path == "" {
+		return errors.New("want name=path, as in vLLM's --lora-modules; vLLM's /v1/models shows the path as root")
+	}
+	a.name, a.path = name, path
+	return nil
+}
+
+// selectorWith returns the selector that the flags and a prompt file specify together.
+func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, error) {
+	s, a := c.flagSelector(), c.adapter
+	if a.name == "" {
+		return s.merge(file)
+	}
+	if file.AdapterName != "" && file.AdapterName != a.name || file.AdapterPath != "" && file.AdapterPath != a.path {
+		return s, usageErrorf("the prompt file names another LoRA adapter than --lora %s: remove the flag or the field",
+			&a)
+	}
+	if file.Model == a.name { // A request for an adapter names it as its model.
+		file.Model = ""
+	}
+	tags, err := promptscope.WithAdapter(maps.Clone(s.Tags), a.name, a.path)
+	if err != nil {
+		return s, usageErrorf("--lora and --tag %s name different adapters: remove one of them", adapterTag)
+	}
+	s.Tags, s.hasTags = tags, true
+	return s.merge(file)
+}
+
+// hasScope reports whether the flags or the prompt file name a tenant, tags or an adapter.
+func (c *clientCommand) hasScope() bool {
+	return c.Flags().Changed("salt") || c.selector.Salt != "" || len(c.selector.Tags) > 0
+}
+
+// addScope adds the prompt's scope to the body of a request for in-process engines. readPrompt must have succeeded.
+func (c *clientCommand) addScope(body map[string]any) {
+	if c.selector.Salt != "" {
+		body["cache_salt"] = c.selector.Salt
+	}
+	if len(c.selector.Tags) > 0 {
+		body["tags"] = c.selector.Tags
+	}
+}
