@@ -18,6 +18,8 @@ const (
 	window = 10 * time.Minute
 	// MinWait is the time below which a timeout says more about the client's deadline than about the member.
 	MinWait = time.Second
+	// maxReportDelay is how long before the end of a move its destination may have sent the confirming cache events.
+	maxReportDelay = registry.Micros(10 * time.Second / time.Microsecond)
 	// NoRequest is the error text of a worker to which a command sent nothing. Its state says nothing about its health.
 	NoRequest = "got no request"
 )
@@ -47,10 +49,15 @@ func Find(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) 
 type history struct {
 	timeouts  []registry.Event           // newest first
 	responded map[string]registry.Micros // the time of each member's latest response
+	// delivered has, for each route, the time at which its latest confirmed move was created.
+	delivered map[route]registry.Micros
 }
 
+// route is the source and the destination of a move.
+type route struct{ source, dest string }
+
 func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.CommandKind) history {
-	h := history{responded: map[string]registry.Micros{}}
+	h := history{responded: map[string]registry.Micros{}, delivered: map[route]registry.Micros{}}
 	for command := range reg.FinishedSince(registry.Micros(now.Add(-window).UnixMicro())) {
 		if !slices.Contains(kinds, command.Kind) {
 			continue
@@ -62,12 +69,14 @@ func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.Comman
 		if hasResponded(command) {
 			h.responded[source] = max(h.responded[source], command.Finished)
 		}
-		if command.State == registry.EventDone && dest != "" && dest != source {
-			// The destination has passed its check at some point, and may have responded to the transfer later. A move
-			// that has left chunks behind may have waited for them since.
+		hasTransferred := command.State == registry.EventDone && command.NumTokens > 0 && hasResponded(command)
+		if hasTransferred && dest != "" && dest != source {
+			// The destination has responded to the transfer at some point. A move that has left chunks behind may have
+			// waited for them since.
 			at := command.Created
-			if command.Confirmed == registry.MoveConfirmed && hasResponded(command) && command.Remaining == 0 {
-				at = command.Finished
+			if command.Confirmed == registry.MoveConfirmed && command.Remaining == 0 {
+				at = max(at, command.Finished-maxReportDelay)
+				h.delivered[route{source, dest}] = max(h.delivered[route{source, dest}], command.Created)
 			}
 			h.responded[dest] = max(h.responded[dest], at)
 		}
@@ -80,6 +89,9 @@ func (h history) unanswered(registered func(member string) registry.Micros) Unan
 	unanswered := Unanswered{}
 	blame := func(member string, command *registry.Event) {
 		if at, ok := h.responded[member]; ok && at >= command.Finished || command.Created < registered(member) {
+			return
+		}
+		if h.delivered[route{command.Source.Instance, member}] > command.Created { // It was next in the same queue.
 			return
 		}
 		if other, ok := unanswered[member]; !ok || isBetterEvidence(command, &other) {

@@ -13,11 +13,12 @@ import (
 
 // outcome describes a finished command on the member "a": a move if dest is set, and a pin otherwise.
 type outcome struct {
-	cause string
-	took  time.Duration
-	ranks []registry.EventState
-	dest  string
-	error string // of each rank
+	cause   string
+	took    time.Duration
+	ranks   []registry.EventState
+	dest    string
+	error   string // of each rank
+	isEmpty bool   // it has found no tokens
 }
 
 func (o outcome) to(dest string) outcome {
@@ -48,6 +49,9 @@ func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time 
 		reg.CreateEvent(create)
 		now += registry.Micros(o.took.Microseconds())
 		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
+		if o.cause == "" && !o.isEmpty {
+			finish.NumTokens = 256
+		}
 		for _, state := range o.ranks {
 			finish.State = state
 			finish.Workers = append(finish.Workers, registry.WorkerOutcome{State: state, Error: o.error})
@@ -110,6 +114,7 @@ func TestFind_Moves(t *testing.T) {
 		closedPort   = outcomeOf("unreachable", time.Millisecond).to("b")
 		success      = outcomeOf("", time.Millisecond, registry.EventDone)
 		failed       = outcomeOf("worker_error", 30*time.Second, registry.EventFailed).to("b")
+		empty        = outcome{ranks: success.ranks, dest: "b", isEmpty: true}
 		stalled      = failed.saying("Resource temporarily unavailable")
 		refused      = outcomeOf("unreachable", time.Minute, registry.EventFailed).to("b").saying(NoRequest)
 	)
@@ -125,6 +130,7 @@ func TestFind_Moves(t *testing.T) {
 		"source has another error":  {[]outcome{failed}, nil},
 		"refusal after a long wait": {[]outcome{refused}, nil},
 		"destination recovers":      {[]outcome{probeTimeout, success.to("b")}, nil},
+		"nothing is transferred":    {[]outcome{probeTimeout, empty}, []string{"b"}},
 		"another one is selected":   {[]outcome{probeTimeout, success.to("c")}, []string{"b"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -156,6 +162,42 @@ func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
 			a, _ := reg.Worker(registry.WorkerRef{Instance: "a"})
 			if _, ok := FindEngines(reg, now).Finding(problem.EngineTimeouts, "a", a.Registered); !ok {
 				t.Error("got no finding for engine a, want one")
+			}
+		})
+	}
+}
+
+// The events that confirm a move may have been sent before its destination began to hang.
+func TestFind_LateConfirmation(t *testing.T) {
+	const second = 1_000_000
+	for name, tt := range map[string]struct {
+		source            string
+		created, finished registry.Micros
+		wantHung          bool
+	}{
+		"soon after the timeout": {"c", 0, 5 * second, true},
+		"long after it":          {"c", 0, 20 * second, false},
+		"next in the same queue": {"a", 2 * second, 5 * second, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reg, dest := registry.New(registry.Options{}), registry.Target{Instance: "b", Location: "l"}
+			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "b"}})
+			reg.ApplyOps(registry.Ops{Keys: []registry.Key{1},
+				Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "b"}, Location: "l"}})
+			move := func(source string, created registry.Micros, f registry.EventFinish) {
+				reg.CreateEvent(registry.EventCreate{ID: f.ID, Kind: registry.CommandMove,
+					Source: registry.Target{Instance: source}, Dest: dest, At: created})
+				if err := reg.FinishEvent(f); err != nil {
+					t.Fatal(err)
+				}
+			}
+			move("a", second,
+				registry.EventFinish{ID: "failed", State: registry.EventFailed, Cause: "unreachable", At: 4 * second})
+			move(tt.source, tt.created, registry.EventFinish{ID: "done", State: registry.EventDone, NumTokens: 256,
+				Workers: []registry.WorkerOutcome{{State: registry.EventDone}},
+				Confirm: &registry.Confirmation{Key: 1, Ranks: []int64{0}}, At: tt.finished})
+			if got := FindEngines(reg, time.UnixMicro(int64(tt.finished))).IsHung("b", 0); got != tt.wantHung {
+				t.Errorf("got hung = %t, want %t", got, tt.wantHung)
 			}
 		})
 	}
