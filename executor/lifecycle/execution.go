@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -110,14 +111,20 @@ func (e *Execution) runGuarded(task Task) (finish registry.EventFinish, err erro
 	if panicked == nil {
 		return finish, err
 	}
-	ev, _ := opts.Registry().Event(e.job.ID)
-	for i := range ev.Workers {
-		ev.Workers[i].State = registry.EventInterrupted
-	}
 	return registry.EventFinish{
-		State: registry.EventInterrupted, Cause: string(registry.EventInterrupted), Workers: ev.Workers,
-		Detail: fmt.Sprintf("%s may or may not have run: %v", e.job.Kind, panicked),
+		State: registry.EventInterrupted, Cause: string(registry.EventInterrupted),
+		Workers: e.workersIn(registry.EventInterrupted),
+		Detail:  fmt.Sprintf("%s may or may not have run: %v", e.job.Kind, panicked),
 	}, nil
+}
+
+// workersIn returns the workers that Begin has recorded, all in the given state.
+func (e *Execution) workersIn(state registry.EventState) []registry.WorkerOutcome {
+	ev, _ := e.runner.opts.Registry().Event(e.job.ID)
+	for i := range ev.Workers {
+		ev.Workers[i].State = state
+	}
+	return ev.Workers
 }
 
 // Stage adds the command's side effects to its next commit, which is that of Begin or of its outcome. It replaces any
@@ -150,18 +157,19 @@ func errorOfEffects(applied []cluster.Applied, err error) error {
 	return err
 }
 
-// pauseLimit is how long committing the entry "running" may take before this replica
-// checks again that it leads. Another replica can lead 0.5 to 1 s after this process was
-// paused.
-const pauseLimit = time.Second
+// maxBeginAttempts limits how often Begin commits its entry in a process that keeps being paused.
+const maxBeginAttempts = 10
 
 // Begin commits the entry "running", and any staged effects. If it returns no error, workers may receive the command
 // from now on, and this replica was the leader a moment ago. The same holds after ErrEffectsRefused. If the process was
-// paused meanwhile, it may have been deposed without knowing it yet, so it proposes the entry again.
+// paused meanwhile, it may have been deposed without knowing it yet, so it proposes the entry again. A commit that
+// is only slow is not repeated.
 func (e *Execution) Begin(workers []registry.WorkerRef) (refused error) {
 	entry := fsm.EncodeRunEvent(registry.EventRun{ID: e.job.ID, Term: e.term, Workers: workers, At: e.now()})
-	for {
-		began := e.runner.opts.Now()
+	pauses := fence.DetectPauses(e.runner.opts.PauseClock)
+	defer pauses.Stop()
+	for range maxBeginAttempts {
+		pauses.Reset()
 		applied, err := e.commit(append([][]byte{entry}, e.takeStaged()...)...)
 		isUnfit := errors.Is(err, cluster.ErrTooLarge) || errors.Is(err, cluster.ErrInvalid)
 		if len(applied) == 0 || err != nil && !isUnfit {
@@ -176,10 +184,11 @@ func (e *Execution) Begin(workers []registry.WorkerRef) (refused error) {
 		if !ok || ev.State != registry.EventRunning || ev.Term != e.term {
 			return fmt.Errorf("the event is now %q in term %d: %w", ev.State, ev.Term, ErrNotLeading)
 		}
-		if e.runner.opts.Now().Sub(began) <= pauseLimit {
+		if !pauses.Paused() {
 			return refused
 		}
 	}
+	return fmt.Errorf("this process keeps being paused and cannot confirm that it is the leader: %w", ErrBusy)
 }
 
 // abandon finishes an operation as failed before anything was sent to a worker.
@@ -190,6 +199,7 @@ func (e *Execution) abandon(why error) (registry.Event, error) {
 	if refusal := (interface{ Cause() string })(nil); errors.As(why, &refusal) {
 		f.Cause = refusal.Cause()
 	}
+	f.Workers = e.workersIn(f.State)
 	ev, err := e.finish(f)
 	if err != nil {
 		return ev, err

@@ -20,7 +20,7 @@ import (
 // Log commits the entries of commands; *cluster.Node implements it.
 type Log = cluster.Log
 
-// Options are the dependencies and limits of a Runner. All fields except Ended and Panics are required.
+// Options are the dependencies and limits of a Runner. All fields except PauseClock, Ended and Panics are required.
 type Options struct {
 	Log      Log
 	Registry func() *registry.Registry // called for each command
@@ -31,6 +31,8 @@ type Options struct {
 	// command may exceed the limit if no other open command has tokens.
 	MaxTokens int64
 	Now       func() time.Time
+	// PauseClock reveals pauses of the process. The default is Now.
+	PauseClock func() time.Time
 	// Ended is called when a command ends. took is the time from the command's creation to its final entry, or 0 unless
 	// this replica committed both.
 	Ended func(kind registry.CommandKind, ev registry.Event, err error, took time.Duration)
@@ -101,6 +103,9 @@ func (t *funcTask) Execute(e *Execution) (registry.EventFinish, error) { return 
 
 // New creates a runner. It runs commands once Lead is called.
 func New(o Options) *Runner {
+	if o.PauseClock == nil {
+		o.PauseClock = o.Now
+	}
 	return &Runner{opts: o, limits: newLimits(o), executions: map[string]*Execution{}}
 }
 
