@@ -3,13 +3,14 @@ package executor
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// arrivalTimeout is how long a move waits for the destination's cache events. A worker needs up to 6 s to leave a
-// frozen replica.
+// arrivalTimeout is how long a move waits for the cache events of a destination that is able to send them. A worker
+// needs up to 6 s to leave a frozen replica.
 const arrivalTimeout = 10 * time.Second
 
 // verdict is what the index says about the chunks of a transfer, from worst to best.
@@ -26,6 +27,9 @@ type arrival struct {
 	op       *operation
 	tokens   int64                 // length of the transferred prefix
 	partners []registry.WorkerInfo // the workers that should have the chunks, as they were before the transfer
+
+	probes      []*probe // of the destination, once its events are late
+	isPostponed bool     // the destination was still executing a command when the wait ended
 }
 
 func newArrival(op *operation, transfer registry.EventFinish) *arrival {
@@ -41,20 +45,44 @@ func newArrival(op *operation, transfer registry.EventFinish) *arrival {
 func (a *arrival) keys() []registry.Key { return a.op.chunks.within(a.tokens) }
 
 // await waits for the destination's cache events. Only a failure is worth the whole arrivalTimeout.
-func (a *arrival) await(ctx context.Context) (v verdict) {
-	c, began := a.op.command, time.Now()
-	a.op.awaitIndex(ctx, arrivalTimeout, func() bool {
-		known := a.op.findChunks(c.Source.Instance) || a.op.findChunks(c.Dest.Instance)
+//
+// A worker sends no events while it executes a command or stalls. A move that needs the report waits that out. One that
+// does not gives way to the commands behind it.
+func (a *arrival) await(ctx context.Context, needsReport bool) (v verdict) {
+	op, c, began := a.op, a.op.command, time.Now()
+	giveUp := began.Add(arrivalTimeout)
+	op.awaitIndex(ctx, c.Deadline, func() bool {
+		known := op.findChunks(c.Source.Instance) || op.findChunks(c.Dest.Instance)
 		v = confirmed
 		for _, partner := range a.partners {
 			v = min(v, a.judge(partner))
 		}
-		if time.Since(began) < min(eventLag, c.Deadline/2) { // The source may just have stored the prompt.
+		a.isPostponed = c.hasPartner() && op.isPartnerBusy()
+		switch {
+		case v == missing && !needsReport && a.isPostponed && op.executor.queues.hasFollowers(op.place):
+			return true
+		case time.Since(began) < min(eventLag, c.Deadline/2): // The source may just have stored the prompt.
 			return known && v == confirmed
+		case v != missing:
+			return true
+		case needsReport && a.isPartnerSlow():
+			giveUp = time.Now().Add(arrivalTimeout - eventLag)
 		}
-		return v != missing
+		return !time.Now().Before(giveUp)
 	})
 	return v
+}
+
+// isPartnerSlow reports whether the destination has not responded since its events became late, and does not count as
+// hung yet.
+func (a *arrival) isPartnerSlow() bool {
+	op := a.op
+	if a.probes == nil && op.command.hasPartner() {
+		a.probes = op.probePartner(op.executor.probe, healthCheck)
+	}
+	return slices.ContainsFunc(a.probes, func(p *probe) bool {
+		return !isClosed(p.done) && op.executor.probes.silenceOf(p).idle < op.command.Deadline/2
+	})
 }
 
 // judge returns the verdict for one rank. If the keys are unknown or the index may be stale, only cache events that are

@@ -21,10 +21,10 @@ const (
 	eagerWait = 200 * time.Millisecond
 )
 
-// awaitIndex waits for a condition on the index, and reports whether it became true before the timeout or the end of
-// ctx.
+// awaitIndex waits for a condition on the index, and reports whether it became true before the timeout, the
+// command's deadline or the end of ctx.
 func (op *operation) awaitIndex(ctx context.Context, timeout time.Duration, condition func() bool) bool {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, min(timeout, time.Until(op.deadline)))
 	defer cancel()
 	progress, began := op.executor.opts.Progress, time.Now()
 	for progress != nil && ctx.Err() == nil && time.Since(began) < eagerWait {

@@ -10,7 +10,8 @@ import (
 func TestAwaitIndex_ReturnsWhenTheEntryIsApplied(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
 		const delay = 37 * time.Millisecond
-		op, before, began := &operation{executor: f.exec}, f.log.Applied(), time.Now()
+		op := &operation{executor: f.exec, deadline: time.Now().Add(time.Minute)}
+		before, began := f.log.Applied(), time.Now()
 		time.AfterFunc(delay, func() { f.commitBatch(1, func(*fsm.Batch) {}) })
 		met := op.awaitIndex(t.Context(), time.Second, func() bool { return f.log.Applied() > before })
 		if took := time.Since(began); !met || took != delay {
@@ -21,7 +22,7 @@ func TestAwaitIndex_ReturnsWhenTheEntryIsApplied(t *testing.T) {
 
 func TestAwaitIndex_LongWaitIgnoresABusyLog(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
-		op, checks := &operation{executor: f.exec}, 0
+		op, checks := &operation{executor: f.exec, deadline: time.Now().Add(time.Minute)}, 0
 		met := op.awaitIndex(t.Context(), eventLag, func() bool {
 			checks++
 			f.commitBatch(1, func(*fsm.Batch) {})

@@ -36,7 +36,8 @@ type Command struct {
 	TTL time.Duration
 	// All makes an unpin release all pins. It takes no tokens, and an empty location stands for all locations.
 	All bool
-	// Deadline limits the wait for each worker's answer; 0 means the executor's default.
+	// Deadline limits the wait until the command is sent, and then the wait for its workers. The destination of a move
+	// may be silent for half of it. 0 means the executor's default.
 	Deadline time.Duration
 	// Detach makes Do return once the event is in the log.
 	Detach bool

@@ -132,13 +132,10 @@ func TestCompress_Uncertain(t *testing.T) {
 	})
 	withFleet(t, "move is queued behind it", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 4, 8)
-		f.engines["a"].silent = true
-		pin, compress := pinOf("a", 4), compressOf("a", 8)
-		pin.Deadline, compress.Deadline = 5*time.Second, 10*time.Second
-		for _, c := range []Command{pin, compress} {
-			f.detach(c)
-			f.settle()
-		}
+		f.locked(func() { f.engines["a"].pause(false) })
+		f.detach(pinOf("a", 4))
+		f.detach(compressOf("a", 8))
+		time.AfterFunc(time.Second, func() { f.locked(f.engines["a"].resume) })
 		f.wantFailure(moveOf("a", "b", 8), registry.EventFailed, CauseCompressed, "decompress")
 	})
 	withFleet(t, "compressed on the destination", func(t *testing.T, f *fleet) {

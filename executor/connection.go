@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/netip"
 	"time"
@@ -13,9 +14,6 @@ import (
 )
 
 const (
-	// connectTimeout limits the wait for a connection. A worker that is alive but busy still
-	// accepts one, because libzmq handles its socket on a separate thread.
-	connectTimeout = 5 * time.Second
 	// probeDelay is how long libzmq may take to connect before a plain TCP connection looks for the reason.
 	probeDelay = 10 * time.Millisecond
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
@@ -48,7 +46,7 @@ func (c *connection) prepare() {
 func (c *connection) open(ctx context.Context) (err error) {
 	addr := c.addr
 	if !isLiteral(addr) {
-		addr, err = probe(ctx, addr)
+		addr, err = resolve(ctx, addr)
 	}
 	if err == nil {
 		c.socket, err = connect("tcp://" + addr)
@@ -105,7 +103,7 @@ func (c *connection) connect(ctx context.Context) error {
 			return fmt.Errorf("%d other requests were in progress until the deadline", cap(c.dialer.sockets))
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if isNew {
 		if err := c.open(ctx); err != nil {
@@ -113,21 +111,21 @@ func (c *connection) connect(ctx context.Context) error {
 		}
 	}
 
-	// libzmq keeps trying an address that refuses connections, and never reports the reason.
+	// libzmq keeps trying an address that refuses connections, and never reports the reason. If a frozen worker is
+	// killed, it would even connect to the next process there.
 	probed := make(chan error, 1)
 	probing := time.AfterFunc(probeDelay, func() {
-		_, err := probe(ctx, c.addr)
-		if probed <- err; err != nil {
-			cancel()
-		}
+		probed <- awaitHangup(ctx, c.addr)
+		cancel()
 	})
 	err := c.socket.await(ctx, zmq.POLLOUT)
 	cancel()
 	if probing.Stop() {
 		return err
 	}
-	if probeErr := <-probed; err != nil {
-		return cmp.Or(probeErr, fmt.Errorf("the port accepts connections but does not speak ZeroMQ: %w", err))
+	dialErr := <-probed
+	if err != nil {
+		return cmp.Or(dialErr, errors.New("the port accepts connections but does not speak ZeroMQ"))
 	}
 	return nil
 }
@@ -155,20 +153,37 @@ func isLiteral(addr string) bool {
 	return err == nil && a.Port() != 0 && !a.Addr().IsUnspecified() && a.Addr().Zone() == ""
 }
 
-// probe checks that something listens at host:port, and returns the resolved address.
-func probe(ctx context.Context, addr string) (resolved string, err error) {
-	host, _, err := net.SplitHostPort(addr)
-	if err != nil {
-		return "", err
-	}
-	if host == "" { // package net would use this machine
-		return "", errors.New("the address has no host")
-	}
-	var dialer net.Dialer
-	conn, err := dialer.DialContext(ctx, "tcp", addr)
+// resolve checks that something listens at host:port, and returns the resolved address.
+func resolve(ctx context.Context, addr string) (resolved string, err error) {
+	conn, err := dial(ctx, addr)
 	if err != nil {
 		return "", err
 	}
 	defer conn.Close()
 	return conn.RemoteAddr().String(), nil
+}
+
+// awaitHangup holds a connection to host:port until the other side closes it or ctx ends. It returns an error only if
+// it cannot connect.
+func awaitHangup(ctx context.Context, addr string) error {
+	conn, err := dial(ctx, addr)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	_, _ = io.CopyN(io.Discard, conn, maxReply) // Every end means the same.
+	return nil
+}
+
+func dial(ctx context.Context, addr string) (net.Conn, error) {
+	host, _, err := net.SplitHostPort(addr)
+	if err != nil {
+		return nil, err
+	}
+	if host == "" { // package net would use this machine
+		return nil, errors.New("the address has no host")
+	}
+	var dialer net.Dialer
+	return dialer.DialContext(ctx, "tcp", addr)
 }

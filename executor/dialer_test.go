@@ -59,7 +59,7 @@ func TestDo_AddressByNameAndFamily(t *testing.T) {
 // A listener that does not complete the ZeroMQ handshake never receives the request.
 func TestDo_PortWithoutZeroMQ(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, Options{Deadline: time.Minute})
+	f := newFixture(t, Options{Deadline: 3 * time.Second})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -84,6 +84,29 @@ func TestDo_PortWithoutZeroMQ(t *testing.T) {
 	if n := <-got; n != 0 {
 		t.Errorf("got %d requests, want 0", n)
 	}
+}
+
+// A command stops connecting when a frozen worker is killed, so it cannot reach the next process at that address.
+func TestDo_FrozenWorkerIsKilled(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Hour})
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.registerAt("i", "127.0.0.1", int64(l.Addr().(*net.TCPAddr).Port))
+	command := f.detach(clearOf("i"))
+	open := []io.Closer{l}
+	for range 2 { // from libzmq, and from awaitHangup
+		conn, err := l.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+		open = append(open, conn)
+	}
+	for _, c := range open {
+		c.Close()
+	}
+	f.wantFailure(command, registry.EventFailed, CauseUnreachable, "")
 }
 
 // Commands to dead workers fail fast, so they do not exhaust the sockets that a live worker needs.
@@ -190,4 +213,31 @@ func TestDialer_PacesLongRequests(t *testing.T) {
 		late()
 		pace(maxUnsent, 2*flushTime)()
 	})
+}
+
+func TestDialer_LongRequestNeedsTheBudget(t *testing.T) {
+	d, w := newZMQDialer(), startWorker(t, 0, replyTokens(1))
+	if !d.unsent.TryAcquire(maxUnsent) {
+		t.Fatal("got a budget in use, want an empty one")
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+	defer cancel()
+	_, err := d.Ask(ctx, w.peerURL(), lmcache.Append(nil, &lmcache.PinWorkerMsg{Tokens: *prompt(2 * shortRequest)}))
+	wantError(t, err, errUnreachable)
+	w.wantRequests(t, 0)
+}
+
+// A move keeps its socket between its messages, unless other requests may need it.
+func TestConnection_ReleasesScarceSocket(t *testing.T) {
+	w := startWorker(t, 0, replyTokens(1))
+	for limit, wantKept := range map[int]int{1: 0, 4: 1} {
+		d := newZMQDialer()
+		d.sockets = make(chan struct{}, limit)
+		conn := d.connectionTo(w.peerURL())
+		_, err := conn.ask(t.Context(), payloadOf(&lmcache.ClearWorkerMsg{}, nil))
+		if got := len(d.sockets); err != nil || got != wantKept {
+			t.Errorf("limit %d: got %d sockets in use and error %v, want %d", limit, got, err, wantKept)
+		}
+		conn.close()
+	}
 }

@@ -8,8 +8,8 @@
 //     here, and nothing is logged.
 //  2. Admit the command, and join the queues of its workers. From now on, the event id stands
 //     for it.
-//  3. Wait until it is first in those queues, and look up the workers again. A move also
-//     checks that its destination responds.
+//  3. Wait until it is first in those queues and its workers have finished all earlier requests,
+//     and look up the workers again. A move also checks that its destination responds.
 //  4. Commit the entries "event created" and "event running" in one round, unless the first
 //     is in the log already. From now on, workers may have received the command.
 //  5. Send the messages to all workers at the same time, each with a deadline.

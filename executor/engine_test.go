@@ -28,10 +28,12 @@ type rank struct {
 	engine  *engine
 	id      int64
 	started time.Time
+	died    time.Time
 	alive   context.Context
 	kill    context.CancelFunc
-	// loop is held while the worker executes a request. It sends no cache events meanwhile.
-	loop chan struct{}
+	// The requests and cache events that wait for the worker's loop.
+	inbox, outbox []func()
+	isLooping     bool
 
 	chunks map[string]map[registry.Key]*chunk // by location
 	free   []*page                            // of the CPU cache, in the order of reuse
@@ -42,10 +44,15 @@ type rank struct {
 	silent     bool           // executes commands without responding
 	stuck      bool           // waits for memory on the loop that serves its peers
 	lastServed time.Time
-	lastDrop   time.Time // when it last evicted or cleared a chunk
+	removals   []removal // from the CPU cache
 
 	lastReport chan struct{}    // closed once the latest cache events have been delivered
 	skipped    map[string]int64 // by location, the lost events that no later one has revealed yet
+}
+
+type removal struct {
+	at  time.Time
+	key registry.Key
 }
 
 type chunk struct {
@@ -68,6 +75,10 @@ func (r *rank) put(location string, c chunk, keys ...registry.Key) {
 		r.uses++
 		c.used = r.uses
 		r.chunks[location][key] = new(c)
+		if location == cpu {
+			held := heldChunk{r.id, key}
+			r.engine.firstStored[held] = cmp.Or(r.engine.firstStored[held], time.Now())
+		}
 	}
 	r.report(location, keys, false)
 }
@@ -76,6 +87,9 @@ func (r *rank) remove(location string, keys ...registry.Key) {
 	for _, key := range keys {
 		if c := r.chunks[location][key]; c != nil {
 			r.release(c.page, c.moved)
+		}
+		if location == cpu {
+			r.removals = append(r.removals, removal{time.Now(), key})
 		}
 		delete(r.chunks[location], key)
 	}
@@ -112,7 +126,6 @@ func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
 	if missing := n - len(r.free); missing > 0 {
 		victims := r.evictable(keep)
 		r.remove(cpu, victims[:min(missing, len(victims))]...)
-		r.lastDrop = time.Now()
 	}
 	n = min(n, len(r.free))
 	pages, r.free = r.free[:n:n], r.free[n:]
@@ -156,7 +169,6 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	case *lmcache.ClearWorkerMsg:
 		keys = r.evictable(nil)
 		r.remove(cpu, keys...)
-		r.lastDrop = time.Now()
 	case *lmcache.PinWorkerMsg:
 		keys = r.pin(pluginwire.ParsePin(m.Location), keysOf(m.Tokens))
 	case *lmcache.CompressWorkerMsg:
@@ -200,7 +212,7 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
 	f := r.engine.fleet
 	keys = r.prefix(m.OldPosition, f.keys(*m.Tokens))
-	req.peer, req.found = f.ranks[m.NewPosition[0]], len(keys)
+	req.found = len(keys)
 	if r.engine.plugin {
 		var pages []*page
 		if keys, pages, err = r.readWithPlugin(m.OldPosition, keys); len(pages) > 0 {
@@ -216,7 +228,6 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 	if err := r.transfer(req, keys); err != nil {
 		return nil, err
 	}
-	transferred := time.Now()
 	if err := r.sleep(f.timing.reply(r)); err != nil {
 		return nil, err
 	}
@@ -224,7 +235,7 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 		req.longestBefore = f.longestPrefix(r.id, req.prompt)
 		r.remove(m.OldPosition, keys...)
 		req.deleted, req.longestAfter = true, f.longestPrefix(r.id, req.prompt)
-		req.peerDropped = !req.peer.lastDrop.Before(transferred) || req.peer.alive.Err() != nil
+		req.peerDropped = len(req.peer.prefix(cpu, keys)) < len(keys) || req.peer.alive.Err() != nil
 		req.lastServed = r.lastServed
 	}
 	return keys, nil
@@ -251,6 +262,7 @@ func (r *rank) read(req *request, location string, keys []registry.Key) error {
 	})
 	pages := r.allocate(len(keys), nil)
 	if len(pages) < len(keys) {
+		req.missingPages = len(keys) - len(pages)
 		return r.hang(req, harmNoMemory, r)
 	}
 	for i, key := range keys {
@@ -306,6 +318,8 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 		}
 	case dest.engine.old && len(dest.lacks(cpu, keys)) == 0:
 		return r.hang(req, harmEmptyTransfer, dest)
+	case len(dest.lacks(cpu, keys)) > 0 && r.engine.fleet.timing.losesTransfer(dest):
+		req.wasLost = true
 	case !dest.receive(req, keys):
 		dest.stuck = true
 		req.blame(harmNoMemory, dest)
@@ -325,6 +339,7 @@ func (r *rank) receive(req *request, keys []registry.Key) bool {
 		}
 	}
 	if len(pages) < len(req.received) {
+		req.missingPages = len(req.received) - len(pages)
 		return false
 	}
 	r.admit(req.received, pages, true)
@@ -353,8 +368,10 @@ func (r *rank) hang(req *request, h harm, culprit *rank) error {
 }
 
 func (req *request) blame(h harm, culprit *rank) {
-	req.harm, req.culprit = h, culprit
+	req.harm, req.culprit, req.blamed = h, culprit, time.Now()
 	for _, c := range culprit.chunks[cpu] {
-		req.culpritHasPins = req.culpritHasPins || time.Now().Before(c.pinnedUntil)
+		if time.Now().Before(c.pinnedUntil) && !c.moved {
+			req.pinnedPages++
+		}
 	}
 }

@@ -22,13 +22,14 @@ type Log = cluster.Log
 
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
-	opts     Options
-	zmq      *zmqDialer // used unless opts has a Dialer
-	commands *lifecycle.Runner
-	queues   workerQueues
-	checks   partnerChecks
-	moves    runningMoves
-	stats    *counters
+	opts       Options
+	zmq        *zmqDialer // used unless opts has a Dialer
+	commands   *lifecycle.Runner
+	queues     workerQueues
+	probes     prober
+	unanswered unansweredWorkers
+	moves      runningMoves
+	stats      *counters
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
 	pauseClock func() time.Time
 }
@@ -47,13 +48,19 @@ func New(o Options) (*Executor, error) {
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished, Panics: o.Panics,
+		PauseClock: e.pauseClock,
 	})
 	return e, nil
 }
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
-func (e *Executor) Lead(ctx context.Context, term uint64) error { return e.commands.Lead(ctx, term) }
+func (e *Executor) Lead(ctx context.Context, term uint64) error {
+	e.unanswered.load(e.opts.Registry())
+	e.probes.beginTerm(ctx)
+	defer e.probes.running.Wait()
+	return e.commands.Lead(ctx, term)
+}
 
 // LeaderTasks returns the executor's work on the leader: Lead, and the health checks of engines that store nothing.
 func (e *Executor) LeaderTasks() []cluster.LeaderTask {
@@ -112,8 +119,7 @@ type Options struct {
 
 	// RequirePlugin refuses to move, clear or compress on an engine without the engine plugin.
 	RequirePlugin bool
-	// Deadline is the longest wait for a worker's answer (DefaultDeadline), and also for
-	// earlier commands to release the workers.
+	// Deadline is the default of Command.Deadline (DefaultDeadline).
 	Deadline time.Duration
 	// LogWait is the longest wait for an entry to be committed (10 s).
 	LogWait time.Duration

@@ -2,16 +2,12 @@ package executor
 
 import (
 	"context"
-	"errors"
 	"sync"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-// maxProofAttempts limits how often a command confirms the leadership again before one request.
-const maxProofAttempts = 10
 
 // leadershipProof keeps the proof of leadership from Execution.Begin valid until a command's requests are sent. Seconds
 // can pass in between, while the dialer waits for a socket and connects.
@@ -20,7 +16,7 @@ const maxProofAttempts = 10
 type leadershipProof struct {
 	execution *lifecycle.Execution
 	workers   []registry.WorkerRef
-	pauses    *fence.PauseDetector // started before Execution.Begin
+	pauses    *fence.PauseDetector // reset after Execution.Begin, which detects pauses itself
 
 	mu  sync.Mutex
 	err error // set once the leadership could not be confirmed
@@ -31,13 +27,9 @@ type leadershipProof struct {
 func (p *leadershipProof) renew() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for attempt := 0; p.err == nil && p.pauses.Paused(); attempt++ {
-		if attempt == maxProofAttempts {
-			p.err = errors.New("this process keeps being paused and cannot confirm that it is the leader")
-			break
-		}
-		p.pauses.Reset()
+	if p.err == nil && p.pauses.Paused() {
 		p.err = p.execution.Begin(p.workers)
+		p.pauses.Reset()
 	}
 	return p.err
 }

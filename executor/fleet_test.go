@@ -2,8 +2,10 @@ package executor
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -29,25 +31,31 @@ type fleet struct {
 	requests []*request
 }
 
-// timing decides how long things take.
+// timing decides how long things take, and what is lost.
 type timing interface {
 	network(what ...any) time.Duration
 	execution(*rank, lmcache.Message) time.Duration
 	// reply is the time between a transfer and the end of its move.
 	reply(*rank) time.Duration
 	events(*rank) (lag time.Duration, lost bool)
+	// pick chooses which of n connections with a request a worker serves next.
+	pick(r *rank, n int) int
+	// losesTransfer reports whether an unmodified destination fails to store a transfer, which it does not report.
+	losesTransfer(*rank) bool
 }
 
 // reportDelay is how long after a response its cache events arrive, with fixedTiming.
 const reportDelay = 300 * time.Millisecond
 
-// fixedTiming delays only cache events.
+// fixedTiming delays only cache events, and serves the newest connection first.
 type fixedTiming struct{}
 
 func (fixedTiming) network(...any) time.Duration                   { return 0 }
 func (fixedTiming) execution(*rank, lmcache.Message) time.Duration { return 0 }
 func (fixedTiming) reply(*rank) time.Duration                      { return 0 }
 func (fixedTiming) events(*rank) (time.Duration, bool)             { return reportDelay, false }
+func (fixedTiming) pick(_ *rank, n int) int                        { return n - 1 }
+func (fixedTiming) losesTransfer(*rank) bool                       { return false }
 
 // engine is an instance. It embeds its first rank.
 type engine struct {
@@ -62,6 +70,15 @@ type engine struct {
 	frozen  bool          // it hangs, and does not even complete a handshake
 	resumed chan struct{} // nil unless it hangs
 	outages []interval    // the times in which it was not healthy
+	pauses  []interval    // the times in which it hung
+	deaths  []interval    // from the end of its workers to the start of the next ones
+
+	firstStored map[heldChunk]time.Time // in the CPU cache of any of a rank's processes
+}
+
+type heldChunk struct {
+	rank int64
+	key  registry.Key
 }
 
 // interval is a span of time. One that has not ended has no end.
@@ -83,12 +100,14 @@ type request struct {
 	rank                         *rank
 	msg                          lmcache.Message
 	asked, arrived, began, ended time.Time
+	released                     time.Time // when the executor stopped waiting for it
 	tokens                       int64
 	err                          error
 	answered                     bool // the executor has received the response
 	harm                         harm
 	culprit                      *rank // the worker whose state has caused the harm
-	culpritHasPins               bool
+	blamed                       time.Time
+	missingPages, pinnedPages    int  // of the culprit
 	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
 
 	// Only for moves.
@@ -100,7 +119,8 @@ type request struct {
 	received                    []registry.Key // the chunks that an unmodified peer lacked
 	transferred                 int            // the leading chunks that the peer held after the transfer
 	peerSilent                  bool
-	peerDropped                 bool      // the peer has removed chunks between the transfer and the delete
+	wasLost                     bool      // the peer has silently stored nothing
+	peerDropped                 bool      // the peer lacks some of the chunks at the delete
 	lastServed                  time.Time // of the source, at the delete
 	deleted                     bool
 	longestBefore, longestAfter int
@@ -147,20 +167,35 @@ func (f *fleet) close() {
 // add starts an engine.
 func (f *fleet) add(e *engine, ranks int) {
 	e.fleet, e.plugin, e.old = f, hasPlugin(e.name), strings.HasPrefix(e.name, "old")
-	e.ranks = make([]*rank, ranks)
+	e.ranks, e.firstStored = make([]*rank, ranks), map[heldChunk]time.Time{}
 	f.engines[e.name] = e
 	e.restart()
 }
 
 // restart replaces the workers with new ones, which have empty caches and other ports.
-func (e *engine) restart() {
+func (e *engine) restart() { e.restartAt(nil) }
+
+// swapAddresses restarts two engines, each at the ports of the other.
+func swapAddresses(a, b *engine) {
+	oldA, oldB := slices.Clone(a.ranks), slices.Clone(b.ranks)
+	a.restartAt(oldB)
+	b.restartAt(oldA)
+}
+
+// restartAt is like restart, but takes the ports of other workers, unless those are nil.
+func (e *engine) restartAt(others []*rank) {
 	f := e.fleet
-	for id, old := range e.ranks {
-		if old != nil {
-			old.kill()
+	if e.rank != nil {
+		e.crash()
+		e.deaths[len(e.deaths)-1].to = time.Now()
+	}
+	for id := range e.ranks {
+		port := int64(1000 + len(f.ranks))
+		if others != nil {
+			port = others[id].port
 		}
 		r := &rank{
-			worker: &worker{port: int64(1000 + len(f.ranks))}, engine: e, id: int64(id), loop: make(chan struct{}, 1),
+			worker: &worker{port: port}, engine: e, id: int64(id),
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
 			peers: map[*rank]bool{}, started: time.Now(),
 		}
@@ -185,12 +220,14 @@ func clockMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro
 // pause hangs an engine. Unless it is frozen, libzmq still accepts requests, which it executes after resume.
 func (e *engine) pause(frozen bool) {
 	e.frozen, e.resumed = frozen, make(chan struct{})
+	e.pauses = append(e.pauses, interval{from: time.Now()})
 	e.fail()
 }
 
 func (e *engine) resume() {
 	if e.resumed != nil {
 		close(e.resumed)
+		e.pauses[len(e.pauses)-1].to = time.Now()
 	}
 	e.frozen, e.resumed = false, nil
 	if e.isFailing() {
@@ -201,6 +238,10 @@ func (e *engine) resume() {
 func (e *engine) crash() {
 	for _, r := range e.ranks {
 		r.kill()
+		r.died = cmp.Or(r.died, time.Now())
+	}
+	if len(e.deaths) == 0 || !e.deaths[len(e.deaths)-1].to.IsZero() {
+		e.deaths = append(e.deaths, interval{from: time.Now()})
 	}
 	e.fail()
 }
@@ -277,18 +318,35 @@ func (r *rank) awaitPeer(peer *rank, timeout time.Duration) bool {
 	return peer.engine.resumed == nil && peer.alive.Err() == nil && r.alive.Err() == nil
 }
 
-// onLoop calls do, with fleet.mu held, once the worker is free and does not hang.
-func (r *rank) onLoop(do func()) {
-	select {
-	case r.loop <- struct{}{}:
-		defer func() { <-r.loop }()
-	case <-r.alive.Done():
-		return
+// post adds a job to the worker's inbox or outbox, and starts its loop if necessary. The caller must not hold fleet.mu.
+func (r *rank) post(box *[]func(), job func()) {
+	f := r.engine.fleet
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	*box = append(*box, job)
+	if !r.isLooping {
+		r.isLooping = true
+		f.running.Go(func() { f.locked(r.loop) })
 	}
-	r.engine.fleet.mu.Lock()
-	defer r.engine.fleet.mu.Unlock()
-	if r.awaitPeer(r, time.Hour) {
-		do()
+}
+
+// loop does one job at a time, unless the engine hangs. It sends its cache events before it reads the next request.
+func (r *rank) loop() {
+	defer func() { r.isLooping = false }()
+	for len(r.inbox)+len(r.outbox) > 0 && r.alive.Err() == nil {
+		switch {
+		case !r.awaitPeer(r, time.Hour):
+		case len(r.outbox) > 0:
+			send := r.outbox[0]
+			r.outbox = r.outbox[1:]
+			send()
+		default:
+			i := r.engine.fleet.timing.pick(r, len(r.inbox))
+			handle := r.inbox[i]
+			r.inbox = slices.Delete(r.inbox, i, i+1)
+			handle()
+			_ = r.sleep(time.Nanosecond) // The request's cache events reach the outbox meanwhile.
+		}
 	}
 }
 
@@ -311,7 +369,12 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 	r.lastReport, r.skipped[location] = done, 0
 	f.running.Go(func() {
 		defer close(done)
-		r.onLoop(func() {})
+		sent := make(chan struct{})
+		r.post(&r.outbox, func() { close(sent) })
+		select {
+		case <-sent:
+		case <-r.alive.Done():
+		}
 		time.Sleep(lag)
 		if previous != nil {
 			<-previous
@@ -364,24 +427,21 @@ func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, e
 		return f.dialer.Ask(ctx, addr, message)
 	}
 	asked := time.Now()
-	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
 	msg, err := lmcache.Decode(message)
 	if err == nil {
-		err = f.connect(connecting, r, msg.Type())
+		err = f.connect(ctx, r, msg.Type())
 	}
 	if err != nil {
 		return nil, unreachable(err)
 	}
 	req, replies := f.record(r, msg, asked), make(chan []byte, 1)
-	f.running.Go(func() { r.onLoop(func() { r.handle(req, replies) }) })
+	r.post(&r.inbox, func() { r.handle(req, replies) })
 	select {
 	case reply := <-replies:
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		req.answered = true
+		f.locked(func() { req.released, req.answered = time.Now(), true })
 		return reply, nil
 	case <-ctx.Done():
+		f.locked(func() { req.released = time.Now() })
 		return nil, ctx.Err()
 	}
 }
@@ -391,6 +451,9 @@ func (f *fleet) record(r *rank, msg lmcache.Message, asked time.Time) *request {
 	defer f.mu.Unlock()
 	req := &request{rank: r, msg: msg, asked: asked, arrived: time.Now()}
 	f.requests = append(f.requests, req)
+	if m, ok := msg.(*lmcache.MoveWorkerMsg); ok {
+		req.peer = f.ranks[m.NewPosition[0]]
+	}
 	if !req.isHealthCheck() {
 		r.worker.record(msg)
 	}

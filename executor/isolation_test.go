@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
@@ -57,15 +56,15 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 				}
 				began := time.Now()
 				f.wantDone(pinOf("a", 4), 4)
-				if took := time.Since(began); took > want+checkPollInterval {
+				if took := time.Since(began); took > want+probeTick {
 					t.Errorf("a pin on the source took %v, want %v", took, want)
 				}
 				for _, move := range moves {
 					f.wantFailure(move, registry.EventFailed, CauseUnreachable, move.Dest.Instance)
 				}
 			}
-			wantDelay(idleTimeout)
-			wantDelay(knownHungTimeout)
+			wantDelay(DefaultDeadline / 2)
+			wantDelay(shortCheck)
 			f.wantHung(hung...)
 
 			f.locked(f.engines["b"].resume)
@@ -73,34 +72,6 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			f.wantHung("c", "plugin-b")
 		})
 	}
-}
-
-// A destination that is executing a command cannot respond to its check, and may be slow or hung.
-func TestBusyDestination(t *testing.T) {
-	occupy := func(f *fleet) {
-		f.store("a", cpu, 4)
-		f.locked(func() { f.engines["b"].pause(false) })
-		f.detach(pinOf("b", 4))
-	}
-	withFleet(t, "its moves wait", func(t *testing.T, f *fleet) {
-		occupy(f)
-		first, second := f.detach(copyOf("a", "b", 4)), f.detach(moveOf("a", "b", 4))
-		time.Sleep(DefaultDeadline / 2)
-		f.locked(f.engines["b"].resume)
-		f.wantDone(first, 4)
-		f.wantDone(second, 4)
-	})
-	withFleet(t, "other commands do not", func(t *testing.T, f *fleet) {
-		occupy(f)
-		move, began := f.start(moveOf("a", "b", 4)), time.Now()
-		synctest.Wait()
-		f.wantDone(pinOf("a", 4), 4)
-		if took := time.Since(began); took != busyTimeout {
-			t.Errorf("a pin on the source took %v, want %v", took, busyTimeout)
-		}
-		wantError(t, <-move, ErrBusy)
-		f.wantHung()
-	})
 }
 
 // An unmodified engine that has run out of memory passes its health check, but ends no transfer.

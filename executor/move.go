@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -113,15 +114,17 @@ func (op *operation) transfer(ctx context.Context, transfers []rankTransfer, fro
 func (op *operation) completeMove(ctx context.Context, m movePlan, facts moveFacts, running *runningMove,
 	f *registry.EventFinish) {
 	c, a := op.command, newArrival(op, *f)
-	v := a.await(ctx)
+	// A destination with the plugin makes a transfer fail unless it has stored the chunks.
+	needsReport := c.deletes() || !facts.destPlugin
+	v := a.await(ctx, needsReport)
 	switch {
-	case v == confirmed:
+	case v == confirmed, v == missing && !needsReport && a.isPostponed: // The registry confirms it later.
 		f.Confirm = a.confirmation()
 	case v == doubtful:
 		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
-	case facts.destPlugin: // It would have made the transfer fail.
-		op.warnf("instance %q has stored the prompt, but the index does not list it there: the engine has evicted "+
-			"it again, or cannot reach a replica", c.Dest.Instance)
+	case facts.destPlugin:
+		op.warnf("instance %q has stored the prompt, but the index does not list it there: the engine is not "+
+			"responding, has evicted it again, or cannot reach a replica", c.Dest.Instance)
 	default:
 		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
 		f.Detail = explainMissing(c, m.strategy == oneMove)
@@ -177,7 +180,7 @@ func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *re
 // that transfers nothing, because the destination skips the chunks that it has.
 func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
 	c := op.command
-	if err := op.execution.CheckDeletes(); err != nil {
+	if err := cmp.Or(op.execution.CheckDeletes(), op.checkPlan()); err != nil {
 		f.Detail = err.Error()
 	} else {
 		copied := op.prompt.Prefix(int(f.NumTokens))

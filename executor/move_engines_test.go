@@ -142,11 +142,12 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 type lateEvents struct {
 	fixedTiming
 	of string
+	by time.Duration
 }
 
 func (l lateEvents) events(r *rank) (time.Duration, bool) {
 	if r.engine.name == l.of {
-		return 2 * eventLag, false
+		return l.by, false
 	}
 	return reportDelay, false
 }
@@ -155,10 +156,22 @@ func TestMove_LoadsOnceIfEventsAreLate(t *testing.T) {
 	withFleet(t, "two copies from disk", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 104)
 		f.store("a", disk, 4, 8)
-		f.timing = lateEvents{of: "a"}
+		f.timing = lateEvents{of: "a", by: 2 * eventLag}
 		first, second := f.detach(copyFromDisk("a", "b", 8)), f.detach(copyFromDisk("a", "c", 8))
 		f.wantDone(first, 8)
 		f.wantDone(second, 8)
+	})
+}
+
+// A source reports the chunks that it has loaded after its response, and the next command must see them.
+func TestMove_WaitsForTheLoadedChunks(t *testing.T) {
+	withFleet(t, "a copy from disk", func(t *testing.T, f *fleet) {
+		f.store("a", disk, 4)
+		f.timing = lateEvents{of: "a", by: eventLag / 2}
+		f.wantDone(copyFromDisk("a", "b", 4), 4)
+		if !f.log.Registry().Holds(f.engines["a"].stream(cpu), 4) {
+			t.Error("got no chunk in the source's CPU cache, want the loaded one")
+		}
 	})
 }
 
@@ -187,6 +200,15 @@ func TestMove_Crossing(t *testing.T) {
 			}
 		})
 	}
+	withFleet(t, "the destination is already deleting", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", cpu, 4)
+		f.store("plugin-b", cpu, 4)
+		f.timing = lateEvents{of: "plugin-b", by: eventLag / 2}
+		onward := f.detach(moveOf("plugin-b", "plugin-c", 4))
+		f.settle() // It has deleted the chunk, but the index does not show that yet.
+		wantWarnings(t, f.wantDone(moveOf("plugin-a", "plugin-b", 4), 4), "concurrent move")
+		f.wantDone(onward, 4)
+	})
 	withFleet(t, "unrelated prompts", func(t *testing.T, f *fleet) {
 		f.timing = slowReplies{}
 		f.store("plugin-a", cpu, 4)

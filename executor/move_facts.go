@@ -3,7 +3,6 @@ package executor
 import (
 	"cmp"
 
-	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -63,7 +62,7 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 		fromDisk:        c.Source.Location != cpuBackend,
 		tooShort:        !hasChunks || op.executor.opts.KeysOf == nil,
 		compressedOn:    op.compressedInstance(),
-		destStalled:     timeouts.HasStalledTransfer(op.registry(), transfers[0].partner, op.accepted),
+		destStalled:     op.isPartnerStuck(),
 		destHasPrompt:   destHasPrompt(transfers),
 		destHasCPUCache: destHasCPUCache(transfers),
 		old:             readOldEngineFacts(transfers),
@@ -82,8 +81,8 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 			// The chunks that it holds need room too, unless they are marked, or it would evict them for the others.
 			others := taken[t.partner.WorkerRef]
 			shared := without(t.chunks, others.loading)
-			marked := op.registry().Marked(streamOf(t.partner, cpuBackend), registry.MarkMoved, shared)
-			f.destRoom = op.roomOn(t.partner, len(t.chunks)-len(marked), without(others.chunks, shared))
+			need := len(t.chunks) - len(op.unevictable(t.partner, shared))
+			f.destRoom = op.roomOn(t.partner, need, without(others.chunks, shared))
 		}
 	}
 	return f
@@ -132,6 +131,13 @@ func (op *operation) wasLoadedByMove(transfers []rankTransfer) (loaded bool) {
 	return loaded
 }
 
+// unevictable returns those of the keys that roomOn already counts as lost in a worker's CPU cache.
+func (op *operation) unevictable(w registry.WorkerInfo, keys []registry.Key) []registry.Key {
+	reg, cpu := op.registry(), streamOf(w, cpuBackend)
+	moved := reg.Marked(cpu, registry.MarkMoved, keys)
+	return append(moved, op.held(cpu, reg.Marked(cpu, registry.MarkPinned, without(keys, moved)))...)
+}
+
 // roomOn returns the room for a number of chunks in a worker's CPU cache, in which other moves take those of taken.
 func (op *operation) roomOn(w registry.WorkerInfo, need int, taken []registry.Key) room {
 	reg, cpu := op.registry(), streamOf(w, cpuBackend)
@@ -139,7 +145,7 @@ func (op *operation) roomOn(w registry.WorkerInfo, need int, taken []registry.Ke
 	if capacity == 0 || !isComplete(w, cpuBackend) {
 		return room{}
 	}
-	reserved := setOf(without(taken, reg.Marked(cpu, registry.MarkMoved, taken)))
+	reserved := setOf(without(taken, op.unevictable(w, taken)))
 	free := capacity - reg.MayBeLostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
 	return room{instance: w.Instance, need: int64(need), free: max(free, 0), chunkSize: op.chunks.size}
 }

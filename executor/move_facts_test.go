@@ -66,6 +66,24 @@ func TestMove_RoomOnDestination(t *testing.T) {
 			t.Errorf("got running moves %v, want none", got)
 		}
 	})
+	withFleet(t, "moves count before their marks are committed", func(t *testing.T, f *fleet) {
+		f.revealSize("b", 3)
+		f.store("a", cpu, 4, 8)
+		f.store("c", cpu, 104, 108)
+		f.delayEntries(fsm.TypeRunEvent, time.Second)
+		first := f.detach(moveOf("a", "b", 8))
+		f.settle()
+		f.wantFailure(secondPrompt(moveOf("c", "b", 8)), registry.EventFailed, CauseNoRoom, `"b"`)
+		f.wantDone(first, 8)
+	})
+	withFleet(t, "pins count once", func(t *testing.T, f *fleet) {
+		f.revealSize("b", 3)
+		f.store("a", cpu, 4, 8, 12, 104, 108)
+		f.store("b", cpu, 4, 8)
+		f.wantDone(pinOf("b", 8), 8)
+		f.wantFailure(secondPrompt(copyOf("a", "b", 8)), registry.EventFailed, CauseNoRoom, "room for 1")
+		f.wantDone(copyOf("a", "b", 12), 12) // It continues the pinned prompt.
+	})
 	withFleet(t, "interrupted moves count", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 4, 8)
 		f.engines["a"].silent = true

@@ -39,8 +39,8 @@ type moveFacts struct {
 	tooShort bool
 	// compressedOn is the instance whose compressed chunks may be in the way, or "".
 	compressedOn string
-	// destStalled means that the source of another move has given up on the destination while this one waited. An
-	// engine whose transfers hang may still pass its health check.
+	// destStalled means that the destination passes its health checks, but has left the transfer of another move
+	// unanswered while this one waited.
 	destStalled bool
 	// loadedByMove means that an earlier move has left the prompt in the source's CPU cache.
 	loadedByMove bool

@@ -24,6 +24,9 @@ type operation struct {
 	accepted  time.Time
 	execution *lifecycle.Execution
 
+	sendBy   time.Time // if the command has not begun by then, it is not sent
+	deadline time.Time // of its requests, and of its waits for the index
+
 	proof    *leadershipProof
 	hasBegun bool  // messages may be sent
 	beginErr error // why they may not
@@ -33,6 +36,11 @@ type operation struct {
 	place       *place
 	chunks      promptChunks
 	effects     registry.EventEffects // recorded by begin, and when the command ends
+
+	// What a move knows about its destination.
+	watched         []*probe
+	watchedSince    time.Time
+	partnerSilentAt time.Time // when a probe was last seen unanswered, in cluster time
 
 	recordedWarnings []string // those that the log already has
 	hasLateEvictions bool     // a clear has stopped waiting for them
@@ -56,13 +64,19 @@ func (op *operation) Plan() (err error) {
 func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFinish, err error) {
 	op.execution = execution
 	e, c, termCtx := op.executor, op.command, execution.Context()
-	if err := op.awaitTurn(termCtx); errors.As(err, new(partnerError)) {
+	err = op.awaitTurn(termCtx)
+	var silent silentWorkersError
+	switch {
+	case errors.As(err, &silent):
+		return op.failUnanswered(silent), nil
+	case errors.As(err, new(partnerError)):
 		return failure(CauseUnreachable, fmt.Sprintf(
 			"move: nothing was sent to instance %q, because it would wait for the destination: %v",
 			c.Source.Instance, err)), nil
-	} else if err != nil {
+	case err != nil:
 		return f, err
 	}
+	op.deadline = time.Now().Add(c.Deadline)
 	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
 			return failure(CauseUnsent, err.Error()), nil
@@ -80,9 +94,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 			return f, err
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, op.proof), c.Deadline)
-	defer cancel()
-	f = op.run(ctx)
+	f = op.run(context.WithValue(termCtx, proofKey{}, op.proof))
 	if op.beginErr != nil {
 		return f, op.beginErr
 	}
@@ -101,21 +113,45 @@ func (c *Command) marksChunks() bool {
 // begin commits the entry "running", with the marks and warnings so far. It must precede the first message. After any
 // error but lifecycle.ErrEffectsRefused, nothing may be sent, and Execute returns that error.
 func (op *operation) begin() error {
-	if len(op.effects.Marks) > 0 {
+	marks := op.effects.Marks
+	if len(marks) > 0 {
 		op.stageEffects()
 	}
 	err := op.execution.Begin(op.proof.workers)
+	op.proof.pauses.Reset()
 	if !errors.Is(err, lifecycle.ErrEffectsRefused) {
 		op.beginErr = err
 	}
 	if op.beginErr == nil {
-		op.beginErr = op.proof.renew()
+		op.beginErr = cmp.Or(op.checkPlan(), op.checkTime())
+		if op.beginErr != nil && err == nil {
+			op.revertMarks(marks)
+		}
 	}
-	if op.beginErr == nil { // The state is current only now. A restore may have made the workers unverified.
-		_, op.beginErr = plan(op.registry(), op.command)
-	}
-	op.hasBegun = op.beginErr == nil
+	op.hasBegun, op.deadline = op.beginErr == nil, time.Now().Add(op.command.Deadline)
 	return cmp.Or(op.beginErr, err)
+}
+
+// checkTime returns an error if it is too late to send the command.
+func (op *operation) checkTime() error {
+	if time.Now().After(op.sendBy) {
+		return planErrorf(string(CauseUnsent), "the %s command was not committed within its deadline of %s: "+
+			"check kvctrld status for slow disks, and send it again with a new event id",
+			op.command.Kind, op.command.Deadline)
+	}
+	return nil
+}
+
+// revertMarks takes back the committed marks of a command that is not sent. If that fails, they stay, which is safe.
+func (op *operation) revertMarks(marks []registry.MarkChange) {
+	var reverse registry.EventEffects
+	for _, change := range slices.Backward(marks) {
+		change.Evictions = -change.Evictions
+		reverse.Marks = append(reverse.Marks, change)
+	}
+	if len(marks) > 0 {
+		_ = op.execution.Record(reverse)
+	}
 }
 
 // run sends the command, and compares the responses with the index.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
@@ -16,15 +15,11 @@ import (
 // A move is sent only after every worker of its destination has responded. LMCache's source would otherwise wait for a
 // hung peer for 30 s, and for a dead one forever, on the loop that also sends its heartbeats and cache events.
 
-// How long a move waits for the check of its destination.
 const (
-	// idleTimeout is how long the destination may be silent without a command to execute.
-	idleTimeout = 3 * time.Second
-	// The other two apply only to a move that holds up other commands.
-	busyTimeout      = 5 * time.Second
-	knownHungTimeout = 500 * time.Millisecond
-
-	checkPollInterval = 250 * time.Millisecond
+	// watchInterval is how often a waiting move calls watchPartner.
+	watchInterval = probeInterval / 2
+	// maxGreetingAge is how long a greeting shows that its process is alive.
+	maxGreetingAge = 50 * time.Millisecond
 )
 
 // partnerError is the reason why a move's destination cannot take it.
@@ -35,135 +30,138 @@ func (c *Command) hasPartner() bool {
 	return c.Kind == registry.CommandMove && c.Source.Instance != c.Dest.Instance
 }
 
-// awaitPartner checks the destination of a move. It returns a partnerError if the destination does not respond, and
-// ErrBusy if it may only be executing a command.
-func (op *operation) awaitPartner(ctx context.Context) error {
-	e, dest := op.executor, op.tasks[0].partner
-	check := e.checks.join(ctx, e, op.tasks)
-	defer e.checks.leave(check)
-	poll := time.NewTicker(checkPollInterval)
-	defer poll.Stop()
-	for turn, idleSince := op.place.first, check.began; ; {
-		select {
-		case <-check.done:
-			return check.result()
-		case <-turn:
-			turn = nil
-		case <-poll.C:
-		case <-ctx.Done():
+// watchPartner keeps the destination probed while a move waits for its source. The silences of all destinations are
+// thus measured at the same time, and the moves to a hung rack delay their source only once.
+func (op *operation) watchPartner() {
+	op.notePartnerSilence()
+	if !op.executor.isCurrent(processOf(op.tasks[0].partner)) {
+		if err := op.replan(); err != nil {
+			return // The move gets that error at its turn, unless the engine is back by then.
 		}
-		waited := time.Since(check.began)
-		if waited < knownHungTimeout && ctx.Err() == nil {
+	}
+	op.watched = op.probePartner(op.executor.watch, greeting, healthCheck)
+}
+
+// notePartnerSilence records whether the destination has been silent for a while.
+func (op *operation) notePartnerSilence() {
+	for _, p := range op.watched {
+		if op.executor.probes.silenceOf(p).total >= shortCheck {
+			op.partnerSilentAt = op.executor.opts.Now()
+		}
+	}
+}
+
+// isPartnerStuck reports whether the source of another move has given up on the destination while this one waited,
+// although the destination responded to its probes. If it was silent then, its next response shows a recovery.
+func (op *operation) isPartnerStuck() bool {
+	since := op.accepted
+	if explained := op.partnerSilentAt.Add(2 * probeInterval); explained.After(since) {
+		since = explained
+	}
+	return timeouts.HasStalledTransfer(op.registry(), op.tasks[0].partner, since)
+}
+
+// probePartner calls join, which is Executor.probe or Executor.watch, for every worker of the destination.
+func (op *operation) probePartner(join func(registry.WorkerInfo, probeKind, time.Duration) *probe,
+	kinds ...probeKind) (probes []*probe) {
+	maxAge := retryInterval
+	if op.watchedSince.IsZero() {
+		op.watchedSince, maxAge = time.Now(), shortCheck
+	}
+	for _, kind := range kinds {
+		for _, t := range op.tasks {
+			probes = append(probes, join(t.partner, kind, maxAge))
+		}
+	}
+	return probes
+}
+
+// awaitPartner checks the destination of a move whose turn has come. It returns a partnerError if the destination is
+// dead, or has been silent for half of the deadline, and ErrBusy if the deadline passes before that.
+func (op *operation) awaitPartner(ctx context.Context) error {
+	began := time.Now()
+	op.notePartnerSilence()
+	op.watched = op.probePartner(op.executor.probe, greeting, healthCheck)
+	err := op.awaitProbes(ctx, op.watched)
+	op.notePartnerSilence()
+	if err == nil && time.Since(began) > maxGreetingAge {
+		err = op.awaitProbes(ctx, op.probePartner(op.executor.probe, greeting))
+	}
+	return err
+}
+
+// awaitProbes waits until each probe of the destination has passed or failed, and returns the failures.
+func (op *operation) awaitProbes(ctx context.Context, probes []*probe) error {
+	var faults []string
+	for _, p := range probes {
+		if len(faults) > 0 && !isClosed(p.done) {
 			continue
 		}
-		isKnownHung, holdsUpOthers := check.isKnownHung(), e.queues.holdsUpOthers(op.place)
-		if !isKnownHung && e.queues.isBusy(dest.WorkerRef) {
-			idleSince = time.Now()
+		err := op.awaitProbe(ctx, p)
+		switch w := p.worker; {
+		case err == nil:
+		case errors.Is(err, ErrBusy):
+			return err
+		case p.kind == greeting:
+			faults = append(faults, fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
+				w.Instance, w.Worker, *w.PeerInitURL, err))
+		case errors.Is(err, errUnreachable): // A move does not need the command port, so a firewall may reject it.
+		default:
+			faults = append(faults, fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v",
+				w.Instance, w.Worker, p.addr, err))
 		}
-		switch idle := time.Since(idleSince); {
-		case idle > idleTimeout, isKnownHung && holdsUpOthers, ctx.Err() != nil && idle >= timeouts.MinWait:
-			return partnerError{fmt.Errorf("instance %q at %s has not responded to a health check for %s",
-				dest.Instance, dest.Address(), waited.Round(100*time.Millisecond))}
-		case waited >= busyTimeout && holdsUpOthers, ctx.Err() != nil:
-			return errBusy(dest.Instance, waited.Round(time.Millisecond))
-		}
 	}
-}
-
-// partnerChecks holds the running checks. The moves that wait for one destination share a check, so a hung engine has
-// one request per worker. The zero value is ready for concurrent use.
-type partnerChecks struct {
-	mu      sync.Mutex
-	running map[process]*partnerCheck // by the destination's first worker
-}
-
-type partnerCheck struct {
-	of    process
-	began time.Time
-	// isKnownHung reports whether status already names the engine.
-	isKnownHung func() bool
-	// result waits for the check. If the check panics, so does result.
-	result  func() error
-	done    chan struct{}
-	cancel  context.CancelFunc
-	waiting int // guarded by partnerChecks.mu
-}
-
-// join returns the running check of the tasks' destination, or starts one. It runs until all callers have left.
-func (s *partnerChecks) join(ctx context.Context, e *Executor, tasks []task) *partnerCheck {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	dest := tasks[0].partner
-	if check := s.running[processOf(dest)]; check != nil && !isClosed(check.done) {
-		check.waiting++
-		return check
-	}
-	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	check := &partnerCheck{
-		of: processOf(dest), began: time.Now(), done: make(chan struct{}), cancel: cancel, waiting: 1,
-		isKnownHung: sync.OnceValue(func() bool {
-			return timeouts.FindEngines(e.opts.Registry(), e.opts.Now()).IsHung(dest.Instance, dest.Registered)
-		}),
-		result: sync.OnceValue(func() error { return e.checkPartners(ctx, tasks) }),
-	}
-	if s.running == nil {
-		s.running = map[process]*partnerCheck{}
-	}
-	s.running[check.of] = check
-	go func() {
-		defer close(check.done)
-		defer func() { _ = recover() }() // The waiting moves get the panic.
-		_ = check.result()
-	}()
-	return check
-}
-
-// leave ends a check, and waits for it, if no other move needs it.
-func (s *partnerChecks) leave(check *partnerCheck) {
-	s.mu.Lock()
-	check.waiting--
-	isLast := check.waiting == 0
-	if isLast && s.running[check.of] == check {
-		delete(s.running, check.of)
-	}
-	s.mu.Unlock()
-	if isLast {
-		check.cancel()
-		<-check.done
-	}
-}
-
-// checkPartners checks every worker of a destination. The probe of the P2P port alone would not do, because libzmq
-// completes the handshake even if the engine hangs. The health check bypasses the worker's queue, where two moves in
-// opposite directions would wait for each other.
-func (e *Executor) checkPartners(ctx context.Context, tasks []task) error {
-	faults := mapConcurrently(tasks, func(t task) string {
-		p := t.partner
-		probing, cancel := context.WithTimeout(ctx, idleTimeout)
-		defer cancel()
-		if err := e.opts.PeerAnswers(probing, *p.PeerInitURL, p.Address()); err != nil {
-			return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
-				p.Instance, p.Worker, *p.PeerInitURL, err)
-		}
-		// Any response will do. A move does not need the command port, so a firewall may reject the connection.
-		_, err := e.askForHealth(ctx, p, "Check")
-		if err != nil && (!errors.Is(err, errUnreachable) || errors.Is(err, context.DeadlineExceeded)) {
-			return fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v",
-				p.Instance, p.Worker, p.Address(), err)
-		}
-		return ""
-	})
-	if faults = slices.DeleteFunc(faults, func(fault string) bool { return fault == "" }); len(faults) > 0 {
+	if len(faults) > 0 {
 		return partnerError{errors.New(strings.Join(faults, "; "))}
 	}
 	return nil
 }
 
-// partnersOf returns the processes of a move's destination.
-func partnersOf(tasks []task) []process {
-	partners := make([]process, len(tasks))
-	for i, t := range tasks {
-		partners[i] = processOf(t.partner)
+// awaitProbe returns the result of one probe of the destination, or an error once the move must not wait any longer.
+func (op *operation) awaitProbe(ctx context.Context, p *probe) error {
+	e, limit := op.executor, op.command.Deadline/2
+	for {
+		s := e.probes.silenceOf(p)
+		if isClosed(p.done) {
+			return p.result()
+		}
+		if op.isExcused(p, s) {
+			return nil
+		}
+		remaining := max(limit-s.total, shortCheck-time.Since(op.watchedSince))
+		switch {
+		case remaining <= 0, ctx.Err() != nil && s.total >= max(limit, shortCheck):
+			return fmt.Errorf("it has been silent for %s", s.total.Round(10*time.Millisecond))
+		case ctx.Err() != nil:
+			return op.errBusy()
+		}
+		e.awaitResponse(ctx, p, min(remaining, probeTick))
 	}
-	return partners
+}
+
+// isExcused reports whether a destination's worker cannot respond because it is executing a command, so that its
+// greeting is enough.
+func (op *operation) isExcused(p *probe, s silence) bool {
+	switch {
+	case !s.isBusy || s.idle >= op.command.Deadline/2:
+		return false
+	case s.total < shortCheck && op.executor.queues.hasClear(p.WorkerRef): // It would remove the copy, and ends soon.
+		return false
+	}
+	return !timeouts.HasStalledTransfer(op.registry(), p.worker, op.accepted)
+}
+
+// awaitResponse waits for at most the given time for the end of a probe, and repeats the probe if that is due.
+func (e *Executor) awaitResponse(ctx context.Context, p *probe, timeout time.Duration) {
+	select {
+	case <-p.done:
+	case <-ctx.Done():
+	case <-time.After(timeout):
+		e.watch(p.worker, p.kind, retryInterval)
+	}
+}
+
+// isPartnerBusy reports whether a worker of the destination is executing a command.
+func (op *operation) isPartnerBusy() bool {
+	return slices.ContainsFunc(op.tasks, func(t task) bool { return op.executor.probes.isBusy(processOf(t.partner)) })
 }

@@ -78,14 +78,6 @@ func (q *workerQueues) leave(p *place) {
 	p.names = nil
 }
 
-// isBusy reports whether it is a command's turn on a worker.
-func (q *workerQueues) isBusy(w registry.WorkerRef) bool {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	queue := q.byName[queueName{WorkerRef: w}]
-	return len(queue) > 0 && queue[0].command != nil
-}
-
 // hasClear reports whether a clear is running on a worker, or waiting for it.
 func (q *workerQueues) hasClear(w registry.WorkerRef) bool {
 	q.mu.Lock()
@@ -95,13 +87,13 @@ func (q *workerQueues) hasClear(w registry.WorkerRef) bool {
 	})
 }
 
-// holdsUpOthers reports whether it is a move's turn, and a command that does not need its destination waits behind it.
-func (q *workerQueues) holdsUpOthers(move *place) bool {
+// hasFollowers reports whether a command waits behind a place.
+func (q *workerQueues) hasFollowers(p *place) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return move.behind == 0 && slices.ContainsFunc(move.names, func(name queueName) bool {
-		return slices.ContainsFunc(q.byName[name], func(p *place) bool {
-			return p.command != nil && p.command.Dest.Instance != move.command.Dest.Instance
+	return slices.ContainsFunc(p.names, func(name queueName) bool {
+		return slices.ContainsFunc(q.byName[name], func(other *place) bool {
+			return other != p && other.command != nil
 		})
 	})
 }

@@ -48,7 +48,7 @@ func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
 	return mapConcurrently(tasks, func(t task) workerResult { return op.send(ctx, t) })
 }
 
-// send sends a task to its worker and waits for the response. ctx ends at the deadline, or when leadership is lost.
+// send sends a task to its worker and waits for the response. ctx ends when leadership is lost.
 func (op *operation) send(ctx context.Context, t task) workerResult {
 	if !op.hasBegun {
 		panic("bug: a command is sent before it is recorded as running")
@@ -56,7 +56,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	e := op.executor
 	began := e.opts.Now()
 	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt))
-	reply, err := e.ask(ctx, t.worker, op.connections[t.worker.WorkerRef], request)
+	reply, err := op.ask(ctx, t.worker, request)
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {
@@ -81,6 +81,23 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	}
 	a.Error += "; it may still execute the command"
 	return a
+}
+
+// ask sends a request within the command's deadline, and records what that shows about the worker.
+func (op *operation) ask(ctx context.Context, w process, request payload) (reply []byte, err error) {
+	ctx, cancel := context.WithDeadline(ctx, op.deadline)
+	defer cancel()
+	e, hasResponded := op.executor, false
+	e.probes.beginRequest(w)
+	defer func() {
+		e.probes.endRequest(w, hasResponded)
+		if !hasResponded && !errors.Is(err, errUnreachable) {
+			e.unanswered.add(op.registry(), w.WorkerRef)
+		}
+	}()
+	reply, err = e.ask(ctx, w, op.connections[w.WorkerRef], request)
+	hasResponded = err == nil
+	return reply, err
 }
 
 // workerResult is the outcome of a command on one worker. Its Error is the reason why the worker did not execute the

@@ -31,20 +31,29 @@ type statusSample struct {
 	named map[string]bool // the value is false for a notice
 }
 
-// observeEntry is called when an entry is proposed. For the entry "running", that is the moment of the decision.
-func (s *simulation) observeEntry(entry []byte) {
-	if fsm.Type(entry[0]) != fsm.TypeRunEvent {
-		return
-	}
+// observeCommit is called when a command proposes entries, and its result when that has ended.
+func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.commands[slices.IndexFunc(s.commands, func(c *simCommand) bool {
-		return bytes.Contains(entry[:16], []byte(c.EventID))
-	})]
+	_, number, _ := bytes.Cut(entries[0], []byte("#"))
+	i, _ := strconv.Atoi(string(number[:3]))
+	c, began := s.commands[i], time.Now()
+	running := slices.IndexFunc(entries, func(entry []byte) bool { return fsm.Type(entry[0]) == fsm.TypeRunEvent })
+	if running >= 0 {
+		c.decided, c.sharesCommit = began, running > 0
+		c.runEntries++
+		s.observeDecision(c)
+	}
+	return func() { s.locked(func() { c.commits = append(c.commits, interval{began, time.Now()}) }) }
+}
+
+// observeDecision records the index from which the executor has decided what to send.
+func (s *simulation) observeDecision(c *simCommand) {
 	reg := s.log.Registry()
-	c.hasEmptyRank = slices.ContainsFunc(reg.Workers(c.Source.Instance), func(w registry.WorkerInfo) bool {
-		return !w.Stores
-	})
+	c.looksEmpty = map[int64]bool{}
+	for _, w := range reg.Workers(c.Source.Instance) {
+		c.looksEmpty[w.Worker] = !w.Stores
+	}
 	if c.Kind != registry.CommandMove {
 		return
 	}

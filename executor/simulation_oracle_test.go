@@ -2,6 +2,7 @@ package executor
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -11,15 +12,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The oracle compares what the engines have done with the five rules in DESIGN.md. Each exception that it allows is
-// named there, and counted.
+// The oracle compares what the engines have done with the six rules in DESIGN.md. Those on isolation and progress
+// are in simulation_time_test.go.
 
 const (
-	// oneCheck is the longest that hung partners may delay a queue.
-	oneCheck = 6500 * time.Millisecond
-	// justNow is the time in which an engine can fail between its last check and the message that depends on it.
-	justNow = 100 * time.Millisecond
-
 	// These parts of a rule depend on when cache events arrive. Each may fail in one of seedsPerMiss seeds.
 	bestEffort      = "best effort"
 	bestEffortRoom  = bestEffort + ", the room in an unmodified engine"
@@ -27,11 +23,37 @@ const (
 	seedsPerMiss    = 1000
 )
 
+// exception is a case in which a rule does not hold. DESIGN.md lists them.
+type exception string
+
+const (
+	lossByOneMove     exception = "oneMove deletes without a confirmation"
+	prefixGrows       exception = "a request extends the prefix during its move"
+	destinationEvicts exception = "the destination evicts during the delete"
+	staleConfirmation exception = "another copy confirms a lost transfer"
+	rankLooksEmpty    exception = "a rank looks empty"
+	prefixEvicted     exception = "a transfer evicts its prefix"
+	cacheUnchecked    exception = "a cache is not checked"
+	indexBehind       exception = "the index is behind when a move is checked"
+	pinsFillCache     exception = "pins fill a cache"
+	deathAfterCheck   exception = "a destination dies after its check"
+	sourceGivesUp     exception = "a source gives up on a stalled destination"
+)
+
+// ceilings has, for each exception, how many of 1,000 seeds may need it. They are about 1.5 times the measured rates,
+// so a change that makes an exception common fails the run.
+var ceilings = map[exception]float64{
+	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
+	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, deathAfterCheck: 35, sourceGivesUp: 35,
+}
+
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
 var expectedCoverage = []string{
 	"outcome: done", "outcome: interrupted", "outcome: no_room", "outcome: compressed", "outcome: timeout",
-	"outcome: unreachable", "outcome: unsent", "outcome: worker_error", "a command waits behind a hung partner",
-	"a move deletes", "status names an engine",
+	"outcome: unreachable", "outcome: unsent", "outcome: worker_error", "outcome: not_arrived",
+	"a command waits behind a hung partner", "a move deletes", "status names an engine", "two commits suffice",
+	"a move goes to a busy destination", "a move outlasts a stall", "a command outlasts a slow commit",
+	"a command follows an unanswered one",
 }
 
 // oracle judges a finished simulation.
@@ -46,12 +68,15 @@ func (s *simulation) judge() *oracle {
 	for _, c := range s.commands {
 		if c.accepted.IsZero() {
 			o.check(len(c.requests) == 0, "truth", "%s was refused, but sent", c)
+			o.check(!errors.Is(c.err, ErrBusy), "progress", "%s was refused far below the limits: %v", c, c.err)
 			continue
 		}
 		o.seen["outcome: "+cmp.Or(c.event.Cause, "done")] = true
+		o.cover(c.sharesCommit, "two commits suffice")
 		o.checkOrder(c)
 		o.checkOutcome(c)
 		o.checkIsolation(c)
+		o.checkProgress(c)
 		for _, req := range c.requests {
 			o.checkLoss(c, req)
 			o.checkHarm(c, req)
@@ -71,22 +96,32 @@ func (o *oracle) check(holds bool, rule, format string, args ...any) {
 }
 
 // excuse returns applies, and counts it.
-func (o *oracle) excuse(applies bool, exception string) bool {
-	if applies {
-		o.seen["exception: "+exception] = true
-	}
+func (o *oracle) excuse(applies bool, e exception) bool {
+	o.cover(applies, "exception: "+string(e))
 	return applies
 }
 
+// cover counts a situation if it has occurred.
+func (o *oracle) cover(hasOccurred bool, situation string) {
+	if hasOccurred {
+		o.seen[situation] = true
+	}
+}
+
+// checkOrder checks that no worker executes an earlier command after c.
 func (o *oracle) checkOrder(c *simCommand) {
 	for _, earlier := range o.commands {
-		if earlier == c || earlier.accepted.IsZero() || earlier.accepted.After(c.submitted) {
+		if !earlier.accepted.Before(c.accepted) {
 			continue
 		}
 		for _, first := range earlier.requests {
 			for _, second := range c.requests {
 				o.check(first.rank.engine != second.rank.engine || first.arrived.Before(second.arrived), "order",
-					"%s overtook %s", c, earlier)
+					"%s was sent before %s", c, earlier)
+				if first.rank == second.rank && !second.began.IsZero() {
+					o.cover(!first.answered, "a command follows an unanswered one")
+					o.check(first.began.Before(second.began), "order", "%s took effect before %s", c, earlier)
+				}
 			}
 		}
 	}
@@ -100,10 +135,19 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	first := c.requestsTo(req.rank)[0]
 	isOneMove := first == req && !req.rank.engine.plugin && c.Source.Location == disk
 	hasGrown := req.lastServed.After(first.began) && req.indexed <= first.found
-	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, "loss by oneMove") ||
-		o.excuse(hasGrown, "a request extends the prefix during its move") ||
-		o.excuse(req.peerDropped, "the destination evicts during the delete"),
+	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
+		o.excuse(hasGrown, prefixGrows) || o.excuse(first.wasLost && c.wasOnPeer(first), staleConfirmation) ||
+		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
+}
+
+// wasOnPeer reports whether the destination of a transfer has held each of its chunks at some time before the move
+// ended. The index cannot tell when that was, or how they got there.
+func (c *simCommand) wasOnPeer(req *request) bool {
+	return !slices.ContainsFunc(c.keys[:req.found], func(key registry.Key) bool {
+		stored, ok := req.peer.engine.firstStored[heldChunk{req.peer.id, key}]
+		return !ok || stored.After(c.ended)
+	})
 }
 
 func (c *simCommand) requestsTo(r *rank) []*request {
@@ -132,7 +176,8 @@ func (o *oracle) checkOutcome(c *simCommand) {
 	for _, req := range c.requests {
 		o.check(req.answered && req.err == nil, "truth", "%s is done without a response", c)
 		all := c.requestsTo(req.rank)
-		if all[0] != req || req.tokens == 0 && ev.NumTokens > 0 && o.excuse(c.hasEmptyRank, "a rank looks empty") {
+		isIgnored := req.tokens == 0 && ev.NumTokens > 0 && c.looksEmpty[req.rank.id]
+		if all[0] != req || o.excuse(isIgnored, rankLooksEmpty) {
 			continue
 		}
 		o.check(req.tokens == ev.NumTokens, "truth", "%s reports %d tokens instead of %d", c, ev.NumTokens, req.tokens)
@@ -140,130 +185,12 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
 			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found
 			hasArrived := int64(req.transferred*simChunk) == ev.NumTokens
-			o.check(hasArrived || o.excuse(hasEvicted, "a transfer evicts its prefix"),
+			o.check(hasArrived || c.warns("cannot confirm") || o.excuse(hasEvicted, prefixEvicted) ||
+				o.excuse(req.wasLost && c.wasOnPeer(req), staleConfirmation),
 				"truth", "%s is done, but has not arrived", c)
 			last := all[len(all)-1]
 			o.check(last.deleted == (!*c.Copy && !c.warns("keeps the prompt")) || last.found == 0, "truth",
 				"%s misreports whether the source keeps the prompt", c)
-		}
-	}
-}
-
-func (i interval) overlaps(from, to time.Time) bool {
-	return !i.from.After(to) && (i.to.IsZero() || !i.to.Before(from))
-}
-
-// failedWithin reports whether an engine was unhealthy at some point between two times.
-func (e *engine) failedWithin(from, to time.Time) bool {
-	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.overlaps(from, to) })
-}
-
-// failedThroughout reports whether an engine was unhealthy all the time.
-func (e *engine) failedThroughout(from, to time.Time) bool {
-	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.overlaps(from, from) && i.overlaps(to, to) })
-}
-
-// busyTimes returns the times at which a worker of an engine was executing a command.
-func (o *oracle) busyTimes(name string) (busy []interval) {
-	for _, req := range o.requests {
-		if req.rank.engine.name == name && !req.began.IsZero() && !req.isHealthCheck() {
-			busy = append(busy, interval{req.began, req.ended})
-		}
-	}
-	return busy
-}
-
-// uncovered returns the part of the time between from and to that is in none of the intervals.
-func uncovered(from, to time.Time, intervals []interval) (total time.Duration) {
-	slices.SortFunc(intervals, func(a, b interval) int { return a.from.Compare(b.from) })
-	for _, i := range intervals {
-		if !i.overlaps(from, to) {
-			continue
-		}
-		total += max(i.from.Sub(from), 0)
-		if from = i.to; from.IsZero() {
-			return total
-		}
-	}
-	return total + max(to.Sub(from), 0)
-}
-
-// wasSilent reports whether an engine could not have responded for some time, because of a fault or a long command.
-func (o *oracle) wasSilent(name string, from, to time.Time, least time.Duration) bool {
-	return o.fleet.engines[name].failedWithin(from, to) || to.Sub(from)-uncovered(from, to, o.busyTimes(name)) >= least
-}
-
-func (o *oracle) checkIsolation(c *simCommand) {
-	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
-	if len(c.requests) > 0 && dest != nil {
-		o.checkPartnerWasChecked(c, c.requests[0])
-	}
-	if source.failedWithin(c.submitted, c.ended) || dest != nil && dest.failedWithin(c.submitted, c.ended) {
-		return
-	}
-	if c.event.Cause == string(CauseUnreachable) && c.Deadline != 30*time.Millisecond {
-		checked := c.submitted.Add(-time.Second) // It may have joined an earlier check.
-		o.check(dest != nil && o.wasSilent(dest.name, checked, c.ended, 400*time.Millisecond), "isolation",
-			"%s was refused, although its engines were healthy: %s", c, c.event.Detail)
-	}
-
-	// A command may wait while earlier ones run, and while their healthy destinations are busy.
-	started := c.ended
-	if len(c.requests) > 0 {
-		started = c.requests[0].arrived
-	}
-	var work []interval
-	allowed := oneCheck
-	for _, other := range o.commands {
-		if other.Source.Instance != source.name || other.accepted.IsZero() || other.ended.Before(c.submitted) ||
-			other.submitted.After(c.accepted) {
-			continue
-		}
-		if len(other.requests) > 0 {
-			work = append(work, interval{other.requests[0].arrived, other.ended})
-		}
-		switch partner := o.fleet.engines[other.Dest.Instance]; {
-		case partner == nil:
-		case !partner.failedWithin(c.accepted, started):
-			work = append(work, o.busyTimes(partner.name)...)
-		case partner.failedWithin(c.accepted, c.accepted):
-			o.seen["a command waits behind a hung partner"] = true
-			work = append(work, slices.DeleteFunc(o.busyTimes(partner.name), func(busy interval) bool {
-				return busy.to.IsZero() || partner.failedWithin(busy.from, busy.to) // It may have recovered.
-			})...)
-		default:
-			allowed += oneCheck // It has failed later than the others.
-		}
-	}
-	idle := uncovered(c.accepted, started, work)
-	o.check(idle <= allowed || c.event.State == registry.EventInterrupted, "isolation",
-		"%s waited for %s while its engine was idle", c, idle)
-}
-
-// wasStuck reports whether an engine has run out of memory as a destination. It then still responds to health checks,
-// and only a transfer shows the fault.
-func (o *oracle) wasStuck(e *engine) bool {
-	return slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e
-	})
-}
-
-// checkPartnerWasChecked checks that a move does not occupy its source with a destination that was known to hang.
-func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
-	dest := o.fleet.engines[c.Dest.Instance]
-	if !o.wasStuck(dest) {
-		o.check(!dest.failedThroughout(first.asked.Add(-justNow), first.asked), "isolation",
-			"%s was sent to a destination that hung", c)
-	}
-	for _, other := range o.commands {
-		hasWaited := slices.ContainsFunc(other.requests, func(req *request) bool {
-			return req.peerSilent && req.answered && req.peer.stuck && req.peer == first.peer
-		})
-		// The record does not count a command from before a restart of its destination.
-		isCurrent := hasWaited && other.submitted.After(first.peer.started)
-		if isCurrent && other.Dest == c.Dest && other.Source.Instance == c.Source.Instance && other != c {
-			o.check(c.accepted.After(other.ended) || first.arrived.Before(other.ended), "isolation",
-				"%s occupied its source, although %s had just timed out", c, other)
 		}
 	}
 }
@@ -275,21 +202,21 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		kinds[isMove && *m.Copy]++
 	}
 	o.check(kinds[true] <= 1 && kinds[false] <= 1, "no harm", "%s was sent twice", c)
+	o.check(req.rank.engine.name == c.Source.Instance, "no harm", "%s reached %s", c, req.rank.engine.name)
+	o.checkDeadline(c, req)
 
 	switch req.harm {
 	case "":
 		return
 	case harmNoMemory:
 		view := c.views[req.rank]
-		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, "a cache is not checked") ||
-			o.excuse(o.hasUnforeseenChunks(req.culprit), "the index is behind when a move is checked") ||
-			o.excuse(req.culpritHasPins, "pins fill a cache") {
+		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, cacheUnchecked) ||
+			o.excuse(o.hasUnforeseenChunks(req.culprit, req), indexBehind) ||
+			o.excuse(req.pinnedPages >= req.missingPages, pinsFillCache) {
 			return
 		}
 	case harmDeadPeer:
-		dest := req.culprit.engine
-		if o.excuse(!dest.failedThroughout(req.asked.Add(-justNow), req.began) || o.wasStuck(dest),
-			"a destination dies after its check") {
+		if o.excuse(req.culprit.died.After(c.checkedAt()), deathAfterCheck) {
 			return
 		}
 	}
@@ -302,11 +229,11 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	o.check(false, rule, "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }
 
-// hasUnforeseenChunks reports whether a move has taken room on a worker for chunks that the index did not list on its
-// source, or about which it was wrong in a CPU cache.
-func (o *oracle) hasUnforeseenChunks(r *rank) bool {
+// hasUnforeseenChunks reports whether a move, up to the one that found no memory, has taken room on a worker for chunks
+// that the index did not list on its source, or about which it was wrong in a CPU cache.
+func (o *oracle) hasUnforeseenChunks(r *rank, harmful *request) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
-		if req.peer == nil || req.rank != r && req.peer != r {
+		if req.peer == nil || req.rank != r && req.peer != r || req.began.After(harmful.blamed) {
 			return false
 		}
 		c := o.commandOf[req]

@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"math"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -67,6 +68,13 @@ func TestSimulation_Seeds(t *testing.T) {
 	for _, rule := range []string{bestEffortRoom, bestEffortMarks} {
 		if got, budget := seedsWith["violation: "+rule], *runsFlag/seedsPerMiss; got > budget {
 			t.Errorf("got %d seeds that violate %q, want at most %d", got, rule, budget)
+		}
+	}
+	for e, ceiling := range ceilings {
+		expected := ceiling * float64(*runsFlag) / 1000
+		limit := int(expected + 2*math.Sqrt(expected) + 1) // A short run needs a margin for chance.
+		if got := seedsWith["exception: "+string(e)]; got > limit {
+			t.Errorf("got %d seeds with the exception %q, want at most %d", got, e, limit)
 		}
 	}
 	for _, what := range expectedCoverage {

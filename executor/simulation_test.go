@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -40,26 +41,42 @@ type simulation struct {
 	commands  []*simCommand
 	commandOf map[*request]*simCommand // without health checks
 	statuses  []statusSample
+	elections []interval // the times without a leader
 	trace     []traceLine
 }
 
 // conditions are the faults of a seed. Each is absent from many seeds, so that it does not mask the others. They
 // implement timing with hashes, so that no delay depends on how goroutines are scheduled.
 type conditions struct {
-	seed                                             uint64
-	eventLag                                         time.Duration
-	slow, lostEvents, hangs, leaderChanges, deadline bool
+	seed     uint64
+	eventLag time.Duration
+	// slowWork is the longest time that an engine needs for a slow command, or 0.
+	slowWork time.Duration
+	// slowDisks is the time in which commits take up to slowCommit.
+	slowDisks interval
+
+	stalls, hangs, swaps, lostEvents, lostTransfers, leaderChanges, deadline bool
 }
+
+const (
+	slowCommit = 2500 * time.Millisecond
+	// longestStall is shorter than half of the default deadline, but a source with the plugin may give up.
+	longestStall = 18 * time.Second
+)
 
 // simCommand is the record of a client's command.
 type simCommand struct {
 	Command
 	keys                       []registry.Key
 	submitted, accepted, ended time.Time
+	decided                    time.Time  // when its entry "running" was proposed
+	commits                    []interval // of its entries
+	runEntries                 int
+	sharesCommit               bool // "created" and "running" were proposed together
 	event                      registry.Event
 	err                        error
 	requests                   []*request
-	hasEmptyRank               bool                // the index listed no chunk of a rank
+	looksEmpty                 map[int64]bool      // the ranks of which the index listed no chunk
 	views                      map[*rank]indexView // by the source's rank; only for moves
 }
 
@@ -82,19 +99,62 @@ func (c conditions) execution(r *rank, m lmcache.Message) time.Duration {
 	if _, isCheck := m.(*lmcache.HealthWorkerMsg); isCheck {
 		return c.draw(3*time.Millisecond, r.port)
 	}
-	if c.slow && c.draw(5, "slow", r.port) == 0 {
-		return c.draw(8*time.Second, r.port)
+	if c.slowWork > 0 && c.draw(5, "slow", r.port) == 0 {
+		return c.draw(c.slowWork, r.port)
 	}
 	return c.draw(50*time.Millisecond, r.port)
 }
 
 func (c conditions) events(r *rank) (time.Duration, bool) {
-	return time.Millisecond + c.draw(c.eventLag, "lag", r.port), c.lostEvents && c.draw(15, "loss", r.port) == 0
+	lag := time.Millisecond + c.draw(c.eventLag, "lag", r.port) + c.diskDelay(r.port)
+	return lag, c.lostEvents && c.draw(15, "loss", r.port) == 0
+}
+
+func (c conditions) pick(r *rank, n int) int { return int(c.draw(time.Duration(n), "pick", r.port)) }
+
+func (c conditions) losesTransfer(r *rank) bool {
+	return c.lostTransfers && c.draw(5, "transfer", r.port) == 0
+}
+
+// diskDelay returns the time that slow disks add to a commit.
+func (c conditions) diskDelay(what ...any) time.Duration {
+	if now := time.Now(); c.slowDisks.from.IsZero() || !c.slowDisks.overlaps(now, now) {
+		return 0
+	}
+	return slowCommit/3 + c.draw(slowCommit*2/3, what...)
+}
+
+// simLog commits several entries in one round, as a replica does.
+type simLog struct {
+	*memlog.Log
+	sim *simulation
+}
+
+func (l simLog) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	applied, err := l.ProposeAll(ctx, [][]byte{entry})
+	if err != nil {
+		return cluster.Applied{}, err
+	}
+	return applied[0], nil
+}
+
+func (l simLog) ProposeAll(ctx context.Context, entries [][]byte) (applied []cluster.Applied, _ error) {
+	defer l.sim.observeCommit(entries)()
+	if delay := l.sim.diskDelay(string(entries[0])); delay > 0 {
+		backoff.Sleep(ctx, delay)
+	}
+	for _, entry := range entries {
+		one, err := l.Log.Propose(ctx, entry)
+		if err != nil {
+			return applied, err
+		}
+		applied = append(applied, one)
+	}
+	return applied, nil
 }
 
 // commit is a memlog.Fault that delays entries. Those of a deposed leader may or may not be committed.
 func (s *simulation) commit(ctx context.Context, entry []byte) (bool, error) {
-	s.observeEntry(entry)
 	time.Sleep(time.Millisecond + s.draw(4*time.Millisecond, string(entry)))
 	if ctx.Err() != nil {
 		return s.draw(2, string(entry)) == 0, cluster.ErrUnknownOutcome
@@ -111,9 +171,14 @@ func simulate(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
 	s := &simulation{commandOf: map[*request]*simCommand{}, conditions: conditions{
 		seed: seed, eventLag: oneOf(r, 20*time.Millisecond, 20*time.Millisecond, 500*time.Millisecond, 5*time.Second),
-		slow: r.IntN(4) == 0, lostEvents: r.IntN(4) == 0, hangs: r.IntN(2) == 0, leaderChanges: r.IntN(4) == 0,
-		deadline: r.IntN(3) == 0,
+		slowWork: oneOf(r, 0, 0, 0, 0, 8*time.Second, 20*time.Second),
+		stalls:   r.IntN(3) == 0, hangs: r.IntN(5) < 2, swaps: r.IntN(8) == 0, lostEvents: r.IntN(4) == 0,
+		lostTransfers: r.IntN(4) == 0, leaderChanges: r.IntN(4) == 0, deadline: r.IntN(3) == 0,
 	}}
+	if r.IntN(6) == 0 {
+		from := time.Now().Add(time.Duration(r.IntN(30)) * time.Second)
+		s.slowDisks = interval{from, from.Add(oneOf(r, 10*time.Second, 2*time.Minute))}
+	}
 	s.fleet = newFleet(&fixture{t: t, log: memlog.New(), dialer: &fakeDialer{t: t}}, simChunk, s.conditions)
 	s.onSend = s.observeRequest
 	s.log.SetFault(s.commit)
@@ -136,16 +201,24 @@ func simulate(t *testing.T, seed uint64) *simulation {
 	}
 	repeat(oneOf(r, time.Second, 5*time.Second), s.serveRequest)
 	repeat(20*time.Second, s.injectFault)
+	if s.stalls {
+		repeat(10*time.Second, s.stall)
+	}
+	if s.swaps {
+		repeat(20*time.Second, s.swap)
+	}
 	if term := uint64(1); s.leaderChanges {
 		repeat(15*time.Second, func(r *rand.Rand) {
+			began := time.Now()
 			s.stepDown()
 			pause(r, time.Second)
 			term++
 			s.elect(term)
+			s.locked(func() { s.elections = append(s.elections, interval{began, time.Now()}) })
 		})
 	}
-	for client := range 1 + r.IntN(3) {
-		actor(&s.actors, func(r *rand.Rand) { s.runClient(r, client) })
+	for range 1 + r.IntN(4) {
+		actor(&s.actors, s.runClient)
 	}
 	s.actors.Wait()
 	stop()
@@ -157,8 +230,8 @@ func simulate(t *testing.T, seed uint64) *simulation {
 
 // elect starts a term on a new executor, which knows only the replicated state.
 func (s *simulation) elect(term uint64) {
-	e, err := New(Options{Log: s.log, Registry: s.log.Registry, Progress: s.log, KeysOf: keysOfSize(simChunk),
-		Dialer: s.fleet, PeerAnswers: s.peerAnswers})
+	e, err := New(Options{Log: simLog{s.log, s}, Registry: s.log.Registry, Progress: s.log,
+		KeysOf: keysOfSize(simChunk), Dialer: s.fleet, PeerAnswers: s.peerAnswers})
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -265,6 +338,36 @@ func (s *simulation) injectFault(r *rand.Rand) {
 	}
 }
 
+// stall stops an engine for some seconds.
+func (s *simulation) stall(r *rand.Rand) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	e, frozen := oneOf(r, s.engines...), r.IntN(2) == 0
+	if e.isFailing() {
+		return
+	}
+	s.logf("%s stalls, frozen: %t", e.name, frozen)
+	e.pause(frozen)
+	resumed := e.resumed
+	s.unlocked(func() { pause(r, longestStall) })
+	if e.resumed == resumed && !s.isDamaged(e) {
+		s.logf("%s resumes", e.name)
+		e.resume()
+	}
+}
+
+// swap restarts two engines at each other's addresses, as can happen to pods.
+func (s *simulation) swap(r *rand.Rand) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if a, b := oneOf(r, s.engines...), oneOf(r, s.engines...); a != b {
+		s.logf("%s and %s swap addresses", a.name, b.name)
+		swapAddresses(a, b)
+		s.fill(a)
+		s.fill(b)
+	}
+}
+
 // isDamaged reports whether a request has hung an engine permanently.
 func (s *simulation) isDamaged(e *engine) bool {
 	return slices.ContainsFunc(s.requests, func(req *request) bool {
@@ -272,9 +375,10 @@ func (s *simulation) isDamaged(e *engine) bool {
 	})
 }
 
-// runClient sends batches of commands without waiting in between, as a script does with wait=false. A batch has either
-// one engine or one prompt in common.
-func (s *simulation) runClient(r *rand.Rand, client int) {
+// runClient sends batches of commands, which have either one engine or one prompt in common. Half of the clients wait
+// for each command, and the others only for the whole batch, as a script does with wait=false.
+func (s *simulation) runClient(r *rand.Rand) {
+	waits := r.IntN(2) == 0
 	for range 6 {
 		pause(r, 4*time.Second)
 		source, prompt, sameSource := oneOf(r, s.engines...), s.pickPrompt(r), r.IntN(2) == 0
@@ -285,7 +389,10 @@ func (s *simulation) runClient(r *rand.Rand, client int) {
 			} else if r.IntN(2) == 0 {
 				prompt = s.pickPrompt(r)
 			}
-			if c := s.newCommand(r, source, prompt); s.submit(c) {
+			c := s.newCommand(r, source, prompt)
+			if waits {
+				s.await(c)
+			} else if s.detach(c) {
 				batch.Go(func() { s.await(c) })
 			}
 		}
@@ -324,6 +431,8 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 			c.Source.Location = disk
 		}
 	}
+	c.submitted = time.Now()
+	s.logf("%s is submitted", c)
 	return c
 }
 
@@ -341,30 +450,36 @@ func (s *simulation) send(c Command) (registry.Event, error) {
 	}
 }
 
-// submit reports whether a command has been accepted.
-func (s *simulation) submit(c *simCommand) bool {
-	c.submitted = time.Now()
+// detach reports whether a command has been accepted, without waiting for its outcome.
+func (s *simulation) detach(c *simCommand) bool {
 	detached := c.Command
 	detached.Detach = true
 	_, err := s.send(detached)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, isLogged := s.log.Registry().Event(c.EventID); !isLogged {
-		s.logf("%s is refused: %v", c, err)
-		c.err = err
-		return false
+	return s.wasAccepted(c, err)
+}
+
+// wasAccepted records the result of send, and reports whether the command is in the log.
+func (s *simulation) wasAccepted(c *simCommand, err error) (isLogged bool) {
+	c.err = err
+	c.event, isLogged = s.log.Registry().Event(c.EventID)
+	if isLogged {
+		c.accepted = time.UnixMicro(int64(c.event.Created))
+	} else {
+		s.logf("%s is refused: %v", c.EventID, err)
 	}
-	s.logf("%s is accepted", c)
-	c.accepted = time.Now()
-	return true
+	return isLogged
 }
 
 func (s *simulation) await(c *simCommand) {
 	_, err := s.send(c.Command)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.event, _ = s.log.Registry().Event(c.EventID)
-	c.ended, c.err = time.UnixMicro(int64(c.event.Finished)), err
+	if !s.wasAccepted(c, err) {
+		return
+	}
+	c.ended = time.UnixMicro(int64(c.event.Finished))
 	warnings := slices.DeleteFunc(slices.Clone(c.event.Warnings), func(w string) bool {
 		return strings.Contains(w, pluginName)
 	})
@@ -377,8 +492,10 @@ func (c *simCommand) String() string {
 	if c.Kind == registry.CommandMove {
 		text += fmt.Sprintf(" from %s to %s, copy: %t", c.Source.Location, c.Dest.Instance, *c.Copy)
 	}
-	return text + fmt.Sprintf(", deadline %s)", cmp.Or(c.Deadline, DefaultDeadline))
+	return text + fmt.Sprintf(", deadline %s)", c.deadline())
 }
+
+func (c *simCommand) deadline() time.Duration { return cmp.Or(c.Deadline, DefaultDeadline) }
 
 func (s *simulation) logf(format string, args ...any) {
 	s.trace = append(s.trace, traceLine{time.Now(), fmt.Sprintf(format, args...)})
@@ -394,6 +511,7 @@ func (s *simulation) formatTrace() string {
 		}
 		lines = append(lines, traceLine{req.arrived, fmt.Sprintf("  %s receives %s", name, what)})
 		if !req.ended.IsZero() && !req.isHealthCheck() {
+			lines = append(lines, traceLine{req.began, fmt.Sprintf("  %s begins %s", name, what)})
 			lines = append(lines, traceLine{req.ended, fmt.Sprintf("  %s ends %s: %d tokens, deleted: %t, error: %v",
 				name, what, req.tokens, req.deleted, req.err)})
 		}

@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// recheckInterval is how often a waiting move checks its destination again.
-const recheckInterval = time.Second
+// commitAllowance is how much time for commits a command gets in addition to its deadline, so that a short deadline
+// is not used up before the workers have had their chance.
+const commitAllowance = time.Second
 
 // Enqueue implements lifecycle.QueuedTask. A move waits only in the queues of its source.
 func (op *operation) Enqueue() (dequeue func()) {
@@ -17,46 +18,88 @@ func (op *operation) Enqueue() (dequeue func()) {
 		names = append(names, queueName{WorkerRef: w})
 	}
 	op.place = op.executor.queues.join(op.command, names...)
+	op.sendBy = time.Now().Add(op.command.Deadline + commitAllowance)
 	return op.dequeue
 }
 
 func (op *operation) dequeue() { op.executor.queues.leave(op.place) }
 
-// awaitTurn waits until the command is first in its queues, and its destination, if it has one, has just responded.
-// A move checks its destination while it waits, so the moves to hung engines fail together instead of one by one.
+// awaitTurn waits until the command is first in its queues, its workers have finished all earlier requests, and its
+// destination, if it has one, has just responded.
 func (op *operation) awaitTurn(termCtx context.Context) error {
-	c := op.command
-	ctx, cancel := context.WithTimeout(termCtx, c.Deadline)
+	ctx, cancel := context.WithTimeout(termCtx, op.command.Deadline)
 	defer cancel()
+	err := op.awaitQueues(ctx)
+	if err == nil {
+		err = op.awaitWorkers(ctx)
+	}
+	if termCtx.Err() != nil {
+		return ErrNotLeading
+	}
+	return err
+}
+
+// awaitWorkers runs the checks that precede a command. It repeats them if a worker restarts meanwhile.
+func (op *operation) awaitWorkers(ctx context.Context) error {
+	if err := op.replan(); err != nil {
+		return err
+	}
 	for {
-		isFirst, checked := op.place.isFirst(), partnersOf(op.tasks)
-		var err error
-		var recheck <-chan time.Time
-		if c.hasPartner() {
+		checked, unanswered := op.tasks, op.executor.unanswered.among(op.tasks)
+		if len(unanswered) == 0 && !op.command.hasPartner() {
+			return nil
+		}
+		err := op.awaitUnanswered(ctx, unanswered)
+		hasDrained := err == nil
+		if hasDrained && op.command.hasPartner() {
 			err = op.awaitPartner(ctx)
-			recheck = time.After(recheckInterval)
 		}
-		if termCtx.Err() != nil {
-			return ErrNotLeading
+		if err := op.replan(); err != nil {
+			return err
 		}
-		if isFirst || err != nil {
-			if err := op.replan(); err != nil {
-				return err
+		if sameProcesses(op.tasks, checked) {
+			if hasDrained {
+				op.executor.unanswered.remove(unanswered)
 			}
-			if slices.Equal(partnersOf(op.tasks), checked) {
-				return err
-			}
-			continue // The destination has restarted.
+			return err
+		}
+	}
+}
+
+// awaitQueues waits until the command is first in its queues.
+func (op *operation) awaitQueues(ctx context.Context) error {
+	for !op.place.isFirst() {
+		var again <-chan time.Time
+		if op.command.hasPartner() {
+			op.watchPartner()
+			again = time.After(watchInterval)
 		}
 		select {
 		case <-op.place.first:
-		case <-recheck:
+		case <-again:
 		case <-ctx.Done():
-			if termCtx.Err() == nil {
-				return errBusy(c.Source.Instance, c.Deadline)
-			}
+			return op.errBusy()
 		}
 	}
+	return nil
+}
+
+// sameProcesses reports whether two plans involve the same processes, as sources and as destinations.
+func sameProcesses(a, b []task) bool {
+	return slices.EqualFunc(a, b, func(a, b task) bool {
+		return a.worker == b.worker && processOf(a.partner) == processOf(b.partner)
+	})
+}
+
+// checkPlan returns an error unless the tasks are still valid. A commit or a wait may have revealed that a worker has
+// restarted, that another one has taken its address, or that a restore has made it unverified.
+func (op *operation) checkPlan() error {
+	tasks, err := plan(op.registry(), op.command)
+	if err == nil && !sameProcesses(tasks, op.tasks) {
+		return planErrorf(string(CauseUnsent), "a worker has restarted since the %s command began: "+
+			"send it again with a new event id", op.command.Kind)
+	}
+	return err
 }
 
 // replan updates the tasks, because a worker may have restarted during the wait, possibly at another address.
@@ -77,7 +120,8 @@ func (op *operation) replan() error {
 	return nil
 }
 
-func errBusy(instance string, waited time.Duration) error {
+// errBusy returns the error of a command whose deadline has passed before its turn.
+func (op *operation) errBusy() error {
 	return fmt.Errorf("the workers of instance %q were busy with earlier commands for %s: %w",
-		instance, waited, ErrBusy)
+		op.command.Source.Instance, op.command.Deadline, ErrBusy)
 }

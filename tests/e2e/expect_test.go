@@ -23,6 +23,8 @@ type expectation struct {
 	// received are the commands that reached the workers, as "instance/rank Type"; nil: the
 	// same as in the recording.
 	received []string
+	// afterChecks means that received leaves out the health checks that follow an unanswered command.
+	afterChecks bool
 	// asRecorded expects the recorded response, except for the values in metrics.
 	asRecorded bool
 	metrics    map[string]float64
@@ -135,10 +137,13 @@ func (r *replay) checkExpectation(w expectation, row *row, a response, got []rec
 	if a.status >= http.StatusBadRequest {
 		diffs = append(diffs, r.checkErrorBody(w, a)...)
 	}
+	summary := slices.DeleteFunc(summarize(got), func(command string) bool {
+		return w.afterChecks && strings.HasSuffix(command, " HealthWorkerMsg")
+	})
 	if w.received == nil {
 		diffs = append(diffs, diffReceived(r.commandsOf(row), got)...)
-	} else if b := summarize(got); !slices.Equal(b, w.received) {
-		diffs = append(diffs, fmt.Sprintf("want the commands %q at the workers, got %q", w.received, b))
+	} else if !slices.Equal(summary, w.received) {
+		diffs = append(diffs, fmt.Sprintf("want the commands %q at the workers, got %q", w.received, summary))
 	}
 	return append(diffs, diffEventID(a, got)...)
 }

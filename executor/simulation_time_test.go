@@ -1,0 +1,255 @@
+package executor
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file is the oracle's part on time: the rules on isolation and progress, and the deadlines.
+
+const (
+	// justNow is the time in which an engine can fail between its last check and the decision that depends on it.
+	justNow = 100 * time.Millisecond
+	// noticeTime is how long a waiting move may take to notice that its destination is silent, and to check it briefly.
+	noticeTime = 2 * time.Second
+	// idleAllowance is how long a command may wait without a reason.
+	idleAllowance = time.Second
+	// freeCommitTime is how much of its commits does not count toward a command's deadline.
+	freeCommitTime = time.Second
+)
+
+func (i interval) overlaps(from, to time.Time) bool {
+	return !i.from.After(to) && (i.to.IsZero() || !i.to.Before(from))
+}
+
+// failedWithin reports whether an engine was unhealthy at some point between two times.
+func (e *engine) failedWithin(from, to time.Time) bool {
+	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.overlaps(from, to) })
+}
+
+// failedThroughout reports whether an engine was unhealthy all the time.
+func (e *engine) failedThroughout(from, to time.Time) bool {
+	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.overlaps(from, from) && i.overlaps(to, to) })
+}
+
+// busyTimes returns the times at which a worker of an engine was executing a command.
+func (o *oracle) busyTimes(name string) (busy []interval) {
+	for _, req := range o.requests {
+		if req.rank.engine.name == name && !req.began.IsZero() && !req.isHealthCheck() {
+			busy = append(busy, interval{req.began, req.ended})
+		}
+	}
+	return busy
+}
+
+// uncovered returns the part of the time between from and to that is in none of the intervals.
+func uncovered(from, to time.Time, intervals []interval) (total time.Duration) {
+	slices.SortFunc(intervals, func(a, b interval) int { return a.from.Compare(b.from) })
+	for _, i := range intervals {
+		if !i.overlaps(from, to) {
+			continue
+		}
+		total += max(i.from.Sub(from), 0)
+		if from = i.to; from.IsZero() {
+			return total
+		}
+	}
+	return total + max(to.Sub(from), 0)
+}
+
+// wasSilent reports whether an engine could not have responded for some time, because of a fault or a long command.
+func (o *oracle) wasSilent(name string, from, to time.Time, least time.Duration) bool {
+	return o.fleet.engines[name].failedWithin(from, to) || to.Sub(from)-uncovered(from, to, o.busyTimes(name)) >= least
+}
+
+// silences returns the times in which an engine was unhealthy, or executed a command that no leader waited for.
+func (o *oracle) silences(e *engine) []interval {
+	silences := slices.Clone(e.outages)
+	for _, req := range o.requests {
+		if req.rank.engine == e && !req.began.IsZero() && !req.isHealthCheck() && !req.answered {
+			silences = append(silences, interval{req.began, cmp.Or(req.ended, req.rank.died)})
+		}
+	}
+	return silences
+}
+
+// wasSilentFor reports whether an engine has responded to nothing for the given time, until some moment of a command.
+// Commands that the engine executes may extend one of its silences at either end.
+func (o *oracle) wasSilentFor(e *engine, least time.Duration, c *simCommand) bool {
+	return slices.ContainsFunc(o.silences(e), func(silence interval) bool {
+		to := silence.to
+		if to.IsZero() || to.After(c.ended) {
+			to = c.ended
+		}
+		all := append(o.silences(e), o.busyTimes(e.name)...)
+		until := slices.MaxFunc([]time.Time{to, c.accepted}, time.Time.Compare)
+		return !silence.from.After(c.ended) && uncovered(to.Add(-least), until, all) <= justNow
+	})
+}
+
+func (e *engine) diedWithin(from, to time.Time) bool {
+	return slices.ContainsFunc(e.deaths, func(i interval) bool { return i.overlaps(from, to) })
+}
+
+// checkProgress checks that a command fails for lack of time only if it has used up its deadline, or if one of its
+// engines has died, or has been silent for half of the deadline. checkIsolation checks that the time was not wasted.
+func (o *oracle) checkProgress(c *simCommand) {
+	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
+	isHung := func(e *engine) bool {
+		ended := c.ended.Add(time.Microsecond) // The record rounds it down.
+		return e != nil && (e.diedWithin(c.accepted, ended) || o.wasStuck(e) || o.wasSilentFor(e, c.deadline()/2, c))
+	}
+	o.check(c.runEntries <= 1+len(o.elections), "progress", "%s has repeated a commit that was only slow", c)
+	took, isJustified := c.ended.Sub(c.accepted), false
+	switch Cause(c.event.Cause) {
+	case "":
+		o.cover(dest != nil && dest.failedWithin(c.accepted, c.accepted) && took > 5*time.Second,
+			"a move outlasts a stall")
+		o.cover(slices.ContainsFunc(c.commits, func(i interval) bool { return i.to.Sub(i.from) > time.Second }),
+			"a command outlasts a slow commit")
+		return
+	case CauseUnsent, CauseUnreachable:
+		isJustified = took >= c.deadline()
+	case CauseTimeout:
+		isJustified = c.ended.Sub(c.decided) >= c.deadline()
+	case CauseNotArrived:
+		isJustified = c.ended.Sub(c.decided) >= c.deadline() || o.lostEvents || o.hasMissedPeer(c)
+	case CauseInterrupted:
+		isJustified = slices.ContainsFunc(o.elections, func(i interval) bool { return i.overlaps(c.accepted, c.ended) })
+	case CauseWorkerError, CausePartial:
+		isJustified = !slices.ContainsFunc(c.requests, func(req *request) bool { return !req.answered }) &&
+			!strings.Contains(c.event.Detail, "could not be reached") || c.ended.Sub(c.decided) >= c.deadline()
+		hasGivenUp := slices.ContainsFunc(c.requests, func(req *request) bool { return req.peerSilent })
+		o.excuse(hasGivenUp && !isHung(dest), sourceGivesUp)
+	default: // It does not depend on time.
+		return
+	}
+	o.check(isJustified || isHung(source) || isHung(dest), "progress",
+		"%s failed after %s, although its engines were only slow: %s", c, took, c.event.Detail)
+}
+
+// hasMissedPeer reports whether a move's destination lacked some of the chunks at a time when the move looked for them.
+func (o *oracle) hasMissedPeer(c *simCommand) bool {
+	return slices.ContainsFunc(c.requests, func(req *request) bool {
+		return req.transferred < req.found || slices.ContainsFunc(req.peer.removals, func(r removal) bool {
+			return !r.at.Before(req.began) && r.at.Before(c.ended) && slices.Contains(c.keys[:req.found], r.key)
+		})
+	})
+}
+
+// checkDeadline checks that a command begins within its deadline, and sends nothing once it has run for as long again.
+func (o *oracle) checkDeadline(c *simCommand, req *request) {
+	began := c.requests[0].asked
+	o.check(began.Sub(c.accepted) <= c.deadline()+freeCommitTime+justNow &&
+		req.arrived.Sub(began) <= c.deadline()+justNow, "no harm", "%s was sent after its deadline", c)
+}
+
+// checkIsolation checks that a command waits only for its own commits, for its engine, for the earlier commands of that
+// engine, and for silent destinations. The latter may take half of a deadline, which runs for all moves at once.
+func (o *oracle) checkIsolation(c *simCommand) {
+	source, started := o.fleet.engines[c.Source.Instance], c.ended
+	if len(c.requests) > 0 {
+		started = c.requests[0].asked
+		if c.Kind == registry.CommandMove {
+			o.checkPartnerWasChecked(c, c.requests[0])
+		}
+	}
+	reasons := append(o.silences(source), o.elections...)
+	for _, other := range o.commands {
+		if other.Source.Instance != source.name || other.accepted.IsZero() || other.accepted.After(c.accepted) {
+			continue
+		}
+		for _, commit := range other.commits {
+			if commit.to.Sub(commit.from) > justNow {
+				reasons = append(reasons, commit)
+			}
+		}
+		if len(other.requests) > 0 {
+			reasons = append(reasons, interval{other.requests[0].asked, other.ended})
+		}
+		partner := o.fleet.engines[other.Dest.Instance]
+		if partner == nil || other.ended.Before(c.accepted) {
+			continue
+		}
+		o.cover(other != c && partner.failedWithin(c.accepted, c.accepted), "a command waits behind a hung partner")
+		for _, silence := range o.silences(partner) {
+			times := []time.Time{silence.from, queuedAt(other)}
+			for _, req := range o.requests { // An engine that hangs can still finish its running command.
+				if req.rank.engine == partner && req.answered && silence.overlaps(req.ended, req.ended) {
+					times = append(times, req.ended)
+				}
+			}
+			noticed := slices.MaxFunc(times, time.Time.Compare)
+			if limit := noticed.Add(other.deadline()/2 + noticeTime); silence.to.IsZero() || silence.to.After(limit) {
+				silence.to = limit
+			}
+			reasons = append(reasons, silence)
+		}
+	}
+	idle := uncovered(c.accepted, started, reasons)
+	o.check(idle <= idleAllowance, "isolation", "%s waited for %s without a reason", c, idle)
+}
+
+// checkedAt returns the earliest time at which a move can have checked its destination for the last time. After the
+// check, it may have had to wait for its entry "created".
+func (c *simCommand) checkedAt() time.Time {
+	if created := c.commits[0]; !c.sharesCommit && c.decided.Equal(created.to) {
+		return created.from.Add(-justNow)
+	}
+	return c.decided.Add(-justNow)
+}
+
+// queuedAt returns when a command began to wait: at its acceptance, or after its first commit.
+func queuedAt(c *simCommand) time.Time {
+	if len(c.commits) == 0 || c.sharesCommit {
+		return c.accepted
+	}
+	return c.commits[0].to
+}
+
+// mayHaveStalled reports whether an engine that has run out of memory was also silent for another reason, which would
+// explain a failed transfer.
+func (o *oracle) mayHaveStalled(e *engine, from, to time.Time) bool {
+	return slices.ContainsFunc(append(o.busyTimes(e.name), e.pauses...), func(i interval) bool {
+		return i.overlaps(from, to) && (i.to.IsZero() || i.to.Sub(i.from) >= time.Second)
+	})
+}
+
+// wasStuck reports whether an engine has run out of memory as a destination. It then still responds to health checks,
+// and only a transfer shows the fault.
+func (o *oracle) wasStuck(e *engine) bool {
+	return slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e
+	})
+}
+
+// checkPartnerWasChecked checks that a move does not occupy its source with a destination that was known to hang.
+func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
+	dest := o.fleet.engines[c.Dest.Instance]
+	checked := c.checkedAt()
+	isBusy := slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.rank.engine == dest && !req.isHealthCheck() &&
+			interval{req.asked, req.released}.overlaps(checked, c.decided)
+	})
+	o.cover(isBusy, "a move goes to a busy destination")
+	if !o.wasStuck(dest) && !isBusy {
+		o.check(!dest.failedThroughout(checked, c.decided), "isolation",
+			"%s was sent to a destination that hung", c)
+	}
+	for _, other := range o.commands {
+		hasWaited := slices.ContainsFunc(other.requests, func(req *request) bool {
+			return req.peerSilent && req.answered && req.peer.stuck && req.peer == first.peer
+		})
+		// The record does not count a command from before a restart of its destination.
+		isCurrent := hasWaited && other.submitted.After(first.peer.started)
+		isSameRoute := other != c && other.Dest == c.Dest && other.Source.Instance == c.Source.Instance
+		if isCurrent && isSameRoute && !o.mayHaveStalled(dest, other.accepted, c.decided) {
+			o.check(c.accepted.After(other.ended) || first.arrived.Before(other.ended), "isolation",
+				"%s occupied its source, although %s had just timed out", c, other)
+		}
+	}
+}

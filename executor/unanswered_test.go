@@ -1,0 +1,97 @@
+package executor
+
+import (
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A request that is still in a worker's socket is not overtaken, although the worker serves the newest one first.
+func TestOrder_AfterUnansweredRequest(t *testing.T) {
+	for name, abandon := range map[string]func(f *fleet, pin Command){
+		"timeout": func(f *fleet, pin Command) {
+			f.wantFailure(pin, registry.EventTimedOut, CauseTimeout, "")
+		},
+		"timeout under the previous leader": func(f *fleet, pin Command) {
+			f.wantFailure(pin, registry.EventTimedOut, CauseTimeout, "")
+			f.stepDown()
+			f.lead(2)
+		},
+		"interruption": func(f *fleet, pin Command) {
+			f.detach(pin)
+			f.settle()
+			f.stepDown()
+			f.lead(2)
+		},
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("plugin-a", cpu, 4)
+			f.stall("plugin-a", false, 10*time.Second)
+			pin, unpin := pinOf("plugin-a", 4), pinOf("plugin-a", 4)
+			pin.Deadline, unpin.Kind = time.Second, registry.CommandUnpin
+			abandon(f, pin)
+			f.wantDone(unpin, 4)
+			f.settle()
+			if !f.engines["plugin-a"].chunks[cpu][4].isEvictable() {
+				t.Error("got a pinned chunk, want the unpin to come last")
+			}
+
+			checks := f.healthChecks("plugin-a")
+			f.wantDone(pin, 4)
+			f.stepDown()
+			f.lead(3)
+			f.wantDone(pin, 4)
+			if got := f.healthChecks("plugin-a") - checks; got != 0 {
+				t.Errorf("got %d health checks after the worker's response, want 0", got)
+			}
+		})
+	}
+}
+
+func TestOrder_HungWorkerGetsOneCommand(t *testing.T) {
+	withFleet(t, "status keeps naming it", func(t *testing.T, f *fleet) {
+		f.locked(func() { f.engines["a"].pause(false) })
+		f.wantFailure(clearOf("a"), registry.EventTimedOut, CauseTimeout, "")
+		time.Sleep(time.Hour / 2)
+		f.wantFailure(clearOf("a"), registry.EventFailed, CauseUnreachable, "nothing was sent")
+		f.engines["a"].wantRequests(t, 1)
+		f.wantHung("a")
+	})
+}
+
+// The next command waits for the marks of the last one.
+func TestOrder_NextCommandSeesTheMarks(t *testing.T) {
+	withFleet(t, "a pin and a clear", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		f.delayEntries(fsm.TypeEventEffects, time.Second)
+		f.detach(pinOf("a", 4))
+		f.detach(clearOf("a"))
+		time.Sleep(time.Second / 2)
+		f.engines["a"].wantRequests(t, 1)
+		time.Sleep(time.Minute)
+		f.engines["a"].wantRequests(t, 2)
+	})
+}
+
+// A command goes only to the processes for which it was planned.
+func TestDo_AddressesAreSwapped(t *testing.T) {
+	swapAfter := func(f *fleet, d time.Duration) {
+		time.AfterFunc(d, func() { f.locked(func() { swapAddresses(f.engines["a"], f.engines["c"]) }) })
+	}
+	withFleet(t, "during the commit", func(t *testing.T, f *fleet) {
+		f.delayEntries(fsm.TypeRunEvent, time.Second)
+		swapAfter(f, time.Second/2)
+		if ev, _ := f.do(clearOf("a")); Cause(ev.Cause) != CauseUnsent {
+			t.Errorf("got %+v, want an unsent command", ev)
+		}
+		f.engines["c"].wantRequests(t, 0)
+	})
+	withFleet(t, "between the messages of a move", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		swapAfter(f, reportDelay/2)
+		f.wantFailure(moveOf("a", "b", 4), registry.EventPartial, CausePartial, "restarted")
+		f.engines["c"].wantRequests(t, 0)
+	})
+}
