@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -144,6 +145,46 @@ func TestFollow_WaitsForTheRecordToArrive(t *testing.T) {
 			_ = reg.FinishEvent(registry.EventFinish{ID: "e1", State: registry.EventDone, NumTokens: 7})
 		})
 		want(t, follower.post("/clear", clearE1), 200, `{"event_id":"e1","num_tokens":7}`)
+	})
+}
+
+// A follower with a slow disk does not wait for its own log.
+func TestFollow_LaggingFollowerAsksTheLeader(t *testing.T) {
+	for name, tt := range map[string]struct {
+		delay  time.Duration
+		status int
+	}{"success": {300 * time.Millisecond, 200}, "failure": {hangs, 504}} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			f := newCommandFleet(t)
+			f.addEngine("a", tt.delay)
+			follower := newFakeCluster(t, 2).rigs[1] // Its state stays empty.
+			follower.node.toLeader = roundTripper(f.sendToLeader)
+			follower.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
+				return cluster.Freshness{Index: 1, Staleness: time.Second}, nil
+			}
+			start := time.Now()
+			w := follower.post("/pin?timeout=1s", pinBody("a", "e1", 1))
+			wantResponse(t, w, tt.status, `"event_id":"e1"`)
+			wantHeader(t, w, rest.HeaderIndex, "100") // the leader's
+			wantElapsed(t, start, min(tt.delay, time.Second), 300*time.Millisecond)
+		})
+	}
+}
+
+// The index of a response covers the whole batch that has finished the command.
+func TestFollow_IndexCoversTheOutcome(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		f := newCommandFleet(t)
+		f.addEngine("a", time.Second)
+		var applied atomic.Uint64
+		f.rigs[1].node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
+			if read.Consistency == cluster.Linearizable {
+				applied.Store(f.log.Applied())
+			}
+			return cluster.Freshness{Index: applied.Load()}, nil
+		}
+		w := f.rigs[1].post("/pin", pinBody("a", "", 1))
+		wantHeader(t, w, rest.HeaderIndex, fmt.Sprint(f.log.Applied()))
 	})
 }
 

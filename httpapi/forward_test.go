@@ -482,3 +482,38 @@ func TestStopActing_HungCommand(t *testing.T) {
 		client.Wait()
 	})
 }
+
+// The wait for a connection to the leader does not use up the time that a command may wait for an election.
+func TestForward_QueuedCommandSurvivesAnElection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 3)
+		c.firstLeaderHangs.Store(true)
+		c.setLeaderAfter(20*time.Second, 2)
+		ready := time.Now().Add(21 * time.Second)
+		c.rigs[2].exec.do = func(ctx context.Context, cmd executor.Command) (registry.Event, error) {
+			if time.Now().Before(ready) {
+				return registry.Event{}, executor.ErrNotLeading
+			}
+			return c.execute(ctx, cmd)
+		}
+		responses := postConcurrently(c.rigs[1], cluster.MaxForwardedRequests, "/clear", clearWithoutID)
+		for range cap(responses) {
+			wantResponse(t, <-responses, 200)
+		}
+	})
+}
+
+// A command that gets no connection to the leader in half of its time is refused, instead of expiring unsent.
+func TestForward_ConnectionsAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		c.firstLeaderHangs.Store(true)
+		hung := postConcurrently(c.rigs[1], cluster.MaxForwardedRequests/2, "/clear", clearWithoutID)
+		start := time.Now()
+		wantResponse(t, c.rigs[1].post("/clear?timeout=10s", clearWithoutID), 503, `"code":"busy"`)
+		wantElapsed(t, start, 20*time.Second, 0)
+		for range cap(hung) {
+			<-hung
+		}
+	})
+}

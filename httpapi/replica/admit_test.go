@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
 func newAdmittingServer() *Server {
@@ -131,4 +133,15 @@ func TestAdmission_BurstOnOneHTTP2Connection(t *testing.T) {
 		})
 	}
 	requests.Wait()
+}
+
+func TestAdmission_CollectsReleasedBodies(t *testing.T) {
+	forced := func() uint32 {
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		return stats.NumForcedGC
+	}
+	before := forced()
+	newBodyBudget().collectGarbage(bodyBudgetBytes / 2)
+	memlog.Eventually(t, "a collection has run", func() bool { return forced() > before })
 }

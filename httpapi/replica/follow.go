@@ -79,16 +79,26 @@ func cancelWhen(ctx context.Context, interval time.Duration, cause error,
 	}
 }
 
-// follow waits until this replica's record of a command is final, and returns the response. The command is never sent
+// follow waits until the record of a command is final, and returns the response. The command is never sent
 // again: if the leader is lost, the next one ends the record as interrupted.
 func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error) {
 	m.Act, m.Recorded = nil, nil // They refer to the prompt.
 	releaseBody(r)
 	isLeaderless := s.leaderless(m.leaderWait)
+	var askLeaderAt time.Time
 	for {
-		if operation, known := s.recordOf(m); known && operation.State.Final() {
+		operation, known := s.recordOf(m)
+		isFinal := known && operation.State.Final()
+		if isFinal {
 			// The index in the response must cover the record, which is visible before its batch has been applied.
 			_ = s.UpToDate(r, progressCatchUpTimeout)
+		} else if time.Now().After(askLeaderAt) && s.lagsBehindLeader(r.Context()) {
+			if report := s.askForOutcome(r.Context(), m.operationID); report.Operation != nil {
+				operation, isFinal, m.leaderIndex = *report.Operation, true, report.Index
+			}
+			askLeaderAt = time.Now().Add(time.Since(m.arrived) / 4)
+		}
+		if isFinal {
 			status, body, err := m.Outcome(operation)
 			s.logMutation(m, status, err)
 			if err != nil {

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -63,6 +64,8 @@ type Mutation struct {
 	ReplayWarning any
 	// operationID is the result of AssignOperationID, or "".
 	operationID string
+	// leaderIndex covers an outcome that this replica has not applied yet, or is 0.
+	leaderIndex uint64
 	// automatic is true for a request that the fleet sends routinely, which is logged only at the debug level.
 	automatic bool
 	// Repeats is true if the mutation is idempotent, and may therefore be retried after an unknown outcome.
@@ -109,6 +112,9 @@ func jsonResponse(status int, body any) (*bufferedResponse, error) {
 func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, response *bufferedResponse,
 	err error) error {
 	s.SetReplicaHeaders(w.Header())
+	if m.leaderIndex > 0 {
+		w.Header().Set(rest.HeaderIndex, strconv.FormatUint(m.leaderIndex, 10))
+	}
 	if m.replayed {
 		err = s.markReplay(w.Header(), m, response, err)
 	}

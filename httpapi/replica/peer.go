@@ -38,7 +38,7 @@ const (
 
 // PeerHandler returns the peer port's handler for mutations that other replicas forward. A mutation is never
 // forwarded a second time: a follower responds with not_leader, and the sender retries. The handler also reports this
-// replica's history and problems.
+// replica's history, its problems, and the outcomes of operations.
 func (s *Server) PeerHandler() http.Handler {
 	m := http.NewServeMux()
 	for _, rt := range s.Routes {
@@ -50,6 +50,7 @@ func (s *Server) PeerHandler() http.Handler {
 	}
 	m.Handle("POST "+historyReportPath, reportHandler(s.reportHistory))
 	m.Handle("POST "+problemsReportPath, reportHandler(s.reportProblems))
+	m.Handle("POST "+outcomeReportPath, reportHandler(s.reportOutcome))
 	// Any other path belongs to a route that only a newer release has.
 	m.Handle("/", s.Wrap(rest.RequestInfo{Route: "other", Peer: true}, s.forwardMetrics.receivedObserver("other"),
 		func(http.ResponseWriter, *http.Request) error {
