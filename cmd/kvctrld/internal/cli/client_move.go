@@ -37,7 +37,7 @@ func newMove() *clientCommand {
 		"there. Even a copy then takes memory on both engines until they restart.\n\n" +
 		"Engines need P2P, and the destination needs a CPU cache. The source deletes the chunks after the " +
 		"destination has reported them, including a prefix that other prompts share. To empty an engine, copy its " +
-		"prompts, and then clear it.\n\n" +
+		"prompts, check the copies, and then clear it.\n\n" +
 		"MP servers need P2P or shared L2 storage. The source deletes only chunks that have a confirmed copy on " +
 		"the target, including chunks that the prompt shares with other prompts. With --copy, the source " +
 		"deletes nothing."
