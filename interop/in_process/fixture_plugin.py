@@ -41,7 +41,7 @@ class PluginEngine(Engine):
 
     @contextmanager
     def state(self, name: str) -> Iterator[None]:
-        """Turns on "freeze" or "fp8"."""
+        """Turns on "freeze", "fp8" or "slow_moves"."""
         self._post(f"/interop/{name}?on=true")
         yield
         self._post(f"/interop/{name}?on=false")
@@ -118,6 +118,21 @@ class PluginFixture(Stand):
         """Moves or copies a prompt, and returns the number of chunks or the error."""
         return _chunks(self.post("/move", 60, old_position=[source.instance, location], new_position=[destination.instance, CPU],
                                  tokens=list(range(*prompt)), should_copy=copy))
+
+    def exchange(self, there: Prompt, back: Prompt) -> list[Any]:
+        """Copies a prompt each way with slow moves, the second during the first and with a command waiting behind it."""
+        with self.first.state("slow_moves"), self.second.state("slow_moves"), ThreadPoolExecutor() as pool:
+            before = self.first._count("A slow move begins")
+            outward = pool.submit(self.send, self.first, self.second, there, copy=True)
+            wait_until("the first copy begins", lambda: self.first._count("A slow move begins") > before or outward.done())
+            inward = pool.submit(self.send, self.second, self.first, back, copy=True)
+            wait_until("the second copy is accepted", lambda: self._open_operations() == 2 or inward.done())
+            behind = self.command("/pin", self.second, back, ttl_seconds=1)
+            return [outward.result(), inward.result(), behind]
+
+    def _open_operations(self) -> int:
+        events = self.controller.endpoint.request("GET", "/events")[1]["events"]
+        return sum(event["status"] in ("pending", "running") for event in events)
 
     def command(self, path: str, engine: PluginEngine, prompt: Prompt, location: str = CPU, **fields: Any) -> Any:
         """Pins, unpins, compresses or decompresses a prompt, and returns the number of chunks or the error."""

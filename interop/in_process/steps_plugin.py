@@ -323,6 +323,12 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(kept=kept, unmodified=unmodified["status"])
 
 
+@step("slow-exchange", "both engines copy a prompt to each other, and need 8 s for it", whole_caches(chunks=[4, 4, 4], arrived=[exact(4), exact(4)]))
+def _(f: PluginFixture) -> Any:
+    there, back = f.new_prompt(f.first, 4), f.new_prompt(f.second, 4)
+    return f.with_room(chunks=f.exchange(there, back), arrived=[f.second.request(there), f.first.request(back)])
+
+
 @step("late", "the destination reads after the move has timed out and the source has stored other prompts",
       whole_caches(failed=True, arrived=exact(4)))
 def _(f: PluginFixture) -> Any:

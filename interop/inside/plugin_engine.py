@@ -9,6 +9,7 @@ import os
 import runpy
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from engine import cache_api, expected_content  # noqa: E402 (vLLM also loads it
 
 # The values are between 0 and 1. Compression changes each by less than this, and another chunk differs by almost 1.
 LOSSY_TOLERANCE = 0.1
+SLOW_MOVE_SECONDS = 8
 
 paused = threading.Event()
 
@@ -111,6 +113,22 @@ def fp8(request: Request, on: bool) -> None:
         metadata.get_dtypes = lambda: [torch.uint8]
     else:
         del metadata.get_dtypes
+
+
+@cache_api.router.post("/interop/slow_moves")
+def slow_moves(request: Request, on: bool) -> None:
+    """Makes a move occupy the worker's loop, as a long transfer does."""
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+
+    def move(*args: Any, **kwargs: Any) -> Any:
+        print("A slow move begins")
+        time.sleep(SLOW_MOVE_SECONDS)
+        return type(engine).move(engine, *args, **kwargs)
+
+    if on:
+        engine.move = move
+    else:
+        del engine.move
 
 
 @cache_api.router.post("/interop/files")
