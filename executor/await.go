@@ -33,7 +33,7 @@ func (op *operation) awaitIndex(ctx context.Context, timeout time.Duration, cond
 			return true
 		}
 		recheck, cancel := context.WithTimeout(ctx, indexRecheck)
-		if progress.WaitApplied(recheck, applied+1) != nil {
+		if err := progress.WaitApplied(recheck, applied+1); err != nil {
 			<-recheck.Done() // A state machine that has stopped fails at once.
 		}
 		cancel()

@@ -127,7 +127,7 @@ func (d *zmqDialer) pace(ctx context.Context, size int) (done func(), err error)
 	if size > hugeRequest {
 		budget = d.unsentHuge
 	}
-	if budget.Acquire(ctx, cost) != nil {
+	if err := budget.Acquire(ctx, cost); err != nil {
 		return nil, errors.New("other long commands were being sent until the deadline")
 	}
 	flushed := time.AfterFunc(time.Duration(size)*time.Second/slowConnection, func() { budget.Release(cost) })

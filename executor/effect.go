@@ -66,8 +66,11 @@ func locationOf(w registry.WorkerInfo, location string) registry.LocationInfo {
 // first waits for evictions that may be on their way, such as those of a previous clear.
 func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	c := op.command
-	if f.State != registry.EventDone || f.NumTokens != 0 ||
-		op.awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() }) {
+	if f.State != registry.EventDone || f.NumTokens != 0 {
+		return
+	}
+	isGone := op.awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() })
+	if isGone {
 		return
 	}
 	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+

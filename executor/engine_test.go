@@ -215,7 +215,8 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 	req.found = len(keys)
 	if r.engine.plugin {
 		var pages []*page
-		if keys, pages, err = r.readWithPlugin(m.OldPosition, keys); len(pages) > 0 {
+		keys, pages, err = r.readWithPlugin(m.OldPosition, keys)
+		if len(pages) > 0 {
 			defer func() { r.free = append(r.free, pages...) }()
 		}
 	} else {

@@ -107,7 +107,8 @@ func TestDo_UnknownProposalOutcome(t *testing.T) {
 			w := f.startEngine("i", replyTokens(3))[0]
 			proposals := 0
 			f.log.SetFault(func(context.Context, []byte) (apply bool, err error) {
-				if proposals++; proposals == tt.proposal {
+				proposals++
+				if proposals == tt.proposal {
 					return true, cluster.ErrUnknownOutcome
 				}
 				return true, nil

@@ -379,7 +379,8 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 		if previous != nil {
 			<-previous
 		}
-		if ops.At = clockMicros(); r.alive.Err() == nil {
+		ops.At = clockMicros()
+		if r.alive.Err() == nil {
 			f.report(r.engine.name, r.id, location, ops)
 		}
 	})

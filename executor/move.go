@@ -26,8 +26,11 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		return op.skipMove(transfers, m.reason)
 	case m.strategy != copyOnly && !facts.tooShort && op.overtakesClear():
 		m.strategy, m.reason = copyOnly, "the destination is about to be cleared"
-	case m.strategy == oneMove && !facts.tooShort && !moves.beginDelete(running):
-		m.strategy, m.reason = copyOnly, reasonCrossed
+	case m.strategy == oneMove && !facts.tooShort:
+		mayDelete := moves.beginDelete(running)
+		if !mayDelete {
+			m.strategy, m.reason = copyOnly, reasonCrossed
+		}
 	}
 
 	from := c.Source.Location
@@ -134,10 +137,11 @@ func (op *operation) completeMove(ctx context.Context, m movePlan, facts moveFac
 	if !c.deletes() {
 		return
 	}
-	reason := reasonToKeep(transferFacts{
-		plan: m, arrival: v, sentAll: op.hasSentAll(*f), destIsOld: op.destinationIsOld(),
-		crossed: m.strategy == copyAndDelete && !op.executor.moves.beginDelete(running),
-	})
+	transfer := transferFacts{plan: m, arrival: v, sentAll: op.hasSentAll(*f), destIsOld: op.destinationIsOld()}
+	if m.strategy == copyAndDelete {
+		transfer.crossed = !op.executor.moves.beginDelete(running)
+	}
+	reason := reasonToKeep(transfer)
 	if reason != "" {
 		op.effects.Remaining = op.countOnSource(a.keys())
 		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, reason)
@@ -165,11 +169,15 @@ func (op *operation) awaitLoad(ctx context.Context, results []workerResult) {
 
 // awaitDelete waits for the source's evictions, and reports the chunks that it still has.
 func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *registry.EventFinish) {
-	switch {
-	case f.State != registry.EventDone:
-	case !op.chunks.known():
+	if f.State != registry.EventDone {
+		return
+	}
+	if !op.chunks.known() {
 		op.awaitEvictions(ctx, f)
-	case !op.awaitIndex(ctx, eventLag, func() bool { return !op.anyOnSource(keys) }):
+		return
+	}
+	isGone := op.awaitIndex(ctx, eventLag, func() bool { return !op.anyOnSource(keys) })
+	if !isGone {
 		op.effects.Remaining = op.countOnSource(keys)
 		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them%s",
 			op.effects.Remaining, op.command.Source.Instance, lateEvictions)

@@ -90,7 +90,8 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 		var hashing panics.Group // This overlaps with the commit.
 		hashing.Go(func() { op.findChunks(c.Source.Instance) })
 		err := op.begin()
-		if _ = hashing.Wait(); err != nil {
+		_ = hashing.Wait()
+		if err != nil {
 			return f, err
 		}
 	}

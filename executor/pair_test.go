@@ -47,7 +47,8 @@ func newPair(t *testing.T, o Options, workerPort int64) *pair {
 		}})}
 		o.Log, o.Registry = n, n.Registry
 		var err error
-		if n.exec, err = New(o); err != nil {
+		n.exec, err = New(o)
+		if err != nil {
 			t.Fatal(err)
 		}
 		p.nodes[id] = n

@@ -58,7 +58,8 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	}
 	var dest []registry.WorkerInfo
 	if c.Kind == registry.CommandMove {
-		if dest, err = destinations(r, c, source); err != nil {
+		dest, err = destinations(r, c, source)
+		if err != nil {
 			return nil, err
 		}
 	}

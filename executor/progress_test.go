@@ -161,7 +161,8 @@ func TestProbe_IsRepeated(t *testing.T) {
 		var checks atomic.Int64
 		f.startEngine("a", replyTokens(4))
 		f.startEngine("b", func(m lmcache.Message) []byte {
-			if checks.Add(1) == 1 {
+			n := checks.Add(1)
+			if n == 1 {
 				return nil
 			}
 			return replyTokens(0)(m)

@@ -70,7 +70,8 @@ func (q *workerQueues) leave(p *place) {
 		}
 		q.byName[name] = rest
 		if next := rest[0]; i == 0 {
-			if next.behind--; next.behind == 0 {
+			next.behind--
+			if next.behind == 0 {
 				close(next.first)
 			}
 		}

@@ -392,7 +392,10 @@ func (s *simulation) runClient(r *rand.Rand) {
 			c := s.newCommand(r, source, prompt)
 			if waits {
 				s.await(c)
-			} else if s.detach(c) {
+				continue
+			}
+			isAccepted := s.detach(c)
+			if isAccepted {
 				batch.Go(func() { s.await(c) })
 			}
 		}
@@ -476,7 +479,8 @@ func (s *simulation) await(c *simCommand) {
 	_, err := s.send(c.Command)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.wasAccepted(c, err) {
+	isAccepted := s.wasAccepted(c, err)
+	if !isAccepted {
 		return
 	}
 	c.ended = time.UnixMicro(int64(c.event.Finished))

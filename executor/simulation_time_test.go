@@ -54,7 +54,8 @@ func uncovered(from, to time.Time, intervals []interval) (total time.Duration) {
 			continue
 		}
 		total += max(i.from.Sub(from), 0)
-		if from = i.to; from.IsZero() {
+		from = i.to
+		if from.IsZero() {
 			return total
 		}
 	}

@@ -77,7 +77,10 @@ func (e *Execution) execute(task Task, createFirst bool) (registry.Event, error)
 	j := e.job
 	var finish registry.EventFinish
 	var err error
-	if !createFirst || e.create() == nil {
+	if createFirst {
+		err = e.create()
+	}
+	if err == nil {
 		timer := time.AfterFunc(createDelay, func() { _ = e.create() }) // The call below waits for it.
 		finish, err = e.runGuarded(task)
 		timer.Stop()
@@ -216,7 +219,8 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 	f.ID, f.Term, f.At = e.job.ID, e.term, e.now()
 	ev := registry.Event{ID: e.job.ID, Kind: e.job.Kind, Source: e.job.Source, Dest: e.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
-	for committed := e.finishWithEffects(f); !committed; {
+	committed := e.finishWithEffects(f)
+	for !committed {
 		// A refusal by the state means that an earlier attempt was committed after all, or that the
 		// event was never created. In both cases there is nothing left to write.
 		_, err := cluster.Commit(e.termCtx, func(ctx context.Context) (cluster.Applied, error) {
@@ -224,16 +228,23 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 			return cluster.Applied{}, err
 		})
 		committed = err == nil
-		if !committed && (!errors.Is(err, cluster.ErrTooLarge) || !shrinkEntry(&f)) {
+		hasShrunk := false
+		if errors.Is(err, cluster.ErrTooLarge) {
+			hasShrunk = shrinkEntry(&f)
+		}
+		if !committed && !hasShrunk {
 			return ev, fmt.Errorf("event %q: %w", e.job.ID, ErrOutcomeUnknown)
 		}
 	}
-	if logged, ok := e.runner.opts.Registry().Event(e.job.ID); !ok {
+	logged, ok := e.runner.opts.Registry().Event(e.job.ID)
+	if !ok {
 		ev.State, ev.NumTokens, ev.Cause, ev.Detail, ev.Workers = f.State, f.NumTokens, f.Cause, f.Detail, f.Workers
-	} else if ev = logged; ev.State != f.State {
-		return ev, &CommandError{ev}
+		return ev, nil
 	}
-	return ev, nil
+	if logged.State != f.State {
+		return logged, &CommandError{logged}
+	}
+	return logged, nil
 }
 
 // finishWithEffects makes one attempt to commit the staged effects and the entry "finished" in one round, and reports

@@ -193,7 +193,8 @@ func (r *Runner) await(ctx context.Context, e *Execution, detach bool) (registry
 func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *Execution, ev registry.Event, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.awaitResume(ctx) || r.term == 0 || r.ctx.Err() != nil {
+	hasResumed := r.awaitResume(ctx)
+	if !hasResumed || r.term == 0 || r.ctx.Err() != nil {
 		return nil, ev, ErrNotLeading
 	}
 	if e := r.executions[j.ID]; e != nil {

@@ -100,10 +100,12 @@ func (l *limit) usage(name string) []telemetry.Usage {
 
 func (l *limit) add(r route, n int64) {
 	l.used += n
-	if l.held[r.member] += n; l.held[r.member] == 0 {
+	l.held[r.member] += n
+	if l.held[r.member] == 0 {
 		delete(l.held, r.member)
 	}
-	if l.byRoute[r] += n; l.byRoute[r] == 0 {
+	l.byRoute[r] += n
+	if l.byRoute[r] == 0 {
 		delete(l.byRoute, r)
 	}
 }

@@ -46,8 +46,10 @@ func (e *Execution) create() error {
 // all calls. The results are those of the entries before the first one that failed.
 func (e *Execution) commit(entries ...[]byte) ([]cluster.Applied, error) {
 	c := e.creation
-	if e.creating.Swap(true) {
-		if <-c.ended; c.err != nil {
+	wasProposed := e.creating.Swap(true)
+	if wasProposed {
+		<-c.ended
+		if c.err != nil {
 			return nil, c.err
 		}
 		return e.propose(entries)
@@ -113,7 +115,8 @@ func (r *Runner) proposeAll(ctx context.Context, entries [][]byte) (applied []cl
 	} else {
 		for _, entry := range entries {
 			var one cluster.Applied
-			if one, err = r.opts.Log.Propose(ctx, entry); err != nil {
+			one, err = r.opts.Log.Propose(ctx, entry)
+			if err != nil {
 				break
 			}
 			applied = append(applied, one)

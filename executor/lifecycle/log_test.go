@@ -119,7 +119,8 @@ func TestRun_SendsNothingUnderAnotherCommandsID(t *testing.T) {
 					case <-time.After(waits):
 					case <-e.Context().Done():
 					}
-					if err = e.Begin(nil); err == nil {
+					err = e.Begin(nil)
+					if err == nil {
 						t.Error("Begin succeeded, want an error")
 					}
 					return f, err
