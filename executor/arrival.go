@@ -29,6 +29,7 @@ type arrival struct {
 	partners []registry.WorkerInfo // the workers that should have the chunks, as they were before the transfer
 
 	probes      []*probe // of the destination, once its events are late
+	rounds      int      // of those probes
 	isPostponed bool     // the destination was still executing a command when the wait ended
 }
 
@@ -74,14 +75,16 @@ func (a *arrival) await(ctx context.Context, needsReport bool) (v verdict) {
 }
 
 // isPartnerSlow reports whether the destination has not responded since its events became late, and does not count as
-// hung yet.
+// hung yet. It takes two responses, because the first may precede the events that have been waiting.
 func (a *arrival) isPartnerSlow() bool {
 	op := a.op
-	if a.probes == nil && op.command.hasPartner() {
+	isOpen := func(p *probe) bool { return !isClosed(p.done) }
+	if a.rounds < 2 && op.command.hasPartner() && !slices.ContainsFunc(a.probes, isOpen) {
 		a.probes = op.probePartner(op.executor.probe, healthCheck)
+		a.rounds++
 	}
 	return slices.ContainsFunc(a.probes, func(p *probe) bool {
-		return !isClosed(p.done) && op.executor.probes.silenceOf(p).idle < op.command.Deadline/2
+		return isOpen(p) && op.executor.probes.silenceOf(p).idle < op.command.Deadline/2
 	})
 }
 

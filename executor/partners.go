@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -90,53 +91,62 @@ func (op *operation) awaitPartner(ctx context.Context) error {
 	return err
 }
 
-// awaitProbes waits until each probe of the destination has passed or failed, and returns the failures.
+// awaitProbes waits until all probes of the destination have passed, or some have failed.
 func (op *operation) awaitProbes(ctx context.Context, probes []*probe) error {
-	var faults []string
-	for _, p := range probes {
-		if len(faults) > 0 && !isClosed(p.done) {
-			continue
-		}
-		err := op.awaitProbe(ctx, p)
-		switch w := p.worker; {
-		case err == nil:
-		case errors.Is(err, ErrBusy):
-			return err
-		case p.kind == greeting:
-			faults = append(faults, fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
-				w.Instance, w.Worker, *w.PeerInitURL, err))
-		case errors.Is(err, errUnreachable): // A move does not need the command port, so a firewall may reject it.
-		default:
-			faults = append(faults, fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v",
-				w.Instance, w.Worker, p.addr, err))
-		}
-	}
-	if len(faults) > 0 {
-		return partnerError{errors.New(strings.Join(faults, "; "))}
-	}
-	return nil
-}
-
-// awaitProbe returns the result of one probe of the destination, or an error once the move must not wait any longer.
-func (op *operation) awaitProbe(ctx context.Context, p *probe) error {
-	e, limit := op.executor, op.command.Deadline/2
 	for {
-		s := e.probes.silenceOf(p)
-		if isClosed(p.done) {
-			return p.result()
+		var faults []string
+		var open *probe
+		timeout := probeTick
+		for _, p := range probes {
+			remaining, err := op.judgeProbe(p, ctx.Err() != nil)
+			if err != nil {
+				faults = append(faults, describeFault(p, err))
+			} else if remaining > 0 {
+				open, timeout = cmp.Or(open, p), min(timeout, remaining)
+			}
 		}
-		if op.isExcused(p, s) {
-			return nil
-		}
-		remaining := max(limit-s.total, shortCheck-time.Since(op.watchedSince))
 		switch {
-		case remaining <= 0, ctx.Err() != nil && s.total >= max(limit, shortCheck):
-			return fmt.Errorf("it has been silent for %s", s.total.Round(10*time.Millisecond))
+		case len(faults) > 0:
+			return partnerError{errors.New(strings.Join(faults, "; "))}
+		case open == nil:
+			return nil
 		case ctx.Err() != nil:
 			return op.errBusy()
 		}
-		e.awaitResponse(ctx, p, min(remaining, probeTick))
+		op.executor.awaitResponse(ctx, open, timeout)
 	}
+}
+
+// judgeProbe returns an error if a probe of the destination has failed. Otherwise it returns how much longer the move
+// may wait for it, which is 0 if it has passed.
+func (op *operation) judgeProbe(p *probe, isLastChance bool) (remaining time.Duration, _ error) {
+	s := op.executor.probes.silenceOf(p)
+	if isClosed(p.done) {
+		err := p.result()
+		if p.kind == healthCheck && errors.Is(err, errUnreachable) {
+			return 0, nil // A move does not need the command port, so a firewall may reject it.
+		}
+		return 0, err
+	}
+	if op.isExcused(p, s) {
+		return 0, nil
+	}
+	remaining = max(op.command.Deadline/2, shortCheck) - s.total
+	if !isLastChance {
+		remaining = max(remaining, shortCheck-time.Since(op.watchedSince))
+	}
+	if remaining <= 0 {
+		return 0, fmt.Errorf("it has been silent for %s", s.total.Round(10*time.Millisecond))
+	}
+	return remaining, nil
+}
+
+func describeFault(p *probe, err error) string {
+	if p.kind == greeting {
+		return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
+			p.Instance, p.Worker, *p.worker.PeerInitURL, err)
+	}
+	return fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v", p.Instance, p.Worker, p.addr, err)
 }
 
 // isExcused reports whether a destination's worker cannot respond because it is executing a command, so that its
