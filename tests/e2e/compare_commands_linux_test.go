@@ -96,7 +96,8 @@ func stalls(engine int, seconds time.Duration) func(*workloadRun) {
 
 func sendsOnward(r *workloadRun) { r.copy(1, 2, r.store(1, 1)[0]) }
 
-// This checkout completes every command that an earlier release does. The workloads mostly wait, so all run at once.
+// This checkout completes every command that an earlier release does. The workloads mostly wait, so several run at
+// once.
 //
 //	go test ./tests/e2e -run Compare_Commands -v -e2e.compare OLD,OLDER
 func TestCompare_Commands(t *testing.T) {
@@ -105,12 +106,15 @@ func TestCompare_Commands(t *testing.T) {
 	}
 	binaries := append(strings.Split(*compareFlag, ","), Binary(t))
 	var runs sync.WaitGroup
+	slots := make(chan struct{}, 9)
 	results := map[string][][]bool{} // by workload, binary and command
 	for name, workload := range commandWorkloads {
 		byBinary := make([][]bool, len(binaries))
 		results[name] = byBinary
 		for i, binary := range binaries {
+			slots <- struct{}{}
 			runs.Go(func() {
+				defer func() { <-slots }()
 				t.Run(fmt.Sprint(name, " #", i), func(t *testing.T) { byBinary[i] = workload.run(t, binary) })
 			})
 		}
