@@ -38,17 +38,18 @@ def older_row_name(command: str, length: int) -> str:
 
 def short_command_cost(leg: dict[str, Any]) -> str:
     """Returns the figure that the README and the overview quote."""
+    ours, theirs = ([row[system] for row in short_commands(leg)] for system in ("ours", "lmcache"))
+    return f"{min(ours):.0f} to {max(ours):.0f} ms, against {min(theirs):.0f} to {max(theirs):.0f} ms"
+
+
+def short_commands(leg: dict[str, Any]) -> list[dict[str, Any]]:
     named = {row["what"]: row for row in leg["rows"]}
-    rows = [named[row_name(command, min(LENGTHS))] for command in COMMANDS if command != "lookup"]
-    ratios = [row["ours"] / row["lmcache"] for row in rows]
-    return f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
+    return [named[row_name(command, min(LENGTHS))] for command in COMMANDS if command != "lookup"]
 
 
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
-    named = {row["what"]: row for row in leg["rows"]}
-    rows = [named[row_name(command, min(LENGTHS))] for command in COMMANDS if command != "lookup"]
-    delays = [row["ours"] - row["lmcache"] for row in rows]
+    delays = [row["ours"] - row["lmcache"] for row in short_commands(leg)]
     return (f"- **[Commands](#command-latency) with short prompts take {min(delays):.0f} to {max(delays):.0f} ms longer than with LMCache's "
             "controller,** because they are replicated.\n  Most commands with long prompts are faster.\n")
 
