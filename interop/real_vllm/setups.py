@@ -53,7 +53,8 @@ class SetupsTest:
         self._windowed = fixture.add_engine("vllm-windowed", model=Model(self._files.windowed_model))
         os.remove(self._link)
         os.symlink(self._files.tuned_model, self._link)
-        tuned = fixture.add_engine("vllm-tuned")
+        tuned = fixture.add_engine("vllm-tuned", "--no-enable-prefix-caching")
+        self._outputs.check(tuned, self._outputs.store(tuned, "LMCache-only"))  # That flag alone is no reason to bypass LMCache.
 
         def refused_move(destination: Engine, reason: str) -> None:
             prompt = fixture.cache(self._outputs, source, self._outputs.store(source, "refused"))

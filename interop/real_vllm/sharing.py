@@ -51,7 +51,7 @@ class SharingTest:
         self._without("mask_of", self._pair(tagged("x"), tagged("y")), "cached tokens")
         self._without("is_cacheable", self._pair(self._files.chat(1), self._files.chat(2)), "wrong output")
         self._without("reset_prefix_cache", self.weights_then_reset, "wrong output")
-        self._without("execute_model", self.reset_then_weights, "wrong output")
+        self._without("verify_weights", self.reset_then_weights, "wrong output")
         self._without("differs_from", self.rollout, "whether the move failed")
 
     def random_requests(self) -> None:

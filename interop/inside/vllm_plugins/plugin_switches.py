@@ -14,7 +14,7 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 
 def install() -> None:
     """Call it before the engine is created."""
-    from kvctrl_lmcache import _connector, _hooks, _layers, _repairs, _scope, _sharing, _steps, _weights
+    from kvctrl_lmcache import _connector, _hooks, _layers, _repairs, _reset, _scope, _sharing, _steps, _weights
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
@@ -24,6 +24,7 @@ def install() -> None:
     for owner, name, substitute in (
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
+        (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),
         (_sharing, "is_cacheable", lambda *_: True),

@@ -24,12 +24,9 @@ _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 
 
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
-    engine = connector.lmcache_engine
-    if engine is None:  # LMCache has failed to start, and vLLM runs without it.
-        return original(connector, kv_caches)
-    _layers.check(connector, engine, kv_caches)
+    if connector.lmcache_engine is not None:  # If LMCache has failed to start, vLLM runs without it.
+        _layers.check(connector, connector.lmcache_engine, kv_caches)
     original(connector, kv_caches)
-    _reset.add_rank(engine, connector._vllm_config)
 
 
 def from_new_request(original: Callable[..., Tracker], config: object, request: NewRequest, num_tokens: int, *args: object,
@@ -66,6 +63,8 @@ def build_connector_meta(tracker: type[Tracker], original: Callable[..., StepMet
 def start_load_kv(original: Callable[..., None], connector: Connector, context: ForwardContext, **kwargs: object) -> None:
     """Checks the loads against the scheduler's expectations. LMCache notices only chunks that it tries to load."""
     metadata = connector._parent._get_connector_metadata()
+    if metadata.requests:  # An empty step can lie between a reset and the new weights.
+        _reset.verify_weights()
     if connector.use_layerwise or not getattr(metadata, "kvctrl_loads", None):
         return original(connector, context, **kwargs)
     with _requests.recording_loads() as loaded:

@@ -265,6 +265,7 @@ class ParallelConfig(Protocol):
 
 class ModelConfig(Protocol):
     model: str
+    architecture: str | None
     dtype: dtype
     quantization: str | None
     hf_config: object
@@ -272,7 +273,6 @@ class ModelConfig(Protocol):
     is_attention_free: bool
     is_hybrid: bool
     is_prefix_caching_supported: bool
-    rswa_window: int | None  # With it, a generated token has another KV cache than the same token in a prompt.
 
 
 class CacheConfig(Protocol):
@@ -323,6 +323,7 @@ class Connector(Protocol):
     """LMCacheConnectorV1Impl. vLLM's scheduler has one, and so does each rank."""
 
     config: Config
+    kv_caches: Mapping[str, Tensor]  # only in a rank
     kv_role: str
     lmcache_engine: Engine | None
     lookup_client: LookupClient | None  # only in the scheduler
@@ -408,7 +409,7 @@ class Scheduler(Protocol):
 class Executor(Protocol):
     is_sleeping: bool
 
-    def collective_rpc(self, method: Callable[..., bool], args: tuple[object, ...]) -> list[bool]: ...
+    def collective_rpc(self, method: Callable[..., object], args: tuple[object, ...]) -> list[object]: ...
 
 
 class EngineCore(Protocol):
@@ -421,12 +422,11 @@ class Model(Protocol):
 
 
 class RankWorker(Protocol):
-    """WorkerWrapperBase, which passes the methods that it lacks on to its worker."""
+    """vLLM's worker."""
 
-    worker: RankWorker
+    vllm_config: VllmConfig
 
     def get_model(self) -> Model: ...
-    def compile_or_warm_up_model(self) -> object: ...
 
 
 class TransferReports(Protocol):

@@ -21,11 +21,11 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
         return tracker
     if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
         tracker.max_offload_tokens = None
-    words = _scope.mask("", _scope.adapter_tags(request))
+    mask = _scope.mask("", _scope.adapter_tags(request))
     if not _sharing.is_cacheable(connector, request):
-        words, tracker.max_offload_tokens = _scope.mask(uuid.uuid4().hex, {}), 0  # It finds nothing, and stores nothing.
-    if words:  # The connector hashes this list in place of the request's first tokens.
-        tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(words)], words))
+        mask, tracker.max_offload_tokens = _scope.mask(uuid.uuid4().hex, {}), 0  # It finds nothing, and stores nothing.
+    if mask:  # The connector hashes this list in place of the request's first tokens.
+        tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(mask)], mask))
     model = connector._vllm_config.model_config
     tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
     return tracker

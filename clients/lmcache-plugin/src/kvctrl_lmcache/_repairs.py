@@ -100,15 +100,14 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     storage = importlib.import_module(f"{package}.v1.storage_backend.storage_manager").StorageManager
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
     core = importlib.import_module("vllm.v1.engine.core").EngineCore
-    rank = importlib.import_module("vllm.v1.worker.worker_base").WorkerWrapperBase
+    executor = importlib.import_module("vllm.v1.executor.abstract").Executor
     return [
         # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
         _wrapped(connector, "get_num_new_matched_tokens", partial(_sharing.get_num_new_matched_tokens, adapter.LoadSpec)),
         # A reset reports success and removes nothing.
         _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
         _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
-        _wrapped(rank, "execute_model", _reset.execute_model),
-        (rank, "compile_or_warm_up_model", _reset.compile_or_warm_up_model),  # vLLM passes unknown methods on to the worker.
+        _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
         # Layers that LMCache cannot copy crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
         _wrapped(connector, "register_kv_caches", _connector.register_kv_caches),
         # A request's kv_transfer_params crash the engine.

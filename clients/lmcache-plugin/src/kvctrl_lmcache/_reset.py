@@ -6,6 +6,7 @@ reset and before the next step, and empties its cache again if they have changed
 
 import asyncio
 import concurrent.futures
+import dataclasses
 import logging
 import time
 import uuid
@@ -14,7 +15,7 @@ from typing import cast
 from weakref import WeakSet
 
 from . import _cache, _disk, _pins, _requests, _weights
-from ._lmcache import CPU, DISK, P2P, Connector, DiskBackend, Engine, EngineCore, RankWorker, SchedulerOutput, VllmConfig
+from ._lmcache import CPU, DISK, P2P, Connector, DiskBackend, Engine, EngineCore, Executor, RankWorker
 
 PD = "PDBackend"  # It holds a request's chunks only until that request has loaded them.
 RESET_SECONDS = 120.0  # for a command that is running, and then again for the writes to disk
@@ -23,72 +24,72 @@ _logger = logging.getLogger(__package__)
 
 
 class Rank:
-    def __init__(self, engine: Engine, config: VllmConfig) -> None:
-        self._engine, self._is_stage = engine, config.parallel_config.pipeline_parallel_size > 1
+    def __init__(self, engine: Engine, worker: RankWorker) -> None:
+        self._engine, self._worker = engine, worker
+        self._has_pipeline_stages = worker.vllm_config.parallel_config.pipeline_parallel_size > 1
         cpu = engine.storage_manager.local_cpu_backend
         self._weights = _weights.Weights() if cpu is None else _weights.of(cpu)
-        self._weights.identity = _weights.identify(config)
-        self._is_verified = False
+        self._weights.identity = dataclasses.replace(_weights.identify(worker.vllm_config), memory=self._sample())
+        self._awaits_weights = False  # from a reset to the next step
 
-    def start(self, worker: RankWorker) -> None:
-        self._weights.identity = self._identify(worker)
-        self._is_verified = True
-
-    def reset(self, worker: RankWorker, is_asleep: bool) -> bool:
+    def reset(self, is_asleep: bool) -> bool:
         """Reports whether the rank can no longer load anything from before."""
         identity = self._weights.identity
-        if self._is_stage:  # Its chunks also depend on the weights of earlier stages, so it can no longer vouch for them.
+        if self._has_pipeline_stages:  # Its chunks also depend on the weights of earlier stages, so it matches no other rank from now on.
             identity = _weights.Identity(identity.settings, "", uuid.uuid4().hex)
-        elif not is_asleep:  # A sleeping GPU's memory is not mapped.
-            identity = self._identify(worker)
-        self._is_verified = self._is_stage
-        obstacle = self._empty(identity)
+        elif not is_asleep and (memory := self._sample()) != identity.memory:  # A sleeping GPU's memory is not mapped.
+            identity = _weights.Identity(identity.settings, "", memory)
+        self._awaits_weights = not self._has_pipeline_stages
+        obstacle = self._remove_chunks(identity)
         if obstacle:
             _logger.error("kvctrl-lmcache: the reset has failed, because %s", obstacle)
         return not obstacle
 
-    def verify(self, worker: RankWorker) -> None:
-        if self._is_verified:
-            return
-        if self._identify(worker) != self._weights.identity:
-            self.reset(worker, is_asleep=False)  # Until now, it has accepted moves from engines with the old weights.
-        self._is_verified = True
+    def verify(self) -> None:
+        if self._awaits_weights and self._sample() != self._weights.identity.memory:
+            self.reset(is_asleep=False)  # Until now, it has accepted moves from engines with the old weights.
+        self._awaits_weights = False
 
-    def _identify(self, worker: RankWorker) -> _weights.Identity:
-        previous, memory = self._weights.identity, _weights.sample_tensors(worker.get_model().parameters())
-        return _weights.Identity(previous.settings, previous.checkpoint if previous.memory in ("", memory) else "", memory)
+    def _sample(self) -> str:
+        return _weights.sample_tensors(self._worker.get_model().parameters())
 
-    def _empty(self, identity: _weights.Identity) -> str | None:
-        """Returns what may have survived. It waits for the running command, which could otherwise restore chunks."""
+    def _remove_chunks(self, identity: _weights.Identity) -> str | None:
+        """Returns the reason why some may have survived. It waits for the running command, which could restore others."""
 
-        def empty() -> str | None:
+        def remove() -> str | None:
             with self._weights.changing_to(identity):
-                return _empty(self._engine)
+                return _remove_all(self._engine)
 
         async def between_commands() -> str | None:
-            return empty()
+            return remove()
 
         worker = self._engine.lmcache_worker
         if worker is None:
-            return empty()
+            return remove()
         try:
             return asyncio.run_coroutine_threadsafe(between_commands(), worker.loop).result(2 * RESET_SECONDS)
         except concurrent.futures.TimeoutError:
             return "a command or the disk is still busy"
 
 
-_ranks: list[Rank] = []  # A process of vLLM has at most one.
-_connectors: WeakSet[Connector] = WeakSet()
-
-
-def add_rank(engine: Engine, config: VllmConfig) -> None:
-    if engine.storage_manager is not None:  # With MLA, only one rank stores.
-        _ranks.append(Rank(engine, config))
+_connectors: WeakSet[Connector] = WeakSet()  # of this process: the scheduler's, a rank's, or both
+_ranks: list[Rank] = []  # at most one
 
 
 def init_connector_state(original: Callable[..., None], connector: Connector, *args: object) -> None:
     original(connector, *args)
     _connectors.add(connector)
+
+
+def init_kv_output_aggregator(original: Callable[..., None], executor: Executor, connector: object) -> None:
+    """vLLM calls this once the scheduler and all ranks have their connectors, however it sizes their caches."""
+    original(executor, connector)
+    executor.collective_rpc(start_rank, args=())
+
+
+def start_rank(worker: RankWorker) -> None:
+    engines = {connector.lmcache_engine for connector in _connectors if connector.kv_caches}
+    _ranks[:] = [Rank(engine, worker) for engine in engines if engine and engine.storage_manager]  # With MLA, only one rank stores.
 
 
 def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_running_requests: bool = False, reset_connector: bool = False) -> bool:
@@ -104,26 +105,17 @@ def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_ru
     return has_succeeded and all(results)
 
 
-def reset_rank(worker: RankWorker, is_asleep: bool) -> bool:
-    return all(rank.reset(worker, is_asleep) for rank in _ranks)
+def reset_rank(_worker: RankWorker, is_asleep: bool) -> bool:
+    return all(rank.reset(is_asleep) for rank in _ranks)
 
 
-def compile_or_warm_up_model(worker: RankWorker) -> object:
-    """The first call that a worker gets after it has created its connector."""
-    result = worker.worker.compile_or_warm_up_model()
+def verify_weights() -> None:
+    """Call it before a step's loads and stores."""
     for rank in _ranks:
-        rank.start(worker)
-    return result
+        rank.verify()
 
 
-def execute_model(original: Callable[..., object], worker: RankWorker, output: SchedulerOutput, *args: object, **kwargs: object) -> object:
-    if output.num_scheduled_tokens:  # An empty step can precede the new weights.
-        for rank in _ranks:
-            rank.verify(worker)
-    return original(worker, output, *args, **kwargs)
-
-
-def _empty(engine: Engine) -> str | None:
+def _remove_all(engine: Engine) -> str | None:
     backends = engine.storage_manager.storage_backends
     if CPU in backends:
         cpu = engine.storage_manager.local_cpu_backend

@@ -5,44 +5,46 @@
 | A block's hash covers tokens, images and audio       | LMCache hashes them too                     |
 | It covers the cache_salt and the LoRA adapter        | They are part of the scope                  |
 | It covers prompt embeddings                          | The request bypasses LMCache                |
+| With EAGLE, it can cover the following tokens        | Not repaired: only drafts depend on them    |
 | Some models turn the cache off                       | All their requests bypass LMCache           |
 | Some requests skip it, as for prompt_logprobs        | vLLM ignores the connector's hit too        |
 | It drops the blocks that have left a sliding window  | Nothing is stored from those blocks         |
 | It is reset, as for new weights                      | See _reset                                  |
 """
 
+import contextlib
+import copy
+import dataclasses
+import importlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 from . import _layers, _scope
 from ._hooks import wrap
-from ._lmcache import Connector, LookupClient, Request, ScheduledRequest, SchedulerOutput, StepMetadata, Tokens, Tracker, VllmConnector
+from ._lmcache import Connector, LookupClient, Request, ScheduledRequest, SchedulerOutput, StepMetadata, Tokens, Tracker, VllmConfig, VllmConnector
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
 MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
 
+_model_can_resume: WeakKeyDictionary[VllmConnector, bool] = WeakKeyDictionary()
+
 
 def is_cacheable(connector: VllmConnector, request: Request) -> bool:
     """Reports whether the request's scope and tokens identify its KV cache, and the model can resume from that."""
-    if request.prompt_embeds is not None:
-        return False
-    config = connector._vllm_config
-    if config.cache_config.enable_prefix_caching:
-        return True
-    # Operators turn vLLM's cache off to use only LMCache, so look for vLLM's own reasons.
-    is_causal = not any(getattr(spec, "non_causal", False) for spec in _layers.specs(connector).values())
-    return is_causal and config.model_config.is_prefix_caching_supported and config.model_config.rswa_window is None
+    if connector not in _model_can_resume:
+        _model_can_resume[connector] = _can_resume(connector)
+    return request.prompt_embeds is None and _model_can_resume[connector]
 
 
 def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Callable[..., int | None], connector: Connector, request: Request,
                                num_computed_tokens: int) -> int | None:
     if connector.lookup_client is None:
         return original(connector, request, num_computed_tokens)
-    words = _mask_of(connector, request)
-    if words is None:
+    mask = _mask_of(connector, request)
+    if mask is None:
         connector.load_specs[request.request_id] = load_spec(num_computed_tokens, 0, False)  # LMCache needs one after a preemption.
         return 0
-    with _masking(connector.lookup_client, words):
+    with _masking(connector.lookup_client, mask):
         return original(connector, request, num_computed_tokens)
 
 
@@ -50,10 +52,10 @@ def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
     """Masks the tokens of a step's loads and stores, and removes those that must not happen."""
     allowed = []
     for scheduled in metadata.requests:
-        words = _mask_of(connector, connector._unfinished_requests[scheduled.req_id])
-        if words is None:
+        mask = _mask_of(connector, connector._unfinished_requests[scheduled.req_id])
+        if mask is None:
             continue
-        scheduled.token_ids = _scope.masked(scheduled.token_ids, words)
+        scheduled.token_ids = _scope.masked(scheduled.token_ids, mask)
         scheduled.request_configs = _scope.without_tags(scheduled.request_configs)
         if _stores_dropped_blocks(connector, scheduled):
             scheduled.save_spec.can_save = False
@@ -70,22 +72,45 @@ def track_mock_requests(new_tracker: Callable[..., Tracker], connector: Connecto
             connector._request_trackers[request.req_id] = new_tracker(connector.config, request, tokens, 0, True)
 
 
+def _can_resume(connector: VllmConnector) -> bool:
+    config = connector._vllm_config
+    if config.cache_config.enable_prefix_caching:
+        return True
+    # Operators turn vLLM's cache off to use only LMCache, so look for vLLM's own reasons.
+    is_causal = not any(getattr(spec, "non_causal", False) for spec in _layers.specs(connector).values())
+    return is_causal and config.model_config.is_prefix_caching_supported and not _is_disabled_by_architecture(config)
+
+
+def _is_disabled_by_architecture(config: VllmConfig) -> bool:
+    """Runs vLLM's hook for the model's architecture again, on a copy of the configuration that has the prefix cache on."""
+    hook = importlib.import_module("vllm.model_executor.models.config").MODELS_CONFIG_MAP.get(config.model_config.architecture)
+    if hook is None:
+        return False
+    trial = copy.copy(config)
+    vars(trial).update({name: copy.copy(part) for name, part in vars(config).items() if dataclasses.is_dataclass(part)})
+    trial.cache_config.enable_prefix_caching = True
+    with contextlib.suppress(Exception):  # Some hooks reject the result of their first run.
+        trial.model_config = copy.deepcopy(config.model_config)
+        hook.verify_and_update_config(trial)
+    return not trial.cache_config.enable_prefix_caching
+
+
 def _mask_of(connector: Connector, request: Request) -> _scope.Mask | None:
     """Returns None for a request that must be neither loaded nor stored."""
     if request.request_id.startswith(MOCK_PREFIX) or not is_cacheable(connector._parent, request):
         return None
-    words = _scope.mask_of(request)
-    if words and connector.config.enable_blending:
+    mask = _scope.mask_of(request)
+    if mask and connector.config.enable_blending:
         return None  # CacheBlend's hashes are not chained, so a mask would cover only the first.
-    return words
+    return mask
 
 
-@contextmanager
-def _masking(client: LookupClient, words: _scope.Mask) -> Iterator[None]:
+@contextlib.contextmanager
+def _masking(client: LookupClient, mask: _scope.Mask) -> Iterator[None]:
     """Masks the tokens on their way to the lookup client. By then, LMCache has replaced the placeholders of images."""
 
     def look_up(original: Callable[..., int | None], tokens: Tokens, lookup_id: str, request_configs: dict[str, object] | None = None) -> int | None:
-        return original(_scope.masked(tokens, words), lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
+        return original(_scope.masked(tokens, mask), lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:
