@@ -63,7 +63,7 @@ class InProcessFixture:
         result = self.cluster.cli("lookup", "--json", *flags)
         if not result.stdout:
             raise CheckFailed(f"kvctrld lookup exited with {result.returncode}: {result.stderr}")
-        return dict(json.loads(result.stdout)["layout_info"])
+        return dict(json.loads(result.stdout)["in_process"]["layout_info"])  # The CLI has the address of the other plane.
 
     def kvctrld(self, *arguments: str) -> Any:
         """Runs a client command that must succeed, and returns its JSON output."""
