@@ -22,8 +22,8 @@ const (
 	tickInterval = 2 * time.Second
 	// maxServingLag is how far a follower may be behind a live leader before it should lose its clients.
 	maxServingLag = 10 * time.Second
-	// minSpeedup is how many times faster a successor's disk must be than the leader's slow one. Replicas whose disks
-	// slow down together therefore keep their leader.
+	// minSpeedup is how many times faster another replica must be to take over leadership or clients. Replicas whose
+	// disks slow down together therefore keep both.
 	minSpeedup = 4
 	// The pause between handovers doubles from firstHandoverPause to maxHandoverPause, in case the fault follows the
 	// leadership. It starts over after twice the maximum without a handover.
@@ -170,13 +170,20 @@ func (n *Node) Lagging() error {
 }
 
 // watchLag measures how far the state is behind a live leader. Staleness alone is no fault: without a leader, all
-// replicas are stale. Owner: Node, until it stops.
+// replicas are stale. Neither is a lag like the leader's own delay, which the clients of every replica suffer. Owner:
+// Node, until it stops.
 func (n *Node) watchLag() {
 	for backoff.Sleep(n.lifetime, fitnessInterval) {
 		asOf, leaderAliveAt := n.freshness.asOf(n.machine.Applied()), n.freshness.lastConfirmedLeadership()
 		var lag time.Duration
 		if !asOf.IsZero() && time.Since(leaderAliveAt) <= maxServingLag && !n.IsLeader() {
 			lag = leaderAliveAt.Sub(asOf)
+		}
+		if lag > maxServingLag {
+			leader, _ := n.leaderHealth()
+			if lag < minSpeedup*leader.WriteDelay() {
+				lag = 0
+			}
 		}
 		n.lag.Store(int64(lag))
 	}

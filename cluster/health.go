@@ -94,6 +94,7 @@ func (n *Node) ownHealth() statecheck.Health {
 		h.AwaitedVoter = voter
 	}
 	h.CommitWait, h.ShedsClients = n.commitWait(), n.cannotCommit() != nil
+	h.ProposalLatency = n.commits.proposalLatency()
 	n.progress.mu.Lock()
 	servingAt := cmp.Or(n.progress.servingAt, n.startedAt)
 	n.progress.mu.Unlock()

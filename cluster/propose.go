@@ -155,6 +155,8 @@ func (n *Node) applyLog(ctx context.Context, entry raft.Log) (Applied, error) {
 
 // applyLogs hands valid entries to raft, and then waits for them all. It returns the results before the first failure.
 func (n *Node) applyLogs(ctx context.Context, entries ...raft.Log) (applied []Applied, err error) {
+	end := n.commits.beginProposal()
+	defer end()
 	if err := n.awaitYield(ctx); err != nil {
 		return nil, err
 	}

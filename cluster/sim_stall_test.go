@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"sync"
 	"testing"
 	"time"
 
@@ -11,19 +12,30 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// commitLargeBatch commits an entry of several packets in the background, and returns the channel of the result.
-func commitLargeBatch(t *testing.T, node *simNode, session byte) <-chan error {
+// submitLargeBatch commits an entry of several packets.
+func submitLargeBatch(ctx context.Context, node *simNode, session byte, number uint64) error {
 	b := fsm.NewBatch(registry.SessionID{session})
 	for i := range 100 {
 		ref := registry.WorkerRef{Instance: fmt.Sprintf("%040d", i)}
 		b.Register(registry.Registration{WorkerRef: ref, At: now()})
 	}
-	entry, done := b.Encode(1, now()), make(chan error, 1)
-	go func() {
-		_, err := Commit(t.Context(), func(ctx context.Context) (Applied, error) { return node.Submit(ctx, entry) })
-		done <- err
-	}()
+	entry := b.Encode(number, now())
+	_, err := Commit(ctx, func(ctx context.Context) (Applied, error) { return node.Submit(ctx, entry) })
+	return err
+}
+
+// commitLargeBatch calls submitLargeBatch in the background, and returns the channel of the result.
+func commitLargeBatch(t *testing.T, node *simNode, session byte) <-chan error {
+	done := make(chan error, 1)
+	go func() { done <- submitLargeBatch(t.Context(), node, session, 1) }()
 	return done
+}
+
+// commitLargeBatches commits one batch after another, as a replica with busy workers does, until ctx ends.
+func commitLargeBatches(ctx context.Context, node *simNode, session byte) {
+	for number := uint64(1); ctx.Err() == nil; number++ {
+		_ = submitLargeBatch(ctx, node, session, number) // It fails only when ctx ends.
+	}
 }
 
 // TestSim_LargePacketsAreLost tests that a replica that cannot commit informs all others, and that it fails its
@@ -79,6 +91,68 @@ func TestSim_LargePacketsAreLost(t *testing.T) {
 			wantEqual(t, "wait of "+id, h.CommitWait, 0)
 		}
 	})
+}
+
+// TestSim_SlowDisksEverywhere tests that no replica sends its clients away while the others are just as slow, and that
+// one whose writes do not arrive at all still does.
+func TestSim_SlowDisksEverywhere(t *testing.T) {
+	for _, tt := range []struct {
+		name            string
+		leader, others  time.Duration
+		oneLosesPackets bool
+	}{
+		{name: "fsync of 1.2s", leader: 2400 * time.Millisecond, others: 2400 * time.Millisecond},
+		{name: "fsync of 2s", leader: 4 * time.Second, others: 4 * time.Second},
+		{name: "only the followers", others: 4 * time.Second},
+		{name: "one also loses packets", leader: time.Second, others: time.Second, oneLosesPackets: true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: func(o *Options) {
+					noSnapshots(o)
+					fewIdleMessages(o)
+					o.TimingFactor = 20 // Otherwise such disks also cause elections.
+				}})
+				c.waitConverged()
+				leader, followers := c.waitLeader(), c.followers()
+				leader.replica.disk.stallFor(tt.leader)
+				for _, node := range followers {
+					node.replica.disk.stallFor(tt.others)
+				}
+				var stuck *simNode
+				if tt.oneLosesPackets {
+					stuck = followers[0]
+					c.net.LimitWrites(stuck.NodeID(), leader.NodeID(), 1450)
+				}
+				ctx, cancel := context.WithCancel(t.Context())
+				var writers sync.WaitGroup
+				for i, node := range c.nodes() {
+					writers.Go(func() { commitLargeBatches(ctx, node, byte(i+1)) })
+				}
+				writers.Go(func() {
+					defer leader.flood()()
+					<-ctx.Done()
+				})
+
+				for range 120 {
+					time.Sleep(500 * time.Millisecond)
+					for _, node := range c.nodes() {
+						if err := node.Lagging(); err != nil && node != stuck {
+							t.Errorf("%s sends its clients away: %v", node.NodeID(), err)
+						}
+					}
+				}
+				if stuck != nil {
+					wantEqual(t, "the stuck follower sends its clients away", stuck.cannotCommit() != nil, true)
+				}
+				cancel()
+				for _, r := range c.replicas() {
+					r.disk.stallFor(0)
+				}
+				writers.Wait()
+			})
+		})
+	}
 }
 
 // TestSim_StatusAfterLeave tests that a follower's status follows a change of the members at once.

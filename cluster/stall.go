@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"container/list"
 	"errors"
 	"fmt"
 	"sync"
@@ -21,6 +22,8 @@ const (
 	minCommitWait = 2 * time.Second
 	// retryWindow is how soon a failed entry must be submitted again to count as still waiting.
 	retryWindow = 2 * time.Second
+	// latencyMemory is how long the leader reports a slow proposal after its end. It spans a follower's next attempt.
+	latencyMemory = 2 * submitTimeout
 )
 
 // commitWatch holds the state of watchCommits. It is safe for concurrent use.
@@ -32,6 +35,11 @@ type commitWatch struct {
 	// forwarded has the entries that this replica is trying to commit through the leader, by their first byte. A retry
 	// submits the same slice. Each entry is tracked by itself, because small ones can succeed while a large one fails.
 	forwarded map[*byte]*forwardedEntry
+	// proposals has the start times of this replica's pending proposals, oldest first.
+	proposals list.List
+	// slowest is the duration of the slowest recent proposal, which ended at slowestAt.
+	slowest   time.Duration
+	slowestAt time.Time
 }
 
 type forwardedEntry struct {
@@ -80,6 +88,39 @@ func (w *commitWatch) oldestForward() (wait time.Duration) {
 	return wait
 }
 
+// beginProposal records that this replica proposes entries as the leader. The caller must call end.
+func (w *commitWatch) beginProposal() (end func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	began := time.Now()
+	pending := w.proposals.PushBack(began)
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.proposals.Remove(pending)
+		took := time.Since(began)
+		if took >= w.slowest || time.Since(w.slowestAt) > latencyMemory {
+			w.slowest, w.slowestAt = took, time.Now()
+		}
+	}
+}
+
+// proposalLatency returns how long the slowest pending or recent proposal has taken, or 0 if that is not unusual.
+func (w *commitWatch) proposalLatency() (latency time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if time.Since(w.slowestAt) <= latencyMemory {
+		latency = w.slowest
+	}
+	if oldest := w.proposals.Front(); oldest != nil {
+		latency = max(latency, time.Since(oldest.Value.(time.Time)))
+	}
+	if latency < minCommitWait {
+		return 0
+	}
+	return latency
+}
+
 // watchCommits measures how long writes have been waiting under the current leader. A follower's writes are the entries
 // that it forwards, and the leader's are the uncommitted entries in its log. Owner: Node, until it stops.
 func (n *Node) watchCommits() {
@@ -95,16 +136,25 @@ func (n *Node) watchCommits() {
 		oldest := max(n.commits.oldestForward(), time.Since(advancedAt))
 		wait = min(oldest, n.view.leaderKnownFor(), wait+time.Second) // A pause of this process does not count.
 		n.commits.wait.Store(int64(wait))
-		n.commits.shedClients.Store(!leading && wait >= statecheck.MaxCommitWait && n.leaderCommits())
+		n.commits.shedClients.Store(!leading && wait >= statecheck.MaxCommitWait && n.leaderCommitsFaster(wait))
 	}
 }
 
-// leaderCommits reports whether the leader has recently said that it serves clients and commits their writes. If it
-// does not, no replica can, so clients gain nothing by moving.
-func (n *Node) leaderCommits() bool {
+// leaderCommitsFaster reports whether the leader has recently said that it serves clients, and commits their writes in
+// much less than wait. If it does not, no replica can, so clients gain nothing by moving.
+func (n *Node) leaderCommitsFaster(wait time.Duration) bool {
+	leader, responds := n.leaderHealth()
+	if !responds || leader.NotServing != "" || leader.Diverged != nil {
+		return false
+	}
+	return leader.WriteDelay() < statecheck.MaxCommitWait && leader.WriteDelay()*minSpeedup < wait
+}
+
+// leaderHealth returns what the leader has reported about itself, or false if it has not responded recently.
+func (n *Node) leaderHealth() (statecheck.Health, bool) {
 	_, id := n.raft().LeaderWithID()
 	v, responds := n.vitalsOf(id)
-	return responds && v.Health.CommitWait == 0 && v.Health.NotServing == "" && v.Health.Diverged == nil
+	return v.Health, responds
 }
 
 // commitWait returns how long this replica's oldest write has been waiting, or 0 if that is not unusual.

@@ -79,7 +79,7 @@ func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]stateche
 	h, leader := health[n.NodeID], st.Leader.NodeID
 	switch {
 	case leader == "" || slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool {
-		return n.DiskSlow && (n.NodeID == leader || health[leader].CommitWait > 0)
+		return n.DiskSlow && (n.NodeID == leader || health[leader].WriteDelay() > 0)
 	}):
 		return Finding{}, false
 	case n.NodeID == leader:

@@ -25,6 +25,9 @@ type Health struct {
 	CommitWait time.Duration `json:"commit_wait_ns,omitempty"`
 	// ShedsClients is true if it turns its clients away because of that wait.
 	ShedsClients bool `json:"sheds_clients,omitempty"`
+	// ProposalLatency is how long its slowest recent proposal as the leader has taken, or 0 if that is not unusual.
+	// Releases before 0.12 do not report it.
+	ProposalLatency time.Duration `json:"proposal_latency_ns,omitempty"`
 
 	// The remaining fields are observations of the replica that returns the Health.
 
@@ -35,6 +38,10 @@ type Health struct {
 	// ChecksOn and ChecksOff say whether the member takes part in checks. Both are false if it does not respond.
 	ChecksOn, ChecksOff bool `json:"-"`
 }
+
+// WriteDelay returns how long writes take at a leader, whether its log is stalled or only slow, or 0 if that is not
+// unusual.
+func (h Health) WriteDelay() time.Duration { return max(h.CommitWait, h.ProposalLatency) }
 
 // Divergence describes how a replica came to differ from the majority.
 type Divergence struct {
