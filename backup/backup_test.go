@@ -164,6 +164,52 @@ func TestSchedule_KeepsIntervalAndRetentionAcrossRestarts(t *testing.T) {
 	})
 }
 
+// scriptedSource is a fakeSource whose backups wait for their outcome.
+type scriptedSource struct {
+	fakeSource
+	outcomes chan error
+}
+
+func (s *scriptedSource) Backup(ctx context.Context) (*cluster.Backup, error) {
+	select {
+	case s.err = <-s.outcomes:
+		return s.fakeSource.Backup(ctx)
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func TestSchedule_StatsShowFailuresUntilABackupSucceeds(t *testing.T) {
+	snapshot, dir := goldenSnapshot(t), t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		replica := &scriptedSource{fakeSource{snapshot: snapshot}, make(chan error)}
+		s := &Schedule{Dir: dir, Every: time.Hour, Node: replica, Logger: hclog.NewNullLogger()}
+		go func() { _ = s.Serve(t.Context()) }() // ends with the test
+		finish := func(outcome error) Stats {
+			replica.outcomes <- outcome
+			synctest.Wait()
+			return s.Stats()
+		}
+
+		finish(errConnectionReset)
+		failedAt := time.Now()
+		stats := finish(errConnectionReset)
+		if stats.ConsecutiveFailures != 2 || stats.LastError != errConnectionReset.Error() || stats.Running != 0 {
+			t.Errorf("after two failures: got %+v", stats)
+		}
+		if waited := time.Since(failedAt); waited != firstRetryDelay {
+			t.Errorf("got the first retry after %v, want %v", waited, firstRetryDelay)
+		}
+		time.Sleep(retryInterval + time.Hour)
+		if stats := s.Stats(); stats.Running != time.Hour {
+			t.Errorf("while a backup hangs: got %+v, want it running for an hour", stats)
+		}
+		if stats := finish(nil); stats.ConsecutiveFailures != 0 || stats.LastError != "" || stats.Running != 0 {
+			t.Errorf("after a success: got %+v", stats)
+		}
+	})
+}
+
 func TestSchedule_WaitsForTheClusterToForm(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {

@@ -40,7 +40,8 @@ type Schedule struct {
 	mu        sync.Mutex // guards the following fields
 	startedAt time.Time  // when Serve was called
 	newestAt  time.Time  // creation time of the newest backup; zero if there is none
-	stats     Stats      // Every and Age are unset here; the Stats method computes them
+	busySince time.Time  // start of the current work on the directory; zero between backups
+	stats     Stats      // Every, Age and Running are unset here; the Stats method computes them
 }
 
 // Stats are the statistics of a Schedule.
@@ -50,12 +51,19 @@ type Stats struct {
 	Size     int64         // bytes of the newest backup
 	Made     uint64        // backups written since Serve was called
 	Failures uint64        // failed attempts since Serve was called
+
+	ConsecutiveFailures int           // failed attempts since the last successful one
+	LastError           string        // why the last of those failed
+	Running             time.Duration // how long the current attempt has taken; 0 between backups
 }
 
 const (
 	backupSuffix = ".backup"
-	// retryInterval is the delay after a failed backup, unless Schedule.Every is shorter.
-	retryInterval = time.Minute
+	// A failed backup is retried after firstRetryDelay, and then every retryInterval, unless Schedule.Every is shorter.
+	firstRetryDelay = 10 * time.Second
+	retryInterval   = time.Minute
+	// startupTime is how long a replica may take to start or to find its cluster before a backup counts as failed.
+	startupTime = 5 * time.Minute
 )
 
 // Stats returns the schedule's current statistics. Stats is safe for concurrent use.
@@ -66,6 +74,9 @@ func (s *Schedule) Stats() Stats {
 	stats.Every = s.Every
 	if since := cmp.Or(s.newestAt, s.startedAt); !since.IsZero() {
 		stats.Age = max(time.Since(since), 0)
+	}
+	if !s.busySince.IsZero() {
+		stats.Running = time.Since(s.busySince)
 	}
 	return stats
 }
@@ -80,35 +91,51 @@ func (s *Schedule) withLock(update func()) {
 // Serve writes backups until ctx is canceled, and then returns nil. A backup is due one interval after the newest
 // backup in the directory, so frequent restarts do not cause extra backups.
 func (s *Schedule) Serve(ctx context.Context) error {
-	// A replica that takes longer than this to start or to find its cluster has a problem.
-	const startupTime = 5 * time.Minute
-	began := time.Now()
-	s.withLock(func() { s.startedAt = began })
+	s.withLock(func() { s.startedAt = time.Now() })
 	wait := time.Second
 	for backoff.Sleep(ctx, wait) {
 		if s.Node.NodeID() == "" {
 			continue // The replica is still starting.
 		}
-		s.filesMu.Lock()
-		newestAt := s.refreshNewest()
-		s.filesMu.Unlock()
-		if !newestAt.IsZero() && time.Since(newestAt) < s.Every {
-			wait = min(s.Every-time.Since(newestAt), s.Every)
-			continue
-		}
-		wait = s.Every
-		switch err := s.writeBackup(ctx); {
-		case err == nil:
-			s.withLock(func() { s.stats.Made++ })
-		case errors.Is(err, cluster.ErrStarting) && time.Since(began) < startupTime:
-			wait = time.Second // There is no state to back up yet.
-		case ctx.Err() == nil:
-			s.withLock(func() { s.stats.Failures++ })
-			wait = min(retryInterval, s.Every)
-			s.Logger.Error("scheduled backup failed; will retry", "dir", s.Dir, "retry_in", wait, "error", err)
-		}
+		s.withLock(func() { s.busySince = time.Now() })
+		wait = s.backUpIfDue(ctx)
+		s.withLock(func() { s.busySince = time.Time{} })
 	}
 	return nil
+}
+
+// backUpIfDue writes a backup unless the newest one is recent, and returns the time until the next attempt.
+func (s *Schedule) backUpIfDue(ctx context.Context) (wait time.Duration) {
+	s.filesMu.Lock()
+	newestAt := s.refreshNewest()
+	s.filesMu.Unlock()
+	if !newestAt.IsZero() && time.Since(newestAt) < s.Every {
+		return min(s.Every-time.Since(newestAt), s.Every)
+	}
+	err := s.writeBackup(ctx)
+	switch {
+	case err == nil:
+		s.withLock(func() {
+			s.stats.Made++
+			s.stats.ConsecutiveFailures, s.stats.LastError = 0, ""
+		})
+		return s.Every
+	case ctx.Err() != nil:
+		return s.Every
+	case errors.Is(err, cluster.ErrStarting) && time.Since(s.startedAt) < startupTime:
+		return time.Second // There is no state to back up yet.
+	}
+	wait = min(retryInterval, s.Every)
+	s.withLock(func() {
+		if s.stats.ConsecutiveFailures == 0 {
+			wait = min(firstRetryDelay, s.Every)
+		}
+		s.stats.Failures++
+		s.stats.ConsecutiveFailures++
+		s.stats.LastError = err.Error()
+	})
+	s.Logger.Error("scheduled backup failed; will retry", "dir", s.Dir, "retry_in", wait, "error", err)
+	return wait
 }
 
 // refreshNewest finds the newest backup in the directory, records its time and size for Stats, and returns its creation

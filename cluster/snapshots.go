@@ -75,6 +75,8 @@ type snapshotTracker struct {
 	writing  chan struct{}        // see lock
 	seconds  *histogram.Histogram // snapshot durations
 	failures atomic.Uint64
+	// dueError is why the snapshot that is due cannot be written, or nil. takeDueSnapshots publishes it.
+	dueError atomic.Pointer[error]
 
 	mu    sync.Mutex
 	index uint64 // log index of the newest snapshot
@@ -215,14 +217,24 @@ const diskCheckInterval = time.Second
 // takeDueSnapshots takes a snapshot whenever one is due. Owner: Node, until it stops.
 func (n *Node) takeDueSnapshots() {
 	for backoff.Sleep(n.lifetime, min(diskCheckInterval, n.opts.SnapshotInterval)) {
-		if !n.snapshotDue() {
-			continue
+		var err error
+		if n.snapshotDue() {
+			err = n.takeSnapshot(n.lifetime)
 		}
-		if err := n.takeSnapshot(n.lifetime); err != nil && n.lifetime.Err() == nil {
+		n.snapshots.dueError.Store(&err)
+		if err != nil && n.lifetime.Err() == nil {
 			n.log.Warn("cannot take a snapshot to compact the log; will retry", "error", err)
 			backoff.Sleep(n.lifetime, n.opts.SnapshotInterval)
 		}
 	}
+}
+
+// dueFailure returns why the snapshot that is due cannot be written, or "". A restore only postpones it.
+func (s *snapshotTracker) dueFailure() string {
+	if err := s.dueError.Load(); err != nil && *err != nil && !errors.Is(*err, fsm.ErrReplacing) {
+		return (*err).Error()
+	}
+	return ""
 }
 
 // snapshotReserve is the free space that a snapshot must leave. The margin lets the log grow meanwhile.

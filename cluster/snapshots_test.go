@@ -78,6 +78,23 @@ func TestSnapshots_Failures(t *testing.T) {
 	}
 }
 
+// TestSnapshots_DueSnapshotFails tests that the counters give the cause while the log cannot be shortened.
+func TestSnapshots_DueSnapshotFails(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		n := startSingleNode(t, simOptions{
+			tune:          func(o *Options) { o.SnapshotThreshold = 10 },
+			tuneResources: func(r *resources) { r.snapshots = failingSnapshotStore{r.snapshots, true} },
+		})
+		time.Sleep(2 * diskCheckInterval)
+		wantEqual(t, "error before a snapshot is due", n.Counters().SnapshotError, "")
+		for i := range 10 {
+			mustPropose(t, n, fmt.Sprint("cmd:", i))
+		}
+		time.Sleep(2 * diskCheckInterval)
+		wantContains(t, "error", n.Counters().SnapshotError, errDisk.Error())
+	})
+}
+
 // TestSnapshots_DueAfterSeveralRestarts tests that log growth accumulates across restarts, so that a replica that
 // restarts often still takes snapshots.
 func TestSnapshots_DueAfterSeveralRestarts(t *testing.T) {

@@ -157,6 +157,8 @@ type Counters struct {
 	MinFreeBytes              int64              // with less, the node stops
 	SnapshotSeconds           histogram.Snapshot // duration of snapshots, those that were due and requested ones
 	SnapshotFailures          uint64             // snapshots that could not be written
+	SnapshotError             string             // why the snapshot that is due cannot be written, or ""
+	PeerTLSError              string             // why the changed TLS files cannot be loaded, or ""
 	PeerCertificateEnd        time.Time          // when the certificate in use or a CA expires; zero without TLS
 	PeerCertificateWarning    certexpiry.Warning
 	PeerConnectionsRefused    uint64 // accepted on the peer port and closed before they were used
@@ -223,6 +225,8 @@ func (n *Node) Counters() Counters {
 		MinFreeBytes:           max(n.opts.MinFreeBytes, 0),
 		SnapshotSeconds:        n.snapshots.seconds.Snapshot(),
 		SnapshotFailures:       n.snapshots.failures.Load(),
+		SnapshotError:          n.snapshots.dueFailure(),
+		PeerTLSError:           n.port.TLSReloadError(),
 		PeerCertificateEnd:     expiry.End,
 		PeerCertificateWarning: expiry.Warning,
 		PeerConnectionsRefused: n.port.Refused.Load(),

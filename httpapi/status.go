@@ -36,6 +36,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	}
 	for _, engine := range engines {
 		diagnose.ReportHazards(reg, engine, s.opts.Node.NodeID(), wrong.AddFinding)
+		diagnose.ReportOverdueSync(engine, s.opts.Now(), wrong.AddFinding)
 		lostEvents := hasLostEvents(engine)
 		diagnose.ReportProblems(engine, s.opts.Now(), func(f replica.Finding) {
 			if f.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.

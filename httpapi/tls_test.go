@@ -8,12 +8,14 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
@@ -72,7 +74,13 @@ func TestServer_TLSRenewed(t *testing.T) {
 	if !served().Equal(before) {
 		t.Error("got the new certificate before its key was installed, want the old one")
 	}
+	isReported := func() bool {
+		return slices.ContainsFunc(r.s.FullStatus(t.Context()).Problems,
+			func(p replica.Problem) bool { return p.Code == "reload_failing" })
+	}
+	wantEqual(t, "the mismatch is reported", isReported(), true)
 	replace(t, newKey, key)
+	wantEqual(t, "the mismatch is reported after its end", isReported(), false)
 	wantEqual(t, "certificate's name", served().Subject.CommonName, "renewed")
 }
 

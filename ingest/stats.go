@@ -22,6 +22,14 @@ const (
 // of the metric.
 func BadReasons() []lmcache.Reason { return append(lmcache.Reasons(), reasonLayout, reasonTooLong) }
 
+// BadFrame describes a frame that could not be decoded.
+type BadFrame struct {
+	At     time.Time // by this machine's clock
+	From   string    // the sender's network address
+	Socket string    // name of the receiving socket
+	Reason lmcache.Reason
+}
+
 // Refusal is the reason why a well-formed message was not accepted.
 type Refusal string
 
@@ -83,6 +91,7 @@ type Stats struct {
 
 	Admits, Evicts uint64                    // received from workers
 	BadFrames      map[lmcache.Reason]uint64 // has every reason, even if it never occurred
+	LastBadFrame   BadFrame                  // the zero value if there has been none
 	Refused        map[Refusal]uint64
 
 	BatchBytes        histogram.Snapshot    // sizes of the acknowledged batches

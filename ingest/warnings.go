@@ -26,7 +26,10 @@ func (s *Server) rejectBadFrame(reason lmcache.Reason, from origin, err error) {
 	s.warnAboutSender(from.address,
 		"received an invalid frame on a worker port",
 		"socket", from.socket, "reason", string(reason), "error", err)
-	s.stats.count(func(n *Stats) { n.BadFrames[reason]++ })
+	s.stats.count(func(n *Stats) {
+		n.BadFrames[reason]++
+		n.LastBadFrame = BadFrame{At: time.Now(), From: from.address, Socket: from.socket, Reason: reason}
+	})
 }
 
 // rejectMessage counts a message that its socket does not accept.

@@ -95,6 +95,15 @@ func New(o Options) (*Authenticator, error) {
 	return a, nil
 }
 
+// ReloadError returns why the auth file cannot be loaded, or nil if its tokens are in effect or a is nil.
+func (a *Authenticator) ReloadError() error {
+	if a == nil {
+		return nil
+	}
+	a.tokens.Get() // checks the file
+	return a.tokens.Err()
+}
+
 func (o Options) load() (map[tokenHash]Caller, error) {
 	callers := map[tokenHash]Caller{}
 	if o.File != "" {

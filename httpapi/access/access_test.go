@@ -76,7 +76,13 @@ func TestAuthenticator(t *testing.T) {
 	if len(failed) != 1 {
 		t.Errorf("got reload errors %v, want one", failed)
 	}
+	if auth.ReloadError() == nil {
+		t.Error("ReloadError() = nil for an invalid file, want an error")
+	}
 	write("tokens:\n" + entry("router-a", "operate", "c"))
+	if err := auth.ReloadError(); err != nil {
+		t.Errorf("ReloadError() = %v for a corrected file, want nil", err)
+	}
 	want(Caller{}, "Authorization", "Bearer a")
 	want(Caller{Name: "router-a", Role: Operate}, "Authorization", "Bearer c")
 	want(Caller{Name: "", Role: Operate}, "Authorization", "Bearer old key")

@@ -26,6 +26,7 @@ const (
 	maxFollowerStaleness   = 5 * time.Second // staleness above which a follower reports itself as stale
 	minFaultTolerantVoters = 3               // fewest voters that tolerate one failure
 	memoryWarningShare     = 0.85            // share of the memory limit above which a replica is reported
+	connectionWarningShare = 0.9             // likewise, of the connections that a REST port accepts
 	diskWarningFactor      = 8               // free space is low below this multiple of the required minimum
 
 	// RenewAdvice is the remedy for a certificate that has expired or is about to.
@@ -186,8 +187,8 @@ func addMemberProblem(n cluster.NodeStatus, foreign []cluster.Identity, oneFailu
 	}
 }
 
-// addLocalProblems adds the problems that only this replica can observe: expiring certificates, low disk space or
-// memory, and stale state. replicaName is the subject of the messages.
+// addLocalProblems adds the problems that only this replica can observe, such as expiring certificates, low disk space
+// or memory, and stale state. replicaName is the subject of the messages.
 func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems) {
 	add := func(t *problem.Type, format string, args ...any) {
 		problems.AddFinding(t.New(replicaName + " " + fmt.Sprintf(format, args...)).On(nodeID))
@@ -205,6 +206,21 @@ func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems
 		add(problem.MemoryFills, "uses %s of memory, and will be killed at %s",
 			bytesize.Format(m.Used), bytesize.Format(m.Limit))
 	}
+	if counters.SnapshotError != "" {
+		add(problem.SnapshotsFailing, "cannot write snapshots, so its log keeps growing: %s", counters.SnapshotError)
+	}
+	if counters.PeerTLSError != "" {
+		add(problem.ReloadFailing, "cannot reload the TLS files of its peer port: %s", counters.PeerTLSError)
+	}
+	if err := s.opts.Access.ReloadError(); err != nil {
+		add(problem.ReloadFailing, "cannot reload its API tokens: %v", err)
+	}
+	for _, check := range s.opts.Planes.checks {
+		for _, f := range check() {
+			f.Detail = replicaName + " " + f.Detail
+			problems.AddFinding(f.On(nodeID))
+		}
+	}
 	fresh, err := s.opts.Node.Read(s.Life, cluster.Read{})
 	_, hasLeader := s.opts.Node.Leader()
 	isFollower := hasLeader && !s.opts.Node.IsLeader()
@@ -212,6 +228,18 @@ func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems
 	if isFollower && isStale {
 		add(problem.Stale, "has received no update from the leader for %s", Ago(fresh.Staleness))
 	}
+}
+
+// portProblems returns the problems of this server's REST port, for Planes.AddCheck.
+func (s *Server) portProblems() (found []Finding) {
+	if open := s.Conns.Open.Load(); float64(open) > connectionWarningShare*float64(s.Conns.Max) {
+		found = append(found, problem.ConnectionsFull.Newf("has %d connections on port %d, and refuses more than %d",
+			open, s.port(), s.Conns.Max))
+	}
+	if err := s.TLSReloadError(); err != nil {
+		found = append(found, problem.ReloadFailing.Newf("cannot reload the TLS files of port %d: %v", s.port(), err))
+	}
+	return found
 }
 
 // displayName returns a replica's node ID, or its host and port if the ID is a generated UUID.

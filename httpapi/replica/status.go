@@ -83,8 +83,13 @@ const (
 // Planes connects the servers of one process, so that the status of each server covers all planes.
 type Planes struct {
 	reporters []planeReporter
+	checks    []func() []Finding
 	watch     problemWatch
 }
+
+// AddCheck adds a source of problems that only this replica can observe. The detail of each must continue a sentence
+// that begins with the replica's name. check must not block. Call AddCheck before any server starts serving.
+func (p *Planes) AddCheck(check func() []Finding) { p.checks = append(p.checks, check) }
 
 // planeReporter contributes one plane's port, counts and problems to the status.
 type planeReporter struct {
@@ -100,6 +105,7 @@ func (s *Server) Describe(plane Plane, describe func(*Status, *Problems)) {
 	s.plane = plane
 	reporter := planeReporter{plane: plane, port: s.port, describe: describe, history: &s.history}
 	s.opts.Planes.reporters = append(s.opts.Planes.reporters, reporter)
+	s.opts.Planes.AddCheck(s.portProblems)
 }
 
 // port returns the port that the server listens on, or 0 before Open.

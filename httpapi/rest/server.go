@@ -31,6 +31,7 @@ type Server struct {
 	currentTLS func() *tls.Config // returns the most recently loaded TLS configuration; nil without TLS
 
 	currentExpiry func() certexpiry.Expiry // of the certificates in currentTLS; nil without TLS
+	tlsError      func() error             // of the latest reload by currentTLS; nil without TLS
 
 	// Serving is canceled when Close begins.
 	Serving context.Context

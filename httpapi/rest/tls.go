@@ -27,7 +27,7 @@ func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.currentTLS = files.Get
+	s.currentTLS, s.tlsError = files.Get, files.Err
 	// A CA file that cannot be read is reported by whatever verifies certificates with it.
 	expiry, err := reload.New(s.loadExpiry, func(error) {}, o.TLSCert, o.TLSKey, o.TLSClientCA, o.TLSServerCA)
 	s.currentExpiry = expiry.Get
@@ -35,6 +35,15 @@ func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
 		MinVersion:         tls.VersionTLS12,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return s.currentTLS(), nil },
 	}, err
+}
+
+// TLSReloadError returns why the TLS files cannot be loaded, or nil if they are in use or there are none.
+func (s *Server) TLSReloadError() error {
+	if s.currentTLS == nil {
+		return nil
+	}
+	s.currentTLS() // checks the files
+	return s.tlsError()
 }
 
 // loadTLS reads the certificate, the key and the optional client CA into a server TLS configuration.

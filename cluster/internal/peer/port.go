@@ -46,6 +46,7 @@ type Port struct {
 	listener net.Listener
 	addr     net.Addr             // the address that others dial
 	tls      func() *certificates // nil for no TLS
+	tlsError func() error         // of the latest reload by tls
 
 	started chan struct{} // closed by Start, after hooks is set
 	hooks   Hooks
@@ -112,8 +113,8 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 		Config: c, started: make(chan struct{}), conns: map[*conn]struct{}{},
 		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},
 	}
-	var err error
-	if p.tls, err = c.TLS.load(c.Log); err != nil {
+	err := p.loadTLS(c.TLS, c.Log)
+	if err != nil {
 		return nil, err
 	}
 	if p.listener, err = c.Network.Listen(ctx, c.Listen); err != nil {

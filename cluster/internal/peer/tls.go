@@ -43,17 +43,29 @@ type certificates struct {
 // both dials and accepts connections.
 var usages = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
 
-// load returns a function that provides the current files for each connection, or
-// nil if no files are named.
-func (t TLS) load(log hclog.Logger) (func() *certificates, error) {
+// loadTLS makes the port use the current files for each connection, if any are named.
+func (p *Port) loadTLS(t TLS, log hclog.Logger) error {
 	if !t.Set() {
-		return nil, nil
+		return nil
 	}
 	files, err := reload.New(t.read, func(err error) {
 		log.Warn("cannot reload the peer TLS files; keeping the previous ones",
 			"error", err)
 	}, t.Cert, t.Key, t.CA)
-	return files.Get, err
+	p.tls, p.tlsError = files.Get, files.Err
+	return err
+}
+
+// TLSReloadError returns why the TLS files cannot be loaded, or "" if they are in use or there are none.
+func (p *Port) TLSReloadError() string {
+	if p.tlsError == nil {
+		return ""
+	}
+	p.tls() // checks the files
+	if err := p.tlsError(); err != nil {
+		return err.Error()
+	}
+	return ""
 }
 
 // read reads the files and checks that other replicas will accept the certificate.

@@ -32,6 +32,19 @@ func ReportProblems(engine registry.InstanceInfo, now time.Time, add func(proble
 	}
 }
 
+// ReportOverdueSync calls add if an engine waits for the full sync that repairs its CPU cache's index, and nothing else
+// explains that. The wait is routine until it has outlasted the normal time of the problem.
+func ReportOverdueSync(engine registry.InstanceInfo, now time.Time, add func(problem.Finding)) {
+	isLossyCPU := func(l registry.LocationInfo) bool { return l.Lossy && l.Location == registry.CPULocation }
+	for _, w := range engine.Workers {
+		if slices.ContainsFunc(w.Locations, isLossyCPU) && !w.Unverified && !workerProblem(w, now).Urgent {
+			add(problem.SyncOverdue.New("its index stays incomplete after lost events, so lookups miss some of "+
+				"its chunks").Of(problem.Engine, engine.Instance))
+			return
+		}
+	}
+}
+
 // workerProblem returns a worker's most important problem, which often causes its other problems. A problem that is not
 // urgent clears without intervention. An empty Code means that the worker is healthy.
 func workerProblem(w registry.WorkerInfo, now time.Time) problem.Finding {
@@ -67,7 +80,7 @@ func workerProblem(w registry.WorkerInfo, now time.Time) problem.Finding {
 			WithAdvice("if the replicas have new addresses, give them to the engine's load balancer")
 	case w.SyncState == registry.SyncWanted || w.SyncState == registry.SyncSyncing:
 		return found(problem.Syncing, "a full sync is pending or in progress").NoticeIf(true).
-			WithAdvice("no action needed: a full sync takes seconds, but may be queued behind other syncs")
+			WithAdvice("no action needed unless it lasts: a full sync takes seconds, but may be queued behind others")
 	case len(lost) > 0:
 		return found(problem.StreamLossy, "a full sync cannot repair the index")
 	}

@@ -10,8 +10,12 @@ const (
 	restartTime = 30 * time.Second
 	// settlingTime covers catching up after a restart, and the first reports of a fleet that has just started.
 	settlingTime = 2 * time.Minute
+	// overloadTime covers a burst of cache events.
+	overloadTime = 5 * time.Minute
 	// rolloutTime covers a rollout of all replicas, or an engine that loads its model.
 	rolloutTime = 10 * time.Minute
+	// repairTime covers the full syncs of several hundred workers, as after a restore.
+	repairTime = 15 * time.Minute
 )
 
 // The areas of the catalog.

@@ -167,6 +167,36 @@ var (
 		Remedy: "free up space on the disk that holds its data directory",
 		Alerts: []string{"KvctrlDiskFills"},
 	})
+	SnapshotsFailing = Cluster.define(Type{
+		Code: "snapshots_failing", Severity: Urgent, NormalTime: restartTime,
+		Cause:  "A replica cannot write snapshots, so it cannot shorten its log",
+		Remedy: "check the free space and the permissions of its data directory",
+		Alerts: []string{"KvctrlSnapshotFails"},
+	})
+	BackupsFailing = Cluster.define(Type{
+		Code: "backups_failing", Severity: Urgent,
+		Cause: "A replica's [scheduled backup](../backup.md) has failed twice in a row, or hangs",
+		Remedy: "check that its --backup-dir has free space, and that the service may write to it, which needs " +
+			"ReadWritePaths under systemd: docs/backup.md. It retries every minute",
+		Alerts: []string{"KvctrlBackupOld"},
+	})
+	ConnectionsFull = Cluster.define(Type{
+		Code: "connections_full", Severity: Urgent, NormalTime: settlingTime,
+		Cause:  "A REST port has over 90% of the connections that it accepts",
+		Remedy: "find the clients that do not close their connections, for example with ss -tn",
+		Alerts: []string{"KvctrlConnectionsFull"},
+	})
+	ReloadFailing = Cluster.define(Type{
+		Code: "reload_failing", Severity: Urgent, NormalTime: restartTime,
+		Cause:  "A replica's tokens or TLS files have changed and are invalid, so it uses the previous ones",
+		Remedy: "correct the file before the replica restarts, because it would not start with it",
+	})
+	TaskPanics = Cluster.define(Type{
+		Code: "task_panics", Severity: Urgent, NormalTime: settlingTime,
+		Cause:  "Commands, jobs or background tasks keep failing because of a bug in kvctrl",
+		Remedy: "search the replica's log for 'panic', and report it: docs/runbook.md#reporting-a-bug",
+		Alerts: []string{"KvctrlPanics"},
+	})
 	MemoryFills = Cluster.define(Type{
 		Code: "memory_fills", Severity: Urgent, NormalTime: restartTime,
 		Cause:  "A replica uses over 85% of the memory of its container, service or machine",

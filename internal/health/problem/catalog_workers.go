@@ -106,6 +106,14 @@ var (
 		Remedy:   "see the engine's log for the cause; the sync is retried automatically",
 		Alerts:   []string{"KvctrlSyncsFail", "KvctrlSyncsNotStarted", "KvctrlStreamsLossy"},
 	})
+	SyncOverdue = Workers.define(Type{
+		Code: "sync_overdue", Severity: Urgent, NormalTime: repairTime,
+		Cause: "The index of an engine's CPU cache stays incomplete, because the engine does not start its full " +
+			"sync, keeps losing events, or waits behind many others",
+		Remedy: "check the engine's log and its connection to the replicas; if many engines are waiting, raise " +
+			"--max-syncs",
+		Alerts: []string{"KvctrlStreamsLossy", "KvctrlSyncsNotStarted", "KvctrlEventsLostOnTheWay"},
+	})
 	Unrepaired = Workers.define(Type{
 		Code: "unrepaired", Severity: Urgent,
 		Cause: "Events were lost, and the engine sends no heartbeats, so kvctrl cannot ask it for a full sync",
@@ -120,5 +128,19 @@ var (
 		Remedy: "no action needed: the engine still uses those chunks, and its new ones are indexed. The report ends " +
 			"when it has evicted everything in that location, or restarts. If this recurs, check its connection to " +
 			"the replicas, and raise --lmcache-worker-timeout to outlast such outages",
+	})
+	EventBacklog = Workers.define(Type{
+		Code: "event_backlog", Severity: Urgent, NormalTime: overloadTime,
+		Cause: "A replica's queue of cache events is more than half full, so lookups are out of date",
+		Remedy: "if no other problem explains it, give the replicas faster disks or more CPUs, or split the fleet " +
+			"between two clusters: docs/sizing.md",
+		Alerts: []string{"KvctrlQueueFills", "KvctrlEventsWait"},
+	})
+	InvalidMessages = Workers.define(Type{
+		Code: "invalid_messages", Severity: Urgent, NormalTime: settlingTime,
+		Cause: "A replica keeps receiving messages on a worker port that it cannot decode",
+		Remedy: "check that the sender is an engine with a supported version of LMCache; the replica's log has the " +
+			"details",
+		Alerts: []string{"KvctrlBadFrames"},
 	})
 )

@@ -9,6 +9,8 @@ package panics
 import (
 	"errors"
 	"runtime/debug"
+	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,7 +23,16 @@ var ErrPanicked = errors.New("internal error in kvctrl; search the leader's log 
 // Guard recovers from panics, and counts them.
 //
 // Concurrency: all methods may be called from any goroutine.
-type Guard struct{ recovered prometheus.Counter }
+type Guard struct {
+	recovered prometheus.Counter
+	latest    atomic.Pointer[Panic]
+}
+
+// Panic describes a panic that a Guard has recovered from.
+type Panic struct {
+	Task string
+	At   time.Time
+}
 
 // NewGuard returns the guard of a replica.
 func NewGuard() *Guard {
@@ -33,6 +44,14 @@ func NewGuard() *Guard {
 
 // Metrics returns the collector of the count.
 func (g *Guard) Metrics() prometheus.Collector { return g.recovered }
+
+// Latest returns the latest panic, or the zero value if there has been none.
+func (g *Guard) Latest() Panic {
+	if latest := g.latest.Load(); latest != nil {
+		return *latest
+	}
+	return Panic{}
+}
 
 // Run calls work. If that panics, Run logs the stack under the name of the task, and returns ErrPanicked. work must
 // release its locks with defer, and start its goroutines with a Group. A nil Guard recovers without counting.
@@ -51,6 +70,7 @@ func (g *Guard) Run(logger hclog.Logger, task string, work func()) (err error) {
 func (g *Guard) report(logger hclog.Logger, task string, cause any) {
 	if g != nil {
 		g.recovered.Inc()
+		g.latest.Store(&Panic{Task: task, At: time.Now()})
 	}
 	logger.Error("panic in a task", "task", task, "panic", cause, "stack", string(debug.Stack()))
 }

@@ -119,8 +119,8 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 // ports. It must not change the data directory, which another process may be using.
 func (p *process) addComponents() error {
 	for _, add := range []func() error{
-		p.addAccess, p.addBackups, p.newCoordinatorPlane, p.addRouters, p.addRouteMonitor, p.addController,
-		p.addCoordinator,
+		p.addAccess, p.addBackups, p.addTaskCheck, p.newCoordinatorPlane, p.addRouters, p.addRouteMonitor,
+		p.addController, p.addCoordinator,
 	} {
 		if err := add(); err != nil {
 			return err

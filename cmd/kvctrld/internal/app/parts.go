@@ -26,6 +26,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/health/routehealth"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
@@ -77,6 +78,13 @@ func (p *process) addBackups() error {
 		p.serve = append(p.serve, s.Serve)
 	}
 	p.metrics = append(p.metrics, s.Metrics())
+	p.planes.AddCheck(func() []problem.Finding { return backupProblems(s.Stats()) })
+	return nil
+}
+
+// addTaskCheck makes the status report the tasks that keep panicking.
+func (p *process) addTaskCheck() error {
+	p.planes.AddCheck(func() []problem.Finding { return taskProblems(p.panics.Latest(), time.Now()) })
 	return nil
 }
 
@@ -267,6 +275,7 @@ func (p *process) addController() error {
 		}
 	}
 	p.serve = append(p.serve, workers.Serve)
+	p.planes.AddCheck(func() []problem.Finding { return ingestProblems(workers.Stats(), time.Now()) })
 	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)
 	p.rest = append(p.rest, rest.Server)
 	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
