@@ -300,6 +300,7 @@ var (
 	_ = rest.Define("ranks", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_p2p", rest.ErrorClass{Status: 409})
 	_ = rest.Define("address_shared", rest.ErrorClass{Status: 409})
+	_ = rest.Define("no_ipv4_address", rest.ErrorClass{Status: 409})
 	_ = rest.Define("wrong_p2p_address", rest.ErrorClass{Status: 409})
 	_ = rest.Define("same_place", rest.ErrorClass{Status: 409})
 	_ = rest.Define("compressed", rest.ErrorClass{Status: 409})

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/addresses"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -26,8 +27,8 @@ const (
 	newWorkerTime = 15 * time.Second
 )
 
-// addressChecker connects once to the command port of each running worker, and repeats the checks that fail. Every
-// replica does so for itself, because any of them may have to send commands. Only run's goroutine uses it.
+// addressChecker connects once to the command port and the P2P port of each running worker, and repeats the checks that
+// fail. Every replica does so for itself, because any of them may have to send commands. Only run's goroutine uses it.
 type addressChecker struct {
 	opts   Options
 	checks map[addressOwner]*addressCheck
@@ -44,11 +45,14 @@ type addressOwner struct {
 // addressCheck is the state of the checks of one addressOwner.
 type addressCheck struct {
 	worker       registry.WorkerInfo // as of the latest check
-	reached      bool
+	reached      bool                // the command port has responded
 	failures     int
-	reason       string // of the latest failure
-	firstFailure time.Time
-	nextAt       time.Time
+	reason       string    // of the latest failure
+	firstFailure time.Time // in cluster time
+	peerFailures int
+	peerReason   string    // why the P2P port did not respond at the latest check, although the command port did
+	done         bool      // both ports have responded
+	nextAt       time.Time // monotonic
 }
 
 // run checks addresses until ctx ends. Owner: Serve.
@@ -56,7 +60,7 @@ func (a *addressChecker) run(ctx context.Context) {
 	for backoff.Sleep(ctx, addressCheckInterval) {
 		var checks sync.WaitGroup
 		for _, c := range a.update() {
-			checks.Go(func() { a.check(ctx, c) }) // ends after probeTimeout
+			checks.Go(func() { a.check(ctx, c) }) // ends after probeTimeout for each port
 		}
 		checks.Wait()
 	}
@@ -67,7 +71,8 @@ func (a *addressChecker) update() (due []*addressCheck) {
 	reg, now := a.opts.State.Registry(), a.opts.Now()
 	previous := a.checks
 	a.checks = make(map[addressOwner]*addressCheck, len(previous))
-	changed := map[registry.WorkerRef]string{}
+	type verdicts struct{ command, peer string }
+	changed := map[registry.WorkerRef]verdicts{}
 	for claim := range reg.Claims() {
 		owner := addressOwner{claim.WorkerRef, claim.IP, claim.Port, claim.Registered}
 		c := previous[owner]
@@ -76,16 +81,19 @@ func (a *addressChecker) update() (due []*addressCheck) {
 		}
 		a.checks[owner] = c
 		verdict := c.verdict(claim, now)
-		if verdict != claim.Unreachable {
-			changed[claim.WorkerRef] = verdict
+		if verdict != claim.Unreachable || c.peerReason != claim.PeerUnreachable {
+			changed[claim.WorkerRef] = verdicts{verdict, c.peerReason}
 		}
 		isRunning := micros(now)-max(claim.LastHeard, claim.LastEvent) <= registry.DefaultSuspectAfter
-		if !c.reached && claim.Port != 0 && !now.Before(c.nextAt) && (isRunning || verdict != "") {
+		isReported := verdict != "" || c.peerReason != ""
+		if !c.done && claim.Port != 0 && !time.Now().Before(c.nextAt) && (isRunning || isReported) {
 			due = append(due, c)
 		}
 	}
-	for worker, verdict := range changed {
-		reg.UpdateAddressHints(worker, func(h *registry.AddressHints) { h.Unreachable = verdict })
+	for worker, v := range changed {
+		reg.UpdateAddressHints(worker, func(h *registry.AddressHints) {
+			h.Unreachable, h.PeerUnreachable = v.command, v.peer
+		})
 	}
 	slices.SortStableFunc(due, func(x, y *addressCheck) int {
 		return cmp.Or(cmp.Compare(x.priority(), y.priority()), x.nextAt.Compare(y.nextAt))
@@ -95,10 +103,11 @@ func (a *addressChecker) update() (due []*addressCheck) {
 
 // priority puts the confirmation of a failure first, so that the first report is early even in a large fleet.
 func (c *addressCheck) priority() int {
-	switch c.failures {
-	case 1:
+	switch {
+	case c.reached: // Only its P2P port is in doubt.
+	case c.failures == 1:
 		return 0
-	case 0:
+	case c.failures == 0:
 		return 1
 	}
 	return 2
@@ -118,26 +127,50 @@ func (c *addressCheck) verdict(claim registry.Claim, now time.Time) string {
 	return ""
 }
 
-// check connects to a worker's command port, and exchanges greetings with it. It sends no command.
+// check exchanges greetings with a worker's command port, and then with its P2P port. It sends no command.
 func (a *addressChecker) check(ctx context.Context, c *addressCheck) {
 	w, known := a.opts.State.Registry().Worker(c.worker.WorkerRef)
 	if !known || w.Unverified {
-		c.nextAt = a.opts.Now().Add(firstAddressRetry)
+		c.nextAt = time.Now().Add(firstAddressRetry)
 		return
 	}
+	c.peerReason = ""
+	if err := a.greet(ctx, w.Address()); err != nil {
+		if c.failures == 0 {
+			c.firstFailure = a.opts.Now()
+		}
+		c.worker, c.reason = w, shortReason(err)
+		c.nextAt = time.Now().Add(addressRetryDelay(c.failures))
+		c.failures++
+		return
+	}
+	c.reached = true
+	if err := a.greetPeerPort(ctx, w); err != nil {
+		c.peerReason = shortReason(err)
+		c.nextAt = time.Now().Add(addressRetryDelay(c.peerFailures))
+		c.peerFailures++
+		return
+	}
+	c.done = true
+}
+
+// greetPeerPort checks a worker's P2P port, unless it has none or only its own machine can reach it.
+func (a *addressChecker) greetPeerPort(ctx context.Context, w registry.WorkerInfo) error {
+	at, ok := registry.ParsePeerURL(peerURL(w))
+	if !ok || at.Host == "" || loopback.Is(at.Host) {
+		return nil
+	}
+	return a.greet(ctx, net.JoinHostPort(at.Host, at.Port))
+}
+
+func (a *addressChecker) greet(ctx context.Context, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	err := a.opts.PeerAnswers(ctx, "", w.Address())
-	if c.reached = err == nil; c.reached {
-		return
-	}
-	now := a.opts.Now()
-	if c.failures == 0 {
-		c.firstFailure = now
-	}
-	c.worker, c.reason = w, shortReason(err)
-	c.nextAt = now.Add(min(firstAddressRetry<<min(c.failures, 8), maxAddressRetry))
-	c.failures++
+	return a.opts.PeerAnswers(ctx, "", address)
+}
+
+func addressRetryDelay(earlierFailures int) time.Duration {
+	return min(firstAddressRetry<<min(earlierFailures, 8), maxAddressRetry)
 }
 
 // shortReason describes a failed connection without its addresses, so that all replicas use the same words.

@@ -3,6 +3,7 @@ package ingest
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -74,6 +75,42 @@ func (f *checkFixture) wantUnreachable(when string, want int) {
 	if got != want {
 		f.Fatalf("%s: got %d unreachable workers, want %d", when, got, want)
 	}
+}
+
+// A P2P port counts as unreachable only while the command port shows that the engine is running.
+func TestAddressChecks_PeerPort(t *testing.T) {
+	runAddressChecks(t, func(f *checkFixture) {
+		want := func(when string, want ...string) {
+			f.Helper()
+			f.pass(maxAddressRetry + 2*addressCheckInterval)
+			var got []string
+			for claim := range f.reg.Claims() {
+				if claim.PeerUnreachable != "" {
+					got = append(got, claim.Instance)
+				}
+			}
+			if !slices.Equal(got, want) {
+				f.Errorf("%s: got unreachable P2P ports for %q, want %q", when, got, want)
+			}
+		}
+		for name, url := range map[string]string{"a": "a:2", "local": "localhost:2"} {
+			f.open.Store(name+":1", true)
+			f.reg.Register(registry.Registration{WorkerRef: workerRef(name), IP: name, Port: 1, PeerInitURL: &url,
+				At: micros(time.Now())})
+		}
+		want("at first", "a")
+		f.pass(10 * time.Minute)
+		want("while it is idle", "a")
+		f.open.Store("a:2", true)
+		want("once the port is open")
+
+		f.open.Store("b:1", true)
+		f.reg.Register(registry.Registration{WorkerRef: workerRef("b"), IP: "b", Port: 1, PeerInitURL: new("b:2"),
+			At: micros(time.Now())})
+		want("with another engine", "b")
+		f.open.Delete("b:1")
+		want("once it has stopped")
+	})
 }
 
 func TestAddressChecks_ReportAndRecover(t *testing.T) {

@@ -78,7 +78,7 @@ const (
 
 // runPeriodicTasks runs the server's periodic work every Options.HeardEvery. A follower reports its workers' last-seen
 // times to the leader. The leader expires sync slots, and warns about workers that need an operator. Every replica
-// probes unresponsive peers again, and looks for signs of life from workers whose address is contested.
+// probes unresponsive peers again, and looks for signs of life from idle workers that seem to have exited.
 //
 // Owner: Serve. The function returns after a final report when ctx ends, and blocks in requests to the leader.
 func (s *Server) runPeriodicTasks(ctx context.Context) {
@@ -92,6 +92,7 @@ func (s *Server) runPeriodicTasks(ctx context.Context) {
 		s.peers.reprobe()
 		warned = s.warnAboutWorkers(warned)
 		s.confirmContestedWorkers(&contested)
+		s.confirmStartedWorkers()
 		s.sendContacts(ctx)
 	}
 	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderrpc.Timeout)

@@ -28,6 +28,9 @@ const (
 // leader before they can be removed as leftovers.
 const leftoverWait = registry.Micros(15 * time.Second / time.Microsecond)
 
+// maxTimeAhead is how far the difference between the replicas' clocks can put a worker's times ahead of the leader's.
+const maxTimeAhead = registry.Micros(clustertime.MaxSkew / time.Microsecond)
+
 // LivenessOptions configures LivenessTask.
 type LivenessOptions struct {
 	Log   Log
@@ -83,9 +86,9 @@ func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
 	lastPass := since
 	for backoff.Sleep(ctx, o.Interval) {
 		now := micros(o.Now())
-		if elapsed := time.Duration(now-lastPass) * time.Microsecond; elapsed > 2*o.Interval {
+		if elapsed := time.Duration(now-lastPass) * time.Microsecond; elapsed > 2*o.Interval || elapsed < 0 {
 			// The process was paused, the machine was suspended, or the clock jumped. The workers' messages from that
-			// period have not been read yet.
+			// period have not been read yet. After a jump back, since could also lie in the future.
 			o.Logger.Warn("detected a process pause or clock jump; resetting the liveness timeouts of all workers",
 				"paused_for", elapsed)
 			since = now
@@ -116,11 +119,13 @@ func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.M
 	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
 		return now-w.LastHeard > registry.DefaultSuspectAfter && totals.Time-w.LastHeard <= registry.DefaultSuspectAfter
 	})
+	// After the clock was set back, a report corrects the times that now lie in the future.
+	isAhead := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.LastHeard-now > maxTimeAhead })
 	plan := reportInputs{
 		Now: now, Since: since, Timeout: timeout,
 		SuspectAfter: registry.Micros(o.SuspectAfter.Microseconds()),
 		SyncTimeout:  registry.Micros(o.SyncTimeout.Microseconds()),
-		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || retentionDue || becomesSuspect,
+		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || retentionDue || becomesSuspect || isAhead,
 		Workers:      workers,
 		Leftovers:    map[registry.WorkerRef]bool{},
 	}
@@ -198,7 +203,8 @@ type reportInputs struct {
 	Gone         map[registry.WorkerRef]bool // the workers from silent whose processes have exited
 	Leftovers    map[registry.WorkerRef]bool // the ranks whose engines have restarted without them
 	// Waits is true if something in the registry waits for its time to advance: a running full sync, a move that awaits
-	// confirmation, the retention of finished operations, or a worker that is about to become suspect.
+	// confirmation, the retention of finished operations, or a worker that is about to become suspect or whose times
+	// lie in the future.
 	Waits bool
 }
 

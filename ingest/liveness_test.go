@@ -289,3 +289,23 @@ func TestSplitReport(t *testing.T) {
 		t.Errorf("empty report: got %d parts, want 1", n)
 	}
 }
+
+// TestLivenessTask_ClockIsSetBack tests that a dead worker still expires after its timeout.
+func TestLivenessTask_ClockIsSetBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		log, server := newLivenessFixture(t)
+		var ahead atomic.Int64
+		runLivenessTask(t, log, server, func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) })
+		server.recordContact(workerRef("i"), micros(time.Now()), true)
+		time.Sleep(1500 * time.Millisecond)
+		ahead.Store(int64(-2 * time.Hour))
+		time.Sleep(4500 * time.Millisecond)
+		if _, known := log.Registry().Worker(workerRef("i")); !known {
+			t.Error("the worker expired 4.5 s after the jump, want it registered for 5 s")
+		}
+		time.Sleep(3 * time.Second)
+		if _, known := log.Registry().Worker(workerRef("i")); known {
+			t.Error("the worker is registered 7.5 s after the jump, want it expired")
+		}
+	})
+}

@@ -95,7 +95,7 @@ type peerPorts struct {
 	lastReprobe time.Time // last pass of reprobe; used only by runPeriodicTasks
 }
 
-// peerPort is the probe state of one peer.
+// peerPort is the probe state of one peer. Its times are monotonic, because cluster time can be set back.
 type peerPort struct {
 	responsiveUntil   time.Time     // the peer counts as responsive until this time
 	unresponsive      bool          // the last probe failed; written by the running probe, under mu
@@ -117,7 +117,7 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 		p.ports[target] = port
 	}
 	// The registry offers an unresponsive peer only after the peer has registered again.
-	if !port.unresponsive && p.opts.Now().Before(port.responsiveUntil) {
+	if !port.unresponsive && time.Now().Before(port.responsiveUntil) {
 		return true, false
 	}
 	if p.numWaiters >= maxProbeWaiters || port.probeDone == nil && !p.startProbe(target, port, maxProbes) {
@@ -137,8 +137,13 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 }
 
 // exitedWorkers returns the workers whose probes have failed for unresponsiveExpiry, and starts probes for a few of the
-// other workers. It never returns a worker with only one port, because a firewall may refuse connections to that port.
+// other workers. A firewall may refuse connections to a worker's only port, so such a worker needs further evidence.
 func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.WorkerRef]bool {
+	exitedEarly := make([]bool, len(workers))
+	for i, w := range workers {
+		exitedEarly[i] = mayHaveExitedEarly(p.opts.State.Registry(), w)
+	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	gone := make(map[registry.WorkerRef]bool)
@@ -146,12 +151,15 @@ func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.Wo
 		w := workers[i]
 		target, ok := probeTarget(w)
 		switch port := p.ports[target]; {
-		case !ok:
+		case !ok && !exitedEarly[i]:
 		case port == nil:
-			if port = new(peerPort); p.startProbe(target, port, maxBackgroundProbes) {
+			port = new(peerPort)
+			started := p.startProbe(target, port, maxBackgroundProbes)
+			if started {
 				p.ports[target] = port
 			}
-		case port.unresponsive && target.url != "" && port.probedAt.Sub(port.unresponsiveSince) >= unresponsiveExpiry:
+		case target.url == "" && !exitedEarly[i]:
+		case port.unresponsive && port.probedAt.Sub(port.unresponsiveSince) >= unresponsiveExpiry:
 			gone[w.WorkerRef] = true
 		}
 	}
@@ -221,16 +229,16 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if gone && !port.unresponsive {
-		port.unresponsiveSince = p.opts.Now()
+		port.unresponsiveSince = time.Now()
 	}
-	port.unresponsive, port.inconclusive, port.probedAt = gone, err != nil && !gone, p.opts.Now()
+	port.unresponsive, port.inconclusive, port.probedAt = gone, err != nil && !gone, time.Now()
 	switch {
 	case err == nil:
-		port.responsiveUntil = p.opts.Now().Add(responsiveTTL)
+		port.responsiveUntil = time.Now().Add(responsiveTTL)
 	case err == errNoEvidence:
 		delete(p.ports, target)
 	case !gone:
-		port.responsiveUntil = p.opts.Now().Add(inconclusiveTTL)
+		port.responsiveUntil = time.Now().Add(inconclusiveTTL)
 	}
 	close(port.probeDone)
 	port.probeDone = nil

@@ -88,12 +88,15 @@ type probeFixture struct {
 	probe  probeFunc // guarded by mu
 	mu     sync.Mutex
 	probes atomic.Int64 // since the last checkLookup
+
+	clockOffset atomic.Int64 // of cluster time, in nanoseconds
 }
 
 func newProbeFixture(t *testing.T, holders ...string) *probeFixture {
 	f := &probeFixture{T: t}
 	log := memlog.New()
 	f.server = New(Options{Log: log, State: log, Session: newSession(),
+		Now: func() time.Time { return time.Now().Add(time.Duration(f.clockOffset.Load())) },
 		PeerAnswers: func(ctx context.Context, url, command string) error {
 			f.probes.Add(1)
 			f.mu.Lock()
@@ -169,6 +172,19 @@ func TestProbes_ResultsAreCached(t *testing.T) {
 		if w.Liveness != registry.Alive {
 			t.Errorf("liveness after recovery = %s, want alive", w.Liveness)
 		}
+	})
+}
+
+// TestProbes_ClockIsSetBack tests that an earlier success does not stay valid until cluster time returns to it.
+func TestProbes_ClockIsSetBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newProbeFixture(t, "a")
+		f.setProbe(probeSucceeds)
+		f.checkLookup("before the jump", "a", 1)
+		f.clockOffset.Store(int64(-2 * time.Hour))
+		f.setProbe(probeRefused)
+		time.Sleep(responsiveTTL)
+		f.checkLookup("after the peer died", "", 1)
 	})
 }
 

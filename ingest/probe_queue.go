@@ -23,12 +23,12 @@ const (
 // reprobe replaces the queue of background probes, and discards unused probe state. It is called on every periodic
 // pass.
 func (p *peerPorts) reprobe() {
-	now := p.opts.Now()
+	now := time.Now()
 	if now.Sub(p.lastReprobe) < reprobeInterval {
 		return
 	}
 	p.lastReprobe = now
-	silent, active := probeTargets(p.opts.State.Registry().Workers(""), now)
+	silent, active := probeTargets(p.opts.State.Registry().Workers(""), p.opts.Now())
 
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -66,12 +66,7 @@ func (p *puller) handleMessage(frame []byte, from origin) {
 		end := registry.SyncEnd{Stream: from, SyncID: m.SyncID, TotalKeys: m.ActualTotalKeys, At: at}
 		err = s.queue.add(priorityEvent, 0, func(b *fsm.Batch) int { return b.SyncEnd(end) }, nil)
 	case *lmcache.DeRegisterMsg:
-		w := worker(m.InstanceID, m.WorkerID)
-		err = s.deregister(w, at, priorityEvent, func(o outcome) {
-			if o.Result.Deregistered {
-				s.workerLogger(w).Info("Deregistered instance-worker")
-			}
-		})
+		err = s.handleDeregistration(m, at)
 	case *lmcache.RegisterMsg: // LMCache up to 0.3.11 registers here and expects no response.
 		err = s.registerNewProcess(s.registration(m, at), from, priorityEvent, func(outcome) {})
 	case *lmcache.HeartbeatMsg: // The same releases send their heartbeats here.

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -20,8 +21,24 @@ func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, prio prior
 	return s.queue.add(prio, 0, func(b *fsm.Batch) int { return b.Deregister(w, at) }, notify)
 }
 
+// handleDeregistration removes a worker at its own request, unless a process at another address has taken over its
+// name, as in a rollout that starts the new engine first.
+func (s *Server) handleDeregistration(m *lmcache.DeRegisterMsg, at registry.Micros) error {
+	w := worker(m.InstanceID, m.WorkerID)
+	known, ok := s.opts.State.Registry().Worker(w)
+	if ok && !known.Unregistered && m.IP != "" && (known.IP != m.IP || known.Port != m.Port) {
+		s.workerLogger(w).Info("ignored the deregistration of a previous process", "ip", m.IP, "port", m.Port)
+		return nil
+	}
+	return s.deregister(w, at, priorityEvent, func(o outcome) {
+		if o.Result.Deregistered {
+			s.workerLogger(w).Info("Deregistered instance-worker")
+		}
+	})
+}
+
 // An address belongs to one process. When a worker registers another worker's address, the other worker has exited, and
-// is removed with its keys. This is needed because LMCache's workers almost never deregister, and an engine without a
+// is removed with its keys. This is needed because only workers with the plugin deregister, and an engine without a
 // fixed instance ID gets a new name at each restart.
 //
 // If this replica's registry lags, the old worker stays registered. If a removed worker is in fact alive, its next

@@ -66,6 +66,7 @@ type syncSlots struct {
 	history map[registry.WorkerRef]*slotHistory
 	granted map[registry.WorkerRef]*slotHistory // subset of history whose grant is unused and not expired; at most max
 	next    time.Time                           // no slot is granted before this time
+	checked time.Time                           // time of the latest call of expire
 	term    uint64                              // the term in which this replica leads, or last led
 }
 
@@ -137,6 +138,10 @@ func (s *syncSlots) countRepeatGrants() (n int) {
 func (s *syncSlots) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.checked.Sub(now) > newTermDelay { // The clock was set back, so every delay would last that much longer.
+		s.history, s.granted, s.next = nil, nil, now.Add(newTermDelay)
+	}
+	s.checked = now
 	s.endSlots(now)
 	for w, past := range s.history {
 		if _, wanted := s.pendingSync(w); !wanted && now.Sub(past.endedAt) >= backoffResetTime {

@@ -12,7 +12,7 @@ type Claim struct {
 	Port        int64
 	PeerInitURL string // "" without P2P
 	Registered  Micros
-	LastHeard   Micros
+	LastHeard   Micros // Registered for a restored worker that has not contacted this cluster
 
 	// The remaining fields are local hints.
 
@@ -28,6 +28,8 @@ func (c Claim) Address() string { return addressOf(c.IP, c.Port) }
 type AddressHints struct {
 	// Unreachable is the reason why the replica cannot connect to the command socket, or "".
 	Unreachable string
+	// PeerUnreachable is the reason why it cannot connect to the P2P port, although the command socket responds, or "".
+	PeerUnreachable string
 	// CommandRefused and MoveRefused are the times, by the replica's own clock, at which it last refused a command
 	// because of the command address, and a move because of the P2P address. They are 0 if it never did.
 	CommandRefused, MoveRefused Micros
@@ -77,6 +79,9 @@ func (r *Registry) ClaimsAt(endpoints []Endpoint) (claims []Claim) {
 func (w *worker) claim() Claim {
 	c := Claim{WorkerRef: w.WorkerRef, IP: bareIP(w.IP), Port: w.Port, Registered: w.Registered,
 		LastHeard: w.LastHeard.load(), LastEvent: w.lastEvent, AddressHints: w.addressHints.get()}
+	if w.restored.Load() { // The restore has reset LastHeard, which is no sign of life.
+		c.LastHeard = c.Registered
+	}
 	if url := w.PeerInitURL.Load(); url != nil {
 		c.PeerInitURL = *url
 	}

@@ -18,10 +18,11 @@ const affectedTime = 10 * time.Minute
 func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, nodeID string, now time.Time,
 	add func(problem.Finding)) (others []registry.InstanceInfo) {
 	r := addressReport{book: addresses.Read(reg), nodeID: nodeID, unreached: lastUnreached(reg, now),
-		refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
+		failedMoves: lastFailedMoves(reg, now), refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
 	for _, engine := range engines {
 		command, move := worstOf(engine, r.commandFinding), worstOf(engine, r.moveFinding)
-		if command.Code == problem.AddressShared.Code && !move.Urgent {
+		isShared := command.Code == problem.AddressShared.Code || command.Code == problem.NoIPv4Address.Code
+		if isShared && !move.Urgent {
 			move = problem.Finding{} // A container's P2P address is usually shared for the same reason.
 		}
 		for _, f := range []problem.Finding{command, move} {
@@ -41,6 +42,7 @@ type addressReport struct {
 	book         *addresses.Book
 	nodeID       string
 	unreached    map[registry.WorkerRef]registry.Micros
+	failedMoves  map[string]registry.Micros
 	refusedSince registry.Micros
 }
 
@@ -52,12 +54,20 @@ func (r addressReport) commandFinding(w registry.WorkerInfo) problem.Finding {
 	if claim.Unreachable == "" || w.Beats && w.Liveness != registry.Alive {
 		return problem.Finding{}
 	}
-	return problem.AddressUnreachable.Newf("its address %s cannot be reached: %s", w.Address(), claim.Unreachable).
-		NoticeIf(r.unreached[w.WorkerRef] < w.Registered).On(r.nodeID)
+	f := problem.AddressUnreachable.Newf("its address %s cannot be reached: %s", w.Address(), claim.Unreachable)
+	if addresses.IsFallback(w.IP) {
+		f = f.WithAdvice(addresses.FallbackAdvice)
+	}
+	return f.NoticeIf(r.unreached[w.WorkerRef] < w.Registered).On(r.nodeID)
 }
 
 func (r addressReport) moveFinding(w registry.WorkerInfo) problem.Finding {
-	return r.conflictFinding(r.book.PeerConflict(w.WorkerRef), r.book.Claim(w.WorkerRef).MoveRefused)
+	claim := r.book.Claim(w.WorkerRef)
+	if conflict := r.book.PeerConflict(w.WorkerRef); conflict != nil || claim.PeerUnreachable == "" {
+		return r.conflictFinding(conflict, claim.MoveRefused)
+	}
+	return problem.PeerPortClosed.Newf("its P2P address %s cannot be reached: %s", claim.PeerInitURL,
+		claim.PeerUnreachable).NoticeIf(r.failedMoves[w.Instance] < w.Registered).On(r.nodeID)
 }
 
 // conflictFinding returns the finding for a conflict, which may be nil. refused is the time of the latest refusal.
@@ -93,6 +103,17 @@ func lastUnreached(reg *registry.Registry, now time.Time) map[registry.WorkerRef
 			if w.State == registry.EventFailed {
 				last[w.WorkerRef] = max(last[w.WorkerRef], command.Created)
 			}
+		}
+	}
+	return last
+}
+
+// lastFailedMoves returns, for each engine, when the latest move to it was created that recently failed.
+func lastFailedMoves(reg *registry.Registry, now time.Time) map[string]registry.Micros {
+	last := map[string]registry.Micros{}
+	for command := range reg.FinishedSince(registry.Micros(now.Add(-affectedTime).UnixMicro())) {
+		if command.Kind == registry.CommandMove && command.State == registry.EventFailed {
+			last[command.Dest.Instance] = max(last[command.Dest.Instance], command.Created)
 		}
 	}
 	return last

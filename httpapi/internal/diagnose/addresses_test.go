@@ -27,6 +27,13 @@ func TestReportAddresses(t *testing.T) {
 			Workers: []registry.WorkerOutcome{{WorkerRef: b, State: registry.EventFailed}}})
 	}
 	unreachable := hint(b, registry.AddressHints{Unreachable: "no response"})
+	failMoveToB := func(r *registry.Registry) {
+		r.BeginTerm(registry.TermBegin{Term: 1, At: at})
+		r.CreateEvent(registry.EventCreate{ID: "e", Term: 1, At: at, Kind: registry.CommandMove,
+			Dest: registry.Target{Instance: "b"}})
+		r.FinishEvent(registry.EventFinish{ID: "e", Term: 1, At: at, State: registry.EventFailed, Cause: "unreachable"})
+	}
+	peerClosed := hint(b, registry.AddressHints{PeerUnreachable: "connection refused"})
 	type steps = []func(*registry.Registry)
 	for _, tt := range []struct {
 		name, ip, p2pHost string // of b; both of a's are 10.0.0.1
@@ -45,6 +52,10 @@ func TestReportAddresses(t *testing.T) {
 			"notice wrong_p2p_address b"},
 		{"unreachable", "10.0.0.2", "10.0.0.2", steps{unreachable}, "notice address_unreachable b"},
 		{"a command failed", "10.0.0.2", "10.0.0.2", steps{unreachable, failClearOfB}, "problem address_unreachable b"},
+		{"no IPv4 route", "127.0.0.1", "gpu-2", steps{hearA, unreachable}, "notice no_ipv4_address b"},
+		{"loopback leads to an engine", "127.0.0.1", "gpu-2", steps{hearA}, "notice address_shared b"},
+		{"closed P2P port", "10.0.0.2", "gpu-2", steps{peerClosed}, "notice engine_p2p_unreachable b"},
+		{"a move failed", "10.0.0.2", "gpu-2", steps{peerClosed, failMoveToB}, "problem engine_p2p_unreachable b"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			reg := registry.New(registry.Options{Shards: 1})
@@ -62,7 +73,7 @@ func TestReportAddresses(t *testing.T) {
 			if got := strings.Join(found, ", "); got != tt.want {
 				t.Errorf("got %q, want %q", got, tt.want)
 			}
-			if want := 2 - strings.Count(tt.want, " address_"); len(others) != want {
+			if want := 2 - strings.Count(tt.want, " address_") - strings.Count(tt.want, "ipv4"); len(others) != want {
 				t.Errorf("got %d engines whose command address is fine, want %d", len(others), want)
 			}
 		})

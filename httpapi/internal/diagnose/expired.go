@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// expiredReportTime is how long an expired engine is reported. Engines rarely deregister, so a scale-in cannot be
-	// told from a crash, and the report must end by itself.
+	// expiredReportTime is how long an expired engine is reported. Without the plugin, a scale-in cannot be
+	// told from a crash, so the report must end by itself.
 	expiredReportTime = time.Hour
 	// replacementLead is how long before an engine expires its replacement may have registered. It is twice the
 	// default worker timeout.

@@ -23,6 +23,20 @@ func (b *Book) CommandConflict(worker registry.WorkerRef) *Conflict {
 	if w == nil || w.Port <= 0 {
 		return nil
 	}
+	c := b.sharedCommandAddress(w)
+	switch {
+	case c == nil || !IsFallback(w.IP):
+	case w.Unreachable != "": // No engine listens there, so the other worker is not the cause.
+		c.Finding = problem.NoIPv4Address.Newf("it has found no IPv4 route, and has registered %s, at which the "+
+			"replicas cannot reach it", w.Address())
+	case !c.Replaced:
+		c.Finding = c.WithAdvice(FallbackAdvice)
+	}
+	return c
+}
+
+// sharedCommandAddress returns a conflict if another worker may own the command address of w.
+func (b *Book) sharedCommandAddress(w *registry.Claim) *Conflict {
 	at := commandEndpoint(w)
 	if other := contender(w, b.commands[at], nil); other != nil {
 		return conflict(problem.AddressShared, "address "+w.Address(), w, other)
@@ -37,6 +51,12 @@ func (b *Book) CommandConflict(worker registry.WorkerRef) *Conflict {
 	}
 	return nil
 }
+
+// IsFallback reports whether ip is the address that LMCache registers if its machine has no default route for IPv4.
+func IsFallback(ip string) bool { return ip == localhost }
+
+// FallbackAdvice is the advice for a worker that commands do not reach at such an address.
+var FallbackAdvice = "LMCache registers " + localhost + " if it finds no IPv4 route; " + problem.NoIPv4Address.Remedy
 
 // MoveConflict returns the reason why a transfer from source might not arrive at dest, or nil. A worker that connects
 // to itself, or to an address where nothing listens, hangs until its engine restarts.

@@ -50,6 +50,21 @@ var (
 			"KVCTRL_ENGINE_HOST to one that the replicas can reach, which needs the engine plugin, and restart the " +
 			"engine. Otherwise, publish its lmcache_worker_ports or open them in the firewall",
 	})
+	NoIPv4Address = Workers.define(Type{
+		Code: "no_ipv4_address", Severity: Urgent,
+		NoticeIf: "no command has been refused in the last ten minutes",
+		Cause:    "Engines have registered 127.0.0.1 for lack of an IPv4 route, so commands cannot reach them",
+		Remedy: "commands need IPv4, because LMCache does not listen on IPv6, but lookups do not. Give the engine " +
+			"an IPv4 address that the replicas can reach, add a default route or set KVCTRL_ENGINE_HOST, which " +
+			"needs the engine plugin, and restart it",
+	})
+	PeerPortClosed = Workers.define(Type{
+		Code: "engine_p2p_unreachable", Severity: Urgent,
+		NoticeIf: "no move to it has failed in the last ten minutes", NoticeTime: settlingTime,
+		Cause: "A replica cannot connect to the P2P port of a running engine, so moves to it fail",
+		Remedy: "set p2p_host to the engine's IP address and restart it, because a host name may resolve to " +
+			"127.0.1.1 on its own machine. Otherwise, publish its p2p_init_ports or open them in the firewall",
+	})
 	WrongP2PAddress = Workers.define(Type{
 		Code: "wrong_p2p_address", Severity: Urgent,
 		NoticeIf: "no move has been refused in the last ten minutes",
