@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Literal
 
-from . import _address
+from . import _address, _grace
 from ._hooks import after_import, wrap
 
 __version__ = "0.12.0.dev0"
@@ -55,6 +55,7 @@ def install() -> bool:
     after_import(f"{package}.v1.cache_engine", functools.partial(watch, "LMCacheEngine", "in-process"))
     after_import(f"{package}.{_CONNECTOR}", functools.partial(watch, "LMCacheConnectorV1Impl", "in-process"))
     after_import("lmcache.integration.vllm.lmcache_mp_connector", functools.partial(watch, "LMCacheMPConnector", "mp"))
+    after_import(_grace.MODULE, _grace.watch)
     return True
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from torch import Size, Tensor, dtype
@@ -188,11 +188,20 @@ class Config(Protocol):
     kvctrl_is_separated: bool
 
 
+class EventSocket(Protocol):
+    """zmq.asyncio.Socket."""
+
+    def send(self, data: Any, *, copy: bool) -> Awaitable[object]: ...
+
+
 class Worker(Protocol):
     """LMCacheWorker, whose thread runs all commands in its event loop."""
 
     thread: threading.Thread
     loop: asyncio.AbstractEventLoop
+    push_socket: EventSocket
+
+    def deregister(self) -> None: ...
 
 
 class Engine(Protocol):
@@ -315,6 +324,7 @@ class VllmConnector(Protocol):
     _vllm_config: VllmConfig
     _kv_cache_config: CacheLayout
     _kv_cache_manager: BlockManager  # only in the scheduler
+    _lmcache_engine: Connector  # only in LMCache's connectors
 
     def _get_connector_metadata(self) -> StepMetadata: ...
 

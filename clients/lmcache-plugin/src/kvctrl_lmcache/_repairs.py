@@ -17,6 +17,7 @@ from . import (
     _compression,
     _connector,
     _data_parallel,
+    _departure,
     _destination,
     _disk,
     _fields,
@@ -56,6 +57,10 @@ def of_engine(package: str) -> list[Repair]:
         (worker, "HeartbeatMsg", _extend(worker.HeartbeatMsg, "kvctrl_plugin", PROTOCOL)),
         # The worker registers the address of the default route.
         _wrapped(worker, "get_ip", _address.get_ip),
+        # A worker closes its socket before it has sent its deregistration.
+        _wrapped(worker.LMCacheWorker, "put_msg", partial(_departure.put_msg, worker.DeRegisterMsg)),
+        _wrapped(worker.LMCacheWorker, "batched_get_msg", _departure.batched_get_msg),
+        _wrapped(worker.LMCacheWorker, "_send_heartbeat_msg", partial(_departure.send_heartbeat_msg, worker.HeartbeatRetMsg)),
         # Pins never end, and can fill a cache.
         (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
         # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
@@ -101,6 +106,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
     core = importlib.import_module("vllm.v1.engine.core").EngineCore
     executor = importlib.import_module("vllm.v1.executor.abstract").Executor
+    vllm_connector = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1.lmcache_connector").LMCacheConnectorV1
     return [
         # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
         _wrapped(connector, "get_num_new_matched_tokens", partial(_sharing.get_num_new_matched_tokens, adapter.LoadSpec)),
@@ -115,6 +121,9 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(connector, "request_finished", _fields.request_finished),
         # Data-parallel ranks claim the same ID, ports and files.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
+        # The worker is closed last, or with vLLM's own connector not at all, so it does not deregister. See also _grace.py.
+        _wrapped(connector, "shutdown", _departure.shutdown),
+        _wrapped(vllm_connector, "shutdown", _departure.shutdown_vllm_connector),
         # Loads are skipped without an error: before a full CUDA graph, and for the output of a preempted request.
         _wrapped(connector, "build_connector_meta", partial(_connector.build_connector_meta, adapter.RequestTracker)),
         _wrapped(connector, "start_load_kv", _connector.start_load_kv),
