@@ -21,8 +21,20 @@ import report
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
-from in_process import fixture_networks, steps, steps_cluster, steps_gone, steps_networks, steps_plugin, steps_repair, steps_soak, steps_transfers
+from in_process import (
+    fixture_networks,
+    steps,
+    steps_cluster,
+    steps_gone,
+    steps_networks,
+    steps_plugin,
+    steps_repair,
+    steps_scaling,
+    steps_soak,
+    steps_transfers,
+)
 from in_process.fixture_plugin import PLUGIN_RELEASES, PluginFixture
+from in_process.fixture_scaling import ScalingFixture
 from in_process.stand import Stand
 from in_process.stand_cluster import ClusterStand
 from in_process.stand_repair import RepairStand
@@ -64,7 +76,7 @@ ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
-         "plugin": steps_plugin.STEPS, "networks": steps_networks.STEPS,
+         "plugin": steps_plugin.STEPS, "scaling": steps_scaling.STEPS, "networks": steps_networks.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
@@ -73,12 +85,12 @@ STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEP
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("networks",),
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("scaling",), ("networks",),
           ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
           ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
               "purges", *RESTARTS}
-NEED_THE_PLUGIN = {"plugin", "networks"}
+NEED_THE_PLUGIN = {"plugin", "scaling", "networks"}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
@@ -198,6 +210,8 @@ def main():
             return Stand(LMCacheController(package, Endpoint.take(ports), home), package, ports)
         if name == "networks":
             return fixture_networks.NetworksFixture(binary, package, ports, home)
+        if name == "scaling":
+            return ScalingFixture(binary, package, ports, home)
         if name == "plugin":
             return PluginFixture(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand
@@ -244,7 +258,7 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, transfers from disk and of compressed chunks, "
-                        "the engine plugin, engines on separate networks, MP servers with three coordinators, the same with "
+                        "the engine plugin, autoscaling, engines on separate networks, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
