@@ -19,7 +19,7 @@ const (
 	Level9 = 9 // workers can have the engine plugin, and the marks of removed workers make room for new ones
 
 	Level10 = 10 // workers can release pins; permanent pins and the disks of removed workers have marks
-	Level11 = 11 // workers can separate scopes; operations record their options
+	Level11 = 11 // workers can separate scopes, and stay suspect until heard from; operations record their options
 
 	// NewestLevel is the highest level that this build reads.
 	NewestLevel = Level11

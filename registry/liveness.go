@@ -13,6 +13,9 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.advanceTime(l.At)
+	if r.state.Level >= Level11 {
+		r.rewindWorkers(l.At)
+	}
 
 	for _, h := range l.Heard {
 		if w := r.workers[h.WorkerRef]; w != nil {
@@ -22,6 +25,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 				w.markVerified()
 			}
 			w.recordContact(h.Any, h.Heartbeat)
+			w.Suspect.Store(false) // markSuspects decides again.
 		}
 	}
 	r.markSuspects(l.At, cmp.Or(l.SuspectAfter, DefaultSuspectAfter))
@@ -45,6 +49,9 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 
 // markSuspects marks the workers that have sent no message for longer than silence. A worker that has never sent a
 // heartbeat is exempt: by default, LMCache's workers send no heartbeats, so an idle worker sends nothing.
+//
+// From Level11 on, a worker stays suspect until it is heard from. An election, a restore and a clock that is set back
+// all restart the timeouts, but none of them is a sign of life.
 func (r *Registry) markSuspects(at, silence Micros) {
 	for w := range r.workersOf("") {
 		w.LastHeard.store(clampFutureTime(w.LastHeard.load(), at))
@@ -54,7 +61,11 @@ func (r *Registry) markSuspects(at, silence Micros) {
 			st.SyncedAt = clampFutureTime(st.SyncedAt, at)
 			st.Sequence.clampDeadlines(at)
 		}
-		w.Suspect.Store(silence > 0 && w.Beats && at-w.LastHeard.load() > silence)
+		if w.lastEvent-at > expiryGrace {
+			w.lastEvent = 0
+		}
+		staysSuspect := r.state.Level >= Level11 && w.Suspect.Load()
+		w.Suspect.Store(staysSuspect || silence > 0 && w.Beats && at-w.LastHeard.load() > silence)
 	}
 }
 

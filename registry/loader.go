@@ -227,14 +227,16 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 }
 
 // MarkAllLossy marks the index of every worker as incomplete, after a restore from a backup. Each stream forgets its
-// sequence number, and each worker needs a full sync. Last-seen times are reset to at. Every worker is unverified
-// until it contacts this cluster.
+// sequence number, and each worker needs a full sync. Last-seen times are reset to at, except those of suspect
+// workers. Every worker is unverified until it contacts this cluster.
 func (r *Registry) MarkAllLossy(at Micros) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for w := range r.workersOf("") {
 		w.requireSync(ReasonEventsLost)
-		w.recordContact(at, 0)
+		if r.state.Level < Level11 || !w.Suspect.Load() {
+			w.recordContact(at, 0)
+		}
 		r.markUnverified(w)
 		for _, st := range w.Streams {
 			r.discardSync(st)

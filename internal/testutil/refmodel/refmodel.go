@@ -83,7 +83,7 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	m.advanceTime(report.At)
 	for _, contact := range report.Heard {
 		if w := m.Worker(contact.WorkerRef); w != nil {
-			w.lastSeen = max(w.lastSeen, contact.Any)
+			w.lastSeen, w.suspect = max(w.lastSeen, contact.Any), false
 			if contact.Heartbeat > 0 {
 				w.recordHeartbeat(contact.Heartbeat)
 			}
@@ -94,7 +94,8 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	suspectAfter := cmp.Or(report.SuspectAfter, registry.DefaultSuspectAfter)
 	syncTimeout := cmp.Or(report.SyncTimeout, registry.DefaultSyncTimeout)
 	for _, w := range m.workers() {
-		w.suspect = suspectAfter > 0 && w.sendsHeartbeats && report.At-w.lastSeen > suspectAfter
+		isSilent := suspectAfter > 0 && w.sendsHeartbeats && report.At-w.lastSeen > suspectAfter
+		w.suspect = isSilent || w.suspect && m.level >= registry.Level11
 		for _, s := range w.streams {
 			if s.sync != nil && syncTimeout > 0 && report.At-s.sync.startedAt > syncTimeout {
 				m.Cases["syncs aborted by a timeout"]++
