@@ -31,7 +31,8 @@ func (n *Node) Close(ctx context.Context) error {
 	if !n.started.Load() {
 		return nil
 	}
-	if !n.closing.Swap(true) {
+	wasClosing := n.closing.Swap(true)
+	if !wasClosing {
 		n.closeErr = n.close(ctx)
 		close(n.closed)
 		return n.closeErr

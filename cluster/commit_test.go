@@ -73,7 +73,8 @@ func TestCommit_Deadlines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		attempts := 0
 		a, err := Commit(t.Context(), func(ctx context.Context) (Applied, error) {
-			if attempts++; attempts == 1 {
+			attempts++
+			if attempts == 1 {
 				<-ctx.Done()
 				return Applied{}, unknown(ctx.Err())
 			}

@@ -43,7 +43,8 @@ func TestForwardedRequest_RejectedAfterSenderDeadline(t *testing.T) {
 			response, err := follower.port.Forward(r, to)
 			must(t, err)
 			response.Body.Close()
-			if executed = len(received) > 0; executed {
+			executed = len(received) > 0
+			if executed {
 				<-received
 			}
 			return executed

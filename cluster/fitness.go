@@ -202,7 +202,8 @@ func (n *Node) probeDisk() {
 			continue
 		}
 		// Close must not wait for a disk that hangs. The store reports its own errors.
-		if n.await(n.lifetime, func() error { return n.store.Probe(ticks) }) == nil {
+		err := n.await(n.lifetime, func() error { return n.store.Probe(ticks) })
+		if err == nil {
 			n.ticks.Store(ticks)
 		}
 	}

@@ -57,7 +57,8 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 		return Applied{}, retry, err
 	}
 	n.partition.RecordLeaderContact()
-	if applied, err = decodeApplied(b); err != nil {
+	applied, err = decodeApplied(b)
+	if err != nil {
 		return Applied{}, false, unknown(fmt.Errorf("response from %v: %w", to, err))
 	}
 	return applied, false, nil

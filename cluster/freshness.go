@@ -98,7 +98,8 @@ func (f *freshnessTracker) completePendingLocked(appliedIndex uint64) {
 func (f *freshnessTracker) observeCommitPoint(p raftnet.CommitPoint, receivedAt time.Time) (at time.Time, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.observeLeaderLocked(p.Term, p.Index) || !f.clockSample.valid() {
+	isCurrent := f.observeLeaderLocked(p.Term, p.Index)
+	if !isCurrent || !f.clockSample.valid() {
 		return time.Time{}, false
 	}
 	at = f.clockSample.toLocalTime(p.At)
@@ -117,7 +118,8 @@ func (f *freshnessTracker) observeReportResponse(
 ) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.observeLeaderLocked(term, commitIndex) {
+	isCurrent := f.observeLeaderLocked(term, commitIndex)
+	if !isCurrent {
 		return
 	}
 	localTime := sentAt

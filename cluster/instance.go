@@ -23,7 +23,8 @@ func (n *Node) startInstance(conf *raft.Config) error {
 	if err != nil {
 		return err
 	}
-	if previous := n.instance.Swap(&raftInstance{r, make(chan struct{})}); previous != nil {
+	previous := n.instance.Swap(&raftInstance{r, make(chan struct{})})
+	if previous != nil {
 		close(previous.replaced)
 	}
 	return nil

@@ -46,20 +46,24 @@ func TestJoin_IsIdempotent(t *testing.T) {
 		if err != nil || !got.Changed || got.Voter || got.URL != n4.url() || got.PeerAddr != n4.addr() {
 			t.Fatalf("first Join: got %+v, %v, want a new non-voter with n4's addresses", got, err)
 		}
-		if got, err = leader.node().Join(t.Context(), joinRequest(n4)); err != nil || got.Changed {
+		got, err = leader.node().Join(t.Context(), joinRequest(n4))
+		if err != nil || got.Changed {
 			t.Errorf("Join of a non-voter: got %+v, %v, want no change", got, err)
 		}
 		c.waitMembers(n1, n2, n3, n4)
 		before := leader.node().raft().LastIndex()
-		if got, err = leader.node().Join(t.Context(), joinRequest(n4)); err != nil || got.Changed || !got.Voter {
+		got, err = leader.node().Join(t.Context(), joinRequest(n4))
+		if err != nil || got.Changed || !got.Voter {
 			t.Errorf("Join of a voter: got %+v, %v, want an unchanged voter", got, err)
 		}
 		n4.stop()
-		if got, err = leader.node().Join(t.Context(), joinRequest(n4)); err != nil || got.Changed || !got.Voter {
+		got, err = leader.node().Join(t.Context(), joinRequest(n4))
+		if err != nil || got.Changed || !got.Voter {
 			t.Errorf("Join of a stopped voter: got %+v, %v, want an unchanged voter", got, err)
 		}
 		self := joinRequest(leader)
-		if got, err = leader.node().Join(t.Context(), self); err != nil || got.Changed || !got.Voter {
+		got, err = leader.node().Join(t.Context(), self)
+		if err != nil || got.Changed || !got.Voter {
 			t.Errorf("Join of the leader: got %+v, %v, want an unchanged voter", got, err)
 		}
 		wantEqual(t, "last index", leader.node().raft().LastIndex(), before)

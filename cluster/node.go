@@ -148,7 +148,11 @@ type dataDir interface {
 // fail reports that this node cannot continue. It may be called from any goroutine,
 // including raft's own, and does not block. Only the first error counts.
 func (n *Node) fail(err error) {
-	if n.closing.Load() || !n.failure.CompareAndSwap(nil, &err) {
+	if n.closing.Load() {
+		return
+	}
+	isFirst := n.failure.CompareAndSwap(nil, &err)
+	if !isFirst {
 		return
 	}
 	if errors.Is(err, ErrStore) {

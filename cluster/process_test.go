@@ -72,7 +72,8 @@ func TestProcess_KilledUnderLoad(t *testing.T) {
 						t.Fatalf("child: got output %q, want a command", out.Text())
 					}
 					acked[out.Text()] = true
-					if seen++; seen == killAfter {
+					seen++
+					if seen == killAfter {
 						must(t, cmd.Process.Kill())
 					}
 				}

@@ -20,7 +20,8 @@ func (n *Node) ProposeAll(ctx context.Context, entries [][]byte) (applied []Appl
 	var logs []raft.Log
 	var invalid error
 	for _, entry := range entries {
-		if invalid = n.checkSize(entry); invalid == nil {
+		invalid = n.checkSize(entry)
+		if invalid == nil {
 			invalid = n.levelError(entry, n.level(), n.checkEntry(entry))
 		}
 		if invalid != nil {

@@ -88,7 +88,8 @@ func (n *Node) Read(ctx context.Context, r Read) (Freshness, error) {
 		f.Staleness = n.staleness()
 	case Bounded: // checked last, because the state would grow older during another wait
 		var err error
-		if f.Staleness, err = n.waitFresh(ctx, r.MaxStaleness); err != nil {
+		f.Staleness, err = n.waitFresh(ctx, r.MaxStaleness)
+		if err != nil {
 			return Freshness{}, err
 		}
 	}
@@ -136,7 +137,8 @@ func (n *Node) barrier(ctx context.Context) error {
 		return err != nil && ctx.Err() == nil && !errors.Is(err, ErrStopped), err
 	})
 	if err == nil {
-		if err = n.machine.WaitApplied(ctx, index); err == nil {
+		err = n.machine.WaitApplied(ctx, index)
+		if err == nil {
 			return nil
 		}
 		err = fmt.Errorf("applied index %d, committed %d: %w", n.machine.Applied(), index, err)

@@ -106,7 +106,8 @@ func (n *Node) loadCommitIndex() disk.EntryID {
 	case err != nil:
 	case e.Index > applied:
 		var entry raft.Log
-		if err = n.store.GetLog(e.Index, &entry); err == nil && entry.Term != e.Term {
+		err = n.store.GetLog(e.Index, &entry)
+		if err == nil && entry.Term != e.Term {
 			err = fmt.Errorf("entry %d has term %d, not %d", e.Index, entry.Term, e.Term)
 		}
 	case e.Index < applied && n.raft().LastIndex() > n.snapshotIndex():

@@ -256,7 +256,8 @@ func TestSim_ErasureOutrunsTheAcknowledgment(t *testing.T) {
 					c.net.Delay(follower.NodeID(), leader.NodeID(), 200*time.Millisecond, 0)
 					var last Applied
 					for i := range 20 {
-						if last = c.commitNoop(); i == 10 && leaderErases {
+						last = c.commitNoop()
+						if i == 10 && leaderErases {
 							leader.replica.erase()
 						}
 					}

@@ -122,7 +122,8 @@ func (f *mpFleet) List(server, backend string) (keys []chunks.Key, sizes []int64
 				continue
 			}
 			for rank := range 2 {
-				if shared = holder.Shared; held.size > 0 {
+				shared = holder.Shared
+				if held.size > 0 {
 					keys = append(keys, s.key(k.chunk, rank))
 					sizes = append(sizes, held.size)
 				}

@@ -142,7 +142,8 @@ func (h *history) recordApply(node string, log *raft.Log, result any) {
 	if !ok {
 		return
 	}
-	if h.logged[id] = true; log.Index <= h.resumedAt {
+	h.logged[id] = true
+	if log.Index <= h.resumedAt {
 		return
 	}
 	res, ok := result.(fsm.BatchResult)

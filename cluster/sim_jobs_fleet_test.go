@@ -57,7 +57,8 @@ type prompt struct {
 func newJobFleet(s *jobScenario) *jobFleet {
 	f := &jobFleet{s: s, nextToken: 1000, chunkNames: map[string]string{}}
 	var err error
-	if f.hasher, err = tokens.New(tokens.Blake3, fleetChunkSize); err != nil {
+	f.hasher, err = tokens.New(tokens.Blake3, fleetChunkSize)
+	if err != nil {
 		s.t.Fatal(err)
 	}
 	variants := make([]func(*simserver.Options), fleetSize)

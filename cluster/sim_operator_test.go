@@ -66,7 +66,8 @@ func (o *mpOperator) changePin(i int) {
 	if err != nil {
 		o.fleet.c.history.failf("change pin: got %v, want success", err)
 	}
-	if o.pins[i] = max(0, o.pins[i]+int64(change)); change == 0 {
+	o.pins[i] = max(0, o.pins[i]+int64(change))
+	if change == 0 {
 		o.pins[i] = 0
 	}
 }
@@ -88,7 +89,8 @@ func (o *mpOperator) toggleDrain(s *mpServer) {
 	server, registered := o.fleet.randomDirectory(o.rand).Server(s.id)
 	previous := server.CopyMark()
 	mark := directory.CopyMark{Event: fmt.Sprint("drain ", o.drains), Drain: true, Requests: 4, Window: 3600}
-	if o.drains++; previous.Event != "" {
+	o.drains++
+	if previous.Event != "" {
 		mark = directory.CopyMark{}
 	}
 	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand,

@@ -130,7 +130,8 @@ func TestSim_LaggingFollower(t *testing.T) {
 			must(t, errors.Join(healthy.Lagging(), c.waitLeader().Lagging()))
 		}
 		for range 20 {
-			if time.Sleep(250 * time.Millisecond); slow.Lagging() == nil {
+			time.Sleep(250 * time.Millisecond)
+			if slow.Lagging() == nil {
 				t.Fatalf("Lagging at a staleness of %v: got nil, want an error", slow.staleness())
 			}
 		}

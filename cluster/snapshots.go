@@ -34,9 +34,11 @@ func shouldSnapshot(o Options, entries uint64, bytes, state int64) bool {
 // smaller.
 func (n *Node) snapshotDue() bool {
 	entries, bytes := n.logSinceSnapshot()
-	if companions := n.opts.Sidecars; companions != nil && entries > 0 && n.starting() == nil &&
-		n.level() >= registry.Level5 && companions.TakeSnapshotHint() {
-		return true
+	if n.opts.Sidecars != nil && entries > 0 && n.starting() == nil && n.level() >= registry.Level5 {
+		isWanted := n.opts.Sidecars.TakeSnapshotHint()
+		if isWanted {
+			return true
+		}
 	}
 	if !shouldSnapshot(n.opts, entries, bytes, 0) {
 		return false

@@ -96,7 +96,8 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, dir.FreeBytes); err != nil {
 		return p, err
 	}
-	if p.store, p.storePath, err = dir.OpenLog(o.LogStore, log); err != nil {
+	p.store, p.storePath, err = dir.OpenLog(o.LogStore, log)
+	if err != nil {
 		return p, err
 	}
 	p.undo = append(p.undo, p.store.Close)
@@ -149,7 +150,8 @@ func (n *Node) start(o Options, p resources) error {
 		return err
 	}
 	var err error
-	if n.monitor, err = divergence.Load(n.id, p.dir, n.log); err != nil {
+	n.monitor, err = divergence.Load(n.id, p.dir, n.log)
+	if err != nil {
 		return disk.DirError(o.DataDir, "%w: %w; %s", ErrDamaged, err, damageAdvice)
 	}
 	if n.membership.FormsAlone() {
@@ -161,7 +163,8 @@ func (n *Node) start(o Options, p resources) error {
 		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail,
 	}
 	p.transport.Serve(transportNode{n})
-	if n.cachedLog, err = raft.NewLogCache(8, n.store); err != nil { // 8 full batches take 3.5 MB
+	n.cachedLog, err = raft.NewLogCache(8, n.store) // 8 full batches take 3.5 MB
+	if err != nil {
 		return err
 	}
 	formed, err := n.startRaft()
@@ -172,7 +175,8 @@ func (n *Node) start(o Options, p resources) error {
 		return errors.Join(err, n.raft().Shutdown().Error())
 	}
 	ticks, err := n.readStable(disk.TicksKey)
-	if err = errors.Join(err, n.loadHistory()); err != nil {
+	err = errors.Join(err, n.loadHistory())
+	if err != nil {
 		return errors.Join(startError(n.opts.DataDir, n.resources, err), n.raft().Shutdown().Error())
 	}
 	n.ticks.Store(ticks)

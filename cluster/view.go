@@ -56,7 +56,8 @@ func (v *view) update(f func(*viewState)) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	old := v.state
-	if f(&v.state); v.state != old && v.changed != nil {
+	f(&v.state)
+	if v.state != old && v.changed != nil {
 		close(v.changed)
 		v.changed = nil
 	}
@@ -162,7 +163,8 @@ func (n *Node) withLeader(ctx context.Context, do func(viewState) (retry bool, e
 		}
 		s, changed := n.view.get()
 		if s.leader.ID != "" && s.leader.ID != last {
-			if last = s.leader.ID; time.Since(begin) < (maxWaits-1)*n.leaderWait() {
+			last = s.leader.ID
+			if time.Since(begin) < (maxWaits-1)*n.leaderWait() {
 				deadline = time.Now().Add(n.leaderWait())
 			}
 		}

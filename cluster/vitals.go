@@ -116,7 +116,8 @@ func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) 
 
 // fullVitalsOf is vitalsOf, but returns all fields for this replica too.
 func (n *Node) fullVitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
-	if v, ok = n.vitalsOf(id); string(id) == n.id {
+	v, ok = n.vitalsOf(id)
+	if string(id) == n.id {
 		v.Process, v.History = n.membership.Process(), n.offeredHistory()
 		v.Uptime = time.Since(n.startedAt)
 		v.Health, v.Checks = n.ownHealth(), n.ownCheckVitals()
@@ -165,7 +166,8 @@ func (n *Node) pollVitals() {
 		}
 		n.trackProgress()
 		interval := vitalsRetryInterval
-		if awaited := n.judgeChecks() && n.digestsDue(); n.clock.Synced() && !awaited {
+		lacksDigests := n.judgeChecks()
+		if awaited := lacksDigests && n.digestsDue(); n.clock.Synced() && !awaited {
 			interval, leaderChanged = vitalsInterval, nil
 		}
 		select {
@@ -225,8 +227,11 @@ func (n *Node) poll(ctx context.Context, member raft.Server) {
 	halfTrip := time.Since(sent) / 2
 
 	v := memberVitals{sample: clustertime.Sample{At: sent.Add(halfTrip), Error: halfTrip}}
+	if err == nil {
+		err = json.Unmarshal(body, &v.vitals)
+	}
 	switch {
-	case err == nil && json.Unmarshal(body, &v.vitals) == nil:
+	case err == nil:
 		n.membership.Observe(string(member.ID), v.Process)
 		v.sample.Wall = time.UnixMicro(v.Wall)
 		v.sample.Error += time.Microsecond
@@ -278,8 +283,12 @@ func (n *Node) detectJump(previous clustertime.Sample) clustertime.Sample {
 // readLastAppendedAt returns when a leader wrote the last entry of the log, by that leader's wall clock. It returns the
 // zero time if the log is empty.
 func (n *Node) readLastAppendedAt() time.Time {
+	index, err := n.store.LastIndex()
+	if err != nil || index == 0 {
+		return time.Time{}
+	}
 	var last raft.Log
-	if index, err := n.store.LastIndex(); err != nil || index == 0 || n.store.GetLog(index, &last) != nil {
+	if err := n.store.GetLog(index, &last); err != nil {
 		return time.Time{}
 	}
 	return last.AppendedAt.Round(0)

@@ -271,7 +271,8 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		if time.Since(b.began) < loglimit.ElectionTime {
 			return
 		}
-		if failures++; failures%64 == 1 {
+		failures++
+		if failures%64 == 1 {
 			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "batch", b.number,
 				"waited", time.Since(b.began), "bytes", len(b.entry), "error", err)
 		}

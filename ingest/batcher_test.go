@@ -342,7 +342,8 @@ func TestBatcher_ExactlyOnceInOrder(t *testing.T) {
 		faults := rapid.SliceOfN(rapid.IntRange(0, 9), 0, 60).Draw(t, "faults")
 		attempt := 0
 		log.SetFault(func(context.Context, []byte) (bool, error) {
-			if attempt++; attempt > len(faults) {
+			attempt++
+			if attempt > len(faults) {
 				return true, nil
 			}
 			switch faults[attempt-1] {

@@ -28,7 +28,11 @@ func (s *Server) recordContact(w registry.WorkerRef, at registry.Micros, heartbe
 }
 
 func (s *Server) addContact(h registry.Heard) {
-	if len(h.Instance) > fsm.MaxName || s.contacts.Add(h.WorkerRef, h) {
+	if len(h.Instance) > fsm.MaxName {
+		return
+	}
+	added := s.contacts.Add(h.WorkerRef, h)
+	if added {
 		return
 	}
 	s.PutBackHeard(s.takeRegistered())

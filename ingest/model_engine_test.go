@@ -247,7 +247,8 @@ func (e *simEngine) handleResponse(d *dealerConn, frame []byte) {
 
 // handleSyncRejected handles a start that was not accepted.
 func (e *simEngine) handleSyncRejected() {
-	if e.sync.rejections++; e.sync.rejections == maxSyncStarts {
+	e.sync.rejections++
+	if e.sync.rejections == maxSyncStarts {
 		e.sync = nil
 	}
 }

@@ -120,8 +120,14 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 	if !port.unresponsive && time.Now().Before(port.responsiveUntil) {
 		return true, false
 	}
-	if p.numWaiters >= maxProbeWaiters || port.probeDone == nil && !p.startProbe(target, port, maxProbes) {
+	if p.numWaiters >= maxProbeWaiters {
 		return false, false
+	}
+	if port.probeDone == nil {
+		started := p.startProbe(target, port, maxProbes)
+		if !started {
+			return false, false
+		}
 	}
 	trying := port.probeDone
 	p.numWaiters++

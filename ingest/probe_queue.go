@@ -51,7 +51,7 @@ func (p *peerPorts) startReferenceProbe(target peer) {
 	p.probes.Go(func() { // ends before the next pass
 		ctx, cancel := context.WithTimeout(p.ctx, probeTimeout)
 		defer cancel()
-		if p.probe(ctx, target) == nil {
+		if err := p.probe(ctx, target); err == nil {
 			p.anyReached.Store(true)
 		}
 	})
@@ -150,8 +150,11 @@ func (p *peerPorts) startQueuedProbes() {
 	for ; len(p.queue) > 0; p.queue = p.queue[1:] {
 		target := p.queue[0]
 		port := cmp.Or(p.ports[target], new(peerPort))
-		if port.probeDone == nil && !p.startProbe(target, port, maxBackgroundProbes) {
-			return
+		if port.probeDone == nil {
+			started := p.startProbe(target, port, maxBackgroundProbes)
+			if !started {
+				return
+			}
 		}
 		p.ports[target] = port
 	}

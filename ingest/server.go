@@ -92,7 +92,8 @@ func (s *Server) Open() error {
 	}
 	var err error
 	o := s.opts
-	if s.ports.Reply, err = s.openRouter(o.ReplyPort, "reply", &s.stats.all.Reply, s.handleReplySocket); err != nil {
+	s.ports.Reply, err = s.openRouter(o.ReplyPort, "reply", &s.stats.all.Reply, s.handleReplySocket)
+	if err != nil {
 		return err
 	}
 	s.ports.Heartbeat, err = s.openRouter(o.HeartbeatPort, "heartbeat", &s.stats.all.Heartbeat, s.handleHeartbeatSocket)
@@ -119,8 +120,13 @@ func (s *Server) Ports() Ports { return s.ports }
 // Serve handles workers until ctx ends or Close is called. Then it stops reading, proposes
 // accepted records for up to DrainTimeout, sends the remaining answers and returns nil.
 func (s *Server) Serve(ctx context.Context) error {
-	if s.served.Swap(true) || !s.serving.Enter() {
-		return errors.New("ingest: Serve called twice, or after Close")
+	errMisused := errors.New("ingest: Serve called twice, or after Close")
+	wasServed := s.served.Swap(true)
+	if wasServed {
+		return errMisused
+	}
+	if !s.serving.Enter() {
+		return errMisused
 	}
 	defer s.serving.Leave()
 	ctx, stop := context.WithCancel(ctx)

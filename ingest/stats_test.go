@@ -22,7 +22,8 @@ func TestCounters_Batches(t *testing.T) {
 	addAndWait(t, q, registerRecord)
 	attempts := 0
 	log.SetFault(func(context.Context, []byte) (bool, error) {
-		if attempts++; attempts < 4 {
+		attempts++
+		if attempts < 4 {
 			return false, cluster.ErrNoLeader
 		}
 		return true, nil

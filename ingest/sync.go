@@ -67,7 +67,8 @@ func (s *Server) syncStatus(m *lmcache.FullSyncStatusMsg) responder {
 		if end, missing := s.opts.State.Registry().SyncAwaitsEnd(w, m.SyncID); missing {
 			end.At = at
 			put := func(b *fsm.Batch) int { return b.SyncEnd(end) }
-			if s.queue.add(priorityRequest, 0, put, applied.notify) == nil && known {
+			err := s.queue.add(priorityRequest, 0, put, applied.notify)
+			if err == nil && known {
 				applied.wait()
 			}
 		}
@@ -116,8 +117,11 @@ func (s *Server) heartbeatCommands(ctx context.Context, w registry.WorkerRef) []
 func (s *Server) grantSlot(w registry.WorkerRef) slotResponse {
 	s.updateSlotTerm()
 	owed, wanted := s.slots.pendingSync(w)
-	// A follower with a stale state can request a slot for a worker that needs no sync.
-	if !wanted || !s.slots.tryGrant(w, owed, s.opts.Now()) {
+	if !wanted { // A follower with a stale state can request a slot for a worker that needs no sync.
+		return slotResponse{}
+	}
+	granted := s.slots.tryGrant(w, owed, s.opts.Now())
+	if !granted {
 		return slotResponse{}
 	}
 	return slotResponse{Granted: true, Reason: owed.Reason}

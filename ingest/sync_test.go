@@ -274,7 +274,8 @@ func TestSync_BackoffAfterTimeouts(t *testing.T) {
 	timeUntilSyncRequest := func() (waited time.Duration) {
 		t.Helper()
 		for ; !e.heartbeatRequestsSync(); waited += 5 * time.Second {
-			if clock.advance(5 * time.Second); waited > time.Hour {
+			clock.advance(5 * time.Second)
+			if waited > time.Hour {
 				t.Fatal("got no sync command within an hour, want one")
 			}
 		}

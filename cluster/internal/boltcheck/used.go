@@ -32,7 +32,8 @@ func ReadUsage(file *os.File) (usage Usage, err error) {
 		return usage, err
 	}
 	c := checker{seen: map[uint64]bool{0: true, 1: true}}
-	if c.data, err = unix.Mmap(int(file.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED); err != nil {
+	c.data, err = unix.Mmap(int(file.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED)
+	if err != nil {
 		return usage, err
 	}
 	defer func() { err = errors.Join(err, unix.Munmap(c.data)) }()

@@ -133,7 +133,8 @@ func TestTransfers_CountUntilReceiverCatchesUp(t *testing.T) {
 			{func() { time.Sleep(2 * minCatchUpTime) }, 10},
 			{func() { endSmall(false) }, 0},
 		} {
-			if step.do(); all.largest() != step.want {
+			step.do()
+			if all.largest() != step.want {
 				t.Fatalf("got size %d, want %d", all.largest(), step.want)
 			}
 		}

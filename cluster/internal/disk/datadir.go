@@ -159,7 +159,8 @@ func (d *Dir) Write(name, text string) error {
 	f, err := os.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err == nil {
 		_, err = f.WriteString(text + "\n")
-		if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
+		err = errors.Join(err, f.Sync(), f.Close())
+		if err == nil {
 			err = os.Rename(tmp, d.File(name))
 		}
 		if err != nil {

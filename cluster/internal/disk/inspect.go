@@ -48,7 +48,8 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 	for name, to := range map[string]*string{
 		NodeIDFile: &d.NodeID, ClusterIDFile: &d.ClusterID, LogStoreFile: &d.LogStore,
 	} {
-		if *to, err = files.Read(name); err != nil {
+		*to, err = files.Read(name)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -74,7 +75,11 @@ func (d *StoppedDir) readSnapshot(files *Dir, state raft.BatchingFSM) (index uin
 	}
 	for _, name := range metas {
 		var m raft.SnapshotMeta
-		if text, err := fs.ReadFile(dir, name); err == nil && json.Unmarshal(text, &m) == nil {
+		text, err := fs.ReadFile(dir, name)
+		if err == nil {
+			err = json.Unmarshal(text, &m)
+		}
+		if err == nil {
 			d.Snapshots = append(d.Snapshots, &m)
 		}
 	}
@@ -107,7 +112,8 @@ func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (e
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
 	err = Guard(func() error {
-		if d.FirstLog, err = store.FirstIndex(); err == nil {
+		d.FirstLog, err = store.FirstIndex()
+		if err == nil {
 			d.LastLog, err = store.LastIndex()
 		}
 		return err

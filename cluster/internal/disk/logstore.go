@@ -66,7 +66,8 @@ func (d *Dir) openLog(name string, readOnly bool, log hclog.Logger) (store LogSt
 			return err
 		}
 		if name == WAL {
-			if store, err = openWAL(path, log); err == nil {
+			store, err = openWAL(path, log)
+			if err == nil {
 				store = &walStore{LogStore: store, log: log}
 			}
 		} else {

@@ -107,7 +107,8 @@ func (w *WatchedStore) rewriteWAL(store *walStore) error {
 	w.pause.Lock()
 	err := copyWAL(store, w.Path+newWALSuffix)
 	if err == nil {
-		if err = store.switchToCopy(w.Path); err != nil {
+		err = store.switchToCopy(w.Path)
+		if err != nil {
 			w.Fatal(fmt.Errorf("%w: replace %s: %w; check the disk and restart this replica", ErrStore, w.Path, err))
 			w.pause.Unlock()
 			return err
@@ -148,7 +149,8 @@ func copyWAL(from *walStore, path string) (err error) {
 			return err
 		}
 		batch = append(batch, entry)
-		if size += entryBytes(entry); size >= scrubStepBytes || index == last {
+		size += entryBytes(entry)
+		if size >= scrubStepBytes || index == last {
 			if err := to.StoreLogs(batch); err != nil {
 				return err
 			}

@@ -263,7 +263,8 @@ func (s companionSink) WriteCompanion(write companion.Writer) error {
 		return err
 	}
 	buffered := bufio.NewWriterSize(s.files.guard(file), 256<<10)
-	if err = write(s.dir, buffered); err == nil {
+	err = write(s.dir, buffered)
+	if err == nil {
 		err = errors.Join(buffered.Flush(), file.Sync(), syncDir(unfinished))
 	}
 	return errors.Join(err, file.Close())

@@ -12,7 +12,8 @@ func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) (free
 	if floor < 0 {
 		return 0, nil
 	}
-	if free, err = freeBytes(); err != nil {
+	free, err = freeBytes()
+	if err != nil {
 		return 0, DirError(path, "%w", err)
 	}
 	if free < floor {

@@ -31,7 +31,8 @@ func (t *transfers) begin(size int64) (end func(sent bool)) {
 	return func(sent bool) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if added.expires = time.Now(); sent {
+		added.expires = time.Now()
+		if sent {
 			added.expires = added.expires.Add(max(time.Since(began), minCatchUpTime))
 		}
 	}

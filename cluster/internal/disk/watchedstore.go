@@ -139,7 +139,8 @@ func watchHang(limit time.Duration, onHang func()) *hangWatch {
 func (h *hangWatch) check() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.checks++; h.checks < hangChecks {
+	h.checks++
+	if h.checks < hangChecks {
 		h.timer.Reset(h.every)
 	} else if h.checks == hangChecks {
 		h.onHang()
@@ -201,7 +202,8 @@ func (w *WatchedStore) StoreLogs(logs []*raft.Log) error {
 	for _, l := range logs {
 		sum += entryBytes(l)
 	}
-	if w.meter.begin(sum) {
+	isTimed := w.meter.begin(sum)
+	if isTimed {
 		defer w.meter.end()
 	}
 	start := time.Now()
@@ -230,7 +232,8 @@ var TicksKey = []byte("kvctrl.ticks")
 
 // Probe measures the disk with a small synced write, which stores the given number.
 func (w *WatchedStore) Probe(ticks uint64) error {
-	if w.meter.begin(0) {
+	isTimed := w.meter.begin(0)
+	if isTimed {
 		defer w.meter.end()
 	}
 	return w.call("probe", func() error { return w.Store.SetUint64(TicksKey, ticks) })
@@ -283,7 +286,8 @@ func (w *WatchedStore) DeleteRange(lo, hi uint64) error {
 		}
 		// Ask the store instead of computing the next index: if a snapshot was installed,
 		// millions of indexes may be missing after the old entries.
-		if first, err = w.FirstIndex(); err != nil {
+		first, err = w.FirstIndex()
+		if err != nil {
 			return err
 		}
 	}

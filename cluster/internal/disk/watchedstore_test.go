@@ -161,7 +161,8 @@ func TestWatchedStore_DeletesOverAGap(t *testing.T) {
 	deletions := 0
 	w := &WatchedStore{Store: s, Limit: time.Minute, Hook: func(call string, _ time.Duration, _ error) {
 		if call == "delete" {
-			if deletions++; deletions > 10 {
+			deletions++
+			if deletions > 10 {
 				t.Fatal("got more than 10 steps for 150 entries, want at most 10")
 			}
 		}

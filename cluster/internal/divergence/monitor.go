@@ -86,7 +86,8 @@ func Load(self string, files Files, log hclog.Logger) (*Monitor, error) {
 
 // save makes a change of the record durable. The caller holds m.mu.
 func (m *Monitor) save() error {
-	if m.diverged.Swap(m.record.Diverged) == nil && m.record.Diverged != nil {
+	previous := m.diverged.Swap(m.record.Diverged)
+	if previous == nil && m.record.Diverged != nil {
 		select {
 		case m.found <- struct{}{}:
 		default:

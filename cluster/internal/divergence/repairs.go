@@ -54,7 +54,8 @@ func (m *Monitor) Update(change func(*statecheck.Divergence)) {
 		return
 	}
 	d := *m.record.Diverged
-	if change(&d); d != *m.record.Diverged {
+	change(&d)
+	if d != *m.record.Diverged {
 		m.record.Diverged = &d
 		m.conclude()
 	}

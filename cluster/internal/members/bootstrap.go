@@ -82,7 +82,8 @@ func (m *Membership) loadAttempt() error {
 		return err
 	}
 	a := &Attempt{}
-	if err = json.Unmarshal([]byte(text), a); err == nil {
+	err = json.Unmarshal([]byte(text), a)
+	if err == nil {
 		err = a.check()
 	}
 	if err != nil {

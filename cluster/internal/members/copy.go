@@ -78,8 +78,11 @@ func (m *Membership) WatchForOriginal(ctx context.Context) {
 				m.stopCopied(reason)
 				return
 			}
-			if withheld && ctx.Err() == nil && m.joinListAgrees(ctx, results) {
-				close(m.probation.over)
+			if withheld && ctx.Err() == nil {
+				agrees := m.joinListAgrees(ctx, results)
+				if agrees {
+					close(m.probation.over)
+				}
 			}
 		}
 		if !backoff.Sleep(ctx, searchInterval) {

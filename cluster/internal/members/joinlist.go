@@ -108,7 +108,10 @@ func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr st
 	to := raft.ServerAddress(addr)
 	if to != known.Address {
 		description, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: addr})
-		if err != nil || m.checkMoved(ctx, known, description) != nil {
+		if err == nil {
+			err = m.checkMoved(ctx, known, description)
+		}
+		if err != nil {
 			return
 		}
 	}

@@ -21,7 +21,8 @@ func (m *Membership) Leave(ctx context.Context, nodeID string, force bool) (err 
 		err = m.removeSelf(ctx, force)
 	} else {
 		var gone raft.Server
-		if gone, err = m.leave(ctx, nodeID, force); err == nil {
+		gone, err = m.leave(ctx, nodeID, force)
+		if err == nil {
 			m.notifyRemoved(ctx, gone)
 		}
 	}

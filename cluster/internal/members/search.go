@@ -71,8 +71,13 @@ func (m *Membership) Run(ctx context.Context) {
 			if m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
-		case m.Cluster.ID() == "" || m.needsJoin(ctx):
+		case m.Cluster.ID() == "":
 			m.findCluster(ctx)
+		default:
+			mustJoin := m.needsJoin(ctx)
+			if mustJoin {
+				m.findCluster(ctx)
+			}
 		}
 		if !backoff.Sleep(ctx, searchInterval*2/3+rand.N(searchInterval*2/3)) {
 			return

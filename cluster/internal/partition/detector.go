@@ -81,7 +81,8 @@ func (d *Detector) RecordLeaderContact() {
 	d.lastContact = time.Now()
 	d.hadContact = true
 	d.ignoreReadyDNS = false
-	if previous := State(d.state.Swap(int32(Connected))); previous == Partitioned {
+	previous := State(d.state.Swap(int32(Connected)))
+	if previous == Partitioned {
 		d.config.Logger.Info("network partition ended; this replica accepts clients again")
 	}
 }

@@ -80,7 +80,7 @@ func (p *Port) dialInTurn(ctx context.Context, dials *share.Semaphore, to Target
 	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout, errDialTimeout)
 	defer cancel()
 	replica := share.Target{Member: to.Addr}
-	if dials.Acquire(ctx, replica) != nil {
+	if err := dials.Acquire(ctx, replica); err != nil {
 		return nil, context.Cause(ctx)
 	}
 	defer dials.Release(replica)

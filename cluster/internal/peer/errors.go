@@ -147,7 +147,8 @@ func encodeError(err error) (status int, b errorBody) {
 // a handler's own response), it keeps its status and text.
 func decodeError(status int, body []byte) *Error {
 	var b errorBody
-	if json.Unmarshal(body, &b) != nil || b.Detail == "" {
+	err := json.Unmarshal(body, &b)
+	if err != nil || b.Detail == "" {
 		const most = 512
 		return &Error{Status: status, Code: codeError,
 			Detail: fmt.Sprintf("response with status %d: %.*q", status, most, body)}

@@ -126,7 +126,8 @@ func helloFields(frame []byte, n int) ([]string, error) {
 			return nil, errHelloTruncated
 		}
 		size := int(binary.BigEndian.Uint16(frame))
-		if frame = frame[2:]; len(frame) < size {
+		frame = frame[2:]
+		if len(frame) < size {
 			return nil, errHelloTruncated
 		}
 		fields[i], frame = string(frame[:size]), frame[size:]

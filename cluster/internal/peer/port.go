@@ -117,11 +117,13 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.listener, err = c.Network.Listen(ctx, c.Listen); err != nil {
+	p.listener, err = c.Network.Listen(ctx, c.Listen)
+	if err != nil {
 		return nil, fmt.Errorf("--peer-addr: %w",
 			listenerr.Explain(err, "choose another port, or stop the process that uses this one"))
 	}
-	if p.addr = p.listener.Addr(); c.Advertise != "" {
+	p.addr = p.listener.Addr()
+	if c.Advertise != "" {
 		p.addr = advertised(c.Advertise)
 	}
 	p.lifetime, p.stop = context.WithCancel(context.Background())
@@ -297,7 +299,8 @@ func (p *Port) setKind(c *conn, kind connKind) (n int, oldest *conn) {
 		if c.kind != kind {
 			continue
 		}
-		if n++; oldest == nil || c.began.Before(oldest.began) {
+		n++
+		if oldest == nil || c.began.Before(oldest.began) {
 			oldest = c
 		}
 	}

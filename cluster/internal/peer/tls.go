@@ -78,7 +78,8 @@ func (t TLS) read() (*certificates, error) {
 	if !c.ca.AppendCertsFromPEM(authorities) {
 		return nil, fmt.Errorf("%w: peer TLS: %q contains no PEM certificate", ErrOptions, t.CA)
 	}
-	if c.cert, err = pemfile.LoadKeyPair(t.Cert, t.Key); err != nil {
+	c.cert, err = pemfile.LoadKeyPair(t.Cert, t.Key)
+	if err != nil {
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q with key %q: %w", ErrOptions, t.Cert, t.Key, err)
 	}
 	chain, err := x509.ParseCertificates(slices.Concat(c.cert.Certificate...))

@@ -42,7 +42,8 @@ func (p *messageLimit) failed(id raft.ServerID, entries []*raft.Log) {
 func countFitting(entries []*raft.Log) int {
 	size := 0
 	for i, e := range entries {
-		if size += len(e.Data); size > smallMessageBytes && i > 0 {
+		size += len(e.Data)
+		if size > smallMessageBytes && i > 0 {
 			return i
 		}
 	}

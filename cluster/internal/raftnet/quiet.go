@@ -93,9 +93,14 @@ func (l *quietLogger) log(log func(string, ...any), msg string, args []any) {
 	switch kind, about := messageKinds[msg], msg+subject(args); {
 	case kind == routine, kind == compacted && slices.Contains(args, any(raft.ErrLogNotFound)):
 		l.Logger.Info(msg, args...)
-	case kind == unreachable && l.recordFailure(about) < restartTime:
-		l.Debug(msg, args...)
-	case kind == unreachable, kind == repetitive:
+	case kind == unreachable:
+		failingFor := l.recordFailure(about)
+		if failingFor < restartTime {
+			l.Debug(msg, args...)
+		} else {
+			l.limits.Log(log, about, msg, args...)
+		}
+	case kind == repetitive:
 		l.limits.Log(log, about, msg, args...)
 	case kind == interrupted && slices.ContainsFunc(args, isDisconnection),
 		kind == transfer && slices.ContainsFunc(args, isFailedDial):
