@@ -4,7 +4,8 @@
 // The package does not interpret entries: to it they are bytes with a size limit, and
 // package fsm defines what they mean. It does not decide what to propose either, except
 // for the entries of its own: the start of a term, a member's addresses, the removal of a
-// member, a higher format level, a backup that replaces the state, and a no-op for linearizable reads.
+// member, a higher format level, a backup that replaces the state, and no-ops for linearizable reads and
+// consistency checks.
 //
 // Callers: ingest, executor and httpapi propose and read; cmd opens and closes the node.
 // Work that must run on one replica only, such as the executor, is a LeaderTask. Usage:
@@ -32,7 +33,10 @@
 //   - one that tracks the leader from raft's observations
 //   - one that makes raft check for a dead leader in time
 //   - one that takes snapshots, and one that watches the free disk space
-//   - one that reports to the leader
+//   - one that reports to the leader, and one that polls the other members' vitals, with one for each poll
+//   - one each that detects a partition, a lagging state, stalled commits and a copied data directory
+//   - one that probes an idle disk, and one that hands leadership over while this node is unfit
+//   - one that hashes the state for consistency checks, and repairs it
 //   - one that lets reads begin, and some that contact the other members at the start
 //   - one for each outstanding proposal, and up to two for the shared rounds of
 //     linearizable reads
