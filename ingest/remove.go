@@ -22,11 +22,12 @@ func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, prio prior
 }
 
 // handleDeregistration removes a worker at its own request, unless a process at another address has taken over its
-// name, as in a rollout that starts the new engine first.
+// name, as in a rollout that starts the new engine first. LMCache's controller ignores the address, so it is compared
+// only for engines with the plugin.
 func (s *Server) handleDeregistration(m *lmcache.DeRegisterMsg, at registry.Micros) error {
 	w := worker(m.InstanceID, m.WorkerID)
 	known, ok := s.opts.State.Registry().Worker(w)
-	if ok && !known.Unregistered && m.IP != "" && (known.IP != m.IP || known.Port != m.Port) {
+	if ok && known.Plugin && (known.IP != m.IP || known.Port != m.Port) {
 		s.workerLogger(w).Info("ignored the deregistration of a previous process", "ip", m.IP, "port", m.Port)
 		return nil
 	}
