@@ -40,7 +40,7 @@ func TestScopes_MixedFleet(t *testing.T) {
 	awaitCLI(t, addr, 0, []string{" 512\n", " 256\n"}, scoped("lookup")...)
 	awaitCLI(t, leader.URL(""), 0, []string{" 512\n", " 256\n"}, scoped("lookup")...)
 	wantCLI(t, addr, 0, []string{"first 512 of 768", "scope_ignored"}, scoped("diagnose")...)
-	wantCLI(t, addr, 1, []string{"without a tenant"}, "pin", "a", "--tokens", "0..767", "--tenant", "bob")
+	wantCLI(t, addr, 1, []string{"pinned 0"}, "pin", "a", "--tokens", "0..767", "--tenant", "bob")
 
 	wantCLI(t, addr, 0, []string{"pinned 256"}, scoped("pin", "older")...)
 	wantCLI(t, addr, 0, []string{"pinned 512"}, scoped("pin", "a", "--event-id", "p")...)
