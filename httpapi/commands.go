@@ -85,7 +85,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	if err := checkTokens(tokens); err != nil {
 		return nil, err
 	}
-	mask, err := scopeOf(vs).mask()
+	mask, err := scopeOf(vs)
 	if err != nil {
 		return nil, err
 	}

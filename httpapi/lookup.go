@@ -121,7 +121,7 @@ func lookupPrompt(body []byte, slice *[]int64) (p promptkeys.Prompt, err error) 
 // promptOf returns the prompt in the fields of a lookup or a diagnosis.
 func promptOf(vs rest.Values) (promptkeys.Prompt, error) {
 	tokens := vs["tokens"]
-	mask, err := scopeOf(vs).mask()
+	mask, err := scopeOf(vs)
 	return promptkeys.Prompt{
 		Tokens: tokens.Ints, Beyond: tokens.OverflowsInt64(), Instance: vs["instance_id"].Str, Scope: mask,
 	}, err
@@ -190,13 +190,10 @@ func scanLookup(b []byte, into []int64) (p promptkeys.Prompt, ok bool) {
 	if values[1] != nil {
 		p.Instance, ok = rest.Text(values[1])
 	}
-	within, isUsual := scanScope(values[2:])
-	if !ok || !isUsual {
-		return p, false
+	if ok {
+		p.Scope, ok = scanScope(values[2], values[3], values[4], values[5])
 	}
-	var err error
-	p.Scope, err = within.mask()
-	return p, err == nil
+	return p, ok
 }
 
 // Engines implements routers.Finder for the in-process engines. It finds what /lookup does, but reports no prefix for

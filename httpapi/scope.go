@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
@@ -23,53 +24,61 @@ var scopeFields = rest.Schema{
 		Doc: "Path of that adapter, exactly as in vLLM's --lora-modules. The name and the path set the tag lora."},
 }
 
-// scope is the tenant, the tags and the adapter of a prompt, as a request gives them.
-type scope struct {
-	salt               string
-	tags               map[string]string
-	loraName, loraPath string
-}
-
-func scopeOf(vs rest.Values) scope {
-	return scope{vs["cache_salt"].Str, vs["tags"].Texts, vs["lora_name"].Str, vs["lora_path"].Str}
-}
-
-// scanScope is scopeOf for the raw values of scopeFields, which are nil if absent. It returns false if the general
-// parser has to decide.
-func scanScope(raw [][]byte) (s scope, ok bool) {
-	texts := [...]*string{&s.salt, nil, &s.loraName, &s.loraPath}
-	for i, value := range raw {
-		switch {
-		case value == nil || value[0] == 'n':
-			continue
-		case len(value) > maxScopeBytes:
-			ok = false
-		case texts[i] != nil:
-			*texts[i], ok = rest.Text(value)
-		default:
-			var faults rest.Faults
-			s.tags, faults = rest.Texts(value)
-			ok = len(faults) == 0
-		}
-		if !ok {
-			return s, false
-		}
-	}
-	return s, true
-}
-
-// mask returns the scope's mask, or an error if the request does not identify its adapter. It may change s.tags.
-func (s scope) mask() (promptscope.Mask, error) {
-	if s.loraName == "" && s.loraPath == "" {
-		return promptscope.Of(s.salt, s.tags), nil
-	}
-	tags, err := promptscope.WithAdapter(s.tags, s.loraName, s.loraPath)
-	if err == nil && tags[routers.TagLoRA] == "" {
+// scopeOf returns the mask for a request's scopeFields, or an error if they do not identify one adapter.
+func scopeOf(vs rest.Values) (promptscope.Mask, error) {
+	name, path := vs["lora_name"].Str, vs["lora_path"].Str
+	tags, err := promptscope.WithAdapter(vs["tags"].Texts, name, path)
+	if err == nil && name != "" && tags[routers.TagLoRA] == "" {
 		err = errors.New("lora_name needs lora_path, the adapter's path as in vLLM's --lora-modules")
 	}
 	if err != nil {
 		return promptscope.Mask{}, rest.Faults{{Type: "value_error", Loc: []any{"body", "lora_path"},
-			Msg: "Value error, " + err.Error(), Input: rest.AppendString(nil, s.loraPath)}}
+			Msg: "Value error, " + err.Error(), Input: rest.AppendString(nil, path)}}
 	}
-	return promptscope.Of(s.salt, tags), nil
+	return promptscope.Of(vs["cache_salt"].Str, tags), nil
 }
+
+// maxScannedTags limits the tags on the fast path, which compares each name with all others.
+const maxScannedTags = 8
+
+// scanScope is scopeOf for the fast path. It takes the JSON text of each field, or nil, and returns false if the
+// general parser has to decide.
+func scanScope(rawSalt, rawTags, rawName, rawPath []byte) (promptscope.Mask, bool) {
+	salt, saltOK := scanScopeText(rawSalt)
+	name, nameOK := scanScopeText(rawName)
+	path, pathOK := scanScopeText(rawPath)
+	if !saltOK || !nameOK || !pathOK || (name == "") != (path == "") {
+		return promptscope.Mask{}, false
+	}
+	tags := make([]promptscope.Tag, 0, maxScannedTags)
+	if name != "" {
+		tags = append(tags, promptscope.Tag{Name: routers.TagLoRA, Value: promptscope.AdapterTag(name, path)})
+	}
+	if isAbsent(rawTags) {
+		return promptscope.OfList(salt, tags), true
+	}
+	if rawTags[0] != '{' || len(rawTags) > maxScopeBytes {
+		return promptscope.Mask{}, false
+	}
+	for name, raw := range rest.RawFields(rawTags) {
+		value, isText := rest.Text(raw)
+		isRepeated := slices.ContainsFunc(tags, func(tag promptscope.Tag) bool { return tag.Name == name })
+		if !isText || isRepeated || len(tags) == maxScannedTags {
+			return promptscope.Mask{}, false
+		}
+		tags = append(tags, promptscope.Tag{Name: name, Value: value})
+	}
+	return promptscope.OfList(salt, tags), true
+}
+
+func scanScopeText(raw []byte) (text string, ok bool) {
+	if isAbsent(raw) {
+		return "", true
+	}
+	if len(raw) > maxScopeBytes {
+		return "", false
+	}
+	return rest.Text(raw)
+}
+
+func isAbsent(raw []byte) bool { return raw == nil || string(raw) == "null" }

@@ -228,6 +228,8 @@ func FuzzLookupBody(f *testing.F) {
 		`{,"tokens":[1]}`, `{"tokens":[1] "instance_id":"a"}`, "{\"tokens\":[1],\"instance_id\":\"\x80\"}",
 		"{\"tokens\":[1\u00a0]}", `{"tokens":[1],"cache_salt":"é" ,"tags":{"a":"1","a":"2"}}`,
 		`{"tokens":[1],"tags":null,"lora_name":"a","lora_path":"b"}`, `{"tokens":[1],"tags":{"a":null}}`,
+		`{"tokens":[1],"tags":{ }}`, `{"tokens":[1],"tags":{ "b" : "1" , "\u0061" : "2" }}`,
+		`{"tokens":[1],"tags":{"lora":"x"},"lora_name":"a","lora_path":"b"}`,
 	} {
 		f.Add([]byte(s))
 	}
@@ -253,7 +255,7 @@ func FuzzLookupBody(f *testing.F) {
 			t.Fatalf("%q: got %s from the fast parser, want %s", body, got, slow)
 		}
 		vs, _ := bodyLookup.Parse(body)
-		if want, err := scopeOf(vs).mask(); err != nil || fast.Scope != want {
+		if want, err := scopeOf(vs); err != nil || fast.Scope != want {
 			t.Fatalf("%q: got the scope %v from the fast parser, want %v (error %v)", body, fast.Scope, want, err)
 		}
 	})
@@ -263,7 +265,8 @@ func TestScanLookup_AcceptsCommonBodies(t *testing.T) {
 	for _, s := range []string{
 		`{"tokens":[1],"instance_id":"vllm-0"}`, `{"instance_id": "инстанс", "tokens": [1]}`, `{"tokens":[1,2,3]}`,
 		`{"tokens": [1, 2, 3]}`, "\n{ \"tokens\":\t[\n-1 ,\r\n 20 ] }\n", `{"tokens":[]}`, `{"tokens":[0]}`,
-		lookupBody(counting(-50, 200), ""), `{"tokens":[1],"cache_salt":"a","tags":{"b":"c"}` + sqlAdapter + `}`,
+		lookupBody(counting(-50, 200), ""),
+		`{"tokens":[1],"cache_salt":"a","tags":{"b":"c"}` + sqlAdapter + `}`,
 		`{"tokens":[1],"cache_salt":null,"tags":null}`,
 	} {
 		if _, ok := scanLookup([]byte(s), nil); !ok {

@@ -11,7 +11,10 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
+	"hash"
 	"slices"
+	"strings"
+	"sync"
 
 	"golang.org/x/crypto/blake2b"
 )
@@ -20,20 +23,27 @@ import (
 // changes no token.
 type Mask [sha256.Size / 4]uint32
 
+// Tag is one of a prompt's tags.
+type Tag struct{ Name, Value string }
+
 // Of returns the mask for a tenant's cache salt and a set of tags.
 func Of(salt string, tags map[string]string) Mask {
+	list := make([]Tag, 0, 8) // The capacity keeps the usual scopes off the heap.
+	for name, value := range tags {
+		list = append(list, Tag{name, value})
+	}
+	return OfList(salt, list)
+}
+
+// OfList is Of for a list of tags with distinct names, which it sorts.
+func OfList(salt string, tags []Tag) Mask {
 	if salt == "" && len(tags) == 0 {
 		return Mask{}
 	}
-	// The capacities keep the usual scopes off the heap.
-	names, text := make([]string, 0, 8), make([]byte, 0, 256)
-	for name := range tags {
-		names = append(names, name)
-	}
-	slices.Sort(names)
-	text = appendText(text, salt)
-	for _, name := range names {
-		text = appendText(appendText(text, name), tags[name])
+	slices.SortFunc(tags, func(a, b Tag) int { return strings.Compare(a.Name, b.Name) })
+	text := appendText(make([]byte, 0, 256), salt)
+	for _, tag := range tags {
+		text = appendText(appendText(text, tag.Name), tag.Value)
 	}
 	var m Mask
 	digest := sha256.Sum256(text)
@@ -83,10 +93,27 @@ func WithAdapter(tags map[string]string, name, path string) (map[string]string, 
 // AdapterTag returns the value of the tag "lora" for an adapter, given its name and path as in vLLM's --lora-modules.
 // LMCache uses the same value on MP servers.
 func AdapterTag(name, path string) string {
-	hash, err := blake2b.New(16, nil)
+	h := adapterHashers.Get().(*adapterHasher)
+	defer adapterHashers.Put(h)
+	h.hash.Reset()
+	_, _ = h.hash.Write(append(append(append(h.buffer[:0], name...), 0), path...))
+	var tag [2 * adapterHashSize]byte
+	hex.Encode(tag[:], h.hash.Sum(h.buffer[:0]))
+	return string(tag[:])
+}
+
+const adapterHashSize = 16
+
+type adapterHasher struct {
+	hash   hash.Hash
+	buffer [256]byte
+}
+
+// adapterHashers is a pool, because allocating a hash takes longer than computing it, and lookups do so.
+var adapterHashers = sync.Pool{New: func() any {
+	h, err := blake2b.New(adapterHashSize, nil)
 	if err != nil {
 		panic("bug: " + err.Error())
 	}
-	_, _ = hash.Write([]byte(name + "\x00" + path))
-	return hex.EncodeToString(hash.Sum(nil))
-}
+	return &adapterHasher{hash: h}
+}}
