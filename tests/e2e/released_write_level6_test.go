@@ -52,6 +52,9 @@ func (w level6Writer) splitStores(tenant string) {
 	Eventually(w.t, readyTimeout, "a pool for each zone", func() error {
 		var failed error // The first scan fails, because the pool is ambiguous until both stores are known.
 		for server, dir := range dirs {
+			for alive := range dirs { // On a busy machine, the scans outlast a registration.
+				doRequest(w.t, http.MethodPut, w.url+"/instances/"+alive+"/heartbeat", "")
+			}
 			scan := exec.Command(w.binary, "scan", dir, "--instance", server, "--addr", w.url)
 			if out, err := scan.CombinedOutput(); err != nil {
 				failed = fmt.Errorf("%w: %s", err, out)

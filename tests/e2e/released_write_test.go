@@ -302,7 +302,9 @@ func (w *rareWorker) begin() {
 	peer = strings.TrimPrefix(peer, "tcp://")
 	w.request(w.ask, &lmcache.RegisterMsg{InstanceID: "rare", WorkerID: 7, IP: loopback, Port: 9, PeerInitURL: &peer})
 	beats := &dealer{zctx: w.zctx, addr: w.c.replicas[0].HeartbeatAddr()}
-	w.request(beats, &lmcache.HeartbeatMsg{InstanceID: "quiet", WorkerID: 1, IP: loopback, Port: 9})
+	// It needs an address of its own, or commands for it are refused without a record.
+	w.request(beats,
+		&lmcache.HeartbeatMsg{InstanceID: "quiet", WorkerID: 1, IP: loopback, Port: int64(FreePorts(w.t, 1))})
 	if err := beats.close(); err != nil {
 		w.t.Error(err)
 	}
@@ -328,7 +330,7 @@ func (w *rareWorker) continues() {
 	w.push(0, rareOps(rareLocation, 7, lmcache.Admit, 8))
 	status, answer, err := w.c.Post(w.c.replicas[1], "/clear",
 		map[string]any{"event_id": "clear-2", "instance_id": "quiet", "location": rareLocation})
-	if err != nil || status == http.StatusOK {
+	if err != nil || status != http.StatusGatewayTimeout {
 		w.t.Fatalf("a command for a worker that is gone: %d %s %v", status, answer, err)
 	}
 }
