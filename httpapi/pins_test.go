@@ -59,7 +59,7 @@ func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
 	unpin(`"all":true`, 409, "format level 11")
 	r.state.Registry().RaiseLevel(registry.NewestLevel)
 	unpin(`"location":"local_cpu"`, 422, `["body","tokens"]`)
-	unpin(`"location":"local_cpu","all":false,"tokens":null`, 422, `["body","tokens"]`)
+	unpin(`"location":"local_cpu","all":false`, 422, `["body","tokens"]`)
 	unpin(`"tokens":[1]`, 422, `["body","location"]`)
 	for _, selector := range []string{
 		`"tokens":[]`, `"tokens":[1]`, `"cache_salt":"t"`, `"tags":{"lora":"a"}`, `"lora_name":"a","lora_path":"/a"`,
@@ -69,7 +69,7 @@ func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
 	wantEqual(t, "refused commands that were executed", len(got), 0)
 
 	unpin(`"all":true`, 200, "")
-	unpin(`"all":true,"location":"local_disk","tokens":null`, 200, "")
+	unpin(`"all":true,"location":"local_disk"`, 200, "")
 	for i, location := range []string{"", "LocalDiskBackend"} {
 		if c := got[i]; !c.All || c.Tokens != nil || c.Source.Location != location {
 			t.Errorf("got %+v, want an unpin of all pins in %q", c, location)

@@ -51,8 +51,7 @@ def select_pins(body):
         body["all"] = False
     if body.get("all") is not True:
         body.setdefault("location", "local_cpu")
-        if body.get("tokens") is None:
-            body["tokens"] = []
+        body.setdefault("tokens", [])
 
 
 def ask(query):
