@@ -169,7 +169,11 @@ func (c *clientCommand) warnOfModelForEngines() {
 // or a world size, only MP servers can. readPrompt must have succeeded.
 func (c *clientCommand) runPromptQuery(engines, servers func() error) error {
 	if flags := c.flagSelector(); flags.hasName || flags.hasWorldSize {
-		return servers()
+		err := servers()
+		if errors.Is(err, errNoCoordinator) && c.servesOnlyEngines() {
+			return errors.New("in-process engines do not report a model or world size; omit --model and --ranks")
+		}
+		return err
 	}
 	checkedEngines := func() error {
 		c.warnOfModelForEngines()
