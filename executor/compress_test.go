@@ -88,7 +88,7 @@ func TestCompress_ProtectsChunks(t *testing.T) {
 func TestCompress_AfterUnreportedEvictions(t *testing.T) {
 	withFleet(t, "clear", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 4, 8)
-		f.timing = lateEvents{of: "a"}
+		f.timing = lateEvents{of: "a", by: 2 * eventLag}
 		f.wantDone(clearOf("a"), 8)
 		f.locked(func() { f.engines["a"].serve([]registry.Key{4, 8}) })
 		f.wantDone(compressOf("a", 8), 8)

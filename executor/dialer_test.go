@@ -220,11 +220,17 @@ func TestDialer_LongRequestNeedsTheBudget(t *testing.T) {
 	if !d.unsent.TryAcquire(maxUnsent) {
 		t.Fatal("got a budget in use, want an empty one")
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+	conn, request := d.connectionTo(w.peerURL()), payloadOf(&lmcache.ClearWorkerMsg{}, nil)
+	defer conn.close()
+	_, err := conn.ask(t.Context(), request) // A short one does not. It also connects, which can take a while.
+	wantError(t, err, nil)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
-	_, err := d.Ask(ctx, w.peerURL(), lmcache.Append(nil, &lmcache.PinWorkerMsg{Tokens: *prompt(2 * shortRequest)}))
+	request.size = 2 * shortRequest
+	_, err = conn.ask(ctx, request)
 	wantError(t, err, errUnreachable)
-	w.wantRequests(t, 0)
+	w.wantRequests(t, 1)
 }
 
 // A move keeps its socket between its messages, unless other requests may need it.

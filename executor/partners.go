@@ -155,7 +155,7 @@ func (op *operation) isExcused(p *probe, s silence) bool {
 	switch {
 	case !s.isBusy || s.idle >= op.command.Deadline/2:
 		return false
-	case s.total < shortCheck && op.executor.queues.hasClear(p.WorkerRef): // It would remove the copy, and ends soon.
+	case s.total < shortCheck && op.executor.queues.isClearing(p.WorkerRef): // That is quick, and would undo a copy.
 		return false
 	}
 	return !timeouts.HasStalledTransfer(op.registry(), p.worker, op.accepted)

@@ -30,6 +30,8 @@ type place struct {
 
 func (p *place) isFirst() bool { return isClosed(p.first) }
 
+func (p *place) isClear() bool { return p.command != nil && p.command.Kind == registry.CommandClear }
+
 func isClosed(c <-chan struct{}) bool {
 	select {
 	case <-c:
@@ -79,13 +81,19 @@ func (q *workerQueues) leave(p *place) {
 	p.names = nil
 }
 
+// isClearing reports whether it is a clear's turn on a worker.
+func (q *workerQueues) isClearing(w registry.WorkerRef) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	queue := q.byName[queueName{WorkerRef: w}]
+	return len(queue) > 0 && queue[0].isClear()
+}
+
 // hasClear reports whether a clear is running on a worker, or waiting for it.
 func (q *workerQueues) hasClear(w registry.WorkerRef) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return slices.ContainsFunc(q.byName[queueName{WorkerRef: w}], func(p *place) bool {
-		return p.command != nil && p.command.Kind == registry.CommandClear
-	})
+	return slices.ContainsFunc(q.byName[queueName{WorkerRef: w}], (*place).isClear)
 }
 
 // hasFollowers reports whether a command waits behind a place.

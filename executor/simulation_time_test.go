@@ -177,6 +177,7 @@ func (o *oracle) checkIsolation(c *simCommand) {
 			continue
 		}
 		o.cover(other != c && partner.failedWithin(c.accepted, c.accepted), "a command waits behind a hung partner")
+		reasons = append(reasons, o.clearTimes(partner, other)...)
 		for _, silence := range o.silences(partner) {
 			times := []time.Time{silence.from, queuedAt(other)}
 			for _, req := range o.requests { // An engine that hangs can still finish its running command.
@@ -193,6 +194,20 @@ func (o *oracle) checkIsolation(c *simCommand) {
 	}
 	idle := uncovered(c.accepted, started, reasons)
 	o.check(idle <= idleAllowance, "isolation", "%s waited for %s without a reason", c, idle)
+}
+
+// clearTimes returns the times in which a move may give way to a clear that its destination is executing.
+func (o *oracle) clearTimes(dest *engine, move *simCommand) (times []interval) {
+	for _, req := range o.requests {
+		if c := o.commandOf[req]; c != nil && c.Kind == registry.CommandClear && req.rank.engine == dest {
+			from := slices.MaxFunc([]time.Time{req.asked, move.accepted}, time.Time.Compare)
+			to := slices.MinFunc([]time.Time{req.released, from.Add(noticeTime)}, time.Time.Compare)
+			if to.After(from) {
+				times = append(times, interval{from, to})
+			}
+		}
+	}
+	return times
 }
 
 // checkedAt returns the earliest time at which a move can have checked its destination for the last time. After the
