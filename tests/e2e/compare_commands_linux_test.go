@@ -18,13 +18,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-var compareFlag = flag.String("e2e.compare", "", "comma-separated kvctrld binaries for TestCompare_Commands")
+var (
+	compareFlag     = flag.String("e2e.compare", "", "comma-separated kvctrld binaries for TestCompare_Commands")
+	compareOnlyFlag = flag.String("e2e.compare-only", "", "run only the workloads whose names contain this")
+)
 
 // commandWorkload is an ordinary use of commands, among engines that are slow but healthy.
 type commandWorkload struct {
 	// transfers has the time that each engine needs to send a prompt.
 	transfers []time.Duration
-	fsync     time.Duration // on each of three replicas; 0 means one replica with a fast disk
+	fsync     time.Duration // is added to each of the replica's
 	submit    func(*workloadRun)
 }
 
@@ -35,7 +38,8 @@ func seconds(values ...float64) (durations []time.Duration) {
 	return durations
 }
 
-const slowFsync = 300 * time.Millisecond
+// slowFsync makes a commit take more than a second, because it needs two.
+const slowFsync = 600 * time.Millisecond
 
 var commandWorkloads = map[string]commandWorkload{
 	"fan-out, 0.1 s":                       {transfers: seconds(0.1, 0, 0, 0, 0, 0, 0, 0, 0), submit: fanOut(0)},
@@ -109,6 +113,9 @@ func TestCompare_Commands(t *testing.T) {
 	slots := make(chan struct{}, 9)
 	results := map[string][][]bool{} // by workload, binary and command
 	for name, workload := range commandWorkloads {
+		if !strings.Contains(name, *compareOnlyFlag) {
+			continue
+		}
 		byBinary := make([][]bool, len(binaries))
 		results[name] = byBinary
 		for i, binary := range binaries {
@@ -152,17 +159,9 @@ type workloadRun struct {
 
 // run reports for each command whether it has succeeded and has had its effect.
 func (w commandWorkload) run(t *testing.T, binary string) (completed []bool) {
-	replicas := 1
-	if w.fsync > 0 {
-		replicas = 3
-	}
-	c := StartCluster(t, replicas, ClusterOptions{Binary: binary, Args: []string{"--raft-multiplier", "10"}})
+	c := StartCluster(t, 1, ClusterOptions{Binary: binary, Args: []string{"--raft-multiplier", "10"}})
 	r := &workloadRun{t: t, cluster: c, leader: c.Leader()}
-	r.prepare = sync.OnceFunc(func() {
-		for _, replica := range c.Replicas() {
-			delayFsyncs(t, replica, w.fsync)
-		}
-	})
+	r.prepare = sync.OnceFunc(func() { delayFsyncs(t, r.leader, w.fsync) })
 	Eventually(t, formTimeout, "the format level", func() error {
 		if status, err := c.Status(r.leader); err != nil || status.FormatLevel <= 1 {
 			return fmt.Errorf("it has not been raised (%v)", err)
