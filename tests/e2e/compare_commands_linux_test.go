@@ -53,7 +53,8 @@ var commandWorkloads = map[string]commandWorkload{
 	"emptying, destination stalls 15 s":    {transfers: seconds(0.2, 0), submit: emptying(30, stalls(1, 15))},
 	"emptying, source stalls 15 s":         {transfers: seconds(0.2, 0), submit: emptying(30, stalls(0, 15))},
 	"emptying, destination sends for 12 s": {transfers: seconds(0.2, 12, 0), submit: emptying(5, sendsOnward)},
-	"emptying, slow disks":                 {transfers: seconds(0.2, 0), submit: emptying(4, stalls(1, 0)), fsync: slowFsync},
+	"emptying, slow disks": {transfers: seconds(0.2, 0), submit: emptying(4, stalls(1, 0)),
+		fsync: slowFsync},
 }
 
 // fanOut copies one prompt to all other engines, of which the first may stall.
