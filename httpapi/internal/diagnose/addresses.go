@@ -18,7 +18,8 @@ const affectedTime = 10 * time.Minute
 func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, nodeID string, now time.Time,
 	add func(problem.Finding)) (others []registry.InstanceInfo) {
 	r := addressReport{book: addresses.Read(reg), nodeID: nodeID, unreached: lastUnreached(reg, now),
-		failedMoves: lastFailedMoves(reg, now), refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
+		failedMoves:  lastFailedMoves(reg, now),
+		refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
 	for _, engine := range engines {
 		command, move := worstOf(engine, r.commandFinding), worstOf(engine, r.moveFinding)
 		isShared := command.Code == problem.AddressShared.Code || command.Code == problem.NoIPv4Address.Code

@@ -26,7 +26,7 @@ func TestReportOverdueSync(t *testing.T) {
 	}{
 		"waiting":                {func(*registry.WorkerInfo) {}, true},
 		"nothing was lost":       {func(w *registry.WorkerInfo) { w.Locations[0].Lossy = false }, false},
-		"no sync repairs a disk": {func(w *registry.WorkerInfo) { w.Locations[0].Location = "LocalDiskBackend" }, false},
+		"no sync repairs a disk": {func(w *registry.WorkerInfo) { w.Locations[0].Location = "Disk" }, false},
 		"reported as suspect":    {func(w *registry.WorkerInfo) { w.Liveness = registry.Suspect }, false},
 		"reported as failing":    {func(w *registry.WorkerInfo) { w.SyncFailures = 1 }, false},
 		"not seen since restore": {func(w *registry.WorkerInfo) { w.Unverified = true }, false},
