@@ -120,6 +120,18 @@ class NoNeedlessFailureTest(RuleTest):
             await self.send({"input": "x", "previous_response_id": "1"}, user="ann", path="/v1/responses")
         self.assertEqual(self.attempts, [self.attempts[0]] * 2)
 
+    async def test_stored_conversation_stays_on_a_failing_engine(self) -> None:
+        continuation = {"input": "x", "previous_response_id": "1"}
+        home = await self.route(continuation, user="ann", path="/v1/responses")
+        for key in range(MAX_STRIKES):
+            self.engine_at(home).record.failed(key, self.clock.now, "status 500")
+        self.assertEqual(await self.route(continuation, user="ann", path="/v1/responses"), home)
+
+    async def test_request_that_is_canceled_and_resent_keeps_its_engine(self) -> None:
+        self.prompt_tokens, self.found, self.responses["a"] = 2048, {"a": hit(2048)}, [200, 0.5, TOKEN]
+        self.assertEqual((await self.send(patience=0.2)).status, 499)
+        self.assertEqual((await self.route(), self.attempts), ("a", ["a", "a"]))
+
     async def test_clients_faults_cost_no_conversation_its_engine(self) -> None:
         for seed in SEEDS:
             self.reset()

@@ -61,8 +61,10 @@ def alive(engines: list[Engine]) -> list[Engine]:
 def eligible(engines: list[Engine], facts: Facts, now: float) -> list[Engine]:
     """Returns the engines that are the most likely to serve a request. A retry is never a trial, and goes where it has not failed."""
     prompt, engines = facts.prompt, alive(engines)
+    if prompt.continues_stored:
+        return engines  # Only its home can serve it, however often that has failed others.
     failed_at = {engine: engine.record.failed_at(prompt.key, now) for engine in facts.offered}
-    if prompt.continues_stored or max(failed_at.values()) == -math.inf:
+    if max(failed_at.values()) == -math.inf:
         return preferring(engines, lambda engine: not engine.record.is_failing or engine.record.is_due_for_trial(now))
     engines = preferring(engines, lambda engine: not engine.record.is_failing)
     earliest = min(failed_at[engine] for engine in engines)

@@ -62,7 +62,7 @@ class Record:
         """Records that a client has left before its first token. An engine that has served others meanwhile is only busy."""
         if now - max(sent_at, self._succeeded_at) >= max((now - sent_at) / 2, MIN_SILENCE):
             self.failed(key, now, f"a client gave up after {now - sent_at:.0f} s without a token")
-        else:
+        elif now - sent_at >= MIN_SILENCE:
             self._remember(key, now)
 
     def forgive(self) -> None:
