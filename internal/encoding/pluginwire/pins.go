@@ -5,9 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-
-	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
 )
+
+// maxTTLSeconds exceeds every TTL that a pin can have, and still fits in a time.Duration.
+const maxTTLSeconds = 1e9
 
 // The plugin's limits on the pins of one cache, and on a page of their listing.
 const (
@@ -63,7 +64,7 @@ func ParsePinPage(text string, request ListPins) (page PinPage, err error) {
 		switch {
 		case pin.Prompt <= previous:
 			return page, errors.New("the pins are out of order")
-		case pin.Tokens < 0 || pin.TTL != nil && (*pin.TTL < 0 || *pin.TTL > 2*pinttl.MaxSeconds):
+		case pin.Tokens < 0 || pin.TTL != nil && (*pin.TTL < 0 || *pin.TTL > maxTTLSeconds):
 			return page, errors.New("a pin's length or TTL is out of range")
 		}
 		previous = pin.Prompt
