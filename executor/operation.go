@@ -40,6 +40,7 @@ type operation struct {
 	// What a move knows about its destination.
 	watched         []*probe
 	watchedSince    time.Time
+	greeted         time.Time
 	partnerSilentAt time.Time // when a probe was last seen unanswered, in cluster time
 
 	recordedWarnings []string // those that the log already has
@@ -70,9 +71,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	case errors.As(err, &silent):
 		return op.failUnanswered(silent), nil
 	case errors.As(err, new(partnerError)):
-		return failure(CauseUnreachable, fmt.Sprintf(
-			"move: nothing was sent to instance %q, because it would wait for the destination: %v",
-			c.Source.Instance, err)), nil
+		return op.failPartner(err), nil
 	case err != nil:
 		return f, err
 	}
@@ -96,6 +95,11 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 		}
 	}
 	f = op.run(context.WithValue(termCtx, proofKey{}, op.proof))
+	if errors.As(op.beginErr, new(partnerError)) {
+		failed := op.failPartner(op.beginErr)
+		failed.Workers = f.Workers
+		return failed, nil
+	}
 	if op.beginErr != nil {
 		return f, op.beginErr
 	}
@@ -124,7 +128,7 @@ func (op *operation) begin() error {
 		op.beginErr = err
 	}
 	if op.beginErr == nil {
-		op.beginErr = cmp.Or(op.checkPlan(), op.checkTime())
+		op.beginErr = op.checkAfterCommit()
 		if op.beginErr != nil && err == nil {
 			op.revertMarks(marks)
 		}
@@ -133,9 +137,24 @@ func (op *operation) begin() error {
 	return cmp.Or(op.beginErr, err)
 }
 
+// checkAfterCommit repeats the checks that a slow commit may have outdated.
+func (op *operation) checkAfterCommit() error {
+	var partnerErr error
+	if op.command.hasPartner() {
+		termCtx := op.execution.Context()
+		ctx, cancel := context.WithDeadline(termCtx, op.sendBy)
+		defer cancel()
+		partnerErr = op.renewGreeting(ctx)
+		if partnerErr != nil && termCtx.Err() != nil {
+			return ErrNotLeading
+		}
+	}
+	return cmp.Or(op.checkPlan(), op.checkTime(), partnerErr)
+}
+
 // checkTime returns an error if it is too late to send the command.
 func (op *operation) checkTime() error {
-	if time.Now().After(op.sendBy) {
+	if !time.Now().Before(op.sendBy) {
 		return planErrorf(string(CauseUnsent), "the %s command was not committed within its deadline of %s: "+
 			"check kvctrld status for slow disks, and send it again with a new event id",
 			op.command.Kind, op.command.Deadline)

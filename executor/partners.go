@@ -85,10 +85,28 @@ func (op *operation) awaitPartner(ctx context.Context) error {
 	op.watched = op.probePartner(op.executor.probe, greeting, healthCheck)
 	err := op.awaitProbes(ctx, op.watched)
 	op.notePartnerSilence()
-	if err == nil && time.Since(began) > maxGreetingAge {
-		err = op.awaitProbes(ctx, op.probePartner(op.executor.probe, greeting))
+	if err != nil {
+		return err
 	}
+	op.greeted = began
+	return op.renewGreeting(ctx)
+}
+
+// renewGreeting repeats the destination's greeting if it is too old. Its errors are those of awaitPartner.
+func (op *operation) renewGreeting(ctx context.Context) error {
+	if time.Since(op.greeted) <= maxGreetingAge {
+		return nil
+	}
+	err := op.awaitProbes(ctx, op.probePartner(op.executor.probe, greeting))
+	op.greeted = time.Now()
 	return err
+}
+
+// failPartner finishes a move that was not sent because of a partnerError.
+func (op *operation) failPartner(err error) registry.EventFinish {
+	return failure(CauseUnreachable, fmt.Sprintf(
+		"move: nothing was sent to instance %q, because it would wait for the destination: %v",
+		op.command.Source.Instance, err))
 }
 
 // awaitProbes waits until all probes of the destination have passed, or some have failed.

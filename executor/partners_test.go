@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
@@ -44,6 +45,28 @@ func TestMove_ProbesTheDestination(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A greeting from before a slow commit does not show that the destination is still alive.
+func TestMove_GreetsAgainAfterSlowCommit(t *testing.T) {
+	duringCommit := func(f *fleet, fault func()) {
+		f.store("a", cpu, 4)
+		f.delayEntries(fsm.TypeRunEvent, 2*time.Second)
+		time.AfterFunc(time.Second, fault)
+	}
+	withFleet(t, "the destination dies", func(t *testing.T, f *fleet) {
+		duringCommit(f, func() { f.locked(f.engines["b"].crash) })
+		ev := f.wantFailure(moveOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "on its P2P port")
+		f.engines["a"].wantRequests(t, 0)
+		if len(ev.Warnings) > 0 || f.log.Registry().HasMarks(workerRef("a", 0), registry.MarkMoved) {
+			t.Errorf("got marks or the warnings %q, want neither", ev.Warnings)
+		}
+		f.wantHung()
+	})
+	withFleet(t, "the destination stalls", func(t *testing.T, f *fleet) {
+		duringCommit(f, func() { f.stall("b", true, 10*time.Second) })
+		f.wantDone(moveOf("a", "b", 4), 4)
+	})
 }
 
 // A suspect engine can be the destination of a move if it passes the probe.

@@ -216,7 +216,7 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			return
 		}
 	case harmDeadPeer:
-		if o.excuse(req.culprit.died.After(c.checkedAt()), deathAfterCheck) {
+		if o.excuse(req.culprit.died.After(c.requests[0].asked.Add(-justNow)), deathAfterCheck) {
 			return
 		}
 	}

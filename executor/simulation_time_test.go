@@ -210,7 +210,7 @@ func (o *oracle) clearTimes(dest *engine, move *simCommand) (times []interval) {
 	return times
 }
 
-// checkedAt returns the earliest time at which a move can have checked its destination for the last time. After the
+// checkedAt returns the earliest time at which a move can have had its destination's last health check. After the
 // check, it may have had to wait for its entry "created".
 func (c *simCommand) checkedAt() time.Time {
 	if created := c.commits[0]; !c.sharesCommit && c.decided.Equal(created.to) {
