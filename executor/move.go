@@ -26,6 +26,8 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		return op.skipMove(transfers, m.reason)
 	case m.strategy != copyOnly && !facts.tooShort && op.overtakesClear():
 		m.strategy, m.reason = copyOnly, "the destination is about to be cleared"
+	case m.strategy != copyOnly && !facts.tooShort && op.isPartnerUnanswered():
+		m.strategy, m.reason = copyOnly, "the destination may still execute a command that has timed out"
 	case m.strategy == oneMove && !facts.tooShort:
 		mayDelete := moves.beginDelete(running)
 		if !mayDelete {

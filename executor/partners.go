@@ -85,6 +85,9 @@ func (op *operation) awaitPartner(ctx context.Context) error {
 	op.watched = op.probePartner(op.executor.probe, greeting, healthCheck)
 	err := op.awaitProbes(ctx, op.watched)
 	op.notePartnerSilence()
+	if err == nil && op.isPartnerUnanswered() {
+		err = op.drainPartner(ctx, began)
+	}
 	if err != nil {
 		return err
 	}

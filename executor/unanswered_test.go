@@ -50,6 +50,32 @@ func TestOrder_AfterUnansweredRequest(t *testing.T) {
 	}
 }
 
+// A move does not overtake a clear that is still in its destination's socket, although its health check does.
+func TestMove_AfterUnansweredClear(t *testing.T) {
+	withFleet(t, "the clear comes first", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", cpu, 4)
+		f.store("plugin-b", cpu, 4)
+		f.timing = slowCommands{of: map[string]time.Duration{"plugin-b": 3 * time.Second}}
+		f.stall("plugin-b", false, 5*time.Second)
+		late := clearOf("plugin-b")
+		late.Deadline = time.Second
+		f.wantFailure(late, registry.EventTimedOut, CauseTimeout, "")
+		f.wantDone(moveOf("plugin-a", "plugin-b", 4), 4)
+		time.Sleep(time.Minute)
+		for name, want := range map[string]int{"plugin-a": 0, "plugin-b": 1} {
+			if got := len(f.engines[name].chunks[cpu]); got != want {
+				t.Errorf("got %d chunks on %s, want %d", got, name, want)
+			}
+		}
+
+		checks := f.healthChecks("plugin-b")
+		f.wantDone(copyOf("plugin-b", "plugin-a", 4), 4)
+		if got := f.healthChecks("plugin-b") - checks; got != 0 {
+			t.Errorf("got %d health checks after the worker's responses, want 0", got)
+		}
+	})
+}
+
 func TestOrder_HungWorkerGetsOneCommand(t *testing.T) {
 	withFleet(t, "status keeps naming it", func(t *testing.T, f *fleet) {
 		f.locked(func() { f.engines["a"].pause(false) })
