@@ -163,15 +163,35 @@ func (op *operation) checkTime() error {
 }
 
 // revertMarks takes back the committed marks of a command that is not sent. If that fails, they stay, which is safe.
+// It reverts only the net change, because the registry would count a mark that is added again as another load.
 func (op *operation) revertMarks(marks []registry.MarkChange) {
-	var reverse registry.EventEffects
-	for _, change := range slices.Backward(marks) {
-		change.Evictions = -change.Evictions
-		reverse.Marks = append(reverse.Marks, change)
+	if len(marks) == 0 {
+		return
 	}
-	if len(marks) > 0 {
-		_ = op.execution.Record(reverse)
+	for _, added := range marks {
+		if added.Evictions <= 0 {
+			continue
+		}
+		for _, rank := range added.Ranks {
+			w := registry.WorkerRef{Instance: added.Target.Instance, Worker: rank}
+			stream := registry.StreamRef{WorkerRef: w, Location: added.Target.Location}
+			op.changeMarks(stream, added.Kind, netKeys(added, rank, marks), markState(-added.Evictions))
+		}
 	}
+	_ = op.execution.Record(registry.EventEffects{Marks: op.effects.Marks})
+	op.effects.Marks = nil
+}
+
+// netKeys returns the keys that a change marks on a rank, without those for which one of the others cancels it.
+func netKeys(change registry.MarkChange, rank int64, others []registry.MarkChange) []registry.Key {
+	keys := change.Keys
+	for _, other := range others {
+		isOpposite := other.Target == change.Target && other.Kind == change.Kind && other.Evictions == -change.Evictions
+		if isOpposite && slices.Contains(other.Ranks, rank) {
+			keys = without(keys, other.Keys)
+		}
+	}
+	return keys
 }
 
 // run sends the command, and compares the responses with the index.

@@ -223,3 +223,21 @@ func TestProgress_SlowCommits(t *testing.T) {
 		f.wantHung()
 	})
 }
+
+// The registry counts a reload when its marks are committed, and must not count it again when they are reverted.
+func TestMove_UnsentReloadCountsOnce(t *testing.T) {
+	withFleet(t, "two of three chunks are loaded", func(t *testing.T, f *fleet) {
+		f.store("a", disk, 4, 8, 12)
+		first, second := copyOf("a", "b", 8), copyOf("a", "c", 12)
+		first.Source.Location, second.Source.Location, second.Deadline = disk, disk, time.Second
+		f.wantDone(first, 8)
+		f.delayEntries(fsm.TypeRunEvent, 3*time.Second)
+		if ev, _ := f.do(second); Cause(ev.Cause) != CauseUnsent {
+			t.Errorf("got %+v, want an unsent command", ev)
+		}
+		// That is the two marks of the first copy, and half of two reloads.
+		if got := f.log.Registry().MayBeLostToMoves(f.engines["a"].stream(cpu)); got != 3 {
+			t.Errorf("got %d chunks that may be lost, want 3", got)
+		}
+	})
+}
