@@ -27,7 +27,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		"profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
 		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode " +
 		"kv-penalty-disk router-temperature kv-aware-session-affinity-ttl-secs retry data-parallel-size " +
-		"force-conflicts skip-tests retry-all-errors retry-delay retry-max-time api-key hf-overrides shutdown-timeout " +
+		"force-conflicts skip-tests retry-all-errors retry-delay retry-max-time api-key hf-overrides " +
+		"shutdown-timeout " +
 		"l1-read-ttl-seconds p2p-rpc-port p2p-listen-url stop-timeout max-workers event-bus-queue-size " +
 		"balance-abs-threshold cache-threshold kv-penalty-host lookup-hash-log-dir p2p-load-timeout transport") {
 		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
