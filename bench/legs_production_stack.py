@@ -1,56 +1,137 @@
 """The production-stack wrapper beside the router's own policies, R8: in a replay with simulated engines, and in the router's CPU time."""
 
+import hashlib
 import json
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import stack_overhead
-from document_production_stack import CPU_GIB, POLICIES, PROMPT_SIZES, ROUTERS, WORKLOADS, Workload, cpu_row_name, row_name
+from document_production_stack import (
+    AFTERMATH_MINUTES,
+    CASES,
+    CPU_GIB,
+    EARLIER,
+    EVENTS,
+    PROMPT_SIZES,
+    ROUTERS,
+    SITUATIONS,
+    WORKLOADS,
+    Case,
+    cpu_row_name,
+    row_name,
+)
 from legs import ROOT, Leg, Row
 from legs_routers import build_routerbench
 from processes import GaveUp
 
+CLIENT = os.path.join("clients", "python", "src")
+REPLAY = "stack_replay.py", "stack_router.py", "stack_fleet.py", "stack_traffic.py", "virtual_loop.py"
+RESULTS = Path(ROOT, ".interop", "stack-replay")  # of earlier runs, by a hash of all that determines them
+
 # The unit and the scale of each figure that stack_replay.py prints.
-FIGURES = {"requests_per_second": ("/s", 1), "hit_rate": ("%", 100), "wait_p90_seconds": ("s", 1)}
+FIGURES = {"requests_per_second": ("/s", 1), "hit_rate": ("%", 100), "wait_p90_seconds": ("s", 1),
+           "failed": ("%", 100), "retried": ("%", 100), "first_engine_share": ("%", 100)}
+
+
+class Job(NamedTuple):
+    case: Case
+    policy: str
+    seed: int
+
+    @property
+    def version(self) -> str:
+        """Names the wrapper to load. The router's own policies use only its statistics, so an unchanging one serves."""
+        return "wrapper" if self.policy in ("wrapper", "history") else self.policy if self.policy in EARLIER else next(iter(EARLIER))
+
+    @property
+    def run(self) -> dict[str, Any]:
+        """Returns the fields of stack_replay.Run."""
+        case, workload = self.case, self.case.workload
+        fields = {"workload": f"{workload.sample}-{self.seed}{'.jsonl' * (workload in WORKLOADS)}", "chunk_tokens": workload.chunk_tokens,
+                  "warm_up_minutes": workload.warm_up_minutes, "minutes": workload.minutes, "cpu_gib": CPU_GIB[workload.cache],
+                  "policy": "wrapper" if self.policy in EARLIER else self.policy, "sessions": case.sessions}
+        fields |= ROUTERS[case.routers] | SITUATIONS[case.situation][1]
+        if "restart" in fields or "event" in fields:
+            fields["minutes"] = min(workload.minutes, AFTERMATH_MINUTES)
+        return fields
+
+    @property
+    def figures(self) -> list[str]:
+        if self.case in EVENTS:
+            return ["wait_p90_seconds", "failed", "retried"] + ["first_engine_share"] * (self.case.situation == "join")
+        return ["wait_p90_seconds", "hit_rate"] + ["requests_per_second"] * (self.policy == "wrapper")
 
 
 def environment() -> tuple[str, dict[str, str]]:
     """Returns the router's Python, and the variables that give it this checkout's client."""
     if not (python := os.environ.get("PRODUCTION_STACK")):
         raise GaveUp("set PRODUCTION_STACK to a Python that has production-stack's router and httpx; see docs/routing.md")
-    return os.path.abspath(python), os.environ | {"PYTHONPATH": os.path.join(ROOT, "clients", "python", "src")}
+    return os.path.abspath(python), os.environ | {"PYTHONPATH": os.path.join(ROOT, CLIENT)}
 
 
 def compare(leg: Leg) -> list[Row]:
-    """Replays every workload with every policy."""
-    python, env = environment()
+    """Replays every case with every policy. Runs whose code and workload have not changed are not repeated."""
+    python, _ = environment()
     home, seeds = leg.systems.home(), leg.part_of(max(workload.samples for workload in WORKLOADS))
     flags = ["-samples", ",".join(dict.fromkeys(workload.sample for workload in WORKLOADS)), "-seeds", str(seeds)]
     subprocess.run([*build_routerbench(home), *flags, "-write-workloads", home], check=True)
     leg.commands += [f"go run ./bench/internal/routerbench -chat $TRACE -agents $AGENT_TRACE {' '.join(flags)} -write-workloads .",
                      "$PRODUCTION_STACK bench/stack_replay.py"]
-
-    def replay(job: tuple[Workload, int]) -> list[Row]:
-        workload, seed = job
-        runs = plan(workload, os.path.join(home, f"{workload.sample}-{seed}.jsonl"))
-        done = subprocess.run([python, os.path.join(ROOT, "bench", "stack_replay.py")], env=env, text=True, stdout=subprocess.PIPE,
-                              input="".join(json.dumps(run) + "\n" for run in runs.values()))
-        if done.returncode:
-            raise GaveUp(f"the replay of {workload.sample} has failed")
-        return [Row("R8", row_name(workload, routers, policy, seed, figure), unit, scale * result[figure])
-                for (routers, policy), result in zip(runs, map(json.loads, done.stdout.splitlines())) for figure, (unit, scale) in FIGURES.items()]
-
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        jobs = [(workload, seed) for workload in WORKLOADS for seed in range(1, 1 + min(seeds, workload.samples))]
-        return [row for rows in pool.map(replay, jobs) for row in rows]
+    jobs = plan(seeds)
+    with ThreadPoolExecutor() as pool:
+        parts = pool.map(lambda version: replay(python, version, [job for job in jobs if job.version == version], home), ("wrapper", *EARLIER))
+        results = {job: result for part in parts for job, result in part.items()}
+    return [Row("R8", row_name(*job, figure), FIGURES[figure][0], FIGURES[figure][1] * results[job][figure])
+            for job in jobs for figure in job.figures]
 
 
-def plan(workload: Workload, path: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """Returns the fields of each stack_replay.Run, by routers and policy."""
-    common = {"workload": path, "chunk_tokens": workload.chunk_tokens, "minutes": workload.minutes, "cpu_gib": CPU_GIB[workload.cache]}
-    return {(routers, policy): common | ROUTERS[routers] | POLICIES[policy] for routers in ROUTERS for policy in POLICIES}
+def plan(seeds: int) -> list[Job]:
+    """Returns the runs, with those of one workload in a row, so that it is read once."""
+    jobs = [Job(case, policy, seed) for case in CASES for policy in case.policies for seed in range(1, 1 + min(seeds, case.workload.samples))]
+    return sorted(jobs, key=lambda job: (job.seed, job.case.workload.sample, job.case.situation == "responses"))
+
+
+def replay(python: str, version: str, jobs: list[Job], home: str) -> dict[Job, dict[str, float]]:
+    """Runs jobs with one version of the wrapper. home has the workloads."""
+    client = Path(ROOT if version == "wrapper" else extract_client(version, home), CLIENT)
+    code = digest(*sorted(client.rglob("*.py")), *(Path(ROOT, "bench", name) for name in REPLAY))
+    command = [python, os.path.join(ROOT, "bench", "stack_replay.py")]
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    results = {}
+    with subprocess.Popen(command, cwd=home, env=os.environ | {"PYTHONPATH": str(client)}, text=True,
+                          stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin and process.stdout
+        for job in jobs:
+            run, workload = json.dumps(job.run), Path(home, job.run["workload"])
+            saved = RESULTS / hashlib.sha256(f"{code} {workload.exists() and digest(workload)} {run}".encode()).hexdigest()
+            if not saved.exists():
+                print(run, file=process.stdin, flush=True)
+                figures = process.stdout.readline()
+                if not figures:
+                    raise GaveUp(f"the replay of {run} has failed with {version}")
+                saved.write_text(figures)
+            results[job] = json.loads(saved.read_text())
+    return results
+
+
+@cache
+def digest(*files: Path) -> str:
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+
+
+def extract_client(version: str, home: str) -> str:
+    directory = os.path.join(home, version)
+    os.makedirs(directory, exist_ok=True)
+    try:
+        archive = subprocess.run(["git", "archive", EARLIER[version], CLIENT], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+        subprocess.run(["tar", "-x"], cwd=directory, input=archive, check=True)
+    except subprocess.CalledProcessError as error:
+        raise GaveUp(f"the wrapper of {version} is not in this clone's history: {error}") from None
+    return directory
 
 
 def overhead(leg: Leg) -> list[Row]:

@@ -1,15 +1,13 @@
-"""The simulated side of the production-stack benchmark: virtual time, the workloads, and engines with in-process LMCache."""
+"""The simulated engines of the production-stack benchmark, with in-process LMCache."""
 
 from __future__ import annotations
 
 import asyncio
 import bisect
-import json
-import selectors
-from collections import OrderedDict, defaultdict
-from dataclasses import dataclass
-from functools import cached_property
-from typing import Any
+from collections import OrderedDict, deque
+from enum import Enum, auto
+
+from stack_traffic import Request
 
 # An 8B model on an 80 GB GPU. A token's KV cache takes 128 KiB.
 TOKENS_PER_GIB = 8192
@@ -19,67 +17,28 @@ PREFILL_SPEED = 10_000
 LOAD_SPEED = 150_000  # from CPU memory to the GPU, about 20 GB/s
 TOKENIZE_SPEED = 145_000  # vLLM 0.33 took 794 ms for 115,000 tokens.
 
-BYTES_PER_TOKEN = 4
+DECODE_TIME = 5  # seconds
+MAX_STREAMS = 64  # Each response that an engine is streaming takes one part in this many of its capacity.
 
 
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop that skips to its next timer instead of waiting. It does no I/O."""
-
-    class Clock(selectors.DefaultSelector):
-        now = 0.0
-
-        def select(self, timeout: float | None = None) -> list[Any]:
-            if timeout is None:
-                raise RuntimeError("all tasks wait for each other")
-            self.now += timeout
-            return []
-
-    def __init__(self) -> None:
-        self._clock = self.Clock()
-        super().__init__(self._clock)
-
-    def time(self) -> float:
-        return self._clock.now
+class State(Enum):
+    SERVING = auto()
+    UNLISTED = auto()  # The routers do not know the engine yet.
+    DRAINING = auto()  # It finishes its requests and passes /health, but new ones and /render get 500.
+    REFUSING = auto()  # New requests get 503.
+    HUNG = auto()  # Everything responds, but no request gets a token.
+    DOWN = auto()  # Connections fail, and the caches are lost.
 
 
-@dataclass(frozen=True, eq=False)
-class Request:
-    arrival: float
-    session: int
-    length: int  # in tokens
-    chunk_tokens: int
-    chunks: list[int]  # Equal numbers stand for equal prefixes. The last chunk may be partial.
-    earlier_chunks: int  # before the model's last reply
-
-    @cached_property
-    def full_chunks(self) -> list[int]:
-        return self.chunks[:self.length // self.chunk_tokens]
-
-    def body(self) -> dict[str, Any]:
-        """Returns a chat of this length, whose text shares its prefixes with other requests as the trace says."""
-        chunk_bytes = self.chunk_tokens * BYTES_PER_TOKEN
-        text = "".join([f"{chunk:016}" * (chunk_bytes // 16) for chunk in self.chunks])[:self.length * BYTES_PER_TOKEN]
-        if not (reply := self.earlier_chunks * chunk_bytes):
-            return {"model": "sim", "messages": [{"role": "user", "content": text}]}
-        return {"model": "sim", "messages": [{"role": "user", "content": text[:reply]}, {"role": "assistant", "content": text[reply:]}]}
-
-
-def read_conversations(path: str, chunk_tokens: int) -> list[list[Request]]:
-    """Reads a workload that routerbench has written.
-
-    The traces have no roles, so the last reply is placed where the longest earlier request that this one continues has
-    ended. If a later turn continues none, its client has rewritten the conversation, and the reply is placed at its end.
-    """
-    conversations: defaultdict[int, list[Request]] = defaultdict(list)
-    ends: set[tuple[int, int]] = set()  # the session and the last full chunk of each request so far
-    with open(path) as lines:
-        for row in map(json.loads, lines):
-            session, full = row["session_id"], row["hash_ids"][:row["input_length"] // chunk_tokens]
-            continued = (i for i in range(len(full), 0, -1) if (session, full[i - 1]) in ends)
-            earlier = next(continued, len(full) if conversations[session] else 0)
-            conversations[session].append(Request(row["timestamp"] / 1000, session, row["input_length"], chunk_tokens, row["hash_ids"], earlier))
-            ends.update((session, chunk) for chunk in full[-1:])
-    return list(conversations.values())
+# The states of an engine, by the seconds from the end of the warm-up.
+EVENTS: dict[str, dict[float, State]] = {
+    "none": {},
+    "join": {-float("inf"): State.UNLISTED, 0: State.SERVING},
+    "drain": {0: State.DRAINING, 30: State.DOWN, 90: State.SERVING},
+    "hang": {0: State.HUNG, 150: State.DOWN, 180: State.SERVING},
+    "refuse": {0: State.REFUSING, 120: State.SERVING},
+    "crash": {0: State.DOWN, 60: State.SERVING},
+}
 
 
 class Cache:
@@ -93,30 +52,67 @@ class Cache:
         """Returns the number of the request's first tokens that are cached."""
         return request.chunk_tokens * bisect.bisect(request.full_chunks, False, key=lambda chunk: chunk not in self._chunks)
 
+    def clear(self) -> None:
+        self._chunks.clear()
+
     def store(self, request: Request) -> None:
-        for chunk in reversed(request.full_chunks):
+        for chunk in request.full_chunks[self.prefix(request) // request.chunk_tokens:]:
             self._chunks[chunk] = None
-            self._chunks.move_to_end(chunk)
+        deque(map(self._chunks.move_to_end, reversed(request.full_chunks)), maxlen=0)  # twice as fast as a loop
         for _ in range(len(self._chunks) - self._tokens // request.chunk_tokens):
             self._chunks.popitem(last=False)
 
 
 class Engine:
-    """Prefills one prompt at a time, in order of arrival. Decoding takes no capacity."""
+    """Prefills one prompt at a time, in order of arrival, with the capacity that its streams leave."""
 
     def __init__(self, number: int, cpu_gib: int) -> None:
         self.name = f"engine-{number}"
         self.url = f"http://{self.name}:8000"
         self.gpu, self.cpu = Cache(GPU_TOKENS), Cache(cpu_gib * TOKENS_PER_GIB)
+        self.state = State.SERVING
+        self._streams = 0
         self._busy = asyncio.Lock()
+        self._exit = asyncio.Event()  # of the current process
+
+    def enter(self, state: State) -> None:
+        self.state = state
+        if state is State.DOWN:
+            self._exit.set()
+            self._exit = asyncio.Event()
+            self.gpu.clear()
+            self.cpu.clear()
+
+    def status(self) -> int:
+        """Returns the status of the response to a new request."""
+        if self.state is State.DOWN:
+            raise ConnectionRefusedError
+        return 500 if self.state is State.DRAINING else 503 if self.state is State.REFUSING else 200
 
     async def prefill(self, request: Request) -> int:
         """Returns at the first token, with the number of tokens that were cached."""
+        process_exit = self._exit
         await asyncio.sleep(request.length / TOKENIZE_SPEED)
         async with self._busy:
+            await self._check_running(process_exit)
             on_gpu = self.gpu.prefix(request)
             cached = max(on_gpu, self.cpu.prefix(request))
-            await asyncio.sleep((cached - on_gpu) / LOAD_SPEED + max(request.length - cached, 1) / PREFILL_SPEED)
+            speed = PREFILL_SPEED * max(MAX_STREAMS - self._streams, 1) / MAX_STREAMS
+            await asyncio.sleep((cached - on_gpu) / LOAD_SPEED + max(request.length - cached, 1) / speed)
+            await self._check_running(process_exit)
             self.gpu.store(request)
             self.cpu.store(request)
         return cached
+
+    async def decode(self) -> None:
+        self._streams += 1
+        try:
+            await asyncio.sleep(DECODE_TIME)
+        finally:
+            self._streams -= 1
+
+    async def _check_running(self, process_exit: asyncio.Event) -> None:
+        if self.state is State.HUNG:
+            await process_exit.wait()
+        if process_exit.is_set():
+            raise ConnectionResetError

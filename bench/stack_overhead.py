@@ -39,6 +39,7 @@ class Mock(BaseHTTPRequestHandler):
         responses = {
             "/v1/chat/completions": {"usage": {"prompt_tokens": prompt_tokens, "completion_tokens": 1}},
             "/v1/chat/completions/render": {"token_ids": list(range(10_000, 10_000 + prompt_tokens))},
+            "/v1/models": {"data": [{"id": "m"}]},
             "/query": {"instances": {address: {"longest_matched": 256, "gpu": 0, "cpu": 256, "disk": 256} for address in addresses}},
             "/instances": {"instances": [{"instance_id": "engine", "workers": [{"ip": "127.0.0.1", "port": 1}]}]},
         }

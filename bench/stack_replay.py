@@ -6,177 +6,129 @@ It needs a Python with the router and kvctrl's client. Each line of its input is
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
-import inspect
 import itertools
 import json
 import logging
-import os
 import random
 import sys
 from dataclasses import dataclass
-from functools import cache, lru_cache
-from types import SimpleNamespace
-from typing import Any
-from unittest import mock
+from functools import lru_cache
+from typing import NamedTuple
 
-from vllm_router.routers.routing_logic import RoundRobinRouter, SessionRouter  # type: ignore[import-not-found]
-from vllm_router.stats.request_stats import RequestStatsMonitor  # type: ignore[import-not-found]
-
-from kvctrl import Query, Reach  # type: ignore[import-not-found]
-from kvctrl._routing.index import Index  # type: ignore[import-not-found]
-from kvctrl._routing.prompt import Prompt  # type: ignore[import-not-found]
-from kvctrl.production_stack import KvctrlRouter  # type: ignore[import-not-found]
-from stack_fleet import TOKENIZE_SPEED, Engine, Request, VirtualLoop, read_conversations
+from stack_fleet import EVENTS, Engine
+from stack_router import SESSION_KEY, Call, Router, Workload
+from stack_traffic import CHATS, GENERATORS, Request, read_conversations
+from virtual_loop import VirtualLoop
 
 ENGINES = 4
-SESSION_KEY = "x-session-id"
 
 # In seconds:
-WARM_UP = 15 * 60
-ROUND_TRIP = 0.001  # of each call that the wrapper makes
 THINK_TIME = 1  # the least time from a turn's first token to the next turn
-DECODE_TIME = 5
-STATS_WINDOW = 60  # the router's default
+BACKOFF = 0, 0.5, 1  # before each of a client's attempts, as in OpenAI's SDK
+GENERATED = 15 * 60  # the length of a generated workload
 
 
 @dataclass(frozen=True)
 class Run:
-    workload: str  # the path of a file from routerbench
+    workload: str  # the path of a file from routerbench, or a generator and its seed, such as assistant-1
     chunk_tokens: int
-    minutes: int  # that are measured after the warm-up
+    warm_up_minutes: int
+    minutes: int  # that are measured
     cpu_gib: int
     policy: str  # wrapper, history, session or roundrobin
     sessions: bool  # Clients send session IDs.
+    api: str = CHATS  # for a file's requests
     routers: int = 1
-    restart: bool = False  # at the end of the warm-up
+    restart: bool = False  # of the routers, at the end of the warm-up
+    event: str = "none"  # what happens to the first engine
+    timeout: float | None = None  # how many seconds a client waits for a first token
 
 
-@dataclass(frozen=True)
-class Tokens:
-    """Stands for the token IDs of a request."""
-
+class Served(NamedTuple):
     request: Request
-
-    def __len__(self) -> int:
-        return self.request.length
-
-
-class Network:
-    """Answers the wrapper's calls: as its tokenizer, as kvctrl's client, and as the HTTP client for health checks."""
-
-    def __init__(self, engines: list[Engine]) -> None:
-        self._engines = engines
-        self._names = {engine.url: engine.name for engine in engines}
-
-    async def tokens(self, engines: Any, request: Any, *_: object) -> Tokens:
-        await asyncio.sleep(ROUND_TRIP + request.simulated.length / TOKENIZE_SPEED)
-        return Tokens(request.simulated)
-
-    async def query(self, tokens: Tokens, *_: object, **__: object) -> Query:
-        await asyncio.sleep(ROUND_TRIP)
-        prefixes = {engine.name: engine.cpu.prefix(tokens.request) for engine in self._engines}
-        return Query(replica="simulated", instances={name: Reach(n, 0, n, n) for name, n in prefixes.items() if n})
-
-    async def get(self, url: str) -> Any:
-        await asyncio.sleep(ROUND_TRIP)
-        return SimpleNamespace(is_server_error=False)
-
-    async def instance(self, url: str) -> str:
-        return self._names[url]
-
-    async def is_suspect(self, url: str) -> bool:
-        return False
-
-    async def all_have_plugin(self) -> bool:
-        return True
+    wait: float
+    attempts: int
+    engine: Engine
+    cached: int
 
 
-class NoIndex(Index):
-    """Leaves the wrapper with its history, as during an outage. It then tokenizes nothing."""
-
-    is_down = True
-
-
-def new_instance(singleton: Any, *arguments: object) -> Any:
-    instance = object.__new__(singleton)
-    instance.__init__(*arguments)
-    return instance
-
-
-class Router:
-    """Does what the router's HTTP server does around its routing logic."""
-
-    def __init__(self, run: Run, engines: list[Engine]) -> None:
-        self._run, self._engines = run, {engine.url: engine for engine in engines}
-        self._monitor = new_instance(RequestStatsMonitor, STATS_WINDOW)
-        self._ids = itertools.count()
-        if run.policy == "roundrobin":
-            self._logic = new_instance(RoundRobinRouter)
-        elif run.policy == "session":
-            self._logic = new_instance(SessionRouter, SESSION_KEY)
-        else:
-            self._logic, network = new_instance(KvctrlRouter, SESSION_KEY), Network(engines)
-            self._logic.engines = self._logic.tokenizer = network
-            self._logic.index = {"wrapper": Index, "history": NoIndex}[run.policy](network)
-
-    async def serve(self, request: Request) -> int:
-        """Returns at the first token, with the number of tokens that were cached."""
-        loop, request_id = asyncio.get_running_loop(), next(self._ids)
-        http_request = SimpleNamespace(headers={SESSION_KEY: str(request.session)} if self._run.sessions else {}, simulated=request)
-        arguments = [list(self._engines.values()), {}, self._monitor.get_request_stats(loop.time()), http_request]
-        if inspect.iscoroutinefunction(self._logic.route_request):
-            url = await self._logic.route_request(*arguments, {"model": "sim", "simulated": request})
-        else:
-            url = self._logic.route_request(*arguments)
-        self._monitor.on_new_request(url, request_id, loop.time())
-        cached = await self._engines[url].prefill(request)
-        self._monitor.on_request_response(url, request_id, loop.time())
-        loop.call_later(DECODE_TIME, self._monitor.on_request_complete, url, request_id, loop.time() + DECODE_TIME)
-        return cached
+async def attempt(run: Run, router: Router, request: Request) -> tuple[Engine, int] | None:
+    """Returns at the first token, with its engine and the number of cached tokens, or when the request has failed."""
+    loop = asyncio.get_running_loop()
+    call = Call(request, {SESSION_KEY: str(request.session)} if run.sessions else {}, {"path": request.api}, loop.create_future())
+    handler = loop.create_task(router.handle(call))
+    handler.add_done_callback(lambda _: None if call.served.done() else call.served.set_result(None))
+    timer = loop.call_later(run.timeout, handler.cancel) if run.timeout else None
+    result = await call.served
+    if timer:
+        timer.cancel()
+    if handler.done() and not handler.cancelled():
+        handler.result()  # An exception is a bug, and ends the run.
+    return result
 
 
-async def replay(run: Run, conversations: list[list[Request]]) -> dict[str, float]:
-    now, engines = asyncio.get_running_loop().time, [Engine(number, run.cpu_gib) for number in range(ENGINES)]
-    before = [Router(run, engines) for _ in range(run.routers)]
-    after = [Router(run, engines) for _ in before] if run.restart else before
-    end = WARM_UP + 60 * run.minutes
-    measured: list[tuple[float, int, int]] = []  # the wait, the cached tokens and all tokens of each request
+async def replay(run: Run, workload: Workload) -> dict[str, float]:
+    loop, engines = asyncio.get_running_loop(), [Engine(number, run.cpu_gib) for number in range(ENGINES)]
+    start, end = 60 * run.warm_up_minutes, 60 * (run.warm_up_minutes + run.minutes)
+    for offset, state in EVENTS[run.event].items():
+        loop.call_at(max(start + offset, 0), engines[0].enter, state)
+    before = [Router(run.policy, workload, engines) for _ in range(run.routers)]
+    after = [Router(run.policy, workload, engines) for _ in before] if run.restart else before
+    measured: list[Served | None] = []
+
+    async def send(request: Request, balancer: random.Random) -> Served | None:
+        sent = loop.time()
+        for attempts, pause in enumerate(BACKOFF, 1):
+            if pause:
+                await asyncio.sleep(pause)
+            result = await attempt(run, balancer.choice(after if loop.time() >= start else before), request)
+            if result:
+                return Served(request, loop.time() - sent, attempts, *result)
+        return None
 
     async def converse(turns: list[Request]) -> None:
         balancer, earliest = random.Random(turns[0].session), 0.0
         for request in itertools.takewhile(lambda request: request.arrival <= end, turns):
-            await asyncio.sleep(max(request.arrival, earliest) - now())
-            sent = now()
-            cached = await balancer.choice(after if sent >= WARM_UP else before).serve(request)
-            if request.arrival >= WARM_UP:
-                measured.append((now() - sent, cached, request.length))
-            earliest = now() + THINK_TIME
+            await asyncio.sleep(max(request.arrival, earliest) - loop.time())
+            served = await send(request, balancer)
+            if request.arrival >= start:
+                measured.append(served)
+            earliest = loop.time() + THINK_TIME
 
-    await asyncio.gather(*(converse(turns) for turns in conversations if turns[0].arrival <= end))
-    waits, hits, lengths = zip(*sorted(measured))
-    p90 = waits[len(waits) * 9 // 10]
-    return {"requests_per_second": len(waits) / (end - WARM_UP), "hit_rate": sum(hits) / sum(lengths), "wait_p90_seconds": p90}
+    await asyncio.gather(*(converse(turns) for turns in workload.conversations if turns[0].arrival <= end))
+    await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)  # the last streams
+    served = sorted(filter(None, measured), key=lambda served: served.wait)
+    first_minute = [one.engine for one in served if one.request.arrival < start + 60]
+    return {
+        "requests_per_second": len(measured) / (end - start),
+        "hit_rate": sum(one.cached for one in served) / sum(one.request.length for one in served),
+        "wait_p90_seconds": served[len(served) * 9 // 10].wait,
+        "failed": 1 - len(served) / len(measured),
+        "retried": 1 - sum(one.attempts == 1 for one in served) / len(measured),
+        "first_engine_share": first_minute.count(engines[0]) / max(len(first_minute), 1),
+    }
 
 
 @lru_cache(maxsize=1)
-def read_workload(path: str, chunk_tokens: int) -> tuple[list[list[Request]], Any]:
-    """Returns the conversations, and a function for the wrapper's hashes of a request. Repeating those in every run would take most of its time."""
-    describe = Prompt.of
-    return read_conversations(path, chunk_tokens), cache(lambda request: describe(request.body()))
+def read_workload(name: str, chunk_tokens: int, api: str) -> Workload:
+    generator, _, seed = name.partition("-")
+    if generator in GENERATORS:
+        return Workload(list(GENERATORS[generator](int(seed), GENERATED)))
+    return Workload(read_conversations(name, chunk_tokens, api))
 
 
 def measure(run: Run) -> dict[str, float]:
-    conversations, prompt_of = read_workload(run.workload, run.chunk_tokens)
-    with contextlib.closing(VirtualLoop()) as loop, mock.patch.object(Prompt, "of", lambda body: prompt_of(body["simulated"])):
-        return loop.run_until_complete(replay(run, conversations))
+    workload = read_workload(run.workload, run.chunk_tokens, run.api)
+    loop = VirtualLoop()
+    with workload.patched(loop.time):
+        return loop.run(replay(run, workload))
 
 
 def main() -> None:
-    os.environ["KVCTRL_ADDR"] = "http://127.0.0.1"  # required, but Network replaces the client
-    logging.disable(logging.INFO)
+    logging.disable(logging.WARNING)
     gc.freeze()  # The collector would otherwise scan the router's modules again and again.
+    gc.set_threshold(100_000)
     for line in sys.stdin:
         print(json.dumps(measure(Run(**json.loads(line)))), flush=True)
 

@@ -1,17 +1,18 @@
 import asyncio
-import contextlib
 import json
 import os
 import tempfile
 import unittest
 
-from stack_fleet import GPU_TOKENS, LOAD_SPEED, PREFILL_SPEED, TOKENIZE_SPEED, Engine, Request, VirtualLoop, read_conversations
+from stack_fleet import GPU_TOKENS, LOAD_SPEED, MAX_STREAMS, PREFILL_SPEED, TOKENIZE_SPEED, Engine, State
+from stack_traffic import APIS, Request, assistant, read_conversations
+from virtual_loop import VirtualLoop
 
 CHUNK = 1000
 
 
 def request(first_chunk: int, tokens: int) -> Request:
-    return Request(0, 0, tokens, CHUNK, list(range(first_chunk, first_chunk + tokens // CHUNK)), 0)
+    return Request(0, 0, tokens, CHUNK, list(range(first_chunk, first_chunk + tokens // CHUNK)))
 
 
 class EngineTest(unittest.TestCase):
@@ -31,10 +32,35 @@ class EngineTest(unittest.TestCase):
             (5, GPU_TOKENS - 60_000, 60_000, 40_000 / PREFILL_SPEED),
             (5, GPU_TOKENS, 0, tokens / PREFILL_SPEED),
         ):
-            with self.subTest(cpu_gib=cpu_gib, between=between), contextlib.closing(VirtualLoop()) as loop:
-                cached, seconds = loop.run_until_complete(repeat(cpu_gib, between))
+            with self.subTest(cpu_gib=cpu_gib, between=between):
+                cached, seconds = VirtualLoop().run(repeat(cpu_gib, between))
                 self.assertEqual(cached, want_cached)
                 self.assertAlmostEqual(seconds, want_seconds, places=3)
+
+    def test_streams_slow_the_prefill(self) -> None:
+        async def prefill_beside(streams: int) -> float:
+            engine = Engine(0, 5)
+            decoding = asyncio.gather(*(engine.decode() for _ in range(streams)))
+            await engine.prefill(request(0, PREFILL_SPEED))
+            seconds = asyncio.get_running_loop().time() - PREFILL_SPEED / TOKENIZE_SPEED
+            await decoding
+            return seconds
+
+        for streams, want in (0, 1), (MAX_STREAMS // 2, 2):
+            self.assertAlmostEqual(VirtualLoop().run(prefill_beside(streams)), want, places=3)
+
+    def test_hung_engine_holds_its_requests_until_it_exits(self) -> None:
+        async def hang() -> None:
+            engine, loop = Engine(0, 5), asyncio.get_running_loop()
+            await engine.prefill(request(0, CHUNK))
+            engine.enter(State.HUNG)
+            loop.call_at(100, engine.enter, State.DOWN)
+            results = await asyncio.gather(*(engine.prefill(request(0, CHUNK)) for _ in range(2)), return_exceptions=True)
+            self.assertEqual(([type(result) for result in results], round(loop.time())), ([ConnectionResetError] * 2, 100))
+            engine.enter(State.SERVING)
+            self.assertEqual(await engine.prefill(request(0, CHUNK)), 0)
+
+        VirtualLoop().run(hang())
 
 
 class WorkloadTest(unittest.TestCase):
@@ -45,7 +71,15 @@ class WorkloadTest(unittest.TestCase):
                 for session, ids in turns:
                     print(json.dumps({"timestamp": 0, "session_id": session, "input_length": len(ids) * CHUNK - 1, "hash_ids": ids}), file=file)
             first, second = read_conversations(path, CHUNK)
-        self.assertEqual([[turn.earlier_chunks for turn in turns] for turns in (first, second)], [[0, 2, 3], [0]])
+        self.assertEqual([[turn.reply_at for turn in turns] for turns in (first, second)], [[0, 3 * CHUNK - 1, 3 * CHUNK], [0]])
         opening, follow_up = (turn.body()["messages"] for turn in first[:2])
-        self.assertTrue(opening[0]["content"].startswith(follow_up[0]["content"]))
+        self.assertEqual(opening, follow_up[:-1])
         self.assertEqual(sum(len(message["content"]) for message in follow_up), 4 * first[1].length)
+
+    def test_assistants_conversations_share_only_the_system_prompt(self) -> None:
+        conversations = list(assistant(1, 20))
+        self.assertEqual({turns[0].api for turns in conversations}, set(APIS))
+        first, second = (turns[-1] for turns in conversations[:2])
+        self.assertEqual(len(set(first.chunks) & set(second.chunks)) * first.chunk_tokens, first.system_tokens)
+        for turns in conversations:
+            self.assertEqual(turns[-1].chunks[:len(turns[0].chunks)], turns[0].chunks)

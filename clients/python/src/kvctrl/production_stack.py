@@ -98,7 +98,8 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         urls = {endpoint.url for endpoint in endpoints}
         routing: Routing | None = getattr(request, "kvctrl_routing", None)
         if routing is None or urls.issuperset(engine.url for engine in routing.facts.offered):
-            routing = request.kvctrl_routing = await self._gather(endpoints, request_stats, request, request_json)
+            routing = await self._gather(endpoints, request_stats, request, request_json)
+            request.kvctrl_routing = routing
         engines = routing.engines or [engine for engine in routing.facts.offered if engine.url in urls]
         chosen, hits = await self._choose(engines, routing.facts, request_stats)
         announce(request, self._begin(routing, chosen, hits))
