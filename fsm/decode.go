@@ -104,7 +104,8 @@ func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *R
 		return spec, nil, r
 	}
 	env := envelopeOf(entry)
-	switch spec = d.specFor(env); {
+	spec = d.specFor(env)
+	switch {
 	case spec.newest == 0 && env.typ >= TypeIgnorable:
 	case env.typ == typeInvalid:
 		r = refuse(damaged, "type 0 is not valid")
@@ -147,7 +148,8 @@ func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
 	d.skipKeys = true
 	_, records := d.openBatch(c)
 	for range records {
-		if d.decodeNext(); c.Err != nil {
+		d.decodeNext()
+		if c.Err != nil {
 			break
 		}
 	}

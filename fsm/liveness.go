@@ -38,7 +38,8 @@ func (d *dictionary) codeLivenessWorkers(f *codec.Fields, l *registry.LivenessRe
 		d.codeWorker(f, &h.WorkerRef)
 		codeTimeBefore(f, l.At, &h.Any)
 		hasHeartbeat := h.Heartbeat != 0
-		if f.Bool(&hasHeartbeat); hasHeartbeat {
+		f.Bool(&hasHeartbeat)
+		if hasHeartbeat {
 			codeTimeBefore(f, l.At, &h.Heartbeat)
 		}
 	})
@@ -48,7 +49,8 @@ func (d *dictionary) codeLivenessWorkers(f *codec.Fields, l *registry.LivenessRe
 // codeTimeBefore encodes or decodes the time t as the interval from t to reference.
 func codeTimeBefore(f *codec.Fields, reference registry.Micros, t *registry.Micros) {
 	ago := reference - *t
-	if codec.Ints(f, &ago); f.In != nil {
+	codec.Ints(f, &ago)
+	if f.In != nil {
 		*t = reference - ago
 	}
 }

@@ -200,7 +200,8 @@ func (x *recordCodec) codeEvictBitmap(m *registry.Bitmap, n int) {
 	size := (n + 7) / 8
 	if c := x.f.In; c != nil {
 		b := c.Bytes(size)
-		if *m = b; c.Err == nil && n%8 != 0 && b[size-1]>>(n%8) != 0 {
+		*m = b
+		if c.Err == nil && n%8 != 0 && b[size-1]>>(n%8) != 0 {
 			c.Fail("evict bitmap has bits beyond operation %d", n)
 		} else if !anyBitSet(b, n) {
 			c.Fail("evict bitmap is empty")
@@ -210,7 +211,8 @@ func (x *recordCodec) codeEvictBitmap(m *registry.Bitmap, n int) {
 	at := len(x.f.Out)
 	x.f.Out = append(x.f.Out, make([]byte, size)...)
 	out := x.f.Out[at:]
-	if copy(out, *m); n%8 != 0 {
+	copy(out, *m)
+	if n%8 != 0 {
 		out[size-1] &= 1<<(n%8) - 1
 	}
 }

@@ -172,7 +172,8 @@ func readBatchResult(c *codec.Reader) (r BatchResult) {
 func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 	var bitmap uint64
 	if f.In != nil {
-		if bitmap = f.In.Uint(); bitmap == 0 { // nearly all record results are empty
+		bitmap = f.In.Uint()
+		if bitmap == 0 { // nearly all record results are empty
 			return
 		}
 	} else if *r == (RecordResult{}) {

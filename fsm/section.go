@@ -117,7 +117,8 @@ func (s *sectionWriter) write(t sectionType, data []byte, prefix ...byte) {
 			s.buf = append(s.buf, prefix...)
 		}
 		n := min(len(data), targetSectionSize-s.payloadSize())
-		if s.buf, data = append(s.buf, data[:n]...), data[n:]; s.payloadSize() >= targetSectionSize {
+		s.buf, data = append(s.buf, data[:n]...), data[n:]
+		if s.payloadSize() >= targetSectionSize {
 			s.flush(t)
 		}
 	}

@@ -117,7 +117,8 @@ func (s *snapshot) write(w io.Writer) (err error) {
 	out.flushIfNotEmpty(sectionState)
 	for shard := range s.reg.Shards() {
 		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
-			if s.Keys++; s.Keys%keysPerYield == 0 {
+			s.Keys++
+			if s.Keys%keysPerYield == 0 {
 				runtime.Gosched()
 			}
 			out.buf = appendKey(out.buf, k, holders)
@@ -125,13 +126,15 @@ func (s *snapshot) write(w io.Writer) (err error) {
 				out.flush(sectionKeys)
 			}
 		})
-		if out.flushIfNotEmpty(sectionKeys); out.err != nil {
+		out.flushIfNotEmpty(sectionKeys)
+		if out.err != nil {
 			return out.err
 		}
 	}
 	for _, p := range s.planes {
 		for part := range p.Parts() {
-			if out.write(sectionPlane, part, p.number); out.err != nil {
+			out.write(sectionPlane, part, p.number)
+			if out.err != nil {
 				return out.err
 			}
 		}

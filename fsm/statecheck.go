@@ -24,7 +24,8 @@ func (s *snapshot) HashContents(ctx context.Context) statecheck.Digest {
 			return statecheck.Digest{}
 		}
 		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
-			if keys++; keys%keysPerYield == 0 && ctx.Err() == nil {
+			keys++
+			if keys%keysPerYield == 0 && ctx.Err() == nil {
 				pacer.Pace()
 			}
 			key := index.KeySum(index.Key(k))

@@ -95,7 +95,8 @@ func (s *Server) find(p promptkeys.Prompt) (hits []promptkeys.Hit, miss, why str
 	if len(found.Hits) == 0 {
 		miss = s.misses.Why(reg, p, found.First, s.opts.Now())
 	}
-	if why = miss; miss != "" && unknown {
+	why = miss
+	if miss != "" && unknown {
 		why = "unknown_instance"
 	}
 	return found.Hits, miss, why

@@ -58,7 +58,8 @@ func (r *reader) keys() []Key {
 				continue
 			}
 		}
-		if out[i] = r.key(); r.err != nil {
+		out[i] = r.key()
+		if r.err != nil {
 			r.err.prependPath(indexSegment(i))
 			return nil
 		}

@@ -82,7 +82,8 @@ func (r *reader) value(name string, v reflect.Value) {
 		})
 	case *[]InstanceLayout:
 		*p = readDict(r, 4, func(e *InstanceLayout) string { return e.InstanceID }, func(e *InstanceLayout) {
-			if e.InstanceID = r.str(); r.tuple(2) {
+			e.InstanceID = r.str()
+			if r.tuple(2) {
 				e.Location, e.Tokens = r.str(), r.int64()
 			}
 		})
@@ -159,7 +160,8 @@ func readList[E any](r *reader, minBytes int, readElem func(*E)) []E {
 	for i := range n {
 		var zero E
 		out = append(out, zero)
-		if readElem(&out[i]); r.err != nil {
+		readElem(&out[i])
+		if r.err != nil {
 			r.err.prependPath(indexSegment(i))
 			return nil
 		}
@@ -179,7 +181,8 @@ func readDict[E any, K comparable](r *reader, minBytes int, keyOf func(*E) K, re
 	indexByKey := map[K]int{}
 	for i := range n {
 		var e E
-		if readEntry(&e); r.err != nil {
+		readEntry(&e)
+		if r.err != nil {
 			r.err.prependPath(indexSegment(i))
 			return nil
 		}
@@ -221,7 +224,8 @@ func (r *reader) operations() []KVOp {
 			r.At += size
 			continue
 		}
-		if r.fields(r.mapLen(), reflect.ValueOf(op).Elem(), operationFields, ""); r.err != nil {
+		r.fields(r.mapLen(), reflect.ValueOf(op).Elem(), operationFields, "")
+		if r.err != nil {
 			r.err.prependPath(indexSegment(i))
 			return nil
 		}

@@ -62,8 +62,11 @@ func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
 			bits, unused := binary.BigEndian.Uint64(payload[:]), 64-8*size
 			if b[0] >= formatInt8 {
 				id = int64(bits) >> unused
-			} else if id = int64(bits >> unused); id < 0 {
-				return dst, false
+			} else {
+				id = int64(bits >> unused)
+				if id < 0 {
+					return dst, false
+				}
 			}
 		}
 		dst, b = append(dst, id), b[1+size:]

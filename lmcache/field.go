@@ -80,7 +80,8 @@ func (r *reader) fields(n int, m reflect.Value, fields []field, tag string) {
 		default:
 			seen |= 1 << i
 		}
-		if r.value(matched, m.Field(i)); r.err != nil {
+		r.value(matched, m.Field(i))
+		if r.err != nil {
 			r.err.prependPath(matched)
 			return
 		}

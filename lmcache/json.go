@@ -19,7 +19,8 @@ func packJSON(frame []byte) ([]byte, *DecodeError) {
 	}
 	p := jsonPacker{text: frame, out: make([]byte, 0, len(frame))}
 	p.value(0)
-	if p.peek(); p.pos < len(frame) {
+	p.peek()
+	if p.pos < len(frame) {
 		p.fail(ReasonTrailing, "%d bytes after the json object", len(frame)-p.pos)
 	}
 	return p.out, p.err

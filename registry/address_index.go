@@ -50,8 +50,11 @@ func (x addressIndex) remove(w *worker) {
 		hosts := x[at.Port]
 		if rest := slices.DeleteFunc(hosts[at.Host], func(other *worker) bool { return other == w }); len(rest) > 0 {
 			hosts[at.Host] = rest
-		} else if delete(hosts, at.Host); len(hosts) == 0 {
-			delete(x, at.Port)
+		} else {
+			delete(hosts, at.Host)
+			if len(hosts) == 0 {
+				delete(x, at.Port)
+			}
 		}
 	}
 }

@@ -31,7 +31,8 @@ func addCount[K comparable](counts *map[K]int32, key K, change int32) {
 	if *counts == nil {
 		*counts = map[K]int32{}
 	}
-	if (*counts)[key] += change; (*counts)[key] == 0 {
+	(*counts)[key] += change
+	if (*counts)[key] == 0 {
 		delete(*counts, key)
 	}
 }
@@ -64,7 +65,8 @@ func (r *Registry) FlagCompressed(hits []Hit, prompt func() (keys []Key, head ui
 		return
 	}
 	keys, head := prompt()
-	if keys = r.marks.possiblyCompressed(keys, head); len(keys) == 0 {
+	keys = r.marks.possiblyCompressed(keys, head)
+	if len(keys) == 0 {
 		return
 	}
 	for i := range hits {

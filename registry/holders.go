@@ -52,7 +52,8 @@ func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
-		if s.add(k); s.liveStreams == 0 {
+		s.add(k)
+		if s.liveStreams == 0 {
 			break
 		}
 	}

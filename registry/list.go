@@ -63,7 +63,8 @@ func addressOf(ip string, port int64) string {
 	if ip == "" && port == 0 {
 		return ""
 	}
-	if ip = bareIP(ip); strings.Contains(ip, ":") {
+	ip = bareIP(ip)
+	if strings.Contains(ip, ":") {
 		ip = "[" + ip + "]"
 	}
 	return ip + ":" + strconv.FormatInt(port, 10)

@@ -173,10 +173,12 @@ func confirmFields(f *codec.Fields, confirm **Confirmation) {
 	if *confirm != nil {
 		c = **confirm
 	}
-	if codec.List(f, "ranks", 1, &c.Ranks, func(rank *int64) { f.Int(rank) }); len(c.Ranks) == 0 {
+	codec.List(f, "ranks", 1, &c.Ranks, func(rank *int64) { f.Int(rank) })
+	if len(c.Ranks) == 0 {
 		return
 	}
-	if f.Fixed((*uint64)(&c.Key)); f.In != nil {
+	f.Fixed((*uint64)(&c.Key))
+	if f.In != nil {
 		*confirm = &Confirmation{c.Key, c.Ranks}
 	}
 }

@@ -36,11 +36,13 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 		v.lossy = early
 	default:
 		if o.Session != q.Writer {
-			if v.late, v.lossy = q.countLate(o, w); v.late == length {
+			v.late, v.lossy = q.countLate(o, w)
+			if v.late == length {
 				return v
 			}
 		}
-		if first += int64(v.late); v.late > 0 && first == q.Next {
+		first += int64(v.late)
+		if v.late > 0 && first == q.Next {
 			v.lossy = v.lossy || early
 			break
 		}
@@ -49,7 +51,8 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	}
 	q.LoneZero = !q.Begun && first == 0 && length == 1
 	q.Begun, q.Writer = true, o.Session
-	if q.Next = o.First + int64(length); q.Next < o.First {
+	q.Next = o.First + int64(length)
+	if q.Next < o.First {
 		q.Holes = nil // the numbers have wrapped around: the skipped ones lie ahead again
 	}
 	return v

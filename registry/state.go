@@ -231,7 +231,8 @@ func (s *SyncState) fields(f *codec.Fields) {
 	last := int64(0) // Except for hashing, the IDs are delta-encoded.
 	codec.List(f, "received batches", 1, &s.Received, func(id *int64) {
 		delta := *id - last
-		if f.Int(&delta); f.Hash == nil {
+		f.Int(&delta)
+		if f.Hash == nil {
 			last += delta
 		}
 		if f.In != nil {

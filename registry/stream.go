@@ -68,7 +68,8 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 	}
 	if v.late > 0 {
 		r.state.Late += int64(v.late)
-		if o = o.withoutFirst(v.late); len(o.Keys) == 0 {
+		o = o.withoutFirst(v.late)
+		if len(o.Keys) == 0 {
 			return res
 		}
 	}

@@ -42,7 +42,8 @@ func (s *Server) renamedSpaces(space chunks.Space) (renamed []chunks.Space) {
 	for _, name := range pods.StoredNames(space.Model)[1:] { // The first element is the served name itself.
 		stored := space
 		var tag string
-		if stored.Model, tag = routers.SplitLoRATag(name); tag != "" {
+		stored.Model, tag = routers.SplitLoRATag(name)
+		if tag != "" {
 			tags := space.Tags.Map()
 			tags[routers.TagLoRA] = tag
 			stored.Tags = chunks.NewTags(tags)

@@ -55,7 +55,8 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		report, err := commander.StorageReport(ctx, evictions)
-		if view.Report, view.fromLeader = report, err == nil; err != nil {
+		view.Report, view.fromLeader = report, err == nil
+		if err != nil {
 			view.Report = commander.LocalStorageReport()
 		}
 	}

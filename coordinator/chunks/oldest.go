@@ -129,7 +129,8 @@ func (t *Table) CandidateEntries(scope *oldest.Scope, c oldest.Candidate, nowMin
 				inScope = append(inScope, placement)
 			}
 		}
-		if entry.Placements = inScope; len(inScope) > 0 {
+		entry.Placements = inScope
+		if len(inScope) > 0 {
 			entries = append(entries, entry)
 		}
 	}

@@ -152,7 +152,8 @@ func appendWeight(runs []WeightRun, weight int64) []WeightRun {
 // leadingWeights returns a copy of the runs of the first n chunks.
 func leadingWeights(runs []WeightRun, n int64) (leading []WeightRun) {
 	for _, run := range runs {
-		if run.Chunks = min(run.Chunks, n); run.Chunks == 0 {
+		run.Chunks = min(run.Chunks, n)
+		if run.Chunks == 0 {
 			break
 		}
 		leading = append(leading, run)

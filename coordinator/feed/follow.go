@@ -213,7 +213,8 @@ func (s *subscription) reconcileResolved(hashes []string) {
 	var families []chunks.Family
 	for _, hash := range hashes {
 		var complete bool
-		if families, complete = s.table.FamiliesWith([]byte(hash), families[:0]); !complete {
+		families, complete = s.table.FamiliesWith([]byte(hash), families[:0])
+		if !complete {
 			s.needsRescan = true
 			return
 		}

@@ -61,7 +61,8 @@ func (h *Healer) locateAdapters(ctx context.Context, lister pathLister,
 	locations, counts := map[string][]string{}, map[string]int{}
 	maps.Copy(locations, reported)
 	for _, adapterType := range types {
-		if counts[adapterType]++; counts[adapterType] > len(locations[adapterType]) {
+		counts[adapterType]++
+		if counts[adapterType] > len(locations[adapterType]) {
 			locations[adapterType] = append(locations[adapterType], "")
 		}
 	}

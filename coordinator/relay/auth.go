@@ -52,7 +52,8 @@ func (s *replicaSet) verify(ctx context.Context, c credential) verdict {
 	}
 	best := unverified
 	for range urls {
-		if best = max(best, <-verdicts); best == accepted {
+		best = max(best, <-verdicts)
+		if best == accepted {
 			break
 		}
 	}

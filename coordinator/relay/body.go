@@ -75,7 +75,8 @@ type expansion struct {
 }
 
 func (e *expansion) Write(p []byte) (int, error) {
-	if e.size += int64(len(p)); e.size > maxBufferedBytes {
+	e.size += int64(len(p))
+	if e.size > maxBufferedBytes {
 		return len(p), nil
 	}
 	if len(p) > cap(e.body)-len(e.body) { // append alone would grow a large slice in many small steps.
@@ -97,7 +98,8 @@ func (s *spool) expand(b *queuedBody) (payload, error) {
 	if err == nil {
 		_, err = io.Copy(e, reader)
 	}
-	if reader = bytes.NewReader(e.body); err == nil && e.size > maxBufferedBytes {
+	reader = bytes.NewReader(e.body)
+	if err == nil && e.size > maxBufferedBytes {
 		reader, err = b.expanded(e.decoder)
 	}
 	if err != nil {

@@ -26,7 +26,8 @@ type draft struct {
 
 func (s *spool) newDraft() *draft {
 	d := &draft{spool: s}
-	if d.file, d.diskErr = s.createPartial(s.diskReserve); d.diskErr == nil {
+	d.file, d.diskErr = s.createPartial(s.diskReserve)
+	if d.diskErr == nil {
 		d.guard = &diskspace.Guard{Writer: d.file, Path: s.dir, Reserve: s.diskReserve}
 	}
 	return d
@@ -40,7 +41,8 @@ func (d *draft) Write(p []byte) (int, error) {
 			d.dropMemory()
 		}
 	}
-	if d.size += n; !d.spool.reserve(n) {
+	d.size += n
+	if !d.spool.reserve(n) {
 		d.err = errFull
 		return 0, d.err
 	}

@@ -150,7 +150,8 @@ func (k *keyring) own() (c credential, isAccepted bool) {
 		if r.verdict != accepted || r.credential == anonymous {
 			continue
 		}
-		if c, isAccepted = r.credential, true; c == k.configured {
+		c, isAccepted = r.credential, true
+		if c == k.configured {
 			break
 		}
 	}

@@ -57,7 +57,8 @@ func (t *customTokens) refresh(ctx context.Context) error {
 		}
 		t.reader = reader
 	}
-	if t.reader.Read(ctx); ctx.Err() != nil {
+	t.reader.Read(ctx)
+	if ctx.Err() != nil {
 		t.reader = nil
 	}
 	return ctx.Err()

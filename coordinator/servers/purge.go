@@ -21,7 +21,8 @@ func (c *Commander) StartPurge(ctx context.Context, id string, spec purge.Spec) 
 		if job.Kind != registry.CommandPurge {
 			continue
 		}
-		if running++; job.Purge == spec {
+		running++
+		if job.Purge == spec {
 			return job.ID, nil
 		}
 	}

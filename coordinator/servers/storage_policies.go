@@ -52,7 +52,8 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 		others := node.OtherMembers()
 		answers := askForPolicies(ctx, node, others)
 		hasMajority := 2*(len(answers)+1) > len(others)+1
-		if pause = time.Second; !hasMajority && time.Since(began) < policyPatience && c.storage.dissent.Load() == nil {
+		pause = time.Second
+		if !hasMajority && time.Since(began) < policyPatience && c.storage.dissent.Load() == nil {
 			continue
 		}
 		for _, last := range disputed {
@@ -64,7 +65,8 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 		maps.DeleteFunc(dissent, func(_, policy string) bool { return policy == own })
 		c.storage.dissent.Store(&dissent)
 
-		if disputed, answers[node.NodeID()] = nil, own; len(dissent) > 0 {
+		disputed, answers[node.NodeID()] = nil, own
+		if len(dissent) > 0 {
 			for _, id := range slices.Sorted(maps.Keys(answers)) {
 				disputed = append(disputed, topology.Policy{Replica: id, Flags: answers[id]})
 			}

@@ -75,7 +75,8 @@ func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []direc
 	valid := true
 	next, ok := s.scanObject(rest.Blanks(s.body, 0), func(name []byte, i int) (next int, ok bool) {
 		if string(name) == "batches" {
-			if batches, next, valid = s.scanBatches(i); valid {
+			batches, next, valid = s.scanBatches(i)
+			if valid {
 				return next, true
 			}
 		}

@@ -53,18 +53,21 @@ func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next i
 			s.layouts.current = likely
 			return likely, next, true
 		}
-		if l = other; l != nil {
+		l = other
+		if l != nil {
 			next, ok = s.matchLayout(i, l, g, e)
 		}
 	}
 	if !ok {
-		if l = s.findLayout(i); l == nil {
+		l = s.findLayout(i)
+		if l == nil {
 			return nil, i, false
 		}
 		next, ok = s.matchLayout(i, l, g, e)
 	}
 	if previous != nil {
-		if previous.alternates = l != previous; previous.alternates {
+		previous.alternates = l != previous
+		if previous.alternates {
 			previous.successor = l
 		}
 	}
@@ -85,7 +88,8 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 		i = rest.Blanks(s.body, i+len(part.text))
 		switch part.slot {
 		case slotHash:
-			if e.hash, e.predicted = g.predict(s.body, i); e.predicted != nil {
+			e.hash, e.predicted = g.predict(s.body, i)
+			if e.predicted != nil {
 				i, ok = rest.Blanks(s.body, i+2+2*len(e.hash)), true
 			} else {
 				e.hash, e.hashText, i, ok = s.scanHash(i)

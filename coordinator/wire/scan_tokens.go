@@ -70,7 +70,8 @@ func (s *scanner) scanTokenIDs(i int) (ids []uint32, next int, ok bool) {
 		s.rawIDs = append(s.rawIDs[:0], v.Ints...)
 	}
 	var invalidAt int
-	if s.tokens, invalidAt = rest.TokenIDs(s.rawIDs, s.tokens[:0]); invalidAt >= 0 {
+	s.tokens, invalidAt = rest.TokenIDs(s.rawIDs, s.tokens[:0])
+	if invalidAt >= 0 {
 		return nil, next, true
 	}
 	return s.tokens, next, true

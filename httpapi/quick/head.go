@@ -56,7 +56,8 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 			ok = first && h.bodyBytes > 0 // an invalid length must not be accepted because a valid one follows
 		case equalFold(name, "content-type"):
 			i := slices.Index(contentTypes, string(value))
-			if ok = !hasType && i >= 0; ok {
+			ok = !hasType && i >= 0
+			if ok {
 				hasType, h.contentType = true, contentTypes[i]
 			}
 		case equalFold(name, "authorization"):

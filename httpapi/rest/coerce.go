@@ -30,7 +30,8 @@ func (f *Field) read(raw []byte, ints []int64, parentLoc []any, faults *Faults) 
 	case KindInt:
 		v.Ints, v.Large = faults.coerceInt(raw)
 	case KindInts:
-		if v.Ints = ints; ints == nil {
+		v.Ints = ints
+		if ints == nil {
 			v.Ints, v.Large = faults.coerceInts(raw)
 		}
 	case KindPair:

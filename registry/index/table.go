@@ -43,7 +43,8 @@ func newTable(slots int, memory Memory) *table {
 	t := &table{limit: slots - slots/5}
 	t.refs.Store(1)
 	if memory != nil {
-		if t.mem = memory.Alloc(slots * slotBytes); t.mem != nil {
+		t.mem = memory.Alloc(slots * slotBytes)
+		if t.mem != nil {
 			t.slots = unsafe.Slice((*slot)(unsafe.Pointer(unsafe.SliceData(t.mem))), slots)
 			return t
 		}

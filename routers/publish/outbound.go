@@ -102,7 +102,8 @@ func (p *Publisher) resolveRouters(ctx context.Context, host string) ([]string, 
 	}
 	var v4, v6 []string
 	for _, address := range addresses {
-		if address = address.Unmap(); address.Is4() {
+		address = address.Unmap()
+		if address.Is4() {
 			v4 = append(v4, address.String())
 		} else {
 			v6 = append(v6, address.String())

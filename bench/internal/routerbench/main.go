@@ -94,7 +94,8 @@ func run(ctx context.Context, o options) error {
 	for _, e := range selected {
 		cases = append(cases, e.scenario)
 	}
-	if cases = slices.Compact(cases); o.samples != "" {
+	cases = slices.Compact(cases)
+	if o.samples != "" {
 		if cases, err = parseSamples(o.samples); err != nil {
 			return err
 		}

@@ -204,7 +204,8 @@ func freePorts(n int) (ports []string, err error) {
 		port := strconv.Itoa(first + (os.Getpid()+int(portsTried.Add(1)))%count)
 		if listener, err := net.Listen("tcp", "127.0.0.1:"+port); err == nil {
 			listener.Close()
-			if ports = append(ports, port); len(ports) == n {
+			ports = append(ports, port)
+			if len(ports) == n {
 				return ports, nil
 			}
 		}

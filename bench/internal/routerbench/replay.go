@@ -211,7 +211,8 @@ func (s *simulation) send(ctx context.Context, r request) error {
 	loadedAt := e.admit(c, s.now)
 	s.feed.served(e, c.prompt)
 	s.at(loadedAt, func() error {
-		if e.queue = append(e.queue, c); len(e.queue) == 1 {
+		e.queue = append(e.queue, c)
+		if len(e.queue) == 1 {
 			s.prefill(ctx, e)
 		}
 		return nil
@@ -269,7 +270,8 @@ func (s *simulation) prefill(ctx context.Context, e *engine) {
 // nextTurn sends the request of a conversation that has been waiting for the previous one, if any.
 func (s *simulation) nextTurn(ctx context.Context, conversation int) error {
 	waiting := s.turns[conversation][1:]
-	if s.turns[conversation] = waiting; len(waiting) == 0 {
+	s.turns[conversation] = waiting
+	if len(waiting) == 0 {
 		return nil
 	}
 	return s.send(ctx, waiting[0])

@@ -32,7 +32,8 @@ func generateShortChats() (*trace.Trace, error) {
 			length += minTurn + random.IntN(maxTurn-minTurn+1)
 			chunks := make([]int, length/chunkTokens)
 			for i := range chunks {
-				if chunks[i] = i; i >= systemTokens/chunkTokens {
+				chunks[i] = i
+				if i >= systemTokens/chunkTokens {
 					chunks[i] += session << 8
 				}
 			}

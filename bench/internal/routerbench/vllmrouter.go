@@ -74,7 +74,8 @@ func (v *vllmRouters) complete(p *pod, w http.ResponseWriter, r *http.Request) {
 	for {
 		select {
 		case part := <-response.parts:
-			if _, _ = io.WriteString(w, part); strings.HasSuffix(part, lastChunk) {
+			_, _ = io.WriteString(w, part)
+			if strings.HasSuffix(part, lastChunk) {
 				return
 			}
 			_ = http.NewResponseController(w).Flush()

@@ -49,7 +49,8 @@ func visitLines(body io.Reader, visit func([]byte) error) (invalid, readErr erro
 	lines, size := bufio.NewScanner(body), 0
 	lines.Buffer(make([]byte, 32<<10), maxMetricsLineBytes)
 	for invalid == nil && lines.Scan() {
-		if size += len(lines.Bytes()) + 1; size > maxMetricsBytes {
+		size += len(lines.Bytes()) + 1
+		if size > maxMetricsBytes {
 			return errorf(BadAnswer, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
 		}
 		invalid = visit(lines.Bytes())

@@ -125,7 +125,8 @@ func (s *sampler[K, T]) join(key K) (src *source[T], started, ended uint64) {
 func (s *sampler[K, T]) leave(src *source[T]) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if src.readers--; src.readers == 0 {
+	src.readers--
+	if src.readers == 0 {
 		src.latest = nil
 	}
 }

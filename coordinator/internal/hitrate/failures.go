@@ -91,7 +91,8 @@ func (h *failureHistory) persists(op figures.Operation) bool {
 		if h.samples[i].outcomes[op].failed <= h.samples[i-1].outcomes[op].failed {
 			continue
 		}
-		if last = h.samples[i].at; first.IsZero() {
+		last = h.samples[i].at
+		if first.IsZero() {
 			first = last
 		}
 	}

@@ -119,7 +119,8 @@ func (h *storeHistory) updateBounds(now time.Time, current storeCounters) {
 		}
 	}
 	// A slow store may have completed after all.
-	if failed = min(failed, maxFailed); failed > h.failed {
+	failed = min(failed, maxFailed)
+	if failed > h.failed {
 		h.failedAt = now
 	}
 	h.failed = failed

@@ -59,7 +59,8 @@ func (a *loadAccount) computed(s *stores, r *reading) (fresh, recomputed tally, 
 	recomputed = a.explain(&a.elsewhere, s.elsewhere, moreMayFollow)
 	fresh = a.explain(&a.fresh, s.fresh, moreMayFollow)
 
-	if a.oldCredit -= min(available-a.credit, a.oldCredit); a.oldCredit == 0 {
+	a.oldCredit -= min(available-a.credit, a.oldCredit)
+	if a.oldCredit == 0 {
 		a.oldCredit, a.oldCreditAt = a.credit, r.serverTime
 	}
 	known = a.settled && r.countsLoads

@@ -63,7 +63,8 @@ func (l *leadership) runScrape(ctx context.Context, id string, s *scrape) {
 	parser := newReadingParser()
 	serverTime, err := l.opts.Scrape(ctx, server, parser.addLine)
 	s.ended, s.responseBytes = time.Now(), parser.bytes
-	if s.err = err; err == nil {
+	s.err = err
+	if err == nil {
 		s.reading, s.err = parser.finish(serverTime)
 		l.reportOverflow(ctx, id, &s.reading)
 	}

@@ -138,7 +138,8 @@ func (c *copier) transfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
 		switch {
 		case err == nil:
 			c.sizer.succeeded(l.target.Lease, p.bytes, took)
-			if present = p.end; present == len(l.hashes) {
+			present = p.end
+			if present == len(l.hashes) {
 				return result, nil
 			}
 		case missedChunks && took >= slowFailure && p.end-p.begin > 1 && !l.sourceFellShort:

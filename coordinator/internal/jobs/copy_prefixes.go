@@ -43,7 +43,8 @@ func IsPartial(d Directory, hash string) bool {
 func (env *Env) chain(last string) (hashes []string, known bool) {
 	for hash := last; hash != ""; {
 		hashes = append(hashes, hash)
-		if hash, known = env.tokens().Parent(hash); !known {
+		hash, known = env.tokens().Parent(hash)
+		if !known {
 			return nil, false
 		}
 	}

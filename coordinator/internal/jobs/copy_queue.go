@@ -143,13 +143,15 @@ func (c *copier) prepare(l *load) (reason string) {
 		return reasonDeferred
 	}
 	var known bool
-	if l.hashes, known = c.chain(l.last.hash); !known {
+	l.hashes, known = c.chain(l.last.hash)
+	if !known {
 		return c.handleUnreadable(history)
 	}
 	if reason := c.chooseTarget(l); reason != "" {
 		return reason
 	}
-	if l.tokens, known = c.tokenIDs(l.hashes); !known {
+	l.tokens, known = c.tokenIDs(l.hashes)
+	if !known {
 		return c.handleUnreadable(history)
 	}
 	l.source, _ = c.Directory.Server(c.job.Server.ID)
@@ -163,7 +165,8 @@ func (c *copier) prepare(l *load) (reason string) {
 // has revealed damage. The next pass fetches them from the other replicas.
 func (c *copier) handleUnreadable(history *prefixHistory) (reason string) {
 	c.tokensFetched = false
-	if history.unreadable++; history.unreadable > maxLoadsPerPrefix {
+	history.unreadable++
+	if history.unreadable > maxLoadsPerPrefix {
 		return reasonTokensForgotten
 	}
 	return reasonDeferred

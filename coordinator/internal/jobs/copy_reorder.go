@@ -40,7 +40,8 @@ func (c *copier) needsReordering(l *load) bool {
 // running.
 func (c *copier) postpone(l *load) {
 	q := &c.queue
-	if q.postponed = append(q.postponed, l.prefix); len(q.postponed) > 1 {
+	q.postponed = append(q.postponed, l.prefix)
+	if len(q.postponed) > 1 {
 		return
 	}
 	c.background(func(t *plan.Task) error {
@@ -126,7 +127,8 @@ func (c *copier) prefixesInL1(server string, scope chunks.Scope, order chunkOrde
 	present := page{size: c.pageSize(), order: order}
 	position := 0
 	for _, held := range c.Directory.Chunks().EachCandidate([]string{server}, chunks.PresentInL1, scope) {
-		if position++; omit == nil || !omit(held) {
+		position++
+		if omit == nil || !omit(held) {
 			present.add(&wantedChunk{Candidate: *held, scanOrder: position})
 		}
 	}
@@ -180,13 +182,16 @@ func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix
 
 // heldPart returns a request for the leading chunks of a prefix that a server has in L1, which transfers nothing.
 func (c *copier) heldPart(server string, l *load) (request plan.Prompt, held bool) {
-	if l.hashes, held = c.chain(l.last.hash); !held {
+	l.hashes, held = c.chain(l.last.hash)
+	if !held {
 		return request, false
 	}
-	if l.hashes = l.hashes[:c.leadingChunks(l)[server]]; len(l.hashes) == 0 {
+	l.hashes = l.hashes[:c.leadingChunks(l)[server]]
+	if len(l.hashes) == 0 {
 		return request, false
 	}
-	if l.tokens, held = c.tokenIDs(l.hashes); !held {
+	l.tokens, held = c.tokenIDs(l.hashes)
+	if !held {
 		return request, false
 	}
 	return l.request(len(l.hashes)), true

@@ -106,7 +106,8 @@ func (c *copier) startIndexRepairs(t *plan.Task) {
 			continue
 		}
 		var known bool
-		if l.tokens, known = c.tokenIDs(l.hashes); !known {
+		l.tokens, known = c.tokenIDs(l.hashes)
+		if !known {
 			continue
 		}
 		c.queue.repairs++

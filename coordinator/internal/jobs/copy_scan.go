@@ -208,7 +208,8 @@ type page struct {
 }
 
 func (p *page) add(w *wantedChunk) {
-	if p.chunks = append(p.chunks, w); len(p.chunks) > 2*p.size {
+	p.chunks = append(p.chunks, w)
+	if len(p.chunks) > 2*p.size {
 		p.trim()
 	}
 }

@@ -87,7 +87,8 @@ func (d *drain) inheritDurableChunks() {
 			continue
 		}
 		w := &wantedChunk{Candidate: *c, credit: creditPaid, entered: true, original: true, wasUnique: true}
-		if w.durable = d.byID[w.id()] == nil && d.hasDurableCopy(w); w.durable {
+		w.durable = d.byID[w.id()] == nil && d.hasDurableCopy(w)
+		if w.durable {
 			d.byID[w.id()], d.departed = w, append(d.departed, w)
 		}
 	}
@@ -116,7 +117,8 @@ func (d *drain) findCopyOfDeparted(w *wantedChunk) {
 	if !w.seenAtRisk() {
 		return
 	}
-	if w.durable = d.hasDurableCopy(w); w.durable || w.copy != nil {
+	w.durable = d.hasDurableCopy(w)
+	if w.durable || w.copy != nil {
 		return
 	}
 	isHolder := func(t *target) bool { return d.scope.Servers[t.ID].Preference > 0 && d.inL1At(t.ID, w) }

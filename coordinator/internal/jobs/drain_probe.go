@@ -84,13 +84,15 @@ func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 	for _, p := range prefixes {
 		l := &load{prefix: p}
 		var known bool
-		if l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash); known { // the earliest of the server's chunks
+		l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash)
+		if known { // the earliest of the server's chunks
 			l.tokens, known = d.tokenIDs(l.hashes)
 		}
 		if !known {
 			continue
 		}
-		if heads = append(heads, l.request(1)); len(l.hashes) > 1 {
+		heads = append(heads, l.request(1))
+		if len(l.hashes) > 1 {
 			longer = append(longer, l.request(len(l.hashes)))
 		}
 		if len(heads) == promptsPerProbe {
@@ -128,7 +130,8 @@ func (d *drain) probe(t *plan.Task, server directory.Server, prefixes []*prefix)
 func (d *drain) heldParts(server string, prefixes []*prefix) (requests []plan.Prompt) {
 	for _, p := range prefixes {
 		if request, held := d.heldPart(server, &load{prefix: p}); held {
-			if requests = append(requests, request); len(requests) == promptsPerProbe {
+			requests = append(requests, request)
+			if len(requests) == promptsPerProbe {
 				break
 			}
 		}

@@ -112,7 +112,8 @@ func (c *copier) releaseStaged(l *load) []chunks.Key {
 	l.released = true
 	for _, hash := range l.hashes {
 		staged := c.staging.chunks[chunkRef{engineKind: l.last.engineKind, hash: hash}]
-		if staged.loads--; staged.loads == 0 {
+		staged.loads--
+		if staged.loads == 0 {
 			l.stagedKeys = append(l.stagedKeys, staged.keys...)
 		}
 	}

@@ -20,7 +20,8 @@ const moveSampleInterval = 500 * time.Millisecond
 func (m *move) survey(t *plan.Task) error {
 	var status plan.Status
 	for range m.requestAttempts(t) {
-		if status = m.streams.sampleOne(t, m.target); status.Reachable {
+		status = m.streams.sampleOne(t, m.target)
+		if status.Reachable {
 			break
 		}
 	}

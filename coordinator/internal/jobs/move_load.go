@@ -50,7 +50,8 @@ func (m *move) load(t *plan.Task) error {
 		case m.peersMayBeMissing():
 			m.waitingFor = Quote(m.target.ID) + " may not have found its P2P peers yet"
 		default:
-			if incomplete++; incomplete == maxIncompletePrefetches {
+			incomplete++
+			if incomplete == maxIncompletePrefetches {
 				return m.incompleteLoadError(result)
 			}
 		}

@@ -29,12 +29,14 @@ func (p *purger) deletedFromL2(t *plan.Task, q *purgeRequest, s *purgedStorage) 
 		if !silent && !s.presumedGone[key.Name()] {
 			return false
 		}
-		if delete(s.presumedGone, key.Name()); p.isListed(q, key) {
+		delete(s.presumedGone, key.Name())
+		if p.isListed(q, key) {
 			unconfirmed = append(unconfirmed, key)
 		}
 		return true
 	})
-	if q.unreported = q.keys; len(unconfirmed) == 0 {
+	q.unreported = q.keys
+	if len(unconfirmed) == 0 {
 		return nil
 	}
 	p.warn(purge.Finding{
@@ -112,7 +114,8 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 				presumed++
 				continue
 			}
-			if s.overdue[key.Name()] = reports; repeated {
+			s.overdue[key.Name()] = reports
+			if repeated {
 				stuck++
 			}
 		}

@@ -52,12 +52,14 @@ func (p *purger) countTenant(t *plan.Task, server directory.Server) (tenantCount
 // readCount reads a server's counters before and after its key count.
 func (p *purger) readCount(t *plan.Task, server directory.Server) tenantCount {
 	before := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
-	if t.Do(before); before.Err != nil {
+	t.Do(before)
+	if before.Err != nil {
 		return tenantCount{err: before.Err}
 	}
 	status := sampleStatus(t, server)
 	after := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
-	if t.Do(after); after.Err != nil {
+	t.Do(after)
+	if after.Err != nil {
 		return tenantCount{err: after.Err}
 	}
 	keys, err := boundTenantKeys(before.Counters, status.ResidentKeys, after.Counters)
@@ -69,7 +71,8 @@ func (p *purger) readWrites(t *plan.Task) map[uint64]int64 {
 	writes := map[uint64]int64{}
 	plan.ForEach(t, p.reachableServers(), maxConcurrentServers, func(t *plan.Task, server directory.Server) {
 		read := &plan.ReadCounters{Server: server}
-		if t.Do(read); read.Err == nil {
+		t.Do(read)
+		if read.Err == nil {
 			writes[server.Lease] = read.Counters.All.Written
 		}
 	})

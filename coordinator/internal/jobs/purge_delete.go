@@ -143,7 +143,8 @@ func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 		}
 		key.Hash = bytes.Clone(key.Hash)
 		q.keys = append(q.keys, key)
-		if wanted[storage]--; wanted[storage] == 0 {
+		wanted[storage]--
+		if wanted[storage] == 0 {
 			delete(wanted, storage)
 		}
 		return len(wanted) > 0

@@ -58,7 +58,8 @@ func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Findi
 			continue
 		}
 		finding := purge.Finding{Subject: purge.StorageName(usage.Holder), Keys: usage.Keys, Error: s.lastError}
-		if finding.Reason = cmp.Or(s.obstacle, purge.StoredAgain); finding.Reason != purge.Pinned {
+		finding.Reason = cmp.Or(s.obstacle, purge.StoredAgain)
+		if finding.Reason != purge.Pinned {
 			found = append(found, finding)
 		}
 	}

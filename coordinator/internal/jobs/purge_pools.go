@@ -55,7 +55,8 @@ func (p *purger) hiddenAdapters() (obstacles []purge.Finding) {
 		count := map[string]int64{}
 		for _, adapterType := range ask.Types {
 			visible := pools.CountVisible(p.Inspector.Directory(), server.ID, adapterType)
-			if count[adapterType]++; visible > 0 && count[adapterType] == visible+1 {
+			count[adapterType]++
+			if visible > 0 && count[adapterType] == visible+1 {
 				obstacles = append(obstacles, purge.Finding{
 					Reason:  purge.Unmanaged,
 					Subject: pools.ID(directory.Pool{Instance: server.ID, Backend: adapterType}),

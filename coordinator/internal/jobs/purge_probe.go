@@ -104,7 +104,8 @@ func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
 		return nil
 	}
 	whole := plan.Prompt{Model: space.Model, WorldSize: int64(worldSize), Salt: space.Salt, Tags: space.Tags}
-	if whole.Tokens, known = env.tokenIDs(hashes); !known {
+	whole.Tokens, known = env.tokenIDs(hashes)
+	if !known {
 		return nil
 	}
 	if len(hashes) == 1 {

@@ -18,7 +18,8 @@ const maxLoadCandidates = 1 << 22
 // probeByLoading probes a server with prompts that it lacks, unless its counters make a report unnecessary.
 func (p *purger) probeByLoading(t *plan.Task, server directory.Server, loads []plan.Prompt) {
 	read := &plan.ReadCounters{Server: server}
-	if t.Do(read); read.Err != nil || !p.indexHasEveryWrite(server.ID, tenantCount{all: read.Counters.All}) {
+	t.Do(read)
+	if read.Err != nil || !p.indexHasEveryWrite(server.ID, tenantCount{all: read.Counters.All}) {
 		p.streams.probeServer(t, server, loads)
 	}
 }
@@ -48,7 +49,8 @@ func (p *purger) probeLoads(servers []directory.Server, prompts map[string][]pla
 				delete(searches, id)
 			}
 		}
-		if visited++; len(searches) == 0 || visited == maxLoadCandidates {
+		visited++
+		if len(searches) == 0 || visited == maxLoadCandidates {
 			break
 		}
 	}

@@ -42,7 +42,8 @@ func (p *purger) openSearch(inspections []*inspection) []*inspection {
 	if len(scans) == 0 {
 		return nil
 	}
-	if p.searches++; p.searches == 1 {
+	p.searches++
+	if p.searches == 1 {
 		p.firstSearchAt = p.Now()
 	}
 	for adapter := range p.sidecars { // Nothing has watched them since the last search, so their silence starts now.

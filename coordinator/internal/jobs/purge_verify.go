@@ -260,7 +260,8 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 		count := map[string]int{}
 		for _, backend := range ask.Types {
 			name := pools.ID(directory.Pool{Instance: server.ID, Backend: backend})
-			switch count[backend]++; {
+			count[backend]++
+			switch {
 			case backend == "p2p":
 			case count[backend] == 2:
 				c.miss(name, "the server has several adapters of this type, and LMCache deletes only from the first")

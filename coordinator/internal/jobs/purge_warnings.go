@@ -34,7 +34,8 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 	warnings := slices.DeleteFunc(p.indexWarnings(), c.settles)
 	warnings = append(warnings, c.warnings...)
 	p.progress.Verified = p.verification != nil && len(obstacles)+len(warnings)+len(c.unverified) == 0
-	if p.progress.Unverified = c.unverified; len(c.unverified) > purge.MaxFindings {
+	p.progress.Unverified = c.unverified
+	if len(c.unverified) > purge.MaxFindings {
 		const named = purge.MaxFindings - 1
 		p.progress.Unverified = append(c.unverified[:named], fmt.Sprintf("%d others", len(c.unverified)-named))
 	}

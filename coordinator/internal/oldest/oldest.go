@@ -61,10 +61,12 @@ func (q *Query) Offer(c Candidate) {
 	if c.Used > q.Until || c.Compare(q.After) <= 0 || q.truncated && c.Compare(q.items[q.Limit-1]) > 0 {
 		return
 	}
-	if q.offered++; q.Stride > 1 && q.offered%q.Stride != 1 {
+	q.offered++
+	if q.Stride > 1 && q.offered%q.Stride != 1 {
 		return
 	}
-	if q.items = append(q.items, c); len(q.items) > 2*q.Limit {
+	q.items = append(q.items, c)
+	if len(q.items) > 2*q.Limit {
 		q.truncate()
 	}
 }

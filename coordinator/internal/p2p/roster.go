@@ -136,7 +136,8 @@ func (r *Roster) memberFor(s Server, ended map[uint64]*member, now time.Time) (m
 	default:
 		delete(r.strays, m.URL) // The member still has that mark itself.
 	}
-	if m.Server = s; relation == sameProcess {
+	m.Server = s
+	if relation == sameProcess {
 		m.identify(s)
 	}
 	return m, false

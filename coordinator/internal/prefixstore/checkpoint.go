@@ -178,7 +178,8 @@ func (cw *checkpointWriter) add(id nodeID, n *node) {
 	cw.entries = appendEntry(cw.entries, &e, n.parent != 0 && n.parent == cw.previous)
 	cw.previous = id
 	cw.numEntries++
-	if cw.recordBytes += recordSize(&e.Chunk, int(n.size)); cw.recordBytes >= recordBlockBytes {
+	cw.recordBytes += recordSize(&e.Chunk, int(n.size))
+	if cw.recordBytes >= recordBlockBytes {
 		cw.endFrame()
 	}
 }

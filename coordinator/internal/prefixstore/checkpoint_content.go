@@ -95,7 +95,8 @@ func (r *contentReader) addEntry(e *entry) {
 // replaceDamaged appends the record of a chunk whose token IDs are damaged in the checkpoint's slot. The store may have
 // fetched them again. If it still refers to the same slot, the lookup makes it notice the damage.
 func (r *contentReader) replaceDamaged(c *exportedChunk) {
-	if c.Packed, _, _ = r.store.AppendPacked(nil, c.Hash); len(c.Packed) != int(c.ref.size) ||
+	c.Packed, _, _ = r.store.AppendPacked(nil, c.Hash)
+	if len(c.Packed) != int(c.ref.size) ||
 		!c.ref.matchesChecksum(c.Packed) {
 		c.Packed, c.Width = make([]byte, c.ref.size), 0
 	}

@@ -67,10 +67,12 @@ func appendEntry(dst []byte, e *entry, parentIsPrevious bool) []byte {
 	}
 	dst = append(dst, byte(e.Width)|flag(e.ParentKnown, flagParentKnown)|flag(e.Packed != nil, flagInline)|
 		flag(e.localOnly, flagLocalOnly)|flag(parentIsPrevious, flagParentIsPrevious))
-	if dst = appendBytes(dst, e.Hash); !parentIsPrevious {
+	dst = appendBytes(dst, e.Hash)
+	if !parentIsPrevious {
 		dst = appendBytes(dst, e.Parent)
 	}
-	if dst = codec.AppendInt(dst, e.Offset); e.Packed != nil {
+	dst = codec.AppendInt(dst, e.Offset)
+	if e.Packed != nil {
 		return appendBytes(dst, e.Packed)
 	}
 	for _, number := range [...]uint32{e.at.segment, e.at.position, e.at.size} {

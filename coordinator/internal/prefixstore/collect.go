@@ -100,7 +100,8 @@ func (s *Store) sweep(ctx context.Context, expired func(n *node, idleCycles uint
 				return
 			}
 			parent := n.parent
-			if s.forget(id, n); parent != 0 {
+			s.forget(id, n)
+			if parent != 0 {
 				s.index.at(parent).numChildren--
 			}
 			id = parent
@@ -115,7 +116,8 @@ func (s *Store) checkFile() {
 	var hash, packed []byte
 	for range nodesPerCheck {
 		s.mu.RLock()
-		if s.checkCursor++; s.checkCursor >= s.index.idLimit() {
+		s.checkCursor++
+		if s.checkCursor >= s.index.idLimit() {
 			s.checkCursor = 0
 			s.mu.RUnlock()
 			return
@@ -176,7 +178,8 @@ func (s *Store) compact(ctx context.Context) {
 		// Compaction may exceed the budget by a segment, because it frees more than it takes. Compaction stops if the
 		// disk is behind, so that the backlog has room for new chunks.
 		diskBehind := s.needsSegment(len(packed)) && len(s.backlog) >= minBacklogBytes/segmentSize/2
-		if n = unmoved(m); n != nil && !diskBehind {
+		n = unmoved(m)
+		if n != nil && !diskBehind {
 			n.location = s.appendTokens(packed)
 			s.releaseTokens(m.from)
 		}

@@ -61,10 +61,14 @@ func (s *Store) erase(ctx context.Context, inUse iter.Seq[[]byte], keep func(n *
 		s.mu.RUnlock()
 		if importing {
 			passes = 0
-		} else if err := s.mark(ctx, inUse); err != nil {
-			return err
-		} else if passes++; passes == 2 {
-			break
+		} else {
+			if err := s.mark(ctx, inUse); err != nil {
+				return err
+			}
+			passes++
+			if passes == 2 {
+				break
+			}
 		}
 		if !backoff.Sleep(ctx, eraseSettleTime) {
 			return ctx.Err()

@@ -241,7 +241,8 @@ func (s *Store) writeNext() (wrote bool, err error) {
 	}
 
 	s.mu.Lock()
-	if s.writeErr = err; err == nil {
+	s.writeErr = err
+	if err == nil {
 		if grows {
 			f.slots = append(f.slots, slot{})
 		}

@@ -290,7 +290,8 @@ func (s *Store) newestFragments() (candidates []fragmentCandidate) {
 // countWithin returns how many of the first candidates fit into limit bytes.
 func countWithin(candidates []fragmentCandidate, limit int64) int {
 	for i, c := range candidates {
-		if limit -= c.cost; limit < 0 {
+		limit -= c.cost
+		if limit < 0 {
 			return i
 		}
 	}

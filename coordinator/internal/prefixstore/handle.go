@@ -55,7 +55,8 @@ func (w *Watcher) Acquire(hash []byte) (f Found) {
 	}
 	f.Handle = Handle{id, &n.handles}
 	f.Retain()
-	if f.Resolved = n.hasTokens() && n.parentKnown(); f.Resolved {
+	f.Resolved = n.hasTokens() && n.parentKnown()
+	if f.Resolved {
 		f.NumTokens, f.ParentID = n.numTokens(), n.parent
 	}
 	if f.ParentID != 0 {

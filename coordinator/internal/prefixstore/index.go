@@ -121,7 +121,8 @@ func (x *index) findNear(hash []byte, cursor *nodeID) (id nodeID, n *node) {
 			}
 		}
 	}
-	if id, n = x.find(hash); id != 0 {
+	id, n = x.find(hash)
+	if id != 0 {
 		*cursor = id
 	}
 	return id, n

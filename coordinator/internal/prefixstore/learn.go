@@ -181,7 +181,8 @@ func (s *Store) learnLoop(ctx context.Context) {
 			extraPause = 0
 		}
 		waiting.add(o, rechecksDone, began)
-		if worked += time.Since(began); worked >= time.Millisecond {
+		worked += time.Since(began)
+		if worked >= time.Millisecond {
 			backoff.Sleep(ctx, (learnDutyCycle-1)*worked+extraPause)
 			worked, extraPause = 0, fruitlessPause
 		}
@@ -203,7 +204,8 @@ func (s *Store) learn(o *offer) (learned bool) {
 		if hash := o.hash(i); !s.isComplete(hash) {
 			c := Chunk{Hash: hash, Offset: -1, Parent: o.parent, ParentKnown: true}
 			packed, c.Width = blend.Pack(packed[:0], o.Tokens[i*o.ChunkSize:(i+1)*o.ChunkSize])
-			if c.Packed = packed; s.put(&c, true, 0) {
+			c.Packed = packed
+			if s.put(&c, true, 0) {
 				s.mu.Lock()
 				s.counters.learned++
 				s.mu.Unlock()

@@ -133,7 +133,8 @@ func (p *orphanSearch) run(ctx context.Context) (found bool) {
 func (p *orphanSearch) loadOrphan(id nodeID, wanted func(orphan) bool) (hash []byte, state orphan) {
 	p.mu.RLock()
 	state, ok := p.orphans[id]
-	if ok = ok && wanted(state); ok {
+	ok = ok && wanted(state)
+	if ok {
 		hash = p.index.hash(id)
 	}
 	p.mu.RUnlock()
@@ -260,7 +261,8 @@ func (p *orphanSearch) recordParent(id nodeID, hash, parent []byte) bool {
 		return false
 	}
 	n := p.index.at(id)
-	if p.link(id, n, parent); !n.parentKnown() {
+	p.link(id, n, parent)
+	if !n.parentKnown() {
 		return false
 	}
 	if p.linkClock == p.completeUpToClock+1 {

@@ -144,7 +144,8 @@ func (s *Store) fetchFrom(ctx context.Context, peer Peer, hashes [][]byte, paren
 		if err != nil {
 			return fetched, fmt.Errorf("malformed response: %w", err)
 		}
-		if empty++; gained > 0 {
+		empty++
+		if gained > 0 {
 			empty = 0
 		}
 	}

@@ -92,7 +92,8 @@ func (s *Store) Export() iter.Seq[[]byte] {
 		e, proceed := exporter{store: s}, true
 		refetch := func(c *exportedChunk) { e.block = s.appendStored(e.block, c.Hash, new([]byte)) }
 		s.scan(s.mu.RLocker(), e.add, func() bool {
-			if e.flush(refetch); len(e.block) >= recordBlockBytes {
+			e.flush(refetch)
+			if len(e.block) >= recordBlockBytes {
 				proceed, e.block = yield(e.block), e.block[:0]
 			}
 			return proceed

@@ -122,7 +122,8 @@ func (r *Resolver) appendRecent(dst []byte, key uint64, width, limit int) []byte
 	defer r.mu.Unlock()
 	for _, g := range [...]*recentChunks{&r.current, &r.previous} {
 		for number := g.newest[key]; number != 0 && limit > 0; number = g.chunks[number-1].older {
-			if limit--; len(g.hash(number)) == width {
+			limit--
+			if len(g.hash(number)) == width {
 				dst = append(dst, g.hash(number)...)
 			}
 		}

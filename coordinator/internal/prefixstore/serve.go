@@ -108,7 +108,8 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 		began := time.Now()
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
-		if began = time.Now(); ctx.Err() == nil && began.After(nextCount) {
+		began = time.Now()
+		if ctx.Err() == nil && began.After(nextCount) {
 			s.recordCoverage(s.countCoverage(o.Source, math.MaxInt64-1))
 			nextCount = began.Add(min(coverageDutyCycle*time.Since(began), maxCollectInterval))
 		}
@@ -169,7 +170,8 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 			intervals.Reset()
 			interval = intervals.Next()
 		}
-		if waited += minFetchInterval; waited < interval || !s.hasRoomForSegment() {
+		waited += minFetchInterval
+		if waited < interval || !s.hasRoomForSegment() {
 			continue
 		}
 		peers := o.Peers()

@@ -58,7 +58,8 @@ func (s *Store) notify(hash []byte) {
 		case len(w.hashes) >= maxPendingChanges:
 			w.hashes, w.overflow = nil, true
 		default:
-			if w.hashes = append(w.hashes, string(hash)); len(w.hashes) == 1 {
+			w.hashes = append(w.hashes, string(hash))
+			if len(w.hashes) == 1 {
 				w.wake()
 			}
 		}

@@ -155,7 +155,8 @@ func (r *repair) promptEndingIn(last chunkRef) (prompt plan.Prompt, chain []chun
 	prompt = plan.Prompt{Model: last.Model, Salt: last.Salt, Tags: last.Tags, WorldSize: last.worldSize}
 	var ids []uint32
 	for _, chunk := range chain {
-		if ids, known = store.AppendTokens(ids[:0], []byte(chunk.hash)); !known {
+		ids, known = store.AppendTokens(ids[:0], []byte(chunk.hash))
+		if !known {
 			return plan.Prompt{}, nil, false
 		}
 		for _, id := range ids {

@@ -151,7 +151,8 @@ func (r *repair) sample(t *plan.Task, server directory.Server) error {
 	r.sampleTime = r.Since(requested)
 	if count.Err != nil {
 		r.applyQueuedBatches()
-		if r.failedSamples++; r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
+		r.failedSamples++
+		if r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
 			r.advanceStream(r.feed.take()) // The queue of an unreachable server would crowd out the others.
 		}
 		return fmt.Errorf("cannot get the server's status: %w", count.Err)

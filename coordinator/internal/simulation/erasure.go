@@ -28,7 +28,8 @@ func (s *session) startConfirmErasure(c *call, a *plan.ConfirmErasure) {
 				if request := s.directory.RequestedErasure(); e.request[i] != request {
 					e.request[i], e.doneAt[i] = request, now+time.Duration(i+2)*time.Second
 				}
-				if answer.State = erasure.Working; now >= e.doneAt[i] && e.request[i] >= a.Request {
+				answer.State = erasure.Working
+				if now >= e.doneAt[i] && e.request[i] >= a.Request {
 					answer.State = erasure.Erased
 				}
 			}

@@ -119,7 +119,8 @@ func (w *world) checkRound(round plan.Planner) plan.Planner {
 				w.count("objects that expired")
 			case overLimit[id]:
 				w.count("objects evicted by a limit")
-				if poolBytes[id] -= objectBytes; poolBytes[id] < limit*7/10 {
+				poolBytes[id] -= objectBytes
+				if poolBytes[id] < limit*7/10 {
 					w.violate("a limit leaves 70% of a pool", "a round leaves %d of %d bytes on %s",
 						poolBytes[id], limit, id)
 				}

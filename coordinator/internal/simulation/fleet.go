@@ -217,7 +217,8 @@ func (s Server) LoseReports(on bool) { s.setReportFault(reportsLost, on) }
 func (s Server) DelayReports(on bool) { s.setReportFault(reportsHeldBack, on) }
 
 func (s Server) setReportFault(fault reportFault, on bool) {
-	if s.s.reportFault = reportsDelivered; on {
+	s.s.reportFault = reportsDelivered
+	if on {
 		s.s.reportFault = fault
 	}
 }

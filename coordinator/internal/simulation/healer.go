@@ -80,7 +80,8 @@ func (h healer) List(ctx context.Context, from directory.Server, adapter, token 
 		objects := p.l2Files()
 		names := slices.Sorted(maps.Keys(objects))
 		first, _ := slices.BinarySearch(names, token)
-		if names = names[first:]; len(names) > size {
+		names = names[first:]
+		if len(names) > size {
 			names, page.Next = names[:size], names[size]
 		}
 		for _, name := range names {

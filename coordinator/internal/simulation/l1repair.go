@@ -77,12 +77,14 @@ func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
 // probeL1 prefetches a prompt and polls for the result.
 func probeL1(t *plan.Task, a *plan.ProbeL1) (foundAll bool, err error) {
 	prefetch := &plan.Prefetch{Server: a.Server, Prompt: a.Prompt}
-	if t.Do(prefetch); prefetch.Err != nil || prefetch.ID == "" {
+	t.Do(prefetch)
+	if prefetch.Err != nil || prefetch.ID == "" {
 		return false, prefetch.Err
 	}
 	for {
 		poll := &plan.Poll{Server: a.Server, ID: prefetch.ID}
-		if t.Do(poll); poll.Ended {
+		t.Do(poll)
+		if poll.Ended {
 			return poll.Result.FoundAll(), nil
 		}
 		t.Sleep(probePollInterval)

@@ -122,7 +122,8 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 		h.ordered = append(h.ordered, c)
 	}
 	latest := &change{at: o.w.now, knownAt: never}
-	if latest.dropped = s.latest.cache.QueueFull(); !latest.dropped {
+	latest.dropped = s.latest.cache.QueueFull()
+	if !latest.dropped {
 		h.unreported = append(h.unreported, latest)
 	} else {
 		h.diskUnknowable = true

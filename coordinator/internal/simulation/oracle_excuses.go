@@ -198,7 +198,8 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	switch stale := int64(len(l.staleFiles(st))) * objectBytes; {
 	case hasQuota && staleBytes > 0 && l.tenantBytes[f.Salt]+staleBytes >= quota:
 	case l.limit() > 0 && stale > 0 && st.bytes()+stale > l.limit():
-		if causes = []*store{st}; l.hasUnreportedDeletes(st) {
+		causes = []*store{st}
+		if l.hasUnreportedDeletes(st) {
 			return missedReport
 		}
 	case l.storage.MaxIdle > 0 && !f.isReported && f.writer != nil && l.haveMissedReports(st):

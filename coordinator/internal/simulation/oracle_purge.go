@@ -151,7 +151,8 @@ func (o *oracle) checkPurges() {
 				p.countAgreed[s] = asked && sampled >= 0 && sampled <= d.Chunks().L1Keys(s.id)
 			}
 		}
-		if p.ended = !job.Running(); job.Result.State == registry.EventDone {
+		p.ended = !job.Running()
+		if job.Result.State == registry.EventDone {
 			o.checkPurged(p, job.PurgeProgress.Warnings)
 		}
 		if job.PurgeProgress.Verified {

@@ -257,7 +257,8 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 			return func() { a.Deleted, a.Skipped = int64(deleted), int64(skipped) }
 		},
 		fail: func(err *plan.Error) {
-			if a.Err = err; server.config.Adapter == "fs_native" && err != errUnreachable {
+			a.Err = err
+			if server.config.Adapter == "fs_native" && err != errUnreachable {
 				server.hasMissedReports = true // For the files of other processes, the response is the only report.
 			}
 		},

@@ -253,7 +253,8 @@ func (p *process) heartbeat() {
 		return
 	}
 	if p.registered {
-		if _, p.registered = c.directory.Server(p.id); p.registered {
+		_, p.registered = c.directory.Server(p.id)
+		if p.registered {
 			p.lastHeartbeat = p.w.now
 		}
 		return
@@ -267,7 +268,8 @@ func (p *process) heartbeat() {
 	c.submit(func() []byte { return entry }, func(result any) {
 		outcome, err := coordinator.DecodeRegistered(result)
 		p.w.tracef("%s registers: %+v, error %v", p.id, outcome, err)
-		if p.registered = err == nil && !outcome.Late; p.registered {
+		p.registered = err == nil && !outcome.Late
+		if p.registered {
 			p.hasRegistered = true
 			p.cache.DeclareCapacities()
 			p.w.oracle.recordRegistration(p)
@@ -368,7 +370,8 @@ func (p *process) commitBatches(batches []directory.Batch, applied func()) {
 	size := 0
 	for _, batch := range batches {
 		for _, part := range coordinator.SplitBatch(batch, coordinator.PartSize) {
-			if size += coordinator.EventsSize(&part); size > coordinator.PartSize && len(parts) > 0 {
+			size += coordinator.EventsSize(&part)
+			if size > coordinator.PartSize && len(parts) > 0 {
 				submit(parts, func() {})
 				parts, size = nil, coordinator.EventsSize(&part)
 			}

@@ -99,7 +99,8 @@ func (w *world) await(timeout time.Duration, done func() bool) (ok bool) {
 
 // afterCommit checks the invariants that a log entry can violate.
 func (w *world) afterCommit() {
-	if w.oracle.afterCommit(); w.layout != nil {
+	w.oracle.afterCommit()
+	if w.layout != nil {
 		w.layout.checkPurges()
 	}
 }

@@ -28,7 +28,8 @@ func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
 	}
 	var newest []charts.Mark
 	for _, m := range recent {
-		if count[m.Kind]--; count[m.Kind] < charts.MaxMarks {
+		count[m.Kind]--
+		if count[m.Kind] < charts.MaxMarks {
 			newest = append(newest, m)
 		}
 	}

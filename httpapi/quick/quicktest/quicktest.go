@@ -65,7 +65,8 @@ func Compare(t *testing.T, quick, plain string, rounds int, paths ...string) {
 		var got, want string
 		for range 3 { // a reset may swallow the end of an answer
 			want = Converse(t, plain, 200*time.Microsecond, all[:at], all[at:])
-			if got = Converse(t, quick, 200*time.Microsecond, all[:at], all[at:]); got == want {
+			got = Converse(t, quick, 200*time.Microsecond, all[:at], all[at:])
+			if got == want {
 				break
 			}
 		}

@@ -116,7 +116,8 @@ func (f *Fields) Array16(v *[16]byte) {
 
 // Count encodes or decodes a non-negative number of a signed type.
 func (f *Fields) Count(what string, v *int64) {
-	if f.Int(v); f.In != nil && *v < 0 {
+	f.Int(v)
+	if f.In != nil && *v < 0 {
 		f.In.Fail("%s %d", what, *v)
 	}
 }
@@ -252,7 +253,8 @@ func List[T any](f *Fields, what string, least int, all *[]T, one func(v *T)) {
 	if f.In == nil {
 		f.number(uint64(len(*all)))
 		for i := range *all {
-			if one(&(*all)[i]); f.Hash != nil && len(f.Out) >= 4096 {
+			one(&(*all)[i])
+			if f.Hash != nil && len(f.Out) >= 4096 {
 				f.flush()
 			}
 			if i%yieldAfter == yieldAfter-1 {
@@ -265,7 +267,8 @@ func List[T any](f *Fields, what string, least int, all *[]T, one func(v *T)) {
 	*all = slices.Grow(*all, min(n, maxPrealloc))
 	for range n {
 		*all = append(*all, *new(T))
-		if one(&(*all)[len(*all)-1]); f.In.Err != nil {
+		one(&(*all)[len(*all)-1])
+		if f.In.Err != nil {
 			*all = nil
 			return
 		}

@@ -91,7 +91,8 @@ func (e *Expander) Expand(dst, compressed []byte) error {
 type limitedDiscard struct{ remaining int64 }
 
 func (w *limitedDiscard) Write(p []byte) (int, error) {
-	if w.remaining -= int64(len(p)); w.remaining < 0 {
+	w.remaining -= int64(len(p))
+	if w.remaining < 0 {
 		return len(p), ErrTooLarge
 	}
 	return io.Discard.Write(p)

@@ -108,7 +108,8 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 
 // bounded reports whether a value has a limited size once its aliases are expanded.
 func bounded(n *yaml.Node, depth int, visits *int) bool {
-	if *visits--; depth == 0 || *visits < 0 {
+	*visits--
+	if depth == 0 || *visits < 0 {
 		return false
 	}
 	if n.Kind == yaml.AliasNode {

@@ -41,7 +41,8 @@ func Read(reg *registry.Registry) *Book { return newBook(slices.Collect(reg.Clai
 func ReadFor(reg *registry.Registry, workers []registry.WorkerInfo) *Book {
 	var endpoints []registry.Endpoint
 	add := func(at registry.Endpoint) {
-		if at.Host = normalHost(at.Host); at.Host == localhost { // It has many spellings, and may lead to any worker.
+		at.Host = normalHost(at.Host)
+		if at.Host == localhost { // It has many spellings, and may lead to any worker.
 			at.Host = ""
 		}
 		endpoints = append(endpoints, at)

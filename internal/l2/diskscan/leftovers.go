@@ -72,7 +72,8 @@ func (e entry) path() string { return path.Join(e.parent, e.name) }
 func (e entry) mayBeChunk() bool { return strings.Count(e.name, "@") >= 2 }
 
 func (o *others) addLeftover(e entry) {
-	if o.Leftovers++; o.Leftovers == 1 {
+	o.Leftovers++
+	if o.Leftovers == 1 {
 		o.Leftover = e.path()
 	}
 	o.onLeftover(e)
@@ -82,7 +83,8 @@ func (o *others) addUnknown(e entry) {
 	if strings.HasSuffix(e.name, temporarySuffix) {
 		return
 	}
-	if o.unknown++; !o.hasKeyNames {
+	o.unknown++
+	if !o.hasKeyNames {
 		o.unknownFile, o.hasKeyNames = e.path(), e.mayBeChunk()
 	}
 }

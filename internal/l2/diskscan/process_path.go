@@ -60,7 +60,8 @@ func (p processPath) resolve() (processPath, error) {
 			resolved = next
 			continue
 		}
-		if links++; links > maxLinks {
+		links++
+		if links > maxLinks {
 			return p, &fs.PathError{Op: "open", Path: p.String(), Err: syscall.ELOOP}
 		}
 		target, err := os.Readlink(p.root + next)

@@ -87,7 +87,8 @@ func (c *comparison) searchLeftover(e entry) {
 		if isKnown && !search.matches(family) {
 			continue
 		}
-		if c.results[i].Leftovers++; c.results[i].Leftovers == 1 {
+		c.results[i].Leftovers++
+		if c.results[i].Leftovers == 1 {
 			c.results[i].Leftover = e.path()
 		}
 	}

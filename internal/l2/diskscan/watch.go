@@ -66,7 +66,8 @@ func (w *Watch) chooseSentinel() (isOld bool) {
 				w.sentinel, isOld = name, age >= minSurvivorAge
 			}
 		}
-		if entries++; isOld || entries == maxWatchedEntries {
+		entries++
+		if isOld || entries == maxWatchedEntries {
 			return fs.SkipAll
 		}
 		return nil

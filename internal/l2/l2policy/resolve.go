@@ -160,7 +160,8 @@ func matches(pattern, name string) bool {
 		return found && name == ""
 	}
 	for found {
-		if part, pattern, hasStar = strings.Cut(pattern, "*"); !hasStar {
+		part, pattern, hasStar = strings.Cut(pattern, "*")
+		if !hasStar {
 			return strings.HasSuffix(name, part)
 		}
 		_, name, found = strings.Cut(name, part)

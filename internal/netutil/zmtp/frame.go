@@ -55,7 +55,8 @@ func readBody(r io.Reader, size int) ([]byte, error) {
 	body := make([]byte, min(size, maxPrealloc))
 	for read := 0; ; {
 		n, err := io.ReadFull(r, body[read:])
-		if read += n; err != nil || read == size {
+		read += n
+		if err != nil || read == size {
 			return body, err
 		}
 		more := min(size-read, read)

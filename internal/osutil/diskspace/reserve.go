@@ -63,7 +63,8 @@ type Guard struct {
 }
 
 func (g *Guard) Write(p []byte) (int, error) {
-	if g.unchecked += len(p); g.unchecked > checkEvery {
+	g.unchecked += len(p)
+	if g.unchecked > checkEvery {
 		g.unchecked = 0
 		err := Check(g.Path, int64(len(p)), g.Reserve)
 		if err != nil && g.MakeRoom != nil {

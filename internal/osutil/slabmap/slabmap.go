@@ -171,7 +171,8 @@ func (m *Map[V]) allocate() ID {
 		m.freeList = m.record(id).next
 		return id
 	}
-	if m.last++; int(m.last/recordsPerPage) == len(m.pages) {
+	m.last++
+	if int(m.last/recordsPerPage) == len(m.pages) {
 		m.addPage()
 	}
 	return m.last

@@ -59,7 +59,8 @@ func (l *Latencies) Percentile(p float64) time.Duration {
 	want := max(uint64(p/100*float64(l.n)+0.999999), 1)
 	seen := uint64(0)
 	for b, n := range l.counts {
-		if seen += n; seen >= want {
+		seen += n
+		if seen >= want {
 			return min(time.Duration(bucketUpperBound(b)), l.max)
 		}
 	}

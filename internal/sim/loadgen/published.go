@@ -39,7 +39,8 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 	for i, p := range all.Prompts {
 		e := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Medium: "GPU"}
 		for at, token := range p.Tokens[:len(p.Tokens)/blockSize*blockSize] {
-			if e.Tokens = append(e.Tokens, uint32(token)); at%blockSize == 0 {
+			e.Tokens = append(e.Tokens, uint32(token))
+			if at%blockSize == 0 {
 				hash++
 				e.Hashes = append(e.Hashes, hash)
 			}

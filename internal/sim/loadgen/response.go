@@ -33,7 +33,8 @@ func (a *responseReader) next() (status int, body []byte, err error) {
 			a.buf = append(a.buf, make([]byte, len(a.buf))...)
 		}
 		more, err := a.r.Read(a.buf[n:])
-		if n += more; err != nil && (whole == 0 || n < whole) {
+		n += more
+		if err != nil && (whole == 0 || n < whole) {
 			if errors.Is(err, io.EOF) {
 				err = fmt.Errorf("connection closed after %d bytes of a response", n)
 			}

@@ -39,7 +39,8 @@ func (s *stream) evictNext() bool {
 	if s.capacity > 0 && s.held() >= s.capacity {
 		return true
 	}
-	if s.due += s.evicts; s.due >= 100 && s.held() > 0 {
+	s.due += s.evicts
+	if s.due >= 100 && s.held() > 0 {
 		s.due -= 100
 		return true
 	}

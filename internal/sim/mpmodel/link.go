@@ -62,7 +62,8 @@ func (l *link) advance(now time.Time) {
 			if t.remaining == 0 || t.startsAt.After(l.at) {
 				continue
 			}
-			if t.remaining -= sent; t.remaining < 0.5 { // less than a byte, from rounding
+			t.remaining -= sent
+			if t.remaining < 0.5 { // less than a byte, from rounding
 				t.remaining = 0
 				t.finishedAt = l.at.Add(step)
 			}

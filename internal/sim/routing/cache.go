@@ -104,7 +104,8 @@ func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit
 				longest = c.findLongest(segment.ID)
 				c.fromPeers += c.entries[longest].tokens - c.entries[source].tokens
 			}
-			if hit += c.entries[longest].tokens; hit == segment.End {
+			hit += c.entries[longest].tokens
+			if hit == segment.End {
 				source = longest
 			}
 		}
@@ -176,7 +177,8 @@ func (c *caches) evictOldest(server int32, amount int64) {
 		}
 		chunks = max(chunks, 1)
 		amount -= chunks * chunkCost
-		if c.resize(e, e.tokens-int32(chunks)*chunkTokens); e.tokens == 0 {
+		c.resize(e, e.tokens-int32(chunks)*chunkTokens)
+		if e.tokens == 0 {
 			c.remove(id)
 		}
 	}

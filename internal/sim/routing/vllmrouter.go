@@ -61,7 +61,8 @@ func (k *vllmRouter) kvAware(request *trace.Request, servers []int, cached []int
 			bestCost, ties = cost, 0
 		}
 		if cost == bestCost {
-			if ties++; random.IntN(ties) == 0 {
+			ties++
+			if random.IntN(ties) == 0 {
 				best = server
 			}
 		}

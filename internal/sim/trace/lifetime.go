@@ -19,7 +19,8 @@ func (t *Trace) findLifetimes() {
 	requests := make([]int, len(t.Servers))
 	for i := range t.Requests {
 		r := &t.Requests[i]
-		if requests[r.Server]++; requests[r.Server] == 1 {
+		requests[r.Server]++
+		if requests[r.Server] == 1 {
 			t.lifetimes[r.Server].start = r.Arrival
 		}
 		t.lifetimes[r.Server].end = r.Arrival

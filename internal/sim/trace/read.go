@@ -177,7 +177,8 @@ func (r *reader) add(rec *record, f file, at row) error {
 	if r.kind == "" && len(r.trace.Servers) > 0 {
 		r.kind = lookupLog
 	}
-	if r.kind = cmp.Or(r.kind, kind); r.kind != kind {
+	r.kind = cmp.Or(r.kind, kind)
+	if r.kind != kind {
 		return fmt.Errorf("this is %s, which cannot be combined with %s", kind, r.kind)
 	}
 	switch kind {
@@ -209,7 +210,8 @@ func (r *reader) addLookup(rec *record, at row) error {
 	}
 	if id := rec.requestID.unquoted(); len(id) > 0 {
 		distinct := len(r.lookups)
-		if r.lookups[xxh3.HashSeed(id, uint64(added.leaf))] = struct{}{}; len(r.lookups) == distinct {
+		r.lookups[xxh3.HashSeed(id, uint64(added.leaf))] = struct{}{}
+		if len(r.lookups) == distinct {
 			r.repeats++
 		}
 	}
@@ -306,7 +308,8 @@ func (r *reader) addRow(rec *record, at row, lengthField string, below root) (*r
 	rootNode := r.root(below)
 	at.Length, at.Model, at.order = int32(length), r.rootModels[rootNode].model, int32(len(r.rows))
 	at.leaf = r.tree.insert(rootNode, rec.blocks)
-	if at.blocks = int32(len(rec.blocks)); at.blocks > 0 {
+	at.blocks = int32(len(rec.blocks))
+	if at.blocks > 0 {
 		at.firstBlock = rec.blocks[0]
 	}
 	r.rows = append(r.rows, at)
@@ -325,7 +328,8 @@ func (at *row) parseTime(rec *record) error {
 		at.hasDecimals = bytes.IndexByte(rec.timestamp, '.') >= 0
 		return nil
 	}
-	if at.timestamp, at.isDate = rec.timestamp.date(); !at.isDate {
+	at.timestamp, at.isDate = rec.timestamp.date()
+	if !at.isDate {
 		return fmt.Errorf("timestamp is %s, want the arrival time as a number or an RFC 3339 date", rec.timestamp)
 	}
 	return nil
@@ -402,7 +406,8 @@ func (r *reader) placePrompts() error {
 			if last := lastTurns[at.Session]; last != nil && last.Model == at.Model {
 				at.leaf, at.Length = last.leaf, last.Length+last.outputLength+at.Length
 			}
-			if lastTurns[at.Session] = at; at.Length > maxPromptTokens {
+			lastTurns[at.Session] = at
+			if at.Length > maxPromptTokens {
 				return fmt.Errorf("%s: the conversation has more than %d tokens", r.place(at), maxPromptTokens)
 			}
 		}

@@ -49,7 +49,8 @@ func (c *cursor) fail(want string) {
 
 // elements calls each for every element of the array or object at the cursor. each must consume the element.
 func (c *cursor) elements(closing byte, each func()) {
-	if c.depth++; c.depth > maxNesting {
+	c.depth++
+	if c.depth > maxNesting {
 		c.fail("less nesting")
 	}
 	c.pos++
@@ -162,7 +163,8 @@ func (s *scanner) fill() error {
 	for len(s.buffer) < cap(s.buffer) && !s.atEOF {
 		n, err := s.source.Read(s.buffer[len(s.buffer):cap(s.buffer)])
 		s.buffer = s.buffer[:len(s.buffer)+n]
-		if s.atEOF = errors.Is(err, io.EOF); err != nil && !s.atEOF {
+		s.atEOF = errors.Is(err, io.EOF)
+		if err != nil && !s.atEOF {
 			return explainReadError(err)
 		}
 	}
@@ -183,7 +185,8 @@ func (s *scanner) next(parse func(*cursor)) (line int, err error) {
 	}
 	for line = s.line; ; {
 		c := cursor{text: s.unread}
-		if parse(&c); c.err == nil {
+		parse(&c)
+		if c.err == nil {
 			s.consume(c.pos)
 			return line, nil
 		}

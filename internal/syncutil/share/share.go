@@ -92,7 +92,8 @@ func (l *ledger) check(t Target, n int64) error {
 func (l *ledger) add(t Target, n int64) {
 	l.used += n
 	for account := range t.accounts {
-		if l.held[account] += n; l.held[account] == 0 {
+		l.held[account] += n
+		if l.held[account] == 0 {
 			delete(l.held, account)
 		}
 	}

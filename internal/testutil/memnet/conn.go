@@ -70,7 +70,8 @@ func (c *conn) Read(b []byte) (int, error) {
 				return 0, io.EOF
 			case arrived:
 				k := copy(b, s.data)
-				if s.data = s.data[k:]; len(s.data) == 0 {
+				s.data = s.data[k:]
+				if len(s.data) == 0 {
 					c.segments = slices.Delete(c.segments, 0, 1)
 				}
 				c.taken += k

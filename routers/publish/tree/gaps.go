@@ -111,7 +111,8 @@ func (v *View) setBridge(id nodeID, b Bridge) {
 
 // releaseBridge drops one view's reference to a bridge. The last reference unlinks the node, unless it has copies.
 func (t *Tree) releaseBridge(id nodeID) {
-	if t.bridges[id]--; t.bridges[id] == 0 {
+	t.bridges[id]--
+	if t.bridges[id] == 0 {
 		delete(t.bridges, id)
 		t.at(id).flags &^= inBridges
 	}

@@ -39,7 +39,8 @@ func (in *interner[K, V]) retain(id uint32) { in.entries[id-1].refs++ }
 // release drops a reference. After the last one, the number may be reused.
 func (in *interner[K, V]) release(id uint32) {
 	e := &in.entries[id-1]
-	if e.refs--; e.refs == 0 {
+	e.refs--
+	if e.refs == 0 {
 		delete(in.ids, e.key)
 		*e = interned[K, V]{}
 		in.free = append(in.free, id)

@@ -186,7 +186,8 @@ func (t *Tree) link(id nodeID, parentHash string) {
 		n.parent = t.getOrCreate(routers.ChunkID{Model: ns.model, Salt: ns.salt, Hash: parentHash})
 	}
 	parent := t.at(n.parent)
-	if n.nextSibling = parent.firstChild; n.nextSibling != 0 {
+	n.nextSibling = parent.firstChild
+	if n.nextSibling != 0 {
 		t.at(n.nextSibling).prevSibling = id
 	}
 	parent.firstChild = id

@@ -107,7 +107,8 @@ func (p *Page) Await(expression string) {
 	deadline := time.Now().Add(AwaitTimeout)
 	for ; time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
 		var satisfied bool
-		if err = p.Eval("Boolean("+expression+")", &satisfied); satisfied {
+		err = p.Eval("Boolean("+expression+")", &satisfied)
+		if satisfied {
 			return
 		}
 	}

@@ -25,7 +25,8 @@ func (a *Agent) takeSample() sample {
 	defer a.mu.Unlock()
 	s := sample{servers: len(a.servers)}
 	for _, d := range a.disks {
-		if s.disks++; s.disks == 1 || d.scannedAt.Before(s.oldestScan) {
+		s.disks++
+		if s.disks == 1 || d.scannedAt.Before(s.oldestScan) {
 			s.oldestScan = d.scannedAt
 		}
 		s.files += d.files

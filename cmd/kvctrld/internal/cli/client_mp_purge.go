@@ -75,7 +75,8 @@ func (c *purgeCommand) filter() (fields map[string]any, description string, err 
 	fields = map[string]any{}
 	var salt, model *string
 	if bySalt {
-		if salt = new(c.salt); c.salt == unsaltedTenant {
+		salt = new(c.salt)
+		if c.salt == unsaltedTenant {
 			*salt = ""
 		}
 		fields["cache_salt"] = *salt

@@ -334,7 +334,8 @@ func (r *Report) variations(duration time.Duration) (setups []Setup) {
 	const restartInterval = 15 * time.Minute
 	vary := func(change func(*Setup)) {
 		setup := r.Setup
-		if change(&setup); setup != r.Setup {
+		change(&setup)
+		if setup != r.Setup {
 			setups = append(setups, setup)
 		}
 	}
@@ -401,7 +402,8 @@ func (e *Estimate) Run(ctx context.Context, progress func(float64)) (*Report, er
 			mu.Lock()
 			defer mu.Unlock()
 			for _, figures := range e.runs[key] {
-				if figures.HitRates[key.policy] = result.HitRate(); isFleet {
+				figures.HitRates[key.policy] = result.HitRate()
+				if isFleet {
 					figures.WaitP90[key.policy] = wait
 				}
 			}

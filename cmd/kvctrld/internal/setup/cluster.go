@@ -229,7 +229,8 @@ func parseAddress(text string) (string, error) {
 		return "", err
 	}
 	if ip, err := netip.ParseAddr(host); err == nil {
-		if ip = ip.Unmap(); ip.IsUnspecified() || ip.IsMulticast() || ip.Zone() != "" {
+		ip = ip.Unmap()
+		if ip.IsUnspecified() || ip.IsMulticast() || ip.Zone() != "" {
 			return "", fmt.Errorf("%q, want an address at which the other machines reach it", text)
 		}
 		return ip.String(), nil

@@ -79,7 +79,8 @@ func mergeSettings(layers ...map[string]string) (settingMap, error) {
 				return nil, fmt.Errorf("the setting %s is given twice", name)
 			}
 			seen[name] = true
-			if merged[name] = layer[key]; layer[key] == "" {
+			merged[name] = layer[key]
+			if layer[key] == "" {
 				delete(merged, name)
 			}
 		}

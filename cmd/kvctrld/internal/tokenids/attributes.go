@@ -323,7 +323,8 @@ func literalToJSON(value string) json.RawMessage {
 func attributesOfTable(rows [][]string) (Attributes, error) {
 	var a Attributes
 	for column, name := range rows[0] {
-		if name = strings.TrimSpace(name); !isAttribute(name) {
+		name = strings.TrimSpace(name)
+		if !isAttribute(name) {
 			continue
 		}
 		previous := ""

@@ -210,7 +210,8 @@ func stripIndexColumn(text string) (string, error) {
 	}
 	columns, cells := make([][]string, numColumns), []string(nil)
 	for _, line := range lines {
-		if cells = strings.FieldsFunc(line, isSeparator); len(cells) != numColumns {
+		cells = strings.FieldsFunc(line, isSeparator)
+		if len(cells) != numColumns {
 			return text, nil
 		}
 		for i, cell := range cells {

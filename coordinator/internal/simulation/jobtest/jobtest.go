@@ -174,7 +174,8 @@ func (f *Fixture) WantResult(id, want string) time.Duration {
 // WantRunning checks that a job has not finished after some time.
 func (f *Fixture) WantRunning(id string, after time.Duration) {
 	f.t.Helper()
-	if f.fleet.Run(after); f.Finished(id) {
+	f.fleet.Run(after)
+	if f.Finished(id) {
 		f.t.Fatalf("job has finished within %v, want it still running: %s", after, f.Describe(id))
 	}
 }

@@ -193,7 +193,8 @@ func (r *review) continueProbing() {
 		return
 	}
 	hasAlternative := len(r.next.disconnected) > 0 && len(r.alternativesIn(r.pool, r.next)) > 0
-	if r.next.failedProbes++; r.next.failedProbes >= maxFailedProbes && !hasAlternative {
+	r.next.failedProbes++
+	if r.next.failedProbes >= maxFailedProbes && !hasAlternative {
 		r.next.suspension = r.next.extended(r.Now())
 		r.warnUnreported(r.silentRequest, r.next.delay/urgency[r.pool.goal.reason])
 	}

@@ -68,7 +68,8 @@ func (s *selection) probePool(g *goal, query *oldest.Query) {
 		for found := false; !found && len(sample) > 0; sample = sample[1:] {
 			victims, _ := s.victimsOf(g, &query.Scope, sample[0])
 			i := slices.IndexFunc(victims, func(v victim) bool { return !v.noReport })
-			if found = i >= 0; !found {
+			found = i >= 0
+			if !found {
 				continue
 			}
 			probe := victims[i]

@@ -51,7 +51,8 @@ func (p *planner) add(change topology.Change) {
 func (p *planner) edit(adapter topology.Adapter, modify func(*topology.Attachment)) {
 	before := p.find(adapter)
 	after := before
-	if modify(&after); after != before {
+	modify(&after)
+	if after != before {
 		p.add(topology.Change{Action: topology.Attach, Attachment: after})
 	}
 }
