@@ -185,7 +185,8 @@ func TestPinsLevel5_TenThousandSessionsFit(t *testing.T) {
 	const sample, sessions = 250, 10_000
 	r, _ := withSessions(t, sample)
 	for _, usage := range r.plane.Directory.LimitUsage() {
-		if usage.Used *= sessions / sample; usage.IsHigh() {
+		usage.Used *= sessions / sample
+		if usage.IsHigh() {
 			t.Errorf("%d sessions use %d of the limit %s, which is %d", sessions, usage.Used, usage.Name, usage.Max)
 		}
 	}

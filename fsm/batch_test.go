@@ -163,7 +163,8 @@ func TestDictionary_RetainedMemoryIsBounded(t *testing.T) {
 	if n := len(d.interned); n > maxInterned {
 		t.Errorf("got %d interned names, want at most %d", n, maxInterned)
 	}
-	if d.reset(); d.names.All != nil {
+	d.reset()
+	if d.names.All != nil {
 		t.Errorf("got capacity for %d names after reset, want it released", cap(d.names.All))
 	}
 }

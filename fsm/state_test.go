@@ -44,7 +44,8 @@ func TestState_EveryField(t *testing.T) {
 	}
 	for n := range b {
 		r := codec.Reader{Data: b[:n]}
-		if readState(&r, want.Level); r.Err == nil {
+		readState(&r, want.Level)
+		if r.Err == nil {
 			t.Errorf("truncated to %d of %d bytes: got no error, want one", n, len(b))
 		}
 	}

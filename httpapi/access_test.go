@@ -48,7 +48,8 @@ func TestAccess_EveryRoute(t *testing.T) {
 			}
 			need := needs[rt.Method+" "+rt.Path]
 			if need == access.Open {
-				if need = access.Operate; rt.Method == "GET" {
+				need = access.Operate
+				if rt.Method == "GET" {
 					need = access.Read
 				}
 			}

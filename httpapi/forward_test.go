@@ -223,7 +223,8 @@ func TestForward_OneHop(t *testing.T) {
 		requests := 0
 		sender.node.place = func() (bool, cluster.Leader) { return false, cluster.Leader{NodeID: "n2"} }
 		sender.node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-			if requests++; requests <= 3 {
+			requests++
+			if requests <= 3 {
 				return c.sendTo(2, req)
 			}
 			return c.sendTo(0, req)

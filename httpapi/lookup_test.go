@@ -117,7 +117,8 @@ func TestLookup_AutoFindsTheProfiles(t *testing.T) {
 				got = append(got, p.Name)
 			}
 		}
-		if slices.Sort(got); !slices.Equal(got, inUse) {
+		slices.Sort(got)
+		if !slices.Equal(got, inUse) {
 			t.Errorf("profiles in use: got %q, want %q", got, inUse)
 		}
 	}

@@ -89,7 +89,8 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 				wantLayout, wantOffered = b+","+a, []string{"b"}
 			}
 			wouldCrash := tt.wantReason == "crashes vLLM"
-			if wantLayout += "}"; wouldCrash || tt.name == "suspect" {
+			wantLayout += "}"
+			if wouldCrash || tt.name == "suspect" {
 				wantLayout += `,"unavailable":["a"]`
 			}
 			wantLayout += "}"

@@ -174,13 +174,15 @@ func TestMembership_LostResponse(t *testing.T) {
 				return cluster.JoinResult{NodeID: r.NodeID, Changed: attempts == 1}, nil
 			}
 			n0.leave = func(context.Context, string, bool) error {
-				if attempts++; attempts > 1 {
+				attempts++
+				if attempts > 1 {
 					return cluster.ErrUnknownNode
 				}
 				return nil
 			}
 			n0.transfer = func(_ context.Context, node string) error {
-				if attempts++; attempts > 1 || tt.body == "" {
+				attempts++
+				if attempts > 1 || tt.body == "" {
 					c.leader.Store(1)
 				}
 				return nil

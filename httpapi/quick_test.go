@@ -321,7 +321,8 @@ func FuzzQuick(f *testing.F) {
 		var got, want string
 		for range 3 { // A connection reset can truncate a response.
 			want = quicktest.Converse(t, tw.plain.target(), 200*time.Microsecond, s[:at], s[at:])
-			if got = quicktest.Converse(t, tw.quick.target(), 200*time.Microsecond, s[:at], s[at:]); got == want {
+			got = quicktest.Converse(t, tw.quick.target(), 200*time.Microsecond, s[:at], s[at:])
+			if got == want {
 				return
 			}
 		}

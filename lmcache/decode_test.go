@@ -291,7 +291,8 @@ func TestDecode_OperationForms(t *testing.T) {
 				var general KVOp
 				other := "\x83\xa3key" + k + "\xa7seq_num" + seq + "\xa7op_type\xa5" + kind
 				r := readerOf([]byte(other))
-				if r.fields(r.mapLen(), reflect.ValueOf(&general).Elem(), operationFields, ""); r.err != nil {
+				r.fields(r.mapLen(), reflect.ValueOf(&general).Elem(), operationFields, "")
+				if r.err != nil {
 					t.Fatal(r.err)
 				}
 				if fast != general {

@@ -49,7 +49,8 @@ func populatedRegistry(t *testing.T) *Registry {
 		after 61
 		event-finish e3 done term=3 tokens=5 confirm=99 ranks=0,1
 		lease heard=a/0 sync-timeout=65`) {
-		if line = strings.TrimSpace(line); line != "" {
+		line = strings.TrimSpace(line)
+		if line != "" {
 			in.run(t, line)
 		}
 	}

@@ -26,7 +26,8 @@ func TestAgentReport_BecomesAProblemOfItsServer(t *testing.T) {
 					codes = append(codes, p.Code)
 				}
 			}
-			if slices.Sort(codes); !slices.Equal(codes, wantCodes) {
+			slices.Sort(codes)
+			if !slices.Equal(codes, wantCodes) {
 				t.Errorf("got the problems %+v, want %v", status.Problems, wantCodes)
 			}
 		}

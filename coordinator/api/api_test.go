@@ -86,7 +86,8 @@ func TestInstances_IDsWithSpecialCharactersCanHeartbeatAndDeregister(t *testing.
 			want(t, r.send(t, "POST", "/instances", `{"instance_id":`+string(name)+`,"ip":"h","http_port":1}`), 200, "")
 			want(t, r.send(t, "PUT", "/instances/"+path+"/heartbeat", ""), 200, `{"instance_id":`+string(name)+`}`)
 			w := r.send(t, "DELETE", "/instances/"+path, "")
-			if want(t, w, 204, ""); w.Body.Len() > 0 {
+			want(t, w, 204, "")
+			if w.Body.Len() > 0 {
 				t.Errorf("ID %q: got body %s with status 204, want no body", id, w.Body)
 			}
 			want(t, r.send(t, "PUT", "/instances/"+path+"/heartbeat", ""), 404, "")
@@ -100,7 +101,8 @@ func TestQuota_RejectsInvalidTenantNames(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		for _, path := range []string{"team%2Fproject", "team/project", "%2F", "a@b", "a%5Cb", "a%00"} {
 			w := c.all[0].send(t, "PUT", "/quota/"+path, `{"limit_gb":5}`)
-			if want(t, w, 400, ""); !strings.Contains(w.Body.String(), "cache_salt must not contain") {
+			want(t, w, 400, "")
+			if !strings.Contains(w.Body.String(), "cache_salt must not contain") {
 				t.Errorf("%s: got %s, want an error about the characters of cache_salt", path, w.Body)
 			}
 		}
@@ -146,7 +148,8 @@ func TestRoutes_AllowHeaderComesFromFirstMatchingPattern(t *testing.T) {
 			"/instances/mp-1/heartbeat": "PUT", "/instances/mp-1": "DELETE", "/instances": "POST, GET",
 		} {
 			w := c.all[0].send(t, "PATCH", path, "")
-			if want(t, w, 405, ""); w.Header().Get("Allow") != allow {
+			want(t, w, 405, "")
+			if w.Header().Get("Allow") != allow {
 				t.Errorf("%s: got Allow %q, want %q", path, w.Header().Get("Allow"), allow)
 			}
 		}
@@ -321,7 +324,8 @@ func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != status {
+		resp.Body.Close()
+		if resp.StatusCode != status {
 			t.Errorf("%s: got status %d, want %d", path, resp.StatusCode, status)
 		}
 	}

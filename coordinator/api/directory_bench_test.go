@@ -111,7 +111,8 @@ func BenchmarkDirectory(b *testing.B) {
 								return
 							}
 							size, err := io.Copy(io.Discard, resp.Body)
-							if resp.Body.Close(); err != nil || resp.StatusCode != 200 || size < 100 {
+							resp.Body.Close()
+							if err != nil || resp.StatusCode != 200 || size < 100 {
 								b.Errorf("got status %d, %d bytes and error %v; want 200 and at least 100 bytes",
 									resp.StatusCode, size, err)
 								return

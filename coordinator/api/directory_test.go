@@ -82,7 +82,8 @@ func TestMatch_EveryReplicaReturnsCachedPrefixPerServer(t *testing.T) {
 				`","model_name":"m","world_size":2}`), 200, response)
 			w := r.send(t, "POST", "/directory/match",
 				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2,"instance_ids":["i0"]}`)
-			if want(t, w, 200, ""); strings.Contains(w.Body.String(), `"i1"`) ||
+			want(t, w, 200, "")
+			if strings.Contains(w.Body.String(), `"i1"`) ||
 				!strings.Contains(w.Body.String(), `"i0"`) {
 				t.Errorf("got %s, want only the requested server i0", w.Body)
 			}

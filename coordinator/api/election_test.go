@@ -164,7 +164,8 @@ func TestDeregister_RetryDoesNotRemoveNewerRegistration(t *testing.T) {
 			want(t, r.send(t, "POST", "/instances", server1), 200, "")
 			attempts := 0
 			node.afterSubmit = func() error {
-				if attempts++; attempts > 1 {
+				attempts++
+				if attempts > 1 {
 					return nil
 				}
 				if _, exists := r.dir.Server("mp-1"); exists {

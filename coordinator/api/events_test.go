@@ -158,7 +158,8 @@ func TestEvents_RejectsMalformedBodyAndRequestDuringShutdown(t *testing.T) {
 		r := c.all[0]
 		c.all[0].stop() // Close the outbox, as a shutdown does.
 		w := r.send(t, "POST", "/events", report("a", 1))
-		if want(t, w, 503, ""); !strings.Contains(w.Body.String(), outbox.ErrClosed.Error()) ||
+		want(t, w, 503, "")
+		if !strings.Contains(w.Body.String(), outbox.ErrClosed.Error()) ||
 			w.Header().Get("Retry-After") == "" {
 			t.Errorf("got %s with headers %v, want outbox.ErrClosed and Retry-After", w.Body, w.Header())
 		}

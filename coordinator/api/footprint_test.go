@@ -79,7 +79,8 @@ func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
 			"a/worth?window=604800": 200, "a/worth?consistency=linearizable": 200,
 		} {
 			w := c.all[2].send(t, "GET", "/instances/"+path, "")
-			if want(t, w, status, ""); status == 404 && !strings.Contains(w.Body.String(), `"code":"unknown_server"`) {
+			want(t, w, status, "")
+			if status == 404 && !strings.Contains(w.Body.String(), `"code":"unknown_server"`) {
 				t.Errorf("%s: got %s, want the code unknown_server", path, w.Body)
 			}
 		}

@@ -76,7 +76,8 @@ func TestRegister_NewIDReplacesOldIDAtSameAddress(t *testing.T) {
 		w := c.all[1].send(t, "POST", "/instances", registration("new", "10.0.0.5", 8080))
 		want(t, w, 200, `{"instance_id":"new","re_registered":false}`)
 		for _, r := range c.all {
-			if r.waitForIndex(t, w); r.serverIDs(t) != "beside new" || len(r.dir.Chunks().Usage()) != 0 {
+			r.waitForIndex(t, w)
+			if r.serverIDs(t) != "beside new" || len(r.dir.Chunks().Usage()) != 0 {
 				t.Errorf("%s: got servers %q and holders %+v, want \"beside new\" and no holders", r.id, r.serverIDs(t),
 					r.dir.Chunks().Usage())
 			}

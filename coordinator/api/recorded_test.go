@@ -194,7 +194,8 @@ func (c *replicas) replay(t *testing.T, rows []row, m *mpServers) {
 	var last *httptest.ResponseRecorder
 	for i, r := range rows {
 		if r.Request == nil {
-			if time.Sleep(time.Duration(r.Action.Wait * float64(time.Second))); c.timing.Timeout < 30*time.Second {
+			time.Sleep(time.Duration(r.Action.Wait * float64(time.Second)))
+			if c.timing.Timeout < 30*time.Second {
 				// Heartbeats take up to a second to reach the leader, which checks them once a second.
 				time.Sleep(2 * time.Second)
 			}

@@ -313,7 +313,8 @@ func (c *replicas) isolateAll() {
 func (r *testReplica) send(t testing.TB, method, target, body string, headers ...string) *httptest.ResponseRecorder {
 	t.Helper()
 	var in *strings.Reader
-	if in = strings.NewReader(body); body != "" {
+	in = strings.NewReader(body)
+	if body != "" {
 		headers = append([]string{"Content-Type", "application/json"}, headers...)
 	}
 	req := httptest.NewRequest(method, target, in)

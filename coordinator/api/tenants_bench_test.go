@@ -42,7 +42,8 @@ func BenchmarkTenants(b *testing.B) {
 			start := cpuTime(b)
 			for b.Loop() {
 				w := httptest.NewRecorder()
-				if s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "http://127.0.0.1"+path, nil)); w.Code != 200 {
+				s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "http://127.0.0.1"+path, nil))
+				if w.Code != 200 {
 					b.Fatalf("got %d %s", w.Code, w.Body)
 				}
 			}

@@ -58,7 +58,8 @@ func BenchmarkFind(b *testing.B) {
 			began := threadTime(b)
 			f, into := &Finder{}, []Match(nil)
 			for i := 0; b.Loop(); i++ {
-				if into = f.Find(in, prompts[i%len(prompts)], size, 1, all, into[:0]); len(into) < n/size/2-1 {
+				into = f.Find(in, prompts[i%len(prompts)], size, 1, all, into[:0])
+				if len(into) < n/size/2-1 {
 					b.Fatal(len(into), "matches")
 				}
 			}

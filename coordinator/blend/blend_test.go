@@ -98,7 +98,8 @@ func TestFind_AsNaive(t *testing.T) {
 		}
 		got, want := f.Find(in, prompt, size, stride, odd, nil), naive(stored, prompt, size, stride, odd)
 		same := slices.EqualFunc(got, want, func(a, b Match) bool { return a.Hash == b.Hash && a.At == b.At })
-		if matches += len(want); !same {
+		matches += len(want)
+		if !same {
 			t.Fatalf("seed %d: %v, want %v", seed, got, want)
 		}
 	}

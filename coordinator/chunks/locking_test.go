@@ -34,7 +34,8 @@ func TestStore_HoldsTheLockForFewChunks(t *testing.T) {
 	}
 	family := SingleNodeLayout(Family{Model: "m", Width: 8}, 1)[0].Family
 	table.Store(Holder{Instance: "a", Tier: L1}, []Family{family}, []Run{run})
-	if memory.onPrepare(); stored != numChunks {
+	memory.onPrepare()
+	if stored != numChunks {
 		t.Errorf("got %d chunks, want %d", stored, numChunks)
 	}
 }

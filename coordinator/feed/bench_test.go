@@ -61,7 +61,8 @@ func BenchmarkInitialScan(b *testing.B) {
 				ctx, cancel := context.WithCancel(b.Context())
 				heapBefore, cpuBefore, received := liveHeap(), processCPUTime(b), 0
 				err := f.feed().FollowPlacements(ctx, func(batch []routers.Chunk) {
-					if received += len(batch); received >= numChunks && ctx.Err() == nil {
+					received += len(batch)
+					if received >= numChunks && ctx.Err() == nil {
 						b.ReportMetric(float64(processCPUTime(b)-cpuBefore)/numChunks, "cpu-ns/chunk")
 						b.ReportMetric(float64(liveHeap()-heapBefore)/numChunks, "B/chunk")
 						cancel()

@@ -177,7 +177,8 @@ func BenchmarkFind(b *testing.B) {
 	i, start := 0, threadCPUTime()
 	for b.Loop() {
 		into = feed.Find(&routers.Query{Tokens: all[i%prompts], Model: "m"}, into[:0])
-		if i++; len(into) != 16 {
+		i++
+		if len(into) != 16 {
 			b.Fatal(into)
 		}
 	}

@@ -51,14 +51,16 @@ func (l *leader) lead() {
 type emptyStores map[string]bool
 
 func (unreachable emptyStores) Adapters(_ context.Context, of directory.Server) ([]string, error) {
-	if time.Sleep(200 * time.Millisecond); unreachable[of.ID] {
+	time.Sleep(200 * time.Millisecond)
+	if unreachable[of.ID] {
 		return nil, errors.New("connection refused")
 	}
 	return nil, nil
 }
 
 func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string, _ int) (servers.Page, error) {
-	if time.Sleep(200 * time.Millisecond); adapter != "s3" {
+	time.Sleep(200 * time.Millisecond)
+	if adapter != "s3" {
 		return servers.Page{}, &servers.Error{Failure: servers.Refused, Why: "does not support listing"}
 	}
 	return servers.Page{Adapter: adapter}, nil

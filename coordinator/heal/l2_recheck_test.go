@@ -15,7 +15,8 @@ func (f *fleet) addListedBuckets(t *testing.T, count int) (added []server) {
 		added[i].storeEach(i, i+1)
 	}
 	f.startHealer()
-	if f.Run(time.Minute); len(f.Directory().IncompletePools()) > 0 {
+	f.Run(time.Minute)
+	if len(f.Directory().IncompletePools()) > 0 {
 		t.Fatalf("still incomplete: %+v", f.Directory().IncompletePools())
 	}
 	return added

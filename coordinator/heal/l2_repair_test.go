@@ -113,7 +113,8 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 				s.Restart()
 			}
 		}
-		if f.Run(time.Second); random.IntN(40) == 0 {
+		f.Run(time.Second)
+		if random.IntN(40) == 0 {
 			f.Elect()
 		}
 	}
@@ -188,11 +189,13 @@ func TestHealer_BusyPool(t *testing.T) {
 			} else {
 				s.Cache().Delete(f.Now(), objects, "l2", false)
 			}
-			if f.Run(time.Second); second > 300 {
+			f.Run(time.Second)
+			if second > 300 {
 				t.Fatalf("still incomplete: %+v", f.Directory().RepairState())
 			}
 		}
-		if f.Run(reportTime); f.indexed() != s.store.Len() {
+		f.Run(reportTime)
+		if f.indexed() != s.store.Len() {
 			t.Errorf("got %d keys for %d objects", f.indexed(), s.store.Len())
 		}
 	})
@@ -234,7 +237,8 @@ func TestHealer_OtherBucket(t *testing.T) {
 				s.toggleUnreported(first, first+99)
 				s.toggle(first + 98)
 			}
-			if f.Run(reportTime); tt.then != nil {
+			f.Run(reportTime)
+			if tt.then != nil {
 				tt.then(s)
 			}
 			f.startHealer()
@@ -258,7 +262,8 @@ func TestHealer_WaitsForTheLocationOfANewServer(t *testing.T) {
 
 		f.hidesLocations = true
 		f.addServer(f.newBucket(), true).LeaveFiles(tokens(500), time.Hour)
-		if f.Run(45 * time.Second); f.indexed() != want {
+		f.Run(45 * time.Second)
+		if f.indexed() != want {
 			t.Errorf("got %d keys, want %d", f.indexed(), want)
 		}
 	})
@@ -301,11 +306,13 @@ func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 		}
 		f.Directory().MarkRestored()
 		f.startHealer()
-		if f.Run(10 * time.Minute); requests.Load() > 0 || f.indexed() != 10 {
+		f.Run(10 * time.Minute)
+		if requests.Load() > 0 || f.indexed() != 10 {
 			t.Errorf("got %d requests and %d keys, want no request and 10 keys", requests.Load(), f.indexed())
 		}
 		f.Commit(s.nextRegistration())
-		if f.Run(time.Minute); f.indexed() != 0 {
+		f.Run(time.Minute)
+		if f.indexed() != 0 {
 			t.Errorf("got %d keys after the server has registered, want 0", f.indexed())
 		}
 	})
@@ -322,7 +329,8 @@ func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
 			return log.Propose(ctx, entry)
 		}
 		f.startHealer()
-		if f.Run(10 * time.Minute); f.indexed() != 10 || barriers == 0 {
+		f.Run(10 * time.Minute)
+		if f.indexed() != 10 || barriers == 0 {
 			t.Errorf("got %d keys after %d barriers, want 10 after at least one", f.indexed(), barriers)
 		}
 	})

@@ -331,7 +331,8 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	w.produce(report("a", 1, 400, 256), report("a", 2, 1, 1))
 	entries := 0
 	w.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
-		if entries++; entries == 2 {
+		entries++
+		if entries == 2 {
 			<-ctx.Done()
 			return false, ctx.Err()
 		}

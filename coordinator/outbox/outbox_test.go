@@ -475,10 +475,12 @@ func TestOutbox_Wanted(t *testing.T) {
 		if wants("third") {
 			t.Error("a young generation takes more than it has room for")
 		}
-		if time.Sleep(minGenerationAge - 1); wants("third") {
+		time.Sleep(minGenerationAge - 1)
+		if wants("third") {
 			t.Error("a young generation takes more than it has room for")
 		}
-		if time.Sleep(time.Nanosecond); !wants("third") || !wants("first") || wants("second") {
+		time.Sleep(time.Nanosecond)
+		if !wants("third") || !wants("first") || wants("second") {
 			t.Error("the next generation does not begin")
 		}
 		if wanted := o.TokenIDFilter(); !wanted([]byte("third")) || wanted([]byte("third")) {

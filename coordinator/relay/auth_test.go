@@ -56,7 +56,8 @@ func wantStatus(t *testing.T, r *Relay, want int, request, key, body string) {
 	if key != "" {
 		req.Header.Set("Authorization", "Bearer "+key)
 	}
-	if r.handler().ServeHTTP(w, req); w.Code != want {
+	r.handler().ServeHTTP(w, req)
+	if w.Code != want {
 		t.Errorf("%s with the key %q: got %d %s, want %d", request, key, w.Code, w.Body, want)
 	}
 }

@@ -36,7 +36,8 @@ func TestEvents_OversizedBodyIsRefusedUnread(t *testing.T) {
 		var read countingReader
 		req, w := httptest.NewRequest(http.MethodPost, "/events", &read), httptest.NewRecorder()
 		req.ContentLength = maxEventsBytes + 1
-		if r.handleEvents(w, req); w.Code != http.StatusRequestEntityTooLarge || read != 0 {
+		r.handleEvents(w, req)
+		if w.Code != http.StatusRequestEntityTooLarge || read != 0 {
 			t.Errorf("got status %d after %d bytes, want 413 at once", w.Code, read)
 		}
 		wantEmpty(t, r.spool)
@@ -49,7 +50,8 @@ func TestEvents_CompressedBodyIsRefusedByName(t *testing.T) {
 			req := httptest.NewRequest(http.MethodPost, "/events", strings.NewReader("\x1f\x8b\x08\x00"))
 			req.Header.Set("Content-Encoding", coding)
 			w := httptest.NewRecorder()
-			if r.handleEvents(w, req); w.Code != want || !strings.Contains(w.Body.String(), "gzip") {
+			r.handleEvents(w, req)
+			if w.Code != want || !strings.Contains(w.Body.String(), "gzip") {
 				t.Errorf("Content-Encoding %q: got %d %s, want %d and the format's name", coding, w.Code, w.Body, want)
 			}
 		}

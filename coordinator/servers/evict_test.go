@@ -206,7 +206,8 @@ func TestEvict_HoldsLimitWhileDeletesAreSlow(t *testing.T) {
 		})
 		for n := range 99 {
 			f.storeChunks(0, n, n)
-			if time.Sleep(time.Second); n == 50 {
+			time.Sleep(time.Second)
+			if n == 50 {
 				f.elect()
 			}
 			if files := f.files(0); files > 30 || n > 20 && files < 14 {

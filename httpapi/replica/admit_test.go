@@ -49,7 +49,8 @@ func TestAdmission_BoundsTheBodies(t *testing.T) {
 				for range 10 {
 					requests.Go(func() {
 						err := s.postCommand("/", tt.size, func(r *http.Request) {
-							if admitted.Add(1); tt.released {
+							admitted.Add(1)
+							if tt.released {
 								releaseBody(r)
 							}
 							time.Sleep(time.Second)

@@ -46,7 +46,8 @@ func BenchmarkLeader(b *testing.B) {
 		evicted := next(i - 6400)
 		evicted.Copies = nil
 		source.update(next(i), evicted)
-		if i++; i%perTick == 0 {
+		i++
+		if i%perTick == 0 {
 			<-tick.C
 		}
 	}

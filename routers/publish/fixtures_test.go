@@ -35,7 +35,8 @@ func (s *fakeSource) Follow(ctx context.Context, update func([]routers.Chunk)) e
 		s.mu.Lock()
 		pending, changed := slices.Clone(s.updates[next:]), s.changed
 		s.mu.Unlock()
-		if next += len(pending); len(pending) > 0 {
+		next += len(pending)
+		if len(pending) > 0 {
 			update(pending)
 			continue
 		}

@@ -31,7 +31,8 @@ func (g *randomFleet) nextMap() *podmap.Map {
 		if len(ports) > 0 && g.IntN(2) == 0 {
 			pod.Events, ports = g.ports[ports[0]], ports[1:]
 		}
-		if s.Tiers = []routers.Tiers{0, routers.CPU, routers.Disk}[g.IntN(3)]; g.IntN(5) > 0 {
+		s.Tiers = []routers.Tiers{0, routers.CPU, routers.Disk}[g.IntN(3)]
+		if g.IntN(5) > 0 {
 			s.Pods = append(s.Pods, pod)
 		}
 		g.m.Servers[name] = s

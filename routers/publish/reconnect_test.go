@@ -60,7 +60,8 @@ func TestInbound_PublishesNothingUntilReplicaIsReady(t *testing.T) {
 	source.update(a0)
 	var readyChecks, ready atomic.Int32
 	o := Options{Source: source, Map: newFakeMap(mapWithPort("")), Ready: func() error {
-		if readyChecks.Add(1); ready.Load() == 0 {
+		readyChecks.Add(1)
+		if ready.Load() == 0 {
 			return errors.New("not caught up")
 		}
 		return nil

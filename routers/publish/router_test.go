@@ -113,7 +113,8 @@ func (r *fakeRouter) read() {
 	if seq <= r.lastSeq && r.inbound { // a bound socket may still hold messages from the previous leader
 		r.t.Fatalf("got sequence number %d, want more than %d", seq, r.lastSeq)
 	}
-	if r.lastSeq++; r.lastSeq != seq {
+	r.lastSeq++
+	if r.lastSeq != seq {
 		r.firstSeq = seq
 	}
 	r.lastSeq = seq

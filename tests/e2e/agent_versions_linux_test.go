@@ -97,7 +97,8 @@ func TestAgent_LosesNothingInAMixedCluster(t *testing.T) {
 	}
 	for _, n := range nodes[:2] {
 		Eventually(t, time.Minute+formTimeout, "the return to compression", func() error {
-			if n.serve(t); !strings.Contains(n.agent.log(), "sending compressed events again") {
+			n.serve(t)
+			if !strings.Contains(n.agent.log(), "sending compressed events again") {
 				return fmt.Errorf("the agent of %s has not logged it", n.server.ID())
 			}
 			return nil

@@ -166,7 +166,8 @@ func welcomed(conn net.Conn) (code, words string, err error) {
 	var fields []string
 	for rest := frame[1:]; len(rest) >= 2; {
 		n := int(binary.BigEndian.Uint16(rest))
-		if rest = rest[2:]; n > len(rest) {
+		rest = rest[2:]
+		if n > len(rest) {
 			return "", "", fmt.Errorf("answer %x is cut short", frame)
 		}
 		fields, rest = append(fields, string(rest[:n])), rest[n:]

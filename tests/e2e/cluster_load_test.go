@@ -157,7 +157,8 @@ func (l *clusterLoad) completeOneCommand() {
 	Eventually(l.t, readyTimeout, "a first command", func() error {
 		n++
 		s := l.newCommand(rng, n)
-		if l.runCommand(l.t.Context(), s, rng); s.state != "done" {
+		l.runCommand(l.t.Context(), s, rng)
+		if s.state != "done" {
 			return fmt.Errorf("%s %s is %q", s.path, s.id, s.state)
 		}
 		return nil
@@ -196,7 +197,8 @@ func cpuUtilization(t *testing.T) float64 {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if all += n; i != 3 && i != 4 {
+			all += n
+			if i != 3 && i != 4 {
 				busy += n
 			}
 		}

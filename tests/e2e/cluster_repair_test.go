@@ -72,7 +72,8 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		if peak = max(peak, int(syncing)); !killed && syncing > 0 { // in mid-sync
+		peak = max(peak, int(syncing))
+		if !killed && syncing > 0 { // in mid-sync
 			killed = true
 			leader.Kill()
 			leader.Restart()

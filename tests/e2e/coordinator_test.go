@@ -43,7 +43,8 @@ func doRequest(t *testing.T, method, url, body string) (status int, respBody str
 func doWhenAvailable(t *testing.T, method, url, body string) (status int, respBody string) {
 	t.Helper()
 	Eventually(t, formTimeout, method+" "+url, func() error {
-		if status, respBody = doRequest(t, method, url, body); status == http.StatusServiceUnavailable {
+		status, respBody = doRequest(t, method, url, body)
+		if status == http.StatusServiceUnavailable {
 			return errors.New(respBody)
 		}
 		return nil

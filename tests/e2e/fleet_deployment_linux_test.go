@@ -72,7 +72,8 @@ func inParallel(requests []tracedRequest, do func(i int, r tracedRequest)) {
 
 func (f *tracedFleet) serve(r tracedRequest) {
 	f.Server(r.server).Serve(r.prompt(f.seed))
-	if f.served[r.server]++; f.served[r.server]%requestsPerReport == 0 {
+	f.served[r.server]++
+	if f.served[r.server]%requestsPerReport == 0 {
 		f.Server(r.server).Report(f.t.Context())
 	}
 }

@@ -152,7 +152,8 @@ func (f *chatFleet) withQueries(r *Replica, load func()) *loadgen.Latencies {
 	prompts, latencies := make(chan []int64, 64), new(loadgen.Latencies)
 	unqueried := 0
 	f.onTurn = func(prompt []int64, newChunks int) {
-		if unqueried += newChunks; unqueried >= chunksPerQuery {
+		unqueried += newChunks
+		if unqueried >= chunksPerQuery {
 			unqueried -= chunksPerQuery
 			prompts <- prompt
 		}

@@ -117,7 +117,10 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 					resp, err := client.Post(front+path, "application/json", body)
 					if err != nil {
 						t.Errorf("%s: %v", path, err)
-					} else if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+						return
+					}
+					resp.Body.Close()
+					if resp.StatusCode != http.StatusOK {
 						t.Errorf("%s: %s", path, resp.Status)
 					}
 				})
@@ -236,7 +239,8 @@ func TestFront_HoldsDeregistration(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+			resp.Body.Close()
+			if resp.StatusCode != http.StatusOK {
 				return errors.New(resp.Status)
 			}
 			return nil

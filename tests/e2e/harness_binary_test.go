@@ -47,10 +47,12 @@ func build() {
 		built.err = err
 		return
 	}
-	if built.err = trackSources(root); built.err != nil {
+	built.err = trackSources(root)
+	if built.err != nil {
 		return
 	}
-	if built.dir, built.err = os.MkdirTemp("", "kvctrl-e2e-"); built.err != nil {
+	built.dir, built.err = os.MkdirTemp("", "kvctrl-e2e-")
+	if built.err != nil {
 		return
 	}
 	path := filepath.Join(built.dir, "kvctrld")
@@ -58,7 +60,8 @@ func build() {
 	if raceEnabled {
 		flags = append(flags, "-race")
 	}
-	if built.err = goBuild(root, path, flags...); built.err == nil {
+	built.err = goBuild(root, path, flags...)
+	if built.err == nil {
 		built.path = path
 	}
 }

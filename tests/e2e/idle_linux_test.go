@@ -90,7 +90,8 @@ func benchmarkIdleLeader(b *testing.B, binary string) {
 	beat := func() { each(heartbeat, func(n int) { send("PUT", fmt.Sprintf("/instances/mp-%d/heartbeat", n), "") }) }
 	// The leader is idle once it has examined the disks of all servers, which it begins after a pause.
 	for began, quietBeats := time.Now(), 0; ; quietBeats++ {
-		if beat(); setupRequests.Swap(0) > 0 {
+		beat()
+		if setupRequests.Swap(0) > 0 {
 			quietBeats = 0
 		} else if quietBeats == 4 {
 			b.Logf("the leader was idle %v after the last registration", time.Since(began).Round(time.Second))

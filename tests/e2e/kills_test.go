@@ -57,7 +57,8 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 			var missing int
 			Eventually(b, formTimeout, "the stores of "+s.instance, func() error { // a relay may still deliver
 				stored, err := s.stored(c.Leader())
-				if missing = 0; err != nil {
+				missing = 0
+				if err != nil {
 					return err
 				}
 				for seq := 1; seq <= s.sent; seq++ {

@@ -126,7 +126,8 @@ func (f *chatFleet) chat(capacity, reportEvery int) {
 			c.due = now + math.Exp(4.1+1.5*random.NormFloat64())
 			heap.Push(&waiting, c)
 		}
-		if unreported += more; unreported >= reportEvery {
+		unreported += more
+		if unreported >= reportEvery {
 			f.report()
 			unreported = 0
 			if f.reportTicker != nil {

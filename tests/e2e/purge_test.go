@@ -91,7 +91,8 @@ func startPurgeFleet(t *testing.T, args ...string) purgeFleet {
 	}
 	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: 3, Server: o,
 		Configure: func(i int, o *simserver.Options) {
-			if o.Salt, o.MemoryOnly = "stayer", i > 0; i == 0 {
+			o.Salt, o.MemoryOnly = "stayer", i > 0
+			if i == 0 {
 				o.Salt = "leaver"
 			}
 		}})

@@ -194,7 +194,8 @@ func (r *replay) retryUntilSettled(again bool, try func() []string) []string {
 		return try()
 	}
 	_ = Poll(settleTimeout, func() error { // diffs holds the result of the last attempt
-		if diffs = try(); len(diffs) > 0 {
+		diffs = try()
+		if len(diffs) > 0 {
 			return errors.New(diffs[0])
 		}
 		return nil

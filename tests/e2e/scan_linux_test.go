@@ -86,7 +86,8 @@ func awaitScan(t testing.TB, addrs, dir string, args ...string) (result scanResu
 		var stderr strings.Builder
 		cmd.Stderr = &stderr
 		output, err := cmd.Output()
-		if state = cmd.ProcessState; err != nil {
+		state = cmd.ProcessState
+		if err != nil {
 			return fmt.Errorf("%w: %s", err, &stderr)
 		}
 		return json.Unmarshal(output, &result)

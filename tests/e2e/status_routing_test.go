@@ -48,7 +48,8 @@ func awaitProblems(t *testing.T, r *Replica, want ...string) {
 				got = append(got, p.Code)
 			}
 		}
-		if slices.Sort(got); !slices.Equal(got, want) {
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
 			return fmt.Errorf("got %q", got)
 		}
 		return nil

@@ -36,7 +36,8 @@ func reportPool(t *testing.T, r *Replica, chunks int) {
 			if err != nil {
 				return err
 			}
-			if response.Body.Close(); response.StatusCode != http.StatusOK {
+			response.Body.Close()
+			if response.StatusCode != http.StatusOK {
 				return fmt.Errorf("got status %d", response.StatusCode)
 			}
 			return nil

@@ -87,7 +87,8 @@ func TestTracker_States(t *testing.T) {
 		for _, offset := range []time.Duration{0, -24 * time.Hour, time.Hour + second/2} {
 			o := &observer{now: time.Unix(1760000000, 0), offset: offset}
 			o.sample(10)
-			if tt.events(o); o.State() != tt.want {
+			tt.events(o)
+			if o.State() != tt.want {
 				t.Errorf("%s, clock offset %v: got state %v, want %v", tt.name, offset, o.State(), tt.want)
 			}
 		}
@@ -134,10 +135,12 @@ func TestTracker_LagsUntilATimelyReport(t *testing.T) {
 	o.sample(10)
 	o.wait(time.Hour)
 	o.sample(10)
-	if o.wait(2 * time.Second); o.State() != Idle || !o.Lags() {
+	o.wait(2 * time.Second)
+	if o.State() != Idle || !o.Lags() {
 		t.Errorf("after a long silence: got state %s and Lags %t, want idle and true", o.State(), o.Lags())
 	}
-	if o.report(0); o.Lags() {
+	o.report(0)
+	if o.Lags() {
 		t.Error("after a timely report: got Lags true, want false")
 	}
 }

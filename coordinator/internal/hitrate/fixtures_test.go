@@ -125,7 +125,8 @@ func (f *fixture) AskMember(_ context.Context, id, path string, body []byte) ([]
 
 func (f *fixture) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	var leader int
-	if f.locked(func() { leader = f.leader }); leader < 0 {
+	f.locked(func() { leader = f.leader })
+	if leader < 0 {
 		return nil, errors.New("no leader")
 	}
 	return f.AskMember(ctx, fmt.Sprint(leader), path, body)
@@ -135,7 +136,8 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server, visit fun
 	var s *fakeServer
 	var renderTime time.Duration
 	f.locked(func() {
-		if s = f.servers[server.ID]; s != nil {
+		s = f.servers[server.ID]
+		if s != nil {
 			s.scrapes++
 			renderTime = s.renderTime
 		}

@@ -49,7 +49,8 @@ func TestMeter_ServerHitRates(t *testing.T) {
 		f.serve("warm", 1e6, 0)
 		time.Sleep(3 * figures.Window)
 		activity = f.settle().Activity
-		if h = activity.History("warm"); activity.Served("warm") != nil || h.Requested[len(h.Time)-1] != nil {
+		h = activity.History("warm")
+		if activity.Served("warm") != nil || h.Requested[len(h.Time)-1] != nil {
 			t.Error("got current figures for a server that cannot be scraped")
 		}
 		f.change("warm", func(s *fakeServer) { s.failure = nil })

@@ -202,7 +202,8 @@ func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {
 				f.start("b", true)
 				f.compute("a", 0, 20)
 				for i, step := range steps {
-					if step(f); ends>>i&1 == 0 {
+					step(f)
+					if ends>>i&1 == 0 {
 						continue
 					}
 					if (ends+i)%3 == 0 {

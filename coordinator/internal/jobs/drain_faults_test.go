@@ -48,7 +48,8 @@ func TestDrain_BlamesItsOwnServerForFailedStaging(t *testing.T) {
 			if server != serverID(0) {
 				return nil
 			}
-			if attempts++; attempts <= count {
+			attempts++
+			if attempts <= count {
 				return errReset
 			}
 			return nil

@@ -143,7 +143,8 @@ func TestDrain_RetryOfFailedLoadNeedsRoom(t *testing.T) {
 		f.Store(0, 1, 4)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
-			if attempts++; attempts == 1 {
+			attempts++
+			if attempts == 1 {
 				return errNoop
 			}
 			return nil

@@ -300,7 +300,8 @@ func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 		f.Store(0, 1, 1)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
-			if attempts++; attempts <= 4 {
+			attempts++
+			if attempts <= 4 {
 				return errReset
 			}
 			return nil
@@ -332,7 +333,8 @@ func TestDrain_SuccessResetsFailureCountOfTarget(t *testing.T) {
 		f.Store(0, 1, prompts)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
-			if attempts++; attempts%2 == 0 {
+			attempts++
+			if attempts%2 == 0 {
 				return errReset
 			}
 			return nil

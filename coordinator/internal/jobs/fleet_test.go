@@ -85,7 +85,8 @@ func (f *fleet) intercept(action plan.Action) (handled bool) {
 		}
 		return err != nil
 	case *plan.Sample:
-		if f.samples++; f.noStatus {
+		f.samples++
+		if f.noStatus {
 			a.Status = plan.UnknownStatus()
 			a.Status.Reachable, a.Status.Requested, a.Status.Received = true, f.Now(), f.Now()
 		}

@@ -14,7 +14,8 @@ func TestQuery_EqualsSorting(t *testing.T) {
 		var want []Candidate
 		for row := range r.Uint32N(1000) {
 			c := Candidate{Used: [...]int64{r.Int64N(spread), int64(row), int64(1000 - row)}[seed%3], Row: row + 1}
-			if q.Offer(c); c.Used >= q.After.Used && c.Used <= q.Until {
+			q.Offer(c)
+			if c.Used >= q.After.Used && c.Used <= q.Until {
 				want = append(want, c)
 			}
 		}

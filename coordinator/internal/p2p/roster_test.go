@@ -71,7 +71,8 @@ func forSeeds(t *testing.T, interval time.Duration, scenario func(w *world, a *p
 		w.pass(4*interval + time.Duration(seed)*time.Second)
 		w.wantConnected(0)
 		w.drops = 0
-		if scenario(w, a); t.Failed() {
+		scenario(w, a)
+		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}
 	}
@@ -108,7 +109,8 @@ func (w *world) register(p *process) {
 // restore replaces the registrations with unverified ones. Those of an old backup have other registration IDs.
 func (w *world) restore(oldBackup bool) {
 	for _, p := range w.processes {
-		if p.Unverified = true; oldBackup {
+		p.Unverified = true
+		if oldBackup {
 			w.registrations++
 			p.RegistrationID, p.RegisteredAt = w.registrations, w.time().Add(-time.Hour)
 		}
@@ -269,7 +271,8 @@ func TestRoster_PeersDropADeadServer(t *testing.T) {
 			w.wantDropped("a", limit)
 			a.lastHeartbeat = w.now // as after a failover
 			for range 30 {
-				if w.pass(time.Second); w.ports[a.RegistrationID] > 0 {
+				w.pass(time.Second)
+				if w.ports[a.RegistrationID] > 0 {
 					t.Fatal("the dead server is offered again")
 				}
 			}
@@ -312,7 +315,8 @@ func TestRoster_PeersReconnectAfterARestart(t *testing.T) {
 					w.start(tt.id, a.URL)
 					w.wantConnected(tt.limit)
 					w.drops = 0
-					if w.wantConnected(5 * time.Minute); w.drops > 0 {
+					w.wantConnected(5 * time.Minute)
+					if w.drops > 0 {
 						t.Errorf("%d connections were dropped later", w.drops)
 					}
 				})
@@ -350,7 +354,8 @@ func TestRoster_SuccessorOfADroppedServerIsOfferedAtOnce(t *testing.T) {
 				w.start(id, a.URL)
 				w.wantOffered(6 * time.Second)
 				w.wantConnected(0)
-				if w.wantOffered(time.Minute); w.drops > 0 {
+				w.wantOffered(time.Minute)
+				if w.drops > 0 {
 					t.Errorf("%d connections were dropped later", w.drops)
 				}
 			})
@@ -430,7 +435,8 @@ func TestRoster_RunningServerThatRegistersAgainKeepsItsPeers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			forSeeds(t, defaultInterval, func(w *world, a *process) {
 				event(w, a)
-				if w.wantOffered(2 * time.Minute); w.drops > 0 {
+				w.wantOffered(2 * time.Minute)
+				if w.drops > 0 {
 					w.t.Errorf("%d connections were dropped", w.drops)
 				}
 			})
@@ -498,7 +504,8 @@ func TestRoster_OneSignOfDeathDropsNothing(t *testing.T) {
 		for _, interval := range []time.Duration{defaultInterval, 20 * time.Second} {
 			forSeeds(t, interval, func(w *world, a *process) {
 				fault(w, a)
-				if w.wantConnected(5 * time.Minute); w.drops > 0 {
+				w.wantConnected(5 * time.Minute)
+				if w.drops > 0 {
 					t.Errorf("%s: %d connections were dropped", name, w.drops)
 				}
 			})
@@ -563,11 +570,13 @@ func TestRoster_RandomFaultsDoNoLastingHarm(t *testing.T) {
 		w.pass(time.Second)
 		w.leaderless = false
 		for i, p := range slots {
-			if p.muted, p.Drained = false, false; !p.running {
+			p.muted, p.Drained = false, false
+			if !p.running {
 				restart(i)
 			}
 		}
-		if w.wantConnected(5 * time.Minute); t.Failed() {
+		w.wantConnected(5 * time.Minute)
+		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}
 	}

@@ -66,7 +66,8 @@ func BenchmarkCheckpoint(b *testing.B) {
 	s := d.start(Options{Memory: 64 << 20}, "")
 	c := Chunk{Hash: make([]byte, 32), Packed: make([]byte, 12), Width: 3, ParentKnown: true}
 	for i := range b.N {
-		if c.Parent = append(c.Parent[:0], c.Hash...); i%10 == 0 {
+		c.Parent = append(c.Parent[:0], c.Hash...)
+		if i%10 == 0 {
 			c.Parent = c.Parent[:0]
 		}
 		binary.LittleEndian.PutUint64(c.Hash, random.Uint64())

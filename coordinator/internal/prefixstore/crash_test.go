@@ -162,7 +162,8 @@ func (c *crashScenario) churn(prompts int) {
 			parent = hash
 		}
 		putAll(c.store, prompt)
-		if c.log = append(c.log, prompt...); len(c.inUse) < 200 {
+		c.log = append(c.log, prompt...)
+		if len(c.inUse) < 200 {
 			c.inUse = append(c.inUse, prompt)
 		} else {
 			c.inUse[c.random.IntN(len(c.inUse))] = prompt
@@ -216,7 +217,8 @@ func TestCrashAtAnyStepLosesNoTokenIDs(t *testing.T) {
 				c.snapshot(1)
 				wipes := 0
 				c.file.changed = func(string) {
-					if wipes++; wipes%16 == 1 {
+					wipes++
+					if wipes%16 == 1 {
 						c.crash("wipe")
 					}
 				}

@@ -213,7 +213,8 @@ func TestLayouts_PurgeIsNotVerifiedWithoutTheStoreOfASecondAdapter(t *testing.T)
 			both := &mount{store: bucket.store, path: bucket.path, second: l.newStore("s3", "/second")}
 			s := l.start(l.addMember(both, "s3", tt.shared))
 			l.start(l.addMember(bucket, "s3", tt.shared))
-			if s.stop(true); tt.returns {
+			s.stop(true)
+			if tt.returns {
 				s.mount = bucket
 				s.start()
 			}
@@ -457,7 +458,8 @@ func TestLayouts_LimitHoldsWhileAServerRestarts(t *testing.T) {
 			for second := range int64(60) {
 				tokens := slices.Repeat([]int64{second}, chunkSize)
 				s.process.cache.Store(l.time(), l.newPrompt(dense, "b", tokens).Prompt)
-				if l.runFor(time.Second); len(s.mount.store.files) > limit+slackSeconds {
+				l.runFor(time.Second)
+				if len(s.mount.store.files) > limit+slackSeconds {
 					t.Fatalf("shared %t: got %d files after %d s", shared, len(s.mount.store.files), second)
 				}
 			}

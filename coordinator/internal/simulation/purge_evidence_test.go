@@ -397,7 +397,8 @@ func TestPurge_NamesOrScansADiskWhoseLastReportWasLost(t *testing.T) {
 			server.reportFault = reportsLost
 			s.fill(server, 1)
 			server.reportFault = reportsDelivered
-			if s.wantPurge(want); hasAgent {
+			s.wantPurge(want)
+			if hasAgent {
 				s.wantVerification(true)
 			} else {
 				s.wantVerification(false, "mp-2/fs")

@@ -21,7 +21,8 @@ func TestMove_KeepsSourceIfTargetStopsRespondingAfterTheLastCheck(t *testing.T) 
 		if !isSample {
 			return false
 		}
-		if unresponsive = unresponsive || s.directory().ActiveJobs()[0].MoveProgress.ClaimsSource; unresponsive {
+		unresponsive = unresponsive || s.directory().ActiveJobs()[0].MoveProgress.ClaimsSource
+		if unresponsive {
 			sample.Status = plan.UnknownStatus()
 		}
 		return unresponsive
@@ -29,7 +30,8 @@ func TestMove_KeepsSourceIfTargetStopsRespondingAfterTheLastCheck(t *testing.T) 
 	done, await := s.finished()
 	s.operator.move(p, s.a, s.b, false, done)
 	s.mustReach("the target stops responding", func() bool { return unresponsive })
-	if s.runFor(time.Minute); !s.a.hasInL1(p) {
+	s.runFor(time.Minute)
+	if !s.a.hasInL1(p) {
 		t.Fatal("the source has lost the prompt while the target did not respond")
 	}
 	s.intercept = nil

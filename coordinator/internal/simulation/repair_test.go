@@ -102,7 +102,8 @@ func testRepairAfterOverflow(t *testing.T, refusedScrapes int) {
 	hidden := reload(reported, 3)
 	cache.FloodQueue(false)
 	latest := reload(unreported, 4)
-	if s.runFor(time.Minute); !hasGap() {
+	s.runFor(time.Minute)
+	if !hasGap() {
 		t.Fatal("got no gap, want one until the keys that the overflow has hidden are gone")
 	}
 	reload(hidden, 5)

@@ -228,7 +228,8 @@ func (r *replay) route(request *trace.Request, p *prompt) {
 // prefillNext starts an engine's next request. A hit is a prefix on the chosen server, as in kvctrld bench trace.
 func (r *replay) prefillNext(i int) {
 	e := &r.engines[i]
-	if e.busy = len(e.queue) > 0; !e.busy {
+	e.busy = len(e.queue) > 0
+	if !e.busy {
 		return
 	}
 	next := e.queue[0]

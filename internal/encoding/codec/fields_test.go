@@ -49,7 +49,8 @@ func TestFields(t *testing.T) {
 		out := Fields{}
 		one.fields(&out)
 		c := &Reader{Data: out.Out}
-		if one.fields(&Fields{In: c}); c.Err == nil || !strings.Contains(c.Err.Error(), what) {
+		one.fields(&Fields{In: c})
+		if c.Err == nil || !strings.Contains(c.Err.Error(), what) {
 			t.Errorf("%v, want %q", c.Err, what)
 		}
 	}

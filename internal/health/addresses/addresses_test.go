@@ -180,7 +180,8 @@ func TestContested(t *testing.T) {
 		for _, c := range Read(f.Registry).Contested() {
 			got = append(got, c.Instance)
 		}
-		if slices.Sort(got); !slices.Equal(got, want) {
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
 			t.Errorf("got %q, want %q", got, want)
 		}
 		f.hear("a")

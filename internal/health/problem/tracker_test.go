@@ -43,7 +43,8 @@ func TestTracker_ReportsAConditionOnceItHasOutlastedItsNormalTime(t *testing.T) 
 			}
 		}
 		tracker.Lasting(nil, time.Unix(1000, 0))
-		if tracker.Lasting(nil, time.Unix(2000, 0)); len(tracker.conditions) > 0 {
+		tracker.Lasting(nil, time.Unix(2000, 0))
+		if len(tracker.conditions) > 0 {
 			t.Errorf("%s: %d conditions are still tracked after they have ended", name, len(tracker.conditions))
 		}
 	}

@@ -54,7 +54,8 @@ func TestResolveBasePath_LeadsIntoTheServersContainer(t *testing.T) {
 		t.Fatal(err)
 	}
 	socket, err := listener.File()
-	if listener.Close(); err != nil {
+	listener.Close()
+	if err != nil {
 		t.Fatal(err)
 	}
 	volume, mountPoint := t.TempDir(), t.TempDir()
@@ -64,7 +65,8 @@ func TestResolveBasePath_LeadsIntoTheServersContainer(t *testing.T) {
 	server.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS}
 	ready, _ := server.StdoutPipe()
 	err = server.Start()
-	if socket.Close(); err == nil {
+	socket.Close()
+	if err == nil {
 		t.Cleanup(func() { _ = server.Wait() })
 		_, err = ready.Read(make([]byte, 1))
 	}

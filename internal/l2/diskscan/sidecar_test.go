@@ -50,7 +50,8 @@ func TestSidecar_AnswersSearches(t *testing.T) {
 	wait := func(wantEarly bool) {
 		t.Helper()
 		began := now
-		if sidecar.Wait(t.Context(), time.Hour); now.Sub(began) < time.Hour != wantEarly {
+		sidecar.Wait(t.Context(), time.Hour)
+		if now.Sub(began) < time.Hour != wantEarly {
 			t.Fatalf("the sidecar has waited for %v", now.Sub(began))
 		}
 	}

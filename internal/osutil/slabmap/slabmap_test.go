@@ -31,7 +31,8 @@ func TestMap_MatchesAGoMap(t *testing.T) {
 		}
 		switch action := random.IntN(10); {
 		case id == 0:
-			if id, value = m.Insert(KeyOf(n.scope, []byte(n.hash))); *value != 0 || values[id] != 0 {
+			id, value = m.Insert(KeyOf(n.scope, []byte(n.hash)))
+			if *value != 0 || values[id] != 0 {
 				t.Fatalf("step %d: the new record %d has the value %d or is in use", step, id, *value)
 			}
 			*value, values[id], listed[n] = step+1, step+1, id

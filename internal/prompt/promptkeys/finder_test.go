@@ -150,7 +150,8 @@ func TestFind_SharedPromptsAreProbedNowAndThen(t *testing.T) {
 	reg.store("b", "xxhash@seed=0", 256, tokens, 2)
 	looks := 1
 	for len(f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits) < 2 {
-		if looks++; looks > 100 {
+		looks++
+		if looks > 100 {
 			t.Fatalf("b is not found by %d lookups", looks)
 		}
 	}

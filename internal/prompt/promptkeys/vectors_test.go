@@ -43,7 +43,8 @@ func TestFind_ReleasedEngines(t *testing.T) {
 			}
 			tokens := make([]int64, 600)
 			for i := range tokens {
-				if tokens[i] = int64(i); strings.HasSuffix(name, "tokens=wide") {
+				tokens[i] = int64(i)
+				if strings.HasSuffix(name, "tokens=wide") {
 					n := int64(i)
 					tokens[i] = (n*n*n*7919 + n*104729) % 152064
 				}
@@ -63,7 +64,8 @@ func TestFind_ReleasedEngines(t *testing.T) {
 				}
 				return
 			}
-			if found++; len(hits) != 1 || hits[0].Instance != "engine" || hits[0].Tokens != 600 {
+			found++
+			if len(hits) != 1 || hits[0].Instance != "engine" || hits[0].Tokens != 600 {
 				t.Errorf("found %+v, want all 600 tokens", hits)
 			}
 		})

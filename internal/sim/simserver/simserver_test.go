@@ -173,10 +173,12 @@ func TestServer_Reports(t *testing.T) {
 	}
 	eventually(t, "the prefetch is known", func() bool { return c.has(t, "a", 2, prompt) == [3]int{3, 3, 3} })
 	path := fmt.Sprint("/cache/prefetches/", got["request_id"])
-	if status, got = do(t, s, "GET", path, nil); status != 200 || got["found_keys"] != 6.0 {
+	status, got = do(t, s, "GET", path, nil)
+	if status != 200 || got["found_keys"] != 6.0 {
 		t.Errorf("prefetched: %d %v", status, got)
 	}
-	if status, _ = do(t, s, "GET", path, nil); status != 404 {
+	status, _ = do(t, s, "GET", path, nil)
+	if status != 404 {
 		t.Errorf("prefetched twice: %d", status)
 	}
 	if err := s.Stop(); err != nil {
@@ -256,7 +258,8 @@ func TestFleet_Link(t *testing.T) {
 				got += said["status"].(string) + " "
 			}
 		}
-		if got += fmt.Sprint(f.Server(1).Holds(prompt), " ", f.Server(2).Holds(other)); got != step.want {
+		got += fmt.Sprint(f.Server(1).Holds(prompt), " ", f.Server(2).Holds(other))
+		if got != step.want {
 			t.Errorf("after %d s: %s, want %s", step.at, got, step.want)
 		}
 	}

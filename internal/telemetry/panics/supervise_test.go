@@ -41,7 +41,8 @@ func TestSupervise_RestartsAfterPanic(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				guard, runs, began := NewGuard(), 0, time.Now()
 				err := guard.Supervise(t.Context(), logger, "task", func(ctx context.Context) error {
-					if runs++; runs <= 2 {
+					runs++
+					if runs <= 2 {
 						return fail(ctx, guard)
 					}
 					return io.EOF

@@ -19,12 +19,14 @@ func TestSpareProcessors(t *testing.T) {
 	cores := runtime.NumCPU()
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(cores))
 	var c Config
-	if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != cores {
+	c.raiseGOMAXPROCS()
+	if runtime.GOMAXPROCS(0) != cores {
 		t.Errorf("without MP servers: %d processors for %d cores", runtime.GOMAXPROCS(0), cores)
 	}
 	c.Coordinator.Addr = ":9300"
 	for range 2 { // a second replica in this process adds none
-		if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != cores+2 {
+		c.raiseGOMAXPROCS()
+		if runtime.GOMAXPROCS(0) != cores+2 {
 			t.Errorf("%d processors for %d cores", runtime.GOMAXPROCS(0), cores)
 		}
 	}
@@ -34,7 +36,8 @@ func TestSpareProcessors(t *testing.T) {
 	} {
 		limited()
 		before := runtime.GOMAXPROCS(0)
-		if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != before {
+		c.raiseGOMAXPROCS()
+		if runtime.GOMAXPROCS(0) != before {
 			t.Errorf("%d processors, and there may be %d", runtime.GOMAXPROCS(0), before)
 		}
 	}

@@ -18,7 +18,8 @@ func TestSupervisedTasks_RestartInTheSameTerm(t *testing.T) {
 		p := &process{log: hclog.NewNullLogger(), panics: panics.NewGuard(), tasks: []cluster.LeaderTask{{
 			Name: "leases",
 			Run: func(_ context.Context, term uint64) error {
-				if terms = append(terms, term); len(terms) == 1 {
+				terms = append(terms, term)
+				if len(terms) == 1 {
 					panic("planted bug")
 				}
 				return nil

@@ -46,7 +46,8 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		status := replica.Status{Servers: 2, HitRate: report}
 		status.NodeID = "n1"
 		var got strings.Builder
-		if printHitRate(&got, status, true); got.String() != want {
+		printHitRate(&got, status, true)
+		if got.String() != want {
 			t.Errorf("got\n%s\nwant\n%s", got.String(), want)
 		}
 	}

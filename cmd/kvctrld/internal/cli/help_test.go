@@ -60,7 +60,8 @@ func TestCommandGroups_HaveEveryVisibleCommandOnce(t *testing.T) {
 		}
 	}
 	slices.Sort(got)
-	if slices.Sort(want); !slices.Equal(got, want) {
+	slices.Sort(want)
+	if !slices.Equal(got, want) {
 		t.Errorf("got the commands\n%q in the groups, want\n%q", got, want)
 	}
 }

@@ -83,7 +83,8 @@ func parseMetrics(text []byte) map[string]*metricDoc {
 			m = nil
 			continue
 		}
-		if m = all[words[2]]; m == nil {
+		m = all[words[2]]
+		if m == nil {
 			m = new(metricDoc)
 			all[words[2]] = m
 		}

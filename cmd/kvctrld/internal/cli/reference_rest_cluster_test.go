@@ -165,7 +165,8 @@ func (c *exampleCluster) send(method, target, body string) (result exchange) {
 		}
 		defer response.Body.Close()
 		result = exchange{status: response.StatusCode, contentType: response.Header.Get("Content-Type")}
-		if result.body, err = io.ReadAll(response.Body); result.status == http.StatusServiceUnavailable {
+		result.body, err = io.ReadAll(response.Body)
+		if result.status == http.StatusServiceUnavailable {
 			return fmt.Errorf("got status 503: %s", result.body)
 		}
 		return err
@@ -180,7 +181,8 @@ func (c *exampleCluster) send(method, target, body string) (result exchange) {
 func (c *exampleCluster) await(method, target, body, pattern string) (result exchange) {
 	c.t.Helper()
 	testutil.Eventually(c.t, 2*time.Minute, method+" "+target+" matches "+pattern, func() error {
-		if result = c.send(method, target, body); !regexp.MustCompile(pattern).Match(result.body) {
+		result = c.send(method, target, body)
+		if !regexp.MustCompile(pattern).Match(result.body) {
 			return fmt.Errorf("got %d %.2000s", result.status, result.body)
 		}
 		return nil

@@ -79,7 +79,8 @@ func newReplica(t *testing.T) *replica {
 			return
 		}
 		status := "done"
-		if r.polls++; r.polls < 3 || req.PathValue("id") != "e/1" {
+		r.polls++
+		if r.polls < 3 || req.PathValue("id") != "e/1" {
 			status = "running"
 		}
 		fmt.Fprintf(w, `{"status": %q, "copied_bytes": 1000}`, status)

@@ -43,7 +43,8 @@ func run(t *testing.T, roundRobin bool) (hitRate float64, requests []int) {
 			f.caches[names[i]][fmt.Sprint(p[:n+1])] = true
 		}
 		requests[i]++
-		if sent++; sent == 2000 {
+		sent++
+		if sent == 2000 {
 			stop()
 		}
 	}}, 0)

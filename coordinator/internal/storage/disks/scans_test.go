@@ -335,7 +335,8 @@ func TestScan_RestartDuringTheScanLeavesThePoolUnscanned(t *testing.T) {
 		if got := f.Scanned(pool); got != wantScanned {
 			t.Errorf("after a restart of %s: got scanned %t, want %t", restarted, got, wantScanned)
 		}
-		if d.scan(); !f.Scanned(pool) {
+		d.scan()
+		if !f.Scanned(pool) {
 			t.Errorf("after a restart of %s: the second scan was not recorded", restarted)
 		}
 	}
@@ -376,7 +377,8 @@ func TestScan_InterruptedScanKeepsTheMarkAndOthersWait(t *testing.T) {
 	attempts := 0
 	b.before = func(r diskscan.Request) error {
 		if r.Step == diskscan.StepBegin {
-			if attempts++; attempts == 4 {
+			attempts++
+			if attempts == 4 {
 				f.abandonRepair()
 			}
 		}
@@ -556,7 +558,8 @@ func TestScan_IsRecordedEvenWithoutDifferences(t *testing.T) {
 	if f.Scanned(d.pool()) {
 		t.Error("the disk counts as scanned before its first scan")
 	}
-	if d.scan(); !f.Scanned(d.pool()) {
+	d.scan()
+	if !f.Scanned(d.pool()) {
 		t.Error("the scan was not recorded")
 	}
 }

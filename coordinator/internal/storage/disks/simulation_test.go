@@ -84,7 +84,8 @@ func (f *fleet) stamp() registry.Micros { return registry.Micros(f.sim.Now().Uni
 func (f *fleet) run(d time.Duration) {
 	for end := f.sim.Now().Add(d); f.sim.Now().Before(end); {
 		next := f.sim.Now().Add(disks.Interval)
-		if f.step(); d > time.Hour {
+		f.step()
+		if d > time.Hour {
 			f.sim.Suspend(d / 500)
 		} else {
 			f.sim.Run(next.Sub(f.sim.Now()))
@@ -100,7 +101,8 @@ func (f *fleet) step() {
 	}
 	for _, asked := range ask {
 		s := f.servers[asked.ID]
-		if s.asked++; s.closed {
+		s.asked++
+		if s.closed {
 			f.tracker.Answered(now, asked, nil, errors.New("connection refused"))
 		} else {
 			f.tracker.Answered(now, asked, map[string][]string{"fs": {cmp.Or(s.basePath, s.path)}}, nil)

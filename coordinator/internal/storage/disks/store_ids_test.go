@@ -136,7 +136,8 @@ func TestStoreID_ForgetKeepsASharedPoolThatOthersMayUse(t *testing.T) {
 		f.run(5 * time.Second)
 		a.store(keys(0, 10)...)
 		a.scan()
-		if b.scan(); store == "network" {
+		b.scan()
+		if store == "network" {
 			b.stop()
 		}
 		f.apply(coordinator.EncodeForget("a", f.stamp()))
@@ -177,7 +178,8 @@ func TestStoreID_OverridesTheAddressOfADisk(t *testing.T) {
 		f.register(next.server, "host-old", 8080)
 		f.run(5 * time.Second)
 		next.store(keys(10, 30)...)
-		if next.scan(); isSameDisk {
+		next.scan()
+		if isSameDisk {
 			f.wantUnaccounted()
 		} else {
 			f.wantUnaccounted("old")

@@ -170,7 +170,8 @@ func TestTracker_ReportClearsAbsence(t *testing.T) {
 		}
 		return recorded[0].AbsentSince != 0
 	}
-	if f.run(disks.Interval); !isAbsent() {
+	f.run(disks.Interval)
+	if !isAbsent() {
 		t.Fatal("got no absence for an expired server")
 	}
 	s.store(key(1))

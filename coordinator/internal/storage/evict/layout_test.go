@@ -97,7 +97,8 @@ func TestPolicies_NothingIsEvictedUntilAllAreKnown(t *testing.T) {
 		want     int
 	}{{nil, 100}, {l2policy.Policies{strict, limitOf(50)}, 45}, {l2policy.Policies{strict}, 0}} {
 		all = step.policies
-		if f.Run(10 * time.Minute); s.disk.Len() != step.want {
+		f.Run(10 * time.Minute)
+		if s.disk.Len() != step.want {
 			t.Errorf("with %v: got %d files, want %d", all, s.disk.Len(), step.want)
 		}
 	}
@@ -163,7 +164,8 @@ func TestLimit_OneFileThatReturnsRefutesNoDeletes(t *testing.T) {
 	s.leave(returns, returns+1)
 	s.Scan()
 	for range 60 {
-		if f.Run(time.Second); s.report().LimitStall != nil {
+		f.Run(time.Second)
+		if s.report().LimitStall != nil {
 			t.Fatalf("got the stall %+v", s.report().LimitStall)
 		}
 	}
@@ -202,7 +204,8 @@ func TestLimit_KeepsCountingFilesThatAnAdapterHasForgotten(t *testing.T) {
 	s := f.addServer("nixl_store_dynamic")
 	pool := directory.Pool{Instance: s.ID(), Backend: "nixl_store_dynamic"}
 	s.storeEach(0, 56)
-	if f.Run(reportTime); len(pools.Unmanaged(f.Directory(), pool)) > 0 {
+	f.Run(reportTime)
+	if len(pools.Unmanaged(f.Directory(), pool)) > 0 {
 		t.Error("the pool is unmanaged before the restart")
 	}
 	s.Restart()

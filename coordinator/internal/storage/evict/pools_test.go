@@ -69,11 +69,13 @@ func TestLimit_HoldsWhenIndexedFilesAreMissing(t *testing.T) {
 		f.enforce(limitOf(limit))
 		for next := limit; next < 6*limit; next += perSecond {
 			s.storeEach(next, next+perSecond)
-			if f.Run(time.Second); s.disk.Len() > limit+10*perSecond {
+			f.Run(time.Second)
+			if s.disk.Len() > limit+10*perSecond {
 				t.Fatalf("%d missing: got %d files with a limit of %d", missing, s.disk.Len(), limit)
 			}
 		}
-		if f.Run(time.Minute); f.indexed() != s.disk.Len() || f.indexed() < limit*8/10 {
+		f.Run(time.Minute)
+		if f.indexed() != s.disk.Len() || f.indexed() < limit*8/10 {
 			t.Errorf("%d missing: got %d keys and %d files, want both near %d", missing, f.indexed(), s.disk.Len(),
 				limit)
 		}
@@ -92,7 +94,8 @@ func TestLimit_RepeatsTheDeletesOfARestartedServerAtOnce(t *testing.T) {
 	f.RunUntil(time.Minute, func() bool { return len(f.requests) == 2 })
 	restarted.DelayDeletes(0)
 	restarted.Restart()
-	if f.Run(5 * time.Second); restarted.disk.Len() != 9 {
+	f.Run(5 * time.Second)
+	if restarted.disk.Len() != 9 {
 		t.Errorf("got %d files 5 s after the restart, want 9", restarted.disk.Len())
 	}
 }
@@ -102,7 +105,8 @@ func TestLimit_StartsNoRoundWhileTheTermIsEnding(t *testing.T) {
 	f.addServer("fs").storeEach(0, 20)
 	f.Run(reportTime)
 	f.ConfigureEviction(func(env *evict.Env) { env.Policy, env.Stopping = limitOf(10), func() bool { return true } })
-	if f.Run(time.Minute); f.deleted != 0 {
+	f.Run(time.Minute)
+	if f.deleted != 0 {
 		t.Errorf("got %d deletes, want none", f.deleted)
 	}
 }
@@ -153,7 +157,8 @@ func TestEvict_ReasonsDoNotAddUp(t *testing.T) {
 	f.Run(reportTime)
 	f.Directory().SetDefaultQuota(90 * chunkBytes)
 	f.ConfigureEviction(func(env *evict.Env) { env.Policy, env.Every = limitOf(90), evict.LimitInterval })
-	if f.Run(time.Minute); s.disk.Len() != 80 || s.report().Evicted.Quota.Keys != 20 {
+	f.Run(time.Minute)
+	if s.disk.Len() != 80 || s.report().Evicted.Quota.Keys != 20 {
 		t.Errorf("got %d files and %+v, want only the quota's 20 evictions", s.disk.Len(), s.report())
 	}
 }
@@ -184,16 +189,19 @@ func TestLimit_ReportsWhyItMakesNoProgress(t *testing.T) {
 		f.Run(reportTime)
 		set(s, true)
 		f.enforce(limitOf(10))
-		if f.Run(20 * time.Second); s.report().LimitStall != nil {
+		f.Run(20 * time.Second)
+		if s.report().LimitStall != nil {
 			t.Errorf("%s: got a stall after 20 s, want none yet", cause)
 		}
 		for range 20 {
-			if f.Run(13 * time.Second); s.report().LimitStall == nil || s.report().LimitStall.Cause != cause {
+			f.Run(13 * time.Second)
+			if s.report().LimitStall == nil || s.report().LimitStall.Cause != cause {
 				t.Fatalf("got the stall %+v, want %s", s.report().LimitStall, cause)
 			}
 		}
 		set(s, false)
-		if f.Run(time.Minute); s.report().LimitStall != nil || s.disk.Len() > 10 {
+		f.Run(time.Minute)
+		if s.report().LimitStall != nil || s.disk.Len() > 10 {
 			t.Errorf("%s: got %d files and the stall %+v after the fix", cause, s.disk.Len(), s.report().LimitStall)
 		}
 	}
@@ -228,15 +236,18 @@ func TestLimit_ForgetsTheFailuresOfAServerThatCrashed(t *testing.T) {
 	f.Run(reportTime)
 	s.Kill()
 	f.enforce(limitOf(10))
-	if f.Run(40 * time.Second); s.report().LimitStall == nil {
+	f.Run(40 * time.Second)
+	if s.report().LimitStall == nil {
 		t.Fatal("got no stall while the server is down")
 	}
 	s.RejectDeletes(true)
 	s.Start()
-	if f.Run(10 * time.Second); s.report().LimitStall != nil {
+	f.Run(10 * time.Second)
+	if s.report().LimitStall != nil {
 		t.Errorf("got the stall %+v right after the restart", s.report().LimitStall)
 	}
-	if f.Run(time.Minute); s.report().LimitStall == nil {
+	f.Run(time.Minute)
+	if s.report().LimitStall == nil {
 		t.Error("got no stall although the new process rejects deletes too")
 	}
 }
@@ -247,13 +258,15 @@ func TestExpiry_ForgetsTheFailuresOfAServerThatCrashed(t *testing.T) {
 	s.storeEach(0, 1)
 	s.RejectDeletes(true)
 	f.enforce(l2policy.Policy{MaxIdle: 2 * time.Minute})
-	if f.Run(10 * time.Minute); s.report().ExpiryStall == nil {
+	f.Run(10 * time.Minute)
+	if s.report().ExpiryStall == nil {
 		t.Fatal("got no stall while deletes fail")
 	}
 	s.pin(0, 1, 1) // Nothing is left to expire, so no delete can end the stall.
 	s.Restart()
 	for range 30 {
-		if f.Run(10 * time.Second); s.report().ExpiryStall != nil {
+		f.Run(10 * time.Second)
+		if s.report().ExpiryStall != nil {
 			t.Fatalf("got the stall %+v after the restart", s.report().ExpiryStall)
 		}
 	}
@@ -274,11 +287,13 @@ func TestExpiry_DeletesOnlyIdleChunks(t *testing.T) {
 		f.Suspend(maxIdle - time.Minute)
 		withoutL2.Serve(s.prompt(readInL1))
 		s.Serve(s.prompt(readInL2))
-		if f.Run(time.Minute - reportTime); s.disk.Len() != 4 {
+		f.Run(time.Minute - reportTime)
+		if s.disk.Len() != 4 {
 			t.Errorf("%v: got %d files at the deadline, want all", maxIdle, s.disk.Len())
 		}
 		f.Elect()
-		if f.Run(30 * time.Second); s.has(unused) || s.disk.Len() != 3 || s.report().Evicted.Idle.Keys != 1 {
+		f.Run(30 * time.Second)
+		if s.has(unused) || s.disk.Len() != 3 || s.report().Evicted.Idle.Keys != 1 {
 			t.Errorf("%v: got the deletes %q, want one for the unused chunk", maxIdle, f.takeRequests())
 		}
 	}
@@ -315,7 +330,8 @@ func TestExpiry_WaitsForClusterTime(t *testing.T) {
 		env.Policy.MaxIdle = time.Hour
 		env.ClusterTime = func(now time.Time) (time.Time, bool) { return now.Add(48 * time.Hour), false }
 	})
-	if f.Run(time.Minute); f.deleted != 0 {
+	f.Run(time.Minute)
+	if f.deleted != 0 {
 		t.Errorf("got %d deletes by the leader's own clock, want none", f.deleted)
 	}
 }
@@ -329,10 +345,12 @@ func TestExpiry_NeverProbesWithALiveChunk(t *testing.T) {
 	f.enforce(l2policy.Policy{MaxIdle: 10 * time.Minute})
 	f.Run(9 * time.Minute)
 	s.storeEach(20, 30)
-	if f.Run(9 * time.Minute); s.disk.Len() != 10 || s.report().ExpiryStall == nil {
+	f.Run(9 * time.Minute)
+	if s.disk.Len() != 10 || s.report().ExpiryStall == nil {
 		t.Errorf("got %d files and the stall %+v, want 10 and a stall", s.disk.Len(), s.report().ExpiryStall)
 	}
-	if f.Run(6 * time.Minute); s.disk.Len() != 0 || f.indexed() != 0 || s.report().ExpiryStall != nil {
+	f.Run(6 * time.Minute)
+	if s.disk.Len() != 0 || f.indexed() != 0 || s.report().ExpiryStall != nil {
 		t.Errorf("got %d files, %d keys and %+v, want none", s.disk.Len(), f.indexed(), s.report())
 	}
 }

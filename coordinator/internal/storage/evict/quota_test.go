@@ -112,7 +112,8 @@ func TestQuota_KeepsEvictingAKeyThatIsStoredAgain(t *testing.T) {
 		f.After(2*time.Second, func() { s.storeEach(1, 2) })
 	})
 	f.enforceQuota(0, 1)
-	if f.Run(13 * time.Minute); requests < 50 {
+	f.Run(13 * time.Minute)
+	if requests < 50 {
 		t.Errorf("got %d deletes of the key, want at least 50", requests)
 	}
 }

@@ -33,7 +33,8 @@ func TestSharedPool_EvictsAlthoughAllFilesOfAServerAreGone(t *testing.T) {
 						writer.storeEach(n, n+1)
 						f.Run(2 * time.Second)
 					}
-					if f.Run(time.Minute); f.indexed() != writer.disk.Len() {
+					f.Run(time.Minute)
+					if f.indexed() != writer.disk.Len() {
 						t.Errorf("got %d keys for %d files after further writes", f.indexed(), writer.disk.Len())
 					}
 				})
@@ -51,7 +52,8 @@ func TestSharedPool_KeepsTheIndexWhileNoServerMayDelete(t *testing.T) {
 				s.denyDeletes(true)
 			}
 			bound(f, 50)
-			if f.Run(10 * time.Minute); f.indexed() != 300 {
+			f.Run(10 * time.Minute)
+			if f.indexed() != 300 {
 				t.Errorf("%s, %s: got %d keys, want all 300", adapter, name, f.indexed())
 			}
 			if name == "quota" && f.deleted > 450 {

@@ -31,10 +31,12 @@ func TestLimit_WaitsForTheLocationsAfterAnUpgrade(t *testing.T) {
 		servers[1].storeEach(100, 180)
 		f.Directory().Level = func() int { return level }
 		f.enforce(limitOf(100))
-		if f.Run(evict.NewcomerTime / 2); f.deleted != 0 {
+		f.Run(evict.NewcomerTime / 2)
+		if f.deleted != 0 {
 			t.Errorf("level %d: got %d deletes before the servers could report their locations", level, f.deleted)
 		}
-		if f.Run(evict.NewcomerTime); f.deleted != 70 {
+		f.Run(evict.NewcomerTime)
+		if f.deleted != 70 {
 			t.Errorf("level %d: got %d deletes without any location, want 70", level, f.deleted)
 		}
 	}
@@ -73,7 +75,8 @@ func TestQuota_CountsEachFileOnce(t *testing.T) {
 			b.storeEach(0, 60)
 		}
 		f.enforceQuota(100, 0.2)
-		if f.Run(time.Minute); (f.deleted > 0) != tt.wantDeletes {
+		f.Run(time.Minute)
+		if (f.deleted > 0) != tt.wantDeletes {
 			t.Errorf("%s: got %d deletes", tt.name, f.deleted)
 		}
 	}
