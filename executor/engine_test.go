@@ -75,11 +75,8 @@ func (r *rank) put(location string, c chunk, keys ...registry.Key) {
 		r.uses++
 		c.used = r.uses
 		r.chunks[location][key] = new(c)
-		if location == cpu {
-			held := heldChunk{r.id, key}
-			r.engine.firstStored[held] = cmp.Or(r.engine.firstStored[held], time.Now())
-		}
 	}
+	r.note(&r.engine.admissions, location, keys)
 	r.report(location, keys, false)
 }
 

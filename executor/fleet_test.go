@@ -73,12 +73,35 @@ type engine struct {
 	pauses  []interval    // the times in which it hung
 	deaths  []interval    // from the end of its workers to the start of the next ones
 
-	firstStored map[heldChunk]time.Time // in the CPU cache of any of a rank's processes
+	// The history of the CPU caches, across restarts.
+	admissions []chunkEvent // when a chunk was stored, and again when the index learned of that
+	lostEvents []chunkEvent
 }
 
-type heldChunk struct {
+type chunkEvent struct {
+	at   time.Time
 	rank int64
 	key  registry.Key
+}
+
+// note adds an event for each key to a history, if the location is the CPU cache.
+func (r *rank) note(history *[]chunkEvent, location string, keys []registry.Key) {
+	if location != cpu {
+		return
+	}
+	for _, key := range keys {
+		*history = append(*history, chunkEvent{time.Now(), r.id, key})
+	}
+}
+
+// keysWithin returns the keys of the rank's events between two times.
+func (r *rank) keysWithin(history []chunkEvent, from, to time.Time) (keys []registry.Key) {
+	for _, e := range history {
+		if e.rank == r.id && !e.at.Before(from) && !e.at.After(to) {
+			keys = append(keys, e.key)
+		}
+	}
+	return keys
 }
 
 // interval is a span of time. One that has not ended has no end.
@@ -167,7 +190,7 @@ func (f *fleet) close() {
 // add starts an engine.
 func (f *fleet) add(e *engine, ranks int) {
 	e.fleet, e.plugin, e.old = f, hasPlugin(e.name), strings.HasPrefix(e.name, "old")
-	e.ranks, e.firstStored = make([]*rank, ranks), map[heldChunk]time.Time{}
+	e.ranks = make([]*rank, ranks)
 	f.engines[e.name] = e
 	e.restart()
 }
@@ -359,6 +382,7 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 	lag, lost := f.timing.events(r)
 	if lost {
 		r.skipped[location] += int64(len(keys))
+		r.note(&r.engine.lostEvents, location, keys)
 		return
 	}
 	ops := registry.Ops{Keys: keys, First: r.skipped[location]}
@@ -380,8 +404,12 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 			<-previous
 		}
 		ops.At = clockMicros()
-		if r.alive.Err() == nil {
-			f.report(r.engine.name, r.id, location, ops)
+		if r.alive.Err() != nil {
+			return
+		}
+		f.report(r.engine.name, r.id, location, ops)
+		if !evict {
+			f.locked(func() { r.note(&r.engine.admissions, location, keys) })
 		}
 	})
 }

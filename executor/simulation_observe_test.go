@@ -22,6 +22,7 @@ type indexView struct {
 	isLossy   bool                     // of that location
 	inMemory  map[*rank][]registry.Key // the prompt's chunks in the CPU caches of the source and the destination
 	isChecked map[*rank]bool           // whether those caches had a known size, and no lost events
+	onPeer    []registry.Key           // the prompt's chunks that the destination really held
 }
 
 // statusSample is what status said at the end of a command.
@@ -63,7 +64,9 @@ func (s *simulation) observeDecision(c *simCommand) {
 			prefix: s.indexedPrefix(c, source), isLossy: s.isLossy(source, c.Source.Location),
 			inMemory: map[*rank][]registry.Key{}, isChecked: map[*rank]bool{},
 		}
-		for _, r := range []*rank{source, s.fleet.engines[c.Dest.Instance].ranks[i]} {
+		peer := s.fleet.engines[c.Dest.Instance].ranks[i]
+		view.onPeer = without(c.keys, peer.lacks(cpu, c.keys))
+		for _, r := range []*rank{source, peer} {
 			view.inMemory[r] = slices.DeleteFunc(slices.Clone(c.keys), func(key registry.Key) bool {
 				return !reg.Holds(r.stream(cpu), key)
 			})

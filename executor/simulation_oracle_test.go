@@ -31,6 +31,7 @@ const (
 	prefixGrows       exception = "a request extends the prefix during its move"
 	destinationEvicts exception = "the destination evicts during the delete"
 	staleConfirmation exception = "another copy confirms a lost transfer"
+	unconfirmedLoss   exception = "the index cannot reveal a lost transfer"
 	rankLooksEmpty    exception = "a rank looks empty"
 	prefixEvicted     exception = "a transfer evicts its prefix"
 	cacheUnchecked    exception = "a cache is not checked"
@@ -38,6 +39,8 @@ const (
 	pinsFillCache     exception = "pins fill a cache"
 	deathAfterCheck   exception = "a destination dies after its check"
 	sourceGivesUp     exception = "a source gives up on a stalled destination"
+	arrivalUnreported exception = "the events of an arrival are lost"
+	destinationStuck  exception = "a destination without memory passes its check"
 )
 
 // ceilings has, for each exception, how many of 1,000 seeds may need it. They are about 1.5 times the measured rates,
@@ -45,6 +48,7 @@ const (
 var ceilings = map[exception]float64{
 	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
 	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, deathAfterCheck: 35, sourceGivesUp: 35,
+	unconfirmedLoss: 11, arrivalUnreported: 25, destinationStuck: 32,
 }
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -141,13 +145,23 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
 
-// wasOnPeer reports whether the destination of a transfer has held each of its chunks at some time before the move
-// ended. The index cannot tell when that was, or how they got there.
+// wasOnPeer reports whether each chunk of a transfer was on its destination, or listed there, at some time during the
+// move. The index cannot tell how it got there, or that its eviction is on the way.
 func (c *simCommand) wasOnPeer(req *request) bool {
-	return !slices.ContainsFunc(c.keys[:req.found], func(key registry.Key) bool {
-		stored, ok := req.peer.engine.firstStored[heldChunk{req.peer.id, key}]
-		return !ok || stored.After(c.ended)
-	})
+	view, peer := c.views[req.rank], req.peer
+	admitted := peer.keysWithin(peer.engine.admissions, c.decided, c.ended)
+	return len(without(c.keys[:req.found], slices.Concat(view.onPeer, view.inMemory[peer], admitted))) == 0
+}
+
+// lostOnPeer returns the chunks of which the destination of a transfer had lost an event when the move ended.
+func (c *simCommand) lostOnPeer(req *request) []registry.Key {
+	return req.peer.keysWithin(req.peer.engine.lostEvents, req.peer.started, c.ended)
+}
+
+// hasReasonToDoubt reports whether a move warns that it cannot confirm a transfer, and has a reason: the destination
+// has lost events, or the index did not list the prompt on the source, so that its keys may be unknown.
+func (c *simCommand) hasReasonToDoubt(req *request) bool {
+	return c.warns("cannot confirm") && (len(c.lostOnPeer(req)) > 0 || c.views[req.rank].prefix == 0)
 }
 
 func (c *simCommand) requestsTo(r *rank) []*request {
@@ -185,7 +199,8 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
 			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found
 			hasArrived := int64(req.transferred*simChunk) == ev.NumTokens
-			o.check(hasArrived || c.warns("cannot confirm") || o.excuse(hasEvicted, prefixEvicted) ||
+			o.check(hasArrived || o.excuse(hasEvicted, prefixEvicted) ||
+				o.excuse(req.wasLost && c.hasReasonToDoubt(req), unconfirmedLoss) ||
 				o.excuse(req.wasLost && c.wasOnPeer(req), staleConfirmation),
 				"truth", "%s is done, but has not arrived", c)
 			last := all[len(all)-1]

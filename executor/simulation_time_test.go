@@ -102,8 +102,9 @@ func (o *oracle) checkProgress(c *simCommand) {
 	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
 	isHung := func(e *engine) bool {
 		ended := c.ended.Add(time.Microsecond) // The record rounds it down.
-		return e != nil && (e.diedWithin(c.accepted, ended) || o.wasStuck(e) || o.wasSilentFor(e, c.deadline()/2, c))
+		return e != nil && (e.diedWithin(c.accepted, ended) || o.wasSilentFor(e, c.deadline()/2, c))
 	}
+	isStuck := o.wasStuck(dest, c.accepted, c.ended)
 	o.check(c.runEntries <= 1+len(o.elections), "progress", "%s has repeated a commit that was only slow", c)
 	took, isJustified := c.ended.Sub(c.accepted), false
 	switch Cause(c.event.Cause) {
@@ -118,18 +119,19 @@ func (o *oracle) checkProgress(c *simCommand) {
 	case CauseTimeout:
 		isJustified = c.ended.Sub(c.decided) >= c.deadline()
 	case CauseNotArrived:
-		isJustified = c.ended.Sub(c.decided) >= c.deadline() || o.lostEvents || o.hasMissedPeer(c)
+		isJustified = c.ended.Sub(c.decided) >= c.deadline() || o.hasMissedPeer(c) ||
+			o.excuse(c.hasLostArrival(), arrivalUnreported)
 	case CauseInterrupted:
 		isJustified = slices.ContainsFunc(o.elections, func(i interval) bool { return i.overlaps(c.accepted, c.ended) })
 	case CauseWorkerError, CausePartial:
 		isJustified = !slices.ContainsFunc(c.requests, func(req *request) bool { return !req.answered }) &&
 			!strings.Contains(c.event.Detail, "could not be reached") || c.ended.Sub(c.decided) >= c.deadline()
 		hasGivenUp := slices.ContainsFunc(c.requests, func(req *request) bool { return req.peerSilent })
-		o.excuse(hasGivenUp && !isHung(dest), sourceGivesUp)
+		o.excuse(hasGivenUp && !isHung(dest) && !isStuck, sourceGivesUp)
 	default: // It does not depend on time.
 		return
 	}
-	o.check(isJustified || isHung(source) || isHung(dest), "progress",
+	o.check(isJustified || isHung(source) || isHung(dest) || o.excuse(isStuck, destinationStuck), "progress",
 		"%s failed after %s, although its engines were only slow: %s", c, took, c.event.Detail)
 }
 
@@ -139,6 +141,13 @@ func (o *oracle) hasMissedPeer(c *simCommand) bool {
 		return req.transferred < req.found || slices.ContainsFunc(req.peer.removals, func(r removal) bool {
 			return !r.at.Before(req.began) && r.at.Before(c.ended) && slices.Contains(c.keys[:req.found], r.key)
 		})
+	})
+}
+
+// hasLostArrival reports whether a move's destination has lost an event of one of the transferred chunks.
+func (c *simCommand) hasLostArrival() bool {
+	return slices.ContainsFunc(c.requests, func(req *request) bool {
+		return len(without(c.keys[:req.found], c.lostOnPeer(req))) < req.found
 	})
 }
 
@@ -235,11 +244,12 @@ func (o *oracle) mayHaveStalled(e *engine, from, to time.Time) bool {
 	})
 }
 
-// wasStuck reports whether an engine has run out of memory as a destination. It then still responds to health checks,
-// and only a transfer shows the fault.
-func (o *oracle) wasStuck(e *engine) bool {
+// wasStuck reports whether an engine was out of memory as a destination at some point between two times. It then still
+// responds to health checks, and only a transfer shows the fault.
+func (o *oracle) wasStuck(e *engine, from, to time.Time) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e
+		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e &&
+			interval{req.blamed, req.culprit.died}.overlaps(from, to)
 	})
 }
 
@@ -252,10 +262,9 @@ func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
 			interval{req.asked, req.released}.overlaps(checked, c.decided)
 	})
 	o.cover(isBusy, "a move goes to a busy destination")
-	if !o.wasStuck(dest) && !isBusy {
-		o.check(!dest.failedThroughout(checked, c.decided), "isolation",
-			"%s was sent to a destination that hung", c)
-	}
+	o.check(isBusy || !dest.failedThroughout(checked, c.decided) ||
+		o.excuse(o.wasStuck(dest, checked, c.decided), destinationStuck),
+		"isolation", "%s was sent to a destination that hung", c)
 	for _, other := range o.commands {
 		hasWaited := slices.ContainsFunc(other.requests, func(req *request) bool {
 			return req.peerSilent && req.answered && req.peer.stuck && req.peer == first.peer
