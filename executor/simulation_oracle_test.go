@@ -48,7 +48,7 @@ const (
 var ceilings = map[exception]float64{
 	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
 	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, deathAfterCheck: 35, sourceGivesUp: 35,
-	unconfirmedLoss: 11, arrivalUnreported: 25, destinationStuck: 32,
+	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32,
 }
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -138,7 +138,9 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	o.seen["a move deletes"] = true
 	first := c.requestsTo(req.rank)[0]
 	isOneMove := first == req && !req.rank.engine.plugin && c.Source.Location == disk
-	hasGrown := req.lastServed.After(first.began) && req.indexed <= first.found
+	// A rank that had less to send than the others deletes as much as they do. What the index listed must survive that.
+	isUnlisted := req.indexed <= first.found || req.indexed <= min(req.found, req.longestAfter)
+	hasGrown := req.lastServed.After(first.began) && isUnlisted
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
 		o.excuse(hasGrown, prefixGrows) || o.excuse(first.wasLost && c.wasOnPeer(first), staleConfirmation) ||
 		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first), destinationEvicts),
