@@ -1,14 +1,18 @@
 """Sends conversations with tools and reasoning through production-stack's router, in each of vLLM's four APIs for text.
 
 One engine serves under two addresses. The router takes them for two engines, of which kvctrl knows only the second.
+At the end, that engine drains, and a second one has to take its conversations.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
+import signal
 import threading
+import urllib.error
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -18,7 +22,7 @@ from cluster_files import inherited_environment
 from processes import Ports, Process
 from real_vllm.apis_requests import CHAT_TEMPLATE, CONVERSATIONS, padded
 from real_vllm.chat import random_text
-from real_vllm.client import TIMEOUT_SECONDS, call, metric_sum
+from real_vllm.client import TIMEOUT_SECONDS, call, is_healthy, metric_sum
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.install import Router
 from real_vllm.launcher import Launcher, wait_healthy
@@ -26,6 +30,8 @@ from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import eventually, expect
 
 ENGINE, MODEL, API_KEY = "vllm-a", "test", "secret"
+CHATS = "/v1/chat/completions"
+DRAIN_SECONDS = 600
 
 
 class APIsTest:
@@ -37,18 +43,21 @@ class APIsTest:
         self._looked_up: list[list[int]] = []
         port = self._ports.take()
         self._cold_url, self._engine_url = f"http://127.0.0.2:{port}", f"http://127.0.0.1:{port}"
-        wait_healthy(self._start_engine(model, port), f"{self._engine_url}/health")
+        self._model, self._engine = model, self._start_engine(ENGINE, model, port)
+        wait_healthy(self._engine, f"{self._engine_url}/health")
 
     def run(self) -> None:
         with self._recording_proxy() as proxy:
             threading.Thread(target=proxy.serve_forever, daemon=True).start()
-            router, url = self._start_router(f"http://127.0.0.1:{proxy.server_port}")
+            kvctrl_url = f"http://127.0.0.1:{proxy.server_port}"
+            router, url = self._start_router("router", kvctrl_url, self._cold_url)
             try:
                 for path, conversation in CONVERSATIONS.items():
                     first, follow_up = conversation(lambda tokens: random_text(self._rng, tokens))
                     self._converse(router, url, path, first, follow_up)
-            finally:
                 router.terminate()
+                self._drain(kvctrl_url)
+            finally:
                 proxy.shutdown()
 
     def _converse(self, router: Process, url: str, path: str, first: dict[str, Any], follow_up: dict[str, Any]) -> None:
@@ -70,6 +79,36 @@ class APIsTest:
         eventually(f"whether LMCache has supplied {shared} tokens for {path}", lambda: self._lmcache_hits() - hits >= shared, True)
         print(f"  {path}: all {length} tokens are the engine's, and {self._lmcache_hits() - hits:.0f} came from its cache", flush=True)
 
+    def _drain(self, kvctrl_url: str) -> None:
+        """Checks that no request fails while the engine with the caches finishes its last one."""
+        port = self._ports.take()
+        spare_url = f"http://127.0.0.2:{port}"
+        wait_healthy(self._start_engine("vllm-b", self._model, port), f"{spare_url}/health")
+        router, url = self._start_router("drain-router", kvctrl_url, spare_url)
+        conversations = {path: conversation(lambda tokens: random_text(self._rng, tokens)) for path, conversation in CONVERSATIONS.items()}
+        for path, (first, _) in conversations.items():
+            post(self._engine_url, path, first)
+        endless = {"prompt": "Once", "max_tokens": 1500, "ignore_eos": True, "stream": True}
+        with send(self._engine_url, "/v1/completions", endless) as stream:
+            stream.readline()
+            self._engine.popen.send_signal(signal.SIGTERM)
+            eventually("whether the engine has begun to drain", self._refuses_to_render, True)
+            expect("whether it passes its health check", is_healthy(f"{self._engine_url}/health"), True)
+            for is_streamed, (path, (_, follow_up)) in itertools.product((True, False), conversations.items()):
+                with send(url, path, padded(follow_up, 0) | {"stream": is_streamed}) as response:
+                    body = response.read()
+                expect(f"whether the response to {path} has a body without an error", bool(body) and b'"error":{' not in body, True)
+        failovers = router.log().count(f"failed on {self._engine_url} (attempt 1/2): status 500")
+        expect("whether a request has failed over from the draining engine", failovers > 0, True)
+        print(f"  drain: all {2 * len(conversations)} requests were served, {failovers} of them after a server error", flush=True)
+
+    def _refuses_to_render(self) -> bool:
+        try:
+            self._render(CHATS, {"messages": [{"role": "user", "content": "Hello"}]})
+        except urllib.error.HTTPError as error:
+            return error.code == 500
+        return False
+
     def _render(self, path: str, body: dict[str, Any]) -> Any:
         rendered = post_json(self._engine_url, f"{path}/render", body)
         return (rendered[0] if isinstance(rendered, list) else rendered)["token_ids"]
@@ -83,22 +122,24 @@ class APIsTest:
 
         eventually(f"each replica's lookup of {name}", indexed, [{ENGINE: ["LocalCPUBackend", len(tokens)]}] * len(self._cluster.replicas))
 
-    def _start_engine(self, model: Model, port: int) -> Process:
+    def _start_engine(self, name: str, model: Model, port: int) -> Process:
         recipe = Recipe()
-        with open(os.path.join(self._launcher.run_dir, "lmcache.yaml"), "w") as config:
-            config.write(recipe.lmcache_yaml(ENGINE, self._cluster.endpoint, self._ports, model, disk=False))
+        directory = os.path.join(self._launcher.run_dir, name)
+        os.mkdir(directory)
+        with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
+            config.write(recipe.lmcache_yaml(name, self._cluster.endpoint, self._ports, model, disk=False))
         variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
         flags = ["--served-model-name", MODEL, "--api-key", API_KEY, "--chat-template", CHAT_TEMPLATE,
-                 "--enable-auto-tool-choice", "--tool-call-parser", "hermes"]
-        return self._launcher.start(ENGINE, [*command, *flags], variables=variables)
+                 "--enable-auto-tool-choice", "--tool-call-parser", "hermes", "--shutdown-timeout", str(DRAIN_SECONDS)]
+        return self._launcher.start(name, [*command, *flags], directory, variables)
 
-    def _start_router(self, kvctrl_url: str) -> tuple[Process, str]:
+    def _start_router(self, name: str, kvctrl_url: str, other_engine_url: str) -> tuple[Process, str]:
         port = self._ports.take()
         command = [os.path.join(self._router.bin_dir, "python3"), "-m", "kvctrl.production_stack", "--host", "127.0.0.1", "--port", str(port),
-                   "--routing-logic", "kvaware", "--service-discovery", "static", "--static-backends", f"{self._cold_url},{self._engine_url}",
-                   "--static-models", f"{MODEL},{MODEL}"]
+                   "--routing-logic", "kvaware", "--service-discovery", "static", "--static-backends", f"{other_engine_url},{self._engine_url}",
+                   "--static-models", f"{MODEL},{MODEL}", "--max-instance-failover-reroute-attempts", "1"]
         env = inherited_environment() | {"KVCTRL_ADDR": kvctrl_url, "KVCTRL_DEADLINE": "30"}  # The router shares the CPU with the engine.
-        process = Process("router", command, os.path.join(self._launcher.run_dir, "router.log"), env, self._launcher.run_dir)
+        process = Process(name, command, os.path.join(self._launcher.run_dir, f"{name}.log"), env, self._launcher.run_dir)
         wait_healthy(process, f"http://127.0.0.1:{port}/health")
         return process, f"http://127.0.0.1:{port}"
 
@@ -127,10 +168,14 @@ class APIsTest:
         return ThreadingHTTPServer(("127.0.0.1", 0), Handler)
 
 
-def post_json(url: str, path: str, body: dict[str, Any]) -> Any:
+def send(url: str, path: str, body: dict[str, Any]) -> Any:
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {API_KEY}", "X-Request-Id": path}
     request = urllib.request.Request(url + path, json.dumps(body | {"model": MODEL}).encode(), headers)
-    with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as response:
+    return urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS)
+
+
+def post_json(url: str, path: str, body: dict[str, Any]) -> Any:
+    with send(url, path, body) as response:
         return json.load(response)
 
 
