@@ -6,7 +6,7 @@ COMMANDS = ("lookup", "pin", "compress", "decompress", "move", "clear")  # in th
 LENGTHS = (2048, 131_072)
 RANKS = 8
 ROUNDS = 31
-OLDER, OLDER_COMMIT = "0.10.0", "375511ba"
+OLDER, OLDER_COMMIT = "0.11.0", "dc575ada"
 
 TEXT = """
 ## Command latency

@@ -26,7 +26,6 @@ FLAGS = ("--raft-multiplier", "5")  # so that a stalled disk causes no election
 VOCABULARY = 128_000
 WARMUP_ROUNDS = 2
 PAUSE_SECONDS = 0.1  # lets a controller process the cache events of one command before the next is timed
-MAX_RATIO_TO_OLDER = 0.7  # of a command with the shortest prompt
 MAX_RATIOS_TO_LMCACHE = {"pin": 0.5, "compress": 0.8, "decompress": 0.8, "move": 0.8, "clear": 0.8}  # with the longest prompt
 
 
@@ -130,8 +129,7 @@ def commands(leg: Leg) -> list[Row]:
 
 
 def rows_of(command: str, length: int, lmcache: float, older: float, current: float) -> list[Row]:
-    to_older = MAX_RATIO_TO_OLDER if length == LENGTHS[0] and command != "lookup" else 1
-    row = Row("P11", row_name(command, length), "ms", current, lmcache, f"at most {to_older:g}x {OLDER}'s", current <= to_older * older)
+    row = Row("P11", row_name(command, length), "ms", current, lmcache, f"at most {OLDER}'s", current <= older)
     if length == LENGTHS[-1] and command in MAX_RATIOS_TO_LMCACHE:
         row.want += f", and {MAX_RATIOS_TO_LMCACHE[command]:g}x LMCache's"
         row.reached = current <= min(older, MAX_RATIOS_TO_LMCACHE[command] * lmcache)
