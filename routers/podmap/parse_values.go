@@ -7,8 +7,8 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
-	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
