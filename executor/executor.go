@@ -85,7 +85,6 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	c.requiresPlugin = e.opts.RequirePlugin
 	op := &operation{executor: e, accepted: e.opts.Now(), command: &c, prompt: c.takePrompt()}
 	job := c.job(op.prompt) // The plain tokens identify a retry, even if the engine's plugin has changed.
-	job.Options = c.recordedOptions(e.opts.Registry().Level())
 	op.applyScope()
 	op.prepareCompressionCheck()
 	ev, err := e.commands.Run(ctx, job, c.Detach, op)

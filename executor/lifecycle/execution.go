@@ -21,6 +21,7 @@ type Execution struct {
 	ctx      context.Context // also ends if the operation cannot be created
 	term     uint64
 	job      Job
+	options  registry.CommandOptions
 	accepted registry.Micros
 
 	creating atomic.Bool // the entry "created" has been proposed

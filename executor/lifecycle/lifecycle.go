@@ -62,8 +62,6 @@ type Job struct {
 	Source, Dest registry.Target
 	Fingerprint  [16]byte // hash of the command; detects the reuse of an ID for another command
 	Tokens       int64    // number of tokens in the command
-
-	Options registry.CommandOptions // must be zero below registry.Level11
 }
 
 // Work executes a command, and returns the entry that finishes its operation. The Runner fills in the entry's ID, term
@@ -86,6 +84,13 @@ type QueuedTask interface {
 	// Enqueue is called when the command is accepted, in the order of acceptance, and must not block. dequeue is called
 	// once the outcome is in the log.
 	Enqueue() (dequeue func())
+}
+
+// TaskWithOptions is a Task whose operation records the command's options. A Job cannot gain a field for them.
+type TaskWithOptions interface {
+	Task
+	// RecordedOptions must return zero below registry.Level11.
+	RecordedOptions() registry.CommandOptions
 }
 
 // funcTask is the Task of Runner.Do.
@@ -213,6 +218,9 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 		return nil, ev, err
 	}
 	e = &Execution{runner: r, termCtx: r.ctx, term: r.term, job: j, done: make(chan struct{})}
+	if described, ok := task.(TaskWithOptions); ok {
+		e.options = described.RecordedOptions()
+	}
 	e.accepted, e.creation = e.now(), &creation{ended: make(chan struct{})}
 	e.ctx, e.creation.cancel = context.WithCancel(r.ctx)
 	r.executions[j.ID] = e

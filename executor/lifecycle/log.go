@@ -57,7 +57,7 @@ func (e *Execution) commit(entries ...[]byte) ([]cluster.Applied, error) {
 	j := e.job
 	applied, err := e.propose(slices.Insert(entries, 0, fsm.EncodeCreateEvent(registry.EventCreate{
 		ID: j.ID, Kind: j.Kind, Source: j.Source, Dest: j.Dest,
-		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.accepted, Options: j.Options,
+		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.accepted, Options: e.options,
 	})))
 	defer close(c.ended)
 	if len(applied) == 0 {
