@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import threading
 import urllib.error
@@ -91,7 +92,7 @@ class APIsTest:
         endless = {"prompt": "Once", "max_tokens": 1500, "ignore_eos": True, "stream": True}
         with send(self._engine_url, "/v1/completions", endless) as stream:
             stream.readline()
-            self._engine.popen.send_signal(signal.SIGTERM)
+            os.kill(self._server_pid(), signal.SIGTERM)
             eventually("whether the engine has begun to drain", self._refuses_to_render, True)
             expect("whether it passes its health check", is_healthy(f"{self._engine_url}/health"), True)
             for is_streamed, (path, (_, follow_up)) in itertools.product((True, False), conversations.items()):
@@ -101,6 +102,10 @@ class APIsTest:
         failovers = router.log().count(f"failed on {self._engine_url} (attempt 1/2): status 500")
         expect("whether a request has failed over from the draining engine", failovers > 0, True)
         print(f"  drain: all {2 * len(conversations)} requests were served, {failovers} of them after a server error", flush=True)
+
+    def _server_pid(self) -> int:
+        """The engine's own process only stands in for a fork, which it kills when it gets a signal."""
+        return int(re.findall(r"APIServer pid=(\d+)", self._engine.log())[0])
 
     def _refuses_to_render(self) -> bool:
         try:
