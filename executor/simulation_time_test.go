@@ -220,10 +220,12 @@ func (o *oracle) clearTimes(dest *engine, move *simCommand) (times []interval) {
 }
 
 // checkedAt returns the earliest time at which a move can have had its destination's last health check. After the
-// check, it may have had to wait for its entry "created".
+// check, it may have had to wait for its entry "created". That is not its first commit if an earlier leader lost one.
 func (c *simCommand) checkedAt() time.Time {
-	if created := c.commits[0]; !c.sharesCommit && c.decided.Equal(created.to) {
-		return created.from.Add(-justNow)
+	for _, created := range c.commits {
+		if !c.sharesCommit && c.decided.Equal(created.to) {
+			return created.from.Add(-justNow)
+		}
 	}
 	return c.decided.Add(-justNow)
 }
