@@ -29,6 +29,7 @@ type Executor struct {
 	probes     prober
 	unanswered unansweredWorkers
 	moves      runningMoves
+	spent      spentMarks
 	stats      *counters
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
 	pauseClock func() time.Time

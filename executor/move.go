@@ -50,6 +50,9 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	} else {
 		results = op.transfer(ctx, transfers, from, m.strategy != oneMove)
 	}
+	if m.strategy == oneMove {
+		op.deletions = results
+	}
 	if !slices.ContainsFunc(results, mayHaveTransferred) {
 		op.effects.Warnings = nil
 	}
@@ -65,6 +68,7 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		op.awaitLoad(ctx, results)
 	}
 	op.correctMovedMarks(marks, results, from)
+	op.noteSpentMarks()
 	return f
 }
 
@@ -194,7 +198,8 @@ func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
 		f.Detail = err.Error()
 	} else {
 		copied := op.prompt.Prefix(int(f.NumTokens))
-		deleted := finishOf(c, op.sendAll(ctx, moveStep(op.tasks, c.Source.Location, copied, false)))
+		op.deletions = op.sendAll(ctx, moveStep(op.tasks, c.Source.Location, copied, false))
+		deleted := finishOf(c, op.deletions)
 		f.Workers, f.Detail = deleted.Workers, deleted.Detail
 	}
 	if f.Detail != "" {

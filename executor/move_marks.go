@@ -19,6 +19,7 @@ type movedChunks struct {
 	stream   registry.StreamRef
 	exempt   []registry.Key // already marked, or skipped by the destination
 	expected []registry.Key // marked before the transfer
+	spent    []registry.Key // already marked, but not exempt; see spentMarks
 }
 
 // markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it, and calls
@@ -28,11 +29,14 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from s
 		chunks := transfers[task].chunks
 		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
 			stream: streamOf(w, cpuBackend)}
+		var marked []registry.Key
 		if op.chunks.known() {
-			m.exempt = append(op.registry().Marked(m.stream, registry.MarkMoved, op.chunks.keys), skipped...)
+			marked = op.registry().Marked(m.stream, registry.MarkMoved, op.chunks.keys)
 		} else { // The keys may become known during the move.
-			m.exempt = op.marked(m.stream, registry.MarkMoved)
+			marked = op.marked(m.stream, registry.MarkMoved)
 		}
+		m.spent = op.executor.spent.among(m.stream, marked)
+		m.exempt = append(without(marked, m.spent), skipped...)
 		m.expected = without(chunks, m.exempt)
 		if m.isSource && from != cpuBackend { // The registry counts the chunks that are loaded again.
 			op.changeMarks(m.stream, registry.MarkMoved, chunks, untilEvicted)
@@ -65,6 +69,7 @@ func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResu
 		result := results[m.task]
 		if mayHaveTransferred(result) && result.cause != "" &&
 			(m.isSource || result.cause != CauseWorkerError || timeouts.IsPeerSilent(result.Error)) {
+			op.executor.spent.remove(m.stream, m.expected)
 			continue
 		}
 		var sent []registry.Key
@@ -75,14 +80,30 @@ func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResu
 		if m.isSource && from == cpuBackend {
 			missed = op.held(m.stream, missed) // The move may have deleted them.
 		}
+		op.executor.spent.remove(m.stream, append(without(m.expected, surplus), missed...))
+		// A spent mark stays until its eviction, which the estimate of the lost pages has to count.
+		op.changeMarks(m.stream, registry.MarkMoved, without(surplus, without(surplus, m.spent)), -untilEvicted)
 		if m.isSource && from != op.command.Source.Location && result.cause == "" {
 			// It has relied on the marks of an earlier load, which a failover may have prevented.
 			rest := op.chunks.keys[len(sent):]
 			surplus = append(surplus, without(without(rest, m.expected), op.held(m.stream, rest))...)
 		}
 		op.changeMarks(m.stream, registry.MarkMoved, missed, untilEvicted)
-		surplus = op.registry().Marked(m.stream, registry.MarkMoved, surplus)
+		surplus = op.registry().Marked(m.stream, registry.MarkMoved, without(surplus, m.spent))
 		op.changeMarks(m.stream, registry.MarkMoved, surplus, unmarked)
+	}
+}
+
+// noteSpentMarks records the marks of the chunks that the move has deleted, but that the index still lists.
+func (op *operation) noteSpentMarks() {
+	if op.command.Source.Location != cpuBackend {
+		return
+	}
+	for i, result := range op.deletions {
+		if result.NumTokens > 0 && result.Error == "" && op.chunks.known() {
+			cpu, deleted := streamOf(op.tasks[i].source, cpuBackend), op.chunks.within(result.NumTokens)
+			op.executor.spent.add(cpu, op.registry().Marked(cpu, registry.MarkMoved, op.held(cpu, deleted)))
+		}
 	}
 }
 

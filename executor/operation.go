@@ -43,8 +43,9 @@ type operation struct {
 	greeted         time.Time
 	partnerSilentAt time.Time // when a probe was last seen unanswered, in cluster time
 
-	recordedWarnings []string // those that the log already has
-	hasLateEvictions bool     // a clear has stopped waiting for them
+	recordedWarnings []string       // those that the log already has
+	hasLateEvictions bool           // a clear has stopped waiting for them
+	deletions        []workerResult // the responses to a move's deleting message
 }
 
 var (
