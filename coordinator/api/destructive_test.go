@@ -34,7 +34,7 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 			{"POST /admin/chunk-size?dry_run=true", `{"chunk_size":8}`, "dry_run"},
 			{"POST /cache/pins?ttl_seconds=60", prompt + `}`, "in the JSON body"},
 			{"POST /cache/pins", prompt + `,"dry_run":true}`, "no dry run"},
-			{"DELETE /cache/pins", prompt + `,"ttl_seconds":60}`, "takes no TTL"},
+			{"DELETE /cache/pins?ttl_seconds=60", prompt + `}`, "ttl_seconds"},
 			{"POST /cache/prefetches", remove + `,"ttl_seconds":60}`, "takes no TTL"},
 			{"PUT /quota/t", `{"limit_gb":1,"ttl":60}`, "takes no TTL"},
 			{"DELETE /instances/a?dry_run=true", ``, "no dry run"},

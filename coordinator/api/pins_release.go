@@ -19,6 +19,8 @@ var bodyUnpin = slices.Concat(pinnedPromptFields, rest.Schema{
 	withDoc(fieldPinID, "Release only the pin with this ID, which must belong to the prompt."),
 	{Name: "event_id", Kind: rest.KindString, Nullable: true,
 		Doc: "An idempotency key: a repeated request releases nothing twice. Default: the Idempotency-Key header."},
+	{Name: "ttl_seconds", Kind: rest.KindAny, Shape: map[string]any{"type": "integer"},
+		Doc: "Accepted so that the body that created a lease can also release it. The release is immediate."},
 })
 
 // codeNotPinned is the error code of a request for a pin that does not exist.
