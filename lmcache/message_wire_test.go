@@ -173,8 +173,11 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	if got["plugin"] == "0" { // LMCache lacks this field.
 		delete(got, "plugin")
 	}
-	if got["limited"] == false { // And this one.
+	if got["limited"] == false { // And these.
 		delete(got, "limited")
+	}
+	if got["pins"] == "" {
+		delete(got, "pins")
 	}
 	adaptOld(got, gen)
 	if g, w := canonical(got), canonical(want); g != w {

@@ -312,8 +312,7 @@ func (c *replicas) isolateAll() {
 // send calls the replica's HTTP handler directly. The headers are pairs of name and value.
 func (r *testReplica) send(t testing.TB, method, target, body string, headers ...string) *httptest.ResponseRecorder {
 	t.Helper()
-	var in *strings.Reader
-	in = strings.NewReader(body)
+	in := strings.NewReader(body)
 	if body != "" {
 		headers = append([]string{"Content-Type", "application/json"}, headers...)
 	}

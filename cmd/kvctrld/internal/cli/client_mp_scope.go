@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
 // engineAlternatives says, for the commands that act on MP servers, what to do for in-process engines instead.
@@ -67,7 +69,7 @@ func (c *clientCommand) explainMissingServers(err error, alternative string) err
 // servesOnlyEngines reports whether no replica in --addr has a port for MP servers.
 func (c *clientCommand) servesOnlyEngines() bool {
 	for _, probe := range c.replicas {
-		if !probe.reportsPlane() || probe.Ports.Servers != 0 {
+		if probe.Plane != replica.Engines || probe.Ports.Servers != 0 {
 			return false
 		}
 	}
