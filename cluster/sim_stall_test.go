@@ -104,7 +104,9 @@ func TestSim_SlowDisksEverywhere(t *testing.T) {
 		{name: "fsync of 1.2s", leader: 2400 * time.Millisecond, others: 2400 * time.Millisecond},
 		{name: "fsync of 2s", leader: 4 * time.Second, others: 4 * time.Second},
 		{name: "only the followers", others: 4 * time.Second},
-		{name: "one also loses packets", leader: time.Second, others: time.Second, oneLosesPackets: true},
+		// The leader's own writes take several seconds. From MaxCommitWait on, it would count as stalled too.
+		{name: "one also loses packets", leader: 500 * time.Millisecond, others: 500 * time.Millisecond,
+			oneLosesPackets: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
