@@ -84,7 +84,8 @@ class InProcessRecipeTest(unittest.TestCase):
 
     def test_router_asks_the_controller_about_the_started_engines(self):
         router = deployment_recipe.router()
-        self.assertIn("https://10.0.0.1:9000", router)
+        self.assertIn(". ~/router/env", router)
+        self.assertIn("--planes controller ", Path(in_process_recipe.PAGE).read_text())  # so that file has port 9000
         self.assertIn(",".join(map(deployment_recipe.url, deployment_recipe.ENGINES)), router)
         self.assertIn("vllm serve /model ", deployment_recipe.engine(Model("/model")))
 

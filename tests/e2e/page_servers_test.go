@@ -81,7 +81,7 @@ func TestPage_Servers(t *testing.T) {
 
 	visit(p, "operations")
 	awaitRow(p, "^prefetch "+name+"1")
-	awaitRow(p, "^move "+name+"0 l1 → "+name+"1 l1 done.* 4 keys")
+	awaitRow(p, `^move \(copy\) `+name+"0 l1 → "+name+"1 l1 done.* 4 keys")
 	awaitRow(p, "^delete "+name+`0 .*done.* \d keys`)
 	awaitRow(p, "^drain "+name+"2 .*done .*B copied")
 	checkAccessibility(t, p)
