@@ -53,11 +53,11 @@ func TestCompress_ProtectsChunks(t *testing.T) {
 			f.wantDone(compressOf("a", 8), 8)
 		}, true},
 		{"evicted and stored again", func(f *fleet) {
-			f.engines["a"].remove(cpu, 4, 8)
+			f.locked(func() { f.engines["a"].remove(cpu, 4, 8) })
 			f.store("a", cpu, 4, 8, 12)
 		}, false},
 		{"first chunk evicted and stored again", func(f *fleet) {
-			f.engines["a"].remove(cpu, 4)
+			f.locked(func() { f.engines["a"].remove(cpu, 4) })
 			f.store("a", cpu, 4)
 		}, true},
 		{"cleared and stored again", func(f *fleet) {
@@ -119,7 +119,7 @@ func TestCompress_Uncertain(t *testing.T) {
 		f.wantProtected(true)
 	})
 	withFleet(t, "prompt is not indexed", func(t *testing.T, f *fleet) {
-		f.engines["a"].put(cpu, chunk{}, 4)
+		f.locked(func() { f.engines["a"].put(cpu, chunk{}, 4) })
 		wantWarnings(t, f.wantDone(compressOf("a", 8), 4), "not in the index")
 		f.wantProtected(true)
 		f.wantDone(decompressOf("a", 8), 4)
@@ -168,12 +168,12 @@ func TestCompress_ClearAfterLostEvents(t *testing.T) {
 func TestDecompress_StopsAtMissingChunk(t *testing.T) {
 	for name, isIndexed := range map[string]bool{"indexed prompt": true, "unindexed prompt": false} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.engines["a"].put(cpu, chunk{}, 4, 8, 12)
+			f.locked(func() { f.engines["a"].put(cpu, chunk{}, 4, 8, 12) })
 			if isIndexed {
 				f.settle()
 			}
 			f.wantDone(compressOf("a", 512), 12)
-			f.engines["a"].remove(cpu, 8)
+			f.locked(func() { f.engines["a"].remove(cpu, 8) })
 			wantWarnings(t, f.wantDone(decompressOf("a", 512), 4), "may still be compressed")
 			f.store("a", cpu, 8)
 			if _, err := f.do(moveOf("a", "b", 512)); !isA[*PlanError](err) {

@@ -283,7 +283,7 @@ func (e *engine) isFailing() bool {
 func (f *fleet) settle() { time.Sleep(2 * reportDelay) }
 
 func (f *fleet) store(name, location string, keys ...registry.Key) {
-	f.engines[name].put(location, chunk{}, keys...)
+	f.locked(func() { f.engines[name].put(location, chunk{}, keys...) })
 	f.settle()
 }
 

@@ -95,14 +95,14 @@ func TestMove_FromDiskNeedsRoom(t *testing.T) {
 	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
 		f.store("a", disk, 4, 8, 12, 16, 104, 108)
 		f.store("a", cpu, 201, 202, 203)
-		f.engines["a"].remove(cpu, 201)
+		f.locked(func() { f.engines["a"].remove(cpu, 201) })
 		f.store("b", cpu, 301)
 		c := moveOf("a", "b", 16)
 		c.Source.Location = disk
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 12 tokens")
 
 		c.Tokens = prompt(8)
-		f.engines["a"].remove(cpu, 202, 203) // evicted by the move
+		f.locked(func() { f.engines["a"].remove(cpu, 202, 203) }) // evicted by the move
 		f.wantDone(c, 8)
 		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")

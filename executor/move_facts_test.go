@@ -152,7 +152,7 @@ func TestMove_LostEvents(t *testing.T) {
 		f.store("a", cpu, 4)
 		f.store("b", cpu, 104)
 		f.loseEvent("b")
-		f.engines["b"].remove(cpu, 104) // makes room for the move
+		f.locked(func() { f.engines["b"].remove(cpu, 104) }) // makes room for the move
 		if ev := f.wantDone(moveOf("a", "b", 4), 4); ev.Remaining != 0 {
 			t.Errorf("got %d chunks left on the source, want 0", ev.Remaining)
 		}

@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
@@ -28,6 +29,7 @@ func TestDo_Panic(t *testing.T) {
 			healthy := f.exec.opts
 			plant(&f.exec.opts)
 			f.wantFailure(moveOf("a", "b", 4), registry.EventInterrupted, CauseInterrupted, "internal error")
+			synctest.Wait() // The probes read the options.
 			f.exec.opts = healthy
 			f.wantDone(moveOf("a", "b", 4), 4)
 			wantNoOpenOperations(t, f.log.Registry())
