@@ -26,10 +26,15 @@ class Case(NamedTuple):
 
     @property
     def policies(self) -> tuple[str, ...]:
-        """Returns the columns, beginning with the three wrappers."""
+        """Returns the policies that are measured, beginning with the three wrappers."""
         if self.sessions:
             return *WRAPPERS, "session"
         return (*WRAPPERS, "history", "roundrobin") if self in STEADY else (*WRAPPERS, "roundrobin")
+
+    @property
+    def columns(self) -> list[str]:
+        """Returns the policies that the tables show."""
+        return [policy for policy in self.policies if policy not in EARLIER]
 
     def __str__(self) -> str:
         parts = [self.workload.name, f"{self.workload.cache} cache", SITUATIONS[self.situation][0].lower(),
@@ -76,9 +81,9 @@ NAMES = {"history": "history alone", "roundrobin": "round robin", "session": "se
 SECTION = """
 ## Routing with production-stack
 
-This benchmark compares [kvctrl's wrapper](routing.md#production-stack) with its two earlier versions, and with a router that has no kvctrl.
-The strongest such router applies the wrapper's cost function to its own **history** alone. The others are production-stack's round robin and
-session affinity.
+This benchmark compares [kvctrl's wrapper](routing.md#production-stack) with a router that has no kvctrl. The strongest such router
+applies the wrapper's cost function to its own **history** alone. The others are production-stack's round robin and session affinity.
+The wrappers of 0.11.0 and 0.10.0 run too, and [benchmarks.json](benchmarks.json) has their figures.
 
 On the coding sessions with the large cache, the wrapper's p90 time to first token is {three} than with history alone
 if there are three routers, and {restarted} in the five minutes after a router's restart. Where the index adds nothing, the wrapper is
@@ -86,23 +91,17 @@ behind by the time that it waits for the prompt's tokens, which matters most for
 
 {misses}
 
-The first two tables show the p90 time to first token, and the token hit rate. In this one, clients send no session IDs:
+The first table shows the p90 time to first token, and the token hit rate. Clients send session IDs only in its last two columns.
 
-| Traffic and CPU cache | Routers | Wrapper | 0.11.0 | 0.10.0 | History alone | Round robin |
+| Traffic and CPU cache | Routers | Wrapper | History alone | Round robin | Wrapper with IDs | Session affinity |
 |---|---|---|---|---|---|---|
-{without_ids}
+{steady}
 
-In this one, they do:
-
-| Traffic and CPU cache | Routers | Wrapper | 0.11.0 | 0.10.0 | Session affinity |
-|---|---|---|---|---|---|
-{with_ids}
-
-The third table shows what happens when one of the engines changes. After the p90 of the served requests come the share of requests that
+The second table shows what happens when one of the engines changes. After the p90 of the served requests come the share of requests that
 failed all three of the client's attempts, and the share that failed the first. For a new engine, it gives its share of the first minute's requests.
 
-| Traffic | Event | Routers | Wrapper | 0.11.0 | 0.10.0 | Round robin |
-|---|---|---|---|---|---|---|
+| Traffic | Event | Routers | Wrapper | Round robin |
+|---|---|---|---|---|
 {events}
 
 The coding figures are medians over {large_samples} samples, or {small_samples} with the small cache, and failures are means.
@@ -186,7 +185,7 @@ class Results:
         return f"{ratio:.1f} times lower" if ratio >= 1 else f"{1 / ratio:.1f} times higher"
 
     def misses(self) -> str:
-        """Names the cases in which the wrapper is more than 10% behind another column, or behind itself without session IDs."""
+        """Names the cases in which the wrapper is more than 10% behind another policy, or behind itself without session IDs."""
         shortfalls = {case: self._shortfalls(case) for case in self.measured(CASES)}
         lines = [f"\n- {case}: {'; '.join(found)}" for case, found in shortfalls.items() if found]
         summary = (f"In {len(shortfalls) - len(lines)} of {len(shortfalls)} cases, its p90 and its failures are within 10% of every alternative's, "
@@ -197,20 +196,22 @@ class Results:
         names = dict.fromkeys(case.workload.name for case in CASES if not self.seeds(case))
         return f" This run lacks the following traffic: {', '.join(names)}." if names else ""
 
-    def table(self, cases: list[Case]) -> str:
+    def steady_table(self) -> str:
         lines = []
-        for case in self.measured(cases):
+        for case in self.measured(STEADY):
             workload, rate = case.workload, median(self.samples(case._replace(routers="one"), "wrapper", "requests_per_second"))
             traffic = f"{workload.name}, {rate:.1f} requests/s, {CPU_GIB[workload.cache]} GiB" if case.routers == "one" else ""
-            cells = [f"{self._wait(case, policy)}, {median(self.samples(case, policy, 'hit_rate')):.0f}%" for policy in case.policies]
+            cells = [f"{self._wait(shown, policy)}, {median(self.samples(shown, policy, 'hit_rate')):.0f}%"
+                     for shown in (case, case._replace(sessions=True)) for policy in shown.columns]
             lines.append(f"| {traffic} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
     def events_table(self) -> str:
         lines = []
         for case in self.measured(EVENTS):
-            cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.policies]
-            lines.append(f"| {case.workload.name} | {SITUATIONS[case.situation][0]} | {case.routers.capitalize()} | {' | '.join(cells)} |")
+            cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.columns]
+            event = f"{case.workload.name} | {SITUATIONS[case.situation][0]}" if case.routers == "one" else "|"
+            lines.append(f"| {event} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
     def _shortfalls(self, case: Case) -> list[str]:
@@ -238,7 +239,7 @@ class Results:
 def section(leg: dict[str, Any]) -> str:
     results = Results(leg)
     return SECTION.format(three=results.gain("three"), restarted=results.gain("restarted"), misses=results.misses(),
-                          without_ids=results.table(STEADY), with_ids=results.table(WITH_IDS), events=results.events_table(),
+                          steady=results.steady_table(), events=results.events_table(),
                           large_samples=len(results.seeds(Case(CODING, "one"))), small_samples=len(results.seeds(Case(WORKLOADS[1], "one"))),
                           unmeasured=results.unmeasured())
 
