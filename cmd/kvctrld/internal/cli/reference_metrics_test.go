@@ -29,8 +29,27 @@ func serverMetricsPage(controller, coordinator, agent map[string]*metricDoc) str
 	p.WriteString("# Metrics of MP servers\n\n" +
 		"Port 9300 serves these at `GET /metrics`, along with the [metrics of the cluster](metrics.md#cluster). " +
 		"[Monitoring MP servers](../mp/monitoring.md) lists the ones to watch, and the " +
-		"[Kafka transport](../mp/reference/kafka.md) adds metrics of its own.\n\n")
-	p.metrics(withoutMetrics(coordinator, controller))
+		"[Kafka transport](../mp/reference/kafka.md) adds metrics of its own.\n\n" +
+		"Every replica reports the `_tokens_total` counters for the whole fleet. Its prefetch metrics count only " +
+		"the requests that it has received itself, and the `prefix_store` metrics describe its own " +
+		"[prefix store](../mp/reference/prefix-store.md).\n\n" +
+		"Each histogram is also exported in LMCache's form, as three counters whose names end in `_sum_total`, " +
+		"`_count_total` and `_bucket_total`. The last holds the cumulative buckets, with the upper bound in the " +
+		"label `le`.\n\n")
+	own := withoutHistogramCounters(withoutMetrics(coordinator, controller))
+	var alwaysZero []string
+	for _, name := range slices.Sorted(maps.Keys(own)) {
+		m := *own[name]
+		m.help = saidInIntroduction.Replace(m.help)
+		own[name] = &m
+		if strings.HasPrefix(name, "lmcache_") && strings.Contains(m.help, ". Always 0") {
+			alwaysZero = append(alwaysZero, inlineCode(name))
+			delete(own, name)
+		}
+	}
+	p.metrics(own)
+	p.WriteString("\nThese metrics exist only for LMCache's dashboards, and are always 0. Their help texts say why, " +
+		"or what to use instead: " + strings.Join(alwaysZero, ", ") + ".\n")
 	p.WriteString("\n## Agent\n\n`kvctrld agent` serves these at `/metrics` on its `--metrics-listen` address. " +
 		"The agent and `kvctrld relay` also serve `kvctrl_relay_*` at `/relay/metrics` on their main port.\n\n")
 	p.metrics(agent)
@@ -40,6 +59,26 @@ func serverMetricsPage(controller, coordinator, agent map[string]*metricDoc) str
 func withoutMetrics(all, omitted map[string]*metricDoc) map[string]*metricDoc {
 	rest := maps.Clone(all)
 	maps.DeleteFunc(rest, func(name string, _ *metricDoc) bool { return omitted[name] != nil })
+	return rest
+}
+
+// saidInIntroduction removes what several help texts repeat, and the page of MP servers says once.
+var saidInIntroduction = strings.NewReplacer(
+	" All replicas report the whole fleet.", "",
+	" (this replica's on-disk store of token IDs)", "",
+)
+
+// withoutHistogramCounters omits the counters that repeat a histogram under LMCache's names.
+func withoutHistogramCounters(all map[string]*metricDoc) map[string]*metricDoc {
+	rest := maps.Clone(all)
+	for name, m := range all {
+		if m.kind != "histogram" {
+			continue
+		}
+		for _, suffix := range []string{"_sum_total", "_count_total", "_bucket_total"} {
+			delete(rest, name+suffix)
+		}
+	}
 	return rest
 }
 
