@@ -17,11 +17,9 @@ import (
 func servePage() string {
 	var p markdownPage
 	p.WriteString("# Settings of `kvctrld serve`\n\n" +
-		"Set each setting with a flag, an environment variable, or a key in the YAML file that `--config` or " +
-		"`KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags override environment " +
-		"variables, which override the file. The setting names of LMCache's controller also work, in all three " +
-		"places and as `key=value` arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`. " +
-		"See also the [rules](configuration.md), and an [example file](without-init.md#three-nodes-without-tls).\n\n")
+		"Each setting is a flag, an environment variable and a key in the YAML file: for example, `--data-dir`, " +
+		"`KVCTRL_DATA_DIR` and `data-dir`. See the [rules](configuration.md) for their precedence and syntax, and an " +
+		"[example file](without-init.md#three-nodes-without-tls).\n\n")
 	fmt.Fprintf(&p, "Most deployments need only these settings: %s.\n", flagList(settings.Serve.CommonFlags))
 	for _, g := range settings.Serve.Groups {
 		fmt.Fprintf(&p, "\n## %s\n", groupHeading(g))
@@ -64,7 +62,7 @@ func groupHeading(g settings.Group) string { return strings.ToUpper(g.Title[:1])
 func flagList(names []string) string { return "`--" + strings.Join(names, "`, `--") + "`" }
 
 func writeSettingsTable(p *markdownPage, options []*settings.Option) {
-	p.header("Flag", "Type", "Default", "Environment variable", "Description")
+	p.header("Flag", "Type", "Default", "Description")
 	for _, o := range options {
 		p.row(settingRow(o)...)
 	}
@@ -79,8 +77,7 @@ func settingRow(o *settings.Option) []string {
 	if o.LMCacheKey != "" && strings.ReplaceAll(strings.ToLower(o.LMCacheKey), "_", "-") != o.Name {
 		text += ". LMCache name: " + inlineCode(o.LMCacheKey)
 	}
-	return []string{inlineCode("--" + o.Name), o.Type(), inlineCode(defaultValue),
-		inlineCode("KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))), text}
+	return []string{inlineCode("--" + o.Name), o.Type(), inlineCode(defaultValue), text}
 }
 
 // commandsPage generates the reference page for all commands except the server commands.
@@ -92,11 +89,15 @@ func commandsPage() string {
 	shared := newClientCommand("all", "", nil)
 	configureParsing(shared.Command)
 	root := newRootCommand()
-	p.header("Command", "Description")
-	commands := documentedCommands(root)
-	for _, cmd := range commands {
-		title := commandTitle(cmd)
-		p.row(fmt.Sprintf("[%s](#%s)", title, strings.ReplaceAll(title, " ", "-")), cmd.Short)
+	p.header("Group", "Commands")
+	var commands []*cobra.Command
+	for _, g := range commandGroups {
+		var links []string
+		for _, cmd := range documentedCommands(root, g.described+" "+g.nameOnly) {
+			commands = append(commands, cmd)
+			links = append(links, commandLink(cmd))
+		}
+		p.row(g.title, strings.Join(links, ", "))
 	}
 	common := flagRows(shared.Flags())
 	p.WriteString("\n## Flags of all client commands\n")
@@ -105,13 +106,12 @@ func commandsPage() string {
 	own := func(cmd *cobra.Command) []flagRow {
 		return slices.DeleteFunc(flagRows(cmd.Flags()), func(f flagRow) bool { return slices.Contains(common, f) })
 	}
-	users := map[flagRow][]string{}
+	users := map[flagRow][]*cobra.Command{}
 	for _, cmd := range commands {
 		for _, f := range own(cmd) {
-			users[f] = append(users[f], commandTitle(cmd))
+			users[f] = append(users[f], cmd)
 		}
 	}
-	maps.DeleteFunc(users, func(_ flagRow, names []string) bool { return len(names) < minSharingCommands })
 	writeSharedFlags(&p, users)
 
 	for _, cmd := range commands {
@@ -121,19 +121,7 @@ func commandsPage() string {
 		if cmd.Example != "" {
 			fmt.Fprintf(&p, "\n```sh%s\n```\n", strings.ReplaceAll("\n"+cmd.Example, "\n  ", "\n"))
 		}
-		var listed []flagRow
-		var mentioned []string
-		for _, f := range own(cmd) {
-			if users[f] == nil {
-				listed = append(listed, f)
-			} else {
-				mentioned = append(mentioned, f.name)
-			}
-		}
-		writeFlagTable(&p, listed)
-		if len(mentioned) > 0 {
-			fmt.Fprintf(&p, "\n[Shared flags](#shared-flags): %s.\n", flagList(mentioned))
-		}
+		writeCommandFlags(&p, cmd, own(cmd), users)
 	}
 	return p.String()
 }
@@ -145,27 +133,56 @@ func commandTitle(cmd *cobra.Command) string {
 	return strings.TrimPrefix(cmd.CommandPath(), "kvctrld ")
 }
 
-// writeSharedFlags writes the section about the flags that several commands have, given the names of those commands.
-func writeSharedFlags(p *markdownPage, users map[flagRow][]string) {
-	p.WriteString("\n## Shared flags\n\n")
-	p.header("Flag", "Default", "Description", "Commands")
-	for _, f := range slices.SortedFunc(maps.Keys(users), func(a, b flagRow) int {
-		return cmp.Or(cmp.Compare(a.name, b.name), slices.Compare(users[a], users[b]))
-	}) {
-		p.row(append(f.cells(), strings.Join(users[f], ", "))...)
+func commandLink(cmd *cobra.Command) string {
+	return fmt.Sprintf("[%s](#%s)", commandTitle(cmd), anchorOf(commandTitle(cmd)))
+}
+
+// writeSharedFlags writes the section about the flags that several commands have, given the commands of each flag.
+func writeSharedFlags(p *markdownPage, users map[flagRow][]*cobra.Command) {
+	flags := slices.SortedFunc(maps.Keys(users), func(a, b flagRow) int {
+		return cmp.Or(cmp.Compare(a.name, b.name), cmp.Compare(a.usage, b.usage))
+	})
+	p.WriteString("\n## Shared flags\n\nEach command lists which of these it accepts.\n")
+	writeFlagTable(p, slices.DeleteFunc(flags, func(f flagRow) bool { return len(users[f]) < minSharingCommands }))
+}
+
+// writeCommandFlags describes a command's flags. It only names, with a link to their description, those that are shared
+// and those of which an earlier command has several.
+func writeCommandFlags(p *markdownPage, cmd *cobra.Command, flags []flagRow, users map[flagRow][]*cobra.Command) {
+	mentioned := map[string][]string{} // by link
+	var listed []flagRow
+	isShared := func(f flagRow) bool { return len(users[f]) >= minSharingCommands }
+	describedBy := map[*cobra.Command]int{}
+	for _, f := range flags {
+		if !isShared(f) {
+			describedBy[users[f][0]]++
+		}
+	}
+	for _, f := range flags {
+		link, first := "[Shared flags](#shared-flags)", users[f][0]
+		if !isShared(f) {
+			if first == cmd || describedBy[first] == 1 {
+				listed = append(listed, f)
+				continue
+			}
+			link = "As for " + commandLink(first)
+		}
+		mentioned[link] = append(mentioned[link], f.name)
+	}
+	writeFlagTable(p, listed)
+	for _, link := range slices.Sorted(maps.Keys(mentioned)) {
+		fmt.Fprintf(p, "\n%s: %s.\n", link, flagList(mentioned[link]))
 	}
 }
 
-// documentedCommands returns the commands of commandsPage, in the order of commandGroups, each with its subcommands.
-func documentedCommands(root *cobra.Command) (all []*cobra.Command) {
-	for _, g := range commandGroups {
-		for _, name := range strings.Fields(g.described + " " + g.nameOnly) {
-			cmd, _, err := root.Find([]string{name})
-			if err != nil || cmd == root || oneOf(name, "serve", "coordinator") {
-				continue
-			}
-			all = append(append(all, cmd), allSubcommands(cmd)...)
+// documentedCommands returns those of the space-separated commands that commandsPage has, each with its subcommands.
+func documentedCommands(root *cobra.Command, names string) (all []*cobra.Command) {
+	for _, name := range strings.Fields(names) {
+		cmd, _, err := root.Find([]string{name})
+		if err != nil || cmd == root || oneOf(name, "serve", "coordinator") {
+			continue
 		}
+		all = append(append(all, cmd), allSubcommands(cmd)...)
 	}
 	return all
 }

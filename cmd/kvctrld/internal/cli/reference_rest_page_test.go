@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"math"
 	"regexp"
 	"slices"
@@ -28,7 +27,8 @@ type restRoute struct {
 type restWriter struct {
 	markdownPage
 	*restReference
-	t *testing.T
+	t      *testing.T
+	shared []fieldRow // the fields that the page describes only once
 }
 
 // clusterPage generates the page of the routes that work alike on both ports, with what applies to all routes.
@@ -47,7 +47,7 @@ func (r *restReference) clusterPage(t *testing.T, otherPort *restReference) stri
 		"also has the [API for engines](rest-engines.md). They work in the same way on the port for " +
 		"[MP servers](../mp/reference/rest.md).\n\n")
 	p.writeIntroduction("openapi.json")
-	p.writeIndex(routes, func(restRoute) bool { return false })
+	p.writeIndex(routes)
 	p.writeConventions()
 	p.writeRoutes(routes)
 	return p.String()
@@ -57,17 +57,19 @@ func (r *restReference) clusterPage(t *testing.T, otherPort *restReference) stri
 // it has its own example.
 func (r *restReference) planePage(t *testing.T, subject, document string, cluster *restReference) string {
 	p := &restWriter{restReference: r, t: t}
-	isElsewhere := func(route restRoute) bool {
+	routes := slices.DeleteFunc(r.routes(), func(route restRoute) bool {
 		_, hasExample := r.examples[route.name]
 		return !hasExample && cluster.isClusterRoute(route)
-	}
+	})
 	fmt.Fprintf(p, "# REST API for %s (port %d)\n\n%s The [API for the cluster](rest-cluster.md) describes the "+
-		"endpoints that both ports have, the [parameters](rest-cluster.md#reads) of those marked *Read*, and "+
+		"endpoints that both ports have, such as `GET /events`, the health checks and most of `/admin`. It also "+
+		"explains the [parameters](rest-cluster.md#reads) of those marked *Read*, and "+
 		"[errors](rest-cluster.md#errors).\n\n", subject, r.port, r.api.Info.Description)
 	p.writeIntroduction(document)
 	p.WriteString("The examples use a prompt of 1,024 tokens:\n\n```sh\nTOKENS=$(seq 0 1023 | paste -sd, -)\n```\n\n")
-	p.writeIndex(r.routes(), isElsewhere)
-	p.writeRoutes(slices.DeleteFunc(r.routes(), isElsewhere))
+	p.writeIndex(routes)
+	p.writeSharedFields(routes)
+	p.writeRoutes(routes)
 	return p.String()
 }
 
@@ -85,23 +87,21 @@ func (p *restWriter) writeIntroduction(document string) {
 		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document)
 }
 
-// writeIndex writes the table of routes. Those that are elsewhere link to the cluster's page, and those that users do
-// not call by hand are only listed.
-func (p *restWriter) writeIndex(routes []restRoute, isElsewhere func(restRoute) bool) {
+// writeIndex writes the table of routes. Those that users do not call by hand are only listed. For the others, it has
+// the first clause of the summary, because their sections have all of it.
+func (p *restWriter) writeIndex(routes []restRoute) {
 	p.header("Endpoint", "Description", "Role")
 	for _, route := range routes {
-		role, page := "none", ""
+		role := "none"
 		if m := rolePattern.FindStringSubmatch(route.Description); m != nil {
 			role = m[1]
 		}
-		if isElsewhere(route) {
-			page = "rest-cluster.md"
-		}
-		name := fmt.Sprintf("[%s](%s#%s)", route.name, page, anchorOf(route.name))
 		if needsNoExample(route) {
-			name = route.name
+			p.row(route.name, route.Summary, role)
+			continue
 		}
-		p.row(name, route.Summary, role)
+		summary, _, _ := strings.Cut(route.Summary, "; ")
+		p.row(fmt.Sprintf("[%s](#%s)", route.name, anchorOf(route.name)), summary, role)
 	}
 }
 
@@ -170,18 +170,9 @@ func (p *restWriter) writeRoute(route restRoute) {
 	if !hasExample {
 		p.t.Errorf("%s has no working example: see reference_rest_examples_test.go", route.name)
 	}
-	parameters := slices.DeleteFunc(slices.Clone(route.Parameters), func(param parameterSpec) bool {
-		return param.In == "path" || slices.Contains(commonReadParameters, param.Name)
-	})
-	has := func(name string) bool {
-		return slices.ContainsFunc(route.Parameters, func(param parameterSpec) bool { return param.Name == name })
-	}
 	fmt.Fprintf(p, "\n### %s\n\n%s.", route.name, strings.TrimSuffix(route.Summary, "."))
-	if has("consistency") {
+	if route.hasParameter("consistency") {
 		p.WriteString(" *Read.*")
-	} else if has("timeout") {
-		parameters = append(parameters, parameterSpec{Name: "timeout", In: "query", Schema: schema{Type: "string"},
-			Description: "See [Reads](rest-cluster.md#reads)."})
 	}
 	if e.see != "" {
 		fmt.Fprintf(p, " See %s.", e.see)
@@ -197,32 +188,7 @@ func (p *restWriter) writeRoute(route restRoute) {
 	if e.language != "" {
 		fmt.Fprintf(p, "\n```%s\n%s\n```\n", e.language, e.response)
 	}
-	p.writeRequestFields(route, parameters)
-}
-
-func (p *restWriter) writeRequestFields(route restRoute, parameters []parameterSpec) {
-	var rows [][]string
-	add := func(name, in, kind, description string) {
-		p.requireDescription(route.name, name, description)
-		rows = append(rows, []string{inlineCode(name), in, kind, description})
-	}
-	for _, media := range slices.Sorted(maps.Keys(route.RequestBody.Content)) {
-		body, in := route.RequestBody.Content[media].Schema, "body"
-		if len(route.RequestBody.Content) > 1 {
-			in = media
-		}
-		for _, name := range slices.SortedFunc(maps.Keys(body.Properties), body.requiredFirst) {
-			kind := p.api.typeOf(body.Properties[name])
-			if slices.Contains(body.Required, name) {
-				kind += ", required"
-			}
-			add(name, in, kind, body.Properties[name].Description)
-		}
-	}
-	for _, param := range parameters {
-		add(param.Name, param.In, p.api.typeOf(param.Schema), param.Description)
-	}
-	p.table(rows, "Request field", "In", "Type", "Description")
+	p.writeRequestFields(route)
 }
 
 // requireDescriptions checks the fields of a response below a path. Only the OpenAPI document describes them.
@@ -241,22 +207,6 @@ func (p *restWriter) requireDescriptions(route, path string, s schema) {
 func (p *restWriter) requireDescription(route, field, description string) {
 	if description == "" {
 		p.t.Errorf(`%s: the field %s has no "description" in the OpenAPI document`, route, field)
-	}
-}
-
-// pageMention matches the name of a page of the manual, with an optional heading.
-var pageMention = regexp.MustCompile(`docs/((?:\w+/)*([\w-]+\.md)(?:#[\w-]+)?)`)
-
-// table writes a table, unless it has no rows. Its last column holds descriptions.
-func (p *restWriter) table(rows [][]string, columns ...string) {
-	if len(rows) > 0 {
-		p.WriteString("\n")
-		p.header(columns...)
-	}
-	for _, row := range rows {
-		description := &row[len(row)-1]
-		*description = pageMention.ReplaceAllString(*description, "[$2](../$1)")
-		p.row(row...)
 	}
 }
 

@@ -44,8 +44,8 @@ func engineSettings(c *Config) Group {
 				"set --monitor-ports but not this flag",
 			portNumber),
 		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval",
-			"interval between checks for expired workers; -1 disables expiry. A worker can expire only if it has "+
-				"sent heartbeats before, or if it has a P2P port and none of its ports respond",
+			"interval between checks for expired workers; -1 disables expiry. A worker that has never sent a "+
+				"heartbeat can expire only if none of its ports respond",
 			satisfies("-1 (off) or at least 1s", func(d time.Duration) bool { return d >= time.Second })),
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
 			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
