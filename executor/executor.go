@@ -102,7 +102,7 @@ func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool,
 
 // DefaultDeadline is the longest wait for a worker's answer. It is longer than LMCache's own
 // time limits between peers (30 s for an answer, 10 s for sending), which begin later. So a
-// worker that has given up on a peer can still say so.
+// worker that has given up on a peer can still report it.
 const DefaultDeadline = 40 * time.Second
 
 // Options are the dependencies and limits of an executor.

@@ -26,7 +26,7 @@ const (
 	maxFollowerStaleness   = 5 * time.Second // staleness above which a follower reports itself as stale
 	minFaultTolerantVoters = 3               // fewest voters that tolerate one failure
 	memoryWarningShare     = 0.85            // share of the memory limit above which a replica is reported
-	connectionWarningShare = 0.9             // likewise, of the connections that a REST port accepts
+	connectionWarningShare = 0.9             // of the connections that a REST port accepts
 	diskWarningFactor      = 8               // free space is low below this multiple of the required minimum
 
 	// RenewAdvice is the remedy for a certificate that has expired or is about to.

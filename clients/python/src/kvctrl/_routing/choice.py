@@ -108,7 +108,7 @@ def cheapest(facts: Facts, hits: dict[Engine, Hit], home: Engine | None) -> list
     shared, costs = min(facts.tokens_in(facts.shared.blocks * BLOCK_BYTES) + SLACK, longest), {}
     for engine, hit in hits.items():
         work = hit.work(tokens)
-        if not engine.load.waiting:  # Computing a shared prefix delays nobody, and serves later requests too.
+        if not engine.load.waiting:  # Computing a shared prefix delays no other request, and serves later ones too.
             work -= facts.shared.saving * max(shared - hit.tokens, 0)
         costs[engine] = engine.load.cost(facts.untracked[engine], work, tokens, longest)
     if home:

@@ -38,7 +38,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   };
   const unpinAll = {
     name: "Unpin all", confirm: "Unpin", danger: true,
-    describe: () => `Releases all pins of ${id}, in memory and on disk, whoever has made them. `
+    describe: () => `Releases all pins of ${id}, in memory and on disk, including those of other users. `
       + "Their chunks stay cached until they are evicted.",
     request: () => ({path: "/unpin", body: {instance_id: id, all: true}}),
     ...tokenResult("Unpinned"),
