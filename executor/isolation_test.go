@@ -1,14 +1,17 @@
 package executor
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -70,6 +73,32 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			f.locked(f.engines["b"].resume)
 			f.wantDone(moveOf("a", "b", 4), 4)
 			f.wantHung("c", "plugin-b")
+		})
+	}
+}
+
+// Moves that fail after a short check keep their destination in the status, and stay quick however long it hangs.
+func TestHungDestination_StaysKnown(t *testing.T) {
+	for name, dropsPackets := range map[string]bool{"a hung engine": false, "a host that drops packets": true} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("a", cpu, 4)
+			f.locked(func() { f.engines["b"].pause(dropsPackets) })
+			if dropsPackets {
+				f.exec.opts.PeerAnswers = func(ctx context.Context, _, _ string) error {
+					backoff.Sleep(ctx, 127*time.Second) // as long as Linux tries to connect
+					return syscall.ETIMEDOUT
+				}
+			}
+			f.wantFailure(moveOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "silent")
+			for range 15 {
+				time.Sleep(time.Minute)
+				began := time.Now()
+				f.wantFailure(moveOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "silent")
+				if took := time.Since(began); took > shortCheck+probeTick {
+					t.Errorf("a later move took %v, want %v", took, shortCheck)
+				}
+				f.wantHung("b")
+			}
 		})
 	}
 }

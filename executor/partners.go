@@ -157,7 +157,7 @@ func (op *operation) judgeProbe(p *probe, isLastChance bool) (remaining time.Dur
 		remaining = max(remaining, shortCheck-time.Since(op.watchedSince))
 	}
 	if remaining <= 0 {
-		return 0, fmt.Errorf("it has been silent for %s", s.total.Round(10*time.Millisecond))
+		return 0, timeouts.Silent(s.total)
 	}
 	return remaining, nil
 }

@@ -2,7 +2,9 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
@@ -149,7 +151,8 @@ func (e *Executor) runProbe(term context.Context, pr *probe) {
 	cancelRetry()
 }
 
-// attemptProbe sends one request, and ends the probe with its result unless ctx ends first.
+// attemptProbe sends one request, and ends the probe with its result unless ctx ends first. If the kernel gives up on
+// the connection, the silence continues.
 func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 	result := sync.OnceValue(func() error {
 		if pr.kind == greeting {
@@ -158,13 +161,14 @@ func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 		_, err := e.askForHealth(ctx, pr.worker, "Check") // Any response will do.
 		return err
 	})
+	var err error
 	defer func() {
 		_ = recover() // The waiting commands get the panic.
-		if ctx.Err() == nil {
+		if ctx.Err() == nil && !errors.Is(err, syscall.ETIMEDOUT) {
 			e.probes.end(pr, result)
 		}
 	}()
-	_ = result()
+	err = result()
 }
 
 // isCurrent reports whether a process is still the registered one of its worker.

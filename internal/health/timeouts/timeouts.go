@@ -5,6 +5,7 @@
 package timeouts
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -22,6 +23,8 @@ const (
 	maxReportDelay = registry.Micros(10 * time.Second / time.Microsecond)
 	// NoRequest is the error text of a worker to which a command sent nothing. Its state says nothing about its health.
 	NoRequest = "got no request"
+	// silentFor precedes a duration in the record of a failed check.
+	silentFor = "it has been silent for "
 )
 
 // Unanswered holds, for each member that has responded to no command since, the latest command that timed out.
@@ -152,7 +155,7 @@ func isTransferStalled(command *registry.Event) bool {
 
 // hasDestinationTimedOut reports whether the destination of a move did not respond to its check, or to the source.
 func hasDestinationTimedOut(command *registry.Event) bool {
-	hasFailedCheck := command.Cause == "unreachable" && len(command.Workers) == 0
+	hasFailedCheck := command.Cause == "unreachable" && (len(command.Workers) == 0 || silence(command) > 0)
 	return command.Dest.Instance != "" && (hasFailedCheck || isTransferStalled(command)) && duration(command) >= MinWait
 }
 
@@ -174,8 +177,23 @@ func hasWorker(command *registry.Event, state registry.EventState) bool {
 	})
 }
 
+// duration returns how long a command has waited. A move that fails quickly because earlier ones have found its
+// destination silent counts with that whole silence.
 func duration(command *registry.Event) time.Duration {
-	return time.Duration(command.Finished-command.Created) * time.Microsecond
+	return max(time.Duration(command.Finished-command.Created)*time.Microsecond, silence(command))
+}
+
+// Silent returns the error of a check to which a worker has not responded for the given time.
+func Silent(d time.Duration) error {
+	return errors.New(silentFor + d.Round(10*time.Millisecond).String())
+}
+
+// silence returns the time that the first error from Silent in a command's record states, or 0.
+func silence(command *registry.Event) time.Duration {
+	_, rest, _ := strings.Cut(command.Detail, silentFor)
+	text, _, _ := strings.Cut(rest, ";")
+	d, _ := time.ParseDuration(text)
+	return d
 }
 
 // of returns a member's timeout. A command from before its latest registration does not count, because it may have
