@@ -18,16 +18,17 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	taken := moves.add(running)
 	defer moves.remove(running)
 	facts := op.readMoveFacts(transfers, taken)
-	m := decideMove(facts)
+	m, threat := decideMove(facts), op.threatToCopy()
 	switch {
 	case m.strategy == refuse:
 		return failure(m.cause, "move: nothing was sent, because "+m.reason)
 	case m.strategy == sendNothing:
+		op.warnOf(threat)
 		return op.skipMove(transfers, m.reason)
-	case m.strategy != copyOnly && !facts.tooShort && op.overtakesClear():
-		m.strategy, m.reason = copyOnly, "the destination is about to be cleared"
-	case m.strategy != copyOnly && !facts.tooShort && op.isPartnerUnanswered():
-		m.strategy, m.reason = copyOnly, "the destination may still execute a command that has timed out"
+	case m.strategy == copyOnly:
+		op.warnOf(threat)
+	case threat != "" && !facts.tooShort:
+		m.strategy, m.reason = copyOnly, threat
 	case m.strategy == oneMove && !facts.tooShort:
 		mayDelete := moves.beginDelete(running)
 		if !mayDelete {
@@ -72,11 +73,23 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	return f
 }
 
-// overtakesClear reports whether a transfer may reach the destination before one of its clears has ended. A move does
-// not wait in the destination's queues, so it can pass a clear that was accepted first.
-func (op *operation) overtakesClear() bool {
-	return op.command.Dest.Instance != op.command.Source.Instance &&
-		op.executor.queues.hasClear(op.tasks[0].partner.WorkerRef)
+// threatToCopy returns why an earlier command may remove the prompt from the destination again, or "". A move does not
+// wait in the destination's queues, so it can overtake a clear that was accepted first.
+func (op *operation) threatToCopy() string {
+	switch {
+	case op.command.hasPartner() && op.executor.queues.hasClear(op.tasks[0].partner.WorkerRef):
+		return "the destination is about to be cleared"
+	case op.isPartnerUnanswered():
+		return "the destination may still execute a command that has timed out"
+	}
+	return ""
+}
+
+// warnOf warns of a result of threatToCopy.
+func (op *operation) warnOf(threat string) {
+	if threat != "" {
+		op.warnf("instance %q may lose the prompt again, because %s", op.command.Dest.Instance, threat)
+	}
 }
 
 // skipMove finishes a move whose destination already has the prompt.

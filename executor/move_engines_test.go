@@ -255,5 +255,6 @@ func TestMove_OvertakesClearOfDestination(t *testing.T) {
 		if ev.Remaining != 2 {
 			t.Errorf("got %d chunks at the source, want 2", ev.Remaining)
 		}
+		wantWarnings(t, f.wantDone(copyOf("plugin-a", "plugin-b", 8), 8), "may lose the prompt again")
 	})
 }

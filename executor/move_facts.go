@@ -160,9 +160,9 @@ func (op *operation) hasSentAll(transfer registry.EventFinish) fact {
 	for _, outcome := range transfer.Workers {
 		w, _ := op.registry().Worker(outcome.WorkerRef)
 		switch listed := op.prefixChunks(streamOf(w, from)); {
-		case outcome.NumTokens == 0:
 		case listed > sent:
 			return no
+		case outcome.NumTokens == 0:
 		case from != cpuBackend && (listed < sent || !op.chunks.known() || !isComplete(w, from)):
 			all = unknown
 		}
