@@ -13,7 +13,8 @@
 //  4. Commit the entries "event created" and "event running" in one round, unless the first
 //     is in the log already. From now on, workers may have received the command.
 //  5. Send the messages to all workers at the same time, each with a deadline.
-//  6. Commit the entry "event finished" with the outcome of every worker, and leave the queues.
+//  6. Commit the entry "event finished" with the outcome of every worker. The command leaves the
+//     queues before that, unless the next one needs something from the entry.
 //
 // Steps 2, 4 and 6 are those of executor/lifecycle, which commands of all planes share. No leader
 // repeats a command that may have been sent, and the transport never resends, so a worker gets it

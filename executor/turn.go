@@ -11,7 +11,7 @@ import (
 // is not used up before the workers have had their chance.
 const commitAllowance = time.Second
 
-// Enqueue implements lifecycle.QueuedTask. A move waits only in the queues of its source.
+// Enqueue implements lifecycle.QueuedTask. A move does not wait for its destination's commands.
 func (op *operation) Enqueue() (dequeue func()) {
 	names := oldDestinations(op.tasks)
 	for _, w := range refsOf(op.tasks) {
