@@ -42,7 +42,8 @@ func (d *draft) Write(p []byte) (int, error) {
 		}
 	}
 	d.size += n
-	if !d.spool.reserve(n) {
+	fits := d.spool.reserve(n)
+	if !fits {
 		d.err = errFull
 		return 0, d.err
 	}

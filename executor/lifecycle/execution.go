@@ -229,10 +229,7 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 			return cluster.Applied{}, err
 		})
 		committed = err == nil
-		hasShrunk := false
-		if errors.Is(err, cluster.ErrTooLarge) {
-			hasShrunk = shrinkEntry(&f)
-		}
+		hasShrunk := errors.Is(err, cluster.ErrTooLarge) && shrinkEntry(&f)
 		if !committed && !hasShrunk {
 			return ev, fmt.Errorf("event %q: %w", e.job.ID, ErrOutcomeUnknown)
 		}

@@ -74,8 +74,7 @@ func (m *Membership) Run(ctx context.Context) {
 		case m.Cluster.ID() == "":
 			m.findCluster(ctx)
 		default:
-			mustJoin := m.needsJoin(ctx)
-			if mustJoin {
+			if m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
 		}

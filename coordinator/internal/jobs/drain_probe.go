@@ -84,8 +84,8 @@ func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 	for _, p := range prefixes {
 		l := &load{prefix: p}
 		var known bool
-		l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash)
-		if known { // the earliest of the server's chunks
+		l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash) // the earliest of the server's chunks
+		if known {
 			l.tokens, known = d.tokenIDs(l.hashes)
 		}
 		if !known {

@@ -205,7 +205,8 @@ func (s *Store) learn(o *offer) (learned bool) {
 			c := Chunk{Hash: hash, Offset: -1, Parent: o.parent, ParentKnown: true}
 			packed, c.Width = blend.Pack(packed[:0], o.Tokens[i*o.ChunkSize:(i+1)*o.ChunkSize])
 			c.Packed = packed
-			if s.put(&c, true, 0) {
+			changed := s.put(&c, true, 0)
+			if changed {
 				s.mu.Lock()
 				s.counters.learned++
 				s.mu.Unlock()
