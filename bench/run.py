@@ -77,7 +77,7 @@ def main():
             document.save(document.RESULTS, {name: results[name] for name in KNOWN if name in results and name not in legs_before.ALONE})
     compared = {name: results.pop(name) for name in legs_before.ALONE if name in results}
     if not compared or len(names) > len(compared):
-        print(document.table(results))
+        print(document.table({name: results[name] for name in names if name in results}))
     if compared:
         print(document.table(compared, baseline="older build"))
     if faults:
