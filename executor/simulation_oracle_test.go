@@ -140,7 +140,8 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	isOneMove := first == req && !req.rank.engine.plugin && c.Source.Location == disk
 	// A rank that had less to send than the others deletes as much as they do. What the index listed must survive that.
 	isUnlisted := req.indexed <= first.found || req.indexed <= min(req.found, req.longestAfter)
-	hasGrown := req.lastServed.After(first.began) && isUnlisted
+	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
+		req.longestAfter >= first.found
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
 		o.excuse(hasGrown, prefixGrows) || o.excuse(first.wasLost && c.wasOnPeer(first), staleConfirmation) ||
 		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first), destinationEvicts),
@@ -226,9 +227,9 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	case "":
 		return
 	case harmNoMemory:
-		view := c.views[req.rank]
+		view, unforeseen := c.views[req.rank], o.countUnforeseenChunks(req.culprit, req)
 		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, cacheUnchecked) ||
-			o.excuse(o.hasUnforeseenChunks(req.culprit, req), indexBehind) ||
+			o.excuse(unforeseen > 0 && unforeseen+req.pinnedPages >= req.missingPages, indexBehind) ||
 			o.excuse(req.pinnedPages >= req.missingPages, pinsFillCache) {
 			return
 		}
@@ -246,19 +247,26 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	o.check(false, rule, "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }
 
-// hasUnforeseenChunks reports whether a move, up to the one that found no memory, has taken room on a worker for chunks
-// that the index did not list on its source, or about which it was wrong in a CPU cache.
-func (o *oracle) hasUnforeseenChunks(r *rank, harmful *request) bool {
-	return slices.ContainsFunc(o.requests, func(req *request) bool {
+// countUnforeseenChunks returns how much room on a worker the moves, up to the one that found no memory, have taken for
+// chunks that the index did not list on their source, or about which it was wrong in a CPU cache.
+func (o *oracle) countUnforeseenChunks(r *rank, harmful *request) (n int) {
+	for _, req := range o.requests {
 		if req.peer == nil || req.rank != r && req.peer != r || req.began.After(harmful.blamed) {
-			return false
+			continue
 		}
 		c := o.commandOf[req]
-		view, isDelete := c.views[req.rank], c.requestsTo(req.rank)[0] != req
-		wasListed := func(key registry.Key) bool { return isDelete || slices.Contains(view.inMemory[r], key) }
-		return req.found > view.prefix || req.rank == r && len(without(req.reloaded, view.inMemory[r])) > 0 ||
-			req.peer == r && slices.ContainsFunc(req.received, wasListed)
-	})
+		view := c.views[req.rank]
+		n += max(req.found-view.prefix, 0)
+		switch isDelete := c.requestsTo(req.rank)[0] != req; {
+		case req.rank == r:
+			n += len(without(req.reloaded, view.inMemory[r]))
+		case isDelete:
+			n += len(req.received)
+		default:
+			n += len(req.received) - len(without(req.received, view.inMemory[r]))
+		}
+	}
+	return n
 }
 
 // checkStatus checks that status names only engines that have not responded, and keeps naming them while they hang.
@@ -285,7 +293,8 @@ func (o *oracle) checkStatus(i int) {
 		case dest == nil || !dest.failedThroughout(c.submitted, now.at) || o.hasResponded(dest, c.ended, now.at):
 		case c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent,
 			c.event.Cause == string(CauseUnreachable) && len(c.event.Workers) == 0 &&
-				c.ended.Sub(c.accepted) > time.Second:
+				c.ended.Sub(c.accepted) > time.Second,
+			strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second:
 			o.check(namesDest, "truth", "after %s, status omits %s, for which %s waited",
 				now.after.EventID, dest.name, c.EventID)
 		}
