@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -158,6 +159,7 @@ func TestWrite_Returns503UntilReplicaHasCaughtUp(t *testing.T) {
 			clusterRoutes[route.Path] = true
 		}
 		node.starting.Store(true)
+		synctest.Wait() // for the commits of background tasks
 		before, tested := r.state.Applied(), 0
 		for _, route := range r.api.Routes {
 			if route.Method == http.MethodGet || route.Fleet || route.Role == access.Read || clusterRoutes[route.Path] {
