@@ -46,9 +46,9 @@ class InProcessFixture:
         eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2 * model.ranks)
 
     def add_engine(self, name: str, *flags: str, model: Model | None = None, disk: bool = False, without: str | None = None,
-                   has_gpu_defaults: bool = True) -> Engine:
-        """Starts another engine, optionally without one of the plugin's repairs."""
-        engine = self._start_engine(name, model or self._model, flags, disk, without)
+                   has_gpu_defaults: bool = True, yaml: str = "") -> Engine:
+        """Starts another engine, optionally without one of the plugin's repairs, or with more lines in its lmcache.yaml."""
+        engine = self._start_engine(name, model or self._model, flags, disk, without, yaml)
         self._wait_started(engine, has_gpu_defaults)
         return engine
 
@@ -159,13 +159,13 @@ class InProcessFixture:
         if has_gpu_defaults:
             self._launcher.check_gpu_defaults(self._processes[engine])
 
-    def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None) -> Engine:
+    def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None, yaml: str = "") -> Engine:
         recipe, port, directory = Recipe(), self.ports.take(), os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
         if without:
             Path(directory, f"without-{without}").touch()
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
-            config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self.ports, model, disk))
+            config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self.ports, model, disk) + yaml)
         variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
         if self._recompute:
             index = command.index("--kv-transfer-config") + 1

@@ -13,7 +13,7 @@ from real_vllm.client import ServerError, call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.launcher import Launcher
-from real_vllm.model import Model
+from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.mp_recipe import SERVED_MODEL
 from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, Output, OutputChecker, difference, eventually, expect, must_fail
 from real_vllm.variants import PLAIN, Variant, Variants, tagged, tenant
@@ -28,6 +28,7 @@ class SharingTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._files, self._rng, self._outputs = Variants(launcher.installation.variants), random.Random(seed), OutputChecker(seed)
         self._original, self._link = launcher.installation.truncated_model, os.path.join(launcher.run_dir, "model")
+        self._store = os.path.join(launcher.run_dir, "remote-store")
         self._point_link_at(self._original)
         self._fixture = InProcessFixture(launcher, Model(self._link), flags=["--served-model-name", SERVED_MODEL, *self._files.engine_flags()])
         self._a, self._b = self._fixture.a, self._fixture.b
@@ -53,6 +54,8 @@ class SharingTest:
         self._without("reset_prefix_cache", self.weights_then_reset, "wrong output")
         self._without("verify_weights", self.reset_then_weights, "wrong output")
         self._without("differs_from", self.rollout, "whether the move failed")
+        print("  remote_store", flush=True)
+        self.remote_store()
 
     def random_requests(self) -> None:
         """Predicts every hit and miss of requests that have the same tokens."""
@@ -129,6 +132,40 @@ class SharingTest:
             self._request(self._a, PLAIN)
         self._move(self._a, PLAIN, copy=True)
         self._request(self._b, PLAIN)
+
+    def remote_store(self) -> None:
+        """An engine can sleep although it cannot empty its remote store, which it uses only until its weights change."""
+        def sleep() -> None:
+            call(f"{engine.url}/sleep", {})
+            call(f"{engine.url}/wake_up", {})
+
+        def check(cached: int, cold: Output) -> None:
+            tokens, output = PLAIN.send(engine, self._tokens)
+            expect("whether the output is wrong", difference(output, cold) > TOLERANCE, False)
+            expect("cached tokens", tokens, cached)
+
+        self._new_prompt(PLAIN)
+        with self._tuned(self._b):
+            tuned = PLAIN.send(self._b, self._tokens, store=False)[1]
+        os.mkdir(self._store)
+        engine = self._fixture.add_engine("vllm-remote", "--served-model-name", SERVED_MODEL, *self._files.engine_flags(),
+                                          yaml=f"remote_url: fs://localhost:0{self._store}\nremote_serde: naive\n")
+        check(0, self._cold[PLAIN])
+        eventually("chunks in the remote store", lambda: sum(name.endswith(".data") for name in os.listdir(self._store)), HIT // CHUNK_TOKENS)
+        expect("result of a reset", call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})["success"], False)
+        sleep()
+        self._wait_indexed(engine, PLAIN, False)
+        check(HIT, self._cold[PLAIN])
+
+        sleep()
+        self._load(engine, self._files.tuned_model)
+        with contextlib.suppress(ServerError):  # Its lookup precedes the step that notices the new weights.
+            expect("whether the first output is wrong", difference(PLAIN.send(engine, self._tokens, store=False)[1], tuned) > TOLERANCE, False)
+        check(0, tuned)
+        self._wait_indexed(engine, PLAIN, True)
+        check(HIT, tuned)
+        sleep()
+        check(0, tuned)
 
     def _check_refused_move(self, source: Engine, destination: Engine, reason: str) -> None:
         result = self._fixture.cluster.cli("move", source.name, destination.name, self._tokens_flag(), *SLOW)

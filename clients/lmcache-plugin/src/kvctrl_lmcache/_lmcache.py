@@ -162,6 +162,9 @@ class StorageManager(Protocol):
     storage_backends: Mapping[str, object]
     local_cpu_backend: CPUBackend
 
+    def is_backend_bypassed(self, backend_name: str) -> bool: ...
+    def set_backend_bypass(self, backend_name: str, bypassed: bool) -> None: ...
+
 
 class TokenDatabase(Protocol):
     def process_tokens(self, tokens: Tokens) -> Iterable[tuple[int, int, Key]]: ...

@@ -2,6 +2,9 @@
 
 Callers replace the weights either just before a reset or just after it. A rank therefore samples its weights both at the
 reset and before the next step, and empties its cache again if they have changed in between.
+
+LMCache cannot empty a shared store. A rank uses one only while it has the weights that it started with, so that it can
+still sleep or pause.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import cast
 from weakref import WeakSet
 
@@ -21,6 +25,7 @@ PD = "PDBackend"  # It holds a request's chunks only until that request has load
 RESET_SECONDS = 120.0  # for a command that is running, and then again for the writes to disk
 
 _logger = logging.getLogger(__package__)
+_is_pausing: ContextVar[bool] = ContextVar("is_pausing", default=False)
 
 
 class Rank:
@@ -31,24 +36,40 @@ class Rank:
         self._weights = _weights.Weights() if cpu is None else _weights.of(cpu)
         self._weights.identity = dataclasses.replace(_weights.identify(worker.vllm_config), memory=self._sample())
         self._awaits_weights = False  # from a reset to the next step
+        self._has_new_weights = False
 
-    def reset(self, is_asleep: bool) -> bool:
-        """Reports whether the rank can no longer load anything from before."""
+    def reset(self, is_asleep: bool, is_pausing: bool = False) -> bool:
+        """Reports whether the rank's stores are empty. For a pause, the shared ones do not count."""
         identity = self._weights.identity
         if self._has_pipeline_stages:  # Its chunks also depend on the weights of earlier stages, so it matches no other rank from now on.
             identity = _weights.Identity(identity.settings, "", uuid.uuid4().hex)
         elif not is_asleep and (memory := self._sample()) != identity.memory:  # A sleeping GPU's memory is not mapped.
             identity = _weights.Identity(identity.settings, "", memory)
         self._awaits_weights = not self._has_pipeline_stages
+        self._has_new_weights |= identity != self._weights.identity
+        self._bypass_stale_stores()
         obstacle = self._remove_chunks(identity)
+        if not obstacle and not is_pausing and (shared := _shared_stores(self._engine)):
+            obstacle = f"LMCache cannot empty {' or '.join(shared)}"
         if obstacle:
             _logger.error("kvctrl-lmcache: the reset has failed, because %s", obstacle)
         return not obstacle
 
     def verify(self) -> None:
         if self._awaits_weights and self._sample() != self._weights.identity.memory:
-            self.reset(is_asleep=False)  # Until now, it has accepted moves from engines with the old weights.
+            self.reset(is_asleep=False, is_pausing=True)  # Until now, it has accepted moves from engines with the old weights.
         self._awaits_weights = False
+        self._bypass_stale_stores()  # LMCache's health monitor ends a bypass when a store recovers.
+
+    def _bypass_stale_stores(self) -> None:
+        if not self._has_new_weights:
+            return
+        storage = self._engine.storage_manager
+        for name in _shared_stores(self._engine):
+            if not storage.is_backend_bypassed(name):
+                _logger.warning("kvctrl-lmcache: %s may hold chunks of the old weights, so this engine no longer uses it. "
+                                "Empty it with its own tools before you restart the engine with new weights", name)
+                storage.set_backend_bypass(name, True)
 
     def _sample(self) -> str:
         return _weights.sample_tensors(self._worker.get_model().parameters())
@@ -92,6 +113,12 @@ def start_rank(worker: RankWorker) -> None:
     _ranks[:] = [Rank(engine, worker) for engine in engines if engine and engine.storage_manager]  # With MLA, only one rank stores.
 
 
+def reset_caches(original: Callable[..., None], core: EngineCore, *args: object, **kwargs: object) -> None:
+    """vLLM calls this for a sleep or a pause, and stays paused if the reset fails."""
+    with _requests.setting(_is_pausing, True):
+        original(core, *args, **kwargs)
+
+
 def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_running_requests: bool = False, reset_connector: bool = False) -> bool:
     """Runs beside the scheduler. Each rank gets the call after the steps that were scheduled before, and so after their stores."""
     has_succeeded = original(core, reset_running_requests, reset_connector)
@@ -101,12 +128,12 @@ def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_ru
         if connector.lookup_client is not None:
             for request in core.scheduler.requests:
                 connector.lookup_client.clear_lookup_status(request)  # Waiting requests look up again.
-    results = core.model_executor.collective_rpc(reset_rank, args=(core.model_executor.is_sleeping,))
+    results = core.model_executor.collective_rpc(reset_rank, args=(core.model_executor.is_sleeping, _is_pausing.get()))
     return has_succeeded and all(results)
 
 
-def reset_rank(_worker: RankWorker, is_asleep: bool) -> bool:
-    return all(rank.reset(is_asleep) for rank in _ranks)
+def reset_rank(_worker: RankWorker, is_asleep: bool, is_pausing: bool) -> bool:
+    return all(rank.reset(is_asleep, is_pausing) for rank in _ranks)
 
 
 def verify_weights() -> None:
@@ -125,9 +152,11 @@ def _remove_all(engine: Engine) -> str | None:
     _requests.release_all(engine)  # A lookup that has timed out may still be running, but it can no longer find those chunks.
     if DISK in backends and not _empty_disk(engine, cast(DiskBackend, backends[DISK])):
         return "the disk is still in use"
-    if shared := sorted(backends.keys() - {CPU, DISK, P2P, PD}):
-        return f"LMCache cannot empty {' or '.join(shared)}. If the weights have changed, stop the engines and empty it with its own tools"
     return None
+
+
+def _shared_stores(engine: Engine) -> list[str]:
+    return sorted(engine.storage_manager.storage_backends.keys() - {CPU, DISK, P2P, PD})
 
 
 def _empty_disk(engine: Engine, disk: DiskBackend) -> bool:
