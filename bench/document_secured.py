@@ -10,17 +10,17 @@ SECURED, PLAINTEXT, LMCACHE = "secured", "plaintext", "LMCache"
 CPU, THROUGHPUT = "CPU time", "throughput"
 
 LABELS = {
+    LOOKUP: "`POST /lookup` (in-process engines)",
     QUERY: "`POST /query`",
     DIRECTORY_MATCH: "`POST /directory/match`",
     DIRECTORY_LOOKUP: "`POST /directory/lookup`",
-    LOOKUP: "`POST /lookup` (in-process engines)",
 }
 
 CONCLUSION = """\
-- **With [TLS and API tokens](#the-secured-deployment), a lookup takes {least:.1f} to {most:.1f} times the CPU time** of a plaintext one.{lmcache}
+- **With [TLS and API tokens](#the-secured-deployment), a lookup takes {overhead:.1f} times the CPU time** of a plaintext one.{lmcache}
 """
 LMCACHE_CONCLUSION = """
-  LMCache's own services, which have no TLS, need {least:.0f} to {most:.0f} times as much as a secured replica."""
+  LMCache's controller, which has no TLS, needs {gain:.0f} times as much as a secured replica."""
 
 SECTION = """
 ## The secured deployment
@@ -51,11 +51,9 @@ def rows_of(leg: dict[str, Any], measure: str) -> dict[str, tuple[Any, Any]]:
 
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
-    lookups = rows_of(leg, CPU).values()
-    overheads = [secured["ours"] / plaintext["ours"] for secured, plaintext in lookups]
-    gains = [secured["lmcache"] / secured["ours"] for secured, _ in lookups if secured["lmcache"]]
-    lmcache = LMCACHE_CONCLUSION.format(least=min(gains), most=max(gains)) if gains else ""
-    return CONCLUSION.format(least=min(overheads), most=max(overheads), lmcache=lmcache)
+    secured, plaintext = rows_of(leg, CPU)[LOOKUP]
+    lmcache = LMCACHE_CONCLUSION.format(gain=secured["lmcache"] / secured["ours"]) if secured["lmcache"] else ""
+    return CONCLUSION.format(overhead=secured["ours"] / plaintext["ours"], lmcache=lmcache)
 
 
 def lookup_gain(leg: dict[str, Any]) -> str:

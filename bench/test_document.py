@@ -52,10 +52,10 @@ class SecuredTest(unittest.TestCase):
                          for work, secured, lmcache in ((names.LOOKUP, 60, 600), (names.QUERY, 70, None))
                          for setup, ours in ((names.SECURED, secured), (names.PLAINTEXT, 50))]}
 
-    def test_conclusion_gives_the_range_of_lookups(self) -> None:
+    def test_conclusion_is_about_the_controller(self) -> None:
         conclusion = document_secured.conclusion(self.leg(document_secured.CPU))
-        self.assertIn("1.2 to 1.4 times the CPU time", conclusion)
-        self.assertIn("10 to 10 times as much", conclusion)
+        self.assertIn("takes 1.2 times the CPU time", conclusion)
+        self.assertIn("needs 10 times as much", conclusion)
 
     def test_busy_machine_shows_only_cpu_time(self) -> None:
         busy = document_secured.section(self.leg(document_secured.CPU), document.value)
