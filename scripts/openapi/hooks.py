@@ -37,12 +37,20 @@ def before_call(context, case, kwargs):
                 case.body[name] = own
         if not case.body.get("ttl_seconds"):
             case.body.pop("renew", None)  # a pin without an end cannot be renewed
+        name_adapter(case.body)
         if case.path == "/unpin":
             select_pins(case.body)
         if case.path == "/directory/blend-lookup" and case.body.get("model_name", "") == "":
             case.body["model_name"] = "model"  # required if the request has tokens
     if case.query:
         ask(case.query)
+
+
+def name_adapter(body):
+    # An adapter needs both its name and its path.
+    for given, other in ("lora_name", "lora_path"), ("lora_path", "lora_name"):
+        if isinstance(body.get(given), str) and body[given] and body.get(other, "") == "":
+            body[other] = "adapter"
 
 
 def select_pins(body):
