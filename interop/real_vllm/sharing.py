@@ -144,28 +144,40 @@ class SharingTest:
             expect("whether the output is wrong", difference(output, cold) > TOLERANCE, False)
             expect("cached tokens", tokens, cached)
 
+        def stored_chunks() -> int:
+            return sum(name.endswith(".data") for name in os.listdir(self._store))
+
+        def new_weights() -> None:
+            sleep()
+            self._load(engine, self._files.tuned_model)
+            with contextlib.suppress(ServerError):  # Its lookup precedes the step that notices the new weights.
+                expect("whether the output is wrong", difference(PLAIN.send(engine, self._tokens, store=False)[1], tuned) > TOLERANCE, False)
+            check(0, tuned)
+
         self._new_prompt(PLAIN)
         with self._tuned(self._b):
             tuned = PLAIN.send(self._b, self._tokens, store=False)[1]
         os.mkdir(self._store)
-        engine = self._fixture.add_engine("vllm-remote", "--served-model-name", SERVED_MODEL, *self._files.engine_flags(),
+        engine = self._fixture.add_engine("vllm-remote", "--served-model-name", SERVED_MODEL,
                                           yaml=f"remote_url: fs://localhost:0{self._store}\nremote_serde: naive\n")
         check(0, self._cold[PLAIN])
-        eventually("chunks in the remote store", lambda: sum(name.endswith(".data") for name in os.listdir(self._store)), HIT // CHUNK_TOKENS)
+        eventually("chunks in the remote store", stored_chunks, HIT // CHUNK_TOKENS)
         expect("result of a reset", call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})["success"], False)
         sleep()
         self._wait_indexed(engine, PLAIN, False)
         check(HIT, self._cold[PLAIN])
 
-        sleep()
-        self._load(engine, self._files.tuned_model)
-        with contextlib.suppress(ServerError):  # Its lookup precedes the step that notices the new weights.
-            expect("whether the first output is wrong", difference(PLAIN.send(engine, self._tokens, store=False)[1], tuned) > TOLERANCE, False)
-        check(0, tuned)
+        with self._fixture.probes[engine].enabled("without-abandon_shared_stores"):
+            must_fail(new_weights, "without the repair abandon_shared_stores", "output is wrong")
+            self._load(engine, self._original)
+            call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})
+        new_weights()
         self._wait_indexed(engine, PLAIN, True)
         check(HIT, tuned)
+        PLAIN.send(engine, self._outputs.random_tokens(HIT) + SUFFIX)
         sleep()
         check(0, tuned)
+        expect("chunks in the remote store after the update", stored_chunks(), HIT // CHUNK_TOKENS)
 
     def _check_refused_move(self, source: Engine, destination: Engine, reason: str) -> None:
         result = self._fixture.cluster.cli("move", source.name, destination.name, self._tokens_flag(), *SLOW)

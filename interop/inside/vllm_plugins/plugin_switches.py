@@ -24,6 +24,7 @@ def install() -> None:
     for owner, name, substitute in (
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
+        (_reset, "abandon_shared_stores", lambda _: None),
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),

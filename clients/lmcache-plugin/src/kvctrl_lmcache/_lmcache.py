@@ -162,7 +162,6 @@ class StorageManager(Protocol):
     storage_backends: Mapping[str, object]
     local_cpu_backend: CPUBackend
 
-    def is_backend_bypassed(self, backend_name: str) -> bool: ...
     def set_backend_bypass(self, backend_name: str, bypassed: bool) -> None: ...
 
 
@@ -299,6 +298,7 @@ class TransferConfig(Protocol):
 class VllmConfig(Protocol):
     cache_config: CacheConfig
     kv_transfer_config: TransferConfig
+    lora_config: object | None
     model_config: ModelConfig
     parallel_config: ParallelConfig
     max_concurrent_batches: int  # the steps that are scheduled before the first one's result is known

@@ -113,6 +113,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # A reset reports success and removes nothing.
         _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
         _wrapped(core, "_reset_caches", _reset.reset_caches),
+        _wrapped(storage, "set_backend_bypass", _reset.set_backend_bypass),
         _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
         # Layers that LMCache cannot copy crash the engine or corrupt its cache (LMCache issues 3106 and 3339).

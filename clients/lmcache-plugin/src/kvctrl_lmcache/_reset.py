@@ -3,8 +3,8 @@
 Callers replace the weights either just before a reset or just after it. A rank therefore samples its weights both at the
 reset and before the next step, and empties its cache again if they have changed in between.
 
-LMCache cannot empty a shared store. A rank uses one only while it has the weights that it started with, so that it can
-still sleep or pause.
+LMCache cannot empty a shared store. A rank uses one only while it is known to have the weights that it started with, so
+that it can still sleep or pause.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import cast
 from weakref import WeakSet
 
 from . import _cache, _disk, _pins, _requests, _weights
-from ._lmcache import CPU, DISK, P2P, Connector, DiskBackend, Engine, EngineCore, Executor, RankWorker
+from ._lmcache import CPU, DISK, P2P, Connector, DiskBackend, Engine, EngineCore, Executor, RankWorker, StorageManager
 
 PD = "PDBackend"  # It holds a request's chunks only until that request has loaded them.
 RESET_SECONDS = 120.0  # for a command that is running, and then again for the writes to disk
@@ -36,7 +36,9 @@ class Rank:
         self._weights = _weights.Weights() if cpu is None else _weights.of(cpu)
         self._weights.identity = dataclasses.replace(_weights.identify(worker.vllm_config), memory=self._sample())
         self._awaits_weights = False  # from a reset to the next step
-        self._has_new_weights = False
+        # The samples cover neither an earlier stage, nor an adapter that is reloaded from its old path, nor every kind of tensor.
+        self._can_miss_changes = (self._has_pipeline_stages or worker.vllm_config.lora_config is not None
+                                  or not _weights.can_sample(worker.get_model().parameters()))
 
     def reset(self, is_asleep: bool, is_pausing: bool = False) -> bool:
         """Reports whether the rank's stores are empty. For a pause, the shared ones do not count."""
@@ -46,8 +48,8 @@ class Rank:
         elif not is_asleep and (memory := self._sample()) != identity.memory:  # A sleeping GPU's memory is not mapped.
             identity = _weights.Identity(identity.settings, "", memory)
         self._awaits_weights = not self._has_pipeline_stages
-        self._has_new_weights |= identity != self._weights.identity
-        self._bypass_stale_stores()
+        if self._can_miss_changes or identity != self._weights.identity:
+            abandon_shared_stores(self._engine)
         obstacle = self._remove_chunks(identity)
         if not obstacle and not is_pausing and (shared := _shared_stores(self._engine)):
             obstacle = f"LMCache cannot empty {' or '.join(shared)}"
@@ -59,17 +61,6 @@ class Rank:
         if self._awaits_weights and self._sample() != self._weights.identity.memory:
             self.reset(is_asleep=False, is_pausing=True)  # Until now, it has accepted moves from engines with the old weights.
         self._awaits_weights = False
-        self._bypass_stale_stores()  # LMCache's health monitor ends a bypass when a store recovers.
-
-    def _bypass_stale_stores(self) -> None:
-        if not self._has_new_weights:
-            return
-        storage = self._engine.storage_manager
-        for name in _shared_stores(self._engine):
-            if not storage.is_backend_bypassed(name):
-                _logger.warning("kvctrl-lmcache: %s may hold chunks of the old weights, so this engine no longer uses it. "
-                                "Empty it with its own tools before you restart the engine with new weights", name)
-                storage.set_backend_bypass(name, True)
 
     def _sample(self) -> str:
         return _weights.sample_tensors(self._worker.get_model().parameters())
@@ -95,6 +86,7 @@ class Rank:
 
 _connectors: WeakSet[Connector] = WeakSet()  # of this process: the scheduler's, a rank's, or both
 _ranks: list[Rank] = []  # at most one
+_abandoned: set[str] = set()  # the shared stores that it no longer uses
 
 
 def init_connector_state(original: Callable[..., None], connector: Connector, *args: object) -> None:
@@ -140,6 +132,19 @@ def verify_weights() -> None:
     """Call it before a step's loads and stores."""
     for rank in _ranks:
         rank.verify()
+
+
+def abandon_shared_stores(engine: Engine) -> None:
+    for name in set(_shared_stores(engine)) - _abandoned:
+        _logger.warning("kvctrl-lmcache: the weights may have changed, so this engine does not use %s until it restarts. "
+                        "If they have, empty that store with its own tools first", name)
+        _abandoned.add(name)
+        engine.storage_manager.set_backend_bypass(name, True)
+
+
+def set_backend_bypass(original: Callable[..., None], storage: StorageManager, backend_name: str, bypassed: bool) -> None:
+    """LMCache's health monitor ends a bypass when the store recovers."""
+    original(storage, backend_name, bypassed or backend_name in _abandoned)
 
 
 def _remove_all(engine: Engine) -> str | None:

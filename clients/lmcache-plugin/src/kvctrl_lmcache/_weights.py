@@ -119,6 +119,10 @@ def sample_tensors(tensors: Iterable[Tensor]) -> str:
     return _digest(map(_sample_tensor, tensors))
 
 
+def can_sample(tensors: Iterable[Tensor]) -> bool:
+    return all(_sample_tensor(tensor) or not tensor.numel() for tensor in tensors)
+
+
 def _sample_tensor(tensor: Tensor) -> bytes:
     import torch
 
