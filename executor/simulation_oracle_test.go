@@ -152,7 +152,7 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 // move. The index cannot tell how it got there, or that its eviction is on the way.
 func (c *simCommand) wasOnPeer(req *request) bool {
 	view, peer := c.views[req.rank], req.peer
-	admitted := peer.keysWithin(peer.engine.admissions, c.decided, c.ended)
+	admitted := peer.keysWithin(peer.engine.admissions, c.decided, c.ended.Add(time.Microsecond)) // It is rounded down.
 	return len(without(c.keys[:req.found], slices.Concat(view.onPeer, view.inMemory[peer], admitted))) == 0
 }
 
