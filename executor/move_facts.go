@@ -83,6 +83,9 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 			shared := without(t.chunks, others.loading)
 			need := len(t.chunks) - len(op.unevictable(t.partner, shared))
 			f.destRoom = op.roomOn(t.partner, need, without(others.chunks, shared))
+			if f.destRoom.isOverbooked { // A mark of a chunk that has not arrived no longer reserves its room.
+				f.destRoom.need = int64(max(need, len(t.lacked)))
+			}
 		}
 	}
 	return f
@@ -147,7 +150,8 @@ func (op *operation) roomOn(w registry.WorkerInfo, need int, taken []registry.Ke
 	}
 	reserved := setOf(without(taken, op.unevictable(w, taken)))
 	free := capacity - reg.MayBeLostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
-	return room{instance: w.Instance, need: int64(need), free: max(free, 0), chunkSize: op.chunks.size}
+	return room{instance: w.Instance, need: int64(need), free: max(free, 0), isOverbooked: free < 0,
+		chunkSize: op.chunks.size}
 }
 
 // hasSentAll reports whether a transfer has covered all of the prompt that the source holds now. From the CPU cache, a

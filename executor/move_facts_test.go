@@ -76,6 +76,16 @@ func TestMove_RoomOnDestination(t *testing.T) {
 		f.wantFailure(secondPrompt(moveOf("c", "b", 8)), registry.EventFailed, CauseNoRoom, `"b"`)
 		f.wantDone(first, 8)
 	})
+	withFleet(t, "the room of a failed transfer can be taken", func(t *testing.T, f *fleet) {
+		f.revealSize("b", 3)
+		f.store("a", cpu, 4, 8)
+		f.locked(func() { f.timing = lostTransfers{} })
+		f.wantFailure(copyOf("a", "b", 8), registry.EventFailed, CauseNotArrived, "")
+		f.locked(func() { f.timing = fixedTiming{} })
+		f.store("b", cpu, 104, 108)
+		f.wantDone(secondPrompt(copyOf("b", "c", 8)), 8)
+		f.wantFailure(copyOf("a", "b", 8), registry.EventFailed, CauseNoRoom, "needs room for 2 chunks")
+	})
 	withFleet(t, "pins count once", func(t *testing.T, f *fleet) {
 		f.revealSize("b", 3)
 		f.store("a", cpu, 4, 8, 12, 104, 108)
@@ -310,3 +320,8 @@ func TestMove_IsNotSentWithoutItsMarks(t *testing.T) {
 		})
 	}
 }
+
+// lostTransfers makes every transfer to an unmodified engine fail silently.
+type lostTransfers struct{ fixedTiming }
+
+func (lostTransfers) losesTransfer(*rank) bool { return true }

@@ -56,6 +56,7 @@ type moveFacts struct {
 type room struct {
 	instance              string
 	need, free, chunkSize int64
+	isOverbooked          bool // the marks and pins exceed the whole cache
 }
 
 func (r room) shortfall() int64 { return max(r.need-r.free, 0) }
