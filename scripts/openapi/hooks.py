@@ -49,7 +49,7 @@ def before_call(context, case, kwargs):
 def name_adapter(body):
     # An adapter needs both its name and its path.
     for given, other in ("lora_name", "lora_path"), ("lora_path", "lora_name"):
-        if isinstance(body.get(given), str) and body[given] and body.get(other, "") == "":
+        if isinstance(body.get(given), str) and body[given] and body.get(other) in (None, ""):
             body[other] = "adapter"
 
 
