@@ -169,9 +169,9 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	case *lmcache.PinWorkerMsg:
 		keys = r.pin(pluginwire.ParsePin(m.Location), keysOf(m.Tokens))
 	case *lmcache.CompressWorkerMsg:
-		return r.convert(keysOf(*m.Tokens), true)
+		return r.convert(req, keysOf(*m.Tokens), true)
 	case *lmcache.DecompressWorkerMsg:
-		return r.convert(keysOf(*m.Tokens), false)
+		return r.convert(req, keysOf(*m.Tokens), false)
 	case *lmcache.MoveWorkerMsg:
 		return r.move(req, m)
 	}
@@ -191,7 +191,7 @@ func (r *rank) pin(p pluginwire.Pin, keys []registry.Key) []registry.Key {
 	return keys
 }
 
-func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, error) {
+func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]registry.Key, error) {
 	keys = r.prefix(cpu, keys)
 	if slices.ContainsFunc(keys, func(key registry.Key) bool { return r.chunks[cpu][key].compressed == compressed }) {
 		return nil, errors.New("") // a failed assertion
@@ -199,12 +199,15 @@ func (r *rank) convert(keys []registry.Key, compressed bool) ([]registry.Key, er
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
 		c.compressed, c.moved = compressed, false // LMCache replaces the object.
-		c.wasIndexBehind = r.lastReport != nil && !isClosed(r.lastReport)
+		c.wasIndexBehind = req.wasIndexBehind || r.isIndexBehind()
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)
 	return keys, nil
 }
+
+// isIndexBehind reports whether some of the rank's cache events are on their way.
+func (r *rank) isIndexBehind() bool { return r.lastReport != nil && !isClosed(r.lastReport) }
 
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
 	f := r.engine.fleet

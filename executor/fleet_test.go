@@ -131,6 +131,7 @@ type request struct {
 	culprit                      *rank // the worker whose state has caused the harm
 	blamed                       time.Time
 	missingPages, pinnedPages    int  // of the culprit
+	wasIndexBehind               bool // when it arrived
 	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
 
 	// Only for moves.
@@ -478,7 +479,7 @@ func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, e
 func (f *fleet) record(r *rank, msg lmcache.Message, asked time.Time) *request {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	req := &request{rank: r, msg: msg, asked: asked, arrived: time.Now()}
+	req := &request{rank: r, msg: msg, asked: asked, arrived: time.Now(), wasIndexBehind: r.isIndexBehind()}
 	f.requests = append(f.requests, req)
 	if m, ok := msg.(*lmcache.MoveWorkerMsg); ok {
 		req.peer = f.ranks[m.NewPosition[0]]
