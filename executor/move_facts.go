@@ -77,6 +77,9 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 		if f.fromDisk && f.sourceRoom.shortfall() == 0 {
 			f.sourceRoom = op.roomOn(t.source, len(t.chunks), taken[t.source.WorkerRef].chunks)
 		}
+		if !f.fromDisk && !f.crowdsTransfer {
+			f.crowdsTransfer = op.crowdsTransfer(t, taken[t.source.WorkerRef].chunks)
+		}
 		if f.destRoom.shortfall() == 0 && len(t.lacked) > 0 {
 			// The chunks that it holds need room too, unless they are marked, or it would evict them for the others.
 			others := taken[t.partner.WorkerRef]
@@ -89,6 +92,16 @@ func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.
 		}
 	}
 	return f
+}
+
+// crowdsTransfer reports whether the chunks that a rank sends from its CPU cache, which can then no longer be evicted,
+// would leave too little room for those that running moves still have to deliver to it.
+func (op *operation) crowdsTransfer(t rankTransfer, incoming []registry.Key) bool {
+	if len(op.held(streamOf(t.source, cpuBackend), incoming)) == len(incoming) {
+		return false
+	}
+	own := without(t.chunks, incoming)
+	return op.roomOn(t.source, len(own)-len(op.unevictable(t.source, own)), incoming).shortfall() > 0
 }
 
 func destHasPrompt(transfers []rankTransfer) fact {

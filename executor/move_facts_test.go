@@ -86,6 +86,18 @@ func TestMove_RoomOnDestination(t *testing.T) {
 		f.wantDone(secondPrompt(copyOf("b", "c", 8)), 8)
 		f.wantFailure(copyOf("a", "b", 8), registry.EventFailed, CauseNoRoom, "needs room for 2 chunks")
 	})
+	withFleet(t, "a running transfer keeps its room", func(t *testing.T, f *fleet) {
+		f.revealSize("b", 3)
+		f.store("a", cpu, 4, 8)
+		f.store("b", cpu, 104, 108)
+		f.locked(func() { f.timing = slowCommands{of: map[string]time.Duration{"a": 5 * time.Second}} })
+		first := f.detach(copyOf("a", "b", 8))
+		f.settle()
+		f.wantFailure(secondPrompt(copyOf("b", "c", 8)), registry.EventFailed, CauseNoRoom, "a transfer to the source")
+		f.wantDone(secondPrompt(copyOf("b", "c", 4)), 4)
+		f.wantDone(first, 8)
+		f.wantDone(secondPrompt(copyOf("b", "c", 8)), 8)
+	})
 	withFleet(t, "pins count once", func(t *testing.T, f *fleet) {
 		f.revealSize("b", 3)
 		f.store("a", cpu, 4, 8, 12, 104, 108)

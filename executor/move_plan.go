@@ -44,6 +44,8 @@ type moveFacts struct {
 	destStalled bool
 	// loadedByMove means that an earlier move has left the prompt in the source's CPU cache.
 	loadedByMove bool
+	// crowdsTransfer means that the move would take the room of a running transfer to its source.
+	crowdsTransfer bool
 
 	destHasPrompt        fact
 	destHasCPUCache      fact // unknown until the destination has reported any location
@@ -79,6 +81,9 @@ func decideMove(f moveFacts) movePlan {
 			"could hang the source")
 	case loadLeaks && !f.loadedByMove && f.sourceRoom.shortfall() > 0:
 		return f.sourceRoom.refusal()
+	case !f.sourcePlugin && f.crowdsTransfer:
+		return movePlan{strategy: refuse, cause: CauseNoRoom, reason: "a transfer to the source is running, which " +
+			"would hang if the prompt became unevictable there; send the move again when that has ended"}
 	case !f.destPlugin && f.destRoom.shortfall() > 0:
 		return f.destRoom.refusal()
 	case !f.deletes:
