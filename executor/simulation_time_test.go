@@ -131,8 +131,19 @@ func (o *oracle) checkProgress(c *simCommand) {
 	default: // It does not depend on time.
 		return
 	}
-	o.check(isJustified || isHung(source) || isHung(dest) || o.excuse(isStuck, destinationStuck), "progress",
+	o.check(isJustified || isHung(source) || isHung(dest) || o.excuse(isStuck, destinationStuck) ||
+		o.excuse(o.followsAbandonedTransfer(c, dest), sourceGivesUp), "progress",
 		"%s failed after %s, although its engines were only slow: %s", c, took, c.event.Detail)
+}
+
+// followsAbandonedTransfer reports whether a move has failed its check after another source gave up on its destination,
+// which has since gone from its stall straight to a command. That command is then no longer a reason for its silence.
+func (o *oracle) followsAbandonedTransfer(c *simCommand, dest *engine) bool {
+	wasAbandoned := slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.peerSilent && req.peer.engine == dest && req.ended.After(c.accepted) && req.ended.Before(c.ended)
+	})
+	return wasAbandoned && len(c.requests) == 0 &&
+		uncovered(c.ended.Add(-c.deadline()/2), c.ended, append(o.silences(dest), o.busyTimes(dest.name)...)) <= justNow
 }
 
 // hasMissedPeer reports whether a move's destination lacked some of the chunks at a time when the move looked for them.
