@@ -144,6 +144,7 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 		req.longestAfter >= first.found
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
 		o.excuse(hasGrown, prefixGrows) || o.excuse(first.wasLost && c.wasOnPeer(first), staleConfirmation) ||
+		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
 		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
@@ -165,6 +166,13 @@ func (c *simCommand) lostOnPeer(req *request) []registry.Key {
 // has lost events, or the index did not list the prompt on the source, so that its keys may be unknown.
 func (c *simCommand) hasReasonToDoubt(req *request) bool {
 	return c.warns("cannot confirm") && (len(c.lostOnPeer(req)) > 0 || c.views[req.rank].prefix == 0)
+}
+
+// hasBlindConfirmation reports whether the keys of a transfer were unknown, so that any new chunk on the destination
+// could confirm it, and there was one.
+func (c *simCommand) hasBlindConfirmation(req *request) bool {
+	return c.views[req.rank].prefix == 0 && c.event.Confirmed != registry.MoveConfirmed &&
+		len(req.peer.keysWithin(req.peer.engine.admissions, c.decided, c.ended.Add(time.Microsecond))) > 0
 }
 
 func (c *simCommand) requestsTo(r *rank) []*request {
@@ -203,7 +211,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found
 			hasArrived := int64(req.transferred*simChunk) == ev.NumTokens
 			o.check(hasArrived || o.excuse(hasEvicted, prefixEvicted) ||
-				o.excuse(req.wasLost && c.hasReasonToDoubt(req), unconfirmedLoss) ||
+				o.excuse(req.wasLost && (c.hasReasonToDoubt(req) || c.hasBlindConfirmation(req)), unconfirmedLoss) ||
 				o.excuse(req.wasLost && c.wasOnPeer(req), staleConfirmation),
 				"truth", "%s is done, but has not arrived", c)
 			last := all[len(all)-1]
