@@ -206,8 +206,10 @@ func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]re
 	return keys, nil
 }
 
-// isIndexBehind reports whether some of the rank's cache events are on their way.
-func (r *rank) isIndexBehind() bool { return r.lastReport != nil && !isClosed(r.lastReport) }
+// isIndexBehind reports whether some of the rank's cache events are on their way, or were lost without a sign.
+func (r *rank) isIndexBehind() bool {
+	return r.lastReport != nil && !isClosed(r.lastReport) || r.skipped[cpu] > 0
+}
 
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
 	f := r.engine.fleet
