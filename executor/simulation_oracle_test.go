@@ -309,12 +309,13 @@ func (o *oracle) checkStatus(i int) {
 	}
 }
 
-// hasResponded reports whether the executor has had a response from an engine between two times. An engine that has run
-// out of memory still responds on some ranks or ports.
+// hasResponded reports whether the executor has had a response from an engine between two times, or one that shows a
+// transfer to it. An engine that has run out of memory still responds on some ranks or ports.
 func (o *oracle) hasResponded(e *engine, from, to time.Time) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		c := o.commandOf[req]
-		return req.rank.engine == e && req.answered && !req.ended.After(to) &&
+		isFromEngine := req.rank.engine == e || req.transferred > 0 && req.peer.engine == e
+		return isFromEngine && req.answered && !req.ended.After(to) &&
 			(req.ended.After(from) || c != nil && c.ended.After(from))
 	})
 }
