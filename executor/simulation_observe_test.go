@@ -40,6 +40,13 @@ func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 	i, _ := strconv.Atoi(string(number[:3]))
 	c, began := s.commands[i], time.Now()
 	running := slices.IndexFunc(entries, func(entry []byte) bool { return fsm.Type(entry[0]) == fsm.TypeRunEvent })
+	// A command that has to wait for its entry "created" has read its workers before the end of that commit.
+	if len(c.commits) == 0 || running >= 0 && !c.commits[len(c.commits)-1].to.Equal(began) {
+		c.looksEmpty = map[int64]bool{}
+		for _, w := range s.log.Registry().Workers(c.Source.Instance) {
+			c.looksEmpty[w.Worker] = !w.Stores
+		}
+	}
 	if running >= 0 {
 		c.decided, c.sharesCommit = began, running > 0
 		c.runEntries++
@@ -51,10 +58,6 @@ func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 // observeDecision records the index from which the executor has decided what to send.
 func (s *simulation) observeDecision(c *simCommand) {
 	reg := s.log.Registry()
-	c.looksEmpty = map[int64]bool{}
-	for _, w := range reg.Workers(c.Source.Instance) {
-		c.looksEmpty[w.Worker] = !w.Stores
-	}
 	if c.Kind != registry.CommandMove {
 		return
 	}
