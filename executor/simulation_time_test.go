@@ -139,11 +139,16 @@ func (o *oracle) checkProgress(c *simCommand) {
 // followsAbandonedTransfer reports whether a move has failed its check after another source gave up on its destination,
 // which has since gone from its stall straight to a command. That command is then no longer a reason for its silence.
 func (o *oracle) followsAbandonedTransfer(c *simCommand, dest *engine) bool {
-	wasAbandoned := slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.peerSilent && req.peer.engine == dest && req.ended.After(c.accepted) && req.ended.Before(c.ended)
-	})
-	return wasAbandoned && len(c.requests) == 0 &&
+	return o.wasAbandoned(dest, c) && len(c.requests) == 0 &&
 		uncovered(c.ended.Add(-c.deadline()/2), c.ended, append(o.silences(dest), o.busyTimes(dest.name)...)) <= justNow
+}
+
+// wasAbandoned reports whether a source has given up on a move's destination while that move waited.
+func (o *oracle) wasAbandoned(dest *engine, c *simCommand) bool {
+	return slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.peerSilent && req.peer.engine == dest && req.ended.After(c.accepted) && req.ended.Before(c.ended) &&
+			o.commandOf[req] != c
+	})
 }
 
 // hasMissedPeer reports whether a move's destination lacked some of the chunks at a time when the move looked for them.
@@ -180,6 +185,7 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 	}
 	reasons := append(o.silences(source), o.elections...)
+	var doubted []interval // the commands of destinations that have to respond again
 	for _, other := range o.commands {
 		if other.Source.Instance != source.name || other.accepted.IsZero() || other.accepted.After(c.accepted) {
 			continue
@@ -198,6 +204,9 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 		o.cover(other != c && partner.failedWithin(c.accepted, c.accepted), "a command waits behind a hung partner")
 		reasons = append(reasons, o.clearTimes(partner, other)...)
+		if o.wasAbandoned(partner, other) {
+			doubted = append(doubted, o.busyTimes(partner.name)...)
+		}
 		for _, silence := range o.silences(partner) {
 			times := []time.Time{silence.from, queuedAt(other)}
 			for _, req := range o.requests { // An engine that hangs can still finish its running command.
@@ -213,7 +222,9 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 	}
 	idle := uncovered(c.accepted, started, reasons)
-	o.check(idle <= idleAllowance, "isolation", "%s waited for %s without a reason", c, idle)
+	o.check(idle <= idleAllowance ||
+		o.excuse(uncovered(c.accepted, started, append(reasons, doubted...)) <= idleAllowance, sourceGivesUp),
+		"isolation", "%s waited for %s without a reason", c, idle)
 }
 
 // clearTimes returns the times in which a move may give way to a clear that its destination is executing.
