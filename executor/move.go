@@ -85,7 +85,7 @@ func (op *operation) threatToCopy() string {
 	return ""
 }
 
-// warnOf warns of a result of threatToCopy.
+// warnOf warns that the destination may lose the prompt again, unless threat is empty.
 func (op *operation) warnOf(threat string) {
 	if threat != "" {
 		op.warnf("instance %q may lose the prompt again, because %s", op.command.Dest.Instance, threat)

@@ -23,7 +23,7 @@ const (
 	maxReportDelay = registry.Micros(10 * time.Second / time.Microsecond)
 	// NoRequest is the error text of a worker to which a command sent nothing. Its state says nothing about its health.
 	NoRequest = "got no request"
-	// silentFor precedes a duration in the record of a failed check.
+	// silentFor precedes a duration in the record of a failed check. Stored records are parsed, so do not reword it.
 	silentFor = "it has been silent for "
 )
 
