@@ -252,12 +252,14 @@ func (c *simCommand) checkedAt() time.Time {
 	return c.decided.Add(-justNow)
 }
 
-// queuedAt returns when a command began to wait: at its acceptance, or after its first commit.
+// queuedAt returns when a command began to wait: at its acceptance, or after the commit of its entry "created". A
+// commit from before its acceptance is one that an earlier leader lost.
 func queuedAt(c *simCommand) time.Time {
-	if len(c.commits) == 0 || c.sharesCommit {
+	created := slices.IndexFunc(c.commits, func(commit interval) bool { return !commit.from.Before(c.accepted) })
+	if created < 0 || c.sharesCommit {
 		return c.accepted
 	}
-	return c.commits[0].to
+	return c.commits[created].to
 }
 
 // mayHaveStalled reports whether an engine that has run out of memory was also silent for another reason, which would
