@@ -205,26 +205,33 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		o.cover(other != c && partner.failedWithin(c.accepted, c.accepted), "a command waits behind a hung partner")
 		reasons = append(reasons, o.clearTimes(partner, other)...)
 		if o.wasAbandoned(partner, other) {
-			doubted = append(doubted, o.busyTimes(partner.name)...)
+			doubted = append(doubted, o.waitingTimes(other, partner, o.busyTimes(partner.name))...)
 		}
-		for _, silence := range o.silences(partner) {
-			times := []time.Time{silence.from, queuedAt(other)}
-			for _, req := range o.requests { // An engine that hangs can still finish its running command.
-				if req.rank.engine == partner && req.answered && silence.overlaps(req.ended, req.ended) {
-					times = append(times, req.ended)
-				}
-			}
-			noticed := slices.MaxFunc(times, time.Time.Compare)
-			if limit := noticed.Add(other.deadline()/2 + noticeTime); silence.to.IsZero() || silence.to.After(limit) {
-				silence.to = limit
-			}
-			reasons = append(reasons, silence)
-		}
+		reasons = append(reasons, o.waitingTimes(other, partner, o.silences(partner))...)
 	}
 	idle := uncovered(c.accepted, started, reasons)
 	o.check(idle <= idleAllowance ||
 		o.excuse(uncovered(c.accepted, started, append(reasons, doubted...)) <= idleAllowance, sourceGivesUp),
 		"isolation", "%s waited for %s without a reason", c, idle)
+}
+
+// waitingTimes shortens the silences of a move's destination to the times in which the move may wait for it.
+func (o *oracle) waitingTimes(move *simCommand, dest *engine, silences []interval) (waits []interval) {
+	for _, silence := range silences {
+		times := []time.Time{silence.from, queuedAt(move)}
+		for _, req := range o.requests { // An engine that hangs can still finish its running command.
+			isDuringSilence := silence.overlaps(req.ended, req.ended) && !req.ended.Equal(silence.to)
+			if req.rank.engine == dest && req.answered && isDuringSilence {
+				times = append(times, req.ended)
+			}
+		}
+		noticed := slices.MaxFunc(times, time.Time.Compare)
+		if limit := noticed.Add(move.deadline()/2 + noticeTime); silence.to.IsZero() || silence.to.After(limit) {
+			silence.to = limit
+		}
+		waits = append(waits, silence)
+	}
+	return waits
 }
 
 // clearTimes returns the times in which a move may give way to a clear that its destination is executing.
