@@ -98,6 +98,27 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 	}
 }
 
+// All ranks delete the same chunks, so one that had nothing to send must not lose a longer prefix that it has since
+// stored.
+func TestMove_PrefixGrowsOnOneRank(t *testing.T) {
+	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
+		source := f.startEngine("a", replyTokens(4), replyTokens(0))
+		f.startEngine("b", replyTokens(0), replyTokens(0))
+		f.admit("a", 0, cpu, 4)
+		defer time.AfterFunc(time.Second, func() {
+			f.admit("a", 1, cpu, 4, 8)
+			f.admit("b", 0, cpu, 4)
+		}).Stop()
+
+		wantWarnings(t, f.wantDone(moveOf("a", "b", 8), 4), "useless without its beginning")
+		for rank, w := range source {
+			if got, want := w.copyFlags(), []bool{true}; !slices.Equal(got, want) {
+				t.Errorf("rank %d: got copy flags %v, want %v", rank, got, want)
+			}
+		}
+	})
+}
+
 // Chunks that the destination reported before the copy prove nothing if the keys are unknown or events were lost.
 // The move succeeds with a warning, and deletes nothing.
 func TestMove_DistrustsEarlierReports(t *testing.T) {
