@@ -187,13 +187,19 @@ func (o *oracle) checkIsolation(c *simCommand) {
 	reasons := append(o.silences(source), o.elections...)
 	var doubted []interval // the commands of destinations that have to respond again
 	for _, other := range o.commands {
-		if other.Source.Instance != source.name || other.accepted.IsZero() || other.accepted.After(c.accepted) {
+		if other.Source.Instance != source.name {
 			continue
 		}
+		isEarlier := !other.accepted.IsZero() && !other.accepted.After(c.accepted)
 		for _, commit := range other.commits {
-			if commit.to.Sub(commit.from) > justNow {
+			// A command that was ahead in the queue is accepted later if its leader loses that commit.
+			wasAhead := other.wasLost(commit) && commit.from.Before(c.accepted.Add(justNow))
+			if commit.to.Sub(commit.from) > justNow && (isEarlier || wasAhead) {
 				reasons = append(reasons, commit)
 			}
+		}
+		if !isEarlier {
+			continue
 		}
 		if len(other.requests) > 0 {
 			reasons = append(reasons, interval{other.requests[0].asked, other.ended})
@@ -259,10 +265,14 @@ func (c *simCommand) checkedAt() time.Time {
 	return c.decided.Add(-justNow)
 }
 
-// queuedAt returns when a command began to wait: at its acceptance, or after the commit of its entry "created". A
-// commit from before its acceptance is one that an earlier leader lost.
+// wasLost reports whether a commit belongs to an attempt that did not reach the log, because its leader was deposed.
+func (c *simCommand) wasLost(commit interval) bool {
+	return c.accepted.IsZero() || commit.from.Before(c.accepted)
+}
+
+// queuedAt returns when a command began to wait: at its acceptance, or after the commit of its entry "created".
 func queuedAt(c *simCommand) time.Time {
-	created := slices.IndexFunc(c.commits, func(commit interval) bool { return !commit.from.Before(c.accepted) })
+	created := slices.IndexFunc(c.commits, func(commit interval) bool { return !c.wasLost(commit) })
 	if created < 0 || c.sharesCommit {
 		return c.accepted
 	}
