@@ -586,9 +586,17 @@ func FuzzPlane(f *testing.F) {
 		f.Add(s.entry[0], s.entry[4:len(s.entry)-4])
 	}
 	f.Add(uint8(0), pinSectionSample())
-	if section, err := os.ReadFile(filepath.Join("testdata", "section.v1.golden")); err == nil {
-		b, _ := hex.DecodeString(strings.Join(strings.Fields(string(section)), ""))
+	files, _ := filepath.Glob(filepath.Join("testdata", "*.golden"))
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			f.Fatal(err)
+		}
+		b, _ := hex.DecodeString(strings.Join(strings.Fields(string(text)), ""))
 		f.Add(uint8(0), b)
+		if len(b) >= 8 { // It may be an entry.
+			f.Add(b[0], b[4:len(b)-4])
+		}
 	}
 	f.Fuzz(func(t *testing.T, typ uint8, body []byte) {
 		newest := (Plane{}).Newest(fsm.Type(typ))
@@ -609,8 +617,8 @@ func decodeAnything(t *testing.T, written []byte) {
 	}
 	again := encode(fsm.Type(written[0]), int(written[1]), v)
 	switch v.(type) {
-	case *events, *changeKeyPins, *leaseKeys, *checkpointImport, *removeLostKeys, *repair:
-		// Encoding may reorder the dictionary of these entries.
+	case *events, *changeKeyPins, *leaseKeys, *checkpointImport, *removeLostKeys, *repair, *l1Repair, *purgeStep:
+		// These entries have a dictionary, which encoding builds again from the names that are in use.
 		if read, err := decoded(again); err != nil || fmt.Sprintf("%+v", read) != fmt.Sprintf("%+v", v) {
 			t.Errorf("%+v became %+v, %v", v, read, err)
 		}
