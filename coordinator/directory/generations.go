@@ -42,6 +42,9 @@ const (
 	chunkOverheadBytes = 256
 )
 
+// isInitial reports whether the first generation is still the current one, and has no chunks.
+func (g *tokenGenerations) isInitial() bool { return g.number == 0 && len(g.current.pages) == 0 }
+
 // rotate starts the generation with the given number: the current generation becomes the previous one, which is
 // dropped. rotate has no effect unless number is higher than the current generation's.
 func (g *tokenGenerations) rotate(number uint64) {

@@ -82,23 +82,31 @@ func (d *Directory) Capture() *Captured {
 // isInitial reports whether the state equals that of a new Directory, so that a snapshot can omit it. The caller holds
 // d.mu.
 func (d *Directory) isInitial() bool {
+	table := d.table.Load()
 	return d.chunkSize == 0 &&
+		d.servers.len() == 0 &&
 		d.changes == Changes{} &&
+		d.awaitingContact != restoredReplicated &&
+		d.vanished.len() == 0 &&
 		d.streams.len() == 0 &&
 		d.positions.len() == 0 &&
 		d.batchStats == BatchStats{} &&
 		d.incompletePools.len() == 0 &&
 		d.repairs.isInitial() &&
+		d.scannedPools.len() == 0 &&
 		d.disks.len() == 0 &&
 		d.layout == nil &&
-		d.generations.number == 0 &&
+		d.generations.isInitial() &&
 		!d.prefixStoreOnly &&
+		d.erasure == 0 &&
 		d.quotas.len() == 0 &&
 		d.defaultQuotaPlusOne == 0 &&
 		d.pinTable.isInitial() &&
+		d.legacyPins.len() == 0 &&
 		d.jobs.byID.len() == 0 &&
 		len(d.idempotencyKeys) == 0 &&
-		len(d.tickets.Recent) == 0
+		len(d.tickets.Recent) == 0 &&
+		(table == nil || table.Digest() == new(chunks.Table).Digest())
 }
 
 // FullState returns the captured state except for the table of placements, in the same order on all replicas.
