@@ -618,7 +618,7 @@ func decodeAnything(t *testing.T, written []byte) {
 	again := encode(fsm.Type(written[0]), int(written[1]), v)
 	switch v.(type) {
 	case *events, *changeKeyPins, *leaseKeys, *checkpointImport, *removeLostKeys, *repair, *l1Repair, *purgeStep:
-		// These entries have a dictionary, which encoding builds again from the names that are in use.
+		// These entries have a dictionary, which encoding rebuilds from the names that are in use.
 		if read, err := decoded(again); err != nil || fmt.Sprintf("%+v", read) != fmt.Sprintf("%+v", v) {
 			t.Errorf("%+v became %+v, %v", v, read, err)
 		}

@@ -98,8 +98,8 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 	}
 }
 
-// All ranks delete the same chunks, so one that had nothing to send must not lose a longer prefix that it has since
-// stored.
+// All ranks delete the same chunks. A rank that had nothing to send must not lose a longer prefix that it has stored
+// since.
 func TestMove_PrefixGrowsOnOneRank(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 		source := f.startEngine("a", replyTokens(4), replyTokens(0))

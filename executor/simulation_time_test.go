@@ -192,7 +192,7 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 		isEarlier := !other.accepted.IsZero() && !other.accepted.After(c.accepted)
 		for _, commit := range other.commits {
-			// A command that was ahead in the queue is accepted later if its leader loses that commit.
+			// A command whose first commit is lost was ahead in the queue, but is accepted only in the next term.
 			wasAhead := other.wasLost(commit) && commit.from.Before(c.accepted.Add(justNow))
 			if commit.to.Sub(commit.from) > justNow && (isEarlier || wasAhead) {
 				reasons = append(reasons, commit)
@@ -221,7 +221,8 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		"isolation", "%s waited for %s without a reason", c, idle)
 }
 
-// waitingTimes shortens the silences of a move's destination to the times in which the move may wait for it.
+// waitingTimes returns the part of each silence for which a move may wait for its destination. Each has its own
+// allowance, which a response restarts unless it ends that silence.
 func (o *oracle) waitingTimes(move *simCommand, dest *engine, silences []interval) (waits []interval) {
 	for _, silence := range silences {
 		times := []time.Time{silence.from, queuedAt(move)}
