@@ -11,7 +11,7 @@ from typing import Literal
 from . import _address, _grace
 from ._hooks import after_import, wrap
 
-__version__ = "0.12.0.dev0"
+__version__ = "0.13.0.dev0"
 __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds in-process mode in each.
