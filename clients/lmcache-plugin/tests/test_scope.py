@@ -40,6 +40,14 @@ class ScopeTest(unittest.TestCase):
         for value in ["a"], {"a": 1}, None, 0.5, True:
             self.assertIsNone(_scope.mask_of(request({"lmcache.tag.user": value})))
 
+    def test_only_the_salts_of_verify_share_a_scope(self) -> None:
+        shared = _scope.mask("kvctrl-verify", {})
+        for salt in "kvctrl-verify", "kvctrl-verify.", "kvctrl-verify.1", "kvctrl-verify.2":
+            self.assertEqual(_scope.mask_of(request(salt=salt)), shared)
+        for salt in "", "alice", "kvctrl", "kvctrl-verify-1", "kvctrl-verifyx.1", "KVCTRL-VERIFY.1", "a.kvctrl-verify.1":
+            self.assertEqual(_scope.mask_of(request(salt=salt)), _scope.mask(salt, {}))
+        self.assertNotEqual(_scope.mask_of(request({"lmcache.tag.user": "a"}, "kvctrl-verify.1")), shared)
+
     def test_other_parameters_are_no_scope(self) -> None:
         self.assertEqual(_scope.mask_of(request({"lmcache.skip_save": True, "do_remote_decode": True}, salt="")), ())
         self.assertEqual(_scope.without_tags({"lmcache.tag.user": "a", "lmcache.ttl": 5}), {"lmcache.ttl": 5})

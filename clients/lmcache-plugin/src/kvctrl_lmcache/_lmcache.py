@@ -354,6 +354,7 @@ class Connector(Protocol):
 class MPTracker(Protocol):
     """LMCacheMPRequestTracker. The plugin adds the last attribute."""
 
+    cache_salt: str
     max_offload_tokens: object
     mm_adjusted_prompt_ids: list[int]
     kvctrl_has_states: bool
@@ -404,6 +405,8 @@ class Adapter(Protocol):
 
 
 class Request(Protocol):
+    """The plugin adds the last attribute."""
+
     request_id: str
     all_token_ids: Tokens
     output_token_ids: Tokens
@@ -411,6 +414,7 @@ class Request(Protocol):
     cache_salt: str | None
     lora_request: Adapter | None
     kv_transfer_params: dict[str, object] | None
+    kvctrl_load: dict[str, object]
 
 
 class Scheduler(Protocol):

@@ -19,6 +19,7 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
     tracker = original(connector, request)
     if tracker is known:
         return tracker
+    tracker.cache_salt = _scope.tenant_of(request)
     if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
         tracker.max_offload_tokens = None
     mask = _scope.mask("", _scope.adapter_tags(request))

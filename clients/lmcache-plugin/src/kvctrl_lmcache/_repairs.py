@@ -27,6 +27,7 @@ from . import (
     _reset,
     _sharing,
     _source,
+    _verify,
 )
 from ._hooks import wrap
 
@@ -137,6 +138,9 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(scheduler, "_handle_invalid_blocks", _connector.handle_invalid_blocks),
         # A request that ends while it waits keeps its pins (since LMCache pull request 4512, forever).
         _wrapped(connector, "get_finished", _connector.get_finished),
+        # Not a repair: the report for kvctrld verify.
+        _wrapped(connector, "update_state_after_alloc", _verify.update_state_after_alloc),
+        _wrapped(scheduler, "_connector_finished", _verify.connector_finished),
     ]
 
 
@@ -155,6 +159,8 @@ def of_mp_connector() -> list[Repair]:
         # A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240).
         _wrapped(scheduler, "_free_request", _mp.free_request),
         _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp.update_from_kv_xfer_finished),
+        # Not a repair: the report for kvctrld verify.
+        _wrapped(scheduler, "_connector_finished", _verify.connector_finished),
     ]
 
 

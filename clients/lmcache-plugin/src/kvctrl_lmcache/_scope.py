@@ -15,6 +15,7 @@ from ._lmcache import Request, Tokens
 
 TAG_PREFIX, ADAPTER_TAG = "lmcache.tag.", "lora"
 MASKED_TOKENS = 8
+VERIFY_TENANT = "kvctrl-verify"
 
 Mask = tuple[int, ...]  # empty for a request without a scope
 
@@ -40,7 +41,13 @@ def mask_of(request: Request) -> Mask | None:
     tags.pop(ADAPTER_TAG, None)  # A client must not choose an adapter's chunks.
     if any(type(value) not in (str, int) for value in tags.values()):
         return None
-    return mask(request.cache_salt or "", {name: str(value) for name, value in tags.items()} | adapter_tags(request))
+    return mask(tenant_of(request), {name: str(value) for name, value in tags.items()} | adapter_tags(request))
+
+
+def tenant_of(request: Request) -> str:
+    """Gives all salts of kvctrld verify one tenant. vLLM keeps them apart, so a repeated prompt has to be loaded from LMCache."""
+    salt = request.cache_salt or ""
+    return VERIFY_TENANT if salt.startswith(VERIFY_TENANT + ".") else salt
 
 
 def adapter_tags(request: Request) -> dict[str, str]:
