@@ -26,13 +26,14 @@ from kvctrl import production_stack
 from kvctrl._routing.forwarding import EngineFailed, observed
 from kvctrl._routing.request_stats import AbortAwareMonitor
 
-__all__ = ["CHAT", "CHATS", "TOKEN", "AbortAwareMonitor", "RouterTest", "chat", "hit", "url"]
+__all__ = ["CHAT", "CHATS", "CRASH", "TOKEN", "AbortAwareMonitor", "RouterTest", "chat", "hit", "url"]
 
 logging.getLogger("kvctrl").addHandler(logging.NullHandler())
 
 CHATS = "/v1/chat/completions"
 CHAT = {"messages": [{"role": "user", "content": "hello"}]}  # too short for the history
 TOKEN = b'data: {"choices":[{"delta":{"content":"x"}}]}\n\n'
+CRASH = object()  # The engine fails its health check from then on.
 
 
 def url(engine: str) -> str:
@@ -75,7 +76,7 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.adapters = {"sql": "/adapters/sql"}
         self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.draining = self.slow = ""
         self.seconds_per_call, self.busy = 0.0, {name: asyncio.Lock() for name in "abc"}
-        # What an engine does with a request: a status, followed by chunks, pauses in seconds and exceptions.
+        # What an engine does with a request: a status, followed by chunks, pauses in seconds, exceptions and CRASH.
         self.responses: dict[str, list[Any]] = {name: [200, TOKEN] for name in "abcd"}
         self.attempts: list[str] = []  # the engines that have got a request
         self.queries: list[Any] = []
@@ -139,7 +140,9 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         for step in steps:
             if isinstance(step, Exception):
                 raise step
-            if isinstance(step, bytes):
+            if step is CRASH:
+                self.crashed += name
+            elif isinstance(step, bytes):
                 yield step
             else:
                 await asyncio.sleep(step)

@@ -41,6 +41,9 @@ class Engine(BaseHTTPRequestHandler):
             self.answer({"token_ids": list(range(int(prompt)))})
         elif body.get("refuse") == self.headers["Host"]:
             self.send_error(503)
+        elif body.get("crash") == self.headers["Host"]:
+            self.server.shutdown()
+            self.server.socket.close()
         elif body.get("hang") == self.headers["Host"]:
             self.is_hanging.set()
             self.rfile.read()  # until the router disconnects
@@ -137,19 +140,18 @@ class RouterProcessTest(unittest.TestCase):
             self.assertEqual(self.ask("completions", prompt="2500"), second)
         with self.subTest("a server error fails over"):
             self.assertEqual(self.ask("completions", prompt="2501", refuse=second), first)
-        with self.subTest("the retry of a client that has given up goes elsewhere"):
+        with self.subTest("the request of a client that has given up is canceled"):
             body: dict[str, Any] = {"prompt": "2502", "hang": second}
             with contextlib.closing(http.client.HTTPConnection(self.url.removeprefix("http://"))) as connection:
                 connection.request("POST", "/v1/completions", json.dumps(body | {"model": "sim"}))
                 self.assertTrue(Engine.is_hanging.wait(FOREVER))
             self.assertTrue(Engine.was_released.wait(FOREVER))
-            self.assertEqual(self.ask("completions", **body), first)
         with self.subTest("a burst is spread"), ThreadPoolExecutor(BURST) as pool:
             chosen = list(pool.map(lambda _: self.ask("completions", prompt="3000", burst=True), range(BURST)))
             self.assertGreaterEqual(min(chosen.count(first), chosen.count(second)), BURST / 3, chosen)
+        with self.subTest("a request that has crashed an engine goes to no other"):
+            self.assertEqual(self.ask("completions", prompt="1024", crash=second), "")
         with self.subTest("a dead engine is avoided"):
-            self.holder.shutdown()
-            self.holder.server_close()
             self.assertEqual([self.ask("completions", prompt="1024") for _ in range(5)], [first] * 5)
 
 

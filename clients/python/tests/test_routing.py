@@ -273,6 +273,15 @@ class FailureTest(RouterTest):
                 await self.route()
         self.assertEqual(len(logs.output), 2, logs.output)
 
+    async def test_forms_are_spread_over_the_engines_that_are_alive(self) -> None:
+        async def route_form() -> str:
+            request = SimpleNamespace(headers={}, scope={"path": "/v1/audio/transcriptions"})
+            return await asyncio.create_task(self.router.route_request(self.endpoints, {}, self.stats, request, {}))
+
+        self.dead = "a"
+        self.assertEqual(Counter([await route_form() for _ in range(8)]), {url("b"): 4, url("c"): 4})
+        self.assertEqual((self.tokenized, self.queries), ([], []))
+
     async def test_malformed_requests_are_left_to_the_engine(self) -> None:
         nested: list[Any] = []
         for _ in range(2000):

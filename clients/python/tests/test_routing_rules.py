@@ -1,4 +1,4 @@
-"""Tests the rules of _routing/DESIGN.md with seeded traffic. MediaTest in test_routing_prompts.py has the fourth."""
+"""Tests the rules of _routing/DESIGN.md with seeded traffic. MediaTest in test_routing_prompts.py has the last."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
+
+import httpx
 
 from kvctrl._routing.choice import Facts, expected_hits
 from kvctrl._routing.engine import Engine
-from kvctrl._routing.health import MAX_PAUSE, MAX_STRIKES
+from kvctrl._routing.health import MAX_REFUSALS, MAX_STRIKES, PAUSE
 from kvctrl._routing.index import Indexed
 from kvctrl._routing.load import Hit
 from kvctrl._routing.prompt import BLOCK_BYTES, Prompt
 from kvctrl._routing.sharing import Shared
-from router_rig import TOKEN, RouterTest, chat, hit, url
+from router_rig import CRASH, TOKEN, RouterTest, chat, hit, url
 
 SEEDS = range(4)
 FOREVER = 1e5  # seconds
@@ -32,7 +35,12 @@ SERVER_ERRORS: dict[str, list[Any]] = {
     "draining": [500, b"{}"],
     "refusing": [503, b"{}"],
     "an error in the stream": [200, 0.5, event(error={"code": 500}), b"data: [DONE]\n\n"],
-    "a crash during the wait": [200, 0.5, ConnectionResetError()],
+    "a broken connection": [200, 0.5, ConnectionResetError()],
+}
+CRASHES: dict[str, tuple[list[Any], int]] = {  # with the status that the client gets
+    "a status": ([500, CRASH, b"{}"], 500),
+    "an error in the stream": ([200, 0.5, CRASH, event(error={"code": 500})], 200),
+    "a broken connection": ([200, 0.5, CRASH, ConnectionResetError()], 502),
 }
 CLIENT_ERRORS: list[list[Any]] = [
     *([status, b"{}"] for status in (400, 401, 404, 501)),
@@ -54,7 +62,7 @@ class RuleTest(RouterTest):
         return self.router._fleet[url(name)]
 
 
-class NoNeedlessFailureTest(RuleTest):
+class FailoverTest(RuleTest):
     async def test_request_fails_over_whatever_the_caches_say(self) -> None:
         for seed, (fault, response) in enumerate(SERVER_ERRORS.items()):
             with self.subTest(fault):
@@ -70,41 +78,62 @@ class NoNeedlessFailureTest(RuleTest):
                 self.assertIn("a", self.attempts)
                 self.assertEqual((len(self.tokenized), sum(self.router.counts.requests.values())), (20, 20))
 
-    async def test_clients_retry_goes_to_an_engine_that_has_not_failed_it(self) -> None:
-        faults: list[list[Any]] = [[500, b"{}"], [503, b"{}"], [200, FOREVER]]
-        for seed in SEEDS:
-            self.reset()
-            rng = random.Random(seed)
-            for conversation in range(6):
-                await self.route(chat(conversation))
-            self.responses |= {name: rng.choice(faults) for name in rng.sample("abc", 2)}
-            for conversation in rng.choices(range(9), k=12):
-                replies = [await self.send(chat(conversation, 1), user=rng.choice(["", "ann"]), patience=8)]
-                while replies[-1].status != 200:
-                    replies.append(await self.send(chat(conversation, 1), patience=8))
-                    self.assertEqual(len({reply.engine for reply in replies}), len(replies), seed)
-                await asyncio.sleep(rng.uniform(0, 20))
-
-    async def test_failing_engine_gets_only_trials_until_it_has_recovered(self) -> None:
-        for response in [503, b"{}"], [200, FOREVER]:
-            self.reset()
-            self.responses["a"], began, number = response, self.clock.now, 0
-            while self.clock.now - began < 4 * MAX_PAUSE:
-                number += 1
-                await self.send(turns(str(number)), patience=2)
+    async def test_request_that_has_crashed_an_engine_goes_to_no_other(self) -> None:
+        for crash, (response, want_status) in CRASHES.items():
+            with self.subTest(crash):
+                self.reset()
+                self.router.max_instance_failover_reroute_attempts, self.responses = 2, dict.fromkeys("abc", [500, b"{}"])
+                for _ in range(MAX_REFUSALS):  # These errors are forgotten once the engines have served other requests.
+                    await self.send()
                 await asyncio.sleep(1)
-            self.assertTrue(MAX_STRIKES + 3 <= self.attempts.count("a") <= MAX_STRIKES + 9, Counter(self.attempts))
-            self.responses["a"] = [200, TOKEN]
-            await asyncio.sleep(MAX_PAUSE)
-            self.assertGreaterEqual((await self.spread())["a"], 3)
+                self.responses = dict.fromkeys("abc", [200, TOKEN])
+                await self.spread()
+                self.responses = dict.fromkeys("abc", response)
+                self.assertEqual(((await self.send()).status, len(self.crashed)), (want_status, 1))
+                self.responses = dict.fromkeys("abc", [200, TOKEN])
+                self.assertNotIn(self.crashed, await self.spread())
 
-    async def test_failover_is_never_a_trial(self) -> None:
-        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [503, b"{}"]
-        for number in range(3 * MAX_STRIKES):
-            await self.send(turns(str(number)))
-        await asyncio.sleep(MAX_PAUSE)
-        self.prompt_tokens, self.found, self.responses["b"] = 2048, {"a": hit(1024), "b": hit(2048)}, [503, b"{}"]
-        self.assertEqual(((await self.send()).status, self.attempts[-2:]), (200, ["b", "c"]))
+    async def test_check_from_before_a_crash_does_not_count(self) -> None:
+        async def respond_late(_: str) -> httpx.Response:
+            status = 503 if self.crashed else 200
+            await asyncio.sleep(0.2)
+            return httpx.Response(status)
+
+        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, 2, CRASH, event(error={"code": 500})]
+        request = asyncio.create_task(self.send())
+        await asyncio.sleep(1.9)
+        with mock.patch.object(self.router.engines, "get", respond_late):
+            self.assertTrue(self.engine_at("a").check(self.clock.now))
+            await request
+        self.assertEqual(self.attempts, ["a"])
+
+    async def test_request_that_has_not_reached_a_dead_engine_fails_over(self) -> None:
+        class CannotConnect(ConnectionError):  # like aiohttp's ClientConnectorError
+            os_error = ConnectionRefusedError()
+
+        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, CRASH, CannotConnect()]
+        self.assertEqual(((await self.send()).status, self.attempts), (200, ["a", "b"]))
+
+    async def test_drain_fails_no_request_even_as_the_engine_exits(self) -> None:
+        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, 5, TOKEN]
+        self.prompt_tokens, self.found = 2048, {"a": hit(2048)}
+        last = asyncio.create_task(self.send())
+        await asyncio.sleep(1)
+        self.draining = "a"
+        replies = [await self.send() for _ in range(MAX_REFUSALS)] + [await last]
+        for response in [500, CRASH, b"{}"], [200, CRASH, ConnectionResetError()]:
+            self.draining, self.crashed, self.responses["a"] = "", "", response
+            await asyncio.sleep(2)
+            replies.append(await self.send())
+            self.assertEqual(self.crashed, "a")
+        self.assertEqual({(reply.status, reply.body) for reply in replies}, {(200, TOKEN)})
+
+    async def test_warns_if_failover_is_off(self) -> None:
+        with self.assertNoLogs("kvctrl", "WARNING"):
+            self.router.max_instance_failover_reroute_attempts = 1
+        with self.assertLogs("kvctrl", "WARNING") as logs:
+            self.router.max_instance_failover_reroute_attempts = 0
+        self.assertIn("failover is off", logs.output[0])
 
     async def test_last_engines_error_reaches_the_client(self) -> None:
         for reroutes, dead, want_attempts in (0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1):
@@ -120,45 +149,76 @@ class NoNeedlessFailureTest(RuleTest):
             await self.send({"input": "x", "previous_response_id": "1"}, user="ann", path="/v1/responses")
         self.assertEqual(self.attempts, [self.attempts[0]] * 2)
 
-    async def test_stored_conversation_stays_on_a_failing_engine(self) -> None:
+    async def test_draining_engine_costs_no_lookup(self) -> None:
+        self.prompt_tokens, self.draining, self.found = 512, "a", {"c": hit(512)}
+        self.assertEqual((await self.spread(3), self.router.counts.lookups["ok"]), ({"c": 3}, 3))
+
+
+class PauseTest(RuleTest):
+    def paused(self) -> list[str]:
+        return [name for name in "abc" if self.clock.now < self.engine_at(name).record.paused_until]
+
+    async def test_retries_leave_a_hung_engine_until_it_has_recovered(self) -> None:
+        self.prompt_tokens, self.found, self.responses["a"] = 2048, {"a": hit(2048)}, [200, FOREVER]
+
+        async def client(number: int) -> list[str]:
+            first = await self.send(turns(str(number)), patience=8)
+            await asyncio.sleep(1)
+            return [first.engine, await self.route(turns(str(number)))]
+
+        self.assertEqual(await asyncio.gather(*map(client, range(MAX_STRIKES))), [["a", mock.ANY]] * MAX_STRIKES)
+        self.assertEqual(self.attempts.count("a"), MAX_STRIKES)
+        await asyncio.sleep(PAUSE)
+        self.assertEqual(((await self.send(patience=8)).engine, self.paused()), ("a", ["a"]))
+        self.responses["a"] = [200, TOKEN]
+        await asyncio.sleep(PAUSE)
+        self.assertEqual(await self.spread(3), {"a": 3})
+
+    async def test_stored_conversation_stays_on_a_paused_engine(self) -> None:
         continuation = {"input": "x", "previous_response_id": "1"}
         home = await self.route(continuation, user="ann", path="/v1/responses")
-        for key in range(MAX_STRIKES):
-            self.engine_at(home).record.failed(key, self.clock.now, "status 500")
+        self.engine_at(home).record.paused_until = self.clock.now + PAUSE
         self.assertEqual(await self.route(continuation, user="ann", path="/v1/responses"), home)
 
-    async def test_request_that_is_canceled_and_resent_keeps_its_engine(self) -> None:
-        self.prompt_tokens, self.found, self.responses["a"] = 2048, {"a": hit(2048)}, [200, 0.5, TOKEN]
-        self.assertEqual((await self.send(patience=0.2)).status, 499)
-        self.assertEqual((await self.route(), self.attempts), ("a", ["a", "a"]))
+    async def test_request_that_is_stopped_and_resent_keeps_its_engine(self) -> None:
+        home = await self.route(chat(1))
+        self.responses[home] = [200, 60, TOKEN]
+        for patience in 0.2, 2, 2, 30, 30:
+            self.assertEqual((await self.send(chat(1, 1), patience=patience))[:2], (home, 499))
+        self.assertEqual(await self.route(chat(1, 1)), home)
 
-    async def test_clients_faults_cost_no_conversation_its_engine(self) -> None:
+    async def test_interrupted_job_is_spread_whenever_it_restarts(self) -> None:
+        async def run_job() -> Counter[str]:
+            self.responses = dict.fromkeys("abc", [200, 60, TOKEN])
+            replies = await asyncio.gather(*(self.send(turns(str(number)), patience=10) for number in range(30)))
+            return Counter(reply.engine for reply in replies)
+
+        for pause in 0, 1, PAUSE, 20, 0, 100, 1:
+            self.assertLessEqual(max((await run_job()).values()), 12, pause)
+            await asyncio.sleep(pause)
+            self.responses = dict.fromkeys("abc", [200, TOKEN])
+            await self.send()
+
+    async def test_errors_cost_no_conversation_its_engine(self) -> None:
         for seed in SEEDS:
             self.reset()
             self.router.max_instance_failover_reroute_attempts, rng = 1, random.Random(seed)
             homes = {conversation: await self.route(chat(conversation)) for conversation in range(3)}
+            changed_mind = [200, 0.5, TOKEN]
             for number in range(30):
-                body, response = rng.choice([
-                    (turns(str(number)), rng.choice(CLIENT_ERRORS)),
-                    (turns(str(number)), [200, 0.5, TOKEN]),  # The client changes its mind.
-                    (turns("one request that every engine fails"), [500, b"{}"]),
-                ])
-                self.responses = dict.fromkeys("abc", response)
-                await self.send(body, patience=0.2)
-            self.assertFalse([name for name in "abc" if self.engine_at(name).record.is_failing])
+                self.responses = dict.fromkeys("abc", rng.choice([rng.choice(CLIENT_ERRORS), changed_mind, [500, b"{}"], [503, b"{}"]]))
+                await self.send(turns(str(number)), patience=0.2)
+                self.assertEqual(self.paused(), [])
             self.responses = dict.fromkeys("abc", [200, TOKEN])
             self.assertEqual({conversation: await self.route(chat(conversation, 1)) for conversation in homes}, homes)
 
-    async def test_engine_that_is_only_busy_is_not_avoided(self) -> None:
+    async def test_engine_that_is_only_busy_is_not_paused(self) -> None:
+        await self.spread()
         self.endpoints, self.responses["a"] = self.endpoints[:1], [200, 10, TOKEN]
         patient = asyncio.create_task(self.send())
         await asyncio.sleep(4)
         replies = await asyncio.gather(*(self.send(turns(str(number)), patience=8) for number in range(5)), patient)
-        self.assertEqual(([reply.status for reply in replies], self.engine_at("a").record.has_strikes), ([499] * 5 + [200], False))
-
-    async def test_draining_engine_costs_no_lookup(self) -> None:
-        self.prompt_tokens, self.draining, self.found = 512, "a", {"c": hit(512)}
-        self.assertEqual((await self.spread(3), self.router.counts.lookups["ok"]), ({"c": 3}, 3))
+        self.assertEqual(([reply.status for reply in replies], self.paused()), ([499] * 5 + [200], []))
 
 
 class KnowledgeTest(RuleTest):

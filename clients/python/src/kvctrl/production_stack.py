@@ -25,6 +25,7 @@ from ._routing.engine import Engine
 from ._routing.forwarding import announce, observed
 from ._routing.index import Index, Indexed
 from ._routing.load import Hit, Untracked
+from ._routing.log import logger
 from ._routing.media import before_media, has_embeddings
 from ._routing.metrics import Collector, Counts
 from ._routing.prompt import Prompt
@@ -57,8 +58,6 @@ class KvctrlRouter(routing_logic.KvawareRouter):
     It must be a subclass, because the router passes the request's body only to the classes that it knows.
     """
 
-    max_instance_failover_reroute_attempts = 0  # The router sets it from its flag.
-
     def __init__(self, session_key: str | None = None, kv_aware_threshold: int | None = None, **controller_settings: Any) -> None:
         # The constructor of the base class would create LMCache's controller.
         self.session_key = session_key
@@ -75,6 +74,19 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self._fleet: dict[str, Engine] = {}
         self._prefixes: defaultdict[str, SharedPrefixes] = defaultdict(SharedPrefixes)  # by model
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._reroutes = 0
+
+    @property
+    def max_instance_failover_reroute_attempts(self) -> int:
+        """The router sets it from its flag when it starts, and to 0 whenever it is reconfigured."""
+        return self._reroutes
+
+    @max_instance_failover_reroute_attempts.setter
+    def max_instance_failover_reroute_attempts(self, attempts: int) -> None:
+        self._reroutes = attempts
+        if attempts < 1:
+            logger.warning("failover is off, so requests will fail while an engine drains. Set --max-instance-failover-reroute-attempts 1, "
+                           "and do not use --dynamic-config-json or --dynamic-config-yaml, with which the router drops that flag")
 
     def start_kv_manager(self) -> None:
         """Does nothing, because kvctrl replaces the embedded controller."""
@@ -106,13 +118,13 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         return chosen.url
 
     async def _gather(self, endpoints: list[Any], request_stats: Any, request: Any, body: dict[str, Any]) -> Routing:
-        """Finds out what is known about a new request."""
+        """Finds out what is known about a new request. The body of a form, such as a transcription, is empty."""
         untracked = self._track(endpoints, request_stats)  # The statistics are current only until the first await.
         engines = await self._without_silent(list(untracked))
         scope = await self._scope(alive(engines), request, body)
         prompt, session = Prompt.of(body, scope), self.extract_session_id(request, body)
         known = max(engine.history.known(prompt.blocks) for engine in engines)
-        shared = self._prefixes[body["model"]].note(prompt.blocks, known, len(engines))
+        shared = self._prefixes[body.get("model", "")].note(prompt.blocks, known, len(engines))
         facts = Facts(prompt, prompt.estimated_tokens, Indexed("skipped"), shared, untracked, session, self.threshold)
         if self.index.is_down:
             facts = replace(facts, indexed=Indexed("failed"))
@@ -138,14 +150,14 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         now, heard = current_time(), []
         for engine in engines:
             is_suspect = await self.index.is_suspect(engine.url)
-            if is_suspect or engine.is_down or engine.record.is_failing:
+            if is_suspect or engine.is_down:
                 engine.check(now)  # No request would be routed to it, and so have it checked.
             if not is_suspect or engine.has_responded_since(now - ALIVE_FOR):
                 heard.append(engine)
         return heard or engines
 
     async def _scope(self, engines: list[Engine], request: Any, body: dict[str, Any]) -> Scope:
-        if await self.index.has_mp_servers():  # kvctrl's pod map translates the names of their adapters.
+        if "model" not in body or await self.index.has_mp_servers():  # kvctrl's pod map translates the names of their adapters.
             return Scope.of(body)
         return Scope.of(body, await self.adapters.tag(body["model"], engines, request.headers.get("authorization")))
 
@@ -197,7 +209,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             engine.load.decay(len(routing.engines))
         routing.engines = [engine for engine in routing.engines if engine is not chosen]
         routing.attempts += 1
-        can_fail_over = (routing.attempts <= self.max_instance_failover_reroute_attempts and not facts.prompt.continues_stored
+        can_fail_over = (routing.attempts <= self._reroutes and not facts.prompt.continues_stored
                          and any(not engine.is_down for engine in routing.engines))
         return Attempt(chosen, facts.prompt, round(hits[chosen].work(facts.prompt_tokens)), can_fail_over)
 
@@ -256,7 +268,6 @@ def main() -> None:
     from vllm_router.parsers.parser import parse_args
     from vllm_router.stats import request_stats
 
-    from ._routing.log import logger
     from ._routing.request_stats import AbortAwareMonitor
 
     args = parse_args()

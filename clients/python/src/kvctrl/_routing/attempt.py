@@ -29,7 +29,6 @@ class Attempt:
         self._sent_at = self._now()
         engine.load.enqueue(work)
         engine.history.expect(prompt.blocks)
-        engine.record.sent(self._sent_at)
 
     def accepted(self) -> None:
         """Reports the first output token."""
@@ -37,12 +36,15 @@ class Attempt:
             self.phase = Phase.RUNNING
             self.engine.load.running += 1
             self.engine.history.add([*self._prompt.blocks, self._prompt.key], self._now())
-            self.engine.record.succeeded(self._prompt.key, self._now())
+            self.engine.record.served(self._sent_at, self._now())
 
-    def failed(self, reason: str) -> None:
-        """Reports a server error or a broken connection."""
-        if self._stop_waiting():
-            self.engine.record.failed(self._prompt.key, self._now(), reason)
+    async def has_crashed_engine(self) -> bool:
+        """Ends an attempt that has failed, and reports whether it may have crashed its engine. A draining engine exits anyway."""
+        self.end()
+        if await self.engine.is_alive():
+            self.engine.record.refused(self._now())
+            return False
+        return not self.engine.record.is_draining
 
     def abandoned(self) -> None:
         """Reports that the client has left."""
@@ -50,7 +52,7 @@ class Attempt:
             self.engine.record.abandoned(self._prompt.key, self._sent_at, self._now())
 
     def end(self) -> None:
-        """Reports the end of the response. Without another outcome, as after a client's own error, it says nothing about the engine."""
+        """Reports the end of the response. Without another outcome, as after an error, it says nothing about the engine."""
         self._stop_waiting()
         if self.phase is Phase.RUNNING:
             self.engine.load.running -= 1

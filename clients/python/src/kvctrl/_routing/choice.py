@@ -5,7 +5,6 @@ A session's home is the engine to which every router hashes its ID.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -59,16 +58,8 @@ def alive(engines: list[Engine]) -> list[Engine]:
 
 
 def eligible(engines: list[Engine], facts: Facts, now: float) -> list[Engine]:
-    """Returns the engines that are the most likely to serve a request. A retry is never a trial, and goes where it has not failed."""
-    prompt, engines = facts.prompt, alive(engines)
-    if prompt.continues_stored:
-        return engines  # Only its home can serve it, however often that has failed others.
-    failed_at = {engine: engine.record.failed_at(prompt.key, now) for engine in facts.offered}
-    if max(failed_at.values()) == -math.inf:
-        return preferring(engines, lambda engine: not engine.record.is_failing or engine.record.is_due_for_trial(now))
-    engines = preferring(engines, lambda engine: not engine.record.is_failing)
-    earliest = min(failed_at[engine] for engine in engines)
-    return preferring([engine for engine in engines if failed_at[engine] == earliest], lambda engine: not engine.record.has_strikes)
+    """Returns the engines that are alive and not paused. A stored conversation ignores pauses, because only its home can serve it."""
+    return preferring(alive(engines), lambda engine: facts.prompt.continues_stored or now >= engine.record.paused_until)
 
 
 def holds_previous_turn(engine: Engine, prompt: Prompt, now: float) -> bool:

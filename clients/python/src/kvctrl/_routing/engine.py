@@ -72,6 +72,15 @@ class Engine:
             self._checked_at = -math.inf
             self.check(now)
 
+    async def is_alive(self) -> bool:
+        """Checks the engine now. A check that is already running could have been answered before a crash."""
+        if self._check:
+            await asyncio.wait([self._check])
+        self.doubt(asyncio.get_running_loop().time())
+        if self._check:
+            await asyncio.wait([self._check])
+        return not self.is_down
+
     def close(self) -> None:
         if self._check:
             self._check.cancel()
@@ -89,5 +98,4 @@ class Engine:
             logger.warning("avoiding %s, which has failed its health check: %s", self.url, failure)
         elif self.is_down and not failure:
             logger.warning("%s has passed its health check again", self.url)
-            self.record.forgive()
         self.is_down, self._checked_at, self._check = bool(failure), asyncio.get_running_loop().time(), None

@@ -16,7 +16,8 @@ from .request_stats import current_request
 Forward = Callable[..., AsyncGenerator[Any, None]]
 
 NOT_IMPLEMENTED = 501  # such as embeddings from a model that generates text
-CLIENT_CLOSED_REQUEST = 499
+CLIENT_CLOSED_REQUEST, BAD_GATEWAY = 499, 502
+CRASHED = b'{"error":{"message":"The engine exited before it responded.","type":"BadGateway","code":502}}'
 PREAMBLE = "response.created", "response.queued", "response.in_progress", "ping"  # events that do not wait for the prefill
 MAX_EVENT_BYTES = 16 << 20  # response.created repeats the request's instructions and tools.
 
@@ -51,7 +52,7 @@ def observed(forward: Forward) -> Forward:
 
 
 async def follow(request: Any, attempt: Attempt, response: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
-    """Passes a response on. Its headers wait for the first bytes of its body, because the router can fail over only until it has them."""
+    """Passes a response on, and ends the attempt with it."""
     handler = asyncio.current_task()
     assert handler
 
@@ -64,22 +65,14 @@ async def follow(request: Any, attempt: Attempt, response: AsyncGenerator[Any, N
         reader = Reader(attempt)
         beginning: list[Any] = [({}, CLIENT_CLOSED_REQUEST)]
         with until_disconnect(request, handler):
-            headers, status = await anext(response)
-            reader.read_head(headers.get("content-type", ""), status)
-            chunk = await anext(response, b"")
-            reader.read(chunk)
-            if reader.failure and attempt.can_fail_over:
-                async for _ in response:  # The router counts the error when the response ends.
-                    pass
-                raise EngineFailed(reader.failure)
-            beginning = [(headers, status), chunk]
+            beginning = await read_beginning(attempt, reader, response)
         for item in beginning:
             yield item
         async for chunk in response:
             reader.read(chunk)
             yield chunk
-    except Exception as e:
-        attempt.failed(f"{type(e).__name__}: {e}")
+    except Exception:
+        attempt.end()
         attempt.engine.doubt(asyncio.get_running_loop().time())
         counted = current_request.get(None)
         if counted:
@@ -88,6 +81,25 @@ async def follow(request: Any, attempt: Attempt, response: AsyncGenerator[Any, N
     finally:
         on_handler_done(handler)
         await response.aclose()
+
+
+async def read_beginning(attempt: Attempt, reader: Reader, response: AsyncGenerator[Any, None]) -> list[Any]:
+    """Returns a response's head and its first chunk, or raises an exception to make the router fail over. It cannot once it has the head."""
+    try:
+        headers, status = await anext(response)
+        reader.read_head(headers.get("content-type", ""), status)
+        chunk = await anext(response, b"")
+    except Exception as e:
+        was_sent = not hasattr(e, "os_error")  # Only aiohttp's errors from connecting have it.
+        if was_sent and await attempt.has_crashed_engine():
+            return [({"content-type": "application/json"}, BAD_GATEWAY), CRASHED]
+        raise
+    reader.read(chunk)
+    if reader.failure and attempt.can_fail_over and not await attempt.has_crashed_engine():
+        async for _ in response:  # The router counts the error when the response ends.
+            pass
+        raise EngineFailed(reader.failure)
+    return [(headers, status), chunk]
 
 
 @contextlib.contextmanager
@@ -154,9 +166,7 @@ class Reader:
     def _read_error(self, status: int) -> None:
         if status >= 500 and status != NOT_IMPLEMENTED:
             self.failure = f"status {status}"
-            self._attempt.failed(self.failure)
-        else:
-            self._attempt.end()
+        self._attempt.end()
 
 
 def status_of(error: Any) -> int:

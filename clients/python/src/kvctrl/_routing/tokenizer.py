@@ -62,7 +62,7 @@ class Tokenizer:
         if key := request.headers.get("authorization"):
             headers["Authorization"] = key
         now, timeout = asyncio.get_running_loop().time, self._min_timeout + TIMEOUT_PER_TOKEN * estimated_tokens
-        for engine in sorted(engines, key=lambda engine: (engine.record.is_failing, engine.last_turn))[:ATTEMPTS]:
+        for engine in sorted(engines, key=lambda engine: engine.last_turn)[:ATTEMPTS]:
             engine.last_turn = next(self._turns)
             try:
                 if tokens := await engine.wait_for(timeout, self._ask(engine, api, body, headers)):

@@ -1,0 +1,117 @@
+"""Compares production-stack's real router with and without the wrapper, on every route that it has."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import importlib.util
+import json
+import os
+import sys
+import tempfile
+import threading
+import unittest
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from fakes import FOREVER
+from replicas import Ports, Process, end_all, wait_until
+
+JSON = {"Content-Type": "application/json"}, b'{"model": "m", "prompt": "Hello"}'
+FORM = {"Content-Type": "multipart/form-data; boundary=x"}, (
+    b'--x\r\nContent-Disposition: form-data; name="model"\r\n\r\nm\r\n'
+    b'--x\r\nContent-Disposition: form-data; name="file"; filename="a.wav"\r\nContent-Type: audio/wav\r\n\r\nRIFF\r\n--x--\r\n')
+FORM_ROUTES = {"/v1/audio/transcriptions", "/v1/images/edits"}
+FAILOVER = "--max-instance-failover-reroute-attempts", "1"
+FAILOVER_WARNING = "failover is off"
+
+
+class Backend(BaseHTTPRequestHandler):
+    """An engine that says who it is, or a kvctrl that has no engines."""
+
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = {"engine": self.headers["Host"], "path": self.path, "instances": {}, "token_ids": [1], "data": [{"id": "m"}]}
+        content = b"" if self.path == "/metrics" else json.dumps(body).encode()
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_POST = do_GET
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+
+def call(port: int, method: str, path: str, request: tuple[dict[str, str], bytes] = ({}, b""), user: str = "") -> tuple[int, bytes]:
+    headers, body = request
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=FOREVER)) as connection:
+        try:
+            connection.request(method, path, body, headers | {"x-user": user})
+        except ConnectionRefusedError:
+            return 0, b""
+        response = connection.getresponse()
+        return response.status, response.read()
+
+
+@unittest.skipIf(importlib.util.find_spec("vllm_router") is None, "production-stack's router is not installed")
+class RoutesTest(unittest.TestCase):
+    def setUp(self) -> None:
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.addCleanup(end_all)
+        self.directory, self.ports, urls = directory.name, Ports(), []
+        for _ in range(3):
+            server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            self.addCleanup(server.server_close)
+            self.addCleanup(server.shutdown)
+            urls.append(f"http://127.0.0.1:{server.server_port}")
+        self.kvctrl, self.backends = urls[0], ",".join(urls[1:])
+
+    def start(self, module: str, logic: str, *flags: str) -> tuple[Process, int]:
+        port = self.ports.take()
+        command = [sys.executable, "-m", module, "--host", "127.0.0.1", "--port", str(port), "--routing-logic", logic, "--session-key", "x-user",
+                   "--service-discovery", "static", "--static-backends", self.backends, "--static-models", "m,m", *flags]
+        router = Process(logic, command, os.path.join(self.directory, f"{port}.log"), os.environ | {"KVCTRL_ADDR": self.kvctrl}, self.directory)
+        wait_until("the router responds", lambda: call(port, "GET", "/health")[0] == 200, 5 * FOREVER, router)
+        return router, port
+
+    def test_every_route_responds_as_without_the_wrapper(self) -> None:
+        _, theirs = self.start("vllm_router.app", "session", *FAILOVER)
+        wrapper, ours = self.start("kvctrl.production_stack", "kvaware", *FAILOVER)
+        forwarded = set()
+        for path, methods in json.loads(call(theirs, "GET", "/openapi.json")[1])["paths"].items():
+            for method in map(str.upper, methods):
+                with self.subTest(method=method, path=path):
+                    request = FORM if path in FORM_ROUTES else JSON
+                    (want_status, want), (status, body) = (call(port, method, path, request, user=path) for port in (theirs, ours))
+                    self.assertEqual(status, want_status)
+                    if b'"engine":' in want:
+                        self.assertEqual(body, want)
+                        forwarded.add(path)
+        self.assertLessEqual({*FORM_ROUTES, "/v1/chat/completions", "/v1/embeddings", "/v1/audio/voices", "/tokenize"}, forwarded)
+        self.assertNotIn(FAILOVER_WARNING, wrapper.log())
+
+    def test_warns_if_failover_is_off(self) -> None:
+        router, _ = self.start("kvctrl.production_stack", "kvaware")
+        self.assertIn(FAILOVER_WARNING, router.log())
+
+    def test_warns_if_a_reconfiguration_turns_failover_off(self) -> None:
+        config = {"service_discovery": "static", "routing_logic": "kvaware", "static_backends": self.backends, "static_models": "m,m"}
+        path = os.path.join(self.directory, "config.json")
+        with open(path, "w") as file:
+            json.dump(config, file)
+        router, port = self.start("kvctrl.production_stack", "kvaware", *FAILOVER, "--dynamic-config-json", path)
+        with open(path, "w") as file:
+            json.dump(config | {"session_key": "x-tenant"}, file)
+        wait_until("the wrapper warns", lambda: FAILOVER_WARNING in router.log(), FOREVER, router)
+        wait_until("the router forwards", lambda: call(port, "POST", "/v1/completions", JSON)[0] == 200, FOREVER, router)
+
+    def test_failed_connection_is_told_from_a_broken_one(self) -> None:
+        import aiohttp
+
+        self.assertTrue(hasattr(aiohttp.ClientConnectorError, "os_error"))
+        self.assertFalse(hasattr(aiohttp.ClientOSError, "os_error") or hasattr(aiohttp.ServerDisconnectedError, "os_error"))
