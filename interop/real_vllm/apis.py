@@ -2,6 +2,7 @@
 
 One engine serves under two addresses. The router takes them for two engines, of which kvctrl knows only the second.
 At the end, that engine drains, and a second one has to take its conversations.
+The router's other routes are tested with mock engines.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import threading
 import urllib.error
 import urllib.request
@@ -27,12 +29,14 @@ from real_vllm.client import TIMEOUT_SECONDS, call, is_healthy, metric_sum
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.install import Router
 from real_vllm.launcher import Launcher, wait_healthy
+from real_vllm.manual import ROOT
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import eventually, expect
 
 ENGINE, MODEL, API_KEY = "vllm-a", "test", "secret"
 CHATS = "/v1/chat/completions"
 DRAIN_SECONDS = 600
+CLIENT_TESTS_SECONDS = 1200
 
 
 class APIsTest:
@@ -60,6 +64,15 @@ class APIsTest:
                 self._drain(kvctrl_url)
             finally:
                 proxy.shutdown()
+        self._test_client()
+
+    def _test_client(self) -> None:
+        """Runs those tests of the Python client that are skipped without the real router."""
+        client = os.path.join(ROOT, "clients", "python")
+        command = [os.path.join(self._router.bin_dir, "python3"), "-m", "unittest", "-q", "test_router_process", "test_router_routes"]
+        env = inherited_environment() | {"PYTHONPATH": os.path.join(client, "src")}
+        done = subprocess.run(command, cwd=os.path.join(client, "tests"), env=env, timeout=CLIENT_TESTS_SECONDS)
+        expect("exit code of the client's tests with the real router", done.returncode, 0)
 
     def _converse(self, router: Process, url: str, path: str, first: dict[str, Any], follow_up: dict[str, Any]) -> None:
         # The first turn bypasses the router, so that only kvctrl can tell it where the conversation is.
