@@ -9,17 +9,19 @@ from kvctrl_lmcache import _layers
 TOKEN_BYTES, BLOCK = 2 * 8 * 128 * 2, 16
 
 
-def attention(token_bytes: int = TOKEN_BYTES) -> SimpleNamespace:
-    return SimpleNamespace(num_kv_heads=8, block_size=BLOCK, page_size_bytes=BLOCK * token_bytes)
+def attention(token_bytes: int = TOKEN_BYTES, head_slots: int | None = None) -> SimpleNamespace:
+    return SimpleNamespace(num_kv_heads=8, num_head_slots=head_slots, block_size=BLOCK, page_size_bytes=BLOCK * token_bytes)
 
 
-def refusal(specs: list[SimpleNamespace], shared: int = 0, stages: int = 1, context_ranks: int = 1, **settings: bool) -> str:
+def refusal(specs: list[SimpleNamespace], shared: int = 0, stages: int = 1, context_ranks: int = 1, packed: bool = True,
+            mla: bool = False, **settings: bool) -> str:
     """Starts an engine for which LMCache expects four layers. The last few may share the first one's cache."""
     layers = {f"layer-{i}": spec for i, spec in enumerate(specs)}
-    caches = {name: SimpleNamespace(shape=(100, spec.page_size_bytes)) for name, spec in layers.items()}
+    outer = (100, 1, 1) if packed else (100, 2, 1, 1)
+    caches = {name: SimpleNamespace(shape=(*outer, spec.page_size_bytes)) for name, spec in layers.items()}
     caches |= {f"shared-{i}": caches["layer-0"] for i in range(shared)}
     config = SimpleNamespace(**{"use_layerwise": False, "use_gpu_connector_v3": False, "save_only_first_rank": False} | settings)
-    metadata = SimpleNamespace(kv_shape=(4, 2, 256, 8, 128), kv_dtype=SimpleNamespace(itemsize=2))
+    metadata = SimpleNamespace(kv_shape=(4, 2, 256, 8, 128), kv_dtype=SimpleNamespace(itemsize=2), use_mla=mla)
     engine = SimpleNamespace(config=config, metadata=metadata, **vars(config))
     groups = [SimpleNamespace(layer_names=[name], kv_cache_spec=spec) for name, spec in layers.items()]
     parallel = SimpleNamespace(pipeline_parallel_size=stages, decode_context_parallel_size=context_ranks)
@@ -36,8 +38,8 @@ class CheckTest(unittest.TestCase):
     def test_accepts_what_lmcache_can_copy(self) -> None:
         unequal = [attention()] * 4 + [attention(132)]
         for result in (refusal([attention()] * 4), refusal([attention()] * 2, shared=2), refusal([attention()] * 4, stages=2),
-                       refusal([attention()] * 4, save_only_first_rank=True), refusal(unequal, use_gpu_connector_v3=True),
-                       refusal(unequal, use_layerwise=True)):
+                       refusal([attention()] * 4, save_only_first_rank=True), refusal([attention()] * 4, mla=True, use_gpu_connector_v3=True),
+                       refusal(unequal, packed=False, use_gpu_connector_v3=True), refusal(unequal, packed=False, use_layerwise=True)):
             self.assertEqual(result, "")
 
     def test_names_the_reason_and_the_alternative(self) -> None:
@@ -47,7 +49,12 @@ class CheckTest(unittest.TestCase):
                 (refusal([attention()] * 6), "expects 4 layers, but vLLM has caches for 6.*MP mode"),
                 (refusal([attention()] * 3 + [attention(2 * TOKEN_BYTES)]), r"4096 bytes per token.*\[4096, 8192\].*MP mode"),
                 (refusal([attention(656)] * 4), r"4096 bytes per token.*\[656\]"),
-                (refusal([mamba] * 4, use_gpu_connector_v3=True), "layer-0 keeps a state.*MP mode"),
+                (refusal([mamba] * 4, packed=False, use_gpu_connector_v3=True), "layer-0 keeps a state.*MP mode"),
+                (refusal([attention()] * 4, use_layerwise=True), "Remove use_layerwise"),
+                (refusal([attention()] * 4, mla=True, use_layerwise=True), "Remove use_layerwise"),
+                (refusal([attention()] * 4, use_gpu_connector_v3=True), "Remove use_gpu_connector_v3"),
+                (refusal([attention()] * 4 + [attention(132)], mla=True, use_gpu_connector_v3=True), "expects 4 layers"),
+                (refusal([attention(head_slots=2)] * 4), "attention backend.*--attention-backend"),
                 (refusal([attention()] * 4, stages=2, save_only_first_rank=True), "first pipeline stage.*save_only_first_rank: false"),
                 (refusal([attention()] * 4, context_ranks=2), "context parallelism"),
             ):

@@ -18,6 +18,7 @@ __all__ = ["install"]
 _PACKAGES = {"0.5.6": "lmcache", "0.5.7.post1": "lmcache.inprocess"}
 _TESTED_VLLM = {"0.5.6": ["0.32.0"], "0.5.7.post1": ["0.33.0", "0.36.0"]}
 _CONNECTOR = "integration.vllm.vllm_v1_adapter"
+_RISK = "Cache hits can give wrong answers, which kvctrld verify checks"
 
 _Mode = Literal["in-process", "mp"]
 
@@ -33,10 +34,10 @@ def install() -> bool:
     """
     version = _version("lmcache")
     if version not in _PACKAGES:
-        _logger.warning("kvctrl-lmcache is inactive: it supports LMCache %s, but found %s", " and ".join(_PACKAGES), version)
+        _logger.warning("kvctrl-lmcache is inactive: it supports LMCache %s, but found %s. %s", " and ".join(_PACKAGES), version, _RISK)
         return False
     if _version("lmcache_inprocess") != "none":
-        _logger.warning("kvctrl-lmcache is inactive: the package lmcache_inprocess has replaced the files of LMCache %s", version)
+        _logger.warning("kvctrl-lmcache is inactive: the package lmcache_inprocess has replaced the files of LMCache %s. %s", version, _RISK)
         return False
     if _version("vllm") not in ("none", *_TESTED_VLLM[version]):
         _logger.warning("kvctrl-lmcache has not been tested with vLLM %s, and may overlook a reason not to share a cache. With LMCache %s, "
@@ -80,7 +81,7 @@ def _activate(package: str, mode: _Mode) -> None:
             if _version("lmcache") == "0.5.7.post1" and _version("vllm").startswith("0.36."):
                 repairs += _repairs.for_vllm_0_36()
     except (ImportError, AttributeError) as error:
-        _logger.warning("kvctrl-lmcache is inactive: this LMCache or vLLM differs from the tested release: %s", error)
+        _logger.warning("kvctrl-lmcache is inactive: this LMCache or vLLM differs from the tested release: %s. %s", error, _RISK)
         return
     for owner, name, replacement in repairs:
         setattr(owner, name, replacement)

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from . import _cache, _layers, _requests, _reset, _sharing
+from . import _cache, _layers, _requests, _reset, _self_test, _sharing
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
 from ._steps import Failures, Schedule
 
@@ -26,6 +26,7 @@ _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
     if connector.lmcache_engine is not None:  # If LMCache has failed to start, vLLM runs without it.
         _layers.check(connector, connector.lmcache_engine, kv_caches)
+        _self_test.check(connector.lmcache_engine, list(kv_caches.values()))
     original(connector, kv_caches)
 
 

@@ -166,11 +166,15 @@ class StorageManager(Protocol):
 
 
 class TokenDatabase(Protocol):
+    metadata: Metadata
+
     def process_tokens(self, tokens: Tokens) -> Iterable[tuple[int, int, Key]]: ...
 
 
 class Metadata(Protocol):
+    engine_id: str | None
     model_name: str
+    use_mla: bool
     kv_dtype: dtype
     kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
 
@@ -206,7 +210,15 @@ class Worker(Protocol):
     def deregister(self) -> None: ...
 
 
+class GPUConnector(Protocol):
+    """It copies chunks from and to vLLM's KV cache."""
+
+    batched_from_gpu: Callable[..., None]
+    batched_to_gpu: Callable[..., None]
+
+
 class Engine(Protocol):
+    gpu_connector: GPUConnector
     storage_manager: StorageManager
     token_database: TokenDatabase
     metadata: Metadata
@@ -305,7 +317,7 @@ class VllmConfig(Protocol):
 
 
 class LayerSpec(Protocol):
-    """KVCacheSpec. That of an attention layer also has num_kv_heads."""
+    """KVCacheSpec. That of an attention layer also has num_kv_heads and num_head_slots."""
 
     block_size: int
     page_size_bytes: int

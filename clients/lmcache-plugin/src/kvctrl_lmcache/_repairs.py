@@ -16,11 +16,13 @@ from . import (
     _cache,
     _compression,
     _connector,
+    _copies,
     _data_parallel,
     _departure,
     _destination,
     _disk,
     _fields,
+    _keys,
     _mp,
     _pins,
     _requests,
@@ -31,8 +33,9 @@ from . import (
 )
 from ._hooks import wrap
 
-# The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, and 3 scopes and the list of pins.
-PROTOCOL = 3
+# The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
+# and 4 the repair of the copies on a GPU.
+PROTOCOL = 4
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
@@ -56,6 +59,8 @@ def of_engine(package: str) -> list[Repair]:
     return [
         (worker, "RegisterMsg", _extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL)),
         (worker, "HeartbeatMsg", _extend(worker.HeartbeatMsg, "kvctrl_plugin", PROTOCOL)),
+        # Engines find chunks that they cannot read, or that LMCache issue 4463 has corrupted.
+        _wrapped(load("token_database").TokenDatabase, "_make_key_by_hash", _keys.make_key_by_hash),
         # The worker registers the address of the default route.
         _wrapped(worker, "get_ip", _address.get_ip),
         # A worker closes its socket before it has sent its deregistration.
@@ -109,6 +114,8 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     executor = importlib.import_module("vllm.v1.executor.abstract").Executor
     vllm_connector = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1.lmcache_connector").LMCacheConnectorV1
     return [
+        # Half of every chunk is neither stored nor loaded (LMCache issue 4463).
+        _wrapped(importlib.import_module("lmcache").device_ops, "multi_layer_kv_transfer", _copies.transfer),
         # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
         _wrapped(connector, "get_num_new_matched_tokens", partial(_sharing.get_num_new_matched_tokens, adapter.LoadSpec)),
         # A reset reports success and removes nothing.
@@ -117,7 +124,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(storage, "set_backend_bypass", _reset.set_backend_bypass),
         _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
-        # Layers that LMCache cannot copy crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
+        # Layers that LMCache cannot copy, or missing kernels, crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
         _wrapped(connector, "register_kv_caches", _connector.register_kv_caches),
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _fields.add_request),

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 from weakref import WeakKeyDictionary
 
+from . import _keys
 from ._lmcache import CPUBackend, Key, VllmConfig
 
 if TYPE_CHECKING:
@@ -94,8 +95,8 @@ def of(cpu: CPUBackend) -> Weights:
 def check_move(cpu: CPUBackend, key: Key, source: Identity) -> None:
     """Raises an error unless the engine with this cache can use a chunk."""
     own = cpu.metadata
-    if (key.model_name, key.dtype) != (own.model_name, own.kv_dtype):
-        raise RuntimeError(f"it runs {own.model_name} with {own.kv_dtype}, and the source {key.model_name} with {key.dtype}")
+    if (key.model_name, key.dtype) != (_keys.model_name(own), own.kv_dtype):
+        raise RuntimeError(f"it runs {_keys.model_name(own)} with {own.kv_dtype}, and the source {key.model_name} with {key.dtype}")
     of(cpu).check(source)
 
 
