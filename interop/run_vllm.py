@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Runs the manual's setups with real vLLM engines.
 
+  kernels     LMCache's connector and copy kernel with the plugin's repair, in every layout, without an engine
+  copies      that repair and the plugin's self-test in real engines
   in-process  docs/in-process.md: the model's outputs across the five operations
   busy        the same page: commands on unmodified engines that are serving requests
   plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs and pins that end
@@ -15,7 +17,7 @@
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
-The first seven parts run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
+The parts up to mp-sharing run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
 first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
 network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
@@ -40,10 +42,12 @@ import namespace
 import release
 from acceptance.pages import PageError
 from acceptance.shell import CommandFailed
+from engine import INSIDE
 from processes import CannotHave, GaveUp
 from real_vllm import install, model, routing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
+from real_vllm.copies import CopiesTest
 from real_vllm.deployment import DeploymentTest
 from real_vllm.in_process import InProcessTest
 from real_vllm.in_process_fixture import InProcessFixture
@@ -58,8 +62,8 @@ from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
 from real_vllm.tenants import TenantsTest
 
-PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin", "ranks", "sharing", "setups", "mp-sharing")
-PARTS_WITH_PLUGIN = ("plugin", "ranks", "sharing", "setups", "deployment", "tenants", "mp", "mp-sharing")
+PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "mp-sharing")
+PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "deployment", "tenants", "mp", "mp-sharing")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
@@ -111,7 +115,7 @@ class Run:
     def test(self, installation: install.Installation, parts: list[str]) -> None:
         pair = "vLLM {vllm} and LMCache {lmcache}".format(**installation.versions)
         print(f"\nTesting {pair} with {model.NAME}. Logs are in {self.directory}.", flush=True)
-        for part in "kernels", *parts:
+        for part in parts:
             title, start = f"{part} with {pair}", time.monotonic()
             if reason := obstacle(part, installation):
                 self._results.append(("not run", f"{title}: {reason}"))
@@ -135,12 +139,9 @@ class Run:
         return 1 if has_failed else EXIT_NOT_TESTED if self.is_incomplete else 0
 
     def _test_part(self, part: str, installation: install.Installation) -> None:
-        if part == "kernels":
-            install.check_kernels(installation)
-            return
         directory = os.path.join(self.directory, f"{part}-{installation.versions['vllm']}")
         os.mkdir(directory)
-        if part in PARTS_WITH_PLUGIN:
+        if uses_plugin(part, installation):
             install.install_plugin(installation)
         if part == "deployment":
             checkout = os.environ.get("PRODUCTION_STACK")
@@ -158,17 +159,22 @@ class Run:
                 job.terminate()  # After an interruption, this lets it stop its engines.
 
 
+def uses_plugin(part: str, installation: install.Installation) -> bool:
+    """Unmodified engines need the test plugins for CPUs, which give them the repair of the copies."""
+    return part in PARTS_WITH_PLUGIN or installation.gpu
+
+
 def obstacle(part: str, installation: install.Installation) -> str | None:
     """Returns the reason why a part cannot run here, if there is one."""
-    if part == "kernels":
-        return "your vLLM has no GPU" if installation.user_supplied and not installation.gpu else None
+    if part in ("kernels", "copies") and installation.user_supplied:
+        return "it needs the official wheels on a CPU"
     if part in ("mp", "routing"):
         return None
     if part == "mp-sharing" and release.numbers(installation.versions["vllm"]) >= (0, 34):
         return "this vLLM is not supported with MP servers"
     if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
         return "this LMCache has no in-process mode"
-    if part not in PARTS_WITH_PLUGIN and release.numbers(installation.versions["vllm"]) >= (0, 34):
+    if not uses_plugin(part, installation) and release.numbers(installation.versions["vllm"]) >= (0, 34):
         return "this vLLM needs the engine plugin"
     if part != "in-process" and installation.gpu:
         return "it needs the test plugins for CPUs"
@@ -182,7 +188,8 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
 def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str, router: dict[str, str] | None) -> int:
     """Runs one part inside its network namespace."""
     namespace.loopback_up()
-    launcher = Launcher(install.Installation(**installation), directory, with_plugin=part in PARTS_WITH_PLUGIN)
+    installed = install.Installation(**installation)
+    launcher = Launcher(installed, directory, with_plugin=uses_plugin(part, installed))
     try:
         if router and part == "tenants":
             TenantsTest(launcher, install.Router(**router), args.seed).run()
@@ -198,10 +205,21 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
     return 0
 
 
+def check_kernels(launcher: Launcher, seed: int) -> None:
+    install.check_import_of_kernels(launcher.installation)
+    command = [os.path.join(launcher.installation.bin_dir, "python3"), os.path.join(INSIDE, "test_copies.py")]
+    if subprocess.run(command, env=launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR"}, cwd=launcher.run_dir).returncode:
+        raise CheckFailed("LMCache's connector and kernel copy wrongly")
+
+
 def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> None:
     installation = launcher.installation
     truncated = model.Model(installation.truncated_model)
-    if part == "in-process":
+    if part == "kernels":
+        check_kernels(launcher, seed)
+    elif part == "copies":
+        CopiesTest(launcher, seed).run()
+    elif part == "in-process":
         InProcessTest(InProcessFixture(launcher, truncated), seed).run()
     elif part == "busy":
         BusyTest(InProcessFixture(launcher, truncated), seed).run_unmodified()

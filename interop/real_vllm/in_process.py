@@ -2,7 +2,7 @@
 
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
-from real_vllm.outputs import LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect
+from real_vllm.outputs import LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect, must_fail
 
 
 class InProcessTest:
@@ -24,6 +24,14 @@ class InProcessTest:
                 self._fixture.check_logs("Double free")
         self._fixture.check_cluster()
         print(f"  {self._outputs.summary()}", flush=True)
+        if not self._fixture.has_plugin:
+            must_fail(self.hit_without_any_repair, "because of LMCache issue 4463", "wrong output")
+
+    def hit_without_any_repair(self) -> None:
+        engine = self._fixture.add_engine("vllm-unrepaired", without="transfer")
+        prompt = self._store(engine, "corrupt")
+        self._outputs.overwrite_blocks(engine)
+        self._outputs.check(engine, prompt)
 
     def lookup(self) -> Prompt:
         prompt = self._store(self._b, "looked-up")

@@ -46,9 +46,12 @@ class InProcessFixture:
         eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2 * model.ranks)
 
     def add_engine(self, name: str, *flags: str, model: Model | None = None, disk: bool = False, without: str | None = None,
-                   has_gpu_defaults: bool = True, yaml: str = "") -> Engine:
-        """Starts another engine, optionally without one of the plugin's repairs, or with more lines in its lmcache.yaml."""
-        engine = self._start_engine(name, model or self._model, flags, disk, without, yaml)
+                   has_gpu_defaults: bool = True, yaml: str = "", variables: dict[str, str] | None = None) -> Engine:
+        """Starts another engine, optionally without one of the plugin's repairs, or with more lines in its lmcache.yaml.
+
+        An engine without the plugin still gets its repair of the copies, unless without is "transfer".
+        """
+        engine = self._start_engine(name, model or self._model, flags, disk, without, yaml, variables)
         self._wait_started(engine, has_gpu_defaults)
         return engine
 
@@ -159,11 +162,14 @@ class InProcessFixture:
         if has_gpu_defaults:
             self._launcher.check_gpu_defaults(self._processes[engine])
 
-    def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None, yaml: str = "") -> Engine:
+    def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None, yaml: str = "",
+                      more_variables: dict[str, str] | None = None) -> Engine:
         recipe, port, directory = Recipe(), self.ports.take(), os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
         if without:
             Path(directory, f"without-{without}").touch()
+        if not self.has_plugin and without != "transfer":
+            Path(directory, "repair-only-copies").touch()
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
             config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self.ports, model, disk) + yaml)
         variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
@@ -172,5 +178,5 @@ class InProcessFixture:
             command[index] = json.dumps(json.loads(command[index]) | {"kv_load_failure_policy": "recompute"})
         engine = Engine(name, f"http://127.0.0.1:{port}")
         self.probes[engine] = Probes(directory)
-        self._processes[engine] = self._launcher.start(name, [*command, *flags], directory, variables)
+        self._processes[engine] = self._launcher.start(name, [*command, *flags], directory, variables | (more_variables or {}))
         return engine

@@ -32,10 +32,6 @@ class Recipe:
         return {match[2]: [command.split() for command in match[1].split(" && pip install ")]
                 for match in re.finditer(r"pip install (vllm==(\d+\.\d+)[^`#\n]*)", self._page.text)}
 
-    def import_check(self) -> list[str]:
-        """Returns the command that checks LMCache's GPU kernels."""
-        return self._page.commands("pip install vllm", {})[1]
-
     def lmcache_yaml(self, instance: str, controller: Endpoint, ports: Ports, model: Model, disk: bool) -> str:
         def rank_ports() -> str:
             return ", ".join(str(ports.take()) for _ in range(model.ranks * model.replicas))

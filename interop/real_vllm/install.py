@@ -13,12 +13,13 @@ import front
 import release
 from engine import INSIDE
 from processes import CannotHave
-from real_vllm import model
+from real_vllm import kernels, model
 from real_vllm.in_process_recipe import PLUGIN, Recipe
-from real_vllm.manual import ROOT
+from real_vllm.manual import ROOT, Page
 from real_vllm.outputs import CheckFailed
 
 HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
+MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
 ROUTER = "vllm-router==0.1.17"
 SETUP_TIMEOUT_SECONDS = 1800
 
@@ -60,6 +61,10 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
     cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
     os.makedirs(cache_dir, exist_ok=True)
 
+    gpu = bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu")
+    if not gpu:
+        kernels.build(os.path.join(bin_dir, "python3"), versions["lmcache"], HOME)
+
     full_model = run_setup(bin_dir, f"download {model.NAME} (260 MB)", "download", model.NAME)
 
     def truncate(kv_heads: int) -> str:
@@ -75,7 +80,7 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
 
     return Installation(
         kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
-        user_supplied=bool(vllm), gpu=bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu"),
+        user_supplied=bool(vllm), gpu=gpu,
         full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2), variants=variants)
 
 
@@ -98,9 +103,9 @@ def install_plugin(installation: Installation) -> None:
         "--target", installation.plugin_path, os.path.join(ROOT, PLUGIN))
 
 
-def check_kernels(installation: Installation) -> None:
-    """Runs the guide's import check. Nothing else would notice a mismatched pair without a GPU."""
-    python, *arguments = Recipe().import_check()
+def check_import_of_kernels(installation: Installation) -> None:
+    """Runs the import check of the guide for MP servers. Nothing else would notice a mismatched pair without a GPU."""
+    python, *arguments = Page(MP_SERVERS_PAGE).commands("pip install vllm", {})[-1]
     try:
         run("load LMCache's GPU kernels", os.path.join(installation.bin_dir, python), *arguments)
     except CannotHave as error:

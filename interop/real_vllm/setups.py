@@ -130,10 +130,10 @@ class SetupsTest:
             self._fixture.add_engine("vllm-draft", *flags)
             raise CheckFailed("an engine with a draft model has started")
         self._expect_log("vllm-draft", "it expects 2 layers, but vLLM has caches for 4")
-        engine = self._fixture.add_engine("vllm-unchecked", *flags, without="check")
+        engine = self._fixture.add_engine("vllm-unchecked", *flags, without="check", variables={"KVCTRL_SELF_TEST": "0"})
         with contextlib.suppress(GaveUp, OSError):
             self._outputs.store(engine, "drafted")
-        self._expect_log(engine.name, "LMCache cannot copy these layers")
+        self._expect_log(engine.name, "could not broadcast input array")
         print("  without the check of layers, it starts and crashes at the first store, as it should", flush=True)
 
     def _embed_twice(self, engine: Engine) -> None:

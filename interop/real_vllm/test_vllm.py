@@ -70,7 +70,7 @@ class InProcessRecipeTest(unittest.TestCase):
         for unwanted in "enable_async_loading", ":8300", DOCUMENTED_NETWORK:
             self.assertNotIn(unwanted, config)
 
-    def test_every_page_installs_a_tested_pair_and_checks_its_kernels(self):
+    def test_every_page_installs_a_tested_pair(self):
         pairs = self.recipe.pairs()
         self.assertEqual(list(pairs), ["0.33", "0.36", "0.32"])
         self.assertEqual([commands[-1][-1] for commands in pairs.values()], 3 * [in_process_recipe.PLUGIN])
@@ -80,7 +80,8 @@ class InProcessRecipeTest(unittest.TestCase):
                 with self.subTest(page.name):
                     commands = [command.split() for command in packages.split(" && pip install ")]
                     self.assertIn(commands, pairs.values())
-                    self.assertIn(self.recipe.import_check()[-1], text)
+                    if page.parent.name == "mp":  # In-process engines test their copies by themselves.
+                        self.assertIn("import torch, lmcache.cuda_ops", text)
 
     def test_router_asks_the_controller_about_the_started_engines(self):
         router = deployment_recipe.router()

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import plugin_switches
-from lmcache_cpu_connector import BlockCopier, in_process_module
+from lmcache_cpu_connector import in_process_module
 
 
 def watch_transfers() -> None:
@@ -42,7 +42,8 @@ def watch_transfers() -> None:
 
 
 def watch_loads() -> None:
-    original = BlockCopier.batched_to_gpu
+    connector = in_process_module("gpu_connector.gpu_connectors").VLLMPagedMemGPUConnectorV2
+    original = connector.batched_to_gpu
 
     def load(self: Any, chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
         original(self, chunks, starts, ends, **request)
@@ -50,7 +51,7 @@ def watch_loads() -> None:
             for chunk, start in zip(chunks, starts):
                 Path("loads", str(start)).write_bytes(chunk.tensor.float().numpy().tobytes())
 
-    BlockCopier.batched_to_gpu = load
+    connector.batched_to_gpu = load
 
 
 def allow_failed_loads() -> None:

@@ -1,0 +1,235 @@
+"""Sends chunks through LMCache's own connector and kernel, with the plugin's repair, on tensors that vLLM has laid out.
+
+It runs in vLLM's environment, with vllm_plugins and the plugin on PYTHONPATH. SEED selects the blocks and their contents.
+"""
+
+import dataclasses
+import functools
+import itertools
+import mmap
+import os
+import random
+import unittest
+from types import SimpleNamespace
+from unittest import mock
+
+import lmcache_cpu_connector
+import torch
+from kvctrl_lmcache import _copies, _self_test
+from lmcache import device_ops
+from lmcache.integration.vllm.utils import translate_vllm_kv_cache_layout
+from lmcache.utils import EngineType
+from lmcache.v1.memory_management import MemoryFormat
+from lmcache_cpu_connector import in_process_module
+from vllm.v1 import kv_cache_interface as interface
+from vllm.v1.kv_cache_layout import KVCacheLayout
+
+SEED = int(os.environ.get("SEED", 1))
+CHUNK_TOKENS = 256
+LAYOUTS = "LBNHC", "LBHNC", "BLNHC", "BLHNC"
+KERNEL, FALLBACK = lmcache_cpu_connector.multi_layer_kv_transfer, device_ops.multi_layer_kv_transfer
+
+
+@dataclasses.dataclass(frozen=True)
+class Model:
+    name: str
+    heads: int
+    head_size: int
+    dtype: torch.dtype = torch.bfloat16
+    planes: int = 2
+    layers: int = 3
+    block_size: int = 16
+    kernel_block_size: int | None = None  # if the attention backend splits the blocks
+
+
+LLAMA = Model("Llama 3", 8, 128)
+MLA = Model("MLA", 1, 576, planes=1, block_size=64)
+MODELS = (LLAMA, MLA, Model("gpt-oss", 8, 64), Model("Gemma 3", 4, 256), Model("Phi-3", 4, 96, torch.float16), Model("FP8", 8, 128, torch.uint8),
+          Model("one head", 1, 128), Model("as many heads as tokens", 16, 32, torch.float32), Model("blocks larger than chunks", 2, 64, block_size=384),
+          Model("split blocks", 2, 128, block_size=128, kernel_block_size=64))
+
+
+def setUpModule():
+    lmcache_cpu_connector.use_cuda_connectors()
+
+
+def copying_with(kernel, repaired=True):
+    return mock.patch.object(device_ops, "multi_layer_kv_transfer", functools.partial(_copies.transfer, kernel) if repaired else kernel)
+
+
+def cases():
+    """Yields each model with each layout in which vLLM can serve it."""
+    for model, layout in itertools.product(MODELS, LAYOUTS):
+        if not (model.kernel_block_size and layout.startswith("B")):
+            yield model, layout
+
+
+class Engine:
+    """A KV cache and its connector. Only the last blocks are used, so the memory of the others is never touched."""
+
+    def __init__(self, model, layout, blocks=None, gib=0, **settings):
+        self.model, self.random = model, random.Random(f"{SEED} {model.name} {layout}")
+        kind = interface.MLAAttentionSpec if model.planes == 1 else interface.FullAttentionSpec
+        spec = kind(block_size=model.block_size, num_kv_heads=model.heads, head_size=model.head_size, dtype=model.dtype)
+        page, used = spec.page_size_bytes, blocks or 4 * (CHUNK_TOKENS // model.block_size + 2)
+        total = used + (gib << 30) // (page * (model.layers if layout.startswith("B") else 1))
+        size = total * model.layers * page
+        # The margin contains the stray writes of the unrepaired kernel.
+        memory = mmap.mmap(-1, 3 * size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x4000)  # MAP_NORESERVE
+        raw = torch.frombuffer(memory, dtype=torch.int8)[:size]
+        layer_stride, block_stride = (page, model.layers * page) if layout.startswith("B") else (total * page, page)
+        placement = interface.KVCacheTensor(size=size, layers=[str(i) for i in range(model.layers)], layer_stride=layer_stride,
+                                            block_stride=block_stride)
+        self.caches = interface.create_kv_cache_views(raw, spec, total, KVCacheLayout[layout], placement, model.kernel_block_size)
+        self.blocks = list(range(total - used, total))
+        self.random.shuffle(self.blocks)
+
+        self.first_slot = (total - used) * model.block_size
+        self._windows = [cache.view(torch.uint8)[self.first_slot // cache.shape[2]:] for cache in self.caches]
+        generator = torch.Generator().manual_seed(self.random.getrandbits(63))
+        for window in self._windows:
+            window.random_(generator=generator)
+
+        self.metadata = in_process_module("metadata").LMCacheMetadata(
+            model_name=model.name, world_size=1, local_world_size=1, worker_id=0, local_worker_id=0, kv_dtype=model.dtype,
+            kv_shape=(model.layers, model.planes, CHUNK_TOKENS, model.heads, model.head_size), use_mla=model.planes == 1, chunk_size=CHUNK_TOKENS)
+        config = in_process_module("config").LMCacheEngineConfig.from_defaults(**settings)
+        self.use_layerwise = config.use_layerwise
+        self.gpu_connector = in_process_module("gpu_connector").CreateGPUConnector(
+            config, self.metadata, EngineType.VLLM, layout_hints={"kv_layout": translate_vllm_kv_cache_layout(layout)})
+
+    def take_slots(self, tokens):
+        """Returns the slots of a request in unused blocks, which are in no particular order."""
+        size = self.model.block_size
+        blocks = torch.tensor([self.blocks.pop() for _ in range(0, tokens, size)])
+        return (blocks[:, None] * size + torch.arange(size)).flatten()[:tokens]
+
+    def contents(self):
+        """Returns the bytes of the used blocks by plane, layer and slot, as a chunk holds them."""
+        rows = torch.stack(self._windows).transpose(2, 3).flatten(1, 2)  # by layer, slot and head
+        return torch.stack(rows.chunk(self.model.planes, dim=-1)).flatten(3)
+
+    def new_chunk(self, tokens):
+        model = self.model
+        tensor = torch.zeros(model.planes, model.layers, tokens, model.heads * model.head_size, dtype=model.dtype)
+        return _self_test._Chunk(tensor, SimpleNamespace(fmt=MemoryFormat.KV_MLA_FMT if model.planes == 1 else MemoryFormat.KV_2LTD))
+
+
+class CopiesTest(unittest.TestCase):
+    def round_trip(self, source, destination, tokens, skipped=0):
+        """Stores a prompt, and loads all but its first tokens into other blocks."""
+        starts = list(range(0, tokens, CHUNK_TOKENS))
+        ends = [*starts[1:], tokens]
+        chunks = [source.new_chunk(end - start) for start, end in zip(starts, ends)]
+        stored, loaded = source.take_slots(tokens), destination.take_slots(tokens)
+        before = source.contents()
+        prompt = before[:, :, stored - source.first_slot]
+        source.gpu_connector.batched_from_gpu(chunks, starts, ends, kvcaches=source.caches, slot_mapping=stored)
+        self.assertTrue(torch.equal(torch.cat([chunk.tensor for chunk in chunks], 2).view(torch.uint8), prompt), "the chunks are wrong")
+        self.assertTrue(torch.equal(source.contents(), before), "the store has changed the cache")
+
+        want = destination.contents()
+        want[:, :, loaded[skipped:] - destination.first_slot] = prompt[:, :, skipped:]
+        destination.gpu_connector.batched_to_gpu(chunks, starts, ends, kvcaches=destination.caches, slot_mapping=loaded, vllm_cached_tokens=skipped)
+        self.assertTrue(torch.equal(destination.contents(), want), "the load is wrong, or has changed other blocks")
+
+    def test_whole_and_partial_chunks_and_skipped_prefixes(self):
+        for model, layout in cases():
+            with self.subTest(model=model.name, layout=layout), copying_with(KERNEL):
+                engine = Engine(model, layout)
+                self.round_trip(engine, engine, CHUNK_TOKENS + engine.random.randrange(1, model.block_size))
+                self.round_trip(engine, engine, CHUNK_TOKENS, skipped=engine.random.randrange(1, CHUNK_TOKENS))
+
+    def test_chunks_suit_every_layout_and_block_size(self):
+        for model, (first, second) in itertools.product((LLAMA, MLA), itertools.permutations(LAYOUTS, 2)):
+            with self.subTest(model=model.name, layouts=(first, second)), copying_with(KERNEL):
+                self.round_trip(Engine(model, first), Engine(dataclasses.replace(model, block_size=32), second), CHUNK_TOKENS)
+
+    def test_offsets_beyond_16_gib(self):
+        for model, layout in itertools.product((LLAMA, MLA, Model("FP8", 8, 64, torch.uint8)), LAYOUTS):
+            with self.subTest(model=model.name, layout=layout), copying_with(KERNEL):
+                engine = Engine(model, layout, gib=40)
+                self.round_trip(engine, engine, CHUNK_TOKENS + 5)
+
+    def test_negative_slots_are_skipped(self):
+        engine = Engine(LLAMA, "LBHNC")
+        before = engine.contents()
+        with copying_with(KERNEL):
+            engine.gpu_connector.batched_to_gpu([engine.new_chunk(16)], [0], [16], kvcaches=engine.caches, slot_mapping=torch.full([16], -1))
+        self.assertTrue(torch.equal(engine.contents(), before))
+
+    def test_fails_without_the_repair(self):
+        for model, layout in cases():
+            if model == MLA and layout.endswith("NHC"):
+                continue  # Only this case escapes the bug.
+            with self.subTest(model=model.name, layout=layout), copying_with(KERNEL, repaired=False):
+                engine = Engine(model, layout)
+                with self.assertRaisesRegex(AssertionError, "the chunks are wrong"):
+                    self.round_trip(engine, engine, CHUNK_TOKENS)
+
+    def test_v3_connector_works_only_with_mla(self):
+        for layout in LAYOUTS:
+            with self.subTest(layout=layout), copying_with(KERNEL):
+                engine = Engine(MLA, layout, use_gpu_connector_v3=True)
+                _self_test.check(engine, engine.caches)
+                self.round_trip(engine, engine, CHUNK_TOKENS + 5)
+                engine = Engine(LLAMA, layout, use_gpu_connector_v3=True)
+                with self.assertRaisesRegex(RuntimeError, "must match the size"):
+                    self.round_trip(engine, engine, CHUNK_TOKENS)
+
+    def test_layerwise_connector_crashes(self):
+        for model in LLAMA, MLA:
+            with self.subTest(model=model.name):
+                engine = Engine(model, "LBNHC", use_layerwise=True)
+                with self.assertRaises(AssertionError):
+                    next(engine.gpu_connector.batched_from_gpu([], [0], [16], kvcaches=engine.caches, slot_mapping=engine.take_slots(16), sync=True))
+
+
+class SelfTestTest(unittest.TestCase):
+    def accepts(self, engine, caches=None):
+        before, generator = engine.contents(), torch.get_rng_state()
+        with copying_with(KERNEL):
+            _self_test.check(engine, caches or engine.caches)
+        self.assertTrue(torch.equal(engine.contents(), before), "the cache has changed")
+        self.assertTrue(torch.equal(torch.get_rng_state(), generator), "vLLM's random numbers have changed")
+        self.assertEqual(engine.gpu_connector.kv_cache_pointers_on_gpu, {})
+
+    def refuses(self, engine):
+        with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, "wrong answers.*cuda_ops.*MP mode.*KVCTRL_SELF_TEST=0"):
+            _self_test.check(engine, engine.caches)
+
+    def test_accepts_healthy_engines(self):
+        for model, layout in cases():
+            with self.subTest(model=model.name, layout=layout):
+                self.accepts(Engine(model, layout))
+
+    def test_accepts_layers_that_share_a_cache(self):
+        engine = Engine(LLAMA, "LBNHC")
+        self.accepts(engine, [*engine.caches[:2], engine.caches[1]])
+
+    def test_tests_the_smallest_caches(self):
+        for blocks in 2, 3, 4, 17:
+            with self.subTest(blocks=blocks):
+                self.accepts(Engine(LLAMA, "LBNHC", blocks))
+                with copying_with(KERNEL, repaired=False):
+                    self.refuses(Engine(LLAMA, "LBNHC", blocks))
+
+    def test_accepts_the_layouts_of_older_vllm_releases(self):
+        for shape in (2, 80, 16, 8, 128), (80, 2, 16, 8, 128):
+            with self.subTest(shape=shape):
+                self.accepts(Engine(LLAMA, "LBNHC"), [torch.zeros(shape, dtype=LLAMA.dtype) for _ in range(LLAMA.layers)])
+
+    def test_refuses_wrong_copies(self):
+        for layout, (name, kernel, repaired) in itertools.product(LAYOUTS, (
+                ("unrepaired", KERNEL, False), ("fallback", FALLBACK, True), ("unrepaired fallback", FALLBACK, False))):
+            with self.subTest(name, layout=layout), copying_with(kernel, repaired):
+                self.refuses(Engine(LLAMA, layout))
+
+    def test_can_be_switched_off(self):
+        engine = Engine(LLAMA, "LBNHC")
+        with copying_with(KERNEL, repaired=False), mock.patch.dict(os.environ, KVCTRL_SELF_TEST="0"), self.assertLogs("kvctrl_lmcache", "WARNING"):
+            _self_test.check(engine, engine.caches)
+
+
+if __name__ == "__main__":
+    unittest.main()

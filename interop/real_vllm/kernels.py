@@ -1,0 +1,80 @@
+"""Compiles LMCache's CUDA copy kernels for the CPU, from its source distribution. See inside/kernels/cuda_on_cpu.h."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from engine import INSIDE
+from processes import CannotHave
+from routing.routers import UNBUILT
+
+SOURCES = Path(INSIDE, "kernels")
+TIMEOUT_SECONDS = 900
+
+
+def _in_process_excerpt(cuda: Path) -> str:
+    """Returns the kernels, and the functions that launch them up to multi_layer_kv_transfer."""
+    source = (cuda / "mem_kernels.cu").read_text()
+    last = source.index("\nvoid multi_layer_kv_transfer(")
+    return source[source.index("namespace lmc {"):source.index("\n}\n", last) + 3]
+
+
+# Each kernel has a file NAME.cpp, which includes this part of LMCache's source as excerpt.inc.
+EXCERPTS: dict[str, Callable[[Path], str]] = {"in_process": _in_process_excerpt}
+
+
+def build(python: str, version: str, home: str) -> None:
+    """Writes NAME.so for each kernel into home/kernels-VERSION, unless it is up to date."""
+    version = version.partition("+")[0]
+    directory = Path(home, f"kernels-{version}")
+    directory.mkdir(parents=True, exist_ok=True)
+    if not (directory / "csrc").is_dir():
+        _download(python, version, directory)
+    for name, excerpt in EXCERPTS.items():
+        try:
+            source = excerpt(directory / "csrc" / "cuda")
+        except (OSError, ValueError) as error:
+            raise CannotHave(f"cannot find the kernel {name} in the source of LMCache {version}: {error}") from None
+        _compile(name, re.sub(r"<<<\s*(\w+),\s*(\w+),[^>]*>>>", r" % Launch{\1, \2}", source), directory)
+
+
+def _download(python: str, version: str, directory: Path) -> None:
+    """Unpacks csrc into the directory."""
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        _run(f"download the source of LMCache {version}", python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "lmcache",
+             "--no-build-isolation", "--dest", scratch, f"lmcache=={version}", PYTHONPATH=UNBUILT)
+        (path,) = Path(scratch).iterdir()
+        with tarfile.open(path) as archive:
+            sources = [member for member in archive if member.name.split("/")[1:2] == ["csrc"] and member.isfile() and ".." not in member.name]
+            archive.extractall(scratch, sources)
+        (unpacked,) = Path(scratch).glob("*/csrc")
+        unpacked.rename(directory / "csrc")
+
+
+def _compile(name: str, excerpt: str, directory: Path) -> None:
+    main, library, stamp = SOURCES / f"{name}.cpp", directory / f"{name}.so", directory / f"{name}.sha256"
+    digest = hashlib.sha256(excerpt.encode() + main.read_bytes() + (SOURCES / "cuda_on_cpu.h").read_bytes()).hexdigest()
+    if stamp.exists() and stamp.read_text() == digest:
+        return
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        Path(scratch, "excerpt.inc").write_text(excerpt)
+        includes = (f"-I{path}" for path in (scratch, directory / "csrc", directory / "csrc" / "cuda"))
+        _run(f"compile the kernel {name}", "g++", "-std=c++17", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
+        os.replace(f"{scratch}/library", library)  # An engine of another run may be using the old one.
+    stamp.write_text(digest)
+
+
+def _run(purpose: str, *command: str, **variables: str) -> None:
+    try:
+        result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise CannotHave(f"cannot {purpose}: {error}") from None
+    if result.returncode:
+        raise CannotHave(f"cannot {purpose}:\n{result.stderr.strip()}")
