@@ -105,7 +105,7 @@ def install_plugin(installation: Installation) -> None:
 
 def check_import_of_kernels(installation: Installation) -> None:
     """Runs the import check of the guide for MP servers. Nothing else would notice a mismatched pair without a GPU."""
-    python, *arguments = Page(MP_SERVERS_PAGE).commands("pip install vllm", {})[-1]
+    python, *arguments = Page(MP_SERVERS_PAGE).commands("apt-get install -y python3-venv", {})[-1]
     try:
         run("load LMCache's GPU kernels", os.path.join(installation.bin_dir, python), *arguments)
     except CannotHave as error:
