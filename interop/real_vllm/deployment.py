@@ -8,17 +8,19 @@ import random
 import re
 import shlex
 import subprocess
+import uuid
 from typing import Any
 
 from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machine, Machines
 from acceptance.shell import CommandFailed
 from processes import Process, end_all, wait_until
 from real_vllm import deployment_recipe as recipe
+from real_vllm import kernels
 from real_vllm.chat import Conversation, random_text
 from real_vllm.install import Installation, Router
 from real_vllm.launcher import CPU_ENVIRONMENT, CPU_PLUGINS, ENVIRONMENT, START_TIMEOUT_SECONDS
 from real_vllm.model import CHUNK_TOKENS, Model
-from real_vllm.outputs import CheckFailed, eventually, expect
+from real_vllm.outputs import DO_NOT_STORE, REPORTED_CANDIDATES, TOLERANCE, CheckFailed, Output, chat_output, difference, eventually, expect
 
 CONVERSATIONS = 8
 EVENTS_PORT = 8300
@@ -52,6 +54,7 @@ class DeploymentTest:
         for number in recipe.REPLICAS:
             self._machines.boot(number)
         shared = (*_python_directories(self._installation.bin_dir), self._model.path, CPU_PLUGINS,
+                  str(kernels.directory_of(self._installation.versions["lmcache"])),
                   self._installation.cache_dir, self._installation.plugin_path, *self._installation.paths)
         for number in recipe.ENGINES:
             self._machines.boot(number, shared)
@@ -90,18 +93,23 @@ class DeploymentTest:
         conversations = [Conversation(system_prompt) for _ in range(CONVERSATIONS)]
         # The first turns bypass the router, so that only kvctrl can tell it where they are, and both engines hold some.
         engines = list(recipe.ENGINES)
-        lengths = [self._next_turn(conversation, engines[i % 2])["prompt_tokens"] for i, conversation in enumerate(conversations)]
+        lengths = [self._next_turn(conversation, engines[i % 2])["usage"]["prompt_tokens"] for i, conversation in enumerate(conversations)]
 
         def follow_up(when: str, tokens: int = CHUNK_TOKENS) -> None:
             for number in engines:  # Every hit must come from LMCache.
                 expect("result of a cache reset", self._post(number, "/reset_prefix_cache", {})["success"], True)
+            outputs = {}
             for i in self._rng.sample(range(CONVERSATIONS), CONVERSATIONS):
-                usage = self._next_turn(conversations[i], recipe.ROUTER, tokens)
+                response = self._next_turn(conversations[i], recipe.ROUTER, tokens)
+                usage, outputs[i] = response["usage"], chat_output(response)
                 cached, want = usage["prompt_tokens_details"]["cached_tokens"], lengths[i] // CHUNK_TOKENS * CHUNK_TOKENS
                 if cached < want:
                     raise CheckFailed(f"a follow-up chat {when} had {cached} cached tokens, want {want}")
                 lengths[i] = usage["prompt_tokens"]
-            print(f"  all {CONVERSATIONS} follow-up chats {when} hit their cache", flush=True)
+            change = max(difference(outputs[i], self._cold_output(conversations[i], engines[i % 2])) for i in outputs)
+            if change > TOLERANCE:
+                raise CheckFailed(f"wrong output for a follow-up chat {when}: a log probability differs from the cold run by {change:.2g}")
+            print(f"  all {CONVERSATIONS} follow-up chats {when} hit their cache, and differ from cold runs by at most {change:.2g}", flush=True)
 
         self._wait_indexed(lengths)
         follow_up("with three replicas")
@@ -129,9 +137,18 @@ class DeploymentTest:
         eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"]), want)
 
     def _next_turn(self, conversation: Conversation, machine: int, tokens: int = CHUNK_TOKENS) -> Any:
-        """Adds a message to a conversation, and returns the token usage of its response."""
+        """Adds a message to a conversation, and returns the response."""
         conversation.user_messages.append(random_text(self._rng, tokens))
-        return self._post(machine, "/v1/chat/completions", conversation.request() | {"model": recipe.SERVED_MODEL})["usage"]
+        return self._chat(conversation, machine)
+
+    def _cold_output(self, conversation: Conversation, engine: int) -> Output:
+        response = self._chat(conversation, engine, cache_salt=uuid.uuid4().hex, **DO_NOT_STORE)
+        expect("cached tokens of a cold run", response["usage"]["prompt_tokens_details"]["cached_tokens"], 0)
+        return chat_output(response)
+
+    def _chat(self, conversation: Conversation, machine: int, **fields: Any) -> Any:
+        fields |= {"model": recipe.SERVED_MODEL, "logprobs": True, "top_logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True}
+        return self._post(machine, "/v1/chat/completions", conversation.request() | fields)
 
     def _post(self, machine: int, path: str, body: Any) -> Any:
         command = ["curl", "-sS", "--fail-with-body", "-m", "100", "--json", json.dumps(body), recipe.url(machine) + path]

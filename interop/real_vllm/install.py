@@ -63,7 +63,7 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
 
     gpu = bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu")
     if not gpu:
-        kernels.build(os.path.join(bin_dir, "python3"), versions["lmcache"], HOME)
+        kernels.build(os.path.join(bin_dir, "python3"), versions["lmcache"])
 
     full_model = run_setup(bin_dir, f"download {model.NAME} (260 MB)", "download", model.NAME)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from engine import INSIDE
 from processes import CannotHave
+from real_vllm.manual import ROOT
 from routing.routers import UNBUILT
 
 SOURCES = Path(INSIDE, "kernels")
@@ -30,10 +31,14 @@ def _in_process_excerpt(cuda: Path) -> str:
 EXCERPTS: dict[str, Callable[[Path], str]] = {"in_process": _in_process_excerpt}
 
 
-def build(python: str, version: str, home: str) -> None:
-    """Writes NAME.so for each kernel into home/kernels-VERSION, unless it is up to date."""
-    version = version.partition("+")[0]
-    directory = Path(home, f"kernels-{version}")
+def directory_of(version: str) -> Path:
+    """Returns the directory in which the test plugins look for the kernels of an LMCache release."""
+    return Path(ROOT, ".interop", f"kernels-{version}")
+
+
+def build(python: str, version: str) -> None:
+    """Writes NAME.so for each kernel, unless it is up to date."""
+    directory = directory_of(version)
     directory.mkdir(parents=True, exist_ok=True)
     if not (directory / "csrc").is_dir():
         _download(python, version, directory)
@@ -49,7 +54,7 @@ def _download(python: str, version: str, directory: Path) -> None:
     """Unpacks csrc into the directory."""
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         _run(f"download the source of LMCache {version}", python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "lmcache",
-             "--no-build-isolation", "--dest", scratch, f"lmcache=={version}", PYTHONPATH=UNBUILT)
+             "--no-build-isolation", "--dest", scratch, f"lmcache=={version.partition('+')[0]}", PYTHONPATH=UNBUILT)
         (path,) = Path(scratch).iterdir()
         with tarfile.open(path) as archive:
             sources = [member for member in archive if member.name.split("/")[1:2] == ["csrc"] and member.isfile() and ".." not in member.name]

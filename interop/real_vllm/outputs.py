@@ -223,3 +223,8 @@ def _post(engine: Engine, prompt: list[int] | list[list[int]] | None, **fields: 
 def request(engine: Engine, tokens: list[int] | None, **fields: Any) -> tuple[int, Output]:
     response = _post(engine, tokens, **fields)
     return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
+
+
+def chat_output(response: Any) -> Output:
+    steps = response["choices"][0]["logprobs"]["content"]
+    return [{candidate["token"]: candidate["logprob"] for candidate in step["top_logprobs"]} for step in steps]
