@@ -14,6 +14,9 @@ import (
 )
 
 const (
+	// dialTimeout limits a TCP connection. The kernel accepts one even for a frozen process, so only a lost machine or
+	// a firewall takes longer. ZeroMQ's handshake needs the process, and may take the command's whole deadline.
+	dialTimeout = 5 * time.Second
 	// probeDelay is how long libzmq may take to connect before a plain TCP connection looks for the reason.
 	probeDelay = 10 * time.Millisecond
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
@@ -184,6 +187,6 @@ func dial(ctx context.Context, addr string) (net.Conn, error) {
 	if host == "" { // package net would use this machine
 		return nil, errors.New("the address has no host")
 	}
-	var dialer net.Dialer
+	dialer := net.Dialer{Timeout: dialTimeout}
 	return dialer.DialContext(ctx, "tcp", addr)
 }
