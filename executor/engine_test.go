@@ -16,7 +16,7 @@ import (
 // This file models what an LMCache worker does with a command, with and without the engine plugin. The parts
 // "transfers" and "plugin" of interop check the same behavior with real engines.
 
-// How long a source waits for a destination that does not respond.
+// How long a source waits for a destination that does not respond. See also awaitFirstContact.
 const (
 	transferTimeout       = 30 * time.Second
 	pluginTransferTimeout = 15 * time.Second
@@ -300,8 +300,10 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 	if r.engine.plugin {
 		timeout = pluginTransferTimeout
 		silence = errors.New("the destination " + dest.peerURL() + " does not respond; nothing was transferred")
-	} else if dest.alive.Err() != nil && !r.peers[dest] { // Only the first connection has no timeout.
-		return r.hang(req, harmDeadPeer, dest)
+	} else if !r.peers[dest] {
+		if err := r.awaitFirstContact(req); err != nil {
+			return err
+		}
 	}
 	deadline := time.Now().Add(timeout)
 	giveUp := func() error {
@@ -330,6 +332,21 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 		return giveUp()
 	}
 	req.transferred = len(dest.prefix(cpu, keys))
+	return nil
+}
+
+// awaitFirstContact waits for a new peer without a timeout, as LMCache does. The peer's restart does not end the wait.
+func (r *rank) awaitFirstContact(req *request) error {
+	dest := req.peer
+	for dest.engine.resumed != nil && dest.alive.Err() == nil && r.alive.Err() == nil {
+		r.awaitPeer(dest, time.Hour)
+	}
+	if err := r.alive.Err(); err != nil {
+		return err
+	}
+	if dest.alive.Err() != nil || dest.stuck {
+		return r.hang(req, harmFirstContact, dest)
+	}
 	return nil
 }
 

@@ -114,7 +114,7 @@ const (
 	harmWrongData     harm = "transfers a compressed chunk, which delivers wrong data"
 	harmNoMemory      harm = "waits forever for memory"
 	harmSecondLoad    harm = "loads a chunk from disk again, which may not fit"
-	harmDeadPeer      harm = "waits forever for a dead peer"
+	harmFirstContact  harm = "waits forever for its first contact with a peer"
 	harmEmptyTransfer harm = "waits forever for an old engine that has every chunk"
 )
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
@@ -75,6 +76,60 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			f.wantHung("c", "plugin-b")
 		})
 	}
+}
+
+// The silence of a suspect began with its last message, so a move to it does not use up the deadlines of the others.
+func TestSuspectDestination_GetsShortCheck(t *testing.T) {
+	for name, tt := range map[string]struct{ frozen, busy bool }{
+		"frozen": {frozen: true}, "hung": {}, "hung with a command": {busy: true},
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("plugin-a", cpu, 4)
+			f.locked(func() { f.engines["b"].pause(tt.frozen) })
+			f.missHeartbeats("b")
+			if tt.busy {
+				f.detach(pinOf("b", 4))
+				f.settle()
+			}
+			began := time.Now()
+			f.wantFailure(copyOf("plugin-a", "b", 4), registry.EventFailed, CauseUnreachable, "silent for 2m")
+			wantElapsed(t, began, shortCheck)
+		})
+	}
+	withFleet(t, "it responds to a move that has waited for its turn", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		f.missHeartbeats("b")
+		f.timing = slowCommands{of: map[string]time.Duration{"a": 3 * time.Second}}
+		f.detach(pinOf("a", 4))
+		time.AfterFunc(3*time.Second-shortCheck/4, func() { f.stall("b", true, shortCheck/2) })
+		f.wantDone(copyOf("a", "b", 4), 4)
+	})
+}
+
+// missHeartbeats lets two minutes pass after an engine's last heartbeat, which makes it suspect.
+func (f *fleet) missHeartbeats(name string) {
+	last := registry.Heard{WorkerRef: workerRef(name, 0), Any: clockMicros(), Heartbeat: clockMicros()}
+	time.Sleep(2 * time.Minute)
+	report := registry.LivenessReport{At: clockMicros(), Heard: []registry.Heard{last}}
+	f.log.Commit(f.t, fsm.EncodeLivenessReport(report))
+}
+
+// A closed port is no timeout, even if the command has waited before it was refused.
+func TestClosedPort_IsNoTimeout(t *testing.T) {
+	withFleet(t, "of a destination", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		f.locked(f.engines["b"].crash)
+		f.timing = slowCommands{of: map[string]time.Duration{"a": 3 * timeouts.MinWait}}
+		f.detach(pinOf("a", 4))
+		f.wantFailure(copyOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "refused")
+		f.wantHung()
+	})
+	withFleet(t, "of the command's own engine", func(t *testing.T, f *fleet) {
+		f.locked(f.engines["a"].crash)
+		f.delayEntries(fsm.TypeRunEvent, 3*timeouts.MinWait)
+		f.wantFailure(pinOf("a", 4), registry.EventFailed, CauseUnreachable, "refused")
+		f.wantHung()
+	})
 }
 
 // Moves that fail after a short check keep their destination in the status, and stay quick however long it hangs.

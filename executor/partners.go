@@ -14,7 +14,8 @@ import (
 )
 
 // A move is sent only after every worker of its destination has responded. LMCache's source would otherwise wait for a
-// hung peer for 30 s, and for a dead one forever, on the loop that also sends its heartbeats and cache events.
+// hung or dead peer on the loop that also sends its heartbeats and cache events: for 30 s, or forever if this is its
+// first contact with that peer.
 
 const (
 	// watchInterval is how often a waiting move calls watchPartner.
@@ -46,7 +47,7 @@ func (op *operation) watchPartner() {
 // notePartnerSilence records whether the destination has been silent for a while.
 func (op *operation) notePartnerSilence() {
 	for _, p := range op.watched {
-		if op.executor.probes.silenceOf(p).total >= shortCheck {
+		if op.executor.probes.silenceOf(p).probed >= shortCheck {
 			op.partnerSilentAt = op.executor.opts.Now()
 		}
 	}
@@ -152,14 +153,17 @@ func (op *operation) judgeProbe(p *probe, isLastChance bool) (remaining time.Dur
 	if op.isExcused(p, s) {
 		return 0, nil
 	}
-	remaining = max(op.command.Deadline/2, shortCheck) - s.total
+	remaining = max(op.command.Deadline/2-s.total, shortCheck-s.probed)
 	if !isLastChance {
 		remaining = max(remaining, shortCheck-time.Since(op.watchedSince))
 	}
-	if remaining <= 0 {
-		return 0, timeouts.Silent(s.total)
+	switch {
+	case remaining > 0:
+		return remaining, nil
+	case s.isBusy:
+		return 0, fmt.Errorf("%w; it has not finished its running command", timeouts.Silent(s.total))
 	}
-	return remaining, nil
+	return 0, timeouts.Silent(s.total)
 }
 
 func describeFault(p *probe, err error) string {
@@ -171,12 +175,12 @@ func describeFault(p *probe, err error) string {
 }
 
 // isExcused reports whether a destination's worker cannot respond because it is executing a command, so that its
-// greeting is enough.
+// greeting is enough. The worker may also hang, which only a source with the plugin is sure to survive.
 func (op *operation) isExcused(p *probe, s silence) bool {
 	switch {
-	case !s.isBusy || s.idle >= op.command.Deadline/2:
+	case !s.isBusy || s.idle >= op.command.Deadline/2 || !pluginsOf(op.command, op.tasks).source:
 		return false
-	case s.total < shortCheck && op.executor.queues.isClearing(p.WorkerRef): // That is quick, and would undo a copy.
+	case s.probed < shortCheck && op.executor.queues.isClearing(p.WorkerRef): // That is quick, and would undo a copy.
 		return false
 	}
 	return !timeouts.HasStalledTransfer(op.registry(), p.worker, op.accepted)

@@ -62,6 +62,7 @@ type probe struct {
 	result func() error
 	retry  chan struct{}
 
+	earlier           time.Duration // for a suspect, the time from its last message to the start of the probe
 	silence           time.Duration // until ticked
 	beforeCommand     time.Duration // the part of the silence that precedes the worker's running command
 	ticked            time.Time
@@ -70,7 +71,8 @@ type probe struct {
 
 // silence is what a probe has found so far.
 type silence struct {
-	total time.Duration
+	probed time.Duration // since the start of the probe
+	total  time.Duration // also includes the earlier silence of a suspect
 	// isBusy means that the worker may be executing a command, in which case idle is the part before that command.
 	isBusy bool
 	idle   time.Duration
@@ -102,6 +104,9 @@ func (e *Executor) probeLocked(w registry.WorkerInfo, kind probeKind, maxAge tim
 	}
 	started := &probe{probeKey: key, worker: w, done: make(chan struct{}), retry: make(chan struct{}, 1),
 		ticked: now, attempted: now, wanted: now}
+	if w.Liveness == registry.Suspect {
+		started.earlier = max(e.opts.Now().Sub(time.UnixMicro(int64(w.LastHeard))), 0)
+	}
 	p.latest[key] = started
 	term := p.term
 	p.running.Go(func() { e.runProbe(term, started) })
@@ -222,10 +227,11 @@ func (p *prober) silenceOf(pr *probe) silence {
 	defer p.mu.Unlock()
 	pr.wanted = time.Now()
 	age := pr.age()
+	s := silence{total: pr.earlier + age, probed: age, idle: pr.earlier + age}
 	if pr.kind == healthCheck && p.busy[pr.process] {
-		return silence{total: age, isBusy: true, idle: pr.beforeCommand}
+		s.isBusy, s.idle = true, pr.earlier+pr.beforeCommand
 	}
-	return silence{total: age, idle: age}
+	return s
 }
 
 // isBusy reports whether a worker has a request that is within its deadline.

@@ -75,11 +75,11 @@ func TestProgress_Stalls(t *testing.T) {
 		}
 	}
 	withFleet(t, "between the transfer and its cache events", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
+		f.store("plugin-a", cpu, 4)
 		f.timing = slowCommands{of: map[string]time.Duration{"b": arrivalTimeout + 5*time.Second}}
 		f.detach(pinOf("b", 4))
 		f.settle()
-		if ev := f.wantDone(moveOf("a", "b", 4), 4); ev.Remaining != 0 {
+		if ev := f.wantDone(moveOf("plugin-a", "b", 4), 4); ev.Remaining != 0 {
 			t.Errorf("got %d chunks left on the source, want 0", ev.Remaining)
 		}
 	})
@@ -133,6 +133,38 @@ func TestProgress_BusyDestination(t *testing.T) {
 		f.wantDone(pinOf("plugin-a", 4), 4)
 		wantElapsed(t, began, DefaultDeadline/2)
 		f.engines["plugin-a"].wantRequests(t, 2)
+	})
+}
+
+// An unmodified source would wait forever for a new peer that hangs, so it needs a response even from a busy one.
+func TestUnmodifiedSource_WaitsForBusyDestination(t *testing.T) {
+	occupy := func(f *fleet, d time.Duration) (began time.Time) {
+		f.store("a", cpu, 4)
+		f.timing = slowCommands{of: map[string]time.Duration{"plugin-b": d}}
+		f.detach(pinOf("plugin-b", 4))
+		return time.Now()
+	}
+	withFleet(t, "until its command ends", func(t *testing.T, f *fleet) {
+		began := occupy(f, DefaultDeadline/2-time.Second)
+		f.settle()
+		f.wantDone(copyOf("a", "plugin-b", 4), 4)
+		wantElapsed(t, began, DefaultDeadline/2-time.Second)
+	})
+	withFleet(t, "for at most half of the deadline", func(t *testing.T, f *fleet) {
+		began := occupy(f, DefaultDeadline-time.Second)
+		f.settle()
+		f.wantFailure(copyOf("a", "plugin-b", 4), registry.EventFailed, CauseUnreachable, "its running command")
+		wantElapsed(t, began, DefaultDeadline/2)
+		time.Sleep(DefaultDeadline)
+		f.wantHung()
+	})
+	withFleet(t, "and survives if it hangs", func(t *testing.T, f *fleet) {
+		f.locked(func() { f.engines["plugin-b"].pause(false) })
+		occupy(f, 0)
+		f.settle()
+		f.wantFailure(copyOf("a", "plugin-b", 4), registry.EventFailed, CauseUnreachable, "silent")
+		f.locked(f.engines["plugin-b"].restart)
+		f.wantDone(copyOf("a", "plugin-b", 4), 4)
 	})
 }
 

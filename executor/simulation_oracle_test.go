@@ -15,6 +15,7 @@ import (
 // The oracle compares what the engines have done with the six rules in DESIGN.md. Those on isolation and progress
 // are in simulation_time_test.go.
 
+// These parts of the rule "no harm" depend on when cache events arrive.
 const (
 	// These parts of a rule depend on when cache events arrive. Each may fail in one of seedsPerMiss seeds.
 	bestEffort      = "best effort"
@@ -37,7 +38,7 @@ const (
 	cacheUnchecked    exception = "a cache is not checked"
 	indexBehind       exception = "the index is behind when a move is checked"
 	pinsFillCache     exception = "pins fill a cache"
-	deathAfterCheck   exception = "a destination dies after its check"
+	failureAfterCheck exception = "a destination fails after its check"
 	sourceGivesUp     exception = "a source gives up on a stalled destination"
 	arrivalUnreported exception = "the events of an arrival are lost"
 	destinationStuck  exception = "a destination without memory passes its check"
@@ -47,7 +48,7 @@ const (
 // so a change that makes an exception common fails the run.
 var ceilings = map[exception]float64{
 	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
-	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, deathAfterCheck: 35, sourceGivesUp: 35,
+	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, failureAfterCheck: 35, sourceGivesUp: 35,
 	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32,
 }
 
@@ -57,7 +58,7 @@ var expectedCoverage = []string{
 	"outcome: unreachable", "outcome: unsent", "outcome: worker_error", "outcome: not_arrived",
 	"a command waits behind a hung partner", "a move deletes", "status names an engine", "two commits suffice",
 	"a move goes to a busy destination", "a move outlasts a stall", "a command outlasts a slow commit",
-	"a command follows an unanswered one",
+	"a command follows an unanswered one", "an unmodified source waits for a busy destination",
 }
 
 // oracle judges a finished simulation.
@@ -241,8 +242,10 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 			o.excuse(req.pinnedPages >= req.missingPages, pinsFillCache) {
 			return
 		}
-	case harmDeadPeer:
-		if o.excuse(req.culprit.died.After(c.requests[0].asked.Add(-justNow)), deathAfterCheck) {
+	case harmFirstContact:
+		wasAlive := req.culprit.died.IsZero() || req.culprit.died.After(c.requests[0].asked.Add(-justNow))
+		if o.excuse(req.culprit.stuck && wasAlive, destinationStuck) ||
+			o.excuse(wasAlive && o.hasPassedCheck(c), failureAfterCheck) {
 			return
 		}
 	}
@@ -277,14 +280,16 @@ func (o *oracle) countUnforeseenChunks(r *rank, harmful *request) (n int) {
 	return n
 }
 
-// checkStatus checks that status names only engines that have not responded, and keeps naming them while they hang.
+// checkStatus checks that status names only engines that have not responded, and keeps naming them while they hang. An
+// engine whose ports are closed is reported as suspect instead, which the simulation does not cover.
 func (o *oracle) checkStatus(i int) {
 	now := o.statuses[i]
 	for name, isUrgent := range now.named {
 		o.seen["status names an engine"] = true
 		isGuilty := slices.ContainsFunc(o.commands, func(c *simCommand) bool {
-			return (c.Source.Instance == name || c.Dest.Instance == name) && c.err != nil && !c.accepted.IsZero() &&
-				!c.ended.After(now.at) && o.wasSilent(name, c.submitted, c.ended, justNow/10)
+			isInvolved := c.Source.Instance == name || c.Dest.Instance == name
+			return isInvolved && c.err != nil && !c.accepted.IsZero() && !c.ended.After(now.at) &&
+				!c.wasRefusedByPort() && o.wasSilent(name, c.submitted, c.ended, justNow/10)
 		})
 		o.check(isGuilty || !isUrgent, "truth", "after %s, status names the healthy %s", now.after.EventID, name)
 	}
@@ -300,13 +305,17 @@ func (o *oracle) checkStatus(i int) {
 				"after %s, status omits %s, on which %s timed out", now.after.EventID, source.name, c.EventID)
 		case dest == nil || !dest.failedThroughout(c.submitted, now.at) || o.hasResponded(dest, c.ended, now.at):
 		case c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent,
-			c.event.Cause == string(CauseUnreachable) && len(c.event.Workers) == 0 &&
-				c.ended.Sub(c.accepted) > time.Second,
 			strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second:
 			o.check(namesDest, "truth", "after %s, status omits %s, for which %s waited",
 				now.after.EventID, dest.name, c.EventID)
 		}
 	}
+}
+
+// wasRefusedByPort reports whether a command has failed only because the ports of one of its engines were closed.
+func (c *simCommand) wasRefusedByPort() bool {
+	isOther := func(fault string) bool { return !strings.HasSuffix(fault, "connection refused") }
+	return !slices.ContainsFunc(strings.Split(c.event.Detail, "; "), isOther)
 }
 
 // hasResponded reports whether the executor has had a response from an engine between two times, or one that shows a

@@ -97,7 +97,8 @@ func (e *engine) diedWithin(from, to time.Time) bool {
 }
 
 // checkProgress checks that a command fails for lack of time only if it has used up its deadline, or if one of its
-// engines has died, or has been silent for half of the deadline. checkIsolation checks that the time was not wasted.
+// engines has died, or has been silent for half of the deadline. For an unmodified source, a busy destination counts as
+// silent. checkIsolation checks that the time was not wasted.
 func (o *oracle) checkProgress(c *simCommand) {
 	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
 	isHung := func(e *engine) bool {
@@ -131,15 +132,18 @@ func (o *oracle) checkProgress(c *simCommand) {
 	default: // It does not depend on time.
 		return
 	}
-	o.check(isJustified || isHung(source) || isHung(dest) || o.excuse(isStuck, destinationStuck) ||
-		o.excuse(o.followsAbandonedTransfer(c, dest), sourceGivesUp), "progress",
+	hasWaited := dest != nil && o.hasWaitedInVain(c, dest)
+	hasAvoidedHarm := hasWaited && !source.plugin
+	o.cover(hasAvoidedHarm && !isHung(dest), "an unmodified source waits for a busy destination")
+	o.check(isJustified || isHung(source) || isHung(dest) || hasAvoidedHarm || o.excuse(isStuck, destinationStuck) ||
+		o.excuse(hasWaited && o.wasAbandoned(dest, c), sourceGivesUp), "progress",
 		"%s failed after %s, although its engines were only slow: %s", c, took, c.event.Detail)
 }
 
-// followsAbandonedTransfer reports whether a move has failed its check after another source gave up on its destination,
-// which has since gone from its stall straight to a command. That command is then no longer a reason for its silence.
-func (o *oracle) followsAbandonedTransfer(c *simCommand, dest *engine) bool {
-	return o.wasAbandoned(dest, c) && len(c.requests) == 0 &&
+// hasWaitedInVain reports whether a move has failed its check after its destination was silent or busy for half of the
+// deadline.
+func (o *oracle) hasWaitedInVain(c *simCommand, dest *engine) bool {
+	return len(c.requests) == 0 &&
 		uncovered(c.ended.Add(-c.deadline()/2), c.ended, append(o.silences(dest), o.busyTimes(dest.name)...)) <= justNow
 }
 
@@ -175,7 +179,8 @@ func (o *oracle) checkDeadline(c *simCommand, req *request) {
 }
 
 // checkIsolation checks that a command waits only for its own commits, for its engine, for the earlier commands of that
-// engine, and for silent destinations. The latter may take half of a deadline, which runs for all moves at once.
+// engine, and for silent destinations, or busy ones if the engine is unmodified. Those may take half of a deadline,
+// which runs for all moves at once.
 func (o *oracle) checkIsolation(c *simCommand) {
 	source, started := o.fleet.engines[c.Source.Instance], c.ended
 	if len(c.requests) > 0 {
@@ -210,7 +215,9 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 		o.cover(other != c && partner.failedWithin(c.accepted, c.accepted), "a command waits behind a hung partner")
 		reasons = append(reasons, o.clearTimes(partner, other)...)
-		if o.wasAbandoned(partner, other) {
+		if !source.plugin {
+			reasons = append(reasons, o.waitingTimes(other, partner, o.busyTimes(partner.name))...)
+		} else if o.wasAbandoned(partner, other) {
 			doubted = append(doubted, o.waitingTimes(other, partner, o.busyTimes(partner.name))...)
 		}
 		reasons = append(reasons, o.waitingTimes(other, partner, o.silences(partner))...)
@@ -297,17 +304,27 @@ func (o *oracle) wasStuck(e *engine, from, to time.Time) bool {
 	})
 }
 
+// hasPassedCheck reports whether a move's destination was healthy at its check, or ended a command then, which an
+// engine that hangs can still do. For a source with the plugin, it is enough that the destination was busy.
+func (o *oracle) hasPassedCheck(c *simCommand) bool {
+	source, dest, checked := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance], c.checkedAt()
+	isExcused := slices.ContainsFunc(o.requests, func(req *request) bool {
+		if req.rank.engine != dest || req.isHealthCheck() {
+			return false
+		}
+		if source.plugin {
+			return interval{req.asked, req.released}.overlaps(checked, c.decided)
+		}
+		return req.answered && interval{checked, c.decided}.overlaps(req.released, req.released)
+	})
+	o.cover(isExcused && source.plugin, "a move goes to a busy destination")
+	return isExcused || !dest.failedThroughout(checked, c.decided)
+}
+
 // checkPartnerWasChecked checks that a move does not occupy its source with a destination that was known to hang.
 func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
 	dest := o.fleet.engines[c.Dest.Instance]
-	checked := c.checkedAt()
-	isBusy := slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.rank.engine == dest && !req.isHealthCheck() &&
-			interval{req.asked, req.released}.overlaps(checked, c.decided)
-	})
-	o.cover(isBusy, "a move goes to a busy destination")
-	o.check(isBusy || !dest.failedThroughout(checked, c.decided) ||
-		o.excuse(o.wasStuck(dest, checked, c.decided), destinationStuck),
+	o.check(o.hasPassedCheck(c) || o.excuse(o.wasStuck(dest, c.checkedAt(), c.decided), destinationStuck),
 		"isolation", "%s was sent to a destination that hung", c)
 	for _, other := range o.commands {
 		hasWaited := slices.ContainsFunc(other.requests, func(req *request) bool {

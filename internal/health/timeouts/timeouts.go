@@ -8,6 +8,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -153,16 +154,24 @@ func isTransferStalled(command *registry.Event) bool {
 	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool { return IsPeerSilent(w.Error) })
 }
 
-// hasDestinationTimedOut reports whether the destination of a move did not respond to its check, or to the source.
+// hasDestinationTimedOut reports whether the destination of a move did not respond to its check, or to the source. A
+// port that refuses connections is no timeout, however long the move has waited for its turn.
 func hasDestinationTimedOut(command *registry.Event) bool {
-	hasFailedCheck := command.Cause == "unreachable" && (len(command.Workers) == 0 || silence(command) > 0)
+	hasFailedCheck := command.Cause == "unreachable" && silence(command) > 0
 	return command.Dest.Instance != "" && (hasFailedCheck || isTransferStalled(command)) && duration(command) >= MinWait
 }
 
 // hasTimedOut reports whether a command timed out while it waited for a response or a connection.
 func hasTimedOut(command *registry.Event) bool {
-	return hasWorker(command, registry.EventTimedOut) ||
-		command.Cause == "unreachable" && hasWorker(command, registry.EventFailed) && duration(command) >= MinWait
+	hasAwaitedConnection := command.Cause == "unreachable" && slices.ContainsFunc(command.Workers, mayHaveWaited) &&
+		duration(command) >= MinWait
+	return hasWorker(command, registry.EventTimedOut) || hasAwaitedConnection
+}
+
+// mayHaveWaited reports whether a request has failed, and not because the worker's port is closed.
+func mayHaveWaited(w registry.WorkerOutcome) bool {
+	isRefused := strings.Contains(w.Error, syscall.ECONNREFUSED.Error())
+	return w.State == registry.EventFailed && w.Error != NoRequest && !isRefused
 }
 
 // hasResponded reports whether a command's source has responded, if only with an error.

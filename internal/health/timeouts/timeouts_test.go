@@ -18,7 +18,8 @@ type outcome struct {
 	ranks   []registry.EventState
 	dest    string
 	error   string // of each rank
-	isEmpty bool   // it has found no tokens
+	detail  string
+	isEmpty bool // it has found no tokens
 }
 
 func (o outcome) to(dest string) outcome {
@@ -30,6 +31,9 @@ func (o outcome) saying(text string) outcome {
 	o.error = text
 	return o
 }
+
+// failedCheck is a move to "b", which has been silent for 5 s.
+var failedCheck = outcome{cause: "unreachable", took: 5 * time.Second, dest: "b", detail: silentFor + "5s"}
 
 func outcomeOf(cause string, took time.Duration, ranks ...registry.EventState) outcome {
 	return outcome{cause: cause, took: took, ranks: ranks}
@@ -48,7 +52,7 @@ func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time 
 		}
 		reg.CreateEvent(create)
 		now += registry.Micros(o.took.Microseconds())
-		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
+		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, Detail: o.detail, At: now}
 		if o.cause == "" && !o.isEmpty {
 			finish.NumTokens = 256
 		}
@@ -88,6 +92,7 @@ func TestFind(t *testing.T) {
 		"short deadline on a hung": {outcomes: []outcome{timeout, impatient}, want: problem.Urgent},
 		"later command is skipped": {outcomes: []outcome{timeout, success.saying(NoRequest)}, want: problem.Urgent},
 		"closed port":              {outcomes: []outcome{refused}},
+		"closed port after a wait": {outcomes: []outcome{frozen.saying("connect: connection refused")}},
 		"later success":            {outcomes: []outcome{timeout, success}},
 		"later error response":     {outcomes: []outcome{timeout, workerError}},
 		"restart":                  {outcomes: []outcome{timeout}, registered: 1},
@@ -109,29 +114,28 @@ func TestFind(t *testing.T) {
 
 func TestFind_Moves(t *testing.T) {
 	var (
-		timeout      = outcomeOf("timeout", time.Minute, registry.EventTimedOut)
-		probeTimeout = outcomeOf("unreachable", 5*time.Second).to("b")
-		closedPort   = outcomeOf("unreachable", time.Millisecond).to("b")
-		success      = outcomeOf("", time.Millisecond, registry.EventDone)
-		failed       = outcomeOf("worker_error", 30*time.Second, registry.EventFailed).to("b")
-		empty        = outcome{ranks: success.ranks, dest: "b", isEmpty: true}
-		stalled      = failed.saying("Resource temporarily unavailable")
-		refused      = outcomeOf("unreachable", time.Minute, registry.EventFailed).to("b").saying(NoRequest)
+		timeout    = outcomeOf("timeout", time.Minute, registry.EventTimedOut)
+		closedPort = outcomeOf("unreachable", time.Minute).to("b") // after a long wait for its turn
+		success    = outcomeOf("", time.Millisecond, registry.EventDone)
+		failed     = outcomeOf("worker_error", 30*time.Second, registry.EventFailed).to("b")
+		empty      = outcome{ranks: success.ranks, dest: "b", isEmpty: true}
+		stalled    = failed.saying("Resource temporarily unavailable")
+		refused    = outcomeOf("unreachable", time.Minute, registry.EventFailed).to("b").saying(NoRequest)
 	)
 	for name, tt := range map[string]struct {
 		outcomes []outcome
 		want     []string
 	}{
 		"cause is unknown":          {[]outcome{timeout.to("b")}, []string{"a"}},
-		"destination hangs":         {[]outcome{timeout.to("b"), probeTimeout}, []string{"b"}},
-		"both hang":                 {[]outcome{timeout, probeTimeout}, []string{"a", "b"}},
+		"destination hangs":         {[]outcome{timeout.to("b"), failedCheck}, []string{"b"}},
+		"both hang":                 {[]outcome{timeout, failedCheck}, []string{"a", "b"}},
 		"closed port":               {[]outcome{closedPort}, nil},
 		"source gives up":           {[]outcome{timeout, stalled}, []string{"b"}},
 		"source has another error":  {[]outcome{failed}, nil},
 		"refusal after a long wait": {[]outcome{refused}, nil},
-		"destination recovers":      {[]outcome{probeTimeout, success.to("b")}, nil},
-		"nothing is transferred":    {[]outcome{probeTimeout, empty}, []string{"b"}},
-		"another one is selected":   {[]outcome{probeTimeout, success.to("c")}, []string{"b"}},
+		"destination recovers":      {[]outcome{failedCheck, success.to("b")}, nil},
+		"nothing is transferred":    {[]outcome{failedCheck, empty}, []string{"b"}},
+		"another one is selected":   {[]outcome{failedCheck, success.to("c")}, []string{"b"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
@@ -153,7 +157,7 @@ func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
 		after     time.Duration
 	}{
 		"source":      {[]outcome{timeout, impatient}, "a", time.Minute},
-		"destination": {[]outcome{timeout.to("b"), outcomeOf("unreachable", 5*time.Second).to("b")}, "b", time.Hour},
+		"destination": {[]outcome{timeout.to("b"), failedCheck}, "b", time.Hour},
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
@@ -191,8 +195,8 @@ func TestFind_LateConfirmation(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			move("a", second,
-				registry.EventFinish{ID: "failed", State: registry.EventFailed, Cause: "unreachable", At: 4 * second})
+			move("a", second, registry.EventFinish{ID: "failed", State: registry.EventFailed, Cause: "unreachable",
+				Detail: silentFor + "3s", At: 4 * second})
 			move(tt.source, tt.created, registry.EventFinish{ID: "done", State: registry.EventDone, NumTokens: 256,
 				Workers: []registry.WorkerOutcome{{State: registry.EventDone}},
 				Confirm: &registry.Confirmation{Key: 1, Ranks: []int64{0}}, At: tt.finished})
