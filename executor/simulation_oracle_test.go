@@ -17,12 +17,20 @@ import (
 
 // These parts of the rule "no harm" depend on when cache events arrive.
 const (
-	// These parts of a rule depend on when cache events arrive. Each may fail in one of seedsPerMiss seeds.
-	bestEffort      = "best effort"
-	bestEffortRoom  = bestEffort + ", the room in an unmodified engine"
-	bestEffortMarks = bestEffort + ", a compression while the index is behind"
-	seedsPerMiss    = 1000
+	bestEffortRoom  = "best effort, the room in an unmodified engine"
+	bestEffortMarks = "best effort, a compression while the index is behind"
 )
+
+// budgetOf has the checks that may fail in a few fresh seeds, and the budget that each counts toward. The oracle can
+// only approximate its judgments of time, so do not refine it for a miss that is within their budget.
+var budgetOf = map[string]string{
+	bestEffortRoom: "room", bestEffortMarks: "marks", "isolation": "time", "progress": "time", "status": "time",
+}
+
+// violation is a failed check.
+type violation struct{ rule, detail string }
+
+func (v violation) String() string { return v.rule + ": " + v.detail }
 
 // exception is a case in which a rule does not hold. DESIGN.md lists them.
 type exception string
@@ -64,7 +72,7 @@ var expectedCoverage = []string{
 // oracle judges a finished simulation.
 type oracle struct {
 	*simulation
-	violations []string // the first of each rule
+	violations []violation // the first of each rule
 	seen       map[string]bool
 }
 
@@ -96,7 +104,7 @@ func (s *simulation) judge() *oracle {
 func (o *oracle) check(holds bool, rule, format string, args ...any) {
 	if name := "violation: " + rule; !holds && !o.seen[name] {
 		o.seen[name] = true
-		o.violations = append(o.violations, rule+": "+fmt.Sprintf(format, args...))
+		o.violations = append(o.violations, violation{rule, fmt.Sprintf(format, args...)})
 	}
 }
 
@@ -291,7 +299,7 @@ func (o *oracle) checkStatus(i int) {
 			return isInvolved && c.err != nil && !c.accepted.IsZero() && !c.ended.After(now.at) &&
 				!c.wasRefusedByPort() && o.wasSilent(name, c.submitted, c.ended, justNow/10)
 		})
-		o.check(isGuilty || !isUrgent, "truth", "after %s, status names the healthy %s", now.after.EventID, name)
+		o.check(isGuilty || !isUrgent, "status", "after %s, status names the healthy %s", now.after.EventID, name)
 	}
 	for _, earlier := range o.statuses[:i+1] {
 		c := earlier.after
@@ -301,12 +309,12 @@ func (o *oracle) checkStatus(i int) {
 		_, namesDest := now.named[c.Dest.Instance]
 		switch {
 		case c.event.State == registry.EventTimedOut && isSourceHung && c.requests[0].began.IsZero():
-			o.check(namesSource || namesDest || o.hasResponded(source, c.ended, now.at), "truth",
+			o.check(namesSource || namesDest || o.hasResponded(source, c.ended, now.at), "status",
 				"after %s, status omits %s, on which %s timed out", now.after.EventID, source.name, c.EventID)
 		case dest == nil || !dest.failedThroughout(c.submitted, now.at) || o.hasResponded(dest, c.ended, now.at):
 		case c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent,
 			strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second:
-			o.check(namesDest, "truth", "after %s, status omits %s, for which %s waited",
+			o.check(namesDest, "status", "after %s, status omits %s, for which %s waited",
 				now.after.EventID, dest.name, c.EventID)
 		}
 	}

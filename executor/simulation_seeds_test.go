@@ -8,14 +8,20 @@ import (
 	"runtime"
 	"runtime/debug"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 )
 
+const (
+	// fixedSeeds is the number of seeds that every run of the tests uses. They may violate nothing.
+	fixedSeeds = 300
+	// seedsPerMiss is the size of each budget in budgetOf: one miss in this many of the other seeds, rounded up.
+	seedsPerMiss = 1000
+)
+
 var (
-	runsFlag   = flag.Int("sim.runs", 300, "number of seeds")
+	runsFlag   = flag.Int("sim.runs", fixedSeeds, "number of seeds")
 	firstFlag  = flag.Uint64("sim.first", 1, "first seed")
 	replayFlag = flag.Uint64("sim.replay", 0, "run only this seed, and print its trace")
 )
@@ -48,7 +54,9 @@ func TestSimulation_Seeds(t *testing.T) {
 					o := runSeed(t, seed).judge()
 					for _, v := range o.violations {
 						t.Logf("make sim-commands REPLAY=%d: %s", seed, v)
-						if !strings.HasPrefix(v, bestEffort) {
+						if budget, ok := budgetOf[v.rule]; ok && seed > fixedSeeds {
+							o.seen["budget: "+budget] = true
+						} else {
 							t.Fail()
 						}
 					}
@@ -65,9 +73,10 @@ func TestSimulation_Seeds(t *testing.T) {
 	for _, what := range slices.Sorted(maps.Keys(seedsWith)) {
 		t.Logf("%6d %s", seedsWith[what], what)
 	}
-	for _, rule := range []string{bestEffortRoom, bestEffortMarks} {
-		if got, budget := seedsWith["violation: "+rule], *runsFlag/seedsPerMiss; got > budget {
-			t.Errorf("got %d seeds that violate %q, want at most %d", got, rule, budget)
+	allowed := (*runsFlag + seedsPerMiss - 1) / seedsPerMiss
+	for _, budget := range slices.Compact(slices.Sorted(maps.Values(budgetOf))) {
+		if got := seedsWith["budget: "+budget]; got > allowed {
+			t.Errorf("got %d seeds that need the budget %q, want at most %d", got, budget, allowed)
 		}
 	}
 	for e, ceiling := range ceilings {
@@ -78,7 +87,7 @@ func TestSimulation_Seeds(t *testing.T) {
 		}
 	}
 	for _, what := range expectedCoverage {
-		if seedsWith[what] == 0 && *runsFlag >= 300 {
+		if seedsWith[what] == 0 && *runsFlag >= fixedSeeds {
 			t.Errorf("got no seed with %q, want some", what)
 		}
 	}
