@@ -37,8 +37,9 @@ func TestDo_ConflictingAddresses(t *testing.T) {
 			t.Error("got a new digest, want the state unchanged")
 		}
 		for claim := range f.log.Registry().Claims() {
-			if claim.Instance == "twin" && claim.CommandRefused == 0 ||
-				claim.Instance == "copied" && claim.MoveRefused == 0 {
+			lacksCommandHint := claim.Instance == "twin" && claim.CommandRefused == 0
+			lacksMoveHint := claim.Instance == "copied" && claim.MoveRefused == 0
+			if lacksCommandHint || lacksMoveHint {
 				t.Errorf("got %+v, want the refusal in its hints", claim)
 			}
 		}

@@ -97,8 +97,9 @@ func (a *arrival) judge(partner registry.WorkerInfo) verdict {
 	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // as a full cache does
 	hasAdmitted := now.Keys > before.Keys || hasReplaced
 	isExact := len(keys) > 0 && !now.Lossy
+	isCredible := isExact || hasAdmitted
 	switch {
-	case isListed && (isExact || hasAdmitted):
+	case isListed && isCredible:
 		return confirmed
 	case isListed || now.Lossy:
 		return doubtful

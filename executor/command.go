@@ -68,13 +68,16 @@ func (c *Command) validate() error {
 	if n := utf8.RuneCountInString(c.EventID); n > MaxEventID {
 		return fmt.Errorf("event_id has %d characters, want at most %d", n, MaxEventID)
 	}
-	if c.All && (c.Kind != registry.CommandUnpin || c.Tokens != nil) {
+	isBareUnpin := c.Kind == registry.CommandUnpin && c.Tokens == nil
+	if c.All && !isBareUnpin {
 		return errors.New("only an unpin without tokens can apply to all pins")
 	}
-	if (c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin) && c.Tokens == nil && !c.All {
+	changesPins := c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin
+	if changesPins && c.Tokens == nil && !c.All {
 		return fmt.Errorf("%s requires tokens", c.Kind)
 	}
-	if c.TTL < 0 || c.TTL > 0 && c.Kind != registry.CommandPin {
+	hasStrayTTL := c.TTL > 0 && c.Kind != registry.CommandPin
+	if c.TTL < 0 || hasStrayTTL {
 		return errors.New("only a pin can have a TTL, which must be positive")
 	}
 	return nil
@@ -93,7 +96,9 @@ func (c *Command) takePrompt() *lmcache.EncodedTokens {
 
 // deletes reports whether the command removes chunks from its source.
 func (c *Command) deletes() bool {
-	return c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy)
+	isCopy := c.Copy != nil && *c.Copy
+	isDeletingMove := c.Kind == registry.CommandMove && !isCopy
+	return c.Kind == registry.CommandClear || isDeletingMove
 }
 
 // job returns the command's description for package lifecycle. prompt is the encoding of its tokens.

@@ -29,7 +29,8 @@ func (f *fleet) wantProtected(want bool) {
 		f.t.Errorf("got offered to a peer = %t, want %t", offered, !want)
 	}
 	_, err := f.do(moveOf("a", "b", 256))
-	if refusal, ok := errors.AsType[*PlanError](err); want && (!ok || refusal.Code != "compressed") {
+	refusal, ok := errors.AsType[*PlanError](err)
+	if isRefused := ok && refusal.Code == "compressed"; want && !isRefused {
 		f.t.Errorf("move: got error %v, want a refusal", err)
 	} else if !want && err != nil {
 		f.t.Errorf("move: got error %v, want none", err)
@@ -217,7 +218,8 @@ func TestCompress_Plugin(t *testing.T) {
 			compressOf("plugin-b", 4), moveOf("plugin-a", "plugin-b", 4),
 		} {
 			warnings := f.wantDone(c, 4).Warnings
-			if len(warnings) > 1 || len(warnings) == 1 && !strings.Contains(warnings[0], "lossy") {
+			isOnlyLossy := len(warnings) == 1 && strings.Contains(warnings[0], "lossy")
+			if len(warnings) > 0 && !isOnlyLossy {
 				t.Errorf("%s: got warnings %q, want at most that compression is lossy", c.Kind, warnings)
 			}
 		}

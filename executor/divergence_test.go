@@ -56,7 +56,9 @@ func TestDo_DeletesPauseWhileReplicasDisagree(t *testing.T) {
 	} {
 		before := len(worker.requests())
 		event, err := f.do(tt.command)
-		if sent := len(worker.requests()) > before; sent != tt.sent || !sent && event.Cause != string(CauseUnsent) {
+		sent := len(worker.requests()) > before
+		hasWrongCause := !sent && event.Cause != string(CauseUnsent)
+		if sent != tt.sent || hasWrongCause {
 			t.Errorf("%s: got sent = %t with %+v, %v, want %t", tt.name, sent, event, err, tt.sent)
 		}
 	}

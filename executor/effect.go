@@ -159,9 +159,9 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 // explainWorkerError adds the likely cause to a worker's error, which is often a bare Python exception.
 func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	c, source, partner := op.command, op.tasks[0].source, op.tasks[0].partner
-	isStuck := timeouts.IsPeerSilent(f.Detail)
+	mayBeStuck := timeouts.IsPeerSilent(f.Detail) || f.Cause == string(CauseTimeout)
 	switch {
-	case c.Kind == registry.CommandMove && !partner.Plugin && (isStuck || f.Cause == string(CauseTimeout)):
+	case c.Kind == registry.CommandMove && !partner.Plugin && mayBeStuck:
 		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",
 			partner.Instance)
 	case f.Cause != string(CauseWorkerError):

@@ -208,7 +208,8 @@ func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]re
 
 // isIndexBehind reports whether some of the rank's cache events are on their way, or were lost without a sign.
 func (r *rank) isIndexBehind() bool {
-	return r.lastReport != nil && !isClosed(r.lastReport) || r.skipped[cpu] > 0
+	areOnTheirWay := r.lastReport != nil && !isClosed(r.lastReport)
+	return areOnTheirWay || r.skipped[cpu] > 0
 }
 
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {

@@ -139,7 +139,9 @@ func (op *operation) wasLoadedByMove(transfers []rankTransfer) (loaded bool) {
 		cpu := streamOf(t.source, cpuBackend)
 		evictable := without(t.chunks, op.registry().Marked(cpu, registry.MarkMoved, t.chunks))
 		holdsRest := isComplete(t.source, cpuBackend) && len(op.held(cpu, evictable)) == len(evictable)
-		if len(t.chunks) > 0 && (locationOf(t.source, cpuBackend).Location == "" || len(evictable) > 0 && !holdsRest) {
+		mayLackRest := len(evictable) > 0 && !holdsRest
+		mayLackChunks := locationOf(t.source, cpuBackend).Location == "" || mayLackRest
+		if len(t.chunks) > 0 && mayLackChunks {
 			return false
 		}
 		loaded = loaded || len(evictable) < len(t.chunks)
@@ -176,11 +178,13 @@ func (op *operation) hasSentAll(transfer registry.EventFinish) fact {
 	from, sent, all := op.command.Source.Location, len(op.chunks.within(transfer.NumTokens)), yes
 	for _, outcome := range transfer.Workers {
 		w, _ := op.registry().Worker(outcome.WorkerRef)
-		switch listed := op.prefixChunks(streamOf(w, from)); {
+		listed := op.prefixChunks(streamOf(w, from))
+		isIndexDoubtful := listed < sent || !op.chunks.known() || !isComplete(w, from)
+		switch {
 		case listed > sent:
 			return no
 		case outcome.NumTokens == 0:
-		case from != cpuBackend && (listed < sent || !op.chunks.known() || !isComplete(w, from)):
+		case from != cpuBackend && isIndexDoubtful:
 			all = unknown
 		}
 	}

@@ -67,8 +67,9 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from s
 func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResult, from string) {
 	for _, m := range marks {
 		result := results[m.task]
-		if mayHaveTransferred(result) && result.cause != "" &&
-			(m.isSource || result.cause != CauseWorkerError || timeouts.IsPeerSilent(result.Error)) {
+		hasFailedMidway := mayHaveTransferred(result) && result.cause != ""
+		isDestUntouched := !m.isSource && result.cause == CauseWorkerError && !timeouts.IsPeerSilent(result.Error)
+		if hasFailedMidway && !isDestUntouched {
 			op.executor.spent.remove(m.stream, m.expected)
 			continue
 		}
@@ -109,5 +110,6 @@ func (op *operation) noteSpentMarks() {
 
 // mayHaveTransferred reports whether a worker may have begun a transfer. Even one that fails keeps its memory.
 func mayHaveTransferred(r workerResult) bool {
-	return r.NumTokens > 0 || r.cause != "" && r.cause != CauseUnreachable
+	hasFailedAfterSending := r.cause != "" && r.cause != CauseUnreachable
+	return r.NumTokens > 0 || hasFailedAfterSending
 }

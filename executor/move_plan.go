@@ -106,7 +106,8 @@ func decideMove(f moveFacts) movePlan {
 // makes it keep them after a failure. A new one is trusted with chunks from a CPU cache, which would be evicted
 // eventually, but not with those from a disk.
 func (f moveFacts) destWillStore() bool {
-	return f.destPlugin || f.destHasCPUCache == yes || f.destHasCPUCache == unknown && !f.fromDisk
+	isTrusted := f.destHasCPUCache == unknown && !f.fromDisk
+	return f.destPlugin || f.destHasCPUCache == yes || isTrusted
 }
 
 // transferFacts is everything that the second half of a deleting move depends on.

@@ -116,7 +116,8 @@ func TestReasonToKeep_EveryCombination(t *testing.T) {
 	all = vary(all, func(f *transferFacts) *bool { return &f.destIsOld }, false, true)
 	for _, f := range all {
 		isSafe := f.arrival == confirmed && f.sentAll == yes && !f.crossed && !f.destIsOld
-		wantDelete := f.plan.strategy == oneMove || f.plan.strategy == copyAndDelete && isSafe
+		sendsDelete := f.plan.strategy == copyAndDelete && isSafe
+		wantDelete := f.plan.strategy == oneMove || sendsDelete
 		if reason := reasonToKeep(f); (reason == "") != wantDelete {
 			t.Errorf("got the reason %q for %+v, want a delete = %t", reason, f, wantDelete)
 		}

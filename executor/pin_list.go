@@ -136,7 +136,8 @@ func mergeRanks(pins []Pin) (merged []Pin) {
 		}
 		m := &merged[i]
 		m.Tokens, m.Ranks = min(m.Tokens, pin.Tokens), append(m.Ranks, pin.Ranks...)
-		if pin.Expires && (!m.Expires || pin.Remaining < m.Remaining) {
+		isOutlasted := !m.Expires || pin.Remaining < m.Remaining
+		if pin.Expires && isOutlasted {
 			m.Expires, m.Remaining = true, pin.Remaining
 		}
 	}

@@ -18,7 +18,8 @@ func registryWithPlugins(level int) *registry.Registry {
 	for i, name := range []string{"none", "older", "current", "mixed"} {
 		for rank := range int64(2) {
 			port := int64(1000+10*i) + rank
-			isCurrent := name == "current" || name == "mixed" && rank == 0
+			isFirstOfMixed := name == "mixed" && rank == 0
+			isCurrent := name == "current" || isFirstOfMixed
 			reg.Register(registry.Registration{
 				WorkerRef: workerRef(name, rank), IP: "127.0.0.1", Port: port,
 				PeerInitURL: new(fmt.Sprint("127.0.0.1:", 1000+port)),
@@ -65,8 +66,11 @@ func TestPlan_PluginRequired(t *testing.T) {
 				requiresPlugin: setting}
 			_, err := plan(registryWithPlugins(tt.level), &c)
 			refusal, isRefused := errors.AsType[*PlanError](err)
-			want := tt.always || setting && tt.withSetting
-			if isRefused != want || err != nil && (!isRefused || refusal.Code != "plugin_required") {
+			isBarredBySetting := setting && tt.withSetting
+			want := tt.always || isBarredBySetting
+			asksForPlugin := isRefused && refusal.Code == "plugin_required"
+			isOtherError := err != nil && !asksForPlugin
+			if isRefused != want || isOtherError {
 				t.Errorf("%+v, setting %t: got %v, want a refusal: %t", tt, setting, err, want)
 			}
 		}
@@ -103,7 +107,8 @@ func TestCaveats_WorstFirst(t *testing.T) {
 		{registry.CommandPin, "current", ""},
 	} {
 		got := Command{Kind: tt.kind, Source: cpuOf(tt.source), Dest: cpuOf("current")}.CaveatsIn(reg)
-		if (len(got) == 0) != (tt.want == "") || len(got) > 0 && !strings.Contains(got[0], tt.want) {
+		isFirstWrong := len(got) > 0 && !strings.Contains(got[0], tt.want)
+		if (len(got) == 0) != (tt.want == "") || isFirstWrong {
 			t.Errorf("%s on %q: got %q, want %q first", tt.kind, tt.source, got, tt.want)
 		}
 	}

@@ -38,8 +38,8 @@ func (m *runningMove) engines() []string {
 
 // feeds reports whether m relies on chunks that next may delete.
 func (m *runningMove) feeds(next *runningMove) bool {
-	mayShareChunks := m.head == next.head &&
-		(m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0)
+	mayShareFirstChunk := m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0
+	mayShareChunks := m.head == next.head && mayShareFirstChunk
 	return m.command.Dest == next.command.Source && m.command.deletes() && next.command.deletes() && mayShareChunks
 }
 
@@ -55,7 +55,8 @@ func (r *runningMoves) add(m *runningMove) (taken map[registry.WorkerRef]takenRo
 	taken = map[registry.WorkerRef]takenRoom{}
 	for _, engine := range m.engines() {
 		for _, other := range r.byEngine[engine] {
-			m.mustKeep = m.mustKeep || other.feeds(m) || m.feeds(other) && other.isDeleting
+			isTooLate := m.feeds(other) && other.isDeleting
+			m.mustKeep = m.mustKeep || other.feeds(m) || isTooLate
 			other.mustKeep = other.mustKeep || m.feeds(other)
 			for w, keys := range other.takes {
 				if w.Instance != engine {

@@ -58,8 +58,9 @@ func (c *Command) checkScope(reg *registry.Registry, source, dest []registry.Wor
 	workers := slices.Concat(source, dest)
 	anySeparates := slices.ContainsFunc(workers, separatesScopes)
 	other := slices.IndexFunc(workers, func(w registry.WorkerInfo) bool { return !w.SeparatesScopes })
+	needsMask := anySeparates || c.form == maskedTokens
 	switch {
-	case other >= 0 && (anySeparates || c.form == maskedTokens):
+	case other >= 0 && needsMask:
 		return planErrorf(codePluginRequired, "%s is refused, because instance %q is not known to keep tenants, tags "+
 			"and adapters apart. Install version 0.12 or later of %s, and restart it. If it had that version before "+
 			"the cluster was upgraded, its next heartbeat is enough", c.Kind, workers[other].Instance, pluginName)

@@ -74,7 +74,11 @@ func TestScope_ChoosesTheTokens(t *testing.T) {
 		op := accept(reg, c)
 		err := op.Plan()
 		got, _ := op.prompt.AppendIDs(nil)
-		if tt.want == nil && !isPluginRequired(err) || tt.want != nil && (err != nil || !slices.Equal(got, tt.want)) {
+		isRight := isPluginRequired(err)
+		if tt.want != nil {
+			isRight = err == nil && slices.Equal(got, tt.want)
+		}
+		if !isRight {
 			t.Errorf("%s: got the tokens %v and the error %v, want %v", name, got, err, tt.want)
 		}
 	}

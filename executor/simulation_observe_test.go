@@ -41,7 +41,9 @@ func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 	c, began := s.commands[i], time.Now()
 	running := slices.IndexFunc(entries, func(entry []byte) bool { return fsm.Type(entry[0]) == fsm.TypeRunEvent })
 	// A command that has to wait for its entry "created" has read its workers before the end of that commit.
-	if len(c.commits) == 0 || running >= 0 && !c.commits[len(c.commits)-1].to.Equal(began) {
+	followsCommit := len(c.commits) > 0 && c.commits[len(c.commits)-1].to.Equal(began)
+	hasJustReadWorkers := running >= 0 && !followsCommit
+	if len(c.commits) == 0 || hasJustReadWorkers {
 		c.looksEmpty = map[int64]bool{}
 		for _, w := range s.log.Registry().Workers(c.Source.Instance) {
 			c.looksEmpty[w.Worker] = !w.Stores

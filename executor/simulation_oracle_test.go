@@ -174,7 +174,8 @@ func (c *simCommand) lostOnPeer(req *request) []registry.Key {
 // hasReasonToDoubt reports whether a move warns that it cannot confirm a transfer, and has a reason: the destination
 // has lost events, or the index did not list the prompt on the source, so that its keys may be unknown.
 func (c *simCommand) hasReasonToDoubt(req *request) bool {
-	return c.warns("cannot confirm") && (len(c.lostOnPeer(req)) > 0 || c.views[req.rank].prefix == 0)
+	hasReason := len(c.lostOnPeer(req)) > 0 || c.views[req.rank].prefix == 0
+	return c.warns("cannot confirm") && hasReason
 }
 
 // hasBlindConfirmation reports whether the keys of a transfer were unknown, so that any new chunk on the destination
@@ -197,7 +198,8 @@ func (o *oracle) checkOutcome(c *simCommand) {
 	ev := c.event
 	o.check(ev.State.Final() && (c.err == nil) == (ev.State == registry.EventDone), "truth",
 		"%s is %s, with the error %v", c, ev.State, c.err)
-	claimsUnsent := ev.Cause == string(CauseUnsent) || ev.Cause == string(CauseUnreachable) && len(ev.Workers) == 0 ||
+	hasFailedCheck := ev.Cause == string(CauseUnreachable) && len(ev.Workers) == 0
+	claimsUnsent := ev.Cause == string(CauseUnsent) || hasFailedCheck ||
 		strings.HasPrefix(ev.Detail, "move: nothing was sent") || strings.Contains(ev.Detail, notSent) ||
 		c.warns("nothing was sent")
 	if claimsUnsent {
@@ -219,8 +221,9 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
 			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found
 			hasArrived := int64(req.transferred*simChunk) == ev.NumTokens
+			isUnconfirmable := c.hasReasonToDoubt(req) || c.hasBlindConfirmation(req)
 			o.check(hasArrived || o.excuse(hasEvicted, prefixEvicted) ||
-				o.excuse(req.wasLost && (c.hasReasonToDoubt(req) || c.hasBlindConfirmation(req)), unconfirmedLoss) ||
+				o.excuse(req.wasLost && isUnconfirmable, unconfirmedLoss) ||
 				o.excuse(req.wasLost && c.wasOnPeer(req), staleConfirmation),
 				"truth", "%s is done, but has not arrived", c)
 			last := all[len(all)-1]
@@ -270,7 +273,8 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 // chunks that the index did not list on their source, or about which it was wrong in a CPU cache.
 func (o *oracle) countUnforeseenChunks(r *rank, harmful *request) (n int) {
 	for _, req := range o.requests {
-		if req.peer == nil || req.rank != r && req.peer != r || req.began.After(harmful.blamed) {
+		isElsewhere := req.rank != r && req.peer != r
+		if req.peer == nil || isElsewhere || req.began.After(harmful.blamed) {
 			continue
 		}
 		c := o.commandOf[req]
@@ -331,8 +335,10 @@ func (c *simCommand) wasRefusedByPort() bool {
 func (o *oracle) hasResponded(e *engine, from, to time.Time) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		c := o.commandOf[req]
-		isFromEngine := req.rank.engine == e || req.transferred > 0 && req.peer.engine == e
-		return isFromEngine && req.answered && !req.ended.After(to) &&
-			(req.ended.After(from) || c != nil && c.ended.After(from))
+		showsTransfer := req.transferred > 0 && req.peer.engine == e
+		isFromEngine := req.rank.engine == e || showsTransfer
+		hasRecentCommand := c != nil && c.ended.After(from)
+		isRecent := req.ended.After(from) || hasRecentCommand
+		return isFromEngine && req.answered && !req.ended.After(to) && isRecent
 	})
 }

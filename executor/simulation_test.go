@@ -319,9 +319,10 @@ func (s *simulation) injectFault(r *rand.Rand) {
 	fault := oneOf(r, "hangs", "hangs", "hangs", "freezes", "crashes")
 	for _, e := range s.engines {
 		isChosen, restarts := r.IntN(4) == 0, r.IntN(2) == 0
+		needsRestart := restarts || e.resumed == nil || s.isDamaged(e)
 		switch {
 		case !isChosen:
-		case e.isFailing() && (restarts || e.resumed == nil || s.isDamaged(e)):
+		case e.isFailing() && needsRestart:
 			s.logf("%s restarts", e.name)
 			e.restart()
 			s.fill(e)
@@ -371,7 +372,8 @@ func (s *simulation) swap(r *rand.Rand) {
 // isDamaged reports whether a request has hung an engine permanently.
 func (s *simulation) isDamaged(e *engine) bool {
 	return slices.ContainsFunc(s.requests, func(req *request) bool {
-		return req.culprit != nil && (slices.Contains(e.ranks, req.rank) || slices.Contains(e.ranks, req.culprit))
+		isInvolved := slices.Contains(e.ranks, req.rank) || slices.Contains(e.ranks, req.culprit)
+		return req.culprit != nil && isInvolved
 	})
 }
 

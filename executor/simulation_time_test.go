@@ -23,7 +23,8 @@ const (
 )
 
 func (i interval) overlaps(from, to time.Time) bool {
-	return !i.from.After(to) && (i.to.IsZero() || !i.to.Before(from))
+	endsEarlier := !i.to.IsZero() && i.to.Before(from)
+	return !i.from.After(to) && !endsEarlier
 }
 
 // failedWithin reports whether an engine was unhealthy at some point between two times.
@@ -102,8 +103,11 @@ func (e *engine) diedWithin(from, to time.Time) bool {
 func (o *oracle) checkProgress(c *simCommand) {
 	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
 	isHung := func(e *engine) bool {
+		if e == nil {
+			return false
+		}
 		ended := c.ended.Add(time.Microsecond) // The record rounds it down.
-		return e != nil && (e.diedWithin(c.accepted, ended) || o.wasSilentFor(e, c.deadline()/2, c))
+		return e.diedWithin(c.accepted, ended) || o.wasSilentFor(e, c.deadline()/2, c)
 	}
 	isStuck := o.wasStuck(dest, c.accepted, c.ended)
 	o.check(c.runEntries <= 1+len(o.elections), "progress", "%s has repeated a commit that was only slow", c)
@@ -125,8 +129,9 @@ func (o *oracle) checkProgress(c *simCommand) {
 	case CauseInterrupted:
 		isJustified = slices.ContainsFunc(o.elections, func(i interval) bool { return i.overlaps(c.accepted, c.ended) })
 	case CauseWorkerError, CausePartial:
-		isJustified = !slices.ContainsFunc(c.requests, func(req *request) bool { return !req.answered }) &&
-			!strings.Contains(c.event.Detail, "could not be reached") || c.ended.Sub(c.decided) >= c.deadline()
+		haveAllResponded := !slices.ContainsFunc(c.requests, func(req *request) bool { return !req.answered }) &&
+			!strings.Contains(c.event.Detail, "could not be reached")
+		isJustified = haveAllResponded || c.ended.Sub(c.decided) >= c.deadline()
 		hasGivenUp := slices.ContainsFunc(c.requests, func(req *request) bool { return req.peerSilent })
 		o.excuse(hasGivenUp && !isHung(dest) && !isStuck, sourceGivesUp)
 	default: // It does not depend on time.
@@ -199,7 +204,8 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		for _, commit := range other.commits {
 			// A command whose first commit is lost was ahead in the queue, but is accepted only in the next term.
 			wasAhead := other.wasLost(commit) && commit.from.Before(c.accepted.Add(justNow))
-			if commit.to.Sub(commit.from) > justNow && (isEarlier || wasAhead) {
+			holdsUp := isEarlier || wasAhead
+			if commit.to.Sub(commit.from) > justNow && holdsUp {
 				reasons = append(reasons, commit)
 			}
 		}
@@ -291,7 +297,8 @@ func queuedAt(c *simCommand) time.Time {
 // explain a failed transfer.
 func (o *oracle) mayHaveStalled(e *engine, from, to time.Time) bool {
 	return slices.ContainsFunc(append(o.busyTimes(e.name), e.pauses...), func(i interval) bool {
-		return i.overlaps(from, to) && (i.to.IsZero() || i.to.Sub(i.from) >= time.Second)
+		isLong := i.to.IsZero() || i.to.Sub(i.from) >= time.Second
+		return i.overlaps(from, to) && isLong
 	})
 }
 

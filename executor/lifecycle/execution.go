@@ -176,7 +176,8 @@ func (e *Execution) Begin(workers []registry.WorkerRef) (refused error) {
 		pauses.Reset()
 		applied, err := e.commit(append([][]byte{entry}, e.takeStaged()...)...)
 		isUnfit := errors.Is(err, cluster.ErrTooLarge) || errors.Is(err, cluster.ErrInvalid)
-		if len(applied) == 0 || err != nil && !isUnfit {
+		hasCommitFailed := err != nil && !isUnfit
+		if len(applied) == 0 || hasCommitFailed {
 			return err
 		}
 		if err := errorOfEffects(applied[1:], err); err != nil {
