@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
+from lmcache import torch_dev
 
 from . import _cache, _pins
 from ._lmcache import CPU, DISK, Codec, Engine, Entry, Key, Tokens
@@ -22,6 +23,7 @@ class _Chunk:
 
 def compress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
              event_id: str) -> int:
+    _select_device(engine)
     if not _applies(engine, method, location):
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
@@ -41,6 +43,7 @@ def compress(create_serde: CreateSerde, original: Callable[..., int], engine: En
 
 def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
                event_id: str) -> int:
+    _select_device(engine)
     if not _applies(engine, method, location):
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
@@ -63,6 +66,12 @@ def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: 
             return chunks[-1].end if chunks else 0
         finally:
             _cache.release(pages)
+
+
+def _select_device(engine: Engine) -> None:
+    """Selects the rank's GPU. CacheGen uses the current device, which on the thread that runs commands is the first one."""
+    if torch_dev.is_available() and engine.metadata.local_worker_id < torch_dev.device_count():  # A standalone rank needs none.
+        torch_dev.set_device(engine.metadata.local_worker_id)
 
 
 def _applies(engine: Engine, method: str, location: str) -> bool:

@@ -175,6 +175,7 @@ class Metadata(Protocol):
     engine_id: str | None
     model_name: str
     use_mla: bool
+    local_worker_id: int  # the index of the rank's GPU
     kv_dtype: dtype
     kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
 
