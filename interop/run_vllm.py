@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the manual's setups with real vLLM engines.
 
-  kernels     LMCache's connector and copy kernel with the plugin's repair, in every layout, without an engine
+  kernels     LMCache's connector with the plugin's repair, and the copy kernels of both modes, in every layout, without an engine
   copies      that repair and the plugin's self-test in real engines
   in-process  docs/in-process.md: the model's outputs across the five operations
   busy        the same page: commands on unmodified engines that are serving requests
@@ -9,7 +9,7 @@
   ranks       the plugin on engines with two ranks
   sharing     the plugin with adapters, tenants, embeddings and new weights: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
-  mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window and odd request fields
+  mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
@@ -207,9 +207,10 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
 
 def check_kernels(launcher: Launcher, seed: int) -> None:
     install.check_import_of_kernels(launcher.installation)
-    command = [os.path.join(launcher.installation.bin_dir, "python3"), os.path.join(INSIDE, "test_copies.py")]
+    pattern = "test_copies.py" if obstacle("mp-sharing", launcher.installation) else "test_*copies.py"
+    command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", "discover", "-s", INSIDE, "-p", pattern]
     if subprocess.run(command, env=launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR"}, cwd=launcher.run_dir).returncode:
-        raise CheckFailed("LMCache's connector and kernel copy wrongly")
+        raise CheckFailed("LMCache's connector or kernels copy wrongly")
 
 
 def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> None:

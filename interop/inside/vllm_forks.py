@@ -70,6 +70,10 @@ def start_program(client: socket.socket) -> None:
     sys.argv, directory, environment = json.loads(request)
     os.chdir(directory)
     os.environ.update(environment)
+    if sys.argv[0] == "lmcache":  # It does not load vLLM's plugins.
+        server = importlib.import_module("lmcache_cpu_server")
+        server.use_kernel()
+        server.allow_held_stores()
     importlib.import_module(ENTRY_POINTS[sys.argv[0]]).main()
 
 

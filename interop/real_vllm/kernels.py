@@ -27,8 +27,22 @@ def _in_process_excerpt(cuda: Path) -> str:
     return source[source.index("namespace lmc {"):source.index("\n}\n", last) + 3]
 
 
+def _mp_excerpt(cuda: Path) -> str:
+    """Returns the kernel, and multi_layer_block_kv_transfer, which launches it."""
+    def between(text: str, start: str, end: str) -> str:
+        return text[text.index(start):text.index(end, text.index(start))]
+
+    source, detail = (cuda / "mp_mem_kernels.cu").read_text(), cuda / "mp_mem_kernels_detail.cuh"
+    if detail.exists():  # Since 0.5.7, it holds the kernel.
+        header = detail.read_text().replace("#include <cuda_runtime.h>", "")
+    else:
+        header = between((cuda / "mp_mem_kernels.cuh").read_text(), "template <typename ScalarType>\nstruct MemoryObj4", "};") + "};"
+    return "\n".join([header, between(source, "\nnamespace {", "#undef LAUNCH_KERNEL"), "}",
+                      between(source, "#define LAUNCH_TEMPLATED", "#undef LAUNCH_TEMPLATED")])
+
+
 # Each kernel has a file NAME.cpp, which includes this part of LMCache's source as excerpt.inc.
-EXCERPTS: dict[str, Callable[[Path], str]] = {"in_process": _in_process_excerpt}
+EXCERPTS: dict[str, Callable[[Path], str]] = {"in_process": _in_process_excerpt, "mp": _mp_excerpt}
 
 
 def directory_of(version: str) -> Path:
