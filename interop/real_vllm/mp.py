@@ -29,6 +29,7 @@ class MPTest:
         self._outputs.check_sensitivity(A)
         with self._unmodified():
             self._run(self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain)
+        self._fixture.check_kernel(NODES[0])
         self._run(self.crowd)
         if self._fixture.is_supported_pair:
             self._run(self.abort_during_load)

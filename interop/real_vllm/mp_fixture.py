@@ -13,7 +13,8 @@ from real_vllm.client import call, is_healthy
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import Model
 from real_vllm.mp_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
-from real_vllm.probes import MPProbes
+from real_vllm.outputs import CheckFailed
+from real_vllm.probes import MPProbes, Switches
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
@@ -27,6 +28,7 @@ ROUTER_PORTS = {CACHE_AWARE: [30000], ROUND_ROBIN: [30010], ROUTER_HISTORY: [300
 DISCONNECTED = "LMCache server is unhealthy"
 RECONNECTED = "resuming normal operation"
 HEARTBEATS_PER_ENGINE = 2  # The scheduler and the worker each have their own connection.
+USES_KERNEL = "The MP server copies with the CUDA kernel"  # from inside/vllm_plugins/lmcache_cpu_server.py
 
 
 def router_url(setup: str, replica: int = 0) -> str:
@@ -81,25 +83,38 @@ class MPFixture:
         self._routers: dict[int, Process] = {}  # by port
         self.cluster = Replicas(launcher.installation.kvctrld, self._recipe, self._run_dir)
         self.probes: dict[Node, MPProbes] = {}
+        self.server_switches = Switches(self._run_dir)
         self.is_supported_pair = not launcher.installation.user_supplied
         self.model = model
         self.p2p = False
 
-    def start(self, l1_chunks: int, p2p: bool = False) -> None:
-        """Starts all processes except the routers."""
+    def start(self, l1_chunks: int, p2p: bool = False, engines: Sequence[Node] = NODES) -> None:
+        """Starts the replicas, HAProxy, both MP servers and the given engines."""
         self.p2p = p2p
         self.cluster.start()
         proxy = self._launcher.start("haproxy", self._recipe.proxy(self._launcher.installation.haproxy))
         wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
         self._start_servers(NODES, l1_chunks)
-        for i, node in enumerate(NODES, 1):
-            directory = os.path.join(self._run_dir, f"engine-{i}")
-            os.mkdir(directory)
-            self.probes[node] = MPProbes(directory)
-            self._engines[node] = self._launcher.start(f"engine-{i}", [*self._recipe.engine(node), *self._engine_flags], directory)
-        for node, engine in self._engines.items():
-            wait_healthy(engine, f"{node.engine_url}/health")
-            self._launcher.check_gpu_defaults(engine)
+        for node in NODES:
+            os.mkdir(self._engine_dir(node))
+            self.probes[node] = MPProbes(self._engine_dir(node))
+        for node in engines:
+            self.launch_engine(node)
+        for node in engines:
+            self.wait_engine(node)
+
+    def launch_engine(self, node: Node, *flags: str) -> None:
+        directory = self._engine_dir(node)
+        self._engines[node] = self._launcher.start(os.path.basename(directory), [*self._recipe.engine(node), *self._engine_flags, *flags], directory)
+
+    def wait_engine(self, node: Node) -> None:
+        wait_healthy(self._engines[node], f"{node.engine_url}/health")
+        self._launcher.check_gpu_defaults(self._engines[node])
+
+    def check_kernel(self, node: Node) -> None:
+        """Checks that an MP server which has stored something did not use LMCache's fallback for CPUs."""
+        if self.is_supported_pair and USES_KERNEL not in self._servers[node].log():
+            raise CheckFailed(f"the log of {node.server_id} lacks {USES_KERNEL!r}")
 
     def restart_routers(self, setup: str) -> None:
         """Kills the router replicas of a setup, if they are running, and starts them."""
@@ -137,6 +152,9 @@ class MPFixture:
         addresses = ",".join(replica.url for replica in self.cluster.replicas)
         command = [self._launcher.installation.kvctrld, *arguments, "--addr", addresses]
         return subprocess.run(command, env=self._launcher.env, capture_output=True, text=True, timeout=120)
+
+    def _engine_dir(self, node: Node) -> str:
+        return os.path.join(self._run_dir, f"engine-{NODES.index(node) + 1}")
 
     def _index_is_current(self, node: Node) -> bool:
         status = call(f"{node.server_url}/status")

@@ -1,14 +1,29 @@
-"""Checks that engines with MP servers share chunks only as vLLM would share blocks. Their model has a sliding window."""
+"""Checks that MP servers store the right blocks, and share chunks only as vLLM would share blocks. The model has a sliding window."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
 
 import release
-from processes import wait_until
+from processes import GaveUp, wait_until
 from real_vllm import odd_requests
 from real_vllm.launcher import Launcher
-from real_vllm.model import Model
-from real_vllm.mp import A
+from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, MAX_MODEL_TOKENS, Model
+from real_vllm.mp import A, B
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_recipe import NODES
-from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, OutputChecker, difference, expect, must_fail
+from real_vllm.outputs import (
+    HIT,
+    OUTPUT_TOKENS,
+    SUFFIX,
+    TOLERANCE,
+    CheckFailed,
+    OutputChecker,
+    difference,
+    expect,
+    must_fail,
+    request,
+    reset_prefix_cache,
+)
 from real_vllm.variants import PLAIN, Variants, tenant
 
 L1_CHUNKS = 128  # so that nothing is evicted
@@ -21,11 +36,14 @@ class MPSharingTest:
         self._lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
 
     def run(self) -> None:
-        self._fixture.start(L1_CHUNKS)
-        for scenario in self.variants, self.sliding_window, self.odd_fields:
+        self._fixture.start(L1_CHUNKS, engines=NODES[:1])
+        for scenario in self.slow_store, self.split_blocks, self.variants, self.sliding_window, self.odd_fields:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
-        repairs = {"adapter_tags": self.variants, "is_cacheable": self.variants}
+        self._fixture.check_kernel(NODES[0])
+        with self._fixture.probes[NODES[0]].enabled("without-update_requests"):  # The V1 model runner has only the other hook.
+            self.slow_store()
+        repairs = {"submit_store_request": self.slow_store, "adapter_tags": self.variants, "is_cacheable": self.variants}
         if self._lmcache_version < (0, 5, 7):  # Later releases store a prefix that vLLM has cached only with eager_prefetch.
             repairs["get_store_metadata"] = self.sliding_window
         for repair, scenario in repairs.items():
@@ -60,5 +78,47 @@ class MPSharingTest:
             self._outputs.check(A, shorter, cached=None)
         self._outputs.check(A, shorter, cached=shorter.hit)
 
+    def slow_store(self) -> None:
+        """Before the server has read a prompt's blocks, another request needs those behind the window."""
+        outputs, probes = self._outputs, self._fixture.probes[NODES[0]]
+        tokens = outputs.random_tokens(2 * HIT)
+        beginning = outputs.cold(A, "shorter", tokens[:HIT] + SUFFIX)
+        self._fixture.wait_index_current()
+        reset_prefix_cache(A)
+        probes.forget_awaited_stores()
+        with ThreadPoolExecutor(1) as pool:
+            with self._fixture.server_switches.enabled("hold-stores"):
+                request(A, tokens + SUFFIX)
+                expect("whether a step that reuses no block has waited", probes.has("awaiting-store"), False)
+                other = pool.submit(outputs.cold, A, "other", outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS))
+                wait_until("the other request waits or ends", lambda: probes.has("awaiting-store") or other.done(), 300)
+            other.result()
+        reset_prefix_cache(A)  # It succeeds once the stores have ended.
+        self._fixture.wait_index_current()
+        outputs.check(A, beginning)
+
     def odd_fields(self) -> None:
         odd_requests.send_all(self._outputs, A)
+
+    def split_blocks(self) -> None:
+        """The engine's blocks are twice as large as those of its attention backend."""
+        fixture, node, size = self._fixture, NODES[1], 2 * BLOCK_TOKENS
+
+        def start() -> None:
+            fixture.launch_engine(node, "--block-size", str(size), "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // size))
+            fixture.wait_engine(node)
+
+        def hit() -> None:
+            prompt = self._outputs.store(B, "split")
+            self._outputs.overwrite_blocks(B)
+            self._outputs.check(B, prompt)
+
+        with fixture.probes[node].enabled("split-blocks"):
+            with contextlib.suppress(GaveUp):
+                start()
+                raise CheckFailed("an engine with split blocks has started")
+            reason = f"vLLM splits each block of {size} tokens into blocks of {BLOCK_TOKENS}"
+            expect(f"whether the engine has logged {reason!r}", reason in fixture.engine_log(node), True)
+            with fixture.probes[node].enabled("without-apply_kv_cache_group_edits"):
+                start()
+        must_fail(hit, "without the check of split blocks", "wrong output")

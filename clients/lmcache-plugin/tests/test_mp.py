@@ -1,7 +1,8 @@
-"""Tests when the blocks of a request are freed, for every order of the MP connector's reports."""
+"""Tests which caches the MP connector refuses, and when it frees the blocks of a request, for every order of its reports."""
 
 import unittest
 from types import SimpleNamespace
+from typing import Any, cast
 
 from kvctrl_lmcache import _mp
 from kvctrl_lmcache._hooks import wrap
@@ -47,3 +48,37 @@ class ReportsTest(unittest.TestCase):
 
     def test_other_request_is_freed_by_its_stores(self) -> None:
         self.assertEqual(self.held_after(["", "stores"], is_loading=False), [True, False])
+
+
+def register(cache: object, joined: object = None, is_scratch: bool = False, **group: bool) -> object:
+    """Registers an ordinary layer and a second one, in a pool of 100 blocks of 128 tokens. LMCache may replace the second's cache."""
+    groups = [SimpleNamespace(layer_names=["first"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=False)),
+              SimpleNamespace(layer_names=["second"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=is_scratch), **group)]
+    layout = cast(Any, SimpleNamespace(num_blocks=100, kv_cache_groups=groups))
+    return _mp.apply_kv_cache_group_edits(lambda spec: cast(Any, spec).is_scratch, lambda _, caches: caches | {"second": joined or cache},
+                                          layout, {"first": tensor(100, 8, 128, 256), "second": cache})["second"]
+
+
+def tensor(*shape: int) -> SimpleNamespace:
+    return SimpleNamespace(shape=shape)
+
+
+class SplitBlocksTest(unittest.TestCase):
+    def test_refuses_split_blocks(self) -> None:
+        for cache, size in (tensor(200, 8, 64, 256), 64), (tensor(400, 1, 32, 576), 32):
+            with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, f"128 tokens into blocks of {size} .* second,"):
+                register(cache)
+
+    def test_accepts_what_the_server_copies_correctly_or_not_at_all(self) -> None:
+        split, joined = tensor(200, 8, 64, 256), tensor(100, 2, 128, 1, 1024)
+        self.assertIs(register(split, joined), joined)
+        for name, cache, settings in (
+            ("whole blocks", tensor(100, 8, 128, 256), {}),
+            ("compressed tokens", tensor(100, 1, 32, 584), {}),
+            ("a scratch layer", split, {"is_scratch": True}),
+            ("a pool in host memory", tensor(800, 1, 128, 576), {"host_resident": True}),
+            ("a buffer without blocks", tensor(1 << 30), {}),
+            ("separate states", [tensor(100, 3, 64), tensor(100, 8, 64, 64)], {}),
+        ):
+            with self.subTest(name):
+                self.assertIs(register(cache, **settings), cache)

@@ -14,6 +14,8 @@ An engine with an MP server has only these:
 
     retrieves       gets a line for each load that is delayed
     hold            while it exists, the connector does not learn that a load has ended
+    awaiting-store  is created whenever kvctrl-lmcache makes a step wait for a store
+    split-blocks    if it exists at the start, the attention backend supports only blocks of 32 tokens
 """
 
 import asyncio
@@ -21,6 +23,7 @@ import importlib
 import importlib.util
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import plugin_switches
@@ -126,6 +129,19 @@ def allow_held_retrieves() -> None:
     LMCacheMPWorkerAdapter.submit_retrieve_request = submit
 
 
+def watch_awaited_stores() -> None:
+    def sleep(seconds: float) -> None:
+        Path("awaiting-store").touch()
+        time.sleep(seconds)
+
+    importlib.import_module("kvctrl_lmcache._mp_stores").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+
+
+def split_blocks() -> None:
+    from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
+    CPUAttentionBackend.get_supported_kernel_block_sizes = staticmethod(lambda *_: [32])
+
+
 def register() -> None:
     # The tests that need the probes create one of these files.
     if Path("transfers").exists():
@@ -136,8 +152,11 @@ def register() -> None:
         allow_own_blocks()
     elif Path("retrieves").exists():
         allow_held_retrieves()
+        if Path("split-blocks").exists():
+            split_blocks()
     else:
         return
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()
+        watch_awaited_stores()
         plugin_switches.install()

@@ -325,6 +325,7 @@ class LayerSpec(Protocol):
 
 
 class LayerGroup(Protocol):
+    kv_cache_spec: LayerSpec  # before vLLM 0.36
     layer_names: list[str]
 
 
@@ -332,6 +333,7 @@ class CacheLayout(Protocol):
     """KVCacheConfig."""
 
     kv_cache_groups: list[LayerGroup]
+    num_blocks: int
 
 
 class VllmConnector(Protocol):
@@ -383,8 +385,34 @@ class MPStore(Protocol):
     op: MPOperation
 
 
+class MPStepMetadata(Protocol):
+    """LMCacheMPConnectorMetadata, which vLLM sends to every rank. The plugin adds this attribute."""
+
+    kvctrl_new_blocks: list[int]
+
+
+class MPFuture(Protocol):
+    def query(self) -> bool: ...
+
+
+class MPWorkerAdapter(Protocol):
+    is_healthy: bool
+    store_futures: Mapping[str, MPFuture]  # by request
+
+
+class Block(Protocol):
+    block_id: int
+
+
+class BlockPool(Protocol):
+    """The plugin adds this attribute, which holds the blocks allocated since the last step."""
+
+    kvctrl_new_blocks: set[int]
+
+
 class MPConnector(VllmConnector, Protocol):
     request_trackers: Mapping[str, MPTracker]
+    _gpu_block_pool: BlockPool | None  # only in the scheduler
 
 
 class ForwardContext(Protocol):
@@ -401,6 +429,7 @@ class NewRequest(Protocol):
 
 
 class SchedulerOutput(Protocol):
+    kv_connector_metadata: object
     scheduled_new_reqs: list[NewRequest]
     num_scheduled_tokens: Mapping[str, int]
 

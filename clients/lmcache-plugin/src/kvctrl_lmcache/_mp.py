@@ -4,13 +4,37 @@ The connector reports the end of a request's stores even if it has none. If the 
 client gives up or the load fails, vLLM frees its blocks at the first of the two reports, and crashes at the second.
 """
 
+import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 from . import _fields, _scope, _sharing
-from ._lmcache import MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
+from ._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
+
+_logger = logging.getLogger(__package__)
 
 _loading: set[str] = set()  # the requests that have ended before their loads
+
+
+def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original: Callable[..., Mapping[str, object]],
+                               layout: CacheLayout | None, *args: object, **kwargs: object) -> Mapping[str, object]:
+    """Refuses to start if vLLM has split its blocks, and LMCache has not joined them again, which it does only for Mamba hybrids."""
+    caches = original(layout, *args, **kwargs)
+    if layout is None:
+        return caches
+    for group in layout.kv_cache_groups:
+        if is_scratch(group.kv_cache_spec) or getattr(group, "host_resident", False):  # HiSparse has a larger pool in host memory.
+            continue
+        for name in group.layer_names:
+            shape: Sequence[int] = getattr(caches.get(name), "shape", ())  # blocks, heads, tokens, values
+            if len(shape) == 4 and (parts := shape[0] // layout.num_blocks) > 1:
+                size = group.kv_cache_spec.block_size
+                message = (f"kvctrl-lmcache: an MP server cannot serve this engine: vLLM splits each block of {size} tokens into blocks "
+                           f"of {size // parts} for the attention backend of {name}, so the server would copy the wrong ones. "
+                           "Reduce --block-size, or choose another --attention-backend.")
+                _logger.error(message)
+                raise ValueError(message)
+    return caches
 
 
 def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:

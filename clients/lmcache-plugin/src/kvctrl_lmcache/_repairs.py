@@ -4,6 +4,7 @@ The functions return the attributes to set. They change nothing, so an error lea
 """
 
 import importlib
+import sys
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
@@ -24,6 +25,7 @@ from . import (
     _fields,
     _keys,
     _mp,
+    _mp_stores,
     _pins,
     _requests,
     _reset,
@@ -153,13 +155,25 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
 
 def of_mp_connector() -> list[Repair]:
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
-    connector = importlib.import_module("lmcache.integration.vllm.lmcache_mp_connector").LMCacheMPConnector
+    pool = importlib.import_module("vllm.v1.core.block_pool").BlockPool
+    runner = sys.modules.get("vllm.v1.worker.gpu.model_runner")  # only in a rank with the V2 model runner
+    module = importlib.import_module("lmcache.integration.vllm.lmcache_mp_connector")
+    connector = module.LMCacheMPConnector
+    adapter = importlib.import_module("lmcache.integration.vllm.vllm_multi_process_adapter").LMCacheMPWorkerAdapter
     operation = importlib.import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestMetadata
     return [
         # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
         _wrapped(connector, "_get_or_create_request_tracker", _mp.get_or_create_request_tracker),
         # Garbage is stored from before a sliding window.
         _wrapped(operation, "GetStoreMetadata", _mp.get_store_metadata),
+        # Blocks that vLLM frees during a request are overwritten while they are being stored (compare LMCache issue 5001).
+        _wrapped(pool, "get_new_blocks", _mp_stores.get_new_blocks),
+        _wrapped(connector, "build_connector_meta", _mp_stores.build_connector_meta),
+        _wrapped(adapter, "submit_store_request", _mp_stores.submit_store_request),
+        _wrapped(connector, "handle_preemptions", _mp_stores.handle_preemptions),
+        *([_wrapped(runner.GPUModelRunner, "update_requests", _mp_stores.update_requests)] if runner else []),
+        # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
+        _wrapped(module, "apply_kv_cache_group_edits", partial(_mp.apply_kv_cache_group_edits, module.is_scratch_spec)),
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _fields.add_request),
         _wrapped(connector, "request_finished", _mp.request_finished),
