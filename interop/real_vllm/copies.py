@@ -10,7 +10,7 @@ from processes import GaveUp, wait_until
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import BLOCK_TOKENS, Model
-from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail, request
+from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail, request, reset_prefix_cache
 
 
 class CopiesTest:
@@ -50,11 +50,16 @@ class CopiesTest:
             self._check_load(destination, prompt)
 
     def compression(self) -> None:
+        """The output is close to the cold run's, and equals the one that CacheGen's rounding alone causes."""
         prompt = self._store(self._b, "decompressed")
         prompt.tolerance = LOSSY_TOLERANCE
+        reset_prefix_cache(self._b)
+        with self._fixture.probes[self._b].enabled("round-loads"):
+            _, output = request(self._b, prompt.tokens)
         for command in "compress", "decompress":
             self._fixture.command(prompt, command, self._b.name, *SLOW)
         self._check_load(self._b, prompt)
+        self._outputs.check(self._b, Prompt("rounded", prompt.tokens, output))
 
     def remote_store(self) -> None:
         """The engine loads its own chunks from the store, but not those that it has written as an unrepaired engine."""

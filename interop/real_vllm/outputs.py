@@ -13,9 +13,10 @@ from processes import GaveUp, wait_until
 from real_vllm.client import call
 from real_vllm.model import CHUNK_TOKENS, MAX_MODEL_TOKENS, VOCABULARY
 
-# The largest accepted difference in a log probability. The first allows for rounding, and the second for lossy compression.
+# The largest accepted difference in a log probability. The first allows for rounding, and the second for lossy compression:
+# for 80 prompts, CacheGen's rounding alone caused a median of 0.14, and at most 0.51.
 TOLERANCE = 0.001
-LOSSY_TOLERANCE = 0.3
+LOSSY_TOLERANCE = 0.6
 
 PROMPT_CHUNKS = 2
 HIT = PROMPT_CHUNKS * CHUNK_TOKENS  # the cached tokens of a complete hit

@@ -3,6 +3,7 @@
     transfers       gets a line with the number of chunks whenever the engine is about to read from a peer
     hold            delays those reads while it exists
     loads/          if it exists, gets the bytes of each chunk that a request loads, named after its first position
+    round-loads     while it exists, requests load their chunks with the precision that CacheGen would leave
     fail-loads      makes loads from the CPU cache fail while it exists, and fail-loads-N only those of rank N
     load-failed     is created by such a load
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
@@ -24,6 +25,7 @@ import importlib.util
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import plugin_switches
@@ -44,11 +46,19 @@ def watch_transfers() -> None:
     channel.async_batched_read = read
 
 
+def rounded(chunk: Any) -> Any:
+    """Rounds each token's keys, and its values, to 15 steps on either side of zero, as CacheGen does in a model's first layers."""
+    largest = chunk.abs().amax(-1, keepdim=True)
+    return ((chunk * (15 / largest) + 15).round() - 15) / 15 * largest
+
+
 def watch_loads() -> None:
     connector = in_process_module("gpu_connector.gpu_connectors").VLLMPagedMemGPUConnectorV2
     original = connector.batched_to_gpu
 
     def load(self: Any, chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
+        if Path("round-loads").exists():
+            chunks = [SimpleNamespace(tensor=rounded(chunk.tensor), metadata=chunk.metadata) for chunk in chunks]
         original(self, chunks, starts, ends, **request)
         if Path("loads").exists():
             for chunk, start in zip(chunks, starts):
