@@ -71,9 +71,7 @@ def start_program(client: socket.socket) -> None:
     os.chdir(directory)
     os.environ.update(environment)
     if sys.argv[0] == "lmcache":  # It does not load vLLM's plugins.
-        server = importlib.import_module("lmcache_cpu_server")
-        server.use_kernel()
-        server.allow_held_stores()
+        importlib.import_module("lmcache_cpu_server").use_kernel()
     importlib.import_module(ENTRY_POINTS[sys.argv[0]]).main()
 
 

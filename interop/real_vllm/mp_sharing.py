@@ -27,6 +27,8 @@ from real_vllm.outputs import (
 from real_vllm.variants import PLAIN, Variants, tenant
 
 L1_CHUNKS = 128  # so that nothing is evicted
+# A store that begins after its request has ended leaves a session on the server, which then never looks idle.
+STORE_NOTHING = {"kv_transfer_params": {"lmcache.max_offload_tokens": 0}}
 
 
 class MPSharingTest:
@@ -37,13 +39,11 @@ class MPSharingTest:
 
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS, engines=NODES[:1])
-        for scenario in self.slow_store, self.split_blocks, self.variants, self.sliding_window, self.odd_fields:
+        for scenario in self.slow_stores, self.split_blocks, self.variants, self.sliding_window, self.odd_fields:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_kernel(NODES[0])
-        with self._fixture.probes[NODES[0]].enabled("without-update_requests"):  # The V1 model runner has only the other hook.
-            self.slow_store()
-        repairs = {"submit_store_request": self.slow_store, "adapter_tags": self.variants, "is_cacheable": self.variants}
+        repairs = {"adapter_tags": self.variants, "is_cacheable": self.variants}
         if self._lmcache_version < (0, 5, 7):  # Later releases store a prefix that vLLM has cached only with eager_prefetch.
             repairs["get_store_metadata"] = self.sliding_window
         for repair, scenario in repairs.items():
@@ -78,6 +78,14 @@ class MPSharingTest:
             self._outputs.check(A, shorter, cached=None)
         self._outputs.check(A, shorter, cached=shorter.hit)
 
+    def slow_stores(self) -> None:
+        probes = self._fixture.probes[NODES[0]]
+        self.slow_store()
+        with probes.enabled("without-update_requests"):  # The V1 model runner has only the other hook.
+            self.slow_store()
+        with probes.enabled("without-submit_store_request"):
+            must_fail(self.slow_store, "without the wait for stores", "wrong output")
+
     def slow_store(self) -> None:
         """Before the server has read a prompt's blocks, another request needs those behind the window."""
         outputs, probes = self._outputs, self._fixture.probes[NODES[0]]
@@ -87,10 +95,10 @@ class MPSharingTest:
         reset_prefix_cache(A)
         probes.forget_awaited_stores()
         with ThreadPoolExecutor(1) as pool:
-            with self._fixture.server_switches.enabled("hold-stores"):
+            with self._fixture.server_switches.enabled("hold-copies"):
                 request(A, tokens + SUFFIX)
                 expect("whether a step that reuses no block has waited", probes.has("awaiting-store"), False)
-                other = pool.submit(outputs.cold, A, "other", outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS))
+                other = pool.submit(request, A, outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS), **STORE_NOTHING)
                 wait_until("the other request waits or ends", lambda: probes.has("awaiting-store") or other.done(), 300)
             other.result()
         reset_prefix_cache(A)  # It succeeds once the stores have ended.

@@ -1,6 +1,6 @@
 """Makes an MP server on a CPU copy with LMCache's CUDA kernel, which real_vllm/kernels.py has compiled, instead of with PyTorch.
 
-While the server's directory has a file hold-stores, its stores wait before they read the engine's blocks.
+While the server's directory has a file hold-copies, the kernel waits before it touches the engine's blocks.
 """
 
 import ctypes
@@ -25,6 +25,8 @@ def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], block
                                   chunk_tokens: int, kv_format: Any, skipped_blocks: int) -> None:
     """Takes the place of the kernel's Python binding."""
     assert all(tensor.is_contiguous() and tensor.dtype == torch.int64 for tensor in (layers, blocks))
+    while Path("hold-copies").exists():
+        time.sleep(0.02)
     error = kernel()(
         ctypes.c_void_p(layers.data_ptr()), ctypes.c_void_p(blocks.data_ptr()), len(blocks), (ctypes.c_void_p * len(chunks))(*chunks), len(chunks),
         int(direction), (ctypes.c_int * len(SHAPE_FIELDS))(*(getattr(shape, name) for name in SHAPE_FIELDS)), chunk_tokens, int(kv_format),
@@ -36,15 +38,3 @@ def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], block
 def use_kernel() -> None:
     from lmcache import device_ops
     device_ops.multi_layer_block_kv_transfer = multi_layer_block_kv_transfer
-
-
-def allow_held_stores() -> None:
-    from lmcache.v1.multiprocess.modules.lmcache_driven_transfer import LMCacheDrivenTransferModule
-    original = LMCacheDrivenTransferModule.store_with_chunk_mask
-
-    def store(*args: Any, **kwargs: Any) -> Any:
-        while Path("hold-stores").exists():
-            time.sleep(0.02)
-        return original(*args, **kwargs)
-
-    LMCacheDrivenTransferModule.store_with_chunk_mask = store
