@@ -26,7 +26,8 @@ var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached"
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",
 	"coordinator/internal/storage/evict", "coordinator/internal/repair", "coordinator/internal/oldest",
-	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2/l2policy", "internal/l2/l2type"}
+	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2/l2policy", "internal/l2/l2type",
+	"cmd/kvctrld/internal/verify/distance"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.

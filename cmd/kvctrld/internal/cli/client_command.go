@@ -76,6 +76,7 @@ func newClientCommands() []*clientCommand {
 		newDetach(),
 		// Both planes.
 		newLookup(), newDiagnose(), newEvents(), newInstances(), newPin(), newUnpin(), newMove(), newForget(),
+		newVerify(),
 		// In-process engines only.
 		newHealth(), newCheckFinish(), newWorkers(), newClear(), newCompress("compress"), newCompress("decompress"),
 		// MP servers only.

@@ -73,11 +73,7 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		body["tokens"] = tokens
 		c.addScope(body)
 	}
-	if !c.Flags().Changed("timeout") {
-		// Allow three worker deadlines: the operation may wait for admission, and then behind an earlier one.
-		deadline := cmp.Or(op.workerDeadline, executor.DefaultDeadline)
-		c.client.idleTimeout = max(c.timeout, 3*deadline+c.timeout/2)
-	}
+	c.allowForWorkers(cmp.Or(op.workerDeadline, executor.DefaultDeadline))
 	query := url.Values{}
 	if op.workerDeadline != 0 {
 		query.Set("timeout", op.workerDeadline.String())
@@ -112,6 +108,14 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 			rowf(w, "operation %s is in progress; kvctrld events shows its outcome", result.OperationID)
 		}
 	})
+}
+
+// allowForWorkers extends the default --timeout to three worker deadlines, because an operation may wait for admission,
+// and then behind an earlier one.
+func (c *clientCommand) allowForWorkers(deadline time.Duration) {
+	if !c.Flags().Changed("timeout") {
+		c.client.idleTimeout = max(c.timeout, 3*deadline+c.timeout/2)
+	}
 }
 
 // explainNoEffect returns the most likely reason why an operation affected none of a prompt's tokens. It requests a

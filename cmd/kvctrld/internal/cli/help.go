@@ -27,7 +27,7 @@ var commandGroups = []struct {
 	{title: "Setup and tools", described: "init serve",
 		nameOnly: "alive bench check-config completion help simulate version"},
 	{title: "Prompts", described: "lookup diagnose move pin unpin clear compress", nameOnly: "decompress pins"},
-	{title: "Fleet", described: "instances events forget", nameOnly: "check-finish health workers"},
+	{title: "Fleet", described: "instances verify forget", nameOnly: "check-finish events health workers"},
 	{title: "Cluster", described: "status join leave backup restore",
 		nameOnly: "detach digest inspect snapshot transfer"},
 	{title: "Only for MP servers, LMCache's multiprocess mode", described: "agent storage drain quota purge",

@@ -55,6 +55,12 @@ kvctrld status --addr http://10.0.0.1:9000,http://10.0.0.2:9000,http://10.0.0.3:
 # As a health check: fail if there is any problem
 kvctrld status --strict`,
 
+	"verify": `
+kvctrld verify http://10.0.0.5:8000 http://10.0.0.6:8000
+
+# With a token that may only read
+kvctrld verify http://10.0.0.5:8000 http://10.0.0.6:8000 --no-move`,
+
 	"join": `
 kvctrld join n4 --peer-addr 10.0.0.4:9400
 

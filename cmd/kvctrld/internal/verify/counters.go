@@ -1,0 +1,47 @@
+package verify
+
+import (
+	"context"
+	"strconv"
+	"strings"
+)
+
+// counters are vLLM's totals of the tokens that it has looked up in LMCache, and of those that it has found there.
+type counters struct {
+	queries, hits float64
+	// ranks is the number of data-parallel ranks that the totals cover. It is 0 if the server has no such metrics.
+	ranks int
+}
+
+// readCounters returns the zero value if the metrics cannot be read.
+func (s *server) readCounters(ctx context.Context) (c counters) {
+	metrics, err := s.send(ctx, "/metrics", nil)
+	if err != nil {
+		return counters{}
+	}
+	for line := range strings.Lines(string(metrics)) {
+		name, _, _ := strings.Cut(line, "{")
+		value, _ := strconv.ParseFloat(strings.TrimSpace(line[strings.LastIndexByte(line, '}')+1:]), 64)
+		switch name {
+		case "vllm:external_prefix_cache_queries_total":
+			c.queries += value
+			c.ranks++
+		case "vllm:external_prefix_cache_hits_total":
+			c.hits += value
+		}
+	}
+	return c
+}
+
+// bounds limit the number of a request's tokens that LMCache has served.
+type bounds struct{ atLeast, atMost int }
+
+// loadedBetween returns what two readings prove about a request of this many tokens that ran between them, and that
+// vLLM's own cache could not serve. Other requests may have run too, so all hits or all misses may be this one's.
+func loadedBetween(before, after counters, tokens int) bounds {
+	queries, hits := int(after.queries-before.queries), int(after.hits-before.hits)
+	if before.ranks == 0 || after.ranks == 0 || queries < tokens || hits < 0 || hits > queries {
+		return bounds{0, tokens} // The counters do not include the request.
+	}
+	return bounds{max(tokens-(queries-hits), 0), min(hits, tokens)}
+}

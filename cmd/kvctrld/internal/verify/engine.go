@@ -1,0 +1,213 @@
+package verify
+
+import (
+	"context"
+	"crypto/rand"
+	"net/http"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/verify/distance"
+)
+
+// This file sends prompts to an engine, and learns from the responses what kind of engine it is.
+
+// Tenant is the cache_salt under which the prompts are stored. The engine plugin gives the same scope to every salt
+// that consists of Tenant, a dot and any text, whereas vLLM keeps those salts apart.
+const Tenant = "kvctrl-verify"
+
+const (
+	completionsPath = "/v1/completions"
+	defaultLogprobs = 20 // vLLM's default for --max-logprobs
+)
+
+// engine is the state of the checks of one engine. Only one goroutine at a time uses it.
+type engine struct {
+	server
+	model      model
+	start      []int64 // the tokens with which every prompt begins
+	vocabulary tokenRange
+	logprobs   int // the number of likeliest tokens that a request asks for
+
+	// From the responses.
+	hasResponded bool
+	usesMPServer bool
+	process      string // identifies the engine if it has the current plugin, and is "" otherwise
+	ownID        string // the instance ID of an in-process engine with the current plugin
+	isSeveral    bool   // the URL has turned out to lead to several engines
+
+	// From the index.
+	holder       holder
+	profiles     []string // the hash profiles under which the prompts are found, several of which may be equivalent
+	hasCPUCache  bool
+	prefixTokens int // the length of a prompt without its ending: a whole number of chunks
+
+	trial  *trial // the prompts that it has stored most recently
+	checks []Check
+}
+
+// request is a prompt, and the way in which the caches must treat it.
+type request struct {
+	tokens []int64
+	salt   string
+	stores bool // LMCache may store the prompt
+	// isPrivate keeps LMCache from serving the prompt even if the engine ignores salts, as an unmodified one does.
+	isPrivate bool
+}
+
+// storing returns the first request for a prompt, which the engine computes and stores.
+func storing(tokens []int64) request { return request{tokens: tokens, salt: Tenant, stores: true} }
+
+// loading returns a request that only LMCache can serve, because vLLM has never seen its salt.
+func loading(tokens []int64) request {
+	return request{tokens: tokens, salt: Tenant + "." + rand.Text()}
+}
+
+// bypassing returns a request that LMCache neither serves nor stores. vLLM's own cache serves a repetition of it.
+func bypassing(tokens []int64) request {
+	return request{tokens: tokens, salt: Tenant + "-" + rand.Text(), isPrivate: true}
+}
+
+// completion is the result of a request.
+type completion struct {
+	output  distance.Output
+	elapsed time.Duration
+	loaded  *int // the tokens that LMCache has served, if the engine reports them
+	cached  int  // the tokens that any cache has served, if vLLM runs with --enable-prompt-tokens-details
+}
+
+type completionResponse struct {
+	Choices []struct {
+		Logprobs struct {
+			Top []distance.Output `json:"top_logprobs"`
+		}
+	}
+	Usage struct {
+		Details struct {
+			Cached int `json:"cached_tokens"`
+		} `json:"prompt_tokens_details"`
+	}
+	Connector struct {
+		MP *struct {
+			Loaded int `json:"num_lmcache_extra_cached_tokens"`
+		} `json:"cached_token_stats"`
+		Plugin struct {
+			Process  string `json:"process"`
+			Instance string `json:"instance_id"`
+			Loaded   *int   `json:"loaded_tokens"`
+		} `json:"kvctrl_verify"`
+	} `json:"kv_transfer_params"`
+}
+
+// complete asks for one token. Errors: see send and call.
+func (e *engine) complete(ctx context.Context, r request) (completion, error) {
+	// Each of LMCache's connectors ignores the parameters of the other.
+	parameters := map[string]any{"cached_token_stats": true}
+	if !r.stores {
+		parameters["lmcache.skip_save"], parameters["lmcache.max_offload_tokens"] = true, 0
+	}
+	if r.isPrivate {
+		parameters["lmcache.tag.kvctrl"] = r.salt
+	}
+	var response completionResponse
+	start := time.Now()
+	err := e.call(ctx, completionsPath, map[string]any{
+		"model": e.model.Name, "prompt": r.tokens, "cache_salt": r.salt, "kv_transfer_params": parameters,
+		"max_tokens": 1, "temperature": 0, "logprobs": e.logprobs, "return_tokens_as_token_ids": true,
+	}, &response)
+	if err != nil {
+		return completion{}, err
+	}
+	if len(response.Choices) == 0 || len(response.Choices[0].Logprobs.Top) == 0 ||
+		len(response.Choices[0].Logprobs.Top[0]) == 0 {
+		return completion{}, errNotVLLM
+	}
+	plugin := response.Connector.Plugin
+	result := completion{output: response.Choices[0].Logprobs.Top[0], elapsed: time.Since(start),
+		loaded: plugin.Loaded, cached: response.Usage.Details.Cached}
+	if mp := response.Connector.MP; mp != nil {
+		e.usesMPServer, result.loaded = true, &mp.Loaded
+	}
+	if !r.isPrivate { // The plugin reports only on requests in the scope of Tenant.
+		e.isSeveral = e.isSeveral || e.hasResponded && e.process != plugin.Process
+		e.hasResponded, e.process, e.ownID = true, plugin.Process, plugin.Instance
+	}
+	return result, nil
+}
+
+// compute sends a request that is not meant to load anything.
+func (e *engine) compute(ctx context.Context, r request) (completion, *finding) {
+	result, err := e.complete(ctx, r)
+	if err != nil {
+		return result, e.explain(completionsPath, err)
+	}
+	return result, e.checkIsSingle()
+}
+
+// load sends a stored prompt again, and finds out whether LMCache has served it.
+func (e *engine) load(ctx context.Context, tokens []int64) (completion, distance.Load, *finding) {
+	needsCounters := e.process == "" && !e.usesMPServer
+	var before counters
+	if needsCounters {
+		before = e.readCounters(ctx)
+	}
+	result, err := e.complete(ctx, loading(tokens))
+	// The same request has just succeeded without the cache. vLLM cannot encode the NaN that a wrong one can cause.
+	if refusal := asStatusError(err); refusal.status == http.StatusInternalServerError ||
+		strings.Contains(refusal.message, "Out of range float") {
+		return result, 0, failure("See the engine's log for the cause. "+e.damageAdvice(),
+			"a request for a cached prompt failed: %v", err)
+	}
+	if err != nil {
+		return result, 0, e.explain(completionsPath, err)
+	}
+	loaded := bounds{0, len(tokens)}
+	switch {
+	case result.loaded != nil:
+		loaded = bounds{*result.loaded, *result.loaded}
+	case needsCounters:
+		after := e.readCounters(ctx)
+		loaded = loadedBetween(before, after, len(tokens))
+		// If a proxy has removed the salt, cached counts the hits of vLLM's own cache.
+		if before.ranks > 0 && after.hits-before.hits >= float64(result.cached) {
+			loaded.atLeast = max(loaded.atLeast, result.cached)
+		}
+	}
+	// Some engines compute the last block again, so a load need not cover the whole prefix.
+	switch half := (len(tokens) - endingTokens) / 2; {
+	case loaded.atLeast > half:
+		return result, distance.Loaded, e.checkIsSingle()
+	case loaded.atMost <= half:
+		return result, distance.NotLoaded, e.checkIsSingle()
+	}
+	return result, distance.MaybeLoaded, e.checkIsSingle()
+}
+
+func (e *engine) checkIsSingle() *finding {
+	if !e.isSeveral {
+		return nil
+	}
+	return doubt("Pass the URL of each vLLM server, not that of a router or a load balancer. A server with "+
+		"data-parallel ranks needs its /metrics, which list them.",
+		"the requests have reached several engines, or the engine has restarted")
+}
+
+var logprobsLimit = regexp.MustCompile(`logprobs.* max allowed: (\d+)`)
+
+// adaptTo lowers the demands of later requests if err names a limit of the engine, and reports whether it has.
+func (e *engine) adaptTo(err error) bool {
+	message := asStatusError(err).message
+	if match := logprobsLimit.FindStringSubmatch(message); match != nil {
+		limit, _ := strconv.Atoi(match[1])
+		isLower := limit < e.logprobs
+		e.logprobs = limit
+		return isLower
+	}
+	if strings.Contains(message, "out of vocabulary") && e.vocabulary != smallVocabulary {
+		e.vocabulary = smallVocabulary
+		return true
+	}
+	return false
+}

@@ -1,0 +1,210 @@
+package verify
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+)
+
+// fakeEngine imitates vLLM with LMCache. Its zero value is a healthy in-process engine with the current plugin.
+type fakeEngine struct {
+	// Settings.
+	id, model, apiKey, profile      string
+	chunkSize, maxTokens, maxTop    int
+	vocabulary                      int64
+	mp, noP2P, noPrefixCache        bool
+	unmodified, oldPlugin           bool
+	noMetrics, details, diskOnly    bool
+	unregistered, silent, dropsSalt bool
+
+	// Faults.
+	damage        func(load int) float64 // how wrong the nth load is, from 0 to 1
+	damagesCopies bool
+	noise         float64 // of every request but those that store
+	kernelNoise   float64 // of every request that hits either cache
+	constant      bool    // the output does not depend on the prompt
+	busy          bool    // other requests miss LMCache all the time
+	loadStatus    int     // the response to a load
+	storesNothing bool
+
+	inFlight      atomic.Int32
+	wasOverlapped atomic.Bool
+
+	mu              sync.Mutex
+	own             map[string]bool    // vLLM's cache
+	stored          map[string]float64 // LMCache's prefixes, and how wrong each is
+	queries, hits   int
+	loads, requests int
+}
+
+func prefixKey(scope string, tokens []int64) string { return scope + asText(tokens) }
+
+func asText(tokens []int64) string {
+	text := make([]rune, len(tokens))
+	for i, token := range tokens {
+		text[i] = rune(token)
+	}
+	return string(text)
+}
+
+// scope returns what LMCache's keys contain besides the tokens.
+func (e *fakeEngine) scope(salt string, tag any) string {
+	if !e.unmodified && !e.oldPlugin && strings.HasPrefix(salt, Tenant+".") {
+		salt = Tenant
+	}
+	switch {
+	case e.mp:
+		tag = nil
+	case e.unmodified:
+		salt = Tenant
+	}
+	return fmt.Sprint(salt, tag)
+}
+
+// held returns the length of the longest stored prefix, and how wrong it is. e.mu must be held.
+func (e *fakeEngine) held(scope string, tokens []int64) (length int, damage float64) {
+	for length+e.chunkSize <= len(tokens) {
+		d, ok := e.stored[prefixKey(scope, tokens[:length+e.chunkSize])]
+		if !ok {
+			break
+		}
+		length, damage = length+e.chunkSize, d
+	}
+	return length, damage
+}
+
+// store stores all full chunks. e.mu must be held.
+func (e *fakeEngine) store(scope string, tokens []int64, damage float64) {
+	for end := e.chunkSize; end <= len(tokens); end += e.chunkSize {
+		e.stored[prefixKey(scope, tokens[:end])] = damage
+	}
+}
+
+func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if e.inFlight.Add(1) > 1 {
+		e.wasOverlapped.Store(true)
+	}
+	defer e.inFlight.Add(-1)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	switch {
+	case strings.HasPrefix(r.URL.Path, "/v1") && e.apiKey != "" && r.Header.Get("Authorization") != "Bearer "+e.apiKey:
+		http.Error(w, `{"error": "Unauthorized"}`, http.StatusUnauthorized)
+	case r.URL.Path == "/v1/models":
+		fmt.Fprintf(w, `{"data": [{"id": "sql", "parent": "base"}, {"id": "base", "root": %q, "max_model_len": %d}]}`,
+			e.model, e.maxTokens)
+	case r.URL.Path == "/tokenize":
+		fmt.Fprint(w, `{"tokens": [2]}`)
+	case r.URL.Path == "/metrics" && !e.noMetrics:
+		if e.busy {
+			e.queries, e.hits = e.queries+5000, e.hits+1000
+		}
+		fmt.Fprintf(w, "# TYPE vllm:external_prefix_cache_hits_total counter\n"+
+			"vllm:external_prefix_cache_queries_total{engine=\"0\",model_name=\"a} b\"} %e\n"+
+			"vllm:external_prefix_cache_hits_total{engine=\"0\",model_name=\"a} b\"} %d.0\n",
+			float64(e.queries), e.hits)
+	case r.URL.Path == completionsPath:
+		e.complete(w, r)
+	default:
+		http.Error(w, `{"detail": "Not Found"}`, http.StatusNotFound)
+	}
+}
+
+func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
+	var request struct {
+		Model      string
+		Prompt     []int64
+		Logprobs   int
+		Salt       string         `json:"cache_salt"`
+		Parameters map[string]any `json:"kv_transfer_params"`
+	}
+	refuse := func(status int, message string) {
+		http.Error(w, fmt.Sprintf(`{"error": {"message": %q}}`, message), status)
+	}
+	switch err := json.NewDecoder(r.Body).Decode(&request); {
+	case err != nil || request.Model != "base" || request.Prompt[0] != 2 || len(request.Prompt) >= e.maxTokens:
+		refuse(http.StatusBadRequest, "invalid request")
+		return
+	case slices.Max(request.Prompt) >= e.vocabulary:
+		refuse(http.StatusBadRequest, "Token id 4999 is out of vocabulary")
+		return
+	case request.Logprobs > e.maxTop:
+		refuse(http.StatusBadRequest,
+			fmt.Sprint("Requested sample logprobs of 20, which is greater than max allowed: ", max(e.maxTop, 0)))
+		return
+	}
+	e.requests++
+	if e.dropsSalt {
+		request.Salt = ""
+	}
+	tokens, scope := request.Prompt, e.scope(request.Salt, request.Parameters["lmcache.tag.kvctrl"])
+	local, loaded, wrong := 0, 0, 0.0
+	if e.own[prefixKey(request.Salt, tokens)] && !e.noPrefixCache {
+		local = len(tokens) - endingTokens
+	} else if length, damage := e.held(scope, tokens); length > 0 {
+		if e.loadStatus != 0 {
+			refuse(e.loadStatus, "no luck")
+			return
+		}
+		loaded, wrong = length, wrong+damage
+		e.loads++
+		if e.damage != nil {
+			wrong += e.damage(e.loads)
+		}
+	}
+	if local+loaded > 0 {
+		wrong += e.kernelNoise
+	}
+	e.own[prefixKey(request.Salt, tokens)] = true
+	e.queries, e.hits = e.queries+len(tokens)-local, e.hits+loaded
+	skips := !e.mp && request.Parameters["lmcache.skip_save"] == true ||
+		e.mp && request.Parameters["lmcache.max_offload_tokens"] == 0.0
+	if skips {
+		wrong += e.noise
+	} else if !e.storesNothing {
+		e.store(scope, tokens, 0)
+	}
+
+	parameters, usage := map[string]any{}, map[string]any{}
+	report := map[string]any{"process": fmt.Sprintf("%p", e), "instance_id": e.id, "loaded_tokens": loaded}
+	if e.mp {
+		parameters["cached_token_stats"] = map[string]any{"num_lmcache_extra_cached_tokens": loaded}
+		report = map[string]any{"process": report["process"]}
+	}
+	if !e.unmodified && !e.oldPlugin && e.scope(request.Salt, nil) == e.scope(Tenant, nil) {
+		parameters["kvctrl_verify"] = report
+	}
+	if e.details {
+		usage["prompt_tokens_details"] = map[string]any{"cached_tokens": local + loaded}
+	}
+	top := []any{e.output(tokens, wrong, request.Logprobs)}
+	_ = json.NewEncoder(w).Encode(map[string]any{"kv_transfer_params": parameters, "usage": usage,
+		"choices": []any{map[string]any{"logprobs": map[string]any{"top_logprobs": top}}}})
+}
+
+// output imitates a model that looks back: all log probabilities rise by 1 if the prompt's ending occurs earlier in it.
+// The distance is therefore as large as the request is wrong.
+func (e *fakeEngine) output(tokens []int64, wrong float64, count int) map[string]float64 {
+	prefix, ending := tokens[:len(tokens)-endingTokens], tokens[len(tokens)-endingTokens:]
+	if !e.constant && strings.Contains(asText(prefix), asText(ending)) {
+		wrong++
+	}
+	output := map[string]float64{}
+	for i := range count {
+		output[fmt.Sprint("token_id:", i)] = -5*float64(i+1) + wrong
+	}
+	return output
+}
+
+// serve starts a server for a handler, and returns its URL.
+func serve(t *testing.T, handler http.Handler) string {
+	server := httptest.NewServer(handler)
+	t.Cleanup(server.Close)
+	return server.URL
+}

@@ -1,0 +1,195 @@
+package verify
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// This file has the index check, which also finds the instance behind a URL and its chunk size.
+
+const (
+	// largeChunkSize is the largest chunk size that a diagnosis tries without being told to.
+	largeChunkSize = 2048
+	cpuCache       = "LocalCPUBackend"
+)
+
+// holder is an instance that has a prefix of a prompt.
+type holder struct {
+	instance   string // "" for a shared pool
+	isMPServer bool
+	tokens     int
+	chunkSize  int
+
+	// Only for an in-process engine.
+	profile  string // its hash profile
+	inMemory bool   // its CPU cache has all full chunks
+}
+
+// search is the result of looking a prompt up.
+type search struct {
+	holders []holder
+	// chunkSize is the cluster's best guess if there is no holder, and 0 if it has none.
+	chunkSize int
+}
+
+func (s search) isInMemory() bool {
+	return slices.ContainsFunc(s.holders, func(h holder) bool { return h.inMemory })
+}
+
+// lookUp returns the holders that a lookup finds. If it is unknown which mode the engine uses, both planes are asked.
+func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
+	var s search
+	var enginesErr error
+	if !e.usesMPServer {
+		diagnosis, err := v.Cluster.DiagnoseEngines(tokens, "")
+		for _, p := range diagnosis.Profiles {
+			// With save_unfull_chunk, a prompt that fills no chunk is found under every size.
+			if len(p.Instances) == 0 || p.FullChunks == 0 {
+				continue
+			}
+			s.chunkSize = p.ChunkSize
+			for _, hit := range p.Instances {
+				inMemory := slices.ContainsFunc(diagnosis.Holders, func(h promptkeys.Holder) bool {
+					return h.Instance == hit.Instance && h.Location == cpuCache && h.Prefix >= p.FullChunks
+				})
+				if p.Tried {
+					s.holders = append(s.holders, holder{instance: hit.Instance, tokens: hit.Tokens,
+						chunkSize: p.ChunkSize, profile: p.Profile, inMemory: inMemory})
+				}
+			}
+		}
+		if len(s.holders) > 0 || e.ownID != "" {
+			return s, err
+		}
+		enginesErr = err
+	}
+	diagnosis, err := v.Cluster.DiagnoseServers(tokens)
+	for _, h := range diagnosis.Holders {
+		s.holders = append(s.holders, holder{instance: h.Instance, isMPServer: true, tokens: h.Tokens,
+			chunkSize: diagnosis.ChunkSize})
+	}
+	if e.usesMPServer || len(s.holders) > 0 {
+		s.chunkSize = diagnosis.ChunkSize
+		return s, err
+	}
+	return s, enginesErr
+}
+
+// await looks a prompt up until an instance holds at least minTokens of it, or the deadline has passed. The search
+// lists only such instances.
+func (v *verifier) await(ctx context.Context, e *engine, tokens []int64, minTokens int,
+	deadline time.Time) (search, *finding) {
+	for {
+		s, err := v.lookUp(e, tokens)
+		if err != nil {
+			return s, explainQuery(err)
+		}
+		s.holders = slices.DeleteFunc(s.holders, func(h holder) bool { return h.tokens < minTokens })
+		if len(s.holders) > 0 || !time.Now().Before(deadline) || !backoff.Sleep(ctx, v.IndexWait/pollsPerWait) {
+			return s, nil
+		}
+	}
+}
+
+// scout sends the first prompt, which shows the engine's limits and its chunk size, and warms it up. It returns the
+// finding of the index check if the index lacks the prompt, and a fatal one if no check can be made.
+func (v *verifier) scout(ctx context.Context, e *engine) (missing, fatal *finding) {
+	var tokens []int64
+	for {
+		tokens = e.randomTokens(e.fit(minPrefixTokens) + endingTokens)
+		_, err := e.complete(ctx, storing(tokens))
+		if err == nil {
+			break
+		}
+		if !e.adaptTo(err) {
+			return nil, e.explain(completionsPath, err)
+		}
+		if e.logprobs == 0 {
+			return nil, doubt("Restart the engine without --max-logprobs 0.", "the engine returns no log probabilities")
+		}
+	}
+	s, missing := v.await(ctx, e, tokens, 1, time.Now().Add(v.IndexWait/3))
+	if missing == nil && len(s.holders) == 0 {
+		// The engine's chunks may be longer than the prompt. The longer one still finds a late event for the first.
+		if length := e.fit(max(largeChunkSize, s.chunkSize)) + endingTokens; length > len(tokens) {
+			tokens = append(tokens, e.randomTokens(length)[len(tokens):]...)
+			if _, f := e.compute(ctx, storing(tokens)); f != nil {
+				return nil, f
+			}
+		}
+		s, missing = v.await(ctx, e, tokens, 1, time.Now().Add(v.IndexWait))
+	}
+	if len(s.holders) > 0 {
+		e.holder = s.holders[0]
+	} else if missing == nil {
+		missing = v.explainMiss(e, tokens)
+	}
+	return missing, e.choosePrefix(cmp.Or(e.holder.chunkSize, s.chunkSize, defaultChunkSize))
+}
+
+// awaitTrial waits until a lookup finds all prompts of a trial, and checks that one instance has them all.
+func (v *verifier) awaitTrial(ctx context.Context, e *engine, t *trial) *finding {
+	deadline := time.Now().Add(v.IndexWait)
+	var common []holder
+	for i, p := range t.prompts {
+		s, f := v.await(ctx, e, p.tokens, e.prefixTokens, deadline)
+		if f != nil {
+			return f
+		}
+		if len(s.holders) == 0 {
+			return v.explainMiss(e, p.tokens)
+		}
+		if i == 0 {
+			common = slices.Clone(s.holders)
+		}
+		e.hasCPUCache = e.hasCPUCache || s.isInMemory()
+		common = slices.DeleteFunc(common, func(c holder) bool {
+			return !slices.ContainsFunc(s.holders, func(h holder) bool { return h.instance == c.instance })
+		})
+		if len(common) == 0 && e.process == "" { // The plugin's reports are better evidence.
+			e.isSeveral = true
+			return e.checkIsSingle()
+		}
+	}
+	if len(common) > 0 {
+		e.holder = common[0]
+	}
+	for _, h := range common {
+		e.profiles = append(e.profiles, h.profile)
+	}
+	return nil
+}
+
+// storeTrial returns a new trial, once its prompts have been stored as far as the index can tell.
+func (v *verifier) storeTrial(ctx context.Context, e *engine) (*trial, *finding) {
+	t, f := e.newTrial(ctx)
+	if f == nil && e.holder != (holder{}) {
+		_ = v.awaitTrial(ctx, e, t) // The loads show whether anything is missing.
+		f = e.checkIsSingle()
+	}
+	if f == nil {
+		e.trial = t
+	}
+	return t, f
+}
+
+// indexResult returns the result of the index check, which has passed if missing is nil.
+func (e *engine) indexResult(missing *finding) Check {
+	if missing != nil {
+		return missing.check(indexCheck)
+	}
+	place := e.holder.instance
+	switch {
+	case place == "":
+		place = "a shared pool"
+	case e.holder.isMPServer:
+		place = "the MP server " + place
+	}
+	return Check{Name: indexCheck, Result: Passed, Detail: fmt.Sprintf("lookups find the prompts on %s", place)}
+}

@@ -1,0 +1,91 @@
+package verify
+
+import (
+	"fmt"
+	"slices"
+)
+
+// Result is the outcome of a check, or of all checks of an engine.
+type Result string
+
+// Only a check can be Skipped, which does not keep its engine from passing.
+const (
+	Passed       Result = "passed"
+	Failed       Result = "failed"
+	Inconclusive Result = "inconclusive"
+	Skipped      Result = "skipped"
+)
+
+// Report is the output of kvctrld verify --json.
+type Report struct {
+	Engines []EngineReport `json:"engines"`
+}
+
+// EngineReport has the checks of one vLLM server, or of one of its data-parallel ranks.
+type EngineReport struct {
+	URL  string `json:"url"`
+	Rank *int   `json:"data_parallel_rank,omitempty"`
+	// Instance is the engine's own instance ID, or that of its MP server.
+	Instance string  `json:"instance_id,omitempty"`
+	Model    string  `json:"model,omitempty"`
+	Result   Result  `json:"result"`
+	Checks   []Check `json:"checks"`
+}
+
+// Name returns the engine's URL, and its rank if the server has several.
+func (r EngineReport) Name() string {
+	if r.Rank == nil {
+		return r.URL
+	}
+	return fmt.Sprintf("%s rank %d", r.URL, *r.Rank)
+}
+
+// The names of the checks. A report has serverCheck only if the engine's API has kept the other checks from running.
+const (
+	serverCheck = "server"
+	indexCheck  = "index"
+	hitCheck    = "hit"
+	moveCheck   = "move"
+)
+
+// Check is the outcome of one check. It has advice if it has failed or is inconclusive.
+type Check struct {
+	Name   string `json:"name"`
+	Result Result `json:"result"`
+	Detail string `json:"detail"`
+	Advice string `json:"advice,omitempty"`
+
+	// These are present if they were measured. The times are medians, up to the first token.
+	Distance        *float64 `json:"distance,omitempty"`
+	Noise           *float64 `json:"noise,omitempty"`
+	LoadedSeconds   float64  `json:"loaded_seconds,omitempty"`
+	ComputedSeconds float64  `json:"computed_seconds,omitempty"`
+}
+
+// finding says why a check has not passed, and what to do about it. Functions return it in place of an error.
+type finding struct {
+	result         Result
+	detail, advice string
+}
+
+func failure(advice, format string, args ...any) *finding {
+	return &finding{Failed, fmt.Sprintf(format, args...), advice}
+}
+
+func doubt(advice, format string, args ...any) *finding {
+	return &finding{Inconclusive, fmt.Sprintf(format, args...), advice}
+}
+
+func (f *finding) check(name string) Check {
+	return Check{Name: name, Result: f.result, Detail: f.detail, Advice: f.advice}
+}
+
+// resultOf returns the worst result of an engine's checks.
+func resultOf(checks []Check) Result {
+	for _, result := range []Result{Failed, Inconclusive, Passed} {
+		if slices.ContainsFunc(checks, func(c Check) bool { return c.Result == result }) {
+			return result
+		}
+	}
+	return Inconclusive
+}

@@ -1,0 +1,151 @@
+// Package verify implements kvctrld verify. It checks that running vLLM servers store prompts where kvctrl finds them,
+// and that they give the same output after a cache hit or a move. It uses only their ordinary API, and deletes nothing.
+// DESIGN.md explains the method.
+//
+// Callers: cli.
+package verify
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+const (
+	// maxParallel is the number of engines that are checked at once.
+	maxParallel = 4
+	// maxRanks limits the data-parallel ranks of one server.
+	maxRanks = 1024
+	// defaultIndexWait is generous: an in-process engine reports a chunk at once, and an MP server within a second.
+	defaultIndexWait = 15 * time.Second
+	pollsPerWait     = 60
+)
+
+// Options configure Run.
+type Options struct {
+	URLs    []string // the base URLs of the vLLM servers
+	APIKey  string   // vLLM's API key, or ""
+	Cluster Cluster
+	NoMove  bool // skip the move check
+	// Timeout limits each request to an engine. 0 means no limit.
+	Timeout time.Duration
+	// IndexWait is how long a stored prompt may take to appear in the index. The default is 15 s.
+	IndexWait time.Duration
+	// Progress describes each step as it begins. It is called from several goroutines at once.
+	Progress func(step string)
+}
+
+type verifier struct{ Options }
+
+// Run checks the engines, and reports on them in the order of the URLs. It sends one request at a time to each engine.
+// It fails only if ctx ends.
+func Run(ctx context.Context, opts Options) (Report, error) {
+	v := &verifier{opts}
+	v.IndexWait = cmp.Or(v.IndexWait, defaultIndexWait)
+
+	byURL := make([][]*engine, len(v.URLs))
+	inParallel(v.URLs, func(i int, url string) { byURL[i] = v.discover(ctx, url) })
+	engines := slices.Concat(byURL...)
+	inParallel(engines, func(i int, e *engine) {
+		if len(e.checks) == 0 && ctx.Err() == nil {
+			v.Progress(fmt.Sprintf("checking %s (%d of %d)", e.report().Name(), i+1, len(engines)))
+			e.checks = v.checkEngine(ctx, e)
+		}
+	})
+	if ctx.Err() != nil {
+		return Report{}, context.Cause(ctx)
+	}
+	failDuplicateIDs(engines)
+	v.checkMoves(ctx, engines)
+
+	var report Report
+	for _, e := range engines {
+		report.Engines = append(report.Engines, e.report())
+	}
+	return report, context.Cause(ctx)
+}
+
+// discover returns the engines behind a URL: one for each data-parallel rank. If the server cannot be used, the only
+// engine has a check that says so.
+func (v *verifier) discover(ctx context.Context, url string) []*engine {
+	e := engine{server: server{http: newHTTPClient(v.Timeout), url: url, apiKey: v.APIKey},
+		vocabulary: usualVocabulary, logprobs: defaultLogprobs}
+	var f *finding
+	e.model, f = e.baseModel(ctx)
+	if f != nil {
+		e.checks = []Check{f.check(serverCheck)}
+		return []*engine{&e}
+	}
+	e.start = e.startOfPrompt(ctx, e.model)
+	ranks := min(e.readCounters(ctx).ranks, maxRanks)
+	if ranks < 2 {
+		return []*engine{&e}
+	}
+	var engines []*engine
+	for rank := range ranks {
+		one := e
+		one.rank = &rank
+		engines = append(engines, &one)
+	}
+	return engines
+}
+
+// checkEngine makes the index check and the hit check. The latter is useful even if the former has failed.
+func (v *verifier) checkEngine(ctx context.Context, e *engine) []Check {
+	missing, f := v.scout(ctx, e)
+	if f == nil {
+		e.trial, f = e.newTrial(ctx)
+	}
+	if f != nil {
+		return []Check{f.check(serverCheck)}
+	}
+	if missing == nil {
+		missing = v.awaitTrial(ctx, e, e.trial)
+	}
+	checks := []Check{e.indexResult(missing)}
+	if !e.isSeveral {
+		checks = append(checks, v.checkHit(ctx, e))
+	}
+	if f := e.checkIsSingle(); f != nil { // The results belong to no engine in particular.
+		return []Check{f.check(serverCheck)}
+	}
+	return checks
+}
+
+// failDuplicateIDs fails the index check of in-process engines that have the same instance ID.
+func failDuplicateIDs(engines []*engine) {
+	for _, e := range engines {
+		i := slices.IndexFunc(engines, func(other *engine) bool {
+			return other.ownID == e.ownID && other.process != e.process && other.checks[0].Name == indexCheck
+		})
+		if e.ownID != "" && e.checks[0].Name == indexCheck && i >= 0 {
+			e.checks[0] = failure("Give each engine its own lmcache_instance_id.",
+				"%s has the same instance ID, %q", engines[i].report().Name(), e.ownID).check(indexCheck)
+		}
+	}
+}
+
+func (e *engine) report() EngineReport {
+	r := EngineReport{URL: e.url, Rank: e.rank, Model: e.model.Name, Result: resultOf(e.checks), Checks: e.checks}
+	if !e.isSeveral {
+		r.Instance = cmp.Or(e.holder.instance, e.ownID)
+	}
+	return r
+}
+
+// inParallel calls f for every item, for maxParallel of them at a time, and waits for all calls.
+func inParallel[T any](items []T, f func(int, T)) {
+	var group errgroup.Group
+	group.SetLimit(maxParallel)
+	for i, item := range items {
+		group.Go(func() error {
+			f(i, item)
+			return nil
+		})
+	}
+	_ = group.Wait()
+}
