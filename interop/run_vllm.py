@@ -10,6 +10,7 @@
   sharing     the plugin with adapters, tenants, embeddings and new weights: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
   mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
+  verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
@@ -61,10 +62,11 @@ from real_vllm.outputs import CheckFailed
 from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
 from real_vllm.tenants import TenantsTest
+from real_vllm.verify import VerifyTest
 
 PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "mp-sharing")
-PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "deployment", "tenants", "mp", "mp-sharing")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "apis", "tenants", "mp", "routing")
+PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "verify", "deployment", "tenants", "mp", "mp-sharing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "verify", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -234,6 +236,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         SetupsTest(launcher, seed).run()
     elif part == "mp-sharing":
         MPSharingTest(launcher, seed).run()
+    elif part == "verify":
+        VerifyTest(launcher, seed).run()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:

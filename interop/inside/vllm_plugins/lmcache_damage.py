@@ -1,0 +1,63 @@
+"""A vLLM plugin, for tests only, that silently replaces chunks by those of another prompt.
+
+It acts only if the engine's directory has the file damageable at the start, and then while it has one of these:
+
+    damage-chunk-N      in every load, the chunk that begins at token N
+    damage-rank-N       every chunk that rank N loads
+    damage-transfers    every chunk that arrives from a peer
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from lmcache_cpu_connector import in_process_module
+
+_previous: dict[int, Any] = {}  # the original contents of the last damaged chunk at each position
+
+
+def replace(chunk: Any, position: int) -> None:
+    other = _previous.get(position, chunk.tensor * 0)
+    _previous[position] = chunk.tensor.clone()
+    chunk.tensor.copy_(other)
+
+
+def allow_damaged_loads() -> None:
+    engine = in_process_module("cache_engine").LMCacheEngine
+    create = engine.__init__
+
+    def damaging(load: Callable[..., None], rank: int) -> Callable[..., None]:
+        def batched_to_gpu(chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
+            for chunk, start in zip(chunks, starts):
+                if Path(f"damage-chunk-{start}").exists() or Path(f"damage-rank-{rank}").exists():
+                    replace(chunk, start)
+            load(chunks, starts, ends, **request)
+
+        return batched_to_gpu
+
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        create(self, *args, **kwargs)
+        if self.gpu_connector:
+            self.gpu_connector.batched_to_gpu = damaging(self.gpu_connector.batched_to_gpu, self.metadata.worker_id)
+
+    engine.__init__ = initialize
+
+
+def allow_damaged_transfers() -> None:
+    channel = in_process_module("transfer_channel.nixl_channel").NixlChannel
+    original = channel.async_batched_read
+
+    async def read(self: Any, chunks: list[Any], *args: Any, **kwargs: Any) -> Any:
+        result = await original(self, chunks, *args, **kwargs)
+        if Path("damage-transfers").exists():
+            for position, chunk in enumerate(chunks):
+                replace(chunk, position)
+        return result
+
+    channel.async_batched_read = read
+
+
+def register() -> None:
+    if Path("damageable").exists():
+        allow_damaged_loads()
+        allow_damaged_transfers()

@@ -1,0 +1,148 @@
+"""Runs kvctrld verify on healthy engines, on damaged ones, and after the mistakes that users make."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from processes import Ports
+from real_vllm import model
+from real_vllm.client import call, metric_sum
+from real_vllm.launcher import Launcher
+from real_vllm.model import CHUNK_TOKENS, VOCABULARY, Model
+from real_vllm.mp_fixture import COORDINATOR_URL, ROUND_ROBIN, MPFixture, router_url
+from real_vllm.mp_recipe import NODES
+from real_vllm.outputs import HIT, SUFFIX, CheckFailed, eventually, expect
+from real_vllm.variants import Variants
+from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, REQUEST_TIMEOUT, Server, VerifyFixture, blocked, verify
+
+PASSED, MOVED = "index passed, hit passed", "index passed, hit passed, move passed"
+WRONG_HIT, NO_CHECK = "index passed, hit failed", "server inconclusive"
+API_KEY = "key-of-vllm-b"
+BUSY_RUNS, PARALLEL_RUNS = 20, 4
+COPY_SECONDS = 150  # how long the CLI waits for a command
+
+
+class VerifyTest:
+    """Most scenarios share two engines. The second has an API key, and lacks vLLM's prefix cache."""
+
+    def __init__(self, launcher: Launcher, seed: int) -> None:
+        self._launcher, self._rng = launcher, random.Random(seed)
+        self._model, self._fixture = Model(launcher.installation.truncated_model), VerifyFixture(launcher)
+
+    def run(self) -> None:
+        for scenario in self.pair, self.unmodified, self.not_indexed, self.two_ranks, self.data_parallel, self.full_model, self.mp_servers:
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+
+    def pair(self) -> None:
+        with self._fixture.running("vllm-a", self._model) as a, \
+                self._fixture.running("vllm-b", self._model, "--no-enable-prefix-caching", "--api-key", API_KEY) as b:
+            self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, MOVED)
+            self._check_isolation(a.url, lambda flag, tenant: "vllm-a" in self._fixture.cluster.cli("lookup", flag, tenant).stdout)
+            self._beside_traffic(a.url)
+            self._damage(a, b)
+            self._mistakes(a, b)
+
+    def unmodified(self) -> None:
+        for name, flag in ("vllm-unmodified", "--enable-prefix-caching"), ("vllm-unmodified-uncached", "--no-enable-prefix-caching"):
+            with self._fixture.running(name, self._model, flag, has_plugin=False) as server:
+                self._fixture.verify(server.url).expect(WRONG_HIT, advice="4463")
+
+    def not_indexed(self) -> None:
+        """The hit check still works if the index check fails."""
+        with self._fixture.running("vllm-other-seed", self._model, seed="4711") as server:
+            self._fixture.verify(server.url).expect("index failed, hit passed", advice="PYTHONHASHSEED")
+        with self._fixture.running("vllm-unregistered", self._model, is_registered=False) as server:
+            self._fixture.verify(server.url).expect("index failed, hit passed", advice="enable_controller")
+
+    def two_ranks(self) -> None:
+        with self._fixture.running("vllm-ranks", Model(self._launcher.installation.two_rank_model, ranks=2)) as server:
+            self._fixture.verify(server.url).expect(PASSED)
+            with server.damage.enabled("damage-rank-1"):
+                self._fixture.verify(server.url).expect(WRONG_HIT)
+
+    def data_parallel(self) -> None:
+        """Each rank is checked, and copies to the other. Their model has a sliding window."""
+        windowed = Model(Variants(self._launcher.installation.variants).windowed_model, replicas=2)
+        with self._fixture.running("vllm-dp", windowed) as server:
+            self._fixture.verify(server.url).expect(MOVED, MOVED)
+
+    def full_model(self) -> None:
+        with self._fixture.running("vllm-full", Model(self._launcher.installation.full_model, model.LAYERS)) as server:
+            self._fixture.verify(server.url).expect(PASSED)
+
+    def mp_servers(self) -> None:
+        fixture, urls = MPFixture(self._launcher, self._model), [node.engine_url for node in NODES]
+        fixture.start(CPU_CACHE_CHUNKS)
+        arguments = self._launcher.installation.kvctrld, REQUEST_TIMEOUT, f"--addr={COORDINATOR_URL}"
+        verify(*arguments, *urls).expect(PASSED, PASSED)
+        self._check_isolation(urls[0], lambda flag, tenant: NODES[0].server_id in fixture.kvctrld("lookup", flag, tenant).stdout)
+        fixture.restart_routers(ROUND_ROBIN)
+        verify(*arguments, router_url(ROUND_ROBIN)).expect(NO_CHECK, advice="not that of a router")
+
+    def _damage(self, a: Server, b: Server) -> None:
+        with a.damage.enabled("damage-chunk-0"), b.damage.enabled(f"damage-chunk-{CHUNK_TOKENS}"):
+            self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(WRONG_HIT, WRONG_HIT, advice="out of service")
+        with b.damage.enabled("damage-transfers"):
+            self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, f"{PASSED}, move failed", advice="Do not move")
+
+    def _mistakes(self, a: Server, b: Server) -> None:
+        fixture = self._fixture
+        fixture.verify(b.url, api_key="wrong").expect(NO_CHECK, advice="VLLM_API_KEY")
+        fixture.verify(f"http://127.0.0.1:{Ports().take()}").expect(NO_CHECK, advice="Check the URL")
+        refused = fixture.verify(a.url, b.url, api_key=API_KEY, client="reader")
+        refused.expect(*[f"{PASSED}, move inconclusive"] * 2, advice="role operate")
+        with blocked(b.p2p_ports):
+            result = fixture.verify(a.url, b.url, api_key=API_KEY)
+        result.expect(MOVED, f"{PASSED}, move failed", advice="p2p_init_ports")
+        if result.seconds > 2 * refused.seconds + COPY_SECONDS:
+            raise CheckFailed(f"a run with a blocked port took {result.seconds:.0f} s, and one without copies {refused.seconds:.0f} s")
+
+    def _check_isolation(self, url: str, is_indexed: Callable[[str, str], bool]) -> None:
+        """Checks that only the salts of verify hit its chunks, and that they hit no others."""
+        def hits(tokens: list[int], salt: str | None) -> float:
+            before = metric_sum(url, "vllm:external_prefix_cache_hits_total")
+            call(f"{url}/v1/completions", {"prompt": tokens, "max_tokens": 1, "cache_salt": salt})
+            return metric_sum(url, "vllm:external_prefix_cache_hits_total") - before
+
+        def store(tokens: list[int], salt: str | None, tenant: str) -> None:
+            expect(f"tokens that a first request with the salt {salt} loads", hits(tokens, salt), 0)
+            flag = "--tokens=" + ",".join(map(str, tokens))
+            eventually(f"whether the prompt is indexed for the tenant {tenant!r}", lambda: is_indexed(flag, f"--tenant={tenant}"), True)
+
+        ours, theirs = self._random_prompt(), self._random_prompt()
+        store(ours, "kvctrl-verify.1", "kvctrl-verify")
+        for salt in None, "alice", "kvctrl-verify-1", "kvctrl-verifyx.1":
+            expect(f"tokens of verify that the salt {salt} loads", hits(ours, salt), 0)
+            store(theirs, salt, salt or "")
+        expect("tokens of other tenants that verify loads", hits(theirs, "kvctrl-verify.2"), 0)
+        expect("tokens of its own that verify loads", hits(ours, "kvctrl-verify.3"), HIT)
+
+    def _beside_traffic(self, url: str) -> None:
+        """Verifies an engine again and again, while another client's requests hit and miss. The runs also share batches with each other."""
+        prompts, is_done = [self._random_prompt() for _ in range(8)], threading.Event()
+
+        def send() -> int:
+            sent = 0
+            while not is_done.is_set():
+                prompt = self._rng.choice(prompts) if sent % 4 else self._random_prompt()
+                call(f"{url}/v1/completions", {"prompt": prompt, "max_tokens": 4})
+                sent += 1
+            return sent
+
+        with ThreadPoolExecutor(1 + PARALLEL_RUNS) as pool:
+            traffic = pool.submit(send)
+            try:
+                for result in pool.map(self._fixture.verify, [url] * BUSY_RUNS):
+                    result.expect(PASSED, quiet=True)
+            finally:
+                is_done.set()
+        if traffic.result() < BUSY_RUNS:
+            raise CheckFailed(f"the other client sent only {traffic.result()} requests")
+        print(f"    {BUSY_RUNS} runs passed beside {traffic.result()} other requests", flush=True)
+
+    def _random_prompt(self) -> list[int]:
+        return self._rng.choices(VOCABULARY, k=HIT) + SUFFIX
