@@ -27,12 +27,13 @@ EVENTS_PORT = 8300
 
 
 class DeploymentTest:
-    """Without a router, it stops after looking a prompt up and testing a backup."""
+    """Without a router, it stops after verifying the engines and testing a backup."""
 
     def __init__(self, installation: Installation, router: Router | None, run_dir: str, seed: int) -> None:
         self._installation, self._router, self._run_dir = installation, router, run_dir
         self._model, self._rng = Model(installation.truncated_model), random.Random(seed)
         self._machines = Machines()
+        self._chunks_of_verify = 0
 
     def run(self) -> None:
         try:
@@ -40,6 +41,7 @@ class DeploymentTest:
             self._start_engines()
             for block in recipe.check():
                 self._machines.follow(block)
+            self._chunks_of_verify = self._indexed_chunks()
             self._test_backup()
             if self._router:
                 self._start_router(self._router)
@@ -132,9 +134,12 @@ class DeploymentTest:
         return {int(number, 16) for number in re.findall(established, self._machines[node].run("cat /proc/net/tcp"))}
 
     def _wait_indexed(self, lengths: list[int]) -> None:
-        """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and the one from the page's check."""
-        want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + 1
-        eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"]), want)
+        """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and those of kvctrld verify."""
+        want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + self._chunks_of_verify
+        eventually("indexed chunks", self._indexed_chunks, want)
+
+    def _indexed_chunks(self) -> int:
+        return sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"])
 
     def _next_turn(self, conversation: Conversation, machine: int, tokens: int = CHUNK_TOKENS) -> Any:
         """Adds a message to a conversation, and returns the response."""

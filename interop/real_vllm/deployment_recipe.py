@@ -13,7 +13,7 @@ from real_vllm.model import Model
 REPLICAS, ENGINES, ROUTER = (1, 2, 3), {5: "vllm-a", 6: "vllm-b"}, 10  # the last bytes of their addresses
 SPARE = 21  # the machine on which docs/backup.md tests a backup
 SERVED_MODEL = DOCUMENTED_MODEL
-CPU_CACHE_CHUNKS = 64  # Nothing is evicted.
+CPU_CACHE_CHUNKS = 128  # Nothing is evicted.
 ROUTER_VARIABLES = {"KVCTRL_DEADLINE": "5"}  # All machines share the CPU with the engines.
 
 _NAME = "in-process.md"
@@ -38,7 +38,7 @@ def engine(model: Model) -> str:
 
 
 def check() -> list[Block]:
-    return _step("5. Look up a prompt")
+    return _step("5. Verify the engines")
 
 
 def backup_test() -> list[Block]:
