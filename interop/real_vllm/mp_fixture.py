@@ -99,13 +99,13 @@ class MPFixture:
             os.mkdir(self._engine_dir(node))
             self.probes[node] = MPProbes(self._engine_dir(node))
         for node in engines:
-            self.launch_engine(node)
+            self.launch_engine(node, self.model, *self._engine_flags)
         for node in engines:
             self.wait_engine(node)
 
-    def launch_engine(self, node: Node, *flags: str) -> None:
+    def launch_engine(self, node: Node, model: Model, *flags: str) -> None:
         directory = self._engine_dir(node)
-        self._engines[node] = self._launcher.start(os.path.basename(directory), [*self._recipe.engine(node), *self._engine_flags, *flags], directory)
+        self._engines[node] = self._launcher.start(os.path.basename(directory), [*Recipe(model).engine(node), *flags], directory)
 
     def wait_engine(self, node: Node) -> None:
         wait_healthy(self._engines[node], f"{node.engine_url}/health")

@@ -35,6 +35,7 @@ class MPSharingTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._files, self._outputs = Variants(launcher.installation.variants), OutputChecker(seed)
         self._fixture = MPFixture(launcher, Model(self._files.windowed_model), self._files.engine_flags())
+        self._full_attention = Model(launcher.installation.truncated_model)
         self._lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
 
     def run(self) -> None:
@@ -109,11 +110,12 @@ class MPSharingTest:
         odd_requests.send_all(self._outputs, A)
 
     def split_blocks(self) -> None:
-        """The engine's blocks are twice as large as those of its attention backend."""
+        """The engine's blocks are twice as large as those of its attention backend. With a sliding window, vLLM would use the smaller size."""
         fixture, node, size = self._fixture, NODES[1], 2 * BLOCK_TOKENS
 
         def start() -> None:
-            fixture.launch_engine(node, "--block-size", str(size), "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // size))
+            flags = "--block-size", str(size), "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // size)
+            fixture.launch_engine(node, self._full_attention, *flags)
             fixture.wait_engine(node)
 
         def hit() -> None:
