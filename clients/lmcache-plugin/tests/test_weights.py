@@ -1,57 +1,61 @@
 """Tests which weights a destination takes for its own."""
 
-import json
-import random
-import tempfile
 import unittest
-from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest import mock
 
 from kvctrl_lmcache import _weights
-from kvctrl_lmcache._lmcache import VllmConfig
+from kvctrl_lmcache._lmcache import Model, VllmConfig
 from kvctrl_lmcache._weights import Identity
 
+FILES = {  # by name, repository and revision
+    ("config.json", "org/model", "first"): {"rope_theta": 1, "vocab_size": 8},
+    ("config.json", "org/model", "new readme"): {"vocab_size": 8, "rope_theta": 1},
+    ("config.json", "org/model", "new rope"): {"rope_theta": 2, "vocab_size": 8},
+    ("config.json", "org/config", "first"): {"rope_theta": 3, "vocab_size": 8},
+    ("params.json", "org/mistral", "first"): {"rope_theta": 1},
+    ("params.json", "org/mistral", "new rope"): {"rope_theta": 2},
+}
 
-def identify(changed_tensor: int | None = None, config_json: str = "{}", cache_dtype: str = "auto", **settings: object) -> Identity:
-    """Identifies a checkpoint with one large tensor and many small ones."""
-    tensors = [random.Random(i + 1000 * (i == changed_tensor)).randbytes(64 if i else 1 << 20) for i in range(200)]
-    header, offset = {}, 0
-    for i, data in enumerate(tensors):
-        header[f"tensor-{i}"] = {"data_offsets": [offset, offset + len(data)]}
-        offset += len(data)
-    encoded = json.dumps({"__metadata__": {"format": "pt"}, **header}).encode()
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory, "config.json").write_text(config_json)
-        Path(directory, "model.safetensors").write_bytes(len(encoded).to_bytes(8, "little") + encoded + b"".join(tensors))
-        model = {"model": directory, "dtype": "torch.bfloat16", "quantization": None, "hf_overrides": {}, "hf_config": None} | settings
-        config = SimpleNamespace(model_config=SimpleNamespace(**model), cache_config=SimpleNamespace(cache_dtype=cache_dtype))
-        return _weights.identify(cast(VllmConfig, config))
+
+def settings(cache_dtype: str = "auto", **changes: object) -> str:
+    model: dict[str, object] = {
+        "model": "org/model", "revision": "first", "dtype": "torch.bfloat16", "quantization": None, "hf_overrides": {}, "hf_config_path": None}
+    config = SimpleNamespace(model_config=SimpleNamespace(**model | changes), cache_config=SimpleNamespace(cache_dtype=cache_dtype))
+    repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location))
+    with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
+        return _weights.digest_settings(cast(VllmConfig, config))
+
+
+def sample(weight: bytes = b"w", k_scale: bytes = b"1", rope_table: bytes = b"r", use_long_rope: bool = False) -> str:
+    model = SimpleNamespace(parameters=lambda: [weight], modules=lambda: [object(), SimpleNamespace(use_long_rope=use_long_rope)],
+                            named_buffers=lambda: [("attn._k_scale", k_scale), ("rope.cos_sin_cache", rope_table)])
+    with mock.patch.object(_weights, "_sample_tensor", bytes):
+        return _weights.sample(cast(Model, model))
 
 
 class IdentityTest(unittest.TestCase):
-    def test_equal_engines(self) -> None:
-        self.assertFalse(identify().differs_from(Identity.decode(identify(cache_dtype="bfloat16").encode())))
+    def test_equal_settings(self) -> None:
+        self.assertEqual({settings(cache_dtype="bfloat16"), settings(revision="new readme"), settings(hf_overrides=None)}, {settings()})
 
-    def test_different_engines(self) -> None:
-        for other in (identify(changed_tensor=77), identify(config_json='{"rope_theta": 1}'), identify(cache_dtype="fp8"),
-                      identify(quantization="fp8"), identify(hf_overrides={"rope_theta": 1})):
-            self.assertTrue(identify().differs_from(other), other)
+    def test_different_settings(self) -> None:
+        digests = [settings(), settings(revision="new rope"), settings(hf_config_path="org/config"), settings(cache_dtype="fp8"),
+                   settings(quantization="fp8"), settings(hf_overrides={"rope_theta": 1}),
+                   settings(model="org/mistral"), settings(model="org/mistral", revision="new rope")]
+        self.assertEqual(len(set(digests)), len(digests))
 
-    def test_model_from_the_hub(self) -> None:
-        first, again, second = (identify(model="org/model", hf_config=SimpleNamespace(_commit_hash=commit)) for commit in "aab")
-        self.assertEqual((first.differs_from(again), first.differs_from(second)), (False, True))
+    def test_samples_cover_what_decides_the_values_of_a_chunk(self) -> None:
+        self.assertEqual(len({sample(), sample(weight=b"x"), sample(k_scale=b"2"), sample(use_long_rope=True)}), 4)
 
-    def test_memory_decides_only_without_a_checkpoint(self) -> None:
-        self.assertFalse(Identity("s", "c", "a100").differs_from(Identity("s", "c", "h100")))
-        self.assertFalse(Identity("s", "c", "m").differs_from(Identity("s", "", "m")))
-        self.assertTrue(Identity("s", "c", "m").differs_from(Identity("s", "", "updated")))
+    def test_samples_ignore_buffers_that_change_while_the_engine_runs(self) -> None:
+        self.assertEqual(sample(rope_table=b"in another data type"), sample())
 
-    def test_older_source_is_accepted(self) -> None:
-        self.assertFalse(identify().differs_from(Identity.decode("")))
+    def test_no_move_ends_before_the_weights_are_known(self) -> None:
+        self.assertRaisesRegex(RuntimeError, "not finished starting", _weights.Weights().check, Identity("s", "samples"))
 
     def test_no_move_ends_during_a_reset(self) -> None:
-        weights, old, new = _weights.Weights(), Identity("s", "", "old"), Identity("s", "", "new")
+        weights, old, new = _weights.Weights(), Identity("s", "old"), Identity("s", "new")
         weights.identity = old
         weights.check(old)
         with weights.changing_to(new):

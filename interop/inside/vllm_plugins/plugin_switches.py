@@ -14,7 +14,7 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 
 def install() -> None:
     """Call it before the engine is created."""
-    from kvctrl_lmcache import _connector, _hooks, _layers, _repairs, _reset, _scope, _sharing, _steps, _weights
+    from kvctrl_lmcache import _compatibility, _connector, _hooks, _layers, _ports, _repairs, _reset, _scope, _sharing, _steps, _stores, _weights
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
@@ -22,16 +22,20 @@ def install() -> None:
     _repairs.wrap = wrap
     # The repairs that wrap nothing, with what happens without them.
     for owner, name, substitute in (
+        (_compatibility, "check_description", lambda *_: None),
+        (_compatibility, "check_move", lambda *_: None),
+        (_compatibility, "is_repaired", lambda _: False),
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
-        (_reset, "abandon_shared_stores", lambda _: None),
+        (_ports, "check_ports", lambda *_: None),
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),
+        (_sharing, "identifies_media", lambda *_: True),
         (_sharing, "is_cacheable", lambda *_: True),
         (_sharing, "track_mock_requests", lambda *_: None),
         (_sharing, "_stores_dropped_blocks", lambda *_: False),
-        (_weights, "check_move", lambda *_: None),
+        (_stores, "abandon_shared_stores", lambda _: None),
         (_weights.Identity, "differs_from", lambda *_: False),
     ):
         setattr(owner, name, switched(name, getattr(owner, name), substitute))

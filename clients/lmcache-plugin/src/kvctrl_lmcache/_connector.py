@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from . import _cache, _layers, _requests, _reset, _self_test, _sharing
+from . import _cache, _layers, _ports, _requests, _self_test, _sharing
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
 from ._steps import Failures, Schedule
 
@@ -24,6 +24,7 @@ _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 
 
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
+    _ports.check_ports(connector.config, connector.lmcache_engine_metadata)
     if connector.lmcache_engine is not None:  # If LMCache has failed to start, vLLM runs without it.
         _layers.check(connector, connector.lmcache_engine, kv_caches)
         _self_test.check(connector.lmcache_engine, list(kv_caches.values()))
@@ -64,8 +65,6 @@ def build_connector_meta(tracker: type[Tracker], original: Callable[..., StepMet
 def start_load_kv(original: Callable[..., None], connector: Connector, context: ForwardContext, **kwargs: object) -> None:
     """Checks the loads against the scheduler's expectations. LMCache notices only chunks that it tries to load."""
     metadata = connector._parent._get_connector_metadata()
-    if metadata.requests:  # An empty step can lie between a reset and the new weights.
-        _reset.verify_weights()
     if connector.use_layerwise or not getattr(metadata, "kvctrl_loads", None):
         return original(connector, context, **kwargs)
     with _requests.recording_loads() as loaded:

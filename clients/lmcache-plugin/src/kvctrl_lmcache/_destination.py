@@ -9,7 +9,7 @@ from types import ModuleType
 import msgspec
 from lmcache.utils import CacheEngineKey
 
-from . import _cache, _weights
+from . import _cache, _compatibility, _weights
 from ._lmcache import CPUBackend, Entry, GetRequest, P2PBackend, PutRequest
 
 
@@ -31,11 +31,8 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
         raise RuntimeError("its CPU cache is disabled")
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.sender_id):
         raise RuntimeError("it has restarted since the source connected; copy a prompt in the other direction first")
-    if max(request.offsets) > p2p.chunk_size:  # An unmodified source gives the length of a compressed chunk in bytes.
-        raise RuntimeError("the chunks are compressed, or larger than its own")
     keys = [CacheEngineKey.from_string(key) for key in request.keys]
-    source = _weights.Identity.decode(request.kvctrl_weights)
-    _weights.check_move(cpu, keys[0], source)
+    _compatibility.check_move(p2p.lmcache_worker.lmcache_engine, request.kvctrl_source, keys[0], request.offsets)
     present = [_cache.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
     missing = [i for i, page in enumerate(present) if page is None]
     pages: list[Entry] = []
@@ -43,7 +40,7 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
         if missing:
             pages = await _allocate(p2p, [request.offsets[i] for i in missing])
             await _read(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
-            with _weights.of(cpu).accepting(source):  # The weights may have changed during the transfer.
+            with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
                 cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
     finally:
@@ -91,7 +88,7 @@ async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[obj
     cpu = p2p.local_cpu_backend
     pages = _cache.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
     if not pages and p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
-        return protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)
+        return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | {_compatibility.CHECKS_MOVES: True}
     try:
         return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
     finally:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from torch import Size, Tensor, dtype
 
 CPU, DISK, P2P = "LocalCPUBackend", "LocalDiskBackend", "P2PBackend"
 
+T = TypeVar("T")
 Tokens = Sequence[int]
 
 
@@ -125,8 +126,8 @@ class P2PBackend(Protocol):
     target_peer_info_mapping: Mapping[str, Peer]
     loop: asyncio.AbstractEventLoop
     peer_init_url: str
+    lmcache_worker: Worker
     socket_recv_timeout_ms: int
-    chunk_size: int
     dtypes: list[dtype]
     fmt: object
 
@@ -137,7 +138,7 @@ class P2PBackend(Protocol):
 class PutRequest(Protocol):
     """BatchedLookupAndPutMsg. The plugin adds the first attribute."""
 
-    kvctrl_weights: str
+    kvctrl_source: Mapping[str, str]
     sender_id: str
     keys: list[str]
     offsets: list[int]
@@ -178,6 +179,8 @@ class Metadata(Protocol):
     local_worker_id: int  # the index of the rank's GPU
     kv_dtype: dtype
     kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
+    use_mla: bool
+    world_size: int
 
     def get_shapes(self, num_tokens: int) -> list[Size]: ...
     def get_dtypes(self) -> list[dtype]: ...
@@ -187,12 +190,16 @@ class Config(Protocol):
     """LMCacheEngineConfig. The plugin adds the last attribute."""
 
     lmcache_instance_id: str
+    chunk_size: int
     local_disk: str | None
     enable_blending: bool
     enable_controller: bool
     enable_p2p: bool
+    save_unfull_chunk: bool
     use_gpu_connector_v3: bool
     kvctrl_is_separated: bool
+
+    def get_lmcache_worker_ids(self, use_mla: bool, world_size: int) -> list[int]: ...
 
 
 class EventSocket(Protocol):
@@ -207,6 +214,7 @@ class Worker(Protocol):
     thread: threading.Thread
     loop: asyncio.AbstractEventLoop
     push_socket: EventSocket
+    lmcache_engine: Engine
 
     def deregister(self) -> None: ...
 
@@ -287,16 +295,24 @@ class ParallelConfig(Protocol):
     world_size: int
 
 
+class MediaConfig(Protocol):
+    """MultiModalConfig."""
+
+    mm_processor_cache_gb: float
+
+
 class ModelConfig(Protocol):
     model: str
+    revision: str | None
     architecture: str | None
     dtype: dtype
     quantization: str | None
-    hf_config: object
+    hf_config_path: str | None
     hf_overrides: object
     is_attention_free: bool
     is_hybrid: bool
     is_prefix_caching_supported: bool
+    multimodal_config: MediaConfig | None
 
 
 class CacheConfig(Protocol):
@@ -354,6 +370,7 @@ class Connector(Protocol):
     kv_caches: Mapping[str, Tensor]  # only in a rank
     kv_role: str
     lmcache_engine: Engine | None
+    lmcache_engine_metadata: Metadata | None
     lookup_client: LookupClient | None  # only in the scheduler
     load_specs: dict[str, object]
     use_layerwise: bool
@@ -446,6 +463,12 @@ class Adapter(Protocol):
     lora_path: str
 
 
+class Medium(Protocol):
+    """MultiModalFeatureSpec: an image, a video or a recording."""
+
+    identifier: str
+
+
 class Request(Protocol):
     """The plugin adds the last attribute."""
 
@@ -453,6 +476,7 @@ class Request(Protocol):
     all_token_ids: Tokens
     output_token_ids: Tokens
     prompt_embeds: object | None
+    mm_features: Sequence[Medium]
     cache_salt: str | None
     lora_request: Adapter | None
     kv_transfer_params: dict[str, object] | None
@@ -466,9 +490,11 @@ class Scheduler(Protocol):
 
 
 class Executor(Protocol):
+    vllm_config: VllmConfig
     is_sleeping: bool
+    sleeping_tags: set[str]
 
-    def collective_rpc(self, method: Callable[..., object], args: tuple[object, ...]) -> list[object]: ...
+    def collective_rpc(self, method: Callable[..., T], args: tuple[object, ...]) -> list[T]: ...
 
 
 class EngineCore(Protocol):
@@ -478,12 +504,12 @@ class EngineCore(Protocol):
 
 class Model(Protocol):
     def parameters(self) -> Iterable[Tensor]: ...
+    def named_buffers(self) -> Iterable[tuple[str, Tensor]]: ...
+    def modules(self) -> Iterable[object]: ...
 
 
 class RankWorker(Protocol):
     """vLLM's worker."""
-
-    vllm_config: VllmConfig
 
     def get_model(self) -> Model: ...
 

@@ -31,6 +31,7 @@ from . import (
     _reset,
     _sharing,
     _source,
+    _stores,
     _verify,
 )
 from ._hooks import wrap
@@ -55,7 +56,7 @@ def of_engine(package: str) -> list[Repair]:
     worker = load("cache_controller.worker")
     eviction = load("cache_controller.message").OpType.EVICT
     pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
-    put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_weights", "")
+    put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_source", {})
     peer_messages = tuple(put_request if kind is p2p.BatchedLookupAndPutMsg else kind for kind in get_args(p2p.P2PMsg))
 
     return [
@@ -96,7 +97,7 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(engine, "move", partial(_source.move, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_get", partial(_destination.serve_read, p2p)),
-        # A move delivers the chunks of another model.
+        # A move delivers chunks that the destination cannot find, or that come from another model.
         (p2p, "BatchedLookupAndPutMsg", put_request),
         (p2p, "P2PMsg", Union[peer_messages]),  # noqa: UP007 (the members are not known statically)
         # Compressed chunks are taken for pages, and decompressed ones are outside the pool.
@@ -123,7 +124,9 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # A reset reports success and removes nothing.
         _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
         _wrapped(core, "_reset_caches", _reset.reset_caches),
-        _wrapped(storage, "set_backend_bypass", _reset.set_backend_bypass),
+        _wrapped(core, "wake_up", _reset.wake_up),
+        _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
+        _wrapped(storage, "set_backend_bypass", _stores.set_backend_bypass),
         _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
         # Layers that LMCache cannot copy, or missing kernels, crash the engine or corrupt its cache (LMCache issues 3106 and 3339).

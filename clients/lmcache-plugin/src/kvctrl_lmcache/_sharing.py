@@ -2,7 +2,8 @@
 
 | In vLLM 0.32 to 0.36                                 | Here                                        |
 |------------------------------------------------------|---------------------------------------------|
-| A block's hash covers tokens, images and audio       | LMCache hashes them too                     |
+| A block's hash covers tokens, and the IDs of media   | LMCache hashes them too                     |
+| An ID can be unique only within one process          | The request bypasses LMCache                |
 | It covers the cache_salt and the LoRA adapter        | They are part of the scope                  |
 | It covers prompt embeddings                          | The request bypasses LMCache                |
 | With EAGLE, it can cover the following tokens        | Not repaired: only drafts depend on them    |
@@ -16,15 +17,17 @@ import contextlib
 import copy
 import dataclasses
 import importlib
+import re
 from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 
-from . import _layers, _scope
+from . import _layers, _reset, _scope
 from ._hooks import wrap
 from ._lmcache import Connector, LookupClient, Request, ScheduledRequest, SchedulerOutput, StepMetadata, Tokens, Tracker, VllmConfig, VllmConnector
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
 MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
+MEDIA_DIGEST = re.compile(r"(.*:)?[0-9a-f]{64,}")  # An adapter's name can precede it.
 
 _model_can_resume: WeakKeyDictionary[VllmConnector, bool] = WeakKeyDictionary()
 
@@ -33,11 +36,22 @@ def is_cacheable(connector: VllmConnector, request: Request) -> bool:
     """Reports whether the request's scope and tokens identify its KV cache, and the model can resume from that."""
     if connector not in _model_can_resume:
         _model_can_resume[connector] = _can_resume(connector)
-    return request.prompt_embeds is None and _model_can_resume[connector]
+    return request.prompt_embeds is None and identifies_media(connector._vllm_config, request) and _model_can_resume[connector]
+
+
+def identifies_media(config: VllmConfig, request: Request) -> bool:
+    """Reports whether each image, video and recording is named by a digest of its contents, and not by a counter or a client's UUID."""
+    if not request.mm_features:
+        return True
+    media = config.model_config.multimodal_config
+    if media and not media.mm_processor_cache_gb and not config.cache_config.enable_prefix_caching:
+        return False  # vLLM then uses a counter. It hashes that with a request's mm_processor_kwargs, so it can look like a digest.
+    return all(MEDIA_DIGEST.fullmatch(feature.identifier) for feature in request.mm_features)
 
 
 def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Callable[..., int | None], connector: Connector, request: Request,
                                num_computed_tokens: int) -> int | None:
+    _reset.verify_weights()
     if connector.lookup_client is None:
         return original(connector, request, num_computed_tokens)
     mask = _mask_of(connector, request)

@@ -15,7 +15,7 @@ from typing import cast
 import msgspec
 import zmq
 
-from . import _cache, _disk, _pins, _weights
+from . import _cache, _compatibility, _disk, _pins
 from ._holds import hold_file
 from ._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
 
@@ -43,7 +43,7 @@ def move(protocol: ModuleType, original: Callable[..., int], engine: Engine, tok
             cpu.batched_submit_put_task(keys, pages)
             do_copy = do_copy or old_position == CPU or not cpu.use_hot  # Never delete the only copy.
         else:
-            _transfer(protocol, p2p, peer, keys, pages)
+            _transfer(protocol, engine, p2p, peer, keys, pages)
     finally:
         _cache.release(pages)
     if not do_copy:
@@ -72,15 +72,15 @@ def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
     return pages
 
 
-def _transfer(protocol: ModuleType, p2p: P2PBackend, peer: str, keys: list[Key], pages: list[Entry]) -> None:
+def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, keys: list[Key], pages: list[Entry]) -> None:
     """Has the destination read the pages, and raises an error unless it reports success."""
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=p2p.peer_init_url,
-        kvctrl_weights=_weights.of(p2p.local_cpu_backend).identity.encode(),
+        kvctrl_source=_compatibility.describe(engine),
         keys=[key.to_string() for key in keys],
         offsets=[page.get_num_tokens() for page in pages],
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
-    socket = _connect(protocol, p2p, peer)
+    socket = _connect(protocol, engine, p2p, peer)
     socket.send(msgspec.msgpack.encode(request))
     if not socket.poll(p2p.socket_recv_timeout_ms):
         for page in pages:
@@ -102,11 +102,12 @@ def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -
             _cache.leak(pages, f"{peer} never finished reading them")
 
 
-def _connect(protocol: ModuleType, p2p: P2PBackend, peer: str) -> zmq.Socket:
+def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -> zmq.Socket:
     """Returns a new socket on which the destination has just responded to an empty read.
 
     This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new
     handshake. It is repeated because an idle LMCache reopens its socket regularly, and drops what arrives meanwhile.
+    The response also reveals a destination that would accept chunks without checking them.
     """
     probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
     unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
@@ -122,10 +123,13 @@ def _connect(protocol: ModuleType, p2p: P2PBackend, peer: str) -> zmq.Socket:
         socket.linger = 0
         socket.connect(f"tcp://{p2p.target_peer_info_mapping[peer].peer_lookup_url}")
         socket.send(msgspec.msgpack.encode(probe))
-        has_responded = bool(socket.poll(int(min(wait, remaining) * 1000)))
-        has_restarted = has_responded and msgspec.msgpack.decode(socket.recv(), type=protocol.P2PMsg) == unknown_sender
-        if has_responded and not has_restarted:
-            return socket
+        response = socket.recv() if socket.poll(int(min(wait, remaining) * 1000)) else None
+        has_restarted = response is not None and msgspec.msgpack.decode(response, type=protocol.P2PMsg) == unknown_sender
+        if response is not None and not has_restarted:
+            if _compatibility.CHECKS_MOVES in msgspec.msgpack.decode(response) or not _compatibility.is_repaired(engine):
+                return socket
+            socket.close()
+            raise RuntimeError(f"the destination {peer} {_compatibility.OUTDATED}, so it could not use the chunks; nothing was transferred")
         socket.close()
         wait *= 2
     raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred")

@@ -1,0 +1,146 @@
+"""Tests when a reset empties the cache, for each order in which callers replace the weights."""
+
+import unittest
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+from kvctrl_lmcache import _reset, _stores, _weights
+from kvctrl_lmcache._hooks import wrap
+
+
+class Rank:
+    """It stands in for vLLM's worker, its model and its LMCache engine."""
+
+    def __init__(self) -> None:
+        self.weights, self.has_chunks, self.uses_shared_store = "old", True, True
+        self.obstacle: str | None = None
+
+    def get_model(self) -> "Rank":
+        return self
+
+    def empty(self, _identity: _weights.Identity) -> str | None:
+        self.has_chunks = bool(self.obstacle)
+        return self.obstacle
+
+    def abandon(self) -> None:
+        self.uses_shared_store = False
+
+
+class Executor:
+    def __init__(self, has_lora: bool, shared_stores: list[str]) -> None:
+        self.vllm_config = SimpleNamespace(lora_config=object() if has_lora else None)
+        self.ranks, self.shared_stores = [Rank(), Rank()], shared_stores
+        self.sleeping_tags: set[str] = set()
+
+    @property
+    def is_sleeping(self) -> bool:
+        return bool(self.sleeping_tags)
+
+    def collective_rpc(self, method: Callable[..., object], args: tuple[object, ...]) -> list[object]:
+        results = []
+        for rank in self.ranks:
+            with (mock.patch.object(_reset, "_storing_engine", return_value=rank),
+                  mock.patch.multiple(_weights, sample=self._sample, can_sample=lambda _: True),
+                  mock.patch.multiple(_stores, empty=Rank.empty, abandon_shared_stores=Rank.abandon, weights=lambda _: _weights.Weights(),
+                                      shared=lambda _: self.shared_stores)):
+                results.append(method(rank, *args))
+        return results
+
+    def _sample(self, rank: Rank) -> str:
+        assert "weights" not in self.sleeping_tags, "the weights are not mapped"
+        return rank.weights
+
+
+class Core:
+    """Calls its methods in the order of vLLM's EngineCore."""
+
+    def __init__(self, has_lora: bool = False, shared_stores: tuple[str, ...] = ()) -> None:
+        self.model_executor = Executor(has_lora, list(shared_stores))
+        self.first, self.last = self.model_executor.ranks
+        self.has_running_requests = False
+        with mock.patch.object(_weights, "digest_settings", return_value="settings"):
+            _reset.init_kv_output_aggregator(lambda *_: None, cast(Any, self.model_executor), None)
+
+    def _pause(self) -> None:
+        assert self.reset(True, True)
+
+    def _wake_up(self, tags: set[str] | None = None) -> None:
+        self.model_executor.sleeping_tags -= tags or {"weights", "kv_cache"}
+        if not self.model_executor.is_sleeping:
+            self.resume()
+
+    reset = wrap(lambda core, *_: not core.has_running_requests, _reset.reset_prefix_cache)
+    pause = wrap(_pause, _reset.reset_caches)
+    resume = wrap(lambda core: None, _reset.resume_scheduler)
+    wake_up = wrap(_wake_up, _reset.wake_up)
+
+    def sleep(self) -> None:
+        self.pause()
+        self.model_executor.sleeping_tags = {"weights", "kv_cache"}
+
+    def run(self, steps: str) -> tuple[bool, bool]:
+        """Returns whether the last rank still has its chunks, and uses its shared store. Only the first one gets new weights."""
+        actions: dict[str, Callable[[], object]] = {
+            "reset": self.reset, "external": lambda: self.reset(False, True), "pause": self.pause, "resume": self.resume,
+            "sleep": self.sleep, "wake": self.wake_up, "wake-weights": lambda: self.wake_up({"weights"}), "lookup": _reset.verify_weights,
+            "update": lambda: setattr(self.first, "weights", "new"), "restore": lambda: setattr(self.first, "weights", "old"),
+            "store": lambda: setattr(self.last, "has_chunks", True)}
+        for step in steps.split():
+            actions[step]()
+        return self.last.has_chunks, self.last.uses_shared_store
+
+
+class ResetTest(unittest.TestCase):
+    def test_same_weights_keep_the_cache(self) -> None:
+        for steps in "reset lookup", "pause resume lookup", "sleep wake lookup", "sleep reset sleep wake lookup":
+            self.assertEqual(Core().run(steps), (True, True), steps)
+
+    def test_weights_that_are_reloaded_after_a_deep_sleep_keep_the_cache(self) -> None:
+        self.assertEqual(Core().run("sleep update wake restore lookup"), (True, True))
+
+    def test_new_weights_empty_every_rank(self) -> None:
+        for steps in ("update reset", "update pause", "reset update lookup", "pause update resume", "pause resume update lookup",
+                      "sleep wake-weights update wake", "sleep wake update lookup", "external store update lookup"):
+            self.assertEqual(Core().run(steps), (False, False), steps)
+
+    def test_new_weights_empty_it_only_once(self) -> None:
+        self.assertEqual(Core().run("update reset store lookup reset lookup"), (True, False))
+
+    def test_external_reset_always_empties_it(self) -> None:
+        self.assertEqual(Core().run("external"), (False, True))
+        self.assertEqual(Core().run("sleep external"), (False, True))
+
+    def test_only_an_external_reset_fails_because_of_a_shared_store(self) -> None:
+        core = Core(shared_stores=("RemoteBackend",))
+        core.run("update pause")
+        self.assertTrue(core.reset())
+        with self.assertLogs("kvctrl_lmcache", "ERROR"):
+            self.assertFalse(core.reset(False, True))
+
+    def test_with_lora_only_a_plain_reset_trusts_the_samples(self) -> None:
+        self.assertEqual(Core(has_lora=True).run("reset lookup"), (True, True))
+        for steps in "pause", "sleep", "external":
+            self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
+
+    def test_blocks_that_survive_a_failed_reset_are_not_kept(self) -> None:
+        core = Core()
+        core.has_running_requests = True
+        self.assertEqual(core.run("reset lookup"), (True, True))
+        self.assertEqual(core.run("update reset lookup store"), (True, False))
+        core.has_running_requests = False
+        self.assertEqual(core.run("reset"), (False, False))
+
+    def test_reset_that_a_busy_disk_has_failed_is_repeated(self) -> None:
+        core = Core()
+        core.run("update")
+        core.last.obstacle = "the disk is still in use"
+        with self.assertLogs("kvctrl_lmcache", "ERROR"):
+            self.assertFalse(core.reset())
+        core.last.obstacle = None
+        self.assertEqual(core.run("reset"), (False, False))
+
+
+if __name__ == "__main__":
+    unittest.main()
