@@ -7,7 +7,7 @@
   busy        the same page: commands on unmodified engines that are serving requests
   plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs and pins that end
   ranks       the plugin on engines with two ranks
-  sharing     the plugin with adapters, tenants, embeddings and new weights: what may hit, and what must not
+  sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
   mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from processes import Ports, Process, wait_until
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import CHUNK_TOKENS, Model
-from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually, expect
+from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 from real_vllm.probes import Probes
 
 CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
@@ -30,7 +31,7 @@ class InProcessFixture:
 
         The flags are vLLM's, and the settings those of the replicas.
         """
-        if launcher.with_plugin:
+        if launcher.with_plugin and "require-engine-plugin=false" not in settings:
             settings = ["require-engine-plugin=true", *settings]
         self._launcher, self._model, self._recompute, self.ports = launcher, model, recompute, Ports()
         self._processes: dict[Engine, Process] = {}
@@ -80,6 +81,19 @@ class InProcessFixture:
         response = self.kvctrld(*arguments, prompt.flag)
         expect(f"tokens that kvctrld {' '.join(arguments)} reports in {response}", response["num_tokens"], prompt.hit)
         return response
+
+    def check_refused_move(self, prompt: Prompt, source: Engine, destination: Engine, reason: str) -> None:
+        """Checks that a move fails with this reason, and that only the source has the prompt afterward."""
+        self.wait_lookup(prompt, {source: CPU})
+        result = self.cluster.cli("move", source.name, destination.name, prompt.flag, *SLOW)
+        expect(f"whether the move failed with {reason!r}, in {result.stdout + result.stderr!r}", reason in result.stderr, True)
+        self.wait_lookup(prompt, {source: CPU})
+
+    def must_fail_without(self, repair: str, engines: Sequence[Engine], scenario: Callable[[], None], want: str) -> None:
+        with contextlib.ExitStack() as switches:
+            for engine in engines:
+                switches.enter_context(self.probes[engine].enabled(f"without-{repair}"))
+            must_fail(scenario, f"without the repair {repair}", want)
 
     def tokens_in_memory(self, engine: Engine, prompt: Prompt) -> int:
         """Returns the length of the prefix that the leader finds in an engine's CPU cache."""

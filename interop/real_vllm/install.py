@@ -38,6 +38,7 @@ class Installation:
     full_model: str
     truncated_model: str
     two_rank_model: str  # The model's three heads for keys and values cannot be divided between two ranks.
+    vision_model: str
     variants: str  # the directory that inside/vllm_variants.py writes
 
 
@@ -77,11 +78,14 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
     variants = f"{truncated_model}-variants"
     if not os.path.isdir(variants):
         run("derive adapters and models", os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_variants.py"), truncated_model, variants)
+    vision_model = f"{truncated_model}-llava"
+    if not os.path.isdir(vision_model):
+        run("add an image encoder", os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_vision_model.py"), truncated_model, vision_model)
 
     return Installation(
         kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
         user_supplied=bool(vllm), gpu=gpu,
-        full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2), variants=variants)
+        full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2), vision_model=vision_model, variants=variants)
 
 
 def install_packages(venv: str, commands: list[list[str]]) -> list[str]:

@@ -58,10 +58,8 @@ class SetupsTest:
 
         def refused_move(destination: Engine, reason: str) -> None:
             prompt = fixture.cache(self._outputs, source, self._outputs.store(source, "refused"))
-            result = fixture.cluster.cli("move", source.name, destination.name, prompt.flag, *SLOW)
-            expect(f"whether the move failed with {reason!r}, in {result.stdout + result.stderr!r}", reason in result.stderr, True)
+            fixture.check_refused_move(prompt, source, destination, reason)
             self._outputs.check(source, prompt)
-            fixture.wait_lookup(prompt, {source: CPU})
 
         def moves() -> None:
             refused_move(self._windowed, f"it runs {self._files.windowed_model}")

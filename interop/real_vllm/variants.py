@@ -1,7 +1,8 @@
-"""Requests with the same tokens that vLLM's own prefix cache keeps apart."""
+"""Requests with the same tokens that vLLM's own prefix cache keeps apart, and models with the same path."""
 
 from __future__ import annotations
 
+import base64
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,43 @@ class Variants:
 
     def _embeddings(self, number: int) -> str:
         return (self._dir / f"embeddings-{number}").read_text()
+
+
+class ModelLink:
+    """A symbolic link through which engines load their model, so that they can reload other weights from the same path."""
+
+    def __init__(self, path: str, original: str) -> None:
+        self.path, self.original = path, original
+        self.point_at(original)
+
+    def point_at(self, model: str) -> None:
+        Path(self.path).unlink(missing_ok=True)
+        Path(self.path).symlink_to(model)
+
+    def load(self, engine: Engine, model: str) -> None:
+        """Replaces the weights in an engine's memory, and resets nothing."""
+        self.point_at(model)
+        call(f"{engine.url}/collective_rpc", {"method": "reload_weights"})
+        self.point_at(self.original)
+
+
+def copy_model(model: str, target: Path, files: dict[str, bytes]) -> str:
+    """Links to a model's files, and replaces or adds the given ones."""
+    target.mkdir(parents=True)
+    for name, data in files.items():
+        (target / name).write_bytes(data)
+    for path in Path(model).iterdir():
+        if path.name not in files:
+            (target / path.name).symlink_to(path)
+    return str(target)
+
+
+def image(color: str, uuid: str | None = None) -> Variant:
+    """Returns a chat about a red, green or blue image."""
+    pixel = bytes(255 * (color == channel) for channel in ("red", "green", "blue"))
+    url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 32 32 255 " + pixel * 32 * 32).decode()
+    content = [{"type": "image_url", "image_url": {"url": url}, "uuid": uuid}, {"type": "text", "text": "Describe this."}]
+    return Variant(f"{color} image", {"messages": [{"role": "user", "content": content}]})
 
 
 def tenant(name: str, within: Variant = PLAIN) -> Variant:

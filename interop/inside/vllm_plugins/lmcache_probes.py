@@ -10,6 +10,7 @@
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
 
 A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
+With TEST_HUB_CACHE in its environment, an engine reads models from that cache, and names them as if it were online.
 
 An engine with an MP server has only these:
 
@@ -22,6 +23,7 @@ An engine with an MP server has only these:
 import asyncio
 import importlib
 import importlib.util
+import os
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -107,6 +109,11 @@ def allow_own_blocks() -> None:
     kv_cache_utils.generate_block_hash_extra_keys = extra_keys
 
 
+def use_hub_cache(directory: str) -> None:
+    importlib.import_module("huggingface_hub.constants").HF_HUB_CACHE = directory  # The fork server has already read HF_HUB_CACHE.
+    importlib.import_module("vllm.engine.arg_utils").get_model_path = lambda model, revision: model
+
+
 def allow_early_release() -> None:
     """Lets the source of a move release its pages before the destination has read them, instead of afterward."""
     source = importlib.import_module("kvctrl_lmcache._source")
@@ -160,6 +167,8 @@ def register() -> None:
         allow_failed_loads()
         allow_awaited_aborts()
         allow_own_blocks()
+        if directory := os.environ.get("TEST_HUB_CACHE"):
+            use_hub_cache(directory)
     elif Path("retrieves").exists():
         allow_held_retrieves()
         if Path("split-blocks").exists():

@@ -1,0 +1,129 @@
+"""Checks that a move succeeds only if its destination can find and read the chunks, and otherwise loses nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+
+from processes import GaveUp, wait_until
+from real_vllm.client import call
+from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
+from real_vllm.launcher import Launcher
+from real_vllm.model import Model
+from real_vllm.outputs import TOLERANCE, CheckFailed, Engine, OutputChecker, difference, expect, must_fail
+from real_vllm.variants import ModelLink, copy_model
+
+NOT_REFUSED = "whether the move failed"
+TEST_PLUGINS = "lmcache_cpu_connector,lmcache_probes,vllm_cpu_kernels,vllm_gpu_defaults"
+PIPELINE = "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2"
+
+
+class MovesTest:
+    def __init__(self, launcher: Launcher, fixture: InProcessFixture, outputs: OutputChecker) -> None:
+        self._installation, self._dir, self._fixture, self._outputs = launcher.installation, Path(launcher.run_dir), fixture, outputs
+
+    def run(self) -> None:
+        for scenario in self.hash_seed, self.unmodified_engine, self.hub_revisions, self.pipeline_stages, self.too_few_ports:
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+
+    def hash_seed(self) -> None:
+        fixture = self._fixture
+        other = fixture.add_engine("vllm-seed", variables={"PYTHONHASHSEED": "123"})
+        self._check_refusal(fixture.b, other, "PYTHONHASHSEED", "check_description", other)
+        fixture.stop_engine(other)
+
+    def unmodified_engine(self) -> None:
+        """Its chunks are corrupt, and have other keys."""
+        fixture = self._fixture
+        other = fixture.add_engine("vllm-unmodified", variables={"VLLM_PLUGINS": TEST_PLUGINS})
+        self._check_refusal(fixture.b, other, "has no engine plugin", "is_repaired", fixture.b)
+        if fixture.vllm_version < (0, 34):  # Later releases cannot serve a request without the plugin.
+            def move_from_it() -> None:
+                prompt = self._outputs.store(other, "corrupt")
+                fixture.check_refused_move(prompt, other, fixture.b, "the source has no engine plugin")
+                self._outputs.check(fixture.b, prompt, cached=0)
+
+            move_from_it()
+            fixture.must_fail_without("is_repaired", [fixture.b], move_from_it, NOT_REFUSED)
+        fixture.stop_engine(other)
+
+    def hub_revisions(self) -> None:
+        """Two commits of a repository have the same weights, but another base for RoPE."""
+        model, cache, engines = self._installation.truncated_model, self._dir / "hub", []
+        config = json.loads(Path(model, "config.json").read_text())
+        for digit, base in ("1", 100_000), ("2", 1000):
+            commit, files = digit * 40, {"config.json": json.dumps(config | {"rope_theta": base}).encode()}
+            copy_model(model, cache / "models--test--model" / "snapshots" / commit, files)
+            engines.append(self._fixture.add_engine(f"vllm-commit-{digit}", "--revision", commit, model=Model("test/model"),
+                                                    variables={"TEST_HUB_CACHE": str(cache)}))
+        source, destination = engines
+        prompt = self._outputs.store(source, "first commit")
+        change = difference(prompt.cold_output, self._outputs.cold(destination, "second commit", prompt.tokens).cold_output)
+        expect("whether the commit changes the output", change > TOLERANCE, True)
+        self._check_refusal(source, destination, "other weights or settings", "differs_from", destination)
+        for engine in engines:
+            self._fixture.stop_engine(engine)
+
+    def pipeline_stages(self) -> None:
+        """An update changes only the first stage's weights, on which the second stage's chunks depend too."""
+        fixture, outputs = self._fixture, self._outputs
+        link = ModelLink(str(self._dir / "two-rank-model"), self._installation.two_rank_model)
+        model, tuned = Model(link.path, ranks=2), self._negate(link.original, "model.layers.0.self_attn.v_proj.weight")
+        first, second = (fixture.add_engine(name, *PIPELINE, model=model) for name in ("vllm-stages-1", "vllm-stages-2"))
+        tensor_parallel = fixture.add_engine("vllm-tensor-parallel", model=model)
+        self._refused_move(first, tensor_parallel, "same parallelism")
+        fixture.stop_engine(tensor_parallel)
+
+        old = outputs.store(first, "old")
+        fixture.wait_lookup(old, {first: CPU})
+        fixture.command(old, "move", f"{first.name}/{CPU}", second.name, *SLOW)
+        outputs.check(second, old)
+        link.load(second, tuned)
+        new = outputs.cold(second, "new", old.tokens)
+        expect("whether the update changes the output", difference(old.cold_output, new.cold_output) > TOLERANCE, True)
+        outputs.check(second, new, cached=0)
+        fixture.check_refused_move(new, second, first, "other weights")
+        link.load(first, tuned)
+        call(f"{first.url}/reset_prefix_cache", {})
+        fixture.command(new, "move", f"{second.name}/{CPU}", first.name, *SLOW)
+        outputs.check(first, new)
+        for engine in first, second:
+            fixture.stop_engine(engine)
+
+    def too_few_ports(self) -> None:
+        def start(name: str, without: str | None = None) -> None:
+            with contextlib.suppress(GaveUp):
+                engine = self._fixture.add_engine(name, model=Model(self._installation.two_rank_model, ranks=2), without=without,
+                                                  yaml=f"lmcache_worker_ports: [{self._fixture.ports.take()}]\n")
+                self._fixture.stop_engine(engine)
+                raise CheckFailed("an engine with one port for two ranks has started")
+            wait_until(f"{name} logs the reason", lambda: "list 2 in lmcache_worker_ports" in self._fixture.log(name))
+
+        def one_port() -> None:
+            start("vllm-unchecked-port", without="check_ports")
+
+        start("vllm-one-port")
+        must_fail(one_port, "without the repair check_ports", "has started")
+
+    def _check_refusal(self, source: Engine, destination: Engine, reason: str, repair: str, repaired: Engine) -> None:
+        def refused_move() -> None:
+            self._refused_move(source, destination, reason)
+
+        refused_move()
+        self._fixture.must_fail_without(repair, [repaired], refused_move, NOT_REFUSED)
+
+    def _refused_move(self, source: Engine, destination: Engine, reason: str) -> None:
+        prompt = self._outputs.store(source, "refused")
+        self._fixture.check_refused_move(prompt, source, destination, reason)
+        self._outputs.check(source, prompt)
+
+    def _negate(self, model: str, tensor: str) -> str:
+        """Returns a copy of a model in which one 16-bit tensor has the opposite sign."""
+        data = bytearray(Path(model, "model.safetensors").read_bytes())
+        header_end = 8 + int.from_bytes(data[:8], "little")
+        start, end = json.loads(data[8:header_end])[tensor]["data_offsets"]
+        for position in range(header_end + start + 1, header_end + end, 2):
+            data[position] ^= 0x80
+        return copy_model(model, self._dir / "negated", {"model.safetensors": bytes(data)})
