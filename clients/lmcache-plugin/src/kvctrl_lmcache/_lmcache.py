@@ -179,7 +179,6 @@ class Metadata(Protocol):
     local_worker_id: int  # the index of the rank's GPU
     kv_dtype: dtype
     kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
-    use_mla: bool
     world_size: int
 
     def get_shapes(self, num_tokens: int) -> list[Size]: ...
