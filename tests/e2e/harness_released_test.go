@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.11.0. testdata/released/README.md lists their format levels.
+// The commits of releases 0.1.0 to 0.12.0. testdata/released/README.md lists their format levels.
 const (
 	firstRelease    = "075946ad2b73"
 	secondRelease   = "63fd4a1d58d3"
@@ -22,7 +22,8 @@ const (
 	eighthRelease   = "559673e7dc45"
 	ninthRelease    = "afa88be286a4"
 	tenthRelease    = "375511ba1544"
-	previousRelease = "dc575adac4d4"
+	eleventhRelease = "dc575adac4d4"
+	previousRelease = "198d630f9c61"
 )
 
 // releases holds the binaries of earlier releases that this test process has built.

@@ -67,6 +67,7 @@ func TestReleased_WriteData(t *testing.T) {
 			c.writeLevel8("marked-in-snapshot", 800_000)
 			c.writeLevel9("plugin-in-snapshot", 1_000_000)
 			c.writeLevel10("unpinned-in-snapshot", 1_200_000)
+			c.writeLevel11("scoped-in-snapshot", 1_400_000)
 			level6.beforeSnapshot()
 			level7.beforeSnapshot()
 			level4.beforeSnapshot()
@@ -79,6 +80,7 @@ func TestReleased_WriteData(t *testing.T) {
 			c.writeLevel8("marked-in-log", 900_000)
 			c.writeLevel9("plugin-in-log", 1_100_000)
 			c.writeLevel10("unpinned-in-log", 1_300_000)
+			c.writeLevel11("scoped-in-log", 1_500_000)
 			level6.afterSnapshot()
 			level7.afterSnapshot()
 			level5.afterSnapshot()
@@ -370,7 +372,10 @@ func (c *Cluster) startScriptedWorker(instance string, prompt []int64, script ma
 func (c *Cluster) startWorkerWith(prompt []int64, opts simworker.Options) {
 	c.t.Helper()
 	at, instance := c.replicas[0], opts.Instance
-	opts.Pull, opts.Reply, opts.Peers = at.PullAddr(), at.ReplyAddr(), &simworker.Peers{}
+	opts.Pull, opts.Reply = at.PullAddr(), at.ReplyAddr()
+	if opts.Peers == nil {
+		opts.Peers = &simworker.Peers{}
+	}
 	worker, err := simworker.New(opts)
 	if err == nil {
 		err = worker.Start(c.t.Context())
