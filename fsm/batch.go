@@ -65,7 +65,7 @@ func (b *Batch) Register(r registry.Registration) int {
 	if r.PeerInitURL != nil {
 		url = *r.PeerInitURL
 	}
-	return b.add(func() { b.records.codeRegister(&r) }, 0, r.Instance, r.IP, url)
+	return b.add(func() { b.records.codeRegister(registrationKind(r), &r) }, 0, r.Instance, r.IP, url)
 }
 
 // Deregister appends a deregistration.

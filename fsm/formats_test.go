@@ -120,6 +120,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v9", registry.Level9, raised(registry.Level9)},
 		{"small.v10", registry.Level10, raised(registry.Level10)},
 		{"small.v11", registry.Level11, raised(registry.Level11)},
+		{"small.v12", registry.Level12, raised(registry.Level12)},
 	} {
 		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
 		source, _ := newFSM(t)

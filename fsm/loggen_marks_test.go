@@ -27,7 +27,8 @@ func generateLogWithMarks(seed uint64, entries int) []*raft.Log {
 			g.now = sampleAt + registry.Micros(entry.Index)*3_000_000 // not before the worker's registration
 			b := NewBatch(registry.SessionID{0xff})
 			b.Register(registry.Registration{WorkerRef: g.worker(), At: g.now, ByHeartbeat: true, Plugin: true,
-				ReleasesPins: entry.Index%2 == 0, SeparatesScopes: entry.Index%4 == 0})
+				ReleasesPins: entry.Index%2 == 0, SeparatesScopes: entry.Index%4 == 0,
+				PluginProtocol: int64(entry.Index % 5)})
 			g.add(b.Encode(entry.Index, sampleAt))
 		}
 	}

@@ -20,6 +20,8 @@ const (
 
 	// recRegisterScoped is recRegister for a worker that separates scopes, because that tag has no flag left.
 	recRegisterScoped = 7
+	// recRegisterVersioned is recRegister followed by the protocol version of the worker's plugin.
+	recRegisterVersioned = 8
 )
 
 // recordCodec encodes or decodes the records of one worker batch in order. Its code methods decode if f.In is set,
@@ -58,9 +60,9 @@ func (x *recordCodec) decodeNext() any {
 		x.currentOps = registry.Ops{}
 		x.codeOps(&x.currentOps)
 		return &x.currentOps
-	case recRegister, recRegisterScoped:
-		g := decodeRecord(x.codeRegister)
-		g.SeparatesScopes = tag&0x0f == recRegisterScoped
+	case recRegister, recRegisterScoped, recRegisterVersioned:
+		g := registry.Registration{SeparatesScopes: tag&0x0f == recRegisterScoped}
+		x.codeRegister(tag&0x0f, &g)
 		return g
 	case recDeregister:
 		return decodeRecord(x.codeDeregister)
@@ -96,18 +98,31 @@ func (x *recordCodec) codeOps(o *registry.Ops) {
 	}
 }
 
-// codeRegister encodes or decodes a registration record.
-func (x *recordCodec) codeRegister(g *registry.Registration) {
-	kind, hasPeerURL := byte(recRegister), g.PeerInitURL != nil
-	if g.SeparatesScopes {
-		kind = recRegisterScoped
+// registrationKind returns the oldest kind of record that can hold a registration.
+func registrationKind(g registry.Registration) byte {
+	switch {
+	case g.PluginProtocol != 0:
+		return recRegisterVersioned
+	case g.SeparatesScopes:
+		return recRegisterScoped
 	}
+	return recRegister
+}
+
+// codeRegister encodes or decodes a registration record of the given kind.
+func (x *recordCodec) codeRegister(kind byte, g *registry.Registration) {
+	hasPeerURL := g.PeerInitURL != nil
 	x.codeTag(kind, &g.ByHeartbeat, &hasPeerURL, &g.Plugin, &g.ReleasesPins)
 	x.dict.codeWorker(&x.f, &g.WorkerRef)
 	x.codeTime(&g.At)
 	x.f.Name("ip", &g.IP)
 	x.f.Int(&g.Port)
 	x.f.NameIf(hasPeerURL, "peer url", &g.PeerInitURL)
+	if kind == recRegisterVersioned {
+		x.f.Flags(&g.SeparatesScopes)
+		x.f.Int(&g.PluginProtocol)
+		x.f.Require(g.PluginProtocol != 0, "registration of kind %d without a protocol version", kind)
+	}
 }
 
 // codeDeregister encodes or decodes a deregistration record.

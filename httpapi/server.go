@@ -53,7 +53,7 @@ type Options struct {
 
 	// EnginePortsClosed is true if the replica serves this API, but opens no ports for engines.
 	EnginePortsClosed bool
-	// RequirePlugin makes an engine without the engine plugin a problem in the status.
+	// RequirePlugin makes an engine whose plugin is missing or outdated a problem in the status.
 	RequirePlugin bool
 
 	// Forget removes a worker of an instance, or all of them if worker is nil, and returns

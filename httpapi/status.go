@@ -33,8 +33,10 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	s.addCommandTimeouts(reachable, wrong)
 	if s.opts.RequirePlugin {
 		diagnose.ReportMissingPlugins(reg, engines, wrong.AddFinding)
+		diagnose.ReportUnknownPlugins(reg, engines, wrong.AddFinding)
 	}
 	for _, engine := range engines {
+		diagnose.ReportOutdatedPlugin(engine, s.opts.RequirePlugin, wrong.AddFinding)
 		diagnose.ReportHazards(reg, engine, s.opts.Node.NodeID(), wrong.AddFinding)
 		diagnose.ReportOverdueSync(engine, s.opts.Now(), wrong.AddFinding)
 		lostEvents := hasLostEvents(engine)

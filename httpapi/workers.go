@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -45,10 +46,14 @@ type countedWorker struct {
 	Plugin          bool `json:"plugin,omitempty"`
 	ReleasesPins    bool `json:"releases_pins,omitempty"`
 	SeparatesScopes bool `json:"separates_scopes,omitempty"`
+	// Only present if the plugin's version is known.
+	PluginProtocol int64 `json:"plugin_protocol,omitempty"`
+	PluginOutdated bool  `json:"plugin_outdated,omitempty"`
 }
 
 func counted(w registry.WorkerInfo) countedWorker {
-	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins, w.SeparatesScopes}
+	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins, w.SeparatesScopes,
+		w.PluginProtocol, pluginwire.IsOutdated(w.PluginProtocol)}
 }
 
 // Workers is the response of GET /controller/workers.
@@ -210,6 +215,8 @@ type listedWorker struct {
 	Plugin          bool                    `json:"plugin,omitempty"`
 	ReleasesPins    bool                    `json:"releases_pins,omitempty"`
 	SeparatesScopes bool                    `json:"separates_scopes,omitempty"`
+	PluginProtocol  int64                   `json:"plugin_protocol,omitempty"`
+	PluginOutdated  bool                    `json:"plugin_outdated,omitempty"`
 	Registered      rest.Seconds            `json:"registration_time"`
 	LastHeartbeat   rest.Seconds            `json:"last_heartbeat_time"`
 	Keys            int64                   `json:"key_count"`
@@ -228,6 +235,7 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 			row.Workers = append(row.Workers, listedWorker{
 				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
 				x.Unregistered, x.Rival, x.Plugin, x.ReleasesPins, x.SeparatesScopes,
+				x.PluginProtocol, pluginwire.IsOutdated(x.PluginProtocol),
 				rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
 				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
 			})

@@ -179,12 +179,16 @@ func stream(instance string, id lmcache.WorkerID, location string) registry.Stre
 }
 
 // registration converts a worker's message. Older replicas cannot read what the plugin announces, so below the format
-// level of a flag, it is left to a later heartbeat.
+// level of a field, it is left to a later heartbeat.
 func (s *Server) registration(m *lmcache.RegisterMsg, at registry.Micros) registry.Registration {
 	level := s.opts.State.Registry().Level()
-	return registry.Registration{WorkerRef: worker(m.InstanceID, m.WorkerID),
+	reg := registry.Registration{WorkerRef: worker(m.InstanceID, m.WorkerID),
 		IP: m.IP, Port: m.Port, PeerInitURL: m.PeerInitURL, At: at,
 		Plugin:          m.Plugin >= pluginwire.Repairs && level >= registry.Level9,
 		ReleasesPins:    m.Plugin >= pluginwire.ReleasesPins && level >= registry.Level10,
 		SeparatesScopes: m.Plugin >= pluginwire.SeparatesScopes && level >= registry.Level11}
+	if reg.Plugin && level >= registry.Level12 {
+		reg.PluginProtocol = m.Plugin
+	}
+	return reg
 }

@@ -128,10 +128,10 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	if pending != nil {
 		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
 		info.Plugin, info.ReleasesPins = pending.Plugin, pending.ReleasesPins
-		info.SeparatesScopes = pending.SeparatesScopes
+		info.SeparatesScopes, info.PluginProtocol = pending.SeparatesScopes, pending.PluginProtocol
 	}
 	samePlugin := info.Plugin == reg.Plugin && info.ReleasesPins == reg.ReleasesPins &&
-		info.SeparatesScopes == reg.SeparatesScopes
+		info.SeparatesScopes == reg.SeparatesScopes && info.PluginProtocol == reg.PluginProtocol
 	if (known || pending != nil) && sameAddress(info, reg) && samePlugin {
 		return func() bool { return known }, nil
 	}

@@ -52,6 +52,9 @@ type Registration struct {
 	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys. Such a plugin can
 	// also list its pins and release them all. It must not be set below Level11.
 	SeparatesScopes bool
+	// PluginProtocol is the protocol version that its plugin announces, or 0. It must not be set below Level12. What a
+	// later version adds can be derived from it, and needs neither a flag nor a format level.
+	PluginProtocol int64
 }
 
 // RegisterResult is the result of applying a Registration.

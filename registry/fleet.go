@@ -84,7 +84,7 @@ func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
 		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins &&
-		w.SeparatesScopes == g.SeparatesScopes &&
+		w.SeparatesScopes == g.SeparatesScopes && w.PluginProtocol == g.PluginProtocol &&
 		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
@@ -166,6 +166,9 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	g.Plugin = g.Plugin && r.state.Level >= Level9
 	g.ReleasesPins = g.ReleasesPins && r.state.Level >= Level10
 	g.SeparatesScopes = g.SeparatesScopes && r.state.Level >= Level11
+	if r.state.Level < Level12 {
+		g.PluginProtocol = 0
+	}
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
 	if !known {
@@ -185,7 +188,8 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
 	r.byAddress.remove(w)
-	w.IP, w.Port, w.Plugin, w.ReleasesPins = g.IP, g.Port, g.Plugin, g.ReleasesPins
+	w.IP, w.Port = g.IP, g.Port
+	w.Plugin, w.ReleasesPins, w.PluginProtocol = g.Plugin, g.ReleasesPins, g.PluginProtocol
 	r.setSeparatesScopes(w, g.SeparatesScopes)
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {

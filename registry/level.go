@@ -20,9 +20,10 @@ const (
 
 	Level10 = 10 // workers can release pins; permanent pins and the disks of removed workers have marks
 	Level11 = 11 // workers can separate scopes, and stay suspect until heard from; operations record their options
+	Level12 = 12 // workers have the protocol version of their plugin
 
 	// NewestLevel is the highest level that this build reads.
-	NewestLevel = Level11
+	NewestLevel = Level12
 )
 
 // Level returns the format level of the state.

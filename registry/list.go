@@ -40,6 +40,9 @@ type WorkerInfo struct {
 	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys. Such a plugin can
 	// also list its pins and release them all.
 	SeparatesScopes bool
+	// PluginProtocol is the protocol version of its plugin. It is 0 without a plugin, and until the worker has
+	// registered or sent a heartbeat at Level12.
+	PluginProtocol int64
 	// Rival is the address of another engine that uses the same instance ID, or "". Both engines overwrite this
 	// worker's keys, so the keys are unreliable until one engine is renamed.
 	Rival        string
@@ -257,6 +260,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		Plugin:          w.Plugin,
 		ReleasesPins:    w.ReleasesPins,
 		SeparatesScopes: w.SeparatesScopes,
+		PluginProtocol:  w.PluginProtocol,
 		Rival:           w.duplicateAddress(now),
 		Liveness:        Alive,
 		Stores:          w.stores(),

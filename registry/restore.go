@@ -8,7 +8,7 @@ package registry
 // the replicated state, so a replica that starts from a later snapshot does not have it.
 func (r *Registry) markUnverified(w *worker) {
 	w.Unverified = r.state.Level >= Level4
-	w.Plugin, w.ReleasesPins = false, false // The engine may have restarted without the plugin.
+	w.Plugin, w.ReleasesPins, w.PluginProtocol = false, false, 0 // The engine may have restarted without the plugin.
 	r.setSeparatesScopes(w, false)
 	w.restored.Store(true)
 }

@@ -87,8 +87,9 @@ type WorkerState struct {
 	Unverified bool
 	Plugin     bool // see Registration.Plugin; from Level9 on
 
-	ReleasesPins    bool // see Registration.ReleasesPins; from Level10 on
-	SeparatesScopes bool // see Registration.SeparatesScopes; from Level11 on
+	ReleasesPins    bool  // see Registration.ReleasesPins; from Level10 on
+	SeparatesScopes bool  // see Registration.SeparatesScopes; from Level11 on
+	PluginProtocol  int64 // see Registration.PluginProtocol; from Level12 on
 }
 
 // fields encodes, decodes or hashes the worker and its streams.
@@ -121,6 +122,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	}
 	if f.Version >= Level11 {
 		f.Flags(&w.SeparatesScopes)
+	}
+	if f.Version >= Level12 {
+		f.Int(&w.PluginProtocol)
 	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }

@@ -133,6 +133,7 @@ var levelFeatures = map[int]string{
 	registry.Level9:  "the detection of the engine plugin",
 	registry.Level10: "unpin and pins with a TTL on engines",
 	registry.Level11: "tenants, tags and adapters in commands to engines",
+	registry.Level12: "the detection of outdated engine plugins",
 }
 
 // addUpgradeProblems adds a notice if an upgrade is unfinished, because some replicas still run another version or

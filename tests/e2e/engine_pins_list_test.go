@@ -22,7 +22,7 @@ func TestPins_AreListedAndReleasedWithoutTokens(t *testing.T) {
 	var ranks []*simworker.Worker
 	for rank := range int64(2) {
 		ranks = append(ranks, engine(t, leader,
-			simworker.Options{Instance: "a", Rank: rank, Capacity: capacity, Plugin: pluginwire.SeparatesScopes}))
+			simworker.Options{Instance: "a", Rank: rank, Capacity: capacity, Plugin: pluginwire.Current}))
 	}
 	c.Converge()
 	wantCLI(t, addr, 0, []string{"no pins"}, "pins")

@@ -23,7 +23,7 @@ func TestScopes_MixedFleet(t *testing.T) {
 	start := func(instance string, plugin int64) *simworker.Worker {
 		return engine(t, leader, simworker.Options{Instance: instance, Plugin: plugin, Peers: &peers})
 	}
-	a, b := start("a", pluginwire.SeparatesScopes), start("b", pluginwire.SeparatesScopes)
+	a, b := start("a", pluginwire.Current), start("b", pluginwire.Current)
 	older := start("older", pluginwire.ReleasesPins)
 
 	plain, masked := tokenSequence(0, 768), tokenSequence(0, 512)

@@ -23,7 +23,8 @@ const (
 	ninthRelease    = "afa88be286a4"
 	tenthRelease    = "375511ba1544"
 	eleventhRelease = "dc575adac4d4"
-	previousRelease = "198d630f9c61"
+	twelfthRelease  = "198d630f9c61"
+	previousRelease = twelfthRelease
 )
 
 // releases holds the binaries of earlier releases that this test process has built.

@@ -131,7 +131,7 @@ func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) 
 
 // checkScopedLookup finds and pins a prompt that an engine holds only for one tenant, tag and adapter.
 func checkScopedLookup(t *testing.T, p *browser.Page, r *Replica) {
-	w := engine(t, r, simworker.Options{Instance: "scoped", Plugin: pluginwire.SeparatesScopes})
+	w := engine(t, r, simworker.Options{Instance: "scoped", Plugin: pluginwire.Current})
 	masked := tokenSequence(9000, 256)
 	promptscope.Of("alice", map[string]string{"app": "a=b", "lora": promptscope.AdapterTag("sql", "/sql")}).
 		Apply(masked)
@@ -182,7 +182,7 @@ func TestPage_EnginePins(t *testing.T) {
 	c := StartCluster(t, 1, ClusterOptions{})
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
-	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes}).Store(prompt(0))
+	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current}).Store(prompt(0))
 	send(t, "POST", r.URL("/pin"), jsonMap{"instance_id": "a", "location": "local_cpu", "tokens": prompt(0),
 		"ttl_seconds": 86400, "event_id": "<b>handbook"})
 
@@ -195,4 +195,22 @@ func TestPage_EnginePins(t *testing.T) {
 	visit(p, "operations")
 	awaitRow(p, `^pin \(TTL 24 h\) a CPU done`)
 	awaitRow(p, `^unpin \(all\) a done`)
+}
+
+// TestPage_OutdatedPlugin tells an outdated plugin from the current one, and says why it matters.
+func TestPage_OutdatedPlugin(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r := c.Leader()
+	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes})
+	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.Current})
+
+	p := b.Open(r.URL("/#/engines"), 1440, 900)
+	awaitRow(p, "^a .* none outdated")
+	awaitRow(p, "^b .* none yes")
+	checkLayout(p)
+	visit(p, "engines/a")
+	awaitText(p, "main", "cache hits on a GPU give wrong answers")
 }

@@ -54,6 +54,7 @@ var fieldLevels = map[string]int{
 	"State.Workers.Plugin":                registry.Level9,
 	"State.Workers.ReleasesPins":          registry.Level10,
 	"State.Workers.SeparatesScopes":       registry.Level11,
+	"State.Workers.PluginProtocol":        registry.Level12,
 	"State.MarkSets":                      registry.Level8,
 }
 

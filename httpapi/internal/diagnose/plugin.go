@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -33,6 +34,43 @@ func ReportMissingPlugins(reg *registry.Registry, engines []registry.InstanceInf
 		}
 		add(problem.PluginMissing.Newf("the engine plugin is not active%s, so vLLM can give wrong answers", where).
 			Of(problem.Engine, engine.Instance))
+	}
+}
+
+// ReportOutdatedPlugin reports an engine that has a worker with an outdated plugin. That is only a notice unless the
+// plugin is required.
+func ReportOutdatedPlugin(engine registry.InstanceInfo, isRequired bool, add func(problem.Finding)) {
+	var ranks []int64
+	oldest := int64(pluginwire.Current)
+	for _, w := range engine.Workers {
+		if pluginwire.IsOutdated(w.PluginProtocol) {
+			ranks = append(ranks, w.Worker)
+			oldest = min(oldest, w.PluginProtocol)
+		}
+	}
+	if len(ranks) == 0 {
+		return
+	}
+	where := ""
+	if len(ranks) < len(engine.Workers) {
+		where = " on " + formatRanks(ranks)
+	}
+	add(problem.PluginOutdated.Newf("the engine plugin is outdated (%s)%s, so vLLM can give wrong answers",
+		pluginwire.OutdatedRelease(oldest), where).NoticeIf(!isRequired).Of(problem.Engine, engine.Instance))
+}
+
+// ReportUnknownPlugins reports the engines whose plugin may be outdated, because a worker registered below Level12
+// and has not sent a heartbeat since. Below that level, no version is known, which the notices of an upgrade say.
+func ReportUnknownPlugins(reg *registry.Registry, engines []registry.InstanceInfo, add func(problem.Finding)) {
+	if reg.Level() < registry.Level12 {
+		return
+	}
+	isUnknown := func(w registry.WorkerInfo) bool { return w.Plugin && w.PluginProtocol == 0 }
+	for _, engine := range engines {
+		if slices.ContainsFunc(engine.Workers, isUnknown) {
+			add(problem.PluginUnknown.New("the version of the engine plugin is unknown, so it may be outdated").
+				Of(problem.Engine, engine.Instance))
+		}
 	}
 }
 

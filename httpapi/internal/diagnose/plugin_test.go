@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -87,4 +88,66 @@ func TestReportMissingPlugins_WaitsForAHeartbeat(t *testing.T) {
 	if len(reported) != 1 {
 		t.Errorf("after a minute, got %+v, want the unmodified engine", reported)
 	}
+}
+
+func TestReportPlugins_Versions(t *testing.T) {
+	const current = pluginwire.Current
+	raise := func(reg *registry.Registry) { reg.RaiseLevel(registry.Level12) }
+	for _, tt := range []struct {
+		name                 string
+		level                int
+		protocols            []int64 // by rank
+		then                 func(*registry.Registry)
+		wantCode, wantDetail string
+	}{
+		{name: "current", level: registry.Level12, protocols: []int64{current, current}},
+		{name: "newer than this build", level: registry.Level12, protocols: []int64{current + 1}},
+		{name: "no plugin", level: registry.Level12, protocols: []int64{0}},
+		{name: "all ranks are outdated", level: registry.Level12, protocols: []int64{3, 1},
+			wantCode: "plugin_outdated", wantDetail: "outdated (0.10), so"},
+		{name: "one rank is outdated", level: registry.Level12, protocols: []int64{current, 3},
+			wantCode: "plugin_outdated", wantDetail: "outdated (0.12) on rank 1, so"},
+		{name: "the level does not record it", level: registry.Level11, protocols: []int64{2, current}},
+		{name: "outdated, registered before the level rose", level: registry.Level11, protocols: []int64{3},
+			then: raise, wantCode: "plugin_version_unknown"},
+		{name: "current, registered before the level rose", level: registry.Level11, protocols: []int64{current},
+			then: raise, wantCode: "plugin_version_unknown"},
+		{name: "restored from a backup", level: registry.Level12, protocols: []int64{3},
+			then: func(reg *registry.Registry) { reg.MarkAllLossy(1) }},
+		{name: "restarted at once with the current plugin", level: registry.Level12, protocols: []int64{3},
+			then: func(reg *registry.Registry) { reg.Register(pluginRegistration(0, current)) }},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			reg := registry.New(registry.Options{Shards: 1})
+			reg.RaiseLevel(tt.level)
+			for rank, protocol := range tt.protocols {
+				reg.Register(pluginRegistration(int64(rank), protocol))
+			}
+			if tt.then != nil {
+				tt.then(reg)
+			}
+			for _, isRequired := range []bool{false, true} {
+				var got []problem.Finding
+				add := func(f problem.Finding) { got = append(got, f) }
+				ReportUnknownPlugins(reg, reg.Instances(), add)
+				ReportOutdatedPlugin(reg.Instances()[0], isRequired, add)
+				if tt.wantCode == "" {
+					if len(got) > 0 {
+						t.Errorf("got %+v, want no findings", got)
+					}
+					continue
+				}
+				wantUrgent := isRequired && tt.wantCode == "plugin_outdated"
+				if len(got) != 1 || got[0].Code != tt.wantCode || got[0].Urgent != wantUrgent ||
+					!strings.Contains(got[0].Detail, tt.wantDetail) {
+					t.Errorf("got %+v, want one %s with %q and urgent %t", got, tt.wantCode, tt.wantDetail, wantUrgent)
+				}
+			}
+		})
+	}
+}
+
+func pluginRegistration(rank, protocol int64) registry.Registration {
+	return registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank},
+		Plugin: protocol > 0, PluginProtocol: protocol}
 }

@@ -12,7 +12,23 @@ const (
 	Repairs         = 1 // moves return their memory, and compressed chunks are misses
 	ReleasesPins    = 2 // the engine understands a Pin's TTL and Release
 	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
+	RepairsCopies   = 4 // chunks are copied whole between the GPU and the cache (LMCache issue 4463)
+
+	// Current is the version that the plugin of this release announces.
+	Current = RepairsCopies
 )
+
+// IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
+func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < RepairsCopies }
+
+// OutdatedAdvice tells an operator what to do about an outdated plugin, and why.
+const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
+	"With a plugin older than 0.13, cache hits on a GPU give wrong answers"
+
+// OutdatedRelease returns the release of the plugin that announces an outdated protocol version, or "" for any other.
+func OutdatedRelease(protocol int64) string {
+	return map[int64]string{Repairs: "0.10", ReleasesPins: "0.11", SeparatesScopes: "0.12"}[protocol]
+}
 
 // Pin is the location field of a PinWorkerMsg. A TTL or a release is a suffix of the location, so an engine that does
 // not understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.

@@ -8,6 +8,9 @@ const (
 	electionTime = 10 * time.Second
 	// restartTime covers the restart of a replica, an MP server or a router. It also delays the report of a crash.
 	restartTime = 30 * time.Second
+	// announcementTime covers the wait for a worker's next heartbeat. Its plugin is unknown until then after a restore
+	// or a rise of the format level.
+	announcementTime = 45 * time.Second
 	// settlingTime covers catching up after a restart, and the first reports of a fleet that has just started.
 	settlingTime = 2 * time.Minute
 	// overloadTime covers a burst of cache events.

@@ -1,6 +1,6 @@
 package problem
 
-import "time"
+import "github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 
 // The problems of in-process engines.
 var (
@@ -85,8 +85,19 @@ var (
 		Remedy: "install kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. If " +
 			"VLLM_PLUGINS is set, it must include kvctrl_lmcache. If the plugin is loaded but inactive, the " +
 			"engine's log says why",
-		// After a restore or a rise of the format level, a plugin is unknown until the worker's next heartbeat.
-		NormalTime: 45 * time.Second,
+		NormalTime: announcementTime,
+	})
+	PluginOutdated = Workers.define(Type{
+		Code: "plugin_outdated", Severity: Urgent,
+		NoticeIf: "`require-engine-plugin` is not set",
+		Cause:    "An engine or one of its ranks runs an outdated [plugin](engine-plugin.md). Commands still work",
+		Remedy:   pluginwire.OutdatedAdvice,
+	})
+	PluginUnknown = Workers.define(Type{
+		Code: "plugin_version_unknown", Severity: Notice, NormalTime: announcementTime,
+		Cause: "`require-engine-plugin` is set, but an engine has not announced its plugin's version, because it " +
+			"has sent no heartbeat since the cluster reached format level 12",
+		Remedy: "set lmcache_worker_heartbeat_time on the engine, upgrade kvctrl-lmcache if necessary, and restart it",
 	})
 	AsyncLoading = Workers.define(Type{
 		Code: "async_loading", Severity: Urgent,

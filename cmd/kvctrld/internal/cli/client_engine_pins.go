@@ -42,11 +42,3 @@ func (c *clientCommand) checkReleasesPins(instance string) error {
 	}
 	return err
 }
-
-// formatPlugin returns the table cell that says whether a worker runs the engine plugin.
-func formatPlugin(hasPlugin, releasesPins bool) string {
-	if hasPlugin && !releasesPins {
-		return "yes (no unpin)"
-	}
-	return formatYesNo(hasPlugin)
-}

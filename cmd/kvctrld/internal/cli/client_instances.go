@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -69,7 +70,8 @@ func (c *clientCommand) listInstances(plane replica.Plane, filter nameFilter) ([
 // listEngines prints a table of the in-process engines, with one row per worker and storage backend.
 func (c *clientCommand) listEngines(filter nameFilter) error {
 	response, err := c.listInstances(replica.Engines, filter)
-	return printResponse(c, response, err, func(w io.Writer, fleet httpapi.Instances) {
+	outdated := map[string]bool{}
+	err = printResponse(c, response, err, func(w io.Writer, fleet httpapi.Instances) {
 		if len(fleet.Instances) == 0 && filter.pattern != nil {
 			row(w, "no engine matches the pattern")
 			return
@@ -92,7 +94,10 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 				if worker.SyncFailures > 0 {
 					syncState += fmt.Sprintf(" (%d failed)", worker.SyncFailures)
 				}
-				plugin := formatPlugin(worker.Plugin, worker.ReleasesPins)
+				plugin := formatPlugin(worker.Plugin, worker.PluginProtocol, worker.PluginOutdated)
+				if worker.PluginOutdated {
+					outdated[engine.Instance] = true
+				}
 				address := formatWorkerAddress(worker.IP, worker.Port, worker.Unregistered)
 				if len(worker.Locations) == 0 {
 					row(w, engine.Instance, worker.Worker, liveness, syncState, "-", 0, 0, "no", plugin, address)
@@ -104,6 +109,27 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			}
 		}
 	})
+	if len(outdated) > 0 {
+		fmt.Fprintf(c.ErrOrStderr(), "kvctrld: warning: the plugin is outdated on %s: %s\n",
+			formatCount(len(outdated), "engine"), pluginwire.OutdatedAdvice)
+	}
+	return err
+}
+
+// formatPlugin returns the table cell that describes a worker's engine plugin.
+func formatPlugin(hasPlugin bool, protocol int64, isOutdated bool) string {
+	release := pluginwire.OutdatedRelease(protocol)
+	switch {
+	case !hasPlugin:
+		return "no"
+	case protocol == 0:
+		return "version unknown"
+	case !isOutdated:
+		return "yes"
+	case release == "": // The cluster is newer than this program.
+		return "outdated"
+	}
+	return "outdated (" + release + ")"
 }
 
 // printClosedEnginePorts prints a line if the fleet has no engines, and none can connect to the preferred replica.
@@ -157,7 +183,7 @@ func printWorkers(w io.Writer, list httpapi.Workers) {
 			peer = *worker.PeerInitURL
 		}
 		row(w, worker.Instance, worker.Worker, address, peer, formatTimestamp(int64(worker.Registered)), worker.Keys,
-			formatPlugin(worker.Plugin, worker.ReleasesPins))
+			formatPlugin(worker.Plugin, worker.PluginProtocol, worker.PluginOutdated))
 	}
 }
 

@@ -86,7 +86,7 @@ func newSimulate() *cobra.Command {
 				return configError(fmt.Errorf("--idle-engine: %w", err))
 			}
 			if s.plugin {
-				s.engines.Worker.Plugin = pluginwire.SeparatesScopes
+				s.engines.Worker.Plugin = pluginwire.Current
 			}
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},

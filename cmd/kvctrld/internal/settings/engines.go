@@ -54,8 +54,9 @@ func engineSettings(c *Config) Group {
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
 		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
-			"report an in-process engine without the engine plugin kvctrl-lmcache as a problem, because it can give "+
-				"wrong answers, and refuse to move, clear or compress on it. Set it on all replicas"),
+			"report an in-process engine whose plugin kvctrl-lmcache is missing or outdated as a problem, because it "+
+				"can give wrong answers, and refuse to move, clear or compress on one without the plugin. Set it on "+
+				"all replicas"),
 	}, finish: func(s *loadState) {
 		if !c.InProcess {
 			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {

@@ -8,7 +8,7 @@ import {simpleTable, Table} from "../components/table.js";
 import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {chunksByLocation, hasPlugin, releasesPins, tierPhrase} from "../lib/engines.js";
+import {chunksByLocation, hasPlugin, tierPhrase} from "../lib/engines.js";
 import {hostPort, number} from "../lib/format.js";
 
 function cachedChunks(workers) {
@@ -21,7 +21,16 @@ function workerCount({workers}) {
   return alive === workers.length ? number(alive) : `${alive} of ${workers.length}`;
 }
 
-const pluginText = engine => !hasPlugin(engine) ? "no" : releasesPins(engine) ? "yes" : "yes (no unpin)";
+function pluginText(engine) {
+  if (!hasPlugin(engine)) return "no";
+  if (engine.workers.some(worker => worker.plugin_outdated)) return "outdated";
+  return engine.workers.every(worker => worker.plugin_protocol) ? "yes" : "version unknown";
+}
+
+function pluginCell(engine) {
+  const text = pluginText(engine);
+  return text === "outdated" ? badge("bad", text) : text;
+}
 
 const hostsOf = engine => [...new Set(engine.workers.map(worker => worker.ip))].join(", ");
 
@@ -31,7 +40,7 @@ const columns = [
   statusColumn,
   {id: "workers", label: "Workers", numeric: true, value: e => e.workers.length, cell: workerCount},
   {id: "chunks", label: "Cached chunks", numeric: true, value: e => e.key_count, cell: e => cachedChunks(e.workers)},
-  {id: "plugin", label: "Plugin", value: pluginText},
+  {id: "plugin", label: "Plugin", value: pluginText, cell: pluginCell},
 ];
 
 const workerColumns = [
