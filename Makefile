@@ -14,7 +14,6 @@ PLATFORM    ?=
 BUILD_VERSION = $(or $(VERSION:v%=%),$(shell sed -n 's/^next=//p' scripts/version.sh)-dev)
 LDFLAGS      = -X main.version=$(BUILD_VERSION) -X main.commit=$(COMMIT)
 FUZZTIME    ?= 60s
-SIMRUNS     ?= 200
 SEEDS       ?= 10000
 FIRST       ?= 1
 REPLAY      ?= 0
@@ -28,7 +27,6 @@ MINUTES     ?=
 ROUNDS      ?= 5
 ADMITS      ?= 200000
 LEGS        ?=
-COUNT       ?= 1
 GOTESTFLAGS ?=
 PACKAGES    ?= ./...
 AT          ?=
@@ -37,7 +35,7 @@ EVERYDAY = run build test check docs test-all lint
 DESCRIBE = awk -F ':.*\#\# ' '{ printf "  make %-13s %s\n", $$1, $$2 }'
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts sim-commands bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help help-all run build docs test test-long lint lint-python format openapi vulncheck fuzz sim-planners sim-purges sim-layouts sim-commands bench e2e failover visibility demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
@@ -56,8 +54,6 @@ run: build ## run three replicas and a simulated fleet until Ctrl-C
 go:
 	@scripts/need-go.sh
 	@scripts/need-libzmq.sh
-
-libzmq: go
 
 haproxy:
 	@scripts/need-haproxy.sh
@@ -160,17 +156,9 @@ sim-layouts: go
 sim-commands: go ## like sim-planners, for the commands to in-process engines
 	go test -count=1 -timeout 60m -run Simulation -v $(GOTESTFLAGS) ./executor -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
-# Run the simulated cluster with SIMRUNS (200) seeds.
-sim: go
-	LONG_TESTS=1 go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)
-
 # LEGS=day runs 100 million operations, and LEGS=before BEFORE=FILE compares with another kvctrld.
 bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=lookup,events selects benchmarks
 	LMCACHE=$(LMCACHE) python3 bench/run.py --legs '$(LEGS)'
-
-# Run the Go benchmarks COUNT (1) times, with output for benchstat.
-microbench: go
-	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /tests/e2e)
 
 # Inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes).
 e2e: go netns
@@ -183,10 +171,6 @@ failover: go
 # Measure how soon lookups see an event, under a load of ADMITS (200000) events/s.
 visibility: go
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./tests/e2e -e2e.admits $(ADMITS)
-
-# Measure the leader's CPU usage and a scrape with 3,000 idle MP servers, in this build and the previous release.
-idle: go
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 24x ./tests/e2e
 
 # Test the web UI in headless Chromium, including accessibility (part of make test-all).
 page: go chromium

@@ -12,12 +12,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
-	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -166,84 +163,6 @@ func TestCluster_CorruptedMemory(t *testing.T) {
 	}
 	l.checkGuarantees(false)
 }
-
-// BenchmarkConsistencyCheck measures what checks cost a replica that holds -fleet-chunks chunks. It runs two replicas,
-// the fewest that check each other. Run it with -benchtime 1x.
-func BenchmarkConsistencyCheck(b *testing.B) {
-	const (
-		servers, chunksPerBatch = 16, 5000
-		checks                  = 10
-		queryInterval           = 2 * time.Millisecond
-	)
-	for b.Loop() {
-		args := []string{"--health-check-interval", "0", "--consistency-check-interval"}
-		c := StartCluster(b, 2, ClusterOptions{Coordinator: true, Args: append(args, "0")})
-		f := startChatFleet(b, 1, c.Leader())
-		prompt := (&conversation{id: 1, chunks: 14}).prompt()
-		f.Server(0).Store(prompt)
-		f.report()
-		random := rand.NewChaCha8([32]byte{})
-		for batch := range *fleetChunks / chunksPerBatch {
-			var hashes [][]byte
-			for range chunksPerBatch {
-				hashes = append(hashes, randomHash(random))
-			}
-			body := storeEvents(fmt.Sprint("bulk-", batch%servers), 1+batch/servers, hashes...)
-			mustPostText(b, c.Leader().URL("/events"), body)
-		}
-		c.Converge()
-		for _, r := range c.Replicas() {
-			r.Terminate()
-			r.Restart(append(args, "2s")...)
-			c.Await()
-		}
-
-		r := c.Leader()
-		awaitChecks := func(n int) {
-			want := checksOf(b, r) + n
-			for checksOf(b, r) < want {
-				tick(b.Context(), 250*time.Millisecond)
-			}
-		}
-		awaitChecks(2)
-		before := processCPU(b, r)
-		awaitChecks(checks)
-		perCheck := (processCPU(b, r) - before) / checks // This includes two seconds of an idle replica.
-
-		// Queries are sent on schedule, so that a stall delays all that fall into it.
-		body := fmt.Sprintf(`{"model_name":"sim","token_ids":%s}`, strings.ReplaceAll(fmt.Sprint(prompt), " ", ","))
-		latencies, began, done := new(loadgen.Latencies), time.Now(), make(chan struct{})
-		var router sync.WaitGroup
-		router.Go(func() {
-			for due := began; ; due = due.Add(queryInterval) {
-				sent := due
-				select {
-				case <-done:
-					return
-				default:
-				}
-				if wait := time.Until(due); wait > 0 {
-					<-time.After(wait)
-					sent = time.Now() // The timer's own delay is not the replica's.
-				}
-				mustPostText(b, r.URL("/query"), body)
-				latencies.Record(time.Since(sent))
-			}
-		})
-		awaitChecks(checks)
-		close(done)
-		router.Wait()
-
-		// If checks fill a share of the time, the slowest 1% of their queries are at most 1% of that share of all.
-		share := min(1, float64(checks*perCheck)/float64(time.Since(began)))
-		b.ReportMetric(perCheck.Seconds()*1e3, "cpu-ms/check")
-		b.ReportMetric(100*perCheck.Seconds()/statecheck.DefaultInterval.Seconds(), "default-%-of-a-core")
-		b.ReportMetric(latencies.Percentile(100-share).Seconds()*1e3, "query-p99-during-check-ms")
-	}
-}
-
-// checksOf returns the number of checks that a replica has completed.
-func checksOf(t testing.TB, r *Replica) int { return int(metricOf(t, r, "kvctrl_state_checks_total")) }
 
 // metricOf returns the value of a replica's metric. series is its name, followed by its labels.
 func metricOf(t testing.TB, r *Replica, series string) (sample float64) {

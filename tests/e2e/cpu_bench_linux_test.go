@@ -7,8 +7,6 @@ import (
 	"io"
 	"math/rand/v2"
 	"net/http"
-	"regexp"
-	"sync"
 	"testing"
 	"time"
 
@@ -50,84 +48,6 @@ func cpuTimeOf(t testing.TB, pids ...int) time.Duration {
 		t.Fatal(err)
 	}
 	return used
-}
-
-// BenchmarkDirectoryCPU looks up cached prompts of 2,048 tokens over four connections. Each prompt is on two of eight
-// MP servers. Both releases must send the same responses.
-func BenchmarkDirectoryCPU(b *testing.B) {
-	const servers, connections, requestsPerRound = 8, 4, 1000
-	random := rand.New(rand.NewPCG(1, 2))
-	prompts, bodies := make([][]int64, 64), make([][]byte, 64)
-	for i := range prompts {
-		prompts[i] = randomPrompt(random, 2048)
-		bodies[i], _ = json.Marshal(map[string]any{"model_name": "sim", "token_ids": prompts[i]})
-	}
-	startReplica := func(b *testing.B, binary string, secured *security) *Replica {
-		r := Start(b, Options{Binary: binary, Coordinator: true, security: secured})
-		placements := 0
-		for i := range servers {
-			o := simserver.Options{ID: fmt.Sprint("mp-", i), Coordinators: []string{r.URL("")}, Incarnation: 1}
-			if secured != nil {
-				o.TLS = secured.tls
-			}
-			server := startReporter(b, o)
-			for j := i / 2; j < len(prompts); j += servers / 2 {
-				placements += server.Store(prompts[j]) / tokensPerChunk
-			}
-			server.Report(b.Context())
-		}
-		awaitPlacements(b, r, placements)
-		return r
-	}
-	for _, mode := range []string{"plaintext", "secured"} {
-		b.Run(mode, func(b *testing.B) {
-			var secured *security
-			if mode == "secured" {
-				secured = newSecurity(b)
-			}
-			current := startReplica(b, Binary(b), secured)
-			previous := startReplica(b, Released(b, previousRelease), secured)
-			client := secured.client(requestTimeout, &http.Transport{MaxIdleConnsPerHost: connections})
-			defer client.CloseIdleConnections()
-			for _, route := range []string{"match", "lookup"} {
-				b.Run(route, func(b *testing.B) {
-					post := func(r *Replica, body []byte, response io.Writer) {
-						resp, err := client.Post(r.URL("/directory/"+route), "application/json", bytes.NewReader(body))
-						if err != nil {
-							b.Error(err)
-							return
-						}
-						defer resp.Body.Close()
-						if _, err := io.Copy(response, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
-							b.Errorf("got status %d and error %v, want 200", resp.StatusCode, err)
-						}
-					}
-					var got, want bytes.Buffer
-					post(current, bodies[0], &got)
-					post(previous, bodies[0], &want)
-					port := regexp.MustCompile(`"http_port":\d+`)
-					if !bytes.Equal(port.ReplaceAll(got.Bytes(), nil), port.ReplaceAll(want.Bytes(), nil)) ||
-						!bytes.Contains(got.Bytes(), []byte(`"mp-1"`)) {
-						b.Fatalf("got %.1000s, want a hit and the previous release's %.1000s", &got, &want)
-					}
-					load := func(r *Replica) workload {
-						return workload{pid: r.Pid(), round: func() {
-							var senders sync.WaitGroup
-							for first := range connections {
-								senders.Go(func() {
-									for i := first; i < requestsPerRound && !b.Failed(); i += connections {
-										post(r, bodies[i%len(bodies)], io.Discard)
-									}
-								})
-							}
-							senders.Wait()
-						}}
-					}
-					compareCPU(b, "request", requestsPerRound, load(current), load(previous))
-				})
-			}
-		})
-	}
 }
 
 // BenchmarkLongLookupCPU looks up long prompts on both ports. A hit is cached entirely, and a miss not at all.

@@ -4,14 +4,19 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"os"
+	"regexp"
 	"runtime/debug"
 	"slices"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
+
+const agentMaxIdleMiB = 64
 
 var (
 	fleetCoding   = flag.String("fleet-coding", "", "files of kv-cache-tester's trace, for BenchmarkFleetCapacity")
@@ -246,4 +251,17 @@ func measureQueryLatency(b *testing.B, shape fleetShape) {
 		"query-p50-ms": latencies[len(latencies)/2].Seconds() * 1e3,
 		"query-p99-ms": latencies[len(latencies)*99/100].Seconds() * 1e3,
 	}.report(b, "")
+}
+
+// wantMemoryBelow reports a field of the agent's /proc/PID/status, and fails if it reaches limitMiB.
+func (a *agentProcess) wantMemoryBelow(b *testing.B, field, unit string, limitMiB float64) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", a.proc.cmd.Process.Pid))
+	if err != nil {
+		b.Fatal(err)
+	}
+	kib, _ := strconv.ParseFloat(string(regexp.MustCompile(field + `:\s*(\d+)`).FindSubmatch(status)[1]), 64)
+	b.ReportMetric(kib/1024, unit)
+	if kib/1024 >= limitMiB {
+		b.Errorf("%s is %.0f, want less than %.0f", unit, kib/1024, limitMiB)
+	}
 }

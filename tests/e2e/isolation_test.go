@@ -159,21 +159,10 @@ func TestIsolation_EveryReplicaNamesHungMember(t *testing.T) {
 	}
 }
 
-// BenchmarkHungMember reports how much longer the median command for a healthy member takes beside a hung one. It
-// alternates between a flooded cluster and a quiet one, so that other load on the machine affects both. Use -benchtime
-// 100x, which ends before the hung commands time out.
-func BenchmarkHungMember(b *testing.B) {
-	for name, start := range hungFleets {
-		b.Run(name, func(b *testing.B) {
-			quiet, flooded := start(b), start(b)
-			flooded.flood()
-			compareMedians(b, quiet, flooded)
-		})
-	}
-}
-
-// BenchmarkHungRack is like BenchmarkHungMember, beside 64 hung engines of eight ranks. Each gets one command of
-// 131,072 tokens through every replica, and the healthy engine's commands have that length too. Use -benchtime 50x.
+// BenchmarkHungRack reports how much longer the median command for a healthy engine takes beside 64 hung engines of
+// eight ranks. Each gets one command of 131,072 tokens through every replica, and the healthy engine's commands have
+// that length too. It alternates between a flooded cluster and a quiet one, so that other load on the machine affects
+// both. Use -benchtime 50x.
 func BenchmarkHungRack(b *testing.B) {
 	const engines, ranks = 64, 8
 	encoded, _ := json.Marshal(promptOfLength(131_072))

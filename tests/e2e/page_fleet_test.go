@@ -163,38 +163,6 @@ func startFleet(t testing.TB, n int) *Replica {
 
 const firstScreenReady = `$$(".tile").length === 5 && $$("canvas").length === 6 && $(".attention")`
 
-// BenchmarkFirstScreen measures the time from the navigation to the frame that shows the complete overview of 3,000
-// servers, in a new tab with an empty cache. It also reports the CPU time of the tab's process.
-func BenchmarkFirstScreen(b *testing.B) {
-	chromium, r := browser.Start(b), startFleet(b, largeFleet)
-	warmUp := chromium.Open(r.URL("/"), 1440, 900) // The browser and the replica are still starting.
-	warmUp.Await(firstScreenReady)
-	// Scraping 3,000 servers takes longer than Await waits.
-	Eventually(b, 10*time.Minute, "the hit rate is measured", func() error {
-		var tiles string
-		if err := warmUp.Eval(`text(".tiles")`, &tiles); err != nil || strings.Contains(tiles, "not measured yet") {
-			return fmt.Errorf("the tiles show %q, error %v", tiles, err)
-		}
-		return nil
-	})
-	warmUp.Close()
-	var elapsedMs float64
-	var cpu time.Duration
-	for b.Loop() {
-		p := chromium.Open(r.URL("/"), 1440, 900)
-		p.Await(firstScreenReady)
-		var ms float64
-		err := p.Eval(`new Promise(requestAnimationFrame).then(() => Date.now() - performance.timeOrigin)`, &ms)
-		if err != nil {
-			b.Fatal(err)
-		}
-		elapsedMs, cpu = elapsedMs+ms, cpu+p.CPUTime()
-		p.Close()
-	}
-	b.ReportMetric(elapsedMs/float64(b.N), "ms/screen")
-	b.ReportMetric(float64(cpu.Milliseconds())/float64(b.N), "cpu-ms/screen")
-}
-
 // TestPage_LargeFleetWithHostileNames checks every view of the coordinator plane. It runs alone, because its mock
 // servers would starve those of other tests.
 func TestPage_LargeFleetWithHostileNames(t *testing.T) {

@@ -1,16 +1,13 @@
 package e2e
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"sync"
 	"testing"
-	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -99,52 +96,4 @@ func TestPrefixStore_SoleReplicaKeepsTokenIDs(t *testing.T) {
 		}
 		return nil
 	})
-}
-
-// BenchmarkSlowPrefixFile makes the leader's prefixes.dat slow for 40 s with strace, while servers report 2,000 new
-// chunks a second to the leader. It measures how long afterwards its status shows all token IDs again. Run it with
-// -benchtime 1x.
-func BenchmarkSlowPrefixFile(b *testing.B) {
-	const slowPeriod = 40 * time.Second
-	for b.Loop() {
-		c := StartCluster(b, 3, ClusterOptions{Binary: *fleetBinary, Coordinator: true,
-			Args: []string{"--health-check-interval", "0"}})
-		leader := c.Leader()
-		f := startChatFleet(b, 16, leader)
-		f.reportTicker = time.NewTicker(250 * time.Millisecond)
-		var slow sync.WaitGroup
-		slow.Go(func() {
-			ctx, cancel := context.WithTimeout(b.Context(), slowPeriod)
-			defer cancel()
-			strace := exec.CommandContext(ctx, "strace", "-f", "-p", fmt.Sprint(leader.Pid()), "-o", os.DevNull,
-				"-P", filepath.Join(leader.DataDir, "prefixes.dat"), "-e", "trace=pwrite64",
-				"-e", "inject=pwrite64:delay_enter=5s")
-			strace.Cancel = func() error { return strace.Process.Signal(os.Interrupt) }
-			if out, err := strace.CombinedOutput(); ctx.Err() == nil {
-				b.Errorf("strace: %v: %s", err, out)
-			}
-		})
-		began := time.Now()
-		f.chat(*fleetChunks/4, 500) // With the default size, this takes 48 s.
-		f.reportTicker.Stop()
-		slow.Wait()
-		b.Logf("the reports ended after %v", time.Since(began))
-
-		var status struct {
-			Store replica.PrefixStore `json:"prefix_store"`
-		}
-		Eventually(b, 10*time.Minute, "all token IDs", func() error {
-			err := c.get(leader, "/admin/status", &status)
-			s := status.Store
-			if err == nil && (s.Traceable < s.CachedChunks || s.CachedChunks < int64(f.copies())*99/100) {
-				err = fmt.Errorf("got %+v", s)
-			}
-			return err
-		})
-		if status.Store.Rejected == 0 {
-			b.Error("the store has rejected no chunk")
-		}
-		b.ReportMetric(float64(status.Store.Rejected), "rejected")
-		b.ReportMetric((time.Since(began) - slowPeriod).Seconds(), "recovery-s")
-	}
 }
