@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -165,7 +166,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",
 			partner.Instance)
 	case f.Cause != string(CauseWorkerError):
-	case strings.Contains(f.Detail, "no room in"): // from the plugin
+	case strings.Contains(f.Detail, pluginwire.PhraseNoRoom):
 		f.Cause = string(CauseNoRoom)
 	case c.Kind != registry.CommandClear && c.Tokens == nil && !c.All:
 		f.Detail += " (the request needs tokens)"

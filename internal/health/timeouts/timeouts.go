@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -135,7 +136,7 @@ func isBetterEvidence(a, b *registry.Event) bool {
 // has not responded.
 func IsPeerSilent(text string) bool {
 	return slices.ContainsFunc([]string{
-		"Resource temporarily unavailable", "did not finish the transfer", "does not respond; nothing was transferred",
+		"Resource temporarily unavailable", pluginwire.PhraseTransferUnfinished, pluginwire.PhrasePeerSilent,
 	}, func(phrase string) bool { return strings.Contains(text, phrase) })
 }
 

@@ -59,6 +59,7 @@ def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: 
                 if page is None:
                     if pages:
                         return chunk.start
+                    # kvctrl matches "no room in", so do not reword it.
                     raise RuntimeError("no room in the CPU cache to decompress a chunk")
                 pages.append(page)
                 page.tensor.copy_(deserializer.deserialize(chunk.entry).tensor)

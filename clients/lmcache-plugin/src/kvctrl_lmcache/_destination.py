@@ -59,6 +59,7 @@ async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
                 return pages
             _cache.release(pages)
         if time.monotonic() > deadline:
+            # kvctrl matches "no room in", so do not reword it.
             raise RuntimeError(f"no room in its CPU cache for {len(lengths)} chunks, only for {room}")
         await asyncio.sleep(_cache.POLL_SECONDS)
 

@@ -68,6 +68,7 @@ def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
     pages = _cache.prefix(loaded)
     _cache.release(loaded[len(pages):])
     if holds and not pages:
+        # kvctrl matches "no room in", so do not reword it.
         raise RuntimeError("no room in the source's CPU cache to load a chunk, or its file is unreadable")
     return pages
 
@@ -86,6 +87,7 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
         for page in pages:
             page.ref_count_up()
         threading.Thread(target=_release_after_response, args=(socket, peer, pages), name="kvctrl-late-response", daemon=True).start()
+        # kvctrl matches "did not finish the transfer", so do not reword it.
         raise TimeoutError(f"the destination {peer} did not finish the transfer; the source keeps the prompt, and "
                            f"cannot reuse the memory of {len(pages)} chunks until the destination responds")
     with socket:
@@ -132,4 +134,5 @@ def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -
             raise RuntimeError(f"the destination {peer} {_compatibility.OUTDATED}, so it could not use the chunks; nothing was transferred")
         socket.close()
         wait *= 2
+    # kvctrl matches "does not respond; nothing was transferred", so do not reword it.
     raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred")

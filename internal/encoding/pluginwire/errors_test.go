@@ -1,0 +1,48 @@
+package pluginwire
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const pluginSource = "../../../clients/lmcache-plugin/src/kvctrl_lmcache"
+
+// The plugin raises every phrase, and exactly the statements that do so follow a comment that warns against rewording.
+func TestPhrases_AreRaisedByThePlugin(t *testing.T) {
+	const warning = "# kvctrl matches "
+	phrases := []string{PhraseNoRoom, PhraseTransferUnfinished, PhrasePeerSilent}
+	files, err := filepath.Glob(filepath.Join(pluginSource, "*.py"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	raised := map[string]bool{}
+	for _, file := range files {
+		source, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		previous := ""
+		for i, line := range strings.Split(string(source), "\n") {
+			line = strings.TrimSpace(line)
+			found := slices.IndexFunc(phrases, func(phrase string) bool { return strings.Contains(line, phrase) })
+			switch {
+			case found >= 0 && strings.HasPrefix(line, "raise "):
+				raised[phrases[found]] = true
+				if want := warning + `"` + phrases[found] + `"`; !strings.HasPrefix(previous, want) {
+					t.Errorf("%s:%d: want a comment above that begins with %s", file, i+1, want)
+				}
+			case strings.HasPrefix(previous, warning):
+				t.Errorf("%s:%d: got %s, want an error with one of the phrases %q", file, i+1, line, phrases)
+			}
+			previous = line
+		}
+	}
+	for _, phrase := range phrases {
+		if !raised[phrase] {
+			t.Errorf("the plugin raises no error with %q", phrase)
+		}
+	}
+}
