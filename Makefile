@@ -36,7 +36,7 @@ DESCRIBE = awk -F ':.*\#\# ' '{ printf "  make %-13s %s\n", $$1, $$2 }'
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run build docs test test-long lint lint-python format openapi vulncheck fuzz sim-planners sim-purges sim-layouts sim-commands bench e2e failover visibility demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-plugin interop-stores test-compile test-compile-race
+.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-upgrades test-race test-race-all test-times coverage interop-controller interop-coordinator interop-comparisons interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
 	@echo 'The everyday targets, which install any missing tools:'
@@ -97,14 +97,18 @@ test-compile-race: go
 test-long: tools ## run three replicas under load and faults, and an upgrade from the previous release
 	@scripts/test.sh long $(GOTESTFLAGS)
 
-# Run the long form of every Go test, with more seeds and upgrades from all releases (nightly).
+# Run the long form of every Go test except the upgrades, with more seeds (nightly).
 test-long-all: tools
 	@scripts/test.sh long-all $(GOTESTFLAGS)
+
+# Build the earlier releases, and test upgrades from each of them and rollbacks (nightly).
+test-upgrades: tools
+	@scripts/test.sh upgrades $(GOTESTFLAGS)
 
 test-race: tools ## run the tests of the controller, Raft and the agent with the race detector
 	@scripts/test.sh race $(GOTESTFLAGS)
 
-# Also run the other unit tests, cluster simulations and end-to-end tests with the race detector (nightly).
+# Run all unit tests and cluster simulations with the race detector (nightly).
 test-race-all: tools
 	@scripts/test.sh race-all $(GOTESTFLAGS)
 
@@ -139,8 +143,8 @@ vulncheck: go
 
 # Run each fuzz target for FUZZTIME (60s), and the model test for MODELSTEPS (1000000) steps.
 fuzz: go
-	scripts/fuzz.sh $(FUZZTIME)
-	LONG_TESTS=1 go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS)
+	failed=0; scripts/fuzz.sh $(FUZZTIME) || failed=1; \
+		LONG_TESTS=1 go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS) && exit $$failed
 
 sim-planners: go ## run the deterministic simulation with SEEDS (10000) seeds from FIRST (1); REPLAY=N prints the trace of one
 	go test -count=1 -timeout 60m -run Seeds $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
@@ -184,7 +188,7 @@ screenshots: go chromium
 demo: build
 	@SCRIPTED=1 scripts/run.sh
 
-interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
+interop: build haproxy netns ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
 	LMCACHE=$(LMCACHE) interop/run.sh $(if $(PART),--only $(PART))
 
@@ -212,7 +216,12 @@ interop-controller: build haproxy netns
 interop-coordinator: build
 	LMCACHE=$(LMCACHE) interop/run.sh --plane coordinator
 
-# Restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 15 minutes; nightly).
+# Run the other parts of make interop: the comparisons with LMCache's own control planes, and a short soak test (nightly).
+interop-comparisons: build haproxy
+	LMCACHE=$(LMCACHE) interop/run.sh --comparisons
+	LMCACHE=$(LMCACHE) interop/run.sh --only soak
+
+# Restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 15 minutes on an idle machine; before a release).
 interop-restarts: build
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-zmq
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-grpc
@@ -243,7 +252,7 @@ interop-llmd: build
 
 # Check the outputs of real vLLM engines in both modes (nightly). VLLM=/path/to/bin/vllm uses your own, PART=mp runs one part,
 # and PAIR=0.32 one pair of vLLM and LMCache.
-interop-vllm: build haproxy
+interop-vllm: build haproxy netns
 	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART)) $(if $(PAIR),--pair $(PAIR))
 
 # Test the Kafka transport with a real broker and LMCache's producer while leaders fail.
@@ -251,7 +260,7 @@ kafka: go
 	scripts/kafka.sh
 
 # Run real engines with random operations for SOAK (600) seconds, then verify the index.
-soak: build
+soak: build haproxy
 	LMCACHE=$(LMCACHE) SOAK=$(SOAK) interop/run.sh --only soak
 
 # Run the tutorial in docs/mp/tutorial.md on clean Debian 12 machines.

@@ -102,6 +102,8 @@ def main():
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     names = [args.only] if args.only else PLANES[args.plane] if args.plane else [name for name in STEPS if name not in ON_REQUEST]
+    if args.comparisons:
+        names = [name for table in TABLES if not LMCACHES.isdisjoint(table) for name in table]
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not LMCACHES.issuperset(names) and not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
@@ -264,6 +266,7 @@ def arguments():
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
+    parser.add_argument("--comparisons", action="store_true", help="run only the comparisons with LMCache's own controller and coordinator")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()
 

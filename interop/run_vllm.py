@@ -122,6 +122,9 @@ class Run:
             if reason := obstacle(part, installation):
                 self._results.append(("not run", f"{title}: {reason}"))
                 continue
+            if reason := missing_prerequisite(part):
+                self._skip(f"{title}: {reason}")
+                continue
             print(f"\n{title}", flush=True)
             try:
                 self._test_part(part, installation)
@@ -140,6 +143,10 @@ class Run:
             shutil.rmtree(self.directory)
         return 1 if has_failed else EXIT_NOT_TESTED if self.is_incomplete else 0
 
+    def _skip(self, title: str) -> None:
+        """Records a part that lacks a prerequisite. With REQUIRE_TOOLS=1, as in CI, that is a failure."""
+        self._results.append(("FAILED" if os.environ.get("REQUIRE_TOOLS") == "1" else "not run", title))
+
     def _test_part(self, part: str, installation: install.Installation) -> None:
         directory = os.path.join(self.directory, f"{part}-{installation.versions['vllm']}")
         os.mkdir(directory)
@@ -148,7 +155,7 @@ class Run:
         if part == "deployment":
             checkout = os.environ.get("PRODUCTION_STACK")
             if not checkout:
-                self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
+                self._skip("the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack")
             DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
             return
         router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"])) if part in PARTS_WITH_ROUTER else None
@@ -167,7 +174,7 @@ def uses_plugin(part: str, installation: install.Installation) -> bool:
 
 
 def obstacle(part: str, installation: install.Installation) -> str | None:
-    """Returns the reason why a part cannot run here, if there is one."""
+    """Returns the reason why a part does not apply to an installation, if there is one."""
     if part in ("kernels", "copies") and installation.user_supplied:
         return "it needs the official wheels on a CPU"
     if part in ("mp", "routing"):
@@ -180,6 +187,11 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return "this vLLM needs the engine plugin"
     if part != "in-process" and installation.gpu:
         return "it needs the test plugins for CPUs"
+    return None
+
+
+def missing_prerequisite(part: str) -> str | None:
+    """Returns what this machine lacks for a part, if anything."""
     if part in PARTS_WITH_ROUTER and not os.environ.get("PRODUCTION_STACK"):
         return "set PRODUCTION_STACK to a checkout of production-stack"
     if part == "deployment" and subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:

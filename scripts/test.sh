@@ -1,6 +1,6 @@
 #!/bin/sh
 # test.sh TIER [FLAG...]: runs one tier of the tests, and passes the flags to go test. A failure does not stop the run,
-# and the last lines list all failures. contributing/testing.md describes the tiers.
+# and the last lines list all failures. contributing/testing.md describes their make targets.
 set -eu
 cd "$(dirname "$0")/.."
 tier=$1
@@ -29,9 +29,13 @@ basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|C
 simulations="$planner_simulation ./internal/sim/... ./bench/... ./cmd/kvctrld/internal/simrouter"
 
 # CI runs these long end-to-end tests for every change, and the others nightly.
-long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Isolation_BurstBesideHungMember|Upgrade_PreviousRelease)$'
+long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Isolation_BurstBesideHungMember|Upgrade_(PreviousRelease|OutdatedPlugins))$'
 
-# The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the others.
+# These end-to-end tests build earlier releases, so each release makes them longer.
+upgrade_e2e='^Test(Upgrade_|Agent_Upgrade)'
+
+# The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the other
+# packages and simulations. The other end-to-end tests have deadlines that the race detector would make them miss.
 race_packages='./cluster/... ./executor/... ./fsm ./httpapi/... ./ingest ./registry/... ./coordinator/outbox
 	./coordinator/relay ./cmd/kvctrld/internal/agent ./cmd/kvctrld/internal/app'
 race_e2e='^Test(Agent|Crash|Relay)_|^TestVectors$'
@@ -135,7 +139,11 @@ long)
 long-all)
 	export LONG_TESTS=1
 	gotest "unit tests and simulations" "$(packages_except $e2e)"
-	gotest "end-to-end tests" $e2e -parallel 4
+	gotest "end-to-end tests" $e2e -parallel 4 -skip "$upgrade_e2e"
+	;;
+upgrades)
+	export LONG_TESTS=1
+	gotest "upgrades" $e2e -parallel 4 -run "$upgrade_e2e"
 	;;
 race)
 	gotest "end-to-end tests" $e2e -short -race -parallel 4 -run "$race_e2e"
@@ -145,7 +153,6 @@ race)
 	;;
 race-all)
 	gotest "unit tests and simulations" "$(packages_except $e2e $planner_simulation)" -short -race -p 4
-	gotest "end-to-end tests" $e2e -short -race -parallel 4 -skip '^TestPage_'
 	;;
 *)
 	echo "unknown tier: $tier" >&2

@@ -1,5 +1,5 @@
 # Runs the nightly stages of .ci/run. The deterministic simulation uses seeds that no earlier run has used, and a failure
-# prints the command that replays it. GitHub's runners lack cgroup v1, so only .ci/run all tests real kubelets.
+# prints the command that replays it. Only .ci/run all runs the stages that need cgroup v1 or an idle machine.
 name: nightly
 on:
   schedule:
@@ -15,29 +15,35 @@ jobs:
         stages:
           - test-race-all
           - test-long-all
+          - test-upgrades
           - sim-planners
           - sim-purges
           - sim-layouts
           - sim-commands
           - fuzz
           - openapi kafka
-          - interop
-          - interop-routers interop-llmd
+          - interop-comparisons
+          - interop-routers
+          - interop-llmd
           - interop-manifests
           - interop-stores
-          - interop-restarts
           - interop-drains
           - acceptance-recovery
           - interop-plugin
-          - interop-vllm
+        # Each pair of vLLM and LMCache takes up to 10 GB, so it gets a runner of its own.
+        include:
+          - {stages: interop-vllm, pair: "0.32"}
+          - {stages: interop-vllm, pair: "0.33"}
+          - {stages: interop-vllm, pair: "0.36"}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    # The stages have shorter limits of their own, which say what hung.
+    timeout-minutes: ${{ matrix.pair && 300 || 150 }}
     container:
       image: golang:1.26-bookworm
       # The tests create network namespaces and start systemd, which needs a privileged container. The init process
       # reaps the children of the processes that the tests kill. Their data is in /dev/shm and /tmp, which by default
       # are too small and an overlay.
-      options: --privileged --init --shm-size 4g --volume /tmp
+      options: --privileged --init --shm-size 4g --volume /tmp --volume /usr/local/lib/android:/unused
     steps:
       - uses: actions/checkout@v5
         with:
@@ -53,7 +59,40 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - name: Make room for vLLM by deleting the runner's Android SDK
+        if: matrix.pair
+        run: find /unused -mindepth 1 -delete
+      - name: Check out production-stack at the commit that docs/in-process.md names
+        if: matrix.pair
+        uses: actions/checkout@v5
+        with:
+          repository: vllm-project/production-stack
+          ref: a6c01db05f65f556235413ba8dbcfb0c01132fff
+          path: .interop/production-stack-source
+          fetch-depth: 0 # Its version comes from the tags.
+          persist-credentials: false
+      - name: Install Python 3.12, which production-stack needs
+        if: matrix.pair
+        run: |
+          micromamba create --yes --quiet --prefix /opt/python3.12 --channel conda-forge python=3.12
+          ln -s /opt/python3.12/bin/python3.12 /usr/local/bin/
+          echo "PRODUCTION_STACK=$PWD/.interop/production-stack-source" >>"$GITHUB_ENV"
       - run: FIRST=$((GITHUB_RUN_NUMBER * 10000)) .ci/run ${{ matrix.stages }}
+        env:
+          PAIR: ${{ matrix.pair }}
+      - name: Collect the logs and the fuzzers' failing inputs
+        if: failure() || cancelled()
+        run: |
+          {
+            find /tmp -path '/tmp/kvctrl-*' -type f -size -50M -print0
+            git ls-files -z --others -- '*/testdata/fuzz/*' ':!.interop'
+          } | tar -czf failure.tar.gz --ignore-failed-read --null --files-from -
+      - uses: actions/upload-artifact@v4
+        if: failure() || cancelled()
+        with:
+          name: ${{ matrix.stages }}${{ matrix.pair }}
+          path: failure.tar.gz
+          retention-days: 14
 
   # These stages use the runner's Docker engine, whose published ports a job in a container cannot reach.
   docker:

@@ -16,7 +16,8 @@ func TestWorkflowsRunEveryStage(t *testing.T) {
 	stageLists := map[string]string{"ci.yml": "real_time|cpu_bound|background", "nightly.yml": "nightly"}
 	for workflow, lists := range stageLists {
 		want := matchedWords(t, ".ci/run", `(?:`+lists+`)_stages='([^']+)'`)
-		got := matchedWords(t, ".github/workflows/"+workflow, `(?m)^ {10}- ([a-z -]+)$`)
+		got := matchedWords(t, ".github/workflows/"+workflow, `(?m)^ {10}- (?:\{stages: )?([a-z -]+)(?:,.*)?$`)
+		got = slices.Compact(got)
 		if len(want) == 0 || !slices.Equal(got, want) {
 			t.Errorf("%s: got stages %v, want %v", workflow, got, want)
 		}
@@ -24,6 +25,33 @@ func TestWorkflowsRunEveryStage(t *testing.T) {
 			if !slices.Contains(targets, stage) {
 				t.Errorf("stage %s is not a make target", stage)
 			}
+		}
+	}
+}
+
+// The table of stages in contributing/testing.md lists those of .ci/run.
+func TestManualListsEveryStage(t *testing.T) {
+	want := matchedWords(t, ".ci/run", `_stages='([^']+)'`)
+	var got []string
+	for _, word := range matchedWords(t, "contributing/testing.md", `(?m)^\| ([^|]+) \| (?:CI|Nightly|Release) \|`) {
+		got = append(got, strings.Trim(word, "`,"))
+	}
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
+		t.Errorf("got stages %v, want %v", got, want)
+	}
+}
+
+// The nightly workflow tests the versions of vLLM and production-stack that the guide installs.
+func TestNightlyTestsTheGuidesVersions(t *testing.T) {
+	const workflow, guide = ".github/workflows/nightly.yml", "docs/in-process.md"
+	for inWorkflow, inGuide := range map[string]string{
+		`pair: "([0-9.]+)"`:  `pip install vllm==(\d+\.\d+)`,
+		`ref: ([0-9a-f]{8})`: `production-stack@([0-9a-f]{8})`,
+	} {
+		got, want := matchedWords(t, workflow, inWorkflow), slices.Compact(matchedWords(t, guide, inGuide))
+		if len(want) == 0 || !slices.Equal(got, want) {
+			t.Errorf("%s has %v, but %s has %v", workflow, got, guide, want)
 		}
 	}
 }
