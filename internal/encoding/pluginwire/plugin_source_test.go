@@ -1,6 +1,7 @@
 package pluginwire
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -44,5 +45,15 @@ func TestPhrases_AreRaisedByThePlugin(t *testing.T) {
 		if !raised[phrase] {
 			t.Errorf("the plugin raises no error with %q", phrase)
 		}
+	}
+}
+
+func TestCurrent_IsAnnouncedByThePlugin(t *testing.T) {
+	source, err := os.ReadFile(filepath.Join(pluginSource, "_repairs.py"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if want := fmt.Sprintf("\nPROTOCOL = %d\n", Current); !strings.Contains(string(source), want) {
+		t.Errorf("_repairs.py lacks the line %q", want)
 	}
 }
