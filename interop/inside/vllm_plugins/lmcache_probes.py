@@ -27,7 +27,6 @@ import os
 import time
 from pathlib import Path
 from types import SimpleNamespace
-from types import SimpleNamespace
 from typing import Any
 
 import plugin_switches
