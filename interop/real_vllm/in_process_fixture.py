@@ -169,7 +169,7 @@ class InProcessFixture:
 
     def _reported_plugins(self) -> list[bool]:
         _, response = self.cluster.endpoint.request("GET", "/instances")
-        return [bool(worker.get("plugin")) for instance in response["instances"] for worker in instance["workers"]]
+        return [bool(worker.get("plugin")) for instance in response.get("instances", ()) for worker in instance["workers"]]
 
     def _wait_started(self, engine: Engine, has_gpu_defaults: bool = True) -> None:
         wait_healthy(self._processes[engine], f"{engine.url}/health")
