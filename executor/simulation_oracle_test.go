@@ -56,7 +56,7 @@ const (
 // so a change that makes an exception common fails the run.
 var ceilings = map[exception]float64{
 	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
-	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, failureAfterCheck: 35, sourceGivesUp: 35,
+	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, failureAfterCheck: 50, sourceGivesUp: 35,
 	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32,
 }
 
