@@ -169,6 +169,8 @@ func (c *client) workers() (map[string]workerView, error) {
 type eventView struct {
 	Status    string `json:"status"`
 	NumTokens int64  `json:"num_tokens"`
+	Created   int64  `json:"created_us"`
+	Finished  int64  `json:"finished_us"`
 }
 
 // event requests a command; known is false for 404.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
@@ -20,32 +21,65 @@ import (
 // cache events, and it receives transfers meanwhile. The embedded worker only registers it and sends those events.
 type slowEngine struct {
 	*simworker.Worker
-	transfer time.Duration
-	peers    map[string]*slowEngine // by P2P address
+	transfer  time.Duration
+	hasPlugin bool
+	peers     map[string]*slowEngine // by P2P address
+	closePort func()
 
 	mu           sync.Mutex
 	stalledUntil time.Time
 	received     []lmcache.Key
 }
 
-// startSlowEngines starts an engine for each transfer time. The second, the fourth and so on have the plugin.
-func startSlowEngines(t *testing.T, at *Replica, transfers []time.Duration) (engines []*slowEngine) {
+// pluginContactTimeout is how long a source with the plugin waits for a new peer. An unmodified one waits forever.
+const pluginContactTimeout = 15 * time.Second
+
+// startSlowEngines starts an engine for each transfer time. In a mixed fleet, the first, the third and so on are
+// unmodified. All others have the plugin.
+func startSlowEngines(t *testing.T, at *Replica, transfers []time.Duration, isMixed bool) (engines []*slowEngine) {
 	peers := map[string]*slowEngine{}
 	var sockets []*zmq.Socket
 	for i, transfer := range transfers {
 		socket, port := bindREP(t)
-		url := addr(port)
-		peers[url] = &slowEngine{transfer: transfer, peers: peers, Worker: engine(t, at, simworker.Options{
-			Instance: fmt.Sprint("engine-", i), Port: port, Deaf: true, PeerInitURL: &url, Plugin: int64(i % 2),
-		})}
+		url, plugin := addr(port), int64(1)
+		if isMixed {
+			plugin = int64(i % 2)
+		}
+		worker := engine(t, at, simworker.Options{Instance: fmt.Sprint("engine-", i), Port: port, Deaf: true,
+			PeerInitURL: &url, Plugin: plugin, HeartbeatEvery: 2 * time.Second})
+		peers[url] = &slowEngine{Worker: worker, transfer: transfer, hasPlugin: plugin > 0, peers: peers}
 		engines, sockets = append(engines, peers[url]), append(sockets, socket)
 	}
-	var loops sync.WaitGroup
-	t.Cleanup(loops.Wait)
 	for i, e := range engines {
-		loops.Go(func() { e.serve(t.Context(), sockets[i]) })
+		ctx, cancel := context.WithCancel(t.Context())
+		var loop sync.WaitGroup
+		loop.Go(func() { e.serve(ctx, sockets[i]) })
+		e.closePort = func() {
+			cancel()
+			loop.Wait()
+			sockets[i].Close()
+		}
+		t.Cleanup(e.closePort)
 	}
 	return engines
+}
+
+// crash closes the engine's port, and ends its heartbeats once the cluster has had one.
+func (e *slowEngine) crash(t *testing.T) {
+	Eventually(t, readyTimeout, "a heartbeat", func() error {
+		if e.Stats().Heartbeats == 0 {
+			return errors.New("none has been answered")
+		}
+		return nil
+	})
+	e.StopHeartbeats()
+	e.closePort()
+}
+
+// loseMachine is like crash, but the engine's port then drops all packets.
+func (e *slowEngine) loseMachine(t *testing.T) {
+	e.crash(t)
+	testutil.BlackHole(t, e.Port())
 }
 
 func bindREP(t *testing.T) (_ *zmq.Socket, port int) {
@@ -95,6 +129,10 @@ func (e *slowEngine) execute(ctx context.Context, request []byte) lmcache.Messag
 	case *lmcache.MoveWorkerMsg:
 		first, _ := (*m.Tokens)[0].Int64()
 		key, peer := e.Chunks(prompt(first))[0], e.peers[m.NewPosition[0]]
+		if e.hasPlugin && peer.remainingStall() > pluginContactTimeout {
+			backoff.Sleep(ctx, pluginContactTimeout)
+			return &lmcache.ErrorMsg{Error: "the destination does not respond; nothing was transferred"}
+		}
 		if !slices.Contains(held, key) || !backoff.Sleep(ctx, e.transfer) || !peer.awaitStall(ctx) {
 			return &lmcache.MoveWorkerRetMsg{}
 		}
@@ -112,11 +150,15 @@ func (e *slowEngine) stall(d time.Duration) {
 	e.stalledUntil = time.Now().Add(d)
 }
 
+func (e *slowEngine) remainingStall() time.Duration {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return time.Until(e.stalledUntil)
+}
+
 // awaitStall returns false if ctx ends first.
 func (e *slowEngine) awaitStall(ctx context.Context) bool {
-	e.mu.Lock()
-	remaining := time.Until(e.stalledUntil)
-	e.mu.Unlock()
+	remaining := e.remainingStall()
 	return ctx.Err() == nil && (remaining <= 0 || backoff.Sleep(ctx, remaining))
 }
 
