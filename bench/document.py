@@ -1,5 +1,6 @@
-"""Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md, which shows those that matter
-to most readers. It also updates the figures that other pages quote. Run as a program, it rewrites them all and prints all rows.
+"""Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md and docs/mp/benchmarks.md, which
+show those that matter to most readers. It also updates the figures that other pages quote.
+Run as a program, it rewrites them all and prints all rows.
 """
 
 import json
@@ -19,6 +20,8 @@ import document_traffic
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
+PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
+MP_PAGE = os.path.join(ROOT, "docs", "mp", "benchmarks.md")
 README = os.path.join(ROOT, "README.md")
 OVERVIEW = os.path.join(ROOT, "docs", "overview.md")
 MP_OVERVIEW = os.path.join(ROOT, "docs", "mp", "README.md")
@@ -28,23 +31,23 @@ INTRO = """# Benchmarks
 - **[Failover](#failover-time)** typically takes less than a second.
 {commands}{secured}\
 - **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
-than LMCache's own services.
+than LMCache's controller.
 {wrapper}
-With [MP servers](mp/README.md):
+No benchmark uses a GPU. All processes, including the load generator, share two cores, and the machine varies between benchmarks, so ratios
+mean more than absolute figures. See [Method](#method) to repeat them. MP servers have [benchmarks of their own](mp/benchmarks.md).
+"""
+
+MP_INTRO = """# Benchmarks with MP servers
 
 {routing}\
 - **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
   recovers only part of the lost hits, because every copy displaces something.
 - **[Storage](#storage-limit)** exceeds its limit by less than ten seconds of writes.
+- **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](../benchmarks.md#the-secured-deployment)**
+  than LMCache's coordinator.
 
-No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
-including the load generator, share two cores, and the machine varies between benchmarks, so ratios mean more than absolute figures.
-See [Method](#method) to repeat them.
-"""
-
-WRAPPER_CONCLUSION = """\
-- **[Routing](#routing-with-production-stack) gains most with several routers.** With three, and coding sessions without IDs, the p90 time to
-  first token was {gain} than with routers that know only their own history. A single router that never restarts gains little or nothing.
+The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. The [main page](../benchmarks.md) has the failover
+time, the cost of TLS and of long lookups, and the [method](../benchmarks.md#method).
 """
 
 # New chunks per second that the mp-query benchmark offers.
@@ -69,16 +72,21 @@ def ingest_row_name(replicas: int, ranks: int) -> str:
 ENGINE_EVENTS_ROW = "events taken in for a minute, 1000 lookups/s beside them, three replicas"
 
 # Each table row is (leg, name of the row in benchmarks.json, label on the page).
-THREE_REPLICAS = (
-    ("mp-reports", ingest_row_name(3, 1), "Cache events, 64 MP servers, 1 rank"),
-    ("mp-reports", ingest_row_name(3, 8), "Cache events, 64 MP servers, 8 ranks"),
-    ("events", ENGINE_EVENTS_ROW, "Cache events, in-process engines, with 1,000 lookups/s"),
+ENGINE_EVENTS = (
+    ("events", ENGINE_EVENTS_ROW, "Cache events, with 1,000 lookups/s"),
     ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p99",
      "Time until all replicas show an event, p99, at 200,000 stores/s"),
 )
-THREE_REPLICAS_NOTES = """
-Throughput is timed until all replicas have applied all events. MP servers report each chunk with its 256 token IDs, for L1 and
-for L2, and every replica must keep them all.
+MP_EVENTS = (
+    ("mp-reports", ingest_row_name(3, 1), "Cache events, 64 MP servers, 1 rank"),
+    ("mp-reports", ingest_row_name(3, 8), "Cache events, 64 MP servers, 8 ranks"),
+)
+EVENTS_TITLE = "Event throughput with three replicas"
+EVENTS_NOTES = """
+Throughput is timed until all replicas have applied all events.
+"""
+MP_EVENTS_NOTES = """\
+MP servers report each chunk with its 256 token IDs, for L1 and for L2, and every replica must keep them all.
 """
 
 ONE_REPLICA = (
@@ -97,7 +105,7 @@ FLEET_SIZE = """
 
 A single replica without TLS serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
 sends a query for every 100 new chunks. The replica is then killed and restarted. Times vary by half or more between runs, and grow with
-the number of servers. To provision a replica, use [Sizing](mp/sizing.md), which adds headroom, and the CPU time of replication and TLS.
+the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom, and the CPU time of replication and TLS.
 
 | Cached chunks | 256,000 | 2,560,000 |
 |---|---|---|
@@ -109,10 +117,16 @@ the number of servers. To provision a replica, use [Sizing](mp/sizing.md), which
 
 Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./tests/e2e -fleet-chunks 256000`. With
 `-bench SnapshotInstallUnderMemoryLimit`, it checks that a follower can install a snapshot within the recommended memory.
+"""
 
-With `-bench LongCommandsUnderMemoryLimit`, it limits three replicas to 1 GiB each, and sends 64 concurrent commands of a million tokens to
-each route. All succeed or get `busy`, and the leader does not change. Its anonymous memory peaks at 605 MiB for the controller,
-and at 675 MiB for the coordinator.
+# Nor does it run this one.
+LONG_COMMANDS = """
+## Memory for long commands
+
+Three replicas are limited to 1 GiB each, and each route gets 64 concurrent commands of a million tokens. All succeed or get `busy`, and the
+leader does not change. Its anonymous memory peaks at 605 MiB for the controller, and at 675 MiB for the coordinator.
+
+Command: `go test -run '^$' -bench LongCommandsUnderMemoryLimit -benchtime 1x -timeout 2h ./tests/e2e`
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
@@ -131,7 +145,7 @@ Failover time is how long writes wait after the leader of three replicas fails. 
 Command: `make bench LEGS=failover`
 """
 
-SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
+SHOWN = (*ENGINE_EVENTS, *MP_EVENTS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
 
 
 # Names of the rows of the vllm benchmark in benchmarks.json.
@@ -143,10 +157,10 @@ VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 VLLM = """
 ## Predicted hits with real engines
 
-Two vLLM engines with MP servers run on the CPU in the [documented setup](mp/vllm.md).
+Two vLLM engines with MP servers run on the CPU in the [documented setup](vllm.md).
 The benchmark compares `POST /query` with the `cached_tokens`
 that the engine reports, over {requests} chat requests with evictions, two tenants and a restarted MP server. The prediction was exact
-for {exact} requests. The others differed by the [recomputed last block](mp/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
+for {exact} requests. The others differed by the [recomputed last block](vllm.md#predicted-and-actual-hits) ({last_block}) or by a
 P2P hit ({p2p_hits}).
 
 Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
@@ -161,7 +175,7 @@ They have the default settings, except that the MP benchmarks set `--instance-ti
 the cost of a request and the latency of commands are measured with `--raft-multiplier 5`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
-`make bench` regenerates this page. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
+`make bench` regenerates both pages. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
 commands of each run. `python3 bench/document.py` prints them all.
 """
 
@@ -177,8 +191,9 @@ def save(path, legs):
     with open(path, "w") as f:
         json.dump(legs, f, indent=1)
         f.write("\n")
-    with open(os.path.splitext(path)[0] + ".md", "w") as f:
-        f.write(page(legs))
+    for page, text in pages(legs).items():
+        with open(page, "w") as f:
+            f.write(text)
     for quoting_page, figures in quoted_figures(legs).items():
         with open(quoting_page) as f:
             text = with_figures(f.read(), figures)
@@ -187,7 +202,7 @@ def save(path, legs):
 
 
 def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
-    """Returns the figures that other pages quote, by page and by section of docs/benchmarks.md."""
+    """Returns the figures that other pages quote, by page and by section of the benchmarks."""
     leg, what = FREEZE_ROW
     headlines = {
         "failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds",
@@ -199,8 +214,7 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
         README: headlines,
         OVERVIEW: headlines | {
             "event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events",
-            "routing-with-production-stack": document_production_stack.Results(legs["production-stack"]).gain("three"),
-        },
+        } | document_production_stack.quoted_figures(legs["production-stack"]),
         MP_OVERVIEW: {
             "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
             "storage-limit": document_storage.largest_excess(legs["storage"]),
@@ -212,59 +226,52 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
 def with_figures(text: str, figures: dict[str, str]) -> str:
     """Returns a page with its figures updated. Each is the text of a link to its section."""
     for section, figure in figures.items():
-        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/|\.\./)?benchmarks\.md#{section}\))", f"[{figure}]", text)
+        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/)?benchmarks\.md#{section}\))", f"[{figure}]", text)
         if count != 1:
             raise ValueError(f"the page has {count} links to benchmarks.md#{section}, want 1")
     return text
 
 
-def summary(legs: dict[str, Any]) -> str:
-    """Returns the start of the page, with the results for the controller first."""
-    def item(leg: str, conclusion: Callable[[dict[str, Any]], str]) -> str:
-        return conclusion(legs[leg]) if leg in legs else ""
-
-    return INTRO.format(commands=item("commands", document_commands.conclusion), secured=item("secured", document_secured.conclusion),
-                        wrapper=item("production-stack", wrapper_conclusion), routing=item("routers", document_routing.conclusion))
-
-
-def wrapper_conclusion(leg: dict[str, Any]) -> str:
-    return WRAPPER_CONCLUSION.format(gain=document_production_stack.Results(leg).gain("three"))
-
-
-def page(legs):
-    """Returns docs/benchmarks.md."""
+def pages(legs: dict[str, Any]) -> dict[str, str]:
+    """Returns the text of both pages by their paths. They omit what was not measured."""
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
-    sections = [summary(legs)]
-    if "secured" in legs:
-        sections.append(document_secured.section(legs["secured"], value))
-    if "secured-traces" in legs:
-        sections.append(document_traffic.section(legs["secured-traces"], number))
-    if "long-lookups" in legs:
-        sections.append(document_traffic.long_lookups(legs["long-lookups"]))
-    if "commands" in legs:
-        sections.append(document_commands.section(legs["commands"]))
-    if "server-costs" in legs:
-        sections.append(document_server.section(legs["server-costs"], value))
-    if "routers" in legs:
-        sections.append(document_routing.routers_section(legs["routers"]))
-    if "production-stack" in legs:
-        sections.append(document_production_stack.section(legs["production-stack"]))
-    if "production-stack-cpu" in legs:
-        sections.append(document_production_stack.cpu_section(legs["production-stack-cpu"]))
-    if "trace" in legs:
-        sections.append(document_routing.trace_section(legs["trace"]))
-    if "vllm" in legs:
-        sections.append(real_engines(legs["vllm"]))
-    if "restarts" in legs:
-        sections.append(document_restarts.restarts(legs["restarts"]))
-    if FAILOVER_ROW in named:
-        sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s"),
-                                        freeze=value(named.get(FREEZE_ROW, {}).get("ours"), "s")))
-    if "storage" in legs:
-        sections.append(document_storage.section(legs["storage"]))
-    sections += [comparison("Event throughput with three replicas", THREE_REPLICAS, named), THREE_REPLICAS_NOTES,
-                 comparison("Lookup throughput", ONE_REPLICA, named), ONE_REPLICA_NOTES, FLEET_SIZE, METHOD]
-    return "".join(sections)
+
+    def of(leg: str, write: Callable[..., str], *formats: Callable[..., str]) -> str:
+        return write(legs[leg], *formats) if leg in legs else ""
+
+    main = [
+        INTRO.format(commands=of("commands", document_commands.conclusion), secured=of("secured", document_secured.conclusion),
+                     wrapper=of("production-stack", document_production_stack.conclusion)),
+        of("secured", document_secured.section, value),
+        of("long-lookups", document_traffic.long_lookups),
+        of("commands", document_commands.section),
+        LONG_COMMANDS,
+        of("production-stack", document_production_stack.section),
+        of("production-stack-cpu", document_production_stack.cpu_section),
+        failover(named),
+        comparison(EVENTS_TITLE, ENGINE_EVENTS, named) + EVENTS_NOTES,
+        METHOD,
+    ]
+    mp = [
+        MP_INTRO.format(routing=of("routers", document_routing.conclusion)),
+        of("secured-traces", document_traffic.section, number),
+        of("server-costs", document_server.section, value),
+        of("routers", document_routing.routers_section),
+        of("trace", document_routing.trace_section),
+        of("vllm", real_engines),
+        of("restarts", document_restarts.restarts),
+        of("storage", document_storage.section),
+        comparison(EVENTS_TITLE, MP_EVENTS, named) + EVENTS_NOTES + MP_EVENTS_NOTES,
+        comparison("Lookup throughput", ONE_REPLICA, named) + ONE_REPLICA_NOTES,
+        FLEET_SIZE,
+    ]
+    return {PAGE: "".join(main), MP_PAGE: "".join(mp)}
+
+
+def failover(named: dict[tuple[str, str], Any]) -> str:
+    if FAILOVER_ROW not in named:
+        return ""
+    return FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s"), freeze=value(named.get(FREEZE_ROW, {}).get("ours"), "s"))
 
 
 def comparison(title: str, rows: tuple[tuple[str, str, str], ...], named: dict[tuple[str, str], Any]) -> str:

@@ -26,15 +26,12 @@ class Case(NamedTuple):
 
     @property
     def policies(self) -> tuple[str, ...]:
-        """Returns the policies that are measured, beginning with the three wrappers."""
+        """Returns the policies that are measured, beginning with the wrapper."""
         if self.sessions:
-            return *WRAPPERS, "session"
-        return (*WRAPPERS, "history", "roundrobin") if self in STEADY else (*WRAPPERS, "roundrobin")
-
-    @property
-    def columns(self) -> list[str]:
-        """Returns the policies that the tables show."""
-        return [policy for policy in self.policies if policy not in EARLIER]
+            return "wrapper", "session"
+        if self.situation in CLIENTS:
+            return ("wrapper",)
+        return ("wrapper", "history", "roundrobin") if self in STEADY else ("wrapper", "roundrobin")
 
     def __str__(self) -> str:
         parts = [self.workload.name, f"{self.workload.cache} cache", SITUATIONS[self.situation][0].lower(),
@@ -42,8 +39,6 @@ class Case(NamedTuple):
         return ", ".join(filter(None, parts))
 
 
-EARLIER = {"0.11.0": "dc575ada", "0.10.0": "375511ba"}  # the commits of the earlier wrappers
-WRAPPERS = "wrapper", *EARLIER
 CPU_GIB = {"small": 5, "large": 160}  # LMCache's default, and the guide's setting
 # The fields of stack_replay.Run for each part of a case.
 ROUTERS: dict[str, dict[str, Any]] = {"one": {}, "three": {"routers": 3}, "restarted": {"restart": True}}
@@ -56,40 +51,50 @@ SITUATIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "crash": ("An engine crashes", {"event": "crash", **IMPATIENT}),
     "refuse": ("An engine refuses", {"event": "refuse", **IMPATIENT}),
     "hang": ("An engine hangs", {"event": "hang", **IMPATIENT, "timeout": 30}),
+    "failing": ("A client fails everywhere", {"client": "failing"}),
+    "job": ("A batch job does not stream", {"client": "job"}),
 }
+CLIENTS = "failing", "job"
 
 CODING = Workload("Coding", "large", "agents:0.2", 1024, 15, 20, 5)
 ASSISTANT = Workload("Assistant", "large", "assistant", 256, 3, 5, 1)
+SHORT_CHATS = Workload("Short chats", "large", "short:0.5", 256, 15, 2, 1)
 DOCUMENTS = Workload("Documents", "large", "documents", 256, 5, 5, 1)
 WORKLOADS = (
     CODING,
     Workload("Coding", "small", "agents:0.06", 1024, 15, 20, 25),  # These vary the most.
     *(Workload("Mooncake's chats", cache, "chat:0.75", 512, 15, 10, 1) for cache in ("large", "small")),
-    *(Workload("Short chats", cache, "short:0.5", 256, 15, 2, 1) for cache in ("large", "small")),
+    SHORT_CHATS,
+    SHORT_CHATS._replace(cache="small"),
 )
 STEADY = [Case(workload, routers) for workload in WORKLOADS for routers in ROUTERS]
 STEADY += [Case(workload, routers) for workload in (ASSISTANT, DOCUMENTS) for routers in ("one", "three")]
 WITH_IDS = [case._replace(sessions=True) for case in STEADY]
 EVENTS = [Case(ASSISTANT, routers, event) for event in ("join", "drain", "crash", "refuse", "hang") for routers in ("one", "three")]
 EVENTS += [Case(CODING, "one", situation) for situation in ("drain", "hang", "responses")]
-CASES = STEADY + WITH_IDS + EVENTS
+COMPARED = STEADY + WITH_IDS + EVENTS  # with other policies
+UNDISTURBED = [Case(CODING, "one"), Case(SHORT_CHATS, "one"), Case(SHORT_CHATS, "three")]
+CASES = COMPARED + [case._replace(situation=client) for case in UNDISTURBED for client in CLIENTS]
 AFTERMATH_MINUTES = 5  # the most that is measured after a restart or an event
 PROMPT_SIZES = (2000, 30_000)
 TOLERANCE = 1.1
 NAMES = {"history": "history alone", "roundrobin": "round robin", "session": "session affinity"}
 
+CONCLUSION = """\
+- **[Routing](#routing-with-production-stack) gains most with several routers.** With three, and coding sessions, the p90 time to first token
+  was {history} than with routers that know only their own history, and {affinity} than with session affinity.
+  A single router that never restarts gains little or nothing over its history, and its p90 can be [{loss}](#where-the-wrapper-is-behind).
+"""
+
 SECTION = """
 ## Routing with production-stack
 
-This benchmark compares [kvctrl's wrapper](routing.md#production-stack) with a router that has no kvctrl. The strongest such router
-applies the wrapper's cost function to its own **history** alone. The others are production-stack's round robin and session affinity.
-The wrappers of 0.11.0 and 0.10.0 run too, and [benchmarks.json](benchmarks.json) has their figures.
+This benchmark compares [kvctrl's wrapper](routing.md#production-stack) with three routers that have no kvctrl. One applies the wrapper's cost
+function to its own **history** alone. The others are production-stack's round robin, and its session affinity, which needs session IDs.
 
-On the coding sessions with the large cache, the wrapper's p90 time to first token is {three} than with history alone
-if there are three routers, and {restarted} in the five minutes after a router's restart. Where the index adds nothing, the wrapper is
-behind by the time that it waits for the prompt's tokens, which matters most for long prompts that are almost entirely cached.
-
-{misses}
+On the coding sessions with the large cache and three routers, the wrapper's p90 time to first token is {affinity} than with session
+affinity. It is {history} than with history alone, which overloads the fleet, so that its samples range from {overloaded}.
+In the five minutes after a single router's restart, it is {restarted} than with history alone, but {restarted_affinity} than with session affinity.
 
 The first table shows the p90 time to first token, and the token hit rate. Clients send session IDs only in its last two columns.
 
@@ -104,12 +109,27 @@ failed all three of the client's attempts, and the share that failed the first. 
 |---|---|---|---|---|
 {events}
 
+The third table shows the p90 and the hit rate with the wrapper, while another client shares the fleet. Its own requests are not counted.
+
+| Traffic | Routers | No other client | One whose requests fail | A batch job without streaming |
+|---|---|---|---|---|
+{clients}
+
 The coding figures are medians over {large_samples} samples, or {small_samples} with the small cache, and failures are means.
 These samples differ widely, so the wrapper's p90 is followed by its range. The other workloads have one sample each. The wrapper was tuned
-on other samples.{unmeasured}
+on other samples.{unmeasured}{notes}
 
-**Traffic.** The two public traces are those of the [benchmark with other routers](#routing-with-real-routers), and the rest is generated. Several
-routers get requests at random.
+### Where the wrapper is behind
+
+Where the index adds nothing, as with one router, the wrapper is behind history alone by the time that it waits for the prompt's tokens. That
+matters most for long prompts that are almost entirely cached.
+
+{misses}
+
+### The simulation
+
+**Traffic.** The two public traces are those of the [benchmark with other routers](mp/benchmarks.md#routing-with-real-routers), and the rest
+is generated. Several routers get requests at random.
 
 | Traffic | Description | Warm-up and measurement |
 |---|---|---|
@@ -123,12 +143,15 @@ routers get requests at random.
 is one that crashes. A refusing engine returns 503 for two minutes, and a hung one is restarted after 150 s. The router fails over once, as in the
 guide. Clients wait 60 s for a first token, or 30 s in the case of the hang.
 
+**Other clients** send unique prompts of 1,024 tokens. One sends a request every second, which gets 500 from every engine. The job sends
+48 at once every minute, whose answers take 20 s. It is interrupted after 10 s, and restarted 5 s later.
+
 **Fleet.** Four simulated engines stand for an 8B model on 80 GB GPUs, with the engine plugin. Each caches 448,000 tokens on its GPU. Its CPU cache is
 either LMCache's default of 5 GiB (41,000 tokens) or the guide's 160 GiB (1.3 million), and both caches evict the least recently used chunks. An
 engine prefills 10,000 tokens per second, one prompt at a time, and loads 150,000 from the CPU cache. It then streams the response for 5 s, which
-takes 1/64 of its capacity. Without streaming, a router cannot tell a waiting request from a running one, and balances less well.
+takes 1/64 of its capacity.
 
-**Method.** The wrappers, the router's two policies and its request statistics are the real code, from production-stack a6c01db0. They run in
+**Method.** The wrapper, the router's two policies and its request statistics are the real code, from production-stack a6c01db0. They run in
 virtual time, without the router's HTTP server. The index is simulated, and shows the CPU caches without delay. Every call of the wrapper takes
 1 ms. Tokenizing takes 7 ms per 1,000 tokens, as it did in vLLM 0.33, and a request that is looked up pays for it twice.
 
@@ -139,7 +162,7 @@ CPU = """
 ### The router's CPU time
 
 The real router gets new chats, eight at a time, and the wrapper looks up every one. The engines and kvctrl are mocks without TLS. They respond
-at once and in one piece, so the router has none of its usual work of streaming.
+at once and in one piece, so the router has none of its usual work of streaming.{notes}
 
 | Prompt | `session` logic | Wrapper | Ratio |
 |---|---|---|---|
@@ -178,18 +201,23 @@ class Results:
     def failed(self, case: Case, policy: str) -> float:
         return fmean(self.samples(case, policy, "failed")) if case in EVENTS else 0
 
-    def gain(self, routers: str) -> str:
-        """Compares the wrapper with history alone, on the coding sessions."""
+    def gain(self, routers: str, policy: str) -> str:
+        """Compares the wrapper with another policy on the coding sessions. Only session affinity gets session IDs."""
         case = Case(CODING, routers)
-        ratio = self.p90(case, "history") / self.p90(case, "wrapper")
+        ratio = self.p90(case._replace(sessions=policy == "session"), policy) / self.p90(case, "wrapper")
         return f"{ratio:.1f} times lower" if ratio >= 1 else f"{1 / ratio:.1f} times higher"
+
+    def loss(self) -> str:
+        """Says how far one router is behind its history alone, at worst."""
+        ratio = max(self.p90(case, "wrapper") / self.p90(case, "history") for case in self.measured(STEADY) if case.routers == "one")
+        return f"up to {ratio - 1:.0%} higher"
 
     def misses(self) -> str:
         """Names the cases in which the wrapper is more than 10% behind another policy, or behind itself without session IDs."""
-        shortfalls = {case: self._shortfalls(case) for case in self.measured(CASES)}
+        shortfalls = {case: self._shortfalls(case) for case in self.measured(COMPARED)}
         lines = [f"\n- {case}: {'; '.join(found)}" for case, found in shortfalls.items() if found]
-        summary = (f"In {len(shortfalls) - len(lines)} of {len(shortfalls)} cases, its p90 and its failures are within 10% of every alternative's, "
-                   "or better, and session IDs cost at most 10%.")
+        summary = (f"In {len(shortfalls) - len(lines)} of {len(shortfalls)} cases, the wrapper's p90 and failures are at most 10% worse than "
+                   "the best alternative's, including its own without session IDs.")
         return summary + (" The others are:\n" + "".join(lines) if lines else "")
 
     def unmeasured(self) -> str:
@@ -201,34 +229,43 @@ class Results:
         for case in self.measured(STEADY):
             workload, rate = case.workload, median(self.samples(case._replace(routers="one"), "wrapper", "requests_per_second"))
             traffic = f"{workload.name}, {rate:.1f} requests/s, {CPU_GIB[workload.cache]} GiB" if case.routers == "one" else ""
-            cells = [f"{self._wait(shown, policy)}, {median(self.samples(shown, policy, 'hit_rate')):.0f}%"
-                     for shown in (case, case._replace(sessions=True)) for policy in shown.columns]
+            cells = [self._wait_and_hits(shown, policy) for shown in (case, case._replace(sessions=True)) for policy in shown.policies]
             lines.append(f"| {traffic} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
     def events_table(self) -> str:
         lines = []
         for case in self.measured(EVENTS):
-            cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.columns]
+            cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.policies]
             event = f"{case.workload.name} | {SITUATIONS[case.situation][0]}" if case.routers == "one" else "|"
             lines.append(f"| {event} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
+    def clients_table(self) -> str:
+        lines = []
+        for case in self.measured(UNDISTURBED):
+            cells = [self._wait_and_hits(case._replace(situation=situation), "wrapper") for situation in ("steady", *CLIENTS)]
+            lines.append(f"| {case.workload.name} | {case.routers.capitalize()} | {' | '.join(cells)} |")
+        return "\n".join(lines)
+
     def _shortfalls(self, case: Case) -> list[str]:
         ours, others = self.p90(case, "wrapper"), case.policies[1:]
-        rivals = {f"with {NAMES.get(policy, policy)}": self.p90(case, policy) for policy in others}
+        rivals = {f"with {NAMES[policy]}": self.p90(case, policy) for policy in others}
         if case.sessions:
             rivals["without them"] = self.p90(case._replace(sessions=False), "wrapper")
         behind = [f"{ours / p90 - 1:.0%} higher than {name}" for name, p90 in rivals.items() if ours > TOLERANCE * p90]
         shortfalls = ["the p90 is " + ", and ".join(behind)] if behind else []
         safest = min(others, key=lambda policy: self.failed(case, policy))
         if self.failed(case, "wrapper") > TOLERANCE * self.failed(case, safest):
-            shortfalls.append(f"{self.failed(case, 'wrapper'):.2g}% fail, against {self.failed(case, safest):.2g}% with {NAMES.get(safest, safest)}")
+            shortfalls.append(f"{self.failed(case, 'wrapper'):.2g}% fail, against {self.failed(case, safest):.2g}% with {NAMES[safest]}")
         return shortfalls
 
     def _wait(self, case: Case, policy: str) -> str:
         waits = self.samples(case, policy)
         return f"{median(waits):.3g} s" + (f" ({min(waits):.3g} to {max(waits):.3g})" if policy == "wrapper" and len(waits) > 2 else "")
+
+    def _wait_and_hits(self, case: Case, policy: str) -> str:
+        return f"{self._wait(case, policy)}, {median(self.samples(case, policy, 'hit_rate')):.0f}%"
 
     def _outcome(self, case: Case, policy: str) -> str:
         if case.situation == "join":
@@ -236,10 +273,26 @@ class Results:
         return f"{self.failed(case, policy):.1f}%, {fmean(self.samples(case, policy, 'retried')):.1f}%"
 
 
+def conclusion(leg: dict[str, Any]) -> str:
+    results = Results(leg)
+    return CONCLUSION.format(history=results.gain("three", "history"), affinity=results.gain("three", "session"), loss=results.loss())
+
+
+def quoted_figures(leg: dict[str, Any]) -> dict[str, str]:
+    """Returns the figures that the overview quotes, by section."""
+    results = Results(leg)
+    gains = f"{results.gain('three', 'history')} than with history alone, and {results.gain('three', 'session')} than with session affinity"
+    return {"routing-with-production-stack": gains, "where-the-wrapper-is-behind": results.loss()}
+
+
 def section(leg: dict[str, Any]) -> str:
     results = Results(leg)
-    return SECTION.format(three=results.gain("three"), restarted=results.gain("restarted"), misses=results.misses(),
-                          steady=results.steady_table(), events=results.events_table(),
+    overloaded = results.samples(Case(CODING, "three"), "history")
+    return SECTION.format(history=results.gain("three", "history"), affinity=results.gain("three", "session"),
+                          overloaded=f"{min(overloaded):.0f} to {max(overloaded):.0f} s",
+                          restarted=results.gain("restarted", "history"), restarted_affinity=results.gain("restarted", "session"),
+                          steady=results.steady_table(), events=results.events_table(), clients=results.clients_table(),
+                          misses=results.misses(), notes="".join(f"\n\n{note}" for note in leg["notes"]),
                           large_samples=len(results.seeds(Case(CODING, "one"))), small_samples=len(results.seeds(Case(WORKLOADS[1], "one"))),
                           unmeasured=results.unmeasured())
 
@@ -249,4 +302,4 @@ def cpu_section(leg: dict[str, Any]) -> str:
     for size in PROMPT_SIZES:
         theirs, ours = (found[cpu_row_name(logic, size)] for logic in ("session", "kvaware"))
         rows.append(f"| {size:,} tokens | {theirs:.1f} ms | {ours:.1f} ms | {ours / theirs:.1f} |")
-    return CPU.format(rows="\n".join(rows))
+    return CPU.format(rows="\n".join(rows), notes="".join(f" {note}" for note in leg["notes"]))

@@ -1,4 +1,4 @@
-"""The sections of docs/benchmarks.md about the cost of real requests."""
+"""The sections of the benchmarks about the cost of real requests."""
 
 from collections.abc import Callable
 from typing import Any

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +13,6 @@ from document_production_stack import (
     AFTERMATH_MINUTES,
     CASES,
     CPU_GIB,
-    EARLIER,
     EVENTS,
     PROMPT_SIZES,
     ROUTERS,
@@ -43,17 +41,12 @@ class Job(NamedTuple):
     seed: int
 
     @property
-    def version(self) -> str:
-        """Names the wrapper to load. The router's own policies use only its statistics, so an unchanging one serves."""
-        return "wrapper" if self.policy in ("wrapper", "history") else self.policy if self.policy in EARLIER else next(iter(EARLIER))
-
-    @property
     def run(self) -> dict[str, Any]:
         """Returns the fields of stack_replay.Run."""
         case, workload = self.case, self.case.workload
         fields = {"workload": f"{workload.sample}-{self.seed}{'.jsonl' * (workload in WORKLOADS)}", "chunk_tokens": workload.chunk_tokens,
                   "warm_up_minutes": workload.warm_up_minutes, "minutes": workload.minutes, "cpu_gib": CPU_GIB[workload.cache],
-                  "policy": "wrapper" if self.policy in EARLIER else self.policy, "sessions": case.sessions}
+                  "policy": self.policy, "sessions": case.sessions}
         fields |= ROUTERS[case.routers] | SITUATIONS[case.situation][1]
         if "restart" in fields or "event" in fields:
             fields["minutes"] = min(workload.minutes, AFTERMATH_MINUTES)
@@ -82,9 +75,7 @@ def compare(leg: Leg) -> list[Row]:
     leg.commands += [f"go run ./bench/internal/routerbench -chat $TRACE -agents $AGENT_TRACE {' '.join(flags)} -write-workloads .",
                      "$PRODUCTION_STACK bench/stack_replay.py"]
     jobs = plan(seeds)
-    with ThreadPoolExecutor() as pool:
-        parts = pool.map(lambda version: replay(python, version, [job for job in jobs if job.version == version], home), ("wrapper", *EARLIER))
-        results = {job: result for part in parts for job, result in part.items()}
+    results = replay(python, jobs, home)
     return [Row("R8", row_name(*job, figure), FIGURES[figure][0], FIGURES[figure][1] * results[job][figure])
             for job in jobs for figure in job.figures]
 
@@ -95,9 +86,9 @@ def plan(seeds: int) -> list[Job]:
     return sorted(jobs, key=lambda job: (job.seed, job.case.workload.sample, job.case.situation == "responses"))
 
 
-def replay(python: str, version: str, jobs: list[Job], home: str) -> dict[Job, dict[str, float]]:
-    """Runs jobs with one version of the wrapper. home has the workloads."""
-    client = Path(ROOT if version == "wrapper" else extract_client(version, home), CLIENT)
+def replay(python: str, jobs: list[Job], home: str) -> dict[Job, dict[str, float]]:
+    """Runs jobs with the workloads in home."""
+    client = Path(ROOT, CLIENT)
     code = digest(*sorted(client.rglob("*.py")), *(Path(ROOT, "bench", name) for name in REPLAY))
     command = [python, os.path.join(ROOT, "bench", "stack_replay.py")]
     RESULTS.mkdir(parents=True, exist_ok=True)
@@ -112,7 +103,7 @@ def replay(python: str, version: str, jobs: list[Job], home: str) -> dict[Job, d
                 print(run, file=process.stdin, flush=True)
                 figures = process.stdout.readline()
                 if not figures:
-                    raise GaveUp(f"the replay of {run} has failed with {version}")
+                    raise GaveUp(f"the replay of {run} has failed")
                 saved.write_text(figures)
             results[job] = json.loads(saved.read_text())
     return results
@@ -121,17 +112,6 @@ def replay(python: str, version: str, jobs: list[Job], home: str) -> dict[Job, d
 @cache
 def digest(*files: Path) -> str:
     return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
-
-
-def extract_client(version: str, home: str) -> str:
-    directory = os.path.join(home, version)
-    os.makedirs(directory, exist_ok=True)
-    try:
-        archive = subprocess.run(["git", "archive", EARLIER[version], CLIENT], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
-        subprocess.run(["tar", "-x"], cwd=directory, input=archive, check=True)
-    except subprocess.CalledProcessError as error:
-        raise GaveUp(f"the wrapper of {version} is not in this clone's history: {error}") from None
-    return directory
 
 
 def overhead(leg: Leg) -> list[Row]:

@@ -17,7 +17,6 @@ PREFILL_SPEED = 10_000
 LOAD_SPEED = 150_000  # from CPU memory to the GPU, about 20 GB/s
 TOKENIZE_SPEED = 145_000  # vLLM 0.33 took 794 ms for 115,000 tokens.
 
-DECODE_TIME = 5  # seconds
 MAX_STREAMS = 64  # Each response that an engine is streaming takes one part in this many of its capacity.
 
 
@@ -39,6 +38,12 @@ EVENTS: dict[str, dict[float, State]] = {
     "refuse": {0: State.REFUSING, 120: State.SERVING},
     "crash": {0: State.DOWN, 60: State.SERVING},
 }
+
+
+class CannotConnect(ConnectionError):
+    """Stands for aiohttp's ClientConnectorError."""
+
+    os_error = ConnectionRefusedError()
 
 
 class Cache:
@@ -83,11 +88,11 @@ class Engine:
             self.gpu.clear()
             self.cpu.clear()
 
-    def status(self) -> int:
+    def status(self, request: Request) -> int:
         """Returns the status of the response to a new request."""
         if self.state is State.DOWN:
-            raise ConnectionRefusedError
-        return 500 if self.state is State.DRAINING else 503 if self.state is State.REFUSING else 200
+            raise CannotConnect
+        return 500 if self.state is State.DRAINING or request.fails else 503 if self.state is State.REFUSING else 200
 
     async def prefill(self, request: Request) -> int:
         """Returns at the first token, with the number of tokens that were cached."""
@@ -104,10 +109,10 @@ class Engine:
             self.cpu.store(request)
         return cached
 
-    async def decode(self) -> None:
+    async def decode(self, request: Request) -> None:
         self._streams += 1
         try:
-            await asyncio.sleep(DECODE_TIME)
+            await asyncio.sleep(request.decode_seconds)
         finally:
             self._streams -= 1
 

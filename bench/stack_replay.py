@@ -12,13 +12,14 @@ import json
 import logging
 import random
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
 from stack_fleet import EVENTS, Engine
 from stack_router import SESSION_KEY, Call, Router, Workload
-from stack_traffic import CHATS, GENERATORS, Request, read_conversations
+from stack_traffic import CHATS, GENERATORS, Request, read_conversations, unique_request
 from virtual_loop import VirtualLoop
 
 ENGINES = 4
@@ -43,6 +44,7 @@ class Run:
     restart: bool = False  # of the routers, at the end of the warm-up
     event: str = "none"  # what happens to the first engine
     timeout: float | None = None  # how many seconds a client waits for a first token
+    client: str | None = None  # a key of CLIENTS. It begins after the warm-up, and its own requests are not measured.
 
 
 class Served(NamedTuple):
@@ -53,19 +55,43 @@ class Served(NamedTuple):
     cached: int
 
 
-async def attempt(run: Run, router: Router, request: Request) -> tuple[Engine, int] | None:
+async def attempt(run: Run, router: Router, request: Request, timeout: float | None) -> tuple[Engine, int] | None:
     """Returns at the first token, with its engine and the number of cached tokens, or when the request has failed."""
     loop = asyncio.get_running_loop()
     call = Call(request, {SESSION_KEY: str(request.session)} if run.sessions else {}, {"path": request.api}, loop.create_future())
     handler = loop.create_task(router.handle(call))
     handler.add_done_callback(lambda _: None if call.served.done() else call.served.set_result(None))
-    timer = loop.call_later(run.timeout, handler.cancel) if run.timeout else None
+    timer = loop.call_later(timeout, handler.cancel) if timeout else None
     result = await call.served
     if timer:
         timer.cancel()
     if handler.done() and not handler.cancelled():
         handler.result()  # An exception is a bug, and ends the run.
     return result
+
+
+Send = Callable[[Request, float | None], None]  # makes one attempt with a timeout, and does not wait for it
+
+
+async def failing_client(send: Send, chunk_tokens: int) -> None:
+    """Sends a new request every second, to which every engine responds with 500."""
+    for number in itertools.count(1):
+        send(unique_request(number, 1024, chunk_tokens, fails=True), None)
+        await asyncio.sleep(1)
+
+
+async def batch_job(send: Send, chunk_tokens: int) -> None:
+    """Sends a batch of long answers every minute, without streaming. Each batch is interrupted once, and restarted."""
+    size, interrupt_at, restart_at = 48, 10, 15
+    for first in itertools.count(1, size):
+        batch = [unique_request(first + i, 1024, chunk_tokens, streams=False, decode_seconds=20) for i in range(size)]
+        for timeout, pause in (interrupt_at, restart_at), (None, 60 - restart_at):
+            for request in batch:
+                send(request, timeout)
+            await asyncio.sleep(pause)
+
+
+CLIENTS = {"failing": failing_client, "job": batch_job}
 
 
 async def replay(run: Run, workload: Workload) -> dict[str, float]:
@@ -82,7 +108,7 @@ async def replay(run: Run, workload: Workload) -> dict[str, float]:
         for attempts, pause in enumerate(BACKOFF, 1):
             if pause:
                 await asyncio.sleep(pause)
-            result = await attempt(run, balancer.choice(after if loop.time() >= start else before), request)
+            result = await attempt(run, balancer.choice(after if loop.time() >= start else before), request, run.timeout)
             if result:
                 return Served(request, loop.time() - sent, attempts, *result)
         return None
@@ -96,7 +122,22 @@ async def replay(run: Run, workload: Workload) -> dict[str, float]:
                 measured.append(served)
             earliest = loop.time() + THINK_TIME
 
-    await asyncio.gather(*(converse(turns) for turns in workload.conversations if turns[0].arrival <= end))
+    async def disturb(client: str) -> None:
+        balancer = random.Random(0)
+
+        def send_once(request: Request, timeout: float | None) -> None:
+            workload.add(request)
+            attempts.append(loop.create_task(attempt(run, balancer.choice(after), request, timeout)))
+
+        attempts: list[asyncio.Task[object]] = []
+        await asyncio.sleep(start)
+        task = loop.create_task(CLIENTS[client](send_once, run.chunk_tokens))
+        await asyncio.sleep(end - start)
+        task.cancel()
+        await asyncio.gather(*attempts)
+
+    others = [disturb(run.client)] if run.client else []
+    await asyncio.gather(*others, *(converse(turns) for turns in workload.conversations if turns[0].arrival <= end))
     await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)  # the last streams
     served = sorted(filter(None, measured), key=lambda served: served.wait)
     first_minute = [one.engine for one in served if one.request.arrival < start + 60]
@@ -121,7 +162,7 @@ def read_workload(name: str, chunk_tokens: int, api: str) -> Workload:
 def measure(run: Run) -> dict[str, float]:
     workload = read_workload(run.workload, run.chunk_tokens, run.api)
     loop = VirtualLoop()
-    with workload.patched(loop.time):
+    with workload.patched():
         return loop.run(replay(run, workload))
 
 

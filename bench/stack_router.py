@@ -1,7 +1,4 @@
-"""Runs production-stack's routing logic and kvctrl's wrapper among simulated engines, without a network.
-
-The wrapper is the one on the Python path, from version 0.10.0 on.
-"""
+"""Runs production-stack's routing logic and kvctrl's wrapper among simulated engines, without a network."""
 
 from __future__ import annotations
 
@@ -11,10 +8,9 @@ import inspect
 import itertools
 import json
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -23,15 +19,10 @@ from vllm_router.routers.routing_logic import RoundRobinRouter, SessionRouter  #
 
 import kvctrl  # type: ignore[import-not-found]
 from kvctrl import production_stack
+from kvctrl._routing.prompt import Prompt  # type: ignore[import-not-found]
+from kvctrl._routing.request_stats import AbortAwareMonitor  # type: ignore[import-not-found]
 from stack_fleet import TOKENIZE_SPEED, Engine, State
-from stack_traffic import MESSAGES, RESPONSES, Request, body_for
-
-IS_0_10 = kvctrl.__version__.startswith("0.10.")
-if IS_0_10:
-    from kvctrl._router_stats import AbortAwareMonitor  # type: ignore[import-not-found]
-else:
-    from kvctrl._routing.prompt import Prompt  # type: ignore[import-not-found]
-    from kvctrl._routing.request_stats import AbortAwareMonitor  # type: ignore[import-not-found]
+from stack_traffic import RESPONSES, Request, body_for
 
 SESSION_KEY = "x-session-id"
 REROUTES = 1  # as in the guide
@@ -41,18 +32,18 @@ ROUND_TRIP = 0.001  # of each call that the wrapper makes
 STATS_WINDOW, SCRAPE_INTERVAL = 60, 30  # the router's defaults
 
 CREATED, TOKEN = b'data: {"type":"response.created"}\n\n', b'data: {"delta":"x"}\n\n'
+STREAM, JSON = {"content-type": "text/event-stream"}, {"content-type": "application/json"}
 ANY_REQUEST = httpx.Request("GET", "http://engine")
 
 
 @dataclass(frozen=True)
 class Tokens:
-    """Stands for the token IDs of a request. If they lack its beginning, they match nothing."""
+    """Stands for the token IDs of a request."""
 
     request: Request
-    missing: int = 0
 
     def __len__(self) -> int:
-        return self.request.length - self.missing
+        return self.request.length
 
 
 class Workload:
@@ -60,21 +51,25 @@ class Workload:
 
     def __init__(self, conversations: list[list[Request]]) -> None:
         self.conversations = conversations
-        self.requests = [request for turns in conversations for request in turns]
-        self.bodies = {request: body_for(request.api, "", str(number)) for number, request in enumerate(self.requests)}
+        self.requests: list[Request] = []
+        self.bodies: dict[Request, dict[str, Any]] = {}
         self._prompts: dict[int, Any] = {}
+        for request in itertools.chain.from_iterable(conversations):
+            self.add(request)
+
+    def add(self, request: Request) -> None:
+        if request not in self.bodies:
+            self.bodies[request] = body_for(request.api, "", str(len(self.requests)))
+            self.requests.append(request)
 
     @staticmethod
     def number(body: dict[str, Any]) -> int:
         return int(body.get("prompt") or (body.get("messages") or body["input"])[-1]["content"])
 
     @contextlib.contextmanager
-    def patched(self, now: Callable[[], float]) -> Iterator[None]:
-        """Makes the wrapper see the real prompts, and virtual time."""
+    def patched(self) -> Iterator[None]:
+        """Makes the wrapper see the real prompts."""
         patches: dict[str, Any] = {
-            "production_stack.time": SimpleNamespace(monotonic=now),
-            "_prompts.truncate": lambda tokens, body: tokens and tokens[0],
-        } if IS_0_10 else {
             "_routing.prompt.Prompt.of": partial(self._describe, Prompt.of),
             "_routing.tokenizer.JsonTokens": lambda text: Tokens(self.requests[int(text[1:-1])]),
             "_routing.engine.Engine.wait_for": lambda engine, timeout, call: call,  # No call times out.
@@ -102,20 +97,17 @@ class Network:
         self._connect(url)
         return respond(200, b'{"data":[{"id":"sim"}]}')
 
-    async def post(self, url: str, **arguments: Any) -> Any:
+    async def post(self, url: str, content: bytes, **_: object) -> httpx.Response:
         if self._connect(url).state is State.DRAINING:
             return respond(500, b"")
-        number = self._workload.number(arguments.get("json") or json.loads(arguments["content"]))
+        number = self._workload.number(json.loads(content))
         request = self._workload.requests[number]
         await asyncio.sleep(ROUND_TRIP + request.length / TOKENIZE_SPEED)
-        if url.endswith("/render"):
-            return respond(200, b'{"token_ids":[%d]}' % number)
-        tokens = Tokens(request, request.system_tokens if request.api == MESSAGES else 0)  # /tokenize ignores the field "system".
-        return SimpleNamespace(raise_for_status=lambda: SimpleNamespace(json=lambda: {"tokens": [tokens]}))
+        return respond(200, b'{"token_ids":[%d]}' % number)
 
     async def query(self, tokens: Tokens, *_: object, **__: object) -> Any:
         await asyncio.sleep(ROUND_TRIP)
-        prefixes = {engine.name: engine.cpu.prefix(tokens.request) for engine in self._engines.values() if not tokens.missing}
+        prefixes = {engine.name: engine.cpu.prefix(tokens.request) for engine in self._engines.values()}
         return kvctrl.Query(replica="simulated", instances={name: kvctrl.Reach(n, 0, n, n) for name, n in prefixes.items() if n})
 
     async def instance(self, url: str) -> str | None:
@@ -155,7 +147,7 @@ def new_logic(policy: str, network: Network) -> Any:
         return new_instance(SessionRouter, SESSION_KEY)
     with (mock.patch.dict(os.environ, KVCTRL_ADDR="http://simulated"),
           mock.patch.object(production_stack, "AsyncClient", return_value=network),
-          mock.patch.object(*(httpx, "AsyncClient") if IS_0_10 else (production_stack, "http_client"), return_value=network)):
+          mock.patch.object(production_stack, "http_client", return_value=network)):
         logic = new_instance(production_stack.KvctrlRouter, SESSION_KEY)
     logic.max_instance_failover_reroute_attempts = REROUTES
     if policy == "history":  # As during an outage of kvctrl, it tokenizes nothing.
@@ -165,7 +157,7 @@ def new_logic(policy: str, network: Network) -> Any:
 
 @dataclass
 class Call:
-    """One HTTP request to a router. served gets its engine and the number of cached tokens at the first token, or None."""
+    """One HTTP request to a router. served gets its engine and the number of cached tokens at the first output, or None."""
 
     simulated: Request
     headers: dict[str, str]
@@ -187,8 +179,7 @@ class Router:
         self._ids = itertools.count()
         self._scraped: set[str] = set()
         self._next_scrape = 0.0
-        observes = policy in ("wrapper", "history") and hasattr(production_stack, "observed")
-        self._forward = production_stack.observed(self._process) if observes else self._process
+        self._forward = production_stack.observed(self._process) if policy in ("wrapper", "history") else self._process
 
     async def handle(self, call: Call) -> None:
         """Returns when the response has ended, in whichever way."""
@@ -214,19 +205,29 @@ class Router:
             return
 
     async def _process(self, call: Call, body: bytes, url: str) -> AsyncIterator[Any]:
-        """Stands for the router's process_request. Like vLLM, an engine sends the headers at once."""
+        """Stands for the router's process_request. Like vLLM, an engine sends the headers of a stream at once, and others with the body."""
         now, engine, request_id = asyncio.get_running_loop().time, self._engines[url], next(self._ids)
         self._monitor.on_new_request(url, request_id, now())
-        status = engine.status()
-        yield {"content-type": "text/event-stream" if status == 200 else "application/json"}, status
-        if status == 200:
-            if call.simulated.api == RESPONSES:
+        request = call.simulated
+        status = engine.status(request)
+        if status != 200:
+            yield JSON, status
+        elif request.streams:
+            yield STREAM, status
+            if request.api == RESPONSES:
                 self._monitor.on_request_response(url, request_id, now())
                 yield CREATED
-            cached = await engine.prefill(call.simulated)
-            if call.simulated.api != RESPONSES:
+            cached = await engine.prefill(request)
+            if request.api != RESPONSES:
                 self._monitor.on_request_response(url, request_id, now())
             call.served.set_result((engine, cached))
             yield TOKEN
-            await engine.decode()
+            await engine.decode(request)
+        else:
+            cached = await engine.prefill(request)
+            await engine.decode(request)
+            yield JSON, status
+            self._monitor.on_request_response(url, request_id, now())
+            call.served.set_result((engine, cached))
+            yield b"{}"
         self._monitor.on_request_complete(url, request_id, now())

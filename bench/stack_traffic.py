@@ -27,6 +27,9 @@ class Request:
     reply_at: int = 0  # where the model's last reply begins, if there is one
     system_tokens: int = 0
     api: str = CHATS
+    streams: bool = True
+    fails: bool = False  # on every engine, as if the host of an image were down
+    decode_seconds: float = 5
 
     @cached_property
     def full_chunks(self) -> list[int]:
@@ -104,6 +107,12 @@ def documents(seed: int, seconds: float) -> Iterator[list[Request]]:
 
 
 GENERATORS = {"assistant": assistant, "documents": documents}
+
+
+def unique_request(number: int, length: int, chunk_tokens: int, **fields: Any) -> Request:
+    """Returns a request that shares no prefix with those of a workload, or with one that has another number."""
+    first = -(10**9 + number) << 16
+    return Request(0, -number, length, chunk_tokens, list(range(first, first + math.ceil(length / chunk_tokens))), **fields)
 
 
 def arrivals(rng: random.Random, per_second: float, seconds: float) -> Iterator[tuple[int, float]]:

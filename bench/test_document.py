@@ -39,8 +39,9 @@ class PageTest(unittest.TestCase):
         for leg, what, _ in document.SHOWN:
             if leg in legs:
                 self.assertIn(what, [row["what"] for row in legs[leg]["rows"]])
-        with open(os.path.splitext(document.RESULTS)[0] + ".md") as f:
-            self.assertEqual(f.read(), document.page(legs))
+        for page, text in document.pages(legs).items():
+            with open(page) as f:
+                self.assertEqual(f.read(), text)
 
 
 class SecuredTest(unittest.TestCase):
@@ -97,7 +98,7 @@ class QuotedFiguresTest(unittest.TestCase):
                     self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
                     self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
                 self.assertIn("[2.0 times as many requests]", self.updated(document.MP_OVERVIEW))
-                self.assertIn("1.0 to 3.0 times", document.page(self.legs))
+                self.assertIn("1.0 to 3.0 times", document.pages(self.legs)[document.MP_PAGE])
 
     def test_missing_figure_is_an_error(self):
         with self.assertRaisesRegex(ValueError, "0 links"):

@@ -40,7 +40,7 @@ class EngineTest(unittest.TestCase):
     def test_streams_slow_the_prefill(self) -> None:
         async def prefill_beside(streams: int) -> float:
             engine = Engine(0, 5)
-            decoding = asyncio.gather(*(engine.decode() for _ in range(streams)))
+            decoding = asyncio.gather(*(engine.decode(request(0, CHUNK)) for _ in range(streams)))
             await engine.prefill(request(0, PREFILL_SPEED))
             seconds = asyncio.get_running_loop().time() - PREFILL_SPEED / TOKENIZE_SPEED
             await decoding
