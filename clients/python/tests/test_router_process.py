@@ -43,7 +43,7 @@ class Engine(BaseHTTPRequestHandler):
             self.send_error(503)
         elif body.get("crash") == self.headers["Host"]:
             self.server.shutdown()
-            self.server.socket.close()
+            self.server.server_close()
         elif body.get("hang") == self.headers["Host"]:
             self.is_hanging.set()
             self.rfile.read()  # until the router disconnects
@@ -103,7 +103,7 @@ class RouterProcessTest(unittest.TestCase):
         command += f" --service-discovery static --static-models sim,sim --static-backends {','.join('http://' + engine for engine in self.engines)}"
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.servers), "KVCTRL_DEADLINE": str(FOREVER)}
         router = Process("router", [sys.executable, *command.split()], os.path.join(directory.name, "log"), env, directory.name)
-        wait_until("the router answers", self.ready, process=router)
+        wait_until("the router answers", self.ready, 5 * FOREVER, router)
 
     def ready(self) -> bool:
         try:

@@ -31,7 +31,7 @@ class Backend(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body = {"engine": self.headers["Host"], "path": self.path, "instances": {}, "token_ids": [1], "data": [{"id": "m"}]}
+        body: dict[str, Any] = {"engine": self.headers["Host"], "path": self.path, "instances": {}, "token_ids": [1], "data": [{"id": "m"}]}
         content = b"" if self.path == "/metrics" else json.dumps(body).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
