@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/executor"
@@ -51,6 +52,8 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 			clear + `,"tokens":null,"comment":"x","request_id":"r","client_id":"c","extra":{"dry_run":1}}`},
 		{"alias of should_copy", "/move", move + `,"copy":true}`},
 		{"pin is not destructive", "/pin?tier=l1", clear + `,"tokens":[1],"tier":"l1"}`},
+		{"no scope in another spelling", "/pin?tenant=&trace=1", clear + `,"tokens":[1],"model":"m","tenant":null,` +
+			`"lora":"","kv_transfer_params":{"do_remote_decode":true},"metadata":{"tenant":"a"}}`},
 		{"neither a dry run nor a TTL", "/compress?dry_run=false",
 			clear + `,"method":"cachegen","dry_run":false,"ttl":null,"ttl_seconds":0}`},
 	} {
@@ -63,15 +66,18 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 	}
 }
 
+const promptTarget = `"instance_id":"a","location":"local_cpu","tokens":[1]`
+
+// writeBodies has the fields of a valid request for each route that changes something.
+var writeBodies = map[string]string{
+	"/clear": `"instance_id":"a","location":"local_cpu"`, "/pin": promptTarget, "/unpin": promptTarget,
+	"/compress": promptTarget + `,"method":"cachegen"`, "/decompress": promptTarget + `,"method":"cachegen"`,
+	"/move":         `"old_position":["a","local_cpu"],"new_position":["b","local_cpu"],"tokens":[1]`,
+	"/admin/forget": `"instance_id":"a"`, "/admin/leave": `"node_id":"n2"`, "/admin/transfer": `"node_id":"n2"`,
+	"/admin/join": `"node_id":"n2","peer_addr":"n2:9400","url":"http://n2:9000"`, "/admin/snapshot": `"x":1`,
+}
+
 func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
-	const prompt = `"instance_id":"a","location":"local_cpu","tokens":[1]`
-	bodies := map[string]string{
-		"/clear": `"instance_id":"a","location":"local_cpu"`, "/pin": prompt, "/unpin": prompt,
-		"/compress": prompt + `,"method":"cachegen"`, "/decompress": prompt + `,"method":"cachegen"`,
-		"/move":         `"old_position":["a","local_cpu"],"new_position":["b","local_cpu"],"tokens":[1]`,
-		"/admin/forget": `"instance_id":"a"`, "/admin/leave": `"node_id":"n2"`, "/admin/transfer": `"node_id":"n2"`,
-		"/admin/join": `"node_id":"n2","peer_addr":"n2:9400","url":"http://n2:9000"`, "/admin/snapshot": `"x":1`,
-	}
 	r := newRig(t, func(o *Options) {
 		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
 	})
@@ -80,7 +86,7 @@ func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
 		if rt.Method == "GET" || rt.Role == access.Read {
 			continue
 		}
-		body, ok := bodies[rt.Path]
+		body, ok := writeBodies[rt.Path]
 		if !ok && !rt.File {
 			t.Errorf("the test has no body for %s", rt.Path)
 		}
@@ -92,4 +98,50 @@ func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
 		}
 	}
 	wantResponse(t, r.post("/lookup?dry_run=true", `{"tokens":[1],"ttl_seconds":60}`), 200, "layout_info")
+}
+
+// TestWrites_RejectScopesInOtherSpellings tests that no route that changes anything ignores a scope, and that the error
+// has the spelling that the route takes.
+func TestWrites_RejectScopesInOtherSpellings(t *testing.T) {
+	const tenant, tags, adapter = "field cache_salt", "object tags", "lora_name and lora_path"
+	r := newRig(t, func(o *Options) {
+		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
+	})
+	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
+		t.Errorf("%s was executed", c.Kind)
+		return registry.Event{}, executor.ErrBusy
+	}
+	for _, rt := range r.s.Routes {
+		if rt.Method == "GET" || rt.Role == access.Read {
+			continue
+		}
+		hint := func(spelling string) string {
+			if slices.Contains(rt.Body.Names(), "tokens") {
+				return spelling
+			}
+			return "cannot select by"
+		}
+		for query, want := range map[string]string{
+			"cache_salt=a": tenant, "tenant=a": tenant, "x=1;salt=a": tenant, "tenant=&tenant=a": tenant,
+			"tag=app%3Dchat": tags, "tags[app]=chat": tags, "lmcache.tag.app=chat": tags,
+			`kv_transfer_params={"lmcache.tag.app":"chat"}`: tags, "lora_name=sql": adapter, "lora=sql": adapter,
+		} {
+			wantResponse(t, r.post(rt.Path+"?"+query, "{"+writeBodies[rt.Path]+"}"), 422, hint(want))
+		}
+		if rt.File {
+			continue
+		}
+		for field, want := range map[string]string{
+			`"tenant":"a"`: tenant, `"tenant_id":7`: tenant, `"cacheSalt":"a"`: tenant, `"scope":"a"`: tenant,
+			`"extra_body":{"cache_salt":"a"}`: tenant, `"tag":"app=chat"`: tags, `"lmcache.tag.app":"chat"`: tags,
+			`"tags":{"lmcache.tag.app":"chat"}`:                          tags,
+			`"kv_transfer_params":{"x":1,"lmcache.tag.app":"chat"}`:      tags,
+			`"extra_body":{"kv_transfer_params":{"lmcache.tag.user":1}}`: tags,
+			`"lora":"sql=/a"`: adapter, `"lora_request":{"lora_name":"sql"}`: adapter, `"adapter":"sql"`: adapter,
+		} {
+			wantResponse(t, r.post(rt.Path, "{"+writeBodies[rt.Path]+","+field+"}"), 422, hint(want))
+		}
+	}
+	wantResponse(t, r.post("/pin", `{"tenant":tru}`), 422, "json_invalid")
+	wantResponse(t, r.post("/lookup?tenant=a", `{"tokens":[1],"tenant":"a"}`), 200, "layout_info")
 }

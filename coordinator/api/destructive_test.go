@@ -51,3 +51,40 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 		want(m.t, m.all[1].send(m.t, "DELETE", "/quota/t?tier=l2&timeout=5", `{}`), 200, "")
 	})
 }
+
+// TestCommands_RejectScopesInOtherSpellings tests that the error has the spelling that each route takes.
+func TestCommands_RejectScopesInOtherSpellings(t *testing.T) {
+	const (
+		tenant, tags, adapter = "field cache_salt", "object tags", "entry lora in tags"
+		unsupported           = "cannot select by"
+	)
+	withMoveFixture(t, func(m *moveFixture) {
+		for request, wants := range map[string][3]string{
+			"POST /cache/pins":          {tenant, tags, adapter},
+			"DELETE /cache/pins":        {tenant, tags, adapter},
+			"POST /cache/prefetches":    {tenant, tags, adapter},
+			"POST /cache/delete":        {tenant, tags, adapter},
+			"POST /cache/moves":         {tenant, tags, adapter},
+			"POST /cache/purges":        {tenant, unsupported, unsupported},
+			"POST /cache/purge-preview": {tenant, unsupported, unsupported},
+			"DELETE /cache/pins/p":      {"in the query, as cache_salt", unsupported, unsupported},
+			"PUT /quota/t":              {"in the path", unsupported, unsupported},
+			"PUT /quota/config":         {unsupported, unsupported, unsupported},
+			"POST /instances/a/drain":   {unsupported, unsupported, unsupported},
+			"POST /instances/a/warm":    {unsupported, unsupported, unsupported},
+		} {
+			method, path, _ := strings.Cut(request, " ")
+			for i, name := range []string{"tenant", "lmcache.tag.app", "lora_name"} {
+				bodies := map[string]string{path: `{"` + name + `":"x"}`, path + "?" + name + "=x": `{}`}
+				for target, body := range bodies {
+					w := m.all[i%len(m.all)].send(m.t, method, target, body)
+					if w.Code != 422 || !strings.Contains(w.Body.String(), wants[i]) {
+						m.t.Errorf("%s %s %s: got %d %s, want 422 and %q",
+							method, target, body, w.Code, w.Body, wants[i])
+					}
+				}
+			}
+		}
+		want(m.t, m.all[1].send(m.t, "PUT", "/instances/a/heartbeat?tenant=x", `{"tags":{"zone":"a"}}`), 200, "")
+	})
+}

@@ -156,6 +156,9 @@ func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}
+		if err := inputChecksOf(rt).checkScopes(body); err != nil {
+			return err
+		}
 		m, err := rt.parseMutation(opts, body)
 		if err != nil {
 			return err

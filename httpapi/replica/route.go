@@ -91,6 +91,9 @@ func (s *Server) fieldsHandler(rt Route) rest.Handler {
 			if err := rest.ContentType(r, body); err != nil {
 				return err
 			}
+			if err := checks.checkScopes(body); err != nil {
+				return err
+			}
 			values, err := rt.Body.Parse(body)
 			if err == nil {
 				err = checks.checkBody(body)

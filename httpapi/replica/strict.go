@@ -25,17 +25,41 @@ var destructiveRoutes = []string{
 // inputChecks rejects the parts of a route's requests that it must not ignore.
 type inputChecks struct {
 	route       Route
-	writes      bool // the route changes something, so it must not ignore a dry run or a TTL
+	params      []string // the names of the query parameters that the route accepts
+	writes      bool     // the route changes something, so it must not ignore a dry run or a TTL
 	destructive bool
+	// scopes is nil for reads, and for the reports of MP servers, to which a later version of LMCache may add fields.
+	scopes *strict.Scopes
 }
 
 func inputChecksOf(rt Route) inputChecks {
 	name := rt.Method + " " + PathVariable.ReplaceAllString(rt.Path, "{}")
-	return inputChecks{
-		route:       rt,
-		writes:      rt.Method != http.MethodGet && rt.Role != access.Read || rt.Path == logLevelPath,
+	isWrite := rt.Method != http.MethodGet && rt.Role != access.Read
+	c := inputChecks{
+		route: rt,
+		// Clients may add these to every request. They affect only how long it waits.
+		params:      append([]string{"wait"}, ReadParams...),
+		writes:      isWrite || rt.Path == logLevelPath,
 		destructive: slices.Contains(destructiveRoutes, name),
 	}
+	for _, key := range rt.Params {
+		param, _, _ := strings.Cut(key, ":")
+		c.params = append(c.params, param)
+	}
+	isOperatorWrite := isWrite && !rt.Fleet
+	if isOperatorWrite || rt.Command || c.destructive {
+		c.scopes = &strict.Scopes{Path: rt.Path, Params: c.params, Body: rt.Body}
+	}
+	return c
+}
+
+// checkScopes checks how a request's body names a scope. It precedes the route's schema, which may reject the same
+// field without saying how to spell it.
+func (c inputChecks) checkScopes(body []byte) error {
+	if c.scopes == nil {
+		return nil
+	}
+	return c.scopes.CheckBody(body)
 }
 
 // checkBody checks a request's body, in addition to the route's schema.
@@ -51,23 +75,26 @@ func (c inputChecks) checkBody(body []byte) error {
 	return nil
 }
 
-// checkingQuery wraps the route's handler with a check of the query parameters.
-func (c inputChecks) checkingQuery(handle rest.Handler) rest.Handler {
-	// Clients may add these to every request. They affect only how long it waits.
-	params := append([]string{"wait"}, ReadParams...)
-	for _, key := range c.route.Params {
-		name, _, _ := strings.Cut(key, ":")
-		params = append(params, name)
-	}
-	return func(w http.ResponseWriter, r *http.Request) error {
-		var err error
-		switch {
-		case c.destructive:
-			err = strict.CheckQuery(r.URL.RawQuery, params, c.route.Body)
-		case c.writes:
-			err = strict.CheckQueryLimits(r.URL.RawQuery, c.route.Body)
+// checkQuery checks a request's query parameters.
+func (c inputChecks) checkQuery(rawQuery string) error {
+	if c.scopes != nil {
+		if err := c.scopes.CheckQuery(rawQuery); err != nil {
+			return err
 		}
-		if err != nil {
+	}
+	switch {
+	case c.destructive:
+		return strict.CheckQuery(rawQuery, c.params, c.route.Body)
+	case c.writes:
+		return strict.CheckQueryLimits(rawQuery, c.route.Body)
+	}
+	return nil
+}
+
+// checkingQuery wraps the route's handler with checkQuery.
+func (c inputChecks) checkingQuery(handle rest.Handler) rest.Handler {
+	return func(w http.ResponseWriter, r *http.Request) error {
+		if err := c.checkQuery(r.URL.RawQuery); err != nil {
 			return err
 		}
 		return handle(w, r)
@@ -80,7 +107,13 @@ func (s *Server) checkingBody(c inputChecks) rest.Handler {
 		if r.ContentLength == 0 {
 			return c.route.Handle(w, r)
 		}
-		if err := s.WithBody(w, r, c.checkBody); err != nil {
+		err := s.WithBody(w, r, func(body []byte) error {
+			if err := c.checkScopes(body); err != nil {
+				return err
+			}
+			return c.checkBody(body)
+		})
+		if err != nil {
 			return err
 		}
 		return c.route.Handle(w, r)

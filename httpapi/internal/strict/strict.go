@@ -2,7 +2,7 @@
 //
 // LMCache ignores unknown query parameters and body fields, and keeps the last value of a repeated one. kvctrl does the
 // same on most routes, but a delete that ignores a misspelled "tier" destroys more than was asked for, and no write may
-// ignore a dry run or a TTL.
+// ignore a scope, a dry run or a TTL.
 //
 // Callers: httpapi/replica.
 package strict
@@ -74,7 +74,12 @@ func CheckBody(body []byte, schema rest.Schema) error {
 			faults.Add(unknown(loc, f.value, hint(f.name, absent)))
 		}
 	}
-	if len(faults) > 0 { // They quote the body, so it must be valid.
+	return quotingBody(faults, body)
+}
+
+// quotingBody returns the error for faults that quote a body. If the body is not valid JSON, it reports that instead.
+func quotingBody(faults rest.Faults, body []byte) error {
+	if len(faults) > 0 {
 		if _, err := rest.Document(body); err != nil {
 			return err
 		}

@@ -22,8 +22,7 @@ func CheckQueryLimits(rawQuery string, body rest.Schema) error {
 	if rawQuery == "" {
 		return nil
 	}
-	// ParseQuery skips what is malformed, including parameters that a semicolon separates.
-	query, _ := url.ParseQuery(strings.ReplaceAll(rawQuery, ";", "&"))
+	query := parseLeniently(rawQuery)
 	takesTTL := slices.Contains(body.Names(), ttlField)
 	var faults rest.Faults
 	for _, name := range slices.Sorted(maps.Keys(query)) {
@@ -36,6 +35,12 @@ func CheckQueryLimits(rawQuery string, body rest.Schema) error {
 		}
 	}
 	return asError(faults)
+}
+
+// parseLeniently returns the well-formed parameters of a query, including those that a semicolon separates.
+func parseLeniently(rawQuery string) url.Values {
+	query, _ := url.ParseQuery(strings.ReplaceAll(rawQuery, ";", "&"))
+	return query
 }
 
 // CheckBodyLimits returns rest.Faults if a JSON object asks for a dry run or a TTL in a field that the schema lacks.
