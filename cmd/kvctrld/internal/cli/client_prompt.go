@@ -55,6 +55,9 @@ func (c *clientCommand) readPrompt() ([]int64, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := c.checkScopeSpelling(prompt.Attributes); err != nil {
+		return nil, err
+	}
 	if err := c.checkSavedOptions(prompt.Options); err != nil {
 		return nil, err
 	}

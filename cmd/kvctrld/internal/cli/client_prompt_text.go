@@ -143,6 +143,10 @@ type textInput struct {
 // requestField matches a field that only a saved request or a dataset record has.
 var requestField = regexp.MustCompile(`"(?:messages|prompt|conversations|role)"\s*:`)
 
+// requestLookalike matches a part of a saved request in any syntax: JSON, also with escaped quotes, Python or YAML.
+var requestLookalike = regexp.MustCompile(
+	`["'](?:messages|prompt|prompt_token_ids|conversations|role)\\?["']\s*:|\bmessages\s*[:=][\s\[{-]+role:`)
+
 // parseText parses plain text, a list of chat messages, or a saved OpenAI chat or completion request. Other request
 // formats are rejected, because the engine would not tokenize their JSON text.
 func parseText(text string) (in textInput, err error) {
@@ -173,17 +177,16 @@ func parseText(text string) (in textInput, err error) {
 		in, err = parseCompletion(fields)
 	default:
 		in.request = map[string]any{"prompt": text}
-		if !strings.HasPrefix(trimmed, "{") && !strings.HasPrefix(trimmed, "[") {
-			return in, nil
-		}
+		startsLikeJSON := strings.HasPrefix(trimmed, "{") || strings.HasPrefix(trimmed, "[")
 		var first json.RawMessage
-		if json.NewDecoder(strings.NewReader(trimmed)).Decode(&first) == nil && len(first) < len(trimmed) &&
-			requestField.Match(first) {
+		if startsLikeJSON && json.NewDecoder(strings.NewReader(trimmed)).Decode(&first) == nil &&
+			len(first) < len(trimmed) && requestField.Match(first) {
 			return in, errors.New("the input has more than one request: pass one prompt at a time")
 		}
-		if json.Valid([]byte(trimmed)) || requestField.MatchString(trimmed) {
-			in.warning = "--text looks like JSON but is not a valid chat or completion request, " +
-				"so it is tokenized as plain text"
+		isJSON := startsLikeJSON && json.Valid([]byte(trimmed))
+		if isJSON || requestLookalike.MatchString(trimmed) {
+			in.warning = "--text looks like a saved request but is not one, so it is tokenized as plain text; a " +
+				"saved request is the JSON body of a chat or completion, without comments or a Markdown fence"
 		}
 		return in, nil
 	}

@@ -3,6 +3,7 @@ package cli
 import (
 	"errors"
 	"maps"
+	"regexp"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
@@ -64,6 +65,40 @@ func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, e
 	}
 	s.Tags, s.hasTags = tags, true
 	return s.merge(file)
+}
+
+// joinedTags matches the value of a --tag that was probably meant as several tags, as in app=chat,user=7.
+var joinedTags = regexp.MustCompile(`,\s*[\w.-]+=`)
+
+// checkScopeSpelling rejects a prompt file that names a part of the scope only in a field that is not read. A lookup or
+// diagnosis changes nothing, so it gets a warning instead. c.selector must be set.
+func (c *clientCommand) checkScopeSpelling(file tokenids.Attributes) error {
+	for name, value := range c.modelFlags.Tags {
+		if joinedTags.MatchString(value) {
+			warnf(c.Command, "using %q as the value of the tag %q; to give several tags, repeat --tag", value, name)
+		}
+	}
+	for _, field := range file.Unread {
+		var isGiven bool
+		var remedy string
+		switch promptscope.PartNamedBy(field) {
+		case promptscope.Tenant:
+			isGiven, remedy = c.Flags().Changed("salt") || file.Salt != nil, "write cache_salt, or pass --tenant"
+		case promptscope.Tags:
+			isGiven, remedy = c.Flags().Changed("tag") || len(file.Tags) > 0, `write "tags": {...}, or pass --tag`
+		case promptscope.Adapter:
+			isGiven, remedy = c.selector.Tags[adapterTag] != "", "write lora_name and lora_path, or pass --lora"
+		}
+		if isGiven {
+			continue
+		}
+		err := usageErrorf("the field %.80q of the prompt file does not select a scope: %s", field, remedy)
+		if c.Name() != "lookup" && c.Name() != "diagnose" {
+			return err
+		}
+		warnf(c.Command, "%v", err)
+	}
+	return nil
 }
 
 // hasScope reports whether the flags or the prompt file name a tenant, tags or an adapter.

@@ -75,6 +75,9 @@ func (t *tagSet) Set(s string) error {
 	if !ok || name == "" {
 		return errors.New("want name=value")
 	}
+	if bare, ok := strings.CutPrefix(s, promptscope.TagPrefix); ok {
+		return fmt.Errorf("want the name without its prefix, as in --tag %s", bare)
+	}
 	if *t == nil {
 		*t = tagSet{}
 	}

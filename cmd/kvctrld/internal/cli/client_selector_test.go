@@ -2,6 +2,7 @@ package cli
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -187,6 +188,41 @@ func TestEnginesGetThePromptsScope(t *testing.T) {
 	}
 }
 
+func TestCommandsRejectScopesInOtherSpellings(t *testing.T) {
+	run := func(command, args string) (code, requests int, stderr string) {
+		r := startFakeReplica(t, 200, map[string]string{"/" + strings.Fields(command)[0]: `{"num_tokens":1}`})
+		code, _, stderr = kvctrld(strings.Fields(command + " " + args + " --addr " + r.URL)...)
+		return code, len(r.requests), stderr
+	}
+	for _, command := range []string{"pin a", "unpin a", "compress a", "move a b", "pin", "prefetch a", "delete a"} {
+		for args, want := range map[string]string{
+			`--tokens {"tokens":[1],"tenant":"bob"}`:             "write cache_salt, or pass --tenant",
+			`--tokens {"tokens":[1],"extra_body":{"tag":"a=b"}}`: "pass --tag",
+			`--tokens {"tokens":[1],"adapter_name":"sql"}`:       "pass --lora",
+			`--tokens 1 --tag lmcache.tag.app=chat`:              "--tag app=chat",
+		} {
+			if code, requests, stderr := run(command, args); code != exitConfig || requests > 0 ||
+				!strings.Contains(stderr, want) {
+				t.Errorf("%s %s: got exit code %d, %d requests, %q; want a rejection with %q",
+					command, args, code, requests, stderr, want)
+			}
+		}
+	}
+	for _, tt := range []struct{ command, args, warning string }{
+		{"lookup", `--tokens {"tokens":[1],"tenant":"bob"}`, "pass --tenant"},
+		{"pin a", `--tokens 1 --tag app=chat,user=7`, "repeat --tag"},
+		{"pin a", `--tokens {"tokens":[1],"tenant":"bob"} --tenant bob`, ""},
+		{"pin a", `--tokens {"tokens":[1],"tenant":"Bob","cache_salt":"x"}`, ""},
+		{"pin a", `--tokens {"tokens":[1],"tenant":null,"comment":"x"}`, ""},
+	} {
+		code, _, stderr := run(tt.command, tt.args)
+		if code != 0 || !strings.Contains(stderr, tt.warning) || (stderr == "") != (tt.warning == "") {
+			t.Errorf("%s %s: got exit code %d, %q; want success and the warning %q",
+				tt.command, tt.args, code, stderr, tt.warning)
+		}
+	}
+}
+
 func TestSimulateRejectsPromptFilesThatItCannotHonor(t *testing.T) {
 	for want, args := range map[string][]string{
 		"add --mp":         {"--prompt", `{"tokens":[1],"cache_salt":"bob"}`},
@@ -231,6 +267,28 @@ func TestTextIsTokenizedWholeOrRejected(t *testing.T) {
 		code, _, stderr := kvctrld("diagnose", "--text", text, "--tokenizer", "unused")
 		if code != exitConfig || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got exit code %d, %q; want a rejection with %q", text, code, stderr, want)
+		}
+	}
+}
+
+func TestTextWarnsOfLookalikesOfSavedRequests(t *testing.T) {
+	const chat = `{"messages": [{"role": "user", "content": "hi"}]}`
+	for text, wantWarning := range map[string]bool{
+		"```json\n" + chat + "\n```":               true,
+		"// from the log\n" + chat:                 true,
+		"curl -d '{\"prompt\": \"hi\"}' URL":       true,
+		chat[:len(chat)-1]:                         true,
+		strconv.Quote(chat):                        true,
+		strings.ReplaceAll(chat, `"`, "'"):         true,
+		"model: m\nmessages:\n  - role: user\n":    true,
+		`{"question": "hi"}`:                       true,
+		chat:                                       false,
+		"Your role: answer the prompt: briefly.":   false,
+		"[INST] Summarize these messages: [/INST]": false,
+		"42": false,
+	} {
+		if in, err := parseText(text); err != nil || (in.warning != "") != wantWarning {
+			t.Errorf("%q: got warning %q, %v; want a warning: %t", text, in.warning, err, wantWarning)
 		}
 	}
 }

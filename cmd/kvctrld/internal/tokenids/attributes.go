@@ -6,10 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math/big"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 )
 
 // Attributes are the parts of a prompt file, other than the token IDs, that determine which chunks the prompt
@@ -30,6 +33,10 @@ type Attributes struct {
 	// list of token IDs implies neither.
 	ImpliesNoSalt bool
 	ImpliesNoTags bool
+
+	// Unread are the fields of a JSON file that name a part of the scope in a spelling that no request has, such as
+	// "tenant". They set no attribute, because the engine ignores them too.
+	Unread []string
 
 	// Options are the top-level fields of a JSON file, as JSON text by name. They include the options of a saved
 	// operation, such as the tier of a delete.
@@ -61,14 +68,6 @@ var attributeByName = map[string]attribute{
 	"multimodaldata":       attrNonText, "promptembeds": attrNonText,
 }
 
-// nestedObjects are the normalized names of the objects in a request that can hold more attributes.
-var nestedObjects = []string{
-	"extrabody", "kvtransferparams", "requestconfigs", "samplingparams", "extraargs", "vllmxargs",
-}
-
-// tagPrefix starts the name of a request field that sets one tag.
-const tagPrefix = "lmcache.tag."
-
 var nameSeparators = strings.NewReplacer("_", "", "-", "", " ", "")
 
 // normalize makes cache_salt, cacheSalt and "Cache Salt" the same name.
@@ -85,13 +84,13 @@ func AttributesOfRequest(fields map[string]json.RawMessage) (Attributes, error) 
 	return a, nil
 }
 
-// addObject adds the attributes in a JSON object and in the nestedObjects below it.
+// addObject adds the attributes in a JSON object and in the containers below it, such as extra_body.
 func (a *Attributes) addObject(fields map[string]json.RawMessage, depth int) error {
 	const maxDepth = 4 // sampling_params.extra_args.kv_transfer_params inside extra_body
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		raw := fields[name]
 		switch {
-		case slices.Contains(nestedObjects, normalize(name)):
+		case promptscope.IsContainer(name):
 			var nested map[string]json.RawMessage
 			if json.Unmarshal(raw, &nested) != nil || depth == maxDepth {
 				return fmt.Errorf("%s is %.60s, want a JSON object", name, raw)
@@ -104,6 +103,8 @@ func (a *Attributes) addObject(fields map[string]json.RawMessage, depth int) err
 			if err := a.add(name, raw); err != nil {
 				return err
 			}
+		case promptscope.PartNamedBy(name) != "" && !promptscope.IsEmpty(raw):
+			a.Unread = append(a.Unread, name)
 		}
 	}
 	return nil
@@ -111,7 +112,7 @@ func (a *Attributes) addObject(fields map[string]json.RawMessage, depth int) err
 
 // isAttribute reports whether a field with this name sets an attribute or a tag.
 func isAttribute(name string) bool {
-	return attributeByName[normalize(name)] != 0 || strings.HasPrefix(name, tagPrefix)
+	return attributeByName[normalize(name)] != 0 || strings.HasPrefix(name, promptscope.TagPrefix)
 }
 
 // add records the attribute or tag that one field of a prompt file sets. raw is the field's value as JSON text. A null
@@ -128,7 +129,7 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 	if value == nil {
 		return nil
 	}
-	if tag, ok := strings.CutPrefix(name, tagPrefix); ok {
+	if tag, ok := strings.CutPrefix(name, promptscope.TagPrefix); ok {
 		return a.addTag(tag, value)
 	}
 	text, isText := value.(string)
@@ -178,7 +179,7 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 // addTags adds the entries of a prompt file's "tags" field to a.Tags, and sets ExactTags, which means that the chunks
 // have no other tags. value is the decoded field, and raw is its JSON text for the error message. An empty value adds
 // no tags but still sets ExactTags. addTags returns an error if a non-empty value is not a JSON object, or if a tag has
-// no name, is not a string or contradicts an earlier value.
+// an invalid name or value, or contradicts an earlier value.
 func (a *Attributes) addTags(value any, raw json.RawMessage) error {
 	tags, isObject := value.(map[string]any)
 	if !isObject && !isEmpty(value) {
@@ -186,6 +187,9 @@ func (a *Attributes) addTags(value any, raw json.RawMessage) error {
 	}
 	a.ExactTags = true
 	for _, name := range slices.Sorted(maps.Keys(tags)) {
+		if bare, ok := strings.CutPrefix(name, promptscope.TagPrefix); ok {
+			return fmt.Errorf("the names in tags have no prefix: write %q instead of %q", bare, name)
+		}
 		if err := a.addTag(name, tags[name]); err != nil {
 			return err
 		}
@@ -193,11 +197,11 @@ func (a *Attributes) addTags(value any, raw json.RawMessage) error {
 	return nil
 }
 
-// addTag records one tag. The value must be a string, and must equal any earlier value of the same tag.
+// addTag records one tag. The value must equal any earlier value of the same tag.
 func (a *Attributes) addTag(name string, value any) error {
-	text, isText := value.(string)
-	if !isText || name == "" {
-		return fmt.Errorf("tag %q is %.60v, want a tag name and a string value", name, fmt.Sprint(value))
+	text, ok := tagText(value)
+	if !ok || name == "" {
+		return fmt.Errorf("tag %q is %.60v, want a tag name and a string or an integer", name, fmt.Sprint(value))
 	}
 	if old, ok := a.Tags[name]; ok && old != text {
 		return fmt.Errorf("the input has two values for tag %q, %q and %q", name, old, text)
@@ -207,6 +211,16 @@ func (a *Attributes) addTag(name string, value any) error {
 	}
 	a.Tags[name] = text
 	return nil
+}
+
+// tagText returns the text under which the engine plugin caches a tag's value. Only strings and integers have one.
+func tagText(value any) (text string, ok bool) {
+	if number, isNumber := value.(json.Number); isNumber {
+		integer, ok := new(big.Int).SetString(number.String(), 10)
+		return integer.String(), ok
+	}
+	text, ok = value.(string)
+	return text, ok
 }
 
 // setOnce stores a value, unless the field already has a different one. The zero value means "not set".

@@ -71,7 +71,10 @@ func TestParsePromptRejectsAttributesThatItCannotUse(t *testing.T) {
 		`{"tokens":[1],"cache_salt":7}`:                                      "want a string",
 		`{"tokens":[1],"world_size":0}`:                                      "want a positive integer",
 		`{"tokens":[1],"tags":["lora"]}`:                                     "want an object",
-		`{"tokens":[1],"tags":{"lora":1}}`:                                   "a string value",
+		`{"tokens":[1],"lmcache.tag.a":true}`:                                "a string or an integer",
+		`{"tokens":[1],"lmcache.tag.a":1e3}`:                                 "a string or an integer",
+		`{"tokens":[1],"tags":{"lmcache.tag.a":"b"}}`:                        `write "a"`,
+		`{"tokens":[1],"tags":{"lora":1.0}}`:                                 "a string or an integer",
 		`{"prompt_token_ids":[1],"multi_modal_data":{"image":"a.png"}}`:      "multi_modal_data",
 		`{"tokens":[1],"kv_transfer_params":"{\"lmcache.tag.user\":\"u\"}"}`: "want a JSON object",
 		"token_ids: [1]\ntags:\n  lora: 5b\n":                                "cannot read the value of tags",
@@ -79,6 +82,20 @@ func TestParsePromptRejectsAttributesThatItCannotUse(t *testing.T) {
 	} {
 		if got, err := ParsePrompt(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %+v, %v; want an error with %q", text, got, err, want)
+		}
+	}
+}
+
+func TestParsePromptSpellsIntegerTagsAsThePluginDoes(t *testing.T) {
+	for text, want := range map[string]string{
+		`{"prompt":[1],"kv_transfer_params":{"lmcache.tag.user":4711}}`:    "4711",
+		`{"tokens":[1],"tags":{"user":-7},"lmcache.tag.user":"-7"}`:        "-7",
+		`{"tokens":[1],"lmcache.tag.user":-0}`:                             "0",
+		`{"tokens":[1],"lmcache.tag.user":123456789012345678901234567890}`: "123456789012345678901234567890",
+		`extra_args={'lmcache.tag.user': 0}, prompt_token_ids: [7, 8]`:     "0",
+	} {
+		if got, err := ParsePrompt(text); err != nil || got.Tags["user"] != want {
+			t.Errorf("%s: got tags %q, %v; want the value %q", text, got.Tags, err, want)
 		}
 	}
 }
