@@ -39,7 +39,8 @@ func TestControllerOnly_NoOutputMentionsMPServers(t *testing.T) {
 	for workers, commands := range [][]string{
 		{"status", "status --verbose", "instances", "engines", "health", "pin --tokens 0..255", "pins"},
 		{"status", "pin --tokens 0..255", "pin --tokens 0..255 --model m", "unpin --tokens 0..255", "storage", "quota",
-			"purge --tenant t --yes", "chunk-size", "lookup --tokens 0..255 --model m"},
+			"purge --tenant t --yes", "chunk-size", "lookup --tokens 0..255 --model m", "pins --tenant t",
+			"pins --model m", "pins a --tenant t"},
 	} {
 		url := startFakeReplica(t, 200, map[string]string{"/admin/status": fmt.Sprintf(`{"node_id":"n1",`+
 			`"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":9000},"workers":%d}`, workers)}).URL

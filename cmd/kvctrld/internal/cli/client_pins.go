@@ -63,10 +63,15 @@ func (c *pinsCommand) enginePath(instance string) string {
 	return "/pins?" + query.Encode()
 }
 
+var errEnginePinsUnfiltered = usageErrorf("an engine cannot list its pins by tenant or model: omit --tenant and " +
+	"--model to list them all")
+
+func (c *pinsCommand) hasFilter() bool { return c.model != "" || c.salt != "" }
+
 // listEngine prints the pins of one engine.
 func (c *pinsCommand) listEngine(instance string) error {
-	if c.model != "" || c.salt != "" {
-		return usageErrorf("--model and --tenant are for MP servers: an engine lists the pins of all its tenants")
+	if c.hasFilter() {
+		return errEnginePinsUnfiltered
 	}
 	response, err := c.get(replica.Engines, c.enginePath(instance))
 	err = c.explainWrongPlane(err, replica.Engines, instance)
@@ -85,7 +90,10 @@ func (c *pinsCommand) listFleet() error {
 		return err
 	}
 	status := c.preferredReplica()
-	selectsServers := c.model != "" || c.salt != "" || c.offset > 0 && status.Servers > 0
+	if c.hasFilter() && c.servesOnlyEngines() {
+		return errEnginePinsUnfiltered
+	}
+	selectsServers := c.hasFilter() || c.offset > 0 && status.Servers > 0
 	if selectsServers || status.Workers == 0 && !c.servesOnlyEngines() {
 		if status.Workers > 0 && c.offset == 0 {
 			warnf(c.Command, "--model and --tenant select only among the pins on MP servers; omit them to list "+
