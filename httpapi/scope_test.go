@@ -149,6 +149,25 @@ func TestScope_Diagnosis(t *testing.T) {
 	wantEqual(t, "hit without a scope", fmt.Sprint(diagnose("")), "[hit] [old new]")
 }
 
+// TestScope_DiagnosisOfAMissBeginsWithScopes tests the case that the index cannot detect: the prompt is cached, but in
+// another scope than that of the lookup.
+func TestScope_DiagnosisOfAMissBeginsWithScopes(t *testing.T) {
+	r, prompt := newScopedRig(t, registry.Level11, "builtin@0")
+	other := slices.Concat([]int64{7}, prompt[1:])
+	r.admitScoped("new", "builtin@0", aliceMask, other)
+	for _, wantCode := range []string{"unknown_profile", "not_stored"} {
+		first := r.diagnose(other, "").Reasons[0]
+		wantEqual(t, "first reason", first.Code, wantCode)
+		_, causes, _ := strings.Cut(first.Detail, ": ")
+		firstCause, _, _ := strings.Cut(causes, ",")
+		firstAdvice, _, _ := strings.Cut(first.Advice, ". ")
+		if !strings.Contains(firstCause, "another tenant") || !strings.Contains(firstAdvice, "--tenant") {
+			t.Errorf("got %+v, want the scope as the first cause and the first advice", first)
+		}
+		r.post("/lookup", lookupBody(prompt, "")) // A hit confirms the hash profile.
+	}
+}
+
 func TestScope_InvalidFields(t *testing.T) {
 	r, prompt := newScopedRig(t, registry.Level11, "builtin@0")
 	for _, fields := range []string{

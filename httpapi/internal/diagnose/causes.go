@@ -235,14 +235,20 @@ func (x *explainer) checkNeverHit() {
 	if len(names) == 0 {
 		return
 	}
-	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, compare their "+
-		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status --verbose. Add the seed to "+
-		"--hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. "+
-		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys; only sha256 and "+
-		"sha256_cbor have a fixed default, from vLLM 0.28 on.",
-		"lookups on this replica have not found any prompt at %s yet (%s): either no lookup was for a prompt stored "+
-			"there, or the engine's hash profile is not among the %s tried",
-		replica.List(names), pluralize(keys, "chunk"), pluralize(x.finder.Stats(x.reg).Candidates, "profile"))
+	causes := "either no lookup was for a prompt stored there"
+	advice := "If prompts that these engines have served are not found either, compare their " +
+		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status --verbose. Add the seed to " +
+		"--hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. " +
+		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys; only sha256 and " +
+		"sha256_cbor have a fixed default, from vLLM 0.28 on."
+	if x.mayBeInOtherScope() {
+		causes = "their prompts have another tenant, tags or adapter, no lookup was for a prompt stored there"
+		advice = scopeAdvice + " " + advice
+	}
+	x.Reasons.Add("unknown_profile", advice,
+		"lookups on this replica have not found any prompt at %s yet (%s): %s, or the engine's hash profile is not "+
+			"among the %s tried",
+		replica.List(names), pluralize(keys, "chunk"), causes, pluralize(x.finder.Stats(x.reg).Candidates, "profile"))
 }
 
 // addNotStored adds the default explanation: no engine has stored the prompt.
@@ -251,23 +257,27 @@ func (x *explainer) addNotStored() {
 	for _, engine := range x.engines {
 		keys, workers = keys+engine.Keys, workers+len(engine.Workers)
 	}
-	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, was lost in an engine "+
+	causes := "it was never stored"
+	if x.mayBeInOtherScope() {
+		causes = "it is stored for another tenant, tags or adapter, was never stored"
+	}
+	what := fmt.Sprintf("no worker has reported the prompt's first chunk: %s, was lost in an engine "+
 		"restart, or was evicted too long ago to be tracked; other prompts take up %s on %s",
-		pluralize(keys, "chunk"), pluralize(workers, "worker"))
+		causes, pluralize(keys, "chunk"), pluralize(workers, "worker"))
 	if keys == 0 {
 		what = fmt.Sprintf("nothing is stored at all (%s registered)", pluralize(workers, "worker"))
 	}
 	advice := "Compare the tokens with those that the engine received, starting with the first one: chat template, " +
 		"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by " +
 		"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything."
-	if slices.ContainsFunc(x.engines, separatesScopes) {
-		advice = scopeAdvice + " " + advice
-	}
 	if silent := x.silentEngines(); len(silent) > 0 {
 		advice = fmt.Sprintf("No chunk has been reported by %s. If such an engine has served prompts, check that "+
 			"its controller_pull_url names the port for cache events (8300 by default), not the REST port (9000). "+
 			"Also search its log for \"degraded mode\", which means that LMCache failed to start. ",
 			replica.List(silent)) + advice
+	}
+	if x.mayBeInOtherScope() {
+		advice = scopeAdvice + " " + advice
 	}
 	x.Reasons.Add("not_stored", advice, "%s", what)
 }

@@ -10,11 +10,16 @@ import (
 )
 
 // scopeAdvice explains how a lookup must match the request whose chunks it is looking for.
-const scopeAdvice = "A lookup finds only the chunks of requests with the same tenant (cache_salt), tags and adapter. " +
-	"An adapter's name and path must be exactly those that vLLM was given."
+const scopeAdvice = "A lookup finds only the chunks of requests with the same scope, so give the request's tenant " +
+	"(--tenant or cache_salt), tags and adapter. An adapter's name and path must be exactly those that vLLM was given."
 
 func separatesScopes(engine registry.InstanceInfo) bool {
 	return !slices.ContainsFunc(engine.Workers, func(w registry.WorkerInfo) bool { return !w.SeparatesScopes })
+}
+
+// mayBeInOtherScope reports whether an engine that keeps scopes apart holds any chunks.
+func (x *explainer) mayBeInOtherScope() bool {
+	return slices.ContainsFunc(x.engines, func(e registry.InstanceInfo) bool { return e.Keys > 0 && separatesScopes(e) })
 }
 
 // checkOtherScope detects that a scoped prompt is cached only without its scope. The index cannot tell whether a prompt
