@@ -1,6 +1,7 @@
 package members
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -103,15 +104,30 @@ func (m *Membership) makeChange(term context.Context, do func(context.Context) e
 // classifies the outcome.
 func (m *Membership) reconfigure(ctx context.Context, f func() raft.IndexFuture) error {
 	err := m.Await(ctx, func() error { return f().Error() })
-	switch {
-	case err == nil:
+	if err == nil {
 		return nil
+	}
+	return cmp.Or(m.rejectionOf(err), peer.Unknown(err))
+}
+
+// propose commits an entry, and classifies a failure like reconfigure, so that the request is retried.
+func (m *Membership) propose(ctx context.Context, entry []byte) error {
+	err := m.Propose(ctx, entry)
+	if errors.Is(err, peer.ErrUnknownOutcome) {
+		return err
+	}
+	return cmp.Or(m.rejectionOf(err), err)
+}
+
+// rejectionOf returns the error for a change that raft has rejected without effect. For any other err, it returns nil.
+func (m *Membership) rejectionOf(err error) error {
+	switch {
 	case errors.Is(err, raft.ErrNotLeader):
 		return m.NotLeading()
 	case errors.Is(err, raft.ErrEnqueueTimeout), errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("%w: %w", peer.ErrBusy, err)
 	}
-	return peer.Unknown(err)
+	return nil
 }
 
 // addNonvoter adds a member without a vote. For a known member, it only changes the address.

@@ -47,7 +47,12 @@ func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft
 		if err := m.removeServer(ctx, conf, s, force); err != nil {
 			return err
 		}
-		return m.deleteRecord(ctx, nodeID)
+		// The member is gone, so the leave has succeeded. finishInterruptedRemovals repeats this step if it fails.
+		if err := m.deleteRecord(ctx, nodeID); err != nil {
+			m.Log.Info("cannot delete the metadata of the removed member yet; the leader will retry",
+				"node", nodeID, "error", err)
+		}
+		return nil
 	})
 }
 
