@@ -199,18 +199,19 @@ func TestBootstrap_AmbiguousJoinList(t *testing.T) {
 	})
 }
 
-// TestBootstrap_DuplicateNodeID tests that two replicas with the same ID report the conflict instead of bootstrapping.
+// TestBootstrap_DuplicateNodeID tests that all replicas report that two have the same ID, instead of bootstrapping.
 func TestBootstrap_DuplicateNodeID(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newSim(t, simOptions{fakeFSM: true})
 		n1 := c.addEmpty("n1", 3, "n1", "n2", "n3").start()
-		c.addEmpty("n2", 3, "n1", "n2", "n3").start()
+		n2 := c.addEmpty("n2", 3, "n1", "n2", "n3").start()
 		twin := c.addEmpty("n1", 3, "n1", "n2", "n3")
 		twin.hostname = "n3"
 		twin.start()
 		time.Sleep(8 * time.Second)
-		for _, r := range []*simReplica{n1, twin} {
-			wantError(t, "Ready on host "+r.hostname, r.node().Ready(), ErrForming, `duplicate node id "n1"`)
+		for _, r := range []*simReplica{n1, n2, twin} {
+			wantError(t, "Ready on host "+r.hostname, r.node().Ready(), ErrForming, `duplicate node id "n1"`,
+				n1.url(), twin.url(), "its own --node-id")
 		}
 	})
 }

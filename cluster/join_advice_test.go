@@ -43,3 +43,55 @@ func TestJoin_AdviceFixesTheError(t *testing.T) {
 		})
 	}
 }
+
+// TestJoin_DuplicateOfTheOnlyListedMember tests that the advice is about the ID, also if the two replicas have the same
+// loopback address.
+func TestJoin_DuplicateOfTheOnlyListedMember(t *testing.T) {
+	for _, advertise := range []string{"", "127.0.0.1:9400"} {
+		inVirtualTime(t, func(t *testing.T) {
+			c := newSim(t, simOptions{fakeFSM: true})
+			n1, twin := c.addEmpty("n1", 1), c.addEmpty("n1", 0, "n1")
+			n1.advertise, twin.advertise, twin.hostname = advertise, advertise, "twin"
+			n1.start()
+			twin.start()
+			time.Sleep(5 * time.Second)
+			wantError(t, "Ready", twin.node().Ready(), ErrForming, `duplicate node id "n1"`, "its own --node-id")
+		})
+	}
+}
+
+// TestJoin_LeaderWithALoopbackAddress tests that such a leader refuses a replica on another machine, until it has been
+// restarted as the error says.
+func TestJoin_LeaderWithALoopbackAddress(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2 := c.addEmpty("n1", 1), c.addEmpty("n2", 0)
+		n1.advertise = "127.0.0.1:9400"
+		c.startAll()
+		leader := c.waitLeader()
+		_, err := leader.Join(t.Context(), joinRequest(n2))
+		wantError(t, "Join", err, ErrConflict, "127.0.0.1:9400", "--peer-addr")
+		wantEqual(t, "suffrage of the refused replica", leader.suffrageOf(n2.id), notMember)
+
+		n1.stop()
+		n1.advertise = ""
+		n1.start()
+		_, err = c.waitLeader().Join(t.Context(), joinRequest(n2))
+		must(t, err)
+		c.waitMembers(n1, n2)
+	})
+}
+
+// TestJoin_LoopbackAddressThatTheReplicaCanReach tests a replica that has an ordinary address, but can reach the leader
+// on loopback, as on the leader's own machine.
+func TestJoin_LoopbackAddressThatTheReplicaCanReach(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2 := c.addEmpty("n1", 1), c.addEmpty("n2", 0)
+		n1.hostname = "localhost" // an ordinary host in the simulated network
+		c.startAll()
+		_, err := c.waitLeader().Join(t.Context(), joinRequest(n2))
+		must(t, err)
+		c.waitMembers(n1, n2)
+	})
+}

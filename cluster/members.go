@@ -23,9 +23,10 @@ type JoinResult = members.JoinResult
 //
 // Only the leader can do it; other replicas return a *NotLeaderError. Other errors:
 // ErrUnreachable (no node with this id responds at the peer address), ErrConflict (the id
-// or the address is in use, or the replica belongs to another cluster), ErrQuorum (a
-// voter would have to be removed first, and cannot), ErrRemoved (the replica has the data
-// of a removed member), ErrUnknownOutcome (it is safe to ask again).
+// or the address is in use, the replica belongs to another cluster, or it cannot reach the
+// leader's loopback address), ErrQuorum (a voter would have to be removed first, and cannot),
+// ErrRemoved (the replica has the data of a removed member), ErrUnknownOutcome (it is safe
+// to ask again).
 func (n *Node) Join(ctx context.Context, r JoinRequest) (JoinResult, error) {
 	if err := n.enter(); err != nil {
 		return JoinResult{}, err

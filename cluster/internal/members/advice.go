@@ -46,6 +46,20 @@ type advisedError struct {
 func (e advisedError) Unwrap() error  { return e.error }
 func (e advisedError) Advice() string { return e.advice }
 
+// areDifferentReplicas reports whether two responses with one node ID come from different replicas. Replicas on
+// different machines can have the same loopback Raft address, so their URLs are compared too.
+func areDifferentReplicas(a, b peer.Identity) bool { return a.PeerAddr != b.PeerAddr || a.URL != b.URL }
+
+// duplicateError describes two replicas that have the same node ID.
+func duplicateError(a, b peer.Identity) advisedError {
+	return advisedError{
+		error: fmt.Errorf("duplicate node id %q, at %s (Raft address %s) and at %s (Raft address %s)",
+			a.NodeID, a.URL, a.PeerAddr, b.URL, b.PeerAddr),
+		advice: "give each replica its own --node-id (KVCTRL_NODE_ID); a data directory keeps its first ID, so " +
+			"empty that of the new replica whose ID you change",
+	}
+}
+
 // isLocalOnly reports whether a replica was found at the REST URL of another machine, but has a Raft address that only
 // that machine can reach. This is the state of a replica that was started with the default --peer-addr.
 func isLocalOnly(restURL, peerAddr string) bool {

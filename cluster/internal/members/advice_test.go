@@ -5,8 +5,10 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress tests that the advice for a failed join points at whichever
@@ -19,16 +21,18 @@ func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
 		{"http://10.0.0.1:9000", "10.0.0.1:9400", "10.0.0.2:9400", adviceCheckPeers},
 		{"http://localhost:9000", "127.0.0.1:9400", "127.0.0.1:9401", adviceCheckPeers},
 	} {
-		m := new(Membership)
-		m.JoinURLs = []string{test.joinURL}
-		m.Discover = func(context.Context, string) (peer.Identity, error) {
-			return peer.Identity{NodeID: "n1", PeerAddr: test.memberAddr, ClusterID: "c"}, nil
-		}
-		self := peer.Identity{NodeID: "n2", PeerAddr: test.ownAddr}
-		reason := explainFailedJoin(m.discoverAll(t.Context()), self, "c", errors.New("connection refused"))
-		if !strings.Contains(reason.Advice(), test.want) {
-			t.Errorf("%+v: got advice %q, want it to contain %q", test, reason.Advice(), test.want)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			m, _ := newEmptyMember(t, memnet.New(1), "n2")
+			m.JoinURLs = []string{test.joinURL}
+			m.Discover = func(context.Context, string) (peer.Identity, error) {
+				return peer.Identity{NodeID: "n1", PeerAddr: test.memberAddr, ClusterID: "c"}, nil
+			}
+			self := peer.Identity{NodeID: "n2", PeerAddr: test.ownAddr}
+			reason := explainFailedJoin(m.discoverAll(t.Context()), self, "c", errors.New("connection refused"))
+			if !strings.Contains(reason.Advice(), test.want) {
+				t.Errorf("%+v: got advice %q, want it to contain %q", test, reason.Advice(), test.want)
+			}
+		})
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 // discovery is the result of querying all addresses of --join. Two addresses may belong to one replica.
 type discovery struct {
 	localOnly *advisedError            // describes the first replica for which isLocalOnly is true
+	duplicate *advisedError            // describes the first two replicas that have the same node ID
 	empty     map[string]Description   // node ID -> replica that is in no cluster
 	members   map[string]peer.Identity // node ID -> replica that is in a cluster
 	missing   []string                 // addresses without a usable response, each with the reason
@@ -25,6 +26,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 		err error
 	}
 	d := discovery{empty: map[string]Description{}, members: map[string]peer.Identity{}}
+	seen := map[string]peer.Identity{m.NodeID: m.Identity()}
 	for i, a := range MapConcurrently(m.JoinURLs, func(url string) answer {
 		description, err := m.discover(ctx, url)
 		return answer{description, err}
@@ -34,6 +36,11 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 		isSuspect := a.NodeID != m.NodeID && (a.err != nil || a.ClusterID != "")
 		if d.localOnly == nil && isSuspect && isLocalOnly(url, a.PeerAddr) {
 			d.localOnly = new(localOnlyError(url, a.Identity))
+		}
+		if first, ok := seen[a.NodeID]; !ok {
+			seen[a.NodeID] = a.Identity
+		} else if d.duplicate == nil && areDifferentReplicas(first, a.Identity) {
+			d.duplicate = new(duplicateError(first, a.Identity))
 		}
 		switch {
 		case a.err != nil: // REST errors already begin with the URL
@@ -61,7 +68,7 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 		return Description{}, errors.New(
 			"the response has no node id and peer address: check that the server is a kvctrld of the same release")
 	case who.NodeID == m.NodeID && who.PeerAddr != m.Identity().PeerAddr:
-		return Description{}, fmt.Errorf(
+		return Description{Identity: who}, fmt.Errorf(
 			"duplicate node id %q, at peer address %s: give one of the two replicas a different --node-id",
 			who.NodeID, who.PeerAddr)
 	case who.NodeID == m.NodeID || who.ClusterID != "":

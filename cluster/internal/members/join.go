@@ -165,6 +165,11 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 			return JoinResult{}, err
 		}
 	}
+	if empty {
+		if err := m.checkReachableFrom(ctx, at); err != nil {
+			return JoinResult{}, err
+		}
+	}
 	if other, ok := findAt(conf, r.PeerAddr); ok && string(other.ID) != r.NodeID {
 		if isMember { // both have moved
 			err = m.freeAddress(ctx, other.Address, r.NodeID)
@@ -210,7 +215,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 // recordMember writes the member to the replicated state, and returns the member's current status.
 func (m *Membership) recordMember(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
 	if m.Members != nil && m.Record(r.NodeID) != r {
-		if err := m.Propose(ctx, fsm.EncodeSetMember(r)); err != nil {
+		if err := m.propose(ctx, fsm.EncodeSetMember(r)); err != nil {
 			return JoinResult{}, fmt.Errorf("record the node's addresses: %w", err)
 		}
 		changed = true

@@ -140,6 +140,7 @@ func Load(c Config) (*Membership, error) {
 func (m *Membership) Handlers() map[string]peer.Handler {
 	return map[string]peer.Handler{
 		pathDescribe:  peer.JSONHandler(m.handleDescribe),
+		pathCallBack:  peer.JSONHandler(m.handleCallBack),
 		pathPrepare:   peer.JSONHandler(m.handlePrepare),
 		pathAbort:     peer.JSONHandler(m.handleAbort),
 		pathAttempt:   peer.JSONHandler(m.handleAttemptStatus),

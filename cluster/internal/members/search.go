@@ -216,16 +216,20 @@ func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 		candidates = append(candidates, e.Identity)
 	}
 	slices.SortFunc(candidates, func(a, b peer.Identity) int { return cmp.Compare(a.NodeID, b.NodeID) })
+	canOnlyJoin := m.Expect <= 1 && !m.Alone
+	cannotBootstrap := m.NoVote || canOnlyJoin || len(candidates) < m.Expect
 	switch {
+	case cannotBootstrap && d.duplicate != nil:
+		m.setAdvisedWaitReason(*d.duplicate)
 	case m.NoVote:
 		m.setWaitReason("form the cluster from the voters first; this replica then joins it",
 			"a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
 				"in a cluster yet; %s", d.summary(candidates))
-	case m.Expect <= 1 && !m.Alone && len(d.missing) == len(m.JoinURLs):
+	case canOnlyJoin && len(d.missing) == len(m.JoinURLs):
 		m.setWaitReason("start the missing replicas, or correct their URLs in --join; to form a new cluster, start "+
 			"all of its replicas with --bootstrap-expect",
 			"this node can only join an existing cluster, and no replica in --join responds; %s", d.missingText())
-	case m.Expect <= 1 && !m.Alone:
+	case canOnlyJoin:
 		m.setWaitReason(fmt.Sprintf("to form a cluster together, restart all of them with --bootstrap-expect %d; to "+
 			"form a single-node cluster, restart this replica without --join", total),
 			"this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+
