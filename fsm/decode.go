@@ -105,6 +105,7 @@ func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *R
 	}
 	env := envelopeOf(entry)
 	spec = d.specFor(env)
+	hasKnownLayout := env.plane == planeInProcess && entry[3] == keyWidth
 	switch {
 	case spec.newest == 0 && env.typ >= TypeIgnorable:
 	case env.typ == typeInvalid:
@@ -123,7 +124,7 @@ func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *R
 		r = refuse(outdated, "this build reads a %s from version %d on", spec.name, spec.oldest)
 	case env.version > spec.newest:
 		r = refuse(unknown, "this build reads a %s up to version %d", spec.name, spec.newest)
-	case !env.isPlaneEntry() && (env.plane != planeInProcess || entry[3] != keyWidth):
+	case !env.isPlaneEntry() && !hasKnownLayout:
 		r = refuse(unknown, "plane %d with keys of %d bytes, this build knows plane %d with keys of %d bytes",
 			env.plane, entry[3], planeInProcess, keyWidth)
 	default:

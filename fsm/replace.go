@@ -52,7 +52,8 @@ func (r *Replace) fields(f *codec.Fields) {
 		f.Out = append(f.Out, r.Data...)
 		return
 	}
-	if f.In.Err == nil && (r.Step < ReplaceBegin || r.Step > ReplaceDoubt) {
+	isUnknownStep := r.Step < ReplaceBegin || r.Step > ReplaceDoubt
+	if f.In.Err == nil && isUnknownStep {
 		f.In.FailNewer("step %d, this build knows 1 to %d", r.Step, ReplaceDoubt)
 	}
 	r.Data = bytes.Clone(f.In.Bytes(f.In.Left()))
