@@ -34,7 +34,8 @@ func TestRegistry_ClaimsAt(t *testing.T) {
 					at.Host = hosts.Draw(t, "host")
 				}
 				matches := func(e registry.Endpoint) bool {
-					return e.Port == at.Port && (at.Host == "" || e.Host == at.Host)
+					matchesHost := at.Host == "" || e.Host == at.Host
+					return e.Port == at.Port && matchesHost
 				}
 				want := slices.DeleteFunc(slices.Collect(reg.Claims()), func(c registry.Claim) bool {
 					peer, _ := registry.ParsePeerURL(c.PeerInitURL)

@@ -50,7 +50,8 @@ func (r *Registry) observeReloads(e *EventEntry, c MarkChange) {
 		ref := StreamRef{WorkerRef{c.Target.Instance, rank}, c.Target.Location}
 		size, marked := r.sizeOf(ref), r.marks.find(ref, MarkMoved)
 		for _, key := range c.Keys {
-			if marked != nil && marked.byKey[key].Evictions > 0 || r.Holds(ref, key) {
+			wasMoved := marked != nil && marked.byKey[key].Evictions > 0
+			if wasMoved || r.Holds(ref, key) {
 				size.finalized++
 			}
 		}
@@ -137,7 +138,8 @@ func (r *Registry) LostToPins(ref StreamRef) (chunks int64) {
 		return 0
 	}
 	for key := range pinned.byKey {
-		if r.Holds(ref, key) && (moved == nil || moved.byKey[key].Evictions == 0) {
+		wasMoved := moved != nil && moved.byKey[key].Evictions != 0
+		if !wasMoved && r.Holds(ref, key) {
 			chunks++
 		}
 	}

@@ -108,8 +108,10 @@ func (r *Registry) holdsCompressed(instance string, keys []Key, head uint64) boo
 				continue
 			}
 			for _, key := range keys {
+				_, marked := set.byKey[key]
+				isCovered := marked || wholePrompt
 				// A mark outlives its chunk if the compression never ran.
-				if _, marked := set.byKey[key]; (marked || wholePrompt) && r.Holds(set.Stream, key) {
+				if isCovered && r.Holds(set.Stream, key) {
 					return true
 				}
 			}

@@ -201,7 +201,8 @@ func TestSearch_StreamSlotReusedDuringProbe(t *testing.T) {
 	}
 	found := false
 	for _, h := range s.Hits() {
-		found = found || h.Instance == b.Instance && h.Location == CPULocation
+		isWanted := h.Instance == b.Instance && h.Location == CPULocation
+		found = found || isWanted
 	}
 	if !found {
 		t.Errorf("got hits %+v, want %q among them", s.Hits(), b.Instance)

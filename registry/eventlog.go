@@ -228,7 +228,9 @@ type EventFilter struct {
 }
 
 func (f EventFilter) matches(e *Event) bool {
-	return (f.Kind == "" || f.Kind == e.Kind) && (f.State == "" || f.State == e.State)
+	matchesKind := f.Kind == "" || f.Kind == e.Kind
+	matchesState := f.State == "" || f.State == e.State
+	return matchesKind && matchesState
 }
 
 // Events returns the latest events that match the filter, newest first. A limit of 0 or
@@ -319,8 +321,12 @@ func (r *Registry) confirmMoves(at Micros) {
 func (r *Registry) unreportedRanks(e *EventEntry) []int64 {
 	missing := slices.Clone(e.Confirm.Ranks)
 	for _, h := range r.idx.Holders(uint64(e.Confirm.Key)) {
+		if !h.Visible() {
+			continue
+		}
 		st, at := h.V, e.Dest
-		if h.Visible() && st.worker.Instance == at.Instance && (st.Location == at.Location || at.Location == "") {
+		matchesLocation := st.Location == at.Location || at.Location == ""
+		if st.worker.Instance == at.Instance && matchesLocation {
 			missing = slices.DeleteFunc(missing, func(rank int64) bool { return rank == st.worker.Worker })
 		}
 	}

@@ -82,10 +82,12 @@ const registrationWait = 30 * second
 // no keys to drop.
 func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
+	bothLackURL := url == nil && g.PeerInitURL == nil
+	haveEqualURLs := url != nil && g.PeerInitURL != nil && *url == *g.PeerInitURL
+	isSamePeer := bothLackURL || haveEqualURLs
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
 		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins &&
-		w.SeparatesScopes == g.SeparatesScopes && w.PluginProtocol == g.PluginProtocol &&
-		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
+		w.SeparatesScopes == g.SeparatesScopes && w.PluginProtocol == g.PluginProtocol && isSamePeer
 }
 
 // recordContact updates the worker's last-seen times. heartbeat is 0 if none of the messages was a heartbeat.

@@ -74,8 +74,11 @@ func (r *Registry) recordDeparture(w *worker, at Micros, why string) {
 	for _, st := range w.Streams {
 		gone.Keys += st.Holder.Count()
 	}
-	for len(r.departed) >= maxDeparted &&
-		(len(r.departed) >= r.opts.MaxWorkers || at-r.departed[0].At > departureRetention) {
+	for len(r.departed) >= maxDeparted {
+		isFull, isOldestExpired := len(r.departed) >= r.opts.MaxWorkers, at-r.departed[0].At > departureRetention
+		if !isFull && !isOldestExpired {
+			break
+		}
 		r.departed = r.departed[1:]
 	}
 	r.departed = append(r.departed, gone)
@@ -97,7 +100,10 @@ func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
 		return
 	}
 	for _, w := range inst.workers {
-		if u := w.PeerInitURL.Load(); u == nil && url == "" || u != nil && *u == url {
+		u := w.PeerInitURL.Load()
+		bothLackURL := u == nil && url == ""
+		haveEqualURLs := u != nil && *u == url
+		if bothLackURL || haveEqualURLs {
 			w.refuses.Store(refuses)
 		}
 	}

@@ -63,8 +63,11 @@ func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found
 		run := &s.runs[i]
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
-		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || url == nil || *url == "" ||
-			best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
+		hasPeerURL := url != nil && *url != ""
+		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || !hasPeerURL {
+			continue
+		}
+		if best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
 			continue
 		}
 		if r.marks.mayServeCompressed(w.WorkerRef, keys[:s.ends[run.steps-1]]) {
@@ -184,7 +187,10 @@ func (r *Registry) probe(k Key, holders []*index.Holder[*stream], visit func(*st
 
 // sameHolderSet reports whether two slices are the same holder set. Holder sets are immutable.
 func sameHolderSet(a, b []*index.Holder[*stream]) bool {
-	return len(a) == len(b) && (len(a) == 0 || &a[0] == &b[0])
+	if len(a) != len(b) {
+		return false
+	}
+	return len(a) == 0 || &a[0] == &b[0]
 }
 
 // slotAllocator assigns small, reusable integers to instances, workers or streams, so that a search can keep its

@@ -370,7 +370,8 @@ func (r *Registry) Plugins() map[string]bool {
 	plugins := make(map[string]bool, len(r.byID))
 	for ref, w := range r.workers {
 		others, seen := plugins[ref.Instance]
-		plugins[ref.Instance] = w.Plugin && (others || !seen)
+		noOtherLacksIt := others || !seen
+		plugins[ref.Instance] = w.Plugin && noOtherLacksIt
 	}
 	return plugins
 }

@@ -65,7 +65,8 @@ func (r *Registry) markSuspects(at, silence Micros) {
 			w.lastEvent = 0
 		}
 		staysSuspect := r.state.Level >= Level11 && w.Suspect.Load()
-		w.Suspect.Store(staysSuspect || silence > 0 && w.Beats && at-w.LastHeard.load() > silence)
+		hasFallenSilent := silence > 0 && w.Beats && at-w.LastHeard.load() > silence
+		w.Suspect.Store(staysSuspect || hasFallenSilent)
 	}
 }
 

@@ -152,8 +152,8 @@ func (l *Loader) loadEvents(st *State) {
 		e := &EventEntry{entry.Number, entry.clone()}
 		previous = l.claimNumber("an event", e.Number, previous)
 		awaited := e.Confirm != nil && len(e.Confirm.Ranks) > 0
-		if events.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) ||
-			e.Confirmed != "" && !e.State.Final() {
+		isConfirmedTooEarly := e.Confirmed != "" && !e.State.Final()
+		if events.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) || isConfirmedTooEarly {
 			l.fail("event %q appears twice, or is %s and to be confirmed as %q", e.ID, e.State, e.Confirmed)
 		}
 		events.add(e)

@@ -173,7 +173,8 @@ func (f *modelFixture) messageOn(t *rapid.T, stream registry.StreamRef) {
 // splitIntoRuns starts a new run wherever the sequence numbers jump, and at each index whose bit is set in extraSplits.
 func splitIntoRuns(header registry.Ops, ops []operation, extraSplits uint32) (runs []registry.Ops) {
 	for i, op := range ops {
-		if i == 0 || header.Numbered && op.seq != ops[i-1].seq+1 || extraSplits&(1<<i) != 0 {
+		jumps := i > 0 && header.Numbered && op.seq != ops[i-1].seq+1
+		if i == 0 || jumps || extraSplits&(1<<i) != 0 {
 			header.First, header.Continues = op.seq, i > 0
 			runs = append(runs, header)
 		}

@@ -125,7 +125,9 @@ func (s *Search) add(k Key) {
 // addFirstChunkHolder records a holder of the first chunk.
 func (s *Search) addFirstChunkHolder(st *stream) {
 	w := st.worker
-	if s.filtered && w.instance.ID != s.only || s.skipsScoped && w.scoped.Load() {
+	isOtherInstance := s.filtered && w.instance.ID != s.only
+	isSkippedAsScoped := s.skipsScoped && w.scoped.Load()
+	if isOtherInstance || isSkippedAsScoped {
 		return
 	}
 	ci := s.instances.get(w.instance.slot)

@@ -31,8 +31,9 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	// and its numbers happen to fit. Or two replicas' clocks differ, and the run is this process's. So it is
 	// applied, but makes the stream lossy.
 	early := o.Session != q.Writer && w.registeredAfter(o.At)
+	isValidStart := first == 0 || w.Adopted
 	switch {
-	case q.Begun && first == q.Next, !q.Begun && (first == 0 || w.Adopted):
+	case q.Begun && first == q.Next, !q.Begun && isValidStart:
 		v.lossy = early
 	default:
 		if o.Session != q.Writer {
@@ -62,7 +63,8 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 // checked separately: it suggests that the stream is unnumbered, whereas the following operations show that it is
 // numbered.
 func (q *SequenceState) isRepeatedZero(o Ops) bool {
-	return o.Numbered && o.First == 0 && (q.Unnumbered || q.LoneZero)
+	hasSentOnlyZeros := q.Unnumbered || q.LoneZero
+	return o.Numbered && o.First == 0 && hasSentOnlyZeros
 }
 
 // unnumberedRun checks a run of a stream that has sent several numbers, all 0. Any other

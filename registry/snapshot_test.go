@@ -228,7 +228,9 @@ func TestLoader_DetectsInconsistentSnapshots(t *testing.T) {
 		st, keys := snapshotContents(populatedRegistry(t))
 		damage(&st, keys)
 		reg, err := load(st, keys)
-		if err != nil && !errors.Is(err, ErrDamaged) || err == nil && reg.Digest() == st.Digest() {
+		isUnnoticed := err == nil && reg.Digest() == st.Digest()
+		isOtherError := err != nil && !errors.Is(err, ErrDamaged)
+		if isOtherError || isUnnoticed {
 			t.Errorf("%s: got error %v, want ErrDamaged or a digest mismatch", name, err)
 		}
 	}

@@ -12,7 +12,9 @@ func TestSyncAwaitsEnd(t *testing.T) {
 	check := func(when string, want bool) {
 		t.Helper()
 		end, got := r.SyncAwaitsEnd(w, "s")
-		if got != want || got && (end.Stream != stream || end.SyncID != "s" || end.TotalKeys != 3) {
+		isRightEnd := end.Stream == stream && end.SyncID == "s" && end.TotalKeys == 3
+		isWrongEnd := got && !isRightEnd
+		if got != want || isWrongEnd {
 			t.Errorf("%s: got %+v, %v, want %v", when, end, got, want)
 		}
 	}

@@ -33,7 +33,8 @@ func (r *Registry) SyncAccepted(ref StreamRef, syncID string) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	st := r.streamOf(ref)
-	return st.isSyncing(syncID) || st.completed(syncID) && st.Sync == nil
+	isLatestCompleted := st.completed(syncID) && st.Sync == nil
+	return st.isSyncing(syncID) || isLatestCompleted
 }
 
 // SyncStatus returns the state of a worker's full sync at the given time. The worker may unfreeze when its own data is
@@ -54,7 +55,8 @@ func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStat
 			s.MissingBatches = st.Sync.firstMissing(MaxMissingListed)
 			s.Complete = false
 			age := now - st.Sync.Started
-			s.CanExitFreeze = age > repairWait || age > stragglerWait && s.Progress >= r.opts.SyncThreshold
+			lacksOnlyStragglers := age > stragglerWait && s.Progress >= r.opts.SyncThreshold
+			s.CanExitFreeze = age > repairWait || lacksOnlyStragglers
 			return s
 		case st.completed(syncID):
 			s.Complete, s.CanExitFreeze = true, true

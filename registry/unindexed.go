@@ -19,7 +19,8 @@ func (r *Registry) markUnindexedLocations(w *worker) {
 		return
 	}
 	for _, st := range w.Streams {
-		if st.Location != CPULocation && (st.Holder.Count() > 0 || st.Lossy.Load()) {
+		mayHoldChunks := st.Holder.Count() > 0 || st.Lossy.Load()
+		if st.Location != CPULocation && mayHoldChunks {
 			r.marks.apply(MarkChange{Target: Target{Instance: w.Instance, Location: st.Location},
 				Ranks: []int64{w.Worker}, Kind: markUnindexed, Keys: []Key{0}, Evictions: 1}, r.state.Time)
 		}

@@ -19,7 +19,8 @@ type Options struct {
 
 // Validate returns an error if an option is out of range.
 func (o Options) Validate() error {
-	if o.Shards != 0 && (o.Shards < 1 || o.Shards > 1<<16 || bits.OnesCount(uint(o.Shards)) != 1) {
+	isValidCount := o.Shards >= 1 && o.Shards <= 1<<16 && bits.OnesCount(uint(o.Shards)) == 1
+	if o.Shards != 0 && !isValidCount {
 		return fmt.Errorf("index shards %d: want a power of two from 1 to 65536", o.Shards)
 	}
 	if o.Keys < 0 {

@@ -13,7 +13,8 @@ func TestScatterStride(t *testing.T) {
 			}
 			seen[i] = true
 		}
-		if n > 64 && (step < n/3 || step > n-n/4) {
+		isOutOfRange := step < n/3 || step > n-n/4
+		if n > 64 && isOutOfRange {
 			t.Errorf("scatterStride(%d) = %d, want between n/3 and 3n/4", n, step)
 		}
 	}
