@@ -66,7 +66,9 @@ func BenchmarkFind(b *testing.B) {
 				find := func() []promptkeys.Hit {
 					return r.s.opts.Finder.Find(r.state.Registry(), promptkeys.Prompt{Tokens: tokens}).Hits
 				}
-				if hits := find(); len(hits) > 0 != (tt.held != "") || len(hits) > 0 && hits[0].Chunks != n/256 {
+				hits := find()
+				isPartial := len(hits) > 0 && hits[0].Chunks != n/256
+				if len(hits) > 0 != (tt.held != "") || isPartial {
 					b.Fatalf("got %+v, want a full hit: %t", hits, tt.held != "")
 				}
 				b.ReportAllocs()

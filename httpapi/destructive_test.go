@@ -92,7 +92,8 @@ func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
 		}
 		for _, name := range []string{"dry_run", "dryRun", "dry-run", "ttl", "ttl_seconds", "TTL"} {
 			wantResponse(t, r.post(rt.Path+"?"+name+"=1", "{"+body+"}"), 422, `["query","`+name+`"]`)
-			if !rt.File && (rt.Path != "/pin" || name != "ttl_seconds") {
+			isSupported := rt.Path == "/pin" && name == "ttl_seconds"
+			if !rt.File && !isSupported {
 				wantResponse(t, r.post(rt.Path, "{"+body+`,"`+name+`":1}`), 422, `["body","`+name+`"]`)
 			}
 		}

@@ -234,7 +234,8 @@ func (r *rig) get(target string) *httptest.ResponseRecorder {
 // want checks a response's status and, unless body is empty, its exact body.
 func want(t testing.TB, w *httptest.ResponseRecorder, status int, body string) {
 	t.Helper()
-	if w.Code != status || body != "" && w.Body.String() != body {
+	hasWrongBody := body != "" && w.Body.String() != body
+	if w.Code != status || hasWrongBody {
 		t.Fatalf("response:\n got %d %s\nwant %d %s", w.Code, w.Body, status, body)
 	}
 }

@@ -351,7 +351,8 @@ func TestForward_BusyAfterLostResponse(t *testing.T) {
 			c.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
 				attempt++
 				c.dropResponses.Store(attempt == 1)
-				if attempt == 1 || attempt >= 4 && !tt.staysBusy {
+				hasRecovered := attempt >= 4 && !tt.staysBusy
+				if attempt == 1 || hasRecovered {
 					return c.sendTo(0, req)
 				}
 				return &http.Response{StatusCode: 503, Header: tt.header.Clone(),

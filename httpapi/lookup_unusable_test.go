@@ -116,8 +116,9 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			}
 
 			reasons := fmt.Sprint(r.diagnose(prompt, "").Reasons)
-			if approved := strings.Contains(reasons, "No action needed"); approved != (tt.wantReason == "") ||
-				!strings.Contains(reasons, tt.wantReason) || tt.plugin && strings.Contains(reasons, "crash") {
+			approved := strings.Contains(reasons, "No action needed")
+			warnsNeedlessly := tt.plugin && strings.Contains(reasons, "crash")
+			if approved != (tt.wantReason == "") || !strings.Contains(reasons, tt.wantReason) || warnsNeedlessly {
 				t.Errorf("/diagnose: got %s, want the objection %q and no other", reasons, tt.wantReason)
 			}
 		})

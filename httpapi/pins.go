@@ -98,7 +98,10 @@ func checkUnpinFields(vs rest.Values) error {
 	}
 	// An engine does not know the scopes of its pins, so it would release those of other tenants too.
 	for _, name := range append(scopeFields.Names(), "tokens") {
-		if v := vs[name]; name == "tokens" && v.Present || v.Str != "" || len(v.Texts) > 0 {
+		v := vs[name]
+		namesPrompt := name == "tokens" && v.Present
+		namesScope := v.Str != "" || len(v.Texts) > 0
+		if namesPrompt || namesScope {
 			return rest.Faults{{Type: "value_error", Loc: []any{"body", "all"}, Input: vs["all"].Raw,
 				Msg: "Value error, all releases every pin, so it cannot be combined with " + name}}
 		}

@@ -75,7 +75,9 @@ func TestProfileDurationIsBounded(t *testing.T) {
 		"seconds=121": "", "seconds=0": "", "seconds=-1": "", "seconds=1e9": "", "seconds=inf": "",
 	} {
 		got := requestProfile(r, "127.0.0.1:1", "http://localhost/debug/pprof/trace?"+query)
-		if want == "" && got.Code != 422 || want != "" && got.Body.String() != want {
+		isWronglyAccepted := want == "" && got.Code != 422
+		hasWrongBody := want != "" && got.Body.String() != want
+		if isWronglyAccepted || hasWrongBody {
 			t.Errorf("?%s: got status %d and %q, want %q, or 422 if that is empty", query, got.Code, got.Body, want)
 		}
 	}

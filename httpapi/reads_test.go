@@ -43,8 +43,9 @@ func TestRead_ConsistencyParameters(t *testing.T) {
 				called, start := false, time.Now()
 				r.node.read = func(ctx context.Context, read cluster.Read) (cluster.Freshness, error) {
 					d, bounded := ctx.Deadline()
-					if read == tt.want && (tt.wait == 0) != bounded &&
-						(!bounded || d.Sub(start) >= tt.wait && time.Until(d) <= tt.wait) {
+					endsAfterWait := d.Sub(start) >= tt.wait && time.Until(d) <= tt.wait
+					isDeadlineRight := !bounded || endsAfterWait
+					if read == tt.want && (tt.wait == 0) != bounded && isDeadlineRight {
 						called = true
 					}
 					return cluster.Freshness{Index: 99, Staleness: 0}, nil

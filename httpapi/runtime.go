@@ -30,7 +30,8 @@ func (s *Server) env(w http.ResponseWriter, r *http.Request) error {
 		if name == "" {
 			continue
 		}
-		if !harmless(name) || strings.Contains(value, "://") && strings.Contains(value, "@") {
+		mayHaveCredentials := strings.Contains(value, "://") && strings.Contains(value, "@")
+		if !harmless(name) || mayHaveCredentials {
 			value = masked
 		}
 		shown[name] = value

@@ -299,7 +299,8 @@ func FuzzRESTBody(f *testing.F) {
 		r.t = t
 		w := r.send("POST", paths[int(which)%len(paths)], body, "Content-Type", contentType)
 		inJSON := !strings.HasSuffix(w.Header().Get("Content-Type"), "msgpack")
-		if w.Code >= 500 || inJSON && !json.Valid(w.Body.Bytes()) {
+		isMalformed := inJSON && !json.Valid(w.Body.Bytes())
+		if w.Code >= 500 || isMalformed {
 			t.Fatalf("got %d %s, want a well-formed response with a status below 500", w.Code, w.Body)
 		}
 		if r.state.Registry().Digest() != before {

@@ -95,12 +95,13 @@ func (c *fastConn) awaitRequest(timeout time.Duration, blank int) (b []byte, ok 
 	}
 	for begun := false; ; {
 		b, _ = c.in.Peek(c.in.Buffered())
-		for ; blank > 0 && len(b) > 0 && (b[0] == '\r' || b[0] == '\n'); blank-- {
+		for ; blank > 0 && len(b) > 0 && isLineBreak(b[0]); blank-- {
 			_, _ = c.in.Discard(1)
 			b = b[1:]
 			minBytes--
 		}
-		if c.failed != nil || len(b) >= minBytes && !isPartialHead(b, c.listener.requestLines) {
+		hasEnough := len(b) >= minBytes && !isPartialHead(b, c.listener.requestLines)
+		if c.failed != nil || hasEnough {
 			return b, len(b) >= max(minBytes, 1) && c.idle.CompareAndSwap(true, false)
 		}
 		switch {
@@ -219,3 +220,5 @@ func (c *fastConn) buildResponse(r *responseBuffers, h requestHead, body []byte,
 	r.whole = append(append(b, "\r\n\r\n"...), r.body...)
 	return true
 }
+
+func isLineBreak(c byte) bool { return c == '\r' || c == '\n' }

@@ -36,11 +36,12 @@ func FuzzHead(f *testing.F) {
 			t.Fatal(err)
 		}
 		typ := r.Header.Get("Content-Type")
+		hasOtherType := typ != "" && typ != h.contentType
 		if r.Method != "POST" || "POST "+r.URL.String()+" HTTP/1.1\r\n" != lines[h.route] ||
 			r.ContentLength != int64(h.bodyBytes) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
 			r.Header.Get("Expect") != "" || r.Header.Get("Origin") != "" ||
 			r.Header.Get("Authorization") != string(h.authorization) ||
-			r.Header.Get(access.HeaderKey) != string(h.apiKey) || typ != "" && typ != h.contentType ||
+			r.Header.Get(access.HeaderKey) != string(h.apiKey) || hasOtherType ||
 			!slices.Contains(contentTypes, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.headBytes {
 			t.Fatalf("%q: got %+v from parseHead, want a fallback or a match for net/http's %+v", b, h, r)
 		}

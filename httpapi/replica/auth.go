@@ -58,7 +58,10 @@ func minimumRoleName(rt Route) string {
 func permissionCheck(rt Route) func(access.Caller) bool {
 	role := requiredRole(rt)
 	forRouters := role == access.Open || isQueryRoute(rt)
-	return func(caller access.Caller) bool { return caller.Role >= role && (forRouters || !caller.QueryOnly) }
+	return func(caller access.Caller) bool {
+		isBeyondQueries := caller.QueryOnly && !forRouters
+		return caller.Role >= role && !isBeyondQueries
+	}
 }
 
 // isRateLimited reports whether requests to a route count toward the per-client limit on writes.

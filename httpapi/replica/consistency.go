@@ -53,7 +53,7 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 			if f, ok := stalledCommits(st, n, health); ok {
 				add(f)
 			}
-		case st.Leader.NodeID == "" || n.DiskSlow || n.Reachable != nil && !*n.Reachable:
+		case st.Leader.NodeID == "" || n.DiskSlow || isUnreachable(n):
 			// Another problem already names the cause.
 		case h.Stalled > 0:
 			add(problem.ReplicaStalled.Newf("replica %s has applied none of its pending entries for %s",
@@ -79,7 +79,8 @@ func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]stateche
 	h, leader := health[n.NodeID], st.Leader.NodeID
 	switch {
 	case leader == "" || slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool {
-		return n.DiskSlow && (n.NodeID == leader || health[leader].WriteDelay() > 0)
+		canDelayCommits := n.NodeID == leader || health[leader].WriteDelay() > 0
+		return n.DiskSlow && canDelayCommits
 	}):
 		return Finding{}, false
 	case n.NodeID == leader:

@@ -39,7 +39,8 @@ func (s *Server) cancelWhenSlow(ctx context.Context, m *Mutation) (_ context.Con
 	began := time.Now()
 	return cancelWhen(ctx, holdCheckInterval, errFollow, func() bool {
 		operation, known := s.recordOf(m)
-		return operation.State == registry.EventPending || known && time.Since(began) >= maxHold
+		isHeldTooLong := known && time.Since(began) >= maxHold
+		return operation.State == registry.EventPending || isHeldTooLong
 	})
 }
 

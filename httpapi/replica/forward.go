@@ -81,8 +81,9 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 	}
 	problem, handled := problemInResponse(resp, body)
 	verdict = call.classify(problem)
+	wasTooBusy := handled && problem.Code == rest.CodeBusy && verdict == rest.NotDone
 	switch {
-	case !handled || problem.Code == rest.CodeBusy && verdict == rest.NotDone:
+	case !handled || wasTooBusy:
 		count("unsent")
 		return nil, verdict, problem
 	case verdict == rest.NotDone:

@@ -120,7 +120,8 @@ func (s *Server) waitForNewLeader(ctx context.Context, targetID string) cluster.
 	defer cancel()
 	for range backoff.Attempts(ctx, minLeaderPoll, minLeaderPoll) {
 		l, known := s.opts.Node.Leader()
-		if known && (l.NodeID != s.opts.Node.NodeID() || l.NodeID == targetID) {
+		isSuccessor := l.NodeID != s.opts.Node.NodeID() || l.NodeID == targetID
+		if known && isSuccessor {
 			return l
 		}
 	}

@@ -33,7 +33,8 @@ func (s *Server) logMutation(m *Mutation, status int, err error) {
 		problem := s.Explain(err)
 		// Running a command logs its failure. An attempt that did not start is retried, often many times.
 		_, ran := problem.More.(FailedEvent)
-		if ran && !m.replayed || problem.Code == rest.CodeBusy || rest.Kinds[problem.Code].Verdict == rest.NotDone {
+		isLoggedAlready := ran && !m.replayed
+		if isLoggedAlready || problem.Code == rest.CodeBusy || rest.Kinds[problem.Code].Verdict == rest.NotDone {
 			level = hclog.Debug
 		}
 		message, fields = "command failed", append(fields, "code", string(problem.Code), "error", problem.Detail)

@@ -39,7 +39,8 @@ func (s *Server) PageRoute(p Page) Route {
 func (s *Server) writeSignInPage(w http.ResponseWriter, r *http.Request) {
 	status := http.StatusUnauthorized
 	scheme, _, _ := strings.Cut(r.Header.Get("Authorization"), " ")
-	if hasProxyHeader(r) || scheme != "" && !strings.EqualFold(scheme, "Bearer") {
+	hasForeignScheme := scheme != "" && !strings.EqualFold(scheme, "Bearer")
+	if hasProxyHeader(r) || hasForeignScheme {
 		status = http.StatusOK
 	}
 	s.writePage(w, status, true)

@@ -255,7 +255,8 @@ func displayName(n cluster.NodeStatus) string {
 func certificateFindings(replicaName string, now time.Time, ports ...certexpiry.Expiry) (found []problem.Finding) {
 	for _, e := range ports {
 		hasExpired := !e.End.IsZero() && now.After(e.End)
-		isCA := e.Warning.CA != "" && (!hasExpired || now.After(e.Warning.End))
+		onlyLeafHasExpired := hasExpired && !now.After(e.Warning.End)
+		isCA := e.Warning.CA != "" && !onlyLeafHasExpired
 		subject := replicaName + " has a certificate that"
 		if isCA {
 			subject = fmt.Sprintf("%s depends on the CA %q, whose certificate", replicaName, e.Warning.CA)

@@ -30,7 +30,8 @@ func (s *Server) claimOperationID(ctx context.Context, m *Mutation) (release fun
 	for range backoff.Attempts(ctx, minLeaderPoll, maxLeaderPoll) {
 		_, isTaken := s.claims.LoadOrStore(id, nil)
 		_, isRecorded := s.Operation(id)
-		m.replayed = m.replayed || isRecorded && !m.retried
+		isFromOtherRequest := isRecorded && !m.retried
+		m.replayed = m.replayed || isFromOtherRequest
 		if !isTaken {
 			return func() { s.claims.Delete(id) }, nil
 		}

@@ -41,7 +41,7 @@ func collectReports[T any](ctx context.Context, node Node, nodes []cluster.NodeS
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
 	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n cluster.NodeStatus) bool {
-		return n.NodeID == node.NodeID() || n.Reachable != nil && !*n.Reachable
+		return n.NodeID == node.NodeID() || isUnreachable(n)
 	})
 	ids := make([]string, len(nodes))
 	for i, n := range nodes {
@@ -67,3 +67,6 @@ func reportHandler[Request, Response any](report func(context.Context, Request) 
 		_ = json.NewEncoder(w).Encode(report(r.Context(), request)) // After an error, the report is left out.
 	}
 }
+
+// isUnreachable reports whether a replica is known not to respond.
+func isUnreachable(n cluster.NodeStatus) bool { return n.Reachable != nil && !*n.Reachable }

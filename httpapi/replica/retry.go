@@ -63,12 +63,13 @@ func (call *mutationCall) submit() (*bufferedResponse, error) {
 		}
 		mayHaveExecuted := call.unknownOutcome != nil
 		leaderWaitOver := !now.Before(call.leaderDeadline)
+		cannotRetry := !m.Repeats || leaderWaitOver
 		switch {
 		case r.Context().Err() != nil: // The loop ends.
 		case mayHaveExecuted && !now.Before(m.deadline):
 			return call.resolveUnknownOutcome(rest.CodeTimeout,
 				fmt.Sprintf("has an unknown outcome after %s (%v)", m.Longest, call.unknownOutcome))
-		case mayHaveExecuted && (!m.Repeats || leaderWaitOver):
+		case mayHaveExecuted && cannotRetry:
 			return call.resolveUnknownOutcome(rest.CodeUnknownOutcome,
 				fmt.Sprintf("may have completed, but the response was lost (%v)", call.unknownOutcome))
 		case leaderWaitOver && errors.Is(err, cluster.ErrStopped):

@@ -231,7 +231,8 @@ func declaresJSON(r *http.Request) bool {
 		return false
 	}
 	subtype, ok := strings.CutPrefix(media, "application/")
-	return ok && (subtype == "json" || strings.HasSuffix(subtype, "+json"))
+	isJSONSubtype := subtype == "json" || strings.HasSuffix(subtype, "+json")
+	return ok && isJSONSubtype
 }
 
 // contentTypeHint explains the error of ContentType, whose text is FastAPI's and does not name the cause. It returns ""

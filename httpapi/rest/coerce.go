@@ -89,12 +89,13 @@ func (f *Faults) checkBounds(v *Value, field *Field) {
 func (f *Faults) coerceFloat(raw []byte, field *Field) float64 {
 	v, fault := FloatOf(raw)
 	bounded := field.hasBounds()
+	isOutOfRange := v < float64(field.Least) || v > float64(field.Most)
 	switch {
 	case fault != nil:
 		f.Add(*fault)
 	case bounded && math.IsNaN(v):
 		f.Add(Fault{Type: "finite_number", Msg: "Input should be a finite number"})
-	case bounded && (v < float64(field.Least) || v > float64(field.Most)):
+	case bounded && isOutOfRange:
 		f.Add(outOfRange(v < float64(field.Least), field.Least, field.Most))
 	}
 	return v
@@ -130,8 +131,9 @@ func (f *Faults) coerceString(raw []byte, field *Field) string {
 	}
 	chars := field.MaxChars
 	bytes := field.MaxBytes
+	isListedWord := ok && slices.Contains(field.Words, s)
 	switch {
-	case field.Words != nil && (!ok || !slices.Contains(field.Words, s)):
+	case field.Words != nil && !isListedWord:
 		fault("enum", "Input should be "+joinAlternatives(field.Words), "expected", joinAlternatives(field.Words))
 	case !ok:
 		f.Add(Fault{Type: "string_type", Msg: "Input should be a valid string"})
@@ -346,7 +348,8 @@ func parseIntString(s string) (v int64, large *big.Int, ok bool) {
 	}
 	s, plus := strings.CutPrefix(s, "+")
 	digits, minus := strings.CutPrefix(s, "-")
-	if plus && minus || digits == "" || strings.Trim(digits, "0123456789") != "" {
+	hasTwoSigns := plus && minus
+	if hasTwoSigns || digits == "" || strings.Trim(digits, "0123456789") != "" {
 		return 0, nil, false
 	}
 	v, large = parseDigits(s)
@@ -413,7 +416,11 @@ func parseFloatString(s string) (float64, bool) {
 		return 0, false
 	}
 	for i, c := range []byte(s) {
-		if c == '_' && (i == 0 || i+1 == len(s) || !IsDigit(s[i-1]) || !IsDigit(s[i+1])) {
+		if c != '_' {
+			continue
+		}
+		isBetweenDigits := i > 0 && i+1 < len(s) && IsDigit(s[i-1]) && IsDigit(s[i+1])
+		if !isBetweenDigits {
 			return 0, false
 		}
 	}

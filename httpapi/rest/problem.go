@@ -96,7 +96,8 @@ func (s *Server) PrepareErrorResponse(w http.ResponseWriter, r *http.Request, p 
 	if !known {
 		class = Kinds[CodeInternal]
 	}
-	if class.Status >= 500 && (p.Code == CodeInternal || !known) {
+	isUnexpected := p.Code == CodeInternal || !known
+	if class.Status >= 500 && isUnexpected {
 		s.Logger.Error("request failed", "route", requestInfoOf(r).Route, "error", p)
 	}
 	if class.Retry > 0 {

@@ -62,7 +62,8 @@ func (f Float) MarshalJSON() ([]byte, error) { return []byte(f.String()), nil }
 func (f Float) String() string {
 	format := byte('f')
 	size := math.Abs(float64(f))
-	if size >= 1e16 || size != 0 && size < 1e-4 {
+	isTiny := size != 0 && size < 1e-4
+	if size >= 1e16 || isTiny {
 		format = 'e'
 	}
 	s := strconv.FormatFloat(float64(f), format, -1, 64)

@@ -76,8 +76,11 @@ func addPath(m *mux.Router, template string, methods ...string) *mux.Route {
 	prefix, _, _ := strings.Cut(literal, "{")
 	suffix := literal[strings.LastIndexByte(literal, '}')+1:]
 	mayMatch := func(r *http.Request, _ *mux.RouteMatch) bool {
-		return strings.HasPrefix(r.URL.Path, prefix) && (len(methods) == 0 || slices.Contains(methods, r.Method)) &&
-			strings.HasSuffix(strings.TrimSuffix(r.URL.Path, "/"), suffix)
+		if !strings.HasPrefix(r.URL.Path, prefix) {
+			return false
+		}
+		allowsMethod := len(methods) == 0 || slices.Contains(methods, r.Method)
+		return allowsMethod && strings.HasSuffix(strings.TrimSuffix(r.URL.Path, "/"), suffix)
 	}
 	return m.MatcherFunc(mayMatch).Path(template)
 }

@@ -55,7 +55,8 @@ func ScanFields(b []byte, i, depth int, names []string, values [][]byte, customF
 		}
 		start := i
 		field := indexOfName(name, names)
-		if !ok || !isPlainName(name) || field >= 0 && values[field] != nil {
+		isRepeated := field >= 0 && values[field] != nil
+		if !ok || !isPlainName(name) || isRepeated {
 			return i, false
 		}
 		if field >= 0 && field == customField {
@@ -131,7 +132,9 @@ func ScanInt(b []byte, i int) (v int64, next int, ok bool) {
 		v = v*10 + int64(b[i]-'0')
 		i++
 	}
-	if n := i - start; n < 1 || n > 18 || n > 1 && b[start] == '0' { // leading zeros are invalid JSON
+	n := i - start
+	hasLeadingZero := n > 1 && b[start] == '0' // which is invalid JSON
+	if n < 1 || n > 18 || hasLeadingZero {
 		return 0, i, false
 	}
 	if negative {
@@ -162,8 +165,10 @@ func scanShortInts(b []byte, i int, dst []int64) (ints []int64, next int) {
 			digits := binary.LittleEndian.Uint64(p[at:]) ^ '0'*lowBits
 			digits >>= (64 - 8*n) & 63 // removes the bytes before them
 			nonDigits := (digits + (0x80-10)*lowBits | digits) & (0x80 * lowBits)
-			// The last condition finds leading zeros.
-			if n < 1 || n > 8 || nonDigits != 0 || p[at+8] != ',' || byte(digits) == 0 && n > 1 {
+			if n < 1 || n > 8 || nonDigits != 0 || p[at+8] != ',' {
+				return dst, i
+			}
+			if hasLeadingZero := byte(digits) == 0 && n > 1; hasLeadingZero {
 				return dst, i
 			}
 			dst = append(dst, parseEightDigits(digits<<((64-8*n)&63)))
@@ -209,8 +214,10 @@ const jsonWhitespace = " \t\n\r"
 
 // Blanks returns the offset of the first byte at or after i that is not JSON whitespace.
 func Blanks(b []byte, i int) int {
-	for i < len(b) && (b[i] == ' ' || b[i] == '\t' || b[i] == '\n' || b[i] == '\r') {
+	for i < len(b) && isBlank(b[i]) {
 		i++
 	}
 	return i
 }
+
+func isBlank(c byte) bool { return c == ' ' || c == '\t' || c == '\n' || c == '\r' }

@@ -52,7 +52,8 @@ func (r addressReport) commandFinding(w registry.WorkerInfo) problem.Finding {
 	if conflict := r.book.CommandConflict(w.WorkerRef); conflict != nil {
 		return r.conflictFinding(conflict, claim.CommandRefused)
 	}
-	if claim.Unreachable == "" || w.Beats && w.Liveness != registry.Alive {
+	hasStoppedHeartbeats := w.Beats && w.Liveness != registry.Alive
+	if claim.Unreachable == "" || hasStoppedHeartbeats {
 		return problem.Finding{}
 	}
 	f := problem.AddressUnreachable.Newf("its address %s cannot be reached: %s", w.Address(), claim.Unreachable)
@@ -86,7 +87,9 @@ func (r addressReport) conflictFinding(c *addresses.Conflict, refused registry.M
 // worstOf returns the first problem among the findings of an engine's workers, or else the first notice.
 func worstOf(engine registry.InstanceInfo, find func(registry.WorkerInfo) problem.Finding) (worst problem.Finding) {
 	for _, w := range engine.Workers {
-		if f := find(w); worst.Code == "" || f.Urgent && !worst.Urgent {
+		f := find(w)
+		isMoreUrgent := f.Urgent && !worst.Urgent
+		if worst.Code == "" || isMoreUrgent {
 			worst = f
 		}
 	}

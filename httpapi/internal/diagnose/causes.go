@@ -185,7 +185,8 @@ const maxListedWorkers = 3
 func (x *explainer) checkRemovedWorkers() {
 	told := map[string]int{}
 	for _, d := range x.departed {
-		if told[d.Why] == maxListedWorkers || d.Keys == 0 || x.instance != "" && d.Instance != x.instance {
+		isOtherInstance := x.instance != "" && d.Instance != x.instance
+		if told[d.Why] == maxListedWorkers || d.Keys == 0 || isOtherInstance {
 			continue
 		}
 		told[d.Why]++
@@ -285,8 +286,8 @@ func (x *explainer) addNotStored() {
 // silentEngines returns the quoted names of the requested engines that have never reported a chunk.
 func (x *explainer) silentEngines() (names []string) {
 	for _, engine := range x.engines {
-		if (x.instance == "" || engine.Instance == x.instance) &&
-			!slices.ContainsFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Stores }) {
+		isRequested := x.instance == "" || engine.Instance == x.instance
+		if isRequested && !slices.ContainsFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Stores }) {
 			names = append(names, fmt.Sprintf("%q", engine.Instance))
 		}
 	}

@@ -64,7 +64,8 @@ func filledCache(reg *registry.Registry, w registry.WorkerInfo) problem.Finding 
 	capacity := reg.Capacity(cpu)
 	size := max(capacity, keysIn(w, cpu.Location))
 	lost := min(moved+pinned, size)
-	if 2*lost <= size || capacity == 0 && lost < minLostChunks {
+	isTooFewToJudge := capacity == 0 && lost < minLostChunks
+	if 2*lost <= size || isTooFewToJudge {
 		return problem.Finding{}
 	}
 	kind, cause := problem.FilledByMoves, "moves"

@@ -66,8 +66,11 @@ func (m *Misses) healthReason(reg *registry.Registry, instance string, now time.
 		return ""
 	}
 	old := m.fleet.Load()
-	if old != nil && now.Sub(old.computedAt) < fleetReasonTTL || !m.refreshing.CompareAndSwap(false, true) &&
-		old != nil {
+	if old != nil && now.Sub(old.computedAt) < fleetReasonTTL {
+		return old.code
+	}
+	isAnotherRefreshing := !m.refreshing.CompareAndSwap(false, true)
+	if isAnotherRefreshing && old != nil {
 		return old.code
 	}
 	fresh := &cachedReason{now, m.fleetReason(reg, now)}

@@ -14,8 +14,9 @@ func (x *explainer) unusableHolders() (reasons replica.Reasons) {
 	suspect, compressed := map[string]bool{}, map[string]bool{}
 	for _, profile := range x.Profiles {
 		for _, hit := range profile.Instances {
-			suspect[hit.Instance] = suspect[hit.Instance] || profile.Tried && hit.Suspect
-			compressed[hit.Instance] = compressed[hit.Instance] || profile.Tried && hit.Compressed
+			isSuspectHit, isCompressedHit := profile.Tried && hit.Suspect, profile.Tried && hit.Compressed
+			suspect[hit.Instance] = suspect[hit.Instance] || isSuspectHit
+			compressed[hit.Instance] = compressed[hit.Instance] || isCompressedHit
 		}
 	}
 	var crashing, recomputing, silent []string

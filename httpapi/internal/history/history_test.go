@@ -97,7 +97,9 @@ func TestRecorder_KeepsOneHour(t *testing.T) {
 			}
 		}
 		rest := h.Since(all[MaxPoints-3].At)
-		if len(rest) != 2 || rest[0] != all[MaxPoints-2] && describe(rest[0]) != describe(all[MaxPoints-2]) {
+		first := all[MaxPoints-2]
+		startsElsewhere := len(rest) > 0 && rest[0] != first && describe(rest[0]) != describe(first)
+		if len(rest) != 2 || startsElsewhere {
 			t.Errorf("got %+v, want the last two points", rest)
 		}
 	})

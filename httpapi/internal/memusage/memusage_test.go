@@ -37,7 +37,9 @@ func TestMeasure_FindsTheLowestLimit(t *testing.T) {
 }
 
 func TestMeasure_ThisProcess(t *testing.T) {
-	if u := Measure(); runtime.GOOS == "linux" && (u.Used <= 0 || u.Used >= u.Limit) {
+	u := Measure()
+	isPlausible := u.Used > 0 && u.Used < u.Limit
+	if runtime.GOOS == "linux" && !isPlausible {
 		t.Errorf("got %+v, want some memory, and less than the limit", u)
 	}
 }

@@ -139,8 +139,10 @@ func closest(name string, known []string) string {
 		return ""
 	}
 	name = strings.ToLower(name)
+	best, ok := suggest.Name(name, known)
 	// suggest.Name allows long names more than two edits, and would take client_id for event_id.
-	if best, ok := suggest.Name(name, known); ok && (len(name) <= 8 || suggest.IsTypo(name, best)) {
+	isCloseEnough := len(name) <= 8 || suggest.IsTypo(name, best)
+	if ok && isCloseEnough {
 		return best
 	}
 	return ""
