@@ -54,7 +54,11 @@ type pendingCheck struct {
 // wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
 // whose digests the others no longer have. After a conflict, the indexes of that time mean nothing.
 func (n *Node) wantsCheck(index uint64) bool {
-	return n.started.Load() && n.opts.CheckInterval > 0 && (index > n.recoveredCommit.Index || n.logReplaced.Load())
+	if !n.started.Load() || n.opts.CheckInterval <= 0 {
+		return false
+	}
+	isAfterStart := index > n.recoveredCommit.Index
+	return isAfterStart || n.logReplaced.Load()
 }
 
 // hashAndRepair hashes the state of each check, and repairs this replica when it has diverged. Doing both on one
@@ -140,7 +144,8 @@ func (n *Node) judgeChecks() (awaited bool) {
 			Node: string(member.ID), Voter: member.Suffrage == raft.Voter, Diverged: v.Health.Diverged != nil,
 			Results: theirs,
 		})
-		awaited = awaited || v.Checks.Able && newestIndex(theirs) < newestIndex(own)
+		isBehind := v.Checks.Able && newestIndex(theirs) < newestIndex(own)
+		awaited = awaited || isBehind
 	}
 	n.monitor.Judge(ballots, members.IsVoter(configuration, n.id), quorumSize(configuration))
 	return awaited
@@ -179,7 +184,8 @@ func (n *Node) commitChecks(ctx context.Context, term uint64) error {
 			due = due || checked[id] != origin
 		}
 		// If checks came faster than a member can hash, it would skip other checks than the rest.
-		if !due || len(origins) < 2 || busy && time.Since(last) < interval+recheckInterval {
+		awaitsBusyMember := busy && time.Since(last) < interval+recheckInterval
+		if !due || len(origins) < 2 || awaitsBusyMember {
 			continue
 		}
 		last = time.Now()

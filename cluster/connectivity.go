@@ -64,10 +64,12 @@ type leaderStatus struct {
 func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderStatus, error) {
 	_, id := n.raft().LeaderWithID()
 	leaderID := string(id)
+	isLeader := leaderID == n.id
+	hasLeadersConnection := !isLeader && leaderID != "" && n.port.HasConnectionFrom(leaderID)
 	return leaderStatus{
 		Term:            n.raft().CurrentTerm(),
 		LeaderID:        leaderID,
-		LeaderConnected: leaderID == n.id || leaderID != "" && n.port.HasConnectionFrom(leaderID),
+		LeaderConnected: isLeader || hasLeadersConnection,
 		LeaderServing:   leaderID != "" && n.partition.HasRecentContact(),
 	}, nil
 }

@@ -83,7 +83,9 @@ func (n *Node) replaceEndedLeader() {
 			return
 		}
 		confirmed := n.majorityLostLeader(ctx, leader.ID, term)
-		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != leader.ID || n.raft().State() != raft.Follower {
+		s, _ := n.view.get()
+		hasNewLeader := s.leader.ID != "" && s.leader.ID != leader.ID
+		if hasNewLeader || n.raft().State() != raft.Follower {
 			return // Another replica has won, or raft has started an ordinary election.
 		}
 		if !confirmed || !n.raft().LastContact().Equal(lastContact) || n.raft().CurrentTerm() != term {
@@ -114,7 +116,8 @@ func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uin
 	for _, voter := range voters {
 		requests.Go(func() {
 			status, err := n.requestLeaderStatus(ctx, voter)
-			lost := status.LeaderID == "" || status.LeaderID == leaderID && !status.LeaderConnected
+			isDisconnected := status.LeaderID == leaderID && !status.LeaderConnected
+			lost := status.LeaderID == "" || isDisconnected
 			responses <- err == nil && lost && status.Term <= term
 		})
 	}
@@ -136,7 +139,9 @@ func (n *Node) electionRank() (rank int) {
 		if s.ID == raft.ServerID(n.id) {
 			precedes = false
 		} else if s.Suffrage == raft.Voter && s.ID != leader {
-			if other := n.handicap(s.ID); other < own || other == own && precedes {
+			other := n.handicap(s.ID)
+			winsTie := other == own && precedes
+			if other < own || winsTie {
 				rank++
 			}
 		}

@@ -98,7 +98,8 @@ func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
 			better = v.Write*minSpeedup < own.Write
 		}
 		c := n.candidate(voter.ID)
-		if responds && better && c.handicap < slowDisk && c.reporting && (!ok || c.betterThan(best)) {
+		isBestSoFar := !ok || c.betterThan(best)
+		if responds && better && c.handicap < slowDisk && c.reporting && isBestSoFar {
 			id, best, ok = string(voter.ID), c, true
 		}
 	}
@@ -148,8 +149,10 @@ const (
 
 // handicap orders members by their fitness to lead. It is 0 for a member without a known fault.
 func (n *Node) handicap(id raft.ServerID) int {
-	switch v, _ := n.vitalsOf(id); {
-	case v.Health.Diverged != nil || string(id) == n.id && n.diverged() != nil:
+	v, _ := n.vitalsOf(id)
+	isDivergedSelf := string(id) == n.id && n.diverged() != nil
+	switch {
+	case v.Health.Diverged != nil || isDivergedSelf:
 		return divergedState
 	case v.SlowDisk:
 		return slowDisk
@@ -195,8 +198,7 @@ func (n *Node) probeDisk() {
 	for backoff.Sleep(n.lifetime, diskCheckInterval) {
 		latency, ticks := n.store.Latency(), n.ticks.Load()
 		switch {
-		case latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 &&
-			(n.IsLeader() || n.partition.HasRecentContact()):
+		case latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 && n.leadsOrHasContact():
 			ticks++
 		case !latency.Suspect || latency.Idle < diskCheckInterval/2:
 			continue
@@ -208,3 +210,5 @@ func (n *Node) probeDisk() {
 		}
 	}
 }
+
+func (n *Node) leadsOrHasContact() bool { return n.IsLeader() || n.partition.HasRecentContact() }

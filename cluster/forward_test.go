@@ -167,11 +167,14 @@ func TestSubmit_LeaderIsolated(t *testing.T) {
 		entry := registerBatch(1, 2, 1)
 		_, err := follower.Submit(t.Context(), entry)
 		unknown := errors.Is(err, ErrUnknownOutcome) && errors.Is(err, errLeaderChanged)
-		if took := time.Since(begin); err != nil && !unknown || took > 3*time.Second {
+		hasFailed := err != nil && !unknown
+		if took := time.Since(begin); hasFailed || took > 3*time.Second {
 			t.Errorf("got %v after %v, want success or an unknown outcome within 3s", err, took)
 		}
 		a, err := follower.Submit(timeoutContext(t, 10*time.Second), entry)
-		if res, ok := a.Result.(fsm.BatchResult); err != nil || !ok || !unknown && !res.Duplicate {
+		res, ok := a.Result.(fsm.BatchResult)
+		isAppliedTwice := !unknown && !res.Duplicate
+		if err != nil || !ok || isAppliedTwice {
 			t.Errorf("retry: got %+v, %v, want success, as a duplicate if the first attempt succeeded", a, err)
 		}
 

@@ -59,7 +59,8 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 			return r.NodeID == own.NodeID && r.PeerAddr == own.PeerAddr
 		}); k >= 0 {
 			nodes[i] = reported[k]
-			nodes[i].Voter, nodes[i].Joining = own.Voter, !own.Voter && (own.Joining || reported[k].Joining)
+			isJoining := own.Joining || reported[k].Joining
+			nodes[i].Voter, nodes[i].Joining = own.Voter, !own.Voter && isJoining
 		}
 	}
 	return nodes

@@ -274,7 +274,8 @@ func (o Options) Validate() error {
 	bad(len(o.URL) <= fsm.MaxName, "REST URL of %d bytes: want at most %d", len(o.URL), fsm.MaxName)
 	bad(len(o.PeerAdvertise) <= peer.MaxAddr && len(o.PeerAddr) <= peer.MaxAddr,
 		"peer address of %d bytes: want at most %d", max(len(o.PeerAdvertise), len(o.PeerAddr)), peer.MaxAddr)
-	bad(!o.PeerTLS.Set() || o.PeerTLS.Cert != "" && o.PeerTLS.Key != "" && o.PeerTLS.CA != "",
+	hasAllTLSFiles := o.PeerTLS.Cert != "" && o.PeerTLS.Key != "" && o.PeerTLS.CA != ""
+	bad(!o.PeerTLS.Set() || hasAllTLSFiles,
 		"peer TLS with certificate %q, key %q, CA %q: want all three or none",
 		o.PeerTLS.Cert, o.PeerTLS.Key, o.PeerTLS.CA)
 	for prefix, h := range o.PeerHandlers {
@@ -284,7 +285,7 @@ func (o Options) Validate() error {
 	}
 	for _, u := range o.Join {
 		parsed, err := url.Parse(u)
-		bad(err == nil && (parsed.Scheme == "http" || parsed.Scheme == "https") && parsed.Host != "",
+		bad(err == nil && isHTTP(parsed) && parsed.Host != "",
 			"replica %q to join: want a REST URL, like http://host:9000", u)
 	}
 	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join require a Discover function")
@@ -392,3 +393,5 @@ func (o Options) raftConfig(nodeID string) *raft.Config {
 	c.Logger = raftnet.QuietLogger(o.Logger.Named("raft"))
 	return c
 }
+
+func isHTTP(u *url.URL) bool { return u.Scheme == "http" || u.Scheme == "https" }

@@ -127,8 +127,8 @@ func (n *Node) countProposal(start time.Time, err error) {
 
 // isTransient reports whether Raft has rejected an entry that the same or another leader may soon accept.
 func isTransient(err error) bool {
-	return !errors.Is(err, ErrUnknownOutcome) &&
-		(errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress))
+	isLeaderChanging := errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress)
+	return !errors.Is(err, ErrUnknownOutcome) && isLeaderChanging
 }
 
 // maxEnqueue is how long raft's main loop may take to accept an entry. It accepts

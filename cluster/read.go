@@ -108,7 +108,8 @@ func (n *Node) waitFresh(ctx context.Context, bound time.Duration) (time.Duratio
 			return old, nil
 		}
 		s, changed := n.view.get()
-		if s.leading || s.leader.ID != "" && s.leader.ID != n.id {
+		followsLeader := s.leader.ID != "" && s.leader.ID != n.id
+		if s.leading || followsLeader {
 			return 0, n.barrier(ctx)
 		}
 		select {

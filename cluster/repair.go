@@ -125,7 +125,8 @@ func (n *Node) awaitOtherLeader(ctx context.Context) (peer.Target, error) {
 // state may be the only copy of acknowledged writes.
 func (n *Node) saveDivergedState() error {
 	d := n.monitor.Diverged()
-	if d == nil || d.Saved != "" || n.opts.SaveDiverged == nil || !d.Conflict && d.Obstacle != "" {
+	hasGivenUp := d != nil && !d.Conflict && d.Obstacle != ""
+	if d == nil || d.Saved != "" || n.opts.SaveDiverged == nil || hasGivenUp {
 		return nil
 	}
 	path, err := n.saveState()
@@ -286,7 +287,8 @@ func (n *Node) settleRepair() error {
 // snapshot if they belong to the leader's log, because this replica may have acknowledged them.
 func (n *Node) alignLog(snapshot disk.EntryID) error {
 	entry, ok := n.lookup(snapshot.Index)
-	foreign := n.monitor.Diverged().IsConflict() || ok && entry.Term != snapshot.Term
+	hasOtherTerm := ok && entry.Term != snapshot.Term
+	foreign := n.monitor.Diverged().IsConflict() || hasOtherTerm
 	committed, _ := n.resources.committed.Load() // A damaged record is replaced.
 	if foreign || committed.Index < snapshot.Index {
 		committed = snapshot

@@ -32,8 +32,9 @@ func (n *Node) checkState() error {
 		n.store.Begin = func() error { return p.dir.Write(disk.LogStoreFile, n.opts.LogStore) }
 	}
 	if last == 0 && len(list) == 0 {
+		createsLog := n.membership.HasCommitted() || len(p.bootstrap.Servers) > 0
 		switch {
-		case term == 1 && vote == 0 && (n.membership.HasCommitted() || len(p.bootstrap.Servers) > 0):
+		case term == 1 && vote == 0 && createsLog:
 			// raft creates a new log with two writes: first term 1, then the first entry. A process that
 			// ends between them leaves a term without a log, and raft refuses to create a log where there
 			// is a term. This node was to create it and has not voted. So no other node knows of the log,

@@ -211,7 +211,8 @@ func (c *simCluster) members() []*simNode {
 func (c *simCluster) leader() *simNode {
 	var leader *simNode
 	for _, n := range c.nodes() {
-		if n.IsLeader() && (leader == nil || n.Term() > leader.Term()) {
+		isNewest := leader == nil || n.Term() > leader.Term()
+		if n.IsLeader() && isNewest {
 			leader = n
 		}
 	}

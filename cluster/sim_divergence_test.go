@@ -63,7 +63,8 @@ func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
 				for _, node := range c.nodes() {
 					c.load.verify(node)
 					h, totals := node.Health()[victim.NodeID()], node.CheckTotals()
-					if h.Repaired == nil || totals.Uncertain || node == victim && totals.Divergences != 1 {
+					hasWrongCount := node == victim && totals.Divergences != 1
+					if h.Repaired == nil || totals.Uncertain || hasWrongCount {
 						t.Errorf("%s: got %+v and %+v, want one repair", node.NodeID(), h, totals)
 					}
 				}

@@ -118,7 +118,8 @@ func (f *mpFleet) List(server, backend string) (keys []chunks.Key, sizes []int64
 	for _, s := range f.servers {
 		for k, held := range s.copies {
 			holder := mpBackends[k.backend]
-			if holder.Backend != backend || !holder.Shared && s.id != server {
+			isOnOtherServer := !holder.Shared && s.id != server
+			if holder.Backend != backend || isOnOtherServer {
 				continue
 			}
 			for rank := range 2 {
@@ -219,7 +220,8 @@ func (f *mpFleet) verify(node *simNode) {
 	}
 	for _, s := range f.servers {
 		stream := streams[s.id]
-		if !s.deregistered && (stream.Incarnation != s.incarnation || stream.Seq != s.seq) {
+		isBehind := stream.Incarnation != s.incarnation || stream.Seq != s.seq
+		if !s.deregistered && isBehind {
 			f.c.history.failf("%s: stream of %s: got %+v, want batch %d of incarnation %d",
 				node.NodeID(), s.id, stream, s.seq,
 				s.incarnation)

@@ -31,7 +31,8 @@ func testGrayFailures(t *testing.T, seed uint64) {
 
 	// The faults decide how many leases are granted, so an unlucky run needs extra cycles.
 	minLeases := 3 * cycles
-	for cycle := 0; cycle < cycles || leases.granted() < minLeases && cycle < 3*cycles; cycle++ {
+	needsExtra := func(cycle int) bool { return leases.granted() < minLeases && cycle < 3*cycles }
+	for cycle := 0; cycle < cycles || needsExtra(cycle); cycle++ {
 		c.load.start()
 		wrongClock.skew.Store(int64(c.randomDuration(2*day) - day))
 		slow := c.leaderOrRandom()

@@ -152,9 +152,10 @@ func (h *history) recordApply(node string, log *raft.Log, result any) {
 		return
 	}
 	firstIndex, known := h.batches[id]
+	wasAppliedBefore := known && firstIndex < log.Index
 	switch {
 	case res.Duplicate && h.loggedBeforeResume[id]:
-	case res.Duplicate && (!known || firstIndex >= log.Index):
+	case res.Duplicate && !wasAppliedBefore:
 		h.failf("%s: batch %d at index %d: got a duplicate, want its first application", node,
 			id.number, log.Index)
 	case res.Duplicate:

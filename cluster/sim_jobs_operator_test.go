@@ -36,8 +36,10 @@ func (j jobStatus) ended() bool { return j.Status != "pending" && j.Status != "r
 
 // behind reports whether the job shows less progress than it did earlier.
 func (j jobStatus) behind(earlier jobStatus) bool {
+	hasLeftDeletePhase := earlier.Phase == "delete" && j.Phase != "delete"
+	isPendingAgain := earlier.Status == "running" && j.Status == "pending"
 	return j.CopiedBytes < earlier.CopiedBytes || j.Loaded < earlier.Loaded || j.Deleted < earlier.Deleted ||
-		(earlier.Phase == "delete" && j.Phase != "delete") || (earlier.Status == "running" && j.Status == "pending")
+		hasLeftDeletePhase || isPendingAgain
 }
 
 // startJob starts a random job in the background.

@@ -74,7 +74,8 @@ func (o *cacheOracle) sampleLocked(slot *serverSlot) map[simserver.ChunkID]simse
 	}
 	for id, c := range history.copies {
 		// The disk of a stopped server keeps its chunks for the next process.
-		if residency := contents[id]; residency.L2 || (residency.L1 && !history.stopped) {
+		isInMemory := contents[id].L1 && !history.stopped
+		if contents[id].L2 || isInMemory {
 			c.lastHeld = now
 		}
 	}

@@ -114,7 +114,10 @@ func (r *replicaSet) leader() *replicaProcess {
 	var leader *replicaProcess
 	for _, id := range replicaIDs {
 		p := r.running(id)
-		if p != nil && p.Node.IsLeader() && (leader == nil || p.Node.Term() > leader.Node.Term()) {
+		if p == nil || !p.Node.IsLeader() {
+			continue
+		}
+		if leader == nil || p.Node.Term() > leader.Node.Term() {
 			leader = p
 		}
 	}

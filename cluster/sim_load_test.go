@@ -362,7 +362,8 @@ func (c *simCluster) checkLinearizableRead(node *simNode) {
 		return
 	}
 	if err != nil {
-		if !errors.Is(err, ErrStale) && !retryable(err) || errors.Is(err, ErrNotLeader) {
+		mayPass := errors.Is(err, ErrStale) || retryable(err)
+		if !mayPass || errors.Is(err, ErrNotLeader) {
 			c.history.failf("%s: linearizable read: got %v, want success or a transient error", node.NodeID(), err)
 		}
 		c.history.count(func(s *historyStats) { s.refusedReads++ })
@@ -394,8 +395,9 @@ func (c *simCluster) checkRead(node *simNode, read Read, timeout time.Duration) 
 	}
 	bounded := read.Consistency == Bounded
 	if err != nil {
-		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) &&
-			!(bounded && (errors.Is(err, ErrStale) || retryable(err))) {
+		mayPass := errors.Is(err, ErrStale) || retryable(err)
+		isExcused := bounded && mayPass
+		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) && !isExcused {
 			c.history.failf("%s: read %+v: got %v, want success or a transient error", node.NodeID(), read, err)
 		}
 		return

@@ -95,7 +95,8 @@ func (o *mpOperator) toggleDrain(s *mpServer) {
 	}
 	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand,
 		coordinator.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)))
-	if err != nil || marked && !registered {
+	isWronglyMarked := marked && !registered
+	if err != nil || isWronglyMarked {
 		o.fleet.c.history.failf("drain %s: got marked %t, registered %t, %v, want a mark only on a registered server",
 			s.id, marked, registered, err)
 	}
@@ -123,7 +124,9 @@ func (o *mpOperator) verify(node string, d *directory.Directory) {
 	}
 	for _, s := range o.fleet.servers {
 		server, _ := d.Server(s.id)
-		if got := d.Draining(s.id); got != server.CopyMark().Drain || got && s.deregistered {
+		got := d.Draining(s.id)
+		drainsAfterLeaving := got && s.deregistered
+		if got != server.CopyMark().Drain || drainsAfterLeaving {
 			o.fleet.c.history.failf("%s: %s (deregistered: %t): got draining %t, want it to match %+v",
 				node, s.id, s.deregistered, got, server.CopyMark())
 		}

@@ -187,7 +187,10 @@ func (r *simReplica) recordElection(o *raft.Observation) bool {
 func (r *simReplica) discover(_ context.Context, url string) (Identity, error) {
 	for _, other := range r.c.withClones() {
 		n := other.node()
-		if n != nil && n.opts.URL == url && (r.c.opts.peerFaultsOnly || r.c.net.Whole(r.hostname, other.hostname)) {
+		if n == nil || n.opts.URL != url {
+			continue
+		}
+		if r.c.opts.peerFaultsOnly || r.c.net.Whole(r.hostname, other.hostname) {
 			return n.Identity(), nil
 		}
 	}

@@ -252,7 +252,8 @@ func (s *mpServer) deliver(r mpBatch) bool {
 	if !s.relayed && s.rand.IntN(20) == 0 {
 		acked = s.send(r) || acked
 	}
-	s.reported = s.reported || acked && r.Incarnation == s.incarnation
+	hasJustReported := acked && r.Incarnation == s.incarnation
+	s.reported = s.reported || hasJustReported
 	s.fleet.count(func(c *fleetCounts) {
 		if acked {
 			c.acked++
@@ -278,10 +279,12 @@ func (s *mpServer) send(r mpBatch) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), 1500*time.Millisecond)
 	defer cancel()
 	verdict, err := node.outbox.Put(ctx, r.Batch)
+	isFromEarlierProcess := verdict == directory.Stale && r.Incarnation != s.incarnation
+	isOutdated := verdict == directory.Late || isFromEarlierProcess
 	switch {
 	case err != nil || node.hasExited() || s.rand.IntN(20) == 0: // The request or its response is lost.
 		return false
-	case !s.relayed && (verdict == directory.Late || verdict == directory.Stale && r.Incarnation != s.incarnation):
+	case !s.relayed && isOutdated:
 		return false
 	case verdict == directory.Stale && r.Incarnation == s.incarnation && s.incarnation < s.highestIncarnation:
 		// The process looks older than its predecessor. The leader accepts it once it has reported for 10 s.
@@ -318,17 +321,20 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, incompl
 		if backend.Tier == chunks.L2 {
 			pool, mounted := s.pool(d, backend)
 			// If the pool's announcement was lost, only a gap can show that, and a restart clears the gap.
-			knownIncomplete = incomplete[pool] || !mounted && (gap || want.incarnation != s.incarnation)
+			hasGapOrRestarted := gap || want.incarnation != s.incarnation
+			mayLackAnnouncement := !mounted && hasGapOrRestarted
+			knownIncomplete = incomplete[pool] || mayLackAnnouncement
 		} else if s.fleet.forgetsExpired && s.expired {
 			mustMatch = false
 		}
 		for rank := range 2 {
 			got := s.indexedSize(d, id, rank)
 			onlySizeDiffers := got != 0 && want.size != 0 // A repair does not correct sizes.
+			hasExcuse := knownIncomplete || onlySizeDiffers
 			switch {
 			case got == want.size:
 				s.fleet.count(func(c *fleetCounts) { c.matched++ })
-			case !mustMatch && (knownIncomplete || onlySizeDiffers):
+			case !mustMatch && hasExcuse:
 				s.fleet.count(func(c *fleetCounts) { c.excused++ })
 			default:
 				s.fleet.c.history.failf("%s: chunk %d of %s in %v: got size %d (known incomplete: %t), want %+v",
@@ -360,7 +366,8 @@ func (s *mpServer) indexedSize(d *directory.Directory, id mpCopyID, rank int) (s
 	}
 	backend := mpBackends[id.backend]
 	for _, p := range entry.Placements {
-		if (p.Instance == s.id || backend.Shared) && p.Tier == backend.Tier && p.Backend == backend.Backend {
+		isVisible := p.Instance == s.id || backend.Shared
+		if isVisible && p.Tier == backend.Tier && p.Backend == backend.Backend {
 			size = p.Size
 		}
 	}

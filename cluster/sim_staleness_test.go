@@ -50,8 +50,10 @@ func testStalenessIsAnUpperBound(t *testing.T, seed uint64) {
 		}
 		for _, from := range c.replicas() {
 			for _, to := range c.idsExcept(from.id) {
-				switch n := c.rand.IntN(10); {
-				case from == leader && (forceDeposal || n < 6), n < 2 && !forceDeposal:
+				n := c.rand.IntN(10)
+				cutsLeader := forceDeposal || n < 6
+				switch {
+				case from == leader && cutsLeader, n < 2 && !forceDeposal:
 					c.net.Cut(from.id, to)
 				case n < 4:
 					d := c.randomDuration(150 * time.Millisecond)

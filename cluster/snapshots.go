@@ -26,7 +26,8 @@ import (
 // To bound write amplification, the log must be at least half as large as the state. The log must also be long enough
 // to slow down a restart, by its entries or by its bytes.
 func shouldSnapshot(o Options, entries uint64, bytes, state int64) bool {
-	return 2*bytes >= state && (entries >= o.SnapshotThreshold || bytes >= o.SnapshotBytes)
+	slowsRestart := entries >= o.SnapshotThreshold || bytes >= o.SnapshotBytes
+	return 2*bytes >= state && slowsRestart
 }
 
 // snapshotDue applies shouldSnapshot to the current log. The size of the last snapshot approximates the state's size.

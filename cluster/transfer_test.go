@@ -108,7 +108,8 @@ func TestTransferError(t *testing.T) {
 	} {
 		for _, to := range []string{"", "n2"} {
 			err := n.transferError(tt.err, to)
-			if !errors.Is(err, tt.want) || tt.want != ErrConflict && errors.Is(err, ErrConflict) {
+			isFalseConflict := tt.want != ErrConflict && errors.Is(err, ErrConflict)
+			if !errors.Is(err, tt.want) || isFalseConflict {
 				t.Errorf("transferError(%v, %q): got %v, want %v", tt.err, to, err, tt.want)
 			}
 		}

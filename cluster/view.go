@@ -61,7 +61,9 @@ func (v *view) update(f func(*viewState)) {
 		close(v.changed)
 		v.changed = nil
 	}
-	if leader := v.state.leader; leader.ID != "" && (old.leader.ID == "" || leader != v.span.leader) {
+	leader := v.state.leader
+	startsSpan := old.leader.ID == "" || leader != v.span.leader
+	if leader.ID != "" && startsSpan {
 		if v.span.cancel != nil {
 			v.span.cancel()
 		}
@@ -169,13 +171,16 @@ func (n *Node) withLeader(ctx context.Context, do func(viewState) (retry bool, e
 			}
 		}
 		retry, err := true, error(nil)
-		if s.leading || s.leader.ID != "" && s.leader.ID != n.id {
+		followsLeader := s.leader.ID != "" && s.leader.ID != n.id
+		if s.leading || followsLeader {
 			retry, err = do(s)
 		}
 		if !retry {
 			return err
 		}
-		if now, _ := n.view.get(); now != s && (now.leading || now.leader.ID != "") {
+		now, _ := n.view.get()
+		hasLeader := now.leading || now.leader.ID != ""
+		if now != s && hasLeader {
 			continue // with the new leader
 		}
 		if !time.Now().Before(deadline) {

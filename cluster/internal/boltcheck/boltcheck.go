@@ -25,7 +25,8 @@ var ErrDamaged = errors.New("corrupt bbolt file")
 // creates a new one, so callers that expect data must check that first.
 func Check(path string) (err error) {
 	info, err := os.Stat(path)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
+	isEmpty := err == nil && info.Size() == 0
+	if errors.Is(err, fs.ErrNotExist) || isEmpty {
 		return nil
 	}
 	if err != nil {

@@ -79,7 +79,8 @@ func (c *checker) checkNode(id uint64, p, minKey, endKey []byte) (lastKey []byte
 	for i, elem := range elements {
 		c.currentPage = id
 		order := bytes.Compare(lastKey, elem.key)
-		assertf(order < 0 || order == 0 && i == 0, "item %d is out of order", i)
+		startsAtMinKey := order == 0 && i == 0
+		assertf(order < 0 || startsAtMinKey, "item %d is out of order", i)
 		assertf(endKey == nil || bytes.Compare(elem.key, endKey) < 0, "item %d belongs on a later page", i)
 		lastKey = elem.key
 		switch {
@@ -113,7 +114,8 @@ type element struct {
 func parseElements(p []byte) []element {
 	flags := byteOrder.Uint16(p[8:])
 	elements := make([]element, byteOrder.Uint16(p[10:]))
-	assertf(flags == leafPageFlag || flags == branchPageFlag && len(elements) > 0,
+	isValidBranch := flags == branchPageFlag && len(elements) > 0
+	assertf(flags == leafPageFlag || isValidBranch,
 		"%d items and flags %#x: neither a leaf nor a branch", len(elements), flags)
 	for i := range elements {
 		b := p[pageHeaderSize+i*elementSize:]

@@ -19,7 +19,8 @@ type EntryID struct{ Index, Term uint64 }
 
 // Before reports whether a log that ends with e is less up to date, in Raft's sense, than one that ends with other.
 func (e EntryID) Before(other EntryID) bool {
-	return e.Term < other.Term || e.Term == other.Term && e.Index < other.Index
+	isEarlierInTerm := e.Term == other.Term && e.Index < other.Index
+	return e.Term < other.Term || isEarlierInTerm
 }
 
 // Committed stores the ID of the newest committed entry in a data directory. Writes are not synced, because an fsync

@@ -63,7 +63,8 @@ func (m *latencyMeter) end() {
 	} else {
 		m.debt = max(m.debt-min(now.Sub(m.ended), 2*maxDebit)/2, 0)
 	}
-	m.slow = m.debt >= slowAfter || m.slow && m.debt > 0
+	staysSlow := m.slow && m.debt > 0
+	m.slow = m.debt >= slowAfter || staysSlow
 	if m.ended.IsZero() {
 		m.average = took
 	}

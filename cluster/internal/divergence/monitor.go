@@ -147,7 +147,9 @@ func (m *Monitor) Judge(others []Ballot, isVoter bool, quorum int) {
 	defer m.mu.Unlock()
 	v, ok := judge(Ballot{Node: m.self, Voter: isVoter, Results: m.results}, others, quorum)
 	// A majority at the same check stands even if its members restart and forget their digests.
-	if ok && (v.index > m.verdict.index || v.index == m.verdict.index && v.majority != nil) {
+	settlesSameCheck := v.index == m.verdict.index && v.majority != nil
+	supersedes := v.index > m.verdict.index || settlesSameCheck
+	if ok && supersedes {
 		if v.index > m.verdict.index {
 			m.totals.Checks++
 		}
@@ -160,9 +162,11 @@ func (m *Monitor) Judge(others []Ballot, isVoter bool, quorum int) {
 // accept acts on a verdict. The caller holds m.mu.
 func (m *Monitor) accept(v verdict) {
 	switch r := &m.record; {
-	case r.Diverged != nil && (r.Diverged.Conflict || r.Incoming != nil || !slices.Contains(v.majority, m.self)):
-		return
 	case r.Diverged != nil:
+		stillNeedsRepair := r.Diverged.Conflict || r.Incoming != nil || !slices.Contains(v.majority, m.self)
+		if stillNeedsRepair {
+			return
+		}
 		m.log.Info("this replica agrees with the majority again, and needs no repair", "index", v.index)
 		r.Diverged = nil
 	case v.outvotes(m.self):

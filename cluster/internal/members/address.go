@@ -25,7 +25,8 @@ func (m *Membership) announce(ctx context.Context) {
 	want := registry.Member{
 		NodeID: m.NodeID, PeerAddr: self.PeerAddr, URL: m.URL, Voter: known.Voter || listed.Suffrage == raft.Voter,
 	}
-	if string(listed.Address) == want.PeerAddr && (m.Members == nil || known == want || leader == "") {
+	hasNothingToRecord := m.Members == nil || known == want || leader == ""
+	if string(listed.Address) == want.PeerAddr && hasNothingToRecord {
 		return // A new member may still be waiting for the entry that lists it.
 	}
 	// KeepVote is set because the entry that decides whether this node votes may not be applied here yet.
@@ -34,7 +35,8 @@ func (m *Membership) announce(ctx context.Context) {
 	// node at its old address.
 	var targets []peer.Target
 	for _, s := range conf.Servers {
-		if string(s.ID) != m.NodeID && (leader == "" || s.ID == leader) {
+		mayBeLeader := leader == "" || s.ID == leader
+		if string(s.ID) != m.NodeID && mayBeLeader {
 			targets = append(targets, m.Target(s))
 		}
 	}

@@ -242,7 +242,8 @@ func (m *Membership) pollFounder(ctx context.Context, a *Attempt) *Attempt {
 // founder writes an attempt to disk before it contacts any other replica.
 func (m *Membership) handleAttemptStatus(_ context.Context, _ peer.Identity, c attemptCall) (attemptState, error) {
 	a := m.preparedAttempt() // read before the cluster id, because commit writes that first and releases last
-	on := a != nil && a.Cluster == c.Cluster || m.Cluster.ID() == c.Cluster
+	isPrepared := a != nil && a.Cluster == c.Cluster
+	on := isPrepared || m.Cluster.ID() == c.Cluster
 	return attemptState{Aborted: !on}, nil
 }
 

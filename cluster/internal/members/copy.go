@@ -72,7 +72,9 @@ func (m *Membership) Withheld() error {
 func (m *Membership) WatchForOriginal(ctx context.Context) {
 	for m.Failed() == nil {
 		leader, _, _ := m.View()
-		if withheld := m.Withheld() != nil; withheld || leader == "" && m.inConfiguration() {
+		withheld := m.Withheld() != nil
+		isLeaderlessMember := leader == "" && m.inConfiguration()
+		if withheld || isLeaderlessMember {
 			results := m.checkWithMembers(ctx, withheld)
 			if reason := m.provenCopy(results, withheld); reason != "" {
 				m.stopCopied(reason)
@@ -123,7 +125,8 @@ func (m *Membership) checkWithMembers(ctx context.Context, withheld bool) []copy
 func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a copyCheckResult) {
 	err := m.call(ctx, 2*m.callbackTimeout(), to, pathCopyCheck, nil, &a.copyCheckResponse)
 	remote, ok := errors.AsType[*peer.Error](err)
-	a.responded = err == nil || ok && remote.Status == http.StatusNotFound // a release before 0.5
+	lacksRoute := ok && remote.Status == http.StatusNotFound // a release before 0.5
+	a.responded = err == nil || lacksRoute
 	return a
 }
 
@@ -148,7 +151,8 @@ func (m *Membership) provenCopy(results []copyCheckResult, withheld bool) (reaso
 			reason = fmt.Sprintf("voter %q reports that %s", a.member.ID, a.Copy)
 		}
 	}
-	if 2*against > voters || withheld && !leader {
+	isWithheldWithoutLeader := withheld && !leader
+	if 2*against > voters || isWithheldWithoutLeader {
 		return reason
 	}
 	return ""

@@ -33,7 +33,8 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 	}) {
 		url := m.JoinURLs[i]
 		// An empty replica that has responded on its Raft port is reachable, whatever its address.
-		isSuspect := a.NodeID != m.NodeID && (a.err != nil || a.ClusterID != "")
+		isKnownReachable := a.err == nil && a.ClusterID == ""
+		isSuspect := a.NodeID != m.NodeID && !isKnownReachable
 		if d.localOnly == nil && isSuspect && isLocalOnly(url, a.PeerAddr) {
 			d.localOnly = new(localOnlyError(url, a.Identity))
 		}

@@ -77,10 +77,11 @@ func (m *Membership) Admit(ctx context.Context, c peer.Claim) error {
 	calling, cancel := context.WithTimeout(ctx, m.callbackTimeout())
 	defer cancel()
 	current, err := m.Describe(calling, at)
+	isDistinguishable := c.Run != "" || current.PeerAddr != c.PeerAddr
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case err == nil && current.Run != c.Run && (c.Run != "" || current.PeerAddr != c.PeerAddr):
+	case err == nil && current.Run != c.Run && isDistinguishable:
 		return &copyError{reason: fmt.Sprintf("node %q is running at %s", c.NodeID, at.Addr), certain: true}
 	case err == nil && c.Run != "":
 		m.Observe(c.NodeID, current.process())

@@ -202,7 +202,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	// Write the state first, so that any leader can look up the intended voter status of every member in the
 	// configuration.
 	result, err := m.recordMember(ctx, desired, changed)
-	if err != nil || isMember && known.Address == addr {
+	isConfigured := isMember && known.Address == addr
+	if err != nil || isConfigured {
 		return result, err
 	}
 	if err := m.addNonvoter(ctx, id, addr); err != nil {

@@ -45,7 +45,8 @@ func (m *Membership) Address(s raft.Server) string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	o, ok := l.moved[s.ID]
-	if ok && (o.from == s.Address || strings.HasSuffix(string(s.Address), ":"+movedPort)) {
+	isOutdated := o.from == s.Address || strings.HasSuffix(string(s.Address), ":"+movedPort)
+	if ok && isOutdated {
 		return string(o.to)
 	}
 	delete(l.moved, s.ID)
@@ -64,7 +65,8 @@ func (m *Membership) refreshJoinList(ctx context.Context, leaderless bool) {
 	for _, s := range m.configuration().Servers {
 		m.Address(s) // Discard outdated addresses, also of members that this replica never contacts.
 	}
-	if len(m.JoinURLs) == 0 || !leaderless && time.Since(m.list.lastRefresh) < joinListInterval {
+	isDue := leaderless || time.Since(m.list.lastRefresh) >= joinListInterval
+	if len(m.JoinURLs) == 0 || !isDue {
 		return
 	}
 	m.list.lastRefresh = time.Now()

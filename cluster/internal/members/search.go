@@ -62,7 +62,8 @@ func (m *Membership) Run(ctx context.Context) {
 			m.recordJoined()
 			m.announce(ctx)
 			m.refreshJoinList(ctx, time.Since(lastLeaderAt) >= searchInterval)
-			if (time.Since(lastLeaderAt) >= m.LeaderlessLimit || !m.wasMember.Load()) && m.needsJoin(ctx) {
+			isMembershipInDoubt := time.Since(lastLeaderAt) >= m.LeaderlessLimit || !m.wasMember.Load()
+			if isMembershipInDoubt && m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
 		case len(conf.Servers) > 0:

@@ -26,7 +26,8 @@ type Progress struct {
 // Behind reports whether p lacks something that was durable at seen. Stored entries can be overwritten, so only applied
 // ones count. Ticks only break a tie, because those of a replacement start at 0.
 func (p Progress) Behind(seen Progress) bool {
-	return p.Last < seen.Applied || p.Last == seen.Applied && p.Ticks < seen.Ticks
+	losesTie := p.Last == seen.Applied && p.Ticks < seen.Ticks
+	return p.Last < seen.Applied || losesTie
 }
 
 const progressFormat = "%d %d %d"

@@ -115,7 +115,10 @@ func (p *Port) send(pool *http.Transport, r *http.Request, to Target) (*http.Res
 
 // cause returns the reason why ctx ended if that is what caused err, and err otherwise.
 func cause(ctx context.Context, err error) error {
-	if ctx.Err() != nil && (errors.Is(err, ctx.Err()) || errors.Is(err, context.Cause(ctx))) {
+	if ctx.Err() == nil {
+		return err
+	}
+	if errors.Is(err, ctx.Err()) || errors.Is(err, context.Cause(ctx)) {
 		return context.Cause(ctx)
 	}
 	return err

@@ -70,7 +70,9 @@ func TestCall_ResponsesAndErrors(t *testing.T) {
 			t.Errorf("%s: got %v, want code %q", tt.path, err, tt.code)
 			continue
 		}
-		if tt.wantIs != nil && !errors.Is(err, tt.wantIs) || tt.wantNot != nil && errors.Is(err, tt.wantNot) {
+		lacksWanted := tt.wantIs != nil && !errors.Is(err, tt.wantIs)
+		hasUnwanted := tt.wantNot != nil && errors.Is(err, tt.wantNot)
+		if lacksWanted || hasUnwanted {
 			t.Errorf("%s: got %v, want %v and not %v", tt.path, err, tt.wantIs, tt.wantNot)
 		}
 		if want := handlerErrors[tt.path]; want != nil && e.Detail != want.Error() {
@@ -156,7 +158,9 @@ func TestCall_Unreachable(t *testing.T) {
 	} {
 		_, err := client.Call(testContext(t), tt.to, "/x", nil)
 		var refused *Refusal
-		if !errors.Is(err, ErrUnreachable) || tt.code != "" && (!errors.As(err, &refused) || refused.Code != tt.code) {
+		hasCode := errors.As(err, &refused) && refused.Code == tt.code
+		lacksCode := tt.code != "" && !hasCode
+		if !errors.Is(err, ErrUnreachable) || lacksCode {
 			t.Errorf("%s: got %v, want ErrUnreachable and code %q", tt.name, err, tt.code)
 		}
 	}

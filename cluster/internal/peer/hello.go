@@ -177,7 +177,8 @@ func parseHelloResponse(frame []byte) (helloResponse, error) {
 	if f, err := helloFields(frame, 5); err == nil {
 		w.Run = f[4]
 	}
-	if !disk.IDPattern.MatchString(w.NodeID) || w.ClusterID != "" && !disk.IDPattern.MatchString(w.ClusterID) {
+	hasInvalidCluster := w.ClusterID != "" && !disk.IDPattern.MatchString(w.ClusterID)
+	if !disk.IDPattern.MatchString(w.NodeID) || hasInvalidCluster {
 		return helloResponse{}, fmt.Errorf("response from node %.64q of cluster %.64q: want valid ids", w.NodeID,
 			w.ClusterID)
 	}

@@ -210,8 +210,9 @@ func TestPort_Hello(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+			lacksReason := resp.Code != "" && resp.Reason == ""
 			if resp.Code != tt.wantCode || !strings.Contains(resp.Reason, tt.wantReason) || resp.NodeID != "n1" ||
-				resp.Code != "" && resp.Reason == "" {
+				lacksReason {
 				t.Errorf("got %+v, want code %q and reason %q from n1", resp, tt.wantCode, tt.wantReason)
 			}
 			if tt.wantCode != "" {
@@ -230,7 +231,8 @@ func TestPort_Hello(t *testing.T) {
 					t.Fatal(err)
 				}
 				in.Close()
-				if tt.cluster == "" && (persisted != "c" || resp.ClusterID != "c") {
+				hasEntered := persisted == "c" && resp.ClusterID == "c"
+				if tt.cluster == "" && !hasEntered {
 					t.Errorf("got cluster ID %q on disk and %q in the response, want c in both",
 						persisted, resp.ClusterID)
 				}

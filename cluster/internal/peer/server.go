@@ -113,7 +113,8 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 	self := p.self()
 	same := from.ClusterID == self.ClusterID && self.ClusterID != ""
 	open := isOpen(r.URL.Path)
-	if !same && !(open && (from.ClusterID == "" || self.ClusterID == "")) {
+	eitherLacksCluster := from.ClusterID == "" || self.ClusterID == ""
+	if !same && !(open && eitherLacksCluster) {
 		// The other node may have joined our cluster meanwhile. Its next connection will
 		// show that.
 		w.Header().Set("Connection", "close")

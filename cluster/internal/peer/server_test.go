@@ -43,8 +43,9 @@ func TestPort_NonMembersMayOnlyJoin(t *testing.T) {
 		} {
 			b, err := tt.from.Call(testContext(t), tt.to.target(), path, nil)
 			var e *Error
-			if allowed && (err != nil || string(b) != path) || !allowed &&
-				(!errors.As(err, &e) || e.Code != codeCluster) {
+			wasServed := err == nil && string(b) == path
+			wasRefused := errors.As(err, &e) && e.Code == codeCluster
+			if wasServed != allowed || wasRefused == allowed {
 				t.Errorf("%s, %s: got %q, %v, want allowed: %t", tt.name, path, b, err, allowed)
 			}
 		}

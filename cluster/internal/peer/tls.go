@@ -89,7 +89,9 @@ func (t TLS) read() (*certificates, error) {
 	if err := c.verify(chain, time.Now()); err != nil {
 		// Check the validity period first, because it can cause other verification errors. The CA's certificate may be
 		// newer.
-		if then := c.verify(chain, chain[0].NotBefore); isValidityError(err) && (then == nil || isValidityError(then)) {
+		then := c.verify(chain, chain[0].NotBefore)
+		isOtherwiseValid := then == nil || isValidityError(then)
+		if isValidityError(err) && isOtherwiseValid {
 			err = errors.Join(errNotValidNow, err)
 		}
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q would be rejected by the other replicas: %w",
@@ -114,7 +116,8 @@ func (t TLS) Await(ctx context.Context, waiting *atomic.Bool, log hclog.Logger) 
 	defer waiting.Store(false)
 	for said := (time.Time{}); t.Set(); {
 		_, err := t.read()
-		if err == nil || !errors.Is(err, errNotValidNow) && !waiting.Load() { // later, a pair may be half written
+		isWorthWaiting := errors.Is(err, errNotValidNow) || waiting.Load() // later, a pair may be half written
+		if err == nil || !isWorthWaiting {
 			return err
 		}
 		waiting.Store(true)

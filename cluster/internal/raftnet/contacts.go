@@ -49,7 +49,8 @@ func (c *contacts) record(id raft.ServerID, sent time.Time, term uint64, err err
 	if sent.After(p.last) {
 		p.last = sent
 	}
-	if term > p.term || term == p.term && sent.After(p.termConfirmedAt) {
+	isLaterInTerm := term == p.term && sent.After(p.termConfirmedAt)
+	if term > p.term || isLaterInTerm {
 		p.term, p.termConfirmedAt = term, sent
 	}
 }

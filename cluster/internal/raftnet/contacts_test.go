@@ -58,7 +58,8 @@ func TestLeadershipConfirmedAt(t *testing.T) {
 				transport.contacts.record(a.node, at(a.sent), a.term, nil)
 			}
 			until, ok := transport.LeadershipConfirmedAt(at(1000), 7, "a", tt.members)
-			if ok != (tt.want >= 0) || ok && !until.Equal(at(tt.want)) {
+			hasWrongTime := ok && !until.Equal(at(tt.want))
+			if ok != (tt.want >= 0) || hasWrongTime {
 				t.Errorf("got %v (confirmed: %t), want %d ms", until.Sub(t0), ok, tt.want)
 			}
 		})

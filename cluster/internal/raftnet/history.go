@@ -50,7 +50,9 @@ func (h History) conflict(r *raft.AppendEntriesRequest) (index uint64) {
 			return e.Index
 		}
 		// Restored replicas reuse term numbers, so equal terms do not prove that the entries are equal.
-		if local, ok := h.Lookup(e.Index); ok && (local.Type != e.Type || !bytes.Equal(local.Data, e.Data)) {
+		local, ok := h.Lookup(e.Index)
+		isEqual := ok && local.Type == e.Type && bytes.Equal(local.Data, e.Data)
+		if ok && !isEqual {
 			return e.Index
 		}
 	}
