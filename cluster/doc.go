@@ -24,6 +24,21 @@
 // A single replica is a cluster of one and works in the same way: every change is an
 // entry, committed by a majority of one.
 //
+// # Reading order
+//
+//  1. node.go and options.go: the Node and its settings.
+//  2. create_raft_node.go: opening the data directory and the peer port, and starting Raft.
+//  3. propose.go and forward.go: how an entry reaches the leader's log.
+//  4. machine.go: how a committed entry reaches the state machine.
+//  5. read.go: how a read waits until the state is fresh enough.
+//  6. leadership.go: what a leader does during its term.
+//  7. members.go, and then internal/members: bootstrapping, joining and leaving.
+//  8. snapshots.go and close.go: compacting the log, and stopping.
+//
+// The other files add failure detection, consistency checks, repairs and backups, and can be read in any order.
+//
+// # Concurrency
+//
 // The Node owns the following goroutines, and Close waits for them:
 //
 //   - the leadership loop, and while this node leads: one for the term, one for each
@@ -46,6 +61,8 @@
 // Raft runs its own goroutines as well, and Close waits for them for a limited time.
 //
 // Every exported method may be called from any goroutine.
+//
+// # Subpackages
 //
 // Below internal/, members gets a replica into its cluster and decides who votes, peer is the port
 // between replicas, raftnet carries raft's messages over it, and disk keeps what a replica must not lose.

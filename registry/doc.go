@@ -6,6 +6,16 @@
 // operations (Event, CommandKind), cluster members (Member) and format levels. The coordinator plane's own state is in
 // coordinator/directory.
 //
+// # Reading order
+//
+//  1. changes.go and registry.go: the changes that entries make, and the Registry that they apply to.
+//  2. fleet.go: how workers register and leave.
+//  3. stream.go and sequence.go: how cache events update the index, and how lost ones are detected.
+//  4. search.go: how a lookup finds the longest prefix. Package index has the hash table below it.
+//  5. sync.go: how a full sync repairs a stream.
+//  6. operations.go and eventlog.go: the records of commands.
+//  7. state.go, snapshot.go and loader.go: how the state is saved and restored.
+//
 // # Callers
 //
 // One writer, the FSM, applies entries. Only the writer may call Register, Deregister, ApplyOps, SyncStart, SyncBatch,
