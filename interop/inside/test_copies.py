@@ -15,7 +15,6 @@ from unittest import mock
 
 import lmcache_cpu_connector
 import torch
-from kvctrl_lmcache import _copies, _self_test
 from lmcache import device_ops
 from lmcache.integration.vllm.utils import translate_vllm_kv_cache_layout
 from lmcache.utils import EngineType
@@ -23,6 +22,8 @@ from lmcache.v1.memory_management import MemoryFormat
 from lmcache_cpu_connector import in_process_module
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
+
+from kvctrl_lmcache import _copies, _self_test
 
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256
@@ -45,8 +46,8 @@ class Model:
 LLAMA = Model("Llama 3", 8, 128)
 MLA = Model("MLA", 1, 576, planes=1, block_size=64)
 MODELS = (LLAMA, MLA, Model("gpt-oss", 8, 64), Model("Gemma 3", 4, 256), Model("Phi-3", 4, 96, torch.float16), Model("FP8", 8, 128, torch.uint8),
-          Model("one head", 1, 128), Model("as many heads as tokens", 16, 32, torch.float32), Model("blocks larger than chunks", 2, 64, block_size=384),
-          Model("split blocks", 2, 128, block_size=128, kernel_block_size=64))
+          Model("one head", 1, 128), Model("as many heads as tokens", 16, 32, torch.float32),
+          Model("blocks larger than chunks", 2, 64, block_size=384), Model("split blocks", 2, 128, block_size=128, kernel_block_size=64))
 
 
 def setUpModule():

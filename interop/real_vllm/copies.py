@@ -27,7 +27,8 @@ class CopiesTest:
 
     def run(self) -> None:
         self._outputs.check_sensitivity(self._a)
-        for scenario in self.hit, self.load_from_disk, self.move_between_layouts, self.compression, self.remote_store, self.small_cache, self.refusals:
+        for scenario in (self.hit, self.load_from_disk, self.move_between_layouts, self.compression, self.remote_store,
+                         self.small_cache, self.refusals):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         print(f"  {self._outputs.summary()}", flush=True)
