@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net/http"
 	"slices"
 	"time"
 
@@ -82,18 +83,20 @@ func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
 }
 
 // await looks a prompt up until an instance holds at least minTokens of it, or the deadline has passed. The search
-// lists only such instances.
+// lists only such instances. It also waits for a cluster that is unavailable, as during a failover.
 func (v *verifier) await(ctx context.Context, e *engine, tokens []int64, minTokens int,
 	deadline time.Time) (search, *finding) {
 	for {
 		s, err := v.lookUp(e, tokens)
+		s.holders = slices.DeleteFunc(s.holders, func(h holder) bool { return h.tokens < minTokens })
+		isPending := err == nil && len(s.holders) == 0 || asClusterError(err).Status == http.StatusServiceUnavailable
+		if isPending && time.Now().Before(deadline) && backoff.Sleep(ctx, v.IndexWait/pollsPerWait) {
+			continue
+		}
 		if err != nil {
 			return s, explainQuery(err)
 		}
-		s.holders = slices.DeleteFunc(s.holders, func(h holder) bool { return h.tokens < minTokens })
-		if len(s.holders) > 0 || !time.Now().Before(deadline) || !backoff.Sleep(ctx, v.IndexWait/pollsPerWait) {
-			return s, nil
-		}
+		return s, nil
 	}
 }
 

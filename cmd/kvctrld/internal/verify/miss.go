@@ -14,6 +14,9 @@ import (
 var (
 	faults = []string{"no_workers", "no_servers", "no_events", "server_gone", "profile_mismatch", "other_hash",
 		"other_chunk_size", "other_model", "other_tags", "ranks_incomplete", "ranks_missing", "layers_missing"}
+	// These name an engine, which is the right one only if the diagnosis was limited to it.
+	engineFaults = []string{"worker_suspect", "worker_unregistered", "same_instance_id", "cache_not_started",
+		"unrepaired", "sync_overdue"}
 	evictions = []string{"all_evicted", "first_chunk_missing", "prefix_only", "hole", "held_partly"}
 )
 
@@ -33,7 +36,7 @@ func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
 		if err != nil {
 			return explainQuery(err)
 		}
-		if f := certainCause(diagnosis.Reasons); f != nil {
+		if f := e.certainCause(diagnosis.Reasons); f != nil {
 			return f
 		}
 		return failure("Check that the engine is connected to its MP server, that kvctrld instances lists that "+
@@ -44,7 +47,7 @@ func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
 	if err != nil {
 		return explainQuery(err)
 	}
-	if f := certainCause(diagnosis.Reasons); f != nil {
+	if f := e.certainCause(diagnosis.Reasons); f != nil {
 		return f
 	}
 	workers, err := v.Cluster.Workers()
@@ -54,17 +57,22 @@ func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
 	return explainByWorkers(e, workers)
 }
 
-// certainCause returns the finding for the first of the reasons that rests on evidence, or nil.
-func certainCause(reasons replica.Reasons) *finding {
+// certainCause returns the finding for the first of the reasons that rests on evidence. Failing that, an engine whose
+// first prompt was found has the right settings, and for any other, the result is nil.
+func (e *engine) certainCause(reasons replica.Reasons) *finding {
+	isLimited := e.ownID != ""
 	for _, r := range reasons {
 		switch {
-		case slices.Contains(faults, r.Code):
+		case slices.Contains(faults, r.Code), isLimited && slices.Contains(engineFaults, r.Code):
 			return failure(r.Advice, "a lookup does not find the prompt: %s", r.Detail)
 		case slices.Contains(evictions, r.Code):
 			return doubt(capacityAdvice, "a lookup does not find the whole prompt: %s", r.Detail)
-		case r.Code == "stale_replica":
+		case r.Code == "stale_replica", isLimited && r.Code == "syncing":
 			return doubt(r.Advice, "a lookup does not find the prompt: %s", r.Detail)
 		}
+	}
+	if e.holder != (holder{}) {
+		return doubt(capacityAdvice, "lookups find only some of the prompts")
 	}
 	return nil
 }
@@ -88,8 +96,6 @@ func explainByWorkers(e *engine, workers httpapi.Workers) *finding {
 		return failure("Check that its controller_pull_url names the port for cache events (8300 by default), and "+
 			"that it has a CPU cache or a disk. A remote store sends no events.",
 			"the engine %q has registered, but reports no chunks", e.ownID)
-	case e.holder != (holder{}):
-		return doubt(capacityAdvice, "lookups find only some of the prompts")
 	}
 	return failure(hashAdvice+" If the seed is right, check kvctrld status for lost events.",
 		"the engine %q reports chunks, but none that kvctrl can match to the prompt", e.ownID)
