@@ -12,11 +12,11 @@ from real_vllm import model
 from real_vllm.client import call, metric_sum
 from real_vllm.launcher import Launcher
 from real_vllm.model import CHUNK_TOKENS, VOCABULARY, Model
-from real_vllm.mp_fixture import COORDINATOR_URL, ROUND_ROBIN, MPFixture, router_url
+from real_vllm.mp_fixture import ROUND_ROBIN, MPFixture, router_url
 from real_vllm.mp_recipe import NODES
 from real_vllm.outputs import HIT, SUFFIX, CheckFailed, eventually, expect
 from real_vllm.variants import Variants
-from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, REQUEST_TIMEOUT, Server, VerifyFixture, blocked, verify
+from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, Server, VerifyFixture, blocked
 
 PASSED, MOVED = "index passed, hit passed", "index passed, hit passed, move passed"
 WRONG_HIT, NO_CHECK = "index passed, hit failed", "server inconclusive"
@@ -26,8 +26,6 @@ COPY_SECONDS = 150  # how long the CLI waits for a command
 
 
 class VerifyTest:
-    """Most scenarios share two engines. The second has an API key, and lacks vLLM's prefix cache."""
-
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._launcher, self._rng = launcher, random.Random(seed)
         self._model, self._fixture = Model(launcher.installation.truncated_model), VerifyFixture(launcher)
@@ -38,10 +36,11 @@ class VerifyTest:
             scenario()
 
     def pair(self) -> None:
+        """The second engine has an API key, and lacks vLLM's prefix cache."""
         with self._fixture.running("vllm-a", self._model) as a, \
                 self._fixture.running("vllm-b", self._model, "--no-enable-prefix-caching", "--api-key", API_KEY) as b:
             self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, MOVED)
-            self._check_isolation(a.url, lambda flag, tenant: "vllm-a" in self._fixture.cluster.cli("lookup", flag, tenant).stdout)
+            self._check_isolation(a.url, self._fixture.is_indexed)
             self._beside_traffic(a.url)
             self._damage(a, b)
             self._mistakes(a, b)
@@ -77,11 +76,15 @@ class VerifyTest:
     def mp_servers(self) -> None:
         fixture, urls = MPFixture(self._launcher, self._model), [node.engine_url for node in NODES]
         fixture.start(CPU_CACHE_CHUNKS)
-        arguments = self._launcher.installation.kvctrld, REQUEST_TIMEOUT, f"--addr={COORDINATOR_URL}"
-        verify(*arguments, *urls).expect(PASSED, PASSED)
-        self._check_isolation(urls[0], lambda flag, tenant: NODES[0].server_id in fixture.kvctrld("lookup", flag, tenant).stdout)
+        replicas = ",".join(replica.url for replica in fixture.cluster.replicas)
+
+        def is_indexed(tokens: list[int], tenant: str) -> bool:
+            return NODES[0].server_id in fixture.kvctrld("lookup", "--tokens=" + ",".join(map(str, tokens)), f"--tenant={tenant}").stdout
+
+        self._fixture.verify(*urls, replicas=replicas).expect(PASSED, PASSED)
+        self._check_isolation(urls[0], is_indexed)
         fixture.restart_routers(ROUND_ROBIN)
-        verify(*arguments, router_url(ROUND_ROBIN)).expect(NO_CHECK, advice="not that of a router")
+        self._fixture.verify(router_url(ROUND_ROBIN), replicas=replicas).expect(NO_CHECK, advice="not that of a router")
 
     def _damage(self, a: Server, b: Server) -> None:
         with a.damage.enabled("damage-chunk-0"), b.damage.enabled(f"damage-chunk-{CHUNK_TOKENS}"):
@@ -93,7 +96,7 @@ class VerifyTest:
         fixture = self._fixture
         fixture.verify(b.url, api_key="wrong").expect(NO_CHECK, advice="VLLM_API_KEY")
         fixture.verify(f"http://127.0.0.1:{Ports().take()}").expect(NO_CHECK, advice="Check the URL")
-        refused = fixture.verify(a.url, b.url, api_key=API_KEY, client="reader")
+        refused = fixture.verify(a.url, b.url, api_key=API_KEY, role="read")
         refused.expect(*[f"{PASSED}, move inconclusive"] * 2, advice="role operate")
         with blocked(b.p2p_ports):
             result = fixture.verify(a.url, b.url, api_key=API_KEY)
@@ -101,7 +104,7 @@ class VerifyTest:
         if result.seconds > 2 * refused.seconds + COPY_SECONDS:
             raise CheckFailed(f"a run with a blocked port took {result.seconds:.0f} s, and one without copies {refused.seconds:.0f} s")
 
-    def _check_isolation(self, url: str, is_indexed: Callable[[str, str], bool]) -> None:
+    def _check_isolation(self, url: str, is_indexed: Callable[[list[int], str], bool]) -> None:
         """Checks that only the salts of verify hit its chunks, and that they hit no others."""
         def hits(tokens: list[int], salt: str | None) -> float:
             before = metric_sum(url, "vllm:external_prefix_cache_hits_total")
@@ -110,8 +113,7 @@ class VerifyTest:
 
         def store(tokens: list[int], salt: str | None, tenant: str) -> None:
             expect(f"tokens that a first request with the salt {salt} loads", hits(tokens, salt), 0)
-            flag = "--tokens=" + ",".join(map(str, tokens))
-            eventually(f"whether the prompt is indexed for the tenant {tenant!r}", lambda: is_indexed(flag, f"--tenant={tenant}"), True)
+            eventually(f"whether the prompt is indexed for the tenant {tenant!r}", lambda: is_indexed(tokens, tenant), True)
 
         ours, theirs = self._random_prompt(), self._random_prompt()
         store(ours, "kvctrl-verify.1", "kvctrl-verify")

@@ -1,20 +1,21 @@
-"""A cluster with TLS and authentication, in-process engines with the guide's settings, and kvctrld verify."""
+"""A replica with authentication, in-process engines with the guide's settings, and kvctrld verify."""
 
 from __future__ import annotations
 
 import configparser
+import hashlib
 import json
 import shutil
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster
 from cluster_files import inherited_environment
+from controllers import Endpoint, Kvctrld
 from processes import Ports, Process
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import CPU_PLUGINS, Launcher, wait_healthy
@@ -65,25 +66,26 @@ class Verification:
 
 class VerifyFixture:
     def __init__(self, launcher: Launcher) -> None:
-        self._launcher, self._ports, installation = launcher, Ports(), launcher.installation
-        self.cluster = Cluster(installation.kvctrld, installation.haproxy, None, self._ports, launcher.run_dir, init_flags=["--client=reader=read"])
-        self.cluster.start()
+        self._launcher, self._ports, tokens = launcher, Ports(), Path(launcher.run_dir, "tokens.yaml")
+        # Each token is the name of its role.
+        tokens.write_text(json.dumps({"tokens": [{"name": role, "role": role, "sha256": hashlib.sha256(role.encode()).hexdigest()}
+                                                 for role in ("read", "operate")]}))
+        self._endpoint = replace(Endpoint.take(self._ports), token="read")
+        Kvctrld(launcher.installation.kvctrld, None, self._endpoint, launcher.run_dir, more=["--auth-file", str(tokens)]).start()
 
     def start(self, name: str, model: Model, *flags: str, has_plugin: bool = True, seed: str = "0", is_registered: bool = True) -> Server:
         """Starts a server, and waits until it is healthy."""
         recipe, port, directory = Recipe(), self._ports.take(), Path(self._launcher.run_dir, name)
         directory.mkdir()
         (directory / "damageable").touch()
-        endpoint = self.cluster.endpoint
-        yaml = recipe.lmcache_yaml(name, endpoint, self._ports, model, disk=False) + f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
+        yaml = recipe.lmcache_yaml(name, self._endpoint, self._ports, model, disk=False) + f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
         if not is_registered:
             yaml += "enable_p2p: false\nenable_controller: false\n"
         (directory / "lmcache.yaml").write_text(yaml)
         variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
         command.remove("--enable-prompt-tokens-details")  # The guide has neither this nor the development mode.
-        variables |= {"PYTHONHASHSEED": seed, "VLLM_SERVER_DEV_MODE": "0"}
-        if not has_plugin:
-            variables["VLLM_PLUGINS"] = ",".join(_test_plugins())
+        plugins = [*_test_plugins(), *(["kvctrl_lmcache"] if has_plugin else [])]
+        variables |= {"PYTHONHASHSEED": seed, "VLLM_SERVER_DEV_MODE": "0", "VLLM_PLUGINS": ",".join(plugins)}
         process = self._launcher.start(name, [*command, *flags], str(directory), variables)
         wait_healthy(process, f"http://127.0.0.1:{port}/health")
         p2p_ports = [number for line in yaml.splitlines() if line.startswith(("p2p_init_ports", "p2p_lookup_ports"))
@@ -98,16 +100,14 @@ class VerifyFixture:
         finally:
             server.process.terminate()
 
-    def verify(self, *urls: str, client: str = "operator", api_key: str = "") -> Verification:
-        files = self.cluster.files
-        return verify(self.cluster.binary, *urls, REQUEST_TIMEOUT, f"--addr={self.cluster.endpoint.url}", api_key=api_key,
-                      variables={"KVCTRL_CACERT": files.path("operator/ca.crt"), "KVCTRL_TOKEN": files.read(f"{client}/token")})
+    def is_indexed(self, tokens: list[int], tenant: str) -> bool:
+        return bool(self._endpoint.request("POST", "/lookup", {"tokens": tokens, "cache_salt": tenant})[1].get("layout_info"))
 
-
-def verify(kvctrld: str, *arguments: str, api_key: str = "", variables: dict[str, str] | None = None) -> Verification:
-    start, env = time.monotonic(), inherited_environment() | {"VLLM_API_KEY": api_key} | (variables or {})
-    result = subprocess.run([kvctrld, "verify", "--json", *arguments], env=env, capture_output=True, text=True, timeout=RUN_SECONDS)
-    return Verification.of(result, time.monotonic() - start)
+    def verify(self, *urls: str, role: str = "operate", api_key: str = "", replicas: str = "") -> Verification:
+        """Runs the command against the fixture's replica, or against other ones."""
+        command = [self._launcher.installation.kvctrld, "verify", *urls, "--json", REQUEST_TIMEOUT, f"--addr={replicas or self._endpoint.url}"]
+        start, env = time.monotonic(), inherited_environment() | {"VLLM_API_KEY": api_key, "KVCTRL_TOKEN": role}
+        return Verification.of(subprocess.run(command, env=env, capture_output=True, text=True, timeout=RUN_SECONDS), time.monotonic() - start)
 
 
 @contextmanager
