@@ -79,7 +79,7 @@ class VerifyTest:
         replicas = ",".join(replica.url for replica in fixture.cluster.replicas)
 
         def is_indexed(tokens: list[int], tenant: str) -> bool:
-            return NODES[0].server_id in fixture.kvctrld("lookup", "--tokens=" + ",".join(map(str, tokens)), f"--tenant={tenant}").stdout
+            return NODES[0].server_id in fixture.kvctrld("lookup", "--tokens=" + ",".join(map(str, tokens)), f"--salt={tenant}").stdout
 
         self._fixture.verify(*urls, replicas=replicas).expect(PASSED, PASSED)
         self._check_isolation(urls[0], is_indexed)

@@ -2,28 +2,30 @@
 
 import unittest
 from types import SimpleNamespace
+from typing import cast
 from unittest import mock
 
 from kvctrl_lmcache import _verify
+from kvctrl_lmcache._lmcache import Request
 
 
-def respond(salt, loaded=None, parameters=None):
+def respond(salt: str | None, loaded: int | None = None, parameters: dict[str, object] | None = None) -> object:
     """Returns the kv_transfer_params of a response. Only an in-process connector records a load."""
-    request = SimpleNamespace(cache_salt=salt)
+    request = cast(Request, SimpleNamespace(cache_salt=salt))
     if loaded is not None:
-        _verify.update_state_after_alloc(mock.Mock(), SimpleNamespace(config=SimpleNamespace(lmcache_instance_id="vllm-a")), request, loaded)
-    return _verify.connector_finished(lambda *_: (False, parameters), None, request)[1]
+        _verify.update_state_after_alloc(mock.Mock(), mock.Mock(config=SimpleNamespace(lmcache_instance_id="vllm-a")), request, loaded)
+    return _verify.connector_finished(lambda *_: (False, parameters), mock.Mock(), request)[1]
 
 
 class ReportTest(unittest.TestCase):
-    def test_in_process_engine_reports_its_load(self):
+    def test_in_process_engine_reports_its_load(self) -> None:
         self.assertEqual(respond("kvctrl-verify.1", loaded=512),
                          {"kvctrl_verify": {"process": _verify._process, "instance_id": "vllm-a", "loaded_tokens": 512}})
 
-    def test_connector_keeps_its_own_parameters(self):
+    def test_connector_keeps_its_own_parameters(self) -> None:
         self.assertEqual(respond("kvctrl-verify", parameters={"cached_token_stats": {}}),
                          {"cached_token_stats": {}, "kvctrl_verify": {"process": _verify._process}})
 
-    def test_other_requests_get_no_report(self):
+    def test_other_requests_get_no_report(self) -> None:
         for salt in None, "alice", "kvctrl-verify-1":
             self.assertIsNone(respond(salt, loaded=512))
