@@ -122,7 +122,7 @@ func TestRun_Index(t *testing.T) {
 		{"other chunk size", &fakeEngine{chunkSize: 1024}, "profile_mismatch", nil, Failed, "for profile_mismatch"},
 		{"evicted", &fakeEngine{silent: true}, "all_evicted", nil, Inconclusive, "has room"},
 		{"cut off", &fakeEngine{silent: true}, "worker_suspect", nil, Failed, "for worker_suspect"},
-		{"another is cut off", &fakeEngine{unmodified: true, silent: true}, "worker_suspect", nil, Failed, "If it does"},
+		{"some are cut off", &fakeEngine{unmodified: true, silent: true}, "worker_suspect", nil, Failed, "If it does"},
 		{"stale replica", &fakeEngine{silent: true}, "stale_replica", nil, Inconclusive, "for stale_replica"},
 		{"silent MP server", &fakeEngine{mp: true, silent: true}, "", nil, Failed, "--coordinator-event-reporting"},
 		{"MP server's hash", &fakeEngine{mp: true, silent: true}, "other_hash", nil, Failed, "for other_hash"},
