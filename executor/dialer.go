@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -79,6 +80,13 @@ func (e *Executor) ask(ctx context.Context, w process, conn *connection, request
 var errUnreachable = errors.New("no connection")
 
 func unreachable(cause error) error { return fmt.Errorf("%w: %w", errUnreachable, cause) }
+
+// isRejected reports whether a connection has failed for another reason than silence, which could hide a hung worker.
+func isRejected(err error) bool {
+	netErr, ok := errors.AsType[net.Error](err)
+	hasTimedOut := ok && netErr.Timeout()
+	return errors.Is(err, errUnreachable) && !hasTimedOut
+}
 
 // zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket for each command. LMCache
 // keeps one for a worker's lifetime. One lost answer blocks that socket permanently, and its unsent requests are

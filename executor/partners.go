@@ -145,7 +145,7 @@ func (op *operation) judgeProbe(p *probe, isLastChance bool) (remaining time.Dur
 	s := op.executor.probes.silenceOf(p)
 	if isClosed(p.done) {
 		err := p.result()
-		if p.kind == healthCheck && errors.Is(err, errUnreachable) {
+		if p.kind == healthCheck && isRejected(err) {
 			return 0, nil // A move does not need the command port, so a firewall may reject it.
 		}
 		return 0, err
