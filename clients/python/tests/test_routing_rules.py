@@ -15,7 +15,7 @@ import httpx
 
 from kvctrl._routing.choice import Facts, expected_hits
 from kvctrl._routing.engine import Engine
-from kvctrl._routing.health import MAX_REFUSALS, MAX_STRIKES, PAUSE
+from kvctrl._routing.health import MAX_DRAIN_GAP, MAX_REFUSALS, MAX_STRIKES, PAUSE, Record
 from kvctrl._routing.index import Indexed
 from kvctrl._routing.load import Hit
 from kvctrl._routing.prompt import BLOCK_BYTES, Prompt
@@ -148,6 +148,15 @@ class FailoverTest(RuleTest):
         for _ in range(2):
             await self.send({"input": "x", "previous_response_id": "1"}, user="ann", path="/v1/responses")
         self.assertEqual(self.attempts, [self.attempts[0]] * 2)
+
+    def test_old_refusals_do_not_excuse_a_crash(self) -> None:
+        record = Record(url("a"))
+        for _ in range(MAX_REFUSALS):
+            record.refused(0)
+        self.assertTrue(record.is_draining(MAX_DRAIN_GAP))
+        self.assertFalse(record.is_draining(MAX_DRAIN_GAP + 1))
+        record.refused(MAX_DRAIN_GAP + 1)
+        self.assertFalse(record.is_draining(MAX_DRAIN_GAP + 1))
 
     async def test_draining_engine_costs_no_lookup(self) -> None:
         self.prompt_tokens, self.draining, self.found = 512, "a", {"c": hit(512)}

@@ -44,7 +44,7 @@ class Attempt:
         if await self.engine.is_alive():
             self.engine.record.refused(self._now())
             return False
-        return not self.engine.record.is_draining
+        return not self.engine.record.is_draining(self._now())
 
     def abandoned(self) -> None:
         """Reports that the client has left."""

@@ -11,6 +11,7 @@ MAX_REFUSALS = 3  # server errors in a row, after which the engine is taken to b
 
 # In seconds:
 PAUSE = 3.0  # outlasts the backoff before a client's retry
+MAX_DRAIN_GAP = 60.0  # without a refusal, after which the earlier ones no longer count
 MIN_SILENCE = 1.0  # A client that leaves sooner has changed its mind.
 
 
@@ -21,11 +22,10 @@ class Record:
         self._url = url
         self._strikes: set[int] = set()  # the keys of their prompts, which retries share
         self._refusals = 0
-        self._served_at = self._refusing_since = self.paused_until = -math.inf
+        self._served_at = self._refusing_since = self._refused_at = self.paused_until = -math.inf
 
-    @property
-    def is_draining(self) -> bool:
-        return self._refusals >= MAX_REFUSALS
+    def is_draining(self, now: float) -> bool:
+        return self._refusals >= MAX_REFUSALS and now - self._refused_at <= MAX_DRAIN_GAP
 
     def served(self, sent_at: float, now: float) -> None:
         self._served_at = now
@@ -34,9 +34,9 @@ class Record:
             self._refusals = 0
 
     def refused(self, now: float) -> None:
-        if not self._refusals:
-            self._refusing_since = now
-        self._refusals += 1
+        if not self._refusals or now - self._refused_at > MAX_DRAIN_GAP:
+            self._refusals, self._refusing_since = 0, now
+        self._refusals, self._refused_at = self._refusals + 1, now
 
     def abandoned(self, key: int, sent_at: float, now: float) -> None:
         """Records that a client has left before its first token. An engine that has served others meanwhile is only busy."""
