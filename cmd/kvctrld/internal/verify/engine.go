@@ -154,11 +154,14 @@ func (e *engine) load(ctx context.Context, tokens []int64) (completion, distance
 		before = e.readCounters(ctx)
 	}
 	result, err := e.complete(ctx, loading(tokens))
-	// The same request has just succeeded without the cache. vLLM cannot encode the NaN that a wrong one can cause.
-	if refusal := asStatusError(err); refusal.status == http.StatusInternalServerError ||
-		strings.Contains(refusal.message, "Out of range float") {
-		return result, 0, failure("See the engine's log for the cause. "+e.damageAdvice(),
-			"a request for a cached prompt failed: %v", err)
+	// The same request has just succeeded without the cache.
+	const failed = "a request for a cached prompt failed: %v"
+	switch refusal := asStatusError(err); {
+	case strings.Contains(refusal.message, "Out of range float"): // vLLM cannot encode the NaN of a wrong cache.
+		return result, 0, failure(e.damageAdvice(), failed, err)
+	case refusal.status == http.StatusInternalServerError:
+		return result, 0, failure("See the engine's log for the cause, such as a failed load, and run verify again. "+
+			"If the error persists, take the engine out of service.", failed, err)
 	}
 	if err != nil {
 		return result, 0, e.explain(completionsPath, err)
