@@ -48,14 +48,16 @@ func TestJoin_AdviceFixesTheError(t *testing.T) {
 // loopback address.
 func TestJoin_DuplicateOfTheOnlyListedMember(t *testing.T) {
 	for _, advertise := range []string{"", "127.0.0.1:9400"} {
-		inVirtualTime(t, func(t *testing.T) {
-			c := newSim(t, simOptions{fakeFSM: true})
-			n1, twin := c.addEmpty("n1", 1), c.addEmpty("n1", 0, "n1")
-			n1.advertise, twin.advertise, twin.hostname = advertise, advertise, "twin"
-			n1.start()
-			twin.start()
-			time.Sleep(5 * time.Second)
-			wantError(t, "Ready", twin.node().Ready(), ErrForming, `duplicate node id "n1"`, "its own --node-id")
+		t.Run("advertise="+advertise, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				c := newSim(t, simOptions{fakeFSM: true})
+				n1, twin := c.addEmpty("n1", 1), c.addEmpty("n1", 0, "n1")
+				n1.advertise, twin.advertise, twin.hostname = advertise, advertise, "twin"
+				n1.start()
+				twin.start()
+				time.Sleep(5 * time.Second)
+				wantError(t, "Ready", twin.node().Ready(), ErrForming, `duplicate node id "n1"`, "its own --node-id")
+			})
 		})
 	}
 }

@@ -19,7 +19,9 @@ func separatesScopes(engine registry.InstanceInfo) bool {
 
 // mayBeInOtherScope reports whether an engine that keeps scopes apart holds any chunks.
 func (x *explainer) mayBeInOtherScope() bool {
-	return slices.ContainsFunc(x.engines, func(e registry.InstanceInfo) bool { return e.Keys > 0 && separatesScopes(e) })
+	return slices.ContainsFunc(x.engines, func(e registry.InstanceInfo) bool {
+		return e.Keys > 0 && separatesScopes(e)
+	})
 }
 
 // checkOtherScope detects that a scoped prompt is cached only without its scope. The index cannot tell whether a prompt

@@ -41,8 +41,12 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // LMCache's flags that remove its counters from /metrics
 	}
 	for _, name := range strings.Fields("python service-discovery static-backends static-models " +
-		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold") {
+		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold " +
+		"dynamic-config-json dynamic-config-yaml") {
 		flags[name] = true // flags of uv and of production-stack's router
+	}
+	for _, name := range strings.Fields("attention-backend enable-eplb mm-processor-cache-gb no-enable-prefix-caching") {
+		flags[name] = true // vLLM's flags that affect the engine plugin
 	}
 	for _, name := range strings.Fields("dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy") {
 		flags[name] = true // flags of vLLM and Valkey
