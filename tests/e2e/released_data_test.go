@@ -200,10 +200,13 @@ func withoutNewOperations(shown, recorded any) any {
 		recordedIDs[operation.(map[string]any)["event_id"]] = true
 	}
 	operations, _ := listing(shown)["events"].([]any)
-	listing(shown)["events"] = slices.DeleteFunc(operations, func(operation any) bool {
+	operations = slices.DeleteFunc(operations, func(operation any) bool {
 		fields := operation.(map[string]any)
 		return !recordedIDs[fields["event_id"]] && (fields["kind"] == "drain" || fields["kind"] == "evict")
 	})
+	// A recording may have only the first page, which lacks the oldest operations.
+	listing(shown)["events"] = operations[:min(len(operations), len(listing(recorded)["events"].([]any)))]
+	listing(shown)["more"] = listing(recorded)["more"]
 	return shown
 }
 
@@ -228,9 +231,9 @@ func answersOfRelease(c *client) (prompt map[string]int, shown any, err error) {
 		return nil, nil, err
 	}
 	all := map[string]any{}
-	for _, path := range []string{"/instances", "/events"} {
+	for path, query := range map[string]string{"/instances": "", "/events": "?limit=1000"} {
 		var v any
-		if err := c.getJSON(path, &v); err != nil {
+		if err := c.getJSON(path+query, &v); err != nil {
 			return nil, nil, err
 		}
 		all[path] = lasting(v)
