@@ -50,17 +50,17 @@ func TestUpgrade_OutdatedPlugins(t *testing.T) {
 	awaitHealthy(today)
 	awaitPlugin("a", "version unknown")
 
-	c.roll(today, "--format-level", strconv.Itoa(registry.Level11))
+	c.rollIdle(today, "--format-level", strconv.Itoa(registry.Level11))
 	c.awaitLevel(registry.Level11)
 	awaitHealthy(today)
 	awaitCLI(t, addrs, 0, []string{"outdated engine plugins"}, "status")
 	awaitPlugin("a", "version unknown")
 	awaitPlugin("b", "version unknown")
 
-	c.roll(old)
+	c.rollIdle(old)
 	awaitHealthy(old)
 
-	c.roll(today)
+	c.rollIdle(today)
 	c.awaitLevel(registry.NewestLevel)
 	awaitPlugin("a", "outdated (0.12)")
 	awaitPlugin("b", "yes")

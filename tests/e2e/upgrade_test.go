@@ -82,12 +82,7 @@ func (c *Cluster) roll(binary string, args ...string) {
 func (c *Cluster) rollEach(binary string, args func(i int) []string) {
 	c.t.Helper()
 	for i, r := range c.LeaderLast() {
-		if code := r.Terminate(); code != 0 {
-			c.t.Fatalf("SIGTERM ended the replica on %s with exit code %d", r.PeerAddr(), code)
-		}
-		r.Use(binary)
-		r.Restart(append(append([]string{}, c.o.Args...), args(i)...)...)
-		c.Await()
+		c.restartWith(r, binary, args(i))
 		told := c.Compared()
 		Eventually(c.t, formTimeout, "digests of both builds for the same entries", func() error {
 			if n := c.Compared() - told; n < 3 {
@@ -96,6 +91,24 @@ func (c *Cluster) rollEach(binary string, args func(i int) []string) {
 			return nil
 		})
 	}
+}
+
+// rollIdle is like roll for a cluster without load, which has no new digests to compare.
+func (c *Cluster) rollIdle(binary string, args ...string) {
+	c.t.Helper()
+	for _, r := range c.LeaderLast() {
+		c.restartWith(r, binary, args)
+	}
+}
+
+func (c *Cluster) restartWith(r *Replica, binary string, args []string) {
+	c.t.Helper()
+	if code := r.Terminate(); code != 0 {
+		c.t.Fatalf("SIGTERM ended the replica on %s with exit code %d", r.PeerAddr(), code)
+	}
+	r.Use(binary)
+	r.Restart(append(append([]string{}, c.o.Args...), args...)...)
+	c.Await()
 }
 
 // awaitLevel waits until all replicas show a format level and the version of each other.
