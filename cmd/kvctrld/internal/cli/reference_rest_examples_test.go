@@ -16,6 +16,8 @@ type example struct {
 	capture string
 	// grep selects the lines of a text response that start with it.
 	grep string
+	// returns describes a response that the page does not show, usually because it has a similar one.
+	returns string
 	// before prepares the cluster for the request.
 	before func(*exampleCluster)
 }
@@ -34,7 +36,14 @@ const (
 	seeStatus  = "[Status codes](codes.md#status-codes)"
 	seeMisses  = "[Cache miss codes](codes.md#cache-miss-codes)"
 	seeProbes  = "[Health checks](../operating.md#health-checks)"
+
+	purgeStatus = "the [purge's status](#get-cachepurgespurge_id)"
 )
+
+// itemOf describes a response that is one item of the list that another route on the same page returns.
+func itemOf(route string) string {
+	return "one item of [" + route + "](#" + anchorOf(route) + ")"
+}
 
 // serverExamples are the examples of port 9300.
 var serverExamples = []example{
@@ -50,9 +59,11 @@ var serverExamples = []example{
 
 	{route: "GET /instances"},
 	{route: "GET /instances/usage"},
-	{route: "GET /instances/{instance_id}/usage", target: "/instances/mp-0/usage"},
+	{route: "GET /instances/{instance_id}/usage", target: "/instances/mp-0/usage",
+		returns: itemOf("GET /instances/usage")},
 	{route: "GET /instances/worth", see: seeDrains},
-	{route: "GET /instances/{instance_id}/worth", target: "/instances/mp-0/worth", see: seeDrains},
+	{route: "GET /instances/{instance_id}/worth", target: "/instances/mp-0/worth", see: seeDrains,
+		returns: itemOf("GET /instances/worth")},
 	{route: "GET /fleet/servers", until: `"hit_rate":0\.`},
 	{route: "GET /fleet/totals"},
 	{route: "GET /fleet/engines", see: "[Pod map](pod-map.md)"},
@@ -62,7 +73,7 @@ var serverExamples = []example{
 		see: seePins},
 	{route: "GET /cache/pin-objects"},
 	{route: "GET /cache/pins", target: "/cache/pins?limit=1"},
-	{route: "GET /cache/pins/{pin_id}", target: "/cache/pins/system-prompt"},
+	{route: "GET /cache/pins/{pin_id}", target: "/cache/pins/system-prompt", returns: itemOf("GET /cache/pin-objects")},
 	{route: "DELETE /cache/pins/{pin_id}", target: "/cache/pins/system-prompt"},
 	{route: "DELETE /cache/pins", body: "{" + promptBody + "}", see: seePins,
 		before: func(c *exampleCluster) { c.mustSend("POST", "/cache/pins", "{"+promptBody+"}") }},
@@ -90,14 +101,17 @@ var serverExamples = []example{
 		body: `{"max_bytes_per_second": 10000000}`, see: seeDrains},
 	{route: "DELETE /instances/{instance_id}/warm", target: "/instances/mp-1/warm"},
 
-	{route: "GET /status", see: seeStatus},
+	{route: "GET /status", see: seeStatus,
+		returns: "the status of LMCache's coordinator, with [additional sections](../mp/reference/openapi.json)"},
 
 	{route: "POST /cache/purge-preview", body: `{"cache_salt": "team-a"}`, see: seePurges},
-	{route: "POST /cache/purges", body: `{"event_id": "purge-1", "cache_salt": "team-a"}`, see: seePurges},
+	{route: "POST /cache/purges", body: `{"event_id": "purge-1", "cache_salt": "team-a"}`, see: seePurges,
+		returns: purgeStatus},
 	{route: "GET /cache/purges/{purge_id}", target: "/cache/purges/purge-1", until: `"completed"`},
-	{route: "DELETE /cache/purges/{purge_id}", target: "/cache/purges/purge-2", before: func(c *exampleCluster) {
-		c.mustSend("POST", "/cache/purges", `{"event_id": "purge-2", "cache_salt": "team-b"}`)
-	}},
+	{route: "DELETE /cache/purges/{purge_id}", target: "/cache/purges/purge-2", returns: purgeStatus,
+		before: func(c *exampleCluster) {
+			c.mustSend("POST", "/cache/purges", `{"event_id": "purge-2", "cache_salt": "team-b"}`)
+		}},
 
 	{route: "POST /admin/forget", body: `{"instance_id": "mp-2", "storage": true}`},
 	{route: "GET /admin/chunk-size"},
@@ -115,7 +129,7 @@ var clusterExamples = []example{
 	{route: "GET /admin/history", until: `"time_ms":\[\d`},
 	{route: "GET /loglevel"},
 	{route: "GET /events", target: "/events?kind=pin"},
-	{route: "GET /events/{id}", target: "/events/pin-1"},
+	{route: "GET /events/{id}", target: "/events/pin-1", returns: itemOf("GET /events")},
 	{route: "POST /tokenize", body: `{text: "Hello, world", tokenizer: .}`},
 	{route: "GET /admin/digest"},
 	{route: "POST /admin/snapshot"},

@@ -185,7 +185,9 @@ func (p *restWriter) writeRoute(route restRoute) {
 	}
 	p.WriteString("\n")
 	fmt.Fprintf(p, "\n```sh\n%s\n```\n", e.command)
-	if e.language != "" {
+	if e.returns != "" {
+		fmt.Fprintf(p, "\nIt returns %s.\n", e.returns)
+	} else if e.language != "" {
 		fmt.Fprintf(p, "\n```%s\n%s\n```\n", e.language, e.response)
 	}
 	p.writeRequestFields(route)

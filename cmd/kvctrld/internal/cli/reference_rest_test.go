@@ -104,7 +104,7 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		if *updateReference && stableFields([]byte(recorded.response)) != stableFields(result.body) {
 			isValid = false
 		}
-		if !isValid && recorded.language != "" {
+		if !isValid && recorded.language != "" && e.returns == "" {
 			if *updateReference && e.until != "" && !regexp.MustCompile(e.until).Match(result.body) {
 				result = c.await(method, target, e.body, e.until)
 			}
@@ -177,7 +177,7 @@ func formatJSON(value json.RawMessage, indent string, used int) string {
 	case '[':
 		items, limit := mustDecode[[]json.RawMessage](value), 4
 		if len(items) > 0 && items[0][0] == '{' {
-			limit = 2
+			limit = 1
 		}
 		for _, item := range items[:min(len(items), limit)] {
 			parts = append(parts, formatJSON(item, indent+"  ", 0))
