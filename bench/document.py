@@ -40,11 +40,6 @@ mean more than absolute figures. See [Method](#method) to repeat them. MP server
 MP_INTRO = """# Benchmarks with MP servers
 
 {routing}\
-- **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
-  recovers only part of the lost hits, because every copy displaces something.
-- **[Storage](#storage-limit)** exceeds its limit by less than ten seconds of writes.
-- **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](../benchmarks.md#the-secured-deployment)**
-  than LMCache's coordinator.
 
 The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. The [main page](../benchmarks.md) has the failover
 time, the cost of TLS and of long lookups, and the [method](../benchmarks.md#method).

@@ -53,11 +53,11 @@ ESTIMATE_FLAGS = {
 }
 
 CONCLUSION = """\
-- **[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout with
-  coding assistants, llm-d served {llm_d.average} with kvctrl as in its best setup without it ({llm_d.spread}, depending on the workload).
-  With stable addresses, vllm-router gained nothing over session affinity. For clients without session IDs, it served
-  {vllm_router.average} as with its best other policy ({vllm_router.spread}).
-  Without disks, kvctrl gained nothing over the engines' own KV events.
+**[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout with
+coding assistants, llm-d served {llm_d.average} with kvctrl as in its best setup without it ({llm_d.spread}, depending on the workload).
+With stable addresses, vllm-router gained nothing over session affinity. For clients without session IDs, it served
+{vllm_router.average} as with its best other policy ({vllm_router.spread}).
+Without disks, kvctrl gained nothing over the engines' own KV events.
 """
 
 ROUTERS = """

@@ -117,13 +117,38 @@ func commandsPage() string {
 	for _, cmd := range commands {
 		fmt.Fprintf(&p, "\n## %s\n", commandTitle(cmd))
 		fmt.Fprintf(&p, "`%s`\n\n", strings.TrimSuffix(cmd.UseLine(), " [flags]"))
-		fmt.Fprintf(&p, "%s\n", longDescription(cmd))
+		fmt.Fprintf(&p, "%s\n", referenceDescription(cmd))
 		if cmd.Example != "" {
 			fmt.Fprintf(&p, "\n```sh%s\n```\n", strings.ReplaceAll("\n"+cmd.Example, "\n  ", "\n"))
 		}
 		writeCommandFlags(&p, cmd, own(cmd), users)
 	}
 	return p.String()
+}
+
+// commandPages has links to the pages that explain a command at least as fully as its help does.
+var commandPages = map[string]string{
+	"agent":    "[its reference](../mp/reference/agent.md)",
+	"diagnose": "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
+	"drain":    "[Draining a server](../mp/draining.md#draining-a-server) and the [exit codes](codes.md#drain-exit-codes)",
+	"estimate": "[the guide](../mp/evaluating.md#estimate-the-gain) and the [input formats](../mp/reference/estimate.md#input)",
+	"lookup":   "[Specifying a prompt](../cli.md#specifying-a-prompt)",
+	"pins":     "pins on [engines](engine-plugin.md#pins) and the [kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
+	"pin":      "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
+	"scan":     "[Scans and disks](../mp/reference/scan.md)",
+	"storage":  "[Listing the pools](../mp/storage.md#listing-the-pools)",
+	"verify":   "[Verifying engines](verify.md)",
+	"warm":     "[Warming a new server](../mp/draining.md#warming-a-new-server)",
+}
+
+// referenceDescription returns a command's help, or only its first paragraph if another page has the rest.
+func referenceDescription(cmd *cobra.Command) string {
+	link, ok := commandPages[commandTitle(cmd)]
+	if !ok {
+		return longDescription(cmd)
+	}
+	summary, _, _ := strings.Cut(longDescription(cmd), "\n\n")
+	return summary + " See " + link + "."
 }
 
 // minSharingCommands is the number of commands from which a flag that they all have is described only once.

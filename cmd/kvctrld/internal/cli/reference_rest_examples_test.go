@@ -16,6 +16,8 @@ type example struct {
 	capture string
 	// grep selects the lines of a text response that start with it.
 	grep string
+	// fields is a Markdown link to another page's section that has the request's fields.
+	fields string
 	// returns describes a response that the page does not show, usually because it has a similar one.
 	returns string
 	// before prepares the cluster for the request.
@@ -47,7 +49,8 @@ func itemOf(route string) string {
 
 // serverExamples are the examples of port 9300.
 var serverExamples = []example{
-	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
+	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups,
+		fields: "[port 9000](rest-engines.md#post-query)"},
 	{route: "POST /directory/match", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
 	{route: "POST /directory/lookup", body: "{" + promptBody + "}", see: seeLookups},
 	{route: "POST /directory/blend-lookup", body: `{"model_name": "sim", "token_ids": [7, 8, $TOKENS]}`,
@@ -55,7 +58,7 @@ var serverExamples = []example{
 	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`, see: seeMisses},
 	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
 	{route: "GET /directory/models"},
-	{route: "GET /directory/stats"},
+	{route: "GET /directory/stats", returns: "the same [fields](../mp/reference/openapi.json) as LMCache's coordinator"},
 
 	{route: "GET /instances"},
 	{route: "GET /instances/usage"},

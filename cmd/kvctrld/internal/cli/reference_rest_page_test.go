@@ -190,6 +190,10 @@ func (p *restWriter) writeRoute(route restRoute) {
 	} else if e.language != "" {
 		fmt.Fprintf(p, "\n```%s\n%s\n```\n", e.language, e.response)
 	}
+	if e.fields != "" {
+		fmt.Fprintf(p, "\nThe request has the same fields as on %s.\n", e.fields)
+		return
+	}
 	p.writeRequestFields(route)
 }
 
