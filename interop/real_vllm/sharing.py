@@ -14,7 +14,7 @@ from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
 from real_vllm.mp_recipe import SERVED_MODEL
-from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, Output, OutputChecker, difference, eventually, expect
+from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, Output, OutputChecker, difference, eventually, expect, reset_prefix_cache
 from real_vllm.sharing_media import MediaTest
 from real_vllm.sharing_moves import MovesTest
 from real_vllm.sharing_weights import WeightsTest
@@ -40,7 +40,7 @@ class SharingTest:
         self._counts: Counter[str] = Counter()
 
     def run(self) -> None:
-        for scenario in self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path:
+        for scenario in self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path, self.adapter_with_new_weights:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_logs("degraded mode", "Double free")
@@ -48,6 +48,7 @@ class SharingTest:
 
         sql = self._files.adapter("sql")
         self._without("adapter_tags", self._pair(PLAIN, sql), "wrong output")
+        self._without("add_lora", self.adapter_with_new_weights, "wrong output")
         self._without("mask_of", self._pair(tenant("alice"), tenant("bob")), "cached tokens")
         self._without("mask_of", self._pair(tagged("x"), tagged("y")), "cached tokens")
         self._without("is_cacheable", self._pair(self._files.chat(1), self._files.chat(2)), "wrong output")
@@ -95,6 +96,21 @@ class SharingTest:
             call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": "sql", "lora_path": path, "load_inplace": True})
             self._request(self._b, variant)
             self._request(self._b, variant)
+
+    def adapter_with_new_weights(self) -> None:
+        """An adapter is loaded again from the same path, and a plain reset follows."""
+        sql, chat = self._files.adapter("sql"), self._files.adapter("chat")
+        link = ModelLink(os.path.join(self._launcher.run_dir, "adapter"), self._files.adapters["sql"])
+        trained = self._files.adapter("trained", link.path)
+        self._new_prompt(sql, chat)
+        for name, variant in ("sql", sql), ("chat", chat):
+            link.point_at(self._files.adapters[name])
+            call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": "trained", "lora_path": link.path, "load_inplace": True})
+            reset_prefix_cache(self._b)
+            self._cold[trained] = self._cold[variant]
+            self._in_memory[self._b].clear()
+            self._request(self._b, trained)
+            self._request(self._b, trained)
 
     def _pair(self, first: Variant, second: Variant) -> Callable[[], None]:
         def second_request() -> None:

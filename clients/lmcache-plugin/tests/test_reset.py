@@ -75,6 +75,10 @@ class Core:
     pause = wrap(_pause, _reset.reset_caches)
     resume = wrap(lambda core: None, _reset.resume_scheduler)
     wake_up = wrap(_wake_up, _reset.wake_up)
+    add_lora = wrap(lambda core, adapter: True, _reset.add_lora)
+
+    def load(self, path: str = "/a", number: int = 1, in_place: bool = False) -> None:
+        self.add_lora(SimpleNamespace(lora_name="sql", lora_path=path, lora_int_id=number, load_inplace=in_place))
 
     def sleep(self) -> None:
         self.pause()
@@ -86,7 +90,8 @@ class Core:
             "reset": self.reset, "external": lambda: self.reset(False, True), "pause": self.pause, "resume": self.resume,
             "sleep": self.sleep, "wake": self.wake_up, "wake-weights": lambda: self.wake_up({"weights"}), "lookup": _reset.verify_weights,
             "update": lambda: setattr(self.first, "weights", "new"), "restore": lambda: setattr(self.first, "weights", "old"),
-            "store": lambda: setattr(self.last, "has_chunks", True)}
+            "load": self.load, "load-in-place": lambda: self.load(in_place=True), "load-after-unload": lambda: self.load(number=2),
+            "load-new-path": lambda: self.load("/b", in_place=True), "store": lambda: setattr(self.last, "has_chunks", True)}
         for step in steps.split():
             actions[step]()
         return self.last.has_chunks, self.last.uses_shared_store
@@ -123,6 +128,16 @@ class ResetTest(unittest.TestCase):
         self.assertEqual(Core(has_lora=True).run("reset lookup"), (True, True))
         for steps in "pause", "sleep", "external":
             self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
+
+    def test_adapter_from_a_new_path_keeps_the_cache(self) -> None:
+        for steps in "load load reset lookup", "load-in-place reset lookup", "load load-new-path reset lookup":
+            self.assertEqual(Core(has_lora=True).run(steps), (True, True), steps)
+
+    def test_adapter_from_an_earlier_path_counts_as_new_weights(self) -> None:
+        for steps in ("load load-in-place reset", "load reset load-in-place lookup", "load load-after-unload reset",
+                      "load load-new-path load-in-place reset"):
+            self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
+        self.assertEqual(Core(has_lora=True).run("load load-in-place reset store lookup reset lookup"), (True, False))
 
     def test_blocks_that_survive_a_failed_reset_are_not_kept(self) -> None:
         core = Core()

@@ -51,6 +51,16 @@ class IdentityTest(unittest.TestCase):
     def test_samples_ignore_buffers_that_change_while_the_engine_runs(self) -> None:
         self.assertEqual(sample(rope_table=b"in another data type"), sample())
 
+    def test_samples_of_offloaded_layers_ignore_their_shared_buffer(self) -> None:
+        def offloaded(weight: bytes, buffer: bytes) -> str:
+            layer = SimpleNamespace(_param_offloaders={"weight": SimpleNamespace(_param=buffer, _cpu_storage=weight)})
+            package = SimpleNamespace(get_offloader=lambda: SimpleNamespace(module_offloaders=[layer]))
+            with mock.patch.dict("sys.modules", {"vllm.model_executor.offloader.base": package}):
+                return sample(weight=buffer)
+
+        self.assertEqual({offloaded(b"w", b"this layer"), offloaded(b"w", b"another layer")}, {sample(weight=b"w")})
+        self.assertNotEqual(offloaded(b"x", b"w"), sample(weight=b"w"))
+
     def test_no_move_ends_before_the_weights_are_known(self) -> None:
         self.assertRaisesRegex(RuntimeError, "not finished starting", _weights.Weights().check, Identity("s", "samples"))
 

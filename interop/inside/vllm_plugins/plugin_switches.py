@@ -3,13 +3,18 @@
 A repair is off while the engine's directory has a file without-NAME, where NAME is that of the plugin's function.
 """
 
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 
 def switched(name: str, repaired: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda *args, **kwargs: (original if Path(f"without-{name}").exists() else repaired)(*args, **kwargs)
+    @functools.wraps(repaired)  # vLLM decodes the arguments of some methods by their annotations.
+    def switch(*args: Any, **kwargs: Any) -> Any:
+        return (original if Path(f"without-{name}").exists() else repaired)(*args, **kwargs)
+
+    return switch
 
 
 def install() -> None:

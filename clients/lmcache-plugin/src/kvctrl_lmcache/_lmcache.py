@@ -460,6 +460,8 @@ class Adapter(Protocol):
 
     lora_name: str
     lora_path: str
+    lora_int_id: int
+    load_inplace: bool
 
 
 class Medium(Protocol):

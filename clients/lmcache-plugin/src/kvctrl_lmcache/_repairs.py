@@ -124,6 +124,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # A reset reports success and removes nothing.
         _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
         _wrapped(core, "_reset_caches", _reset.reset_caches),
+        _wrapped(core, "add_lora", _reset.add_lora),
         _wrapped(core, "wake_up", _reset.wake_up),
         _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
         _wrapped(storage, "set_backend_bypass", _stores.set_backend_bypass),

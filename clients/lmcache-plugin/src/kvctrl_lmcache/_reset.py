@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from . import _requests, _stores, _weights
-from ._lmcache import Connector, Engine, EngineCore, Executor, RankWorker
+from ._lmcache import Adapter, Connector, Engine, EngineCore, Executor, RankWorker
 
 
 @dataclasses.dataclass
@@ -22,6 +22,7 @@ class _Cache:
 
     identity: _weights.Identity
     can_miss_changes: bool
+    adapter_ids: dict[tuple[str, str], int] = dataclasses.field(default_factory=dict)  # by name and path
 
 
 _logger = logging.getLogger(__package__)
@@ -42,9 +43,21 @@ def init_kv_output_aggregator(original: Callable[..., None], executor: Executor,
     original(executor, connector)
     identity = _weights.Identity(_weights.digest_settings(executor.vllm_config), _sample(executor))
     executor.collective_rpc(start_rank, args=(identity,))
-    # The samples cover neither an adapter that is reloaded from its old path, nor every kind of tensor.
+    # The samples cover neither adapters, which can be replaced without add_lora, nor every kind of tensor.
     can_miss_changes = executor.vllm_config.lora_config is not None or not all(executor.collective_rpc(can_sample_rank, args=()))
     _caches[executor] = _Cache(identity, can_miss_changes)
+
+
+def add_lora(original: Callable[..., bool], core: EngineCore, adapter: Adapter) -> bool:
+    """An adapter that is loaded again from the same path keeps its scope, so it counts as new weights."""
+    result = original(core, adapter)
+    if cache := _caches.get(core.model_executor):
+        key = adapter.lora_name, adapter.lora_path
+        # Each API server adds the adapters of --lora-modules, under the same IDs.
+        if key in cache.adapter_ids and (adapter.load_inplace or cache.adapter_ids[key] != adapter.lora_int_id):
+            cache.identity = _unlike_any(cache.identity)
+        cache.adapter_ids[key] = adapter.lora_int_id
+    return result
 
 
 def reset_caches(original: Callable[..., None], core: EngineCore, *args: object, **kwargs: object) -> None:
@@ -62,7 +75,7 @@ def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_ru
         _unverified.add(core)
     elif identity != cache.identity:
         # vLLM keeps blocks of the old weights, which requests can store again. The next reset must therefore find a change too.
-        identity = dataclasses.replace(identity, samples=uuid.uuid4().hex)
+        identity = _unlike_any(identity)
     may_have_changed = identity != cache.identity or (reset_connector and cache.can_miss_changes)
     is_external = reset_connector and not _is_pausing.get()
     if may_have_changed:
@@ -101,6 +114,11 @@ def _empty_if_changed(core: EngineCore) -> None:
 def _current_identity(executor: Executor) -> _weights.Identity:
     known = _caches[executor].identity
     return known if executor.is_sleeping else dataclasses.replace(known, samples=_sample(executor))  # A sleeping GPU's memory is not mapped.
+
+
+def _unlike_any(identity: _weights.Identity) -> _weights.Identity:
+    """Returns an identity from which the next samples differ."""
+    return dataclasses.replace(identity, samples=uuid.uuid4().hex)
 
 
 def _sample(executor: Executor) -> str:

@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import importlib
 import json
+import sys
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -110,7 +111,16 @@ def combine(texts: Iterable[str]) -> str:
 
 
 def _tensors(model: Model) -> list[Tensor]:
-    return [*model.parameters(), *(buffer for name, buffer in model.named_buffers() if name.endswith(CACHE_SCALES))]
+    offloaded = _offloaded_parameters()
+    parameters = (offloaded.get(id(parameter), parameter) for parameter in model.parameters())
+    return [*parameters, *(buffer for name, buffer in model.named_buffers() if name.endswith(CACHE_SCALES))]
+
+
+def _offloaded_parameters() -> dict[int, Tensor]:
+    """Returns their values by their IDs. With --offload-group-size, the parameters themselves are buffers that several layers share."""
+    package = sys.modules.get("vllm.model_executor.offloader.base")
+    layers = getattr(package.get_offloader(), "module_offloaders", ()) if package else ()
+    return {id(offloader._param): offloader._cpu_storage for layer in layers for offloader in layer._param_offloaders.values()}
 
 
 def _sample_tensor(tensor: Tensor) -> bytes:
