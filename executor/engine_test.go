@@ -296,6 +296,7 @@ func (r *rank) readWithPlugin(location string, keys []registry.Key) ([]registry.
 
 // transfer has the destination store the chunks that it lacks.
 func (r *rank) transfer(req *request, keys []registry.Key) error {
+	req.sent = len(keys)
 	dest := req.peer
 	timeout, silence := transferTimeout, errors.New("Resource temporarily unavailable")
 	if r.engine.plugin {

@@ -139,6 +139,7 @@ type request struct {
 	indexed                     int            // the leading chunks that the index listed on the source; set by onSend
 	peer                        *rank
 	found                       int            // the leading chunks that the source held
+	sent                        int            // those of them that it had the memory to send
 	reloaded                    []registry.Key // the evictable chunks that an unmodified source loaded again
 	received                    []registry.Key // the chunks that an unmodified peer lacked
 	transferred                 int            // the leading chunks that the peer held after the transfer

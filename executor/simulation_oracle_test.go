@@ -152,18 +152,19 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
 		req.longestAfter >= first.found
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
-		o.excuse(hasGrown, prefixGrows) || o.excuse(first.wasLost && c.wasOnPeer(first), staleConfirmation) ||
+		o.excuse(hasGrown, prefixGrows) ||
+		o.excuse(first.wasLost && c.wasOnPeer(first, first.found), staleConfirmation) ||
 		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
-		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first), destinationEvicts),
+		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first, first.found), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
 
-// wasOnPeer reports whether each chunk of a transfer was on its destination, or listed there, at some time during the
-// move. The index cannot tell how it got there, or that its eviction is on the way.
-func (c *simCommand) wasOnPeer(req *request) bool {
+// wasOnPeer reports whether each of the first chunks of a transfer was on its destination, or listed there, at some
+// time during the move. The index cannot tell how it got there, or that its eviction is on the way.
+func (c *simCommand) wasOnPeer(req *request, chunks int) bool {
 	view, peer := c.views[req.rank], req.peer
 	admitted := peer.keysWithin(peer.engine.admissions, c.decided, c.ended.Add(time.Microsecond)) // It is rounded down.
-	return len(without(c.keys[:req.found], slices.Concat(view.onPeer, view.inMemory[peer], admitted))) == 0
+	return len(without(c.keys[:chunks], slices.Concat(view.onPeer, view.inMemory[peer], admitted))) == 0
 }
 
 // lostOnPeer returns the chunks of which the destination of a transfer had lost an event when the move ended.
@@ -224,7 +225,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			isUnconfirmable := c.hasReasonToDoubt(req) || c.hasBlindConfirmation(req)
 			o.check(hasArrived || o.excuse(hasEvicted, prefixEvicted) ||
 				o.excuse(req.wasLost && isUnconfirmable, unconfirmedLoss) ||
-				o.excuse(req.wasLost && c.wasOnPeer(req), staleConfirmation),
+				o.excuse(req.wasLost && c.wasOnPeer(req, req.sent), staleConfirmation),
 				"truth", "%s is done, but has not arrived", c)
 			last := all[len(all)-1]
 			o.check(last.deleted == (!*c.Copy && !c.warns("keeps the prompt")) || last.found == 0, "truth",
