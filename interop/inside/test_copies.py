@@ -28,6 +28,7 @@ from kvctrl_lmcache import _copies, _self_test
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256
 LAYOUTS = "LBNHC", "LBHNC", "BLNHC", "BLHNC"
+FULL_ATTENTION = getattr(interface, "FullAttentionSpec", interface.AttentionSpec)  # vLLM 0.36 has only the latter.
 KERNEL, FALLBACK = lmcache_cpu_connector.multi_layer_kv_transfer, device_ops.multi_layer_kv_transfer
 
 
@@ -70,7 +71,7 @@ class Engine:
 
     def __init__(self, model, layout, blocks=None, gib=0, **settings):
         self.model, self.random = model, random.Random(f"{SEED} {model.name} {layout}")
-        kind = interface.MLAAttentionSpec if model.planes == 1 else interface.FullAttentionSpec
+        kind = interface.MLAAttentionSpec if model.planes == 1 else FULL_ATTENTION
         spec = kind(block_size=model.block_size, num_kv_heads=model.heads, head_size=model.head_size, dtype=model.dtype)
         page, used = spec.page_size_bytes, blocks or 4 * (CHUNK_TOKENS // model.block_size + 2)
         total = used + (gib << 30) // (page * (model.layers if layout.startswith("B") else 1))
