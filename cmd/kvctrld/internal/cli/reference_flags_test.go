@@ -136,6 +136,7 @@ var commandPages = map[string]string{
 	"lookup":    "[Specifying a prompt](../cli.md#specifying-a-prompt)",
 	"pins":      "pins on [engines](engine-plugin.md#pins) and the [kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
 	"pin":       "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
+	"relay":     "[Without the agent](../mp/reference/agent.md#without-the-agent)",
 	"scan":      "[Scans and disks](../mp/reference/scan.md)",
 	"storage":   "[Listing the pools](../mp/storage.md#listing-the-pools)",
 	"verify":    "[Verifying engines](verify.md)",
