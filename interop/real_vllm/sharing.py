@@ -92,9 +92,13 @@ class SharingTest:
         self._new_prompt(before, chat)
         self._cold[after] = self._cold[chat]
         self._request(self._b, before)
-        for path, variant in (self._files.adapters["chat"], after), (self._files.adapters["sql"], before):
-            call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": "sql", "lora_path": path, "load_inplace": True})
+        self._request(self._b, chat)
+        self._load_adapter("sql", self._files.adapters["chat"])
+        for variant in after, after, chat:
             self._request(self._b, variant)
+        self._load_adapter("sql", self._files.adapters["sql"])
+        self._in_memory[self._b].clear()  # The files at an earlier path may have changed.
+        for variant in before, before, chat:
             self._request(self._b, variant)
 
     def adapter_with_new_weights(self) -> None:
@@ -105,12 +109,15 @@ class SharingTest:
         self._new_prompt(sql, chat)
         for name, variant in ("sql", sql), ("chat", chat):
             link.point_at(self._files.adapters[name])
-            call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": "trained", "lora_path": link.path, "load_inplace": True})
-            reset_prefix_cache(self._b)
+            self._load_adapter("trained", link.path)
             self._cold[trained] = self._cold[variant]
             self._in_memory[self._b].clear()
             self._request(self._b, trained)
             self._request(self._b, trained)
+
+    def _load_adapter(self, name: str, path: str) -> None:
+        call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path, "load_inplace": True})
+        reset_prefix_cache(self._b)
 
     def _pair(self, first: Variant, second: Variant) -> Callable[[], None]:
         def second_request() -> None:
