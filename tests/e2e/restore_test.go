@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"net"
@@ -14,25 +15,43 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// countingMPServer confirms every delete, and counts all requests.
+// countingMPServer confirms and counts every delete. It counts all requests on the connections that are opened after
+// countRequests.
 type countingMPServer struct {
-	port     int
-	requests atomic.Int64
-	deletes  atomic.Int64
+	port       int
+	isCounting atomic.Bool
+	requests   atomic.Int64
+	deletes    atomic.Int64
 }
+
+// isCountedKey is the context key of whether a connection's requests are counted.
+type isCountedKey struct{}
 
 func startCountingMPServer(t *testing.T) *countingMPServer {
 	s := &countingMPServer{}
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		s.requests.Add(1)
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Context().Value(isCountedKey{}) == true {
+			s.requests.Add(1)
+		}
 		if r.Method == http.MethodDelete {
 			s.deletes.Add(1)
 		}
 		fmt.Fprint(w, `{"deleted":1,"skipped":0,"ok":true}`)
 	}))
+	server.Config.ConnContext = func(ctx context.Context, _ net.Conn) context.Context {
+		return context.WithValue(ctx, isCountedKey{}, s.isCounting.Load())
+	}
+	server.Start()
 	t.Cleanup(server.Close)
 	s.port = server.Listener.Addr().(*net.TCPAddr).Port
 	return s
+}
+
+// countRequests begins to count. A replica that was killed may have a request on its way, but connections are accepted
+// in order, so one of our own follows the last of that replica's.
+func (s *countingMPServer) countRequests(t *testing.T) {
+	doRequest(t, http.MethodGet, fmt.Sprint("http://127.0.0.1:", s.port), "")
+	s.isCounting.Store(true)
 }
 
 // The backup has two MP servers whose tenant is over its quota. After the restore and a restart, one of
@@ -85,7 +104,7 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			wantCLI(t, original.URL(""), 0, nil, "backup", backup)
 			original.Kill()
 			for _, s := range restoredAddresses {
-				s.requests.Store(0)
+				s.countRequests(t)
 			}
 
 			restoredOptions := options(tt.clusterLevel, "100ms")
