@@ -256,8 +256,10 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 		}
 	case harmFirstContact:
 		wasAlive := req.culprit.died.IsZero() || req.culprit.died.After(c.requests[0].asked.Add(-justNow))
+		// An engine also passes the check while any of its ranks is out of memory.
+		hasPassed := o.hasPassedCheck(c) || o.wasStuck(req.culprit.engine, c.checkedAt(), c.decided)
 		if o.excuse(req.culprit.stuck && wasAlive, destinationStuck) ||
-			o.excuse(wasAlive && o.hasPassedCheck(c), failureAfterCheck) {
+			o.excuse(wasAlive && hasPassed, failureAfterCheck) {
 			return
 		}
 	}
