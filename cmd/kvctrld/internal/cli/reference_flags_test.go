@@ -128,19 +128,22 @@ func commandsPage() string {
 
 // commandPages has links to the pages that explain a command at least as fully as its help does.
 var commandPages = map[string]string{
-	"agent":     "[its reference](../mp/reference/agent.md)",
-	"diagnose":  "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
-	"drain":     "[Draining a server](../mp/draining.md#draining-a-server) and the [exit codes](codes.md#drain-exit-codes)",
-	"estimate":  "[the guide](../mp/evaluating.md#estimate-the-gain) and the [input formats](../mp/reference/estimate.md#input)",
+	"agent":    "[its reference](../mp/reference/agent.md)",
+	"diagnose": "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
+	"drain": "[Draining a server](../mp/draining.md#draining-a-server) and the " +
+		"[exit codes](codes.md#drain-exit-codes)",
+	"estimate": "[the guide](../mp/evaluating.md#estimate-the-gain) and the " +
+		"[input formats](../mp/reference/estimate.md#input)",
 	"instances": "[Checking the result](../mp/servers.md#checking-the-result) for the columns of MP servers",
 	"lookup":    "[Specifying a prompt](../cli.md#specifying-a-prompt)",
-	"pins":      "pins on [engines](engine-plugin.md#pins) and the [kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
-	"pin":       "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
-	"relay":     "[Without the agent](../mp/reference/agent.md#without-the-agent)",
-	"scan":      "[Scans and disks](../mp/reference/scan.md)",
-	"storage":   "[Listing the pools](../mp/storage.md#listing-the-pools)",
-	"verify":    "[Verifying engines](verify.md)",
-	"warm":      "[Warming a new server](../mp/draining.md#warming-a-new-server)",
+	"pins": "pins on [engines](engine-plugin.md#pins) and the " +
+		"[kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
+	"pin":     "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
+	"relay":   "[Without the agent](../mp/reference/agent.md#without-the-agent)",
+	"scan":    "[Scans and disks](../mp/reference/scan.md)",
+	"storage": "[Listing the pools](../mp/storage.md#listing-the-pools)",
+	"verify":  "[Verifying engines](verify.md)",
+	"warm":    "[Warming a new server](../mp/draining.md#warming-a-new-server)",
 }
 
 // referenceDescription returns a command's help, or only its first paragraph if another page has the rest.
