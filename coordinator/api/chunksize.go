@@ -54,6 +54,10 @@ func (s *Server) chunkSizeRoutes() []replica.Route {
 // can use that server before it has a chunk size anyway.
 const chunkSizeWriteTimeout = 5 * time.Second
 
+// chunkSizeCatchUpTimeout is how long a replica tries to catch up before it rejects a chunk size. With
+// chunkSizeWriteTimeout, it stays below the 10 s timeout of LMCache's client.
+const chunkSizeCatchUpTimeout = 2 * time.Second
+
 // bodyChunkSize is the body of PUT /config/chunk-size and POST /admin/chunk-size.
 var bodyChunkSize = rest.Schema{
 	{Name: "chunk_size", Kind: rest.KindInt, Required: true, Least: 1, Most: directory.MaxChunkSize,
@@ -91,6 +95,13 @@ func (s *Server) handleBindChunkSize(w http.ResponseWriter, r *http.Request, bod
 // reconcileChunkSize returns a 409 error if a server's chunk size differs from the fleet's. If no server is registered,
 // it first tries to change the fleet's chunk size to the server's.
 func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id string, fleetSize, size int64) error {
+	if fleetSize == size {
+		return nil
+	}
+	// The size may have changed without this replica. If no leader can tell, the local state decides.
+	if _, known := s.opts.Node.Leader(); known && s.UpToDate(r, chunkSizeCatchUpTimeout) == nil {
+		fleetSize = s.opts.Directory.ChunkSize()
+	}
 	if fleetSize == size {
 		return nil
 	}

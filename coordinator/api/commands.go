@@ -48,9 +48,14 @@ func (s *Server) newMutation(opts replica.RequestOptions, kind registry.CommandK
 	if kind == registry.CommandPurge {
 		minLevel, featureName = registry.Level5, "purges"
 	}
-	if s.opts.State.Registry().Level() < minLevel {
-		return nil, rest.Problemf(rest.CodeNotReady, "some replicas run a version that does not support %s",
-			featureName)
+	err := s.checkCurrent(s.Life, replica.DefaultHold, func() error {
+		if s.opts.State.Registry().Level() >= minLevel {
+			return nil
+		}
+		return rest.Problemf(rest.CodeNotReady, "some replicas run a version that does not support %s", featureName)
+	})
+	if err != nil {
+		return nil, err
 	}
 	return &replica.Mutation{What: description, Longest: cmp.Or(opts.Timeout, commandTimeout)}, nil
 }

@@ -171,7 +171,7 @@ type pinSpec struct {
 // lease, and optionally prefetches the chunks on one MP server.
 func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Values) error {
 	prefetchTo, ttl := body["prefetch_to"].Str, body["ttl_seconds"].Int()
-	if err := s.validatePinRequest(body, prefetchTo, ttl); err != nil {
+	if err := s.validatePinRequest(r, body, prefetchTo, ttl); err != nil {
 		return err
 	}
 	spec := pinSpec{prompt: promptFromBody(body), id: body["pin_id"].Str, replace: body["replace"].Boolean}
@@ -228,7 +228,7 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 
 // validatePinRequest checks the renew, replace and prefetch_to fields of a pin request, so that an invalid request is
 // rejected before anything is pinned.
-func (s *Server) validatePinRequest(body rest.Values, prefetchTo string, ttl int64) error {
+func (s *Server) validatePinRequest(r *http.Request, body rest.Values, prefetchTo string, ttl int64) error {
 	if body["renew"].Boolean && ttl == 0 {
 		return valueError("only a pin with ttl_seconds can be renewed", body["renew"].Raw, "body", "renew")
 	}
@@ -238,6 +238,11 @@ func (s *Server) validatePinRequest(body rest.Values, prefetchTo string, ttl int
 	if prefetchTo == "" {
 		return nil
 	}
+	return s.checkCurrent(r.Context(), replica.DefaultHold, func() error { return s.checkPrefetchTo(prefetchTo) })
+}
+
+// checkPrefetchTo returns an error unless an MP server can prefetch a pinned prompt.
+func (s *Server) checkPrefetchTo(prefetchTo string) error {
 	if _, err := servers.Receiving(s.opts.Directory, prefetchTo); err != nil {
 		return err
 	}

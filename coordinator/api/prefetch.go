@@ -12,6 +12,7 @@ import (
 
 	"github.com/gorilla/mux"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -47,7 +48,7 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Path:    "/cache/prefetches/{instance_id:(?s:.+)}/{request_id:[^/]+}",
 			Handle:  s.handlePrefetchStatus,
 			Answer:  "Prefetched",
-			Errors:  []int{404, 502},
+			Errors:  []int{404, 502, 503},
 			Summary: "Get the status of a prefetch (the MP server reports completion once, then discards the status)",
 		},
 	}
@@ -113,7 +114,11 @@ func (s *Server) countPrefetch(server string, outcome servers.Submitted, err err
 // server, without involving the leader, and counts the result in the prefetch metrics.
 func (s *Server) handlePrefetchStatus(w http.ResponseWriter, r *http.Request) error {
 	id := prefetchID{serverID: mux.Vars(r)["instance_id"], requestID: mux.Vars(r)["request_id"]}
-	server, err := servers.Registered(s.opts.Directory, id.serverID)
+	var server directory.Server
+	err := s.checkCurrent(r.Context(), replica.DefaultHold, func() (err error) {
+		server, err = servers.Registered(s.opts.Directory, id.serverID)
+		return err
+	})
 	if err != nil {
 		return err
 	}

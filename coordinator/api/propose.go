@@ -156,6 +156,24 @@ func (s *Server) requireCaughtUp(w http.ResponseWriter, r *http.Request, descrip
 	return nil
 }
 
+// checkCurrent calls check, which judges a request by this replica's state. A follower may not have applied an
+// acknowledged write yet, so if check fails, the replica catches up for at most wait and checks again.
+func (s *Server) checkCurrent(ctx context.Context, wait time.Duration, check func() error) error {
+	if check() == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	_, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable})
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = cluster.ErrStale // A timeout would suggest that the request may have taken effect.
+	}
+	if err != nil {
+		return err
+	}
+	return check()
+}
+
 // withCatchUp makes the write handlers among routes call requireCaughtUp first. Reads, and mutations that the leader
 // executes, are unchanged.
 func (s *Server) withCatchUp(routes []replica.Route) []replica.Route {
