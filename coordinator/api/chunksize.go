@@ -98,7 +98,7 @@ func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id s
 	if fleetSize == size {
 		return nil
 	}
-	// The size may have changed without this replica. If no leader can tell, the local state decides.
+	// The size may have changed without this replica. If it cannot catch up, it uses its local state.
 	if _, known := s.opts.Node.Leader(); known && s.UpToDate(r, chunkSizeCatchUpTimeout) == nil {
 		fleetSize = s.opts.Directory.ChunkSize()
 	}

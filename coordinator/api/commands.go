@@ -48,7 +48,7 @@ func (s *Server) newMutation(opts replica.RequestOptions, kind registry.CommandK
 	if kind == registry.CommandPurge {
 		minLevel, featureName = registry.Level5, "purges"
 	}
-	err := s.checkCurrent(s.Life, replica.DefaultHold, func() error {
+	err := s.checkCurrent(s.Life, cmp.Or(opts.Timeout, replica.DefaultHold), func() error {
 		if s.opts.State.Registry().Level() >= minLevel {
 			return nil
 		}
