@@ -80,14 +80,17 @@ func TestHasCapacity_IgnoresDroppedPlacementsBeforeAndAfterSweep(t *testing.T) {
 }
 
 func TestHasNameCapacity_CountsOnlyNamesWithPlacements(t *testing.T) {
-	const familiesThatFit = 64
+	const familiesThatFit, bytesPerFamily = 64, 1024
 	table := New(Options{})
-	longName := strings.Repeat("n", MaxNameBytes/familiesThatFit-1)
+	longName := strings.Repeat("n", bytesPerFamily-1)
 	family := func(i int) []Family {
 		return []Family{{Model: longName, Group: int64(i), Ranks: KVRank(1, 0), Width: 1}}
 	}
 	holder := Holder{Instance: "a", Tier: L1}
 	runs := []Run{{Ranks: 1, Hashes: []byte{1}}}
+	// One holder takes the rest of the capacity, because the names of families are slow to hash.
+	filler := Holder{Instance: strings.Repeat("f", MaxNameBytes-familiesThatFit*bytesPerFamily), Tier: L1}
+	table.Store(filler, []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 1}}, runs)
 	numStored := 0
 	for numStored < 100 && table.HasNameCapacity(holder, family(numStored), runs) {
 		table.Store(holder, family(numStored), runs)
@@ -107,6 +110,7 @@ func TestHasNameCapacity_CountsOnlyNamesWithPlacements(t *testing.T) {
 		t.Error("got HasNameCapacity false for a new family after another family was deleted, want true")
 	}
 	table.Drop("a")
+	table.Drop(filler.Instance)
 	if table.liveNameBytes != 0 {
 		t.Errorf("got %d bytes of names after dropping everything, want 0", table.liveNameBytes)
 	}

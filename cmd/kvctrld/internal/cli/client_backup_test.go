@@ -106,9 +106,8 @@ func TestInspect_ReadsDataDirectoriesOfAllReleasesWithoutModifyingThem(t *testin
 				t.Fatal(err)
 			}
 			dir := t.TempDir()
-			archive := strings.TrimSuffix(file, ".json") + ".tar.gz"
-			if out, err := exec.Command("tar", "-xzf", archive, "-C", dir).CombinedOutput(); err != nil {
-				t.Fatalf("unpack: %v %s", err, out)
+			if err := unpack(strings.TrimSuffix(file, ".json")+".tar.gz", dir); err != nil {
+				t.Fatalf("unpack: %v", err)
 			}
 			before := snapshotFiles(t, dir)
 			code, stdout, stderr := kvctrld("inspect", "--json", dir)
