@@ -63,7 +63,7 @@ func TestEngines_LargeFleetIsQuiet(t *testing.T) {
 
 	inBatches(func(i int) {
 		options[i] = simworker.Options{Instance: fmt.Sprint("engine-", i), Peers: peers,
-			IP: fmt.Sprintf("127.1.%d.%d", i/250, 1+i%250), Plugin: pluginwire.ReleasesPins,
+			IP: fmt.Sprintf("127.1.%d.%d", i/250, 1+i%250), Plugin: pluginwire.Current,
 			HeartbeatEvery: 10 * time.Second, Context: sockets}
 		start(i)
 	})
