@@ -88,8 +88,9 @@ python_tests() { (cd "$1" && python3 -m unittest -q); }
 basic_tier() {
 	json_tests "end-to-end tests of both planes" $e2e -run "$basic_e2e"
 	export GOGC=$test_gogc
+	# The tests of httpapi mostly wait, so they start first. Otherwise they would end alone.
 	# shellcheck disable=SC2086
-	json_tests "unit tests" "$(packages_except $e2e $simulations)" -p 4 -parallel 8 -skip '^TestSim_'
+	json_tests "unit tests" "./httpapi $(packages_except $e2e $simulations)" -p 4 -parallel 8 -skip '^TestSim_'
 }
 
 # extended_tier runs every short test that basic_tier does not.
