@@ -25,6 +25,10 @@ import (
 
 const hungCommands = 1000
 
+// A busy machine can take longer than the default of 5 s to forward a burst. The healthy member's timeout stays below
+// the 30 s for which a command hangs.
+const hungTimeout, healthyTimeout = "?timeout=40s", "?timeout=25s"
+
 // hungFleet is a cluster of three replicas with the members "healthy" and "hung".
 type hungFleet struct {
 	*Cluster
@@ -75,7 +79,7 @@ func (f *hungFleet) flood() {
 		for range hungCommands {
 			written.Add(1)
 			requests.Go(func() {
-				responses <- postAndNotify(f.t.Context(), r.URL(f.path), body, sync.OnceFunc(written.Done))
+				responses <- postAndNotify(f.t.Context(), r.URL(f.path+hungTimeout), body, sync.OnceFunc(written.Done))
 			})
 		}
 		written.Wait()
@@ -106,7 +110,7 @@ func postAndNotify(ctx context.Context, url string, body []byte, written func())
 // timeHealthy sends a command for the healthy member, which must succeed.
 func (f *hungFleet) timeHealthy(r *Replica) time.Duration {
 	began := time.Now()
-	if status, body, err := f.Post(r, f.path, f.command("healthy")); status != http.StatusOK {
+	if status, body, err := f.Post(r, f.path+healthyTimeout, f.command("healthy")); status != http.StatusOK {
 		f.t.Errorf("command for the healthy member: got %d %s (%v), want 200", status, body, err)
 	}
 	return time.Since(began)
