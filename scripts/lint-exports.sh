@@ -4,7 +4,6 @@
 # difference as harmless. An identifier that the release lacks must be listed in testdata/released/added.txt.
 set -eu
 cd "$(dirname "$0")/.."
-released=testdata/released/api.export
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 apidiff() {
@@ -14,6 +13,21 @@ apidiff() {
 	}
 }
 APIDIFF=$1
+
+# The release's exports come from its source in Git's history. They are kept in bin/, for this version of apidiff.
+commit=$(sed -n 's/^| \([0-9a-f]*\) | [0-9.]* | [0-9]* |$/\1/p' testdata/released/README.md | tail -n 1)
+released=bin/api-$commit-${APIDIFF##*@}.export
+if [ ! -e "$released" ]; then
+	git archive -o "$tmp/source.tar" "$commit" -- . ':!testdata' || {
+		echo "error: the Go API check needs release $commit from Git's history; in a shallow clone, run git fetch --unshallow" >&2
+		exit 1
+	}
+	mkdir -p bin "$tmp/source"
+	tar -xf "$tmp/source.tar" -C "$tmp/source"
+	(cd "$tmp/source" && apidiff -w "$tmp/released" github.com/kvctrl/kvctrl)
+	mv "$tmp/released" "$released"
+fi
+
 apidiff -w "$tmp/current" github.com/kvctrl/kvctrl
 status=0
 apidiff -incompatible "$released" "$tmp/current" >"$tmp/changes"
