@@ -10,21 +10,22 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.12.0. testdata/released/README.md lists their format levels.
+// The commits of releases 0.1.0 to 0.13.0. testdata/released/README.md lists their format levels.
 const (
-	firstRelease    = "075946ad2b73"
-	secondRelease   = "63fd4a1d58d3"
-	thirdRelease    = "2b37e00b7baa"
-	fourthRelease   = "aef308821b8a"
-	fifthRelease    = "3d8bef5b6eb5"
-	sixthRelease    = "09fe55def415"
-	seventhRelease  = "d8770b0653fe"
-	eighthRelease   = "559673e7dc45"
-	ninthRelease    = "afa88be286a4"
-	tenthRelease    = "375511ba1544"
-	eleventhRelease = "dc575adac4d4"
-	twelfthRelease  = "198d630f9c61"
-	previousRelease = twelfthRelease
+	firstRelease      = "075946ad2b73"
+	secondRelease     = "63fd4a1d58d3"
+	thirdRelease      = "2b37e00b7baa"
+	fourthRelease     = "aef308821b8a"
+	fifthRelease      = "3d8bef5b6eb5"
+	sixthRelease      = "09fe55def415"
+	seventhRelease    = "d8770b0653fe"
+	eighthRelease     = "559673e7dc45"
+	ninthRelease      = "afa88be286a4"
+	tenthRelease      = "375511ba1544"
+	eleventhRelease   = "dc575adac4d4"
+	twelfthRelease    = "198d630f9c61"
+	thirteenthRelease = "bb52c77ac134"
+	previousRelease   = thirteenthRelease
 )
 
 // releases holds the binaries of earlier releases that this test process has built.

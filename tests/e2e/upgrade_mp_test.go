@@ -81,7 +81,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 // CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
 func TestUpgrade_PreviousRelease(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	upgradeBothPlanes(t, previousRelease, registry.Level11)
+	upgradeBothPlanes(t, previousRelease, registry.Level12)
 }
 
 // TestUpgrade_BothPlanes covers the older releases that have both planes.
@@ -97,6 +97,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(ninthRelease, func(t *testing.T) { upgradeBothPlanes(t, ninthRelease, registry.Level8) })
 	t.Run(tenthRelease, func(t *testing.T) { upgradeBothPlanes(t, tenthRelease, registry.Level9) })
 	t.Run(eleventhRelease, func(t *testing.T) { upgradeBothPlanes(t, eleventhRelease, registry.Level10) })
+	t.Run(twelfthRelease, func(t *testing.T) { upgradeBothPlanes(t, twelfthRelease, registry.Level11) })
 }
 
 // upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades
