@@ -20,10 +20,11 @@ if os.environ["INTEROP_PLUGIN"] != "off":
     sys.path += [str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"), str(Path(__file__).parent / "vllm_plugins")]
     assert importlib.import_module("kvctrl_lmcache").install()
     importlib.import_module("plugin_switches").install()
-    importlib.import_module("kvctrl_lmcache._cache").REQUEST_WAIT_SECONDS = 1  # A step waits for this limit.
+    importlib.import_module("kvctrl_lmcache._cache._cpu").REQUEST_WAIT_SECONDS = 1  # A step waits for this limit.
 if os.environ["INTEROP_PLUGIN"] == "mutant":
-    from kvctrl_lmcache import _cache, _source
-    _source._release_after_response = lambda socket, peer, pages: _cache.release(pages)
+    from kvctrl_lmcache._cache import _cpu
+    from kvctrl_lmcache._moves import _source
+    _source._release_after_response = lambda socket, peer, pages: _cpu.release(pages)
 
 from engine import cache_api, expected_content  # noqa: E402 (vLLM also loads its plugins before LMCache)
 

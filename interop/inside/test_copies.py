@@ -23,7 +23,7 @@ from lmcache_cpu_connector import in_process_module
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvctrl_lmcache import _copies, _self_test
+from kvctrl_lmcache._gpu import _copies, _self_test
 
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256

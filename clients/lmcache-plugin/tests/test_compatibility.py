@@ -6,7 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from fakes import Memory
-from kvctrl_lmcache import _compatibility, _weights
+from kvctrl_lmcache._moves import _compatibility
+from kvctrl_lmcache._sharing import _weights
 
 CHUNK = 4
 

@@ -38,7 +38,7 @@ def device_of(command: str, location: str, rank: int, gpus: int) -> int:
     engine.metadata.local_worker_id = rank
     engine.storage_manager.storage_backends = [location]
     with mock.patch.dict(sys.modules, torch=mock.MagicMock(), lmcache=mock.Mock(torch_dev=devices)):
-        run = getattr(importlib.import_module("kvctrl_lmcache._compression"), command)
+        run = getattr(importlib.import_module("kvctrl_lmcache._cache._compression"), command)
         run(create_codec, create_codec, engine, [], "cachegen", location, "event")
     return used[0]
 

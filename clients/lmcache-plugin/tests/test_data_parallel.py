@@ -4,8 +4,8 @@ import unittest
 from types import SimpleNamespace
 from typing import Any, cast
 
-from kvctrl_lmcache import _data_parallel
 from kvctrl_lmcache._lmcache import Config
+from kvctrl_lmcache._worker import _data_parallel
 
 
 def separated(ports: int, rank: int, local_rank: int, gpus: int = 1) -> Any:

@@ -4,7 +4,7 @@ import unittest
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from kvctrl_lmcache import _grace
+from kvctrl_lmcache._worker import _grace
 
 
 def timeout_after_start(transfer: dict[str, Any] | None, requested: float | None) -> Any:

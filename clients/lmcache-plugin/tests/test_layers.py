@@ -4,7 +4,7 @@ import unittest
 from types import SimpleNamespace
 from typing import Any, cast
 
-from kvctrl_lmcache import _layers
+from kvctrl_lmcache._gpu import _layers
 
 TOKEN_BYTES, BLOCK = 2 * 8 * 128 * 2, 16
 

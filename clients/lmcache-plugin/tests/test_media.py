@@ -5,7 +5,7 @@ import unittest
 from types import SimpleNamespace
 from typing import Any
 
-from kvctrl_lmcache import _sharing
+from kvctrl_lmcache._sharing import _rules
 
 DIGEST = hashlib.sha256(b"image").hexdigest()
 
@@ -19,8 +19,8 @@ class Connector:
 def is_cacheable(*identifiers: str, has_prefix_cache: bool = True, processor_cache_gb: float = 4) -> bool:
     connector: Any = Connector(has_prefix_cache, processor_cache_gb)
     request: Any = SimpleNamespace(prompt_embeds=None, mm_features=[SimpleNamespace(identifier=name) for name in identifiers])
-    _sharing._model_can_resume[connector] = True
-    return _sharing.is_cacheable(connector, request)
+    _rules._model_can_resume[connector] = True
+    return _rules.is_cacheable(connector, request)
 
 
 class MediaTest(unittest.TestCase):

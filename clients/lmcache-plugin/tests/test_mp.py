@@ -4,8 +4,8 @@ import unittest
 from types import SimpleNamespace
 from typing import Any, cast
 
-from kvctrl_lmcache import _mp
 from kvctrl_lmcache._hooks import wrap
+from kvctrl_lmcache._mp import _mp_connector
 
 
 class Scheduler:
@@ -21,8 +21,8 @@ class Scheduler:
         for request in *(reports.finished_recving or ()), *(reports.finished_sending or ()):
             del self.requests[request]
 
-    free = wrap(_free, _mp.free_request)
-    update = wrap(_update, _mp.update_from_kv_xfer_finished)
+    free = wrap(_free, _mp_connector.free_request)
+    update = wrap(_update, _mp_connector.update_from_kv_xfer_finished)
 
 
 class ReportsTest(unittest.TestCase):
@@ -33,7 +33,7 @@ class ReportsTest(unittest.TestCase):
             scheduler.update(SimpleNamespace(finished_recving={"request"} if "load" in step else None,
                                              finished_sending={"request"} if "stores" in step else None))
             held.append(bool(scheduler.requests))
-        self.assertEqual(_mp._loading, set())
+        self.assertEqual(_mp_connector._loading, set())
         return held
 
     def test_request_that_ends_during_its_load_is_freed_by_that_load(self) -> None:
@@ -55,7 +55,7 @@ def register(cache: object, joined: object = None, is_scratch: bool = False, **g
     groups = [SimpleNamespace(layer_names=["first"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=False)),
               SimpleNamespace(layer_names=["second"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=is_scratch), **group)]
     layout = cast(Any, SimpleNamespace(num_blocks=100, kv_cache_groups=groups))
-    return _mp.apply_kv_cache_group_edits(lambda spec: cast(Any, spec).is_scratch, lambda _, caches: caches | {"second": joined or cache},
+    return _mp_connector.apply_kv_cache_group_edits(lambda spec: cast(Any, spec).is_scratch, lambda _, caches: caches | {"second": joined or cache},
                                           layout, {"first": tensor(100, 8, 128, 256), "second": cache})["second"]
 
 

@@ -9,8 +9,8 @@ from typing import Any, cast
 from unittest import mock
 
 from fakes import PAGE_BYTES, Memory, Page, key
-from kvctrl_lmcache import _pins
-from kvctrl_lmcache._holds import hold_page
+from kvctrl_lmcache._cache import _pins
+from kvctrl_lmcache._cache._eviction_holds import hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK, Engine
 
 

@@ -4,8 +4,8 @@ import unittest
 from types import SimpleNamespace
 from typing import cast
 
-from kvctrl_lmcache import _data_parallel, _ports
 from kvctrl_lmcache._lmcache import Config, Metadata
+from kvctrl_lmcache._worker import _data_parallel, _ports
 
 
 def config(worker_ports: int, p2p_ports: int = 0, enable_controller: bool = True) -> Config:

@@ -6,8 +6,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
-from kvctrl_lmcache import _reset, _stores, _weights
+from kvctrl_lmcache._cache import _emptying
 from kvctrl_lmcache._hooks import wrap
+from kvctrl_lmcache._sharing import _reset, _weights
 
 
 class Rank:
@@ -43,7 +44,7 @@ class Executor:
         for rank in self.ranks:
             with (mock.patch.object(_reset, "_storing_engine", return_value=rank),
                   mock.patch.multiple(_weights, sample=self._sample, can_sample=lambda _: True),
-                  mock.patch.multiple(_stores, empty=Rank.empty, abandon_shared_stores=Rank.abandon, weights=lambda _: _weights.Weights(),
+                  mock.patch.multiple(_emptying, empty=Rank.empty, abandon_shared_stores=Rank.abandon, weights=lambda _: _weights.Weights(),
                                       shared=lambda _: self.shared_stores)):
                 results.append(method(rank, *args))
         return results

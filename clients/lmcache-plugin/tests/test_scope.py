@@ -6,8 +6,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from kvctrl_lmcache import _fields, _scope
+from kvctrl_lmcache import _request_fields
 from kvctrl_lmcache._lmcache import Request, Scheduler
+from kvctrl_lmcache._sharing import _scope
 
 VECTORS = Path(__file__).resolve().parents[3] / "testdata" / "scopes.json"
 
@@ -56,7 +57,7 @@ class ScopeTest(unittest.TestCase):
 class FieldsTest(unittest.TestCase):
     def added(self, parameters: object) -> object:
         added: list[Request] = []
-        _fields.add_request(lambda _, request: added.append(request), cast(Scheduler, None), request(parameters))
+        _request_fields.add_request(lambda _, request: added.append(request), cast(Scheduler, None), request(parameters))
         return added[0].kv_transfer_params
 
     def test_keeps_what_a_prefill_proxy_sends(self) -> None:

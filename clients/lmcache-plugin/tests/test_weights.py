@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from typing import cast
 from unittest import mock
 
-from kvctrl_lmcache import _weights
 from kvctrl_lmcache._lmcache import Model, VllmConfig
-from kvctrl_lmcache._weights import Identity
+from kvctrl_lmcache._sharing import _weights
+from kvctrl_lmcache._sharing._weights import Identity
 
 FILES = {  # by name, repository and revision
     ("config.json", "org/model", "first"): {"rope_theta": 1, "vocab_size": 8},

@@ -115,7 +115,7 @@ def use_hub_cache(directory: str) -> None:
 
 def allow_early_release() -> None:
     """Lets the source of a move release its pages before the destination has read them, instead of afterward."""
-    source = importlib.import_module("kvctrl_lmcache._source")
+    source = importlib.import_module("kvctrl_lmcache._moves._source")
     original = source._transfer
 
     def transfer(*args: Any) -> None:
@@ -150,7 +150,7 @@ def watch_awaited_stores() -> None:
         Path("awaiting-store").touch()
         time.sleep(seconds)
 
-    importlib.import_module("kvctrl_lmcache._mp_stores").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+    importlib.import_module("kvctrl_lmcache._mp._pending_stores").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
 
 
 def split_blocks() -> None:

@@ -19,7 +19,12 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 
 def install() -> None:
     """Call it before the engine is created."""
-    from kvctrl_lmcache import _compatibility, _connector, _hooks, _layers, _ports, _repairs, _reset, _scope, _sharing, _steps, _stores, _weights
+    from kvctrl_lmcache import _connector, _failed_loads, _hooks, _repairs
+    from kvctrl_lmcache._cache import _emptying
+    from kvctrl_lmcache._gpu import _layers
+    from kvctrl_lmcache._moves import _compatibility
+    from kvctrl_lmcache._sharing import _reset, _rules, _scope, _weights
+    from kvctrl_lmcache._worker import _ports
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
@@ -36,17 +41,17 @@ def install() -> None:
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),
-        (_sharing, "identifies_media", lambda *_: True),
-        (_sharing, "is_cacheable", lambda *_: True),
-        (_sharing, "track_mock_requests", lambda *_: None),
-        (_sharing, "_stores_dropped_blocks", lambda *_: False),
-        (_stores, "abandon_shared_stores", lambda _: None),
+        (_rules, "identifies_media", lambda *_: True),
+        (_rules, "is_cacheable", lambda *_: True),
+        (_rules, "track_mock_requests", lambda *_: None),
+        (_rules, "_stores_dropped_blocks", lambda *_: False),
+        (_emptying, "abandon_shared_stores", lambda _: None),
         (_weights.Identity, "differs_from", lambda *_: False),
     ):
         setattr(owner, name, switched(name, getattr(owner, name), substitute))
 
     # With without-shared_failures, each rank knows only of its own.
-    failures = _steps.Failures
+    failures = _failed_loads.Failures
     record, may_affect = failures.record, failures.may_affect
 
     def record_own(self: Any, step: int) -> None:

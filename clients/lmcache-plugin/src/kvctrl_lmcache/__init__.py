@@ -8,8 +8,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Literal
 
-from . import _address, _grace
 from ._hooks import after_import, wrap
+from ._worker import _address, _grace
 
 __version__ = "0.13.0.dev0"
 __all__ = ["install"]

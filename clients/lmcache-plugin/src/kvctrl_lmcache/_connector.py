@@ -13,9 +13,12 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from . import _cache, _layers, _ports, _requests, _self_test, _sharing
+from ._cache import _cpu, _lookups
+from ._failed_loads import Failures, Schedule
+from ._gpu import _layers, _self_test
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
-from ._steps import Failures, Schedule
+from ._sharing import _rules
+from ._worker import _ports
 
 _logger = logging.getLogger(__package__)
 _schedules: WeakKeyDictionary[Connector, Schedule] = WeakKeyDictionary()  # of the scheduler's connector
@@ -48,8 +51,8 @@ def build_connector_meta(tracker: type[Tracker], original: Callable[..., StepMet
     """Tells the ranks the step's number, and what the scheduler expects them to load."""
     metadata = original(connector, output)
     if connector.lookup_client is not None:
-        _sharing.track_mock_requests(tracker.from_new_request, connector, output)
-    _sharing.restrict_step(connector, metadata)
+        _rules.track_mock_requests(tracker.from_new_request, connector, output)
+    _rules.restrict_step(connector, metadata)
     if connector not in _schedules:
         _schedules[connector] = Schedule(connector._vllm_config.max_concurrent_batches)
     trackers, size = connector._request_trackers, connector._block_size
@@ -67,7 +70,7 @@ def start_load_kv(original: Callable[..., None], connector: Connector, context: 
     metadata = connector._parent._get_connector_metadata()
     if connector.use_layerwise or not getattr(metadata, "kvctrl_loads", None):
         return original(connector, context, **kwargs)
-    with _requests.recording_loads() as loaded:
+    with _lookups.recording_loads() as loaded:
         original(connector, with_attention_metadata(context), **kwargs)
     for request, (promised, blocks) in metadata.kvctrl_loads.items():
         if loaded.get(request, 0) < promised:
@@ -85,7 +88,7 @@ def with_attention_metadata(context: ForwardContext) -> ForwardContext:
 
 
 def wait_for_save(original: Callable[..., None], connector: Connector) -> None:
-    with _requests.setting(_saving, connector):
+    with _lookups.setting(_saving, connector):
         original(connector)
 
 
@@ -95,7 +98,7 @@ def batched_put(original: Callable[..., None], storage: StorageManager, keys: li
     if connector := _saving.get():
         step = getattr(connector._parent._get_connector_metadata(), "kvctrl_step", None)
         if step is not None and _failures_of(connector).may_affect(step):
-            return _cache.release(memory_objs)
+            return _cpu.release(memory_objs)
     original(storage, keys, memory_objs, *args, **kwargs)
 
 
@@ -118,7 +121,7 @@ def handle_invalid_blocks(original: Callable[..., set[str]], scheduler: Schedule
 def get_finished(original: Callable[..., object], connector: Connector, finished_req_ids: set[str]) -> object:
     if (engine := connector.lmcache_engine) is not None:
         for request in finished_req_ids:
-            _requests.finish(engine, request)
+            _lookups.finish(engine, request)
     return original(connector, finished_req_ids)
 
 

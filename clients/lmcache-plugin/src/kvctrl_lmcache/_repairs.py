@@ -12,29 +12,14 @@ from typing import Union, get_args
 
 import msgspec
 
-from . import (
-    _address,
-    _cache,
-    _compression,
-    _connector,
-    _copies,
-    _data_parallel,
-    _departure,
-    _destination,
-    _disk,
-    _fields,
-    _keys,
-    _mp,
-    _mp_stores,
-    _pins,
-    _requests,
-    _reset,
-    _sharing,
-    _source,
-    _stores,
-    _verify,
-)
+from . import _connector, _request_fields, _verify
+from ._cache import _compression, _cpu, _disk, _emptying, _lookups, _pins
+from ._gpu import _copies
 from ._hooks import wrap
+from ._moves import _destination, _source
+from ._mp import _mp_connector, _pending_stores
+from ._sharing import _keys, _reset, _rules
+from ._worker import _address, _data_parallel, _departure
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
 # and 4 the repair of the copies on a GPU.
@@ -73,20 +58,20 @@ def of_engine(package: str) -> list[Repair]:
         # Pins never end, and can fill a cache.
         (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
         # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
-        _wrapped(engine, "lookup", _requests.lookup),
-        _wrapped(engine, "lookup_unpin", _requests.lookup_unpin),
-        _wrapped(engine, "retrieve", _requests.retrieve),
-        _wrapped(storage, "batched_contains", _requests.batched_contains),
-        _wrapped(storage, "get_block_mapping", _requests.get_block_mapping),
-        _wrapped(storage, "get_active_storage_backends", _requests.get_active_storage_backends),
-        _wrapped(cpu, "contains", _requests.memory_contains),
-        _wrapped(cpu, "get_blocking", _requests.get_blocking),
-        _wrapped(disk, "contains", _requests.disk_contains),
+        _wrapped(engine, "lookup", _lookups.lookup),
+        _wrapped(engine, "lookup_unpin", _lookups.lookup_unpin),
+        _wrapped(engine, "retrieve", _lookups.retrieve),
+        _wrapped(storage, "batched_contains", _lookups.batched_contains),
+        _wrapped(storage, "get_block_mapping", _lookups.get_block_mapping),
+        _wrapped(storage, "get_active_storage_backends", _lookups.get_active_storage_backends),
+        _wrapped(cpu, "contains", _lookups.memory_contains),
+        _wrapped(cpu, "get_blocking", _lookups.get_blocking),
+        _wrapped(disk, "contains", _lookups.disk_contains),
         # After a pinned chunk is removed, every lookup fails.
-        _wrapped(cpu, "touch_cache", _cache.touch_cache),
+        _wrapped(cpu, "touch_cache", _cpu.touch_cache),
         _wrapped(disk, "touch_cache", _disk.touch_cache),
         # A load from disk waits forever for memory.
-        _wrapped(cpu, "allocate", _cache.allocate),
+        _wrapped(cpu, "allocate", _cpu.allocate),
         _wrapped(disk, "batched_get_blocking", _disk.batched_get_blocking),
         # A missing file crashes the engine, and a truncated one gives a wrong answer.
         _wrapped(disk, "read_file", _disk.read_file),
@@ -103,9 +88,9 @@ def of_engine(package: str) -> list[Repair]:
         # Compressed chunks are taken for pages, and decompressed ones are outside the pool.
         _wrapped(engine, "compress", partial(_compression.compress, create_serde)),
         _wrapped(engine, "decompress", partial(_compression.decompress, create_serde)),
-        _wrapped(cpu, "submit_put_task", _cache.submit_put_task),
-        _wrapped(cpu, "batched_async_contains", _cache.batched_async_contains),
-        _wrapped(cpu, "batched_get_non_blocking", _cache.batched_get_non_blocking),
+        _wrapped(cpu, "submit_put_task", _cpu.submit_put_task),
+        _wrapped(cpu, "batched_async_contains", _cpu.batched_async_contains),
+        _wrapped(cpu, "batched_get_non_blocking", _cpu.batched_get_non_blocking),
     ]
 
 
@@ -120,21 +105,21 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # Half of every chunk is neither stored nor loaded (LMCache issue 4463).
         _wrapped(importlib.import_module("lmcache").device_ops, "multi_layer_kv_transfer", _copies.transfer),
         # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
-        _wrapped(connector, "get_num_new_matched_tokens", partial(_sharing.get_num_new_matched_tokens, adapter.LoadSpec)),
+        _wrapped(connector, "get_num_new_matched_tokens", partial(_rules.get_num_new_matched_tokens, adapter.LoadSpec)),
         # A reset reports success and removes nothing.
         _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
         _wrapped(core, "_reset_caches", _reset.reset_caches),
         _wrapped(core, "add_lora", _reset.add_lora),
         _wrapped(core, "wake_up", _reset.wake_up),
         _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
-        _wrapped(storage, "set_backend_bypass", _stores.set_backend_bypass),
+        _wrapped(storage, "set_backend_bypass", _emptying.set_backend_bypass),
         _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
         # Layers that LMCache cannot copy, or missing kernels, crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
         _wrapped(connector, "register_kv_caches", _connector.register_kv_caches),
         # A request's kv_transfer_params crash the engine.
-        _wrapped(scheduler, "add_request", _fields.add_request),
-        _wrapped(connector, "request_finished", _fields.request_finished),
+        _wrapped(scheduler, "add_request", _request_fields.add_request),
+        _wrapped(connector, "request_finished", _request_fields.request_finished),
         # Data-parallel ranks claim the same ID, ports and files.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
         # The worker is closed last, or with vLLM's own connector not at all, so it does not deregister. See also _grace.py.
@@ -167,23 +152,23 @@ def of_mp_connector() -> list[Repair]:
     operation = importlib.import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestMetadata
     return [
         # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
-        _wrapped(connector, "_get_or_create_request_tracker", _mp.get_or_create_request_tracker),
+        _wrapped(connector, "_get_or_create_request_tracker", _mp_connector.get_or_create_request_tracker),
         # Garbage is stored from before a sliding window.
-        _wrapped(operation, "GetStoreMetadata", _mp.get_store_metadata),
+        _wrapped(operation, "GetStoreMetadata", _mp_connector.get_store_metadata),
         # Blocks that vLLM frees during a request are overwritten while they are being stored (compare LMCache issue 5001).
-        _wrapped(pool, "get_new_blocks", _mp_stores.get_new_blocks),
-        _wrapped(connector, "build_connector_meta", _mp_stores.build_connector_meta),
-        _wrapped(adapter, "submit_store_request", _mp_stores.submit_store_request),
-        _wrapped(connector, "handle_preemptions", _mp_stores.handle_preemptions),
-        *([_wrapped(runner.GPUModelRunner, "update_requests", _mp_stores.update_requests)] if runner else []),
+        _wrapped(pool, "get_new_blocks", _pending_stores.get_new_blocks),
+        _wrapped(connector, "build_connector_meta", _pending_stores.build_connector_meta),
+        _wrapped(adapter, "submit_store_request", _pending_stores.submit_store_request),
+        _wrapped(connector, "handle_preemptions", _pending_stores.handle_preemptions),
+        *([_wrapped(runner.GPUModelRunner, "update_requests", _pending_stores.update_requests)] if runner else []),
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
-        _wrapped(module, "apply_kv_cache_group_edits", partial(_mp.apply_kv_cache_group_edits, module.is_scratch_spec)),
+        _wrapped(module, "apply_kv_cache_group_edits", partial(_mp_connector.apply_kv_cache_group_edits, module.is_scratch_spec)),
         # A request's kv_transfer_params crash the engine.
-        _wrapped(scheduler, "add_request", _fields.add_request),
-        _wrapped(connector, "request_finished", _mp.request_finished),
+        _wrapped(scheduler, "add_request", _request_fields.add_request),
+        _wrapped(connector, "request_finished", _mp_connector.request_finished),
         # A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240).
-        _wrapped(scheduler, "_free_request", _mp.free_request),
-        _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp.update_from_kv_xfer_finished),
+        _wrapped(scheduler, "_free_request", _mp_connector.free_request),
+        _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp_connector.update_from_kv_xfer_finished),
         # Not a repair: the report for kvctrld verify.
         _wrapped(scheduler, "_connector_finished", _verify.connector_finished),
     ]

@@ -6,8 +6,8 @@ vLLM's own counters cover all requests, so they cannot tell that on a busy engin
 import uuid
 from collections.abc import Callable
 
-from . import _scope
 from ._lmcache import Connector, Request, Scheduler
+from ._sharing import _scope
 
 REPORT = "kvctrl_verify"  # in the kv_transfer_params of the response
 

@@ -1,0 +1,1 @@
+"""One rank's CPU cache and disk, and the commands that act on them."""

@@ -1,0 +1,113 @@
+"""The compress and decompress commands. Each replacement of a chunk reports an eviction and an admission."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import torch
+from lmcache import torch_dev
+
+from .._lmcache import CPU, DISK, Codec, Engine, Entry, Key, Tokens
+from . import _cpu, _pins
+
+CreateSerde = Callable[..., tuple[Codec, Codec]]
+
+
+@dataclass
+class _Chunk:
+    start: int
+    end: int
+    key: Key
+    entry: Entry
+
+
+def compress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
+             event_id: str) -> int:
+    _select_device(engine)
+    if not _applies(engine, method, location):
+        return original(engine, tokens, method, location, event_id)
+    cpu = engine.storage_manager.local_cpu_backend
+    serializer, _ = create_serde(method, engine.metadata, engine.config)
+    with _cached_prefix(engine, tokens) as chunks:
+        # Everything is compressed before anything is replaced, so an error leaves the cache unchanged.
+        compressed = {chunk.key: chunk.entry if _cpu.is_compressed(chunk.entry) else serializer.serialize(chunk.entry) for chunk in chunks}
+        for key, entry in compressed.items():
+            if cpu.hot_cache.get(key) is entry:
+                # kvctrl expects two evictions for each compression, so report the end of the previous one.
+                cpu.submit_put_task(key, entry)
+        _pins.cut(cpu, compressed)
+        _cpu.evict(cpu, compressed)
+        cpu.batched_submit_put_task(list(compressed), list(compressed.values()))
+        return chunks[-1].end if chunks else 0
+
+
+def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
+               event_id: str) -> int:
+    _select_device(engine)
+    if not _applies(engine, method, location):
+        return original(engine, tokens, method, location, event_id)
+    cpu = engine.storage_manager.local_cpu_backend
+    _, deserializer = create_serde(method, engine.metadata, engine.config)
+    pages: list[Entry] = []  # held to the end, so that a long prompt does not evict its own beginning
+    with _cached_prefix(engine, tokens) as chunks, torch.inference_mode():
+        try:
+            for chunk in chunks:
+                if not _cpu.is_compressed(chunk.entry):
+                    continue
+                with _cpu.waiting_at_most(_cpu.COMMAND_WAIT_SECONDS):
+                    page = cpu.allocate(engine.metadata.get_shapes(chunk.end - chunk.start), engine.metadata.get_dtypes(), engine.fmt)
+                if page is None:
+                    if pages:
+                        return chunk.start
+                    # kvctrl matches "no room in", so do not reword it.
+                    raise RuntimeError("no room in the CPU cache to decompress a chunk")
+                pages.append(page)
+                page.tensor.copy_(deserializer.deserialize(chunk.entry).tensor)
+                cpu.submit_put_task(chunk.key, page)
+            return chunks[-1].end if chunks else 0
+        finally:
+            _cpu.release(pages)
+
+
+def _select_device(engine: Engine) -> None:
+    """Selects the rank's GPU. CacheGen uses the current device, which on the thread that runs commands is the first one."""
+    if torch_dev.is_available() and engine.metadata.local_worker_id < torch_dev.device_count():  # A standalone rank needs none.
+        torch_dev.set_device(engine.metadata.local_worker_id)
+
+
+def _applies(engine: Engine, method: str, location: str) -> bool:
+    """Reports whether the plugin handles a command, instead of leaving it to LMCache."""
+    if location not in engine.storage_manager.storage_backends or method != "cachegen" or not engine.is_healthy():
+        return False
+    if location == DISK:  # LMCache would delete the chunks, and then fail to write their compressed form.
+        raise RuntimeError(f"{DISK} cannot hold compressed chunks")
+    for dtype in engine.metadata.get_dtypes():
+        if dtype not in (torch.float16, torch.bfloat16, torch.float32):  # vLLM presents FP8 as bytes, which CacheGen would round.
+            raise RuntimeError(f"CacheGen would destroy a KV cache of type {dtype}; it needs 16-bit or 32-bit floats")
+    return location == CPU
+
+
+@contextmanager
+def _cached_prefix(engine: Engine, tokens: Tokens) -> Iterator[list[_Chunk]]:
+    """Yields a prompt's chunks up to the first missing one, compressed or not, and protects them from eviction."""
+    cpu = engine.storage_manager.local_cpu_backend
+    prompt = list(engine.token_database.process_tokens(tokens))
+    chunks = []
+    with cpu.cpu_lock:
+        for start, end, key in prompt:
+            if (entry := cpu.hot_cache.get(key)) is None:
+                break
+            if _cpu.is_compressed(entry):
+                entry.pin()  # It has no reference count.
+            else:
+                entry.ref_count_up()
+            chunks.append(_Chunk(start, end, key, entry))
+    try:
+        yield chunks
+    finally:
+        with cpu.cpu_lock:
+            for chunk in chunks:
+                if not _cpu.is_compressed(chunk.entry):
+                    chunk.entry.ref_count_down()
+                elif chunk.entry.is_pinned:
+                    chunk.entry.unpin()

@@ -1,0 +1,156 @@
+"""The bookkeeping of the CPU cache.
+
+An entry is either a page of the memory pool or a compressed chunk, which lives on the heap. A page cannot be evicted or
+reused while someone other than the cache holds a reference to it.
+"""
+
+import itertools
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TypeVar
+
+from .._lmcache import CPUBackend, Entry, Key
+
+T = TypeVar("T")
+
+# How long a command, and a request that loads from disk, wait for memory.
+COMMAND_WAIT_SECONDS = 2.0
+REQUEST_WAIT_SECONDS = 10.0
+POLL_SECONDS = 0.02
+
+
+@dataclass
+class _Wait:
+    deadline: float
+    for_one_page: bool
+    has_failed: bool = False
+
+
+_logger = logging.getLogger(__package__)
+_wait: ContextVar[_Wait | None] = ContextVar("wait", default=None)
+_leaked: list[Entry] = []
+
+
+def is_compressed(entry: Entry | None) -> bool:
+    return entry is not None and entry.get_dtype() is None
+
+
+def capacity(cpu: CPUBackend) -> int:
+    """Returns the size of the memory pool in bytes."""
+    allocator = cpu.memory_allocator
+    return allocator.cpu_allocator.buffer_size if hasattr(allocator, "cpu_allocator") else allocator.size
+
+
+def acquire(cpu: CPUBackend, key: Key) -> Entry | None:
+    """Returns a chunk's page with a new reference, or None if the chunk is missing or compressed."""
+    with cpu.cpu_lock:
+        page = cpu.hot_cache.get(key)
+        if page is None or is_compressed(page):
+            return None
+        page.ref_count_up()
+        return page
+
+
+def acquire_prefix(cpu: CPUBackend, keys: Iterable[Key]) -> list[Entry]:
+    return prefix(acquire(cpu, key) for key in keys)
+
+
+def prefix(items: Iterable[T | None]) -> list[T]:
+    """Returns the items before the first None."""
+    found = []
+    for item in items:
+        if item is None:
+            break
+        found.append(item)
+    return found
+
+
+def release(pages: Iterable[Entry | None]) -> None:
+    for page in pages:
+        if page is not None:
+            page.ref_count_down()
+
+
+def leak(pages: list[Entry], reason: str) -> None:
+    """Keeps pages out of the pool for good, because a transfer may still access them."""
+    _leaked.extend(pages)  # Otherwise, their finalizers would free them.
+    _logger.warning("kvctrl-lmcache: the memory of %d chunks stays reserved until the engine restarts: %s", len(pages), reason)
+
+
+def evict(cpu: CPUBackend, keys: Iterable[Key]) -> None:
+    """Removes chunks from the cache. Requests that hold their pages can still load them."""
+    with cpu.cpu_lock:
+        for key in keys:
+            if key in cpu.hot_cache:
+                _evict_locked(cpu, key)
+
+
+def _evict_locked(cpu: CPUBackend, key: Key) -> None:
+    """The caller holds cpu_lock, so the event precedes that of a new store."""
+    entry = cpu.hot_cache[key]
+    while entry.is_pinned:
+        entry.unpin()
+    cpu.remove(key, force=False)
+    cpu.cache_policy.update_on_force_evict(key)
+
+
+@contextmanager
+def waiting_at_most(seconds: float, for_one_page: bool = False) -> Iterator[None]:
+    """Makes allocations fail instead of waiting beyond a deadline, or beyond the first page. An enclosing limit takes precedence."""
+    token = _wait.set(_wait.get() or _Wait(time.monotonic() + seconds, for_one_page))
+    try:
+        yield
+    finally:
+        _wait.reset(token)
+
+
+def allocate(original: Callable[..., Entry | None], cpu: CPUBackend, shapes: object, dtypes: object, fmt: object = None,
+             eviction: bool = True, busy_loop: bool = True) -> Entry | None:
+    wait = _wait.get()
+    if wait is None or not busy_loop:
+        return original(cpu, shapes, dtypes, fmt, eviction, busy_loop)
+    if wait.has_failed:
+        return None  # The chunks after a missing one are useless.
+    while (page := original(cpu, shapes, dtypes, fmt, eviction, False)) is None and time.monotonic() < wait.deadline:
+        time.sleep(POLL_SECONDS)
+    wait.has_failed = page is None
+    if wait.for_one_page:
+        wait.deadline = 0
+    return page
+
+
+def submit_put_task(original: Callable[..., object], cpu: CPUBackend, key: Key, *args: object, **kwargs: object) -> object:
+    """Replaces a compressed chunk. LMCache would keep it, and every later request would miss."""
+    with cpu.cpu_lock:
+        if is_compressed(cpu.hot_cache.get(key)):
+            _evict_locked(cpu, key)
+    return original(cpu, key, *args, **kwargs)
+
+
+def touch_cache(original: Callable[..., None], cpu: CPUBackend) -> None:
+    """Skips chunks that were removed after their lookup."""
+    try:
+        original(cpu)
+    except KeyError:
+        with cpu.cpu_lock:
+            cpu.keys_in_request = [key for key in cpu.keys_in_request if key in cpu.hot_cache]  # for the next lookup
+
+
+async def batched_async_contains(original: Callable[..., Awaitable[int]], cpu: CPUBackend, lookup_id: str, keys: list[Key], pin: bool = False) -> int:
+    with cpu.cpu_lock:
+        keys = list(itertools.takewhile(lambda key: not is_compressed(cpu.hot_cache.get(key)), keys))
+    return await original(cpu, lookup_id, keys, pin)
+
+
+async def batched_get_non_blocking(original: Callable[..., Awaitable[list[Entry]]], cpu: CPUBackend, lookup_id: str, keys: list[Key],
+                                   transfer_spec: object = None) -> list[Entry]:
+    """Treats a chunk that was compressed after its lookup as LMCache treats a deleted one."""
+    entries = await original(cpu, lookup_id, keys, transfer_spec)
+    if any(map(is_compressed, entries)):
+        release(entries)
+        raise KeyError("a chunk was compressed after its lookup")
+    return entries

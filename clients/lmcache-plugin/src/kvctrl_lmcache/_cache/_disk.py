@@ -1,0 +1,83 @@
+"""The bookkeeping of the disk, which can fail, and whose files can vanish or be cut short."""
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Iterable, Sized
+
+from .._lmcache import DiskBackend, Entry, Key
+from . import _cpu, _pins
+
+_logger = logging.getLogger(__package__)
+
+
+def evict(disk: DiskBackend, keys: Iterable[Key]) -> None:
+    """Removes chunks, except those that are held."""
+    with disk.disk_lock:
+        for key in keys:
+            if key in disk.dict and not disk.dict[key].is_pinned:
+                _evict_locked(disk, key)
+
+
+def _evict_locked(disk: DiskBackend, key: Key) -> None:
+    disk.current_cache_size -= disk.dict[key].size  # LMCache does this only for its own evictions.
+    disk.cache_policy.update_on_force_evict(key)
+    disk.remove(key, force=False)
+
+
+def batched_get_blocking(original: Callable[..., list[Entry | None]], disk: DiskBackend, keys: list[Key]) -> list[Entry | None]:
+    """Loads as many chunks as fit in memory, and misses the rest."""
+    with _cpu.waiting_at_most(_cpu.REQUEST_WAIT_SECONDS, for_one_page=True):
+        # For a single chunk, LMCache takes a path that handles no error. A second key, which misses, avoids that.
+        return original(disk, [*keys, None])[:-1]
+
+
+def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer: Sized, path: str) -> None:
+    """Fails unless the whole chunk was read. LMCache would leave the previous contents of the page in place of the rest."""
+    try:
+        if os.path.getsize(path) < len(buffer):
+            raise OSError(f"{path} is truncated")
+        original(disk, key, buffer, path)
+    except OSError:
+        _pins.cut(disk, [key])
+        with disk.disk_lock:
+            if key in disk.dict:
+                _evict_locked(disk, key)
+        raise
+
+
+def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, **kwargs: object) -> None:
+    """Gives up a write that fails. LMCache would keep its page, until the CPU cache has none left."""
+    try:
+        original(disk, key, memory_obj, **kwargs)
+    except OSError as error:
+        _logger.warning("kvctrl-lmcache: a chunk was not written to disk: %s", error)
+        with contextlib.suppress(OSError):
+            os.remove(disk._key_to_path(key))
+        with disk.disk_lock:
+            disk.current_cache_size -= memory_obj.get_physical_size()
+            disk.cache_policy.update_on_force_evict(key)
+        memory_obj.ref_count_down()
+        disk.disk_worker.remove_put_task(key)
+
+
+def remove(eviction: object, original: Callable[..., bool], disk: DiskBackend, key: Key, force: bool = True) -> bool:
+    """Finishes the removal of a chunk whose file is gone or inaccessible."""
+    try:
+        return original(disk, key, force)
+    except OSError:
+        if force:
+            with disk.disk_lock:
+                disk.cache_policy.update_on_force_evict(key)
+        if disk.batched_msg_sender is not None:
+            disk.batched_msg_sender.add_kv_op(eviction, key.chunk_hash)
+        return True
+
+
+def touch_cache(original: Callable[..., None], disk: DiskBackend) -> None:
+    """Skips chunks that were lost after their lookup."""
+    try:
+        original(disk)
+    except KeyError:
+        with disk.disk_lock:
+            disk.keys_in_request = [key for key in disk.keys_in_request if key in disk.dict]  # for the next lookup

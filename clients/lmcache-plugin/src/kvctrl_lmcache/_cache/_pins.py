@@ -1,0 +1,213 @@
+"""The pin command. kvctrl sends its options as a suffix of the location, which other engines take for an unknown one.
+
+LocalCPUBackend             pins the prompt
+LocalCPUBackend;ttl=90.5    pins it for that many seconds
+LocalCPUBackend;unpin       releases its pin
+LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
+LocalCPUBackend;list=AFTER  lists the pins whose prompt digests sort after AFTER, one page at a time
+"""
+
+import hashlib
+import json
+import math
+import threading
+from array import array
+from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import cast
+from weakref import WeakKeyDictionary
+
+from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
+from . import _cpu
+from ._eviction_holds import Hold, Usage, hold_file, hold_page
+
+MAX_PINS = 10_000  # in one cache. Prompts that differ only after their last cached chunk take no more of its space.
+PAGE_SIZE, MAX_COMMAND_ID = 1000, 150  # These keep a page below 1 MiB, which is the most that kvctrl reads.
+UNPIN, UNPIN_ALL, LIST = "unpin", "unpin-all", "list="
+
+
+class Limited(int):
+    """The length of a prefix that a limit has cut short."""
+
+
+class Listing(int):
+    """The result of a listing. LMCache passes nothing but a number from a command to its response."""
+
+    page: str  # in JSON
+
+
+@dataclass
+class _Pin:
+    command_id: str  # of the command that has made or last repeated it
+    chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
+    timer: TimerHandle | None
+
+    @property
+    def tokens(self) -> int:
+        return self.chunks[-1][0] if self.chunks else 0
+
+
+class Pins:
+    """The pinned prompts of one cache. Each holds a prefix of its own, so prompts that share chunks end independently."""
+
+    def __init__(self, max_bytes: int, loop: AbstractEventLoop) -> None:
+        """All methods but cut must be called in the loop's thread."""
+        self._max_bytes, self._loop = max_bytes, loop
+        self._pins: dict[str, _Pin] = {}
+        self._usage = Usage()
+        self._lock = threading.Lock()  # It is taken before those of the backends.
+
+    def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> int:
+        """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
+        name = _digest(prompt)
+        with self._lock:
+            pin, is_limited = _Pin(command_id[:MAX_COMMAND_ID], [], None), False
+            for length, hold in chunks:
+                if hold is None:
+                    break
+                self._usage.add(hold.copy, hold.size)
+                pin.chunks.append((length, hold))
+                if self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and name not in self._pins):
+                    self._shorten(pin, len(pin.chunks) - 1)
+                    is_limited = True
+                    break
+            self._remove(name)
+            if pin.chunks:
+                self._pins[name] = pin
+                pin.timer = None if ttl is None else self._loop.call_later(ttl, self._end, name)
+            return Limited(pin.tokens) if is_limited else pin.tokens
+
+    def unpin(self, prompt: Tokens) -> int:
+        """Returns the length of the prefix that was pinned."""
+        return self._end(_digest(prompt))
+
+    def unpin_all(self) -> int:
+        """Returns the total length of the prefixes that were pinned."""
+        with self._lock:
+            return sum(self._remove(name) for name in list(self._pins))
+
+    def page(self, after: str) -> dict[str, object]:
+        """Describes the next pins in the order of their digests. A pin that ends between two pages shifts no other."""
+        with self._lock:
+            names = sorted(name for name in self._pins if name > after)
+            return {"pins": [self._describe(name) for name in names[:PAGE_SIZE]], "more": len(names) > PAGE_SIZE}
+
+    def cut(self, keys: Iterable[Key]) -> None:
+        """Ends every pin at the first of these chunks, which are leaving the cache."""
+        leaving = set(keys)
+        with self._lock:
+            for name, pin in list(self._pins.items()):
+                self._shorten(pin, next((i for i, (_, hold) in enumerate(pin.chunks) if hold.key in leaving), len(pin.chunks)))
+                if not pin.chunks:
+                    self._remove(name)
+
+    def _describe(self, name: str) -> dict[str, object]:
+        pin = self._pins[name]
+        # kvctrl gets the time that is left, because its clock may differ from ours.
+        remaining = None if pin.timer is None else round(max(pin.timer.when() - self._loop.time(), 0), 3)
+        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "ttl": remaining}
+
+    def _end(self, name: str) -> int:
+        with self._lock:
+            return self._remove(name)
+
+    def _remove(self, name: str) -> int:
+        pin = self._pins.pop(name, None)
+        if pin is None:
+            return 0
+        tokens = pin.tokens
+        if pin.timer:
+            pin.timer.cancel()
+        self._shorten(pin, 0)
+        return tokens
+
+    def _shorten(self, pin: _Pin, chunks: int) -> None:
+        while len(pin.chunks) > chunks:
+            _, hold = pin.chunks.pop()
+            self._usage.remove(hold.copy, hold.size)
+            hold.release()
+
+
+_by_backend: WeakKeyDictionary[object, Pins] = WeakKeyDictionary()
+
+
+def is_command(engine: Engine, search_range: list[str] | None) -> bool:
+    """Reports whether a lookup is the worker's way of running a pin command that the plugin handles."""
+    if engine.lmcache_worker is None or threading.current_thread() is not engine.lmcache_worker.thread:
+        return False
+    if search_range is None or len(search_range) != 1:
+        return False
+    location, _, option = search_range[0].partition(";")
+    return location in (CPU, DISK) or (location, option) == ("", UNPIN_ALL)
+
+
+def run(engine: Engine, prompt: Tokens, target: str, command_id: str) -> int:
+    """Runs the command for one of the targets in the module's docstring."""
+    location, _, option = target.partition(";")
+    if option == UNPIN:
+        return sum(pins.unpin(prompt) for pins in _existing(engine, location))
+    if option == UNPIN_ALL:
+        return sum(pins.unpin_all() for pins in _existing(engine, location))
+    if option.startswith(LIST):
+        return _list(engine, location, option.removeprefix(LIST))
+    return _pin(engine, prompt, location, parse_ttl(option) if option else None, command_id)
+
+
+def _existing(engine: Engine, location: str) -> list[Pins]:
+    """Returns the pins of a location, or of all if it is empty. A cache that has never had a pin is left out."""
+    if engine.storage_manager is None:  # The engine registers before it creates its caches.
+        return []
+    backends = engine.storage_manager.storage_backends
+    return [_by_backend[backends[name]] for name in (CPU, DISK) if location in (name, "") and backends.get(name) in _by_backend]
+
+
+def _list(engine: Engine, location: str, after: str) -> Listing:
+    page = next((pins.page(after) for pins in _existing(engine, location)), {"pins": [], "more": False})
+    listing = Listing()
+    listing.page = json.dumps(page, ensure_ascii=False, separators=(",", ":"))
+    return listing
+
+
+def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, command_id: str) -> int:
+    backend = engine.storage_manager.storage_backends.get(location) if engine.is_healthy() else None
+    if backend is None or engine.lmcache_worker is None:
+        return 0
+    hold: Callable[[Key], Hold | None]
+    if location == CPU:
+        cpu = cast(CPUBackend, backend)
+        hold, capacity = partial(hold_page, cpu), _cpu.capacity(cpu)
+    else:
+        disk = cast(DiskBackend, backend)
+        hold, capacity = partial(hold_file, disk), disk.max_cache_size
+    pins = _by_backend.setdefault(backend, Pins(capacity // 2, engine.lmcache_worker.loop))
+    return pins.pin(prompt, ((length, hold(key)) for length, key in list(_keys(engine, prompt))), ttl, command_id)
+
+
+def parse_ttl(option: str) -> float:
+    name, _, value = option.partition("=")
+    if name != "ttl" or not 0 < (seconds := float(value)) < math.inf:
+        raise ValueError(f"the pin has the option {option!r}, want ttl=SECONDS, {UNPIN}, {UNPIN_ALL} or {LIST}AFTER")
+    return seconds
+
+
+def cut(backend: object, keys: Iterable[Key]) -> None:
+    if pins := _by_backend.get(backend):
+        pins.cut(keys)
+
+
+def respond(message: Callable[..., object], num_tokens: int) -> object:
+    page = num_tokens.page if isinstance(num_tokens, Listing) else ""
+    return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited), kvctrl_pins=page)
+
+
+def _keys(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
+    for start, end, key in engine.token_database.process_tokens(prompt):
+        *layers, last = key.split_layers(engine.num_layers) if engine.use_layerwise else [key]
+        yield from ((start, layer) for layer in layers)
+        yield end, last
+
+
+def _digest(prompt: Tokens) -> str:
+    return hashlib.sha256(array("q", prompt)).hexdigest()[:32]

@@ -1,0 +1,1 @@
+"""Moves and P2P reads between engines."""

@@ -1,0 +1,98 @@
+"""The requests of other engines: the destination's side of a move, and P2P reads."""
+
+import asyncio
+import itertools
+import time
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+
+import msgspec
+from lmcache.utils import CacheEngineKey
+
+from .._cache import _cpu
+from .._lmcache import CPUBackend, Entry, GetRequest, P2PBackend, PutRequest
+from .._sharing import _weights
+from . import _compatibility
+
+
+async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, request: PutRequest) -> object:
+    """Stores all chunks of a move, or none.
+
+    An unmodified source deletes its chunks after any regular response, whatever the count in it. A failure is therefore
+    reported in place of the message's type: such a source cannot decode that, keeps its chunks, and quotes the text.
+    """
+    try:
+        return protocol.BatchedLookupAndPutRetMsg(num_read_chunks=await _store(p2p, request))
+    except Exception as error:
+        return {"type": f"the destination stored nothing: {error}"}
+
+
+async def _store(p2p: P2PBackend, request: PutRequest) -> int:
+    cpu = p2p.local_cpu_backend
+    if not cpu.use_hot:
+        raise RuntimeError("its CPU cache is disabled")
+    if not p2p.transfer_channel.remote_xfer_handler_exists(request.sender_id):
+        raise RuntimeError("it has restarted since the source connected; copy a prompt in the other direction first")
+    keys = [CacheEngineKey.from_string(key) for key in request.keys]
+    _compatibility.check_move(p2p.lmcache_worker.lmcache_engine, request.kvctrl_source, keys[0], request.offsets)
+    present = [_cpu.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
+    missing = [i for i, page in enumerate(present) if page is None]
+    pages: list[Entry] = []
+    try:
+        if missing:
+            pages = await _allocate(p2p, [request.offsets[i] for i in missing])
+            await _read(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
+                cpu.batched_submit_put_task([keys[i] for i in missing], pages)
+        return len(missing)
+    finally:
+        _cpu.release([*present, *pages])
+
+
+async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
+    """Returns a page for each chunk. While it waits, it holds none of them, and lets the event loop finish disk writes."""
+    cpu = p2p.local_cpu_backend
+    deadline = time.monotonic() + _cpu.COMMAND_WAIT_SECONDS
+    while True:
+        room = _count_room(cpu, len(lengths))  # Counting first spares the cache if the move cannot fit.
+        if room == len(lengths):
+            pages = _cpu.prefix(cpu.allocate(p2p._get_unfull_chunk_shapes(n), p2p.dtypes, p2p.fmt, busy_loop=False) for n in lengths)
+            if (room := len(pages)) == len(lengths):
+                return pages
+            _cpu.release(pages)
+        if time.monotonic() > deadline:
+            # kvctrl matches "no room in", so do not reword it.
+            raise RuntimeError(f"no room in its CPU cache for {len(lengths)} chunks, only for {room}")
+        await asyncio.sleep(_cpu.POLL_SECONDS)
+
+
+def _count_room(cpu: CPUBackend, limit: int) -> int:
+    """Counts the free and evictable pages, up to a limit."""
+    with cpu.cpu_lock:
+        free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
+        evictable = (entry for entry in cpu.hot_cache.values() if entry.can_evict and not _cpu.is_compressed(entry))
+        return free + len(list(itertools.islice(evictable, limit - free)))
+
+
+async def _read(p2p: P2PBackend, peer: str, addresses: list[int], pages: list[Entry]) -> None:
+    try:
+        await p2p.transfer_channel.async_batched_read(pages, {"sender_id": peer, "remote_indexes": addresses})
+    except Exception as error:
+        # NIXL rejects invalid parameters, such as another model's page size, before it starts the transfer.
+        if type(error).__name__ != "nixlInvalidParamError":
+            for page in pages:
+                page.ref_count_up()
+            _cpu.leak(pages, f"a failed transfer from {peer} may still write to them")
+        raise RuntimeError(f"the transfer failed: {error}") from error
+
+
+async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:
+    """Holds the pages that a peer reads. If a command removed one meanwhile, LMCache would free it twice."""
+    cpu = p2p.local_cpu_backend
+    pages = _cpu.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
+    if not pages and p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
+        return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | {_compatibility.CHECKS_MOVES: True}
+    try:
+        return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
+    finally:
+        _cpu.release(pages)

@@ -1,0 +1,139 @@
+"""The source's side of a move.
+
+The source sends the addresses of its pages, and the destination reads them and then responds. Between those two
+messages, the pages must not be reused.
+"""
+
+import asyncio
+import concurrent.futures
+import threading
+import time
+from collections.abc import Callable
+from types import ModuleType
+from typing import cast
+
+import msgspec
+import zmq
+
+from .._cache import _cpu, _disk, _pins
+from .._cache._eviction_holds import hold_file
+from .._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
+from . import _compatibility
+
+CONNECT_SECONDS = 15.0
+LATE_RESPONSE_SECONDS = 600.0
+
+
+def move(protocol: ModuleType, original: Callable[..., int], engine: Engine, tokens: Tokens, old_position: str, new_position: tuple[str, str],
+         event_id: str, do_copy: bool = True) -> int:
+    backends = engine.storage_manager.storage_backends
+    if old_position not in (CPU, DISK):
+        return original(engine, tokens, old_position, new_position, event_id, do_copy)
+    if old_position not in backends or not engine.is_healthy():
+        return 0
+    cpu, disk = engine.storage_manager.local_cpu_backend, cast(DiskBackend, backends.get(DISK))
+    p2p, peer = cast(P2PBackend, backends[P2P]), new_position[0]
+    chunks = list(engine.token_database.process_tokens(tokens))
+    keys = [key for _, _, key in chunks]
+    pages = _cpu.acquire_prefix(cpu, keys) if old_position == CPU else _load_prefix(disk, keys)
+    if not pages:
+        return 0
+    keys = keys[:len(pages)]
+    try:
+        if peer == p2p.peer_init_url:
+            cpu.batched_submit_put_task(keys, pages)
+            do_copy = do_copy or old_position == CPU or not cpu.use_hot  # Never delete the only copy.
+        else:
+            _transfer(protocol, engine, p2p, peer, keys, pages)
+    finally:
+        _cpu.release(pages)
+    if not do_copy:
+        _pins.cut(backends[old_position], keys)
+        if old_position == CPU:
+            _cpu.evict(cpu, keys)
+        else:
+            _disk.evict(disk, keys)
+    _, end, _ = chunks[len(keys) - 1]
+    return end
+
+
+def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
+    """Loads as much of a prompt as fits in memory, without adding it to the CPU cache."""
+    holds = _cpu.prefix(hold_file(disk, key) for key in keys)
+    try:
+        with _cpu.waiting_at_most(_cpu.COMMAND_WAIT_SECONDS):
+            loaded = disk.batched_get_blocking(keys[:len(holds)])
+    finally:
+        for hold in holds:
+            hold.release()
+    pages = _cpu.prefix(loaded)
+    _cpu.release(loaded[len(pages):])
+    if holds and not pages:
+        # kvctrl matches "no room in", so do not reword it.
+        raise RuntimeError("no room in the source's CPU cache to load a chunk, or its file is unreadable")
+    return pages
+
+
+def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, keys: list[Key], pages: list[Entry]) -> None:
+    """Has the destination read the pages, and raises an error unless it reports success."""
+    request = protocol.BatchedLookupAndPutMsg(
+        sender_id=p2p.peer_init_url,
+        kvctrl_source=_compatibility.describe(engine),
+        keys=[key.to_string() for key in keys],
+        offsets=[page.get_num_tokens() for page in pages],
+        mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
+    socket = _connect(protocol, engine, p2p, peer)
+    socket.send(msgspec.msgpack.encode(request))
+    if not socket.poll(p2p.socket_recv_timeout_ms):
+        for page in pages:
+            page.ref_count_up()
+        threading.Thread(target=_release_after_response, args=(socket, peer, pages), name="kvctrl-late-response", daemon=True).start()
+        # kvctrl matches "did not finish the transfer", so do not reword it.
+        raise TimeoutError(f"the destination {peer} did not finish the transfer; the source keeps the prompt, and "
+                           f"cannot reuse the memory of {len(pages)} chunks until the destination responds")
+    with socket:
+        outcome = msgspec.msgpack.decode(socket.recv())["type"]
+    if outcome != protocol.BatchedLookupAndPutRetMsg.__name__:
+        raise RuntimeError(outcome)  # See _destination.receive.
+
+
+def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -> None:
+    with socket:
+        if socket.poll(int(LATE_RESPONSE_SECONDS * 1000)):
+            _cpu.release(pages)
+        else:
+            _cpu.leak(pages, f"{peer} never finished reading them")
+
+
+def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -> zmq.Socket:
+    """Returns a new socket on which the destination has just responded to an empty read.
+
+    This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new
+    handshake. It is repeated because an idle LMCache reopens its socket regularly, and drops what arrives meanwhile.
+    The response also reveals a destination that would accept chunks without checking them.
+    """
+    probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
+    unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
+    deadline, wait, has_restarted = time.monotonic() + CONNECT_SECONDS, 0.5, False
+    while (remaining := deadline - time.monotonic()) > 0:
+        handshake = asyncio.run_coroutine_threadsafe(p2p._ensure_peer_connection(peer, has_restarted), p2p.loop)
+        try:
+            handshake.result(remaining)
+        except concurrent.futures.TimeoutError:
+            handshake.cancel()
+            break
+        socket = zmq.Context.instance().socket(zmq.REQ)
+        socket.linger = 0
+        socket.connect(f"tcp://{p2p.target_peer_info_mapping[peer].peer_lookup_url}")
+        socket.send(msgspec.msgpack.encode(probe))
+        response = socket.recv() if socket.poll(int(min(wait, remaining) * 1000)) else None
+        has_restarted = response is not None and msgspec.msgpack.decode(response, type=protocol.P2PMsg) == unknown_sender
+        if response is not None and not has_restarted:
+            if _compatibility.CHECKS_MOVES in msgspec.msgpack.decode(response) or not _compatibility.is_repaired(engine):
+                return socket
+            socket.close()
+            raise RuntimeError(f"the destination {peer} {_compatibility.OUTDATED}, so it could not use the chunks; nothing was transferred")
+        socket.close()
+        wait *= 2
+    # kvctrl matches "does not respond; nothing was transferred", so do not reword it.
+    raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred")

@@ -1,0 +1,1 @@
+"""The connector for MP servers. In-process engines use none of this."""

@@ -1,0 +1,84 @@
+"""Repairs LMCache's MP connector, so that it follows the rules of _rules, and frees a request's blocks once, after its load.
+
+The connector reports the end of a request's stores even if it has none. If the request ends during its load, because its
+client gives up or the load fails, vLLM frees its blocks at the first of the two reports, and crashes at the second.
+"""
+
+import logging
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+
+from .. import _request_fields
+from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
+from .._sharing import _rules, _scope
+
+_logger = logging.getLogger(__package__)
+
+_loading: set[str] = set()  # the requests that have ended before their loads
+
+
+def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original: Callable[..., Mapping[str, object]],
+                               layout: CacheLayout | None, *args: object, **kwargs: object) -> Mapping[str, object]:
+    """Refuses to start if vLLM has split its blocks, and LMCache has not joined them again, which it does only for Mamba hybrids."""
+    caches = original(layout, *args, **kwargs)
+    if layout is None:
+        return caches
+    for group in layout.kv_cache_groups:
+        if is_scratch(group.kv_cache_spec) or getattr(group, "host_resident", False):  # HiSparse has a larger pool in host memory.
+            continue
+        for name in group.layer_names:
+            shape: Sequence[int] = getattr(caches.get(name), "shape", ())  # blocks, heads, tokens, values
+            if len(shape) == 4 and (parts := shape[0] // layout.num_blocks) > 1:
+                size = group.kv_cache_spec.block_size
+                message = (f"kvctrl-lmcache: an MP server cannot serve this engine: vLLM splits each block of {size} tokens into blocks "
+                           f"of {size // parts} for the attention backend of {name}, so the server would copy the wrong ones. "
+                           "Reduce --block-size, or choose another --attention-backend.")
+                _logger.error(message)
+                raise ValueError(message)
+    return caches
+
+
+def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:
+    """Masks the tokens of an adapter's request. The MP server separates tenants itself, and needs their names for its quotas."""
+    known = connector.request_trackers.get(request.request_id)
+    tracker = original(connector, request)
+    if tracker is known:
+        return tracker
+    tracker.cache_salt = _scope.tenant_of(request)
+    if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
+        tracker.max_offload_tokens = None
+    mask = _scope.mask("", _scope.adapter_tags(request))
+    if not _rules.is_cacheable(connector, request):
+        mask, tracker.max_offload_tokens = _scope.mask(uuid.uuid4().hex, {}), 0  # It finds nothing, and stores nothing.
+    if mask:  # The connector hashes this list in place of the request's first tokens.
+        tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(mask)], mask))
+    model = connector._vllm_config.model_config
+    tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
+    return tracker
+
+
+def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTracker, *args: object, **kwargs: object) -> MPStore | None:
+    """Skips a store from before a sliding window. The server notices only chunks whose blocks are null in every layer."""
+    store = original(tracker, *args, **kwargs)
+    if store is None or tracker.kvctrl_has_states:  # The null blocks of Mamba's layers are normal.
+        return store
+    return None if any(_rules.NULL_BLOCK in blocks for blocks in store.op.block_ids) else store
+
+
+def request_finished(original: Callable[..., object], connector: MPConnector, request: Request, block_ids: list[int]) -> object:
+    if request.request_id not in connector.request_trackers:  # It has ended before its lookup.
+        _request_fields.remove(request, "cached_token_stats")
+    return original(connector, request, block_ids)
+
+
+def free_request(original: Callable[..., object], scheduler: Scheduler, request: Request, **kwargs: object) -> object:
+    if kwargs.get("delay_free_blocks"):
+        _loading.add(request.request_id)
+    return original(scheduler, request, **kwargs)
+
+
+def update_from_kv_xfer_finished(original: Callable[..., None], scheduler: Scheduler, reports: TransferReports) -> None:
+    """Drops the store report of a request that ended during its load, whichever report arrives first."""
+    reports.finished_sending = {name for name in reports.finished_sending or () if name in scheduler.requests and name not in _loading}
+    _loading.difference_update(reports.finished_recving or ())
+    original(scheduler, reports)

@@ -1,0 +1,1 @@
+"""Which requests and engines may share a chunk."""

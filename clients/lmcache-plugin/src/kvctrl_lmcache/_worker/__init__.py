@@ -1,0 +1,1 @@
+"""A worker's settings, and how it joins and leaves the fleet."""
