@@ -56,6 +56,15 @@ class InProcessFixture:
         self._wait_started(engine, has_gpu_defaults)
         return engine
 
+    def check_refused_start(self, name: str, reason: str, *flags: str, **settings: Any) -> None:
+        """Checks that an engine with the arguments of add_engine exits, and that it logs the reason."""
+        with contextlib.suppress(GaveUp):
+            self.stop_engine(self.add_engine(name, *flags, **settings))
+            raise CheckFailed(f"{name} has started")
+        wait_until(f"{name} logs {reason!r}", lambda: reason in self.log(name))
+        engine = next(engine for engine in self._processes if engine.name == name)
+        expect(f"whether {name} is still running", self._processes.pop(engine).running(), False)
+
     def stop_engine(self, engine: Engine) -> None:
         self._processes.pop(engine).terminate()
 

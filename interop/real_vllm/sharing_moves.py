@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from pathlib import Path
 
-from processes import GaveUp, wait_until
 from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
-from real_vllm.outputs import TOLERANCE, CheckFailed, Engine, OutputChecker, difference, expect, must_fail
+from real_vllm.outputs import TOLERANCE, Engine, OutputChecker, difference, expect, must_fail
 from real_vllm.variants import ModelLink, copy_model
 
 NOT_REFUSED = "whether the move failed"
@@ -24,7 +22,7 @@ class MovesTest:
         self._installation, self._dir, self._fixture, self._outputs = launcher.installation, Path(launcher.run_dir), fixture, outputs
 
     def run(self) -> None:
-        for scenario in self.hash_seed, self.unmodified_engine, self.hub_revisions, self.pipeline_stages, self.too_few_ports:
+        for scenario in self.hash_seed, self.unmodified_engine, self.hub_revisions, self.pipeline_stages:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
 
@@ -91,21 +89,6 @@ class MovesTest:
         outputs.check(first, new)
         for engine in first, second:
             fixture.stop_engine(engine)
-
-    def too_few_ports(self) -> None:
-        def start(name: str, without: str | None = None) -> None:
-            with contextlib.suppress(GaveUp):
-                engine = self._fixture.add_engine(name, model=Model(self._installation.two_rank_model, ranks=2), without=without,
-                                                  yaml=f"lmcache_worker_ports: [{self._fixture.ports.take()}]\n")
-                self._fixture.stop_engine(engine)
-                raise CheckFailed("an engine with one port for two ranks has started")
-            wait_until(f"{name} logs the reason", lambda: "list 2 in lmcache_worker_ports" in self._fixture.log(name))
-
-        def one_port() -> None:
-            start("vllm-unchecked-port", without="check_ports")
-
-        start("vllm-one-port")
-        must_fail(one_port, "without the repair check_ports", "has started")
 
     def _check_refusal(self, source: Engine, destination: Engine, reason: str, repair: str, repaired: Engine) -> None:
         def refused_move() -> None:

@@ -24,12 +24,13 @@ def install() -> None:
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._sharing import _reset, _rules, _scope, _weights
-    from kvctrl_lmcache._worker import _ports
+    from kvctrl_lmcache._worker import _start
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
 
     _repairs.wrap = wrap
+    _start.check = switched("check_start", _start.check, lambda _: None)
     # The repairs that wrap nothing, with what happens without them.
     for owner, name, substitute in (
         (_compatibility, "check_description", lambda *_: None),
@@ -37,7 +38,6 @@ def install() -> None:
         (_compatibility, "is_repaired", lambda _: False),
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
-        (_ports, "check_ports", lambda *_: None),
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),

@@ -17,8 +17,8 @@ from ._cache import _cpu, _lookups
 from ._failed_loads import Failures, Schedule
 from ._gpu import _layers, _self_test
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
-from ._sharing import _rules
-from ._worker import _ports
+from ._sharing import _reset, _rules
+from ._worker import _start
 
 _logger = logging.getLogger(__package__)
 _schedules: WeakKeyDictionary[Connector, Schedule] = WeakKeyDictionary()  # of the scheduler's connector
@@ -26,12 +26,18 @@ _failures: WeakKeyDictionary[Connector, Failures] = WeakKeyDictionary()  # of a 
 _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 
 
+def init_connector_state(original: Callable[..., None], connector: Connector, *args: object) -> None:
+    _start.check(connector)
+    original(connector, *args)
+    _reset.add_connector(connector)
+
+
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
-    _ports.check_ports(connector.config, connector.lmcache_engine_metadata)
-    if connector.lmcache_engine is not None:  # If LMCache has failed to start, vLLM runs without it.
-        _layers.check(connector, connector.lmcache_engine, kv_caches)
-        _self_test.check(connector.lmcache_engine, list(kv_caches.values()))
+    if engine := connector.lmcache_engine:
+        _layers.check(connector, engine, kv_caches)
+        _self_test.check(engine, list(kv_caches.values()))
     original(connector, kv_caches)
+    _start.check(connector)  # A rank creates its storage only now.
 
 
 def from_new_request(original: Callable[..., Tracker], config: object, request: NewRequest, num_tokens: int, *args: object,

@@ -214,8 +214,10 @@ class Worker(Protocol):
     loop: asyncio.AbstractEventLoop
     push_socket: EventSocket
     lmcache_engine: Engine
+    controller_rep_url: str
 
     def deregister(self) -> None: ...
+    def _recreate_req_socket(self) -> None: ...
 
 
 class GPUConnector(Protocol):
@@ -362,6 +364,13 @@ class VllmConnector(Protocol):
     def _get_connector_metadata(self) -> StepMetadata: ...
 
 
+class Manager(Protocol):
+    """LMCacheManager, which creates a connector's engine and services."""
+
+    _init_failed: bool
+    _init_failed_reason: str  # a traceback, or only its message
+
+
 class Connector(Protocol):
     """LMCacheConnectorV1Impl. vLLM's scheduler has one, and so does each rank."""
 
@@ -373,6 +382,7 @@ class Connector(Protocol):
     lookup_client: LookupClient | None  # only in the scheduler
     load_specs: dict[str, object]
     use_layerwise: bool
+    _manager: Manager
     _parent: VllmConnector
     _vllm_config: VllmConfig
     _block_size: int

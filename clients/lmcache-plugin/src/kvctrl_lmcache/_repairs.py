@@ -19,7 +19,7 @@ from ._hooks import wrap
 from ._moves import _destination, _source
 from ._mp import _mp_connector, _pending_stores
 from ._sharing import _keys, _reset, _rules
-from ._worker import _address, _data_parallel, _departure
+from ._worker import _address, _data_parallel, _departure, _registration
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
 # and 4 the repair of the copies on a GPU.
@@ -51,6 +51,9 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(load("token_database").TokenDatabase, "_make_key_by_hash", _keys.make_key_by_hash),
         # The worker registers the address of the default route.
         _wrapped(worker, "get_ip", _address.get_ip),
+        # A worker whose registration fails never tries again.
+        _wrapped(worker.LMCacheWorker, "register", _registration.register),
+        _wrapped(worker.LMCacheWorker, "_process_register_response", _registration.process_register_response),
         # A worker closes its socket before it has sent its deregistration.
         _wrapped(worker.LMCacheWorker, "put_msg", partial(_departure.put_msg, worker.DeRegisterMsg)),
         _wrapped(worker.LMCacheWorker, "batched_get_msg", _departure.batched_get_msg),
@@ -113,8 +116,9 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(core, "wake_up", _reset.wake_up),
         _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
         _wrapped(storage, "set_backend_bypass", _emptying.set_backend_bypass),
-        _wrapped(connector, "_init_connector_state", _reset.init_connector_state),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
+        # An engine whose LMCache has failed to start serves without a cache (also register_kv_caches).
+        _wrapped(connector, "_init_connector_state", _connector.init_connector_state),
         # Layers that LMCache cannot copy, or missing kernels, crash the engine or corrupt its cache (LMCache issues 3106 and 3339).
         _wrapped(connector, "register_kv_caches", _connector.register_kv_caches),
         # A request's kv_transfer_params crash the engine.

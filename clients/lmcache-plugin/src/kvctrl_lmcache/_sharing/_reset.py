@@ -34,8 +34,7 @@ _caches: WeakKeyDictionary[Executor, _Cache] = WeakKeyDictionary()
 _unverified: WeakSet[EngineCore] = WeakSet()  # from a reset to the next lookup
 
 
-def init_connector_state(original: Callable[..., None], connector: Connector, *args: object) -> None:
-    original(connector, *args)
+def add_connector(connector: Connector) -> None:
     _connectors.add(connector)
 
 

@@ -25,6 +25,10 @@ _departed: weakref.WeakSet[Worker] = weakref.WeakSet()
 _awaiting_response: weakref.WeakSet[Worker] = weakref.WeakSet()  # to a heartbeat
 
 
+def has_departed(worker: Worker) -> bool:
+    return worker in _departed
+
+
 def put_msg(deregistration: type, original: Callable[..., None], worker: Worker, message: object) -> None:
     """Queues a message. A deregistration is sent at once instead, and only the first time."""
     if not isinstance(message, deregistration):

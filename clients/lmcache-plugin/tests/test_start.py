@@ -1,0 +1,50 @@
+"""Tests which reason an engine gives if LMCache has failed to start."""
+
+import traceback
+import unittest
+from types import SimpleNamespace
+from typing import Any
+
+from kvctrl_lmcache._worker import _start
+
+
+def traceback_of(error: Exception) -> str:
+    try:
+        try:
+            raise KeyError("an earlier error")
+        except KeyError:
+            raise error from error.__context__
+    except Exception as caught:
+        return "".join(traceback.format_exception(caught))
+
+
+def connector(reason: str | None, p2p_ports: int = 0, use_mla: bool = False) -> Any:
+    """Returns that of an engine with two ranks."""
+    config = SimpleNamespace(enable_p2p=bool(p2p_ports), p2p_init_ports=[8200] * p2p_ports, p2p_lookup_ports=[8300] * p2p_ports,
+                             get_lmcache_worker_ids=lambda use_mla, ranks: [0] if use_mla else list(range(ranks)))
+    return SimpleNamespace(config=config, lmcache_engine_metadata=SimpleNamespace(world_size=2, use_mla=use_mla),
+                           _manager=SimpleNamespace(_init_failed=reason is not None, _init_failed_reason=reason or ""))
+
+
+class StartTest(unittest.TestCase):
+    def reason(self, failed: Any) -> str:
+        with self.assertLogs("kvctrl_lmcache", "ERROR") as logs, self.assertRaises(ValueError) as raised:
+            _start.check(failed)
+        self.assertEqual(logs.records[0].getMessage(), str(raised.exception))
+        return str(raised.exception).partition("has failed to start: ")[2]
+
+    def test_healthy_engine_starts(self) -> None:
+        _start.check(connector(None, p2p_ports=2))
+
+    def test_gives_lmcaches_last_error(self) -> None:
+        for logged, want in ((traceback_of(OSError("Address already in use")), "OSError: Address already in use"),
+                             (traceback_of(ValueError("two\n  lines")), "ValueError: two lines"),
+                             ("only a message", "only a message")):
+            self.assertEqual(self.reason(connector(logged, p2p_ports=2)), want)
+
+    def test_explains_too_few_p2p_ports(self) -> None:
+        logged = traceback_of(IndexError("list index out of range"))
+        self.assertIn("list 2 in p2p_init_ports and in p2p_lookup_ports", self.reason(connector(logged, p2p_ports=1)))
+
+    def test_does_not_blame_the_ports_if_only_the_first_rank_needs_them(self) -> None:
+        self.assertEqual(self.reason(connector("no memory", p2p_ports=1, use_mla=True)), "no memory")
