@@ -164,9 +164,8 @@ func (op *operation) checkAfterCommit() error {
 // checkTime returns an error if it is too late to send the command.
 func (op *operation) checkTime() error {
 	if !time.Now().Before(op.sendBy) {
-		return planErrorf(string(CauseUnsent), "the %s command was not committed within its deadline of %s: "+
-			"check kvctrld status for slow disks, and send it again with a new event id",
-			op.command.Kind, op.command.Deadline)
+		return planErrorf(string(CauseUnsent), "the %s command was not committed within its deadline of %s "+
+			"(kvctrld status reports slow disks)", op.command.Kind, op.command.Deadline)
 	}
 	return nil
 }

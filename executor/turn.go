@@ -96,8 +96,7 @@ func sameProcesses(a, b []task) bool {
 func (op *operation) checkPlan() error {
 	tasks, err := plan(op.registry(), op.command)
 	if err == nil && !sameProcesses(tasks, op.tasks) {
-		return planErrorf(string(CauseUnsent), "a worker has restarted since the %s command began: "+
-			"send it again with a new event id", op.command.Kind)
+		return planErrorf(string(CauseUnsent), "a worker has restarted since the %s command began", op.command.Kind)
 	}
 	return err
 }

@@ -446,6 +446,19 @@ func TestForward_NonIdempotentRequest(t *testing.T) {
 	}
 }
 
+// TestForward_ErrorStatesOnlyWhatHappened tests the message of a command that no leader has accepted. It neither denies
+// that the cluster has a leader, nor repeats the advice that the other replica has appended.
+func TestForward_ErrorStatesOnlyWhatHappened(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		c.rigs[0].node.place = func() (bool, cluster.Leader) { return false, cluster.Leader{} }
+		var p struct{ Detail string }
+		mustDecode(t, c.rigs[1].post("/clear", clearE1), 503, &p)
+		wantContains(t, "detail", p.Detail, "it reached no leader within 5s")
+		wantContains(t, "detail", p.Detail, "this replica is not the leader): try again")
+	})
+}
+
 func TestStopActing_WaitsForAsynchronousCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t)

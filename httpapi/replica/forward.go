@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -191,7 +192,8 @@ func problemInResponse(resp *http.Response, body []byte) (p *rest.Problem, handl
 		return p, true
 	}
 	parsed := parseProblem(body)
-	p.Detail = cmp.Or(parsed.Detail, p.Detail)
+	// This replica appends the advice that fits its own response.
+	p.Detail = cmp.Or(strings.TrimSuffix(parsed.Detail, ": "+rest.Kinds[p.Code].Advice), p.Detail)
 	if !handled {
 		p.Code = parsed.Code
 		if p.Code != rest.CodeBusy {

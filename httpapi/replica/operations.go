@@ -117,12 +117,12 @@ type Event struct {
 }
 
 // DetailOf returns an operation's detail for users. It rewords that of an interrupted command, which cannot change in
-// the replicated state.
+// the replicated state, and leaves the advice to the error code.
 func DetailOf(e registry.Event) string {
 	if strings.HasSuffix(e.Detail, "may have done it: look before you send it again") {
 		return "the leader was lost while the command ran, so it may or may not have taken effect"
 	}
-	return e.Detail
+	return strings.TrimSuffix(e.Detail, "; send the command again")
 }
 
 // toEvent converts an operation's replicated record to its JSON form.

@@ -75,7 +75,7 @@ func (call *mutationCall) submit() (*bufferedResponse, error) {
 		case leaderWaitOver && errors.Is(err, cluster.ErrStopped):
 			return nil, err
 		case leaderWaitOver:
-			return nil, rest.Problemf(rest.CodeNoLeader, "%s was not started: there was no leader for %s (%v)",
+			return nil, rest.Problemf(rest.CodeNoLeader, "%s was not started: it reached no leader within %s (%v)",
 				m.What, m.leaderWait, err)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 var (
 	ErrUnknownOutcome = wireError(500, "unknown_outcome", "the entry may or may not be committed")
 	ErrNotLeader      = wireError(421, "not_leader", "this replica is not the leader")
-	ErrNoLeader       = wireError(503, "no_leader", "the cluster has no leader")
+	ErrNoLeader       = wireError(503, "no_leader", "this replica knows of no leader")
 	ErrStopped        = wireError(503, codeStopping, "this replica is stopped")
 	ErrBusy           = wireError(503, "busy", "the log is busy; the entry was not proposed")
 	ErrForming        = wireError(503, "forming", "this node is not in a cluster yet")
