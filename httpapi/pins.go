@@ -6,7 +6,6 @@ import (
 	"net/http"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
@@ -50,8 +49,8 @@ func (s *Server) pins(w http.ResponseWriter, r *http.Request) error {
 	if instance == "" {
 		return missing("query", "instance_id")
 	}
-	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
-		return err // A state that has not caught up may lack the instance.
+	if err := s.WaitForConsistency(w, r, q); err != nil {
+		return err
 	}
 	release, err := s.AdmitFor(share.Target{Member: instance})
 	if err != nil {

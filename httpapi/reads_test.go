@@ -5,13 +5,16 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http/httptest"
 	"net/url"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -50,8 +53,7 @@ func TestRead_ConsistencyParameters(t *testing.T) {
 					}
 					return cluster.Freshness{Index: 99, Staleness: 0}, nil
 				}
-				body := map[string]string{"/lookup": `{"tokens":[1]}`, "/check_finish": `{"event_id":"e"}`,
-					"/query_worker_info": `{"instance_id":"a"}`}[path]
+				body := readBodies[path]
 				method := "GET"
 				if body != "" {
 					method = "POST"
@@ -68,6 +70,37 @@ func TestRead_ConsistencyParameters(t *testing.T) {
 			})
 		}
 	}
+}
+
+// readBodies has a valid body for every read that uses POST.
+var readBodies = map[string]string{
+	"/lookup":            `{"tokens":[1]}`,
+	"/diagnose":          `{"tokens":[1]}`,
+	"/query":             `{"model_name":"m","token_ids":[1]}`,
+	"/health":            `{"instance_id":"a"}`,
+	"/check_finish":      `{"event_id":"e"}`,
+	"/query_instance":    `{"event_id":"e","ip":"10.0.0.1"}`,
+	"/query_worker_info": `{"instance_id":"a"}`,
+}
+
+// withoutPins serves GET /pins for engines that have no pins.
+func withoutPins(o *Options) {
+	o.Pins = func(context.Context, string, time.Duration) ([]executor.Pin, error) { return nil, nil }
+}
+
+func TestRead_EveryRouteWaitsForConsistency(t *testing.T) {
+	r := newRig(t, withoutPins)
+	r.node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
+		if read != (cluster.Read{}) {
+			return cluster.Freshness{}, cluster.ErrStale
+		}
+		return cluster.Freshness{}, nil
+	}
+	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
+	doc.CheckReads(t, func(operation, query string) *httptest.ResponseRecorder {
+		method, path := apidoc.Request(operation)
+		return r.send(method, path+"?instance_id=a&"+query, readBodies[path])
+	})
 }
 
 func TestRead_BadQuery(t *testing.T) {

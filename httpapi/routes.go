@@ -32,8 +32,8 @@ func (s *Server) routeTable() []replica.Route {
 			"Release a prompt's pin, or all pins of an instance; needs the engine plugin"),
 		{Method: "GET", Path: "/pins", Handle: s.pins,
 			Summary: "Ask an instance for its pins, by location and longest first; needs the engine plugin",
-			Params:  []string{"instance_id:pins", "offset:pins", "limit:pins", "timeout"}, Answer: "EnginePins",
-			Errors: []int{404, 409, 422, 502, 503, 504}},
+			Params:  append([]string{"instance_id:pins", "offset:pins", "limit:pins"}, replica.ReadParams...),
+			Answer:  "EnginePins", Errors: []int{404, 409, 422, 502, 503, 504}},
 		s.commandRoute("/compress", registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place; "+
 			"this is lossy, and can change answers. Without the engine plugin, it destroys an FP8 cache, and loading "+
 			"a compressed chunk crashes the engine"),
@@ -44,7 +44,7 @@ func (s *Server) routeTable() []replica.Route {
 			"chunks' memory until they restart"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health,
 			Summary: "Run a health check on every worker of an instance",
-			Body:    bodyHealth, Params: []string{"timeout"}, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
+			Body:    bodyHealth, Params: replica.ReadParams, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
 		{Method: "POST", Path: "/check_finish", Role: access.Read, Fields: s.checkFinish,
 			Summary: "Get the status of a command", Body: bodyCheckFinish, Params: replica.ReadParams,
 			Answer: "Finish", Errors: read},

@@ -9,7 +9,6 @@ import (
 
 	"github.com/google/uuid"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
@@ -254,8 +253,8 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 	if err := q.Err(); err != nil {
 		return err
 	}
-	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
-		return err // A state that has not caught up may lack the instance.
+	if err := s.WaitForConsistency(w, r, q); err != nil {
+		return err
 	}
 	instance := vs["instance_id"].Str
 	release, err := s.AdmitFor(share.Target{Member: instance})

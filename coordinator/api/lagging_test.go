@@ -1,12 +1,37 @@
 package api
 
 import (
+	"net/http/httptest"
 	"regexp"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
+
+func TestLaggingReplica_EveryReadWaitsForConsistency(t *testing.T) {
+	const prompt = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]}`
+	bodies := map[string]string{
+		"POST /directory/lookup":       prompt,
+		"POST /directory/match":        prompt,
+		"POST /directory/diagnose":     prompt,
+		"POST /directory/blend-lookup": prompt,
+		"POST /cache/purge-preview":    `{"cache_salt":"t"}`,
+	}
+	withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
+		leader, followers := c.leaderAndFollowers()
+		lagging := followers[0]
+		doc := apidoc.Read(t, lagging.send(t, "GET", "/openapi.json", "").Body.Bytes())
+		c.net.Cut(leader.id, lagging.id)
+		time.Sleep(10 * time.Millisecond) // The replica's state gets older, in virtual time.
+		doc.CheckReads(t, func(operation, query string) *httptest.ResponseRecorder {
+			method, path := apidoc.Request(operation)
+			return lagging.send(t, method, path+"?"+query, bodies[operation])
+		})
+		c.net.HealAll()
+	})
+}
 
 // A follower that has missed an acknowledged write must not refuse a request that depends on it.
 func TestLaggingReplica_CatchesUpBeforeItRefuses(t *testing.T) {

@@ -43,14 +43,14 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Errors:  commandErrorStatuses,
 			Summary: "Prefetch a prompt's chunks from L2 into L1 on one MP server",
 		},
-		{
+		s.WithReadParams(replica.Route{
 			Method:  "GET",
 			Path:    "/cache/prefetches/{instance_id:(?s:.+)}/{request_id:[^/]+}",
 			Handle:  s.handlePrefetchStatus,
 			Answer:  "Prefetched",
-			Errors:  []int{404, 502, 503},
+			Errors:  []int{404, 422, 502, 503},
 			Summary: "Get the status of a prefetch (the MP server reports completion once, then discards the status)",
-		},
+		}),
 	}
 }
 

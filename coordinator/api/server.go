@@ -150,12 +150,13 @@ func (s *Server) processRoutes() []replica.Route {
 			Answer:  "Probe",
 			Errors:  []int{503},
 		},
-		{
+		s.WithReadParams(replica.Route{
 			Method:  "GET",
 			Path:    "/status",
 			Handle:  s.handleStatus,
 			Answer:  "CoordinatorStatus",
+			Errors:  []int{422, 503},
 			Summary: "Get the coordinator's status: problems, event ingestion, index gaps and background tasks",
-		},
+		}),
 	}, s.EventRoutes(), s.CommonRoutes())
 }

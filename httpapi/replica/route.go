@@ -46,6 +46,25 @@ type FieldsHandler func(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 // ReadParams are the query parameters that select the consistency of a read; see rest.Server.WaitForConsistency.
 var ReadParams = []string{"consistency", "max_staleness", "min_index", "timeout"}
 
+// freshnessParams are the ReadParams that require a certain state.
+var freshnessParams = []string{"consistency", "max_staleness", "min_index"}
+
+// WithReadParams adds ReadParams to a route with Handle that has its own default: it also responds while the replica is
+// starting, or catches up by itself. The route waits for consistency only if the request asks for it.
+func (s *Server) WithReadParams(rt Route) Route {
+	handle := rt.Handle
+	rt.Handle = func(w http.ResponseWriter, r *http.Request) error {
+		if slices.ContainsFunc(freshnessParams, r.URL.Query().Has) {
+			if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
+				return err
+			}
+		}
+		return handle(w, r)
+	}
+	rt.Params = slices.Concat(rt.Params, ReadParams)
+	return rt
+}
+
 // AdminParams and AdminErrors are Route.Params and Route.Errors for administrative mutations.
 var (
 	AdminParams = []string{"timeout"}

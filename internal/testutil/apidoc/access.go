@@ -40,12 +40,11 @@ func (o *Operation) Role() string {
 func (d *Document) Access(t testing.TB, send func(method, path, token string) int) {
 	t.Helper()
 	for _, each := range append(d.Operations(), "GET /nowhere") {
-		method, path, _ := strings.Cut(each, " ")
+		method, path := Request(each)
 		needed := roles[0] // an unknown path needs any valid token
 		if op := d.Operation(each); op != nil {
 			needed = op.Role()
 		}
-		path = strings.NewReplacer("{", "", "}", "").Replace(path)
 		for _, tried := range []string{method, "GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH"} {
 			for _, token := range []string{"", "nobody"} {
 				if status := send(tried, path, token); (status == http.StatusUnauthorized) == (needed == "") {
