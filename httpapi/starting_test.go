@@ -28,8 +28,8 @@ func TestReads_FailWhileStarting(t *testing.T) {
 		}
 		t.Run(rt.Method+" "+rt.Path, func(t *testing.T) {
 			for range 2 { // A connection's second request may take another code path.
-				req, err := http.NewRequest(rt.Method, base+strings.Replace(rt.Path, "{id:.+}", "e", 1)+"?instance_id=a",
-					strings.NewReader(readBodies[rt.Path]))
+				target := base + strings.Replace(rt.Path, "{id:.+}", "e", 1) + "?instance_id=a"
+				req, err := http.NewRequest(rt.Method, target, strings.NewReader(readBodies[rt.Path]))
 				must(t, err)
 				req.Header.Set("Content-Type", "application/json")
 				resp, err := http.DefaultClient.Do(req)
