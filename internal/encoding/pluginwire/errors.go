@@ -1,9 +1,30 @@
 package pluginwire
 
+import (
+	"slices"
+	"strings"
+)
+
 // A worker's error is only a text, so kvctrl recognizes these errors of the plugin by a phrase. The phrases are part of
 // the protocol: released replicas and plugins rely on them, so they must not be reworded.
 const (
 	PhraseNoRoom             = "no room in"                                // a CPU cache cannot hold the chunks
 	PhraseTransferUnfinished = "did not finish the transfer"               // a move's destination stopped responding
 	PhrasePeerSilent         = "does not respond; nothing was transferred" // it never responded
+	PhraseIncompatible       = "cannot use the chunks"                     // see IsIncompatible
 )
+
+// incompatiblePhrases has PhraseIncompatible, and the phrases that version 0.13 of the plugin uses instead.
+var incompatiblePhrases = []string{
+	PhraseIncompatible,
+	"stored nothing: it runs ",
+	"stored nothing: its chunks have the shape",
+	"stored nothing: it computes other keys",
+	"has no engine plugin, or one older than",
+}
+
+// IsIncompatible reports whether a move's error says that the engines cannot use each other's chunks, for example
+// because they differ in their models, weights, hashes or plugins. Both engines may be healthy.
+func IsIncompatible(workerError string) bool {
+	return slices.ContainsFunc(incompatiblePhrases, func(p string) bool { return strings.Contains(workerError, p) })
+}
