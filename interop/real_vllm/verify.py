@@ -18,8 +18,10 @@ from real_vllm.outputs import HIT, SUFFIX, CheckFailed, eventually, expect
 from real_vllm.variants import Variants
 from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, Server, VerifyFixture, blocked
 
-PASSED, MOVED = "index passed, hit passed", "index passed, hit passed, move passed"
-WRONG_HIT, NO_CHECK = "index passed, hit failed", "server inconclusive"
+HITS = "hit passed, partial passed"
+PASSED, MOVED = f"index passed, {HITS}", f"index passed, {HITS}, move passed"
+WRONG_HIT, WRONG_PART, NO_CHECK = "index passed, hit failed", "index passed, hit passed, partial failed", "server inconclusive"
+BOTH_PARTS = "on a prompt's beginning and on its rest"  # in the detail of the partial check
 API_KEY = "key-of-vllm-b"
 BUSY_RUNS, PARALLEL_RUNS = 20, 4
 COPY_SECONDS = 150  # how long the CLI waits for a command
@@ -39,7 +41,7 @@ class VerifyTest:
         """The second engine has an API key, and lacks vLLM's prefix cache."""
         with self._fixture.running("vllm-a", self._model) as a, \
                 self._fixture.running("vllm-b", self._model, "--no-enable-prefix-caching", "--api-key", API_KEY) as b:
-            self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, MOVED)
+            self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, MOVED, details=(BOTH_PARTS, "which may be off"))
             self._check_isolation(a.url, self._fixture.is_indexed)
             self._beside_traffic(a.url)
             self._damage(a, b)
@@ -53,9 +55,9 @@ class VerifyTest:
     def not_indexed(self) -> None:
         """The hit check still works if the index check fails."""
         with self._fixture.running("vllm-other-seed", self._model, seed="4711") as server:
-            self._fixture.verify(server.url).expect("index failed, hit passed", advice="PYTHONHASHSEED")
+            self._fixture.verify(server.url).expect(f"index failed, {HITS}", advice="PYTHONHASHSEED")
         with self._fixture.running("vllm-unregistered", self._model, is_registered=False) as server:
-            self._fixture.verify(server.url).expect("index failed, hit passed", advice="enable_controller")
+            self._fixture.verify(server.url).expect(f"index failed, {HITS}", advice="enable_controller")
 
     def two_ranks(self) -> None:
         with self._fixture.running("vllm-ranks", Model(self._launcher.installation.two_rank_model, ranks=2)) as server:
@@ -81,7 +83,7 @@ class VerifyTest:
         def is_indexed(tokens: list[int], tenant: str) -> bool:
             return NODES[0].server_id in fixture.kvctrld("lookup", "--tokens=" + ",".join(map(str, tokens)), f"--salt={tenant}").stdout
 
-        self._fixture.verify(*urls, replicas=replicas).expect(PASSED, PASSED)
+        self._fixture.verify(*urls, replicas=replicas).expect(PASSED, PASSED, details=(BOTH_PARTS,))
         self._check_isolation(urls[0], is_indexed)
         fixture.restart_routers(ROUND_ROBIN)
         self._fixture.verify(router_url(ROUND_ROBIN), replicas=replicas).expect(NO_CHECK, advice="not that of a router")
@@ -89,6 +91,8 @@ class VerifyTest:
     def _damage(self, a: Server, b: Server) -> None:
         with a.damage.enabled("damage-chunk-0"), b.damage.enabled(f"damage-chunk-{CHUNK_TOKENS}"):
             self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(WRONG_HIT, WRONG_HIT, advice="out of service")
+        with a.damage.enabled("damage-continuations"):
+            self._fixture.verify(a.url).expect(WRONG_PART, advice="out of service", details=("continues vLLM's own cache",))
         with b.damage.enabled("damage-transfers"):
             self._fixture.verify(a.url, b.url, api_key=API_KEY).expect(MOVED, f"{PASSED}, move failed", advice="Do not move")
 

@@ -52,13 +52,14 @@ class Verification:
             raise CheckFailed(f"kvctrld verify exited with {result.returncode}: {result.stdout}{result.stderr}")
         return Verification(engines, seconds)
 
-    def expect(self, *wanted: str, advice: str = "", quiet: bool = False) -> None:
-        """Compares each engine's results, as in "index passed, hit failed", and looks for a text in the advice."""
+    def expect(self, *wanted: str, advice: str = "", details: tuple[str, ...] = (), quiet: bool = False) -> None:
+        """Compares each engine's results, as in "index passed, hit failed", and looks for texts in the advice and the details."""
         got = [", ".join(f"{check['name']} {check['result']}" for check in engine["checks"] if check["result"] != "skipped")
                for engine in self.engines]
         checks = [check for engine in self.engines for check in engine["checks"]]
-        if got != list(wanted) or not any(advice in check.get("advice", "") for check in checks):
-            raise CheckFailed(f"got {json.dumps(self.engines, indent=1)}, want {wanted} and the advice {advice!r}")
+        has_details = all(any(text in check["detail"] for check in checks) for text in details)
+        if got != list(wanted) or not has_details or not any(advice in check.get("advice", "") for check in checks):
+            raise CheckFailed(f"got {json.dumps(self.engines, indent=1)}, want {wanted}, the advice {advice!r} and the details {details}")
         if not quiet:
             distances = ", ".join(f"{check['distance']:.2f}" for check in checks if "distance" in check)
             print(f"    in {self.seconds:.0f} s: {'; '.join(got)}" + (f" (distances {distances})" if distances else ""), flush=True)

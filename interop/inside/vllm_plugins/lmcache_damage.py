@@ -2,9 +2,10 @@
 
 It acts only if the engine's directory has the file damageable at the start, and then while it has one of these:
 
-    damage-chunk-N      in every load, the chunk that begins at token N
-    damage-rank-N       every chunk that rank N loads
-    damage-transfers    every chunk that arrives from a peer
+    damage-chunk-N        in every load, the chunk that begins at token N
+    damage-continuations  every chunk of a load that continues a prefix in vLLM's own cache
+    damage-rank-N         every chunk that rank N loads
+    damage-transfers      every chunk that arrives from a peer
 """
 
 from collections.abc import Callable
@@ -28,8 +29,9 @@ def allow_damaged_loads() -> None:
 
     def damaging(load: Callable[..., None], rank: int) -> Callable[..., None]:
         def batched_to_gpu(chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
+            damages_all = Path(f"damage-rank-{rank}").exists() or (0 not in starts and Path("damage-continuations").exists())
             for chunk, start in zip(chunks, starts):
-                if Path(f"damage-chunk-{start}").exists() or Path(f"damage-rank-{rank}").exists():
+                if damages_all or Path(f"damage-chunk-{start}").exists():
                     replace(chunk, start)
             load(chunks, starts, ends, **request)
 

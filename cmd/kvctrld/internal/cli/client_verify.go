@@ -27,8 +27,9 @@ func newVerify() *clientCommand {
 	c := newClientCommand("verify URL...", "check that vLLM servers give the same answers from the cache",
 		func(c *clientCommand, args []string) error { return c.verify(args, noMove) })
 	c.Long = "Checks running vLLM servers, in either of LMCache's modes. For each engine, it stores a few random " +
-		"prompts, looks them up, and checks that the model's output is the same when LMCache serves them. It also " +
-		"copies them between in-process engines that have P2P and the same model, and checks the output there.\n\n" +
+		"prompts, looks them up, and checks that the model's output is the same when LMCache serves all or part of " +
+		"them. It also copies them between in-process engines that have P2P and the same model, and checks the " +
+		"output there.\n\n" +
 		"It is safe in production: it sends a few dozen short requests to each engine, one at a time, and deletes " +
 		"nothing. If the servers have an API key, set VLLM_API_KEY.\n\n" +
 		"The exit code is 0 if every engine has passed, and 1 if a check has failed or is inconclusive."
@@ -51,7 +52,7 @@ func (c *clientCommand) verify(args []string, noMove bool) error {
 
 	var mu sync.Mutex
 	line := progressLine{stdout: unescaped(c.OutOrStdout())}
-	report, err := verify.Run(c.Context(), verify.Options{
+	report, interruption := verify.Run(c.Context(), verify.Options{
 		URLs: urls, APIKey: strings.TrimSpace(os.Getenv("VLLM_API_KEY")), Cluster: verifyCluster{c}, NoMove: noMove,
 		Timeout: c.timeout,
 		Progress: func(step string) {
@@ -65,13 +66,13 @@ func (c *clientCommand) verify(args []string, noMove bool) error {
 		},
 	})
 	line.clear()
-	if err != nil {
-		return err
-	}
 	if c.jsonOutput {
 		err = printJSON(c.OutOrStdout(), report)
 	} else {
 		printVerification(c.OutOrStdout(), report)
+	}
+	if interruption != nil {
+		return errInterrupted
 	}
 	return errors.Join(err, verificationError(report))
 }
@@ -94,40 +95,63 @@ func parseEngineURLs(args []string) (urls []string, err error) {
 	return urls, nil
 }
 
+// verificationResults are the results of engines, from best to worst.
+var verificationResults = []verify.Result{verify.Passed, verify.Inconclusive, verify.Failed}
+
+// printVerification prints the worst engines last, where they remain on the screen, and then the count of each result.
 func printVerification(w io.Writer, report verify.Report) {
-	for i, engine := range report.Engines {
-		if i > 0 {
-			fmt.Fprintln(w)
-		}
-		name := engine.Name()
-		if engine.Model != "" {
-			name += " (" + engine.Model + ")"
-		}
-		fmt.Fprintf(w, "%s: %s\n", name, engine.Result)
-		width := 0
-		for _, check := range engine.Checks {
-			width = max(width, len(check.Result))
-		}
-		for _, check := range engine.Checks {
-			fmt.Fprintf(w, "  %-6s %-*s  %s\n", check.Name, width, check.Result, routesToCommands(check.Detail))
-			if check.Advice != "" {
-				fmt.Fprintf(w, "  %-6s %-*s  %s\n", "", width, "", routesToCommands(check.Advice))
+	var counts []string
+	for _, result := range verificationResults {
+		count := 0
+		for _, engine := range report.Engines {
+			if engine.Result == result {
+				printVerifiedEngine(w, engine)
+				count++
 			}
 		}
+		if count > 0 || result == verify.Passed {
+			counts = append(counts, fmt.Sprint(count, " ", result))
+		}
 	}
+	fmt.Fprintf(w, "Engines: %s\n", strings.Join(counts, ", "))
 }
 
-// verificationError returns nil if every engine has passed.
-func verificationError(report verify.Report) error {
-	counts := map[verify.Result]int{}
-	for _, engine := range report.Engines {
-		counts[engine.Result]++
+func printVerifiedEngine(w io.Writer, engine verify.EngineReport) {
+	name := engine.Name()
+	if engine.Model != "" {
+		name += " (" + engine.Model + ")"
 	}
-	if counts[verify.Passed] == len(report.Engines) {
+	fmt.Fprintf(w, "%s: %s\n", name, engine.Result)
+	width := 0
+	for _, check := range engine.Checks {
+		width = max(width, len(check.Result))
+	}
+	for _, check := range engine.Checks {
+		fmt.Fprintf(w, "  %-7s  %-*s  %s\n", check.Name, width, check.Result, routesToCommands(check.Detail))
+		if check.Advice != "" {
+			fmt.Fprintf(w, "  %-7s  %-*s  %s\n", "", width, "", routesToCommands(check.Advice))
+		}
+	}
+	fmt.Fprintln(w)
+}
+
+// verificationError names the first few engines that have not passed. It returns nil if there is none.
+func verificationError(report verify.Report) error {
+	const maxNames = 5
+	var names []string
+	for _, engine := range report.Engines {
+		if engine.Result != verify.Passed {
+			names = append(names, engine.Name())
+		}
+	}
+	if len(names) == 0 {
 		return nil
 	}
-	return fmt.Errorf("not every engine has passed: %d passed, %d failed, %d inconclusive",
-		counts[verify.Passed], counts[verify.Failed], counts[verify.Inconclusive])
+	list := strings.Join(names[:min(len(names), maxNames)], ", ")
+	if len(names) > maxNames {
+		list += fmt.Sprintf(" and %d more", len(names)-maxNames)
+	}
+	return fmt.Errorf("not every engine has passed: see %s", list)
 }
 
 // verifyCluster implements verify.Cluster. Its requests end with the command's context.

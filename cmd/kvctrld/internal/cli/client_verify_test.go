@@ -31,7 +31,7 @@ func startHealthyVLLM(t *testing.T) string {
 		} else if _, ok := stored.Load(string(request.Prompt)); ok {
 			loaded = 512
 		} else {
-			logprob = -2
+			logprob = -2 // also for the first half of a stored prompt, which this engine misses
 		}
 		fmt.Fprintf(w, `{"data": [{"id": "llama"}], "choices": [{"logprobs": {"top_logprobs": [{"a": %d}]}}],
 			"kv_transfer_params": {"kvctrl_verify": {"process": "1", "instance_id": "vllm-a", "loaded_tokens": %d}}}`,
@@ -50,10 +50,13 @@ func TestVerify(t *testing.T) {
 
 	code, stdout, stderr := kvctrld("verify", engine+"/v1/", engine, "--no-move", "--addr", cluster.URL)
 	want := engine + " (llama): passed\n" +
-		"  index  passed   lookups find the prompts on vllm-a\n" +
-		"  hit    passed   the output is the same after a cache hit (distance 0.00); first token in "
+		"  index    passed   lookups find the prompts on vllm-a\n" +
+		"  hit      passed   the output is the same after a cache hit (distance 0.00); first token in "
 	if code != 0 || !strings.HasPrefix(stdout, want) || !strings.Contains(stderr, "checking "+engine+" (1 of 1)") {
 		t.Errorf("got exit code %d and\n%s%s\nwant 0 and\n%s", code, stdout, stderr, want)
+	}
+	if !strings.HasSuffix(stdout, "\n\nEngines: 1 passed\n") {
+		t.Errorf("the output does not end with the count:\n%s", stdout)
 	}
 	if !strings.Contains(cluster.requests[0], `"cache_salt":"kvctrl-verify"`) {
 		t.Errorf("the lookup has no scope: %s", cluster.requests[0])
@@ -69,6 +72,12 @@ func TestVerify(t *testing.T) {
 			fmt.Sprint(report.Engines) != want {
 			t.Errorf("got exit code %d and\n%s%s\nwant 1 and %s", code, stdout, stderr, want)
 		}
+	}
+
+	_, stdout, stderr = kvctrld("verify", dead, engine, "--no-move", "--addr", cluster.URL)
+	if !strings.HasPrefix(stdout, engine) || !strings.HasSuffix(stdout, "Engines: 1 passed, 1 inconclusive\n") ||
+		!strings.HasSuffix(stderr, "not every engine has passed: see "+dead+"\n") {
+		t.Errorf("got\n%s%s\nwant the dead engine last, the counts, and its name in the error", stdout, stderr)
 	}
 
 	for _, args := range [][]string{{}, {""}, {","}, {engine, "ftp://host"}, {engine, "--addr", "ftp://host"}} {

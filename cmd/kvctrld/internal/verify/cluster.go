@@ -45,5 +45,5 @@ func explainQuery(err error) *finding {
 	if status := asClusterError(err).Status; status == http.StatusUnauthorized || status == http.StatusForbidden {
 		advice = "Use an API token that has the role operate, or the role read with --no-move."
 	}
-	return doubt(advice, "cannot query kvctrl: %v", err)
+	return doubt("cannot query kvctrl: %v", err).advise(advice)
 }

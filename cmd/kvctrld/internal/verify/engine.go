@@ -18,10 +18,7 @@ import (
 // that consists of Tenant, a dot and any text, whereas vLLM keeps those salts apart.
 const Tenant = "kvctrl-verify"
 
-const (
-	completionsPath = "/v1/completions"
-	defaultLogprobs = 20 // vLLM's default for --max-logprobs
-)
+const defaultLogprobs = 20 // vLLM's default for --max-logprobs
 
 // engine is the state of the checks of one engine. Only one goroutine at a time uses it.
 type engine struct {
@@ -34,25 +31,29 @@ type engine struct {
 	// From the responses.
 	hasResponded bool
 	usesMPServer bool
-	process      string // identifies the engine if it has the current plugin, and is "" otherwise
-	ownID        string // the instance ID of an in-process engine with the current plugin
+	process      string // identifies an engine with the plugin
+	ownID        string // the instance ID of an in-process engine with the plugin
 	isSeveral    bool   // the URL has turned out to lead to several engines
 
 	// From the index.
 	holder       holder
-	profiles     []string // the hash profiles under which the prompts are found, several of which may be equivalent
 	hasCPUCache  bool
+	chunkSize    int
 	prefixTokens int // the length of a prompt without its ending: a whole number of chunks
 
 	trial  *trial // the prompts that it has stored most recently
 	checks []Check
 }
 
+// hasPlugin reports whether the engine has version 0.13 or later of the plugin, which reports on each request.
+func (e *engine) hasPlugin() bool { return e.process != "" }
+
 // request is a prompt, and the way in which the caches must treat it.
 type request struct {
 	tokens []int64
 	salt   string
 	stores bool // LMCache may store the prompt
+	local  int  // the tokens at the beginning that vLLM's own cache should serve
 	// isPrivate keeps LMCache from serving the prompt even if the engine ignores salts, as an unmodified one does.
 	isPrivate bool
 }
@@ -64,6 +65,16 @@ func storing(tokens []int64) request { return request{tokens: tokens, salt: Tena
 func loading(tokens []int64) request {
 	return request{tokens: tokens, salt: Tenant + "." + rand.Text()}
 }
+
+// continuing returns a request that shares its first tokens with an earlier one, which has left them in vLLM's own
+// cache. LMCache has to serve the rest.
+func continuing(earlier request, tokens []int64, shared int) request {
+	return request{tokens: tokens, salt: earlier.salt, local: shared}
+}
+
+// unshared returns the first request for a prompt that begins like a stored one, under a tenant that stores nothing.
+// The salt is constant, because an MP server keeps metrics for each one that it has seen.
+func unshared(tokens []int64) request { return request{tokens: tokens, salt: Tenant + "-reference"} }
 
 // bypassing returns a request that LMCache neither serves nor stores. vLLM's own cache serves a repetition of it.
 func bypassing(tokens []int64) request {
@@ -130,7 +141,7 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 	if mp := response.Connector.MP; mp != nil {
 		e.usesMPServer, result.loaded = true, &mp.Loaded
 	}
-	if !r.isPrivate { // The plugin reports only on requests in the scope of Tenant.
+	if r.salt == Tenant || strings.HasPrefix(r.salt, Tenant+".") { // The plugin reports only on these.
 		e.isSeveral = e.isSeveral || e.hasResponded && e.process != plugin.Process
 		e.hasResponded, e.process, e.ownID = true, plugin.Process, plugin.Instance
 	}
@@ -146,55 +157,64 @@ func (e *engine) compute(ctx context.Context, r request) (completion, *finding) 
 	return result, e.checkIsSingle()
 }
 
-// load sends a stored prompt again, and finds out whether LMCache has served it.
-func (e *engine) load(ctx context.Context, tokens []int64) (completion, distance.Load, *finding) {
-	needsCounters := e.process == "" && !e.usesMPServer
+// load sends a request for stored chunks, and finds out whether LMCache has served them. damaged is the advice if the
+// engine's error shows that they are damaged.
+func (e *engine) load(ctx context.Context, r request, damaged string) (completion, distance.Load, *finding) {
+	needsCounters := !e.hasPlugin() && !e.usesMPServer
 	var before counters
 	if needsCounters {
 		before = e.readCounters(ctx)
 	}
-	result, err := e.complete(ctx, loading(tokens))
+	result, err := e.complete(ctx, r)
 	// The same request has just succeeded without the cache.
 	const failed = "a request for a cached prompt failed: %v"
 	switch refusal := asStatusError(err); {
 	case strings.Contains(refusal.message, "Out of range float"): // vLLM cannot encode the NaN of a wrong cache.
-		return result, 0, failure(e.damageAdvice(), failed, err)
+		return result, 0, failure(failed, err).advise(damaged)
 	case refusal.status == http.StatusInternalServerError:
-		return result, 0, failure("See the engine's log for the cause, such as a failed load, and run verify again. "+
-			"If the error persists, take the engine out of service.", failed, err)
+		return result, 0, failure(failed, err).
+			advise("See the engine's log for the cause, such as a failed load, and run verify again. " +
+				"If the error persists, take the engine out of service.")
 	}
 	if err != nil {
 		return result, 0, e.explain(completionsPath, err)
 	}
-	loaded := bounds{0, len(tokens)}
+	loaded := bounds{0, len(r.tokens)}
 	switch {
 	case result.loaded != nil:
 		loaded = bounds{*result.loaded, *result.loaded}
 	case needsCounters:
 		after := e.readCounters(ctx)
-		loaded = loadedBetween(before, after, len(tokens))
+		loaded = loadedBetween(before, after, len(r.tokens))
 		// If a proxy has removed the salt, cached counts the hits of vLLM's own cache.
 		if before.ranks > 0 && after.hits-before.hits >= float64(result.cached) {
 			loaded.atLeast = max(loaded.atLeast, result.cached)
 		}
 	}
-	// Some engines compute the last block again, so a load need not cover the whole prefix.
-	switch half := (len(tokens) - endingTokens) / 2; {
-	case loaded.atLeast > half:
-		return result, distance.Loaded, e.checkIsSingle()
-	case loaded.atMost <= half:
-		return result, distance.NotLoaded, e.checkIsSingle()
+	return result, r.classify(loaded), e.checkIsSingle()
+}
+
+// classify decides whether LMCache has served the request as intended. Some engines compute the last block of a hit
+// again, so the numbers need not be exact.
+func (r request) classify(loaded bounds) distance.Load {
+	switch intended := len(r.tokens) - endingTokens - r.local; {
+	case r.local > 0 && loaded.atLeast > intended+r.local/2: // vLLM's own cache is off, or has lost its part.
+		return distance.NotLoaded
+	case loaded.atLeast > intended/2:
+		return distance.Loaded
+	case loaded.atMost <= intended/2:
+		return distance.NotLoaded
 	}
-	return result, distance.MaybeLoaded, e.checkIsSingle()
+	return distance.MaybeLoaded
 }
 
 func (e *engine) checkIsSingle() *finding {
 	if !e.isSeveral {
 		return nil
 	}
-	return doubt("Pass the URL of each vLLM server, not that of a router or a load balancer. A server with "+
-		"data-parallel ranks needs its /metrics, which list them.",
-		"the requests have reached several engines, or the engine has restarted")
+	return doubt("the requests have reached several engines, or the engine has restarted").
+		advise("Pass the URL of each vLLM server, not that of a router or a load balancer. A server with " +
+			"data-parallel ranks needs its /metrics, which list them.")
 }
 
 var logprobsLimit = regexp.MustCompile(`logprobs.* max allowed: (\d+)`)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"hash/maphash"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -27,9 +28,10 @@ type fakeCluster struct {
 func newFakeCluster(engines ...*fakeEngine) *fakeCluster {
 	for i, e := range engines {
 		e.id = cmp.Or(e.id, string(rune('a'+i)))
+		e.name, e.hasState, e.seed = cmp.Or(e.name, "base"), map[string]bool{}, maphash.MakeSeed()
 		e.model, e.profile = cmp.Or(e.model, "llama"), cmp.Or(e.profile, "seed=0")
 		e.chunkSize, e.maxTokens, e.maxTop = cmp.Or(e.chunkSize, 256), cmp.Or(e.maxTokens, 8192), cmp.Or(e.maxTop, 20)
-		e.vocabulary, e.own, e.stored = cmp.Or(e.vocabulary, 32000), map[string]bool{}, map[string]float64{}
+		e.vocabulary, e.own, e.stored = cmp.Or(e.vocabulary, 32000), map[uint64]bool{}, map[string]float64{}
 	}
 	return &fakeCluster{engines: engines}
 }
@@ -64,6 +66,9 @@ func (e *fakeEngine) indexed(tokens []int64) int {
 func (c *fakeCluster) DiagnoseEngines(tokens []int64, _ string) (d httpapi.Diagnosis, err error) {
 	for _, e := range c.engines {
 		length, location := e.indexed(tokens), cpuCache
+		if length == 0 && !e.mp && c.reason != "profile_mismatch" {
+			d.Profiles = append(d.Profiles, promptkeys.Finding{ChunkSize: e.chunkSize, Tried: true})
+		}
 		if length == 0 || e.mp {
 			continue
 		}
@@ -83,6 +88,9 @@ func (c *fakeCluster) DiagnoseEngines(tokens []int64, _ string) (d httpapi.Diagn
 
 func (c *fakeCluster) DiagnoseServers(tokens []int64) (d api.Diagnosis, err error) {
 	for _, e := range c.engines {
+		if e.mp {
+			d.ChunkSize = e.chunkSize
+		}
 		if length := e.indexed(tokens); length > 0 && e.mp {
 			err = json.Unmarshal(fmt.Appendf(nil, `{"chunk_size": %d, "holders": [{"instance_id": %q, "tokens": %d}]}`,
 				e.chunkSize, e.id, length), &d)

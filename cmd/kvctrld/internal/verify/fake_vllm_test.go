@@ -3,6 +3,7 @@ package verify
 import (
 	"encoding/json"
 	"fmt"
+	"hash/maphash"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -12,33 +13,52 @@ import (
 	"testing"
 )
 
+const blockTokens = 16
+
+// block is what vLLM hashes.
+type block struct {
+	parent uint64
+	salt   string
+	tokens [blockTokens]int64
+}
+
 // fakeEngine imitates vLLM with LMCache. Its zero value is a healthy in-process engine with the current plugin.
 type fakeEngine struct {
 	// Settings.
-	id, model, apiKey, profile      string
-	chunkSize, maxTokens, maxTop    int
-	vocabulary                      int64
-	mp, noP2P, noPrefixCache        bool
-	unmodified, oldPlugin           bool
-	noMetrics, details, diskOnly    bool
-	unregistered, silent, dropsSalt bool
+	id, name, model, apiKey, profile string
+	chunkSize, maxTokens, maxTop     int
+	vocabulary                       int64
+	mp, noP2P, noPrefixCache         bool
+	unmodified, oldPlugin            bool
+	noMetrics, details, diskOnly     bool
+	unregistered, silent, dropsSalt  bool
+	// A hybrid model has a recurrent state only at the end of a stored prompt. Without separateGroups, its MP server
+	// serves an empty one elsewhere.
+	hybrid, separateGroups bool
+	minRetrieve            int // LMCache's min_retrieve_tokens
+	recomputed             int // the tokens at the end of a hit in vLLM's own cache that it computes again
 
 	// Faults.
 	damage        func(load int) float64 // how wrong the nth load is, from 0 to 1
 	damagesCopies bool
+	// partDamage returns how wrong the load of some tokens is.
+	partDamage    func(start, end int) float64
 	noise         float64 // of every request but those that store
 	kernelNoise   float64 // of every request that hits either cache
 	constant      bool    // the output does not depend on the prompt
 	busy          bool    // other requests miss LMCache all the time
 	loadStatus    int     // the response to a load
 	storesNothing bool
+	onRequest     func(count int) // is called before it responds to a completion
 
 	inFlight      atomic.Int32
 	wasOverlapped atomic.Bool
 
 	mu              sync.Mutex
-	own             map[string]bool    // vLLM's cache
+	seed            maphash.Seed
+	own             map[uint64]bool    // vLLM's cache
 	stored          map[string]float64 // LMCache's prefixes, and how wrong each is
+	hasState        map[string]bool    // the prefixes at which a stored prompt has ended
 	queries, hits   int
 	loads, requests int
 }
@@ -76,6 +96,12 @@ func (e *fakeEngine) held(scope string, tokens []int64) (length int, damage floa
 		}
 		length, damage = length+e.chunkSize, d
 	}
+	for e.hybrid && length > 0 && !e.hasState[prefixKey(scope, tokens[:length])] {
+		if !e.separateGroups {
+			return length, 1
+		}
+		length -= e.chunkSize
+	}
 	return length, damage
 }
 
@@ -84,6 +110,20 @@ func (e *fakeEngine) store(scope string, tokens []int64, damage float64) {
 	for end := e.chunkSize; end <= len(tokens); end += e.chunkSize {
 		e.stored[prefixKey(scope, tokens[:end])] = damage
 	}
+	e.hasState[prefixKey(scope, tokens[:len(tokens)/blockTokens*blockTokens])] = true
+}
+
+// useOwnCache returns the length of the prefix that vLLM's cache serves, and adds the prompt. e.mu must be held.
+func (e *fakeEngine) useOwnCache(salt string, tokens []int64) (length int) {
+	var key uint64 // Block hashes are chained.
+	for end := blockTokens; end < len(tokens) && !e.noPrefixCache; end += blockTokens {
+		key = maphash.Comparable(e.seed, block{key, salt, [blockTokens]int64(tokens[end-blockTokens:])})
+		if e.own[key] {
+			length = end
+		}
+		e.own[key] = true
+	}
+	return max(length-e.recomputed, 0)
 }
 
 func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -97,8 +137,8 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case strings.HasPrefix(r.URL.Path, "/v1") && e.apiKey != "" && r.Header.Get("Authorization") != "Bearer "+e.apiKey:
 		http.Error(w, `{"error": "Unauthorized"}`, http.StatusUnauthorized)
 	case r.URL.Path == "/v1/models":
-		fmt.Fprintf(w, `{"data": [{"id": "sql", "parent": "base"}, {"id": "base", "root": %q, "max_model_len": %d}]}`,
-			e.model, e.maxTokens)
+		fmt.Fprintf(w, `{"data": [{"id": "sql", "parent": "base"}, {"id": %q, "root": %q, "max_model_len": %d}]}`,
+			e.name, e.model, e.maxTokens)
 	case r.URL.Path == "/tokenize":
 		fmt.Fprint(w, `{"tokens": [2]}`)
 	case r.URL.Path == "/metrics" && !e.noMetrics:
@@ -128,7 +168,7 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, fmt.Sprintf(`{"error": {"message": %q}}`, message), status)
 	}
 	switch err := json.NewDecoder(r.Body).Decode(&request); {
-	case err != nil || request.Model != "base" || request.Prompt[0] != 2 || len(request.Prompt) >= e.maxTokens:
+	case err != nil || request.Model != e.name || request.Prompt[0] != 2 || len(request.Prompt) >= e.maxTokens:
 		refuse(http.StatusBadRequest, "invalid request")
 		return
 	case slices.Max(request.Prompt) >= e.vocabulary:
@@ -140,19 +180,23 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	e.requests++
+	if e.onRequest != nil {
+		e.onRequest(e.requests)
+	}
 	if e.dropsSalt {
 		request.Salt = ""
 	}
 	tokens, scope := request.Prompt, e.scope(request.Salt, request.Parameters["lmcache.tag.kvctrl"])
-	local, loaded, wrong := 0, 0, 0.0
-	if e.own[prefixKey(request.Salt, tokens)] && !e.noPrefixCache {
-		local = len(tokens) - endingTokens
-	} else if length, damage := e.held(scope, tokens); length > 0 {
+	local, loaded, wrong := e.useOwnCache(request.Salt, tokens), 0, 0.0
+	if length, damage := e.held(scope, tokens); length-local > e.minRetrieve {
 		if e.loadStatus != 0 {
 			refuse(e.loadStatus, "no luck")
 			return
 		}
-		loaded, wrong = length, wrong+damage
+		loaded, wrong = length-local, wrong+damage
+		if e.partDamage != nil {
+			wrong += e.partDamage(local, length)
+		}
 		e.loads++
 		if e.damage != nil {
 			wrong += e.damage(e.loads)
@@ -161,7 +205,6 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 	if local+loaded > 0 {
 		wrong += e.kernelNoise
 	}
-	e.own[prefixKey(request.Salt, tokens)] = true
 	e.queries, e.hits = e.queries+len(tokens)-local, e.hits+loaded
 	skips := !e.mp && request.Parameters["lmcache.skip_save"] == true ||
 		e.mp && request.Parameters["lmcache.max_offload_tokens"] == 0.0

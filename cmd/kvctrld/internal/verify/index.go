@@ -26,10 +26,7 @@ type holder struct {
 	isMPServer bool
 	tokens     int
 	chunkSize  int
-
-	// Only for an in-process engine.
-	profile  string // its hash profile
-	inMemory bool   // its CPU cache has all full chunks
+	inMemory   bool // it is an in-process engine whose CPU cache has all full chunks
 }
 
 // search is the result of looking a prompt up.
@@ -37,6 +34,8 @@ type search struct {
 	holders []holder
 	// chunkSize is the cluster's best guess if there is no holder, and 0 if it has none.
 	chunkSize int
+	// The range of the chunk sizes that lookups of in-process engines try.
+	minTried, maxTried int
 }
 
 func (s search) isInMemory() bool {
@@ -50,6 +49,10 @@ func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
 	if !e.usesMPServer {
 		diagnosis, err := v.Cluster.DiagnoseEngines(tokens, "")
 		for _, p := range diagnosis.Profiles {
+			if p.Tried {
+				s.minTried = min(cmp.Or(s.minTried, p.ChunkSize), p.ChunkSize)
+				s.maxTried = max(s.maxTried, p.ChunkSize)
+			}
 			// With save_unfull_chunk, a prompt that fills no chunk is found under every size.
 			if len(p.Instances) == 0 || p.FullChunks == 0 {
 				continue
@@ -61,7 +64,7 @@ func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
 				})
 				if p.Tried {
 					s.holders = append(s.holders, holder{instance: hit.Instance, tokens: hit.Tokens,
-						chunkSize: p.ChunkSize, profile: p.Profile, inMemory: inMemory})
+						chunkSize: p.ChunkSize, inMemory: inMemory})
 				}
 			}
 		}
@@ -114,13 +117,17 @@ func (v *verifier) scout(ctx context.Context, e *engine) (missing, fatal *findin
 			return nil, e.explain(completionsPath, err)
 		}
 		if e.logprobs == 0 {
-			return nil, doubt("Restart the engine without --max-logprobs 0.", "the engine returns no log probabilities")
+			return nil, doubt("the engine returns no log probabilities").
+				advise("Restart the engine without --max-logprobs 0.")
 		}
 	}
 	s, missing := v.await(ctx, e, tokens, 1, time.Now().Add(v.IndexWait/3))
 	if missing == nil && len(s.holders) == 0 {
 		// The engine's chunks may be longer than the prompt. The longer one still finds a late event for the first.
-		if length := e.fit(max(largeChunkSize, s.chunkSize)) + endingTokens; length > len(tokens) {
+		length := e.fit(max(largeChunkSize, s.chunkSize, s.maxTried))
+		length -= length % max(s.chunkSize, 1) // A hybrid model may have a state only at the prompt's last block.
+		length += endingTokens
+		if length > len(tokens) {
 			tokens = append(tokens, e.randomTokens(length)[len(tokens):]...)
 			if _, f := e.compute(ctx, storing(tokens)); f != nil {
 				return nil, f
@@ -133,7 +140,7 @@ func (v *verifier) scout(ctx context.Context, e *engine) (missing, fatal *findin
 	} else if missing == nil {
 		missing = v.explainMiss(e, tokens)
 	}
-	return missing, e.choosePrefix(cmp.Or(e.holder.chunkSize, s.chunkSize, defaultChunkSize))
+	return missing, e.choosePrefix(cmp.Or(e.holder.chunkSize, s.chunkSize, s.minTried, defaultChunkSize))
 }
 
 // awaitTrial waits until a lookup finds all prompts of a trial, and checks that one instance has them all.
@@ -155,16 +162,13 @@ func (v *verifier) awaitTrial(ctx context.Context, e *engine, t *trial) *finding
 		common = slices.DeleteFunc(common, func(c holder) bool {
 			return !slices.ContainsFunc(s.holders, func(h holder) bool { return h.instance == c.instance })
 		})
-		if len(common) == 0 && e.process == "" { // The plugin's reports are better evidence.
+		if len(common) == 0 && !e.hasPlugin() { // The plugin's reports are better evidence.
 			e.isSeveral = true
 			return e.checkIsSingle()
 		}
 	}
 	if len(common) > 0 {
 		e.holder = common[0]
-	}
-	for _, h := range common {
-		e.profiles = append(e.profiles, h.profile)
 	}
 	return nil
 }
@@ -180,6 +184,14 @@ func (v *verifier) storeTrial(ctx context.Context, e *engine) (*trial, *finding)
 		e.trial = t
 	}
 	return t, f
+}
+
+// trialFor returns the prompts for one round of a check. The first round uses those that the engine has already stored.
+func (v *verifier) trialFor(ctx context.Context, e *engine, round int) (*trial, *finding) {
+	if round == 0 {
+		return e.trial, nil
+	}
+	return v.storeTrial(ctx, e)
 }
 
 // indexResult returns the result of the index check, which has passed if missing is nil.

@@ -39,9 +39,9 @@ func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
 		if f := e.certainCause(diagnosis.Reasons); f != nil {
 			return f
 		}
-		return failure("Check that the engine is connected to its MP server, that kvctrld instances lists that "+
-			"server, and that it runs with --coordinator-event-reporting. kvctrld status reports other causes.",
-			"no MP server has reported the prompt")
+		return failure("no MP server has reported the prompt").
+			advise("Check that the engine is connected to its MP server, that kvctrld instances lists that " +
+				"server, and that it runs with --coordinator-event-reporting. kvctrld status reports other causes.")
 	}
 	diagnosis, err := v.Cluster.DiagnoseEngines(tokens, e.ownID)
 	if err != nil {
@@ -64,15 +64,15 @@ func (e *engine) certainCause(reasons replica.Reasons) *finding {
 	for _, r := range reasons {
 		switch {
 		case slices.Contains(faults, r.Code), isLimited && slices.Contains(engineFaults, r.Code):
-			return failure(r.Advice, "a lookup does not find the prompt: %s", r.Detail)
+			return failure("a lookup does not find the prompt: %s", r.Detail).advise(r.Advice)
 		case slices.Contains(evictions, r.Code):
-			return doubt(capacityAdvice, "a lookup does not find the whole prompt: %s", r.Detail)
+			return doubt("a lookup does not find the whole prompt: %s", r.Detail).advise(capacityAdvice)
 		case r.Code == "stale_replica", isLimited && r.Code == "syncing":
-			return doubt(r.Advice, "a lookup does not find the prompt: %s", r.Detail)
+			return doubt("a lookup does not find the prompt: %s", r.Detail).advise(r.Advice)
 		}
 	}
 	if e.holder != (holder{}) {
-		return doubt(capacityAdvice, "lookups find only some of the prompts")
+		return doubt("lookups find only some of the prompts").advise(capacityAdvice)
 	}
 	return nil
 }
@@ -80,8 +80,9 @@ func (e *engine) certainCause(reasons replica.Reasons) *finding {
 // explainByWorkers tells an in-process engine that kvctrl does not hear from one whose hashes it cannot compute.
 func explainByWorkers(e *engine, workers httpapi.Workers) *finding {
 	if e.ownID == "" {
-		return failure("If kvctrld instances does not list the engine with any keys: "+registrationAdvice+
-			" If it does: "+hashAdvice, "a lookup does not find the prompt")
+		return failure("a lookup does not find the prompt").
+			advise("If kvctrld instances does not list the engine with any keys: " + registrationAdvice +
+				" If it does: " + hashAdvice)
 	}
 	isKnown, keys := false, int64(0)
 	for _, w := range workers.Workers {
@@ -91,12 +92,12 @@ func explainByWorkers(e *engine, workers httpapi.Workers) *finding {
 	}
 	switch {
 	case !isKnown:
-		return failure(registrationAdvice, "the engine %q has not registered with this cluster", e.ownID)
+		return failure("the engine %q has not registered with this cluster", e.ownID).advise(registrationAdvice)
 	case keys == 0:
-		return failure("Check that its controller_pull_url names the port for cache events (8300 by default), and "+
-			"that it has a CPU cache or a disk. A remote store sends no events.",
-			"the engine %q has registered, but reports no chunks", e.ownID)
+		return failure("the engine %q has registered, but reports no chunks", e.ownID).
+			advise("Check that its controller_pull_url names the port for cache events (8300 by default), and " +
+				"that it has a CPU cache or a disk. A remote store sends no events.")
 	}
-	return failure(hashAdvice+" If the seed is right, check kvctrld status for lost events.",
-		"the engine %q reports chunks, but none that kvctrl can match to the prompt", e.ownID)
+	return failure("the engine %q reports chunks, but none that kvctrl can match to the prompt", e.ownID).
+		advise(hashAdvice + " If the seed is right, check kvctrld status for lost events.")
 }

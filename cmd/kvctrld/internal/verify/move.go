@@ -1,14 +1,13 @@
 package verify
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -25,50 +24,53 @@ func (v *verifier) checkMoves(ctx context.Context, engines []*engine) {
 	var candidates []*engine
 	for _, e := range engines {
 		switch {
-		case e.checks[0].Name == serverCheck:
+		case e.nextCheck() != moveCheck:
 		case v.NoMove:
 			e.skipMove("--no-move is set")
 		case e.usesMPServer || e.holder.isMPServer:
 			e.skipMove("it is checked only between in-process engines")
-		case resultOf(e.checks) != Passed:
+		case worstOf(e.checks) != Passed:
 			e.skipMove("the other checks must pass first")
 		default:
 			candidates = append(candidates, e)
 		}
 	}
-	var workers httpapi.Workers
-	if len(candidates) > 0 {
-		var err error
-		if workers, err = v.Cluster.Workers(); err != nil {
-			for _, e := range candidates {
-				e.checks = append(e.checks, explainQuery(err).check(moveCheck))
-			}
-			return
+	if len(candidates) == 0 || ctx.Err() != nil {
+		return
+	}
+	workers, err := v.Cluster.Workers()
+	if err != nil {
+		for _, e := range candidates {
+			e.record(ctx, explainQuery(err).check(moveCheck))
 		}
+		return
 	}
 	for _, wave := range schedule(groupForMoves(candidates, workers)) {
 		inParallel(wave, func(_ int, r route) {
+			if ctx.Err() != nil {
+				return
+			}
 			v.Progress(fmt.Sprintf("copying from %s to %s", r.source.holder.instance, r.destination.holder.instance))
-			r.destination.checks = append(r.destination.checks, v.checkMove(ctx, r))
+			r.destination.record(ctx, v.checkMove(ctx, r))
 		})
 	}
 }
 
 func (e *engine) skipMove(reason string) {
-	e.checks = append(e.checks, Check{Name: moveCheck, Result: Skipped, Detail: reason})
+	e.checks = append(e.checks, skip("%s", reason).check(moveCheck))
 }
 
-// groupForMoves returns the groups of at least two engines that can use each other's chunks. It skips the check of all
-// other engines.
+// groupForMoves returns the groups of at least two engines that appear to run the same model. It skips the check of
+// all other engines.
 func groupForMoves(engines []*engine, workers httpapi.Workers) [][]*engine {
 	type kind struct {
-		model string
-		ranks int
+		name, path string // Pods often mount different models at the same path.
+		ranks      int
 	}
 	var kinds []kind
 	groups := map[kind][]*engine{}
 	for _, e := range engines {
-		k, hasP2P, hasPlugin := kind{model: cmp.Or(e.model.Path, e.model.Name)}, true, true
+		k, hasP2P, hasPlugin := kind{name: e.model.Name, path: e.model.Path}, true, true
 		for _, w := range workers.Workers {
 			if w.Instance == e.holder.instance {
 				k.ranks++
@@ -117,28 +119,22 @@ func schedule(groups [][]*engine) (waves [3][]route) {
 
 // checkMove checks that the destination gives the source's output for the prompts that are copied to it.
 func (v *verifier) checkMove(ctx context.Context, r route) Check {
-	from, to := r.source.holder, r.destination.holder
-	isShared := func(profile string) bool { return slices.Contains(r.destination.profiles, profile) }
-	if !slices.ContainsFunc(r.source.profiles, isShared) || from.chunkSize != to.chunkSize {
-		const advice = "Give all engines the same PYTHONHASHSEED, hash algorithm, chunk size and version of LMCache."
-		return failure(advice, "%s hashes with %s and chunks of %d, but this engine with %s and chunks of %d",
-			from.instance, from.profile, from.chunkSize, to.profile, to.chunkSize).check(moveCheck)
-	}
+	source := r.source.holder.instance
 	if r.destination.fit(r.source.prefixTokens) < r.source.prefixTokens {
-		return Check{Name: moveCheck, Result: Skipped,
-			Detail: fmt.Sprintf("the prompts of %s exceed this engine's --max-model-len", from.instance)}
+		return skip("the prompts of %s exceed this engine's --max-model-len", source).check(moveCheck)
 	}
-	c, f := r.destination.compare(ctx, func(round int) (*trial, *finding) { return v.copyTrial(ctx, r, round) })
-	if f != nil {
-		return f.check(moveCheck)
-	}
-	return c.check(wording{
-		name: moveCheck, when: "after a copy from " + from.instance,
+	c := comparison{wording: wording{
+		name: moveCheck, when: "after a copy from " + source,
 		damaged: "Do not move prompts between these engines. Check that they have the same versions of LMCache and " +
 			"NIXL, and the same parallelism, and check the network between them. If this repeats, report it as a bug.",
 		noisy:     "Check that both engines have the same weights, and run the command again when they are idle.",
 		notLoaded: "Check that both engines have the same settings, and that this one's cache has room for the copies.",
-	})
+	}}
+	f := r.destination.compare(ctx, &c, func(round int) (*trial, *finding) { return v.copyTrial(ctx, r, round) })
+	if f != nil {
+		return f.check(moveCheck)
+	}
+	return c.check()
 }
 
 // copyTrial copies the prompts of a trial to the destination. The first round uses those that the source has stored
@@ -153,19 +149,11 @@ func (v *verifier) copyTrial(ctx context.Context, r route, round int) (*trial, *
 		var f *finding
 		t, f = v.storeTrial(ctx, r.source)
 		if f != nil {
-			return nil, doubt(f.advice, "the source %s failed: %s", r.source.holder.instance, f.detail)
+			return nil, doubt("the source %s failed: %s", r.source.holder.instance, f.detail).advise(f.advice)
 		}
 	}
 	for _, p := range t.prompts {
-		err := v.copyPrompt(ctx, r, p)
-		// LMCache does not connect again to a peer that has restarted. The plugin's error names the remedy.
-		if err != nil && strings.Contains(err.Error(), "copy a prompt in the other direction") {
-			own := r.destination.trial.prompts
-			if v.copyPrompt(ctx, route{r.destination, r.source}, own[len(own)-1]) == nil {
-				err = v.copyPrompt(ctx, r, p)
-			}
-		}
-		if err != nil {
+		if err := v.copyPrompt(ctx, r, p); err != nil {
 			return nil, explainCopy(r.source.holder.instance, err)
 		}
 	}
@@ -188,16 +176,17 @@ func explainCopy(source string, err error) *finding {
 	const detail = "cannot copy from %s: %v"
 	switch refusal := asClusterError(err); {
 	case refusal.Status == http.StatusForbidden:
-		return doubt("Use an API token that has the role operate, or skip this check with --no-move.",
-			"this API token may not move prompts")
+		return doubt("this API token may not move prompts").
+			advise("Use an API token that has the role operate, or skip this check with --no-move.")
+	case pluginwire.IsIncompatible(refusal.Detail):
+		return skip(detail, source, err)
 	case slices.Contains([]string{"unreachable", "timeout", "not_arrived", "wrong_p2p_address"}, refusal.Code):
-		return failure("Check each engine's p2p_host. The replicas must be able to reach its lmcache_worker_ports, "+
-			"p2p_init_ports and p2p_lookup_ports, and the engines must be able to reach each other on all ports.",
-			detail, source, err)
+		return failure(detail, source, err).
+			advise("Check each engine's p2p_host. The replicas must be able to reach its lmcache_worker_ports, " +
+				"p2p_init_ports and p2p_lookup_ports, and the engines must be able to reach each other on all ports.")
 	case slices.Contains([]string{"worker_error", "partial", "no_effect", "disagree", "bad_answer"}, refusal.Code):
-		return failure("See the logs of both engines. They must be able to reach each other on all ports, and have "+
-			"the same weights, parallelism and KV cache type. If they differ on purpose, verify them separately.",
-			detail, source, err)
+		return failure(detail, source, err).
+			advise("See the logs of both engines. They must be able to reach each other on all ports.")
 	}
-	return doubt("Check kvctrld status, and run the command again.", detail, source, err)
+	return doubt(detail, source, err).advise("Check kvctrld status, and run the command again.")
 }

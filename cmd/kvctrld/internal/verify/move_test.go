@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"net/http"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 )
 
 func TestMove_CopiesFromEachEngineToTheNext(t *testing.T) {
@@ -12,7 +14,7 @@ func TestMove_CopiesFromEachEngineToTheNext(t *testing.T) {
 	for i, r := range cluster.verify(t, Options{}) {
 		expect(t, r, Passed, fmt.Sprintf("move passed: the output is the same after a copy from %c", "daebc"[i]))
 		// These are the figures of the manual.
-		if e := cluster.engines[i]; e.requests != 33 || len(e.stored) != 34 || e.wasOverlapped.Load() {
+		if e := cluster.engines[i]; e.requests != 57 || len(e.stored) != 34 || e.wasOverlapped.Load() {
 			t.Errorf("%s got %d requests, holds %d chunks, and had several at once: %t",
 				e.id, e.requests, len(e.stored), e.wasOverlapped.Load())
 		}
@@ -32,6 +34,7 @@ func TestMove_IsSkipped(t *testing.T) {
 		{&fakeEngine{diskOnly: true}, false, Passed, "the engine has no CPU cache"},
 		{&fakeEngine{unmodified: true}, false, Passed, "without the engine plugin"},
 		{&fakeEngine{model: "qwen"}, false, Passed, "it needs a second engine"},
+		{&fakeEngine{name: "same-path"}, false, Passed, "it needs a second engine"},
 		{&fakeEngine{damage: always(1)}, false, Failed, "the other checks must pass first"},
 	} {
 		cluster := newFakeCluster(tt.engine, &fakeEngine{})
@@ -59,7 +62,7 @@ func TestMove_BlamesTheDestination(t *testing.T) {
 	}{
 		{&fakeEngine{damagesCopies: true}, nil, Failed, "the output is wrong after a copy from a"},
 		{&fakeEngine{}, &ClusterError{Status: 504, Code: "unreachable"}, Failed, "p2p_lookup_ports"},
-		{&fakeEngine{}, &ClusterError{502, "worker_error", "other weights"}, Failed, "other weights See the logs"},
+		{&fakeEngine{}, &ClusterError{502, "worker_error", "transfer failed"}, Failed, "transfer failed See the logs"},
 		{&fakeEngine{}, &ClusterError{Status: 403}, Inconclusive, "the role operate"},
 		{&fakeEngine{}, &ClusterError{Status: 429}, Inconclusive, "run the command again"},
 	} {
@@ -71,9 +74,15 @@ func TestMove_BlamesTheDestination(t *testing.T) {
 	}
 }
 
-func TestMove_FailsBetweenHashProfiles(t *testing.T) {
-	cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{profile: "seed=1"})
-	expect(t, cluster.verify(t, Options{})[1], Failed, "index passed", "move failed", "the same PYTHONHASHSEED")
+func TestMove_IsSkippedBetweenIncompatibleEngines(t *testing.T) {
+	const reason = "the destination stored nothing: it " + pluginwire.PhraseIncompatible + ", because of its weights"
+	for _, code := range []string{"worker_error", "partial"} {
+		cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{})
+		cluster.copyErr = func(string, string) error { return &ClusterError{502, code, reason} }
+		for _, r := range cluster.verify(t, Options{}) {
+			expect(t, r, Passed, "move skipped: cannot copy from", reason)
+		}
+	}
 }
 
 func TestMove_SurvivesOrdinaryEvents(t *testing.T) {
@@ -92,14 +101,6 @@ func TestMove_SurvivesOrdinaryEvents(t *testing.T) {
 					e.mu.Lock()
 					defer e.mu.Unlock()
 					clear(e.stored)
-				}
-				return nil
-			}
-		},
-		"b has restarted": func(c *fakeCluster) func(string, string) error {
-			return func(source, _ string) error {
-				if source == "a" && c.copies.Load() == 0 {
-					return &ClusterError{502, "worker_error", "copy a prompt in the other direction first"}
 				}
 				return nil
 			}

@@ -48,11 +48,11 @@ func (e *engine) fit(tokens int) int {
 // choosePrefix sets the length of the prompts to at least two chunks, or to as many as fit.
 func (e *engine) choosePrefix(chunkSize int) *finding {
 	chunks := max(2, (minPrefixTokens+chunkSize-1)/chunkSize)
-	e.prefixTokens = e.fit(chunks*chunkSize) / chunkSize * chunkSize
+	e.chunkSize, e.prefixTokens = chunkSize, e.fit(chunks*chunkSize)/chunkSize*chunkSize
 	if e.prefixTokens == 0 {
-		return doubt("Raise the engine's --max-model-len, or lower LMCache's chunk size.",
-			"the model's context of %d tokens is too short for a chunk of %d and a few more tokens",
-			e.model.MaxTokens, chunkSize)
+		return doubt("the model's context of %d tokens is too short for a chunk of %d and a few more tokens",
+			e.model.MaxTokens, chunkSize).
+			advise("Raise the engine's --max-model-len, or lower LMCache's chunk size.")
 	}
 	return nil
 }
@@ -76,14 +76,18 @@ func (p prompt) sample(repeated distance.Output, load distance.Load) distance.Sa
 	return distance.Sample{Repeated: distance.Difference(p.reference, repeated), Unrelated: p.unrelated, Load: load}
 }
 
-// newTrial has the engine compute and store new prompts. Each ends with a copy of a different part of itself, so that
-// the model has to look back there.
+// withEnding completes the ith prompt of a trial. Each ends with a copy of a different part of itself, so that the
+// model has to look back there.
+func withEnding(prefix []int64, i int) []int64 {
+	from := (2*i + 1) * max(len(prefix)-endingTokens, 0) / (2 * distance.Prompts)
+	return slices.Concat(prefix, slices.Repeat(prefix[from:], endingTokens)[:endingTokens])
+}
+
+// newTrial has the engine compute and store new prompts.
 func (e *engine) newTrial(ctx context.Context) (*trial, *finding) {
 	t := &trial{prompts: make([]prompt, distance.Prompts)}
 	for i := range t.prompts {
-		prefix := e.randomTokens(e.prefixTokens)
-		from := (2*i + 1) * max(len(prefix)-endingTokens, 0) / (2 * distance.Prompts)
-		tokens := slices.Concat(prefix, slices.Repeat(prefix[from:], endingTokens)[:endingTokens])
+		tokens := withEnding(e.randomTokens(e.prefixTokens), i)
 		first, f := e.compute(ctx, storing(tokens))
 		if f != nil {
 			return nil, f

@@ -42,11 +42,15 @@ func (r EngineReport) Name() string {
 
 // The names of the checks. A report has serverCheck only if the engine's API has kept the other checks from running.
 const (
-	serverCheck = "server"
-	indexCheck  = "index"
-	hitCheck    = "hit"
-	moveCheck   = "move"
+	serverCheck  = "server"
+	indexCheck   = "index"
+	hitCheck     = "hit"
+	partialCheck = "partial"
+	moveCheck    = "move"
 )
+
+// checkOrder lists the checks of a usable engine.
+var checkOrder = []string{indexCheck, hitCheck, partialCheck, moveCheck}
 
 // Check is the outcome of one check. It has advice if it has failed or is inconclusive.
 type Check struct {
@@ -68,20 +72,32 @@ type finding struct {
 	detail, advice string
 }
 
-func failure(advice, format string, args ...any) *finding {
-	return &finding{Failed, fmt.Sprintf(format, args...), advice}
+// failure returns the finding for a fault. It needs advice.
+func failure(format string, args ...any) *finding {
+	return &finding{result: Failed, detail: fmt.Sprintf(format, args...)}
 }
 
-func doubt(advice, format string, args ...any) *finding {
-	return &finding{Inconclusive, fmt.Sprintf(format, args...), advice}
+// doubt returns the finding for a check that could not be made. It needs advice.
+func doubt(format string, args ...any) *finding {
+	return &finding{result: Inconclusive, detail: fmt.Sprintf(format, args...)}
+}
+
+// skip returns the finding for a check that does not apply.
+func skip(format string, args ...any) *finding {
+	return &finding{result: Skipped, detail: fmt.Sprintf(format, args...)}
+}
+
+func (f *finding) advise(advice string) *finding {
+	f.advice = advice
+	return f
 }
 
 func (f *finding) check(name string) Check {
 	return Check{Name: name, Result: f.result, Detail: f.detail, Advice: f.advice}
 }
 
-// resultOf returns the worst result of an engine's checks.
-func resultOf(checks []Check) Result {
+// worstOf returns the worst result of an engine's checks.
+func worstOf(checks []Check) Result {
 	for _, result := range []Result{Failed, Inconclusive, Passed} {
 		if slices.ContainsFunc(checks, func(c Check) bool { return c.Result == result }) {
 			return result

@@ -42,28 +42,33 @@ type Options struct {
 type verifier struct{ Options }
 
 // Run checks the engines, and reports on them in the order of the URLs. It sends one request at a time to each engine.
-// It fails only if ctx ends.
+// It fails only if ctx ends. The report then has the checks that had finished, and no unfinished engine has passed.
 func Run(ctx context.Context, opts Options) (Report, error) {
 	v := &verifier{opts}
 	v.IndexWait = cmp.Or(v.IndexWait, defaultIndexWait)
 
 	byURL := make([][]*engine, len(v.URLs))
-	inParallel(v.URLs, func(i int, url string) { byURL[i] = v.discover(ctx, url) })
+	inParallel(v.URLs, func(i int, url string) {
+		if ctx.Err() == nil {
+			v.Progress(fmt.Sprintf("connecting to %s (%d of %d)", url, i+1, len(v.URLs)))
+		}
+		byURL[i] = v.discover(ctx, url)
+	})
 	engines := slices.Concat(byURL...)
 	inParallel(engines, func(i int, e *engine) {
-		if len(e.checks) == 0 && ctx.Err() == nil {
+		if e.nextCheck() == indexCheck && ctx.Err() == nil {
 			v.Progress(fmt.Sprintf("checking %s (%d of %d)", e.report().Name(), i+1, len(engines)))
-			e.checks = v.checkEngine(ctx, e)
+			v.checkEngine(ctx, e)
 		}
 	})
-	if ctx.Err() != nil {
-		return Report{}, context.Cause(ctx)
-	}
 	failDuplicateIDs(engines)
 	v.checkMoves(ctx, engines)
 
 	var report Report
 	for _, e := range engines {
+		if name := e.nextCheck(); name != "" {
+			e.checks = append(e.checks, doubt("the command was interrupted").advise("Run it again.").check(name))
+		}
 		report.Engines = append(report.Engines, e.report())
 	}
 	return report, context.Cause(ctx)
@@ -77,7 +82,7 @@ func (v *verifier) discover(ctx context.Context, url string) []*engine {
 	var f *finding
 	e.model, f = e.baseModel(ctx)
 	if f != nil {
-		e.checks = []Check{f.check(serverCheck)}
+		e.record(ctx, f.check(serverCheck))
 		return []*engine{&e}
 	}
 	e.start = e.startOfPrompt(ctx, e.model)
@@ -94,43 +99,72 @@ func (v *verifier) discover(ctx context.Context, url string) []*engine {
 	return engines
 }
 
-// checkEngine makes the index check and the hit check. The latter is useful even if the former has failed.
-func (v *verifier) checkEngine(ctx context.Context, e *engine) []Check {
+// checkEngine makes the checks that need no other engine. The hit check is useful even if the index check has failed.
+func (v *verifier) checkEngine(ctx context.Context, e *engine) {
 	missing, f := v.scout(ctx, e)
 	if f == nil {
 		e.trial, f = e.newTrial(ctx)
 	}
 	if f != nil {
-		return []Check{f.check(serverCheck)}
+		e.record(ctx, f.check(serverCheck))
+		return
 	}
 	if missing == nil {
 		missing = v.awaitTrial(ctx, e, e.trial)
 	}
-	checks := []Check{e.indexResult(missing)}
+	e.record(ctx, e.indexResult(missing))
 	if !e.isSeveral {
-		checks = append(checks, v.checkHit(ctx, e))
+		e.record(ctx, v.checkHit(ctx, e))
+	}
+	if !e.isSeveral {
+		e.record(ctx, v.checkPartialHits(ctx, e))
 	}
 	if f := e.checkIsSingle(); f != nil { // The results belong to no engine in particular.
-		return []Check{f.check(serverCheck)}
+		e.checks = []Check{f.check(serverCheck)}
 	}
-	return checks
 }
 
 // failDuplicateIDs fails the index check of in-process engines that have the same instance ID.
 func failDuplicateIDs(engines []*engine) {
-	for _, e := range engines {
-		i := slices.IndexFunc(engines, func(other *engine) bool {
-			return other.ownID == e.ownID && other.process != e.process && other.checks[0].Name == indexCheck
-		})
-		if e.ownID != "" && e.checks[0].Name == indexCheck && i >= 0 {
-			e.checks[0] = failure("Give each engine its own lmcache_instance_id.",
-				"%s has the same instance ID, %q", engines[i].report().Name(), e.ownID).check(indexCheck)
+	identified := slices.DeleteFunc(slices.Clone(engines), func(e *engine) bool {
+		return e.ownID == "" || e.resultOf(indexCheck) == ""
+	})
+	for _, e := range identified {
+		i := slices.IndexFunc(identified, func(o *engine) bool { return o.ownID == e.ownID && o.process != e.process })
+		if i >= 0 {
+			e.checks[0] = failure("%s has the same instance ID, %q", identified[i].report().Name(), e.ownID).
+				advise("Give each engine its own lmcache_instance_id.").check(indexCheck)
 		}
 	}
 }
 
+// record adds the result of a check, unless ctx has ended, which may have cut the check short.
+func (e *engine) record(ctx context.Context, check Check) {
+	if ctx.Err() == nil {
+		e.checks = append(e.checks, check)
+	}
+}
+
+// resultOf returns the result of one check, or "" if the engine has not had it.
+func (e *engine) resultOf(name string) Result {
+	for _, check := range e.checks {
+		if check.Name == name {
+			return check.Result
+		}
+	}
+	return ""
+}
+
+// nextCheck returns the name of the first check that the engine still needs, or "" if it is finished.
+func (e *engine) nextCheck() string {
+	if e.resultOf(serverCheck) != "" || len(e.checks) == len(checkOrder) {
+		return ""
+	}
+	return checkOrder[len(e.checks)]
+}
+
 func (e *engine) report() EngineReport {
-	r := EngineReport{URL: e.url, Rank: e.rank, Model: e.model.Name, Result: resultOf(e.checks), Checks: e.checks}
+	r := EngineReport{URL: e.url, Rank: e.rank, Model: e.model.Name, Result: worstOf(e.checks), Checks: e.checks}
 	if !e.isSeveral {
 		r.Instance = cmp.Or(e.holder.instance, e.ownID)
 	}

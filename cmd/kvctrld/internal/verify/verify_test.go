@@ -8,6 +8,8 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -46,10 +48,11 @@ func TestRun_HealthyEnginesPass(t *testing.T) {
 		"unmodified":                   {unmodified: true},
 		"unmodified, busy and details": {unmodified: true, busy: true, details: true},
 		"rounding":                     {kernelNoise: 0.15},
-		"doubtful first round":         {damage: func(load int) float64 { return 0.3 * float64(1-(load-1)/8) }},
+		"doubtful first round":         {damage: func(load int) float64 { return 0.3 * float64(max(1-(load-1)/8, 0)) }},
 		"small chunks":                 {chunkSize: 16},
 		"large chunks":                 {chunkSize: 1024},
 		"large chunks on an MP server": {chunkSize: 784, mp: true},
+		"hybrid with large chunks":     {mp: true, hybrid: true, separateGroups: true, chunkSize: 1056},
 		"context of one chunk":         {maxTokens: 300},
 		"few log probabilities":        {maxTop: 3},
 		"small vocabulary":             {vocabulary: 256},
@@ -77,13 +80,15 @@ func TestRun_Hit(t *testing.T) {
 		{"unmodified without a prefix cache", &fakeEngine{unmodified: true, noPrefixCache: true, damage: always(1)},
 			Failed, []string{wrong, "4463"}},
 		{"unmodified and busy", &fakeEngine{unmodified: true, busy: true, damage: always(1)}, Failed, []string{wrong}},
-		{"slight damage", &fakeEngine{damage: always(0.28), noise: 0.03}, Failed, []string{wrong, "KVCTRL_SELF_TEST"}},
+		{"slight damage", &fakeEngine{damage: always(0.28), noise: 0.03}, Failed, []string{wrong, "supported pair"}},
 		{"MP server", &fakeEngine{mp: true, noPrefixCache: true, damage: always(1)}, Failed,
 			[]string{wrong, "MP server"}},
 		{"load fails", &fakeEngine{loadStatus: 500}, Failed, []string{"hit failed: a request for a cached prompt"}},
 		{"load is turned away", &fakeEngine{loadStatus: 503}, Inconclusive, []string{"less busy"}},
 		{"one wrong load", &fakeEngine{damage: func(load int) float64 { return float64(1 / load) }}, Inconclusive,
-			[]string{"only for a few of 16"}},
+			[]string{"only for a few of 16 prompts Run the command again when the engine is idle."}},
+		{"near the limit", &fakeEngine{damage: always(0.19)}, Passed,
+			[]string{"within the limit after a cache hit (distance 0.19 of 0.20)"}},
 		{"noisy", &fakeEngine{noise: 0.3}, Inconclusive, []string{"also varies without LMCache", "idle"}},
 		{"noisy kernels", &fakeEngine{kernelNoise: 0.3}, Inconclusive, []string{"also varies without LMCache"}},
 		{"constant output", &fakeEngine{constant: true}, Inconclusive, []string{"hardly depends"}},
@@ -98,6 +103,8 @@ func TestRun_Hit(t *testing.T) {
 		{"nothing is stored", &fakeEngine{storesNothing: true, silent: true}, Failed,
 			[]string{"hit inconclusive", "LMCache stores chunks"}},
 		{"short context", &fakeEngine{maxTokens: 256}, Inconclusive, []string{"--max-model-len"}},
+		{"context below a large chunk", &fakeEngine{chunkSize: 4096, maxTokens: 4096}, Inconclusive,
+			[]string{"too short for a chunk of 4096"}},
 		{"no log probabilities", &fakeEngine{maxTop: -1}, Inconclusive, []string{"--max-logprobs"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -155,6 +162,12 @@ func TestRun_UnusableServer(t *testing.T) {
 	respond := func(body string) string {
 		return serve(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, body) }))
 	}
+	broken := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == completionsPath {
+			w.WriteHeader(http.StatusInternalServerError)
+		}
+		fmt.Fprint(w, `{"data": [{"id": "base"}]}`)
+	}))
 	hung := serve(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
 	for _, tt := range []struct {
 		opts Options
@@ -163,6 +176,7 @@ func TestRun_UnusableServer(t *testing.T) {
 		{Options{URLs: []string{closed.URL}}, "that vLLM has finished starting"},
 		{Options{URLs: []string{untrusted.URL}}, "SSL_CERT_FILE"},
 		{Options{URLs: []string{hung}, Timeout: 20 * time.Millisecond}, "raise --timeout"},
+		{Options{URLs: []string{broken}}, "(500) See the engine's log"},
 		{Options{URLs: []string{guarded}}, "requires an API key Set VLLM_API_KEY"},
 		{Options{URLs: []string{guarded}, APIKey: "guess"}, "rejects the API key"},
 		{Options{URLs: []string{guarded + "/docs"}}, "Pass the base URL"},
@@ -213,11 +227,55 @@ func TestRun_ChecksEveryDataParallelRank(t *testing.T) {
 
 func TestRun_EndsWithItsContext(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	cluster := newFakeCluster(&fakeEngine{silent: true})
-	_, err := Run(ctx, Options{URLs: []string{serve(t, cluster.engines[0])}, Cluster: cluster, IndexWait: time.Hour,
-		Progress: func(string) { cancel() }})
+	cluster := newFakeCluster(&fakeEngine{silent: true, onRequest: func(int) { cancel() }})
+	report, err := Run(ctx, Options{URLs: []string{serve(t, cluster.engines[0])}, Cluster: cluster,
+		IndexWait: time.Hour, Progress: func(string) {}})
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v, want the context's error", err)
+	}
+	expect(t, report.Engines[0], Inconclusive, "index inconclusive: the command was interrupted")
+}
+
+func TestRun_KeepsFinishedChecksAfterInterrupt(t *testing.T) {
+	// b gets 25 requests for its first two checks, 24 for the third, and 8 after the copy from a.
+	for request, want := range map[int]string{
+		10: "index inconclusive",
+		20: "index passed, hit inconclusive",
+		40: "index passed, hit passed, partial inconclusive",
+		55: "index passed, hit passed, partial passed, move inconclusive",
+	} {
+		ctx, cancel := context.WithCancel(t.Context())
+		cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{onRequest: func(count int) {
+			if count == request {
+				cancel()
+			}
+		}})
+		report, err := Run(ctx, Options{URLs: []string{serve(t, cluster.engines[0]), serve(t, cluster.engines[1])},
+			Cluster: cluster, Progress: func(string) {}})
+		cancel()
+		var got []string
+		for _, check := range report.Engines[1].Checks {
+			got = append(got, fmt.Sprint(check.Name, " ", check.Result))
+		}
+		if !errors.Is(err, context.Canceled) || strings.Join(got, ", ") != want {
+			t.Errorf("at request %d: got %q and %v, want %s", request, got, err, want)
+		}
+		for _, r := range report.Engines {
+			expect(t, r, Inconclusive, "the command was interrupted")
+		}
+	}
+}
+
+// The codes are literals where a diagnosis adds them, so the manual's list has to stand in for a declaration.
+func TestReasonCodes_Exist(t *testing.T) {
+	page, err := os.ReadFile("../../../../docs/reference/codes.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, code := range slices.Concat(faults, engineFaults, evictions) {
+		if !strings.Contains(string(page), "`"+code+"`") {
+			t.Errorf("no diagnosis has the reason %s", code)
+		}
 	}
 }
 

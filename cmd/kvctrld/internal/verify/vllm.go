@@ -24,6 +24,11 @@ const (
 	maxResponseBytes = 16 << 20 // /metrics has about 100 KB for each data-parallel rank
 )
 
+const (
+	modelsPath      = "/v1/models"
+	completionsPath = "/v1/completions"
+)
+
 // server is the API of one vLLM server.
 type server struct {
 	http   *http.Client
@@ -120,25 +125,29 @@ func (s *server) explain(path string, err error) *finding {
 	netErr, _ := errors.AsType[net.Error](err)
 	switch {
 	case opErr != nil && opErr.Op == "dial":
-		return doubt("Check the URL, that vLLM has finished starting, and that this machine may connect to its port.",
-			"cannot connect: %v", err)
+		return doubt("cannot connect: %v", err).
+			advise("Check the URL, that vLLM has finished starting, and that this machine may connect to its port.")
 	case errors.As(err, new(*tls.CertificateVerificationError)):
-		return doubt("Use the host name in the server's certificate, and set SSL_CERT_FILE to the file of its CA.",
-			"cannot connect: %v", err)
+		return doubt("cannot connect: %v", err).
+			advise("Use the host name in the server's certificate, and set SSL_CERT_FILE to the file of its CA.")
 	case netErr != nil && netErr.Timeout():
-		return doubt("If the engine is busy, raise --timeout. Otherwise, check whether it hangs, sleeps or is paused.",
-			"no response to %s within %s", path, s.http.Timeout)
+		return doubt("no response to %s within %s", path, s.http.Timeout).
+			advise("If the engine is busy, raise --timeout. Otherwise, check whether it hangs, sleeps or is paused.")
 	case (status == http.StatusUnauthorized || status == http.StatusForbidden) && s.apiKey == "":
-		return doubt("Set VLLM_API_KEY to the engine's --api-key.", "the server requires an API key")
+		return doubt("the server requires an API key").advise("Set VLLM_API_KEY to the engine's --api-key.")
 	case status == http.StatusUnauthorized || status == http.StatusForbidden:
-		return doubt("Set VLLM_API_KEY to the engine's --api-key.", "the server rejects the API key in VLLM_API_KEY")
+		return doubt("the server rejects the API key in VLLM_API_KEY").
+			advise("Set VLLM_API_KEY to the engine's --api-key.")
 	case status == http.StatusTooManyRequests || status == http.StatusServiceUnavailable:
-		return doubt("Try again when the engine is ready and less busy.", "%s was turned away: %v", path, err)
+		return doubt("%s was turned away: %v", path, err).
+			advise("Try again when the engine is ready and less busy.")
 	case status == http.StatusNotFound || errors.Is(err, errNotVLLM):
-		return doubt("Pass the base URL of a vLLM server that generates text, such as http://10.0.0.5:8000.",
-			"%s failed: %v", path, err)
+		return doubt("%s failed: %v", path, err).
+			advise("Pass the base URL of a vLLM server that generates text, such as http://10.0.0.5:8000.")
+	case path != modelsPath: // The server has responded to that one.
+		return doubt("%s failed: %v", path, err).advise("See the engine's log for the cause.")
 	}
-	return doubt("Check the URL's scheme and port, and see the engine's log.", "%s failed: %v", path, err)
+	return doubt("%s failed: %v", path, err).advise("Check the URL's scheme and port, and see the engine's log.")
 }
 
 // model describes the base model of a server.
@@ -150,15 +159,14 @@ type model struct {
 }
 
 func (s *server) baseModel(ctx context.Context) (model, *finding) {
-	const path = "/v1/models"
 	var response struct{ Data []model }
-	err := s.call(ctx, path, nil, &response)
+	err := s.call(ctx, modelsPath, nil, &response)
 	for _, m := range response.Data {
 		if err == nil && m.Name != "" && m.Parent == "" {
 			return m, nil
 		}
 	}
-	return model{}, s.explain(path, cmp.Or(err, errNotVLLM))
+	return model{}, s.explain(modelsPath, cmp.Or(err, errNotVLLM))
 }
 
 // startOfPrompt returns the token with which the model's prompts begin, if it has one. Some models behave erratically

@@ -63,6 +63,26 @@ func Judge(samples []Sample, isLastRound bool) (Verdict, float64) {
 	return Match, distance
 }
 
+// JudgeAll is Judge for requests that may rightly miss. If too few were loaded, their outputs still have to be right.
+func JudgeAll(samples []Sample, isLastRound bool) (Verdict, float64) {
+	verdict, distance := Judge(samples, isLastRound)
+	if verdict != Unconfirmed {
+		return verdict, distance
+	}
+	all := slices.Clone(samples)
+	for i := range all {
+		all[i].Load = Loaded
+	}
+	verdict, distance = Judge(all, isLastRound)
+	if verdict == Match {
+		return Unconfirmed, distance
+	}
+	return verdict, distance
+}
+
+// IsRounding reports whether a distance is as small as that of ordinary rounding errors.
+func IsRounding(distance float64) bool { return distance <= clearMatch }
+
 // ExceedsNoise reports whether the distance of a Mismatch is too large to be explained by noise, which is the distance
 // of the same prompts without LMCache.
 func ExceedsNoise(distance, noise float64) bool { return distance >= noiseMargin*noise }
