@@ -17,6 +17,7 @@ def key(name: str) -> Key:
 @dataclass(eq=False)
 class Page:
     references: int = 1  # the cache's
+    is_pinned: bool = False
 
     def ref_count_up(self) -> None:
         self.references += 1
@@ -39,7 +40,11 @@ class Memory:
         self.cpu_lock = threading.Lock()
         self.hot_cache = {chunk: Page() for chunk in chunks}
         self.memory_allocator = SimpleNamespace(size=len(chunks) * PAGE_BYTES)
+        self.cache_policy = SimpleNamespace(update_on_force_evict=lambda _: None)
         self.backend = cast(CPUBackend, self)
+
+    def remove(self, chunk: str, force: bool) -> None:
+        self.hot_cache.pop(chunk).ref_count_down()
 
     def held(self) -> str:
         """Returns the chunks that cannot be evicted."""

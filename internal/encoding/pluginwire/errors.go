@@ -12,6 +12,7 @@ const (
 	PhraseTransferUnfinished = "did not finish the transfer"               // a move's destination stopped responding
 	PhrasePeerSilent         = "does not respond; nothing was transferred" // it never responded
 	PhraseIncompatible       = "cannot use the chunks"                     // see IsIncompatible
+	PhraseClearUnfinished    = "ran out of time"                           // a clear has reached its time limit
 )
 
 // incompatiblePhrases has PhraseIncompatible, and the phrases that version 0.13 of the plugin uses instead.

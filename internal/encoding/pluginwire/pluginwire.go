@@ -13,9 +13,10 @@ const (
 	ReleasesPins    = 2 // the engine understands a Pin's TTL and Release
 	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
 	RepairsCopies   = 4 // chunks are copied whole between the GPU and the cache (LMCache issue 4463)
+	Clears          = 5 // the engine understands a Pin's Clear, and can clear its disk
 
 	// Current is the version that the plugin of this release announces.
-	Current = RepairsCopies
+	Current = Clears
 )
 
 // IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
@@ -30,21 +31,26 @@ func OutdatedRelease(protocol int64) string {
 	return map[int64]string{Repairs: "0.10", ReleasesPins: "0.11", SeparatesScopes: "0.12"}[protocol]
 }
 
-// Pin is the location field of a PinWorkerMsg. A TTL or a release is a suffix of the location, so an engine that does
-// not understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.
+// Pin is the location field of a PinWorkerMsg. Each option is a suffix of the location, so an engine that does not
+// understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.
 type Pin struct {
 	Location string
 	TTL      time.Duration // 0 if the pin does not expire
 	Release  bool          // ends the prompt's pin instead
 	// ReleaseAll ends all pins in the location, or in all locations if it is empty. It needs protocol version 3.
 	ReleaseAll bool
+	// Clear removes the prompt's unpinned chunks instead. It needs protocol version 5. A ClearWorkerMsg cannot do that,
+	// because LMCache ignores its tokens and empties the whole location.
+	Clear bool
 }
 
-const ttlSuffix, releaseSuffix, releaseAllSuffix = ";ttl=", ";unpin", ";unpin-all"
+const ttlSuffix, releaseSuffix, releaseAllSuffix, clearSuffix = ";ttl=", ";unpin", ";unpin-all", ";clear"
 
 // String returns the field's value.
 func (p Pin) String() string {
 	switch {
+	case p.Clear:
+		return p.Location + clearSuffix
 	case p.ReleaseAll:
 		return p.Location + releaseAllSuffix
 	case p.Release:
@@ -57,6 +63,9 @@ func (p Pin) String() string {
 
 // ParsePin is the inverse of Pin.String.
 func ParsePin(field string) Pin {
+	if location, ok := strings.CutSuffix(field, clearSuffix); ok {
+		return Pin{Location: location, Clear: true}
+	}
 	if location, ok := strings.CutSuffix(field, releaseAllSuffix); ok {
 		return Pin{Location: location, ReleaseAll: true}
 	}

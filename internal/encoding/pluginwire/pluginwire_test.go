@@ -13,6 +13,7 @@ func TestPin(t *testing.T) {
 		"LocalCPUBackend;ttl=0.001":     {Location: "LocalCPUBackend", TTL: time.Millisecond},
 		"LocalCPUBackend;ttl=316224000": {Location: "LocalCPUBackend", TTL: 316224000 * time.Second},
 		"LocalDiskBackend;unpin":        {Location: "LocalDiskBackend", Release: true},
+		"LocalDiskBackend;clear":        {Location: "LocalDiskBackend", Clear: true},
 		";unpin-all":                    {ReleaseAll: true},
 		"LocalCPUBackend;ttl=soon":      {Location: "LocalCPUBackend;ttl=soon"},
 	} {

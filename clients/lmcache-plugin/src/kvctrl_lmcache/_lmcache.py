@@ -43,10 +43,19 @@ class Entry(Protocol):
     def get_physical_size(self) -> int: ...
 
 
+class Format(Protocol):
+    """MemoryFormat."""
+
+    def token_dim(self) -> int: ...
+
+
 class File(Protocol):
     """DiskCacheMetadata."""
 
+    path: str
     size: int
+    shape: Sequence[int]
+    fmt: Format
     is_pinned: bool
 
     def pin(self) -> bool: ...
@@ -213,6 +222,7 @@ class Worker(Protocol):
     thread: threading.Thread
     loop: asyncio.AbstractEventLoop
     push_socket: EventSocket
+    reply_socket: Any  # a zmq.asyncio.Socket, on which the commands arrive
     lmcache_engine: Engine
     controller_rep_url: str
 

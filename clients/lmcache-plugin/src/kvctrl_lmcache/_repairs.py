@@ -19,11 +19,11 @@ from ._hooks import wrap
 from ._moves import _destination, _source
 from ._mp import _mp_connector, _pending_stores
 from ._sharing import _keys, _reset, _rules
-from ._worker import _address, _data_parallel, _departure, _registration
+from ._worker import _address, _command_socket, _data_parallel, _departure, _registration
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
-# and 4 the repair of the copies on a GPU.
-PROTOCOL = 4
+# 4 the repair of the copies on a GPU, and 5 the clears of a prompt and of a disk.
+PROTOCOL = 5
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
@@ -60,6 +60,8 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(worker.LMCacheWorker, "_send_heartbeat_msg", partial(_departure.send_heartbeat_msg, worker.HeartbeatRetMsg)),
         # Pins never end, and can fill a cache.
         (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
+        # A clear ignores its tokens, and does nothing on a disk.
+        _wrapped(worker.LMCacheWorker, "handle_request", partial(_command_socket.handle_request, worker)),
         # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
         _wrapped(engine, "lookup", _lookups.lookup),
         _wrapped(engine, "lookup_unpin", _lookups.lookup_unpin),

@@ -83,10 +83,18 @@ def leak(pages: list[Entry], reason: str) -> None:
 
 def evict(cpu: CPUBackend, keys: Iterable[Key]) -> None:
     """Removes chunks from the cache. Requests that hold their pages can still load them."""
+    evict_if(cpu, keys, lambda _: True)
+
+
+def evict_if(cpu: CPUBackend, keys: Iterable[Key], may_evict: Callable[[Entry], bool]) -> list[Key]:
+    """Is like evict, for the chunks that meet a condition. It returns their keys."""
+    evicted = []
     with cpu.cpu_lock:
         for key in keys:
-            if key in cpu.hot_cache:
+            if key in cpu.hot_cache and may_evict(cpu.hot_cache[key]):
                 _evict_locked(cpu, key)
+                evicted.append(key)
+    return evicted
 
 
 def _evict_locked(cpu: CPUBackend, key: Key) -> None:

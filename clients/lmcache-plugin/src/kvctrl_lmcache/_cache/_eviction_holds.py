@@ -31,6 +31,9 @@ class Usage:
         self._holds: Counter[int] = Counter()
         self._lock = threading.Lock()
 
+    def __contains__(self, copy: object) -> bool:
+        return id(copy) in self._holds
+
     def add(self, copy: object, size: int) -> None:
         with self._lock:
             if not self._holds[id(copy)]:

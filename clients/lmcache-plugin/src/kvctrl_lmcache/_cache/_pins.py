@@ -5,6 +5,8 @@ LocalCPUBackend;ttl=90.5    pins it for that many seconds
 LocalCPUBackend;unpin       releases its pin
 LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
 LocalCPUBackend;list=AFTER  lists the pins whose prompt digests sort after AFTER, one page at a time
+
+The suffix ;clear never arrives here: see _worker/_command_socket.py.
 """
 
 import hashlib
@@ -94,6 +96,10 @@ class Pins:
             names = sorted(name for name in self._pins if name > after)
             return {"pins": [self._describe(name) for name in names[:PAGE_SIZE]], "more": len(names) > PAGE_SIZE}
 
+    def covers(self, copy: object) -> bool:
+        """It does not take the lock of the pins, so the caller may hold that of a backend."""
+        return copy in self._usage
+
     def cut(self, keys: Iterable[Key]) -> None:
         """Ends every pin at the first of these chunks, which are leaving the cache."""
         leaving = set(keys)
@@ -182,7 +188,7 @@ def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, comma
         disk = cast(DiskBackend, backend)
         hold, capacity = partial(hold_file, disk), disk.max_cache_size
     pins = _by_backend.setdefault(backend, Pins(capacity // 2, engine.lmcache_worker.loop))
-    return pins.pin(prompt, ((length, hold(key)) for length, key in list(_keys(engine, prompt))), ttl, command_id)
+    return pins.pin(prompt, ((length, hold(key)) for length, key in list(keys_of(engine, prompt))), ttl, command_id)
 
 
 def parse_ttl(option: str) -> float:
@@ -197,12 +203,19 @@ def cut(backend: object, keys: Iterable[Key]) -> None:
         pins.cut(keys)
 
 
+def covers(backend: object, copy: object) -> bool:
+    """Reports whether a pin holds a page or a file."""
+    pins = _by_backend.get(backend)
+    return pins is not None and pins.covers(copy)
+
+
 def respond(message: Callable[..., object], num_tokens: int) -> object:
     page = num_tokens.page if isinstance(num_tokens, Listing) else ""
     return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited), kvctrl_pins=page)
 
 
-def _keys(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
+def keys_of(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
+    """Yields each key of a prompt with the length of the prefix that is complete up to it."""
     for start, end, key in engine.token_database.process_tokens(prompt):
         *layers, last = key.split_layers(engine.num_layers) if engine.use_layerwise else [key]
         yield from ((start, layer) for layer in layers)

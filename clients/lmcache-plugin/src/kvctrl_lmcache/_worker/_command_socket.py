@@ -1,0 +1,63 @@
+"""Takes the clears of a prompt and of a disk from the worker's command socket, and passes everything else on to LMCache.
+
+LMCache calls a command's function without awaiting it, so a long command would hold up the heartbeats. It does await its socket.
+
+kvctrl sends a prompt's clear as a pin message with the suffix CLEAR on its location. In a clear message, an engine without this
+module would ignore the tokens, and empty the whole location.
+"""
+
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+from typing import Any
+
+import msgspec
+
+from .._cache import _clearing
+from .._lmcache import DISK, Engine, Worker
+
+CLEAR = ";clear"
+
+
+class _Header(msgspec.Struct):
+    """The fields that tell a clear from other commands."""
+
+    type: str
+    location: str = ""
+    kvctrl_time_limit_ms: int = 30_000  # less than kvctrl's default deadline
+
+
+class _CommandSocket:
+    def __init__(self, protocol: ModuleType, worker: Worker) -> None:
+        self._protocol, self._worker, self._socket = protocol, worker, worker.reply_socket
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
+
+    async def recv(self) -> bytes:
+        """Returns the next request for LMCache. If a clear raises an exception, LMCache responds with its text."""
+        while True:
+            request: bytes = await self._socket.recv()
+            response = await self._run_clear(self._worker.lmcache_engine, request)
+            if response is None:
+                return request
+            await self._socket.send(msgspec.msgpack.encode(response))
+
+    async def _run_clear(self, engine: Engine, request: bytes) -> object:
+        """Returns None for any other request."""
+        try:
+            header = msgspec.msgpack.decode(request, type=_Header)
+        except msgspec.DecodeError:
+            return None
+        seconds = header.kvctrl_time_limit_ms / 1000
+        if header.type == "ClearWorkerMsg" and header.location == DISK:
+            return self._protocol.ClearWorkerRetMsg(num_tokens=await _clearing.clear_disk(engine, seconds))
+        if header.type == "PinWorkerMsg" and header.location.endswith(CLEAR):
+            prompt = msgspec.msgpack.decode(request, type=self._protocol.PinWorkerMsg).tokens
+            tokens = await _clearing.clear_prompt(engine, prompt, header.location.removesuffix(CLEAR), seconds)
+            return self._protocol.PinWorkerRetMsg(num_tokens=tokens)
+        return None
+
+
+def handle_request(protocol: ModuleType, original: Callable[..., Awaitable[None]], worker: Worker) -> Awaitable[None]:
+    worker.reply_socket = _CommandSocket(protocol, worker)
+    return original(worker)

@@ -1,0 +1,143 @@
+"""Tests the clears of a prompt and of a disk."""
+
+import asyncio
+import itertools
+import os
+import tempfile
+import threading
+import unittest
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+from unittest import mock
+
+from fakes import PAGE_BYTES, Memory, Page, key
+from kvctrl_lmcache._cache import _clearing, _pins
+from kvctrl_lmcache._cache._eviction_holds import hold_file, hold_page
+from kvctrl_lmcache._lmcache import CPU, DISK, DiskBackend, Engine, Tokens
+
+FOREVER = 3600.0
+
+
+@dataclass(eq=False)
+class File:
+    path: str
+    pins: int = 0
+    size = PAGE_BYTES
+    shape = (2, 1)
+    fmt = SimpleNamespace(token_dim=lambda: 1)
+
+    @property
+    def is_pinned(self) -> bool:
+        return self.pins > 0
+
+    def pin(self) -> None:
+        self.pins += 1
+
+    def unpin(self) -> None:
+        self.pins -= 1
+
+
+class Disk:
+    def __init__(self, directory: str, chunks: str) -> None:
+        self.directory, self.disk_lock = directory, threading.Lock()
+        self.dict: dict[str, File] = {}
+        self.disk_worker, self.cache_policy = SimpleNamespace(put_tasks=[]), mock.Mock()
+        self.current_cache_size, self.max_cache_size = 0, 100 * PAGE_BYTES
+        self.backend = cast(DiskBackend, self)
+        for chunk in chunks:
+            self.write(chunk)
+
+    def write(self, chunk: str) -> None:
+        self.dict[chunk] = File(os.path.join(self.directory, chunk))
+        Path(self.dict[chunk].path).touch()
+        self.current_cache_size += PAGE_BYTES
+
+    def remove(self, chunk: str, force: bool) -> None:
+        Path(self.dict.pop(chunk).path).unlink(missing_ok=True)
+
+
+def tokens(prompt: str) -> Tokens:
+    return list(map(ord, prompt))
+
+
+class ClearingTest(unittest.IsolatedAsyncioTestCase):
+    """A prompt is a string, with a token and a chunk for each character. Both locations begin with the chunks a to f."""
+
+    async def asyncSetUp(self) -> None:
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.memory, self.disk = Memory("abcdef"), Disk(directory.name, "abcdef")
+        self.backends: dict[str, object] = {CPU: self.memory, DISK: self.disk, "RemoteBackend": mock.NonCallableMock(spec=[])}
+        self.engine = cast(Engine, SimpleNamespace(
+            storage_manager=SimpleNamespace(storage_backends=self.backends), use_layerwise=False, is_healthy=lambda: True,
+            lmcache_worker=SimpleNamespace(loop=asyncio.get_running_loop()),
+            token_database=SimpleNamespace(process_tokens=lambda prompt: [(i, i + 1, chr(token)) for i, token in enumerate(prompt)])))
+
+    async def clear(self, prompt: str, location: str) -> int:
+        return await _clearing.clear_prompt(self.engine, tokens(prompt), location, FOREVER)
+
+    def contents(self) -> tuple[str, str]:
+        """Returns the chunks in memory and on disk."""
+        self.assertEqual((sorted(os.listdir(self.disk.directory)), self.disk.current_cache_size), (sorted(self.disk.dict), len(self.disk.dict) * PAGE_BYTES))
+        return "".join(self.memory.hot_cache), "".join(self.disk.dict)
+
+    async def test_removes_a_prompt_from_one_location(self) -> None:
+        self.assertEqual((await self.clear("a?c", CPU), self.contents()), (2, ("bdef", "abcdef")))
+        self.assertEqual((await self.clear("?ef", DISK), self.contents()), (2, ("bdef", "abcd")))
+
+    async def test_removes_nothing_without_a_prompt_or_a_location(self) -> None:
+        for prompt, location in ("", CPU), ("", DISK), ("abc", ""), ("abc", "RemoteBackend"), ("abc", f"{CPU};unpin"):
+            self.assertEqual(await self.clear(prompt, location), 0)
+        del self.backends[DISK]
+        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (0, ("abcdef", "abcdef")))
+
+    async def test_a_pinned_beginning_stays_pinned(self) -> None:
+        for location in CPU, DISK:
+            _pins.run(self.engine, tokens("ab"), location, "pin")
+            self.assertEqual(await self.clear("abcd", location), 2)
+        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (2, ("abef", "ab")))
+        self.assertEqual(_pins.run(self.engine, tokens("ab"), ";unpin", "unpin"), 4)
+        self.assertEqual((await self.clear("abcd", CPU), await self.clear("abcd", DISK), self.contents()), (2, 2, ("ef", "")))
+
+    async def test_requests_can_load_what_they_hold(self) -> None:
+        page, file = hold_page(self.memory.backend, key("a")), hold_file(self.disk.backend, key("a"))
+        assert page and file
+        self.memory.hot_cache["b"].is_pinned = True
+        self.assertEqual((await self.clear("abc", CPU), await self.clear("abc", DISK), self.contents()), (2, 2, ("bdef", "adef")))
+        self.assertEqual(cast(Page, page.copy).references, 1)
+
+    async def test_a_missing_file_is_no_obstacle(self) -> None:
+        os.remove(self.disk.dict["c"].path)
+        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (6, ("abcdef", "")))
+
+    async def test_waits_for_a_chunk_that_is_being_written(self) -> None:
+        for clear in lambda: self.clear("g", DISK), lambda: _clearing.clear_disk(self.engine, FOREVER):
+            self.disk.disk_worker.put_tasks.append("g")
+            clearing = asyncio.ensure_future(clear())
+            await asyncio.sleep(0)
+            self.disk.write("g")
+            self.disk.disk_worker.put_tasks.clear()
+            await clearing
+            self.assertNotIn("g", self.contents()[1])
+
+    async def test_a_slow_disk_shares_the_loop_and_is_finished_by_the_next_clear(self) -> None:
+        seen = set()
+
+        async def heartbeats() -> None:
+            while True:
+                seen.add(len(self.disk.dict))
+                await asyncio.sleep(0)
+
+        clock, task = itertools.count(), asyncio.create_task(heartbeats())
+        self.addCleanup(task.cancel)
+        with mock.patch.object(_clearing, "time", SimpleNamespace(monotonic=lambda: next(clock))):
+            with self.assertRaisesRegex(TimeoutError, "after 3 of 6 chunks"):
+                await _clearing.clear_disk(self.engine, 9)
+            self.assertEqual((await _clearing.clear_disk(self.engine, 9), self.contents()), (3, ("abcdef", "")))
+        self.assertLessEqual({1, 2, 3, 4, 5}, seen)
+
+
+if __name__ == "__main__":
+    unittest.main()
