@@ -2,15 +2,44 @@ package executor
 
 import (
 	"context"
+	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// LMCache can only empty a CPU cache. The engine plugin also empties a disk, and removes a single prompt from either.
+
+func (c *Command) clearsPrompt() bool   { return c.Kind == registry.CommandClear && c.Tokens != nil }
+func (c *Command) clearsLocation() bool { return c.Kind == registry.CommandClear && c.Tokens == nil }
+
+// clearsWithPlugin reports whether the command is a clear that only the plugin can execute.
+func (c *Command) clearsWithPlugin() bool {
+	return c.clearsPrompt() || c.clearsLocation() && c.Source.Location == diskBackend
+}
+
+// clearMessage returns the message for one worker. A prompt goes into a pin message, so that a process that does not
+// understand the request removes nothing, even if it has replaced the worker that announced the plugin.
+func (c *Command) clearMessage(workerEventID string) lmcache.Message {
+	if c.clearsPrompt() {
+		location := pluginwire.Pin{Location: c.Source.Location, Clear: true}
+		return &lmcache.PinWorkerMsg{WorkerEventID: workerEventID, Location: location.String()}
+	}
+	m := &lmcache.ClearWorkerMsg{WorkerEventID: workerEventID, Location: c.Source.Location}
+	if c.Source.Location == diskBackend { // A worker that was still busy at the deadline would look hung.
+		m.TimeLimit = max(c.Deadline.Milliseconds()*3/4, 1)
+	}
+	return m
+}
+
 // clear sends the command and waits for its evictions, so that a lookup with the response's index sees them.
 func (op *operation) clear(ctx context.Context) registry.EventFinish {
-	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
+	if op.command.clearsPrompt() {
+		return op.clearPrompt(ctx)
+	}
+	f := op.sendClear(ctx)
 	if f.NumTokens > 0 {
 		op.addCaveats()
 	}
@@ -19,6 +48,27 @@ func (op *operation) clear(ctx context.Context) registry.EventFinish {
 		op.unmarkCleared()
 	}
 	return f
+}
+
+// sendClear sends the command, and combines the responses. The plugin removes chunks while requests run, so each rank
+// may find others in use, or already gone.
+func (op *operation) sendClear(ctx context.Context) registry.EventFinish {
+	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
+	if op.command.clearsWithPlugin() {
+		acceptDifferentCounts(&f)
+	}
+	return f
+}
+
+// acceptDifferentCounts turns a command whose ranks disagree into a success with the largest count.
+func acceptDifferentCounts(f *registry.EventFinish) {
+	if f.Cause != string(CauseDisagree) {
+		return
+	}
+	f.State, f.Cause, f.Detail = registry.EventDone, "", ""
+	for _, w := range f.Workers {
+		f.NumTokens = max(f.NumTokens, w.NumTokens)
+	}
 }
 
 // evictionsSettle is how long no eviction must arrive before a command's evictions count as complete. LMCache sends a
@@ -72,23 +122,31 @@ func (op *operation) uncleared(w registry.WorkerInfo) int64 {
 
 // reportUncleared reports the chunks that a successful clear has left.
 func (op *operation) reportUncleared(f *registry.EventFinish) {
-	if f.State != registry.EventDone {
-		return
+	switch {
+	case f.State != registry.EventDone:
+	case op.command.clearsPrompt():
+		op.reportUnclearedPrompt()
+	default:
+		for _, t := range op.tasks {
+			op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))
+		}
+		op.warnOfRemaining("its chunks", op.keptByClear())
 	}
+}
+
+// warnOfRemaining adds a warning if chunks remain. reason is why the engine may have kept them.
+func (op *operation) warnOfRemaining(chunks, reason string) {
 	source := op.command.Source
-	reason := op.keptByClear()
-	if op.hasLateEvictions {
+	isLossy := func(t task) bool { return op.current(t.source.WorkerRef, source.Location).Lossy }
+	switch {
+	case op.effects.Remaining == 0:
+		return
+	case slices.ContainsFunc(op.tasks, isLossy):
+		reason = "the index has lost events, so the engine may no longer have them"
+	case op.hasLateEvictions:
 		reason += lateEvictions
 	}
-	for _, t := range op.tasks {
-		op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))
-		if op.current(t.source.WorkerRef, source.Location).Lossy {
-			reason = "the index has lost events, so the engine may no longer have them"
-		}
-	}
-	if n := op.effects.Remaining; n > 0 {
-		op.warnf("instance %q is still listed with %d of its chunks: %s", source.Instance, n, reason)
-	}
+	op.warnf("instance %q is still listed with %d of %s: %s", source.Instance, op.effects.Remaining, chunks, reason)
 }
 
 // unmarkCleared removes the marks of compressed chunks that are gone after a clear. Evictions alone do not end the
@@ -114,4 +172,17 @@ func (op *operation) keptByClear() string {
 		return "LMCache keeps chunks that are pinned or in use"
 	}
 	return "LMCache keeps chunks that are pinned, in use, decompressed or moved"
+}
+
+const clearableLocations = "only " + cpuBackend + " and " + diskBackend + " can be cleared"
+
+// explainNothingCleared says why a clear has removed none of the chunks that the index lists, and what to do about it.
+func (op *operation) explainNothingCleared() string {
+	switch {
+	case !isRepaired(op.command.Source.Location):
+		return clearableLocations + "; stop the engine and delete the data instead"
+	case op.tasks[0].source.ReleasesPins:
+		return op.keptByClear() + "; unpin them, or retry when its requests have ended"
+	}
+	return op.keptByClear() + "; restart the engine to remove them"
 }

@@ -28,7 +28,7 @@ type Command struct {
 	Source  registry.Target  // the instance and location to act on
 	Dest    registry.Target  // the destination of a move
 	Method  string           // for compress and decompress
-	Tokens  *[]lmcache.Token // nil is sent as nil; clear sends none
+	Tokens  *[]lmcache.Token // nil is sent as nil, and makes a clear apply to the whole location
 	Copy    *bool            // for a move: keep the chunks at the source; nil is sent as nil and means false
 	// Scope is the mask of the prompt's tenant, tags and adapter. Tokens are always the plain ones.
 	Scope promptscope.Mask
@@ -75,6 +75,12 @@ func (c *Command) validate() error {
 	changesPins := c.Kind == registry.CommandPin || c.Kind == registry.CommandUnpin
 	if changesPins && c.Tokens == nil && !c.All {
 		return fmt.Errorf("%s requires tokens", c.Kind)
+	}
+	if c.clearsPrompt() && len(*c.Tokens) == 0 {
+		return errors.New("the prompt to clear is empty")
+	}
+	if c.clearsLocation() && !c.Scope.IsZero() {
+		return errors.New("a clear with a tenant, tags or an adapter requires tokens")
 	}
 	hasStrayTTL := c.TTL > 0 && c.Kind != registry.CommandPin
 	if c.TTL < 0 || hasStrayTTL {

@@ -17,7 +17,7 @@ import (
 // nothing to do and if they could not do it.
 
 const (
-	// cpuBackend is the only location that LMCache can clear, move chunks to, or report in a full sync.
+	// cpuBackend is the only location that LMCache itself can clear, move chunks to, or report in a full sync.
 	cpuBackend    = "LocalCPUBackend"
 	diskBackend   = "LocalDiskBackend"
 	remoteBackend = "RemoteBackend" // It sends no cache events.
@@ -26,8 +26,8 @@ const (
 // eventLag is how far the index may trail a worker's response. It is normally about 20 ms behind.
 const eventLag = 2 * time.Second
 
-// expectsEffect reports whether the index lists chunks that the command should act on: any chunk in the location for a
-// clear, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
+// expectsEffect reports whether the index lists chunks that the command should act on: any of those that a clear
+// covers, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
 func (op *operation) expectsEffect() bool {
 	c, reg := op.command, op.registry()
 	if c.Kind == registry.CommandUnpin { // The index does not show pins.
@@ -35,11 +35,14 @@ func (op *operation) expectsEffect() bool {
 	}
 	return slices.ContainsFunc(reg.Workers(c.Source.Instance), func(w registry.WorkerInfo) bool {
 		l := locationOf(w, c.Source.Location)
-		if c.Kind != registry.CommandClear {
-			return !l.Lossy && op.chunks.known() && reg.Holds(streamOf(w, l.Location), op.chunks.keys[0])
+		switch {
+		case c.clearsLocation():
+			mayBeEmpty := l.Lossy && isRepaired(l.Location) // Clearing another location always fails.
+			return l.Keys > 0 && !mayBeEmpty
+		case c.clearsPrompt():
+			return !l.Lossy && op.countListed(w, l.Location) > 0
 		}
-		mayBeEmpty := l.Lossy && l.Location == cpuBackend // Clearing another location always fails.
-		return l.Keys > 0 && !mayBeEmpty
+		return !l.Lossy && op.chunks.known() && reg.Holds(streamOf(w, l.Location), op.chunks.keys[0])
 	})
 }
 
@@ -77,12 +80,10 @@ func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+
 		"Otherwise, the engine may be unhealthy, or may have evicted it without a report; see its log"
 	switch {
-	case c.Kind == registry.CommandClear && c.Source.Location == cpuBackend && op.tasks[0].source.ReleasesPins:
-		held, reason = "chunks", op.keptByClear()+"; unpin them, or retry when its requests have ended"
-	case c.Kind == registry.CommandClear && c.Source.Location == cpuBackend:
-		held, reason = "chunks", op.keptByClear()+"; restart the engine to remove them"
-	case c.Kind == registry.CommandClear:
-		held, reason = "chunks", "LMCache can clear only "+cpuBackend+"; stop the engine and delete the data instead"
+	case c.clearsPrompt():
+		held, reason = "chunks of the prompt", op.explainNothingCleared()
+	case c.clearsLocation():
+		held, reason = "chunks", op.explainNothingCleared()
 	case c.Kind == registry.CommandPin && op.mayBeCompressedOn(op.tasks[0].source):
 		reason = "it is compressed, so decompress it first"
 	}
@@ -125,10 +126,13 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	case c.Kind != registry.CommandClear:
 		op.warnf("%s did nothing: instance %q does not hold the prompt's first chunk in %s",
 			c.Kind, c.Source.Instance, c.Source.Location)
-	case c.Source.Location == cpuBackend:
-		op.warnf("clear did nothing: instance %q has no chunks to remove in %s", c.Source.Instance, cpuBackend)
+	case !isRepaired(c.Source.Location):
+		op.warnf("clear did nothing: %s", clearableLocations)
+	case c.clearsPrompt():
+		op.warnf("clear did nothing: instance %q has no chunks of this prompt to remove in %s",
+			c.Source.Instance, c.Source.Location)
 	default:
-		op.warnf("clear did nothing: LMCache can clear only %s", cpuBackend)
+		op.warnf("clear did nothing: instance %q has no chunks to remove in %s", c.Source.Instance, c.Source.Location)
 	}
 }
 
@@ -168,6 +172,8 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	case f.Cause != string(CauseWorkerError):
 	case strings.Contains(f.Detail, pluginwire.PhraseNoRoom):
 		f.Cause = string(CauseNoRoom)
+	case strings.Contains(f.Detail, pluginwire.PhraseClearUnfinished):
+		f.State, f.Cause = registry.EventPartial, string(CausePartial)
 	case c.Kind != registry.CommandClear && c.Tokens == nil && !c.All:
 		f.Detail += " (the request needs tokens)"
 	case c.Kind == registry.CommandMove && c.Dest.Location != cpuBackend:

@@ -17,7 +17,7 @@ func TestDo_NoEffect(t *testing.T) {
 		wantDetail string // "" for success
 	}{
 		{registry.CommandClear, cpu, "pinned"},
-		{registry.CommandClear, disk, "can clear only LocalCPUBackend"},
+		{registry.CommandClear, "GdsBackend", "only LocalCPUBackend and LocalDiskBackend can be cleared"},
 		{registry.CommandPin, cpu, "see its log"},
 		{registry.CommandMove, cpu, "see its log"},
 		{registry.CommandCompress, cpu, `not "CacheGen"`},
@@ -31,8 +31,12 @@ func TestDo_NoEffect(t *testing.T) {
 			f.startEngine("b", replyTokens(0))
 			f.admit("a", 0, cpu, 4)   // the prompt's first chunk
 			f.admit("a", 0, disk, 99) // another prompt
+			f.admit("a", 0, "GdsBackend", 99)
 			c := moveOf("a", "b", 8)
 			c.Kind, c.Source.Location, c.Method = tt.kind, tt.location, "CacheGen"
+			if c.Kind == registry.CommandClear {
+				c.Tokens = nil
+			}
 			if tt.wantDetail == "" {
 				f.wantDone(c, 0)
 			} else {
@@ -71,7 +75,7 @@ func TestDo_UnknownLocation(t *testing.T) {
 		{"empty name", "", []string{cpu}, 0, `it has "LocalCPUBackend"`},
 		{"empty location", cpu, []string{cpu}, 0, ""},
 		{"backend that reports no chunks", "GdsBackend", []string{cpu}, 256, ""},
-		{"new engine", "LocalDiskBackend", nil, 0, ""},
+		{"new engine", "GdsBackend", nil, 0, ""},
 	} {
 		for _, c := range []Command{
 			{Kind: registry.CommandClear},
@@ -101,7 +105,7 @@ func TestDo_UnknownLocation(t *testing.T) {
 func TestDo_NothingDone(t *testing.T) {
 	for _, c := range []Command{
 		clearOf("a"), pinOf("a", 4), compressOf("a", 4), decompressOf("a", 4), moveOf("a", "b", 256),
-		{Kind: registry.CommandClear, Source: registry.Target{Instance: "a", Location: disk}},
+		onDisk(clearOf("plugin-a")), clearPromptOf("plugin-a", 4),
 	} {
 		withFleet(t, fmt.Sprint(c.Kind, " in ", c.Source.Location), func(t *testing.T, f *fleet) {
 			recorded, _ := f.log.Registry().Event(f.wantDone(c, 0).ID)

@@ -27,6 +27,7 @@ type rank struct {
 	*worker
 	engine  *engine
 	id      int64
+	clears  bool // its plugin can clear a prompt and a disk
 	started time.Time
 	died    time.Time
 	alive   context.Context
@@ -164,10 +165,18 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	keysOf := r.engine.fleet.keys
 	switch m := req.msg.(type) {
 	case *lmcache.ClearWorkerMsg:
-		keys = r.evictable(nil)
-		r.remove(cpu, keys...)
+		if m.Location == cpu || r.clears {
+			keys = r.clear(req, m.Location, slices.Sorted(maps.Keys(r.chunks[m.Location])))
+		}
 	case *lmcache.PinWorkerMsg:
-		keys = r.pin(pluginwire.ParsePin(m.Location), keysOf(m.Tokens))
+		switch pin := pluginwire.ParsePin(m.Location); {
+		case !pin.Clear:
+			keys = r.pin(pin, keysOf(m.Tokens))
+		case r.clears:
+			keys = r.clear(req, pin.Location, keysOf(m.Tokens))
+		case r.engine.plugin:
+			return nil, errors.New("the pin has the option 'clear'")
+		}
 	case *lmcache.CompressWorkerMsg:
 		return r.convert(req, keysOf(*m.Tokens), true)
 	case *lmcache.DecompressWorkerMsg:
@@ -176,6 +185,16 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 		return r.move(req, m)
 	}
 	return keys, nil
+}
+
+// clear removes those of the keys that can be evicted from a location, with the least recently used first.
+func (r *rank) clear(req *request, location string, keys []registry.Key) []registry.Key {
+	held := r.chunks[location]
+	keys = slices.DeleteFunc(keys, func(key registry.Key) bool { return held[key] == nil || !held[key].isEvictable() })
+	slices.SortFunc(keys, func(a, b registry.Key) int { return cmp.Compare(held[a].used, held[b].used) })
+	r.remove(location, keys...)
+	req.cleared = map[string][]registry.Key{location: keys}
+	return keys
 }
 
 // pin sets or ends the pins of a prompt's chunks. Unlike the plugin, it does not count the prompts that share one.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -113,7 +114,7 @@ func (f *fixture) commitBatch(at registry.Micros, add func(*fsm.Batch)) {
 // register registers a worker on loopback. An empty peerURL disables P2P.
 func (f *fixture) register(instance string, rank, port int64, peerURL string) {
 	r := registry.Registration{WorkerRef: workerRef(instance, rank), IP: "127.0.0.1", Port: port, At: 1}
-	r.Plugin, r.ReleasesPins = hasPlugin(instance), hasPlugin(instance)
+	r.Plugin, r.ReleasesPins, r.PluginProtocol = hasPlugin(instance), hasPlugin(instance), protocolOf(instance)
 	if peerURL != "" {
 		r.PeerInitURL = &peerURL
 	}
@@ -121,6 +122,14 @@ func (f *fixture) register(instance string, rank, port int64, peerURL string) {
 }
 
 func hasPlugin(instance string) bool { return strings.HasPrefix(instance, "plugin") }
+
+// protocolOf returns the protocol version that an instance announces at first.
+func protocolOf(instance string) int64 {
+	if hasPlugin(instance) {
+		return pluginwire.Clears
+	}
+	return 0
+}
 
 // registerAt registers rank 0 of an instance at any address. It counts as a restart of a worker from register, because
 // it happens a minute later.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -65,7 +66,8 @@ type engine struct {
 	name  string
 
 	plugin, old, hasDisk bool
-	capacity             int // of each rank's CPU cache, in chunks; 0 means that it is never full
+	protocol             int64 // of the plugin in its next process
+	capacity             int   // of each rank's CPU cache, in chunks; 0 means that it is never full
 
 	frozen  bool          // it hangs, and does not even complete a handshake
 	resumed chan struct{} // nil unless it hangs
@@ -134,6 +136,8 @@ type request struct {
 	wasIndexBehind               bool // when it arrived
 	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
 
+	cleared map[string][]registry.Key // by location, the chunks that a clear has removed
+
 	// Only for moves.
 	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
 	indexed                     int            // the leading chunks that the index listed on the source; set by onSend
@@ -192,7 +196,7 @@ func (f *fleet) close() {
 // add starts an engine.
 func (f *fleet) add(e *engine, ranks int) {
 	e.fleet, e.plugin, e.old = f, hasPlugin(e.name), strings.HasPrefix(e.name, "old")
-	e.ranks = make([]*rank, ranks)
+	e.protocol, e.ranks = protocolOf(e.name), make([]*rank, ranks)
 	f.engines[e.name] = e
 	e.restart()
 }
@@ -220,7 +224,7 @@ func (e *engine) restartAt(others []*rank) {
 			port = others[id].port
 		}
 		r := &rank{
-			worker: &worker{port: port}, engine: e, id: int64(id),
+			worker: &worker{port: port}, engine: e, id: int64(id), clears: e.protocol >= pluginwire.Clears,
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
 			peers: map[*rank]bool{}, started: time.Now(),
 		}
@@ -235,7 +239,8 @@ func (e *engine) restartAt(others []*rank) {
 	f.commitBatch(clockMicros(), func(b *fsm.Batch) {
 		for _, r := range e.ranks {
 			b.Register(registry.Registration{WorkerRef: workerRef(e.name, r.id), IP: "127.0.0.1", Port: r.port,
-				PeerInitURL: new(r.peerURL()), Plugin: e.plugin, ReleasesPins: e.plugin, At: clockMicros()})
+				PeerInitURL: new(r.peerURL()), Plugin: e.plugin, ReleasesPins: e.plugin, PluginProtocol: e.protocol,
+				At: clockMicros()})
 		}
 	})
 }

@@ -23,11 +23,8 @@ func (c *Command) pinLocation() string {
 
 func (op *operation) unpin(ctx context.Context) registry.EventFinish {
 	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
-	if op.command.All && f.Cause == string(CauseDisagree) { // The ranks had different pins, and now none has any.
-		f.State, f.Cause, f.Detail = registry.EventDone, "", ""
-		for _, w := range f.Workers {
-			f.NumTokens = max(f.NumTokens, w.NumTokens)
-		}
+	if op.command.All { // The ranks may have had different pins, and now none has any.
+		acceptDifferentCounts(&f)
 	}
 	return f
 }

@@ -88,7 +88,7 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 		rank, at := strconv.FormatInt(w.Worker, 10), c.Source.Location
 		switch known, fresh := "Worker"+rank+c.EventID, newWorkerEventID(w.Worker); c.Kind {
 		case registry.CommandClear:
-			t.msg = &lmcache.ClearWorkerMsg{WorkerEventID: known, Location: at}
+			t.msg = c.clearMessage(known)
 		case registry.CommandPin, registry.CommandUnpin:
 			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: c.pinLocation()}
 		case registry.CommandCompress:

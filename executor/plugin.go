@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -15,8 +16,12 @@ const (
 
 // checkPlugin refuses a command that needs more than the plugins of its workers have announced.
 func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.WorkerInfo) error {
-	if c.Kind == registry.CommandPin && strings.Contains(c.Source.Location, ";") { // It would be taken for an option.
-		return planErrorf(string(CauseNoLocation), "pin: no location is named %q", c.Source.Location)
+	sendsPin := c.Kind == registry.CommandPin || c.clearsPrompt()
+	if sendsPin && strings.Contains(c.Source.Location, ";") { // It would be taken for an option.
+		return planErrorf(string(CauseNoLocation), "%s: no location is named %q", c.Kind, c.Source.Location)
+	}
+	if c.clearsWithPlugin() {
+		return c.checkClears(reg, source)
 	}
 	if c.All {
 		return c.checkListsPins(reg, source)
@@ -54,7 +59,23 @@ func (c Command) CheckLevel(reg *registry.Registry) error {
 		return planErrorf(codePluginRequired, "unpin and a pin's TTL need format level 10, at which the cluster "+
 			"learns which engines support them; finish the upgrade")
 	}
+	if c.clearsWithPlugin() && reg.Level() < registry.Level12 {
+		return planErrorf(codePluginRequired, "clearing a prompt or a disk needs format level 12, at which the "+
+			"cluster learns which engines support that; finish the upgrade")
+	}
 	return c.checkScopeLevel(reg)
+}
+
+// checkClears returns an error unless the workers can clear a prompt and a disk.
+func (c *Command) checkClears(reg *registry.Registry, workers []registry.WorkerInfo) error {
+	if err := c.CheckLevel(reg); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.PluginProtocol < pluginwire.Clears }) {
+		return planErrorf(codePluginRequired, "nothing was cleared: instance %q can clear neither a single prompt nor "+
+			"its disk; install version 0.14 or later of %s, and restart it", c.Source.Instance, pluginName)
+	}
+	return nil
 }
 
 func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.WorkerInfo) error {

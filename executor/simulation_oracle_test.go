@@ -67,6 +67,8 @@ var expectedCoverage = []string{
 	"a command waits behind a hung partner", "a move deletes", "status names an engine", "two commits suffice",
 	"a move goes to a busy destination", "a move outlasts a stall", "a command outlasts a slow commit",
 	"a command follows an unanswered one", "an unmodified source waits for a busy destination",
+	"a prompt is cleared", "a disk is cleared", "a cleared prompt is still listed", "outcome: plugin_required",
+	"a move gives way to the clear of a prompt",
 }
 
 // oracle judges a finished simulation.
@@ -88,11 +90,13 @@ func (s *simulation) judge() *oracle {
 		o.cover(c.sharesCommit, "two commits suffice")
 		o.checkOrder(c)
 		o.checkOutcome(c)
+		o.checkMovesDuringClear(c)
 		o.checkIsolation(c)
 		o.checkProgress(c)
 		for _, req := range c.requests {
 			o.checkLoss(c, req)
 			o.checkHarm(c, req)
+			o.checkCleared(c, req)
 		}
 	}
 	for i := range s.statuses {
@@ -159,6 +163,45 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
 
+// checkCleared checks that a request has cleared no more than its command asks for.
+func (o *oracle) checkCleared(c *simCommand, req *request) {
+	for location, keys := range req.cleared {
+		isWithinPrompt := !c.clearsPrompt() || len(without(keys, c.keys)) == 0
+		o.check(c.Kind == registry.CommandClear && location == c.Source.Location && isWithinPrompt, "no loss",
+			"%s cleared %d in %s", c, keys, location)
+		o.cover(len(keys) > 0 && c.clearsPrompt(), "a prompt is cleared")
+		o.cover(len(keys) > 0 && c.clearsLocation() && location == disk, "a disk is cleared")
+	}
+	if !c.clearsWithPlugin() || c.event.State != registry.EventDone {
+		return
+	}
+	o.check(req.rank.clears, "truth", "%s is done, although the engine cannot do that", c)
+	o.cover(c.clearsPrompt() && req.tokens > 0 && c.warns("they are pinned"), "a cleared prompt is still listed")
+}
+
+// checkMovesDuringClear checks that no move deletes a prompt from its source while an earlier clear, which then
+// removes the copy, is open for its destination.
+func (o *oracle) checkMovesDuringClear(clear *simCommand) {
+	if clear.Kind != registry.CommandClear {
+		return
+	}
+	for _, move := range o.commands {
+		isOvertaking := move.Dest.Instance == clear.Source.Instance && len(move.requests) > 0 &&
+			clear.accepted.Before(move.accepted) && clear.ended.After(move.decided)
+		if !isOvertaking {
+			continue
+		}
+		o.cover(clear.clearsPrompt() && move.warns("about to be cleared"), "a move gives way to the clear of a prompt")
+		for _, req := range move.requests {
+			for _, later := range clear.requestsTo(req.peer) {
+				hasLostCopy := later.ended.After(move.requests[0].asked) &&
+					len(without(move.keys, later.cleared[cpu])) < len(move.keys)
+				o.check(!req.deleted || !hasLostCopy, "no loss", "%s deleted what %s then cleared", move, clear)
+			}
+		}
+	}
+}
+
 // wasOnPeer reports whether each of the first chunks of a transfer was on its destination, or listed there, at some
 // time during the move. The index cannot tell how it got there, or that its eviction is on the way.
 func (c *simCommand) wasOnPeer(req *request, chunks int) bool {
@@ -217,7 +260,13 @@ func (o *oracle) checkOutcome(c *simCommand) {
 		if all[0] != req || o.excuse(isIgnored, rankLooksEmpty) {
 			continue
 		}
-		o.check(req.tokens == ev.NumTokens, "truth", "%s reports %d tokens instead of %d", c, ev.NumTokens, req.tokens)
+		tokens := req.tokens
+		if c.clearsWithPlugin() { // Its ranks may differ, and the largest count is reported.
+			for _, other := range c.requests {
+				tokens = max(tokens, other.tokens)
+			}
+		}
+		o.check(tokens == ev.NumTokens, "truth", "%s reports %d tokens instead of %d", c, ev.NumTokens, tokens)
 		if c.Kind == registry.CommandMove && req.tokens > 0 {
 			// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
 			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -324,6 +325,7 @@ func (s *simulation) injectFault(r *rand.Rand) {
 		case !isChosen:
 		case e.isFailing() && needsRestart:
 			s.logf("%s restarts", e.name)
+			s.choosePlugin(e)
 			e.restart()
 			s.fill(e)
 		case e.isFailing():
@@ -336,6 +338,15 @@ func (s *simulation) injectFault(r *rand.Rand) {
 			s.logf("%s %s", e.name, fault)
 			e.pause(fault == "freezes")
 		}
+	}
+}
+
+// choosePlugin sometimes gives an engine's next process the previous plugin, which clears only the whole CPU cache.
+func (s *simulation) choosePlugin(e *engine) {
+	e.protocol = protocolOf(e.name)
+	if e.plugin && s.draw(3, "plugin", e.name) == 0 {
+		e.protocol = pluginwire.RepairsCopies
+		s.logf("%s gets the previous plugin", e.name)
 	}
 }
 
@@ -363,6 +374,8 @@ func (s *simulation) swap(r *rand.Rand) {
 	defer s.mu.Unlock()
 	if a, b := oneOf(r, s.engines...), oneOf(r, s.engines...); a != b {
 		s.logf("%s and %s swap addresses", a.name, b.name)
+		s.choosePlugin(a)
+		s.choosePlugin(b)
 		swapAddresses(a, b)
 		s.fill(a)
 		s.fill(b)
@@ -419,7 +432,7 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 	}
 	switch n := r.IntN(20); {
 	case n < 3:
-		c.Kind, c.Tokens = registry.CommandClear, nil
+		s.makeClear(c, source)
 	case n < 5:
 		c.Kind = registry.CommandPin
 		if source.plugin && r.IntN(3) == 0 {
@@ -439,6 +452,19 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 	c.submitted = time.Now()
 	s.logf("%s is submitted", c)
 	return c
+}
+
+// makeClear makes a command clear its prompt or a whole location. Few of the clears for an unmodified engine need the
+// plugin.
+func (s *simulation) makeClear(c *simCommand, source *engine) {
+	c.Kind = registry.CommandClear
+	mayNeedPlugin := source.plugin || s.draw(8, "plugin", c.EventID) == 0
+	if !mayNeedPlugin || s.draw(2, "prompt", c.EventID) == 0 {
+		c.Tokens = nil
+	}
+	if mayNeedPlugin && source.hasDisk && s.draw(2, "disk", c.EventID) == 0 {
+		c.Source.Location = disk
+	}
 }
 
 // send sends a command to the leader, and repeats it with the same ID after a change of leader, as a follower does.
@@ -495,8 +521,11 @@ func (s *simulation) await(c *simCommand) {
 
 func (c *simCommand) String() string {
 	text := fmt.Sprintf("%s (%s of %d on %s", c.EventID, c.Kind, c.keys, c.Source.Instance)
-	if c.Kind == registry.CommandMove {
+	switch c.Kind {
+	case registry.CommandMove:
 		text += fmt.Sprintf(" from %s to %s, copy: %t", c.Source.Location, c.Dest.Instance, *c.Copy)
+	case registry.CommandClear:
+		text += fmt.Sprintf(" in %s, only the prompt: %t", c.Source.Location, c.clearsPrompt())
 	}
 	return text + fmt.Sprintf(", deadline %s)", c.deadline())
 }

@@ -12,6 +12,8 @@ type (
 	ClearWorkerMsg struct {
 		WorkerEventID string `wire:"worker_event_id"`
 		Location      string `wire:"location"`
+		// TimeLimit is the number of milliseconds after which the engine plugin stops clearing a disk, and responds.
+		TimeLimit int64 `wire:"kvctrl_time_limit_ms,optional" omit:"zero"`
 	}
 	PinWorkerMsg struct {
 		WorkerEventID string  `wire:"worker_event_id"`

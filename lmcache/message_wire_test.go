@@ -176,6 +176,9 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	if got["limited"] == false { // And these.
 		delete(got, "limited")
 	}
+	if got["time_limit"] == "0" {
+		delete(got, "time_limit")
+	}
 	if got["pins"] == "" {
 		delete(got, "pins")
 	}

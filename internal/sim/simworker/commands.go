@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
@@ -66,8 +67,8 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 		return &lmcache.HealthWorkerRetMsg{}
 	case *lmcache.ClearWorkerMsg:
 		var cleared []lmcache.Key
-		if m.Location == LocalCPU { // no other backend can be cleared
-			cleared = w.store.clear(LocalCPU)
+		if m.Location == LocalCPU || m.Location == LocalDisk && w.opts.Plugin >= pluginwire.Clears {
+			cleared = w.store.clear(m.Location)
 		}
 		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(cleared)}
 	case *lmcache.PinWorkerMsg:

@@ -27,7 +27,7 @@ func (p pinSet) isActive() bool {
 	return false
 }
 
-// pin pins or releases the leading chunks that are held.
+// pin pins or releases the leading chunks that are held, or clears the prompt.
 func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 	pin, limit := pluginwire.Pin{Location: m.Location}, math.MaxInt
 	if w.opts.Plugin >= pluginwire.ReleasesPins {
@@ -45,7 +45,12 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 		}
 	}
 	keys := w.Chunks(toTokenIDs(m.Tokens))
-	if pin.Release {
+	switch {
+	case pin.Clear && w.opts.Plugin < pluginwire.Clears:
+		return &lmcache.ErrorMsg{Error: "Worker error: the pin has the option 'clear'"}
+	case pin.Clear:
+		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.clearKeys(pin.Location, keys))}
+	case pin.Release:
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, keys))}
 	}
 	added := promptPin{commandID: m.WorkerEventID}

@@ -138,6 +138,20 @@ func (s *store) clear(location string) (cleared []lmcache.Key) {
 	return cleared
 }
 
+// clearKeys is like clear, for some of the chunks.
+func (s *store) clearKeys(location string, keys []lmcache.Key) (cleared []lmcache.Key) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	sh := s.cacheOf(location)
+	for _, k := range keys {
+		if e := sh.chunks[k]; e != nil && !e.Value.(*chunk).pins.isActive() {
+			s.drop(location, sh, e)
+			cleared = append(cleared, k)
+		}
+	}
+	return cleared
+}
+
 // prefix returns how many leading keys are there.
 func (s *store) prefix(location string, keys []lmcache.Key) int {
 	s.mu.Lock()

@@ -1,0 +1,225 @@
+package executor
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func clearPromptOf(instance string, tokens int) Command {
+	return Command{Kind: registry.CommandClear, Source: cpuOf(instance), Tokens: prompt(tokens)}
+}
+
+func onDisk(c Command) Command {
+	c.Source.Location = disk
+	return c
+}
+
+// wantListed checks how many chunks the index lists in a location of an engine's first rank.
+func (f *fleet) wantListed(instance, location string, want int64) {
+	f.t.Helper()
+	w, _ := f.log.Registry().Worker(workerRef(instance, 0))
+	if got := locationOf(w, location).Keys; got != want {
+		f.t.Errorf("got %d chunks in %s of %s, want %d", got, location, instance, want)
+	}
+}
+
+func TestClearPrompt(t *testing.T) {
+	const name = "plugin-a"
+	withFleet(t, "removes only its chunks, and waits for their evictions", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8, 12, 104)
+		began := time.Now()
+		ev := f.wantDone(clearPromptOf(name, 8), 8)
+		if took := time.Since(began); len(ev.Warnings) > 0 || ev.Remaining > 0 || took >= eventLag {
+			t.Errorf("got %+v after %s, want no warnings within %s", ev, took, eventLag)
+		}
+		f.wantListed(name, cpu, 2)
+	})
+	withFleet(t, "waits for chunks that the index does not list yet", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4)
+		f.locked(func() { f.engines[name].put(cpu, chunk{}, 8, 12) })
+		time.Sleep(reportDelay / 2)
+		f.wantDone(clearPromptOf(name, 12), 12)
+		f.wantListed(name, cpu, 0)
+	})
+	withFleet(t, "removes the chunks after a missing first one", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 8, 12, 104)
+		f.wantDone(clearPromptOf(name, 12), 8)
+		f.wantListed(name, cpu, 1)
+	})
+	withFleet(t, "reports a pinned beginning", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8, 12, 104)
+		f.wantDone(pinOf(name, 4), 4)
+		ev := f.wantDone(clearPromptOf(name, 12), 8)
+		if ev.Remaining != 1 || slices.ContainsFunc(ev.Warnings, mentionsLateEvictions) {
+			t.Errorf("got %+v, want one remaining chunk, and no late evictions", ev)
+		}
+		wantWarnings(t, ev, "1 of the prompt's chunks in LocalCPUBackend: they are pinned")
+		f.wantFailure(clearPromptOf(name, 12), registry.EventFailed, CauseNoEffect, "unpin them")
+	})
+	withFleet(t, "warns of the engine's other copy", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8)
+		f.store(name, disk, 4, 8, 104)
+		for _, tokens := range []int64{8, 0} {
+			wantWarnings(t, f.wantDone(clearPromptOf(name, 8), tokens), "still holds chunks of the prompt in "+disk)
+		}
+		if ev := f.wantDone(onDisk(clearPromptOf(name, 8)), 8); len(ev.Warnings) > 0 {
+			t.Errorf("got warnings %q, want none", ev.Warnings)
+		}
+		f.wantListed(name, disk, 1)
+	})
+	withFleet(t, "removes nothing if it is shorter than a chunk", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4)
+		wantWarnings(t, f.wantDone(clearPromptOf(name, chunkSize-1), 0), "no chunks of this prompt")
+		f.wantListed(name, cpu, 1)
+	})
+	withFleet(t, "ends only its own marks", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8, 104)
+		other := compressOf(name, 4)
+		other.Tokens = new(lmcache.TokensOf(100, 0, 0, 0))
+		f.wantDone(compressOf(name, 8), 8)
+		f.wantDone(other, 4)
+		f.settle()
+		f.wantDone(clearPromptOf(name, 8), 8)
+		stream := f.engines[name].stream(cpu)
+		marked := f.log.Registry().Marked(stream, registry.MarkCompressed, []registry.Key{4, 8, 104})
+		if !slices.Equal(marked, []registry.Key{104}) {
+			t.Errorf("got the marks %d, want only 104", marked)
+		}
+	})
+	withFleet(t, "makes a move to the engine keep its source's copy", func(t *testing.T, f *fleet) {
+		f.store("plugin-b", cpu, 4, 8)
+		f.locked(func() { f.engines[name].pause(false) })
+		f.detach(pinOf(name, 4))
+		waiting := f.detach(clearPromptOf(name, 8))
+		time.AfterFunc(time.Second, func() { f.locked(f.engines[name].resume) })
+		wantWarnings(t, f.wantDone(moveOf("plugin-b", name, 8), 8), "keeps the prompt")
+		_, _ = f.do(waiting)
+		f.settle()
+		f.wantListed("plugin-b", cpu, 2)
+	})
+	withFleet(t, "has its own fingerprint", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8, 12)
+		first := clearPromptOf(name, 4)
+		first.EventID = "id"
+		f.wantDone(first, 4)
+		f.store(name, cpu, 4)
+		f.wantDone(first, 4)
+		for _, other := range []Command{clearOf(name), clearPromptOf(name, 8)} {
+			other.EventID = first.EventID
+			if _, err := f.do(other); !isA[*ConflictError](err) {
+				t.Errorf("got %v, want a conflict", err)
+			}
+		}
+		f.wantListed(name, cpu, 3)
+	})
+}
+
+func TestClear_Disk(t *testing.T) {
+	const name = "plugin-a"
+	withFleet(t, "keeps pins and the CPU cache", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 4, 8)
+		f.store(name, disk, 4, 8, 104)
+		f.wantDone(onDisk(pinOf(name, 4)), 4)
+		wantWarnings(t, f.wantDone(onDisk(clearOf(name)), 8), "1 of its chunks")
+		f.wantListed(name, disk, 1)
+		f.wantListed(name, cpu, 2)
+		f.wantFailure(onDisk(clearOf(name)), registry.EventFailed, CauseNoEffect, "unpin them")
+	})
+	withFleet(t, "accepts different counts", func(t *testing.T, f *fleet) {
+		f.startEngine("plugin-ranks", replyTokens(4), replyTokens(8))
+		f.wantDone(onDisk(clearOf("plugin-ranks")), 8)
+	})
+	withFleet(t, "is partial if its time runs out", func(t *testing.T, f *fleet) {
+		c := onDisk(clearOf("plugin-slow"))
+		c.Deadline = 4 * time.Second
+		f.startEngine(c.Source.Instance, func(m lmcache.Message) []byte {
+			time.Sleep(time.Duration(m.(*lmcache.ClearWorkerMsg).TimeLimit)*time.Millisecond + time.Second/2)
+			return replyWith(&lmcache.ErrorMsg{Error: "the clear " + pluginwire.PhraseClearUnfinished})(m)
+		})
+		f.wantFailure(c, registry.EventPartial, CausePartial, pluginwire.PhraseClearUnfinished)
+	})
+}
+
+// No engine, and no malformed command, turns the clear of a prompt into that of more.
+func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
+	wantRefusal := func(t *testing.T, err error, code string) {
+		t.Helper()
+		if refusal, ok := errors.AsType[*PlanError](err); !ok || refusal.Code != code {
+			t.Errorf("got %v, want a refusal with the code %s", err, code)
+		}
+	}
+	withFleet(t, "engines without the current plugin get nothing", func(t *testing.T, f *fleet) {
+		f.locked(func() {
+			f.engines["plugin-a"].protocol = pluginwire.RepairsCopies
+			f.engines["plugin-a"].restart()
+		})
+		f.add(&engine{name: "plugin-mixed"}, 2)
+		f.commitBatch(clockMicros(), func(b *fsm.Batch) {
+			b.Register(registry.Registration{WorkerRef: workerRef("plugin-mixed", 1), IP: "127.0.0.1", Port: 1,
+				At: clockMicros() + 60_000_000})
+		})
+		for _, name := range []string{"a", "old-a", "plugin-a", "plugin-mixed"} {
+			for _, c := range []Command{clearPromptOf(name, 4), onDisk(clearPromptOf(name, 4)), onDisk(clearOf(name))} {
+				_, err := f.do(c)
+				wantRefusal(t, err, codePluginRequired)
+			}
+		}
+		if len(f.requests) > 0 {
+			t.Errorf("got %d requests, want none", len(f.requests))
+		}
+	})
+	withFleet(t, "an engine is replaced while the command waits", func(t *testing.T, f *fleet) {
+		e := f.engines["plugin-a"]
+		f.locked(func() { e.pause(false) })
+		f.detach(pinOf(e.name, 4))
+		waiting := f.detach(clearPromptOf(e.name, 4))
+		f.locked(func() {
+			e.protocol = pluginwire.RepairsCopies
+			e.restart()
+		})
+		f.store(e.name, cpu, 4, 104)
+		if ev, _ := f.do(waiting); ev.Cause != codePluginRequired {
+			t.Errorf("got %+v, want the cause %s", ev, codePluginRequired)
+		}
+		f.wantListed(e.name, cpu, 2)
+	})
+	for cause, plugin := range map[Cause]bool{CauseWorkerError: true, CauseNoEffect: false} {
+		withFleet(t, "the replacement has not registered yet", func(t *testing.T, f *fleet) {
+			e := f.engines["plugin-a"]
+			f.store(e.name, cpu, 4, 104)
+			f.locked(func() { e.plugin, e.clears = plugin, false })
+			f.wantFailure(clearPromptOf(e.name, 4), registry.EventFailed, cause, "")
+			f.settle()
+			f.wantListed(e.name, cpu, 2)
+		})
+	}
+	withFleet(t, "malformed commands", func(t *testing.T, f *fleet) {
+		scoped, withOption := clearOf("plugin-a"), clearPromptOf("plugin-a", 4)
+		scoped.Scope, withOption.Source.Location = promptscope.Of("tenant", nil), cpu+";unpin-all"
+		pinWithOption := pinOf("plugin-a", 4)
+		pinWithOption.Source.Location = cpu + ";clear"
+		for want, c := range map[string]Command{
+			"is empty": clearPromptOf("plugin-a", 0), "requires tokens": scoped,
+			"clear: no location": withOption, "pin: no location": pinWithOption,
+		} {
+			if _, err := f.do(c); err == nil || !strings.Contains(err.Error(), want) || len(f.requests) > 0 {
+				t.Errorf("got %v after %d requests, want %q and none", err, len(f.requests), want)
+			}
+		}
+	})
+	t.Run("format level 11", func(t *testing.T) {
+		for _, c := range []Command{clearPromptOf("current", 4), onDisk(clearOf("current"))} {
+			err := c.CheckLevel(registryWithPlugins(registry.Level11))
+			wantRefusal(t, err, codePluginRequired)
+		}
+	})
+}
