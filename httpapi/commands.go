@@ -55,8 +55,8 @@ func checkTokens(v rest.Value) error {
 
 // commandTokens returns the tokens in the form that a worker gets them: an empty list if
 // the field is absent, null if it is null.
-func commandTokens(kind registry.CommandKind, v rest.Value) *[]lmcache.Token {
-	if v.Null || kind == registry.CommandClear {
+func commandTokens(v rest.Value) *[]lmcache.Token {
+	if v.Null {
 		return nil
 	}
 	tokens := lmcache.TokensOf(v.Ints...)
@@ -90,11 +90,17 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 		return nil, err
 	}
 	c.Scope = mask
-	if e.kind == registry.CommandUnpin {
-		if err := checkUnpinFields(vs); err != nil {
-			return nil, err
+	switch e.kind {
+	case registry.CommandUnpin:
+		err, tokens.Null = checkUnpinFields(vs), c.All
+	case registry.CommandClear:
+		err, tokens.Null = checkClearFields(vs), !tokens.Present
+		if tokens.Present { // They are converted later, but the level depends on whether there are any.
+			c.Tokens = new([]lmcache.Token)
 		}
-		tokens.Null = c.All
+	}
+	if err != nil {
+		return nil, err
 	}
 	if err := e.server.checkLevel(c); err != nil {
 		return nil, err
@@ -105,7 +111,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	}
 	c.EventID = e.server.AssignOperationID(m, opts, c.EventID, executor.NewEventID(c.Kind))
 	request := commandRequest{server: e.server, command: c}
-	request.tokens = sync.OnceValue(func() *[]lmcache.Token { return commandTokens(e.kind, tokens) })
+	request.tokens = sync.OnceValue(func() *[]lmcache.Token { return commandTokens(tokens) })
 	m.Act, m.Recorded = request.execute, request.recorded
 	if opts.Wait {
 		m.Outcome = commandRequest{server: e.server, command: c}.outcome // without the tokens

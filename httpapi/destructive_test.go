@@ -28,7 +28,6 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 		{"unknown parameter", "/clear?dry_run=true", clear + `}`, `["query","dry_run"]`},
 		{"conflicting parameters", "/clear?wait=true&wait=false", clear + `}`, "more than once"},
 		{"semicolon in the query", "/clear?timeout=1;dry_run=true", clear + `}`, "semicolon"},
-		{"clear with tokens", "/clear", clear + `,"tokens":[1,2]}`, `["body","tokens"]`},
 		{"clear with dryRun", "/clear", clear + `,"dryRun":true}`, `["body","dryRun"]`},
 		{"conflicting fields", "/clear", clear + `,"instance\u005fid":"b"}`, "more than once"},
 		{"field in the query", "/move?should_copy=true", move + `}`, "belongs in the JSON body"},

@@ -24,8 +24,7 @@ func (s *Server) routeTable() []replica.Route {
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup,
 			Summary: "Find the instances that hold a prefix of a prompt, best match first",
 			Body:    bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
-		s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove all chunks from an instance's location; "+
-			"without the engine plugin, this can make a busy engine give wrong answers"),
+		s.clearRoute(),
 		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction; without the "+
 			"engine plugin, pins last until a restart, and can hang an engine by filling its cache"),
 		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin,
@@ -133,8 +132,6 @@ var (
 		Doc: "A storage backend of the instance. local_cpu (or cpu), local_disk (or disk), remote and p2p are " +
 			"aliases of LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
 )
-
-var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
 
 // bodyUnpin: checkUnpinFields requires location and tokens unless all is set.
 var bodyUnpin = slices.Concat(rest.Schema{

@@ -142,7 +142,7 @@ func (call *mutationCall) send(ctx context.Context, remaining time.Duration) (*h
 		call.body = bytes.Clone(call.body)
 		call.bodyCopied = true
 	}
-	target := "http://leader" + peerPath(call.route)
+	target := "http://leader" + forwardingPath(call.route, call.body)
 	if call.request.URL.RawQuery != "" {
 		target += "?" + call.request.URL.RawQuery
 	}

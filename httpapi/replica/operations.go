@@ -114,6 +114,8 @@ type Event struct {
 	TTL  *float64 `json:"ttl_seconds,omitempty"` // 0 if the pin does not expire
 	Copy *bool    `json:"copy,omitempty"`
 	All  bool     `json:"all,omitempty"`
+
+	PromptTokens int64 `json:"prompt_tokens,omitempty"` // only for the clear of a prompt
 }
 
 // DetailOf returns an operation's detail for users. It rewords that of an interrupted command, which cannot change in
@@ -136,6 +138,8 @@ func toEvent(e registry.Event) Event {
 		row.Destination = &e.Dest
 	}
 	switch {
+	case e.Kind == registry.CommandClear:
+		row.PromptTokens = e.Tokens
 	case !e.Options.Recorded:
 	case e.Kind == registry.CommandMove:
 		row.Copy = &e.Options.Copy

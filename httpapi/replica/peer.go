@@ -21,6 +21,21 @@ const peerPrefix = "/rest"
 // any character and are sent in headerPathVars.
 func peerPath(rt Route) string { return peerPrefix + PathVariable.ReplaceAllString(rt.Path, "$1") }
 
+// newFieldPath returns the path on the peer port for the requests that have a route's NewField.
+func newFieldPath(rt Route) string { return peerPath(rt) + "/with-" + rt.NewField }
+
+// forwardingPath returns the path to which a request with a valid body is forwarded.
+func forwardingPath(rt Route, body []byte) string {
+	if rt.NewField != "" {
+		for name, value := range rest.RawFields(body) {
+			if name == rt.NewField && string(value) != "null" {
+				return newFieldPath(rt)
+			}
+		}
+	}
+	return peerPath(rt)
+}
+
 // Headers of a forwarded mutation.
 const (
 	// HeaderEventID carries the operation ID, which is the same for every attempt and serves as the idempotency key.
@@ -46,6 +61,9 @@ func (s *Server) PeerHandler() http.Handler {
 			info := rest.RequestInfo{Route: rt.Path, Peer: true}
 			handler := s.Wrap(info, s.forwardMetrics.receivedObserver(rt.Path), s.forwardedMutationHandler(rt))
 			m.Handle(rt.Method+" "+peerPath(rt), handler)
+			if rt.NewField != "" {
+				m.Handle(rt.Method+" "+newFieldPath(rt), handler)
+			}
 		}
 	}
 	m.Handle("POST "+historyReportPath, reportHandler(s.reportHistory))

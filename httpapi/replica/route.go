@@ -33,6 +33,9 @@ type Route struct {
 	// Command is true if the route acts on a prompt. Such requests have a memory budget of their own, so they never
 	// displace lookups or cache events. The route needs Fields or Mutate.
 	Command bool
+	// NewField is a field of Body that older releases lack, and that a leader must not ignore. A request that has it is
+	// forwarded to a path at which such a leader responds with 404.
+	NewField string
 	// Deprecated: Targets has no effect.
 	Targets []string
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular

@@ -26,7 +26,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     result: body => list(Object.entries(body.error_codes)
       .map(([worker, code]) => `worker ${worker}: ${code ? "error " + code : "healthy"}`)),
   };
-  const clear = { // LMCache cannot clear any other location.
+  const clear = {
     name: "Clear CPU cache", confirm: "Clear", danger: true,
     describe: () => (hasPlugin({workers}) ? "" : wrongAnswers("a clear", id, "Stop its traffic first."))
       + `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `

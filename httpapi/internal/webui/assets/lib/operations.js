@@ -11,8 +11,8 @@ export const unitOf = operation => units[operation.kind] ?? (operation.source.lo
 export const amount = (n, operation) => unitOf(operation) === "byte" ? bytes(n) : plural(n, unitOf(operation));
 
 // kindOf returns the kind of an operation with its options, such as "move (copy)".
-export function kindOf({kind, ttl_seconds: ttl, copy, all}) {
-  const option = ttl ? `TTL ${duration(ttl)}` : copy ? "copy" : all && "all";
+export function kindOf({kind, ttl_seconds: ttl, copy, all, prompt_tokens: promptTokens}) {
+  const option = ttl ? `TTL ${duration(ttl)}` : copy ? "copy" : promptTokens ? "prompt" : all && "all";
   return option ? `${kind} (${option})` : kind;
 }
 

@@ -1,0 +1,88 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const clearOfA = `{"instance_id":"a","location":"LocalCPUBackend"`
+
+func TestClear_SelectsAPromptOrEverything(t *testing.T) {
+	r := newRig(t)
+	r.state.Registry().RaiseLevel(registry.NewestLevel)
+	var got *executor.Command
+	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
+		got = &c
+		return registry.Event{State: registry.EventDone}, nil
+	}
+	for _, fields := range []string{``, `,"tokens":null`, `,"tokens":null,"cache_salt":null,"prompt":null`} {
+		wantResponse(t, r.post("/clear", clearOfA+fields+"}"), 200)
+		wantEqual(t, "whether the command has tokens", got.Tokens != nil, false)
+	}
+	wantResponse(t, r.post("/clear", clearOfA+`,"tokens":[1,2],"cache_salt":"alice"}`), 200)
+	wantEqual(t, "tokens", fmt.Sprint(*got.Tokens), "[1 2]")
+	wantEqual(t, "scope", got.Scope, promptscope.Of("alice", nil))
+
+	got = nil
+	for fields, want := range map[string]string{
+		`"tokens":[]`: "is empty", `"tokens":[ ]`: "is empty", `"tokens":""`: "tokens", `"tokens":{}`: "tokens",
+		`"tokens":0`: "tokens", `"tokens":false`: "tokens", `"tokens":[[1]]`: "tokens", `"tokens":[null]`: "tokens",
+		`"tokens":[1],"tokens":null`: "more than once",
+		`"token":[1]`:                "did you mean", `"tokns":[1]`: "did you mean", `"Tokens":[1]`: "did you mean",
+		`"token_ids":[1]`: "token_ids", `"tokenIds":[1]`: "tokenIds", `"prompt_token_ids":[1]`: "prompt_token_ids",
+		`"prompt":[1]`: "as tokens", `"text":"hi"`: "as tokens", `"messages":[]`: "as tokens",
+		`"input_ids":[1]`: "as tokens", `"hashes":[1]`: "hashes",
+		`"cache_salt":"a"`: "needs tokens", `"cache_salt":""`: "needs tokens", `"tags":{"a":"b"}`: "needs tokens",
+		`"lora_name":"a","lora_path":"/a"`: "needs tokens", `"tokens":null,"cache_salt":"a"`: "needs tokens",
+	} {
+		wantResponse(t, r.post("/clear", clearOfA+","+fields+"}"), 422, want)
+	}
+	wantResponse(t, r.post("/clear?tokens=1", clearOfA+"}"), 422, "belongs in the JSON body")
+	if got != nil {
+		t.Errorf("got the command %+v, want none", got)
+	}
+}
+
+// A leader before 0.14.0 would ignore the tokens of a request to /rest/clear.
+func TestClear_OfAPromptNeverReachesAnOlderLeader(t *testing.T) {
+	runInVirtualTime(t, "forwarding", func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		follower := c.rigs[1]
+		ofPrompt := []string{
+			clearOfA + `,"tokens":[1]}`, " \n" + clearOfA + ` , "tok\u0065ns" : [ "1" ] } `,
+			`{"x":{"tokens":null},"tokens":[1],` + clearOfA[1:] + `}`,
+		}
+		c.rigs[0].state.Registry().RaiseLevel(registry.Level11)
+		follower.state.Registry().RaiseLevel(registry.Level11)
+		wantResponse(t, follower.post("/clear", ofPrompt[0]), 409, "plugin_required", "format level 12")
+
+		for _, r := range c.rigs {
+			r.state.Registry().RaiseLevel(registry.Level12)
+		}
+		for _, body := range ofPrompt {
+			wantResponse(t, follower.post("/clear", body), 200)
+		}
+		wantEqual(t, "commands", len(c.attempts()), len(ofPrompt))
+
+		current := c.peers[0]
+		c.peers[0] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path != "/rest/clear" {
+				r.URL.Path = "/rest/unknown"
+			}
+			current.ServeHTTP(w, r)
+		})
+		for _, body := range ofPrompt {
+			wantResponse(t, follower.post("/clear", body), 404, "older version")
+		}
+		wantEqual(t, "commands", len(c.attempts()), len(ofPrompt))
+		for _, fields := range []string{``, `,"tokens":null`} {
+			wantResponse(t, follower.post("/clear", clearOfA+fields+"}"), 200)
+		}
+	})
+}
