@@ -45,6 +45,25 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
         sent = [(request.url.path, json.loads(request.content or "{}").get("ttl_seconds")) for request in fleet.asked]
         self.assertEqual(sent, [("/controller/workers", None), ("/pin", 1.5), ("/pin", 60), ("/unpin", None)])
 
+    async def test_clear_of_a_prompt(self) -> None:
+        listing = says({"workers": [{"plugin_protocol": 5}]})
+        fleet = Fleet(a=lambda request: (listing if request.method == "GET" else DONE)(request))
+        async with fleet.client() as client:
+            (await client.clear("x", [1, 2], location="local_disk", cache_salt="t", event_id="e")).raise_for_status()
+            await client.clear("x", [], event_id="e")  # The replica refuses it.
+        target = {"event_id": "e", "instance_id": "x"}
+        self.assertEqual([json.loads(request.content) for request in fleet.asked[1:]], [
+            target | {"location": "local_disk", "cache_salt": "t", "tokens": [1, 2]}, target | {"location": "local_cpu", "tokens": []}])
+
+    async def test_nothing_that_could_clear_more_is_sent(self) -> None:
+        fleet = Fleet(a=says({"workers": [{"releases_pins": True}], "num_tokens": 256}))
+        async with fleet.client() as client:
+            await client.pin("x", [1], ttl=60)
+            self.assertEqual((await client.clear("x", [1])).code, "plugin_required")
+            for call in client.clear("x", cache_salt="t"), client.clear("x", cache_salt=""), client.clear("x", tags={"a": "b"}):
+                self.assertIn("needs tokens", (await call).error)
+        self.assertNotIn("/clear", [request.url.path for request in fleet.asked])
+
     async def test_pins(self) -> None:
         pin = {"event_id": "e", "location": "LocalCPUBackend", "num_tokens": 256, "expires_in_seconds": 1.5, "worker_ids": [0, 1]}
         fleet = Fleet(a=says({"total": 3, "pins": [pin]}))

@@ -10,7 +10,7 @@ from kvctrl import Adapter
 
 SQL = Adapter("sql", "/adapters/sql")
 SQL_TAG = "f1e373e435c011e6d47be051d306fe17"
-RESPONSE = says({"num_tokens": 1, "layout_info": {}, "instances": {}, "workers": [{"releases_pins": True}]})
+RESPONSE = says({"num_tokens": 1, "layout_info": {}, "instances": {}, "workers": [{"releases_pins": True, "plugin_protocol": 5}]})
 
 
 class ScopeTest(unittest.IsolatedAsyncioTestCase):
@@ -21,6 +21,7 @@ class ScopeTest(unittest.IsolatedAsyncioTestCase):
             ("pin", ("a", [1]), {}),
             ("pin", ("a", [1]), {"ttl": 60}),
             ("unpin", ("a", [1]), {}),
+            ("clear", ("a", [1]), {}),
             ("compress", ("a", [1]), {}),
             ("decompress", ("a", [1]), {}),
             ("query", ([1], "m"), {}),

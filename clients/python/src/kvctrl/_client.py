@@ -19,7 +19,7 @@ from ._commands import CPU, DEADLINE, HEDGE_AFTER, CommandResult, Commands
 from ._copying import copy
 from ._deadline import GRACE
 from ._pins import Pins
-from ._scope import Adapter, Scope, tags_of
+from ._scope import NO_SCOPE, Adapter, Scope, tags_of
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 from ._trust import trusted
@@ -147,7 +147,8 @@ class AsyncClient:
         if not ttl > 0:  # The API takes 0 for no expiry.
             return CommandResult(error=f"ValueError: a TTL of {ttl} seconds")
         began = time.monotonic()
-        if refusal := await self._commands.check_ttl(instance_id, deadline):
+        error = f"{instance_id} would ignore the TTL: it needs version 0.11 or later of the engine plugin, and a cluster at format level 10"
+        if refusal := await self._commands.check_cluster(instance_id, "releases_pins", error, deadline):  # Older replicas pin forever.
             return refusal
         remaining = deadline - (time.monotonic() - began)
         return await self._commands.run("/pin", instance_id, fields | {"ttl_seconds": ttl}, tokens, event_id, remaining, scope)
@@ -180,10 +181,34 @@ class AsyncClient:
         path = "/pins?" + urlencode({"instance_id": instance_id, "offset": offset, "limit": limit})
         return await self._ask(Pins, "GET", path, lambda: None, deadline, HEDGE_AFTER, asker=self._command_asker)
 
-    async def clear(self, instance_id: str, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE) -> CommandResult:
-        """Empties an engine's CPU cache (port 9000). Without the engine plugin, this can make a busy engine give wrong
-        answers. Some chunks can stay, such as pinned ones; see the result's remaining_chunks."""
-        return await self._commands.run("/clear", instance_id, {"instance_id": instance_id, "location": location}, None, event_id, deadline)
+    async def clear(
+        self,
+        instance_id: str,
+        tokens: Tokens | None = None,
+        *,
+        location: str = CPU,
+        cache_salt: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        adapter: Adapter | None = None,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
+    ) -> CommandResult:
+        """Removes a prompt from one location of an engine, or empties that location if tokens is None (port 9000).
+
+        Some chunks can stay, such as pinned ones; see the result's remaining_chunks. Clearing a prompt or a disk needs the
+        engine plugin. Without it, a clear can make a busy engine give wrong answers."""
+        fields = {"instance_id": instance_id, "location": location}
+        scope = Scope(cache_salt, tags, adapter)
+        if tokens is None and scope != NO_SCOPE:
+            return CommandResult(error="ValueError: a clear with a cache_salt, tags or an adapter needs tokens")
+        if tokens is None:
+            return await self._commands.run("/clear", instance_id, fields, None, event_id, deadline)
+        began = time.monotonic()
+        error = f"{instance_id} cannot clear a prompt: it needs version 0.14 or later of the engine plugin, and a cluster at format level 12"
+        if refusal := await self._commands.check_cluster(instance_id, "plugin_protocol", error, deadline):  # Older replicas can clear everything.
+            return refusal
+        remaining = deadline - (time.monotonic() - began)
+        return await self._commands.run("/clear", instance_id, fields, tokens, event_id, remaining, scope)
 
     async def compress(
         self,

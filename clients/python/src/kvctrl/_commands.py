@@ -57,13 +57,14 @@ class Commands:
     def __init__(self, asker: Asker) -> None:
         self._asker = asker
         self._slots: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore] = WeakValueDictionary()
-        self._cluster_honors_ttl = False
+        self._listed: set[str] = set()  # the fields of a worker that check_cluster has seen
 
-    async def check_ttl(self, instance_id: str, deadline: float) -> CommandResult | None:
-        """Returns a refusal unless the cluster honors a pin's TTL. Replicas before 0.11.0 would ignore it, and pin forever.
+    async def check_cluster(self, instance_id: str, field: str, refusal: str, deadline: float) -> CommandResult | None:
+        """Returns a refusal unless the cluster lists a field for the engine's workers.
 
-        Once any engine is listed as releasing pins, all replicas are newer, and they refuse what an engine cannot do."""
-        if self._cluster_honors_ttl:
+        Old replicas ignore the parts of a request that they do not know. A field appears only at a certain format level.
+        Once any engine has it, all replicas are new enough for that level, and they refuse what they cannot do."""
+        if field in self._listed:
             return None
         path = "/controller/workers?" + urlencode({"instance_id": instance_id})
         try:
@@ -72,10 +73,9 @@ class Commands:
             return CommandResult(error=f"{e}; the command was not sent")
         if not response.is_success:
             return result_of(replica, response, "")
-        if not any(worker.get("releases_pins") for worker in fields_of(response).get("workers", ())):
-            error = f"{instance_id} would ignore the TTL: it needs version 0.11 or later of the engine plugin, and a cluster at format level 10"
-            return CommandResult(error=error, replica=replica, code="plugin_required")
-        self._cluster_honors_ttl = True
+        if not any(worker.get(field) for worker in fields_of(response).get("workers", ())):
+            return CommandResult(error=refusal, replica=replica, code="plugin_required")
+        self._listed.add(field)
         return None
 
     async def run(

@@ -76,11 +76,11 @@ func newClientCommands() []*clientCommand {
 		newDetach(),
 		// Both planes.
 		newLookup(), newDiagnose(), newEvents(), newInstances(), newPin(), newUnpin(), newMove(), newForget(),
-		newVerify(),
+		newDelete(), newVerify(),
 		// In-process engines only.
 		newHealth(), newCheckFinish(), newWorkers(), newClear(), newCompress("compress"), newCompress("decompress"),
 		// MP servers only.
-		newDelete(), newPrefetch(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
+		newPrefetch(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
 		newWarm(), newStorage(), newPurge(), newScan(),
 	}
 	for _, c := range commands {

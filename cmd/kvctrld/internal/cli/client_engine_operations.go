@@ -14,8 +14,8 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// This file has the operations that the workers of an in-process engine execute: clear, compress and decompress, and
-// the shared implementation that pin, unpin and move use too.
+// This file has the operations that the workers of an in-process engine execute: compress and decompress, and the
+// shared implementation that clear, pin, unpin and move use too.
 
 // requestBuilder converts a command's arguments to the JSON body of its request.
 type requestBuilder func(c *clientCommand, args []string) (body map[string]any, err error)
@@ -28,6 +28,14 @@ type engineOperation struct {
 	operationID    string        // --event-id; generated if empty
 	wait           bool          // --wait: respond only after the workers have finished
 	workerDeadline time.Duration // --deadline; 0 for the server's default
+}
+
+// engineResult is the response to an operation on an in-process engine.
+type engineResult struct {
+	OperationID string   `json:"event_id"`
+	Tokens      int64    `json:"num_tokens"`
+	Remaining   int64    `json:"remaining_chunks,omitempty"`
+	Warnings    []string `json:"warnings,omitempty"`
 }
 
 // newEngineOperation returns a command that posts an operation to the controller route with the command's name, such as
@@ -84,12 +92,7 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 
 	response, err := c.mutate(replica.Engines, http.MethodPost, "/"+c.Name()+"?"+query.Encode(), body)
 	err = c.explainWrongPlane(err, replica.Engines, body["instance_id"])
-	result, err := decodeResponse[struct {
-		OperationID string `json:"event_id"`
-		Tokens      int64  `json:"num_tokens"`
-		Remaining   int64  `json:"remaining_chunks"`
-		Warnings    []string
-	}](response, err)
+	result, err := decodeResponse[engineResult](response, err)
 	defer c.printOperationWarnings(operationID, result.Warnings, err) // after the result
 	if c.Name() == "move" && result.Remaining > 0 {
 		pastTense = "copied"
@@ -143,17 +146,6 @@ func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) str
 func (c *clientCommand) locationRequest(args []string) (map[string]any, error) {
 	instance, location, err := c.parseTarget(args[0])
 	return map[string]any{"instance_id": instance, "location": location}, err
-}
-
-// newClear returns the clear command, which empties one storage backend of an in-process engine.
-func newClear() *clientCommand {
-	c := newEngineOperation("clear INSTANCE[/LOCATION]",
-		"remove all unpinned chunks from an in-process engine's CPU cache",
-		"cleared", (*clientCommand).locationRequest)
-	c.Long = "Clear removes all unpinned chunks from an in-process engine's CPU cache.\n\n" +
-		"Without the plugin kvctrl-lmcache, a clear can make a busy engine give wrong answers from then on, so stop " +
-		"its traffic first. kvctrld instances shows which engines have the plugin."
-	return c
 }
 
 var compressHelp = map[string]string{

@@ -61,27 +61,54 @@ func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]a
 	return response, err
 }
 
-// newDelete returns the delete command, which deletes a prompt's chunks on one MP server.
+// newDelete returns the delete command, which deletes a prompt's chunks on one in-process engine or MP server.
 func newDelete() *clientCommand {
 	var tier string
 	var force bool
-	c := newRequestCommand("delete INSTANCE "+promptUsage, "delete a prompt's chunks on an MP server",
-		func(c *clientCommand, args []string) ([]byte, error) {
-			return c.mutatePromptChunks("/cache/delete",
-				map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
-		}, func(w io.Writer, result struct{ Requested, Affected, Skipped int }) {
-			skippedNote := ""
-			if result.Skipped > 0 {
-				skippedNote = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)",
-					result.Skipped)
+	c := newClientCommand("delete INSTANCE "+promptUsage, "delete a prompt's chunks from all tiers of an instance",
+		func(c *clientCommand, args []string) error {
+			if _, err := c.readPrompt(); err != nil {
+				return err
 			}
-			rowf(w, "deleted %s of the prompt's %s%s",
-				formatCount(result.Affected, "key"), formatCount(result.Requested, "chunk"), skippedNote)
+			reported, isEngine, err := c.findEngine(args[0])
+			switch {
+			case err != nil:
+				return err
+			case !isEngine:
+				return c.deleteOnServer(args[0], tier, force)
+			case force || c.Flags().Changed("model") || c.Flags().Changed("ranks"):
+				return usageErrorf("%q is an engine, but --force, --model and --ranks apply only to MP servers",
+					args[0])
+			}
+			locations, err := locationsOfTier(tier, reported)
+			if err != nil {
+				return err
+			}
+			return c.deleteOnEngine(args[0], locations)
 		})
+	c.Long = "Delete removes a prompt's chunks from one instance, including a prefix that other prompts share. " +
+		"Pinned chunks stay.\n\n" +
+		"For an in-process engine, it runs kvctrld clear with the prompt on the engine's disk and CPU cache, which " +
+		"needs the plugin kvctrl-lmcache. The prompt stays in vLLM's own cache and in remote stores."
 	c.Flags().StringVar(&tier, "tier", "all",
-		"cache tier to delete from: l1 (memory), l2 (disk or remote storage) or all")
-	c.Flags().BoolVar(&force, "force", false, "also delete pinned and locked keys, and remove their pins")
+		"cache tier to delete from: l1 (memory), l2 (disk, or an MP server's remote storage) or all")
+	c.Flags().BoolVar(&force, "force", false,
+		"also delete pinned and locked keys, and remove their pins; applies only to MP servers")
 	return c.withPromptSelection()
+}
+
+// deleteOnServer deletes the prompt's chunks on an MP server, and prints the result.
+func (c *clientCommand) deleteOnServer(serverID, tier string, force bool) error {
+	response, err := c.mutatePromptChunks("/cache/delete",
+		map[string]any{"instance_id": serverID, "tier": strings.ToLower(tier), "force": force})
+	return printResponse(c, response, err, func(w io.Writer, result struct{ Requested, Affected, Skipped int }) {
+		skippedNote := ""
+		if result.Skipped > 0 {
+			skippedNote = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)", result.Skipped)
+		}
+		rowf(w, "deleted %s of the prompt's %s%s",
+			formatCount(result.Affected, "key"), formatCount(result.Requested, "chunk"), skippedNote)
+	})
 }
 
 // prefetchStatus is the response of POST /cache/prefetches, which sets ID and Chunks, or of the status route of a

@@ -14,8 +14,7 @@ import (
 var engineAlternatives = map[string]string{
 	"pin":        "to pin on an engine, run kvctrld pin INSTANCE --tokens ...",
 	"unpin":      "to unpin on an engine, run kvctrld unpin INSTANCE --tokens ...",
-	"purge":      clearAlternative,
-	"delete":     clearAlternative,
+	"purge":      "to empty an engine's CPU cache or disk, run kvctrld clear INSTANCE[/LOCATION]",
 	"prefetch":   copyAlternative,
 	"drain":      copyAlternative,
 	"warm":       copyAlternative,
@@ -24,10 +23,7 @@ var engineAlternatives = map[string]string{
 	"chunk-size": "set the engines' chunk size with kvctrld serve --chunk-size",
 }
 
-const (
-	clearAlternative = "to empty an engine's CPU cache, run kvctrld clear INSTANCE"
-	copyAlternative  = "to copy a prompt between engines, run kvctrld move SOURCE DESTINATION --copy --tokens ..."
-)
+const copyAlternative = "to copy a prompt between engines, run kvctrld move SOURCE DESTINATION --copy --tokens ..."
 
 // addEngineWarning makes a command for MP servers warn, whether it succeeds or not, that it does not cover the
 // registered in-process engines. It leaves other commands unchanged.

@@ -16,7 +16,6 @@ func TestMPCommands_SayThatTheyDoNotCoverEngines(t *testing.T) {
 	for _, tt := range []struct{ fleet, command, wantAdvice string }{
 		{onlyEngines, "pin --tokens 0..255 --model m", "kvctrld pin INSTANCE"},
 		{onlyEngines, "storage", "kvctrld instances"},
-		{onlyEngines, "delete vllm-0 --tokens 0..255", "kvctrld clear INSTANCE"},
 		{onlyEngines, "prefetch vllm-0 --tokens 0..255", "kvctrld move"},
 		{onlyEngines, "pin vllm-0 --tokens 0..255", ""},
 		{both, "pin --tokens 0..255 --model m --ranks 1", "kvctrld pin INSTANCE"},

@@ -153,6 +153,8 @@ func formatOperationKind(op replica.Event) string {
 		return string(op.Kind) + " (copy)"
 	case op.All:
 		return string(op.Kind) + " (all)"
+	case op.PromptTokens > 0:
+		return string(op.Kind) + " (prompt)"
 	}
 	return string(op.Kind)
 }

@@ -69,7 +69,6 @@ func TestCommands_ExplainThatAnInstanceBelongsToTheOtherPlane(t *testing.T) {
 		"pin server --tokens 1":               "omit the instance name",
 		"clear server":                        `"server" is an MP server, but clear applies only to in-process engines`,
 		"compress server --tokens 1":          "compress applies only to in-process engines",
-		"delete engine --tokens 1":            `"engine" is an engine, but delete applies only to MP servers`,
 		"prefetch engine --tokens 1":          "prefetch applies only to MP servers",
 		"drain engine":                        "drain applies only to MP servers",
 		"drain engine --stop":                 "drain applies only to MP servers",

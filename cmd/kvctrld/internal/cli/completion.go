@@ -72,7 +72,7 @@ func (c *clientCommand) addNameCompletions() {
 	engines := c.lister(replica.Engines, "/instances", "instances", "instance_id")
 	instances := func() []string { return append(servers(), engines()...) }
 	switch c.Name() {
-	case "delete", "drain", "prefetch", "scan", "undrain", "warm":
+	case "drain", "prefetch", "scan", "undrain", "warm":
 		instances = servers
 	case "clear", "compress", "decompress", "health", "pin", "pins", "unpin", "workers":
 		instances = engines

@@ -26,12 +26,12 @@ var commandGroups = []struct {
 }{
 	{title: "Setup and tools", described: "init serve",
 		nameOnly: "alive bench check-config completion help simulate version"},
-	{title: "Prompts", described: "lookup diagnose move pin unpin clear compress", nameOnly: "decompress pins"},
+	{title: "Prompts", described: "lookup diagnose move pin unpin clear compress", nameOnly: "decompress delete pins"},
 	{title: "Fleet", described: "instances verify forget", nameOnly: "check-finish events health workers"},
 	{title: "Cluster", described: "status join leave backup restore",
 		nameOnly: "detach digest inspect snapshot transfer"},
 	{title: "Only for MP servers, LMCache's multiprocess mode", described: "agent storage drain quota purge",
-		nameOnly: "chunk-size coordinator delete estimate prefetch relay scan undrain warm"},
+		nameOnly: "chunk-size coordinator estimate prefetch relay scan undrain warm"},
 }
 
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is

@@ -175,8 +175,12 @@ kvctrld pins
 kvctrld pins vllm-0`,
 
 	"clear": `
-# Clear the CPU cache, the only backend that LMCache can clear. Pinned chunks stay
-kvctrld clear vllm-0`,
+# Empty the CPU cache, and then the disk
+kvctrld clear vllm-0
+kvctrld clear vllm-0/local_disk
+
+# Remove one tenant's copy of a prompt from the CPU cache
+kvctrld clear vllm-0 --tokens @prompt.json --tenant tenant-a`,
 
 	"compress": `
 kvctrld compress vllm-0 --tokens @prompt.json`,
@@ -185,7 +189,7 @@ kvctrld compress vllm-0 --tokens @prompt.json`,
 kvctrld decompress vllm-0 --tokens @prompt.json`,
 
 	"delete": `
-kvctrld delete mp-1 --tokens @prompt.json
+kvctrld delete vllm-0 --tokens @prompt.json
 
 # Delete one tenant's chunks from memory only
 kvctrld delete mp-1 --tokens @prompt.json --salt tenant-a --tier l1`,

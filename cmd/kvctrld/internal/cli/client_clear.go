@@ -1,0 +1,188 @@
+package cli
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file removes chunks from an in-process engine: with clear from one location, and with delete from all.
+
+const diskLocation = "LocalDiskBackend"
+
+// newClear returns the clear command.
+func newClear() *clientCommand {
+	c := newEngineOperation("clear INSTANCE[/LOCATION]",
+		"empty an in-process engine's CPU cache or disk, or remove one prompt from it",
+		"cleared", (*clientCommand).clearRequest)
+	c.Long = "Clear empties an in-process engine's CPU cache, or its disk with INSTANCE/local_disk. With " +
+		"--tokens or --text, it removes only that prompt's chunks, including a prefix that other prompts share. " +
+		"Pinned chunks stay, and vLLM's own cache and remote stores are not affected.\n\n" +
+		"Clearing a prompt or a disk needs the plugin kvctrl-lmcache. Without the plugin, a clear can make a busy " +
+		"engine give wrong answers from then on, so stop its traffic first. kvctrld instances shows which engines " +
+		"have the plugin."
+	c.addOptionalPromptFlags()
+	c.addScopeFlags()
+	return c
+}
+
+// clearRequest is the requestBuilder of clear. A request without tokens empties the location, so it is built only if
+// no flag suggests a prompt.
+func (c *clientCommand) clearRequest(args []string) (map[string]any, error) {
+	if c.Flags().Changed("tokens") || c.Flags().Changed("text") {
+		if err := c.checkPromptToClear(); err != nil {
+			return nil, err
+		}
+		return c.locationRequest(args)
+	}
+	for _, flag := range []string{"tenant", "salt", "tag", "lora", "tokenizer", "tokenize-url", "no-special-tokens"} {
+		if c.Flags().Changed(flag) {
+			return nil, usageErrorf("--%s needs --tokens or --text, because clear selects chunks only by prompt", flag)
+		}
+	}
+	return c.locationRequest(args)
+}
+
+// checkPromptToClear returns an error if the request for the prompt could empty the whole location: that is, if the
+// prompt is empty, or if a replica may be older than 0.10.0, and ignore the tokens.
+func (c *clientCommand) checkPromptToClear() error {
+	tokens, err := c.readPrompt()
+	if err != nil {
+		return err
+	}
+	if len(tokens) == 0 {
+		return usageErrorf("the prompt is empty, so nothing was cleared")
+	}
+	if err := c.connect(); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(c.replicas, func(r probeResult) bool { return r.FormatLevel >= registry.Level12 }) {
+		return nil
+	}
+	return cmp.Or(c.preferredReplica().err, errors.New("nothing was cleared: clearing a prompt needs replicas of "+
+		"version 0.14.0 or later, at format level 12 or higher; kvctrld status --verbose shows both"))
+}
+
+// findEngine reports whether delete should take a name for an in-process engine, and returns the locations that the
+// engine has reported. An MP server with the same name takes precedence.
+func (c *clientCommand) findEngine(name string) (locations []string, isEngine bool, err error) {
+	if err := c.connect(); err != nil {
+		return nil, false, err
+	}
+	isEngine = c.servesOnlyEngines() || c.hasOnlyEngines()
+	if !isEngine {
+		if c.preferredReplica().Workers == 0 {
+			return nil, false, nil
+		}
+		if server, err := c.resolveMPServer(name); err != nil || server.isKnownServer {
+			return nil, false, err
+		}
+	}
+	fleet, err := decodeResponse[httpapi.Instances](c.get(replica.Engines, "/instances"))
+	for _, engine := range fleet.Instances {
+		if engine.Instance != name {
+			continue
+		}
+		isEngine = true
+		for _, worker := range engine.Workers {
+			for _, l := range worker.Locations {
+				locations = append(locations, l.Location)
+			}
+		}
+	}
+	return locations, isEngine, err
+}
+
+// locationsOfTier returns the locations from which delete removes a prompt, given those that the engine has reported.
+// The disk comes first, because a request that loads from it puts the chunks back into the CPU cache.
+func locationsOfTier(tier string, reported []string) ([]string, error) {
+	switch strings.ToLower(tier) {
+	case "l1":
+		return []string{defaultLocation}, nil
+	case "l2":
+		return []string{diskLocation}, nil
+	case "all":
+		locations := slices.DeleteFunc([]string{diskLocation, defaultLocation}, func(location string) bool {
+			return !slices.Contains(reported, location)
+		})
+		if len(locations) == 0 {
+			locations = []string{defaultLocation}
+		}
+		return locations, nil
+	}
+	return nil, usageErrorf("--tier is %q, want l1, l2 or all", tier)
+}
+
+// clearedLocation is the result of one of the operations of deleteOnEngine.
+type clearedLocation struct {
+	Location string `json:"location"`
+	engineResult
+}
+
+// deleteOnEngine clears the prompt from some locations of an engine, one after the other. Like clear, it fails if it
+// removes no tokens.
+func (c *clientCommand) deleteOnEngine(instance string, locations []string) error {
+	if err := c.checkPromptToClear(); err != nil {
+		return err
+	}
+	c.warnOfModelForEngines()
+	c.allowForWorkers(executor.DefaultDeadline)
+	var results []clearedLocation
+	var kept []error // of the locations in which all of the prompt's chunks are pinned or in use
+	for i, location := range locations {
+		result, err := c.clearPromptIn(instance, location, locations[i+1:])
+		switch {
+		case asResponseError(err).code == string(executor.CauseNoEffect):
+			kept = append(kept, err)
+		case err != nil && len(results) > 0:
+			return fmt.Errorf("the prompt was cleared from %s, but not from %s: %w", results[0].Location, location, err)
+		case err != nil:
+			return err
+		case result.Tokens > 0:
+			results = append(results, clearedLocation{Location: location, engineResult: result})
+		}
+	}
+	if len(results) == 0 && len(kept) > 0 {
+		return errors.Join(kept...)
+	}
+	if len(results) == 0 {
+		reason := c.explainNoEffect(c.prompt.Tokens, map[string]any{"instance_id": instance})
+		return fmt.Errorf("deleted 0 tokens: %s", reason)
+	}
+	for _, err := range kept {
+		warnf(c.Command, "%v", err)
+	}
+	response, err := json.Marshal(map[string]any{"operations": results})
+	return printResponse(c, response, err, func(w io.Writer, _ any) {
+		for _, r := range results {
+			rowf(w, "deleted %d tokens from %s (operation %s)", r.Tokens, r.Location, r.OperationID)
+		}
+	})
+}
+
+// clearPromptIn runs one operation of deleteOnEngine, and prints its warnings. It omits those that say that this
+// location had nothing to remove, or that the following ones still hold the prompt.
+func (c *clientCommand) clearPromptIn(instance, location string, following []string) (engineResult, error) {
+	operationID := executor.NewEventID(registry.CommandClear)
+	body := map[string]any{
+		"instance_id": instance, "location": location, "tokens": c.prompt.Tokens, "event_id": operationID,
+	}
+	c.addScope(body)
+	result, err := decodeResponse[engineResult](c.mutate(replica.Engines, http.MethodPost, "/clear", body))
+	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
+		_, holder, _ := strings.Cut(warning, "still holds chunks of the prompt in ")
+		return slices.Contains(following, holder) || strings.HasPrefix(warning, "clear did nothing")
+	})
+	c.printOperationWarnings(operationID, result.Warnings, err)
+	return result, err
+}

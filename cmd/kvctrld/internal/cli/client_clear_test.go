@@ -1,0 +1,84 @@
+package cli
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// startFakeEngines starts a replica at a format level, with an engine "a" that has a CPU cache and a disk.
+func startFakeEngines(t *testing.T, level int) *fakeReplica {
+	return startFakeReplica(t, 200, map[string]string{
+		"/admin/status": fmt.Sprintf(`{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines",`+
+			`"ports":{"engines":9000},"workers":1,"format_level":%d}`, level),
+		"/instances": `{"instances":[{"instance_id":"a","workers":[{"locations":[{"location":"LocalCPUBackend"},` +
+			`{"location":"LocalDiskBackend"}]}]}]}`,
+		"/clear": `{"event_id":"E","num_tokens":256}`,
+	})
+}
+
+// clears returns the bodies of the clears that a replica has received, without their operation IDs.
+func (r *fakeReplica) clears() (bodies []string) {
+	for _, request := range r.requests {
+		if strings.HasPrefix(request, "POST /clear") {
+			body := strings.TrimSpace(request[strings.Index(request, "{"):])
+			bodies = append(bodies, regexp.MustCompile(`"event_id":"[^"]+",`).ReplaceAllString(body, ""))
+		}
+	}
+	return bodies
+}
+
+func TestClear_Requests(t *testing.T) {
+	const (
+		inMemory = `{"cache_salt":"t","instance_id":"a","location":"LocalCPUBackend","tokens":[1,2]}`
+		onDisk   = `{"cache_salt":"t","instance_id":"a","location":"LocalDiskBackend","tokens":[1,2]}`
+	)
+	for line, want := range map[string][]string{
+		"clear a/local_disk":                         {`{"instance_id":"a","location":"local_disk"}`},
+		"clear a --tokens 1,2 --tenant t":            {inMemory},
+		"delete a --tokens 1,2 --tenant t":           {onDisk, inMemory},
+		"delete a --tokens 1,2 --tenant t --json":    {onDisk, inMemory},
+		"delete a --tokens 1,2 --tenant t --tier L1": {inMemory},
+		"delete a --tokens 1,2 --tenant t --tier l2": {onDisk},
+	} {
+		r := startFakeEngines(t, 12)
+		code, _, stderr := kvctrld(append(strings.Fields(line), "--addr", r.URL)...)
+		if got := r.clears(); code != 0 || !slices.Equal(got, want) {
+			t.Errorf("%s: got exit code %d, stderr %q and the requests %s, want %s", line, code, stderr, got, want)
+		}
+	}
+}
+
+func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
+	for _, tt := range []struct {
+		level int
+		args  []string
+		want  string
+	}{
+		{12, []string{"clear", "a", "--tokens", ""}, "--tokens"},
+		{12, []string{"clear", "a", "--tokens", " "}, "empty"},
+		{12, []string{"clear", "a", "--tokens", "[]"}, ""},
+		{12, []string{"clear", "a", "--tokens", `{"tokens":null}`}, ""},
+		{12, []string{"clear", "a", "--text", ""}, "--text needs"},
+		{12, []string{"clear", "a", "--tenant", "t"}, "--tenant needs --tokens"},
+		{12, []string{"clear", "a", "--salt", ""}, "needs --tokens"},
+		{12, []string{"clear", "a", "--tag", "app=chat"}, "--tag needs --tokens"},
+		{12, []string{"clear", "a", "--lora", "sql=/sql"}, "--lora needs --tokens"},
+		{12, []string{"clear", "a", "--tokenize-url", "http://127.0.0.1:1"}, "needs --tokens"},
+		{12, []string{"delete", "a", "--tokens", ""}, "--tokens"},
+		{12, []string{"delete", "a", "--tokens", "1", "--force"}, "only to MP servers"},
+		{12, []string{"delete", "a", "--tokens", "1", "--model", "m"}, "only to MP servers"},
+		{12, []string{"delete", "a", "--tokens", "1", "--tier", "l3"}, "--tier"},
+		{8, []string{"clear", "a", "--tokens", "1"}, "format level 12"},
+		{0, []string{"delete", "a", "--tokens", "1"}, "format level 12"},
+	} {
+		r := startFakeEngines(t, tt.level)
+		code, _, stderr := kvctrld(append(tt.args, "--addr", r.URL)...)
+		if got := r.clears(); code == 0 || !strings.Contains(stderr, tt.want) || len(got) > 0 {
+			t.Errorf("%q: got exit code %d, stderr %q and the requests %s, want only an error with %q",
+				tt.args, code, stderr, got, tt.want)
+		}
+	}
+}
