@@ -39,9 +39,15 @@ class PluginEngine(Engine):
         """Returns the path of each of a prompt's chunks on disk, and whether it is pinned."""
         return self._post(f"/interop/files?start={prompt[0]}&end={prompt[1]}")
 
+    def fill_disk(self, chunks: int) -> None:
+        self._post(f"/interop/fill_disk?chunks={chunks}", 300)
+
+    def heartbeats_answered(self) -> int:
+        return int(self._count("Received heartbeat response with"))
+
     @contextmanager
     def state(self, name: str) -> Iterator[None]:
-        """Turns on "freeze", "fp8" or "slow_moves"."""
+        """Turns on "freeze", "fp8", "slow_disk" or "slow_moves"."""
         self._post(f"/interop/{name}?on=true")
         yield
         self._post(f"/interop/{name}?on=false")
@@ -135,7 +141,7 @@ class PluginFixture(Stand):
         return sum(event["status"] in ("pending", "running") for event in events)
 
     def command(self, path: str, engine: PluginEngine, prompt: Prompt, location: str = CPU, **fields: Any) -> Any:
-        """Pins, unpins, compresses or decompresses a prompt, and returns the number of chunks or the error."""
+        """Pins, unpins, clears, compresses or decompresses a prompt, and returns the number of chunks or the error."""
         if path.endswith("compress"):
             fields["method"] = "cachegen"
         return _chunks(self.post(path, 60, instance_id=engine.instance, location=location, tokens=list(range(*prompt)), **fields))
@@ -152,6 +158,9 @@ class PluginFixture(Stand):
 
     def clear(self, engine: PluginEngine) -> None:
         self.post("/clear", instance_id=engine.instance, location=CPU)
+
+    def clear_disk(self, engine: PluginEngine, timeout: str = "40s") -> Any:
+        return self.controller.endpoint.request("POST", f"/clear?timeout={timeout}", {"instance_id": engine.instance, "location": DISK}, 120)[1]
 
     def with_room(self, **results: Any) -> Callable[[], dict[str, Any]]:
         """Returns a step's results together with the current room of both engines that have the plugin."""

@@ -131,6 +131,55 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(waiting=request(), unrepaired=unrepaired)
 
 
+@step("clear-prompt", "clear a prompt whose first chunk is pinned in memory, while a request waits for it",
+      whole_caches(cleared=[3, 4], remaining=1, warned=True, waiting=exact(4), files=[], left=exact(1), other=[2, 2], unmodified=[409, 2]))
+def _(f: PluginFixture) -> Any:
+    other, prompt = f.new_prompt(f.second, 2), f.new_prompt(f.second, 4)
+    beginning = (prompt[0], prompt[0] + CHUNK)
+    f.command("/pin", f.second, beginning)
+    finish = f.second.admit(prompt)
+    _, response = f.controller.endpoint.request("POST", "/clear", {"instance_id": "inst1", "location": CPU, "tokens": list(range(*prompt))})
+    results = {"cleared": [response["num_tokens"] // CHUNK, f.command("/clear", f.second, prompt, DISK)], "remaining": response["remaining_chunks"],
+               "warned": DISK in response["warnings"][-1], "files": f.second.files(prompt), "other": [f.second.verify(*other), len(f.second.files(other))]}
+    f.refill(f.second)
+    results.update(waiting=finish(), left=f.second.request(prompt))
+    f.command("/unpin", f.second, beginning)
+    kept = f.new_prompt(f.unmodified, 2)
+    return f.with_room(**results, unmodified=[f.command("/clear", f.unmodified, kept)["status"], f.unmodified.verify(*kept)])
+
+
+@step("clear-disk", "clear a disk on which one prompt is pinned and a request waits for another; release both, and clear it again",
+      whole_caches(remaining=3, files=[3, 0], indexed=[3, 0], waiting=exact(2), unmodified="plugin_required"))
+def _(f: PluginFixture) -> Any:
+    pinned, awaited = f.new_prompt(f.second, 1), f.new_prompt(f.second, 2)
+    f.new_prompt(f.second, 4)
+    f.clear(f.second)
+    f.command("/pin", f.second, pinned, DISK)
+    finish = f.second.admit(awaited)
+    remaining = f.clear_disk(f.second)["remaining_chunks"]
+    files, indexed, waiting = [len(os.listdir(f.second.disk_path))], [f.indexed_on_disk(f.second)], finish()
+    f.command("/unpin", f.second, pinned, DISK)
+    f.clear_disk(f.second)
+    return f.with_room(remaining=remaining, files=[*files, len(os.listdir(f.second.disk_path))], indexed=[*indexed, f.indexed_on_disk(f.second)],
+                       waiting=waiting, unmodified=f.clear_disk(f.unmodified)["code"])
+
+
+@step("clear-large-disk", "clear 20,000 chunks from a slow disk with too short a deadline, and then again",
+      whole_caches(first="partial", heartbeats=True, files=0, indexed=0))
+def _(f: PluginFixture) -> Any:
+    f.new_prompt(f.second, 1)
+    f.second.fill_disk(20_000)
+    wait_until("the disk is indexed", lambda: f.indexed_on_disk(f.second) > 20_000)
+    with f.second.state("slow_disk"):
+        before = f.second.heartbeats_answered()
+        first = f.clear_disk(f.second, timeout="8s")
+        heartbeats = f.second.heartbeats_answered() - before
+    wait_until("a clear finishes", lambda: "num_tokens" in f.clear_disk(f.second), 300)
+    files = len(os.listdir(f.second.disk_path))
+    results = f.with_room(first=first.get("code"), heartbeats=heartbeats >= 3 or heartbeats, files=files)
+    return lambda: {**results(), "indexed": f.indexed_on_disk(f.second)}
+
+
 @step("full-sync", "a full sync begins while a request waits for a prompt on disk", whole_caches(waiting=exact(2), new={}, unrepaired={}))
 def _(f: PluginFixture) -> Any:
     def requests() -> tuple[dict[str, int], dict[str, int]]:

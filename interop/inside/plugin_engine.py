@@ -132,6 +132,33 @@ def slow_moves(request: Request, on: bool) -> None:
         del engine.move
 
 
+@cache_api.router.post("/interop/slow_disk")
+def slow_disk(request: Request, on: bool) -> None:
+    """Makes the removal of a file take a millisecond, as that of a large one does."""
+    disk = request.app.state.lmcache_adapter.lmcache_engine.storage_manager.storage_backends["LocalDiskBackend"]
+
+    def remove(*args: Any, **kwargs: Any) -> Any:
+        time.sleep(0.001)
+        return type(disk).remove(disk, *args, **kwargs)
+
+    if on:
+        disk.remove = remove
+    else:
+        del disk.remove
+
+
+@cache_api.router.post("/interop/fill_disk")
+def fill_disk(request: Request, chunks: int) -> None:
+    """Adds chunks of one byte, which is much faster than storing real ones. The disk must not be empty."""
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    disk = engine.storage_manager.storage_backends["LocalDiskBackend"]
+    like = next(iter(disk.dict.values()))
+    for key in map(engine.token_database._make_key_by_hash, range(1, chunks + 1)):
+        Path(disk._key_to_path(key)).write_bytes(b"0")
+        disk.current_cache_size += 1
+        disk.insert_key(key, 1, like.shape, like.dtype, like.fmt)
+
+
 @cache_api.router.post("/interop/files")
 def files(request: Request, start: int, end: int) -> list[dict[str, Any]]:
     engine = request.app.state.lmcache_adapter.lmcache_engine

@@ -10,6 +10,7 @@ from typing import Any
 
 from processes import wait_until
 from real_vllm import traffic
+from real_vllm.clears import ClearTest
 from real_vllm.crowd import CrowdTest
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
@@ -45,12 +46,12 @@ class BusyTest:
         must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
 
     def run_with_plugin(self) -> None:
-        loads = LoadTest(self._fixture, self._outputs)
+        loads, crowd = LoadTest(self._fixture, self._outputs), CrowdTest(self._fixture, self._outputs, self._seed)
         self._run(loads.one_token_left, loads.preemption_with_cached_output, loads.failed_load, loads.abort_during_failed_load,
                   loads.abort_while_waiting, loads.full_sync_with_waiting_request,
                   self.move_of_awaited_prefix, self.move_with_waiting_request, self.slow_transfers, self.compress_with_waiting_request,
                   self.requests_for_compressed_prompt, self.decompress, self.many_moves, self.clear, self.pins_end,
-                  CrowdTest(self._fixture, self._outputs, self._seed).everything_at_once, self.caches_keep_their_size)
+                  crowd.clears_among_requests, crowd.everything_at_once, self.caches_keep_their_size)
         if self._fixture.vllm_version >= (0, 36):
             self._run(loads.speculative_decoding)
         with self._fixture.probes[self._a].enabled("release-early"):
@@ -60,7 +61,8 @@ class BusyTest:
     def run_with_two_ranks(self) -> None:
         loads = LoadTest(self._fixture, self._outputs)
         self._run(loads.failed_load_on_one_rank, loads.abort_while_waiting, self.move_with_waiting_request, self.copies,
-                  self.caches_keep_their_size)
+                  ClearTest(self._fixture, self._outputs, ranks=2).clear_of_one_tenants_prompt,
+                  CrowdTest(self._fixture, self._outputs, self._seed).clears_among_requests, self.caches_keep_their_size)
         loads.without("shared_failures", loads.failed_load_on_one_rank, "wrong output")
 
     def caches_keep_their_size(self) -> None:

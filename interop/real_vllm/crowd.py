@@ -11,6 +11,7 @@ from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecke
 CHUNKS = 4
 EXACT_PROMPTS, LOSSY_PROMPTS = 8, 2  # Together, they exceed a CPU cache.
 ATTEMPTS = 10
+CLEAR_ROUNDS = 3
 
 
 class CrowdTest:
@@ -44,6 +45,17 @@ class CrowdTest:
             wait_until("a lost file fails a request", self._clear_until_failure, 600)
             crowd.wait("answered", 10)
 
+    def clears_among_requests(self) -> None:
+        """Clears prompts and the disk while requests load and store the same chunks."""
+        a, b = self._a, self._b
+        prompts = self._outputs.with_shared_prefix(b, EXACT_PROMPTS, CHUNKS, traffic.CROWD_SUFFIX)
+        self._crowd = crowd = traffic.Crowd(self._outputs, [a, b], prompts, self._seed)
+        with crowd.running():
+            for _ in range(CLEAR_ROUNDS):
+                for engine, location in (a, CPU), (a, DISK), (b, CPU):
+                    self._on_any(engine, prompts, "clear", f"{engine.name}/{location}")
+                self._clear(a, DISK)
+
     def _run_commands(self, exact: list[Prompt], lossy: list[Prompt]) -> None:
         a, b = self._a, self._b
         for source, location, destination, copy in (a, CPU, b, False), (b, CPU, a, True), (a, DISK, b, False), (b, CPU, a, False):
@@ -65,15 +77,17 @@ class CrowdTest:
         raise CheckFailed(f"kvctrld {' '.join(command)} found none of {ATTEMPTS} prompts")
 
     def _finds(self, prompt: Prompt, *command: str) -> bool:
-        return self._run(" 0 tokens", *command, prompt.flag, *SLOW)
+        return self._run(*command, prompt.flag, *SLOW)
 
-    def _clear(self, engine: Engine) -> None:
-        self._run("no_effect", "clear", engine.name)  # Requests may be holding every chunk.
+    def _clear(self, engine: Engine, location: str = CPU) -> None:
+        self._run("clear", f"{engine.name}/{location}")
         self._crowd.wait("answered")
 
-    def _run(self, harmless_error: str, *command: str) -> bool:
+    def _run(self, *command: str) -> bool:
+        """Reports whether a command had an effect. Its prompt may have been evicted, or requests may hold all that a clear covers."""
         result = self._fixture.cluster.cli(*command)
-        if result.returncode and harmless_error not in result.stderr:
+        is_harmless = " 0 tokens" in result.stderr or (command[0] == "clear" and "no_effect" in result.stderr)
+        if result.returncode and not is_harmless:
             raise CheckFailed(f"kvctrld {command[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
         return result.returncode == 0
 

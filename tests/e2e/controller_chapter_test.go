@@ -54,7 +54,7 @@ func TestControllerChapter(t *testing.T) {
 	steps := parseChapterSteps(strings.ReplaceAll(string(page), "127.0.0.", hosts))
 	// sim-2 was connected to the replica that the page kills. A move succeeds only if its destination's events arrive.
 	steps = append(steps,
-		readmeStep{"kvctrld move sim-0 sim-2 --tokens 5000..5511 --addr $N4\n", []string{"moved 512…"}})
+		readmeStep{"kvctrld move sim-1 sim-2 --tokens 0..1023 --addr $N4\n", []string{"moved 1024…"}})
 	steps = append(steps, readmeStep{command: "until kvctrld status --strict --addr $N4; do sleep 1; done\n"})
 
 	const separator = "--- end of step ---"
