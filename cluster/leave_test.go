@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
@@ -75,6 +76,53 @@ func TestLeave_Leader(t *testing.T) {
 				"last voter")
 		}
 		mustPropose(t, last.node(), "cmd:still")
+	})
+}
+
+// TestLeave_NotifiesAtOnce tests that a removed replica need not ask whether it is still a member, whatever its role,
+// and even if the caller stops waiting.
+func TestLeave_NotifiesAtOnce(t *testing.T) {
+	for _, tt := range []struct {
+		name    string
+		leads   bool
+		timeout time.Duration
+	}{
+		{"leader", true, time.Minute},
+		{"follower", false, time.Minute},
+		{"follower, without waiting", false, time.Nanosecond},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				c := newSim(t, simOptions{fakeFSM: true})
+				c.bootstrapThree()
+				leader, leaving := c.waitLeader().replica, c.followers()[0].replica
+				if tt.leads {
+					leaving = leader
+				}
+				ctx, cancel := context.WithTimeout(t.Context(), tt.timeout)
+				defer cancel()
+				if err := leader.node().Leave(ctx, leaving.id, false); ctx.Err() == nil {
+					must(t, err)
+				}
+				wantError(t, "fatal error", leaving.waitFatal(200*time.Millisecond), ErrRemoved)
+			})
+		})
+	}
+}
+
+// TestLeave_ForwardsUntilClosed tests that a removed replica can still commit what it has accepted, even after its
+// election timeout.
+func TestLeave_ForwardsUntilClosed(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{})
+		c.bootstrapThree()
+		leaving := c.waitLeader().replica
+		must(t, leaving.node().Leave(t.Context(), leaving.id, false))
+		wantError(t, "fatal error", leaving.waitFatal(time.Second), ErrRemoved)
+		for number := range uint64(5) {
+			mustSubmit(t, leaving.node(), registerBatch(1, number+1, 0))
+			time.Sleep(time.Second)
+		}
 	})
 }
 

@@ -197,7 +197,7 @@ type Options struct {
 	// fails, hangs or is full. It runs on its own goroutine and may call Close. The
 	// process should end within a second, because until then a dead node may still be the
 	// leader. The error says what to do; it is an ErrStore, ErrDiskSpace, ErrRemoved or
-	// ErrTransferStuck.
+	// ErrTransferStuck. After ErrRemoved, the node still forwards to the leader until Close.
 	OnFatal func(error)
 }
 

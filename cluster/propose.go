@@ -80,7 +80,7 @@ func (n *Node) enter() error {
 	if !n.started.Load() {
 		return ErrStarting
 	}
-	if err := n.failed(); err != nil {
+	if err := n.failed(); err != nil && !n.forwardsAfterRemoval() {
 		return err
 	}
 	if !n.calls.Enter() {

@@ -121,8 +121,9 @@ func (n *Node) observeInstance(instance *raftInstance) {
 	instance.RegisterObserver(o)
 	defer instance.DeregisterObserver(o)
 	for {
-		addr, id := instance.LeaderWithID()
-		n.view.update(func(s *viewState) { s.leader = peer.Target{ID: string(id), Addr: string(addr)} })
+		if addr, id := instance.LeaderWithID(); id != "" || !n.forwardsAfterRemoval() {
+			n.view.update(func(s *viewState) { s.leader = peer.Target{ID: string(id), Addr: string(addr)} })
+		}
 		select {
 		case <-n.lifetime.Done():
 			return
@@ -143,6 +144,17 @@ func (n *Node) observeInstance(instance *raftInstance) {
 			}
 		}
 	}
+}
+
+// forwardsAfterRemoval reports whether this node has been removed, and still knows a leader. Such a node keeps
+// forwarding until Close, so that the replica can finish what it has accepted. It remembers the leader, although it
+// gets no more heartbeats.
+func (n *Node) forwardsAfterRemoval() bool {
+	if !errors.Is(n.failed(), ErrRemoved) {
+		return false
+	}
+	s, _ := n.view.get()
+	return s.leader.ID != "" && s.leader.ID != n.id
 }
 
 // leaderWait is how long a call waits for a leader before it reports that there is none. A

@@ -20,11 +20,7 @@ func (m *Membership) Leave(ctx context.Context, nodeID string, force bool) (err 
 	if _, leads := m.Leads(); nodeID == m.NodeID && leads {
 		err = m.removeSelf(ctx, force)
 	} else {
-		var gone raft.Server
-		gone, err = m.leave(ctx, nodeID, force)
-		if err == nil {
-			m.notifyRemoved(ctx, gone)
-		}
+		err = m.leave(ctx, nodeID, force)
 	}
 	if err != nil {
 		return fmt.Errorf("leave of node %.80q: %w", nodeID, err)
@@ -32,10 +28,10 @@ func (m *Membership) Leave(ctx context.Context, nodeID string, force bool) (err 
 	return nil
 }
 
-// leave removes a member other than this replica.
-func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft.Server, error) {
-	gone, _ := Find(m.configuration(), nodeID)
-	return gone, m.runChange(ctx, func(ctx context.Context) error {
+// leave removes a member other than this replica, and notifies it. The notification is part of the change, so it is
+// sent even if the caller has stopped waiting.
+func (m *Membership) leave(ctx context.Context, nodeID string, force bool) error {
+	return m.runChange(ctx, func(ctx context.Context) error {
 		conf := m.configuration()
 		s, ok := Find(conf, nodeID)
 		switch {
@@ -47,6 +43,7 @@ func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft
 		if err := m.removeServer(ctx, conf, s, force); err != nil {
 			return err
 		}
+		m.notifyRemoved(ctx, s)
 		// The member is gone, so the leave has succeeded. finishInterruptedRemovals repeats this step if it fails.
 		if err := m.deleteRecord(ctx, nodeID); err != nil {
 			m.Log.Info("cannot delete the metadata of the removed member yet; the leader will retry",
@@ -150,8 +147,8 @@ type leaveCall struct {
 }
 
 func (m *Membership) handleLeave(ctx context.Context, _ peer.Identity, c leaveCall) (none, error) {
-	if _, err := m.leave(ctx, c.NodeID, c.Force); err != nil {
+	if err := m.leave(ctx, c.NodeID, c.Force); err != nil {
 		return none{}, fmt.Errorf("leave of node %.80q: %w", c.NodeID, err)
 	}
-	return none{}, nil // the response itself tells the node that it was removed
+	return none{}, nil
 }

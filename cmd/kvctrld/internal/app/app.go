@@ -139,7 +139,7 @@ func (p *process) addComponents() error {
 //
 // A shutdown starts with a leadership transfer while all components still work, so that the cluster is leaderless only
 // briefly. Run then disconnects clients and workers, forwards their last messages to the new leader, and closes the
-// log.
+// log. A removed replica shuts down in the same way.
 func Run(ctx context.Context, c Config, discover func(context.Context, string) (cluster.Identity, error),
 	onConfigured func(), log hclog.Logger) error {
 	ctx, fail := context.WithCancelCause(ctx)
@@ -203,14 +203,15 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		defer cancel()
 		return p.node.Close(limit)
 	}
-	if fatalErr != nil { // Close the node first, because the other replicas wait until it is gone.
+	if fatalErr != nil && !errors.Is(fatalErr, cluster.ErrRemoved) {
+		// Close the node first, because the other replicas wait until it is gone.
 		err = stop()
 		endServers()
 		return errors.Join(fatalErr, servers.Wait(), err)
 	}
 	transferLeadership(p.node, p.rest, log)
 	endServers()
-	if err = errors.Join(servers.Wait(), stop()); err == nil {
+	if err = errors.Join(fatalErr, servers.Wait(), stop()); err == nil {
 		log.Info("stopped")
 	}
 	return err
