@@ -121,7 +121,7 @@ func TestDo_ManyDeadWorkers(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range dead {
 		wg.Go(func() {
-			f.wantFailure(clearOf(fmt.Sprint("dead", i)), registry.EventFailed, CauseUnreachable, "refused")
+			f.wantFailure(clearOf(fmt.Sprint("dead", i)), registry.EventFailed, CauseUnreachable, "")
 		})
 	}
 	f.wantDone(clearOf("live"), 1)

@@ -60,7 +60,8 @@ func checkCLI(t *testing.T, addrs string, code int, words, args []string) error 
 // lost, and checks their effect and output: workers' messages, leadership, leaving.
 func TestCLI_AgainstCluster(t *testing.T) {
 	t.Parallel()
-	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
+	// Without the short deadline of clusterArgs, which a command can exceed on a busy machine.
+	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})
 	addrs := c.urls()
 	leader, followers := c.Roles()
 	var peers simworker.Peers

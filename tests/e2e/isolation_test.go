@@ -67,25 +67,23 @@ func startHungServer(t testing.TB) *hungFleet {
 	}}
 }
 
-// flood sends hungCommands commands for the hung member to each replica. It returns when all are sent, and each replica
-// has refused one with the member's name.
-func (f *hungFleet) flood() {
+// flood sends hungCommands commands for the hung member to a replica. It returns when all are sent, and one has been
+// refused with the member's name, which proves that the member's share is full of commands that still hang.
+func (f *hungFleet) flood(r *Replica) {
 	f.t.Helper()
 	body, _ := json.Marshal(f.command("hung"))
 	var requests, written sync.WaitGroup
 	f.t.Cleanup(requests.Wait)
-	for _, r := range f.Replicas() {
-		responses := make(chan string, hungCommands)
-		for range hungCommands {
-			written.Add(1)
-			requests.Go(func() {
-				responses <- postAndNotify(f.t.Context(), r.URL(f.path+hungTimeout), body, sync.OnceFunc(written.Done))
-			})
-		}
-		written.Wait()
-		if got := <-responses; !strings.Contains(got, `"busy"`) || !strings.Contains(got, `\"hung\"`) {
-			f.t.Fatalf("first response for the hung member = %s, want busy with its name", got)
-		}
+	responses := make(chan string, hungCommands)
+	for range hungCommands {
+		written.Add(1)
+		requests.Go(func() {
+			responses <- postAndNotify(f.t.Context(), r.URL(f.path+hungTimeout), body, sync.OnceFunc(written.Done))
+		})
+	}
+	written.Wait()
+	if got := <-responses; !strings.Contains(got, `"busy"`) || !strings.Contains(got, `\"hung\"`) {
+		f.t.Fatalf("first response for the hung member = %s, want busy with its name", got)
 	}
 }
 
@@ -122,8 +120,10 @@ func TestIsolation_BurstBesideHungMember(t *testing.T) {
 	for name, start := range hungFleets {
 		t.Run(name, func(t *testing.T) {
 			f := start(t)
-			f.flood()
-			for _, r := range f.Replicas() {
+			// A follower comes first, so that the commands that hang are forwarded ones. Each burst has a flood of its
+			// own, because an earlier one may have timed out.
+			for _, r := range f.LeaderLast() {
+				f.flood(r)
 				var burst sync.WaitGroup
 				for range 200 {
 					burst.Go(func() { f.timeHealthy(r) })
