@@ -200,6 +200,9 @@ class Config(Protocol):
     lmcache_instance_id: str
     chunk_size: int
     local_disk: str | None
+    extra_config: dict[str, object] | None
+    lmcache_worker_ids: list[int] | None
+    lookup_server_worker_ids: list[int] | None
     enable_blending: bool
     enable_controller: bool
     enable_p2p: bool
@@ -301,8 +304,11 @@ class LookupClient(Protocol):
 class ParallelConfig(Protocol):
     data_parallel_rank: int
     data_parallel_rank_local: int | None
+    data_parallel_size: int
     decode_context_parallel_size: int
+    enable_expert_parallel: bool
     pipeline_parallel_size: int
+    tensor_parallel_size: int
     world_size: int
 
 
@@ -324,6 +330,7 @@ class ModelConfig(Protocol):
     is_hybrid: bool
     is_prefix_caching_supported: bool
     multimodal_config: MediaConfig | None
+    use_mla: bool
 
 
 class CacheConfig(Protocol):
