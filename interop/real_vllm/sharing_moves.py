@@ -1,4 +1,4 @@
-"""Checks that a move succeeds only if its destination can find and read the chunks, and otherwise loses nothing."""
+"""Checks that a move or a remote store delivers only chunks that an engine can find and read, and that a refusal loses nothing."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
-from real_vllm.outputs import TOLERANCE, Engine, OutputChecker, difference, expect, must_fail
-from real_vllm.variants import ModelLink, copy_model
+from real_vllm.outputs import PROMPT_CHUNKS, TOLERANCE, Engine, OutputChecker, difference, eventually, expect
+from real_vllm.variants import ModelLink, copy_model, negate
 
 NOT_REFUSED = "whether the move failed"
 TEST_PLUGINS = "lmcache_cpu_connector,lmcache_probes,vllm_cpu_kernels,vllm_gpu_defaults"
@@ -48,19 +48,29 @@ class MovesTest:
         fixture.stop_engine(other)
 
     def hub_revisions(self) -> None:
-        """Two commits of a repository have the same weights, but another base for RoPE."""
-        model, cache, engines = self._installation.truncated_model, self._dir / "hub", []
+        """Two commits of a repository have the same weights, but another base for RoPE. Their engines share a remote store."""
+        model, cache, store, engines = self._installation.truncated_model, self._dir / "hub", self._dir / "hub-store", []
+        store.mkdir()
         config = json.loads(Path(model, "config.json").read_text())
         for digit, base in ("1", 100_000), ("2", 1000):
             commit, files = digit * 40, {"config.json": json.dumps(config | {"rope_theta": base}).encode()}
             copy_model(model, cache / "models--test--model" / "snapshots" / commit, files)
             engines.append(self._fixture.add_engine(f"vllm-commit-{digit}", "--revision", commit, model=Model("test/model"),
-                                                    variables={"TEST_HUB_CACHE": str(cache)}))
+                                                    variables={"TEST_HUB_CACHE": str(cache)},
+                                                    yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n"))
         source, destination = engines
-        prompt = self._outputs.store(source, "first commit")
-        change = difference(prompt.cold_output, self._outputs.cold(destination, "second commit", prompt.tokens).cold_output)
-        expect("whether the commit changes the output", change > TOLERANCE, True)
-        self._check_refusal(source, destination, "other weights or settings", "differs_from", destination)
+
+        def shared_store() -> None:
+            want = len(list(store.glob("*.data"))) + PROMPT_CHUNKS
+            prompt = self._outputs.store(source, "first commit")
+            eventually("whether the chunks are in the remote store", lambda: len(list(store.glob("*.data"))) >= want, True)
+            own = self._outputs.cold(destination, "second commit", prompt.tokens)
+            expect("whether the commit changes the output", difference(prompt.cold_output, own.cold_output) > TOLERANCE, True)
+            self._outputs.check(destination, own, cached=0)
+
+        self._fixture.must_fail_without("make_key_by_hash", engines, shared_store, "wrong output")
+        shared_store()
+        self._refused_move(source, destination, "other settings")
         for engine in engines:
             self._fixture.stop_engine(engine)
 
@@ -68,7 +78,7 @@ class MovesTest:
         """An update changes only the first stage's weights, on which the second stage's chunks depend too."""
         fixture, outputs = self._fixture, self._outputs
         link = ModelLink(str(self._dir / "two-rank-model"), self._installation.two_rank_model)
-        model, tuned = Model(link.path, ranks=2), self._negate(link.original, "model.layers.0.self_attn.v_proj.weight")
+        model, tuned = Model(link.path, ranks=2), negate(link.original, self._dir / "negated", "model.layers.0.self_attn.v_proj.weight")
         first, second = (fixture.add_engine(name, *PIPELINE, model=model) for name in ("vllm-stages-1", "vllm-stages-2"))
         tensor_parallel = fixture.add_engine("vllm-tensor-parallel", model=model)
         self._refused_move(first, tensor_parallel, "same parallelism")
@@ -101,12 +111,3 @@ class MovesTest:
         prompt = self._outputs.store(source, "refused")
         self._fixture.check_refused_move(prompt, source, destination, reason)
         self._outputs.check(source, prompt)
-
-    def _negate(self, model: str, tensor: str) -> str:
-        """Returns a copy of a model in which one 16-bit tensor has the opposite sign."""
-        data = bytearray(Path(model, "model.safetensors").read_bytes())
-        header_end = 8 + int.from_bytes(data[:8], "little")
-        start, end = json.loads(data[8:header_end])[tensor]["data_offsets"]
-        for position in range(header_end + start + 1, header_end + end, 2):
-            data[position] ^= 0x80
-        return copy_model(model, self._dir / "negated", {"model.safetensors": bytes(data)})

@@ -27,7 +27,7 @@ from real_vllm.outputs import (
     request,
     reset_prefix_cache,
 )
-from real_vllm.variants import ModelLink, Variants, copy_model
+from real_vllm.variants import ModelLink, Variants, copy_model, negate
 
 UPDATES = 5
 
@@ -65,7 +65,7 @@ class WeightsTest:
         fixture.must_fail_without("reset_caches", [self._c], self.sleep, "/sleep")
         fixture.must_fail_without("abandon_shared_stores", [self._c], self.update_with_store, "wrong output")
         # From its first update on, engine c no longer uses the store.
-        for scenario in self.updates_under_load, self.update_with_store:
+        for scenario in self.updates_under_load, self.update_with_store, self.sparse_update:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         fixture.must_fail_without("wake_up", [self._c], self.deep_sleep, "cached tokens")
@@ -170,6 +170,18 @@ class WeightsTest:
         finally:
             self._start_over(engine)  # With the repair switched off, the engine then still uses the store.
         expect("chunks in the remote store", self._stored_chunks(), stored)
+
+    def sparse_update(self) -> None:
+        """The manual's procedure replaces the embedding of one token."""
+        engine = self._c
+        prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "old"))
+        updated = negate(self._link.original, self._store.with_name("one-embedding"), "model.embed_tokens.weight", prompt.tokens[:1])
+        call(f"{engine.url}/pause", {})
+        self._link.load(engine, updated)
+        call(f"{engine.url}/resume", {})
+        new = self._outputs.cold(engine, "new", prompt.tokens)
+        expect("whether the update changes the output", difference(prompt.cold_output, new.cold_output) > TOLERANCE, True)
+        self._outputs.check(engine, new, cached=0)
 
     def updates_under_load(self) -> None:
         """A request that overlaps an update can get either answer, and all others must get the current weights'."""

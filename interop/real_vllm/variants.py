@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import json
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -86,6 +88,18 @@ def copy_model(model: str, target: Path, files: dict[str, bytes]) -> str:
         if path.name not in files:
             (target / path.name).symlink_to(path)
     return str(target)
+
+
+def negate(model: str, target: Path, tensor: str, rows: Iterable[int] | None = None) -> str:
+    """Returns a copy of a model in which one 16-bit matrix, or some of its rows, have the opposite sign."""
+    data = bytearray(Path(model, "model.safetensors").read_bytes())
+    header_end = 8 + int.from_bytes(data[:8], "little")
+    entry = json.loads(data[8:header_end])[tensor]
+    start, (height, width) = header_end + entry["data_offsets"][0], entry["shape"]
+    for row in range(height) if rows is None else rows:
+        for position in range(row * width, (row + 1) * width):
+            data[start + 2 * position + 1] ^= 0x80
+    return copy_model(model, target, {"model.safetensors": bytes(data)})
 
 
 def image(color: str, uuid: str | None = None) -> Variant:

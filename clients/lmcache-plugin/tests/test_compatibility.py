@@ -22,14 +22,14 @@ class Key:
         return repr(self)
 
 
-def engine(model: str = "m", dtype: str = "half", layers: int = 2, heads: int = 1, chunk: int = CHUNK, seed: int = 0, samples: str = "weights",
-           is_vllm: bool = True, save_unfull_chunk: bool = False) -> Any:
+def engine(model: str = "m", dtype: str = "half", layers: int = 2, heads: int = 1, chunk: int = CHUNK, seed: int = 0, checksum: str = "weights",
+           settings: str = "settings", division: str = "one rank", is_vllm: bool = True, save_unfull_chunk: bool = False) -> Any:
     cpu, shape = Memory("").backend, (layers, 2, chunk, heads, 64)
     if is_vllm:
-        _weights.of(cpu).identity = _weights.Identity("settings", samples)
+        _weights.of(cpu).identity = _weights.Identity(settings, checksum, division)
 
     def process_tokens(tokens: list[int]) -> list[tuple[int, int, Key]]:
-        name = f"{model}{shape}" if is_vllm else model
+        name = f"{model}{shape}{settings}" if is_vllm else model
         return [(end - chunk, end, Key(name, hash((seed, *tokens[:end])), dtype)) for end in range(chunk, len(tokens) + 1, chunk)]
 
     return SimpleNamespace(
@@ -50,11 +50,30 @@ class MoveTest(unittest.TestCase):
     def test_unlike_engines_are_refused_in_both_directions(self) -> None:
         for other, reason in ((engine(model="n"), "it runs . with half, and the source"), (engine(dtype="float"), "it runs m with"),
                               (engine(layers=1, heads=2), "same parallelism"), (engine(chunk=2 * CHUNK), "chunk_size"),
-                              (engine(seed=123), "PYTHONHASHSEED"), (engine(samples="tuned"), "other weights"),
-                              (engine(is_vllm=False), "other keys")):
+                              (engine(seed=123), "PYTHONHASHSEED"), (engine(checksum="tuned"), "other weights"),
+                              (engine(settings="yarn"), "other settings"), (engine(checksum="half", division="two"), "divide the weights")):
             with self.subTest(reason):
-                self.assertRaisesRegex(RuntimeError, reason, move, engine(), other)
-                self.assertRaisesRegex(RuntimeError, reason, move, other, engine())
+                self.assertRaisesRegex(RuntimeError, f"cannot use the chunks.*{reason}", move, engine(), other)
+                self.assertRaisesRegex(RuntimeError, f"cannot use the chunks.*{reason}", move, other, engine())
+
+    def test_vllm_and_other_programs_exchange_nothing(self) -> None:
+        self.assertRaisesRegex(RuntimeError, "not vLLM", move, engine(), engine(is_vllm=False))
+        self.assertRaisesRegex(RuntimeError, "other settings", move, engine(is_vllm=False), engine())
+
+    def test_source_with_the_plugin_of_0_13_suits_only_other_programs(self) -> None:
+        def move_from_old(is_vllm: bool) -> None:
+            description = _compatibility.describe(engine(is_vllm=is_vllm))
+            old = {name: description[name] for name in ("model", "shape", "keys", "settings", "samples")}
+            _compatibility.check_move(engine(is_vllm=is_vllm), old, Key("m", 0, "half"), [CHUNK])  # type: ignore[arg-type]
+
+        move_from_old(is_vllm=False)
+        self.assertRaisesRegex(RuntimeError, "source has the engine plugin 0.13", move_from_old, is_vllm=True)
+
+    def test_source_names_the_plugin_of_an_older_destination(self) -> None:
+        _compatibility.check_destination(engine(), _compatibility.CAPABILITIES, "peer")
+        for response, reason in ({"kvctrl_checks_moves": True}, "has the engine plugin 0.13"), ({}, "has no engine plugin"):
+            self.assertRaisesRegex(RuntimeError, reason, _compatibility.check_destination, engine(), response, "peer")
+            _compatibility.check_destination(engine(is_vllm=False), response, "peer")
 
     def test_other_programs_compare_their_hashes_too(self) -> None:
         self.assertRaisesRegex(RuntimeError, "PYTHONHASHSEED", move, engine(is_vllm=False), engine(is_vllm=False, seed=123))

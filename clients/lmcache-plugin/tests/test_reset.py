@@ -8,7 +8,7 @@ from unittest import mock
 
 from kvctrl_lmcache._cache import _emptying
 from kvctrl_lmcache._hooks import wrap
-from kvctrl_lmcache._sharing import _reset, _weights
+from kvctrl_lmcache._sharing import _checksum, _reset, _weights
 
 
 class Rank:
@@ -30,8 +30,9 @@ class Rank:
 
 
 class Executor:
-    def __init__(self, has_lora: bool, shared_stores: list[str]) -> None:
-        self.vllm_config = SimpleNamespace(lora_config=object() if has_lora else None)
+    def __init__(self, has_lora: bool, shared_stores: list[str], is_checksum_complete: bool) -> None:
+        self.vllm_config = SimpleNamespace(lora_config=object() if has_lora else None, parallel_config=None)
+        self.is_checksum_complete = is_checksum_complete
         self.ranks, self.shared_stores = [Rank(), Rank()], shared_stores
         self.sleeping_tags: set[str] = set()
 
@@ -43,25 +44,25 @@ class Executor:
         results = []
         for rank in self.ranks:
             with (mock.patch.object(_reset, "_storing_engine", return_value=rank),
-                  mock.patch.multiple(_weights, sample=self._sample, can_sample=lambda _: True),
+                  mock.patch.object(_checksum, "of_model", self._checksum),
                   mock.patch.multiple(_emptying, empty=Rank.empty, abandon_shared_stores=Rank.abandon, weights=lambda _: _weights.Weights(),
                                       shared=lambda _: self.shared_stores)):
                 results.append(method(rank, *args))
         return results
 
-    def _sample(self, rank: Rank) -> str:
+    def _checksum(self, rank: Rank) -> tuple[str, bool]:
         assert "weights" not in self.sleeping_tags, "the weights are not mapped"
-        return rank.weights
+        return rank.weights, self.is_checksum_complete
 
 
 class Core:
     """Calls its methods in the order of vLLM's EngineCore."""
 
-    def __init__(self, has_lora: bool = False, shared_stores: tuple[str, ...] = ()) -> None:
-        self.model_executor = Executor(has_lora, list(shared_stores))
+    def __init__(self, has_lora: bool = False, shared_stores: tuple[str, ...] = (), is_checksum_complete: bool = True) -> None:
+        self.model_executor = Executor(has_lora, list(shared_stores), is_checksum_complete)
         self.first, self.last = self.model_executor.ranks
         self.has_running_requests = False
-        with mock.patch.object(_weights, "digest_settings", return_value="settings"):
+        with mock.patch.multiple(_weights, digest_settings=lambda *_: "settings", has_long_rope=bool, describe_division=str):
             _reset.init_kv_output_aggregator(lambda *_: None, cast(Any, self.model_executor), None)
 
     def _pause(self) -> None:
@@ -125,10 +126,13 @@ class ResetTest(unittest.TestCase):
         with self.assertLogs("kvctrl_lmcache", "ERROR"):
             self.assertFalse(core.reset(False, True))
 
-    def test_with_lora_only_a_plain_reset_trusts_the_samples(self) -> None:
+    def test_with_lora_only_a_plain_reset_trusts_the_checksum(self) -> None:
         self.assertEqual(Core(has_lora=True).run("reset lookup"), (True, True))
         for steps in "pause", "sleep", "external":
             self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
+
+    def test_pause_empties_it_if_the_checksum_omits_a_weight(self) -> None:
+        self.assertEqual(Core(is_checksum_complete=False).run("pause"), (False, False))
 
     def test_adapter_from_a_new_path_keeps_the_cache(self) -> None:
         for steps in "load load reset lookup", "load-in-place reset lookup", "load load-new-path reset lookup":

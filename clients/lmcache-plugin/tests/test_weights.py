@@ -6,7 +6,7 @@ from typing import cast
 from unittest import mock
 
 from kvctrl_lmcache._lmcache import Model, VllmConfig
-from kvctrl_lmcache._sharing import _weights
+from kvctrl_lmcache._sharing import _checksum, _weights
 from kvctrl_lmcache._sharing._weights import Identity
 
 FILES = {  # by name, repository and revision
@@ -19,20 +19,20 @@ FILES = {  # by name, repository and revision
 }
 
 
-def settings(cache_dtype: str = "auto", **changes: object) -> str:
+def settings(cache_dtype: str = "auto", has_long_rope: bool = False, **changes: object) -> str:
     model: dict[str, object] = {
         "model": "org/model", "revision": "first", "dtype": "torch.bfloat16", "quantization": None, "hf_overrides": {}, "hf_config_path": None}
     config = SimpleNamespace(model_config=SimpleNamespace(**model | changes), cache_config=SimpleNamespace(cache_dtype=cache_dtype))
     repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location))
     with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
-        return _weights.digest_settings(cast(VllmConfig, config))
+        return _weights.digest_settings(cast(VllmConfig, config), has_long_rope)
 
 
-def sample(weight: bytes = b"w", k_scale: bytes = b"1", rope_table: bytes = b"r", use_long_rope: bool = False) -> str:
-    model = SimpleNamespace(parameters=lambda: [weight], modules=lambda: [object(), SimpleNamespace(use_long_rope=use_long_rope)],
-                            named_buffers=lambda: [("attn._k_scale", k_scale), ("rope.cos_sin_cache", rope_table)])
-    with mock.patch.object(_weights, "_sample_tensor", bytes):
-        return _weights.sample(cast(Model, model))
+def checksum(weight: bytes = b"w", k_scale: bytes = b"1", rope_table: bytes = b"r") -> str:
+    """interop/inside/test_checksum.py tests it with real tensors."""
+    model = SimpleNamespace(parameters=lambda: [weight], named_buffers=lambda: [("attn._k_scale", k_scale), ("rope.cos_sin_cache", rope_table)])
+    with mock.patch.object(_checksum, "_reduce", lambda tensor: [tensor]):
+        return _checksum.of_model(cast(Model, model))[0]
 
 
 class IdentityTest(unittest.TestCase):
@@ -41,28 +41,28 @@ class IdentityTest(unittest.TestCase):
 
     def test_different_settings(self) -> None:
         digests = [settings(), settings(revision="new rope"), settings(hf_config_path="org/config"), settings(cache_dtype="fp8"),
-                   settings(quantization="fp8"), settings(hf_overrides={"rope_theta": 1}),
+                   settings(quantization="fp8"), settings(hf_overrides={"rope_theta": 1}), settings(has_long_rope=True),
                    settings(model="org/mistral"), settings(model="org/mistral", revision="new rope")]
         self.assertEqual(len(set(digests)), len(digests))
 
-    def test_samples_cover_what_decides_the_values_of_a_chunk(self) -> None:
-        self.assertEqual(len({sample(), sample(weight=b"x"), sample(k_scale=b"2"), sample(use_long_rope=True)}), 4)
+    def test_checksum_covers_what_decides_the_values_of_a_chunk(self) -> None:
+        self.assertEqual(len({checksum(), checksum(weight=b"x"), checksum(k_scale=b"2")}), 3)
 
-    def test_samples_ignore_buffers_that_change_while_the_engine_runs(self) -> None:
-        self.assertEqual(sample(rope_table=b"in another data type"), sample())
+    def test_checksum_ignores_buffers_that_change_while_the_engine_runs(self) -> None:
+        self.assertEqual(checksum(rope_table=b"in another data type"), checksum())
 
-    def test_samples_of_offloaded_layers_ignore_their_shared_buffer(self) -> None:
+    def test_checksum_of_offloaded_layers_ignores_their_shared_buffer(self) -> None:
         def offloaded(weight: bytes, buffer: bytes) -> str:
             layer = SimpleNamespace(_param_offloaders={"weight": SimpleNamespace(_param=buffer, _cpu_storage=weight)})
             package = SimpleNamespace(get_offloader=lambda: SimpleNamespace(module_offloaders=[layer]))
             with mock.patch.dict("sys.modules", {"vllm.model_executor.offloader.base": package}):
-                return sample(weight=buffer)
+                return checksum(weight=buffer)
 
-        self.assertEqual({offloaded(b"w", b"this layer"), offloaded(b"w", b"another layer")}, {sample(weight=b"w")})
-        self.assertNotEqual(offloaded(b"x", b"w"), sample(weight=b"w"))
+        self.assertEqual({offloaded(b"w", b"this layer"), offloaded(b"w", b"another layer")}, {checksum(weight=b"w")})
+        self.assertNotEqual(offloaded(b"x", b"w"), checksum(weight=b"w"))
 
     def test_no_move_ends_before_the_weights_are_known(self) -> None:
-        self.assertRaisesRegex(RuntimeError, "not finished starting", _weights.Weights().check, Identity("s", "samples"))
+        self.assertRaisesRegex(RuntimeError, "not finished starting", _weights.Weights().check, Identity("s", "checksum"))
 
     def test_no_move_ends_during_a_reset(self) -> None:
         weights, old, new = _weights.Weights(), Identity("s", "old"), Identity("s", "new")

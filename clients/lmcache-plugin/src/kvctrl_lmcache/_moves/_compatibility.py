@@ -4,39 +4,55 @@ Each engine describes what it computes: the keys of a fixed prompt, the shape of
 The source sends its description with the chunks, and the destination compares it with its own.
 """
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Container, Mapping
 
 from .._lmcache import Engine, Key
 from .._sharing import _weights
 
-CHECKS_MOVES = "kvctrl_checks_moves"  # a field in the response to a probe, which older plugins omit
-OUTDATED = "has no engine plugin, or one older than 0.13.0"
+# The fields that a destination adds to its response to a probe. The first exists since 0.13, and the second since 0.14.
+CHECKS_MOVES, KEY_FORMAT = "kvctrl_checks_moves", "kvctrl_key_format"
+CAPABILITIES = {CHECKS_MOVES: True, KEY_FORMAT: 2}
+
+UNREPAIRED = "has no engine plugin, or one older than 0.13.0"
+OLD_KEYS = "has the engine plugin 0.13, whose keys differ from those of later versions; upgrade it"
 
 
 def describe(engine: Engine) -> dict[str, str]:
-    """Later releases may add entries, but must keep the spelling of these."""
+    """Later releases may add entries, but must keep the spelling of these, and how the keys are combined."""
     metadata, identity = engine.metadata, _weights.of(engine.storage_manager.local_cpu_backend).identity
+    keys = "".join(key.to_string() for key in _sample_keys(engine))
     return {
         "model": f"{metadata.model_name} with {metadata.kv_dtype}",
         "shape": "x".join(map(str, metadata.kv_shape)),
-        "keys": _weights.combine(key.to_string() for key in _sample_keys(engine)),
+        "keys": hashlib.sha256(keys.encode()).hexdigest()[:16],
         "settings": identity.settings,
-        "samples": identity.samples,
+        "samples": identity.checksum,
+        "division": identity.division,
+        KEY_FORMAT: str(CAPABILITIES[KEY_FORMAT]),
     }
 
 
 def weights_in(description: Mapping[str, str]) -> _weights.Identity:
-    return _weights.Identity(description.get("settings", ""), description.get("samples", ""))
+    return _weights.Identity(description.get("settings", ""), description.get("samples", ""), description.get("division", ""))
+
+
+def check_destination(engine: Engine, response: Container[str], peer: str) -> None:
+    """Raises an error if the response to a probe shows a plugin that would accept the chunks unchecked, or give a false reason."""
+    if KEY_FORMAT not in response and is_repaired(engine):
+        reason = OLD_KEYS if CHECKS_MOVES in response else UNREPAIRED
+        # kvctrl matches "cannot use the chunks", so do not reword it.
+        raise RuntimeError(f"the destination {peer} cannot use the chunks, because it {reason}; nothing was transferred")
 
 
 def check_move(engine: Engine, source: Mapping[str, str], key: Key, lengths: list[int]) -> None:
     """Raises an error unless the engine could use the chunks. An unmodified or outdated source sends no description."""
+    if is_repaired(engine) and KEY_FORMAT not in source:
+        _weights.refuse(f"the source {OLD_KEYS if source else UNREPAIRED}")
     if source:
         check_description(describe(engine), source)
-    elif is_repaired(engine):
-        raise RuntimeError(f"the source {OUTDATED}, so its chunks could give wrong answers")
     elif (key.model_name, key.dtype) != (engine.metadata.model_name, engine.metadata.kv_dtype):
-        raise RuntimeError(f"it runs {describe(engine)['model']}, and the source {key.model_name} with {key.dtype}")
+        _weights.refuse(f"it runs {describe(engine)['model']}, and the source {key.model_name} with {key.dtype}")
     if max(lengths) > engine.config.chunk_size:  # An unmodified source gives the length of a compressed chunk in bytes.
         raise RuntimeError("the chunks are compressed, or larger than its own")
     if min(lengths) < engine.config.chunk_size and not engine.config.save_unfull_chunk:
@@ -46,13 +62,14 @@ def check_move(engine: Engine, source: Mapping[str, str], key: Key, lengths: lis
 
 def check_description(own: Mapping[str, str], source: Mapping[str, str]) -> None:
     if own["model"] != source["model"]:
-        raise RuntimeError(f"it runs {own['model']}, and the source {source['model']}")
+        _weights.refuse(f"it runs {own['model']}, and the source {source['model']}")
     if own["shape"] != source["shape"]:
-        raise RuntimeError(f"its chunks have the shape {own['shape']}, and the source's {source['shape']}; "
-                           "give both engines the same parallelism and chunk_size")
-    if own["keys"] != source["keys"]:
-        raise RuntimeError("it computes other keys for the same tokens; give both engines the same PYTHONHASHSEED and "
-                           "pre_caching_hash_algorithm")
+        _weights.refuse(f"its chunks have the shape {own['shape']}, and the source's {source['shape']}; "
+                        "give both engines the same parallelism and chunk_size")
+    # Keys also depend on the settings and the number of ranks, for which the check of the weights has a better reason.
+    if own["keys"] != source["keys"] and weights_in(own) == weights_in(source):
+        _weights.refuse("it computes other keys for the same tokens; give both engines the same PYTHONHASHSEED and "
+                        "pre_caching_hash_algorithm")
 
 
 def is_repaired(engine: Engine) -> bool:

@@ -91,7 +91,7 @@ async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[obj
     cpu = p2p.local_cpu_backend
     pages = _cpu.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
     if not pages and p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
-        return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | {_compatibility.CHECKS_MOVES: True}
+        return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | _compatibility.CAPABILITIES
     try:
         return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
     finally:

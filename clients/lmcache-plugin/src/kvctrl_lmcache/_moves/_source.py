@@ -110,7 +110,7 @@ def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -
 
     This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new
     handshake. It is repeated because an idle LMCache reopens its socket regularly, and drops what arrives meanwhile.
-    The response also reveals a destination that would accept chunks without checking them.
+    The response also reveals a destination with an older plugin, or none.
     """
     probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
     unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
@@ -129,10 +129,12 @@ def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -
         response = socket.recv() if socket.poll(int(min(wait, remaining) * 1000)) else None
         has_restarted = response is not None and msgspec.msgpack.decode(response, type=protocol.P2PMsg) == unknown_sender
         if response is not None and not has_restarted:
-            if _compatibility.CHECKS_MOVES in msgspec.msgpack.decode(response) or not _compatibility.is_repaired(engine):
-                return socket
-            socket.close()
-            raise RuntimeError(f"the destination {peer} {_compatibility.OUTDATED}, so it could not use the chunks; nothing was transferred")
+            try:
+                _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer)
+            except RuntimeError:
+                socket.close()
+                raise
+            return socket
         socket.close()
         wait *= 2
     # kvctrl matches "does not respond; nothing was transferred", so do not reword it.

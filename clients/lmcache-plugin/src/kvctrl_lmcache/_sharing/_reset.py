@@ -1,7 +1,7 @@
 """Keeps LMCache from serving the chunks of old weights. LMCache's connector has no reset, which vLLM takes for success.
 
 Callers replace the weights either just before a reset or just after it. After any reset, and before the next lookup, the
-scheduler therefore has all ranks sample their weights, and empties their caches if the samples have changed. It also checks
+scheduler therefore has all ranks compute a checksum of their weights, and empties their caches if it has changed. It also checks
 during the reset and when the engine resumes, so that the index and moves do not have to wait for a request.
 """
 
@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from .._cache import _emptying, _lookups
 from .._lmcache import Adapter, Connector, Engine, EngineCore, Executor, RankWorker
-from . import _weights
+from . import _checksum, _keys, _weights
 
 
 @dataclasses.dataclass
@@ -41,11 +41,14 @@ def add_connector(connector: Connector) -> None:
 def init_kv_output_aggregator(original: Callable[..., None], executor: Executor, connector: object) -> None:
     """vLLM calls this once the scheduler and all ranks have their connectors, however it sizes their caches."""
     original(executor, connector)
-    identity = _weights.Identity(_weights.digest_settings(executor.vllm_config), _sample(executor))
+    config = executor.vllm_config
+    settings = _weights.digest_settings(config, any(executor.collective_rpc(rank_has_long_rope, args=())))
+    checksum, is_complete = _checksum_of(executor)
+    identity = _weights.Identity(settings, checksum, _weights.describe_division(config.parallel_config))
+    _keys.set_settings(settings)  # With enable_scheduler_bypass_lookup, the scheduler makes keys too.
     executor.collective_rpc(start_rank, args=(identity,))
-    # The samples cover neither adapters, which can be replaced without add_lora, nor every kind of tensor.
-    can_miss_changes = executor.vllm_config.lora_config is not None or not all(executor.collective_rpc(can_sample_rank, args=()))
-    _caches[executor] = _Cache(identity, can_miss_changes)
+    # The checksum does not cover adapters, which can be replaced without add_lora.
+    _caches[executor] = _Cache(identity, can_miss_changes=config.lora_config is not None or not is_complete)
 
 
 def add_lora(original: Callable[..., bool], core: EngineCore, adapter: Adapter) -> bool:
@@ -113,17 +116,21 @@ def _empty_if_changed(core: EngineCore) -> None:
 
 def _current_identity(executor: Executor) -> _weights.Identity:
     known = _caches[executor].identity
-    return known if executor.is_sleeping else dataclasses.replace(known, samples=_sample(executor))  # A sleeping GPU's memory is not mapped.
+    if executor.is_sleeping:  # The GPU's memory is not mapped.
+        return known
+    checksum, _ = _checksum_of(executor)
+    return dataclasses.replace(known, checksum=checksum)
 
 
 def _unlike_any(identity: _weights.Identity) -> _weights.Identity:
-    """Returns an identity from which the next samples differ."""
-    return dataclasses.replace(identity, samples=uuid.uuid4().hex)
+    """Returns an identity from which the next checksum differs."""
+    return dataclasses.replace(identity, checksum=uuid.uuid4().hex)
 
 
-def _sample(executor: Executor) -> str:
-    """Combines the samples of all ranks, because each rank's chunks also depend on the weights of the others."""
-    return _weights.combine(executor.collective_rpc(sample_rank, args=()))
+def _checksum_of(executor: Executor) -> tuple[str, bool]:
+    """Combines the checksums of all ranks, because each rank's chunks also depend on the weights of the others."""
+    checksums, are_complete = zip(*executor.collective_rpc(checksum_rank, args=()))
+    return _weights.digest(checksums), all(are_complete)
 
 
 def _empty(core: EngineCore, identity: _weights.Identity) -> bool:
@@ -149,15 +156,16 @@ def _succeeds(executor: Executor, step: Callable[..., str | None], *args: object
 # The remaining functions run on each rank.
 
 
-def sample_rank(worker: RankWorker) -> str:
-    return _weights.sample(worker.get_model())
+def checksum_rank(worker: RankWorker) -> tuple[str, bool]:
+    return _checksum.of_model(worker.get_model())
 
 
-def can_sample_rank(worker: RankWorker) -> bool:
-    return _weights.can_sample(worker.get_model())
+def rank_has_long_rope(worker: RankWorker) -> bool:
+    return _weights.has_long_rope(worker.get_model())
 
 
 def start_rank(_worker: RankWorker, identity: _weights.Identity) -> None:
+    _keys.set_settings(identity.settings)
     if engine := _storing_engine():
         _emptying.weights(engine).identity = identity
 
@@ -177,6 +185,6 @@ def check_rank_stores(_worker: RankWorker) -> str | None:
 
 
 def _storing_engine() -> Engine | None:
-    """With MLA, only the first rank has one."""
+    """With save_only_first_rank, the other ranks have none."""
     engines = (connector.lmcache_engine for connector in _connectors if connector.kv_caches)
     return next((engine for engine in engines if engine and engine.storage_manager), None)

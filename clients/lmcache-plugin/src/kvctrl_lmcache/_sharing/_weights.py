@@ -1,6 +1,6 @@
 """Identifies the weights that an engine computes its chunks with.
 
-A key names its model only by path, but weights can be replaced under that path, or in the engine's memory.
+A key identifies its model only by path and settings, but weights can be replaced under that path, or in the engine's memory.
 """
 
 from __future__ import annotations
@@ -9,31 +9,40 @@ import contextlib
 import hashlib
 import importlib
 import json
-import sys
 import threading
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NoReturn
 from weakref import WeakKeyDictionary
 
-from .._lmcache import CPUBackend, Model, VllmConfig
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-TENSOR_SAMPLES = 16  # in each dimension
-CACHE_SCALES = "._k_scale", "._v_scale"  # An FP8 cache is read with these. They come from the checkpoint, but are not parameters.
+from .._lmcache import CPUBackend, Model, ParallelConfig, VllmConfig
 
 
 @dataclass(frozen=True)
 class Identity:
-    """Two digests, which are the same on all ranks. They are empty until vLLM has started, and in other programs."""
+    """It is the same on all ranks. Its fields are empty until vLLM has started, and in other programs."""
 
     settings: str = ""
-    samples: str = ""  # They also depend on how the GPU's kernels arrange the weights, and on how the ranks divide them.
+    checksum: str = ""  # It also depends on how the GPU's kernels arrange the weights, and on how the ranks divide them.
+    division: str = field(default="", compare=False)  # It only explains a difference.
 
     def differs_from(self, other: Identity) -> bool:
         return self != other
+
+    def explain_difference(self, source: Identity) -> str:
+        if self.settings != source.settings:
+            return ("it runs the same model path with other settings than the source; give both engines the same config.json, "
+                    "--hf-overrides, quantization and data types")
+        if self.division != source.division:
+            return ("the engines divide the weights differently, so they cannot compare them: "
+                    f"it has {self.division}, and the source {source.division}")
+        return "it runs the same model path with other weights than the source, or its GPU arranges them differently"
+
+
+def refuse(reason: str) -> NoReturn:
+    """Rejects the chunks of a healthy engine, as opposed to a failure of either."""
+    # kvctrl matches "cannot use the chunks", so do not reword it.
+    raise RuntimeError(f"it cannot use the chunks, because {reason}")
 
 
 class Weights:
@@ -48,10 +57,10 @@ class Weights:
         """Raises an error unless the rank can use chunks from that source."""
         if self._is_changing:
             raise RuntimeError("its cache is being reset")
-        if source.samples and not self.identity.samples:
-            raise RuntimeError("it has not finished starting")
+        if source.checksum and not self.identity.checksum:
+            raise RuntimeError("it has not finished starting, or is not vLLM")
         if self.identity.differs_from(source):
-            raise RuntimeError("it runs the same model path with other weights or settings than the source")
+            refuse(self.identity.explain_difference(source))
 
     @contextlib.contextmanager
     def accepting(self, source: Identity) -> Iterator[None]:
@@ -78,13 +87,12 @@ def of(cpu: CPUBackend) -> Weights:
     return _by_backend.setdefault(cpu, Weights())
 
 
-def digest_settings(config: VllmConfig) -> str:
-    """Covers what the samples cannot show, such as the base of RoPE. Call it at the start, because the files may be replaced later."""
+def digest_settings(config: VllmConfig, has_long_rope: bool) -> str:
+    """Covers what the checksum cannot show, such as the base of RoPE. Call it at the start, because the files may be replaced later."""
     model = config.model_config
     dtype = str(model.dtype).removeprefix("torch.")
     cache_dtype = {"auto": dtype, "fp8": "fp8_e4m3"}.get(config.cache_config.cache_dtype, config.cache_config.cache_dtype)
-    settings = dtype, cache_dtype, model.quantization, model.hf_overrides or {}, read_model_config(config)
-    return combine([json.dumps(settings, sort_keys=True, default=lambda value: getattr(value, "__qualname__", type(value).__name__))])
+    return digest([dtype, cache_dtype, model.quantization, model.hf_overrides or {}, read_model_config(config), has_long_rope])
 
 
 def read_model_config(config: VllmConfig) -> object:
@@ -95,48 +103,23 @@ def read_model_config(config: VllmConfig) -> object:
     return read("config.json", *location) or read("params.json", *location)  # The second is Mistral's format.
 
 
-def sample(model: Model) -> str:
-    """Returns a digest of one rank's part of the model."""
-    # With Phi-3's long RoPE, --max-model-len decides which of two tables encodes every position.
-    has_long_rope = any(getattr(module, "use_long_rope", False) for module in model.modules())
-    return _digest([*map(_sample_tensor, _tensors(model)), bytes([has_long_rope])])
+def has_long_rope(model: Model) -> bool:
+    """With Phi-3's long RoPE, --max-model-len decides which of two tables encodes every position."""
+    return any(getattr(module, "use_long_rope", False) for module in model.modules())
 
 
-def can_sample(model: Model) -> bool:
-    return all(_sample_tensor(tensor) or not tensor.numel() for tensor in _tensors(model))
+def describe_division(parallel: ParallelConfig) -> str:
+    """Says which share of the weights each rank has. With a dense model, vLLM resets data_parallel_size to 1."""
+    parts = [f"tensor parallelism {parallel.tensor_parallel_size}"]
+    if parallel.pipeline_parallel_size > 1:
+        parts.append(f"{parallel.pipeline_parallel_size} pipeline stages")
+    if parallel.enable_expert_parallel:
+        parts.append("expert parallelism")
+    if parallel.data_parallel_size > 1:
+        parts.append(f"the experts of data-parallel rank {parallel.data_parallel_rank} of {parallel.data_parallel_size}")
+    return " and ".join(parts)
 
 
-def combine(texts: Iterable[str]) -> str:
-    return _digest(text.encode() for text in texts)
-
-
-def _tensors(model: Model) -> list[Tensor]:
-    offloaded = _offloaded_parameters()
-    parameters = (offloaded.get(id(parameter), parameter) for parameter in model.parameters())
-    return [*parameters, *(buffer for name, buffer in model.named_buffers() if name.endswith(CACHE_SCALES))]
-
-
-def _offloaded_parameters() -> dict[int, Tensor]:
-    """Returns their values by their IDs. With --offload-group-size, the parameters themselves are buffers that several layers share."""
-    package = sys.modules.get("vllm.model_executor.offloader.base")
-    layers = getattr(package.get_offloader(), "module_offloaders", ()) if package else ()
-    return {id(offloader._param): offloader._cpu_storage for layer in layers for offloader in layer._param_offloaders.values()}
-
-
-def _sample_tensor(tensor: Tensor) -> bytes:
-    import torch
-
-    if hasattr(tensor, "__tensor_flatten__"):  # A quantized tensor, such as TorchAO's, keeps its data in plain ones.
-        return b"".join(_sample_tensor(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
-    try:
-        grid = tensor.detach()[tuple(slice(None, None, max(1, length // TENSOR_SAMPLES)) for length in tensor.shape)]
-        return bytes(grid.cpu().flatten().contiguous().view(torch.uint8).numpy())
-    except (RuntimeError, TypeError, AssertionError):  # Some quantized tensors cannot be sliced.
-        return b""
-
-
-def _digest(parts: Iterable[bytes]) -> str:
-    digest = hashlib.sha256()
-    for part in parts:
-        digest.update(part)
-    return digest.hexdigest()[:16]
+def digest(values: Sequence[object]) -> str:
+    text = json.dumps(values, sort_keys=True, default=lambda value: getattr(value, "__qualname__", type(value).__name__))
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
