@@ -1,4 +1,4 @@
-"""Checks that a request is cached only if its images are identified by their contents."""
+"""Checks that a request is cached only if vLLM identifies its images by their contents or their uuid."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class MediaTest:
             scenario()
 
     def ordinary_images(self) -> None:
-        """With the guide's settings, an image hits, unless the client has named it."""
+        """With the guide's settings, an image hits, also if the client has named it."""
         engine = self._add_engine("vllm-images")
         for color in "red", "blue":
             self._cold[color] = image(color).send(engine, [], store=False)[1]
@@ -34,13 +34,9 @@ class MediaTest:
         for cached in 0, HIT:
             for color in self._cold:
                 self._check(engine, color, cached)
-
-        def named_image() -> None:
-            for _ in range(2):
-                self._check(engine, "red", 0, uuid="page-1")
-
-        named_image()
-        self._fixture.must_fail_without("identifies_media", [engine], named_image, "cached tokens")
+        for cached in 0, HIT:
+            for color in self._cold:
+                self._check(engine, color, cached, uuid=f"{color}-page")
         self._fixture.stop_engine(engine)
 
     def counted_images(self) -> None:

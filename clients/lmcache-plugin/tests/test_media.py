@@ -27,9 +27,9 @@ class MediaTest(unittest.TestCase):
     def test_digests_are_cached(self) -> None:
         self.assertTrue(is_cacheable(DIGEST, f"adapter:{DIGEST}", hashlib.sha512(b"image").hexdigest()))
 
-    def test_other_names_are_not(self) -> None:
-        for name in "renderer0-mm-1-image-0", "page-1", "0f8fad5b-d9cb-469f-a165-70867728950e":
-            self.assertFalse(is_cacheable(DIGEST, name), name)
+    def test_uuids_are_trusted_as_in_vllm(self) -> None:
+        for name in "page-1", "0f8fad5b-d9cb-469f-a165-70867728950e":
+            self.assertTrue(is_cacheable(DIGEST, name), name)
 
     def test_either_of_vllms_caches_makes_it_hash_contents(self) -> None:
         self.assertTrue(is_cacheable(DIGEST, has_prefix_cache=False))

@@ -17,7 +17,6 @@ import contextlib
 import copy
 import dataclasses
 import importlib
-import re
 from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 
@@ -28,7 +27,6 @@ from . import _reset, _scope
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
 MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
-MEDIA_DIGEST = re.compile(r"(.*:)?[0-9a-f]{64,}")  # An adapter's name can precede it.
 
 _model_can_resume: WeakKeyDictionary[VllmConnector, bool] = WeakKeyDictionary()
 
@@ -41,13 +39,11 @@ def is_cacheable(connector: VllmConnector, request: Request) -> bool:
 
 
 def identifies_media(config: VllmConfig, request: Request) -> bool:
-    """Reports whether each image, video and recording is named by a digest of its contents, and not by a counter or a client's UUID."""
-    if not request.mm_features:
+    """Reports whether each image, video and recording is named by a digest or a client's uuid. Without its two caches, vLLM uses a counter."""
+    if not request.mm_features or config.cache_config.enable_prefix_caching:
         return True
     media = config.model_config.multimodal_config
-    if media and not media.mm_processor_cache_gb and not config.cache_config.enable_prefix_caching:
-        return False  # vLLM then uses a counter. It hashes that with a request's mm_processor_kwargs, so it can look like a digest.
-    return all(MEDIA_DIGEST.fullmatch(feature.identifier) for feature in request.mm_features)
+    return media is not None and media.mm_processor_cache_gb > 0
 
 
 def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Callable[..., int | None], connector: Connector, request: Request,
