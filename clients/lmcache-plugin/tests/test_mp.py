@@ -63,6 +63,18 @@ def tensor(*shape: int) -> SimpleNamespace:
     return SimpleNamespace(shape=shape)
 
 
+class HybridTest(unittest.TestCase):
+    def test_warns_only_of_a_hybrid(self) -> None:
+        def start(is_hybrid: bool) -> None:
+            connector: Any = SimpleNamespace(_vllm_config=SimpleNamespace(model_config=SimpleNamespace(is_hybrid=is_hybrid)))
+            _mp_connector.warn_of_hybrid(lambda *_: None, connector, {})
+
+        with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+            start(is_hybrid=True)
+            start(is_hybrid=False)
+        self.assertEqual(["--separate-object-groups" in line for line in logs.output], [True])
+
+
 class SplitBlocksTest(unittest.TestCase):
     def test_refuses_split_blocks(self) -> None:
         for cache, size in (tensor(200, 8, 64, 256), 64), (tensor(400, 1, 32, 576), 32):

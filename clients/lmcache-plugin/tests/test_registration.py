@@ -18,8 +18,10 @@ class Worker:
 
     def __init__(self, *outcomes: str) -> None:
         self.outcomes, self.sockets = list(outcomes), 1
+        self.ids: set[object] = set()
 
     async def _register(self) -> None:
+        self.ids.add(_registration.create_message(lambda kvctrl_registration: kvctrl_registration))
         outcome = self.outcomes.pop(0)
         if outcome == "stopped":
             _departure._departed.add(self)  # type: ignore[arg-type]
@@ -49,6 +51,10 @@ class RegistrationTest(unittest.TestCase):
     def test_repeats_it_on_new_sockets_until_it_succeeds(self) -> None:
         worker = self.run_worker("timeout", "refused", "timeout", "accepted")
         self.assertEqual((worker.outcomes, worker.sockets), ([], 4))
+
+    def test_attempts_share_an_id_that_no_other_worker_has(self) -> None:
+        (first,), (second,) = (self.run_worker("timeout", "accepted").ids for _ in range(2))
+        self.assertEqual(len({0, first, second}), 3)
 
     def test_does_not_register_after_its_deregistration(self) -> None:
         self.assertEqual(self.run_worker("timeout", "stopped", "accepted").outcomes, ["accepted"])

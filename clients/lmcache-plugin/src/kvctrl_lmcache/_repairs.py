@@ -40,12 +40,13 @@ def of_engine(package: str) -> list[Repair]:
     create_serde = load("storage_backend.naive_serde").CreateSerde
     worker = load("cache_controller.worker")
     eviction = load("cache_controller.message").OpType.EVICT
+    registration = _extend(_extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL), "kvctrl_registration", 0)
     pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
     put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_source", {})
     peer_messages = tuple(put_request if kind is p2p.BatchedLookupAndPutMsg else kind for kind in get_args(p2p.P2PMsg))
 
     return [
-        (worker, "RegisterMsg", _extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL)),
+        (worker, "RegisterMsg", partial(_registration.create_message, registration)),
         (worker, "HeartbeatMsg", _extend(worker.HeartbeatMsg, "kvctrl_plugin", PROTOCOL)),
         # Engines find chunks that they cannot read, or that LMCache issue 4463 has corrupted.
         _wrapped(load("token_database").TokenDatabase, "_make_key_by_hash", _keys.make_key_by_hash),
@@ -126,7 +127,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _request_fields.add_request),
         _wrapped(connector, "request_finished", _request_fields.request_finished),
-        # Data-parallel ranks claim the same ID, ports and files.
+        # Data-parallel ranks claim the same ID, ports and files. With MLA, the first rank answers for chunks that others store.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
         # The worker is closed last, or with vLLM's own connector not at all, so it does not deregister. See also _grace.py.
         _wrapped(connector, "shutdown", _departure.shutdown),
@@ -169,6 +170,8 @@ def of_mp_connector() -> list[Repair]:
         *([_wrapped(runner.GPUModelRunner, "update_requests", _pending_stores.update_requests)] if runner else []),
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
         _wrapped(module, "apply_kv_cache_group_edits", partial(_mp_connector.apply_kv_cache_group_edits, module.is_scratch_spec)),
+        # Not a repair: by default, the server stores empty states for a hybrid model.
+        _wrapped(connector, "register_kv_caches", _mp_connector.warn_of_hybrid),
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _request_fields.add_request),
         _wrapped(connector, "request_finished", _mp_connector.request_finished),

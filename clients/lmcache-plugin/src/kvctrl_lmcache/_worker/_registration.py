@@ -6,20 +6,29 @@ Its events wait in its queue during the attempts, so the index later gets all ch
 
 import asyncio
 import logging
+import secrets
 import weakref
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 
 from .._lmcache import Worker
 from . import _departure
 
 RETRY_SECONDS = 1.0  # after an error, usually a timeout
-REFUSAL_SECONDS = 30.0
+REFUSAL_SECONDS = 5.0
 
 _logger = logging.getLogger(__package__)
 _registered: weakref.WeakSet[Worker] = weakref.WeakSet()
+_id: ContextVar[int] = ContextVar("registration", default=0)
+
+
+def create_message(message_type: Callable[..., object], **fields: object) -> object:
+    """All attempts of a worker have one ID, so that the controller does not take a delayed one for a restart, and drop its keys."""
+    return message_type(**fields, kvctrl_registration=_id.get())
 
 
 async def register(original: Callable[..., Awaitable[None]], worker: Worker) -> None:
+    _id.set(1 + secrets.randbelow(2**63 - 1))  # vLLM seeds the module random.
     while not _departure.has_departed(worker):
         try:
             await original(worker)
