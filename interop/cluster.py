@@ -67,11 +67,11 @@ class Cluster:
         for replica in self.replicas:
             replica.wait_ready()
 
-    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def cli(self, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
         """Runs a kvctrld command as the operator, through HAProxy. Like operator/env, it names the port for MP servers."""
         url = replace(self.endpoint, rest=self.coordinator_port).url
         return subprocess.run(["bash", "-c", f'. "$0" && KVCTRL_ADDR={url} "$@"', self.files.path("operator/env"), self.binary, *arguments],
-                              env=inherited_environment(), capture_output=True, text=True, timeout=120)
+                              env=inherited_environment(), capture_output=True, text=True, timeout=timeout)
 
     def running(self):
         return [replica for replica in self.replicas if replica.process.running()]

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Runs the manual's setups with real vLLM engines.
 
-  kernels     LMCache's connector with the plugin's repair, and the copy kernels of both modes, in every layout, without an engine
+  kernels     LMCache's connector with the plugin's repair, and the copy kernels of both modes, in every layout, and the checksum
+              of the weights, without an engine
   copies      that repair and the plugin's self-test in real engines
   in-process  docs/in-process.md: the model's outputs across the five operations
   busy        the same page: commands on unmodified engines that are serving requests
@@ -9,7 +10,9 @@
   ranks       the plugin on engines with two ranks
   sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
+  starts      the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down
   mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
+  models      the table of supported models: an engine of each family, with the table's settings
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
@@ -55,18 +58,21 @@ from real_vllm.in_process_fixture import InProcessFixture
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher
 from real_vllm.manual import ROOT, RecipeError
+from real_vllm.models import ModelsTest
 from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_sharing import MPSharingTest
 from real_vllm.outputs import CheckFailed
 from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
+from real_vllm.starts import StartsTest
 from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
 
-PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "mp-sharing")
-PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "verify", "deployment", "tenants", "mp", "mp-sharing")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "verify", "deployment", "apis", "tenants", "mp", "routing")
+PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "mp-sharing")
+PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "deployment", "tenants", "mp",
+                     "mp-sharing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -221,10 +227,11 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
 
 def check_kernels(launcher: Launcher, seed: int) -> None:
     install.check_import_of_kernels(launcher.installation)
-    pattern = "test_copies.py" if obstacle("mp-sharing", launcher.installation) else "test_*copies.py"
-    command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", "discover", "-s", INSIDE, "-p", pattern]
-    if subprocess.run(command, env=launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR"}, cwd=launcher.run_dir).returncode:
-        raise CheckFailed("LMCache's connector or kernels copy wrongly")
+    modules = ["test_checksum", "test_copies", *([] if obstacle("mp-sharing", launcher.installation) else ["test_mp_copies"])]
+    command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
+    env = launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": INSIDE + os.pathsep + launcher.env["PYTHONPATH"]}
+    if subprocess.run(command, env=env, cwd=launcher.run_dir).returncode:
+        raise CheckFailed("LMCache's connector or kernels copy wrongly, or the checksum misses a change")
 
 
 def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> None:
@@ -246,6 +253,10 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         SharingTest(launcher, seed).run()
     elif part == "setups":
         SetupsTest(launcher, seed).run()
+    elif part == "starts":
+        StartsTest(launcher, seed).run()
+    elif part == "models":
+        ModelsTest(launcher, seed).run()
     elif part == "mp-sharing":
         MPSharingTest(launcher, seed).run()
     elif part == "verify":

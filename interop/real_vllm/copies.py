@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from typing import Any
 
-from processes import GaveUp, wait_until
+from processes import wait_until
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import BLOCK_TOKENS, Model
-from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail, request, reset_prefix_cache
+from real_vllm.outputs import LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect, must_fail, request, reset_prefix_cache
 
 
 class CopiesTest:
@@ -83,10 +81,10 @@ class CopiesTest:
         self._fixture.stop_engine(engine)
 
     def refusals(self) -> None:
-        self._expect_refusal("vllm-unrepaired", "a test of its copies has failed", without="transfer")
-        self._expect_refusal("vllm-fallback", "a test of its copies has failed", without="kernel")
-        self._expect_refusal("vllm-layerwise", "Remove use_layerwise", yaml="use_layerwise: true\n")
-        self._expect_refusal("vllm-v3", "Remove use_gpu_connector_v3", yaml="use_gpu_connector_v3: true\n")
+        self._fixture.check_refused_start("vllm-unrepaired", "a test of its copies has failed", without="transfer")
+        self._fixture.check_refused_start("vllm-fallback", "a test of its copies has failed", without="kernel")
+        self._fixture.check_refused_start("vllm-layerwise", "Remove use_layerwise", yaml="use_layerwise: true\n")
+        self._fixture.check_refused_start("vllm-v3", "Remove use_gpu_connector_v3", yaml="use_gpu_connector_v3: true\n")
 
     def _store(self, engine: Engine, name: str) -> Prompt:
         prompt = self._outputs.store(engine, name)
@@ -108,12 +106,6 @@ class CopiesTest:
     def _check_load(self, engine: Engine, prompt: Prompt) -> None:
         self._outputs.overwrite_blocks(engine)
         self._outputs.check(engine, prompt)
-
-    def _expect_refusal(self, name: str, reason: str, **options: Any) -> None:
-        with contextlib.suppress(GaveUp):
-            self._fixture.add_engine(name, **options)
-            raise CheckFailed(f"{name} has started")
-        self._expect_log(name, reason)
 
     def _expect_log(self, name: str, text: str) -> None:
         expect(f"whether {name} has logged {text!r}", text in self._fixture.log(name), True)

@@ -11,7 +11,7 @@ from typing import Any
 
 import release
 from cluster import Cluster
-from processes import Ports, Process, wait_until
+from processes import GaveUp, Ports, Process, wait_until
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import CHUNK_TOKENS, Model
@@ -26,10 +26,10 @@ class InProcessFixture:
     """Engine a has a disk, and engine b has only its CPU cache."""
 
     def __init__(self, launcher: Launcher, model: Model, recompute: bool = False, flags: Sequence[str] = (),
-                 settings: Sequence[str] = ()) -> None:
+                 settings: Sequence[str] = (), yaml: str = "") -> None:
         """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended.
 
-        The flags are vLLM's, and the settings those of the replicas.
+        The flags are vLLM's, the settings those of the replicas, and yaml has more lines for lmcache.yaml.
         """
         if launcher.with_plugin and "require-engine-plugin=false" not in settings:
             settings = ["require-engine-plugin=true", *settings]
@@ -41,7 +41,8 @@ class InProcessFixture:
         self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, launcher.run_dir,
                                init_flags=[f"--set={setting}" for setting in settings])
         self.cluster.start()
-        self.a, self.b = self._start_engine("vllm-a", model, flags, disk=True), self._start_engine("vllm-b", model, flags, disk=False)
+        self.a = self._start_engine("vllm-a", model, flags, disk=True, yaml=yaml)
+        self.b = self._start_engine("vllm-b", model, flags, disk=False, yaml=yaml)
         for engine in self.a, self.b:
             self._wait_started(engine)
         eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2 * model.ranks)
@@ -61,12 +62,19 @@ class InProcessFixture:
         with contextlib.suppress(GaveUp):
             self.stop_engine(self.add_engine(name, *flags, **settings))
             raise CheckFailed(f"{name} has started")
-        wait_until(f"{name} logs {reason!r}", lambda: reason in self.log(name))
+        self.wait_log(name, reason)
         engine = next(engine for engine in self._processes if engine.name == name)
         expect(f"whether {name} is still running", self._processes.pop(engine).running(), False)
 
     def stop_engine(self, engine: Engine) -> None:
         self._processes.pop(engine).terminate()
+
+    def kill_replicas(self) -> None:
+        for replica in self.cluster.running():
+            replica.kill()
+
+    def wait_log(self, name: str, text: str) -> None:
+        wait_until(f"{name} logs {text!r}", lambda: text in self.log(name))
 
     def log(self, name: str) -> str:
         return next(process.log() for engine, process in self._processes.items() if engine.name == name)

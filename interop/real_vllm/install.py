@@ -40,6 +40,7 @@ class Installation:
     two_rank_model: str  # The model's three heads for keys and values cannot be divided between two ranks.
     vision_model: str
     variants: str  # the directory that inside/vllm_variants.py writes
+    families: str  # the directory that inside/vllm_families.py writes
 
 
 @dataclass(frozen=True)
@@ -75,17 +76,20 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
         return path
 
     truncated_model = truncate(model.KV_HEADS)
-    variants = f"{truncated_model}-variants"
-    if not os.path.isdir(variants):
-        run("derive adapters and models", os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_variants.py"), truncated_model, variants)
-    vision_model = f"{truncated_model}-llava"
-    if not os.path.isdir(vision_model):
-        run("add an image encoder", os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_vision_model.py"), truncated_model, vision_model)
+
+    def derive(suffix: str, script: str, purpose: str) -> str:
+        path = f"{truncated_model}-{suffix}"
+        if not os.path.isdir(path):
+            run(purpose, os.path.join(bin_dir, "python3"), os.path.join(INSIDE, script), truncated_model, path)
+        return path
 
     return Installation(
         kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path, cache_dir=cache_dir,
         user_supplied=bool(vllm), gpu=gpu,
-        full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2), vision_model=vision_model, variants=variants)
+        full_model=full_model, truncated_model=truncated_model, two_rank_model=truncate(2),
+        vision_model=derive("llava", "vllm_vision_model.py", "add an image encoder"),
+        variants=derive("variants", "vllm_variants.py", "derive adapters and models"),
+        families=derive("families", "vllm_families.py", "write the models of other families"))
 
 
 def install_packages(venv: str, commands: list[list[str]]) -> list[str]:

@@ -21,12 +21,13 @@ class Model:
     dtype: str = "float32"  # With 16 bits, rounding would hide small errors.
     ranks: int = 1  # With more than one, the model has a head for keys and values on each.
     replicas: int = 1  # data-parallel ranks
+    values_per_token: int = 0  # in one layer of one rank, if the model is not derived from NAME
 
     def gib(self, chunks: int) -> float:
         """Returns the size of a rank's cache for this many chunks."""
         value_bytes = 4 if self.dtype == "float32" else 2
-        heads = KV_HEADS if self.ranks == 1 else 1
-        return chunks * CHUNK_TOKENS * self.layers * 2 * heads * HEAD_SIZE * value_bytes / (1 << 30)
+        values = self.values_per_token or 2 * HEAD_SIZE * (KV_HEADS if self.ranks == 1 else 1)
+        return chunks * CHUNK_TOKENS * self.layers * values * value_bytes / (1 << 30)
 
     def engine_flags(self) -> list[str]:
         return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", str(MAX_MODEL_TOKENS), "--max-num-seqs", "4",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
@@ -76,8 +76,10 @@ class Replicas(Cluster):
 class MPFixture:
     """Starts and restarts the processes of the recipe."""
 
-    def __init__(self, launcher: Launcher, model: Model, engine_flags: Sequence[str] = ()) -> None:
+    def __init__(self, launcher: Launcher, model: Model, engine_flags: Sequence[str] = (),
+                 server_flags: Mapping[Node, Sequence[str]] | None = None) -> None:
         self._launcher, self._recipe, self._run_dir, self._engine_flags = launcher, Recipe(model), launcher.run_dir, engine_flags
+        self._server_flags = server_flags or {}
         self._servers: dict[Node, Process] = {}
         self._engines: dict[Node, Process] = {}
         self._routers: dict[int, Process] = {}  # by port
@@ -147,11 +149,11 @@ class MPFixture:
     def engine_log(self, node: Node) -> str:
         return self._engines[node].log()
 
-    def kvctrld(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def kvctrld(self, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
         """Runs a kvctrld client command against the cluster."""
         addresses = ",".join(replica.url for replica in self.cluster.replicas)
         command = [self._launcher.installation.kvctrld, *arguments, "--addr", addresses]
-        return subprocess.run(command, env=self._launcher.env, capture_output=True, text=True, timeout=120)
+        return subprocess.run(command, env=self._launcher.env, capture_output=True, text=True, timeout=timeout)
 
     def _engine_dir(self, node: Node) -> str:
         return os.path.join(self._run_dir, f"engine-{NODES.index(node) + 1}")
@@ -176,7 +178,7 @@ class MPFixture:
 
     def _start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
         for node in nodes:
-            command = self._recipe.mp_server(node, l1_chunks, self.p2p)
+            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p), *self._server_flags.get(node, ())]
             self._servers[node] = self._launcher.start(node.server_id, command)
         for node in nodes:
             wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")

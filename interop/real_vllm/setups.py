@@ -9,13 +9,13 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from processes import GaveUp, wait_until
+from processes import GaveUp
 from real_vllm import odd_requests
 from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
-from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, OutputChecker, expect, must_fail
+from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, Engine, OutputChecker, expect, must_fail
 from real_vllm.variants import Variants
 
 FATAL_ERROR = "EngineCore encountered a fatal error"
@@ -124,14 +124,11 @@ class SetupsTest:
 
     def draft_model(self) -> None:
         flags = "--speculative-config", json.dumps({"method": "draft_model", "model": self._files.tuned_model, "num_speculative_tokens": 2})
-        with contextlib.suppress(GaveUp):
-            self._fixture.add_engine("vllm-draft", *flags)
-            raise CheckFailed("an engine with a draft model has started")
-        self._expect_log("vllm-draft", "it expects 2 layers, but vLLM has caches for 4")
+        self._fixture.check_refused_start("vllm-draft", "it expects 2 layers, but vLLM has caches for 4", *flags)
         engine = self._fixture.add_engine("vllm-unchecked", *flags, without="check", variables={"KVCTRL_SELF_TEST": "0"})
         with contextlib.suppress(GaveUp, OSError):
             self._outputs.store(engine, "drafted")
-        self._expect_log(engine.name, "could not broadcast input array")
+        self._fixture.wait_log(engine.name, "could not broadcast input array")
         print("  without the check of layers, it starts and crashes at the first store, as it should", flush=True)
 
     def _embed_twice(self, engine: Engine) -> None:
@@ -143,8 +140,5 @@ class SetupsTest:
         with self._fixture.probes[engine].enabled(f"without-{repair}"):
             with contextlib.suppress(GaveUp, OSError):
                 scenario(engine)
-            self._expect_log(engine.name, error)
+            self._fixture.wait_log(engine.name, error)
         print(f"  without the repair {repair}, {engine.name} logs {error!r}, as it should", flush=True)
-
-    def _expect_log(self, name: str, text: str) -> None:
-        wait_until(f"{name} logs {text!r}", lambda: text in self._fixture.log(name))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controllers import Endpoint
 from processes import Ports
-from real_vllm import deployment_recipe, in_process_recipe, ttft
+from real_vllm import deployment_recipe, in_process_recipe, models, models_table, ttft
 from real_vllm.manual import DOCUMENTED_NETWORK, ROOT, RecipeError
 from real_vllm.model import Model
 from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
@@ -131,6 +131,18 @@ class VerdictTest(unittest.TestCase):
                 sample = Sample(scenario=name, server_id="mp-1", tenant="", prompt_tokens=prompt, predicted=predicted,
                                 peer_predicted=peer_predicted, cached_tokens=cached, gpu_cached_tokens=in_gpu)
                 self.assertEqual(sample.verdict(), want)
+
+
+class ModelsTableTest(unittest.TestCase):
+
+    def test_each_row_has_an_engine_or_says_that_it_has_none(self):
+        tested = [models_table.row_of(family) for family in models.FAMILIES]
+        self.assertEqual([row.models for row in models_table.rows() if row not in tested and row.tested_with != models_table.NO_ENGINE], [])
+
+    def test_every_guide_for_mp_servers_has_the_flag_for_hybrids(self):
+        (flag,) = models_table.row_of(models.HYBRID).settings
+        for path in "docs/mp/vllm.md", "docs/mp/servers.md", "docs/mp/kubernetes.md", "deploy/lmcache.service", "deploy/helm/kvctrl/values.yaml":
+            self.assertIn(flag, Path(ROOT, path).read_text(), path)
 
 
 class TimeToFirstTokenTest(unittest.TestCase):

@@ -24,7 +24,7 @@ def install() -> None:
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._sharing import _reset, _rules, _scope, _weights
-    from kvctrl_lmcache._worker import _start
+    from kvctrl_lmcache._worker import _mla, _start
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
         return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
@@ -38,6 +38,7 @@ def install() -> None:
         (_compatibility, "is_repaired", lambda _: False),
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
+        (_mla, "include_all_ranks", lambda *_: None),
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),

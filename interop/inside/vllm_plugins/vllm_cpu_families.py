@@ -1,0 +1,139 @@
+"""A vLLM plugin, for tests only, with PyTorch functions in place of the CPU kernels that the models of vllm_families.py need.
+
+Attention and recurrence keep their history only in vLLM's cache, at the places that its metadata names, so the output shows what
+LMCache has loaded. The plugin acts only if TEST_FAMILY in the engine's environment names one of those models.
+"""
+
+import copy
+import itertools
+import os
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+
+def latent_attention(layer: Any, queries: Tensor, latents: Tensor, rope_keys: Tensor, output_shape: Any = None, **_: Any) -> Tensor:
+    from vllm.forward_context import get_forward_context
+    output, metadata = queries.new_zeros(output_shape), get_forward_context().attn_metadata
+    if metadata is None:  # vLLM is measuring its memory.
+        return output
+    batch, cache = metadata[layer.layer_name], layer.kv_cache
+    bounds, block_size = batch.query_start_loc.tolist(), cache.shape[1]
+    slots = batch.slot_mapping[:bounds[-1]]
+    cache[slots // block_size, slots % block_size] = torch.cat([latents, rope_keys.squeeze(1)], -1)[:len(slots)]
+    for request, (start, end) in enumerate(itertools.pairwise(bounds)):
+        positions = torch.arange(int(batch.seq_lens[request]))
+        history = cache[batch.block_table_tensor[request, positions // block_size].long(), positions % block_size]
+        past_latents, past_rope_keys = history.split([layer.kv_lora_rank, layer.qk_rope_head_dim], -1)
+        expanded = (past_latents @ layer.kv_b_proj.weight.T).view(len(history), layer.num_heads, -1)
+        keys, values = expanded.split([layer.qk_nope_head_dim, layer.v_head_dim], -1)
+        keys = torch.cat([keys, past_rope_keys.unsqueeze(1).expand(-1, layer.num_heads, -1)], -1)
+        scores = torch.einsum("qhd,khd->hqk", queries[start:end], keys) * layer.scale
+        scores.masked_fill_(positions > positions[len(positions) - (end - start):, None], -torch.inf)
+        output[start:end] = torch.einsum("hqk,khd->qhd", scores.softmax(-1), values).flatten(1)
+    return output
+
+
+def use_latent_attention() -> None:
+    from vllm.model_executor.layers.attention import mla_attention
+    mla_attention.MLAAttention.forward = latent_attention
+    mla_attention.MLACommonMetadataBuilder.build = lambda self, common_prefix_len, common_attn_metadata, *_, **__: common_attn_metadata
+
+
+def apply_experts(output: Tensor, tokens: Tensor, up: Tensor, down: Tensor, _up_bias: None, _down_bias: None, shares: Tensor, chosen: Tensor,
+                  *_: Any) -> None:
+    gates, values = torch.einsum("td,efd->etf", tokens, up).chunk(2, -1)
+    results = torch.einsum("etf,edf->etd", functional.silu(gates) * values, down)
+    weights = torch.stack([(shares * (chosen == expert)).sum(-1) for expert in range(len(up))])
+    output.copy_(torch.einsum("et,etd->td", weights.to(results.dtype), results))
+
+
+def all_gatherv(communicator: Any, inputs: Tensor | list[Tensor], dim: int = 0, sizes: list[int] | None = None) -> Tensor | list[Tensor]:
+    if isinstance(inputs, list):
+        return [all_gatherv(communicator, tensor) for tensor in inputs]
+    of_ranks = [None] * communicator.world_size
+    torch.distributed.all_gather_object(of_ranks, inputs, group=communicator.cpu_group)
+    return torch.cat(of_ranks)
+
+
+def reduce_scatterv(communicator: Any, tensor: Tensor, dim: int = 0, sizes: list[int] | None = None) -> Tensor:
+    torch.distributed.all_reduce(tensor, group=communicator.cpu_group)
+    return tensor.split(sizes)[communicator.rank_in_group]
+
+
+def use_experts() -> None:
+    from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
+    from vllm.model_executor.layers.fused_moe.experts import cpu_moe
+    cpu_moe.cpu_prepack_moe_weight, cpu_moe.cpu_fused_moe = lambda weight, _isa: weight, apply_experts
+    CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = all_gatherv, reduce_scatterv
+
+
+def gated_delta_rule(layer: Any, inputs: Tensor, decays: Tensor, rates: Tensor, state: Tensor) -> Tensor:
+    """Updates the state with each token of one request, and returns their outputs."""
+    def per_head(part: Tensor) -> Tensor:
+        unit = functional.normalize(part.reshape(len(part), layer.num_k_heads, -1), dim=-1)
+        return unit.repeat_interleave(layer.num_v_heads // layer.num_k_heads, 1).unsqueeze(-1)
+
+    queries, keys, values = inputs.split([layer.key_dim, layer.key_dim, layer.value_dim], -1)
+    values, outputs = values.reshape(len(values), layer.num_v_heads, -1, 1), []
+    for query, key, value, decay, rate in zip(per_head(queries), per_head(keys), values, decays[..., None, None], rates[..., None, None]):
+        state *= decay
+        state += rate * (value - state @ key) * key.mT
+        outputs.append(state @ query)
+    return torch.stack(outputs).squeeze(-1) / layer.head_k_dim**0.5
+
+
+def linear_attention(projections: Tensor, b: Tensor, a: Tensor, output: Tensor, name: Any) -> None:
+    from vllm.model_executor.layers.mamba.ops.cpu import gdn_attention
+    context = gdn_attention.get_forward_context()
+    if context.attn_metadata is None:
+        return
+    layer = context.no_compile_layers[gdn_attention._resolve_layer_name(name)]
+    batch, (windows, states) = context.attn_metadata[layer.prefix], layer.kv_cache
+    decays, rates = torch.exp(-layer.A_log.exp() * functional.softplus(a + layer.dt_bias)), b.sigmoid()
+    for request, (start, end) in enumerate(itertools.pairwise(batch.non_spec_query_start_loc.tolist())):
+        if start == end:
+            continue
+        block = int(batch.non_spec_state_indices_tensor[request])
+        window, state = windows[block] if gdn_attention.is_conv_state_dim_first() else windows[block].T, states[block]
+        if request >= batch.num_decodes and not batch.has_initial_state[request]:
+            window.zero_()
+            state.zero_()
+        sequence = torch.cat([window, projections[start:end].T], -1)
+        window.copy_(sequence[:, -window.shape[1]:])
+        convolved = functional.silu(functional.conv1d(sequence, layer.conv1d.weight, groups=len(sequence)))
+        output[start:end] = gated_delta_rule(layer, convolved.T, decays[start:end], rates[start:end], state)
+
+
+def share_whole_cache(caches: dict[str, Tensor]) -> dict[str, Tensor]:
+    """A hybrid's layers are views of one buffer. CUDA IPC can share any such view, but LMCache on a CPU only contiguous ones."""
+    from lmcache.v1.gpu_connector.kv_format.contiguity import attempt_permute_to_contiguous_view
+    from lmcache.v1.platform.devices.cpu import shm
+    buffer = torch.tensor([], dtype=torch.uint8).set_(next(iter(caches.values())).untyped_storage())
+    segment = shm.migrate_to_shm_and_wrap(buffer)
+    for cache in caches.values():
+        cache.set_(buffer.untyped_storage(), cache.storage_offset(), cache.shape, cache.stride())
+
+    def wrap(cache: Tensor) -> Any:
+        view, handle = attempt_permute_to_contiguous_view(cache), copy.copy(segment)
+        vars(handle).update(dtype=view.dtype, shape=tuple(view.shape), stride=view.stride(), storage_offset=view.storage_offset())
+        return handle
+
+    shm.CpuShmTensorWrapper.wrap = staticmethod(wrap)
+    return caches
+
+
+def use_linear_attention() -> None:
+    from vllm.model_executor.layers.mamba.ops.cpu import gdn_attention
+    from vllm.v1.worker.gpu import attn_utils
+    gdn_attention._CPU_GDN_ATTENTION_OPS_REGISTERED = True
+    torch.ops.vllm.cpu_gdn_attention_core = linear_attention
+    allocate = attn_utils.allocate_kv_cache
+    attn_utils.allocate_kv_cache = lambda *args, **kwargs: share_whole_cache(allocate(*args, **kwargs))
+
+
+def register() -> None:
+    if install := {"deepseek": use_latent_attention, "mixtral": use_experts, "qwen": use_linear_attention}.get(os.environ.get("TEST_FAMILY", "")):
+        install()

@@ -1,0 +1,187 @@
+"""Runs an engine for each row of the table of supported models, with the settings of that row, and judges its outputs."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from real_vllm import models_table
+from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
+from real_vllm.launcher import Launcher
+from real_vllm.model import CHUNK_TOKENS, Model
+from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_recipe import NODES
+from real_vllm.outputs import HIT, PROMPT_CHUNKS, SUFFIX, TOLERANCE, Engine, OutputChecker, Prompt, difference, eventually, expect, must_fail
+from real_vllm.verify import MOVED, PASSED, WRONG_PART
+from real_vllm.verify_fixture import REQUEST_TIMEOUT, RUN_SECONDS, Verification
+
+DENSE, WINDOWED, EXPERTS, MLA, HYBRID = FAMILIES = "SmolLM2", "Gemma 3", "Mixtral", "DeepSeek V3", "Qwen3.5"  # as the table names them
+CACHE_CHUNKS = 72  # enough for the prompts of kvctrld verify
+BFLOAT16_TOLERANCE = 0.2  # the limit of kvctrld verify; a logit between 16 and 32 is rounded to a multiple of 0.125
+HYBRID_WARNING = "Make sure that its MP server runs with --separate-object-groups"
+
+
+class ModelsTest:
+    def __init__(self, launcher: Launcher, seed: int) -> None:
+        self._launcher, self._outputs = launcher, OutputChecker(seed)
+        self._dense = Model(launcher.installation.truncated_model, dtype="bfloat16")
+        self._fixture = InProcessFixture(launcher, self._dense, yaml=self._yaml(DENSE, self._dense))
+
+    def run(self) -> None:
+        for scenario in (self.dense, self.sliding_window, self.experts, self.expert_ranks, self.mla_on_each_rank, self.mla_on_first_rank,
+                         self.mla_with_stages, self.hybrid_in_process, self.hybrid):
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+        print(f"  {self._outputs.summary()}", flush=True)
+
+    def dense(self) -> None:
+        self._check_pair(self._fixture.b, self._fixture.a, BFLOAT16_TOLERANCE)
+
+    def sliding_window(self) -> None:
+        self._check_pair(*self._start_pair("gemma", WINDOWED, self._model("gemma", 128)))
+
+    def experts(self) -> None:
+        self._check_pair(*self._start_pair("mixtral", EXPERTS, self._model("mixtral", 128)))
+
+    def expert_ranks(self) -> None:
+        """Each data-parallel rank hits, but the table says that they cannot exchange prompts."""
+        server = self._start("vllm-expert-ranks", EXPERTS, dataclasses.replace(self._model("mixtral", 128), replicas=2))
+        source, destination = (Engine(f"{server.name}-dp{rank}", server.url, rank) for rank in range(2))
+        prompt = self._outputs.store(source, "refused")
+        self._fixture.check_refused_move(prompt, source, destination, "divide the weights differently")
+        self._outputs.check(source, prompt)
+        for cached in 0, HIT:
+            self._outputs.check(destination, prompt, cached=cached)
+        self._fixture.stop_engine(server)
+
+    def mla_on_each_rank(self) -> None:
+        source, destination = self._start_pair("mla", MLA, self._deepseek())
+        expect("workers that a pin reaches", self._pinned_ranks(destination), 2)
+        self._check_pair(source, destination)
+
+        # With P2P, the second rank of an unrepaired engine could not even start.
+        unrepaired = self._start("vllm-mla-unrepaired", MLA, self._deepseek(), yaml="enable_p2p: false\n", without="include_all_ranks")
+
+        def evictions() -> None:
+            self._check_eviction(unrepaired, cached=0)
+
+        must_fail(evictions, "without the repair include_all_ranks", "returned 500")
+        self._fixture.stop_engine(unrepaired)
+
+    def mla_on_first_rank(self) -> None:
+        """This is LMCache's default, so it needs none of the table's settings."""
+        source, destination = self._start_pair("mla-first", None, self._deepseek())
+        expect("workers that a pin reaches", self._pinned_ranks(destination), 1)
+        self._check_pair(source, destination)
+
+    def mla_with_stages(self) -> None:
+        """Each stage loads its own layers from a remote store."""
+        store = Path(self._launcher.run_dir, "remote-store")
+        store.mkdir()
+        engine = self._start("vllm-mla-stages", MLA, self._deepseek(), "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2",
+                             yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n")
+        prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "remote"))
+        eventually("chunks in the remote store", lambda: len(list(store.glob("*.data"))), 2 * PROMPT_CHUNKS)
+        self._fixture.kvctrld("clear", engine.name)
+        self._fixture.wait_in_memory(engine, prompt, 0)
+        self._check_load(engine, prompt, HIT)
+        self._fixture.stop_engine(engine)
+
+    def hybrid_in_process(self) -> None:
+        self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs", model=self._model("qwen", 128),
+                                          variables={"TEST_FAMILY": "qwen"})
+
+    def hybrid(self) -> None:
+        """Only the first engine's MP server has the table's flag."""
+        self._fixture.kill_replicas()  # That cluster would only slow the new one.
+        self._fixture.cluster.process.terminate()
+        self._launcher.env["TEST_FAMILY"] = "qwen"
+        fixture = MPFixture(self._launcher, self._model("qwen", 128), server_flags={NODES[0]: models_table.row_of(HYBRID).settings})
+        fixture.start(CACHE_CHUNKS)
+        with_flag, without_flag = (Engine(node.server_id, node.engine_url) for node in NODES)
+        expect("whether the engine has logged its warning", HYBRID_WARNING in fixture.engine_log(NODES[0]), True)
+
+        def hits_without_flag() -> None:
+            self._check_hits(without_flag, lambda _: fixture.wait_index_current(), has_states=True)
+
+        self._check_hits(with_flag, lambda _: fixture.wait_index_current(), has_states=True)
+        self._check_eviction(with_flag, cached=HIT)  # from the server's disk
+        must_fail(hits_without_flag, "without the table's flag", "wrong output for the branching prompt")
+        _verify(fixture.kvctrld, with_flag).expect(PASSED, details=("normal for a hybrid model",))
+        _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
+
+    def _check_pair(self, source: Engine, destination: Engine, tolerance: float = TOLERANCE) -> None:
+        """Checks hits, evictions, a move and kvctrld verify, and stops both engines. The source has no disk."""
+        fixture = self._fixture
+        self._check_hits(source, lambda prompt: fixture.wait_in_memory(source, prompt, HIT), tolerance)
+        self._check_eviction(source, 0, tolerance)
+        moved = dataclasses.replace(self._outputs.store(source, "moved"), tolerance=tolerance)
+        fixture.wait_lookup(moved, {source: CPU})
+        fixture.command(moved, "move", f"{source.name}/{CPU}", destination.name, *SLOW)
+        fixture.wait_lookup(moved, {destination: CPU})
+        self._check_load(destination, moved, HIT)
+        _verify(fixture.cluster.cli, source, destination).expect(MOVED, MOVED)
+        fixture.check_logs("degraded mode", "Double free")
+        for engine in source, destination:
+            fixture.stop_engine(engine)
+
+    def _check_hits(self, engine: Engine, wait_stored: Callable[[Prompt], None], tolerance: float = TOLERANCE, has_states: bool = False) -> None:
+        """Sends a prompt again, its next turn, and one with only its first chunk. A recurrent layer has no state after that chunk."""
+        def cold(name: str, tokens: list[int]) -> Prompt:
+            return dataclasses.replace(self._outputs.cold(engine, name, tokens + SUFFIX), tolerance=tolerance)
+
+        first, second, other = (self._outputs.random_tokens(CHUNK_TOKENS) for _ in range(3))
+        whole, longer = cold("whole", first + second), cold("longer", first + second + other)
+        branching, unrelated = cold("branching", first), cold("unrelated", other)
+        expect("whether a wrong chunk would exceed the tolerance", difference(unrelated.cold_output, branching.cold_output) > tolerance, True)
+        self._outputs.check(engine, whole, cached=0)
+        wait_stored(whole)
+        self._check_load(engine, whole, HIT)
+        self._check_load(engine, longer, HIT)
+        self._check_load(engine, branching, 0 if has_states else CHUNK_TOKENS)
+
+    def _check_eviction(self, engine: Engine, cached: int, tolerance: float = TOLERANCE) -> None:
+        """Other prompts replace the cache's contents, except for a popular one. The evicted one then has this many cached tokens."""
+        popular, evicted = (dataclasses.replace(self._outputs.store(engine, name), tolerance=tolerance) for name in ("popular", "evicted"))
+        for _ in range(3):
+            self._outputs.turn_over(engine, CACHE_CHUNKS // 3)
+            self._outputs.check(engine, popular)
+        self._check_load(engine, evicted, cached)
+        self._check_load(engine, evicted, HIT)
+
+    def _check_load(self, engine: Engine, prompt: Prompt, cached: int) -> None:
+        self._outputs.overwrite_blocks(engine)
+        self._outputs.check(engine, prompt, cached=cached)
+
+    def _pinned_ranks(self, engine: Engine) -> int:
+        prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "pinned"))
+        event = self._fixture.kvctrld("events", self._fixture.command(prompt, "pin", engine.name)["event_id"])
+        return len(event["workers"])
+
+    def _start_pair(self, name: str, family: str | None, model: Model) -> tuple[Engine, Engine]:
+        return self._start(f"vllm-{name}-1", family, model), self._start(f"vllm-{name}-2", family, model)
+
+    def _start(self, name: str, family: str | None, model: Model, *flags: str, yaml: str = "", without: str | None = None) -> Engine:
+        return self._fixture.add_engine(name, *flags, model=model, yaml=self._yaml(family, model) + yaml, without=without,
+                                        variables={"TEST_FAMILY": os.path.basename(model.path)})
+
+    @staticmethod
+    def _yaml(family: str | None, model: Model) -> str:
+        settings = models_table.row_of(family).settings if family else []
+        return "".join(f"{line}\n" for line in (f"max_local_cpu_size: {model.gib(CACHE_CHUNKS)}", *settings))
+
+    def _deepseek(self) -> Model:
+        return dataclasses.replace(self._model("deepseek", 576), ranks=2)
+
+    def _model(self, directory: str, values_per_token: int) -> Model:
+        return Model(os.path.join(self._launcher.installation.families, directory), values_per_token=values_per_token)
+
+
+def _verify(kvctrld: Callable[..., subprocess.CompletedProcess[str]], *engines: Engine) -> Verification:
+    start = time.monotonic()
+    result = kvctrld("verify", *(engine.url for engine in engines), "--json", REQUEST_TIMEOUT, timeout=RUN_SECONDS)
+    return Verification.of(result, time.monotonic() - start)

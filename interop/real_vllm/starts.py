@@ -1,0 +1,81 @@
+"""Checks that an engine with the plugin refuses to serve after a mistake in its settings, but not because another program is down."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+from pathlib import Path
+
+from real_vllm.in_process_fixture import CPU, InProcessFixture
+from real_vllm.launcher import Launcher
+from real_vllm.model import Model
+from real_vllm.outputs import Engine, OutputChecker, expect, must_fail
+
+REFUSAL = "LMCache has failed to start: "
+
+
+class StartsTest:
+    def __init__(self, launcher: Launcher, seed: int) -> None:
+        self._launcher, self._outputs = launcher, OutputChecker(seed)
+        self._model = Model(launcher.installation.truncated_model)
+        self._fixture = InProcessFixture(launcher, self._model)
+
+    def run(self) -> None:
+        for scenario in (self.taken_port, self.url_with_scheme, self.too_few_ports, self.unusable_disk, self.remote_store_down,
+                         self.rank_without_ports, self.kvctrl_down):
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+
+    def taken_port(self) -> None:
+        port = self._fixture.ports.take()
+        yaml, reason = f"lmcache_worker_ports: [{port}]\n", f"{REFUSAL}zmq.error.ZMQError: Address already in use"
+
+        def unchecked() -> None:
+            self._fixture.check_refused_start("vllm-unchecked", reason, yaml=yaml, without="check_start")
+
+        with socket.create_server(("", port)):
+            self._fixture.check_refused_start("vllm-taken-port", reason, yaml=yaml)
+            must_fail(unchecked, "without the check of the start", "has started")
+
+    def url_with_scheme(self) -> None:
+        address = self._fixture.cluster.endpoint.address("pull")
+        self._fixture.check_refused_start("vllm-scheme", f"{REFUSAL}zmq.error.ZMQError: Invalid argument (addr='tcp://http://{address}')",
+                                          yaml=f"controller_pull_url: http://{address}\n")
+
+    def too_few_ports(self) -> None:
+        model = Model(self._launcher.installation.two_rank_model, ranks=2)
+        for setting, reason in (("lmcache_worker_ports", "lmcache_worker_ports must have at least 2"),
+                                ("p2p_lookup_ports", "list 2 in p2p_lookup_ports")):
+            self._fixture.check_refused_start(f"vllm-{setting}", reason, model=model, yaml=f"{setting}: [{self._fixture.ports.take()}]\n")
+
+    def unusable_disk(self) -> None:
+        """LMCache creates its storage after its engine."""
+        file = Path(self._launcher.run_dir, "not-a-directory")
+        file.touch()
+        self._fixture.check_refused_start("vllm-no-disk", f"{REFUSAL}NotADirectoryError", yaml=f"local_disk: {file}/disk\nmax_local_disk_size: 1\n")
+
+    def remote_store_down(self) -> None:
+        engine = self._fixture.add_engine("vllm-no-store", yaml=f"remote_url: redis://127.0.0.1:{self._fixture.ports.take()}\n")
+        self._outputs.check(engine, self._outputs.store(engine, "served"), cached=None)  # LMCache pauses while a store is unhealthy.
+        self._fixture.stop_engine(engine)
+
+    def rank_without_ports(self) -> None:
+        server = self._fixture.add_engine("vllm-dp", model=dataclasses.replace(self._model, replicas=2),
+                                          yaml=f"lmcache_worker_ports: [{self._fixture.ports.take()}]\n")
+        for rank in range(2):
+            engine = Engine(server.name, server.url, rank)
+            self._outputs.check(engine, self._outputs.store(engine, "data-parallel"))
+        expect("whether the second rank has logged its lack of ports", "has no ports of its own" in self._fixture.log(server.name), True)
+        self._fixture.stop_engine(server)
+
+    def kvctrl_down(self) -> None:
+        """The engine serves hits, and is found once the replicas are back."""
+        fixture = self._fixture
+        fixture.kill_replicas()
+        engine = fixture.add_engine("vllm-first", yaml="extra_config: {worker_socket_recv_timeout_ms: 5000}\n")
+        prompt = self._outputs.store(engine, "early")
+        self._outputs.check(engine, prompt)
+        fixture.wait_log(engine.name, "will be repeated")
+        fixture.cluster.start()
+        fixture.wait_lookup(prompt, {engine: CPU})
+        fixture.command(prompt, "pin", engine.name)
