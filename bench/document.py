@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import document_commands
+import document_pins
 import document_production_stack
 import document_restarts
 import document_routing
@@ -29,7 +30,7 @@ MP_OVERVIEW = os.path.join(ROOT, "docs", "mp", "README.md")
 INTRO = """# Benchmarks
 
 - **[Failover](#failover-time)** typically takes less than a second.
-{commands}{secured}\
+{pins}{commands}{secured}\
 - **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
 than LMCache's controller.
 {wrapper}
@@ -167,7 +168,7 @@ METHOD = """
 The machines are virtual, with an AMD EPYC or an Intel Xeon. Comparisons with LMCache run on the same machine under the
 same load, one after the other. Unless a section says otherwise, replicas use neither TLS nor API tokens.
 They have the default settings, except that the MP benchmarks set `--instance-timeout 3600`,
-the cost of a request and the latency of commands are measured with `--raft-multiplier 5`, and
+the cost of a request and both benchmarks of commands are measured with `--raft-multiplier 5`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
 `make bench` regenerates both pages. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
@@ -235,10 +236,12 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         return write(legs[leg], *formats) if leg in legs else ""
 
     main = [
-        INTRO.format(commands=of("commands", document_commands.conclusion), secured=of("secured", document_secured.conclusion),
+        INTRO.format(pins=of("pins", document_pins.conclusion), commands=of("commands", document_commands.conclusion),
+                     secured=of("secured", document_secured.conclusion),
                      wrapper=of("production-stack", document_production_stack.conclusion)),
         of("secured", document_secured.section, value),
         of("long-lookups", document_traffic.long_lookups),
+        of("pins", document_pins.section),
         of("commands", document_commands.section),
         LONG_COMMANDS,
         of("production-stack", document_production_stack.section),

@@ -16,7 +16,7 @@ MILLION = 1_000_000
 @dataclass
 class Row:
     """One row of the table. A value is None if it could not be measured."""
-    target: str  # P1 to P10, from the issue that set them
+    target: str  # the ID of its target, such as P1
     what: str
     unit: str
     ours: float | None

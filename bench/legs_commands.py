@@ -42,27 +42,34 @@ def body_of(command: str, tokens: list[int]) -> dict[str, Any]:
     return bodies[command]
 
 
-class Subject:
-    """A running controller with its two mock engines, and the latencies measured so far."""
+class Fleet:
+    """Mock engines that are connected to a running controller, or to a follower of its cluster."""
 
-    def __init__(self, leg: Leg, system: System) -> None:
+    def __init__(self, leg: Leg, system: System, instances: list[str], ranks: int) -> None:
         self.name = system.name
         self.endpoint = next(c.endpoint for c in system.controllers if len(system.controllers) == 1 or is_follower(c.endpoint))
-        self.milliseconds: dict[tuple[str, int], list[float]] = defaultdict(list)
         package, home = leg.systems.package, leg.systems.home()
         command = [package.python, os.path.join(ROOT, "interop", "inside", "instant_engines.py"),
-                   self.endpoint.address("pull"), self.endpoint.address("reply"), str(RANKS)]
+                   self.endpoint.address("pull"), self.endpoint.address("reply"), str(ranks), *instances]
         self.engines = Process("the mock engines", command, os.path.join(home, "engines.log"), package.env(), home, answers=True)
 
-    def store(self, tokens: list[int]) -> None:
-        self.engines.tell(json.dumps(tokens))
+    def store(self, instance: str, tokens: list[int]) -> None:
+        self.engines.tell(json.dumps([instance, tokens]))
         self.engines.answer(60)
-        self.await_holder("source", tokens)
+        self.await_holder(instance, tokens)
 
     def await_holder(self, instance: str, tokens: list[int]) -> None:
         want = {instance: [CPU, len(tokens)]}
-        wait_until(f"{self.name} finds the prompt only on the {instance}",
+        wait_until(f"{self.name} finds the prompt only on {instance}",
                    lambda: self.endpoint.request("POST", "/lookup", {"tokens": tokens})[1]["layout_info"] == want)
+
+
+class Subject(Fleet):
+    """A source and a target, and the latencies measured so far."""
+
+    def __init__(self, leg: Leg, system: System) -> None:
+        super().__init__(leg, system, ["source", "target"], RANKS)
+        self.milliseconds: dict[tuple[str, int], list[float]] = defaultdict(list)
 
     def measure(self, command: str, tokens: list[int]) -> None:
         """Times one request, and checks that it has applied to the whole prompt."""
@@ -104,11 +111,15 @@ def older_binary(directory: str) -> str:
     return os.path.join(directory, "kvctrld")
 
 
+def require_lmcache(leg: Leg) -> None:
+    if not leg.systems.package:
+        raise GaveUp("the mock engines need LMCache's environment, which make interop installs")
+
+
 def commands(leg: Leg) -> list[Row]:
     """Times each command with a new prompt in every round."""
     systems = leg.systems
-    if not systems.package:
-        raise GaveUp("the mock engines need LMCache's environment, which make interop installs")
+    require_lmcache(leg)
     rng = random.Random(1)
     with contextlib.ExitStack() as running:
         subjects = [Subject(leg, running.enter_context(system))
@@ -117,7 +128,7 @@ def commands(leg: Leg) -> list[Row]:
             for length in LENGTHS:
                 tokens = rng.choices(range(VOCABULARY), k=length)
                 for subject in subjects:
-                    subject.store(tokens)
+                    subject.store("source", tokens)
                 for command in COMMANDS:
                     for subject in rng.sample(subjects, len(subjects)):
                         subject.measure(command, tokens)

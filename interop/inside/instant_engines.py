@@ -1,9 +1,10 @@
-"""Two mock engines, "source" and "target", which answer commands at once, so that a benchmark times only the controller.
+"""Mock engines that answer commands at once, so that a benchmark times only the controller.
 
-Usage: instant_engines.py PULL_ADDRESS REPLY_ADDRESS RANKS
+Usage: instant_engines.py PULL_ADDRESS REPLY_ADDRESS RANKS INSTANCE...
 
-Each line of the standard input is a prompt as a JSON array. The source stores it, and later commands apply to it. The ranks
-report the same cache events as LMCache's, before they answer, but they neither decode nor hash a command's tokens.
+Each line of the standard input is a JSON array of an instance and a prompt. That engine stores the prompt, and later commands
+apply to it. The ranks report the same cache events as LMCache's, before they answer, but they neither decode nor hash a
+command's tokens.
 """
 
 import json
@@ -100,10 +101,10 @@ def keys_of(tokens: list[int]) -> list[int]:
     return keys[1:]
 
 
-def main(pull: str, reply: str, ranks: int) -> None:
-    source, target = ([Rank(instance, rank, pull, reply) for rank in range(ranks)] for instance in ("source", "target"))
-    by_url = {rank.url: rank for rank in source + target}
-    by_socket = {rank.commands: rank for rank in source + target}
+def main(pull: str, reply: str, ranks: int, instances: list[str]) -> None:
+    engines = {instance: [Rank(instance, rank, pull, reply) for rank in range(ranks)] for instance in instances}
+    by_url = {rank.url: rank for engine in engines.values() for rank in engine}
+    by_socket = {rank.commands: rank for rank in by_url.values()}
     poller = zmq.Poller()
     for readable in (sys.stdin.fileno(), *by_socket):
         poller.register(readable, zmq.POLLIN)
@@ -112,8 +113,9 @@ def main(pull: str, reply: str, ranks: int) -> None:
             if readable in by_socket:
                 by_socket[readable].answer(by_url)
             elif line := sys.stdin.readline():
-                keys = keys_of(json.loads(line))
-                for rank in source:
+                instance, tokens = json.loads(line)
+                keys = keys_of(tokens)
+                for rank in engines[instance]:
                     rank.store(keys)
                 print("stored", flush=True)
             else:
@@ -121,4 +123,4 @@ def main(pull: str, reply: str, ranks: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]))
+    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), sys.argv[4:])

@@ -1,0 +1,62 @@
+"""The section of docs/benchmarks.md about a stream of pins, as a router sends it."""
+
+from typing import Any
+
+from document_commands import OLDER
+
+ENGINES, RANKS, TOKENS = 32, 4, 4096
+SECONDS = 15
+
+# The names of the rows in benchmarks.json.
+RATE = f"pins of {TOKENS} tokens from {ENGINES} clients"
+LEADER_CPU = "CPU time per pin on the leader"
+FORWARDER_CPU = "CPU time per pin on the follower that forwards"
+FOLLOWER_CPU = "CPU time per pin on the other follower"
+ENGINES_CPU = "CPU time per pin in the mock engines"
+SERIES = "a series of pins for one engine: p50"
+
+LABELS = {
+    RATE: "Pins per second",
+    LEADER_CPU: "CPU time per pin: the controller, or the leader",
+    FORWARDER_CPU: "The follower that forwards",
+    FOLLOWER_CPU: "The other follower",
+    ENGINES_CPU: "The mock engines",
+    SERIES: "Median latency, with one client",
+}
+
+TEXT = """
+## Command throughput
+
+A router may pin a prompt at every request. Here, {engines} mock engines with {ranks} ranks each hold a prompt of {tokens:,} tokens, and one client
+per engine pins it repeatedly for {seconds} s. The mocks answer at once, so the figures omit the work of a real engine. kvctrl runs as three
+replicas, and both the clients and the engines connect to a follower.{notes}
+
+| Measurement | LMCache | kvctrl | Ratio to LMCache |
+|---|---|---|---|
+{rows}
+
+Command: `make bench LEGS=pins`
+"""
+
+
+def older_row_name(name: str) -> str:
+    return f"{name}, with {OLDER}"
+
+
+def conclusion(leg: dict[str, Any]) -> str:
+    """Returns the item for the summary at the top of the page."""
+    rate = next(row for row in leg["rows"] if row["what"] == RATE)
+    return (f"- **With many clients, three replicas complete [{rate['ours'] / rate['lmcache']:.1f} times as many pins](#command-throughput)** "
+            "as LMCache's controller.\n")
+
+
+def section(leg: dict[str, Any]) -> str:
+    named = {row["what"]: row for row in leg["rows"]}
+    lines = []
+    for name, label in LABELS.items():
+        ours, theirs = named[name]["ours"], named[name]["lmcache"]
+        figure = "{:,.0f}" if name == RATE else "{:.2f} ms"
+        cells = [figure.format(theirs), figure.format(ours), f"{ours / theirs:.2f}"] if theirs else ["-", figure.format(ours), "-"]
+        lines.append(f"| {label} | {' | '.join(cells)} |")
+    return TEXT.format(engines=ENGINES, ranks=RANKS, tokens=TOKENS, seconds=SECONDS,
+                       notes="".join(" " + note for note in leg["notes"]), rows="\n".join(lines))
