@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"net/netip"
@@ -19,12 +18,14 @@ const (
 	dialTimeout = 5 * time.Second
 	// probeDelay is how long libzmq may take to connect before a plain TCP connection looks for the reason.
 	probeDelay = 10 * time.Millisecond
+	// redialDelay is how long a handshake may take before its socket is replaced, in case libzmq has given up.
+	redialDelay = time.Second
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
 	maxReply = 1 << 20
 )
 
-// connection carries one command's requests to a worker, one at a time. It connects when needed, and drops its socket
-// after any error, or if other requests may need it. The owner must call close.
+// connection carries requests to a worker, one at a time. It connects when needed, and drops its socket after any
+// error, or if other requests may need it. The owner must call close or release.
 type connection struct {
 	dialer *zmqDialer
 	addr   string
@@ -33,16 +34,31 @@ type connection struct {
 
 func (d *zmqDialer) connectionTo(addr string) *connection { return &connection{dialer: d, addr: addr} }
 
-// prepare lets libzmq connect in the background, unless it would have to wait for a socket or a DNS lookup.
-func (c *connection) prepare() {
-	if !isLiteral(c.addr) {
-		return
+// prepare returns a connection for a command. Unless the worker has an idle one, libzmq connects in the background, if
+// it does not have to wait for a socket or a DNS lookup.
+func (d *zmqDialer) prepare(w process) *connection {
+	if c := d.idle.take(w); c != nil {
+		return c
 	}
-	select {
-	case c.dialer.sockets <- struct{}{}:
+	c := d.connectionTo(w.addr)
+	if isLiteral(c.addr) && d.tryAcquire() {
 		_ = c.open(context.Background()) // ask tries again, and reports the error.
-	default:
 	}
+	return c
+}
+
+// release is like close, but leaves a socket on which the worker has responded to its next command.
+func (c *connection) release(w process) {
+	if c.socket != nil && c.socket.hasResponded() && !c.dialer.isScarce() {
+		c.dialer.idle.put(w, c)
+	} else {
+		c.close()
+	}
+}
+
+// reusableFor returns how much longer the socket's last response stands in for a handshake.
+func (c *connection) reusableFor() time.Duration {
+	return c.dialer.reuseTime - time.Since(c.socket.respondedAt)
 }
 
 // open creates the socket, for which the caller has taken one of dialer.sockets.
@@ -71,7 +87,7 @@ func (c *connection) close() {
 // ask is like Dialer.Ask.
 func (c *connection) ask(ctx context.Context, request payload) (reply []byte, err error) {
 	defer func() {
-		if isScarce := len(c.dialer.sockets) > cap(c.dialer.sockets)/2; err != nil || isScarce {
+		if err != nil || c.dialer.isScarce() {
 			c.close()
 		}
 	}()
@@ -93,35 +109,36 @@ func (c *connection) ask(ctx context.Context, request payload) (reply []byte, er
 	if err != nil {
 		return nil, err
 	}
+	c.socket.respondedAt = time.Now()
 	return parts[0], nil // LMCache's answers have one part; further parts are ignored
 }
 
-// connect returns once a request can be sent.
+// connect returns once a request can be sent, and a handshake or a recent response has shown that the worker is alive.
 func (c *connection) connect(ctx context.Context) error {
-	isNew := c.socket == nil
-	if isNew {
-		select {
-		case c.dialer.sockets <- struct{}{}:
-		case <-ctx.Done():
-			return fmt.Errorf("%d other requests were in progress until the deadline", cap(c.dialer.sockets))
+	if c.socket != nil && c.socket.hasResponded() {
+		if c.reusableFor() > 0 && c.socket.isConnected() {
+			return nil
 		}
+		c.close()
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if isNew {
+	if c.socket == nil {
+		if err := c.dialer.acquire(ctx); err != nil {
+			return err
+		}
 		if err := c.open(ctx); err != nil {
 			return err
 		}
 	}
 
-	// libzmq keeps trying an address that refuses connections, and never reports the reason. If a frozen worker is
-	// killed, it would even connect to the next process there.
+	// libzmq does not report that a connection was refused, or that a frozen worker was killed during the handshake.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	probed := make(chan error, 1)
 	probing := time.AfterFunc(probeDelay, func() {
 		probed <- awaitHangup(ctx, c.addr)
 		cancel()
 	})
-	err := c.socket.await(ctx, zmq.POLLOUT)
+	err := c.awaitHandshake(ctx)
 	cancel()
 	if probing.Stop() {
 		return err
@@ -131,6 +148,23 @@ func (c *connection) connect(ctx context.Context) error {
 		return cmp.Or(dialErr, errors.New("the port accepts connections but does not speak ZeroMQ"))
 	}
 	return nil
+}
+
+// awaitHandshake waits until the socket is connected. libzmq makes only one attempt, which may have failed before the
+// probe began, so a socket that takes too long is replaced once.
+func (c *connection) awaitHandshake(ctx context.Context) error {
+	firstAttempt, cancel := context.WithTimeout(ctx, redialDelay)
+	defer cancel()
+	if err := c.socket.await(firstAttempt, zmq.POLLOUT); err == nil || ctx.Err() != nil {
+		return err
+	}
+	second, err := connect(c.socket.endpoint)
+	if err != nil {
+		return err
+	}
+	_ = c.socket.close() // Nothing depends on it.
+	c.socket = second
+	return c.socket.await(ctx, zmq.POLLOUT)
 }
 
 // send sends a request if this replica still leads and ctx has not ended. It compares the deadline with the clock,

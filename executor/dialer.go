@@ -88,25 +88,57 @@ func isRejected(err error) bool {
 	return errors.Is(err, errUnreachable) && !hasTimedOut
 }
 
-// zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket for each command. LMCache
-// keeps one for a worker's lifetime. One lost answer blocks that socket permanently, and its unsent requests are
-// delivered to whichever process appears at the address later. A new socket avoids both: it queues nothing without a
-// connection (IMMEDIATE) and drops unsent requests when it closes (LINGER 0).
+// zmqDialer sends requests from a REQ socket to a worker's REP socket. LMCache keeps one socket for a worker's
+// lifetime. One lost answer blocks it permanently, and its unsent requests are delivered to whichever process appears
+// at the address later. Here, any error closes a socket. It queues nothing without a connection (IMMEDIATE), and drops
+// unsent requests when it closes (LINGER 0).
 type zmqDialer struct {
-	sockets            chan struct{}       // a semaphore; see socketLimit
+	sockets            chan struct{} // a semaphore; see socketLimit
+	idle               idleSockets
+	reuseTime          time.Duration       // how long a response shows that its worker is alive
 	unsent, unsentHuge *semaphore.Weighted // see pace
 	requests           warmpool.Pool[[]byte]
 }
 
 func newZMQDialer() *zmqDialer {
-	return &zmqDialer{sockets: make(chan struct{}, socketLimit()),
+	return &zmqDialer{sockets: make(chan struct{}, socketLimit()), reuseTime: time.Second,
 		unsent: semaphore.NewWeighted(maxUnsent), unsentHuge: semaphore.NewWeighted(maxUnsent)}
+}
+
+// isScarce reports whether sockets must be closed as soon as their requests end.
+func (d *zmqDialer) isScarce() bool { return len(d.sockets) > cap(d.sockets)/2 }
+
+// tryAcquire takes one of d.sockets if that needs no wait. If they are then scarce, an idle socket gives way.
+func (d *zmqDialer) tryAcquire() bool {
+	select {
+	case d.sockets <- struct{}{}:
+	default:
+		return false
+	}
+	if d.isScarce() {
+		d.idle.closeOne()
+	}
+	return true
+}
+
+// acquire takes one of d.sockets. Idle sockets have given way long before it has to wait.
+func (d *zmqDialer) acquire(ctx context.Context) error {
+	if d.tryAcquire() {
+		return nil
+	}
+	select {
+	case d.sockets <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("%d other requests were in progress until the deadline", cap(d.sockets))
+	}
 }
 
 func (d *zmqDialer) limitUsage() limits.Usage {
 	requests := limits.Group{Effect: "commands and health checks wait for a socket",
 		Advice: "restart the engines that hang, or raise the limit on open files"}
-	return requests.Usage("worker_sockets", "requests to workers", int64(len(d.sockets)), int64(cap(d.sockets)))
+	inUse := max(len(d.sockets)-d.idle.len(), 0)
+	return requests.Usage("worker_sockets", "requests to workers", int64(inUse), int64(cap(d.sockets)))
 }
 
 // Ask implements Dialer.

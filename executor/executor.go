@@ -60,6 +60,7 @@ func (e *Executor) Lead(ctx context.Context, term uint64) error {
 	e.unanswered.load(e.opts.Registry())
 	e.probes.beginTerm(ctx)
 	defer e.probes.running.Wait()
+	defer e.zmq.idle.closeAll() // No socket outlives its term.
 	return e.commands.Lead(ctx, term)
 }
 

@@ -31,8 +31,8 @@ type operation struct {
 	hasBegun bool  // messages may be sent
 	beginErr error // why they may not
 
-	tasks       []task                             // one for each rank of the source
-	connections map[registry.WorkerRef]*connection // to those ranks
+	tasks       []task                  // one for each rank of the source
+	connections map[process]*connection // to those ranks
 	place       *place
 	chunks      promptChunks
 	effects     registry.EventEffects // recorded by begin, and when the command ends
@@ -90,7 +90,8 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 			return failure(CauseUnsent, err.Error()), nil
 		}
 	}
-	defer op.connect()()
+	op.connect()
+	defer op.disconnect()
 	pauses := fence.DetectPauses(e.pauseClock)
 	defer pauses.Stop()
 	op.proof = &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: pauses}
@@ -113,6 +114,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 		return f, op.beginErr
 	}
 	if f.State == registry.EventDone && len(op.effects.Marks) == 0 && op.effects.Remaining == 0 {
+		op.disconnect()
 		op.dequeue() // The next command needs nothing from this one's last commit.
 	}
 	op.stageEffects()

@@ -25,22 +25,26 @@ func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	return results
 }
 
-// connect begins to connect to the source's workers, which overlaps with the first commit.
-func (op *operation) connect() (disconnect func()) {
+// connect begins to connect to the source's workers, which overlaps with the first commit. The caller must call
+// disconnect.
+func (op *operation) connect() {
 	e := op.executor
-	op.connections = make(map[registry.WorkerRef]*connection, len(op.tasks))
+	op.connections = make(map[process]*connection, len(op.tasks))
 	for _, t := range op.tasks {
-		conn := e.zmq.connectionTo(t.worker.addr)
-		op.connections[t.worker.WorkerRef] = conn
 		if e.opts.Dialer == nil {
-			conn.prepare()
+			op.connections[t.worker] = e.zmq.prepare(t.worker)
+		} else {
+			op.connections[t.worker] = e.zmq.connectionTo(t.worker.addr)
 		}
 	}
-	return func() {
-		for _, conn := range op.connections {
-			conn.close()
-		}
+}
+
+// disconnect releases the command's connections. It is idempotent.
+func (op *operation) disconnect() {
+	for w, conn := range op.connections {
+		conn.release(w)
 	}
+	op.connections = nil
 }
 
 // sendAll sends each task to its worker, and returns the results in the same order.
@@ -61,6 +65,9 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {
 		a.parseReply(t.msg, reply)
+		if a.cause != "" {
+			op.connections[t.worker].close()
+		}
 		return a
 	}
 	a.cause = CauseTimeout
@@ -95,7 +102,7 @@ func (op *operation) ask(ctx context.Context, w process, request payload) (reply
 			e.unanswered.add(op.registry(), w.WorkerRef)
 		}
 	}()
-	reply, err = e.ask(ctx, w, op.connections[w.WorkerRef], request)
+	reply, err = e.ask(ctx, w, op.connections[w], request)
 	hasResponded = err == nil
 	return reply, err
 }

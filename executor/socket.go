@@ -42,10 +42,12 @@ var zmqContext = sync.OnceValues(func() (*zmq.Context, error) {
 })
 
 // reqSocket is a REQ socket that waits in Go's network poller. A wait inside libzmq would occupy an OS thread, and
-// could not be canceled.
+// could not be canceled. It never reconnects, so all its requests reach the process that made the handshake.
 type reqSocket struct {
 	*zmq.Socket
-	signal *os.File // a duplicate of ZMQ_FD, which becomes readable when the socket's state may have changed
+	signal      *os.File // a duplicate of ZMQ_FD, which becomes readable when the socket's state may have changed
+	endpoint    string
+	respondedAt time.Time // of the last response, or zero
 }
 
 // connect returns a socket that has begun to connect to an endpoint.
@@ -59,7 +61,8 @@ func connect(endpoint string) (*reqSocket, error) {
 		return nil, err
 	}
 	fd, err := s.GetFd()
-	err = errors.Join(err, s.SetLinger(0), s.SetImmediate(true), s.SetMaxmsgsize(maxReply), s.SetIpv6(true))
+	err = errors.Join(err, s.SetLinger(0), s.SetImmediate(true), s.SetMaxmsgsize(maxReply), s.SetIpv6(true),
+		s.SetReconnectIvl(-1), s.SetHandshakeIvl(0)) // Only the request's deadline limits the handshake.
 	if err == nil {
 		err = s.Connect(endpoint)
 	}
@@ -69,7 +72,15 @@ func connect(endpoint string) (*reqSocket, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect %s: %w", endpoint, err), s.Close())
 	}
-	return &reqSocket{Socket: s, signal: os.NewFile(uintptr(fd), "ZMQ_FD")}, nil
+	return &reqSocket{Socket: s, signal: os.NewFile(uintptr(fd), "ZMQ_FD"), endpoint: endpoint}, nil
+}
+
+func (s *reqSocket) hasResponded() bool { return !s.respondedAt.IsZero() }
+
+// isConnected reports whether the socket can send now.
+func (s *reqSocket) isConnected() bool {
+	state, err := s.GetEvents()
+	return err == nil && state&zmq.POLLOUT != 0
 }
 
 // await waits until the socket can send (POLLOUT) or receive (POLLIN). After an error, the socket must be closed.

@@ -15,9 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A request that has timed out may still be in its worker's socket. Each request has its own connection, and libzmq
-// serves connections in no particular order, so the next command could overtake it. The worker therefore gets no
-// command until it has responded again.
+// A request that has timed out may still be in its worker's socket. The next command has a new connection, and libzmq
+// serves connections in no particular order, so it could overtake that request. The worker therefore gets no command
+// until it has responded again.
 
 const (
 	// drainTime separates two health checks. The first may overtake the old request too, but the worker then reads the

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -21,6 +22,7 @@ type worker struct {
 
 	mu       sync.Mutex
 	received []lmcache.Message
+	senders  map[string]bool // the routing IDs of the connections that have carried requests
 	arrived  chan lmcache.Message
 }
 
@@ -69,6 +71,7 @@ func startWorker(t *testing.T, port int64, reply replyFunc) *worker {
 			if err != nil || len(parts) != 3 {
 				continue
 			}
+			w.recordSender(parts[0])
 			if reply := w.handle(t, parts[2]); reply != nil {
 				if _, err := s.SendMessage(parts[0], "", reply); err != nil {
 					t.Errorf("send reply: %v", err)
@@ -81,7 +84,7 @@ func startWorker(t *testing.T, port int64, reply replyFunc) *worker {
 }
 
 func newWorker(reply replyFunc) *worker {
-	return &worker{reply: reply, arrived: make(chan lmcache.Message, 64)}
+	return &worker{reply: reply, senders: map[string]bool{}, arrived: make(chan lmcache.Message, 64)}
 }
 
 // handle records a request and returns its reply.
@@ -100,6 +103,12 @@ func (w *worker) record(m lmcache.Message) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.received = append(w.received, m)
+}
+
+func (w *worker) recordSender(routingID []byte) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.senders[string(routingID)] = true
 }
 
 // fakeDialer delivers requests to workers without using sockets. It refuses all other addresses.
@@ -181,5 +190,28 @@ func (w *worker) wantRequests(t *testing.T, want int) {
 	t.Helper()
 	if got := len(w.requests()); got != want {
 		t.Errorf("got %d requests at the worker, want %d", got, want)
+	}
+}
+
+func (w *worker) wantConnections(t *testing.T, want int) {
+	t.Helper()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if got := len(w.senders); got != want {
+		t.Errorf("got requests on %d connections, want %d", got, want)
+	}
+}
+
+// wantCommands checks the types of the requests other than health checks.
+func (w *worker) wantCommands(t *testing.T, want ...string) {
+	t.Helper()
+	var got []string
+	for _, m := range w.requests() {
+		if _, isCheck := m.(*lmcache.HealthWorkerMsg); !isCheck {
+			got = append(got, m.Type())
+		}
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got commands %v at the worker, want %v", got, want)
 	}
 }
