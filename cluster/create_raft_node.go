@@ -163,10 +163,7 @@ func (n *Node) start(o Options, p resources) error {
 		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail,
 	}
 	p.transport.Serve(transportNode{n})
-	n.cachedLog, err = raft.NewLogCache(8, n.store) // 8 full batches take 3.5 MB
-	if err != nil {
-		return err
-	}
+	n.cachedLog = disk.NewLogCache(n.store)
 	formed, err := n.startRaft()
 	if err != nil {
 		return err

@@ -38,7 +38,7 @@ type Node struct {
 
 	instance  atomic.Pointer[raftInstance]
 	store     *disk.WatchedStore
-	cachedLog *raft.LogCache // Raft's view of store; all deletions go through it
+	cachedLog *disk.LogCache // Raft's view of store; all deletions go through it
 	machine   *raftMachine
 	history   historyEnd
 

@@ -10,11 +10,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// WatchedStore is a layer between raft's log cache and the log store. It times every
+// WatchedStore is a layer between the log cache and the log store. It times every
 // call, and stops this node if the disk fails or hangs (I6). Otherwise raft would keep
 // electing a leader that cannot write.
-//
-// It must be below the cache, which returns the store's errors only as text.
 //
 // Concurrency: as for the underlying store; raft calls it from several goroutines.
 type WatchedStore struct {
