@@ -115,6 +115,22 @@ func postConcurrently(r *rig, n int, path, body string) chan *httptest.ResponseR
 	return responses
 }
 
+// A command that is pending only between two writes of the log is not queued, and gets the leader's response.
+func TestFollow_BusyLogIsNoQueue(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		f := newCommandFleet(t)
+		f.addEngine("a", 0)
+		f.log.SetFault(func(_ context.Context, entry []byte) (bool, error) {
+			if fsm.Type(entry[0]) == fsm.TypeRunEvent {
+				time.Sleep(30 * time.Millisecond)
+			}
+			return true, nil
+		})
+		wantResponse(t, f.rigs[1].post("/pin", pinBody("a", "", 1)), 200)
+		wantMetrics(t, f.rigs[0], `kvctrl_forwarded_requests_total{route="/pin",status="200"} 1`)
+	})
+}
+
 func TestFollow_SlowCommandGetsTheSameResponse(t *testing.T) {
 	onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("fast", 0)

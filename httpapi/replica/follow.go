@@ -36,11 +36,14 @@ func (s *Server) cancelWhenSlow(ctx context.Context, m *Mutation) (_ context.Con
 	if m.Outcome == nil || s.opts.State.Registry().Level() < registry.Level8 { // Older records lack the warnings.
 		return ctx, func() {}
 	}
-	began := time.Now()
+	began, wasPending := time.Now(), false
 	return cancelWhen(ctx, holdCheckInterval, errFollow, func() bool {
 		operation, known := s.recordOf(m)
+		isPending := operation.State == registry.EventPending
+		isQueued := isPending && wasPending // Under load, any command is pending between two writes of the log.
+		wasPending = isPending
 		isHeldTooLong := known && time.Since(began) >= maxHold
-		return operation.State == registry.EventPending || isHeldTooLong
+		return isQueued || isHeldTooLong
 	})
 }
 

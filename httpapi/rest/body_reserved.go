@@ -25,7 +25,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 	}
 	in := http.MaxBytesReader(w, r.Body, s.MaxBody)
 	limit := headSize
-	body, err := io.ReadAll(io.LimitReader(in, limit+1))
+	body, err := appendAtMost(make([]byte, 0, min(max(r.ContentLength, 0), limit)+1+bytes.MinRead), in, limit+1)
 	for err == nil && int64(len(body)) > limit {
 		if r.ContentLength > limit {
 			limit = r.ContentLength
@@ -36,9 +36,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 			_, _ = io.Copy(io.Discard, in) // After an error, net/http closes the connection.
 			return nil, err
 		}
-		buf := bytes.NewBuffer(append(make([]byte, 0, limit+1+bytes.MinRead), body...))
-		_, err = buf.ReadFrom(io.LimitReader(in, limit+1-int64(len(body))))
-		body = buf.Bytes()
+		body, err = appendAtMost(append(make([]byte, 0, limit+1+bytes.MinRead), body...), in, limit+1)
 	}
 	if err != nil {
 		return nil, explainReadError(err, s.MaxBody)
@@ -48,4 +46,12 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 		return nil, &UnparsableBodyError{Why: err.Error()}
 	}
 	return body, nil
+}
+
+// appendAtMost reads until the input ends or dst has the given size. It allocates only if dst comes within
+// bytes.MinRead of its capacity.
+func appendAtMost(dst []byte, in io.Reader, size int64) ([]byte, error) {
+	buf := bytes.NewBuffer(dst)
+	_, err := buf.ReadFrom(io.LimitReader(in, size-int64(len(dst))))
+	return buf.Bytes(), err
 }
