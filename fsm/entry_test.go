@@ -89,7 +89,7 @@ func TestDecode_RejectsInvalidEntries(t *testing.T) {
 		{"kind of a newer build", reseal(create, setByte(6, 13)), true, "command kind 13, this build knows 1 to 12"},
 		{"long name", EncodeRemoveMember(strings.Repeat("n", MaxName+1)), false, "node of 1025 bytes, limit 1024"},
 		{"level of a newer build", EncodeRaiseLevel(registry.NewestLevel + 1), true,
-			"format level 13, this build knows 1 to 12"},
+			"format level 14, this build knows 1 to 13"},
 		{"initial level", EncodeRaiseLevel(registry.Level1), false, "format level 1 is never written"},
 		{"count exceeds the entry", reseal(run, setByte(7, 5)), false, "5 workers of at least 2 bytes do not fit"},
 		{"many names claimed", batch(0xff, 0xff, 0xff, 0x7f, 0), false, "names of at least 1 bytes do not fit"},

@@ -121,6 +121,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v10", registry.Level10, raised(registry.Level10)},
 		{"small.v11", registry.Level11, raised(registry.Level11)},
 		{"small.v12", registry.Level12, raised(registry.Level12)},
+		{"small.v13", registry.Level13, raised(registry.Level13)},
 	} {
 		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
 		source, _ := newFSM(t)

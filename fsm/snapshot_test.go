@@ -268,7 +268,7 @@ func TestRestore_RejectsInconsistentSections(t *testing.T) {
 			p[1] = encodeSection(sectionState, p[1][sectionHeaderSize+1:]) // without its version
 			return p
 		})},
-		{"newer level", "format level 13, this build knows 1 to 12: a newer build wrote it",
+		{"newer level", "format level 14, this build knows 1 to 13: a newer build wrote it",
 			withSections(func(p [][]byte) [][]byte {
 				p[0] = header(func(h []byte) { h[8] = registry.NewestLevel + 1 })
 				return p

@@ -42,6 +42,7 @@ func (r *Registry) capture() *captured {
 	for i, e := range r.events.finished {
 		st.Finished[i] = e.Number
 	}
+	st.Retired = slices.Clone(r.events.retired)
 	for w := range r.marks.byWorker {
 		st.MarkSets = r.marks.appendSets(st.MarkSets, w)
 	}

@@ -24,6 +24,12 @@ type eventLog struct {
 	awaited  []*EventEntry // moves to be confirmed, in order of finish
 
 	finishedEvictions int // eviction rounds in finished
+
+	// See eventlog_streams.go.
+	latestRoutine map[routineResult]*EventEntry
+	superseded    []*EventEntry // the other routine operations in finished, in the order of their successors
+	retired       []*Event      // no longer in the lists above; read-only
+	retiredByID   map[string]*Event
 }
 
 // CreateEvent creates the record of an operation. It is idempotent: if the ID exists, it returns the existing record,
@@ -33,9 +39,9 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	defer r.mu.Unlock()
 
 	l := &r.events
-	if e := l.byID[c.ID]; e != nil {
+	if e, exists := l.find(c.ID); exists {
 		same := e.Kind == c.Kind && e.Fingerprint == c.Fingerprint
-		return EventCreateResult{Event: e.clone(), Existing: true, Conflict: !same}
+		return EventCreateResult{Event: e, Existing: true, Conflict: !same}
 	}
 	switch {
 	case c.ID == "":
@@ -121,12 +127,20 @@ func (r *Registry) findOpenEvent(id string, term uint64) (*EventEntry, error) {
 	return ev, nil
 }
 
-// Event returns the running or recently finished operation with the given ID.
+// Event returns the running or recently finished operation with the given ID. If newer operations have displaced it
+// from the history, its record lacks Workers and Warnings.
 func (r *Registry) Event(id string) (Event, bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	if e := r.events.byID[id]; e != nil {
+	return r.events.find(id)
+}
+
+func (l *eventLog) find(id string) (Event, bool) {
+	if e := l.byID[id]; e != nil {
 		return e.clone(), true
+	}
+	if e := l.retiredByID[id]; e != nil {
+		return *e, true
 	}
 	return Event{}, false
 }
@@ -145,14 +159,32 @@ func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, level int,
 	e.State, e.Finished = state, max(at, e.Created)
 	l.addFinished(e)
 	for len(l.finished) > opts.MaxEvents {
-		l.drop(l.leastValuable(level, opts))
+		displaced := l.leastValuable(level, opts)
+		l.drop(displaced)
+		if level >= Level13 {
+			l.retire(displaced, at, opts)
+		}
 	}
+}
+
+// leastValuable returns the finished operation to delete from a full log.
+func (l *eventLog) leastValuable(level int, opts Options) *EventEntry {
+	switch {
+	case level >= Level6 && l.finishedEvictions > opts.MaxEvents/10:
+		return l.finished[slices.IndexFunc(l.finished, func(e *EventEntry) bool { return e.Kind == CommandEvict })]
+	case level >= Level13 && len(l.superseded) > opts.MaxEvents/2:
+		return l.superseded[0]
+	}
+	return l.finished[0]
 }
 
 func (l *eventLog) addFinished(e *EventEntry) {
 	l.finished = append(l.finished, e)
 	if e.Kind == CommandEvict {
 		l.finishedEvictions++
+	}
+	if e.Kind.IsRoutine() {
+		l.supersede(e)
 	}
 }
 
@@ -194,6 +226,7 @@ func (l *eventLog) expire(now Micros, opts Options) {
 	for len(l.finished) > 0 && now-l.finished[0].Finished > opts.EventMaxAge {
 		l.drop(l.finished[0])
 	}
+	l.expireRetired(now)
 }
 
 // drop deletes a finished operation.
@@ -201,8 +234,11 @@ func (l *eventLog) drop(e *EventEntry) {
 	if e.Kind == CommandEvict {
 		l.finishedEvictions--
 	}
+	if result := routineResultOf(e); l.latestRoutine[result] == e {
+		delete(l.latestRoutine, result)
+	}
 	delete(l.byID, e.ID)
-	for _, list := range []*[]*EventEntry{&l.finished, &l.created, &l.awaited} {
+	for _, list := range []*[]*EventEntry{&l.finished, &l.created, &l.awaited, &l.superseded} {
 		switch i := slices.Index(*list, e); i {
 		case -1:
 		case 0: // the usual case

@@ -1,9 +1,6 @@
 package registry
 
-import (
-	"cmp"
-	"slices"
-)
+import "cmp"
 
 // This file keeps eviction rounds, which run all day, from crowding out the operations that users request.
 
@@ -38,13 +35,4 @@ func (r *Registry) SummarizeEvictions(state EventState) (summary EvictionSummary
 		}
 	}
 	return summary
-}
-
-// leastValuable returns the finished operation to delete from a full log. That is the oldest eviction round while
-// rounds take up more than a tenth of the log, and otherwise the oldest operation.
-func (l *eventLog) leastValuable(level int, opts Options) *EventEntry {
-	if level < Level6 || l.finishedEvictions <= opts.MaxEvents/10 {
-		return l.finished[0]
-	}
-	return l.finished[slices.IndexFunc(l.finished, func(e *EventEntry) bool { return e.Kind == CommandEvict })]
 }

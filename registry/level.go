@@ -21,9 +21,10 @@ const (
 	Level10 = 10 // workers can release pins; permanent pins and the disks of removed workers have marks
 	Level11 = 11 // workers can separate scopes, and stay suspect until heard from; operations record their options
 	Level12 = 12 // workers have the protocol version of their plugin
+	Level13 = 13 // a stream of commands displaces its own records first, and displaced records still answer retries
 
 	// NewestLevel is the highest level that this build reads.
-	NewestLevel = Level12
+	NewestLevel = Level13
 )
 
 // Level returns the format level of the state.

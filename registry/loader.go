@@ -56,7 +56,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	r := l.reg
 	r.state = st
 	r.state.Level = max(st.Level, Level1)
-	r.state.Instances, r.state.Workers, r.state.Events = nil, nil, nil
+	r.state.Instances, r.state.Workers, r.state.Events, r.state.Retired = nil, nil, nil, nil
 	r.state.Finished, r.state.Members, r.state.Sessions, r.state.MarkSets = nil, nil, nil, nil
 	r.clock.store(st.Time)
 	previous := uint64(0)
@@ -175,6 +175,12 @@ func (l *Loader) loadEvents(st *State) {
 	}
 	if len(finished) > 0 {
 		l.fail("%d finished events are not listed as such", len(finished))
+	}
+	for _, e := range st.Retired {
+		if _, exists := events.find(e.ID); exists || !e.State.Final() {
+			l.fail("retired event %q appears twice, or is %s", e.ID, e.State)
+		}
+		events.addRetired(e)
 	}
 }
 

@@ -63,6 +63,7 @@ func New(opts Options) *Registry {
 		sessions:  make(map[SessionID]SessionState),
 	}
 	r.events.byID = make(map[string]*EventEntry)
+	r.events.latestRoutine = make(map[routineResult]*EventEntry)
 	r.marks.byWorker = make(map[WorkerRef][]*markSet)
 	r.members.Store(new([]Member))
 	r.searches.New = func() any { return &Search{reg: r} }

@@ -28,6 +28,7 @@ type State struct {
 	Members   []Member        // by node id
 	Sessions  []SessionState  // least recently seen first
 	MarkSets  []MarkSetState  // by stream and kind; from Level8 on
+	Retired   []*Event        // displaced operations that may still be retried, oldest first; from Level13 on
 }
 
 // Fields encodes, decodes or hashes the state. It omits Level, which is stored as the format version.
@@ -56,6 +57,14 @@ func (s *State) Fields(f *codec.Fields) {
 	})
 	if f.Version >= Level8 {
 		codec.List(f, "mark sets", 6, &s.MarkSets, func(set *MarkSetState) { set.fields(f) })
+	}
+	if f.Version >= Level13 {
+		codec.List(f, "retired events", 31, &s.Retired, func(e **Event) {
+			if f.In != nil {
+				*e = new(Event)
+			}
+			(*e).fields(f)
+		})
 	}
 }
 

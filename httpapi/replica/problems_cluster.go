@@ -134,6 +134,7 @@ var levelFeatures = map[int]string{
 	registry.Level10: "unpin and pins with a TTL on engines",
 	registry.Level11: "tenants, tags and adapters in commands to engines",
 	registry.Level12: "the detection of outdated engine plugins",
+	registry.Level13: "safe retries at a high rate of commands",
 }
 
 // addUpgradeProblems adds a notice if an upgrade is unfinished, because some replicas still run another version or

@@ -56,6 +56,7 @@ var fieldLevels = map[string]int{
 	"State.Workers.SeparatesScopes":       registry.Level11,
 	"State.Workers.PluginProtocol":        registry.Level12,
 	"State.MarkSets":                      registry.Level8,
+	"State.Retired":                       registry.Level13,
 }
 
 // releasedPrompt is what kvctrld simulate stores at the start.

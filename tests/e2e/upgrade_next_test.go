@@ -17,8 +17,8 @@ import (
 // number of terms since its format level, which an existing entry changes. The steps are
 // those in fsm/FORMATS.md, "Changing a format".
 var nextFormat = []struct{ file, line, becomes string }{
-	{"registry/level.go", "	NewestLevel = Level12\n",
-		"	nextLevel = Level12 + 1\n	NewestLevel = nextLevel\n"},
+	{"registry/level.go", "	NewestLevel = Level13\n",
+		"	nextLevel = Level13 + 1\n	NewestLevel = nextLevel\n"},
 	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from nextLevel on\n"},
 	{"registry/state.go", "	codec.List(f, \"sessions\",",
 		"	if f.Version >= nextLevel {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
