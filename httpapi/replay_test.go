@@ -77,3 +77,27 @@ func TestCommand_LeaderLogsOneLineWithoutTokens(t *testing.T) {
 		})
 	}
 }
+
+// A stream of pins fills neither the log nor the place of other commands in it.
+func TestCommand_StreamIsLoggedInPart(t *testing.T) {
+	var log strings.Builder
+	r := newRig(t, func(o *Options) { o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log}) })
+	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
+		if c.Source.Instance == "gone" {
+			return registry.Event{}, &executor.UnknownInstanceError{Instance: "gone"}
+		}
+		return registry.Event{ID: c.EventID}, nil
+	}
+	for range 150 {
+		r.post("/pin", `{"instance_id":"a","location":"l","tokens":[1]}`)
+		r.post("/pin", `{"instance_id":"gone","location":"l","tokens":[1]}`)
+		r.post("/clear", `{"instance_id":"a","location":"l"}`)
+	}
+	for text, want := range map[string]int{
+		`succeeded: command="pin`: 100, `failed: command="pin`: 100, `succeeded: command="clear`: 150,
+	} {
+		if got := strings.Count(log.String(), text); got != want {
+			t.Errorf("got %d lines with %s, want %d", got, text, want)
+		}
+	}
+}

@@ -101,11 +101,21 @@ func (e *Execution) execute(task Task, createFirst bool) (registry.Event, error)
 		ev.Warnings, ev.Remaining = e.effects.Warnings, e.effects.Remaining
 	}
 	if err == nil && finish.Cause != "" {
-		e.runner.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
-			"kind", string(j.Kind), "instance", j.Source.Instance, "detail", ev.Detail)
+		e.runner.logFailure(ev)
 		err = &CommandError{ev}
 	}
 	return ev, err
+}
+
+func (r *Runner) logFailure(ev registry.Event) {
+	const message = "cache command did not succeed"
+	fields := []any{"event_id", ev.ID, "state", string(ev.State), "kind", string(ev.Kind),
+		"instance", ev.Source.Instance, "detail", ev.Detail}
+	if ev.Kind.IsRoutine() && !r.opts.Logger.IsDebug() {
+		r.routineLog.Log(r.opts.Logger.Info, string(ev.Kind)+" "+ev.Cause, message, fields...)
+	} else {
+		r.opts.Logger.Info(message, fields...)
+	}
 }
 
 // runGuarded executes a task. After a panic, the command ends as interrupted, because it may have been sent.

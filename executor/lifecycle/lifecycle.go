@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -45,6 +46,8 @@ type Runner struct {
 	opts    Options
 	running sync.WaitGroup                     // goroutines of this term's commands
 	checker atomic.Pointer[statecheck.Checker] // of the latest commit, or nil before the first
+
+	routineLog *loglimit.Limiter
 
 	mu         sync.Mutex
 	limits     limits
@@ -111,7 +114,8 @@ func New(o Options) *Runner {
 	if o.PauseClock == nil {
 		o.PauseClock = o.Now
 	}
-	return &Runner{opts: o, limits: newLimits(o), executions: map[string]*Execution{}}
+	return &Runner{opts: o, limits: newLimits(o), executions: map[string]*Execution{},
+		routineLog: loglimit.ForRoutineCommands()}
 }
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have

@@ -68,6 +68,8 @@ type Mutation struct {
 	leaderIndex uint64
 	// automatic is true for a request that the fleet sends routinely, which is logged only at the debug level.
 	automatic bool
+	// path is that of the mutation's route.
+	path string
 	// Repeats is true if the mutation is idempotent, and may therefore be retried after an unknown outcome.
 	Repeats bool
 	// DoneIf is an optional error code. If a retry after an unknown outcome fails with this code, the earlier
@@ -178,6 +180,7 @@ func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, erro
 		m.arrived = time.Now()
 		m.deadline = m.arrived.Add(m.Longest)
 		m.leaderWait = cmp.Or(opts.Timeout, DefaultHold)
+		m.path = rt.Path
 		m.automatic = rt.Fleet && vs["event_id"].Str == "" // The CLI always sends an ID.
 	}
 	return m, err

@@ -4,12 +4,16 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
+
+// routinePaths are the routes of the commands that a router may send at every request; see CommandKind.IsRoutine.
+var routinePaths = []string{"/pin", "/unpin", "/cache/prefetches"}
 
 // logMutation logs the result of a mutation that this replica has executed as the leader, or has followed. It never
 // logs the request's body, which may contain a prompt.
@@ -45,5 +49,10 @@ func (s *Server) logMutation(m *Mutation, status int, err error) {
 	case recorded:
 		fields = append(fields, "affected", operation.NumTokens)
 	}
-	s.Logger.Log(level, message, append(fields, "took", time.Since(m.arrived).Round(time.Millisecond))...)
+	fields = append(fields, "took", time.Since(m.arrived).Round(time.Millisecond))
+	if level == hclog.Info && slices.Contains(routinePaths, m.path) && !s.Logger.IsDebug() {
+		s.routineLog.Log(s.Logger.Info, m.path+" "+message, message, fields...)
+	} else {
+		s.Logger.Log(level, message, fields...)
+	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -103,11 +104,12 @@ type Server struct {
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
 
-	bodies                    *bodyBudget   // of the commands that are being read and decoded
-	checks                    *share.Pool   // requests that ask an engine or MP server directly
-	forwarding, oldForwarding chan struct{} // see forwardingSlots
-	outcomeRequests           chan struct{} // a semaphore; see askForOutcome
-	claims                    sync.Map      // the operation IDs from clients that are being executed here
+	bodies                    *bodyBudget       // of the commands that are being read and decoded
+	checks                    *share.Pool       // requests that ask an engine or MP server directly
+	forwarding, oldForwarding chan struct{}     // see forwardingSlots
+	outcomeRequests           chan struct{}     // a semaphore; see askForOutcome
+	claims                    sync.Map          // the operation IDs from clients that are being executed here
+	routineLog                *loglimit.Limiter // see logMutation
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -121,7 +123,7 @@ func New(o Options) *Server {
 	if o.Planes == nil {
 		o.Planes = &Planes{}
 	}
-	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
+	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, routineLog: loglimit.ForRoutineCommands()}
 	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
 	s.outcomeRequests = make(chan struct{}, maxOutcomeRequests)
 	s.forwarding, s.oldForwarding = make(chan struct{}, maxForwarding), make(chan struct{}, maxOldForwarding)

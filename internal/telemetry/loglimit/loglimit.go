@@ -9,13 +9,15 @@ import (
 // ElectionTime is how long a write may fail before that is worth a warning. Every change of leader makes some fail.
 const ElectionTime = 5 * time.Second
 
-// Limiter allows at most one log message per subject and interval, and counts the suppressed messages. A subject is
-// any string that the caller chooses, such as an error class or a client address.
+// Limiter limits the log messages per subject and interval, and counts the suppressed messages. A subject is any
+// string that the caller chooses, such as an error class or a client address.
 //
 // Concurrency: safe for concurrent use.
 type Limiter struct {
-	// Every is the minimum interval between two messages about the same subject.
+	// Every is the length of an interval, which begins with its first message.
 	Every time.Duration
+	// Burst is the number of messages about one subject that an interval allows. The default is 1.
+	Burst int
 	// Max limits the number of tracked subjects, because untrusted clients can influence the subjects. All further
 	// subjects share one rate limit.
 	Max int
@@ -24,10 +26,15 @@ type Limiter struct {
 	subjects map[string]*subjectState
 }
 
+// ForRoutineCommands returns the limiter for the messages about commands that a router may send at every request. Its
+// burst leaves those of an operator or a script complete.
+func ForRoutineCommands() *Limiter { return &Limiter{Every: 10 * time.Minute, Burst: 100, Max: 64} }
+
 // subjectState is the rate limit state of one subject.
 type subjectState struct {
-	lastLogged time.Time
-	suppressed int // number of messages suppressed since lastLogged
+	began      time.Time // when the interval began
+	logged     int       // number of messages logged since then
+	suppressed int       // number of messages suppressed since then
 }
 
 // overflowSubject stands in for every subject that exceeds Limiter.Max.
@@ -41,7 +48,7 @@ func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 	s := l.subjects[subject]
 	if s == nil && len(l.subjects) >= l.Max {
 		for name, old := range l.subjects {
-			if now.Sub(old.lastLogged) >= l.Every {
+			if now.Sub(old.began) >= l.Every {
 				delete(l.subjects, name)
 			}
 		}
@@ -55,14 +62,17 @@ func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 		if l.subjects == nil {
 			l.subjects = map[string]*subjectState{}
 		}
-		l.subjects[subject] = &subjectState{lastLogged: now}
+		l.subjects[subject] = &subjectState{began: now, logged: 1}
 		return 0, true
-	case now.Sub(s.lastLogged) < l.Every:
+	case now.Sub(s.began) < l.Every && s.logged < l.Burst:
+		s.logged++
+		return 0, true
+	case now.Sub(s.began) < l.Every:
 		s.suppressed++
 		return 0, false
 	}
 	suppressed = s.suppressed
-	*s = subjectState{lastLogged: now}
+	*s = subjectState{began: now, logged: 1}
 	return suppressed, true
 }
 

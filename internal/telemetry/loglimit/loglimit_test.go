@@ -31,3 +31,17 @@ func TestLimiter(t *testing.T) {
 	say("new", 0, false, 0) // shares a place with all others beyond the bound
 	say("new", 2*time.Minute, true, 0)
 }
+
+func TestLimiter_Burst(t *testing.T) {
+	l := Limiter{Every: time.Minute, Burst: 3, Max: 1}
+	var logged, suppressed int
+	for second := range int64(121) {
+		if n, ok := l.Due("a", time.Unix(second, 0)); ok {
+			logged++
+			suppressed += n
+		}
+	}
+	if logged != 7 || suppressed != 114 {
+		t.Errorf("got %d messages and a count of %d suppressed ones, want 7 and 114", logged, suppressed)
+	}
+}
