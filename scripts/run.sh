@@ -1,17 +1,22 @@
 #!/bin/sh
 # Usage: run.sh [NET]
 #
-# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines,
-# MP servers and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
-# addresses. On exit, it stops every process that it started and removes its temporary data directory.
+# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines
+# and conversations, and runs until Ctrl-C. If the ports are in use, it picks other addresses. On exit,
+# it stops every process that it started, and the replica n4 that the README adds, and removes their data.
 #
+# With MP=1, it also starts the coordinator and simulated MP servers.
 # With SCRIPTED=1, as in `make demo`, it runs a short failover demo, and then exits.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 started=
-readme_files=
+follows_readme=
+# The README's commands use these files.
+readme_files="bin/demo.yaml bin/n1.pid bin/n2.pid bin/n3.pid bin/n4.pid bin/n4.log bin/n4"
+
+has_mp() { [ "${MP:-}" = 1 ]; }
 
 # Configuration in the caller's environment is meant for a real cluster.
 for name in $(env | sed -n 's/^\(KVCTRL_[A-Z_]*\)=.*/\1/p; s/^\(LMCACHE_CONTROLLER_[A-Z_]*\)=.*/\1/p'); do
@@ -26,12 +31,21 @@ stop_all() {
 	started=
 	rm -rf "$dir"/*
 }
+# clean_up_readme stops the replica that the user may have added in another terminal.
+clean_up_readme() {
+	[ ! -f bin/n4.pid ] || kill -9 "$(cat bin/n4.pid)" 2>/dev/null || true
+	if "$kvctrld" alive "http://$net.4:$rest/healthz" 2>/dev/null; then
+		echo "warning: a replica is still running at $net.4:$rest. Stop it in the terminal that started it." >&2
+	fi
+	# shellcheck disable=SC2086
+	rm -rf $readme_files || true
+}
 cleanup() {
 	status=$?
 	trap '' EXIT HUP INT TERM
 	stop_all
-	# shellcheck disable=SC2086
-	rm -rf "$dir" $readme_files
+	[ -z "$follows_readme" ] || clean_up_readme
+	rm -rf "$dir"
 	exit "$status"
 }
 trap cleanup EXIT
@@ -77,15 +91,18 @@ start_replicas() {
 	rest=$((9000 + $2)) mp=$((9300 + $2)) pull=$((8300 + $2)) reply=$((8400 + $2)) beat=$((8082 + $2)) peer=$((9400 + $2))
 	urls=http://$1.1:$rest,http://$1.2:$rest,http://$1.3:$rest
 	mp_urls=http://$1.1:$mp,http://$1.2:$mp,http://$1.3:$mp
-	for n in 1 2 3; do
+	for n in 1 2 3 4; do
 		if "$kvctrld" alive "http://$1.$n:$rest/healthz" 2>/dev/null; then return 1; fi
 	done
 	cat >"$dir/demo.yaml" <<-END
 		port: $rest
-		coordinator-port: $mp
 		health-check-interval: 60s
-		l2-limit: 10GiB
 	END
+	if has_mp; then
+		printf 'coordinator-port: %d\nl2-limit: 10GiB\n' "$mp"
+	else
+		echo 'coordinator-port: 0'
+	fi >>"$dir/demo.yaml"
 	for n in 1 2 3; do
 		start "n$n" serve --config "$dir/demo.yaml" --node-id "n$n" --host "$1.$n" --peer-addr "$1.$n:$peer" \
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
@@ -107,7 +124,7 @@ net=${1:-127.0.0}
 # Other ports come first, because other addresses exist only on Linux.
 if ! start_replicas "$net" 0; then
 	stop_all
-	echo "The usual ports on $net.1 to $net.3 are in use; trying others"
+	echo "The usual ports on $net.1 to $net.4 are in use; trying others"
 	if ! start_replicas "$net" 10000; then
 		stop_all
 		net=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
@@ -126,18 +143,21 @@ echo "Starting a simulated fleet and its routers"
 start engines simulate --plugin --prompt 0..1023 \
 	--pull "$net.1:$pull,$net.2:$pull,$net.3:$pull" --reply "$net.1:$reply,$net.2:$reply,$net.3:$reply" \
 	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
-start servers simulate --prompt 0..1023 --coordinator "$mp_urls" \
-	--routing cache-aware --lookup-url "$mp_urls"
+if has_mp; then
+	start servers simulate --prompt 0..1023 --coordinator "$mp_urls" --routing cache-aware --lookup-url "$mp_urls"
+fi
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
 finds() { "$kvctrld" lookup --tokens "${3:-0..1023}" --addr "$1" | grep -q "^$2 "; }
 for n in 1 2 3; do
-	wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0
 	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
 	wait_for "lmcache_instance_1" finds "http://$net.$n:$rest" lmcache_instance_1 1,2,3,4
 done
 measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate .*%'; }
-wait_for "the first hit rate" measured
+if has_mp; then
+	for n in 1 2 3; do wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0; done
+	wait_for "the first hit rate" measured
+fi
 
 commands="  export KVCTRL_ADDR=$urls
   $kvctrld lookup --tokens 0..1023
@@ -150,9 +170,11 @@ if [ "${SCRIPTED:-}" = 1 ]; then
 fi
 
 if [ "$rest" = 9000 ]; then
-	readme_files="bin/n1.pid bin/n2.pid bin/n3.pid"
+	follows_readme=1
 	mkdir -p bin
-	cp "$dir"/n?.pid bin/
+	# shellcheck disable=SC2086 # An earlier demo leaves them behind if it is killed.
+	rm -rf $readme_files
+	cp "$dir"/n?.pid "$dir/demo.yaml" bin/
 	advice="Follow the README's quick start in another terminal."
 else
 	advice="WARNING: do not run the README's commands. Another program uses their ports, and could receive them,
@@ -163,13 +185,12 @@ These commands look up a prompt, kill the leader (n3), and show that the cluster
 $commands"
 fi
 
+echo
+echo "Web UI: http://$net.1:$rest"
+if has_mp; then echo "Web UI of the MP servers (docs/mp/README.md): http://$net.1:$mp"; fi
 cat <<TEXT
 
-Web UI: http://$net.1:$rest
-
 $advice
-
-The demo also has MP servers (docs/mp/README.md), whose web UI is http://$net.1:$mp
 
 Press Ctrl-C to stop all processes and delete their data.
 TEXT

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -37,34 +36,21 @@ func parseChapterSteps(page string) (steps []readmeStep) {
 	return steps
 }
 
-// TestControllerChapter runs docs/controller.md as one script, and compares each command's output with the page's. It
-// neither waits nor repeats anything, so the page must also work for a reader who pastes whole blocks.
+// TestControllerChapter pastes all commands of docs/controller.md.
 func TestControllerChapter(t *testing.T) {
 	t.Parallel()
-	root, err := moduleRoot()
-	if err != nil {
-		t.Fatal(err)
-	}
-	page, err := os.ReadFile(filepath.Join(root, "docs", "controller.md"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	page := readManualPage(t, "docs/controller.md")
 	// The addresses end in 201 to 204, because TestQuickStart uses the same network.
 	hosts := fmt.Sprintf("127.%d.%d.20", 1+os.Getpid()%250, 1+os.Getpid()/250%250)
-	steps := parseChapterSteps(strings.ReplaceAll(string(page), "127.0.0.", hosts))
+	steps := parseChapterSteps(strings.ReplaceAll(page, "127.0.0.", hosts))
 	// sim-2 was connected to the replica that the page kills. A move succeeds only if its destination's events arrive.
 	steps = append(steps,
 		readmeStep{"kvctrld move sim-1 sim-2 --tokens 0..1023 --addr $N4\n", []string{"moved 1024…"}})
 	steps = append(steps, readmeStep{command: "until kvctrld status --strict --addr $N4; do sleep 1; done\n"})
 
-	const separator = "--- end of step ---"
-	script := "set -e\ntrap 'set +e; tail -n 5 *.log >&2; kill -9 $(jobs -p); wait' EXIT\n"
-	for _, step := range steps {
-		script += step.command + "echo '" + separator + "'\n"
-	}
 	for _, route := range []string{"/lookup", "/move", "/pin", "/clear", "/compress", "/admin/join", "/admin/leave"} {
-		if !strings.Contains(script, route) {
-			t.Fatalf("got the script\n%s\nwant a request to %s", script, route)
+		if !hasStep(steps, route) {
+			t.Fatalf("the page has no request to %s", route)
 		}
 	}
 
@@ -77,21 +63,12 @@ func TestControllerChapter(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
-	shell := exec.CommandContext(ctx, "bash", "-c", script)
-	shell.Dir, shell.Env, shell.Stderr = dir, append(cleanEnv(), "TMPDIR="+dir, "no_proxy=*"), t.Output()
-	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	shell.Cancel = func() error { return syscall.Kill(-shell.Process.Pid, syscall.SIGKILL) }
-	rest, shellErr := shell.Output()
-	rest = bytes.ReplaceAll(rest, []byte("\r"), nil) // from HTTP headers
-
-	for _, step := range steps {
-		output, after, finished := bytes.Cut(rest, []byte(separator))
-		if !finished {
-			t.Fatalf("%sfailed with %v, and printed\n%s", step.command, shellErr, output)
-		}
-		if err := step.checkOutput(output); err != nil {
-			t.Fatalf("%s%v", step.command, err)
-		}
-		rest = after
-	}
+	paste(t, func(script string) *exec.Cmd {
+		const cleanUp = "trap 'set +e; tail -n 5 *.log >&2; kill -9 $(jobs -p); wait' EXIT\n"
+		shell := exec.CommandContext(ctx, "bash", "-c", cleanUp+script)
+		shell.Dir, shell.Env, shell.Stderr = dir, append(cleanEnv(), "TMPDIR="+dir, "no_proxy=*"), t.Output()
+		shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+		shell.Cancel = func() error { return syscall.Kill(-shell.Process.Pid, syscall.SIGKILL) }
+		return shell
+	}, steps)
 }

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -37,6 +38,10 @@ func parseReadmeSteps(readme string) (steps []readmeStep) {
 	return steps
 }
 
+func hasStep(steps []readmeStep, text string) bool {
+	return slices.ContainsFunc(steps, func(s readmeStep) bool { return strings.Contains(s.command, text) })
+}
+
 // checkOutput returns an error unless the output has every line of the step. An ellipsis stands for any text.
 func (s readmeStep) checkOutput(got []byte) error {
 	if slices.Contains(s.output, "All is well\n") && regexp.MustCompile(`(?m)^\d+ notice`).Match(got) {
@@ -51,112 +56,194 @@ func (s readmeStep) checkOutput(got []byte) error {
 	return nil
 }
 
-// TestQuickStart starts what make run starts, runs the README's commands, and compares their output with the README's.
-// The README kills n3, and promises that any other replica would do. The cases run one after another, because
-// three clusters with real election timers can overload a small machine.
-func TestQuickStart(t *testing.T) {
-	t.Parallel()
-	for i, victim := range []string{"n3", "n1", "n2"} {
-		t.Run("kill "+victim, func(t *testing.T) {
-			// Others may be using 127.0.0.1.
-			runQuickStart(t, fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+i+os.Getpid()/250%250), victim)
-		})
+// paste runs the steps as one script, and compares each one's output with the page's. It neither waits nor repeats
+// anything, so a page must also work for a reader who pastes whole blocks.
+func paste(t *testing.T, bash func(script string) *exec.Cmd, steps []readmeStep) {
+	t.Helper()
+	const separator = "--- end of step ---"
+	script := "set -e\n"
+	for _, step := range steps {
+		script += step.command + "\necho '" + separator + "'\n"
+	}
+	rest, shellErr := bash(script).Output()
+	rest = bytes.ReplaceAll(rest, []byte("\r"), nil) // from HTTP headers
+	for _, step := range steps {
+		output, after, finished := bytes.Cut(rest, []byte(separator))
+		if !finished {
+			t.Fatalf("%s\nfailed with %v, and printed\n%s", step.command, shellErr, output)
+		}
+		if err := step.checkOutput(output); err != nil {
+			t.Fatalf("%s\n%v", step.command, err)
+		}
+		rest = after
 	}
 }
 
-// runQuickStart follows the README, but kills the replica victim. It then drains a server, as the first page
-// about MP servers does. Only reads are repeated. Stopping make run must leave no process and no file behind.
-func runQuickStart(t *testing.T, network, victim string) {
-	root, err := moduleRoot()
+// TestQuickStart starts what make run starts, and pastes the README's commands. The README kills n3, and promises that
+// any other replica would do. The cases run one after another, because three clusters with real election timers can
+// overload a small machine.
+func TestQuickStart(t *testing.T) {
+	t.Parallel()
+	readme := readManualPage(t, "README.md")
+	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllString(readme, -1) {
+		if strings.Contains(block, "127.0.0.") || strings.Contains(block, "bin/") {
+			t.Errorf("this block uses the demo, so it must be a console block, which the test runs:\n%s", block)
+		}
+	}
+	for _, want := range []string{"/lookup", "/clear", "kill -9", " move ", "/admin/leave", "/admin/join"} {
+		if !hasStep(parseReadmeSteps(readme), want) {
+			t.Fatalf("the README has no step with %q", want)
+		}
+	}
+	quickStart, _, _ := strings.Cut(readme, "\n## With real engines")
+	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well"}}
+	// Others may be using 127.0.0.1.
+	network := func(i int) string { return fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+i+os.Getpid()/250%250) }
+
+	t.Run("replace n3", func(t *testing.T) {
+		d := startReadmeDemo(t, network(0))
+		d.await(healthy)
+		output, err := d.bash("exec 2>&1; bin/kvctrld status && bin/kvctrld lookup --tokens 0..1023").Output()
+		if err != nil || regexp.MustCompile(`MP |mp-0|hit rate|:9300`).Match(output) {
+			t.Errorf("got %v and\n%s\nwant the controller alone", err, output)
+		}
+		d.follow(readme)
+		d.await(readmeStep{healthy.command, []string{"All is well", "n4 follower …"}})
+		d.stop()
+	})
+	t.Run("kill n1", func(t *testing.T) {
+		d := startReadmeDemo(t, network(1))
+		d.await(healthy)
+		d.follow(strings.ReplaceAll(quickStart, "n3", "n1"))
+		d.stop()
+	})
+	t.Run("kill n2 and drain an MP server", func(t *testing.T) {
+		d := startReadmeDemo(t, network(2), "MP=1")
+		d.await(readmeStep{healthy.command, []string{"All is well", "Served hit rate …%…recomputed …%"}})
+		d.follow(strings.ReplaceAll(quickStart, "n3", "n2") + readManualPage(t, "docs/mp/README.md"))
+		d.await(readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
+			[]string{"mp-… 1024 1024 …"}})
+		d.stop()
+	})
+}
+
+func readManualPage(t *testing.T, name string) string {
+	t.Helper()
+	page, err := os.ReadFile(filepath.Join("..", "..", name))
 	if err != nil {
 		t.Fatal(err)
 	}
-	var steps []readmeStep
-	for _, page := range []string{"README.md", "docs/mp/README.md"} {
-		readme, err := os.ReadFile(filepath.Join(root, page))
-		if err != nil {
-			t.Fatal(err)
-		}
-		text := strings.NewReplacer("127.0.0.", network+".", "n3", victim).Replace(string(readme))
-		steps = append(steps, parseReadmeSteps(text)...)
-	}
-	for _, want := range []string{"/lookup", "/clear", "kill -9", "move", "drain"} {
-		if !slices.ContainsFunc(steps, func(s readmeStep) bool { return strings.Contains(s.command, want) }) {
-			t.Fatalf("got the steps %q, want one with %q", steps, want)
-		}
-	}
+	return string(page)
+}
 
-	dir, temporary := t.TempDir(), testutil.MemoryDir(t) // A slow disk would add a problem to the status.
-	if err := os.Mkdir(filepath.Join(dir, "bin"), 0o755); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Symlink(Binary(t), filepath.Join(dir, "bin", "kvctrld")); err != nil {
+// readmeDemo is a running make run, in a directory that stands for the user's clone.
+type readmeDemo struct {
+	t                       *testing.T
+	ctx                     context.Context
+	network, dir, temporary string
+	run                     *exec.Cmd
+}
+
+// startReadmeDemo starts the demo with some variables, and returns when it is ready.
+func startReadmeDemo(t *testing.T, network string, variables ...string) *readmeDemo {
+	script, err := filepath.Abs("../../scripts/run.sh")
+	if err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
-	defer cancel()
-	// Each command gets its own process group, which is killed as a whole on timeout.
-	command := func(name string, args ...string) *exec.Cmd {
-		cmd := exec.CommandContext(ctx, name, args...)
-		cmd.Dir, cmd.Env, cmd.Stderr = dir, append(cleanEnv(), "TMPDIR="+temporary), t.Output()
-		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-		return cmd
-	}
-
-	run := command(filepath.Join(root, "scripts", "run.sh"), network)
-	out, err := run.StdoutPipe()
-	if err != nil {
+	t.Cleanup(cancel)
+	// A slow disk would add a problem to the status.
+	d := &readmeDemo{t: t, ctx: ctx, network: network, dir: testutil.MemoryDir(t), temporary: testutil.MemoryDir(t)}
+	if err := os.Mkdir(filepath.Join(d.dir, "bin"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := run.Start(); err != nil {
+	if err := os.Symlink(Binary(t), filepath.Join(d.dir, "bin", "kvctrld")); err != nil {
+		t.Fatal(err)
+	}
+	d.run = d.command(script, network)
+	d.run.Env = slices.Concat(d.run.Env, []string{"MP="}, variables)
+	d.killAtEnd(d.run)
+	out, err := d.run.StdoutPipe()
+	if err == nil {
+		err = d.run.Start()
+	}
+	if err != nil {
 		t.Fatal(err)
 	}
 	for lines := bufio.NewScanner(out); lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C"); {
 		t.Log(lines.Text())
 		if strings.HasPrefix(lines.Text(), "  bin/kvctrld ") {
-			t.Errorf("make run suggests %q, want only a reference to the README", lines.Text())
+			t.Fatalf("make run suggests %q, want only a reference to the README", lines.Text())
 		}
 	}
+	return d
+}
 
-	exported := []string{fmt.Sprintf("KVCTRL_ADDR=http://%s.1:9000,http://%[1]s.1:9300", network)} // the default
-	shell := func(line string) *exec.Cmd {
-		cmd := command("sh", "-c", line)
-		cmd.Env = slices.Concat(cmd.Env, []string{"no_proxy=*"}, exported)
+// command returns a command with its own process group, which is killed as a whole on timeout.
+func (d *readmeDemo) command(name string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(d.ctx, name, args...)
+	cmd.Dir, cmd.Env, cmd.Stderr = d.dir, append(cleanEnv(), "TMPDIR="+d.temporary), d.t.Output()
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	return cmd
+}
+
+// killAtEnd kills what a command has left in the background, if the test fails before the demo has stopped that.
+func (d *readmeDemo) killAtEnd(cmd *exec.Cmd) {
+	d.t.Cleanup(func() {
+		if d.t.Failed() && cmd.Process != nil {
+			_ = cmd.Cancel()
+			_ = cmd.Wait()
+		}
+	})
+}
+
+// bash returns a command that runs a script in the user's second terminal.
+func (d *readmeDemo) bash(script string) *exec.Cmd {
+	cmd := d.command("bash", "-c", script)
+	cmd.Env = append(cmd.Env, "no_proxy=*", "KVCTRL_ADDR=http://"+d.network+".1:9000") // in place of the default
+	return cmd
+}
+
+// follow pastes the console blocks of a page.
+func (d *readmeDemo) follow(page string) {
+	d.t.Helper()
+	paste(d.t, func(script string) *exec.Cmd {
+		cmd := d.bash(script)
+		d.killAtEnd(cmd)
 		return cmd
-	}
-	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well", "Served hit rate …%…recomputed …%"}}
-	drained := readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
-		[]string{"mp-… 1024 1024 …"}}
-	for _, step := range slices.Concat([]readmeStep{healthy}, steps, []readmeStep{drained}) {
-		if variable, ok := strings.CutPrefix(step.command, "export "); ok {
-			exported = append(exported, variable)
-			continue
-		}
-		try := func() error {
-			output, err := shell(step.command).Output()
-			if err != nil {
-				return fmt.Errorf("%w, with the output\n%s", err, output)
-			}
-			return step.checkOutput(output)
-		}
-		if strings.Contains(step.command, "kvctrld status") || strings.Contains(step.command, "kvctrld lookup") {
-			Eventually(t, formTimeout, step.command, try)
-		} else if err := try(); err != nil {
-			t.Fatalf("%s: %v", step.command, err)
-		}
-	}
+	}, parseReadmeSteps(strings.ReplaceAll(page, "127.0.0.", d.network+".")))
+}
 
-	if err := run.Process.Signal(syscall.SIGTERM); err != nil {
+// await repeats a read until it has the output of the step.
+func (d *readmeDemo) await(step readmeStep) {
+	d.t.Helper()
+	Eventually(d.t, formTimeout, step.command, func() error {
+		output, err := d.bash(step.command).Output()
+		if err != nil {
+			return fmt.Errorf("%w, with the output\n%s", err, output)
+		}
+		return step.checkOutput(output)
+	})
+}
+
+// stop ends the demo, and checks that it leaves no process and no file behind.
+func (d *readmeDemo) stop() {
+	t := d.t
+	t.Helper()
+	if err := d.run.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	if err := run.Wait(); err != nil {
+	if err := d.run.Wait(); err != nil {
 		t.Errorf("after SIGTERM: %v", err)
 	}
-	if err := syscall.Kill(-run.Process.Pid, 0); err != syscall.ESRCH {
+	if err := syscall.Kill(-d.run.Process.Pid, 0); err != syscall.ESRCH {
 		t.Errorf("processes are left: %v", err)
 	}
-	if left, err := os.ReadDir(temporary); err != nil || len(left) > 0 {
-		t.Errorf("files are left: %v %v", left, err)
+	d.await(readmeStep{command: "! bin/kvctrld alive http://" + d.network + ".4:9000/healthz 2>/dev/null"})
+	for dir, want := range map[string]int{d.temporary: 0, d.dir: 1, filepath.Join(d.dir, "bin"): 1} {
+		if left, err := os.ReadDir(dir); err != nil || len(left) != want {
+			t.Errorf("files are left in %s: %v %v", dir, left, err)
+		}
 	}
 }

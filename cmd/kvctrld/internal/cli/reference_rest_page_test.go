@@ -46,7 +46,7 @@ func (r *restReference) clusterPage(t *testing.T, otherPort *restReference) stri
 		"These endpoints operate the cluster itself, and any replica accepts them. The examples use port 9000, which " +
 		"also has the [API for engines](rest-engines.md). They work in the same way on the port for " +
 		"[MP servers](../mp/reference/rest.md).\n\n")
-	p.writeIntroduction("openapi.json")
+	p.writeIntroduction("openapi.json", "make run")
 	p.writeIndex(routes)
 	p.writeConventions()
 	p.writeRoutes(routes)
@@ -65,7 +65,11 @@ func (r *restReference) planePage(t *testing.T, subject, document string, cluste
 		"endpoints that both ports have, such as `GET /events`, the health checks and most of `/admin`. It also "+
 		"explains the [parameters](rest-cluster.md#reads) of those marked *Read*, and "+
 		"[errors](rest-cluster.md#errors).\n\n", subject, r.port, r.api.Info.Description)
-	p.writeIntroduction(document)
+	demo := "make run"
+	if r.port != cluster.port { // The cluster's page uses the controller's port.
+		demo += " MP=1"
+	}
+	p.writeIntroduction(document, demo)
 	p.WriteString("The examples use a prompt of 1,024 tokens:\n\n```sh\nTOKENS=$(seq 0 1023 | paste -sd, -)\n```\n\n")
 	p.writeIndex(routes)
 	p.writeSharedFields(routes)
@@ -79,12 +83,12 @@ func (r *restReference) isClusterRoute(route restRoute) bool {
 	return hasExample || slices.Contains(clusterRoutesWithoutExample, route.name)
 }
 
-func (p *restWriter) writeIntroduction(document string) {
+func (p *restWriter) writeIntroduction(document, demo string) {
 	fmt.Fprintf(p, "The [OpenAPI document](%s), which `GET /openapi.json` also returns, describes every field of "+
 		"the responses, and the endpoints that have no example here. The responses below were recorded from a real "+
-		"replica, with long lists shortened, and use the names of the demo that `make run` starts. If "+
+		"replica, with long lists shortened, and use the names of the demo that `%s` starts. If "+
 		"[authentication](../security.md#authentication) is enabled, add "+
-		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document)
+		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document, demo)
 }
 
 // writeIndex writes the table of routes. Those that users do not call by hand are only listed. For the others, it has
