@@ -22,6 +22,7 @@ class Model:
     ranks: int = 1  # With more than one, the model has a head for keys and values on each.
     replicas: int = 1  # data-parallel ranks
     values_per_token: int = 0  # in one layer of one rank, if the model is not derived from NAME
+    block_tokens: int = BLOCK_TOKENS  # if vLLM chooses smaller blocks for the model
 
     def gib(self, chunks: int) -> float:
         """Returns the size of a rank's cache for this many chunks."""
@@ -32,6 +33,6 @@ class Model:
     def engine_flags(self) -> list[str]:
         return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", str(MAX_MODEL_TOKENS), "--max-num-seqs", "4",
                 "--gpu-memory-utilization", "0.05", "--kv-cache-memory-bytes", "200000000", "--tensor-parallel-size", str(self.ranks),
-                "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS),
+                "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // self.block_tokens),
                 *(["--data-parallel-size", str(self.replicas), "--api-server-count", "1"] if self.replicas > 1 else []),
                 "--compilation-config", '{"custom_ops": ["none"]}']

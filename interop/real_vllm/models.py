@@ -108,11 +108,12 @@ class ModelsTest:
         def hits_without_flag() -> None:
             self._check_hits(without_flag, lambda _: fixture.wait_index_current(), has_states=True)
 
+        # Once the other server has stored the states as parts of their own, lookups find this one's chunks incomplete.
+        must_fail(hits_without_flag, "without the table's flag", "wrong output for the branching prompt")
+        _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
         self._check_hits(with_flag, lambda _: fixture.wait_index_current(), has_states=True)
         self._check_eviction(with_flag, cached=HIT)  # from the server's disk
-        must_fail(hits_without_flag, "without the table's flag", "wrong output for the branching prompt")
         _verify(fixture.kvctrld, with_flag).expect(PASSED, details=("normal for a hybrid model",))
-        _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
 
     def _check_pair(self, source: Engine, destination: Engine, tolerance: float = TOLERANCE) -> None:
         """Checks hits, evictions, a move and kvctrld verify, and stops both engines. The source has no disk."""
@@ -175,7 +176,7 @@ class ModelsTest:
         return "".join(f"{line}\n" for line in (f"max_local_cpu_size: {model.gib(CACHE_CHUNKS)}", *settings))
 
     def _deepseek(self) -> Model:
-        return dataclasses.replace(self._model("deepseek", 576), ranks=2)
+        return dataclasses.replace(self._model("deepseek", 576), ranks=2, block_tokens=16)
 
     def _model(self, directory: str, values_per_token: int) -> Model:
         return Model(os.path.join(self._launcher.installation.families, directory), values_per_token=values_per_token)

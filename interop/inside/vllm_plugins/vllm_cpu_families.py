@@ -80,7 +80,7 @@ def gated_delta_rule(layer: Any, inputs: Tensor, decays: Tensor, rates: Tensor, 
     values, outputs = values.reshape(len(values), layer.num_v_heads, -1, 1), []
     for query, key, value, decay, rate in zip(per_head(queries), per_head(keys), values, decays[..., None, None], rates[..., None, None]):
         state *= decay
-        state += rate * (value - state @ key) * key.mT
+        state.baddbmm_(rate * (value - state @ key), key.mT)
         outputs.append(state @ query)
     return torch.stack(outputs).squeeze(-1) / layer.head_k_dim**0.5
 
