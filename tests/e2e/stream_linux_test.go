@@ -31,18 +31,19 @@ const (
 
 	// lateRetry is the age at which pins are retried. The Python client gives up then.
 	lateRetry = 2 * time.Minute
-	// settledStream is the duration from which the first third of a run fills the history and the retry window.
-	settledStream = 9 * time.Minute
+	// Resources may grow until this many pins have filled the history, and for the retry window after that.
+	historyPins, retryWindow = 10_000, 150 * time.Second
+
 	streamSamples = 30
 )
 
 // BenchmarkPinStream sends pins as fast as three replicas take them, with one client for each engine, and kills the
 // leader after a sixth of the time. No pin may run twice or out of order, even if it is retried late, and the replicas'
-// resources must level off. The log is compacted after 4 MiB instead of 64, so that it also does on a slow machine.
+// resources must level off. The log is compacted after 1 MiB instead of 64, so that it also does on a slow machine.
 //
 //	go test -run '^$' -bench PinStream -benchtime 1x -timeout 30m -v ./tests/e2e -e2e.stream 10m
 func BenchmarkPinStream(b *testing.B) {
-	c := StartCluster(b, 3, ClusterOptions{Args: []string{"--log-bytes-snapshot", "4MiB", "--raft-multiplier", "5"}})
+	c := StartCluster(b, 3, ClusterOptions{Args: []string{"--log-bytes-snapshot", "1MiB", "--raft-multiplier", "5"}})
 	c.awaitLevel(registry.NewestLevel)
 	leader, followers := c.Roles()
 	s := startPinStream(b, followers)
@@ -59,10 +60,14 @@ func BenchmarkPinStream(b *testing.B) {
 	}
 	clients.Go(func() { s.lookUp(ctx) })
 	var samples []streamUsage
+	var historyFullAt time.Time
 	for i := 1; i <= streamSamples && !b.Failed(); i++ {
 		tick(ctx, time.Until(began.Add(*streamTime*time.Duration(i)/streamSamples)))
 		samples = append(samples, streamUsageOf(c))
 		b.Logf("after %s and %d pins: %s", time.Since(began).Round(time.Second), s.done.Load(), samples[i-1])
+		if historyFullAt.IsZero() && s.done.Load() >= historyPins {
+			historyFullAt = time.Now()
+		}
 		if i == streamSamples/6 {
 			leader = c.Leader()
 			leader.Kill()
@@ -76,7 +81,9 @@ func BenchmarkPinStream(b *testing.B) {
 
 	c.Converge()
 	s.checkRecords(c)
-	if *streamTime >= settledStream && !b.Failed() {
+	if historyFullAt.IsZero() || historyFullAt.Add(retryWindow).Sub(began) > *streamTime*2/3 {
+		b.Log("NOT TESTED: the run is too short at this rate to show whether the resources level off")
+	} else if !b.Failed() {
 		checkLeveledOff(b, samples)
 	}
 	slices.Sort(s.lookups)
