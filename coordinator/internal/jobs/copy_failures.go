@@ -25,12 +25,12 @@ func (c *copier) handleFailure(l *load, err error) {
 		engine.missingAt, engine.servesOtherModel = c.Now(), t.status.HasEngine
 	case errors.Is(err, errPrefetchTimeout):
 		c.handleTimeout(l)
-	case errors.Is(err, errFoundNothing) && !l.sourceFellShort && c.peersMayBeMissing(t):
+	case errors.Is(err, errFoundNothing) && !l.staging.fellShort && c.peersMayBeMissing(t):
 		t.paused[l.last.Model] = true
 	case errors.Is(err, errTargetLeft), failure != 0 && failure != plan.Refused:
 		c.countTargetFailure(l, true) // The target may be restarting.
 	default:
-		if !errors.Is(err, errFoundPart) && !l.sourceFellShort {
+		if !errors.Is(err, errFoundPart) && !l.staging.fellShort {
 			c.countTargetFailure(l, failure != 0)
 		}
 		history := c.historyOf(l.prefix)
@@ -80,7 +80,7 @@ func (c *copier) blame(l *load, err error) (reason string) {
 		return reasonPrefetchUnsupported
 	case errors.Is(err, errNotReported) && l.target.delayed:
 		return reasonReportsDelayed
-	case l.sourceFellShort:
+	case l.staging.fellShort:
 		return reasonNotStaged
 	}
 	return reasonNotLoaded

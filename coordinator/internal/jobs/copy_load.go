@@ -2,208 +2,49 @@ package jobs
 
 import (
 	"errors"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-const (
-	// maxParts is the most requests into which the rate limit and the size of L1 split one prefix. Each request carries
-	// the token IDs from the start of the prompt.
-	maxParts = 32
-
-	// shortTimeoutBytesPerSecond extends shortPrefetchTimeout for a large prefetch that another target could take.
-	shortTimeoutBytesPerSecond = 100 << 20
-	// longPrefetchTimeout and longTimeoutBytesPerSecond apply if no other target is available.
-	longPrefetchTimeout       = 2 * time.Minute
-	longTimeoutBytesPerSecond = 10 << 20
-
-	// noLayoutMessage is part of LMCache's rejection of a prefetch while no engine for the model is connected.
-	noLayoutMessage = "no layout registered"
-)
-
-// Reasons why a transfer fails, besides those of a prefetch.
-var (
-	errFoundNothing = errors.New("the prefetch found none of the missing chunks")
-	errFoundPart    = errors.New("the prefetch found only some of the missing chunks")
-	errNotStaged    = errors.New("the drained server did not load the chunks from its L2")
-)
-
-// load is one attempt to copy one prefix into one target's L1.
+// load is one attempt to copy one prefix into one target's L1. It goes through these steps:
+//
+//  1. prepare resolves the prefix and chooses the target, and start reserves room there (copy_queue.go).
+//  2. transfer makes the target prefetch the prefix (copy_transfer.go). In a drain, the source first stages the chunks
+//     that it has only in L2 (drain_staging.go).
+//  3. After a success, the job waits for the target's store events (copy_reports.go). After a failure, it retries the
+//     prefix in a new load, or gives up on it (copy_failures.go).
+//
+// After step 1, only staging and the token IDs change.
 type load struct {
-	*prefix
-	hashes []string // of all chunks of the prefix, in prompt order
-	tokens []int64  // of the entire prefix; nil while they are not needed
-	source directory.Server
+	resolvedPrefix
+	assignment
 
-	target *target
-	// presentChunks is the number of leading chunks that the target has, and expectedChunks includes those that it is
-	// receiving. transferBytes is the size of the others.
-	presentChunks, expectedChunks int
-	transferBytes                 int64
-	displaces                     displacement
-	// hasAlternative is true if another target could take the prefix.
-	hasAlternative bool
-	// awaitsRoom is true if a target has no room for the prefix yet, but will have.
-	awaitsRoom bool
+	source  directory.Server // in a drain, the drained server
+	staging loadStaging
+
 	// absentBefore is true for the wanted chunks that the target lacked when the load started.
 	absentBefore map[*wantedChunk]bool
-	// probeModel is true if the drained server has the whole prefix in L1, and the model has not been tried yet.
-	probeModel bool
-
-	// isStaged is true if the load has references in the staging area, and stagedKeys holds the keys to delete once it
-	// has released them.
-	isStaged, released bool
-	stagedKeys         []chunks.Key
-	// stagingObstacle is the reason why the drained server cannot read its L2. The load then takes what is in L1.
-	stagingObstacle string
-	// sourceFellShort is true if the drained server's own prefetch has missed chunks, so the target is not to blame.
-	sourceFellShort bool
-
-	// complete is true if the target has found every chunk of the prefix.
-	complete   bool
-	loaded     []*wantedChunk // the wanted chunks that the target should report
-	finishedAt time.Time
-	repair     *indexRepair
+	// mayProbeModel is true if the drained server has the whole prefix in L1, and the model has not been tried yet.
+	mayProbeModel bool
 }
-
-// prompt returns the load's prefix as chunk hashes, for lookups in the directory.
-func (l *load) prompt() chunks.Prompt {
-	return chunks.Prompt{
-		Space:  l.last.Space,
-		World:  l.last.worldSize,
-		Width:  len(l.hashes[0]),
-		Hashes: []byte(strings.Join(l.hashes, "")),
-	}
-}
-
-// request returns a prefetch request for the first chunkCount chunks of the load's prefix.
-func (l *load) request(chunkCount int) plan.Prompt {
-	return plan.Prompt{
-		Model:     l.last.Model,
-		WorldSize: int64(l.last.worldSize),
-		Tokens:    l.tokens[:chunkCount*(len(l.tokens)/len(l.hashes))],
-		Salt:      l.last.Salt,
-		Tags:      l.last.Tags,
-	}
-}
-
-// canStage reports whether the load has the drained server read chunks from its L2.
-func (l *load) canStage() bool { return l.isStaged && l.stagingObstacle == "" }
 
 // runLoad copies a prefix to its target, records the outcome, and deletes what it has staged. A failed copy is retried
 // or skipped, so an error means that the whole job must end.
 func (c *copier) runLoad(t *plan.Task, l *load) error {
 	result, err := c.transfer(t, l)
-	l.complete = result.FoundAll()
-	if l.probeModel && errors.Is(err, errFoundNothing) {
+	if l.mayProbeModel && errors.Is(err, errFoundNothing) {
 		c.probeModel(t, l)
 	}
 	l.tokens = nil
-	if err == nil {
-		c.handleLoaded(l)
-	} else {
-		c.handleFailure(l, err)
-	}
-	return c.unstage(t, l, err == nil && l.complete)
-}
-
-// part is what one request adds to a target: the chunks of a prefix from begin up to end.
-type part struct {
-	begin, end int
-	bytes      int64
-}
-
-// transfer makes a load's target prefetch successively longer parts of the prefix, and returns the last result. The
-// error is nil if the target has all chunks that it can load. A target that seems to have everything still gets one
-// request, which proves that it does.
-func (c *copier) transfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
-	present := l.presentChunks
-	for {
-		p := c.awaitNextPart(t, l, present)
-		if l.canStage() {
-			if result, err := c.stage(t, l, p); err != nil {
-				return result, err
-			}
-		}
-		began := c.Now()
-		result, err := c.fetchPart(t, l, p)
-		took := c.Since(began)
-		missedChunks := errors.Is(err, errFoundNothing) || errors.Is(err, errFoundPart)
-
-		switch {
-		case err == nil:
-			c.sizer.succeeded(l.target.Lease, p.bytes, took)
-			present = p.end
-			if present == len(l.hashes) {
-				return result, nil
-			}
-		case missedChunks && took >= slowFailure && p.end-p.begin > 1 && !l.sourceFellShort:
-			c.sizer.failed(l.target.Lease, p.bytes) // A smaller part may meet LMCache's deadline.
-		case errors.Is(err, errPrefetchTimeout):
-			c.sizer.failed(l.target.Lease, p.bytes)
-			return result, err
-		default:
-			return result, err
-		}
-	}
-}
-
-// repeatTransfer is like transfer, for a target that should have the prefix already. It stages nothing, and its
-// duration says nothing about the link.
-func (c *copier) repeatTransfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
-	present := l.presentChunks
-	for {
-		p := c.awaitNextPart(t, l, present)
-		if result, err := c.fetchPart(t, l, p); err != nil || p.end == len(l.hashes) {
-			return result, err
-		}
-		present = p.end
-	}
-}
-
-// awaitNextPart chooses the size of the part that starts at begin, and waits until the rate limits allow it.
-func (c *copier) awaitNextPart(t *plan.Task, l *load, begin int) part {
-	maxBytes := l.target.maxRequestBytes
-	if limit := c.job.Copy.BytesPerSecond; limit > 0 {
-		maxBytes = min(maxBytes, limit)
-	}
-	count := max(maxBytes/l.bytesPerChunk(), int64(len(l.hashes)/maxParts))
-	count = max(min(count, c.sizer.size(l.target.Lease)/l.bytesPerChunk()), 1)
-	count = min(count, int64(len(l.hashes)-begin))
-	p := part{begin: begin, end: begin + int(count), bytes: count * l.bytesPerChunk()}
-
-	c.limiter.wait(t, p.bytes)
-	l.target.pacer.wait(t, p.bytes)
-	return p
-}
-
-// stage has the drained server load a part from its L2, because peers read only each other's L1.
-func (c *copier) stage(t *plan.Task, l *load, p part) (plan.PrefetchResult, error) {
-	result, err := c.prefetch(t, l.source, l.request(p.end), prefetchTimeout(p.bytes, false))
 	if err != nil {
-		c.handleStagingFailure(l, err)
-		return result, errNotStaged
+		c.handleFailure(l, err)
+		return c.unstage(t, l, false)
 	}
-	l.sourceFellShort = !result.Forgotten && !c.foundLoadable(l, p, result)
-	return result, nil
-}
-
-// fetchPart has the target prefetch the prefix up to the end of a part. It fails if the target misses any chunk that it
-// should be able to load.
-func (c *copier) fetchPart(t *plan.Task, l *load, p part) (plan.PrefetchResult, error) {
-	result, err := c.prefetch(t, l.target.Server, l.request(p.end), prefetchTimeout(p.bytes, l.hasAlternative))
-	switch {
-	case err != nil || c.foundLoadable(l, p, result):
-		return result, err
-	case result.FoundKeys*int64(p.end) <= result.TotalKeys*int64(p.begin):
-		return result, errFoundNothing
-	}
-	return result, errFoundPart
+	c.handleLoaded(&finishedLoad{load: l, complete: result.FoundAll(), finishedAt: c.Now()})
+	return c.unstage(t, l, result.FoundAll())
 }
 
 // probeModel finds out whether a load has failed because of its model. LMCache finds nothing for a model that it
@@ -215,44 +56,30 @@ func (c *copier) probeModel(t *plan.Task, l *load) {
 	}
 }
 
-// foundLoadable reports whether a prefetch of a part has found all chunks that exist. LRU often evicts the
-// beginning of a prompt first. The rest is still worth saving, because an engine recomputes only what is missing.
-func (c *copier) foundLoadable(l *load, p part, result plan.PrefetchResult) bool {
-	if result.FoundAll() || result.Forgotten {
-		return result.FoundAll()
-	}
-	family := l.wanted[0].Family
-	family.Group = 0
-	var loadable int64
-	for _, hash := range l.hashes[:p.end] {
-		if c.loadable(l, family, hash) {
-			loadable++
-		}
-	}
-	return result.FoundKeys*int64(p.end) >= result.TotalKeys*loadable
+// resolvedPrefix is a prefix with its hashes and token IDs from the prefix store.
+type resolvedPrefix struct {
+	*prefix
+	hashes []string // of all chunks of the prefix, in prompt order
+	tokens []int64  // of the entire prefix; nil while they are not needed
 }
 
-// loadable reports whether the directory lists a chunk in a place from which a load can get it.
-func (c *copier) loadable(l *load, family chunks.Family, hash string) bool {
-	var entry chunks.Entry
-	canStage := l.canStage()
-	reachable := func(p chunks.Placement) bool {
-		return p.Tier == chunks.L1 || p.Shared || p.Instance == l.target.ID || canStage && p.Instance == l.source.ID
+// prompt returns the prefix as chunk hashes, for lookups in the directory.
+func (p *resolvedPrefix) prompt() chunks.Prompt {
+	return chunks.Prompt{
+		Space:  p.last.Space,
+		World:  p.last.worldSize,
+		Width:  len(p.hashes[0]),
+		Hashes: []byte(strings.Join(p.hashes, "")),
 	}
-	for _, key := range plan.AppendKeys(nil, family, []byte(hash), l.wanted[0].Ranks) {
-		if !c.Directory.Chunks().Find(key, &entry) || !slices.ContainsFunc(entry.Placements, reachable) {
-			return false
-		}
-	}
-	return true
 }
 
-// prefetchTimeout returns the timeout of a prefetch. It grows with the size, up to an hour, and is shorter if another
-// target could take the prefix.
-func prefetchTimeout(bytes int64, hasAlternative bool) time.Duration {
-	const longest = int64(time.Hour / time.Second)
-	if hasAlternative {
-		return max(shortPrefetchTimeout, time.Duration(min(bytes/shortTimeoutBytesPerSecond, longest))*time.Second)
+// request returns a prefetch request for the first chunkCount chunks of the prefix.
+func (p *resolvedPrefix) request(chunkCount int) plan.Prompt {
+	return plan.Prompt{
+		Model:     p.last.Model,
+		WorldSize: int64(p.last.worldSize),
+		Tokens:    p.tokens[:chunkCount*(len(p.tokens)/len(p.hashes))],
+		Salt:      p.last.Salt,
+		Tags:      p.last.Tags,
 	}
-	return max(longPrefetchTimeout, time.Duration(min(bytes/longTimeoutBytesPerSecond, longest))*time.Second)
 }

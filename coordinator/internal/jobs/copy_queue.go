@@ -25,7 +25,7 @@ const (
 type loadQueue struct {
 	prefixes   []*prefix // not requested yet, in the order of loading
 	running    []*load
-	unreported []*load // successful loads whose store events have not arrived, oldest first
+	unreported []*finishedLoad // those whose store events have not arrived, oldest first
 	// postponed holds the prefixes that wait for a reordering. One is running exactly if it is not empty.
 	postponed []*prefix
 	// assignedTo maps each chunk of a load to the target that receives it.
@@ -91,7 +91,7 @@ func (c *copier) dispatch() {
 	q := &c.queue
 	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported &&
 		q.mayOvertake() {
-		l := &load{prefix: q.prefixes[0]}
+		l := &load{resolvedPrefix: resolvedPrefix{prefix: q.prefixes[0]}}
 		reason := c.prepare(l)
 		if reason == reasonNoRoom && !c.isDrain && len(q.running) > 0 {
 			return // A running load that fails releases its reserved bytes.
@@ -126,7 +126,7 @@ func (c *copier) prepare(l *load) (reason string) {
 	for _, w := range l.wanted {
 		l.needsStaging = c.isDrain && leftL1(w) || l.needsStaging
 	}
-	l.stagingObstacle = c.stagingObstacle(l.prefix)
+	l.staging.obstacle = c.stagingObstacle(l.prefix)
 
 	history := c.historyOf(l.prefix)
 	prefetchable, probed := c.prefetchable[l.last.Model]
@@ -137,9 +137,9 @@ func (c *copier) prepare(l *load) (reason string) {
 		return reasonUnconfirmed
 	case !slices.ContainsFunc(l.wanted, c.heldAnywhere):
 		return reasonDeferred // The chunks have been evicted since the scan. The next one accounts for them.
-	case l.stagingObstacle != "" && !slices.ContainsFunc(l.wanted, inL1):
+	case l.staging.obstacle != "" && !slices.ContainsFunc(l.wanted, inL1):
 		return reasonDeferred // The next pass reports the obstacle if it persists.
-	case l.needsStaging && l.stagingObstacle == "" && c.staging.failedInPass == c.pass:
+	case l.needsStaging && l.staging.obstacle == "" && c.staging.failedInPass == c.pass:
 		return reasonDeferred
 	}
 	var known bool
@@ -147,7 +147,8 @@ func (c *copier) prepare(l *load) (reason string) {
 	if !known {
 		return c.handleUnreadable(history)
 	}
-	if reason := c.chooseTarget(l); reason != "" {
+	l.assignment, reason = c.chooseTarget(&l.resolvedPrefix)
+	if reason != "" {
 		return reason
 	}
 	l.tokens, known = c.tokenIDs(l.hashes)
@@ -155,9 +156,9 @@ func (c *copier) prepare(l *load) (reason string) {
 		return c.handleUnreadable(history)
 	}
 	l.source, _ = c.Directory.Server(c.job.Server.ID)
-	l.probeModel = !probed && c.isDrain && !l.needsStaging &&
+	l.mayProbeModel = !probed && c.isDrain && !l.needsStaging &&
 		c.Directory.IndexState(l.source.ID) == directory.IndexComplete &&
-		c.leadingChunks(l)[l.source.ID] == len(l.hashes)
+		c.leadingChunks(&l.resolvedPrefix)[l.source.ID] == len(l.hashes)
 	return ""
 }
 
@@ -172,10 +173,10 @@ func (c *copier) handleUnreadable(history *prefixHistory) (reason string) {
 	return reasonDeferred
 }
 
-// leadingChunks returns, by server ID, how many leading chunks of a load's prefix the server has in L1.
-func (c *copier) leadingChunks(l *load) map[string]int {
+// leadingChunks returns, by server ID, how many leading chunks of a prefix the server has in L1.
+func (c *copier) leadingChunks(p *resolvedPrefix) map[string]int {
 	present := map[string]int{}
-	for _, found := range c.Directory.Chunks().Usable(l.prompt(), nil) {
+	for _, found := range c.Directory.Chunks().Usable(p.prompt(), nil) {
 		present[found.Instance] = found.L1
 	}
 	return present
@@ -193,7 +194,7 @@ func (c *copier) start(l *load) {
 	for _, w := range l.wanted {
 		l.absentBefore[w] = !c.inL1At(l.target.ID, w)
 	}
-	if l.needsStaging && l.stagingObstacle == "" {
+	if l.needsStaging && l.staging.obstacle == "" {
 		c.addStaged(l)
 	}
 	c.background(func(t *plan.Task) error {

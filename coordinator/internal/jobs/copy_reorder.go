@@ -157,7 +157,7 @@ func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix
 		for len(prefixes) > 0 && len(requested)-finished < c.maxRequests() {
 			next := prefixes[len(prefixes)-1]
 			prefixes = prefixes[:len(prefixes)-1]
-			request, held := c.heldPart(server.ID, &load{prefix: next})
+			request, held := c.heldPart(server.ID, next)
 			if !held {
 				continue
 			}
@@ -181,18 +181,19 @@ func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix
 }
 
 // heldPart returns a request for the leading chunks of a prefix that a server has in L1, which transfers nothing.
-func (c *copier) heldPart(server string, l *load) (request plan.Prompt, held bool) {
-	l.hashes, held = c.chain(l.last.hash)
+func (c *copier) heldPart(server string, p *prefix) (request plan.Prompt, held bool) {
+	resolved := &resolvedPrefix{prefix: p}
+	resolved.hashes, held = c.chain(p.last.hash)
 	if !held {
 		return request, false
 	}
-	l.hashes = l.hashes[:c.leadingChunks(l)[server]]
-	if len(l.hashes) == 0 {
+	resolved.hashes = resolved.hashes[:c.leadingChunks(resolved)[server]]
+	if len(resolved.hashes) == 0 {
 		return request, false
 	}
-	l.tokens, held = c.tokenIDs(l.hashes)
+	resolved.tokens, held = c.tokenIDs(resolved.hashes)
 	if !held {
 		return request, false
 	}
-	return l.request(len(l.hashes)), true
+	return resolved.request(len(resolved.hashes)), true
 }

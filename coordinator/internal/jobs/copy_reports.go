@@ -3,6 +3,7 @@ package jobs
 import (
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -21,20 +22,30 @@ const (
 // errNotReported means that a prefetch succeeded, but its store events did not arrive within eventReportTimeout.
 var errNotReported = errors.New("the target did not report the chunks that it loaded")
 
+// finishedLoad is a load whose transfer has succeeded.
+type finishedLoad struct {
+	*load
+	complete   bool // the target has found every chunk of the prefix
+	finishedAt time.Time
+
+	loaded []*wantedChunk // the wanted chunks that the target should report
+	repair *indexRepair   // nil unless the store events are late
+}
+
 // handleLoaded begins to observe the copies that a load has made, and waits for the target's store events.
-func (c *copier) handleLoaded(l *load) {
+func (c *copier) handleLoaded(l *finishedLoad) {
 	c.historyOf(l.prefix).loads++
 	l.target.history.stalled = false
-	if l.canStage() {
+	if l.staging.isUsed {
 		c.staging.failures = 0
 	}
 	if l.complete {
 		c.prefetchable[l.last.Model] = true
 	}
 	for _, w := range l.wanted {
-		if !l.complete && !c.loadable(l, w.Family, w.Hash) {
-			if l.stagingObstacle != "" {
-				w.skip(l.stagingObstacle)
+		if !l.complete && !c.loadable(l.load, w.Family, w.Hash) {
+			if l.staging.obstacle != "" {
+				w.skip(l.staging.obstacle)
 			}
 			continue // Otherwise the chunk has been evicted, which the next scan notices.
 		}
@@ -49,26 +60,25 @@ func (c *copier) handleLoaded(l *load) {
 		}
 		l.loaded = append(l.loaded, w)
 	}
-	l.finishedAt = c.Now()
 	c.queue.unreported = append(c.queue.unreported, l)
 }
 
 // checkReports removes the loads whose outcome is now known from the unreported ones.
 func (c *copier) checkReports() {
-	c.queue.unreported = slices.DeleteFunc(c.queue.unreported, func(l *load) bool {
+	c.queue.unreported = slices.DeleteFunc(c.queue.unreported, func(l *finishedLoad) bool {
 		deleted := func(w *wantedChunk) bool { return w.copy == nil }
 		unlisted := func(w *wantedChunk) bool { return !c.inL1At(l.target.ID, w) }
 		switch {
 		case len(l.loaded) == 0 || slices.ContainsFunc(l.loaded, deleted):
 			// The prefetch found a temporary copy, or the target has evicted it. The next pass retries.
-			c.releaseRoom(l)
+			c.releaseRoom(l.load)
 		case !slices.ContainsFunc(l.loaded, unlisted):
 			c.handleReported(l)
 		case c.reportOverdue(l):
 			for _, w := range l.wanted {
 				w.reset()
 			}
-			c.handleFailure(l, errNotReported)
+			c.handleFailure(l.load, errNotReported)
 		default:
 			return false
 		}
@@ -81,7 +91,7 @@ func (c *copier) checkReports() {
 }
 
 // reportOverdue reports whether the job has waited long enough for a load's store events.
-func (c *copier) reportOverdue(l *load) bool {
+func (c *copier) reportOverdue(l *finishedLoad) bool {
 	switch repair := l.repair; {
 	case c.Since(l.finishedAt) <= eventReportTimeout:
 		return false
@@ -112,13 +122,13 @@ func (c *copier) startIndexRepairs(t *plan.Task) {
 		}
 		c.queue.repairs++
 		l.repair = c.startIndexRepair(t, l.target.Server, l.prompt(), func(t *plan.Task) (plan.PrefetchResult, error) {
-			return c.repeatTransfer(t, l)
+			return c.repeatTransfer(t, l.load)
 		})
 	}
 }
 
 // handleReported records the success of a load whose chunks the directory now lists on the target.
-func (c *copier) handleReported(l *load) {
+func (c *copier) handleReported(l *finishedLoad) {
 	delete(c.engines, l.target.engine(l.last.engineKind))
 	l.target.reportedBytes += l.transferBytes
 	c.lastProgress = c.Now()

@@ -323,12 +323,26 @@ func (s targetScore) compare(other targetScore) int {
 	)
 }
 
-// chooseTarget sets a load's target and returns "". If no target can take the prefix, it returns reasonDeferred or the
-// reason for giving up.
-func (c *copier) chooseTarget(l *load) (reason string) {
-	present := c.leadingChunks(l)
-	receiver, incoming := c.receiverOf(l)
-	seed := xxh3.HashString(l.last.hash)
+// assignment is the choice of a target for a prefix.
+type assignment struct {
+	target *target
+	// presentChunks is the number of leading chunks that the target has, and expectedChunks includes those that it is
+	// receiving. transferBytes is the size of the others.
+	presentChunks, expectedChunks int
+	transferBytes                 int64
+	displaces                     displacement
+	// hasAlternative is true if another target could take the prefix.
+	hasAlternative bool
+	// awaitsRoom is true if a target has no room for the prefix yet, but will have.
+	awaitsRoom bool
+}
+
+// chooseTarget returns the best target for a prefix. If none can take it, reason is reasonDeferred or the reason for
+// giving up, and only awaitsRoom is valid.
+func (c *copier) chooseTarget(p *resolvedPrefix) (a assignment, reason string) {
+	present := c.leadingChunks(p)
+	receiver, incoming := c.receiverOf(p)
+	seed := xxh3.HashString(p.last.hash)
 
 	reason = reasonNoOtherServer
 	var best targetScore
@@ -341,14 +355,14 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 			expected = max(has, incoming)
 		}
 		// Chunks that are on their way have their room already.
-		bytes := int64(len(l.hashes)-expected) * l.bytesPerChunk()
-		displaces := c.displacement(t, l.prefix, bytes)
-		rejected := c.rejectionReason(t, l.prefix)
+		bytes := int64(len(p.hashes)-expected) * p.bytesPerChunk()
+		displaces := c.displacement(t, p.prefix, bytes)
+		rejected := c.rejectionReason(t, p.prefix)
 		switch {
 		case rejected != "":
 			roomComing = roomComing || rejected == reasonDeferred && displaces == displacesNothing && c.isAttaching(t)
 		case displaces != displacesNothing && c.willHaveRoom(t, bytes):
-			rejected, roomComing, l.awaitsRoom = reasonDeferred, true, true
+			rejected, roomComing, a.awaitsRoom = reasonDeferred, true, true
 		case displaces == displacesTooMuch:
 			rejected = reasonNoRoom
 		}
@@ -361,9 +375,9 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 		score := targetScore{
 			timely:         !t.delayed,
 			responsive:     !t.history.stalled,
-			untried:        t.ID != c.historyOf(l.prefix).failedOn,
+			untried:        t.ID != c.historyOf(p.prefix).failedOn,
 			displaces:      displaces,
-			prefixQuarters: 4 * expected / len(l.hashes),
+			prefixQuarters: 4 * expected / len(p.hashes),
 			ready:          displaces == displacesNothing || t.history.reordered || !t.hasSpareRoom(),
 			hasReported:    t.standing.Epoch.FirstReportFound,
 			tiebreak:       xxh3.HashStringSeed(t.ID, seed),
@@ -371,27 +385,27 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 		if score.responsive {
 			responsiveTargets++
 		}
-		if l.target == nil || score.compare(best) > 0 {
+		if a.target == nil || score.compare(best) > 0 {
 			best = score
-			l.target, l.displaces = t, displaces
-			l.presentChunks, l.expectedChunks, l.transferBytes = has, expected, bytes
+			a.target, a.displaces = t, displaces
+			a.presentChunks, a.expectedChunks, a.transferBytes = has, expected, bytes
 		}
 	}
 	switch {
-	case l.target == nil:
-		return reason
-	case l.displaces != displacesNothing && roomComing:
-		return reasonDeferred
+	case a.target == nil:
+		return a, reason
+	case a.displaces != displacesNothing && roomComing:
+		return a, reasonDeferred
 	}
-	l.hasAlternative = responsiveTargets > 1
-	return ""
+	a.hasAlternative = responsiveTargets > 1
+	return a, ""
 }
 
-// receiverOf returns the target that is receiving the longest part of a load's prefix in this pass, and the number of
-// chunks in that part.
-func (c *copier) receiverOf(l *load) (receiver *target, chunkCount int) {
-	for n := len(l.hashes); n > 0; n-- {
-		if t := c.queue.assignedTo[chunkRef{engineKind: l.last.engineKind, hash: l.hashes[n-1]}]; t != nil {
+// receiverOf returns the target that is receiving the longest part of a prefix in this pass, and the number of chunks
+// in that part.
+func (c *copier) receiverOf(p *resolvedPrefix) (receiver *target, chunkCount int) {
+	for n := len(p.hashes); n > 0; n-- {
+		if t := c.queue.assignedTo[chunkRef{engineKind: p.last.engineKind, hash: p.hashes[n-1]}]; t != nil {
 			return t, n
 		}
 	}

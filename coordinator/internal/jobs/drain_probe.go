@@ -82,18 +82,18 @@ func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 	}
 	var heads, longer []plan.Prompt
 	for _, p := range prefixes {
-		l := &load{prefix: p}
+		resolved := &resolvedPrefix{prefix: p}
 		var known bool
-		l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash) // the earliest of the server's chunks
+		resolved.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash) // the earliest of the server's chunks
 		if known {
-			l.tokens, known = d.tokenIDs(l.hashes)
+			resolved.tokens, known = d.tokenIDs(resolved.hashes)
 		}
 		if !known {
 			continue
 		}
-		heads = append(heads, l.request(1))
-		if len(l.hashes) > 1 {
-			longer = append(longer, l.request(len(l.hashes)))
+		heads = append(heads, resolved.request(1))
+		if len(resolved.hashes) > 1 {
+			longer = append(longer, resolved.request(len(resolved.hashes)))
 		}
 		if len(heads) == promptsPerProbe {
 			break
@@ -129,7 +129,7 @@ func (d *drain) probe(t *plan.Task, server directory.Server, prefixes []*prefix)
 // heldParts returns requests for the first few prefixes whose beginning a server has in L1.
 func (d *drain) heldParts(server string, prefixes []*prefix) (requests []plan.Prompt) {
 	for _, p := range prefixes {
-		if request, held := d.heldPart(server, &load{prefix: p}); held {
+		if request, held := d.heldPart(server, p); held {
 			requests = append(requests, request)
 			if len(requests) == promptsPerProbe {
 				break

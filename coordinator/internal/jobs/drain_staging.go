@@ -45,6 +45,18 @@ type stagedChunk struct {
 	loads int          // the running loads whose prefix contains the chunk
 }
 
+// loadStaging is the state of one load's staging.
+type loadStaging struct {
+	// obstacle is the reason why the drained server cannot read its L2. The load then takes only what is in L1.
+	obstacle string
+	// isUsed is true if the load stages its prefix. It then holds references in the stagingArea until isReleased.
+	isUsed, isReleased bool
+	// keys holds the keys to delete once the references are released.
+	keys []chunks.Key
+	// fellShort is true if the drained server's own prefetch has missed chunks, so the target is not to blame.
+	fellShort bool
+}
+
 // stagingObstacle returns the reason why the drained server cannot stage a prefix that needs it, or "". A missing
 // engine is asked for again while the drain makes progress otherwise.
 func (c *copier) stagingObstacle(p *prefix) (reason string) {
@@ -78,7 +90,7 @@ func (c *copier) handleStagingFailure(l *load, err error) {
 func (c *copier) addStaged(l *load) {
 	table := c.Directory.Chunks()
 	engines := table.EnginesIn(l.last.Space)
-	l.isStaged = true
+	l.staging.isUsed = true
 	for _, hash := range l.hashes {
 		ref := chunkRef{engineKind: l.last.engineKind, hash: hash}
 		if c.staging.chunks[ref] == nil {
@@ -106,18 +118,18 @@ func keysMissingInL1(table *chunks.Table, engines [][]chunks.RankSet, server str
 
 // releaseStaged drops a load's references, and returns the staged keys that no other load uses. It is idempotent.
 func (c *copier) releaseStaged(l *load) []chunks.Key {
-	if !l.isStaged || l.released {
-		return l.stagedKeys
+	if !l.staging.isUsed || l.staging.isReleased {
+		return l.staging.keys
 	}
-	l.released = true
+	l.staging.isReleased = true
 	for _, hash := range l.hashes {
 		staged := c.staging.chunks[chunkRef{engineKind: l.last.engineKind, hash: hash}]
 		staged.loads--
 		if staged.loads == 0 {
-			l.stagedKeys = append(l.stagedKeys, staged.keys...)
+			l.staging.keys = append(l.staging.keys, staged.keys...)
 		}
 	}
-	return l.stagedKeys
+	return l.staging.keys
 }
 
 // unstage deletes what a finished load has staged.
@@ -137,7 +149,7 @@ func (c *copier) unstageAbandoned(t *plan.Task) {
 	var staged []chunks.Key
 	var source directory.Server
 	for _, l := range c.queue.running {
-		if l.isStaged {
+		if l.staging.isUsed {
 			staged, source = append(staged, c.releaseStaged(l)...), l.source
 		}
 	}
