@@ -30,17 +30,17 @@ func (c *Command) caveats(has plugins) (warnings []string) {
 	source := c.Source.Instance
 	switch c.Kind {
 	case registry.CommandClear:
-		if !has.sourceIsCurrent && c.Source.Location == cpuBackend {
+		if !has.sourceReleasesPins && c.Source.Location == cpuBackend {
 			bug("if a request reaches instance %q during a clear, LMCache can store wrong KV data for it, which "+
 				"corrupts later answers. Clear only engines that get no requests", source)
 		}
 	case registry.CommandPin:
-		if !has.sourceIsCurrent {
+		if !has.sourceReleasesPins {
 			bug("from LMCache 0.5.7, a pin lasts until instance %q restarts. An engine whose cache is full of pins "+
 				"stops caching, or hangs if it has a disk", source)
 		}
 	case registry.CommandCompress:
-		if !has.sourceIsCurrent {
+		if !has.sourceReleasesPins {
 			bug("compression destroys the values of an FP8 cache")
 		}
 		if !has.source {

@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// An engine with the current plugin keeps the clock of its own pins, and limits them. On any other engine, a pin is
+// From version 0.11, the plugin keeps the clock of its engine's pins, and limits them. On any other engine, a pin is
 // permanent, so the executor marks its chunks, and status reports a cache that pins have filled.
 
 // endsPin reports whether the command is an unpin, or a pin with a TTL.

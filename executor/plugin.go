@@ -120,15 +120,17 @@ func isRepaired(location string) bool { return location == cpuBackend || locatio
 // plugins says what the plugin repairs on all ranks of a command's engines. The zero value is nothing.
 type plugins struct {
 	source, dest bool
-	// sourceIsCurrent is false for the plugin of 0.10.0, which repairs neither pins nor clears, and compresses FP8.
-	sourceIsCurrent bool
+	// sourceReleasesPins is true from version 0.11 of the plugin, which also made clears safe and stopped compressing
+	// FP8 caches.
+	sourceReleasesPins bool
 }
 
 func pluginsOf(c *Command, tasks []task) plugins {
-	p := plugins{source: isRepaired(c.Source.Location), dest: true, sourceIsCurrent: isRepaired(c.Source.Location)}
+	repaired := isRepaired(c.Source.Location)
+	p := plugins{source: repaired, dest: true, sourceReleasesPins: repaired}
 	for _, t := range tasks {
 		p.source, p.dest = p.source && t.source.Plugin, p.dest && t.partner.Plugin
-		p.sourceIsCurrent = p.sourceIsCurrent && t.source.ReleasesPins
+		p.sourceReleasesPins = p.sourceReleasesPins && t.source.ReleasesPins
 	}
 	return p
 }
