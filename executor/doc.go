@@ -26,5 +26,8 @@
 // A health check is not an event. It changes nothing, and monitoring repeats it so often
 // that it would fill the log.
 //
+// The files named unmodified_*.go work around bugs in LMCache that the engine plugin repairs. Skip
+// them on a first reading.
+//
 // Concurrency: all methods may be called from any goroutine.
 package executor

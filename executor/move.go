@@ -3,9 +3,11 @@ package executor
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -41,8 +43,9 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 		from = cpuBackend
 	}
 	op.addCaveats()
-	marks, err := op.markMoved(transfers, facts, from)
-	if err != nil {
+	marks := op.markMoved(transfers, facts, from)
+	// The limit on marks does not stop a move.
+	if err := op.begin(); err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) {
 		return op.failUnrecorded(err)
 	}
 	var results []workerResult
@@ -129,6 +132,12 @@ func (op *operation) transfer(ctx context.Context, transfers []rankTransfer, fro
 		}
 		return op.send(ctx, t.task)
 	})
+}
+
+// mayHaveTransferred reports whether a worker may have begun a transfer. Even one that fails keeps its memory.
+func mayHaveTransferred(r workerResult) bool {
+	hasFailedAfterSending := r.cause != "" && r.cause != CauseUnreachable
+	return r.NumTokens > 0 || hasFailedAfterSending
 }
 
 // completeMove waits for the destination to report a successful transfer, and then deletes the source's chunks if that

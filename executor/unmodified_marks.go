@@ -1,9 +1,6 @@
 package executor
 
 import (
-	"errors"
-
-	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -22,9 +19,9 @@ type movedChunks struct {
 	spent    []registry.Key // already marked, but not exempt; see spentMarks
 }
 
-// markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it, and calls
-// begin. It returns an error if this replica may no longer be the leader. The limit on marks does not stop a move.
-func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from string) (marks []movedChunks, _ error) {
+// markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it. The marks
+// are committed by begin.
+func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from string) (marks []movedChunks) {
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
 		chunks := transfers[task].chunks
 		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
@@ -57,10 +54,7 @@ func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from s
 			mark(i, t.partner, t.onDest)
 		}
 	}
-	if err := op.begin(); err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) {
-		return nil, err
-	}
-	return marks, nil
+	return marks
 }
 
 // correctMovedMarks makes the marks agree with the responses to the transfer. Where the outcome is unknown, they stay.
@@ -106,10 +100,4 @@ func (op *operation) noteSpentMarks() {
 			op.executor.spent.add(cpu, op.registry().Marked(cpu, registry.MarkMoved, op.held(cpu, deleted)))
 		}
 	}
-}
-
-// mayHaveTransferred reports whether a worker may have begun a transfer. Even one that fails keeps its memory.
-func mayHaveTransferred(r workerResult) bool {
-	hasFailedAfterSending := r.cause != "" && r.cause != CauseUnreachable
-	return r.NumTokens > 0 || hasFailedAfterSending
 }

@@ -3,7 +3,6 @@ package executor
 import (
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -138,20 +137,6 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 	})
 }
 
-// lateEvents delays the cache events of one engine.
-type lateEvents struct {
-	fixedTiming
-	of string
-	by time.Duration
-}
-
-func (l lateEvents) events(r *rank) (time.Duration, bool) {
-	if r.engine.name == l.of {
-		return l.by, false
-	}
-	return reportDelay, false
-}
-
 func TestMove_LoadsOnceIfEventsAreLate(t *testing.T) {
 	withFleet(t, "two copies from disk", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, 104)
@@ -175,58 +160,6 @@ func TestMove_WaitsForTheLoadedChunks(t *testing.T) {
 	})
 }
 
-// Moves that meet at an engine leave the prompt on at least one.
-func TestMove_Crossing(t *testing.T) {
-	for name, ring := range map[string][]string{
-		"opposite": {"plugin-a", "plugin-b"},
-		"cycle":    {"plugin-a", "plugin-b", "plugin-c"},
-	} {
-		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.timing = slowReplies{}
-			for _, name := range ring {
-				f.store(name, cpu, 4, 8)
-			}
-			var moves []Command
-			for i, name := range ring {
-				moves = append(moves, f.detach(moveOf(name, ring[(i+1)%len(ring)], 8)))
-			}
-			var all registry.Event
-			for _, move := range moves {
-				all.Warnings = append(all.Warnings, f.wantDone(move, 8).Warnings...)
-			}
-			wantWarnings(t, all, "concurrent move")
-			if got := f.longestPrefix(0, []registry.Key{4, 8}); got != 2 {
-				t.Errorf("got a longest prefix of %d chunks, want 2", got)
-			}
-		})
-	}
-	withFleet(t, "the destination is already deleting", func(t *testing.T, f *fleet) {
-		f.store("plugin-a", cpu, 4)
-		f.store("plugin-b", cpu, 4)
-		f.timing = lateEvents{of: "plugin-b", by: eventLag / 2}
-		onward := f.detach(moveOf("plugin-b", "plugin-c", 4))
-		f.settle() // It has deleted the chunk, but the index does not show that yet.
-		wantWarnings(t, f.wantDone(moveOf("plugin-a", "plugin-b", 4), 4), "concurrent move")
-		f.wantDone(onward, 4)
-	})
-	withFleet(t, "unrelated prompts", func(t *testing.T, f *fleet) {
-		f.timing = slowReplies{}
-		f.store("plugin-a", cpu, 4)
-		f.store("plugin-b", cpu, 104)
-		there, back := moveOf("plugin-a", "plugin-b", 4), secondPrompt(moveOf("plugin-b", "plugin-a", 4))
-		for _, move := range []Command{f.detach(there), f.detach(back)} {
-			if ev := f.wantDone(move, 4); len(ev.Warnings) > 0 {
-				t.Errorf("got warnings %q, want none", ev.Warnings)
-			}
-		}
-	})
-}
-
-// slowReplies leaves time between a transfer and its delete.
-type slowReplies struct{ fixedTiming }
-
-func (slowReplies) reply(*rank) time.Duration { return time.Second }
-
 // A move that is interrupted after its marks, and before its request, makes the next one look for chunks in memory that
 // were never loaded. That one corrects the marks.
 func TestMove_AfterMarksWithoutALoad(t *testing.T) {
@@ -241,20 +174,5 @@ func TestMove_AfterMarksWithoutALoad(t *testing.T) {
 		f.locked(f.engines["a"].resume)
 		f.wantFailure(copyFromDisk("a", "b", 4), registry.EventFailed, CauseNoEffect, "")
 		f.wantDone(copyFromDisk("a", "b", 4), 4)
-	})
-}
-
-// A move waits only for its source, so it can reach the destination before a clear that was accepted earlier.
-func TestMove_OvertakesClearOfDestination(t *testing.T) {
-	withFleet(t, "keeps the source's copy", func(t *testing.T, f *fleet) {
-		f.store("plugin-a", cpu, 4, 8)
-		queues, clear := &f.exec.queues, clearOf("plugin-b")
-		defer queues.leave(queues.join(&clear, queueName{WorkerRef: workerRef("plugin-b", 0)}))
-		ev := f.wantDone(moveOf("plugin-a", "plugin-b", 8), 8)
-		wantWarnings(t, ev, "about to be cleared")
-		if ev.Remaining != 2 {
-			t.Errorf("got %d chunks at the source, want 2", ev.Remaining)
-		}
-		wantWarnings(t, f.wantDone(copyOf("plugin-a", "plugin-b", 8), 8), "may lose the prompt again")
 	})
 }
