@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// kvctrld must be built on these packages, even where a replacement would be faster.
+// kvctrld must be built on these packages.
 func TestBinaryUsesRequiredPackages(t *testing.T) {
 	used := packagesUsedBy(t, "cmd/kvctrld")
 	for _, required := range []string{
