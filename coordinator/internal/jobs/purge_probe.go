@@ -22,13 +22,13 @@ func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, st
 		return !isSilent || stream.Covers(since) || p.hasGap(s.ID) || status.ResidentKeys == 0 || status.BufferOnly
 	})
 	prompts := p.probePrompts(silent)
-	loads := p.probeLoads(silent, prompts)
+	fallbacks := p.fallbackPrompts(silent, prompts)
 	silent = slices.DeleteFunc(silent, func(s directory.Server) bool {
-		return prompts[s.ID] == nil && loads[s.ID] == nil
+		return prompts[s.ID] == nil && fallbacks[s.ID] == nil
 	})
 	plan.ForEach(t, silent, maxConcurrentServers, func(t *plan.Task, server directory.Server) {
 		if prompts[server.ID] == nil {
-			p.probeByLoading(t, server, loads[server.ID])
+			p.probeWithFallbacks(t, server, fallbacks[server.ID])
 		} else if p.streams.probeServer(t, server, prompts[server.ID]) == probeFoundNothing {
 			p.lostDeletes[server.ID] = true
 		}
