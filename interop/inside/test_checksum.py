@@ -16,7 +16,7 @@ SMALL_PIECES = mock.patch.object(_checksum, "PIECE_BYTES", 1 << 16)
 
 
 def checksum(*tensors):
-    value, is_complete = _checksum.of_model(SimpleNamespace(parameters=lambda: tensors, named_buffers=lambda: []))
+    value, is_complete = _checksum.of_model(SimpleNamespace(parameters=lambda: tensors, named_buffers=list, modules=list))
     assert is_complete
     return value
 
@@ -78,5 +78,6 @@ class ChecksumTest(unittest.TestCase):
             self.assertLessEqual(max(event.cpu_memory_usage for event in profile.events()), _checksum.PIECE_BYTES, name)
 
     def test_reports_a_tensor_that_it_cannot_read(self):
-        model = SimpleNamespace(parameters=lambda: [torch.ones(4), torch.ones(4, device="meta")], named_buffers=lambda: [])
-        self.assertFalse(_checksum.of_model(model)[1])
+        model = SimpleNamespace(parameters=lambda: [torch.ones(4), torch.ones(4, device="meta")], named_buffers=list, modules=list)
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.assertFalse(_checksum.of_model(model)[1])

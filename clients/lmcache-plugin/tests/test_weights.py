@@ -20,28 +20,37 @@ FILES = {  # by name, repository and revision
 
 
 def settings(cache_dtype: str = "auto", has_long_rope: bool = False, **changes: object) -> str:
-    model: dict[str, object] = {
-        "model": "org/model", "revision": "first", "dtype": "torch.bfloat16", "quantization": None, "hf_overrides": {}, "hf_config_path": None}
+    model: dict[str, object] = {"model": "org/model", "revision": "first", "dtype": "torch.bfloat16", "quantization": None,
+                                "quantization_config": None, "hf_overrides": {}, "hf_config_path": None, "multimodal_config": None}
     config = SimpleNamespace(model_config=SimpleNamespace(**model | changes), cache_config=SimpleNamespace(cache_dtype=cache_dtype))
     repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location))
     with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
         return _weights.digest_settings(cast(VllmConfig, config), has_long_rope)
 
 
+def media(**changes: object) -> str:
+    defaults: dict[str, object] = {"mm_processor_kwargs": None, "media_io_kwargs": {}, "video_pruning_rate": None, "video_pruning_method": "evs"}
+    return settings(multimodal_config=SimpleNamespace(**defaults | changes))
+
+
 def checksum(weight: bytes = b"w", k_scale: bytes = b"1", rope_table: bytes = b"r") -> str:
     """interop/inside/test_checksum.py tests it with real tensors."""
-    model = SimpleNamespace(parameters=lambda: [weight], named_buffers=lambda: [("attn._k_scale", k_scale), ("rope.cos_sin_cache", rope_table)])
+    model = SimpleNamespace(parameters=lambda: [weight], modules=list,
+                            named_buffers=lambda: [("attn._k_scale", k_scale), ("rope.cos_sin_cache", rope_table)])
     with mock.patch.object(_checksum, "_reduce", lambda tensor: [tensor]):
         return _checksum.of_model(cast(Model, model))[0]
 
 
 class IdentityTest(unittest.TestCase):
     def test_equal_settings(self) -> None:
-        self.assertEqual({settings(cache_dtype="bfloat16"), settings(revision="new readme"), settings(hf_overrides=None)}, {settings()})
+        self.assertEqual({settings(cache_dtype="bfloat16"), settings(revision="new readme"), settings(hf_overrides=None), media()},
+                         {settings()})
 
     def test_different_settings(self) -> None:
         digests = [settings(), settings(revision="new rope"), settings(hf_config_path="org/config"), settings(cache_dtype="fp8"),
                    settings(quantization="fp8"), settings(hf_overrides={"rope_theta": 1}), settings(has_long_rope=True),
+                   settings(quantization="fp8", quantization_config=SimpleNamespace(ignore=["attn"])), media(video_pruning_rate=0.5),
+                   media(mm_processor_kwargs={"max_pixels": 1}), media(media_io_kwargs={"video": {"num_frames": 1}}),
                    settings(model="org/mistral"), settings(model="org/mistral", revision="new rope")]
         self.assertEqual(len(set(digests)), len(digests))
 
@@ -60,6 +69,15 @@ class IdentityTest(unittest.TestCase):
 
         self.assertEqual({offloaded(b"w", b"this layer"), offloaded(b"w", b"another layer")}, {checksum(weight=b"w")})
         self.assertNotEqual(offloaded(b"x", b"w"), checksum(weight=b"w"))
+
+    def test_checksum_reads_wrapped_experts_but_does_not_vouch_for_them(self) -> None:
+        def of(data: bytes) -> tuple[str, bool]:
+            experts = SimpleNamespace(w13_weight=SimpleNamespace(storage=SimpleNamespace(data=data)))
+            with mock.patch.object(_checksum, "_reduce", lambda tensor: [tensor]):
+                return _checksum.of_model(cast(Model, SimpleNamespace(parameters=list, named_buffers=list, modules=lambda: [experts])))
+
+        self.assertNotEqual(of(b"old")[0], of(b"new")[0])
+        self.assertFalse(of(b"old")[1])
 
     def test_no_move_ends_before_the_weights_are_known(self) -> None:
         self.assertRaisesRegex(RuntimeError, "not finished starting", _weights.Weights().check, Identity("s", "checksum"))

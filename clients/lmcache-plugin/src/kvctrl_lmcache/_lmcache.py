@@ -315,7 +315,11 @@ class ParallelConfig(Protocol):
 class MediaConfig(Protocol):
     """MultiModalConfig."""
 
+    media_io_kwargs: Mapping[str, object]
     mm_processor_cache_gb: float
+    mm_processor_kwargs: Mapping[str, object] | None
+    video_pruning_method: str
+    video_pruning_rate: float | None
 
 
 class ModelConfig(Protocol):
@@ -324,6 +328,7 @@ class ModelConfig(Protocol):
     architecture: str | None
     dtype: dtype
     quantization: str | None
+    quantization_config: object
     hf_config_path: str | None
     hf_overrides: object
     is_attention_free: bool

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -12,20 +13,27 @@ from .._lmcache import Model
 if TYPE_CHECKING:
     from torch import Tensor
 
-CACHE_SCALES = "._k_scale", "._v_scale"  # An FP8 cache is read with these. They come from the checkpoint, but are not parameters.
+# These buffers come from the checkpoint, such as the scales of an FP8 cache. Others can change while the engine runs.
+LOADED_BUFFERS = "k_scale", "v_scale", ".layer_scalar", ".e_score_correction_bias", ".expert_bias", ".router_bias"
+EXPERT_WEIGHTS = "w13_weight", "w2_weight"
 PIECE_BYTES = 16 << 20  # the most that is copied at once, if a weight has gaps in its memory
 WORD_BYTES = 8
 ROW_WORDS = 2039  # a prime, so that the rows do not line up with those of a matrix
 
+_logger = logging.getLogger(__package__)
+
 
 def of_model(model: Model) -> tuple[str, bool]:
     """Returns the checksum, and whether it covers all weights."""
-    checksum, is_complete = hashlib.sha256(), True
-    for tensor in _tensors(model):
+    wrapped = _wrapped_experts(model)
+    checksum, is_complete = hashlib.sha256(), not wrapped
+    for tensor in *_tensors(model), *wrapped:
         try:
             for part in _reduce(tensor):
                 checksum.update(part)
-        except (RuntimeError, TypeError, AssertionError):  # Some quantized tensors cannot be viewed as bytes.
+        except (RuntimeError, TypeError, AssertionError, AttributeError) as error:  # Some quantized tensors cannot be viewed as bytes.
+            if is_complete:
+                _logger.warning("kvctrl-lmcache cannot read all weights, so a pause or a sleep empties the cache: %r", error)
             is_complete = False
     return checksum.hexdigest(), is_complete
 
@@ -33,7 +41,13 @@ def of_model(model: Model) -> tuple[str, bool]:
 def _tensors(model: Model) -> list[Tensor]:
     offloaded = _offloaded_parameters()
     parameters = (offloaded.get(id(parameter), parameter) for parameter in model.parameters())
-    return [*parameters, *(buffer for name, buffer in model.named_buffers() if name.endswith(CACHE_SCALES))]
+    return [*parameters, *(buffer for name, buffer in model.named_buffers() if name.endswith(LOADED_BUFFERS))]
+
+
+def _wrapped_experts(model: Model) -> list[Tensor]:
+    """With Triton's MXFP4 kernels, as for gpt-oss, objects of that library replace the experts' parameters. Their scales are elsewhere."""
+    wrappers = (vars(module)[name] for module in model.modules() for name in EXPERT_WEIGHTS if vars(module).get(name) is not None)
+    return [getattr(getattr(wrapper, "storage", None), "data", wrapper) for wrapper in wrappers]
 
 
 def _offloaded_parameters() -> dict[int, Tensor]:

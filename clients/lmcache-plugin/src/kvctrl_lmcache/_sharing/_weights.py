@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 from weakref import WeakKeyDictionary
 
-from .._lmcache import CPUBackend, Model, ParallelConfig, VllmConfig
+from .._lmcache import CPUBackend, MediaConfig, Model, ParallelConfig, VllmConfig
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Identity:
     def explain_difference(self, source: Identity) -> str:
         if self.settings != source.settings:
             return ("it runs the same model path with other settings than the source; give both engines the same config.json, "
-                    "--hf-overrides, quantization and data types")
+                    "--hf-overrides, quantization, data types and options for media")
         if self.division != source.division:
             return ("the engines divide the weights differently, so they cannot compare them: "
                     f"it has {self.division}, and the source {source.division}")
@@ -92,7 +92,18 @@ def digest_settings(config: VllmConfig, has_long_rope: bool) -> str:
     model = config.model_config
     dtype = str(model.dtype).removeprefix("torch.")
     cache_dtype = {"auto": dtype, "fp8": "fp8_e4m3"}.get(config.cache_config.cache_dtype, config.cache_config.cache_dtype)
-    return digest([dtype, cache_dtype, model.quantization, model.hf_overrides or {}, read_model_config(config), has_long_rope])
+    quantization = model.quantization, repr(model.quantization_config)  # The second selects what is quantized at the start.
+    return digest([dtype, cache_dtype, quantization, model.hf_overrides or {}, read_model_config(config), has_long_rope,
+                   _media_settings(model.multimodal_config)])
+
+
+def _media_settings(media: MediaConfig | None) -> object:
+    """An image's ID covers the options of its request, but not those of the engine, such as max_pixels."""
+    if media is None:
+        return None
+    pruning = (media.video_pruning_rate, media.video_pruning_method) if media.video_pruning_rate else None
+    settings = media.mm_processor_kwargs or None, media.media_io_kwargs or None, pruning
+    return settings if any(settings) else None
 
 
 def read_model_config(config: VllmConfig) -> object:
