@@ -113,7 +113,7 @@ class ModelsTest:
         _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
         self._check_hits(with_flag, lambda _: fixture.wait_index_current(), has_states=True)
         self._check_eviction(with_flag, cached=HIT)  # from the server's disk
-        _verify(fixture.kvctrld, with_flag).expect(PASSED, details=("normal for a hybrid model",))
+        _verify(fixture.kvctrld, with_flag).expect(PASSED, details=("for a hybrid model",))
 
     def _check_pair(self, source: Engine, destination: Engine, tolerance: float = TOLERANCE) -> None:
         """Checks hits, evictions, a move and kvctrld verify, and stops both engines. The source has no disk."""

@@ -14,7 +14,8 @@ const pluginSource = "../../../clients/lmcache-plugin/src/kvctrl_lmcache"
 // The plugin raises every phrase, and exactly the statements that do so follow a comment that warns against rewording.
 func TestPhrases_AreRaisedByThePlugin(t *testing.T) {
 	const warning = "# kvctrl matches "
-	phrases := []string{PhraseNoRoom, PhraseTransferUnfinished, PhrasePeerSilent, PhraseClearUnfinished, PhraseIncompatible}
+	phrases := []string{PhraseNoRoom, PhraseTransferUnfinished, PhrasePeerSilent, PhraseClearUnfinished,
+		PhraseIncompatible}
 	files, err := filepath.Glob(filepath.Join(pluginSource, "*", "*.py"))
 	if err != nil {
 		t.Fatal(err)

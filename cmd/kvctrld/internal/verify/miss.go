@@ -22,7 +22,8 @@ var (
 
 const (
 	registrationAdvice = "Check that the engine runs with enable_controller, that its controller_pull_url and " +
-		"controller_reply_url lead to this cluster, and that its log does not mention \"degraded mode\"."
+		"controller_reply_url lead to this cluster, and that its log mentions neither a failed " +
+		"registration nor \"degraded mode\"."
 	hashAdvice = "Set PYTHONHASHSEED=0 on all engines, or add this engine's seed to the replicas' --hash-seeds. " +
 		"Without that variable, each vLLM process picks a random seed."
 	capacityAdvice = "Check that the cache has room for a few dozen chunks, and that kvctrld status reports no " +

@@ -120,7 +120,7 @@ func (h partialHits) check() Check {
 		check.Detail += "; too few hits continued vLLM's own cache, which may be off"
 	case rest:
 		check = h.rest.check()
-		check.Detail += "; a prompt's beginning alone misses, as is normal for a hybrid model"
+		check.Detail += "; a prompt's beginning alone misses, which is normal only for a hybrid model"
 	default:
 		check = skip("LMCache serves whole prompts, but too few of their halves, as with min_retrieve_tokens").
 			check(partialCheck)
