@@ -60,9 +60,10 @@ class BusyTest:
 
     def run_with_two_ranks(self) -> None:
         loads = LoadTest(self._fixture, self._outputs)
-        self._run(loads.failed_load_on_one_rank, loads.abort_while_waiting, self.move_with_waiting_request, self.copies,
-                  ClearTest(self._fixture, self._outputs, ranks=2).clear_of_one_tenants_prompt,
-                  CrowdTest(self._fixture, self._outputs, self._seed).clears_among_requests, self.caches_keep_their_size)
+        self._run(ClearTest(self._fixture, self._outputs, ranks=2).clear_of_one_tenants_prompt,
+                  CrowdTest(self._fixture, self._outputs, self._seed).clears_among_requests,
+                  loads.failed_load_on_one_rank, loads.abort_while_waiting, self.move_with_waiting_request, self.copies,
+                  self.caches_keep_their_size)
         loads.without("shared_failures", loads.failed_load_on_one_rank, "wrong output")
 
     def caches_keep_their_size(self) -> None:
