@@ -15,6 +15,8 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
+LARGE_DISK_CHUNKS = 20_000 if os.environ.get("LONG_TESTS") == "1" else 2_000
+
 
 def whole_caches(**results: Any) -> dict[str, Any]:
     return {**results, "room": [CACHE_CHUNKS, CACHE_CHUNKS]}
@@ -140,7 +142,8 @@ def _(f: PluginFixture) -> Any:
     finish = f.second.admit(prompt)
     _, response = f.controller.endpoint.request("POST", "/clear", {"instance_id": "inst1", "location": CPU, "tokens": list(range(*prompt))})
     results = {"cleared": [response["num_tokens"] // CHUNK, f.command("/clear", f.second, prompt, DISK)], "remaining": response["remaining_chunks"],
-               "warned": DISK in response["warnings"][-1], "files": f.second.files(prompt), "other": [f.second.verify(*other), len(f.second.files(other))]}
+               "warned": DISK in response["warnings"][-1], "files": f.second.files(prompt),
+               "other": [f.second.verify(*other), len(f.second.files(other))]}
     f.refill(f.second)
     results.update(waiting=finish(), left=f.second.request(prompt))
     f.command("/unpin", f.second, beginning)
@@ -164,12 +167,12 @@ def _(f: PluginFixture) -> Any:
                        waiting=waiting, unmodified=f.clear_disk(f.unmodified)["code"])
 
 
-@step("clear-large-disk", "clear 20,000 chunks from a slow disk with too short a deadline, and then again",
+@step("clear-large-disk", f"clear {LARGE_DISK_CHUNKS:,} chunks from a slow disk with too short a deadline, and then again",
       whole_caches(first="partial", heartbeats=True, files=0, indexed=0))
 def _(f: PluginFixture) -> Any:
     f.new_prompt(f.second, 1)
-    f.second.fill_disk(20_000)
-    wait_until("the disk is indexed", lambda: f.indexed_on_disk(f.second) > 20_000)
+    f.second.fill_disk(LARGE_DISK_CHUNKS)
+    wait_until("the disk is indexed", lambda: f.indexed_on_disk(f.second) > LARGE_DISK_CHUNKS)
     with f.second.state("slow_disk"):
         before = f.second.heartbeats_answered()
         first = f.clear_disk(f.second, timeout="8s")

@@ -134,11 +134,11 @@ def slow_moves(request: Request, on: bool) -> None:
 
 @cache_api.router.post("/interop/slow_disk")
 def slow_disk(request: Request, on: bool) -> None:
-    """Makes the removal of a file take a millisecond, as that of a large one does."""
+    """Makes the removal of a file take 5 ms, as that of a large one does."""
     disk = request.app.state.lmcache_adapter.lmcache_engine.storage_manager.storage_backends["LocalDiskBackend"]
 
     def remove(*args: Any, **kwargs: Any) -> Any:
-        time.sleep(0.001)
+        time.sleep(0.005)
         return type(disk).remove(disk, *args, **kwargs)
 
     if on:

@@ -80,7 +80,8 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
 
     def contents(self) -> tuple[str, str]:
         """Returns the chunks in memory and on disk."""
-        self.assertEqual((sorted(os.listdir(self.disk.directory)), self.disk.current_cache_size), (sorted(self.disk.dict), len(self.disk.dict) * PAGE_BYTES))
+        self.assertEqual(sorted(os.listdir(self.disk.directory)), sorted(self.disk.dict))
+        self.assertEqual(self.disk.current_cache_size, len(self.disk.dict) * PAGE_BYTES)
         return "".join(self.memory.hot_cache), "".join(self.disk.dict)
 
     async def test_removes_a_prompt_from_one_location(self) -> None:
