@@ -173,6 +173,9 @@ func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
 				wantRefusal(t, err, codePluginRequired)
 			}
 		}
+		f.store("a", cpu, 4)
+		_, err := f.do(onDisk(clearOf("a")))
+		wantRefusal(t, err, string(CauseNoLocation))
 		if len(f.requests) > 0 {
 			t.Errorf("got %d requests, want none", len(f.requests))
 		}

@@ -146,18 +146,24 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 	if f.State != registry.EventDone || f.NumTokens != 0 || c.All {
 		return
 	}
+	if detail := c.explainUnknownLocation(e.opts.Registry().Workers(c.Source.Instance)); detail != "" {
+		f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseNoLocation), detail
+	}
+}
+
+// explainUnknownLocation returns "" unless the workers have reported only other locations than the command's.
+func (c *Command) explainUnknownLocation(workers []registry.WorkerInfo) string {
 	var has []string
-	for _, w := range e.opts.Registry().Workers(c.Source.Instance) {
+	for _, w := range workers {
 		for _, l := range w.Locations {
 			has = append(has, fmt.Sprintf("%q", l.Location))
 		}
 	}
 	if len(has) == 0 || slices.Contains(has, fmt.Sprintf("%q", c.Source.Location)) {
-		return
+		return ""
 	}
 	slices.Sort(has)
-	f.State, f.Cause = registry.EventFailed, string(CauseNoLocation)
-	f.Detail = fmt.Sprintf("%s: no worker of instance %q stores anything in location %q; it has %s",
+	return fmt.Sprintf("%s: no worker of instance %q stores anything in location %q; it has %s",
 		c.Kind, c.Source.Instance, c.Source.Location, strings.Join(slices.Compact(has), ", "))
 }
 

@@ -71,11 +71,14 @@ func (c *Command) checkClears(reg *registry.Registry, workers []registry.WorkerI
 	if err := c.CheckLevel(reg); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.PluginProtocol < pluginwire.Clears }) {
-		return planErrorf(codePluginRequired, "nothing was cleared: instance %q can clear neither a single prompt nor "+
-			"its disk; install version 0.14 or later of %s, and restart it", c.Source.Instance, pluginName)
+	if !slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.PluginProtocol < pluginwire.Clears }) {
+		return nil
 	}
-	return nil
+	if detail := c.explainUnknownLocation(workers); detail != "" && c.clearsLocation() { // The plugin would not help.
+		return planErrorf(string(CauseNoLocation), "%s", detail)
+	}
+	return planErrorf(codePluginRequired, "nothing was cleared: instance %q can clear neither a single prompt nor "+
+		"its disk; install version 0.14 or later of %s, and restart it", c.Source.Instance, pluginName)
 }
 
 func (c *Command) checkReleasesPins(reg *registry.Registry, workers []registry.WorkerInfo) error {

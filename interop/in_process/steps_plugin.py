@@ -152,7 +152,7 @@ def _(f: PluginFixture) -> Any:
 
 
 @step("clear-disk", "clear a disk on which one prompt is pinned and a request waits for another; release both, and clear it again",
-      whole_caches(remaining=3, files=[3, 0], indexed=[3, 0], waiting=exact(2), unmodified="plugin_required"))
+      whole_caches(remaining=3, files=[3, 0], indexed=[3, 0], waiting=exact(2)))
 def _(f: PluginFixture) -> Any:
     pinned, awaited = f.new_prompt(f.second, 1), f.new_prompt(f.second, 2)
     f.new_prompt(f.second, 4)
@@ -164,7 +164,7 @@ def _(f: PluginFixture) -> Any:
     f.command("/unpin", f.second, pinned, DISK)
     f.clear_disk(f.second)
     return f.with_room(remaining=remaining, files=[*files, len(os.listdir(f.second.disk_path))], indexed=[*indexed, f.indexed_on_disk(f.second)],
-                       waiting=waiting, unmodified=f.clear_disk(f.unmodified)["code"])
+                       waiting=waiting)
 
 
 @step("clear-large-disk", f"clear {LARGE_DISK_CHUNKS:,} chunks from a slow disk with too short a deadline, and then again",

@@ -114,9 +114,9 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (6, ("abcdef", "")))
 
     async def test_waits_for_a_chunk_that_is_being_written(self) -> None:
-        for clear in lambda: self.clear("g", DISK), lambda: _clearing.clear_disk(self.engine, FOREVER):
+        for clear in self.clear("g", DISK), _clearing.clear_disk(self.engine, FOREVER):
             self.disk.disk_worker.put_tasks.append("g")
-            clearing = asyncio.ensure_future(clear())
+            clearing = asyncio.ensure_future(clear)
             await asyncio.sleep(0)
             self.disk.write("g")
             self.disk.disk_worker.put_tasks.clear()

@@ -59,7 +59,8 @@ def _clear_memory(cpu: CPUBackend, keys: list[Key]) -> list[Key]:
 async def _clear_files(disk: DiskBackend, keys: list[Key], seconds: float) -> Mapping[Key, int]:
     """Returns the number of tokens of each chunk that it has removed. It waits for those that are still being written."""
     deadline, turn_end = time.monotonic() + seconds, 0.0
-    writing, removed = set(disk.disk_worker.put_tasks.copy()), {}
+    writing = set(disk.disk_worker.put_tasks.copy())
+    removed: dict[Key, int] = {}
     for key in keys:
         while key in writing and key in disk.disk_worker.put_tasks and time.monotonic() < deadline:
             await asyncio.sleep(_cpu.POLL_SECONDS)

@@ -7,6 +7,7 @@ module would ignore the tokens, and empty the whole location.
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
@@ -18,7 +19,8 @@ from .._lmcache import DISK, Engine, Worker
 CLEAR = ";clear"
 
 
-class _Header(msgspec.Struct):
+@dataclass
+class _Header:
     """The fields that tell a clear from other commands."""
 
     type: str
