@@ -31,10 +31,12 @@ from in_process import (
     steps_repair,
     steps_scaling,
     steps_soak,
+    steps_starts,
     steps_transfers,
 )
 from in_process.fixture_plugin import PLUGIN_RELEASES, PluginFixture
 from in_process.fixture_scaling import ScalingFixture
+from in_process.fixture_starts import StartsFixture
 from in_process.stand import Stand
 from in_process.stand_cluster import ClusterStand
 from in_process.stand_repair import RepairStand
@@ -76,7 +78,7 @@ ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
-         "plugin": steps_plugin.STEPS, "scaling": steps_scaling.STEPS, "networks": steps_networks.STEPS,
+         "plugin": steps_plugin.STEPS, "scaling": steps_scaling.STEPS, "networks": steps_networks.STEPS, "starts": steps_starts.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
@@ -85,13 +87,13 @@ STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEP
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("scaling",), ("networks",),
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("scaling",), ("networks",), ("starts",),
           ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
           ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
               "purges", *RESTARTS}
-NEED_THE_PLUGIN = {"plugin", "scaling", "networks"}
-BEHIND_THE_FRONT = {"cluster", "soak"}
+NEED_THE_PLUGIN = {"plugin", "scaling", "networks", "starts"}
+BEHIND_THE_FRONT = {"cluster": ClusterStand, "soak": SoakStand, "starts": StartsFixture}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
           "coordinator": [name for name in STEPS if name in MP_SERVERS - {*LMCACHES, *ON_REQUEST}]}
@@ -163,7 +165,7 @@ def main():
             skip("MP SERVERS WITH VALKEY", why)
     if (args.only in ("storage-s3", "zones-s3") and not rclone) or (args.only, valkey) == ("storage-valkey", None):
         sys.exit(0 if optional else 3)
-    if BEHIND_THE_FRONT & set(names):
+    if BEHIND_THE_FRONT.keys() & names:
         try:
             haproxy = front.prepare()
         except CannotHave as why:
@@ -173,8 +175,7 @@ def main():
     def stand(name, home):
         profile = package.hash_profile()
         if name in BEHIND_THE_FRONT:
-            kind = ClusterStand if name == "cluster" else SoakStand
-            return kind(Cluster(binary, haproxy, profile, ports, home), package, ports)
+            return BEHIND_THE_FRONT[name](Cluster(binary, haproxy, profile, ports, home), package, ports)
         if name == "coordinator":
             return CoordinatorFixture(Coordinators(binary, ports, home), package, ports, rclone)
         if name == "lmcache-coordinator":
@@ -260,8 +261,9 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, transfers from disk and of compressed chunks, "
-                        "the engine plugin, autoscaling, engines on separate networks, MP servers with three coordinators, the same with "
-                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
+                        "the engine plugin, autoscaling, engines on separate networks, engines that start before the replicas, "
+                        "MP servers with three coordinators, the same with LMCache's, "
+                        "MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
                         "three replicas behind the front, or those with busy engines")
