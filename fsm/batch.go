@@ -12,8 +12,8 @@ const sessionSize = len(registry.SessionID{})
 const (
 	maxVarintLen = binary.MaxVarintLen64
 	// maxRecordOverhead is an upper bound on the size of a record and its new dictionary items, excluding names and
-	// keys: four varints, plus 19 bytes for the tag, lengths and indexes.
-	maxRecordOverhead = 6 * maxVarintLen
+	// keys: five varints, plus 20 bytes for the tag, flags, lengths and indexes.
+	maxRecordOverhead = 7 * maxVarintLen
 )
 
 // Batch builds one worker-batch entry: a sequence of worker messages. Instances, workers

@@ -97,7 +97,7 @@ func TestDecode_RejectsInvalidEntries(t *testing.T) {
 		{"worker index out of range", batch(0, 0, 1, 0, 0, 0), false, "worker 0 of 0"},
 		{"stream index out of range", batch(0, 0, 0, 1, recOps, 0, 0, 0), false, "stream 0 of 0"},
 		{"record tag 0", record(0, 0, 0), true, "record tag 0x00"},
-		{"record tag 9", record(9, 0, 0), true, "record tag 0x09"},
+		{"record tag 10", record(10, 0, 0), true, "record tag 0x0a"},
 		{"flag of a newer build", record(recDeregister|0x10, 0, 0), true, "record tag 0x13"},
 		{"keys exceed the entry", record(recOps, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7, 8, 9), false,
 			"2 keys of at least 8 bytes do not fit in the 9"},

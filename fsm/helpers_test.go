@@ -23,7 +23,7 @@ func fill(v reflect.Value, n *int) {
 	case reflect.Struct:
 		for i := range v.NumField() {
 			laterFields := []string{"Unverified", "Warnings", "Remaining", "Plugin", "ReleasesPins", "SeparatesScopes",
-				"PluginProtocol", "Options"}
+				"PluginProtocol", "RegistrationID", "Options"}
 			if slices.Contains(laterFields, v.Type().Field(i).Name) {
 				// A field of a later level must not advance the counter, or the values of older levels would change.
 				fill(v.Field(i), new(*n))

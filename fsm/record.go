@@ -22,6 +22,8 @@ const (
 	recRegisterScoped = 7
 	// recRegisterVersioned is recRegister followed by the protocol version of the worker's plugin.
 	recRegisterVersioned = 8
+	// recRegisterIdentified is recRegisterVersioned followed by the registration's ID.
+	recRegisterIdentified = 9
 )
 
 // recordCodec encodes or decodes the records of one worker batch in order. Its code methods decode if f.In is set,
@@ -60,7 +62,7 @@ func (x *recordCodec) decodeNext() any {
 		x.currentOps = registry.Ops{}
 		x.codeOps(&x.currentOps)
 		return &x.currentOps
-	case recRegister, recRegisterScoped, recRegisterVersioned:
+	case recRegister, recRegisterScoped, recRegisterVersioned, recRegisterIdentified:
 		g := registry.Registration{SeparatesScopes: tag&0x0f == recRegisterScoped}
 		x.codeRegister(tag&0x0f, &g)
 		return g
@@ -101,6 +103,8 @@ func (x *recordCodec) codeOps(o *registry.Ops) {
 // registrationKind returns the oldest kind of record that can hold a registration.
 func registrationKind(g registry.Registration) byte {
 	switch {
+	case g.ID != 0:
+		return recRegisterIdentified
 	case g.PluginProtocol != 0:
 		return recRegisterVersioned
 	case g.SeparatesScopes:
@@ -118,10 +122,14 @@ func (x *recordCodec) codeRegister(kind byte, g *registry.Registration) {
 	x.f.Name("ip", &g.IP)
 	x.f.Int(&g.Port)
 	x.f.NameIf(hasPeerURL, "peer url", &g.PeerInitURL)
-	if kind == recRegisterVersioned {
+	if kind >= recRegisterVersioned {
 		x.f.Flags(&g.SeparatesScopes)
 		x.f.Int(&g.PluginProtocol)
 		x.f.Require(g.PluginProtocol != 0, "registration of kind %d without a protocol version", kind)
+	}
+	if kind == recRegisterIdentified {
+		x.f.Int(&g.ID)
+		x.f.Require(g.ID != 0, "registration of kind %d without an ID", kind)
 	}
 }
 

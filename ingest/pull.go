@@ -190,5 +190,8 @@ func (s *Server) registration(m *lmcache.RegisterMsg, at registry.Micros) regist
 	if reg.Plugin && level >= registry.Level12 {
 		reg.PluginProtocol = m.Plugin
 	}
+	if reg.Plugin && level >= registry.Level13 {
+		reg.ID = m.RegistrationID
+	}
 	return reg
 }

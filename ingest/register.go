@@ -19,7 +19,8 @@ import (
 // register handles a registration, and responds once it is applied, so that the worker's following events find the
 // worker registered. A worker that gets no response within 30 s sends nothing more until its engine restarts, so
 // register responds even without a commit. The record then stays queued ahead of the worker's events. If the record is
-// lost, the first heartbeat registers the worker.
+// lost, the first heartbeat registers the worker. A worker that repeats its registration gets an error instead if this
+// replica knows that it cannot record it.
 //
 // A new cluster stays at Level1 until its leader has heard from all members, and cannot record the plugin before that.
 // Such a registration waits, because the worker may never send a heartbeat that corrects it.
@@ -34,11 +35,17 @@ func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 		defer cancel()
 		for mayBeNew() && backoff.Sleep(waiting, levelPollInterval) {
 		}
+		if repeats(m) && mayBeNew() && !s.hasCaughtUp() {
+			return &lmcache.ErrorMsg{Error: "RegisterMsg: the cluster has not formed yet"}
+		}
 		return s.registerNow(m, from, arrived, applied)(ctx)
 	}
 }
 
 const levelPollInterval = 50 * time.Millisecond
+
+// repeats reports whether a worker sends its registration again after an error.
+func repeats(m *lmcache.RegisterMsg) bool { return m.RegistrationID != 0 }
 
 // registerNow enqueues a registration, and returns the responder that waits for its outcome.
 func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, at registry.Micros, applied outcomeFuture) responder {
@@ -53,12 +60,14 @@ func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, at registry.Mi
 		if errors.Is(err, errTooLarge) {
 			return respondWith(&lmcache.ErrorMsg{Error: "RegisterMsg: instance_id, ip or peer_init_url is too long"})
 		}
-		return respondWith(ret)
+		applied.notify(outcome{Err: err})
 	}
 	return func(context.Context) lmcache.Message {
-		if o, _ := applied.wait(); o.Result.Register.Refused != "" {
-			// The worker logs a warning and continues without heartbeats.
+		switch o, _ := applied.wait(); {
+		case o.Result.Register.Refused != "": // An unmodified worker logs a warning and continues without heartbeats.
 			return &lmcache.ErrorMsg{Error: "RegisterMsg: " + o.Result.Register.Refused}
+		case o.Err != nil && repeats(m):
+			return &lmcache.ErrorMsg{Error: "RegisterMsg: " + o.Err.Error()}
 		}
 		return ret
 	}
@@ -86,8 +95,7 @@ func (s *Server) enqueueRegistration(reg registry.Registration, prio priority, n
 		case reg.ByHeartbeat:
 			log.Info("Registered instance-worker by its heartbeat because the worker was not in the registry", at...)
 		case r.Known:
-			log.Info("Registered instance-worker again: the worker's previous cache keys are dropped from the index",
-				at...)
+			log.Info("Registered instance-worker again: the keys of any earlier process are dropped", at...)
 		default:
 			log.Info("Registered instance-worker", at...)
 		}

@@ -205,6 +205,16 @@ func (s *Server) awaitCaughtUp(ctx context.Context) {
 	}
 }
 
+// hasCaughtUp reports whether the state has caught up after the start.
+func (s *Server) hasCaughtUp() bool {
+	select {
+	case <-s.opts.Whole:
+		return true
+	default:
+		return s.opts.Whole == nil
+	}
+}
+
 // awaitClusterTime blocks until the replica has cluster time or ctx ends. A message that is read earlier would be
 // stamped with the local wall clock, which may be wrong.
 func (s *Server) awaitClusterTime(ctx context.Context) {

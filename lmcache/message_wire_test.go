@@ -170,8 +170,10 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	}
 	got := renderStruct(reflect.ValueOf(m).Elem())
 	got["type"] = m.Type()
-	if got["plugin"] == "0" { // LMCache lacks this field.
-		delete(got, "plugin")
+	for _, field := range []string{"plugin", "registration_id"} { // LMCache lacks these fields.
+		if got[field] == "0" {
+			delete(got, field)
+		}
 	}
 	if got["limited"] == false { // And these.
 		delete(got, "limited")

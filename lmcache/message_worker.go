@@ -12,6 +12,8 @@ type (
 		PeerInitURL *string  `wire:"peer_init_url,optional" until0309:"distributed_url"`
 		// Plugin is the protocol version of the engine plugin, kvctrl-lmcache, or 0 for an unmodified engine.
 		Plugin int64 `wire:"kvctrl_plugin,optional" omit:"zero"`
+		// RegistrationID is the same in each attempt of a worker that repeats its registration, and otherwise 0.
+		RegistrationID int64 `wire:"kvctrl_registration,optional" omit:"zero"`
 	}
 	HeartbeatMsg  RegisterMsg
 	DeRegisterMsg struct {

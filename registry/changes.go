@@ -55,6 +55,9 @@ type Registration struct {
 	// PluginProtocol is the protocol version that its plugin announces, or 0. It must not be set below Level12. What a
 	// later version adds can be derived from it, and needs neither a flag nor a format level.
 	PluginProtocol int64
+	// ID is a random number that the plugin sends in each attempt of one registration, or 0. It must not be set below
+	// Level13, or without PluginProtocol.
+	ID int64
 }
 
 // RegisterResult is the result of applying a Registration.

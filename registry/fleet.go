@@ -77,10 +77,13 @@ func (w *worker) registeredAfter(at Micros) bool { return at+lateGrace < w.Regis
 // (LMCache's own 30 s). A repeated registration arrives within that time.
 const registrationWait = 30 * second
 
-// isRepeatedRegistration reports whether g is a retry of the known registration: it comes from the same address soon
-// afterwards, and the worker has sent no events in between. If g is from a new process after all, the old process left
-// no keys to drop.
+// isRepeatedRegistration reports whether g is another attempt of the known registration. An ID proves that, however
+// late the attempt is. Without one, it must come from the same address soon afterwards, and the worker must have sent
+// no events in between. If g is from a new process after all, the old process left no keys to drop.
 func (w *worker) isRepeatedRegistration(g Registration) bool {
+	if g.ID != 0 {
+		return g.ID == w.RegistrationID && w.IP == g.IP && w.Port == g.Port
+	}
 	url := w.PeerInitURL.Load()
 	bothLackURL := url == nil && g.PeerInitURL == nil
 	haveEqualURLs := url != nil && g.PeerInitURL != nil && *url == *g.PeerInitURL
@@ -171,6 +174,9 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	if r.state.Level < Level12 {
 		g.PluginProtocol = 0
 	}
+	if r.state.Level < Level13 || g.ByHeartbeat {
+		g.ID = 0
+	}
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
 	if !known {
@@ -193,6 +199,9 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	w.IP, w.Port = g.IP, g.Port
 	w.Plugin, w.ReleasesPins, w.PluginProtocol = g.Plugin, g.ReleasesPins, g.PluginProtocol
 	r.setSeparatesScopes(w, g.SeparatesScopes)
+	if !g.ByHeartbeat {
+		w.RegistrationID = g.ID
+	}
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeerURL(g.PeerInitURL)

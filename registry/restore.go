@@ -9,6 +9,7 @@ package registry
 func (r *Registry) markUnverified(w *worker) {
 	w.Unverified = r.state.Level >= Level4
 	w.Plugin, w.ReleasesPins, w.PluginProtocol = false, false, 0 // The engine may have restarted without the plugin.
+	w.RegistrationID = 0
 	r.setSeparatesScopes(w, false)
 	w.restored.Store(true)
 }

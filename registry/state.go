@@ -99,6 +99,7 @@ type WorkerState struct {
 	ReleasesPins    bool  // see Registration.ReleasesPins; from Level10 on
 	SeparatesScopes bool  // see Registration.SeparatesScopes; from Level11 on
 	PluginProtocol  int64 // see Registration.PluginProtocol; from Level12 on
+	RegistrationID  int64 // see Registration.ID; from Level13 on
 }
 
 // fields encodes, decodes or hashes the worker and its streams.
@@ -134,6 +135,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	}
 	if f.Version >= Level12 {
 		f.Int(&w.PluginProtocol)
+	}
+	if f.Version >= Level13 {
+		f.Int(&w.RegistrationID)
 	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }

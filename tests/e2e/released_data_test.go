@@ -55,6 +55,7 @@ var fieldLevels = map[string]int{
 	"State.Workers.ReleasesPins":          registry.Level10,
 	"State.Workers.SeparatesScopes":       registry.Level11,
 	"State.Workers.PluginProtocol":        registry.Level12,
+	"State.Workers.RegistrationID":        registry.Level13,
 	"State.MarkSets":                      registry.Level8,
 	"State.Retired":                       registry.Level13,
 }
