@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.13.0. testdata/released/README.md lists their format levels.
+// The commits of releases 0.1.0 to 0.13.0.
 const (
 	firstRelease      = "075946ad2b73"
 	secondRelease     = "63fd4a1d58d3"
@@ -28,16 +28,27 @@ const (
 	previousRelease   = thirteenthRelease
 )
 
+// releaseLevels gives the newest format level of each release.
+var releaseLevels = map[string]int{
+	firstRelease: 1, secondRelease: 2, thirdRelease: 3, fourthRelease: 4, fifthRelease: 5, sixthRelease: 6,
+	seventhRelease: 7, eighthRelease: 7, ninthRelease: 8, tenthRelease: 9, eleventhRelease: 10, twelfthRelease: 11,
+	thirteenthRelease: 12,
+}
+
 // releases holds the binaries of earlier releases that this test process has built.
 var releases struct {
 	mu    sync.Mutex
 	built map[string]string // path by commit
 }
 
-// Released builds the kvctrld of an earlier commit, once for all tests of the process, and
-// returns the path. It skips the test where the checkout does not have that commit.
+// Released builds the kvctrld of an earlier commit, once for all tests of the process, and returns the path. It skips
+// the test where the checkout does not have that commit. If the directory in RELEASED_BINARIES has the file
+// kvctrld-COMMIT, it returns that instead.
 func Released(t testing.TB, commit string) string {
 	t.Helper()
+	if dir := os.Getenv("RELEASED_BINARIES"); dir != "" && exists(filepath.Join(dir, "kvctrld-"+commit)) {
+		return filepath.Join(dir, "kvctrld-"+commit)
+	}
 	releases.mu.Lock()
 	defer releases.mu.Unlock()
 	if path := releases.built[commit]; path != "" {
@@ -84,12 +95,12 @@ func git(root string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// extract writes the files of a commit to a new directory.
+// extract writes the files of a commit to a new directory, except for testdata/, which is large in some releases.
 func extract(root, commit, dir string) error {
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		return err
 	}
-	archive, unpack := git(root, "archive", commit), exec.Command("tar", "-x", "-C", dir)
+	archive, unpack := git(root, "archive", commit, "--", ".", ":!testdata"), exec.Command("tar", "-x", "-C", dir)
 	pipe, err := archive.StdoutPipe()
 	if err != nil {
 		return err

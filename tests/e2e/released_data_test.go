@@ -60,7 +60,7 @@ var fieldLevels = map[string]int{
 	"State.Retired":                       registry.Level13,
 }
 
-// releasedPrompt is what kvctrld simulate stores at the start.
+// releasedPrompt is what the first simulated engine and MP server store at the start.
 var releasedPrompt = tokenSequence(0, 1024)
 
 // tokenSequence returns count consecutive token IDs.

@@ -1,8 +1,11 @@
 package e2e
 
 import (
+	"bytes"
+	"compress/gzip"
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"os"
@@ -17,8 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// released returns a file about what each release offered, by the release's commit. The second one has the same file
-// for replicas that only serve MP servers.
+// released returns the text of a file about what each release offered, by the release's commit.
 func released(t *testing.T, name string) map[string]string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join("..", "..", "testdata", "released", "*", name))
@@ -28,12 +30,23 @@ func released(t *testing.T, name string) map[string]string {
 	texts := map[string]string{}
 	for _, file := range files {
 		b, err := os.ReadFile(file)
+		if err == nil && filepath.Ext(file) == ".gz" {
+			b, err = gunzip(b)
+		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		texts[filepath.Base(filepath.Dir(file))] = string(b)
 	}
 	return texts
+}
+
+func gunzip(compressed []byte) ([]byte, error) {
+	r, err := gzip.NewReader(bytes.NewReader(compressed))
+	if err != nil {
+		return nil, err
+	}
+	return io.ReadAll(r)
 }
 
 // eachPort calls compare with a replica of either kind, and the end of the names of its files.
@@ -92,7 +105,7 @@ func TestReleased_REST(t *testing.T) {
 	t.Parallel()
 	eachPort(t, func(t *testing.T, r *Replica, kind string) {
 		now := parse(t, text(t, r, "/openapi.json"))
-		for release, then := range released(t, "openapi"+kind+".json") {
+		for release, then := range released(t, "openapi"+kind+".json.gz") {
 			for _, m := range missing("", parse(t, then), now) {
 				if !correctedSchemas.MatchString(m) && !compatibleSchemas.MatchString(m) {
 					t.Errorf("since %s: %s", release, m)

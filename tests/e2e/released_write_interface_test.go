@@ -1,7 +1,10 @@
 package e2e
 
 import (
+	"bytes"
+	"compress/gzip"
 	"encoding/json"
+	"errors"
 	"maps"
 	"os"
 	"os/exec"
@@ -22,19 +25,20 @@ func TestReleased_WriteInterface(t *testing.T) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	write := func(name string, lines ...string) {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(strings.Join(lines, "\n")+"\n"), 0o644); err != nil {
+	write := func(name string, content []byte) {
+		if err := os.WriteFile(filepath.Join(dir, name), content, 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+	writeLines := func(name string, lines []string) { write(name, []byte(strings.Join(lines, "\n")+"\n")) }
 
-	write("flags.txt", flagLines(t, binary)...)
+	writeLines("flags.txt", flagLines(t, binary))
 	for _, suffix := range []string{"", "-coordinator"} {
 		r := Start(t, Options{Binary: binary, Coordinator: suffix != ""})
 		if suffix == "" {
 			hitOnce(t, r) // Some metrics appear only after the first hit.
 		}
-		write("metrics"+suffix+".txt", metricLines(text(t, r, "/metrics"))...)
+		writeLines("metrics"+suffix+".txt", metricLines(text(t, r, "/metrics")))
 
 		document := parse(t, text(t, r, "/openapi.json"))
 		delete(document.(map[string]any), "info")
@@ -43,7 +47,13 @@ func TestReleased_WriteInterface(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		write("openapi"+suffix+".json", string(encoded))
+		var compressed bytes.Buffer
+		w := gzip.NewWriter(&compressed)
+		_, err = w.Write(encoded)
+		if err = errors.Join(err, w.Close()); err != nil {
+			t.Fatal(err)
+		}
+		write("openapi"+suffix+".json.gz", compressed.Bytes())
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 // level3Writer adds to a release's data what format level 3 introduced: tags, counted pins, leases,
@@ -45,6 +46,35 @@ func (w *level3Writer) post(path string, body any) string {
 		w.t.Fatalf("POST %s: got %d %s, want 200", path, status, response)
 	}
 	return response
+}
+
+// deregister removes an MP server.
+func (w *level3Writer) deregister(server string) {
+	w.t.Helper()
+	if status, body := doRequest(w.t, http.MethodDelete, w.url+"/instances/"+server, ""); status/100 != 2 {
+		w.t.Fatalf("deregister %s: got %d %s, want success", server, status, body)
+	}
+}
+
+// reportKey reports that a server has stored a new key of a tenant in the tier "l1" or "l2".
+func (w *level3Writer) reportKey(server string, seq int, tier, tenant string) {
+	w.t.Helper()
+	key := map[string]any{"chunk_hash_hex": fmt.Sprintf("%064x", seq), "model_name": server, "kv_rank": 0x01000100,
+		"cache_salt": tenant}
+	w.post("/events", map[string]any{"batches": []map[string]any{{"instance_id": server, "incarnation": 1, "seq": seq,
+		"event_type": "store", "tier": tier, "backend": map[string]string{"l1": "dram", "l2": "fs"}[tier],
+		"entries": []map[string]any{{"key": key, "size_bytes": 1 << 20}}}}})
+}
+
+// startSilentServers adds servers that will expire, because they send no heartbeats. Two of them have a key in L1, and
+// one of those has not registered. They outnumber the servers that register later, which count as their replacements.
+func (w *level3Writer) startSilentServers(prefix string) {
+	w.t.Helper()
+	for i := range 10 {
+		registerMP(w.t, w.url, fmt.Sprint(prefix, "-silent-", i))
+	}
+	w.reportKey(prefix+"-silent-0", 1, "l1", "")
+	w.reportKey(prefix+"-unregistered", 1, "l1", "")
 }
 
 // storePinAndLease stores one prompt per kind of protection, starting at the given token ID.
@@ -109,28 +139,34 @@ func (w *level3Writer) afterSnapshot() {
 	w.run("drain", "mp-1", "--stop")
 }
 
-// writeBackup adds a backup of the cluster, and the release's description of it, to testdata/backups.
-func (w *level3Writer) writeBackup() {
+// writeBackup adds a backup of the cluster, and the release's description of it, to testdata/backups. It does nothing
+// if that has a backup of the format level.
+func (w *level3Writer) writeBackup(level int) {
 	w.t.Helper()
-	file := filepath.Join(w.t.TempDir(), "backup")
-	w.run("backup", file)
+	name := fmt.Sprint("../../testdata/backups/level", level)
+	if exists(name + ".backup") {
+		return
+	}
+	// A backup is not compressed, so it is small only once the replica has dropped the token IDs of fillerServer.
+	var file string
+	var backup []byte
+	for deadline := time.Now().Add(5 * time.Minute); ; time.Sleep(5 * time.Second) {
+		file = filepath.Join(w.t.TempDir(), "backup")
+		w.run("backup", file)
+		var err error
+		if backup, err = os.ReadFile(file); err != nil {
+			w.t.Fatal(err)
+		}
+		if len(backup) <= maxRecordingSize {
+			break
+		}
+		if time.Now().After(deadline) {
+			w.t.Fatalf("the backup has %d bytes, want at most %d", len(backup), maxRecordingSize)
+		}
+	}
 	description, err := exec.Command(w.binary, "inspect", "--json", file).Output()
 	if err != nil {
 		w.t.Fatalf("inspect the backup: %v", err)
-	}
-	var inspected struct {
-		Level int `json:"format_level"`
-	}
-	if err := json.Unmarshal(description, &inspected); err != nil {
-		w.t.Fatal(err)
-	}
-	backup, err := os.ReadFile(file)
-	if err != nil {
-		w.t.Fatal(err)
-	}
-	name := fmt.Sprint("../../testdata/backups/level", inspected.Level)
-	if _, err := os.Stat(name + ".backup"); err == nil {
-		return // An earlier release had this level, and its files never change.
 	}
 	for extension, content := range map[string][]byte{".backup": backup, ".json": description} {
 		if err := os.WriteFile(name+extension, content, 0o644); err != nil {

@@ -3,8 +3,10 @@ package e2e
 import (
 	"fmt"
 	"path/filepath"
+	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
@@ -22,14 +24,7 @@ func (w level4Writer) restore(c *Cluster, rare *rareWorker) {
 	if err := beats.close(); err != nil {
 		w.t.Error(err)
 	}
-	// By then, no report of its heartbeat can follow the restore.
-	Eventually(w.t, 2*time.Minute, "the worker to become suspect", func() error {
-		all, err := newClient(w.t, c.replicas[0]).workers()
-		if err == nil && all["restored/0"].Liveness != "suspect" {
-			err = fmt.Errorf("got %+v", all["restored/0"])
-		}
-		return err
-	})
+	c.awaitSuspect("restored/0") // By then, no report of its heartbeat can follow the restore.
 	status := parse(w.t, text(w.t, c.Leader(), "/admin/status")).(map[string]any)
 	file := filepath.Join(w.t.TempDir(), "backup")
 	w.run("backup", file)
@@ -67,4 +62,64 @@ func (w level4Writer) afterSnapshot() {
 	w.write(400_000)
 	w.run("warm", "mp-1", "--max-rate", "1KB", "--wait=false")
 	w.run("warm", "mp-1", "--stop")
+}
+
+// loseReports lets a server replace chunks in both tiers while its reports are lost. An eviction then finds keys that
+// are gone from its L2, and fails on a second server that does not respond. The returned function replaces all of the
+// server's L1, after which the leader is certain to repair the index.
+func (w level4Writer) loseReports() (replaceL1 func()) {
+	w.t.Helper()
+	const tenant, unreachable = "lossy", "mp-unreachable"
+	server, err := simserver.New(simserver.Options{ID: "mp-lossy", Salt: tenant, Coordinators: []string{w.url},
+		Capacity: 4, EvictionInterval: -1, Heartbeat: time.Second, Patience: readyTimeout, PeerDiscovery: -1})
+	if err == nil {
+		err = server.Start(w.t.Context())
+	}
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	w.t.Cleanup(func() {
+		if err := server.Kill(); err != nil {
+			w.t.Error(err)
+		}
+	})
+	registerMP(w.t, w.url, unreachable)
+	w.reportKey(unreachable, 1, "l2", tenant) // The oldest key is evicted first.
+	store := func(chunks ...int64) {
+		for _, token := range chunks {
+			server.Serve(slices.Repeat([]int64{token}, 256))
+			server.Report(w.t.Context())
+		}
+	}
+	store(tokenSequence(0, 16)...) // L2 is now full.
+	server.LoseReports(true)
+	store(16, 17)
+	server.LoseReports(false)
+	store(18, 17, 19) // The hit shows that L1 has a key that the index lacks.
+	w.run("quota", tenant, "0.0001")
+	return func() { store(tokenSequence(20, 6)...) }
+}
+
+// fillerServer is the MP server that holds the chunks of fillPrefixStore.
+const fillerServer = "mp-filler"
+
+// fillPrefixStore stores more than 1 MiB of token IDs, which is one slot of prefixes.dat, in a form that compresses to
+// a few kilobytes. The slot also gets the token IDs of all earlier chunks. The log entries are large enough to be split
+// by the bolt store.
+func (w level4Writer) fillPrefixStore() {
+	w.t.Helper()
+	registerMP(w.t, w.url, fillerServer)
+	const batches, chunksPerBatch = 11, 100
+	tokens := slices.Repeat([]int64{1 << 24}, 256) // 4 bytes each
+	for batch := range batches {
+		var entries []map[string]any
+		for i := range chunksPerBatch {
+			key := map[string]any{"chunk_hash_hex": fmt.Sprintf("%064x", batch*chunksPerBatch+i+1000),
+				"model_name": "filler", "kv_rank": 0x01000100}
+			entries = append(entries,
+				map[string]any{"key": key, "size_bytes": 1, "token_ids": tokens, "token_offset": 0})
+		}
+		w.post("/events", map[string]any{"batches": []map[string]any{{"instance_id": fillerServer, "incarnation": 1,
+			"seq": batch + 1, "event_type": "store", "tier": "l1", "backend": "dram", "entries": entries}}})
+	}
 }

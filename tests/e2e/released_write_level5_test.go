@@ -108,9 +108,23 @@ func (w level5Writer) scan(server, dir string) {
 func (w level5Writer) scanAndLeave(server, dir string) {
 	w.t.Helper()
 	w.scan(server, dir)
-	if status, body := doRequest(w.t, http.MethodDelete, w.url+"/instances/"+server, ""); status/100 != 2 {
-		w.t.Fatalf("deregister %s: got %d %s", server, status, body)
-	}
+	w.deregister(server)
+}
+
+// awaitSlot waits until a replica has written the slot of fillPrefixStore, so that its next snapshot refers to it. It
+// then stores a prompt whose token IDs that snapshot's companion file has to hold itself.
+func (w level5Writer) awaitSlot(dataDir string) {
+	w.t.Helper()
+	Eventually(w.t, readyTimeout, "a slot in prefixes.dat", func() error {
+		info, err := os.Stat(filepath.Join(dataDir, "prefixes.dat"))
+		if err == nil && info.Size() < 1<<20 {
+			err = fmt.Errorf("got %d bytes", info.Size())
+		}
+		return err
+	})
+	tokens := tokenSequence(650_000, 512)
+	prompt := map[string]any{"model_name": "tagged", "world_size": 1, "cache_salt": "inline", "token_ids": tokens}
+	w.store(prompt, tokens)
 }
 
 func (w level5Writer) beforeSnapshot() { w.write("early", 600_000) }
@@ -128,10 +142,10 @@ func (w level5Writer) addResponses(responses map[string]any) {
 	}
 }
 
-// tokenIDs returns the key and the token IDs of one chunk from the snapshot's companion file, and of one from the log.
+// tokenIDs returns the key and the token IDs of one chunk each from prefixes.dat, the companion file and the log.
 func (w level5Writer) tokenIDs() (chunks []releasedChunk) {
 	w.t.Helper()
-	for tenant, firstToken := range map[string]int64{"early": 600_000, "late": 700_000} {
+	for tenant, firstToken := range map[string]int64{"early": 600_000, "inline": 650_000, "late": 700_000} {
 		response := parse(w.t, w.post("/directory/lookup", map[string]any{"model_name": "tagged", "cache_salt": tenant,
 			"token_ids": tokenSequence(firstToken, 256)})).(map[string]any)
 		key := response["results"].([]any)[0].(map[string]any)["key"]

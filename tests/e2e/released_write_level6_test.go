@@ -20,16 +20,15 @@ type level6Writer struct{ *level3Writer }
 // write adds one of each for a tenant. The pinned prompt begins at the given token ID.
 func (w level6Writer) write(tenant string, firstToken int64) {
 	w.t.Helper()
-	w.letVanish(tenant + "-vanished")
+	w.awaitVanished(tenant + "-silent-0")
 	w.splitStores(tenant)
 	w.post("/cache/pins", map[string]any{"model_name": "tagged", "cache_salt": "any-world", "pin_id": tenant,
 		"token_ids": tokenSequence(firstToken, 512)})
 }
 
-// letVanish registers a server that sends no heartbeat, and waits until it has expired.
-func (w level6Writer) letVanish(server string) {
+// awaitVanished waits until a server of startSilentServers has expired.
+func (w level6Writer) awaitVanished(server string) {
 	w.t.Helper()
-	registerMP(w.t, w.url, server)
 	Eventually(w.t, 2*time.Minute, server+" to vanish", func() error {
 		_, body := doRequest(w.t, http.MethodGet, w.url+"/fleet/servers", "")
 		for _, row := range parse(w.t, body).(map[string]any)["servers"].([]any) {

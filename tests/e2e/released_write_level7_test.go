@@ -38,9 +38,7 @@ func (w level7Writer) inheritDisk(owner, heir string) {
 	dir := w.t.TempDir()
 	w.startServer(owner, fileStore{dir: dir, basePath: dir})
 	w.run("scan", dir, "--instance", owner)
-	if status, body := doRequest(w.t, http.MethodDelete, w.url+"/instances/"+owner, ""); status >= 300 {
-		w.t.Fatalf("deregister %s: got %d %s, want success", owner, status, body)
-	}
+	w.deregister(owner)
 	w.startServer(heir, fileStore{dir: dir, basePath: dir})
 	Eventually(w.t, readyTimeout, "the inherited pool", func() error {
 		w.run("scan", dir, "--instance", heir)

@@ -9,8 +9,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -18,121 +18,240 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 var writeReleased = flag.String("e2e.write-released", "",
 	"record the release with this commit (12 digits) in testdata/released")
 
-// TestReleased_WriteData writes the data directories of the newest release, with its own binary.
+// maxRecordingSize limits each archive and backup, because Git keeps them forever.
+const maxRecordingSize = 500_000
+
+// TestReleased_WriteData writes the data directories and the backup of a release from 0.4.0 on, with its own binary.
 func TestReleased_WriteData(t *testing.T) {
 	if *writeReleased == "" {
 		t.Skip("only with -e2e.write-released COMMIT")
 	}
-	binary := Released(t, *writeReleased)
+	if releaseLevels[*writeReleased] < registry.Level4 {
+		t.Fatalf("%s is not in releaseLevels, or is older than 0.4.0", *writeReleased)
+	}
 	for _, store := range []string{"bolt", "wal"} {
 		t.Run(store, func(t *testing.T) {
 			t.Parallel()
-			c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs",
-				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s", "--raft-multiplier", "5"}})
-			c.AwaitMembers(3)
-			rare := newRareWorker(t, c)
-			mpFleet, url := simulateMP(t, binary, c)
-			level3 := &level3Writer{t: t, binary: binary, url: url}
-			level4, level5, level6 := level4Writer{level3}, level5Writer{level3}, level6Writer{level3}
-			level7 := level7Writer{level6}
-			level5.purge()
-			level4.restore(c, rare)
-			rare.begin()
-			fleets := []*exec.Cmd{mpFleet, simulate(t, binary, c)}
-			at := newClient(t, c.replicas[0])
-			Eventually(t, readyTimeout, "the prompt", func() error {
-				hits, err := at.lookup(releasedPrompt)
-				if err == nil && len(hits) == 0 {
-					err = errors.New("not found")
-				}
-				return err
-			})
-			c.everyCommand()
-			lost := c.Followers()[0]
-			lost.Kill() // with events on their way, so that there are gaps and full syncs
-			lost.Restart()
-			Eventually(t, 2*time.Minute, "a worker that is suspect", func() error {
-				all, err := at.workers()
-				if err == nil && all["quiet/1"].Liveness != "suspect" {
-					err = fmt.Errorf("%+v", all["quiet/1"])
-				}
-				return err
-			})
-			rare.continues()
-			c.writeLevel8("marked-in-snapshot", 800_000)
-			c.writeLevel9("plugin-in-snapshot", 1_000_000)
-			c.writeLevel10("unpinned-in-snapshot", 1_200_000)
-			c.writeLevel11("scoped-in-snapshot", 1_400_000)
-			level6.beforeSnapshot()
-			level7.beforeSnapshot()
-			level4.beforeSnapshot()
-			level3.beforeSnapshot()
-			level5.beforeSnapshot()
-			for _, r := range c.replicas {
-				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
-			}
-			rare.failMove()
-			c.writeLevel8("marked-in-log", 900_000)
-			c.writeLevel9("plugin-in-log", 1_100_000)
-			c.writeLevel10("unpinned-in-log", 1_300_000)
-			c.writeLevel11("scoped-in-log", 1_500_000)
-			level6.afterSnapshot()
-			level7.afterSnapshot()
-			level5.afterSnapshot()
-			level4.afterSnapshot()
-			level3.afterSnapshot()
+			r := startRecorder(t, *writeReleased, store)
+			r.writeSnapshot()
+			r.writeLog()
 			if store == "bolt" {
-				level3.writeBackup()
+				r.level3.writeBackup(r.level)
 			}
-			rare.leaveSyncOpen()
-			for _, fleet := range fleets {
-				if err := fleet.Process.Kill(); err != nil {
-					t.Fatal(err)
-				}
-				_ = fleet.Wait()
-			}
-			c.Converge()
-			prompt, shown, err := answersOfRelease(at)
-			if err != nil {
-				t.Fatal(err)
-			}
-			s, err := c.Status(c.replicas[0])
-			if err != nil {
-				t.Fatal(err)
-			}
-			responses := level3.responses()
-			servers := level3.serverIDs()
-			level5.addResponses(responses)
-			chunks := level5.tokenIDs()
-			level6.addResponses(responses)
-			level7.addResponses(responses)
-			for _, r := range c.replicas {
-				r.Kill()
-			}
-			index, digest := inspectDigest(t, binary, c.replicas[0].DataDir)
-			text, err := json.MarshalIndent(releasedDir{
-				LogStore: store, NodeID: s.NodeID, Index: index, Digest: digest, Prompt: prompt,
-				Shown: shown, Servers: servers, Coordinator: responses, Chunks: chunks,
-			}, "", " ")
-			if err != nil {
-				t.Fatal(err)
-			}
-			name := filepath.Join(releasedData, *writeReleased+"-"+store)
-			if err := errors.Join(os.MkdirAll(releasedData, 0o755),
-				os.WriteFile(name+".json", append(text, '\n'), 0o644)); err != nil {
-				t.Fatal(err)
-			}
-			if out, err := exec.Command("tar", "-cSzf", name+".tar.gz", "--owner=0", "--group=0", "-C",
-				c.replicas[0].DataDir, ".").CombinedOutput(); err != nil {
-				t.Fatalf("pack: %v %s", err, out)
-			}
+			r.finish()
 		})
 	}
+}
+
+// recorder makes a cluster of a release store every kind of state that its format level has.
+type recorder struct {
+	t             *testing.T
+	commit, store string
+	level         int
+	c             *Cluster
+	rare          *rareWorker
+	fleets        *recordedFleets
+
+	level3 *level3Writer
+	level4 level4Writer
+	level5 level5Writer
+	level6 level6Writer
+	level7 level7Writer
+}
+
+func startRecorder(t *testing.T, commit, store string) *recorder {
+	t.Helper()
+	binary := Released(t, commit)
+	c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs", "32",
+		"--full-sync-timeout", "20s", "--worker-deadline", "2s", "--raft-multiplier", "5"}})
+	c.AwaitMembers(3)
+	c.awaitLevel(releaseLevels[commit])
+	rare, fleets := newRareWorker(t, c), startRecordedFleets(c)
+	w := &level3Writer{t: t, binary: binary, url: fleets.url}
+	return &recorder{
+		t: t, commit: commit, store: store, level: releaseLevels[commit], c: c, rare: rare, fleets: fleets,
+		level3: w, level4: level4Writer{w}, level5: level5Writer{w}, level6: level6Writer{w},
+		level7: level7Writer{level6Writer{w}},
+	}
+}
+
+// since calls write if the release has the given format level, and then lets the fleets serve requests.
+func (r *recorder) since(level int, write func()) {
+	r.t.Helper()
+	if r.level >= level {
+		write()
+		r.fleets.serve()
+	}
+}
+
+// failsMoves reports whether a move whose chunks do not arrive fails, as it does from 0.8.0 on. Before, it succeeded
+// and awaited its confirmation.
+func (r *recorder) failsMoves() bool { return r.level >= registry.Level7 && r.commit != seventhRelease }
+
+// writeSnapshot stores every kind of state, and takes a snapshot.
+func (r *recorder) writeSnapshot() {
+	r.t.Helper()
+	r.level3.run("quota", "tenant", "0.5")
+	r.level3.run("quota", "_default", "2")
+	r.level3.run("pin", "--tokens", "0..1023")
+	r.since(registry.Level5, r.level5.purge)
+	r.since(registry.Level4, func() { r.level4.restore(r.c, r.rare) })
+
+	r.rare.begin()
+	r.fleets.startEngines()
+	r.fleets.serve()
+	r.c.everyCommand()
+	r.level3.startSilentServers("early")
+	r.killLeaderDuringCommand()
+	r.c.awaitSuspect("quiet/1")
+	r.rare.continues()
+
+	r.writeWorkers("snapshot", 0)
+	r.since(registry.Level6, r.level6.beforeSnapshot)
+	r.since(registry.Level7, r.level7.beforeSnapshot)
+	r.since(registry.Level4, r.level4.beforeSnapshot)
+	r.since(registry.Level3, r.level3.beforeSnapshot)
+	r.since(registry.Level5, r.level5.beforeSnapshot)
+	r.since(registry.Level4, r.level4.fillPrefixStore)
+	r.since(registry.Level5, func() { r.level5.awaitSlot(r.c.replicas[0].DataDir) })
+	for _, replica := range r.c.replicas {
+		r.c.mustPost(replica, http.StatusOK, "/admin/snapshot", nil)
+	}
+	r.level3.deregister(fillerServer)
+}
+
+// killLeaderDuringCommand leaves an interrupted command. The engines lose events meanwhile, so that there are gaps and
+// full syncs.
+func (r *recorder) killLeaderDuringCommand() {
+	r.t.Helper()
+	prompt := tokenSequence(600_000, 256)
+	r.c.startScriptedWorker("hung", prompt, map[string]simworker.Scripted{"PinWorkerMsg": {Delay: time.Hour}})
+	leader := r.c.Leader()
+	var request sync.WaitGroup
+	request.Go(func() {
+		pin := map[string]any{"event_id": "pin-2", "instance_id": "hung", "location": rareLocation, "tokens": prompt}
+		_, _, _ = r.c.Post(leader, "/pin?timeout=30s", pin) // The connection breaks.
+	})
+	Eventually(r.t, readyTimeout, "a running command", func() error {
+		_, body := doRequest(r.t, http.MethodGet, leader.URL("/events/pin-2"), "")
+		if !strings.Contains(body, `"running"`) {
+			return fmt.Errorf("got %s", body)
+		}
+		return nil
+	})
+	leader.Kill()
+	request.Wait()
+	for instance := range recordedInstances {
+		r.fleets.engines.Worker(instance, 0).Store(prompt)
+	}
+	leader.Restart()
+	r.c.Await()
+}
+
+// writeLog stores every kind of state again, so that the log after the snapshot has it too.
+func (r *recorder) writeLog() {
+	r.t.Helper()
+	r.level3.reportKey("early-unregistered", 2, "l1", "") // It returns.
+	r.level3.startSilentServers("late")
+	replaceL1 := r.level4.loseReports()
+	if r.failsMoves() {
+		r.rare.moveWithoutArrival(http.StatusBadGateway)
+	}
+	r.writeWorkers("log", 100_000)
+	r.since(registry.Level6, r.level6.afterSnapshot)
+	replaceL1()
+	r.since(registry.Level7, r.level7.afterSnapshot)
+	r.since(registry.Level5, r.level5.afterSnapshot)
+	r.since(registry.Level4, r.level4.afterSnapshot)
+	r.since(registry.Level3, r.level3.afterSnapshot)
+}
+
+// writeWorkers adds what the levels from 8 on introduced for engines. Their names end in place, and offset is added to
+// their token IDs.
+func (r *recorder) writeWorkers(place string, offset int64) {
+	r.t.Helper()
+	r.since(registry.Level8, func() { r.c.writeLevel8("marked-in-"+place, 800_000+offset) })
+	r.since(registry.Level9, func() { r.c.writeLevel9("plugin-in-"+place, 1_000_000+offset) })
+	r.since(registry.Level10, func() { r.c.writeLevel10("unpinned-in-"+place, 1_200_000+offset) })
+	r.since(registry.Level11, func() { r.c.writeLevel11("scoped-in-"+place, 1_400_000+offset) })
+	r.since(registry.Level12, func() { r.c.writeLevel12("versioned-in-"+place, 1_600_000+offset) })
+}
+
+// finish adds the state that would not last, stops the cluster, and saves the first replica's data directory with the
+// release's responses.
+func (r *recorder) finish() {
+	r.t.Helper()
+	r.rare.leaveSyncOpen()
+	if !r.failsMoves() {
+		r.rare.moveWithoutArrival(http.StatusOK)
+	}
+	r.fleets.kill()
+	r.c.Converge()
+	first := r.c.replicas[0]
+	data := r.describe(first)
+	for _, replica := range r.c.replicas {
+		replica.Kill()
+	}
+	data.Index, data.Digest = inspectDigest(r.t, r.level3.binary, first.DataDir)
+	description, err := json.MarshalIndent(data, "", " ")
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	name := filepath.Join(releasedData, r.commit+"-"+r.store)
+	archive := packDirectory(r.t, first.DataDir)
+	if err := errors.Join(os.WriteFile(name+".tar.gz", archive, 0o644),
+		os.WriteFile(name+".json", append(description, '\n'), 0o644)); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+// describe returns the responses that later builds must reproduce from a replica's data.
+func (r *recorder) describe(replica *Replica) releasedDir {
+	r.t.Helper()
+	prompt, shown, err := answersOfRelease(newClient(r.t, replica))
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	status, err := r.c.Status(replica)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	data := releasedDir{LogStore: r.store, NodeID: status.NodeID, Prompt: prompt, Shown: shown,
+		Coordinator: r.level3.responses(), Servers: r.level3.serverIDs()}
+	if r.level >= registry.Level5 {
+		r.level5.addResponses(data.Coordinator)
+		data.Chunks = r.level5.tokenIDs()
+	}
+	if r.level >= registry.Level6 {
+		r.level6.addResponses(data.Coordinator)
+	}
+	if r.level >= registry.Level7 {
+		r.level7.addResponses(data.Coordinator)
+	}
+	return data
+}
+
+// packDirectory returns a compressed archive of a directory. It packs a sparse copy, because most of a log is zeros.
+func packDirectory(t *testing.T, dir string) []byte {
+	t.Helper()
+	sparse := filepath.Join(t.TempDir(), "data")
+	if out, err := exec.Command("cp", "-a", "--sparse=always", dir, sparse).CombinedOutput(); err != nil {
+		t.Fatalf("copy %s: %v %s", dir, err, out)
+	}
+	archive, err := exec.Command("tar", "-cSz", "--owner=0", "--group=0", "-C", sparse, ".").Output()
+	if err != nil {
+		t.Fatalf("pack %s: %v", dir, err)
+	}
+	if len(archive) > maxRecordingSize {
+		t.Fatalf("the archive has %d bytes, want at most %d", len(archive), maxRecordingSize)
+	}
+	return archive
 }
 
 // inspectDigest returns the last index of a stopped replica and its digest there. Running jobs write to the log until
@@ -148,56 +267,6 @@ func inspectDigest(t *testing.T, binary, dir string) (index uint64, digest strin
 		t.Fatalf("inspect %s: %v", dir, err)
 	}
 	return state.Index, state.Digest
-}
-
-// simulateMP lets a replica serve MP servers, too, and runs some that store, pin and have quotas.
-// It returns the simulator and the URL of the replica's port for MP servers.
-func simulateMP(t *testing.T, binary string, c *Cluster) (*exec.Cmd, string) {
-	t.Helper()
-	port, r := FreePorts(t, 1), c.replicas[2]
-	r.Terminate()
-	r.Relaunch(append(slices.Clone(r.opts.Args), "--coordinator-port", fmt.Sprint(port))...)
-	r.AwaitReady()
-	url := "http://" + addr(port)
-	cmd := start(t, binary, "simulate", "--mp", "--coordinator", url, "--ip", loopback, "--instances", "3",
-		"--ranks", "2",
-		"--rate", "3", "--salt", "tenant", "--heartbeat", "200ms", "--prompt", "0..1023")
-	for _, args := range [][]string{
-		{"quota", "tenant", "1"}, {"quota", "_default", "2"}, {"pin", "--tokens", "0..1023"},
-	} {
-		Eventually(t, readyTimeout, args[0], func() error {
-			out, err := exec.Command(binary, append(args, "--addr", url)...).CombinedOutput()
-			if err != nil {
-				err = fmt.Errorf("%w: %s", err, out)
-			}
-			return err
-		})
-	}
-	return cmd, url
-}
-
-// simulate runs the release's own simulated fleet.
-func simulate(t *testing.T, binary string, c *Cluster) *exec.Cmd {
-	t.Helper()
-	var pull, reply []string
-	for _, r := range c.replicas {
-		pull, reply = append(pull, r.PullAddr()), append(reply, r.ReplyAddr())
-	}
-	return start(t, binary, "simulate", "--pull", strings.Join(pull, ","), "--reply", strings.Join(reply, ","),
-		"--ip", loopback,
-		"--instances", "3", "--ranks", "2", "--rate", "3", "--capacity", "0", "--heartbeat", "200ms",
-		"--prompt", "0..1023")
-}
-
-func start(t *testing.T, binary string, args ...string) *exec.Cmd {
-	t.Helper()
-	cmd := exec.Command(binary, args...)
-	cmd.Env, cmd.SysProcAttr = cleanEnv(), sysProcAttr()
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = cmd.Process.Kill() })
-	return cmd
 }
 
 // everyCommand sends one command of each kind.
@@ -350,14 +419,14 @@ func (w *rareWorker) leaveSyncOpen() {
 		rareOps(rareLocation, 40, lmcache.Admit, 41))
 }
 
-// failMove runs a move whose destination never reports the chunks. It takes 10 s to fail.
-func (w *rareWorker) failMove() {
+// moveWithoutArrival runs a move whose destination never reports the chunks.
+func (w *rareWorker) moveWithoutArrival(wantStatus int) {
 	w.t.Helper()
 	w.c.startScriptedWorker("taker", tokenSequence(700_000, 256), nil)
 	w.c.startScriptedWorker("mover", releasedPrompt, map[string]simworker.Scripted{
 		"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}},
 	})
-	w.c.mustPost(w.c.replicas[1], http.StatusBadGateway, "/move",
+	w.c.mustPost(w.c.replicas[1], wantStatus, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
 			"new_position": []string{"taker", rareLocation}, "tokens": releasedPrompt[:256]})
 }
@@ -371,7 +440,7 @@ func (c *Cluster) startScriptedWorker(instance string, prompt []int64, script ma
 // startWorkerWith starts a worker at the first replica, and waits until lookups find the prompt on it.
 func (c *Cluster) startWorkerWith(prompt []int64, opts simworker.Options) {
 	c.t.Helper()
-	at, instance := c.replicas[0], opts.Instance
+	at := c.replicas[0]
 	opts.Pull, opts.Reply = at.PullAddr(), at.ReplyAddr()
 	if opts.Peers == nil {
 		opts.Peers = &simworker.Peers{}
@@ -389,10 +458,30 @@ func (c *Cluster) startWorkerWith(prompt []int64, opts simworker.Options) {
 		}
 	})
 	worker.Store(prompt)
+	c.awaitPromptOn(opts.Instance, prompt)
+}
+
+// awaitPromptOn waits until lookups at the first replica find a prompt on an instance.
+func (c *Cluster) awaitPromptOn(instance string, prompt []int64) {
+	c.t.Helper()
+	at := newClient(c.t, c.replicas[0])
 	Eventually(c.t, readyTimeout, "the prompt of "+instance, func() error {
-		hits, err := newClient(c.t, at).lookup(prompt)
+		hits, err := at.lookup(prompt)
 		if err == nil && hits[instance] == 0 {
 			err = fmt.Errorf("found at %v", hits)
+		}
+		return err
+	})
+}
+
+// awaitSuspect waits until the first replica lists a worker, given as INSTANCE/RANK, as suspect.
+func (c *Cluster) awaitSuspect(worker string) {
+	c.t.Helper()
+	at := newClient(c.t, c.replicas[0])
+	Eventually(c.t, 2*time.Minute, worker+" to become suspect", func() error {
+		all, err := at.workers()
+		if err == nil && all[worker].Liveness != "suspect" {
+			err = fmt.Errorf("got %+v", all[worker])
 		}
 		return err
 	})

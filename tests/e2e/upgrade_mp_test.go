@@ -3,7 +3,9 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
@@ -81,30 +83,23 @@ func TestUpgrade_MPServers(t *testing.T) {
 // CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
 func TestUpgrade_PreviousRelease(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	upgradeBothPlanes(t, previousRelease, registry.Level12)
+	upgradeBothPlanes(t, previousRelease)
 }
 
 // TestUpgrade_BothPlanes covers the older releases that have both planes.
 func TestUpgrade_BothPlanes(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	t.Run(secondRelease, func(t *testing.T) { upgradeBothPlanes(t, secondRelease, registry.Level2) })
-	t.Run(thirdRelease, func(t *testing.T) { upgradeBothPlanes(t, thirdRelease, registry.Level3) })
-	t.Run(fourthRelease, func(t *testing.T) { upgradeBothPlanes(t, fourthRelease, registry.Level4) })
-	t.Run(fifthRelease, func(t *testing.T) { upgradeBothPlanes(t, fifthRelease, registry.Level5) })
-	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
-	t.Run(seventhRelease, func(t *testing.T) { upgradeBothPlanes(t, seventhRelease, registry.Level7) })
-	t.Run(eighthRelease, func(t *testing.T) { upgradeBothPlanes(t, eighthRelease, registry.Level7) })
-	t.Run(ninthRelease, func(t *testing.T) { upgradeBothPlanes(t, ninthRelease, registry.Level8) })
-	t.Run(tenthRelease, func(t *testing.T) { upgradeBothPlanes(t, tenthRelease, registry.Level9) })
-	t.Run(eleventhRelease, func(t *testing.T) { upgradeBothPlanes(t, eleventhRelease, registry.Level10) })
-	t.Run(twelfthRelease, func(t *testing.T) { upgradeBothPlanes(t, twelfthRelease, registry.Level11) })
+	for _, release := range slices.Sorted(maps.Keys(releaseLevels)) {
+		if release != firstRelease && release != previousRelease {
+			t.Run(release, func(t *testing.T) { upgradeBothPlanes(t, release) })
+		}
+	}
 }
 
-// upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades
-// again, under the load of engines. Between two restarts, an MP server registers, reports and gets a quota at the
-// replica that was restarted last.
-func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
-	old, today := Released(t, release), Binary(t)
+// upgradeBothPlanes upgrades a release to this build, rolls back, and upgrades again, under the load of engines.
+// Between two restarts, an MP server registers, reports and gets a quota at the replica that was restarted last.
+func upgradeBothPlanes(t *testing.T, release string) {
+	old, today, oldLevel := Released(t, release), Binary(t), releaseLevels[release]
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
 	c.awaitLevel(oldLevel)
 	l := startClusterLoad(t, c, upgradeRates())

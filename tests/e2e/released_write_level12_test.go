@@ -1,0 +1,14 @@
+package e2e
+
+import (
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+)
+
+// writeLevel12 adds to a release's data what format level 12 introduced: the protocol version of a worker's plugin. The
+// workers of the earlier levels add the outdated versions.
+func (c *Cluster) writeLevel12(instance string, firstToken int64) {
+	c.t.Helper()
+	opts := simworker.Options{Instance: instance, Plugin: pluginwire.RepairsCopies}
+	c.startWorkerWith(tokenSequence(firstToken, 512), opts)
+}
