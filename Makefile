@@ -36,7 +36,7 @@ DESCRIBE = awk -F ':.*\#\# ' '{ printf "  make %-13s %s\n", $$1, $$2 }'
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run build docs test test-long lint lint-python format openapi vulncheck fuzz sim-planners sim-purges sim-layouts sim-commands bench e2e failover visibility demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-upgrades test-race test-race-all test-times coverage interop-controller interop-coordinator interop-comparisons interop-drains interop-plugin interop-stores test-compile test-compile-race
+.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-upgrades test-module test-race test-race-all test-times coverage interop-controller interop-coordinator interop-comparisons interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
 	@echo 'The everyday targets, which install any missing tools:'
@@ -104,6 +104,10 @@ test-long-all: tools
 # Build the earlier releases, and test upgrades from each of them and rollbacks (nightly).
 test-upgrades: tools
 	@scripts/test.sh upgrades $(GOTESTFLAGS)
+
+# Install the Go module of the commit HEAD as users do, start it, and load the web UI (nightly).
+test-module: go chromium
+	go test -count=1 -timeout 30m -v -run '^TestModule$$' ./tests/e2e -e2e.module
 
 test-race: tools ## run the tests of the controller, Raft and the agent with the race detector
 	@scripts/test.sh race $(GOTESTFLAGS)

@@ -16,6 +16,7 @@ jobs:
           - test-race-all
           - test-long-all
           - test-upgrades
+          - test-module
           - sim-planners
           - sim-purges
           - sim-layouts

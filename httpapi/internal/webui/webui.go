@@ -34,15 +34,15 @@ func (d Document) HTML(needsToken bool) []byte {
 // New assembles the web UI. fleet is the name of the plane's instances in the navigation, and planeScript defines the
 // JavaScript constant "plane" as the plane's name in GET /admin/status.
 func New(fleet, planeScript, version string) Document {
-	style := read("vendor/uplot/uPlot.min.css")
+	style := read("third_party/uplot/uPlot.min.css")
 	for _, name := range glob("styles/*.css") {
 		style += "\n" + read(name)
 	}
 	script := strings.Join([]string{
 		// The licenses are in the document, so that every copy of the libraries includes them.
-		"/* Preact\n" + read("vendor/preact/LICENSE") + "*/",
-		"/* uPlot\n" + read("vendor/uplot/LICENSE") + "*/",
-		read("vendor/uplot/uPlot.iife.min.js"),
+		"/* Preact\n" + read("third_party/preact/LICENSE") + "*/",
+		"/* uPlot\n" + read("third_party/uplot/LICENSE") + "*/",
+		read("third_party/uplot/uPlot.iife.min.js"),
 		planeScript,
 		"const moduleSources = " + literal(modules()) + ";",
 		read("loader.js"),
@@ -60,8 +60,8 @@ func New(fleet, planeScript, version string) Document {
 func modules() map[string]string {
 	sources := map[string]string{
 		"main.js":                   read("main.js"),
-		"preact":                    read("vendor/preact/preact.module.js"),
-		"preact/hooks":              read("vendor/preact/hooks.module.js"),
+		"preact":                    read("third_party/preact/preact.module.js"),
+		"preact/hooks":              read("third_party/preact/hooks.module.js"),
 		"generated/skip-reasons.js": "export const skipReasons = " + literal(skipreason.Explanations) + ";",
 	}
 	for _, name := range glob("*/*.js") {

@@ -1,0 +1,26 @@
+package lint
+
+import (
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestRepositoryHasNoVendorDirectories(t *testing.T) {
+	for _, name := range trackedFiles(t) {
+		if strings.Contains("/"+name, "/vendor/") {
+			t.Errorf("%s: a Go module omits the contents of vendor directories; use third_party", name)
+		}
+	}
+}
+
+// trackedFiles returns the paths of the files in Git's index. It skips the test outside a Git checkout.
+func trackedFiles(t *testing.T) []string {
+	t.Helper()
+	out, err := exec.Command("git", "-C", filepath.Join("..", ".."), "ls-files", "-z").Output()
+	if err != nil {
+		t.Skipf("git ls-files: %v", err)
+	}
+	return strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00")
+}
