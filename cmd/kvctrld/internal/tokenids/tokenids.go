@@ -87,19 +87,63 @@ func parseNumbersOrTable(text string) ([]int64, error) {
 	if err == nil || !strings.ContainsAny(strings.TrimSpace(text), "\r\n") {
 		return tokens, err
 	}
-	if column, isTable := tokenColumn(text); isTable {
-		return parseNumbers(column)
+	if cells, isTable := tokenColumn(text); isTable {
+		return parseCells(cells)
+	}
+	for line := range strings.Lines(newlineNormalizer.Replace(text)) {
+		if number := strings.Trim(line, "\n"+quoteChars); groupedNumberPattern.MatchString(number) {
+			return nil, groupedNumberError(number)
+		}
+	}
+	if errors.Is(err, errGroupedNumber) {
+		return nil, err
 	}
 	return nil, fmt.Errorf("%w; a table needs a header row with a token_id column", err)
+}
+
+// parseCells parses the cells of a table's token column. Only a table of one row may have a list in a cell. With
+// several rows, such a cell is a number with thousands separators, or one of several prompts.
+func parseCells(cells []string) ([]int64, error) {
+	for _, cell := range cells {
+		if len(cells) == 1 || !strings.ContainsFunc(cell, isSeparator) {
+			continue
+		}
+		if groupedNumberPattern.MatchString(cell) {
+			return nil, groupedNumberError(cell)
+		}
+		return nil, fmt.Errorf("the cell %.40q has several values: want one token ID per row, or a single row", cell)
+	}
+	return parseNumbers(strings.Join(cells, "\n"))
+}
+
+// groupedNumberPattern matches a number with thousands separators, in the notation of any common locale.
+var groupedNumberPattern = regexp.MustCompile(`^[1-9]\d{0,2}(?:[,.'’\p{Zs}]\d{3})+$`)
+
+// errGroupedNumber is returned for such a number, whose groups could otherwise be taken for several token IDs.
+var errGroupedNumber = errors.New("looks like a number with a thousands separator: save the token IDs without one")
+
+func groupedNumberError(number string) error { return fmt.Errorf("%q %w", number, errGroupedNumber) }
+
+// isSplitNumber reports whether two consecutive words are the parts of a number such as 128,000. Only a leading zero
+// tells them from two token IDs, but almost every prompt that is written in this way has one.
+func isSplitNumber(previous, word string) bool {
+	return len(word) == 3 && word[0] == '0' && groupedNumberPattern.MatchString(previous+","+word)
 }
 
 // parseNumbers parses token IDs and inclusive FIRST..LAST ranges, separated by commas, semicolons or white space.
 func parseNumbers(text string) ([]int64, error) {
 	tokens := []int64{}
-	for _, word := range strings.FieldsFunc(text, isSeparator) {
+	words := strings.FieldsFunc(text, isSeparator)
+	for i, word := range words {
+		if i > 0 && isSplitNumber(words[i-1], word) {
+			return nil, groupedNumberError(words[i-1] + "," + word)
+		}
 		number := strings.Trim(word, quoteChars)
 		firstText, lastText, isRange := strings.Cut(number, "..")
 		first, ok := parseInteger(firstText)
+		if !ok && groupedNumberPattern.MatchString(number) {
+			return nil, groupedNumberError(number)
+		}
 		// Reject a quote on only one side of a number. Such a quote encloses several numbers, which suggests prompt
 		// text rather than token IDs.
 		if !ok || strings.HasPrefix(word, number) != strings.HasSuffix(word, number) {
@@ -274,22 +318,24 @@ func readTable(text string) (rows [][]string, column int) {
 	})
 }
 
-// tokenColumn returns the cells of a table's token column, one per line.
-func tokenColumn(text string) (column string, isTable bool) {
-	rows, columnIndex := readTable(text)
-	if columnIndex < 0 {
-		return "", false
+// tokenColumn returns the cells of a table's token column that are not blank, without the separators around them.
+func tokenColumn(text string) (cells []string, isTable bool) {
+	rows, column := readTable(text)
+	if column < 0 {
+		return nil, false
 	}
-	cells := make([]string, 0, len(rows)-1)
 	for _, row := range rows[1:] {
 		// Reject a row with more cells than the header. R's write.table omits the header cell of the row-name column,
 		// so the header does not line up with the data.
 		if len(row) > len(rows[0]) && row[len(rows[0])] != "" {
-			return "", false
+			return nil, false
 		}
-		if columnIndex < len(row) {
-			cells = append(cells, row[columnIndex])
+		if column >= len(row) {
+			continue
+		}
+		if cell := strings.TrimFunc(row[column], isSeparator); cell != "" {
+			cells = append(cells, cell)
 		}
 	}
-	return strings.Join(cells, "\n"), true
+	return cells, true
 }

@@ -1,6 +1,7 @@
 package tokenids
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
@@ -144,6 +145,41 @@ func TestParse(t *testing.T) {
 	} {
 		if got, err := Parse(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, %v; want %q", text, got, err, want)
+		}
+	}
+}
+
+func TestParse_NeverSplitsANumberAtItsThousandsSeparator(t *testing.T) {
+	for _, text := range []string{
+		"token_id\n\"13,781\"\n849\n",
+		"token_id\n13,781\n849\n",
+		"token_id\n\"128,000\"\n",
+		"position,token_id\n0,\"13,781\"\n1,849\n",
+		"position;token_id\r\n0;13,781\r\n1;849\r\n",
+		"position\ttoken_id\n0\t13 781\n1\t849\n",
+		"token_id\n13\u00a0781\n849\n",
+		"token_id\n13\u202f781\n849\n",
+		"token_id\n13'781\n849\n",
+		"token_id\n128.000\n13.781\n",
+		"\"13,781\"\n849\n",
+		"13,781\n849\n128,000\n",
+		"1\t128,000\n2\t849\n",
+		"13,781 849 21,035",
+	} {
+		if got, err := Parse(text); !errors.Is(err, errGroupedNumber) {
+			t.Errorf("%q: got %v, %v, want %v", text, got, err, errGroupedNumber)
+		}
+	}
+	for text, want := range map[string][]int64{
+		"token_ids,model\n\"13,781,849\",m\n": {13, 781, 849},
+		"token_id\n 13 \n\n781..782\n":        {13, 781, 782},
+		"13,781,849":                          {13, 781, 849},
+		"000013 000781":                       {13, 781},
+		"token_ids\n\"1,2\"\n\"3,4\"\n":       nil, // two prompts
+	} {
+		got, err := Parse(text)
+		if diff := cmp.Diff(want, got); (err != nil) != (want == nil) || diff != "" {
+			t.Errorf("%q: %v (-want +got):\n%s", text, err, diff)
 		}
 	}
 }
