@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -152,7 +153,7 @@ func (n *Node) start(o Options, p resources) error {
 	var err error
 	n.monitor, err = divergence.Load(n.id, p.dir, n.log)
 	if err != nil {
-		return disk.DirError(o.DataDir, "%w: %w; %s", ErrDamaged, err, damageAdvice)
+		return disk.ReadError(o.DataDir, err)
 	}
 	if n.membership.FormsAlone() {
 		n.resources.bootstrap = raft.Configuration{Servers: []raft.Server{{
@@ -242,29 +243,27 @@ func (n *Node) startRaft() (formed bool, err error) {
 	return formed, nil
 }
 
-// damageAdvice ends the messages about a damaged data directory.
-const damageAdvice = "if this replica is one of several, move the directory away and let it join again; " +
-	"if it is the only one, restore the directory from a backup"
-
 // startError says what raft could not read: the log, a snapshot, or the entries between
 // them.
 func startError(dir string, p resources, cause error) error {
 	if errors.Is(cause, ErrDataDir) {
 		return cause
 	}
+	if err := disk.CheckSnapshotAccess(dir); err != nil {
+		return err // Raft only logs why it cannot open a snapshot.
+	}
 	switch list, err := p.snapshots.List(); {
 	case errors.Is(cause, raft.ErrLogNotFound):
 		first, _ := p.store.FirstIndex()
 		last, _ := p.store.LastIndex()
-		return disk.DirError(dir,
-			"%w: an entry is missing: the log %s has entries %d to %d and does not continue from a readable snapshot "+
-				"(%d found; earlier messages say whether the newest is damaged); %s",
-			ErrDamaged, p.storePath, first, last, len(list), damageAdvice)
+		return disk.ReadError(dir, fmt.Errorf(
+			"an entry is missing: the log %s has entries %d to %d and does not continue from a readable snapshot "+
+				"(%d found; earlier messages say whether the newest is damaged)", p.storePath, first, last, len(list)))
 	case err == nil && len(list) > 0 && cause.Error() == "failed to load any existing snapshots":
-		return disk.DirError(dir, "%w: none of the %d snapshots in %s can be read (the newest is %s); %s", ErrDamaged,
-			len(list), disk.SnapshotDir, list[0].ID, damageAdvice)
+		return disk.ReadError(dir, fmt.Errorf("none of the %d snapshots in %s can be read (the newest is %s)",
+			len(list), disk.SnapshotDir, list[0].ID))
 	}
-	return disk.DirError(dir, "%w: the log %s cannot be read: %w; %s", ErrDamaged, p.storePath, cause, damageAdvice)
+	return disk.ReadError(dir, fmt.Errorf("the log %s cannot be read: %w", p.storePath, cause))
 }
 
 // run starts the node's goroutines. Close ends them and waits for them.

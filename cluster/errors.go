@@ -68,7 +68,7 @@ var (
 	// ErrDataDir is returned by Open for a directory that it cannot or must not use.
 	ErrDataDir = disk.ErrDataDir
 	// ErrDamaged is returned by Open, together with ErrDataDir, when the log or the
-	// snapshots cannot be read.
+	// snapshots cannot be read, unless the operating system has refused the access.
 	ErrDamaged = disk.ErrDamaged
 )
 

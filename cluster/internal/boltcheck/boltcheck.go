@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"go.etcd.io/bbolt"
+	bolterrors "go.etcd.io/bbolt/errors"
 	"golang.org/x/sys/unix"
 )
 
@@ -41,6 +42,9 @@ func Check(path string) (err error) {
 	}()
 	// In read-only mode, bbolt reads only the two meta pages.
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: 2 * time.Second})
+	if errors.As(err, new(unix.Errno)) || errors.Is(err, bolterrors.ErrTimeout) {
+		return err // A failed system call or another process's lock says nothing about the content.
+	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrDamaged, err)
 	}

@@ -31,15 +31,12 @@ type LogStore interface {
 	io.Closer
 }
 
-// OpenLog opens the log of a data directory, and returns its path too. For a damaged log it returns an error
-// that names the file and says what to do; it does not panic.
+// OpenLog opens the log of a data directory, and returns its path too. If the log is damaged or inaccessible, it
+// returns an error that names the file and says what to do; it does not panic.
 func (d *Dir) OpenLog(name string, log hclog.Logger) (store LogStore, path string, err error) {
 	store, path, err = d.openLog(name, false, log)
 	if err != nil {
-		return nil, path, DirError(d.Path, "the log %s cannot be read: %w: %w; "+
-			"if this replica is one of several, move the directory away and let it join again; "+
-			"if it is the only one, restore the directory from a backup",
-			path, ErrDamaged, err)
+		return nil, path, ReadError(d.Path, fmt.Errorf("the log %s cannot be opened: %w", path, err))
 	}
 	return store, path, nil
 }
