@@ -8,6 +8,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 // runAgent runs an agent that stops as soon as it has started.
@@ -79,4 +83,15 @@ func TestAgent_WarnsAboutMisspelledVariables(t *testing.T) {
 		strings.Contains(output, "SERVICE_HOST") || strings.Contains(output, "secret") {
 		t.Errorf("got exit code %d and:\n%swant 0 and a warning about KVCTRL_SCAN_EVRY", code, output)
 	}
+}
+
+func TestServe_StartsWithTheVariablesOfAnAgent(t *testing.T) {
+	newAgent().Flags().VisitAll(func(f *pflag.Flag) {
+		if settings.Serve.FindOption(f.Name) != nil {
+			return
+		}
+		if _, err := settings.Serve.Parse(nil, []string{variableOf(f) + "=1"}); err != nil {
+			t.Errorf("--%s: %v", f.Name, err)
+		}
+	})
 }

@@ -185,6 +185,8 @@ func (sc Command) loadEnvironment(s *loadState) {
 			source := "environment " + name + ": "
 			o := sc.FindOption(key)
 			switch {
+			case o == nil && slices.Contains(agentVariables, name):
+				s.warnf("%s has no effect, because it is a variable of kvctrld agent", name)
 			case o == nil || values.Unquote(value) != "":
 				sc.set(s, strings.ToLower(key), []string{value}, source)
 			case o.kind == "[]string" || o.defaultValue == "":
@@ -213,11 +215,18 @@ func isReservedVariable(name string) bool {
 	case "KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_TOKEN", "KVCTRL_CACERT", "KVCTRL_CERT", "KVCTRL_KEY",
 		"LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
 		return true
-	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL", "KVCTRL_ENGINE_HOST":
-		return true // These variables configure engines, which may share the replica's environment.
+	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL",
+		"KVCTRL_ENGINE_HOST", "KVCTRL_SELF_TEST", "KVCTRL_DEADLINE",
+		"KVCTRL_INSTANCE_ID", "KVCTRL_DRAIN_TIMEOUT", "KVCTRL_DRAIN_RESTART", "KVCTRL_DRAIN_LOG":
+		return true // These configure engines, routers and the drain hook, which may share the replica's environment.
 	}
 	return strings.HasPrefix(name, "KVCTRL_INTEROP_") || strings.HasPrefix(name, "KVCTRL_TEST_") ||
 		name == "KVCTRL_ROUTERS_VENV"
+}
+
+// agentVariables configure only kvctrld agent. A replica warns about them, because their names look like its own.
+var agentVariables = []string{
+	"KVCTRL_COORDINATOR", "KVCTRL_LISTEN", "KVCTRL_MAX_BYTES", "KVCTRL_METRICS_LISTEN", "KVCTRL_SCAN_EVERY",
 }
 
 var serviceLinkSuffix = regexp.MustCompile(

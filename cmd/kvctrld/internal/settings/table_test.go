@@ -3,8 +3,10 @@ package settings
 import (
 	"bufio"
 	"encoding/json"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -202,6 +204,32 @@ func TestConfig_ErrorNamesTheSettingAndTheExpectedValue(t *testing.T) {
 func TestConfig_IgnoresTheVariablesOfEngines(t *testing.T) {
 	mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_PULL_URL=h:8300", "LMCACHE_CONTROLLER_REPLY_URL=h:8400",
 		"LMCACHE_CONTROLLER_URL=h:9001", "LMCACHE_ENABLE_CONTROLLER=true"})
+}
+
+func TestConfig_IgnoresTheVariablesOfThePluginTheClientAndTheDrainHook(t *testing.T) {
+	var environ []string
+	quotedName := regexp.MustCompile(`["'](KVCTRL_[A-Z0-9_]+)["']`)
+	for _, dir := range []string{"clients/lmcache-plugin/src", "clients/python/src", "deploy"} {
+		err := filepath.WalkDir("../../../../"+dir, func(path string, _ fs.DirEntry, err error) error {
+			if err != nil || filepath.Ext(path) != ".py" {
+				return err
+			}
+			source, err := os.ReadFile(path)
+			for _, match := range quotedName.FindAllSubmatch(source, -1) {
+				environ = append(environ, string(match[1])+"=1")
+			}
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	if !slices.Contains(environ, "KVCTRL_SELF_TEST=1") {
+		t.Fatalf("got %v, want all variables that the Python sources read", environ)
+	}
+	if diff := cmp.Diff(mustLoad(t, nil, nil, nil), mustLoad(t, nil, nil, environ)); diff != "" {
+		t.Errorf("the variables changed the configuration (-without +with):\n%s", diff)
+	}
 }
 
 func TestConfig_IgnoresKubernetesServiceLinks(t *testing.T) {
