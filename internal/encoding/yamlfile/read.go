@@ -1,7 +1,8 @@
 // Package yamlfile reads handwritten YAML files, with errors that name the line and the cause, and that suggest a
 // correction for an unknown key. Files may be in UTF-16 or start with a byte-order mark, as on Windows.
 //
-// Callers: packages with a file of their own. The settings of kvctrld are read in cmd.
+// Callers: packages with a file of their own. The settings of kvctrld and cluster.yaml are read in cmd, which uses this
+// package only to explain errors.
 package yamlfile
 
 import (
@@ -73,6 +74,10 @@ func ReadFirst(b []byte, read func(Value)) error {
 	return err
 }
 
+// CheckSyntax explains why the YAML library cannot parse the first document, such as a tab or another encoding. It
+// returns nil if the library can.
+func CheckSyntax(b []byte) error { return ReadFirst(b, func(Value) {}) }
+
 // first reads the first document, and returns what has the others.
 func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 	b, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), b)
@@ -80,8 +85,7 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 		return nil, err
 	}
 	if i := notText(b); i >= 0 {
-		return nil, fmt.Errorf("line %d: not UTF-8: save the file with that encoding",
-			1+bytes.Count(b[:i], []byte("\n")))
+		return nil, fmt.Errorf("line %d: not UTF-8: save the file with that encoding", lineAt(b, i))
 	}
 	var root yaml.Node
 	rest = yaml.NewDecoder(bytes.NewReader(b))
@@ -103,7 +107,7 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 	if f.more > 0 {
 		f.faults = append(f.faults, fmt.Errorf("and %d more errors", f.more))
 	}
-	return rest, errors.Join(f.faults...)
+	return rest, WithLookalikeSpace(b, errors.Join(f.faults...))
 }
 
 // bounded reports whether a value has a limited size once its aliases are expanded.
@@ -135,20 +139,19 @@ func notText(b []byte) int {
 	return -1
 }
 
-// Both look like the spaces that YAML wants.
-var (
-	tabbed = regexp.MustCompile(`(?m)^ *\t+[ \t]*[^\s#]`)
-	pasted = regexp.MustCompile(`(?m)^[^#\n]*\x{a0}`)
-)
+// lineAt returns the number of the line that contains a byte offset.
+func lineAt(b []byte, offset int) int { return 1 + bytes.Count(b[:offset], []byte("\n")) }
+
+// tabbed matches a line that is indented with a tab.
+var tabbed = regexp.MustCompile(`(?m)^ *\t+[ \t]*[^\s#]`)
 
 // syntax shortens the YAML library's syntax error for users.
 func syntax(b []byte, err error) error {
-	line := func(at []int) int { return 1 + bytes.Count(b[:at[0]], []byte("\n")) }
 	if at := tabbed.FindIndex(b); at != nil {
-		return fmt.Errorf("line %d: indented with a tab, want spaces", line(at))
+		return fmt.Errorf("line %d: indented with a tab, want spaces", lineAt(b, at[0]))
 	}
-	if at := pasted.FindIndex(b); at != nil {
-		return fmt.Errorf("line %d: a no-break space, want an ordinary space", line(at))
+	if line, character := firstLookalikeSpace(b); line > 0 {
+		return fmt.Errorf("line %d: %s, want an ordinary space", line, spaceName(character))
 	}
 	text := strings.TrimPrefix(err.Error(), "yaml: ")
 	// The library leaves out the first line's number.

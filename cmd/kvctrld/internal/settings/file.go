@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"regexp"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -71,13 +70,12 @@ func (sc Command) loadFile(s *loadState, path, source string) {
 	errorsBefore := len(s.errs)
 	sc.loadYAML(s, content, path, source)
 
-	// A lookalike space usually causes an error that does not explain it. Otherwise, it has become part of a value.
 	report := s.warnf
 	if len(s.errs) > errorsBefore {
 		report = s.errorf
 	}
-	if line, name := findLookalikeSpace(content); line > 0 {
-		report("%s:%d: the line has %s; replace it with an ordinary space", path, line, name)
+	if line, message := yamlfile.FindLookalikeSpace(content); line > 0 {
+		report("%s:%d: %s", path, line, message)
 	}
 }
 
@@ -89,7 +87,7 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 	switch err := decoder.Decode(&document); {
 	case err == io.EOF:
 	case err != nil: // yamlfile recognizes the usual causes, such as a tab or another encoding.
-		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.ReadFirst(content, func(yamlfile.Value) {}), err))
+		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.CheckSyntax(content), err))
 		return
 	default:
 		if err := document.Decode(&byKey); err != nil {
@@ -154,28 +152,4 @@ func yamlToFlagText(value any, separator string) string {
 		}
 	}
 	return fmt.Sprint(value)
-}
-
-// lookalikeSpace matches a line up to a character that looks like a space, or like nothing, but that YAML treats as
-// text. Such characters come from web pages and word processors. They are harmless in comments.
-var lookalikeSpace = regexp.MustCompile(
-	`(?m)^[^#\n]*?([\x{a0}\x{2000}-\x{200b}\x{202f}\x{205f}\x{2060}\x{3000}])`)
-
-// findLookalikeSpace returns the line number and the name of the first lookalike space in a file, or 0.
-func findLookalikeSpace(content []byte) (line int, name string) {
-	text, _ := io.ReadAll(values.NewUTF8Reader(bytes.NewReader(content)))
-	match := lookalikeSpace.FindSubmatchIndex(text)
-	if match == nil {
-		return 0, ""
-	}
-	character := bytes.Runes(text[match[2]:match[3]])[0]
-	switch character {
-	case '\u00a0', '\u2007', '\u202f':
-		name = "a no-break space"
-	case '\u200b', '\u2060':
-		name = "a zero-width space"
-	default:
-		name = "a typographic space"
-	}
-	return 1 + bytes.Count(text[:match[0]], []byte("\n")), fmt.Sprintf("%s (%U)", name, character)
 }

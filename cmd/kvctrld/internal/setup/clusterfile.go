@@ -16,6 +16,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 )
 
 // This file reads and updates cluster.yaml, which users also edit by hand.
@@ -42,9 +43,19 @@ func readCluster(t *tree) (c *cluster, isNew bool, err error) {
 		return nil, false, err
 	}
 	if c, err = decodeCluster(bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n"))); err != nil {
-		return nil, false, inputErrorf("%s: %s", t.path(clusterFile), strings.Join(strings.Fields(err.Error()), " "))
+		err = yamlfile.WithLookalikeSpace(text, errors.New(strings.Join(strings.Fields(err.Error()), " ")))
+		return nil, false, inputErrorf("%s: %w", t.path(clusterFile), cmp.Or(yamlfile.CheckSyntax(text), err))
 	}
 	return c, false, nil
+}
+
+// lookalikeSpace returns a message about the file's first no-break space or similar character, or "" if it has none.
+func (c *cluster) lookalikeSpace(t *tree) string {
+	line, message := yamlfile.FindLookalikeSpace(c.source)
+	if line == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s:%d: %s", t.path(clusterFile), line, message)
 }
 
 func decodeCluster(text []byte) (c *cluster, err error) {

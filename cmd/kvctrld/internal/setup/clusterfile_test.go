@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -96,6 +97,28 @@ func TestDecodeCluster_SettingForms(t *testing.T) {
 	for _, text := range []string{"settings:\n  l2-limit: [s3: 1TiB]", "settings:\n  - l2-limit=5GiB"} {
 		if _, err := decodeCluster([]byte(text)); err == nil || !strings.HasPrefix(err.Error(), "line 2: want") {
 			t.Errorf("%q: got %v, want an error for line 2", text, err)
+		}
+	}
+}
+
+func TestRun_NamesCharactersThatLookLikeSpaces(t *testing.T) {
+	const valid = "replicas:\n  n1: 10.0.0.1\n"
+	dir := newCluster(t)
+	for text, want := range map[string]string{
+		"replicas:\n\tn1: 10.0.0.1\n":                    "line 2: indented with a tab",
+		"replicas:\n\u00a0\u00a0n1: 10.0.0.1\n":          "line 2: the line has a no-break space",
+		"replicas:\n  n1:\u00a010.0.0.1\n":               "line 2: the line has a no-break space",
+		"replicas:\n  n1: 10.0.0.1\u00a0# rack 1\n":      ":2: the line has a no-break space",
+		valid + "settings:\n  backup\u200b-keep: 7\n":    ":4: the line has a zero-width space",
+		valid + "settings:\n  backup-dir: /a\u00a0# b\n": ":4: the line has a no-break space",
+		valid + "settings:\n  backup-keep:\xa07\n":       "line 4: not UTF-8",
+	} {
+		if err := os.WriteFile(filepath.Join(dir, clusterFile), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		result, err := Run(dir, Request{}, now)
+		if got := fmt.Sprint(err, result.Warnings); !strings.Contains(got, want) {
+			t.Errorf("%q: got %s, want %q", text, got, want)
 		}
 	}
 }

@@ -75,10 +75,15 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 		}
 		r.Remove = slices.Concat(r.Remove, c.otherReplicas(r))
 	}
-	if err := c.apply(t, r); err != nil {
-		return result, InputError{err}
+	if err = c.apply(t, r); err == nil {
+		result.Warnings, err = c.validate()
 	}
-	if result.Warnings, err = c.validate(); err != nil {
+	if message := c.lookalikeSpace(t); message != "" && err != nil {
+		err = fmt.Errorf("%w\n%s", err, message)
+	} else if message != "" {
+		result.Warnings = append(result.Warnings, message)
+	}
+	if err != nil {
 		return result, InputError{err}
 	}
 	hadWorkerPorts := !isNew && !hadClosedWorkerPorts(t)
