@@ -46,7 +46,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // flags of uv and of production-stack's router
 	}
 	for _, name := range strings.Fields("attention-backend enable-eplb mm-processor-cache-gb " +
-		"language-model-only no-enable-prefix-caching") {
+		"language-model-only max-model-len mm-processor-kwargs no-enable-prefix-caching") {
 		flags[name] = true // vLLM's flags that affect the engine plugin
 	}
 	for _, name := range strings.Fields("dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy") {
