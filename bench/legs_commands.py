@@ -99,7 +99,8 @@ def is_follower(endpoint: Endpoint) -> bool:
 def older_binary(directory: str) -> str:
     """Returns the binary of the older release, which is built in directory unless BEFORE names it."""
     if given := os.environ.get("BEFORE"):
-        if OLDER not in subprocess.run([given, "version"], capture_output=True, text=True).stdout:
+        version = subprocess.run([given, "version"], capture_output=True, text=True).stdout
+        if OLDER not in version and OLDER_COMMIT not in version:
             raise GaveUp(f"BEFORE is not kvctrld {OLDER}")
         return os.path.abspath(given)
     try:
