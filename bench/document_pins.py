@@ -43,11 +43,20 @@ def older_row_name(name: str) -> str:
     return f"{name}, with {OLDER}"
 
 
+def rate_row(leg: dict[str, Any]) -> dict[str, Any]:
+    return next(row for row in leg["rows"] if row["what"] == RATE)
+
+
+def condition(leg: dict[str, Any]) -> str:
+    """Returns the words that must follow a figure from a machine that was not idle."""
+    return ", while the machine was busy with other work" if leg["notes"] else ""
+
+
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
-    rate = next(row for row in leg["rows"] if row["what"] == RATE)
-    return (f"- **With many clients, three replicas complete [{rate['ours'] / rate['lmcache']:.1f} times as many pins](#command-throughput)** "
-            "as LMCache's controller.\n")
+    rate = rate_row(leg)
+    return (f"- **With many clients, three replicas completed [{rate['ours'] / rate['lmcache']:.1f} times as many pins](#command-throughput)** "
+            f"as LMCache's controller{condition(leg)}.\n")
 
 
 def section(leg: dict[str, Any]) -> str:
