@@ -18,8 +18,6 @@ const (
 	dialTimeout = 5 * time.Second
 	// probeDelay is how long libzmq may take to connect before a plain TCP connection looks for the reason.
 	probeDelay = 10 * time.Millisecond
-	// redialDelay is how long a handshake may take before its socket is replaced, in case libzmq has given up.
-	redialDelay = time.Second
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
 	maxReply = 1 << 20
 )
@@ -153,7 +151,7 @@ func (c *connection) connect(ctx context.Context) error {
 // awaitHandshake waits until the socket is connected. libzmq makes only one attempt, which may have failed before the
 // probe began, so a socket that takes too long is replaced once.
 func (c *connection) awaitHandshake(ctx context.Context) error {
-	firstAttempt, cancel := context.WithTimeout(ctx, redialDelay)
+	firstAttempt, cancel := context.WithTimeout(ctx, c.dialer.redialDelay)
 	defer cancel()
 	if err := c.socket.await(firstAttempt, zmq.POLLOUT); err == nil || ctx.Err() != nil {
 		return err

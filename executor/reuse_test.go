@@ -237,7 +237,9 @@ func TestConnection_FirstAttemptFails(t *testing.T) {
 	w := startWorker(t, 0, replyTokens(4))
 	host := startHost(t, w)
 	resume := host.freeze()
-	conn := newZMQDialer().prepare(process{addr: host.listener.Addr().String()})
+	d := newZMQDialer()
+	d.redialDelay = 100 * time.Millisecond
+	conn := d.prepare(process{addr: host.listener.Addr().String()})
 	defer conn.close()
 	memlog.Eventually(t, "libzmq has connected", func() bool { return host.connections() > 0 })
 	host.replace(w)
