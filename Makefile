@@ -47,7 +47,7 @@ help-all:
 	@grep '^[a-z0-9-]*:.*## ' Makefile | $(DESCRIBE)
 	@echo 'The Makefile describes the specialized targets.'
 
-run: build ## run three replicas and a simulated fleet until Ctrl-C
+run: build ## run three replicas and simulated engines until Ctrl-C; MP=1 adds MP servers
 	@scripts/run.sh
 
 # Build dependencies.
