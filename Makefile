@@ -202,7 +202,7 @@ interop-drains: build
 
 # Test the engine plugin with LMCache 0.5.6, and check that the test fails without it and with a mutant (nightly).
 interop-plugin: build
-	LMCACHE=0.5.6 interop/run.sh --only plugin
+	LONG_TESTS=1 LMCACHE=0.5.6 interop/run.sh --only plugin
 	INTEROP_PLUGIN=off interop/run.sh --only plugin | grep '^FAILED plugin at step compress:.*"unloadable"'
 	INTEROP_PLUGIN=mutant interop/run.sh --only plugin | grep '^FAILED plugin at step late:.*"wrong"'
 
