@@ -18,7 +18,7 @@ from ._failed_loads import Failures, Schedule
 from ._gpu import _layers, _self_test
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
 from ._sharing import _reset, _rules
-from ._worker import _start
+from ._worker import _exit, _start
 
 _logger = logging.getLogger(__package__)
 _schedules: WeakKeyDictionary[Connector, Schedule] = WeakKeyDictionary()  # of the scheduler's connector
@@ -27,6 +27,7 @@ _saving: ContextVar[Connector | None] = ContextVar("saving", default=None)
 
 
 def init_connector_state(original: Callable[..., None], connector: Connector, *args: object) -> None:
+    _exit.watch()
     _start.check(connector)
     original(connector, *args)
     _reset.add_connector(connector)

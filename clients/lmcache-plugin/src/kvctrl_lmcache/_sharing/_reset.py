@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from .._cache import _emptying, _lookups
 from .._lmcache import Adapter, Connector, Engine, EngineCore, Executor, RankWorker
+from .._worker import _exit
 from . import _checksum, _keys, _weights
 
 
@@ -45,10 +46,15 @@ def init_kv_output_aggregator(original: Callable[..., None], executor: Executor,
     settings = _weights.digest_settings(config, any(executor.collective_rpc(rank_has_long_rope, args=())))
     checksum, is_complete = _checksum_of(executor)
     identity = _weights.Identity(settings, checksum, _weights.describe_division(config.parallel_config))
-    _keys.set_settings(settings)  # With enable_scheduler_bypass_lookup, the scheduler makes keys too.
+    _start_process(identity)  # With enable_scheduler_bypass_lookup, the scheduler makes keys too.
     executor.collective_rpc(start_rank, args=(identity,))
     # The checksum does not cover adapters, which can be replaced without add_lora.
     _caches[executor] = _Cache(identity, can_miss_changes=config.lora_config is not None or not is_complete)
+
+
+def _start_process(identity: _weights.Identity) -> None:
+    _keys.set_settings(identity.settings)
+    _exit.mark_started()
 
 
 def add_lora(original: Callable[..., bool], core: EngineCore, adapter: Adapter) -> bool:
@@ -165,7 +171,7 @@ def rank_has_long_rope(worker: RankWorker) -> bool:
 
 
 def start_rank(_worker: RankWorker, identity: _weights.Identity) -> None:
-    _keys.set_settings(identity.settings)
+    _start_process(identity)
     if engine := _storing_engine():
         _emptying.weights(engine).identity = identity
 
