@@ -45,7 +45,7 @@ const (
 func BenchmarkPinStream(b *testing.B) {
 	c := StartCluster(b, 3, ClusterOptions{Args: []string{"--log-bytes-snapshot", "1MiB", "--raft-multiplier", "5"}})
 	c.awaitLevel(registry.NewestLevel)
-	leader, followers := c.Roles()
+	_, followers := c.Roles()
 	s := startPinStream(b, followers)
 	c.mustPost(followers[0], http.StatusOK, "/move", map[string]any{"event_id": "operator", "tokens": prompt(0),
 		"old_position": []string{"source", simworker.LocalCPU}, "new_position": []string{"target", simworker.LocalCPU}})
@@ -69,7 +69,7 @@ func BenchmarkPinStream(b *testing.B) {
 			historyFullAt = time.Now()
 		}
 		if i == streamSamples/6 {
-			leader = c.Leader()
+			leader := c.Leader()
 			leader.Kill()
 			c.Await()
 			leader.Restart()
