@@ -25,6 +25,7 @@ PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
 MP_PAGE = os.path.join(ROOT, "docs", "mp", "benchmarks.md")
 README = os.path.join(ROOT, "README.md")
 OVERVIEW = os.path.join(ROOT, "docs", "overview.md")
+SIZING = os.path.join(ROOT, "docs", "sizing.md")
 MP_OVERVIEW = os.path.join(ROOT, "docs", "mp", "README.md")
 
 INTRO = """# Benchmarks
@@ -211,6 +212,7 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
         OVERVIEW: headlines | {
             "event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events",
         } | document_production_stack.quoted_figures(legs["production-stack"]),
+        SIZING: {"command-throughput": document_pins.quoted_rate(legs["pins"])},
         MP_OVERVIEW: {
             "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
             "storage-limit": document_storage.largest_excess(legs["storage"]),

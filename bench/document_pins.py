@@ -52,6 +52,11 @@ def condition(leg: dict[str, Any]) -> str:
     return ", while the machine was busy with other work" if leg["notes"] else ""
 
 
+def quoted_rate(leg: dict[str, Any]) -> str:
+    """Returns the figure that the sizing guide quotes."""
+    return f"{rate_row(leg)['ours']:,.0f} pins per second{condition(leg)}"
+
+
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
     rate = rate_row(leg)
