@@ -134,6 +134,7 @@ type request struct {
 	blamed                       time.Time
 	missingPages, pinnedPages    int  // of the culprit
 	wasIndexBehind               bool // when it arrived
+	looksEmpty                   bool // the index had never listed a chunk of the rank; set by onSend
 	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
 
 	cleared map[string][]registry.Key // by location, the chunks that a clear has removed

@@ -68,6 +68,10 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 		if a.cause != "" {
 			op.connections[t.worker].close()
 		}
+		if a.NumTokens == 0 && !a.stores { // Its first chunks may have been committed since the plan was made.
+			w, _ := op.registry().Worker(t.worker.WorkerRef)
+			a.stores = w.Stores
+		}
 		return a
 	}
 	a.cause = CauseTimeout

@@ -88,6 +88,19 @@ func TestDo_RanksThatStoreNothing(t *testing.T) {
 	}
 }
 
+// The ranks of a new engine may report their first chunks after the command was planned.
+func TestDo_RankBeginsToStoreDuringTheCommand(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		f.startEngine("i", replyTokens(512), func(m lmcache.Message) []byte {
+			f.admit("i", 1, cpu, 1)
+			return replyTokens(0)(m)
+		})
+		if ev, err := f.do(pinOf("i", 512)); Cause(ev.Cause) != CauseDisagree {
+			t.Errorf("got %+v, %v, want cause %q", ev, err, CauseDisagree)
+		}
+	})
+}
+
 // An operation records the result of each worker. A command's deadline overrides the default.
 func TestDo_RecordsEachWorkersResult(t *testing.T) {
 	inVirtualTime(t, Options{Deadline: time.Minute}, func(t *testing.T, f *fixture) {

@@ -40,15 +40,6 @@ func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 	i, _ := strconv.Atoi(string(number[:3]))
 	c, began := s.commands[i], time.Now()
 	running := slices.IndexFunc(entries, func(entry []byte) bool { return fsm.Type(entry[0]) == fsm.TypeRunEvent })
-	// A command that has to wait for its entry "created" has read its workers before the end of that commit.
-	followsCommit := len(c.commits) > 0 && c.commits[len(c.commits)-1].to.Equal(began)
-	hasJustReadWorkers := running >= 0 && !followsCommit
-	if len(c.commits) == 0 || hasJustReadWorkers {
-		c.looksEmpty = map[int64]bool{}
-		for _, w := range s.log.Registry().Workers(c.Source.Instance) {
-			c.looksEmpty[w.Worker] = !w.Stores
-		}
-	}
 	if running >= 0 {
 		c.decided, c.sharesCommit = began, running > 0
 		c.runEntries++
@@ -101,6 +92,8 @@ func (s *simulation) observeRequest(req *request) {
 	if c := s.senderOf(req.msg); c != nil {
 		s.commandOf[req], c.requests = c, append(c.requests, req)
 		req.prompt, req.indexed = c.keys, s.indexedPrefix(c, req.rank)
+		w, _ := s.log.Registry().Worker(workerRef(req.rank.engine.name, req.rank.id))
+		req.looksEmpty = !w.Stores
 	}
 }
 

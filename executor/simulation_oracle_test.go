@@ -256,7 +256,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 	for _, req := range c.requests {
 		o.check(req.answered && req.err == nil, "truth", "%s is done without a response", c)
 		all := c.requestsTo(req.rank)
-		isIgnored := req.tokens == 0 && ev.NumTokens > 0 && c.looksEmpty[req.rank.id]
+		isIgnored := req.tokens == 0 && ev.NumTokens > 0 && req.looksEmpty
 		if all[0] != req || o.excuse(isIgnored, rankLooksEmpty) {
 			continue
 		}

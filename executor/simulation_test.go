@@ -77,7 +77,6 @@ type simCommand struct {
 	event                      registry.Event
 	err                        error
 	requests                   []*request
-	looksEmpty                 map[int64]bool      // the ranks of which the index listed no chunk
 	views                      map[*rank]indexView // by the source's rank; only for moves
 }
 
