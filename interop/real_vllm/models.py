@@ -1,4 +1,4 @@
-"""Runs an engine for each row of the table of supported models, with the settings of that row, and judges its outputs."""
+"""Runs an engine for each tested row of the table of supported models, with the settings of that row, and judges its outputs."""
 
 from __future__ import annotations
 

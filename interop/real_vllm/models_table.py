@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from real_vllm.in_process_recipe import PAGE
 from real_vllm.manual import Page, RecipeError
 
-NO_ENGINE = "No engine"
+UNTESTED = "Untested"
 
 
 @dataclass(frozen=True)

@@ -137,7 +137,7 @@ class ModelsTableTest(unittest.TestCase):
 
     def test_each_row_has_an_engine_or_says_that_it_has_none(self):
         tested = [models_table.row_of(family) for family in models.FAMILIES]
-        self.assertEqual([row.models for row in models_table.rows() if row not in tested and row.tested_with != models_table.NO_ENGINE], [])
+        self.assertEqual([row.models for row in models_table.rows() if row not in tested and row.tested_with != models_table.UNTESTED], [])
 
     def test_every_guide_for_mp_servers_has_the_flag_for_hybrids(self):
         (flag,) = models_table.row_of(models.HYBRID).settings

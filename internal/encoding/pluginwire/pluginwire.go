@@ -19,7 +19,7 @@ const (
 	Current = Clears
 )
 
-// IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
+// IsOutdated reports whether a protocol version is known, and lacks the repair of the copies on a GPU. 0 is unknown.
 func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < RepairsCopies }
 
 // OutdatedAdvice tells an operator what to do about an outdated plugin, and why.
