@@ -25,20 +25,27 @@ const (
 // connection carries requests to a worker, one at a time. It connects when needed, and drops its socket after any
 // error, or if other requests may need it. The owner must call close or release.
 type connection struct {
-	dialer *zmqDialer
-	addr   string
-	socket *reqSocket // holds one of dialer.sockets, or is nil
+	dialer     *zmqDialer
+	addr       string
+	ackTimeout time.Duration // see connect
+	socket     *reqSocket    // holds one of dialer.sockets, or is nil
 }
 
-func (d *zmqDialer) connectionTo(addr string) *connection { return &connection{dialer: d, addr: addr} }
+func (d *zmqDialer) connectionTo(addr string) *connection {
+	return &connection{dialer: d, addr: addr, ackTimeout: dialTimeout}
+}
 
 // prepare returns a connection for a command. Unless the worker has an idle one, libzmq connects in the background, if
 // it does not have to wait for a socket or a DNS lookup.
-func (d *zmqDialer) prepare(w process) *connection {
-	if c := d.idle.take(w); c != nil {
-		return c
-	}
+func (d *zmqDialer) prepare(w process, deadline time.Duration) *connection {
 	c := d.connectionTo(w.addr)
+	c.ackTimeout = min(c.ackTimeout, deadline)
+	if idle := d.idle.take(w); idle != nil {
+		if idle.ackTimeout == c.ackTimeout {
+			return idle
+		}
+		idle.close()
+	}
 	if isLiteral(c.addr) && d.tryAcquire() {
 		_ = c.open(context.Background()) // ask tries again, and reports the error.
 	}
@@ -66,7 +73,7 @@ func (c *connection) open(ctx context.Context) (err error) {
 		addr, err = resolve(ctx, addr)
 	}
 	if err == nil {
-		c.socket, err = connect("tcp://" + addr)
+		c.socket, err = connect("tcp://"+addr, c.ackTimeout)
 	}
 	if err != nil {
 		<-c.dialer.sockets
@@ -151,12 +158,16 @@ func (c *connection) connect(ctx context.Context) error {
 // awaitHandshake waits until the socket is connected. libzmq makes only one attempt, which may have failed before the
 // probe began, so a socket that takes too long is replaced once.
 func (c *connection) awaitHandshake(ctx context.Context) error {
-	firstAttempt, cancel := context.WithTimeout(ctx, c.dialer.redialDelay)
+	patience := dialTimeout // A handshake takes less, even on an overloaded machine.
+	if deadline, ok := ctx.Deadline(); ok {
+		patience = min(patience, time.Until(deadline)/2)
+	}
+	firstAttempt, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	if err := c.socket.await(firstAttempt, zmq.POLLOUT); err == nil || ctx.Err() != nil {
 		return err
 	}
-	second, err := connect(c.socket.endpoint)
+	second, err := connect(c.socket.endpoint, c.ackTimeout)
 	if err != nil {
 		return err
 	}

@@ -96,13 +96,12 @@ type zmqDialer struct {
 	sockets            chan struct{} // a semaphore; see socketLimit
 	idle               idleSockets
 	reuseTime          time.Duration       // how long a response shows that its worker is alive
-	redialDelay        time.Duration       // see awaitHandshake; longer than a handshake on an overloaded machine
 	unsent, unsentHuge *semaphore.Weighted // see pace
 	requests           warmpool.Pool[[]byte]
 }
 
 func newZMQDialer() *zmqDialer {
-	return &zmqDialer{sockets: make(chan struct{}, socketLimit()), reuseTime: time.Second, redialDelay: dialTimeout,
+	return &zmqDialer{sockets: make(chan struct{}, socketLimit()), reuseTime: time.Second,
 		unsent: semaphore.NewWeighted(maxUnsent), unsentHuge: semaphore.NewWeighted(maxUnsent)}
 }
 

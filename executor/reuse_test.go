@@ -175,14 +175,14 @@ func TestReuse_WorkerIsReplacedDuringRequest(t *testing.T) {
 // A worker that freezes just after a response gets one more command, and an idle one gets none.
 func TestReuse_WorkerFreezes(t *testing.T) {
 	t.Parallel()
-	const deadline = time.Second
+	const deadline = 3 * time.Second
 	for name, isIdle := range map[string]bool{"busy": false, "idle": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f, w := newReusingFixture(t, Options{}), startWorker(t, 0, replyTokens(4))
 			host := startHost(t, w)
 			f.register("i", 0, host.port, "")
-			f.wantDone(pinOf("i", 4), 4)
+			f.wantDone(withDeadline(pinOf("i", 4), deadline), 4)
 
 			resume := host.freeze()
 			want := []string{"PinWorkerMsg", "PinWorkerMsg"}
@@ -237,15 +237,14 @@ func TestConnection_FirstAttemptFails(t *testing.T) {
 	w := startWorker(t, 0, replyTokens(4))
 	host := startHost(t, w)
 	resume := host.freeze()
-	d := newZMQDialer()
-	d.redialDelay = 100 * time.Millisecond
-	conn := d.prepare(process{addr: host.listener.Addr().String()})
+	const deadline = dialTimeout
+	conn := newZMQDialer().prepare(process{addr: host.listener.Addr().String()}, deadline)
 	defer conn.close()
 	memlog.Eventually(t, "libzmq has connected", func() bool { return host.connections() > 0 })
 	host.replace(w)
 	resume()
 
-	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	_, err := conn.ask(ctx, payloadOf(&lmcache.ClearWorkerMsg{}, nil))
 	wantError(t, err, nil)

@@ -32,7 +32,7 @@ func (op *operation) connect() {
 	op.connections = make(map[process]*connection, len(op.tasks))
 	for _, t := range op.tasks {
 		if e.opts.Dialer == nil {
-			op.connections[t.worker] = e.zmq.prepare(t.worker)
+			op.connections[t.worker] = e.zmq.prepare(t.worker, op.command.Deadline)
 		} else {
 			op.connections[t.worker] = e.zmq.connectionTo(t.worker.addr)
 		}

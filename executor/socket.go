@@ -50,8 +50,9 @@ type reqSocket struct {
 	respondedAt time.Time // of the last response, or zero
 }
 
-// connect returns a socket that has begun to connect to an endpoint.
-func connect(endpoint string) (*reqSocket, error) {
+// connect returns a socket that has begun to connect to an endpoint. The kernel retransmits a request even after its
+// socket is closed, but not for longer than ackTimeout.
+func connect(endpoint string, ackTimeout time.Duration) (*reqSocket, error) {
 	c, err := zmqContext()
 	if err != nil {
 		return nil, err
@@ -62,7 +63,8 @@ func connect(endpoint string) (*reqSocket, error) {
 	}
 	fd, err := s.GetFd()
 	err = errors.Join(err, s.SetLinger(0), s.SetImmediate(true), s.SetMaxmsgsize(maxReply), s.SetIpv6(true),
-		s.SetReconnectIvl(-1), s.SetHandshakeIvl(0)) // Only the request's deadline limits the handshake.
+		s.SetTcpMaxrt(ackTimeout), s.SetReconnectIvl(-1),
+		s.SetHandshakeIvl(0)) // Only the request's deadline limits the handshake.
 	if err == nil {
 		err = s.Connect(endpoint)
 	}
