@@ -125,7 +125,7 @@ func (op *operation) reportUncleared(f *registry.EventFinish) {
 	switch {
 	case f.State != registry.EventDone:
 	case op.command.clearsPrompt():
-		op.reportUnclearedPrompt()
+		op.reportUnclearedPrompt(f.NumTokens)
 	default:
 		for _, t := range op.tasks {
 			op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))

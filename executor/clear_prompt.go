@@ -58,21 +58,27 @@ func (op *operation) unmarkClearedPrompt() {
 }
 
 // reportUnclearedPrompt reports what is left of the prompt, in the cleared location and in the engine's other ones.
-func (op *operation) reportUnclearedPrompt() {
+func (op *operation) reportUnclearedPrompt(removedTokens int64) {
 	source := op.command.Source
 	op.effects.Remaining = op.countOnSource(op.chunks.keys)
 	op.warnOfRemaining("the prompt's chunks in "+source.Location, "they are pinned, in use or stored again")
 
+	// The keys are unknown if the engine has lost the first chunk, as after the clear of a prompt that shared it.
+	isUntraceable := !op.chunks.known() && removedTokens > 0
 	var others []string
 	for _, w := range op.registry().Workers(source.Instance) {
 		for _, l := range w.Locations {
-			if l.Location != source.Location && op.countListed(w, l.Location) > 0 {
+			if l.Location != source.Location && (op.countListed(w, l.Location) > 0 || isUntraceable && l.Keys > 0) {
 				others = append(others, l.Location)
 			}
 		}
 	}
+	holds := "still holds"
+	if isUntraceable {
+		holds = "may still hold"
+	}
 	slices.Sort(others)
 	for _, location := range slices.Compact(others) { // kvctrld delete recognizes this warning.
-		op.warnf("instance %q still holds chunks of the prompt in %s", source.Instance, location)
+		op.warnf("instance %q %s chunks of the prompt in %s", source.Instance, holds, location)
 	}
 }

@@ -76,6 +76,15 @@ func TestClearPrompt(t *testing.T) {
 		}
 		f.wantListed(name, disk, 1)
 	})
+	withFleet(t, "warns of a copy that it cannot look up", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 8, 12)
+		f.store(name, disk, 8, 12)
+		wantWarnings(t, f.wantDone(clearPromptOf(name, 12), 8), "may still hold chunks of the prompt in "+disk)
+	})
+	withFleet(t, "succeeds on an engine without a disk", func(t *testing.T, f *fleet) {
+		f.store(name, cpu, 104)
+		wantWarnings(t, f.wantDone(onDisk(clearPromptOf(name, 8)), 0), "clear did nothing")
+	})
 	withFleet(t, "removes nothing if it is shorter than a chunk", func(t *testing.T, f *fleet) {
 		f.store(name, cpu, 4)
 		wantWarnings(t, f.wantDone(clearPromptOf(name, chunkSize-1), 0), "no chunks of this prompt")

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"regexp"
 	"slices"
 
@@ -19,7 +20,7 @@ var bodyClear = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Shape: rest.Int64s,
 		Doc: "Token IDs of the prompt to remove. The list must not be empty. Default: remove all chunks."},
 }, scopeFields, rest.Schema{
-	rest.Misspelled(regexp.MustCompile(`(?i)^(prompts?|text|messages|inputs?|hashes)([_-]?ids)?$`),
+	rest.Misspelled(regexp.MustCompile(`(?i)prompt|^(text|messages|inputs?|hashes|ids)([_-]?(ids|text))?$`),
 		"to clear one prompt, send its token IDs as tokens"),
 })
 
@@ -32,7 +33,7 @@ func (s *Server) clearRoute() replica.Route {
 }
 
 // checkClearFields checks that the body of a clear has either a prompt, or nothing that would describe one.
-func checkClearFields(vs rest.Values) error {
+func checkClearFields(vs rest.Values, location string) error {
 	fault := func(name, problem string) error {
 		return rest.Faults{{Type: "value_error", Loc: []any{"body", name}, Input: vs[name].Raw,
 			Msg: "Value error, " + problem}}
@@ -42,6 +43,10 @@ func checkClearFields(vs rest.Values) error {
 			return fault("tokens", "the prompt is empty; to clear the whole location, omit tokens")
 		}
 		return nil
+	}
+	isDisk := cmp.Or(aliases[location], location) == aliases["disk"]
+	if vs["tokens"].Null && isDisk { // Earlier releases accept it for the CPU cache.
+		return fault("tokens", "the prompt is null; to clear the whole disk, omit tokens")
 	}
 	for _, name := range scopeFields.Names() {
 		if vs[name].Present {

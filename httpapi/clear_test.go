@@ -38,10 +38,14 @@ func TestClear_SelectsAPromptOrEverything(t *testing.T) {
 		`"token_ids":[1]`: "token_ids", `"tokenIds":[1]`: "tokenIds", `"prompt_token_ids":[1]`: "prompt_token_ids",
 		`"prompt":[1]`: "as tokens", `"text":"hi"`: "as tokens", `"messages":[]`: "as tokens",
 		`"input_ids":[1]`: "as tokens", `"hashes":[1]`: "hashes",
+		`"prompt_text":"hi"`: "as tokens", `"input_text":"hi"`: "as tokens", `"ids":[1]`: "as tokens",
 		`"cache_salt":"a"`: "needs tokens", `"cache_salt":""`: "needs tokens", `"tags":{"a":"b"}`: "needs tokens",
 		`"lora_name":"a","lora_path":"/a"`: "needs tokens", `"tokens":null,"cache_salt":"a"`: "needs tokens",
 	} {
 		wantResponse(t, r.post("/clear", clearOfA+","+fields+"}"), 422, want)
+	}
+	for _, disk := range []string{"disk", "local_disk", "LocalDiskBackend"} {
+		wantResponse(t, r.post("/clear", `{"instance_id":"a","tokens":null,"location":"`+disk+`"}`), 422, "is null")
 	}
 	wantResponse(t, r.post("/clear?tokens=1", clearOfA+"}"), 422, "belongs in the JSON body")
 	if got != nil {

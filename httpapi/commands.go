@@ -94,7 +94,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	case registry.CommandUnpin:
 		err, tokens.Null = checkUnpinFields(vs), c.All
 	case registry.CommandClear:
-		err, tokens.Null = checkClearFields(vs), !tokens.Present
+		err, tokens.Null = checkClearFields(vs, c.Source.Location), !tokens.Present
 		if tokens.Present { // They are converted later, but the level depends on whether there are any.
 			c.Tokens = new([]lmcache.Token)
 		}

@@ -6,7 +6,7 @@ import json
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -119,7 +119,8 @@ class AsyncClient:
         Without the engine plugin, a move can make a busy source give wrong answers, and even a copy takes memory on both
         engines until they restart. A move also deletes a prefix that other prompts share.
 
-        Like the other commands, it is retried until the deadline, and runs at most once for an event_id."""
+        Like the other commands, it is retried until the deadline, and runs at most once for an event_id. A busy cluster
+        may forget that ID after 150 seconds."""
         fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
         return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
 
@@ -184,7 +185,7 @@ class AsyncClient:
     async def clear(
         self,
         instance_id: str,
-        tokens: Tokens | None = None,
+        tokens: Tokens | EllipsisType = ...,
         *,
         location: str = CPU,
         cache_salt: str | None = None,
@@ -193,15 +194,17 @@ class AsyncClient:
         event_id: str | None = None,
         deadline: float = DEADLINE,
     ) -> CommandResult:
-        """Removes a prompt from one location of an engine, or empties that location if tokens is None (port 9000).
+        """Removes a prompt from one location of an engine, or empties that location if tokens is omitted (port 9000).
 
         Some chunks can stay, such as pinned ones; see the result's remaining_chunks. Clearing a prompt or a disk needs the
         engine plugin. Without it, a clear can make a busy engine give wrong answers."""
         fields = {"instance_id": instance_id, "location": location}
         scope = Scope(cache_salt, tags, adapter)
-        if tokens is None and scope != NO_SCOPE:
-            return CommandResult(error="ValueError: a clear with a cache_salt, tags or an adapter needs tokens")
         if tokens is None:
+            return CommandResult(error="ValueError: tokens is None; to clear the whole location, omit tokens")
+        if isinstance(tokens, EllipsisType) and scope != NO_SCOPE:
+            return CommandResult(error="ValueError: a clear with a cache_salt, tags or an adapter needs tokens")
+        if isinstance(tokens, EllipsisType):
             return await self._commands.run("/clear", instance_id, fields, None, event_id, deadline)
         began = time.monotonic()
         error = f"{instance_id} cannot clear a prompt: it needs version 0.14 or later of the engine plugin, and a cluster at format level 12"

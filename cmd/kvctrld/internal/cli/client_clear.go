@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -50,8 +51,13 @@ func (c *clientCommand) clearRequest(args []string) (map[string]any, error) {
 			return nil, usageErrorf("--%s needs --tokens or --text, because clear selects chunks only by prompt", flag)
 		}
 	}
+	if secret, _ := ownToken(c.tokenFile); c.tokenFile != "" && listOfNumbers.MatchString(secret) {
+		return nil, usageErrorf("--token-file is for an API token; to clear a prompt, use --tokens @%s", c.tokenFile)
+	}
 	return c.locationRequest(args)
 }
+
+var listOfNumbers = regexp.MustCompile(`\d[, \t]+\d+[, \t]+\d`)
 
 // checkPromptToClear returns an error if the request for the prompt could empty the whole location: that is, if the
 // prompt is empty, or if a replica may be older than 0.10.0, and ignore the tokens.
@@ -73,52 +79,41 @@ func (c *clientCommand) checkPromptToClear() error {
 		"version 0.14.0 or later, at format level 12 or higher; kvctrld status --verbose shows both"))
 }
 
-// findEngine reports whether delete should take a name for an in-process engine, and returns the locations that the
-// engine has reported. An MP server with the same name takes precedence.
-func (c *clientCommand) findEngine(name string) (locations []string, isEngine bool, err error) {
+// isEngine reports whether delete should take a name for an in-process engine. An MP server with the same name takes
+// precedence.
+func (c *clientCommand) isEngine(name string) (bool, error) {
 	if err := c.connect(); err != nil {
-		return nil, false, err
+		return false, err
 	}
-	isEngine = c.servesOnlyEngines() || c.hasOnlyEngines()
-	if !isEngine {
-		if c.preferredReplica().Workers == 0 {
-			return nil, false, nil
-		}
-		if server, err := c.resolveMPServer(name); err != nil || server.isKnownServer {
-			return nil, false, err
-		}
+	if c.servesOnlyEngines() || c.hasOnlyEngines() {
+		return true, nil
+	}
+	if c.preferredReplica().Workers == 0 {
+		return false, nil
+	}
+	if server, err := c.resolveMPServer(name); err != nil || server.isKnownServer {
+		return false, err
 	}
 	fleet, err := decodeResponse[httpapi.Instances](c.get(replica.Engines, "/instances"))
 	for _, engine := range fleet.Instances {
-		if engine.Instance != name {
-			continue
-		}
-		isEngine = true
-		for _, worker := range engine.Workers {
-			for _, l := range worker.Locations {
-				locations = append(locations, l.Location)
-			}
+		if engine.Instance == name {
+			return true, nil
 		}
 	}
-	return locations, isEngine, err
+	return false, err
 }
 
-// locationsOfTier returns the locations from which delete removes a prompt, given those that the engine has reported.
-// The disk comes first, because a request that loads from it puts the chunks back into the CPU cache.
-func locationsOfTier(tier string, reported []string) ([]string, error) {
+// locationsOfTier returns the locations from which delete removes a prompt. They do not depend on the index, which
+// learns of a disk only from its next event. The disk comes first, because a request that loads from it puts the chunks
+// back into the CPU cache.
+func locationsOfTier(tier string) ([]string, error) {
 	switch strings.ToLower(tier) {
 	case "l1":
 		return []string{defaultLocation}, nil
 	case "l2":
 		return []string{diskLocation}, nil
 	case "all":
-		locations := slices.DeleteFunc([]string{diskLocation, defaultLocation}, func(location string) bool {
-			return !slices.Contains(reported, location)
-		})
-		if len(locations) == 0 {
-			locations = []string{defaultLocation}
-		}
-		return locations, nil
+		return []string{diskLocation, defaultLocation}, nil
 	}
 	return nil, usageErrorf("--tier is %q, want l1, l2 or all", tier)
 }
@@ -140,7 +135,7 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	var results []clearedLocation
 	var kept []error // of the locations in which all of the prompt's chunks are pinned or in use
 	for i, location := range locations {
-		result, err := c.clearPromptIn(instance, location, locations[i+1:])
+		result, err := c.clearPromptIn(instance, locations, i)
 		switch {
 		case asResponseError(err).code == string(executor.CauseNoEffect):
 			kept = append(kept, err)
@@ -170,18 +165,20 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	})
 }
 
-// clearPromptIn runs one operation of deleteOnEngine, and prints its warnings. It omits those that say that this
-// location had nothing to remove, or that the following ones still hold the prompt.
-func (c *clientCommand) clearPromptIn(instance, location string, following []string) (engineResult, error) {
+// clearPromptIn runs the operation of deleteOnEngine for one of its locations, and prints its warnings. It omits those
+// that say that this location had nothing to remove, or that the other operations make obsolete.
+func (c *clientCommand) clearPromptIn(instance string, locations []string, i int) (engineResult, error) {
 	operationID := executor.NewEventID(registry.CommandClear)
 	body := map[string]any{
-		"instance_id": instance, "location": location, "tokens": c.prompt.Tokens, "event_id": operationID,
+		"instance_id": instance, "location": locations[i], "tokens": c.prompt.Tokens, "event_id": operationID,
 	}
 	c.addScope(body)
 	result, err := decodeResponse[engineResult](c.mutate(replica.Engines, http.MethodPost, "/clear", body))
 	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
 		_, holder, _ := strings.Cut(warning, "still holds chunks of the prompt in ")
-		return slices.Contains(following, holder) || strings.HasPrefix(warning, "clear did nothing")
+		_, possibleHolder, _ := strings.Cut(warning, "may still hold chunks of the prompt in ")
+		return slices.Contains(locations[i+1:], holder) || slices.Contains(locations, possibleHolder) ||
+			strings.HasPrefix(warning, "clear did nothing")
 	})
 	c.printOperationWarnings(operationID, result.Warnings, err)
 	return result, err

@@ -2,20 +2,21 @@ package cli
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 )
 
-// startFakeEngines starts a replica at a format level, with an engine "a" that has a CPU cache and a disk.
+// startFakeEngines starts a replica at a format level, with an engine "a" whose disk has not reported yet.
 func startFakeEngines(t *testing.T, level int) *fakeReplica {
 	return startFakeReplica(t, 200, map[string]string{
 		"/admin/status": fmt.Sprintf(`{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines",`+
 			`"ports":{"engines":9000},"workers":1,"format_level":%d}`, level),
-		"/instances": `{"instances":[{"instance_id":"a","workers":[{"locations":[{"location":"LocalCPUBackend"},` +
-			`{"location":"LocalDiskBackend"}]}]}]}`,
-		"/clear": `{"event_id":"E","num_tokens":256}`,
+		"/instances": `{"instances":[{"instance_id":"a","workers":[{"locations":[{"location":"LocalCPUBackend"}]}]}]}`,
+		"/clear":     `{"event_id":"E","num_tokens":256}`,
 	})
 }
 
@@ -52,6 +53,10 @@ func TestClear_Requests(t *testing.T) {
 }
 
 func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
+	prompt := filepath.Join(t.TempDir(), "prompt.json")
+	if err := os.WriteFile(prompt, []byte("[1, 2, 3]\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	for _, tt := range []struct {
 		level int
 		args  []string
@@ -62,6 +67,9 @@ func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
 		{12, []string{"clear", "a", "--tokens", "[]"}, ""},
 		{12, []string{"clear", "a", "--tokens", `{"tokens":null}`}, ""},
 		{12, []string{"clear", "a", "--text", ""}, "--text needs"},
+		{12, []string{"clear", "a", "--event-id", "--tokens=1,2"}, "another flag"},
+		{12, []string{"delete", "a", "--tokens=1,2", "--salt", "--tier=l1"}, "another flag"},
+		{12, []string{"clear", "a", "--token-file", prompt}, "use --tokens @"},
 		{12, []string{"clear", "a", "--tenant", "t"}, "--tenant needs --tokens"},
 		{12, []string{"clear", "a", "--salt", ""}, "needs --tokens"},
 		{12, []string{"clear", "a", "--tag", "app=chat"}, "--tag needs --tokens"},

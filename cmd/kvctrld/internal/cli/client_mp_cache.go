@@ -70,7 +70,7 @@ func newDelete() *clientCommand {
 			if _, err := c.readPrompt(); err != nil {
 				return err
 			}
-			reported, isEngine, err := c.findEngine(args[0])
+			isEngine, err := c.isEngine(args[0])
 			switch {
 			case err != nil:
 				return err
@@ -80,7 +80,7 @@ func newDelete() *clientCommand {
 				return usageErrorf("%q is an engine, but --force, --model and --ranks apply only to MP servers",
 					args[0])
 			}
-			locations, err := locationsOfTier(tier, reported)
+			locations, err := locationsOfTier(tier)
 			if err != nil {
 				return err
 			}
