@@ -29,7 +29,7 @@ TEXT = """
 
 A router may pin a prompt at every request. Here, {engines} mock engines with {ranks} ranks each hold a prompt of {tokens:,} tokens, and one client
 per engine pins it repeatedly for {seconds} s. The mocks answer at once, so the figures omit the work of a real engine. kvctrl runs as three
-replicas, and both the clients and the engines connect to a follower.{notes}
+replicas whose list of operations is already full, and both the clients and the engines connect to a follower.{notes}
 
 | Measurement | LMCache | kvctrl | Ratio to LMCache |
 |---|---|---|---|

@@ -22,6 +22,7 @@ from processes import GaveUp, Process
 from systems import System
 
 WARMUP_SECONDS, SERIES_SECONDS = 2, 3
+OPERATIONS_KEPT = 10_000  # From then on, each pin also displaces a record.
 TIMEOUT = 60
 RATIOS_TO_LMCACHE = {RATE: 1.5, LEADER_CPU: 0.5}  # the targets
 SHARED_CORES = 0.2  # Other work that takes more than this is noted with the results.
@@ -120,7 +121,9 @@ def measure(leg: Leg, system: System) -> dict[str, float]:
         clients = [Client(fleet.endpoint, instance, tokens) for instance, tokens in prompts.items()]
         for client in clients:
             cleanup.enter_context(client.socket)
-        repeat(clients, WARMUP_SECONDS)
+        warmup_pins = len(repeat(clients, WARMUP_SECONDS))
+        while len(system.controllers) > 1 and warmup_pins < leg.part_of(OPERATIONS_KEPT):
+            warmup_pins += len(repeat(clients, WARMUP_SECONDS))
 
         processes = processes_of(system, fleet)
         before = {name: cpu_seconds(process.popen.pid) for name, process in processes.items()}
