@@ -141,8 +141,8 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 // misspelled location looks like an empty one.
 //
 // The command is still sent to the workers: some backends report no chunks, so only a worker knows all of its
-// locations. An instance that has reported no location yet is not checked, and neither is the clear of a prompt from the
-// CPU cache or the disk, because kvctrld delete asks both.
+// locations. An instance that has reported no location yet is not checked, and neither is the clear of a prompt from
+// the CPU cache or the disk, because kvctrld delete asks both.
 func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 	if f.State != registry.EventDone || f.NumTokens != 0 || c.All || c.clearsPrompt() && isRepaired(c.Source.Location) {
 		return
