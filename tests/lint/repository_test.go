@@ -1,6 +1,7 @@
 package lint
 
 import (
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -11,6 +12,16 @@ func TestRepositoryHasNoVendorDirectories(t *testing.T) {
 	for _, name := range trackedFiles(t) {
 		if strings.Contains("/"+name, "/vendor/") {
 			t.Errorf("%s: a Go module omits the contents of vendor directories; use third_party", name)
+		}
+	}
+}
+
+// Git keeps every version of a file, and each release adds its recordings.
+func TestRepositoryHasNoLargeFiles(t *testing.T) {
+	const maxBytes = 1 << 20
+	for _, name := range trackedFiles(t) {
+		if info, err := os.Lstat(filepath.Join("..", "..", name)); err == nil && info.Size() > maxBytes {
+			t.Errorf("%s: got %d bytes, want at most %d", name, info.Size(), maxBytes)
 		}
 	}
 }
