@@ -115,12 +115,8 @@ class SetupsTest:
         both_ranks_hit(engine)
         fixture.stop_engine(engine)
 
-        def unrepaired() -> None:
-            both_ranks_hit(engine)
-
-        engine = fixture.add_engine("vllm-unrepaired", model=model, disk=True, without="apply_extra_config")
-        must_fail(unrepaired, "without the repair apply_extra_config", "cached tokens")
-        fixture.stop_engine(engine)
+        fixture.check_refused_start("vllm-unrepaired", "Address already in use", model=model, disk=True, without="apply_extra_config")
+        print("  without the repair apply_extra_config, the ranks need the same port, and the engine does not start", flush=True)
 
     def draft_model(self) -> None:
         flags = "--speculative-config", json.dumps({"method": "draft_model", "model": self._files.tuned_model, "num_speculative_tokens": 2})
