@@ -159,11 +159,40 @@ func (op *operation) unmarkCleared() {
 		if len(prompts) == 0 {
 			continue
 		}
-		onlyMovedRemain := op.uncleared(t.source) <= int64(len(op.held(stream, op.marked(stream, registry.MarkMoved))))
+		// uncleared is too low if events were on their way when the clear began. Only with the plugin is that harmless.
+		remaining := op.current(t.source.WorkerRef, cpuBackend).Keys
+		if t.source.Plugin {
+			remaining = op.uncleared(t.source)
+		}
+		onlyMovedRemain := remaining <= int64(len(op.held(stream, op.movedAndUncompressed(stream))))
 		if onlyMovedRemain && op.isIndexCurrent(stream) {
 			op.changeMarks(stream, registry.MarkCompressedPrompt, prompts, unmarked)
 		}
 	}
+}
+
+// movedAndUncompressed returns a stream's moved chunks, except those that may belong to a prompt that was compressed
+// while its keys were unknown. Such a chunk can still be marked as moved, and survives a clear if it is pinned.
+func (op *operation) movedAndUncompressed(stream registry.StreamRef) (keys []registry.Key) {
+	var moved []registry.Mark
+	isCompressed := map[uint64]bool{} // by head
+	for _, set := range op.registry().Marks(stream.WorkerRef) {
+		switch {
+		case set.Stream != stream:
+		case set.Kind == registry.MarkMoved:
+			moved = set.Marks
+		case set.Kind == registry.MarkCompressedPrompt:
+			for _, m := range set.Marks {
+				isCompressed[m.Head] = true
+			}
+		}
+	}
+	for _, m := range moved {
+		if !isCompressed[m.Head] {
+			keys = append(keys, m.Key)
+		}
+	}
+	return keys
 }
 
 // keptByClear explains which chunks survive a clear of the source.

@@ -126,6 +126,13 @@ func TestCompress_Uncertain(t *testing.T) {
 		f.wantDone(decompressOf("a", 8), 4)
 		f.wantProtected(false)
 	})
+	withFleet(t, "prompt is not indexed, and a pin keeps it through a clear", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 104)
+		f.locked(func() { f.engines["a"].put(cpu, chunk{pinnedUntil: time.Now().Add(time.Hour)}, 4) })
+		wantWarnings(t, f.wantDone(compressOf("a", 8), 4), "not in the index")
+		f.wantDone(clearOf("a"), 4)
+		f.wantProtected(true)
+	})
 	withFleet(t, "prompt is not cached", func(t *testing.T, f *fleet) {
 		f.wantDone(compressOf("a", 8), 0)
 		f.store("a", cpu, 4, 8)
