@@ -38,6 +38,7 @@ type exception string
 const (
 	lossByOneMove     exception = "oneMove deletes without a confirmation"
 	prefixGrows       exception = "a request extends the prefix during its move"
+	copyDuringDelete  exception = "a copy arrives during the delete, and its source evicts it"
 	destinationEvicts exception = "the destination evicts during the delete"
 	staleConfirmation exception = "another copy confirms a lost transfer"
 	unconfirmedLoss   exception = "the index cannot reveal a lost transfer"
@@ -57,7 +58,7 @@ const (
 var ceilings = map[exception]float64{
 	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
 	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, failureAfterCheck: 50, sourceGivesUp: 35,
-	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32,
+	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32, copyDuringDelete: 1,
 }
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -155,12 +156,25 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	isUnlisted := req.indexed <= first.found || req.indexed <= min(req.found, req.longestAfter)
 	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
 		req.longestAfter >= first.found
+	wasOvertaken := req.longestAfter >= first.found && o.hasCopyDuring(req)
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
-		o.excuse(hasGrown, prefixGrows) ||
+		o.excuse(hasGrown, prefixGrows) || o.excuse(wasOvertaken, copyDuringDelete) ||
 		o.excuse(first.wasLost && c.wasOnPeer(first, first.found), staleConfirmation) ||
 		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
 		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first, first.found), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
+}
+
+// hasCopyDuring reports whether the longest prefix has reached a rank only after its delete had arrived, from a source
+// that has kept its own chunks. That source must have evicted them since.
+func (o *oracle) hasCopyDuring(deletion *request) bool {
+	return slices.ContainsFunc(o.requests, func(req *request) bool {
+		c := o.commandOf[req]
+		isDuring := req.began.After(deletion.arrived) && req.began.Before(deletion.ended)
+		return c != nil && isDuring && req.peer == deletion.rank && req.transferred >= deletion.longestBefore &&
+			slices.Equal(c.keys[:deletion.longestBefore], deletion.prompt[:deletion.longestBefore]) &&
+			!slices.ContainsFunc(c.requestsTo(req.rank), func(r *request) bool { return r.deleted })
+	})
 }
 
 // checkCleared checks that a request has cleared no more than its command asks for.
