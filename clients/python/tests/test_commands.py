@@ -62,7 +62,7 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((await client.clear("x", [1])).code, "plugin_required")
             for call in client.clear("x", cache_salt="t"), client.clear("x", cache_salt=""), client.clear("x", tags={"a": "b"}):
                 self.assertIn("needs tokens", (await call).error)
-            self.assertIn("omit tokens", (await client.clear("x", None)).error)
+            self.assertIn("omit tokens", (await client.clear("x", None)).error)  # type: ignore[arg-type]
         self.assertNotIn("/clear", [request.url.path for request in fleet.asked])
 
     async def test_pins(self) -> None:
