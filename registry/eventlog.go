@@ -239,15 +239,19 @@ func (l *eventLog) drop(e *EventEntry) {
 	}
 	delete(l.byID, e.ID)
 	for _, list := range []*[]*EventEntry{&l.finished, &l.created, &l.awaited, &l.superseded} {
-		switch i := slices.Index(*list, e); i {
-		case -1:
-		case 0: // the usual case
-			(*list)[0] = nil // Release the pointer; the backing array lives until the slice grows.
-			*list = (*list)[1:]
-		default:
-			*list = slices.Delete(*list, i, i+1)
-		}
+		*list = withoutEntry(*list, e)
 	}
+}
+
+// withoutEntry removes e from a list in place. It moves the entries before e, because e is usually among the oldest.
+func withoutEntry(list []*EventEntry, e *EventEntry) []*EventEntry {
+	i := slices.Index(list, e)
+	if i < 0 {
+		return list
+	}
+	copy(list[1:], list[:i])
+	list[0] = nil // Release the pointer; the backing array lives until the slice grows.
+	return list[1:]
 }
 
 // clone returns a copy of the record with its own Workers slice.
