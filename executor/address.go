@@ -13,7 +13,7 @@ import (
 // transfer might not arrive at the destination worker with the same index. dest is nil unless the command is a move.
 // The refusal is recorded in the registry's hints, so that the status reports the address as a problem.
 func checkAddresses(r *registry.Registry, source, dest []registry.WorkerInfo) error {
-	book := addresses.ReadFor(r, slices.Concat(source, dest))
+	book := addresses.ReadFor(r, append(slices.Clip(source), dest...))
 	now := registry.Micros(time.Now().UnixMicro())
 	for _, w := range source {
 		if conflict := book.CommandConflict(w.WorkerRef); conflict != nil {

@@ -63,7 +63,7 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 			return nil, err
 		}
 	}
-	for _, w := range append(slices.Clone(source), dest...) {
+	for _, w := range append(slices.Clip(source), dest...) {
 		if w.Unregistered {
 			return nil, planErrorf("unregistered", "worker %d of instance %q sends events but is not registered, so "+
 				"its address is unknown: restart its engine", w.Worker, w.Instance)
@@ -85,20 +85,20 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	tasks := make([]task, len(source))
 	for i, w := range source {
 		t := task{worker: processOf(w), source: w}
-		rank, at := strconv.FormatInt(w.Worker, 10), c.Source.Location
-		switch known, fresh := "Worker"+rank+c.EventID, newWorkerEventID(w.Worker); c.Kind {
+		known, at := "Worker"+strconv.FormatInt(w.Worker, 10)+c.EventID, c.Source.Location
+		switch c.Kind {
 		case registry.CommandClear:
 			t.msg = c.clearMessage(known)
 		case registry.CommandPin, registry.CommandUnpin:
 			t.msg = &lmcache.PinWorkerMsg{WorkerEventID: known, Location: c.pinLocation()}
 		case registry.CommandCompress:
-			t.msg = &lmcache.CompressWorkerMsg{WorkerEventID: "Compress" + fresh, Location: at,
+			t.msg = &lmcache.CompressWorkerMsg{WorkerEventID: "Compress" + newWorkerEventID(w.Worker), Location: at,
 				Method: c.Method, Tokens: c.Tokens}
 		case registry.CommandDecompress:
-			t.msg = &lmcache.DecompressWorkerMsg{WorkerEventID: "Decompress" + fresh, Location: at,
+			t.msg = &lmcache.DecompressWorkerMsg{WorkerEventID: "Decompress" + newWorkerEventID(w.Worker), Location: at,
 				Method: c.Method, Tokens: c.Tokens}
 		case registry.CommandMove:
-			t.msg = &lmcache.MoveWorkerMsg{WorkerEventID: "Move" + fresh, OldPosition: at,
+			t.msg = &lmcache.MoveWorkerMsg{WorkerEventID: "Move" + newWorkerEventID(w.Worker), OldPosition: at,
 				NewPosition: [2]string{*dest[i].PeerInitURL, c.Dest.Location}, Tokens: c.Tokens, Copy: c.Copy}
 			t.partner = dest[i]
 		default:
