@@ -5,7 +5,7 @@ from typing import Any
 from document_commands import OLDER
 
 ENGINES, RANKS, TOKENS = 32, 4, 4096
-SECONDS = 15
+SECONDS, ROUNDS = 15, 3
 
 # The names of the rows in benchmarks.json.
 RATE = f"pins of {TOKENS} tokens from {ENGINES} clients"
@@ -29,11 +29,15 @@ TEXT = """
 
 A router may pin a prompt at every request. Here, {engines} mock engines with {ranks} ranks each hold a prompt of {tokens:,} tokens, and one client
 per engine pins it repeatedly for {seconds} s. The mocks answer at once, so the figures omit the work of a real engine. kvctrl runs as three
-replicas whose list of operations is already full, and both the clients and the engines connect to a follower.{notes}
+replicas whose list of operations is already full, and both the clients and the engines connect to a follower.
+The systems take turns, and each figure is the median of {rounds} rounds, in which the ratio of the rates ranged from {low:.2f} to {high:.2f}.{notes}
 
 | Measurement | LMCache | kvctrl | Ratio to LMCache |
 |---|---|---|---|
 {rows}
+
+The three replicas and the mocks use up both cores, whereas LMCache's controller can use only one. A single client waits for two commits
+per pin, each of which the leader and then a follower must sync to disk.
 
 Command: `make bench LEGS=pins`
 """
@@ -41,6 +45,10 @@ Command: `make bench LEGS=pins`
 
 def older_row_name(name: str) -> str:
     return f"{name}, with {OLDER}"
+
+
+def round_row_name(number: int) -> str:
+    return f"{RATE}, round {number + 1}"
 
 
 def rate_row(leg: dict[str, Any]) -> dict[str, Any]:
@@ -72,5 +80,6 @@ def section(leg: dict[str, Any]) -> str:
         figure = "{:,.0f}" if name == RATE else "{:.2f} ms"
         cells = [figure.format(theirs), figure.format(ours), f"{ours / theirs:.2f}"] if theirs else ["-", figure.format(ours), "-"]
         lines.append(f"| {label} | {' | '.join(cells)} |")
-    return TEXT.format(engines=ENGINES, ranks=RANKS, tokens=TOKENS, seconds=SECONDS,
+    ratios = [row["ours"] / row["lmcache"] for row in (named[round_row_name(number)] for number in range(ROUNDS))]
+    return TEXT.format(engines=ENGINES, ranks=RANKS, tokens=TOKENS, seconds=SECONDS, rounds=ROUNDS, low=min(ratios), high=max(ratios),
                        notes="".join(" " + note for note in leg["notes"]), rows="\n".join(lines))

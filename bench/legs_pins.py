@@ -1,6 +1,7 @@
 """The benchmark of a stream of pins, P12: their rate and CPU time beside LMCache's controller and an older release.
 
-Each system has the machine to itself, because an idle cluster would take CPU time from the one that is measured.
+Each system has the machine to itself, because an idle cluster would take CPU time from the one that is measured. The
+speed of a virtual machine can drift by half within minutes, so the systems take turns in several rounds.
 """
 
 import contextlib
@@ -12,10 +13,11 @@ import selectors
 import socket
 import statistics
 import time
+from collections.abc import Sequence
 
 import document_pins
 from controllers import Endpoint
-from document_pins import ENGINES, ENGINES_CPU, FOLLOWER_CPU, FORWARDER_CPU, LEADER_CPU, RANKS, RATE, SECONDS, SERIES, TOKENS
+from document_pins import ENGINES, ENGINES_CPU, FOLLOWER_CPU, FORWARDER_CPU, LEADER_CPU, RANKS, RATE, ROUNDS, SECONDS, SERIES, TOKENS
 from legs import Leg, Row
 from legs_commands import CPU, FLAGS, VOCABULARY, Fleet, is_follower, older_binary, require_lmcache
 from processes import GaveUp, Process
@@ -139,16 +141,26 @@ def measure(leg: Leg, system: System) -> dict[str, float]:
 
 def pins(leg: Leg) -> list[Row]:
     require_lmcache(leg)
-    systems, results, other_work = leg.systems, [], []
-    for system in (systems.lmcache(), systems.three(*FLAGS, binary=older_binary(systems.home())), systems.three(*FLAGS)):
-        other_work.append(busy_cores())
-        with system:
-            results.append(measure(leg, system))
+    systems, other_work = leg.systems, []
+    binary = older_binary(systems.home())
+    rounds: list[list[dict[str, float]]] = []
+    for _ in range(ROUNDS):
+        rounds.append([])
+        for system in (systems.three(*FLAGS, binary=binary), systems.three(*FLAGS), systems.lmcache()):
+            other_work.append(busy_cores())
+            with system:
+                rounds[-1].append(measure(leg, system))
     leg.commands.append("make bench LEGS=pins")
     if max(*other_work, busy_cores()) > SHARED_CORES:
         leg.notes.append("The machine was shared with other work.")
-    lmcache, older, current = results
-    return [row for name in document_pins.LABELS for row in rows_of(name, lmcache.get(name), older[name], current[name])]
+    older, current, lmcache = map(medians, zip(*rounds))
+    rows = [row for name in document_pins.LABELS for row in rows_of(name, lmcache.get(name), older[name], current[name])]
+    return rows + [Row("P12", document_pins.round_row_name(number), "/s", ours[RATE], theirs[RATE])
+                   for number, (_, ours, theirs) in enumerate(rounds)]
+
+
+def medians(rounds: Sequence[dict[str, float]]) -> dict[str, float]:
+    return {name: statistics.median(figures[name] for figures in rounds) for name in rounds[0]}
 
 
 def rows_of(name: str, lmcache: float | None, older: float, current: float) -> list[Row]:
