@@ -41,9 +41,11 @@ func TestLivenessTask_ExpiresEarlyExits(t *testing.T) {
 
 				time.Sleep(time.Minute)
 				f.server.recordContact(worker("outlived its start", 0), micros(time.Now()), false)
-				o := LivenessOptions{Log: f.server.opts.Log, State: f.server.opts.State, Heard: f.server.TakeHeard,
+				o := livenessReporter{LivenessOptions: LivenessOptions{
+					Log: f.server.opts.Log, State: f.server.opts.State, Heard: f.server.TakeHeard,
 					PutBack: f.server.PutBackHeard, Gone: f.server.Gone, Logger: f.server.opts.Logger,
-					HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute}
+					HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute,
+				}}
 				for end := time.Now().Add(10 * time.Minute); time.Now().Before(end); time.Sleep(5 * time.Second) {
 					must(t, o.commitReport(t.Context(), micros(time.Now()), start))
 				}

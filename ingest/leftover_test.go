@@ -59,8 +59,10 @@ func TestLiveness_LeftoverRanks(t *testing.T) {
 				}
 			}
 
-			o := LivenessOptions{Log: log, State: log, Logger: hclog.NewNullLogger(),
-				Heard: func(context.Context) []registry.Heard { return nil }}
+			o := livenessReporter{LivenessOptions: LivenessOptions{
+				Log: log, State: log, Logger: hclog.NewNullLogger(),
+				Heard: func(context.Context) []registry.Heard { return nil },
+			}}
 			for range 2 { // The first report marks the suspects.
 				if err := o.commitReport(t.Context(), tt.now*sec, tt.elected*sec); err != nil {
 					t.Fatal(err)

@@ -77,10 +77,18 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 	if o.Now == nil {
 		o.Now = clustertime.Of(o.Log).Now
 	}
-	return cluster.LeaderTask{Name: "lease", Run: o.run}
+	return cluster.LeaderTask{Name: "lease", Run: (&livenessReporter{LivenessOptions: o}).run}
 }
 
-func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
+// livenessReporter is the state of LivenessTask.
+type livenessReporter struct {
+	LivenessOptions
+	// reportedAt is the time of this replica's last report. The registry's time is no substitute, because no-op entries
+	// advance it without expiring anything.
+	reportedAt registry.Micros
+}
+
+func (o *livenessReporter) run(ctx context.Context, _ uint64) error {
 	// Silence before this term does not count, because the workers may have had no replica to report to.
 	since := micros(o.Now())
 	lastPass := since
@@ -106,14 +114,15 @@ func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
 }
 
 // commitReport commits one liveness report, in several entries if it is large. Silence before since does not count.
-func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.Micros) error {
+func (o *livenessReporter) commitReport(ctx context.Context, now, since registry.Micros) error {
 	timeout := registry.Micros(0)
 	if o.HealthCheckInterval > 0 {
 		timeout = registry.Micros(o.WorkerTimeout.Microseconds())
 	}
 	reg := o.State.Registry()
 	totals := reg.Totals()
-	retentionDue := totals.Events > totals.OpenEvents && now-totals.Time >= registry.MaxTick
+	o.reportedAt = min(max(o.reportedAt, since), now) // The clock may have been set back.
+	retentionDue := totals.Events > totals.OpenEvents && now-min(o.reportedAt, totals.Time) >= registry.MaxTick
 	workers := reg.Workers("")
 	// Lookups rank a worker last if it was suspect at the time of the last entry, so that time must advance.
 	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
@@ -163,6 +172,7 @@ func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.M
 				"worker", w.Worker, "timeout", o.WorkerTimeout)
 		}
 	}
+	o.reportedAt = now
 	return nil
 }
 

@@ -226,8 +226,9 @@ func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
 		must(t, err)
 	}
 	entries := log.Len()
-	o := LivenessOptions{Log: log, State: log, PutBack: server.PutBackHeard,
-		Heard: server.TakeHeard}
+	o := livenessReporter{LivenessOptions: LivenessOptions{
+		Log: log, State: log, PutBack: server.PutBackHeard, Heard: server.TakeHeard,
+	}}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
 		must(t, o.commitReport(t.Context(), now, day))
 		if _, known := log.Registry().Event("e"); known != (now < 2*day+60*sec) {
@@ -239,13 +240,35 @@ func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
 	}
 }
 
+// TestLivenessTask_ExpiresOperationsAmongNoops tests that the entries of state checks and linearizable reads, which
+// advance the registry's time, do not take the place of the reports that delete old operations.
+func TestLivenessTask_ExpiresOperationsAmongNoops(t *testing.T) {
+	const day = 24 * 3600 * sec
+	log, server := newLivenessFixture(t)
+	commit := func(entry []byte) {
+		_, err := log.Propose(t.Context(), entry)
+		must(t, err)
+	}
+	commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear, Term: 1, At: day}))
+	commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: "e", State: registry.EventDone, Term: 1, At: day}))
+	o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, Heard: server.TakeHeard}}
+	for now := day; now <= 2*day+60*sec; now += 20 * sec {
+		commit(fsm.EncodeTermBegin(registry.TermBegin{Term: 1, At: now}))
+		must(t, o.commitReport(t.Context(), now, day))
+	}
+	if _, known := log.Registry().Event("e"); known {
+		t.Error("the operation is retained after a day and a minute, want it deleted")
+	}
+}
+
 // TestLivenessTask_KeepsContactsOnFailure tests that the contacts of a report that was not committed are kept for the
 // next one.
 func TestLivenessTask_KeepsContactsOnFailure(t *testing.T) {
 	log, server := newLivenessFixture(t)
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
-	o := LivenessOptions{Log: log, State: log, PutBack: server.PutBackHeard, Now: time.Now,
-		Heard: server.TakeHeard}
+	o := livenessReporter{LivenessOptions: LivenessOptions{
+		Log: log, State: log, PutBack: server.PutBackHeard, Now: time.Now, Heard: server.TakeHeard,
+	}}
 	server.recordContact(workerRef("i"), 7, true)
 	if err := o.commitReport(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
 		t.Fatalf("commitReport() = %v, want ErrNoLeader", err)

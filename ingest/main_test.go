@@ -276,8 +276,10 @@ func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
 // reportLiveness commits a liveness report at the clock's time.
 func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
-	o := LivenessOptions{Log: ts.server.opts.Submitter.(Log), State: ts.log, Heard: ts.server.TakeHeard,
-		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone}
+	o := livenessReporter{LivenessOptions: LivenessOptions{
+		Log: ts.server.opts.Submitter.(Log), State: ts.log, Heard: ts.server.TakeHeard,
+		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone,
+	}}
 	now := micros(clock.now())
 	if err := o.commitReport(t.Context(), now, now); err != nil {
 		t.Fatal(err)

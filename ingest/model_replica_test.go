@@ -141,10 +141,10 @@ const livenessInterval = 5 * time.Second
 
 // reportLiveness runs one round of the leader's liveness task.
 func (r *simReplica) reportLiveness() {
-	o := LivenessOptions{
+	o := livenessReporter{LivenessOptions: LivenessOptions{
 		Log: r, State: r, Heard: r.server.TakeHeard, PutBack: r.server.PutBackHeard, Gone: r.server.Gone,
 		Interval: livenessInterval, WorkerTimeout: r.sim.workerTimeout, SyncTimeout: r.sim.syncTimeout, Now: r.clock,
-	}
+	}}
 	if r.sim.workerTimeout > 0 {
 		o.HealthCheckInterval = time.Second
 	}

@@ -208,10 +208,11 @@ func TestLivenessTask_ExpiresUnreachableWorker(t *testing.T) {
 		f := newProbeFixture(t, "gone", "idle")
 		f.setProbe(probeSucceeds)
 		log := f.server.opts.Log
-		o := LivenessOptions{Log: log, State: f.server.opts.State, Heard: f.server.TakeHeard,
-			PutBack:             f.server.PutBackHeard,
-			Gone:                f.server.Gone,
-			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: f.server.opts.Logger}
+		o := livenessReporter{LivenessOptions: LivenessOptions{
+			Log: log, State: f.server.opts.State, Heard: f.server.TakeHeard,
+			PutBack: f.server.PutBackHeard, Gone: f.server.Gone,
+			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: f.server.opts.Logger,
+		}}
 		start := micros(time.Now())
 		runFor := func(d time.Duration) (remaining []string) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Second) {
@@ -304,7 +305,7 @@ func TestLookup_PrefersMostRecentlySeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		reg := log.Registry()
-		o := LivenessOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}
+		o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}}
 		start := micros(time.Now())
 		for _, instance := range []string{"old", "new"} {
 			w := registry.WorkerRef{Instance: instance}
