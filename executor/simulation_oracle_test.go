@@ -156,24 +156,28 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	isUnlisted := req.indexed <= first.found || req.indexed <= min(req.found, req.longestAfter)
 	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
 		req.longestAfter >= first.found
-	wasOvertaken := req.longestAfter >= first.found && o.hasCopyDuring(req)
+	hasReceivedMore := isUnlisted && req.longestAfter >= first.found && o.hasCopyDuring(req)
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
-		o.excuse(hasGrown, prefixGrows) || o.excuse(wasOvertaken, copyDuringDelete) ||
+		o.excuse(hasGrown, prefixGrows) || o.excuse(hasReceivedMore, copyDuringDelete) ||
 		o.excuse(first.wasLost && c.wasOnPeer(first, first.found), staleConfirmation) ||
 		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
 		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first, first.found), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
 
-// hasCopyDuring reports whether the longest prefix has reached a rank only after its delete had arrived, from a source
-// that has kept its own chunks. That source must have evicted them since.
+// hasCopyDuring reports whether another rank sent the longest prefix to a rank during its delete, and no move removed
+// that prefix from the sender meanwhile.
 func (o *oracle) hasCopyDuring(deletion *request) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		c := o.commandOf[req]
 		isDuring := req.began.After(deletion.arrived) && req.began.Before(deletion.ended)
+		deletesFromSender := func(r *request) bool {
+			return r.rank == req.rank && r.deleted && r.prompt[0] == deletion.prompt[0] &&
+				!r.ended.Before(req.began) && r.began.Before(deletion.ended)
+		}
 		return c != nil && isDuring && req.peer == deletion.rank && req.transferred >= deletion.longestBefore &&
 			slices.Equal(c.keys[:deletion.longestBefore], deletion.prompt[:deletion.longestBefore]) &&
-			!slices.ContainsFunc(c.requestsTo(req.rank), func(r *request) bool { return r.deleted })
+			!slices.ContainsFunc(o.requests, deletesFromSender)
 	})
 }
 
