@@ -83,8 +83,8 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 // livenessReporter is the state of LivenessTask.
 type livenessReporter struct {
 	LivenessOptions
-	// reportedAt is the time of this replica's last report. The registry's time is no substitute, because no-op entries
-	// advance it without expiring anything.
+	// reportedAt is the time of the last report, or of a later election or pause. The registry's time is no substitute,
+	// because no-op entries advance it without expiring anything.
 	reportedAt registry.Micros
 }
 

@@ -113,8 +113,8 @@ const (
 	// batches again and asks again, so a longer list would save nothing.
 	MaxMissingListed = 1024
 
-	// MaxTick is the most that one liveness report advances the registry's time. With a report every 5 s, a clock that
-	// is a day ahead needs two hours to advance the time by a day.
+	// MaxTick is the most that one liveness report or no-op entry advances the registry's time. With one every 5 s, a
+	// clock that is a day ahead needs two hours to advance the time by a day.
 	MaxTick = 60 * second
 
 	second Micros = 1_000_000
