@@ -30,7 +30,8 @@ TEXT = """
 A router may pin a prompt at every request. Here, {engines} mock engines with {ranks} ranks each hold a prompt of {tokens:,} tokens, and one client
 per engine pins it repeatedly for {seconds} s. The mocks answer at once, so the figures omit the work of a real engine. kvctrl runs as three
 replicas whose list of operations is already full, and both the clients and the engines connect to a follower.
-The systems take turns, and the table compares their medians over {rounds} rounds. A round's ratio of the rates ranged from {low:.2f} to {high:.2f}.{notes}
+The systems take turns, and the table compares their medians over {rounds} rounds.
+A round's ratio of the rates ranged from {low:.2f} to {high:.2f}.{notes}
 
 | Measurement | LMCache | kvctrl | Ratio to LMCache |
 |---|---|---|---|
