@@ -305,7 +305,9 @@ func TestLookup_PrefersMostRecentlySeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		reg := log.Registry()
-		o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}}
+		o := livenessReporter{LivenessOptions: LivenessOptions{
+			Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil },
+		}}
 		start := micros(time.Now())
 		for _, instance := range []string{"old", "new"} {
 			w := registry.WorkerRef{Instance: instance}
