@@ -69,7 +69,7 @@ var expectedCoverage = []string{
 	"a move goes to a busy destination", "a move outlasts a stall", "a command outlasts a slow commit",
 	"a command follows an unanswered one", "an unmodified source waits for a busy destination",
 	"a prompt is cleared", "a disk is cleared", "a cleared prompt is still listed", "outcome: plugin_required",
-	"a move gives way to the clear of a prompt",
+	"a move gives way to the clear of a prompt", "a move gives way to another move",
 }
 
 // oracle judges a finished simulation.
@@ -89,6 +89,7 @@ func (s *simulation) judge() *oracle {
 		}
 		o.seen["outcome: "+cmp.Or(c.event.Cause, "done")] = true
 		o.cover(c.sharesCommit, "two commits suffice")
+		o.cover(c.warns(reasonCrossed), "a move gives way to another move")
 		o.checkOrder(c)
 		o.checkOutcome(c)
 		o.checkMovesDuringClear(c)
@@ -157,11 +158,12 @@ func (o *oracle) checkLoss(c *simCommand, req *request) {
 	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
 		req.longestAfter >= first.found
 	hasReceivedMore := isUnlisted && req.longestAfter >= first.found && o.hasCopyDuring(req)
+	wasEvicted := req.peerDropped && !o.hasMovedAway(req.peer, first.began, req)
 	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
 		o.excuse(hasGrown, prefixGrows) || o.excuse(hasReceivedMore, copyDuringDelete) ||
 		o.excuse(first.wasLost && c.wasOnPeer(first, first.found), staleConfirmation) ||
 		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
-		o.excuse(!first.wasLost && req.peerDropped && c.wasOnPeer(first, first.found), destinationEvicts),
+		o.excuse(!first.wasLost && wasEvicted && c.wasOnPeer(first, first.found), destinationEvicts),
 		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
 }
 
@@ -171,13 +173,18 @@ func (o *oracle) hasCopyDuring(deletion *request) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		c := o.commandOf[req]
 		isDuring := req.began.After(deletion.arrived) && req.began.Before(deletion.ended)
-		deletesFromSender := func(r *request) bool {
-			return r.rank == req.rank && r.deleted && r.prompt[0] == deletion.prompt[0] &&
-				!r.ended.Before(req.began) && r.began.Before(deletion.ended)
-		}
 		return c != nil && isDuring && req.peer == deletion.rank && req.transferred >= deletion.longestBefore &&
 			slices.Equal(c.keys[:deletion.longestBefore], deletion.prompt[:deletion.longestBefore]) &&
-			!slices.ContainsFunc(o.requests, deletesFromSender)
+			!o.hasMovedAway(req.rank, req.began, deletion)
+	})
+}
+
+// hasMovedAway reports whether a move has deleted a prompt from a rank between a time and the end of another delete of
+// that prompt. Unlike an eviction, that is something the executor can prevent.
+func (o *oracle) hasMovedAway(from *rank, since time.Time, deletion *request) bool {
+	return slices.ContainsFunc(o.requests, func(req *request) bool {
+		return req.rank == from && req.deleted && req.prompt[0] == deletion.prompt[0] &&
+			!req.ended.Before(since) && !req.ended.After(deletion.ended)
 	})
 }
 
