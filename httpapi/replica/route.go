@@ -57,15 +57,23 @@ var freshnessParams = []string{"consistency", "max_staleness", "min_index"}
 func (s *Server) WithReadParams(rt Route) Route {
 	handle := rt.Handle
 	rt.Handle = func(w http.ResponseWriter, r *http.Request) error {
-		if slices.ContainsFunc(freshnessParams, r.URL.Query().Has) {
-			if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
-				return err
-			}
+		if err := s.waitIfAsked(w, r); err != nil {
+			return err
 		}
 		return handle(w, r)
 	}
 	rt.Params = slices.Concat(rt.Params, ReadParams)
 	return rt
+}
+
+// waitIfAsked validates ReadParams, and waits for consistency only if the request has one of freshnessParams.
+func (s *Server) waitIfAsked(w http.ResponseWriter, r *http.Request) error {
+	q := rest.QueryOf(r)
+	if slices.ContainsFunc(freshnessParams, r.URL.Query().Has) {
+		return s.WaitForConsistency(w, r, q)
+	}
+	q.Duration("timeout", rest.MaxTimeout) // only validates
+	return q.Err()
 }
 
 // AdminParams and AdminErrors are Route.Params and Route.Errors for administrative mutations.

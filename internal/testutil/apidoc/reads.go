@@ -17,8 +17,8 @@ var statelessReads = []string{
 	"GET /periodic-threads", "GET /periodic-threads/{thread}", "GET /periodic-threads-health",
 }
 
-// CheckReads checks that every read of the replicated state documents and obeys the consistency parameters. send sends
-// a valid request for an operation, with the given query, to a replica that cannot catch up.
+// CheckReads checks that every read of the replicated state documents, validates and obeys the consistency parameters.
+// send sends a valid request for an operation, with the given query, to a replica that cannot catch up.
 func (d *Document) CheckReads(t testing.TB, send func(operation, query string) *httptest.ResponseRecorder) {
 	t.Helper()
 	for _, name := range d.Operations() {
@@ -38,6 +38,12 @@ func (d *Document) CheckReads(t testing.TB, send func(operation, query string) *
 			w := send(name, query+"&timeout=10ms")
 			if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), `"code":"stale"`) {
 				t.Errorf("%s?%s: got %d %.200s, want 503 stale", name, query, w.Code, w.Body)
+			}
+		}
+		for _, param := range []string{"consistency", "max_staleness", "min_index", "timeout"} {
+			w := send(name, param+"=soon")
+			if w.Code != http.StatusUnprocessableEntity || !strings.Contains(w.Body.String(), `["query","`+param+`"]`) {
+				t.Errorf("%s?%s=soon: got %d %.200s, want 422 for that parameter", name, param, w.Code, w.Body)
 			}
 		}
 		for _, status := range []string{"422", "503"} {
