@@ -17,8 +17,9 @@ var bodyClear = slices.Concat(rest.Schema{
 	fieldInstance,
 	fieldLocation,
 	fieldEventID,
-	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Shape: rest.Int64s,
-		Doc: "Token IDs of the prompt to remove. The list must not be empty. Default: remove all chunks."},
+	{Name: "tokens", Kind: rest.KindInts, Nullable: true,
+		Shape: map[string]any{"items": rest.Int64s["items"], "minItems": 1},
+		Doc:   "Token IDs of the prompt to remove. The list must not be empty. Default: remove all chunks."},
 }, scopeFields, rest.Schema{
 	rest.Misspelled(regexp.MustCompile(`(?i)prompt|^(text|messages|inputs?|hashes|ids)([_-]?(ids|text))?$`),
 		"to clear one prompt, send its token IDs as tokens"),

@@ -13,6 +13,9 @@ ADDRESSES = {
     "url": (re.compile(r"https?://[^\s/]"), "http://127.0.0.1:1"),
 }
 
+# The fields of a prompt's scope.
+SCOPE = {"cache_salt", "tags", "lora_name", "lora_path"}
+
 # The duration patterns of httpapi/replica/openapi.go.
 UP_TO_TEN_MINUTES = (
     r"([1-9][0-9]{0,4}|[1-5][0-9]{5}|600000)ms|"
@@ -40,6 +43,8 @@ def before_call(context, case, kwargs):
         name_adapter(case.body)
         if case.path == "/unpin":
             select_pins(case.body)
+        if case.path == "/clear" and case.body.get("tokens") is None and any(case.body.get(name) is not None for name in SCOPE):
+            case.body["tokens"] = [1]  # a scope needs a prompt
         if case.path == "/directory/blend-lookup" and case.body.get("model_name", "") == "":
             case.body["model_name"] = "model"  # required if the request has tokens
     if case.query:
@@ -55,7 +60,7 @@ def name_adapter(body):
 
 def select_pins(body):
     # An unpin names either one prompt or all pins.
-    if body.get("all") is True and body.keys() & {"tokens", "cache_salt", "tags", "lora_name", "lora_path"}:
+    if body.get("all") is True and body.keys() & {"tokens", *SCOPE}:
         body["all"] = False
     if body.get("all") is not True:
         body.setdefault("location", "local_cpu")
@@ -83,4 +88,4 @@ def filter_failure(context, failure, case, response):
     if isinstance(failure, AcceptedNegativeData) and "Incorrect type" in failure.message:
         return False
     # Schemathesis compares large integers as floating-point numbers.
-    return not re.search(r"than or equal to -?\d{16}", response.text)
+    return not re.search(rb"than or equal to -?\d{16}", response.content)
