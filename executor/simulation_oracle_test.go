@@ -179,8 +179,8 @@ func (o *oracle) hasCopyDuring(deletion *request) bool {
 	})
 }
 
-// hasMovedAway reports whether a move has deleted a prompt from a rank between a time and the end of another delete of
-// that prompt. Unlike an eviction, that is something the executor can prevent.
+// hasMovedAway reports whether a move deleted chunks of deletion's prompt from the given rank between since and the end
+// of deletion. The executor can prevent such a delete, but not an eviction.
 func (o *oracle) hasMovedAway(from *rank, since time.Time, deletion *request) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		return req.rank == from && req.deleted && req.prompt[0] == deletion.prompt[0] &&
