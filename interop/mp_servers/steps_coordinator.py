@@ -134,9 +134,8 @@ def _(fixture: CoordinatorFixture) -> Any:
     for start in range(7_000_000, 7_500_000, 4096):  # 16 chunks each, of 128 KiB
         mp1.do("store", start, start + 4096, "bob")
     wait_until("it has left the memory", lambda: "mp-1 l1" not in fixture.holders(10_000, 10_512, "alice"), 15)
-    hit = mp1.do("retrieve", 10_000, 10_512, "alice")
-    mp1.do("clear")  # bob needs it no more
-    return hit
+    mp1.do("clear")  # A server cannot load from L2 while its L1 is full, and it evicts only once a second.
+    return mp1.do("retrieve", 10_000, 10_512, "alice")
 
 
 def admitted(answer: Any) -> bool:
