@@ -17,7 +17,7 @@ CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
 RECIPE = "deploy/kubernetes/lmcache-operator"
 RESTRICTED_NAMESPACE = "restricted"
-RELEASED_COMMIT = "bb52c77a"  # version 0.13.0
+RELEASED_COMMIT = "c93a852a"  # version 0.14.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {"ServiceMonitor": "monitoring.coreos.com/v1", "PrometheusRule": "monitoring.coreos.com/v1",

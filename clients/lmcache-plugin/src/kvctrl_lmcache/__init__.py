@@ -11,7 +11,7 @@ from typing import Literal
 from ._hooks import after_import, wrap
 from ._worker import _address, _grace
 
-__version__ = "0.14.0.dev0"
+__version__ = "0.15.0.dev0"
 __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds in-process mode in each.
