@@ -34,8 +34,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, name := range strings.Fields("short build-arg push platform set reuse-values type patch-file from-file " +
-		"cascade only logs allow-downgrades version") {
-		flags[name] = true // flags of apt-get, git, docker buildx, helm, kubectl and interop/run.sh
+		"cascade only logs allow-downgrades version depth force-reinstall no-deps") {
+		flags[name] = true // flags of apt-get, pip, git, docker buildx, helm, kubectl and interop/run.sh
 	}
 	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
 		flags[name] = true // LMCache's flags that remove its counters from /metrics
