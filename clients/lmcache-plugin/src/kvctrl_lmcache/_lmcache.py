@@ -203,6 +203,7 @@ class Config(Protocol):
     extra_config: dict[str, object] | None
     lmcache_worker_ids: list[int] | None
     lookup_server_worker_ids: list[int] | None
+    enable_async_loading: bool
     enable_blending: bool
     enable_controller: bool
     enable_p2p: bool

@@ -128,6 +128,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(scheduler, "add_request", _request_fields.add_request),
         _wrapped(connector, "request_finished", _request_fields.request_finished),
         # Data-parallel ranks claim the same ID, ports and files. With MLA, the first rank answers for chunks that others store.
+        # Asynchronous loading releases each page twice.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
         # The worker is closed last, or with vLLM's own connector not at all, so it does not deregister. See also _grace.py.
         _wrapped(connector, "shutdown", _departure.shutdown),

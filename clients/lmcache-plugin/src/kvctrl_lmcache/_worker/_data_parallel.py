@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable
 
 from .._lmcache import Config, Connector, VllmConfig
+from .._peers import _setting
 from . import _mla
 
 WORKER_PORTS, P2P_PORTS = ("lmcache_worker_ports",), ("p2p_init_ports", "p2p_lookup_ports")
@@ -20,6 +21,7 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
     if getattr(config, "kvctrl_is_separated", False):
         return  # A scheduler and a worker in one process share their configuration.
     original(connector, config, vllm_config)
+    _setting.replace_async_loading(config)
     _mla.include_all_ranks(config, vllm_config)
     # With a dense model, vLLM resets data_parallel_size and data_parallel_rank in every rank. Only this suffix remains.
     if match := re.search(r"_dp(\d+)$", vllm_config.kv_transfer_config.engine_id or ""):

@@ -1,0 +1,1 @@
+"""Replaces LMCache's asynchronous loading."""

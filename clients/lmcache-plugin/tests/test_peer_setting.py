@@ -1,0 +1,34 @@
+"""Tests what becomes of enable_async_loading."""
+
+import unittest
+from types import SimpleNamespace
+from typing import Any
+
+from kvctrl_lmcache._worker import _data_parallel
+
+
+def configured(from_command_line: bool = False, **settings: bool) -> Any:
+    """Returns the configuration that the connector goes on with."""
+    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False)
+    vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=None, kv_transfer_config=SimpleNamespace(engine_id="e"))
+    if not from_command_line:
+        vars(config).update(settings)
+    connector: Any = None
+    _data_parallel.apply_extra_config(lambda *_: vars(config).update(settings if from_command_line else {}), connector, config, vllm)
+    return config
+
+
+class SettingTest(unittest.TestCase):
+    def test_asynchronous_loading_is_turned_off_wherever_it_was_set(self) -> None:
+        for from_command_line in False, True:
+            with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+                self.assertFalse(configured(from_command_line, enable_async_loading=True).enable_async_loading)
+            self.assertIn("turned off LMCache's asynchronous loading", logs.output[0])
+
+    def test_other_engines_get_no_warning(self) -> None:
+        with self.assertNoLogs("kvctrl_lmcache"):
+            configured()
+
+
+if __name__ == "__main__":
+    unittest.main()
