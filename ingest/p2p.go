@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -17,14 +18,21 @@ import (
 // within one round trip.
 const probeWaitTimeout = 200 * time.Millisecond
 
+// maxSkippedPeers limits the addresses that a peer lookup can exclude. If the response names one of the others, the
+// reader treats it as a miss.
+const maxSkippedPeers = 1024
+
 // lookup handles a P2P lookup from the local state: it tells the worker from which peer to fetch the chunks.
 func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	asker, keys := worker(m.InstanceID, m.WorkerID), toKeys(nil, m.Hashes)
 	s.recordContact(asker, micros(s.opts.Now()), false)
-	s.opts.State.Registry().RecordP2PLookup(asker)
+	if !m.Reader {
+		s.opts.State.Registry().RecordP2PLookup(asker)
+	}
+	skip := m.Skip
 	return func(context.Context) lmcache.Message {
 		until := time.Now().Add(s.probeWait)
-		layout := s.bestPeer(until, asker, keys)
+		layout := s.bestPeer(until, asker, keys, parseSkippedPeers(skip))
 		if !time.Now().Before(until) {
 			s.stats.count(func(n *Stats) { n.LateAnswers++ })
 		}
@@ -32,14 +40,27 @@ func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	}
 }
 
-// bestPeer returns the best responsive holder of the keys. It returns an empty layout if it finds none by the deadline.
+// parseSkippedPeers returns the first maxSkippedPeers addresses of a space-separated list.
+func parseSkippedPeers(list string) map[string]bool {
+	addresses := make(map[string]bool)
+	for address := range strings.FieldsSeq(list) {
+		if len(addresses) == maxSkippedPeers {
+			break
+		}
+		addresses[address] = true
+	}
+	return addresses
+}
+
+// bestPeer returns the best responsive holder of the keys whose address is not in skip. It returns an empty layout if
+// it finds none by the deadline.
 //
 // It never returns a peer whose ports are closed: the worker would wait for that peer forever, and could contact no
 // other new peer until its engine restarts.
-func (s *Server) bestPeer(deadline time.Time, requester registry.WorkerRef,
-	keys []registry.Key) (none lmcache.P2PLayout) {
+func (s *Server) bestPeer(deadline time.Time, requester registry.WorkerRef, keys []registry.Key,
+	skip map[string]bool) (none lmcache.P2PLayout) {
 	for len(keys) > 0 {
-		hit, ok := s.opts.State.Registry().P2PLookup(requester, keys)
+		hit, ok := s.opts.State.Registry().P2PLookupExcept(requester, keys, skip)
 		if !ok {
 			break
 		}

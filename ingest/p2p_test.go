@@ -78,6 +78,55 @@ func TestP2PLookup_MissesWhileProbeHangs(t *testing.T) {
 	}
 }
 
+// A reader gets the best of the peers that it has not excluded, although the excluded ones registered earlier.
+func TestP2PLookup_PassesOverSkippedPeers(t *testing.T) {
+	ts := startServer(t, func(o *Options) {
+		o.PeerAnswers = func(context.Context, string, string) error { return nil }
+	})
+	for _, instance := range []string{"a", "b", "c"} {
+		m := registerMsg(instance)
+		m.PeerInitURL = ptr(instance + ":8200")
+		ts.dialReply().call(m)
+		ts.dialPull().send(admitMsg(instance, registry.CPULocation, 0, 1))
+		eventually(t, "keys of "+instance, func() bool { return ts.keyCount(instance) == 1 })
+	}
+	others := func(n int) string {
+		var list strings.Builder
+		for i := range n {
+			fmt.Fprintf(&list, "other:%d ", i)
+		}
+		return list.String()
+	}
+	for _, tt := range []struct{ name, skip, want string }{
+		{"none", "", "a"},
+		{"the best", "a:8200", "b"},
+		{"two", " b:8200  a:8200 ", "c"},
+		{"all", "a:8200 b:8200 c:8200", ""},
+		{"similar addresses", "a a:82 a:82000", "a"},
+		{"at the limit", others(maxSkippedPeers-1) + "a:8200", "b"},
+		{"beyond the limit", others(maxSkippedPeers) + "a:8200", "a"},
+	} {
+		response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}, InstanceID: "reader",
+			Reader: true, Skip: tt.skip})
+		if got := response.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID; got != tt.want {
+			t.Errorf("%s: got peer %q, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+// Only a lookup from LMCache itself shows that the engine uses asynchronous loading.
+func TestP2PLookup_ReaderIsNotAsyncLoading(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newProbeFixture(t, "i")
+		for _, isReader := range []bool{true, false} {
+			f.server.lookup(&lmcache.BatchedP2PLookupMsg{InstanceID: "i", Reader: isReader})
+			if w, _ := f.server.opts.State.Registry().Worker(worker("i", 0)); w.AsksForPeers == isReader {
+				t.Errorf("with Reader = %t, got AsksForPeers = %t", isReader, w.AsksForPeers)
+			}
+		}
+	})
+}
+
 // probeFunc simulates the probe of an address.
 type probeFunc func(ctx context.Context, addr string) error
 
@@ -134,7 +183,7 @@ func (f *probeFixture) register(instance string) {
 // checkLookup checks which peer a lookup of key 1 returns ("" for a miss), and how many probes that takes.
 func (f *probeFixture) checkLookup(when, want string, wantProbes int64) {
 	f.Helper()
-	got := f.server.bestPeer(time.Now().Add(time.Hour), workerRef("requester"), []registry.Key{1}).InstanceID
+	got := f.server.bestPeer(time.Now().Add(time.Hour), workerRef("requester"), []registry.Key{1}, nil).InstanceID
 	synctest.Wait()
 	if probes := f.probes.Swap(0); got != want || probes != wantProbes {
 		f.Errorf("%s: got peer %q after %d probes, want %q after %d", when, got, probes, want, wantProbes)

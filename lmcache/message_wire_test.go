@@ -184,6 +184,10 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	if got["pins"] == "" {
 		delete(got, "pins")
 	}
+	if got["reader"] == false && got["skip"] == "" {
+		delete(got, "reader")
+		delete(got, "skip")
+	}
 	adaptOld(got, gen)
 	if g, w := canonical(got), canonical(want); g != w {
 		t.Errorf("decoded value differs\n got %s\nwant %s", g, w)

@@ -44,7 +44,11 @@ type (
 		Hashes     []Key    `wire:"hashes"`
 		InstanceID string   `wire:"instance_id"`
 		WorkerID   WorkerID `wire:"worker_id"`
-		KeySigns   Signs    // Deprecated: see Signs.
+		// Reader is true if the engine plugin sends the lookup, and false if LMCache's asynchronous loading does.
+		Reader bool `wire:"kvctrl_reader,optional" omit:"zero"`
+		// Skip lists the P2P addresses of the peers that the plugin cannot read from, separated by spaces.
+		Skip     string `wire:"kvctrl_skip,optional" omit:"zero"`
+		KeySigns Signs  // Deprecated: see Signs.
 	}
 	FullSyncStartMsg struct {
 		InstanceID string   `wire:"instance_id"`

@@ -109,8 +109,8 @@ func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
 	}
 }
 
-// RecordP2PLookup records that a worker has asked this replica for a peer. The hint lasts until the worker registers
-// again. If the writer is busy, it is left to the worker's next lookup, so that none has to wait.
+// RecordP2PLookup records that LMCache's asynchronous loading has asked this replica for a peer. The hint lasts until
+// the worker registers again. If the writer is busy, it is left to the worker's next lookup, so that none has to wait.
 func (r *Registry) RecordP2PLookup(ref WorkerRef) {
 	if !r.mu.TryRLock() {
 		return

@@ -49,6 +49,11 @@ type P2PHit struct {
 //
 // Concurrency: any goroutine, without the registry's lock. Cost: as for a Search.
 func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found bool) {
+	return r.P2PLookupExcept(requester, keys, nil)
+}
+
+// P2PLookupExcept is like P2PLookup, but passes over the workers whose peer addresses are in skip.
+func (r *Registry) P2PLookupExcept(requester WorkerRef, keys []Key, skip map[string]bool) (hit P2PHit, found bool) {
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
@@ -64,7 +69,7 @@ func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
 		hasPeerURL := url != nil && *url != ""
-		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || !hasPeerURL {
+		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || !hasPeerURL || skip[*url] {
 			continue
 		}
 		if best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {

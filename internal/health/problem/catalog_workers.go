@@ -101,8 +101,10 @@ var (
 	})
 	AsyncLoading = Workers.define(Type{
 		Code: "async_loading", Severity: Urgent,
-		Cause:  "An engine sends P2P lookups, so it uses [asynchronous loading](in-process.md#known-lmcache-bugs)",
-		Remedy: "remove enable_async_loading from its LMCache settings, and restart it",
+		Cause: "An engine uses LMCache's [asynchronous loading](in-process.md#known-lmcache-bugs), because it has " +
+			"`enable_async_loading` without the [plugin](engine-plugin.md) of 0.15 or later",
+		Remedy: "install or upgrade kvctrl-lmcache in vLLM's environment, or remove enable_async_loading from its " +
+			"LMCache settings. Then restart it",
 	})
 	CompressedPrompts = Workers.define(Type{
 		Code: "compressed_prompts", Severity: Urgent,

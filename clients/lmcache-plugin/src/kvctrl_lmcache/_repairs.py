@@ -22,8 +22,8 @@ from ._sharing import _keys, _reset, _rules
 from ._worker import _address, _command_socket, _data_parallel, _departure, _registration
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
-# 4 the repair of the copies on a GPU, and 5 the clears of a prompt and of a disk.
-PROTOCOL = 5
+# 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, and 6 the reads from peers.
+PROTOCOL = 6
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
