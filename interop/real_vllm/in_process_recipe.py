@@ -49,6 +49,10 @@ class Recipe:
             text += "local_disk: disk\nmax_local_disk_size: 1\n"
         return text
 
+    def peer_reads_yaml(self) -> str:
+        """Returns the lines that turn on reads from peers."""
+        return self._page.block("enable_async_loading:", {})
+
     def engine(self, model: Model, lmcache_version: str, port: int) -> tuple[dict[str, str], list[str]]:
         """Returns the environment variables and the command that start an engine."""
         words = self._page.command("PYTHONHASHSEED=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
