@@ -117,7 +117,8 @@ func (s *Schedule) backUpIfDue(ctx context.Context) (wait time.Duration) {
 	case err == nil:
 		s.withLock(func() {
 			s.stats.Made++
-			s.stats.ConsecutiveFailures, s.stats.LastError = 0, ""
+			s.stats.ConsecutiveFailures = 0
+			s.stats.LastError = ""
 		})
 		return s.Every
 	case ctx.Err() != nil:
