@@ -116,7 +116,8 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 		defer cancel()
-		r.Step, r.Data = fsm.ReplaceAbort, nil
+		r.Step = fsm.ReplaceAbort
+		r.Data = nil
 		_, _ = n.replaceStep(ctx, r) // If the abort fails, the leader aborts after replaceIdleTimeout.
 	}()
 	if _, err := n.replaceStep(ctx, r); err != nil {
@@ -143,7 +144,8 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 			return 0, err
 		}
 	}
-	r.Step, r.Data = fsm.ReplaceFinish, nil
+	r.Step = fsm.ReplaceFinish
+	r.Data = nil
 	return n.replaceStep(ctx, r)
 }
 
@@ -199,7 +201,9 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 		}
 		id, received, on := state.Replacing()
 		if !on || id != last || received != bytes {
-			last, bytes, since = id, received, time.Now()
+			last = id
+			bytes = received
+			since = time.Now()
 			continue
 		}
 		if time.Since(since) < replaceIdleTimeout {

@@ -129,7 +129,8 @@ func (n *Node) ownCheckVitals() checkVitals {
 // judgeChecks compares this replica's digests with those in the other members' vitals. It reports whether a member that
 // can be expected to have the newest digest has not reported it yet.
 func (n *Node) judgeChecks() (awaited bool) {
-	configuration, own := n.configuration(), n.monitor.Results()
+	configuration := n.configuration()
+	own := n.monitor.Results()
 	if len(configuration.Servers) == 1 || n.opts.CheckInterval == 0 {
 		n.monitor.EndDispute()
 	}
@@ -199,7 +200,8 @@ func (n *Node) commitChecks(ctx context.Context, term uint64) error {
 // surveyMembers returns the members that would take part in a check, the interval that suits their condition, and
 // whether one of them is still hashing.
 func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval time.Duration, busy bool) {
-	origins, interval = map[raft.ServerID]stateOrigin{}, n.opts.CheckInterval
+	origins = map[raft.ServerID]stateOrigin{}
+	interval = n.opts.CheckInterval
 	for _, member := range n.configuration().Servers {
 		v, _ := n.fullVitalsOf(member.ID)
 		if !v.Checks.Able {
@@ -212,7 +214,8 @@ func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval 
 		if v.Health.Diverged != nil || v.Health.Dispute != nil {
 			interval = min(interval, recheckInterval)
 		}
-		origins[member.ID], busy = origin, busy || v.Checks.Hashing
+		origins[member.ID] = origin
+		busy = busy || v.Checks.Hashing
 	}
 	return origins, interval, busy
 }

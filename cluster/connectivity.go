@@ -121,7 +121,8 @@ func (p peerProber) probe(ctx context.Context, member raft.Server) partition.Pee
 	if url := p.urlOf(string(member.ID)); url != "" && p.opts.CheckReady != nil {
 		restProbe.Go(func() {
 			ready, err := p.opts.CheckReady(requestCtx, string(member.ID), url)
-			restResponded, restReady = err == nil, ready
+			restResponded = err == nil
+			restReady = ready
 		})
 	}
 	status, err := p.requestLeaderStatus(requestCtx, member)

@@ -81,7 +81,8 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 	if err != nil {
 		return p, err
 	}
-	p.nodeID, p.dir = dir.NodeID, dir
+	p.nodeID = dir.NodeID
+	p.dir = dir
 	p.undo = append(p.undo, dir.Release)
 	if err := members.CheckNotRemoved(dir, dir.Path, dir.NodeID); err != nil {
 		return p, err
@@ -126,18 +127,25 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 // start runs a node on its parts. If it returns an error, the caller still owns the
 // parts.
 func (n *Node) start(o Options, p resources) error {
-	n.opts, n.timeout, n.id, n.log, n.resources = o, o.timeout(), p.nodeID, o.Logger.Named("cluster"), p
+	n.opts = o
+	n.timeout = o.timeout()
+	n.id = p.nodeID
+	n.log = o.Logger.Named("cluster")
+	n.resources = p
 	n.slots = make(chan struct{}, o.MaxInFlight)
 	n.lifetime, n.stop = context.WithCancel(context.Background())
 	n.abandoned, n.abandon = context.WithCancelCause(context.Background())
-	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
-	n.proposals, n.forwards = newProposalCounters(), newProposalCounters()
+	n.closed = make(chan struct{})
+	n.leaderLost = make(chan struct{}, 1)
+	n.proposals = newProposalCounters()
+	n.forwards = newProposalCounters()
 	n.machine = &raftMachine{
 		StateMachine: o.FSM, committed: p.committed, history: &n.history,
 		wantsCheck: n.wantsCheck, pending: make(chan pendingCheck, 1),
 		log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
-	n.port, n.snapshots = p.port, newSnapshotTracker()
+	n.port = p.port
+	n.snapshots = newSnapshotTracker()
 	n.startedAt = time.Now().Add(-time.Nanosecond) // so that the clock of the commit points never shows 0
 	n.startup.machine = n.machine
 	n.startup.view = &n.view
@@ -204,7 +212,8 @@ func (n *Node) start(o Options, p resources) error {
 // on damaged files, startRaft returns an error: no goroutine of raft runs yet at that
 // time.
 func (n *Node) startRaft() (formed bool, err error) {
-	p, conf := n.resources, n.opts.raftConfig(n.id)
+	p := n.resources
+	conf := n.opts.raftConfig(n.id)
 	err = disk.Guard(func() error {
 		if err := n.settleRepair(); err != nil {
 			return err

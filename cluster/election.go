@@ -76,7 +76,8 @@ func (n *Node) replaceEndedLeader() {
 	ctx, cancel := context.WithTimeout(n.lifetime, timeout)
 	defer cancel()
 	for n.port.HasExited(ctx, leader) {
-		lastContact, term := n.raft().LastContact(), n.raft().CurrentTerm()
+		lastContact := n.raft().LastContact()
+		term := n.raft().CurrentTerm()
 		select {
 		case <-time.After(delay):
 		case <-ctx.Done():
@@ -134,7 +135,8 @@ func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uin
 // the equally fit ones that precede it in the member list.
 func (n *Node) electionRank() (rank int) {
 	_, leader := n.raft().LeaderWithID()
-	own, precedes := n.handicap(raft.ServerID(n.id)), true
+	own := n.handicap(raft.ServerID(n.id))
+	precedes := true
 	for _, s := range n.configuration().Servers {
 		if s.ID == raft.ServerID(n.id) {
 			precedes = false

@@ -100,7 +100,9 @@ func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
 		c := n.candidate(voter.ID)
 		isBestSoFar := !ok || c.betterThan(best)
 		if responds && better && c.handicap < slowDisk && c.reporting && isBestSoFar {
-			id, best, ok = string(voter.ID), c, true
+			id = string(voter.ID)
+			best = c
+			ok = true
 		}
 	}
 	return id, ok
@@ -177,7 +179,8 @@ func (n *Node) Lagging() error {
 // Node, until it stops.
 func (n *Node) watchLag() {
 	for backoff.Sleep(n.lifetime, fitnessInterval) {
-		asOf, leaderAliveAt := n.freshness.asOf(n.machine.Applied()), n.freshness.lastConfirmedLeadership()
+		asOf := n.freshness.asOf(n.machine.Applied())
+		leaderAliveAt := n.freshness.lastConfirmedLeadership()
 		var lag time.Duration
 		if !asOf.IsZero() && time.Since(leaderAliveAt) <= maxServingLag && !n.IsLeader() {
 			lag = leaderAliveAt.Sub(asOf)
@@ -196,7 +199,8 @@ func (n *Node) watchLag() {
 // a working member, which leaves copies of its data directory behind. Owner: Node, until it stops.
 func (n *Node) probeDisk() {
 	for backoff.Sleep(n.lifetime, diskCheckInterval) {
-		latency, ticks := n.store.Latency(), n.ticks.Load()
+		latency := n.store.Latency()
+		ticks := n.ticks.Load()
 		switch {
 		case latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 && n.leadsOrHasContact():
 			ticks++

@@ -38,7 +38,8 @@ func (n *Node) Submit(ctx context.Context, entry []byte) (Applied, error) {
 
 // submitTo proposes an entry at another replica.
 func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (applied Applied, retry bool, err error) {
-	start, end := time.Now(), n.commits.beginForward(entry)
+	start := time.Now()
+	end := n.commits.beginForward(entry)
 	defer func() {
 		n.forwards.count(err, time.Since(start))
 		end(err)

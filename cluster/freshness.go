@@ -79,7 +79,9 @@ func (f *freshnessTracker) addCheckpoint(at time.Time, commitIndex, appliedIndex
 func (f *freshnessTracker) reset() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.currentAsOf, f.pending, f.leaderTerm = time.Time{}, checkpoint{}, 0
+	f.currentAsOf = time.Time{}
+	f.pending = checkpoint{}
+	f.leaderTerm = 0
 }
 
 // completePendingLocked advances currentAsOf to the pending checkpoint if its index is applied.

@@ -45,7 +45,9 @@ func (n *Node) notServing() error {
 
 // trackProgress updates the progress table from the latest vitals.
 func (n *Node) trackProgress() {
-	now, serving, newest := time.Now(), n.notServing() == nil, n.raft().CommitIndex()
+	now := time.Now()
+	serving := n.notServing() == nil
+	newest := n.raft().CommitIndex()
 	all := map[raft.ServerID]*memberVitals{} // nil for a member that does not respond
 	for _, member := range n.configuration().Servers {
 		all[member.ID] = nil
@@ -93,7 +95,8 @@ func (n *Node) ownHealth() statecheck.Health {
 	if voter, end, _ := n.newestHistory(); n.history.get().Before(end) && !n.hasCaughtUp() {
 		h.AwaitedVoter = voter
 	}
-	h.CommitWait, h.ShedsClients = n.commitWait(), n.cannotCommit() != nil
+	h.CommitWait = n.commitWait()
+	h.ShedsClients = n.cannotCommit() != nil
 	h.ProposalLatency = n.commits.proposalLatency()
 	n.progress.mu.Lock()
 	servingAt := cmp.Or(n.progress.servingAt, n.startedAt)
@@ -136,14 +139,17 @@ func (n *Node) Health() map[string]statecheck.Health {
 	for _, member := range n.configuration().Servers {
 		v, responds := n.fullVitalsOf(member.ID)
 		p, tracked := progress[member.ID]
-		switch silent, stalled := time.Since(p.respondedAt), time.Since(p.advancedAt); {
+		silent := time.Since(p.respondedAt)
+		stalled := time.Since(p.advancedAt)
+		switch {
 		case !tracked:
 		case !responds && silent >= stallLimit:
 			v.Health.Silent = silent
 		case responds && stalled >= stallLimit && v.Process.Progress.Applied == p.applied:
 			v.Health.Stalled = stalled
 		}
-		v.Health.ChecksOn, v.Health.ChecksOff = responds && v.Checks.Enabled, responds && !v.Checks.Enabled
+		v.Health.ChecksOn = responds && v.Checks.Enabled
+		v.Health.ChecksOff = responds && !v.Checks.Enabled
 		all[string(member.ID)] = v.Health
 	}
 	return all

@@ -112,7 +112,8 @@ func (n *Node) newestHistory() (voter string, end disk.EntryID, polled bool) {
 		}
 		// A response counts however old it is, because the voter may only be restarting.
 		if theirs := n.vitals.latest[s.ID].History; end.Before(theirs) && !n.monitor.IsRival(string(s.ID), time.Now()) {
-			voter, end = string(s.ID), theirs
+			voter = string(s.ID)
+			end = theirs
 		}
 	}
 	return voter, end, true

@@ -103,7 +103,10 @@ func (n *Node) runTerm(ctx context.Context) error {
 		return fmt.Errorf("begin term %d: %w", number, err)
 	}
 	n.partition.RecordLeaderContact()
-	n.view.update(func(s *viewState) { s.leading, s.term = true, number })
+	n.view.update(func(s *viewState) {
+		s.leading = true
+		s.term = number
+	})
 	n.log.Info("leadership acquired", "node", n.id, "term", number, "index", applied.Index)
 
 	return n.runTasks(ctx, number)
@@ -128,6 +131,9 @@ func (n *Node) runTasks(ctx context.Context, number uint64) error {
 	<-ctx.Done()
 	// Do this now and not when the tasks have ended, which may take seconds: until then
 	// this node would still count as the leader.
-	n.view.update(func(s *viewState) { s.leading, s.term = false, 0 })
+	n.view.update(func(s *viewState) {
+		s.leading = false
+		s.term = 0
+	})
 	return tasks.Wait()
 }

@@ -51,7 +51,8 @@ func (n *Node) raiseLevel(ctx context.Context) {
 	if n.opts.Level == nil || n.opts.FormatLevel <= n.level() {
 		return
 	}
-	level, now := n.opts.FormatLevel, time.Now()
+	level := n.opts.FormatLevel
+	now := time.Now()
 	for _, s := range n.configuration().Servers {
 		if string(s.ID) == n.id {
 			continue

@@ -52,7 +52,8 @@ func (n *Node) Leave(ctx context.Context, nodeID string, force bool) error {
 
 // loadMembership restores this replica's cluster ID and bootstrap state from the data directory.
 func (n *Node) loadMembership() error {
-	o, files := n.opts, n.resources.dir
+	o := n.opts
+	files := n.resources.dir
 	id, err := files.Read(disk.ClusterIDFile)
 	if err != nil {
 		return err

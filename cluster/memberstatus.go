@@ -60,7 +60,8 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 		}); k >= 0 {
 			nodes[i] = reported[k]
 			isJoining := own.Joining || reported[k].Joining
-			nodes[i].Voter, nodes[i].Joining = own.Voter, !own.Voter && isJoining
+			nodes[i].Voter = own.Voter
+			nodes[i].Joining = !own.Voter && isJoining
 		}
 	}
 	return nodes
@@ -68,7 +69,8 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 
 // ownMemberStatuses returns the members of this replica's configuration, with what it knows about them itself.
 func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
-	leading, now := n.IsLeader(), time.Now()
+	leading := n.IsLeader()
+	now := time.Now()
 	var out []NodeStatus
 	for _, server := range n.configuration().Servers {
 		id := string(server.ID)
@@ -87,8 +89,11 @@ func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 		}
 		switch {
 		case id == n.id:
-			node.Reachable, node.LastContactMS, node.AppliedIndex = new(true), new(int64(0)), new(s.AppliedIndex)
-			node.Version, node.FormatLevel = n.opts.Version, n.opts.FormatLevel
+			node.Reachable = new(true)
+			node.LastContactMS = new(int64(0))
+			node.AppliedIndex = new(s.AppliedIndex)
+			node.Version = n.opts.Version
+			node.FormatLevel = n.opts.FormatLevel
 			if leading {
 				node.Lag = new(uint64(0)) // The leader applies entries as it commits them.
 			}
@@ -98,15 +103,19 @@ func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 		case leading, s.Leader.NodeID == "": // This node contacts the others itself, as the leader or as a candidate.
 			if last, answers, known := n.resources.transport.LastContact(server.ID); known {
 				ago := now.Sub(last)
-				node.Reachable, node.LastContactMS = new(answers && ago <= n.reachableWindow()), new(ago.Milliseconds())
+				node.Reachable = new(answers && ago <= n.reachableWindow())
+				node.LastContactMS = new(ago.Milliseconds())
 			}
 			if r, ok := n.followerReports.latest(id); ok {
-				node.AppliedIndex, node.Lag = new(r.Applied), new(r.sustainedLag)
-				node.Version, node.FormatLevel = r.Version, r.Level
+				node.AppliedIndex = new(r.Applied)
+				node.Lag = new(r.sustainedLag)
+				node.Version = r.Version
+				node.FormatLevel = r.Level
 			}
 		case id == s.Leader.NodeID: // The leader's list has not arrived yet.
 			if last := n.raft().LastContact(); !last.IsZero() {
-				node.Reachable, node.LastContactMS = new(true), new(now.Sub(last).Milliseconds())
+				node.Reachable = new(true)
+				node.LastContactMS = new(now.Sub(last).Milliseconds())
 			}
 		}
 		if node.Reachable != nil && !*node.Reachable {

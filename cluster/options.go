@@ -335,7 +335,8 @@ func (o Options) Validate() error {
 // validateFirstStart returns the option errors that prevent a replica without data from joining or bootstrapping a
 // cluster.
 func (o Options) validateFirstStart() (all optionErrors) {
-	bad, named := all.check, len(o.Join)
+	bad := all.check
+	named := len(o.Join)
 	bad(!o.NoVote || len(o.Join) > 0,
 		"--no-vote without replicas to join: list the replicas of the cluster in --join")
 	bad(!o.NoVote || o.BootstrapExpect < 2,
@@ -381,7 +382,8 @@ func (o Options) raftConfig(nodeID string) *raft.Config {
 	c := raft.DefaultConfig()
 	c.ProtocolVersion = raft.ProtocolVersionMax
 	c.LocalID = raft.ServerID(nodeID)
-	c.HeartbeatTimeout, c.ElectionTimeout = o.timeout(), o.timeout()
+	c.HeartbeatTimeout = o.timeout()
+	c.ElectionTimeout = o.timeout()
 	c.LeaderLeaseTimeout = o.timeout() * 4 / 5 // close to the heartbeat timeout, because heartbeats share the main loop
 	c.CommitTimeout = cmp.Or(o.CommitTimeout, 5*time.Millisecond)
 	c.MaxAppendEntries = 64

@@ -239,7 +239,8 @@ const (
 func Commit(
 	ctx context.Context, submit func(context.Context) (Applied, error), failed ...func(error),
 ) (Applied, error) {
-	unsure, last := false, error(nil)
+	unsure := false
+	var last error
 	for range backoff.Attempts(ctx, commitInitialBackoff, commitMaxBackoff) {
 		attempt, cancel := context.WithTimeout(ctx, commitAttemptTimeout)
 		applied, err := submit(attempt)

@@ -163,7 +163,9 @@ func (n *Node) sendReport() time.Duration {
 		n.poll(ctx, server) // The response to the report lets this replica serve, so it needs cluster time first.
 	}
 
-	sentAt, instance, applied := time.Now(), n.instance.Load(), n.history.get().Index
+	sentAt := time.Now()
+	instance := n.instance.Load()
+	applied := n.history.get().Index
 	r := report{
 		Applied: n.machine.Applied(),
 		Version: n.opts.Version,

@@ -141,7 +141,8 @@ func (n *Node) logSinceSnapshot() (entries uint64, bytes int64) {
 	defer s.mu.Unlock()
 	written := n.store.Bytes.Load()
 	if index := n.snapshotIndex(); index != s.index { // The snapshot was installed by a leader.
-		s.index, s.bytes = index, written
+		s.index = index
+		s.bytes = written
 	}
 	return n.raft().LastIndex() - s.index, int64(written - s.bytes)
 }
@@ -187,7 +188,8 @@ func (n *Node) writeSnapshot() error {
 		return err
 	}
 	defer unlock()
-	start, written := time.Now(), n.store.Bytes.Load()
+	start := time.Now()
+	written := n.store.Bytes.Load()
 	entries, bytes := n.logSinceSnapshot()
 	keep := trailingEntries(n.opts, entries, bytes)
 	if err := n.reload(func(rc *raft.ReloadableConfig) { rc.TrailingLogs = keep }); err != nil {
@@ -205,7 +207,8 @@ func (n *Node) writeSnapshot() error {
 		s.seconds.Observe(time.Since(start).Seconds())
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.index, s.bytes = n.snapshotIndex(), written
+		s.index = n.snapshotIndex()
+		s.bytes = written
 	case !errors.Is(err, raft.ErrNothingNewToSnapshot) && !errors.Is(err, raft.ErrRaftShutdown):
 		s.failures.Add(1)
 	}

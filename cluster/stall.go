@@ -100,7 +100,8 @@ func (w *commitWatch) beginProposal() (end func()) {
 		w.proposals.Remove(pending)
 		took := time.Since(began)
 		if took >= w.slowest || time.Since(w.slowestAt) > latencyMemory {
-			w.slowest, w.slowestAt = took, time.Now()
+			w.slowest = took
+			w.slowestAt = time.Now()
 		}
 	}
 }
@@ -131,7 +132,8 @@ func (n *Node) watchCommits() {
 		r := n.raft()
 		leading := r.State() == raft.Leader
 		if index := r.CommitIndex(); !leading || index != committed || index >= r.LastIndex() {
-			committed, advancedAt = index, time.Now()
+			committed = index
+			advancedAt = time.Now()
 		}
 		oldest := max(n.commits.oldestForward(), time.Since(advancedAt))
 		wait = min(oldest, n.view.leaderKnownFor(), wait+time.Second) // A pause of this process does not count.

@@ -109,7 +109,8 @@ func (n *Node) Ready() error {
 	if s.leader.ID == "" {
 		return n.noLeader()
 	}
-	term, applied := n.raft().CurrentTerm(), n.machine.Applied()
+	term := n.raft().CurrentTerm()
+	applied := n.machine.Applied()
 	if s.leader.ID == n.id {
 		return fmt.Errorf("this replica has just become the leader and is still starting term %d", term)
 	}

@@ -150,7 +150,8 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 			continue
 		}
 		if c := n.candidate(s.ID); best.ID == "" || c.betterThan(bestRank) {
-			best, bestRank = s, c
+			best = s
+			bestRank = c
 		}
 	}
 	switch {

@@ -182,7 +182,8 @@ func (n *Node) withLeader(ctx context.Context, do func(viewState) (retry bool, e
 				deadline = time.Now().Add(n.leaderWait())
 			}
 		}
-		retry, err := true, error(nil)
+		retry := true
+		var err error
 		followsLeader := s.leader.ID != "" && s.leader.ID != n.id
 		if s.leading || followsLeader {
 			retry, err = do(s)

@@ -85,7 +85,8 @@ type vitalsTable struct {
 func (t *vitalsTable) init() {
 	t.wake = make(chan struct{}, 1)
 	t.latest = map[raft.ServerID]memberVitals{}
-	t.polling, t.polled = map[raft.ServerID]bool{}, map[raft.ServerID]bool{}
+	t.polling = map[raft.ServerID]bool{}
+	t.polled = map[raft.ServerID]bool{}
 }
 
 // Clock returns this replica's view of cluster time. Use it for every time that is written to the log or compared
@@ -94,7 +95,8 @@ func (n *Node) Clock() *clustertime.Clock { return n.clock }
 
 // ownVitals returns this replica's vitals as far as they describe its clocks and its disk.
 func (n *Node) ownVitals() memberVitals {
-	latency, sample := n.store.Latency(), n.clock.Sample()
+	latency := n.store.Latency()
+	sample := n.clock.Sample()
 	v := vitals{Wall: sample.Wall.UnixMicro(), Write: latency.Write, SlowDisk: latency.Slow}
 	free := n.freeBytes.Load()
 	v.NearlyFull = free > 0 && free < 2*n.opts.MinFreeBytes
@@ -118,9 +120,11 @@ func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) 
 func (n *Node) fullVitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
 	v, ok = n.vitalsOf(id)
 	if string(id) == n.id {
-		v.Process, v.History = n.membership.Process(), n.offeredHistory()
+		v.Process = n.membership.Process()
+		v.History = n.offeredHistory()
 		v.Uptime = time.Since(n.startedAt)
-		v.Health, v.Checks = n.ownHealth(), n.ownCheckVitals()
+		v.Health = n.ownHealth()
+		v.Checks = n.ownCheckVitals()
 	}
 	return v, ok
 }
@@ -168,7 +172,8 @@ func (n *Node) pollVitals() {
 		interval := vitalsRetryInterval
 		lacksDigests := n.judgeChecks()
 		if awaited := lacksDigests && n.digestsDue(); n.clock.Synced() && !awaited {
-			interval, leaderChanged = vitalsInterval, nil
+			interval = vitalsInterval
+			leaderChanged = nil
 		}
 		select {
 		case <-n.lifetime.Done():
@@ -199,7 +204,8 @@ func (n *Node) digestsDue() bool {
 
 // beginPolls returns the other members that are not being polled, and forgets former members.
 func (n *Node) beginPolls() (due []raft.Server) {
-	configuration, t := n.configuration(), &n.vitals
+	configuration := n.configuration()
+	t := &n.vitals
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id := range t.latest {
@@ -275,7 +281,8 @@ func (n *Node) detectJump(previous clustertime.Sample) clustertime.Sample {
 			"hint", "check its time synchronization; a suspended machine looks the same")
 		n.vitals.mu.Lock()
 		defer n.vitals.mu.Unlock()
-		n.vitals.jump, n.vitals.jumpedAt = jump, s.At
+		n.vitals.jump = jump
+		n.vitals.jumpedAt = s.At
 	}
 	return s
 }
@@ -309,6 +316,8 @@ func (n *Node) addVitals(nodes []NodeStatus) {
 		if v.Write > 0 {
 			s.LogWriteMS = new(float64(v.Write.Microseconds()) / 1000)
 		}
-		s.ClockSkewed, s.ClockJumpMS, s.DiskSlow = v.skewed, v.Jump.Milliseconds(), v.SlowDisk
+		s.ClockSkewed = v.skewed
+		s.ClockJumpMS = v.Jump.Milliseconds()
+		s.DiskSlow = v.SlowDisk
 	}
 }

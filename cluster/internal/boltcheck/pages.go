@@ -128,7 +128,8 @@ func parseElements(p []byte) []element {
 			continue
 		}
 		payload := b[byteOrder.Uint32(b[4:]):]
-		keySize, valueSize := byteOrder.Uint32(b[8:]), byteOrder.Uint32(b[12:])
+		keySize := byteOrder.Uint32(b[8:])
+		valueSize := byteOrder.Uint32(b[12:])
 		elements[i] = element{
 			key:      payload[:keySize],
 			value:    payload[keySize:][:valueSize:valueSize],
@@ -149,9 +150,11 @@ func (c *checker) checkFreelist(metaPageID uint64) {
 	p := c.visitPage(id)
 	assertf(byteOrder.Uint16(p[8:]) == freelistPageFlag,
 		"flags %#x, want the list of free pages", byteOrder.Uint16(p[8:]))
-	count, ids := uint64(byteOrder.Uint16(p[10:])), p[pageHeaderSize:]
+	count := uint64(byteOrder.Uint16(p[10:]))
+	ids := p[pageHeaderSize:]
 	if count == freelistCountOverflow {
-		count, ids = byteOrder.Uint64(ids), ids[8:]
+		count = byteOrder.Uint64(ids)
+		ids = ids[8:]
 	}
 	for i := range count {
 		freeID := byteOrder.Uint64(ids[8*i:])

@@ -49,7 +49,8 @@ func (m *latencyMeter) begin(bytes uint64) bool {
 	if !m.began.IsZero() {
 		return false
 	}
-	m.began, m.limit = time.Now(), SlowWrite+time.Duration(bytes)*time.Second/minBytesPerSecond
+	m.began = time.Now()
+	m.limit = SlowWrite + time.Duration(bytes)*time.Second/minBytesPerSecond
 	return true
 }
 
@@ -71,7 +72,8 @@ func (m *latencyMeter) end() {
 	// The average is weighted by time, so that many fast writes cannot hide the stalls between them.
 	weight := min(max(took, now.Sub(m.ended)).Seconds()/maxDebit.Seconds(), 1)
 	m.average += time.Duration(weight * float64(took-m.average))
-	m.began, m.ended = time.Time{}, now
+	m.began = time.Time{}
+	m.ended = now
 }
 
 func (m *latencyMeter) read() Latency {
@@ -81,7 +83,8 @@ func (m *latencyMeter) read() Latency {
 	if m.began.IsZero() {
 		l.Idle = time.Since(m.ended)
 	} else if age := time.Since(m.began); age > m.limit {
-		l.Write, l.Suspect = max(l.Write, age), true
+		l.Write = max(l.Write, age)
+		l.Suspect = true
 		l.Slow = m.slow || m.debt+min(age, maxDebit) >= slowAfter
 	}
 	return l

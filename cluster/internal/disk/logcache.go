@@ -58,7 +58,8 @@ func (c *LogCache) StoreLogs(logs []*raft.Log) error {
 	defer c.mu.Unlock()
 	for _, l := range logs {
 		if n := len(c.entries); n > 0 && l.Index != c.entries[n-1].Index+1 { // as after a snapshot was installed
-			c.entries, c.bytes = nil, 0
+			c.entries = nil
+			c.bytes = 0
 		}
 		c.entries = append(c.entries, l)
 		c.bytes += entryBytes(l)
@@ -74,7 +75,8 @@ func (c *LogCache) StoreLogs(logs []*raft.Log) error {
 // DeleteRange is part of raft.LogStore. It empties the cache.
 func (c *LogCache) DeleteRange(lo, hi uint64) error {
 	c.mu.Lock()
-	c.entries, c.bytes = nil, 0
+	c.entries = nil
+	c.bytes = 0
 	c.mu.Unlock()
 	return c.LogStore.DeleteRange(lo, hi)
 }

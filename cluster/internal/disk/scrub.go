@@ -40,8 +40,9 @@ func (w *WatchedStore) zeroFreePages(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+	var page uint64
 	// A page that is in use when its step comes has been rewritten entirely since the deletion, or was never free.
-	for page, done := uint64(0), false; !done; {
+	for done := false; !done; {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
@@ -65,13 +66,15 @@ func zeroFreePagesFrom(file *os.File, page uint64) (next uint64, done bool, err 
 		return 0, false, err
 	}
 	maxRun := max((1<<20)/usage.PageSize, 1)
-	content, zeros := make([]byte, maxRun*usage.PageSize), make([]byte, maxRun*usage.PageSize)
+	content := make([]byte, maxRun*usage.PageSize)
+	zeros := make([]byte, maxRun*usage.PageSize)
 	for handled := uint64(0); page < usage.Pages && handled < scrubStepBytes; {
 		run := uint64(0)
 		for run < maxRun && page+run < usage.Pages && !usage.Used[page+run] {
 			run++
 		}
-		size, offset := run*usage.PageSize, int64(page*usage.PageSize)
+		size := run * usage.PageSize
+		offset := int64(page * usage.PageSize)
 		_, err := file.ReadAt(content[:size], offset)
 		if err == nil && !bytes.Equal(content[:size], zeros[:size]) { // The end of the file is sparse.
 			_, err = file.WriteAt(zeros[:size], offset)
@@ -79,7 +82,8 @@ func zeroFreePagesFrom(file *os.File, page uint64) (next uint64, done bool, err 
 		if err != nil {
 			return 0, false, err
 		}
-		page, handled = page+max(run, 1), handled+size
+		page = page + max(run, 1)
+		handled = handled + size
 	}
 	return page, page >= usage.Pages, nil
 }
@@ -143,7 +147,8 @@ func copyWAL(from *walStore, path string) (err error) {
 		return err
 	}
 	var batch []*raft.Log
-	for index, size := first, uint64(0); index <= last; index++ {
+	var size uint64
+	for index := first; index <= last; index++ {
 		entry := new(raft.Log)
 		if err := from.GetLog(index, entry); err != nil {
 			return err
@@ -154,7 +159,8 @@ func copyWAL(from *walStore, path string) (err error) {
 			if err := to.StoreLogs(batch); err != nil {
 				return err
 			}
-			batch, size = nil, 0
+			batch = nil
+			size = 0
 		}
 	}
 	return nil

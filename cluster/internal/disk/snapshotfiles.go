@@ -192,7 +192,9 @@ func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		_ = file.Close() // The file was only read.
 		return meta, state, nil
 	}
-	r.Reader, r.endTransfer, meta.Size = complete, s.transfers.begin(size), size
+	r.Reader = complete
+	r.endTransfer = s.transfers.begin(size)
+	meta.Size = size
 	return meta, r, nil
 }
 
@@ -209,7 +211,8 @@ type companionSource struct {
 // ReadLocally implements companion.Source.
 func (r *companionSource) ReadLocally() string {
 	r.endTransfer(false)
-	r.Reader, r.endTransfer = r.state, nil
+	r.Reader = r.state
+	r.endTransfer = nil
 	return r.dir
 }
 
@@ -220,7 +223,8 @@ func (r *companionSource) Close() (err error) {
 	for _, c := range r.opened {
 		err = errors.Join(err, c.Close())
 	}
-	r.opened, r.endTransfer = nil, nil
+	r.opened = nil
+	r.endTransfer = nil
 	return err
 }
 

@@ -25,7 +25,8 @@ type transfer struct {
 func (t *transfers) begin(size int64) (end func(sent bool)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	began, added := time.Now(), &transfer{size: size}
+	began := time.Now()
+	added := &transfer{size: size}
 	t.dropExpired()
 	t.list = append(t.list, added)
 	return func(sent bool) {

@@ -172,7 +172,8 @@ func (m *Monitor) accept(v verdict) {
 	case v.outvotes(m.self):
 		m.log.Error("this replica's state has diverged from the majority's; it stops serving until it is repaired",
 			"index", v.index, "majority", v.majority)
-		r.Diverged, r.Dispute = &statecheck.Divergence{Index: v.index}, nil
+		r.Diverged = &statecheck.Divergence{Index: v.index}
+		r.Dispute = nil
 	case v.majority == nil:
 		if r.Dispute == nil {
 			m.log.Warn("the replicas' states differ; deletes are paused until a majority agrees",
@@ -241,7 +242,8 @@ func (m *Monitor) Consider(leader raftnet.Leader, conflict uint64, now time.Time
 		"leader", leader.ID, "term", leader.Term, "index", conflict)
 	clear(m.rivals)
 	m.totals.Divergences++
-	m.record.Diverged, m.record.Dispute = &statecheck.Divergence{Index: conflict, Conflict: true}, nil
+	m.record.Diverged = &statecheck.Divergence{Index: conflict, Conflict: true}
+	m.record.Dispute = nil
 	m.conclude()
 	return raftnet.Listen
 }

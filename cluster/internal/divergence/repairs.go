@@ -83,12 +83,15 @@ func (m *Monitor) SetIncoming(in *Incoming) error {
 func (m *Monitor) Repaired(now time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	done, repairs := *m.record.Diverged, m.record.Repairs
-	done.Obstacle, done.RepairedAt = "", now.UTC()
+	done := *m.record.Diverged
+	repairs := m.record.Repairs
+	done.Obstacle = ""
+	done.RepairedAt = now.UTC()
 	m.record = record{
 		Repairs: slices.Concat(repairs[max(len(repairs)-MaxRepairs+1, 0):], []statecheck.Divergence{done}),
 	}
-	m.results, m.verdict = nil, verdict{}
+	m.results = nil
+	m.verdict = verdict{}
 	clear(m.differing)
 	return m.save()
 }

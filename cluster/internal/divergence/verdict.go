@@ -35,7 +35,8 @@ type verdict struct {
 // A missing digest, or one of another scheme, counts neither way. quorum is the size of a majority of the voters.
 func judge(own Ballot, others []Ballot, quorum int) (v verdict, ok bool) {
 	for _, check := range slices.Backward(own.Results) {
-		groups, votes := map[string][]string{}, map[string]int{}
+		groups := map[string][]string{}
+		votes := map[string]int{}
 		for _, b := range append([]Ballot{own}, others...) {
 			i := slices.IndexFunc(b.Results,
 				func(r Result) bool { return r.Index == check.Index && r.Scheme == check.Scheme })

@@ -19,7 +19,8 @@ func (m *Membership) announce(ctx context.Context) {
 	if string(leader) == m.NodeID {
 		return // The leader records its own address in recordOwnAddress.
 	}
-	conf, self := m.configuration(), m.Identity()
+	conf := m.configuration()
+	self := m.Identity()
 	listed, _ := Find(conf, m.NodeID)
 	known := m.Record(m.NodeID)
 	want := registry.Member{

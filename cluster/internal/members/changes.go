@@ -71,7 +71,8 @@ func (m *Membership) Lead(ctx context.Context, _ uint64) error {
 	var learners sync.WaitGroup
 	defer learners.Wait()
 	learners.Go(func() { m.promoteLearners(ctx) })
-	tick, levels := time.NewTicker(memberCheckInterval), time.NewTicker(levelCheckInterval)
+	tick := time.NewTicker(memberCheckInterval)
+	levels := time.NewTicker(levelCheckInterval)
 	defer tick.Stop()
 	defer levels.Stop()
 	for {

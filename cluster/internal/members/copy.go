@@ -133,7 +133,9 @@ func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a co
 // provenCopy returns why this replica is a copy, or "". A follower's configuration may be outdated, so its verdict
 // does not stop a replica that is already a member at its address, or that a leader accepts.
 func (m *Membership) provenCopy(results []copyCheckResult, withheld bool) (reason string) {
-	voters, against, leader := 0, 0, false
+	voters := 0
+	against := 0
+	leader := false
 	for _, a := range results {
 		leader = leader || a.Leading
 		isVoter := a.member.Suffrage == raft.Voter

@@ -117,7 +117,8 @@ func (m *Membership) handleMembershipStatus(ctx context.Context, from peer.Ident
 	a := membershipStatus{Term: m.Raft().CurrentTerm(), Applied: m.Applied(), Member: named}
 	id, _, _ := m.View()
 	if leader, ok := Find(conf, id); ok {
-		a.LeaderID, a.LeaderAddr = string(leader.ID), string(leader.Address)
+		a.LeaderID = string(leader.ID)
+		a.LeaderAddr = string(leader.Address)
 	}
 	if !leads {
 		return a, nil
@@ -127,7 +128,9 @@ func (m *Membership) handleMembershipStatus(ctx context.Context, from peer.Ident
 		return membershipStatus{}, err
 	}
 	if now, still := m.Leads(); still && now == term {
-		a.Term, a.Leading, a.Certain = term, true, a.Member
+		a.Term = term
+		a.Leading = true
+		a.Certain = a.Member
 	}
 	return a, nil
 }

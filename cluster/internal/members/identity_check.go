@@ -69,7 +69,8 @@ func (m *Membership) Admit(ctx context.Context, c peer.Claim) error {
 	if !isMember || c.ClusterID == "" {
 		return nil
 	}
-	at, s := m.Target(known), m.processes.get(c.NodeID)
+	at := m.Target(known)
+	s := m.processes.get(c.NodeID)
 	if key := claimKey(c); key == at.Addr || key == s.current.Run || key == s.provisional {
 		return nil
 	}

@@ -116,7 +116,8 @@ func (m *Membership) handleJoin(ctx context.Context, _ peer.Identity, c joinCall
 func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	conf := m.configuration()
 	known, isMember := Find(conf, r.NodeID)
-	id, addr := raft.ServerID(r.NodeID), raft.ServerAddress(r.PeerAddr)
+	id := raft.ServerID(r.NodeID)
+	addr := raft.ServerAddress(r.PeerAddr)
 	desired := m.Record(r.NodeID)
 	if r.KeepVote {
 		r.Voter = desired.Voter
@@ -143,7 +144,9 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		}
 		return JoinResult{}, explainJoinError(r.NodeID, err)
 	}
-	if reads, level := max(description.Reads, registry.Level1), m.Level(); reads < level {
+	reads := max(description.Reads, registry.Level1)
+	level := m.Level()
+	if reads < level {
 		return JoinResult{}, conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
 			"start it with the release that this cluster runs", reads, level)
 	}
@@ -182,7 +185,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 			return JoinResult{}, fmt.Errorf("the address belongs to node %q, which must be removed first: %w",
 				other.ID, err)
 		}
-		conf, changed = m.configuration(), true
+		conf = m.configuration()
+		changed = true
 	}
 	if empty && isMember && known.Suffrage == raft.Voter {
 		// The replica has lost its vote and its log, so it must not count toward the quorum until it has caught up.
@@ -191,7 +195,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		if err := m.removeServer(ctx, conf, known, false); err != nil {
 			return JoinResult{}, fmt.Errorf("the node has lost its data and must be removed first: %w", err)
 		}
-		isMember, changed = false, true
+		isMember = false
+		changed = true
 		desired.Voter = true
 	}
 	if empty {

@@ -71,7 +71,8 @@ func (m *Membership) refreshJoinList(ctx context.Context, leaderless bool) {
 	}
 	m.list.lastRefresh = time.Now()
 	d := m.discoverAll(ctx)
-	own, conf := m.Cluster.ID(), m.configuration()
+	own := m.Cluster.ID()
+	conf := m.configuration()
 	var foreign, members []peer.Identity
 	for _, id := range slices.Sorted(maps.Keys(d.members)) {
 		i := d.members[id]

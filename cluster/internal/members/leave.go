@@ -88,7 +88,9 @@ func (m *Membership) checkQuorumWithout(ctx context.Context, conf raft.Configura
 			silent = append(silent, fmt.Sprintf("%q at %s", rest[i].ID, rest[i].Address))
 		}
 	}
-	if healthy, need := len(rest)-len(silent), len(rest)/2+1; healthy < need {
+	healthy := len(rest) - len(silent)
+	need := len(rest)/2 + 1
+	if healthy < need {
 		return fmt.Errorf("%w: of the %d voters that remain without node %q, %d must be reachable, but only %d are; "+
 			"unreachable: %s: restart them, remove them first, or use kvctrld leave --force, after which writes "+
 			"fail until they return",

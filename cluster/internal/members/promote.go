@@ -34,7 +34,8 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 				learners = append(learners, s)
 			}
 		}
-		before, now := periods, time.Now()
+		before := periods
+		now := time.Now()
 		periods = map[raft.Server]catchUp{}
 		for i, caughtUp := range MapConcurrently(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
 			if !caughtUp {

@@ -103,7 +103,8 @@ func (m *Membership) setAdvisedWaitReason(reason advisedError) {
 	defer s.mu.Unlock()
 	s.waitAdvice = reason.advice
 	if text != s.waitReason || time.Since(s.waitLoggedAt) >= waitLogInterval {
-		s.waitReason, s.waitLoggedAt = text, time.Now()
+		s.waitReason = text
+		s.waitLoggedAt = time.Now()
 		m.Log.Info("not in a cluster yet", "node", m.NodeID, "reason", text, "advice", reason.advice)
 	}
 }
@@ -129,7 +130,11 @@ func (m *Membership) recordJoined() {
 	if s.waitReason != "" {
 		m.Log.Info("joined the cluster", "node", m.NodeID, "cluster", m.Cluster.ID())
 	}
-	s.waitReason, s.waitAdvice, s.requestedCluster, s.emptyPeers, s.cluster = "", "", "", nil, ""
+	s.waitReason = ""
+	s.waitAdvice = ""
+	s.requestedCluster = ""
+	s.emptyPeers = nil
+	s.cluster = ""
 	s.mu.Unlock()
 	if leftover := m.preparedAttempt(); leftover != nil {
 		if err := m.release(leftover); err != nil {
@@ -149,7 +154,8 @@ func (m *Membership) findCluster(ctx context.Context) {
 	d := m.discoverAll(ctx)
 	id := d.clusterID()
 	m.search.mu.Lock()
-	m.search.cluster, m.search.emptyPeers = id, slices.Sorted(maps.Keys(d.empty))
+	m.search.cluster = id
+	m.search.emptyPeers = slices.Sorted(maps.Keys(d.empty))
 	m.search.mu.Unlock()
 	switch own := m.Cluster.ID(); {
 	case id == severalClusters:

@@ -102,7 +102,9 @@ func (p *Port) send(pool *http.Transport, r *http.Request, to Target) (*http.Res
 		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },
 	})
 	r = r.Clone(ctx)
-	r.URL.Scheme, r.URL.Host, r.Host = "http", to.host(p.self().ClusterID), "kvctrl"
+	r.URL.Scheme = "http"
+	r.URL.Host = to.host(p.self().ClusterID)
+	r.Host = "kvctrl"
 	response, err := pool.RoundTrip(r)
 	switch {
 	case err == nil:

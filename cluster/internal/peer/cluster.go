@@ -71,7 +71,8 @@ func (c *Cluster) enterLocked(id string) error {
 			return err
 		}
 	}
-	c.id, c.expected = id, ""
+	c.id = id
+	c.expected = ""
 	return nil
 }
 

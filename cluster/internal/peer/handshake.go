@@ -41,7 +41,8 @@ func (p *Port) receive(c *conn) {
 	}
 	to := p.toRaft
 	if kind == streamHTTP {
-		to, c.writeLimit = p.toHTTP, writeTimeout
+		to = p.toHTTP
+		c.writeLimit = writeTimeout
 	}
 	if !to.deliver(c) {
 		c.abort()
@@ -77,7 +78,8 @@ func (p *Port) acceptHandshake(c *conn) (kind byte, err error) {
 	self := p.self()
 	answer := helloResponse{NodeID: self.NodeID, ClusterID: self.ClusterID, Run: p.hooks.Guard.Process().Run}
 	if refused != nil {
-		answer.Code, answer.Reason = refused.Code, refused.Reason
+		answer.Code = refused.Code
+		answer.Reason = refused.Reason
 		refused.helloResponse = answer
 	}
 	if _, err := c.Write(answer.frame()); err != nil {

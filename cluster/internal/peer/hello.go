@@ -130,7 +130,8 @@ func helloFields(frame []byte, n int) ([]string, error) {
 		if len(frame) < size {
 			return nil, errHelloTruncated
 		}
-		fields[i], frame = string(frame[:size]), frame[size:]
+		fields[i] = string(frame[:size])
+		frame = frame[size:]
 	}
 	return fields, nil
 }

@@ -127,7 +127,8 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 		p.addr = advertised(c.Advertise)
 	}
 	p.lifetime, p.stop = context.WithCancel(context.Background())
-	p.toRaft, p.toHTTP = queue{make(chan net.Conn), p}, queue{make(chan net.Conn), p}
+	p.toRaft = queue{make(chan net.Conn), p}
+	p.toHTTP = queue{make(chan net.Conn), p}
 	p.calls = p.newPool(maxCallConns, idleTimeout/2)
 	// net/http also pools connections that it dialed but never used, which the server closes after helloTimeout. A call
 	// on such a connection is retried, but a forwarded command would have an unknown outcome.

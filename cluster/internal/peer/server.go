@@ -141,7 +141,8 @@ func serveHandler(w http.ResponseWriter, r *http.Request, maxBody int, h Handler
 		e := &Error{Status: http.StatusBadRequest, Code: codeBody}
 		e.Detail = fmt.Sprintf("the body of %s: %v", r.URL.Path, err)
 		if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
-			e.Status, e.Code = http.StatusRequestEntityTooLarge, codeBodyLimit
+			e.Status = http.StatusRequestEntityTooLarge
+			e.Code = codeBodyLimit
 			e.Detail = fmt.Sprintf("the body of %s is larger than %d bytes", r.URL.Path, maxBody)
 		}
 		writeError(w, e)

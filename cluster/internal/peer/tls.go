@@ -52,7 +52,8 @@ func (p *Port) loadTLS(t TLS, log hclog.Logger) error {
 		log.Warn("cannot reload the peer TLS files; keeping the previous ones",
 			"error", err)
 	}, t.Cert, t.Key, t.CA)
-	p.tls, p.tlsError = files.Get, files.Err
+	p.tls = files.Get
+	p.tlsError = files.Err
 	return err
 }
 

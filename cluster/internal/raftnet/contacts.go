@@ -51,7 +51,8 @@ func (c *contacts) record(id raft.ServerID, sent time.Time, term uint64, err err
 	}
 	isLaterInTerm := term == p.term && sent.After(p.termConfirmedAt)
 	if term > p.term || isLaterInTerm {
-		p.term, p.termConfirmedAt = term, sent
+		p.term = term
+		p.termConfirmedAt = sent
 	}
 }
 

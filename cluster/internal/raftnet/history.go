@@ -66,7 +66,9 @@ func (h History) trim(r *raft.AppendEntriesRequest) {
 		return
 	}
 	known := min(h.Last.Index-r.PrevLogEntry, uint64(len(r.Entries)))
-	r.PrevLogEntry, r.PrevLogTerm, r.Entries = 0, 0, r.Entries[known:]
+	r.PrevLogEntry = 0
+	r.PrevLogTerm = 0
+	r.Entries = r.Entries[known:]
 }
 
 // has reports whether the history or the log includes the given entry, and therefore all entries before it.

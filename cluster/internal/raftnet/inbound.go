@@ -120,7 +120,8 @@ func (t *Transport) appendEntries(rpc raft.RPC, r *raft.AppendEntriesRequest) {
 	// unrelated write. It therefore gets the request without them first, as the leader could have sent it.
 	if len(r.Entries) > 0 && r.PrevLogEntry > 0 && r.LeaderCommitIndex > 0 {
 		ahead := *r
-		ahead.Entries, ahead.LeaderCommitIndex = nil, min(r.LeaderCommitIndex, r.PrevLogEntry)
+		ahead.Entries = nil
+		ahead.LeaderCommitIndex = min(r.LeaderCommitIndex, r.PrevLogEntry)
 		t.inject(t.lifetime, &ahead)
 	}
 	t.deliver(rpc)
@@ -129,7 +130,8 @@ func (t *Transport) appendEntries(rpc raft.RPC, r *raft.AppendEntriesRequest) {
 // installSnapshot handles a leader's snapshot. Raft would install even one that is older than the state or the log, and
 // then go back to its configuration, and apply entries that may have been deleted.
 func (t *Transport) installSnapshot(rpc raft.RPC, r *raft.InstallSnapshotRequest) {
-	history, last := t.node.History(), disk.EntryID{Index: r.LastLogIndex, Term: r.LastLogTerm}
+	history := t.node.History()
+	last := disk.EntryID{Index: r.LastLogIndex, Term: r.LastLogTerm}
 	if r.Term < t.node.Term() {
 		t.deliver(rpc) // Raft rejects it.
 		return
@@ -160,7 +162,8 @@ func (t *Transport) installSnapshot(rpc raft.RPC, r *raft.InstallSnapshotRequest
 func (t *Transport) commitInstead(r *raft.InstallSnapshotRequest, history History) raft.RPCResponse {
 	commit := &raft.AppendEntriesRequest{RPCHeader: r.RPCHeader, Term: r.Term}
 	if r.LastLogIndex > history.Last.Index {
-		commit.PrevLogEntry, commit.PrevLogTerm = r.LastLogIndex, r.LastLogTerm
+		commit.PrevLogEntry = r.LastLogIndex
+		commit.PrevLogTerm = r.LastLogTerm
 		commit.LeaderCommitIndex = r.LastLogIndex
 	}
 	response := t.call(commit, nil)

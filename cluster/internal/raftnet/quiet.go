@@ -90,7 +90,9 @@ func (l *quietLogger) Info(msg string, args ...any)  { l.log(l.Logger.Info, msg,
 
 // log logs a message as its kind requires. Raft has asked for it to be logged with log.
 func (l *quietLogger) log(log func(string, ...any), msg string, args []any) {
-	switch kind, about := messageKinds[msg], msg+subject(args); {
+	kind := messageKinds[msg]
+	about := msg + subject(args)
+	switch {
 	case kind == routine, kind == compacted && slices.Contains(args, any(raft.ErrLogNotFound)):
 		l.Logger.Info(msg, args...)
 	case kind == unreachable:
