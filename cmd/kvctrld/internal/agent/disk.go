@@ -216,7 +216,9 @@ func (a *Agent) recordScan(d *disk, result diskscan.Result, err error) {
 	a.completedScans.Add(1)
 	a.mu.Lock()
 	isNews := d.scannedAt.IsZero() || d.failure.isLasting || result.Added+result.Removed > 0
-	d.failure, d.scannedAt, d.files = failure{}, time.Now(), result.Files
+	d.failure = failure{}
+	d.scannedAt = time.Now()
+	d.files = result.Files
 	a.mu.Unlock()
 
 	log := a.logger.Debug

@@ -26,9 +26,11 @@ func (a *Agent) recordFailure(f *failure, err error, message string, fields ...a
 	case errors.Is(err, errNotRegistered):
 		*f = failure{}
 	case f.err == nil:
-		f.err, f.since = err, time.Now()
+		f.err = err
+		f.since = time.Now()
 	case !f.isLasting && time.Since(f.since) >= gracePeriod:
-		f.isLasting, log = true, a.logger.Warn
+		f.isLasting = true
+		log = a.logger.Warn
 		fallthrough
 	default:
 		f.err = err
@@ -55,7 +57,8 @@ func (w *watchdog) begin(onBlocked func()) {
 
 func (w *watchdog) end() {
 	w.pause()
-	w.timer, w.isPaused = nil, false
+	w.timer = nil
+	w.isPaused = false
 }
 
 // pause stops the watchdog during a request, because a slow cluster says nothing about the disk. Pauses can nest,

@@ -70,7 +70,8 @@ func (a *Agent) registered(r registration, credentials http.Header) {
 // heard records a heartbeat. It is all that an agent sees of a server that registered before the agent started.
 // status is 0 if no replica has responded.
 func (a *Agent) heard(id string, credentials http.Header, status int) {
-	accepted, refused := status/100 == 2, status == http.StatusUnauthorized || status == http.StatusForbidden
+	accepted := status/100 == 2
+	refused := status == http.StatusUnauthorized || status == http.StatusForbidden
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if s := a.servers[id]; s != nil && !refused {
@@ -139,9 +140,11 @@ func (a *Agent) watchServer(ctx context.Context, s *server, r registration) {
 			a.recordFailure(&s.failure, err, "cannot find the MP server's disks", "server", s.id)
 		case err == nil && (current == nil || !maps.EqualFunc(current, paths, slices.Equal)):
 			a.mu.Lock()
-			s.address, s.failure = located.address(), failure{}
+			s.address = located.address()
+			s.failure = failure{}
 			a.mu.Unlock()
-			r, current = located, paths
+			r = located
+			current = paths
 			stopDisks()
 			stopDisks = a.startDisks(ctx, s, r, paths)
 		}

@@ -174,7 +174,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	opening, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(serversCtx, cancel)()
-	options.URL, options.LeaderTasks = advertisedURL(c, p.addr), p.supervisedTasks()
+	options.URL = advertisedURL(c, p.addr)
+	options.LeaderTasks = p.supervisedTasks()
 	options.Sidecars = p.directory.Prefixes()
 	err := p.node.Start(opening, options)
 	if err != nil {

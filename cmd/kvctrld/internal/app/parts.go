@@ -42,7 +42,8 @@ import (
 
 // addAccess creates the authenticator and the rate limiter of the REST ports.
 func (p *process) addAccess() (err error) {
-	log, keys := p.log.Named("access"), p.Coordinator.Keys
+	log := p.log.Named("access")
+	keys := p.Coordinator.Keys
 	if p.Coordinator.Addr == "" { // LMCache's controller requires no API key, even if the environment has one.
 		keys = nil
 	}
@@ -133,9 +134,11 @@ func (p *process) addRouters() error {
 		}
 		// events.SpeaksFor stays unset. LMCache's connector announces only what its own engine has stored, never a
 		// chunk that was prefetched, so no tier can be left to it.
-		events.HasOnGPU, events.ModelOf = e.HasOnGPU, e.ModelOf
+		events.HasOnGPU = e.HasOnGPU
+		events.ModelOf = e.ModelOf
 		p.routing.Engines = e
-		finders, p.metrics = append(finders, e), append(p.metrics, e.Metrics())
+		finders = append(finders, e)
+		p.metrics = append(p.metrics, e.Metrics())
 		p.supervise("engine events", e.Serve)
 	}
 	if pods == nil {
@@ -150,7 +153,8 @@ func (p *process) addRouters() error {
 	}
 	publisher := publish.New(events)
 	p.disconnects = append(p.disconnects, publisher.DisconnectRouters)
-	p.routing.Pods, p.routing.Publisher = pods, publisher
+	p.routing.Pods = pods
+	p.routing.Publisher = publisher
 	resync = publisher.Resync // Assigned before any engine's stream is consumed.
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.supervise("pod map", pods.Serve)
@@ -278,7 +282,8 @@ func (p *process) addController() error {
 	p.planes.AddCheck(func() []problem.Finding { return ingestProblems(workers.Stats(), time.Now()) })
 	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)
 	p.rest = append(p.rest, rest.Server)
-	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
+	p.peers["/rest/"] = rest.PeerHandler()
+	p.peers["/ingest/"] = workers.PeerHandler()
 	p.tasks = append(p.tasks, exec.LeaderTasks()...)
 	p.tasks = append(p.tasks,
 		ingest.LivenessTask(ingest.LivenessOptions{

@@ -46,7 +46,8 @@ func newBenchEvents() *cobra.Command {
 			}
 			load.Pull = b.pull
 			load.Reply = b.reply
-			load.URLs, load.Credentials = b.addrs, b.credentials
+			load.URLs = b.addrs
+			load.Credentials = b.credentials
 			load.Connections = b.connections
 			load.Duration = b.duration
 			if load.Name == "" {
@@ -141,7 +142,8 @@ func newBenchMPEvents() *cobra.Command {
 					"ranks, a non-negative --token-ids, and a --duration or --placements "+
 					"limit", load.Ranks, load.TokenIDs, b.duration))
 			}
-			load.URLs, load.Credentials = b.addrs, b.credentials
+			load.URLs = b.addrs
+			load.Credentials = b.credentials
 			load.Name = randomNamePrefix()
 			load.Duration = b.duration
 			if load.Beats > 0 {

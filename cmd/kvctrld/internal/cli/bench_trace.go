@@ -63,8 +63,10 @@ func newBenchTrace() *cobra.Command {
 				if !b.jsonOutput {
 					fmt.Fprintln(cmd.ErrOrStderr(), describeTrace(recorded, benchmark.ReplaySpeed))
 				}
-				benchmark.Addrs, benchmark.Name = addrs, randomNamePrefix()
-				benchmark.APIKey, benchmark.TLS = b.credentials.Token, b.credentials.TLS
+				benchmark.Addrs = addrs
+				benchmark.Name = randomNamePrefix()
+				benchmark.APIKey = b.credentials.Token
+				benchmark.TLS = b.credentials.TLS
 				return b.replayTrace(cmd, &benchmark, recorded, &progress)
 			}
 			if ownReplica {
@@ -166,7 +168,8 @@ func (b *benchOptions) replayTrace(
 		way := string(baseline.Policy)
 		switch baseline.Policy { // These two keep the names under which they were released.
 		case routing.KVCtrl:
-			baseline.Policy, way = "perfect_knowledge", "perfect knowledge"
+			baseline.Policy = "perfect_knowledge"
+			way = "perfect knowledge"
 		case routing.RoundRobin:
 			way = "in turn"
 		}

@@ -110,7 +110,8 @@ func parseErrorResponse(status int, body []byte) error {
 		Warnings []string        `json:"warnings"`
 	}
 	if json.Unmarshal(body, &parsed) == nil && len(parsed.Detail) > 0 {
-		respErr.code, respErr.warnings = parsed.Code, parsed.Warnings
+		respErr.code = parsed.Code
+		respErr.warnings = parsed.Warnings
 		respErr.detail = formatErrorDetail(parsed.Detail)
 	}
 	if respErr.detail == "" {

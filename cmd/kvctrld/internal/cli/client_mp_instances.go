@@ -105,7 +105,8 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 	for _, usage := range usages.Instances {
 		usageByID[usage.ID] = usage
 	}
-	footprintByID, poolsByID := c.fetchFootprints(), c.fetchOwnPools()
+	footprintByID := c.fetchFootprints()
+	poolsByID := c.fetchOwnPools()
 	versions := c.fetchVersions()
 	anyJob := slices.ContainsFunc(fleet.Instances, func(s api.Instance) bool { return formatJobState(s) != "" })
 
@@ -173,7 +174,8 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 		return err
 	}
 	footprints, _ := fetchByID("/instances/worth") // Older releases do not have the route.
-	pools, versions := c.fetchOwnPools(), c.fetchVersions()
+	pools := c.fetchOwnPools()
+	versions := c.fetchVersions()
 	document, err := decodeResponse[jsonObject](response, nil)
 	if err != nil {
 		return err

@@ -377,7 +377,8 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 
 // printNextStep tells the operator whether the server of a finished drain can be stopped.
 func (c *jobCommand) printNextStep(w io.Writer, job operationResponse, succeeded bool) {
-	outcome, stopped := "drain succeeded, but", "stopped"
+	outcome := "drain succeeded, but"
+	stopped := "stopped"
 	if !succeeded {
 		outcome = "the drain failed, and"
 	}

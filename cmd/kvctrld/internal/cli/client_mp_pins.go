@@ -319,7 +319,10 @@ func printPins(w io.Writer, list pinList, offset int) {
 	}
 	row(w, "ID", "KIND", "MODEL", "RANKS", "TENANT", "CHUNKS", "STORED", "COUNT", "EXPIRES", "TAGS")
 	for _, pin := range list.Pins {
-		ranks, stored, count, expires := "any", "-", "-", "never"
+		ranks := "any"
+		stored := "-"
+		count := "-"
+		expires := "never"
 		switch {
 		case pin.WorldSize > 0:
 			ranks = strconv.Itoa(pin.WorldSize)

@@ -60,7 +60,8 @@ func newPurge() *clientCommand {
 // filter returns the request fields that select the chunks, and their description. An empty flag is an error, because
 // it usually comes from an unset shell variable.
 func (c *purgeCommand) filter() (fields map[string]any, description string, err error) {
-	bySalt, byModel := c.Flags().Changed("salt"), c.Flags().Changed("model")
+	bySalt := c.Flags().Changed("salt")
+	byModel := c.Flags().Changed("model")
 	switch {
 	case bySalt && c.salt == "":
 		return nil, "", usageErrorf("--salt is empty; to purge the requests without a salt, use --salt %s",
@@ -82,7 +83,8 @@ func (c *purgeCommand) filter() (fields map[string]any, description string, err 
 		fields["cache_salt"] = *salt
 	}
 	if byModel {
-		model, fields["model_name"] = &c.model, c.model
+		model = &c.model
+		fields["model_name"] = c.model
 	}
 	return fields, describePurge(salt, model), nil
 }
@@ -177,7 +179,8 @@ func (c *purgeCommand) run() error {
 		return err
 	}
 
-	body["force"], body["event_id"] = c.force, c.newOperationID()
+	body["force"] = c.force
+	body["event_id"] = c.newOperationID()
 	report, err := decodeResponse[purgeReport](c.mutate(replica.Servers, http.MethodPost, purgesPath, body))
 	if err != nil {
 		return err

@@ -59,7 +59,8 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 			}
 		}
 		latest.Copied.Copied = job.Copied.Copied // It includes the bytes of earlier operation IDs.
-		response, *job = body, latest
+		response = body
+		*job = latest
 		return len(job.PeersLeft) == 0 || time.Now().After(deadline), nil
 	})
 	switch {

@@ -89,7 +89,8 @@ func (c *restClient) probeAll(ctx context.Context, addrs []string) (usable, fail
 
 	// A request for one cluster must never fail over to another cluster.
 	for i := len(usable) - 1; i > 0; i-- {
-		result, clusterID := usable[i], usable[0].ClusterID
+		result := usable[i]
+		clusterID := usable[0].ClusterID
 		if clusterID == "" || result.err != nil || result.ClusterID == clusterID {
 			continue
 		}
@@ -116,7 +117,8 @@ func (c *restClient) probeConcurrently(ctx context.Context, addrs []string) []pr
 		go func() { finished <- c.probe(ctx, addr) }() // The loop below waits for every goroutine.
 	}
 
-	start, grace := time.Now(), probeGrace+c.extraGrace
+	start := time.Now()
+	grace := probeGrace + c.extraGrace
 	ticker := time.NewTicker(probeGrace / 10)
 	defer ticker.Stop()
 	var results []probeResult

@@ -29,7 +29,8 @@ func (c *clientCommand) connect() error {
 	if err != nil {
 		return &exitError{code: exitConfig, err: err}
 	}
-	c.client, c.addrs = client, addrs
+	c.client = client
+	c.addrs = addrs
 	return c.probeReplicas()
 }
 
@@ -297,9 +298,11 @@ func (c *clientCommand) printPlanesAsJSON(forOwn, forOther func() error, other r
 	if !isActive {
 		return forOwn()
 	}
-	key, instances := "mp_servers", "MP servers"
+	key := "mp_servers"
+	instances := "MP servers"
 	if other == replica.Engines {
-		key, instances = "in_process", "engines"
+		key = "in_process"
+		instances = "engines"
 	}
 	if _, err := c.planeURL(c.preferredReplica(), other); err != nil {
 		warnf(c.Command, "skipping %s: %v", instances, err)

@@ -42,13 +42,15 @@ func (a *loraAdapter) Set(text string) error {
 	if name == "" || path == "" {
 		return errors.New("want name=path, as in vLLM's --lora-modules; vLLM's /v1/models shows the path as root")
 	}
-	a.name, a.path = name, path
+	a.name = name
+	a.path = path
 	return nil
 }
 
 // selectorWith returns the selector that the flags and a prompt file specify together.
 func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, error) {
-	s, a := c.flagSelector(), c.adapter
+	s := c.flagSelector()
+	a := c.adapter
 	if a.name == "" {
 		return s.merge(file)
 	}
@@ -63,7 +65,8 @@ func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, e
 	if err != nil {
 		return s, usageErrorf("--lora and --tag %s name different adapters: remove one of them", adapterTag)
 	}
-	s.Tags, s.hasTags = tags, true
+	s.Tags = tags
+	s.hasTags = true
 	return s.merge(file)
 }
 
@@ -83,11 +86,14 @@ func (c *clientCommand) checkScopeSpelling(file tokenids.Attributes) error {
 		var remedy string
 		switch promptscope.PartNamedBy(field) {
 		case promptscope.Tenant:
-			isGiven, remedy = c.Flags().Changed("salt") || file.Salt != nil, "write cache_salt, or pass --tenant"
+			isGiven = c.Flags().Changed("salt") || file.Salt != nil
+			remedy = "write cache_salt, or pass --tenant"
 		case promptscope.Tags:
-			isGiven, remedy = c.Flags().Changed("tag") || len(file.Tags) > 0, `write "tags": {...}, or pass --tag`
+			isGiven = c.Flags().Changed("tag") || len(file.Tags) > 0
+			remedy = `write "tags": {...}, or pass --tag`
 		case promptscope.Adapter:
-			isGiven, remedy = c.selector.Tags[adapterTag] != "", "write lora_name and lora_path, or pass --lora"
+			isGiven = c.selector.Tags[adapterTag] != ""
+			remedy = "write lora_name and lora_path, or pass --lora"
 		}
 		if isGiven {
 			continue

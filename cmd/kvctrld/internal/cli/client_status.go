@@ -120,7 +120,8 @@ func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Proble
 	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
 	observed := map[[2]string]bool{}    // Two replicas describe one replica's problem with different times.
 	for _, problem := range problems {
-		listed[problem.Reason], observed[[2]string{problem.Code, problem.Node}] = true, true
+		listed[problem.Reason] = true
+		observed[[2]string{problem.Code, problem.Node}] = true
 	}
 	for _, other := range c.replicas[1:] {
 		for _, problem := range other.Problems {
@@ -257,7 +258,8 @@ func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem
 		case !node.Voter:
 			role += " (non-voting)"
 		}
-		applied, lag := "-", "-"
+		applied := "-"
+		lag := "-"
 		if node.AppliedIndex != nil {
 			applied = fmt.Sprint(*node.AppliedIndex)
 			lag = fmt.Sprint(status.CommitIndex - min(*node.AppliedIndex, status.CommitIndex))

@@ -20,7 +20,8 @@ var jobNames = map[registry.CommandKind]string{
 // fetchRunningJobs returns the running jobs, newest first. It asks only the preferred replica, and does not wait long,
 // because the status matters most when the cluster is in trouble.
 func (c *clientCommand) fetchRunningJobs() ([]replica.Event, error) {
-	jobs, target := []replica.Event{}, c.preferredReplica()
+	jobs := []replica.Event{}
+	target := c.preferredReplica()
 	if target.Servers == 0 && target.ChunkSize == 0 { // The fleet has never had an MP server.
 		return jobs, nil
 	}
@@ -65,7 +66,8 @@ func printRunningJobs(w io.Writer, jobs []replica.Event, fetchErr error, verbose
 
 // describeJob returns what a running job does, such as "drain of mp-0", and its progress.
 func describeJob(job replica.Event) (name, progress string) {
-	name, amount := jobNames[job.Kind], formatOperationAmount(job, job.NumTokens)
+	name = jobNames[job.Kind]
+	amount := formatOperationAmount(job, job.NumTokens)
 	if job.Kind == registry.CommandPurge {
 		return name, amount + " deleted"
 	}

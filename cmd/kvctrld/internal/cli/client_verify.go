@@ -159,7 +159,8 @@ type verifyCluster struct{ connected *clientCommand }
 
 // command returns a copy of the command for one request, because a clientCommand is not safe for concurrent use.
 func (v verifyCluster) command() *clientCommand {
-	c, client := *v.connected, *v.connected.client
+	c := *v.connected
+	client := *v.connected.client
 	c.client = &client
 	return &c
 }

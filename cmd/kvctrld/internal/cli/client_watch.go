@@ -38,7 +38,8 @@ func (c *clientCommand) withWatchFlag() *clientCommand {
 // watch calls run at the given interval until the command is interrupted. On a terminal, each table replaces the
 // previous one. Only a usage error ends the loop, so that a watch outlasts a failover.
 func (c *clientCommand) watch(interval time.Duration, run func() error) error {
-	stdout, stderr := unescaped(c.OutOrStdout()), unescaped(c.ErrOrStderr())
+	stdout := unescaped(c.OutOrStdout())
+	stderr := unescaped(c.ErrOrStderr())
 	redraws := isTerminal(stdout) && !c.jsonOutput
 	for previous := ""; ; {
 		var output, messages strings.Builder
@@ -80,5 +81,8 @@ func (c *clientCommand) disconnect() {
 	if c.client != nil {
 		c.client.http.CloseIdleConnections()
 	}
-	c.client, c.replicas, c.failedProbes, c.connectErr = nil, nil, nil, nil
+	c.client = nil
+	c.replicas = nil
+	c.failedProbes = nil
+	c.connectErr = nil
 }

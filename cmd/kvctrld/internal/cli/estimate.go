@@ -37,7 +37,8 @@ func newEstimate() *cobra.Command {
 			"vllm-router implements them) and unlimited (the upper bound). docs/mp/evaluating.md explains the results.",
 		Args: func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) },
 		RunE: func(cmd *cobra.Command, paths []string) error {
-			options.CapacityTokens, options.L2Tokens = int64(capacityTokens), int64(l2Tokens)
+			options.CapacityTokens = int64(capacityTokens)
+			options.L2Tokens = int64(l2Tokens)
 			options.RanksAssumed = !cmd.Flag("ranks").Changed
 			err := configError(options.Validate(), checkPositive("chunk-size", input.chunkSize),
 				rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes"), checkChartPath(svgPath))
@@ -168,9 +169,11 @@ func printEstimate(cmd *cobra.Command, r *estimate.Report) error {
 			policies = slices.Insert(policies, len(policies)-1, routing.CacheAware, routing.KVAware)
 		}
 		for _, policy := range policies {
-			imbalance, wait := "-", "-"
+			imbalance := "-"
+			wait := "-"
 			if policy != routing.Unlimited {
-				imbalance, wait = fmt.Sprintf("%.2f", r.LoadImbalance[policy]), estimate.Seconds(r.WaitP90[policy])
+				imbalance = fmt.Sprintf("%.2f", r.LoadImbalance[policy])
+				wait = estimate.Seconds(r.WaitP90[policy])
 			}
 			row(w, policy, estimate.Percent(r.HitRates[policy]), imbalance, wait)
 		}

@@ -37,7 +37,9 @@ var commandGroups = []struct {
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
 // wrapped at helpWidth.
 func installHelp(root *cobra.Command) {
-	defaultHelp, defaultUsage, template := root.HelpFunc(), root.UsageFunc(), root.UsageTemplate()
+	defaultHelp := root.HelpFunc()
+	defaultUsage := root.UsageFunc()
+	template := root.UsageTemplate()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout())) // A running command can print its own help.
 		if cmd == root {

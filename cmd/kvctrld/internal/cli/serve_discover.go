@@ -106,7 +106,8 @@ func newAlive() *cobra.Command {
 				if err != nil {
 					return configError(err)
 				}
-				own, args = tlsFiles{certFile: c.TLSCert, keyFile: c.TLSKey}, []string{c.ownURL() + "/healthz"}
+				own = tlsFiles{certFile: c.TLSCert, keyFile: c.TLSKey}
+				args = []string{c.ownURL() + "/healthz"}
 			}
 			tlsConfig, err := own.loadConfig()
 			if err != nil {
@@ -129,10 +130,12 @@ func newAlive() *cobra.Command {
 // configOf returns the configuration of a replica that was started with a command line, in
 // this environment.
 func configOf(commandLine []string) (replicaConfig, error) {
-	line, args := settings.Serve, []string(nil)
+	line := settings.Serve
+	var args []string
 	for _, l := range []settings.Command{settings.Serve, settings.Coordinator} {
 		if i := slices.Index(commandLine, l.Name); i > 0 && filepath.Base(commandLine[i-1]) == "kvctrld" {
-			line, args = l, commandLine[i+1:]
+			line = l
+			args = commandLine[i+1:]
 		}
 	}
 	c, err := line.Parse(args, os.Environ())

@@ -256,7 +256,8 @@ func (r *Report) notef(format string, args ...any) {
 // compareWithLoggedFleet notes how the modeled fleet differs from the servers that wrote the logs.
 func (r *Report) compareWithLoggedFleet(t *trace.Trace) {
 	concurrent := t.ConcurrentServers()
-	r.isLoggedFleet, r.fleetChanged = r.Servers == concurrent, concurrent < len(t.Servers)
+	r.isLoggedFleet = r.Servers == concurrent
+	r.fleetChanged = concurrent < len(t.Servers)
 	if r.fleetChanged {
 		r.notef("on average, %d of the %d logged servers ran at the same time; if that is wrong, set --servers",
 			concurrent, len(t.Servers))
@@ -381,7 +382,8 @@ func newRunKey(policy routing.Policy, setup Setup, capacity Capacity) runKey {
 	case routing.RoundRobin:
 		setup.RouterRestartSeconds = 0
 	default:
-		setup.Routers, setup.RouterRestartSeconds = 0, 0
+		setup.Routers = 0
+		setup.RouterRestartSeconds = 0
 	}
 	return runKey{policy: policy, setup: setup, capacity: capacity}
 }
@@ -398,7 +400,8 @@ func (e *Estimate) Run(ctx context.Context, progress func(float64)) (*Report, er
 			if err != nil {
 				return err
 			}
-			wait, isFleet := result.Wait(90).Seconds(), key.policy != routing.Unlimited
+			wait := result.Wait(90).Seconds()
+			isFleet := key.policy != routing.Unlimited
 			mu.Lock()
 			defer mu.Unlock()
 			for _, figures := range e.runs[key] {
@@ -424,11 +427,15 @@ func (e *Estimate) Run(ctx context.Context, progress func(float64)) (*Report, er
 
 func (e *Estimate) scenario(key runKey) routing.Scenario {
 	s := e.base
-	s.Policy, s.Cache.Capacity, s.L2Capacity = key.policy, key.capacity.l1(), key.capacity.l2()
+	s.Policy = key.policy
+	s.Cache.Capacity = key.capacity.l1()
+	s.L2Capacity = key.capacity.l2()
 	if s.SharedL2 {
 		s.L2Capacity = cmp.Or(s.L2Capacity, maxCapacity)
 	}
-	s.P2P, s.Rollout, s.Routers = key.setup.P2P, key.setup.Rollout, key.setup.Routers
+	s.P2P = key.setup.P2P
+	s.Rollout = key.setup.Rollout
+	s.Routers = key.setup.Routers
 	s.RouterRestartInterval = time.Duration(key.setup.RouterRestartSeconds * float64(time.Second))
 	if key.policy == routing.Observed {
 		s.Servers = len(e.trace.Servers)

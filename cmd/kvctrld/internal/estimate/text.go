@@ -81,7 +81,8 @@ func (c Capacity) String() string {
 
 // Count formats a large number, such as 4.1M.
 func Count(n int64) string {
-	value, units := float64(n), []string{"", "k", "M", "G", "T"}
+	value := float64(n)
+	units := []string{"", "k", "M", "G", "T"}
 	for ; value >= 1000 && len(units) > 1; units = units[1:] {
 		value /= 1000
 	}

@@ -61,7 +61,9 @@ func (r *Report) baseline() routing.Policy {
 	if !r.isLoggedFleet || r.Rollout {
 		return routing.RouterHistory
 	}
-	ours, observed, history := r.of(routing.KVCtrl), r.of(routing.Observed), r.of(routing.RouterHistory)
+	ours := r.of(routing.KVCtrl)
+	observed := r.of(routing.Observed)
+	history := r.of(routing.RouterHistory)
 	isStronger := observed.hitRate >= history.hitRate
 	if ours.beats(observed) != ours.beats(history) {
 		isStronger = ours.beats(history)
@@ -87,11 +89,16 @@ func (s *sentences) addf(format string, args ...any) { *s = append(*s, fmt.Sprin
 
 func (r *Report) judge() Verdict {
 	v := Verdict{Baseline: r.baseline()}
-	ours, theirs := r.of(routing.KVCtrl), r.of(v.Baseline)
+	ours := r.of(routing.KVCtrl)
+	theirs := r.of(v.Baseline)
 	if !ours.beats(theirs) && r.improvesVLLMRouter() {
-		v.Baseline, ours, theirs = routing.CacheAware, r.of(routing.KVAware), r.of(routing.CacheAware)
+		v.Baseline = routing.CacheAware
+		ours = r.of(routing.KVAware)
+		theirs = r.of(routing.CacheAware)
 	}
-	v.Improves, v.Gain, v.PrefillSaved = ours.beats(theirs), ours.hitRate-theirs.hitRate, ours.saving(theirs)
+	v.Improves = ours.beats(theirs)
+	v.Gain = ours.hitRate - theirs.hitRate
+	v.PrefillSaved = ours.saving(theirs)
 
 	baseline := "a router that uses its own history"
 	if v.Baseline == routing.Observed {
@@ -171,7 +178,8 @@ func (r *Report) describeOtherRouters(text *sentences, baseline routing.Policy) 
 		text.addf("Such a router needs no kvctrl, and would improve on your current routing, which has %s.", observed)
 	}
 	for _, other := range r.Variations {
-		ours, theirs := other.of(routing.KVCtrl), other.of(baseline)
+		ours := other.of(routing.KVCtrl)
+		theirs := other.of(baseline)
 		if !ours.beats(theirs) {
 			continue
 		}
@@ -189,7 +197,8 @@ func (r *Report) describeOtherRouters(text *sentences, baseline routing.Policy) 
 
 // describeOtherRemedies names the changes to the servers that would help at least as much as kvctrl.
 func (r *Report) describeOtherRemedies(text *sentences, baseline routing.Policy) {
-	ours, today := r.of(routing.KVCtrl), r.of(baseline)
+	ours := r.of(routing.KVCtrl)
+	today := r.of(baseline)
 	helps := func(o outcome) bool { return o.saving(today) >= minSaving && o.beats(today) && !ours.beats(o) }
 	if withP2P := r.Variations[len(r.Variations)-1].of(baseline); !r.P2P && helps(withP2P) {
 		text.addf("P2P between the MP servers would reach %s without kvctrl.", withP2P)

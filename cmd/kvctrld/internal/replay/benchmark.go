@@ -161,7 +161,8 @@ func (b *Benchmark) RunQuery(
 	}()
 	start := clock.Now()
 	scenario := b.scenario(t, Baseline{Policy: routing.KVCtrl, Routers: b.Routers, RouterRestarts: b.RouterRestarts})
-	index, routed := &Query{Client: client, Model: model}, 0
+	index := &Query{Client: client, Model: model}
+	routed := 0
 	result, err = fleet.Replay(ctx, t, scenario, index, func(arrival time.Duration) error {
 		progress(float64(routed) / float64(len(t.Requests)))
 		routed++

@@ -75,7 +75,8 @@ func (f *Fleet) Stop() error { return f.simulated.Stop() }
 func (f *Fleet) Replay(
 	ctx context.Context, t *trace.Trace, s routing.Scenario, index Index, beforeRequest func(time.Duration) error,
 ) (*Result, error) {
-	s.Servers, s.PrefillSpeed = len(f.servers), f.prefillSpeed
+	s.Servers = len(f.servers)
+	s.PrefillSpeed = f.prefillSpeed
 	router := routing.NewRouter(t, s)
 	router.Unavailable = func(server int) bool { return f.servers[server].unavailable }
 	result := &Result{Result: routing.NewResult(len(f.servers))}
@@ -123,7 +124,8 @@ func (f *Fleet) advanceServer(i int, until time.Duration, result *Result) {
 			return
 		}
 		next := s.queue[0]
-		s.queue[0], s.queue = nil, s.queue[1:]
+		s.queue[0] = nil
+		s.queue = s.queue[1:]
 		s.running = next
 		hitTokens := s.Holds(next.prompt)
 		s.finishTime = max(s.finishTime, next.arrival) + f.prefillTime(len(next.prompt)-hitTokens)

@@ -50,7 +50,9 @@ var Coordinator = Command{
 // Bind sets c to the defaults, and returns a copy of sc whose options store their values in c.
 func (sc Command) Bind(c *Config) Command {
 	c.Controller = sc.servesEngines
-	sc.Groups, sc.Options, sc.finishers = nil, nil, nil
+	sc.Groups = nil
+	sc.Options = nil
+	sc.finishers = nil
 	sc.configPaths = new(configFlag)
 	for _, group := range settingsTable(c) {
 		if group.finish != nil {

@@ -43,9 +43,11 @@ func (s *loadState) reportConflicts(o *Option) {
 		return
 	}
 	last := all[len(all)-1]
-	report, deletes := s.warnf, slices.Contains(lmcacheDeletingSettings, o.Name)
+	report := s.warnf
+	deletes := slices.Contains(lmcacheDeletingSettings, o.Name)
 	if slices.Contains(deletingSettings, o.Name) {
-		report, deletes = s.errorf, true
+		report = s.errorf
+		deletes = true
 	}
 	for _, earlier := range all[:len(all)-1] {
 		if earlier.layer == last.layer && !slices.Equal(earlier.items(), last.items()) {

@@ -101,7 +101,8 @@ func (c *Config) setWorkerPorts(ports string, legacyPort int) error {
 	normalized := portSeparator.ReplaceAllString(values.StraightenQuotes(ports), ":")
 	for _, item := range values.ParseList(strings.Trim(normalized, "{}")) {
 		name, text, ok := strings.Cut(item, ":")
-		name, text = strings.ToLower(values.Unquote(name)), values.Unquote(text)
+		name = strings.ToLower(values.Unquote(name))
+		text = values.Unquote(text)
 		port, isNumber := values.ParseInteger(text)
 		switch {
 		case !ok:

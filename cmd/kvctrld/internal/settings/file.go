@@ -105,7 +105,8 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 		}
 	}
 
-	lineOfKey, isFolded := map[string]int{}, map[string]bool{}
+	lineOfKey := map[string]int{}
+	isFolded := map[string]bool{}
 	for _, mapping := range document.Content {
 		for i := 0; i < len(mapping.Content); i += 2 {
 			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line

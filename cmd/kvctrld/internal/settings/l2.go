@@ -118,7 +118,8 @@ func rejoinL2Limits(words []string) (values []string) {
 func parseL2Limit(text string) (selector string, limit int64, err error) {
 	size := strings.ToLower(text)
 	if i := strings.LastIndexByte(text, '='); i >= 0 {
-		selector, size = values.Unquote(text[:i]), values.Unquote(strings.ToLower(text[i+1:]))
+		selector = values.Unquote(text[:i])
+		size = values.Unquote(strings.ToLower(text[i+1:]))
 		if !l2policy.NamesPools(selector) {
 			selector = strings.ToLower(selector)
 		}

@@ -154,7 +154,8 @@ func (sc Command) nameInCoordinator(key string) string {
 func (sc Command) loadArguments(s *loadState, args []string) {
 	s.layer = "arguments"
 	var keys []string
-	valuesByName, sourceByName := map[string][]string{}, map[string]string{}
+	valuesByName := map[string][]string{}
+	sourceByName := map[string]string{}
 	for _, arg := range args {
 		key, value, ok := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
 		if !ok {
@@ -165,7 +166,8 @@ func (sc Command) loadArguments(s *loadState, args []string) {
 		if valuesByName[name] == nil {
 			keys = append(keys, key)
 		}
-		valuesByName[name], sourceByName[name] = append(valuesByName[name], value), "argument "+arg+": "
+		valuesByName[name] = append(valuesByName[name], value)
+		sourceByName[name] = "argument " + arg + ": "
 	}
 	for _, key := range keys {
 		sc.set(s, key, valuesByName[dashed(key)], sourceByName[dashed(key)])

@@ -93,7 +93,8 @@ func loadAuthority(t *tree, isNew bool, step string, now time.Time) (*authority,
 	if err := state.advance(step); err != nil {
 		return nil, err
 	}
-	trusted, issuer := []int{state.Newest}, state.Newest
+	trusted := []int{state.Newest}
+	issuer := state.Newest
 	if state.Rotation != "" {
 		trusted = []int{state.Newest - 1, state.Newest}
 	}
@@ -197,7 +198,8 @@ func (a *authority) isDueForRenewal(pair keyPair, now time.Time) bool {
 	if err != nil {
 		return true
 	}
-	end, caEnd := cert.Leaf.NotAfter, a.issuer.Leaf.NotAfter
+	end := cert.Leaf.NotAfter
+	caEnd := a.issuer.Leaf.NotAfter
 	return end.Sub(now) < renewalPeriod && end.Before(caEnd) && now.Before(caEnd)
 }
 
@@ -217,9 +219,11 @@ func sign(template *x509.Certificate, issuer *tls.Certificate) (keyPair, error) 
 	if err != nil {
 		return keyPair{}, err
 	}
-	parent, signer := template, crypto.PrivateKey(key)
+	parent := template
+	signer := crypto.PrivateKey(key)
 	if issuer != nil {
-		parent, signer = issuer.Leaf, issuer.PrivateKey
+		parent = issuer.Leaf
+		signer = issuer.PrivateKey
 	}
 	cert, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
 	if err != nil {

@@ -89,7 +89,8 @@ func assign(to *map[string]string, flag, want string, pairs []string) error {
 	given := map[string]string{}
 	for _, pair := range pairs {
 		key, value, found := strings.Cut(pair, "=")
-		key, value = strings.TrimSpace(key), strings.TrimSpace(value)
+		key = strings.TrimSpace(key)
+		value = strings.TrimSpace(value)
 		if !found || key == "" {
 			return fmt.Errorf("%s is %q, want %s", flag, pair, want)
 		}
@@ -217,7 +218,8 @@ func validateAddresses(kind string, addresses map[string]string) error {
 		if owner, taken := owners[address]; taken {
 			errs = append(errs, fmt.Errorf("the %ss %s and %s have the same address, %s", kind, owner, name, address))
 		}
-		addresses[name], owners[address] = address, name
+		addresses[name] = address
+		owners[address] = name
 	}
 	return errors.Join(errs...)
 }

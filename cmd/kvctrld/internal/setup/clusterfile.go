@@ -148,7 +148,9 @@ func editMapping(mapping *yaml.Node, before map[string]any, after *yaml.Node, se
 	added := slices.Collect(slices.Chunk(after.Content, 2))
 	var content []*yaml.Node
 	for entry := range slices.Chunk(mapping.Content, 2) {
-		key, value, name := entry[0], entry[1], entry[0].Value
+		key := entry[0]
+		value := entry[1]
+		name := entry[0].Value
 		if section == "settings" {
 			name = settingName(name)
 		}
@@ -178,7 +180,8 @@ func editMapping(mapping *yaml.Node, before map[string]any, after *yaml.Node, se
 func editValue(key, value *yaml.Node, before any, want *yaml.Node) {
 	if entries, isSection := before.(map[string]any); isSection {
 		editMapping(value, entries, want, key.Value)
-		key.FootComment, value.FootComment = joinComments(value.FootComment, key.FootComment), ""
+		key.FootComment = joinComments(value.FootComment, key.FootComment)
+		value.FootComment = ""
 		if len(value.Content) > 0 {
 			return
 		}
@@ -193,7 +196,8 @@ func editValue(key, value *yaml.Node, before any, want *yaml.Node) {
 		}
 	}
 	comment := cmp.Or(value.LineComment, key.LineComment)
-	*value, key.LineComment = *want, ""
+	*value = *want
+	key.LineComment = ""
 	if value.Kind == yaml.ScalarNode {
 		value.LineComment = comment
 	} else {

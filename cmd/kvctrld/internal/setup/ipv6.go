@@ -50,7 +50,9 @@ func (c *cluster) chooseIPVersion(resolver Resolver, mayOpen bool) (warnings []s
 	case hosts == "":
 		return nil
 	case mayOpen && c.Settings["host"] == "":
-		c.Settings["host"], c.config.Host, c.ipv4Names = allAddresses, allAddresses, nil
+		c.Settings["host"] = allAddresses
+		c.config.Host = allAddresses
+		c.ipv4Names = nil
 		return []string{fmt.Sprintf("HAProxy needs IPv6 to reach %s, so host=:: opens the workers' ports on IPv6 too. "+
 			"They have no authentication, so make sure that your firewall covers IPv6", hosts)}
 	}

@@ -74,7 +74,8 @@ func (w *writer) writeProxy() error {
 	if err != nil {
 		return err
 	}
-	text, variables := generatedHeader, c.proxySettings()
+	text := generatedHeader
+	variables := c.proxySettings()
 	for _, name := range sortedKeys(variables) {
 		text += variable(name, variables[name])
 	}
@@ -94,7 +95,8 @@ func (w *writer) removeProxy() {
 
 // proxiedHosts returns the address for each server in haproxy.cfg. With fewer replicas, some occur twice.
 func (c *cluster) proxiedHosts() []string {
-	names, hosts := sortedKeys(c.Replicas), make([]string, proxiedReplicas)
+	names := sortedKeys(c.Replicas)
+	hosts := make([]string, proxiedReplicas)
 	for i := range hosts {
 		hosts[i] = c.Replicas[names[i%len(names)]]
 	}

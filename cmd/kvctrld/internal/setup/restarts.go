@@ -22,7 +22,8 @@ func (w *writer) replicaRestart(name string) string {
 }
 
 func (w *writer) nodeRestarts() string {
-	hasNewAPIKey, hasNewEngineKey := w.tree.replaces(agentDir+"api.key"), w.tree.replaces(agentDir+"engine.key")
+	hasNewAPIKey := w.tree.replaces(agentDir + "api.key")
+	hasNewEngineKey := w.tree.replaces(agentDir + "engine.key")
 	before, _, hasNewAddresses := w.tree.replacement(agentDir + "agent.env")
 	// An agent learns the new addresses from any replica that it still reaches.
 	knowsAReplica := slices.ContainsFunc(strings.Split(w.cluster.urls(coordinatorPort), ","),

@@ -58,7 +58,8 @@ func splitSettings(arguments ...string) (pairs []string) {
 			isSetting := settings.Serve.FindOption(name) != nil ||
 				namePattern.MatchString(name) && !slices.Contains(settingsWithPairs, current) // a misspelled one
 			if i == 0 || isPair && isSetting {
-				pairs, current = append(pairs, part), name
+				pairs = append(pairs, part)
+				current = name
 			} else {
 				pairs[len(pairs)-1] += "," + part
 			}

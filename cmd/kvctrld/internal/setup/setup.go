@@ -119,9 +119,11 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 			"certificates that expire soon or have expired were renewed; the cluster needs the new files")
 	}
 	if warning := ca.expiryWarning(now); warning != "" {
-		result.Warnings, result.CAExpires = append(result.Warnings, warning), true
+		result.Warnings = append(result.Warnings, warning)
+		result.CAExpires = true
 	}
-	result.IsNew, result.Removed = isNew, r.Remove
+	result.IsNew = isNew
+	result.Removed = r.Remove
 	result.EnginePortsClosed = c.Kubernetes == "" && len(c.Planes) == 0 && !c.config.InProcess
 	return result, t.commit()
 }

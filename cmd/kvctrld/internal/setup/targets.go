@@ -79,7 +79,8 @@ func (w *writer) loadSecrets(isNew bool) (err error) {
 	}
 	roles := map[string]string{replicaToken: "read"}
 	maps.Copy(roles, w.cluster.Clients)
-	w.tokens, w.authFile = map[string]string{}, []byte(generatedHeader+"tokens:\n")
+	w.tokens = map[string]string{}
+	w.authFile = []byte(generatedHeader + "tokens:\n")
 	for _, name := range sortedKeys(roles) {
 		if w.tokens[name], err = w.secret(tokenFile(name), true); err != nil {
 			return err
@@ -117,7 +118,8 @@ func (w *writer) certificate(name, subject string, hosts []string, usages ...x50
 	pair, err := readKeyPair(w.tree, name)
 	isKept := err == nil && !w.renew && w.ca.hasIssued(pair, hosts)
 	if isKept && w.ca.isDueForRenewal(pair, w.now) {
-		isKept, w.hasRenewed = false, true
+		isKept = false
+		w.hasRenewed = true
 	}
 	if !isKept {
 		if pair, err = w.ca.issue(subject, hosts, usages, w.now); err != nil {
@@ -179,7 +181,8 @@ func (w *writer) writeTargets() ([]Target, error) {
 }
 
 func (w *writer) writeReplica(name string) error {
-	c, dir := w.cluster, replicaDir(name)
+	c := w.cluster
+	dir := replicaDir(name)
 	if _, err := w.certificate(dir+"replica", name, c.certifiedHosts(c.Replicas[name]), replicaUsages...); err != nil {
 		return err
 	}
@@ -276,7 +279,8 @@ func staticConfig(machines map[string]string, port int) string {
 // coordinator, the agents and the engines each get one with only the credentials that they need.
 func (w *writer) writeSecrets() error {
 	namespace, name := w.cluster.release()
-	service, pods := name+"."+namespace, "*."+name+"-peers."+namespace
+	service := name + "." + namespace
+	pods := "*." + name + "-peers." + namespace
 	hosts := w.cluster.certifiedHosts(name, service, service+".svc", service+".svc.cluster.local",
 		pods+".svc", pods+".svc.cluster.local")
 	pair, err := w.certificate("private/kubernetes", name, hosts, replicaUsages...)

@@ -62,7 +62,8 @@ func Unquote(text string) string {
 	if inner, err := strconv.Unquote(text); err == nil { // This resolves escapes, as in "{\"pull\":8300}".
 		return inner
 	}
-	quote, inner := text[:1], text[1:len(text)-1]
+	quote := text[:1]
+	inner := text[1 : len(text)-1]
 	if strings.Contains(inner, quote) { // The text is a list of quoted items, such as 'a', 'b'.
 		return text
 	}

@@ -114,7 +114,8 @@ func (c *comparison) check() Check {
 			advise(c.notLoaded).check(c.name)
 	}
 	check := f.check(c.name)
-	check.Distance, check.Noise = &c.distance, c.noise
+	check.Distance = &c.distance
+	check.Noise = c.noise
 	return check
 }
 

@@ -39,7 +39,8 @@ type bounds struct{ atLeast, atMost int }
 // loadedBetween returns what two readings prove about a request of this many tokens that ran between them, and that
 // vLLM's own cache could not serve. Other requests may have run too, so all hits or all misses may be this one's.
 func loadedBetween(before, after counters, tokens int) bounds {
-	queries, hits := int(after.queries-before.queries), int(after.hits-before.hits)
+	queries := int(after.queries - before.queries)
+	hits := int(after.hits - before.hits)
 	if before.ranks == 0 || after.ranks == 0 || queries < tokens || hits < 0 || hits > queries {
 		return bounds{0, tokens} // The counters do not include the request.
 	}

@@ -117,7 +117,8 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 	// Each of LMCache's connectors ignores the parameters of the other.
 	parameters := map[string]any{"cached_token_stats": true}
 	if !r.stores {
-		parameters["lmcache.skip_save"], parameters["lmcache.max_offload_tokens"] = true, 0
+		parameters["lmcache.skip_save"] = true
+		parameters["lmcache.max_offload_tokens"] = 0
 	}
 	if r.isPrivate {
 		parameters["lmcache.tag.kvctrl"] = r.salt
@@ -139,11 +140,14 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 	result := completion{output: response.Choices[0].Logprobs.Top[0], elapsed: time.Since(start),
 		loaded: plugin.Loaded, cached: response.Usage.Details.Cached}
 	if mp := response.Connector.MP; mp != nil {
-		e.usesMPServer, result.loaded = true, &mp.Loaded
+		e.usesMPServer = true
+		result.loaded = &mp.Loaded
 	}
 	if r.salt == Tenant || strings.HasPrefix(r.salt, Tenant+".") { // The plugin reports only on these.
 		e.isSeveral = e.isSeveral || e.hasResponded && e.process != plugin.Process
-		e.hasResponded, e.process, e.ownID = true, plugin.Process, plugin.Instance
+		e.hasResponded = true
+		e.process = plugin.Process
+		e.ownID = plugin.Instance
 	}
 	return result, nil
 }

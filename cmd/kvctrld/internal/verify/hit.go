@@ -24,8 +24,10 @@ func (v *verifier) checkHit(ctx context.Context, e *engine) Check {
 	}
 	check := c.check()
 	if check.Result == Passed {
-		loaded, computed := median(c.loaded), median(c.computed)
-		check.LoadedSeconds, check.ComputedSeconds = loaded.Seconds(), computed.Seconds()
+		loaded := median(c.loaded)
+		computed := median(c.computed)
+		check.LoadedSeconds = loaded.Seconds()
+		check.ComputedSeconds = computed.Seconds()
 		check.Detail += fmt.Sprintf("; first token in %d ms, or %d ms without the cache",
 			loaded.Milliseconds(), computed.Milliseconds())
 	}

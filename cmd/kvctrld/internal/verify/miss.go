@@ -85,10 +85,12 @@ func explainByWorkers(e *engine, workers httpapi.Workers) *finding {
 			advise("If kvctrld instances does not list the engine with any keys: " + registrationAdvice +
 				" If it does: " + hashAdvice)
 	}
-	isKnown, keys := false, int64(0)
+	isKnown := false
+	var keys int64
 	for _, w := range workers.Workers {
 		if w.Instance == e.ownID {
-			isKnown, keys = true, keys+w.Keys
+			isKnown = true
+			keys = keys + w.Keys
 		}
 	}
 	switch {

@@ -70,7 +70,9 @@ func groupForMoves(engines []*engine, workers httpapi.Workers) [][]*engine {
 	var kinds []kind
 	groups := map[kind][]*engine{}
 	for _, e := range engines {
-		k, hasP2P, hasPlugin := kind{name: e.model.Name, path: e.model.Path}, true, true
+		k := kind{name: e.model.Name, path: e.model.Path}
+		hasP2P := true
+		hasPlugin := true
 		for _, w := range workers.Workers {
 			if w.Instance == e.holder.instance {
 				k.ranks++

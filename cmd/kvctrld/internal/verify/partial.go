@@ -111,7 +111,9 @@ func (h partialHits) check() Check {
 		}
 	}
 	var check Check
-	switch beginning, rest := h.beginning.verdict == distance.Match, h.rest.verdict == distance.Match; {
+	beginning := h.beginning.verdict == distance.Match
+	rest := h.rest.verdict == distance.Match
+	switch {
 	case beginning && rest:
 		check = match(partialCheck, "after hits on a prompt's beginning and on its rest",
 			max(h.beginning.distance, h.rest.distance))

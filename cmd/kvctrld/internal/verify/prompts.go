@@ -48,7 +48,8 @@ func (e *engine) fit(tokens int) int {
 // choosePrefix sets the length of the prompts to at least two chunks, or to as many as fit.
 func (e *engine) choosePrefix(chunkSize int) *finding {
 	chunks := max(2, (minPrefixTokens+chunkSize-1)/chunkSize)
-	e.chunkSize, e.prefixTokens = chunkSize, e.fit(chunks*chunkSize)/chunkSize*chunkSize
+	e.chunkSize = chunkSize
+	e.prefixTokens = e.fit(chunks*chunkSize) / chunkSize * chunkSize
 	if e.prefixTokens == 0 {
 		return doubt("the model's context of %d tokens is too short for a chunk of %d and a few more tokens",
 			e.model.MaxTokens, chunkSize).

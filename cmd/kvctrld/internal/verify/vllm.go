@@ -67,7 +67,8 @@ var errNotVLLM = errors.New("the response is not that of a vLLM server")
 
 // send posts a request as JSON, or sends a GET request if it is nil, and returns the body of the response.
 func (s *server) send(ctx context.Context, path string, request any) ([]byte, error) {
-	method, body := http.MethodGet, []byte(nil)
+	method := http.MethodGet
+	var body []byte
 	if request != nil {
 		var err error
 		if body, err = json.Marshal(request); err != nil {
