@@ -49,9 +49,13 @@ func SplitBatch(b directory.Batch, maxBytes int) []directory.Batch {
 		return []directory.Batch{b}
 	}
 	header := b
-	header.Families, header.Runs, header.Contents = nil, nil, nil
+	header.Families = nil
+	header.Runs = nil
+	header.Contents = nil
 	parts := splitRuns(header, b.Families, b.Runs, maxBytes)
-	header.Seq, header.Part, header.More = 0, 0, false
+	header.Seq = 0
+	header.Part = 0
+	header.More = false
 	return append(parts, splitContents(header, b.Contents, maxBytes)...)
 }
 
@@ -59,7 +63,8 @@ func SplitBatch(b directory.Batch, maxBytes int) []directory.Batch {
 // runs.
 func splitRuns(header directory.Batch, families []chunks.Family, runs []chunks.Run, maxBytes int) []directory.Batch {
 	var parts []directory.Batch
-	part, freeBytes := header, maxBytes
+	part := header
+	freeBytes := maxBytes
 	indexInPart := map[int]int{} // index in families -> index in part.Families
 	for _, run := range runs {
 		family := &families[run.Family]
@@ -74,7 +79,8 @@ func splitRuns(header directory.Batch, families []chunks.Family, runs []chunks.R
 				part.More = true
 				parts = append(parts, part)
 				nextNumber := part.Part + 1
-				part, freeBytes = header, maxBytes
+				part = header
+				freeBytes = maxBytes
 				part.Part = nextNumber
 				clear(indexInPart)
 				continue

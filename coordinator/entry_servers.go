@@ -66,7 +66,8 @@ func registrationFields(f *codec.Fields, r *directory.Registration) {
 // metadataFields encodes or decodes a server's metadata as a list of pairs, sorted by name.
 func metadataFields(f *codec.Fields, values *map[string]string) {
 	names := slices.Sorted(maps.Keys(*values))
-	previousName, totalBytes := "", 0
+	previousName := ""
+	totalBytes := 0
 	codec.List(f, "metadata", 2, &names, func(name *string) {
 		value := (*values)[*name]
 		f.String("name of metadata", MaxMetadata, name)

@@ -18,7 +18,8 @@ func keysFields(f *codec.Fields, t directory.EventType, families *[]chunks.Famil
 	b := directory.Batch{Type: t, Families: *families, Runs: *keyRuns}
 	runsFields(f, dictionaryFields(f, []directory.Batch{b}), &b)
 	if f.In != nil {
-		*families, *keyRuns = b.Families, b.Runs
+		*families = b.Families
+		*keyRuns = b.Runs
 	}
 }
 
@@ -173,7 +174,8 @@ func readRuns(c *codec.Reader, version int, b *directory.Batch) []chunks.Run {
 func contentsFields(f *codec.Fields, all *[]directory.ChunkTokens) {
 	var previous []byte
 	codec.List(f, "contents", 4, all, func(c *directory.ChunkTokens) {
-		packed, width := c.Packed, c.Width
+		packed := c.Packed
+		width := c.Width
 		if f.In == nil && packed == nil {
 			packed, width = directory.PackTokens(nil, c.Tokens)
 		}
@@ -181,7 +183,8 @@ func contentsFields(f *codec.Fields, all *[]directory.ChunkTokens) {
 		f.Int(&c.Offset)
 		f.Small("bytes of a token", 4, &width)
 		if f.In != nil {
-			c.Packed, c.Width = f.In.Bytes(f.In.Count("tokens", max(width, 1))*width), width
+			c.Packed = f.In.Bytes(f.In.Count("tokens", max(width, 1)) * width)
+			c.Width = width
 		} else {
 			f.Out = append(codec.AppendUint(f.Out, uint64(len(packed)/width)), packed...)
 		}

@@ -49,7 +49,8 @@ func (s *captured) sumPlacements(ctx context.Context) (sum uint64) {
 			input = fmt.Appendf(input[:0], "%q %d %d %q %t", h.Instance, h.Incarnation, h.Tier, h.Backend, h.Shared)
 			holders = append(holders, xxh3.Hash(input))
 		}
-		hashes, records := page.Hashes, page.Held
+		hashes := page.Hashes
+		records := page.Held
 		for i, row := range page.Rows {
 			if i%rowsPerPace == 0 {
 				pacer.Pace()
@@ -62,7 +63,8 @@ func (s *captured) sumPlacements(ctx context.Context) (sum uint64) {
 				}
 				sum += xxh3.Hash(binary.LittleEndian.AppendUint16(input, record.Ranks))
 			}
-			hashes, records = hashes[f.width:], records[row.Held:]
+			hashes = hashes[f.width:]
+			records = records[row.Held:]
 		}
 	}
 	return sum
@@ -73,7 +75,8 @@ func (s *captured) sumPlacements(ctx context.Context) (sum uint64) {
 func (s *captured) OmitTokenIDs() {
 	s.prefixes = nil
 	w := s.fullState()
-	w.Old, w.Young = withoutTokenIDs(w.Old), withoutTokenIDs(w.Young)
+	w.Old = withoutTokenIDs(w.Old)
+	w.Young = withoutTokenIDs(w.Young)
 
 	w.Jobs = slices.Clone(w.Jobs)
 	for i := range w.Jobs {
@@ -82,7 +85,8 @@ func (s *captured) OmitTokenIDs() {
 	}
 
 	pins := &w.PinObjects
-	pins.Uploads, pins.Objects = slices.Clone(pins.Uploads), slices.Clone(pins.Objects)
+	pins.Uploads = slices.Clone(pins.Uploads)
+	pins.Objects = slices.Clone(pins.Objects)
 	for i := range pins.Uploads {
 		pins.Uploads[i].Data = zeroed(pins.Uploads[i].Data)
 	}
@@ -99,7 +103,8 @@ func withoutTokenIDs(generation []directory.ChunkTokens) []directory.ChunkTokens
 	generation = slices.Clone(generation)
 	for i := range generation {
 		c := &generation[i]
-		c.Tokens, c.Packed = zeroed(c.Tokens), zeroed(c.Packed)
+		c.Tokens = zeroed(c.Tokens)
+		c.Packed = zeroed(c.Packed)
 	}
 	return generation
 }

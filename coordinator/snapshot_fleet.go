@@ -34,7 +34,8 @@ func fleetFields(f *codec.Fields, w *directory.FullState) {
 		f.Int(&l.Batches, &l.Events)
 		f.Flags(&l.Certain, &l.Unlistable)
 	})
-	h, l := &w.Healing, &w.Healing.Listing
+	h := &w.Healing
+	l := &w.Healing.Listing
 	f.Uint(&h.Losses, &h.Repairs, &h.Added, &h.Removed, &l.Term, &l.Number, &l.Seen)
 	poolFields(f, &l.Pool)
 	f.Int(&l.Changed)

@@ -84,7 +84,8 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 		}
 	}
 	if kind == blockPlacements|blockLongStamps && f.Version == version1 {
-		kind, f.Version = blockPlacements, version5
+		kind = blockPlacements
+		f.Version = version5
 	}
 	optionalIndex := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
 	if kind == blockPrefixes && l.whole.PrefixStoreOnly {

@@ -55,7 +55,7 @@ func pinBlocks(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 	for scopes := range slices.Chunk(s.Scopes, perBlock) {
 		add(pinBlockScopes, directory.PinState{Scopes: scopes})
 	}
-	first, size := 0, 0
+	var first, size int
 	for i, o := range s.Objects {
 		size += len(o.Hashes)
 		if o.Source != nil {
@@ -63,7 +63,8 @@ func pinBlocks(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 		}
 		if size >= pinBlockBytes || i+1-first == perBlock || i+1 == len(s.Objects) {
 			add(pinBlockObjects, directory.PinState{Objects: s.Objects[first : i+1]})
-			first, size = i+1, 0
+			first = i + 1
+			size = 0
 		}
 	}
 	for pinned := range slices.Chunk(s.Chunks, perBlock) {

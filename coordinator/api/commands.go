@@ -41,12 +41,15 @@ func (s *Server) newMutation(opts replica.RequestOptions, kind registry.CommandK
 	if _, err := s.opts.Node.Read(s.Life, cluster.Read{}); err != nil {
 		return nil, err // A replica that is still starting does not know the format level or the chunk size.
 	}
-	minLevel, featureName := registry.Level2, "commands to MP servers"
+	minLevel := registry.Level2
+	featureName := "commands to MP servers"
 	if kind == registry.CommandDrain || kind == registry.CommandWarm {
-		minLevel, featureName = registry.Level3, "drains and warm-ups"
+		minLevel = registry.Level3
+		featureName = "drains and warm-ups"
 	}
 	if kind == registry.CommandPurge {
-		minLevel, featureName = registry.Level5, "purges"
+		minLevel = registry.Level5
+		featureName = "purges"
 	}
 	err := s.checkCurrent(s.Life, cmp.Or(opts.Timeout, replica.DefaultHold), func() error {
 		if s.opts.State.Registry().Level() >= minLevel {

@@ -33,7 +33,8 @@ func (d *diagnoser) matchPrompt(space chunks.Space, worldSize int, isRequested b
 		if !d.inScope(e.Pod) && !d.inScope(e.Server) && !slices.ContainsFunc(e.OtherServers, d.inScope) {
 			continue
 		}
-		key, match := engineRank{address: e.Pod, rank: e.Rank}, newEngineMatch(e)
+		key := engineRank{address: e.Pod, rank: e.Rank}
+		match := newEngineMatch(e)
 		if best := d.engines[key]; cmp.Or(match.Tokens-best.Tokens, match.CPU-best.CPU) > 0 {
 			d.engines[key] = match
 		}

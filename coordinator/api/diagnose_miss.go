@@ -62,11 +62,13 @@ func (d *diagnoser) explainOtherModel() bool {
 		return false
 	}
 	holder := d.allHolders[i]
-	code, advice := "other_model", fmt.Sprintf(
+	code := "other_model"
+	advice := fmt.Sprintf(
 		"Look the prompt up with model_name %q, cache_salt %q and world_size %d: all three must match the engine.",
 		holder.Model, holder.Salt, holder.World)
 	if !d.request.Tags.Selects(holder.Tags) {
-		code, advice = "other_tags", fmt.Sprintf("Look the prompt up with \"tags\": %s. Each set of tags has its "+
+		code = "other_tags"
+		advice = fmt.Sprintf("Look the prompt up with \"tags\": %s. Each set of tags has its "+
 			"own chunks. Only revision and kv_dtype match any value if a lookup leaves them out.",
 			wire.AppendTags(nil, holder.Tags))
 	}

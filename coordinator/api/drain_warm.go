@@ -201,15 +201,18 @@ type copyJobResponse struct {
 // update brings the result of a finished drain up to date. job is the zero value below format level 4.
 func (r *copyJobResponse) update(job *directory.Job, mark directory.CopyMark, review jobs.DrainReview) {
 	if job.CopyProgress.Surveyed {
-		r.SavedFraction, r.LostBytes = &review.SavedFraction, review.LostBytes
+		r.SavedFraction = &review.SavedFraction
+		r.LostBytes = review.LostBytes
 	}
 	r.CanStop = new(false)
 	if !mark.Ended || mark.Failed {
 		return
 	}
-	r.NewBytes, r.OutsideWindowBytes = review.NewBytes, review.OutsideWindowBytes
+	r.NewBytes = review.NewBytes
+	r.OutsideWindowBytes = review.OutsideWindowBytes
 	if err := review.Shortfall(job, r.IndexIncomplete); err != nil {
-		r.FailureReason, r.Error = jobs.CauseBelowMinSaved, err.Error()
+		r.FailureReason = jobs.CauseBelowMinSaved
+		r.Error = err.Error()
 		return
 	}
 	r.CanStop = new(!review.Outdated && len(r.PeersLeft) == 0)

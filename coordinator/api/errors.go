@@ -48,7 +48,8 @@ func errorResponse(err error) *rest.Problem {
 		problem.More = replica.FailedEvent(failed.Event)
 		switch failed.Event.Cause {
 		case string(registry.EventInterrupted):
-			problem.Code, problem.Detail = rest.CodeInterrupted, replica.DetailOf(failed.Event)
+			problem.Code = rest.CodeInterrupted
+			problem.Detail = replica.DetailOf(failed.Event)
 		case lifecycle.CauseUnsent:
 			problem.Code = rest.CodeUnsent
 		}

@@ -46,7 +46,8 @@ type poolLimits map[directory.Pool]int64
 
 // poolLimits returns the limits that GET /storage reports.
 func (s *Server) poolLimits() poolLimits {
-	view, limits := s.viewStorage(s.Life, heartbeatAgesTimeout, false), poolLimits{}
+	view := s.viewStorage(s.Life, heartbeatAgesTimeout, false)
+	limits := poolLimits{}
 	for _, pool := range view.pools {
 		limits[pool.Pool] = view.limit(pool)
 	}
@@ -102,7 +103,8 @@ func serverState(server directory.Server, mark directory.CopyMark, review jobs.D
 
 // handleFleetTotals handles GET /fleet/totals. It does not scan the placement table unless a server is drained.
 func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error {
-	dir, reviews := s.opts.Directory, s.reviews.get(s.Life)
+	dir := s.opts.Directory
+	reviews := s.reviews.get(s.Life)
 	states := map[string]int{}
 	for _, server := range dir.State().Servers {
 		states[serverState(server, dir.CopyMark(server.ID), reviews[server.ID])]++
@@ -182,7 +184,8 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 	for i := range all {
 		registered[all[i].ID] = &all[i]
 	}
-	heartbeatAges, reviews := s.fetchHeartbeatAges(all, heartbeatAgesTimeout), s.reviews.get(s.Life)
+	heartbeatAges := s.fetchHeartbeatAges(all, heartbeatAgesTimeout)
+	reviews := s.reviews.get(s.Life)
 	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
 	limits := s.poolLimits()
 	var activity hitrate.Activity
@@ -198,14 +201,17 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			L1:     sumTier(modules, chunks.L1, limits), L2: sumTier(modules, chunks.L2, limits)}
 		if server := registered[id]; server != nil {
 			mark := dir.CopyMark(id)
-			row.State, row.EventID = serverState(*server, mark, reviews[id]), mark.Event
-			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
+			row.State = serverState(*server, mark, reviews[id])
+			row.EventID = mark.Event
+			row.Address = server.Address()
+			row.RegisteredAt = optionalTimestamp(server.At)
 			row.HitRate = activity.Served(id)
 			if s.opts.Probe != nil {
 				row.Version = s.opts.Probe(id).Version
 			}
 		} else if record, hasVanished := lost[id]; hasVanished {
-			row.State, row.Address = codeVanished, record.Address
+			row.State = codeVanished
+			row.Address = record.Address
 			row.RegisteredAt = optionalTimestamp(record.RegisteredAt)
 			heartbeatAges[id] = s.sinceLastSeen(record)
 		}
@@ -239,7 +245,8 @@ func (s *Server) describeServer(usage *Usage, server *directory.Server, limits p
 		details.Modules = append(details.Modules, fleetModule{module, sizeOf(module, limits)})
 	}
 	if server != nil {
-		details.P2PURL, details.Metadata = server.P2PURL, server.ClientMetadata()
+		details.P2PURL = server.P2PURL
+		details.Metadata = server.ClientMetadata()
 	}
 	for _, stream := range s.opts.Directory.Streams() {
 		if stream.Instance == usage.ID {

@@ -225,11 +225,13 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 	defer context.AfterFunc(s.Life, cancel)()
 	detached := r.WithContext(detachedCtx)
 
-	registrationID, mayExist := anyRegistration, true
+	registrationID := anyRegistration
+	mayExist := true
 	if s.UpToDate(detached, deregisterCatchUpTimeout) == nil {
 		s.SetReplicaHeaders(w.Header())
 		server, _ := s.opts.Directory.Server(id)
-		registrationID, mayExist = server.Lease, s.isRemovable(id)
+		registrationID = server.Lease
+		mayExist = s.isRemovable(id)
 	}
 	d, departing := s.beginDeparture(detachedCtx, id)
 	if mayExist {

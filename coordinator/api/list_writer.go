@@ -36,7 +36,8 @@ func (l *listWriter) flushIfFull() {
 		return
 	}
 	if l.w == nil {
-		l.isLong, l.buf = true, l.buf[:0]
+		l.isLong = true
+		l.buf = l.buf[:0]
 		return
 	}
 	if !l.isLong {

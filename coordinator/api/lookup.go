@@ -93,7 +93,8 @@ func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
 		if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 			return err
 		}
-		bufs.counted, bufs.suitsFastPath = hitrate.Counts(r), false
+		bufs.counted = hitrate.Counts(r)
+		bufs.suitsFastPath = false
 		err = serve(w, bufs)
 		if err == nil && bufs.suitsFastPath && isPlainLookup(r) {
 			s.Resume(w, r)
@@ -118,7 +119,8 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 	} else if err := s.serveLookupByTokens(&out, bufs); err != nil {
 		return err
 	}
-	bufs.response, bufs.suitsFastPath = out.finish(), !mayBeLong && !out.isLong
+	bufs.response = out.finish()
+	bufs.suitsFastPath = !mayBeLong && !out.isLong
 	return nil
 }
 
@@ -131,7 +133,8 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 
 	space := s.lookupSpace(&bufs.request, &bufs.search)
 	for i := range engineRanks {
-		engineRanks[i].Model, engineRanks[i].Tags = space.Model, space.Tags
+		engineRanks[i].Model = space.Model
+		engineRanks[i].Tags = space.Tags
 	}
 
 	// A hybrid model stores each kind of layer in its own object group, so the lookup covers every group.
@@ -150,7 +153,8 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 	}
 	bufs.results.Reset(rankGroups, len(objectGroups))
 
-	hashBytes, chunkSize := bufs.search.Width, bufs.search.Size
+	hashBytes := bufs.search.Width
+	chunkSize := bufs.search.Size
 	numChunks := len(bufs.request.Tokens) / chunkSize
 	hits := 0
 	prefixChunks := 0 // the number of hits before the first miss

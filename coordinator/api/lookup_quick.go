@@ -18,7 +18,8 @@ func quickHandler(parse func(body []byte, into *wire.Lookup) error,
 	return func(contentType string, body, into []byte) (response []byte, miss string, ok bool) {
 		bufs := lookupPool.Get().(*lookupBuffers)
 		defer bufs.release()
-		bufs.counted, bufs.suitsFastPath = true, false
+		bufs.counted = true
+		bufs.suitsFastPath = false
 		if contentType != "application/json" || parse(body, &bufs.request) != nil || serve(nil, bufs) != nil ||
 			!bufs.suitsFastPath {
 			return into, "", false

@@ -33,7 +33,8 @@ var bodyMatch = rest.Schema{
 // serveMatch writes the response of POST /directory/match: the length of the prompt's cached prefix on each registered
 // MP server, in each shared pool, and for each engine whose KV events this replica reads. w is nil on the fast path.
 func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
-	request, search := &bufs.request, &bufs.search
+	request := &bufs.request
+	search := &bufs.search
 	if err := validatePrompt(request); err != nil {
 		return err
 	}
@@ -57,7 +58,8 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	if bufs.counted {
 		s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
 	}
-	bufs.response, bufs.suitsFastPath = s.appendMatch(bufs.response[:0], bufs), true
+	bufs.response = s.appendMatch(bufs.response[:0], bufs)
+	bufs.suitsFastPath = true
 	if w != nil {
 		s.Write(w, http.StatusOK, "application/json", bufs.response)
 	}
@@ -66,7 +68,8 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 
 // findPrefixes fills bufs.search and bufs.engines for the prompt in bufs.request.
 func (s *Server) findPrefixes(bufs *lookupBuffers) error {
-	request, search := &bufs.request, &bufs.search
+	request := &bufs.request
+	search := &bufs.search
 	selector := prompts.Selector{Space: request.Space(), World: request.World}
 	if s.opts.PodMap() != nil {
 		spaces := s.storedSpaces(selector.Space)

@@ -102,7 +102,8 @@ func parseMovePrompt(body rest.Values) (prompt wire.Lookup, err error) {
 // moveMutation returns the mutation for POST /cache/moves. The mutation starts a job that copies a prompt to the target
 // server's L1 and then deletes it on the source server. The response does not wait for the job to finish.
 func (s *Server) moveMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
-	source, target := body["source_instance_id"].Str, body["target_instance_id"].Str
+	source := body["source_instance_id"].Str
+	target := body["target_instance_id"].Str
 	description := fmt.Sprintf("a move from MP server %q to %q", source, target)
 	mutation, err := s.newMutation(opts, registry.CommandMove, description)
 	if err != nil {

@@ -34,7 +34,9 @@ func checkPeers(peers []probedPeer, nodeID string) (findings []replica.Finding) 
 		}
 		byTransport[peer.ports.Transport] = append(byTransport[peer.ports.Transport], peer.ID)
 	}
-	if zeroMQ, grpc := byTransport[p2p.ZeroMQ], byTransport[p2p.GRPC]; len(zeroMQ) > 0 && len(grpc) > 0 {
+	zeroMQ := byTransport[p2p.ZeroMQ]
+	grpc := byTransport[p2p.GRPC]
+	if len(zeroMQ) > 0 && len(grpc) > 0 {
 		findings = append(findings, problem.MixedP2PTransports.Newf("P2P peers cannot read from each other, because "+
 			"%d use ZeroMQ (such as %s) and %d gRPC (such as %s), so their cache misses wait for timeouts",
 			len(zeroMQ), zeroMQ[0], len(grpc), grpc[0]))

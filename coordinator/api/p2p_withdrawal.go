@@ -161,7 +161,8 @@ func (s *peerSurvey) askBatch(ctx context.Context, batch []directory.Server) boo
 	var requests panics.Group
 	for _, peer := range batch {
 		requests.Go(func() {
-			uses, known := false, true
+			uses := false
+			known := true
 			if current, registered := s.directory.Server(peer.ID); registered {
 				uses, known = client.UsesPeer(requestCtx, s.client, current, s.server)
 			}
@@ -169,7 +170,8 @@ func (s *peerSurvey) askBatch(ctx context.Context, batch []directory.Server) boo
 			dropped := known && !uses || assumed
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			s.dropped[peer.ID], s.assumed = s.dropped[peer.ID] || dropped, s.assumed || assumed
+			s.dropped[peer.ID] = s.dropped[peer.ID] || dropped
+			s.assumed = s.assumed || assumed
 			all = all && dropped
 		})
 	}

@@ -61,7 +61,8 @@ type pinCommit struct {
 
 // attempt computes the entry from this replica's state, and commits it.
 func (c *pinCommit) attempt(caughtUp bool) (directory.PinStatus, error) {
-	spec, request := c.spec, c.request
+	spec := c.spec
+	request := c.request
 	request.Revision = c.opts.Directory.PinRevision()
 	request.Level5 = c.hasLevel5Pins() || spec.scope.World == directory.AnyWorld
 	request.Replace = spec.replace
@@ -80,7 +81,8 @@ func (c *pinCommit) attempt(caughtUp bool) (directory.PinStatus, error) {
 	c.prompts.Learn(spec.scope.Space, spec.prompt.Tokens, search)
 	c.numStored = c.storedChunks(search.Prompt(spec.scope.Space, spec.scope.World))
 
-	request.ChunkSize, request.Width = int64(search.Size), search.Width
+	request.ChunkSize = int64(search.Size)
+	request.Width = search.Width
 	if request.Level5 && !request.Replace {
 		request.Replace = c.followsResolution(spec, search.Hashes)
 	}
@@ -136,7 +138,8 @@ func (c *pinCommit) resolveDuplicate(level5 bool) directory.PinStatus {
 	case expiresBefore(c.result.Until, c.spec.lease.Until):
 		c.request.Request = rand.Uint64()
 		if level5 { // A single-use request cannot move the pin back to an earlier turn.
-			c.request.SingleUse, c.duplicate = true, new(c.result)
+			c.request.SingleUse = true
+			c.duplicate = new(c.result)
 		}
 		return directory.PinStale
 	}
@@ -154,11 +157,14 @@ func (c *pinCommit) response() pinResponse {
 	if c.numChunks == 0 || c.isCounted() {
 		return response
 	}
-	id, until := c.result.ID, c.result.Until
+	id := c.result.ID
+	until := c.result.Until
 	if id == "" { // The entry was applied twice, and the pin ended in between.
-		id, until = c.spec.id, c.spec.lease.Until
+		id = c.spec.id
+		until = c.spec.lease.Until
 	}
-	response.ID, response.Expires = id, rest.Seconds(until*1e6)
+	response.ID = id
+	response.Expires = rest.Seconds(until * 1e6)
 	return response
 }
 

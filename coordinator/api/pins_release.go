@@ -62,7 +62,8 @@ func pinTenantParam(r *http.Request) (*string, error) {
 // handleUnpin handles DELETE /cache/pins, which releases one pin of a prompt. As in LMCache, the release of a prompt
 // that is not pinned succeeds, unless the client sets must_be_pinned.
 func (s *Server) handleUnpin(w http.ResponseWriter, r *http.Request, body rest.Values) error {
-	prompt, params := promptFromBody(body), rest.QueryOf(r)
+	prompt := promptFromBody(body)
+	params := rest.QueryOf(r)
 	if err := validatePrompt(&prompt); err != nil {
 		return err
 	}
@@ -129,7 +130,8 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 		}
 		request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseTarget}
 		if s.hasLevel5Pins() || scope.World == directory.AnyWorld {
-			request.Level5, request.Tenant = true, &scope.Salt
+			request.Level5 = true
+			request.Tenant = &scope.Salt
 		}
 		request.SharedChunks = dir.SharedLegacyChunks(scope, bufs.search.Hashes, bufs.search.Width, hasher.Next)
 		request.ID, request.Revision = dir.FindReleaseTarget(scope, digest)
@@ -150,7 +152,8 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 	if err == nil && mustBePinned && status == directory.PinNotFound {
 		err = errPromptNotPinned()
 	}
-	response.Chunks, response.Keys = numChunks, s.numPinnedKeys(scope, numChunks)
+	response.Chunks = numChunks
+	response.Keys = s.numPinnedKeys(scope, numChunks)
 	return response, err
 }
 
@@ -248,7 +251,9 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSele
 	if pin.Kind != directory.PinLegacy {
 		pin.Keys = s.numPinnedKeys(pin.Scope, pin.Chunks)
 	}
-	response.Chunks, response.Keys, response.ID = pin.Chunks, pin.Keys, sel.id
+	response.Chunks = pin.Chunks
+	response.Keys = pin.Keys
+	response.ID = sel.id
 	return response, err
 }
 

@@ -18,7 +18,8 @@ import (
 // chunks' token IDs and parents.
 func (s *Server) prefixStoreStatus() replica.PrefixStore {
 	dir := s.opts.Directory
-	stats, coverage := dir.Prefixes().Stats(), dir.Prefixes().RecentCoverage(dir)
+	stats := dir.Prefixes().Stats()
+	coverage := dir.Prefixes().RecentCoverage(dir)
 	return replica.PrefixStore{
 		Condition:    string(stats.Condition),
 		Error:        stats.Error,

@@ -176,7 +176,8 @@ func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Pro
 			continue
 		}
 		tier := strings.ToUpper(cache.Tier)
-		detail, advice := tier+" index may be incomplete ("+cache.Why+")", cache.advice(scraped)
+		detail := tier + " index may be incomplete (" + cache.Why + ")"
+		advice := cache.advice(scraped)
 		if !cache.eventsWereLost() {
 			detail = tier + " may hold more chunks than are indexed (stored before the server started)"
 		}

@@ -100,7 +100,8 @@ func (s *Server) purgeFeature() feature {
 
 // parsePurgeFilter returns the filter in the body of a request.
 func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
-	salt, model := body["cache_salt"], body["model_name"]
+	salt := body["cache_salt"]
+	model := body["model_name"]
 	filter := purge.Filter{BySalt: salt.Present, Salt: salt.Str, Model: model.Str}
 	switch {
 	case model.Present && model.Str == "":
@@ -300,7 +301,8 @@ func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body
 		if usage.Tier == chunks.L2 {
 			name = pools.Name(d, directory.PoolOf(&usage.Holder))
 		}
-		preview.Keys, preview.Bytes = preview.Keys+usage.Keys, preview.Bytes+usage.Bytes
+		preview.Keys = preview.Keys + usage.Keys
+		preview.Bytes = preview.Bytes + usage.Bytes
 		preview.Storages = append(preview.Storages,
 			previewedStorage{Name: name, Tier: usage.Tier.String(), Keys: usage.Keys, Bytes: usage.Bytes})
 		if !jobs.CanDeleteFrom(d, usage.Holder) {

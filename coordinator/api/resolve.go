@@ -101,7 +101,8 @@ func (s *Server) resolveModel(prompt *wire.Lookup, server string) error {
 	if len(spaces) > 1 {
 		return errAmbiguousModel(prompt.Model, spaces)
 	}
-	prompt.Model, prompt.Tags = spaces[0].Model, spaces[0].Tags
+	prompt.Model = spaces[0].Model
+	prompt.Tags = spaces[0].Tags
 	return nil
 }
 
@@ -145,7 +146,8 @@ func best[T any](candidates []T, scoreOf func(T) int) (winners []T) {
 	for _, candidate := range candidates {
 		switch n := scoreOf(candidate); {
 		case winners == nil || n > highest:
-			winners, highest = []T{candidate}, n
+			winners = []T{candidate}
+			highest = n
 		case n == highest:
 			winners = append(winners, candidate)
 		}

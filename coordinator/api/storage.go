@@ -55,7 +55,8 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		report, err := commander.StorageReport(ctx, evictions)
-		view.Report, view.fromLeader = report, err == nil
+		view.Report = report
+		view.fromLeader = err == nil
 		if err != nil {
 			view.Report = commander.LocalStorageReport()
 		}
@@ -63,8 +64,10 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 	for _, report := range view.Pools {
 		view.reports[directory.Pool{Instance: report.Instance, Backend: report.Backend}] = report
 	}
-	policies, described := l2policy.PoliciesOf(view.Report), evict.Describe(dir, view.pools)
-	view.maxIdle, view.unused = policies.MaxIdle(), l2policy.Unused(view.Policy, described)
+	policies := l2policy.PoliciesOf(view.Report)
+	described := evict.Describe(dir, view.pools)
+	view.maxIdle = policies.MaxIdle()
+	view.unused = l2policy.Unused(view.Policy, described)
 	for i, limit := range policies.Limits(described) {
 		view.limits[view.pools[i].Pool] = limit
 	}
@@ -118,7 +121,8 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 		Pools:          make([]storagePool, 0, len(view.pools)),
 	}
 	for _, usage := range view.pools {
-		report, servers := view.reports[usage.Pool], s.opts.Directory.MountingServers(usage.Pool)
+		report := view.reports[usage.Pool]
+		servers := s.opts.Directory.MountingServers(usage.Pool)
 		pool := storagePool{
 			Name:        pools.Name(s.opts.Directory, usage.Pool),
 			Instance:    nilIfZero(usage.Instance),

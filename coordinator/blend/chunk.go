@@ -48,7 +48,8 @@ func (c *Chunk) Append(dst []uint32) []uint32 {
 	if c.Width == 3 {
 		dst = slices.Grow(dst, len(p)/3)
 		for ; len(p) >= 12; p = p[12:] {
-			low, high := binary.LittleEndian.Uint64(p), binary.LittleEndian.Uint64(p[4:])
+			low := binary.LittleEndian.Uint64(p)
+			high := binary.LittleEndian.Uint64(p[4:])
 			dst = append(dst, uint32(low)&mask, uint32(low>>24)&mask, uint32(high>>16)&mask, uint32(high>>40))
 		}
 	}

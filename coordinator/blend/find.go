@@ -31,11 +31,14 @@ func (f *Finder) Find(indexes []*Index, prompt []uint32, size, stride int, usabl
 		return into
 	}
 	if f.considered == nil {
-		f.considered, f.matched = map[*Chunk]int{}, map[string]bool{}
+		f.considered = map[*Chunk]int{}
+		f.matched = map[string]bool{}
 	}
 	defer f.reset()
-	for r, more := newRollingHash(prompt, size), true; more; {
-		n, from := 0, r.start
+	r := newRollingHash(prompt, size)
+	for more := true; more; {
+		n := 0
+		from := r.start
 		for n < len(f.sums) && more {
 			f.sums[n] = mix(r.fingerprint)
 			n++
@@ -97,7 +100,8 @@ func (f *Finder) reset() {
 		f.candidates = nil
 	}
 	if len(f.considered) > maxRetainedEntries {
-		f.considered, f.matched = nil, nil
+		f.considered = nil
+		f.matched = nil
 		return
 	}
 	clear(f.considered)

@@ -37,11 +37,14 @@ func (r *rollingHash) remaining() int { return len(r.prompt) - r.size - r.start 
 
 // advance slides the window forward by n positions. n must not exceed remaining.
 func (r *rollingHash) advance(n int) {
-	first, next, h := r.prompt[r.start:r.start+n], r.prompt[r.start+r.size:][:n], r.fingerprint
+	first := r.prompt[r.start : r.start+n]
+	next := r.prompt[r.start+r.size:][:n]
+	h := r.fingerprint
 	for i, t := range first {
 		h = h*base + uint64(next[i]) - uint64(t)*r.power
 	}
-	r.start, r.fingerprint = r.start+n, h
+	r.start = r.start + n
+	r.fingerprint = h
 }
 
 // mix makes the upper bits of a fingerprint depend on all tokens. In the plain polynomial hash, the last tokens affect

@@ -115,7 +115,8 @@ const minSlots = 8
 
 func (s *shard) resize(slots int) {
 	old := s.slots
-	s.slots, s.filter = make([]uint64, slots), make([]uint8, slots)
+	s.slots = make([]uint64, slots)
+	s.filter = make([]uint8, slots)
 	for _, slot := range old {
 		if slot != 0 {
 			s.insert(slot)
@@ -168,7 +169,8 @@ func (x *Index) lookup(sums []uint64, from, step int, into []candidate) []candid
 	x.prefetchSlots(sums, hits[:n])
 	for _, hit := range hits[:n] {
 		sum := sums[hit]
-		s, tag := &x.shards[sum>>56], tagOf(sum)
+		s := &x.shards[sum>>56]
+		tag := tagOf(sum)
 		for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
 			if s.slots[i]>>32 == tag {
 				into = append(into, candidate{from + int(hit)*step, s.sequences[uint32(s.slots[i])-1]})

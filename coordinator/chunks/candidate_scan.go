@@ -43,11 +43,15 @@ func (t *Table) EachCandidate(servers []string, selection Selection, scope Scope
 			if len(batch) == first {
 				return
 			}
-			hash, pinned := string(t.appendHash(nil, row, t.longHashes[rowNum])), scan.isPinned(rowNum, row)
+			hash := string(t.appendHash(nil, row, t.longHashes[rowNum]))
+			pinned := scan.isPinned(rowNum, row)
 			for i := first; i < len(batch); i++ {
 				c := &batch[i].Candidate
-				c.Family, c.Hash, c.Pinned = t.families.entries[row.Family()].key, hash, pinned
-				c.Accesses, c.IdleMinutes = row.Accesses, t.idleMinutes(row, scope.NowMinute)
+				c.Family = t.families.entries[row.Family()].key
+				c.Hash = hash
+				c.Pinned = pinned
+				c.Accesses = row.Accesses
+				c.IdleMinutes = t.idleMinutes(row, scope.NowMinute)
 			}
 		}
 		t.scanOwnersInBatches(scope, visit, func() bool {

@@ -36,9 +36,12 @@ func (t *Table) SetMinute(now int64) {
 	t.stamp = rows.StampOf(now)
 	if m := t.minutes; now != m.latest {
 		if m.latest != 0 && now > m.latest+1 {
-			m.silentFrom, m.silentUntil = m.latest, now
+			m.silentFrom = m.latest
+			m.silentUntil = now
 		}
-		m.first, m.reference, m.latest = cmp.Or(m.first, now), cmp.Or(m.reference, now), now
+		m.first = cmp.Or(m.first, now)
+		m.reference = cmp.Or(m.reference, now)
+		m.latest = now
 		t.mu.Lock()
 		t.minutes = m
 		t.mu.Unlock()

@@ -24,7 +24,8 @@ const ranksPerFamily = 16
 
 // KVRank returns the packed kv_rank that LMCache gives to one rank of a single-node engine with the given world size.
 func KVRank(world, rank int) int64 {
-	w, r := int64(world), int64(rank)
+	w := int64(world)
+	r := int64(rank)
 	return w<<worldSizeShift | r<<globalRankShift | w<<localSizeShift | r
 }
 

@@ -109,7 +109,8 @@ func (t *Table) inferLayouts(s Space) (layouts [][]RankSet) {
 		}
 	}
 	slices.SortFunc(sets, func(a, b RankSet) int {
-		kindA, kindB := a.engineKind(), b.engineKind()
+		kindA := a.engineKind()
+		kindB := b.engineKind()
 		return cmp.Or(slices.Compare(kindA[:], kindB[:]), cmp.Compare(a.Group, b.Group), cmp.Compare(a.Ranks, b.Ranks))
 	})
 

@@ -21,7 +21,10 @@ func (t *Table) MovePlacements(target func(topology.Writer) topology.Writer) {
 			return h
 		}
 		w := target(h.writer())
-		h.Instance, h.Incarnation, h.Backend, h.Shared = w.Server, w.Incarnation, w.Backend, w.Shared
+		h.Instance = w.Server
+		h.Incarnation = w.Incarnation
+		h.Backend = w.Backend
+		h.Shared = w.Shared
 		return h
 	})
 }
@@ -83,7 +86,8 @@ func (t *Table) move(target func(Holder) Holder) {
 			continue
 		}
 		if to := target(*holder.Holder); to != *holder.Holder {
-			targets[id], moves = t.internHolder(to), true
+			targets[id] = t.internHolder(to)
+			moves = true
 		}
 	}
 	if !moves {
@@ -122,7 +126,8 @@ func (t *Table) move(target func(Holder) Holder) {
 // comparePrecedence orders the records that move into one storage, with those of newer processes first. The order of
 // the records in a row differs between replicas, so it must not decide which placement survives.
 func (t *Table) comparePrecedence(a, b rows.Record) int {
-	x, y := t.holders.entries[a.Holder()].value.Holder, t.holders.entries[b.Holder()].value.Holder
+	x := t.holders.entries[a.Holder()].value.Holder
+	y := t.holders.entries[b.Holder()].value.Holder
 	return cmp.Or(cmp.Compare(y.Incarnation, x.Incarnation), strings.Compare(x.Instance, y.Instance),
 		strings.Compare(x.Backend, y.Backend), strings.Compare(x.storageKey().instance, y.storageKey().instance))
 }

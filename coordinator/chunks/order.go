@@ -70,7 +70,8 @@ func (t *Table) sortByHash(list []orderedRow, depth uint8) {
 			for batch := range slices.Chunk(equal, scanRowsPerLock) {
 				t.withReadLock(func() {
 					for i, r := range batch {
-						batch[i].word, batch[i].depth = t.hashWord(r.rowNum, t.rows.At(r.rowNum), depth+1), depth+1
+						batch[i].word = t.hashWord(r.rowNum, t.rows.At(r.rowNum), depth+1)
+						batch[i].depth = depth + 1
 					}
 				})
 			}
@@ -111,7 +112,8 @@ func (o *Order) Page(offset, limit int) (total int, page []Entry, ok bool) {
 				}
 			})
 		}
-		next, skip = end, 0
+		next = end
+		skip = 0
 	}
 	return o.total, page, len(page) == limit
 }
@@ -122,7 +124,8 @@ func (o *Order) locate(offset int) (row, skip int) {
 	if !exact {
 		mark--
 	}
-	row, skip = mark*rowsPerMark, offset-o.keysBefore[mark]
+	row = mark * rowsPerMark
+	skip = offset - o.keysBefore[mark]
 	for ; skip >= bits.OnesCount16(o.rows[row].ranks); row++ {
 		skip -= bits.OnesCount16(o.rows[row].ranks)
 	}
@@ -141,7 +144,8 @@ func (o *Order) appendKeys(keys []Key, list []orderedRow) []Key {
 		if row.Family() == 0 || t.hashWord(r.rowNum, row, r.depth) != r.word {
 			continue
 		}
-		family, hash := &t.families.entries[row.Family()].key, t.appendHash(nil, row, t.longHashes[r.rowNum])
+		family := &t.families.entries[row.Family()].key
+		hash := t.appendHash(nil, row, t.longHashes[r.rowNum])
 		for ranks := r.ranks; ranks != 0; ranks &= ranks - 1 {
 			keys = append(keys, family.Key(hash, JoinRank(family.Ranks, bits.TrailingZeros16(ranks))))
 		}

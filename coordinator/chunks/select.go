@@ -12,7 +12,8 @@ import (
 // Cost: linear in the number of (holder, key family) pairs. No rows are read.
 func (t *Table) UsageIn(match func(Space) bool) (result []Usage) {
 	indexOf := map[storageKey]int{}
-	for holderID, more := 0, true; more; {
+	holderID := 0
+	for more := true; more; {
 		t.withReadLock(func() {
 			numHolders := len(t.holders.entries)
 			for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {

@@ -105,7 +105,8 @@ func (s *Snapshot) Release() {
 	s.table.snapshots = slices.DeleteFunc(s.table.snapshots, func(other *Snapshot) bool { return other == s })
 	s.nextRow = 0
 	s.endRow = 0
-	s.savedRows, s.isSaved = nil, nil
+	s.savedRows = nil
+	s.isSaved = nil
 	s.holderAttrs = nil
 }
 
@@ -147,7 +148,9 @@ func (s *Snapshot) Pages() iter.Seq[*Page] {
 		page := &Page{Hidden: s.digestInput.hidden}
 		for more := true; more; {
 			page.Clock = s.digestInput.lruClock
-			page.Since, page.Reference, page.Latest = s.minutes.first, s.minutes.reference, s.minutes.latest
+			page.Since = s.minutes.first
+			page.Reference = s.minutes.reference
+			page.Latest = s.minutes.latest
 			more = s.readBatch(page)
 			for more && len(page.Rows) < pageTargetRows && len(page.Held) < pageTargetRecords {
 				more = s.readBatch(page)

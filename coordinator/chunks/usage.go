@@ -77,7 +77,8 @@ func (t *Table) BytesByTenant(tier Tier) map[string]int64 {
 		})
 		return bySalt
 	}
-	for id, more := 0, true; more; {
+	id := 0
+	for more := true; more; {
 		t.withReadLock(func() {
 			for end := min(id+usageEntriesPerLock, len(t.families.entries)); id < end; id++ {
 				if family := &t.families.entries[id]; family.value.inL2.keys > 0 {

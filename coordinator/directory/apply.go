@@ -259,7 +259,8 @@ func (b *Batch) usedFamilies() []chunks.Family {
 	seen := make([]bool, len(b.Families))
 	for _, run := range b.Runs {
 		if !seen[run.Family] {
-			seen[run.Family], used = true, append(used, b.Families[run.Family])
+			seen[run.Family] = true
+			used = append(used, b.Families[run.Family])
 		}
 	}
 	return used

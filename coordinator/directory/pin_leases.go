@@ -244,7 +244,8 @@ func (t *pinTable) chunksOnlyIn(o *PinObject, from int) iter.Seq[leasedChunk] {
 // chunk that another lease names keeps its weight, so all leases of a chunk agree.
 func (d *Directory) weighIndexedLease(o, old *PinObject) (tenantBytes int64) {
 	t := &d.pinTable
-	shared, untouched := t.sharedLeaseChunks(o, old), t.untouchedChunks(o, old)
+	shared := t.sharedLeaseChunks(o, old)
+	untouched := t.untouchedChunks(o, old)
 	o.Weights = nil
 	if untouched > 0 {
 		o.Weights = leadingWeights(old.Weights, int64(untouched))

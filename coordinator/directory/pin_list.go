@@ -29,7 +29,8 @@ func (o *PinObject) info() PinInfo {
 			info.Count = max(info.Count, count)
 		}
 	case o.Until == 0:
-		info.Chunks, info.Count = o.numChunks(), 1
+		info.Chunks = o.numChunks()
+		info.Count = 1
 	default:
 		info.Chunks = o.numChunks()
 	}

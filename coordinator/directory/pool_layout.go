@@ -110,9 +110,11 @@ func (d *Directory) UpdateLayout(update topology.Update) bool {
 				continue
 			}
 			if !move.To.Shared && w.Server != move.To.Server {
-				w.Server, w.Incarnation = move.To.Server, 0
+				w.Server = move.To.Server
+				w.Incarnation = 0
 			}
-			w.Backend, w.Shared = move.To.Backend, move.To.Shared
+			w.Backend = move.To.Backend
+			w.Shared = move.To.Shared
 		}
 		return w
 	})
@@ -143,7 +145,8 @@ func (d *Directory) moveMounts(move topology.Move) {
 	}
 	d.membersVersion.Add(1)
 
-	source, target := poolOfAttachment(move.From), poolOfAttachment(move.To)
+	source := poolOfAttachment(move.From)
+	target := poolOfAttachment(move.To)
 	var loss poolLoss
 	if mark, found := d.incompletePools.get(source); found {
 		loss = poolLoss{certain: mark.Certain, at: mark.Since}

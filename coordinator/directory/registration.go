@@ -196,7 +196,8 @@ func (d *Directory) Forget(id string, at registry.Micros) {
 		d.streams.edit(id).Mounts = slices.DeleteFunc(slices.Clone(stream.Mounts), isPrivate)
 		if d.Level != nil && d.Level() >= registry.Level7 { // A purge no longer misses its shared stores either.
 			forgotten := d.streams.edit(id)
-			forgotten.Mounts, forgotten.Capacities = nil, nil
+			forgotten.Mounts = nil
+			forgotten.Capacities = nil
 		}
 	}
 	d.mu.Unlock()

@@ -35,7 +35,8 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 //
 // An object group is the KV data of one kind of model layer, and a rank is one GPU worker's shard of that data.
 func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string) bool {
-	mounts, table := f.directory.Members().Mounts, f.directory.Chunks()
+	mounts := f.directory.Members().Mounts
+	table := f.directory.Chunks()
 	if len(mounts) == 0 {
 		return false
 	}

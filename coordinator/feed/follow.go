@@ -193,7 +193,8 @@ func (s *subscription) processChanges() {
 // VisibilityVersion or the summary of the registered servers has changed. It then also stores the current values, and
 // invalidates the cached engine layouts and the cached result of the copyBuilder.
 func (s *subscription) requestRescanIfStale() {
-	table, members := s.feed.directory.Chunks(), s.feed.directory.Members()
+	table := s.feed.directory.Chunks()
+	members := s.feed.directory.Members()
 	version := table.VisibilityVersion()
 	if table != s.table || version != s.tableVersion || members != s.members {
 		s.table = table
@@ -236,8 +237,10 @@ func (s *subscription) reconcileUnpublished(ns *namespace, hash []byte) {
 // core. It streams its results and processes new changes as it goes, so neither its memory nor the delay of changes
 // grows with the directory. It stops early if ctx ends or the chunk table is replaced.
 func (s *subscription) rescan(ctx context.Context) {
-	start, deliverTimeAtStart := time.Now(), s.deliverTime
-	s.needsRescan, s.hasUnresolved = false, false
+	start := time.Now()
+	deliverTimeAtStart := s.deliverTime
+	s.needsRescan = false
+	s.hasUnresolved = false
 	s.reconcileAll(ctx)
 	s.flush()
 	busy := time.Since(start) - (s.deliverTime - deliverTimeAtStart)
@@ -249,7 +252,8 @@ func (s *subscription) rescan(ctx context.Context) {
 // directory's table. After every rescanChangeCheckInterval chunks it processes new changes, and stops early if ctx has
 // ended or the table was replaced.
 func (s *subscription) reconcileAll(ctx context.Context) {
-	table, visited := s.table, 0
+	table := s.table
+	visited := 0
 	// proceed returns false if the rescan must stop. A replaced table has already scheduled another rescan.
 	proceed := func() bool {
 		visited++
@@ -288,11 +292,14 @@ func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 	ns := s.namespaces[space]
 	if ns == nil && hasPublishableTags(space.Tags) {
 		if len(s.freeScopes) == 0 {
-			s.freeScopes, s.byScope = append(s.freeScopes, uint32(len(s.byScope))), append(s.byScope, nil)
+			s.freeScopes = append(s.freeScopes, uint32(len(s.byScope)))
+			s.byScope = append(s.byScope, nil)
 		}
 		last := len(s.freeScopes) - 1
-		ns, s.freeScopes = newNamespace(space, s.freeScopes[last]), s.freeScopes[:last]
-		s.namespaces[space], s.byScope[ns.scope] = ns, ns
+		ns = newNamespace(space, s.freeScopes[last])
+		s.freeScopes = s.freeScopes[:last]
+		s.namespaces[space] = ns
+		s.byScope[ns.scope] = ns
 	}
 	return ns
 }
@@ -306,7 +313,8 @@ func (s *subscription) pruneNamespaces() {
 	for space, ns := range s.namespaces {
 		if ns.isEmpty() {
 			delete(s.namespaces, space)
-			s.byScope[ns.scope], s.freeScopes = nil, append(s.freeScopes, ns.scope)
+			s.byScope[ns.scope] = nil
+			s.freeScopes = append(s.freeScopes, ns.scope)
 		}
 	}
 	s.pruneThreshold = 2 * len(s.namespaces)

@@ -86,7 +86,8 @@ func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (ch
 		return false
 	}
 	n := x.getOrCreate(hash)
-	n.parent, n.paths = parent, paths
+	n.parent = parent
+	n.paths = paths
 	x.deleteIfUnused(hash)
 	if parent != "" {
 		counts := &x.getOrCreate(parent).childPaths

@@ -52,7 +52,8 @@ func (ns *namespace) refreshLayouts(table *chunks.Table, generation int) {
 	if ns.generation == generation {
 		return
 	}
-	ns.layouts, ns.generation = table.EnginesIn(ns.space), generation
+	ns.layouts = table.EnginesIn(ns.space)
+	ns.generation = generation
 	isHybrid := slices.ContainsFunc(ns.layouts, func(parts []chunks.RankSet) bool {
 		return parts[0].Group != parts[len(parts)-1].Group
 	})

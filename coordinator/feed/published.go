@@ -43,11 +43,13 @@ func (p *publishedChunks) get(k publishedKey) uint64 {
 // set changes the checksum of a chunk. A checksum of 0 removes the chunk.
 func (p *publishedChunks) set(k publishedKey, checksum uint64) {
 	for int(k.node) >= len(p.checksums) {
-		p.checksums, p.scopes = hugemem.Append(p.region, p.checksums, 0), hugemem.Append(p.region, p.scopes, 0)
+		p.checksums = hugemem.Append(p.region, p.checksums, 0)
+		p.scopes = hugemem.Append(p.region, p.scopes, 0)
 	}
 	switch {
 	case p.inArrays(k) || p.checksums[k.node] == 0 && p.overflow[k] == 0:
-		p.checksums[k.node], p.scopes[k.node] = checksum, k.scope
+		p.checksums[k.node] = checksum
+		p.scopes[k.node] = k.scope
 	case checksum == 0:
 		delete(p.overflow, k)
 	default:

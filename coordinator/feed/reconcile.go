@@ -59,7 +59,8 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 func (s *subscription) computeChunkState(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
 	info := s.storeWatch.Acquire(rawHash)
-	state.hash, state.node = hash, info.Handle
+	state.hash = hash
+	state.node = info.Handle
 	if !info.Resolved {
 		s.hasUnresolved = true
 	}
@@ -68,7 +69,9 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 		state.parent, affectsParent = ns.hybrid.clearResumePaths(hash)
 		return state, affectsParent
 	}
-	state.parent, state.parentNode, state.numTokens = info.Parent, info.ParentID, info.NumTokens
+	state.parent = info.Parent
+	state.parentNode = info.ParentID
+	state.numTokens = info.NumTokens
 
 	var paths []resumePath
 	for layout, parts := range ns.layouts {
@@ -77,7 +80,8 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 		}
 		holders, allGroups := s.findHolders(parts, rawHash)
 		for i := range holders {
-			holder, usableGroups := &holders[i], allGroups
+			holder := &holders[i]
+			usableGroups := allGroups
 			if ns.hybrid != nil {
 				usableGroups = ns.hybrid.usableGroups(hash, layout, holder, allGroups)
 				paths = appendResumePaths(paths, layout, holder, usableGroups)

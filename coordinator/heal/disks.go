@@ -58,7 +58,8 @@ func (h *Healer) locateAdapters(ctx context.Context, lister pathLister,
 	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
 		return nil, err
 	}
-	locations, counts := map[string][]string{}, map[string]int{}
+	locations := map[string][]string{}
+	counts := map[string]int{}
 	maps.Copy(locations, reported)
 	for _, adapterType := range types {
 		counts[adapterType]++

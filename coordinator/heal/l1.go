@@ -21,11 +21,13 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 			a.Census, a.Err = h.opts.L1Servers.CountL1(ctx, a.Server)
 		case *plan.ProbeL1:
 			foundAll, err := h.opts.L1Servers.ProbeL1(ctx, a.Server, a.Prompt)
-			a.FoundAll, a.Err = foundAll, planError(err)
+			a.FoundAll = foundAll
+			a.Err = planError(err)
 		case *plan.ReadCounters:
 			if c, ok := h.opts.L1Servers.(*servers.Client); ok { // The released interface has no method for this.
 				counters, err := client.ReadL1Counters(ctx, c, a.Server, a.Salt)
-				a.Counters, a.Err = counters, planError(err)
+				a.Counters = counters
+				a.Err = planError(err)
 			}
 		case *plan.AwaitBatch:
 			select {

@@ -64,7 +64,9 @@ func (s *session) run(ctx context.Context) (err error) {
 // never consumed are deferred while other partitions have unconsumed records: adding partitions moves some MP servers
 // to the new partitions, and a server's older events must be applied first.
 func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
-	immediate, deferred, s.partitions = map[int32]kgo.Offset{}, map[int32]kgo.Offset{}, map[int32]*partition{}
+	immediate = map[int32]kgo.Offset{}
+	deferred = map[int32]kgo.Offset{}
+	s.partitions = map[int32]*partition{}
 	for n, source := range s.topic.partitions {
 		next := s.offsets.Position(source)
 		s.partitions[n] = &partition{source: source, next: next,

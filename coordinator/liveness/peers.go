@@ -62,7 +62,8 @@ func (t *Tracker) observePeers(ctx context.Context) (probe []directory.Server) {
 	registered := dir.State().Servers
 	departures := t.opts.Departures.View()
 	registered = append(registered, departures.Unregistered(registered)...)
-	now, clusterNow := time.Now(), t.now()
+	now := time.Now()
+	clusterNow := t.now()
 	var servers []p2p.Server
 	for i := range registered {
 		s := &registered[i]

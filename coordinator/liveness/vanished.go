@@ -49,7 +49,8 @@ func (t *Tracker) clearReplaced(ctx context.Context) {
 	var seen directory.Changes
 	for due := 0; ; due-- {
 		if changes := dir.Version().Changes; changes != seen || due <= 0 {
-			seen, due = changes, idleTicks
+			seen = changes
+			due = idleTicks
 			if err := t.removeEndedRecords(ctx, &matcher); err != nil && ctx.Err() == nil {
 				t.opts.Logger.Warn("cannot clear vanished MP servers that have been replaced; will retry", "error", err)
 				due = 0

@@ -76,7 +76,8 @@ func (o *Outbox) nextProposal() *proposal {
 	}
 	p := &proposal{started: time.Now()}
 	for size := int64(0); len(o.ready) > 0; o.ready = o.ready[1:] {
-		s, n := o.ready[0], 0
+		s := o.ready[0]
+		n := 0
 		for n < len(s.waiting) && len(p.parts) < maxParts && (size == 0 || size+s.waiting[n].size <= maxEntryBytes) {
 			p.parts = append(p.parts, s.waiting[n])
 			size += s.waiting[n].size

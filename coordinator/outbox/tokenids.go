@@ -28,7 +28,8 @@ func (o *Outbox) TokenIDFilter() func(hash []byte) bool {
 		needed = o.directory.Prefixes().Needs
 	}
 	// An MP server reports a chunk once per tier. A collision of the random 64-bit sums is negligible.
-	seen, seed := map[uint64]bool{}, maphash.MakeSeed()
+	seen := map[uint64]bool{}
+	seed := maphash.MakeSeed()
 	return func(hash []byte) bool {
 		sum := maphash.Bytes(seed, hash)
 		if seen[sum] || !needed(hash) {
@@ -56,14 +57,16 @@ func (o *Outbox) tooEarlyToRotate() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if generation != o.generation {
-		o.generation, o.generationStart = generation, time.Now()
+		o.generation = generation
+		o.generationStart = time.Now()
 	}
 	return time.Since(o.generationStart) < minGenerationAge
 }
 
 // encode returns the log entry that contains the parts and their source positions.
 func (o *Outbox) encode(parts []*part) []byte {
-	batches, nextOffsets := make([]directory.Batch, len(parts)), map[string]int64{}
+	batches := make([]directory.Batch, len(parts))
+	nextOffsets := map[string]int64{}
 	for i, p := range parts {
 		batches[i] = p.Batch
 		batches[i].Volatile = p.Tier == chunks.L2 && l2type.Of(p.Backend).Restart == l2type.Volatile

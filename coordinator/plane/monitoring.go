@@ -90,7 +90,8 @@ func (p *Plane) ServersInUse() []routehealth.Server {
 		if server.Unverified() {
 			continue
 		}
-		noEngines, draining := p.prober.Result(server.ID).NoEngines, d.Draining(server.ID)
+		noEngines := p.prober.Result(server.ID).NoEngines
+		draining := d.Draining(server.ID)
 		all = append(all, routehealth.Server{
 			ID:        server.ID,
 			InUse:     !noEngines && !draining && d.Chunks().L1Keys(server.ID) > 0,

@@ -29,7 +29,8 @@ func (p *Plane) openPrefixStore() error {
 	options := directory.PrefixStoreOptions{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
 	options.Discard = c.TokenMemory <= 0
 	if c.DataDir != "" {
-		options.Path, options.Durable = filepath.Join(c.DataDir, prefixStoreFile), true
+		options.Path = filepath.Join(c.DataDir, prefixStoreFile)
+		options.Durable = true
 	}
 	c.Directory.OpenPrefixStore(options)
 	return nil

@@ -92,7 +92,8 @@ func (s *spool) expand(b *queuedBody) (payload, error) {
 	if !ok {
 		e = &expansion{decoder: contentcoding.NewDecoder()}
 	}
-	e.body, e.size = e.body[:0], 0
+	e.body = e.body[:0]
+	e.size = 0
 	release := func() { s.expansions.Put(e) }
 	reader, err := b.expanded(e.decoder)
 	if err == nil {

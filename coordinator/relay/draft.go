@@ -36,7 +36,8 @@ func (s *spool) newDraft() *draft {
 func (d *draft) Write(p []byte) (int, error) {
 	n := int64(len(p))
 	if d.isInMemory() {
-		d.memory, d.memoryBytes = append(d.memory, bytes.Clone(p)), d.memoryBytes+n
+		d.memory = append(d.memory, bytes.Clone(p))
+		d.memoryBytes = d.memoryBytes + n
 		if d.spool.memoryBytes.Add(n) > d.spool.maxMemoryBytes {
 			d.dropMemory()
 		}
@@ -61,7 +62,8 @@ func (d *draft) isInMemory() bool { return d.memoryBytes == d.size }
 
 func (d *draft) dropMemory() {
 	d.spool.memoryBytes.Add(-d.memoryBytes)
-	d.memory, d.memoryBytes = nil, 0
+	d.memory = nil
+	d.memoryBytes = 0
 }
 
 func (d *draft) dropFile() {

@@ -101,7 +101,8 @@ func (k *keyring) record(c credential, v verdict) verdict {
 		}
 	}
 	r := k.touchLocked(c)
-	r.verdict, r.checkedAt = cmp.Or(v, r.verdict), time.Now()
+	r.verdict = cmp.Or(v, r.verdict)
+	r.checkedAt = time.Now()
 	return r.verdict
 }
 
@@ -150,7 +151,8 @@ func (k *keyring) own() (c credential, isAccepted bool) {
 		if r.verdict != accepted || r.credential == anonymous {
 			continue
 		}
-		c, isAccepted = r.credential, true
+		c = r.credential
+		isAccepted = true
 		if c == k.configured {
 			break
 		}

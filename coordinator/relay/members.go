@@ -104,7 +104,8 @@ func (w *memberWatcher) refresh(ctx context.Context) error {
 
 // locateAll finds an address for each member. It prefers the seeds, so that no replica is listed under two names.
 func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, scheme string, isDirect bool) {
-	seeds, leadElsewhere := map[string]string{}, !isDirect
+	seeds := map[string]string{}
+	leadElsewhere := !isDirect
 	for _, seed := range w.replicas.seeds {
 		if found, isDirect, err := w.fetch(ctx, seed); err == nil && isDirect && found.ClusterID == view.ClusterID {
 			seeds[found.NodeID] = seed.String()
@@ -117,10 +118,12 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 			w.logger.Info("using only --coordinator, which leads to a proxy, through NAT or to a new cluster")
 			w.setKnown(nil)
 		}
-		w.members, w.locateAt = view.Members, time.Now().Add(relocateInterval)
+		w.members = view.Members
+		w.locateAt = time.Now().Add(relocateInterval)
 		return
 	}
-	urls, delay := map[string]string{}, relocateInterval
+	urls := map[string]string{}
+	delay := relocateInterval
 	for _, member := range view.Members {
 		address, ok := seeds[member.NodeID]
 		if !ok {
@@ -135,7 +138,8 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 			urls[member.NodeID] = address
 		}
 	}
-	w.members, w.locateAt = view.Members, time.Now().Add(delay)
+	w.members = view.Members
+	w.locateAt = time.Now().Add(delay)
 	if !maps.Equal(urls, w.known.URLs) || w.known.ClusterID != view.ClusterID {
 		w.known.ClusterID = view.ClusterID
 		w.setKnown(urls)
@@ -145,7 +149,8 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 }
 
 func (w *memberWatcher) setKnown(urls map[string]string) {
-	w.known.URLs, w.isUnsaved = urls, true
+	w.known.URLs = urls
+	w.isUnsaved = true
 	w.replicas.setLearned(urls)
 }
 

@@ -97,7 +97,8 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 		}
 	}()
 	bestFailure := attemptResult{err: fmt.Errorf("no replica responded within %s", proxyTimeout)}
-	attempts, onlyWrongURLs := int32(0), true
+	var attempts int32
+	onlyWrongURLs := true
 	nextAttempt := time.After(0)
 	roundDelay := backoff.Exponential{Initial: hedgeDelay, Max: maxBackoff}
 	var deadline <-chan time.Time

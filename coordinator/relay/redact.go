@@ -40,7 +40,8 @@ func copyWithoutTokenIDs(out io.ByteWriter, in io.ByteReader) error {
 		case b == '"':
 			matched = 1
 		default:
-			inArray, matched = matched == len(tokenIDsKey) && b == '[', 0
+			inArray = matched == len(tokenIDsKey) && b == '['
+			matched = 0
 		}
 		if err := out.WriteByte(b); err != nil {
 			return err

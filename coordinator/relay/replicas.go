@@ -79,7 +79,8 @@ func (s *replicaSet) setLearned(members map[string]string) {
 	if len(list.urls) == 1 { // The URL may be a load balancer, so a second connection may reach another replica.
 		list.urls = append(list.urls, list.urls[0])
 	}
-	list.home, list.hasMembers = rand.Int32N(int32(cmp.Or(learned, len(list.urls)))), learned > 0
+	list.home = rand.Int32N(int32(cmp.Or(learned, len(list.urls))))
+	list.hasMembers = learned > 0
 	list.preferred.Store(list.home)
 	s.list.Store(list)
 }

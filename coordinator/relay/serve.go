@@ -44,7 +44,9 @@ func (r *Relay) Serve(ctx context.Context) error {
 	if n, bytes, _ := r.spool.backlog(); n > 0 {
 		r.Logger.Info("found buffered events from a previous run", "requests", n, "bytes", bytes)
 	}
-	members, stopping, served := r.newMemberWatcher(), make(chan struct{}), make(chan error, 1)
+	members := r.newMemberWatcher()
+	stopping := make(chan struct{})
+	served := make(chan error, 1)
 	var wg sync.WaitGroup
 	wg.Go(func() { members.run(ctx) })
 	wg.Go(func() { r.replicas.rebalance(ctx) })

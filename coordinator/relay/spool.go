@@ -205,7 +205,8 @@ func (s *spool) flush() (failed int, lastErr error) {
 			continue
 		}
 		if err := s.persist(entry); err != nil {
-			failed, lastErr = failed+1, err
+			failed = failed + 1
+			lastErr = err
 		}
 	}
 	return failed, lastErr
@@ -243,13 +244,15 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 func (e spoolEntry) open(dir string) (*queuedBody, error) {
 	b := &queuedBody{isGzip: e.isGzip}
 	if e.memory != nil {
-		b.Closer, b.data = io.NopCloser(nil), io.NewSectionReader(bytes.NewReader(e.memory.body), 0, e.bytes)
+		b.Closer = io.NopCloser(nil)
+		b.data = io.NewSectionReader(bytes.NewReader(e.memory.body), 0, e.bytes)
 	} else {
 		f, err := os.Open(e.path(dir))
 		if err != nil {
 			return nil, err
 		}
-		b.Closer, b.data = f, io.NewSectionReader(f, 0, e.bytes)
+		b.Closer = f
+		b.data = io.NewSectionReader(f, 0, e.bytes)
 	}
 	if err := b.readHeader(); err != nil {
 		return nil, errors.Join(err, b.Close())

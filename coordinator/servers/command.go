@@ -153,7 +153,8 @@ func (w *warnings) addf(format string, args ...any) { *w = append(*w, fmt.Sprint
 // may wait for long, so send must not refer to the decoded prompt.
 func runCommand[Result any](ctx context.Context, c *Commander, job lifecycle.Job, action string,
 	send func(context.Context, directory.Server, *warnings) (Result, int64, error)) (Result, error) {
-	serverID, findServer := job.Source.Instance, Registered
+	serverID := job.Source.Instance
+	findServer := Registered
 	if job.Kind == registry.CommandPrefetch {
 		findServer = Receiving
 	}

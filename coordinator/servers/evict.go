@@ -112,7 +112,8 @@ func (c *Commander) performOperation(ctx context.Context, a *plan.Operation) {
 	_, err := c.commands.Do(ctx, operation, detach, func() (lifecycle.Work, error) { return work, nil })
 	select {
 	case plannerErr := <-ran:
-		a.Started, a.Panicked = true, plannerErr != nil
+		a.Started = true
+		a.Panicked = plannerErr != nil
 	default:
 		a.Err = err
 	}

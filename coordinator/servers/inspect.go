@@ -21,7 +21,8 @@ func (c *Commander) performList(ctx context.Context, a *plan.List) {
 		a.Err = &plan.Error{Failure: plan.BadAnswer, Message: "the server has not returned the requested page"}
 		return
 	}
-	a.Next, a.Err = page.Next, planError(err)
+	a.Next = page.Next
+	a.Err = planError(err)
 	for _, object := range page.Entries {
 		a.Objects = append(a.Objects, plan.ListedObject(object))
 	}
@@ -31,5 +32,6 @@ func (c *Commander) performListAdapters(ctx context.Context, a *plan.ListAdapter
 	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
 	defer cancel()
 	types, err := c.opts.Client.Adapters(ctx, a.Server)
-	a.Types, a.Err = types, planError(err)
+	a.Types = types
+	a.Err = planError(err)
 }

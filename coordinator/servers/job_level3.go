@@ -86,7 +86,8 @@ func newLevel3Jobs(view level3View, runner *jobRunner, options lifecycle.Options
 		defer l.mu.Unlock()
 		delete(l.running, event.ID)
 	}
-	options.MaxOpen, options.MaxTokens = directory.MaxRunningMoves, directory.MaxMoveTokens
+	options.MaxOpen = directory.MaxRunningMoves
+	options.MaxTokens = directory.MaxMoveTokens
 	l.moves = lifecycle.New(options)
 	options.MaxOpen = directory.MaxRunningCopies
 	l.copies = lifecycle.New(options)

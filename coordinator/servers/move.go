@@ -196,7 +196,8 @@ func (c *Commander) submitMove(ctx context.Context, job directory.Job) error {
 		return err
 	}
 	defer submitted()
-	tokens, hashes := job.Move.Prompt.Tokens, job.Move.Prompt.Hashes
+	tokens := job.Move.Prompt.Tokens
+	hashes := job.Move.Prompt.Hashes
 	partAt := func(tokenOffset, hashOffset int) directory.PromptPart {
 		return directory.PromptPart{
 			JobID:       job.ID,

@@ -53,7 +53,8 @@ func (s *moveShares) admit(d *directory.Directory, job *directory.Job) (submitte
 	if _, isRetry := running[job.ID]; isRetry {
 		return func() {}, nil
 	}
-	moves, tokens := share.NewPool(moveLimits), share.NewPool(moveTokenLimits)
+	moves := share.NewPool(moveLimits)
+	tokens := share.NewPool(moveTokenLimits)
 	for _, other := range running {
 		moves.Add(other.servers, 1)
 		tokens.Add(other.servers, other.tokens)

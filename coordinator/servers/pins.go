@@ -29,7 +29,8 @@ func (c *Commander) releasePins(ctx context.Context, prompt pinnedPrompt, keys [
 	if len(keys) == 0 {
 		return nil
 	}
-	table, world := c.opts.Directory.Chunks(), prompt.worldSize
+	table := c.opts.Directory.Chunks()
+	world := prompt.worldSize
 	hasAnyWorldPins := c.opts.Directory.PinTargets()[directory.PinTarget{Model: keys[0].Model}] > 0
 	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
 		if selector != keys[0].Tags && selectsOtherVariant(table, selector, keys) {

@@ -46,7 +46,8 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 		return nil
 	}
 	defer c.storage.dissent.Store(nil)
-	own, began := c.opts.Eviction.policy().String(), time.Now()
+	own := c.opts.Eviction.policy().String()
+	began := time.Now()
 	disputed := c.opts.Directory.Layout().Policies()
 	for pause := time.Duration(0); backoff.Sleep(ctx, pause); {
 		others := node.OtherMembers()
@@ -65,7 +66,8 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 		maps.DeleteFunc(dissent, func(_, policy string) bool { return policy == own })
 		c.storage.dissent.Store(&dissent)
 
-		disputed, answers[node.NodeID()] = nil, own
+		disputed = nil
+		answers[node.NodeID()] = own
 		if len(dissent) > 0 {
 			for _, id := range slices.Sorted(maps.Keys(answers)) {
 				disputed = append(disputed, topology.Policy{Replica: id, Flags: answers[id]})

@@ -162,7 +162,9 @@ func (h *Hasher) appendPythonChain(dst, parent []byte, ids []uint32, chunkSize i
 		if err != nil {
 			return dst // No server supports this chunk size.
 		}
-		chain.Hasher, chain.owner, chain.chunkSize = hasher, h, chunkSize
+		chain.Hasher = hasher
+		chain.owner = h
+		chain.chunkSize = chunkSize
 	}
 	wide := slices.Grow(chain.ids[:0], len(ids))[:len(ids)]
 	for i, id := range ids {

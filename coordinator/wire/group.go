@@ -226,7 +226,9 @@ func (g *chunkGrouper) mergeRank(c *groupedChunk, rank int, value int64) {
 // run. The order of the chunks within a family is preserved.
 func (g *chunkGrouper) buildRuns() (runs []chunks.Run) {
 	g.lastRun = append(g.lastRun[:0], make([]int32, len(g.families))...)
-	g.runs, g.runBytes, g.members = g.runs[:0], g.runBytes[:0], g.members[:0]
+	g.runs = g.runs[:0]
+	g.runBytes = g.runBytes[:0]
+	g.members = g.members[:0]
 	totalBytes := 0
 	g.eachRankSet(func(chunk int, ranks uint16, value int64) {
 		family := g.chunks[chunk].family
@@ -240,7 +242,8 @@ func (g *chunkGrouper) buildRuns() (runs []chunks.Run) {
 		last := g.lastRun[family] - 1
 		if last < 0 || g.runs[last].Ranks != ranks || g.runs[last].Size != run.Size || g.runs[last].Times != run.Times {
 			last = int32(len(g.runs))
-			g.runs, g.runBytes = append(g.runs, run), append(g.runBytes, 0)
+			g.runs = append(g.runs, run)
+			g.runBytes = append(g.runBytes, 0)
 			g.lastRun[family] = last + 1
 		}
 		g.members = append(g.members, runMember{chunk: int32(chunk), run: last})
@@ -252,10 +255,12 @@ func (g *chunkGrouper) buildRuns() (runs []chunks.Run) {
 	runs = append(runs, g.runs...)
 	hashes := make([]byte, totalBytes)
 	for i, n := range g.runBytes {
-		runs[i].Hashes, hashes = hashes[:0:n], hashes[n:]
+		runs[i].Hashes = hashes[:0:n]
+		hashes = hashes[n:]
 	}
 	for _, m := range g.members {
-		c, run := &g.chunks[m.chunk], &runs[m.run]
+		c := &g.chunks[m.chunk]
+		run := &runs[m.run]
 		run.Hashes = append(run.Hashes, g.hashes[c.hashOffset:][:g.families[c.family].Width]...)
 	}
 	return runs

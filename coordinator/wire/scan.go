@@ -70,8 +70,10 @@ func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []direc
 	if len(body) <= warmpool.MaxWarmBytes { // The buffers grow with the largest body.
 		defer scanBufferPool.Put(s.scanBuffers, len(body))
 	}
-	s.tokenSources, s.sourceHashes = s.tokenSources[:0], s.sourceHashes[:0]
-	s.packed, s.prevTokens = s.packed[:0], s.prevTokens[:0]
+	s.tokenSources = s.tokenSources[:0]
+	s.sourceHashes = s.sourceHashes[:0]
+	s.packed = s.packed[:0]
+	s.prevTokens = s.prevTokens[:0]
 	valid := true
 	next, ok := s.scanObject(rest.Blanks(s.body, 0), func(name []byte, i int) (next int, ok bool) {
 		if string(name) == "batches" {

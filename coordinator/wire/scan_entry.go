@@ -45,7 +45,8 @@ func (s *scanner) scanEntries(i int, list *entryList) (next int, ok bool) {
 func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next int, ok bool) {
 	previous := s.layouts.current
 	if previous != nil {
-		likely, other := previous, previous.successor
+		likely := previous
+		other := previous.successor
 		if previous.alternates {
 			likely, other = other, likely
 		}
@@ -90,14 +91,16 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 		case slotHash:
 			e.hash, e.predicted = g.predict(s.body, i)
 			if e.predicted != nil {
-				i, ok = rest.Blanks(s.body, i+2+2*len(e.hash)), true
+				i = rest.Blanks(s.body, i+2+2*len(e.hash))
+				ok = true
 			} else {
 				e.hash, e.hashText, i, ok = s.scanHash(i)
 			}
 			ok = ok && len(e.hash) == l.family.Width
 			if ok && n == 0 {
 				if l.tail.text != nil && bytes.HasPrefix(s.body[i:], l.tail.text) {
-					e.size, e.offset = l.tail.size, l.tail.offset
+					e.size = l.tail.size
+					e.offset = l.tail.offset
 					return rest.Blanks(s.body, i+len(l.tail.text)), true
 				}
 				afterHash = i
@@ -150,7 +153,8 @@ func (s *scanner) scanEntryTokens(i int, g *chunkGrouper) (a tokenArray, next in
 func (s *scanner) addEntry(list *entryList, l *layout, e *entry) {
 	g := list.grouper
 	if l.listID != list.id {
-		l.listID, l.familyIndex = list.id, g.internFamily(l.family)
+		l.listID = list.id
+		l.familyIndex = g.internFamily(l.family)
 	}
 	c := e.predicted
 	if c != nil && c.family == l.familyIndex {

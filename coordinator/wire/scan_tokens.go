@@ -79,14 +79,16 @@ func (s *scanner) scanTokenIDs(i int) (ids []uint32, next int, ok bool) {
 
 // addTokenIDs copies the token IDs that wantTokens selects into the Contents of their batches.
 func (s *scanner) addTokenIDs(batches []directory.Batch, wantTokens func(hash []byte) bool) {
-	wanted, size := s.tokenSources[:0], 0
+	wanted := s.tokenSources[:0]
+	size := 0
 	for _, source := range s.tokenSources {
 		if wantTokens(source.hash.in(s.sourceHashes)) {
 			wanted = append(wanted, source)
 			size += source.hash.len() + source.tokens.len()
 		}
 	}
-	arena, contents := make([]byte, 0, size), make([]directory.ChunkTokens, len(wanted))
+	arena := make([]byte, 0, size)
+	contents := make([]directory.ChunkTokens, len(wanted))
 	keep := func(b []byte) []byte {
 		arena = append(arena, b...)
 		return slices.Clip(arena[len(arena)-len(b):])

@@ -30,11 +30,14 @@ func ReadL1Counters(
 		var total, tenant *int64
 		switch string(name) {
 		case l1WritesMetric:
-			total, tenant = &c.All.Written, &c.Tenant.Written
+			total = &c.All.Written
+			tenant = &c.Tenant.Written
 		case l1RemovalsMetric:
-			total, tenant = &c.All.Removed, &c.Tenant.Removed
+			total = &c.All.Removed
+			tenant = &c.Tenant.Removed
 		case DroppedEventsMetric:
-			total, exported = &c.DroppedEvents, true
+			total = &c.DroppedEvents
+			exported = true
 		default:
 			return nil
 		}

@@ -13,7 +13,8 @@ func ForCommands(c *Client, deadline time.Duration) (*Client, *Deleter) {
 	commands := *c
 	commands.deadline = deadline
 	sender := commands
-	sender.slots, sender.rejectDeletes = nil, false
+	sender.slots = nil
+	sender.rejectDeletes = false
 	commands.rejectDeletes = true
 	return &commands, &Deleter{commands: &commands, sender: &sender}
 }

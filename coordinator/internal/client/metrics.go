@@ -46,7 +46,8 @@ func (c *Client) Metrics(ctx context.Context, server directory.Server, visit fun
 
 // visitLines calls visit with each line of a body. It tells invalid content from a failure to read.
 func visitLines(body io.Reader, visit func([]byte) error) (invalid, readErr error) {
-	lines, size := bufio.NewScanner(body), 0
+	lines := bufio.NewScanner(body)
+	size := 0
 	lines.Buffer(make([]byte, 32<<10), maxMetricsLineBytes)
 	for invalid == nil && lines.Scan() {
 		size += len(lines.Bytes()) + 1

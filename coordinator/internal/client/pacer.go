@@ -38,6 +38,7 @@ func (p *Pacer) Pause(took time.Duration, err error) time.Duration {
 	if p.previous > 0 { // A single slow response is more likely a stall than an expensive request.
 		cost = min(took, p.previous)
 	}
-	p.previous, p.timeouts = max(took, 1), 0
+	p.previous = max(took, 1)
+	p.timeouts = 0
 	return min(pauseFactor*cost, maxPause)
 }

@@ -238,10 +238,12 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 // result combines the findings of both probes. Those of the health check are more recent.
 func (t *probeTarget) result() ProbeResult {
 	result := t.status
-	result.WasReachable, result.Version = t.health.WasReachable, t.version
+	result.WasReachable = t.health.WasReachable
+	result.Version = t.version
 	result.Unhealthy = cmp.Or(t.health.Unhealthy, result.Unhealthy)
 	if t.health.PortError != "" {
-		result.PortError, result.BehindProxy = t.health.PortError, t.health.BehindProxy
+		result.PortError = t.health.PortError
+		result.BehindProxy = t.health.BehindProxy
 	}
 	return result
 }
@@ -308,8 +310,10 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	target.inFlight, target.checked = false, true
-	interval, failuresBefore := healthInterval, target.failures
+	target.inFlight = false
+	target.checked = true
+	interval := healthInterval
+	failuresBefore := target.failures
 	switch {
 	case result == ProbeResult{}:
 		target.failures = 0
@@ -380,7 +384,8 @@ func (p *Prober) requestVersion(ctx context.Context, target *probeTarget) {
 	version, isFinal := p.client.version(ctx, target.server)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	target.version, target.isVersionFinal = version, isFinal
+	target.version = version
+	target.isVersionFinal = isFinal
 }
 
 // checkP2PPorts connects to those P2P ports of a server that are not known to be open. It leaves out a transfer port on

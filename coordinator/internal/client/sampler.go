@@ -71,7 +71,9 @@ func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 	}
 
 	s.mu.Lock()
-	latest, number, next := src.latest, src.latestNumber, src.next
+	latest := src.latest
+	number := src.latestNumber
+	next := src.next
 	s.mu.Unlock()
 	if number > started || number > seen && latest.Err != nil {
 		return *latest
@@ -98,7 +100,8 @@ func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 	defer s.mu.Unlock()
 	src.next = result.Requested.Add(max(s.spacing, took+min(restFactor*took, maxRest)))
 	if result.Err == nil || ctx.Err() == nil { // One reader's cancellation must not fail the others.
-		src.latest, src.latestNumber = &result, src.started
+		src.latest = &result
+		src.latestNumber = src.started
 	}
 	return result
 }

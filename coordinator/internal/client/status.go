@@ -89,15 +89,18 @@ func Status(ctx context.Context, c *Client, server directory.Server) plan.Status
 	if sample.Err == nil {
 		status = sample.Value.summary()
 	}
-	status.Requested, status.Received = sample.Requested, sample.Received
+	status.Requested = sample.Requested
+	status.Received = sample.Received
 	return status
 }
 
 // summary sums the counts of all L1 managers, and takes the eviction settings that leave the lowest fill level.
 func (s *serverStatus) summary() plan.Status {
 	status := plan.UnknownStatus()
-	status.Reachable, status.ServerTime = true, s.serverTime()
-	status.P2PEnabled, status.Peers = s.P2PEnabled, slices.Clone(s.Peers)
+	status.Reachable = true
+	status.ServerTime = s.serverTime()
+	status.P2PEnabled = s.P2PEnabled
+	status.Peers = slices.Clone(s.Peers)
 	status.HasEngine = len(s.LMCacheDriven)+len(s.EngineDrivenMeta) > 0
 	status.NoTokenIDs = len(s.EngineDrivenMeta) > 0
 
@@ -121,7 +124,8 @@ func (s *serverStatus) summary() plan.Status {
 		valid := eviction.Watermark > 0 && eviction.Watermark <= 1 && eviction.Ratio >= 0 && eviction.Ratio < 1
 		if level := eviction.Watermark * (1 - eviction.Ratio); valid && level <= safest {
 			safest = level
-			status.Watermark, status.EvictionRatio = eviction.Watermark, eviction.Ratio
+			status.Watermark = eviction.Watermark
+			status.EvictionRatio = eviction.Ratio
 		}
 	}
 	return status

@@ -98,7 +98,8 @@ func decodeStatus(resp response) *serverStatus {
 	l1s, l1Err := decodeComponents[l1Status](s.Storage, "l1_manager")
 	evictions, evictionErr := decodeComponents[evictionStatus](s.Storage, "l1_eviction_controller")
 	if cmp.Or(l1Err, evictionErr) == nil {
-		s.l1s, s.evictions = l1s, evictions
+		s.l1s = l1s
+		s.evictions = evictions
 	}
 	_ = json.Unmarshal(s.Storage["l2_adapters"], &s.adapters) // Adapters of different types use a name differently.
 	_ = json.Unmarshal(s.Storage["l2_eviction_controller"], &s.l2Eviction)

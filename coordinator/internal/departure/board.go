@@ -140,12 +140,14 @@ func (b *Board) record(d Departure) Departure {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	known, exists := b.departures[d.Server.Lease]
-	d.Stage, d.Since = max(d.Stage, known.Stage), cmp.Or(known.Since, time.Now())
+	d.Stage = max(d.Stage, known.Stage)
+	d.Since = cmp.Or(known.Since, time.Now())
 	if b.departures == nil {
 		b.departures = map[uint64]Departure{}
 	}
 	if d.Stage != known.Stage && (exists || len(b.departures) < maxDepartures) {
-		b.departures[d.Server.Lease], b.view = d, nil
+		b.departures[d.Server.Lease] = d
+		b.view = nil
 	}
 	return d
 }
@@ -173,7 +175,8 @@ func (b *Board) View() *View {
 			delete(b.departures, id)
 			continue
 		case d.Stage == Held && now.Before(holdEnd):
-			v.Held, next = append(v.Held, d), holdEnd
+			v.Held = append(v.Held, d)
+			next = holdEnd
 		case d.Stage == Held:
 			d.Stage = Released
 			b.departures[id] = d
@@ -187,6 +190,7 @@ func (b *Board) View() *View {
 	slices.SortFunc(v.Held, func(a, b Departure) int {
 		return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Server.Lease, b.Server.Lease))
 	})
-	v.departures, b.view = maps.Clone(b.departures), v
+	v.departures = maps.Clone(b.departures)
+	b.view = v
 	return v
 }

@@ -116,7 +116,10 @@ func (e *Eraser) Serve(ctx context.Context) error {
 			break
 		}
 		if err != nil {
-			e.update(func(p *progress) { p.Working, p.Error = false, err.Error() })
+			e.update(func(p *progress) {
+				p.Working = false
+				p.Error = err.Error()
+			})
 			wait = retries.Next()
 			e.Logger.Warn("cannot erase unused token IDs from this replica's files; will retry", "error", err)
 			continue
@@ -211,13 +214,16 @@ func (e *Eraser) Confirm(ctx context.Context, request int64) []Confirmation {
 		answer := Confirmation{Replica: reply.Member, State: Behind}
 		switch p := reply.Value; {
 		case reply.Err != nil:
-			answer.State, answer.Error = Unreachable, reply.Err.Error()
+			answer.State = Unreachable
+			answer.Error = reply.Err.Error()
 		case p.Fulfilled >= request:
 			answer.State = Erased
 		case p.Error != "" && p.Working:
-			answer.State, answer.Error = Retrying, p.Error
+			answer.State = Retrying
+			answer.Error = p.Error
 		case p.Error != "":
-			answer.State, answer.Error = Failing, p.Error
+			answer.State = Failing
+			answer.Error = p.Error
 		case p.Working:
 			answer.State = Working
 		}

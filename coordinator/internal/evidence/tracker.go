@@ -93,9 +93,13 @@ func (t *Tracker) Reported(r Report) {
 			t.flushInterval = spacing
 		}
 	}
-	t.report, t.judged, t.reported = &r, false, true
-	t.silentSince, t.compared = nil, false
-	t.probedAt, t.probeOverdue = time.Time{}, false
+	t.report = &r
+	t.judged = false
+	t.reported = true
+	t.silentSince = nil
+	t.compared = false
+	t.probedAt = time.Time{}
+	t.probeOverdue = false
 	if t.mismatches == 1 {
 		t.mismatches = 0 // The report was late, or its loss now shows as a gap.
 	}
@@ -113,7 +117,9 @@ func (t *Tracker) Sampled(s Sample) {
 			t.setBack += by
 		}
 	}
-	t.sample, t.failedSamples, t.compared = &s, 0, false
+	t.sample = &s
+	t.failedSamples = 0
+	t.compared = false
 	switch {
 	case t.report != nil && t.report.Arrived.After(s.Requested):
 		t.silentSince = nil
@@ -129,7 +135,8 @@ func (t *Tracker) Sampled(s Sample) {
 // SampleFailed records that the server did not respond to GET /status. It has then probably lost reports too.
 func (t *Tracker) SampleFailed() {
 	t.failedSamples++
-	t.silentSince, t.compared = nil, false
+	t.silentSince = nil
+	t.compared = false
 }
 
 // Probed records that the server has executed a request that causes an event, such as a prefetch that found keys. The
@@ -158,7 +165,8 @@ func (t *Tracker) Compare(now time.Time, gap bool, indexedKeys int64) {
 	}
 	// If the counts agree again only because the server's has changed, even more events are missing.
 	explained := t.mismatches == 0 || t.reported || indexedKeys != t.indexedKeys
-	t.indexedKeys, t.reported = indexedKeys, false
+	t.indexedKeys = indexedKeys
+	t.reported = false
 	if t.surplus == 0 && explained {
 		t.mismatches = 0
 	} else {
@@ -170,7 +178,9 @@ func (t *Tracker) Compare(now time.Time, gap bool, indexedKeys int64) {
 func (t *Tracker) judgeReport() {
 	arrived := t.report.Arrived
 	earliest, latest, timed := t.sample.sendTime(*t.report)
-	t.judged, t.timed, t.delay = true, timed, 0
+	t.judged = true
+	t.timed = timed
+	t.delay = 0
 	switch {
 	case !timed:
 		t.advanceSynced(arrived.Add(-directory.ReportLag))

@@ -63,12 +63,15 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 		return 0
 	}
 
-	previous, length := &ledger{}, minRoundLength
+	previous := &ledger{}
+	length := minRoundLength
 	if p := l.current.Load(); p != nil {
-		previous, length = p.ledger, time.Since(p.at)
+		previous = p.ledger
+		length = time.Since(p.at)
 	}
 	next := previous.next()
-	next.Term, next.Coverage.Off = l.term, l.opts.Scrape == nil
+	next.Term = l.term
+	next.Coverage.Off = l.opts.Scrape == nil
 	chunkSize := cmp.Or(fleet.ChunkSize, tokens.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
 	c := newConverter(l.opts.Directory.Chunks(), chunkSize)
 	registered := make(map[string]bool, len(fleet.Servers))
@@ -107,7 +110,8 @@ func (l *leadership) startScrapes(ctx context.Context, servers []directory.Serve
 			continue
 		}
 		s := &scrape{done: make(chan struct{})}
-		t.running, started = s, append(started, s)
+		t.running = s
+		started = append(started, s)
 		l.scrapes.Go(func() {
 			l.runScrape(ctx, id, s)
 			close(s.done) // not after a panic, which leaves s incomplete
@@ -136,7 +140,9 @@ func (l *leadership) enter(next *ledger, t *target, c converter) (responseBytes 
 		if s.err == nil {
 			t.enterReading(next, s, c)
 		} else {
-			t.scraped, t.failures, t.err = false, t.failures+1, s.err
+			t.scraped = false
+			t.failures = t.failures + 1
+			t.err = s.err
 			l.watcher.putBack(t.id, s.stores) // The next reading will include their loads.
 		}
 	}

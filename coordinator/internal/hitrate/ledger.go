@@ -90,7 +90,8 @@ func (l *ledger) record(server string, r reading) {
 	recent := known && (r.followsScrape || l.Round-last.Round <= uint64(len(l.Recent)))
 	var uptime *time.Duration
 	if !known || !sameProcess {
-		increase, uptime = r.models, &r.uptime
+		increase = r.models
+		uptime = &r.uptime
 		recent = recent || r.uptime <= figures.Window
 	}
 	for model, tokens := range increase {
@@ -175,8 +176,11 @@ func (l *ledger) report(stale bool) *figures.Report {
 		var fleet figures.Tokens
 		fleet, recent = l.sum(figures.Window)
 		lastMinute, _ := l.sum(time.Minute)
-		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
-		report.FailingStores, report.Failures = l.FailingStores, l.Failures
+		report.Rates = fleet.Rates()
+		report.LastMinute = lastMinute.Rates()
+		report.Servers = l.Coverage
+		report.FailingStores = l.FailingStores
+		report.Failures = l.Failures
 		report.Overflowed = l.overflowed()
 		report.Activity = figures.Activity{Samples: l.Samples, Clock: l.Clock, At: time.Now()}
 	}

@@ -44,7 +44,8 @@ func (a *loadAccount) computed(s *stores, r *reading) (fresh, recomputed tally, 
 		}
 	}
 	if !a.oldCreditAt.IsZero() && s.firstSent.Sub(a.oldCreditAt) > maxLoadTime {
-		a.credit, a.oldCredit = a.credit-a.oldCredit, 0
+		a.credit = a.credit - a.oldCredit
+		a.oldCredit = 0
 	}
 	newLoads := r.loadedKeys - a.loads
 	available := a.credit + newLoads
@@ -61,10 +62,13 @@ func (a *loadAccount) computed(s *stores, r *reading) (fresh, recomputed tally, 
 
 	a.oldCredit -= min(available-a.credit, a.oldCredit)
 	if a.oldCredit == 0 {
-		a.oldCredit, a.oldCreditAt = a.credit, r.serverTime
+		a.oldCredit = a.credit
+		a.oldCreditAt = r.serverTime
 	}
 	known = a.settled && r.countsLoads
-	a.loads, a.readAt, a.settled = r.loadedKeys, r.serverTime, true
+	a.loads = r.loadedKeys
+	a.readAt = r.serverTime
+	a.settled = true
 	return fresh, recomputed, known
 }
 

@@ -113,7 +113,8 @@ func (p *readingParser) addLine(line []byte) error {
 	p.fromLMCache = p.fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
 	p.hasWrites = p.hasWrites || string(name) == writesMetric
 	var tokens figures.Tokens
-	field, counter := tokenField(&tokens, name), cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
+	field := tokenField(&tokens, name)
+	counter := cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
 	if string(name) == client.DroppedEventsMetric {
 		counter = &r.droppedEvents
 	}

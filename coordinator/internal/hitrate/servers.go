@@ -59,10 +59,12 @@ func (l *ledger) sampleServers(length time.Duration) {
 				sample.From = last.To
 			}
 			if sample.From == last.To && last.To-last.From < sampleLength.Milliseconds() {
-				samples, sample = slices.Clip(samples[:n-1]), last.Plus(sample)
+				samples = slices.Clip(samples[:n-1])
+				sample = last.Plus(sample)
 			}
 		}
 		all[server] = append(samples, sample)
 	}
-	l.Samples, l.increases = all, nil
+	l.Samples = all
+	l.increases = nil
 }

@@ -60,7 +60,8 @@ func (t tally) split(keys uint64) (part, rest tally) {
 	case keys == 0:
 		return tally{}, t
 	}
-	part.keys, rest.keys = keys, t.keys-keys
+	part.keys = keys
+	rest.keys = t.keys - keys
 	for kind, n := range t.firstGroup {
 		part.addFirstGroup(kind, n*float64(part.keys)/float64(t.keys))
 		rest.addFirstGroup(kind, n*float64(rest.keys)/float64(t.keys))
@@ -117,7 +118,8 @@ func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState)
 		s = &stores{}
 		w.byServer[b.Instance] = s
 	}
-	s.fromStart, s.canLoad = s.fromStart || isFirst, s.canLoad || usesL2
+	s.fromStart = s.fromStart || isFirst
+	s.canLoad = s.canLoad || usesL2
 	s.wroteL2 = s.wroteL2 || usesL2 && b.Type == directory.Store
 	if !isL1Store {
 		return
@@ -157,7 +159,8 @@ func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family,
 	isRoutable := func(holder string) bool {
 		if holder != lastHolder {
 			_, registered := w.directory.Server(holder)
-			lastHolder, routable = holder, registered && !w.directory.Draining(holder)
+			lastHolder = holder
+			routable = registered && !w.directory.Draining(holder)
 		}
 		return routable
 	}
@@ -209,8 +212,10 @@ func (w *storeWatcher) putBack(server string, s *stores) {
 	if later.fromStart && s.canLoad {
 		return // The loads of the previous process can no longer be scraped.
 	}
-	s.canLoad, s.fromStart = s.canLoad || later.canLoad, s.fromStart || later.fromStart
-	s.firstSent, s.lastSent = cmp.Or(s.firstSent, later.firstSent), cmp.Or(later.lastSent, s.lastSent)
+	s.canLoad = s.canLoad || later.canLoad
+	s.fromStart = s.fromStart || later.fromStart
+	s.firstSent = cmp.Or(s.firstSent, later.firstSent)
+	s.lastSent = cmp.Or(later.lastSent, s.lastSent)
 	s.wroteL2 = s.wroteL2 || later.wroteL2
 	s.fresh.add(later.fresh)
 	s.elsewhere.add(later.elsewhere)

@@ -62,7 +62,8 @@ func (l *leadership) runScrape(ctx context.Context, id string, s *scrape) {
 	s.began = time.Now()
 	parser := newReadingParser()
 	serverTime, err := l.opts.Scrape(ctx, server, parser.addLine)
-	s.ended, s.responseBytes = time.Now(), parser.bytes
+	s.ended = time.Now()
+	s.responseBytes = parser.bytes
 	s.err = err
 	if err == nil {
 		s.reading, s.err = parser.finish(serverTime)
@@ -78,7 +79,8 @@ func (t *target) takeScrape() *scrape {
 	}
 	select {
 	case <-s.done:
-		t.running, t.due = nil, s.ended.Add(t.pacer.Pause(s.ended.Sub(s.began), s.err))
+		t.running = nil
+		t.due = s.ended.Add(t.pacer.Pause(s.ended.Sub(s.began), s.err))
 		return s
 	default:
 		return nil
@@ -105,7 +107,9 @@ func (t *target) enterReading(l *ledger, s *scrape, c converter) {
 	case !s.stores.canLoad && !t.hasLoaded:
 		t.enterComputed(l, c.tokens(s.stores.fresh, s.stores.elsewhere))
 	}
-	t.scraped, t.took, t.failures = true, s.ended.Sub(s.began), 0
+	t.scraped = true
+	t.took = s.ended.Sub(s.began)
+	t.failures = 0
 }
 
 // enterComputed adds computed tokens to the ledger. Those that have piled up during a long outage stay out of the

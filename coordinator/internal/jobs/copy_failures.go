@@ -22,7 +22,8 @@ func (c *copier) handleFailure(l *load, err error) {
 	case probed && !prefetchable, errors.Is(err, errNotStaged):
 	case plan.Refuses(err, noLayoutMessage):
 		engine := entryOf(c.engines, t.engine(l.last.engineKind))
-		engine.missingAt, engine.servesOtherModel = c.Now(), t.status.HasEngine
+		engine.missingAt = c.Now()
+		engine.servesOtherModel = t.status.HasEngine
 	case errors.Is(err, errPrefetchTimeout):
 		c.handleTimeout(l)
 	case errors.Is(err, errFoundNothing) && !l.staging.fellShort && c.peersMayBeMissing(t):
@@ -38,7 +39,8 @@ func (c *copier) handleFailure(l *load, err error) {
 			c.giveUp(l.prefix, c.blame(l, err))
 			return
 		}
-		history.failedOn, history.failedInPass = t.ID, c.pass
+		history.failedOn = t.ID
+		history.failedInPass = c.pass
 	}
 	c.queue.prefixes = slices.Insert(c.queue.prefixes, 0, l.prefix)
 }

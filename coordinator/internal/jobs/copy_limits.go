@@ -50,7 +50,8 @@ func (l *rateLimiter) admitDue() {
 		}
 		l.waiting = slices.Delete(l.waiting, 0, 1)
 		if next.task.Running() {
-			l.lastAt, l.lastBytes = l.agenda.Now(), next.bytes
+			l.lastAt = l.agenda.Now()
+			l.lastBytes = next.bytes
 			next.granted.HandOver(struct{}{}) // The caller's own request must not overtake it.
 		}
 	}
@@ -137,6 +138,7 @@ func (s *requestSizer) succeeded(target uint64, bytes int64, took time.Duration)
 // failed halves the size after a request that took too long.
 func (s *requestSizer) failed(target uint64, bytes int64) {
 	if size := s.of(target); bytes > 0 {
-		size.bytes, size.hold = min(size.bytes, max(bytes/2, 1)), successesBeforeGrowth
+		size.bytes = min(size.bytes, max(bytes/2, 1))
+		size.hold = successesBeforeGrowth
 	}
 }

@@ -278,12 +278,14 @@ func (t *prefixTree) add(hash string) *prefixNode {
 			break
 		}
 		if parent := t.nodes[parentHash]; parent != nil {
-			last.parent, parent.firstChild = parent, cmp.Or(parent.firstChild, last)
+			last.parent = parent
+			parent.firstChild = cmp.Or(parent.firstChild, last)
 			rooted = parent.rooted
 			break
 		}
 		parent := t.newNode(parentHash)
-		last.parent, parent.firstChild = parent, last
+		last.parent = parent
+		parent.firstChild = last
 		last = parent
 	}
 	for node := first; node != last; node = node.parent {

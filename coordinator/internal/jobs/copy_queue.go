@@ -54,7 +54,8 @@ func (c *copier) runQueue(t *plan.Task) error {
 	if err := c.saveProgress(t); err != nil {
 		return err
 	}
-	q, began := &c.queue, c.Now()
+	q := &c.queue
+	began := c.Now()
 	monitor := c.background(c.monitorLoads)
 	c.dispatch()
 	for !q.isDone() {
@@ -103,11 +104,14 @@ func (c *copier) dispatch() {
 		case reason == "":
 			c.start(l)
 		case l.awaitsRoom && !c.isDrain: // Less valuable prefixes must not take the room.
-			q.prefixes, q.deferred, q.awaitsRoom = nil, true, true
+			q.prefixes = nil
+			q.deferred = true
+			q.awaitsRoom = true
 		case reason == reasonDeferred:
 			q.deferred = true
 		case reason == reasonNoRoom && !c.isDrain:
-			q.prefixes, q.full = nil, !q.deferred
+			q.prefixes = nil
+			q.full = !q.deferred
 		default:
 			c.giveUp(l.prefix, reason)
 		}

@@ -49,7 +49,8 @@ func (c *copier) postpone(l *load) {
 		if err := c.protectLastCopies(t, l.target); err != nil {
 			return err
 		}
-		q.prefixes, q.postponed = append(q.postponed, q.prefixes...), nil
+		q.prefixes = append(q.postponed, q.prefixes...)
+		q.postponed = nil
 		q.notify()
 		return nil
 	})
@@ -114,7 +115,8 @@ func (c *copier) discountAncestors(t *target, prefixes []*prefix, spare map[chun
 				t.history.ancestors[at] = true
 				sum := entryOf(t.contents.byAge, c.ageOnTarget(&held))
 				moved := min(held.Bytes(), sum.spare)
-				sum.spare, sum.last = sum.spare-moved, sum.last+moved
+				sum.spare = sum.spare - moved
+				sum.last = sum.last + moved
 			}
 		}
 	}

@@ -49,7 +49,8 @@ type occupied struct{ last, spare, drained int64 }
 
 // accumulate derives ages and upTo from byAge.
 func (o *occupancy) accumulate() {
-	o.ages, o.upTo = slices.Sorted(maps.Keys(o.byAge)), nil
+	o.ages = slices.Sorted(maps.Keys(o.byAge))
+	o.upTo = nil
 	var sum occupied // without drained, which is needed only by age
 	for _, age := range o.ages {
 		sum = occupied{last: addBytes(sum.last, o.byAge[age].last), spare: addBytes(sum.spare, o.byAge[age].spare)}
@@ -83,7 +84,8 @@ func (c *copier) surveyTargets() {
 	if c.isDrain {
 		c.scope.Servers = maps.Clone(c.scope.Servers)
 		for id, footprint := range table.FootprintsIn(c.scope) {
-			l1, trust := footprint[chunks.L1], c.scope.Servers[id]
+			l1 := footprint[chunks.L1]
+			trust := c.scope.Servers[id]
 			trust.Preference = int(100 * float64(l1.Only) / float64(max(l1.Used, 1)))
 			c.scope.Servers[id] = trust
 		}
@@ -91,7 +93,8 @@ func (c *copier) surveyTargets() {
 	var ids []string
 	byID := map[string]*target{}
 	for _, t := range c.targets {
-		ids, byID[t.ID] = append(ids, t.ID), t
+		ids = append(ids, t.ID)
+		byID[t.ID] = t
 		t.contents = occupancy{byAge: map[int64]*occupied{}}
 	}
 	for id, held := range table.EachCandidate(ids, chunks.PresentInL1, c.scope) {

@@ -63,12 +63,22 @@ type wantedChunk struct {
 }
 
 // reset forgets the chunk's copy, or the reason for skipping it.
-func (w *wantedChunk) reset() { w.state, w.copy, w.skipReason = chunkPending, nil, "" }
+func (w *wantedChunk) reset() {
+	w.state = chunkPending
+	w.copy = nil
+	w.skipReason = ""
+}
 
-func (w *wantedChunk) skip(reason string) { w.state, w.copy, w.skipReason = chunkSkipped, nil, reason }
+func (w *wantedChunk) skip(reason string) {
+	w.state = chunkSkipped
+	w.copy = nil
+	w.skipReason = reason
+}
 
 func (w *wantedChunk) observe(state chunkState, observed *observedCopy) {
-	w.state, w.copy, w.skipReason = state, observed, ""
+	w.state = state
+	w.copy = observed
+	w.skipReason = ""
 }
 
 // isSaved reports whether a drain can rely on a copy of the chunk.
@@ -145,7 +155,8 @@ func (c *copier) scan(candidates iter.Seq2[string, *chunks.Candidate], eligible 
 		order++
 		if w := c.byID[candidateID{family: candidate.Family, hash: candidate.Hash}]; w != nil {
 			c.update(w, candidate)
-			w.lastPass, w.scanOrder = c.pass, order
+			w.lastPass = c.pass
+			w.scanOrder = order
 			known = append(known, w)
 		} else if eligible(candidate) {
 			page.add(&wantedChunk{Candidate: *candidate, firstPass: firstPass, lastPass: c.pass, scanOrder: order})
@@ -174,9 +185,11 @@ func (c *copier) update(w *wantedChunk, scanned *chunks.Candidate) {
 	missingRanks := w.Ranks &^ scanned.Ranks
 	if missingRanks != 0 && w.seenAtRisk() && w.copy == nil && !c.heldAnywhere(w) {
 		c.evicted.add(w.Keys(), w.Bytes())
-		w.original, w.wasUnique = false, false
+		w.original = false
+		w.wasUnique = false
 	}
-	w.Candidate, w.durable = *scanned, false
+	w.Candidate = *scanned
+	w.durable = false
 	if w.seenAtRisk() {
 		w.Ranks |= missingRanks
 	}

@@ -159,13 +159,17 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]plan
 func (c *copier) updateHistory(t *target) {
 	h := entryOf(c.servers, t.Lease)
 	if h.firstSeen.IsZero() {
-		h.firstSeen, h.peersChangedAt, h.allocatedAt = c.Now(), c.Now(), c.Now()
+		h.firstSeen = c.Now()
+		h.peersChangedAt = c.Now()
+		h.allocatedAt = c.Now()
 	}
 	if t.status.Reachable && len(t.status.Peers) != h.peers {
-		h.peers, h.peersChangedAt = len(t.status.Peers), c.Now()
+		h.peers = len(t.status.Peers)
+		h.peersChangedAt = c.Now()
 	}
 	if t.status.AllocatedBytes > h.allocatedBytes {
-		h.allocatedBytes, h.allocatedAt = t.status.AllocatedBytes, c.Now()
+		h.allocatedBytes = t.status.AllocatedBytes
+		h.allocatedAt = c.Now()
 	}
 	t.history = h
 }
@@ -362,7 +366,9 @@ func (c *copier) chooseTarget(p *resolvedPrefix) (a assignment, reason string) {
 		case rejected != "":
 			roomComing = roomComing || rejected == reasonDeferred && displaces == displacesNothing && c.isAttaching(t)
 		case displaces != displacesNothing && c.willHaveRoom(t, bytes):
-			rejected, roomComing, a.awaitsRoom = reasonDeferred, true, true
+			rejected = reasonDeferred
+			roomComing = true
+			a.awaitsRoom = true
 		case displaces == displacesTooMuch:
 			rejected = reasonNoRoom
 		}
@@ -387,8 +393,11 @@ func (c *copier) chooseTarget(p *resolvedPrefix) (a assignment, reason string) {
 		}
 		if a.target == nil || score.compare(best) > 0 {
 			best = score
-			a.target, a.displaces = t, displaces
-			a.presentChunks, a.expectedChunks, a.transferBytes = has, expected, bytes
+			a.target = t
+			a.displaces = displaces
+			a.presentChunks = has
+			a.expectedChunks = expected
+			a.transferBytes = bytes
 		}
 	}
 	switch {

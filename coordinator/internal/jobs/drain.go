@@ -118,7 +118,8 @@ func newDrain(run *Run) *drain {
 		moveDeletes:   map[string]time.Time{},
 		previous:      run.job.CopyProgress,
 	}
-	d.copier.updateProgress, d.staging.originals = d.updateProgress, d
+	d.copier.updateProgress = d.updateProgress
+	d.staging.originals = d
 	for _, unsaved := range d.previous.Unsaved {
 		if unsaved.Reason == reasonEvicted {
 			d.evicted = totals{keys: unsaved.Keys, bytes: unsaved.Bytes}

@@ -32,7 +32,9 @@ func OpenAccount(dir *directory.Directory, server directory.ServerProcess, resta
 	if dir.KnowsLevel7() {
 		account := &progress.Account
 		account.Bytes = progress.TotalBytes()
-		account.Kept, account.Restart, account.StoredBytes = true, restart, 0
+		account.Kept = true
+		account.Restart = restart
+		account.StoredBytes = 0
 	}
 	return progress
 }
@@ -43,7 +45,8 @@ func OpenAccount(dir *directory.Directory, server directory.ServerProcess, resta
 func (d *drain) enterChunk(w *wantedChunk) {
 	predates := w.firstPass <= d.initialPasses || !d.progress.Account.Kept ||
 		d.source.mayHideChunks && d.streams.tracker(d.server.ID).WasDelayed()
-	w.entered, w.original = true, predates || d.source.mayHideChunks || d.lostTrust
+	w.entered = true
+	w.original = predates || d.source.mayHideChunks || d.lostTrust
 	w.wasUnique = predates && (w.copy == nil || d.wasAtRisk(&w.Candidate))
 }
 
@@ -89,7 +92,8 @@ func (d *drain) inheritDurableChunks() {
 		w := &wantedChunk{Candidate: *c, credit: creditPaid, entered: true, original: true, wasUnique: true}
 		w.durable = d.byID[w.id()] == nil && d.hasDurableCopy(w)
 		if w.durable {
-			d.byID[w.id()], d.departed = w, append(d.departed, w)
+			d.byID[w.id()] = w
+			d.departed = append(d.departed, w)
 		}
 	}
 }

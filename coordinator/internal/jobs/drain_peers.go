@@ -91,7 +91,8 @@ func (d *drain) assessPeer(id string, status plan.Status) *peer {
 	if previous := d.peers[id]; previous != nil {
 		p.cannotProbe = previous.cannotProbe
 	}
-	p.current, p.lags = d.isCurrent(p, stream), stream.Lags()
+	p.current = d.isCurrent(p, stream)
+	p.lags = stream.Lags()
 	if stream.TimelySince(d.freshAfter) {
 		p.delay = stream.Delay()
 	}

@@ -35,7 +35,8 @@ func (d *drain) planPass(sample fleetSample) passPlan {
 	})
 	d.setTargets(sample.peers, sample.statuses)
 	for _, t := range d.targets {
-		t.standing, t.delayed = d.peers[t.ID].standing, d.peers[t.ID].delayed
+		t.standing = d.peers[t.ID].standing
+		t.delayed = d.peers[t.ID].delayed
 		if t.history.firstSeen.Equal(d.Now()) {
 			t.history.busy = d.streams.tracker(t.ID).LastReport().After(sample.requested)
 		}
@@ -45,7 +46,8 @@ func (d *drain) planPass(sample fleetSample) passPlan {
 
 // assessFleet judges the drained server and its peers, and limits the scope of the pass to the copies that it trusts.
 func (d *drain) assessFleet(sample fleetSample) {
-	previousScope, scope := d.scope, d.currentScope()
+	previousScope := d.scope
+	scope := d.currentScope()
 	peers := map[string]*peer{}
 	for _, server := range sample.peers {
 		p := d.assessPeer(server.ID, sample.statuses[server.ID])
@@ -53,7 +55,8 @@ func (d *drain) assessFleet(sample fleetSample) {
 		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
 		scope.Servers[server.ID] = p.adjustTrust(scope.Servers[server.ID])
 	}
-	d.peers, d.scope = peers, scope
+	d.peers = peers
+	d.scope = scope
 	d.assessSource()
 	d.doubtPoolsOfDelayedServers()
 	d.lostTrust = trustsFewerStores(d.scope, previousScope) || d.sourceIsDelayed()
@@ -62,7 +65,8 @@ func (d *drain) assessFleet(sample fleetSample) {
 // candidates yields the server's chunks of any age that have no durable copy. The server's own L2 does not count while
 // its events are late, because it may have deleted the chunks.
 func (d *drain) candidates(scope chunks.Scope) iter.Seq2[string, *chunks.Candidate] {
-	own, isKept := []string{d.job.Server.ID}, keptByServer(d.Directory, &d.job)
+	own := []string{d.job.Server.ID}
+	isKept := keptByServer(d.Directory, &d.job)
 	delayed := d.sourceIsDelayed()
 	var meanKeyBytes int64
 	if status := &d.ownStatus; status.ResidentKeys > 0 {

@@ -150,7 +150,8 @@ func (c *copier) unstageAbandoned(t *plan.Task) {
 	var source directory.Server
 	for _, l := range c.queue.running {
 		if l.staging.isUsed {
-			staged, source = append(staged, c.releaseStaged(l)...), l.source
+			staged = append(staged, c.releaseStaged(l)...)
+			source = l.source
 		}
 	}
 	c.deleteStaged(t, source, staged, false)

@@ -35,11 +35,15 @@ type sourceIndex struct {
 // assessSource decides whether the index of the drained server is incomplete. A steady backlog is acceptable once it
 // has delivered everything from before the drain.
 func (d *drain) assessSource() {
-	id, status, source := d.server.ID, &d.ownStatus, &d.source
+	id := d.server.ID
+	status := &d.ownStatus
+	source := &d.source
 	stream := d.streams.judge(id)
-	state, covered := stream.State(), stream.Covers(d.startedAt)
+	state := stream.State()
+	covered := stream.Covers(d.startedAt)
 
-	wasBehind, wasCaughtUp := source.behind, source.caughtUp
+	wasBehind := source.behind
+	wasCaughtUp := source.caughtUp
 	// Without a minimum, equal key counts are enough, as long as the reports that follow are timely and have no gap.
 	wasIdle := source.idle && d.job.Copy.MinSavedPPM == 0 && stream.Timed() && !stream.WasDelayed()
 	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed())
@@ -87,7 +91,8 @@ func (d *drain) conclude() error {
 
 // verdict returns why the drain has failed, or nil.
 func (d *drain) verdict() error {
-	job, fraction := &d.job, d.progress.SavedFraction()
+	job := &d.job
+	fraction := d.progress.SavedFraction()
 	switch {
 	case d.progress.TotalBytes() > unsavedBytes(d.progress, reasonEvicted) && d.progress.SavedBytes == 0:
 		return errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved%s",

@@ -33,7 +33,8 @@ func (d *drain) currentScope() chunks.Scope {
 		*w = drainWindow{fixedAt: d.Now(), nowMinute: scope.NowMinute, minutes: scope.WindowMinutes, seconds: setting}
 	}
 	elapsed := max(scope.NowMinute-w.nowMinute, int64(d.Since(w.fixedAt)/time.Minute))
-	scope.NowMinute, scope.WindowMinutes = w.nowMinute+elapsed, w.minutes+elapsed
+	scope.NowMinute = w.nowMinute + elapsed
+	scope.WindowMinutes = w.minutes + elapsed
 	return scope
 }
 
@@ -49,7 +50,8 @@ func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found b
 		}
 	}
 	const none = math.MaxInt64
-	unique, doubtful := int64(none), int64(none)
+	unique := int64(none)
+	doubtful := int64(none)
 	sameWindow := d.job.Copy.WindowSeconds == d.previous.Account.WindowSeconds
 	for _, c := range d.candidates(scope) {
 		if c.IdleMinutes < unique && (c.Holder == "" || sameWindow && d.wasAtRisk(c)) &&

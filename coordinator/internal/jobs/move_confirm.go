@@ -81,7 +81,8 @@ func (m *move) confirm(t *plan.Task, epoch directory.StreamEpoch) error {
 	for {
 		if m.needsSample() && m.Since(sampledAt) >= moveSampleInterval {
 			status := m.streams.sampleOne(t, m.target)
-			m.temporaryCounts, sampledAt = m.temporaryCounts.add(&status), m.Now()
+			m.temporaryCounts = m.temporaryCounts.add(&status)
+			sampledAt = m.Now()
 		}
 		state, err := m.assess()
 		if err != nil || state == targetConfirmed {
@@ -116,10 +117,13 @@ func (m *move) startRepair(t *plan.Task) (*indexRepair, error) {
 func (m *move) observeCopies(epoch directory.StreamEpoch) {
 	observe := func(isNew bool) *observedCopy {
 		observed := observeCopy(m.target.ID, m.progress.BaselineTemporary, m.Now())
-		observed.evidence.Prefetched, observed.evidence.Epoch, observed.evidence.NewCopy = true, epoch, isNew
+		observed.evidence.Prefetched = true
+		observed.evidence.Epoch = epoch
+		observed.evidence.NewCopy = isNew
 		return observed
 	}
-	m.newCopy, m.inheritedCopy = observe(true), observe(false)
+	m.newCopy = observe(true)
+	m.inheritedCopy = observe(false)
 }
 
 // needsSample reports whether another status of the target could add to the evidence.

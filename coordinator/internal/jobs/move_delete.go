@@ -133,7 +133,8 @@ type deleteCounts struct {
 func (m *move) sendDelete(t *plan.Task, counts *deleteCounts) (locked int64, err error) {
 	decide := func() (plan.Deletion, error) {
 		keys, kept, err := m.deletableKeys()
-		counts.planned, counts.kept = max(counts.planned, int64(len(keys))), kept
+		counts.planned = max(counts.planned, int64(len(keys)))
+		counts.kept = kept
 		return plan.Deletion{Keys: keys, Tier: "l1", Force: new(false)}, err
 	}
 	for range m.requestAttempts(t) {

@@ -29,7 +29,8 @@ func (m *move) load(t *plan.Task) error {
 		end, added := m.nextPrefix(loaded)
 		began := m.Now()
 		result, err := m.prefetchPrefix(t, end)
-		took, bytes := m.Since(began), int64(added)*m.chunkBytes
+		took := m.Since(began)
+		bytes := int64(added) * m.chunkBytes
 
 		switch failure := plan.FailureOf(err); {
 		case failure != 0 && failure != plan.Refused && m.progress.Accepted:
@@ -42,7 +43,8 @@ func (m *move) load(t *plan.Task) error {
 			return nil
 		case result.FoundAll():
 			m.sizer.succeeded(m.target.Lease, bytes, took)
-			loaded, incomplete = end, 0
+			loaded = end
+			incomplete = 0
 			continue
 		case took >= slowFailure && bytes > m.chunkBytes: // The load has probably exceeded LMCache's deadline.
 			m.sizer.failed(m.target.Lease, bytes)

@@ -65,7 +65,8 @@ func (r *Run) prefetchWhile(t *plan.Task, server directory.Server, prompt plan.P
 // is stopped, the leader continues to poll in the background.
 func (r *Run) awaitPrefetch(t *plan.Task, server directory.Server, id string,
 	check func(*plan.Task) error) (plan.PrefetchResult, error) {
-	acceptedAt, ended := r.Now(), false
+	acceptedAt := r.Now()
+	ended := false
 	defer func() {
 		if !ended {
 			r.Launch(&plan.Abandon{ServerID: server.ID, ID: id})

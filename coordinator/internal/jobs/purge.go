@@ -153,7 +153,8 @@ func newPurger(r *Run) *purger {
 func (p *purger) prepare(t *plan.Task) error {
 	if p.spec.Model != "" {
 		p.initialWrites = p.readWrites(t)
-		p.began, p.lastDeleteAt = p.Now(), p.Now()
+		p.began = p.Now()
+		p.lastDeleteAt = p.Now()
 	}
 	if p.progress.Phase != purge.PhaseSurvey {
 		return p.readClocks(t)
@@ -172,7 +173,8 @@ func (p *purger) prepare(t *plan.Task) error {
 // gives up for lack of progress.
 func (p *purger) deleteAll(t *plan.Task) (deletedAll bool, err error) {
 	for err == nil {
-		left, pins := p.count(), p.Directory.CountPinsIn(p.spec.Filter)
+		left := p.count()
+		pins := p.Directory.CountPinsIn(p.spec.Filter)
 		if err := p.beginPass(t, left, pins); err != nil {
 			return false, err
 		}
@@ -194,9 +196,11 @@ func (p *purger) deleteAll(t *plan.Task) (deletedAll bool, err error) {
 
 // beginPass discards the evidence that another delete would outdate, and publishes what holds the purge up.
 func (p *purger) beginPass(t *plan.Task, left []chunks.Usage, pins int64) error {
-	p.progress.Phase, p.verification = purge.PhaseDelete, nil
+	p.progress.Phase = purge.PhaseDelete
+	p.verification = nil
 	if len(left) > 0 || pins > 0 {
-		p.progress.IndexWasComplete, p.doubts = false, nil
+		p.progress.IndexWasComplete = false
+		p.doubts = nil
 	}
 	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
 		return f.Reason == purge.StoredAgain // The storage may only be waiting for its turn.
@@ -213,13 +217,16 @@ func (p *purger) count() []chunks.Usage {
 	})
 	var keys, bytes int64
 	for _, usage := range left {
-		keys, bytes = keys+usage.Keys, bytes+usage.Bytes
+		keys = keys + usage.Keys
+		bytes = bytes + usage.Bytes
 	}
 	p.progress.DeletedKeys += max(p.progress.LeftKeys-keys, 0)
 	p.progress.DeletedBytes += max(p.progress.LeftBytes-bytes, 0)
-	p.progress.LeftKeys, p.progress.LeftBytes = keys, bytes
+	p.progress.LeftKeys = keys
+	p.progress.LeftBytes = bytes
 	if keys < p.fewestKeys {
-		p.fewestKeys, p.progressAt = keys, p.Now()
+		p.fewestKeys = keys
+		p.progressAt = p.Now()
 	}
 	return left
 }

@@ -97,12 +97,15 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 		}
 		s := p.storage(storageOf(q.holder))
 		if _, seen := earlier[s]; !seen {
-			earlier[s], s.overdue, s.presumedGone = s.overdue, map[chunks.Name]bool{}, map[chunks.Name]bool{}
+			earlier[s] = s.overdue
+			s.overdue = map[chunks.Name]bool{}
+			s.presumedGone = map[chunks.Name]bool{}
 		}
 	}
 	for _, q := range requests {
 		s := p.storage(storageOf(q.holder))
-		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
+		isL2 := q.holder.Tier == chunks.L2
+		reports := reporting[q.adapter()]
 		mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
 			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
 		isExplained := reports || isL2 && (p.explainsSilence(q) || p.overridesSilence(q, s))

@@ -87,7 +87,8 @@ func boundTenantKeys(before plan.L1Counters, resident int64, after plan.L1Counte
 		return 0, errQueueOverflowed
 	}
 	keys := after.Tenant.Written - before.Tenant.Removed
-	fewest, most := max(before.All.Written-after.All.Removed, 0), after.All.Written-before.All.Removed
+	fewest := max(before.All.Written-after.All.Removed, 0)
+	most := after.All.Written - before.All.Removed
 	if keys < 0 || resident < fewest || resident > most {
 		return 0, errCountersDiffer
 	}

@@ -97,18 +97,22 @@ func (p *purger) deletePage(t *plan.Task, left []chunks.Usage, pins int64) error
 // selectPage returns the requests of one pass.
 func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 	share := max(int64(cmp.Or(p.PageSize, purgePageKeys)/max(len(left), 1)), minPurgeShare)
-	wanted, skipped := map[chunks.Holder]int64{}, map[chunks.Holder]int64{} // by storage
+	wanted := map[chunks.Holder]int64{} // by storage
+	skipped := map[chunks.Holder]int64{}
 	for _, usage := range left {
 		s := p.storage(usage.Holder)
 		if !CanDeleteFrom(p.Directory, usage.Holder) {
-			s.obstacle, s.lastError = purge.ServerUnreachable, "no registered MP server has this storage"
+			s.obstacle = purge.ServerUnreachable
+			s.lastError = "no registered MP server has this storage"
 			continue
 		}
 		if s.skip >= usage.Keys || usage.Keys <= share {
 			s.skip = 0
 		}
-		wanted[usage.Holder], skipped[usage.Holder] = min(usage.Keys-s.skip, share), s.skip
-		s.obstacle, s.lastError = "", ""
+		wanted[usage.Holder] = min(usage.Keys-s.skip, share)
+		skipped[usage.Holder] = s.skip
+		s.obstacle = ""
+		s.lastError = ""
 	}
 	if len(wanted) == 0 {
 		return nil
@@ -207,7 +211,8 @@ func (p *purger) send(t *plan.Task, q *purgeRequest) error {
 	switch failure := plan.FailureOf(action.Err); {
 	case action.Err != nil:
 		p.failedAt[adapter] = p.Now()
-		s.obstacle, s.lastError = purge.ServerUnreachable, action.Err.Error()
+		s.obstacle = purge.ServerUnreachable
+		s.lastError = action.Err.Error()
 		if failure == plan.Refused || failure == plan.BadAnswer {
 			s.obstacle = purge.DeleteFailed
 		} else if plan.IsPaused(action.Err) {
@@ -218,7 +223,8 @@ func (p *purger) send(t *plan.Task, q *purgeRequest) error {
 		return p.deletedFromL1(t, q, s, action)
 	case action.Deleted < int64(len(q.keys)):
 		p.failedAt[adapter] = p.Now()
-		s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
+		s.obstacle = purge.DeleteFailed
+		s.lastError = "the server does not have this L2 adapter"
 	default:
 		return p.deletedFromL2(t, q, s)
 	}
@@ -234,9 +240,11 @@ func (p *purger) deletedFromL1(t *plan.Task, q *purgeRequest, s *purgedStorage, 
 			s.lockedSince = p.Now()
 		}
 	case response.Deleted > 0:
-		s.lockedSince, q.unreported = time.Time{}, q.keys
+		s.lockedSince = time.Time{}
+		q.unreported = q.keys
 	case len(s.overdue) > 0: // The server has none of the keys, and its delete events are overdue.
-		p.lostDeletes[q.server.ID], s.overdue = true, nil
+		p.lostDeletes[q.server.ID] = true
+		s.overdue = nil
 		return p.removeFromIndex(t, q.holder, q.keys)
 	default:
 		q.unreported = q.keys

@@ -33,7 +33,8 @@ func (p *purger) erase(t *plan.Task) (unerased []purge.Finding, err error) {
 // A retry is not progress, or a replica with a full disk would keep the purge waiting. It may succeed, though, so the
 // purge does not give up before the attempt has ended.
 func (p *purger) awaitReplicas(t *plan.Task, request int64) ([]purge.Finding, error) {
-	began, progressAt := p.Now(), p.Now()
+	began := p.Now()
+	progressAt := p.Now()
 	erased := map[string]bool{} // A replica that stops after its confirmation stays erased.
 	failed := map[string]bool{} // These have failed after the purge ran out of patience.
 	for {
@@ -47,7 +48,8 @@ func (p *purger) awaitReplicas(t *plan.Task, request int64) ([]purge.Finding, er
 			case erased[answer.Replica]:
 				continue
 			case answer.State == erasure.Erased:
-				erased[answer.Replica], progressAt = true, p.Now()
+				erased[answer.Replica] = true
+				progressAt = p.Now()
 				continue
 			case answer.State == erasure.Working && p.Since(began) < maxErasureTime:
 				progressAt = p.Now()

@@ -63,7 +63,8 @@ func (p *purger) deleteListed(t *plan.Task, i *inspection) error {
 		return err
 	}
 	for i.done && i.keys > 0 {
-		keys, bytes := i.keys, i.bytes
+		keys := i.keys
+		bytes := i.bytes
 		if err := p.list(t, i, true); err != nil || !i.done {
 			return err
 		}
@@ -79,8 +80,12 @@ func (p *purger) deleteListed(t *plan.Task, i *inspection) error {
 // list counts the matching objects in a store, and sends a delete for them if deletes is true. A failed listing is
 // recorded in the inspection, and is not an error.
 func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
-	i.done, i.err, i.keys, i.bytes = false, "", 0, 0
-	token, respondedAt := "", p.Now()
+	i.done = false
+	i.err = ""
+	i.keys = 0
+	i.bytes = 0
+	token := ""
+	respondedAt := p.Now()
 	for {
 		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
 		t.Do(page)
@@ -91,10 +96,13 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 				return err
 			}
 			if page.Next == "" {
-				i.done, i.at = true, p.Now()
+				i.done = true
+				i.at = p.Now()
 				return nil
 			}
-			token, respondedAt, pause = page.Next, p.Now(), listPageDelay
+			token = page.Next
+			respondedAt = p.Now()
+			pause = listPageDelay
 		case plan.Refuses(page.Err, "does not support listing"):
 			return nil
 		case p.Since(respondedAt) >= inspectionPatience:
@@ -112,7 +120,8 @@ func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, deletes 
 	for _, object := range page.Objects {
 		if p.spec.Matches(object.Space()) {
 			q.keys = append(q.keys, object.Key)
-			i.keys, i.bytes = i.keys+1, i.bytes+object.Size
+			i.keys = i.keys + 1
+			i.bytes = i.bytes + object.Size
 		}
 	}
 	if !deletes || len(q.keys) == 0 {

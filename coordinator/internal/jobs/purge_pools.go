@@ -29,7 +29,8 @@ func UnmanagedStorages(d *directory.Directory, storages []chunks.Usage) map[chun
 			list = append(list, directory.PoolOf(&usage.Holder))
 		}
 	}
-	obstacles, findings := pools.Unmanaged(d, list...), map[chunks.Holder]purge.Finding{}
+	obstacles := pools.Unmanaged(d, list...)
+	findings := map[chunks.Holder]purge.Finding{}
 	for _, usage := range storages {
 		if obstacle, found := obstacles[directory.PoolOf(&usage.Holder)]; found && usage.Tier == chunks.L2 {
 			findings[usage.Holder] = purge.Finding{

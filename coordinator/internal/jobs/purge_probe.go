@@ -17,7 +17,8 @@ func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, st
 		since = p.lastDeleteAt
 	}
 	silent := slices.DeleteFunc(slices.Clone(servers), func(s directory.Server) bool {
-		stream, status := p.streams.judge(s.ID), statuses[s.ID]
+		stream := p.streams.judge(s.ID)
+		status := statuses[s.ID]
 		_, isSilent := stream.Surplus()
 		return !isSilent || stream.Covers(since) || p.hasGap(s.ID) || status.ResidentKeys == 0 || status.BufferOnly
 	})
@@ -47,7 +48,8 @@ func (p *purger) mayLoadForProbe(server string) bool {
 // The first chunk of a prompt is best, because its prefetch transfers nothing. A server that reads its system prompts
 // from peers has none, and then needs a later chunk.
 func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prompt {
-	prompts, lacking := map[string][]plan.Prompt{}, map[string]bool{}
+	prompts := map[string][]plan.Prompt{}
+	lacking := map[string]bool{}
 	laterChunks := map[string]int{} // how many may still be tried
 	for _, server := range servers {
 		lacking[server.ID] = true
@@ -58,7 +60,8 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 	if len(lacking) == 0 {
 		return prompts
 	}
-	table, scope := p.Directory.Chunks(), withoutWindow(p.Directory.Scope(p.timestamp(), 0))
+	table := p.Directory.Chunks()
+	scope := withoutWindow(p.Directory.Scope(p.timestamp(), 0))
 	for id, c := range table.EachCandidate(slices.Sorted(maps.Keys(lacking)), chunks.PresentInL1, scope) {
 		if !lacking[id] || p.spec.Matches(c.Family.Space()) {
 			continue
@@ -95,7 +98,8 @@ func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Promp
 // promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
 // chunk. It returns nil unless the token IDs are known and LMCache can prefetch the model.
 func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
-	space, worldSize := c.Family.Space(), worldSizeOf(c.Family.Ranks)
+	space := c.Family.Space()
+	worldSize := worldSizeOf(c.Family.Ranks)
 	if !env.canPrefetch(space) {
 		return nil
 	}

@@ -44,7 +44,8 @@ func (p *purger) fallbackPrompts(servers []directory.Server, held map[string][]p
 	if len(searches) == 0 {
 		return nil
 	}
-	fallbacks, visited := map[string][]plan.Prompt{}, 0
+	fallbacks := map[string][]plan.Prompt{}
+	visited := 0
 	ids := slices.Sorted(maps.Keys(searches))
 	for id, c := range p.Directory.Chunks().EachCandidate(ids, chunks.MissingInL1, scope) {
 		if search := searches[id]; search != nil {
@@ -72,7 +73,8 @@ type fallbackSearch struct {
 
 // newFallbackSearches returns, by server ID, a search for each server that holds a model that can be prefetched.
 func (p *purger) newFallbackSearches(servers []string, scope chunks.Scope) map[string]*fallbackSearch {
-	searches, prefetchable := map[string]*fallbackSearch{}, map[string]bool{}
+	searches := map[string]*fallbackSearch{}
+	prefetchable := map[string]bool{}
 	for id, c := range p.Directory.Chunks().EachCandidate(servers, chunks.PresentInL1, scope) {
 		space := c.Family.Space()
 		if _, seen := prefetchable[space.Model]; !seen {

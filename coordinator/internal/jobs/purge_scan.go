@@ -84,14 +84,16 @@ func (p *purger) rescanIncompleteDisks(t *plan.Task) error {
 		return err
 	}
 	if len(scans) > 0 { // The scan can outlast the purge's patience, and may have found more keys.
-		p.progressAt, p.fewestKeys = p.Now(), math.MaxInt64
+		p.progressAt = p.Now()
+		p.fewestKeys = math.MaxInt64
 	}
 	return nil
 }
 
 // scanAfterDeletes completes the inspections of disks.
 func (p *purger) scanAfterDeletes(t *plan.Task, inspections []*inspection) error {
-	scans, began := p.openSearch(inspections), p.Now()
+	scans := p.openSearch(inspections)
+	began := p.Now()
 	err := p.await(t, func() bool {
 		// A sidecar repeats a failed scan by itself.
 		return p.collectScans(scans, sidecarWait, p.Since(began) >= inspectionPatience) || p.Since(began) >= maxScanTime
@@ -115,8 +117,12 @@ func (p *purger) collectScans(scans []*inspection, firstContact time.Duration, a
 			if !i.done {
 				i.at = p.Now()
 			}
-			i.done, i.err = result.Error == "", result.Error
-			i.keys, i.bytes, i.leftovers, i.leftover = result.Files, result.Bytes, result.Leftovers, result.Leftover
+			i.done = result.Error == ""
+			i.err = result.Error
+			i.keys = result.Files
+			i.bytes = result.Bytes
+			i.leftovers = result.Leftovers
+			i.leftover = result.Leftover
 			complete = complete && (i.done || acceptErrors)
 		case known:
 			i.err = "the agent has not finished its scan"

@@ -199,7 +199,8 @@ func (p *purger) coverage() coverage {
 	}
 	mounted := map[string][]string{} // the types of each server's pools
 	for _, pool := range p.knownPools() {
-		name, servers := pools.ID(pool), p.Directory.MountingServers(pool)
+		name := pools.ID(pool)
+		servers := p.Directory.MountingServers(pool)
 		var missed []string
 		var cause string
 		var leftovers *inspection
@@ -278,12 +279,14 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 func (p *purger) knownPools() (list []directory.Pool) {
 	known := map[directory.Pool]bool{}
 	for _, pool := range p.Directory.Pools() {
-		known[pool], list = true, append(list, pool)
+		known[pool] = true
+		list = append(list, pool)
 	}
 	for _, disk := range slices.Concat(p.Directory.Disks()) {
 		isAway := disk.Successor == "" && !p.Directory.IsActive(disk.Instance)
 		if isAway && !known[disk.Pool] && p.Directory.HasStorage(disk.Instance) {
-			known[disk.Pool], list = true, append(list, disk.Pool)
+			known[disk.Pool] = true
+			list = append(list, disk.Pool)
 		}
 	}
 	return list
@@ -299,7 +302,8 @@ func (p *purger) inventory() (list []purge.Inspection) {
 		}
 	}
 	if p.verification != nil {
-		d, names := p.Inspector.Directory(), map[directory.Pool]string{}
+		d := p.Inspector.Directory()
+		names := map[directory.Pool]string{}
 		for _, i := range p.verification.inspections {
 			if !i.done {
 				continue
@@ -307,7 +311,8 @@ func (p *purger) inventory() (list []purge.Inspection) {
 			if names[i.pool] == "" {
 				names[i.pool] = pools.Name(d, i.pool)
 			}
-			store, method := pools.Record(d, i.server.ID, i.pool), purge.ByListing
+			store := pools.Record(d, i.server.ID, i.pool)
+			method := purge.ByListing
 			if i.isDisk() {
 				method = purge.ByScan
 			}

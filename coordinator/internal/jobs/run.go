@@ -71,7 +71,9 @@ func NewFailure(env *Env, record Record) *Run {
 // main loads the job, calls work, and stores the result.
 func (r *Run) main(t *plan.Task, work func() error) {
 	job, running := r.record.Load()
-	r.job, r.saved, r.kind = job, job.JobStatus, kindOf(job.Kind)
+	r.job = job
+	r.saved = job.JobStatus
+	r.kind = kindOf(job.Kind)
 	if !running {
 		r.job.Result = r.result(errJobEnded)
 		return
@@ -103,9 +105,12 @@ func (r *Run) result(err error) directory.JobResult {
 	if err == nil {
 		return result
 	}
-	result.State, result.Cause, result.Message = registry.EventFailed, CauseIncomplete, err.Error()
+	result.State = registry.EventFailed
+	result.Cause = CauseIncomplete
+	result.Message = err.Error()
 	if failure, ok := errors.AsType[*Error](err); ok {
-		result.State, result.Cause = cmp.Or(failure.State, result.State), failure.Cause
+		result.State = cmp.Or(failure.State, result.State)
+		result.Cause = failure.Cause
 	}
 	return result
 }
@@ -184,7 +189,8 @@ func (r *Run) trySaveStatus(t *plan.Task) (directory.JobVerdict, error) {
 		return directory.JobApplied, nil
 	}
 	r.job.Sequence++
-	r.savedAt, r.saving = r.Now(), true
+	r.savedAt = r.Now()
+	r.saving = true
 	defer func() { r.saving = false }()
 
 	status := r.job.JobStatus

@@ -50,7 +50,8 @@ func (w *warmUp) run(t *plan.Task) error {
 // runWarmUp builds the planner from the stored job, and runs it.
 func runWarmUp(t *plan.Task, run *Run) error {
 	w := &warmUp{copier: newCopier(run)}
-	w.copier.updateProgress, w.order = w.updateProgress, byDemand
+	w.copier.updateProgress = w.updateProgress
+	w.order = byDemand
 	return w.supervise(t, w.run)
 }
 
@@ -120,7 +121,8 @@ func (w *warmUp) awaitGrowth(t *plan.Task) error {
 		if !growing || status.AllocatedBytes >= 2*initialBytes {
 			return nil
 		}
-		previousBytes, w.lastProgress = status.AllocatedBytes, w.Now()
+		previousBytes = status.AllocatedBytes
+		w.lastProgress = w.Now()
 	}
 }
 
@@ -139,10 +141,12 @@ func (w *warmUp) checkAlreadyWarm() error {
 // reorder corrects the server's LRU order. The loads have left the most used copies at its old end, and have pushed the
 // chunks that the server's engines stored toward eviction, although no other server has those.
 func (w *warmUp) reorder(t *plan.Task) error {
-	server, scope := w.server().Server, w.scope
+	server := w.server().Server
+	scope := w.scope
 	scope.Servers = maps.Clone(scope.Servers)
 	trust := scope.Servers[server.ID]
-	trust.L1, trust.Preference = true, -1 // Of several copies, this server's is the spare one.
+	trust.L1 = true
+	trust.Preference = -1 // Of several copies, this server's is the spare one.
 	scope.Servers[server.ID] = trust
 	_, err := w.touch(t, server, w.prefixesInL1(server.ID, scope, byRetention, nil), warmReorderBudget)
 	return err

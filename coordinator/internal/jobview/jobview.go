@@ -144,7 +144,8 @@ func Purge(j *directory.Job) purge.Report {
 // purgeSummary omits the inspections, which grow with the fleet.
 func purgeSummary(j *directory.Job) purge.Report {
 	report := purge.NewReport(j.Purge, &j.PurgeProgress)
-	report.FailureReason, report.Error = j.Result.Cause, Message(j)
+	report.FailureReason = j.Result.Cause
+	report.Error = Message(j)
 	return report
 }
 
@@ -193,7 +194,8 @@ func copyReport(j *directory.Job) Copy {
 func drainReport(j *directory.Job) Copy {
 	report := copyReport(j)
 	report.SavedFraction = new(j.CopyProgress.SavedFraction())
-	report.AtRisk, report.Restart = j.CopyProgress.Account.Bytes, j.CopyProgress.Account.Restart
+	report.AtRisk = j.CopyProgress.Account.Bytes
+	report.Restart = j.CopyProgress.Account.Restart
 	return report
 }
 

@@ -29,7 +29,8 @@ func (l *Loop) Done(now time.Time, err error) {
 	defer l.mu.Unlock()
 	if err != nil {
 		l.stats.Failed++
-		l.stats.LastFailed, l.stats.LastError = now, err.Error()
+		l.stats.LastFailed = now
+		l.stats.LastError = err.Error()
 		return
 	}
 	l.stats.OK++

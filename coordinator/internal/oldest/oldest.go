@@ -82,7 +82,8 @@ func (q *Query) Result() (candidates []Candidate, complete bool) {
 
 // truncate keeps the oldest Limit items, with the newest of them last. It is Hoare's quickselect.
 func (q *Query) truncate() {
-	items, k := q.items, q.Limit-1
+	items := q.items
+	k := q.Limit - 1
 	for low, high := 0, len(items)-1; low < high; {
 		// The rows of a table often form ascending runs, which defeat a pivot at a fixed position.
 		pivot := items[low+int((uint64(low+high)*0x9e3779b97f4a7c15>>32)%uint64(high-low+1))]
@@ -107,5 +108,6 @@ func (q *Query) truncate() {
 			break
 		}
 	}
-	q.items, q.truncated = items[:q.Limit], true
+	q.items = items[:q.Limit]
+	q.truncated = true
 }

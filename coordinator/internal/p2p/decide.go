@@ -65,7 +65,8 @@ func (r *Roster) Decide(now time.Time) (withdrawn, signaled Set) {
 	}
 	leftovers := r.currentLeftovers(now)
 
-	withdrawn, signaled = Set{}, Set{}
+	withdrawn = Set{}
+	signaled = Set{}
 	maps.Copy(withdrawn, r.waiting)
 	var died []*member
 	for registrationID, m := range r.members {
@@ -103,7 +104,9 @@ func (r *Roster) settle(m *member, now time.Time) {
 		until := r.nextPoll(m.URL, now).Add(r.settleTime())
 		r.leftovers = append(r.leftovers, leftover{Server: m.Server, until: until})
 	}
-	m.state, m.stray, m.inheritsStray = connected, false, false
+	m.state = connected
+	m.stray = false
+	m.inheritsStray = false
 }
 
 // currentLeftovers removes the leftovers that all peers have dropped, and returns the others by URL.
@@ -122,7 +125,8 @@ func (r *Roster) setWithdrawn(m *member, withdraw bool, now time.Time) (changed 
 	if withdraw == m.state.isWithdrawn() {
 		return false
 	}
-	m.state, m.settledAt = connecting, r.nextPoll(m.URL, now).Add(r.settleTime())
+	m.state = connecting
+	m.settledAt = r.nextPoll(m.URL, now).Add(r.settleTime())
 	if withdraw {
 		m.state = dropping
 	}
@@ -155,5 +159,6 @@ func (r *Roster) expectStall(url string, now time.Time) {
 	if now.Before(r.stalledUntil) && url != r.stalledBy {
 		url = ""
 	}
-	r.stalledUntil, r.stalledBy = now.Add(removalTimeout), url
+	r.stalledUntil = now.Add(removalTimeout)
+	r.stalledBy = url
 }

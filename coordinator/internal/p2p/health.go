@@ -82,7 +82,8 @@ func (h *health) startProbe(now time.Time) bool {
 }
 
 func (h *health) finishProbe(result ProbeResult, now time.Time) {
-	h.probing, h.nextProbe = false, now.Add(probePause)
+	h.probing = false
+	h.nextProbe = now.Add(probePause)
 	missedTwo := h.age > 2*h.interval()+ageResolution
 	switch {
 	case result == Responds:

@@ -86,7 +86,8 @@ type member struct {
 // if there is no leader. Observe returns the registrations to probe. Pass the result for each to RecordProbe.
 func (r *Roster) Observe(servers []Server, ages map[uint64]time.Duration, now time.Time) (probe []uint64) {
 	ended := r.members
-	r.members, r.waiting = make(map[uint64]*member, len(servers)), Set{}
+	r.members = make(map[uint64]*member, len(servers))
+	r.waiting = Set{}
 	r.pollInterval = defaultInterval
 	var joined []*member
 	for _, server := range servers {
@@ -120,7 +121,8 @@ func (m *member) isIdentified() bool { return m.RegistrationID == m.identifiedAs
 // memberFor returns the member that a registration belongs to, or nil if it has to wait. A member that continues is
 // removed from ended.
 func (r *Roster) memberFor(s Server, ended map[uint64]*member, now time.Time) (m *member, isNew bool) {
-	m, relation := r.latest[s.ID], newProcess
+	m = r.latest[s.ID]
+	relation := newProcess
 	if m != nil {
 		relation = m.succeededBy(s, now)
 	}
@@ -146,7 +148,8 @@ func (r *Roster) memberFor(s Server, ended map[uint64]*member, now time.Time) (m
 // retire records what the members that have ended leave behind.
 func (r *Roster) retire(ended map[uint64]*member, now time.Time) {
 	if r.latest == nil {
-		r.latest, r.strays = map[string]*member{}, map[string]time.Time{}
+		r.latest = map[string]*member{}
+		r.strays = map[string]time.Time{}
 	}
 	for _, m := range ended {
 		m.departedAt = now
@@ -177,17 +180,20 @@ func (r *Roster) admit(joined []*member, now time.Time) {
 		if now.Sub(m.RegisteredAt) > r.absenceTime() {
 			// This replica is catching up with its log. The peers have learned of the server from the others.
 			r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return l.URL == m.URL })
-			m.state, m.inheritsStray = connected, false
+			m.state = connected
+			m.inheritsStray = false
 			continue
 		}
 		m.stray = true // until it has been offered for long enough
-		m.state, m.settledAt = connecting, now.Add(r.settleTime())
+		m.state = connecting
+		m.settledAt = now.Add(r.settleTime())
 		switch {
 		case old == nil && m.Again && !m.Unverified: // This replica has started since the previous registration.
 			r.leftovers = append(r.leftovers, leftover{Server: m.Server, until: m.RegisteredAt.Add(r.settleTime())})
 		case old != nil && old.departedAt.Equal(now) && old.state == dropping && !old.Departing:
 			// The signal continues. That of a departure starts again, because some peer has evidently missed it.
-			m.state, m.settledAt = dropping, old.settledAt
+			m.state = dropping
+			m.settledAt = old.settledAt
 		}
 	}
 }
@@ -212,6 +218,7 @@ func (r *Roster) RecordHeartbeat(registrationID uint64, now time.Time) {
 // need not wait for them.
 func (r *Roster) RecordDropped(registrationID uint64) {
 	if m := r.members[registrationID]; m != nil && m.isIdentified() {
-		m.state, m.Departing = dropped, true
+		m.state = dropped
+		m.Departing = true
 	}
 }

@@ -58,10 +58,15 @@ func (m *member) succeededBy(s Server, now time.Time) succession {
 // identify records that a registration belongs to the member's process.
 func (m *member) identify(s Server) {
 	if s.RegistrationID != m.identifiedAs {
-		m.age, m.dead, m.probing = 0, false, false
+		m.age = 0
+		m.dead = false
+		m.probing = false
 	}
-	m.Server, m.identifiedAs = s, s.RegistrationID
-	m.restored, m.undecidedSince, m.departedAt = s.Unverified, time.Time{}, time.Time{}
+	m.Server = s
+	m.identifiedAs = s.RegistrationID
+	m.restored = s.Unverified
+	m.undecidedSince = time.Time{}
+	m.departedAt = time.Time{}
 	if s.Incarnation != UnknownIncarnation {
 		m.incarnation = s.Incarnation
 	}

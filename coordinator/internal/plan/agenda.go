@@ -45,7 +45,8 @@ func (a *Agenda) Step(now time.Time, o Observation) []Action {
 			registered.waiter.resume()
 		}
 	case Barrier:
-		o.Delete.Deletion, o.Delete.Veto = Deletion{}, nil
+		o.Delete.Deletion = Deletion{}
+		o.Delete.Veto = nil
 		if decide := a.running[o.Delete].barrier; decide != nil {
 			o.Delete.Deletion, o.Delete.Veto = decide()
 		}

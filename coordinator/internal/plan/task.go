@@ -130,8 +130,12 @@ func (t *Task) resume() { t.switchTo(func() { t.next() }) }
 // switchTo makes t the current task while enter runs its coroutine.
 func (t *Task) switchTo(enter func()) {
 	caller := t.agenda.current
-	t.agenda.current, t.entered = t, true
-	defer func() { t.agenda.current, t.entered = caller, false }()
+	t.agenda.current = t
+	t.entered = true
+	defer func() {
+		t.agenda.current = caller
+		t.entered = false
+	}()
 	enter()
 }
 

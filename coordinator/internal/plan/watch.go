@@ -97,7 +97,8 @@ func (c *Collector) Take() (events Events, found bool) {
 	if len(c.deleted)+len(c.repaired)+len(c.reported) == 0 && c.events.Stream == nil {
 		return Events{}, false
 	}
-	events, c.events = c.events, Events{}
+	events = c.events
+	c.events = Events{}
 	events.Watch = c.watch
 	clear(c.deleted)
 	clear(c.repaired)

@@ -164,7 +164,10 @@ func (cw *checkpointWriter) add(id nodeID, n *node) {
 	}
 	s := cw.store
 	e := entry{localOnly: n.localOnly}
-	e.Hash, e.Offset, e.Width, e.ParentKnown = s.index.borrowHash(id), n.offset, int(n.width), n.parentKnown()
+	e.Hash = s.index.borrowHash(id)
+	e.Offset = n.offset
+	e.Width = int(n.width)
+	e.ParentKnown = n.parentKnown()
 	if n.parent != 0 {
 		e.Parent = s.index.borrowHash(n.parent)
 	}
@@ -188,7 +191,9 @@ func (cw *checkpointWriter) endFrame() {
 	if len(cw.entries) > 0 {
 		cw.frames = appendFrame(cw.frames, cw.entries)
 		cw.contentSize += int64(1 + sizeWithLength(cw.recordBytes))
-		cw.entries, cw.recordBytes, cw.previous = cw.entries[:0], 0, 0
+		cw.entries = cw.entries[:0]
+		cw.recordBytes = 0
+		cw.previous = 0
 	}
 }
 
@@ -266,7 +271,8 @@ func (s *Store) loadEntry(e *entry) {
 	}
 	likelyParent := cmp.Or(n.parent, s.lastChanged)
 	s.setTokens(id, n, &e.Chunk, at)
-	n.localOnly, n.lastUsedCycle = e.localOnly, s.currentCycle
+	n.localOnly = e.localOnly
+	n.lastUsedCycle = s.currentCycle
 	s.linkOrOrphan(id, n, &e.Chunk, likelyParent)
 }
 

@@ -98,7 +98,8 @@ func (r *contentReader) replaceDamaged(c *exportedChunk) {
 	c.Packed, _, _ = r.store.AppendPacked(nil, c.Hash)
 	if len(c.Packed) != int(c.ref.size) ||
 		!c.ref.matchesChecksum(c.Packed) {
-		c.Packed, c.Width = make([]byte, c.ref.size), 0
+		c.Packed = make([]byte, c.ref.size)
+		c.Width = 0
 	}
 	r.block = appendRecord(r.block, &c.Chunk)
 }

@@ -87,10 +87,13 @@ func readEntries(frame []byte, pinned slotSet, use func(*entry)) error {
 	r := codec.Reader{Data: frame}
 	var e entry
 	for r.Left() > 0 {
-		flags, previous := r.Byte(), e.Hash
+		flags := r.Byte()
+		previous := e.Hash
 		e = entry{localOnly: flags&flagLocalOnly != 0}
-		e.Width, e.ParentKnown = int(flags&widthMask), flags&flagParentKnown != 0
-		e.Hash, e.Parent = r.RawString("hash", math.MaxUint8), previous
+		e.Width = int(flags & widthMask)
+		e.ParentKnown = flags&flagParentKnown != 0
+		e.Hash = r.RawString("hash", math.MaxUint8)
+		e.Parent = previous
 		if flags&flagParentIsPrevious == 0 {
 			e.Parent = r.RawString("parent", math.MaxUint8)
 		}

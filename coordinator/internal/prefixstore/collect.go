@@ -80,7 +80,8 @@ func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
 		}
 		s.mu.Lock()
 		if _, n := s.index.findNear(hash, &cursor); n != nil {
-			n.lastUsedCycle, n.omittedFromReport = s.currentCycle, false
+			n.lastUsedCycle = s.currentCycle
+			n.omittedFromReport = false
 		}
 		s.mu.Unlock()
 	}
@@ -166,7 +167,8 @@ func (s *Store) compact(ctx context.Context) {
 			s.mu.RUnlock()
 			continue
 		}
-		ref, hash := s.refOf(n), s.index.hash(m.id)
+		ref := s.refOf(n)
+		hash := s.index.hash(m.id)
 		s.mu.RUnlock()
 		var ok bool
 		if packed, ok = ref.read(packed[:0]); !ok {

@@ -183,7 +183,8 @@ func (s *Store) Wipe(ctx context.Context) error {
 		return err
 	}
 	buffers := make([]byte, 2*segmentSize)
-	for slot, done := 0, false; !done; slot++ {
+	done := false
+	for slot := 0; !done; slot++ {
 		var err error
 		if done, err = s.wipeSlot(slot, buffers[:segmentSize], buffers[segmentSize:]); err != nil {
 			return fmt.Errorf("erase token IDs from the prefix store: %w", err)

@@ -84,7 +84,8 @@ func slotOffset(slot int) int64 { return int64(slot) * segmentSize }
 
 // owe raises owedSlots to at least slots, and restarts owedPeriod.
 func (f *tokenFile) owe(slots int) {
-	f.owedSlots, f.owedUntil = max(f.owedSlots, slots), time.Now().Add(owedPeriod)
+	f.owedSlots = max(f.owedSlots, slots)
+	f.owedUntil = time.Now().Add(owedPeriod)
 }
 
 func (s *Store) lockFile()   { s.fileSemaphore <- struct{}{} }
@@ -167,10 +168,12 @@ func (s *Store) Close() error {
 func (s *Store) writeSegments() {
 	defer close(s.writerDone)
 	for {
-		wake, retry := s.writeNeeded, (<-chan time.Time)(nil)
+		wake := s.writeNeeded
+		var retry <-chan time.Time
 		wrote, err := s.writeNext()
 		if err != nil {
-			wake, retry = nil, time.After(writeRetryDelay)
+			wake = nil
+			retry = time.After(writeRetryDelay)
 		} else if wrote {
 			signal(s.writeNeeded)
 		}
@@ -203,17 +206,21 @@ func (s *Store) writeNext() (wrote bool, err error) {
 		f.owedSlots = 0
 	}
 	if len(s.backlog) == 0 {
-		s.writeErr, s.longestExpiredWait = nil, 0
+		s.writeErr = nil
+		s.longestExpiredWait = 0
 		s.mu.Unlock()
 		_ = s.shrinkFile() // A file that is too large does no harm.
 		return false, nil
 	}
-	next, target := s.backlog[0], 0
+	next := s.backlog[0]
+	target := 0
 	for target < len(f.slots) && !s.isFree(target) {
 		target++
 	}
+	data := next.data
+	grows := target == len(f.slots)
 	// A snapshot from the leader and the log before it each need about as much space as the live token IDs.
-	data, grows, reserve := next.data, target == len(f.slots), 2*s.liveBytes+diskReserve
+	reserve := 2*s.liveBytes + diskReserve
 	if target < f.owedSlots {
 		reserve = owedReserve
 	}
@@ -284,7 +291,8 @@ func (s *Store) markWritten(written *segment, slot int) {
 	if len(s.backlog) == 0 || s.backlog[0] != written {
 		return
 	}
-	written.slot, s.file.slots[slot].segment = slot, written
+	written.slot = slot
+	s.file.slots[slot].segment = written
 	s.backlog = slices.Delete(s.backlog, 0, 1)
 	if len(s.backlog) <= s.backlogLimit()/2 {
 		s.longestExpiredWait = 0
@@ -326,7 +334,8 @@ func (s *Store) syncFile() error {
 	s.syncMu.Lock()
 	defer s.syncMu.Unlock()
 	s.mu.RLock()
-	handle, err := s.file.handle, s.file.syncErr
+	handle := s.file.handle
+	err := s.file.syncErr
 	s.mu.RUnlock()
 	if handle == nil || err != nil {
 		return err

@@ -72,7 +72,9 @@ func (f *fragments) generationOf(n *node) *fragmentGeneration {
 // totals returns the estimated memory in bytes, and the numbers of stored and stale chunks, summed over f.generations.
 func (f *fragments) totals() (size int64, chunks, stale int) {
 	for _, g := range f.generations {
-		size, chunks, stale = size+g.bytes, chunks+g.chunks, stale+g.stale
+		size = size + g.bytes
+		chunks = chunks + g.chunks
+		stale = stale + g.stale
 	}
 	return size, chunks, stale
 }
@@ -114,7 +116,8 @@ func (s *Store) IndexFragments(chunkSize int) {
 		s.mu.Unlock()
 		return
 	}
-	f.enabled, f.chunkSize = true, chunkSize
+	f.enabled = true
+	f.chunkSize = chunkSize
 	f.reset()
 	inBackground := s.opts.Path != "" && s.liveBytes > maxInlineRebuildBytes
 	f.rebuildPending = inBackground
@@ -136,7 +139,9 @@ func (s *Store) indexFragment(id nodeID, n *node, packed []byte) {
 	if !s.wantsFragment(n) || len(packed) != int(n.size) {
 		return
 	}
-	f, cost, limit := &s.fragments, fragmentCost(n), s.fragmentLimit()
+	f := &s.fragments
+	cost := fragmentCost(n)
+	limit := s.fragmentLimit()
 	for size, _, _ := f.totals(); size+cost > limit; size, _, _ = f.totals() {
 		f.generations = slices.Delete(f.generations, 0, 1)
 		f.replaced = nil
@@ -150,7 +155,9 @@ func (s *Store) indexFragment(id nodeID, n *node, packed []byte) {
 
 // indexOlderFragment adds a chunk to the oldest generation. It reports false if the index is full. The caller holds mu.
 func (s *Store) indexOlderFragment(id nodeID, n *node, packed []byte) bool {
-	f, cost, limit := &s.fragments, fragmentCost(n), s.fragmentLimit()
+	f := &s.fragments
+	cost := fragmentCost(n)
+	limit := s.fragmentLimit()
 	if size, _, _ := f.totals(); size+cost > limit {
 		return false
 	}
@@ -265,12 +272,14 @@ type fragmentCandidate struct {
 // newestFragments returns the newest chunks that fit into the index, newest first. The age of a chunk counts from when
 // its parent became known, so orphans come last.
 func (s *Store) newestFragments() (candidates []fragmentCandidate) {
-	limit, size := s.fragmentLimit(), int64(0)
+	limit := s.fragmentLimit()
+	var size int64
 	trim := func() {
 		slices.SortFunc(candidates, func(a, b fragmentCandidate) int {
 			return cmp.Or(cmp.Compare(b.linkedAt, a.linkedAt), cmp.Compare(b.id, a.id))
 		})
-		candidates, size = candidates[:countWithin(candidates, limit)], limit
+		candidates = candidates[:countWithin(candidates, limit)]
+		size = limit
 	}
 	s.scan(s.mu.RLocker(), func(id nodeID, n *node) {
 		if s.wantsFragment(n) {
@@ -316,7 +325,9 @@ func (s *Store) FragmentSize() (chunks, distinct, slots int) {
 	defer s.mu.RUnlock()
 	for _, g := range s.fragments.generations {
 		sequences, tableSlots := g.index.Size()
-		chunks, distinct, slots = chunks+g.chunks, distinct+min(sequences, g.chunks), slots+tableSlots
+		chunks = chunks + g.chunks
+		distinct = distinct + min(sequences, g.chunks)
+		slots = slots + tableSlots
 	}
 	return chunks, distinct, slots
 }

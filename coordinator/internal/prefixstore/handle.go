@@ -57,7 +57,8 @@ func (w *Watcher) Acquire(hash []byte) (f Found) {
 	f.Retain()
 	f.Resolved = n.hasTokens() && n.parentKnown()
 	if f.Resolved {
-		f.NumTokens, f.ParentID = n.numTokens(), n.parent
+		f.NumTokens = n.numTokens()
+		f.ParentID = n.parent
 	}
 	if f.ParentID != 0 {
 		f.Parent = string(s.index.borrowHash(n.parent))
@@ -99,5 +100,8 @@ func (s *Store) forget(id nodeID, n *node) {
 		s.index.remove(id)
 		return
 	}
-	n.offset, n.parent, n.linkedAt, n.numChildren = -1, 0, 0, 0
+	n.offset = -1
+	n.parent = 0
+	n.linkedAt = 0
+	n.numChildren = 0
 }

@@ -100,7 +100,8 @@ func (s *Store) Offer(p Prompt) {
 	if len(p.Tokens) == 0 || l.offerBytes.Load()+p.bytes() > maxOfferBytes/2 {
 		return
 	}
-	p.Tokens, p.Hashes = slices.Clone(p.Tokens), slices.Clone(p.Hashes)
+	p.Tokens = slices.Clone(p.Tokens)
+	p.Hashes = slices.Clone(p.Hashes)
 	l.offerBytes.Add(p.bytes())
 	select {
 	case l.offers <- &offer{Prompt: p}:
@@ -174,7 +175,8 @@ func (s *Store) learnLoop(ctx context.Context) {
 		case o = <-s.learner.offers:
 			s.learner.offerBytes.Add(-o.bytes())
 		case <-timer.C:
-			o, rechecksDone = waiting.pop(queue), queue+1
+			o = waiting.pop(queue)
+			rechecksDone = queue + 1
 		}
 		began := time.Now()
 		if s.learn(o) {
@@ -184,7 +186,8 @@ func (s *Store) learnLoop(ctx context.Context) {
 		worked += time.Since(began)
 		if worked >= time.Millisecond {
 			backoff.Sleep(ctx, (learnDutyCycle-1)*worked+extraPause)
-			worked, extraPause = 0, fruitlessPause
+			worked = 0
+			extraPause = fruitlessPause
 		}
 	}
 }
@@ -216,7 +219,8 @@ func (s *Store) learn(o *offer) (learned bool) {
 		o.parent = o.hash(i)
 	}
 	o.Hashes = slices.Clone(o.Hashes[end*len(o.parent):])
-	o.Tokens, o.parent = slices.Clone(o.Tokens[end*o.ChunkSize:]), slices.Clone(o.parent)
+	o.Tokens = slices.Clone(o.Tokens[end*o.ChunkSize:])
+	o.parent = slices.Clone(o.parent)
 	return learned
 }
 

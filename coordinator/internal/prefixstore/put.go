@@ -148,7 +148,8 @@ func (s *Store) dropTokens(id nodeID, n *node) {
 	}
 	s.releaseTokens(n.location)
 	s.unindexFragment(n)
-	n.location, n.width = location{}, 0
+	n.location = location{}
+	n.width = 0
 	s.numChunks--
 	delete(s.orphans, id)
 }
@@ -192,7 +193,8 @@ func (s *Store) unlink(n *node) {
 		parent.numChildren--
 		parent.lastUsedCycle = s.currentCycle
 	}
-	n.parent, n.linkedAt = 0, 0
+	n.parent = 0
+	n.linkedAt = 0
 }
 
 // isAncestor reports whether ancestor is the node id or one of that node's ancestors. The caller holds Store.mu.

@@ -102,7 +102,8 @@ func (r *reader) read(dst []byte, ref *tokenRef) ([]byte, bool) {
 	if ref.memory != nil || ref.size > readAheadBytes/2 {
 		return ref.read(dst)
 	}
-	sequential, start := ref.fileOffset == r.end, ref.fileOffset-r.aheadOffset
+	sequential := ref.fileOffset == r.end
+	start := ref.fileOffset - r.aheadOffset
 	r.end = ref.fileOffset + int64(ref.size)
 	if start < 0 || start+int64(ref.size) > int64(len(r.ahead)) {
 		if !sequential {
@@ -110,7 +111,8 @@ func (r *reader) read(dst []byte, ref *tokenRef) ([]byte, bool) {
 		}
 		r.ahead = slices.Grow(r.ahead[:0], readAheadBytes)[:readAheadBytes]
 		_, _ = ref.file.ReadAt(r.ahead, ref.fileOffset) // The checksum detects a failure.
-		r.aheadOffset, start = ref.fileOffset, 0
+		r.aheadOffset = ref.fileOffset
+		start = 0
 	}
 	if packed := r.ahead[start : start+int64(ref.size)]; ref.matchesChecksum(packed) {
 		return append(dst, packed...), true

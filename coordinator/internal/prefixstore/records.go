@@ -89,12 +89,14 @@ func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
 // Export yields all chunks for a self-contained snapshot, in blocks of records. A block is valid until the next one.
 func (s *Store) Export() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		e, proceed := exporter{store: s}, true
+		e := exporter{store: s}
+		proceed := true
 		refetch := func(c *exportedChunk) { e.block = s.appendStored(e.block, c.Hash, new([]byte)) }
 		s.scan(s.mu.RLocker(), e.add, func() bool {
 			e.flush(refetch)
 			if len(e.block) >= recordBlockBytes {
-				proceed, e.block = yield(e.block), e.block[:0]
+				proceed = yield(e.block)
+				e.block = e.block[:0]
 			}
 			return proceed
 		})
@@ -150,7 +152,8 @@ func (e *exporter) flush(unreadable func(*exportedChunk)) {
 	slices.SortFunc(e.batch, func(a, b exportedChunk) int { return a.ref.compare(b.ref.location) })
 	for rest := e.batch; len(rest) > 0; {
 		first := &rest[0].ref
-		n, size := 1, first.size
+		n := 1
+		size := first.size
 		for n < len(rest) && rest[n].ref.segment == first.segment && rest[n].ref.position == first.position+size {
 			size += rest[n].ref.size
 			n++
@@ -165,7 +168,8 @@ func (e *exporter) flush(unreadable func(*exportedChunk)) {
 		}
 		for i := range rest[:n] {
 			c := &rest[i]
-			c.Packed, data = data[:c.ref.size], data[c.ref.size:]
+			c.Packed = data[:c.ref.size]
+			data = data[c.ref.size:]
 			if c.ref.matchesChecksum(c.Packed) {
 				e.block = appendRecord(e.block, &c.Chunk)
 			} else {
@@ -174,7 +178,8 @@ func (e *exporter) flush(unreadable func(*exportedChunk)) {
 		}
 		rest = rest[n:]
 	}
-	e.batch, e.hashes = e.batch[:0], e.hashes[:0]
+	e.batch = e.batch[:0]
+	e.hashes = e.hashes[:0]
 }
 
 // All returns the hash, offset and token IDs of every stored chunk. It reads the whole store into memory.

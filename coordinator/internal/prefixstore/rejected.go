@@ -26,9 +26,11 @@ func (r *rejectedEnds) add(c *Chunk, cycle uint32) {
 		r.seed = maphash.MakeSeed()
 	}
 	if r.current == nil || len(r.current) >= rejectedPerGeneration {
-		r.current, r.previous = map[uint64]int64{}, r.current
+		r.previous = r.current
+		r.current = map[uint64]int64{}
 	}
-	r.current[maphash.Bytes(r.seed, c.Hash)], r.lastCycle = endOf(c), cycle
+	r.current[maphash.Bytes(r.seed, c.Hash)] = endOf(c)
+	r.lastCycle = cycle
 }
 
 // find returns the offset at which a child of the chunk begins, or -1.

@@ -99,7 +99,8 @@ func (r *Resolver) remember(server string, end int64, hash []byte) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	g, key := &r.current, r.endKey(server, end)
+	g := &r.current
+	key := r.endKey(server, end)
 	newest := g.newest[key]
 	if newest != 0 && bytes.Equal(g.hash(newest), hash) {
 		return
@@ -111,7 +112,8 @@ func (r *Resolver) remember(server string, end int64, hash []byte) {
 	if len(g.chunks) >= recentPerGeneration {
 		r.current, r.previous = r.previous, r.current
 		clear(g.newest)
-		g.chunks, g.hashes = g.chunks[:0], g.hashes[:0]
+		g.chunks = g.chunks[:0]
+		g.hashes = g.hashes[:0]
 	}
 }
 
@@ -146,7 +148,8 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	for i := range chunks {
 		c := &chunks[i]
 		claimed := c.Parent
-		c.Parent, c.ParentKnown = nil, false
+		c.Parent = nil
+		c.ParentKnown = false
 		if !c.valid() {
 			continue
 		}
@@ -158,10 +161,12 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 		}
 		switch {
 		case len(claimed) > 0 && v.isChildOf(c.Hash, claimed):
-			c.Parent, c.ParentKnown = claimed, true
+			c.Parent = claimed
+			c.ParentKnown = true
 		case c.Offset != 0 && before != nil && (c.Offset < 0 || endOf(before) < 0 || endOf(before) == c.Offset) &&
 			v.isChildOf(c.Hash, before.Hash):
-			c.Parent, c.ParentKnown = before.Hash, true
+			c.Parent = before.Hash
+			c.ParentKnown = true
 		case c.Offset <= 0:
 			c.ParentKnown = v.isChildOf(c.Hash, nil)
 		}
@@ -191,13 +196,16 @@ func endOf(c *Chunk) int64 {
 // the number of hash computations left for the report. The search ends when *allowance is 0, or after maxCandidates
 // attempts. candidates is a scratch buffer, which searchRecent returns for reuse.
 func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance *int, candidates []byte) []byte {
-	key, width, tried := r.endKey(server, c.Offset), len(c.Hash), 0
+	key := r.endKey(server, c.Offset)
+	width := len(c.Hash)
+	tried := 0
 	for _, limit := range [...]int{4, 32, maxCandidates} { // The parent is usually among the first few.
 		candidates = r.appendRecent(candidates[:0], key, width, min(limit, *allowance+tried))
 		for ; (tried+1)*width <= len(candidates); tried++ {
 			*allowance--
 			if parent := candidates[tried*width:][:width]; v.isChildOf(c.Hash, parent) {
-				c.Parent, c.ParentKnown = bytes.Clone(parent), true
+				c.Parent = bytes.Clone(parent)
+				c.ParentKnown = true
 				return candidates
 			}
 		}

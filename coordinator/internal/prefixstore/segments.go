@@ -93,7 +93,8 @@ func (g *segments) needsSegment(size int) bool {
 func (g *segments) newSegment() *segment {
 	added := &segment{id: uint32(len(g.byID)), slot: noSlot}
 	if last := len(g.freeIDs) - 1; last >= 0 {
-		added.id, g.freeIDs = g.freeIDs[last], g.freeIDs[:last]
+		added.id = g.freeIDs[last]
+		g.freeIDs = g.freeIDs[:last]
 		g.byID[added.id] = added
 	} else {
 		g.byID = append(g.byID, added)
@@ -156,7 +157,8 @@ func (s *Store) freeSegment(free *segment) {
 	isFree := func(other *segment) bool { return other == free }
 	s.backlog = slices.DeleteFunc(s.backlog, isFree)
 	s.cached = slices.DeleteFunc(s.cached, isFree)
-	s.byID[free.id], s.freeIDs = nil, append(s.freeIDs, free.id)
+	s.byID[free.id] = nil
+	s.freeIDs = append(s.freeIDs, free.id)
 	s.numSegments--
 	if free.slot != noSlot {
 		s.file.slots[free.slot].segment = nil
@@ -219,11 +221,13 @@ type tokenRef struct {
 
 // refOf returns a reference to the token IDs of a node, which must not be a placeholder. The caller holds Store.mu.
 func (s *Store) refOf(n *node) tokenRef {
-	ref, seg := tokenRef{location: n.location, width: int(n.width)}, s.byID[n.segment]
+	ref := tokenRef{location: n.location, width: int(n.width)}
+	seg := s.byID[n.segment]
 	if seg.data != nil {
 		ref.memory = seg.data[n.position : n.position+n.size]
 	} else {
-		ref.file, ref.fileOffset = s.file.handle, slotOffset(seg.slot)+int64(n.position)
+		ref.file = s.file.handle
+		ref.fileOffset = slotOffset(seg.slot) + int64(n.position)
 	}
 	return ref
 }

@@ -51,7 +51,8 @@ type counters struct {
 
 // setCondition records a failure, which Stats reports for conditionTTL.
 func (c *counters) setCondition(condition Condition) {
-	c.condition, c.conditionAt = condition, time.Now()
+	c.condition = condition
+	c.conditionAt = time.Now()
 }
 
 // reject counts a rejected chunk and records the reason as the store's condition. The caller holds Store.mu for
@@ -113,9 +114,11 @@ func (s *Store) Stats() Stats {
 		Rejected: c.rejected, Damaged: c.damaged, Fetched: c.fetched, Learned: c.learned, Collected: c.collected,
 	}
 	if s.file.syncErr != nil {
-		stats.Condition, stats.Error = DiskError, s.file.syncErr.Error()
+		stats.Condition = DiskError
+		stats.Error = s.file.syncErr.Error()
 	} else if s.writeErr != nil {
-		stats.Condition, stats.Error = conditionOf(s.writeErr), s.writeErr.Error()
+		stats.Condition = conditionOf(s.writeErr)
+		stats.Error = s.writeErr.Error()
 	} else if c.condition != "" && time.Since(c.conditionAt) < conditionTTL {
 		stats.Condition = c.condition
 	}

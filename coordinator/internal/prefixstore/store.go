@@ -259,7 +259,8 @@ func (s *Store) Reset() {
 		s.file.slots[i].segment = nil
 	}
 	s.importedBytes = 0
-	s.numChunks, s.lastChanged = 0, 0
+	s.numChunks = 0
+	s.lastChanged = 0
 	s.orphans = map[nodeID]orphan{}
 	s.fragments.reset()
 	signal(s.writeNeeded)

@@ -37,8 +37,10 @@ func (s *Store) Watch(wake func()) *Watcher {
 func (w *Watcher) Take() (hashes []string, overflow bool) {
 	w.store.mu.Lock()
 	defer w.store.mu.Unlock()
-	hashes, overflow = w.hashes, w.overflow
-	w.hashes, w.overflow = nil, false
+	hashes = w.hashes
+	overflow = w.overflow
+	w.hashes = nil
+	w.overflow = false
 	return hashes, overflow
 }
 
@@ -56,7 +58,8 @@ func (s *Store) notify(hash []byte) {
 		switch {
 		case w.overflow:
 		case len(w.hashes) >= maxPendingChanges:
-			w.hashes, w.overflow = nil, true
+			w.hashes = nil
+			w.overflow = true
 		default:
 			w.hashes = append(w.hashes, string(hash))
 			if len(w.hashes) == 1 {
@@ -69,7 +72,8 @@ func (s *Store) notify(hash []byte) {
 // notifyAll reports an overflow to each watcher, because any chunk may have changed. The caller holds mu.
 func (s *Store) notifyAll() {
 	for _, w := range s.watchers {
-		w.hashes, w.overflow = nil, true
+		w.hashes = nil
+		w.overflow = true
 		w.wake()
 	}
 }

@@ -12,7 +12,8 @@ func (f *Finder) Find(ids []uint32, selector Selector, engines []routers.EngineP
 	if err != nil {
 		return err
 	}
-	end, batchTokens := len(ids), hashBatchChunks*min(h.ChunkSize(), len(ids)) // Old chunk sizes may be huge.
+	end := len(ids)
+	batchTokens := hashBatchChunks * min(h.ChunkSize(), len(ids)) // Old chunk sizes may be huge.
 	// The prefix store also learns from the chunks after a miss.
 	if !f.directory.Prefixes().WantsPrompts() {
 		end = min(end, chunksInGPU(engines, h.ChunkSize())*h.ChunkSize()+batchTokens)

@@ -104,9 +104,12 @@ type matcher struct {
 //   - A multi-node engine can load only what all of its servers hold, and nothing from an unregistered server.
 //   - The directory overrides what LMCache's connector has published through the engine.
 func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Search) {
-	s.Servers, s.Pools, s.Shortfalls = s.Servers[:0], s.Pools[:0], s.Shortfalls[:0]
+	s.Servers = s.Servers[:0]
+	s.Pools = s.Pools[:0]
+	s.Shortfalls = s.Shortfalls[:0]
 	if s.serverIndex == nil {
-		s.serverIndex, s.longestL1 = map[string]int{}, map[int]int{}
+		s.serverIndex = map[string]int{}
+		s.longestL1 = map[int]int{}
 	}
 	clear(s.serverIndex)
 	m := matcher{
@@ -139,7 +142,7 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 // connector has published. An engine with a registered server keeps TrustConnector only if that server has never
 // reported cache events. Any other engine keeps it only if no server has ever reported cache events.
 func (m *matcher) distrustConnectors() {
-	checkedFleet, fleetHasReported := false, false
+	var checkedFleet, fleetHasReported bool
 	for i := range m.engines {
 		e := &m.engines[i]
 		switch {
@@ -148,7 +151,8 @@ func (m *matcher) distrustConnectors() {
 			e.TrustConnector = m.directory.Incarnation(e.Server) < 0
 		default:
 			if !checkedFleet {
-				checkedFleet, fleetHasReported = true, m.anyServerHasReported()
+				checkedFleet = true
+				fleetHasReported = m.anyServerHasReported()
 			}
 			e.TrustConnector = !fleetHasReported
 		}
@@ -179,7 +183,8 @@ func (m *matcher) addCoverage() {
 	for i := range m.Servers {
 		server := &m.Servers[i]
 		if m.selector.Attached != nil && !m.selector.Attached.MayLoad(server.ID, engine) {
-			server.own, server.pools = noOwner, server.pools[:0]
+			server.own = noOwner
+			server.pools = server.pools[:0]
 		}
 		server.current = m.coverage.Extend(0, m.sourcesOf(server)...)
 	}
@@ -197,7 +202,8 @@ func (m *matcher) addCoverage() {
 // for new servers. It also records the prefix of each shared pool.
 func (m *matcher) assignSources() {
 	for i := range m.Servers {
-		m.Servers[i].own, m.Servers[i].pools = noOwner, m.Servers[i].pools[:0]
+		m.Servers[i].own = noOwner
+		m.Servers[i].pools = m.Servers[i].pools[:0]
 	}
 	for i := range m.coverage.Owners {
 		owner := &m.coverage.Owners[i]
@@ -273,7 +279,8 @@ func (m *matcher) limitToMultiNodeEngines() {
 // addServer raises a server's Usable, Shared, L1, L2 and Served to their values in the current coverage, where those
 // are longer.
 func (m *matcher) addServer(server *ServerMatch) {
-	usable, own := server.current.Chunks, server.current
+	usable := server.current.Chunks
+	own := server.current
 	server.Usable = max(server.Usable, usable)
 	if len(server.pools) > 0 {
 		for _, pool := range server.pools {
@@ -288,14 +295,16 @@ func (m *matcher) addServer(server *ServerMatch) {
 			own.Chunks = usable
 		}
 	}
-	server.L1, server.L2 = max(server.L1, own.L1), max(server.L2, own.L2)
+	server.L1 = max(server.L1, own.L1)
+	server.L2 = max(server.L2, own.L2)
 	m.addServed(server, own.Chunks)
 }
 
 // addServed sets a server's Served to numChunks and its Tags to the current variant, if numChunks exceeds Served.
 func (m *matcher) addServed(server *ServerMatch, numChunks int) {
 	if numChunks > server.Served {
-		server.Served, server.Tags = numChunks, m.tags
+		server.Served = numChunks
+		server.Tags = m.tags
 	}
 }
 
@@ -326,7 +335,8 @@ func (m *matcher) extendEngine(e *routers.EnginePrefix) {
 			return
 		}
 		part := m.continuation(other, start)
-		loadable.Chunks, loadable.L1 = min(loadable.Chunks, part.Chunks), min(loadable.L1, part.L1)
+		loadable.Chunks = min(loadable.Chunks, part.Chunks)
+		loadable.L1 = min(loadable.L1, part.L1)
 	}
 	if loadable.Chunks == start {
 		return

@@ -81,7 +81,9 @@ func (f *Finder) Hash(ids []uint32, s *Search) error {
 }
 
 func (s *Search) hash(h *tokens.Hasher, ids []uint32) {
-	s.Size, s.Width, s.Hashes = h.ChunkSize(), 0, h.Hashes(s.Hashes[:0], ids)
+	s.Size = h.ChunkSize()
+	s.Width = 0
+	s.Hashes = h.Hashes(s.Hashes[:0], ids)
 	if n := len(ids) / s.Size; n > 0 {
 		s.Width = len(s.Hashes) / n
 	}

@@ -20,12 +20,13 @@ import (
 func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Tags {
 	table := f.directory.Chunks()
 	variants := table.Variants(p.Space, nil)
-	best, bestScore := p.Tags, make([]int, 4)
+	best := p.Tags
+	bestScore := make([]int, 4)
 	if len(variants) == 1 {
 		return best
 	}
 	for _, p.Tags = range variants {
-		atSource, longest, targetRuns := 0, 0, 0
+		var atSource, longest, targetRuns int
 		for _, prefix := range table.Usable(p, nil) {
 			longest = max(longest, prefix.Chunks)
 			if source != "" && prefix.Instance == source {
@@ -36,7 +37,8 @@ func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Ta
 			targetRuns = 1
 		}
 		if score := []int{min(atSource, 1), targetRuns, atSource, longest}; slices.Compare(score, bestScore) > 0 {
-			best, bestScore = p.Tags, score
+			best = p.Tags
+			bestScore = score
 		}
 	}
 	return best

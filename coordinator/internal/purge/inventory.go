@@ -52,10 +52,13 @@ func NewInventory(inspections []Inspection, maxPages int) Inventory {
 	if len(inspections) == 0 {
 		return nil
 	}
-	pages, omitted := Inventory{""}, 0
+	pages := Inventory{""}
+	omitted := 0
 	for _, i := range inspections {
 		encoded, _ := json.Marshal(i.fields()) // Strings and integers always encode.
-		switch line, last := string(encoded)+"\n", len(pages)-1; {
+		line := string(encoded) + "\n"
+		last := len(pages) - 1
+		switch {
 		case len(pages[last])+len(line) <= pageBytes:
 			pages[last] += line
 		case len(pages) < maxPages && len(line) <= pageBytes:

@@ -140,7 +140,8 @@ func Explain(findings []Finding) []FindingReport {
 			Advice: explanations[f.Reason].advice,
 		}
 		if cause, remedy, found := f.formerStore(); found {
-			reports[i].Detail, reports[i].Advice = f.Subject+": "+cause, remedy
+			reports[i].Detail = f.Subject + ": " + cause
+			reports[i].Advice = remedy
 		} else if f.Error != "" {
 			reports[i].Detail += ": " + f.Error
 		}

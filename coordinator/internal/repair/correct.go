@@ -33,7 +33,8 @@ type correction struct {
 // closes the gap. It commits one entry at a time, each from a new inference that includes the latest batches.
 func (r *repair) correct(t *plan.Task, server directory.Server, inferred inference) (correction, error) {
 	stale := r.findStaleKeys(t, inferred)
-	conflicts, overflowChecked := 0, false
+	conflicts := 0
+	overflowChecked := false
 	for {
 		r.applyQueuedBatches()
 		inferred = r.infer()
@@ -156,7 +157,8 @@ func (r *repair) reportsWereDelayed(t *plan.Task, idle *statusSample) bool {
 			return false
 		}
 		if len(update.batches) > 0 {
-			sample, next := idle.asEvidence(), update.batches[0].asEvidence()
+			sample := idle.asEvidence()
+			next := update.batches[0].asEvidence()
 			return sample.Follows(next) || sample.Contradicts(next)
 		}
 		r.awaitBatch(t, r.feed, slowSampleInterval)

@@ -69,7 +69,8 @@ func (in *Inbox) Reset() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	clear(in.feeds)
-	in.newFeeds, in.bytes = nil, 0
+	in.newFeeds = nil
+	in.bytes = 0
 }
 
 // Arrived receives a value when a batch has been queued, which completes plan.AwaitBatch.
@@ -91,7 +92,8 @@ func (in *Inbox) Observe(now time.Time, b *directory.Batch, verdict directory.Ve
 	if !stream.Continues(f.stream) || b.Position() != f.stream.Next || in.bytes+size > maxQueuedBytes {
 		f.interruptLocked(now)
 	}
-	f.stream, f.active = stream, true
+	f.stream = stream
+	f.active = true
 	f.queue = append(f.queue, observed)
 	f.bytes += size
 	in.bytes += size
@@ -194,12 +196,14 @@ func (f *feed) takeIf(allowed func() bool) (feedUpdate, bool) {
 
 func (f *feed) interruptLocked(now time.Time) {
 	f.clearLocked()
-	f.interrupted, f.interruptedAt = true, now
+	f.interrupted = true
+	f.interruptedAt = now
 }
 
 func (f *feed) clearLocked() {
 	f.inbox.bytes -= f.bytes
-	f.queue, f.bytes = nil, 0
+	f.queue = nil
+	f.bytes = 0
 }
 
 // copyBatch returns a copy of a batch that shares no memory with it, and the approximate size of the copy.

@@ -36,8 +36,10 @@ func (r *repair) checkOverflow(t *plan.Task, server directory.Server) (restarted
 	if err != nil {
 		return false, err
 	}
-	grew, wasGrowing := dropped != r.drops.value, r.drops.trend == dropsGrowing
-	r.drops.value, r.drops.trend = dropped, dropsSteady
+	grew := dropped != r.drops.value
+	wasGrowing := r.drops.trend == dropsGrowing
+	r.drops.value = dropped
+	r.drops.trend = dropsSteady
 	if grew {
 		r.drops.trend = dropsGrowing
 	}
@@ -54,7 +56,8 @@ func (r *repair) readDrops(t *plan.Task, server directory.Server) (int64, error)
 	r.requestSlots.Acquire(t)
 	defer r.requestSlots.Release()
 
-	read, requested := &plan.ReadCounters{Server: server}, r.Now()
+	read := &plan.ReadCounters{Server: server}
+	requested := r.Now()
 	t.Do(read)
 	r.sampleTime += r.Since(requested)
 	if read.Err == nil {

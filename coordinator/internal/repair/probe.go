@@ -114,7 +114,8 @@ func (r *repair) probe(t *plan.Task, server directory.Server,
 	if !r.mayProbe() {
 		return false, 0, nil
 	}
-	probe, began := &plan.ProbeL1{Server: server, Prompt: prompt}, r.Now()
+	probe := &plan.ProbeL1{Server: server, Prompt: prompt}
+	began := r.Now()
 	t.Do(probe)
 	return probe.FoundAll, r.Since(began), probe.Err
 }

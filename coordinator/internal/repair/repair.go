@@ -70,7 +70,8 @@ func (r *repair) run(t *plan.Task) {
 		if r.reportsWereDelayed(t, result.inferred.idleSample) {
 			r.reopenGap(t)
 		}
-		began, r.drops.trend = r.Now(), dropsUnread // The server may have a new gap already.
+		began = r.Now()
+		r.drops.trend = dropsUnread // The server may have a new gap already.
 	}
 }
 
@@ -146,7 +147,8 @@ func (r *repair) sample(t *plan.Task, server directory.Server) error {
 	r.requestSlots.Acquire(t)
 	defer r.requestSlots.Release()
 
-	count, requested := &plan.CountL1{Server: server}, r.Now()
+	count := &plan.CountL1{Server: server}
+	requested := r.Now()
 	t.Do(count)
 	r.sampleTime = r.Since(requested)
 	if count.Err != nil {

@@ -44,7 +44,8 @@ func (p *planner) scan(t *plan.Task, server string, matches func(chunks.Key) boo
 func (p *planner) serveScans(t *plan.Task) {
 	t.Sleep(0) // Other repairs may add their requests in this step.
 	for len(p.scans) > 0 {
-		requests, began := p.scans, p.Now()
+		requests := p.scans
+		began := p.Now()
 		p.scans = nil
 		p.walkIndex(requests)
 		t.Sleep(0) // The time of the next step shows how long the scan has taken.
@@ -60,7 +61,8 @@ func (p *planner) walkIndex(requests []*scanRequest) {
 	byServer := make(map[string]*scanRequest, len(requests))
 	servers := make(map[string]bool, len(requests))
 	for _, request := range requests {
-		byServer[request.server], servers[request.server] = request, true
+		byServer[request.server] = request
+		servers[request.server] = true
 	}
 	p.Directory.Chunks().WalkL1(servers, func(holder *chunks.Holder, key chunks.Key) {
 		request := byServer[holder.Instance]

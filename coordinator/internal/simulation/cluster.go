@@ -169,7 +169,8 @@ func (c *cluster) restoreFromSnapshot() {
 	if _, got := state.Digest(); got != want {
 		c.w.violate("snapshots restore", "the restored state has digest %v, want %v", got, want)
 	}
-	c.state, c.directory = state, d
+	c.state = state
+	c.directory = d
 	c.w.tracef("the next leader starts from a snapshot")
 	c.w.count("leaders that started from a snapshot")
 }

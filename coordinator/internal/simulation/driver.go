@@ -200,7 +200,10 @@ func (s *session) startPropose(c *call, a *plan.Propose) {
 		case !c.ended:
 			s.w.count("entries that a planner repeated")
 			s.propose(a.Entry, func(result any) {
-				s.finishAfter(0, c, func() { a.Result, a.Repeated = result, true })
+				s.finishAfter(0, c, func() {
+					a.Result = result
+					a.Repeated = true
+				})
 			})
 		}
 	})

@@ -20,13 +20,15 @@ type erasers struct {
 }
 
 func (s *session) startConfirmErasure(c *call, a *plan.ConfirmErasure) {
-	e, now := &s.w.erasers, s.w.now
+	e := &s.w.erasers
+	now := s.w.now
 	s.finishAfter(10*time.Millisecond, c, func() {
 		for i := range replicas {
 			answer := erasure.Confirmation{Replica: fmt.Sprint("n", i), State: erasure.Unreachable}
 			if now >= e.downUntil[i] {
 				if request := s.directory.RequestedErasure(); e.request[i] != request {
-					e.request[i], e.doneAt[i] = request, now+time.Duration(i+2)*time.Second
+					e.request[i] = request
+					e.doneAt[i] = now + time.Duration(i+2)*time.Second
 				}
 				answer.State = erasure.Working
 				if now >= e.doneAt[i] && e.request[i] >= a.Request {

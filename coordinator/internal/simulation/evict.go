@@ -86,15 +86,18 @@ func (f stepFunc) Step(now time.Time, o plan.Observation) []plan.Action { return
 // checkRound returns a round's planner with a check that each delete has a reason: the tenant was at its quota or the
 // pool above its limit when the round was planned, or the object is idle at the gate.
 func (w *world) checkRound(round plan.Planner) plan.Planner {
-	d, limit := w.directory(), w.storage.Limit("fs", 0)
-	tenantBytes, poolBytes := d.Chunks().BytesByTenant(chunks.L2), map[string]int64{}
+	d := w.directory()
+	limit := w.storage.Limit("fs", 0)
+	tenantBytes := d.Chunks().BytesByTenant(chunks.L2)
+	poolBytes := map[string]int64{}
 	atQuota := map[string]bool{}
 	for salt, bytes := range tenantBytes {
 		atQuota[salt] = d.EffectiveQuota(salt) != directory.NoQuota && bytes >= d.EffectiveQuota(salt)
 	}
 	overLimit := map[string]bool{}
 	for _, pool := range evict.ListPools(d.Chunks(), nil) {
-		poolBytes[pool.Instance], overLimit[pool.Instance] = pool.Bytes, limit > 0 && pool.Bytes > limit
+		poolBytes[pool.Instance] = pool.Bytes
+		overLimit[pool.Instance] = limit > 0 && pool.Bytes > limit
 	}
 	for _, s := range w.servers {
 		if bytes := poolBytes[s.id]; bytes > 0 && bytes <= limit && slices.ContainsFunc(w.servers,
@@ -150,7 +153,9 @@ func (s *scenario) awaitLimits() {
 	}
 	over := ""
 	isOver := func(server *server) bool {
-		pool, bytes, deletable := directory.Pool{Instance: server.id, Backend: "fs"}, int64(0), false
+		pool := directory.Pool{Instance: server.id, Backend: "fs"}
+		var bytes int64
+		deletable := false
 		for object := range server.latest.cache.Objects(mpmodel.L2) {
 			if key := keyOf(object, server.ranks()); pool.Has(s.directory().Chunks(), key, new(chunks.Entry)) {
 				bytes += objectBytes

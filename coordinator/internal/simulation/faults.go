@@ -15,13 +15,16 @@ func (s *scenario) injectFault() {
 	case 0, 1, 2:
 		s.changeLeader()
 	case 3:
-		replica, offset := r.IntN(replicas), r.clockOffset()
+		replica := r.IntN(replicas)
+		offset := r.clockOffset()
 		s.tracef("the clock of replica %d jumps to an offset of %v", replica, offset)
 		s.count("clock jumps of a replica")
 		s.cluster.skew(replica, offset)
 	case 4:
 		offset := r.clockOffset()
-		server.clockOffset, server.clockSetAt, server.clockSetBy = offset, s.now, offset-server.clockOffset
+		server.clockSetBy = offset - server.clockOffset
+		server.clockOffset = offset
+		server.clockSetAt = s.now
 		s.tracef("the clock of %s jumps to an offset of %v", server.id, server.clockOffset)
 		s.count("clock jumps of a server")
 	case 5:
@@ -58,7 +61,10 @@ func (s *scenario) injectFault() {
 }
 
 // makeFlaky makes the network and the log unreliable.
-func (s *scenario) makeFlaky() { s.flaky, s.faultInjected = true, true }
+func (s *scenario) makeFlaky() {
+	s.flaky = true
+	s.faultInjected = true
+}
 
 func (s *scenario) injectProcessFault(p *process, duration time.Duration) {
 	switch r := s.faults; r.IntN(4) {
@@ -90,13 +96,15 @@ func (s *scenario) temporarily(fault, where string, duration time.Duration, set 
 
 // changeLeader deposes the leader. A third of the new leaders are new processes that start from a snapshot.
 func (s *scenario) changeLeader() {
-	c, r := s.cluster, s.faults
+	c := s.cluster
+	r := s.faults
 	if c.leader == nil {
 		return
 	}
 	s.count("leader changes")
 	c.depose()
-	replica, restarted := r.IntN(replicas), r.oneIn(3)
+	replica := r.IntN(replicas)
+	restarted := r.oneIn(3)
 	s.after(r.between(100*time.Millisecond, 3*time.Second), func() {
 		if restarted {
 			c.restart(replica)
@@ -140,7 +148,8 @@ func (s *scenario) failReports(server *server, fault reportFault, duration time.
 	}
 	name := "periods of lost reports"
 	if fault == reportsHeldBack {
-		name, server.hasMissedReports = "periods of delayed reports", true
+		name = "periods of delayed reports"
+		server.hasMissedReports = true
 	}
 	s.temporarily(name, server.id, duration, func(on bool) {
 		server.reportFault = reportsDelivered

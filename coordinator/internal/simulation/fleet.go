@@ -43,11 +43,13 @@ func DefaultServer(engine mpmodel.Engine, l1Objects int, objectBytes int64) Serv
 func NewFleet(t testing.TB, servers []ServerOptions, trace bool) *Fleet {
 	w := newWorld(1, chunkSize, trace)
 	t.Cleanup(w.close)
-	w.oracle, w.noL1Repair = newOracle(w), true
+	w.oracle = newOracle(w)
+	w.noL1Repair = true
 	w.cluster.elect(0)
 	for _, options := range servers {
 		s := w.addServer(options.Config)
-		s.clockOffset, s.peerDiscovery = options.ClockSkew, options.PeerDiscovery
+		s.clockOffset = options.ClockSkew
+		s.peerDiscovery = options.PeerDiscovery
 		s.start()
 	}
 	if trace {
@@ -97,7 +99,10 @@ func (f *Fleet) SetPageSize(chunks int) {
 func (f *Fleet) Commit(entry []byte) (result any) {
 	f.t.Helper()
 	applied := false
-	f.w.cluster.submit(func() []byte { return entry }, func(r any) { result, applied = r, true })
+	f.w.cluster.submit(func() []byte { return entry }, func(r any) {
+		result = r
+		applied = true
+	})
 	f.RunUntil(time.Minute, func() bool { return applied })
 	return result
 }

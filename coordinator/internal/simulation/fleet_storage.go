@@ -56,7 +56,8 @@ func (f *Fleet) NewStore(adapter string, capacityObjects int) Store {
 // AddServer lets time pass until a new server with a store has registered. Its engines must have one rank.
 func (f *Fleet) AddServer(options ServerOptions, store Store) Server {
 	f.t.Helper()
-	options.Adapter, options.ObjectBytes = store.st.adapter, objectBytes
+	options.Adapter = store.st.adapter
+	options.ObjectBytes = objectBytes
 	s := f.w.addServer(options.Config)
 	if options.Adapter != "" {
 		s.mount = &mount{store: store.st, path: store.st.path}
@@ -81,8 +82,13 @@ func (f *Fleet) StartServer(id, ip string, port int64, options ServerOptions, st
 	if s.process != nil {
 		s.stop(false)
 	}
-	options.ID, options.Adapter, options.ObjectBytes = id, store.st.adapter, objectBytes
-	s.config, s.ip, s.port, s.mount = options.Config, ip, port, &mount{store: store.st, path: store.st.path}
+	options.ID = id
+	options.Adapter = store.st.adapter
+	options.ObjectBytes = objectBytes
+	s.config = options.Config
+	s.ip = ip
+	s.port = port
+	s.mount = &mount{store: store.st, path: store.st.path}
 	s.start()
 	f.RunUntil(time.Minute, func() bool { return s.process.registered })
 	f.Server(i).Flush()
@@ -105,7 +111,8 @@ type HealerServers interface {
 // servers. The test must run in a synctest bubble, and let time pass only through the Fleet.
 func (f *Fleet) StartHealer(configure func(*heal.Options)) {
 	time.Sleep(time.Until(f.Now()))
-	f.w.goroutines, f.w.configureHealer = newGoroutines(&f.w.queue), configure
+	f.w.goroutines = newGoroutines(&f.w.queue)
+	f.w.configureHealer = configure
 	f.Elect()
 }
 

@@ -53,7 +53,8 @@ func (g *goroutines) advance(until time.Duration) (called bool) {
 	for _, call := range g.pending {
 		g.queue.after(0, call.start)
 	}
-	called, g.pending = len(g.pending) > 0, nil
+	called = len(g.pending) > 0
+	g.pending = nil
 	return called
 }
 

@@ -82,7 +82,8 @@ func (h healer) List(ctx context.Context, from directory.Server, adapter, token 
 		first, _ := slices.BinarySearch(names, token)
 		names = names[first:]
 		if len(names) > size {
-			names, page.Next = names[:size], names[size]
+			page.Next = names[size]
+			names = names[:size]
 		}
 		for _, name := range names {
 			page.Entries = append(page.Entries, servers.Object{Key: keyOf(objects[name], p.ranks()), Size: objectBytes})

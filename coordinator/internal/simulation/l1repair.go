@@ -71,7 +71,10 @@ func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
 			err = errNoAnswer
 		}
 	})
-	s.spawn(c, s.name, planner, func() { a.FoundAll, a.Err = foundAll, err })
+	s.spawn(c, s.name, planner, func() {
+		a.FoundAll = foundAll
+		a.Err = err
+	})
 }
 
 // probeL1 prefetches a prompt and polls for the result.

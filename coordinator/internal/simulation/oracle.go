@@ -103,7 +103,8 @@ func (o *oracle) history(s *server) *serverHistory {
 
 // recordChange is the model's OnChange hook. Temporary copies do not count as copies.
 func (o *oracle) recordChange(s *server, event mpmodel.Change) {
-	h, id := o.history(s), copyID{Object: event.Object, tier: event.Tier}
+	h := o.history(s)
+	id := copyID{Object: event.Object, tier: event.Tier}
 	if !h.hasSeen[event.Object] {
 		h.hasSeen[event.Object] = true
 		h.seen = append(h.seen, event.Object)
@@ -129,7 +130,8 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 		h.diskUnknowable = true
 	}
 	if event.Added {
-		c.stored, c.lost = latest, nil
+		c.stored = latest
+		c.lost = nil
 		return
 	}
 	c.lost = latest
@@ -164,7 +166,8 @@ func (o *oracle) recordStart(s *server) {
 		c.undelivered = true
 	}
 	h.ended = append(h.ended, undelivered...)
-	h.unreported, h.inFlight = nil, nil
+	h.unreported = nil
+	h.inFlight = nil
 	h.reported.restart(s, len(undelivered) > 0)
 }
 
@@ -224,7 +227,8 @@ func (o *oracle) reportApplied(r reportRecord) {
 	h := o.history(r.process.server)
 	h.inFlight = slices.DeleteFunc(h.inFlight, func(c *change) bool {
 		if c.report <= r.number {
-			c.knownAt, c.skipped = min(c.knownAt, o.w.now), c.report < r.number
+			c.knownAt = min(c.knownAt, o.w.now)
+			c.skipped = c.report < r.number
 		}
 		return c.report <= r.number
 	})
@@ -262,7 +266,8 @@ func (o *oracle) checkDelete(d deletion, execute func()) {
 		execute()
 		return
 	}
-	o.deleting, o.removed = &d, nil
+	o.deleting = &d
+	o.removed = nil
 	execute()
 	o.deleting = nil
 	for _, removed := range o.removed {

@@ -69,7 +69,8 @@ func (d *drainRecord) wasMisledByClock(s *server) bool {
 // recordDelay records whether a report that has just been applied was visibly late. A clock that was set recently can
 // hide that.
 func (o *oracle) recordDelay(r reportRecord) {
-	s, now := r.process.server, o.w.now
+	s := r.process.server
+	now := o.w.now
 	late := now-r.sentAt > visibleDelay && (s.clockSetAt == 0 || s.clockSetAt < r.sentAt-time.Minute)
 	for _, d := range o.drains {
 		v := d.visible(s)
@@ -140,7 +141,9 @@ func (o *oracle) checkDrains() {
 // server's own disk as on another server's.
 func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	const invariant = drainIsAccurate
-	w, s, progress := o.w, d.process.server, &job.CopyProgress
+	w := o.w
+	s := d.process.server
+	progress := &job.CopyProgress
 	w.advanceCaches()
 	w.count("drain verdicts checked")
 	if progress.IndexIncomplete && job.Copy.MinSavedPPM > 0 {

@@ -190,7 +190,8 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	for _, other := range l.stores {
 		for _, o := range l.staleFiles(other) {
 			if o.Salt == f.Salt {
-				staleBytes, causes = staleBytes+objectBytes, append(causes, other)
+				staleBytes = staleBytes + objectBytes
+				causes = append(causes, other)
 			}
 		}
 	}

@@ -24,7 +24,9 @@ func (r *reported) restart(s *server, lostEvents bool) {
 	for o := range s.process.cache.Objects(mpmodel.L2) {
 		r.contents[copyID{Object: o, tier: mpmodel.L2}] = true
 	}
-	r.lastSeq, r.checkedSeq, r.hadGap = 0, 0, false
+	r.lastSeq = 0
+	r.checkedSeq = 0
+	r.hadGap = false
 	r.diskUnknowable = r.diskUnknowable || lostEvents
 }
 
@@ -46,7 +48,8 @@ func (r *reported) add(report *mpmodel.Report) {
 // checkIndex checks that an index without a gap mark is exact. It compares the index with the server's contents as of
 // the latest report, once that report has been applied.
 func (o *oracle) checkIndex(s *server) {
-	d, h := o.w.directory(), o.history(s)
+	d := o.w.directory()
+	h := o.history(s)
 	// Reports do not describe a server that has dropped events, and the scrapes that mark its index are not simulated.
 	if s.process == nil || s.process.cache.Counters().DroppedEvents > 0 {
 		return
@@ -69,7 +72,8 @@ func (o *oracle) checkIndex(s *server) {
 	if h.hadGap {
 		o.w.count("repaired indexes checked")
 	}
-	h.checkedSeq, h.hadGap = h.lastSeq, false
+	h.checkedSeq = h.lastSeq
+	h.hadGap = false
 
 	o.compareTier(s, mpmodel.L1, chunks.Holder{Instance: s.id, Incarnation: stream.Incarnation, Tier: chunks.L1,
 		Backend: "dram"})
@@ -82,7 +86,7 @@ func (o *oracle) checkIndex(s *server) {
 func (o *oracle) compareTier(s *server, tier mpmodel.Tier, holder chunks.Holder) {
 	const invariant = indexIsExact
 	contents := o.history(s).contents
-	indexed, held := 0, 0
+	var indexed, held int
 	o.w.directory().Chunks().Walk(holder, func(key chunks.Key) {
 		indexed++
 		if object := objectOf(key); !contents[copyID{Object: object, tier: tier}] {

@@ -50,7 +50,8 @@ func (w *world) recordPurgeScope(planner string) {
 		if p.id != planner {
 			continue
 		}
-		p.scope, p.decidedAt = map[*process]*mount{}, w.now
+		p.scope = map[*process]*mount{}
+		p.decidedAt = w.now
 		for _, s := range w.servers {
 			if _, registered := w.directory().Server(s.id); registered && s.latest.hasRegistered {
 				p.scope[s.latest] = s.mount
@@ -78,7 +79,8 @@ func (p *purgeRecord) coversStore(st *store) bool {
 // checkInventory checks that a verified purge lists each tier of each server within its scope.
 func (w *world) checkInventory(p *purgeRecord, inventory purge.Inventory) {
 	inspections, _ := inventory.List()
-	l1, l2 := map[string]bool{}, map[string]bool{}
+	l1 := map[string]bool{}
+	l2 := map[string]bool{}
 	for _, i := range inspections {
 		if i.Storage == i.Server+"/l1" {
 			l1[i.Server] = true
@@ -181,7 +183,8 @@ func (o *oracle) checkVerified(p *purgeRecord) {
 				allowedFrom = max(p.began, p.lastDeleteAt)
 			}
 			for object := range s.latest.cache.Objects(tier) {
-				h, id := o.history(s), copyID{Object: object, tier: tier}
+				h := o.history(s)
+				id := copyID{Object: object, tier: tier}
 				storedAt, isTemporary := h.temporarySince[id]
 				if c := h.copies[id]; c != nil && !isTemporary {
 					storedAt = c.stored.at

@@ -40,7 +40,8 @@ func (q *queue) every(delay func() time.Duration, step func() bool) {
 // runUntil runs events up to a time. It stops early, and returns true, as soon as done does.
 func (q *queue) runUntil(end time.Duration, done func() bool) bool {
 	for !done() {
-		nextAt, isDue := end, len(q.events) > 0 && q.events[0].at <= end
+		nextAt := end
+		isDue := len(q.events) > 0 && q.events[0].at <= end
 		if isDue {
 			nextAt = q.events[0].at
 		}

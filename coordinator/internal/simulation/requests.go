@@ -44,7 +44,8 @@ type request struct {
 // send delivers a request, and ends the call with its outcome. The server may execute the request after the call has
 // timed out or its leader has gone.
 func (s *session) send(c *call, r request) {
-	network, p := r.to.network, r.to.process
+	network := r.to.network
+	p := r.to.process
 	latency := func() time.Duration { return network.between(200*time.Microsecond, 20*time.Millisecond) }
 	noAnswer := func() { r.fail(errNoAnswer) }
 	c.abort = noAnswer
@@ -82,7 +83,8 @@ func (s *session) startSample(c *call, a *plan.Sample) {
 	server := s.w.server(a.Server.ID)
 	var requested time.Time
 	setStatus := func(status plan.Status) {
-		status.Requested, status.Received = requested, s.monotonic()
+		status.Requested = requested
+		status.Received = s.monotonic()
 		a.Status = status
 		s.samples[server.id] = status
 		s.w.oracle.recordSample(s.name, server, status.ResidentKeys)
@@ -109,7 +111,8 @@ func (s *session) startSample(c *call, a *plan.Sample) {
 
 // status returns what the leader parses from GET /status.
 func (p *process) status() plan.Status {
-	status, config := p.cache.Status(p.w.time()), p.cache.Config()
+	status := p.cache.Status(p.w.time())
+	config := p.cache.Config()
 	return plan.Status{
 		Reachable:      true,
 		ServerTime:     p.clock().Add(-time.Second / 2).Truncate(time.Second), // The Date header is cached.
@@ -254,7 +257,10 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 			execute := func() { deleted, skipped = p.delete(d, force) }
 			s.w.oracle.checkDelete(d, execute)
 			s.w.tracef("%s deletes %d keys for %s and skips %d", server.id, deleted, s.name, skipped)
-			return func() { a.Deleted, a.Skipped = int64(deleted), int64(skipped) }
+			return func() {
+				a.Deleted = int64(deleted)
+				a.Skipped = int64(skipped)
+			}
 		},
 		fail: func(err *plan.Error) {
 			a.Err = err

@@ -90,7 +90,8 @@ func (sc *scanner) scan() {
 func (sc *scanner) currentFiles() map[string]time.Duration {
 	if sc.files == nil || sc.listedAt != sc.w.now {
 		sc.w.advanceCaches()
-		sc.files, sc.listedAt = map[string]time.Duration{}, sc.w.now
+		sc.files = map[string]time.Duration{}
+		sc.listedAt = sc.w.now
 		for o := range sc.latest.cache.Objects(mpmodel.L2) {
 			history := sc.w.oracle.history(sc.server).copies[copyID{Object: o, tier: mpmodel.L2}]
 			sc.files[diskscan.FileName(sc.keyOf(o))] = history.stored.at
@@ -226,7 +227,9 @@ func (sc *scanner) pool() directory.Pool {
 // applied. It skips the files whose latest change the server has yet to report.
 func (sc *scanner) checkDisk() {
 	const invariant = indexIsExact
-	w, d, h := sc.w, sc.w.directory(), sc.w.oracle.history(sc.server)
+	w := sc.w
+	d := sc.w.directory()
+	h := sc.w.oracle.history(sc.server)
 	stream, _ := d.StreamState(sc.id)
 	_, incomplete := d.IncompletePool(sc.pool())
 	if incomplete || sc.process == nil || sc.finishedFor != sc.process || stream.Next.Seq != h.lastSeq+1 ||

@@ -152,14 +152,17 @@ func (s *scenario) createFleet(r random) {
 // with one of three system prompts.
 func (s *scenario) nextPrompt() *prompt {
 	r := s.workload
-	engine, salt := s.engines[0], pick(r, s.tenants)
+	engine := s.engines[0]
+	salt := pick(r, s.tenants)
 	var tokens []int64
 	switch kind := r.IntN(4); {
 	case kind == 0 && len(s.prompts) > 0:
 		return s.recentPrompt(r)
 	case kind == 1 && len(s.prompts) > 0:
 		earlier := s.recentPrompt(r)
-		engine, salt, tokens = earlier.Engine, earlier.salt, slices.Clone(earlier.tokens)
+		engine = earlier.Engine
+		salt = earlier.salt
+		tokens = slices.Clone(earlier.tokens)
 	case kind == 2:
 		first := int64(100 * r.IntN(3))
 		for i := range int64(2 * chunkSize) {
@@ -197,7 +200,8 @@ func (s *scenario) promptInL1(r random, server *server) *prompt {
 }
 
 func (s *scenario) serveRequest() {
-	server, p := pick(s.workload, s.servers), s.nextPrompt()
+	server := pick(s.workload, s.servers)
+	p := s.nextPrompt()
 	var wait time.Duration
 	if s.workload.oneIn(6) {
 		wait = s.workload.between(time.Second, 15*time.Second)
@@ -249,7 +253,8 @@ func (s *scenario) track(done func(directory.Job)) func(directory.Job) {
 }
 
 func (s *scenario) randomSpec() directory.CopySpec {
-	r, spec := s.operator.random, defaultCopySpec
+	r := s.operator.random
+	spec := defaultCopySpec
 	if r.oneIn(4) {
 		spec.MaxRequests = 1
 	}
@@ -262,7 +267,8 @@ func (s *scenario) randomSpec() directory.CopySpec {
 // startMove moves a prompt, often in a way that invites a mistake.
 func (s *scenario) startMove(source *server) {
 	r := s.operator.random
-	target, p := pick(r, s.servers), s.promptInL1(r, source)
+	target := pick(r, s.servers)
+	p := s.promptInL1(r, source)
 	if target == source || p == nil {
 		return
 	}
@@ -304,7 +310,8 @@ func (s *scenario) startDrain(server *server) {
 }
 
 func (s *scenario) drain(server *server, restart bool) {
-	r, options := s.operator.random, drainOptions{CopySpec: s.randomSpec(), restart: restart}
+	r := s.operator.random
+	options := drainOptions{CopySpec: s.randomSpec(), restart: restart}
 	if r.oneIn(3) {
 		options.MinSavedPPM = pick(r, []int64{500_000, 1_000_000})
 	}
@@ -328,7 +335,9 @@ func (s *scenario) drain(server *server, restart bool) {
 func (s *scenario) repeatDrain(server *server, restart bool) {
 	r := s.operator.random
 	s.advanceCaches()
-	if peer, p := pick(r, s.servers), s.promptInL1(r, server); p != nil && peer != server && peer.hasInL1(p) {
+	peer := pick(r, s.servers)
+	p := s.promptInL1(r, server)
+	if p != nil && peer != server && peer.hasInL1(p) {
 		s.tracef("%s evicts %v", peer.id, p)
 		peer.process.cache.Evict(s.time(), p.Prompt, 0)
 	}

@@ -138,7 +138,8 @@ func (s *server) engine(model string) mpmodel.Engine {
 
 // start starts a process with an empty L1 and the previous L2.
 func (s *server) start() {
-	w, config := s.w, s.config
+	w := s.w
+	config := s.config
 	config.Incarnation = s.clock().Unix()
 	if s.latest != nil && config.Incarnation == s.latest.cache.Config().Incarnation {
 		config.Incarnation++
@@ -156,7 +157,8 @@ func (s *server) start() {
 	} else if s.latest != nil {
 		p.cache.InheritL2(s.latest.cache)
 	}
-	s.process, s.latest = p, p
+	s.process = p
+	s.latest = p
 	w.tracef("%s starts with incarnation %d", s.id, config.Incarnation)
 	w.oracle.recordStart(s)
 	p.cache.Start()
@@ -181,7 +183,8 @@ func (p *process) repeat(interval time.Duration, step func()) {
 // terminate is SIGTERM. The process deregisters, and serves its engines and peers until the response, which waits for
 // the peers to drop it. It then stops and calls ended, unless it has been stopped meanwhile.
 func (s *server) terminate(ended func()) {
-	w, p := s.w, s.process
+	w := s.w
+	p := s.process
 	w.tracef("%s gets SIGTERM", s.id)
 	s.deregister()
 	p.departing = true
@@ -217,7 +220,8 @@ func (s *server) deregister() bool {
 // stop ends the process at once. A graceful stop deregisters, unless terminate has done so, and then reports the
 // remaining events, in LMCache's order.
 func (s *server) stop(graceful bool) {
-	w, p := s.w, s.process
+	w := s.w
+	p := s.process
 	w.tracef("%s stops (graceful: %v)", s.id, graceful)
 	w.advanceCaches()
 	p.cache.Stop(w.time())
@@ -237,7 +241,8 @@ func (s *server) stop(graceful bool) {
 
 // addCounters adds what the process's cache has counted to the counts of the run.
 func (p *process) addCounters() {
-	counters, counts := p.cache.Counters(), p.w.counts
+	counters := p.cache.Counters()
+	counts := p.w.counts
 	counts["lost cache events"] += counters.LostEvents
 	counts["temporary copies"] += counters.TemporaryCopies
 	counts["objects evicted from a full L1"] += counters.Evicted
@@ -327,7 +332,8 @@ func (p *process) report() {
 	}
 	sent := p.clock()
 	deliver := func() {
-		p.lastEvent, p.hasReported = w.now, true
+		p.lastEvent = w.now
+		p.hasReported = true
 		p.commitBatches(w.readReport(p, report, sent), func() { w.oracle.reportApplied(record) })
 	}
 	delay := p.reporting.between(time.Millisecond, 30*time.Millisecond)
@@ -373,7 +379,8 @@ func (p *process) commitBatches(batches []directory.Batch, applied func()) {
 			size += coordinator.EventsSize(&part)
 			if size > coordinator.PartSize && len(parts) > 0 {
 				submit(parts, func() {})
-				parts, size = nil, coordinator.EventsSize(&part)
+				parts = nil
+				size = coordinator.EventsSize(&part)
 			}
 			parts = append(parts, part)
 		}

@@ -134,7 +134,8 @@ func (m *Matcher) observe(members []Member, records []Server, now registry.Micro
 			}
 		}
 	}
-	m.members, m.recorded = current, recorded
+	m.members = current
+	m.recorded = recorded
 }
 
 // departureOf returns the departure of a vanished server. A server that was running beside it is no replacement, so the
@@ -147,7 +148,10 @@ func departureOf(record *Server) *movement {
 }
 
 // pair records that an arrival fills the vacancy of a departure.
-func pair(arrival, departure *movement) { arrival.partner, departure.partner = departure, arrival }
+func pair(arrival, departure *movement) {
+	arrival.partner = departure
+	departure.partner = arrival
+}
 
 // pairByKey pairs the arrivals and departures that have the same key. The timeline is sorted by time.
 func pairByKey(timeline []*movement, key func(*movement) string) {

@@ -32,13 +32,15 @@ func (s Scans) isLocating(pool directory.Pool) bool {
 
 // storeStep answers diskscan.StepSamples and diskscan.StepStore.
 func (s Scans) storeStep(pool directory.Pool, r diskscan.Request) (response diskscan.Response, err error) {
-	d, report := s.Directory, r.Store
+	d := s.Directory
+	report := r.Store
 	if report == nil || max(len(report.ID), len(report.Boot)) > diskscan.MaxIDBytes {
 		return response, fmt.Errorf("%w: the step needs a store, with IDs of at most %d bytes", ErrBadRequest,
 			diskscan.MaxIDBytes)
 	}
 	own := pools.Record(d, r.Instance, pool)
-	own.Store, own.Boot = report.ID, report.Boot
+	own.Store = report.ID
+	own.Boot = report.Boot
 	if r.Step == diskscan.StepSamples {
 		return diskscan.Response{Samples: pools.Samples(d, own)}, nil
 	}
@@ -51,7 +53,8 @@ func (s Scans) storeStep(pool directory.Pool, r diskscan.Request) (response disk
 			return response, err
 		}
 	}
-	response.Other, response.Lacks = pools.Overlap(d, pool), pools.Contradiction(d, own, report.Samples)
+	response.Other = pools.Overlap(d, pool)
+	response.Lacks = pools.Contradiction(d, own, report.Samples)
 	if report.Confirmed && response.Lacks == "" {
 		err = s.removeDuplicates(pool)
 	}

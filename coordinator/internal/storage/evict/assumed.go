@@ -77,7 +77,8 @@ func (p *planner) checkAssumptions() {
 	p.corrections = repairs.Added + repairs.Removed
 	var entry chunks.Entry
 	for pool, state := range p.pools {
-		a, contradictions := &state.assumed, 0
+		a := &state.assumed
+		contradictions := 0
 		wasScanned := func(found chunks.Placement) bool {
 			return found.Tier == chunks.L2 && found.Incarnation == 0 && directory.PoolOf(&found.Holder) == pool
 		}

@@ -127,7 +127,8 @@ func (p *planner) updateHistories(r *round) (gone []victim) {
 // isGone records that a delete was not reported, and returns whether its key can leave the index.
 func (r *review) isGone(v victim, q *request, reported reportCount) bool {
 	key := v.Name()
-	count, wasSilent := r.previous.unreported[key].count, r.previous.isSilent(q.Server)
+	count := r.previous.unreported[key].count
+	wasSilent := r.previous.isSilent(q.Server)
 	switch {
 	case reported.all == 0: // The adapter may be unable to delete, so the attempt does not count.
 		r.silentRequest = q

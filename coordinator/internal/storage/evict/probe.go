@@ -38,7 +38,8 @@ func (s *selection) addProbes() {
 			if g.reason == idle {
 				query.Until = g.lastIdleMinute
 			}
-			goals, queries = append(goals, g), append(queries, query)
+			goals = append(goals, g)
+			queries = append(queries, query)
 		}
 	}
 	if len(queries) == 0 {

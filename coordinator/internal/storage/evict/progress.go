@@ -41,7 +41,8 @@ func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinis
 	if len(failures) == 0 {
 		return finish
 	}
-	finish.State, finish.Cause = registry.EventPartial, "partial"
+	finish.State = registry.EventPartial
+	finish.Cause = "partial"
 	if len(failures) == len(outcomes) && finish.NumTokens == 0 {
 		finish.State = registry.EventFailed
 	}
@@ -75,7 +76,8 @@ func (r *round) markUnprovenDeletes(outcomes []registry.WorkerOutcome) {
 		fail := func(victims []victim, cause string) {
 			if len(victims) > 0 {
 				outcome.NumTokens = max(outcome.NumTokens-int64(len(victims)), 0)
-				outcome.State, outcome.Error = registry.EventFailed, cause
+				outcome.State = registry.EventFailed
+				outcome.Error = cause
 			}
 		}
 		for _, q := range r.requests[outcome.Instance] {

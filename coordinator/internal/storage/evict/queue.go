@@ -67,7 +67,8 @@ func (qs *queues) beginPass(table *chunks.Table, repairs directory.RepairState, 
 	}
 	earned := int64(min(now.Sub(qs.now), time.Hour).Seconds() * scanRowsPerSecond)
 	qs.credit = min(qs.credit+earned, scanRowsPerSecond)
-	qs.rows, qs.now = table.Bytes()/indexBytesPerRow, now
+	qs.rows = table.Bytes() / indexBytesPerRow
+	qs.now = now
 	maps.DeleteFunc(qs.byGoal, func(_ goalID, q *queue) bool { return now.Sub(q.neededAt) > queueTTL })
 	if repairs.Added != qs.added { // The keys that a repair has added to a pool may be older than all others.
 		qs.added = repairs.Added
@@ -82,11 +83,13 @@ func (qs *queues) prepare(g *goal) {
 		q = &queue{}
 		qs.byGoal[g.goalID] = q
 	}
-	q.goal, q.neededAt = g, qs.now
+	q.goal = g
+	q.neededAt = qs.now
 	if len(q.returned) > 0 {
 		q.candidates = append(q.returned, q.candidates...)
 		slices.SortFunc(q.candidates, oldest.Candidate.Compare)
-		q.candidates, q.returned = slices.Compact(q.candidates), nil
+		q.candidates = slices.Compact(q.candidates)
+		q.returned = nil
 	}
 }
 
@@ -143,15 +146,18 @@ func (p *planner) refill(short *queue) {
 		if q.goal.reason == idle {
 			query.Until = q.goal.lastIdleMinute + int64(qs.maxAge()/time.Minute) + 1
 		}
-		filled, queries = append(filled, q), append(queries, query)
+		filled = append(filled, q)
+		queries = append(queries, query)
 	}
 	p.scan(queries)
 	for i, q := range filled {
 		found, complete := queries[i].Result()
 		if len(found) > 0 {
-			q.candidates, q.last = slices.Concat(q.candidates, found), found[len(found)-1]
+			q.candidates = slices.Concat(q.candidates, found)
+			q.last = found[len(found)-1]
 		}
-		q.complete, q.copiesAtScan = complete, q.goal.copies()
+		q.complete = complete
+		q.copiesAtScan = q.goal.copies()
 	}
 }
 

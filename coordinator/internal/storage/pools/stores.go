@@ -44,7 +44,8 @@ func isAbandoned(d *directory.Directory, a topology.Attachment) bool {
 // Overlap returns a running server that writes to the store of a pool under another pool, or "". The index then spreads
 // the store's keys over several pools, so none of them proves what the store holds.
 func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
-	layout, checked := d.Layout(), map[topology.StoreKey]bool{}
+	layout := d.Layout()
+	checked := map[topology.StoreKey]bool{}
 	for _, own := range attached(d, pool) {
 		if own.SharesWith != "" {
 			return own.SharesWith
@@ -114,7 +115,8 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 			departed = append(departed, a)
 		}
 	}
-	stores, places := map[topology.StoreKey]bool{}, map[typedLocation]bool{}
+	stores := map[topology.StoreKey]bool{}
+	places := map[typedLocation]bool{}
 	for _, a := range layout.Attachments() {
 		if inUse(d, a) {
 			stores[a.StoreKey()] = stores[a.StoreKey()] || isConfirmed(a)
@@ -213,7 +215,8 @@ func (c *Comparer) Record(pool directory.Pool) topology.Attachment {
 
 // Compare returns the relation of two different pools.
 func (c *Comparer) Compare(x, y directory.Pool) Relation {
-	a, b := c.Record(x), c.Record(y)
+	a := c.Record(x)
+	b := c.Record(y)
 	areDirectories := l2type.Of(a.Type).Scannable && l2type.Of(b.Type).Scannable
 	haveIDs := a.Store != "" && b.Store != ""
 	switch {

@@ -54,7 +54,8 @@ func SecondAdapterRemedy(adapterType string) string {
 
 // secondAdapter returns the cause if a pool is, or hides, an adapter that deletes cannot reach, or else "".
 func secondAdapter(d *directory.Directory, pool directory.Pool) string {
-	servers, adapterType := Deleters(d, pool), topology.Type(pool.Backend)
+	servers := Deleters(d, pool)
+	adapterType := topology.Type(pool.Backend)
 	if len(servers) == 0 {
 		return fmt.Sprintf("it is the second %s adapter of its MP servers, and LMCache deletes only from the first",
 			adapterType)

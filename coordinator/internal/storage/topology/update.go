@@ -62,7 +62,9 @@ type Move struct {
 func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 	next = NewLayout(l.Revision()+1, nil, nil)
 	if l != nil {
-		next.attachments, next.models, next.policies = maps.Clone(l.attachments), l.models, l.policies
+		next.attachments = maps.Clone(l.attachments)
+		next.models = l.models
+		next.policies = l.policies
 	}
 	for _, c := range changes {
 		previous, recorded := next.Find(c.Adapter)
