@@ -39,7 +39,8 @@ func NewBatch(session registry.SessionID) *Batch {
 
 // Reset empties the batch and keeps its memory.
 func (b *Batch) Reset() {
-	b.count, b.records.lastAt = 0, 0
+	b.count = 0
+	b.records.lastAt = 0
 	b.records.f.Out = b.records.f.Out[:0]
 	b.records.dict.reset()
 }

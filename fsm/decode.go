@@ -138,7 +138,8 @@ func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *R
 // openBatch decodes a worker batch up to its first record. It returns the batch's header and the number of records.
 func (d *decoder) openBatch(c *codec.Reader) (b WorkerBatch, records int) {
 	c.Off = headerSize // rewind: a batch is read once to validate it and once to apply it
-	d.f, d.lastAt = codec.Fields{In: c}, 0
+	d.f = codec.Fields{In: c}
+	d.lastAt = 0
 	records = d.codeHeader(&d.f, &b, 0)
 	return b, records
 }

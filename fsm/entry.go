@@ -114,7 +114,9 @@ func unseal(entry []byte) (*codec.Reader, *RefusedError) {
 		return nil, refuse(damaged, "%d bytes, limit %d", len(entry), MaxEntry)
 	}
 	data := entry[:len(entry)-trailerSize]
-	if sum, want := crc32.Checksum(data, castagnoli), binary.LittleEndian.Uint32(entry[len(data):]); sum != want {
+	sum := crc32.Checksum(data, castagnoli)
+	want := binary.LittleEndian.Uint32(entry[len(data):])
+	if sum != want {
 		return nil, refuse(damaged, "checksum %08x, want %08x", sum, want)
 	}
 	return &codec.Reader{Data: data, Off: headerSize}, nil

@@ -123,7 +123,8 @@ func (f *FSM) Apply(log *raft.Log) any {
 // already contains are skipped: raft repeats them after a snapshot that was older than the state (see Restore), and
 // nobody waits for their results.
 func (f *FSM) ApplyBatch(logs []*raft.Log) []any {
-	results, earlierFailure := make([]any, len(logs)), f.failure
+	results := make([]any, len(logs))
+	earlierFailure := f.failure
 	for i, log := range logs {
 		if log.Index <= f.index {
 			continue
@@ -165,7 +166,8 @@ func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RefusedError)
 		result, failure = f.apply(log)
 	}
 	if failure == nil {
-		f.index, f.term = log.Index, log.Term
+		f.index = log.Index
+		f.term = log.Term
 	}
 	f.counts.Stopped = failure != nil
 	return result, failure

@@ -20,7 +20,8 @@ func EncodeLivenessReport(l registry.LivenessReport) []byte {
 
 // decodeLivenessReport decodes an entry's body into a registry.LivenessReport. Errors are recorded in c.
 func (d *decoder) decodeLivenessReport(c *codec.Reader, _ uint8) any {
-	l, f := registry.LivenessReport{}, codec.Fields{In: c}
+	var l registry.LivenessReport
+	f := codec.Fields{In: c}
 	codeLivenessTimes(&f, &l)
 	d.dict.fields(&f, false)
 	d.dict.codeLivenessWorkers(&f, &l)

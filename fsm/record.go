@@ -204,7 +204,8 @@ func (x *recordCodec) codeKeys(list *[]registry.Key) int {
 			for i := range keys {
 				keys[i] = registry.Key(binary.LittleEndian.Uint64(raw[keyWidth*i : keyWidth*i+keyWidth]))
 			}
-			*list, x.keyBuf = keys, keys
+			*list = keys
+			x.keyBuf = keys
 		}
 		return n
 	}

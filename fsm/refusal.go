@@ -51,7 +51,9 @@ func refuse(a advice, format string, args ...any) *RefusedError {
 // withEntry records the log index, type and version of the refused entry in e, and returns e.
 func (e *RefusedError) withEntry(index uint64, entry []byte) *RefusedError {
 	env := envelopeOf(entry)
-	e.Index, e.Type, e.Version = index, env.typ, env.version
+	e.Index = index
+	e.Type = env.typ
+	e.Version = env.version
 	return e
 }
 

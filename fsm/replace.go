@@ -129,7 +129,8 @@ func (f *FSM) applyReplace(r Replace) any {
 	if err == nil && r.Step == ReplaceFinish {
 		if err = in.checkComplete(); err == nil {
 			f.switchToBackup(in.snapshotReader, r.At)
-			f.lastReplaceID, f.incoming = r.ID, nil
+			f.lastReplaceID = r.ID
+			f.incoming = nil
 		}
 	}
 	if err != nil {

@@ -39,7 +39,8 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	}
 	f.mu.Lock()
 	f.install(r)
-	f.index, f.term = r.Index, r.Term
+	f.index = r.Index
+	f.term = r.Term
 	f.incoming = nil // snapshots are never taken while a backup is being received
 	f.counts.Restores++
 	f.mu.Unlock()
@@ -223,7 +224,8 @@ func (r *snapshotReader) finishState() (err error) {
 		return nil
 	}
 	c := codec.Reader{Data: r.state}
-	r.State, r.state = readState(&c, r.Level), nil
+	r.State = readState(&c, r.Level)
+	r.state = nil
 	if c.Err == nil && r.opts != nil {
 		r.loader, err = registry.NewLoader(*r.State, r.opts.Registry)
 	}

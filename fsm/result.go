@@ -180,7 +180,9 @@ func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 		f.Out = append(f.Out, 0)
 		return
 	}
-	opsRefused, registerRefused, startRefused := r.Ops.Refused != "", r.Register.Refused != "", r.SyncStart.Reason != ""
+	opsRefused := r.Ops.Refused != ""
+	registerRefused := r.Register.Refused != ""
+	startRefused := r.SyncStart.Reason != ""
 	late := r.Ops.Late > 0
 	present := []*bool{
 		&r.Ops.Gap, &r.Ops.Unknown, &opsRefused, &r.Register.Known, &registerRefused, &r.SyncStart.Accepted,

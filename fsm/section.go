@@ -117,7 +117,8 @@ func (s *sectionWriter) write(t sectionType, data []byte, prefix ...byte) {
 			s.buf = append(s.buf, prefix...)
 		}
 		n := min(len(data), targetSectionSize-s.payloadSize())
-		s.buf, data = append(s.buf, data[:n]...), data[n:]
+		s.buf = append(s.buf, data[:n]...)
+		data = data[n:]
 		if s.payloadSize() >= targetSectionSize {
 			s.flush(t)
 		}
@@ -155,7 +156,8 @@ func (e *SnapshotError) Unwrap() error { return e.Err }
 
 // readHeader validates a snapshot header and sets c.Level, c.Index and c.Term from it.
 func (c *Contents) readHeader(b []byte) error {
-	body, want := b[:snapshotHeaderSize-4], binary.LittleEndian.Uint32(b[snapshotHeaderSize-4:])
+	body := b[:snapshotHeaderSize-4]
+	want := binary.LittleEndian.Uint32(b[snapshotHeaderSize-4:])
 	switch sum := crc32.Checksum(body, castagnoli); {
 	case string(b[:8]) != snapshotMagic:
 		return fmt.Errorf("begins with %q, want %q: this is not a kvctrl snapshot", b[:8], snapshotMagic)
@@ -169,7 +171,9 @@ func (c *Contents) readHeader(b []byte) error {
 		return fmt.Errorf("plane %d, keys of %d bytes, flags %d; this build reads plane %d, keys of %d bytes, flags 0",
 			b[9], b[10], b[11], planeInProcess, keyWidth)
 	}
-	c.Level, c.Index, c.Term = int(b[8]), binary.LittleEndian.Uint64(b[12:]), binary.LittleEndian.Uint64(b[20:])
+	c.Level = int(b[8])
+	c.Index = binary.LittleEndian.Uint64(b[12:])
+	c.Term = binary.LittleEndian.Uint64(b[20:])
 	return nil
 }
 
@@ -181,7 +185,8 @@ func openSection(b []byte) (sectionType, []byte, error) {
 	if length := sectionLength(b); length > maxSection {
 		return 0, nil, fmt.Errorf("%d bytes, limit %d", length, maxSection)
 	}
-	payload, want := b[sectionHeaderSize:], binary.LittleEndian.Uint32(b[5:])
+	payload := b[sectionHeaderSize:]
+	want := binary.LittleEndian.Uint32(b[5:])
 	if sum := sectionChecksum(b[:5], payload); sum != want {
 		return 0, nil, fmt.Errorf("checksum %08x, want %08x", sum, want)
 	}
