@@ -30,7 +30,9 @@ func commandOf(kind registry.CommandKind, vs rest.Values) executor.Command {
 	}
 	c.All = vs["all"].Boolean
 	if kind == registry.CommandMove {
-		from, to, keep := vs["old_position"].Pair, vs["new_position"].Pair, vs["should_copy"]
+		from := vs["old_position"].Pair
+		to := vs["new_position"].Pair
+		keep := vs["should_copy"]
 		if old := vs["copy"]; !keep.Present && old.Present {
 			keep = old
 		}
@@ -81,7 +83,8 @@ type commandEndpoint struct {
 
 // parse converts a request to a mutation, which the replica then executes or forwards to the leader.
 func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
-	c, tokens := commandOf(e.kind, vs), vs["tokens"]
+	c := commandOf(e.kind, vs)
+	tokens := vs["tokens"]
 	if err := checkTokens(tokens); err != nil {
 		return nil, err
 	}
@@ -92,9 +95,11 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	c.Scope = mask
 	switch e.kind {
 	case registry.CommandUnpin:
-		err, tokens.Null = checkUnpinFields(vs), c.All
+		err = checkUnpinFields(vs)
+		tokens.Null = c.All
 	case registry.CommandClear:
-		err, tokens.Null = checkClearFields(vs, c.Source.Location), !tokens.Present
+		err = checkClearFields(vs, c.Source.Location)
+		tokens.Null = !tokens.Present
 		if tokens.Present { // They are converted later, but the level depends on whether there are any.
 			c.Tokens = new([]lmcache.Token)
 		}
@@ -105,14 +110,16 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 	if err := e.server.checkLevel(c); err != nil {
 		return nil, err
 	}
-	c.Deadline, c.Detach = opts.Timeout, !opts.Wait
+	c.Deadline = opts.Timeout
+	c.Detach = !opts.Wait
 	m := &replica.Mutation{
 		What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance), Longest: e.server.commandWait(c),
 	}
 	c.EventID = e.server.AssignOperationID(m, opts, c.EventID, executor.NewEventID(c.Kind))
 	request := commandRequest{server: e.server, command: c}
 	request.tokens = sync.OnceValue(func() *[]lmcache.Token { return commandTokens(tokens) })
-	m.Act, m.Recorded = request.execute, request.recorded
+	m.Act = request.execute
+	m.Recorded = request.recorded
 	if opts.Wait {
 		m.Outcome = commandRequest{server: e.server, command: c}.outcome // without the tokens
 	}
@@ -168,7 +175,8 @@ func (r commandRequest) responseOf(ev registry.Event, err error) (status int, bo
 	c := r.command
 	var failed *executor.CommandError
 	if c.Detach && errors.As(err, &failed) {
-		ev, err = failed.Event, nil
+		ev = failed.Event
+		err = nil
 	}
 	switch {
 	case err != nil:
@@ -278,7 +286,8 @@ func (s *Server) forget(t replica.RequestOptions, vs rest.Values) (*replica.Muta
 		}
 		worker = &w.Ints[0]
 		m.What = fmt.Sprintf("removal of worker %d of instance %q", *worker, instance)
-		m.DoneIf, m.Done = codeUnknownWorker, forgotten{instance, []int64{*worker}}
+		m.DoneIf = codeUnknownWorker
+		m.Done = forgotten{instance, []int64{*worker}}
 		unknown = rest.Problemf(codeUnknownWorker, "instance %q has no worker %d", instance, *worker)
 	}
 	m.Act = func(ctx context.Context) (int, any, error) {
@@ -332,7 +341,8 @@ func problemOf(err error) *rest.Problem {
 	case errors.As(err, new(*executor.UnknownInstanceError)):
 		p.Code = codeUnknown
 	case errors.As(err, &plan):
-		p.Code, p.Detail = rest.Code(plan.Code), plan.Detail
+		p.Code = rest.Code(plan.Code)
+		p.Detail = plan.Detail
 	case errors.As(err, new(*executor.ConflictError)):
 		p.Code = rest.CodeConflict
 	case errors.As(err, &failed):
@@ -340,7 +350,8 @@ func problemOf(err error) *rest.Problem {
 		if _, known := rest.Kinds[p.Code]; !known {
 			p.Code = codeWorkerError
 		}
-		p.Detail, p.More = replica.DetailOf(failed.Event), replica.FailedEvent(failed.Event)
+		p.Detail = replica.DetailOf(failed.Event)
+		p.More = replica.FailedEvent(failed.Event)
 	case errors.Is(err, executor.ErrBusy):
 		p.Code = rest.CodeBusy
 	case errors.Is(err, executor.ErrOutcomeUnknown):

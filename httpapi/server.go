@@ -184,8 +184,8 @@ func New(o Options) (*Server, error) {
 	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
 		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler,
 		Busy: func() int { return o.Executor.Stats().Open }}
-	s := &Server{Server: replica.New(base), opts: o}
-	s.misses.Finder, s.diagnosing = o.Finder, make(chan struct{}, maxDiagnoses)
+	s := &Server{Server: replica.New(base), opts: o, diagnosing: make(chan struct{}, maxDiagnoses)}
+	s.misses.Finder = o.Finder
 	s.registerMetrics()
 	s.Describe(replica.Engines, s.describe)
 	s.Handle(s.Routed(s.routeTable(), s.document()))

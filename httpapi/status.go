@@ -24,7 +24,9 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	reg := s.opts.State.Registry()
 	totals := reg.Totals()
 	hash := s.opts.Finder.Stats(reg)
-	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
+	st.Workers = totals.Workers
+	st.Keys = totals.Keys
+	st.Hash = &hash
 	st.EnginePortsClosed = s.opts.EnginePortsClosed
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	engines := reg.Instances()

@@ -287,9 +287,11 @@ func unresponsiveProblem(instance string, all []executor.WorkerHealth) *rest.Pro
 		var what string
 		switch h.Code {
 		case executor.CodeNotAnswering:
-			what, worst = "did not respond in time", rest.CodeTimeout
+			what = "did not respond in time"
+			worst = rest.CodeTimeout
 		case executor.CodeNotAsked:
-			what, worst = "was busy with an earlier command", rest.CodeTimeout
+			what = "was busy with an earlier command"
+			worst = rest.CodeTimeout
 		case executor.CodeNotReached:
 			what = "could not be reached at its registered address"
 		default:

@@ -171,7 +171,8 @@ type tokenHash = [sha256.Size]byte
 
 // Parse parses an auth file and returns its callers by token hash. The error has one line per problem.
 func Parse(b []byte) (map[[sha256.Size]byte]Caller, error) {
-	tokens, names := map[tokenHash]Caller{}, map[string]bool{}
+	tokens := map[tokenHash]Caller{}
+	names := map[string]bool{}
 	err := yamlfile.Read(b, func(v yamlfile.Value) {
 		v.Keys(yamlfile.Keys{"tokens": func(v yamlfile.Value) {
 			for _, item := range v.List() {
@@ -183,7 +184,8 @@ func Parse(b []byte) (map[[sha256.Size]byte]Caller, error) {
 				case tokens[hash].Name != "":
 					item.Fault("%s and %s have the same token", tokens[hash].Name, caller.Name)
 				default:
-					tokens[hash], names[caller.Name] = caller, true
+					tokens[hash] = caller
+					names[caller.Name] = true
 				}
 			}
 		}})
@@ -199,7 +201,8 @@ func parseToken(v yamlfile.Value) (hash tokenHash, caller Caller) {
 		"role": func(v yamlfile.Value) {
 			choice := v.Choice(slices.Concat([]string{queryRole}, roles[Read:])...)
 			if choice >= 0 {
-				caller.Role, caller.QueryOnly = max(Role(choice), Read), choice == 0
+				caller.Role = max(Role(choice), Read)
+				caller.QueryOnly = choice == 0
 			}
 		},
 		"sha256": func(v yamlfile.Value) {
@@ -209,7 +212,8 @@ func parseToken(v yamlfile.Value) (hash tokenHash, caller Caller) {
 					2*len(hash))
 				return
 			}
-			hash, hasHash = tokenHash(b), true
+			hash = tokenHash(b)
+			hasHash = true
 		},
 	})
 	if caller.Name == "" {

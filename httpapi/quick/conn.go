@@ -77,7 +77,8 @@ func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 			_ = c.SetWriteDeadline(time.Time{})
 			return true
 		}
-		timeout, blank = c.server.IdleTimeout, maxBlankBytes
+		timeout = c.server.IdleTimeout
+		blank = maxBlankBytes
 	}
 }
 
@@ -127,7 +128,8 @@ func (c *fastConn) closeIdle() {
 // returns false and all bytes that it has read.
 func (c *fastConn) handle(read []byte, h requestHead) ([]byte, bool) {
 	defer c.server.Requests.Leave()
-	began, size := time.Now(), h.headBytes+h.bodyBytes
+	began := time.Now()
+	size := h.headBytes + h.bodyBytes
 	if len(read) >= size {
 		ok := c.respond(h, read[h.headBytes:size], began)
 		if ok {

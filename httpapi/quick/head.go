@@ -58,7 +58,8 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 			i := slices.Index(contentTypes, string(value))
 			ok = !hasType && i >= 0
 			if ok {
-				hasType, h.contentType = true, contentTypes[i]
+				hasType = true
+				h.contentType = contentTypes[i]
 			}
 		case equalFold(name, "authorization"):
 			ok = h.authorization == nil && len(value) > 0

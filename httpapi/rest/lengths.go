@@ -63,10 +63,13 @@ func (f *Field) mayBeTooLong(body []byte) bool {
 
 // checkLength skips the field's value, unless it is too long.
 func (f *Field) checkLength(s *scanner) error {
-	name, limit, count := f.Name, f.maxItems(), 0
+	name := f.Name
+	limit := f.maxItems()
+	count := 0
 	switch {
 	case f.Kind == KindString && s.peek() == '"':
-		name, count = "token_ids", s.countPackedTokens() // as in LMCache's message
+		name = "token_ids" // as in LMCache's message
+		count = s.countPackedTokens()
 	case f.Kind != KindString && s.peek() == '[':
 		count = s.countElements(limit)
 	default:

@@ -230,7 +230,8 @@ func overflowsFloat64(text []byte) bool {
 }
 
 func (s *scanner) skipDigits() {
-	i, b := s.pos, s.buf
+	i := s.pos
+	b := s.buf
 	for i < len(b) && IsDigit(b[i]) {
 		i++
 	}

@@ -27,7 +27,8 @@ func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.currentTLS, s.tlsError = files.Get, files.Err
+	s.currentTLS = files.Get
+	s.tlsError = files.Err
 	// A CA file that cannot be read is reported by whatever verifies certificates with it.
 	expiry, err := reload.New(s.loadExpiry, func(error) {}, o.TLSCert, o.TLSKey, o.TLSClientCA, o.TLSServerCA)
 	s.currentExpiry = expiry.Get

@@ -21,7 +21,8 @@ func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, no
 		failedMoves:  lastFailedMoves(reg, now),
 		refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
 	for _, engine := range engines {
-		command, move := worstOf(engine, r.commandFinding), worstOf(engine, r.moveFinding)
+		command := worstOf(engine, r.commandFinding)
+		move := worstOf(engine, r.moveFinding)
 		isShared := command.Code == problem.AddressShared.Code || command.Code == problem.NoIPv4Address.Code
 		if isShared && !move.Urgent {
 			move = problem.Finding{} // A container's P2P address is usually shared for the same reason.

@@ -63,7 +63,8 @@ func (x *explainer) checkProfileMismatch(foundTokens int) bool {
 	if hit.Tokens <= foundTokens {
 		return false
 	}
-	setting, tried := fmt.Sprintf("--chunk-sizes %d", profile.ChunkSize), "the profiles that lookups try"
+	setting := fmt.Sprintf("--chunk-sizes %d", profile.ChunkSize)
+	tried := "the profiles that lookups try"
 	if x.finder.Stats(x.reg).Mode != promptkeys.Auto {
 		setting = fmt.Sprintf("--hash %s --chunk-size %d", profile.Profile, profile.ChunkSize)
 		tried = x.Profiles[0].Profile + ", which lookups use"
@@ -190,12 +191,14 @@ func (x *explainer) checkRemovedWorkers() {
 			continue
 		}
 		told[d.Why]++
-		code, how, advice := "worker_deregistered", "deregistered at %s",
-			"No action needed if this was intended: an engine loses its in-memory chunks when it stops."
+		code := "worker_deregistered"
+		how := "deregistered at %s"
+		advice := "No action needed if this was intended: an engine loses its in-memory chunks when it stops."
 		if d.Why == registry.DepartedExpired {
-			code, how, advice = "worker_expired", "expired at %s after it stopped sending messages",
-				"Check that the engine is running and can reach a replica. "+
-					"--lmcache-worker-timeout should be several times the engine's lmcache_worker_heartbeat_time."
+			code = "worker_expired"
+			how = "expired at %s after it stopped sending messages"
+			advice = "Check that the engine is running and can reach a replica. " +
+				"--lmcache-worker-timeout should be several times the engine's lmcache_worker_heartbeat_time."
 		}
 		now := "has not registered again"
 		if w, back := x.reg.Worker(d.WorkerRef); back {
@@ -254,9 +257,11 @@ func (x *explainer) checkNeverHit() {
 
 // addNotStored adds the default explanation: no engine has stored the prompt.
 func (x *explainer) addNotStored() {
-	keys, workers := int64(0), 0
+	var keys int64
+	workers := 0
 	for _, engine := range x.engines {
-		keys, workers = keys+engine.Keys, workers+len(engine.Workers)
+		keys = keys + engine.Keys
+		workers = workers + len(engine.Workers)
 	}
 	causes := "it was never stored"
 	if x.mayBeInOtherScope() {

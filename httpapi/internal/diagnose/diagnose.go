@@ -91,7 +91,8 @@ func (x *explainer) longestHit(tried bool) (profile *promptkeys.Finding, hit pro
 	for i := range x.Profiles {
 		for _, h := range x.Profiles[i].Instances {
 			if x.Profiles[i].Tried == tried && h.Tokens > hit.Tokens {
-				profile, hit = &x.Profiles[i], h
+				profile = &x.Profiles[i]
+				hit = h
 			}
 		}
 	}
@@ -104,7 +105,8 @@ func (x *explainer) explainHit() bool {
 	if profile == nil {
 		return false
 	}
-	unusable, advice := x.unusableHolders(), "No action needed: a lookup finds the prompt."
+	unusable := x.unusableHolders()
+	advice := "No action needed: a lookup finds the prompt."
 	if len(unusable) > 0 {
 		advice = "An engine that holds the prompt cannot serve it; see the next reason."
 	}

@@ -68,9 +68,11 @@ func filledCache(reg *registry.Registry, w registry.WorkerInfo) problem.Finding 
 	if 2*lost <= size || isTooFewToJudge {
 		return problem.Finding{}
 	}
-	kind, cause := problem.FilledByMoves, "moves"
+	kind := problem.FilledByMoves
+	cause := "moves"
 	if pinned > moved {
-		kind, cause = problem.FilledByPins, "pins"
+		kind = problem.FilledByPins
+		cause = "pins"
 	}
 	if moved > 0 && pinned > 0 {
 		cause = "moves and pins"

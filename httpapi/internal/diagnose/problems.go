@@ -14,7 +14,8 @@ import (
 // ReportProblems calls add for each unhealthy worker of an engine. If all workers have the same problem, it reports the
 // problem once, for the engine.
 func ReportProblems(engine registry.InstanceInfo, now time.Time, add func(problem.Finding)) {
-	found, same := make([]problem.Finding, len(engine.Workers)), true
+	found := make([]problem.Finding, len(engine.Workers))
+	same := true
 	for i, w := range engine.Workers {
 		found[i] = workerProblem(w, now)
 		same = same && found[i].Code == found[0].Code && found[i].Advice == found[0].Advice &&

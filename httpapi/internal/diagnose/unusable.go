@@ -11,10 +11,12 @@ import (
 
 // unusableHolders returns the reasons why engines that hold the prompt are not offered to routers.
 func (x *explainer) unusableHolders() (reasons replica.Reasons) {
-	suspect, compressed := map[string]bool{}, map[string]bool{}
+	suspect := map[string]bool{}
+	compressed := map[string]bool{}
 	for _, profile := range x.Profiles {
 		for _, hit := range profile.Instances {
-			isSuspectHit, isCompressedHit := profile.Tried && hit.Suspect, profile.Tried && hit.Compressed
+			isSuspectHit := profile.Tried && hit.Suspect
+			isCompressedHit := profile.Tried && hit.Compressed
 			suspect[hit.Instance] = suspect[hit.Instance] || isSuspectHit
 			compressed[hit.Instance] = compressed[hit.Instance] || isCompressedHit
 		}

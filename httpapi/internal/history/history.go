@@ -87,9 +87,11 @@ func (r *Recorder) add(now time.Time, c Counters) {
 		PromptTokens: nan, FoundTokens: nan, L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
 		Served: orNaN(c.Fleet.Served), ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
 	if s := c.Storage; s != nil {
-		p.L2Unlimited, p.L2Fullest = float64(s.Unlimited), orNaN(s.Fullest)
+		p.L2Unlimited = float64(s.Unlimited)
+		p.L2Fullest = orNaN(s.Fullest)
 		if s.Limit > 0 {
-			p.L2Used, p.L2Limit = float64(s.Used), float64(s.Limit)
+			p.L2Used = float64(s.Used)
+			p.L2Limit = float64(s.Limit)
 		}
 	}
 	if elapsed := now.Sub(r.previousAt); elapsed > 0 && elapsed < 3*SampleInterval {

@@ -14,7 +14,8 @@ func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
 		return cmp.Or(cmp.Compare(a.Time, b.Time), cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Subject, b.Subject))
 	})
 	var recent []charts.Mark
-	seen, count := map[charts.Mark]bool{}, map[string]int{}
+	seen := map[charts.Mark]bool{}
+	count := map[string]int{}
 	for _, m := range marks {
 		key := m
 		if m.Kind == charts.MarkLeader {

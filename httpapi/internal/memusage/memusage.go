@@ -56,9 +56,11 @@ func limitFiles(cgroups string) (files []string) {
 		var mount, name string
 		switch controller {
 		case "": // cgroup v2
-			mount, name = "sys/fs/cgroup", "memory.max"
+			mount = "sys/fs/cgroup"
+			name = "memory.max"
 		case "memory":
-			mount, name = "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+			mount = "sys/fs/cgroup/memory"
+			name = "memory.limit_in_bytes"
 		default:
 			continue
 		}

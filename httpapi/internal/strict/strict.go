@@ -32,7 +32,8 @@ func CheckQuery(rawQuery string, params []string, body rest.Schema) error {
 	var faults rest.Faults
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		values := query[name]
-		loc, input := []any{"query", name}, rest.AppendString(nil, values[len(values)-1])
+		loc := []any{"query", name}
+		input := rest.AppendString(nil, values[len(values)-1])
 		switch {
 		case slices.Contains(params, name):
 			if len(slices.Compact(values)) > 1 {

@@ -30,9 +30,11 @@ func (g grammar) shuffled(pieces []string) []string {
 
 func (g grammar) request() string {
 	path := g.any(g.paths...)
-	typ, body := "application/json", g.json(path)
+	typ := "application/json"
+	body := g.json(path)
 	if path == "/query" && g.IntN(2) == 0 {
-		typ, body = "application/msgpack", g.msgpack()
+		typ = "application/msgpack"
+		body = g.msgpack()
 	}
 	if len(body) > 0 && g.IntN(12) == 0 { // damaged
 		at := g.IntN(len(body))
