@@ -68,7 +68,8 @@ func (a *addressChecker) run(ctx context.Context) {
 
 // update publishes the results of earlier checks as hints in the registry, and returns the checks that are due.
 func (a *addressChecker) update() (due []*addressCheck) {
-	reg, now := a.opts.State.Registry(), a.opts.Now()
+	reg := a.opts.State.Registry()
+	now := a.opts.Now()
 	previous := a.checks
 	a.checks = make(map[addressOwner]*addressCheck, len(previous))
 	type verdicts struct{ command, peer string }
@@ -92,7 +93,8 @@ func (a *addressChecker) update() (due []*addressCheck) {
 	}
 	for worker, v := range changed {
 		reg.UpdateAddressHints(worker, func(h *registry.AddressHints) {
-			h.Unreachable, h.PeerUnreachable = v.command, v.peer
+			h.Unreachable = v.command
+			h.PeerUnreachable = v.peer
 		})
 	}
 	slices.SortStableFunc(due, func(x, y *addressCheck) int {
@@ -139,7 +141,8 @@ func (a *addressChecker) check(ctx context.Context, c *addressCheck) {
 		if c.failures == 0 {
 			c.firstFailure = a.opts.Now()
 		}
-		c.worker, c.reason = w, shortReason(err)
+		c.worker = w
+		c.reason = shortReason(err)
 		c.nextAt = time.Now().Add(addressRetryDelay(c.failures))
 		c.failures++
 		return
@@ -200,7 +203,8 @@ func (s *Server) confirmContestedWorkers(contested *contestedWorkers) {
 		fleet += claim.Registered
 	}
 	if fleet != contested.fleet {
-		contested.workers, contested.fleet = addresses.Read(reg).Contested(), fleet
+		contested.workers = addresses.Read(reg).Contested()
+		contested.fleet = fleet
 	}
 	for _, w := range contested.workers {
 		if s.senders.get(w.WorkerRef).connection.responds() {

@@ -199,7 +199,8 @@ func (q *batcher) queueStats() (bytes, outstanding int, waiting time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.sealed) > 0 && !q.sealed[0].began.IsZero() {
-		outstanding, waiting = 1, time.Since(q.sealed[0].began)
+		outstanding = 1
+		waiting = time.Since(q.sealed[0].began)
 	}
 	return q.queued(), outstanding, waiting
 }
@@ -209,7 +210,8 @@ func (q *batcher) queueStats() (bytes, outstanding int, waiting time.Duration) {
 func (q *batcher) seal() {
 	b := q.open
 	q.number++
-	b.number, b.entry = q.number, q.records.Encode(q.number, micros(q.opts.Now()))
+	b.number = q.number
+	b.entry = q.records.Encode(q.number, micros(q.opts.Now()))
 	q.bytes += b.weight(len(b.entry))
 	q.sealed = append(q.sealed, b)
 	q.records.Reset()
@@ -260,7 +262,9 @@ func (q *batcher) nextBatch() *batch {
 
 // commit proposes a batch, and retries with identical bytes until the outcome is known.
 func (q *batcher) commit(ctx context.Context, b *batch) {
-	term, forwarded, failures := q.opts.Leader.Term(), false, 0
+	term := q.opts.Leader.Term()
+	forwarded := false
+	failures := 0
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
 		forwarded = !q.opts.Leader.IsLeader()
 		ctx, cancel := context.WithTimeout(ctx, q.opts.ProposeTimeout)
@@ -299,7 +303,8 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 func (b *batch) setResult(a cluster.Applied) {
 	switch r := a.Result.(type) {
 	case fsm.BatchResult:
-		b.index, b.result = a.Index, r
+		b.index = a.Index
+		b.result = r
 	case error:
 		b.err = r
 	default:
@@ -344,7 +349,9 @@ func (q *batcher) finish(b *batch) {
 	q.sealed = q.sealed[1:]
 	q.acked = max(q.acked, b.index)
 	q.bytes -= b.weight(len(b.entry))
-	b.entry, b.ops = nil, nil // Release the memory: it no longer counts, but notifyWaiters may retain the batch.
+	// Release the memory: it no longer counts, but notifyWaiters may retain the batch.
+	b.entry = nil
+	b.ops = nil
 	if len(b.waiters) > 0 {
 		q.notifiers.Go(func() { q.notifyWaiters(b) })
 	}

@@ -27,7 +27,8 @@ func mayHaveExitedEarly(reg *registry.Registry, w registry.WorkerInfo) bool {
 // confirmStartedWorkers records a contact for each worker that seems to have exited early, but whose connection to this
 // replica still responds. That contact is replicated, so the worker is safe even when it later loses the connection.
 func (s *Server) confirmStartedWorkers() {
-	reg, now := s.opts.State.Registry(), micros(s.opts.Now())
+	reg := s.opts.State.Registry()
+	now := micros(s.opts.Now())
 	var unconfirmed []registry.WorkerRef
 	for c := range reg.Claims() {
 		if c.PeerInitURL == "" && c.LastHeard-c.Registered < startupTime && now-c.Registered >= startupTime {

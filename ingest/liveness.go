@@ -180,12 +180,15 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 // last, so that no worker expires before all last-seen times are committed.
 func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessReport {
 	blank := l
-	blank.Heard, blank.Expired = nil, nil
-	parts, room := []registry.LivenessReport{blank}, maxBytes
+	blank.Heard = nil
+	blank.Expired = nil
+	parts := []registry.LivenessReport{blank}
+	room := maxBytes
 	with := func(w registry.WorkerRef) *registry.LivenessReport {
 		cost := len(w.Instance) + reportBytesPerWorker
 		if cost > room {
-			parts, room = append(parts, blank), maxBytes
+			parts = append(parts, blank)
+			room = maxBytes
 		}
 		room -= cost
 		return &parts[len(parts)-1]
@@ -255,7 +258,8 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 	}
 	report := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
 	if p.Now-p.Since <= silence { // The workers may have had no replica to report to before this term.
-		silence, report.SuspectAfter = -1, -1
+		silence = -1
+		report.SuspectAfter = -1
 	}
 	due := p.Waits
 	for _, w := range p.Workers {

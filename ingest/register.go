@@ -25,7 +25,8 @@ import (
 // A new cluster stays at Level1 until its leader has heard from all members, and cannot record the plugin before that.
 // Such a registration waits, because the worker may never send a heartbeat that corrects it.
 func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
-	applied, arrived := s.await(s.opts.LogPatience), micros(s.opts.Now())
+	applied := s.await(s.opts.LogPatience)
+	arrived := micros(s.opts.Now())
 	mayBeNew := func() bool { return s.opts.State.Registry().Level() == registry.Level1 }
 	if m.Plugin == 0 || !mayBeNew() {
 		return s.registerNow(m, from, arrived, applied)
@@ -78,14 +79,18 @@ func (s *Server) registerNow(m *lmcache.RegisterMsg, from origin, at registry.Mi
 func (s *Server) registerNewProcess(reg registry.Registration, from origin, prio priority, notify func(outcome)) error {
 	s.recordContact(reg.WorkerRef, reg.At, false)
 	s.removeReplaced(reg, from.address)
-	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, x.connection = from.address, from.connection })
+	s.senders.update(reg.WorkerRef, func(x *sender) {
+		x.address = from.address
+		x.connection = from.connection
+	})
 	return s.enqueueRegistration(reg, prio, notify)
 }
 
 // enqueueRegistration enqueues a registration for the log, and logs its outcome.
 func (s *Server) enqueueRegistration(reg registry.Registration, prio priority, notify func(outcome)) error {
 	return s.queue.add(prio, 0, func(b *fsm.Batch) int { return b.Register(reg) }, func(o outcome) {
-		log, at := s.workerLogger(reg.WorkerRef), []any{"ip", reg.IP, "port", reg.Port}
+		log := s.workerLogger(reg.WorkerRef)
+		at := []any{"ip", reg.IP, "port", reg.Port}
 		switch r := o.Result.Register; {
 		case o.Err != nil || o.Duplicate || r.Known && reg.ByHeartbeat:
 		case r.Refused != "":
@@ -130,13 +135,19 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	s.recordContact(reg.WorkerRef, reg.At, true)
 	var pending *registry.Registration // Read before the state: it stays set until the state has it.
 	s.senders.update(reg.WorkerRef, func(x *sender) {
-		x.address, x.connection, pending = from.address, from.connection, x.registering
+		x.address = from.address
+		x.connection = from.connection
+		pending = x.registering
 	})
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
-		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
-		info.Plugin, info.ReleasesPins = pending.Plugin, pending.ReleasesPins
-		info.SeparatesScopes, info.PluginProtocol = pending.SeparatesScopes, pending.PluginProtocol
+		info.IP = pending.IP
+		info.Port = pending.Port
+		info.PeerInitURL = pending.PeerInitURL
+		info.Plugin = pending.Plugin
+		info.ReleasesPins = pending.ReleasesPins
+		info.SeparatesScopes = pending.SeparatesScopes
+		info.PluginProtocol = pending.PluginProtocol
 	}
 	samePlugin := info.Plugin == reg.Plugin && info.ReleasesPins == reg.ReleasesPins &&
 		info.SeparatesScopes == reg.SeparatesScopes && info.PluginProtocol == reg.PluginProtocol

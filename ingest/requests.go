@@ -92,7 +92,8 @@ func (r *router) handleRequest(ctx context.Context, m zmtp.Message) {
 	for range size {
 		r.slots <- struct{}{}
 	}
-	respond, peer := r.dispatch(m.Parts[1], from), m.Peer // The frame is not retained.
+	respond := r.dispatch(m.Parts[1], from)
+	peer := m.Peer // The frame is not retained.
 	// Count the request after dispatching it, when it is already queued or rejected.
 	r.s.stats.count(func(*Stats) {
 		r.counts.Messages++

@@ -109,7 +109,8 @@ func (s *Server) openRouter(port int, name string, counts *SocketStats, handle h
 		return 0, err
 	}
 	r := s.newRouter(fmt.Sprintf("%s port %d", name, sock.Port()), counts, handle)
-	r.sock, r.send = sock, sock.Send
+	r.sock = sock
+	r.send = sock.Send
 	s.routers = append(s.routers, r)
 	return sock.Port(), nil
 }
@@ -245,9 +246,11 @@ func (s *Server) Close() error {
 
 // listen creates a socket that is bound to host and port. Of a name, package net prefers IPv4 addresses.
 func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) (*zmtp.Socket, error) {
-	network, host := "tcp", strings.Trim(host, "[]")
+	network := "tcp"
+	host = strings.Trim(host, "[]")
 	if anyHost(host) && host != "::" {
-		network, host = "tcp4", "0.0.0.0"
+		network = "tcp4"
+		host = "0.0.0.0"
 	}
 	address := net.JoinHostPort(host, strconv.Itoa(max(port, 0))) // AnyPort is -1
 	sock, err := zmtp.Listen(kind, network, address, maxFrame)
@@ -284,7 +287,8 @@ const maxPeerBody = 64 << 10
 // PeerHandler answers the requests that other replicas send to the leader, under
 // "/ingest/".
 func (s *Server) PeerHandler() http.Handler {
-	mux, leads := http.NewServeMux(), s.opts.Leader.IsLeader
+	mux := http.NewServeMux()
+	leads := s.opts.Leader.IsLeader
 	mux.Handle("POST "+pathHeard, leaderrpc.Handler(leads, maxPeerBody, s.handleContacts))
 	mux.Handle("POST "+pathSyncSlot, leaderrpc.Handler(leads, maxPeerBody, s.handleSlotRequest))
 	return mux

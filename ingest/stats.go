@@ -165,7 +165,9 @@ func zeroCounts[Reason comparable](reasons []Reason) map[Reason]uint64 {
 func (c *counters) get() (n Stats) {
 	c.count(func(all *Stats) {
 		n = *all
-		n.BadFrames, n.Refused, n.Retries = maps.Clone(n.BadFrames), maps.Clone(n.Refused), maps.Clone(n.Retries)
+		n.BadFrames = maps.Clone(n.BadFrames)
+		n.Refused = maps.Clone(n.Refused)
+		n.Retries = maps.Clone(n.Retries)
 	})
 	return n
 }
@@ -205,10 +207,12 @@ func (n *Stats) countApplied(ops int, r fsm.RecordResult) {
 func (s *Server) Stats() Stats {
 	c := s.stats
 	n := c.get()
-	n.BatchBytes, n.CommitSeconds = c.batchBytes.Snapshot(), c.commitSeconds.Snapshot()
+	n.BatchBytes = c.batchBytes.Snapshot()
+	n.CommitSeconds = c.commitSeconds.Snapshot()
 	n.ForwardSeconds = c.forwardSeconds.Snapshot()
 	n.QueueBytes, n.Outstanding, n.Waiting = s.queue.queueStats()
-	n.QueueMaxBytes, n.PendingMax = s.opts.MaxQueue, s.opts.MaxPending
+	n.QueueMaxBytes = s.opts.MaxQueue
+	n.PendingMax = s.opts.MaxPending
 	return n
 }
 

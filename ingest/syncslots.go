@@ -85,7 +85,8 @@ func (s *syncSlots) beginTerm(term uint64, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term {
-		s.term, s.next = term, now.Add(newTermDelay)
+		s.term = term
+		s.next = now.Add(newTermDelay)
 	}
 }
 
@@ -110,13 +111,16 @@ func (s *syncSlots) tryGrant(w registry.WorkerRef, owed registry.Owed, now time.
 		return false
 	}
 	if s.granted == nil {
-		s.granted, s.history = make(map[registry.WorkerRef]*slotHistory), make(map[registry.WorkerRef]*slotHistory)
+		s.granted = make(map[registry.WorkerRef]*slotHistory)
+		s.history = make(map[registry.WorkerRef]*slotHistory)
 	}
 	if now.Sub(past.endedAt) >= backoffResetTime || owed.Failures > 0 { // Failed syncs have their own backoff.
 		past.starts = 0
 	}
-	past.grantedAt, past.started = now, owed.Started
-	s.granted[w], s.history[w] = past, past
+	past.grantedAt = now
+	past.started = owed.Started
+	s.granted[w] = past
+	s.history[w] = past
 	s.next = now.Add(minSyncDuration / time.Duration(s.max))
 	return true
 }
@@ -139,7 +143,9 @@ func (s *syncSlots) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.checked.Sub(now) > newTermDelay { // The clock was set back, so every delay would last that much longer.
-		s.history, s.granted, s.next = nil, nil, now.Add(newTermDelay)
+		s.history = nil
+		s.granted = nil
+		s.next = now.Add(newTermDelay)
 	}
 	s.checked = now
 	s.endSlots(now)
@@ -157,7 +163,8 @@ func (s *syncSlots) endSlots(now time.Time) {
 		switch {
 		// The sync has started (another may already be pending), or the worker is gone.
 		case !wanted || owed.Started != slot.started:
-			slot.starts, slot.unusedGrants = slot.starts+1, 0
+			slot.starts = slot.starts + 1
+			slot.unusedGrants = 0
 			slot.backoffUntil = now.Add(syncBackoff(slot.starts - syncsBeforeBackoff + 1))
 		case now.Sub(slot.grantedAt) >= slotTTL:
 			slot.unusedGrants++
