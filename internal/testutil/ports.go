@@ -69,7 +69,8 @@ func takeBlock() bool {
 		return false
 	}
 	ports.held = append(ports.held, l)
-	ports.next, ports.end = first+1, first+blockSize
+	ports.next = first + 1
+	ports.end = first + blockSize
 	return true
 }
 

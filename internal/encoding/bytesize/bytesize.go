@@ -15,7 +15,9 @@ const maxExtraDecimals = 3
 // same text, it adds decimals.
 func Pair(a, b int64) (string, string) {
 	for extra := range maxExtraDecimals + 1 {
-		if first, second := format(a, extra), format(b, extra); first != second {
+		first := format(a, extra)
+		second := format(b, extra)
+		if first != second {
 			return first, second
 		}
 	}
@@ -23,7 +25,8 @@ func Pair(a, b int64) (string, string) {
 }
 
 func format(n int64, extraDecimals int) string {
-	size, unit := float64(n), 0
+	size := float64(n)
+	unit := 0
 	for ; size >= 999.5; size /= 1024 {
 		unit++
 	}

@@ -182,7 +182,8 @@ func Pack(all ...*bool) (bits uint64) {
 // Unpack is the reverse of Pack. It returns false if there are bits beyond the flags.
 func Unpack(bits uint64, all ...*bool) bool {
 	for _, v := range all {
-		*v, bits = bits&1 != 0, bits>>1
+		*v = bits&1 != 0
+		bits = bits >> 1
 	}
 	return bits == 0
 }

@@ -23,9 +23,11 @@ func (t *Table[T]) Place(v T) (at uint64, isNew bool) {
 			t.places = make(map[T]uint64)
 		}
 		at = uint64(len(t.All))
-		t.places[v], t.All = at, append(t.All, v)
+		t.places[v] = at
+		t.All = append(t.All, v)
 	}
-	t.last, t.at = v, at
+	t.last = v
+	t.at = at
 	return at, !known
 }
 

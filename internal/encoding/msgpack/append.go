@@ -32,15 +32,20 @@ func AppendUint32s(dst []byte, values []uint32) []byte {
 	for _, v := range values {
 		switch out := (*[5]byte)(dst[end:]); {
 		case v > math.MaxUint16:
-			out[0], end = 0xce, end+5
+			out[0] = 0xce
+			end = end + 5
 			binary.BigEndian.PutUint32(out[1:], v)
 		case v > math.MaxUint8:
-			out[0], end = 0xcd, end+3
+			out[0] = 0xcd
+			end = end + 3
 			binary.BigEndian.PutUint16(out[1:], uint16(v))
 		case v >= 0x80:
-			out[0], out[1], end = 0xcc, byte(v), end+2
+			out[0] = 0xcc
+			out[1] = byte(v)
+			end = end + 2
 		default:
-			out[0], end = byte(v), end+1
+			out[0] = byte(v)
+			end = end + 1
 		}
 	}
 	return dst[:end]

@@ -245,7 +245,8 @@ var uintForms = func() (forms [256]uintForm) {
 // AppendTokens reads n integers of 32 bits, with or without a sign. ok is false if there is anything else.
 func (r *Reader) AppendTokens(dst []uint32, n uint64) (all []uint32, ok bool) {
 	for n > 0 {
-		b, at := r.Data, r.At
+		b := r.Data
+		at := r.At
 		for ; n > 0 && at <= len(b)-8; n-- {
 			form := &uintForms[b[at]]
 			if form.size == 0 {

@@ -95,7 +95,8 @@ func (v Value) Whole(least, most int) int {
 	text := v.Text()
 	n, err := strconv.Atoi(text)
 	if f := 0.5; err != nil && v.node.Decode(&f) == nil && f == math.Trunc(f) && math.Abs(f) < 1e15 {
-		n, err = int(f), nil
+		n = int(f)
+		err = nil
 	}
 	if v.IsText() && (err != nil || n < least || n > most) {
 		v.Fault("%s is %q, want an integer from %d to %d", v.Name, text, least, most)
@@ -128,7 +129,8 @@ func (v Value) entries() []Value {
 	var all, merged []Value
 	lines := map[string]int{} // of the keys
 	for i := 0; i+1 < len(v.node.Content); i += 2 {
-		key, e := v.node.Content[i], v.file.value("", v.node.Content[i+1])
+		key := v.node.Content[i]
+		e := v.file.value("", v.node.Content[i+1])
 		if key.Tag == "!!merge" {
 			for _, from := range e.List() {
 				merged = append(merged, from.entries()...)

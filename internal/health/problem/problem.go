@@ -69,7 +69,8 @@ func (a *Area) define(t Type) *Type {
 		panic("bug: the problem code " + t.Code + " is declared twice")
 	}
 	t.Area = a
-	types, byCode[t.Code] = append(types, &t), &t
+	types = append(types, &t)
+	byCode[t.Code] = &t
 	return &t
 }
 
@@ -137,7 +138,8 @@ const (
 // Of returns the finding with a subject. The status lists subjects of one kind together if they have the same code,
 // severity and advice.
 func (f Finding) Of(kind, name string) Finding {
-	f.Kind, f.Name = kind, name
+	f.Kind = kind
+	f.Name = name
 	return f
 }
 

@@ -76,7 +76,8 @@ func (t *Tracker) hasOutlasted(f Finding, normalTime time.Duration, now time.Tim
 		c = &condition{normalTime: normalTime, began: now}
 		t.conditions[id] = c
 	}
-	c.ended, c.lastCall = time.Time{}, t.calls
+	c.ended = time.Time{}
+	c.lastCall = t.calls
 	return now.Sub(c.began) >= normalTime
 }
 

@@ -36,7 +36,8 @@ func (m *Monitor) trackDepartures(pods *podmap.Map, servers []Server, now time.T
 			h.lastListed = now
 		}
 		if h.activity != server.Activity {
-			h.activity, h.lastActive = server.Activity, now
+			h.activity = server.Activity
+			h.lastActive = now
 		}
 		history[server.ID] = h
 		stillUsed := h.lastActive.Sub(h.lastListed) > departureGrace && now.Sub(h.lastActive) < departureGrace

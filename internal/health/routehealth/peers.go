@@ -39,7 +39,8 @@ type peerRouters struct {
 }
 
 func (m *Monitor) localRouters() routerState {
-	status, health := m.opts.Publisher.Status(), m.opts.Publisher.Health()
+	status := m.opts.Publisher.Status()
+	health := m.opts.Publisher.Health()
 	return routerState{
 		Publishes:     status.Wanted > 0 || health.HasEventPorts,
 		HasEventPorts: health.HasEventPorts,

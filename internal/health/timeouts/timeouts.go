@@ -70,7 +70,8 @@ func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.Comman
 		if hasDestinationTimedOut(command) || hasTimedOut(command) {
 			h.timeouts = append(h.timeouts, *command)
 		}
-		source, dest := command.Source.Instance, command.Dest.Instance
+		source := command.Source.Instance
+		dest := command.Dest.Instance
 		if hasResponded(command) {
 			h.responded[source] = max(h.responded[source], command.Finished)
 		}

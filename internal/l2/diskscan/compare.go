@@ -87,8 +87,13 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 		return nil, err
 	}
 	err = s.Cluster.ReadIndex(func(Target) {
-		c.indexed, c.reported, c.own, c.current = tally{}, tally{}, tally{}, tally{}
-		c.missing, c.unlisted, c.isIndexed = keyList{}, map[uint64]bool{}, make([]bool, len(c.files))
+		c.indexed = tally{}
+		c.reported = tally{}
+		c.own = tally{}
+		c.current = tally{}
+		c.missing = keyList{}
+		c.unlisted = map[uint64]bool{}
+		c.isIndexed = make([]bool, len(c.files))
 	}, c.addIndexed)
 	if err != nil || c.indexed.present == int64(len(c.files)) && len(c.missing.keys) == 0 {
 		return c, err

@@ -43,7 +43,8 @@ func (c *comparison) deleteEmpty() {
 	for entries := range slices.Chunk(c.empty, keysPerDelete) {
 		c.progress()
 		if keys := c.stillEmpty(entries); mayDelete && len(keys) > 0 && c.Delete(keys) != nil {
-			mayDelete, c.leftEmpty = false, true
+			mayDelete = false
+			c.leftEmpty = true
 		}
 		for _, e := range entries {
 			switch size, _, found, err := e.dir.Stat(e.name); {

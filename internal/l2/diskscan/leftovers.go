@@ -85,14 +85,16 @@ func (o *others) addUnknown(e entry) {
 	}
 	o.unknown++
 	if !o.hasKeyNames {
-		o.unknownFile, o.hasKeyNames = e.path(), e.mayBeChunk()
+		o.unknownFile = e.path()
+		o.hasKeyNames = e.mayBeChunk()
 	}
 }
 
 // addFile counts a file that is not indexed.
 func (o *others) addFile(e entry, size int64, age time.Duration) {
 	o.addUnknown(e)
-	isData, nested := strings.HasSuffix(e.name, dataSuffix), e.parent != ""
+	isData := strings.HasSuffix(e.name, dataSuffix)
+	nested := e.parent != ""
 	switch {
 	case nested, strings.HasSuffix(e.name, temporarySuffix):
 		o.addTemporary(e, size, age)

@@ -48,7 +48,9 @@ func (p processPath) resolve() (processPath, error) {
 		return processPath{path: path}, err
 	}
 	resolved := "/"
-	for rest, links := p.path, 0; rest != ""; {
+	rest := p.path
+	links := 0
+	for rest != "" {
 		var name string
 		name, rest, _ = strings.Cut(rest, "/")
 		next := filepath.Join(resolved, name)

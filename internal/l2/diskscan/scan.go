@@ -121,7 +121,8 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 	if err != nil {
 		return s.result, err
 	}
-	s.result.StoreID, s.result.Files = c.store.ID, int64(len(c.files))
+	s.result.StoreID = c.store.ID
+	s.result.Files = int64(len(c.files))
 	s.result.Confirmed = s.Force || c.isConfirmed()
 	c.deleteEmpty()
 	c.others.settle(s.Sleep)
@@ -174,7 +175,8 @@ func (s *Scan) checkDirectory(c *comparison) error {
 	}
 
 	sample := batch{Request: Request{Step: StepIdentify, Unindexed: int64(unindexed), Indexed: c.indexed.present}}
-	for i, n := 0, min(unindexed, sampleSize); i < n && !sample.full(); i++ {
+	n := min(unindexed, sampleSize)
+	for i := 0; i < n && !sample.full(); i++ {
 		sample.add(c.unindexed.read(c.unindexed.keys[i*unindexed/n]))
 	}
 	response, err := s.step(sample.Request)
@@ -205,7 +207,9 @@ func (s *Scan) correctIndex(ctx context.Context, c *comparison) (err error) {
 // correct adds or removes the keys of a list that still differ from the directory, and returns their number.
 func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *keyList) (n int64, err error) {
 	list.sort()
-	for start, attempt := 0, 1; start < len(list.keys) && err == nil; {
+	start := 0
+	attempt := 1
+	for start < len(list.keys) && err == nil {
 		var sent batch
 		var response Response
 		sent, response, err = s.commit(ctx, func() (batch, error) { return s.buildBatch(c, step, list, start) })
@@ -220,7 +224,8 @@ func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *ke
 			err = s.endTurn()
 		default:
 			s.leftDifferences = s.leftDifferences || response.Spared > 0
-			start, attempt = sent.end, 1
+			start = sent.end
+			attempt = 1
 		}
 	}
 	return n, err
@@ -290,7 +295,8 @@ func (s *Scan) awaitTurn(ctx context.Context) error {
 		case err != nil:
 			return err
 		case response.Active:
-			s.repair, s.turnStart = &response, s.Now()
+			s.repair = &response
+			s.turnStart = s.Now()
 		case s.Now().Sub(started) > maxWait:
 			return fmt.Errorf("other scans or repairs have kept the cluster busy for %s", maxWait)
 		default:
@@ -313,9 +319,11 @@ func (s *Scan) endTurn() (err error) {
 
 func (s *Scan) step(r Request) (Response, error) {
 	s.progress()
-	r.Instance, r.Adapter = s.Instance, s.result.Adapter
+	r.Instance = s.Instance
+	r.Adapter = s.result.Adapter
 	if s.repair != nil {
-		r.Term, r.Number = s.repair.Term, s.repair.Number
+		r.Term = s.repair.Term
+		r.Number = s.repair.Number
 	}
 	return s.Cluster.Step(r)
 }

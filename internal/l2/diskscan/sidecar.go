@@ -63,7 +63,8 @@ func (s *Sidecar) IsOutdated(now Target) bool {
 // Run performs one scan, and reports what it has found to the purges that were waiting when it began.
 func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	scan := s.Scan
-	scan.unattended, scan.progress = true, s.pollIfDue
+	scan.unattended = true
+	scan.progress = s.pollIfDue
 	scan.searches = slices.DeleteFunc(slices.Clone(s.searches), func(search Search) bool {
 		earlier, answered := s.results[search.ID]
 		return answered && earlier.Error == ""
@@ -82,7 +83,8 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	s.Adapter = cmp.Or(result.Adapter, s.Adapter)
 	s.settled = err == nil && result.Confirmed && !scan.unsettled && !scan.leftEmpty &&
 		!(scan.leftDifferences && !s.settled)
-	s.scanned, s.completed = scan.scanned, s.settled && result.Leftovers == 0 && result.SharesWith == ""
+	s.scanned = scan.scanned
+	s.completed = s.settled && result.Leftovers == 0 && result.SharesWith == ""
 	if err == nil && result.Confirmed {
 		s.Scan.confirmed = &confirmation{directory: scan.Directory, processes: scan.scanned.Processes, began: began}
 	}

@@ -106,7 +106,8 @@ func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err 
 	if err != nil {
 		return false, err
 	}
-	s.result.SharesWith, s.unsettled = response.Other, response.Unsettled
+	s.result.SharesWith = response.Other
+	s.unsettled = response.Unsettled
 	s.result.Previous = cmp.Or(response.Previous, s.result.Previous)
 	if response.Lacks != "" && (report.Confirmed || !s.unattended) && c.check() == nil {
 		return false, fmt.Errorf("%w: the directory lacks the recent files of %s, which should use it too; %s",

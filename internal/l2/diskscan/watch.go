@@ -63,7 +63,8 @@ func (w *Watch) chooseSentinel() (isOld bool) {
 	_ = w.dir.List(func(name string, _ bool) error { // Scans report an unreadable directory.
 		if _, _, isChunk := splitName(nil, name); isChunk {
 			if size, age, _, _ := w.dir.Stat(name); size > 0 {
-				w.sentinel, isOld = name, age >= minSurvivorAge
+				w.sentinel = name
+				isOld = age >= minSurvivorAge
 			}
 		}
 		entries++

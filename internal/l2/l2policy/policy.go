@@ -119,7 +119,8 @@ func parseLimit(text string) int64 {
 	size := int64(1)
 	for _, unit := range limitUnits {
 		if number, found := strings.CutSuffix(text, unit.name); found {
-			text, size = number, unit.size
+			text = number
+			size = unit.size
 			break
 		}
 	}
@@ -132,7 +133,8 @@ func Describe(p Policy) (lines []string) {
 	selectors := slices.Sorted(maps.Keys(p.Limits))
 	slices.SortStableFunc(selectors, func(a, b string) int { return cmp.Compare(specificity(b), specificity(a)) })
 	for _, selector := range selectors {
-		subject, size := "each "+selector+" pool", formatLimit(p.Limits[selector])
+		subject := "each " + selector + " pool"
+		size := formatLimit(p.Limits[selector])
 		switch {
 		case selector == AnyAdapter && len(selectors) > 1:
 			subject = "each other pool"

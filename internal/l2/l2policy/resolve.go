@@ -73,7 +73,8 @@ func (all Policies) Consents(model string) bool {
 func isAbove(a, b int64) bool { return b != 0 && (a == 0 || a > b) }
 
 func limitsOf(p Policy, pools []Pool) []Limit {
-	patterns, unused := patternsOf(p), Unused(p, pools)
+	patterns := patternsOf(p)
+	unused := Unused(p, pools)
 	limits := make([]Limit, len(pools))
 	for i, pool := range pools {
 		selector := selectorFor(p, patterns, pool)

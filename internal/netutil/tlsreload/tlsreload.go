@@ -30,7 +30,8 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	t.mu.Lock()
 	if config := t.config(); config != t.applied {
 		t.current.CloseIdleConnections()
-		t.applied, t.current = config, t.current.Clone()
+		t.applied = config
+		t.current = t.current.Clone()
 		t.current.TLSClientConfig = config.Clone() // net/http modifies it.
 	}
 	transport := t.current

@@ -82,7 +82,8 @@ func (c *conn) send(frames []byte) error {
 	if len(c.unsent) == maxUnsent {
 		return ErrUnread
 	}
-	c.unsent, c.lastSent = append(c.unsent, append(frames, c.ping...)), time.Now()
+	c.unsent = append(c.unsent, append(frames, c.ping...))
+	c.lastSent = time.Now()
 	if c.writing == nil {
 		c.writing = make(chan struct{})
 		go c.flush(c.writing) // finish waits for it
@@ -110,7 +111,10 @@ func (c *conn) flush(done chan struct{}) {
 		c.mu.Unlock()
 		if _, err := frames.WriteTo(c.Conn); err != nil {
 			c.mu.Lock()
-			c.ended, c.unsent, c.writing = true, nil, nil // what the peer sent before it left is still read
+			// What the peer sent before it left is still read.
+			c.ended = true
+			c.unsent = nil
+			c.writing = nil
 			c.mu.Unlock()
 			return
 		}

@@ -44,7 +44,8 @@ func handshake(c io.Writer, r *bufio.Reader, kind Type) (heartbeats bool, err er
 // greeting returns what both sides send first.
 func greeting() []byte {
 	g := make([]byte, greetingSize)
-	g[0], g[9] = 0xff, 0x7f
+	g[0] = 0xff
+	g[9] = 0x7f
 	g[versionAt], g[versionAt+1] = 3, 1
 	copy(g[mechanismAt:], "NULL")
 	return g

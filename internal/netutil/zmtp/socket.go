@@ -242,7 +242,8 @@ func (s *Socket) read(c *conn) error {
 			return net.ErrClosed
 		}
 		c.busy.Store(false)
-		parts, size = nil, 0
+		parts = nil
+		size = 0
 	}
 }
 
@@ -260,7 +261,8 @@ func (s *Socket) handshake(c *conn, r *bufio.Reader) error {
 	}
 	if beats {
 		c.mu.Lock()
-		c.ping, c.lastSent = s.ping, time.Now()
+		c.ping = s.ping
+		c.lastSent = time.Now()
 		c.mu.Unlock()
 	}
 	if !s.markEstablished(c) {

@@ -103,14 +103,17 @@ func (s Store) StoreLogs(logs []*raft.Log) error {
 			return fmt.Errorf("entry %d has %d bytes, the limit is %d", l.Index, len(l.Data), MaxEntry)
 		}
 		head := *l // the first piece has all fields of the entry, the others only its term
-		for at, data := l.Index<<indexBits, l.Data; ; at++ {
+		data := l.Data
+		for at := l.Index << indexBits; ; at++ {
 			piece := head
-			piece.Index, piece.Data = at, data[:min(len(data), PieceBytes)]
+			piece.Index = at
+			piece.Data = data[:min(len(data), PieceBytes)]
 			pieces = append(pieces, &piece)
 			if len(piece.Data) < PieceBytes {
 				break
 			}
-			head, data = raft.Log{Term: l.Term}, data[PieceBytes:]
+			head = raft.Log{Term: l.Term}
+			data = data[PieceBytes:]
 		}
 	}
 	return s.BoltStore.StoreLogs(pieces)

@@ -90,14 +90,17 @@ func (v *Value[T]) Get() T {
 	if v.Every > 0 && time.Since(v.looked) < v.Every {
 		return v.value
 	}
-	now, before := v.readVersion(), v.seen
-	v.seen, v.looked = now, time.Now()
+	now := v.readVersion()
+	before := v.seen
+	v.seen = now
+	v.looked = time.Now()
 	changed := now != v.tried
 	if !changed && !v.bad || v.debounce && now != before {
 		return v.value
 	}
 	value, err := v.load(now)
-	v.tried, v.bad = now, err != nil
+	v.tried = now
+	v.bad = err != nil
 	v.lastError.Store(&err)
 	if err == nil {
 		v.value = value

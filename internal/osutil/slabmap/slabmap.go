@@ -159,8 +159,11 @@ func (m *Map[V]) Insert(k Key) (ID, *V) {
 	if s.count >= len(s.buckets) {
 		m.grow(s, max(2*len(s.buckets), 4))
 	}
-	r, bucket := m.record(id), s.bucket(sum)
-	r.key, r.next, *bucket = k, *bucket, id
+	r := m.record(id)
+	bucket := s.bucket(sum)
+	r.key = k
+	r.next = *bucket
+	*bucket = id
 	s.count++
 	m.count++
 	return id, &r.value
@@ -180,7 +183,8 @@ func (m *Map[V]) allocate() ID {
 
 func (m *Map[V]) init() {
 	if m.region == nil {
-		m.seed, m.region = maphash.MakeSeed(), hugemem.NewFineGrained()
+		m.seed = maphash.MakeSeed()
+		m.region = hugemem.NewFineGrained()
 	}
 }
 
@@ -216,8 +220,10 @@ func (m *Map[V]) grow(s *shard, size int) {
 		for id != 0 {
 			r := m.record(id)
 			_, sum := m.locate(&r.key)
-			next, bucket := r.next, s.bucket(sum)
-			r.next, *bucket = *bucket, id
+			next := r.next
+			bucket := s.bucket(sum)
+			r.next = *bucket
+			*bucket = id
 			id = next
 		}
 	}

@@ -63,7 +63,8 @@ func (c *candidate) search(reg *registry.Registry, p Prompt, keys *[]registry.Ke
 		search.SkipScoped()
 	}
 	key, _, ok := h.Next()
-	first, found := registry.Key(key), (*keys)[:0]
+	first := registry.Key(key)
+	found := (*keys)[:0]
 	for ok && search.Next(registry.Key(key)) {
 		found = append(found, registry.Key(key))
 		key, _, ok = h.Next()

@@ -138,7 +138,8 @@ func (c *candidate) holders(reg *registry.Registry, p Prompt) (holders []Holder)
 	h := c.acquireHasher(p.Tokens)
 	defer c.releaseHasher(h)
 	indexByStream := map[registry.StreamRef]int{}
-	for chunk, limit := 0, maxChunksWithoutHolder; chunk < limit; chunk++ {
+	limit := maxChunksWithoutHolder
+	for chunk := 0; chunk < limit; chunk++ {
 		key, _, ok := h.Next()
 		if !ok {
 			break

@@ -38,7 +38,8 @@ func (b *bpe) load(raw json.RawMessage) error {
 		return unsupported("BPE with dropout, unk_token, byte_fallback, " +
 			"continuing_subword_prefix or end_of_word_suffix")
 	}
-	b.whole, b.texts = m.IgnoreMerges, m.Vocab
+	b.whole = m.IgnoreMerges
+	b.texts = m.Vocab
 	b.vocab = make(map[string]int64, len(m.Vocab))
 	alphabet := byteAlphabet()
 	for text, id := range m.Vocab {

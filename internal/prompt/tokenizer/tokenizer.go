@@ -164,7 +164,8 @@ func splitterOf(pattern string) (splitter, bool) {
 // after it: \s+(?!\S)|\s+
 func (s splitter) word(text string) int {
 	at := s.FindStringSubmatchIndex(text)
-	end, blank := at[1], at[2] >= 0
+	end := at[1]
+	blank := at[2] >= 0
 	if _, last := utf8.DecodeLastRuneInString(text[:end]); blank && last < end && end < len(text) {
 		return end - last
 	}

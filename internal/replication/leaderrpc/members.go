@@ -51,7 +51,8 @@ func AskAll(ctx context.Context, asker Asker, ids []string, path string, request
 func AskAllJSON[T any](ctx context.Context, asker Asker, ids []string, path string, request []byte) []Reply[T] {
 	replies := make([]Reply[T], len(ids))
 	for i, raw := range AskAll(ctx, asker, ids, path, request) {
-		replies[i].Member, replies[i].Err = raw.Member, raw.Err
+		replies[i].Member = raw.Member
+		replies[i].Err = raw.Err
 		if raw.Err == nil && json.Unmarshal(raw.Value, &replies[i].Value) != nil {
 			replies[i] = Reply[T]{Member: raw.Member, Err: errInvalidResponse}
 		}

@@ -40,7 +40,8 @@ func newChainedPrompt(numChunks, ranks int) (*chainedPrompt, error) {
 // indexed like tokenOffsets.
 func (p *chainedPrompt) renew(entries []byte, hashOffsets []int32, ranks int) {
 	p.counter++
-	low, high := minSixDigitID+p.counter%numSixDigitIDs, minSixDigitID+p.counter/numSixDigitIDs%numSixDigitIDs
+	low := minSixDigitID + p.counter%numSixDigitIDs
+	high := minSixDigitID + p.counter/numSixDigitIDs%numSixDigitIDs
 	encodedIDs := strconv.AppendUint(append(strconv.AppendUint(nil, uint64(low), 10), ','), uint64(high), 10)
 	var hash, parent, encodedHash []byte
 	for i, ids := range p.tokens {

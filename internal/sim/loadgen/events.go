@@ -111,7 +111,8 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 	if err := sending.Wait(); err != nil {
 		return nil, err
 	}
-	f.Sending, f.Operations = time.Since(began), sent.Load()
+	f.Sending = time.Since(began)
+	f.Operations = sent.Load()
 	for _, s := range streams {
 		f.Keys += s.held()
 	}

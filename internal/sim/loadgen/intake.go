@@ -53,7 +53,8 @@ func (e *Events) countKeys(ctx context.Context, client *http.Client, url string)
 // awaitKeyCount waits until a controller reports want keys. It fails if the count stops making progress.
 func (e *Events) awaitKeyCount(ctx context.Context, client *http.Client, url string, want uint64) error {
 	const patience = 30 * time.Second
-	seen, since := uint64(0), time.Now()
+	var seen uint64
+	since := time.Now()
 	for {
 		asked := time.Now()
 		keys, err := e.countKeys(ctx, client, url)
@@ -64,7 +65,8 @@ func (e *Events) awaitKeyCount(ctx context.Context, client *http.Client, url str
 			return nil
 		}
 		if keys != seen {
-			seen, since = keys, time.Now()
+			seen = keys
+			since = time.Now()
 		}
 		if time.Since(since) > patience {
 			return fmt.Errorf("%s has stayed at %d keys for %s, want %d: events were lost, or it counts differently",

@@ -35,7 +35,8 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 	if _, err := sock.RecvBytes(0); err != nil {
 		return nil, fmt.Errorf("no subscriber connected to %s: %w", addr, err)
 	}
-	began, hash := time.Now(), uint64(0) // An index drops messages whose sequence numbers go backward.
+	began := time.Now() // An index drops messages whose sequence numbers go backward.
+	var hash uint64
 	for i, p := range all.Prompts {
 		e := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Medium: "GPU"}
 		for at, token := range p.Tokens[:len(p.Tokens)/blockSize*blockSize] {

@@ -27,7 +27,7 @@ func (a *responseReader) next() (status int, body []byte, err error) {
 	if a.buf == nil {
 		a.buf = make([]byte, 4096)
 	}
-	n, head, whole := 0, 0, 0
+	var n, head, whole int
 	for whole == 0 || n < whole {
 		if n == len(a.buf) {
 			a.buf = append(a.buf, make([]byte, len(a.buf))...)

@@ -46,7 +46,8 @@ func (all *StoredPrompts) Pack() {
 		if err != nil {
 			panic("bug: msgpack: " + err.Error())
 		}
-		p.contentType, p.body = "application/msgpack", body
+		p.contentType = "application/msgpack"
+		p.body = body
 	}
 }
 
@@ -93,7 +94,8 @@ func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit tim
 		if all.path != pathQuery && status == http.StatusOK && response[0] != '{' { // The response is chunked.
 			response, _ = io.ReadAll(httputil.NewChunkedReader(bytes.NewReader(response)))
 		}
-		n, found := len(p.Tokens)/chunkSize, 0
+		n := len(p.Tokens) / chunkSize
+		found := 0
 		whole := fmt.Appendf(nil, `"tiers":{"l1":%d,"l2":%d}`, n*chunkSize, n*chunkSize)
 		if all.path == pathQuery {
 			whole = fmt.Appendf(nil, `"longest_matched":%d,`, n*chunkSize)

@@ -146,13 +146,15 @@ func (r *reporter) buildEntries(numChunks int) (err error) {
 			return err
 		}
 	}
-	tokenLists, hashes := make([][]byte, numChunks), make([][]byte, numChunks)
+	tokenLists := make([][]byte, numChunks)
+	hashes := make([][]byte, numChunks)
 	for i := range numChunks {
 		ids := randomTokenIDs(r.TokenIDs)
 		if r.chain != nil {
 			ids = r.chain.tokens[i]
 		}
-		tokenLists[i], hashes[i] = encodeTokenIDs(ids), fmt.Appendf(nil, "%064x", rand.Uint64())
+		tokenLists[i] = encodeTokenIDs(ids)
+		hashes[i] = fmt.Appendf(nil, "%064x", rand.Uint64())
 	}
 	r.hashes = make([]int32, numChunks*r.Ranks)
 	for rank := range r.Ranks {

@@ -22,7 +22,8 @@ func (s *stream) held() uint64 { return s.admitted - s.evicted }
 
 // next replaces all operations in m with the stream's next ones.
 func (s *stream) next(m *lmcache.BatchedKVOperationMsg) {
-	m.InstanceID, m.Location = s.instance, location
+	m.InstanceID = s.instance
+	m.Location = location
 	for i := range m.Operations {
 		seq := int64(s.admitted + s.evicted)
 		if s.evictNext() {

@@ -16,7 +16,8 @@ type Residency struct {
 
 // Residency returns where the server has an object. A server that has stopped has only its L2.
 func (s *Server) Residency(o Object) Residency {
-	resident, stored := s.l1.entries[o], s.l2.entries[o]
+	resident := s.l1.entries[o]
+	stored := s.l2.entries[o]
 	inL1 := !s.stopped && resident != nil && resident.shard == s.cfg.Shard
 	return Residency{
 		L1:        inL1 && !resident.temporary,

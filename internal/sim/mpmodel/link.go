@@ -38,7 +38,8 @@ type link struct {
 func (l *link) advance(now time.Time) {
 	for l.at.Before(now) {
 		step := now.Sub(l.at)
-		running, smallest := 0.0, math.Inf(1)
+		running := 0.0
+		smallest := math.Inf(1)
 		for _, t := range l.transfers {
 			switch {
 			case t.remaining == 0:

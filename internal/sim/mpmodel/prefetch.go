@@ -85,8 +85,10 @@ func (s *Server) completePrefetches() {
 		s.access(s.l1, hits)
 		s.unlockLoad(l)
 		s.evictAfterWrite()
-		job.prompt, job.load = Prompt{}, nil
-		job.Completed, job.FoundKeys = true, len(hits)
+		job.prompt = Prompt{}
+		job.load = nil
+		job.Completed = true
+		job.FoundKeys = len(hits)
 		return true
 	})
 }

@@ -21,7 +21,8 @@ func (s *Server) reportByRank(step func()) {
 	if !s.cfg.RankByRank {
 		return
 	}
-	for i, added := len(s.events.batches)-1, s.events.events-before; added > 0; i-- {
+	added := s.events.events - before
+	for i := len(s.events.batches) - 1; added > 0; i-- {
 		parts := s.events.batches[i].Parts
 		parts = parts[max(len(parts)-added, 0):]
 		copy(parts, slices.Concat(s.splitByRank(parts)...))

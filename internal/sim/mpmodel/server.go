@@ -152,7 +152,10 @@ func (s *Server) Counters() Counters { return s.counters }
 func (s *Server) InheritL2(old *Server) { s.l2.copyFrom(old.l2) }
 
 // ShareL2 makes a server that has an adapter use the L2 of another. The two must not be used concurrently.
-func (s *Server) ShareL2(other *Server) { s.l2, s.tiers[1] = other.l2, other.l2 }
+func (s *Server) ShareL2(other *Server) {
+	s.l2 = other.l2
+	s.tiers[1] = other.l2
+}
 
 // FailL2Deletes makes delete requests leave the L2 objects for which fails returns true. As in LMCache, the response
 // still counts them as deleted.

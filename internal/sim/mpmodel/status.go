@@ -45,7 +45,8 @@ func (s *Server) Status(now time.Time) Status {
 	}
 	status.CompletedPrefetches = len(s.jobs) - status.RunningPrefetches
 	if s.l1.capacity == 0 {
-		status.AllocatedBytes, status.ConfiguredBytes = unlimitedL1Bytes, unlimitedL1Bytes
+		status.AllocatedBytes = unlimitedL1Bytes
+		status.ConfiguredBytes = unlimitedL1Bytes
 	}
 	for _, peer := range s.peers {
 		status.Peers = append(status.Peers, peer.cfg.ID)

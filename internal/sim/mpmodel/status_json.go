@@ -108,7 +108,8 @@ func (s Status) JSON() []byte {
 
 // workersJSON lists one worker per rank of each connected engine.
 func (s Status) workersJSON() (ids []int, workers map[string]workerJSON) {
-	ids, workers = []int{}, map[string]workerJSON{}
+	ids = []int{}
+	workers = map[string]workerJSON{}
 	for _, e := range s.Engines {
 		worker := workerJSON{Model: e.Model, WorldSize: e.Ranks}
 		if !s.cfg.NoTokenIDs {

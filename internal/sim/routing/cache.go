@@ -61,7 +61,8 @@ func (c *caches) clear() {
 	for _, e := range c.entries[len(c.used):] {
 		c.holders[e.segment] = none
 	}
-	c.entries, c.free = c.entries[:len(c.used)], none
+	c.entries = c.entries[:len(c.used)]
+	c.free = none
 	for server := range c.entries {
 		c.entries[server] = entry{older: int32(server), newer: int32(server)}
 	}
@@ -95,7 +96,8 @@ func (c *caches) match(path []trace.Segment, cached []int32) {
 // serve runs a request on a server, and returns the length of the prefix that was cached. The server stores what it
 // computes.
 func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit int32) {
-	c.sources, c.fromPeers = c.sources[:0], 0
+	c.sources = c.sources[:0]
+	c.fromPeers = 0
 	for _, segment := range path {
 		source := c.find(segment.ID, server)
 		if hit == segment.Start {
@@ -165,7 +167,8 @@ func (c *caches) evictOldest(server int32, amount int64) {
 		id := c.entries[server].newer
 		e := &c.entries[id]
 		if cost := c.cost(e.model, e.tokens); cost <= amount {
-			amount, c.used[server] = amount-cost, c.used[server]-cost
+			amount = amount - cost
+			c.used[server] = c.used[server] - cost
 			c.remove(id)
 			continue
 		}
@@ -206,7 +209,8 @@ func (c *caches) add(e entry) int32 {
 		c.entries = append(c.entries, entry{})
 	}
 	c.free = c.entries[id].nextHolder
-	e.nextHolder, c.holders[e.segment] = c.holders[e.segment], id
+	e.nextHolder = c.holders[e.segment]
+	c.holders[e.segment] = id
 	c.entries[id] = e
 	return id
 }
@@ -218,17 +222,22 @@ func (c *caches) remove(id int32) {
 	for *link != id {
 		link = &c.entries[*link].nextHolder
 	}
-	*link, e.nextHolder, c.free = e.nextHolder, c.free, id
+	*link = e.nextHolder
+	e.nextHolder = c.free
+	c.free = id
 }
 
 func (c *caches) unlink(id int32) {
 	e := &c.entries[id]
-	c.entries[e.older].newer, c.entries[e.newer].older = e.newer, e.older
+	c.entries[e.older].newer = e.newer
+	c.entries[e.newer].older = e.older
 }
 
 func (c *caches) linkAsNewest(id int32) {
 	e := &c.entries[id]
 	head := &c.entries[e.server]
-	e.older, e.newer = head.older, e.server
-	c.entries[head.older].newer, head.older = id, id
+	e.older = head.older
+	e.newer = e.server
+	c.entries[head.older].newer = id
+	head.older = id
 }

@@ -63,7 +63,8 @@ func (f *fleet) serve(server int, request *trace.Request, path []trace.Segment) 
 			store = 0
 		}
 		if stored := f.l2.serve(store, request.Model, path, false); stored > hit {
-			transfer, hit = transfer+timeFor(stored-hit, s.L2Speed), stored
+			transfer = transfer + timeFor(stored-hit, s.L2Speed)
+			hit = stored
 		}
 	}
 	prefill := timeFor(request.Length-hit, s.PrefillSpeed)

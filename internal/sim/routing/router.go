@@ -141,7 +141,8 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 	case SessionAffinity:
 		return r.hash(request.Session, pool.servers)
 	case RouterHistory, CacheAware:
-		replica, server := r.random.IntN(r.scenario.Routers), 0
+		replica := r.random.IntN(r.scenario.Routers)
+		server := 0
 		r.histories[replica].match(path, r.remembered)
 		if r.scenario.Policy == CacheAware {
 			server = r.vllmRouter.cacheAware(request, replica, pool.servers, r.remembered)
@@ -169,7 +170,8 @@ func (r *Router) hash(session int32, servers []int) (best int) {
 	for _, server := range servers {
 		hash.Seed(uint64(session), r.addresses[server])
 		if score := hash.Uint64(); score >= highest {
-			best, highest = server, score
+			best = server
+			highest = score
 		}
 	}
 	return best
@@ -195,8 +197,10 @@ func (r *Router) restartIfDue(now time.Duration) {
 
 // cheapest returns the server that would finish a request first, and adds the request to its load.
 func (r *Router) cheapest(request *trace.Request, servers []int, cached []int32) int {
-	now, speed := request.Arrival.Seconds(), r.scenario.PrefillSpeed
-	best, bestCost := servers[0], math.Inf(1)
+	now := request.Arrival.Seconds()
+	speed := r.scenario.PrefillSpeed
+	best := servers[0]
+	bestCost := math.Inf(1)
 	for _, server := range servers {
 		load := &r.load[server]
 		cost := workWeight*float64(load.computedTokens) - float64(cached[server])
@@ -204,10 +208,12 @@ func (r *Router) cheapest(request *trace.Request, servers []int, cached []int32)
 			cost += (load.idleAt - now) * speed
 		}
 		if cost < bestCost && (r.Unavailable == nil || !r.Unavailable(server)) {
-			best, bestCost = server, cost
+			best = server
+			bestCost = cost
 		}
 	}
-	load, uncached := &r.load[best], request.Length-cached[best]
+	load := &r.load[best]
+	uncached := request.Length - cached[best]
 	load.idleAt = max(load.idleAt, now) + float64(uncached)/speed
 	load.computedTokens += int64(uncached)
 	return best

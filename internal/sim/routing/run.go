@@ -107,7 +107,8 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 			switch {
 			case values[i] < pivot:
 				values[i], values[less] = values[less], values[i]
-				less, i = less+1, i+1
+				less = less + 1
+				i = i + 1
 			case values[i] > pivot:
 				greater--
 				values[i], values[greater] = values[greater], values[i]
@@ -119,7 +120,8 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 		case n < less:
 			values = values[:less]
 		case n >= greater:
-			values, n = values[greater:], n-greater
+			values = values[greater:]
+			n = n - greater
 		default:
 			return pivot
 		}
@@ -129,18 +131,24 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 // Run replays a trace against the model.
 func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 	if s.Policy == Unlimited {
-		s.Servers, s.Cache.Capacity, s.L2Capacity, s.Rollout = 1, math.MaxInt64, 0, false
+		s.Servers = 1
+		s.Cache.Capacity = math.MaxInt64
+		s.L2Capacity = 0
+		s.Rollout = false
 		s.PrefillSpeed = math.Inf(1)
 	}
 	s.L2Speed = cmp.Or(s.L2Speed, DefaultL2Speedup*s.PrefillSpeed)
 	s.P2PSpeed = cmp.Or(s.P2PSpeed, DefaultP2PSpeedup*s.PrefillSpeed)
-	router, fleet := NewRouter(t, s), newFleet(t, &s)
+	router := NewRouter(t, s)
+	fleet := newFleet(t, &s)
 	result := NewResult(s.Servers)
 	result.waits = make([]time.Duration, 0, len(t.Requests))
 	cached := make([]int32, s.Servers)
-	rolloutStep, replaced := (t.Duration()-s.WarmUp)/time.Duration(s.Servers), 0
+	rolloutStep := (t.Duration() - s.WarmUp) / time.Duration(s.Servers)
+	replaced := 0
 	var path []trace.Segment
-	schedule, request := newSchedule(t), new(trace.Request)
+	schedule := newSchedule(t)
+	request := new(trace.Request)
 	for i := range t.Requests {
 		if i%4096 == 0 && ctx.Err() != nil {
 			return nil, context.Cause(ctx)

@@ -39,7 +39,8 @@ func newSchedule(t *trace.Trace) *schedule {
 // next returns the next request and the time at which it is sent. The caller must call served before it asks again.
 func (s *schedule) next() (request *trace.Request, sentAt time.Duration) {
 	for len(s.requests) > 0 && (len(s.postponed) == 0 || s.requests[0].Arrival < s.postponed[0].sentAt) {
-		request, s.requests = &s.requests[0], s.requests[1:]
+		request = &s.requests[0]
+		s.requests = s.requests[1:]
 		if s.latest[request.Session].isWaiting {
 			s.behind[request.Session] = append(s.behind[request.Session], request)
 		} else if s.earliest(request) > request.Arrival {

@@ -51,14 +51,16 @@ func newVLLMRouter(s Scenario) *vllmRouter {
 // cheapest server, or a random one of several. The caller must call started next.
 func (k *vllmRouter) kvAware(request *trace.Request, servers []int, cached []int32, random *rand.Rand) (best int) {
 	open := k.open[random.IntN(len(k.open))]
-	bestCost, ties := math.Inf(1), 0
+	bestCost := math.Inf(1)
+	ties := 0
 	for _, server := range servers {
 		b := &open[server]
 		b.advance(request.Arrival)
 		work := b.tokens + int64(max(request.Length-cached[server], 1))
 		cost := float64(work) * float64(b.requests()+1)
 		if cost < bestCost {
-			bestCost, ties = cost, 0
+			bestCost = cost
+			ties = 0
 		}
 		if cost == bestCost {
 			ties++
@@ -75,10 +77,13 @@ func (k *vllmRouter) kvAware(request *trace.Request, servers []int, cached []int
 // prefix is short or the load is uneven, it considers all servers. The caller must call started next.
 func (k *vllmRouter) cacheAware(request *trace.Request, replica int, servers []int, sent []int32) int {
 	open := k.open[replica]
-	least, most, longest := math.MaxInt, 0, int32(0)
+	least := math.MaxInt
+	most := 0
+	var longest int32
 	for _, server := range servers {
 		open[server].advance(request.Arrival)
-		least, most = min(least, open[server].requests()), max(most, open[server].requests())
+		least = min(least, open[server].requests())
+		most = max(most, open[server].requests())
 		longest = max(longest, sent[server])
 	}
 	isUneven := most-least > balanceAbsThreshold && float64(most) > balanceRelThreshold*float64(least)
@@ -97,11 +102,13 @@ func (k *vllmRouter) cacheAware(request *trace.Request, replica int, servers []i
 
 // started records when the request that was just routed will have its first token.
 func (k *vllmRouter) started(r openRequest) {
-	b, at := k.last, len(k.last.prefilling)
+	b := k.last
+	at := len(k.last.prefilling)
 	for at > 0 && b.prefilling[at-1].firstToken > r.firstToken {
 		at--
 	}
-	b.prefilling, b.tokens = slices.Insert(b.prefilling, at, r), b.tokens+int64(r.tokens)
+	b.prefilling = slices.Insert(b.prefilling, at, r)
+	b.tokens = b.tokens + int64(r.tokens)
 }
 
 func (b *backlog) requests() int { return len(b.prefilling) + len(b.decoding) }
@@ -109,7 +116,8 @@ func (b *backlog) requests() int { return len(b.prefilling) + len(b.decoding) }
 func (b *backlog) advance(now time.Duration) {
 	for len(b.prefilling) > 0 && b.prefilling[0].firstToken <= now {
 		b.tokens -= int64(b.prefilling[0].tokens)
-		b.decoding, b.prefilling = append(b.decoding, b.prefilling[0]), b.prefilling[1:]
+		b.decoding = append(b.decoding, b.prefilling[0])
+		b.prefilling = b.prefilling[1:]
 	}
 	for len(b.decoding) > 0 && b.decoding[0].firstToken+decodeTime <= now {
 		b.decoding = b.decoding[1:]

@@ -123,7 +123,8 @@ func (f *Fleet) Restart(ctx context.Context, i int) error {
 // Renew replaces server i, which must have ended, with a new process that is not started yet. The new process keeps the
 // contents of L2 and, like LMCache, does not announce them.
 func (f *Fleet) Renew(i int) (*Server, error) {
-	old, o := f.Server(i), f.options(i)
+	old := f.Server(i)
+	o := f.options(i)
 	o.Incarnation = max(time.Now().Unix(), old.opts.Incarnation+1)
 	s, err := newInGroup(o, &f.group)
 	if err != nil {
@@ -148,7 +149,8 @@ func (f *Fleet) Step() simworker.Step {
 // Run calls Step perSecond times a second (0: as fast as the coordinator takes the events)
 // until ctx ends.
 func (f *Fleet) Run(ctx context.Context, perSecond float64) {
-	began, n := time.Now(), 0
+	began := time.Now()
+	n := 0
 	for ctx.Err() == nil {
 		step := f.Step()
 		n++

@@ -83,7 +83,9 @@ func (e *Engine) residency(o mpmodel.Object) Residency {
 	if e.spec.Attention == mpmodel.Recurrent {
 		groups = 1
 	}
-	inL1, inL2, temporary := true, true, false
+	inL1 := true
+	inL2 := true
+	temporary := false
 	for o.Group = range groups {
 		for o.Rank = range e.spec.Ranks {
 			r := e.server.cache.Residency(o)

@@ -34,7 +34,9 @@ var escapeLabel = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 func (s *Server) metrics(w http.ResponseWriter, _ *http.Request) {
 	s.mu.Lock()
 	s.cache.Advance(s.now())
-	counters, flows, lookups := s.cache.Counters(), s.cache.L1Flows(), maps.Clone(s.lookups)
+	counters := s.cache.Counters()
+	flows := s.cache.L1Flows()
+	lookups := maps.Clone(s.lookups)
 	s.mu.Unlock()
 
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")

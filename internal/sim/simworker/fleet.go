@@ -93,7 +93,8 @@ func (f *Fleet) Start(ctx context.Context) error {
 	if err := zctx.SetMaxSockets(64 + socketsPerWorker*len(f.workers)); err != nil {
 		return errors.Join(fmt.Errorf("simulated fleet: %d workers: %w", len(f.workers), err), zctx.Term())
 	}
-	f.zctx, f.endpoints = zctx, slices.Clone(f.o.Endpoints)
+	f.zctx = zctx
+	f.endpoints = slices.Clone(f.o.Endpoints)
 	if f.o.Failover {
 		if err := f.startBalancers(); err != nil {
 			return errors.Join(fmt.Errorf("simulated fleet: %w", err), f.Stop())
@@ -118,7 +119,8 @@ func (f *Fleet) startBalancers() error {
 	for i := range f.endpoints {
 		var pull, reply []string
 		for _, e := range slices.Concat(f.o.Endpoints[i:], f.o.Endpoints[:i]) {
-			pull, reply = append(pull, e.Pull), append(reply, e.Reply)
+			pull = append(pull, e.Pull)
+			reply = append(reply, e.Reply)
 		}
 		var err error
 		if f.endpoints[i].Pull, err = f.addBalancer(pull); err != nil {
@@ -148,11 +150,14 @@ func (f *Fleet) startWorker(ctx context.Context, i int) error {
 	}
 	o.Rank = int64(i % f.o.Ranks)
 	e := f.endpoints[i%len(f.endpoints)]
-	o.Pull, o.Reply = e.Pull, e.Reply
+	o.Pull = e.Pull
+	o.Reply = e.Reply
 	if f.o.Failover { // A replica advertises its own heartbeat port, but also accepts heartbeats on its reply port.
 		o.heartbeatAddr = e.Reply
 	}
-	o.Seed, o.Peers, o.Context = f.o.Seed+uint64(i), &f.peers, f.zctx
+	o.Seed = f.o.Seed + uint64(i)
+	o.Peers = &f.peers
+	o.Context = f.zctx
 	w, err := New(o)
 	if err != nil {
 		return err
@@ -226,7 +231,8 @@ func (f *Fleet) Step() Step {
 // Run calls Step perSecond times a second (0: as fast as the controller accepts the events)
 // until ctx ends.
 func (f *Fleet) Run(ctx context.Context, perSecond float64) {
-	began, n := time.Now(), 0
+	began := time.Now()
+	n := 0
 	for ctx.Err() == nil {
 		f.Step()
 		n++

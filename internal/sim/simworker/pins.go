@@ -29,7 +29,8 @@ func (p pinSet) isActive() bool {
 
 // pin pins or releases the leading chunks that are held, or clears the prompt.
 func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
-	pin, limit := pluginwire.Pin{Location: m.Location}, math.MaxInt
+	pin := pluginwire.Pin{Location: m.Location}
+	limit := math.MaxInt
 	if w.opts.Plugin >= pluginwire.ReleasesPins {
 		pin = pluginwire.ParsePin(m.Location)
 		if w.opts.Capacity > 0 {
@@ -93,7 +94,8 @@ func (s *store) unpin(location string, keys []lmcache.Key) (released []lmcache.K
 	defer s.mu.Unlock()
 	for _, key := range keys {
 		if e := s.cacheOf(location).chunks[key]; e != nil {
-			pins, prompt := e.Value.(*chunk).pins, keys[len(keys)-1]
+			pins := e.Value.(*chunk).pins
+			prompt := keys[len(keys)-1]
 			if pin, ok := pins[prompt]; ok && pin.isActive() {
 				released = append(released, key)
 			}

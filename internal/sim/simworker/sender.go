@@ -147,7 +147,8 @@ func (s *sender) run(ctx context.Context) error {
 func (s *sender) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.closed, s.sending = true, false
+	s.closed = true
+	s.sending = false
 	s.idle.Broadcast()
 }
 

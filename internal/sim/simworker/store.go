@@ -59,7 +59,8 @@ func (s *store) cacheOf(location string) *lruCache {
 func (s *store) put(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh, n := s.cacheOf(location), 0
+	sh := s.cacheOf(location)
+	n := 0
 	for _, k := range keys {
 		if e := sh.chunks[k]; e != nil {
 			sh.used.MoveToFront(e)

@@ -117,13 +117,15 @@ func (w *Worker) Start(ctx context.Context) error {
 func (w *Worker) String() string { return w.opts.Instance + "/" + strconv.FormatInt(w.opts.Rank, 10) }
 
 func (w *Worker) open() error {
-	w.zctx, w.port = w.opts.Context, w.opts.Port
+	w.zctx = w.opts.Context
+	w.port = w.opts.Port
 	if w.zctx == nil {
 		zctx, err := zmq.NewContext()
 		if err != nil {
 			return err
 		}
-		w.zctx, w.ownContext = zctx, true
+		w.zctx = zctx
+		w.ownContext = true
 	}
 	sock, err := dial(w.zctx, zmq.PUSH, w.opts.Pull)
 	if err != nil {

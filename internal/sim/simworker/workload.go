@@ -82,7 +82,8 @@ func (w *Workload) Next() Step {
 
 // prompt returns the shared prefix followed by the conversation's own turns.
 func (w *Workload) prompt(t conversation) []int64 {
-	prefix, own := w.o.PrefixChunks*w.chunk, t.turns*w.o.TurnChunks*w.chunk
+	prefix := w.o.PrefixChunks * w.chunk
+	own := t.turns * w.o.TurnChunks * w.chunk
 	tokens := make([]int64, 0, prefix+own)
 	shared := t.id % uint64(w.o.Prefixes)
 	for i := range prefix {

@@ -124,7 +124,8 @@ func (r *reader) checkBlockSize(size int) error {
 	}
 	for i := range r.rows {
 		at := &r.rows[i]
-		length, ids := int(at.Length), int(at.blocks)
+		length := int(at.Length)
+		ids := int(at.blocks)
 		if ids < length/size || ids > max(ceilDiv(length+int(at.outputLength), size), length/size+1) {
 			return fmt.Errorf("%s: input_length is %d with %d hash_ids, but --block-size %d needs %d",
 				r.place(at), length, ids, size, ceilDiv(length, size))

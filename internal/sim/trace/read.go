@@ -124,7 +124,8 @@ func (r *reader) server(name string) int32 {
 	index, known := r.servers[name]
 	if !known {
 		index = int32(len(r.trace.Servers))
-		r.servers[name], r.trace.Servers = index, append(r.trace.Servers, name)
+		r.servers[name] = index
+		r.trace.Servers = append(r.trace.Servers, name)
 	}
 	return index
 }
@@ -306,7 +307,9 @@ func (r *reader) addRow(rec *record, at row, lengthField string, below root) (*r
 		return nil, err
 	}
 	rootNode := r.root(below)
-	at.Length, at.Model, at.order = int32(length), r.rootModels[rootNode].model, int32(len(r.rows))
+	at.Length = int32(length)
+	at.Model = r.rootModels[rootNode].model
+	at.order = int32(len(r.rows))
 	at.leaf = r.tree.insert(rootNode, rec.blocks)
 	at.blocks = int32(len(rec.blocks))
 	if at.blocks > 0 {
@@ -346,10 +349,12 @@ func (r *reader) root(key root) int32 {
 		model.ChunkSize = key.blockSize
 	}
 	if _, known := r.models[model]; !known {
-		r.models[model], r.trace.Models = int32(len(r.trace.Models)), append(r.trace.Models, model)
+		r.models[model] = int32(len(r.trace.Models))
+		r.trace.Models = append(r.trace.Models, model)
 	}
 	id = r.tree.addLabeled(noNode, 0, nil)
-	r.roots[key], r.rootModels[id] = id, rootModel{model: r.models[model], blockSize: key.blockSize}
+	r.roots[key] = id
+	r.rootModels[id] = rootModel{model: r.models[model], blockSize: key.blockSize}
 	return id
 }
 
@@ -404,7 +409,8 @@ func (r *reader) placePrompts() error {
 		at := &r.rows[i]
 		if r.trace.Turns == IncrementalTurns && at.Session != noSession {
 			if last := lastTurns[at.Session]; last != nil && last.Model == at.Model {
-				at.leaf, at.Length = last.leaf, last.Length+last.outputLength+at.Length
+				at.leaf = last.leaf
+				at.Length = last.Length + last.outputLength + at.Length
 			}
 			lastTurns[at.Session] = at
 			if at.Length > maxPromptTokens {

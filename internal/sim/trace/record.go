@@ -101,7 +101,8 @@ func (r *record) field(name []byte, nested bool) *value {
 
 // parseBlocks reads a list of hashes: integers of any size, or strings such as hex digests.
 func (r *record) parseBlocks(c *cursor, field string) {
-	r.blocksField, r.blocks = field, r.blocks[:0]
+	r.blocksField = field
+	r.blocks = r.blocks[:0]
 	if c.peek() != '[' {
 		r.invalidBlocks = fmt.Errorf("%s is %s, want a list", field, value(c.value()))
 		return

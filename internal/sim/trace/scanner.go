@@ -224,9 +224,11 @@ func (s *scanner) seekObject() error {
 			s.started = true
 			return nil
 		case b == '[' && !s.started:
-			s.started, s.inArray = true, true
+			s.started = true
+			s.inArray = true
 		case b == ']' && s.inArray:
-			s.inArray, s.closed = false, true
+			s.inArray = false
+			s.closed = true
 		default:
 			return s.notAnObject()
 		}

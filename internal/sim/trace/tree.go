@@ -48,18 +48,22 @@ func (t *tree) insert(root int32, blocks []blockID) int32 {
 			t.children[key] = child
 			return child
 		}
-		label, shared := t.labels[child], 1
+		label := t.labels[child]
+		shared := 1
 		for shared < min(len(label), len(blocks)) && label[shared] == blocks[shared] {
 			shared++
 		}
 		if shared < len(label) {
 			// The new node takes the first part, so that prompts that ended at child still do.
 			upper := t.addLabeled(at, t.nodes[at].end+int32(shared), label[:shared])
-			t.nodes[child].parent, t.labels[child] = upper, label[shared:]
-			t.children[key], t.children[edge{parent: upper, first: label[shared]}] = upper, child
+			t.nodes[child].parent = upper
+			t.labels[child] = label[shared:]
+			t.children[key] = upper
+			t.children[edge{parent: upper, first: label[shared]}] = child
 			child = upper
 		}
-		at, blocks = child, blocks[shared:]
+		at = child
+		blocks = blocks[shared:]
 	}
 	return at
 }
@@ -67,7 +71,8 @@ func (t *tree) insert(root int32, blocks []blockID) int32 {
 // toChunks converts positions from blocks to tokens, rounded down to whole chunks. Some nodes become empty. sizes
 // returns the block size and the chunk size below a root. No prompt can be inserted afterwards.
 func (t *tree) toChunks(sizes func(root int32) (block, chunk int)) {
-	t.labels, t.children = nil, nil
+	t.labels = nil
+	t.children = nil
 	roots := slices.Repeat([]int32{noNode}, len(t.nodes))
 	var pending []int32
 	for id := range t.nodes {

@@ -25,7 +25,7 @@ func (r *reader) resolveTurns() error {
 	if r.trace.Turns != "" {
 		return nil
 	}
-	followUps, sameStart := 0, 0
+	var followUps, sameStart int
 	lastTurns := make([]*row, r.sessionIDs)
 	for i := range r.rows {
 		at := &r.rows[i]

@@ -223,7 +223,8 @@ func majorityRange(voters []Sample, quorum int, now time.Time) (earliest, latest
 	var lower, upper []time.Time
 	for _, s := range voters {
 		wall := s.Wall.Add(now.Sub(s.At))
-		lower, upper = append(lower, wall.Add(-s.Error)), append(upper, wall.Add(s.Error))
+		lower = append(lower, wall.Add(-s.Error))
+		upper = append(upper, wall.Add(s.Error))
 	}
 	slices.SortFunc(lower, time.Time.Compare)
 	slices.SortFunc(upper, time.Time.Compare)
@@ -236,7 +237,8 @@ func adopt(voters []Sample, wall, now time.Time) (t time.Time, ok bool) {
 	var best Sample
 	for _, s := range voters {
 		if !s.Cluster.IsZero() && (!ok || s.Error < best.Error) {
-			best, ok = s, true
+			best = s
+			ok = true
 		}
 	}
 	if !ok {

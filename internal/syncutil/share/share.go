@@ -63,7 +63,8 @@ func (l *ledger) exceeds(t Target, n int64) (account Target, exceeded bool) {
 		return Target{}, false
 	}
 	for account := range t.accounts {
-		share, held := l.limits.PerMember, l.held[account]
+		share := l.limits.PerMember
+		held := l.held[account]
 		if account.Partner != "" {
 			share = l.limits.PerPair
 		}

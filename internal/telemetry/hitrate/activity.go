@@ -63,7 +63,8 @@ func (a Activity) History(server string) *History {
 	h := &History{}
 	add := func(clock int64, rates Rates, requested *float64) {
 		h.Time = append(h.Time, a.At.UnixMilli()-(a.Clock-clock))
-		h.Served, h.ServedL1 = append(h.Served, rates.Served), append(h.ServedL1, rates.L1)
+		h.Served = append(h.Served, rates.Served)
+		h.ServedL1 = append(h.ServedL1, rates.L1)
 		h.Requested = append(h.Requested, requested)
 	}
 	for i, s := range samples {

@@ -81,7 +81,8 @@ func (t Tokens) Rates() Rates {
 		RecomputedShare: ratio(t.Recomputed, t.Computed),
 	}
 	if t.HitL1+t.HitL2 == t.Hit {
-		rates.L1, rates.L2 = ratio(t.HitL1, t.Requested), ratio(t.HitL2, t.Requested)
+		rates.L1 = ratio(t.HitL1, t.Requested)
+		rates.L2 = ratio(t.HitL2, t.Requested)
 	}
 	return rates
 }

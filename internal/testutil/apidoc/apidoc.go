@@ -62,7 +62,8 @@ func Read(t testing.TB, text []byte) *Document {
 			t.Errorf("schema %q is not used", name)
 		}
 	}
-	ids, declared := map[string]bool{}, map[string]bool{}
+	ids := map[string]bool{}
+	declared := map[string]bool{}
 	for _, tag := range d.Tags {
 		declared[tag.Name] = tag.Description != ""
 	}

@@ -113,7 +113,8 @@ func Refuse(err error) Fault {
 
 // Hold makes proposals wait until release is called. Each that begins to wait is told to waiting.
 func (l *Log) Hold() (waiting <-chan struct{}, release func()) {
-	begun, free := make(chan struct{}, 1000), make(chan struct{})
+	begun := make(chan struct{}, 1000)
+	free := make(chan struct{})
 	l.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
 		select {
 		case begun <- struct{}{}:

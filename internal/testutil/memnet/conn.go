@@ -198,7 +198,9 @@ func (c *conn) breakOff() {
 // drop forgets this end, which takes nothing any more. The caller holds mu.
 func (c *conn) drop() {
 	c.net.conns = slices.DeleteFunc(c.net.conns, func(o *conn) bool { return o == c })
-	c.segments, c.size, c.taken = nil, 0, 0
+	c.segments = nil
+	c.size = 0
+	c.taken = 0
 	c.wake()
 }
 

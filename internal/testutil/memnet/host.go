@@ -63,7 +63,9 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	defer context.AfterFunc(ctx, func() { broadcast(&n.changed) })()
-	began, life, arrived := time.Now(), h.lives, false // whether the round trip is complete
+	began := time.Now()
+	life := h.lives
+	arrived := false // whether the round trip is complete
 	for ctx.Err() == nil {
 		switch {
 		case h.down || h.lives != life:

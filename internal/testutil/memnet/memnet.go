@@ -143,7 +143,8 @@ func (n *Network) Delay(from, to string, d, jitter time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l := n.link(from, to)
-	l.delay, l.jitter = d, jitter
+	l.delay = d
+	l.jitter = jitter
 }
 
 // LimitWrites makes the link from one host to the other lose large packets, as one with a wrong MTU does. A write of
@@ -160,7 +161,9 @@ func (n *Network) Reset(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, c := range slices.Clone(n.conns) {
-		if here, there := c.local.host, c.remote.host; here == a && there == b || here == b && there == a {
+		here := c.local.host
+		there := c.remote.host
+		if here == a && there == b || here == b && there == a {
 			c.breakOff()
 		}
 	}

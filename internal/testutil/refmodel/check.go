@@ -88,14 +88,17 @@ func (m *Model) checkEvents(reg *registry.Registry) error {
 }
 
 func (m *Model) checkWorkers(reg *registry.Registry) error {
-	listed, workers := reg.Workers(""), m.workers()
+	listed := reg.Workers("")
+	workers := m.workers()
 	if len(listed) != len(workers) {
 		return fmt.Errorf("got %d workers, want %d", len(listed), len(workers))
 	}
 	for i, w := range workers {
 		byRef, _ := reg.Worker(w.ref)
 		for _, info := range []registry.WorkerInfo{listed[i], byRef} {
-			if got, want := normalize(info), w.info(); !reflect.DeepEqual(got, want) {
+			got := normalize(info)
+			want := w.info()
+			if !reflect.DeepEqual(got, want) {
 				return fmt.Errorf("worker %v:\ngot  %+v\nwant %+v", w.ref, got, want)
 			}
 		}
@@ -120,7 +123,8 @@ func normalize(info registry.WorkerInfo) registry.WorkerInfo {
 		}
 		locations = append(locations, l)
 	}
-	info.Locations, info.Rival = locations, ""
+	info.Locations = locations
+	info.Rival = ""
 	return info
 }
 
@@ -137,7 +141,8 @@ func (w *Worker) info() registry.WorkerInfo {
 	for _, s := range w.streams {
 		l := registry.LocationInfo{Location: s.location, Keys: int64(len(s.keys)), Gaps: s.gaps, Lossy: s.Lossy}
 		if s.Numbered() {
-			l.Numbered, l.NextSeq = true, s.NextSeq()
+			l.Numbered = true
+			l.NextSeq = s.NextSeq()
 		}
 		info.Keys += l.Keys
 		info.Locations = append(info.Locations, l)

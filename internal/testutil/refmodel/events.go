@@ -40,13 +40,16 @@ func (m *Model) FinishEvent(f registry.EventFinish) {
 	if e == nil || e.State.Final() || e.Term != f.Term {
 		return
 	}
-	e.State, e.NumTokens, e.Cause = f.State, f.NumTokens, f.Cause
+	e.State = f.State
+	e.NumTokens = f.NumTokens
+	e.Cause = f.Cause
 	e.Finished = max(f.At, e.Created)
 	if f.Workers != nil {
 		e.Workers = f.Workers
 	}
 	if f.Confirm != nil {
-		e.Confirmed, e.Confirm = registry.MoveAwaited, f.Confirm
+		e.Confirmed = registry.MoveAwaited
+		e.Confirm = f.Confirm
 		m.confirmMove(e, f.At)
 	}
 }
@@ -61,10 +64,12 @@ func (m *Model) confirmMove(e *registry.Event, now registry.Micros) {
 	switch {
 	case arrived:
 		m.Cases["moves confirmed"]++
-		e.Confirmed, e.Confirm = registry.MoveConfirmed, nil
+		e.Confirmed = registry.MoveConfirmed
+		e.Confirm = nil
 	case now-e.Finished > confirmTimeout:
 		m.Cases["moves unconfirmed"]++
-		e.Confirmed, e.Confirm = registry.MoveUnconfirmed, nil
+		e.Confirmed = registry.MoveUnconfirmed
+		e.Confirm = nil
 	}
 }
 
@@ -79,7 +84,8 @@ func (m *Model) BeginTerm(t registry.TermBegin) {
 		if e.State.Final() || e.Term >= t.Term {
 			continue
 		}
-		e.State, e.Cause = registry.EventInterrupted, string(registry.EventInterrupted)
+		e.State = registry.EventInterrupted
+		e.Cause = string(registry.EventInterrupted)
 		e.Finished = max(t.At, e.Created)
 		for i := range e.Workers {
 			if e.Workers[i].State == registry.EventRunning {

@@ -83,7 +83,8 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	m.advanceTime(report.At)
 	for _, contact := range report.Heard {
 		if w := m.Worker(contact.WorkerRef); w != nil {
-			w.lastSeen, w.suspect = max(w.lastSeen, contact.Any), false
+			w.lastSeen = max(w.lastSeen, contact.Any)
+			w.suspect = false
 			if contact.Heartbeat > 0 {
 				w.recordHeartbeat(contact.Heartbeat)
 			}

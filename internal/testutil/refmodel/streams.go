@@ -148,7 +148,8 @@ func (m *Model) acceptSeq(s *Stream, seq int64, from registry.SessionID, at regi
 		m.Cases["streams with an unchecked start"]++
 		s.UncheckedStart = true
 	}
-	s.seqs, s.writer = append(s.seqs, seq), from
+	s.seqs = append(s.seqs, seq)
+	s.writer = from
 	return true
 }
 
@@ -186,7 +187,8 @@ func (s *Stream) fillHole(seq int64, at registry.Micros) {
 		// Holes with the same deadline share one extension.
 		for _, other := range s.skipped {
 			if other.deadline == deadline && !other.extended {
-				other.deadline, other.extended = at+lateWait, true
+				other.deadline = at + lateWait
+				other.extended = true
 			}
 		}
 	}
@@ -216,13 +218,15 @@ func (s *Stream) apply(key registry.Key, evict bool) {
 		s.CompletedSync.Changed[key] = true
 	}
 	if !evict {
-		s.keys[key], s.hasStored = true, true
+		s.keys[key] = true
+		s.hasStored = true
 		return
 	}
 	wasLastKey := s.keys[key] && len(s.keys) == 1
 	delete(s.keys, key)
 	// A location that cannot sync stops being lossy once it is empty, because it then has no stale keys.
 	if wasLastKey && s.Lossy && s.sync == nil && s.location != registry.CPULocation {
-		s.Lossy, s.Emptied = false, true
+		s.Lossy = false
+		s.Emptied = true
 	}
 }

@@ -25,12 +25,16 @@ func (m *Model) SyncStart(r registry.SyncStart) {
 		return
 	}
 	s := m.ensureStream(w, r.Stream.Location)
-	switch running, last := s.sync, s.lastSync; {
+	running := s.sync
+	last := s.lastSync
+	switch {
 	case running != nil && running.ID == r.SyncID:
 		m.Cases["duplicate sync starts"]++
 		if running.batchCount != r.BatchCount {
 			// The worker has listed its keys again, so the batches received so far may be outdated.
-			running.batchCount, running.endReceived, running.lossy = r.BatchCount, false, true
+			running.batchCount = r.BatchCount
+			running.endReceived = false
+			running.lossy = true
 			clear(running.received)
 		}
 		return
@@ -99,8 +103,10 @@ func (m *Model) maybeCompleteSync(s *Stream, at registry.Micros) {
 		m.Cases["syncs completed with concurrent operations"]++
 	}
 	s.endSync(at)
-	s.keys, s.CompletedSync = sync.keys, sync
-	s.worker.syncFailures, s.worker.syncFailedAt = 0, 0
+	s.keys = sync.keys
+	s.CompletedSync = sync
+	s.worker.syncFailures = 0
+	s.worker.syncFailedAt = 0
 	if !sync.lossy {
 		s.Lossy = false
 	} else if s.location == registry.CPULocation {
@@ -119,7 +125,8 @@ func (s *Stream) abortSync(at registry.Micros) {
 
 func (s *Stream) endSync(at registry.Micros) {
 	s.sync.endedAt = at
-	s.lastSync, s.sync = s.sync, nil
+	s.lastSync = s.sync
+	s.sync = nil
 }
 
 func (s *Stream) lastSyncCompleted() bool { return s.lastSync != nil && s.lastSync == s.CompletedSync }

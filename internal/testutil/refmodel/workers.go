@@ -67,15 +67,21 @@ func (m *Model) Register(r registry.Registration) {
 	case w.knownOnlyByEvents() && !r.ByHeartbeat && r.At <= w.registeredAt:
 		// The events came from this same process, so its keys are kept.
 		m.Cases["registrations overtaken by events"]++
-		w.ip, w.port, w.peerURL = r.IP, r.Port, r.PeerInitURL
-		w.ProcessPort, w.registeredAt, w.adopted = r.Port, r.At, false
+		w.ip = r.IP
+		w.port = r.Port
+		w.peerURL = r.PeerInitURL
+		w.ProcessPort = r.Port
+		w.registeredAt = r.At
+		w.adopted = false
 	case before(r.At, w.registeredAt):
 		m.Cases["ignored registrations of an earlier process"]++
 	case r.ByHeartbeat:
 		if w.knownOnlyByEvents() {
 			w.ProcessPort = r.Port
 		}
-		w.ip, w.port, w.peerURL = r.IP, r.Port, cmp.Or(r.PeerInitURL, w.peerURL)
+		w.ip = r.IP
+		w.port = r.Port
+		w.peerURL = cmp.Or(r.PeerInitURL, w.peerURL)
 		w.recordHeartbeat(r.At)
 	case w.isRetry(r):
 		m.Cases["duplicate registrations"]++

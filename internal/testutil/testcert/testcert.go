@@ -29,7 +29,9 @@ type CA struct {
 func New(t testing.TB, name string) *CA {
 	t.Helper()
 	ca := &CA{t: t, cert: template(name), key: newKey(t)}
-	ca.cert.IsCA, ca.cert.BasicConstraintsValid, ca.cert.KeyUsage = true, true, x509.KeyUsageCertSign
+	ca.cert.IsCA = true
+	ca.cert.BasicConstraintsValid = true
+	ca.cert.KeyUsage = x509.KeyUsageCertSign
 	ca.File = ca.write(t.TempDir(), "CERTIFICATE", ca.sign(ca.cert, ca.key))
 	return ca
 }
@@ -38,7 +40,8 @@ func New(t testing.TB, name string) *CA {
 // modified its template. It returns the files of the certificate and its key.
 func (ca *CA) Leaf(tune ...func(*x509.Certificate)) (cert, key string) {
 	ca.t.Helper()
-	leaf, private := template("leaf"), newKey(ca.t)
+	leaf := template("leaf")
+	private := newKey(ca.t)
 	leaf.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
 	leaf.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
 	for _, f := range tune {

@@ -45,7 +45,8 @@ func Conversations(o Options) string {
 			r.Blocks = append(r.Blocks, nextBlock)
 			nextBlock++
 		}
-		r.Timestamp, r.Length = 1000*i, BlockSize*len(r.Blocks)+random.IntN(BlockSize)
+		r.Timestamp = 1000 * i
+		r.Length = BlockSize*len(r.Blocks) + random.IntN(BlockSize)
 		_ = encoder.Encode(r) // Neither the value nor the writer can fail.
 	}
 	return text.String()
