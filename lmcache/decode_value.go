@@ -62,7 +62,10 @@ func (r *reader) value(name string, v reflect.Value) {
 		}
 	case *[]StringPair:
 		*p = readDict(r, 2, func(e *StringPair) string { return e.Key },
-			func(e *StringPair) { e.Key, e.Value = r.str(), r.str() })
+			func(e *StringPair) {
+				e.Key = r.str()
+				e.Value = r.str()
+			})
 	case *[]P2PLayout:
 		*p = readList(r, 5, func(e *P2PLayout) {
 			if r.tuple(4) {
@@ -84,7 +87,8 @@ func (r *reader) value(name string, v reflect.Value) {
 		*p = readDict(r, 4, func(e *InstanceLayout) string { return e.InstanceID }, func(e *InstanceLayout) {
 			e.InstanceID = r.str()
 			if r.tuple(2) {
-				e.Location, e.Tokens = r.str(), r.int64()
+				e.Location = r.str()
+				e.Tokens = r.int64()
 			}
 		})
 	case *[]WorkerCode:
@@ -93,7 +97,10 @@ func (r *reader) value(name string, v reflect.Value) {
 			return
 		}
 		*p = readDict(r, 2, func(e *WorkerCode) int64 { return e.WorkerID },
-			func(e *WorkerCode) { e.WorkerID, e.Code = r.int64(), r.int64() })
+			func(e *WorkerCode) {
+				e.WorkerID = r.int64()
+				e.Code = r.int64()
+			})
 	default:
 		panic(fmt.Sprintf("bug: field %s has type %T", name, p))
 	}

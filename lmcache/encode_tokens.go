@@ -59,7 +59,8 @@ func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
 		if size > 0 {
 			var payload [8]byte
 			copy(payload[:], b[1:1+size])
-			bits, unused := binary.BigEndian.Uint64(payload[:]), 64-8*size
+			bits := binary.BigEndian.Uint64(payload[:])
+			unused := 64 - 8*size
 			if b[0] >= formatInt8 {
 				id = int64(bits) >> unused
 			} else {
@@ -69,7 +70,8 @@ func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
 				}
 			}
 		}
-		dst, b = append(dst, id), b[1+size:]
+		dst = append(dst, id)
+		b = b[1+size:]
 	}
 	return dst, true
 }
@@ -101,7 +103,8 @@ func appendTokenArray(dst []byte, tokens []Token, prompt *EncodedTokens) []byte 
 func appendTokens(dst []byte, tokens []Token) []byte {
 	dst = slices.Grow(dst, 5*len(tokens)+roomAfterTokens)
 	for i := range tokens {
-		id, end := tokens[i].uint64(), len(dst)
+		id := tokens[i].uint64()
+		end := len(dst)
 		if id <= math.MaxUint8 || id > math.MaxUint32 || cap(dst)-end < 8 {
 			dst = tokens[i].Append(dst)
 			continue

@@ -33,9 +33,11 @@ func fieldsOf(t reflect.Type) (fields []field) {
 		}
 		f := field{name: name, optional: optional, defaultValue: tag.Get("missing"), omitZero: tag.Get("omit") != ""}
 		if old := tag.Get("until0309"); old != "" {
-			f.oldName, f.until = old, Gen0309
+			f.oldName = old
+			f.until = Gen0309
 		} else if old := tag.Get("until0303"); old != "" {
-			f.oldName, f.until = old, Gen0303
+			f.oldName = old
+			f.until = Gen0303
 		}
 		fields = append(fields, f)
 	}

@@ -58,8 +58,11 @@ func (p Profile) NewHasher(chunkSize int) (*Hasher, error) {
 //
 // Ownership: tokens is read until the next Start, and never written or copied.
 func (h *Hasher) Start(tokens []int64, tail bool) {
-	h.tokens, h.keepPartial = tokens, tail
-	h.pos, h.next, h.end = 0, 0, 0
+	h.tokens = tokens
+	h.keepPartial = tail
+	h.pos = 0
+	h.next = 0
+	h.end = 0
 	h.prev = h.noneHash
 }
 
@@ -127,7 +130,8 @@ func (h *Hasher) tokensHash(n int) uint64 {
 	}
 	t := &h.ahead
 	t[0], t[1], t[2], t[3] = pyTokensHash4(chunk(0), chunk(1), chunk(2), chunk(3))
-	h.next, h.end = 1, min(full, aheadChunks)
+	h.next = 1
+	h.end = min(full, aheadChunks)
 	return t[0]
 }
 
@@ -165,7 +169,8 @@ type FirstChunk struct {
 
 // Reset starts with another chunk. Ownership: tokens is read until the next Reset.
 func (f *FirstChunk) Reset(tokens []int64) {
-	f.tokens, f.hashed = tokens, false
+	f.tokens = tokens
+	f.hashed = false
 	clear(f.written[:])
 }
 
@@ -175,13 +180,15 @@ func (f *FirstChunk) Key(p *Profile) Key {
 	form := p.family.form
 	if p.family.hash == hashBuiltin {
 		if !f.hashed {
-			f.hash, f.hashed = pyTokensHash(f.tokens), true
+			f.hash = pyTokensHash(f.tokens)
+			f.hashed = true
 		}
 		return pyLink(p.none.n, f.hash, p.family.extra)
 	}
 	if !f.written[form] {
 		body := slices.Grow(f.body[form][:0], maxTokenBytes*len(f.tokens))
-		f.body[form], f.written[form] = appendChunkTokens(body, form, f.tokens), true
+		f.body[form] = appendChunkTokens(body, form, f.tokens)
+		f.written[form] = true
 	}
 	b := appendChunkHeader(f.buf[:0], form, p.none, len(f.tokens))
 	b = append(b, f.body[form]...)

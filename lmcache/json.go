@@ -92,7 +92,8 @@ func (p *jsonPacker) value(depth int) {
 func (p *jsonPacker) container(header, closing byte, depth int) {
 	p.pos++
 	p.out = append(p.out, header, 0, 0, 0, 0)
-	lengthOffset, n := len(p.out)-4, uint32(0)
+	lengthOffset := len(p.out) - 4
+	var n uint32
 	for ; p.err == nil && p.peek() != closing; n++ {
 		if n > 0 {
 			p.expect(',')
@@ -110,7 +111,8 @@ func (p *jsonPacker) container(header, closing byte, depth int) {
 // str converts a JSON string.
 func (p *jsonPacker) str() {
 	p.expect('"')
-	start, escapes := p.pos, false
+	start := p.pos
+	escapes := false
 	for ; p.pos < len(p.text) && p.text[p.pos] != '"'; p.pos++ {
 		switch c := p.text[p.pos]; {
 		case c < ' ':
