@@ -48,7 +48,8 @@ func (r *Registry) observeReloads(e *EventEntry, c MarkChange) {
 	}
 	for _, rank := range c.Ranks {
 		ref := StreamRef{WorkerRef{c.Target.Instance, rank}, c.Target.Location}
-		size, marked := r.sizeOf(ref), r.marks.find(ref, MarkMoved)
+		size := r.sizeOf(ref)
+		marked := r.marks.find(ref, MarkMoved)
 		for _, key := range c.Keys {
 			wasMoved := marked != nil && marked.byKey[key].Evictions > 0
 			if wasMoved || r.Holds(ref, key) {
@@ -133,7 +134,8 @@ func (r *Registry) MayBeLostToMoves(ref StreamRef) (chunks int64) {
 func (r *Registry) LostToPins(ref StreamRef) (chunks int64) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	pinned, moved := r.marks.find(ref, MarkPinned), r.marks.find(ref, MarkMoved)
+	pinned := r.marks.find(ref, MarkPinned)
+	moved := r.marks.find(ref, MarkMoved)
 	if pinned == nil {
 		return 0
 	}

@@ -20,7 +20,8 @@ type captured struct {
 func (r *Registry) capture() *captured {
 	c := &captured{state: r.state}
 	st := &c.state
-	st.Members, st.Sessions = r.Members(), r.sessionList()
+	st.Members = r.Members()
+	st.Sessions = r.sessionList()
 	for _, inst := range r.instances {
 		st.Instances = append(st.Instances, inst.InstanceState)
 	}
@@ -86,7 +87,9 @@ func (s *State) sortSets() {
 // captureWorker returns a copy of the state of a worker and its streams.
 func (c *captured) captureWorker(w *worker) WorkerState {
 	s := w.WorkerState
-	s.Suspect, s.LastHeard, s.PeerInitURL = w.Suspect.Load(), w.LastHeard.load(), w.PeerInitURL.Load()
+	s.Suspect = w.Suspect.Load()
+	s.LastHeard = w.LastHeard.load()
+	s.PeerInitURL = w.PeerInitURL.Load()
 	for _, st := range w.Streams {
 		s.Streams = append(s.Streams, c.captureStream(st))
 	}
@@ -96,7 +99,8 @@ func (c *captured) captureWorker(w *worker) WorkerState {
 // captureStream returns a copy of the state of a stream and its running sync.
 func (c *captured) captureStream(st *stream) StreamState {
 	s := st.StreamState
-	s.Lossy, s.Holder = st.Lossy.Load(), c.captureHolder(st.Holder)
+	s.Lossy = st.Lossy.Load()
+	s.Holder = c.captureHolder(st.Holder)
 	s.Sequence.Holes = append([]HoleState(nil), s.Sequence.Holes...)
 	if y := st.Sync; y != nil {
 		syncCopy := y.SyncState

@@ -93,7 +93,8 @@ func (r *Registry) UpdateAddressHints(ref WorkerRef, change func(*AddressHints))
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	for w := r.workers[ref]; w != nil; {
-		old, hints := w.addressHints.Load(), new(AddressHints)
+		old := w.addressHints.Load()
+		hints := new(AddressHints)
 		if old != nil {
 			*hints = *old
 		}

@@ -46,7 +46,8 @@ func (r *Registry) RecordEffects(e EventEffects) error {
 	if err != nil {
 		return err
 	}
-	ev.Warnings, ev.Remaining = e.Warnings, e.Remaining
+	ev.Warnings = e.Warnings
+	ev.Remaining = e.Remaining
 	for _, change := range e.Marks {
 		if err := r.makeRoomForMarks(change); err != nil {
 			return err

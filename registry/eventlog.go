@@ -103,7 +103,9 @@ func (r *Registry) FinishEvent(e EventFinish) error {
 	if !e.State.Final() || !slices.Contains(EventStates, e.State) {
 		return fmt.Errorf("event %q cannot end as %q: %w", e.ID, e.State, ErrEventState)
 	}
-	ev.NumTokens, ev.Cause, ev.Detail = e.NumTokens, e.Cause, e.Detail
+	ev.NumTokens = e.NumTokens
+	ev.Cause = e.Cause
+	ev.Detail = e.Detail
 	if e.Workers != nil {
 		ev.Workers = slices.Clone(e.Workers)
 	}
@@ -156,7 +158,8 @@ func (l *eventLog) openCount() int { return len(l.byID) - len(l.finished) }
 
 // finish gives an operation its final state, and deletes the finished operations beyond opts.MaxEvents.
 func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, level int, opts Options) {
-	e.State, e.Finished = state, max(at, e.Created)
+	e.State = state
+	e.Finished = max(at, e.Created)
 	l.addFinished(e)
 	for len(l.finished) > opts.MaxEvents {
 		displaced := l.leastValuable(level, opts)
@@ -332,7 +335,8 @@ func (r *Registry) confirm(e *EventEntry) bool {
 	if len(r.unreportedRanks(e)) > 0 {
 		return false
 	}
-	e.Confirmed, e.Confirm = MoveConfirmed, nil
+	e.Confirmed = MoveConfirmed
+	e.Confirm = nil
 	return true
 }
 
@@ -352,7 +356,8 @@ func (r *Registry) confirmMoves(at Micros) {
 			e.Detail += "; "
 		}
 		e.Detail += r.unconfirmedDetail(e)
-		e.Confirmed, e.Confirm = MoveUnconfirmed, nil
+		e.Confirmed = MoveUnconfirmed
+		e.Confirm = nil
 		return true
 	})
 }
@@ -364,7 +369,8 @@ func (r *Registry) unreportedRanks(e *EventEntry) []int64 {
 		if !h.Visible() {
 			continue
 		}
-		st, at := h.V, e.Dest
+		st := h.V
+		at := e.Dest
 		matchesLocation := st.Location == at.Location || at.Location == ""
 		if st.worker.Instance == at.Instance && matchesLocation {
 			missing = slices.DeleteFunc(missing, func(rank int64) bool { return rank == st.worker.Worker })

@@ -28,7 +28,8 @@ func (r *Registry) SummarizeEvictions(state EventState) (summary EvictionSummary
 		}
 		summary.Rounds++
 		summary.Keys += e.NumTokens
-		summary.First, summary.Last = cmp.Or(summary.First, int64(e.Created)), int64(e.Created)
+		summary.First = cmp.Or(summary.First, int64(e.Created))
+		summary.Last = int64(e.Created)
 		if e.State.Final() && e.State != EventDone {
 			summary.Failed++
 			summary.LastFailure = e.ID

@@ -49,7 +49,9 @@ func (l *eventLog) retire(e *EventEntry, now Micros, opts Options) {
 		return
 	}
 	retired := e.Event
-	retired.Workers, retired.Warnings, retired.Confirm = nil, nil, nil
+	retired.Workers = nil
+	retired.Warnings = nil
+	retired.Confirm = nil
 	if retired.Confirmed == MoveAwaited {
 		retired.Confirmed = ""
 	}
@@ -76,7 +78,8 @@ func (l *eventLog) expireRetired(now Micros) {
 		l.dropOldestRetired()
 	}
 	if len(l.retired) == 0 { // The stream has ended, and a map never shrinks.
-		l.retired, l.retiredByID = nil, nil
+		l.retired = nil
+		l.retiredByID = nil
 	}
 }
 

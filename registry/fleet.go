@@ -58,10 +58,14 @@ type worker struct {
 
 // resetForRegistration resets a worker's state when a new process registers.
 func (w *worker) resetForRegistration(at Micros) {
-	w.Registered, w.LastHeartbeat = at, at
+	w.Registered = at
+	w.LastHeartbeat = at
 	w.LastHeard.store(at)
-	w.Beats, w.Adopted, w.Wanted = false, false, ""
-	w.SyncFailures, w.SyncFailed = 0, 0
+	w.Beats = false
+	w.Adopted = false
+	w.Wanted = ""
+	w.SyncFailures = 0
+	w.SyncFailed = 0
 	w.lastEvicting = nil
 	w.Suspect.Store(false)
 	w.asksForPeers.Store(false)
@@ -192,12 +196,17 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		return RegisterResult{Known: true}
 	}
 	w.markVerified()
-	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
+	from := addressOf(w.IP, w.Port)
+	to := addressOf(g.IP, g.Port)
+	if known && from != to {
 		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
 	r.byAddress.remove(w)
-	w.IP, w.Port = g.IP, g.Port
-	w.Plugin, w.ReleasesPins, w.PluginProtocol = g.Plugin, g.ReleasesPins, g.PluginProtocol
+	w.IP = g.IP
+	w.Port = g.Port
+	w.Plugin = g.Plugin
+	w.ReleasesPins = g.ReleasesPins
+	w.PluginProtocol = g.PluginProtocol
 	r.setSeparatesScopes(w, g.SeparatesScopes)
 	if !g.ByHeartbeat {
 		w.RegistrationID = g.ID
@@ -211,11 +220,13 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	case g.ByHeartbeat && known:
 		w.recordContact(g.At, g.At)
 	case overtaken:
-		w.Registered, w.Adopted = g.At, false
+		w.Registered = g.At
+		w.Adopted = false
 		r.marks.drop(w.WorkerRef)
 	case g.ByHeartbeat:
 		w.resetForRegistration(g.At)
-		w.Beats, w.Adopted = true, true
+		w.Beats = true
+		w.Adopted = true
 		w.Wanted = ReasonReRegistered
 		r.reopenUnindexedLocations(w)
 	default:

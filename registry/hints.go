@@ -75,7 +75,8 @@ func (r *Registry) recordDeparture(w *worker, at Micros, why string) {
 		gone.Keys += st.Holder.Count()
 	}
 	for len(r.departed) >= maxDeparted {
-		isFull, isOldestExpired := len(r.departed) >= r.opts.MaxWorkers, at-r.departed[0].At > departureRetention
+		isFull := len(r.departed) >= r.opts.MaxWorkers
+		isOldestExpired := at-r.departed[0].At > departureRetention
 		if !isFull && !isOldestExpired {
 			break
 		}
@@ -163,7 +164,8 @@ func (v *duplicateDetector) recordAddressChange(from, to string, byHeartbeat boo
 	if byHeartbeat && to == v.other {
 		v.recordReturn(at)
 	} else {
-		v.returns, v.last = 0, at
+		v.returns = 0
+		v.last = at
 	}
 	v.other = from
 }

@@ -7,7 +7,7 @@ import "github.com/kvctrl/kvctrl/internal/telemetry/limits"
 func (r *Registry) LimitUsage() []limits.Usage {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	ranks, locations := 0, 0
+	var ranks, locations int
 	for _, instance := range r.byID {
 		ranks = max(ranks, len(instance.workers))
 	}

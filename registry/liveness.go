@@ -56,7 +56,8 @@ func (r *Registry) markSuspects(at, silence Micros) {
 	for w := range r.workersOf("") {
 		w.LastHeard.store(clampFutureTime(w.LastHeard.load(), at))
 		w.LastHeartbeat = clampFutureTime(w.LastHeartbeat, at)
-		w.Registered, w.SyncFailed = clampFutureTime(w.Registered, at), clampFutureTime(w.SyncFailed, at)
+		w.Registered = clampFutureTime(w.Registered, at)
+		w.SyncFailed = clampFutureTime(w.SyncFailed, at)
 		for _, st := range w.Streams {
 			st.SyncedAt = clampFutureTime(st.SyncedAt, at)
 			st.Sequence.clampDeadlines(at)

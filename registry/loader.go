@@ -56,8 +56,14 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	r := l.reg
 	r.state = st
 	r.state.Level = max(st.Level, Level1)
-	r.state.Instances, r.state.Workers, r.state.Events, r.state.Retired = nil, nil, nil, nil
-	r.state.Finished, r.state.Members, r.state.Sessions, r.state.MarkSets = nil, nil, nil, nil
+	r.state.Instances = nil
+	r.state.Workers = nil
+	r.state.Events = nil
+	r.state.Retired = nil
+	r.state.Finished = nil
+	r.state.Members = nil
+	r.state.Sessions = nil
+	r.state.MarkSets = nil
 	r.clock.store(st.Time)
 	previous := uint64(0)
 	for _, inst := range st.Instances {
@@ -132,7 +138,8 @@ func (l *Loader) loadStream(w *worker, ss *StreamState) {
 		return
 	}
 	y := &fullSync{SyncState: *ss.Sync, Shadow: l.reg.idx.NewHolder(st)}
-	y.SyncState.Received, y.SyncState.Evicted = nil, nil
+	y.SyncState.Received = nil
+	y.SyncState.Evicted = nil
 	y.Evicted = make(map[Key]struct{}, len(ss.Sync.Evicted))
 	for _, id := range ss.Sync.Received {
 		y.markReceived(id)
@@ -147,7 +154,9 @@ func (l *Loader) loadStream(w *worker, ss *StreamState) {
 
 // loadEvents validates the operation records and rebuilds the event log from them.
 func (l *Loader) loadEvents(st *State) {
-	events, finished, previous := &l.reg.events, make(map[uint64]*EventEntry), uint64(0)
+	events := &l.reg.events
+	finished := make(map[uint64]*EventEntry)
+	var previous uint64
 	for _, entry := range st.Events {
 		e := &EventEntry{entry.Number, entry.clone()}
 		previous = l.claimNumber("an event", e.Number, previous)
@@ -219,7 +228,9 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.state.Level = max(r.state.Level, old.state.Level)
-	r.state.Time, r.state.Term, r.state.Leader = old.state.Time, old.state.Term, old.state.Leader
+	r.state.Time = old.state.Time
+	r.state.Term = old.state.Term
+	r.state.Leader = old.state.Leader
 	r.clock.store(r.state.Time)
 	r.members.Store(old.members.Load())
 	r.sessions = maps.Clone(old.sessions)

@@ -20,7 +20,8 @@ func (r *Registry) BeginTerm(t TermBegin) (interrupted []string) {
 	if t.Term <= r.state.Term {
 		return nil
 	}
-	r.state.Term, r.state.Leader = t.Term, t.Node
+	r.state.Term = t.Term
+	r.state.Leader = t.Node
 	return r.events.interrupt(t.Term, t.At, r.state.Level, r.opts)
 }
 

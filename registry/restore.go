@@ -8,7 +8,10 @@ package registry
 // the replicated state, so a replica that starts from a later snapshot does not have it.
 func (r *Registry) markUnverified(w *worker) {
 	w.Unverified = r.state.Level >= Level4
-	w.Plugin, w.ReleasesPins, w.PluginProtocol = false, false, 0 // The engine may have restarted without the plugin.
+	// The engine may have restarted without the plugin.
+	w.Plugin = false
+	w.ReleasesPins = false
+	w.PluginProtocol = 0
 	w.RegistrationID = 0
 	r.setSeparatesScopes(w, false)
 	w.restored.Store(true)

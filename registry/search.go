@@ -76,7 +76,9 @@ type streamRun struct {
 // caller must close it.
 func (r *Registry) NewSearch(instance string) *Search {
 	s := r.searches.Get().(*Search)
-	s.only, s.filtered, s.skipsScoped = instance, instance != "", false
+	s.only = instance
+	s.filtered = instance != ""
+	s.skipsScoped = false
 	return s
 }
 
@@ -102,7 +104,8 @@ func (s *Search) add(k Key) {
 	if step > 0 {
 		chunks += s.ends[step-1]
 	}
-	s.ends, s.liveStreams = append(s.ends, chunks), 0
+	s.ends = append(s.ends, chunks)
+	s.liveStreams = 0
 	s.prev = s.reg.probe(k, holders, func(st *stream) {
 		if step == 0 {
 			s.addFirstChunkHolder(st)
@@ -346,7 +349,11 @@ func (s *Search) Close() {
 	clear(s.candidates)
 	clear(s.ranks)
 	clear(s.runs)
-	s.ends, s.live, s.prev = s.ends[:0], s.live[:0], nil
-	s.candidates, s.ranks, s.runs = s.candidates[:0], s.ranks[:0], s.runs[:0]
+	s.ends = s.ends[:0]
+	s.live = s.live[:0]
+	s.prev = nil
+	s.candidates = s.candidates[:0]
+	s.ranks = s.ranks[:0]
+	s.runs = s.runs[:0]
 	s.reg.searches.Put(s)
 }

@@ -23,7 +23,8 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	if !o.Numbered {
 		return v
 	}
-	first, length := o.First, len(o.Keys)
+	first := o.First
+	length := len(o.Keys)
 	if q.Unnumbered || q.isRepeatedZero(o) {
 		return q.unnumberedRun(o)
 	}
@@ -47,11 +48,13 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 			v.lossy = v.lossy || early
 			break
 		}
-		v.lossy, v.gap = true, q.Begun
+		v.lossy = true
+		v.gap = q.Begun
 		q.recordJump(first, o.At)
 	}
 	q.LoneZero = !q.Begun && first == 0 && length == 1
-	q.Begun, q.Writer = true, o.Session
+	q.Begun = true
+	q.Writer = o.Session
 	q.Next = o.First + int64(length)
 	if q.Next < o.First {
 		q.Holes = nil // the numbers have wrapped around: the skipped ones lie ahead again
@@ -154,7 +157,8 @@ func (q *SequenceState) countLate(o Ops, w *worker) (n int, lossy bool) {
 func (q *SequenceState) extendHoles(deadline, at Micros) {
 	for i := range q.Holes {
 		if h := &q.Holes[i]; h.Until == deadline && !h.Extended {
-			h.Until, h.Extended = at+lateWait, true
+			h.Until = at + lateWait
+			h.Extended = true
 		}
 	}
 }
@@ -193,6 +197,7 @@ func (o Ops) withoutFirst(n int) Ops {
 		}
 	}
 	o.First += int64(n)
-	o.Keys, o.Evict = o.Keys[n:], evict
+	o.Keys = o.Keys[n:]
+	o.Evict = evict
 	return o
 }

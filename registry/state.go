@@ -161,7 +161,8 @@ type StreamState struct {
 func (s *StreamState) fields(f *codec.Fields) {
 	f.Name("location", &s.Location)
 	f.Uint(&s.Number)
-	syncing, q := s.Sync != nil, &s.Sequence
+	syncing := s.Sync != nil
+	q := &s.Sequence
 	if f.Hash != nil {
 		s.Holder.fields(f)
 		f.Flags(&s.Stores, &s.Lossy, &s.Synced, &syncing, &q.Begun, &q.Unnumbered, &q.LoneZero, &q.Counted)

@@ -60,7 +60,8 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 // checkAndApplyRun checks the sequence numbers of a run, records gaps, and applies the operations that are not
 // late.
 func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
-	w, next := st.worker, st.Sequence.Next
+	w := st.worker
+	next := st.Sequence.Next
 	v := st.Sequence.check(o, w)
 	res := OpsResult{Gap: v.gap, Late: v.late}
 	if v.lossy {

@@ -70,7 +70,10 @@ func (st *stream) handleRepeatedStart(s SyncStart) (res SyncStartResult, handled
 	switch y := st.Sync; {
 	case st.isSyncing(s.SyncID):
 		if y.BatchCount != s.BatchCount { // a correct worker never changes the count
-			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, batchSet{}, false, true
+			y.BatchCount = s.BatchCount
+			y.Received = batchSet{}
+			y.Ended = false
+			y.Tainted = true
 		}
 		return SyncStartResult{Accepted: true}, true
 	case y != nil && s.At+lateGrace < y.Started:
@@ -153,8 +156,11 @@ func (r *Registry) completeSync(st *stream, at Micros) bool {
 	r.idx.Drop(old)
 	st.Holder = s.Shadow
 	st.Sync = nil
-	st.LastSync, st.Synced, st.SyncedAt = s.ID, true, at
-	st.worker.SyncFailures, st.worker.SyncFailed = 0, 0
+	st.LastSync = s.ID
+	st.Synced = true
+	st.SyncedAt = at
+	st.worker.SyncFailures = 0
+	st.worker.SyncFailed = 0
 	r.syncs.Completed++
 	switch {
 	case !s.Tainted:
@@ -179,7 +185,9 @@ func (r *Registry) discardSync(st *stream) bool {
 
 // failSync aborts a running sync. The worker then needs another sync, which the leader requests with backoff.
 func (r *Registry) failSync(st *stream, at Micros) {
-	st.LastSync, st.Synced, st.SyncedAt = st.Sync.ID, false, at
+	st.LastSync = st.Sync.ID
+	st.Synced = false
+	st.SyncedAt = at
 	r.discardSync(st)
 	r.syncs.Failed++
 	st.worker.SyncFailures++
@@ -244,7 +252,9 @@ type batchSet struct {
 
 // markReceived records a batch. It ignores an ID beyond the announced count.
 func (y *fullSync) markReceived(id int64) {
-	b, word, bit := &y.Received, id/64, uint64(1)<<(id&63)
+	b := &y.Received
+	word := id / 64
+	bit := uint64(1) << (id & 63)
 	if id < 0 || id >= y.BatchCount || b.words[word]&bit != 0 {
 		return
 	}

@@ -59,7 +59,8 @@ func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStat
 			s.CanExitFreeze = age > repairWait || lacksOnlyStragglers
 			return s
 		case st.completed(syncID):
-			s.Complete, s.CanExitFreeze = true, true
+			s.Complete = true
+			s.CanExitFreeze = true
 		}
 	}
 	if w.Wanted != "" && !w.syncing() {
@@ -75,7 +76,9 @@ func (r *Registry) syncProgress() float64 {
 	if len(r.workers) == 0 {
 		return 0
 	}
-	syncing, completed, oldest := 0, 0, Micros(math.MaxInt64)
+	syncing := 0
+	completed := 0
+	oldest := Micros(math.MaxInt64)
 	for _, w := range r.workers {
 		if w.syncing() {
 			syncing++

@@ -85,8 +85,9 @@ func (x *Index[V]) Put(key Key, holders []*Holder[V]) int {
 		clear(x.scratch)
 		return 0
 	}
+	sum := KeySum(key)
 	// Update the added holders. Both sets are sorted, and the old set is a subset of the new one.
-	sum, rest := KeySum(key), set
+	rest := set
 	for _, h := range x.scratch {
 		if len(rest) > 0 && rest[0] == h {
 			rest = rest[1:]

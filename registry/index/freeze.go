@@ -46,7 +46,8 @@ func (x *Index[V]) Freeze() *Frozen[V] {
 	x.sets.activeFreezes.Add(1)
 	f := &Frozen[V]{x: x, frozenAt: x.clock, shards: make([]frozenShard, len(x.shards))}
 	for i := range x.shards {
-		s, fs := &x.shards[i], &f.shards[i]
+		s := &x.shards[i]
+		fs := &f.shards[i]
 		s.pruneReleased()
 		fs.table = s.table.Load()
 		fs.table.refs.Add(1)
@@ -150,11 +151,14 @@ func (f *Frozen[V]) Release() {
 		fs := &f.shards[i]
 		fs.mu.Lock()
 		t := fs.table
-		fs.table, fs.undo = nil, nil
+		fs.table = nil
+		fs.undo = nil
 		fs.mu.Unlock()
 		t.unref(f.x.memory)
 	}
-	f.segments, f.vals, f.alive = nil, nil, nil
+	f.segments = nil
+	f.vals = nil
+	f.alive = nil
 	f.x.sets.activeFreezes.Add(-1)
 }
 

@@ -107,7 +107,10 @@ func (t *setTable[V]) intern(hash uint64, a, b, c []*Holder[V]) uint64 {
 	}
 	id := t.newID()
 	m := t.metaOf(id)
-	m.hash, m.refs, m.next, m.cleanAt = hash, 0, first, 0
+	m.hash = hash
+	m.refs = 0
+	m.next = first
+	m.cleanAt = 0
 	holders := append(append(append(make([]*Holder[V], 0, n), a...), b...), c...)
 	t.install(id, &holderSet[V]{holders: holders, gen: m.gen})
 	t.byHash[hash] = id

@@ -75,12 +75,15 @@ func slotsFor(live int, spread float64) int {
 // table, because a replaced table's memory may be reused at once.
 func (t *table) find(key Key, hash uint64) (int, uint64) {
 	s := t.slots
-	for i, wrapped := scale(hash, len(s)), false; ; {
+	i := scale(hash, len(s))
+	var wrapped bool
+	for {
 		if i >= len(s) {
 			if wrapped { // a valid table is never full, so this memory has been reused
 				return 0, 0
 			}
-			i, wrapped = 0, true
+			i = 0
+			wrapped = true
 		}
 		// Load the value first. The writer stores the key before the value, so a nonzero value implies a valid key.
 		v := atomic.LoadUint64(&s[i].val)
@@ -128,7 +131,8 @@ func (s *shard) store(t *table, i int, key Key, old, val uint64) {
 		s.used++
 	}
 	atomic.StoreUint64(&t.slots[i].val, val)
-	wasLive, isLive := old != 0 && old != emptySet, val != emptySet
+	wasLive := old != 0 && old != emptySet
+	isLive := val != emptySet
 	if isLive && !wasLive {
 		s.live++
 	} else if wasLive && !isLive {
