@@ -28,7 +28,8 @@ func (t PackedTokens) Append(dst []uint32) []uint32 {
 	remaining := t.Packed
 	if t.Width == 3 { // Vocabularies of more than 65,536 tokens, which most models have.
 		for ; len(remaining) >= 12; remaining = remaining[12:] {
-			low, high := binary.LittleEndian.Uint64(remaining), binary.LittleEndian.Uint64(remaining[4:])
+			low := binary.LittleEndian.Uint64(remaining)
+			high := binary.LittleEndian.Uint64(remaining[4:])
 			dst = append(dst, uint32(low&0xffffff), uint32(low>>24&0xffffff),
 				uint32(high>>16&0xffffff), uint32(high>>40))
 		}

@@ -29,7 +29,8 @@ func indexDescribedPods(servers map[string]Server) (described map[string]Pod, wo
 				continue
 			}
 			if described == nil {
-				described, worldSizes = map[string]Pod{}, []int{0}
+				described = map[string]Pod{}
+				worldSizes = []int{0}
 			}
 			described[pod.Address] = pod
 			worldSizes = append(worldSizes, pod.WorldSize)

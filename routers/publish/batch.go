@@ -150,7 +150,8 @@ func (b *batch) loadTokens(load tree.TokenLoader) {
 			item.Text, _ = load(id)
 		}
 		if item.Text.Len() != item.Blocks*b.group.blockSize {
-			item.Stored, omitted[id] = 0, true
+			item.Stored = 0
+			omitted[id] = true
 		}
 	}
 	b.numUnreadable = len(omitted)
@@ -159,7 +160,8 @@ func (b *batch) loadTokens(load tree.TokenLoader) {
 // splitByModel separates the items that can share a message with the first item from the others. It
 // preserves their order and reuses the slice.
 func splitByModel(items []tree.Item) (same, others []tree.Item) {
-	model, salted := items[0].Model, items[0].Salt != ""
+	model := items[0].Model
+	salted := items[0].Salt != ""
 	same = items[:0]
 	for _, item := range items {
 		if item.Model == model && (item.Salt != "") == salted {
@@ -183,7 +185,8 @@ func (b *batch) encodeMessage(items []tree.Item) {
 		// llm-d has one table of block hashes for all models, and vLLM's hashes do not cover the model.
 		// Outbound connections therefore always use derived block hashes.
 		if b.group.bestTierOnly {
-			items[i].Names, items[i].ParentNames = nil, nil
+			items[i].Names = nil
+			items[i].ParentNames = nil
 		}
 	}
 	builder := eventBuilderPool.Get().(*eventBuilder)

@@ -32,7 +32,8 @@ func engineBlockHasher(m *podmap.Map) tree.BlockHasher {
 	var unpacked []uint32
 	var tokens []int64
 	return func(parentDigest []byte, text routers.PackedTokens) (blockHashes []uint64, digest []byte) {
-		unpacked, tokens = text.Append(unpacked[:0]), tokens[:0]
+		unpacked = text.Append(unpacked[:0])
+		tokens = tokens[:0]
 		for _, id := range unpacked {
 			tokens = append(tokens, int64(id))
 		}

@@ -39,14 +39,16 @@ func (p *Publisher) bridgeGaps(source routers.AncestorSource) {
 		p.notifySessionsLocked()
 		return more
 	}
-	for round, more := 0, recheck(); more && round < maxNewGapRounds; round++ {
+	more := recheck()
+	for round := 0; more && round < maxNewGapRounds; round++ {
 		more = bridgeNew()
 	}
 }
 
 // gapResolverLocked returns the resolver for the current pod groups. It is valid until the next call to applyMap.
 func (p *Publisher) gapResolverLocked(source routers.AncestorSource) tree.GapResolver {
-	groups, addresses := map[*tree.View]*podGroup{}, map[*tree.View][]string{}
+	groups := map[*tree.View]*podGroup{}
+	addresses := map[*tree.View][]string{}
 	for address, pod := range p.pods {
 		for _, group := range []*podGroup{pod.inbound, pod.outbound} {
 			if group != nil {

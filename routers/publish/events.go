@@ -81,13 +81,15 @@ func (b *eventBuilder) addHashes(item *tree.Item, index int) {
 
 // addStores adds one BlockStored event for each tier in item.Stored.
 func (b *eventBuilder) addStores(item *tree.Item, index, blockSize int) {
-	firstToken, firstHash := len(b.tokens), len(b.hashes)
+	firstToken := len(b.tokens)
+	firstHash := len(b.hashes)
 	b.tokens = item.Text.Append(b.tokens)
 	b.addHashes(item, index)
 	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
 	if item.Parent != "" {
-		stored.Parent, stored.HasParent = b.previousBlock, true
+		stored.Parent = b.previousBlock
+		stored.HasParent = true
 		if b.previous != (routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}) {
 			stored.Parent = parentBlockHash(item)
 		}

@@ -81,8 +81,10 @@ type retiredPod struct {
 func (p *Publisher) applyMap(m *podmap.Map) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	oldPods, oldGroups := p.pods, p.groups
-	p.pods, p.groups = make(map[string]*pod, len(oldPods)), make(map[string][]*podGroup, len(m.Servers))
+	oldPods := p.pods
+	oldGroups := p.groups
+	p.pods = make(map[string]*pod, len(oldPods))
+	p.groups = make(map[string][]*podGroup, len(m.Servers))
 
 	var newViews []*tree.View
 	groupFor := func(want podGroup, bestTierOnly bool) *podGroup {

@@ -60,7 +60,8 @@ func New(o Options) *Publisher {
 		resyncRequested: make(chan struct{}, 1), pendingResyncs: map[string]bool{},
 	}
 	if lazy, ok := o.Source.(routers.LazySource); ok {
-		p.follow, p.loadTokens = lazy.FollowPlacements, lazy.TokenIDs
+		p.follow = lazy.FollowPlacements
+		p.loadTokens = lazy.TokenIDs
 	} else {
 		p.follow = func(ctx context.Context, update func([]routers.Chunk)) error { return o.Source.Follow(ctx, update) }
 		p.loadTokens = func(routers.ChunkID) (routers.PackedTokens, bool) { return routers.PackedTokens{}, false }
@@ -89,14 +90,16 @@ func (p *Publisher) Serve(ctx context.Context) error {
 	defer fail(nil)
 	ctx = p.listeners.wg.Attach(ctx)
 	defer p.listeners.close()
-	expiry, listenRetry := time.NewTicker(expiryInterval), time.NewTicker(listenRetryInterval)
+	expiry := time.NewTicker(expiryInterval)
+	listenRetry := time.NewTicker(listenRetryInterval)
 	defer expiry.Stop()
 	defer listenRetry.Stop()
 	ancestors, bridgesGaps := p.opts.Source.(routers.AncestorSource)
 	gapCheck := time.NewTicker(gapCheckInterval)
 	defer gapCheck.Stop()
 
-	applied, stopFollowing := &podmap.Map{}, func() {}
+	applied := &podmap.Map{}
+	stopFollowing := func() {}
 	defer func() { stopFollowing() }()
 	var mapChanged <-chan struct{}
 	reloadMap := func() {
@@ -164,7 +167,9 @@ func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail cont
 		t.TrackGaps()
 	}
 	p.mu.Lock()
-	p.tree, p.groups, p.catchUpUntil = t, nil, time.Now().Add(catchUpPeriod)
+	p.tree = t
+	p.groups = nil
+	p.catchUpUntil = time.Now().Add(catchUpPeriod)
 	p.mu.Unlock()
 	if m.BlockSize == 0 { // the empty map
 		return func() {}

@@ -134,7 +134,8 @@ func (s *session) checkLeader() error {
 		return errLeaderLost
 	}
 	if ready && !s.hadLeader {
-		s.hadLeader, s.catchUpUntil = true, time.Now().Add(catchUpPeriod)
+		s.hadLeader = true
+		s.catchUpUntil = time.Now().Add(catchUpPeriod)
 	}
 	return nil
 }
@@ -221,7 +222,8 @@ func (s *session) sendBatch(st *stream) error {
 
 // nextBatch returns the batch at a stream's position, and whether the stream is caught up after sending it.
 func (s *session) nextBatch(st *stream) (b *batch, reachedEnd bool) {
-	p, view := s.publisher, st.group.view
+	p := s.publisher
+	view := st.group.view
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if 0 < st.position && st.position < view.TruncatedAt() {

@@ -74,7 +74,8 @@ type Status struct {
 // Status returns the current statistics.
 func (p *Publisher) Status() Status {
 	p.mu.Lock()
-	counts, numPods := p.tree.Stats(), len(p.pods)
+	counts := p.tree.Stats()
+	numPods := len(p.pods)
 	p.mu.Unlock()
 	s := &p.stats
 	return Status{

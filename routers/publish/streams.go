@@ -32,7 +32,9 @@ type stream struct {
 
 // restart rewinds the stream to the start of its view.
 func (st *stream) restart(mode streamMode) {
-	st.position, st.mode, st.nextResync = 0, mode, time.Time{}
+	st.position = 0
+	st.mode = mode
+	st.nextResync = time.Time{}
 }
 
 // scheduleResync makes the stream resynchronize after the delay, unless an earlier resync is scheduled.
@@ -48,7 +50,8 @@ func (s *session) reconcileStreamsLocked() {
 	p := s.publisher
 	s.podsVersion = p.podsVersion
 	if s.streams == nil {
-		s.streams, s.pendingRetractions = map[string]*stream{}, slices.Clone(p.retiredPods)
+		s.streams = map[string]*stream{}
+		s.pendingRetractions = slices.Clone(p.retiredPods)
 	}
 	for address, st := range s.streams {
 		switch pod := p.pods[address]; {
@@ -93,12 +96,14 @@ func (s *session) groupOf(pod *pod) *podGroup {
 // startRetractionLocked starts a stream that removes what an earlier connection may have published for a
 // retired pod. It returns false if the caller must try again after the pod's current stream has ended.
 func (s *session) startRetractionLocked(retired retiredPod) (done bool) {
-	address, group := retired.Address, retired.outbound
+	address := retired.Address
+	group := retired.outbound
 	if s.isInbound() {
 		if retired.Address != s.inboundPod.Address && retired.Events != s.inboundPod.Events {
 			return true
 		}
-		address, group = s.inboundPod.Address, retired.inbound
+		address = s.inboundPod.Address
+		group = retired.inbound
 	}
 	if group == nil || group == s.groupOf(s.publisher.pods[address]) {
 		return true

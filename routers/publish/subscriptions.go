@@ -37,7 +37,8 @@ func (s *subscriptions) receive(link *zmtp.Link) error {
 		if !subscribe {
 			delete(s.prefixes, prefix)
 		} else if !s.prefixes[prefix] && len(s.prefixes) < maxSubscriptions {
-			s.prefixes[prefix], s.hasNew = true, true
+			s.prefixes[prefix] = true
+			s.hasNew = true
 		}
 		s.mu.Unlock()
 		select {
@@ -51,7 +52,8 @@ func (s *subscriptions) receive(link *zmtp.Link) error {
 func (s *subscriptions) poll() (hasAny, hasNew bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hasNew, s.hasNew = s.hasNew, false
+	hasNew = s.hasNew
+	s.hasNew = false
 	return len(s.prefixes) > 0, hasNew
 }
 

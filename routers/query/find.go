@@ -175,7 +175,9 @@ func (q *request) addEngines() {
 // no known pods, it appends the match itself. It appends nothing if the holder does not serve the stored name under the
 // request name. It leaves the pods of multi-node engines to appendMultiNodePods.
 func appendPods(into []routers.PrefixMatch, match routers.PrefixMatch, a *attribution) []routers.PrefixMatch {
-	m, storedName, requestName := a.podMap, a.storedName, a.requestName
+	m := a.podMap
+	storedName := a.storedName
+	requestName := a.requestName
 	if match.Pod != "" { // the holder is an engine, and engines use request names
 		if _, adapter := routers.SplitLoRATag(storedName); storedName == requestName || adapter != "" {
 			match.Server = ""

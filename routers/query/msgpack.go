@@ -136,7 +136,8 @@ func (q *request) decodeMsgpackTokens(r *msgpack.Reader) error {
 	q.Tokens = slices.Grow(q.Tokens[:0], min(int(count), len(r.Data)))
 
 	if v.Kind == msgpack.Bin {
-		tokens, packed := q.Tokens[:count], r.Bytes(v)
+		tokens := q.Tokens[:count]
+		packed := r.Bytes(v)
 		for i := range tokens {
 			tokens[i] = binary.LittleEndian.Uint32(packed[4*i : 4*i+4])
 		}

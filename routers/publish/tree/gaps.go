@@ -60,7 +60,8 @@ func popGap(queue *[]gap) gap {
 // checkGap adds, changes or removes the bridge of a gap, and returns the cost in budget units. A gap is deleted if the
 // view holds the chunk again, or if no child needs the chunk any more.
 func (t *Tree) checkGap(g gap, resolve GapResolver) (cost int) {
-	v, id := g.view, g.node
+	v := g.view
+	id := g.node
 	if _, recorded := v.gaps[id]; !recorded { // the view was closed
 		t.release(id)
 		return 1

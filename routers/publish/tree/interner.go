@@ -19,7 +19,8 @@ func (in *interner[K, V]) acquire(key K, newValue func() V) uint32 {
 	id, known := in.ids[key]
 	if !known {
 		if last := len(in.free) - 1; last >= 0 {
-			id, in.free = in.free[last], in.free[:last]
+			id = in.free[last]
+			in.free = in.free[:last]
 		} else {
 			in.entries = append(in.entries, interned[K, V]{})
 			id = uint32(len(in.entries))
@@ -27,7 +28,8 @@ func (in *interner[K, V]) acquire(key K, newValue func() V) uint32 {
 		if in.ids == nil {
 			in.ids = map[K]uint32{}
 		}
-		in.ids[key], in.entries[id-1] = id, interned[K, V]{key: key, value: newValue()}
+		in.ids[key] = id
+		in.entries[id-1] = interned[K, V]{key: key, value: newValue()}
 	}
 	in.retain(id)
 	return id

@@ -95,7 +95,8 @@ func (t *Tree) prefetch(chunks []routers.Chunk) {
 	for i := range chunks[:min(len(chunks), maxPrefetch)] {
 		ns, hash := splitID(chunks[i].ChunkID)
 		if ns != last {
-			last, scope = ns, t.namespaces.ids[ns]
+			last = ns
+			scope = t.namespaces.ids[ns]
 		}
 		t.keys = append(t.keys, slabmap.KeyOf(scope, hash))
 	}
@@ -179,7 +180,8 @@ func (t *Tree) link(id nodeID, parentHash string) {
 	if parentHash == "" {
 		return
 	}
-	n, ns := t.at(id), t.namespaceOf(id)
+	n := t.at(id)
+	ns := t.namespaceOf(id)
 	// The parent was usually inserted just before its child, which saves a lookup.
 	n.parent = t.lastInserted
 	if n.parent == 0 || !t.nodes.Listed(n.parent) || t.namespaceOf(n.parent) != ns || !t.hasHash(n.parent, parentHash) {
@@ -204,7 +206,9 @@ func (t *Tree) detach(n *node) {
 	if n.nextSibling != 0 {
 		t.at(n.nextSibling).prevSibling = n.prevSibling
 	}
-	n.parent, n.nextSibling, n.prevSibling = 0, 0, 0
+	n.parent = 0
+	n.nextSibling = 0
+	n.prevSibling = 0
 }
 
 // extra returns the optional fields of a node.
@@ -218,7 +222,8 @@ func (t *Tree) extra(id nodeID) nodeExtra {
 // editExtra returns the optional fields of a node for modification, and allocates them on first use.
 func (t *Tree) editExtra(id nodeID) *nodeExtra {
 	if n := t.at(id); !n.has(inExtras) {
-		n.flags, t.extras[id] = n.flags|inExtras, &nodeExtra{}
+		n.flags = n.flags | inExtras
+		t.extras[id] = &nodeExtra{}
 	}
 	return t.extras[id]
 }

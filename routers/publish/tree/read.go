@@ -134,7 +134,8 @@ func (v *View) itemFor(c changedChunk, resync bool, next uint64, hashes *strings
 	if v.retired != nil {
 		item = v.retired.describe(c.node)
 	} else {
-		item, current = t.describe(c.node, hashes), v.publicationOf(c.node)
+		item = t.describe(c.node, hashes)
+		current = v.publicationOf(c.node)
 	}
 	if current.publishedAt > next {
 		current = publication{} // the chunk was published again later; a later Read stores it

@@ -16,7 +16,8 @@ type retiredChunk struct {
 
 // add copies a node, and returns the ID of the copy.
 func (r *retiredChunks) add(t *Tree, node nodeID) nodeID {
-	id, ns := nodeID(len(r.chunks)), *t.namespaceOf(node)
+	id := nodeID(len(r.chunks))
+	ns := *t.namespaceOf(node)
 	scope := r.namespaces.acquire(ns, func() namespace { return ns })
 	r.chunks = append(r.chunks, retiredChunk{slabmap.KeyOf(scope, t.nodes.Key(node).Hash()), t.at(node).numBlocks})
 	if names := t.extra(node).blockHashes; names != nil {

@@ -170,7 +170,8 @@ func (t *Tree) setCopies(id nodeID, set copySetID) {
 	if n.copies == set {
 		return
 	}
-	previous, copies := t.copySets.get(n.copies), t.copySets.get(set)
+	previous := t.copySets.get(n.copies)
+	copies := t.copySets.get(set)
 	n.copies = set
 	for _, c := range previous {
 		if copies.tiersOn(c.Server) == 0 {

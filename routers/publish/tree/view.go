@@ -99,7 +99,8 @@ func (t *Tree) Open(views ...*View) {
 	toFill := map[string][]*View{} // server ID -> new views
 	for _, v := range views {
 		t.lastViewID++
-		v.tree, v.id = t, t.lastViewID
+		v.tree = t
+		v.id = t.lastViewID
 		t.views = append(t.views, v)
 		for _, id := range v.servers {
 			s := t.getOrCreateServer(id)
@@ -151,10 +152,14 @@ func (t *Tree) Close(v *View) {
 			t.releaseBridge(id)
 		}
 	}
-	v.retired, v.gaps, v.overflow = retired, nil, nil
+	v.retired = retired
+	v.gaps = nil
+	v.overflow = nil
 	// No call marks the end of a closed view's life, so its memory is left to the garbage collector.
-	entries, changes := v.entries, v.changes
-	v.entries, v.changes = append([]entry(nil), entries...), append([]change(nil), changes...)
+	entries := v.entries
+	changes := v.changes
+	v.entries = append([]entry(nil), entries...)
+	v.changes = append([]change(nil), changes...)
 	hugemem.Release(t.region, entries)
 	hugemem.Release(t.region, changes)
 	t.numChanges -= len(v.changes)
@@ -187,7 +192,9 @@ func (v *View) setPublication(id nodeID, p publication) {
 	n := v.tree.at(id)
 	if n.view == 0 || n.view == v.id {
 		v.clearPublication(id)
-		n.view, n.publishedAt, n.tiers = v.id, pack(p.publishedAt), p.tiers
+		n.view = v.id
+		n.publishedAt = pack(p.publishedAt)
+		n.tiers = p.tiers
 		return
 	}
 	n.flags |= inOverflow
@@ -200,7 +207,9 @@ func (v *View) setPublication(id nodeID, p publication) {
 // clearPublication removes the view's publication of a chunk, if there is one.
 func (v *View) clearPublication(id nodeID) {
 	if n := v.tree.at(id); n.view == v.id {
-		n.view, n.publishedAt, n.tiers = 0, packedPosition{}, 0
+		n.view = 0
+		n.publishedAt = packedPosition{}
+		n.tiers = 0
 	} else if n.has(inOverflow) {
 		delete(v.overflow, id)
 	}
