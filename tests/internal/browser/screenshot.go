@@ -35,7 +35,8 @@ func (p *Page) Screenshot(file string) error {
 
 // quantize reduces an image to its 256 most frequent colors, which shrinks the PNG file to about a third.
 func quantize(img image.Image) *image.Paletted {
-	bounds, count := img.Bounds(), map[color.Color]int{}
+	bounds := img.Bounds()
+	count := map[color.Color]int{}
 	for y := bounds.Min.Y; y < bounds.Max.Y; y++ {
 		for x := bounds.Min.X; x < bounds.Max.X; x++ {
 			count[img.At(x, y)]++

@@ -16,7 +16,8 @@ func main() {
 	lines := make(chan string)
 	go readLines(os.Stdin, lines)
 	r := newReport(os.Stdout)
-	began, ticks := time.Now(), time.Tick(progressInterval)
+	began := time.Now()
+	ticks := time.Tick(progressInterval)
 	for {
 		select {
 		case <-ticks:

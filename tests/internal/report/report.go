@@ -120,9 +120,11 @@ func (r *report) finish(elapsed time.Duration) int {
 	if len(r.counts) == 0 {
 		r.failures = append(r.failures, "no test has run")
 	}
-	verdict, code := "PASS", 0
+	verdict := "PASS"
+	code := 0
 	if len(r.failures) > 0 {
-		verdict, code = "FAIL", 1
+		verdict = "FAIL"
+		code = 1
 		fmt.Fprintf(r.out, "\nFailures:\n  %s\n", strings.Join(r.failures, "\n  "))
 	}
 	fmt.Fprintf(r.out, "\n%s: %d Go tests passed, %d failed, %d skipped in %s\n",
