@@ -22,6 +22,21 @@ const probeWaitTimeout = 200 * time.Millisecond
 // reader treats it as a miss.
 const maxSkippedPeers = 1024
 
+// peerQuery is a worker's request for a peer that holds a prefix of the keys.
+type peerQuery struct {
+	asker    registry.WorkerRef
+	keys     []registry.Key
+	isReader bool            // the engine plugin asks, and not LMCache's asynchronous loading
+	skip     map[string]bool // the peer addresses that a reader cannot use
+}
+
+func (q peerQuery) run(reg *registry.Registry) (registry.P2PHit, bool) {
+	if q.isReader {
+		return reg.P2PLookupForReader(q.asker, q.keys, q.skip)
+	}
+	return reg.P2PLookup(q.asker, q.keys)
+}
+
 // lookup handles a P2P lookup from the local state: it tells the worker from which peer to fetch the chunks.
 func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	asker, keys := worker(m.InstanceID, m.WorkerID), toKeys(nil, m.Hashes)
@@ -29,10 +44,10 @@ func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	if !m.Reader {
 		s.opts.State.Registry().RecordP2PLookup(asker)
 	}
-	skip := m.Skip
+	query := peerQuery{asker: asker, keys: keys, isReader: m.Reader, skip: parseSkippedPeers(m.Skip)}
 	return func(context.Context) lmcache.Message {
 		until := time.Now().Add(s.probeWait)
-		layout := s.bestPeer(until, asker, keys, parseSkippedPeers(skip))
+		layout := s.bestPeer(until, query)
 		if !time.Now().Before(until) {
 			s.stats.count(func(n *Stats) { n.LateAnswers++ })
 		}
@@ -52,15 +67,13 @@ func parseSkippedPeers(list string) map[string]bool {
 	return addresses
 }
 
-// bestPeer returns the best responsive holder of the keys whose address is not in skip. It returns an empty layout if
-// it finds none by the deadline.
+// bestPeer returns the best responsive holder of the keys. It returns an empty layout if it finds none by the deadline.
 //
 // It never returns a peer whose ports are closed: the worker would wait for that peer forever, and could contact no
 // other new peer until its engine restarts.
-func (s *Server) bestPeer(deadline time.Time, requester registry.WorkerRef, keys []registry.Key,
-	skip map[string]bool) (none lmcache.P2PLayout) {
-	for len(keys) > 0 {
-		hit, ok := s.opts.State.Registry().P2PLookupExcept(requester, keys, skip)
+func (s *Server) bestPeer(deadline time.Time, query peerQuery) (none lmcache.P2PLayout) {
+	for len(query.keys) > 0 {
+		hit, ok := query.run(s.opts.State.Registry())
 		if !ok {
 			break
 		}

@@ -107,9 +107,38 @@ func TestP2PLookup_PassesOverSkippedPeers(t *testing.T) {
 		{"beyond the limit", others(maxSkippedPeers) + "a:8200", "a"},
 	} {
 		response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}, InstanceID: "reader",
-			Reader: true, Skip: tt.skip})
+			WorkerID: 1, Reader: true, Skip: tt.skip})
 		if got := response.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID; got != tt.want {
 			t.Errorf("%s: got peer %q, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+// LMCache's own lookups fall back to another rank or a disk, from which the plugin cannot read.
+func TestP2PLookup_ReaderNeedsCPUCacheOfItsRank(t *testing.T) {
+	ts := startServer(t, func(o *Options) {
+		o.PeerAnswers = func(context.Context, string, string) error { return nil }
+	})
+	ts.register("i") // It has rank 1.
+	ts.dialPull().send(admitMsg("i", registry.CPULocation, 0, 1))
+	ts.dialPull().send(admitMsg("i", "LocalDiskBackend", 0, 2))
+	eventually(t, "keys", func() bool { return ts.keyCount("i") == 2 })
+	for _, tt := range []struct {
+		name         string
+		rank         lmcache.WorkerID
+		key          lmcache.Key
+		wantIfReader string
+	}{
+		{"CPU cache", 1, 1, "i"},
+		{"other rank", 0, 1, ""},
+		{"disk", 1, 2, ""},
+	} {
+		for isReader, want := range map[bool]string{true: tt.wantIfReader, false: "i"} {
+			response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{tt.key},
+				InstanceID: "j", WorkerID: tt.rank, Reader: isReader})
+			if got := response.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID; got != want {
+				t.Errorf("%s, with Reader = %t: got peer %q, want %q", tt.name, isReader, got, want)
+			}
 		}
 	}
 }
@@ -183,7 +212,8 @@ func (f *probeFixture) register(instance string) {
 // checkLookup checks which peer a lookup of key 1 returns ("" for a miss), and how many probes that takes.
 func (f *probeFixture) checkLookup(when, want string, wantProbes int64) {
 	f.Helper()
-	got := f.server.bestPeer(time.Now().Add(time.Hour), workerRef("requester"), []registry.Key{1}, nil).InstanceID
+	query := peerQuery{asker: workerRef("requester"), keys: []registry.Key{1}}
+	got := f.server.bestPeer(time.Now().Add(time.Hour), query).InstanceID
 	synctest.Wait()
 	if probes := f.probes.Swap(0); got != want || probes != wantProbes {
 		f.Errorf("%s: got peer %q after %d probes, want %q after %d", when, got, probes, want, wantProbes)

@@ -49,11 +49,20 @@ type P2PHit struct {
 //
 // Concurrency: any goroutine, without the registry's lock. Cost: as for a Search.
 func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found bool) {
-	return r.P2PLookupExcept(requester, keys, nil)
+	return r.findPeer(requester, keys, func(*stream, string) bool { return true })
 }
 
-// P2PLookupExcept is like P2PLookup, but passes over the workers whose peer addresses are in skip.
-func (r *Registry) P2PLookupExcept(requester WorkerRef, keys []Key, skip map[string]bool) (hit P2PHit, found bool) {
+// P2PLookupForReader is P2PLookup for the engine plugin, which reads only from the CPU cache of a worker with its own
+// rank. It also passes over the peer addresses in skip.
+func (r *Registry) P2PLookupForReader(reader WorkerRef, keys []Key, skip map[string]bool) (hit P2PHit, found bool) {
+	return r.findPeer(reader, keys, func(st *stream, url string) bool {
+		return st.worker.Worker == reader.Worker && st.Location == CPULocation && !skip[url]
+	})
+}
+
+// findPeer implements P2PLookup among the streams that are usable, given their worker's peer address.
+func (r *Registry) findPeer(requester WorkerRef, keys []Key,
+	isUsable func(st *stream, url string) bool) (hit P2PHit, found bool) {
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
@@ -69,7 +78,10 @@ func (r *Registry) P2PLookupExcept(requester WorkerRef, keys []Key, skip map[str
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
 		hasPeerURL := url != nil && *url != ""
-		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || !hasPeerURL || skip[*url] {
+		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || !hasPeerURL {
+			continue
+		}
+		if !isUsable(run.stream, *url) {
 			continue
 		}
 		if best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
