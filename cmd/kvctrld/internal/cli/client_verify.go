@@ -29,13 +29,13 @@ func newVerify() *clientCommand {
 	c.Long = "Checks running vLLM servers, in either of LMCache's modes. For each engine, it stores a few random " +
 		"prompts, looks them up, and checks that the model's output is the same when LMCache serves all or part of " +
 		"them. It also copies them between in-process engines that have P2P and the same model, and checks the " +
-		"output there.\n\n" +
+		"output there. On engines that read from their peers, it checks and times such reads too.\n\n" +
 		"It is safe in production: it sends a few dozen short requests to each engine, one at a time, and deletes " +
 		"nothing. If the servers have an API key, set VLLM_API_KEY.\n\n" +
 		"The exit code is 0 if every engine has passed, and 1 if a check has failed or is inconclusive."
 	c.Args = func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) }
 	c.SuggestFor = []string{"test", "validate"}
-	c.Flags().BoolVar(&noMove, "no-move", false, "do not copy prompts between engines")
+	c.Flags().BoolVar(&noMove, "no-move", false, "do not send commands that copy prompts between engines")
 	return c
 }
 

@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"cmp"
 	"context"
 	"strconv"
 	"strings"
@@ -11,6 +12,8 @@ type counters struct {
 	queries, hits float64
 	// ranks is the number of data-parallel ranks that the totals cover. It is 0 if the server has no such metrics.
 	ranks int
+	// peerReads is the plugin's total of successful reads from peers, or nil if the server has no such metric.
+	peerReads *float64
 }
 
 // readCounters returns the zero value if the metrics cannot be read.
@@ -28,6 +31,11 @@ func (s *server) readCounters(ctx context.Context) (c counters) {
 			c.ranks++
 		case "vllm:external_prefix_cache_hits_total":
 			c.hits += value
+		case "vllm:kvctrl_peer_reads_total":
+			c.peerReads = cmp.Or(c.peerReads, new(0.0))
+			if strings.Contains(line, `result="hit"`) {
+				*c.peerReads += value
+			}
 		}
 	}
 	return c
@@ -45,4 +53,12 @@ func loadedBetween(before, after counters, tokens int) bounds {
 		return bounds{0, tokens} // The counters do not include the request.
 	}
 	return bounds{max(tokens-(queries-hits), 0), min(hits, tokens)}
+}
+
+// peerReadsBetween returns the number of successful reads from peers between two readings, and whether it is known.
+func peerReadsBetween(before, after counters) (reads int, ok bool) {
+	if before.peerReads == nil || after.peerReads == nil {
+		return 0, false
+	}
+	return int(*after.peerReads - *before.peerReads), true
 }

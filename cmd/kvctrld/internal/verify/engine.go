@@ -33,6 +33,7 @@ type engine struct {
 	usesMPServer bool
 	process      string // identifies an engine with the plugin
 	ownID        string // the instance ID of an in-process engine with the plugin
+	readsPeers   bool   // the plugin reads from peers
 	isSeveral    bool   // the URL has turned out to lead to several engines
 
 	// From the index.
@@ -43,6 +44,8 @@ type engine struct {
 
 	trial  *trial // the prompts that it has stored most recently
 	checks []Check
+	// incompatible is the source whose chunks it has refused in the move check, if any.
+	incompatible *engine
 }
 
 // hasPlugin reports whether the engine has version 0.13 or later of the plugin, which reports on each request.
@@ -105,9 +108,10 @@ type completionResponse struct {
 			Loaded int `json:"num_lmcache_extra_cached_tokens"`
 		} `json:"cached_token_stats"`
 		Plugin struct {
-			Process  string `json:"process"`
-			Instance string `json:"instance_id"`
-			Loaded   *int   `json:"loaded_tokens"`
+			Process    string `json:"process"`
+			Instance   string `json:"instance_id"`
+			Loaded     *int   `json:"loaded_tokens"`
+			ReadsPeers bool   `json:"reads_peers"`
 		} `json:"kvctrl_verify"`
 	} `json:"kv_transfer_params"`
 }
@@ -148,6 +152,7 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 		e.hasResponded = true
 		e.process = plugin.Process
 		e.ownID = plugin.Instance
+		e.readsPeers = plugin.ReadsPeers
 	}
 	return result, nil
 }

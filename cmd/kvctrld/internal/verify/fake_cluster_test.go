@@ -32,6 +32,9 @@ func newFakeCluster(engines ...*fakeEngine) *fakeCluster {
 		e.model, e.profile = cmp.Or(e.model, "llama"), cmp.Or(e.profile, "seed=0")
 		e.chunkSize, e.maxTokens, e.maxTop = cmp.Or(e.chunkSize, 256), cmp.Or(e.maxTokens, 8192), cmp.Or(e.maxTop, 20)
 		e.vocabulary, e.own, e.stored = cmp.Or(e.vocabulary, 32000), map[uint64]bool{}, map[string]float64{}
+		if e.readsPeers {
+			e.peers = slices.Concat(engines[:i], engines[i+1:])
+		}
 	}
 	return &fakeCluster{engines: engines}
 }

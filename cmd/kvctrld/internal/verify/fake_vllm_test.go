@@ -32,6 +32,7 @@ type fakeEngine struct {
 	unmodified, oldPlugin            bool
 	noMetrics, details, diskOnly     bool
 	unregistered, silent, dropsSalt  bool
+	readsPeers                       bool
 	// A hybrid model has a recurrent state only at the end of a stored prompt. Without separateGroups, its MP server
 	// serves an empty one elsewhere.
 	hybrid, separateGroups bool
@@ -39,8 +40,11 @@ type fakeEngine struct {
 	recomputed             int // the tokens at the end of a hit in vLLM's own cache that it computes again
 
 	// Faults.
-	damage        func(load int) float64 // how wrong the nth load is, from 0 to 1
-	damagesCopies bool
+	damage         func(load int) float64 // how wrong the nth load is, from 0 to 1
+	damagesCopies  bool
+	damagesReads   bool
+	cannotRead     bool // as with a blocked port
+	hasRemoteStore bool // it holds the prompts of all engines
 	// partDamage returns how wrong the load of some tokens is.
 	partDamage    func(start, end int) float64
 	noise         float64 // of every request but those that store
@@ -51,6 +55,7 @@ type fakeEngine struct {
 	storesNothing bool
 	onRequest     func(count int) // is called before it responds to a completion
 
+	peers         []*fakeEngine
 	inFlight      atomic.Int32
 	wasOverlapped atomic.Bool
 
@@ -61,6 +66,7 @@ type fakeEngine struct {
 	hasState        map[string]bool    // the prefixes at which a stored prompt has ended
 	queries, hits   int
 	loads, requests int
+	peerReads       int
 }
 
 func prefixKey(scope string, tokens []int64) string { return scope + asText(tokens) }
@@ -126,6 +132,30 @@ func (e *fakeEngine) useOwnCache(salt string, tokens []int64) (length int) {
 	return max(length-e.recomputed, 0)
 }
 
+// fetch copies a longer prefix from a peer, or else from the remote store. e.mu must be held, and is released meanwhile.
+func (e *fakeEngine) fetch(scope string, tokens []int64) {
+	for _, peer := range e.peers {
+		e.mu.Unlock()
+		peer.mu.Lock()
+		length, damage := peer.held(scope, tokens)
+		peer.mu.Unlock()
+		e.mu.Lock()
+		if own, _ := e.held(scope, tokens); length <= own || peer.model != e.model {
+			continue
+		}
+		switch {
+		case e.readsPeers && !e.cannotRead:
+			e.peerReads++
+			if e.damagesReads {
+				damage = 1
+			}
+			e.store(scope, tokens[:length], damage)
+		case e.hasRemoteStore:
+			e.store(scope, tokens[:length], damage)
+		}
+	}
+}
+
 func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if e.inFlight.Add(1) > 1 {
 		e.wasOverlapped.Store(true)
@@ -149,6 +179,10 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			"vllm:external_prefix_cache_queries_total{engine=\"0\",model_name=\"a} b\"} %e\n"+
 			"vllm:external_prefix_cache_hits_total{engine=\"0\",model_name=\"a} b\"} %d.0\n",
 			float64(e.queries), e.hits)
+		if e.readsPeers {
+			fmt.Fprintf(w, "vllm:kvctrl_peer_reads_total{engine=\"0\",result=\"hit\"} %d.0\n"+
+				"vllm:kvctrl_peer_reads_total{engine=\"0\",result=\"miss\"} %d.0\n", e.peerReads, e.requests)
+		}
 	case r.URL.Path == completionsPath:
 		e.complete(w, r)
 	default:
@@ -187,6 +221,7 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 		request.Salt = ""
 	}
 	tokens, scope := request.Prompt, e.scope(request.Salt, request.Parameters["lmcache.tag.kvctrl"])
+	e.fetch(scope, tokens)
 	local, loaded, wrong := e.useOwnCache(request.Salt, tokens), 0, 0.0
 	if length, damage := e.held(scope, tokens); length-local > e.minRetrieve {
 		if e.loadStatus != 0 {
@@ -216,6 +251,9 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 
 	parameters, usage := map[string]any{}, map[string]any{}
 	report := map[string]any{"process": fmt.Sprintf("%p", e), "instance_id": e.id, "loaded_tokens": loaded}
+	if e.readsPeers {
+		report["reads_peers"] = true
+	}
 	if e.mp {
 		parameters["cached_token_stats"] = map[string]any{"num_lmcache_extra_cached_tokens": loaded}
 		report = map[string]any{"process": report["process"]}

@@ -1,11 +1,6 @@
 package verify
 
-import (
-	"context"
-	"fmt"
-	"slices"
-	"time"
-)
+import "context"
 
 // This file has the hit check.
 
@@ -24,12 +19,7 @@ func (v *verifier) checkHit(ctx context.Context, e *engine) Check {
 	}
 	check := c.check()
 	if check.Result == Passed {
-		loaded := median(c.loaded)
-		computed := median(c.computed)
-		check.LoadedSeconds = loaded.Seconds()
-		check.ComputedSeconds = computed.Seconds()
-		check.Detail += fmt.Sprintf("; first token in %d ms, or %d ms without the cache",
-			loaded.Milliseconds(), computed.Milliseconds())
+		return check.withTimes(c.loaded, c.computed)
 	}
 	return check
 }
@@ -62,8 +52,4 @@ func (e *engine) notLoadedAdvice() string {
 	}
 	return "Check in the engine's log that LMCache stores chunks. Its cache must have room for a few dozen, and " +
 		"it must load short prompts, which min_retrieve_tokens prevents."
-}
-
-func median(times []time.Duration) time.Duration {
-	return slices.Sorted(slices.Values(times))[len(times)/2]
 }

@@ -3,6 +3,7 @@ package verify
 import (
 	"fmt"
 	"slices"
+	"time"
 )
 
 // Result is the outcome of a check, or of all checks of an engine.
@@ -47,10 +48,11 @@ const (
 	hitCheck     = "hit"
 	partialCheck = "partial"
 	moveCheck    = "move"
+	peerCheck    = "peer"
 )
 
 // checkOrder lists the checks of a usable engine.
-var checkOrder = []string{indexCheck, hitCheck, partialCheck, moveCheck}
+var checkOrder = []string{indexCheck, hitCheck, partialCheck, moveCheck, peerCheck}
 
 // Check is the outcome of one check. It has advice if it has failed or is inconclusive.
 type Check struct {
@@ -64,6 +66,21 @@ type Check struct {
 	Noise           *float64 `json:"noise,omitempty"`
 	LoadedSeconds   float64  `json:"loaded_seconds,omitempty"`
 	ComputedSeconds float64  `json:"computed_seconds,omitempty"`
+}
+
+// withTimes adds the median times to the first token with and without LMCache.
+func (c Check) withTimes(loaded, computed []time.Duration) Check {
+	with := median(loaded)
+	without := median(computed)
+	c.LoadedSeconds = with.Seconds()
+	c.ComputedSeconds = without.Seconds()
+	c.Detail += fmt.Sprintf("; first token in %d ms, or %d ms without the cache", with.Milliseconds(),
+		without.Milliseconds())
+	return c
+}
+
+func median(times []time.Duration) time.Duration {
+	return slices.Sorted(slices.Values(times))[len(times)/2]
 }
 
 // finding says why a check has not passed, and what to do about it. Functions return it in place of an error.

@@ -1,6 +1,6 @@
 // Package verify implements kvctrld verify. It checks that running vLLM servers store prompts where kvctrl finds them,
-// and that they give the same output after a cache hit or a move. It uses only their ordinary API, and deletes nothing.
-// DESIGN.md explains the method.
+// and that they give the same output after a cache hit, a move or a read from a peer. It uses only their ordinary API,
+// and deletes nothing. DESIGN.md explains the method.
 //
 // Callers: cli.
 package verify
@@ -63,6 +63,7 @@ func Run(ctx context.Context, opts Options) (Report, error) {
 	})
 	failDuplicateIDs(engines)
 	v.checkMoves(ctx, engines)
+	v.checkPeers(ctx, engines)
 
 	var report Report
 	for _, e := range engines {
@@ -143,6 +144,16 @@ func (e *engine) record(ctx context.Context, check Check) {
 	if ctx.Err() == nil {
 		e.checks = append(e.checks, check)
 	}
+}
+
+// skipCheck skips the engine's next check.
+func (e *engine) skipCheck(reason string) {
+	e.checks = append(e.checks, skip("%s", reason).check(e.nextCheck()))
+}
+
+// hasPassedOwnChecks reports whether the engine has passed the checks that need no other engine.
+func (e *engine) hasPassedOwnChecks() bool {
+	return worstOf(e.checks[:slices.Index(checkOrder, moveCheck)]) == Passed
 }
 
 // resultOf returns the result of one check, or "" if the engine has not had it.

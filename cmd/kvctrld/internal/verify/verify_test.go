@@ -60,7 +60,7 @@ func TestRun_HealthyEnginesPass(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newFakeCluster(e).verify(t, Options{APIKey: "secret"})[0]
-			expect(t, r, Passed, "index passed", "hit passed", "without the cache", "move skipped")
+			expect(t, r, Passed, "index passed", "hit passed", "without the cache", "move skipped", "peer skipped")
 			if r.Instance != "a" || r.Model != "base" || r.Checks[1].LoadedSeconds <= 0 || r.Checks[1].Distance == nil {
 				t.Errorf("the report is incomplete: %+v", r)
 			}
@@ -286,12 +286,12 @@ func TestLoadedBetween(t *testing.T) {
 		after counters
 		want  bounds
 	}{
-		{"idle hit", counters{1518, 612, 1}, bounds{512, 512}},
-		{"idle miss", counters{1518, 100, 1}, bounds{0, 0}},
-		{"hit beside a short miss", counters{1618, 612, 1}, bounds{412, 512}},
-		{"miss beside a long hit", counters{3518, 2100, 1}, bounds{0, 518}},
-		{"not counted", counters{1300, 400, 1}, bounds{0, 518}},
-		{"restarted", counters{518, 512, 1}, bounds{0, 518}},
+		{"idle hit", counters{queries: 1518, hits: 612, ranks: 1}, bounds{512, 512}},
+		{"idle miss", counters{queries: 1518, hits: 100, ranks: 1}, bounds{0, 0}},
+		{"hit beside a short miss", counters{queries: 1618, hits: 612, ranks: 1}, bounds{412, 512}},
+		{"miss beside a long hit", counters{queries: 3518, hits: 2100, ranks: 1}, bounds{0, 518}},
+		{"not counted", counters{queries: 1300, hits: 400, ranks: 1}, bounds{0, 518}},
+		{"restarted", counters{queries: 518, hits: 512, ranks: 1}, bounds{0, 518}},
 		{"unreadable", counters{}, bounds{0, 518}},
 	} {
 		if got := loadedBetween(before, tt.after, 518); got != tt.want {
