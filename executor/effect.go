@@ -67,12 +67,14 @@ func locationOf(w registry.WorkerInfo, location string) registry.LocationInfo {
 }
 
 // checkEffect turns a success without any tokens into an error, for a command that was expected to have an effect. It
-// first waits for evictions that may be on their way, such as those of a previous clear.
+// first waits for evictions that may be on their way, such as those of a previous clear. The command has changed
+// nothing, so the next one does not wait with it.
 func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	c := op.command
-	if f.State != registry.EventDone || f.NumTokens != 0 {
+	if f.State != registry.EventDone || f.NumTokens != 0 || !op.expectsEffect() {
 		return
 	}
+	op.leaveQueuesEarly()
 	isGone := op.awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() })
 	if isGone {
 		return

@@ -46,6 +46,36 @@ func TestDo_NoEffect(t *testing.T) {
 	}
 }
 
+// Commands that have changed nothing wait for the index together, and delay no other command.
+func TestDo_NoEffectLeavesQueue(t *testing.T) {
+	for _, c := range []Command{
+		pinOf("a", 8), clearOf("a"), copyOf("a", "b", 8), moveOf("a", "b", 8), compressOf("a", 8), decompressOf("a", 8),
+	} {
+		t.Run(string(c.Kind), func(t *testing.T) {
+			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
+				f.startEngine("a", replyTokens(0))
+				f.startEngine("b", replyTokens(0))
+				f.admit("a", 0, cpu, 4, 8)
+				began := time.Now()
+				var stream []Command
+				for range 10 {
+					stream = append(stream, f.detach(c))
+				}
+				f.wantDone(pinOf("a", 0), 0)
+				if waited := time.Since(began); waited >= eventLag {
+					t.Errorf("the next command ended after %s, want less than %s", waited, eventLag)
+				}
+				if f.log.Registry().HasMarks(workerRef("a", 0), registry.MarkCompressed, registry.MarkMoved) {
+					t.Error("the next command saw the marks of commands that did nothing")
+				}
+				for _, c := range stream {
+					f.wantFailure(c, registry.EventFailed, CauseNoEffect, "had no effect")
+				}
+			})
+		})
+	}
+}
+
 // Clearing an empty cache succeeds, even if the index is briefly out of step with the worker.
 func TestDo_ClearOfEmptyCache(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {

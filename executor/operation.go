@@ -114,8 +114,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 		return f, op.beginErr
 	}
 	if f.State == registry.EventDone && len(op.effects.Marks) == 0 && op.effects.Remaining == 0 {
-		op.disconnect()
-		op.dequeue() // The next command needs nothing from this one's last commit.
+		op.leaveQueuesEarly() // The next command needs nothing from this one's last commit.
 	}
 	op.stageEffects()
 	return f, nil
@@ -267,9 +266,15 @@ func (op *operation) addCaveats() {
 // stageEffects adds the warnings and the changes to marks to the next commit, unless nothing has changed since the last
 // call.
 func (op *operation) stageEffects() {
-	effects := op.effects
-	if len(effects.Marks) > 0 || !slices.Equal(effects.Warnings, op.recordedWarnings) {
-		op.effects.Marks, op.recordedWarnings = nil, effects.Warnings
-		op.execution.Stage(effects)
+	if len(op.effects.Marks) > 0 || !slices.Equal(op.effects.Warnings, op.recordedWarnings) {
+		op.execution.Stage(op.takeEffects())
 	}
+}
+
+// takeEffects returns the effects for a commit. A change to marks is not idempotent, so it is returned only once.
+func (op *operation) takeEffects() registry.EventEffects {
+	effects := op.effects
+	op.effects.Marks = nil
+	op.recordedWarnings = effects.Warnings
+	return effects
 }

@@ -102,6 +102,8 @@ func (e *Executor) askForPins(ctx context.Context, w process, conn *connection,
 		return fail(CauseUnreachable, "could not be reached at %s: %v", w.addr, err)
 	case errors.Is(err, errRestarted):
 		return fail(CauseTimeout, "registered again before it responded")
+	case errors.Is(err, errConnectionLost):
+		return fail(CauseTimeout, "did not respond: %v", err)
 	case err != nil:
 		return fail(CauseTimeout, "did not respond in time; it may be busy with a command")
 	}

@@ -156,8 +156,8 @@ func (e *Executor) runProbe(term context.Context, pr *probe) {
 	cancelRetry()
 }
 
-// attemptProbe sends one request, and ends the probe with its result unless ctx ends first. If the kernel gives up on
-// the connection, the silence continues.
+// attemptProbe sends one request, and ends the probe with its result unless ctx ends first. If the connection times
+// out or is lost, the silence continues.
 func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 	result := sync.OnceValue(func() error {
 		if pr.kind == greeting {
@@ -169,7 +169,8 @@ func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 	var err error
 	defer func() {
 		_ = recover() // The waiting commands get the panic.
-		if ctx.Err() == nil && !errors.Is(err, syscall.ETIMEDOUT) {
+		isSilent := errors.Is(err, syscall.ETIMEDOUT) || errors.Is(err, errConnectionLost)
+		if ctx.Err() == nil && !isSilent {
 			e.probes.end(pr, result)
 		}
 	}()

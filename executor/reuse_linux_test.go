@@ -35,6 +35,25 @@ func TestReuse_Partition(t *testing.T) {
 	w.wantCommands(t, "PinWorkerMsg", "PinWorkerMsg", "PinWorkerMsg")
 }
 
+// A command ends when the kernel gives up on its connection, and the commands behind it do not wait for its deadline.
+func TestReuse_OutageEndsCommand(t *testing.T) {
+	t.Parallel()
+	f := newReusingFixture(t, Options{Deadline: time.Hour})
+	w := startWorker(t, 0, replyTokens(4))
+	host := startHost(t, w)
+	f.register("i", 0, host.port, "")
+	f.wantDone(pinOf("i", 4), 4)
+
+	host.mu.Lock()
+	conn := host.open[0].(*net.TCPConn)
+	host.mu.Unlock()
+	setFilter(t, conn, 0)
+	lost := f.detach(clearOf("i"))
+	f.wantDone(pinOf("i", 4), 4)
+	f.wantFailure(lost, registry.EventTimedOut, CauseTimeout, "the connection was lost; it may still execute")
+	w.wantCommands(t, "PinWorkerMsg", "PinWorkerMsg")
+}
+
 // setFilter makes the kernel keep that many bytes of each packet for a connection. With 0, TCP never sees the packet.
 func setFilter(t *testing.T, conn *net.TCPConn, bytes uint32) {
 	t.Helper()

@@ -166,8 +166,8 @@ func TestReuse_WorkerIsReplacedDuringRequest(t *testing.T) {
 	old.wantConnections(t, 1)
 
 	host.replace(next)
+	f.wantFailure(unanswered, registry.EventTimedOut, CauseTimeout, "the connection was lost")
 	f.registerAt("i", "127.0.0.1", host.port)
-	f.wantFailure(unanswered, registry.EventTimedOut, CauseTimeout, "registered again")
 	f.wantDone(pinOf("i", 8), 8)
 	next.wantCommands(t, "PinWorkerMsg")
 }

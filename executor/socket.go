@@ -64,6 +64,7 @@ func connect(endpoint string, ackTimeout time.Duration) (*reqSocket, error) {
 	fd, err := s.GetFd()
 	err = errors.Join(err, s.SetLinger(0), s.SetImmediate(true), s.SetMaxmsgsize(maxReply), s.SetIpv6(true),
 		s.SetTcpMaxrt(ackTimeout), s.SetReconnectIvl(-1),
+		s.SetReqRelaxed(1),   // POLLOUT then shows the connection during a request too. No second request is sent.
 		s.SetHandshakeIvl(0)) // Only the request's deadline limits the handshake.
 	if err == nil {
 		err = s.Connect(endpoint)
@@ -85,7 +86,11 @@ func (s *reqSocket) isConnected() bool {
 	return err == nil && state&zmq.POLLOUT != 0
 }
 
-// await waits until the socket can send (POLLOUT) or receive (POLLIN). After an error, the socket must be closed.
+// errConnectionLost means that a response can no longer arrive. The worker may have the request.
+var errConnectionLost = errors.New("the connection was lost")
+
+// await waits until the socket can send (POLLOUT) or receive (POLLIN). The wait for a response ends early with
+// errConnectionLost. After an error, the socket must be closed.
 func (s *reqSocket) await(ctx context.Context, want zmq.State) error {
 	signal, err := s.signal.SyscallConn()
 	if err != nil {
@@ -95,6 +100,9 @@ func (s *reqSocket) await(ctx context.Context, want zmq.State) error {
 	waitErr := signal.Read(func(uintptr) bool {
 		var state zmq.State
 		state, err = s.GetEvents() // This also resets the signal.
+		if err == nil && want == zmq.POLLIN && state == 0 {
+			err = errConnectionLost
+		}
 		return err != nil || state&want != 0
 	})
 	if !stop() {

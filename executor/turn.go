@@ -24,6 +24,18 @@ func (op *operation) Enqueue() (dequeue func()) {
 
 func (op *operation) dequeue() { op.executor.queues.leave(op.place) }
 
+// leaveQueuesEarly lets the next command run before this one has ended. It first commits the changes to marks, which
+// that command must see. If that fails, the command keeps its place.
+func (op *operation) leaveQueuesEarly() {
+	if len(op.effects.Marks) > 0 {
+		if err := op.execution.Record(op.takeEffects()); err != nil {
+			return
+		}
+	}
+	op.disconnect()
+	op.dequeue()
+}
+
 // awaitTurn waits until the command is first in its queues, its workers have finished all earlier requests, and its
 // destination, if it has one, has just responded.
 func (op *operation) awaitTurn(termCtx context.Context) error {
