@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/registry"
@@ -69,6 +70,11 @@ func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.finishes[Outcome{kind, end}]++
+}
+
+// Problems returns the engines whose commands keep being refused or keep failing. Only the leader knows them.
+func (e *Executor) Problems() []problem.Finding {
+	return e.commands.Problems(problem.EngineCommandsFail, problem.Engine)
 }
 
 // Stats returns the current counters.

@@ -88,6 +88,9 @@ func New(o Options) (*Server, error) {
 	}
 	s.Server.Metrics.MustRegister(scrape.New(s.takeSample, metrics))
 	s.Describe(replica.Servers, s.describePlane)
+	if s.opts.Commander != nil {
+		s.AddLeaderCheck(s.opts.Commander.Problems)
+	}
 	s.Handle(s.Routed(routes, s.openAPIDocument()))
 	return s, nil
 }

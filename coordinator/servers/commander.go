@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
@@ -143,6 +144,11 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 
 // LimitUsage returns the usage of the limits on open commands.
 func (c *Commander) LimitUsage() []limits.Usage { return c.commands.LimitUsage() }
+
+// Problems returns the MP servers whose commands keep being refused or keep failing. Only the leader knows them.
+func (c *Commander) Problems() []problem.Finding {
+	return c.commands.Problems(problem.ServerCommandsFail, problem.Server)
+}
 
 // InFlightOperations returns the number of running operations that a leader change would interrupt: deletes,
 // prefetches, eviction rounds, and jobs below format level 4. Replicated jobs are not counted, because the next

@@ -67,6 +67,7 @@ func (e *Execution) run(task Task, createFirst bool, dequeue func()) {
 	delete(r.executions, e.job.ID)
 	r.limits.release(e.job)
 	r.mu.Unlock()
+	r.recordOutcome(e.job, event, err)
 	if r.opts.Ended != nil {
 		r.opts.Ended(e.job.Kind, event, err, took)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/health/failing"
 	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -48,6 +49,7 @@ type Runner struct {
 	checker atomic.Pointer[statecheck.Checker] // of the latest commit, or nil before the first
 
 	routineLog *loglimit.Limiter
+	outcomes   failing.Tracker
 
 	mu         sync.Mutex
 	limits     limits
@@ -219,6 +221,7 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 		return nil, ev, err
 	}
 	if err := r.limits.admit(j); err != nil {
+		r.recordRefusal(j)
 		return nil, ev, err
 	}
 	e = &Execution{runner: r, termCtx: r.ctx, term: r.term, job: j, done: make(chan struct{})}

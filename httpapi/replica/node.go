@@ -14,6 +14,7 @@ var _ interface {
 	connectivityReporter
 	lagReporter
 	leaderrpc.Asker
+	leaderrpc.Leader
 } = (*cluster.Node)(nil)
 
 // checkReporter is the optional interface of a Node that takes part in consistency checks.

@@ -68,6 +68,7 @@ func (s *Server) PeerHandler() http.Handler {
 	}
 	m.Handle("POST "+historyReportPath, reportHandler(s.reportHistory))
 	m.Handle("POST "+problemsReportPath, reportHandler(s.reportProblems))
+	m.Handle("POST "+leaderProblemsPath, reportHandler(s.reportLeaderProblems))
 	m.Handle("POST "+outcomeReportPath, reportHandler(s.reportOutcome))
 	// Any other path belongs to a route that only a newer release has.
 	m.Handle("/", s.Wrap(rest.RequestInfo{Route: "other", Peer: true}, s.forwardMetrics.receivedObserver("other"),

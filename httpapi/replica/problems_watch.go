@@ -26,6 +26,7 @@ const (
 type problemWatch struct {
 	cluster, fleet *problem.Tracker // nil until WatchProblems is called
 	latest         atomic.Pointer[fleetCheck]
+	ofLeader       atomic.Pointer[fleetCheck] // see fetchLeaderProblems
 }
 
 // fleetCheck is the result of checkFleet.
@@ -48,6 +49,11 @@ func (s *Server) WatchProblems() (run func(context.Context) error) {
 		checks.Go(func() {
 			for backoff.Sleep(ctx, clusterCheckInterval) {
 				s.checkCluster()
+			}
+		})
+		checks.Go(func() {
+			for backoff.Sleep(ctx, clusterCheckInterval) {
+				s.fetchLeaderProblems(ctx)
 			}
 		})
 		for backoff.Sleep(ctx, fleetCheckInterval) {

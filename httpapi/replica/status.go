@@ -82,9 +82,10 @@ const (
 
 // Planes connects the servers of one process, so that the status of each server covers all planes.
 type Planes struct {
-	reporters []planeReporter
-	checks    []func() []Finding
-	watch     problemWatch
+	reporters    []planeReporter
+	checks       []func() []Finding
+	leaderChecks []func() []Finding
+	watch        problemWatch
 }
 
 // AddCheck adds a source of problems that only this replica can observe. The detail of each must continue a sentence
@@ -190,6 +191,7 @@ func (s *Server) checkFleet(ctx context.Context, st *Status) []Finding {
 			st.Ports.Servers = p.port()
 		}
 	}
+	problems.findings = append(problems.findings, s.leaderProblems(ctx)...)
 	if startingErr != nil { // A partly restored state would produce false problems, so discard them.
 		return nil
 	}

@@ -119,6 +119,12 @@ var (
 		Cause:    "The server's latest delete or prefetch timed out, within the last ten minutes",
 		Remedy:   "check the server's log, and restart it if it hangs; this report ends when it responds to a command",
 	})
+	ServerCommandsFail = ServerHealth.define(Type{
+		Code: "server_commands_fail", Severity: Urgent,
+		Cause: "In the last half minute, the server's deletes and prefetches have kept getting `busy`, or most have " +
+			"failed. A burst of under 15 s does not count",
+		Remedy: "see kvctrld events for the errors, and check the server's log",
+	})
 	Vanished = ServerHealth.define(Type{
 		Code: "vanished", Severity: Urgent,
 		Cause: "The server has [expired without being drained](../mp/servers.md#vanished-servers)",

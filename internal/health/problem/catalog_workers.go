@@ -17,6 +17,12 @@ var (
 		Cause:    "An engine's latest command timed out, within the last ten minutes",
 		Remedy:   "check the engine's log, and restart it if it hangs; this report ends when it responds to a command",
 	})
+	EngineCommandsFail = Workers.define(Type{
+		Code: "engine_commands_fail", Severity: Urgent,
+		Cause: "In the last half minute, an engine's commands have kept getting `busy`, or most have failed. " +
+			"A burst of under 15 s does not count",
+		Remedy: "see kvctrld events for the errors, and check the engine's log",
+	})
 	WorkerExpired = Workers.define(Type{
 		Code: "worker_expired", Severity: Urgent,
 		NoticeIf: "a new engine may have replaced it",

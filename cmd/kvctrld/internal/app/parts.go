@@ -264,6 +264,7 @@ func (p *process) addController() error {
 	if err != nil {
 		return Error{err}
 	}
+	rest.AddLeaderCheck(exec.Problems)
 	p.closers = append(p.closers, func() { rest.Close(context.Background()) })
 	if p.Controller && !p.dryRun {
 		if listensForWorkers {

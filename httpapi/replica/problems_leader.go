@@ -1,0 +1,66 @@
+package replica
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
+)
+
+// This file lets every replica report the problems of the fleet that only the leader can observe. Followers fetch them
+// in the background, so that a status request never waits for the leader.
+
+const (
+	leaderProblemsPath = peerPrefix + "/reports/leader-problems"
+	// leaderProblemsLifetime is how long a follower keeps the leader's findings if it cannot renew them.
+	leaderProblemsLifetime = 5 * clusterCheckInterval
+	// maxLeaderProblems keeps the leader's response small.
+	maxLeaderProblems = 1000
+)
+
+// AddLeaderCheck adds a source of problems that only the leader can observe, and that all replicas report. check must
+// not block, and must find nothing on a follower. Call AddLeaderCheck before any server starts serving.
+func (s *Server) AddLeaderCheck(check func() []Finding) {
+	s.opts.Planes.leaderChecks = append(s.opts.Planes.leaderChecks, check)
+}
+
+// reportLeaderProblems returns the findings of this replica's leader checks.
+func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []Finding) {
+	for _, check := range s.opts.Planes.leaderChecks {
+		findings = append(findings, check()...)
+	}
+	return findings[:min(len(findings), maxLeaderProblems)]
+}
+
+// fetchLeaderProblems renews a follower's copy of the leader's findings. A leader of an earlier release has none.
+func (s *Server) fetchLeaderProblems(ctx context.Context) {
+	leader, ok := s.opts.Node.(leaderrpc.Leader)
+	if !ok {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
+	defer cancel()
+	response, err := leader.AskLeader(ctx, leaderProblemsPath, []byte("{}"))
+	fetched := &fleetCheck{at: time.Now()}
+	if err == nil {
+		err = json.Unmarshal(response, &fetched.findings)
+	}
+	if err == nil || errors.Is(err, cluster.ErrIsLeader) {
+		s.opts.Planes.watch.ofLeader.Store(fetched)
+	}
+}
+
+// leaderProblems returns the findings of the leader checks, on any replica.
+func (s *Server) leaderProblems(ctx context.Context) []Finding {
+	if own := s.reportLeaderProblems(ctx, struct{}{}); len(own) > 0 {
+		return own
+	}
+	fetched := s.opts.Planes.watch.ofLeader.Load()
+	if fetched != nil && time.Since(fetched.at) < leaderProblemsLifetime {
+		return fetched.findings
+	}
+	return nil
+}

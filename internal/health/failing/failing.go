@@ -1,0 +1,179 @@
+// Package failing finds the engines and MP servers whose commands keep being refused or keep failing. A refusal leaves
+// no record in the log, so only the leader can tell.
+//
+// Callers: executor/lifecycle, for the commands of both planes.
+package failing
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+)
+
+const (
+	// window is the number of seconds for which a command's outcome counts.
+	window = 30
+	// Failures are only a burst unless they span minSpan seconds, and occur in minSeconds of them.
+	minSpan    = window / 2
+	minSeconds = 5
+)
+
+const busyAdvice = "send it fewer commands, and check that it is not slow or hung; see docs/sizing.md#commands"
+
+// Tracker counts the recent outcomes of each member's commands. The zero value is ready for concurrent use.
+type Tracker struct {
+	mu      sync.Mutex
+	members map[string]*history
+	pruned  int64 // in Unix seconds
+}
+
+// history has a member's outcomes in each second of the window.
+type history struct {
+	seconds [window]second // indexed by Unix seconds modulo window
+	latest  int64
+	cause   string // of the latest failure
+}
+
+type second struct {
+	at                int64 // in Unix seconds
+	succeeded, failed int32
+	busy              int32 // those of the failed commands that were refused, or never got their turn
+	hasRefused        bool
+}
+
+// Succeeded records a command that has succeeded.
+func (t *Tracker) Succeeded(member string, now time.Time) {
+	t.record(member, now, func(_ *history, s *second) { s.succeeded++ })
+}
+
+// Failed records a command that has failed for the given cause.
+func (t *Tracker) Failed(member, cause string, now time.Time) {
+	t.record(member, now, func(h *history, s *second) {
+		s.failed++
+		h.cause = cause
+	})
+}
+
+// Expired records a command that was accepted, but did not get its turn within its deadline.
+func (t *Tracker) Expired(member string, now time.Time) {
+	t.record(member, now, func(_ *history, s *second) {
+		s.failed++
+		s.busy++
+	})
+}
+
+// Refused records that a command was not accepted, because too many were open.
+func (t *Tracker) Refused(member string, now time.Time) {
+	t.record(member, now, func(_ *history, s *second) {
+		s.failed++
+		s.busy++
+		s.hasRefused = true
+	})
+}
+
+func (t *Tracker) record(member string, now time.Time, change func(*history, *second)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	at := now.Unix()
+	if !isRecent(t.pruned, at) {
+		maps.DeleteFunc(t.members, func(_ string, h *history) bool { return !isRecent(h.latest, at) })
+		t.pruned = at
+	}
+	h := t.members[member]
+	if h == nil {
+		if t.members == nil {
+			t.members = map[string]*history{}
+		}
+		h = &history{}
+		t.members[member] = h
+	}
+	h.latest = at
+	s := h.slot(at)
+	if s.at != at {
+		*s = second{at: at}
+	}
+	change(h, s)
+}
+
+func isRecent(at, now int64) bool { return now-window < at && at <= now }
+
+func (h *history) slot(at int64) *second { return &h.seconds[uint64(at)%window] }
+
+// Findings returns a finding of the given type for each failing member, in the order of their names. kind is the kind
+// of its subject, such as problem.Engine.
+func (t *Tracker) Findings(typ *problem.Type, kind string, now time.Time) (findings []problem.Finding) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, member := range slices.Sorted(maps.Keys(t.members)) {
+		h := t.members[member]
+		seconds := h.sinceFirstFailure(now.Unix())
+		// Each half is judged by itself, so that one burst does not decide, and a recovery soon ends the finding.
+		half := len(seconds) / 2
+		if isBurst(seconds) || !sum(seconds[:half]).isFailing() || !sum(seconds[half:]).isFailing() {
+			continue
+		}
+		findings = append(findings, h.describe(typ, sum(seconds)).Of(kind, member))
+	}
+	return findings
+}
+
+func (h *history) describe(typ *problem.Type, all totals) problem.Finding {
+	if all.isRefusing() || 2*all.busy > all.failed {
+		return typ.New("its commands keep being refused as busy, because too many are waiting").WithAdvice(busyAdvice)
+	}
+	return typ.Newf("most of its commands in the last half minute have failed, the latest with %s", h.cause)
+}
+
+// sinceFirstFailure returns every second from the first failure in the window until now.
+func (h *history) sinceFirstFailure(now int64) (seconds []second) {
+	for at := now - window + 1; at <= now; at++ {
+		s := *h.slot(at)
+		if s.at != at {
+			s = second{at: at}
+		}
+		if s.failed > 0 || len(seconds) > 0 {
+			seconds = append(seconds, s)
+		}
+	}
+	return seconds
+}
+
+// isBurst reports whether the failures in the result of sinceFirstFailure are too brief or too few to report.
+func isBurst(seconds []second) bool {
+	var span, withFailures int
+	for i, s := range seconds {
+		if s.failed > 0 {
+			span = i
+			withFailures++
+		}
+	}
+	return span < minSpan || withFailures < minSeconds
+}
+
+// totals are the outcomes of consecutive seconds.
+type totals struct {
+	succeeded, failed, busy  int
+	seconds, refusingSeconds int
+}
+
+func sum(seconds []second) totals {
+	t := totals{seconds: len(seconds)}
+	for _, s := range seconds {
+		t.succeeded += int(s.succeeded)
+		t.failed += int(s.failed)
+		t.busy += int(s.busy)
+		if s.hasRefused {
+			t.refusingSeconds++
+		}
+	}
+	return t
+}
+
+func (t totals) isFailing() bool { return t.failed > t.succeeded || t.isRefusing() }
+
+// isRefusing goes by time, because the leader sees only a sample of the refusals: after each one, a replica refuses the
+// member's next commands itself for a moment.
+func (t totals) isRefusing() bool { return 2*t.refusingSeconds > t.seconds }
