@@ -132,25 +132,34 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	}
 	c.warnOfModelForEngines()
 	c.allowForWorkers(executor.DefaultDeadline)
-	var results []clearedLocation
+	var results []clearedLocation // of the locations that had the prompt
+	var cleared []string
 	var kept []error // of the locations in which all of the prompt's chunks are pinned or in use
+	var failed []error
 	for i, location := range locations {
 		result, err := c.clearPromptIn(instance, locations, i)
 		switch {
 		case asResponseError(err).code == string(executor.CauseNoEffect):
 			kept = append(kept, err)
-		case err != nil && len(results) > 0:
-			return fmt.Errorf("the prompt was cleared from %s, but not from %s: %w", results[0].Location, location, err)
-		case err != nil:
+			result.Warnings = []string{err.Error()}
+		case err != nil && len(cleared)+len(failed) == 0 && !concernsOneLocation(err):
 			return err
+		case err != nil:
+			failed = append(failed, fmt.Errorf("the prompt was not cleared from %s: %w", location, err))
+			continue
 		case result.Tokens > 0:
-			results = append(results, clearedLocation{Location: location, engineResult: result})
+			cleared = append(cleared, location)
+		case result.Remaining == 0:
+			continue
 		}
+		results = append(results, clearedLocation{Location: location, engineResult: result})
 	}
-	if len(results) == 0 && len(kept) > 0 {
-		return errors.Join(kept...)
-	}
-	if len(results) == 0 {
+	switch {
+	case len(failed) > 0 && len(cleared) > 0:
+		return fmt.Errorf("%w; it was cleared from %s", errors.Join(failed...), cleared[0])
+	case len(cleared) == 0 && len(failed)+len(kept) > 0:
+		return errors.Join(slices.Concat(failed, kept)...)
+	case len(cleared) == 0:
 		reason := c.explainNoEffect(c.prompt.Tokens, map[string]any{"instance_id": instance})
 		return fmt.Errorf("deleted 0 tokens: %s", reason)
 	}
@@ -160,9 +169,18 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	response, err := json.Marshal(map[string]any{"operations": results})
 	return printResponse(c, response, err, func(w io.Writer, _ any) {
 		for _, r := range results {
-			rowf(w, "deleted %d tokens from %s (operation %s)", r.Tokens, r.Location, r.OperationID)
+			if r.Tokens > 0 {
+				rowf(w, "deleted %d tokens from %s (operation %s)", r.Tokens, r.Location, r.OperationID)
+			}
 		}
 	})
+}
+
+// concernsOneLocation reports whether the engine has responded to a failed clear, as it does if its disk is read-only
+// or slow. Its other locations can then still be cleared.
+func concernsOneLocation(err error) bool {
+	code := asResponseError(err).code
+	return code == string(executor.CauseWorkerError) || code == string(executor.CausePartial)
 }
 
 // clearPromptIn runs the operation of deleteOnEngine for one of its locations, and prints its warnings. It omits those
@@ -174,6 +192,7 @@ func (c *clientCommand) clearPromptIn(instance string, locations []string, i int
 	}
 	c.addScope(body)
 	result, err := decodeResponse[engineResult](c.mutate(replica.Engines, http.MethodPost, "/clear", body))
+	result.OperationID = operationID // An error has no result.
 	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
 		_, holder, _ := strings.Cut(warning, "still holds chunks of the prompt in ")
 		_, possibleHolder, _ := strings.Cut(warning, "may still hold chunks of the prompt in ")

@@ -1,7 +1,11 @@
 package cli
 
 import (
+	"encoding/json"
 	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -48,6 +52,47 @@ func TestClear_Requests(t *testing.T) {
 		code, _, stderr := kvctrld(append(strings.Fields(line), "--addr", r.URL)...)
 		if got := r.clears(); code != 0 || !slices.Equal(got, want) {
 			t.Errorf("%s: got exit code %d, stderr %q and the requests %s, want %s", line, code, stderr, got, want)
+		}
+	}
+}
+
+func TestDelete_ReportsEachLocation(t *testing.T) {
+	type results map[string]string // by location: the error code of its clear, if that fails
+	for name, tt := range map[string]struct {
+		results results
+		code    int
+		want    string // a regular expression for the locations that are asked, stdout and stderr
+	}{
+		"read-only disk": {results{diskLocation: "worker_error"}, 1,
+			`^LocalDiskBackend LocalCPUBackend .*not cleared from LocalDiskBackend.*was cleared from LocalCPUBackend`},
+		"slow disk":     {results{diskLocation: "partial"}, 1, `was cleared from LocalCPUBackend`},
+		"failed memory": {results{defaultLocation: "timeout"}, 1, `was cleared from LocalDiskBackend`},
+		"silent engine": {results{diskLocation: "timeout"}, 1, `^LocalDiskBackend [^L]*timeout`},
+		"pinned in memory": {results{defaultLocation: "no_effect"}, 0,
+			`{"location":"LocalCPUBackend","event_id":"Clear[^"]+","num_tokens":0,"warnings":\["[^"]+no_effect`},
+		"pinned in both": {results{diskLocation: "no_effect", defaultLocation: "no_effect"}, 1, `no_effect`},
+	} {
+		var output strings.Builder
+		engines := startFakeEngines(t, 12)
+		replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			var body struct{ Location string }
+			if r.URL.Path != "/clear" || json.NewDecoder(r.Body).Decode(&body) != nil {
+				engines.Config.Handler.ServeHTTP(w, r)
+				return
+			}
+			output.WriteString(body.Location + " ")
+			response := `{"event_id":"E","num_tokens":256}`
+			if code := tt.results[body.Location]; code != "" {
+				w.WriteHeader(http.StatusConflict)
+				response = fmt.Sprintf(`{"detail":"it has failed","code":%q}`, code)
+			}
+			_, _ = io.WriteString(w, response)
+		}))
+		code, stdout, stderr := kvctrld("delete", "a", "--tokens=1,2", "--json", "--addr", replica.URL)
+		replica.Close()
+		output.WriteString(stdout + stderr)
+		if code != tt.code || !regexp.MustCompile("(?s)"+tt.want).MatchString(output.String()) {
+			t.Errorf("%s: got exit code %d and %q, want %d and %s", name, code, &output, tt.code, tt.want)
 		}
 	}
 }
