@@ -1,6 +1,8 @@
 """Tests the clears of a prompt and of a disk."""
 
 import asyncio
+import contextlib
+import errno
 import itertools
 import os
 import tempfile
@@ -13,11 +15,12 @@ from typing import cast
 from unittest import mock
 
 from fakes import PAGE_BYTES, Memory, Page, key
-from kvctrl_lmcache._cache import _clearing, _pins
+from kvctrl_lmcache._cache import _clearing, _files, _pins
 from kvctrl_lmcache._cache._eviction_holds import hold_file, hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK, DiskBackend, Engine, Tokens
 
 FOREVER = 3600.0
+OLD = "-models-llama.1f@2@1@-5e0b@bfloat16.pt"  # a file of the engine's rank, which is 1
 
 
 @dataclass(eq=False)
@@ -41,7 +44,7 @@ class File:
 
 class Disk:
     def __init__(self, directory: str, chunks: str) -> None:
-        self.directory, self.disk_lock = directory, threading.Lock()
+        self.path, self.disk_lock = directory, threading.Lock()
         self.dict: dict[str, File] = {}
         self.disk_worker, self.cache_policy = SimpleNamespace(put_tasks=[]), mock.Mock()
         self.current_cache_size, self.max_cache_size = 0, 100 * PAGE_BYTES
@@ -49,13 +52,17 @@ class Disk:
         for chunk in chunks:
             self.write(chunk)
 
+    def _key_to_path(self, chunk: str) -> str:
+        return os.path.join(self.path, chunk)
+
     def write(self, chunk: str) -> None:
-        self.dict[chunk] = File(os.path.join(self.directory, chunk))
+        self.dict[chunk] = File(self._key_to_path(chunk))
         Path(self.dict[chunk].path).touch()
         self.current_cache_size += PAGE_BYTES
 
     def remove(self, chunk: str, force: bool) -> None:
-        Path(self.dict.pop(chunk).path).unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # as _disk.remove does
+            os.remove(self.dict.pop(chunk).path)
 
 
 def tokens(prompt: str) -> Tokens:
@@ -72,7 +79,8 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.backends: dict[str, object] = {CPU: self.memory, DISK: self.disk, "RemoteBackend": mock.NonCallableMock(spec=[])}
         self.engine = cast(Engine, SimpleNamespace(
             storage_manager=SimpleNamespace(storage_backends=self.backends), use_layerwise=False, is_healthy=lambda: True,
-            lmcache_worker=SimpleNamespace(loop=asyncio.get_running_loop()),
+            lmcache_worker=SimpleNamespace(loop=asyncio.get_running_loop()), config=SimpleNamespace(chunk_size=1),
+            metadata=SimpleNamespace(worker_id=1),
             token_database=SimpleNamespace(process_tokens=lambda prompt: [(i, i + 1, chr(token)) for i, token in enumerate(prompt)])))
 
     async def clear(self, prompt: str, location: str) -> int:
@@ -80,7 +88,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
 
     def contents(self) -> tuple[str, str]:
         """Returns the chunks in memory and on disk."""
-        self.assertEqual(sorted(os.listdir(self.disk.directory)), sorted(self.disk.dict))
+        self.assertEqual(sorted(os.listdir(self.disk.path)), sorted(self.disk.dict))
         self.assertEqual(self.disk.current_cache_size, len(self.disk.dict) * PAGE_BYTES)
         return "".join(self.memory.hot_cache), "".join(self.disk.dict)
 
@@ -113,14 +121,62 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         os.remove(self.disk.dict["c"].path)
         self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (6, ("abcdef", "")))
 
+    async def test_deletes_only_this_ranks_files_of_earlier_runs(self) -> None:
+        own = [OLD, "org-other@main@1@1@7@fp8_e4m3fn.pt", "m@2@1@ab@half@3.pt", "m@2@1@ab@float@user%alice.pt"]
+        others = ["m@2@0@ab@half.pt", "m@16@11@ab@half.pt", "m@1@0@1@half.pt", "weights.pt", "run@2@1@ab@final.pt", f"{OLD}.bak", f"dp1/{OLD}"]
+        directory = Path(self.disk.path)
+        for name in "dp1", "m@2@1@cd@half.pt":
+            (directory / name).mkdir()
+        for name in own + others:
+            (directory / name).touch()
+        (directory / "m@2@1@ef@half.pt").symlink_to("weights.pt")
+        self.assertEqual(await _clearing.clear_disk(self.engine, FOREVER), 6 + len(own))
+        self.assertCountEqual([str(path.relative_to(directory)) for path in directory.rglob("*")],
+                              [*others, "dp1", "m@2@1@cd@half.pt", "m@2@1@ef@half.pt"])
+
+    async def test_a_prompts_clear_deletes_only_its_own_files_of_earlier_runs(self) -> None:
+        for name in "g", OLD:
+            Path(self.disk.path, name).touch()
+        self.assertEqual(await self.clear("ag", DISK), 2)
+        self.assertCountEqual(os.listdir(self.disk.path), [*"bcdef", OLD])
+
+    async def test_keeps_an_old_file_that_is_stored_again_during_the_clear(self) -> None:
+        path = self.disk._key_to_path(OLD)
+        Path(path).touch()
+        os.utime(path, (1, 1))
+        modified = _files.find([path])[path]
+        self.disk.disk_worker.put_tasks.append(OLD)
+        self.assertFalse(_files.delete_unlisted(self.disk.backend, path, modified))
+        self.disk.write(self.disk.disk_worker.put_tasks.pop())
+        self.assertFalse(_files.delete_unlisted(self.disk.backend, path, modified))
+        self.assertEqual(self.contents()[1], f"abcdef{OLD}")
+
+    async def test_reports_files_that_remain_and_deletes_them_later(self) -> None:
+        self.disk.write(OLD)
+        with mock.patch("os.remove", side_effect=OSError(errno.EROFS, "Read-only file system")):
+            for _ in range(2):
+                with self.assertRaisesRegex(OSError, "2 of 2 files could not be deleted.*Read-only"):
+                    await self.clear("ab", DISK)
+            with self.assertRaisesRegex(OSError, "5 of 5 files could not be deleted"):
+                await _clearing.clear_disk(self.engine, FOREVER)
+        self.assertEqual((self.disk.dict, await self.clear("abcdef", DISK)), ({}, 6))
+        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (1, ("abcdef", "")))
+
+    async def test_a_directory_that_cannot_be_read_still_loses_its_chunks(self) -> None:
+        with mock.patch("os.scandir", side_effect=OSError(errno.EIO, "Input/output error")), self.assertRaisesRegex(OSError, "Input/output"):
+            await _clearing.clear_disk(self.engine, FOREVER)
+        self.assertEqual(self.contents()[1], "")
+
     async def test_waits_for_a_chunk_that_is_being_written(self) -> None:
+        async def finish_write(seconds: float) -> None:
+            if seconds:
+                self.disk.write(self.disk.disk_worker.put_tasks.pop())
+
         for clear in self.clear("g", DISK), _clearing.clear_disk(self.engine, FOREVER):
             self.disk.disk_worker.put_tasks.append("g")
-            clearing = asyncio.ensure_future(clear)
-            await asyncio.sleep(0)
-            self.disk.write("g")
-            self.disk.disk_worker.put_tasks.clear()
-            await clearing
+            with mock.patch("asyncio.sleep", finish_write):
+                await clear
+            self.assertEqual(self.disk.disk_worker.put_tasks, [])
             self.assertNotIn("g", self.contents()[1])
 
     async def test_a_slow_disk_shares_the_loop_and_is_finished_by_the_next_clear(self) -> None:

@@ -1,26 +1,49 @@
-"""Tests that only a process whose engine has not started is ended by force."""
+"""Tests which processes are ended by force after a failed start."""
 
 import subprocess
 import sys
+import textwrap
 import unittest
 
 PROGRAM = """
-import concurrent.futures, threading
+import concurrent.futures, multiprocessing, sys, threading
 from kvctrl_lmcache._worker import _exit
-_exit.EXIT_SECONDS = 0
-_exit.watch()
+
+def main():
+    _exit.EXIT_SECONDS = 0
+    _exit.watch()
+{statements}
+
+if name := {name!r}:
+    process = multiprocessing.get_context("fork").Process(target=main, name=name)
+    process.start()
+    process.join()
+else:
+    main()
 """
+STUCK_THREAD = "threading.Thread(target=threading.Event().wait).start()"
+STUCK_POOL = "concurrent.futures.ThreadPoolExecutor().submit(threading.Event().wait)"
+# This thread works until the main one has finished, and then waits for the plugin if that has decided to end the process.
+WORKING_THREAD = "threading.Thread(target=lambda: (threading.main_thread().join(), _exit._must_exit.is_set() and threading.Event().wait())).start()"
 
 
-def exit_code(*statements: str) -> int:
-    return subprocess.run([sys.executable, "-c", PROGRAM + "\n".join(statements)], capture_output=True, timeout=120).returncode
+def is_forced(*statements: str, subprocess_name: str = "") -> bool:
+    program = PROGRAM.format(statements=textwrap.indent("\n".join(statements), "    "), name=subprocess_name)
+    return "ends this process" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120).stderr
 
 
 class ExitTest(unittest.TestCase):
-    def test_failed_start_ends_despite_lmcaches_threads(self) -> None:
-        self.assertEqual(exit_code("threading.Thread(target=threading.Event().wait).start()"), 1)
-        self.assertEqual(exit_code("concurrent.futures.ThreadPoolExecutor().submit(threading.Event().wait)"), 1)
+    def test_uncaught_error_ends_a_process_despite_lmcaches_threads(self) -> None:
+        for thread, name in (STUCK_THREAD, ""), (STUCK_POOL, ""), (STUCK_THREAD, "trainer"):
+            self.assertTrue(is_forced(thread, "raise ValueError", subprocess_name=name), (thread, name))
+
+    def test_vllms_processes_end_although_they_catch_the_error(self) -> None:
+        for name in "EngineCore", "EngineCore_DP1", "VllmWorker-0":
+            self.assertTrue(is_forced(STUCK_THREAD, subprocess_name=name), name)
+
+    def test_program_that_handles_the_error_keeps_its_threads(self) -> None:
+        for name in "", "trainer":
+            self.assertFalse(is_forced(WORKING_THREAD, subprocess_name=name), name)
 
     def test_started_engine_keeps_its_threads(self) -> None:
-        wait_for_watcher = "(watcher,) = (thread for thread in threading.enumerate() if thread.daemon)"
-        self.assertEqual(exit_code(wait_for_watcher, "_exit.mark_started()", "threading.Thread(target=watcher.join).start()"), 0)
+        self.assertFalse(is_forced(WORKING_THREAD, "_exit.mark_started()", "raise ValueError", subprocess_name="EngineCore"))

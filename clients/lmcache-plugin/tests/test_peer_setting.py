@@ -9,7 +9,7 @@ from kvctrl_lmcache._worker import _data_parallel
 
 def configured(from_command_line: bool = False, **settings: bool) -> Any:
     """Returns the configuration that the connector goes on with."""
-    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False)
+    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False, enable_kv_events=False)
     vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=None, kv_transfer_config=SimpleNamespace(engine_id="e"))
     if not from_command_line:
         vars(config).update(settings)

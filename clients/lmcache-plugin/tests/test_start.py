@@ -42,6 +42,21 @@ class StartTest(unittest.TestCase):
                              ("only a message", "only a message")):
             self.assertEqual(self.reason(connector(logged, p2p_ports=2)), want)
 
+    def test_names_the_statement_of_an_error_without_a_message(self) -> None:
+        try:
+            assert self.id() is None
+        except AssertionError:
+            logged = traceback.format_exc()
+        self.assertRegex(self.reason(connector(logged)), r"^AssertionError at line \d+ of test_start.py: assert self.id\(\) is None$")
+
+    def test_health_check_fails_while_the_cache_is_paused(self) -> None:
+        engine: Any = SimpleNamespace(is_healthy=lambda: False, _init_failed=False, config=SimpleNamespace(remote_url="redis://user:secret@host"))
+        with self.assertRaisesRegex(RuntimeError, "paused its cache, because the redis:// store in remote_url is down") as raised:
+            _start.health(lambda _: 0, engine)
+        self.assertNotIn("secret", str(raised.exception))
+        engine.is_healthy = lambda: True
+        self.assertEqual(_start.health(lambda _: -1, engine), -1)
+
     def test_explains_too_few_p2p_ports(self) -> None:
         logged = traceback_of(IndexError("list index out of range"))
         self.assertIn("list 2 in p2p_init_ports and in p2p_lookup_ports", self.reason(connector(logged, p2p_ports=1)))

@@ -1,6 +1,7 @@
 package pluginwire
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 )
@@ -13,6 +14,7 @@ const (
 	PhrasePeerSilent         = "does not respond; nothing was transferred" // it never responded
 	PhraseIncompatible       = "cannot use the chunks"                     // see IsIncompatible
 	PhraseClearUnfinished    = "ran out of time"                           // a clear has reached its time limit
+	PhraseCachePaused        = "LMCache has paused its cache"              // see ReasonForPause
 )
 
 // incompatiblePhrases has PhraseIncompatible, and the phrases that version 0.13 of the plugin uses instead.
@@ -28,4 +30,12 @@ var incompatiblePhrases = []string{
 // because they differ in their models, weights, hashes or plugins. Both engines may be healthy.
 func IsIncompatible(workerError string) bool {
 	return slices.ContainsFunc(incompatiblePhrases, func(p string) bool { return strings.Contains(workerError, p) })
+}
+
+// ReasonForPause returns the sentence in which a failed health check says why LMCache caches nothing, or "".
+func ReasonForPause(workerError string) string {
+	if i := strings.Index(workerError, PhraseCachePaused); i >= 0 {
+		return fmt.Sprintf("%.300s", workerError[i:])
+	}
+	return ""
 }

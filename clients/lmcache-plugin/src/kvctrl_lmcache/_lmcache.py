@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 if TYPE_CHECKING:
     from torch import Size, Tensor, dtype
 
+    from ._worker._nodes import Address
+
 CPU, DISK, P2P = "LocalCPUBackend", "LocalDiskBackend", "P2PBackend"
 
 T = TypeVar("T")
@@ -105,6 +107,7 @@ class DiskWorker(Protocol):
 
 
 class DiskBackend(Protocol):
+    path: str
     disk_lock: threading.Lock
     dict: MutableMapping[Key, File]
     keys_in_request: list[Key]
@@ -185,6 +188,7 @@ class Metadata(Protocol):
     engine_id: str | None
     model_name: str
     use_mla: bool
+    worker_id: int
     local_worker_id: int  # the index of the rank's GPU
     kv_dtype: dtype
     kv_shape: tuple[int, int, int, int, int]  # layers, keys and values, tokens, heads, head size
@@ -200,12 +204,14 @@ class Config(Protocol):
     lmcache_instance_id: str
     chunk_size: int
     local_disk: str | None
+    remote_url: str | None
     extra_config: dict[str, object] | None
     lmcache_worker_ids: list[int] | None
     lookup_server_worker_ids: list[int] | None
     enable_async_loading: bool
     enable_blending: bool
     enable_controller: bool
+    enable_kv_events: bool
     enable_p2p: bool
     save_unfull_chunk: bool
     use_gpu_connector_v3: bool
@@ -254,6 +260,7 @@ class Engine(Protocol):
     use_layerwise: bool
     num_layers: int
     fmt: object
+    _init_failed: bool
 
     def is_healthy(self) -> bool: ...
     def lookup_unpin(self, lookup_id: str) -> None: ...
@@ -300,6 +307,39 @@ class LookupClient(Protocol):
     lookup: Callable[..., int | None]
 
     def clear_lookup_status(self, lookup_id: str) -> None: ...
+
+
+class LookupSocket(Protocol):
+    """zmq.Socket."""
+
+    ipv6: bool
+    last_endpoint: bytes
+
+    def bind(self, url: str) -> object: ...
+    def connect(self, url: str) -> object: ...
+    def disconnect(self, url: str) -> None: ...
+
+
+class LookupTarget(Protocol):
+    """SocketParams."""
+
+    socket_path: str
+    rank: int
+
+
+class LookupSender(Protocol):
+    """ZmqReqRepClientTransport, with which the scheduler asks its ranks. The plugin adds the last attribute."""
+
+    socket_params: Sequence[LookupTarget]
+    kvctrl_addresses: dict[int, Address]  # of the ranks on other machines
+
+    def _recreate_all_sockets(self) -> None: ...
+
+
+class LookupReceiver(Protocol):
+    """ZmqRouterServerTransport."""
+
+    socket: LookupSocket
 
 
 class ParallelConfig(Protocol):
@@ -403,7 +443,7 @@ class Connector(Protocol):
     lmcache_engine: Engine | None
     lmcache_engine_metadata: Metadata | None
     lookup_client: LookupClient | None  # only in the scheduler
-    load_specs: dict[str, object]
+    load_specs: dict[str, LoadSpec]
     use_layerwise: bool
     _manager: Manager
     _parent: VllmConnector
@@ -441,12 +481,36 @@ class MPStepMetadata(Protocol):
 
 
 class MPFuture(Protocol):
+    """MessagingFuture. If the server does the copying, it also has event_, which marks the end of that."""
+
+    result_: bool | None
+
     def query(self) -> bool: ...
+
+
+class MPHeartbeat(Protocol):
+    """HeartbeatThread."""
+
+    _health_event: threading.Event
+    _recover_callback: Callable[[], bool]
+
+
+class MPTransferContext(Protocol):
+    def _mark_closed(self) -> None: ...
+
+
+class MPSchedulerAdapter(Protocol):
+    req_clients: Mapping[str, object]  # by server
+    _health_events: Mapping[str, threading.Event]
 
 
 class MPWorkerAdapter(Protocol):
     is_healthy: bool
+    req_client: object
     store_futures: Mapping[str, MPFuture]  # by request
+    retrieve_futures: Mapping[str, tuple[MPFuture, list[int]]]
+    _health_event: threading.Event
+    _heartbeat: MPHeartbeat | None  # from the first request on
 
 
 class Block(Protocol):

@@ -17,9 +17,9 @@ from ._cache import _compression, _cpu, _disk, _emptying, _lookups, _pins
 from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
-from ._mp import _mp_connector, _pending_stores
+from ._mp import _mp_connector, _pending_stores, _recovery
 from ._sharing import _keys, _reset, _rules
-from ._worker import _address, _command_socket, _data_parallel, _departure, _registration
+from ._worker import _address, _command_socket, _data_parallel, _departure, _nodes, _registration, _start
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
 # 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, and 6 the reads from peers.
@@ -55,6 +55,8 @@ def of_engine(package: str) -> list[Repair]:
         # A worker whose registration fails never tries again.
         _wrapped(worker.LMCacheWorker, "register", _registration.register),
         _wrapped(worker.LMCacheWorker, "_process_register_response", _registration.process_register_response),
+        # An engine that caches nothing passes its health check.
+        _wrapped(engine, "health", _start.health),
         # A worker closes its socket before it has sent its deregistration.
         _wrapped(worker.LMCacheWorker, "put_msg", partial(_departure.put_msg, worker.DeRegisterMsg)),
         _wrapped(worker.LMCacheWorker, "batched_get_msg", _departure.batched_get_msg),
@@ -103,6 +105,8 @@ def of_engine(package: str) -> list[Repair]:
 def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     connector = adapter.LMCacheConnectorV1Impl
     storage = importlib.import_module(f"{package}.v1.storage_backend.storage_manager").StorageManager
+    transport = importlib.import_module(f"{package}.v1.rpc.zmq_transport")
+    lookup_server = importlib.import_module(f"{package}.v1.lookup_client.lmcache_lookup_client").LMCacheLookupServer
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
     core = importlib.import_module("vllm.v1.engine.core").EngineCore
     executor = importlib.import_module("vllm.v1.executor.abstract").Executor
@@ -130,6 +134,11 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # Data-parallel ranks claim the same ID, ports and files. With MLA, the first rank answers for chunks that others store.
         # Asynchronous loading releases each page twice.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
+        # Lookups cannot reach the ranks on other machines (LMCache issue 2755; also init_kv_output_aggregator).
+        _wrapped(transport.ZmqReqRepClientTransport, "__init__", _nodes.create_sender),
+        _wrapped(transport.ZmqReqRepClientTransport, "_create_socket", _nodes.create_socket),
+        _wrapped(lookup_server, "__init__", _nodes.create_server),
+        _wrapped(transport.ZmqRouterServerTransport, "recv_request", _nodes.recv_request),
         # The worker is closed last, or with vLLM's own connector not at all, so it does not deregister. See also _grace.py.
         _wrapped(connector, "shutdown", _departure.shutdown),
         _wrapped(vllm_connector, "shutdown", _departure.shutdown_vllm_connector),
@@ -156,7 +165,10 @@ def of_mp_connector() -> list[Repair]:
     runner = sys.modules.get("vllm.v1.worker.gpu.model_runner")  # only in a rank with the V2 model runner
     module = importlib.import_module("lmcache.integration.vllm.lmcache_mp_connector")
     connector = module.LMCacheMPConnector
-    adapter = importlib.import_module("lmcache.integration.vllm.vllm_multi_process_adapter").LMCacheMPWorkerAdapter
+    adapters = importlib.import_module("lmcache.integration.vllm.vllm_multi_process_adapter")
+    adapter = adapters.LMCacheMPWorkerAdapter
+    queue = importlib.import_module("lmcache.v1.multiprocess.transport.zmq_impl.mq").MessageQueueClient
+    context = importlib.import_module("lmcache.v1.multiprocess.transfer_context.worker_transfer").LMCacheDrivenTransferContext
     operation = importlib.import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestMetadata
     return [
         # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
@@ -169,6 +181,16 @@ def of_mp_connector() -> list[Repair]:
         _wrapped(adapter, "submit_store_request", _pending_stores.submit_store_request),
         _wrapped(connector, "handle_preemptions", _pending_stores.handle_preemptions),
         *([_wrapped(runner.GPUModelRunner, "update_requests", _pending_stores.update_requests)] if runner else []),
+        # An engine that misses its server's restart never caches again (LMCache issues 4642 and 4715).
+        _wrapped(adapters.LMCacheMPSchedulerAdapter, "__init__", _recovery.create_scheduler_adapter),
+        _wrapped(adapter, "__init__", _recovery.create_worker_adapter),
+        _wrapped(queue, "cancel_streams", _recovery.cancel_streams),
+        _wrapped(queue, "close", _recovery.close_queue),
+        # Nor does one that its server has dropped.
+        _wrapped(adapter, "get_finished", _recovery.note_refusals),
+        _wrapped(adapter, "get_finished_with_lazy_offload", _recovery.note_refusals),
+        _wrapped(adapters.HeartbeatThread, "_execute", _recovery.run_heartbeat),
+        (context, "close", _recovery.close_context),
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
         _wrapped(module, "apply_kv_cache_group_edits", partial(_mp_connector.apply_kv_cache_group_edits, module.is_scratch_spec)),
         # Not a repair: by default, the server stores empty states for a hybrid model.

@@ -5,14 +5,12 @@ heartbeats and events, and it stops at a time limit.
 """
 
 import asyncio
-import contextlib
-import os
 import time
 from collections.abc import Mapping
 from typing import cast
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
-from . import _cpu, _disk, _pins
+from . import _cpu, _files, _pins
 
 TURN_SECONDS = 0.01  # how long a clear may keep the loop to itself
 
@@ -27,22 +25,34 @@ async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: f
         lengths[key], start = end - start, end
     last_first = list(reversed(lengths))  # What remains at any moment is a usable prefix.
     if location == CPU:
-        removed = _clear_memory(cast(CPUBackend, backend), last_first)
-    else:
-        removed = list(await _clear_files(cast(DiskBackend, backend), last_first, seconds))
-    return sum(lengths[key] for key in removed)
+        return sum(lengths[key] for key in _clear_memory(cast(CPUBackend, backend), last_first))
+    deadline = time.monotonic() + seconds
+    disk = cast(DiskBackend, backend)
+    keys = {disk._key_to_path(key): key for key in last_first}
+    found = await asyncio.to_thread(_files.find, keys)
+    removed = await _clear_files(disk, last_first, found, engine.config.chunk_size, deadline)
+    return sum(lengths[keys[path]] for path in removed)
 
 
 async def clear_disk(engine: Engine, seconds: float) -> int:
-    """Removes the chunks that the disk holds or is writing now, and returns the number of their tokens."""
+    """Removes the chunks that the disk holds or is writing now, and the files of earlier runs, and returns the number of their tokens."""
     disk = cast(DiskBackend | None, _backend(engine, DISK))
     if disk is None:
         return 0
+    deadline = time.monotonic() + seconds
+    try:
+        found = await asyncio.to_thread(_files.find, _files.paths_of_rank(disk.path, engine.metadata.worker_id))
+    except OSError:  # The chunks of a disk that has failed must still leave the cache.
+        await _clear_files(disk, _all_keys(disk), {}, engine.config.chunk_size, deadline)
+        raise
+    removed = await _clear_files(disk, _all_keys(disk), found, engine.config.chunk_size, deadline)
+    return sum(removed.values())
+
+
+def _all_keys(disk: DiskBackend) -> list[Key]:
     writing = list(disk.disk_worker.put_tasks)  # A chunk leaves this list only after it has been added to the other.
     with disk.disk_lock:
-        keys = [*disk.dict, *writing]
-    removed = await _clear_files(disk, keys, seconds)
-    return sum(removed.values())
+        return [*disk.dict, *writing]
 
 
 def _backend(engine: Engine, location: str) -> object:
@@ -56,33 +66,34 @@ def _clear_memory(cpu: CPUBackend, keys: list[Key]) -> list[Key]:
     return _cpu.evict_if(cpu, keys, lambda entry: not entry.is_pinned and not _pins.covers(cpu, entry))
 
 
-async def _clear_files(disk: DiskBackend, keys: list[Key], seconds: float) -> Mapping[Key, int]:
-    """Returns the number of tokens of each chunk that it has removed. It waits for those that are still being written."""
-    deadline, turn_end = time.monotonic() + seconds, 0.0
+async def _clear_files(disk: DiskBackend, keys: list[Key], found: Mapping[str, int], chunk_size: int, deadline: float) -> dict[str, int]:
+    """Removes the chunks, and those of the found files that the disk does not list. Returns the number of tokens in each deleted file.
+
+    It waits for the chunks that are still being written.
+    """
     writing = set(disk.disk_worker.put_tasks.copy())
-    removed: dict[Key, int] = {}
-    for key in keys:
+    listed = {disk._key_to_path(key): key for key in keys if key in writing or key in disk.dict}
+    paths = [*listed, *(path for path in found if path not in listed)]
+    removed: dict[str, int] = {}
+    errors: list[OSError] = []
+    turn_end = 0.0
+    for path in paths:
+        key = listed.get(path)
         while key in writing and key in disk.disk_worker.put_tasks and time.monotonic() < deadline:
             await asyncio.sleep(_cpu.POLL_SECONDS)
         if time.monotonic() >= deadline:
             # kvctrl matches "ran out of time", so do not reword it.
-            raise TimeoutError(f"the clear ran out of time after {len(removed)} of {len(keys)} chunks; send a new one to remove the rest")
-        if tokens := _remove_file(disk, key):
-            removed[key] = tokens
+            raise TimeoutError(f"the clear ran out of time after {len(removed)} of {len(paths)} chunks; send a new one to remove the rest")
+        try:
+            if key is None and _files.delete_unlisted(disk, path, found[path]):
+                removed[path] = chunk_size
+            elif key is not None and (tokens := _files.delete_chunk(disk, key)):
+                removed[path] = tokens
+        except OSError as error:
+            errors.append(error)
         if time.monotonic() >= turn_end:
             await asyncio.sleep(0)
             turn_end = time.monotonic() + TURN_SECONDS
+    if errors:
+        raise OSError(f"{len(errors)} of {len(paths)} files could not be deleted, although the engine no longer uses them: {errors[0]}")
     return removed
-
-
-def _remove_file(disk: DiskBackend, key: Key) -> int:
-    """Removes a chunk unless it is held, and returns the number of its tokens, or 0."""
-    file = disk.dict.get(key)
-    if file is None:
-        return 0
-    with contextlib.ExitStack() as stack:
-        # An open file's blocks are freed only when it is closed. That slow part thus runs without the lock that lookups need.
-        with contextlib.suppress(OSError):
-            stack.callback(os.close, os.open(file.path, os.O_RDONLY))
-        _disk.evict(disk, [key])
-    return 0 if disk.dict.get(key) is file else file.shape[file.fmt.token_dim()]

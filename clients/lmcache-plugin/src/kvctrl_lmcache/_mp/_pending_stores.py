@@ -15,7 +15,7 @@ from itertools import chain
 
 from .._lmcache import Block, BlockPool, MPConnector, MPFuture, MPOperation, MPStepMetadata, MPWorkerAdapter, SchedulerOutput
 
-# A store normally takes less than a second. One that is this old was lost, as in a restart between two heartbeats.
+# A store normally takes less than a second. One that is this old was lost, although the server answers its heartbeats.
 STORE_TIMEOUT_SECONDS = 60
 _POLL_SECONDS = 0.001  # A future's own wait cannot be interrupted once the copy has begun.
 

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from .._cache import _emptying, _lookups
 from .._lmcache import Adapter, Connector, Engine, EngineCore, Executor, RankWorker
-from .._worker import _exit
+from .._worker import _exit, _nodes
 from . import _checksum, _keys, _weights
 
 
@@ -42,6 +42,7 @@ def add_connector(connector: Connector) -> None:
 def init_kv_output_aggregator(original: Callable[..., None], executor: Executor, connector: object) -> None:
     """vLLM calls this once the scheduler and all ranks have their connectors, however it sizes their caches."""
     original(executor, connector)
+    _nodes.connect(executor)
     config = executor.vllm_config
     settings = _weights.digest_settings(config, any(executor.collective_rpc(rank_has_long_rope, args=())))
     checksum, is_complete = _checksum_of(executor)

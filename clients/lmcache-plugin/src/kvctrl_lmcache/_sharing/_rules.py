@@ -22,7 +22,19 @@ from weakref import WeakKeyDictionary
 
 from .._gpu import _layers
 from .._hooks import wrap
-from .._lmcache import Connector, LookupClient, Request, ScheduledRequest, SchedulerOutput, StepMetadata, Tokens, Tracker, VllmConfig, VllmConnector
+from .._lmcache import (
+    Connector,
+    LoadSpec,
+    LookupClient,
+    Request,
+    ScheduledRequest,
+    SchedulerOutput,
+    StepMetadata,
+    Tokens,
+    Tracker,
+    VllmConfig,
+    VllmConnector,
+)
 from . import _reset, _scope
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
@@ -46,7 +58,7 @@ def identifies_media(config: VllmConfig, request: Request) -> bool:
     return media is not None and media.mm_processor_cache_gb > 0
 
 
-def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Callable[..., int | None], connector: Connector, request: Request,
+def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Callable[..., int | None], connector: Connector, request: Request,
                                num_computed_tokens: int) -> int | None:
     _reset.verify_weights()
     if connector.lookup_client is None:
@@ -56,7 +68,11 @@ def get_num_new_matched_tokens(load_spec: Callable[..., object], original: Calla
         connector.load_specs[request.request_id] = load_spec(num_computed_tokens, 0, False)  # LMCache needs one after a preemption.
         return 0
     with _masking(connector.lookup_client, mask):
-        return original(connector, request, num_computed_tokens)
+        count = original(connector, request, num_computed_tokens)
+    if not count:
+        return count
+    # With max_tokens_per_load, LMCache rounds its load down to a chunk, but not the count, and then crashes at the difference.
+    return min(count, connector.load_specs[request.request_id].lmcache_cached_tokens - num_computed_tokens)
 
 
 def restrict_step(connector: Connector, metadata: StepMetadata) -> None:

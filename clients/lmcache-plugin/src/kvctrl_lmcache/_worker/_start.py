@@ -1,13 +1,15 @@
-"""Refuses to serve if LMCache has failed to start.
+"""Refuses to serve if LMCache has failed to start, and fails the health check while it has paused its cache.
 
-LMCache only logs the error, and never tries again. The engine then caches nothing and may never register, and every request waits
+LMCache only logs a failed start, and never tries again. The engine then caches nothing and may never register, and every request waits
 for a lookup to time out. A controller or a remote store that is down does not make the start fail, because LMCache connects later.
 """
 
 import logging
+import os
 import re
+from collections.abc import Callable
 
-from .._lmcache import Config, Connector, Metadata
+from .._lmcache import Config, Connector, Engine, Metadata
 from ._data_parallel import P2P_PORTS
 
 _logger = logging.getLogger(__package__)
@@ -22,6 +24,18 @@ def check(connector: Connector) -> None:
     raise ValueError(message)
 
 
+def health(original: Callable[..., int], engine: Engine) -> int:
+    """LMCache checks only its memory, although it bypasses even that while its remote store fails."""
+    if engine.is_healthy():
+        return original(engine)
+    if engine._init_failed:
+        raise RuntimeError("LMCache has failed to start")
+    scheme = re.match(r"[\w+-]+://", engine.config.remote_url or "")  # The rest can contain a password.
+    store = f"the {scheme[0]} store in remote_url" if scheme else "its remote store"
+    # kvctrl matches "LMCache has paused its cache", so do not reword it.
+    raise RuntimeError(f"LMCache has paused its cache, because {store} is down, or LMCache has no connector or client package for it")
+
+
 def _missing_p2p_ports(config: Config, metadata: Metadata | None) -> str | None:
     """LMCache reports these only as an IndexError."""
     if not config.enable_p2p or metadata is None:
@@ -33,6 +47,13 @@ def _missing_p2p_ports(config: Config, metadata: Metadata | None) -> str | None:
 
 
 def _last_error(traceback: str) -> str:
-    """Returns what follows the last frame of a traceback."""
-    error = re.split(r'(?m)^  File ".*\n(?:    .*\n)*', traceback)[-1]
-    return " ".join(error.split())
+    """Returns what follows the last frame of a traceback. To an error without a message, it adds the statement that has failed."""
+    frames = list(re.finditer(r'(?m)^  File "(?P<file>.*)", line (?P<line>\d+).*\n(?P<source>(?:    .*\n)*)', traceback))
+    if not frames:
+        return " ".join(traceback.split())
+    frame = frames[-1]
+    error = " ".join(traceback[frame.end():].split())
+    if " " in error:
+        return error
+    statement = " ".join(word for word in frame["source"].split() if word.strip("^~"))
+    return f"{error} at line {frame['line']} of {os.path.basename(frame['file'])}: {statement}".removesuffix(": ")

@@ -1,0 +1,64 @@
+"""Finds and deletes the files of chunks. LMCache lists only those that it has written since its start, and ignores the others."""
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable, Iterator
+
+from .._lmcache import DiskBackend, Key
+from . import _disk
+
+# The model, the number of ranks, the rank, the hash, the data type, and optionally a layer and tags.
+NAME = re.compile(r".+@\d+@(?P<rank>\d+)@-?[0-9a-f]+@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
+
+
+def paths_of_rank(directory: str, rank: int) -> Iterator[str]:
+    """Yields a rank's chunk files, for any model. The directory also has those of the other ranks, and perhaps a user's own files."""
+    with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for entry in entries:
+            if (match := NAME.fullmatch(entry.name)) and int(match["rank"]) == rank and entry.is_file(follow_symlinks=False):
+                yield entry.path
+
+
+def find(paths: Iterable[str]) -> dict[str, int]:
+    """Returns the modification times of the files that exist. Call it before looking at the disk's list."""
+    times = {}
+    for path in paths:
+        try:
+            times[path] = os.stat(path).st_mtime_ns
+        except FileNotFoundError:
+            pass
+        except OSError:  # The attempt to delete it reports the error.
+            times[path] = 0
+    return times
+
+
+def delete_chunk(disk: DiskBackend, key: Key) -> int:
+    """Removes a chunk unless it is held, and returns the number of its tokens, or 0. Raises OSError if its file remains."""
+    file = disk.dict.get(key)
+    if file is None:
+        return 0
+    with _opened(file.path):
+        _disk.evict(disk, [key])
+        with disk.disk_lock, contextlib.suppress(FileNotFoundError):
+            if key not in disk.disk_worker.put_tasks and key not in disk.dict:
+                os.remove(file.path)  # The eviction hides its error.
+    return 0 if disk.dict.get(key) is file else file.shape[file.fmt.token_dim()]
+
+
+def delete_unlisted(disk: DiskBackend, path: str, modified: int) -> bool:
+    """Deletes a file that the disk did not list when it was found, unless its chunk has been stored again since then."""
+    with _opened(path), disk.disk_lock, contextlib.suppress(FileNotFoundError):  # No write can begin under this lock.
+        if path not in map(disk._key_to_path, disk.disk_worker.put_tasks.copy()) and os.stat(path).st_mtime_ns == modified:
+            os.remove(path)
+            return True
+    return False
+
+
+@contextlib.contextmanager
+def _opened(path: str) -> Iterator[None]:
+    """An open file's blocks are freed only when it is closed. That slow part thus runs without the lock that lookups need."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            stack.callback(os.close, os.open(path, os.O_RDONLY))
+        yield
