@@ -7,12 +7,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A worker registers before LMCache starts its storage. If that fails, vLLM serves without a cache, and the worker
-// keeps sending heartbeats. Only a health check tells such an engine from an idle one.
+// A worker registers before LMCache starts its storage. If that fails, or LMCache cannot use its remote store, vLLM
+// serves without a cache, and the worker keeps sending heartbeats. Only a health check tells such an engine from an
+// idle one.
 
 const (
 	cacheStartTime     = 45 * time.Second // how long after its registration an engine is first checked
@@ -76,6 +78,10 @@ func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo) bool {
 	}
 	// Releases without health checks respond with an error too, but one that names the message.
 	failed := code == CodeErrorAnswer && !strings.Contains(message, "HealthWorkerMsg")
-	e.opts.Registry().SetCacheFailed(w.WorkerRef, failed)
+	if reason := pluginwire.ReasonForPause(message); reason != "" {
+		e.opts.Registry().SetCachePaused(w.WorkerRef, reason)
+	} else {
+		e.opts.Registry().SetCacheFailed(w.WorkerRef, failed)
+	}
 	return !failed
 }

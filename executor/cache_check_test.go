@@ -44,3 +44,30 @@ func TestCheckCaches(t *testing.T) {
 		busy.wantRequests(t, 0)
 	})
 }
+
+func TestCheckCaches_KeepsTheReasonUntilTheCacheResumes(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		const reason = "LMCache has paused its cache, because its remote store is down"
+		resumed := time.Now().Add(65 * time.Second)
+		f.startEngine("a", func(m lmcache.Message) []byte {
+			if time.Now().Before(resumed) {
+				return replyWith(&lmcache.ErrorMsg{Error: "Worker error: " + reason})(m)
+			}
+			return replyWith(&lmcache.HealthWorkerRetMsg{})(m)
+		})
+		wantReason := func(want string) {
+			w := f.log.Registry().Workers("a")[0]
+			if got := f.log.Registry().CachePaused(w.WorkerRef); got != want || w.CacheFailed != (want != "") {
+				t.Errorf("got the reason %q and CacheFailed = %t, want %q", got, w.CacheFailed, want)
+			}
+		}
+
+		ctx, stepDown := context.WithCancel(t.Context())
+		time.AfterFunc(55*time.Second, func() { wantReason(reason) })
+		time.AfterFunc(75*time.Second, func() {
+			wantReason("")
+			stepDown()
+		})
+		wantError(t, f.exec.checkCaches(ctx, 1), nil)
+	})
+}

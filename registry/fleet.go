@@ -52,7 +52,7 @@ type worker struct {
 	lastEvicting *EventEntry // the latest command that can evict its chunks, or nil
 	duplicates   duplicateDetector
 	asksForPeers atomic.Bool
-	cacheFailed  atomic.Bool
+	cacheFailure atomic.Pointer[string] // the worker's reason, which can be empty, or nil
 	addressHints addressHints
 }
 
@@ -69,7 +69,7 @@ func (w *worker) resetForRegistration(at Micros) {
 	w.lastEvicting = nil
 	w.Suspect.Store(false)
 	w.asksForPeers.Store(false)
-	w.cacheFailed.Store(false)
+	w.cacheFailure.Store(nil)
 	w.addressHints.Store(nil)
 }
 

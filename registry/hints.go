@@ -125,10 +125,33 @@ func (r *Registry) RecordP2PLookup(ref WorkerRef) {
 // SetCacheFailed records whether a health check has found a worker without a cache. The hint lasts until the worker
 // registers again.
 func (r *Registry) SetCacheFailed(ref WorkerRef, failed bool) {
+	if failed {
+		r.storeCacheFailure(ref, new(string))
+	} else {
+		r.storeCacheFailure(ref, nil)
+	}
+}
+
+// SetCachePaused is like SetCacheFailed, for a worker that has given the reason why it caches nothing.
+func (r *Registry) SetCachePaused(ref WorkerRef, reason string) { r.storeCacheFailure(ref, &reason) }
+
+// CachePaused returns the reason that SetCachePaused has recorded, or "".
+func (r *Registry) CachePaused(ref WorkerRef) string {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	if w := r.workers[ref]; w != nil {
-		w.cacheFailed.Store(failed)
+		if reason := w.cacheFailure.Load(); reason != nil {
+			return *reason
+		}
+	}
+	return ""
+}
+
+func (r *Registry) storeCacheFailure(ref WorkerRef, reason *string) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if w := r.workers[ref]; w != nil {
+		w.cacheFailure.Store(reason)
 	}
 }
 

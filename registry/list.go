@@ -268,7 +268,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		SyncFailures:    w.SyncFailures,
 		SyncFailed:      w.SyncFailed,
 		AsksForPeers:    w.asksForPeers.Load(),
-		CacheFailed:     w.cacheFailed.Load(),
+		CacheFailed:     w.cacheFailure.Load() != nil,
 	}
 	if w.isSuspect() {
 		info.Liveness = Suspect

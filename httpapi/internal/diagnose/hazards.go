@@ -1,6 +1,7 @@
 package diagnose
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -19,7 +20,8 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 	}
 	for _, w := range engine.Workers {
 		if w.CacheFailed && !w.Stores {
-			report(problem.CacheNotStarted.New("LMCache has not started its storage, so nothing is cached").On(nodeID))
+			reason := cmp.Or(reg.CachePaused(w.WorkerRef), "LMCache has not started its storage, so nothing is cached")
+			report(problem.CacheNotStarted.New(reason).On(nodeID))
 		}
 		if w.AsksForPeers {
 			report(problem.AsyncLoading.New("asynchronous loading is on, so vLLM can answer from another " +
