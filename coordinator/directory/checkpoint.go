@@ -1,7 +1,6 @@
 package directory
 
 import (
-	"cmp"
 	"math"
 	"strings"
 
@@ -23,19 +22,23 @@ type CheckpointImport struct {
 	Cursors []Cursor
 	// Quotas are added for the tenants that have no quota of their own yet.
 	Quotas []Quota
-	// DefaultQuota is the default quota in bytes plus 1, or 0 for none. It applies if no default quota is set yet.
+	// DefaultQuota applies if no default quota is set yet. Log entries store it as the number of bytes plus 1, so that
+	// a step without one (0) differs from a quota of zero bytes (1).
 	DefaultQuota int64
 	// Batches are Store and Access batches. They bypass the event streams, so their Seq and Part are ignored.
 	Batches []Batch
 }
 
 const (
-	// ImportSourcePrefix begins every CheckpointImport.Source. It is stored in log entries and snapshots.
+	// ImportSourcePrefix begins every CheckpointImport.Source, and distinguishes an import's Position from those of
+	// event sources. "Warm start" is the former name of an import. Log entries and snapshots contain it, so it cannot
+	// change.
 	ImportSourcePrefix = "warm start "
 	// ImportDone is the position of a checkpoint import after its last step.
 	ImportDone = math.MaxInt64
 
-	// importRejected is the result of ImportCheckpoint if the checkpoint cannot be imported.
+	// importRejected is the result of ImportCheckpoint if the checkpoint cannot be imported. It is not an error value,
+	// because the result of a log entry is sent to other replicas as a number.
 	importRejected = -1
 )
 
@@ -62,10 +65,13 @@ func (d *Directory) admitImportStep(step *CheckpointImport) (next int64, admitte
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	progress, started := d.importPositionLocked()
-	switch {
-	case started && progress.Source != step.Source, !started && d.positions.len() >= MaxPositions:
+	if started && progress.Source != step.Source { // Another checkpoint came first.
 		return importRejected, nil
-	case progress.Next != step.Step: // The step is a duplicate, or an earlier step is missing.
+	}
+	if !started && d.positions.len() >= MaxPositions {
+		return importRejected, nil
+	}
+	if progress.Next != step.Step { // The step is a duplicate, or an earlier step is missing.
 		return progress.Next, nil
 	}
 
@@ -74,22 +80,38 @@ func (d *Directory) admitImportStep(step *CheckpointImport) (next int64, admitte
 		next = ImportDone
 	}
 	d.positions.set(step.Source, Position{Source: step.Source, Next: next})
+	d.importCursors(step.Cursors)
+	d.importQuotas(step.Quotas, optionalQuota(step.DefaultQuota))
+	return next, d.admitImportedBatches(step.Batches)
+}
 
-	for _, stream := range step.Cursors {
+// importCursors adds the event streams of the servers that have none yet. The caller holds d.mu.
+func (d *Directory) importCursors(cursors []Cursor) {
+	for _, stream := range cursors {
 		if !d.streams.has(stream.Instance) && d.makeRoomForStream() {
 			d.streams.set(stream.Instance, stream)
 			d.membersVersion.Add(1)
 		}
 	}
-	for _, quota := range step.Quotas {
+}
+
+// importQuotas sets the quotas that are not set yet. The caller holds d.mu.
+func (d *Directory) importQuotas(quotas []Quota, defaultQuota optionalQuota) {
+	for _, quota := range quotas {
 		if !d.quotas.has(quota.Salt) && d.newQuotaFits(quota.Salt) {
 			d.quotas.set(quota.Salt, quota)
 		}
 	}
-	d.defaultQuotaPlusOne = cmp.Or(d.defaultQuotaPlusOne, step.DefaultQuota)
+	if !d.defaultQuota.isSet() {
+		d.defaultQuota = defaultQuota
+	}
+}
 
-	for i := range step.Batches {
-		b := &step.Batches[i]
+// admitImportedBatches returns the batches whose placements may still exist and are within the limits. The caller holds
+// d.mu.
+func (d *Directory) admitImportedBatches(batches []Batch) (admitted []*Batch) {
+	for i := range batches {
+		b := &batches[i]
 		outlivesProcess := b.Type == Access || b.Tier == chunks.L2 || b.Shared
 		if !outlivesProcess && !d.isCurrentProcess(b.Instance, b.Incarnation) {
 			continue // The process has ended, and its L1 with it.
@@ -103,7 +125,7 @@ func (d *Directory) admitImportStep(step *CheckpointImport) (next int64, admitte
 			d.generations.addMissing(b.Contents, d.fragmentFilter(d.chunkSize))
 		}
 	}
-	return next, admitted
+	return admitted
 }
 
 // isCurrentProcess reports whether an incarnation owns a server's stream and has not deregistered. The caller holds

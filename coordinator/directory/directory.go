@@ -103,12 +103,12 @@ type state struct {
 	erasure         int64            // see RequestedErasure
 
 	// Quotas, pins and jobs.
-	quotas              orderedMap[string, Quota]    // by salt
-	defaultQuotaPlusOne int64                        // default quota in bytes plus 1, so that 0 means NoQuota
-	pinTable            pinTable                     // pins and leases from format level 4 on
-	legacyPins          orderedMap[chunks.Name, Pin] // per-key pins and leases, by legacyPinName
-	legacyLeases        leaseIndex                   // derived from legacyPins
-	jobs                jobTable                     // moves, drains, warm-ups and purges
+	quotas       orderedMap[string, Quota]    // by salt
+	defaultQuota optionalQuota                // of the tenants that have none of their own
+	pinTable     pinTable                     // pins and leases from format level 4 on
+	legacyPins   orderedMap[chunks.Name, Pin] // per-key pins and leases, by legacyPinName
+	legacyLeases leaseIndex                   // derived from legacyPins
+	jobs         jobTable                     // moves, drains, warm-ups and purges
 
 	// Protection against duplicate and delayed entries.
 	idempotencyKeys []uint64 // keys of the newest maxIdempotencyKeys changes, oldest first

@@ -11,6 +11,16 @@ const MaxQuotas = 100_000
 // NoQuota is used in place of a number of bytes to mean that no quota is set.
 const NoQuota = -1
 
+// optionalQuota is a number of bytes or NoQuota, in an encoding whose zero value is NoQuota.
+type optionalQuota int64
+
+func newOptionalQuota(bytes int64) optionalQuota { return optionalQuota(bytes + 1) }
+
+// bytes returns the quota, or NoQuota.
+func (q optionalQuota) bytes() int64 { return int64(q) - 1 }
+
+func (q optionalQuota) isSet() bool { return q > 0 }
+
 // Quota limits the bytes that one tenant may store in L2.
 type Quota struct {
 	Salt  string // the tenant's cache_salt
@@ -38,7 +48,7 @@ func (d *Directory) SetQuota(salt string, bytes int64) (existed, full bool) {
 func (d *Directory) SetDefaultQuota(bytes int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.defaultQuotaPlusOne = bytes + 1
+	d.defaultQuota = newOptionalQuota(bytes)
 }
 
 // Quota returns a tenant's own quota, or false if the tenant has none. It ignores the default quota.
@@ -56,7 +66,7 @@ func (d *Directory) Quotas() []Quota {
 func (d *Directory) DefaultQuota() (bytes int64, ok bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.defaultQuotaPlusOne - 1, d.defaultQuotaPlusOne > 0
+	return d.defaultQuota.bytes(), d.defaultQuota.isSet()
 }
 
 // EffectiveQuota returns the quota in bytes that applies to a tenant: its own, else the default quota, else NoQuota.
@@ -71,14 +81,14 @@ func (d *Directory) effectiveQuotaLocked(salt string) int64 {
 	if quota, found := d.quotas.get(salt); found {
 		return quota.Bytes
 	}
-	return d.defaultQuotaPlusOne - 1
+	return d.defaultQuota.bytes()
 }
 
 // HasQuotas reports whether the default quota or any tenant's own quota is set.
 func (d *Directory) HasQuotas() bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.defaultQuotaPlusOne > 0 || d.quotas.len() > 0
+	return d.defaultQuota.isSet() || d.quotas.len() > 0
 }
 
 // sortBySalt sorts quotas in place by salt, and returns them.

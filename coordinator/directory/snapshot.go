@@ -100,7 +100,7 @@ func (d *Directory) isInitial() bool {
 		!d.prefixStoreOnly &&
 		d.erasure == 0 &&
 		d.quotas.len() == 0 &&
-		d.defaultQuotaPlusOne == 0 &&
+		!d.defaultQuota.isSet() &&
 		d.pinTable.isInitial() &&
 		d.legacyPins.len() == 0 &&
 		d.jobs.byID.len() == 0 &&
@@ -116,7 +116,7 @@ func (c *Captured) FullState() *FullState {
 		Counts:          c.batchStats,
 		Cursors:         c.streams.toSlice(),
 		Quotas:          sortBySalt(c.quotas.toSlice()),
-		DefaultQuota:    c.defaultQuotaPlusOne - 1,
+		DefaultQuota:    c.defaultQuota.bytes(),
 		Positions:       c.positions.toSlice(),
 		Pins:            c.legacyPins.toSlice(),
 		Once:            c.idempotencyKeys,
@@ -145,16 +145,16 @@ func (c *Captured) FullState() *FullState {
 // directory. Calling install then replaces the directory's state with them.
 func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), err error) {
 	loaded := state{
-		chunkSize:           full.ChunkSize,
-		changes:             full.Changes,
-		batchStats:          full.Counts,
-		repairs:             full.Healing,
-		prefixStoreOnly:     full.PrefixStoreOnly,
-		erasure:             full.Erasure,
-		layout:              full.Layout,
-		defaultQuotaPlusOne: full.DefaultQuota + 1,
-		idempotencyKeys:     full.Once,
-		tickets:             full.Tickets,
+		chunkSize:       full.ChunkSize,
+		changes:         full.Changes,
+		batchStats:      full.Counts,
+		repairs:         full.Healing,
+		prefixStoreOnly: full.PrefixStoreOnly,
+		erasure:         full.Erasure,
+		layout:          full.Layout,
+		defaultQuota:    newOptionalQuota(full.DefaultQuota),
+		idempotencyKeys: full.Once,
+		tickets:         full.Tickets,
 	}
 	err = errors.Join(
 		loaded.servers.load("server", full.Servers, MaxServers, func(s *Server) string { return s.ID }),

@@ -143,7 +143,7 @@ type importer struct {
 func (imp *importer) run(ctx context.Context) {
 	imp.bindChunkSize(ctx)
 	metadata := imp.Files.metadata
-	// Warm.DefaultQuota is offset by one, so that its zero value means no default quota.
+	// CheckpointImport.DefaultQuota is offset by one, so that its zero value means no default quota.
 	imp.commitStep(ctx, directory.CheckpointImport{DefaultQuota: metadata.DefaultQuota + 1})
 	// If a later step has been applied, an earlier run has already committed the pins.
 	if imp.appliedSteps() <= imp.nextStep && !imp.skipPins {
