@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// wantChunks checks the number of chunks of the pin at a path.
 func (p pinClient) wantChunks(path string, want int) {
 	p.t.Helper()
 	if got := p.do("GET", path, "", 200); got.Chunks != want {
@@ -16,45 +17,45 @@ func (p pinClient) wantChunks(path string, want int) {
 
 func TestPins_OneIDFollowsAConversation(t *testing.T) {
 	withPins(t, registry.Level5, 3, func(p pinClient, c *replicas) {
-		const session = `,"pin_id":"s","ttl_seconds":600`
+		session := pinRequest{id: "s", ttl: 600}
 		for i, turn := range []string{"a", "ab", "ab1", "abc", "abcde"} {
-			pinClient{p.t, c.all[i%3]}.pin(turn, session, 200)
+			pinClient{p.t, c.all[i%3]}.pin(session.withPrompt(turn), 200)
 		}
 		for _, other := range []string{"abc", "abcdx", "1"} {
-			if got := p.pin(other, session, 409); got.Code != "pin_conflict" {
+			if got := p.pin(session.withPrompt(other), 409); got.Code != "pin_conflict" {
 				p.t.Errorf("%s: got %+v, want pin_conflict", other, got)
 			}
 		}
 		p.wantChunks("/cache/pins/s?consistency=linearizable", 5)
-		p.pin("ax", session+`,"replace":true`, 200)
+		p.pin(pinRequest{prompt: "ax", id: "s", ttl: 600, replace: true}, 200)
 		p.wantObjects("s")
 		p.wantKeys(2)
-		p.unpin("abcde", "", 404)
-		p.unpin("ax", "", 200)
+		p.unpin(pinRequest{prompt: "abcde"}, 404)
+		p.unpin(pinRequest{prompt: "ax"}, 200)
 
-		p.pin("a", `,"replace":true`, 422)
-		p.pin("a", `,"event_id":"e"`, 200)
-		p.pin("ab", `,"event_id":"e"`, 409) // An idempotency key stands for one request.
+		p.pin(pinRequest{prompt: "a", replace: true}, 422)
+		p.pin(pinRequest{prompt: "a", eventID: "e"}, 200)
+		p.pin(pinRequest{prompt: "ab", eventID: "e"}, 409) // An idempotency key stands for one request.
 	})
 }
 
 func TestPins_LateRetryOfAnEarlierTurnHasNoEffect(t *testing.T) {
 	withPins(t, registry.Level5, 1, func(p pinClient, _ *replicas) {
-		const session = `,"pin_id":"s","ttl_seconds":600,"replace":true`
-		p.pin("abc", session+`,"event_id":"1"`, 200)
-		p.pin("a", session+`,"event_id":"2"`, 200)
+		firstTurn := pinRequest{prompt: "abc", id: "s", ttl: 600, replace: true, eventID: "1"}
+		secondTurn := pinRequest{prompt: "a", id: "s", ttl: 600, replace: true, eventID: "2"}
+		p.pin(firstTurn, 200)
+		p.pin(secondTurn, 200)
 		time.Sleep(10 * time.Second)
-		p.pin("abc", session+`,"event_id":"1"`, 200)
+		p.pin(firstTurn, 200)
 		p.wantChunks("/cache/pins/s", 1)
 	})
 }
 
 func TestPins_IDsBelongToATenant(t *testing.T) {
 	withPins(t, registry.Level5, 1, func(p pinClient, _ *replicas) {
-		const id = `,"pin_id":"x","event_id":"e"`
-		for salt, prompt := range map[string]string{"": "a", "t": "bc", "u": "def"} {
-			p.pin(prompt, id+`,"cache_salt":"`+salt+`"`, 200)
-			p.wantChunks("/cache/pins/x?cache_salt="+salt, len(prompt))
+		for tenant, prompt := range map[string]string{"": "a", "t": "bc", "u": "def"} {
+			p.pin(pinRequest{prompt: prompt, id: "x", eventID: "e", tenant: tenant}, 200)
+			p.wantChunks("/cache/pins/x?cache_salt="+tenant, len(prompt))
 		}
 		for _, method := range []string{"GET", "DELETE"} {
 			if got := p.do(method, "/cache/pins/x", "", 409); got.Code != "pin_ambiguous" {
@@ -63,28 +64,30 @@ func TestPins_IDsBelongToATenant(t *testing.T) {
 			p.do(method, "/cache/pins/x?cache_salt=other", "", 404)
 		}
 		p.do("DELETE", "/cache/pins/x?cache_salt=", "", 200)
-		p.unpin("bc", `,"pin_id":"x","cache_salt":"t"`, 200)
+		p.unpin(pinRequest{prompt: "bc", id: "x", tenant: "t"}, 200)
 		p.wantChunks("/cache/pins/x", 3) // The only tenant with the ID need not be named.
 		p.do("DELETE", "/cache/pins/x", "", 200)
 		p.wantObjects()
 
 		// Tenants also have their own idempotency keys.
-		for _, salt := range []string{"v", "w"} {
-			p.pin("a", `,"event_id":"k","cache_salt":"`+salt+`"`, 200)
-			p.do("DELETE", "/cache/pins/k?event_id=release&cache_salt="+salt, "", 200)
+		for _, tenant := range []string{"v", "w"} {
+			request := pinRequest{prompt: "a", eventID: "k", tenant: tenant}
+			p.pin(request, 200)
+			p.do("DELETE", "/cache/pins/k?event_id=release&cache_salt="+tenant, "", 200)
 			p.wantObjects()
-			p.pin("a", `,"event_id":"k","cache_salt":"`+salt+`"`, 409)
+			p.pin(request, 409)
 		}
 	})
 }
 
 func TestPins_Level4KeepsItsRulesUntilTheUpgrade(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, c *replicas) {
-		const session = `,"pin_id":"s","ttl_seconds":600`
-		p.pin("a", session, 200)
-		p.pin("ab", session, 409)
-		p.pin("a", session+`,"cache_salt":"t"`, 409)
-		if got := p.pin("x", session+`,"replace":true`, 503); got.Code != "not_ready" {
+		session := pinRequest{id: "s", ttl: 600}
+		otherTenant := pinRequest{prompt: "a", id: "s", ttl: 600, tenant: "t"}
+		p.pin(session.withPrompt("a"), 200)
+		p.pin(session.withPrompt("ab"), 409)
+		p.pin(otherTenant, 409)
+		if got := p.pin(pinRequest{prompt: "x", id: "s", ttl: 600, replace: true}, 503); got.Code != "not_ready" {
 			p.t.Errorf("replace at level 4: got %+v, want not_ready", got)
 		}
 		p.do("DELETE", "/cache/pins/s?cache_salt=t", "", 404)
@@ -92,8 +95,8 @@ func TestPins_Level4KeepsItsRulesUntilTheUpgrade(t *testing.T) {
 
 		c.level = registry.Level5
 		c.restart()
-		p.pin("ab", session, 200)
-		p.pin("a", session+`,"cache_salt":"t"`, 200)
+		p.pin(session.withPrompt("ab"), 200)
+		p.pin(otherTenant, 200)
 		p.wantObjects("s", "s")
 		p.wantKeys(3)
 	})

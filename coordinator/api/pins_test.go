@@ -3,19 +3,21 @@ package api
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+	"unicode"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// pinClient sends pin requests to one replica. Its prompts have one chunk of two tokens per letter, and one token per
-// digit.
+// pinClient sends pin requests to one replica. Its methods take the status that the response must have.
 type pinClient struct {
 	t *testing.T
 	r *testReplica
@@ -29,16 +31,51 @@ func withPins(t *testing.T, level, size int, f func(p pinClient, c *replicas)) {
 	})
 }
 
-func pinBody(prompt, fields string) string {
-	var ids []uint32
-	for _, symbol := range prompt {
-		ids = append(ids, uint32(symbol))
-		if symbol > '9' {
-			ids = append(ids, uint32(symbol))
+// pinRequest is a request to pin or unpin a prompt. Fields with the zero value are not sent.
+type pinRequest struct {
+	prompt  string // each letter stands for a chunk of two tokens, and each digit for a single token
+	id      string
+	eventID string
+	tenant  string
+	ttl     int // in seconds
+	replace bool
+	extra   map[string]any // further fields of the body, which are sent whatever their value
+
+	idempotencyKey string // a header
+}
+
+func (r pinRequest) body(t *testing.T) string {
+	t.Helper()
+	var tokenIDs []rune
+	for _, symbol := range r.prompt {
+		tokenIDs = append(tokenIDs, symbol)
+		if unicode.IsLetter(symbol) {
+			tokenIDs = append(tokenIDs, symbol)
 		}
 	}
-	body, _ := json.Marshal(ids)
-	return fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":%s%s}`, body, fields)
+	fields := map[string]any{
+		"model_name": "m", "world_size": 1, "token_ids": tokenIDs,
+		"pin_id": r.id, "event_id": r.eventID, "cache_salt": r.tenant, "ttl_seconds": r.ttl, "replace": r.replace,
+	}
+	maps.DeleteFunc(fields, func(_ string, value any) bool { return reflect.ValueOf(value).IsZero() })
+	maps.Copy(fields, r.extra)
+	body, err := json.Marshal(fields)
+	if err != nil {
+		t.Error(err)
+	}
+	return string(body)
+}
+
+// withPrompt returns the same request for another prompt.
+func (r pinRequest) withPrompt(prompt string) pinRequest {
+	r.prompt = prompt
+	return r
+}
+
+// withTTL returns the same request with another TTL.
+func (r pinRequest) withTTL(seconds int) pinRequest {
+	r.ttl = seconds
+	return r
 }
 
 // pinReply has the fields of all responses of the pin routes.
@@ -60,14 +97,18 @@ func (p pinClient) do(method, path, body string, status int, headers ...string) 
 	return reply
 }
 
-func (p pinClient) pin(prompt, fields string, status int, headers ...string) pinReply {
+func (p pinClient) pin(r pinRequest, status int) pinReply {
 	p.t.Helper()
-	return p.do("POST", "/cache/pins", pinBody(prompt, fields), status, headers...)
+	var headers []string
+	if r.idempotencyKey != "" {
+		headers = []string{"Idempotency-Key", r.idempotencyKey}
+	}
+	return p.do("POST", "/cache/pins", r.body(p.t), status, headers...)
 }
 
-func (p pinClient) unpin(prompt, fields string, status int) {
+func (p pinClient) unpin(r pinRequest, status int) {
 	p.t.Helper()
-	p.do("DELETE", "/cache/pins?must_be_pinned=true", pinBody(prompt, fields), status)
+	p.do("DELETE", "/cache/pins?must_be_pinned=true", r.body(p.t), status)
 }
 
 // wantObjects checks the list of pins. Generated IDs are compared by their kind.
@@ -97,16 +138,19 @@ func (p pinClient) wantKeys(want int) {
 
 func TestPins_RetryWithAnIDPinsOnce(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
-		for _, test := range []struct{ fields, header, wantID string }{
-			{`,"pin_id":"a.b_c:d-1"`, "", "a.b_c:d-1"},
-			{`,"pin_id":"a","event_id":"b"`, "c", "a"},
-			{`,"event_id":"b"`, "c", "b"},
-			{"", `"c"`, "c"},
-			{"", "not/an+id=", "key-[0-9a-f]{32}"},
+		for _, test := range []struct {
+			request pinRequest
+			wantID  string
+		}{
+			{pinRequest{id: "a.b_c:d-1"}, "a.b_c:d-1"},
+			{pinRequest{id: "a", eventID: "b", idempotencyKey: "c"}, "a"},
+			{pinRequest{eventID: "b", idempotencyKey: "c"}, "b"},
+			{pinRequest{idempotencyKey: `"c"`}, "c"},
+			{pinRequest{idempotencyKey: "not/an+id="}, "key-[0-9a-f]{32}"},
 		} {
 			var id string
 			for range 2 {
-				id = p.pin("ab", test.fields, 200, "Idempotency-Key", test.header).ID
+				id = p.pin(test.request.withPrompt("ab"), 200).ID
 			}
 			if !regexp.MustCompile("^" + test.wantID + "$").MatchString(id) {
 				p.t.Errorf("%+v: got ID %q, want a match for %q", test, id, test.wantID)
@@ -115,11 +159,11 @@ func TestPins_RetryWithAnIDPinsOnce(t *testing.T) {
 				p.t.Errorf("%s: got %+v, want 2 chunks without an expiry", id, got)
 			}
 			for _, other := range []string{"ac", "a", "ab1", "1"} {
-				if got := p.pin(other, test.fields, 409, "Idempotency-Key", test.header); got.Code != "pin_conflict" {
+				if got := p.pin(test.request.withPrompt(other), 409); got.Code != "pin_conflict" {
 					p.t.Errorf("ID %s with prompt %s: got %+v, want pin_conflict", id, other, got)
 				}
 			}
-			p.unpin("ab", "", 200)
+			p.unpin(pinRequest{prompt: "ab"}, 200)
 			p.wantKeys(0)
 			p.do("GET", "/cache/pins/"+id, "", 404)
 			p.do("DELETE", "/cache/pins/"+id, "", 404)
@@ -129,42 +173,46 @@ func TestPins_RetryWithAnIDPinsOnce(t *testing.T) {
 
 func TestPins_LateRequestWithAnIdempotencyKeyHasNoEffect(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
-		for id, fields := range map[string]string{"e": `,"event_id":"e"`, "x": `,"pin_id":"x","event_id":"f"`} {
-			p.pin("ab", fields, 200)
+		for id, request := range map[string]pinRequest{
+			"e": {prompt: "ab", eventID: "e"},
+			"x": {prompt: "ab", id: "x", eventID: "f"},
+		} {
+			p.pin(request, 200)
 			p.do("DELETE", "/cache/pins/"+id+"?event_id=release", "", 200)
-			if got := p.pin("ab", fields, 409); got.Code != "pin_released" {
-				p.t.Errorf("%s after its release: got %+v, want pin_released", fields, got)
+			if got := p.pin(request, 409); got.Code != "pin_released" {
+				p.t.Errorf("%+v after its release: got %+v, want pin_released", request, got)
 			}
 			p.wantObjects()
 
-			p.pin("ab", fmt.Sprintf(`,"pin_id":%q`, id), 200) // a pin_id can be reused
+			p.pin(pinRequest{prompt: "ab", id: id}, 200) // a pin_id can be reused
 			p.do("DELETE", "/cache/pins/"+id+"?event_id=release", "", 200)
 			p.wantObjects(id)
 			p.do("DELETE", "/cache/pins/"+id, "", 200)
 		}
 
-		p.pin("ab", "", 200)
-		p.pin("ab", "", 200)
-		p.unpin("ab", `,"event_id":"once"`, 200)
-		p.unpin("ab", `,"event_id":"once"`, 200)
+		p.pin(pinRequest{prompt: "ab"}, 200)
+		p.pin(pinRequest{prompt: "ab"}, 200)
+		p.unpin(pinRequest{prompt: "ab", eventID: "once"}, 200)
+		p.unpin(pinRequest{prompt: "ab", eventID: "once"}, 200)
 		p.wantObjects("counted")
 	})
 }
 
 func TestPins_RepeatExtendsAndNeverShortens(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
-		for _, id := range []string{"", `,"pin_id":"x"`, `,"event_id":"e"`, `,"pin_id":"y","event_id":"f"`} {
-			first := p.pin("ab", id+`,"ttl_seconds":600`, 200)
-			if got := p.pin("ab", id+`,"ttl_seconds":60`, 200); got.Expires != first.Expires || got.ID != first.ID {
+		for _, request := range []pinRequest{{}, {id: "x"}, {eventID: "e"}, {id: "y", eventID: "f"}} {
+			request.prompt = "ab"
+			first := p.pin(request.withTTL(600), 200)
+			if got := p.pin(request.withTTL(60), 200); got.Expires != first.Expires || got.ID != first.ID {
 				p.t.Errorf("shorter TTL: got %+v, want %+v", got, first)
 			}
 			time.Sleep(10 * time.Second)
-			if got := p.pin("ab", id+`,"ttl_seconds":600`, 200); got.Expires < first.Expires+10 {
+			if got := p.pin(request.withTTL(600), 200); got.Expires < first.Expires+10 {
 				p.t.Errorf("repeat after 10 s: got %+v, want a later expiry than %+v", got, first)
 			}
-			byID := fmt.Sprintf(`,"pin_id":%q`, first.ID)
-			p.pin("ab", byID, 200)
-			if got := p.pin("ab", byID+`,"ttl_seconds":1`, 200); got.Expires != 0 {
+			byID := pinRequest{prompt: "ab", id: first.ID}
+			p.pin(byID, 200)
+			if got := p.pin(byID.withTTL(1), 200); got.Expires != 0 {
 				p.t.Errorf("TTL for a permanent pin: got %+v, want no expiry", got)
 			}
 		}
@@ -174,25 +222,25 @@ func TestPins_RepeatExtendsAndNeverShortens(t *testing.T) {
 func TestPins_ReleaseByTokensFollowsTheDocumentedOrder(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
 		others := []string{"prefix", "lease", "lease"}
-		p.pin("s", `,"pin_id":"prefix"`, 200)
-		p.pin("sab", `,"ttl_seconds":600`, 200)
-		p.pin("sa1", `,"ttl_seconds":600`, 200) // the same chunks, but another prompt
-		p.pin("sab", "", 200)
-		p.pin("sa", `,"pin_id":"old"`, 200)
-		p.pin("sa", `,"pin_id":"new","ttl_seconds":600`, 200)
-		p.pin("sa", "", 200)
-		p.pin("sa", `,"ttl_seconds":60`, 200)
-		p.pin("sa", `,"ttl_seconds":600`, 200)
+		p.pin(pinRequest{prompt: "s", id: "prefix"}, 200)
+		p.pin(pinRequest{prompt: "sab", ttl: 600}, 200)
+		p.pin(pinRequest{prompt: "sa1", ttl: 600}, 200) // the same chunks, but another prompt
+		p.pin(pinRequest{prompt: "sab"}, 200)
+		p.pin(pinRequest{prompt: "sa", id: "old"}, 200)
+		p.pin(pinRequest{prompt: "sa", id: "new", ttl: 600}, 200)
+		p.pin(pinRequest{prompt: "sa"}, 200)
+		p.pin(pinRequest{prompt: "sa", ttl: 60}, 200)
+		p.pin(pinRequest{prompt: "sa", ttl: 600}, 200)
 		for _, left := range [][]string{
 			{"counted", "old", "new", "counted"}, {"counted", "old", "new"}, {"counted", "old"}, {"counted"},
 			{"counted"}, // This counted pin has lost its counts on the first two chunks.
 		} {
-			p.unpin("sa", "", 200)
+			p.unpin(pinRequest{prompt: "sa"}, 200)
 			p.wantObjects(slices.Concat(others, left)...)
 		}
-		p.unpin("sa", "", 404)
-		p.unpin("sa", `,"pin_id":"prefix"`, 409)
-		p.unpin("s", `,"pin_id":"prefix"`, 200)
+		p.unpin(pinRequest{prompt: "sa"}, 404)
+		p.unpin(pinRequest{prompt: "sa", id: "prefix"}, 409)
+		p.unpin(pinRequest{prompt: "s", id: "prefix"}, 200)
 		p.wantObjects("lease", "lease", "counted")
 	})
 }
@@ -203,13 +251,14 @@ func TestPins_ForcedDeleteSparesOtherPrompts(t *testing.T) {
 			[]mpReply{{Status: 200, Text: `{"deleted":2,"skipped":0,"ok":true}`}}}}
 		defer startServers(p.t, c.net, map[string]mpNode{"a": {Port: 8080, Rules: rules}}).close()
 		p.do("POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":8080}`, 200)
-		p.pin("s", `,"pin_id":"prefix"`, 200)
-		p.pin("sb", `,"ttl_seconds":600`, 200)
-		p.pin("s", "", 200)
-		for _, fields := range []string{"", `,"pin_id":"own"`, `,"ttl_seconds":600`} {
-			p.pin("sa", fields, 200)
-		}
-		p.do("POST", "/cache/delete", pinBody("sa", `,"instance_id":"a","force":true`), 200)
+		p.pin(pinRequest{prompt: "s", id: "prefix"}, 200)
+		p.pin(pinRequest{prompt: "sb", ttl: 600}, 200)
+		p.pin(pinRequest{prompt: "s"}, 200)
+		p.pin(pinRequest{prompt: "sa"}, 200)
+		p.pin(pinRequest{prompt: "sa", id: "own"}, 200)
+		p.pin(pinRequest{prompt: "sa", ttl: 600}, 200)
+		forced := pinRequest{prompt: "sa", extra: map[string]any{"instance_id": "a", "force": true}}
+		p.do("POST", "/cache/delete", forced.body(p.t), 200)
 		p.wantObjects("prefix", "lease")
 		p.wantKeys(2)
 	})
@@ -218,19 +267,20 @@ func TestPins_ForcedDeleteSparesOtherPrompts(t *testing.T) {
 func TestPins_RejectInvalidIDsAndMisspelledTTLs(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
 		for _, name := range []string{"ttl", "ttl_ms", "ttlSeconds", "TTL", "expires_in", "lease_seconds", "pin_ttl"} {
-			got := p.pin("a", fmt.Sprintf(`,%q:60`, name), 422)
+			got := p.pin(pinRequest{prompt: "a", extra: map[string]any{name: 60}}, 422)
 			if !strings.Contains(string(got.Detail), "ttl_seconds") {
 				p.t.Errorf("%s: got %s, want a hint to ttl_seconds", name, got.Detail)
 			}
 		}
 		for _, id := range []string{"", "a/b", "a b", "ü", strings.Repeat("x", directory.MaxPinID+1)} {
-			p.pin("a", fmt.Sprintf(`,"pin_id":%q`, id), 422)
+			p.pin(pinRequest{prompt: "a", extra: map[string]any{"pin_id": id}}, 422)
 		}
 		p.do("DELETE", "/cache/pins/"+strings.Repeat("x", 2000), "", 404)
 		p.wantObjects()
-		p.pin("a", `,"ttl":null,"throttle":1,"pin_id":null`, 200) // other unknown fields are ignored, as in LMCache
+		// Other unknown fields are ignored, as in LMCache.
+		p.pin(pinRequest{prompt: "a", extra: map[string]any{"ttl": nil, "throttle": 1, "pin_id": nil}}, 200)
 		for _, id := range []string{"..", strings.Repeat("x", directory.MaxPinID)} {
-			p.pin("a", fmt.Sprintf(`,"pin_id":%q`, id), 200)
+			p.pin(pinRequest{prompt: "a", id: id}, 200)
 			p.do("DELETE", "/cache/pins/"+id, "", 200)
 		}
 		p.wantObjects("counted")
@@ -240,9 +290,9 @@ func TestPins_RejectInvalidIDsAndMisspelledTTLs(t *testing.T) {
 func TestPins_PromptLargerThanOneEntryIsPinnedAndReleased(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
 		prompt := strings.Repeat("a", 20_000)
-		p.pin(prompt+"b", "", 200)
+		p.pin(pinRequest{prompt: prompt + "b"}, 200)
 		p.wantKeys(20_001)
-		p.unpin(prompt, "", 200)
+		p.unpin(pinRequest{prompt: prompt}, 200)
 		p.wantKeys(1)
 	})
 }
@@ -251,9 +301,9 @@ func TestPins_BeforeTheChunkSizeProtectAtTheBoundSize(t *testing.T) {
 	withCluster(t, replicas{level: registry.Level4}, 1, func(t *testing.T, c *replicas) {
 		p := pinClient{t, c.all[0]}
 		prompt := strings.Repeat("a", 256)
-		p.pin(prompt, `,"pin_id":"early"`, 200)
+		p.pin(pinRequest{prompt: prompt, id: "early"}, 200)
 		p.do("PUT", "/config/chunk-size", `{"chunk_size":16}`, 200)
-		p.pin(prompt, `,"pin_id":"late"`, 200)
+		p.pin(pinRequest{prompt: prompt, id: "late"}, 200)
 		p.do("DELETE", "/cache/pins/late", "", 200)
 		p.wantKeys(32)
 	})
@@ -265,14 +315,14 @@ func TestPins_AtALaggingReplicaUseTheCurrentState(t *testing.T) {
 		leader, followers := c.leaderAndFollowers()
 		p.r = leader
 		lagging := pinClient{p.t, followers[0]}
-		lagging.pin("ab", `,"pin_id":"x"`, 200)
+		lagging.pin(pinRequest{prompt: "ab", id: "x"}, 200)
 		c.net.Partition([]string{lagging.r.id}, otherNodeIDs(lagging.r.id))
 		p.do("DELETE", "/cache/pins/x", "", 200)
 		p.do("POST", "/admin/chunk-size", `{"chunk_size":1}`, 200)
 
 		var requests sync.WaitGroup
-		requests.Go(func() { lagging.pin("ab", `,"pin_id":"x"`, 200) })
-		requests.Go(func() { lagging.pin("1", `,"pin_id":"short"`, 200) })
+		requests.Go(func() { lagging.pin(pinRequest{prompt: "ab", id: "x"}, 200) })
+		requests.Go(func() { lagging.pin(pinRequest{prompt: "1", id: "short"}, 200) })
 		time.Sleep(100 * time.Millisecond)
 		c.net.HealAll()
 		requests.Wait()
@@ -287,12 +337,12 @@ func TestPins_ConcurrentClientsLeaveNothingBehind(t *testing.T) {
 			for i := range 12 {
 				clients.Go(func() {
 					for round := range 3 {
-						fields := ""
+						request := pinRequest{prompt: "ab"}
 						if named {
-							fields = fmt.Sprintf(`,"pin_id":"%d-%d"`, i, round)
+							request.id = fmt.Sprintf("%d-%d", i, round)
 						}
-						pinClient{p.t, c.all[i%3]}.pin("ab", fields, 200)
-						pinClient{p.t, c.all[(i+1)%3]}.unpin("ab", "", 200)
+						pinClient{p.t, c.all[i%3]}.pin(request, 200)
+						pinClient{p.t, c.all[(i+1)%3]}.unpin(pinRequest{prompt: "ab"}, 200)
 					}
 				})
 			}
@@ -304,18 +354,20 @@ func TestPins_ConcurrentClientsLeaveNothingBehind(t *testing.T) {
 
 func TestPins_BelowLevel4UseLegacyEntriesAndSurviveTheUpgrade(t *testing.T) {
 	withPins(t, registry.Level3, 1, func(p pinClient, c *replicas) {
-		for _, got := range []pinReply{p.pin("a", `,"pin_id":"x"`, 503), p.do("DELETE", "/cache/pins/x", "", 503)} {
+		pinned := p.pin(pinRequest{prompt: "a", id: "x"}, 503)
+		released := p.do("DELETE", "/cache/pins/x", "", 503)
+		for _, got := range []pinReply{pinned, released} {
 			if got.Code != "not_ready" {
 				p.t.Errorf("pin ID at level 3: got %+v, want not_ready", got)
 			}
 		}
-		p.pin("ab", `,"event_id":"e"`, 200)
-		p.pin("ab", `,"event_id":"e"`, 200)
-		p.pin("cd", "", 200)
-		if got := p.pin("ef", `,"ttl_seconds":3600`, 200); got.ID != "" || got.Expires == 0 {
+		p.pin(pinRequest{prompt: "ab", eventID: "e"}, 200)
+		p.pin(pinRequest{prompt: "ab", eventID: "e"}, 200)
+		p.pin(pinRequest{prompt: "cd"}, 200)
+		if got := p.pin(pinRequest{prompt: "ef", ttl: 3600}, 200); got.ID != "" || got.Expires == 0 {
 			p.t.Errorf("lease at level 3: got %+v, want an expiry without an ID", got)
 		}
-		p.unpin("cd", "", 200)
+		p.unpin(pinRequest{prompt: "cd"}, 200)
 		if revision := p.r.dir.PinRevision(); revision != 0 {
 			p.t.Errorf("got pin revision %d at level 3, want 0", revision)
 		}
@@ -324,10 +376,10 @@ func TestPins_BelowLevel4UseLegacyEntriesAndSurviveTheUpgrade(t *testing.T) {
 		c.restart()
 		p.wantObjects("legacy")
 		p.wantKeys(4)
-		p.pin("ef", `,"ttl_seconds":3600`, 200) // a client refreshes its lease
+		p.pin(pinRequest{prompt: "ef", ttl: 3600}, 200) // a client refreshes its lease
 		p.wantObjects("legacy", "lease")
-		p.unpin("ef", "", 200)
-		p.unpin("ab", "", 200)
+		p.unpin(pinRequest{prompt: "ef"}, 200)
+		p.unpin(pinRequest{prompt: "ab"}, 200)
 		p.wantObjects()
 	})
 }

@@ -88,7 +88,7 @@ func TestLimits_AreReportedBeforeTheyAreReached(t *testing.T) {
 		wantReported("quotas", true)
 
 		wantReported("pinned_keys", false)
-		p.pin(strings.Repeat("a", 800), `,"ttl_seconds":60,"world_size":1000`, 200)
+		p.pin(pinRequest{prompt: strings.Repeat("a", 800), ttl: 60, extra: map[string]any{"world_size": 1000}}, 200)
 		wantReported("pinned_keys", true)
 
 		metrics := p.r.send(p.t, "GET", "/metrics", "").Body.String()
