@@ -45,10 +45,10 @@ var bodyBlend = rest.Schema{
 // serveBlendLookup writes the response of POST /directory/blend-lookup. It lists the cached chunks whose token IDs
 // occur anywhere in the prompt. Each match has the chunk's token offset in this prompt (cur_st) and in the prompt for
 // which the chunk was stored (old_st).
-func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
+func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) (suitsFastPath bool, err error) {
 	prompt := &bufs.request
 	if err := validatePrompt(prompt); len(prompt.Tokens) > 0 && err != nil {
-		return err
+		return false, err
 	}
 	chunkSize := s.prompts.ChunkSize()
 	bufs.blendMatches = bufs.blendMatches[:0]
@@ -77,7 +77,7 @@ func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) er
 		out.flushIfFull()
 	}
 	bufs.response = out.finish()
-	return nil
+	return false, nil // This route has no fast path.
 }
 
 // countMatchedTokens returns the number of prompt tokens that lie in at least one match. The matches must be sorted by

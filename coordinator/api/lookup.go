@@ -22,7 +22,7 @@ import (
 func (s *Server) directoryRoutes() []replica.Route {
 	lookup := postReadRoute("/directory/lookup", s.lookupHandler(wire.ReadLookup, s.serveLookup), bodyLookup, "Lookup",
 		"Look up the placements of a prompt's chunks or of given keys, per rank")
-	lookup.Quick = quickHandler(wire.ReadLookup, s.serveLookup)
+	lookup.Quick = quickHandler(wire.ReadLookup, s.encodeShortLookup)
 	return []replica.Route{
 		lookup,
 		s.readRoute("/directory/keys", s.handleListKeys, "Keys", "List the keys in the directory, ordered by hash",
@@ -40,11 +40,10 @@ var bodyLookup = rest.Schema{
 // lookupBuffers holds the parsed request and the working memory of one lookup. The buffers are reused through
 // lookupPool to avoid allocations on the hot path.
 type lookupBuffers struct {
-	request       wire.Lookup
-	counted       bool           // true if the lookup counts toward the predicted hit rate
-	search        prompts.Search // the prompt's chunk hashes and their holders
-	response      []byte         // the encoded response
-	suitsFastPath bool           // true if the fast path can send this response
+	request  wire.Lookup
+	counted  bool           // true if the lookup counts toward the predicted hit rate
+	search   prompts.Search // the prompt's chunk hashes and their holders
+	response []byte         // the encoded response
 
 	// Buffers of /directory/lookup. A rank group (chunks.RankSet) is up to 16 ranks of one object group.
 	foundByRankGroup []chunks.Found  // the placements of the current batch of chunks
@@ -74,10 +73,15 @@ func (bufs *lookupBuffers) release() {
 	}
 }
 
+// lookupParser parses and validates the body of a lookup route.
+type lookupParser func(body []byte, into *wire.Lookup) error
+
+// lookupResponder writes the response to bufs.request, and reports whether the fast path could have sent it too.
+type lookupResponder func(w http.ResponseWriter, bufs *lookupBuffers) (suitsFastPath bool, err error)
+
 // lookupHandler returns the HTTP handler of a lookup route. The handler parses the body into pooled buffers with
 // parse, waits until this replica's state is as fresh as the request demands, and calls serve to write the response.
-func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
-	serve func(w http.ResponseWriter, bufs *lookupBuffers) error) rest.Handler {
+func (s *Server) lookupHandler(parse lookupParser, serve lookupResponder) rest.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		bufs := lookupPool.Get().(*lookupBuffers)
 		defer bufs.release()
@@ -94,9 +98,8 @@ func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
 			return err
 		}
 		bufs.counted = hitrate.Counts(r)
-		bufs.suitsFastPath = false
-		err = serve(w, bufs)
-		if err == nil && bufs.suitsFastPath && isPlainLookup(r) {
+		suitsFastPath, err := serve(w, bufs)
+		if err == nil && suitsFastPath && isPlainLookup(r) {
 			s.Resume(w, r)
 		}
 		return err
@@ -107,20 +110,24 @@ func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
 // a lookup independent of the length of the prompt.
 const lookupBatchChunks = 64
 
-// serveLookup writes the response of POST /directory/lookup. w is nil on the fast path.
-func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
+// serveLookup is the lookupResponder of POST /directory/lookup.
+func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) (suitsFastPath bool, err error) {
 	mayBeLong := s.mayHaveLongResponse(&bufs.request)
-	if w == nil && mayBeLong {
-		return nil
-	}
 	out := listWriter{server: s, w: w, buf: bufs.response[:0]}
+	if err := s.writeLookup(&out, bufs); err != nil {
+		return false, err
+	}
+	return !mayBeLong && !out.isLong, nil
+}
+
+// writeLookup writes the response of POST /directory/lookup, and keeps the buffer of out in bufs.response.
+func (s *Server) writeLookup(out *listWriter, bufs *lookupBuffers) error {
 	if len(bufs.request.Keys) > 0 {
-		s.serveLookupByKeys(&out, bufs)
-	} else if err := s.serveLookupByTokens(&out, bufs); err != nil {
+		s.serveLookupByKeys(out, bufs)
+	} else if err := s.serveLookupByTokens(out, bufs); err != nil {
 		return err
 	}
 	bufs.response = out.finish()
-	bufs.suitsFastPath = !mayBeLong && !out.isLong
 	return nil
 }
 

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"errors"
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/coordinator/wire"
@@ -10,22 +11,45 @@ import (
 
 // This file connects /directory/lookup and /directory/match to the HTTP fast path (httpapi/quick).
 
-// quickHandler is the fast-path version of lookupHandler. It calls serve without a ResponseWriter, and takes the
-// response from the buffers. It leaves errors and responses that must be streamed to net/http, so serve must not count
-// those lookups.
-func quickHandler(parse func(body []byte, into *wire.Lookup) error,
-	serve func(w http.ResponseWriter, bufs *lookupBuffers) error) func(string, []byte, []byte) ([]byte, string, bool) {
+// errLongResponse means that a response must be streamed, which the fast path cannot do.
+var errLongResponse = errors.New("the response is too long for the fast path")
+
+// quickFunc is the type of replica.Route.Quick.
+type quickFunc = func(contentType string, body, into []byte) (response []byte, miss string, ok bool)
+
+// quickHandler is the fast-path version of lookupHandler. encode puts the whole response into bufs.response. After any
+// error, net/http serves the request again, so encode must not count a lookup for which it returns one.
+func quickHandler(parse lookupParser, encode func(bufs *lookupBuffers) error) quickFunc {
 	return func(contentType string, body, into []byte) (response []byte, miss string, ok bool) {
+		if contentType != "application/json" {
+			return into, "", false
+		}
 		bufs := lookupPool.Get().(*lookupBuffers)
 		defer bufs.release()
+		if err := parse(body, &bufs.request); err != nil {
+			return into, "", false
+		}
 		bufs.counted = true
-		bufs.suitsFastPath = false
-		if contentType != "application/json" || parse(body, &bufs.request) != nil || serve(nil, bufs) != nil ||
-			!bufs.suitsFastPath {
+		if err := encode(bufs); err != nil {
 			return into, "", false
 		}
 		return append(into, bufs.response...), "", true
 	}
+}
+
+// encodeShortLookup puts the response of POST /directory/lookup into bufs.response, or returns errLongResponse.
+func (s *Server) encodeShortLookup(bufs *lookupBuffers) error {
+	if s.mayHaveLongResponse(&bufs.request) {
+		return errLongResponse
+	}
+	out := listWriter{buf: bufs.response[:0]}
+	if err := s.writeLookup(&out, bufs); err != nil {
+		return err
+	}
+	if out.isLong {
+		return errLongResponse
+	}
+	return nil
 }
 
 // mayHaveLongResponse estimates whether the token IDs alone would make the response of /directory/lookup longer than

@@ -20,7 +20,7 @@ import (
 func (s *Server) routerFeature() feature {
 	match := postReadRoute("/directory/match", s.lookupHandler(wire.ReadMatch, s.serveMatch), bodyMatch, "Match",
 		"Find the longest prefix of a prompt that each MP server holds for all ranks")
-	match.Quick = quickHandler(wire.ReadMatch, s.serveMatch)
+	match.Quick = quickHandler(wire.ReadMatch, s.encodeMatch)
 	return feature{routes: append(s.opts.Query.Routes(s.Server), match)}
 }
 
@@ -30,9 +30,18 @@ var bodyMatch = rest.Schema{
 	wire.FieldInstances,
 }
 
-// serveMatch writes the response of POST /directory/match: the length of the prompt's cached prefix on each registered
-// MP server, in each shared pool, and for each engine whose KV events this replica reads. w is nil on the fast path.
-func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
+// serveMatch is the lookupResponder of POST /directory/match.
+func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) (suitsFastPath bool, err error) {
+	if err := s.encodeMatch(bufs); err != nil {
+		return false, err
+	}
+	s.Write(w, http.StatusOK, "application/json", bufs.response)
+	return true, nil
+}
+
+// encodeMatch puts the response of POST /directory/match into bufs.response: the length of the prompt's cached prefix
+// on each registered MP server, in each shared pool, and for each engine whose KV events this replica reads.
+func (s *Server) encodeMatch(bufs *lookupBuffers) error {
 	request := &bufs.request
 	search := &bufs.search
 	if err := validatePrompt(request); err != nil {
@@ -59,10 +68,6 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 		s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
 	}
 	bufs.response = s.appendMatch(bufs.response[:0], bufs)
-	bufs.suitsFastPath = true
-	if w != nil {
-		s.Write(w, http.StatusOK, "application/json", bufs.response)
-	}
 	return nil
 }
 
