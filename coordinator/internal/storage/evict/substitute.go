@@ -16,16 +16,16 @@ import (
 // substituteFor returns the server that deletes a victim in place of its deleter, or else the deleter itself.
 func (s *selection) substituteFor(v *victim) *directory.Server {
 	pool := v.goal.in(v.pool)
-	switch history := s.histories[pool]; {
-	case pool.Instance != "":
-	case history.substitute != "" && history.isSilent(v.deleter.ID):
-		other := s.chooseDeleter(pool.goal.reason, history.substitute, pool.Pool, nil)
-		if other != nil && other.ID == history.substitute {
-			return other
-		}
-	case history.disconnected[v.deleter.ID]:
-		// The writer always gets the first attempt. If its reports are merely late, it would otherwise still consider
-		// the key stored (see package l2adapter).
+	if isShared := pool.Instance == ""; !isShared {
+		return v.deleter
+	}
+	history := s.histories[pool]
+	if history.substitute != "" && history.isSilent(v.deleter.ID) {
+		return cmp.Or(s.deleterIfAble(pool.goal.reason, history.substitute, pool.Pool), v.deleter)
+	}
+	// The writer always gets the first attempt. If its reports are merely late, it would otherwise still consider the
+	// key stored (see package l2adapter).
+	if history.disconnected[v.deleter.ID] {
 		if _, isRetry := history.unreported[v.Name()]; isRetry {
 			return cmp.Or(s.chooseAlternative(pool, v.Hash), v.deleter)
 		}
@@ -41,7 +41,7 @@ func (s *selection) chooseAlternative(pool goalPool, hash []byte) *directory.Ser
 		s.alternatives[pool] = servers
 	}
 	if len(servers) == 0 { // Any of them may be the first to recover.
-		return s.chooseDeleter(pool.goal.reason, "", pool.Pool, hash)
+		return s.anySharedDeleter(pool.goal.reason, pool.Pool, hash)
 	}
 	// The choice is stable, so that the next round can probe this server if it is silent too.
 	return &servers[xxh3.Hash(hash)%uint64(len(servers))]
