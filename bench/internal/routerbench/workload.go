@@ -31,29 +31,27 @@ type workload struct {
 type request struct {
 	*trace.Request
 	arrival time.Duration
-	// Conversations in different copies of the trace share no prefix.
-	copy, conversation int
+	// traceCopy is the copy of the trace that the request comes from. Different copies share no prefix.
+	traceCopy    int
+	conversation int // unique across all copies
 }
 
 // newWorkload draws a share of a trace's conversations, from several copies of the trace if load exceeds 1. The pauses
 // within a conversation stay as they are. With one seed, a higher load has all conversations of a lower one.
 func newWorkload(t *trace.Trace, kind traffic, load float64, seed uint64) *workload {
 	w := &workload{trace: t, chunkTokens: int32(kind.chunkTokens()), seed: seed}
-	for copy := 0; float64(copy) < load; copy++ {
+	maxShift := maxTimeShift(kind)
+	for traceCopy := 0; float64(traceCopy) < load; traceCopy++ {
 		for i := range t.Requests {
-			r := request{Request: &t.Requests[i], copy: copy}
-			r.conversation = copy*len(t.Requests) + int(r.Session)
+			r := request{Request: &t.Requests[i], traceCopy: traceCopy}
+			r.conversation = traceCopy*len(t.Requests) + int(r.Session)
+			// All requests of a conversation draw the same numbers, so they are selected and shifted together.
 			random := rand.New(rand.NewPCG(seed, uint64(r.conversation)))
-			if float64(copy)+random.Float64() >= load {
+			if float64(traceCopy)+random.Float64() >= load {
 				continue
 			}
-			// Chats only lose the coarse ticks of their trace's clock. All agents' sessions begin at time 0, so their
-			// first hours are staggered in a way that gives a steady rate.
-			earliest, latest := -time.Minute, time.Minute
-			if kind == agents {
-				earliest, latest = -time.Hour, time.Hour
-			}
-			r.arrival = r.Arrival + earliest + time.Duration(random.Float64()*float64(latest-earliest))
+			shift := time.Duration(random.Float64()*float64(2*maxShift)) - maxShift
+			r.arrival = r.Arrival + shift
 			if r.Arrival <= time.Hour && r.arrival >= 0 && r.arrival < duration {
 				w.requests = append(w.requests, r)
 			}
@@ -63,11 +61,21 @@ func newWorkload(t *trace.Trace, kind traffic, load float64, seed uint64) *workl
 	return w
 }
 
+// maxTimeShift returns how far a conversation may be moved in time, in either direction.
+func maxTimeShift(kind traffic) time.Duration {
+	if kind == agents {
+		// All sessions of this trace begin at time 0. Staggering their first hours gives a steady rate of requests.
+		return time.Hour
+	}
+	// The chat traces have coarse timestamps, so without a shift, their requests would arrive in bursts.
+	return time.Minute
+}
+
 // chunks returns a number for each full chunk of a prompt. Two prompts share the chunks before their first difference.
 func (w *workload) chunks(r request) []int64 {
 	ids := make([]int64, 0, r.Length/w.chunkTokens)
 	for _, segment := range w.trace.Path(nil, r.Request) {
-		id := int64(1 + r.copy*w.trace.Segments() + int(segment.ID))
+		id := int64(1 + r.traceCopy*w.trace.Segments() + int(segment.ID))
 		for range (segment.End - segment.Start) / w.chunkTokens {
 			ids = append(ids, id)
 		}
