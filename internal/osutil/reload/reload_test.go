@@ -7,101 +7,180 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
-// A pair of files is changed one file at a time, and then deleted.
-func TestValue(t *testing.T) {
-	dir := t.TempDir()
-	one, two := filepath.Join(dir, "one"), filepath.Join(dir, "two")
-	clock := time.Now()
-	write := func(name, text string) {
-		t.Helper()
-		clock = clock.Add(time.Second) // two writes within a tick of the file system's clock are one to it
-		if err := errors.Join(os.WriteFile(name, []byte(text), 0o600), os.Chtimes(name, clock, clock)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	write(one, "a")
-	write(two, "a")
-	loads := 0
-	var failures []string
-	v, err := New(func() (string, error) {
-		loads++
-		a, errA := os.ReadFile(one)
-		b, errB := os.ReadFile(two)
-		if errA != nil || errB != nil {
-			return "", errors.New("gone")
-		}
-		if string(a) != string(b) {
-			return "", errors.New(string(a) + string(b))
-		}
-		return string(a), nil
-	}, func(err error) { failures = append(failures, err.Error()) }, one, two)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := func(value string, n int, failed ...string) {
-		t.Helper()
-		for range 2 {
-			if got := v.Get(); got != value {
-				t.Errorf("%q, want %q", got, value)
-			}
-		}
-		if loads != n || !slices.Equal(failures, failed) {
-			t.Errorf("loaded %d times, failures %q; want %d, %q", loads, failures, n, failed)
-		}
-	}
-	want("a", 1)
-	write(one, "b")
-	want("a", 3, "ba") // tried at each Get, told once
-	write(two, "b")
-	want("b", 4, "ba")
-	if err := os.Remove(two); err != nil {
-		t.Fatal(err)
-	}
-	want("b", 6, "ba", "gone")
-	write(two, "b")
-	want("b", 7, "ba", "gone")
+var errMismatch = errors.New("the key does not match the certificate")
 
-	if _, err := New(func() (string, error) { return "", errors.New("no") }, nil); err == nil {
-		t.Error("a first load that failed was taken")
+// keyPair imitates a certificate and its key: two files that can be loaded only if their contents are equal.
+type keyPair struct {
+	t                 *testing.T
+	certFile, keyFile string
+	value             *Value[string]
+
+	modTime  time.Time // of the last write
+	loads    int
+	reported []error // the failures that value has reported
+}
+
+// newKeyPair writes the content "old" to both files, and loads them.
+func newKeyPair(t *testing.T) *keyPair {
+	t.Helper()
+	dir := t.TempDir()
+	p := &keyPair{t: t, certFile: filepath.Join(dir, "cert"), keyFile: filepath.Join(dir, "key"), modTime: time.Now()}
+	p.write(p.certFile, "old")
+	p.write(p.keyFile, "old")
+	report := func(err error) { p.reported = append(p.reported, err) }
+	var err error
+	p.value, err = New(p.load, report, p.certFile, p.keyFile)
+	must(t, err)
+	return p
+}
+
+func (p *keyPair) load() (string, error) {
+	p.loads++
+	cert, certErr := os.ReadFile(p.certFile)
+	key, keyErr := os.ReadFile(p.keyFile)
+	if err := errors.Join(certErr, keyErr); err != nil {
+		return "", err
+	}
+	if string(cert) != string(key) {
+		return "", errMismatch
+	}
+	return string(cert), nil
+}
+
+// write advances the modification time explicitly, because two quick writes may otherwise get the same one.
+func (p *keyPair) write(name, content string) {
+	p.t.Helper()
+	p.modTime = p.modTime.Add(time.Second)
+	writeFile(p.t, name, content, p.modTime)
+}
+
+// outcome is the result of two consecutive calls of Get.
+type outcome struct {
+	value    string  // what both calls return
+	loads    int     // how often they load the files
+	reported []error // the failures that they report
+}
+
+// getTwice calls Get twice, which shows what is repeated although the files have not changed in between.
+func (p *keyPair) getTwice(want outcome) {
+	p.t.Helper()
+	p.loads = 0
+	p.reported = nil
+	for range 2 {
+		if got := p.value.Get(); got != want.value {
+			p.t.Errorf("Get returned %q, want %q", got, want.value)
+		}
+	}
+	if p.loads != want.loads {
+		p.t.Errorf("loaded the files %d times, want %d", p.loads, want.loads)
+	}
+	if !slices.EqualFunc(p.reported, want.reported, errors.Is) {
+		p.t.Errorf("reported the failures %v, want %v", p.reported, want.reported)
 	}
 }
 
-// What rsync -a, cp -p and NixOS do: other content of the same size and with the same time, in the same file, in one
-// that takes its place, or behind a link that is turned.
-func TestValue_SameTime(t *testing.T) {
-	dir := t.TempDir()
-	file, other := filepath.Join(dir, "file"), filepath.Join(dir, "other")
-	old := time.Now().Add(-time.Hour)
-	write := func(name, text string) {
-		t.Helper()
-		if err := errors.Join(os.WriteFile(name, []byte(text), 0o600), os.Chtimes(name, old, old)); err != nil {
-			t.Fatal(err)
-		}
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
-	for want, change := range map[string]func() error{
-		"b": func() error { write(file, "b"); return nil },
-		"c": func() error { write(other, "c"); return os.Rename(other, file) },
-		"d": func() error { write(other, "d"); return errors.Join(os.Remove(file), os.Symlink(other, file)) },
+}
+
+func writeFile(t *testing.T, name, content string, modTime time.Time) {
+	t.Helper()
+	must(t, os.WriteFile(name, []byte(content), 0o600))
+	must(t, os.Chtimes(name, modTime, modTime))
+}
+
+func TestValue_DoesNotReloadUnchangedFiles(t *testing.T) {
+	p := newKeyPair(t)
+	p.getTwice(outcome{value: "old", loads: 0})
+}
+
+func TestValue_KeepsTheOldValueUntilBothFilesHaveChanged(t *testing.T) {
+	p := newKeyPair(t)
+
+	// Every Get repeats the failed load, but only the first reports it.
+	p.write(p.certFile, "new")
+	p.getTwice(outcome{value: "old", loads: 2, reported: []error{errMismatch}})
+
+	p.write(p.keyFile, "new")
+	p.getTwice(outcome{value: "new", loads: 1})
+}
+
+func TestValue_KeepsTheOldValueWhileAFileIsMissing(t *testing.T) {
+	p := newKeyPair(t)
+
+	must(t, os.Remove(p.keyFile))
+	p.getTwice(outcome{value: "old", loads: 2, reported: []error{os.ErrNotExist}})
+
+	p.write(p.keyFile, "old")
+	p.getTwice(outcome{value: "old", loads: 1})
+}
+
+func TestValue_ReportsTheFailureOfEachVersion(t *testing.T) {
+	p := newKeyPair(t)
+	for _, content := range []string{"second", "third"} {
+		p.write(p.certFile, content)
+		p.getTwice(outcome{value: "old", loads: 2, reported: []error{errMismatch}})
+	}
+}
+
+func TestNew_FailsIfTheFirstLoadFails(t *testing.T) {
+	load := func() (string, error) { return "", errMismatch }
+	if _, err := New(load, nil); !errors.Is(err, errMismatch) {
+		t.Errorf("got the error %v, want %v", err, errMismatch)
+	}
+}
+
+// rsync -a, cp -p and NixOS can change a file's content without changing its size or its modification time.
+func TestValue_NoticesAChangeWithTheSameSizeAndTime(t *testing.T) {
+	modTime := time.Now().Add(-time.Hour)
+	for name, update := range map[string]func(t *testing.T, file string){
+		"overwritten in place": func(t *testing.T, file string) {
+			awaitLaterChangeTime(t, file)
+			writeFile(t, file, "new", modTime)
+		},
+		"replaced by a rename": func(t *testing.T, file string) {
+			writeFile(t, file+".new", "new", modTime)
+			must(t, os.Rename(file+".new", file))
+		},
+		"replaced by a symbolic link": func(t *testing.T, file string) {
+			writeFile(t, file+".new", "new", modTime)
+			must(t, os.Remove(file))
+			must(t, os.Symlink(file+".new", file))
+		},
 	} {
-		if err := os.RemoveAll(file); err != nil {
-			t.Fatal(err)
-		}
-		write(file, "a")
-		v, err := New(func() (string, error) {
-			b, err := os.ReadFile(file)
-			return string(b), err
-		}, func(err error) { t.Error(err) }, file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(20 * time.Millisecond) // the system's clock for files has ticked
-		if err := change(); err != nil {
-			t.Fatal(err)
-		}
-		if got := v.Get(); got != want {
-			t.Errorf("%q, want %q", got, want)
-		}
+		t.Run(name, func(t *testing.T) {
+			file := filepath.Join(t.TempDir(), "file")
+			writeFile(t, file, "old", modTime)
+			load := func() (string, error) {
+				content, err := os.ReadFile(file)
+				return string(content), err
+			}
+			value, err := New(load, func(err error) { t.Error(err) }, file)
+			must(t, err)
+
+			update(t, file)
+			if got := value.Get(); got != "new" {
+				t.Errorf(`Get returned %q, want "new"`, got)
+			}
+		})
+	}
+}
+
+// awaitLaterChangeTime waits until a write would give a file another inode change time. The clock of a file system
+// advances in steps of several milliseconds.
+func awaitLaterChangeTime(t *testing.T, file string) {
+	t.Helper()
+	var before, probe unix.Stat_t
+	must(t, unix.Stat(file, &before))
+	for probe.Ctim.Nano() <= before.Ctim.Nano() {
+		must(t, os.WriteFile(file+".probe", []byte("probe"), 0o600))
+		must(t, unix.Stat(file+".probe", &probe))
 	}
 }
