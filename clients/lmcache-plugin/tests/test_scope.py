@@ -22,19 +22,26 @@ class ScopeTest(unittest.TestCase):
     def test_vectors(self) -> None:
         for vector in json.loads(VECTORS.read_text(encoding="utf-8")):
             with self.subTest(vector["name"]):
-                tags, adapter = vector["tags"], vector["adapter"]
+                tags = vector["tags"]
+                adapter = vector["adapter"]
                 if _scope.ADAPTER_TAG in tags:  # Only kvctrl takes that tag from its clients.
                     words: _scope.Mask | None = _scope.mask(vector["cache_salt"], tags)
                 else:
-                    words = _scope.mask_of(request({_scope.TAG_PREFIX + name: value for name, value in tags.items()}, vector["cache_salt"], adapter))
+                    parameters = {_scope.TAG_PREFIX + name: value for name, value in tags.items()}
+                    words = _scope.mask_of(request(parameters, salt=vector["cache_salt"], adapter=adapter))
                 assert words is not None
                 self.assertEqual(_scope.masked(vector["tokens"], words), vector["masked"])
 
     def test_client_cannot_choose_the_adapter(self) -> None:
         adapter = {"name": "sql", "path": "/adapters/sql"}
-        forged = {"lmcache.tag.lora": _scope.adapter_tags(request(adapter=adapter))["lora"]}
-        self.assertEqual(_scope.mask_of(request(forged)), ())
-        self.assertEqual(_scope.mask_of(request({"lmcache.tag.lora": "x"}, adapter=adapter)), _scope.mask_of(request(adapter=adapter)))
+        honest = request(adapter=adapter)
+        adapter_tag = _scope.adapter_tags(honest)["lora"]
+
+        without_adapter = request({"lmcache.tag.lora": adapter_tag})
+        self.assertEqual(_scope.mask_of(without_adapter), ())
+
+        with_other_tag = request({"lmcache.tag.lora": "x"}, adapter=adapter)
+        self.assertEqual(_scope.mask_of(with_other_tag), _scope.mask_of(honest))
 
     def test_tags_need_one_spelling(self) -> None:
         self.assertEqual(_scope.mask_of(request({"lmcache.tag.user": 7})), _scope.mask("", {"user": "7"}))
@@ -47,17 +54,23 @@ class ScopeTest(unittest.TestCase):
             self.assertEqual(_scope.mask_of(request(salt=salt)), shared)
         for salt in "", "alice", "kvctrl", "kvctrl-verify-1", "kvctrl-verifyx.1", "KVCTRL-VERIFY.1", "a.kvctrl-verify.1":
             self.assertEqual(_scope.mask_of(request(salt=salt)), _scope.mask(salt, {}))
-        self.assertNotEqual(_scope.mask_of(request({"lmcache.tag.user": "a"}, "kvctrl-verify.1")), shared)
+        tagged = request({"lmcache.tag.user": "a"}, salt="kvctrl-verify.1")
+        self.assertNotEqual(_scope.mask_of(tagged), shared)
 
     def test_other_parameters_are_no_scope(self) -> None:
-        self.assertEqual(_scope.mask_of(request({"lmcache.skip_save": True, "do_remote_decode": True}, salt="")), ())
+        untagged = request({"lmcache.skip_save": True, "do_remote_decode": True}, salt="")
+        self.assertEqual(_scope.mask_of(untagged), ())
         self.assertEqual(_scope.without_tags({"lmcache.tag.user": "a", "lmcache.ttl": 5}), {"lmcache.ttl": 5})
 
 
 class FieldsTest(unittest.TestCase):
     def added(self, parameters: object) -> object:
         added: list[Request] = []
-        _request_fields.add_request(lambda _, request: added.append(request), cast(Scheduler, None), request(parameters))
+
+        def record(_: Scheduler, accepted: Request) -> None:
+            added.append(accepted)
+
+        _request_fields.add_request(record, cast(Scheduler, None), request(parameters))
         return added[0].kv_transfer_params
 
     def test_keeps_what_a_prefill_proxy_sends(self) -> None:
