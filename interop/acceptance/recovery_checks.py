@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 
 from acceptance import audit
 from acceptance.commands import SMALL_LIMIT_MIB
 from acceptance.fleet import Fleet
-from acceptance.machines import CLUSTER_DIR
+from acceptance.machines import CLUSTER_DIR, Machine
 from acceptance.nodes import Node
 from acceptance.shell import CommandFailed
 
 TENANT_WITH_QUOTA = "idle-tenant"  # Unlike the index, a quota cannot be rebuilt from the servers.
+AS_NOBODY = "setpriv --reuid=nobody --regid=nogroup --clear-groups"
 
 
 def check_fleet(fleet: Fleet) -> None:
@@ -20,7 +20,7 @@ def check_fleet(fleet: Fleet) -> None:
     fleet.await_servers()
     for node in fleet.nodes.values():
         _await_eviction(fleet, node)
-    if TENANT_WITH_QUOTA not in json.dumps(fleet.query("quota")):
+    if TENANT_WITH_QUOTA not in _tenants_with_quota(fleet):
         fleet.watch.report("lost quota")
     check_secrets(fleet)
 
@@ -28,6 +28,11 @@ def check_fleet(fleet: Fleet) -> None:
 def check_equal(fleet: Fleet, what: str, got: object, want: object) -> None:
     if got != want:
         fleet.watch.report(f"unexpected {what}", f"got {got}, want {want}")
+
+
+def _tenants_with_quota(fleet: Fleet) -> set[str]:
+    tenants = fleet.query("quota")["by_cache_salt"]
+    return {tenant["cache_salt"] for tenant in tenants if tenant["quota_exists"]}
 
 
 def _is_complete(fleet: Fleet) -> bool:
@@ -54,10 +59,20 @@ def _await_eviction(fleet: Fleet, node: Node) -> None:
 
 def check_secrets(fleet: Fleet) -> None:
     """Reports the keys and tokens that an unrelated user can read on any machine, also in copies under other names."""
-    secrets = shlex.quote(fleet.workstation.run(f"cat {CLUSTER_DIR}/private/{{api.key,engine.key,*.token}}").strip())
-    as_nobody = "setpriv --reuid=nobody --regid=nogroup --clear-groups"
+    secrets = fleet.workstation.run(f"cat {CLUSTER_DIR}/private/{{api.key,engine.key,*.token}}").strip()
     for machine in fleet.machines.all():
-        files = machine.run(f"""{as_nobody} true
-            {{ grep -rlsF {secrets} /etc /home /tmp {CLUSTER_DIR} || true; find /etc -path '/etc/kvctrl*.key'; }} |
-            while read -r file; do if {as_nobody} test -r "$file"; then echo "$file"; fi; done""")
-        check_equal(fleet, f"readable secrets on {machine.address}", files.split(), [])
+        readable = _readable_by_nobody(machine, _secret_files(machine, secrets))
+        check_equal(fleet, f"readable secrets on {machine.address}", readable, [])
+
+
+def _secret_files(machine: Machine, secrets: str) -> list[str]:
+    """Returns the files that contain one of the lines of secrets, and kvctrl's key files."""
+    copies = machine.run(f"grep -rlsF {shlex.quote(secrets)} /etc /home /tmp {CLUSTER_DIR} || true")
+    keys = machine.run("find /etc -path '/etc/kvctrl*.key' || true")
+    return copies.splitlines() + keys.splitlines()
+
+
+def _readable_by_nobody(machine: Machine, files: list[str]) -> list[str]:
+    """Returns those of the files that the user nobody can read."""
+    machine.run(f"{AS_NOBODY} true")  # If setpriv did not work, every file would seem to be protected.
+    return [file for file in files if machine.run(f"{AS_NOBODY} test -r {shlex.quote(file)} && echo yes || true")]
