@@ -29,7 +29,7 @@ basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|C
 simulations="$planner_simulation ./internal/sim/... ./bench/... ./cmd/kvctrld/internal/simrouter"
 
 # CI runs these long end-to-end tests for every change, and the others nightly.
-long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Front_Leave|Isolation_BurstBesideHungMember|Upgrade_(PreviousRelease|OutdatedPlugins))$'
+long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Balancer_Leave|Isolation_BurstBesideHungMember|Upgrade_(PreviousRelease|OutdatedPlugins))$'
 
 # These end-to-end tests build earlier releases, so each release makes them longer.
 upgrade_e2e='^Test(Upgrade_|Agent_Upgrade)'

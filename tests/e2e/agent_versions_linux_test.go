@@ -51,10 +51,10 @@ func (n *reportingNode) wantEveryEvent(t *testing.T, r *Replica) {
 func TestAgent_LosesNothingInAMixedCluster(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Parallel()
-	old, network := Released(t, lastReleaseWithoutZstd), FrontNetwork(t)
-	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, front: &network,
+	old, network := Released(t, lastReleaseWithoutZstd), BalancerNetwork(t)
+	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, balancer: &network,
 		Args: []string{"--format-level", "7", "--instance-timeout", "3600"}})
-	proxy := startCoordinatorFront(t, network, network.Ports.REST)
+	proxy := startCoordinatorBalancer(t, network, network.Ports.REST)
 	nodes := []*reportingNode{
 		startReportingNode(t, "new", "", c.urls()), startReportingNode(t, "new-proxied", "", proxy),
 		startReportingNode(t, "old", old, c.urls()), startReportingNode(t, "old-proxied", old, proxy),

@@ -35,8 +35,8 @@ type ClusterOptions struct {
 	// DataDir is where replica i keeps its data. Default: a new directory.
 	DataDir func(i int) string
 
-	// front sets the replicas' addresses and ports to those that the proxy expects.
-	front *FrontOptions
+	// balancer sets the replicas' addresses and ports to those that the load balancer expects.
+	balancer *BalancerOptions
 	// security is as in Options.
 	security *security
 }
@@ -100,8 +100,8 @@ func (c *Cluster) newReplica() *Replica {
 		o.namespace, o.host = c.net.add()
 		o.ports = Ports{REST: 9000, Pull: 8300, Reply: 8400, Heartbeat: 8082, Peer: 9400}
 	}
-	if c.o.front != nil {
-		o.host, o.ports = c.o.front.replica(len(c.replicas))
+	if c.o.balancer != nil {
+		o.host, o.ports = c.o.balancer.replica(len(c.replicas))
 	}
 	r := newReplica(c.t, o)
 	c.replicas = append(c.replicas, r)

@@ -75,9 +75,9 @@ func TestCluster_IsolatedReplicaDisconnectsWorkersAndRouters(t *testing.T) {
 	awaitStatus(t, isolated.URL("/servingz"), http.StatusOK)
 }
 
-func TestFront_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing.T) {
+func TestBalancer_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	var probeStatus sync.Map // replica's host -> status of /servingz, if it is not 200
 	serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
 		host, _, _ := net.SplitHostPort(r.Context().Value(http.LocalAddrContextKey).(net.Addr).String())
@@ -86,13 +86,13 @@ func TestFront_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing
 		}
 		_, _ = io.WriteString(w, host)
 	})
-	front, logPath := startCoordinatorFrontWithLog(t, o, o.Ports.peer)
+	balancer, logPath := startCoordinatorBalancerWithLog(t, o, o.Ports.peer)
 	// awaitReplica waits until a replica that satisfies the condition serves a request, and returns its host.
 	awaitReplica := func(what string, condition func(host string) bool) (host string) {
 		t.Helper()
 		Eventually(t, readyTimeout, what, func() error {
 			var status int
-			status, host = doRequest(t, http.MethodGet, front+"/instances", "")
+			status, host = doRequest(t, http.MethodGet, balancer+"/instances", "")
 			if status != http.StatusOK || !condition(host) {
 				return fmt.Errorf("got %d from %q", status, host)
 			}
@@ -108,13 +108,13 @@ func TestFront_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing
 	for _, host := range o.Replicas {
 		probeStatus.Store(host, http.StatusServiceUnavailable)
 	}
-	Eventually(t, readyTimeout, "the proxy notices that no replica has a leader", func() error {
+	Eventually(t, readyTimeout, "the load balancer notices that no replica has a leader", func() error {
 		if log, err := os.ReadFile(logPath); err != nil || !strings.Contains(string(log), "Running on backup") {
 			return fmt.Errorf("got log %q and error %v", log, err)
 		}
 		return nil
 	})
-	if status, body := doRequest(t, http.MethodGet, front+"/instances", ""); status != http.StatusOK {
+	if status, body := doRequest(t, http.MethodGet, balancer+"/instances", ""); status != http.StatusOK {
 		t.Errorf("without any leader: got %d %s, want 200", status, body)
 	}
 

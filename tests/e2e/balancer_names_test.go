@@ -95,13 +95,13 @@ func (s *nameServer) answer(query []byte) []byte {
 	return out
 }
 
-// TestFront_Names gives replicas their host names only after the front has started, as in a
+// TestBalancer_Names gives replicas their host names only after the load balancer has started, as in a
 // set of containers, and later moves them to other addresses.
-func TestFront_Names(t *testing.T) {
+func TestBalancer_Names(t *testing.T) {
 	t.Parallel()
 	HAProxy(t)
 	names := startNameServer(t)
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	addresses := o.Replicas
 	var replicas []*fakeReplica
 	for i := range addresses {
@@ -109,8 +109,8 @@ func TestFront_Names(t *testing.T) {
 	}
 	o.Replicas = [3]string{"kv-1.invalid", "kv-2.invalid", "kv-3.invalid"}
 	o.Env = []string{"FRONT_NAMESERVER=" + names.conn.LocalAddr().String()}
-	f := StartFront(t, o)
-	wantNoReplica(t, f)
+	lb := StartBalancer(t, o)
+	wantNoReplica(t, lb)
 
 	known := map[string]string{}
 	for i, name := range o.Replicas {
@@ -119,35 +119,35 @@ func TestFront_Names(t *testing.T) {
 	names.set(known)
 	for _, r := range replicas {
 		for _, backend := range []string{"replicas", "alive", "workers"} {
-			f.AwaitState(backend, r.name, "UP")
+			lb.AwaitState(backend, r.name, "UP")
 		}
 	}
-	if _, err := f.post(t.Context(), "/lookup", "{}"); err != nil {
+	if _, err := lb.post(t.Context(), "/lookup", "{}"); err != nil {
 		t.Error(err)
 	}
 
 	// Including the servers that are used when no replica is ready.
-	f.withNoReplicaReady(t, replicas)
+	lb.withNoReplicaReady(t, replicas)
 
 	// kv-2 returns at another address.
 	moved := replicas[1]
 	moved.stop()
-	f.AwaitState("replicas", moved.name, "DOWN")
-	moved.host = f.fleetAddress(100)
+	lb.AwaitState("replicas", moved.name, "DOWN")
+	moved.host = lb.fleetAddress(100)
 	moved.start()
 	for _, r := range replicas {
 		r.notReady.Store(false)
 	}
 	known["kv-2.invalid"] = moved.host
 	names.set(known)
-	f.AwaitState("replicas", moved.name, "UP")
-	f.AwaitState("workers", moved.name, "UP")
+	lb.AwaitState("replicas", moved.name, "UP")
+	lb.AwaitState("workers", moved.name, "UP")
 
 	// The name server fails, and no replica is lost because of that.
 	names.conn.Close()
 	names.serving.Wait()
 	for i := range 9 {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Fatal(fmt.Errorf("lookup %d without a name server: %d %s", i, a.status, a.body))
 		}
 	}

@@ -56,57 +56,57 @@ func trusting(t *testing.T, ca *testcert.CA) *tls.Config {
 		ClientCAs: pool}
 }
 
-// TestFront_ReplicasWithTLS checks that replicas with --tls-cert are used, for REST and for
-// workers, and that clients of the proxy need not change.
-func TestFront_ReplicasWithTLS(t *testing.T) {
+// TestBalancer_ReplicasWithTLS checks that replicas with --tls-cert are used, for REST and for
+// workers, and that clients of the load balancer need not change.
+func TestBalancer_ReplicasWithTLS(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "replicas")
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.tls = trusting(t, ca)
 	o.Env = []string{"FRONT_TLS_CA=" + ca.File}
-	f, replicas := startFrontWith(t, o)
+	lb, replicas := startBalancerWith(t, o)
 	for _, r := range replicas {
-		f.AwaitState("workers", r.name, "UP")
+		lb.AwaitState("workers", r.name, "UP")
 	}
 	for range replicas {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Errorf("lookup: %d %s", a.status, a.body)
 		}
 	}
-	f.workerAt(t, f.fleetAddress(0), f.Ports.Pull)
+	lb.workerAt(t, lb.fleetAddress(0), lb.Ports.Pull)
 }
 
-// TestFront_ReplicasOfAnotherCA checks that the proxy does not talk to a replica whose
+// TestBalancer_ReplicasOfAnotherCA checks that the load balancer does not talk to a replica whose
 // certificate the CA did not sign.
-func TestFront_ReplicasOfAnotherCA(t *testing.T) {
+func TestBalancer_ReplicasOfAnotherCA(t *testing.T) {
 	t.Parallel()
 	HAProxy(t)
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.tls = trusting(t, testcert.New(t, "others"))
 	o.Env = []string{"FRONT_TLS_CA=" + testcert.New(t, "replicas").File}
 	for i := range o.Replicas {
 		startFakeReplica(t, o, i)
 	}
-	wantNoReplica(t, StartFront(t, o))
+	wantNoReplica(t, StartBalancer(t, o))
 }
 
-// TestFront_TLSEverywhere checks the setting for replicas with --tls-ca: they, and the
+// TestBalancer_TLSEverywhere checks the setting for replicas with --tls-ca: they, and the
 // proxy, accept only clients that have a certificate.
-func TestFront_TLSEverywhere(t *testing.T) {
+func TestBalancer_TLSEverywhere(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "replicas")
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.tls = trusting(t, ca)
 	o.tls.ClientAuth = tls.RequireAndVerifyClientCert
 	o.Env = []string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + pemOf(t, ca, o.Host),
 		"FRONT_TLS_CLIENT_CA=" + ca.File}
-	f, _ := startFrontWith(t, o)
+	lb, _ := startBalancerWith(t, o)
 
 	ask := func(c *tls.Config) (int, error) {
 		transport := &http.Transport{TLSClientConfig: c}
 		defer transport.CloseIdleConnections()
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet,
-			"https://"+f.Addr(f.Ports.REST)+"/instances", nil)
+			"https://"+lb.Addr(lb.Ports.REST)+"/instances", nil)
 		if err != nil {
 			return 0, err
 		}
@@ -128,9 +128,9 @@ func TestFront_TLSEverywhere(t *testing.T) {
 	}
 }
 
-// TestFront_CertificatesOfTheGuide runs the commands in docs/reference/without-init.md that create
+// TestBalancer_CertificatesOfTheGuide runs the commands in docs/reference/without-init.md that create
 // certificates, and checks that they suit both servers and clients.
-func TestFront_CertificatesOfTheGuide(t *testing.T) {
+func TestBalancer_CertificatesOfTheGuide(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("openssl"); err != nil {
 		t.Skipf("SKIPPED: openssl is not installed: %v", err)

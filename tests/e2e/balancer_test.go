@@ -25,13 +25,13 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-// fakeReplica replaces a replica behind the front: a REST server with configurable responses, and
+// fakeReplica replaces a replica behind the load balancer: a REST server with configurable responses, and
 // worker ports that send its name.
 type fakeReplica struct {
 	t         testing.TB
 	name      string
 	host      string
-	ports     FrontPorts
+	ports     BalancerPorts
 	notReady  atomic.Bool
 	frozen    atomic.Bool // accepts connections and never responds
 	dropping  atomic.Bool // closes the connection instead of responding
@@ -47,7 +47,7 @@ type fakeReplica struct {
 }
 
 // startFakeReplica listens on all ports of one replica.
-func startFakeReplica(t testing.TB, o FrontOptions, number int) *fakeReplica {
+func startFakeReplica(t testing.TB, o BalancerOptions, number int) *fakeReplica {
 	t.Helper()
 	s := &fakeReplica{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls,
 		requests: map[string]int{}}
@@ -161,36 +161,36 @@ func (s *fakeReplica) count(path string) int {
 	return s.requests[path]
 }
 
-// startFront starts three fake replicas and a front that has found all of them.
-func startFront(t *testing.T) (*Front, []*fakeReplica) {
+// startBalancer starts three fake replicas and a load balancer that has found all of them.
+func startBalancer(t *testing.T) (*Balancer, []*fakeReplica) {
 	t.Helper()
-	return startFrontWith(t, FrontNetwork(t))
+	return startBalancerWith(t, BalancerNetwork(t))
 }
 
-func startFrontWith(t testing.TB, o FrontOptions) (*Front, []*fakeReplica) {
+func startBalancerWith(t testing.TB, o BalancerOptions) (*Balancer, []*fakeReplica) {
 	t.Helper()
 	HAProxy(t)
 	var replicas []*fakeReplica
 	for i := range o.Replicas {
 		replicas = append(replicas, startFakeReplica(t, o, i))
 	}
-	f := StartFront(t, o)
+	lb := StartBalancer(t, o)
 	for _, r := range replicas {
-		f.AwaitState("replicas", r.name, "UP")
-		f.AwaitState("alive", r.name, "UP")
+		lb.AwaitState("replicas", r.name, "UP")
+		lb.AwaitState("alive", r.name, "UP")
 	}
-	return f, replicas
+	return lb, replicas
 }
 
 // workerAt opens a connection to a worker port from one of the fleet's addresses and
 // returns the name of the replica that it reached. HAProxy closes a connection that it is
 // opening to a replica in the moment in which a check finds this dead; then it connects
 // again, as ZeroMQ does.
-func (f *Front) workerAt(t *testing.T, from string, port int) (net.Conn, string) {
+func (lb *Balancer) workerAt(t *testing.T, from string, port int) (net.Conn, string) {
 	t.Helper()
-	conn, who, err := f.dialWorker(from, port)
+	conn, who, err := lb.dialWorker(from, port)
 	if err != nil {
-		conn, who, err = f.dialWorker(from, port)
+		conn, who, err = lb.dialWorker(from, port)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -199,9 +199,9 @@ func (f *Front) workerAt(t *testing.T, from string, port int) (net.Conn, string)
 	return conn, who
 }
 
-func (f *Front) dialWorker(from string, port int) (net.Conn, string, error) {
+func (lb *Balancer) dialWorker(from string, port int) (net.Conn, string, error) {
 	d := net.Dialer{Timeout: exitTimeout, LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
-	conn, err := d.Dial("tcp", f.Addr(port))
+	conn, err := d.Dial("tcp", lb.Addr(port))
 	if err != nil {
 		return nil, "", err
 	}
@@ -246,27 +246,27 @@ func awaitClosed(conn net.Conn) error {
 
 // fleetAddress returns the address of a worker's host. The addresses are adjacent, as in a
 // real rack.
-func (f *Front) fleetAddress(i int) string {
-	return f.Host[:strings.LastIndex(f.Host, ".")+1] + strconv.Itoa(20+i)
+func (lb *Balancer) fleetAddress(i int) string {
+	return lb.Host[:strings.LastIndex(lb.Host, ".")+1] + strconv.Itoa(20+i)
 }
 
-type frontResponse struct {
+type balancerResponse struct {
 	status int
 	header http.Header
 	body   string
 }
 
-func (f *Front) request(t *testing.T, method, path string) frontResponse {
+func (lb *Balancer) request(t *testing.T, method, path string) balancerResponse {
 	t.Helper()
 	var body io.Reader
 	if method == http.MethodPost {
 		body = strings.NewReader(`{"tokens": [1, 2, 3]}`)
 	}
-	req, err := http.NewRequestWithContext(t.Context(), method, f.URL(path), body)
+	req, err := http.NewRequestWithContext(t.Context(), method, lb.URL(path), body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	resp, err := f.client.Do(req)
+	resp, err := lb.client.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -275,13 +275,13 @@ func (f *Front) request(t *testing.T, method, path string) frontResponse {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return frontResponse{resp.StatusCode, resp.Header, string(b)}
+	return balancerResponse{resp.StatusCode, resp.Header, string(b)}
 }
 
-// TestFront_Config checks that haproxy accepts the file with every setting, without even a warning. Only
+// TestBalancer_Config checks that haproxy accepts the file with every setting, without even a warning. Only
 // FRONT_RESOLVE=yes and a name server make it look names up while it runs:
 // otherwise, a name that is unknown at the start is an error.
-func TestFront_Config(t *testing.T) {
+func TestBalancer_Config(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "replicas")
 	own := pemOf(t, ca)
@@ -294,7 +294,7 @@ func TestFront_Config(t *testing.T) {
 		want  string // of what haproxy says; nothing if it accepts the file
 	}{
 		{nil, "", ""},
-		{[]string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/front.sock"}, "", ""},
+		{[]string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/balancer.sock"}, "", ""},
 		{[]string{"FRONT_RESOLVE=yes"}, "", ""},
 		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_RESOLVE=yes"}, "", ""},
 		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own,
@@ -312,32 +312,32 @@ func TestFront_Config(t *testing.T) {
 		{[]string{"FRONT_NAMESERVER=127.0.0.1:5353"}, unknown, ""},
 		{[]string{"FRONT_RESOLVE=false"}, unknown, wrong},
 	} {
-		f := &Front{FrontOptions: FrontNetwork(t)}
-		f.Env = tt.env
-		f.Replicas[0] = cmp.Or(tt.first, f.Replicas[0])
-		cmd := exec.Command(HAProxy(t), "-c", "-f", FrontConfig(t))
-		cmd.Env = f.environment()
+		lb := &Balancer{BalancerOptions: BalancerNetwork(t)}
+		lb.Env = tt.env
+		lb.Replicas[0] = cmp.Or(tt.first, lb.Replicas[0])
+		cmd := exec.Command(HAProxy(t), "-c", "-f", BalancerConfig(t))
+		cmd.Env = lb.environment()
 		out, err := cmd.CombinedOutput()
 		said := offline.ReplaceAllString(string(out), "")
 		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) ||
 			tt.first == "" && strings.Contains(said, "WARNING") {
-			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, f.Replicas[0], err, tt.want, out)
+			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, lb.Replicas[0], err, tt.want, out)
 		}
 	}
 }
 
-// TestFront_OneWorkerOneReplica checks that all connections from a worker's host go to one
+// TestBalancer_OneWorkerOneReplica checks that all connections from a worker's host go to one
 // replica, and that adjacent hosts are spread over all three.
-func TestFront_OneWorkerOneReplica(t *testing.T) {
+func TestBalancer_OneWorkerOneReplica(t *testing.T) {
 	t.Parallel()
-	f, _ := startFront(t)
+	lb, _ := startBalancer(t)
 	const hosts = 90
 	workers := map[string]int{}
 	for i := range hosts {
-		from := f.fleetAddress(i)
+		from := lb.fleetAddress(i)
 		var first string
-		for _, port := range f.Ports.Worker() {
-			conn, who := f.workerAt(t, from, port)
+		for _, port := range lb.Ports.Worker() {
+			conn, who := lb.workerAt(t, from, port)
 			conn.Close()
 			if first == "" {
 				first = who
@@ -356,25 +356,25 @@ func TestFront_OneWorkerOneReplica(t *testing.T) {
 	}
 }
 
-// TestFront_FrozenReplicaLosesItsWorkers checks that a frozen replica's connections are
+// TestBalancer_FrozenReplicaLosesItsWorkers checks that a frozen replica's connections are
 // closed and those of the others are not, and that only its workers get another replica.
-func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
+func TestBalancer_FrozenReplicaLosesItsWorkers(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.Strict = true
-	f, replicas := startFrontWith(t, o)
+	lb, replicas := startBalancerWith(t, o)
 	frozen := replicas[1]
 	conns, at := map[string]net.Conn{}, map[string]string{}
 	for i := range 40 {
-		from := f.fleetAddress(i)
-		conns[from], at[from] = f.workerAt(t, from, f.Ports.Pull)
+		from := lb.fleetAddress(i)
+		conns[from], at[from] = lb.workerAt(t, from, lb.Ports.Pull)
 	}
 	frozen.frozen.Store(true)
 	// No check has noticed yet. If the frozen replica receives a lookup, it is sent again
 	// to another one in time.
-	f.awaitAlive(t, http.StatusOK)
+	lb.awaitAlive(t, http.StatusOK)
 	for range len(replicas) {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
 			t.Errorf("lookup while %s freezes: %d from %q", frozen.name, a.status, a.body)
 		}
 	}
@@ -391,9 +391,9 @@ func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
 	if moved == 0 {
 		t.Fatal("no worker was on the frozen replica")
 	}
-	f.AwaitState("workers", frozen.name, "DOWN")
+	lb.AwaitState("workers", frozen.name, "DOWN")
 	for from, conn := range conns {
-		_, who := f.workerAt(t, from, f.Ports.Pull)
+		_, who := lb.workerAt(t, from, lb.Ports.Pull)
 		if at[from] == frozen.name {
 			if who == frozen.name {
 				t.Errorf("worker at %s reaches the frozen replica", from)
@@ -408,39 +408,39 @@ func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
 		}
 	}
 	for range 6 {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
 			t.Errorf("lookup: %d from %q", a.status, a.body)
 		}
 	}
 	frozen.frozen.Store(false)
-	f.AwaitState("workers", frozen.name, "UP")
+	lb.AwaitState("workers", frozen.name, "UP")
 }
 
-// TestFront_ReplicaThatIsNotReady checks that such a replica keeps its workers and gets no
+// TestBalancer_ReplicaThatIsNotReady checks that such a replica keeps its workers and gets no
 // new ones: an election is no reason to close connections.
-func TestFront_ReplicaThatIsNotReady(t *testing.T) {
+func TestBalancer_ReplicaThatIsNotReady(t *testing.T) {
 	t.Parallel()
-	f, replicas := startFront(t)
-	from := f.fleetAddress(0)
-	conn, at := f.workerAt(t, from, f.Ports.Reply)
+	lb, replicas := startBalancer(t)
+	from := lb.fleetAddress(0)
+	conn, at := lb.workerAt(t, from, lb.Ports.Reply)
 	for _, r := range replicas {
 		r.notReady.Store(r.name == at)
 	}
-	f.AwaitState("workers", at, "NOLB")
-	f.AwaitState("replicas", at, "NOLB")
+	lb.AwaitState("workers", at, "NOLB")
+	lb.AwaitState("replicas", at, "NOLB")
 	if err := held(conn); err != nil {
 		t.Error(err)
 	}
-	if _, who := f.workerAt(t, from, f.Ports.Reply); who == at {
+	if _, who := lb.workerAt(t, from, lb.Ports.Reply); who == at {
 		t.Errorf("a new connection reaches %s, which is not ready", who)
 	}
 	for range 6 {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("lookup while %s is not ready: %d from %q", at, a.status, a.body)
 		}
 	}
 
-	f.withNoReplicaReady(t, replicas)
+	lb.withNoReplicaReady(t, replicas)
 	if err := held(conn); err != nil {
 		t.Error(err)
 	}
@@ -448,9 +448,9 @@ func TestFront_ReplicaThatIsNotReady(t *testing.T) {
 	// If a replica dies meanwhile, the remaining ones answer.
 	dead := replicas[2]
 	dead.stop()
-	f.AwaitState("alive", dead.name, "DOWN")
+	lb.AwaitState("alive", dead.name, "DOWN")
 	for range 6 {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == dead.name {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == dead.name {
 			t.Errorf("lookup with one dead and nobody ready: %d from %q", a.status, a.body)
 		}
 	}
@@ -458,18 +458,18 @@ func TestFront_ReplicaThatIsNotReady(t *testing.T) {
 
 // withNoReplicaReady checks that if no replica is ready, all live ones answer, and a worker still has
 // a single one.
-func (f *Front) withNoReplicaReady(t *testing.T, replicas []*fakeReplica) {
+func (lb *Balancer) withNoReplicaReady(t *testing.T, replicas []*fakeReplica) {
 	t.Helper()
 	for _, r := range replicas {
 		r.notReady.Store(true)
 	}
 	for _, r := range replicas {
-		f.AwaitState("workers", r.name, "NOLB")
-		f.AwaitState("replicas", r.name, "NOLB")
+		lb.AwaitState("workers", r.name, "NOLB")
+		lb.AwaitState("replicas", r.name, "NOLB")
 	}
 	answered := map[string]bool{}
 	for range 9 {
-		a := f.request(t, http.MethodPost, "/lookup")
+		a := lb.request(t, http.MethodPost, "/lookup")
 		if a.status != http.StatusOK {
 			t.Fatalf("lookup while nobody is ready: %d %s", a.status, a.body)
 		}
@@ -479,8 +479,8 @@ func (f *Front) withNoReplicaReady(t *testing.T, replicas []*fakeReplica) {
 		t.Errorf("lookups while nobody is ready are answered by %v, want all three", answered)
 	}
 	reached := map[string]bool{}
-	for _, port := range f.Ports.Worker() {
-		_, who := f.workerAt(t, f.fleetAddress(0), port)
+	for _, port := range lb.Ports.Worker() {
+		_, who := lb.workerAt(t, lb.fleetAddress(0), port)
 		reached[who] = true
 	}
 	if len(reached) != 1 {
@@ -488,13 +488,13 @@ func (f *Front) withNoReplicaReady(t *testing.T, replicas []*fakeReplica) {
 	}
 }
 
-// TestFront_DeadReplica checks that other replicas take over its workers and clients
+// TestBalancer_DeadReplica checks that other replicas take over its workers and clients
 // immediately, before any health check has noticed.
-func TestFront_DeadReplica(t *testing.T) {
+func TestBalancer_DeadReplica(t *testing.T) {
 	t.Parallel()
-	f, replicas := startFront(t)
-	from := f.fleetAddress(3)
-	conn, at := f.workerAt(t, from, f.Ports.Heartbeat)
+	lb, replicas := startBalancer(t)
+	from := lb.fleetAddress(3)
+	conn, at := lb.workerAt(t, from, lb.Ports.Heartbeat)
 	var dead *fakeReplica
 	for _, r := range replicas {
 		if r.name == at {
@@ -505,29 +505,29 @@ func TestFront_DeadReplica(t *testing.T) {
 	if err := awaitClosed(conn); err != nil {
 		t.Error(err)
 	}
-	if _, who := f.workerAt(t, from, f.Ports.Heartbeat); who == at {
+	if _, who := lb.workerAt(t, from, lb.Ports.Heartbeat); who == at {
 		t.Errorf("reached %s, which is dead", who)
 	}
 	for range 9 {
-		if a := f.request(t, http.MethodPost, "/pin"); a.status != http.StatusOK || a.body == at {
+		if a := lb.request(t, http.MethodPost, "/pin"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("command after the death of %s: %d from %q", at, a.status, a.body)
 		}
 	}
-	f.AwaitState("replicas", at, "DOWN")
+	lb.AwaitState("replicas", at, "DOWN")
 	dead.start()
-	f.AwaitState("replicas", at, "UP")
-	f.AwaitState("workers", at, "UP")
-	if _, who := f.workerAt(t, from, f.Ports.Heartbeat); who != at {
+	lb.AwaitState("replicas", at, "UP")
+	lb.AwaitState("workers", at, "UP")
+	if _, who := lb.workerAt(t, from, lb.Ports.Heartbeat); who != at {
 		t.Errorf("reached %s, want %s, which is back", who, at)
 	}
 }
 
-// TestFront_RepeatsReadsOnly checks that only reads are sent again if a connection breaks before the
+// TestBalancer_RepeatsReadsOnly checks that only reads are sent again if a connection breaks before the
 // answer, whatever the size of the request and whether or not it is the first on the client's
 // connection, or if a replica has just been started and no check has noticed.
-func TestFront_RepeatsReadsOnly(t *testing.T) {
+func TestBalancer_RepeatsReadsOnly(t *testing.T) {
 	t.Parallel()
-	f, replicas := startFront(t)
+	lb, replicas := startBalancer(t)
 	breaking := replicas[0]
 	for _, failing := range []struct {
 		as      *atomic.Bool
@@ -540,7 +540,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 		} {
 			before := breaking.count(read.path)
 			for range replicas { // one of three goes to the replica that fails
-				if a := f.request(t, read.method, read.path); a.status != http.StatusOK || a.body == breaking.name {
+				if a := lb.request(t, read.method, read.path); a.status != http.StatusOK || a.body == breaking.name {
 					t.Errorf("%s %s: %d %s", read.method, read.path, a.status, a.body)
 				}
 			}
@@ -553,7 +553,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 		}
 		before, lost := sent(), 0
 		for range replicas {
-			a := f.request(t, http.MethodPost, "/move")
+			a := lb.request(t, http.MethodPost, "/move")
 			if a.status == failing.command {
 				lost++
 			} else if a.status != http.StatusOK {
@@ -572,12 +572,12 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 
 	keeping := &http.Transport{}
 	defer keeping.CloseIdleConnections()
-	f.client = &http.Client{Timeout: requestTimeout, Transport: keeping}
+	lb.client = &http.Client{Timeout: requestTimeout, Transport: keeping}
 	for _, size := range []int{100, 5000, 50_000} {
 		before := breaking.count("/lookup")
 		for i := range 30 {
 			breaking.dropping.Store(i%10 >= 4) // sessions have connections of their own to it
-			resp, err := f.client.Post(f.URL("/lookup"), "application/json",
+			resp, err := lb.client.Post(lb.URL("/lookup"), "application/json",
 				strings.NewReader(strings.Repeat("x", size)))
 			if err != nil {
 				t.Fatalf("lookup %d of %d bytes: %v", i, size, err)
@@ -593,34 +593,34 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 	}
 }
 
-// TestFront_NoReplica checks that the answer is JSON with an explanation and a time for the
+// TestBalancer_NoReplica checks that the answer is JSON with an explanation and a time for the
 // next attempt.
-func TestFront_NoReplica(t *testing.T) {
+func TestBalancer_NoReplica(t *testing.T) {
 	t.Parallel()
-	wantNoReplica(t, StartFront(t, FrontNetwork(t)))
+	wantNoReplica(t, StartBalancer(t, BalancerNetwork(t)))
 }
 
-func wantNoReplica(t *testing.T, f *Front) {
+func wantNoReplica(t *testing.T, lb *Balancer) {
 	t.Helper()
-	defer f.awaitAlive(t, http.StatusServiceUnavailable)
-	Eventually(t, readyTimeout, "the front knows that there is no replica", func() error {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusServiceUnavailable {
+	defer lb.awaitAlive(t, http.StatusServiceUnavailable)
+	Eventually(t, readyTimeout, "the load balancer knows that there is no replica", func() error {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusServiceUnavailable {
 			return fmt.Errorf("%d %s", a.status, a.body)
 		}
 		return nil
 	})
-	a := f.request(t, http.MethodPost, "/lookup")
+	a := lb.request(t, http.MethodPost, "/lookup")
 	wantDetail(t, a, "no_replica")
 	if a.header.Get("Retry-After") == "" {
 		t.Error("no Retry-After")
 	}
 }
 
-// awaitAlive waits until the health check of the front's container gets a status.
-func (f *Front) awaitAlive(t *testing.T, want int) {
+// awaitAlive waits until the health check of the load balancer's container gets a status.
+func (lb *Balancer) awaitAlive(t *testing.T, want int) {
 	t.Helper()
-	Eventually(t, readyTimeout, fmt.Sprintf("the front's own health is %d", want), func() error {
-		resp, err := f.client.Get("http://" + f.Addr(f.Ports.Stats) + "/alive")
+	Eventually(t, readyTimeout, fmt.Sprintf("the load balancer's own health is %d", want), func() error {
+		resp, err := lb.client.Get("http://" + lb.Addr(lb.Ports.Stats) + "/alive")
 		if err != nil {
 			return err
 		}
@@ -633,7 +633,7 @@ func (f *Front) awaitAlive(t *testing.T, want int) {
 }
 
 // wantDetail checks detail, which LMCache's clients read, and code, which ours do.
-func wantDetail(t *testing.T, a frontResponse, code string) {
+func wantDetail(t *testing.T, a balancerResponse, code string) {
 	t.Helper()
 	var words struct{ Detail, Code string }
 	err := json.Unmarshal([]byte(a.body), &words)
@@ -643,19 +643,19 @@ func wantDetail(t *testing.T, a frontResponse, code string) {
 	}
 }
 
-// TestFront_Maintenance follows the instructions in docs/reference/load-balancing.md for a replica that is
+// TestBalancer_Maintenance follows the instructions in docs/reference/load-balancing.md for a replica that is
 // cut off from the others or will be rebooted. One replica has a name that only this host knows,
 // from /etc/hosts: HAProxy's own resolver would ask name servers only, and take the replica out
 // after half a minute, so it must not be in use.
-func TestFront_Maintenance(t *testing.T) {
+func TestBalancer_Maintenance(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
-	socket := filepath.Join(t.TempDir(), "front.sock")
+	o := BalancerNetwork(t)
+	socket := filepath.Join(t.TempDir(), "balancer.sock")
 	o.Replicas[0] = "localhost"
 	o.Env = []string{"FRONT_SOCKET=" + socket}
-	f, replicas := startFrontWith(t, o)
-	from := f.fleetAddress(0)
-	conn, at := f.workerAt(t, from, f.Ports.Pull)
+	lb, replicas := startBalancerWith(t, o)
+	from := lb.fleetAddress(0)
+	conn, at := lb.workerAt(t, from, lb.Ports.Pull)
 
 	say := func(words string) string {
 		t.Helper()
@@ -682,55 +682,55 @@ func TestFront_Maintenance(t *testing.T) {
 		t.Errorf("want localhost among the servers, and no names that are looked up at run time: %s", out)
 	}
 	command("set server replicas/" + at + " state drain")
-	f.AwaitState("workers", at, "DRAIN")
+	lb.AwaitState("workers", at, "DRAIN")
 	if err := held(conn); err != nil {
 		t.Errorf("drain: %v", err)
 	}
-	if _, who := f.workerAt(t, from, f.Ports.Pull); who == at {
+	if _, who := lb.workerAt(t, from, lb.Ports.Pull); who == at {
 		t.Errorf("a new connection reaches %s, which is drained", who)
 	}
 	command("set server replicas/" + at + " state maint")
-	f.AwaitState("workers", at, "MAINT")
+	lb.AwaitState("workers", at, "MAINT")
 	if err := awaitClosed(conn); err != nil {
 		t.Errorf("maintenance: %v", err)
 	}
 	for range len(replicas) {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("lookup during the maintenance of %s: %d from %q", at, a.status, a.body)
 		}
 	}
 	command("set server replicas/" + at + " state ready")
-	f.AwaitState("workers", at, "UP")
-	if _, who := f.workerAt(t, from, f.Ports.Pull); who != at {
+	lb.AwaitState("workers", at, "UP")
+	if _, who := lb.workerAt(t, from, lb.Ports.Pull); who != at {
 		t.Errorf("reached %s, want %s, which is back", who, at)
 	}
 }
 
-// TestFront_Reload checks that the old process ends soon after a reload. It makes no more
+// TestBalancer_Reload checks that the old process ends soon after a reload. It makes no more
 // checks, so its workers would stay on a replica that freezes.
-func TestFront_Reload(t *testing.T) {
+func TestBalancer_Reload(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.Master = true
-	f, replicas := startFrontWith(t, o)
-	from := f.fleetAddress(0)
-	conn, at := f.workerAt(t, from, f.Ports.Pull)
+	lb, replicas := startBalancerWith(t, o)
+	from := lb.fleetAddress(0)
+	conn, at := lb.workerAt(t, from, lb.Ports.Pull)
 
 	// A master that has just started its first process may miss the signal.
 	Eventually(t, readyTimeout, "the master reloads", func() error {
-		if strings.Contains(f.Log(), "Reloading HAProxy") {
+		if strings.Contains(lb.Log(), "Reloading HAProxy") {
 			return nil
 		}
-		return errors.Join(errors.New("not yet"), f.proc.signal(syscall.SIGUSR2))
+		return errors.Join(errors.New("not yet"), lb.proc.signal(syscall.SIGUSR2))
 	})
 	if err := awaitClosed(conn); err != nil {
 		t.Errorf("a worker that was connected before the reload: %v", err)
 	}
-	if _, who := f.workerAt(t, from, f.Ports.Pull); who != at {
+	if _, who := lb.workerAt(t, from, lb.Ports.Pull); who != at {
 		t.Errorf("after the reload, the worker reaches %s instead of %s", who, at)
 	}
 	for range replicas {
-		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := lb.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Errorf("lookup after the reload: %d %s", a.status, a.body)
 		}
 	}

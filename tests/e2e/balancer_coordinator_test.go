@@ -19,14 +19,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
-// startCoordinatorFront starts the proxy that is for MP servers alone, and returns its URL.
-func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
-	url, _ := startCoordinatorFrontWithLog(t, o, port)
+// startCoordinatorBalancer starts the load balancer that is for MP servers alone, and returns its URL.
+func startCoordinatorBalancer(t *testing.T, o BalancerOptions, port int) string {
+	url, _ := startCoordinatorBalancerWithLog(t, o, port)
 	return url
 }
 
-// startCoordinatorFrontWithLog is startCoordinatorFront, and also returns the path of HAProxy's log.
-func startCoordinatorFrontWithLog(t *testing.T, o FrontOptions, port int) (url, logPath string) {
+// startCoordinatorBalancerWithLog is startCoordinatorBalancer, and also returns the path of HAProxy's log.
+func startCoordinatorBalancerWithLog(t *testing.T, o BalancerOptions, port int) (url, logPath string) {
 	logPath = filepath.Join(t.TempDir(), "haproxy.log")
 	env := append(cleanEnv(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
 	env = append(env, o.Env...)
@@ -48,7 +48,7 @@ func startCoordinatorFrontWithLog(t *testing.T, o FrontOptions, port int) (url, 
 }
 
 // serveAt answers at a port of all replicas' addresses.
-func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
+func serveAt(t *testing.T, o BalancerOptions, port int, answer http.HandlerFunc) {
 	for _, host := range o.Replicas {
 		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
 		if err != nil {
@@ -62,9 +62,9 @@ func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
 	}
 }
 
-// TestFront_QueriesAvoidAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
+// TestBalancer_QueriesAvoidAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
 // replica, also if no check notices that the first one hangs.
-func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
+func TestBalancer_QueriesAvoidAFrozenReplica(t *testing.T) {
 	t.Parallel()
 	t.Run("default buffer", func(t *testing.T) { testQueriesAvoidAFrozenReplica(t, 8_000) })
 	t.Run("large buffer", func(t *testing.T) {
@@ -74,19 +74,19 @@ func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 
 func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 	t.Parallel()
-	for name, start := range map[string]func(t *testing.T, o FrontOptions) (url string){
-		"for MP servers": func(t *testing.T, o FrontOptions) string {
-			return startCoordinatorFront(t, o, o.Ports.peer)
+	for name, start := range map[string]func(t *testing.T, o BalancerOptions) (url string){
+		"for MP servers": func(t *testing.T, o BalancerOptions) string {
+			return startCoordinatorBalancer(t, o, o.Ports.peer)
 		},
-		"for both kinds": func(t *testing.T, o FrontOptions) string {
+		"for both kinds": func(t *testing.T, o BalancerOptions) string {
 			o.Env = append(o.Env, "FRONT_COORDINATOR_PORT="+strconv.Itoa(o.Ports.peer))
-			f, _ := startFrontWith(t, o)
-			return "http://" + f.Addr(o.Ports.peer)
+			lb, _ := startBalancerWith(t, o)
+			return "http://" + lb.Addr(o.Ports.peer)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			o := FrontNetwork(t)
+			o := BalancerNetwork(t)
 			o.Env = env
 			var frozen sync.Map // by path: the replica that was asked first
 			serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
@@ -99,9 +99,9 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 					}
 				}
 			})
-			front := start(t, o)
-			Eventually(t, readyTimeout, "the proxy answers", func() error {
-				resp, err := http.Get(front + "/healthz")
+			balancer := start(t, o)
+			Eventually(t, readyTimeout, "the load balancer answers", func() error {
+				resp, err := http.Get(balancer + "/healthz")
 				if err == nil {
 					err = resp.Body.Close()
 				}
@@ -114,7 +114,7 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 			} {
 				all.Go(func() {
 					body := strings.NewReader(strings.Repeat("123456, ", tokens))
-					resp, err := client.Post(front+path, "application/json", body)
+					resp, err := client.Post(balancer+path, "application/json", body)
 					if err != nil {
 						t.Errorf("%s: %v", path, err)
 						return
@@ -130,18 +130,18 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 	}
 }
 
-// TestFront_ForwardsClientAddress: two MP servers with one address are two machines if they ask from different ones,
-// and one replaces the other if not. So the proxy for both kinds of LMCache has to say who asks.
-func TestFront_ForwardsClientAddress(t *testing.T) {
+// TestBalancer_ForwardsClientAddress: two MP servers with one address are two machines if they ask from different ones,
+// and one replaces the other if not. So the load balancer for both kinds of LMCache has to say who asks.
+func TestBalancer_ForwardsClientAddress(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)} // fake replicas do not use it
 	serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.Header.Get("X-Forwarded-For"))
 	})
-	f, _ := startFrontWith(t, o)
+	lb, _ := startBalancerWith(t, o)
 	Eventually(t, readyTimeout, "a replica hears who asks", func() error {
-		status, who := doRequest(t, http.MethodGet, "http://"+f.Addr(o.Ports.peer)+"/instances", "")
+		status, who := doRequest(t, http.MethodGet, "http://"+lb.Addr(o.Ports.peer)+"/instances", "")
 		if net.ParseIP(who) == nil {
 			return fmt.Errorf("%d, X-Forwarded-For: %q", status, who)
 		}
@@ -149,16 +149,16 @@ func TestFront_ForwardsClientAddress(t *testing.T) {
 	})
 }
 
-// TestFront_MPServers: MP servers that know only the proxy lose no event when replicas are
+// TestBalancer_MPServers: MP servers that know only the load balancer lose no event when replicas are
 // killed, and what they hold is found through it.
-func TestFront_MPServers(t *testing.T) {
+func TestBalancer_MPServers(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	HAProxy(t)
-	c := StartCluster(t, 3, ClusterOptions{front: &o, Coordinator: true})
-	front := startCoordinatorFront(t, o, o.Ports.REST)
+	c := StartCluster(t, 3, ClusterOptions{balancer: &o, Coordinator: true})
+	balancer := startCoordinatorBalancer(t, o, o.Ports.REST)
 	f, err := simserver.NewFleet(simserver.FleetOptions{Servers: 6, Seed: 1,
-		Server: simserver.Options{Coordinators: []string{front}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second,
+		Server: simserver.Options{Coordinators: []string{balancer}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second,
 			Flush: 100 * time.Millisecond, Patience: readyTimeout}})
 	if err == nil {
 		err = f.Start(t.Context())
@@ -187,8 +187,8 @@ func TestFront_MPServers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		Eventually(t, readyTimeout, "a prompt is found through the proxy", func() error {
-			status, answer := doRequest(t, http.MethodPost, front+"/directory/match", string(body))
+		Eventually(t, readyTimeout, "a prompt is found through the load balancer", func() error {
+			status, answer := doRequest(t, http.MethodPost, balancer+"/directory/match", string(body))
 			var v struct {
 				Instances []struct {
 					ID     string `json:"instance_id"`
@@ -213,14 +213,14 @@ func TestFront_MPServers(t *testing.T) {
 }
 
 // The proxy must neither time out nor repeat a deregistration that waits for the server's peers.
-func TestFront_HoldsDeregistration(t *testing.T) {
+func TestBalancer_HoldsDeregistration(t *testing.T) {
 	t.Parallel()
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	HAProxy(t)
-	c := StartCluster(t, 3, ClusterOptions{front: &o, Coordinator: true})
-	front := startCoordinatorFront(t, o, o.Ports.REST)
+	c := StartCluster(t, 3, ClusterOptions{balancer: &o, Coordinator: true})
+	balancer := startCoordinatorBalancer(t, o, o.Ports.REST)
 
-	// The peer keeps server a for longer than the proxy waits for a lookup.
+	// The peer keeps server a for longer than the load balancer waits for a lookup.
 	const peerDelay = 4 * time.Second
 	var dropAt atomic.Pointer[time.Time]
 	for _, id := range []string{"a", "b"} {
@@ -234,8 +234,8 @@ func TestFront_HoldsDeregistration(t *testing.T) {
 		t.Cleanup(server.Close)
 		registration := fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"mq_port":%[2]d,`+
 			`"p2p_advertised_url":"%[1]s:1"}`, id, server.Listener.Addr().(*net.TCPAddr).Port)
-		Eventually(t, readyTimeout, "a server registers through the proxy", func() error {
-			resp, err := http.Post(front+"/instances", "application/json", strings.NewReader(registration))
+		Eventually(t, readyTimeout, "a server registers through the load balancer", func() error {
+			resp, err := http.Post(balancer+"/instances", "application/json", strings.NewReader(registration))
 			if err != nil {
 				return err
 			}
@@ -250,12 +250,12 @@ func TestFront_HoldsDeregistration(t *testing.T) {
 
 	at := time.Now().Add(peerDelay)
 	dropAt.Store(&at)
-	status, body := doRequest(t, http.MethodDelete, front+"/instances/a", "")
+	status, body := doRequest(t, http.MethodDelete, balancer+"/instances/a", "")
 	if early := time.Until(at); status != http.StatusNoContent || early > 0 {
 		t.Errorf("got %d %s, %v before the peer has dropped the server; want 204 afterwards", status, body, early)
 	}
 	Eventually(t, readyTimeout, "the server leaves the list", func() error {
-		_, list := doRequest(t, http.MethodGet, front+"/instances", "")
+		_, list := doRequest(t, http.MethodGet, balancer+"/instances", "")
 		if strings.Contains(list, `"instance_id":"a"`) {
 			return errors.New(list)
 		}

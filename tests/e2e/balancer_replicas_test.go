@@ -19,12 +19,12 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// simulateBehind runs a fleet that only knows the front. Instance sim-0 stores the tokens 0 to 1023.
+// simulateBehind runs a fleet that only knows the load balancer. Instance sim-0 stores the tokens 0 to 1023.
 // stop ends the fleet and returns its statistics.
-func simulateBehind(t *testing.T, f *Front) (stop func() (heartbeats, syncs int)) {
+func simulateBehind(t *testing.T, lb *Balancer) (stop func() (heartbeats, syncs int)) {
 	t.Helper()
 	var out bytes.Buffer
-	cmd := exec.Command(Binary(t), "simulate", "--pull", f.Addr(f.Ports.Pull), "--reply", f.Addr(f.Ports.Reply),
+	cmd := exec.Command(Binary(t), "simulate", "--pull", lb.Addr(lb.Ports.Pull), "--reply", lb.Addr(lb.Ports.Reply),
 		"--prompt", "0..1023",
 		"--heartbeat", "100ms", "--instances", "3")
 	cmd.Env, cmd.SysProcAttr, cmd.Stdout, cmd.Stderr = cleanEnv(), sysProcAttr(), &out, &out
@@ -50,11 +50,11 @@ func simulateBehind(t *testing.T, f *Front) (stop func() (heartbeats, syncs int)
 	}
 }
 
-// post sends a request to the front and returns the body of a 200 answer.
-func (f *Front) post(ctx context.Context, path, body string) (string, error) {
+// post sends a request to the load balancer and returns the body of a 200 answer.
+func (lb *Balancer) post(ctx context.Context, path, body string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, f.URL(path), strings.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, lb.URL(path), strings.NewReader(body))
 	if err != nil {
 		return "", err
 	}
@@ -89,9 +89,9 @@ func tokens0to1023(t testing.TB, fields map[string]any) string {
 	return b.String()
 }
 
-// finds looks the prompt up through the front.
-func (f *Front) finds(ctx context.Context, t testing.TB) error {
-	answer, err := f.post(ctx, "/lookup", tokens0to1023(t, map[string]any{}))
+// finds looks the prompt up through the load balancer.
+func (lb *Balancer) finds(ctx context.Context, t testing.TB) error {
+	answer, err := lb.post(ctx, "/lookup", tokens0to1023(t, map[string]any{}))
 	if err == nil && !strings.Contains(answer, `"sim-0"`) {
 		err = fmt.Errorf("lookup finds %s", answer)
 	}
@@ -102,12 +102,12 @@ func pinRequest(t testing.TB, id string) string {
 	return tokens0to1023(t, map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend", "event_id": id})
 }
 
-// pin pins the prompt through the front, and returns the ID and the response of the request that succeeded. As the
-// manual advises, it retries with the same ID, unless an election has interrupted the operation, which is final.
-func (f *Front) pin(t *testing.T, id string) (finalID, response string) {
+// pin pins the prompt through the load balancer, and returns the ID and the response of the request that succeeded. As
+// the manual advises, it retries with the same ID, unless an election has interrupted the operation, which is final.
+func (lb *Balancer) pin(t *testing.T, id string) (finalID, response string) {
 	t.Helper()
 	Eventually(t, readyTimeout, "the pin "+id, func() (err error) {
-		response, err = f.post(t.Context(), "/pin", pinRequest(t, id))
+		response, err = lb.post(t.Context(), "/pin", pinRequest(t, id))
 		if err != nil && strings.Contains(err.Error(), `"code":"interrupted"`) {
 			id += "-again"
 		}
@@ -119,32 +119,32 @@ func (f *Front) pin(t *testing.T, id string) (finalID, response string) {
 	return id, response
 }
 
-// TestFront_ThreeReplicas runs workers and clients that only know the front, and kills each replica
+// TestBalancer_ThreeReplicas runs workers and clients that only know the load balancer, and kills each replica
 // in turn with kill -9. No lookup through the
-// front may fail, and a command must complete through the front within seconds, if
+// balancer may fail, and a command must complete through the load balancer within seconds, if
 // necessary by repeating it with its event id.
-func TestFront_ThreeReplicas(t *testing.T) {
+func TestBalancer_ThreeReplicas(t *testing.T) {
 	t.Parallel()
 	HAProxy(t)
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	c := StartCluster(t, 3,
-		ClusterOptions{front: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
-	f := StartFront(t, o)
+		ClusterOptions{balancer: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
+	lb := StartBalancer(t, o)
 	for i := range o.Replicas {
-		f.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
+		lb.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
 	}
-	stop := simulateBehind(t, f)
-	Eventually(t, readyTimeout, "the prompt is found through the front",
-		func() error { return f.finds(t.Context(), t) })
+	stop := simulateBehind(t, lb)
+	Eventually(t, readyTimeout, "the prompt is found through the load balancer",
+		func() error { return lb.finds(t.Context(), t) })
 	c.Converge() // so that every replica has it
-	workers := f.request(t, http.MethodGet, "/controller/workers")
+	workers := lb.request(t, http.MethodGet, "/controller/workers")
 	if workers.status != http.StatusOK || strings.Count(workers.body, `"sim-`) < 3 {
-		t.Errorf("workers through the front: %d %s", workers.status, workers.body)
+		t.Errorf("workers through the load balancer: %d %s", workers.status, workers.body)
 	}
 	// The third connection goes to the address that replicas return for heartbeats.
 	Eventually(t, readyTimeout, "three workers with three connections each", func() error {
 		const sessionsColumn = 4
-		open, err := f.statistic("workers", "FRONTEND", sessionsColumn)
+		open, err := lb.statistic("workers", "FRONTEND", sessionsColumn)
 		if err == nil && open != "9" {
 			err = fmt.Errorf("%s connections", open)
 		}
@@ -157,28 +157,28 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		looked := f.keepLooking(t)
+		looked := lb.keepLooking(t)
 		r.Kill()
 		killed := time.Now()
-		id, pinned := f.pin(t, "after-"+name)
+		id, pinned := lb.pin(t, "after-"+name)
 		took := time.Since(killed)
-		f.AwaitState("workers", name, "DOWN")
+		lb.AwaitState("workers", name, "DOWN")
 		t.Logf("%s, %s: command done %s after its death, meanwhile %d lookups", name, status.Role,
 			took.Round(time.Millisecond), looked())
 		r.Restart()
-		f.AwaitState("workers", name, "UP")
+		lb.AwaitState("workers", name, "UP")
 		c.Converge()
-		record := f.request(t, http.MethodGet, "/events/"+id).body
-		if !strings.Contains(pinned, `"replayed"`) { // f.pin may have had to repeat the request.
+		record := lb.request(t, http.MethodGet, "/events/"+id).body
+		if !strings.Contains(pinned, `"replayed"`) { // lb.pin may have had to repeat the request.
 			marks := fmt.Sprintf(`"replayed":true,"warnings":[%q,`, replica.ReplayWarning(id))
 			pinned = strings.Replace(pinned, `"warnings":[`, marks, 1)
 		}
 		for range o.Replicas { // HAProxy takes them in turn.
-			if got, err := f.post(t.Context(), "/pin", pinRequest(t, id)); err != nil || got != pinned {
+			if got, err := lb.post(t.Context(), "/pin", pinRequest(t, id)); err != nil || got != pinned {
 				t.Errorf("repeating %s: got %q and error %v, want %q", id, got, err, pinned)
 			}
 		}
-		if got := f.request(t, http.MethodGet, "/events/"+id); got.status != http.StatusOK || got.body != record {
+		if got := lb.request(t, http.MethodGet, "/events/"+id); got.status != http.StatusOK || got.body != record {
 			t.Errorf("after repeating %s: got the record %s, want it unchanged: %s", id, got.body, record)
 		}
 	}
@@ -196,16 +196,16 @@ func TestFront_ThreeReplicas(t *testing.T) {
 	}
 }
 
-// keepLooking looks up the prompt through the front until stop is called, which returns the
+// keepLooking looks up the prompt through the load balancer until stop is called, which returns the
 // number of lookups. Every lookup must find it.
-func (f *Front) keepLooking(t *testing.T) (stop func() int64) {
+func (lb *Balancer) keepLooking(t *testing.T) (stop func() int64) {
 	t.Helper()
 	ctx, end := context.WithCancel(t.Context())
 	var looking sync.WaitGroup
 	var lookups atomic.Int64
 	looking.Go(func() {
 		for ctx.Err() == nil {
-			if err := f.finds(t.Context(), t); err != nil {
+			if err := lb.finds(t.Context(), t); err != nil {
 				t.Errorf("lookup %d: %v", lookups.Load(), err)
 				return
 			}

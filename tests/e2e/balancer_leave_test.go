@@ -18,23 +18,23 @@ import (
 )
 
 const (
-	// The load of TestFront_Leave: each engine stores chunks, and has one client that sends commands.
-	frontEngines   = 6
-	storeInterval  = 10 * time.Millisecond
-	chunksPerStore = 2
+	// The load of TestBalancer_Leave: each engine stores chunks, and has one client that sends commands.
+	balancerEngines = 6
+	storeInterval   = 10 * time.Millisecond
+	chunksPerStore  = 2
 	// slowCommand is the time that half of the engines take for a command. The leader lets go of such a request.
 	slowCommand = 700 * time.Millisecond
 )
 
-// disruption is what the engines and clients behind the front have noticed of a change of the cluster.
+// disruption is what the engines and clients behind the load balancer have noticed of a change of the cluster.
 type disruption struct {
 	lost     time.Duration  // the events that an average engine has lost, as the time in which it sends them
 	commands map[string]int // by error code, or "ok"
 }
 
-// TestFront_Leave removes the replica that has all engines, as a leader and as a follower, and compares both with a
+// TestBalancer_Leave removes the replica that has all engines, as a leader and as a follower, and compares both with a
 // transfer of leadership.
-func TestFront_Leave(t *testing.T) {
+func TestBalancer_Leave(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	HAProxy(t)
 	results := map[string]disruption{}
@@ -60,7 +60,7 @@ func TestFront_Leave(t *testing.T) {
 	for _, role := range []string{"follower", "leader"} {
 		for code, n := range results[role].commands {
 			// A request can meet a connection that the replica is closing, as at any shutdown.
-			wasInTransit := code == "replica_lost" && n <= frontEngines
+			wasInTransit := code == "replica_lost" && n <= balancerEngines
 			if code != "ok" && results["transfer"].commands[code] == 0 && !wasInTransit {
 				t.Errorf("a %s's leave has failed %d commands with %s, which a transfer has not", role, n, code)
 			}
@@ -68,19 +68,19 @@ func TestFront_Leave(t *testing.T) {
 	}
 }
 
-// measureDisruption starts a cluster with a front, and sends an administrative request under load. The request concerns
-// the replica that has the engines, which is the leader if leads is set.
+// measureDisruption starts a cluster with a load balancer, and sends an administrative request under load. The request
+// concerns the replica that has the engines, which is the leader if leads is set.
 func measureDisruption(t *testing.T, path string, leads bool) disruption {
-	o := FrontNetwork(t)
+	o := BalancerNetwork(t)
 	c := StartCluster(t, 3,
-		ClusterOptions{front: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
+		ClusterOptions{balancer: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
 	c.awaitLevel(registry.NewestLevel)
-	f := StartFront(t, o)
+	lb := StartBalancer(t, o)
 	for i := range o.Replicas {
-		f.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
+		lb.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
 	}
-	load := startFrontLoad(t, f)
-	home := c.Replicas()[f.replicaWithWorkers(t)]
+	load := startBalancerLoad(t, lb)
+	home := c.Replicas()[lb.replicaWithWorkers(t)]
 	Eventually(t, formTimeout, "the role of the engines' replica", func() error {
 		leader, followers := c.Roles()
 		if (leader == home) == leads {
@@ -117,12 +117,12 @@ func (c *Cluster) nodeID(r *Replica) string {
 	return status.NodeID
 }
 
-// replicaWithWorkers returns the index of the replica to which the front sends the workers of this machine.
-func (f *Front) replicaWithWorkers(t *testing.T) int {
+// replicaWithWorkers returns the index of the replica to which the load balancer sends the workers of this machine.
+func (lb *Balancer) replicaWithWorkers(t *testing.T) int {
 	t.Helper()
 	const sessionsColumn = 4
-	for i := range f.Replicas {
-		if open, err := f.statistic("workers", fmt.Sprintf("kv-%d", i+1), sessionsColumn); err == nil && open != "0" {
+	for i := range lb.Replicas {
+		if open, err := lb.statistic("workers", fmt.Sprintf("kv-%d", i+1), sessionsColumn); err == nil && open != "0" {
 			return i
 		}
 	}
@@ -130,22 +130,22 @@ func (f *Front) replicaWithWorkers(t *testing.T) int {
 	return 0
 }
 
-// frontLoad consists of engines and clients that know only the front. The engines send no heartbeats and evict nothing,
-// so every lost event is a missing key.
-type frontLoad struct {
-	t       *testing.T
-	front   *Front
-	engines []*simworker.Worker
+// balancerLoad consists of engines and clients that know only the load balancer. The engines send no heartbeats and
+// evict nothing, so every lost event is a missing key.
+type balancerLoad struct {
+	t        *testing.T
+	balancer *Balancer
+	engines  []*simworker.Worker
 
 	mu        sync.Mutex
 	commands  map[string]int // by error code, or "ok"
-	completed [frontEngines]int
+	completed [balancerEngines]int
 }
 
-func startFrontLoad(t *testing.T, f *Front) *frontLoad {
-	l := &frontLoad{t: t, front: f, commands: map[string]int{}}
-	for i := range frontEngines {
-		w := engine(t, &Replica{Host: f.Host, Ports: Ports{Pull: f.Ports.Pull, Reply: f.Ports.Reply}},
+func startBalancerLoad(t *testing.T, lb *Balancer) *balancerLoad {
+	l := &balancerLoad{t: t, balancer: lb, commands: map[string]int{}}
+	for i := range balancerEngines {
+		w := engine(t, &Replica{Host: lb.Host, Ports: Ports{Pull: lb.Ports.Pull, Reply: lb.Ports.Reply}},
 			simworker.Options{Instance: fmt.Sprint("engine-", i)})
 		w.Store(prompt(0))
 		w.Script("PinWorkerMsg", simworker.Scripted{Delay: time.Duration(i%2) * slowCommand})
@@ -155,7 +155,7 @@ func startFrontLoad(t *testing.T, f *Front) *frontLoad {
 }
 
 // run stores chunks and sends commands until stop, which waits for the commands in progress.
-func (l *frontLoad) run() (stop func()) {
+func (l *balancerLoad) run() (stop func()) {
 	ctx, cancel := context.WithCancel(l.t.Context())
 	var running sync.WaitGroup
 	for i, w := range l.engines {
@@ -181,9 +181,9 @@ func (l *frontLoad) run() (stop func()) {
 }
 
 // pin sends one command, and returns "ok" or its error code.
-func (l *frontLoad) pin(w *simworker.Worker) string {
+func (l *balancerLoad) pin(w *simworker.Worker) string {
 	body, _ := json.Marshal(map[string]any{"instance_id": w.Instance(), "location": "local_cpu", "tokens": prompt(0)})
-	response := postAndNotify(l.t.Context(), l.front.URL("/pin"), body, func() {})
+	response := postAndNotify(l.t.Context(), l.balancer.URL("/pin"), body, func() {})
 	var failure struct{ Code string }
 	switch {
 	case json.Unmarshal([]byte(response), &failure) == nil && failure.Code != "":
@@ -196,8 +196,8 @@ func (l *frontLoad) pin(w *simworker.Worker) string {
 }
 
 // awaitCommands waits until every client has completed three more commands.
-func (l *frontLoad) awaitCommands() {
-	completed := func() [frontEngines]int {
+func (l *balancerLoad) awaitCommands() {
+	completed := func() [balancerEngines]int {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		return l.completed
@@ -214,7 +214,7 @@ func (l *frontLoad) awaitCommands() {
 }
 
 // lostEvents waits until no event is in flight, and returns the loss as in disruption.
-func (l *frontLoad) lostEvents(at *Replica) time.Duration {
+func (l *balancerLoad) lostEvents(at *Replica) time.Duration {
 	cl, missing, rng := newClient(l.t, at), 0, rand.New(rand.NewPCG(0, 1))
 	for _, w := range l.engines {
 		Eventually(l.t, readyTimeout, "the last event of "+w.String(), func() error {
@@ -228,5 +228,5 @@ func (l *frontLoad) lostEvents(at *Replica) time.Duration {
 			return nil
 		})
 	}
-	return time.Duration(missing) * storeInterval / (chunksPerStore * frontEngines)
+	return time.Duration(missing) * storeInterval / (chunksPerStore * balancerEngines)
 }
