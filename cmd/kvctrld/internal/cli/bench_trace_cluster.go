@@ -66,7 +66,8 @@ func withTemporaryReplica(ctx context.Context, use func(addrs []string) error) e
 	replicaCtx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	address, stopped := make(addressListener, 1), make(chan error, 1)
-	go func() { stopped <- runReplica(replicaCtx, replicaConfig(c), address) }()
+	log := newLogger(c.LogLevel, c.LogFormat, address)
+	go func() { stopped <- runReplica(replicaCtx, replicaConfig(c), log) }()
 	select {
 	case err := <-stopped:
 		return fmt.Errorf("start a temporary replica: %w", err)

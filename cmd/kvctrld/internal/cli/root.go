@@ -42,6 +42,7 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	cmd, err := root.ExecuteContextC(ctx)
+	defer flushLog(cmd)
 	if err == nil {
 		return 0
 	}
@@ -51,7 +52,7 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 	if errors.Is(err, errInterrupted) { // Drop the wrapping text, which would suggest that the input is invalid.
 		err = errInterrupted
 	}
-	printError(stderr, err)
+	printError(unescaped(cmd.ErrOrStderr()), err)
 	if exitErr, ok := errors.AsType[*exitError](err); ok {
 		return exitErr.code
 	}

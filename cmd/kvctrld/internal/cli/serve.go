@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	"io"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -15,8 +14,7 @@ import (
 type replicaConfig settings.Config
 
 // runReplica runs a replica until ctx ends or one of its components fails.
-func runReplica(ctx context.Context, c replicaConfig, stderr io.Writer) error {
-	log := newLogger(c.LogLevel, c.LogFormat, stderr)
+func runReplica(ctx context.Context, c replicaConfig, log hclog.Logger) error {
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
 	}
@@ -37,13 +35,4 @@ func (c *replicaConfig) prepare() error {
 	c.Version, c.Commit = build.version, build.commit
 	_, err := c.client()
 	return err
-}
-
-// newLogger returns the log of a long-running command: level as in --log-level, and format text
-// or json.
-func newLogger(level, format string, to io.Writer) hclog.Logger {
-	return hclog.New(&hclog.LoggerOptions{
-		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json",
-		Output: unescaped(to), TimeFormat: "2006-01-02T15:04:05.000Z0700",
-	})
 }

@@ -84,7 +84,7 @@ func (r *relayFlags) add(cmd *cobra.Command) {
 	f.StringVar(&r.logFormat, "log-format", "text", "log format: text or json")
 }
 
-// options validates the flags, and reads the files that they name.
+// options validates the flags, starts the log, and reads the files that the flags name.
 func (r *relayFlags) options(cmd *cobra.Command) (o relay.Options, err error) {
 	o = relay.Options{Addr: r.listen, DataDir: r.dataDir, MaxBytes: r.maxBytes}
 	if o.Replicas, err = values.Each(values.ParseRESTURL)(r.replicas); err != nil {
@@ -98,7 +98,7 @@ func (r *relayFlags) options(cmd *cobra.Command) (o relay.Options, err error) {
 	if err != nil {
 		return o, fmt.Errorf("log-format is %w", err)
 	}
-	logger := newLogger(level, format, cmd.ErrOrStderr())
+	logger := startLog(cmd, level, format)
 	keys, err := settings.APIKeys(r.keyFiles, settings.Environment(os.Environ()))
 	if err != nil {
 		return o, err

@@ -46,7 +46,8 @@ func newServerCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
 			return configError(err)
 		}
 		stopOnHangup()
-		return withExitCode(runReplica(cmd.Context(), replicaConfig(*c), cmd.ErrOrStderr()))
+		log := startLog(cmd, c.LogLevel, c.LogFormat)
+		return withExitCode(runReplica(cmd.Context(), replicaConfig(*c), log))
 	}
 	return cmd
 }
