@@ -75,6 +75,9 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 		"timeout": {"type": "string", "pattern": timeoutPattern, "examples": []string{"2s", "5m"},
 			"description": "Maximum time to wait, up to 10 minutes. A read waits until the state is fresh enough, " +
 				"and a command until every worker responds."},
+		"timeout:any": {"type": "string", "examples": []string{"2s", "5m"},
+			"description": "Maximum time to wait for the requested consistency; it limits nothing else. A longer " +
+				"time than 10 minutes counts as 10 minutes, and a value that is not a duration is ignored."},
 	}
 	maps.Copy(all, own)
 	return all

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"math"
 	"net/http"
 	"regexp"
 	"slices"
@@ -53,27 +54,32 @@ var ReadParams = []string{"consistency", "max_staleness", "min_index", "timeout"
 var freshnessParams = []string{"consistency", "max_staleness", "min_index"}
 
 // WithReadParams adds ReadParams to a route with Handle that has its own default: it also responds while the replica is
-// starting, or catches up by itself. The route waits for consistency only if the request asks for it.
+// starting, or catches up by itself. The route waits for consistency only if the request asks for it. It accepts any
+// timeout, because releases before 0.14.0 ignored that parameter there.
 func (s *Server) WithReadParams(rt Route) Route {
 	handle := rt.Handle
 	rt.Handle = func(w http.ResponseWriter, r *http.Request) error {
-		if err := s.waitIfAsked(w, r); err != nil {
-			return err
+		if slices.ContainsFunc(freshnessParams, r.URL.Query().Has) {
+			if err := s.WaitForConsistency(w, r, rest.QueryOf(withValidTimeout(r))); err != nil {
+				return err
+			}
 		}
 		return handle(w, r)
 	}
-	rt.Params = slices.Concat(rt.Params, ReadParams)
+	rt.Params = slices.Concat(rt.Params, freshnessParams, []string{"timeout:any"})
 	return rt
 }
 
-// waitIfAsked validates ReadParams, and waits for consistency only if the request has one of freshnessParams.
-func (s *Server) waitIfAsked(w http.ResponseWriter, r *http.Request) error {
-	q := rest.QueryOf(r)
-	if slices.ContainsFunc(freshnessParams, r.URL.Query().Has) {
-		return s.WaitForConsistency(w, r, q)
+// withValidTimeout returns a copy of r whose timeout parameter is cut to the limit, or removed if it is not a duration.
+func withValidTimeout(r *http.Request) *http.Request {
+	params, q := r.URL.Query(), rest.QueryOf(r)
+	params.Del("timeout")
+	if wait, given := q.Duration("timeout", math.MaxInt64); given && q.Err() == nil {
+		params.Set("timeout", min(wait, rest.MaxTimeout).String())
 	}
-	q.Duration("timeout", rest.MaxTimeout) // only validates
-	return q.Err()
+	valid := r.Clone(r.Context())
+	valid.URL.RawQuery = params.Encode()
+	return valid
 }
 
 // AdminParams and AdminErrors are Route.Params and Route.Errors for administrative mutations.

@@ -136,6 +136,8 @@ func missing(at string, old, new any) []string {
 		for name, v := range old {
 			if n, ok := fields[name]; ok {
 				out = append(out, missing(at+"/"+name, v, n)...)
+			} else if name == "pattern" && strings.HasSuffix(at, "/parameters/schema") {
+				continue // The parameter now accepts any text.
 			} else if words, _ := fields["enum"].([]any); name != "const" || !slices.Contains(words, v) {
 				out = append(out, fmt.Sprintf("%s/%s is gone", at, name))
 			}

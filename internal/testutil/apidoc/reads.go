@@ -17,6 +17,12 @@ var statelessReads = []string{
 	"GET /periodic-threads", "GET /periodic-threads/{thread}", "GET /periodic-threads-health",
 }
 
+// readsWithAnyTimeout ignored the parameter timeout before 0.14.0, so they must not refuse any value.
+var readsWithAnyTimeout = []string{
+	"GET /admin/status", "GET /admin/backup", "GET /status", "GET /storage/scan",
+	"GET /cache/prefetches/{instance_id}/{request_id}",
+}
+
 // CheckReads checks that every read of the replicated state documents, validates and obeys the consistency parameters.
 // send sends a valid request for an operation, with the given query, to a replica that cannot catch up.
 func (d *Document) CheckReads(t testing.TB, send func(operation, query string) *httptest.ResponseRecorder) {
@@ -41,6 +47,10 @@ func (d *Document) CheckReads(t testing.TB, send func(operation, query string) *
 			}
 		}
 		for _, param := range []string{"consistency", "max_staleness", "min_index", "timeout"} {
+			if param == "timeout" && slices.Contains(readsWithAnyTimeout, name) {
+				checkAnyTimeout(t, name, send)
+				continue
+			}
 			w := send(name, param+"=soon")
 			if w.Code != http.StatusUnprocessableEntity || !strings.Contains(w.Body.String(), `["query","`+param+`"]`) {
 				t.Errorf("%s?%s=soon: got %d %.200s, want 422 for that parameter", name, param, w.Code, w.Body)
@@ -49,6 +59,19 @@ func (d *Document) CheckReads(t testing.TB, send func(operation, query string) *
 		for _, status := range []string{"422", "503"} {
 			if _, ok := op.Responses[status]; !ok {
 				t.Errorf("%s does not document the status %s", name, status)
+			}
+		}
+	}
+}
+
+// checkAnyTimeout checks that a timeout that other routes refuse does not change the status of an operation.
+func checkAnyTimeout(t testing.TB, name string, send func(operation, query string) *httptest.ResponseRecorder) {
+	t.Helper()
+	for _, query := range []string{"", "consistency=stale"} {
+		want := send(name, query).Code
+		for _, timeout := range []string{"601", "1h", "9999999h", "-1", "soon", ""} {
+			if w := send(name, query+"&timeout="+timeout); w.Code != want {
+				t.Errorf("%s?%s&timeout=%s: got %d %.200s, want %d", name, query, timeout, w.Code, w.Body, want)
 			}
 		}
 	}

@@ -24,6 +24,12 @@ func formatDocument(served []byte) string {
 	document["info"].(documentNode)["version"] = "main"
 
 	components, paths := document["components"].(documentNode), document["paths"].(documentNode)
+	// The first parameter with a name becomes the component, so an ordinary read goes first.
+	for _, parameter := range paths["/events"].(documentNode)["get"].(documentNode)["parameters"].([]any) {
+		if name := parameter.(documentNode)["name"].(string); slices.Contains(commonReadParameters, name) {
+			componentFor(components, "parameters", name, parameter)
+		}
+	}
 	for _, path := range slices.Sorted(maps.Keys(paths)) {
 		operations := paths[path].(documentNode)
 		for _, method := range slices.Sorted(maps.Keys(operations)) {
