@@ -63,8 +63,8 @@ func TestClear_PromptAndDisk(t *testing.T) {
 	wantHolds(t, a, simworker.LocalCPU, chat[:256], other)
 }
 
-// Whichever replicas run the previous release, a clear with tokens removes its prompt or nothing. Such operations do
-// not prevent a rollback either.
+// Whichever replicas run 0.13.0, a clear with tokens removes its prompt or nothing. Such operations do not prevent a
+// rollback either.
 func TestUpgrade_ClearOfAPrompt(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	old, today := Released(t, thirteenthRelease), Binary(t)

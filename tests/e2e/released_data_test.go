@@ -57,7 +57,6 @@ var fieldLevels = map[string]int{
 	"State.Workers.PluginProtocol":        registry.Level12,
 	"State.Workers.RegistrationID":        registry.Level13,
 	"State.MarkSets":                      registry.Level8,
-	"State.Retired":                       registry.Level13,
 }
 
 // releasedPrompt is what the first simulated engine and MP server store at the start.
@@ -108,6 +107,9 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				func(e registry.EventEntry) bool { return e.Cause == "not_arrived" })
 			for _, path := range empty(reflect.ValueOf(st)) {
 				if failsMoves && path == "State.Events.Event.Confirm" {
+					continue
+				}
+				if path == "State.Retired" { // see TestReleased_FullHistoryOpensWhole
 					continue
 				}
 				if st.Level >= fieldLevels[path] {

@@ -181,6 +181,7 @@ func (r *recorder) writeWorkers(place string, offset int64) {
 	r.since(registry.Level10, func() { r.c.writeLevel10("unpinned-in-"+place, 1_200_000+offset) })
 	r.since(registry.Level11, func() { r.c.writeLevel11("scoped-in-"+place, 1_400_000+offset) })
 	r.since(registry.Level12, func() { r.c.writeLevel12("versioned-in-"+place, 1_600_000+offset) })
+	r.since(registry.Level13, func() { r.rare.registerRepeatedly("repeated-in-" + place) })
 }
 
 // finish adds the state that would not last, stops the cluster, and saves the first replica's data directory with the

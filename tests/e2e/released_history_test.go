@@ -1,0 +1,48 @@
+package e2e
+
+import (
+	"encoding/json"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+// fullHistory is the base name of the files that TestReleased_WriteFullHistory writes.
+const fullHistory = "full-history"
+
+// releasedState is the digest that a release had at the last index of its log.
+type releasedState struct {
+	Index  uint64 `json:"index"`
+	Digest string `json:"digest"`
+}
+
+// This build must read the retired records in a release's snapshot, and retire the same ones when it replays the log.
+func TestReleased_FullHistoryOpensWhole(t *testing.T) {
+	t.Parallel()
+	for release, description := range released(t, fullHistory+".json") {
+		t.Run(release, func(t *testing.T) {
+			var want releasedState
+			if err := json.Unmarshal([]byte(description), &want); err != nil {
+				t.Fatal(err)
+			}
+			dir := t.TempDir()
+			archive := filepath.Join(filepath.Dir(releasedData), release, fullHistory+".tar.gz")
+			if out, err := exec.Command("tar", "-xzf", archive, "-C", dir).CombinedOutput(); err != nil {
+				t.Fatalf("unpack: %v %s", err, out)
+			}
+			log := openOffline(t, dir)
+			defer log.close(t)
+			batch := func() int { return 64 }
+			whole := log.replayWhole(t, want.Index, true, batch)
+			if _, got := whole.Digest(); got.String() != want.Digest {
+				t.Errorf("the state at index %d has digest %s, want %s", want.Index, got, want.Digest)
+			}
+			inSnapshot := log.replayWhole(t, log.snapshots[0].Index, true, batch).Registry().State().Retired
+			atEnd := whole.Registry().State().Retired
+			if len(inSnapshot) == 0 || len(atEnd) <= len(inSnapshot) {
+				t.Errorf("got %d retired records in the snapshot and %d after the log, want some and then more",
+					len(inSnapshot), len(atEnd))
+			}
+		})
+	}
+}
