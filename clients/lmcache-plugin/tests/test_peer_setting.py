@@ -4,12 +4,14 @@ import unittest
 from types import SimpleNamespace
 from typing import Any
 
+from kvctrl_lmcache._peers import _setting
 from kvctrl_lmcache._worker import _data_parallel
 
 
 def configured(from_command_line: bool = False, **settings: bool) -> Any:
     """Returns the configuration that the connector goes on with."""
-    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False, enable_kv_events=False)
+    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False, enable_p2p=False, local_cpu=True,
+                                  enable_kv_events=False, **dict.fromkeys(_setting.CONFLICTS))
     vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=None, kv_transfer_config=SimpleNamespace(engine_id="e"))
     if not from_command_line:
         vars(config).update(settings)
@@ -25,9 +27,19 @@ class SettingTest(unittest.TestCase):
                 self.assertFalse(configured(from_command_line, enable_async_loading=True).enable_async_loading)
             self.assertIn("turned off LMCache's asynchronous loading", logs.output[0])
 
-    def test_other_engines_get_no_warning(self) -> None:
+    def test_p2p_turns_it_into_reads(self) -> None:
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.assertTrue(_setting.reads_peers(configured(enable_async_loading=True, enable_p2p=True)))
+
+    def test_log_says_why_an_engine_does_not_read(self) -> None:
+        for name, value in {"enable_p2p": False, "local_cpu": False, **dict.fromkeys(_setting.CONFLICTS, True)}.items():
+            with self.subTest(name), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+                self.assertFalse(_setting.reads_peers(configured(**{"enable_async_loading": True, "enable_p2p": True, name: value})))
+                self.assertIn(f"does not read from peers, because {name}", logs.output[0])
+
+    def test_p2p_alone_changes_nothing(self) -> None:
         with self.assertNoLogs("kvctrl_lmcache"):
-            configured()
+            self.assertFalse(_setting.reads_peers(configured(enable_p2p=True)))
 
 
 if __name__ == "__main__":

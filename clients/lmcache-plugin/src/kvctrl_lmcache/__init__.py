@@ -9,6 +9,7 @@ from types import ModuleType
 from typing import Literal
 
 from ._hooks import after_import, wrap
+from ._peers import _metrics
 from ._worker import _address, _grace
 
 __version__ = "0.15.0.dev0"
@@ -57,6 +58,9 @@ def install() -> bool:
     after_import(f"{package}.{_CONNECTOR}", functools.partial(watch, "LMCacheConnectorV1Impl", "in-process"))
     after_import("lmcache.integration.vllm.lmcache_mp_connector", functools.partial(watch, "LMCacheMPConnector", "mp"))
     after_import(_grace.MODULE, _grace.watch)
+    for module in {f"{root}.integration.vllm.lmcache_connector_v1" for root in ("lmcache", package)}:
+        after_import(module, functools.partial(_metrics.attach, "LMCacheConnectorV1Dynamic"))
+    after_import("vllm.distributed.kv_transfer.kv_connector.v1.lmcache_connector", functools.partial(_metrics.attach, "LMCacheConnectorV1"))
     return True
 
 

@@ -126,6 +126,7 @@ class TransferChannel(Protocol):
     def remote_xfer_handler_exists(self, peer: str) -> bool: ...
     def get_local_mem_indices(self, pages: list[Entry]) -> list[int]: ...
     async def async_batched_read(self, pages: list[Entry], spec: Mapping[str, object]) -> object: ...
+    async def async_lazy_init_peer_connection(self, local_id: str, peer_id: str, peer_init_url: str, init_side_msg: object) -> Peer: ...
 
 
 class Peer(Protocol):
@@ -140,6 +141,7 @@ class P2PBackend(Protocol):
     peer_init_url: str
     lmcache_worker: Worker
     socket_recv_timeout_ms: int
+    full_size_shapes: list[Size]
     dtypes: list[dtype]
     fmt: object
 
@@ -158,8 +160,11 @@ class PutRequest(Protocol):
 
 
 class GetRequest(Protocol):
-    """BatchedLookupAndGetMsg."""
+    """BatchedLookupAndGetMsg. The plugin adds the first three attributes."""
 
+    kvctrl_reader: Mapping[str, str]
+    kvctrl_keys: list[str]
+    kvctrl_loan: str
     receiver_id: str
     keys: list[str]
 
@@ -175,13 +180,16 @@ class StorageManager(Protocol):
     storage_backends: Mapping[str, object]
     local_cpu_backend: CPUBackend
 
+    def batched_contains(self, keys: list[Key], search_range: list[str]) -> tuple[int, object]: ...
+    def get_active_storage_backends(self, location: str) -> Iterable[tuple[str, object]]: ...
     def set_backend_bypass(self, backend_name: str, bypassed: bool) -> None: ...
 
 
 class TokenDatabase(Protocol):
     metadata: Metadata
 
-    def process_tokens(self, tokens: Tokens) -> Iterable[tuple[int, int, Key]]: ...
+    def process_tokens(self, tokens: Tokens | None = None, hashes: list[int] | None = None,
+                       offsets: list[int] | None = None) -> Iterable[tuple[int, int, Key]]: ...
 
 
 class Metadata(Protocol):
@@ -199,7 +207,7 @@ class Metadata(Protocol):
 
 
 class Config(Protocol):
-    """LMCacheEngineConfig. The plugin adds the last attribute."""
+    """LMCacheEngineConfig. The plugin adds the attributes that begin with kvctrl_."""
 
     lmcache_instance_id: str
     chunk_size: int
@@ -215,7 +223,9 @@ class Config(Protocol):
     enable_p2p: bool
     save_unfull_chunk: bool
     use_gpu_connector_v3: bool
+    lookup_timeout_ms: int
     kvctrl_is_separated: bool
+    kvctrl_reads_peers: bool
 
     def get_lmcache_worker_ids(self, use_mla: bool, world_size: int) -> list[int]: ...
 
@@ -234,6 +244,8 @@ class Worker(Protocol):
     push_socket: EventSocket
     reply_socket: Any  # a zmq.asyncio.Socket, on which the commands arrive
     lmcache_engine: Engine
+    lmcache_instance_id: str
+    worker_id: int
     controller_rep_url: str
 
     def deregister(self) -> None: ...
@@ -333,6 +345,7 @@ class LookupSender(Protocol):
     socket_params: Sequence[LookupTarget]
     kvctrl_addresses: dict[int, Address]  # of the ranks on other machines
 
+    def send_and_recv_all(self, message: list[object]) -> list[bytes]: ...
     def _recreate_all_sockets(self) -> None: ...
 
 
@@ -340,6 +353,19 @@ class LookupReceiver(Protocol):
     """ZmqRouterServerTransport."""
 
     socket: LookupSocket
+
+
+class Hasher(Protocol):
+    """A TokenDatabase that is asked for hashes instead of keys."""
+
+    def process_tokens(self, tokens: Tokens, *, make_key: bool) -> Iterable[tuple[int, int, object]]: ...
+
+
+class RankClient(Protocol):
+    """LMCacheLookupClient, the lookup client that asks the ranks."""
+
+    token_database: Hasher
+    transport: LookupSender
 
 
 class ParallelConfig(Protocol):
@@ -574,6 +600,7 @@ class Request(Protocol):
     all_token_ids: Tokens
     output_token_ids: Tokens
     prompt_embeds: object | None
+    skip_reading_prefix_cache: bool
     mm_features: Sequence[Medium]
     cache_salt: str | None
     lora_request: Adapter | None

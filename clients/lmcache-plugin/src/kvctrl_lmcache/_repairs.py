@@ -6,7 +6,7 @@ The functions return the attributes to set. They change nothing, so an error lea
 import importlib
 import sys
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 from types import ModuleType
 from typing import Union, get_args
 
@@ -18,6 +18,7 @@ from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
 from ._mp import _mp_connector, _pending_stores, _recovery
+from ._peers import _lender, _reader, _zmq
 from ._sharing import _keys, _reset, _rules
 from ._worker import _address, _command_socket, _data_parallel, _departure, _nodes, _registration, _start
 
@@ -43,7 +44,9 @@ def of_engine(package: str) -> list[Repair]:
     registration = _extend(_extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL), "kvctrl_registration", 0)
     pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
     put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_source", {})
-    peer_messages = tuple(put_request if kind is p2p.BatchedLookupAndPutMsg else kind for kind in get_args(p2p.P2PMsg))
+    get_request = _extend(_extend(_extend(p2p.BatchedLookupAndGetMsg, "kvctrl_reader", {}), "kvctrl_keys", []), "kvctrl_loan", "")
+    extended = {p2p.BatchedLookupAndPutMsg: put_request, p2p.BatchedLookupAndGetMsg: get_request}
+    peer_messages = tuple(extended.get(kind, kind) for kind in get_args(p2p.P2PMsg))
 
     return [
         (worker, "RegisterMsg", partial(_registration.create_message, registration)),
@@ -66,7 +69,7 @@ def of_engine(package: str) -> list[Repair]:
         # A clear ignores its tokens, and does nothing on a disk.
         _wrapped(worker.LMCacheWorker, "handle_request", partial(_command_socket.handle_request, worker)),
         # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
-        _wrapped(engine, "lookup", _lookups.lookup),
+        _wrapped(engine, "lookup", _lookups.lookup, partial(_reader.answer_scheduler, partial(_zmq.Network, p2p))),
         _wrapped(engine, "lookup_unpin", _lookups.lookup_unpin),
         _wrapped(engine, "retrieve", _lookups.retrieve),
         _wrapped(storage, "batched_contains", _lookups.batched_contains),
@@ -89,7 +92,10 @@ def of_engine(package: str) -> list[Repair]:
         # Moves leak pages on both engines, and cannot report a failure.
         _wrapped(engine, "move", partial(_source.move, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),
-        _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_get", partial(_destination.serve_read, p2p)),
+        # Reads from peers need asynchronous loading, and accept another model's chunks (also lookup and get_num_new_matched_tokens).
+        _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_get", partial(_destination.serve_read, p2p),
+                 partial(_lender.serve_loan, p2p.CacheEngineKey.from_string)),
+        (p2p, "BatchedLookupAndGetMsg", get_request),
         # A move delivers chunks that the destination cannot find, or that come from another model.
         (p2p, "BatchedLookupAndPutMsg", put_request),
         (p2p, "P2PMsg", Union[peer_messages]),  # noqa: UP007 (the members are not known statically)
@@ -216,8 +222,9 @@ def for_vllm_0_36() -> list[Repair]:
     ]
 
 
-def _wrapped(owner: object, name: str, wrapper: Callable[..., object]) -> Repair:
-    return owner, name, wrap(getattr(owner, name), wrapper)
+def _wrapped(owner: object, name: str, *wrappers: Callable[..., object]) -> Repair:
+    """The last wrapper is the outermost."""
+    return owner, name, reduce(wrap, wrappers, getattr(owner, name))
 
 
 def _extend(message: type, field: str, default: object) -> type:

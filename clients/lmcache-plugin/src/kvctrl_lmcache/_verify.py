@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable
 
 from ._lmcache import Connector, Request, Scheduler
+from ._peers import _setting
 from ._sharing import _scope
 
 REPORT = "kvctrl_verify"  # in the kv_transfer_params of the response
@@ -18,6 +19,8 @@ def update_state_after_alloc(original: Callable[..., None], connector: Connector
     """Records an in-process load. If it fails, so does the request. The MP connector reports its loads itself, in cached_token_stats."""
     if _scope.tenant_of(request) == _scope.VERIFY_TENANT:
         request.kvctrl_load = {"instance_id": connector.config.lmcache_instance_id, "loaded_tokens": num_external_tokens}
+        if _setting.reads_peers(connector.config):
+            request.kvctrl_load["reads_peers"] = True
     original(connector, request, num_external_tokens)
 
 

@@ -45,6 +45,25 @@ def capacity(cpu: CPUBackend) -> int:
     return allocator.cpu_allocator.buffer_size if hasattr(allocator, "cpu_allocator") else allocator.size
 
 
+def count_room(cpu: CPUBackend, limit: int) -> int:
+    """Counts the free and evictable pages, up to a limit. It needs the paged memory pool of P2P."""
+    with cpu.cpu_lock:
+        free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
+        evictable = (entry for entry in cpu.hot_cache.values() if entry.can_evict and not is_compressed(entry))
+        return free + len(list(itertools.islice(evictable, limit - free)))
+
+
+def spare_room(cpu: CPUBackend, wanted: int) -> int:
+    """Returns how many pages a read from a peer may tie up on either side. The other half remains for stores and loads from disk."""
+    return count_room(cpu, 2 * wanted) // 2
+
+
+def count_prefix(cpu: CPUBackend, keys: Iterable[Key]) -> int:
+    """Counts the chunks before the first that is missing or compressed."""
+    with cpu.cpu_lock:
+        return sum(1 for _ in itertools.takewhile(lambda key: key in cpu.hot_cache and not is_compressed(cpu.hot_cache[key]), keys))
+
+
 def acquire(cpu: CPUBackend, key: Key) -> Entry | None:
     """Returns a chunk's page with a new reference, or None if the chunk is missing or compressed."""
     with cpu.cpu_lock:

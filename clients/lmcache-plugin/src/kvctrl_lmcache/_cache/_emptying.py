@@ -53,6 +53,7 @@ def shared(engine: Engine) -> list[str]:
 
 
 def abandon_shared_stores(engine: Engine) -> None:
+    weights(engine).is_original = False  # Peers are a shared store too.
     for name in set(shared(engine)) - _abandoned:
         _logger.warning("kvctrl-lmcache: the weights may have changed, so this engine does not use %s until it restarts. "
                         "If they have, give the model a new path first", name)

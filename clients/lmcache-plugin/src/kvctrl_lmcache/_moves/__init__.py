@@ -1,1 +1,1 @@
-"""Moves and P2P reads between engines."""
+"""Moves between engines. Reads from peers use the same checks and transfers."""

@@ -1,7 +1,8 @@
 """Decides whether the destination of a move could find and read the source's chunks.
 
 Each engine describes what it computes: the keys of a fixed prompt, the shape of a chunk and the identity of its weights.
-The source sends its description with the chunks, and the destination compares it with its own.
+The source sends its description with the chunks, and the destination compares it with its own. A peer does the same with
+that of a reader.
 """
 
 import hashlib
@@ -60,14 +61,14 @@ def check_move(engine: Engine, source: Mapping[str, str], key: Key, lengths: lis
     _weights.of(engine.storage_manager.local_cpu_backend).check(weights_in(source))
 
 
-def check_description(own: Mapping[str, str], source: Mapping[str, str]) -> None:
-    if own["model"] != source["model"]:
-        _weights.refuse(f"it runs {own['model']}, and the source {source['model']}")
-    if own["shape"] != source["shape"]:
-        _weights.refuse(f"its chunks have the shape {own['shape']}, and the source's {source['shape']}; "
+def check_description(own: Mapping[str, str], other: Mapping[str, str], role: str = _weights.SOURCE) -> None:
+    if own["model"] != other["model"]:
+        _weights.refuse(f"it runs {own['model']}, and {role} {other['model']}")
+    if own["shape"] != other["shape"]:
+        _weights.refuse(f"its chunks have the shape {own['shape']}, and {role}'s {other['shape']}; "
                         "give both engines the same parallelism and chunk_size")
     # Keys also depend on the settings and the number of ranks, for which the check of the weights has a better reason.
-    if own["keys"] != source["keys"] and weights_in(own) == weights_in(source):
+    if own["keys"] != other["keys"] and weights_in(own) == weights_in(other):
         _weights.refuse("it computes other keys for the same tokens; give both engines the same PYTHONHASHSEED and "
                         "pre_caching_hash_algorithm")
 

@@ -1,7 +1,6 @@
-"""The requests of other engines: the destination's side of a move, and P2P reads."""
+"""The requests of other engines: the destination's side of a move, and LMCache's own P2P reads."""
 
 import asyncio
-import itertools
 import time
 from collections.abc import Awaitable, Callable
 from types import ModuleType
@@ -10,9 +9,9 @@ import msgspec
 from lmcache.utils import CacheEngineKey
 
 from .._cache import _cpu
-from .._lmcache import CPUBackend, Entry, GetRequest, P2PBackend, PutRequest
+from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
 from .._sharing import _weights
-from . import _compatibility
+from . import _compatibility, _transfer
 
 
 async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, request: PutRequest) -> object:
@@ -41,7 +40,7 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
     try:
         if missing:
             pages = await _allocate(p2p, [request.offsets[i] for i in missing])
-            await _read(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            await _transfer.pull(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
             with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
                 cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
@@ -54,7 +53,7 @@ async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
     cpu = p2p.local_cpu_backend
     deadline = time.monotonic() + _cpu.COMMAND_WAIT_SECONDS
     while True:
-        room = _count_room(cpu, len(lengths))  # Counting first spares the cache if the move cannot fit.
+        room = _cpu.count_room(cpu, len(lengths))  # Counting first spares the cache if the move cannot fit.
         if room == len(lengths):
             pages = _cpu.prefix(cpu.allocate(p2p._get_unfull_chunk_shapes(n), p2p.dtypes, p2p.fmt, busy_loop=False) for n in lengths)
             if (room := len(pages)) == len(lengths):
@@ -64,26 +63,6 @@ async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
             # kvctrl matches "no room in", so do not reword it.
             raise RuntimeError(f"no room in its CPU cache for {len(lengths)} chunks, only for {room}")
         await asyncio.sleep(_cpu.POLL_SECONDS)
-
-
-def _count_room(cpu: CPUBackend, limit: int) -> int:
-    """Counts the free and evictable pages, up to a limit."""
-    with cpu.cpu_lock:
-        free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
-        evictable = (entry for entry in cpu.hot_cache.values() if entry.can_evict and not _cpu.is_compressed(entry))
-        return free + len(list(itertools.islice(evictable, limit - free)))
-
-
-async def _read(p2p: P2PBackend, peer: str, addresses: list[int], pages: list[Entry]) -> None:
-    try:
-        await p2p.transfer_channel.async_batched_read(pages, {"sender_id": peer, "remote_indexes": addresses})
-    except Exception as error:
-        # NIXL rejects invalid parameters, such as another model's page size, before it starts the transfer.
-        if type(error).__name__ != "nixlInvalidParamError":
-            for page in pages:
-                page.ref_count_up()
-            _cpu.leak(pages, f"a failed transfer from {peer} may still write to them")
-        raise RuntimeError(f"the transfer failed: {error}") from error
 
 
 async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:

@@ -1,4 +1,4 @@
-"""Turns enable_async_loading off.
+"""Replaces enable_async_loading with the plugin's reads from peers.
 
 With that setting, LMCache releases every loaded page twice, which crashes the engine or gives it another prompt's KV cache.
 """
@@ -7,10 +7,28 @@ import logging
 
 from .._lmcache import Config
 
+# Reads need whole chunks with chained hashes, and lookups that go through the ranks.
+CONFLICTS = "use_layerwise", "enable_blending", "enable_scheduler_bypass_lookup", "external_lookup_client"
+
 _logger = logging.getLogger(__package__)
 
 
 def replace_async_loading(config: Config) -> None:
-    if config.enable_async_loading:
-        config.enable_async_loading = False
-        _logger.warning("kvctrl-lmcache has turned off LMCache's asynchronous loading, which gives wrong answers")
+    if not config.enable_async_loading:
+        return
+    obstacle = _obstacle(config)
+    config.enable_async_loading = False
+    config.kvctrl_reads_peers = obstacle is None
+    _logger.warning("kvctrl-lmcache has turned off LMCache's asynchronous loading, which gives wrong answers. %s",
+                    f"The engine does not read from peers, because {obstacle}" if obstacle else "The plugin reads from peers instead")
+
+
+def reads_peers(config: Config) -> bool:
+    return getattr(config, "kvctrl_reads_peers", False)
+
+
+def _obstacle(config: Config) -> str | None:
+    for name in "enable_p2p", "local_cpu":
+        if not getattr(config, name):
+            return f"{name} is off"
+    return next((f"{name} is set" for name in CONFLICTS if getattr(config, name)), None)

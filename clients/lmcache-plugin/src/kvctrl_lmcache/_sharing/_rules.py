@@ -35,6 +35,7 @@ from .._lmcache import (
     VllmConfig,
     VllmConnector,
 )
+from .._peers import _deferral
 from . import _reset, _scope
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
@@ -67,7 +68,14 @@ def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Cal
     if mask is None:
         connector.load_specs[request.request_id] = load_spec(num_computed_tokens, 0, False)  # LMCache needs one after a preemption.
         return 0
-    with _masking(connector.lookup_client, mask):
+    deferrals = _deferral.of(connector)
+    if deferrals and deferrals.is_waiting(request):
+        return None
+
+    def must_wait(tokens: Tokens) -> bool:
+        return deferrals is not None and deferrals.start(request, tokens, num_computed_tokens)
+
+    with _masking(connector.lookup_client, mask, must_wait):
         count = original(connector, request, num_computed_tokens)
     if not count:
         return count
@@ -133,11 +141,17 @@ def _mask_of(connector: Connector, request: Request) -> _scope.Mask | None:
 
 
 @contextlib.contextmanager
-def _masking(client: LookupClient, mask: _scope.Mask) -> Iterator[None]:
-    """Masks the tokens on their way to the lookup client. By then, LMCache has replaced the placeholders of images."""
+def _masking(client: LookupClient, mask: _scope.Mask, must_wait: Callable[[Tokens], bool]) -> Iterator[None]:
+    """Masks the tokens on their way to the lookup client, and lets a read from a peer precede the lookup.
+
+    By then, LMCache has replaced the placeholders of images.
+    """
 
     def look_up(original: Callable[..., int | None], tokens: Tokens, lookup_id: str, request_configs: dict[str, object] | None = None) -> int | None:
-        return original(_scope.masked(tokens, mask), lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
+        tokens = _scope.masked(tokens, mask)
+        if must_wait(tokens):
+            return None
+        return original(tokens, lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:

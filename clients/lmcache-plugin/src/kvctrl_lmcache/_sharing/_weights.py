@@ -17,6 +17,8 @@ from weakref import WeakKeyDictionary
 
 from .._lmcache import CPUBackend, MediaConfig, Model, ParallelConfig, VllmConfig
 
+SOURCE = "the source"  # the role of the other engine in a move, as refusals name it
+
 
 @dataclass(frozen=True)
 class Identity:
@@ -29,20 +31,27 @@ class Identity:
     def differs_from(self, other: Identity) -> bool:
         return self != other
 
-    def explain_difference(self, source: Identity) -> str:
-        if self.settings != source.settings:
-            return ("it runs the same model path with other settings than the source; give both engines the same config.json, "
+    def explain_difference(self, other: Identity, role: str) -> str:
+        if self.settings != other.settings:
+            return (f"it runs the same model path with other settings than {role}; give both engines the same config.json, "
                     "--hf-overrides, quantization, data types and options for media")
-        if self.division != source.division:
+        if self.division != other.division:
             return ("the engines divide the weights differently, so they cannot compare them: "
-                    f"it has {self.division}, and the source {source.division}")
-        return "it runs the same model path with other weights than the source, or its GPU arranges them differently"
+                    f"it has {self.division}, and {role} {other.division}")
+        return f"it runs the same model path with other weights than {role}, or its GPU arranges them differently"
+
+
+class Incompatible(RuntimeError):
+    """Two healthy engines cannot use each other's chunks. Its text is that of a move's destination."""
+
+    def __init__(self, reason: str) -> None:
+        # kvctrl matches "cannot use the chunks", so do not reword it.
+        super().__init__(f"it cannot use the chunks, because {reason}")
+        self.reason = reason
 
 
 def refuse(reason: str) -> NoReturn:
-    """Rejects the chunks of a healthy engine, as opposed to a failure of either."""
-    # kvctrl matches "cannot use the chunks", so do not reword it.
-    raise RuntimeError(f"it cannot use the chunks, because {reason}")
+    raise Incompatible(reason)
 
 
 class Weights:
@@ -50,23 +59,24 @@ class Weights:
 
     def __init__(self) -> None:
         self.identity = Identity()
+        self.is_original = True  # False after a possible change, which the identity can miss
         self._is_changing = False
         self._lock = threading.Lock()
 
-    def check(self, source: Identity) -> None:
-        """Raises an error unless the rank can use chunks from that source."""
+    def check(self, other: Identity, role: str = SOURCE) -> None:
+        """Raises an error unless the rank can share chunks with the other engine."""
         if self._is_changing:
             raise RuntimeError("its cache is being reset")
-        if source.checksum and not self.identity.checksum:
+        if other.checksum and not self.identity.checksum:
             raise RuntimeError("it has not finished starting, or is not vLLM")
-        if self.identity.differs_from(source):
-            refuse(self.identity.explain_difference(source))
+        if self.identity.differs_from(other):
+            refuse(self.identity.explain_difference(other, role))
 
     @contextlib.contextmanager
-    def accepting(self, source: Identity) -> Iterator[None]:
-        """Checks the source, and keeps a change from beginning until the block ends."""
+    def accepting(self, other: Identity, role: str = SOURCE) -> Iterator[None]:
+        """Checks the other engine, and keeps a change from beginning until the block ends."""
         with self._lock:
-            self.check(source)
+            self.check(other, role)
             yield
 
     @contextlib.contextmanager

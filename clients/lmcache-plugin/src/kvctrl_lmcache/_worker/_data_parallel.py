@@ -21,7 +21,6 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
     if getattr(config, "kvctrl_is_separated", False):
         return  # A scheduler and a worker in one process share their configuration.
     original(connector, config, vllm_config)
-    _setting.replace_async_loading(config)
     _mla.include_all_ranks(config, vllm_config)
     _kv_events.disable_if_unpublished(config, connector)
     # With a dense model, vLLM resets data_parallel_size and data_parallel_rank in every rank. Only this suffix remains.
@@ -29,6 +28,7 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
         parallel = vllm_config.parallel_config
         separate(config, int(match[1]), parallel.data_parallel_rank_local or 0, parallel.world_size)
         config.kvctrl_is_separated = True
+    _setting.replace_async_loading(config)  # A rank without ports has lost enable_p2p by now.
 
 
 def separate(config: Config, rank: int, local_rank: int, gpus: int) -> None:

@@ -1,0 +1,22 @@
+"""Pulls pages from another engine's memory, for a move or a read from a peer."""
+
+from .._cache import _cpu
+from .._lmcache import Entry, P2PBackend
+
+DISCONNECT_SECONDS = 30.0  # after which nothing arrives on a connection that NIXL has closed
+
+
+async def pull(p2p: P2PBackend, link: str, addresses: list[int], pages: list[Entry]) -> None:
+    """Fills the pages, or raises an error. It then keeps them out of the pool for as long as the transfer may write to them."""
+    try:
+        await p2p.transfer_channel.async_batched_read(pages, {"sender_id": link, "remote_indexes": addresses})
+    except Exception as error:
+        # NIXL rejects invalid parameters, such as another model's page size, before it starts the transfer.
+        if type(error).__name__ != "nixlInvalidParamError":
+            for page in pages:
+                page.ref_count_up()
+            if type(error).__name__ == "nixlRemoteDisconnectError":
+                p2p.loop.call_later(DISCONNECT_SECONDS, _cpu.release, pages)
+            else:
+                _cpu.leak(pages, f"a failed transfer may still write to them: {error}")
+        raise RuntimeError(f"the transfer failed: {error}") from error

@@ -1,0 +1,64 @@
+"""The holder's side of a read. It lends the pages of its chunks for a limited time, and never writes to a reader's memory.
+
+A reader keeps what it has pulled only if the loan was still valid when it returned it. A lost reader therefore costs no memory.
+"""
+
+import uuid
+from collections.abc import Awaitable, Callable, Mapping
+
+from .._cache import _cpu
+from .._lmcache import Engine, Entry, GetRequest, Key, P2PBackend
+from .._moves import _compatibility
+from .._sharing import _weights
+
+LOAN_SECONDS = 30.0
+UNKNOWN_READER = "it has restarted"  # Readers match this text, and repeat their handshake.
+READER = "the reader"
+
+_loans: dict[str, list[Entry]] = {}  # Only the event loop of the P2P backend uses it.
+
+
+def describe(engine: Engine) -> dict[str, str]:
+    return _compatibility.describe(engine) | {"rank": str(engine.metadata.worker_id)}
+
+
+async def serve_loan(parse_key: Callable[[str], Key], original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:
+    """Begins or ends a loan. Other requests are LMCache's own reads, or the probes of a move."""
+    if request.kvctrl_loan:
+        return {"was_valid": _end(request.kvctrl_loan)}
+    if not request.kvctrl_keys:
+        return await original(p2p, request)
+    if not p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
+        return {"refusal": UNKNOWN_READER}
+    try:
+        return _lend(p2p, request.kvctrl_reader, [parse_key(key) for key in request.kvctrl_keys])
+    except _weights.Incompatible as refusal:
+        return {"refusal": refusal.reason}
+    except Exception as error:
+        return {"refusal": str(error)}
+
+
+def _lend(p2p: P2PBackend, reader: Mapping[str, str], keys: list[Key]) -> dict[str, object]:
+    cpu, own = p2p.local_cpu_backend, describe(p2p.lmcache_worker.lmcache_engine)
+    weights = _weights.of(cpu)
+    if own["rank"] != reader["rank"]:  # Replicas before 0.15 can name another rank.
+        _weights.refuse(f"it is rank {own['rank']}, and the reader is rank {reader['rank']}")
+    _compatibility.check_description(own, reader, READER)
+    keys = keys[:_cpu.spare_room(cpu, len(keys))]
+    with weights.accepting(_compatibility.weights_in(reader), READER):
+        if not weights.is_original:
+            _weights.refuse("its weights may have changed since it started")
+        pages = _cpu.acquire_prefix(cpu, keys)
+    if not pages:
+        return {"loan": "", "addresses": []}
+    loan = uuid.uuid4().hex
+    _loans[loan] = pages
+    p2p.loop.call_later(LOAN_SECONDS, _end, loan)
+    return {"loan": loan, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
+
+
+def _end(loan: str) -> bool:
+    """Reports whether the pages were held until now."""
+    pages = _loans.pop(loan, [])
+    _cpu.release(pages)
+    return bool(pages)

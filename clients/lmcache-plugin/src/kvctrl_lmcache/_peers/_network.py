@@ -1,0 +1,24 @@
+"""What a reader needs from the network. _zmq.py implements it."""
+
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+Message = Mapping[str, Any]
+
+RESPONSE_SHARE = 1 / 6  # of lookup_timeout_ms, for a response of kvctrl or an offer of a peer
+
+
+class Connection(Protocol):
+    """It carries one call at a time. Messages have no IDs, so close it after an error, or the next call could get a late response."""
+
+    async def call(self, request: Message, seconds: float) -> Message:
+        """Raises asyncio.TimeoutError if the response takes longer."""
+
+    def close(self) -> None: ...
+
+
+class Network(Protocol):
+    def connect(self, address: str) -> Connection: ...
+
+    async def shake_hands(self, peer: str, link: str) -> str:
+        """Maps the peer's memory under the ID link on both sides, and returns the address at which the peer takes requests."""

@@ -1,0 +1,120 @@
+"""A rank's side of a read. It answers the scheduler, and tries the peers that kvctrl names until one has delivered."""
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+from .._cache import _cpu
+from .._lmcache import CPU, DISK, P2P, Engine, Key, P2PBackend
+from .._sharing import _weights
+from . import _deferral, _metrics
+from ._locator import Locator
+from ._network import Network
+from ._peer import Peer
+
+INLINE_SECONDS = 0.005  # Most misses are known by then, and need not wait for the scheduler's next step.
+
+_logger = logging.getLogger(__package__)
+
+
+@dataclass
+class _Read:
+    deadline: float
+    is_running: bool = True
+    has_answer: threading.Event = field(default_factory=threading.Event)  # kvctrl has named a peer, or the read has ended
+
+
+class Reader:
+    """The thread of the lookup server calls its methods, and its coroutines run on the event loop of the P2P backend."""
+
+    def __init__(self, engine: Engine, p2p: P2PBackend, network: Network) -> None:
+        self._engine = engine
+        self._p2p = p2p
+        self._cpu = p2p.local_cpu_backend
+        self._network = network
+        self._timeout_seconds = engine.config.lookup_timeout_ms / 1000
+        self._locator = Locator(p2p.lmcache_worker, network, self._timeout_seconds)
+        self._reads: dict[str, _Read] = {}  # by request
+        self._peers: dict[str, Peer] = {}  # by address
+        self._has_retired = False
+        _metrics.record(_metrics.STARTED)
+
+    def start(self, request: str, hashes: list[int], computed: int) -> None:
+        """Starts a read, unless the rank or vLLM has all chunks already. vLLM has the first computed ones."""
+        self._reads = {name: read for name, read in self._reads.items() if read.is_running and name != request}
+        if not self._may_read():
+            return
+        chunks = self._engine.token_database.process_tokens(hashes=hashes, offsets=[self._engine.config.chunk_size] * len(hashes))
+        keys = [key for _, _, key in chunks]
+        local, _ = self._engine.storage_manager.batched_contains(keys, [CPU, DISK])
+        if local == len(keys):
+            return
+        read = _Read(time.monotonic() + self._timeout_seconds)
+        self._reads[request] = read
+        asyncio.run_coroutine_threadsafe(self._run(read, keys, max(local, computed)), self._p2p.loop)
+        read.has_answer.wait(INLINE_SECONDS)
+
+    def is_reading(self, request: str) -> bool:
+        return request in self._reads and self._reads[request].is_running
+
+    def _may_read(self) -> bool:
+        if not _weights.of(self._cpu).is_original and not self._has_retired:
+            _logger.warning("kvctrl-lmcache: the weights may have changed, so this engine does not read from peers until it restarts")
+            self._has_retired = True
+        is_active = any(self._engine.storage_manager.get_active_storage_backends(P2P))  # not during a full sync
+        return is_active and self._cpu.use_hot and self._engine.is_healthy() and not self._has_retired and not self._locator.is_paused()
+
+    async def _run(self, read: _Read, keys: list[Key], known: int) -> None:
+        try:
+            await self._try_peers(read, keys, known)
+        except Exception:
+            _logger.exception("kvctrl-lmcache: a read from peers has failed")
+        finally:
+            read.is_running = False
+            read.has_answer.set()
+
+    async def _try_peers(self, read: _Read, keys: list[Key], known: int) -> None:
+        """Only a peer with more than the known chunks is worth a read."""
+        while time.monotonic() < read.deadline:
+            # A lookup never returns from the disk to the memory, so a read begins where the memory's prefix ends.
+            first = _cpu.count_prefix(self._cpu, keys)
+            if first == len(keys):
+                return
+            address, count = await self._locator.find(keys[first:], [address for address, peer in self._peers.items() if peer.is_skipped()])
+            if first + count <= max(first, known):
+                return
+            if address not in self._peers:
+                self._peers[address] = Peer(address, self._engine, self._p2p, self._network)
+            peer = self._peers[address]
+            if peer.is_skipped():
+                return
+            read.has_answer.set()
+            await peer.read(keys[:first + count], read.deadline)
+            if not peer.is_skipped():
+                return
+
+
+_by_engine: WeakKeyDictionary[Engine, Reader] = WeakKeyDictionary()
+
+
+def answer_scheduler(create_network: Callable[[P2PBackend], Network], original: Callable[..., int], engine: Engine, *args: Any, **kwargs: Any) -> int:
+    """Wraps the engine's lookup. For a message of _deferral, it returns 1 as long as the request's read runs."""
+    parameters = kwargs.get("request_configs")
+    if not parameters or _deferral.READ not in parameters:
+        return original(engine, *args, **kwargs)
+    try:
+        if engine not in _by_engine:
+            p2p = cast(P2PBackend, engine.storage_manager.storage_backends[P2P])
+            _by_engine[engine] = Reader(engine, p2p, create_network(p2p))
+        reader = _by_engine[engine]
+        if kwargs["hashes"]:
+            reader.start(kwargs["lookup_id"], kwargs["hashes"], parameters[_deferral.READ])
+        return int(reader.is_reading(kwargs["lookup_id"]))
+    except Exception:
+        _logger.exception("kvctrl-lmcache cannot read from peers")
+        return 0  # After an error, LMCache would not respond, and the scheduler would stop until its timeout.
