@@ -1,4 +1,4 @@
-"""Repairs the bugs of LMCache that give wrong answers, crash an engine or use up its cache, and adds pins that end."""
+"""Repairs the bugs of LMCache that give wrong answers, crash an engine or use up its cache, and adds pins that end and reads from peers."""
 
 import functools
 import importlib.metadata
