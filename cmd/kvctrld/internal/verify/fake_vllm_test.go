@@ -132,7 +132,7 @@ func (e *fakeEngine) useOwnCache(salt string, tokens []int64) (length int) {
 	return max(length-e.recomputed, 0)
 }
 
-// fetch copies a longer prefix from a peer, or else from the remote store. e.mu must be held, and is released meanwhile.
+// fetch copies a longer prefix from a peer or the remote store. e.mu must be held, and is released meanwhile.
 func (e *fakeEngine) fetch(scope string, tokens []int64) {
 	for _, peer := range e.peers {
 		e.mu.Unlock()
