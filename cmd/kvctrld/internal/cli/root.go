@@ -42,7 +42,10 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	cmd, err := root.ExecuteContextC(ctx)
-	defer flushLog(cmd)
+	if queue, ok := logQueueOf(cmd); ok {
+		stderr = queue
+		defer queue.Flush()
+	}
 	if err == nil {
 		return 0
 	}
@@ -52,7 +55,7 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 	if errors.Is(err, errInterrupted) { // Drop the wrapping text, which would suggest that the input is invalid.
 		err = errInterrupted
 	}
-	printError(unescaped(cmd.ErrOrStderr()), err)
+	printError(stderr, err)
 	if exitErr, ok := errors.AsType[*exitError](err); ok {
 		return exitErr.code
 	}

@@ -11,7 +11,7 @@ import (
 )
 
 // startLog returns the log of a replica, an agent or a relay. From then on, nothing that the command writes to stderr
-// waits long for the reader, including its final error. runCommandLine calls flushLog when the command has ended.
+// waits long for the reader, including its final error. runCommandLine flushes the queue when the command ends.
 func startLog(cmd *cobra.Command, level, format string) hclog.Logger {
 	stderr := cmd.ErrOrStderr()
 	direct := newLogger("warn", format, stderr) // The dropped lines may be errors, so they are reported at any level.
@@ -27,11 +27,10 @@ func startLog(cmd *cobra.Command, level, format string) hclog.Logger {
 	return logger
 }
 
-// flushLog gives the reader a moment to take the last lines, if the command has called startLog.
-func flushLog(cmd *cobra.Command) {
-	if queue, ok := unescaped(cmd.ErrOrStderr()).(*logqueue.Writer); ok {
-		queue.Flush()
-	}
+// logQueueOf returns the queue in front of a command's stderr, if the command has called startLog.
+func logQueueOf(cmd *cobra.Command) (*logqueue.Writer, bool) {
+	queue, ok := unescaped(cmd.ErrOrStderr()).(*logqueue.Writer)
+	return queue, ok
 }
 
 // newLogger returns a logger with a level as in --log-level, and the format text or json.

@@ -18,7 +18,8 @@ func TestStartLog_TakesOverTheStandardLogger(t *testing.T) {
 	cmd.SetErr(&stderr)
 	startLog(cmd, "info", "json")
 	log.Print("from a library")
-	flushLog(cmd)
+	queue, _ := logQueueOf(cmd)
+	queue.Flush()
 	if want := `{"@level":"warn","@message":"from a library",`; !strings.HasPrefix(stderr.String(), want) {
 		t.Errorf("got %q, want a line that begins with %s", stderr.String(), want)
 	}
