@@ -40,7 +40,8 @@ func newCache(index int, incarnation int64, e experiment, onChange func(mpmodel.
 		RetainLookups: true, NoEvents: e.events != fromKVCtrl, OnChange: onChange,
 	}
 	if e.l2 {
-		config.Adapter, config.L2Objects = "fs", l2Tokens/e.traffic.chunkTokens()
+		config.Adapter = "fs"
+		config.L2Objects = l2Tokens / e.traffic.chunkTokens()
 	}
 	return mpmodel.New(time.Time{}, config)
 }
@@ -62,7 +63,8 @@ type call struct {
 
 // admit looks a prompt up, and returns the time at which its cached prefix is in L1.
 func (e *engine) admit(c *call, now time.Duration) time.Duration {
-	c.cache, c.lookup = e.cache, e.cache.Lookup(time.Time{}, c.prompt)
+	c.cache = e.cache
+	c.lookup = e.cache.Lookup(time.Time{}, c.prompt)
 	c.hitTokens = c.lookup.HitChunks * e.chunkTokens
 	fromDisk := (c.lookup.HitChunks - c.lookup.L1Chunks) * e.chunkTokens
 	if fromDisk == 0 {

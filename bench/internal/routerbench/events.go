@@ -93,7 +93,8 @@ func (s *engineStream) append(event kvevents.Event, chunk mpmodel.Chunk) {
 		s.pending = append(s.pending, event)
 	}
 	last := &s.pending[len(s.pending)-1]
-	last.Hashes, last.Tokens = append(last.Hashes, blockHash(chunk)), append(last.Tokens, chunk.Tokens...)
+	last.Hashes = append(last.Hashes, blockHash(chunk))
+	last.Tokens = append(last.Tokens, chunk.Tokens...)
 }
 
 func blockHash(chunk mpmodel.Chunk) uint64 { return binary.BigEndian.Uint64([]byte(chunk.Hash)) }
@@ -112,7 +113,8 @@ func (f *engineFeed) deliver(context.Context) error {
 		if err := s.engine.pod.events.send(kvevents.Message(name, s.seq, payload)); err != nil {
 			return err
 		}
-		s.pending, s.seq = s.pending[:0], s.seq+1
+		s.pending = s.pending[:0]
+		s.seq = s.seq + 1
 	}
 	return nil
 }

@@ -91,7 +91,8 @@ func (p *processing) close() error { return errors.Join(p.requests.Close(), p.re
 func (p *processing) sendBody(chunk string, isLast bool) error {
 	var messages []byte
 	if !p.began {
-		p.began, messages = true, headersMessage(responseHeaders, ":status", "200", "content-type", "text/event-stream")
+		p.began = true
+		messages = headersMessage(responseHeaders, ":status", "200", "content-type", "text/event-stream")
 	}
 	if _, err := p.requests.Write(append(messages, bodyMessage(responseBody, []byte(chunk), isLast)...)); err != nil {
 		return err

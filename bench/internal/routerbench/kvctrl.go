@@ -57,7 +57,9 @@ type reporter struct {
 }
 
 func (f *kvctrlFeed) start(ctx context.Context, engines []*engine) (err error) {
-	f.outlets, f.passed, f.changes = map[string]*outlet{}, map[string]uint32{}, make(chan struct{}, 1)
+	f.outlets = map[string]*outlet{}
+	f.passed = map[string]uint32{}
+	f.changes = make(chan struct{}, 1)
 	if f.hasher, err = tokens.New(tokens.Blake3, chunkSize); err != nil {
 		return err
 	}
@@ -136,7 +138,9 @@ func (f *kvctrlFeed) register(ctx context.Context, r *reporter) error {
 	_, port, _ := net.SplitHostPort(address)
 	registration := fmt.Appendf(nil, `{"instance_id": %q, "ip": "127.0.0.1", "http_port": %s, "chunk_size": %d}`,
 		r.engine.cache.Config().ID, port, chunkSize)
-	r.dirty, r.seq, r.marker = true, 0, nil
+	r.dirty = true
+	r.seq = 0
+	r.marker = nil
 	return f.env.call(ctx, http.MethodPost, f.url+"/instances", registration)
 }
 
@@ -264,7 +268,8 @@ func (r *reporter) takeReport(marker mpmodel.Prompt) []byte {
 		report.Batches = append(report.Batches, inL1(mpmodel.DeleteEvent, r.marker))
 	}
 	report.Batches = append(report.Batches, inL1(mpmodel.StoreEvent, marker.Parts))
-	r.dirty, r.marker = false, []mpmodel.Part{{Object: marker.Parts[0].Object}}
+	r.dirty = false
+	r.marker = []mpmodel.Part{{Object: marker.Parts[0].Object}}
 	for i := range report.Batches {
 		r.seq++
 		report.Batches[i].Seq = r.seq

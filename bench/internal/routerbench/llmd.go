@@ -46,7 +46,9 @@ func (l *pickers) addPod(e *engine) (*pod, error) {
 }
 
 func (l *pickers) start(ctx context.Context, pods []*pod) error {
-	l.client, l.pods, l.sessions = newExtProcClient(), pods, map[int]*pod{}
+	l.client = newExtProcClient()
+	l.pods = pods
+	l.sessions = map[int]*pod{}
 	l.env.closeAtEnd(l.client.CloseIdleConnections)
 	endpoints, err := l.writeEndpoints()
 	if err != nil {
@@ -70,7 +72,8 @@ func (l *pickers) start(ctx context.Context, pods []*pod) error {
 		if err != nil {
 			return err
 		}
-		l.processes, l.addresses = append(l.processes, p), append(l.addresses, "127.0.0.1:"+ports[0])
+		l.processes = append(l.processes, p)
+		l.addresses = append(l.addresses, "127.0.0.1:"+ports[0])
 		eventPorts = append(eventPorts, ports[3])
 	}
 	for i := range l.routers {
@@ -112,7 +115,8 @@ func dial(ctx context.Context, address string) (conn net.Conn, err error) {
 // config returns an EndpointPickerConfig. Settings that count tokens shrink with the prompts.
 func (l *pickers) config(endpoints, tokenizer, eventsPort string) string {
 	tokenizer = fmt.Sprintf(`{modelName: %s, vllm: {url: "http://%s", timeout: 10m}}`, model, tokenizer)
-	chunkTokens, tokensPerChunk := l.traffic.chunkTokens(), chunkSize
+	chunkTokens := l.traffic.chunkTokens()
+	tokensPerChunk := chunkSize
 	producer := fmt.Sprintf(`precise-prefix-cache-producer
     parameters:
       tokenProcessorConfig: {blockSizeTokens: %d}
@@ -127,7 +131,8 @@ func (l *pickers) config(endpoints, tokenizer, eventsPort string) string {
 		if l.l2 {
 			remembered = l2Tokens / chunkTokens
 		}
-		tokenizer, tokensPerChunk = "{}", approximateBlock
+		tokenizer = "{}"
+		tokensPerChunk = approximateBlock
 		producer = fmt.Sprintf(`approx-prefix-cache-producer
     parameters: {autoTune: false, blockSizeTokens: %d, lruCapacityPerServer: %d}`, approximateBlock, remembered)
 	}

@@ -135,7 +135,8 @@ func (s *simulation) start(ctx context.Context) (err error) {
 		if e.pod, err = s.routers.addPod(e); err != nil {
 			return err
 		}
-		s.engines, pods = append(s.engines, e), append(pods, e.pod)
+		s.engines = append(s.engines, e)
+		pods = append(pods, e.pod)
 		if s.rollout {
 			s.at(warmUp+(duration-warmUp)*time.Duration(i)/servers, func() error { return s.replace(ctx, e) })
 		}
@@ -205,7 +206,8 @@ func (s *simulation) send(ctx context.Context, r request) error {
 	if err != nil {
 		return err
 	}
-	c.response, s.open[replica] = response, append(s.open[replica], c)
+	c.response = response
+	s.open[replica] = append(s.open[replica], c)
 
 	e := target.engine
 	loadedAt := e.admit(c, s.now)
@@ -242,7 +244,8 @@ func (s *simulation) relayResponses(replica int) (err error) {
 			err = c.response.end()
 			return true
 		case !c.relayedToken:
-			c.relayedToken, err = true, c.response.sendFirstToken()
+			c.relayedToken = true
+			err = c.response.sendFirstToken()
 		}
 		return false
 	})

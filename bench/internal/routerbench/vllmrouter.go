@@ -109,7 +109,8 @@ func (v *vllmRouters) start(ctx context.Context, pods []*pod) error {
 		if err != nil {
 			return err
 		}
-		v.processes, v.urls = append(v.processes, p), append(v.urls, "http://127.0.0.1:"+ports[0])
+		v.processes = append(v.processes, p)
+		v.urls = append(v.urls, "http://127.0.0.1:"+ports[0])
 	}
 	for _, url := range v.urls {
 		if err := retry(ctx, func() error { return v.env.call(ctx, http.MethodGet, url+"/health", nil) }); err != nil {
