@@ -54,7 +54,8 @@ func withTemporaryReplica(ctx context.Context, use func(addrs []string) error) e
 	defer os.RemoveAll(dataDir)
 
 	var c settings.Config
-	command, flags := settings.Coordinator.Bind(&c), pflag.NewFlagSet("", pflag.ContinueOnError)
+	command := settings.Coordinator.Bind(&c)
+	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	command.AddFlags(flags)
 	must(flags.Parse([]string{
 		"--host=127.0.0.1", "--port=0", "--peer-addr=127.0.0.1:0", "--data-dir=" + dataDir, "--log-format=json",
@@ -65,7 +66,8 @@ func withTemporaryReplica(ctx context.Context, use func(addrs []string) error) e
 	// The replica outlives an interrupt, because the simulated servers deregister from it.
 	replicaCtx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
-	address, stopped := make(addressListener, 1), make(chan error, 1)
+	address := make(addressListener, 1)
+	stopped := make(chan error, 1)
 	log := newLogger(c.LogLevel, c.LogFormat, address)
 	go func() { stopped <- runReplica(replicaCtx, replicaConfig(c), log) }()
 	select {

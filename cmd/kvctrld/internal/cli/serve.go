@@ -32,7 +32,8 @@ func (c *replicaConfig) prepare() error {
 	c.TLSServerCA = c.JoinCA
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
-	c.Version, c.Commit = build.version, build.commit
+	c.Version = build.version
+	c.Commit = build.commit
 	_, err := c.client()
 	return err
 }

@@ -103,7 +103,8 @@ func (r *relayFlags) options(cmd *cobra.Command) (o relay.Options, err error) {
 	if err != nil {
 		return o, err
 	}
-	o.Logger, o.Key = logger, cmp.Or(keys...)
+	o.Logger = logger
+	o.Key = cmp.Or(keys...)
 	o.ReloadTLS, err = r.tls.watch(func(err error) {
 		logger.Warn("cannot reload the TLS files; using their previous contents", "error", err)
 	})
