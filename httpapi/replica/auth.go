@@ -119,7 +119,8 @@ func (s *Server) authenticate(h http.Handler) http.Handler {
 // authorize wraps a route's handler with the role check, the DNS rebinding check and the rate limit.
 func (s *Server) authorize(rt Route) rest.Handler {
 	role := requiredRole(rt)
-	permits, rateLimited := permissionCheck(rt), isRateLimited(rt)
+	permits := permissionCheck(rt)
+	rateLimited := isRateLimited(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
 		caller := callerOf(r)
 		if !permits(caller) {
@@ -144,7 +145,8 @@ func (s *Server) authorize(rt Route) rest.Handler {
 
 // forbidden returns the 403 error for a caller that lacks the required role.
 func forbidden(caller access.Caller, required access.Role) error {
-	name, role := "an API key", caller.Role.String()
+	name := "an API key"
+	role := caller.Role.String()
 	if caller.QueryOnly {
 		role = "query"
 	}

@@ -21,7 +21,8 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 	var dispute *statecheck.Dispute
 	checksWanted := slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool { return health[n.NodeID].ChecksOn })
 	for _, n := range st.Nodes {
-		h, name := health[n.NodeID], displayName(n)
+		h := health[n.NodeID]
+		name := displayName(n)
 		add := func(f Finding) { problems.AddFinding(f.On(n.NodeID)) }
 		if n.NodeID == st.Leader.NodeID && h.ChecksOff && checksWanted {
 			add(problem.ChecksDisabled.Newf("the replicas do not compare their states while replica %s leads", name))
@@ -76,7 +77,8 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 // stalledCommits returns the problem of a member whose writes are stalled. ok is false if another problem names the
 // cause.
 func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]statecheck.Health) (_ Finding, ok bool) {
-	h, leader := health[n.NodeID], st.Leader.NodeID
+	h := health[n.NodeID]
+	leader := st.Leader.NodeID
 	switch {
 	case leader == "" || slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool {
 		canDelayCommits := n.NodeID == leader || health[leader].WriteDelay() > 0

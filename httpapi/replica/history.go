@@ -69,7 +69,8 @@ type historyRequest struct {
 
 // clusterHistory returns the combined history of all replicas that respond.
 func (s *Server) clusterHistory(ctx context.Context, after time.Time) history.Series {
-	now, since := time.Now(), after.Add(-history.Lookback)
+	now := time.Now()
+	since := after.Add(-history.Lookback)
 	all := []history.Series{s.history.Series(since)}
 	request := historyRequest{Plane: s.plane, After: since.UnixMilli(), Now: now.UnixMilli()}
 	nodes := s.opts.Node.Status().Nodes

@@ -18,7 +18,8 @@ var routinePaths = []string{"/pin", "/unpin", "/cache/prefetches"}
 // logMutation logs the result of a mutation that this replica has executed as the leader, or has followed. It never
 // logs the request's body, which may contain a prompt.
 func (s *Server) logMutation(m *Mutation, status int, err error) {
-	level, message := hclog.Info, "command succeeded"
+	level := hclog.Info
+	message := "command succeeded"
 	if m.automatic {
 		level = hclog.Debug
 	}
@@ -41,7 +42,8 @@ func (s *Server) logMutation(m *Mutation, status int, err error) {
 		if isLoggedAlready || problem.Code == rest.CodeBusy || rest.Kinds[problem.Code].Verdict == rest.NotDone {
 			level = hclog.Debug
 		}
-		message, fields = "command failed", append(fields, "code", string(problem.Code), "error", problem.Detail)
+		message = "command failed"
+		fields = append(fields, "code", string(problem.Code), "error", problem.Detail)
 	case m.replayed:
 		message = "command was not run again"
 	case status == http.StatusAccepted, recorded && !operation.State.Final():

@@ -69,7 +69,8 @@ func (p *Problems) groups() []*problemGroup {
 		group := byKey[k]
 		if group == nil {
 			group = &problemGroup{Problem: f.Problem, kind: f.Kind}
-			all, byKey[k] = append(all, group), group
+			all = append(all, group)
+			byKey[k] = group
 		}
 		group.names = append(group.names, f.Name)
 		group.details = append(group.details, f.Detail)

@@ -41,7 +41,8 @@ type fleetCheck struct {
 // returned function for as long as they do.
 func (s *Server) WatchProblems() (run func(context.Context) error) {
 	watch := &s.opts.Planes.watch
-	watch.cluster, watch.fleet = &problem.Tracker{}, &problem.Tracker{}
+	watch.cluster = &problem.Tracker{}
+	watch.fleet = &problem.Tracker{}
 	return func(ctx context.Context) error {
 		var checks panics.Group // A check of the fleet can wait for the leader, so it has its own goroutine.
 		ctx = checks.Attach(ctx)

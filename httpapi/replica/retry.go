@@ -45,7 +45,8 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 // retried with backoff if it certainly had no effect, or if its outcome is unknown and the mutation is idempotent.
 // Retries end when the request is canceled, at the mutation's deadline, or after its leaderWait without a leader.
 func (call *mutationCall) submit() (*bufferedResponse, error) {
-	r, m := call.request, call.mutation
+	r := call.request
+	m := call.mutation
 	call.leaderDeadline = time.Now().Add(m.leaderWait)
 	for range backoff.Attempts(r.Context(), minLeaderPoll, maxLeaderPoll) {
 		response, verdict, err := call.attempt(r.Context())
@@ -54,7 +55,8 @@ func (call *mutationCall) submit() (*bufferedResponse, error) {
 		}
 		now := time.Now()
 		if verdict == rest.MaybeDone {
-			call.unknownOutcome, m.retried = err, !m.replayed
+			call.unknownOutcome = err
+			m.retried = !m.replayed
 			// A leader was lost, so the wait for a leader starts again, unless the attempt has already used it up.
 			call.leaderDeadline = now.Add(m.leaderWait)
 			if errors.Is(err, errLeaderless) {
