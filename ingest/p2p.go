@@ -39,7 +39,8 @@ func (q peerQuery) run(reg *registry.Registry) (registry.P2PHit, bool) {
 
 // lookup handles a P2P lookup from the local state: it tells the worker from which peer to fetch the chunks.
 func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
-	asker, keys := worker(m.InstanceID, m.WorkerID), toKeys(nil, m.Hashes)
+	asker := worker(m.InstanceID, m.WorkerID)
+	keys := toKeys(nil, m.Hashes)
 	s.recordContact(asker, micros(s.opts.Now()), false)
 	if !m.Reader {
 		s.opts.State.Registry().RecordP2PLookup(asker)
@@ -271,7 +272,9 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	if gone && !port.unresponsive {
 		port.unresponsiveSince = time.Now()
 	}
-	port.unresponsive, port.inconclusive, port.probedAt = gone, err != nil && !gone, time.Now()
+	port.unresponsive = gone
+	port.inconclusive = err != nil && !gone
+	port.probedAt = time.Now()
 	switch {
 	case err == nil:
 		port.responsiveUntil = time.Now().Add(responsiveTTL)
