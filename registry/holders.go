@@ -90,7 +90,8 @@ func (r *Registry) findPeer(requester WorkerRef, keys []Key,
 		if r.marks.mayServeCompressed(w.WorkerRef, keys[:s.ends[run.steps-1]]) {
 			continue
 		}
-		best, found = run, true
+		best = run
+		found = true
 		hit = P2PHit{Instance: w.Instance, Location: run.stream.Location, Chunks: s.ends[run.steps-1],
 			PeerInitURL: *url}
 	}
@@ -99,7 +100,8 @@ func (r *Registry) findPeer(requester WorkerRef, keys []Key,
 
 // comparePeers orders peers for a rank, the best first.
 func comparePeers(a, b *streamRun, rank int64, now Micros) int {
-	aw, bw := a.stream.worker, b.stream.worker
+	aw := a.stream.worker
+	bw := b.stream.worker
 	return cmp.Or(
 		falseFirst(aw.Worker != rank, bw.Worker != rank),
 		falseFirst(a.stream.Location != CPULocation, b.stream.Location != CPULocation),
