@@ -11,6 +11,9 @@
   sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
   starts      the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down
+  nodes       the plugin on an engine that spans two machines
+  disks       the plugin's clear of a disk that has the files of an earlier run, of other ranks and of a user
+  mp-restarts the plugin while MP servers restart, or drop an idle engine
   mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
   models      the table of supported models: an engine of each family, with the table's settings
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
@@ -53,6 +56,7 @@ from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
 from real_vllm.deployment import DeploymentTest
+from real_vllm.disks import DisksTest
 from real_vllm.in_process import InProcessTest
 from real_vllm.in_process_fixture import InProcessFixture
 from real_vllm.in_process_recipe import Recipe
@@ -61,7 +65,9 @@ from real_vllm.manual import ROOT, RecipeError
 from real_vllm.models import ModelsTest
 from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_restarts import MPRestartsTest
 from real_vllm.mp_sharing import MPSharingTest
+from real_vllm.nodes import NodesTest
 from real_vllm.outputs import CheckFailed
 from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
@@ -69,9 +75,10 @@ from real_vllm.starts import StartsTest
 from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
 
-PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "mp-sharing")
+PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "nodes", "disks",
+                       "mp-restarts", "mp-sharing")
 PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "deployment", "tenants", "mp",
-                     "mp-sharing")
+                     "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
@@ -185,7 +192,7 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
         return "it needs the official wheels on a CPU"
     if part in ("mp", "routing"):
         return None
-    if part == "mp-sharing" and release.numbers(installation.versions["vllm"]) >= (0, 34):
+    if part in ("mp-restarts", "mp-sharing") and release.numbers(installation.versions["vllm"]) >= (0, 34):
         return "this vLLM is not supported with MP servers"
     if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
         return "this LMCache has no in-process mode"
@@ -255,6 +262,12 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         SetupsTest(launcher, seed).run()
     elif part == "starts":
         StartsTest(launcher, seed).run()
+    elif part == "nodes":
+        NodesTest(launcher, seed).run()
+    elif part == "disks":
+        DisksTest(launcher, seed).run()
+    elif part == "mp-restarts":
+        MPRestartsTest(launcher, seed).run()
     elif part == "models":
         ModelsTest(launcher, seed).run()
     elif part == "mp-sharing":

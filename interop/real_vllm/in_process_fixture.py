@@ -26,21 +26,25 @@ class InProcessFixture:
     """Engine a has a disk, and engine b has only its CPU cache."""
 
     def __init__(self, launcher: Launcher, model: Model, recompute: bool = False, flags: Sequence[str] = (),
-                 settings: Sequence[str] = (), yaml: str = "") -> None:
+                 settings: Sequence[str] = (), yaml: str = "", has_engines: bool = True) -> None:
         """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended.
 
-        The flags are vLLM's, the settings those of the replicas, and yaml has more lines for lmcache.yaml.
+        The flags are vLLM's, the settings those of the replicas, and yaml has more lines for lmcache.yaml. Without has_engines, a and b
+        do not exist.
         """
         if launcher.with_plugin and "require-engine-plugin=false" not in settings:
             settings = ["require-engine-plugin=true", *settings]
         self._launcher, self._model, self._recompute, self.ports = launcher, model, recompute, Ports()
         self._processes: dict[Engine, Process] = {}
+        self._second_nodes: dict[Engine, Process] = {}
         self.probes: dict[Engine, Probes] = {}
         self.has_plugin = launcher.with_plugin
         self.vllm_version = release.numbers(launcher.installation.versions["vllm"])
         self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, launcher.run_dir,
                                init_flags=[f"--set={setting}" for setting in settings])
         self.cluster.start()
+        if not has_engines:
+            return
         self.a = self._start_engine("vllm-a", model, flags, disk=True, yaml=yaml)
         self.b = self._start_engine("vllm-b", model, flags, disk=False, yaml=yaml)
         for engine in self.a, self.b:
@@ -57,6 +61,23 @@ class InProcessFixture:
         self._wait_started(engine, has_gpu_defaults)
         return engine
 
+    def add_engine_on_two_nodes(self, name: str, *flags: str, model: Model, yaml: str, variables: dict[str, str]) -> Engine:
+        """Like a machine, each node has its own address, and its own directory for Unix sockets."""
+        flags = *flags, "--distributed-executor-backend", "mp", "--nnodes", "2", "--master-port", str(self.ports.take())
+        nodes = []
+        for rank, host in enumerate(("127.0.0.1", "127.0.0.2")):
+            nodes.append(self._start_engine(
+                f"{name}-node-2" if rank else name, model, [*flags, "--node-rank", str(rank), *["--headless"] * rank], disk=False,
+                yaml=f"{yaml}lmcache_instance_id: {name}\np2p_host: {host}\n",
+                more_variables=variables | {"VLLM_RPC_BASE_PATH": ".", "VLLM_HOST_IP": host, "KVCTRL_ENGINE_HOST": host}))
+        first, second = nodes
+        self._second_nodes[first] = self._processes.pop(second)
+        self._wait_started(first)
+        return first
+
+    def second_node_log(self, engine: Engine) -> str:
+        return self._second_nodes[engine].log()
+
     def check_refused_start(self, name: str, reason: str, *flags: str, **settings: Any) -> None:
         """Checks that an engine with the arguments of add_engine exits, and that it logs the reason."""
         with contextlib.suppress(GaveUp):
@@ -68,6 +89,8 @@ class InProcessFixture:
 
     def stop_engine(self, engine: Engine) -> None:
         self._processes.pop(engine).terminate()
+        if engine in self._second_nodes:
+            self._second_nodes.pop(engine).terminate()
 
     def kill_replicas(self) -> None:
         for replica in self.cluster.running():

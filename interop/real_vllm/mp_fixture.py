@@ -24,9 +24,7 @@ HISTORY_REPLICAS, HISTORY_RESTARTED = "cache_aware, 3 replicas", "cache_aware, r
 ROUTER_PORTS = {CACHE_AWARE: [30000], ROUND_ROBIN: [30010], ROUTER_HISTORY: [30020], SESSION_AFFINITY: [30030],
                 HISTORY_RESTARTED: [30040], HISTORY_REPLICAS: [30050, 30060, 30070]}
 
-# LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.
-DISCONNECTED = "LMCache server is unhealthy"
-RECONNECTED = "resuming normal operation"
+RECONNECTED = "resuming normal operation"  # LMCache's connector logs this when a heartbeat succeeds after an outage.
 HEARTBEATS_PER_ENGINE = 2  # The scheduler and the worker each have their own connection.
 USES_KERNEL = "The MP server copies with the CUDA kernel"  # from inside/vllm_plugins/lmcache_cpu_server.py
 
@@ -96,7 +94,7 @@ class MPFixture:
         self.cluster.start()
         proxy = self._launcher.start("haproxy", self._recipe.proxy(self._launcher.installation.haproxy))
         wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
-        self._start_servers(NODES, l1_chunks)
+        self.start_servers(NODES, l1_chunks)
         for node in NODES:
             os.mkdir(self._engine_dir(node))
             self.probes[node] = MPProbes(self._engine_dir(node))
@@ -113,6 +111,9 @@ class MPFixture:
         wait_healthy(self._engines[node], f"{node.engine_url}/health")
         self._launcher.check_gpu_defaults(self._engines[node])
 
+    def stop_engine(self, node: Node) -> None:
+        self._engines.pop(node).terminate()
+
     def check_kernel(self, node: Node) -> None:
         """Checks that an MP server which has stored something did not use LMCache's fallback for CPUs."""
         if self.is_supported_pair and USES_KERNEL not in self._servers[node].log():
@@ -128,19 +129,28 @@ class MPFixture:
             wait_healthy(self._routers[port], f"{router_url(setup, replica)}/health")
 
     def restart_servers(self, nodes: Sequence[Node], l1_chunks: int, p2p: bool = False) -> None:
-        """Kills MP servers with SIGKILL, starts them again, and waits until their engines have reconnected.
+        """Kills MP servers, starts them again at once, and waits until their engines have reconnected.
 
         Each engine must have served a request before, because the connector starts its heartbeats with the first request.
         """
+        reconnections = {node: self.engine_log(node).count(RECONNECTED) + HEARTBEATS_PER_ENGINE for node in nodes}
+        self.kill_servers(nodes)
+        self.p2p = p2p
+        self.start_servers(nodes, l1_chunks)
+        wait_until("the engines reconnect", lambda: all(self.engine_log(node).count(RECONNECTED) >= reconnections[node] for node in nodes), 180)
+
+    def kill_servers(self, nodes: Sequence[Node]) -> None:
         for node in nodes:
             self._servers[node].kill()
-        # An engine registers its KV cache again only if a heartbeat has failed.
+
+    def start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
         for node in nodes:
-            self._wait_failed_heartbeats(node, HEARTBEATS_PER_ENGINE)
-        self.p2p = p2p
-        self._start_servers(nodes, l1_chunks)
+            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p), *self._server_flags.get(node, ())]
+            self._servers[node] = self._launcher.start(node.server_id, command)
         for node in nodes:
-            self._wait_failed_heartbeats(node, 0)
+            wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")
+        if self.p2p:
+            wait_until("each MP server has a P2P peer", lambda: all(call(f"{n.server_url}/status")["p2p_peers"] for n in nodes), 120)
 
     def wait_index_current(self) -> None:
         """Waits until the MP servers are idle and every running replica has indexed as many bytes as the servers hold."""
@@ -148,6 +158,9 @@ class MPFixture:
 
     def engine_log(self, node: Node) -> str:
         return self._engines[node].log()
+
+    def server_log(self, node: Node) -> str:
+        return self._servers[node].log()
 
     def kvctrld(self, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
         """Runs a kvctrld client command against the cluster."""
@@ -175,21 +188,3 @@ class MPFixture:
             if indexed != want:
                 return False
         return True
-
-    def _start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
-        for node in nodes:
-            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p), *self._server_flags.get(node, ())]
-            self._servers[node] = self._launcher.start(node.server_id, command)
-        for node in nodes:
-            wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")
-        if self.p2p:
-            wait_until("each MP server has a P2P peer", lambda: all(call(f"{n.server_url}/status")["p2p_peers"] for n in nodes), 120)
-
-    def _wait_failed_heartbeats(self, node: Node, want: int) -> None:
-        engine = self._engines[node]
-
-        def reached() -> bool:
-            log = engine.log()
-            return log.count(DISCONNECTED) - log.count(RECONNECTED) == want
-
-        wait_until(f"{engine.name} has {want} failing heartbeats to {node.server_id}", reached, 180, engine)

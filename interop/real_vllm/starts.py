@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import socket
 from pathlib import Path
 
 from real_vllm.in_process_fixture import CPU, InProcessFixture
+from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher
-from real_vllm.model import Model
-from real_vllm.outputs import Engine, OutputChecker, expect, must_fail
+from real_vllm.model import BLOCK_TOKENS, CHUNK_TOKENS, Model
+from real_vllm.outputs import SUFFIX, Engine, OutputChecker, eventually, expect, must_fail, request, reset_prefix_cache
 
 REFUSAL = "LMCache has failed to start: "
 
@@ -22,7 +24,7 @@ class StartsTest:
 
     def run(self) -> None:
         for scenario in (self.taken_port, self.url_with_scheme, self.too_few_ports, self.unusable_disk, self.remote_store_down,
-                         self.rank_without_ports, self.kvctrl_down):
+                         self.unusable_remote_url, self.capped_loads_and_events, self.rank_without_ports, self.kvctrl_down):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
 
@@ -57,6 +59,28 @@ class StartsTest:
     def remote_store_down(self) -> None:
         engine = self._fixture.add_engine("vllm-no-store", yaml=f"remote_url: redis://127.0.0.1:{self._fixture.ports.take()}\n")
         self._outputs.check(engine, self._outputs.store(engine, "served"), cached=None)  # LMCache pauses while a store is unhealthy.
+        self._fixture.stop_engine(engine)
+
+    def unusable_remote_url(self) -> None:
+        """LMCache has no connector for this store, so it caches nothing, not even in memory."""
+        engine = self._fixture.add_engine("vllm-no-connector", yaml=f"remote_url: unknown://127.0.0.1:{self._fixture.ports.take()}\n")
+        self._outputs.check(engine, self._outputs.store(engine, "served"), cached=0)
+        reason = "LMCache has paused its cache, because the unknown:// store"
+        eventually("whether kvctrld status gives the reason", lambda: reason in self._fixture.cluster.cli("status").stdout, True, 120)
+        self._fixture.stop_engine(engine)
+
+    def capped_loads_and_events(self) -> None:
+        """A limited load follows a prefix in vLLM's own cache that does not end with a chunk."""
+        _, command = Recipe().engine(self._model, self._launcher.installation.versions["lmcache"], 0)
+        connector = json.loads(command[command.index("--kv-transfer-config") + 1])
+        connector["kv_connector_extra_config"] = {"lmcache.max_tokens_per_load": 2 * CHUNK_TOKENS}
+        engine = self._fixture.add_engine("vllm-capped", "--kv-transfer-config", json.dumps(connector), yaml="enable_kv_events: true\n")
+        prompt = self._outputs.store(engine, "capped", chunks=4)
+        reset_prefix_cache(engine)
+        request(engine, prompt.tokens[:3 * BLOCK_TOKENS] + SUFFIX)
+        expect("cached tokens of a limited load", self._outputs.check_with_fields(engine, prompt, {}), 2 * CHUNK_TOKENS)
+        publishes_events = connector["kv_connector"] == "LMCacheConnectorV1"
+        expect("whether enable_kv_events is ignored", "ignores enable_kv_events" in self._fixture.log(engine.name), not publishes_events)
         self._fixture.stop_engine(engine)
 
     def rank_without_ports(self) -> None:

@@ -12,7 +12,7 @@
 A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
 With TEST_HUB_CACHE in its environment, an engine reads models from that cache, and names them as if it were online.
 
-An engine with an MP server has only these:
+An engine with an MP server has own_blocks too, but only these files:
 
     retrieves       gets a line for each load that is delayed
     hold            while it exists, the connector does not learn that a load has ended
@@ -170,6 +170,7 @@ def register() -> None:
             use_hub_cache(directory)
     elif Path("retrieves").exists():
         allow_held_retrieves()
+        allow_own_blocks()
         if Path("split-blocks").exists():
             split_blocks()
     else:

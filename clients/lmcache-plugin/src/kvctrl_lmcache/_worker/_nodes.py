@@ -95,6 +95,7 @@ def listen(_worker: RankWorker, ranks: list[int]) -> dict[int, Address]:
         port: Future[int] = Future()
         _binds.put((host, port))
         addresses[rank] = Address(host, port.result(CONNECT_SECONDS))
+        importlib.import_module("lmcache.logging").init_logger(__name__).info("rank %d takes its lookups at %s", rank, addresses[rank].url())
     return addresses
 
 
