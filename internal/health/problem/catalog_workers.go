@@ -82,7 +82,7 @@ var (
 		Code: "cache_not_started", Severity: Urgent,
 		Cause: "An engine has stored nothing and fails its health check, 45 s or more after it registered",
 		Remedy: "unless it is still starting, search its log for 'degraded mode', fix the cause and restart it; " +
-			"with enable_p2p, it needs the Python package nixl",
+			"it needs a working remote_url if that is set, and the Python package nixl with enable_p2p",
 	})
 	PluginMissing = Workers.define(Type{
 		Code: "plugin_missing", Severity: Urgent,
