@@ -158,6 +158,41 @@ func TestPins_PrefetchToLoadsPromptOrReportsPartialFailure(t *testing.T) {
 	})
 }
 
+// The client of a pin cannot poll its prefetch, whose record would otherwise stay in the server's memory.
+func TestPins_PrefetchToIsPolledOnce(t *testing.T) {
+	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+		const poll = "/cache/prefetches/r1"
+		rules := []*mpRule{
+			{"POST", regexp.MustCompile("^/cache/prefetches$"),
+				[]mpReply{{Status: 202, Text: `{"request_id":"r1","chunks":1,"status":"submitted"}`}}},
+			{"GET", regexp.MustCompile(poll), []mpReply{{Status: 200, Text: `{"status":"completed"}`}}},
+		}
+		m := startServers(t, c.net, map[string]mpNode{"a": {Port: 8080, Rules: rules}})
+		defer m.close()
+		const registration = `{"instance_id":"a","ip":"127.0.0.1","http_port":8080,"chunk_size":4}`
+		want(t, c.all[0].send(t, "POST", "/instances", registration), 200, "")
+		const pin = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":60,"prefetch_to":"a"}`
+		for i, r := range c.all {
+			want(t, r.send(t, "POST", "/cache/pins", pin), 200, "")
+			time.Sleep(5 * time.Second)
+			polls := 0
+			for _, request := range m.takeRequests() {
+				if request.Path == poll {
+					polls++
+				}
+			}
+			if polls != 1 {
+				t.Errorf("replica %d: got %d polls, want 1", i+1, polls)
+			}
+		}
+		for i, r := range c.all {
+			if pending, _ := r.api.prefetches.counts(time.Now()); len(pending) > 0 {
+				t.Errorf("replica %d: got the pending prefetches %v, want none", i+1, pending)
+			}
+		}
+	})
+}
+
 // On every replica that has a leader, no lease expires early or more than a second late.
 func TestPins_LeasesExpireOnTimeDespiteLeaderLoss(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {

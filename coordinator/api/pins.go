@@ -383,7 +383,8 @@ func (s *Server) prefetchPinned(r *http.Request, serverID string, prompt wire.Lo
 	body, err := rest.PlainJSON(struct {
 		Server string `json:"instance_id"`
 		servers.Prompt
-	}{Server: serverID, Prompt: toServerPrompt(prompt)})
+		Unpolled bool `json:"kvctrl_unpolled"` // fieldUnpolled
+	}{Server: serverID, Prompt: toServerPrompt(prompt), Unpolled: true})
 	if err == nil {
 		err = s.Perform(r, "/cache/prefetches", body)
 	}

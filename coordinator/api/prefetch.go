@@ -55,7 +55,11 @@ func (s *Server) prefetchRoutes() []replica.Route {
 }
 
 // bodyPrefetch is the body of POST /cache/prefetches.
-var bodyPrefetch = slices.Concat(rest.Schema{fieldInstanceID}, promptFields, rest.Schema{fieldEventID})
+var bodyPrefetch = slices.Concat(rest.Schema{fieldInstanceID}, promptFields, rest.Schema{fieldEventID, fieldUnpolled})
+
+// fieldUnpolled tells the leader that a prefetch is for a pin, whose client does not learn the request ID and so cannot
+// poll. Only replicas set it, so the reference omits it.
+var fieldUnpolled = rest.Field{Name: "kvctrl_unpolled", Kind: rest.KindBool}
 
 // prefetchResponse is the response of POST /cache/prefetches. It includes the MP server's own response.
 type prefetchResponse struct {
@@ -72,15 +76,17 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 		return nil, err
 	}
 	request := servers.Request{
-		Kind:   registry.CommandPrefetch,
-		Server: body["instance_id"].Str,
-		Prompt: toServerPrompt(prompt),
+		Kind:     registry.CommandPrefetch,
+		Server:   body["instance_id"].Str,
+		Prompt:   toServerPrompt(prompt),
+		Unpolled: body[fieldUnpolled.Name].Boolean,
 	}
 	server := request.Server
+	unpolled := request.Unpolled
 	execute := func(ctx context.Context, request servers.Request) (servers.Submitted, error) {
 		start := s.opts.Now()
 		outcome, err := s.opts.Commander.Prefetch(ctx, request)
-		s.countPrefetch(server, outcome, err, s.opts.Now().Sub(start))
+		s.countPrefetch(server, outcome, err, s.opts.Now().Sub(start), unpolled)
 		return outcome, err
 	}
 	toResponse := func(operationID string, outcome servers.Submitted) any {
@@ -94,14 +100,19 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 	respond := mutation.Outcome
 	mutation.Outcome = func(operation registry.Event) (int, any, error) { // The leader has not counted this one.
 		outcome, err := servers.ResultOf[servers.Submitted](operation)
-		s.countPrefetch(server, outcome, err, time.Duration(operation.Finished-operation.Created)*time.Microsecond)
+		took := time.Duration(operation.Finished-operation.Created) * time.Microsecond
+		s.countPrefetch(server, outcome, err, took, unpolled)
 		return respond(operation)
 	}
 	return mutation, nil
 }
 
-// countPrefetch adds the result of a prefetch to the metrics, unless it was refused or is unknown.
-func (s *Server) countPrefetch(server string, outcome servers.Submitted, err error, took time.Duration) {
+// countPrefetch adds the result of a prefetch to the metrics, unless it was refused or is unknown. One that no
+// client can poll never counts as pending or abandoned.
+func (s *Server) countPrefetch(server string, outcome servers.Submitted, err error, took time.Duration, unpolled bool) {
+	if unpolled {
+		outcome.ID = ""
+	}
 	switch {
 	case err == nil:
 		s.prefetches.recordSubmission(server, outcome, took, s.opts.Now())

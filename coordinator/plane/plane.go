@@ -89,6 +89,9 @@ func New(o Options) (*Plane, error) {
 	})
 
 	p.supervise("heartbeat reports", p.tracker.Serve)
+	p.supervise("prefetch cleanup", func(ctx context.Context) error {
+		return client.CleanPrefetches(ctx, p.client, o.Directory.Server)
+	})
 	p.serve(p.servePrefixes)
 	p.lead(p.tracker.LeaderTask(), p.healer.LeaderTask())
 	p.lead(p.commander.LeaderTasks()...)

@@ -75,6 +75,8 @@ type Request struct {
 	Tier string
 	// Force makes a delete include pinned and locked keys. A prefetch ignores it.
 	Force bool
+	// Unpolled says that the caller will not ask for the result of a prefetch, so the leader polls it at once.
+	Unpolled bool
 }
 
 // operation converts the request to the description from which lifecycle.Runner creates the operation record in the
@@ -135,8 +137,12 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
 func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
 	prompt := client.Compact(r.Prompt)
+	unpolled := r.Unpolled
 	send := func(ctx context.Context, server directory.Server, _ *warnings) (Submitted, int64, error) {
 		submitted, err := prompt.Prefetch(ctx, c.opts.Client, server)
+		if unpolled {
+			client.Abandon(c.opts.Client, server.ID, submitted.ID)
+		}
 		return submitted, submitted.Chunks, err
 	}
 	return runCommand(ctx, c, r.operation(), "prefetch submit to", send)

@@ -80,8 +80,6 @@ type Commander struct {
 	opts Options
 	// gate sends every delete request, after confirming that this replica is still the leader.
 	gate *gate
-	// cleaner polls abandoned prefetches, so that MP servers discard their records.
-	cleaner *prefetchCleaner
 	// commands runs deletes, prefetches and eviction rounds, and records each as an operation in the log.
 	commands *lifecycle.Runner
 	// jobs runs the replicated moves, drains and warm-ups (format level 4 and later).
@@ -117,7 +115,6 @@ func NewCommander(o Options) *Commander {
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
 	c.gate = newGate(o, deleter, pauseClock)
-	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	c.jobs = c.newJobRunner()
 	c.level3 = newLevel3Jobs(o.Directory, c.jobs, commands, o.Leader)
@@ -136,10 +133,19 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 		{Name: "level 3 moves", Run: c.level3.moves.Lead},
 		{Name: "level 3 drains and warm-ups", Run: c.level3.copies.Lead},
 		{Name: "level 3 marks", Run: c.level3.lead},
-		{Name: "prefetch cleanup", Run: c.cleaner.lead},
+		{Name: "prefetch cleanup", Run: c.cleanPrefetches},
 		{Name: "leases", Run: c.expireLeases},
 		{Name: "shared pools", Run: c.scheduleSharedPoolRepairs},
 	}
+}
+
+// cleanPrefetches polls the prefetches that nobody else does. Package plane also does so on followers, for those of an
+// earlier term.
+func (c *Commander) cleanPrefetches(ctx context.Context, _ uint64) error {
+	if c.opts.Client == nil {
+		return nil
+	}
+	return client.CleanPrefetches(ctx, c.opts.Client, c.opts.Directory.Server)
 }
 
 // LimitUsage returns the usage of the limits on open commands.

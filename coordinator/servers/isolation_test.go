@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -70,10 +71,10 @@ func TestHungServer_DoesNotStopTheCleanupOfPrefetches(t *testing.T) {
 		m := f.newMove("", 0, 1, testPrompt(1))
 		hung, healthy := m.From, m.To
 		polls := f.hangServer(hung)
-		for i := range maxCleanupQueue {
-			f.cleaner.add(hung, fmt.Sprint(i))
+		for i := range 4096 {
+			client.Abandon(f.opts.Client, hung, fmt.Sprint(i))
 		}
-		f.cleaner.add(healthy, "r")
+		client.Abandon(f.opts.Client, healthy, "r")
 		time.Sleep(time.Minute)
 		if got := polls.Load(); got != 1 {
 			t.Errorf("got %d polls of the healthy server, want 1", got)

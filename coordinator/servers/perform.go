@@ -53,7 +53,7 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 			a.Replicas = c.opts.ConfirmErasure(ctx, a.Request)
 		}
 	case *plan.Abandon:
-		c.cleaner.add(a.ServerID, a.ID)
+		client.Abandon(c.opts.Client, a.ServerID, a.ID)
 	case *plan.Delete:
 		result, err := c.gate.delete(ctx, a.Server, func() (Deletion, error) {
 			if !step(plan.Barrier{Delete: a}) {

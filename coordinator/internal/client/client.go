@@ -54,6 +54,8 @@ type Client struct {
 	rejectDeletes bool
 	// statuses serves all readers of GET /status. Copies of the client share it.
 	statuses *sampler[statusSource, *serverStatus]
+	// prefetches holds the prefetches that still need a poll. Copies of the client share it.
+	prefetches *prefetchRecords
 }
 
 // New returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
@@ -71,9 +73,10 @@ func New(key string, transport http.RoundTripper) *Client {
 	}
 	limits := share.Limits{Of: "requests in flight", Total: maxRequestsInFlight, PerMember: maxConnsPerServer}
 	return &Client{
-		apiKey:   key,
-		slots:    share.NewSemaphore(limits),
-		statuses: newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
+		apiKey:     key,
+		slots:      share.NewSemaphore(limits),
+		statuses:   newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
+		prefetches: &prefetchRecords{byID: map[prefetchID]prefetchRecord{}},
 		http: &http.Client{
 			Transport: transport,
 			// Following a redirect would send the API key to another host.

@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"encoding/binary"
-	"net/http"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
@@ -39,7 +38,5 @@ func (p CompactPrompt) Expand() Prompt {
 
 // Prefetch is like Client.Prefetch, but expands the prompt only when the request has a slot.
 func (p CompactPrompt) Prefetch(ctx context.Context, c *Client, server directory.Server) (Submitted, error) {
-	var submitted Submitted
-	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
-	return submitted, err
+	return c.submitPrefetch(ctx, server, p)
 }

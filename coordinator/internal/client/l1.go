@@ -70,5 +70,6 @@ func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt)
 			return result.FoundAll() && result.TotalKeys > 0, nil
 		}
 	}
+	Abandon(c, server.ID, submitted.ID)
 	return false, ctx.Err()
 }

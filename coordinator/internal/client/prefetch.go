@@ -15,6 +15,11 @@ func Poll(ctx context.Context, c *Client, server directory.Server, id string) (r
 	if err != nil {
 		return result, false
 	}
+	return decodePrefetchStatus(status, body)
+}
+
+// decodePrefetchStatus interprets the response to a poll.
+func decodePrefetchStatus(status int, body []byte) (result plan.PrefetchResult, ended bool) {
 	if status == http.StatusNotFound {
 		return plan.PrefetchResult{Forgotten: true}, true
 	}

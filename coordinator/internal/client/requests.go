@@ -163,8 +163,14 @@ func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt
 	if p.Tokens == nil {
 		p.Tokens = []int64{} // The server rejects null.
 	}
+	return c.submitPrefetch(ctx, server, p)
+}
+
+// submitPrefetch starts a prefetch, and remembers it for CleanPrefetches. All prefetches pass through it.
+func (c *Client) submitPrefetch(ctx context.Context, server directory.Server, prompt any) (Submitted, error) {
 	var submitted Submitted
-	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
+	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, prompt, &submitted)
+	c.prefetches.schedule(prefetchID{server: server.ID, request: submitted.ID}, PollPatience, maxAwaitedRecords)
 	return submitted, err
 }
 
@@ -180,5 +186,7 @@ func (c *Client) Prefetched(ctx context.Context, server directory.Server,
 	if !json.Valid(resp.body) {
 		resp.body = asJSON(map[string]string{"detail": string(resp.body)})
 	}
+	_, ended := decodePrefetchStatus(resp.status, resp.body)
+	c.prefetches.polled(prefetchID{server: server.ID, request: id}, ended)
 	return resp.status, resp.body, nil
 }
