@@ -65,8 +65,9 @@ const (
 // repairAdvice maps each value of Incomplete.Repair to the advice for the operator.
 var repairAdvice = map[string]string{
 	repairTurnover: "the index is repaired automatically as the server's L1 turns over; until then, lookups may be " +
-		"wrong for the affected chunks, and a purge can fail. If the server has an agent, check its log; " +
-		"otherwise run kvctrld agent next to it to prevent losses",
+		"wrong for the affected chunks, and a purge can fail. This is expected after a restore from a backup. " +
+		"If the server has an agent, its log shows other causes; otherwise run kvctrld agent next to it to prevent " +
+		"losses",
 	repairRestart: "no action needed: automatic repair starts when all replicas run this release and the cluster " +
 		"has reached format level 4",
 	repairListing: "no action needed: the next L2 reconciliation will repair the index, if LMCache can list this " +

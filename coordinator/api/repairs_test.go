@@ -120,6 +120,7 @@ func TestIncomplete_AdviceFitsTheCause(t *testing.T) {
 	scraped := &hitrate.Report{Overflowed: map[string]bool{"b": true}}
 	for want, cache := range map[string]Incomplete{
 		"If the server has an agent": {Repair: repairTurnover, Instance: new("a"), Events: 1},
+		"after a restore":            {Repair: repairTurnover, Instance: new("a")},
 		"--event-bus-queue-size":     {Repair: repairTurnover, Instance: new("b")},
 		"if the server has no agent": {Repair: repairNone, Backend: new("fs"), Events: 1},
 	} {

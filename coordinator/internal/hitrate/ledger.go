@@ -108,8 +108,15 @@ func (l *ledger) record(server string, r reading) {
 }
 
 // isInWindow reports whether a server's last reading is from one of the rounds that the rates cover. The current round
-// has not displaced the oldest one yet.
+// has not displaced the oldest one yet, and no round is displaced before they fill the window.
 func (l *ledger) isInWindow(server string) bool {
+	var covered time.Duration
+	for _, p := range l.Recent {
+		covered += p.Length
+	}
+	if covered < figures.Window {
+		return true
+	}
 	return l.Round-l.Servers[server].Round < uint64(max(len(l.Recent)-1, 2))
 }
 

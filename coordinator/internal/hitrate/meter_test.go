@@ -171,6 +171,20 @@ func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 	})
 }
 
+// The pause after the first scrape is longer than the cluster's age, but shorter than the window.
+func TestMeter_DoesNotReportOneSlowScrapeOfANewCluster(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", false)
+		f.change("a", func(s *fakeServer) { s.renderTime = 1700 * time.Millisecond })
+		for began := time.Now(); time.Since(began) < 7*time.Minute; {
+			if c := f.settle().Servers; c.Failed != 0 {
+				t.Fatalf("after %v: got %+v, want no failure", time.Since(began), c)
+			}
+			time.Sleep(time.Second)
+		}
+	})
+}
+
 func TestMeter_BacksOffFromAServerThatTimesOutAndExpires(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		f.useOneReplica()

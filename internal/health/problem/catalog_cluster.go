@@ -224,6 +224,6 @@ var (
 	AddressUnusable = Cluster.define(Type{
 		Code: "address_unusable", Severity: Urgent,
 		Cause:  "The CLI cannot use one of the addresses in `--addr`. Replicas do not know of this problem",
-		Remedy: "correct the address, or remove it if that replica has left",
+		Remedy: "start the replica if it is new, correct the address, or remove it if that replica has left",
 	})
 )

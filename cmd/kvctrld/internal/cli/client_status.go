@@ -137,8 +137,9 @@ func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Proble
 	for _, probe := range unusable {
 		advice := connectionAdvice(probe.err)
 		if preferred.nodeIndex(probe.addr) < 0 && (isDialError(probe.err) || probe.timedOut()) {
-			advice = "If it has left the cluster, remove it from --addr and KVCTRL_ADDR, or run kvctrld init " +
-				"--remove and source the env file again. Otherwise, check that the replica is running and reachable."
+			advice = "No member has this address. If the replica is new, start it, or check that it is reachable. " +
+				"If it has left the cluster, remove it from --addr and KVCTRL_ADDR, or run kvctrld init --remove " +
+				"and source the env file again."
 		}
 		problems = append(problems, problem.AddressUnusable.New(probe.describeFailure()).WithAdvice(advice).Problem)
 	}

@@ -70,7 +70,9 @@ func TestStatus_SuggestsRemovingTheAddressOfAFormerMember(t *testing.T) {
 		map[string]string{
 			"/admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"nodes":[{"node_id":"n1"}],"problems":[]}`,
 		})
-	checkSuccess(t, "If it has left the cluster", "status", "--addr", r.URL+","+closedPortURL(t))
+	for _, advice := range []string{"If the replica is new, start it", "If it has left the cluster"} {
+		checkSuccess(t, advice, "status", "--addr", r.URL+","+closedPortURL(t))
+	}
 }
 
 // Older releases keep reporting the lag from an unreachable replica's last report.
