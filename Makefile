@@ -208,7 +208,7 @@ interop-plugin: build
 
 # Test limits, purges and late reports with real MP servers and each kind of store (nightly).
 interop-stores: build
-	for part in storage-fs storage-fs_native storage-s3 storage-valkey zones-s3 zones-shared zones-undeclared backlog purges; do \
+	for part in storage-fs storage-fs_native storage-s3 storage-valkey minio zones-s3 zones-shared zones-undeclared backlog purges; do \
 		LMCACHE=$(LMCACHE) interop/run.sh --only $$part || exit; \
 	done
 

@@ -43,6 +43,7 @@ from in_process.stand_repair import RepairStand
 from in_process.stand_soak import SoakStand
 from mp_servers import (
     bucket,
+    minio,
     pools,
     steps_adapters,
     steps_backlog,
@@ -51,6 +52,7 @@ from mp_servers import (
     steps_gaps,
     steps_hitrate,
     steps_jobs,
+    steps_minio,
     steps_purges,
     steps_restarts,
     steps_storage,
@@ -64,6 +66,8 @@ from mp_servers.fixture_drains import DrainsFixture
 from mp_servers.fixture_gaps import GapsFixture
 from mp_servers.fixture_hitrate import HitRateFixture
 from mp_servers.fixture_jobs import JobsFixture
+from mp_servers.fixture_minio import FLAGS as MINIO_FLAGS
+from mp_servers.fixture_minio import MinIOFixture
 from mp_servers.fixture_purges import PurgesFixture
 from mp_servers.fixture_restarts import RestartsFixture
 from mp_servers.fixture_storage import Disk, StorageFixture
@@ -76,22 +80,23 @@ NOT_REACHED = "not reached"
 STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
 ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
-ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
+ON_REQUEST = ["backlog", "drains", "minio", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
          "plugin": steps_plugin.STEPS, "scaling": steps_scaling.STEPS, "networks": steps_networks.STEPS, "starts": steps_starts.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
-         "storage-valkey": steps_valkey.STEPS,
+         "storage-valkey": steps_valkey.STEPS, "minio": steps_minio.STEPS,
          **steps_zones.SCRIPTS, **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",), ("scaling",), ("networks",), ("starts",),
           ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
+          ("hitrate",), ("backlog",), ("drains",), ("purges",), ("minio",),
+          *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
-              "purges", *RESTARTS}
+              "purges", "minio", *RESTARTS}
 NEED_THE_PLUGIN = {"plugin", "scaling", "networks", "starts"}
 BEHIND_THE_FRONT = {"cluster": ClusterStand, "soak": SoakStand, "starts": StartsFixture}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
@@ -165,6 +170,12 @@ def main():
             skip("MP SERVERS WITH VALKEY", why)
     if (args.only in ("storage-s3", "zones-s3") and not rclone) or (args.only, valkey) == ("storage-valkey", None):
         sys.exit(0 if optional else 3)
+    if "minio" in names:
+        try:
+            minio_server = minio.prepare(os.path.dirname(venv))
+        except CannotHave as why:
+            skip("MP SERVERS WITH MINIO", why)
+            sys.exit(0 if optional else 3)
     if BEHIND_THE_FRONT.keys() & names:
         try:
             haproxy = front.prepare()
@@ -195,6 +206,9 @@ def main():
         if name in ZONES:
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)
             return ZonesFixture(binary, replica, package, ports, name, rclone)
+        if name == "minio":
+            replica = Coordinator(binary, None, Endpoint.take(ports), home, more=MINIO_FLAGS)
+            return MinIOFixture(binary, replica, package, ports, minio.MinIO(minio_server, ports, home))
         if name == "jobs":
             return JobsFixture(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
         if name in RESTARTS:
@@ -265,6 +279,7 @@ def arguments():
                         "MP servers with three coordinators, the same with LMCache's, "
                         "MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
+                        "models with paths on MinIO, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")

@@ -1,6 +1,7 @@
 package heal_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -38,6 +39,8 @@ type fleet struct {
 	onRequest func(ctx context.Context, server string) error
 	onPage    func(*servers.Page)
 	onPropose func(ctx context.Context, log heal.Log, entry []byte) (cluster.Applied, error)
+	// model is the model of the next server. The default is "m".
+	model string
 	// hidesLocations makes every request for a server's locations fail.
 	hidesLocations bool
 	// pages counts the requests for a listing, by server.
@@ -60,7 +63,8 @@ func withFleet(t *testing.T, test func(t *testing.T, f *fleet)) {
 }
 
 func (f *fleet) addServer(store simulation.Store, shared bool) server {
-	options := simulation.DefaultServer(mpmodel.Engine{Model: "m", Ranks: 1}, 1<<20, simulation.ObjectBytes)
+	engine := mpmodel.Engine{Model: cmp.Or(f.model, "m"), Ranks: 1}
+	options := simulation.DefaultServer(engine, 1<<20, simulation.ObjectBytes)
 	options.P2P, options.BufferOnly, options.NoTokenIDs, options.SharedL2 = false, true, true, shared
 	options.PeerDiscovery = time.Hour
 	s := server{Server: f.AddServer(options, store), f: f, store: store}

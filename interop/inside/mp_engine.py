@@ -36,11 +36,12 @@ PATIENCE = 30.0  # seconds; vLLM waits for 300
 
 
 class Engine:
-    def __init__(self, url: str, chunk_kib: int) -> None:
+    def __init__(self, url: str, chunk_kib: int, model: str = MODEL) -> None:
         context = zmq.Context()
         context.setsockopt(zmq.LINGER, 0)  # Closing the client discards its unsent requests.
         self._server = RequestClientFactory.create(url, context=context)
         self._chunk_kib = chunk_kib
+        self._model = model
         self._chunk = 0
         self._caches: list[dict[str, torch.Tensor]] = []
         self._workers: list[Any] = []
@@ -55,7 +56,7 @@ class Engine:
             worker = create_transfer_context(
                 cache, mode="lmcache_driven", instance_id=uuid.uuid4().int >> 66, req_client=self._server)
             worker.register(
-                cache, MODEL, WORKERS, self._chunk // BLOCK, PATIENCE, layout_hints={"kv_layout": "NHD"},
+                cache, self._model, WORKERS, self._chunk // BLOCK, PATIENCE, layout_hints={"kv_layout": "NHD"},
                 engine_group_infos=[EngineGroupInfo(engine_group_id=0, layer_indices=(0,), tokens_per_block=BLOCK)])
             self._caches.append(cache)
             self._workers.append(worker)
@@ -131,7 +132,7 @@ class Engine:
 
     def _key(self, tokens: list[int], salt: str, request: str, rank: int | None = None, start: int = 0) -> Any:
         return IPCCacheServerKey.from_token_ids(
-            model_name=MODEL, world_size=WORKERS, worker_id=rank, token_ids=tokens, start=start, end=len(tokens),
+            model_name=self._model, world_size=WORKERS, worker_id=rank, token_ids=tokens, start=start, end=len(tokens),
             request_id=request, cache_salt=salt)
 
     def _content(self, tokens: list[int], rank: int) -> torch.Tensor:

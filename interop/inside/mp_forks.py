@@ -7,6 +7,7 @@ of JSON:
     ["start", NAME, LOG, [ARGUMENT, ...], DIR]  the same, in the working directory DIR
     ["end", NAME, SIGNAL]                     the same id, once that process has ended
     ["engine", NAME, ADDRESS, KIB]            the chunk size that a new engine of this server gets
+    ["engine", NAME, ADDRESS, KIB, MODEL]     the same, for an engine with another model
     [COMMAND, NAME, ARGUMENT, ...]            what mp_engine.py answers, for that engine
 """
 

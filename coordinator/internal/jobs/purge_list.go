@@ -3,7 +3,9 @@ package jobs
 import (
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/spelling"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
@@ -86,13 +88,15 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	i.bytes = 0
 	token := ""
 	respondedAt := p.Now()
+	i.ambiguous = 0
+	names := spelling.ForPool(p.Inspector.Directory(), i.pool)
 	for {
 		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
 		t.Do(page)
 		pause := purgeRetryDelay
 		switch {
 		case page.Err == nil:
-			if err := p.readPage(t, i, page, deletes); err != nil {
+			if err := p.readPage(t, i, page, names, deletes); err != nil {
 				return err
 			}
 			if page.Next == "" {
@@ -115,13 +119,21 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	}
 }
 
-func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, deletes bool) error {
+func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *spelling.Resolver, deletes bool) error {
 	q := &purgeRequest{holder: i.pool.Holder(), server: i.server}
+	cleanedModel := spelling.Cleaned(p.spec.Model)
 	for _, object := range page.Objects {
-		if p.spec.Matches(object.Space()) {
-			q.keys = append(q.keys, object.Key)
-			i.keys = i.keys + 1
-			i.bytes = i.bytes + object.Size
+		key := object.Key
+		if p.spec.Model != "" { // A tenant's objects are deleted under their listed names, which every store accepts.
+			key = names.Resolve(key)
+		}
+		switch {
+		case p.spec.Matches(key.Space()):
+			q.keys = append(q.keys, key)
+			i.keys++
+			i.bytes += object.Size
+		case object.Model == cleanedModel && p.spec.Matches(chunks.Space{Model: p.spec.Model, Salt: key.Salt}):
+			i.ambiguous++
 		}
 	}
 	if !deletes || len(q.keys) == 0 {

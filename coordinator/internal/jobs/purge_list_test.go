@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -32,7 +33,8 @@ func TestListPools_ListsThroughEveryServer(t *testing.T) {
 		inspections = append(inspections, i)
 	}
 	p := &purger{
-		Run: &Run{record: runningPurge{}}, spec: purge.Spec{Filter: purge.Filter{Model: "retired"}},
+		Run:      &Run{Env: &Env{Inspector: inspect.New(&directory.Directory{})}, record: runningPurge{}},
+		spec:     purge.Spec{Filter: purge.Filter{Model: "retired"}},
 		progress: new(purge.Progress), storages: map[chunks.Holder]*purgedStorage{},
 		failedAt: map[l2adapter.Adapter]time.Time{},
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/spelling"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
@@ -35,6 +36,8 @@ type inspection struct {
 	// leftovers counts the matching files that cannot be deleted, and leftover names one of them.
 	leftovers int64
 	leftover  string
+	// ambiguous counts the objects that may belong to the purged model or to another, because of their listed name.
+	ambiguous int64
 }
 
 func (i *inspection) isDisk() bool {
@@ -204,6 +207,7 @@ func (p *purger) coverage() coverage {
 		var missed []string
 		var cause string
 		var leftovers *inspection
+		var ambiguous int64
 		for _, server := range servers {
 			mounted[server.ID] = append(mounted[server.ID], topology.Type(pool.Backend))
 			i := byMount[mount{pool, server.ID}]
@@ -216,6 +220,15 @@ func (p *purger) coverage() coverage {
 			if i != nil && i.leftovers > 0 {
 				leftovers = i
 			}
+			if i != nil {
+				ambiguous = max(ambiguous, i.ambiguous)
+			}
+		}
+		if ambiguous > 0 {
+			c.warnings = append(c.warnings, purge.Finding{
+				Reason: purge.AmbiguousName, Subject: name, Keys: ambiguous,
+				Error: fmt.Sprintf("it lists them under %q", spelling.Cleaned(p.spec.Model)),
+			})
 		}
 		if leftovers != nil {
 			c.warnings = append(c.warnings, purge.Finding{

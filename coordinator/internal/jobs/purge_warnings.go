@@ -46,7 +46,9 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 	if slices.ContainsFunc(warnings, isInProcess) && len(p.inventory()) == 0 {
 		p.progress.Verified = false // Every cache of the fleet is out of reach.
 	}
-	isMatch := func(f purge.Finding) bool { return f.Reason == purge.LeftoverFiles || f.Reason == purge.EngineCache }
+	isMatch := func(f purge.Finding) bool {
+		return f.Reason == purge.LeftoverFiles || f.Reason == purge.AmbiguousName || f.Reason == purge.EngineCache
+	}
 	stored, _ := p.record.Load()
 	matched := p.progress.DeletedKeys+stored.PurgeProgress.ReleasedPins > 0 || slices.ContainsFunc(warnings, isMatch)
 	if !matched && len(obstacles) == 0 {

@@ -127,6 +127,8 @@ const (
 	ReportsLost = "reports_lost"
 	// LeftoverFiles means that a disk has matching files that LMCache cannot delete, such as temporary ones.
 	LeftoverFiles = "leftover_files"
+	// AmbiguousName means that a bucket has objects that may be the model's under another spelling, or another model's.
+	AmbiguousName = "ambiguous_name"
 	// EngineCache means that an engine holds matching blocks in its own caches.
 	EngineCache = "engine_cache"
 	// InProcessEngines means that in-process engines hold chunks. Their models and tenants are unknown.

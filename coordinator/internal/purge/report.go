@@ -100,6 +100,8 @@ var explanations = map[string]struct{ detail, advice string }{
 		inspectionAdvice},
 	LeftoverFiles: {"has files that may hold matching data, and that the MP server cannot delete",
 		"delete them on the server's machine, and purge again"},
+	AmbiguousName: {"has objects that may be this model's, because some stores change the slashes in a name",
+		"unless a different model needs them, purge the listed name and any other spelling of it too"},
 	EngineCache: {"still holds matching blocks in its own caches", "restart the engine"},
 	InProcessEngines: {"a purge does not cover in-process engines, whose chunks may match",
 		"kvctrld clear INSTANCE empties an engine's CPU cache; to erase everything, stop the engine and delete its " +

@@ -88,12 +88,15 @@ var types = []Type{
 	},
 	{
 		Name: "s3", Storage: "Amazon S3, or a compatible store such as MinIO or Ceph",
+		Note: "MinIO lists the model `/models/llama` as `models/llama`, and kvctrl shows that name until an engine " +
+			"serves the model. MinIO refuses to store `./llama`, `../llama` and `models//llama`.",
 		Listable: true, Reports: ReportsAllKeys, Restart: Persistent,
 		StatusType: "S3L2Adapter", LocationField: Endpoint,
 	},
 	{
 		Name: "valkey", Storage: "Valkey or Redis",
 		Restart: Persistent, StatusType: "valkey", LocationField: StartupNodes,
+		Note: "LMCache swaps the user name and the password, so a server with an ACL user does not start.",
 	},
 	{
 		Name: "resp", Storage: "Redis or Valkey, through a native connector",
