@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file explains why a lookup finds nothing of the diagnosed prompt.
@@ -237,12 +238,16 @@ func (d *diagnoser) explainServersWithoutEvents() {
 			names = append(names, fmt.Sprintf("MP server %q", server.ID))
 		}
 	}
-	if len(names) > 0 {
-		d.Add("no_events", "Unless the servers have just started, restart them with --coordinator-event-reporting "+
-			"(or LMCACHE_COORDINATOR_EVENT_REPORTING=1). Event reporting is off by default, and kvctrl cannot index "+
-			"a server's cache without it.",
-			"%s registered, but never reported a stored chunk", replica.List(names))
+	if len(names) == 0 {
+		return
 	}
+	advice := "Unless the servers have just started, restart them with --coordinator-event-reporting " +
+		"(or LMCACHE_COORDINATOR_EVENT_REPORTING=1). Event reporting is off by default, and kvctrl cannot index " +
+		"a server's cache without it."
+	if d.server.LeaderFinds(problem.KafkaUnreadable) {
+		advice = "The leader cannot read the Kafka topic. kvctrld status shows why."
+	}
+	d.Add("no_events", advice, "%s registered, but never reported a stored chunk", replica.List(names))
 }
 
 // incompleteTiers returns the names, for messages, of the caches in scope whose index may be incomplete. The caches in

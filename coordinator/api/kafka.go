@@ -1,10 +1,14 @@
 package api
 
 import (
+	"slices"
 	"strconv"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // errEventsComeFromKafka is the response of POST /events while the Kafka transport is enabled. The text reproduces
@@ -26,6 +30,28 @@ func newEventSourceStatus(kafkaStats *kafka.Stats) eventSourceStatus {
 	}
 	return eventSourceStatus{Name: "kafka", Replay: "seekable", Reads: kafkaStats}
 }
+
+// kafkaProblems returns a problem if the health of the leader's consumer shows that cache events cannot arrive. The
+// first event creates the topic, so a missing one counts only if a server holds chunks or has reported before.
+func (s *Server) kafkaProblems(health kafka.Health) []replica.Finding {
+	hasEvents := func(server directory.Server) bool {
+		return s.opts.Directory.Incarnation(server.ID) >= 0 || s.opts.Probe != nil && s.opts.Probe(server.ID).HasL1Keys
+	}
+	switch {
+	case health.Blocked():
+		return []replica.Finding{problem.KafkaUnreadable.
+			Newf("cannot read cache events from Kafka (%s), so lookups are out of date", health.Error)}
+	case health.TopicMissing && slices.ContainsFunc(s.opts.Directory.State().Servers, hasEvents):
+		return []replica.Finding{problem.KafkaUnreadable.
+			New("the Kafka topic does not exist, so lookups are out of date").
+			WithAdvice("check --kafka-topic, or create the topic; " + kafkaSettingsAdvice)}
+	}
+	return nil
+}
+
+// kafkaSettingsAdvice is for servers whose events do not arrive although the brokers respond.
+const kafkaSettingsAdvice = "the servers need --coordinator-event-reporting, --coordinator-event-transport kafka, " +
+	"and the same brokers and topic as the replicas"
 
 // kafkaFeature returns the metrics of the Kafka consumer, if there is one. Only the leader consumes the topic, so
 // followers report no partitions.
@@ -56,7 +82,8 @@ func (s *Server) kafkaFeature() feature {
 			"Partitions of the cache-event topic that this replica reads: all of them on the leader, 0 on followers.",
 			func(sample *planeSample) int { return sample.kafka.Partitions }),
 		partitionGauge("lmcache_coordinator_kafka_unread_records",
-			"Cache-event records not yet read, per partition. Reported only by the leader.",
+			"Cache-event records not yet read, per partition. Reported only by the leader, and not while "+
+				"the brokers are unreachable.",
 			func(f *kafka.Stats) map[int32]int64 { return f.Unread }),
 		partitionGauge("kvctrl_coordinator_kafka_lost_records",
 			"Total cache-event records that Kafka deleted before they were read, per partition. "+

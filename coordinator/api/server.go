@@ -91,6 +91,9 @@ func New(o Options) (*Server, error) {
 	if s.opts.Commander != nil {
 		s.AddLeaderCheck(s.opts.Commander.Problems)
 	}
+	if s.opts.Kafka != nil {
+		s.AddLeaderCheck(func() []replica.Finding { return s.kafkaProblems(s.opts.Kafka.Health()) })
+	}
 	s.Handle(s.Routed(routes, s.openAPIDocument()))
 	return s, nil
 }

@@ -42,6 +42,8 @@ type serverCheck struct {
 	missedHeartbeats bool
 	// reportsEvents is true if any cache event has arrived from the server.
 	reportsEvents bool
+	// usesKafka is true if events arrive through Kafka, and kafkaFails if they cannot. That is reported separately.
+	usesKafka, kafkaFails bool
 	// omitsTokenIDs is true if the server's store events have carried no token IDs.
 	omitsTokenIDs bool
 	// discardsTokenIDs is true if this replica drops the token IDs of all servers.
@@ -63,12 +65,15 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 	dir := s.opts.Directory
 	pinnedKeys, _ := dir.PinUsage()
 	var findings []replica.Finding
+	kafkaFails := s.LeaderFinds(problem.KafkaUnreadable)
 	var peers []probedPeer
 	for _, server := range sample.Servers {
 		check := serverCheck{
 			Server:              server,
 			missedHeartbeats:    sample.heartbeatAges[server.ID] > heartbeatWarningAge,
 			reportsEvents:       dir.Incarnation(server.ID) >= 0,
+			usesKafka:           s.opts.Kafka != nil,
+			kafkaFails:          kafkaFails,
 			omitsTokenIDs:       dir.OmitsTokenIDs(server.ID),
 			discardsTokenIDs:    s.opts.DiscardsTokenIDs,
 			routersNeedTokenIDs: report.Summary.KVEvents != nil && !hasEngineEvents[server.ID],
@@ -106,7 +111,7 @@ func (c *serverCheck) findings() (all []replica.Finding) {
 		add(problem.HashMismatch.Newf("chunks are hashed with %.40s, but kvctrl uses %s, so lookups find nothing",
 			c.probe.HashAlgorithm, c.hashAlgorithm).On(c.nodeID))
 	}
-	if !c.reportsEvents {
+	if !c.reportsEvents && !c.kafkaFails {
 		add(c.eventsProblem())
 	}
 	if f, found := c.checkTokenIDs(); found {
@@ -155,11 +160,14 @@ func (c *serverCheck) hashesDifferently() bool {
 // eventsProblem describes an MP server that has sent no cache events. That is urgent only if the server is known to
 // hold chunks, because an idle one may have nothing to report.
 func (c *serverCheck) eventsProblem() replica.Finding {
+	f := problem.NoEvents.New("no cache events received yet, so the cache contents are unknown")
 	if c.probe.HasL1Keys {
-		return problem.NoEvents.New(
-			"no cache events received although L1 holds chunks, so lookups miss them and drains fail")
+		f.Detail = "no cache events received although L1 holds chunks, so lookups miss them and drains fail"
 	}
-	return problem.NoEvents.New("no cache events received yet, so the cache contents are unknown").NoticeIf(true)
+	if c.usesKafka {
+		f.Advice = kafkaSettingsAdvice
+	}
+	return f.NoticeIf(!c.probe.HasL1Keys)
 }
 
 // checkTokenIDs returns a finding and true if kvctrl gets no token IDs from the MP server's cache events. The check

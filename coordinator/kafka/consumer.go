@@ -89,6 +89,7 @@ type Consumer struct {
 
 	mu     sync.Mutex
 	counts Counts
+	health Health
 }
 
 // New validates the options and returns a Consumer, which consumes only while its LeaderTask runs.
@@ -108,6 +109,9 @@ func (c *Consumer) LeaderTask() cluster.LeaderTask {
 // errTopicChanged ends a session because partitions were added or the topic was recreated.
 var errTopicChanged = errors.New("the topic has changed")
 
+// errFetch ends a session whose brokers describe the topic, but do not deliver its records.
+var errFetch = errors.New("cannot fetch records")
+
 func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 	if c.opts.After != nil {
 		select {
@@ -116,15 +120,21 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 			return nil
 		}
 	}
+	c.setHealth(errConnecting)
+	defer c.setHealth(nil)
 	defer c.metadata.Store(nil)
+	fetchFailed := false
 	for ctx.Err() == nil {
-		s := &session{Consumer: c}
-		switch err := s.run(ctx); {
+		s := &session{Consumer: c, followsFailedFetch: fetchFailed}
+		err := s.run(ctx)
+		fetchFailed = errors.Is(err, errFetch)
+		switch {
 		case ctx.Err() != nil:
 		case errors.Is(err, errTopicChanged):
 			c.opts.Logger.Info("Kafka topic changed; reading its new partitions",
 				"topic", c.opts.Topic)
 		default:
+			c.setHealth(err)
 			c.logLimit.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)
 			backoff.Sleep(ctx, min(c.opts.Refresh, time.Second))
@@ -207,7 +217,7 @@ type Stats struct {
 	Counts
 	Partitions int             `json:"partitions_assigned"`
 	Next       map[int32]int64 `json:"next_offsets"`   // next offset; absent until a record has been consumed
-	Unread     map[int32]int64 `json:"unread_records"` // consumer lag, in records
+	Unread     map[int32]int64 `json:"unread_records"` // consumer lag, in records; absent while it is unknown
 	Lost       map[int32]int64 `json:"lost_records"`   // total of records deleted before they were consumed
 }
 

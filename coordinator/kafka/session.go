@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"time"
 
@@ -24,6 +25,9 @@ type session struct {
 	client     *kgo.Client
 	partitions map[int32]*partition
 	queue      *outbox.Outbox
+	// followsFailedFetch is true if the previous session ended with errFetch. Only a session that lasts then shows that
+	// the topic can be read again.
+	followsFailedFetch bool
 }
 
 // maxNewPartitionDelay limits how long new partitions are deferred while the existing partitions catch up.
@@ -36,9 +40,13 @@ func (s *session) run(ctx context.Context) (err error) {
 	}
 	defer s.client.Close()
 	if s.topic, err = s.fetchMetadata(ctx); err != nil {
+		s.forgetOffsets()
 		return err
 	}
 	s.metadata.Store(s.topic)
+	if !s.followsFailedFetch {
+		s.setHealth(s.topic.checkPartitions())
+	}
 	immediate, deferred := s.startOffsets()
 	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: immediate})
 	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(immediate),
@@ -112,12 +120,15 @@ func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offs
 		switch {
 		case ctx.Err() != nil:
 		case err != nil:
+			s.forgetOffsets()
+			s.setHealth(err)
 			s.logLimit.Log(s.opts.Logger.Warn, "watch", "cannot fetch Kafka topic metadata; will retry",
 				"topic", s.opts.Topic, "error", err)
 		case !maps.Equal(t.partitions, s.topic.partitions):
 			return errTopicChanged
 		default:
 			s.metadata.Store(t)
+			s.setHealth(t.checkPartitions())
 		}
 	}
 	return nil
@@ -164,7 +175,7 @@ func (s *session) poll(ctx context.Context) error {
 			}
 		})
 		if fetchErr != nil {
-			return fetchErr
+			return fmt.Errorf("%w: %w", errFetch, fetchErr)
 		}
 		var all panics.Group
 		all.SetLimit(maxDecoders)

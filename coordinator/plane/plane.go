@@ -41,6 +41,8 @@ type Plane struct {
 	healer     *heal.Healer
 	rest       *api.Server     // set by Assemble
 	eraser     *erasure.Eraser // nil in a simulation without a data directory
+	kafka      *kafka.Consumer // nil if events arrive over HTTP
+	imported   chan struct{}   // closed after the import of LMCache's checkpoint
 
 	// These are nil in a simulation.
 	prober   *client.Prober
@@ -51,7 +53,7 @@ type Plane struct {
 
 // New returns the coordinator plane of a replica. It starts nothing, and fails only if the options are invalid.
 func New(o Options) (*Plane, error) {
-	p := &Plane{opts: o, parts: Parts{PeerHandlers: map[string]http.Handler{}}}
+	p := &Plane{opts: o, imported: make(chan struct{}), parts: Parts{PeerHandlers: map[string]http.Handler{}}}
 	if o.Eviction.Policy != nil {
 		o.Logger.Info("L2 storage policy", "rules", strings.Join(l2policy.Describe(*o.Eviction.Policy), "; "))
 	}
@@ -65,6 +67,12 @@ func New(o Options) (*Plane, error) {
 	commands := servers.Options{
 		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
 		Leader: o.Node, Panics: o.Panics, Logger: o.Logger.Named("servers"),
+	}
+	if o.Kafka.Servers != nil {
+		if err := p.addKafka(); err != nil {
+			return nil, err
+		}
+		commands.EventsBlocked = func() bool { return p.kafka.Health().Blocked() }
 	}
 	if o.Simulation == nil {
 		if err := p.openPrefixStore(); err != nil {
@@ -102,6 +110,20 @@ func New(o Options) (*Plane, error) {
 	return p, nil
 }
 
+// addKafka creates the consumer, which starts when the checkpoint has been imported.
+func (p *Plane) addKafka() (err error) {
+	o := p.opts
+	p.kafka, err = kafka.New(kafka.Options{
+		Servers: o.Kafka.Servers, Topic: o.Kafka.Topic, Name: o.Kafka.Name, Log: o.Node, Directory: o.Directory,
+		TokenMemory: o.TokenMemory, After: p.imported, Logger: o.Logger.Named("kafka"),
+	})
+	if err != nil {
+		return err
+	}
+	p.lead(p.kafka.LeaderTask())
+	return nil
+}
+
 // apiKey returns the key for requests to MP servers, which accept the same keys as the plane.
 func (p *Plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
 
@@ -124,18 +146,7 @@ func (p *Plane) lead(tasks ...cluster.LeaderTask) {
 // both planes have in common, such as TLS and authentication. Call it once.
 func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 	o, apiOptions := p.opts, p.apiOptions(shared)
-	imported := make(chan struct{}) // closed after the import of LMCache's checkpoint
 	var err error
-	if k := o.Kafka; k.Servers != nil {
-		apiOptions.Kafka, err = kafka.New(kafka.Options{
-			Servers: k.Servers, Topic: k.Topic, Name: k.Name, Log: o.Node, Directory: o.Directory,
-			TokenMemory: o.TokenMemory, After: imported, Logger: o.Logger.Named("kafka"),
-		})
-		if err != nil {
-			return Parts{}, err
-		}
-		p.lead(apiOptions.Kafka.LeaderTask())
-	}
 	if p.rest, err = api.New(apiOptions); err != nil {
 		return Parts{}, err
 	}
@@ -145,7 +156,7 @@ func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 	p.parts.PeerHandlers["/rest/instances/"] = p.rest.PeerHandler()
 
 	if o.Addr == "" {
-		close(imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
+		close(p.imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
 		if o.Simulation != nil {
 			p.serve(p.outbox.Serve) // The simulation calls the REST handler directly.
 		}
@@ -163,7 +174,7 @@ func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 		var both errgroup.Group
 		both.Go(func() error {
 			importCheckpoint(ctx)
-			close(imported)
+			close(p.imported)
 			return p.outbox.Serve(outboxCtx)
 		})
 		both.Go(func() error {
@@ -187,6 +198,7 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 	a.DiscardsTokenIDs = o.TokenMemory <= 0
 	a.Logger = o.Logger.Named("coordinator")
 	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.healer.Passes}
+	a.Kafka = p.kafka
 	if !o.NoEviction {
 		a.Loops["eviction"] = &p.commander.Looks
 	}

@@ -35,6 +35,7 @@ func (c *Commander) newJobRunner() *jobRunner {
 	o := &c.opts
 	env := &jobs.Env{Directory: o.Directory, Inspector: inspect.New(o.Directory), Logger: o.Logger}
 	env.ClusterTime = func(time.Time) time.Time { return o.Now() }
+	env.EventsBlocked = o.EventsBlocked
 	if o.Texts != nil {
 		env.Tokens = &customTokens{open: o.Texts}
 	}

@@ -4,9 +4,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 )
 
@@ -25,6 +27,11 @@ const (
 // not block, and must find nothing on a follower. Call AddLeaderCheck before any server starts serving.
 func (s *Server) AddLeaderCheck(check func() []Finding) {
 	s.opts.Planes.leaderChecks = append(s.opts.Planes.leaderChecks, check)
+}
+
+// LeaderFinds reports whether the leader checks find a type of problem, even if it is too recent to be reported.
+func (s *Server) LeaderFinds(t *problem.Type) bool {
+	return slices.ContainsFunc(s.leaderProblems(s.Life), func(f Finding) bool { return f.Code == t.Code })
 }
 
 // reportLeaderProblems returns the findings of this replica's leader checks.

@@ -46,8 +46,9 @@ func (d *drain) assessSource() {
 	wasCaughtUp := source.caughtUp
 	// Without a minimum, equal key counts are enough, as long as the reports that follow are timely and have no gap.
 	wasIdle := source.idle && d.job.Copy.MinSavedPPM == 0 && stream.Timed() && !stream.WasDelayed()
-	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed())
 	source.unverified = !covered && !d.hasNothingToLose()
+	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed()) ||
+		source.unverified && d.eventsBlocked()
 	// A server that is reporting covers the start of the drain with one of its next reports.
 	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
 	hasGap := d.Directory.IndexState(id) != directory.IndexComplete

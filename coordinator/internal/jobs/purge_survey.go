@@ -134,7 +134,7 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 	switch {
 	case !status.Reachable:
 		check.doubt = &purge.Finding{Reason: purge.ServerUnreachable, Subject: id}
-	case hasBacklog:
+	case hasBacklog, !caughtUp && p.eventsBlocked():
 		check.doubt = &purge.Finding{Reason: purge.ReportsDelayed, Subject: id}
 	case status.ResidentKeys == 0, p.spec.BySalt && count.err == nil && count.keys == 0:
 		check.method = purge.ByCount

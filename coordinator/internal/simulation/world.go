@@ -28,6 +28,8 @@ type world struct {
 	readReport func(p *process, report *mpmodel.Report, sent time.Time) []directory.Batch
 	// flaky makes the network and the log lose, delay and duplicate some messages.
 	flaky bool
+	// eventsBlocked is the result of jobs.Env.EventsBlocked.
+	eventsBlocked bool
 	// pageSize is jobs.Env.PageSize for the next leader.
 	pageSize int
 	// These are the settings of a Fleet. The functions may be nil.

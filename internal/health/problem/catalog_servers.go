@@ -172,6 +172,12 @@ var (
 			"30 s. Lookups are out of date, and drains and purges cannot be verified",
 		Remedy: "see the agent's log for the replicas' error, and check the network and the replicas' load",
 	})
+	KafkaUnreadable = ServerHealth.define(Type{
+		Code: "kafka_unreadable", Severity: Urgent, NormalTime: restartTime,
+		Cause: "The leader cannot read some or all partitions of the [Kafka](../mp/reference/kafka.md) topic. " +
+			"Lookups are out of date, and drains and purges cannot be verified",
+		Remedy: "check the brokers, and the replicas' --kafka-bootstrap-servers",
+	})
 	AgentRejectsEvents = ServerHealth.define(Type{
 		Code: "agent_rejects_events", Severity: Urgent,
 		Cause: "In the last minute, the agent has dropped cache events, because its queue was full or kvctrl " +

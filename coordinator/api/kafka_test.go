@@ -1,0 +1,48 @@
+package api
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/kafka"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
+	missing := kafka.Health{Error: "unknown topic", TopicMissing: true}
+	for name, tc := range map[string]struct {
+		health    kafka.Health
+		hasChunks bool
+		want      []string // the codes of the problems
+	}{
+		"a wrong broker address":          {kafka.Health{Error: "refused"}, true, []string{"kafka_unreadable"}},
+		"the same with an idle server":    {kafka.Health{Error: "refused"}, false, []string{"kafka_unreadable"}},
+		"a topic that does not exist yet": {missing, false, nil},
+		"a wrong topic":                   {missing, true, []string{"kafka_unreadable"}},
+		"a server that does not publish":  {kafka.Health{}, true, []string{"no_events"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			configure := func(o *Options) {
+				o.Probe = func(string) servers.ProbeResult { return servers.ProbeResult{HasL1Keys: tc.hasChunks} }
+			}
+			withReplicasAt(t, 1, registry.NewestLevel, func(t *testing.T, c *replicas) {
+				r := c.all[0]
+				check := func() []replica.Finding { return r.api.kafkaProblems(tc.health) }
+				r.api.AddLeaderCheck(check)
+				const registration = `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`
+				want(t, r.send(t, "POST", "/instances", registration), 200, "")
+				var got []string
+				for _, f := range append(check(), r.api.checkServers(r.api.takeSample())...) {
+					if f.Urgent {
+						got = append(got, f.Code)
+					}
+				}
+				if !slices.Equal(got, tc.want) {
+					t.Errorf("got the problems %q, want %q", got, tc.want)
+				}
+			}, configure)
+		})
+	}
+}

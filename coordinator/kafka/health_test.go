@@ -1,0 +1,104 @@
+package kafka
+
+import (
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+func TestHealth_TopicIsMissingUntilItIsCreated(t *testing.T) {
+	w := newWorld(t, 0)
+	c, stop := w.lead()
+	w.await("the missing topic", func() bool { return c.Health().TopicMissing })
+	if health := c.Health(); health.Blocked() {
+		t.Errorf("got %+v, want no blocked events", health)
+	}
+	w.create(topicName, 1)
+	w.await("the topic", func() bool { return c.Health() == Health{} })
+	stop()
+	if health := c.Health(); health != (Health{}) {
+		t.Errorf("got %+v on a follower, want nothing", health)
+	}
+}
+
+func TestHealth_FollowsAnOutage(t *testing.T) {
+	type respond func(kmsg.Request) (response kmsg.Response, handled bool, err error)
+	for name, tc := range map[string]struct {
+		respond   respond
+		wantError string
+		// knownLags is the number of partitions whose lag is still reported.
+		knownLags int
+	}{
+		"the brokers close every connection": {
+			respond: func(kmsg.Request) (kmsg.Response, bool, error) { return nil, true, errors.New("down") },
+		},
+		"one partition is unavailable": {respond: failOffsetsOfPartition1, wantError: "partition 1", knownLags: 1},
+		"fetches are refused":          {respond: refuseFetches, wantError: "cannot fetch", knownLags: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, 2)
+			var down atomic.Bool
+			w.broker.Control(func(request kmsg.Request) (kmsg.Response, error, bool) {
+				if !down.Load() {
+					return nil, nil, false
+				}
+				w.broker.KeepControl()
+				response, handled, err := tc.respond(request)
+				return response, err, handled
+			})
+			c, _ := w.lead()
+			isHealthy := func() bool { return c.Health() == Health{} && len(c.Stats().Unread) == 2 }
+			w.await("the start", isHealthy)
+			down.Store(true)
+			w.await("the outage", func() bool {
+				health := c.Health()
+				return health.Blocked() && strings.Contains(health.Error, tc.wantError) &&
+					len(c.Stats().Unread) == tc.knownLags
+			})
+			down.Store(false)
+			w.await("the recovery", isHealthy)
+			w.produce(report("a", 1, 1, 0))
+			w.awaitApplied(1)
+		})
+	}
+}
+
+func failOffsetsOfPartition1(request kmsg.Request) (kmsg.Response, bool, error) {
+	response, isList := request.ResponseKind().(*kmsg.ListOffsetsResponse)
+	if !isList {
+		return nil, false, nil
+	}
+	response.Topics = []kmsg.ListOffsetsResponseTopic{{
+		Topic: topicName,
+		Partitions: []kmsg.ListOffsetsResponseTopicPartition{
+			{Partition: 0}, {Partition: 1, ErrorCode: kerr.UnknownServerError.Code},
+		},
+	}}
+	return response, true, nil
+}
+
+func refuseFetches(request kmsg.Request) (kmsg.Response, bool, error) {
+	fetch, isFetch := request.(*kmsg.FetchRequest)
+	if !isFetch {
+		return nil, false, nil
+	}
+	response := fetch.ResponseKind().(*kmsg.FetchResponse)
+	for _, topic := range fetch.Topics {
+		refused := kmsg.FetchResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID}
+		for _, partition := range topic.Partitions {
+			refused.Partitions = append(refused.Partitions, kmsg.FetchResponseTopicPartition{
+				Partition: partition.Partition, ErrorCode: kerr.TopicAuthorizationFailed.Code, PreferredReadReplica: -1,
+			})
+		}
+		response.Topics = append(response.Topics, refused)
+	}
+	if len(fetch.Topics) == 0 { // An incremental fetch names no topic, so make the client send a full one.
+		response.ErrorCode = kerr.FetchSessionIDNotFound.Code
+	}
+	return response, true, nil
+}
