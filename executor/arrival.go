@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -24,43 +23,47 @@ const (
 
 // arrival checks that the destination of a move has the chunks. The source reports success even if it has none.
 type arrival struct {
-	op       *operation
+	move     *move
 	tokens   int64                 // length of the transferred prefix
 	partners []registry.WorkerInfo // the workers that should have the chunks, as they were before the transfer
 
+	verdict     verdict  // set by await
 	probes      []*probe // of the destination, once its events are late
 	rounds      int      // of those probes
 	isPostponed bool     // the destination was still executing a command when the wait ended
 }
 
-func newArrival(op *operation, transfer registry.EventFinish) *arrival {
-	a := &arrival{op: op, tokens: transfer.NumTokens}
+func newArrival(m *move, transfer registry.EventFinish) *arrival {
+	a := &arrival{move: m, tokens: transfer.NumTokens}
 	for i, w := range transfer.Workers {
 		if w.NumTokens > 0 { // With an MLA model, only rank 0 has chunks.
-			a.partners = append(a.partners, op.tasks[i].partner)
+			a.partners = append(a.partners, m.tasks[i].partner)
 		}
 	}
 	return a
 }
 
-func (a *arrival) keys() []registry.Key { return a.op.chunks.within(a.tokens) }
+func (a *arrival) keys() []registry.Key { return a.move.chunks.within(a.tokens) }
 
 // await waits for the destination's cache events. Only a failure is worth the whole arrivalTimeout.
 //
 // A worker sends no events while it executes a command or stalls. A move that needs the report waits that out. One that
 // does not gives way to the commands behind it.
-func (a *arrival) await(ctx context.Context, needsReport bool) (v verdict) {
-	op, c, began := a.op, a.op.command, time.Now()
+func (a *arrival) await(ctx context.Context, needsReport bool) {
+	m := a.move
+	c := m.command
+	began := time.Now()
 	giveUp := began.Add(arrivalTimeout)
-	op.awaitIndex(ctx, c.Deadline, func() bool {
-		known := op.findChunks(c.Source.Instance) || op.findChunks(c.Dest.Instance)
-		v = confirmed
+	m.awaitIndex(ctx, c.Deadline, func() bool {
+		known := m.findChunks(c.Source.Instance) || m.findChunks(c.Dest.Instance)
+		v := confirmed
 		for _, partner := range a.partners {
 			v = min(v, a.judge(partner))
 		}
-		a.isPostponed = c.hasPartner() && op.isPartnerBusy()
+		a.verdict = v
+		a.isPostponed = c.hasPartner() && m.dest.isBusy()
 		switch {
-		case v == missing && !needsReport && a.isPostponed && op.executor.queues.hasFollowers(op.place):
+		case v == missing && !needsReport && a.isPostponed && m.executor.queues.hasFollowers(m.place):
 			return true
 		case time.Since(began) < min(eventLag, c.Deadline/2): // The source may just have stored the prompt.
 			return known && v == confirmed
@@ -71,29 +74,28 @@ func (a *arrival) await(ctx context.Context, needsReport bool) (v verdict) {
 		}
 		return !time.Now().Before(giveUp)
 	})
-	return v
 }
 
 // isPartnerSlow reports whether the destination has not responded since its events became late, and does not count as
 // hung yet. It takes two responses, because the first may precede the events that have been waiting.
 func (a *arrival) isPartnerSlow() bool {
-	op := a.op
+	m := a.move
 	isOpen := func(p *probe) bool { return !isClosed(p.done) }
-	if a.rounds < 2 && op.command.hasPartner() && !slices.ContainsFunc(a.probes, isOpen) {
-		a.probes = op.probePartner(op.executor.probe, healthCheck)
+	if a.rounds < 2 && m.command.hasPartner() && !slices.ContainsFunc(a.probes, isOpen) {
+		a.probes = m.dest.probe(m.executor.probe, healthCheck)
 		a.rounds++
 	}
 	return slices.ContainsFunc(a.probes, func(p *probe) bool {
-		return isOpen(p) && op.executor.probes.silenceOf(p).idle < op.command.Deadline/2
+		return isOpen(p) && m.executor.probes.silenceOf(p).idle < m.command.Deadline/2
 	})
 }
 
 // judge returns the verdict for one rank. If the keys are unknown or the index may be stale, only cache events that are
 // newer than the transfer confirm it. Their absence proves nothing, because a worker skips the chunks that it has.
 func (a *arrival) judge(partner registry.WorkerInfo) verdict {
-	location, keys := a.op.command.Dest.Location, a.keys()
-	before, now := locationOf(partner, location), a.op.current(partner.WorkerRef, location)
-	isListed := now.Keys > 0 && a.op.prefixChunks(streamOf(partner, location)) >= len(keys)
+	location, keys := a.move.command.Dest.Location, a.keys()
+	before, now := locationOf(partner, location), a.move.current(partner.WorkerRef, location)
+	isListed := now.Keys > 0 && a.move.prefixChunks(streamOf(partner, location)) >= len(keys)
 	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // as a full cache does
 	hasAdmitted := now.Keys > before.Keys || hasReplaced
 	isExact := len(keys) > 0 && !now.Lossy
@@ -126,17 +128,4 @@ func (a *arrival) confirmation() *registry.Confirmation {
 		c.Ranks = append(c.Ranks, p.Worker)
 	}
 	return c
-}
-
-// explainMissing returns the error text for chunks that have not arrived.
-func explainMissing(c *Command, deleted bool) string {
-	fate := "keeps them"
-	if deleted {
-		fate = "has deleted them"
-	}
-	return fmt.Sprintf("move: instance %[1]q has not reported the chunks, and %[2]q %[3]s. Check that %[1]q can reach "+
-		"a replica, which takes a load balancer if one is down, and that it has a CPU cache (local_cpu: true) with "+
-		"free space. If it has restarted since an earlier move, copy any prompt from it to %[2]q to renew their "+
-		"connection. A decompressed prompt can be moved only with the engine plugin",
-		c.Dest.Instance, c.Source.Instance, fate)
 }

@@ -76,6 +76,14 @@ func (op *operation) held(stream registry.StreamRef, keys []registry.Key) []regi
 	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return !reg.Holds(stream, key) })
 }
 
+// countOnSource returns the largest number of the keys that a rank holds in the source location.
+func (op *operation) countOnSource(keys []registry.Key) (n int64) {
+	for _, t := range op.tasks {
+		n = max(n, int64(len(op.held(streamOf(t.source, op.command.Source.Location), keys))))
+	}
+	return n
+}
+
 // prefixChunks returns the number of the prompt's leading chunks that a stream holds. LMCache's commands act on these.
 func (op *operation) prefixChunks(stream registry.StreamRef) (n int) {
 	reg := op.registry()

@@ -128,31 +128,6 @@ func (op *operation) unmarkAbsent(stream registry.StreamRef, keys []registry.Key
 	}
 }
 
-// prepareCompressionCheck hashes the prompt of a move if Plan will need its keys, because Plan holds up the admission
-// of all other commands.
-func (op *operation) prepareCompressionCheck() {
-	c, reg := op.command, op.registry()
-	hasMarks := func(w registry.WorkerInfo) bool { return reg.HasMarks(w.WorkerRef, registry.MarkCompressed) }
-	if c.Kind == registry.CommandMove && c.Source.Instance != "" && c.Dest.Instance != "" &&
-		slices.ContainsFunc(slices.Concat(reg.Workers(c.Source.Instance), reg.Workers(c.Dest.Instance)), hasMarks) {
-		op.findChunks(c.Source.Instance)
-	}
-}
-
-// compressedInstance returns the side of a move that may hold the prompt in compressed form, or "". An unmodified
-// destination would keep its compressed chunks in place of the source's, whereas the plugin replaces them.
-func (op *operation) compressedInstance() string {
-	for _, t := range op.tasks {
-		if op.mayBeCompressedOn(t.source) {
-			return t.source.Instance
-		}
-		if !t.partner.Plugin && op.mayBeCompressedOn(t.partner) {
-			return t.partner.Instance
-		}
-	}
-	return ""
-}
-
 // mayBeCompressedOn reports whether a worker may hold a compressed chunk of the command's prompt. If the keys of either
 // prompt are unknown, it compares their first tokens.
 func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {

@@ -20,6 +20,9 @@
 // repeats a command that may have been sent, and the transport never resends, so a worker gets it
 // at most once. DESIGN.md describes what clients are told if the leader is lost.
 //
+// An operation (operation.go) takes these steps for every command. A move embeds one, and adds its
+// own steps, which move.go shows from top to bottom.
+//
 // The executor never changes the index: the workers' own admits and evicts do. It reads the
 // index to check their responses (effect.go), and before a move deletes anything (move.go).
 //

@@ -85,11 +85,14 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 		c.Deadline = e.opts.Deadline
 	}
 	c.requiresPlugin = e.opts.RequirePlugin
-	op := &operation{executor: e, accepted: e.opts.Now(), command: &c, prompt: c.takePrompt()}
+	op := &operation{executor: e, command: &c, prompt: c.takePrompt()}
 	job := c.job(op.prompt) // The plain tokens identify a retry, even if the engine's plugin has changed.
 	op.applyScope()
-	op.prepareCompressionCheck()
-	ev, err := e.commands.Run(ctx, job, c.Detach, op)
+	var task lifecycle.Task = op
+	if c.Kind == registry.CommandMove {
+		task = newMove(op)
+	}
+	ev, err := e.commands.Run(ctx, job, c.Detach, task)
 	return ev, convertError(err)
 }
 

@@ -8,130 +8,159 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// move runs a move or a copy. decideMove chooses its first message, and reasonToKeep decides about the second.
-func (op *operation) move(ctx context.Context) registry.EventFinish {
-	c, moves, transfers := op.command, &op.executor.moves, op.readTransfers()
-	running := op.describeRunning(transfers)
-	taken := moves.add(running)
-	defer moves.remove(running)
-	facts := op.readMoveFacts(transfers, taken)
-	m, threat := decideMove(facts), op.threatToCopy()
-	switch {
-	case m.strategy == refuse:
-		return failure(m.cause, "move: nothing was sent, because "+m.reason)
-	case m.strategy == sendNothing:
-		op.warnOf(threat)
-		return op.skipMove(transfers, m.reason)
-	case m.strategy == copyOnly:
-		op.warnOf(threat)
-	case threat != "" && !facts.tooShort:
-		m.strategy, m.reason = copyOnly, threat
-	case m.strategy == oneMove && !facts.tooShort:
-		mayDelete := moves.beginDelete(running)
-		if !mayDelete {
-			m.strategy, m.reason = copyOnly, reasonCrossed
+// move is an operation that copies a prompt from its source to its destination and then, unless only a copy was
+// requested, deletes it on the source. All messages go to the source's workers, each of which transfers its chunks
+// directly to the destination's worker of the same rank.
+//
+// LMCache's own move deletes the chunks even if the transfer fails. The executor therefore sends a copy first, waits
+// until the index lists the chunks on the destination, and only then tells the source to delete them.
+//
+// This file follows the nine steps under "One move" in DESIGN.md. A call that is marked "unmodified" matters only if
+// an engine lacks the plugin.
+type move struct {
+	*operation
+
+	transfers []rankTransfer // what the index said about each rank before anything was sent
+	running   *runningMove   // what concurrent moves know of this one
+	facts     moveFacts
+	plan      movePlan
+
+	copies    []workerResult // the responses to the first message
+	deletions []workerResult // the responses to the second
+
+	marks []movedChunks // only on unmodified engines
+}
+
+var (
+	_ lifecycle.QueuedTask      = (*move)(nil)
+	_ lifecycle.TaskWithOptions = (*move)(nil)
+)
+
+func newMove(op *operation) *move {
+	op.dest = &destination{op: op, accepted: op.executor.opts.Now()}
+	m := &move{operation: op}
+	m.prepareCompressionCheck()
+	return m
+}
+
+// Plan is step 1. It pairs the workers of both engines, and refuses an impossible move before anything is logged, so
+// that its event ID stays unused.
+func (m *move) Plan() error {
+	if err := m.operation.Plan(); err != nil {
+		return err
+	}
+	if instance := m.compressedInstance(); instance != "" {
+		return planErrorf(string(CauseCompressed), "%s", explainCompressed(instance))
+	}
+	return nil
+}
+
+// Execute runs the other steps, and returns the entry "finished", which lifecycle commits.
+func (m *move) Execute(execution *lifecycle.Execution) (registry.EventFinish, error) {
+	m.execution = execution
+
+	// Steps 2 and 3: wait behind the source's earlier commands, and then check that the destination responds, because
+	// the source would otherwise wait for it.
+	if err := m.awaitTurn(); err != nil {
+		return m.failBeforeTurn(err)
+	}
+	// Steps 4 to 8 are in run. takeTurn then checks the outcome against the index, and leaves the queue (step 9).
+	return m.takeTurn(m.run)
+}
+
+// run is the work of a move whose turn has come.
+func (m *move) run(ctx context.Context) registry.EventFinish {
+	// Step 4: read the index, and decide which messages to send.
+	m.transfers = m.readTransfers()
+	m.running = m.describeRunning()
+	taken := m.executor.moves.add(m.running)
+	defer m.executor.moves.remove(m.running)
+	m.decide(taken)
+	switch m.plan.strategy {
+	case refuse:
+		return failure(m.plan.cause, "move: nothing was sent, because "+m.plan.reason)
+	case sendNothing:
+		return m.skipTransfer() // unmodified
+	}
+
+	// Step 5: commit the entry "running". From now on, no leader sends this move again.
+	m.addCaveats()
+	m.markMoved() // unmodified
+	err := m.begin()
+	if err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) { // The limit on marks does not stop a move.
+		return m.failUnrecorded(err)
+	}
+
+	// Step 6: tell the source to copy the prompt.
+	f := m.sendCopy(ctx)
+
+	if f.NumTokens > 0 && !m.facts.tooShort {
+		// Step 7: wait until the destination's cache events have added the chunks to the index.
+		arrival := m.awaitArrival(ctx, &f)
+
+		// Step 8: tell the source to delete its chunks if that is safe, and wait for those evictions.
+		if f.State == registry.EventDone && m.command.deletes() {
+			m.deleteOnSource(ctx, arrival, &f)
 		}
 	}
 
-	from := c.Source.Location
-	if m.readsCPU {
-		from = cpuBackend
-	}
-	op.addCaveats()
-	marks := op.markMoved(transfers, facts, from)
-	// The limit on marks does not stop a move.
-	if err := op.begin(); err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) {
-		return op.failUnrecorded(err)
-	}
-	var results []workerResult
-	if facts.tooShort {
-		results = op.sendAll(ctx, op.tasks)
-	} else {
-		results = op.transfer(ctx, transfers, from, m.strategy != oneMove)
-	}
-	if m.strategy == oneMove {
-		op.deletions = results
-	}
-	if !slices.ContainsFunc(results, mayHaveTransferred) {
-		op.effects.Warnings = nil
-	}
-	f := finishOf(c, results)
-	if f.NumTokens > 0 && !facts.tooShort {
-		if held := op.listedResult(transfers[0]).NumTokens; f.NumTokens < held && transfers[0].sourceKnown {
-			op.warnf("instance %q sent only %d of the %d tokens that the index listed there: it lacked the memory "+
-				"to load the rest, or has evicted them", c.Source.Instance, f.NumTokens, held)
-		}
-		op.completeMove(ctx, m, facts, running, &f)
-	}
-	if from != cpuBackend && !facts.sourcePlugin {
-		op.awaitLoad(ctx, results)
-	}
-	op.correctMovedMarks(marks, results, from)
-	op.noteSpentMarks()
+	m.settleMarks(ctx) // unmodified
 	return f
+}
+
+// decide is step 4. With the plugin on both engines, decideMove chooses copyAndDelete for a move and copyOnly for a
+// copy. A prompt that is too short to be confirmed is moved with one message. taken is from runningMoves.add.
+func (m *move) decide(taken map[registry.WorkerRef]takenRoom) {
+	m.facts = m.readFacts(taken)
+	m.plan = decideMove(m.facts)
+	threat := m.threatToCopy()
+	switch {
+	case m.plan.strategy == refuse:
+	case m.plan.strategy == copyOnly, m.plan.strategy == sendNothing:
+		if threat != "" {
+			m.warnf("instance %q may lose the prompt again, because %s", m.command.Dest.Instance, threat)
+		}
+	case m.facts.tooShort:
+	case threat != "":
+		m.plan.keepOnSource(threat)
+	case m.plan.strategy == oneMove:
+		m.beginUnconfirmedDelete() // unmodified
+	}
 }
 
 // threatToCopy returns why an earlier command may remove the prompt from the destination again, or "". A move does not
 // wait in the destination's queues, so it can overtake a clear that was accepted first.
-func (op *operation) threatToCopy() string {
+func (m *move) threatToCopy() string {
 	switch {
-	case op.command.hasPartner() && op.executor.queues.hasClear(op.tasks[0].partner.WorkerRef):
+	case m.command.hasPartner() && m.executor.queues.hasClear(m.tasks[0].partner.WorkerRef):
 		return "the destination is about to be cleared"
-	case op.isPartnerUnanswered():
+	case m.dest.isUnanswered():
 		return "the destination may still execute a command that has timed out"
 	}
 	return ""
 }
 
-// warnOf warns that the destination may lose the prompt again, unless threat is empty.
-func (op *operation) warnOf(threat string) {
-	if threat != "" {
-		op.warnf("instance %q may lose the prompt again, because %s", op.command.Dest.Instance, threat)
+// sendCopy is step 6. It sends the first message, and returns the outcome of the move so far.
+func (m *move) sendCopy(ctx context.Context) registry.EventFinish {
+	if m.facts.tooShort {
+		m.copies = m.sendAll(ctx, m.tasks) // the request as the client made it
+	} else {
+		keep := m.plan.strategy != oneMove
+		tasks := m.messages(m.readLocation(), m.prompt, keep) // With the plugin, that is the command's location.
+		m.copies = m.sendTransfers(ctx, tasks)
 	}
-}
-
-// skipMove finishes a move whose destination already has the prompt.
-func (op *operation) skipMove(transfers []rankTransfer, reason string) registry.EventFinish {
-	var results []workerResult
-	for _, t := range transfers {
-		results = append(results, op.listedResult(t))
-		if op.command.deletes() {
-			op.effects.Remaining = max(op.effects.Remaining, int64(len(t.chunks)))
-		}
+	if !slices.ContainsFunc(m.copies, mayHaveTransferred) {
+		m.effects.Warnings = nil // They describe a transfer.
 	}
-	op.warnf("nothing was sent, and instance %q keeps the prompt, because %s", op.command.Source.Instance, reason)
-	f := finishOf(op.command, results)
-	if destHasPrompt(transfers) == yes {
-		f.Confirm = newArrival(op, f).confirmation()
+	f := finishOf(m.command, m.copies)
+	if f.NumTokens > 0 && !m.facts.tooShort {
+		m.warnIfIncomplete(f.NumTokens)
 	}
 	return f
-}
-
-// listedResult returns the result that the index predicts for a rank that gets no message.
-func (op *operation) listedResult(t rankTransfer) workerResult {
-	tokens := min(int64(len(t.chunks))*op.chunks.size, op.chunks.tokens)
-	return workerResult{WorkerOutcome: registry.WorkerOutcome{
-		WorkerRef: t.worker.WorkerRef, NumTokens: tokens, Error: timeouts.NoRequest,
-	}}
-}
-
-// transfer sends the first message of a move.
-func (op *operation) transfer(ctx context.Context, transfers []rankTransfer, from string, keep bool) []workerResult {
-	step := slices.Clone(transfers)
-	for i, t := range moveStep(op.tasks, from, op.prompt, keep) {
-		step[i].task = t
-	}
-	return mapConcurrently(step, func(t rankTransfer) workerResult {
-		if t.hangsOldEngine() {
-			return op.listedResult(t)
-		}
-		return op.send(ctx, t.task)
-	})
 }
 
 // mayHaveTransferred reports whether a worker may have begun a transfer. Even one that fails keeps its memory.
@@ -140,126 +169,110 @@ func mayHaveTransferred(r workerResult) bool {
 	return r.NumTokens > 0 || hasFailedAfterSending
 }
 
-// completeMove waits for the destination to report a successful transfer, and then deletes the source's chunks if that
-// is safe.
-func (op *operation) completeMove(ctx context.Context, m movePlan, facts moveFacts, running *runningMove,
-	f *registry.EventFinish) {
-	c, a := op.command, newArrival(op, *f)
-	// A destination with the plugin makes a transfer fail unless it has stored the chunks.
-	needsReport := c.deletes() || !facts.destPlugin
-	v := a.await(ctx, needsReport)
+// warnIfIncomplete adds a warning if the source has sent fewer tokens than the index listed there.
+func (m *move) warnIfIncomplete(sent int64) {
+	first := m.transfers[0]
+	if listed := m.listedTokens(first); sent < listed && first.sourceKnown {
+		m.warnf("instance %q sent only %d of the %d tokens that the index listed there: it lacked the memory "+
+			"to load the rest, or has evicted them", m.command.Source.Instance, sent, listed)
+	}
+}
+
+// awaitArrival is step 7. It adds the evidence of the copy to f, or else warns that there is none.
+func (m *move) awaitArrival(ctx context.Context, f *registry.EventFinish) *arrival {
+	// A destination with the plugin makes a transfer fail unless it has stored the chunks, so only a delete depends on
+	// its report. The registry can confirm a copy later.
+	needsReport := m.command.deletes() || !m.facts.destPlugin
+	a := newArrival(m, *f)
+	a.await(ctx, needsReport)
+	isConfirmedLater := a.verdict == missing && !needsReport && a.isPostponed
+
+	dest := m.command.Dest.Instance
 	switch {
-	case v == confirmed, v == missing && !needsReport && a.isPostponed: // The registry confirms it later.
+	case a.verdict == confirmed, isConfirmedLater:
 		f.Confirm = a.confirmation()
-	case v == doubtful:
-		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
-	case facts.destPlugin:
-		op.warnf("instance %q has stored the prompt, but the index does not list it there: the engine is not "+
-			"responding, has evicted it again, or cannot reach a replica", c.Dest.Instance)
+	case a.verdict == doubtful:
+		m.warnf("the index cannot confirm that instance %q has the prompt: %s", dest, a.doubt())
+	case m.facts.destPlugin:
+		m.warnf("instance %q has stored the prompt, but the index does not list it there: the engine is not "+
+			"responding, has evicted it again, or cannot reach a replica", dest)
 	default:
-		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
-		f.Detail = explainMissing(c, m.strategy == oneMove)
-		return
+		m.failNotArrived(f) // unmodified
 	}
-
-	if !c.deletes() {
-		return
-	}
-	transfer := transferFacts{plan: m, arrival: v, sentAll: op.hasSentAll(*f), destIsOld: op.destinationIsOld()}
-	if m.strategy == copyAndDelete {
-		transfer.crossed = !op.executor.moves.beginDelete(running)
-	}
-	reason := reasonToKeep(transfer)
-	if reason != "" {
-		op.effects.Remaining = op.countOnSource(a.keys())
-		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, reason)
-		return
-	}
-	if m.strategy == copyAndDelete {
-		op.sendDelete(ctx, f)
-	}
-	op.awaitDelete(ctx, a.keys(), f)
+	return a
 }
 
-// awaitLoad waits until an unmodified source has reported the chunks that it has loaded into its CPU cache, which it
-// does only after its response.
-func (op *operation) awaitLoad(ctx context.Context, results []workerResult) {
-	op.awaitIndex(ctx, eventLag, func() bool {
-		for i, r := range results {
-			loaded := len(op.chunks.within(r.NumTokens))
-			if r.Error == "" && op.prefixChunks(streamOf(op.tasks[i].source, cpuBackend)) < loaded {
-				return false
-			}
-		}
-		return true
-	})
-}
-
-// awaitDelete waits for the source's evictions, and reports the chunks that it still has.
-func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *registry.EventFinish) {
-	if f.State != registry.EventDone {
+// deleteOnSource is step 8. The source keeps the prompt, and the move succeeds with a warning, if the copy is
+// unconfirmed or incomplete, or if a concurrent move relies on the source's chunks.
+func (m *move) deleteOnSource(ctx context.Context, a *arrival, f *registry.EventFinish) {
+	facts := m.readTransferFacts(a.verdict, *f)
+	needsMessage := m.plan.strategy == copyAndDelete
+	if needsMessage {
+		mayDelete := m.executor.moves.beginDelete(m.running)
+		facts.crossed = !mayDelete
+	}
+	if reason := reasonToKeep(facts); reason != "" {
+		m.effects.Remaining = m.countOnSource(a.keys())
+		m.warnf("instance %q keeps the prompt, because %s", m.command.Source.Instance, reason)
 		return
 	}
-	if !op.chunks.known() {
-		op.awaitEvictions(ctx, f)
-		return
+	if needsMessage {
+		m.sendDelete(ctx, f)
 	}
-	isGone := op.awaitIndex(ctx, eventLag, func() bool { return !op.anyOnSource(keys) })
-	if !isGone {
-		op.effects.Remaining = op.countOnSource(keys)
-		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them%s",
-			op.effects.Remaining, op.command.Source.Instance, lateEvictions)
+	if f.State == registry.EventDone {
+		m.awaitDelete(ctx, a.keys(), f)
 	}
 }
 
-// sendDelete sends the second message of a move. LMCache has no command that deletes one prompt, so this is a move
-// that transfers nothing, because the destination skips the chunks that it has.
-func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
-	c := op.command
-	if err := cmp.Or(op.execution.CheckDeletes(), op.checkPlan()); err != nil {
+// sendDelete sends the second message, and makes the move partial if that fails. LMCache has no command that deletes
+// one prompt, so this is a move that transfers nothing, because the destination skips the chunks that it has.
+func (m *move) sendDelete(ctx context.Context, f *registry.EventFinish) {
+	c := m.command
+	if err := cmp.Or(m.execution.CheckDeletes(), m.checkPlan()); err != nil {
 		f.Detail = err.Error()
 	} else {
-		copied := op.prompt.Prefix(int(f.NumTokens))
-		op.deletions = op.sendAll(ctx, moveStep(op.tasks, c.Source.Location, copied, false))
-		deleted := finishOf(c, op.deletions)
-		f.Workers, f.Detail = deleted.Workers, deleted.Detail
+		const keep = false
+		copied := m.prompt.Prefix(int(f.NumTokens))
+		m.deletions = m.sendAll(ctx, m.messages(c.Source.Location, copied, keep))
+		deleted := finishOf(c, m.deletions)
+		f.Workers = deleted.Workers
+		f.Detail = deleted.Detail
 	}
 	if f.Detail != "" {
-		f.State, f.Cause, f.NumTokens = registry.EventPartial, string(CausePartial), 0
+		f.State = registry.EventPartial
+		f.Cause = string(CausePartial)
+		f.NumTokens = 0
 		f.Detail = fmt.Sprintf("the chunks were copied to instance %q, but %q may still have them: %s",
 			c.Dest.Instance, c.Source.Instance, f.Detail)
 	}
 }
 
-// moveStep returns the tasks for one message of a move.
-func moveStep(tasks []task, from string, prompt *lmcache.EncodedTokens, keep bool) []task {
-	step := slices.Clone(tasks)
-	for i, t := range tasks {
+// awaitDelete waits for the source's evictions, and reports the chunks that it still has.
+func (m *move) awaitDelete(ctx context.Context, keys []registry.Key, f *registry.EventFinish) {
+	if !m.chunks.known() {
+		m.awaitEvictions(ctx, f)
+		return
+	}
+	isGone := m.awaitIndex(ctx, eventLag, func() bool { return !m.anyOnSource(keys) })
+	if !isGone {
+		m.effects.Remaining = m.countOnSource(keys)
+		m.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them%s",
+			m.effects.Remaining, m.command.Source.Instance, lateEvictions)
+	}
+}
+
+// messages returns a task for each rank, which transfers a prompt from a location of the source, and deletes it there
+// unless keep is set.
+func (m *move) messages(from string, prompt *lmcache.EncodedTokens, keep bool) []task {
+	tasks := slices.Clone(m.tasks)
+	for i, t := range m.tasks {
 		msg := *t.msg.(*lmcache.MoveWorkerMsg)
 		msg.WorkerEventID = "Move" + newWorkerEventID(t.worker.Worker)
-		msg.OldPosition, msg.Tokens, msg.Copy = from, new([]lmcache.Token), &keep
-		step[i].msg, step[i].prompt = &msg, prompt
+		msg.OldPosition = from
+		msg.Tokens = new([]lmcache.Token)
+		msg.Copy = &keep
+		tasks[i].msg = &msg
+		tasks[i].prompt = prompt
 	}
-	return step
-}
-
-// anyOnSource reports whether a rank holds any of the keys in the source location.
-func (op *operation) anyOnSource(keys []registry.Key) bool {
-	reg := op.registry()
-	for _, key := range slices.Backward(keys) { // The last chunk is evicted last.
-		for i := range op.tasks {
-			if reg.Holds(streamOf(op.tasks[i].source, op.command.Source.Location), key) {
-				return true
-			}
-		}
-	}
-	return false
-}
-
-// countOnSource returns the largest number of the keys that a rank holds in the source location.
-func (op *operation) countOnSource(keys []registry.Key) (n int64) {
-	for _, t := range op.tasks {
-		n = max(n, int64(len(op.held(streamOf(t.source, op.command.Source.Location), keys))))
-	}
-	return n
+	return tasks
 }

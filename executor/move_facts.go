@@ -2,6 +2,7 @@ package executor
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -18,21 +19,26 @@ type rankTransfer struct {
 }
 
 // readTransfers returns a rankTransfer for each task.
-func (op *operation) readTransfers() []rankTransfer {
-	from := op.command.Source.Location
-	transfers := make([]rankTransfer, len(op.tasks))
-	for i, t := range op.tasks {
+func (m *move) readTransfers() []rankTransfer {
+	from := m.command.Source.Location
+	transfers := make([]rankTransfer, len(m.tasks))
+	for i, t := range m.tasks {
 		r := rankTransfer{
 			task:        t,
-			chunks:      op.chunks.keys[:op.prefixChunks(streamOf(t.source, from))],
-			onDest:      op.held(streamOf(t.partner, cpuBackend), op.chunks.keys),
+			chunks:      m.chunks.keys[:m.prefixChunks(streamOf(t.source, from))],
+			onDest:      m.held(streamOf(t.partner, cpuBackend), m.chunks.keys),
 			sourceKnown: isComplete(t.source, from),
-			destKnown:   isComplete(t.partner, cpuBackend) && !op.mayBeCompressedOn(t.partner),
+			destKnown:   isComplete(t.partner, cpuBackend) && !m.mayBeCompressedOn(t.partner),
 		}
 		r.lacked = without(r.chunks, r.onDest)
 		transfers[i] = r
 	}
 	return transfers
+}
+
+// listedTokens returns how many of the prompt's tokens the index listed on a rank of the source.
+func (m *move) listedTokens(t rankTransfer) int64 {
+	return min(int64(len(t.chunks))*m.chunks.size, m.chunks.tokens)
 }
 
 // isComplete reports whether the index has all the events of a location. A suspect worker's may not be arriving.
@@ -41,67 +47,61 @@ func isComplete(w registry.WorkerInfo, location string) bool {
 }
 
 // describeRunning returns the move's entry for runningMoves.
-func (op *operation) describeRunning(transfers []rankTransfer) *runningMove {
-	m := &runningMove{command: op.command, head: op.head(), takes: map[registry.WorkerRef][]registry.Key{}}
-	if op.chunks.known() {
-		m.firstChunk = op.chunks.keys[0]
+func (m *move) describeRunning() *runningMove {
+	running := &runningMove{command: m.command, head: m.head(), takes: map[registry.WorkerRef][]registry.Key{}}
+	if m.chunks.known() {
+		running.firstChunk = m.chunks.keys[0]
 	}
-	for _, t := range transfers {
-		m.takes[t.partner.WorkerRef] = t.lacked
-		m.takes[t.source.WorkerRef] = t.chunks
+	for _, t := range m.transfers {
+		running.takes[t.partner.WorkerRef] = t.lacked
+		running.takes[t.source.WorkerRef] = t.chunks
 	}
-	return m
+	return running
 }
 
-// readMoveFacts collects the facts for decideMove. taken is from runningMoves.add.
-func (op *operation) readMoveFacts(transfers []rankTransfer, taken map[registry.WorkerRef]takenRoom) moveFacts {
-	c := op.command
-	hasChunks := op.chunks.known() || op.prompt.Len() >= lmcache.DefaultChunkSize
+// readFacts collects the facts for decideMove. taken is from runningMoves.add.
+func (m *move) readFacts(taken map[registry.WorkerRef]takenRoom) moveFacts {
+	c := m.command
+	hasChunks := m.chunks.known() || m.prompt.Len() >= lmcache.DefaultChunkSize
 	f := moveFacts{
 		deletes:         c.deletes(),
 		fromDisk:        c.Source.Location != cpuBackend,
-		tooShort:        !hasChunks || op.executor.opts.KeysOf == nil,
-		compressedOn:    op.compressedInstance(),
-		destStalled:     op.isPartnerStuck(),
-		destHasPrompt:   destHasPrompt(transfers),
-		destHasCPUCache: destHasCPUCache(transfers),
-		old:             readOldEngineFacts(transfers),
+		tooShort:        !hasChunks || m.executor.opts.KeysOf == nil,
+		compressedOn:    m.compressedInstance(),
+		destStalled:     m.dest.isStuck(),
+		destHasPrompt:   destHasPrompt(m.transfers),
+		destHasCPUCache: destHasCPUCache(m.transfers),
+		old:             readOldEngineFacts(m.transfers),
 	}
-	has := pluginsOf(c, op.tasks)
+	has := pluginsOf(c, m.tasks)
 	f.sourcePlugin, f.destPlugin = has.source, has.dest
-	f.loadedByMove = f.fromDisk && op.wasLoadedByMove(transfers)
-	for _, t := range transfers {
-		if !t.sourceKnown {
-			continue
-		}
-		if f.fromDisk && f.sourceRoom.shortfall() == 0 {
-			f.sourceRoom = op.roomOn(t.source, len(t.chunks), taken[t.source.WorkerRef].chunks)
-		}
-		if !f.fromDisk && !f.crowdsTransfer {
-			f.crowdsTransfer = op.crowdsTransfer(t, taken[t.source.WorkerRef].chunks)
-		}
-		if f.destRoom.shortfall() == 0 && len(t.lacked) > 0 {
-			// The chunks that it holds need room too, unless they are marked, or it would evict them for the others.
-			others := taken[t.partner.WorkerRef]
-			shared := without(t.chunks, others.loading)
-			need := len(t.chunks) - len(op.unevictable(t.partner, shared))
-			f.destRoom = op.roomOn(t.partner, need, without(others.chunks, shared))
-			if f.destRoom.isOverbooked { // A mark of a chunk that has not arrived no longer reserves its room.
-				f.destRoom.need = int64(max(need, len(t.lacked)))
-			}
-		}
-	}
+	m.readRoom(&f, taken)
 	return f
 }
 
-// crowdsTransfer reports whether the chunks that a rank sends from its CPU cache, which can then no longer be evicted,
-// would leave too little room for those that running moves still have to deliver to it.
-func (op *operation) crowdsTransfer(t rankTransfer, incoming []registry.Key) bool {
-	if len(op.held(streamOf(t.source, cpuBackend), incoming)) == len(incoming) {
-		return false
+// prepareCompressionCheck hashes the prompt of a move if Plan will need its keys, because Plan holds up the admission
+// of all other commands.
+func (m *move) prepareCompressionCheck() {
+	c, reg := m.command, m.registry()
+	hasMarks := func(w registry.WorkerInfo) bool { return reg.HasMarks(w.WorkerRef, registry.MarkCompressed) }
+	if c.Source.Instance != "" && c.Dest.Instance != "" &&
+		slices.ContainsFunc(slices.Concat(reg.Workers(c.Source.Instance), reg.Workers(c.Dest.Instance)), hasMarks) {
+		m.findChunks(c.Source.Instance)
 	}
-	own := without(t.chunks, incoming)
-	return op.roomOn(t.source, len(own)-len(op.unevictable(t.source, own)), incoming).shortfall() > 0
+}
+
+// compressedInstance returns the side of a move that may hold the prompt in compressed form, or "". An unmodified
+// destination would keep its compressed chunks in place of the source's, whereas the plugin replaces them.
+func (m *move) compressedInstance() string {
+	for _, t := range m.tasks {
+		if m.mayBeCompressedOn(t.source) {
+			return t.source.Instance
+		}
+		if !t.partner.Plugin && m.mayBeCompressedOn(t.partner) {
+			return t.partner.Instance
+		}
+	}
+	return ""
 }
 
 func destHasPrompt(transfers []rankTransfer) fact {
@@ -132,54 +132,22 @@ func destHasCPUCache(transfers []rankTransfer) fact {
 	return has
 }
 
-// wasLoadedByMove reports whether the source's CPU cache holds all the chunks to transfer, and cannot evict some of
-// them. A marked chunk counts even if its event is late or lost, unless the source has never reported a CPU cache.
-func (op *operation) wasLoadedByMove(transfers []rankTransfer) (loaded bool) {
-	for _, t := range transfers {
-		cpu := streamOf(t.source, cpuBackend)
-		evictable := without(t.chunks, op.registry().Marked(cpu, registry.MarkMoved, t.chunks))
-		holdsRest := isComplete(t.source, cpuBackend) && len(op.held(cpu, evictable)) == len(evictable)
-		mayLackRest := len(evictable) > 0 && !holdsRest
-		mayLackChunks := locationOf(t.source, cpuBackend).Location == "" || mayLackRest
-		if len(t.chunks) > 0 && mayLackChunks {
-			return false
-		}
-		loaded = loaded || len(evictable) < len(t.chunks)
-	}
-	return loaded
-}
-
-// unevictable returns those of the keys that roomOn already counts as lost in a worker's CPU cache.
-func (op *operation) unevictable(w registry.WorkerInfo, keys []registry.Key) []registry.Key {
-	reg, cpu := op.registry(), streamOf(w, cpuBackend)
-	moved := reg.Marked(cpu, registry.MarkMoved, keys)
-	return append(moved, op.held(cpu, reg.Marked(cpu, registry.MarkPinned, without(keys, moved)))...)
-}
-
-// roomOn returns the room for a number of chunks in a worker's CPU cache, in which other moves take those of taken.
-func (op *operation) roomOn(w registry.WorkerInfo, need int, taken []registry.Key) room {
-	reg, cpu := op.registry(), streamOf(w, cpuBackend)
-	capacity := reg.Capacity(cpu)
-	if capacity == 0 || !isComplete(w, cpuBackend) {
-		return room{}
-	}
-	reserved := setOf(without(taken, op.unevictable(w, taken)))
-	free := capacity - reg.MayBeLostToMoves(cpu) - reg.LostToPins(cpu) - int64(len(reserved))
-	return room{instance: w.Instance, need: int64(need), free: max(free, 0), isOverbooked: free < 0,
-		chunkSize: op.chunks.size}
+// readTransferFacts collects the facts for reasonToKeep, except for whether the move has crossed another.
+func (m *move) readTransferFacts(v verdict, transfer registry.EventFinish) transferFacts {
+	return transferFacts{plan: m.plan, arrival: v, sentAll: m.hasSentAll(transfer), destIsOld: m.destinationIsOld()}
 }
 
 // hasSentAll reports whether a transfer has covered all of the prompt that the source holds now. From the CPU cache, a
 // source sends all that it has at the time. From a disk, it sends only what it can load.
-func (op *operation) hasSentAll(transfer registry.EventFinish) fact {
-	if int64(op.prompt.Len())-transfer.NumTokens < cmp.Or(op.chunks.size, lmcache.DefaultChunkSize) {
+func (m *move) hasSentAll(transfer registry.EventFinish) fact {
+	if int64(m.prompt.Len())-transfer.NumTokens < cmp.Or(m.chunks.size, lmcache.DefaultChunkSize) {
 		return yes
 	}
-	from, sent, all := op.command.Source.Location, len(op.chunks.within(transfer.NumTokens)), yes
+	from, sent, all := m.command.Source.Location, len(m.chunks.within(transfer.NumTokens)), yes
 	for _, outcome := range transfer.Workers {
-		w, _ := op.registry().Worker(outcome.WorkerRef)
-		listed := op.prefixChunks(streamOf(w, from))
-		isIndexDoubtful := listed < sent || !op.chunks.known() || !isComplete(w, from)
+		w, _ := m.registry().Worker(outcome.WorkerRef)
+		listed := m.prefixChunks(streamOf(w, from))
+		isIndexDoubtful := listed < sent || !m.chunks.known() || !isComplete(w, from)
 		switch {
 		case listed > sent:
 			return no
@@ -189,4 +157,17 @@ func (op *operation) hasSentAll(transfer registry.EventFinish) fact {
 		}
 	}
 	return all
+}
+
+// anyOnSource reports whether a rank holds any of the keys in the source location.
+func (m *move) anyOnSource(keys []registry.Key) bool {
+	reg := m.registry()
+	for _, key := range slices.Backward(keys) { // The last chunk is evicted last.
+		for i := range m.tasks {
+			if reg.Holds(streamOf(m.tasks[i].source, m.command.Source.Location), key) {
+				return true
+			}
+		}
+	}
+	return false
 }

@@ -22,6 +22,12 @@ type movePlan struct {
 	readsCPU bool
 }
 
+// keepOnSource turns the move into a copy.
+func (p *movePlan) keepOnSource(reason string) {
+	p.strategy = copyOnly
+	p.reason = reason
+}
+
 // fact is the answer to a question about an engine. A location that has lost events yields no answers.
 type fact int
 

@@ -17,11 +17,11 @@ import (
 )
 
 // operation is a command on its way through the steps of the package comment. It is a lifecycle.QueuedTask.
+// A move has steps of its own, and embeds it.
 type operation struct {
 	executor  *Executor
 	command   *Command
 	prompt    *lmcache.EncodedTokens // the command's tokens, which command.Tokens no longer has
-	accepted  time.Time
 	execution *lifecycle.Execution
 
 	sendBy   time.Time // if the command has not begun by then, it is not sent
@@ -37,15 +37,10 @@ type operation struct {
 	chunks      promptChunks
 	effects     registry.EventEffects // recorded by begin, and when the command ends
 
-	// What a move knows about its destination.
-	watched         []*probe
-	watchedSince    time.Time
-	greeted         time.Time
-	partnerSilentAt time.Time // when a probe was last seen unanswered, in cluster time
+	dest *destination // nil unless the command is a move
 
-	recordedWarnings []string       // those that the log already has
-	hasLateEvictions bool           // a clear has stopped waiting for them
-	deletions        []workerResult // the responses to a move's deleting message
+	recordedWarnings []string // those that the log already has
+	hasLateEvictions bool     // a clear has stopped waiting for them
 }
 
 var (
@@ -61,29 +56,37 @@ func (op *operation) RecordedOptions() registry.CommandOptions {
 // Plan runs step 1 of the package comment.
 func (op *operation) Plan() (err error) {
 	op.tasks, err = plan(op.registry(), op.command)
-	if err != nil || op.command.Kind != registry.CommandMove {
-		return err
-	}
-	if instance := op.compressedInstance(); instance != "" { // Refuse early, so that the event ID stays unused.
-		return planErrorf(string(CauseCompressed), "%s", explainCompressed(instance))
-	}
-	return nil
+	return err
 }
 
 // Execute runs steps 3 to 5, and returns the entry that finishes the operation.
-func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFinish, err error) {
+func (op *operation) Execute(execution *lifecycle.Execution) (registry.EventFinish, error) {
 	op.execution = execution
-	e, c, termCtx := op.executor, op.command, execution.Context()
-	err = op.awaitTurn(termCtx)
+	if err := op.awaitTurn(); err != nil {
+		return op.failBeforeTurn(err)
+	}
+	return op.takeTurn(op.run)
+}
+
+// failBeforeTurn returns the result of Execute for an error from awaitTurn.
+func (op *operation) failBeforeTurn(err error) (registry.EventFinish, error) {
 	var silent silentWorkersError
 	switch {
 	case errors.As(err, &silent):
 		return op.failUnanswered(silent), nil
 	case errors.As(err, new(partnerError)):
-		return op.failPartner(err), nil
-	case err != nil:
-		return f, err
+		return op.dest.fail(err), nil
 	}
+	return registry.EventFinish{}, err
+}
+
+// work sends the messages of one kind of command, and returns their combined outcome.
+type work func(context.Context) registry.EventFinish
+
+// takeTurn runs steps 4 and 5, and checks the outcome against the index. Its result is that of Execute.
+func (op *operation) takeTurn(run work) (f registry.EventFinish, err error) {
+	c := op.command
+	execution := op.execution
 	op.deadline = time.Now().Add(c.Deadline)
 	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
@@ -92,7 +95,7 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	}
 	op.connect()
 	defer op.disconnect()
-	pauses := fence.DetectPauses(e.pauseClock)
+	pauses := fence.DetectPauses(op.executor.pauseClock)
 	defer pauses.Stop()
 	op.proof = &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: pauses}
 	if !c.marksChunks() {
@@ -104,9 +107,9 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 			return f, err
 		}
 	}
-	f = op.run(context.WithValue(termCtx, proofKey{}, op.proof))
+	f = op.runAndCheck(context.WithValue(execution.Context(), proofKey{}, op.proof), run)
 	if errors.As(op.beginErr, new(partnerError)) {
-		failed := op.failPartner(op.beginErr)
+		failed := op.dest.fail(op.beginErr)
 		failed.Workers = f.Workers
 		return failed, nil
 	}
@@ -154,7 +157,7 @@ func (op *operation) checkAfterCommit() error {
 		termCtx := op.execution.Context()
 		ctx, cancel := context.WithDeadline(termCtx, op.sendBy)
 		defer cancel()
-		partnerErr = op.renewGreeting(ctx)
+		partnerErr = op.dest.renewGreeting(ctx)
 		if partnerErr != nil && termCtx.Err() != nil {
 			return ErrNotLeading
 		}
@@ -203,25 +206,29 @@ func netKeys(change registry.MarkChange, rank int64, others []registry.MarkChang
 	return keys
 }
 
-// run sends the command, and compares the responses with the index.
-func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
+// run is the work of every command but a move.
+func (op *operation) run(ctx context.Context) registry.EventFinish {
+	switch op.command.Kind {
+	case registry.CommandClear:
+		return op.clear(ctx)
+	case registry.CommandPin:
+		return op.pin(ctx)
+	case registry.CommandUnpin:
+		return op.unpin(ctx)
+	case registry.CommandCompress:
+		return op.compress(ctx)
+	case registry.CommandDecompress:
+		return op.decompress(ctx)
+	}
+	panic(fmt.Sprintf("bug: no work for command %q", op.command.Kind))
+}
+
+// runAndCheck does a command's work, and compares the responses with the index.
+func (op *operation) runAndCheck(ctx context.Context, run work) registry.EventFinish {
 	c := op.command
 	op.findChunks(c.Source.Instance)
 	expectsEffect := op.expectsEffect()
-	switch c.Kind {
-	case registry.CommandClear:
-		f = op.clear(ctx)
-	case registry.CommandPin:
-		f = op.pin(ctx)
-	case registry.CommandUnpin:
-		f = op.unpin(ctx)
-	case registry.CommandCompress:
-		f = op.compress(ctx)
-	case registry.CommandDecompress:
-		f = op.decompress(ctx)
-	case registry.CommandMove:
-		f = op.move(ctx)
-	}
+	f := run(ctx)
 	if f.Workers == nil {
 		for _, w := range refsOf(op.tasks) {
 			outcome := registry.WorkerOutcome{WorkerRef: w, State: f.State, Error: timeouts.NoRequest}

@@ -38,7 +38,8 @@ func (op *operation) leaveQueuesEarly() {
 
 // awaitTurn waits until the command is first in its queues, its workers have finished all earlier requests, and its
 // destination, if it has one, has just responded.
-func (op *operation) awaitTurn(termCtx context.Context) error {
+func (op *operation) awaitTurn() error {
+	termCtx := op.execution.Context()
 	ctx, cancel := context.WithTimeout(termCtx, op.command.Deadline)
 	defer cancel()
 	err := op.awaitQueues(ctx)
@@ -64,7 +65,7 @@ func (op *operation) awaitWorkers(ctx context.Context) error {
 		err := op.awaitUnanswered(ctx, unanswered)
 		hasDrained := err == nil
 		if hasDrained && op.command.hasPartner() {
-			err = op.awaitPartner(ctx)
+			err = op.dest.await(ctx)
 		}
 		if err := op.replan(); err != nil {
 			return err
@@ -83,7 +84,7 @@ func (op *operation) awaitQueues(ctx context.Context) error {
 	for !op.place.isFirst() {
 		var again <-chan time.Time
 		if op.command.hasPartner() {
-			op.watchPartner()
+			op.dest.watch()
 			again = time.After(watchInterval)
 		}
 		select {

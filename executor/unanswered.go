@@ -143,7 +143,7 @@ func (op *operation) awaitHealth(ctx context.Context, tasks []task) error {
 	for _, p := range probes {
 		for !isClosed(p.done) && ctx.Err() == nil {
 			if op.command.hasPartner() {
-				op.watchPartner()
+				op.dest.watch()
 			}
 			e.awaitResponse(ctx, p, watchInterval)
 		}
@@ -162,26 +162,6 @@ func (op *operation) awaitHealth(ctx context.Context, tasks []task) error {
 		return silent
 	}
 	return nil
-}
-
-// isPartnerUnanswered reports whether a worker of a move's destination may still execute an earlier request.
-func (op *operation) isPartnerUnanswered() bool {
-	return op.command.hasPartner() &&
-		slices.ContainsFunc(op.tasks, func(t task) bool { return op.executor.unanswered.has(t.partner.WorkerRef) })
-}
-
-// drainPartner is the second health check of such a destination, whose first one began at the given time. The move
-// could otherwise overtake a clear that has timed out. Its errors are those of awaitPartner.
-func (op *operation) drainPartner(ctx context.Context, began time.Time) error {
-	backoff.Sleep(ctx, min(drainTime, op.command.Deadline/4))
-	probes := op.probePartner(op.executor.probe, healthCheck)
-	err := op.awaitProbes(ctx, probes)
-	for _, p := range probes {
-		if isClosed(p.done) && p.result() == nil {
-			op.executor.unanswered.removeAsOf(p.WorkerRef, began)
-		}
-	}
-	return err
 }
 
 // failUnanswered finishes a command that was not sent because of silent workers.

@@ -21,83 +21,88 @@ type movedChunks struct {
 
 // markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it. The marks
 // are committed by begin.
-func (op *operation) markMoved(transfers []rankTransfer, facts moveFacts, from string) (marks []movedChunks) {
+func (m *move) markMoved() {
+	from := m.readLocation()
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
-		chunks := transfers[task].chunks
-		m := movedChunks{task: task, isSource: w.WorkerRef == transfers[task].source.WorkerRef,
+		chunks := m.transfers[task].chunks
+		moved := movedChunks{task: task, isSource: w.WorkerRef == m.transfers[task].source.WorkerRef,
 			stream: streamOf(w, cpuBackend)}
 		var marked []registry.Key
-		if op.chunks.known() {
-			marked = op.registry().Marked(m.stream, registry.MarkMoved, op.chunks.keys)
+		if m.chunks.known() {
+			marked = m.registry().Marked(moved.stream, registry.MarkMoved, m.chunks.keys)
 		} else { // The keys may become known during the move.
-			marked = op.marked(m.stream, registry.MarkMoved)
+			marked = m.marked(moved.stream, registry.MarkMoved)
 		}
-		m.spent = op.executor.spent.among(m.stream, marked)
-		m.exempt = append(without(marked, m.spent), skipped...)
-		m.expected = without(chunks, m.exempt)
-		if m.isSource && from != cpuBackend { // The registry counts the chunks that are loaded again.
-			op.changeMarks(m.stream, registry.MarkMoved, chunks, untilEvicted)
-			op.changeMarks(m.stream, registry.MarkMoved, without(chunks, m.expected), -untilEvicted)
+		moved.spent = m.executor.spent.among(moved.stream, marked)
+		moved.exempt = append(without(marked, moved.spent), skipped...)
+		moved.expected = without(chunks, moved.exempt)
+		if moved.isSource && from != cpuBackend { // The registry counts the chunks that are loaded again.
+			m.changeMarks(moved.stream, registry.MarkMoved, chunks, untilEvicted)
+			m.changeMarks(moved.stream, registry.MarkMoved, without(chunks, moved.expected), -untilEvicted)
 		} else {
-			op.changeMarks(m.stream, registry.MarkMoved, m.expected, untilEvicted)
+			m.changeMarks(moved.stream, registry.MarkMoved, moved.expected, untilEvicted)
 		}
-		marks = append(marks, m)
+		m.marks = append(m.marks, moved)
 	}
-	for i, t := range transfers {
+	for i, t := range m.transfers {
 		if t.hangsOldEngine() {
 			continue
 		}
-		if !facts.sourcePlugin {
+		if !m.facts.sourcePlugin {
 			mark(i, t.source, nil)
 		}
-		if !facts.destPlugin && t.partner.WorkerRef != t.source.WorkerRef {
+		if !m.facts.destPlugin && t.partner.WorkerRef != t.source.WorkerRef {
 			mark(i, t.partner, t.onDest)
 		}
 	}
-	return marks
 }
 
 // correctMovedMarks makes the marks agree with the responses to the transfer. Where the outcome is unknown, they stay.
-func (op *operation) correctMovedMarks(marks []movedChunks, results []workerResult, from string) {
-	for _, m := range marks {
-		result := results[m.task]
+func (m *move) correctMovedMarks() {
+	from := m.readLocation()
+	for _, moved := range m.marks {
+		result := m.copies[moved.task]
 		hasFailedMidway := mayHaveTransferred(result) && result.cause != ""
-		isDestUntouched := !m.isSource && result.cause == CauseWorkerError && !timeouts.IsPeerSilent(result.Error)
+		isDestUntouched := !moved.isSource && result.cause == CauseWorkerError && !timeouts.IsPeerSilent(result.Error)
 		if hasFailedMidway && !isDestUntouched {
-			op.executor.spent.remove(m.stream, m.expected)
+			m.executor.spent.remove(moved.stream, moved.expected)
 			continue
 		}
 		var sent []registry.Key
 		if result.NumTokens > 0 {
-			sent = op.chunks.within(result.NumTokens)
+			sent = m.chunks.within(result.NumTokens)
 		}
-		missed, surplus := without(without(sent, m.exempt), m.expected), without(m.expected, sent)
-		if m.isSource && from == cpuBackend {
-			missed = op.held(m.stream, missed) // The move may have deleted them.
+		missed, surplus := without(without(sent, moved.exempt), moved.expected), without(moved.expected, sent)
+		if moved.isSource && from == cpuBackend {
+			missed = m.held(moved.stream, missed) // The move may have deleted them.
 		}
-		op.executor.spent.remove(m.stream, append(without(m.expected, surplus), missed...))
+		m.executor.spent.remove(moved.stream, append(without(moved.expected, surplus), missed...))
 		// A spent mark stays until its eviction, which the estimate of the lost pages has to count.
-		op.changeMarks(m.stream, registry.MarkMoved, without(surplus, without(surplus, m.spent)), -untilEvicted)
-		if m.isSource && from != op.command.Source.Location && result.cause == "" {
+		m.changeMarks(moved.stream, registry.MarkMoved, without(surplus, without(surplus, moved.spent)), -untilEvicted)
+		if moved.isSource && from != m.command.Source.Location && result.cause == "" {
 			// It has relied on the marks of an earlier load, which a failover may have prevented.
-			rest := op.chunks.keys[len(sent):]
-			surplus = append(surplus, without(without(rest, m.expected), op.held(m.stream, rest))...)
+			rest := m.chunks.keys[len(sent):]
+			surplus = append(surplus, without(without(rest, moved.expected), m.held(moved.stream, rest))...)
 		}
-		op.changeMarks(m.stream, registry.MarkMoved, missed, untilEvicted)
-		surplus = op.registry().Marked(m.stream, registry.MarkMoved, without(surplus, m.spent))
-		op.changeMarks(m.stream, registry.MarkMoved, surplus, unmarked)
+		m.changeMarks(moved.stream, registry.MarkMoved, missed, untilEvicted)
+		surplus = m.registry().Marked(moved.stream, registry.MarkMoved, without(surplus, moved.spent))
+		m.changeMarks(moved.stream, registry.MarkMoved, surplus, unmarked)
 	}
 }
 
 // noteSpentMarks records the marks of the chunks that the move has deleted, but that the index still lists.
-func (op *operation) noteSpentMarks() {
-	if op.command.Source.Location != cpuBackend {
+func (m *move) noteSpentMarks() {
+	if m.command.Source.Location != cpuBackend {
 		return
 	}
-	for i, result := range op.deletions {
-		if result.NumTokens > 0 && result.Error == "" && op.chunks.known() {
-			cpu, deleted := streamOf(op.tasks[i].source, cpuBackend), op.chunks.within(result.NumTokens)
-			op.executor.spent.add(cpu, op.registry().Marked(cpu, registry.MarkMoved, op.held(cpu, deleted)))
+	deletions := m.deletions
+	if m.plan.strategy == oneMove {
+		deletions = m.copies
+	}
+	for i, result := range deletions {
+		if result.NumTokens > 0 && result.Error == "" && m.chunks.known() {
+			cpu, deleted := streamOf(m.tasks[i].source, cpuBackend), m.chunks.within(result.NumTokens)
+			m.executor.spent.add(cpu, m.registry().Marked(cpu, registry.MarkMoved, m.held(cpu, deleted)))
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"context"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/registry"
@@ -26,6 +27,20 @@ func (t rankTransfer) hangsOldEngine() bool {
 	return t.involvesOldEngine() && len(t.chunks) > 0 && len(t.lacked) == 0
 }
 
+// sendTransfers is like sendAll for the first message of a move, but leaves out the ranks that it would hang.
+func (m *move) sendTransfers(ctx context.Context, tasks []task) []workerResult {
+	transfers := slices.Clone(m.transfers)
+	for i, t := range tasks {
+		transfers[i].task = t
+	}
+	return mapConcurrently(transfers, func(t rankTransfer) workerResult {
+		if t.hangsOldEngine() {
+			return m.listedResult(t)
+		}
+		return m.send(ctx, t.task)
+	})
+}
+
 // oldEngineFacts is the zero value for a move between newer engines.
 type oldEngineFacts struct {
 	involved                            bool
@@ -42,8 +57,8 @@ func readOldEngineFacts(transfers []rankTransfer) oldEngineFacts {
 	}
 }
 
-func (op *operation) destinationIsOld() bool {
-	return slices.ContainsFunc(op.registry().Workers(op.command.Dest.Instance), isOld)
+func (m *move) destinationIsOld() bool {
+	return slices.ContainsFunc(m.registry().Workers(m.command.Dest.Instance), isOld)
 }
 
 // oldDestinations returns a queue for each destination of a move that involves an old engine. Concurrent moves of one

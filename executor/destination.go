@@ -1,0 +1,236 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/health/timeouts"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A move is sent only after every worker of its destination has responded. LMCache's source would otherwise wait for a
+// hung or dead peer on the loop that also sends its heartbeats and cache events: for 30 s, or forever if this is its
+// first contact with that peer.
+
+const (
+	// watchInterval is how often a waiting move calls destination.watch.
+	watchInterval = probeInterval / 2
+	// maxGreetingAge is how long a greeting shows that its process is alive.
+	maxGreetingAge = 50 * time.Millisecond
+)
+
+// destination is what a move knows about the health of the engine that it sends to. Its workers are the partners of the
+// move's tasks.
+type destination struct {
+	op       *operation
+	accepted time.Time // when the move arrived, in cluster time
+
+	watched      []*probe
+	watchedSince time.Time
+	greeted      time.Time
+	silentAt     time.Time // when a probe was last seen unanswered, in cluster time
+}
+
+// partnerError is the reason why a move's destination cannot take it.
+type partnerError struct{ error }
+
+// hasPartner reports whether the command is a move to another engine.
+func (c *Command) hasPartner() bool {
+	return c.Kind == registry.CommandMove && c.Source.Instance != c.Dest.Instance
+}
+
+// watch keeps the destination probed while a move waits for its source. The silences of all destinations are thus
+// measured at the same time, and the moves to a hung rack delay their source only once.
+func (d *destination) watch() {
+	d.noteSilence()
+	if !d.op.executor.isCurrent(processOf(d.op.tasks[0].partner)) {
+		if err := d.op.replan(); err != nil {
+			return // The move gets that error at its turn, unless the engine is back by then.
+		}
+	}
+	d.watched = d.probe(d.op.executor.watch, greeting, healthCheck)
+}
+
+// noteSilence records whether the destination has been silent for a while.
+func (d *destination) noteSilence() {
+	for _, p := range d.watched {
+		if d.op.executor.probes.silenceOf(p).probed >= shortCheck {
+			d.silentAt = d.op.executor.opts.Now()
+		}
+	}
+}
+
+// isStuck reports whether the source of another move has given up on the destination while this one waited,
+// although the destination responded to its probes. If it was silent then, its next response shows a recovery.
+func (d *destination) isStuck() bool {
+	since := d.accepted
+	if explained := d.silentAt.Add(2 * probeInterval); explained.After(since) {
+		since = explained
+	}
+	return timeouts.HasStalledTransfer(d.op.registry(), d.op.tasks[0].partner, since)
+}
+
+// probe calls join, which is Executor.probe or Executor.watch, for every worker of the destination.
+func (d *destination) probe(join func(registry.WorkerInfo, probeKind, time.Duration) *probe,
+	kinds ...probeKind) (probes []*probe) {
+	maxAge := retryInterval
+	if d.watchedSince.IsZero() {
+		d.watchedSince, maxAge = time.Now(), shortCheck
+	}
+	for _, kind := range kinds {
+		for _, t := range d.op.tasks {
+			probes = append(probes, join(t.partner, kind, maxAge))
+		}
+	}
+	return probes
+}
+
+// await checks the destination of a move whose turn has come. It returns a partnerError if the destination is
+// dead, or has been silent for half of the deadline, and ErrBusy if the deadline passes before that.
+func (d *destination) await(ctx context.Context) error {
+	began := time.Now()
+	d.noteSilence()
+	d.watched = d.probe(d.op.executor.probe, greeting, healthCheck)
+	err := d.awaitProbes(ctx, d.watched)
+	d.noteSilence()
+	if err == nil && d.isUnanswered() {
+		err = d.drain(ctx, began)
+	}
+	if err != nil {
+		return err
+	}
+	d.greeted = began
+	return d.renewGreeting(ctx)
+}
+
+// renewGreeting repeats the destination's greeting if it is too old. Its errors are those of await.
+func (d *destination) renewGreeting(ctx context.Context) error {
+	if time.Since(d.greeted) <= maxGreetingAge {
+		return nil
+	}
+	err := d.awaitProbes(ctx, d.probe(d.op.executor.probe, greeting))
+	d.greeted = time.Now()
+	return err
+}
+
+// isUnanswered reports whether a worker of a move's destination may still execute an earlier request.
+func (d *destination) isUnanswered() bool {
+	isUnanswered := func(t task) bool { return d.op.executor.unanswered.has(t.partner.WorkerRef) }
+	return d.op.command.hasPartner() && slices.ContainsFunc(d.op.tasks, isUnanswered)
+}
+
+// drain is the second health check of such a destination, whose first one began at the given time. The move
+// could otherwise overtake a clear that has timed out. Its errors are those of await.
+func (d *destination) drain(ctx context.Context, began time.Time) error {
+	backoff.Sleep(ctx, min(drainTime, d.op.command.Deadline/4))
+	probes := d.probe(d.op.executor.probe, healthCheck)
+	err := d.awaitProbes(ctx, probes)
+	for _, p := range probes {
+		if isClosed(p.done) && p.result() == nil {
+			d.op.executor.unanswered.removeAsOf(p.WorkerRef, began)
+		}
+	}
+	return err
+}
+
+// fail finishes a move that was not sent because of a partnerError.
+func (d *destination) fail(err error) registry.EventFinish {
+	return failure(CauseUnreachable, fmt.Sprintf(
+		"move: nothing was sent to instance %q, because it would wait for the destination: %v",
+		d.op.command.Source.Instance, err))
+}
+
+// awaitProbes waits until all probes of the destination have passed, or some have failed.
+func (d *destination) awaitProbes(ctx context.Context, probes []*probe) error {
+	for {
+		var faults []string
+		var open *probe
+		timeout := probeTick
+		for _, p := range probes {
+			remaining, err := d.judgeProbe(p, ctx.Err() != nil)
+			if err != nil {
+				faults = append(faults, describeFault(p, err))
+			} else if remaining > 0 {
+				open, timeout = cmp.Or(open, p), min(timeout, remaining)
+			}
+		}
+		switch {
+		case len(faults) > 0:
+			return partnerError{errors.New(strings.Join(faults, "; "))}
+		case open == nil:
+			return nil
+		case ctx.Err() != nil:
+			return d.op.errBusy()
+		}
+		d.op.executor.awaitResponse(ctx, open, timeout)
+	}
+}
+
+// judgeProbe returns an error if a probe of the destination has failed. Otherwise it returns how much longer the move
+// may wait for it, which is 0 if it has passed.
+func (d *destination) judgeProbe(p *probe, isLastChance bool) (remaining time.Duration, _ error) {
+	s := d.op.executor.probes.silenceOf(p)
+	if isClosed(p.done) {
+		err := p.result()
+		if p.kind == healthCheck && isRejected(err) {
+			return 0, nil // A move does not need the command port, so a firewall may reject it.
+		}
+		return 0, err
+	}
+	if d.isExcused(p, s) {
+		return 0, nil
+	}
+	remaining = max(d.op.command.Deadline/2-s.total, shortCheck-s.probed)
+	if !isLastChance {
+		remaining = max(remaining, shortCheck-time.Since(d.watchedSince))
+	}
+	switch {
+	case remaining > 0:
+		return remaining, nil
+	case s.isBusy:
+		return 0, fmt.Errorf("%w; it has not finished its running command", timeouts.Silent(s.total))
+	}
+	return 0, timeouts.Silent(s.total)
+}
+
+func describeFault(p *probe, err error) string {
+	if p.kind == greeting {
+		return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
+			p.Instance, p.Worker, *p.worker.PeerInitURL, err)
+	}
+	return fmt.Sprintf("worker %q/%d at %s did not respond to a health check: %v", p.Instance, p.Worker, p.addr, err)
+}
+
+// isExcused reports whether a destination's worker cannot respond because it is executing a command, so that its
+// greeting is enough. The worker may also hang, which only a source with the plugin is sure to survive.
+func (d *destination) isExcused(p *probe, s silence) bool {
+	switch {
+	case !s.isBusy || s.idle >= d.op.command.Deadline/2 || !pluginsOf(d.op.command, d.op.tasks).source:
+		return false
+	case s.probed < shortCheck && d.op.executor.queues.isClearing(p.WorkerRef):
+		return false // A clear is quick, and would undo a copy.
+	}
+	return !timeouts.HasStalledTransfer(d.op.registry(), p.worker, d.accepted)
+}
+
+// awaitResponse waits for at most the given time for the end of a probe, and repeats the probe if that is due.
+func (e *Executor) awaitResponse(ctx context.Context, p *probe, timeout time.Duration) {
+	select {
+	case <-p.done:
+	case <-ctx.Done():
+	case <-time.After(timeout):
+		e.watch(p.worker, p.kind, retryInterval)
+	}
+}
+
+// isBusy reports whether a worker of the destination is executing a command.
+func (d *destination) isBusy() bool {
+	probes := &d.op.executor.probes
+	return slices.ContainsFunc(d.op.tasks, func(t task) bool { return probes.isBusy(processOf(t.partner)) })
+}
