@@ -93,8 +93,10 @@ func (a *arrival) isPartnerSlow() bool {
 // judge returns the verdict for one rank. If the keys are unknown or the index may be stale, only cache events that are
 // newer than the transfer confirm it. Their absence proves nothing, because a worker skips the chunks that it has.
 func (a *arrival) judge(partner registry.WorkerInfo) verdict {
-	location, keys := a.move.command.Dest.Location, a.keys()
-	before, now := locationOf(partner, location), a.move.current(partner.WorkerRef, location)
+	location := a.move.command.Dest.Location
+	keys := a.keys()
+	before := locationOf(partner, location)
+	now := a.move.current(partner.WorkerRef, location)
 	isListed := now.Keys > 0 && a.move.prefixChunks(streamOf(partner, location)) >= len(keys)
 	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // as a full cache does
 	hasAdmitted := now.Keys > before.Keys || hasReplaced

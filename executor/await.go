@@ -26,7 +26,8 @@ const (
 func (op *operation) awaitIndex(ctx context.Context, timeout time.Duration, condition func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, min(timeout, time.Until(op.deadline)))
 	defer cancel()
-	progress, began := op.executor.opts.Progress, time.Now()
+	progress := op.executor.opts.Progress
+	began := time.Now()
 	for progress != nil && ctx.Err() == nil && time.Since(began) < eagerWait {
 		applied := progress.Applied()
 		if condition() {

@@ -65,7 +65,9 @@ func acceptDifferentCounts(f *registry.EventFinish) {
 	if f.Cause != string(CauseDisagree) {
 		return
 	}
-	f.State, f.Cause, f.Detail = registry.EventDone, "", ""
+	f.State = registry.EventDone
+	f.Cause = ""
+	f.Detail = ""
 	for _, w := range f.Workers {
 		f.NumTokens = max(f.NumTokens, w.NumTokens)
 	}
@@ -96,7 +98,8 @@ func (op *operation) awaitEvictions(ctx context.Context, f *registry.EventFinish
 			left += now.Keys
 		}
 		if total != previous {
-			previous, lastChange = total, time.Now()
+			previous = total
+			lastChange = time.Now()
 		}
 		return left == 0 || time.Since(lastChange) >= evictionsSettle
 	})
@@ -106,7 +109,8 @@ func (op *operation) awaitEvictions(ctx context.Context, f *registry.EventFinish
 // current state.
 func (op *operation) evictedSince(w registry.WorkerInfo) (evicted int64, now registry.LocationInfo) {
 	location := op.command.Source.Location
-	before, now := locationOf(w, location), op.current(w.WorkerRef, location)
+	before := locationOf(w, location)
+	now = op.current(w.WorkerRef, location)
 	evicted = before.Keys - now.Keys
 	if before.Numbered && now.Gaps == before.Gaps { // Each event adds or removes one key.
 		evicted = max(evicted, (now.NextSeq-before.NextSeq+evicted)/2)

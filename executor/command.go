@@ -141,7 +141,8 @@ func (c *Command) fingerprint(prompt *lmcache.EncodedTokens) [16]byte {
 		flags |= 2
 	}
 	if c.TTL > 0 { // Other commands keep the fingerprints that earlier releases have stored.
-		buf, flags = binary.LittleEndian.AppendUint64(buf, uint64(c.TTL)), flags|4
+		buf = binary.LittleEndian.AppendUint64(buf, uint64(c.TTL))
+		flags |= 4
 	}
 	if !c.Scope.IsZero() {
 		flags |= 0x80

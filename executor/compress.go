@@ -16,9 +16,11 @@ import (
 // Afterward, it removes them from the chunks that were certainly not compressed.
 func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	c := op.command
-	kind, keys := registry.MarkCompressed, op.chunks.keys
+	kind := registry.MarkCompressed
+	keys := op.chunks.keys
 	if !op.chunks.known() {
-		kind, keys = registry.MarkCompressedPrompt, []registry.Key{op.promptKey()}
+		kind = registry.MarkCompressedPrompt
+		keys = []registry.Key{op.promptKey()}
 	}
 	mark := mayBeCompressed + markState(op.readBacklog().evictions())
 	for _, t := range op.tasks {

@@ -81,7 +81,8 @@ func (d *destination) probe(join func(registry.WorkerInfo, probeKind, time.Durat
 	kinds ...probeKind) (probes []*probe) {
 	maxAge := retryInterval
 	if d.watchedSince.IsZero() {
-		d.watchedSince, maxAge = time.Now(), shortCheck
+		d.watchedSince = time.Now()
+		maxAge = shortCheck
 	}
 	for _, kind := range kinds {
 		for _, t := range d.op.tasks {
@@ -157,7 +158,8 @@ func (d *destination) awaitProbes(ctx context.Context, probes []*probe) error {
 			if err != nil {
 				faults = append(faults, describeFault(p, err))
 			} else if remaining > 0 {
-				open, timeout = cmp.Or(open, p), min(timeout, remaining)
+				open = cmp.Or(open, p)
+				timeout = min(timeout, remaining)
 			}
 		}
 		switch {

@@ -163,7 +163,8 @@ func (d *zmqDialer) pace(ctx context.Context, size int) (done func(), err error)
 	if size <= shortRequest {
 		return func() {}, nil
 	}
-	budget, cost := d.unsent, int64(min(size, maxUnsent))
+	budget := d.unsent
+	cost := int64(min(size, maxUnsent))
 	if size > hugeRequest {
 		budget = d.unsentHuge
 	}

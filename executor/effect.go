@@ -29,7 +29,8 @@ const eventLag = 2 * time.Second
 // expectsEffect reports whether the index lists chunks that the command should act on: any of those that a clear
 // covers, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
 func (op *operation) expectsEffect() bool {
-	c, reg := op.command, op.registry()
+	c := op.command
+	reg := op.registry()
 	if c.Kind == registry.CommandUnpin { // The index does not show pins.
 		return false
 	}
@@ -79,17 +80,21 @@ func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	if isGone {
 		return
 	}
-	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+
+	held := "the prompt"
+	reason := "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. " +
 		"Otherwise, the engine may be unhealthy, or may have evicted it without a report; see its log"
 	switch {
 	case c.clearsPrompt():
-		held, reason = "chunks of the prompt", op.explainNothingCleared()
+		held = "chunks of the prompt"
+		reason = op.explainNothingCleared()
 	case c.clearsLocation():
-		held, reason = "chunks", op.explainNothingCleared()
+		held = "chunks"
+		reason = op.explainNothingCleared()
 	case c.Kind == registry.CommandPin && op.mayBeCompressedOn(op.tasks[0].source):
 		reason = "it is compressed, so decompress it first"
 	}
-	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
+	f.State = registry.EventFailed
+	f.Cause = string(CauseNoEffect)
 	f.Detail = fmt.Sprintf("%s had no effect, although instance %q has %s in %s: %s",
 		c.Kind, c.Source.Instance, held, c.Source.Location, reason)
 }
@@ -108,7 +113,8 @@ func checkSupported(c *Command, f *registry.EventFinish) {
 	default:
 		return
 	}
-	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
+	f.State = registry.EventFailed
+	f.Cause = string(CauseNoEffect)
 	f.Detail = fmt.Sprintf("%s had no effect: %s", c.Kind, reason)
 }
 
@@ -150,7 +156,9 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 		return
 	}
 	if detail := c.explainUnknownLocation(e.opts.Registry().Workers(c.Source.Instance)); detail != "" {
-		f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseNoLocation), detail
+		f.State = registry.EventFailed
+		f.Cause = string(CauseNoLocation)
+		f.Detail = detail
 	}
 }
 
@@ -172,7 +180,9 @@ func (c *Command) explainUnknownLocation(workers []registry.WorkerInfo) string {
 
 // explainWorkerError adds the likely cause to a worker's error, which is often a bare Python exception.
 func (op *operation) explainWorkerError(f *registry.EventFinish) {
-	c, source, partner := op.command, op.tasks[0].source, op.tasks[0].partner
+	c := op.command
+	source := op.tasks[0].source
+	partner := op.tasks[0].partner
 	mayBeStuck := timeouts.IsPeerSilent(f.Detail) || f.Cause == string(CauseTimeout)
 	switch {
 	case c.Kind == registry.CommandMove && !partner.Plugin && mayBeStuck:
@@ -182,7 +192,8 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	case strings.Contains(f.Detail, pluginwire.PhraseNoRoom):
 		f.Cause = string(CauseNoRoom)
 	case strings.Contains(f.Detail, pluginwire.PhraseClearUnfinished):
-		f.State, f.Cause = registry.EventPartial, string(CausePartial)
+		f.State = registry.EventPartial
+		f.Cause = string(CausePartial)
 	case c.Kind != registry.CommandClear && c.Tokens == nil && !c.All:
 		f.Detail += " (the request needs tokens)"
 	case c.Kind == registry.CommandMove && c.Dest.Location != cpuBackend:

@@ -45,7 +45,8 @@ func New(o Options) (*Executor, error) {
 		e.pauseClock = o.Now
 	}
 	o = o.withDefaults()
-	e.opts, e.zmq = o, newZMQDialer()
+	e.opts = o
+	e.zmq = newZMQDialer()
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished, Panics: o.Panics,

@@ -74,7 +74,8 @@ func (m *move) readFacts(taken map[registry.WorkerRef]takenRoom) moveFacts {
 		old:             readOldEngineFacts(m.transfers),
 	}
 	has := pluginsOf(c, m.tasks)
-	f.sourcePlugin, f.destPlugin = has.source, has.dest
+	f.sourcePlugin = has.source
+	f.destPlugin = has.dest
 	m.readRoom(&f, taken)
 	return f
 }
@@ -82,7 +83,8 @@ func (m *move) readFacts(taken map[registry.WorkerRef]takenRoom) moveFacts {
 // prepareCompressionCheck hashes the prompt of a move if Plan will need its keys, because Plan holds up the admission
 // of all other commands.
 func (m *move) prepareCompressionCheck() {
-	c, reg := m.command, m.registry()
+	c := m.command
+	reg := m.registry()
 	hasMarks := func(w registry.WorkerInfo) bool { return reg.HasMarks(w.WorkerRef, registry.MarkCompressed) }
 	if c.Source.Instance != "" && c.Dest.Instance != "" &&
 		slices.ContainsFunc(slices.Concat(reg.Workers(c.Source.Instance), reg.Workers(c.Dest.Instance)), hasMarks) {
@@ -143,7 +145,9 @@ func (m *move) hasSentAll(transfer registry.EventFinish) fact {
 	if int64(m.prompt.Len())-transfer.NumTokens < cmp.Or(m.chunks.size, lmcache.DefaultChunkSize) {
 		return yes
 	}
-	from, sent, all := m.command.Source.Location, len(m.chunks.within(transfer.NumTokens)), yes
+	from := m.command.Source.Location
+	sent := len(m.chunks.within(transfer.NumTokens))
+	all := yes
 	for _, outcome := range transfer.Workers {
 		w, _ := m.registry().Worker(outcome.WorkerRef)
 		listed := m.prefixChunks(streamOf(w, from))

@@ -146,7 +146,8 @@ func (op *operation) begin() error {
 			op.revertMarks(marks)
 		}
 	}
-	op.hasBegun, op.deadline = op.beginErr == nil, time.Now().Add(op.command.Deadline)
+	op.hasBegun = op.beginErr == nil
+	op.deadline = time.Now().Add(op.command.Deadline)
 	return cmp.Or(op.beginErr, err)
 }
 

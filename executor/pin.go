@@ -30,14 +30,17 @@ func (op *operation) unpin(ctx context.Context) registry.EventFinish {
 }
 
 func (op *operation) pin(ctx context.Context) registry.EventFinish {
-	c, results := op.command, op.sendAll(ctx, op.tasks)
+	c := op.command
+	results := op.sendAll(ctx, op.tasks)
 	op.markPinned(results)
 	f := finishOf(c, results)
 	if slices.ContainsFunc(results, func(r workerResult) bool { return r.pinLimited }) {
 		limit := fmt.Sprintf("pins may take at most half of %s on instance %q; unpin another prompt first",
 			c.Source.Location, c.Source.Instance)
 		if f.State == registry.EventDone && f.NumTokens == 0 {
-			f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseNoRoom), "nothing was pinned: "+limit
+			f.State = registry.EventFailed
+			f.Cause = string(CauseNoRoom)
+			f.Detail = "nothing was pinned: " + limit
 		} else {
 			op.warnf("only the beginning of the prompt was pinned: %s", limit)
 		}
@@ -58,7 +61,8 @@ func (op *operation) markPinned(results []workerResult) {
 		if t.source.ReleasesPins || results[i].NumTokens == 0 || !op.findChunks(t.source.Instance) {
 			continue
 		}
-		stream, pinned := streamOf(t.source, cpuBackend), op.chunks.within(results[i].NumTokens)
+		stream := streamOf(t.source, cpuBackend)
+		pinned := op.chunks.within(results[i].NumTokens)
 		added := without(pinned, reg.Marked(stream, registry.MarkPinned, pinned))
 		op.changeMarks(stream, registry.MarkPinned, added, untilEvicted)
 	}

@@ -76,7 +76,8 @@ func (e *Executor) pinsOf(ctx context.Context, w process) (pins []Pin, err error
 				pin := Pin{Location: location, EventID: strings.TrimPrefix(listed.CommandID, idPrefix),
 					Tokens: listed.Tokens, Ranks: []int64{w.Worker}, prompt: listed.Prompt}
 				if listed.TTL != nil {
-					pin.Expires, pin.Remaining = true, time.Duration(*listed.TTL*float64(time.Second))
+					pin.Expires = true
+					pin.Remaining = time.Duration(*listed.TTL * float64(time.Second))
 				}
 				pins = append(pins, pin)
 				request.After = listed.Prompt
@@ -137,10 +138,12 @@ func mergeRanks(pins []Pin) (merged []Pin) {
 			continue
 		}
 		m := &merged[i]
-		m.Tokens, m.Ranks = min(m.Tokens, pin.Tokens), append(m.Ranks, pin.Ranks...)
+		m.Tokens = min(m.Tokens, pin.Tokens)
+		m.Ranks = append(m.Ranks, pin.Ranks...)
 		isOutlasted := !m.Expires || pin.Remaining < m.Remaining
 		if pin.Expires && isOutlasted {
-			m.Expires, m.Remaining = true, pin.Remaining
+			m.Expires = true
+			m.Remaining = pin.Remaining
 		}
 	}
 	slices.SortFunc(merged, func(a, b Pin) int {

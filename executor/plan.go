@@ -85,7 +85,8 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	tasks := make([]task, len(source))
 	for i, w := range source {
 		t := task{worker: processOf(w), source: w}
-		known, at := "Worker"+strconv.FormatInt(w.Worker, 10)+c.EventID, c.Source.Location
+		known := "Worker" + strconv.FormatInt(w.Worker, 10) + c.EventID
+		at := c.Source.Location
 		switch c.Kind {
 		case registry.CommandClear:
 			t.msg = c.clearMessage(known)

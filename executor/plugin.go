@@ -132,7 +132,8 @@ func pluginsOf(c *Command, tasks []task) plugins {
 	repaired := isRepaired(c.Source.Location)
 	p := plugins{source: repaired, dest: true, sourceReleasesPins: repaired}
 	for _, t := range tasks {
-		p.source, p.dest = p.source && t.source.Plugin, p.dest && t.partner.Plugin
+		p.source = p.source && t.source.Plugin
+		p.dest = p.dest && t.partner.Plugin
 		p.sourceReleasesPins = p.sourceReleasesPins && t.source.ReleasesPins
 	}
 	return p

@@ -82,7 +82,9 @@ type silence struct {
 func (p *prober) beginTerm(ctx context.Context) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.term, p.latest, p.busy = ctx, map[probeKey]*probe{}, map[process]bool{}
+	p.term = ctx
+	p.latest = map[probeKey]*probe{}
+	p.busy = map[process]bool{}
 }
 
 // probe returns a worker's open probe, or starts one. It makes a new attempt if the last one is older than maxAge.
@@ -93,7 +95,9 @@ func (e *Executor) probe(w registry.WorkerInfo, kind probeKind, maxAge time.Dura
 }
 
 func (e *Executor) probeLocked(w registry.WorkerInfo, kind probeKind, maxAge time.Duration) *probe {
-	p, key, now := &e.probes, probeKey{processOf(w), kind}, time.Now()
+	p := &e.probes
+	key := probeKey{processOf(w), kind}
+	now := time.Now()
 	if open := p.latest[key]; open != nil && !isClosed(open.done) {
 		open.wanted = now
 		if now.Sub(open.attempted) >= maxAge && len(open.retry) == 0 {
@@ -134,7 +138,8 @@ func (e *Executor) runProbe(term context.Context, pr *probe) {
 		attempts.Go(func() { e.attemptProbe(ctx, pr) })
 		return cancel
 	}
-	cancelFirst, cancelRetry := attempt(), context.CancelFunc(func() {})
+	cancelFirst := attempt()
+	cancelRetry := func() {}
 	defer cancelFirst()
 	ticker := time.NewTicker(probeTick)
 	defer ticker.Stop()
@@ -187,7 +192,8 @@ func (e *Executor) isCurrent(w process) bool {
 func (p *prober) tick(pr *probe) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	pr.silence, pr.ticked = pr.age(), time.Now()
+	pr.silence = pr.age()
+	pr.ticked = time.Now()
 	if time.Since(pr.wanted) > probeLifetime {
 		p.endLocked(pr, func() error { return context.DeadlineExceeded })
 	}
@@ -211,7 +217,8 @@ func (p *prober) endLocked(pr *probe, result func() error) {
 	if isClosed(pr.done) {
 		return
 	}
-	pr.silence, pr.result = pr.age(), result
+	pr.silence = pr.age()
+	pr.result = result
 	close(pr.done)
 	time.AfterFunc(probeInterval, func() {
 		p.mu.Lock()
@@ -230,7 +237,8 @@ func (p *prober) silenceOf(pr *probe) silence {
 	age := pr.age()
 	s := silence{total: pr.earlier + age, probed: age, idle: pr.earlier + age}
 	if pr.kind == healthCheck && p.busy[pr.process] {
-		s.isBusy, s.idle = true, pr.earlier+pr.beforeCommand
+		s.isBusy = true
+		s.idle = pr.earlier + pr.beforeCommand
 	}
 	return s
 }

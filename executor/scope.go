@@ -32,7 +32,8 @@ func (op *operation) applyScope() {
 	masked := maskPrompt(op.prompt, c.Scope)
 	if slices.ContainsFunc(op.registry().Workers(c.Source.Instance), separatesScopes) ||
 		op.executor.chunksOf(masked, c.Source.Instance).known() {
-		op.prompt, c.form = masked, maskedTokens
+		op.prompt = masked
+		c.form = maskedTokens
 	}
 }
 

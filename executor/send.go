@@ -98,7 +98,8 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 func (op *operation) ask(ctx context.Context, w process, request payload) (reply []byte, err error) {
 	ctx, cancel := context.WithDeadline(ctx, op.deadline)
 	defer cancel()
-	e, hasResponded := op.executor, false
+	e := op.executor
+	hasResponded := false
 	e.probes.beginRequest(w)
 	defer func() {
 		e.probes.endRequest(w, hasResponded)
@@ -142,19 +143,24 @@ func finishOf(c *Command, answers []workerResult) (f registry.EventFinish) {
 			counts = append(counts, a.NumTokens)
 		}
 	}
-	cause, detail := worst, strings.Join(faults, "; ")
+	cause := worst
+	detail := strings.Join(faults, "; ")
 	f.State = stateOf(worst)
 	switch did := len(answers) - len(faults); {
 	case len(faults) == 0 && len(slices.Compact(counts)) <= 1:
 		return f
 	case len(faults) == 0:
-		f.State, cause = registry.EventPartial, CauseDisagree
+		f.State = registry.EventPartial
+		cause = CauseDisagree
 		detail = fmt.Sprintf("the workers of instance %q disagree: %s", c.Source.Instance, reports(answers))
 	case did > 0:
-		f.State, cause = registry.EventPartial, CausePartial
+		f.State = registry.EventPartial
+		cause = CausePartial
 		detail = fmt.Sprintf("%d of %d workers succeeded; %s", did, len(answers), detail)
 	}
-	f.NumTokens, f.Cause, f.Detail = 0, string(cause), fmt.Sprintf("%s: %s", c.Kind, detail)
+	f.NumTokens = 0
+	f.Cause = string(cause)
+	f.Detail = fmt.Sprintf("%s: %s", c.Kind, detail)
 	return f
 }
 
@@ -185,7 +191,8 @@ func reports(answers []workerResult) string {
 func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("sent a response that cannot be decoded: %v", err)
+		a.cause = CauseBadAnswer
+		a.Error = fmt.Sprintf("sent a response that cannot be decoded: %v", err)
 		return
 	}
 	switch m := m.(type) {
@@ -193,12 +200,14 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		if strings.TrimSpace(m.Error) == "" { // as of a failed assertion in an engine
 			m.Error = "(empty error message)"
 		}
-		a.cause, a.Error = CauseWorkerError, "returned an error: "+m.Error
+		a.cause = CauseWorkerError
+		a.Error = "returned an error: " + m.Error
 		return
 	case *lmcache.ClearWorkerRetMsg:
 		a.NumTokens = m.NumTokens
 	case *lmcache.PinWorkerRetMsg:
-		a.NumTokens, a.pinLimited = m.NumTokens, m.Limited
+		a.NumTokens = m.NumTokens
+		a.pinLimited = m.Limited
 	case *lmcache.CompressWorkerRetMsg:
 		a.NumTokens = m.NumTokens
 	case *lmcache.DecompressWorkerRetMsg:
@@ -209,9 +218,12 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	want := strings.TrimSuffix(msg.Type(), "Msg") + "RetMsg"
 	switch {
 	case m.Type() != want:
-		a.NumTokens, a.cause, a.Error = 0, CauseBadAnswer, fmt.Sprintf("responded with %s, want %s", m.Type(), want)
+		a.NumTokens = 0
+		a.cause = CauseBadAnswer
+		a.Error = fmt.Sprintf("responded with %s, want %s", m.Type(), want)
 	case a.NumTokens < 0:
-		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("responded with a token count of %d", a.NumTokens)
+		a.cause = CauseBadAnswer
+		a.Error = fmt.Sprintf("responded with a token count of %d", a.NumTokens)
 		a.NumTokens = 0
 	}
 }

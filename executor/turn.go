@@ -58,7 +58,8 @@ func (op *operation) awaitWorkers(ctx context.Context) error {
 		return err
 	}
 	for {
-		checked, unanswered := op.tasks, op.executor.unanswered.among(op.tasks)
+		checked := op.tasks
+		unanswered := op.executor.unanswered.among(op.tasks)
 		if len(unanswered) == 0 && !op.command.hasPartner() {
 			return nil
 		}

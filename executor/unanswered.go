@@ -135,7 +135,8 @@ func (op *operation) awaitUnanswered(ctx context.Context, tasks []task) error {
 
 // awaitHealth is one of the two rounds of awaitUnanswered.
 func (op *operation) awaitHealth(ctx context.Context, tasks []task) error {
-	e, silent := op.executor, silentWorkersError{}
+	e := op.executor
+	silent := silentWorkersError{}
 	var probes []*probe
 	for _, t := range tasks {
 		probes = append(probes, e.probe(t.source, healthCheck, shortCheck))

@@ -72,7 +72,8 @@ func (m *move) correctMovedMarks() {
 		if result.NumTokens > 0 {
 			sent = m.chunks.within(result.NumTokens)
 		}
-		missed, surplus := without(without(sent, moved.exempt), moved.expected), without(moved.expected, sent)
+		missed := without(without(sent, moved.exempt), moved.expected)
+		surplus := without(moved.expected, sent)
 		if moved.isSource && from == cpuBackend {
 			missed = m.held(moved.stream, missed) // The move may have deleted them.
 		}
@@ -101,7 +102,8 @@ func (m *move) noteSpentMarks() {
 	}
 	for i, result := range deletions {
 		if result.NumTokens > 0 && result.Error == "" && m.chunks.known() {
-			cpu, deleted := streamOf(m.tasks[i].source, cpuBackend), m.chunks.within(result.NumTokens)
+			cpu := streamOf(m.tasks[i].source, cpuBackend)
+			deleted := m.chunks.within(result.NumTokens)
 			m.executor.spent.add(cpu, m.registry().Marked(cpu, registry.MarkMoved, m.held(cpu, deleted)))
 		}
 	}

@@ -60,14 +60,16 @@ func (m *move) crowdsTransfer(t rankTransfer, incoming []registry.Key) bool {
 
 // unevictable returns those of the keys that roomOn already counts as lost in a worker's CPU cache.
 func (m *move) unevictable(w registry.WorkerInfo, keys []registry.Key) []registry.Key {
-	reg, cpu := m.registry(), streamOf(w, cpuBackend)
+	reg := m.registry()
+	cpu := streamOf(w, cpuBackend)
 	moved := reg.Marked(cpu, registry.MarkMoved, keys)
 	return append(moved, m.held(cpu, reg.Marked(cpu, registry.MarkPinned, without(keys, moved)))...)
 }
 
 // roomOn returns the room for a number of chunks in a worker's CPU cache, in which other moves take those of taken.
 func (m *move) roomOn(w registry.WorkerInfo, need int, taken []registry.Key) room {
-	reg, cpu := m.registry(), streamOf(w, cpuBackend)
+	reg := m.registry()
+	cpu := streamOf(w, cpuBackend)
 	capacity := reg.Capacity(cpu)
 	if capacity == 0 || !isComplete(w, cpuBackend) {
 		return room{}
