@@ -10,13 +10,16 @@ import (
 // fullHistory is the base name of the files that TestReleased_WriteFullHistory writes.
 const fullHistory = "full-history"
 
+// excessPins is the number of pins that a full history gets before its backup, and again after its restore.
+const excessPins = 100
+
 // releasedState is the digest that a release had at the last index of its log.
 type releasedState struct {
 	Index  uint64 `json:"index"`
 	Digest string `json:"digest"`
 }
 
-// This build must read the retired records in a release's snapshot, and retire the same ones when it replays the log.
+// This build must read the retired records in a release's backup, and retire the same ones when it replays the log.
 func TestReleased_FullHistoryOpensWhole(t *testing.T) {
 	t.Parallel()
 	for release, description := range released(t, fullHistory+".json") {
@@ -32,16 +35,12 @@ func TestReleased_FullHistoryOpensWhole(t *testing.T) {
 			}
 			log := openOffline(t, dir)
 			defer log.close(t)
-			batch := func() int { return 64 }
-			whole := log.replayWhole(t, want.Index, true, batch)
+			whole := log.replayWhole(t, want.Index, true, func() int { return 64 })
 			if _, got := whole.Digest(); got.String() != want.Digest {
 				t.Errorf("the state at index %d has digest %s, want %s", want.Index, got, want.Digest)
 			}
-			inSnapshot := log.replayWhole(t, log.snapshots[0].Index, true, batch).Registry().State().Retired
-			atEnd := whole.Registry().State().Retired
-			if len(inSnapshot) == 0 || len(atEnd) <= len(inSnapshot) {
-				t.Errorf("got %d retired records in the snapshot and %d after the log, want some and then more",
-					len(inSnapshot), len(atEnd))
+			if got := len(whole.Registry().State().Retired); got != 2*excessPins {
+				t.Errorf("got %d retired records, want %d from the backup and as many from the log", got, excessPins)
 			}
 		})
 	}

@@ -27,9 +27,9 @@ func (w *rareWorker) registerRepeatedly(instance string) {
 	w.request(w.ask, registration)
 }
 
-// TestReleased_WriteFullHistory records a data directory whose history of operations has overflowed, so that both its
-// snapshot and its log retire pins, as format level 13 does. The log of 10,000 pins would be too large, so a second
-// cluster restores their records from a backup. It has 150 s for that, after which retired records expire.
+// TestReleased_WriteFullHistory records a data directory whose history of operations has overflowed, so that format level
+// 13 retires pins. The log of 10,000 pins would be too large, so a second cluster restores their records from a backup,
+// and then retires some more. It has 150 s for that, after which retired records expire.
 func TestReleased_WriteFullHistory(t *testing.T) {
 	if *writeReleased == "" || releaseLevels[*writeReleased] < registry.Level13 {
 		t.Skip("only with -e2e.write-released COMMIT, from 0.14.0 on")
@@ -48,13 +48,13 @@ func TestReleased_WriteFullHistory(t *testing.T) {
 
 	backup := filepath.Join(t.TempDir(), "backup")
 	c, replica := start()
-	c.streamPins("early", 10_100)
+	c.streamPins("early", 10_000+excessPins)
 	run(replica, "backup", backup)
 
 	c, replica = start()
 	status := parse(t, text(t, replica, "/admin/status")).(map[string]any)
 	run(replica, "restore", backup, "--replace", status["cluster_id"].(string))
-	c.streamPins("late", 100)
+	c.streamPins("late", excessPins)
 	replica.Kill()
 
 	var recorded releasedState
