@@ -27,9 +27,9 @@ func (w *rareWorker) registerRepeatedly(instance string) {
 	w.request(w.ask, registration)
 }
 
-// TestReleased_WriteFullHistory records a data directory whose history of operations has overflowed, so that format level
-// 13 retires pins. The log of 10,000 pins would be too large, so a second cluster restores their records from a backup,
-// and then retires some more. It has 150 s for that, after which retired records expire.
+// TestReleased_WriteFullHistory records a data directory whose history of operations has overflowed, so that format
+// level 13 retires pins. The log of 10,000 pins would be too large, so a second cluster restores their records from a
+// backup, and then retires some more. It has 150 s for that, after which retired records expire.
 func TestReleased_WriteFullHistory(t *testing.T) {
 	if *writeReleased == "" || releaseLevels[*writeReleased] < registry.Level13 {
 		t.Skip("only with -e2e.write-released COMMIT, from 0.14.0 on")
