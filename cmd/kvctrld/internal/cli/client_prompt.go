@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
@@ -77,11 +78,21 @@ func (c *clientCommand) parsePromptFlags() (tokenids.Prompt, error) {
 	case hasText:
 		return c.text.readPrompt(c)
 	}
-	prompt, err := parsePromptArg(c.tokensArg, c.InOrStdin())
+	prompt, err := readPromptArg(c.Command, c.tokensArg)
 	if err != nil {
 		return prompt, usageErrorf("--tokens: %w", err)
 	}
 	return prompt, nil
+}
+
+// readPromptArg parses a command's argument with parsePromptArg, and warns if it may hold several prompts.
+func readPromptArg(cmd *cobra.Command, arg string) (tokenids.Prompt, error) {
+	prompt, err := parsePromptArg(arg, cmd.InOrStdin())
+	if err == nil && prompt.JoinedRows > 0 {
+		warnf(cmd, "the %d rows of the input were joined into one prompt of %d tokens; if each row is a prompt, "+
+			"pass one at a time", prompt.JoinedRows, len(prompt.Tokens))
+	}
+	return prompt, err
 }
 
 // parsePromptArg parses "1,2,3", a range such as "0..1023", "@FILE", or "-" for standard input. Package tokenids lists

@@ -10,6 +10,7 @@ import (
 	"unicode/utf16"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
@@ -35,6 +36,24 @@ func TestReadTokens_AcceptsListsRangesAndStdin(t *testing.T) {
 		}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("%q (-want +got):\n%s", arg, diff)
+		}
+	}
+}
+
+func TestReadPromptArg_WarnsAboutJoinedRows(t *testing.T) {
+	for input, want := range map[string]string{
+		"5, 6, 7\n8, 9\n": "warning: the 2 rows of the input were joined into one prompt of 5 tokens; " +
+			"if each row is a prompt, pass one at a time\n",
+		"5, 6, 7,\n8, 9\n": "",
+	} {
+		var stderr strings.Builder
+		cmd := &cobra.Command{}
+		cmd.SetIn(strings.NewReader(input))
+		cmd.SetErr(&stderr)
+		prompt, err := readPromptArg(cmd, "-")
+		if err != nil || len(prompt.Tokens) != 5 || stderr.String() != want {
+			t.Errorf("%q: got tokens %v, error %v and output %q, want 5 tokens and output %q",
+				input, prompt.Tokens, err, stderr.String(), want)
 		}
 	}
 }

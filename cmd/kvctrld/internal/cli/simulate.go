@@ -144,7 +144,7 @@ func (s *simulation) readPrompts(cmd *cobra.Command) error {
 		hasWorldSize:  changed("ranks"),
 	}
 	for _, arg := range s.promptArgs {
-		prompt, err := parsePromptArg(arg, cmd.InOrStdin())
+		prompt, err := readPromptArg(cmd, arg)
 		if err != nil {
 			return err
 		}
@@ -178,7 +178,7 @@ func (s *simulation) readIdleEngine(cmd *cobra.Command) error {
 	if name == "" || arg == "" {
 		return fmt.Errorf("got %q, want NAME=TOKENS", s.idleEngine)
 	}
-	prompt, err := parsePromptArg(arg, cmd.InOrStdin())
+	prompt, err := readPromptArg(cmd, arg)
 	if err != nil {
 		return err
 	}

@@ -366,6 +366,8 @@ func attributesOfTable(rows [][]string) (Attributes, error) {
 // Prompt is the content of a prompt file.
 type Prompt struct {
 	Tokens []int64
+	// JoinedRows is the number of rows that Tokens joins, if they look like separate prompts. Otherwise, it is 0.
+	JoinedRows int
 	Attributes
 }
 
@@ -382,6 +384,7 @@ func ParsePrompt(text string) (p Prompt, err error) {
 	if p.Tokens, err = Parse(text); err != nil {
 		return Prompt{}, err
 	}
+	p.JoinedRows = countPromptRows(text)
 	if rows, column := readTable(text); column >= 0 && len(rows[0]) > 1 {
 		p.Attributes, err = attributesOfTable(rows)
 	} else if strings.ContainsAny(text, ":=") {

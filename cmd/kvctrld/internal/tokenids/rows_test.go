@@ -1,0 +1,39 @@
+package tokenids
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
+	long := strings.Repeat("13, ", 300)
+	for _, tt := range []struct {
+		name string
+		text string
+		want int
+	}{
+		{name: "one prompt per row", text: "5, 6, 7\n8, 9\n10, 11, 12, 13\n", want: 3},
+		{name: "rows of equal length", text: "5,6,7\r\n8,9,10\r\n", want: 2},
+		{name: "tabs and blank lines", text: "5\t6\t7\n\n8\t9\n\n", want: 2},
+		{name: "rows that a spreadsheet has padded", text: "5,6,,\n7,8,9,10\n,,,\n", want: 2},
+		{name: "long rows that end in a comma", text: long + "\n" + long + "\n", want: 2},
+		{name: "a prompt of one token among others", text: "5\n6,7,8\n", want: 2},
+
+		{name: "one row", text: long + "\n"},
+		{name: "one column", text: "5\n6\n7\n"},
+		{name: "one column of ranges", text: "0..255\n1000..1255\n"},
+		{name: "a wrapped list", text: "5, 6, 7,\n8, 9, 10, \n11"},
+		{name: "numbered rows", text: "0,15\n1,16\n2,17\n"},
+		{name: "a row of pandas", text: ",0,1,2\n0,15,16,17\n"},
+		{name: "a table with a header row", text: "position,token_id\n7,15\n8,16\n"},
+		{name: "wrapped JSON", text: "[\n5, 6,\n7, 8\n]\n"},
+		{name: "a log", text: detailsWithPrompt + "\n" + receivedWithParams},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			prompt, err := ParsePrompt(tt.text)
+			if err != nil || prompt.JoinedRows != tt.want {
+				t.Errorf("got %d joined rows and error %v, want %d", prompt.JoinedRows, err, tt.want)
+			}
+		})
+	}
+}
