@@ -17,17 +17,21 @@ COPY . .
 ARG VERSION
 ARG COMMIT
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION} -X main.commit=${COMMIT}" -o /kvctrld ./cmd/kvctrld
+RUN scripts/collect-licenses.sh /doc/licenses && cp LICENSE /doc
 
 # What both images have.
 FROM debian:bookworm-slim AS base
 RUN apt-get update && apt-get install -y --no-install-recommends libzmq5 ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /kvctrld /usr/local/bin/kvctrld
+COPY --from=build /doc /usr/share/doc/kvctrld
 # A user with a fixed number, so that a volume keeps its owner from image to image. It is
 # named by number below, because Kubernetes cannot tell whether a name is root.
 RUN groupadd --gid 10001 kvctrl && useradd --uid 10001 --gid kvctrl --no-create-home --home-dir /data --shell /usr/sbin/nologin kvctrl
 
 # The proxy: Debian's HAProxy. It contains kvctrld for the health check and for operators.
 FROM base AS front
+LABEL org.opencontainers.image.title="kvctrl-front" \
+      org.opencontainers.image.description="HAProxy for kvctrl, the controller that looks up, moves, pins, compresses and clears the prompts that vLLM engines have cached"
 RUN apt-get update && apt-get install -y --no-install-recommends haproxy && rm -rf /var/lib/apt/lists/*
 COPY deploy/haproxy.cfg /etc/haproxy/haproxy.cfg
 USER 10001:10001
@@ -39,6 +43,8 @@ STOPSIGNAL SIGUSR1
 ENTRYPOINT ["haproxy", "-W", "-db", "-f", "/etc/haproxy/haproxy.cfg"]
 
 FROM base AS kvctrld
+LABEL org.opencontainers.image.title="kvctrld" \
+      org.opencontainers.image.description="Highly available controller for LMCache: looks up, moves, pins, compresses and clears the prompts that vLLM engines have cached"
 RUN install -d -m 0700 -o kvctrl -g kvctrl /data
 USER 10001:10001
 WORKDIR /data

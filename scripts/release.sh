@@ -25,6 +25,11 @@ for shell in bash zsh fish; do
 done
 cp deploy/kvctrld.service deploy/kvctrld-agent.service deploy/debian/kvctrld.default "$FILES"
 scripts/package-manual.sh "$FILES" "$2"
+scripts/collect-licenses.sh "$FILES/licenses"
+objdump -p "$FILES/kvctrld" | grep -q 'NEEDED.*libzmq' || {
+	echo "error: libzmq was linked statically, so the release would lack its license; install the shared library" >&2
+	exit 1
+}
 find "$FILES" -exec touch -d "@$SOURCE_DATE_EPOCH" {} + # nfpm keeps the times of the files in a tree.
 
 # The oldest C library that has all that the binary calls.

@@ -31,6 +31,7 @@ shown on 9 kvctrld status
 shown on 9 kvctrld instances --addr http://127.0.0.1:9300
 shown on 9 systemctl is-enabled kvctrld
 on 9 sh -c 'kvctrld serve --help >/dev/null && [ -s /usr/share/man/man1/kvctrld-serve.1.gz ]' || fail "manual pages are missing"
+on 9 test -s /usr/share/doc/kvctrld/licenses/github.com/hashicorp/raft/LICENSE || fail "licenses are missing"
 on 9 systemd-analyze verify --man=no kvctrld.service kvctrld-agent.service || fail "the units have faults"
 on 9 systemctl is-active kvctrld-agent >/dev/null && fail "an agent runs without a configuration"
 

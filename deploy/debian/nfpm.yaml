@@ -8,10 +8,11 @@ maintainer: kvctrl authors <kvctrl@users.noreply.github.com>
 homepage: https://github.com/kvctrl/kvctrl
 license: Apache-2.0
 description: |
-  highly available control plane for LMCache fleets
-  Tracks which server holds the KV cache for each prompt, limits cache storage,
-  and drains servers before they restart. Replaces lmcache coordinator and
-  lmcache_controller with a Raft cluster.
+  highly available controller for the KV caches of vLLM and LMCache
+  Tracks which vLLM engine has cached which prompt, so that a router can send
+  each request to its cache, and moves, pins, compresses or clears cached
+  prompts. Replaces lmcache_controller with a Raft cluster, and can also replace
+  the coordinator of LMCache's MP servers.
 depends:
   - adduser
   - libc6 (>= ${LIBC})
@@ -35,6 +36,7 @@ contents:
   - {src: "${FILES}/CHANGELOG.md", dst: /usr/share/doc/kvctrld/CHANGELOG.md, expand: true}
   - {src: "${FILES}/SECURITY.md", dst: /usr/share/doc/kvctrld/SECURITY.md, expand: true}
   - {src: "${FILES}/LICENSE", dst: /usr/share/doc/kvctrld/LICENSE, expand: true}
+  - {src: "${FILES}/licenses", dst: /usr/share/doc/kvctrld/licenses, type: tree, expand: true}
   - {src: deploy/debian/copyright, dst: /usr/share/doc/kvctrld/copyright}
 scripts:
   postinstall: deploy/debian/postinst

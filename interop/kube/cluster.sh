@@ -80,7 +80,7 @@ images() {
 	# The project's Dockerfile, with the given binary in place of its first stage.
 	install -m 755 "$1" "$work/context/kvctrld"
 	install -D -m 644 "$root/deploy/haproxy.cfg" "$work/context/deploy/haproxy.cfg"
-	sed -n '/^FROM debian/,$p' "$root/Dockerfile" | sed 's,--from=build /kvctrld,kvctrld,' >"$work/kvctrld"
+	sed -n '/^FROM debian/,$p' "$root/Dockerfile" | sed 's,--from=build /kvctrld,kvctrld,; /--from=build/d' >"$work/kvctrld"
 	sed '/ AS kvctrld$/,$d' "$work/kvctrld" >"$work/front"
 	cat >"$work/pause" <<-'END'
 		FROM debian:bookworm-slim

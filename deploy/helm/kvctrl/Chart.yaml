@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvctrl
-description: A highly available control plane for LMCache
+description: A highly available controller for LMCache that looks up, moves, pins, compresses and clears the prompts that vLLM engines have cached
 type: application
 version: 0.15.0-dev
 appVersion: "0.15.0-dev"
