@@ -63,7 +63,7 @@ func TestUpgrade_OutdatedPlugins(t *testing.T) {
 	c.rollIdle(today)
 	c.awaitLevel(registry.NewestLevel)
 	awaitPlugin("a", "outdated (0.12)")
-	awaitPlugin("b", "yes")
+	awaitPlugin("b", pluginwire.Release(pluginwire.Current))
 	awaitPlugin("silent", "version unknown")
 	awaitCLI(t, addrs, 0, []string{"outdated on 1 engine", "wrong answers"}, "instances")
 	awaitCLI(t, addrs, 1, []string{"the engine plugin is outdated (0.12)"}, "status", "--strict")

@@ -56,7 +56,7 @@ func ReportOutdatedPlugin(engine registry.InstanceInfo, isRequired bool, add fun
 		where = " on " + formatRanks(ranks)
 	}
 	add(problem.PluginOutdated.Newf("the engine plugin is outdated (%s)%s, so vLLM can give wrong answers",
-		pluginwire.OutdatedRelease(oldest), where).NoticeIf(!isRequired).Of(problem.Engine, engine.Instance))
+		pluginwire.Release(oldest), where).NoticeIf(!isRequired).Of(problem.Engine, engine.Instance))
 }
 
 // ReportUnknownPlugins reports the engines whose plugin may be outdated, because a worker registered below Level12

@@ -27,9 +27,17 @@ func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Repairs
 const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
 	"With a plugin older than 0.13, cache hits on a GPU give wrong answers"
 
-// OutdatedRelease returns the release of the plugin that announces an outdated protocol version, or "" for any other.
-func OutdatedRelease(protocol int64) string {
-	return map[int64]string{Repairs: "0.10", ReleasesPins: "0.11", SeparatesScopes: "0.12"}[protocol]
+// Release returns the release of the plugin that introduced a protocol version, or "" if the version is unknown or
+// newer than Current.
+func Release(protocol int64) string {
+	return map[int64]string{
+		Repairs:         "0.10",
+		ReleasesPins:    "0.11",
+		SeparatesScopes: "0.12",
+		RepairsCopies:   "0.13",
+		Clears:          "0.14",
+		ReadsPeers:      "0.15",
+	}[protocol]
 }
 
 // Pin is the location field of a PinWorkerMsg. Each option is a suffix of the location, so an engine that does not

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 )
 
 func TestHealth_FailsForAnUnknownEngine(t *testing.T) {
@@ -27,5 +28,23 @@ func TestFormatTierUsage_LabelsBackendsAndShowsSmallAmounts(t *testing.T) {
 		if got := formatTierUsage(usage, tier, nil); got != want {
 			t.Errorf("%s: got %q, want %q", tier, got, want)
 		}
+	}
+}
+
+func TestFormatPlugin_NamesTheRelease(t *testing.T) {
+	for protocol, want := range map[int64]string{
+		0:                          "version unknown",
+		pluginwire.SeparatesScopes: "outdated (0.12)",
+		pluginwire.RepairsCopies:   "0.13",
+		pluginwire.Clears:          "0.14",
+		pluginwire.ReadsPeers:      "0.15",
+		pluginwire.Current + 1:     "newer than " + pluginwire.Release(pluginwire.Current),
+	} {
+		if got := formatPlugin(true, protocol, pluginwire.IsOutdated(protocol)); got != want {
+			t.Errorf("protocol %d: got %q, want %q", protocol, got, want)
+		}
+	}
+	if got := formatPlugin(false, 0, false); got != "no" {
+		t.Errorf("without the plugin: got %q, want no", got)
 	}
 }
