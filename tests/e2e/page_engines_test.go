@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -197,20 +198,98 @@ func TestPage_EnginePins(t *testing.T) {
 	awaitRow(p, `^unpin \(all\) a done`)
 }
 
-// TestPage_OutdatedPlugin tells an outdated plugin from the current one, and says why it matters.
-func TestPage_OutdatedPlugin(t *testing.T) {
+// TestPage_EngineClears removes one tenant's prompt from both locations of an engine, and then clears its disk.
+func TestPage_EngineClears(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r := c.Leader()
+	shared := tokenSequence(0, 512)
+	alices := tokenSequence(0, 512)
+	promptscope.Of("alice", nil).Apply(alices)
+	a := engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Clears})
+	older := engine(t, r, simworker.Options{Instance: "older", Plugin: pluginwire.RepairsCopies})
+	for _, location := range []string{simworker.LocalCPU, simworker.LocalDisk} {
+		a.StoreKeys(location, slices.Concat(a.Chunks(shared), a.Chunks(alices)))
+		older.StoreKeys(location, older.Chunks(alices))
+	}
+
+	p := b.Open(r.URL("/#/engines"), 1440, 900)
+	awaitRow(p, "^a .* 4 in memory, 4 on disk")
+	awaitRow(p, "^older .* 2 in memory, 2 on disk")
+	visit(p, "lookup")
+	p.Fill("[name=tenant]", "alice")
+	lookUpInPage(p, "0..511")
+	awaitRow(p, "^a CPU 512 of 512")
+	chooseAction(p, "aCPU", "Clear")
+	p.Await(`$("dialog button.danger") && text(".description").includes("a prefix that other prompts share")`)
+	confirmAction(p, "Cleared 512 tokens.* still holds chunks of the prompt in LocalDiskBackend")
+	wantHolds(t, a, simworker.LocalCPU, shared)
+	wantHolds(t, a, simworker.LocalDisk, shared, alices)
+	awaitRow(p, "^a disk 512 of 512")
+	chooseAction(p, "adisk", "Clear")
+	confirmAction(p, "Cleared 512 tokens")
+	wantHolds(t, a, simworker.LocalDisk, shared)
+
+	// The plugin of 0.13 can do neither.
+	chooseAction(p, "older", "Pin")
+	p.Expect(`texts("dialog option").includes("Clear")`, "false")
+	p.Click("dialog button", "Cancel")
+	visit(p, "engines/older")
+	p.Expect(`texts(".action-bar button").filter(name => name.startsWith("Clear")).join()`, "Clear CPU cache")
+
+	visit(p, "engines/a")
+	awaitRow(p, "2 in memory, 2 on disk")
+	checkLayout(p)
+	p.Click("button", "Clear disk")
+	awaitText(p, ".description", "Deletes 2 chunks from the disk of a")
+	confirmAction(p, "Cleared 512 tokens")
+	wantHolds(t, a, simworker.LocalDisk)
+	wantHolds(t, a, simworker.LocalCPU, shared)
+}
+
+// TestPage_DialogClosesWithItsView goes back in the browser's history while an action waits for confirmation.
+func TestPage_DialogClosesWithItsView(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	r := StartCluster(t, 1, ClusterOptions{}).Leader()
+	engine(t, r, simworker.Options{Instance: "a"})
+
+	p := b.Open(r.URL("/#/engines"), 1440, 900)
+	awaitRow(p, "^a ")
+	visit(p, "engines/a")
+	p.Click("button", "Forget")
+	p.Await(`$("dialog")?.open`)
+	p.Do(`history.back()`)
+	p.Await(`location.hash === "#/engines" && !$("dialog") && document.activeElement === $("h1")`)
+	chooseAction(p, "a", "Check health")
+	confirmAction(p, "worker 0: healthy")
+}
+
+// TestPage_PluginReleases shows the release of each engine's plugin, and says why an outdated one matters.
+func TestPage_PluginReleases(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)
 	c := StartCluster(t, 1, ClusterOptions{})
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
 	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes})
-	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.Current})
+	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.RepairsCopies})
+	engine(t, r, simworker.Options{Instance: "mixed", Plugin: pluginwire.Clears})
+	engine(t, r, simworker.Options{Instance: "mixed", Rank: 1, Plugin: pluginwire.ReadsPeers})
+	engine(t, r, simworker.Options{Instance: "newer", Plugin: pluginwire.Current + 1})
+	engine(t, r, simworker.Options{Instance: "unmodified"})
 
 	p := b.Open(r.URL("/#/engines"), 1440, 900)
-	awaitRow(p, "^a .* none outdated")
-	awaitRow(p, "^b .* none yes")
+	awaitRow(p, `^a .* none outdated \(0.12\)`)
+	awaitRow(p, "^b .* none 0.13")
+	awaitRow(p, "^mixed .* none 0.14, 0.15")
+	awaitRow(p, "^newer .* none newer than "+pluginwire.Release(pluginwire.Current))
+	awaitRow(p, "^unmodified .* none no")
 	checkLayout(p)
+	visit(p, "engines/mixed")
+	awaitText(p, ".action-bar", "Plugin: 0.14, 0.15")
 	visit(p, "engines/a")
 	awaitText(p, "main", "cache hits on a GPU give wrong answers")
 }

@@ -1,6 +1,9 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation, hasPlugin, listsPins, releasesPins, separatesScopes} from "../lib/engines.js";
+import {
+  chunksByLocation, clearsPromptsAndDisks, cpuLocation, diskLocation, hasPlugin, listsPins, releasesPins,
+  separatesScopes,
+} from "../lib/engines.js";
 import {list, plural} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
@@ -36,6 +39,14 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
     ...tokenResult("Cleared"),
   };
+  const clearDisk = {
+    name: "Clear disk", confirm: "Clear", danger: true,
+    describe: () => `Deletes ${plural(chunks.get(diskLocation), "chunk")} from the disk of ${id} `
+      + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
+      + "The CPU cache is not changed, and files from before the engine's last restart stay.",
+    request: () => ({path: "/clear", body: {instance_id: id, location: diskLocation}}),
+    ...tokenResult("Cleared"),
+  };
   const unpinAll = {
     name: "Unpin all", confirm: "Unpin", danger: true,
     describe: () => `Releases all pins of ${id}, in memory and on disk, including those of other users. `
@@ -50,7 +61,13 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     request: () => ({path: "/admin/forget", body: {instance_id: id}}),
     result: () => `Removed ${id} from the index.`,
   };
-  return [check, chunks.has(cpuLocation) && clear, listsPins({workers}) && unpinAll, forget].filter(Boolean);
+  return [
+    check,
+    chunks.has(cpuLocation) && clear,
+    chunks.has(diskLocation) && clearsPromptsAndDisks({workers}) && clearDisk,
+    listsPins({workers}) && unpinAll,
+    forget,
+  ].filter(Boolean);
 }
 
 // enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, the engines of GET /instances, and
@@ -96,6 +113,11 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     request: ({ttl}) => ({path: "/pin", body: {instance_id: source, location, ...prompt, ttl_seconds: Number(ttl)}}),
   };
   const unpin = inPlace("Unpin", "Unpinned", `Releases the pin of ${chunks}.`);
+  const clear = {
+    ...inPlace("Clear", "Cleared", `Deletes ${chunks}, including a prefix that other prompts share. `
+      + "Pinned chunks stay, and so do copies in other locations and in vLLM's own cache."),
+    danger: true,
+  };
   const lossy = "Compression is lossy, so this prompt can get different answers";
   return [
     ...releasesPins(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
@@ -108,5 +130,6 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
       danger: isUnmodified(source),
     },
     inPlace("Decompress", "Decompressed", `${lossy} than before. Decompresses ${chunks}.`, cachegen),
+    ...clearsPromptsAndDisks(byId.get(source)) ? [clear] : [],
   ];
 }

@@ -1,6 +1,9 @@
 // Interprets the in-process engines of GET /instances.
 
+import {protocols, releases} from "../generated/plugin.js";
+
 export const cpuLocation = "LocalCPUBackend";
+export const diskLocation = "LocalDiskBackend";
 
 const tierNames = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
 export const tierName = location => Object.hasOwn(tierNames, location) ? tierNames[location] : location;
@@ -30,3 +33,15 @@ export const separatesScopes = engine => Boolean(engine?.workers.every(worker =>
 
 // listsPins reports whether an engine's plugin can list its pins and release them all, which came with scopes.
 export const listsPins = separatesScopes;
+
+// clearsPromptsAndDisks reports whether an engine's plugin can clear a single prompt, and the engine's disk.
+export const clearsPromptsAndDisks = engine =>
+  Boolean(engine?.workers.every(worker => worker.plugin_protocol >= protocols.clears));
+
+// describePlugin names the release of a worker's plugin, in the words of kvctrld instances.
+export function describePlugin({plugin, plugin_protocol: protocol, plugin_outdated: isOutdated}) {
+  if (!plugin) return "no";
+  if (!protocol) return "version unknown";
+  const release = releases[protocol] ?? `newer than ${releases[protocols.current]}`;
+  return isOutdated ? `outdated (${release})` : release;
+}

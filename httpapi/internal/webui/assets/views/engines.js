@@ -8,7 +8,7 @@ import {simpleTable, Table} from "../components/table.js";
 import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {chunksByLocation, hasPlugin, tierPhrase} from "../lib/engines.js";
+import {chunksByLocation, describePlugin, tierPhrase} from "../lib/engines.js";
 import {hostPort, number} from "../lib/format.js";
 
 function cachedChunks(workers) {
@@ -21,15 +21,12 @@ function workerCount({workers}) {
   return alive === workers.length ? number(alive) : `${alive} of ${workers.length}`;
 }
 
-function pluginText(engine) {
-  if (!hasPlugin(engine)) return "no";
-  if (engine.workers.some(worker => worker.plugin_outdated)) return "outdated";
-  return engine.workers.every(worker => worker.plugin_protocol) ? "yes" : "version unknown";
-}
+// The ranks of an engine have different plugins if only some of its nodes were upgraded.
+const pluginText = ({workers}) => [...new Set(workers.map(describePlugin))].sort().join(", ");
 
 function pluginCell(engine) {
   const text = pluginText(engine);
-  return text === "outdated" ? badge("bad", text) : text;
+  return engine.workers.some(worker => worker.plugin_outdated) ? badge("bad", text) : text;
 }
 
 const hostsOf = engine => [...new Set(engine.workers.map(worker => worker.ip))].join(", ");
