@@ -30,7 +30,7 @@ func newInstances() *clientCommand {
 		})
 	c.Long = "Lists the engines and MP servers with their cache usage and health. A PATTERN selects instances by " +
 		"their ID, and may contain the wildcards * and ?.\n\n" +
-		"PLUGIN shows the release of each engine's plugin, kvctrl-lmcache. " +
+		"PLUGIN shows the release of each engine's plugin, kvctrl-lmcache.\n\n" +
 		"L2 shows the usage of each of a server's own disks against its limit, or against its declared capacity if " +
 		"it has no limit. For shared storage, see kvctrld storage."
 	c.Aliases = []string{"engines", "servers"}

@@ -104,6 +104,9 @@ func commandsPage() string {
 	writeFlagTable(&p, common)
 
 	own := func(cmd *cobra.Command) []flagRow {
+		if cmd.Parent().Name() == "bench" { // Operating a cluster needs none of their many flags.
+			return nil
+		}
 		return slices.DeleteFunc(flagRows(cmd.Flags()), func(f flagRow) bool { return slices.Contains(common, f) })
 	}
 	users := map[flagRow][]*cobra.Command{}
@@ -126,16 +129,29 @@ func commandsPage() string {
 	return p.String()
 }
 
+const unmodifiedPrecautions = "and the [precautions](without-plugin.md#commands) for engines without the plugin"
+
 // commandPages has links to the pages that explain a command at least as fully as its help does.
 var commandPages = map[string]string{
-	"agent":    "[its reference](../mp/reference/agent.md)",
-	"diagnose": "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
+	"agent":      "[its reference](../mp/reference/agent.md)",
+	"bench":      "each subcommand's `--help` for its flags",
+	"chunk-size": "[Chunk size](../mp/servers.md#chunk-size), because a change clears the index and releases all pins",
+	"clear":      "[Clearing](../engines.md#clearing), " + unmodifiedPrecautions,
+	"compress":   "[Compression](engine-plugin.md#compression), " + unmodifiedPrecautions,
+	"diagnose":   "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
 	"drain": "[Draining a server](../mp/draining.md#draining-a-server) and the " +
 		"[exit codes](codes.md#drain-exit-codes)",
 	"estimate": "[the guide](../mp/evaluating.md#estimate-the-gain) and the " +
 		"[input formats](../mp/reference/estimate.md#input)",
 	"instances": "[Checking the result](../mp/servers.md#checking-the-result) for the columns of MP servers",
 	"lookup":    "[Specifying a prompt](../cli.md#specifying-a-prompt)",
+	"move": "moves between [engines](../engines.md#commands) and between [MP servers](../mp/prompts.md#move), " +
+		unmodifiedPrecautions,
+	"purge": "[the procedure](../mp/storage.md#purging-a-tenant-or-a-model) and the " +
+		"[exit codes](codes.md#cli-exit-codes)",
+	"quota": "[Tenant quotas](../mp/storage.md#tenant-quotas)",
+	"unpin": "how to release the pins of MP servers [by ID](../mp/prompts.md#listing-and-releasing-pins) or " +
+		"[by prompt](../mp/reference/pins.md#releasing-by-prompt)",
 	"pins": "pins on [engines](engine-plugin.md#pins) and the " +
 		"[kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
 	"pin":     "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",

@@ -167,7 +167,8 @@ var engineExamples = []example{
 	{route: "POST /move", body: `{"old_position": ["sim-0", "LocalCPUBackend"], ` +
 		`"new_position": ["sim-1", "LocalCPUBackend"], "should_copy": true, "tokens": [$TOKENS]}`},
 	{route: "POST /compress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
-	{route: "POST /decompress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
+	{route: "POST /decompress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`,
+		fields: "[POST /compress](#post-compress)"},
 	{route: "POST /clear", body: `{"instance_id": "sim-1", "location": "LocalCPUBackend"}`},
 	{route: "POST /admin/forget", body: `{"instance_id": "sim-1"}`},
 }

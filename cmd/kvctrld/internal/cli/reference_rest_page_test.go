@@ -91,22 +91,24 @@ func (p *restWriter) writeIntroduction(document, demo string) {
 		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document, demo)
 }
 
-// writeIndex writes the table of routes. Those that users do not call by hand are only listed. For the others, it has
-// the first clause of the summary, because their sections have all of it.
+// writeIndex writes the table of routes, with the first clause of each summary, because their sections have all of it.
+// Those that users do not call by hand are only named.
 func (p *restWriter) writeIndex(routes []restRoute) {
 	p.header("Endpoint", "Description", "Role")
+	var others []string
 	for _, route := range routes {
+		if needsNoExample(route) {
+			others = append(others, inlineCode(route.name))
+			continue
+		}
 		role := "none"
 		if m := rolePattern.FindStringSubmatch(route.Description); m != nil {
 			role = m[1]
 		}
-		if needsNoExample(route) {
-			p.row(route.name, route.Summary, role)
-			continue
-		}
 		summary, _, _ := strings.Cut(route.Summary, "; ")
 		p.row(fmt.Sprintf("[%s](#%s)", route.name, anchorOf(route.name)), summary, role)
 	}
+	fmt.Fprintf(p, "\nThe remaining endpoints are rarely called by hand: %s.\n", strings.Join(others, ", "))
 }
 
 func needsNoExample(route restRoute) bool {
