@@ -45,7 +45,7 @@ const workerColumns = [
   {label: "Address", value: w => w.unregistered ? "not registered" : hostPort(w.ip, w.port)},
   {label: "Liveness", cell: w => badge(w.liveness === "alive" ? "good" : "bad", w.liveness)},
   {label: "Full sync", value: w => w.sync_state},
-  {label: "Registered", cell: w => relativeTime(w.registration_time)},
+  {label: "Registered", minor: true, cell: w => relativeTime(w.registration_time)},
   // Until the first heartbeat, the API reports the time of the registration.
   {label: "Last heartbeat",
     cell: w => w.last_heartbeat_time > w.registration_time ? relativeTime(w.last_heartbeat_time) : dim("none")},
