@@ -36,6 +36,7 @@ type latencyMeter struct {
 	mu      sync.Mutex
 	began   time.Time     // start of the write in progress, or zero
 	limit   time.Duration // the duration above which that write is slow
+	cpuWait *cpuWait      // of that write
 	ended   time.Time     // end of the previous write
 	average time.Duration
 	debt    time.Duration
@@ -50,6 +51,7 @@ func (m *latencyMeter) begin(bytes uint64) bool {
 		return false
 	}
 	m.began = time.Now()
+	m.cpuWait = watchCPUWait()
 	m.limit = SlowWrite + time.Duration(bytes)*time.Second/minBytesPerSecond
 	return true
 }
@@ -58,7 +60,8 @@ func (m *latencyMeter) end() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := time.Now()
-	took := now.Sub(m.began)
+	took := m.diskTime(now)
+	m.cpuWait.stop()
 	if took > m.limit {
 		m.debt = min(m.debt+min(took, maxDebit), maxDebt)
 	} else {
@@ -76,13 +79,18 @@ func (m *latencyMeter) end() {
 	m.ended = now
 }
 
+// diskTime returns how long the write in progress has taken, apart from its wait for the CPU.
+func (m *latencyMeter) diskTime(now time.Time) time.Duration {
+	return now.Sub(m.began) - m.cpuWait.total(now)
+}
+
 func (m *latencyMeter) read() Latency {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l := Latency{Write: m.average, Slow: m.slow, Suspect: m.debt > 0}
 	if m.began.IsZero() {
 		l.Idle = time.Since(m.ended)
-	} else if age := time.Since(m.began); age > m.limit {
+	} else if age := m.diskTime(time.Now()); age > m.limit {
 		l.Write = max(l.Write, age)
 		l.Suspect = true
 		l.Slow = m.slow || m.debt+min(age, maxDebit) >= slowAfter
