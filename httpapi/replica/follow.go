@@ -22,9 +22,6 @@ const (
 	maxHold = 200 * time.Millisecond
 	// holdCheckInterval is how often it checks whether to let go.
 	holdCheckInterval = 25 * time.Millisecond
-
-	// A record is polled after a sixteenth of the time so far, within these bounds.
-	minRecordPoll, maxRecordPoll = 5 * time.Millisecond, 250 * time.Millisecond
 )
 
 // errFollow is the result of an attempt whose command is in the log and continues on the leader.
@@ -53,14 +50,18 @@ func (s *Server) recordOf(m *Mutation) (registry.Event, bool) {
 }
 
 // leaderless returns a function that reports whether no leader has been known for longer than timeout. It must be
-// called regularly.
+// called regularly while there is none.
 func (s *Server) leaderless(timeout time.Duration) func() bool {
-	lastSeen := time.Now()
+	var lostAt time.Time
 	return func() bool {
 		if _, known := s.opts.Node.Leader(); known {
-			lastSeen = time.Now()
+			lostAt = time.Time{}
+			return false
 		}
-		return time.Since(lastSeen) > timeout
+		if lostAt.IsZero() {
+			lostAt = time.Now()
+		}
+		return time.Since(lostAt) >= timeout
 	}
 }
 
@@ -117,9 +118,35 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 			return nil, m.unknownOutcomeError(rest.CodeUnknownOutcome, false,
 				fmt.Sprintf("%s may have completed, but %v", m.What, errLeaderless))
 		}
-		poll := min(max(time.Since(m.arrived)/16, minRecordPoll), maxRecordPoll, time.Until(m.deadline))
-		if !backoff.Sleep(r.Context(), poll) {
-			return nil, s.explainInterruption(m, r.Context().Err())
+		if err := s.awaitRecord(r.Context(), m); err != nil {
+			return nil, s.explainInterruption(m, err)
 		}
+	}
+}
+
+// awaitRecord waits until a command's record is final or its deadline has passed. While this replica lags or has no
+// leader, it returns after one poll. The error is that of ctx.
+func (s *Server) awaitRecord(ctx context.Context, m *Mutation) error {
+	woken, remove := s.records.add(m.operationID, m.arrived)
+	defer remove()
+	select {
+	case <-woken:
+	case <-time.After(time.Until(m.deadline)):
+	case <-ctx.Done():
+	}
+	return ctx.Err()
+}
+
+func (s *Server) newRecordWatch() *recordWatch {
+	return &recordWatch{
+		waiting: map[*recordWaiter]struct{}{},
+		isFinal: func(id string) bool {
+			operation, known := s.opts.State.Registry().Event(id)
+			return known && operation.State.Final()
+		},
+		isReliable: func() bool {
+			_, hasLeader := s.opts.Node.Leader()
+			return hasLeader && !s.lagsBehindLeader(s.Life)
+		},
 	}
 }

@@ -107,6 +107,7 @@ type Server struct {
 	bodies                    *bodyBudget       // of the commands that are being read and decoded
 	checks                    *share.Pool       // requests that ask an engine or MP server directly
 	forwarding, oldForwarding chan struct{}     // see forwardingSlots
+	records                   *recordWatch      // see follow
 	outcomeRequests           chan struct{}     // a semaphore; see askForOutcome
 	claims                    sync.Map          // the operation IDs from clients that are being executed here
 	routineLog                *loglimit.Limiter // see logMutation
@@ -125,6 +126,7 @@ func New(o Options) *Server {
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, routineLog: loglimit.ForRoutineCommands()}
 	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
+	s.records = s.newRecordWatch()
 	s.outcomeRequests = make(chan struct{}, maxOutcomeRequests)
 	s.forwarding, s.oldForwarding = make(chan struct{}, maxForwarding), make(chan struct{}, maxOldForwarding)
 	s.initMetrics()
