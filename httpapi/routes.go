@@ -94,8 +94,12 @@ func (s *Server) routeTable() []replica.Route {
 
 // commandRoute is the endpoint of one of LMCache's commands.
 func (s *Server) commandRoute(path string, kind registry.CommandKind, body rest.Schema, summary string) replica.Route {
+	targets := []string{"instance_id"}
+	if kind == registry.CommandMove {
+		targets = []string{"old_position", "new_position"}
+	}
 	return replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
-		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome", Command: true,
+		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome", Command: true, Targets: targets,
 		Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
 }
 

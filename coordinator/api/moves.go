@@ -56,6 +56,7 @@ func (s *Server) moveFeature() feature {
 			Path:    "/cache/moves",
 			Mutate:  s.moveMutation,
 			Command: true,
+			Targets: []string{"source_instance_id", "target_instance_id"},
 			Body:    bodyMove,
 			Params:  commandParams,
 			Answer:  "MoveBegun",

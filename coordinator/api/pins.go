@@ -77,6 +77,7 @@ func (s *Server) pinRoutes() []replica.Route {
 			Path:    "/cache/delete",
 			Mutate:  s.deleteMutation,
 			Command: true,
+			Targets: []string{"instance_id"},
 			Body:    bodyDelete,
 			Params:  commandParams,
 			Answer:  "Removed",

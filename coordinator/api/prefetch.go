@@ -37,6 +37,7 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Fleet:   true,
 			Mutate:  s.prefetchMutation,
 			Command: true,
+			Targets: []string{"instance_id"},
 			Body:    bodyPrefetch,
 			Params:  commandParams,
 			Answer:  "Submitted",

@@ -1,10 +1,10 @@
 package servers
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -32,10 +32,15 @@ type moveShares struct {
 type moveUsage struct {
 	servers share.Target
 	tokens  int64
+	created registry.Micros
 }
 
 func usageOf(job *directory.Job) moveUsage {
-	return moveUsage{share.Target{Member: job.Server.ID, Partner: job.Move.Target.ID}, job.Move.TokenCount}
+	return moveUsage{
+		servers: share.Target{Member: job.Server.ID, Partner: job.Move.Target.ID},
+		tokens:  job.Move.TokenCount,
+		created: job.Created,
+	}
 }
 
 // admit returns an error that wraps lifecycle.ErrBusy if a new move exceeds a share. Otherwise, the caller must call
@@ -60,8 +65,11 @@ func (s *moveShares) admit(d *directory.Directory, job *directory.Job) (submitte
 		tokens.Add(other.servers, other.tokens)
 	}
 	usage := usageOf(job)
-	if err := cmp.Or(moves.Take(usage.servers, 1), tokens.Take(usage.servers, usage.tokens)); err != nil {
-		return nil, fmt.Errorf("%w: %w", lifecycle.ErrBusy, err)
+	if err := moves.Take(usage.servers, 1); err != nil {
+		return nil, errShareUsedUp(err, queueOf(usage, running).ByCount())
+	}
+	if err := tokens.Take(usage.servers, usage.tokens); err != nil {
+		return nil, errShareUsedUp(err, queueOf(usage, running).ByLength(usage.tokens))
 	}
 	if s.submitting == nil {
 		s.submitting = map[string]moveUsage{}
@@ -72,4 +80,20 @@ func (s *moveShares) admit(d *directory.Directory, job *directory.Job) (submitte
 		defer s.mu.Unlock()
 		delete(s.submitting, job.ID)
 	}, nil
+}
+
+func errShareUsedUp(cause error, throttle share.Throttle) error {
+	return &share.FullError{Err: fmt.Errorf("%w: %w", lifecycle.ErrBusy, cause), Throttle: throttle}
+}
+
+// queueOf describes the running moves between the servers of a new one.
+func queueOf(move moveUsage, running map[string]moveUsage) (queue share.Queue) {
+	for _, other := range running {
+		if other.servers == move.servers {
+			queue.Commands++
+			queue.Tokens += other.tokens
+			queue.Ages += time.Duration(move.created-other.created) * time.Microsecond
+		}
+	}
+	return queue
 }

@@ -65,7 +65,7 @@ func (e *Execution) run(task Task, createFirst bool, dequeue func()) {
 	}
 	r.mu.Lock()
 	delete(r.executions, e.job.ID)
-	r.limits.release(e.job)
+	r.limits.release(e.job, e.accepted)
 	r.mu.Unlock()
 	r.recordOutcome(e.job, event, err)
 	if r.opts.Ended != nil {

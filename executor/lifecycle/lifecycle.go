@@ -220,7 +220,8 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 	if err := task.Plan(); err != nil {
 		return nil, ev, err
 	}
-	if err := r.limits.admit(j); err != nil {
+	accepted := registry.Micros(r.opts.Now().UnixMicro())
+	if err := r.limits.admit(j, accepted); err != nil {
 		r.recordRefusal(j)
 		return nil, ev, err
 	}
@@ -228,7 +229,8 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 	if described, ok := task.(TaskWithOptions); ok {
 		e.options = described.RecordedOptions()
 	}
-	e.accepted, e.creation = e.now(), &creation{ended: make(chan struct{})}
+	e.accepted = accepted
+	e.creation = &creation{ended: make(chan struct{})}
 	e.ctx, e.creation.cancel = context.WithCancel(r.ctx)
 	r.executions[j.ID] = e
 	// A command that may have to wait for another one must be visible meanwhile.

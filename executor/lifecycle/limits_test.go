@@ -3,9 +3,12 @@ package lifecycle
 import (
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"testing"
+	"time"
 
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -15,7 +18,7 @@ func jobFor(member any, tokens int64) Job {
 
 // fill admits a job until it is refused, and returns how often it was admitted.
 func (l *limits) fill(j Job) (n int) {
-	for l.admit(j) == nil {
+	for l.admit(j, 0) == nil {
 		n++
 	}
 	return n
@@ -39,7 +42,7 @@ func TestLimits_HungMembersLeaveRoom(t *testing.T) {
 		for hung := range 64 {
 			l.fill(jobFor(hung, tokens))
 		}
-		if err := l.admit(jobFor("healthy", tokens)); err != nil {
+		if err := l.admit(jobFor("healthy", tokens), 0); err != nil {
 			t.Errorf("%d tokens beside 64 flooded members: got %v, want admission", tokens, err)
 		}
 	}
@@ -62,7 +65,7 @@ func TestLimits_HungDestinationsLeaveRoomOnTheSource(t *testing.T) {
 			l.fill(job)
 		}
 		for _, job.Dest.Instance = range []string{"", "healthy"} {
-			if err := l.admit(job); err != nil {
+			if err := l.admit(job, 0); err != nil {
 				t.Errorf("%d tokens to %q: got %v, want admission", tokens, job.Dest.Instance, err)
 			}
 		}
@@ -77,9 +80,9 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 	var tokens int64
 	for step := range 10_000 {
 		if j := jobFor(rng.IntN(40), rng.Int64N(20)); len(open) > 0 && rng.IntN(3) == 0 {
-			l.release(open[0])
+			l.release(open[0], 0)
 			open, tokens = open[1:], tokens-open[0].Tokens
-		} else if err := l.admit(j); err == nil {
+		} else if err := l.admit(j, 0); err == nil {
 			open, tokens = append(open, j), tokens+j.Tokens
 		} else if !errors.Is(err, ErrBusy) {
 			t.Fatalf("got %v, want ErrBusy", err)
@@ -90,9 +93,37 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 		}
 	}
 	for _, j := range open {
-		l.release(j)
+		l.release(j, 0)
 	}
 	if n := len(l.commands.held) + len(l.tokens.held) + len(l.commands.byRoute) + len(l.tokens.byRoute); n != 0 {
 		t.Errorf("got %d accounts after the last command, want none", n)
+	}
+}
+
+func TestLimits_ThrottleFollowsTheAgeOfTheQueue(t *testing.T) {
+	const start = registry.Micros(math.MaxInt64 / 100) // The sum of the times overflows.
+	for name, tt := range map[string]struct {
+		tokens int64
+		age    time.Duration
+		want   share.Throttle
+	}{
+		"burst": {1, 0, share.Throttle{}},
+		"fast member": {1, 819 * time.Millisecond,
+			share.Throttle{Duration: 819 * time.Millisecond / 4, Interval: 2 * time.Millisecond}},
+		"slow member": {1, 819 * time.Second, share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second}},
+		"long prompts": {1 << 20, 25 * time.Second,
+			share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second, IsByLength: true}},
+	} {
+		l := newExecutorLimits()
+		job := jobFor("a", tt.tokens)
+		_ = l.admit(job, 1)
+		_ = l.admit(job, start)
+		l.release(job, 1)
+		for l.admit(job, start) == nil {
+		}
+		err := l.admit(job, start+registry.Micros(tt.age.Microseconds()))
+		if got, ok := errors.AsType[*share.FullError](err); !ok || got.Throttle != tt.want {
+			t.Errorf("%s: got %#v, want %+v", name, err, tt.want)
+		}
 	}
 }

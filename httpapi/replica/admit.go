@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -26,8 +27,12 @@ const (
 	maxBodyCost = bodyBudgetBytes / 4
 	// shortBody is the size up to which a body is free. Its connection takes about as much memory.
 	shortBody = 32 << 10
+	// veryLongBody holds about 160,000 tokens.
+	veryLongBody = 1 << 20
 	// maxQueuedBodies limits the requests that wait for the budget. The rest of their bodies stays in the network.
 	maxQueuedBodies = 1024
+	// reservedBodies is how many of each route may wait in any case, so that a flood of pins does not lock out a move.
+	reservedBodies = 64
 	// admissionWait is how long they wait if the client specifies no timeout. It equals the default wait for a worker.
 	admissionWait = 40 * time.Second
 )
@@ -37,17 +42,23 @@ type bodyBudget struct {
 	bytes        *semaphore.Weighted
 	used, queued atomic.Int64
 	released     atomic.Int64 // in total
+	queuedFor    sync.Map     // route -> *atomic.Int64
 }
 
 func newBodyBudget() *bodyBudget { return &bodyBudget{bytes: semaphore.NewWeighted(bodyBudgetBytes)} }
 
-// acquire waits until a body of the given size may be read, which is negative if it is unknown. release is idempotent.
-func (b *bodyBudget) acquire(ctx context.Context, size int64) (release func(), err error) {
+// acquire waits until a route's body may be read. size is negative if it is unknown. release is idempotent.
+func (b *bodyBudget) acquire(ctx context.Context, route string, size int64) (release func(), err error) {
 	if size < 0 || size > maxBodyCost {
 		size = maxBodyCost
 	}
+	counter, _ := b.queuedFor.LoadOrStore(route, new(atomic.Int64))
+	ofRoute := counter.(*atomic.Int64)
 	defer b.queued.Add(-1)
-	if b.queued.Add(1) > maxQueuedBodies {
+	defer ofRoute.Add(-1)
+	isFull := b.queued.Add(1) > maxQueuedBodies
+	isReserveUsed := ofRoute.Add(1) > reservedBodies
+	if isFull && isReserveUsed {
 		return nil, fmt.Errorf("%d other long commands are waiting to be read", maxQueuedBodies)
 	}
 	if b.bytes.Acquire(ctx, size) != nil {
@@ -61,57 +72,107 @@ func (b *bodyBudget) acquire(ctx context.Context, size int64) (release func(), e
 	}), nil
 }
 
-// collectGarbage starts a collection whenever bodies worth half of the budget have been released. The runtime would
-// wait until the heap has doubled, although most of it may be the prompts of waiting commands.
+// collectGarbage starts a collection whenever very long bodies worth half of the budget have been released. The runtime
+// would wait until the heap has doubled, although most of it may be the prompts of waiting commands. Ordinary bodies do
+// not count, because a flood of them would keep the collector running.
 func (b *bodyBudget) collectGarbage(released int64) {
 	const interval = bodyBudgetBytes / 2
+	if released < veryLongBody {
+		return
+	}
 	if total := b.released.Add(released); total/interval != (total-released)/interval {
 		go runtime.GC()
 	}
 }
 
-// withRouteBody reads a request's body and calls f with it. The long body of a command first waits for the budget, and
-// holds it until f returns, or passes its request to releaseBody.
+// withRouteBody reads and validates a request's body, and calls f with it. The long body of a command first waits for
+// the budget. A command keeps its holdings until f returns, or passes its request to releaseBody.
 //
-// Ownership: unless the route is a command, body is valid only until f returns.
+// Ownership: unless the route is a command, the body is valid only until f returns.
 func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
-	f func(r *http.Request, body []byte) error) error {
+	f func(r *http.Request, body validBody) error) error {
 	if !rt.Command {
-		return s.WithBody(w, r, func(body []byte) error { return f(r, body) })
-	}
-	var release func()
-	body, err := s.ReadReservedBody(w, r, shortBody, func([]byte, int64) (err error) {
-		if release == nil {
-			release, err = s.admitBody(w, r)
-		}
-		return err
-	})
-	if releaseBudget, size := release, int64(len(body)); release != nil {
-		release = sync.OnceFunc(func() {
-			releaseBudget()
-			s.bodies.collectGarbage(size)
+		return s.WithBody(w, r, func(text []byte) error {
+			values, err := rt.validate(r, text)
+			if err != nil {
+				return err
+			}
+			return f(r, validBody{text: text, values: values})
 		})
-		defer release()
-		r = r.WithContext(context.WithValue(r.Context(), releaseKey{}, release))
 	}
+	held := &holdings{}
+	defer held.release()
+	text, err := s.readCommand(w, r, rt, held)
 	if err != nil {
 		return err
 	}
-	return f(r, body)
+	body, err := s.decodeCommand(r, rt, text, held)
+	if err != nil {
+		return err
+	}
+	return f(r.WithContext(context.WithValue(r.Context(), holdingsKey{}, held)), body)
 }
 
-// releaseKey is the context key of the function that returns a request's part of the budget.
-type releaseKey struct{}
+// validBody is a request's body that matches the schema of its route.
+type validBody struct {
+	text    []byte
+	values  rest.Values
+	command admission.Command // zero unless the route has Targets
+}
 
-// releaseBody returns a request's part of the budget, if it has one. The caller must no longer refer to the body.
-func releaseBody(r *http.Request) {
-	if release, ok := r.Context().Value(releaseKey{}).(func()); ok {
+// readCommand reads the body of a command, and adds its part of the budget to held.
+func (s *Server) readCommand(w http.ResponseWriter, r *http.Request, rt Route, held *holdings) ([]byte, error) {
+	var release func()
+	text, err := s.ReadReservedBody(w, r, shortBody, func([]byte, int64) (err error) {
+		if release == nil {
+			release, err = s.admitBody(w, r, rt)
+		}
+		return err
+	})
+	if size := int64(len(text)); release != nil {
+		held.add(release)
+		held.add(func() { s.bodies.collectGarbage(size) })
+	}
+	return text, err
+}
+
+// holdings are the parts of this replica's limits that a command holds until the leader has taken it over. Only the
+// request's goroutine may use them.
+type holdings struct {
+	releases []func()
+	// endProposing releases only the slot for committing the command itself. It is idempotent, or nil.
+	endProposing func()
+}
+
+// holdingsKey is the context key of a command's holdings.
+type holdingsKey struct{}
+
+func (h *holdings) add(release func()) { h.releases = append(h.releases, release) }
+
+// release is idempotent.
+func (h *holdings) release() {
+	for _, release := range h.releases {
 		release()
+	}
+	h.releases = nil
+}
+
+// releaseBody releases the holdings of a request, if it has any. The caller must no longer refer to the body.
+func releaseBody(r *http.Request) {
+	if held, ok := r.Context().Value(holdingsKey{}).(*holdings); ok {
+		held.release()
+	}
+}
+
+// releaseProposing lets other commands commit while a request goes on to wait for an MP server.
+func releaseProposing(r *http.Request) {
+	if held, ok := r.Context().Value(holdingsKey{}).(*holdings); ok && held.endProposing != nil {
+		held.endProposing()
 	}
 }
 
 // admitBody waits for the budget. That time does not count toward the client's time for sending the body.
-func (s *Server) admitBody(w http.ResponseWriter, r *http.Request) (release func(), err error) {
+func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route) (release func(), err error) {
 	q := rest.QueryOf(r)
 	timeout := cmp.Or(q.Timeout(), admissionWait)
 	if !q.Boolean("wait", true) {
@@ -122,7 +183,7 @@ func (s *Server) admitBody(w http.ResponseWriter, r *http.Request) (release func
 
 	connection := http.NewResponseController(w)
 	_ = connection.SetReadDeadline(time.Time{}) // Only a request without a connection has no deadlines.
-	release, err = s.bodies.acquire(ctx, r.ContentLength)
+	release, err = s.bodies.acquire(ctx, rt.Path, r.ContentLength)
 	_ = connection.SetReadDeadline(time.Now().Add(s.BodyTimeout))
 	if err != nil {
 		return nil, cmp.Or(r.Context().Err(), notAdmitted(err))

@@ -12,19 +12,31 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
 func newAdmittingServer() *Server {
-	return &Server{Server: rest.New(rest.Options{}.WithDefaults()), bodies: newBodyBudget()}
+	return &Server{
+		Server: rest.New(rest.Options{}.WithDefaults()),
+		opts:   Options{Planes: &Planes{decoders: admission.NewDecoders()}},
+		bodies: newBodyBudget(),
+	}
+}
+
+func commandRoute(path string) Route {
+	return Route{Path: path, Command: true, Mutate: func(RequestOptions, rest.Values) (*Mutation, error) {
+		return &Mutation{}, nil
+	}}
 }
 
 // postCommand sends a body that is declared to have the given size, and calls handle once it has been read.
 func (s *Server) postCommand(target string, size int64, handle func(*http.Request)) error {
-	r := httptest.NewRequest("POST", target, strings.NewReader(strings.Repeat(" ", shortBody+1)))
+	r := httptest.NewRequest("POST", target, strings.NewReader("{}"+strings.Repeat(" ", shortBody)))
 	r.ContentLength = size
-	return s.withRouteBody(httptest.NewRecorder(), r, Route{Command: true}, func(r *http.Request, _ []byte) error {
+	route := commandRoute(r.URL.Path)
+	return s.withRouteBody(httptest.NewRecorder(), r, route, func(r *http.Request, _ validBody) error {
 		handle(r)
 		return nil
 	})
@@ -87,12 +99,16 @@ func TestAdmission_WaitIsBounded(t *testing.T) {
 		wantBusyAfter("/", admissionWait)
 		wantBusyAfter("/?timeout=7s", 7*time.Second)
 		wantBusyAfter("/?wait=false", DefaultHold)
-		s.bodies.queued.Store(maxQueuedBodies)
-		wantBusyAfter("/", 0)
+		for range maxQueuedBodies {
+			go func() { _ = s.postCommand("/flood?timeout=1s", maxBodyCost, func(*http.Request) {}) }()
+		}
+		synctest.Wait()
+		wantBusyAfter("/flood", 0)
+		wantBusyAfter("/other?timeout=7s", 7*time.Second)
 
 		short := httptest.NewRequest("POST", "/", strings.NewReader("{}"))
-		accept := func(*http.Request, []byte) error { return nil }
-		if err := s.withRouteBody(httptest.NewRecorder(), short, Route{Command: true}, accept); err != nil {
+		accept := func(*http.Request, validBody) error { return nil }
+		if err := s.withRouteBody(httptest.NewRecorder(), short, commandRoute("/"), accept); err != nil {
 			t.Errorf("short command: got %v, want it to need no budget", err)
 		}
 	})
@@ -110,8 +126,8 @@ func TestAdmission_BurstOnOneHTTP2Connection(t *testing.T) {
 		}
 		arrived.Done()
 		arrived.Wait()
-		accept := func(*http.Request, []byte) error { return nil }
-		if err := s.withRouteBody(w, r, Route{Command: true}, accept); err != nil || r.ProtoMajor != 2 {
+		accept := func(*http.Request, validBody) error { return nil }
+		if err := s.withRouteBody(w, r, commandRoute("/"), accept); err != nil || r.ProtoMajor != 2 {
 			t.Errorf("got %v over %s, want success over HTTP/2", err, r.Proto)
 		}
 	}))
@@ -126,7 +142,7 @@ func TestAdmission_BurstOnOneHTTP2Connection(t *testing.T) {
 		response.Body.Close()
 	}
 	check(server.Client().Get(server.URL)) // This opens the connection.
-	body := strings.Repeat(" ", 2<<20)
+	body := "{}" + strings.Repeat(" ", 2<<20)
 	var requests sync.WaitGroup
 	for range commands {
 		requests.Go(func() { // Without a length, only four are admitted at a time.

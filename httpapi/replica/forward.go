@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -81,6 +82,7 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 		return nil, rest.MaybeDone, fmt.Errorf("replica %q: %w", leader.NodeID, err)
 	}
 	problem, handled := problemInResponse(resp, body)
+	s.throttles.Record(call.mutation.command, admission.ReadHeader(resp.Header))
 	verdict = call.classify(problem)
 	wasTooBusy := handled && problem.Code == rest.CodeBusy && verdict == rest.NotDone
 	switch {

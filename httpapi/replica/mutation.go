@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -70,6 +71,8 @@ type Mutation struct {
 	automatic bool
 	// path is that of the mutation's route.
 	path string
+	// command identifies the queue for which the mutation is a command, or is zero.
+	command admission.Command
 	// Repeats is true if the mutation is idempotent, and may therefore be retried after an unknown outcome.
 	Repeats bool
 	// DoneIf is an optional error code. If a retry after an unknown outcome fails with this code, the earlier
@@ -154,27 +157,18 @@ func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
 	if err := q.Err(); err != nil {
 		return err
 	}
-	return s.withRouteBody(w, r, rt, func(r *http.Request, body []byte) error {
-		if err := rest.ContentType(r, body); err != nil {
-			return err
-		}
-		if err := inputChecksOf(rt).checkScopes(body); err != nil {
-			return err
-		}
-		m, err := rt.parseMutation(opts, body)
+	return s.withRouteBody(w, r, rt, func(r *http.Request, body validBody) error {
+		m, err := rt.newMutation(opts, body.values)
 		if err != nil {
 			return err
 		}
-		return f(r, m, body)
+		m.command = body.command
+		return f(r, m, body.text)
 	})
 }
 
-// parseMutation validates body against the route's schema and builds the route's mutation.
-func (rt Route) parseMutation(opts RequestOptions, body []byte) (*Mutation, error) {
-	vs, err := rt.Body.Parse(body)
-	if err != nil {
-		return nil, err
-	}
+// newMutation builds the route's mutation from the fields of a valid body.
+func (rt Route) newMutation(opts RequestOptions, vs rest.Values) (*Mutation, error) {
 	m, err := rt.Mutate(opts, vs)
 	if err == nil {
 		m.arrived = time.Now()
@@ -203,6 +197,7 @@ func (s *Server) executeLocally(ctx context.Context, m *Mutation) (*bufferedResp
 		return nil, errFollow
 	}
 	s.logMutation(m, status, err)
+	s.throttles.Record(m.command, admission.ThrottleOf(err))
 	switch {
 	case err == nil:
 		return jsonResponse(status, body)
@@ -238,10 +233,15 @@ func (m *Mutation) unknownOutcomeError(code rest.Code, running bool, detail stri
 // request body for that route. A successful response is discarded, and an error response is returned as an error. The
 // caller must no longer need the body of r.
 func (s *Server) Perform(r *http.Request, path string, body []byte) error {
+	releaseProposing(r)
 	r = r.Clone(r.Context())
 	r.URL.RawQuery = "" // The query parameters apply only to the original route.
 	rt := s.Routes[slices.IndexFunc(s.Routes, func(rt Route) bool { return rt.Path == path && rt.Mutate != nil })]
-	m, err := rt.parseMutation(RequestOptions{Wait: true}, body)
+	values, err := rt.Body.Parse(body)
+	if err != nil {
+		return err
+	}
+	m, err := rt.newMutation(RequestOptions{Wait: true}, values)
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -92,10 +93,12 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 		arrived := time.Now() // The sender's deadline includes the wait for admission.
 		r = r.WithContext(ctx)
 		eventID := r.Header.Get(HeaderEventID)
-		return s.readMutation(w, r, rt, eventID, func(r *http.Request, m *Mutation, _ []byte) error {
+		err := s.readMutation(w, r, rt, eventID, func(r *http.Request, m *Mutation, _ []byte) error {
 			m.deadline = arrived.Add(remainingTime(r, m.Longest))
 			return s.executeForwarded(w, r, m)
 		})
+		admission.WriteHeader(w.Header(), admission.ThrottleOf(err))
+		return err
 	}
 }
 

@@ -37,7 +37,8 @@ type Route struct {
 	// NewField is a field of Body that older releases lack, and that a leader must not ignore. A request that has it is
 	// forwarded to a path at which such a leader responds with 404.
 	NewField string
-	// Deprecated: Targets has no effect.
+	// Targets are the fields of a command's Body that name its engines or MP servers. While their queue is full, the
+	// route refuses further commands for them without decoding the body.
 	Targets []string
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.
@@ -123,23 +124,24 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 func (s *Server) fieldsHandler(rt Route) rest.Handler {
 	checks := inputChecksOf(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
-		return s.withRouteBody(w, r, rt, func(r *http.Request, body []byte) error {
-			if err := rest.ContentType(r, body); err != nil {
+		return s.withRouteBody(w, r, rt, func(r *http.Request, body validBody) error {
+			if err := checks.checkBody(body.text); err != nil {
 				return err
 			}
-			if err := checks.checkScopes(body); err != nil {
-				return err
-			}
-			values, err := rt.Body.Parse(body)
-			if err == nil {
-				err = checks.checkBody(body)
-			}
-			if err != nil {
-				return err
-			}
-			return rt.Fields(w, r, values)
+			return rt.Fields(w, r, body.values)
 		})
 	}
+}
+
+// validate checks a request's body against the route's schema, and returns its fields.
+func (rt Route) validate(r *http.Request, body []byte) (rest.Values, error) {
+	if err := rest.ContentType(r, body); err != nil {
+		return nil, err
+	}
+	if err := inputChecksOf(rt).checkScopes(body); err != nil {
+		return nil, err
+	}
+	return rt.Body.Parse(body)
 }
 
 // PathVariable matches {name} or {name:pattern} in a mux pattern.

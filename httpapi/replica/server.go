@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -104,13 +105,16 @@ type Server struct {
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
 
-	bodies                    *bodyBudget       // of the commands that are being read and decoded
-	checks                    *share.Pool       // requests that ask an engine or MP server directly
-	forwarding, oldForwarding chan struct{}     // see forwardingSlots
-	records                   *recordWatch      // see follow
-	outcomeRequests           chan struct{}     // a semaphore; see askForOutcome
-	claims                    sync.Map          // the operation IDs from clients that are being executed here
-	routineLog                *loglimit.Limiter // see logMutation
+	bodies                    *bodyBudget         // of the commands that are being read and decoded
+	backlogs                  admission.Backlogs  // of the commands that the leader has not taken over yet
+	throttles                 admission.Throttles // of the members whose commands the leader has just refused
+	checks                    *share.Pool         // requests that ask an engine or MP server directly
+	forwarding, oldForwarding chan struct{}       // see forwardingSlots
+	proposing                 chan struct{}       // a semaphore; see maxProposing
+	records                   *recordWatch        // see follow
+	outcomeRequests           chan struct{}       // a semaphore; see askForOutcome
+	claims                    sync.Map            // the operation IDs from clients that are being executed here
+	routineLog                *loglimit.Limiter   // see logMutation
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called
@@ -124,8 +128,12 @@ func New(o Options) *Server {
 	if o.Planes == nil {
 		o.Planes = &Planes{}
 	}
+	if o.Planes.decoders == nil {
+		o.Planes.decoders = admission.NewDecoders()
+	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, routineLog: loglimit.ForRoutineCommands()}
 	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
+	s.proposing = make(chan struct{}, maxProposing)
 	s.records = s.newRecordWatch()
 	s.outcomeRequests = make(chan struct{}, maxOutcomeRequests)
 	s.forwarding, s.oldForwarding = make(chan struct{}, maxForwarding), make(chan struct{}, maxOldForwarding)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
@@ -86,6 +87,7 @@ type Planes struct {
 	checks       []func() []Finding
 	leaderChecks []func() []Finding
 	watch        problemWatch
+	decoders     *admission.Decoders // The planes share the cores, too.
 }
 
 // AddCheck adds a source of problems that only this replica can observe. The detail of each must continue a sentence

@@ -6,15 +6,16 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/bodypool"
 	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
-// ReadReservedBody reads a request body that counts toward the caller's budget instead of MaxBodies. The result is not
-// pooled.
+// ReadReservedBody reads a request body that counts toward the caller's budget instead of MaxBodies. The result belongs
+// to the caller.
 //
-// Before it reads beyond the first headSize bytes, it calls reserve with them and the body's size. If the size is not
-// declared, it does so whenever the buffer has to grow. If reserve fails, the rest of the body is discarded, because
-// many clients read no response until they have sent it all.
+// Before it reads beyond the first headSize bytes, it calls reserve with them, which are valid during that call, and
+// the body's size. If the size is not declared, it does so whenever the buffer has to grow. If reserve fails, the rest
+// of the body is discarded, because many clients read no response until they have sent it all.
 func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSize int64,
 	reserve func(head []byte, size int64) error) ([]byte, error) {
 	if err := refuseEncoding(w, r); err != nil {
@@ -25,7 +26,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 	}
 	in := http.MaxBytesReader(w, r.Body, s.MaxBody)
 	limit := headSize
-	body, err := appendAtMost(make([]byte, 0, min(max(r.ContentLength, 0), limit)+1+bytes.MinRead), in, limit+1)
+	body, err := appendAtMost(bufferFor(min(max(r.ContentLength, 0), limit)), in, limit+1)
 	for err == nil && int64(len(body)) > limit {
 		if r.ContentLength > limit {
 			limit = r.ContentLength
@@ -36,7 +37,9 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 			_, _ = io.Copy(io.Discard, in) // After an error, net/http closes the connection.
 			return nil, err
 		}
-		body, err = appendAtMost(append(make([]byte, 0, limit+1+bytes.MinRead), body...), in, limit+1)
+		larger := append(bufferFor(limit), body...)
+		bodypool.Put(body)
+		body, err = appendAtMost(larger, in, limit+1)
 	}
 	if err != nil {
 		return nil, explainReadError(err, s.MaxBody)
@@ -47,6 +50,9 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 	}
 	return body, nil
 }
+
+// bufferFor returns an empty buffer into which appendAtMost can read one byte more than size.
+func bufferFor(size int64) []byte { return bodypool.Get(int(size) + 1 + bytes.MinRead) }
 
 // appendAtMost reads until the input ends or dst has the given size. It allocates only if dst comes within
 // bytes.MinRead of its capacity.

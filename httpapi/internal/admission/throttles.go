@@ -1,0 +1,108 @@
+package admission
+
+import (
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+)
+
+// Throttles remembers which queues were full a moment ago, and lets their commands pass only as fast as they drain. The
+// zero value is ready, and safe for concurrent use.
+type Throttles struct {
+	mu      sync.Mutex
+	byQueue map[uint64]*throttle
+	sweptAt time.Time
+}
+
+// throttle is the state of a queue that is full.
+type throttle struct {
+	until time.Time
+	next  time.Time // when the next command may pass
+	// leader is from the latest refusal, and refusedSize is the size of that body.
+	leader      share.Throttle
+	refusedSize int
+	minSize     int // Shorter bodies are exempt.
+}
+
+// interval returns the time in which the queue gains room for a command.
+func (t *throttle) interval(c Command) time.Duration {
+	if !t.leader.IsByLength {
+		return t.leader.Interval
+	}
+	return time.Duration(float64(t.leader.Interval) * float64(c.size) / float64(t.refusedSize))
+}
+
+// Verdict is the result of Throttles.Check.
+type Verdict int
+
+const (
+	// Unthrottled means that the command's queue is not known to be full.
+	Unthrottled Verdict = iota
+	// Passed means that the queue has probably gained room for the command.
+	Passed
+	// Refused means that it has not.
+	Refused
+)
+
+// Record notes that the leader has refused a command. Each refusal delays the next command further, so replicas that
+// feed the same queue end up sharing its room.
+func (t *Throttles) Record(c Command, leader share.Throttle) {
+	if c.queue == 0 || leader.Duration <= 0 {
+		return
+	}
+	minSize := 0
+	if leader.IsByLength {
+		minSize = c.size - c.size/64 // Equally long prompts differ in their digits.
+	}
+	now := time.Now()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.sweepLocked(now)
+	current := t.byQueue[c.queue]
+	if current == nil || !current.until.After(now) {
+		current = &throttle{minSize: minSize}
+		t.byQueue[c.queue] = current
+	}
+	duration := min(leader.Duration, share.MaxThrottle)
+	delay := max(current.next.Sub(now), 0) + leader.Interval
+	*current = throttle{
+		until:       now.Add(duration),
+		next:        now.Add(min(delay, duration)),
+		leader:      leader,
+		refusedSize: c.size,
+		minSize:     min(current.minSize, minSize),
+	}
+}
+
+// sweepLocked forgets the throttles that have ended.
+func (t *Throttles) sweepLocked(now time.Time) {
+	if t.byQueue == nil {
+		t.byQueue = map[uint64]*throttle{}
+	}
+	if now.Sub(t.sweptAt) > share.MaxThrottle {
+		maps.DeleteFunc(t.byQueue, func(_ uint64, old *throttle) bool { return !old.until.After(now) })
+		t.sweptAt = now
+	}
+}
+
+// Check decides about a command. One that has passed has taken its turn, and must not be checked again. For a refused
+// one, rest is what remains of the throttle.
+func (t *Throttles) Check(c Command) (verdict Verdict, rest share.Throttle) {
+	now := time.Now()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	current := t.byQueue[c.queue]
+	switch {
+	case current == nil || !current.until.After(now) || c.size < current.minSize:
+		return Unthrottled, rest
+	case now.Before(current.next):
+		rest.Duration = current.until.Sub(now)
+		rest.Interval = current.interval(c)
+		rest.IsByLength = current.minSize > 0
+		return Refused, rest
+	}
+	current.next = now.Add(current.interval(c))
+	return Passed, rest
+}
