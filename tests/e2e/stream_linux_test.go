@@ -121,11 +121,7 @@ func startPinStream(t testing.TB, followers []*Replica) *pinStream {
 		replica.http.Transport.(*http.Transport).MaxIdleConnsPerHost = 2 * streamEngines
 		s.replicas = append(s.replicas, replica)
 	}
-	zctx, err := zmq.NewContext()
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = zctx.Term() }) // It waits for the ranks to close their sockets.
+	zctx := newZMQContext(t)
 	for i := range streamEngines {
 		e := &streamEngine{name: fmt.Sprint("engine-", i), tokens: randomPrompt(random, streamTokens)}
 		tokens, _ := json.Marshal(e.tokens)
@@ -150,16 +146,35 @@ func startPinStream(t testing.TB, followers []*Replica) *pinStream {
 	return s
 }
 
-// serveRank answers pins at once on a REP socket, as LMCache's worker has one, and checks their order. It returns the
-// socket's port.
+// serveRank answers the pins of one rank, and checks their order. It returns the rank's port.
 func (s *pinStream) serveRank(zctx *zmq.Context, e *streamEngine, rank int) (port int) {
-	port = FreePorts(s.t, 1)
+	return servePins(s.t, zctx, func(n int64) {
+		if previous := e.latest[rank].Swap(n); previous >= n {
+			s.t.Errorf("%s/%d got pin %d after pin %d", e.name, rank, n, previous)
+		}
+	})
+}
+
+// newZMQContext returns a context that ends with the test.
+func newZMQContext(t testing.TB) *zmq.Context {
+	zctx, err := zmq.NewContext()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = zctx.Term() }) // It waits for the ranks to close their sockets.
+	return zctx
+}
+
+// servePins answers pins at once on a REP socket, as LMCache's worker has one, without decoding their prompts. It calls
+// received with the number in each pin's ID, and returns the socket's port.
+func servePins(t testing.TB, zctx *zmq.Context, received func(n int64)) (port int) {
+	port = FreePorts(t, 1)
 	socket, err := zctx.NewSocket(zmq.REP)
 	if err == nil {
 		err = socket.Bind("tcp://" + addr(port))
 	}
 	if err != nil {
-		s.t.Fatal(err)
+		t.Fatal(err)
 	}
 	pinned, _ := pack(object{{"type", "PinWorkerRetMsg"}, {"num_tokens", json.Number(strconv.Itoa(streamTokens))}})
 	healthy, _ := pack(object{{"type", "HealthWorkerRetMsg"}, {"error_code", json.Number("0")}})
@@ -173,9 +188,7 @@ func (s *pinStream) serveRank(zctx *zmq.Context, e *streamEngine, rank int) (por
 			response := healthy
 			if id := streamPinID.FindSubmatch(request[:min(len(request), 256)]); id != nil {
 				n, _ := strconv.ParseInt(string(id[1]), 10, 64)
-				if previous := e.latest[rank].Swap(n); previous >= n {
-					s.t.Errorf("%s/%d got pin %d after pin %d", e.name, rank, n, previous)
-				}
+				received(n)
 				response = pinned
 			}
 			_, _ = socket.SendBytes(response, 0) // The next call reports the end of zctx.
