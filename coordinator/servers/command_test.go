@@ -44,7 +44,7 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 				t.Errorf("got %+v, %v, want %+v", got, err, want)
 			}
 		}
-		if n := strings.Count(f.asked(), "a all:"); n != 3 {
+		if n := strings.Count(f.takeDeletes(), "a all:"); n != 3 {
 			t.Errorf("got %d requests, want 3", n)
 		}
 		if got, known, err := Recorded[Removed](f.state.Registry(), r); !known || err != nil || got != want {
@@ -70,9 +70,9 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a", "b")
-		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "0102")
-		f.store(chunks.Holder{Instance: "b", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "0304")
-		f.store(chunks.Holder{Instance: "b", Incarnation: 2, Backend: "fs_native", Shared: true}, "", 0, "05")
+		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native", Shared: true}, "", "0102")
+		f.store(chunks.Holder{Instance: "b", Incarnation: 1, Backend: "fs_native", Shared: true}, "", "0304")
+		f.store(chunks.Holder{Instance: "b", Incarnation: 2, Backend: "fs_native", Shared: true}, "", "05")
 		defer f.lead()()
 		var keys []chunks.Key
 		for _, hash := range []string{"01", "03", "05"} {
@@ -83,8 +83,8 @@ func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 		if got, err := f.Delete(t.Context(), r, keys, 3, 0); err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
-		f.after(time.Minute, "both", "a all: 01/0 03/0 05/0; b l2: 03/0 05/0")
-		if n := f.held(); n != 4 { // 01 and 05 are reported by those who have stored them
+		f.wantDeletesAfter(time.Minute, "both", "a all: 01/0 03/0 05/0; b l2: 03/0 05/0")
+		if n := f.numL2Keys(); n != 4 { // 01 and 05 are reported by those who have stored them
 			t.Errorf("got %d keys in the directory, want 4", n)
 		}
 	})
@@ -93,8 +93,8 @@ func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 func TestDelete_ReachesEveryAdapter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
-		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "", 0, "0102")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "", 0, "02")
+		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "", "0102")
+		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "", "02")
 		defer f.lead()()
 		key := func(hash string) chunks.Key { return chunks.Key{Hash: []byte(hash), Model: "m", Rank: 1<<24 | 1<<8} }
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
@@ -103,7 +103,7 @@ func TestDelete_ReachesEveryAdapter(t *testing.T) {
 		if err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
-		f.after(2*time.Second, "all keys, and what the other has", "a fs l2: 02/0; a s3 all: 01/0 02/0")
+		f.wantDeletesAfter(2*time.Second, "all keys, and what the other has", "a fs l2: 02/0; a s3 all: 01/0 02/0")
 	})
 }
 
@@ -113,10 +113,10 @@ func TestDelete_MissingL2AdapterIsNoError(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			f, left := newFleet(t, Eviction{}, "a"), 4
 			defer f.lead()()
-			f.servers["a"].answer = func(w http.ResponseWriter, _ *http.Request) bool {
+			f.servers["a"].respond = func(w http.ResponseWriter, _ *http.Request) bool {
 				f.mu.Lock()
 				defer f.mu.Unlock()
-				tier := f.servers["a"].asked[len(f.servers["a"].asked)-1]
+				tier := f.servers["a"].deletes[len(f.servers["a"].deletes)-1]
 				deleted := left - 1 // one is locked
 				if !strings.HasPrefix(tier, "a l2") {
 					left = 1
@@ -145,7 +145,7 @@ func TestCommand_RecordsStateAndReasonOfFailure(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
 		n := 0
-		f.servers["a"].answer = func(w http.ResponseWriter, r *http.Request) bool {
+		f.servers["a"].respond = func(w http.ResponseWriter, r *http.Request) bool {
 			n++
 			switch n {
 			case 1:
@@ -204,7 +204,7 @@ func TestPrefetch_IsNotRepeatedByTheNextLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		asked := 0
-		f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
+		f.servers["a"].respond = func(_ http.ResponseWriter, r *http.Request) bool {
 			asked++
 			<-r.Context().Done()
 			return true
@@ -255,7 +255,7 @@ func TestOptions_DeadlineLimitsOnlyTheCommandersRequests(t *testing.T) {
 	for _, deadline := range []time.Duration{0, time.Second, 5 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, Eviction{}, "a")
-			f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
+			f.servers["a"].respond = func(_ http.ResponseWriter, r *http.Request) bool {
 				<-r.Context().Done()
 				return true
 			}

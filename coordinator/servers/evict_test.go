@@ -54,12 +54,13 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a", "b", "c", "gone")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
-		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", 0, "02")
-		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", 2, "03")
-		f.store(chunks.Holder{Instance: "gone", Backend: "fs"}, "t", 0, "04")
-		f.store(chunks.Holder{Instance: "gone", Backend: "s3", Shared: true}, "t", 0, "05")
-		f.store(chunks.Holder{Instance: "b", Backend: "nfs", Shared: true}, "t", 0, "06")
+		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", "0102")
+		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", "02")
+		f.report(chunks.Holder{Instance: "b", Backend: "fs"}, directory.Store, chunks.Family{Salt: "t", Group: 2},
+			chunks.Run{Ranks: firstRank, Size: keyBytes, Hashes: []byte("03")})
+		f.store(chunks.Holder{Instance: "gone", Backend: "fs"}, "t", "04")
+		f.store(chunks.Holder{Instance: "gone", Backend: "s3", Shared: true}, "t", "05")
+		f.store(chunks.Holder{Instance: "b", Backend: "nfs", Shared: true}, "t", "06")
 		f.commit(coordinator.EncodeDeregister("gone", 0, 1))
 		f.servers["c"].seq++
 		f.commit(coordinator.EncodeEvents(0,
@@ -69,7 +70,8 @@ func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 			{Hash: []byte("03"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
 		f.commit(coordinator.EncodeDefaultQuota(0))
 		defer f.lead()()
-		f.after(10*time.Second, "everything that can be deleted", "a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
+		f.wantDeletesAfter(10*time.Second, "everything that can be deleted",
+			"a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
 	})
 }
 
@@ -78,12 +80,12 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.3, Watermark: 1}, "a")
 		for _, backend := range []string{"fs", "s3"} {
 			f.report(chunks.Holder{Instance: "a", Backend: backend}, directory.Store,
-				[]chunks.Run{{Ranks: 3, Size: 100, Hashes: []byte("0102")}},
-				chunks.Family{Salt: "t", Ranks: chunks.KVRank(2, 0)})
+				chunks.Family{Salt: "t", Ranks: chunks.KVRank(2, 0)},
+				chunks.Run{Ranks: 0b11, Size: keyBytes, Hashes: []byte("0102")})
 		}
 		f.commit(coordinator.EncodeQuota("t", 500))
 		defer f.lead()()
-		f.after(10*time.Second, "a third of eight copies", "a fs: 01/0 01/0; a s3: 01/0 01/0")
+		f.wantDeletesAfter(10*time.Second, "a third of eight copies", "a fs: 01/0 01/0; a s3: 01/0 01/0")
 	})
 }
 
@@ -91,7 +93,7 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c", "gone")
 		for id, hashes := range map[string]string{"a": "010203", "b": "0405", "c": "06", "gone": "07"} {
-			f.store(chunks.Holder{Instance: id, Backend: "s3", Shared: true}, "t", 0, hashes)
+			f.store(chunks.Holder{Instance: id, Backend: "s3", Shared: true}, "t", hashes)
 		}
 		f.commit(coordinator.EncodeDeregister("gone", 0, 1))
 		f.servers["b"].seq++ // which has another adapter now
@@ -102,7 +104,7 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 		defer f.lead()()
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
-		asked := f.asked()
+		asked := f.takeDeletes()
 		of := map[string]string{}
 		for _, one := range strings.Split(asked, "; ") {
 			of[one[:1]] += one
@@ -121,22 +123,22 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 func TestEvict_FailingAdapterDoesNotBlockOtherAdapter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a")
-		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "t", 0, "0102")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "03040506")
+		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "t", "0102")
+		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", "03040506")
 		f.commit(coordinator.EncodeQuota("t", 200))
-		f.servers["a"].answer = func(w http.ResponseWriter, _ *http.Request) bool {
+		f.servers["a"].respond = func(w http.ResponseWriter, _ *http.Request) bool {
 			f.mu.Lock()
 			defer f.mu.Unlock()
-			if asked := f.servers["a"].asked; strings.HasPrefix(asked[len(asked)-1], "a s3") {
+			if asked := f.servers["a"].deletes; strings.HasPrefix(asked[len(asked)-1], "a s3") {
 				w.WriteHeader(http.StatusNotFound)
 				return true
 			}
 			return false
 		}
 		defer f.lead()()
-		f.after(2*time.Second, "the first round", "a fs: 03/0; a s3: 01/0 02/0")
+		f.wantDeletesAfter(2*time.Second, "the first round", "a fs: 03/0; a s3: 01/0 02/0")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs"}, "03")
-		f.after(10*time.Second, "while s3 is suspended", "a fs: 04/0")
+		f.wantDeletesAfter(10*time.Second, "while s3 is suspended", "a fs: 04/0")
 	})
 }
 

@@ -140,14 +140,14 @@ func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
 					var clock pausableClock
 					onBarrier := func(number int64) error { return fault.onBarrier(f, &clock, number) }
 					f, _ = newGatedFleet(t, &clock, onBarrier, "a", "b")
-					f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "other", 0, "09")
-					f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", 0, "0102")
+					f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "other", "09")
+					f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", "0102")
 					defer f.lead()()
 					send(f)
 					time.Sleep(10 * time.Second)
 					synctest.Wait()
 
-					requests := f.asked()
+					requests := f.takeDeletes()
 					deleted := slices.DeleteFunc([]string{"01", "02"}, func(hash string) bool {
 						return !strings.Contains(requests, hash)
 					})
@@ -165,7 +165,7 @@ func TestGate_CommandersClientRejectsDirectDelete(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		server, _ := f.dir.Server("a")
 		_, err := f.opts.Client.Delete(t.Context(), server, Deletion{Keys: keysOf(1)})
-		if requests := f.asked(); err == nil || requests != "" {
+		if requests := f.takeDeletes(); err == nil || requests != "" {
 			t.Errorf("got error %v and requests %q, want an error and no request", err, requests)
 		}
 	})
@@ -192,7 +192,7 @@ func TestGate_PlansAgainBeforeEachBatch(t *testing.T) {
 		if err != errReasonGone || result.Deleted != 2*MaxDelete {
 			t.Errorf("got %+v, %v, want %d deleted keys and the plan's error", result, err, 2*MaxDelete)
 		}
-		requests := f.asked()
+		requests := f.takeDeletes()
 		for hash, want := range map[int]int{0: 1, MaxDelete - 1: 1, 2*MaxDelete - 1: 1, 2 * MaxDelete: 0} {
 			if got := strings.Count(requests, fmt.Sprintf(" %d/", hash)); got != want {
 				t.Errorf("key %d: got %d deletes, want %d", hash, got, want)
@@ -266,10 +266,10 @@ func TestRestore_NothingIsSentUntilTheServerRegisters(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, Eviction{Every: time.Second, Ratio: 1, Watermark: 1}, "a")
-			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "01")
+			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", "01")
 			f.commit(coordinator.EncodeQuota("t", 0))
 			var received atomic.Int64
-			f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
+			f.servers["a"].respond = func(http.ResponseWriter, *http.Request) bool {
 				received.Add(1)
 				return false
 			}
@@ -302,7 +302,7 @@ func TestRestore_NothingIsSentUntilTheServerRegisters(t *testing.T) {
 			}
 
 			f.commit(coordinator.EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 80, Lease: 99}, 0))
-			f.after(5*time.Second, "after the server has registered", "a: 01/0")
+			f.wantDeletesAfter(5*time.Second, "after the server has registered", "a: 01/0")
 		})
 	}
 }

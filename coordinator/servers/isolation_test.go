@@ -85,9 +85,9 @@ func TestHungServer_DoesNotStopTheCleanupOfPrefetches(t *testing.T) {
 func TestHungWriter_DelaysOnlyTheFirstDelete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "healthy", "hung")
-		f.store(chunks.Holder{Instance: "healthy", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "01")
-		f.store(chunks.Holder{Instance: "hung", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "02")
-		f.servers["hung"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
+		f.store(chunks.Holder{Instance: "healthy", Incarnation: 1, Backend: "fs_native", Shared: true}, "", "01")
+		f.store(chunks.Holder{Instance: "hung", Incarnation: 1, Backend: "fs_native", Shared: true}, "", "02")
+		f.servers["hung"].respond = func(_ http.ResponseWriter, r *http.Request) bool {
 			<-r.Context().Done()
 			return true
 		}

@@ -17,9 +17,9 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b")
 		s3, native := directory.Pool{Backend: "s3"}, directory.Pool{Backend: "fs_native"}
-		f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "t", 0, "01")
-		f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", 0, "02")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "t", 0, "01")
+		f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "t", "01")
+		f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", "02")
+		f.store(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "t", "01")
 		clearLosses := func() {
 			for _, p := range []directory.Pool{s3, native} {
 				f.commit(coordinator.EncodeRepair(directory.Repair{Pool: p, Step: directory.Unlistable}))
@@ -41,7 +41,7 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		defer func() { end() }()
 		expectRepair(2*time.Hour, "nothing was deleted", false)
 		f.commit(coordinator.EncodeQuota("t", 0))
-		f.after(8*time.Second, "the eviction", "a fs_native: 01/0; a s3: 01/0; b: 02/0")
+		f.wantDeletesAfter(8*time.Second, "the eviction", "a fs_native: 01/0; a s3: 01/0; b: 02/0")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "01")
 		f.reportDeletes(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "02")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "01")

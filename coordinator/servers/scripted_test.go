@@ -3,6 +3,7 @@ package servers
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -39,10 +40,10 @@ type fleet struct {
 
 // mpServer records its delete requests, and confirms them unless a test scripts another response.
 type mpServer struct {
-	id     string
-	seq    int64
-	asked  []string
-	answer func(w http.ResponseWriter, r *http.Request) bool // returns true if it has responded
+	id      string
+	seq     int64
+	deletes []string                                          // see deleteRequest.describe
+	respond func(w http.ResponseWriter, r *http.Request) bool // returns true if it has responded
 }
 
 func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
@@ -52,8 +53,8 @@ func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
 		Client: NewClient("", f), Eviction: e})
 	for i, id := range ids {
 		f.servers[id] = &mpServer{id: id}
-		f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: uint64(i + 1)},
-			0))
+		registration := directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: uint64(i + 1)}
+		f.commit(coordinator.EncodeRegister(registration, 0))
 	}
 	return f
 }
@@ -66,8 +67,8 @@ func (f *fleet) commit(entry []byte) {
 // lead begins the next term, until the returned function is called.
 func (f *fleet) lead() (end func()) {
 	f.term++
-	f.commit(
-		fsm.EncodeTermBegin(registry.TermBegin{Term: f.term, Node: "n1", At: registry.Micros(time.Now().UnixMicro())}))
+	begin := registry.TermBegin{Term: f.term, Node: "n1", At: registry.Micros(time.Now().UnixMicro())}
+	f.commit(fsm.EncodeTermBegin(begin))
 	ctx, cancel := context.WithCancel(f.t.Context())
 	var tasks sync.WaitGroup
 	for _, task := range f.LeaderTasks() {
@@ -84,29 +85,88 @@ func (f *fleet) lead() (end func()) {
 	}
 }
 
-// store reports keys, named by two digits each, of 100 bytes.
-func (f *fleet) store(h chunks.Holder, salt string, group int64, hashes string) {
-	f.report(h, directory.Store, []chunks.Run{{Ranks: 1, Size: 100, Hashes: []byte(hashes)}},
-		chunks.Family{Salt: salt, Group: group})
+// The scripted servers' chunks have hashes of two characters, such as "01". A string of hashes lists several chunks, so
+// "0102" means the chunks 01 and 02.
+const (
+	hashWidth = 2
+	keyBytes  = 100
+	firstRank = 0b1 // a mask of ranks
+)
+
+// store reports that a server has stored a tenant's chunks in L2.
+func (f *fleet) store(h chunks.Holder, tenant, hashes string) {
+	run := chunks.Run{Ranks: firstRank, Size: keyBytes, Hashes: []byte(hashes)}
+	f.report(h, directory.Store, chunks.Family{Salt: tenant}, run)
 }
 
-// reportDeletes reports that keys of tenant t are gone.
+// reportDeletes reports that chunks of the tenant "t" are gone from L2.
 func (f *fleet) reportDeletes(h chunks.Holder, hashes string) {
-	f.report(h, directory.Delete, []chunks.Run{{Ranks: 1, Hashes: []byte(hashes)}}, chunks.Family{Salt: "t"})
+	run := chunks.Run{Ranks: firstRank, Hashes: []byte(hashes)}
+	f.report(h, directory.Delete, chunks.Family{Salt: "t"}, run)
 }
 
-func (f *fleet) report(h chunks.Holder, what directory.EventType, runs []chunks.Run, fam chunks.Family) {
+// report commits a server's next event about L2. Unless the family says otherwise, the engine has a single rank.
+func (f *fleet) report(h chunks.Holder, event directory.EventType, family chunks.Family, run chunks.Run) {
+	const worldSize, rank = 1, 0
+	family.Ranks = cmp.Or(family.Ranks, chunks.KVRank(worldSize, rank))
+	family.Model = "m"
+	family.Width = hashWidth
+	h.Tier = chunks.L2
+	batch := directory.Batch{
+		Holder: h, Seq: f.nextSeq(h.Instance), Type: event, Families: []chunks.Family{family}, Runs: []chunks.Run{run},
+	}
+	f.commit(coordinator.EncodeReportsAt(f.dir, time.Now(), 0, []directory.Batch{batch}))
+}
+
+// nextSeq returns the sequence number of a server's next event.
+func (f *fleet) nextSeq(id string) int64 {
 	f.mu.Lock()
-	s := f.servers[h.Instance]
+	defer f.mu.Unlock()
+	s := f.servers[id]
 	s.seq++
-	seq := s.seq
-	f.mu.Unlock()
-	fam.Model, fam.Ranks, fam.Width, h.Tier = "m", cmp.Or(fam.Ranks, 1<<24|1<<8), 2, chunks.L2
-	f.commit(coordinator.EncodeReportsAt(f.dir, time.Now(), 0,
-		[]directory.Batch{{Holder: h, Seq: seq, Type: what, Families: []chunks.Family{fam}, Runs: runs}}))
+	return s.seq
 }
 
-// RoundTrip is the network.
+// deleteRequest is the body of a request to delete keys.
+type deleteRequest struct {
+	Keys []struct {
+		Hash  string `json:"chunk_hash_hex"`
+		Group int64  `json:"object_group_id"`
+	}
+	Adapter, Tier string
+}
+
+// describe returns the form in which tests compare a request: "SERVER [ADAPTER] [TIER]: HASH/GROUP ...".
+func (d *deleteRequest) describe(serverID string) (string, error) {
+	words := slices.DeleteFunc([]string{serverID, d.Adapter, d.Tier}, func(word string) bool { return word == "" })
+	text := strings.Join(words, " ") + ":"
+	for _, key := range d.Keys {
+		hash, err := hex.DecodeString(key.Hash)
+		if err != nil {
+			return "", err
+		}
+		text += fmt.Sprintf(" %s/%d", hash, key.Group)
+	}
+	return text, nil
+}
+
+// recordDelete adds a delete request to those that a server has received, and returns its number of keys.
+func (f *fleet) recordDelete(s *mpServer, body []byte) (numKeys int) {
+	var request deleteRequest
+	if err := json.Unmarshal(body, &request); err != nil {
+		f.t.Error(err)
+	}
+	description, err := request.describe(s.id)
+	if err != nil {
+		f.t.Error(err)
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	s.deletes = append(s.deletes, description)
+	return len(request.Keys)
+}
+
+// RoundTrip delivers a request of the Commander to the scripted server that its URL names.
 func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	f.mu.Lock()
 	s := f.servers[r.URL.Hostname()]
@@ -115,67 +175,46 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	var d struct {
-		Keys []struct {
-			Hash  string `json:"chunk_hash_hex"`
-			Group int64  `json:"object_group_id"`
-		}
-		Adapter, Tier string
+	numKeys := 0
+	if r.Method == http.MethodDelete {
+		numKeys = f.recordDelete(s, body)
 	}
 	w := httptest.NewRecorder()
-	if r.Method == "DELETE" {
-		if err := json.Unmarshal(body, &d); err != nil {
-			f.t.Error(err)
-		}
-		asked := strings.Join(strings.Fields(s.id+" "+d.Adapter+" "+d.Tier), " ") + ":"
-		for _, k := range d.Keys {
-			asked += fmt.Sprintf(" %s/%d", unhex(k.Hash), k.Group)
-		}
-		f.mu.Lock()
-		s.asked = append(s.asked, asked)
-		f.mu.Unlock()
-	}
-	if s.answer != nil && s.answer(w, r) {
+	if s.respond != nil && s.respond(w, r) {
 		if err := r.Context().Err(); err != nil {
 			return nil, err
 		}
 		return w.Result(), nil
 	}
-	fmt.Fprintf(w, `{"deleted":%d,"skipped":0,"ok":true}`, len(d.Keys))
+	fmt.Fprintf(w, `{"deleted":%d,"skipped":0,"ok":true}`, numKeys)
 	return w.Result(), nil
 }
 
-func unhex(s string) string {
-	var b []byte
-	_, _ = fmt.Sscanf(s, "%x", &b)
-	return string(b)
-}
-
-// asked returns what servers were asked since the last call.
-func (f *fleet) asked() string {
+// takeDeletes returns the delete requests of all servers since the last call, sorted and separated by semicolons.
+func (f *fleet) takeDeletes() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var all []string
 	for _, s := range f.servers {
-		all = append(all, s.asked...)
-		s.asked = nil
+		all = append(all, s.deletes...)
+		s.deletes = nil
 	}
 	slices.Sort(all)
 	return strings.Join(all, "; ")
 }
 
-// after waits, and compares what servers were asked meanwhile.
-func (f *fleet) after(wait time.Duration, when, want string) {
+// wantDeletesAfter waits, and then compares the result of takeDeletes. when names the moment in a failure message.
+func (f *fleet) wantDeletesAfter(wait time.Duration, when, want string) {
 	f.t.Helper()
 	time.Sleep(wait)
 	synctest.Wait()
-	if got := f.asked(); got != want {
-		f.t.Errorf("%s: asked %q, want %q", when, got, want)
+	if got := f.takeDeletes(); got != want {
+		f.t.Errorf("%s: got the deletes %q, want %q", when, got, want)
 	}
 }
 
-// held returns how many copies the directory has in L2.
-func (f *fleet) held() (n int64) {
+// numL2Keys returns how many copies the directory has in L2.
+func (f *fleet) numL2Keys() (n int64) {
 	for _, u := range f.dir.Chunks().Usage() {
 		if u.Tier == chunks.L2 {
 			n += u.Keys
