@@ -145,7 +145,8 @@ func (p *Plane) lead(tasks ...cluster.LeaderTask) {
 // Assemble creates the REST server, and returns everything that the replica must run. shared holds the options that
 // both planes have in common, such as TLS and authentication. Call it once.
 func (p *Plane) Assemble(shared api.Options) (Parts, error) {
-	o, apiOptions := p.opts, p.apiOptions(shared)
+	o := p.opts
+	apiOptions := p.apiOptions(shared)
 	var err error
 	if p.rest, err = api.New(apiOptions); err != nil {
 		return Parts{}, err
@@ -189,12 +190,23 @@ func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 // apiOptions completes the options of the REST server with the plane's components and settings.
 func (p *Plane) apiOptions(a api.Options) api.Options {
 	o := p.opts
-	a.Node, a.State, a.Directory = o.Node, o.State, o.Directory
-	a.Addr, a.IdleTimeout = o.Addr, max(o.KeepAlive, 2*time.Minute)
-	a.Heard, a.Silence = p.tracker.RecordHeartbeat, p.tracker.HeartbeatAges
-	a.Outbox, a.Commander, a.Servers, a.Departures = p.outbox, p.commander, p.client, p.departures
-	a.ChunkSize, a.HashAlgorithm, a.BlendStride = o.ChunkSize, o.HashAlgorithm, o.BlendStride
-	a.LeaseShare, a.NoEviction, a.NoPrefetch = o.LeaseShare, o.NoEviction, o.NoPrefetch
+	a.Node = o.Node
+	a.State = o.State
+	a.Directory = o.Directory
+	a.Addr = o.Addr
+	a.IdleTimeout = max(o.KeepAlive, 2*time.Minute)
+	a.Heard = p.tracker.RecordHeartbeat
+	a.Silence = p.tracker.HeartbeatAges
+	a.Outbox = p.outbox
+	a.Commander = p.commander
+	a.Servers = p.client
+	a.Departures = p.departures
+	a.ChunkSize = o.ChunkSize
+	a.HashAlgorithm = o.HashAlgorithm
+	a.BlendStride = o.BlendStride
+	a.LeaseShare = o.LeaseShare
+	a.NoEviction = o.NoEviction
+	a.NoPrefetch = o.NoPrefetch
 	a.DiscardsTokenIDs = o.TokenMemory <= 0
 	a.Logger = o.Logger.Named("coordinator")
 	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.healer.Passes}
@@ -203,7 +215,8 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 		a.Loops["eviction"] = &p.commander.Looks
 	}
 	if o.Simulation == nil {
-		a.Probe, a.HitRate = p.prober.Result, p.hitMeter.Report
+		a.Probe = p.prober.Result
+		a.HitRate = p.hitMeter.Report
 	}
 	return a
 }

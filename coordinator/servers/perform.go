@@ -36,7 +36,8 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		a.Status = client.Status(ctx, c.opts.Client, a.Server)
 	case *plan.Prefetch:
 		submitted, err := c.opts.Client.Prefetch(ctx, a.Server, a.Prompt)
-		a.ID, a.Err = submitted.ID, planError(err)
+		a.ID = submitted.ID
+		a.Err = planError(err)
 	case *plan.Poll:
 		a.Result, a.Ended = client.Poll(ctx, c.opts.Client, a.Server, a.ID)
 	case *plan.List:
@@ -45,7 +46,8 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		c.performListAdapters(ctx, a)
 	case *plan.ReadCounters:
 		counters, err := client.ReadL1Counters(ctx, c.opts.Client, a.Server, a.Salt)
-		a.Counters, a.Err = counters, planError(err)
+		a.Counters = counters
+		a.Err = planError(err)
 	case *plan.Operation:
 		c.performOperation(ctx, a)
 	case *plan.ConfirmErasure:
@@ -61,7 +63,9 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 			}
 			return a.Deletion, a.Veto
 		})
-		a.Deleted, a.Skipped, a.Err = result.Deleted, result.Skipped, planError(err)
+		a.Deleted = result.Deleted
+		a.Skipped = result.Skipped
+		a.Err = planError(err)
 	default:
 		panic(fmt.Sprintf("bug: cannot perform an action of type %T", action))
 	}
@@ -77,7 +81,8 @@ func (c *Commander) performPropose(ctx context.Context, a *plan.Propose) {
 		defer cancel()
 		applied, a.Err = propose(ctx)
 	}
-	a.Result, a.Repeated = applied.Result, applied.Repeated
+	a.Result = applied.Result
+	a.Repeated = applied.Repeated
 }
 
 // planError converts an error that wraps an *Error into a *plan.Error, and returns other errors unchanged.

@@ -27,11 +27,13 @@ func Compact(p Prompt) CompactPrompt {
 
 // Expand returns the original prompt. Its tokens are never nil.
 func (p CompactPrompt) Expand() Prompt {
-	prompt, rest := p.prompt, p.tokens
+	prompt := p.prompt
+	rest := p.tokens
 	prompt.Tokens = make([]int64, p.count)
 	for i := range prompt.Tokens {
 		id, size := binary.Uvarint(rest)
-		prompt.Tokens[i], rest = int64(id), rest[size:]
+		prompt.Tokens[i] = int64(id)
+		rest = rest[size:]
 	}
 	return prompt
 }
