@@ -99,7 +99,8 @@ func (a *Attributes) addObject(fields map[string]json.RawMessage, depth int) err
 				return err
 			}
 		case isAttribute(name):
-			a.ImpliesNoSalt, a.ImpliesNoTags = true, true
+			a.ImpliesNoSalt = true
+			a.ImpliesNoTags = true
 			if err := a.add(name, raw); err != nil {
 				return err
 			}
@@ -286,7 +287,8 @@ func attributesOfText(text string) (Attributes, error) {
 		case kind == attrAdapter:
 			a.ImpliesNoTags = true // even "lora_request: None" shows that the request used no adapter
 		case normalize(name) == "modelname": // a request to kvctrl or LMCache
-			a.ImpliesNoSalt, a.ImpliesNoTags = true, true
+			a.ImpliesNoSalt = true
+			a.ImpliesNoTags = true
 		}
 		if err := a.add(name, literalToJSON(value)); err != nil {
 			return Attributes{}, err

@@ -247,12 +247,14 @@ func stripIndexColumn(text string) (string, error) {
 	numColumns := len(firstRow)
 	isPandas := strings.IndexAny(lines[0], ",;\t") == 0 && isRowNumbers(firstRow) && firstRow[0] == "0"
 	if isPandas {
-		lines, numColumns = lines[1:], numColumns+1
+		lines = lines[1:]
+		numColumns = numColumns + 1
 	}
 	if !isPandas && len(lines) < numColumns {
 		return text, nil // the common case: too few lines to be a table
 	}
-	columns, cells := make([][]string, numColumns), []string(nil)
+	columns := make([][]string, numColumns)
+	var cells []string
 	for _, line := range lines {
 		cells = strings.FieldsFunc(line, isSeparator)
 		if len(cells) != numColumns {
