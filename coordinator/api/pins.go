@@ -171,7 +171,8 @@ type pinSpec struct {
 // handlePin handles POST /cache/pins. It protects a prompt's chunks from eviction by creating or extending a pin or a
 // lease, and optionally prefetches the chunks on one MP server.
 func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Values) error {
-	prefetchTo, ttl := body["prefetch_to"].Str, body["ttl_seconds"].Int()
+	prefetchTo := body["prefetch_to"].Str
+	ttl := body["ttl_seconds"].Int()
 	if err := s.validatePinRequest(r, body, prefetchTo, ttl); err != nil {
 		return err
 	}
@@ -223,7 +224,8 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 	if err != nil {
 		return err
 	}
-	response.Model, response.World = spec.scope.Model, spec.scope.World
+	response.Model = spec.scope.Model
+	response.World = spec.scope.World
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
@@ -353,7 +355,9 @@ func (s *Server) errLeaseShareExceeded(salt string, leasedBytes, limitBytes int6
 
 // inScope returns a prompt with the model, tags and world size of a scope.
 func inScope(prompt wire.Lookup, scope directory.PinScope) wire.Lookup {
-	prompt.Model, prompt.Tags, prompt.World = scope.Model, scope.Tags, scope.World
+	prompt.Model = scope.Model
+	prompt.Tags = scope.Tags
+	prompt.World = scope.World
 	return prompt
 }
 
