@@ -33,7 +33,8 @@ func (s *Server) cancelWhenSlow(ctx context.Context, m *Mutation) (_ context.Con
 	if m.Outcome == nil || s.opts.State.Registry().Level() < registry.Level8 { // Older records lack the warnings.
 		return ctx, func() {}
 	}
-	began, wasPending := time.Now(), false
+	began := time.Now()
+	wasPending := false
 	return cancelWhen(ctx, holdCheckInterval, errFollow, func() bool {
 		operation, known := s.recordOf(m)
 		isPending := operation.State == registry.EventPending
@@ -87,7 +88,8 @@ func cancelWhen(ctx context.Context, interval time.Duration, cause error,
 // follow waits until the record of a command is final, and returns the response. The command is never sent
 // again: if the leader is lost, the next one ends the record as interrupted.
 func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error) {
-	m.Act, m.Recorded = nil, nil // They refer to the prompt.
+	m.Act = nil
+	m.Recorded = nil // They refer to the prompt.
 	releaseBody(r)
 	isLeaderless := s.leaderless(m.leaderWait)
 	var askLeaderAt time.Time
@@ -99,7 +101,9 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 			_ = s.UpToDate(r, progressCatchUpTimeout)
 		} else if time.Now().After(askLeaderAt) && s.lagsBehindLeader(r.Context()) {
 			if report := s.askForOutcome(r.Context(), m.operationID); report.Operation != nil {
-				operation, isFinal, m.leaderIndex = *report.Operation, true, report.Index
+				operation = *report.Operation
+				isFinal = true
+				m.leaderIndex = report.Index
 			}
 			askLeaderAt = time.Now().Add(time.Since(m.arrived) / 4)
 		}

@@ -73,7 +73,8 @@ func (s *Server) WithReadParams(rt Route) Route {
 
 // withValidTimeout returns a copy of r whose timeout parameter is cut to the limit, or removed if it is not a duration.
 func withValidTimeout(r *http.Request) *http.Request {
-	params, q := r.URL.Query(), rest.QueryOf(r)
+	params := r.URL.Query()
+	q := rest.QueryOf(r)
 	params.Del("timeout")
 	if wait, given := q.Duration("timeout", math.MaxInt64); given && q.Err() == nil {
 		params.Set("timeout", min(wait, rest.MaxTimeout).String())

@@ -132,11 +132,13 @@ func New(o Options) *Server {
 		o.Planes.decoders = admission.NewDecoders()
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, routineLog: loglimit.ForRoutineCommands()}
-	s.bodies, s.checks = newBodyBudget(), share.NewPool(checkLimits)
+	s.bodies = newBodyBudget()
+	s.checks = share.NewPool(checkLimits)
 	s.proposing = make(chan struct{}, maxProposing)
 	s.records = s.newRecordWatch()
 	s.outcomeRequests = make(chan struct{}, maxOutcomeRequests)
-	s.forwarding, s.oldForwarding = make(chan struct{}, maxForwarding), make(chan struct{}, maxOldForwarding)
+	s.forwarding = make(chan struct{}, maxForwarding)
+	s.oldForwarding = make(chan struct{}, maxOldForwarding)
 	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s

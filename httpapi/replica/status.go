@@ -197,7 +197,8 @@ func (s *Server) checkFleet(ctx context.Context, st *Status) []Finding {
 	if startingErr != nil { // A partly restored state would produce false problems, so discard them.
 		return nil
 	}
-	watch, now := &s.opts.Planes.watch, time.Now()
+	watch := &s.opts.Planes.watch
+	now := time.Now()
 	findings := watch.fleet.Lasting(problems.findings, now)
 	watch.latest.Store(&fleetCheck{findings: findings, at: now, size: st.Servers + st.Workers})
 	return findings
