@@ -88,8 +88,9 @@ func cancelWhen(ctx context.Context, interval time.Duration, cause error,
 // follow waits until the record of a command is final, and returns the response. The command is never sent
 // again: if the leader is lost, the next one ends the record as interrupted.
 func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error) {
+	// Both functions refer to the prompt.
 	m.Act = nil
-	m.Recorded = nil // They refer to the prompt.
+	m.Recorded = nil
 	releaseBody(r)
 	isLeaderless := s.leaderless(m.leaderWait)
 	var askLeaderAt time.Time
