@@ -19,9 +19,10 @@ import (
 
 func newAdmittingServer() *Server {
 	return &Server{
-		Server: rest.New(rest.Options{}.WithDefaults()),
-		opts:   Options{Planes: &Planes{decoders: admission.NewDecoders()}},
-		bodies: newBodyBudget(),
+		Server:    rest.New(rest.Options{}.WithDefaults()),
+		opts:      Options{Planes: &Planes{decoders: admission.NewDecoders()}},
+		bodies:    newBodyBudget(),
+		proposing: make(chan struct{}, maxProposing),
 	}
 }
 
@@ -161,4 +162,67 @@ func TestAdmission_CollectsReleasedBodies(t *testing.T) {
 	before := forced()
 	newBodyBudget().collectGarbage(bodyBudgetBytes / 2)
 	memlog.Eventually(t, "a collection has run", func() bool { return forced() > before })
+}
+
+func TestAdmission_BoundsTheCommandsThatAReplicaCommits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newAdmittingServer()
+		post := func(handle func(*http.Request)) error {
+			r := httptest.NewRequest("POST", "/", strings.NewReader("{}"))
+			route := Route{Command: true}
+			return s.withRouteBody(httptest.NewRecorder(), r, route, func(r *http.Request, _ validBody) error {
+				handle(r)
+				return nil
+			})
+		}
+		committed := make(chan struct{})
+		for range maxProposing {
+			go func() {
+				_ = post(func(r *http.Request) {
+					<-committed
+					releaseProposing(r)
+					<-t.Context().Done() // Its prefetch hangs.
+				})
+			}()
+		}
+		synctest.Wait()
+		began := time.Now()
+		if err := post(func(*http.Request) {}); err != errNoTurn || time.Since(began) != DefaultHold {
+			t.Errorf("got %v after %s, want busy after %s", err, time.Since(began), DefaultHold)
+		}
+		close(committed)
+		if err := post(func(*http.Request) {}); err != nil {
+			t.Errorf("beside commands that wait for an MP server: got %v, want success", err)
+		}
+	})
+}
+
+// A client that sends its body slowly holds no decoder.
+func TestAdmission_SlowUploadsDelayNoOtherCommand(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newAdmittingServer()
+		accept := func(*http.Request, validBody) error { return nil }
+		var uploads sync.WaitGroup
+		for range runtime.GOMAXPROCS(0) {
+			body, client := io.Pipe()
+			uploads.Go(func() {
+				r := httptest.NewRequest("POST", "/", body)
+				if err := s.withRouteBody(httptest.NewRecorder(), r, commandRoute("/"), accept); err != nil {
+					t.Errorf("slow upload: got %v, want success", err)
+				}
+			})
+			uploads.Go(func() {
+				_, _ = io.WriteString(client, "{")
+				time.Sleep(20 * time.Second)
+				_, _ = io.WriteString(client, "}")
+				client.Close()
+			})
+		}
+		synctest.Wait()
+		began := time.Now()
+		if err := s.postCommand("/", shortBody+2, func(*http.Request) {}); err != nil || time.Since(began) > 0 {
+			t.Errorf("got %v after %s, want success at once", err, time.Since(began))
+		}
+		uploads.Wait()
+	})
 }
