@@ -53,7 +53,8 @@ func (e *Execution) CheckDeletes() error {
 
 // run executes the command, on a goroutine that Lead waits for.
 func (e *Execution) run(task Task, createFirst bool, dequeue func()) {
-	r, began := e.runner, e.runner.opts.Now()
+	r := e.runner
+	began := e.runner.opts.Now()
 	defer e.creation.cancel()
 	event, err := e.execute(task, createFirst)
 	dequeue()
@@ -99,7 +100,8 @@ func (e *Execution) execute(task Task, createFirst bool) (registry.Event, error)
 	}
 	ev, err := e.finish(finish)
 	if e.effects != nil { // The client gets them even if the log does not.
-		ev.Warnings, ev.Remaining = e.effects.Warnings, e.effects.Remaining
+		ev.Warnings = e.effects.Warnings
+		ev.Remaining = e.effects.Remaining
 	}
 	if err == nil && finish.Cause != "" {
 		e.runner.logFailure(ev)
@@ -145,8 +147,10 @@ func (e *Execution) workersIn(state registry.EventState) []registry.WorkerOutcom
 // Stage adds the command's side effects to its next commit, which is that of Begin or of its outcome. It replaces any
 // that are still staged. Below registry.Level8 they are not committed, and only the waiting clients get the warnings.
 func (e *Execution) Stage(effects registry.EventEffects) {
-	effects.ID, effects.Term = e.job.ID, e.term
-	e.effects, e.staged = &effects, e.runner.opts.Registry().Level() >= registry.Level8
+	effects.ID = e.job.ID
+	effects.Term = e.term
+	e.effects = &effects
+	e.staged = e.runner.opts.Registry().Level() >= registry.Level8
 }
 
 // takeStaged returns the entry with the staged effects, if there are any. It is not idempotent, so it is proposed once.
@@ -229,7 +233,9 @@ func (e *Execution) abandon(why error) (registry.Event, error) {
 // differently: another leader has interrupted it, and this replica leads again and has
 // not noticed.
 func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
-	f.ID, f.Term, f.At = e.job.ID, e.term, e.now()
+	f.ID = e.job.ID
+	f.Term = e.term
+	f.At = e.now()
 	ev := registry.Event{ID: e.job.ID, Kind: e.job.Kind, Source: e.job.Source, Dest: e.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
 	committed := e.finishWithEffects(f)
@@ -248,7 +254,11 @@ func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 	}
 	logged, ok := e.runner.opts.Registry().Event(e.job.ID)
 	if !ok {
-		ev.State, ev.NumTokens, ev.Cause, ev.Detail, ev.Workers = f.State, f.NumTokens, f.Cause, f.Detail, f.Workers
+		ev.State = f.State
+		ev.NumTokens = f.NumTokens
+		ev.Cause = f.Cause
+		ev.Detail = f.Detail
+		ev.Workers = f.Workers
 		return ev, nil
 	}
 	if logged.State != f.State {

@@ -133,7 +133,8 @@ func (r *Runner) Lead(ctx context.Context, term uint64) error {
 func (r *Runner) setTerm(ctx context.Context, term uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.ctx, r.term = ctx, term
+	r.ctx = ctx
+	r.term = term
 }
 
 // Leading returns the term in which this replica runs commands, or 0.

@@ -101,7 +101,8 @@ func (l *limit) share(member string) int64 {
 //
 // The moves to one destination may take only three quarters of what is left of the share, because it may hang.
 func (l *limit) checkShare(r route, n int64) error {
-	member, onRoute := r.member, l.byRoute[r]
+	member := r.member
+	onRoute := l.byRoute[r]
 	switch held := l.held[member]; {
 	case n == 0:
 	case member != "" && held > 0 && held+n > l.share(member):
@@ -126,7 +127,8 @@ func (l *limit) usage(name string) []telemetry.Usage {
 	highest := telemetry.Usage{Name: name + "_per_member", Max: l.share("")}
 	for member, held := range l.held {
 		if member != "" && held > highest.Used {
-			highest.Used, highest.Max = held, max(held, l.share(member))
+			highest.Used = held
+			highest.Max = max(held, l.share(member))
 		}
 	}
 	return []telemetry.Usage{{Name: name, Used: l.used, Max: l.total}, highest}
