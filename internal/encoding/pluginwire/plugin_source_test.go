@@ -30,8 +30,10 @@ func TestPhrases_AreRaisedByThePlugin(t *testing.T) {
 		for i, line := range strings.Split(string(source), "\n") {
 			line = strings.TrimSpace(line)
 			found := slices.IndexFunc(phrases, func(phrase string) bool { return strings.Contains(line, phrase) })
+			// An exception class can give itself its text.
+			makesError := strings.HasPrefix(line, "raise ") || strings.HasPrefix(line, "super().__init__(")
 			switch {
-			case found >= 0 && strings.HasPrefix(line, "raise "):
+			case found >= 0 && makesError:
 				raised[phrases[found]] = true
 				if want := warning + `"` + phrases[found] + `"`; !strings.HasPrefix(previous, want) {
 					t.Errorf("%s:%d: want a comment above that begins with %s", file, i+1, want)

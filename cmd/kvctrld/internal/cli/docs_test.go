@@ -46,7 +46,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		flags[name] = true // flags of uv and of production-stack's router
 	}
 	for _, name := range strings.Fields("attention-backend enable-eplb mm-processor-cache-gb " +
-		"language-model-only max-model-len mm-processor-kwargs no-enable-prefix-caching") {
+		"language-model-only max-model-len mm-processor-kwargs no-enable-prefix-caching " +
+		"nnodes node-rank master-addr headless") {
 		flags[name] = true // vLLM's flags that affect the engine plugin
 	}
 	for _, name := range strings.Fields("dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy") {
@@ -61,7 +62,12 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	source := allGoSource(t) + string(wrapperMetrics)
+	pluginMetrics, err := os.ReadFile(repoRoot + "/clients/lmcache-plugin/src/kvctrl_lmcache/_peers/_metrics.py")
+	if err != nil {
+		t.Fatal(err)
+	}
+	source := allGoSource(t) + string(wrapperMetrics) + string(pluginMetrics)
+	metricName := regexp.MustCompile(`\b(?:kvctrl|vllm:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`)
 	metricList := readPages(t, "reference/metrics.md", "mp/reference/metrics.md")
 	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/run.sh") {
 		b, err := os.ReadFile(file)
@@ -80,12 +86,14 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 			}
 		}
 		// Metric names that the code builds from parts appear whole in the generated reference, or in tests.
-		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(
-			text, -1) {
+		for _, name := range metricName.FindAllString(text, -1) {
 			if name == "kvctrl_lmcache" { // the engine plugin's Python module
 				continue
 			}
 			name = strings.TrimSuffix(name, "_bucket")
+			if strings.HasPrefix(name, "vllm:") { // Prometheus's Python client adds the suffix to counters.
+				name = strings.TrimSuffix(name, "_total")
+			}
 			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
 				!strings.Contains(string(metricList), "`"+name+"`") {
 				t.Errorf("%s mentions the unknown metric %s", file, name)
