@@ -104,7 +104,8 @@ func commandsPage() string {
 	writeFlagTable(&p, common)
 
 	own := func(cmd *cobra.Command) []flagRow {
-		if cmd.Parent().Name() == "bench" { // Operating a cluster needs none of their many flags.
+		// The load generators have many flags, none of which is needed to operate a cluster.
+		if cmd.Name() == "simulate" || cmd.Parent().Name() == "bench" {
 			return nil
 		}
 		return slices.DeleteFunc(flagRows(cmd.Flags()), func(f flagRow) bool { return slices.Contains(common, f) })
@@ -154,12 +155,13 @@ var commandPages = map[string]string{
 		"[by prompt](../mp/reference/pins.md#releasing-by-prompt)",
 	"pins": "pins on [engines](engine-plugin.md#pins) and the " +
 		"[kinds of pin](../mp/reference/pins.md#kinds-of-pin) on MP servers",
-	"pin":     "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
-	"relay":   "[Without the agent](../mp/reference/agent.md#without-the-agent)",
-	"scan":    "[Scans and disks](../mp/reference/scan.md)",
-	"storage": "[Listing the pools](../mp/storage.md#listing-the-pools)",
-	"verify":  "[Verifying engines](verify.md)",
-	"warm":    "[Warming a new server](../mp/draining.md#warming-a-new-server)",
+	"pin":      "pins on [engines](../engines.md#pins) and on [MP servers](../mp/prompts.md#pinning-a-prompt)",
+	"relay":    "[Without the agent](../mp/reference/agent.md#without-the-agent)",
+	"scan":     "[Scans and disks](../mp/reference/scan.md)",
+	"simulate": "the [tutorial](../controller.md#start-a-cluster), and `--help` for the flags",
+	"storage":  "[Listing the pools](../mp/storage.md#listing-the-pools)",
+	"verify":   "[Verifying engines](verify.md)",
+	"warm":     "[Warming a new server](../mp/draining.md#warming-a-new-server)",
 }
 
 // referenceDescription returns a command's help, or only its first paragraph if another page has the rest.

@@ -58,7 +58,8 @@ var serverExamples = []example{
 	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`, see: seeMisses},
 	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
 	{route: "GET /directory/models"},
-	{route: "GET /directory/stats"},
+	{route: "GET /directory/stats",
+		returns: "the [counters and histograms](../mp/reference/openapi.json) of LMCache's coordinator"},
 
 	{route: "GET /instances"},
 	{route: "GET /instances/usage"},
