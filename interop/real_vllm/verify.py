@@ -20,9 +20,11 @@ from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, Server, VerifyFixture, bl
 
 HITS = "hit passed, partial passed"
 PASSED, MOVED = f"index passed, {HITS}", f"index passed, {HITS}, move passed"
+READ = f"{MOVED}, peer passed"
 WRONG_HIT, WRONG_PART, NO_CHECK = "index passed, hit failed", "index passed, hit passed, partial failed", "server inconclusive"
 BOTH_PARTS = "on a prompt's beginning and on its rest"  # in the detail of the partial check
 API_KEY = "key-of-vllm-b"
+PROMPTS = 8  # in one round of a check
 BUSY_RUNS, PARALLEL_RUNS = 20, 4
 COPY_SECONDS = 150  # how long the CLI waits for a command
 
@@ -33,7 +35,8 @@ class VerifyTest:
         self._model, self._fixture = Model(launcher.installation.truncated_model), VerifyFixture(launcher)
 
     def run(self) -> None:
-        for scenario in self.pair, self.unmodified, self.not_indexed, self.two_ranks, self.data_parallel, self.full_model, self.mp_servers:
+        for scenario in (self.pair, self.peers, self.unmodified, self.not_indexed, self.two_ranks, self.data_parallel, self.full_model,
+                         self.mp_servers):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
 
@@ -46,6 +49,21 @@ class VerifyTest:
             self._beside_traffic(a.url)
             self._damage(a, b)
             self._mistakes(a, b)
+
+    def peers(self) -> None:
+        """Both engines read from their peers, but only the check peer may make them do so."""
+        fixture = self._fixture
+        with fixture.running("vllm-reader-a", self._model, reads_peers=True) as a, \
+                fixture.running("vllm-reader-b", self._model, reads_peers=True) as b:
+            fixture.verify(a.url, b.url).expect(READ, READ, details=(BOTH_PARTS, "after a read from vllm-reader-a"))
+            for server in a, b:
+                expect("reads from peers", metric_sum(server.url, "vllm:kvctrl_peer_read_seconds_count"), PROMPTS)
+            with b.damage.enabled("damage-transfers"):
+                fixture.verify(a.url, b.url).expect(READ, f"{PASSED}, move failed, peer failed", advice="Remove enable_async_loading")
+            with blocked(a.p2p_ports):  # The role keeps the moves from waiting for their timeout.
+                result = fixture.verify(a.url, b.url, role="read")
+            result.expect(f"{PASSED}, move inconclusive, peer passed", f"{PASSED}, move inconclusive, peer inconclusive",
+                          advice="why it does not read from vllm-reader-a")
 
     def unmodified(self) -> None:
         for name, flag in ("vllm-unmodified", "--enable-prefix-caching"), ("vllm-unmodified-uncached", "--no-enable-prefix-caching"):

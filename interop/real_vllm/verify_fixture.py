@@ -74,7 +74,8 @@ class VerifyFixture:
         self._endpoint = replace(Endpoint.take(self._ports), token="read")
         Kvctrld(launcher.installation.kvctrld, None, self._endpoint, launcher.run_dir, more=["--auth-file", str(tokens)]).start()
 
-    def start(self, name: str, model: Model, *flags: str, has_plugin: bool = True, seed: str = "0", is_registered: bool = True) -> Server:
+    def start(self, name: str, model: Model, *flags: str, has_plugin: bool = True, seed: str = "0", is_registered: bool = True,
+              reads_peers: bool = False) -> Server:
         """Starts a server, and waits until it is healthy."""
         recipe, port, directory = Recipe(), self._ports.take(), Path(self._launcher.run_dir, name)
         directory.mkdir()
@@ -82,6 +83,8 @@ class VerifyFixture:
         yaml = recipe.lmcache_yaml(name, self._endpoint, self._ports, model, disk=False) + f"max_local_cpu_size: {model.gib(CPU_CACHE_CHUNKS)}\n"
         if not is_registered:
             yaml += "enable_p2p: false\nenable_controller: false\n"
+        if reads_peers:
+            yaml += recipe.peer_reads_yaml()
         (directory / "lmcache.yaml").write_text(yaml)
         variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
         command.remove("--enable-prompt-tokens-details")  # The guide has neither this nor the development mode.
