@@ -17,6 +17,7 @@
   mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
   models      the table of supported models: an engine of each family, with the table's settings
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
+  round-robin the hit rate and the time to first token behind round robin, with and without reads from peers
   deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
               to a Git checkout of production-stack
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
@@ -69,6 +70,7 @@ from real_vllm.mp_restarts import MPRestartsTest
 from real_vllm.mp_sharing import MPSharingTest
 from real_vllm.nodes import NodesTest
 from real_vllm.outputs import CheckFailed
+from real_vllm.round_robin import RoundRobinTest
 from real_vllm.setups import SetupsTest
 from real_vllm.sharing import SharingTest
 from real_vllm.starts import StartsTest
@@ -77,9 +79,9 @@ from real_vllm.verify import VerifyTest
 
 PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "nodes", "disks",
                        "mp-restarts", "mp-sharing")
-PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "deployment", "tenants", "mp",
-                     "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "deployment", "apis", "tenants", "mp", "routing")
+PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "round-robin", "deployment",
+                     "tenants", "mp", "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -274,6 +276,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         MPSharingTest(launcher, seed).run()
     elif part == "verify":
         VerifyTest(launcher, seed).run()
+    elif part == "round-robin":
+        RoundRobinTest(launcher, seed).run()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controllers import Endpoint
 from processes import Ports
-from real_vllm import deployment_recipe, in_process_recipe, models, models_table, ttft
+from real_vllm import deployment_recipe, in_process_recipe, models, models_table, round_robin, ttft
 from real_vllm.manual import DOCUMENTED_NETWORK, ROOT, RecipeError
 from real_vllm.model import Model
 from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
@@ -160,6 +160,12 @@ class TimeToFirstTokenTest(unittest.TestCase):
                                        "kv_aware": turns((1, False), (3, False), (2, False))})
         medians = {policy: (figures["median_seconds"], figures["median_displaced_seconds"]) for policy, figures in summary.items()}
         self.assertEqual(medians, {"round_robin": (2, 9), "kv_aware": (2, 3)})
+
+
+class RoundRobinTest(unittest.TestCase):
+
+    def test_confidence_interval_of_a_median(self):
+        self.assertEqual(round_robin.median_with_interval(range(100, 0, -1)), (50.5, 40, 61))
 
 
 class PrerequisiteTest(unittest.TestCase):
