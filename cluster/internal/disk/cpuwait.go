@@ -6,8 +6,13 @@ import (
 	"time"
 )
 
-// cpuProbeInterval is how often a cpuWait samples. Most writes end before the first sample.
-const cpuProbeInterval = 20 * time.Millisecond
+const (
+	// cpuProbeInterval is how often a cpuWait samples. Most writes end before the first sample.
+	cpuProbeInterval = 20 * time.Millisecond
+	// maxReschedules is about how often a write has to be scheduled again. Further delays of the timer coincide with
+	// the wait for the disk, and must not hide it.
+	maxReschedules = 8
+)
 
 // cpuWait estimates how long a write has waited for the CPU instead of the disk. A write consists of several system
 // calls, and must be scheduled again after each. On an overloaded machine, or in a paused process, a timer is just as
@@ -18,7 +23,8 @@ type cpuWait struct {
 	mu    sync.Mutex
 	timer *time.Timer
 	due   time.Time // of the next sample, or zero after stop
-	sum   time.Duration
+	// sum and longest are of the samples' delays.
+	sum, longest time.Duration
 }
 
 func watchCPUWait() *cpuWait {
@@ -37,7 +43,9 @@ func (w *cpuWait) sample() {
 		return
 	}
 	now := time.Now()
-	w.sum += max(now.Sub(w.due), 0)
+	delay := max(now.Sub(w.due), 0)
+	w.sum += delay
+	w.longest = max(w.longest, delay)
 	w.due = now.Add(cpuProbeInterval)
 	w.timer.Reset(cpuProbeInterval)
 }
@@ -46,7 +54,8 @@ func (w *cpuWait) sample() {
 func (w *cpuWait) total(now time.Time) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.sum + max(now.Sub(w.due), 0)
+	overdue := max(now.Sub(w.due), 0)
+	return min(w.sum+overdue, maxReschedules*max(w.longest, overdue))
 }
 
 func (w *cpuWait) stop() {
