@@ -317,3 +317,16 @@ func TestFollow_BurstForOneEngine(t *testing.T) {
 		}
 	})
 }
+
+// Two short elections do not add up to one long one.
+func TestFollow_WaitForLeaderStartsAgain(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		f := newCommandFleet(t)
+		f.addEngine("a", 30*time.Second)
+		for _, lostAt := range []time.Duration{5 * time.Second, 20 * time.Second} {
+			f.setLeaderAfter(lostAt, noLeader)
+			f.setLeaderAfter(lostAt+time.Second, 0)
+		}
+		wantResponse(t, f.rigs[1].post("/pin", pinBody("a", "", 1)), 200)
+	})
+}

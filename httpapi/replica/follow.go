@@ -51,18 +51,14 @@ func (s *Server) recordOf(m *Mutation) (registry.Event, bool) {
 }
 
 // leaderless returns a function that reports whether no leader has been known for longer than timeout. It must be
-// called regularly while there is none.
+// called regularly.
 func (s *Server) leaderless(timeout time.Duration) func() bool {
-	var lostAt time.Time
+	lastSeen := time.Now()
 	return func() bool {
 		if _, known := s.opts.Node.Leader(); known {
-			lostAt = time.Time{}
-			return false
+			lastSeen = time.Now()
 		}
-		if lostAt.IsZero() {
-			lostAt = time.Now()
-		}
-		return time.Since(lostAt) >= timeout
+		return time.Since(lastSeen) > timeout
 	}
 }
 
@@ -123,23 +119,26 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 			return nil, m.unknownOutcomeError(rest.CodeUnknownOutcome, false,
 				fmt.Sprintf("%s may have completed, but %v", m.What, errLeaderless))
 		}
-		if err := s.awaitRecord(r.Context(), m); err != nil {
+		hadLeader := s.awaitRecord(r.Context(), m)
+		if err := r.Context().Err(); err != nil {
 			return nil, s.explainInterruption(m, err)
+		}
+		if hadLeader {
+			isLeaderless = s.leaderless(m.leaderWait)
 		}
 	}
 }
 
-// awaitRecord waits until a command's record is final or its deadline has passed. While this replica lags or has no
-// leader, it returns after one poll. The error is that of ctx.
-func (s *Server) awaitRecord(ctx context.Context, m *Mutation) error {
-	woken, remove := s.records.add(m.operationID, m.arrived)
-	defer remove()
+// awaitRecord waits until a command's record is final, or its deadline or ctx has ended. While this replica lags or has
+// no leader, it returns after one poll. hadLeader is true if an earlier poll found nothing wrong.
+func (s *Server) awaitRecord(ctx context.Context, m *Mutation) (hadLeader bool) {
+	waiter := s.records.add(m.operationID, m.arrived)
 	select {
-	case <-woken:
+	case <-waiter.woken:
 	case <-time.After(time.Until(m.deadline)):
 	case <-ctx.Done():
 	}
-	return ctx.Err()
+	return s.records.remove(waiter)
 }
 
 func (s *Server) newRecordWatch() *recordWatch {

@@ -28,28 +28,32 @@ type recordWaiter struct {
 	id      string
 	arrived time.Time
 	due     time.Time
-	// woken is closed when the operation has ended, or the request must look after itself.
+	// woken is closed when the operation has ended, or the request must poll the leader.
 	woken chan struct{}
+	// wasReliable is true if a check has found the replica reliable.
+	wasReliable bool
 }
 
 func (w *recordWaiter) postpone(now time.Time) {
 	w.due = now.Add(min(max(now.Sub(w.arrived)/16, minRecordPoll), maxRecordPoll))
 }
 
-// add returns a channel that is closed once an operation has ended or the replica is unreliable. The caller must call
-// remove.
-func (rw *recordWatch) add(id string, arrived time.Time) (woken <-chan struct{}, remove func()) {
+// add starts watching an operation. The caller must call remove.
+func (rw *recordWatch) add(id string, arrived time.Time) *recordWaiter {
 	w := &recordWaiter{id: id, arrived: arrived, woken: make(chan struct{})}
 	w.postpone(time.Now())
 	rw.mu.Lock()
 	defer rw.mu.Unlock()
 	rw.waiting[w] = struct{}{}
 	rw.scheduleLocked(w.due)
-	return w.woken, func() {
-		rw.mu.Lock()
-		defer rw.mu.Unlock()
-		delete(rw.waiting, w)
-	}
+	return w
+}
+
+func (rw *recordWatch) remove(w *recordWaiter) (wasReliable bool) {
+	rw.mu.Lock()
+	defer rw.mu.Unlock()
+	delete(rw.waiting, w)
+	return w.wasReliable
 }
 
 // scheduleLocked makes sure that check runs no later than at.
@@ -80,6 +84,7 @@ func (rw *recordWatch) check() {
 				delete(rw.waiting, w)
 				continue
 			}
+			w.wasReliable = true
 			w.postpone(now)
 		}
 		if w.due.Before(next) {
