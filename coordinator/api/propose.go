@@ -38,6 +38,7 @@ func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, timeout t
 	if err != nil {
 		return result, s.writeError(ctx, w, r, description, timeout, err)
 	}
+	s.Committed(r)
 	s.awaitApplied(ctx, w, applied.Index)
 	return decode(applied.Result)
 }

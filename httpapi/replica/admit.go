@@ -42,22 +42,19 @@ type bodyBudget struct {
 	bytes        *semaphore.Weighted
 	used, queued atomic.Int64
 	released     atomic.Int64 // in total
-	queuedFor    sync.Map     // route -> *atomic.Int64
 }
 
 func newBodyBudget() *bodyBudget { return &bodyBudget{bytes: semaphore.NewWeighted(bodyBudgetBytes)} }
 
 // acquire waits until a route's body may be read. size is negative if it is unknown. release is idempotent.
-func (b *bodyBudget) acquire(ctx context.Context, route string, size int64) (release func(), err error) {
+func (b *bodyBudget) acquire(ctx context.Context, route *routeLoad, size int64) (release func(), err error) {
 	if size < 0 || size > maxBodyCost {
 		size = maxBodyCost
 	}
-	counter, _ := b.queuedFor.LoadOrStore(route, new(atomic.Int64))
-	ofRoute := counter.(*atomic.Int64)
 	defer b.queued.Add(-1)
-	defer ofRoute.Add(-1)
+	defer route.queuedBodies.Add(-1)
 	isFull := b.queued.Add(1) > maxQueuedBodies
-	isReserveUsed := ofRoute.Add(1) > reservedBodies
+	isReserveUsed := route.queuedBodies.Add(1) > reservedBodies
 	if isFull && isReserveUsed {
 		return nil, fmt.Errorf("%d other long commands are waiting to be read", maxQueuedBodies)
 	}
@@ -86,7 +83,7 @@ func (b *bodyBudget) collectGarbage(released int64) {
 }
 
 // withRouteBody reads and validates a request's body, and calls f with it. The long body of a command first waits for
-// the budget. A command keeps its holdings until f returns, or passes its request to releaseBody.
+// the budget. A command keeps its reservations until f returns, or passes its request to releaseBody.
 //
 // Ownership: unless the route is a command, the body is valid only until f returns.
 func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
@@ -100,17 +97,17 @@ func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
 			return f(r, validBody{text: text, values: values})
 		})
 	}
-	held := &holdings{}
-	defer held.release()
-	text, err := s.readCommand(w, r, rt, held)
+	reserved := &reservations{}
+	defer reserved.release()
+	text, err := s.readCommand(w, r, rt, reserved)
 	if err != nil {
 		return err
 	}
-	body, err := s.decodeCommand(r, rt, text, held)
+	body, err := s.decodeCommand(r, rt, text, reserved)
 	if err != nil {
 		return err
 	}
-	return f(r.WithContext(context.WithValue(r.Context(), holdingsKey{}, held)), body)
+	return f(r.WithContext(context.WithValue(r.Context(), reservationsKey{}, reserved)), body)
 }
 
 // validBody is a request's body that matches the schema of its route.
@@ -120,8 +117,8 @@ type validBody struct {
 	command admission.Command // zero unless the route has Targets
 }
 
-// readCommand reads the body of a command, and adds its part of the budget to held.
-func (s *Server) readCommand(w http.ResponseWriter, r *http.Request, rt Route, held *holdings) ([]byte, error) {
+// readCommand reads the body of a command, and adds its part of the budget to reserved.
+func (s *Server) readCommand(w http.ResponseWriter, r *http.Request, rt Route, reserved *reservations) ([]byte, error) {
 	var release func()
 	text, err := s.ReadReservedBody(w, r, shortBody, func([]byte, int64) (err error) {
 		if release == nil {
@@ -130,45 +127,10 @@ func (s *Server) readCommand(w http.ResponseWriter, r *http.Request, rt Route, h
 		return err
 	})
 	if size := int64(len(text)); release != nil {
-		held.add(release)
-		held.add(func() { s.bodies.collectGarbage(size) })
+		reserved.add(release)
+		reserved.add(func() { s.bodies.collectGarbage(size) })
 	}
 	return text, err
-}
-
-// holdings are the parts of this replica's limits that a command holds until the leader has taken it over. Only the
-// request's goroutine may use them.
-type holdings struct {
-	releases []func()
-	// endProposing releases only the slot for committing the command itself. It is idempotent, or nil.
-	endProposing func()
-}
-
-// holdingsKey is the context key of a command's holdings.
-type holdingsKey struct{}
-
-func (h *holdings) add(release func()) { h.releases = append(h.releases, release) }
-
-// release is idempotent.
-func (h *holdings) release() {
-	for _, release := range h.releases {
-		release()
-	}
-	h.releases = nil
-}
-
-// releaseBody releases the holdings of a request, if it has any. The caller must no longer refer to the body.
-func releaseBody(r *http.Request) {
-	if held, ok := r.Context().Value(holdingsKey{}).(*holdings); ok {
-		held.release()
-	}
-}
-
-// releaseProposing lets other commands commit while a request goes on to wait for an MP server.
-func releaseProposing(r *http.Request) {
-	if held, ok := r.Context().Value(holdingsKey{}).(*holdings); ok && held.endProposing != nil {
-		held.endProposing()
-	}
 }
 
 // admitBody waits for the budget. That time does not count toward the client's time for sending the body.
@@ -183,10 +145,13 @@ func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route) (re
 
 	connection := http.NewResponseController(w)
 	_ = connection.SetReadDeadline(time.Time{}) // Only a request without a connection has no deadlines.
-	release, err = s.bodies.acquire(ctx, rt.Path, r.ContentLength)
+	release, err = s.bodies.acquire(ctx, rt.load, r.ContentLength)
 	_ = connection.SetReadDeadline(time.Now().Add(s.BodyTimeout))
 	if err != nil {
-		return nil, cmp.Or(r.Context().Err(), notAdmitted(err))
+		if r.Context().Err() != nil {
+			return nil, r.Context().Err()
+		}
+		return nil, s.refuse(rt, err)
 	}
 	return release, nil
 }

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,31 +13,45 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
+type leadingNode struct{ Node }
+
+func (leadingNode) IsLeader() bool                 { return true }
+func (leadingNode) Leader() (cluster.Leader, bool) { return cluster.Leader{}, true }
+
 func newAdmittingServer() *Server {
 	return &Server{
-		Server:    rest.New(rest.Options{}.WithDefaults()),
-		opts:      Options{Planes: &Planes{decoders: admission.NewDecoders()}},
-		bodies:    newBodyBudget(),
-		proposing: make(chan struct{}, maxProposing),
+		Server: rest.New(rest.Options{}.WithDefaults()),
+		opts:   Options{Node: leadingNode{}, Planes: &Planes{decoders: admission.NewDecoders()}},
+		bodies: newBodyBudget(),
 	}
 }
 
-func commandRoute(path string) Route {
-	return Route{Path: path, Command: true, Mutate: func(RequestOptions, rest.Values) (*Mutation, error) {
-		return &Mutation{}, nil
-	}}
+// commandRoute returns the server's route with a path, and adds it if necessary.
+func (s *Server) commandRoute(path string) Route {
+	routesMu.Lock()
+	defer routesMu.Unlock()
+	if i := slices.IndexFunc(s.Routes, func(rt Route) bool { return rt.Path == path }); i >= 0 {
+		return s.Routes[i]
+	}
+	mutate := func(RequestOptions, rest.Values) (*Mutation, error) { return &Mutation{}, nil }
+	route := Route{Path: path, Command: true, Mutate: mutate, load: newRouteLoad()}
+	s.Routes = append(s.Routes, route)
+	return route
 }
+
+var routesMu sync.Mutex
 
 // postCommand sends a body that is declared to have the given size, and calls handle once it has been read.
 func (s *Server) postCommand(target string, size int64, handle func(*http.Request)) error {
 	r := httptest.NewRequest("POST", target, strings.NewReader("{}"+strings.Repeat(" ", shortBody)))
 	r.ContentLength = size
-	route := commandRoute(r.URL.Path)
+	route := s.commandRoute(r.URL.Path)
 	return s.withRouteBody(httptest.NewRecorder(), r, route, func(r *http.Request, _ validBody) error {
 		handle(r)
 		return nil
@@ -109,7 +124,7 @@ func TestAdmission_WaitIsBounded(t *testing.T) {
 
 		short := httptest.NewRequest("POST", "/", strings.NewReader("{}"))
 		accept := func(*http.Request, validBody) error { return nil }
-		if err := s.withRouteBody(httptest.NewRecorder(), short, commandRoute("/"), accept); err != nil {
+		if err := s.withRouteBody(httptest.NewRecorder(), short, s.commandRoute("/"), accept); err != nil {
 			t.Errorf("short command: got %v, want it to need no budget", err)
 		}
 	})
@@ -128,7 +143,7 @@ func TestAdmission_BurstOnOneHTTP2Connection(t *testing.T) {
 		arrived.Done()
 		arrived.Wait()
 		accept := func(*http.Request, validBody) error { return nil }
-		if err := s.withRouteBody(w, r, commandRoute("/"), accept); err != nil || r.ProtoMajor != 2 {
+		if err := s.withRouteBody(w, r, s.commandRoute("/"), accept); err != nil || r.ProtoMajor != 2 {
 			t.Errorf("got %v over %s, want success over HTTP/2", err, r.Proto)
 		}
 	}))
@@ -164,12 +179,12 @@ func TestAdmission_CollectsReleasedBodies(t *testing.T) {
 	memlog.Eventually(t, "a collection has run", func() bool { return forced() > before })
 }
 
-func TestAdmission_BoundsTheCommandsThatAReplicaCommits(t *testing.T) {
+func TestAdmission_BoundsDirectProposals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newAdmittingServer()
+		route := Route{Method: "POST", Path: "/pins", Command: true, load: newRouteLoad()}
 		post := func(handle func(*http.Request)) error {
 			r := httptest.NewRequest("POST", "/", strings.NewReader("{}"))
-			route := Route{Command: true}
 			return s.withRouteBody(httptest.NewRecorder(), r, route, func(r *http.Request, _ validBody) error {
 				handle(r)
 				return nil
@@ -180,19 +195,34 @@ func TestAdmission_BoundsTheCommandsThatAReplicaCommits(t *testing.T) {
 			go func() {
 				_ = post(func(r *http.Request) {
 					<-committed
-					releaseProposing(r)
+					s.Committed(r)
 					<-t.Context().Done() // Its prefetch hangs.
 				})
 			}()
 		}
 		synctest.Wait()
 		began := time.Now()
-		if err := post(func(*http.Request) {}); err != errNoTurn || time.Since(began) != DefaultHold {
+		err := post(func(*http.Request) {})
+		if err == nil || rest.ProblemOf(err).Code != rest.CodeBusy || time.Since(began) != DefaultHold {
 			t.Errorf("got %v after %s, want busy after %s", err, time.Since(began), DefaultHold)
+		}
+		if got := s.overloadProblems(); len(got) > 0 {
+			t.Errorf("after one refusal: got %+v, want no problem", got)
+		}
+		for range 30 {
+			go func() { _ = post(func(*http.Request) {}) }()
+			time.Sleep(time.Second)
+		}
+		if got := s.overloadProblems(); len(got) != 1 || !strings.Contains(got[0].Detail, "POST /pins") {
+			t.Errorf("after half a minute: got %+v, want a problem with the route", got)
 		}
 		close(committed)
 		if err := post(func(*http.Request) {}); err != nil {
 			t.Errorf("beside commands that wait for an MP server: got %v, want success", err)
+		}
+		time.Sleep(20 * time.Second)
+		if got := s.overloadProblems(); len(got) > 0 {
+			t.Errorf("after the overload: got %+v, want no problem", got)
 		}
 	})
 }
@@ -207,7 +237,7 @@ func TestAdmission_SlowUploadsDelayNoOtherCommand(t *testing.T) {
 			body, client := io.Pipe()
 			uploads.Go(func() {
 				r := httptest.NewRequest("POST", "/", body)
-				if err := s.withRouteBody(httptest.NewRecorder(), r, commandRoute("/"), accept); err != nil {
+				if err := s.withRouteBody(httptest.NewRecorder(), r, s.commandRoute("/"), accept); err != nil {
 					t.Errorf("slow upload: got %v, want success", err)
 				}
 			})

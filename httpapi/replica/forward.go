@@ -121,7 +121,8 @@ func (call *mutationCall) reserveConnection(ctx context.Context) (release func()
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		case <-time.After(time.Until(call.mutation.deadline) - call.mutation.Longest/2):
-			return nil, notAdmitted(fmt.Errorf("all %d connections to the leader are in use", cap(slots)))
+			cause := fmt.Errorf("all %d connections to the leader are in use", cap(slots))
+			return nil, call.server.refuse(call.route, cause)
 		}
 	}
 	call.leaderDeadline = call.leaderDeadline.Add(time.Since(began)) // This was no wait for an election.

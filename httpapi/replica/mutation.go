@@ -233,7 +233,6 @@ func (m *Mutation) unknownOutcomeError(code rest.Code, running bool, detail stri
 // request body for that route. A successful response is discarded, and an error response is returned as an error. The
 // caller must no longer need the body of r.
 func (s *Server) Perform(r *http.Request, path string, body []byte) error {
-	releaseProposing(r)
 	r = r.Clone(r.Context())
 	r.URL.RawQuery = "" // The query parameters apply only to the original route.
 	rt := s.Routes[slices.IndexFunc(s.Routes, func(rt Route) bool { return rt.Path == path && rt.Mutate != nil })]

@@ -5,11 +5,15 @@ import (
 	"fmt"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/internal/bodypool"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
@@ -19,24 +23,29 @@ import (
 const (
 	// maxLagToRefuse is the staleness up to which a replica trusts itself to recognize a retry.
 	maxLagToRefuse = time.Second
-	// maxProposing limits the commands that this replica commits by itself, such as the coordinator's pins. Further
-	// ones would time out on the way to the log, and hold up the cache events there.
-	maxProposing = 64
+	// maxProposing limits the commands of a route that the leader proposes directly, such as the coordinator's pins.
+	// Further ones would time out on the way to the log, and hold up the cache events there.
+	maxProposing = 256
+	// followerProposalWeight is how many of those one counts for on a follower, which has few connections for them.
+	followerProposalWeight = 4
 )
 
-// The refusals that do not depend on a command's member.
-var (
-	errBacklogFull = notAdmitted(fmt.Errorf("%d other commands of this kind are waiting", admission.MaxBacklog))
-	errNoTurn      = notAdmitted(fmt.Errorf("other commands of this kind have kept it waiting for %s", DefaultHold))
-)
+// routeLoad counts the commands of one route, so that a router's pins cannot displace its unpins, or moves.
+type routeLoad struct {
+	queuedBodies atomic.Int64 // see bodyBudget
+	backlog      admission.Backlog
+	proposing    *semaphore.Weighted
+}
+
+func newRouteLoad() *routeLoad { return &routeLoad{proposing: semaphore.NewWeighted(maxProposing)} }
 
 // decodeCommand validates the body of a command when its turn has come, unless it is refused first. It adds what the
-// command holds from then on to held.
+// command holds from then on to reserved.
 //
 // Ownership: after an error, the caller must not use text.
-func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, held *holdings) (validBody, error) {
+func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved *reservations) (validBody, error) {
 	command := admission.Scan(rt.Path, rt.Targets, text)
-	err := s.awaitTurn(r.Context(), rt, command, held)
+	err := s.awaitTurn(r.Context(), rt, command, reserved)
 	if err != nil && s.mayBeRetry(r, command.EventID) {
 		err = s.opts.Planes.decoders.Acquire(r.Context())
 	}
@@ -51,32 +60,40 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, held *hol
 }
 
 // awaitTurn waits until a command has a decoder, which the caller must release, or refuses it.
-func (s *Server) awaitTurn(ctx context.Context, rt Route, command admission.Command, held *holdings) error {
-	hasRoom := s.backlogs.Enter(rt.Path)
-	held.add(func() { s.backlogs.Leave(rt.Path) })
+func (s *Server) awaitTurn(ctx context.Context, rt Route, command admission.Command, reserved *reservations) error {
+	hasRoom := rt.load.backlog.Enter()
+	reserved.add(rt.load.backlog.Leave)
 	if !hasRoom {
-		return errBacklogFull
+		return s.refuse(rt, fmt.Errorf("%d other commands of this kind are waiting", admission.MaxBacklog))
 	}
 	if rt.Mutate == nil {
-		if err := s.awaitProposing(ctx); err != nil {
+		if err := s.awaitProposing(ctx, rt, reserved); err != nil {
 			return err
 		}
-		held.endProposing = sync.OnceFunc(func() { <-s.proposing })
-		held.add(held.endProposing)
 	}
 	return s.awaitDecoder(ctx, command)
 }
 
-// awaitProposing waits for a slot of s.proposing.
-func (s *Server) awaitProposing(ctx context.Context) error {
-	select {
-	case s.proposing <- struct{}{}:
+// awaitProposing waits until a command that this replica proposes directly may start.
+func (s *Server) awaitProposing(ctx context.Context, rt Route, reserved *reservations) error {
+	weight := int64(followerProposalWeight)
+	if s.opts.Node.IsLeader() {
+		weight = 1
+	}
+	wait, cancel := context.WithTimeout(ctx, DefaultHold)
+	defer cancel()
+	if rt.load.proposing.Acquire(wait, weight) == nil {
+		reserved.endProposing = sync.OnceFunc(func() { rt.load.proposing.Release(weight) })
+		reserved.add(reserved.endProposing)
 		return nil
-	case <-time.After(DefaultHold):
-		return errNoTurn
-	case <-ctx.Done():
+	}
+	if ctx.Err() != nil {
 		return ctx.Err()
 	}
+	if _, hasLeader := s.opts.Node.Leader(); !hasLeader {
+		return cluster.ErrNoLeader
+	}
+	return s.refuse(rt, fmt.Errorf("other commands of this kind have kept it waiting for %s", DefaultHold))
 }
 
 // awaitDecoder waits for a decoder. It refuses a command whose queue is full, or fills up during the wait.
@@ -111,4 +128,19 @@ func (s *Server) mayBeRetry(r *http.Request, id string) bool {
 	_, isClaimed := s.claims.Load(id)
 	fresh, err := s.opts.Node.Read(r.Context(), cluster.Read{})
 	return isRecorded || isClaimed || err != nil || fresh.Staleness > maxLagToRefuse
+}
+
+// refuse returns the error for a command that exceeds a limit of this replica, whatever its member, and counts it.
+func (s *Server) refuse(rt Route, cause error) error {
+	s.refusals.Refused(rt.Method+" "+rt.Path, time.Now())
+	return notAdmitted(cause)
+}
+
+// overloadProblems reports the routes whose commands this replica keeps refusing, for Planes.AddCheck.
+func (s *Server) overloadProblems() (found []Finding) {
+	for _, route := range s.refusals.Refusing(time.Now()) {
+		found = append(found, problem.Overloaded.Newf("gets more requests for %s than the cluster can complete, and "+
+			"keeps refusing some as busy", route))
+	}
+	return found
 }

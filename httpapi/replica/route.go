@@ -43,6 +43,8 @@ type Route struct {
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.
 	Quick func(contentType string, body, into []byte) (response []byte, miss string, ok bool)
+
+	load *routeLoad // of a command; set by Routed
 }
 
 // FieldsHandler is like rest.Handler, and also receives the validated fields of the request body.
@@ -96,6 +98,12 @@ var probePaths = []string{"/healthz", "/readyz", "/servingz"}
 // Routed installs the route table and returns its handler, including the middleware. The table also defines
 // /openapi.json and the routes of PeerHandler. Call Routed once.
 func (s *Server) Routed(routes []Route, d Document) http.Handler {
+	routes = slices.Clone(routes)
+	for i := range routes {
+		if routes[i].Command {
+			routes[i].load = newRouteLoad()
+		}
+	}
 	s.Routes = routes
 	s.document = sync.OnceValue(func() []byte { return d.JSON(routes) })
 	var endpoints []rest.Endpoint

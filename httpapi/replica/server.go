@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/health/failing"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
@@ -106,11 +107,10 @@ type Server struct {
 	forwardMetrics *forwardMetrics
 
 	bodies                    *bodyBudget         // of the commands that are being read and decoded
-	backlogs                  admission.Backlogs  // of the commands that the leader has not taken over yet
+	refusals                  failing.Tracker     // by route; see refuse
 	throttles                 admission.Throttles // of the members whose commands the leader has just refused
 	checks                    *share.Pool         // requests that ask an engine or MP server directly
 	forwarding, oldForwarding chan struct{}       // see forwardingSlots
-	proposing                 chan struct{}       // a semaphore; see maxProposing
 	records                   *recordWatch        // see follow
 	outcomeRequests           chan struct{}       // a semaphore; see askForOutcome
 	claims                    sync.Map            // the operation IDs from clients that are being executed here
@@ -134,7 +134,6 @@ func New(o Options) *Server {
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}, routineLog: loglimit.ForRoutineCommands()}
 	s.bodies = newBodyBudget()
 	s.checks = share.NewPool(checkLimits)
-	s.proposing = make(chan struct{}, maxProposing)
 	s.records = s.newRecordWatch()
 	s.outcomeRequests = make(chan struct{}, maxOutcomeRequests)
 	s.forwarding = make(chan struct{}, maxForwarding)

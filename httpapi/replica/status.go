@@ -109,6 +109,7 @@ func (s *Server) Describe(plane Plane, describe func(*Status, *Problems)) {
 	reporter := planeReporter{plane: plane, port: s.port, describe: describe, history: &s.history}
 	s.opts.Planes.reporters = append(s.opts.Planes.reporters, reporter)
 	s.opts.Planes.AddCheck(s.portProblems)
+	s.opts.Planes.AddCheck(s.overloadProblems)
 }
 
 // port returns the port that the server listens on, or 0 before Open.

@@ -6,56 +6,42 @@ import (
 )
 
 const (
-	// MaxBacklog is the number of a route's commands that may wait for the leader to accept them. The leader can have
-	// as many open, and they leave most of a port's connections to other requests.
+	// MaxBacklog is the number of a route's commands that may wait for the leader to accept them. It equals the
+	// leader's limit on open commands, and leaves most of a port's connections to other requests.
 	MaxBacklog = 2048
 	// burstTime is how long the backlog may exceed that.
 	burstTime = time.Second
 )
 
-// Backlogs counts the commands that a replica has read and the leader has not taken over yet. They pile up if a flood
-// is spread over so many members that no queue stays full. Each route has its own backlog, so a router's pins cannot
-// displace an operator's moves. The zero value is ready, and safe for concurrent use.
-type Backlogs struct {
-	mu      sync.Mutex
-	byRoute map[string]*backlog
-}
-
-type backlog struct {
+// Backlog counts the commands that a replica has read and the leader has not accepted yet. They pile up if a flood is
+// spread over so many members that no queue stays full. The zero value is ready, and safe for concurrent use.
+type Backlog struct {
+	mu       sync.Mutex
 	commands int
 	// fullSince is when the backlog reached its limit. It is zero again once half of the commands have left.
 	fullSince time.Time
 }
 
 // Enter counts a command until Leave is called, and reports whether the backlog has room for it.
-func (b *Backlogs) Enter(route string) (hasRoom bool) {
+func (b *Backlog) Enter() (hasRoom bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	current := b.byRoute[route]
-	if current == nil {
-		current = &backlog{}
-		if b.byRoute == nil {
-			b.byRoute = map[string]*backlog{}
-		}
-		b.byRoute[route] = current
-	}
-	current.commands++
-	if current.commands <= MaxBacklog {
+	b.commands++
+	if b.commands <= MaxBacklog {
 		return true
 	}
-	if current.fullSince.IsZero() {
-		current.fullSince = time.Now()
+	if b.fullSince.IsZero() {
+		b.fullSince = time.Now()
 	}
-	return time.Since(current.fullSince) < burstTime
+	return time.Since(b.fullSince) < burstTime
 }
 
-// Leave ends what Enter has begun.
-func (b *Backlogs) Leave(route string) {
+// Leave removes a command from the backlog.
+func (b *Backlog) Leave() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	current := b.byRoute[route]
-	current.commands--
-	if current.commands <= MaxBacklog/2 {
-		current.fullSince = time.Time{}
+	b.commands--
+	if b.commands <= MaxBacklog/2 {
+		b.fullSince = time.Time{}
 	}
 }

@@ -20,18 +20,18 @@ type Throttles struct {
 type throttle struct {
 	until time.Time
 	next  time.Time // when the next command may pass
-	// leader is from the latest refusal, and refusedSize is the size of that body.
-	leader      share.Throttle
+	// latest is from the leader's latest refusal, and refusedSize is the size of that body.
+	latest      share.Throttle
 	refusedSize int
 	minSize     int // Shorter bodies are exempt.
 }
 
 // interval returns the time in which the queue gains room for a command.
 func (t *throttle) interval(c Command) time.Duration {
-	if !t.leader.IsByLength {
-		return t.leader.Interval
+	if !t.latest.IsByLength {
+		return t.latest.Interval
 	}
-	return time.Duration(float64(t.leader.Interval) * float64(c.size) / float64(t.refusedSize))
+	return time.Duration(float64(t.latest.Interval) * float64(c.size) / float64(t.refusedSize))
 }
 
 // Verdict is the result of Throttles.Check.
@@ -70,7 +70,7 @@ func (t *Throttles) Record(c Command, leader share.Throttle) {
 	*current = throttle{
 		until:       now.Add(duration),
 		next:        now.Add(min(delay, duration)),
-		leader:      leader,
+		latest:      leader,
 		refusedSize: c.size,
 		minSize:     min(current.minSize, minSize),
 	}
@@ -88,21 +88,21 @@ func (t *Throttles) sweepLocked(now time.Time) {
 }
 
 // Check decides about a command. One that has passed has taken its turn, and must not be checked again. For a refused
-// one, rest is what remains of the throttle.
-func (t *Throttles) Check(c Command) (verdict Verdict, rest share.Throttle) {
+// one, it also returns the rest of the throttle.
+func (t *Throttles) Check(c Command) (verdict Verdict, remaining share.Throttle) {
 	now := time.Now()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	current := t.byQueue[c.queue]
 	switch {
 	case current == nil || !current.until.After(now) || c.size < current.minSize:
-		return Unthrottled, rest
+		return Unthrottled, remaining
 	case now.Before(current.next):
-		rest.Duration = current.until.Sub(now)
-		rest.Interval = current.interval(c)
-		rest.IsByLength = current.minSize > 0
-		return Refused, rest
+		remaining.Duration = current.until.Sub(now)
+		remaining.Interval = current.interval(c)
+		remaining.IsByLength = current.minSize > 0
+		return Refused, remaining
 	}
 	current.next = now.Add(current.interval(c))
-	return Passed, rest
+	return Passed, remaining
 }

@@ -1,7 +1,7 @@
 // Package failing finds the engines and MP servers whose commands keep being refused or keep failing. A refusal leaves
 // no record in the log, so only the leader can tell.
 //
-// Callers: executor/lifecycle, for the commands of both planes.
+// Callers: executor/lifecycle, for the commands of both planes, and httpapi/replica, for its own refusals by route.
 package failing
 
 import (
@@ -21,7 +21,8 @@ const (
 	minSeconds = 5
 )
 
-const busyAdvice = "send it fewer commands, and check that it is not slow or hung; see docs/sizing.md#commands"
+const busyAdvice = "send fewer commands, and check that neither it nor a destination of its moves is slow or hung; " +
+	"see docs/sizing.md#commands"
 
 // Tracker counts the recent outcomes of each member's commands. The zero value is ready for concurrent use.
 type Tracker struct {
@@ -120,6 +121,21 @@ func (t *Tracker) Findings(typ *problem.Type, kind string, now time.Time) (findi
 	return findings
 }
 
+// Refusing returns the sorted names that have had refusals in most seconds, for longer than a burst. It is for callers
+// that record nothing else.
+func (t *Tracker) Refusing(now time.Time) (names []string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, name := range slices.Sorted(maps.Keys(t.members)) {
+		seconds := t.members[name].sinceFirstFailure(now.Unix())
+		half := len(seconds) / 2
+		if !isBurst(seconds) && sum(seconds[:half]).isRefusing() && sum(seconds[half:]).isRefusing() {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 func (h *history) describe(typ *problem.Type, all totals) problem.Finding {
 	if all.isRefusing() || 2*all.busy > all.failed {
 		return typ.New("its commands keep being refused as busy, because too many are waiting").WithAdvice(busyAdvice)
@@ -174,6 +190,6 @@ func sum(seconds []second) totals {
 
 func (t totals) isFailing() bool { return t.failed > t.succeeded || t.isRefusing() }
 
-// isRefusing goes by time, because the leader sees only a sample of the refusals: after each one, a replica refuses the
-// member's next commands itself for a moment.
+// isRefusing counts the seconds with refusals, because the leader sees only a sample of them: after each one, a replica
+// refuses most of the member's next commands itself.
 func (t totals) isRefusing() bool { return 2*t.refusingSeconds > t.seconds }

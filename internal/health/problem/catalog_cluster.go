@@ -186,6 +186,11 @@ var (
 		Remedy: "find the clients that do not close their connections, for example with ss -tn",
 		Alerts: []string{"KvctrlConnectionsFull"},
 	})
+	Overloaded = Cluster.define(Type{
+		Code: "overloaded", Severity: Urgent,
+		Cause:  "A replica has kept refusing commands for 15 s or more, because the cluster cannot keep up",
+		Remedy: "send fewer commands; see docs/sizing.md#commands",
+	})
 	ReloadFailing = Cluster.define(Type{
 		Code: "reload_failing", Severity: Urgent, NormalTime: restartTime,
 		Cause:  "A replica's tokens or TLS files have changed and are invalid, so it uses the previous ones",
