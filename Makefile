@@ -257,7 +257,7 @@ interop-llmd: build
 # Check the outputs of real vLLM engines in both modes (nightly). VLLM=/path/to/bin/vllm uses your own, PART=mp runs one part,
 # and PAIR=0.32 one pair of vLLM and LMCache.
 interop-vllm: build haproxy netns
-	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART)) $(if $(PAIR),--pair $(PAIR))
+	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART)) $(if $(PAIR),--pair $(PAIR)) $(if $(STEPS),--steps $(STEPS))
 
 # Test the Kafka transport with a real broker and LMCache's producer while leaders fail.
 kafka: go

@@ -11,6 +11,7 @@
   sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
   starts      the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down
+  peers       reads from peers: LMCache's own example, failures, unlike engines and several ranks. --steps runs only some of it
   nodes       the plugin on an engine that spans two machines
   disks       the plugin's clear of a disk that has the files of an earlier run, of other ranks and of a user
   mp-restarts the plugin while MP servers restart, or drop an idle engine
@@ -52,7 +53,7 @@ from acceptance.pages import PageError
 from acceptance.shell import CommandFailed
 from engine import INSIDE
 from processes import CannotHave, GaveUp
-from real_vllm import install, model, routing
+from real_vllm import install, kernels, model, peers, peers_example, routing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -77,10 +78,10 @@ from real_vllm.starts import StartsTest
 from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
 
-PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "nodes", "disks",
+PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "peers", "nodes", "disks",
                        "mp-restarts", "mp-sharing")
 PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "round-robin", "deployment",
-                     "tenants", "mp", "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
+                     "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
@@ -92,6 +93,7 @@ def main() -> int:
     pairs = list(Recipe().pairs())
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS, help="run these parts")
+    parser.add_argument("--steps", choices=peers.STEPS, nargs="+", default=peers.STEPS, metavar="STEP", help="run these steps of peers: %(choices)s")
     parser.add_argument("--pair", choices=pairs, help="run only the pair with this version of vLLM")
     parser.add_argument("--seed", type=int, default=1, help="seed of the prompts and their order (default 1)")
     parser.add_argument("--output", metavar="FILE", help="measure routing with the full model, and write the results to this file as JSON")
@@ -167,6 +169,9 @@ class Run:
         os.mkdir(directory)
         if uses_plugin(part, installation):
             install.install_plugin(installation)
+        if part == "peers":
+            install.unpack_released_plugin(installation)
+            kernels.download(os.path.join(installation.bin_dir, "python3"), installation.versions["lmcache"], peers_example.DIRECTORY)
         if part == "deployment":
             checkout = os.environ.get("PRODUCTION_STACK")
             if not checkout:
@@ -224,6 +229,8 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
             TenantsTest(launcher, install.Router(**router), args.seed).run()
         elif router:
             APIsTest(launcher, model.Model(launcher.installation.truncated_model), install.Router(**router), args.seed).run()
+        elif part == "peers":
+            peers.PeersTest(launcher, args.seed).run(args.steps)
         else:
             run_part(part, launcher, args.seed, args.output)
     except FAILURES as error:

@@ -70,6 +70,7 @@ def start_program(client: socket.socket) -> None:
     sys.argv, directory, environment = json.loads(request)
     os.chdir(directory)
     os.environ.update(environment)
+    sys.path[:0] = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path and path not in sys.path]
     if sys.argv[0] == "lmcache":  # It does not load vLLM's plugins.
         importlib.import_module("lmcache_cpu_server").use_kernel()
     importlib.import_module(ENTRY_POINTS[sys.argv[0]]).main()

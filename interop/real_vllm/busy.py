@@ -16,7 +16,7 @@ from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.loads import LoadTest
 from real_vllm.model import CHUNK_TOKENS
-from real_vllm.outputs import LOSSY_TOLERANCE, PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail
+from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail
 from real_vllm.probes import Chunk, relative_error
 
 CHUNKS = 4  # in each prompt. Two such requests do not fit in vLLM's own cache together.
@@ -68,7 +68,7 @@ class BusyTest:
 
     def caches_keep_their_size(self) -> None:
         for engine in self._b, self._a:
-            self._check_capacity(engine)
+            self._fixture.check_capacity(self._outputs, engine)
 
     def move_with_waiting_request(self) -> None:
         prompt = self._cache(self._a, next(self._shared))
@@ -204,14 +204,6 @@ class BusyTest:
             self._fixture.check_logs("degraded mode", "Double free")
         self._fixture.check_cluster()
         print(f"  {self._outputs.summary()}", flush=True)
-
-    def _check_capacity(self, engine: Engine) -> None:
-        """Fills an engine's CPU cache exactly, and expects all of it to hit."""
-        prompts = [self._outputs.store(engine, "filler") for _ in range(CPU_CACHE_CHUNKS // PROMPT_CHUNKS)]
-        self._fixture.wait_in_memory(engine, prompts[-1], prompts[-1].hit)
-        tokens = sum(self._fixture.tokens_in_memory(engine, prompt) for prompt in prompts)
-        expect(f"chunks that fit in the cache of {engine.name}", tokens // CHUNK_TOKENS, CPU_CACHE_CHUNKS)
-        self._outputs.check(engine, *prompts)
 
     def _kill_leader_during_move(self) -> None:
         prompt = self._cache(self._a, self._outputs.store(self._a, "interrupted", CHUNKS))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,10 @@ from typing import Any
 import release
 from cluster import Cluster
 from processes import GaveUp, Ports, Process, wait_until
-from real_vllm.in_process_recipe import Recipe
+from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS, Recipe
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import CHUNK_TOKENS, Model
-from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
+from real_vllm.outputs import PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 from real_vllm.probes import Probes
 
 CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
@@ -92,6 +93,18 @@ class InProcessFixture:
         if engine in self._second_nodes:
             self._second_nodes.pop(engine).terminate()
 
+    def kill_engine(self, engine: Engine) -> None:
+        self.send_signal(engine, signal.SIGKILL)
+        self._processes.pop(engine).kill()
+
+    def send_signal(self, engine: Engine, number: signal.Signals) -> None:
+        """Signals all processes of an engine. The fork server starts them, so only their directory identifies them."""
+        directory = os.path.join(self._launcher.run_dir, engine.name)
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):  # The process has exited, or belongs to another user.
+                if os.readlink(f"/proc/{pid}/cwd") == directory:
+                    os.kill(int(pid), number)
+
     def kill_replicas(self) -> None:
         for replica in self.cluster.running():
             replica.kill()
@@ -162,6 +175,17 @@ class InProcessFixture:
     def wait_in_memory(self, engine: Engine, prompt: Prompt, tokens: int, seconds: float = 60) -> None:
         eventually(f"tokens of the {prompt.name} prompt in the memory of {engine.name}",
                    lambda: self.tokens_in_memory(engine, prompt), tokens, seconds)
+
+    def fill(self, outputs: OutputChecker, engine: Engine) -> tuple[list[Prompt], int]:
+        """Stores new prompts that fill an engine's CPU cache exactly. It returns them, and how many of their chunks the cache keeps."""
+        prompts = [outputs.store(engine, "filler") for _ in range(CPU_CACHE_CHUNKS // PROMPT_CHUNKS)]
+        self.wait_in_memory(engine, prompts[-1], prompts[-1].hit)
+        return prompts, sum(self.tokens_in_memory(engine, prompt) for prompt in prompts) // CHUNK_TOKENS
+
+    def check_capacity(self, outputs: OutputChecker, engine: Engine) -> None:
+        prompts, chunks = self.fill(outputs, engine)
+        expect(f"chunks that fit in the cache of {engine.name}", chunks, CPU_CACHE_CHUNKS)
+        outputs.check(engine, *prompts)
 
     def start_full_sync(self, engine: Engine) -> None:
         """Returns when the engine has frozen its cache for the sync."""

@@ -21,6 +21,7 @@ from real_vllm.outputs import CheckFailed
 HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
 ROUTER = "vllm-router==0.1.17"
+PLUGIN_WITHOUT_READS = "c93a852a"  # version 0.14.0
 SETUP_TIMEOUT_SECONDS = 1800
 
 
@@ -109,6 +110,18 @@ def install_plugin(installation: Installation) -> None:
         return
     run("install kvctrl-lmcache", os.path.join(installation.bin_dir, "python3"), "-m", "pip", "install",
         "--target", installation.plugin_path, os.path.join(ROOT, PLUGIN))
+
+
+def released_plugin_path(installation: Installation) -> str:
+    return f"{installation.plugin_path}-{PLUGIN_WITHOUT_READS}"
+
+
+def unpack_released_plugin(installation: Installation) -> None:
+    """Writes the package of the last plugin that could not lend its chunks."""
+    path, source = released_plugin_path(installation), os.path.normpath(os.path.join(PLUGIN, "src"))
+    run(f"find the commit {PLUGIN_WITHOUT_READS}, which needs the whole history", "git", "-C", ROOT, "archive", f"--output={path}.tar",
+        f"{PLUGIN_WITHOUT_READS}:{source}")
+    shutil.unpack_archive(f"{path}.tar", path)
 
 
 def check_import_of_kernels(installation: Installation) -> None:

@@ -53,9 +53,7 @@ def directory_of(version: str) -> Path:
 def build(python: str, version: str) -> None:
     """Writes NAME.so for each kernel, unless it is up to date."""
     directory = directory_of(version)
-    directory.mkdir(parents=True, exist_ok=True)
-    if not (directory / "csrc").is_dir():
-        _download(python, version, directory)
+    download(python, version, "csrc")
     for name, excerpt in EXCERPTS.items():
         try:
             source = excerpt(directory / "csrc" / "cuda")
@@ -64,17 +62,23 @@ def build(python: str, version: str) -> None:
         _compile(name, re.sub(r"<<<\s*(\w+),\s*(\w+),[^>]*>>>", r" % Launch{\1, \2}", source), directory)
 
 
-def _download(python: str, version: str, directory: Path) -> None:
-    """Unpacks csrc into the directory."""
+def download(python: str, version: str, name: str) -> None:
+    """Unpacks the outermost directory with this name from LMCache's source into directory_of(version), unless it is there."""
+    directory = directory_of(version)
+    if (directory / name).is_dir():
+        return
+    directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         _run(f"download the source of LMCache {version}", python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "lmcache",
              "--no-build-isolation", "--dest", scratch, f"lmcache=={version.partition('+')[0]}", PYTHONPATH=UNBUILT)
         (path,) = Path(scratch).iterdir()
         with tarfile.open(path) as archive:
-            sources = [member for member in archive if member.name.split("/")[1:2] == ["csrc"] and member.isfile() and ".." not in member.name]
+            sources = [member for member in archive if name in member.name.split("/") and member.isfile() and ".." not in member.name]
             archive.extractall(scratch, sources)
-        (unpacked,) = Path(scratch).glob("*/csrc")
-        unpacked.rename(directory / "csrc")
+        unpacked = min(Path(scratch).rglob(name), key=lambda path: len(path.parts), default=None)
+        if unpacked is None:
+            raise CannotHave(f"the source of LMCache {version} has no directory {name}")
+        unpacked.rename(directory / name)
 
 
 def _compile(name: str, excerpt: str, directory: Path) -> None:

@@ -25,6 +25,7 @@ OUTPUT_TOKENS = 3
 REPORTED_CANDIDATES, COMPARED_CANDIDATES = 20, 5
 CONCURRENCY = 3
 DO_NOT_STORE = {"kv_transfer_params": {"lmcache.skip_save": True}}  # for in-process engines
+OWN_BLOCKS = {"vllm_xargs": {"own_blocks": True}}  # bypasses vLLM's own cache
 
 Output = list[dict[str, float]]  # the log probabilities of the likeliest candidates for each output token
 
@@ -139,7 +140,7 @@ class OutputChecker:
 
         Such an engine cannot reset its own cache, so the request bypasses that. See inside/vllm_plugins/lmcache_probes.py.
         """
-        return self.check_with_fields(engine, prompt, {} if shares_blocks else {"vllm_xargs": {"own_blocks": True}})
+        return self.check_with_fields(engine, prompt, {} if shares_blocks else OWN_BLOCKS)
 
     def check_with_fields(self, engine: Engine, prompt: Prompt, fields: dict[str, Any]) -> int:
         cached_tokens, output = request(engine, prompt.tokens, **fields)

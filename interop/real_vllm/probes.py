@@ -29,7 +29,10 @@ class Switches:
         try:
             yield
         finally:
-            (self._dir / switch).unlink(missing_ok=True)
+            self.disable(switch)
+
+    def disable(self, switch: str) -> None:
+        (self._dir / switch).unlink(missing_ok=True)
 
 
 class Probes(Switches):

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from processes import wait_until
 from real_vllm.client import TIMEOUT_SECONDS, ServerError, call, metric_sum
 from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, MAX_MODEL_TOKENS, VOCABULARY
-from real_vllm.outputs import DO_NOT_STORE, Engine, OutputChecker, Prompt, expect
+from real_vllm.outputs import DO_NOT_STORE, OWN_BLOCKS, Engine, OutputChecker, Prompt, expect
 
 CLIENTS_PER_ENGINE = 3
 # Two prompts of four chunks with this suffix and the same first chunk fill vLLM's cache. Their outputs then need another
@@ -22,14 +22,15 @@ CROWD_SUFFIX = list(VOCABULARY[:3 * BLOCK_TOKENS])
 
 
 @contextmanager
-def requests(outputs: OutputChecker, clients: Sequence[tuple[Engine, Prompt]]) -> Iterator[None]:
+def requests(outputs: OutputChecker, clients: Sequence[tuple[Engine, Prompt]], store: bool = True) -> Iterator[None]:
     """Has each client repeat its prompt without a pause until the block ends. Every request bypasses vLLM's own cache."""
     done = threading.Event()
+    fields = OWN_BLOCKS if store else OWN_BLOCKS | DO_NOT_STORE
 
     def repeat(engine: Engine, prompt: Prompt) -> None:
-        outputs.check_while_busy(engine, prompt)
+        outputs.check_with_fields(engine, prompt, fields)
         while not done.is_set():
-            outputs.check_while_busy(engine, prompt)
+            outputs.check_with_fields(engine, prompt, fields)
 
     with ThreadPoolExecutor(len(clients)) as pool:
         futures = [pool.submit(repeat, *client) for client in clients]

@@ -8,6 +8,7 @@
     load-failed     is created by such a load
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
+    short-loans     while it exists, the pages that the engine lends to a reader return at once
 
 A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
 With TEST_HUB_CACHE in its environment, an engine reads models from that cache, and names them as if it were online.
@@ -129,6 +130,17 @@ def allow_early_release() -> None:
     source._transfer = transfer
 
 
+def allow_short_loans() -> None:
+    lender: Any = importlib.import_module("kvctrl_lmcache._peers._lender")
+    original, seconds = lender._lend, lender.LOAN_SECONDS
+
+    def lend(*args: Any) -> Any:
+        lender.LOAN_SECONDS = 0 if Path("short-loans").exists() else seconds
+        return original(*args)
+
+    lender._lend = lend
+
+
 def allow_held_retrieves() -> None:
     from lmcache.integration.vllm.vllm_multi_process_adapter import LMCacheMPWorkerAdapter
     original, held = LMCacheMPWorkerAdapter.submit_retrieve_request, Path("hold")
@@ -177,5 +189,6 @@ def register() -> None:
         return
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()
+        allow_short_loans()
         watch_awaited_stores()
         plugin_switches.install()

@@ -23,6 +23,7 @@ def install() -> None:
     from kvctrl_lmcache._cache import _emptying
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
+    from kvctrl_lmcache._peers import _peer
     from kvctrl_lmcache._sharing import _reset, _rules, _scope, _weights
     from kvctrl_lmcache._worker import _mla, _start
 
@@ -39,6 +40,7 @@ def install() -> None:
         (_connector, "with_attention_metadata", lambda context: context),
         (_layers, "check", lambda *_: None),
         (_mla, "include_all_ranks", lambda *_: None),
+        (_peer, "check_loan", lambda _: None),
         (_reset, "verify_weights", lambda: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),
