@@ -165,8 +165,7 @@ func TestForget_RemovesKnownServerAndReturns404Otherwise(t *testing.T) {
 		want(t, c.all[2].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 404, "")
 
 		// A server that reports events appears in lookups even if it is not registered, so it can be forgotten too.
-		c.store(chunks.Holder{Instance: "mp-2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
-			sequence(8), 4, 1, 1)
+		c.store(l1Holder("mp-2"), 1, sequence(8), singleRank)
 		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-2"}`), 200, "")
 		if got := c.all[1].dir.Chunks().Usage(); len(got) != 0 {
 			t.Errorf("got holders %+v after the forget request, want none", got)
@@ -182,8 +181,8 @@ func TestForget_WithStorageRemovesLocalL2AndKeepsSharedPools(t *testing.T) {
 		own := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}
 		pool := own
 		pool.Backend, pool.Shared = "s3", true
-		c.store(own, 1, prompt, 4, 1, 1)
-		c.store(pool, 2, prompt, 4, 1, 1)
+		c.store(own, 1, prompt, singleRank)
+		c.store(pool, 2, prompt, singleRank)
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
 		wantHolders := func(n int) {
@@ -243,7 +242,8 @@ func TestChunkSize_ChangeDropsPlacementsAndPinsButKeepsQuotas(t *testing.T) {
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":4}`), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":8}`), 200, `{"chunk_size":8}`)
 		want(t, r.send(t, "POST", "/instances", server+`,"chunk_size":4}`), 200, "")
-		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(8), singleRank)
 		want(t, r.send(t, "PUT", "/quota/t", `{"limit_gb":1}`), 200, "")
 		want(t, r.send(t, "POST", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]}`), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":8}`), 409, "")
@@ -253,7 +253,8 @@ func TestChunkSize_ChangeDropsPlacementsAndPinsButKeepsQuotas(t *testing.T) {
 			`{"chunk_size":8,"pins_released":1}`)
 		checkState("changed", 8, 0)
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200, `{"chunk_size":8}`)
-		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, sequence(8), 8, 1, 1)
+		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2,
+			sequence(8), storeLayout{chunkSize: 8, worldSize: 1, rankMask: 0b1})
 		checkState("stored again", 8, 1)
 		if q, ok := r.dir.Quota("t"); !ok || q != 1<<30 {
 			t.Errorf("got a quota of %d bytes, want 1 GiB", q)

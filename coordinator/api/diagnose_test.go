@@ -57,7 +57,7 @@ func TestDiagnose_ReportsEachReasonForMiss(t *testing.T) {
 		l1 := func(id string) chunks.Holder {
 			return chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
 		}
-		c.store(l1("a"), 1, prompt, size, 2, 3)
+		c.store(l1("a"), 1, prompt, storeLayout{chunkSize: size, worldSize: 2, rankMask: 0b11})
 		expect("", prompt, "held")
 		expect(`,"model_name":"m","world_size":2,"cache_salt":""`, prompt, "held")
 		expect("", sequence(90), "held_partly")
@@ -69,12 +69,12 @@ func TestDiagnose_ReportsEachReasonForMiss(t *testing.T) {
 		expect(`,"tags":{"lora":"x"}`, prompt, "other_tags")
 		expect("", promptFrom(1000, 50), "no_events", "not_stored")
 
-		c.store(l1("a"), 3, promptFrom(2000, 50), size, 2, 1)
+		c.store(l1("a"), 3, promptFrom(2000, 50), storeLayout{chunkSize: size, worldSize: 2, rankMask: 0b01})
 		expect("", promptFrom(2000, 50), "ranks_missing")
 		expect("", promptFrom(3000, 50), "no_events", "events_lost", "not_stored") // Batch 2 is missing.
-		c.store(l1("gone"), 1, promptFrom(4000, 50), size, 2, 3)
+		c.store(l1("gone"), 1, promptFrom(4000, 50), storeLayout{chunkSize: size, worldSize: 2, rankMask: 0b11})
 		expect("", promptFrom(4000, 50), "server_gone")
-		c.store(l1("b"), 1, promptFrom(5000, 50), 2*size, 2, 3)
+		c.store(l1("b"), 1, promptFrom(5000, 50), storeLayout{chunkSize: 2 * size, worldSize: 2, rankMask: 0b11})
 		expect("", promptFrom(5000, 50), "other_chunk_size")
 
 		h, err := tokens.New(tokens.Blake3, size)

@@ -15,17 +15,27 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
-// store commits an event in which holder h stores the chunks of prompt for the ranks in the bit mask ranks. It waits
-// until all replicas have applied the event.
-func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, chunkSize, world int, ranks uint16) {
+// storeLayout says how a prompt is split into keys, and which ranks' keys are stored.
+type storeLayout struct {
+	chunkSize int
+	worldSize int
+	rankMask  uint16 // bit i is set if rank i stores its keys
+}
+
+// singleRank is the layout of most tests.
+var singleRank = storeLayout{chunkSize: 4, worldSize: 1, rankMask: 0b1}
+
+// store commits batch number seq of holder h, which stores the chunks of prompt. It waits until all replicas have
+// applied the batch.
+func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, layout storeLayout) {
 	c.t.Helper()
-	hasher, err := tokens.New(tokens.Blake3, chunkSize)
+	hasher, err := tokens.New(tokens.Blake3, layout.chunkSize)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, world)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, layout.worldSize)[0]
 	b := directory.Batch{Holder: h, Seq: seq, Type: directory.Store, Families: []chunks.Family{part.Family},
-		Runs: []chunks.Run{{Ranks: ranks, Size: 10, Hashes: hasher.Hashes(nil, prompt)}}}
+		Runs: []chunks.Run{{Ranks: layout.rankMask, Size: 10, Hashes: hasher.Hashes(nil, prompt)}}}
 	r := c.all[0]
 	applied, err := r.node.Submit(c.t.Context(), coordinator.EncodeEvents(0, []directory.Batch{b}))
 	if err != nil {
@@ -34,6 +44,11 @@ func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, chunkSize,
 	for _, r := range c.all {
 		want(c.t, r.send(c.t, "GET", fmt.Sprintf("/directory/stats?min_index=%d", applied.Index), ""), 200, "")
 	}
+}
+
+// l1Holder returns the L1 of a server's first incarnation.
+func l1Holder(instance string) chunks.Holder {
+	return chunks.Holder{Instance: instance, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
 }
 
 // sequence returns the token IDs 0 to n-1.
@@ -57,16 +72,17 @@ func TestMatch_EveryReplicaReturnsCachedPrefixPerServer(t *testing.T) {
 				fmt.Sprintf(`{"instance_id":"i%d","ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, i, i)), 200, "")
 		}
 		prompt := sequence(14)
-		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:4], 4, 2, 3)
-		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:8], 4, 2, 3)
-		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, prompt[:12], 4, 2, 3)
-		// Server i2 holds only one of the two ranks.
-		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 1)
-		// Server x is not registered.
-		c.store(chunks.Holder{Instance: "x", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 3)
-		// The s3 backend is a shared pool.
-		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}, 2,
-			prompt[:8], 4, 2, 3)
+		bothRanks := storeLayout{chunkSize: 4, worldSize: 2, rankMask: 0b11}
+		firstRankOnly := storeLayout{chunkSize: 4, worldSize: 2, rankMask: 0b01}
+		disk := chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}
+		sharedPool := chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}
+		const firstBatch, secondBatch = 1, 2
+		c.store(l1Holder("i0"), firstBatch, prompt[:4], bothRanks)
+		c.store(l1Holder("i1"), firstBatch, prompt[:8], bothRanks)
+		c.store(disk, secondBatch, prompt[:12], bothRanks)
+		c.store(l1Holder("i2"), firstBatch, prompt, firstRankOnly)
+		c.store(l1Holder("x"), firstBatch, prompt, bothRanks) // Server x is not registered.
+		c.store(sharedPool, secondBatch, prompt[:8], bothRanks)
 		const response = `{"chunk_size":4,"num_tokens":14,"instances":[` +
 			`{"instance_id":"i1","ip":"10.0.0.1","http_port":8080,"tokens":12,"tiers":{"l1":8,"l2":12}},` +
 			`{"instance_id":"i0","ip":"10.0.0.0","http_port":8080,"tokens":4,"tiers":{"l1":4,"l2":0}}],` +
@@ -88,13 +104,24 @@ func TestMatch_EveryReplicaReturnsCachedPrefixPerServer(t *testing.T) {
 				t.Errorf("got %s, want only the requested server i0", w.Body)
 			}
 		}
-		for body, status := range map[string]int{
-			`{"token_ids":[1],"tokens_b64":"","model_name":"m"}`: 422, `{"model_name":"m"}`: 422,
-			`{"token_ids":[1]}`: 422, `{"tokens_b64":"AAA=","model_name":"m"}`: 422,
-			`{"token_ids":[1],"model_name":"a@b"}`: 400, `{"token_ids":[1],"model_name":"m","world_size":0}`: 422,
-			`{"token_ids":[],"model_name":"m"}`: 200, `{"tokens_b64":"","model_name":"m"}`: 200,
+		for _, test := range []struct {
+			name   string
+			body   string
+			status int
+		}{
+			{"both token fields", `{"token_ids":[1],"tokens_b64":"","model_name":"m"}`, 422},
+			{"no token field", `{"model_name":"m"}`, 422},
+			{"no model", `{"token_ids":[1]}`, 422},
+			{"truncated token in tokens_b64", `{"tokens_b64":"AAA=","model_name":"m"}`, 422},
+			{"invalid model name", `{"token_ids":[1],"model_name":"a@b"}`, 400},
+			{"zero world size", `{"token_ids":[1],"model_name":"m","world_size":0}`, 422},
+			{"empty token_ids", `{"token_ids":[],"model_name":"m"}`, 200},
+			{"empty tokens_b64", `{"tokens_b64":"","model_name":"m"}`, 200},
 		} {
-			want(t, c.all[0].send(t, "POST", "/directory/match", body), status, "")
+			w := c.all[0].send(t, "POST", "/directory/match", test.body)
+			if w.Code != test.status {
+				t.Errorf("%s: got status %d and body %s, want status %d", test.name, w.Code, w.Body, test.status)
+			}
 		}
 	})
 }
@@ -103,7 +130,7 @@ func TestLookup_StreamedResponseIsCompleteAndOrdered(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":2}`), 200, "")
 		prompt := sequence(4000)
-		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 2, 8, 255)
+		c.store(l1Holder("i0"), 1, prompt, storeLayout{chunkSize: 2, worldSize: 8, rankMask: 0xff})
 		w := c.all[0].send(t, "POST", "/directory/lookup",
 			`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":8}`)
 		var got struct {

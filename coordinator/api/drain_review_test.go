@@ -58,7 +58,7 @@ func TestDrain_ReportsUniqueDataOutsideItsWindow(t *testing.T) {
 	withMoveFixture(t, func(m *moveFixture) {
 		m.reportPromptWithTokens("a", 2)
 		old := chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
-		m.store(old, 3, []uint32{9, 9, 9, 9}, 4, 2, 3)
+		m.store(old, 3, []uint32{9, 9, 9, 9}, storeLayout{chunkSize: 4, worldSize: 2, rankMask: 0b11})
 		m.keepAlive(125, "a", "b")
 		m.reportPromptWithTokens("a", 4)
 		want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1","window_seconds":30}`), 202, "")

@@ -27,7 +27,7 @@ func TestHitRate_CountsHitsAndMissesOfEveryLookupRoute(t *testing.T) {
 			want(t, r.send(t, "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, id, i)), 200, "")
 			holder := chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
-			c.store(holder, 1, prompt[:cachedTokens], 4, 1, 1)
+			c.store(holder, 1, prompt[:cachedTokens], singleRank)
 		}
 		for _, route := range []string{"/query", "/directory/match", "/directory/lookup"} {
 			body := `{"token_ids":` + tokensJSON(prompt) + `,"model_name":`

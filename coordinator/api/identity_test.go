@@ -71,8 +71,7 @@ func TestRegister_NewIDReplacesOldIDAtSameAddress(t *testing.T) {
 		}
 		want(t, c.all[0].send(t, "POST", "/instances", registration("old", "10.0.0.5", 8080)), 200, "")
 		want(t, c.all[0].send(t, "POST", "/instances", registration("beside", "10.0.0.5", 8081)), 200, "")
-		c.store(chunks.Holder{Instance: "old", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
-			sequence(8), 4, 1, 1)
+		c.store(l1Holder("old"), 1, sequence(8), singleRank)
 		w := c.all[1].send(t, "POST", "/instances", registration("new", "10.0.0.5", 8080))
 		want(t, w, 200, `{"instance_id":"new","re_registered":false}`)
 		for _, r := range c.all {
@@ -217,9 +216,9 @@ func TestAttention_ReportsStorageOfServerAbsentForADay(t *testing.T) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
-			sequence(8), 4, 1, 1)
+			sequence(8), singleRank)
 		pool := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}
-		c.store(pool, 2, sequence(8), 4, 1, 1)
+		c.store(pool, 2, sequence(8), singleRank)
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
 		expireAfter := func(d time.Duration) {
 			at := registry.Micros(time.Now().Add(d).UnixMicro())

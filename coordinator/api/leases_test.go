@@ -17,7 +17,8 @@ func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
-		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(8), singleRank)
 		size := r.dir.Chunks().Usage()[0].Bytes / 2 // bytes per chunk
 		pin := func(method, tokens, fields string, status int) (expiry float64, text string) {
 			t.Helper()
@@ -109,7 +110,8 @@ func TestPins_LeaseOnHugeChunksSurvivesSnapshot(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
-		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(4), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(4), singleRank)
 		_, all := r.dir.Chunks().List(chunks.Filter{}, 0, 1)
 		for _, id := range []string{"b", "c", "d"} {
 			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,

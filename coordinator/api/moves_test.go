@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -52,7 +51,7 @@ func withMoveFixture(t *testing.T, f func(m *moveFixture)) {
 
 // storePrefix reports that server id has the first n tokens of the prompt in L1.
 func (m *moveFixture) storePrefix(id string, seq int64, n int) {
-	m.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, seq, sequence(n), 4, 2, 3)
+	m.store(l1Holder(id), seq, sequence(n), storeLayout{chunkSize: 4, worldSize: 2, rankMask: 0b11})
 }
 
 // requestMove asks replica r to move the prompt from server a, checks the status, and returns the response body.

@@ -21,7 +21,7 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 		store := func(id string, tier chunks.Tier, tokens int) {
 			seq[id]++
 			c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "x"}, seq[id],
-				prompt[:tokens], 4, 1, 1)
+				prompt[:tokens], singleRank)
 		}
 		// Each match is written as ID:TOKENS/L1/L2.
 		checkMatch := func(when, want string) {

@@ -13,7 +13,7 @@ func TestPrefixStore_AdviceCountsOnlyTheDisksOfDepartedServers(t *testing.T) {
 		for i, id := range []string{"running", "on-a-share", "with-a-disk"} {
 			want(t, r.send(t, "POST", "/instances", registration(id, "10.0.1.1", 8080+i)), 200, "")
 			c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs", Shared: i == 1}, 1,
-				sequence(8), 4, 1, 1)
+				sequence(8), singleRank)
 		}
 		want(t, r.send(t, "DELETE", "/instances/on-a-share", ""), 204, "")
 		want(t, r.send(t, "DELETE", "/instances/with-a-disk", ""), 204, "")

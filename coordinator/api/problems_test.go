@@ -24,7 +24,7 @@ func TestProblems_GroupsServersAndReportsTenantOverQuota(t *testing.T) {
 				registration(fmt.Sprintf("mp-%02d", i), fmt.Sprintf("10.0.1.%d", i), 8080)), 200, "")
 		}
 		c.store(chunks.Holder{Instance: "mp-00", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
-			sequence(8), 4, 1, 1)
+			sequence(8), singleRank)
 		want(t, r.send(t, "PUT", "/quota/config", `{"default_limit_gb":0}`), 200, "")
 		var st replica.Status
 		if err := json.Unmarshal(r.send(t, "GET", "/admin/status", "").Body.Bytes(), &st); err != nil {
@@ -74,7 +74,7 @@ func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 		}
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2,
-			sequence(8), 4, 1, 1) // Batch 1 is lost.
+			sequence(8), singleRank) // Batch 1 is lost.
 		if !statusContains(scanAdvice) || statusContains(forgetAdvice) {
 			t.Errorf("registered server: got the wrong advice, want %q and not %q", scanAdvice, forgetAdvice)
 		}

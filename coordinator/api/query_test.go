@@ -34,8 +34,7 @@ func TestQuery_RanksSuspectServersAfterLiveOnes(t *testing.T) {
 			for i, id := range slices.Sorted(maps.Keys(cachedTokens)) {
 				w := c.all[0].send(t, "POST", "/instances",
 					fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, id, i))
-				c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
-					prompt[:cachedTokens[id]], 4, 1, 1)
+				c.store(l1Holder(id), 1, prompt[:cachedTokens[id]], singleRank)
 				want(t, w, 200, "")
 			}
 			for range 4 {
@@ -77,9 +76,9 @@ func TestQuery_EveryReplicaReturnsPodsFromPodMap(t *testing.T) {
 				fmt.Sprintf(`{"instance_id":"i%d","ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, i, i)), 200, "")
 		}
 		prompt := sequence(14)
-		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:4], 4, 1, 1)
-		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, prompt, 4, 1, 1)
-		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:8], 4, 1, 1)
+		c.store(l1Holder("i0"), 1, prompt[:4], singleRank)
+		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, prompt, singleRank)
+		c.store(l1Holder("i1"), 1, prompt[:8], singleRank)
 		for _, r := range c.all {
 			body := `{"token_ids":` + tokensJSON(prompt) + `,"model_name":`
 			want(t, r.send(t, "POST", "/query", body+`"org/model"}`), 200,

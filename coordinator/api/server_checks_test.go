@@ -6,7 +6,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -125,8 +124,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
-		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
-			sequence(8), 4, 1, 1) // without token IDs
+		c.store(l1Holder("mp-1"), 1, sequence(8), singleRank) // without token IDs
 		for _, path := range []string{"/status", "/admin/status"} {
 			var status struct {
 				Problems []replica.Finding

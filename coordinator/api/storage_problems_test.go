@@ -44,7 +44,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
-				sequence(8), 4, 1, 1)
+				sequence(8), singleRank)
 
 			view := r.api.viewStorage(t.Context(), time.Second, false)
 			metrics := r.send(t, "GET", "/metrics", "").Body.String()
@@ -88,7 +88,7 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 			for i, id := range []string{"mp-1", "mp-2"} {
 				want(t, r.send(t, "POST", "/instances", registration(id, "10.0.1.1", 8080+i)), 200, "")
 				c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs", Shared: true}, 1,
-					sequence(8), 4, 1, 1)
+					sequence(8), singleRank)
 				update.Changes = append(update.Changes, topology.Change{
 					Action: topology.Attach,
 					Attachment: topology.Attachment{
@@ -122,7 +122,7 @@ func TestStorage_ACrashedServerRaisesNoStall(t *testing.T) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 		disk := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}
-		c.store(disk, 1, sequence(8), 4, 1, 1)
+		c.store(disk, 1, sequence(8), singleRank)
 		urgent := func() (codes []string) {
 			view := r.api.viewStorage(t.Context(), time.Second, false)
 			pool, refused := view.pools[0], &l2policy.Stall{Cause: l2policy.RequestsFail, Error: "connection refused"}
