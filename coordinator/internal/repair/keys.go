@@ -11,6 +11,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
+// This file finds the survivors: the keys that have been in L1 since before tracking began, so that no store event
+// names them. It relies on turnovers. L1 has turned over once LRU eviction has removed every key that was last used
+// before some batch, which is called the turnover's bound. Eviction skips locked keys, so a turnover is partial if such
+// keys may remain, and full otherwise.
+
 // batchNumber is a logical clock that orders the uses of keys. It counts the L1 batches since tracking began, from 1.
 type batchNumber int64
 
@@ -41,9 +46,12 @@ type eviction struct {
 	unlockedBefore batchNumber
 }
 
-// turnover says that the evictions up to a batch would have removed every key that was last used before a bound, unless
-// a prefetch had locked the key and not yet reported its access.
-type turnover struct{ bound, batch batchNumber }
+// pendingTurnover is a turnover that may have skipped keys that a prefetch had locked before reporting its access. It
+// becomes full once those locks have ended.
+type pendingTurnover struct {
+	bound      batchNumber
+	observedAt batchNumber // the batch of deletes that showed the turnover
+}
 
 // minEvictionEvidence is the least number of evictions that shows a turnover. It matters only for very small caches.
 const minEvictionEvidence = 4
@@ -70,15 +78,16 @@ type keyClassifier struct {
 	// candidatesCompleteAfter is the batch of the latest resetEvictionEvidence. Only the deletes of keys that were used
 	// later count as evictions.
 	candidatesCompleteAfter batchNumber
-	// evictions holds the most recent ones, oldest first.
+	// evictions holds the most recent evictions, oldest first.
 	evictions []eviction
-	// unlockedEvictedBefore is the bound of the latest partial turnover: every unlocked key that was last used before
-	// that batch has been evicted. It is 0 until there is one.
-	unlockedEvictedBefore batchNumber
-	// allEvictedBefore is the same for a full turnover, which includes the keys that were locked.
-	allEvictedBefore batchNumber
+	// Every key that was last used before partialTurnoverBound has been evicted, unless it was locked. The bound is 0
+	// until the first partial turnover.
+	partialTurnoverBound batchNumber
+	// Every key that was last used before fullTurnoverBound has been evicted, without exception. The bound is 0 until
+	// the first full turnover.
+	fullTurnoverBound batchNumber
 	// pendingTurnovers holds, oldest first, the turnovers that become full once the locks of their time have ended.
-	pendingTurnovers []turnover
+	pendingTurnovers []pendingTurnover
 
 	// sparseModels holds the models with several object groups. LMCache reports accesses to every group of a chunk, but
 	// does not store a group for which the engine has no data, as with most chunks of recurrent layers.
@@ -114,7 +123,7 @@ func (k *keyClassifier) size() int64 {
 }
 
 // hasFullTurnover reports whether every survivor is known to be a candidate.
-func (k *keyClassifier) hasFullTurnover() bool { return k.allEvictedBefore > 0 }
+func (k *keyClassifier) hasFullTurnover() bool { return k.fullTurnoverBound > 0 }
 
 // hasDoubtfulCandidate reports whether a candidate may be an object group that LMCache never stores. Such keys are so
 // common that their number can equal that of some unknown survivors by chance.
@@ -158,7 +167,7 @@ func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.R
 		switch {
 		case resident:
 			k.recordStoredKeyUse(id)
-		case c != nil && c.lastUse < k.allEvictedBefore:
+		case c != nil && c.lastUse < k.fullTurnoverBound:
 			delete(k.candidates, id)
 		case c != nil:
 			c.lastUse = k.currentBatch
@@ -234,24 +243,25 @@ func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheC
 	}
 	k.evictions = slices.Delete(k.evictions, 0, int(surplus))
 
-	// Any one of these deletes may be the only true eviction, so infer only what each of them proves.
-	unlockedBound := k.currentBatch
-	allBound := k.currentBatch
+	// Any one of these deletes may be the only true eviction, so take the lowest bound. The bound of a full
+	// turnover must also exclude the keys that may have been locked.
+	partialBound := k.currentBatch
+	fullBound := k.currentBatch
 	for _, e := range k.evictions {
-		unlockedBound = min(unlockedBound, e.lastUse)
-		allBound = min(allBound, e.lastUse, e.unlockedBefore)
+		partialBound = min(partialBound, e.lastUse)
+		fullBound = min(fullBound, e.lastUse, e.unlockedBefore)
 	}
-	k.unlockedEvictedBefore = max(k.unlockedEvictedBefore, unlockedBound)
-	if allBound > k.candidatesCompleteAfter && len(k.pendingTurnovers) < maxPendingTurnovers {
-		k.pendingTurnovers = append(k.pendingTurnovers, turnover{bound: allBound, batch: k.currentBatch})
+	k.partialTurnoverBound = max(k.partialTurnoverBound, partialBound)
+	if fullBound > k.candidatesCompleteAfter && len(k.pendingTurnovers) < maxPendingTurnovers {
+		k.pendingTurnovers = append(k.pendingTurnovers, pendingTurnover{bound: fullBound, observedAt: k.currentBatch})
 	}
 }
 
 // confirmTurnovers completes the turnovers before a batch. All locks from before that batch must have ended, and their
 // accesses must have been handled, so that every key that they saved from eviction is a candidate.
 func (k *keyClassifier) confirmTurnovers(unlockedBefore batchNumber) {
-	for len(k.pendingTurnovers) > 0 && k.pendingTurnovers[0].batch < unlockedBefore {
-		k.allEvictedBefore = max(k.allEvictedBefore, k.pendingTurnovers[0].bound)
+	for len(k.pendingTurnovers) > 0 && k.pendingTurnovers[0].observedAt < unlockedBefore {
+		k.fullTurnoverBound = max(k.fullTurnoverBound, k.pendingTurnovers[0].bound)
 		k.pendingTurnovers = k.pendingTurnovers[1:]
 	}
 	if k.hasFullTurnover() && len(k.deleted) > 0 {
@@ -264,8 +274,8 @@ func (k *keyClassifier) resetEvictionEvidence() {
 	k.candidatesCompleteAfter = k.currentBatch
 	k.evictions = nil
 	k.pendingTurnovers = nil
-	k.unlockedEvictedBefore = 0
-	k.allEvictedBefore = 0
+	k.partialTurnoverBound = 0
+	k.fullTurnoverBound = 0
 }
 
 // pruneCandidates drops the candidates that a full turnover would have evicted with a delete event, had they been
@@ -273,7 +283,7 @@ func (k *keyClassifier) resetEvictionEvidence() {
 func (k *keyClassifier) pruneCandidates() {
 	if k.hasFullTurnover() {
 		maps.DeleteFunc(k.candidates, func(_ keyID, c *candidate) bool {
-			return c.lastUse < k.allEvictedBefore
+			return c.lastUse < k.fullTurnoverBound
 		})
 	}
 }

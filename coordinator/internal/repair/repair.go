@@ -123,7 +123,7 @@ func (r *repair) ensureTracker() bool {
 
 // speedUpAfterTurnover resumes fast sampling when the tracker has seen its first partial turnover.
 func (r *repair) speedUpAfterTurnover() {
-	if !r.sawPartialTurnover && r.tracker.keys.unlockedEvictedBefore > 0 {
+	if !r.sawPartialTurnover && r.tracker.keys.partialTurnoverBound > 0 {
 		r.sawPartialTurnover = true
 		r.fastSamplingUntil = r.Now().Add(fastSamplePeriod)
 	}

@@ -154,13 +154,13 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 	// A candidate that a prefetch has found, and that the prefetch has not loaded, is a survivor.
 	verified := map[keyID]*candidate{}
 	recent := map[keyID]*candidate{}
-	if keys.unlockedEvictedBefore > 0 {
+	if keys.partialTurnoverBound > 0 {
 		for id, c := range keys.candidates {
 			isVerified := !c.foundAt.IsZero() && c.foundAt.Before(syncedUntil)
 			if isVerified {
 				verified[id] = c
 			}
-			if isVerified || c.lastUse >= keys.unlockedEvictedBefore {
+			if isVerified || c.lastUse >= keys.partialTurnoverBound {
 				recent[id] = c
 			}
 		}
@@ -180,7 +180,7 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		// Explicit deletes can look like a turnover, so the key count must leave no room for other survivors.
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
-	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
+	case keys.partialTurnoverBound > 0 && minSurvivors <= int64(len(recent)):
 		inferred.kind = inferredSuperset
 		inferred.survivors = recent
 	}

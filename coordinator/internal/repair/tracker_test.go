@@ -20,7 +20,7 @@ func TestTracker_ExactOnlyIfBoundsAgree(t *testing.T) {
 		{candidates: 2, initialKeys: countRange{min: 2, max: 3}},
 	} {
 		tracker := newTracker()
-		tracker.keys.allEvictedBefore = 1
+		tracker.keys.fullTurnoverBound = 1
 		for n := range tc.candidates {
 			key := modelKey(n)
 			tracker.keys.candidates[tracker.keys.id(key)] = &candidate{key: key, lastUse: 1}
@@ -52,7 +52,7 @@ func TestTracker_AccessDoesNotProveThatAnObjectGroupIsStored(t *testing.T) {
 			runs := []chunks.Run{{Ranks: 1, Hashes: modelKey(1).Hash}}
 			tracker.keys.handleAccesses([]chunks.Family{family}, runs, cacheConditions{})
 		}
-		tracker.keys.allEvictedBefore = 1
+		tracker.keys.fullTurnoverBound = 1
 		count := countRange{min: int64(tc.groups), max: int64(tc.groups)}
 		inferred := tracker.inferFromInitialKeys(count, time.Time{}, func(chunks.Key) bool { return tc.indexed })
 		if exact := inferred.kind == inferredExactSet; exact != tc.wantExact {
