@@ -21,6 +21,10 @@ import (
 //
 // This file follows the nine steps under "One move" in DESIGN.md. A call that is marked "unmodified" matters only if
 // an engine lacks the plugin.
+//
+// All steps after the wait in the queue share the command's deadline. Within it, a move waits up to arrivalTimeout
+// (10 s, or longer while the destination is slow) for the copy to appear in the index, and up to eventLag (2 s) for the
+// source's evictions.
 type move struct {
 	*operation
 
@@ -32,7 +36,9 @@ type move struct {
 	copies    []workerResult // the responses to the first message
 	deletions []workerResult // the responses to the second
 
-	marks []movedChunks // only on unmodified engines
+	// marks records the chunks that this move makes unevictable, because an unmodified engine never evicts a chunk that
+	// it has sent or received.
+	marks []movedChunks
 }
 
 var (
@@ -77,7 +83,7 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 	// Step 4: read the index, and decide which messages to send.
 	m.transfers = m.readTransfers()
 	m.running = m.describeRunning()
-	taken := m.executor.moves.add(m.running)
+	taken := m.executor.moves.add(m.running) // the CPU cache space that other running moves need on these workers
 	defer m.executor.moves.remove(m.running)
 	m.decide(taken)
 	switch m.plan.strategy {
@@ -88,8 +94,8 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 	}
 
 	// Step 5: commit the entry "running". From now on, no leader sends this move again.
-	m.addCaveats()
-	m.markMoved() // unmodified
+	m.addCaveats() // warnings about the move's side effects
+	m.markMoved()  // unmodified
 	err := m.begin()
 	if err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) { // The limit on marks does not stop a move.
 		return m.failUnrecorded(err)
@@ -98,6 +104,7 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 	// Step 6: tell the source to copy the prompt.
 	f := m.sendCopy(ctx)
 
+	// A prompt is tooShort if it has no full chunk, so the index cannot confirm its arrival.
 	if f.NumTokens > 0 && !m.facts.tooShort {
 		// Step 7: wait until the destination's cache events have added the chunks to the index.
 		arrival := m.awaitArrival(ctx, &f)
@@ -179,6 +186,9 @@ func (m *move) warnIfIncomplete(sent int64) {
 }
 
 // awaitArrival is step 7. It adds the evidence of the copy to f, or else warns that there is none.
+//
+// The arrival is doubtful if the index has lost events of the destination or the prompt's keys are unknown. It is
+// postponed if the destination was still executing a command when the wait ended, and so could not send its events.
 func (m *move) awaitArrival(ctx context.Context, f *registry.EventFinish) *arrival {
 	// A destination with the plugin makes a transfer fail unless it has stored the chunks, so only a delete depends on
 	// its report. The registry can confirm a copy later.
