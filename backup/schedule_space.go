@@ -18,8 +18,10 @@ const comfortableFree = 8 * diskspace.ReplicaMinimum
 // are deleted. On the data volume, both include room for the next snapshot, which is about as large as a backup.
 func (s *Schedule) spaceLimits(size int64) (required, wanted int64) {
 	if !diskspace.SameFileSystem(s.Dir, s.DataDir) {
+		// A separate volume needs no reserve. An eighth of the backup's size is a safety margin.
 		return 0, size / 8
 	}
+	// Three times the size leaves room for that snapshot and two more files like it before the status warns.
 	return diskspace.Reserve + size, comfortableFree + 3*size
 }
 
@@ -70,6 +72,7 @@ func (s *Schedule) MakeRoom(replica cluster.Identity) {
 		return
 	}
 	s.owner = replica
+	// Keep does not count the newest backup.
 	if err := s.prune(s.Keep + 1); err != nil {
 		s.Logger.Warn("cannot delete old backups", "dir", s.Dir, "error", err)
 	}

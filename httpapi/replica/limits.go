@@ -5,11 +5,13 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
-// checkLimits keep the health checks and polls of a hung member from using up a replica's connections.
+// checkLimits bounds the checks in progress, so that a hung member cannot use up a replica's connections. A check is a
+// read-only request that waits for an engine or MP server: a health check, a pin listing or a prefetch status query.
+// Error messages call checks "waiting requests".
 var checkLimits = share.Limits{Of: "waiting requests", Total: 2048, PerMember: 512}
 
-// AdmitFor counts a request that asks an engine or MP server directly, until release is called. It fails with
-// rest.CodeBusy if too many do. Commands are not counted here, because package lifecycle limits them.
+// AdmitFor counts a check of target against checkLimits until release is called. It fails with rest.CodeBusy if too
+// many checks are in progress. Commands are not counted here, because package lifecycle limits them.
 func (s *Server) AdmitFor(target share.Target) (release func(), err error) {
 	if err := s.checks.Take(target, 1); err != nil {
 		return nil, notAdmitted(err)

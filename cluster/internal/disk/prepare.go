@@ -24,21 +24,21 @@ import (
 // log.
 const RestoredFile = "restored"
 
-// placeholderAddr is the address of the only member of a cluster that is created offline. The replica replaces it with
-// its own when it leads.
+// placeholderAddr stands in for the replica's Raft address, which is unknown during an offline restore. The replica
+// replaces it with its real address when it becomes the leader.
 const placeholderAddr = "127.0.0.1:9400"
 
 // NewDir describes a data directory to create from a backup.
 type NewDir struct {
 	Path        string
-	NodeID      string // "" for a new one
-	Index, Term uint64 // of the snapshot
-	Level       int    // its format level
+	NodeID      string // generated if empty
+	Index, Term uint64 // the last log entry that the snapshot includes
+	Level       int    // the snapshot's format level
 }
 
-// Prepare creates the directory of a cluster of one with the state of a snapshot. The cluster is a
-// new one, with an id of its own; others join it as any cluster. The directory must not exist, or
-// be empty. VERSION is written last: without that file, no replica starts there.
+// Prepare creates the data directory of a new single-replica cluster from a snapshot, and returns the new cluster ID.
+// Other replicas can then join as usual. The directory must be missing or empty. The VERSION file is written last,
+// because a replica refuses to start without it, and so never uses an incomplete restore.
 func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	if d.NodeID == "" {
 		d.NodeID = uuid.NewString()
@@ -64,7 +64,7 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	}
 	defer func() { err = errors.Join(err, giveToOwner(d.Path), lock.Release()) }()
 	defer func() {
-		if err != nil { // so that it can be tried again
+		if err != nil { // Leave the directory empty, so that the restore can be retried.
 			for _, name := range []string{SnapshotDir, NodeIDFile, ClusterIDFile, RestoredFile, VersionFile} {
 				err = errors.Join(err, os.RemoveAll(files.File(name)))
 			}
@@ -76,6 +76,7 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	clusterID = uuid.NewString()
 	for _, f := range [][2]string{
 		{NodeIDFile, d.NodeID}, {ClusterIDFile, clusterID}, {RestoredFile, time.Now().UTC().Format(time.RFC3339)},
+		// VERSION is offset from the format level: level 1 is stored as Version, and each later level adds one.
 		{VersionFile, strconv.Itoa(Version + d.Level - registry.Level1)},
 	} {
 		if err := files.Write(f[0], f[1]); err != nil {
@@ -85,7 +86,7 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	return clusterID, nil
 }
 
-// writeSnapshot writes raft's snapshot, whose configuration has this node alone.
+// writeSnapshot stores the state as a Raft snapshot whose configuration lists this node as the only voter.
 func (d NewDir) writeSnapshot(from io.Reader) error {
 	store, err := raft.NewFileSnapshotStoreWithLogger(d.Path, 2, hclog.NewNullLogger())
 	if err != nil {
@@ -116,8 +117,9 @@ func (d *Dir) isUnusedRestore() bool {
 	return restored != "" && d.LogStore == "" && d.LogBytes() == 0
 }
 
-// renameOnlyMember replaces the node ID that Prepare has generated in its snapshot. The cluster gets another ID too, so
-// that copies of the directory that start under different names cannot be taken for one cluster.
+// renameOnlyMember replaces the node ID that Prepare generated with nodeID in the snapshot's metadata. It also assigns
+// a new cluster ID, so that copies of the directory that start with different node IDs are not mistaken for one
+// cluster.
 func (d *Dir) renameOnlyMember(generated, nodeID string) error {
 	metas, err := fs.Glob(os.DirFS(d.Path), SnapshotDir+"/*/meta.json")
 	if err != nil {
