@@ -3,6 +3,7 @@ package api
 import (
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
@@ -29,6 +30,16 @@ func newEventSourceStatus(kafkaStats *kafka.Stats) eventSourceStatus {
 		return eventSourceStatus{Name: "http", Replay: "none"}
 	}
 	return eventSourceStatus{Name: "kafka", Replay: "seekable", Reads: kafkaStats}
+}
+
+// EventsBlocked implements servers.Options.EventsBlocked. It requires the Kafka transport.
+func (s *Server) EventsBlocked(until time.Time) bool {
+	return s.kafkaBlocks(s.opts.Kafka.Health(), s.opts.Kafka.AppliedUntil().Before(until))
+}
+
+// kafkaBlocks reports whether events may be held back. A topic that does not exist yet has no backlog.
+func (s *Server) kafkaBlocks(health kafka.Health, mayHaveBacklog bool) bool {
+	return len(s.kafkaProblems(health)) > 0 || mayHaveBacklog && !health.TopicMissing
 }
 
 // kafkaProblems returns a problem if the health of the leader's consumer shows that cache events cannot arrive. The

@@ -42,6 +42,13 @@ func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
 				if !slices.Equal(got, tc.want) {
 					t.Errorf("got the problems %q, want %q", got, tc.want)
 				}
+				unreadable := slices.Contains(tc.want, "kafka_unreadable")
+				if got := r.api.kafkaBlocks(tc.health, false); got != unreadable {
+					t.Errorf("got blocked events %t, want %t", got, unreadable)
+				}
+				if got := r.api.kafkaBlocks(tc.health, true); got != (len(tc.want) > 0) {
+					t.Errorf("got blocked events %t before the topic has been applied", got)
+				}
 			}, configure)
 		})
 	}

@@ -87,9 +87,10 @@ type Consumer struct {
 	logLimit loglimit.Limiter
 	metadata atomic.Pointer[topicMetadata] // the latest topic metadata; nil while this replica is not the leader
 
-	mu     sync.Mutex
-	counts Counts
-	health Health
+	mu       sync.Mutex
+	counts   Counts
+	health   Health
+	progress progress
 }
 
 // New validates the options and returns a Consumer, which consumes only while its LeaderTask runs.
@@ -145,6 +146,7 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 
 // topicMetadata is an immutable snapshot of a topic's partitions and offsets.
 type topicMetadata struct {
+	requestedAt  time.Time
 	partitions   map[int32]string // partition number -> source name (see sourceName)
 	startOffsets map[int32]int64  // partition number -> offset of the oldest record
 	endOffsets   map[int32]int64  // partition number -> offset after the newest record
@@ -154,6 +156,7 @@ type topicMetadata struct {
 func (s *session) fetchMetadata(ctx context.Context) (*topicMetadata, error) {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
+	requestedAt := time.Now()
 	brokers := kadm.NewClient(s.client)
 	all, err := brokers.ListTopics(ctx, s.opts.Topic)
 	if err != nil {
@@ -163,7 +166,7 @@ func (s *session) fetchMetadata(ctx context.Context) (*topicMetadata, error) {
 	if found.Err != nil {
 		return nil, found.Err
 	}
-	t := &topicMetadata{partitions: map[int32]string{}}
+	t := &topicMetadata{requestedAt: requestedAt, partitions: map[int32]string{}}
 	for n := range found.Partitions {
 		t.partitions[n] = sourceName(s.opts.Topic, found.ID, n)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 )
@@ -17,7 +18,7 @@ type Health struct {
 	TopicMissing bool
 }
 
-// Blocked reports whether cache events may be waiting in or for a topic that cannot be read.
+// Blocked reports whether an unreadable topic may be holding back events.
 func (h Health) Blocked() bool { return h.Error != "" && !h.TopicMissing }
 
 // errConnecting is the state of a new leader.
@@ -38,6 +39,9 @@ func (c *Consumer) setHealth(err error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.health.Error != "" && c.health.Error != errConnecting.Error() {
+		c.progress.outageEnd = time.Now()
+	}
 	c.health = health
 }
 

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -101,4 +102,47 @@ func refuseFetches(request kmsg.Request) (kmsg.Response, bool, error) {
 		response.ErrorCode = kerr.FetchSessionIDNotFound.Code
 	}
 	return response, true, nil
+}
+
+// The brokers describe the topic, so the consumer is healthy, but they do not deliver its record yet.
+func TestAppliedUntil_WaitsForTheBacklog(t *testing.T) {
+	w := newWorld(t, 1)
+	var held atomic.Bool
+	held.Store(true)
+	w.broker.ControlKey(int16(kmsg.Fetch), func(request kmsg.Request) (kmsg.Response, error, bool) {
+		if !held.Load() {
+			return nil, nil, false
+		}
+		w.broker.KeepControl()
+		return request.ResponseKind(), nil, true
+	})
+	w.produce(report("a", 1, 1, 0))
+	published := time.Now()
+	c, _ := w.lead()
+	w.await("the backlog", func() bool { return c.Health() == Health{} && c.Stats().Unread[0] == 1 })
+	if got := c.AppliedUntil(); got.After(published) {
+		t.Errorf("got %v with an unread record from %v", got, published)
+	}
+	held.Store(false)
+	w.await("the progress", func() bool { return c.AppliedUntil().After(published) })
+	w.complete(1, w.dir.Chunks().Keys())
+}
+
+func TestAppliedUntil_LetsProducersReconnect(t *testing.T) {
+	c, err := New(Options{Servers: []string{"127.0.0.1:1"}, Topic: topicName, Refresh: time.Minute})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.recordMetadata(&topicMetadata{requestedAt: time.Now()})
+	before := c.AppliedUntil()
+	c.setHealth(errors.New("down"))
+	c.recordMetadata(&topicMetadata{requestedAt: time.Now().Add(time.Minute)})
+	if got := c.AppliedUntil(); before.IsZero() || !got.Equal(before) {
+		t.Errorf("got %v right after the outage, want %v", got, before)
+	}
+	later := time.Now().Add((reconnectRefreshes + 1) * time.Minute)
+	c.recordMetadata(&topicMetadata{requestedAt: later})
+	if got := c.AppliedUntil(); !got.Equal(later) {
+		t.Errorf("got %v, want %v", got, later)
+	}
 }

@@ -25,8 +25,8 @@ type session struct {
 	client     *kgo.Client
 	partitions map[int32]*partition
 	queue      *outbox.Outbox
-	// followsFailedFetch is true if the previous session ended with errFetch. Only a session that lasts then shows that
-	// the topic can be read again.
+	// followsFailedFetch is true if the previous session ended with errFetch. The error is then cleared only after one
+	// refresh without a failed fetch.
 	followsFailedFetch bool
 }
 
@@ -44,8 +44,9 @@ func (s *session) run(ctx context.Context) (err error) {
 		return err
 	}
 	s.metadata.Store(s.topic)
+	s.dropTarget()
 	if !s.followsFailedFetch {
-		s.setHealth(s.topic.checkPartitions())
+		s.recordMetadata(s.topic)
 	}
 	immediate, deferred := s.startOffsets()
 	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: immediate})
@@ -128,7 +129,7 @@ func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offs
 			return errTopicChanged
 		default:
 			s.metadata.Store(t)
-			s.setHealth(t.checkPartitions())
+			s.recordMetadata(t)
 		}
 	}
 	return nil

@@ -72,7 +72,7 @@ func New(o Options) (*Plane, error) {
 		if err := p.addKafka(); err != nil {
 			return nil, err
 		}
-		commands.EventsBlocked = func() bool { return p.kafka.Health().Blocked() }
+		commands.EventsBlocked = func(until time.Time) bool { return p.rest.EventsBlocked(until) }
 	}
 	if o.Simulation == nil {
 		if err := p.openPrefixStore(); err != nil {

@@ -47,9 +47,9 @@ type Options struct {
 	// ConfirmErasure asks the replicas whether they have erased the token IDs of a purge. If it is nil, a purge waits
 	// for no replica.
 	ConfirmErasure func(ctx context.Context, request int64) []erasure.Confirmation
-	// EventsBlocked reports whether the leader is known to miss cache events, as while it cannot read Kafka. Purges and
-	// drains then do not take a silent server for an idle one. It may be nil.
-	EventsBlocked func() bool
+	// EventsBlocked reports whether the leader cannot read Kafka, or may not have applied all events that were
+	// published before until. Purges and drains then do not take a silent server for an idle one. It may be nil.
+	EventsBlocked func(until time.Time) bool
 	// Deadline is the timeout of one request to an MP server. The default is DefaultDeadline.
 	Deadline time.Duration
 	// Panics contains the panics of commands, jobs and eviction. If it is nil, a planner's panic ends the process.

@@ -159,7 +159,7 @@ func (d *drain) awaitFirstEvents(t *plan.Task) error {
 	case d.server.Unverified():
 		return errorf(CauseNoReports, "MP server %s has not registered with this cluster since the restore of "+
 			"a backup, so its contents are unknown; check that it is running and uses this cluster", Quote(id))
-	case d.Directory.IndexState(id) == directory.IndexUnknown && d.eventsBlocked():
+	case d.Directory.IndexState(id) == directory.IndexUnknown && d.eventsBlocked(time.Time{}):
 		return errorf(CauseNoReports, "the contents of MP server %s are unknown, because Kafka cannot be read",
 			Quote(id))
 	case d.Directory.IndexState(id) == directory.IndexUnknown:

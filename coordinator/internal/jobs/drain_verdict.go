@@ -48,7 +48,7 @@ func (d *drain) assessSource() {
 	wasIdle := source.idle && d.job.Copy.MinSavedPPM == 0 && stream.Timed() && !stream.WasDelayed()
 	source.unverified = !covered && !d.hasNothingToLose()
 	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed()) ||
-		source.unverified && d.eventsBlocked()
+		source.unverified && d.eventsBlocked(d.startedAt)
 	// A server that is reporting covers the start of the drain with one of its next reports.
 	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
 	hasGap := d.Directory.IndexState(id) != directory.IndexComplete

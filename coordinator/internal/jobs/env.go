@@ -21,8 +21,9 @@ type Env struct {
 	InMemory func() []directory.Job
 	// Inspector lets purges verify their result. Only they need it.
 	Inspector *inspect.Inspector
-	// EventsBlocked reports whether cache events are known not to reach the leader. It may be nil.
-	EventsBlocked func() bool
+	// EventsBlocked reports whether cache events are known not to reach the leader, or some that were published before
+	// until may still be unread. It may be nil.
+	EventsBlocked func(until time.Time) bool
 	// ClusterTime converts the time of a step to the cluster's time. The default returns it unchanged.
 	ClusterTime func(now time.Time) time.Time
 	// PageSize is the most chunks that a drain or warm-up takes on in one pass. The default is 524,288.
@@ -38,8 +39,14 @@ func (env *Env) Timestamp(now time.Time) registry.Micros {
 	return registry.Micros(now.UnixMicro())
 }
 
-// eventsBlocked reports whether a server's silence may hide a backlog, although none of its reports has been late.
-func (env *Env) eventsBlocked() bool { return env.EventsBlocked != nil && env.EventsBlocked() }
+// eventsBlocked reports whether a server's silence may hide changes from before the given time, although none of its
+// reports has been late. With the zero time, it reports only an outage.
+func (env *Env) eventsBlocked(before time.Time) bool {
+	if !before.IsZero() {
+		before = before.Add(directory.ReportLag)
+	}
+	return env.EventsBlocked != nil && env.EventsBlocked(before)
+}
 
 // Tokens provides the token IDs and the parent of a chunk, by chunk hash.
 type Tokens interface {

@@ -118,7 +118,8 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 	id := server.ID
 	stream := p.streams.judge(id)
 	unlisted, silent := stream.Surplus()
-	caughtUp := stream.Timed() && stream.Covers(p.reportsNeededUntil(server, count))
+	neededUntil := p.reportsNeededUntil(server, count)
+	caughtUp := stream.Timed() && stream.Covers(neededUntil)
 	hasBacklog := stream.Timed() && !caughtUp && (!silent || stream.State() == evidence.Delayed && !stream.Unanswered())
 	seemsIdle := silent && unlisted == 0 && !p.lostDeletes[id] && !stream.WasDelayed() && !stream.Unanswered()
 
@@ -134,7 +135,7 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 	switch {
 	case !status.Reachable:
 		check.doubt = &purge.Finding{Reason: purge.ServerUnreachable, Subject: id}
-	case hasBacklog, !caughtUp && p.eventsBlocked():
+	case hasBacklog, !caughtUp && p.eventsBlocked(neededUntil):
 		check.doubt = &purge.Finding{Reason: purge.ReportsDelayed, Subject: id}
 	case status.ResidentKeys == 0, p.spec.BySalt && count.err == nil && count.keys == 0:
 		check.method = purge.ByCount

@@ -61,3 +61,36 @@ func TestDrain_DoesNotTrustASilentServerWhileEventsAreBlocked(t *testing.T) {
 		}
 	}
 }
+
+// The brokers respond again, but the consumer has not read the backlog.
+func TestPurge_IsNotVerifiedBeforeTheBacklogIsRead(t *testing.T) {
+	s := newScript(t, "")
+	s.kafkaLag = 5 * time.Minute
+	s.a.backlog = s.kafkaLag
+	p := s.store(s.a, dense, 1)
+	s.runFor(3 * time.Second)
+	s.a.process.cache.Evict(s.time(), p.Prompt, 0)
+	s.runFor(3 * time.Second)
+	s.wantPurgeOf(purge.Filter{BySalt: true}, "failure, reports_delayed mp-0, reports_delayed mp-1")
+	s.wantVerification(false)
+}
+
+func TestJobs_WaitForTheProgressOfAHealthyConsumer(t *testing.T) {
+	for _, minimum := range []int64{0, 1_000_000} {
+		s := newScript(t, "")
+		s.kafkaLag = 10 * time.Second
+		s.store(s.a, dense, 1)
+		s.store(s.b, dense, 1)
+		s.runFor(3 * time.Second)
+
+		spec := defaultCopySpec
+		spec.MinSavedPPM = minimum
+		done, await := s.finished()
+		s.operator.copy(registry.CommandDrain, s.a, spec, done)
+		if job := await(); job.CopyProgress.IndexIncomplete || job.Result.State != registry.EventDone {
+			t.Errorf("minimum %d: got %+v, want success with a complete index", minimum, job.JobStatus)
+		}
+		s.wantPurgeOf(purge.Filter{BySalt: true}, "success")
+		s.wantVerification(true)
+	}
+}

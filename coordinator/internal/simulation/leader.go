@@ -64,7 +64,7 @@ func (l *leader) start() {
 	l.run("jobs", jobs.NewReconciler(&jobs.Env{
 		Directory: l.directory, Tokens: damagedTokens{l}, Logger: l.logger("jobs"), PageSize: l.w.pageSize,
 		ClusterTime: func(time.Time) time.Time { return l.now() }, Inspector: l.inspector,
-		EventsBlocked: func() bool { return l.w.eventsBlocked },
+		EventsBlocked: l.w.areEventsBlocked,
 	}))
 	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()

@@ -28,8 +28,9 @@ type world struct {
 	readReport func(p *process, report *mpmodel.Report, sent time.Time) []directory.Batch
 	// flaky makes the network and the log lose, delay and duplicate some messages.
 	flaky bool
-	// eventsBlocked is the result of jobs.Env.EventsBlocked.
+	// eventsBlocked simulates a known outage of Kafka, and kafkaLag how far its consumer's progress trails the present.
 	eventsBlocked bool
+	kafkaLag      time.Duration
 	// pageSize is jobs.Env.PageSize for the next leader.
 	pageSize int
 	// These are the settings of a Fleet. The functions may be nil.
@@ -187,4 +188,9 @@ func (p *prompt) narrowTokens() []uint32 {
 		ids[i] = uint32(id)
 	}
 	return ids
+}
+
+// areEventsBlocked implements jobs.Env.EventsBlocked.
+func (w *world) areEventsBlocked(until time.Time) bool {
+	return w.eventsBlocked || w.kafkaLag > 0 && w.time().Add(-w.kafkaLag).Before(until)
 }
