@@ -55,7 +55,7 @@ func TestJob_CleansUpThePrefetchesOfAnEarlierTerm(t *testing.T) {
 				f.elect()
 				f.sim.Server(1).HangPrefetches(false)
 				f.Await(id)
-				f.wantPrefetchRecords(client.PollPatience+time.Minute, 0)
+				f.wantPrefetchRecords(client.ResultTTL+time.Minute, 0)
 			})
 		})
 	}
@@ -73,12 +73,12 @@ func TestPrefetch_IsCleanedUpOnceItsClientStopsPolling(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(client.PollPatience / 2)
+		time.Sleep(client.ResultTTL / 2)
 		if _, ended := client.Poll(f.t.Context(), f.opts.Client, server, submitted.ID); ended {
 			t.Fatal("the prefetch has ended, want it to hang")
 		}
 		f.sim.Server(0).HangPrefetches(false)
-		f.wantPrefetchRecords(client.PollPatience-time.Minute, 1)
+		f.wantPrefetchRecords(client.ResultTTL-time.Minute, 1)
 		f.wantPrefetchRecords(2*time.Minute, 0)
 	})
 }

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -16,9 +17,9 @@ import (
 const (
 	// CleanupInterval is the delay between two rounds of CleanPrefetches.
 	CleanupInterval = time.Second
-	// PollPatience is how long the result of a prefetch is left to its caller, from the submission or the latest poll.
-	// It is the time after which LMCache's coordinator counts a prefetch as abandoned.
-	PollPatience = 10 * time.Minute
+	// ResultTTL is how long the result of a prefetch is left to its caller, from the submission or the latest poll
+	// through the same replica. It is the time after which LMCache's coordinator counts a prefetch as abandoned.
+	ResultTTL = 10 * time.Minute
 
 	// cleanupPollTimeout limits one request for the status of a prefetch.
 	cleanupPollTimeout = 5 * time.Second
@@ -26,9 +27,10 @@ const (
 	maxCleanupPolls = 8
 	// maxCleanupAttempts is how often the cleanup tries one prefetch, which takes about an hour.
 	maxCleanupAttempts = 64
-	// maxAwaitedRecords and maxRecords limit the remembered prefetches. The difference is reserved for abandoned ones.
-	maxAwaitedRecords = 100_000
-	maxRecords        = maxAwaitedRecords + 20_000
+	// maxPendingRecords limits the results that are left to their callers. Beyond it, the oldest are polled early.
+	maxPendingRecords = 100_000
+	// maxRecords limits all remembered prefetches.
+	maxRecords = maxPendingRecords + 20_000
 )
 
 // cleanupBackoff spaces the polls of a prefetch that does not end.
@@ -50,19 +52,19 @@ type prefetchRecords struct {
 	byID map[prefetchID]prefetchRecord
 }
 
-// schedule has the cleanup poll a prefetch after a delay. It ignores a new one if there are already limit records.
-func (r *prefetchRecords) schedule(id prefetchID, delay time.Duration, limit int) {
+// schedule has the cleanup poll a prefetch after a delay. It ignores a new one if there are already maxRecords.
+func (r *prefetchRecords) schedule(id prefetchID, delay time.Duration) {
 	if id.request == "" {
 		return // The server has created no record.
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, known := r.byID[id]; known || len(r.byID) < limit {
+	if _, known := r.byID[id]; known || len(r.byID) < maxRecords {
 		r.byID[id] = prefetchRecord{due: time.Now().Add(delay)}
 	}
 }
 
-// polled forgets a prefetch that has ended. Otherwise it leaves the result to the caller for another PollPatience,
+// polled forgets a prefetch that has ended. Otherwise it leaves the result to the caller for another ResultTTL,
 // unless the cleanup has taken over.
 func (r *prefetchRecords) polled(id prefetchID, ended bool) {
 	r.mu.Lock()
@@ -71,7 +73,7 @@ func (r *prefetchRecords) polled(id prefetchID, ended bool) {
 	case ended:
 		delete(r.byID, id)
 	case known && record.attempts == 0:
-		r.byID[id] = prefetchRecord{due: time.Now().Add(PollPatience)}
+		r.byID[id] = prefetchRecord{due: time.Now().Add(ResultTTL)}
 	}
 }
 
@@ -80,8 +82,10 @@ func (r *prefetchRecords) takeDue() (due []prefetchID) {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	cutoff := r.overflowCutoff()
 	for id, record := range r.byID {
-		if record.due.After(now) {
+		overflows := record.attempts == 0 && !record.due.After(cutoff)
+		if record.due.After(now) && !overflows {
 			continue
 		}
 		due = append(due, id)
@@ -95,12 +99,32 @@ func (r *prefetchRecords) takeDue() (due []prefetchID) {
 	return due
 }
 
-// Abandon tells CleanPrefetches that nobody will ask for the result of a prefetch, so that it can poll at once.
-func Abandon(c *Client, serverID, requestID string) {
-	c.prefetches.schedule(prefetchID{server: serverID, request: requestID}, 0, maxRecords)
+// overflowCutoff returns the latest due time of the oldest pending records that exceed maxPendingRecords, or zero if
+// there are none. The caller must hold r.mu.
+func (r *prefetchRecords) overflowCutoff() time.Time {
+	if len(r.byID) <= maxPendingRecords {
+		return time.Time{}
+	}
+	dueTimes := make([]time.Time, 0, len(r.byID))
+	for _, record := range r.byID {
+		if record.attempts == 0 {
+			dueTimes = append(dueTimes, record.due)
+		}
+	}
+	excess := len(dueTimes) - maxPendingRecords
+	if excess <= 0 {
+		return time.Time{}
+	}
+	slices.SortFunc(dueTimes, time.Time.Compare)
+	return dueTimes[excess-1]
 }
 
-// CleanPrefetches polls the prefetches of c that were abandoned, or have not been polled for PollPatience, until ctx
+// Abandon tells CleanPrefetches that nobody will ask for the result of a prefetch, so that it can poll at once.
+func Abandon(c *Client, serverID, requestID string) {
+	c.prefetches.schedule(prefetchID{server: serverID, request: requestID}, 0)
+}
+
+// CleanPrefetches polls the prefetches of c that were abandoned, or have not been polled for ResultTTL, until ctx
 // ends. find returns the registration of a server. Several calls may run at once.
 func CleanPrefetches(ctx context.Context, c *Client, find func(id string) (directory.Server, bool)) error {
 	for backoff.Sleep(ctx, CleanupInterval) {

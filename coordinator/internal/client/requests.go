@@ -170,7 +170,7 @@ func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt
 func (c *Client) submitPrefetch(ctx context.Context, server directory.Server, prompt any) (Submitted, error) {
 	var submitted Submitted
 	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, prompt, &submitted)
-	c.prefetches.schedule(prefetchID{server: server.ID, request: submitted.ID}, PollPatience, maxAwaitedRecords)
+	c.prefetches.schedule(prefetchID{server: server.ID, request: submitted.ID}, ResultTTL)
 	return submitted, err
 }
 
