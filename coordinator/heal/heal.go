@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/spelling"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -58,8 +59,9 @@ type Options struct {
 type Healer struct {
 	opts Options
 	// Passes counts the checks for incomplete L2 pools and their repairs. Only a failed repair is a failed pass.
-	Passes   loopstats.Loop
-	warnings *loglimit.Limiter
+	Passes    loopstats.Loop
+	warnings  *loglimit.Limiter
+	spellings spelling.Stores
 }
 
 // New returns a Healer, which does nothing until its LeaderTask runs.

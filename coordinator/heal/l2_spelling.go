@@ -19,8 +19,8 @@ type poolModel struct {
 	model string
 }
 
-// findMisnamed returns the pools that have keys under the cleaned name of one of the fleet's models, and have not been
-// listed in this term since that model appeared.
+// findMisnamed returns the pools that have keys under the normalized name of one of the fleet's models, and have not
+// been listed in this term since that model appeared.
 func (s *poolScheduler) findMisnamed() map[directory.Pool]bool {
 	d := s.opts.Directory
 	misnamed := map[directory.Pool]bool{}
@@ -28,11 +28,11 @@ func (s *poolScheduler) findMisnamed() map[directory.Pool]bool {
 	maps.DeleteFunc(s.recognized, func(m poolModel, _ bool) bool { return !slices.Contains(existing, m.pool) })
 	indexed := d.Chunks().Models()
 	for _, model := range s.respelledModels() {
-		cleaned := spelling.Cleaned(model)
-		if !slices.Contains(indexed, cleaned) {
+		normalized := spelling.Normalize(model)
+		if !slices.Contains(indexed, normalized) {
 			continue
 		}
-		for _, usage := range d.Chunks().UsageIn(func(space chunks.Space) bool { return space.Model == cleaned }) {
+		for _, usage := range d.Chunks().UsageIn(func(space chunks.Space) bool { return space.Model == normalized }) {
 			pool := directory.PoolOf(&usage.Holder)
 			if usage.Tier == chunks.L2 && l2type.Of(pool.Backend).Listable && !s.recognized[poolModel{pool, model}] {
 				misnamed[pool] = true
@@ -44,6 +44,6 @@ func (s *poolScheduler) findMisnamed() map[directory.Pool]bool {
 
 // respelledModels returns the fleet's models that a bucket may list under another name.
 func (h *Healer) respelledModels() []string {
-	isClean := func(model string) bool { return spelling.Cleaned(model) == model }
-	return slices.DeleteFunc(spelling.FleetModels(h.opts.Directory), isClean)
+	isNormal := func(model string) bool { return spelling.Normalize(model) == model }
+	return slices.DeleteFunc(spelling.FleetModels(h.opts.Directory), isNormal)
 }

@@ -152,6 +152,8 @@ func newPurger(r *Run) *purger {
 // prepare lets the index catch up with the servers' reports and, unless the deletes have already begun, their disks.
 func (p *purger) prepare(t *plan.Task) error {
 	if p.spec.Model != "" {
+		p.observeNames(t)
+		p.progressAt = p.Now()
 		p.initialWrites = p.readWrites(t)
 		p.began = p.Now()
 		p.lastDeleteAt = p.Now()

@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -21,6 +22,29 @@ const (
 	// listPageDelay is the pause between two pages.
 	listPageDelay = 50 * time.Millisecond
 )
+
+func (p *purger) resolverFor(i *inspection) *spelling.Resolver {
+	return p.Inspector.Spellings.Resolver(p.Inspector.Directory(), i.pool, i.server.ID)
+}
+
+// observeNames reads the first page of each pool before a model with an absolute path is deleted. Its objects may be
+// the only evidence that the store preserves names, and they sort before letters and digits. After a failure, the purge
+// only lacks that evidence.
+func (p *purger) observeNames(t *plan.Task) {
+	if spelling.Normalize(p.spec.Model) == p.spec.Model || !p.canVerify() {
+		return
+	}
+	inspections := slices.DeleteFunc(p.newInspections(), (*inspection).isDisk)
+	onePerPool := slices.CompactFunc(inspections, func(a, b *inspection) bool { return a.pool == b.pool })
+	plan.ForEach(t, onePerPool, maxListedPools, func(t *plan.Task, i *inspection) {
+		names := p.resolverFor(i)
+		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend)}
+		t.Do(page)
+		for _, object := range page.Objects {
+			names.Observe(object.Model)
+		}
+	})
+}
 
 // listPools completes the inspections other than those of disks.
 func (p *purger) listPools(t *plan.Task, inspections []*inspection) error {
@@ -89,7 +113,7 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	token := ""
 	respondedAt := p.Now()
 	i.ambiguous = 0
-	names := spelling.ForPool(p.Inspector.Directory(), i.pool)
+	names := p.resolverFor(i)
 	for {
 		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
 		t.Do(page)
@@ -121,7 +145,6 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 
 func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *spelling.Resolver, deletes bool) error {
 	q := &purgeRequest{holder: i.pool.Holder(), server: i.server}
-	cleanedModel := spelling.Cleaned(p.spec.Model)
 	for _, object := range page.Objects {
 		key := object.Key
 		if p.spec.Model != "" { // A tenant's objects are deleted under their listed names, which every store accepts.
@@ -132,7 +155,8 @@ func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *s
 			q.keys = append(q.keys, key)
 			i.keys++
 			i.bytes += object.Size
-		case object.Model == cleanedModel && p.spec.Matches(chunks.Space{Model: p.spec.Model, Salt: key.Salt}):
+		case names.MayStandFor(object.Model, p.spec.Model) &&
+			p.spec.Matches(chunks.Space{Model: p.spec.Model, Salt: key.Salt}):
 			i.ambiguous++
 		}
 	}

@@ -227,7 +227,7 @@ func (p *purger) coverage() coverage {
 		if ambiguous > 0 {
 			c.warnings = append(c.warnings, purge.Finding{
 				Reason: purge.AmbiguousName, Subject: name, Keys: ambiguous,
-				Error: fmt.Sprintf("it lists them under %q", spelling.Cleaned(p.spec.Model)),
+				Error: fmt.Sprintf("it lists them under %q", spelling.Normalize(p.spec.Model)),
 			})
 		}
 		if leftovers != nil {

@@ -18,11 +18,15 @@ func TestPurge_FindsAModelUnderItsListedName(t *testing.T) {
 		stored, served []string
 		want           string
 		left           int
+		preservesNames bool
 	}{
-		"served":       {[]string{path, other}, []string{path, other}, "success", 4},
-		"never served": {[]string{path, other}, []string{other}, "success, ambiguous_name mp-2/s3 2", 6},
+		"served":       {[]string{path, other}, []string{path, other}, "success", 4, false},
+		"never served": {[]string{path, other}, []string{other}, "success, ambiguous_name mp-2/s3 2", 6, false},
 		"served under both names": {
-			[]string{listed, other}, []string{path, listed}, "success, ambiguous_name mp-2/s3 4", 6},
+			[]string{listed, other}, []string{path, listed}, "success, ambiguous_name mp-2/s3 4", 6, false},
+		// The deletes of the indexed chunks remove every object that shows what kind of store this is.
+		"served under both names, which are preserved": {nil, []string{path, listed}, "success", 2, true},
+		"another fleet's model, with names preserved":  {[]string{listed}, []string{path}, "success", 2, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newScript(t, "")
@@ -31,7 +35,7 @@ func TestPurge_FindsAModelUnderItsListedName(t *testing.T) {
 			config.Adapter = "s3"
 			config.BufferOnly = true
 			server := s.addServer(config)
-			server.cleansNames = true
+			server.cleansNames = !tc.preservesNames
 			s.oracle.history(server).diskUnknowable = true
 			store := func(models []string, firstToken int64) {
 				for _, model := range models {

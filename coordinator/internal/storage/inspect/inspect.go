@@ -12,11 +12,15 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/spelling"
 	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 )
 
 // Inspector holds the open searches of the running purges. Its methods may be called from any goroutine.
 type Inspector struct {
+	// Spellings holds what the listings of purges have shown about each store's names.
+	Spellings spelling.Stores
+
 	directory *directory.Directory
 
 	mu       sync.Mutex

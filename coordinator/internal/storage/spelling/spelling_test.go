@@ -5,9 +5,10 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-func TestCleaned(t *testing.T) {
+func TestNormalize(t *testing.T) {
 	for model, want := range map[string]string{
 		// As MinIO RELEASE.2025-01-20 lists them.
 		"org/llama":          "org/llama",
@@ -20,11 +21,11 @@ func TestCleaned(t *testing.T) {
 		"a%20b":              "a%20b",
 		".":                  ".",
 		// MinIO refuses these.
-		"./llama":       "llama",
-		"../llama":      "llama",
-		"models//llama": "models/llama",
+		"./llama":       "./llama",
+		"../llama":      "../llama",
+		"models//llama": "models//llama",
 	} {
-		if got := Cleaned(model); got != want {
+		if got := Normalize(model); got != want {
 			t.Errorf("%q: got %q, want %q", model, got, want)
 		}
 	}
@@ -51,5 +52,36 @@ func TestResolver(t *testing.T) {
 		if !slices.Equal(got, tc.want) {
 			t.Errorf("%s: got %q, want %q", name, got, tc.want)
 		}
+	}
+}
+
+func TestStores_RecognizesAmazonS3(t *testing.T) {
+	for endpoint, want := range map[string]bool{
+		"kv.s3.amazonaws.com":                           true,
+		"kv.s3.us-east-1.amazonaws.com:443":             true,
+		"s3.dualstack.cn-north-1.amazonaws.com.cn":      true,
+		"kv.s3express-use1-az4.us-east-1.amazonaws.com": true,
+		"s3-minio-1.us-east-1.elb.amazonaws.com":        false,
+		"s3-minio-1.elb.us-east-1.amazonaws.com":        false,
+		"ec2-192-0-2-1.compute-1.amazonaws.com":         false,
+		"kv.s3.amazonaws.com.example.org":               false,
+		"kv.s3.example.org:9000":                        false,
+	} {
+		if got := new(Stores).find(storeID{endpoint: endpoint}, nil).preservesNames.Load(); got != want {
+			t.Errorf("%s: got %t, want %t", endpoint, got, want)
+		}
+	}
+}
+
+func TestStores_RemembersAcrossListings(t *testing.T) {
+	var stores Stores
+	d := &directory.Directory{}
+	pool := directory.Pool{Backend: "s3"}
+	stores.Resolver(d, pool, "a").Resolve(chunks.Key{Model: "/x"})
+	if stores.Resolver(d, pool, "b").MayStandFor("m", "/m") {
+		t.Error("the next listing has forgotten that the store preserves names")
+	}
+	if !stores.Resolver(d, directory.Pool{Backend: "s3#2"}, "a").MayStandFor("m", "/m") {
+		t.Error("the evidence was applied to another pool")
 	}
 }
