@@ -46,6 +46,7 @@ class NodesTest:
 
     def _start_pair(self, name: str, model: Model, yaml: str, variables: dict[str, str]) -> tuple[Engine, Engine]:
         yaml += "lookup_timeout_ms: 30000\n"  # A lookup that takes this long has not reached a rank, even on a busy machine.
+        yaml += "p2p_host: 127.0.0.1\n"  # kvctrl accepts a loopback address for another node only if the worker has registered it.
         spread = self._fixture.add_engine_on_two_nodes(f"vllm-{name}-spread", *STAGES, model=model, yaml=yaml, variables=variables)
         single = self._fixture.add_engine(f"vllm-{name}-single", *STAGES, model=model, yaml=yaml, variables=variables)
         logs = self._fixture.log(spread.name), self._fixture.second_node_log(spread), self._fixture.log(single.name)
