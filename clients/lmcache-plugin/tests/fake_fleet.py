@@ -61,6 +61,7 @@ class Pool:
         self.cpu_lock = threading.Lock()
         self.hot_cache: dict[Key, Page] = {}
         self.memory_allocator = SimpleNamespace(cpu_allocator=self)
+        self.buffer_size = size * PAGE_BYTES
         self.use_hot = True
 
     @property
@@ -93,6 +94,7 @@ class Rank:
         self.links: dict[str, Rank] = {}
         self.has_plugin = True
         self.lost_requests = 0  # how many of the next ones get no response
+        self.late_responses = 0  # how many of the next ones it serves after the reader has given up
         self.before_transfer: Callable[[], Any] = mock.AsyncMock()
         self.transfers = 0
         self.loop, self.transfer_channel = asyncio.get_running_loop(), self
@@ -140,7 +142,11 @@ class Rank:
         if not self.has_plugin:
             return {"type": "P2PErrorMsg"}
         message: Any = SimpleNamespace(**{"kvctrl_loan": "", "kvctrl_keys": [], **request})
-        return await _lender.serve_loan(cast(Any, Key), mock.AsyncMock(), cast(P2PBackend, self), message)
+        response = await _lender.serve_loan(cast(Any, Key), mock.AsyncMock(), cast(P2PBackend, self), message)
+        if self.late_responses:
+            self.late_responses -= 1
+            raise asyncio.TimeoutError
+        return response
 
     def connect(self, address: str) -> object:
         server = self.fleet if address == KVCTRL else self.fleet.ranks[address]

@@ -3,12 +3,13 @@
 import asyncio
 import logging
 import unittest
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
-from fake_fleet import Fleet, Rank, until
+from fake_fleet import Fleet, Key, Rank, until
 from fakes import PAGE_BYTES
 from kvctrl_lmcache._cache import _cpu
+from kvctrl_lmcache._cache._eviction_holds import hold_page
 from kvctrl_lmcache._moves import _transfer
 from kvctrl_lmcache._peers import _deferral, _lender, _locator, _metrics, _peer, _reader
 from kvctrl_lmcache._sharing import _weights
@@ -32,8 +33,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         _metrics.take()
 
     async def asyncTearDown(self) -> None:
-        for loan in list(_lender._loans):
-            _lender._end(loan)
+        for link, loan in list(_lender._loans.items()):
+            _lender._end(link, loan.id)
         self.assertEqual([name for name, rank in self.fleet.ranks.items() if rank.held_pages()], [], "ranks that have leaked pages")
 
     async def held_read(self, reader: Rank, prompt: str) -> tuple["asyncio.Task[str]", asyncio.Event]:
@@ -67,6 +68,24 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.fleet.add("small reader", size=4).read("abc"), "ab")
         self.fleet.add("small-holder", "wxyz", size=4)
         self.assertEqual(await self.reader.read("wxyz"), "wx")
+
+    async def test_skips_a_transfer_that_could_not_exceed_what_the_engine_has(self) -> None:
+        small = self.fleet.add("small-reader", size=4)
+        self.assertEqual(await small.read("abc", computed=2), "")
+        holder = self.fleet.add("small-holder", "wxyz", size=4)
+        self.assertEqual((await self.reader.read("wxyz", computed=2), holder.held_pages(), results()), ("", 0, ["miss", "miss"]))
+
+    async def test_requests_leave_a_page_for_the_disk_during_a_read(self) -> None:
+        self.holder.store("12345")
+        self.reader.store("12345")
+        read, gate = await self.held_read(self.reader, "abc")
+        for rank in self.holder, self.reader:
+            holds = [hold_page(cast(Any, rank.local_cpu_backend), cast(Any, Key(chunk)), keep_a_page_free=True) for chunk in "12345"]
+            self.assertEqual([bool(hold) for hold in holds], 4 * [True] + [False])
+            for hold in filter(None, holds):
+                hold.release()
+        gate.set()
+        await read
 
     async def test_new_chunks_do_not_evict_their_prefix(self) -> None:
         self.reader.store("a1234567")
@@ -125,11 +144,15 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.holder.lost_requests = 1
         self.assertEqual(await self.reader.read("abc"), "abc")
 
+    async def test_late_offer_does_not_stay_lent(self) -> None:
+        self.holder.late_responses = 1
+        self.assertEqual((await self.reader.read("abc"), self.holder.held_pages()), ("abc", 0))
+
     async def test_skips_a_silent_peer_for_a_while(self) -> None:
         self.holder.lost_requests = 2
         self.assertEqual((await self.reader.read("abc"), await self.reader.read("abc"), results()), ("", "", ["timeout"]))
         self.reader.reader._peers["holder"]._paused_until -= _peer.PAUSE_SECONDS
-        self.assertEqual(await self.reader.read("abc"), "abc")
+        self.assertEqual((await self.reader.read("abc"), len(self.holder.links)), ("abc", 1))
 
     async def test_skips_a_frozen_peer_until_its_transfer_ends(self) -> None:
         reader = self.fleet.add("impatient")
@@ -149,7 +172,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def test_queue_does_not_count_against_a_healthy_peer(self) -> None:
         read, gate = await self.held_read(self.reader, "abc")
         peer = self.reader.reader._peers["holder"]
-        await peer.read([], deadline=0)
+        await peer.read([], known=0, deadline=0)
         gate.set()
         self.assertEqual((await read, peer.is_skipped(), results()), ("abc", False, ["timeout", "hit"]))
 
@@ -163,6 +186,25 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(await reader.read("abc"), "")
                 await asyncio.sleep(0.001)  # Timers run in order.
                 self.assertEqual(reader.held_pages(), held)
+
+    async def test_stops_before_failing_transfers_use_up_the_cache(self) -> None:
+        fleet = Fleet()
+        for number in range(4):
+            fleet.add(f"holder-{number}", "abc")
+        reader = fleet.add("reader")
+        reader.before_transfer = mock.AsyncMock(side_effect=RuntimeError)
+        with mock.patch.object(_cpu, "_leaked", []), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+            for _ in range(2):
+                await reader.read("abc")
+        self.assertEqual((reader.transfers, reader.held_pages()), (1, 3))
+        self.assertIn("until it restarts, because failed transfers", logs.output[-1])
+
+    async def test_burst_waits_inline_only_for_its_first_lookup(self) -> None:
+        with mock.patch("threading.Event.wait") as wait:
+            for request in "123":
+                self.reader.reader.start(request, cast(Any, list("xyz")), 0)
+        self.assertEqual(wait.call_count, 1)
+        await until(lambda: not any(map(self.reader.reader.is_reading, "123")))
 
     async def test_does_without_a_silent_kvctrl_for_a_while(self) -> None:
         self.fleet.is_silent = True

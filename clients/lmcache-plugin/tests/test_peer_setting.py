@@ -8,11 +8,12 @@ from kvctrl_lmcache._peers import _setting
 from kvctrl_lmcache._worker import _data_parallel
 
 
-def configured(from_command_line: bool = False, **settings: bool) -> Any:
+def configured(from_command_line: bool = False, **settings: object) -> Any:
     """Returns the configuration that the connector goes on with."""
     config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False, enable_p2p=False, local_cpu=True,
-                                  enable_kv_events=False, **dict.fromkeys(_setting.CONFLICTS))
-    vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=None, kv_transfer_config=SimpleNamespace(engine_id="e"))
+                                  enable_kv_events=False, lookup_server_worker_ids=None, **dict.fromkeys(_setting.CONFLICTS))
+    vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=SimpleNamespace(world_size=2),
+                                kv_transfer_config=SimpleNamespace(engine_id="e"))
     if not from_command_line:
         vars(config).update(settings)
     connector: Any = None
@@ -29,12 +30,13 @@ class SettingTest(unittest.TestCase):
 
     def test_p2p_turns_it_into_reads(self) -> None:
         with self.assertLogs("kvctrl_lmcache", "WARNING"):
-            self.assertTrue(_setting.reads_peers(configured(enable_async_loading=True, enable_p2p=True)))
+            self.assertTrue(_setting.reads_peers(configured(enable_async_loading=True, enable_p2p=True, lookup_server_worker_ids=[0, 1])))
 
     def test_log_says_why_an_engine_does_not_read(self) -> None:
-        for name, value in {"enable_p2p": False, "local_cpu": False, **dict.fromkeys(_setting.CONFLICTS, True)}.items():
+        obstacles = {"enable_p2p": False, "local_cpu": False, "lookup_server_worker_ids": [0], **dict.fromkeys(_setting.CONFLICTS, True)}
+        for name, value in obstacles.items():
             with self.subTest(name), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
-                self.assertFalse(_setting.reads_peers(configured(**{"enable_async_loading": True, "enable_p2p": True, name: value})))
+                self.assertFalse(_setting.reads_peers(configured(False, **{"enable_async_loading": True, "enable_p2p": True, name: value})))
                 self.assertIn(f"does not read from peers, because {name}", logs.output[0])
 
     def test_p2p_alone_changes_nothing(self) -> None:

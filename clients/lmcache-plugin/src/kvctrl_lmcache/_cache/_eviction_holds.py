@@ -1,4 +1,4 @@
-"""Holds keep chunks from being evicted, for requests and for the pin command.
+"""Holds keep chunks from being evicted, for requests, transfers and the pin command.
 
 LMCache's own pins go by key, so after a chunk has been replaced, one owner can end another's pin. Removals and the
 timeout of 0.5.6 also end all of them at once. A hold refers to one copy of a chunk, and only its owner ends it.
@@ -67,6 +67,23 @@ def hold_page(cpu: CPUBackend, key: Key, keep_a_page_free: bool = False) -> Hold
         release()
         return None
     return Hold(key, page, size, release, page)
+
+
+def hold_for_transfer(cpu: CPUBackend, pages: list[Entry]) -> Callable[[], None]:
+    """Takes over the caller's references, and returns the function that releases them.
+
+    Until then, the pages count as held, so that requests do not take the last page that a load from disk could use.
+    """
+    usage, sizes = _memory_usage.setdefault(cpu, Usage()), [(page, page.get_physical_size()) for page in pages]
+    for page, size in sizes:
+        usage.add(page, size)
+
+    def release() -> None:
+        for page, size in sizes:
+            usage.remove(page, size)
+            page.ref_count_down()
+
+    return release
 
 
 def hold_file(disk: DiskBackend, key: Key) -> Hold | None:

@@ -1,9 +1,11 @@
 """Pulls pages from another engine's memory, for a move or a read from a peer."""
 
 from .._cache import _cpu
+from .._cache._eviction_holds import hold_for_transfer
 from .._lmcache import Entry, P2PBackend
 
 DISCONNECT_SECONDS = 30.0  # after which nothing arrives on a connection that NIXL has closed
+DISCONNECTS = "nixlRemoteDisconnectError", "nixlNotFoundError"  # NIXL raises the second once it has dropped the peer.
 
 
 async def pull(p2p: P2PBackend, link: str, addresses: list[int], pages: list[Entry]) -> None:
@@ -15,8 +17,9 @@ async def pull(p2p: P2PBackend, link: str, addresses: list[int], pages: list[Ent
         if type(error).__name__ != "nixlInvalidParamError":
             for page in pages:
                 page.ref_count_up()
-            if type(error).__name__ == "nixlRemoteDisconnectError":
-                p2p.loop.call_later(DISCONNECT_SECONDS, _cpu.release, pages)
+            release = hold_for_transfer(p2p.local_cpu_backend, pages)
+            if type(error).__name__ in DISCONNECTS:
+                p2p.loop.call_later(DISCONNECT_SECONDS, release)
             else:
                 _cpu.leak(pages, f"a failed transfer may still write to them: {error}")
         raise RuntimeError(f"the transfer failed: {error}") from error

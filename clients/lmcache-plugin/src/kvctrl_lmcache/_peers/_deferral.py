@@ -27,7 +27,7 @@ class Deferrals:
         self._deadlines: dict[str, float] = {}
 
     def start(self, request: Request, tokens: Tokens, computed_tokens: int) -> bool:
-        """Has the ranks read the tokens, unless they have just done so, and reports whether the request must wait."""
+        """Starts a read on all ranks, unless the request has just had one, and reports whether the request must wait."""
         if self._deadlines.pop(request.request_id, None) is not None:
             return False
         # No checksum shows that two engines have the same files under an adapter's path.

@@ -5,9 +5,11 @@ A reader keeps what it has pulled only if the loan was still valid when it retur
 
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 
 from .._cache import _cpu
-from .._lmcache import Engine, Entry, GetRequest, Key, P2PBackend
+from .._cache._eviction_holds import hold_for_transfer
+from .._lmcache import Engine, GetRequest, Key, P2PBackend
 from .._moves import _compatibility
 from .._sharing import _weights
 
@@ -15,7 +17,14 @@ LOAN_SECONDS = 30.0
 UNKNOWN_READER = "it has restarted"  # Readers match this text, and repeat their handshake.
 READER = "the reader"
 
-_loans: dict[str, list[Entry]] = {}  # Only the event loop of the P2P backend uses it.
+
+@dataclass(frozen=True)
+class _Loan:
+    id: str
+    release: Callable[[], None]
+
+
+_loans: dict[str, _Loan] = {}  # by link, which runs one read at a time. Only the event loop of the P2P backend uses it.
 
 
 def describe(engine: Engine) -> dict[str, str]:
@@ -25,21 +34,24 @@ def describe(engine: Engine) -> dict[str, str]:
 async def serve_loan(parse_key: Callable[[str], Key], original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:
     """Begins or ends a loan. Other requests are LMCache's own reads, or the probes of a move."""
     if request.kvctrl_loan:
-        return {"was_valid": _end(request.kvctrl_loan)}
+        return {"was_valid": _end(request.receiver_id, request.kvctrl_loan)}
     if not request.kvctrl_keys:
         return await original(p2p, request)
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
         return {"refusal": UNKNOWN_READER}
     try:
-        return _lend(p2p, request.kvctrl_reader, [parse_key(key) for key in request.kvctrl_keys])
+        return _lend(p2p, request.receiver_id, request.kvctrl_reader, [parse_key(key) for key in request.kvctrl_keys])
     except _weights.Incompatible as refusal:
         return {"refusal": refusal.reason}
     except Exception as error:
         return {"refusal": str(error)}
 
 
-def _lend(p2p: P2PBackend, reader: Mapping[str, str], keys: list[Key]) -> dict[str, object]:
-    cpu, own = p2p.local_cpu_backend, describe(p2p.lmcache_worker.lmcache_engine)
+def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]) -> dict[str, object]:
+    if link in _loans:  # The reader gave up waiting for that offer.
+        _end(link, _loans[link].id)
+    cpu = p2p.local_cpu_backend
+    own = describe(p2p.lmcache_worker.lmcache_engine)
     weights = _weights.of(cpu)
     if own["rank"] != reader["rank"]:  # Replicas before 0.15 can name another rank.
         _weights.refuse(f"it is rank {own['rank']}, and the reader is rank {reader['rank']}")
@@ -51,14 +63,15 @@ def _lend(p2p: P2PBackend, reader: Mapping[str, str], keys: list[Key]) -> dict[s
         pages = _cpu.acquire_prefix(cpu, keys)
     if not pages:
         return {"loan": "", "addresses": []}
-    loan = uuid.uuid4().hex
-    _loans[loan] = pages
-    p2p.loop.call_later(LOAN_SECONDS, _end, loan)
-    return {"loan": loan, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
+    loan = _Loan(uuid.uuid4().hex, hold_for_transfer(cpu, pages))
+    _loans[link] = loan
+    p2p.loop.call_later(LOAN_SECONDS, _end, link, loan.id)
+    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
 
 
-def _end(loan: str) -> bool:
-    """Reports whether the pages were held until now."""
-    pages = _loans.pop(loan, [])
-    _cpu.release(pages)
-    return bool(pages)
+def _end(link: str, loan_id: str) -> bool:
+    """Reports whether the loan's pages were held until now."""
+    if link not in _loans or _loans[link].id != loan_id:
+        return False
+    _loans.pop(link).release()
+    return True

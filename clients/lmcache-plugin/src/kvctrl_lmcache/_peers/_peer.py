@@ -11,6 +11,7 @@ import uuid
 from dataclasses import dataclass
 
 from .._cache import _cpu
+from .._cache._eviction_holds import hold_for_transfer
 from .._lmcache import Engine, Entry, Key, P2PBackend
 from .._moves import _compatibility, _transfer
 from .._sharing import _weights
@@ -29,7 +30,7 @@ class Refused(Exception):
 
 @dataclass(frozen=True)
 class Link:
-    """A handshake. Only the process whose memory it has mapped knows its ID, whereas two engines can claim one address."""
+    """A connection to one process, whose memory a handshake has mapped. Its ID is random, because addresses can be reused."""
 
     id: str
     address: str  # for requests
@@ -45,8 +46,9 @@ class Peer:
         self._cpu = p2p.local_cpu_backend
         self._network = network
         self._timeout_seconds = engine.config.lookup_timeout_ms / 1000
-        self._turn = asyncio.Lock()  # A frozen peer ties up the pages of only one read.
+        self._read_lock = asyncio.Lock()  # A frozen peer ties up the pages of only one read.
         self._link: Link | None = None
+        self._has_failed = False  # in the last read
         self._paused_until = 0.0
         self._is_overdue = False  # The running read has exceeded the timeout.
         self._logged_reason = ""
@@ -54,36 +56,44 @@ class Peer:
     def is_skipped(self) -> bool:
         return self._is_overdue or time.monotonic() < self._paused_until
 
-    async def read(self, keys: list[Key], deadline: float) -> None:
-        """Adds as much of a prompt to the CPU cache as it can, unless other reads from this peer take until the deadline."""
+    async def read(self, keys: list[Key], known: int, deadline: float) -> None:
+        """Adds as much of a prompt to the CPU cache as it can, if that exceeds the known chunks, which the engine already has.
+
+        It gives up if other reads from this peer take until the deadline.
+        """
         try:
-            await asyncio.wait_for(self._turn.acquire(), deadline - time.monotonic())
+            await asyncio.wait_for(self._read_lock.acquire(), deadline - time.monotonic())
         except asyncio.TimeoutError:
             _metrics.record(_metrics.TIMEOUT)
             return
-        present = _cpu.acquire_prefix(self._cpu, keys)  # held, so that the new chunks do not evict them
+        present = _cpu.acquire_prefix(self._cpu, keys)
+        release = hold_for_transfer(self._cpu, present)  # Otherwise, the new chunks could evict them.
         try:
             if len(present) < len(keys) and not self.is_skipped():
-                await self._attempt(keys[len(present):])
+                await self._attempt(keys[len(present):], max(known - len(present), 0))
         finally:
-            _cpu.release(present)
-            self._turn.release()
+            release()
+            self._read_lock.release()
 
-    async def _attempt(self, keys: list[Key]) -> None:
+    async def _attempt(self, keys: list[Key], known: int) -> None:
         """Runs one read, and counts it exactly once."""
         start, size = time.monotonic(), 0
         timer = self._p2p.loop.call_later(self._timeout_seconds, self._declare_overdue)
         try:
-            size = await self._copy(keys[:_cpu.spare_room(self._cpu, len(keys))])
+            size = await self._copy(keys[:_cpu.spare_room(self._cpu, len(keys))], known)
             result = _metrics.HIT if size else _metrics.MISS
+            self._has_failed = False
             self._logged_reason = ""
         except Refused as refusal:
+            self._has_failed = False
             result = _metrics.REFUSED
             self._pause(str(refusal))
         except Exception as error:
             is_timeout = isinstance(error, asyncio.TimeoutError)
             result = _metrics.TIMEOUT if is_timeout else _metrics.FAILED
-            self._link = None  # NIXL drops a peer after an error, and one that has restarted may take requests on another port.
+            if self._has_failed:  # The peer may have restarted with another port. One failure is no reason, as LMCache never frees a link.
+                self._link = None
+            self._has_failed = True
             self._pause("it does not respond" if is_timeout else str(error))
         finally:
             timer.cancel()
@@ -102,19 +112,20 @@ class Peer:
             _logger.warning("kvctrl-lmcache skips the peer %s for %d s: %s", self._address, PAUSE_SECONDS, reason)
         self._logged_reason = reason
 
-    async def _copy(self, keys: list[Key]) -> int:
+    async def _copy(self, keys: list[Key], known: int) -> int:
         """Returns the number of bytes that it has added to the cache."""
-        if not keys:
+        if len(keys) <= known:
             return 0
         description = _lender.describe(self._engine)
         link, offer = await self._borrow({"kvctrl_reader": description, "kvctrl_keys": [key.to_string() for key in keys]})
         if not offer["loan"]:
             return 0
-        pages: list[Entry] = []
+        addresses = offer["addresses"] if len(offer["addresses"]) > known else []
+        pages = _cpu.prefix(self._allocate() for _ in addresses)
+        release = hold_for_transfer(self._cpu, pages)
         try:
-            pages = _cpu.prefix(self._allocate() for _ in offer["addresses"])
             if pages:
-                await _transfer.pull(self._p2p, link.id, offer["addresses"][:len(pages)], pages)
+                await self._pull(link, addresses[:len(pages)], pages)
             # The peer answers one request at a time, and may be receiving a move.
             check_loan(await self._call(link, {"kvctrl_loan": offer["loan"]}, self._timeout_seconds))
             weights = _weights.of(self._cpu)
@@ -124,7 +135,14 @@ class Peer:
                 self._cpu.batched_submit_put_task(keys[:len(pages)], pages)
             return sum(page.get_physical_size() for page in pages)
         finally:
-            _cpu.release(pages)
+            release()
+
+    async def _pull(self, link: Link, addresses: list[int], pages: list[Entry]) -> None:
+        try:
+            await _transfer.pull(self._p2p, link.id, addresses, pages)
+        except Exception:
+            self._link = None  # NIXL drops a peer after an error.
+            raise
 
     def _allocate(self) -> Entry | None:
         return self._cpu.allocate(self._p2p.full_size_shapes, self._p2p.dtypes, self._p2p.fmt, busy_loop=False)

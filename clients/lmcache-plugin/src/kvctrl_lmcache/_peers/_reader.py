@@ -18,6 +18,7 @@ from ._network import Network
 from ._peer import Peer
 
 INLINE_SECONDS = 0.005  # Most misses are known by then, and need not wait for the scheduler's next step.
+MAX_LEAKED_SHARE = 0.25  # of the CPU cache. Reads repeat by themselves, so failing transfers could otherwise use all of it up.
 
 _logger = logging.getLogger(__package__)
 
@@ -41,11 +42,11 @@ class Reader:
         self._locator = Locator(p2p.lmcache_worker, network, self._timeout_seconds)
         self._reads: dict[str, _Read] = {}  # by request
         self._peers: dict[str, Peer] = {}  # by address
-        self._has_retired = False
+        self._is_disabled = False
         _metrics.record(_metrics.STARTED)
 
     def start(self, request: str, hashes: list[int], computed: int) -> None:
-        """Starts a read, unless the rank or vLLM has all chunks already. vLLM has the first computed ones."""
+        """Starts a read, unless the rank or vLLM has all chunks already. vLLM has the first `computed` chunks."""
         self._reads = {name: read for name, read in self._reads.items() if read.is_running and name != request}
         if not self._may_read():
             return
@@ -55,19 +56,28 @@ class Reader:
         if local == len(keys):
             return
         read = _Read(time.monotonic() + self._timeout_seconds)
+        is_kvctrl_slow = not all(other.has_answer.is_set() for other in self._reads.values())
         self._reads[request] = read
         asyncio.run_coroutine_threadsafe(self._run(read, keys, max(local, computed)), self._p2p.loop)
-        read.has_answer.wait(INLINE_SECONDS)
+        if not is_kvctrl_slow:  # Otherwise, each request of a burst would delay the step.
+            read.has_answer.wait(INLINE_SECONDS)
 
     def is_reading(self, request: str) -> bool:
         return request in self._reads and self._reads[request].is_running
 
     def _may_read(self) -> bool:
-        if not _weights.of(self._cpu).is_original and not self._has_retired:
-            _logger.warning("kvctrl-lmcache: the weights may have changed, so this engine does not read from peers until it restarts")
-            self._has_retired = True
+        if not self._is_disabled and (reason := self._reason_to_stop()):
+            _logger.warning("kvctrl-lmcache: this engine does not read from peers until it restarts, because %s", reason)
+            self._is_disabled = True
         is_active = any(self._engine.storage_manager.get_active_storage_backends(P2P))  # not during a full sync
-        return is_active and self._cpu.use_hot and self._engine.is_healthy() and not self._has_retired and not self._locator.is_paused()
+        return is_active and self._cpu.use_hot and self._engine.is_healthy() and not self._is_disabled and not self._locator.is_paused()
+
+    def _reason_to_stop(self) -> str | None:
+        if not _weights.of(self._cpu).is_original:
+            return "its weights may have changed"
+        if _cpu.leaked_bytes() >= MAX_LEAKED_SHARE * _cpu.capacity(self._cpu):
+            return "failed transfers have reserved a quarter of its CPU cache"
+        return None
 
     async def _run(self, read: _Read, keys: list[Key], known: int) -> None:
         try:
@@ -80,8 +90,8 @@ class Reader:
 
     async def _try_peers(self, read: _Read, keys: list[Key], known: int) -> None:
         """Only a peer with more than the known chunks is worth a read."""
-        while time.monotonic() < read.deadline:
-            # A lookup never returns from the disk to the memory, so a read begins where the memory's prefix ends.
+        while time.monotonic() < read.deadline and not self._reason_to_stop():
+            # A lookup ignores chunks in memory that follow one on disk, so a read begins where the prefix in memory ends.
             first = _cpu.count_prefix(self._cpu, keys)
             if first == len(keys):
                 return
@@ -94,7 +104,7 @@ class Reader:
             if peer.is_skipped():
                 return
             read.has_answer.set()
-            await peer.read(keys[:first + count], read.deadline)
+            await peer.read(keys[:first + count], known, read.deadline)
             if not peer.is_skipped():
                 return
 

@@ -28,7 +28,7 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
         parallel = vllm_config.parallel_config
         separate(config, int(match[1]), parallel.data_parallel_rank_local or 0, parallel.world_size)
         config.kvctrl_is_separated = True
-    _setting.replace_async_loading(config)  # A rank without ports has lost enable_p2p by now.
+    _setting.replace_async_loading(config, vllm_config)  # A rank without ports has lost enable_p2p by now.
 
 
 def separate(config: Config, rank: int, local_rank: int, gpus: int) -> None:
