@@ -144,7 +144,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         path = self.disk._key_to_path(OLD)
         Path(path).touch()
         os.utime(path, (1, 1))
-        modified = _files.find([path])[path]
+        modified = _files.find_unlisted(self.disk.backend, [path])[path]
         self.disk.disk_worker.put_tasks.append(OLD)
         self.assertFalse(_files.delete_unlisted(self.disk.backend, path, modified))
         self.disk.write(self.disk.disk_worker.put_tasks.pop())
@@ -155,12 +155,23 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.disk.write(OLD)
         with mock.patch("os.remove", side_effect=OSError(errno.EROFS, "Read-only file system")):
             for _ in range(2):
-                with self.assertRaisesRegex(OSError, "2 of 2 files could not be deleted.*Read-only"):
+                with self.assertRaisesRegex(OSError, "^2 files could not be deleted.*Read-only"):
                     await self.clear("ab", DISK)
-            with self.assertRaisesRegex(OSError, "5 of 5 files could not be deleted"):
+            with self.assertRaisesRegex(OSError, "^5 files could not be deleted"):
                 await _clearing.clear_disk(self.engine, FOREVER)
         self.assertEqual((self.disk.dict, await self.clear("abcdef", DISK)), ({}, 6))
         self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (1, ("abcdef", "")))
+
+    async def test_each_clear_makes_progress_among_too_many_old_files(self) -> None:
+        for number in range(20):
+            Path(self.disk.path, f"m@2@1@{number}@half.pt").touch()
+        clock = itertools.count()
+        with mock.patch.multiple(_clearing, BATCH_FILES=4, time=SimpleNamespace(monotonic=lambda: next(clock))):
+            for remaining in 16, 6:
+                with self.assertRaisesRegex(TimeoutError, "after 10 chunks"):
+                    await _clearing.clear_disk(self.engine, 30)
+                self.assertEqual((self.disk.dict, len(os.listdir(self.disk.path))), ({}, remaining))
+            self.assertEqual((await _clearing.clear_disk(self.engine, 30), self.contents()), (6, ("abcdef", "")))
 
     async def test_a_directory_that_cannot_be_read_still_loses_its_chunks(self) -> None:
         with mock.patch("os.scandir", side_effect=OSError(errno.EIO, "Input/output error")), self.assertRaisesRegex(OSError, "Input/output"):
@@ -190,7 +201,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         clock, task = itertools.count(), asyncio.create_task(heartbeats())
         self.addCleanup(task.cancel)
         with mock.patch.object(_clearing, "time", SimpleNamespace(monotonic=lambda: next(clock))):
-            with self.assertRaisesRegex(TimeoutError, "after 3 of 6 chunks"):
+            with self.assertRaisesRegex(TimeoutError, "after 3 chunks"):
                 await _clearing.clear_disk(self.engine, 9)
             self.assertEqual((await _clearing.clear_disk(self.engine, 9), self.contents()), (3, ("abcdef", "")))
         self.assertLessEqual({1, 2, 3, 4, 5}, seen)

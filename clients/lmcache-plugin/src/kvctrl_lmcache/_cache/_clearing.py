@@ -6,13 +6,16 @@ heartbeats and events, and it stops at a time limit.
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
 from typing import cast
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
 from . import _cpu, _files, _pins
 
 TURN_SECONDS = 0.01  # how long a clear may keep the loop to itself
+BATCH_FILES = 1000  # how many files it examines before it deletes them
 
 
 async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: float) -> int:
@@ -26,12 +29,11 @@ async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: f
     last_first = list(reversed(lengths))  # What remains at any moment is a usable prefix.
     if location == CPU:
         return sum(lengths[key] for key in _clear_memory(cast(CPUBackend, backend), last_first))
-    deadline = time.monotonic() + seconds
     disk = cast(DiskBackend, backend)
     keys = {disk._key_to_path(key): key for key in last_first}
-    found = await asyncio.to_thread(_files.find, keys)
-    removed = await _clear_files(disk, last_first, found, engine.config.chunk_size, deadline)
-    return sum(lengths[keys[path]] for path in removed)
+    clear = _DiskClear(disk, engine.config.chunk_size, seconds)
+    await clear.run(last_first, iter(keys))
+    return sum(lengths[keys[path]] for path in clear.removed)
 
 
 async def clear_disk(engine: Engine, seconds: float) -> int:
@@ -39,20 +41,12 @@ async def clear_disk(engine: Engine, seconds: float) -> int:
     disk = cast(DiskBackend | None, _backend(engine, DISK))
     if disk is None:
         return 0
-    deadline = time.monotonic() + seconds
-    try:
-        found = await asyncio.to_thread(_files.find, _files.paths_of_rank(disk.path, engine.metadata.worker_id))
-    except OSError:  # The chunks of a disk that has failed must still leave the cache.
-        await _clear_files(disk, _all_keys(disk), {}, engine.config.chunk_size, deadline)
-        raise
-    removed = await _clear_files(disk, _all_keys(disk), found, engine.config.chunk_size, deadline)
-    return sum(removed.values())
-
-
-def _all_keys(disk: DiskBackend) -> list[Key]:
     writing = list(disk.disk_worker.put_tasks)  # A chunk leaves this list only after it has been added to the other.
     with disk.disk_lock:
-        return [*disk.dict, *writing]
+        keys = [*disk.dict, *writing]
+    clear = _DiskClear(disk, engine.config.chunk_size, seconds)
+    await clear.run(keys, _files.paths_of_rank(disk.path, engine.metadata.worker_id))
+    return sum(clear.removed.values())
 
 
 def _backend(engine: Engine, location: str) -> object:
@@ -66,34 +60,42 @@ def _clear_memory(cpu: CPUBackend, keys: list[Key]) -> list[Key]:
     return _cpu.evict_if(cpu, keys, lambda entry: not entry.is_pinned and not _pins.covers(cpu, entry))
 
 
-async def _clear_files(disk: DiskBackend, keys: list[Key], found: Mapping[str, int], chunk_size: int, deadline: float) -> dict[str, int]:
-    """Removes the chunks, and those of the found files that the disk does not list. Returns the number of tokens in each deleted file.
+class _DiskClear:
+    def __init__(self, disk: DiskBackend, chunk_size: int, seconds: float) -> None:
+        self.removed: dict[str, int] = {}  # the number of tokens in each deleted file
+        self._errors: dict[str, OSError] = {}  # by file
+        self._disk = disk
+        self._chunk_size = chunk_size
+        self._deadline = time.monotonic() + seconds
+        self._turn_end = 0.0
 
-    It waits for the chunks that are still being written.
-    """
-    writing = set(disk.disk_worker.put_tasks.copy())
-    listed = {disk._key_to_path(key): key for key in keys if key in writing or key in disk.dict}
-    paths = [*listed, *(path for path in found if path not in listed)]
-    removed: dict[str, int] = {}
-    errors: list[OSError] = []
-    turn_end = 0.0
-    for path in paths:
-        key = listed.get(path)
-        while key in writing and key in disk.disk_worker.put_tasks and time.monotonic() < deadline:
-            await asyncio.sleep(_cpu.POLL_SECONDS)
-        if time.monotonic() >= deadline:
+    async def run(self, keys: list[Key], paths: Iterator[str]) -> None:
+        """Removes the chunks, and then those of the files that the disk does not list, which can be too many for one clear."""
+        disk = self._disk
+        writing = set(disk.disk_worker.put_tasks.copy())
+        for key in keys:
+            while key in writing and key in disk.disk_worker.put_tasks and time.monotonic() < self._deadline:
+                await asyncio.sleep(_cpu.POLL_SECONDS)
+            await self._delete(disk._key_to_path(key), partial(_files.delete_chunk, disk, key))
+        while batch := await asyncio.to_thread(list, islice(paths, BATCH_FILES)):
+            for path, modified in (await asyncio.to_thread(_files.find_unlisted, disk, batch)).items():
+                await self._delete(path, partial(self._delete_unlisted, path, modified))
+        if self._errors:
+            first = next(iter(self._errors.values()))
+            raise OSError(f"{len(self._errors)} files could not be deleted, although the engine no longer uses them: {first}")
+
+    def _delete_unlisted(self, path: str, modified: int) -> int:
+        return self._chunk_size if _files.delete_unlisted(self._disk, path, modified) else 0
+
+    async def _delete(self, path: str, delete: Callable[[], int]) -> None:
+        if time.monotonic() >= self._deadline:
             # kvctrl matches "ran out of time", so do not reword it.
-            raise TimeoutError(f"the clear ran out of time after {len(removed)} of {len(paths)} chunks; send a new one to remove the rest")
+            raise TimeoutError(f"the clear ran out of time after {len(self.removed)} chunks; send a new one to remove the rest")
         try:
-            if key is None and _files.delete_unlisted(disk, path, found[path]):
-                removed[path] = chunk_size
-            elif key is not None and (tokens := _files.delete_chunk(disk, key)):
-                removed[path] = tokens
+            if tokens := delete():
+                self.removed[path] = tokens
         except OSError as error:
-            errors.append(error)
-        if time.monotonic() >= turn_end:
+            self._errors[path] = error
+        if time.monotonic() >= self._turn_end:
             await asyncio.sleep(0)
-            turn_end = time.monotonic() + TURN_SECONDS
-    if errors:
-        raise OSError(f"{len(errors)} of {len(paths)} files could not be deleted, although the engine no longer uses them: {errors[0]}")
-    return removed
+            self._turn_end = time.monotonic() + TURN_SECONDS

@@ -20,8 +20,8 @@ def paths_of_rank(directory: str, rank: int) -> Iterator[str]:
                 yield entry.path
 
 
-def find(paths: Iterable[str]) -> dict[str, int]:
-    """Returns the modification times of the files that exist. Call it before looking at the disk's list."""
+def find_unlisted(disk: DiskBackend, paths: Iterable[str]) -> dict[str, int]:
+    """Returns the modification times of those files that exist, but that the disk neither lists nor is writing."""
     times = {}
     for path in paths:
         try:
@@ -30,7 +30,13 @@ def find(paths: Iterable[str]) -> dict[str, int]:
             pass
         except OSError:  # The attempt to delete it reports the error.
             times[path] = 0
-    return times
+    if not times:
+        return times
+    listed = set(map(disk._key_to_path, disk.disk_worker.put_tasks.copy()))  # A chunk leaves this list only after it has been added to the other.
+    with disk.disk_lock:
+        files = list(disk.dict.values())
+    listed.update(file.path for file in files)
+    return {path: modified for path, modified in times.items() if path not in listed}
 
 
 def delete_chunk(disk: DiskBackend, key: Key) -> int:
