@@ -2,6 +2,7 @@
 
 import math
 import pickle
+import threading
 import unittest
 from types import SimpleNamespace
 from unittest import mock
@@ -31,6 +32,7 @@ class Adapter:
     """Like LMCache's, it remembers only the last store of a request."""
 
     def __init__(self, clock: Clock) -> None:
+        self._health_event = threading.Event()
         self.store_futures: dict[str, object] = {}
         self.clock, self.heartbeat_fails_at = clock, math.inf
 

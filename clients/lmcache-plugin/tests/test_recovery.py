@@ -37,7 +37,7 @@ class RecoveryTest(unittest.TestCase):
         self.worker.store_futures.update(enumerate(stores))
         self.worker.retrieve_futures.update(enumerate((load, []) for load in loads))
         self.heartbeat.reset_mock()
-        _recovery.note_refusals(finish, self.worker)
+        _recovery.check_transfers(finish, self.worker)
         for _ in range(2):
             _recovery.run_heartbeat(nothing, self.heartbeat)
         return int(self.heartbeat._recover_callback.call_count)
@@ -51,6 +51,28 @@ class RecoveryTest(unittest.TestCase):
                 _recovery.cancel_streams(nothing, client._message_queue_client)
         self.assertFalse(self.worker._health_event.is_set())
         self.assertEqual([event.is_set() for event in scheduler._health_events.values()], [True, False, True])
+
+    def break_connection(self) -> None:
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            _recovery.cancel_streams(nothing, self.worker.req_client._message_queue_client)
+
+    def test_transfers_of_a_surviving_server_end_before_they_are_given_up(self) -> None:
+        store = self.worker.store_futures["request"] = mock.Mock(**{"query.side_effect": [False, False, True]})
+        self.break_connection()
+        with mock.patch.object(_recovery, "SETTLE_SECONDS", 3600):
+            self.assertTrue(_recovery.has_just_broken(self.worker))
+            self.assertEqual(_recovery.check_transfers(lambda _: store.query.call_count, self.worker), 3)
+        self.worker._ensure_heartbeat_started.assert_called_once()
+
+    def test_lost_transfers_are_given_up_even_if_the_server_is_back(self) -> None:
+        self.worker.retrieve_futures["request"] = mock.Mock(**{"query.return_value": False}), []
+        self.break_connection()
+        self.worker._health_event.set()
+        with mock.patch.object(_recovery, "SETTLE_SECONDS", 0):
+            self.assertIs(_recovery.check_transfers(lambda worker: worker._health_event.is_set(), self.worker), False)
+
+    def test_records_an_event_for_an_unhealthy_server(self) -> None:
+        self.assertIs(_recovery.create_recorded_event(nothing, self.worker), self.worker.transfer_ctx.create_recorded_event.return_value)
 
     def test_closing_a_connection_is_no_failure(self) -> None:
         _recovery.close_queue(lambda connection: _recovery.cancel_streams(nothing, connection), self.worker.req_client._message_queue_client)

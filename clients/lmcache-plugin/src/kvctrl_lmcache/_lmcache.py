@@ -522,6 +522,7 @@ class MPHeartbeat(Protocol):
 
 
 class MPTransferContext(Protocol):
+    def create_recorded_event(self) -> object: ...
     def _mark_closed(self) -> None: ...
 
 
@@ -533,10 +534,13 @@ class MPSchedulerAdapter(Protocol):
 class MPWorkerAdapter(Protocol):
     is_healthy: bool
     req_client: object
+    transfer_ctx: MPTransferContext
     store_futures: Mapping[str, MPFuture]  # by request
     retrieve_futures: Mapping[str, tuple[MPFuture, list[int]]]
     _health_event: threading.Event
     _heartbeat: MPHeartbeat | None  # from the first request on
+
+    def _ensure_heartbeat_started(self) -> None: ...
 
 
 class Block(Protocol):

@@ -192,9 +192,10 @@ def of_mp_connector() -> list[Repair]:
         _wrapped(adapter, "__init__", _recovery.create_worker_adapter),
         _wrapped(queue, "cancel_streams", _recovery.cancel_streams),
         _wrapped(queue, "close", _recovery.close_queue),
+        _wrapped(adapter, "create_recorded_event", _recovery.create_recorded_event),
         # Nor does one that its server has dropped.
-        _wrapped(adapter, "get_finished", _recovery.note_refusals),
-        _wrapped(adapter, "get_finished_with_lazy_offload", _recovery.note_refusals),
+        _wrapped(adapter, "get_finished", _recovery.check_transfers),
+        _wrapped(adapter, "get_finished_with_lazy_offload", _recovery.check_transfers),
         _wrapped(adapters.HeartbeatThread, "_execute", _recovery.run_heartbeat),
         (context, "close", _recovery.close_context),
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from .._lmcache import Block, BlockPool, MPConnector, MPFuture, MPOperation, MPStepMetadata, MPWorkerAdapter, SchedulerOutput
+from . import _recovery
 
 # A store normally takes less than a second. One that is this old was lost, although the server answers its heartbeats.
 STORE_TIMEOUT_SECONDS = 60
@@ -30,10 +31,7 @@ class _Store:
     deadline: float
 
     def is_running(self) -> bool:
-        try:
-            return self.adapter.is_healthy and not self.future.query()
-        except Exception:  # The store has failed, which the connector reports.
-            return False
+        return (self.adapter.is_healthy or _recovery.has_just_broken(self.adapter)) and _recovery.is_pending(self.future)
 
 
 _stores: list[_Store] = []  # in a rank, on the thread that runs the model

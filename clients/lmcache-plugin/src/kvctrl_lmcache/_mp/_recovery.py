@@ -1,22 +1,28 @@
 """Registers an engine again with an MP server that has forgotten it, and would refuse its stores and loads forever.
 
-LMCache recovers only after a heartbeat has failed. None fails if the server is back within their timeout, or if it forgets the
-engine before its first request, which starts the heartbeats. Two more events therefore start that recovery:
+LMCache recovers only after a heartbeat has failed. None fails if the server is back before a heartbeat times out, or if it forgets
+the engine before its first request, which starts the heartbeats. Two more events therefore start that recovery:
 
 1. The connection breaks. That counts as a failed heartbeat, so LMCache also gives up the lookups and transfers that it has lost.
+   The server may have survived, so a rank first gives its transfers time to end, before vLLM reuses their blocks.
 2. The server refuses a transfer, as after it has dropped an idle engine. The next heartbeat then registers the engine. The
    server still counts as healthy, because LMCache would otherwise free blocks that other transfers may still be using.
 """
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from weakref import WeakKeyDictionary, WeakSet
 
 from .._lmcache import MPFuture, MPHeartbeat, MPSchedulerAdapter, MPTransferContext, MPWorkerAdapter
 
+SETTLE_SECONDS = 2.0  # A transfer normally takes less than a second.
+_POLL_SECONDS = 0.001
+
 _logger = logging.getLogger(__package__)
 _health: WeakKeyDictionary[object, threading.Event] = WeakKeyDictionary()  # by connection; set while its server is healthy
+_breaks: WeakKeyDictionary[threading.Event, float] = WeakKeyDictionary()  # when a connection broke, until its rank's next step
 _refused: WeakSet[MPHeartbeat] = WeakSet()
 
 
@@ -41,6 +47,7 @@ def cancel_streams(original: Callable[..., None], connection: object) -> None:
     original(connection)
     if health := _health.get(connection):
         _logger.warning("kvctrl-lmcache: the connection to the MP server has broken, so requests bypass it until it answers a heartbeat")
+        _breaks[health] = time.monotonic()
         health.clear()
 
 
@@ -49,16 +56,47 @@ def close_queue(original: Callable[..., None], connection: object) -> None:
     original(connection)
 
 
-def note_refusals(original: Callable[..., object], adapter: MPWorkerAdapter, *args: object, **kwargs: object) -> object:
+def has_just_broken(adapter: MPWorkerAdapter) -> bool:
+    broken = _breaks.get(adapter._health_event)
+    return broken is not None and time.monotonic() < broken + SETTLE_SECONDS
+
+
+def create_recorded_event(original: Callable[..., object], adapter: MPWorkerAdapter) -> object:
+    """LMCache records none for an unhealthy server. If that recovers before the step's last transfer, the engine crashes."""
+    event = original(adapter)
+    return adapter.transfer_ctx.create_recorded_event() if event is None else event
+
+
+def check_transfers(original: Callable[..., object], adapter: MPWorkerAdapter, *args: object, **kwargs: object) -> object:
     transfers = [*adapter.store_futures.values(), *(future for future, _ in adapter.retrieve_futures.values())]
+    if _breaks.pop(adapter._health_event, None) is not None:
+        _settle(adapter, transfers)
+        adapter._ensure_heartbeat_started()  # Otherwise, the rank would recover only after its first load has failed.
     finished = original(adapter, *args, **kwargs)
     if adapter._heartbeat and any(map(_was_refused, transfers)):
         _refused.add(adapter._heartbeat)
     return finished
 
 
+def _settle(adapter: MPWorkerAdapter, transfers: list[MPFuture]) -> None:
+    """Waits for the transfers. If some remain, they are lost, and LMCache gives them up only while the server is unhealthy."""
+    deadline = time.monotonic() + SETTLE_SECONDS
+    while any(map(is_pending, transfers)):
+        if time.monotonic() >= deadline:
+            adapter._health_event.clear()
+            return
+        time.sleep(_POLL_SECONDS)
+
+
+def is_pending(transfer: MPFuture) -> bool:
+    try:
+        return not transfer.query()
+    except Exception:  # The transfer has failed, which the connector reports.
+        return False
+
+
 def _was_refused(transfer: MPFuture) -> bool:
-    """Reports whether the server has failed without beginning to copy. It does not say why, but it ignores a second registration."""
+    """Reports whether the server has failed without beginning to copy. The cause is unknown, but registering twice is harmless."""
     return transfer.result_ is False and getattr(transfer, "event_", True) is None
 
 

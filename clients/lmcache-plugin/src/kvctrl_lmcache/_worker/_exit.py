@@ -34,8 +34,8 @@ def mark_started() -> None:
 
 
 def _on_exit() -> None:
-    is_vllms = multiprocessing.current_process().name.startswith(VLLM_PROCESSES)
-    if not _has_started.is_set() and (is_vllms or _has_uncaught_error()):
+    is_vllm_process = multiprocessing.current_process().name.startswith(VLLM_PROCESSES)
+    if not _has_started.is_set() and (is_vllm_process or _has_uncaught_error()):
         _must_exit.set()
 
 

@@ -7,7 +7,8 @@ import logging
 
 from .._lmcache import Config, Connector
 
-COLLECTOR, BASE_CLASS = "get_kv_connector_kv_cache_events", "KVConnectorBase_V1"  # whose own method returns nothing
+COLLECTOR = "get_kv_connector_kv_cache_events"
+BASE_CLASS = "KVConnectorBase_V1"  # Its collector is a no-op.
 
 _logger = logging.getLogger(__package__)
 

@@ -28,7 +28,7 @@ class Address(NamedTuple):
         return f"tcp://[{self.host}]:{self.port}" if ":" in self.host else f"tcp://{self.host}:{self.port}"
 
 
-_new_senders: list[LookupSender] = []  # in the scheduler: that of the engine that is starting, if it has one
+_new_senders: list[LookupSender] = []  # in the scheduler: the starting engine's lookup transport, if it has one
 _own_ranks: set[int] = set()  # in a rank that takes lookups: its number
 _binds: queue.SimpleQueue[tuple[str, Future[int]]] = queue.SimpleQueue()  # a host, and the port that is opened on it
 
