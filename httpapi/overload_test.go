@@ -60,27 +60,29 @@ func TestOverload_FullQueueRefusesWithoutDecoding(t *testing.T) {
 		wantResponse(t, r.post("/pin", pinBody("healthy", "", 1)), 200)
 		wantResponse(t, r.post("/compress", `{"instance_id":"hung"}`), 422)
 
-		// The early refusals have not prolonged the throttle.
-		time.Sleep(share.MaxThrottle)
+		// A client that honors Retry-After meets no throttle.
+		time.Sleep(time.Second)
 		for range 2 {
 			wantResponse(t, r.post("/pin", undecodable("hung", "", 1)), 422)
 		}
 	})
 }
 
-// A throttled queue keeps getting commands as fast as it drains.
+// A throttled queue keeps getting commands as fast as it drains, and then faster, unless the leader refuses another.
 func TestOverload_ThrottleLetsSomePass(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("hung", hangs)
 		f.overfill(t, r, "hung", 4*time.Second) // A steady queue of that age completes a command every 10 ms.
-		decoded := 0
-		for range 100 {
-			time.Sleep(time.Millisecond)
-			if r.post("/pin", undecodable("hung", "", 1)).Code == http.StatusUnprocessableEntity {
-				decoded++
+		for _, want := range []int{49, 100, 167} { // in each half second
+			decoded := 0
+			for range 500 {
+				if r.post("/pin", undecodable("hung", "", 1)).Code == http.StatusUnprocessableEntity {
+					decoded++
+				}
+				time.Sleep(time.Millisecond)
 			}
+			wantEqual(t, "decoded commands", decoded, want)
 		}
-		wantEqual(t, "decoded commands", decoded, 10)
 	})
 }
 

@@ -23,7 +23,25 @@ type throttle struct {
 	// latest is from the leader's latest refusal, and refusedSize is the size of that body.
 	latest      share.Throttle
 	refusedSize int
-	minSize     int // Shorter bodies are exempt.
+	minSize     int  // Shorter bodies are exempt.
+	hasRefused  bool // since until was set
+}
+
+// isOver reports whether the throttle has ended. One that has refused commands is loosened instead, as long as they
+// keep coming, because a flood would send hundreds to the leader before the next refusal is back.
+func (t *throttle) isOver(now time.Time) bool {
+	if now.Before(t.until) {
+		return false
+	}
+	return !t.hasRefused || now.Sub(t.until) >= t.latest.Duration
+}
+
+// loosen doubles the rate for another period.
+func (t *throttle) loosen(now time.Time) {
+	t.until = now.Add(t.latest.Duration)
+	t.next = now
+	t.latest.Interval /= 2
+	t.hasRefused = false
 }
 
 // interval returns the time in which the queue gains room for a command.
@@ -61,15 +79,15 @@ func (t *Throttles) Record(c Command, leader share.Throttle) {
 	defer t.mu.Unlock()
 	t.sweepLocked(now)
 	current := t.byQueue[c.queue]
-	if current == nil || !current.until.After(now) {
+	if current == nil || current.isOver(now) {
 		current = &throttle{minSize: minSize}
 		t.byQueue[c.queue] = current
 	}
-	duration := min(leader.Duration, share.MaxThrottle)
+	leader.Duration = min(leader.Duration, share.MaxThrottle)
 	delay := max(current.next.Sub(now), 0) + leader.Interval
 	*current = throttle{
-		until:       now.Add(duration),
-		next:        now.Add(min(delay, duration)),
+		until:       now.Add(leader.Duration),
+		next:        now.Add(min(delay, leader.Duration)),
 		latest:      leader,
 		refusedSize: c.size,
 		minSize:     min(current.minSize, minSize),
@@ -82,27 +100,32 @@ func (t *Throttles) sweepLocked(now time.Time) {
 		t.byQueue = map[uint64]*throttle{}
 	}
 	if now.Sub(t.sweptAt) > share.MaxThrottle {
-		maps.DeleteFunc(t.byQueue, func(_ uint64, old *throttle) bool { return !old.until.After(now) })
+		maps.DeleteFunc(t.byQueue, func(_ uint64, old *throttle) bool { return old.isOver(now) })
 		t.sweptAt = now
 	}
 }
 
 // Check decides about a command. One that has passed has taken its turn, and must not be checked again. For a refused
-// one, it also returns the rest of the throttle.
-func (t *Throttles) Check(c Command) (verdict Verdict, remaining share.Throttle) {
+// one, it also returns the throttle, for the replica that has forwarded it.
+func (t *Throttles) Check(c Command) (Verdict, share.Throttle) {
 	now := time.Now()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	current := t.byQueue[c.queue]
-	switch {
-	case current == nil || !current.until.After(now) || c.size < current.minSize:
-		return Unthrottled, remaining
-	case now.Before(current.next):
-		remaining.Duration = current.until.Sub(now)
-		remaining.Interval = current.interval(c)
-		remaining.IsByLength = current.minSize > 0
-		return Refused, remaining
+	if current == nil || current.isOver(now) || c.size < current.minSize {
+		return Unthrottled, share.Throttle{}
+	}
+	if !now.Before(current.until) {
+		current.loosen(now)
+	}
+	if now.Before(current.next) {
+		current.hasRefused = true
+		return Refused, share.Throttle{
+			Duration:   current.latest.Duration,
+			Interval:   current.interval(c),
+			IsByLength: current.minSize > 0,
+		}
 	}
 	current.next = now.Add(current.interval(c))
-	return Passed, remaining
+	return Passed, share.Throttle{}
 }

@@ -2,7 +2,7 @@ package share
 
 import "time"
 
-// MaxThrottle is the longest Throttle.Duration. It is shorter than the Retry-After of a refusal.
+// MaxThrottle is the longest Throttle.Duration. Two of them fit into the Retry-After of a refusal.
 const MaxThrottle = 500 * time.Millisecond
 
 // FullError refuses a command because the open commands of its member have used up their share.
