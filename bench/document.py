@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import document_commands
+import document_overload
 import document_pins
 import document_production_stack
 import document_restarts
@@ -244,6 +245,7 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         of("secured", document_secured.section, value),
         of("long-lookups", document_traffic.long_lookups),
         of("pins", document_pins.section),
+        of("overload", document_overload.section),
         of("commands", document_commands.section),
         LONG_COMMANDS,
         of("production-stack", document_production_stack.section),

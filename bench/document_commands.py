@@ -6,7 +6,7 @@ COMMANDS = ("lookup", "pin", "compress", "decompress", "move", "clear")  # in th
 LENGTHS = (2048, 131_072)
 RANKS = 8
 ROUNDS = 31
-OLDER, OLDER_COMMIT = "0.13.0", "bb52c77a"
+OLDER, OLDER_COMMIT = "0.14.0", "c93a852a"
 
 TEXT = """
 ## Command latency

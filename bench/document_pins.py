@@ -33,8 +33,8 @@ replicas whose list of operations is already full, and both the clients and the 
 The systems take turns, and the table compares their medians over {rounds} rounds.
 A round's ratio of the rates ranged from {low:.2f} to {high:.2f}.{notes}
 
-| Measurement | LMCache | kvctrl | Ratio to LMCache |
-|---|---|---|---|
+| Measurement | LMCache | kvctrl | Ratio to LMCache | With `--log-store wal` | Ratio to LMCache |
+|---|---|---|---|---|---|
 {rows}
 
 The three replicas and the mocks saturate both cores, whereas LMCache's controller can use only one. A single client waits for two commits
@@ -46,6 +46,10 @@ Command: `make bench LEGS=pins`
 
 def older_row_name(name: str) -> str:
     return f"{name}, with {OLDER}"
+
+
+def wal_row_name(name: str) -> str:
+    return f"{name}, with --log-store wal"
 
 
 def round_row_name(number: int) -> str:
@@ -77,9 +81,11 @@ def section(leg: dict[str, Any]) -> str:
     named = {row["what"]: row for row in leg["rows"]}
     lines = []
     for name, label in LABELS.items():
-        ours, theirs = named[name]["ours"], named[name]["lmcache"]
+        theirs = named[name]["lmcache"]
         figure = "{:,.0f}" if name == RATE else "{:.2f} ms"
-        cells = [figure.format(theirs), figure.format(ours), f"{ours / theirs:.2f}"] if theirs else ["-", figure.format(ours), "-"]
+        cells = [figure.format(theirs) if theirs else "-"]
+        for ours in (named[name]["ours"], named[wal_row_name(name)]["ours"]):
+            cells += [figure.format(ours), f"{ours / theirs:.2f}" if theirs else "-"]
         lines.append(f"| {label} | {' | '.join(cells)} |")
     ratios = [row["ours"] / row["lmcache"] for row in (named[round_row_name(number)] for number in range(ROUNDS))]
     return TEXT.format(engines=ENGINES, ranks=RANKS, tokens=TOKENS, seconds=SECONDS, rounds=ROUNDS, low=min(ratios), high=max(ratios),

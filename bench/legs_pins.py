@@ -26,6 +26,7 @@ from systems import System
 WARMUP_SECONDS, SERIES_SECONDS = 2, 3
 OPERATIONS_KEPT = 10_000  # From then on, each pin also displaces a record.
 TIMEOUT = 60
+WAL = ("--log-store", "wal")
 RATIOS_TO_LMCACHE = {RATE: 1.5, LEADER_CPU: 0.5}  # the targets
 SHARED_CORES = 0.2  # Other work that takes more than this is noted with the results.
 
@@ -146,25 +147,30 @@ def pins(leg: Leg) -> list[Row]:
     rounds: list[list[dict[str, float]]] = []
     for _ in range(ROUNDS):
         rounds.append([])
-        for system in (systems.three(*FLAGS, binary=binary), systems.three(*FLAGS), systems.lmcache()):
+        for system in (systems.three(*FLAGS, binary=binary), systems.three(*FLAGS), systems.three(*FLAGS, *WAL), systems.lmcache()):
             other_work.append(busy_cores())
             with system:
                 rounds[-1].append(measure(leg, system))
     leg.commands.append("make bench LEGS=pins")
     if max(*other_work, busy_cores()) > SHARED_CORES:
         leg.notes.append("The machine was shared with other work.")
-    older, current, lmcache = map(medians, zip(*rounds))
+    older, current, wal, lmcache = map(medians, zip(*rounds))
     rows = [row for name in document_pins.LABELS for row in rows_of(name, lmcache.get(name), older[name], current[name])]
+    rows += [Row("P12", document_pins.wal_row_name(name), unit_of(name), wal[name], lmcache.get(name)) for name in document_pins.LABELS]
     return rows + [Row("P12", document_pins.round_row_name(number), "/s", ours[RATE], theirs[RATE])
-                   for number, (_, ours, theirs) in enumerate(rounds)]
+                   for number, (_, ours, _, theirs) in enumerate(rounds)]
 
 
 def medians(rounds: Sequence[dict[str, float]]) -> dict[str, float]:
     return {name: statistics.median(figures[name] for figures in rounds) for name in rounds[0]}
 
 
+def unit_of(name: str) -> str:
+    return "/s" if name == RATE else "ms"
+
+
 def rows_of(name: str, lmcache: float | None, older: float, current: float) -> list[Row]:
-    unit = "/s" if name == RATE else "ms"
+    unit = unit_of(name)
     row = Row("P12", name, unit, current, lmcache)
     if name in RATIOS_TO_LMCACHE:
         row = Row.times("P12", name, unit, current, lmcache, RATIOS_TO_LMCACHE[name])

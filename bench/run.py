@@ -23,6 +23,7 @@ import legs_before
 import legs_commands
 import legs_coordinator
 import legs_ingest
+import legs_overload
 import legs_pins
 import legs_production_stack
 import legs_query
@@ -38,7 +39,7 @@ from systems import Systems
 
 DEFAULT = legs_secured.LEGS | legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
 KNOWN = DEFAULT | legs_secured.ALONE | legs_server.ALONE | legs_commands.ALONE
-KNOWN |= legs_pins.ALONE | legs_production_stack.ALONE
+KNOWN |= legs_overload.ALONE | legs_pins.ALONE | legs_production_stack.ALONE
 KNOWN |= legs_trace.ALONE | legs_routers.ALONE | legs_vllm.ALONE | legs_storage.ALONE | legs.ALONE | legs_before.ALONE
 
 

@@ -1,0 +1,135 @@
+"""The benchmark of an overload, P13: a router sends more pins than the controller can complete, and does not wait for them."""
+
+import contextlib
+import functools
+import math
+import random
+import resource
+from collections import Counter
+
+import document_overload
+from controllers import Endpoint
+from document_overload import AFTERWARD, ELECTIONS, ENGINES, FACTORS, LOOKUP_P99, PROMPT_MIX, SECONDS, SUCCEEDED, USUAL
+from document_pins import older_row_name
+from flood import OK, TIMEOUT, Flood, Request, Stream, successes_per_second
+from legs import Leg, Row
+from legs_commands import CPU, VOCABULARY, Fleet, is_follower, older_binary, require_lmcache
+from legs_pins import SHARED_CORES, busy_cores
+from systems import System
+
+WARMUP_SECONDS, USUAL_SECONDS, RECOVERY_SECONDS = 2, 10, 10
+LOOKUPS_PER_SECOND = 50
+MIN_SUCCEEDED = {2: 70, 6: 50}  # the targets, in percent of the usual rate
+MAX_LOOKUP_P99 = 100
+
+
+class Router:
+    """The requests of a router, which it spreads over the followers."""
+
+    def __init__(self, flood: Flood, system: System, prompts: dict[str, list[int]]) -> None:
+        endpoints = [controller.endpoint for controller in system.controllers]
+        self._endpoints = endpoints if len(endpoints) == 1 else list(filter(is_follower, endpoints))
+        self._random = random.Random(1)
+        self._lookups = [flood.prepare("/lookup", {"tokens": tokens[:min(PROMPT_MIX)]}) for tokens in prompts.values()]
+        self._pins: dict[str, list[Request]] = {instance: [] for instance in prompts}
+        for instance, tokens in prompts.items():
+            for length, weight in PROMPT_MIX.items():
+                self._pins[instance] += [flood.prepare("/pin", {"instance_id": instance, "location": CPU, "tokens": tokens[:length]})] * weight
+
+    def pin(self, instance: str | None = None) -> tuple[Endpoint, Request]:
+        pins = self._pins[instance or self._random.choice(list(self._pins))]
+        return self._random.choice(self._endpoints), self._random.choice(pins)
+
+    def waiting_clients(self) -> list[Stream]:
+        """Returns one client for each engine, because LMCache's controller fails a second command to the same one."""
+        return [Stream(functools.partial(self.pin, instance)) for instance in self._pins]
+
+    def lookup(self) -> tuple[Endpoint, Request]:
+        return self._random.choice(self._endpoints), self._random.choice(self._lookups)
+
+
+def term_of(system: System) -> int:
+    """Returns the highest Raft term of a system's replicas, or 0 for LMCache's controller."""
+    if len(system.controllers) == 1:
+        return 0
+    return max(int(controller.endpoint.request("GET", "/admin/status")[1]["term"]) for controller in system.controllers)
+
+
+def p99_milliseconds(stream: Stream) -> float:
+    """A request that has failed counts as one that has timed out."""
+    seconds = sorted(result.ended - result.sent if result.outcome == OK else TIMEOUT for result in stream.results)
+    return 1000 * seconds[math.ceil(0.99 * len(seconds)) - 1]
+
+
+def measure(leg: Leg, system: System, factor: int) -> dict[str, float]:
+    """Returns a running system's figures by their labels."""
+    rng = random.Random(1)
+    prompts = {f"engine-{i}": rng.choices(range(VOCABULARY), k=max(PROMPT_MIX)) for i in range(ENGINES)}
+    fleet = Fleet(leg, system, list(prompts), 1)
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(fleet.engines.terminate)
+        for instance, tokens in prompts.items():
+            fleet.store(instance, tokens[:min(PROMPT_MIX)])
+        flood = cleanup.enter_context(contextlib.closing(Flood()))
+        router = Router(flood, system, prompts)
+
+        before = router.waiting_clients()
+        flood.run(WARMUP_SECONDS, *before)
+        start, end = flood.run(leg.part_of(USUAL_SECONDS), *before)
+        usual = successes_per_second(before, start, end)
+        term = term_of(system)
+
+        pins = Stream(router.pin, rate=factor * usual)
+        lookups = Stream(router.lookup, rate=LOOKUPS_PER_SECOND)
+        start, end = flood.run(leg.part_of(SECONDS), pins, lookups)
+        succeeded = successes_per_second([pins], start, end)
+
+        after = router.waiting_clients()
+        start, end = flood.run(RECOVERY_SECONDS, *after)
+        afterward = successes_per_second(after, (start + end) / 2, end)
+        flood.finish(lookups)
+    figures = {USUAL: usual, SUCCEEDED: 100 * succeeded / usual, LOOKUP_P99: p99_milliseconds(lookups),
+               AFTERWARD: 100 * afterward / usual, ELECTIONS: term_of(system) - term}
+    print(f"  {system.name}, {factor} times: {figures}, {dict(Counter(result.outcome for result in pins.results))}", flush=True)
+    return figures
+
+
+def overload(leg: Leg) -> list[Row]:
+    require_lmcache(leg)
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    systems = leg.systems
+    binary = older_binary(systems.home())
+    rows: list[Row] = []
+    other_work = []
+    for factor in FACTORS:
+        figures = []
+        for system in (systems.three(), systems.three(binary=binary), systems.lmcache()):
+            other_work.append(busy_cores())
+            with system:
+                figures.append(measure(leg, system, factor))
+        rows += rows_of(factor, *figures)
+    leg.commands.append("make bench LEGS=overload")
+    if max(other_work) > SHARED_CORES:
+        leg.notes.append("The machine was shared with other work.")
+    return rows
+
+
+def rows_of(factor: int, current: dict[str, float], older: dict[str, float], lmcache: dict[str, float]) -> list[Row]:
+    targets = {
+        SUCCEEDED: (f"at least {MIN_SUCCEEDED[factor]}%", current[SUCCEEDED] >= MIN_SUCCEEDED[factor]),
+        ELECTIONS: ("none", current[ELECTIONS] == 0),
+        LOOKUP_P99: (f"under {MAX_LOOKUP_P99} ms", current[LOOKUP_P99] < MAX_LOOKUP_P99),
+    }
+    rows = []
+    for label, unit in document_overload.UNITS.items():
+        name = document_overload.row_name(label, factor)
+        baseline = None if label == ELECTIONS else lmcache[label]
+        row = Row("P13", name, unit, current[label], baseline)
+        if label in targets:
+            row.want, row.reached = targets[label]
+        rows += [row, Row("P13", older_row_name(name), unit, older[label], baseline)]
+    return rows
+
+
+ALONE = {"overload": overload}
