@@ -39,6 +39,7 @@ type engine struct {
 	// From the index.
 	holder       holder
 	hasCPUCache  bool
+	ranks        int // the number of its workers; set when it is paired
 	chunkSize    int
 	prefixTokens int // the length of a prompt without its ending: a whole number of chunks
 

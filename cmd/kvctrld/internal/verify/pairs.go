@@ -75,6 +75,7 @@ func (c pairedCheck) group(engines []*engine, workers httpapi.Workers) [][]*engi
 				hasPlugin = hasPlugin && w.Plugin
 			}
 		}
+		e.ranks = k.ranks
 		switch {
 		case k.ranks == 0 || !hasP2P:
 			e.skipCheck("the engine has no P2P")

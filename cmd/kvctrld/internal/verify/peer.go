@@ -53,7 +53,9 @@ func (v *verifier) checkPeer(ctx context.Context, r route) Check {
 		return check
 	}
 	// A remote store that both engines use serves the prompts even if every read fails.
-	if reads, ok := peerReadsBetween(before, reader.readCounters(ctx)); ok && 2*reads < len(c.loaded) {
+	reads, ok := peerReadsBetween(before, reader.readCounters(ctx))
+	reads /= reader.ranks // Each rank counts its own.
+	if ok && 2*reads < len(c.loaded) {
 		return doubt("the engine has read only %d of the %d loaded prompts, so the others came from a shared store",
 			reads, len(c.loaded)).advise(c.notLoaded).check(peerCheck)
 	}
