@@ -21,8 +21,8 @@ TEXT = """
 
 One client for each of {engines} mock engines measures the usual rate of pins, with prompts of {shortest:,} to {longest:,} tokens. A router then
 sends a multiple of that rate through both followers for {seconds} s, without waiting, and 50 lookups per second. It gives up after 30 s,
-which is also the latency of a failed lookup. Percentages refer to each system's usual rate, and each figure is from one run. LMCache's controller queues
-no commands: it fails a pin while its engine has another.{notes}
+which is also the latency of a failed lookup. Percentages refer to each system's usual rate, and each figure is from one run.
+LMCache's controller queues no commands: it fails a pin while its engine has another.{notes}
 
 | Load | Measurement | LMCache | kvctrl {older} | kvctrl |
 |---|---|---|---|---|

@@ -72,7 +72,7 @@ func TestOverload_FullQueueRefusesWithoutDecoding(t *testing.T) {
 func TestOverload_ThrottleLetsSomePass(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("hung", hangs)
-		f.overfill(t, r, "hung", 4*time.Second) // A steady queue of that age completes a command every 10 ms.
+		f.overfill(t, r, "hung", 4*time.Second)    // A steady queue of that age completes a command every 10 ms.
 		for _, want := range []int{49, 100, 167} { // in each half second
 			decoded := 0
 			for range 500 {
