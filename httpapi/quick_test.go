@@ -450,3 +450,27 @@ func TestQuick_Deadlines(t *testing.T) {
 		}
 	})
 }
+
+// Beyond a few hundred connections, lookups take turns. One whose body is slow to arrive must not hold up the others.
+func TestQuick_ManyConnectionsBesideSlowOnes(t *testing.T) {
+	const connections, body = 400, `{"tokens":[1,2,3]}`
+	base, _ := newRig(t).serve()
+	head := fmt.Sprintf("POST /lookup HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n", len(body))
+	var conns []net.Conn
+	for range connections {
+		conn, err := net.Dial("tcp", strings.TrimPrefix(base, "http://"))
+		must(t, err)
+		defer conn.Close()
+		_, err = io.WriteString(conn, head)
+		must(t, err)
+		conns = append(conns, conn)
+	}
+	for _, conn := range slices.Backward(conns) {
+		_, err := io.WriteString(conn, body)
+		must(t, err)
+		response, err := http.ReadResponse(bufio.NewReader(conn), nil)
+		if status, text := read(t, response, err); status != http.StatusOK {
+			t.Fatalf("got %d %s, want 200", status, text)
+		}
+	}
+}

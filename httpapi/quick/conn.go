@@ -129,6 +129,7 @@ func (c *fastConn) closeIdle() {
 func (c *fastConn) handle(read []byte, h requestHead) ([]byte, bool) {
 	defer c.server.Requests.Leave()
 	began := time.Now()
+	c.listener.pace()
 	size := h.headBytes + h.bodyBytes
 	if len(read) >= size {
 		ok := c.respond(h, read[h.headBytes:size], began)

@@ -17,6 +17,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
@@ -40,6 +41,7 @@ type Listener struct {
 	requestLines []string               // the HTTP request line of each route
 	observers    []rest.RequestObserver // the request metrics of each route
 	conns        inflight.Gate          // tracks the accept loop and all fastConns
+	turnstile    admission.Turnstile    // see pace
 
 	handoffs  chan acceptResult // connections and errors for net/http
 	closed    chan struct{}
@@ -55,7 +57,7 @@ type acceptResult struct {
 // New returns a Listener that serves routes on the connections of l.
 func New(l net.Listener, s *rest.Server, routes []Route) *Listener {
 	q := &Listener{Listener: l, server: s, routes: routes, handoffs: make(chan acceptResult),
-		closed: make(chan struct{})}
+		closed: make(chan struct{}), turnstile: admission.NewTurnstile()}
 	for _, r := range routes {
 		q.requestLines = append(q.requestLines, "POST "+r.Path+" HTTP/1.1\r\n")
 		q.observers = append(q.observers, s.Counts.OfRoute(r.Path))
@@ -99,6 +101,16 @@ func (l *Listener) start(conn net.Conn, serve func()) {
 		}()
 		serve()
 	}()
+}
+
+// maxUnpacedConns is the number of connections whose requests cannot hold up Raft for long, even if all arrive at once.
+const maxUnpacedConns = 256
+
+// pace makes a request wait for its turn if the fast path has many connections.
+func (l *Listener) pace() {
+	if l.conns.Inside() > maxUnpacedConns {
+		l.turnstile.Pass()
+	}
 }
 
 // serveNew serves a connection that has just been accepted.

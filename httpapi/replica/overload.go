@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/internal/bodypool"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
@@ -128,6 +129,16 @@ func (s *Server) mayBeRetry(r *http.Request, id string) bool {
 	_, isClaimed := s.claims.Load(id)
 	fresh, err := s.opts.Node.Read(r.Context(), cluster.Read{})
 	return isRecorded || isClaimed || err != nil || fresh.Staleness > maxLagToRefuse
+}
+
+// paced wraps the handler of the lookups that cannot take the fast path, as over HTTP/2, so that a flood of them does
+// not hold up Raft either.
+func paced(handle rest.Handler) rest.Handler {
+	turnstile := admission.NewTurnstile()
+	return func(w http.ResponseWriter, r *http.Request) error {
+		turnstile.Pass()
+		return handle(w, r)
+	}
 }
 
 // refuse returns the error for a command that exceeds a limit of this replica, whatever its member, and counts it.

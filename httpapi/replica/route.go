@@ -118,6 +118,9 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 		case checks.writes && rt.Body == nil && !rt.File:
 			rt.Handle = s.checkingBody(checks)
 		}
+		if rt.Quick != nil {
+			rt.Handle = paced(rt.Handle)
+		}
 		rt.Handle = checks.checkingQuery(rt.Handle)
 		rt.Handle = s.authorize(rt)
 		methods := []string{rt.Method}

@@ -2,5 +2,6 @@
 //
 // Decoders bounds how many bodies are decoded at a time. Throttles remembers whose commands the leader has just
 // refused, so that most of the next ones need not be decoded at all. Backlog bounds the commands that wait for
-// either. Package replica applies all three, and its DESIGN.md has the reasons.
+// either. A Turnstile does for a flood of lookups what Decoders does for commands. The DESIGN.md of package replica
+// has the reasons.
 package admission
