@@ -89,7 +89,8 @@ var types = []Type{
 	{
 		Name: "s3", Storage: "Amazon S3, or a compatible store such as MinIO or Ceph",
 		Note: "MinIO lists the model `/models/llama` as `models/llama`, and kvctrl shows that name until an engine " +
-			"serves the model. MinIO refuses to store `./llama`, `../llama` and `models//llama`.",
+			"serves the model. Except on Amazon S3, a leader assumes this until the bucket lists a leading slash. " +
+			"MinIO refuses to store `./llama`, `../llama` and `models//llama`.",
 		Listable: true, Reports: ReportsAllKeys, Restart: Persistent,
 		StatusType: "S3L2Adapter", LocationField: Endpoint,
 	},
