@@ -61,16 +61,17 @@ type Healer struct {
 	// Passes counts the checks for incomplete L2 pools and their repairs. Only a failed repair is a failed pass.
 	Passes    loopstats.Loop
 	warnings  *loglimit.Limiter
-	spellings spelling.Stores
+	spellings *spelling.Stores
 }
 
 // New returns a Healer, which does nothing until its LeaderTask runs.
 func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	return &Healer{
-		opts:     o,
-		Passes:   loopstats.Loop{Interval: poolCheckInterval},
-		warnings: &loglimit.Limiter{Every: time.Minute, Max: 2},
+		opts:      o,
+		Passes:    loopstats.Loop{Interval: poolCheckInterval},
+		warnings:  &loglimit.Limiter{Every: time.Minute, Max: 2},
+		spellings: &spelling.Stores{},
 	}
 }
 
