@@ -74,6 +74,6 @@ func TestUpgrade_OutdatedPlugins(t *testing.T) {
 		t.Fatal(err)
 	}
 	start("a", pluginwire.Current, time.Second)
-	awaitPlugin("a", "yes")
+	awaitPlugin("a", pluginwire.Release(pluginwire.Current))
 	awaitHealthy(today)
 }
