@@ -29,6 +29,7 @@ LMCache's controller queues no commands: it fails a pin while its engine has ano
 {rows}
 
 At six times the rate, sending and refusing the excess takes most of both cores, so lookups wait, and an election remains possible.
+With TLS, `BenchmarkOverload` in `tests/e2e` kept its leader at twice the rate, but only 38 to 63% of the usual rate succeeded.
 
 Command: `make bench LEGS=overload`
 """
