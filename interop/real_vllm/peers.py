@@ -64,7 +64,8 @@ class PeersTest:
         print(f"  {self._outputs.summary()}", flush=True)
 
     def example(self) -> None:
-        peers_example.check(self._launcher, self._outputs)
+        """Has its own engines and prompts, so that the next step gets the same prompts as when it runs alone."""
+        peers_example.check(self._launcher, OutputChecker(self._seed))
 
     def reads(self) -> None:
         """Conversations alternate between the engines, and each turn reads only what its engine lacks."""
