@@ -95,7 +95,7 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 	for _, j := range open {
 		l.release(j, 0)
 	}
-	if n := len(l.commands.held) + len(l.tokens.held) + len(l.commands.byRoute) + len(l.tokens.byRoute); n != 0 {
+	if n := len(l.commands.held) + len(l.tokens.held) + len(l.commands.byPair) + len(l.tokens.byPair); n != 0 {
 		t.Errorf("got %d accounts after the last command, want none", n)
 	}
 }
