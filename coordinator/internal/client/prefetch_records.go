@@ -12,7 +12,7 @@ import (
 )
 
 // An MP server keeps the record of a prefetch until someone polls it after its end. A Client therefore remembers each
-// prefetch that it starts until it has seen that end, and CleanPrefetches polls those that nobody else does.
+// prefetch that it starts until it has seen that end, and CleanPrefetches polls those that no caller polls.
 
 const (
 	// CleanupInterval is the delay between two rounds of CleanPrefetches.
@@ -119,7 +119,7 @@ func (r *prefetchRecords) overflowCutoff() time.Time {
 	return dueTimes[excess-1]
 }
 
-// Abandon tells CleanPrefetches that nobody will ask for the result of a prefetch, so that it can poll at once.
+// Abandon tells CleanPrefetches that no caller will ask for the result of a prefetch, so that it can poll at once.
 func Abandon(c *Client, serverID, requestID string) {
 	c.prefetches.schedule(prefetchID{server: serverID, request: requestID}, 0)
 }
