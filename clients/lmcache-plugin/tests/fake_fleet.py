@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
-from fakes import PAGE_BYTES
+import fakes
 from kvctrl_lmcache._lmcache import CPU, CPUBackend, P2PBackend
 from kvctrl_lmcache._peers import _lender, _reader
 from kvctrl_lmcache._peers._network import Message, Network
@@ -29,28 +29,15 @@ class Key:
         return self.chunk_hash
 
 
-class Page:
+class Page(fakes.Page):
     def __init__(self, address: int) -> None:
+        super().__init__(references=0)
         self.address = address
-        self.references = 0
         self.content = ""
 
     @property
     def can_evict(self) -> bool:
         return self.references == 1
-
-    def ref_count_up(self) -> None:
-        self.references += 1
-
-    def ref_count_down(self) -> None:
-        self.references -= 1
-        assert self.references >= 0, "double free"
-
-    def get_dtype(self) -> str:
-        return "float16"
-
-    def get_physical_size(self) -> int:
-        return PAGE_BYTES
 
 
 class Pool:
@@ -61,7 +48,7 @@ class Pool:
         self.cpu_lock = threading.Lock()
         self.hot_cache: dict[Key, Page] = {}
         self.memory_allocator = SimpleNamespace(cpu_allocator=self)
-        self.buffer_size = size * PAGE_BYTES
+        self.buffer_size = size * fakes.PAGE_BYTES
         self.use_hot = True
 
     @property
