@@ -39,7 +39,7 @@ func TestClear_PromptAndDisk(t *testing.T) {
 	for _, location := range []string{simworker.LocalCPU, simworker.LocalDisk} {
 		a.StoreKeys(location, slices.Concat(a.Chunks(chat), a.Chunks(alices), a.Chunks(other)))
 	}
-	awaitCLI(t, addr, 0, []string{"14 keys"}, "status")
+	awaitCLI(t, addr, 0, []string{"14 chunks"}, "status")
 
 	wantCLI(t, addr, 0, []string{"cleared 768", "still holds chunks of the prompt in LocalDiskBackend"},
 		"clear", "a", "--tokens", "0..767", "--tenant", "alice")
@@ -83,7 +83,7 @@ func TestUpgrade_ClearOfAPrompt(t *testing.T) {
 			t.Fatalf("the engine has received %d commands, want none", got)
 		}
 	}
-	awaitCLI(t, c.urls(), 0, []string{"6 keys"}, "status")
+	awaitCLI(t, c.urls(), 0, []string{"6 chunks"}, "status")
 
 	leader, followers := c.Roles()
 	upgraded, stillOld := followers[0], followers[1]

@@ -385,7 +385,7 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 				"follower (catching up)",
 				" 7 ", "Cluster: c9, leader n1",
 				"1 problem\n! it hangs\n    restart it\n" +
-					"1 notice\n- later\n    wait\n", "3 workers, 4 keys"},
+					"1 notice\n- later\n    wait\n", "3 workers, 4 chunks"},
 		},
 		{
 			name: "status in an upgrade",

@@ -87,7 +87,7 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 			c.printClosedEnginePorts(w)
 			return
 		}
-		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY", "PLUGIN", "ADDRESS")
+		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "CHUNKS", "GAPS", "LOSSY", "PLUGIN", "ADDRESS")
 		for _, engine := range fleet.Instances {
 			for _, worker := range engine.Workers {
 				liveness := string(worker.Liveness) + registrationSuffix(worker.Unregistered, worker.Rival)
@@ -176,7 +176,7 @@ func newWorkers() *clientCommand {
 
 // printWorkers prints a table with the addresses, registration time and key count of each worker.
 func printWorkers(w io.Writer, list httpapi.Workers) {
-	row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS", "PLUGIN")
+	row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "CHUNKS", "PLUGIN")
 	for _, worker := range list.Workers {
 		address := formatWorkerAddress(worker.IP, worker.Port, worker.Unregistered)
 		address += registrationSuffix(worker.Unregistered, worker.Rival)

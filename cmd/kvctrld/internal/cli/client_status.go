@@ -178,7 +178,7 @@ func printFleet(w io.Writer, status replica.Status) {
 	var parts []string
 	if showsEngines(status) {
 		parts = append(parts, fmt.Sprintf("In-process engines: %s, %s",
-			formatCount(status.Workers, "worker"), formatCount(status.Keys, "key")))
+			formatCount(status.Workers, "worker"), formatCount(status.Keys, "chunk")))
 	}
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
 		chunkSize := "chunk size not set yet"
