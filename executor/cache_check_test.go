@@ -57,7 +57,7 @@ func TestCheckCaches_KeepsTheReasonUntilTheCacheResumes(t *testing.T) {
 		})
 		wantReason := func(want string) {
 			w := f.log.Registry().Workers("a")[0]
-			if got := f.log.Registry().CachePaused(w.WorkerRef); got != want || w.CacheFailed != (want != "") {
+			if got := f.log.Registry().CacheFailures()[w.WorkerRef]; got != want || w.CacheFailed != (want != "") {
 				t.Errorf("got the reason %q and CacheFailed = %t, want %q", got, w.CacheFailed, want)
 			}
 		}

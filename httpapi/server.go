@@ -188,6 +188,7 @@ func New(o Options) (*Server, error) {
 	s.misses.Finder = o.Finder
 	s.registerMetrics()
 	s.Describe(replica.Engines, s.describe)
+	s.AddLeaderCheck(s.leaderProblems)
 	s.Handle(s.Routed(s.routeTable(), s.document()))
 	return s, nil
 }

@@ -50,6 +50,18 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	}
 }
 
+// leaderProblems returns the problems of engines that follow from the leader's hints in the registry.
+func (s *Server) leaderProblems() (findings []replica.Finding) {
+	if !s.opts.Node.IsLeader() {
+		return nil
+	}
+	add := func(f replica.Finding) { findings = append(findings, f) }
+	reg := s.opts.State.Registry()
+	diagnose.ReportCacheFailures(reg, add)
+	diagnose.ReportRefusals(reg, s.opts.Now(), add)
+	return findings
+}
+
 // addCommandTimeouts adds a problem for each engine whose latest command timed out.
 func (s *Server) addCommandTimeouts(engines []registry.InstanceInfo, problems *replica.Problems) {
 	unanswered := timeouts.FindEngines(s.opts.State.Registry(), s.opts.Now())

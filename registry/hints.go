@@ -135,16 +135,17 @@ func (r *Registry) SetCacheFailed(ref WorkerRef, failed bool) {
 // SetCachePaused is like SetCacheFailed, for a worker that has given the reason why it caches nothing.
 func (r *Registry) SetCachePaused(ref WorkerRef, reason string) { r.storeCacheFailure(ref, &reason) }
 
-// CachePaused returns the reason that SetCachePaused has recorded, or "".
-func (r *Registry) CachePaused(ref WorkerRef) string {
+// CacheFailures returns the workers whose CacheFailed is set, each with the reason from SetCachePaused or "".
+func (r *Registry) CacheFailures() map[WorkerRef]string {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	if w := r.workers[ref]; w != nil {
+	failures := map[WorkerRef]string{}
+	for w := range r.workersOf("") {
 		if reason := w.cacheFailure.Load(); reason != nil {
-			return *reason
+			failures[w.WorkerRef] = *reason
 		}
 	}
-	return ""
+	return failures
 }
 
 func (r *Registry) storeCacheFailure(ref WorkerRef, reason *string) {

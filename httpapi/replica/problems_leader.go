@@ -19,7 +19,7 @@ const (
 	leaderProblemsPath = peerPrefix + "/reports/leader-problems"
 	// leaderProblemsLifetime is how long a follower keeps the leader's findings if it cannot renew them.
 	leaderProblemsLifetime = 5 * clusterCheckInterval
-	// maxLeaderProblems keeps the leader's response small.
+	// maxLeaderProblems keeps the leader's response small. It applies to each check, so that none crowds out another.
 	maxLeaderProblems = 1000
 )
 
@@ -31,15 +31,16 @@ func (s *Server) AddLeaderCheck(check func() []Finding) {
 
 // LeaderFinds reports whether the leader checks find a type of problem, even if it is too recent to be reported.
 func (s *Server) LeaderFinds(t *problem.Type) bool {
-	return slices.ContainsFunc(s.leaderProblems(s.Life), func(f Finding) bool { return f.Code == t.Code })
+	return slices.ContainsFunc(s.leaderProblems(), func(f Finding) bool { return f.Code == t.Code })
 }
 
-// reportLeaderProblems returns the findings of this replica's leader checks.
+// reportLeaderProblems returns the findings of this replica's leader checks, for a follower.
 func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []Finding) {
 	for _, check := range s.opts.Planes.leaderChecks {
-		findings = append(findings, check()...)
+		found := check()
+		findings = append(findings, found[:min(len(found), maxLeaderProblems)]...)
 	}
-	return findings[:min(len(findings), maxLeaderProblems)]
+	return findings
 }
 
 // fetchLeaderProblems renews a follower's copy of the leader's findings. A leader of an earlier release has none.
@@ -61,8 +62,12 @@ func (s *Server) fetchLeaderProblems(ctx context.Context) {
 }
 
 // leaderProblems returns the findings of the leader checks, on any replica.
-func (s *Server) leaderProblems(ctx context.Context) []Finding {
-	if own := s.reportLeaderProblems(ctx, struct{}{}); len(own) > 0 {
+func (s *Server) leaderProblems() []Finding {
+	var own []Finding
+	for _, check := range s.opts.Planes.leaderChecks {
+		own = append(own, check()...)
+	}
+	if len(own) > 0 {
 		return own
 	}
 	fetched := s.opts.Planes.watch.ofLeader.Load()
@@ -70,4 +75,17 @@ func (s *Server) leaderProblems(ctx context.Context) []Finding {
 		return fetched.findings
 	}
 	return nil
+}
+
+// addLeaderProblems adds the findings of the leader checks. Each replaces this replica's finding with the same code and
+// subject, which may be only a notice.
+func (s *Server) addLeaderProblems(problems *Problems) {
+	type key struct{ code, kind, name string }
+	ofLeader := s.leaderProblems()
+	found := map[key]bool{}
+	for _, f := range ofLeader {
+		found[key{f.Code, f.Kind, f.Name}] = true
+	}
+	own := slices.DeleteFunc(problems.findings, func(f Finding) bool { return found[key{f.Code, f.Kind, f.Name}] })
+	problems.findings = append(own, ofLeader...)
 }

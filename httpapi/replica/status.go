@@ -194,7 +194,7 @@ func (s *Server) checkFleet(ctx context.Context, st *Status) []Finding {
 			st.Ports.Servers = p.port()
 		}
 	}
-	problems.findings = append(problems.findings, s.leaderProblems(ctx)...)
+	s.addLeaderProblems(&problems)
 	if startingErr != nil { // A partly restored state would produce false problems, so discard them.
 		return nil
 	}

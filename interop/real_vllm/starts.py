@@ -66,9 +66,10 @@ class StartsTest:
         engine = self._fixture.add_engine("vllm-no-connector", yaml=f"remote_url: unknown://127.0.0.1:{self._fixture.ports.take()}\n")
         self._outputs.check(engine, self._outputs.store(engine, "served"), cached=0)
         reason = "LMCache has paused its cache, because the unknown:// store"
-        replicas = ",".join(replica.endpoint.url for replica in self._fixture.cluster.running())  # Only the leader checks the engines.
-        eventually("whether kvctrld status gives the reason", lambda: reason in self._fixture.cluster.cli("status", "--addr", replicas).stdout,
-                   True, 90)
+        cluster = self._fixture.cluster
+        leader = cluster.leader()  # Only the leader checks the engines.
+        follower = next(replica for replica in cluster.running() if replica is not leader).endpoint.url
+        eventually("whether a follower's status gives the reason", lambda: reason in cluster.cli("status", "--addr", follower).stdout, True, 120)
         self._fixture.stop_engine(engine)
 
     def capped_loads_and_events(self) -> None:

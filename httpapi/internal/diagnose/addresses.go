@@ -18,8 +18,7 @@ const affectedTime = 10 * time.Minute
 func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, nodeID string, now time.Time,
 	add func(problem.Finding)) (others []registry.InstanceInfo) {
 	r := addressReport{book: addresses.Read(reg), nodeID: nodeID, unreached: lastUnreached(reg, now),
-		failedMoves:  lastFailedMoves(reg, now),
-		refusedSince: registry.Micros(time.Now().Add(-affectedTime).UnixMicro())}
+		failedMoves: lastFailedMoves(reg, now), refusedSince: oldestRefusal()}
 	for _, engine := range engines {
 		command := worstOf(engine, r.commandFinding)
 		move := worstOf(engine, r.moveFinding)
@@ -37,6 +36,33 @@ func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, no
 		}
 	}
 	return others
+}
+
+// ReportRefusals calls add for each address conflict for which this replica has recently refused a command. Unlike
+// those of ReportAddresses, its findings name no replica, so that the leader can share them.
+func ReportRefusals(reg *registry.Registry, now time.Time, add func(problem.Finding)) {
+	since := oldestRefusal()
+	refused := map[string]bool{}
+	for claim := range reg.Claims() {
+		if max(claim.CommandRefused, claim.MoveRefused) > since {
+			refused[claim.Instance] = true
+		}
+	}
+	if len(refused) == 0 {
+		return
+	}
+	engines := slices.DeleteFunc(reg.Instances(), func(e registry.InstanceInfo) bool { return !refused[e.Instance] })
+	ReportAddresses(reg, engines, "", now, func(f problem.Finding) {
+		isConflict := f.Code != problem.AddressUnreachable.Code && f.Code != problem.PeerPortClosed.Code
+		if f.Urgent && isConflict {
+			add(f)
+		}
+	})
+}
+
+// oldestRefusal returns the time, by this replica's clock, after which a refusal still makes a conflict a problem.
+func oldestRefusal() registry.Micros {
+	return registry.Micros(time.Now().Add(-affectedTime).UnixMicro())
 }
 
 // addressReport holds the inputs of ReportAddresses. Its methods return the zero Finding if there is nothing to report.
@@ -78,7 +104,7 @@ func (r addressReport) conflictFinding(c *addresses.Conflict, refused registry.M
 	switch {
 	case c == nil:
 	case refused > r.refusedSince:
-		return c.On(r.nodeID) // The other replicas do not know of the refusal.
+		return c.On(r.nodeID) // A follower refuses health checks, which no other replica knows of.
 	case !c.Replaced: // The old process of an ordinary restart is not worth a notice.
 		return c.NoticeIf(true)
 	}

@@ -2,6 +2,7 @@ package diagnose
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -19,10 +20,6 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 		}
 	}
 	for _, w := range engine.Workers {
-		if w.CacheFailed && !w.Stores {
-			reason := cmp.Or(reg.CachePaused(w.WorkerRef), "LMCache has not started its storage, so nothing is cached")
-			report(problem.CacheNotStarted.New(reason).On(nodeID))
-		}
 		if w.AsksForPeers {
 			report(problem.AsyncLoading.New("asynchronous loading is on, so vLLM can answer from another " +
 				"request's KV cache").On(nodeID))
@@ -36,6 +33,22 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 				report(problem.CompressedPrompts.New("compressed prompts are cached, and loading one crashes vLLM"))
 			}
 		}
+	}
+}
+
+// ReportCacheFailures calls add for each engine that caches nothing. Only the leader checks for that, and only rank 0.
+func ReportCacheFailures(reg *registry.Registry, add func(problem.Finding)) {
+	failures := reg.CacheFailures()
+	byInstance := func(a, b registry.WorkerRef) int { return cmp.Compare(a.Instance, b.Instance) }
+	for _, ref := range slices.SortedFunc(maps.Keys(failures), byInstance) {
+		reason := failures[ref]
+		if reason == "" {
+			if w, ok := reg.Worker(ref); !ok || w.Stores { // The cache has started since the check.
+				continue
+			}
+			reason = "LMCache has not started its storage, so nothing is cached"
+		}
+		add(problem.CacheNotStarted.New(reason).Of(problem.Engine, ref.Instance))
 	}
 }
 

@@ -2,6 +2,7 @@ package diagnose
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -10,16 +11,14 @@ import (
 
 func TestReportHazards(t *testing.T) {
 	for _, tt := range []struct {
-		name                      string
-		kind                      registry.MarkKind
-		stored, marked            int
-		evicts, asksPeers, failed bool
-		plugin                    bool
-		want                      string
+		name              string
+		kind              registry.MarkKind
+		stored, marked    int
+		evicts, asksPeers bool
+		plugin            bool
+		want              string
 	}{
 		{name: "idle"},
-		{name: "no cache", failed: true, want: "cache_not_started problem"},
-		{name: "cache has started since", failed: true, stored: 1},
 		{name: "P2P lookups", asksPeers: true, want: "async_loading problem"},
 		{name: "compressed", kind: registry.MarkCompressed, stored: 4, marked: 1, want: "compressed_prompts problem"},
 		{name: "compressed chunks are gone", kind: registry.MarkCompressed, marked: 1},
@@ -64,7 +63,6 @@ func TestReportHazards(t *testing.T) {
 				if tt.asksPeers {
 					reg.RecordP2PLookup(w)
 				}
-				reg.SetCacheFailed(w, tt.failed)
 			}
 			got := ""
 			ReportHazards(reg, reg.Instances()[0], "n1", func(f problem.Finding) {
@@ -74,5 +72,27 @@ func TestReportHazards(t *testing.T) {
 				t.Errorf("got findings %q, want %q", got, tt.want)
 			}
 		})
+	}
+}
+
+func TestReportCacheFailures(t *testing.T) {
+	reg := registry.New(registry.Options{Shards: 1})
+	register := func(instance string, stored ...registry.Key) registry.WorkerRef {
+		w := registry.WorkerRef{Instance: instance}
+		reg.Register(registry.Registration{WorkerRef: w})
+		cpu := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
+		reg.ApplyOps(registry.Ops{Stream: cpu, Keys: stored})
+		return w
+	}
+	register("idle")
+	reg.SetCachePaused(register("paused", 1), "its store is down")
+	reg.SetCacheFailed(register("failed"), true)
+	reg.SetCacheFailed(register("started since", 1), true)
+
+	var got []string
+	ReportCacheFailures(reg, func(f problem.Finding) { got = append(got, f.Name+": "+f.Detail) })
+	want := []string{"failed: LMCache has not started its storage, so nothing is cached", "paused: its store is down"}
+	if !slices.Equal(got, want) {
+		t.Errorf("got findings %q, want %q", got, want)
 	}
 }
