@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"time"
@@ -12,18 +11,39 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A worker registers before LMCache starts its storage. If that fails, or LMCache cannot use its remote store, vLLM
-// serves without a cache, and the worker keeps sending heartbeats. Only a health check tells such an engine from an
-// idle one.
+// A worker registers before LMCache starts its storage. If that fails, or whenever LMCache cannot use its remote store,
+// vLLM serves without a cache, and the worker keeps sending heartbeats. Only a health check tells such an engine from
+// an idle one.
 
 const (
 	cacheStartTime     = 45 * time.Second // how long after its registration an engine is first checked
 	cacheCheckInterval = 10 * time.Second
-	cacheCheckTimeout  = 2 * time.Second // short, because commands for the worker wait meanwhile
-	maxCacheChecks     = 64              // per interval
+	// cacheRecheckInterval applies to a working cache. It is long, because LMCache logs four lines for each check.
+	cacheRecheckInterval = 2 * time.Minute
+	cacheCheckTimeout    = 2 * time.Second // short, because commands for the worker wait meanwhile
+	maxCacheChecks       = 64              // per cacheCheckInterval
 )
 
-// checkCaches checks the engines that have never stored a chunk, each until it is healthy once. It is a leader task.
+// cacheState is what the leader remembers about the cache of an engine's process.
+type cacheState struct {
+	started bool      // it has stored a chunk or passed a check
+	checked time.Time // of the latest attempt, even if there was no response
+}
+
+// needsCheck reports whether a worker's cache is due for a check.
+func (s cacheState) needsCheck(w registry.WorkerInfo, now time.Time) bool {
+	if w.Unregistered || now.Sub(time.UnixMicro(int64(w.Registered))) < cacheStartTime {
+		return false
+	}
+	if !s.started || w.CacheFailed {
+		return true
+	}
+	reportsPauses := w.PluginProtocol >= pluginwire.ReadsPeers
+	return reportsPauses && now.Sub(s.checked) >= cacheRecheckInterval
+}
+
+// checkCaches checks each engine until its cache works, and from then on only if its plugin can report a pause. It is a
+// leader task.
 func (e *Executor) checkCaches(ctx context.Context, _ uint64) error {
 	defer func() { // The next leader checks for itself.
 		reg := e.opts.Registry()
@@ -31,57 +51,62 @@ func (e *Executor) checkCaches(ctx context.Context, _ uint64) error {
 			reg.SetCacheFailed(w.WorkerRef, false)
 		}
 	}()
-	var started map[process]bool
+	var states map[process]cacheState
 	for backoff.Sleep(ctx, cacheCheckInterval) {
-		started = e.checkEmptyEngines(ctx, started)
+		states = e.checkDueCaches(ctx, states)
 	}
 	return nil
 }
 
-// checkEmptyEngines runs one round of checks. Its argument and its result are the processes that need no further one.
-func (e *Executor) checkEmptyEngines(ctx context.Context, known map[process]bool) (started map[process]bool) {
-	reg := e.opts.Registry()
-	started = map[process]bool{}
+// checkDueCaches runs one round of checks. It takes the states from the previous round, and returns the new ones.
+func (e *Executor) checkDueCaches(ctx context.Context, previous map[process]cacheState) map[process]cacheState {
+	now := e.opts.Now()
+	states := map[process]cacheState{}
 	var due []registry.WorkerInfo
-	for _, engine := range reg.Instances() {
+	for _, engine := range e.opts.Registry().Instances() {
 		// With an MLA model, only rank 0 has a cache.
 		i := slices.IndexFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Worker == 0 })
 		if i < 0 {
 			continue
 		}
-		switch w := engine.Workers[i]; {
-		case w.Stores, known[processOf(w)]:
-			started[processOf(w)] = true
-			reg.SetCacheFailed(w.WorkerRef, false)
-		case !w.Unregistered && e.opts.Now().Sub(time.UnixMicro(int64(w.Registered))) >= cacheStartTime:
+		w := engine.Workers[i]
+		state := previous[processOf(w)]
+		state.started = state.started || w.Stores
+		states[processOf(w)] = state
+		if state.needsCheck(w, now) {
 			due = append(due, w)
 		}
 	}
-	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] }) // gives every engine a turn
+	slices.SortFunc(due, func(a, b registry.WorkerInfo) int { // The longest wait comes first, so all get a turn.
+		return states[processOf(a)].checked.Compare(states[processOf(b)].checked)
+	})
 	due = due[:min(len(due), maxCacheChecks)]
 	ctx, cancel := context.WithTimeout(ctx, cacheCheckTimeout)
 	defer cancel()
-	for i, ok := range mapConcurrently(due, func(w registry.WorkerInfo) bool { return e.checkCache(ctx, w) }) {
-		started[processOf(due[i])] = ok
+	check := func(w registry.WorkerInfo) bool { return e.checkCache(ctx, w, states[processOf(w)].started) }
+	for i, started := range mapConcurrently(due, check) {
+		states[processOf(due[i])] = cacheState{started: started, checked: now}
 	}
-	return started
+	return states
 }
 
-// checkCache records the result of a worker's health check, and reports whether its cache has started.
-func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo) bool {
-	if !ownsAddress(e.opts.Registry(), w) {
-		return false
+// checkCache records the result of a worker's health check, and reports whether its cache has started by now. A worker
+// that does not respond keeps its previous result, and a cache that has started can fail only by a pause.
+func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo, started bool) bool {
+	reg := e.opts.Registry()
+	if !ownsAddress(reg, w) {
+		return started
 	}
 	code, message := e.healthOf(ctx, w, "CacheCheck")
 	if !isResponse(code) {
-		return false
+		return started
+	}
+	if reason := pluginwire.ReasonForPause(message); reason != "" {
+		reg.SetCachePaused(w.WorkerRef, reason)
+		return started
 	}
 	// Releases without health checks respond with an error too, but one that names the message.
-	failed := code == CodeErrorAnswer && !strings.Contains(message, "HealthWorkerMsg")
-	if reason := pluginwire.ReasonForPause(message); reason != "" {
-		e.opts.Registry().SetCachePaused(w.WorkerRef, reason)
-	} else {
-		e.opts.Registry().SetCacheFailed(w.WorkerRef, failed)
-	}
+	failed := !started && code == CodeErrorAnswer && !strings.Contains(message, "HealthWorkerMsg")
+	reg.SetCacheFailed(w.WorkerRef, failed)
 	return !failed
 }

@@ -2,10 +2,16 @@ package executor
 
 import (
 	"context"
+	"fmt"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestCheckCaches(t *testing.T) {
@@ -69,5 +75,74 @@ func TestCheckCaches_KeepsTheReasonUntilTheCacheResumes(t *testing.T) {
 			stepDown()
 		})
 		wantError(t, f.exec.checkCaches(ctx, 1), nil)
+	})
+}
+
+// startCachingEngine starts an engine that has stored chunks, and whose plugin reports a pause.
+func (f *fixture) startCachingEngine(instance string, reply replyFunc) *worker {
+	f.log.Commit(f.t, fsm.EncodeRaiseLevel(registry.NewestLevel))
+	w := f.startEngine(instance, reply)[0]
+	f.commitBatch(2, func(b *fsm.Batch) {
+		b.Register(registry.Registration{WorkerRef: workerRef(instance, 0), IP: "127.0.0.1", Port: w.port, At: 2,
+			Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.ReadsPeers})
+	})
+	f.admit(instance, 0, cpu, 4)
+	return w
+}
+
+func TestCheckCaches_FindsALaterPauseAndItsEnd(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		const paused, resumed = time.Minute, 5 * time.Minute
+		healthy := replyWith(&lmcache.HealthWorkerRetMsg{})
+		began := time.Now()
+		duringOutage := func(reply replyFunc) replyFunc {
+			return func(m lmcache.Message) []byte {
+				if at := time.Since(began); at >= paused && at < resumed {
+					return reply(m)
+				}
+				return healthy(m)
+			}
+		}
+		f.startCachingEngine("paused", duringOutage(replyWith(&lmcache.ErrorMsg{Error: pluginwire.PhraseCachePaused})))
+		f.startCachingEngine("other error", duringOutage(replyWith(&lmcache.ErrorMsg{Error: "Worker error: "})))
+		f.startCachingEngine("slow", duringOutage(noReply))
+		working := f.startCachingEngine("working", healthy)
+		older := f.startEngine("plugin of 0.14", healthy)[0]
+		entries := f.log.Len()
+		wantFailed := func(want ...registry.WorkerRef) {
+			if got := slices.Collect(maps.Keys(f.log.Registry().CacheFailures())); !slices.Equal(got, want) {
+				t.Errorf("after %s: got failures of %v, want %v", time.Since(began), got, want)
+			}
+		}
+
+		ctx, stepDown := context.WithCancel(t.Context())
+		time.AfterFunc(paused+cacheRecheckInterval, func() { wantFailed(workerRef("paused", 0)) })
+		time.AfterFunc(resumed+cacheCheckInterval+cacheCheckTimeout, func() {
+			wantFailed()
+			stepDown()
+		})
+		wantError(t, f.exec.checkCaches(ctx, 1), nil)
+		working.wantRequests(t, 3)
+		older.wantRequests(t, 1)
+		if got := f.log.Len(); got != entries {
+			t.Errorf("got %d log entries, want %d", got, entries)
+		}
+	})
+}
+
+func TestCheckCaches_EnginesTakeTurns(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		const engines = 2*maxCacheChecks + 1
+		for i := range engines {
+			f.startCachingEngine(fmt.Sprint(i), replyWith(&lmcache.ErrorMsg{Error: pluginwire.PhraseCachePaused}))
+		}
+		var states map[process]cacheState
+		for _, want := range []int{maxCacheChecks, 2 * maxCacheChecks, engines} {
+			time.Sleep(cacheCheckInterval)
+			states = f.exec.checkDueCaches(t.Context(), states)
+			if got := len(f.log.Registry().CacheFailures()); got != want {
+				t.Errorf("got %d paused engines, want %d", got, want)
+			}
+		}
 	})
 }

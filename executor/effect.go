@@ -201,7 +201,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	case c.Kind == registry.CommandMove && source.PeerInitURL == nil:
 		f.Detail += " (set enable_p2p on the source too, and restart it)"
 	case source.CacheFailed:
-		f.Detail += " (its cache has not started; see kvctrld status)"
+		f.Detail += " (it caches nothing; see kvctrld status)"
 	case source.Plugin: // Its errors name their cause.
 	case c.Kind == registry.CommandCompress && source.Stores:
 		f.Detail += " (LMCache compresses only in local_cpu, and only if no chunk of the prompt is compressed yet)"

@@ -14,7 +14,7 @@ const (
 	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
 	RepairsCopies   = 4 // chunks are copied whole between the GPU and the cache (LMCache issue 4463)
 	Clears          = 5 // the engine understands a Pin's Clear, and can clear its disk
-	ReadsPeers      = 6 // asynchronous loading is off, and the engine can read from its peers and lend to them
+	ReadsPeers      = 6 // asynchronous loading is off, and the engine can share with peers and report a paused cache
 
 	// Current is the version that the plugin of this release announces.
 	Current = ReadsPeers

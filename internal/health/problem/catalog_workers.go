@@ -80,9 +80,10 @@ var (
 	})
 	CacheNotStarted = Workers.define(Type{
 		Code: "cache_not_started", Severity: Urgent,
-		Cause: "An engine has stored nothing and fails its health check, 45 s or more after it registered",
-		Remedy: "unless it is still starting, search its log for 'degraded mode', fix the cause and restart it; " +
-			"it needs a working remote_url if that is set, and the Python package nixl with enable_p2p",
+		Cause: "An engine's health check shows that LMCache has not started its cache, or has " +
+			"[paused it](engine-plugin.md#starting), 45 s or more after it registered",
+		Remedy: "if remote_url is set, check that URL and its store. Otherwise, unless the engine is still starting, " +
+			"search its log for 'degraded mode', fix the cause and restart it; enable_p2p needs the package nixl",
 	})
 	PluginMissing = Workers.define(Type{
 		Code: "plugin_missing", Severity: Urgent,
