@@ -68,7 +68,7 @@ func (r *report) endTest(e event) {
 	}
 	switch e.Action {
 	case "fail":
-		r.failures = append(r.failures, e.Test)
+		r.failures = append(r.failures, e.Test+headlines(r.output[e.Package][e.Test]))
 		return // Its output is printed with the package's result.
 	case "skip":
 		reason := skipReason(r.output[e.Package][e.Test])
@@ -102,6 +102,19 @@ func skipReason(output []string) string {
 		}
 	}
 	return "no reason given"
+}
+
+// headlines returns the first line of each of a test's last log messages. The summary repeats them, because the logs of
+// replicas can push the cause of a failure out of a CI service's excerpt.
+func headlines(output []string) string {
+	const maxMessages = 8
+	var lines []string
+	for _, line := range output {
+		if logMessage.MatchString(line) {
+			lines = append(lines, fmt.Sprintf("\n    %.300s", strings.TrimSpace(line)))
+		}
+	}
+	return strings.Join(lines[max(len(lines)-maxMessages, 0):], "")
 }
 
 func (r *report) printProgress(elapsed time.Duration) {

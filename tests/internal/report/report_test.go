@@ -24,6 +24,9 @@ func TestReport(t *testing.T) {
 		{"failure", passing + `{"Action":"output","Package":"b","Test":"TestB","Output":"got 1, want 2\n"}
 {"Action":"fail","Package":"b","Test":"TestB"}
 {"Action":"fail","Package":"b"}`, 1, []string{"got 1, want 2\n", "Failures:\n  TestB\n", "1 failed"}},
+		{"cause of a failure", `{"Action":"output","Package":"b","Test":"TestB","Output":"    b_test.go:7: timed out\n"}
+{"Action":"output","Package":"b","Test":"TestB","Output":"        a long log\n"}
+{"Action":"fail","Package":"b","Test":"TestB"}`, 1, []string{"Failures:\n  TestB\n    b_test.go:7: timed out\n\n"}},
 		{"crash", passing + `{"Action":"output","Package":"b","Test":"TestB","Output":"panic: boom\n"}
 {"Action":"fail","Package":"b"}`, 1, []string{"panic: boom\n", "FAIL: "}},
 		{"build error", passing + `{"Action":"build-output","Output":"undefined: x\n"}
