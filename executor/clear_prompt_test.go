@@ -23,8 +23,8 @@ func onDisk(c Command) Command {
 	return c
 }
 
-// wantListed checks how many chunks the index lists in a location of an engine's first rank.
-func (f *fleet) wantListed(instance, location string, want int64) {
+// wantChunks checks how many chunks the index lists in a location of an engine's first rank.
+func (f *fleet) wantChunks(instance, location string, want int64) {
 	f.t.Helper()
 	w, _ := f.log.Registry().Worker(workerRef(instance, 0))
 	if got := locationOf(w, location).Keys; got != want {
@@ -35,117 +35,117 @@ func (f *fleet) wantListed(instance, location string, want int64) {
 func TestClearPrompt(t *testing.T) {
 	const name = "plugin-a"
 	withFleet(t, "removes only its chunks, and waits for their evictions", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8, 12, 104)
+		f.store(name, cpu, key1, key2, key3, otherKey1)
 		began := time.Now()
-		ev := f.wantDone(clearPromptOf(name, 8), 8)
+		ev := f.wantDone(clearPromptOf(name, twoChunks), twoChunks)
 		if took := time.Since(began); len(ev.Warnings) > 0 || ev.Remaining > 0 || took >= eventLag {
 			t.Errorf("got %+v after %s, want no warnings within %s", ev, took, eventLag)
 		}
-		f.wantListed(name, cpu, 2)
+		f.wantChunks(name, cpu, 2)
 	})
 	withFleet(t, "waits for chunks that the index does not list yet", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4)
-		f.locked(func() { f.engines[name].put(cpu, chunk{}, 8, 12) })
+		f.store(name, cpu, key1)
+		f.locked(func() { f.engines[name].put(cpu, chunk{}, key2, key3) })
 		time.Sleep(reportDelay / 2)
-		f.wantDone(clearPromptOf(name, 12), 12)
-		f.wantListed(name, cpu, 0)
+		f.wantDone(clearPromptOf(name, threeChunks), threeChunks)
+		f.wantChunks(name, cpu, 0)
 	})
 	withFleet(t, "removes the chunks after a missing first one", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 8, 12, 104)
-		f.wantDone(clearPromptOf(name, 12), 8)
-		f.wantListed(name, cpu, 1)
+		f.store(name, cpu, key2, key3, otherKey1)
+		f.wantDone(clearPromptOf(name, threeChunks), twoChunks)
+		f.wantChunks(name, cpu, 1)
 	})
 	withFleet(t, "reports a pinned beginning", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8, 12, 104)
-		f.wantDone(pinOf(name, 4), 4)
-		ev := f.wantDone(clearPromptOf(name, 12), 8)
+		f.store(name, cpu, key1, key2, key3, otherKey1)
+		f.wantDone(pinOf(name, oneChunk), oneChunk)
+		ev := f.wantDone(clearPromptOf(name, threeChunks), twoChunks)
 		if ev.Remaining != 1 || slices.ContainsFunc(ev.Warnings, mentionsLateEvictions) {
 			t.Errorf("got %+v, want one remaining chunk, and no late evictions", ev)
 		}
 		wantWarnings(t, ev, "1 of the prompt's chunks in LocalCPUBackend: they are pinned")
-		f.wantFailure(clearPromptOf(name, 12), registry.EventFailed, CauseNoEffect, "unpin them")
+		f.wantFailure(clearPromptOf(name, threeChunks), registry.EventFailed, CauseNoEffect, "unpin them")
 	})
 	withFleet(t, "warns of the engine's other copy", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8)
-		f.store(name, disk, 4, 8, 104)
-		for _, tokens := range []int64{8, 0} {
-			wantWarnings(t, f.wantDone(clearPromptOf(name, 8), tokens), "still holds chunks of the prompt in "+disk)
+		f.store(name, cpu, key1, key2)
+		f.store(name, disk, key1, key2, otherKey1)
+		for _, tokens := range []int64{twoChunks, 0} { // The second clear finds nothing.
+			ev := f.wantDone(clearPromptOf(name, twoChunks), tokens)
+			wantWarnings(t, ev, "still holds chunks of the prompt in "+disk)
 		}
-		if ev := f.wantDone(onDisk(clearPromptOf(name, 8)), 8); len(ev.Warnings) > 0 {
+		if ev := f.wantDone(onDisk(clearPromptOf(name, twoChunks)), twoChunks); len(ev.Warnings) > 0 {
 			t.Errorf("got warnings %q, want none", ev.Warnings)
 		}
-		f.wantListed(name, disk, 1)
+		f.wantChunks(name, disk, 1)
 	})
 	withFleet(t, "warns of a copy that it cannot look up", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 8, 12)
-		f.store(name, disk, 8, 12)
-		wantWarnings(t, f.wantDone(clearPromptOf(name, 12), 8), "may still hold chunks of the prompt in "+disk)
+		f.store(name, cpu, key2, key3)
+		f.store(name, disk, key2, key3)
+		ev := f.wantDone(clearPromptOf(name, threeChunks), twoChunks)
+		wantWarnings(t, ev, "may still hold chunks of the prompt in "+disk)
 	})
 	withFleet(t, "succeeds on an engine without a disk", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 104)
-		wantWarnings(t, f.wantDone(onDisk(clearPromptOf(name, 8)), 0), "clear did nothing")
+		f.store(name, cpu, otherKey1)
+		wantWarnings(t, f.wantDone(onDisk(clearPromptOf(name, twoChunks)), 0), "clear did nothing")
 	})
 	withFleet(t, "removes nothing if it is shorter than a chunk", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4)
+		f.store(name, cpu, key1)
 		wantWarnings(t, f.wantDone(clearPromptOf(name, chunkSize-1), 0), "no chunks of this prompt")
-		f.wantListed(name, cpu, 1)
+		f.wantChunks(name, cpu, 1)
 	})
 	withFleet(t, "ends only its own marks", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8, 104)
-		other := compressOf(name, 4)
-		other.Tokens = new(lmcache.TokensOf(100, 0, 0, 0))
-		f.wantDone(compressOf(name, 8), 8)
-		f.wantDone(other, 4)
+		f.store(name, cpu, key1, key2, otherKey1)
+		f.wantDone(compressOf(name, twoChunks), twoChunks)
+		f.wantDone(withOtherPrompt(compressOf(name, oneChunk)), oneChunk)
 		f.settle()
-		f.wantDone(clearPromptOf(name, 8), 8)
+		f.wantDone(clearPromptOf(name, twoChunks), twoChunks)
 		stream := f.engines[name].stream(cpu)
-		marked := f.log.Registry().Marked(stream, registry.MarkCompressed, []registry.Key{4, 8, 104})
-		if !slices.Equal(marked, []registry.Key{104}) {
-			t.Errorf("got the marks %d, want only 104", marked)
+		marked := f.log.Registry().Marked(stream, registry.MarkCompressed, []registry.Key{key1, key2, otherKey1})
+		if !slices.Equal(marked, []registry.Key{otherKey1}) {
+			t.Errorf("got the marks %d, want only %d", marked, otherKey1)
 		}
 	})
 	withFleet(t, "makes a move to the engine keep its source's copy", func(t *testing.T, f *fleet) {
-		f.store("plugin-b", cpu, 4, 8)
+		f.store("plugin-b", cpu, key1, key2)
 		f.locked(func() { f.engines[name].pause(false) })
-		f.detach(pinOf(name, 4))
-		waiting := f.detach(clearPromptOf(name, 8))
+		f.detach(pinOf(name, oneChunk))
+		waiting := f.detach(clearPromptOf(name, twoChunks))
 		time.AfterFunc(time.Second, func() { f.locked(f.engines[name].resume) })
-		wantWarnings(t, f.wantDone(moveOf("plugin-b", name, 8), 8), "keeps the prompt")
+		wantWarnings(t, f.wantDone(moveOf("plugin-b", name, twoChunks), twoChunks), "keeps the prompt")
 		_, _ = f.do(waiting)
 		f.settle()
-		f.wantListed("plugin-b", cpu, 2)
+		f.wantChunks("plugin-b", cpu, 2)
 	})
 	withFleet(t, "has its own fingerprint", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8, 12)
-		first := clearPromptOf(name, 4)
+		f.store(name, cpu, key1, key2, key3)
+		first := clearPromptOf(name, oneChunk)
 		first.EventID = "id"
-		f.wantDone(first, 4)
-		f.store(name, cpu, 4)
-		f.wantDone(first, 4)
-		for _, other := range []Command{clearOf(name), clearPromptOf(name, 8)} {
+		f.wantDone(first, oneChunk)
+		f.store(name, cpu, key1)
+		f.wantDone(first, oneChunk)
+		for _, other := range []Command{clearOf(name), clearPromptOf(name, twoChunks)} {
 			other.EventID = first.EventID
 			if _, err := f.do(other); !isA[*ConflictError](err) {
 				t.Errorf("got %v, want a conflict", err)
 			}
 		}
-		f.wantListed(name, cpu, 3)
+		f.wantChunks(name, cpu, 3)
 	})
 }
 
 func TestClear_Disk(t *testing.T) {
 	const name = "plugin-a"
 	withFleet(t, "keeps pins and the CPU cache", func(t *testing.T, f *fleet) {
-		f.store(name, cpu, 4, 8)
-		f.store(name, disk, 4, 8, 104)
-		f.wantDone(onDisk(pinOf(name, 4)), 4)
-		wantWarnings(t, f.wantDone(onDisk(clearOf(name)), 8), "1 of its chunks")
-		f.wantListed(name, disk, 1)
-		f.wantListed(name, cpu, 2)
+		f.store(name, cpu, key1, key2)
+		f.store(name, disk, key1, key2, otherKey1)
+		f.wantDone(onDisk(pinOf(name, oneChunk)), oneChunk)
+		wantWarnings(t, f.wantDone(onDisk(clearOf(name)), twoChunks), "1 of its chunks")
+		f.wantChunks(name, disk, 1)
+		f.wantChunks(name, cpu, 2)
 		f.wantFailure(onDisk(clearOf(name)), registry.EventFailed, CauseNoEffect, "unpin them")
 	})
 	withFleet(t, "accepts different counts", func(t *testing.T, f *fleet) {
-		f.startEngine("plugin-ranks", replyTokens(4), replyTokens(8))
-		f.wantDone(onDisk(clearOf("plugin-ranks")), 8)
+		f.startEngine("plugin-ranks", replyTokens(oneChunk), replyTokens(twoChunks))
+		f.wantDone(onDisk(clearOf("plugin-ranks")), twoChunks)
 	})
 	withFleet(t, "is partial if its time runs out", func(t *testing.T, f *fleet) {
 		c := onDisk(clearOf("plugin-slow"))
@@ -158,7 +158,7 @@ func TestClear_Disk(t *testing.T) {
 	})
 }
 
-// No engine, and no malformed command, turns the clear of a prompt into that of more.
+// A clear of one prompt never removes other chunks, even if the engine is too old or the command is malformed.
 func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
 	wantRefusal := func(t *testing.T, err error, code string) {
 		t.Helper()
@@ -177,12 +177,13 @@ func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
 				At: clockMicros() + 60_000_000})
 		})
 		for _, name := range []string{"a", "old-a", "plugin-a", "plugin-mixed"} {
-			for _, c := range []Command{clearPromptOf(name, 4), onDisk(clearPromptOf(name, 4)), onDisk(clearOf(name))} {
+			clearPrompt := clearPromptOf(name, oneChunk)
+			for _, c := range []Command{clearPrompt, onDisk(clearPromptOf(name, oneChunk)), onDisk(clearOf(name))} {
 				_, err := f.do(c)
 				wantRefusal(t, err, codePluginRequired)
 			}
 		}
-		f.store("a", cpu, 4)
+		f.store("a", cpu, key1)
 		_, err := f.do(onDisk(clearOf("a")))
 		wantRefusal(t, err, string(CauseNoLocation))
 		if len(f.requests) > 0 {
@@ -192,32 +193,38 @@ func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
 	withFleet(t, "an engine is replaced while the command waits", func(t *testing.T, f *fleet) {
 		e := f.engines["plugin-a"]
 		f.locked(func() { e.pause(false) })
-		f.detach(pinOf(e.name, 4))
-		waiting := f.detach(clearPromptOf(e.name, 4))
+		f.detach(pinOf(e.name, oneChunk))
+		waiting := f.detach(clearPromptOf(e.name, oneChunk))
 		f.locked(func() {
 			e.protocol = pluginwire.RepairsCopies
 			e.restart()
 		})
-		f.store(e.name, cpu, 4, 104)
+		f.store(e.name, cpu, key1, otherKey1)
 		if ev, _ := f.do(waiting); ev.Cause != codePluginRequired {
 			t.Errorf("got %+v, want the cause %s", ev, codePluginRequired)
 		}
-		f.wantListed(e.name, cpu, 2)
+		f.wantChunks(e.name, cpu, 2)
 	})
+	// The replacement cannot clear a prompt. An older plugin returns an error, and an unmodified engine does nothing.
 	for cause, plugin := range map[Cause]bool{CauseWorkerError: true, CauseNoEffect: false} {
 		withFleet(t, "the replacement has not registered yet", func(t *testing.T, f *fleet) {
 			e := f.engines["plugin-a"]
-			f.store(e.name, cpu, 4, 104)
-			f.locked(func() { e.plugin, e.clears = plugin, false })
-			f.wantFailure(clearPromptOf(e.name, 4), registry.EventFailed, cause, "")
+			f.store(e.name, cpu, key1, otherKey1)
+			f.locked(func() {
+				e.plugin = plugin
+				e.clears = false
+			})
+			f.wantFailure(clearPromptOf(e.name, oneChunk), registry.EventFailed, cause, "")
 			f.settle()
-			f.wantListed(e.name, cpu, 2)
+			f.wantChunks(e.name, cpu, 2)
 		})
 	}
 	withFleet(t, "malformed commands", func(t *testing.T, f *fleet) {
-		scoped, withOption := clearOf("plugin-a"), clearPromptOf("plugin-a", 4)
-		scoped.Scope, withOption.Source.Location = promptscope.Of("tenant", nil), cpu+";unpin-all"
-		pinWithOption := pinOf("plugin-a", 4)
+		scoped := clearOf("plugin-a")
+		scoped.Scope = promptscope.Of("tenant", nil)
+		withOption := clearPromptOf("plugin-a", oneChunk)
+		withOption.Source.Location = cpu + ";unpin-all"
+		pinWithOption := pinOf("plugin-a", oneChunk)
 		pinWithOption.Source.Location = cpu + ";clear"
 		for want, c := range map[string]Command{
 			"is empty": clearPromptOf("plugin-a", 0), "requires tokens": scoped,
@@ -229,7 +236,7 @@ func TestClear_NeverRemovesMoreThanAsked(t *testing.T) {
 		}
 	})
 	t.Run("format level 11", func(t *testing.T) {
-		for _, c := range []Command{clearPromptOf("current", 4), onDisk(clearOf("current"))} {
+		for _, c := range []Command{clearPromptOf("current", oneChunk), onDisk(clearOf("current"))} {
 			err := c.CheckLevel(registryWithPlugins(registry.Level11))
 			wantRefusal(t, err, codePluginRequired)
 		}

@@ -29,10 +29,10 @@ func TestDo_NoEffect(t *testing.T) {
 		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 			f.startEngine("a", replyTokens(0))
 			f.startEngine("b", replyTokens(0))
-			f.admit("a", 0, cpu, 4)   // the prompt's first chunk
-			f.admit("a", 0, disk, 99) // another prompt
+			f.admit("a", 0, cpu, key1) // the prompt's first chunk
+			f.admit("a", 0, disk, 99)  // another prompt
 			f.admit("a", 0, "GdsBackend", 99)
-			c := moveOf("a", "b", 8)
+			c := moveOf("a", "b", twoChunks)
 			c.Kind, c.Source.Location, c.Method = tt.kind, tt.location, "CacheGen"
 			if c.Kind == registry.CommandClear {
 				c.Tokens = nil
@@ -49,13 +49,14 @@ func TestDo_NoEffect(t *testing.T) {
 // Commands that have changed nothing wait for the index together, and delay no other command.
 func TestDo_NoEffectLeavesQueue(t *testing.T) {
 	for _, c := range []Command{
-		pinOf("a", 8), clearOf("a"), copyOf("a", "b", 8), moveOf("a", "b", 8), compressOf("a", 8), decompressOf("a", 8),
+		pinOf("a", twoChunks), clearOf("a"), copyOf("a", "b", twoChunks), moveOf("a", "b", twoChunks),
+		compressOf("a", twoChunks), decompressOf("a", twoChunks),
 	} {
 		t.Run(string(c.Kind), func(t *testing.T) {
 			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 				f.startEngine("a", replyTokens(0))
 				f.startEngine("b", replyTokens(0))
-				f.admit("a", 0, cpu, 4, 8)
+				f.admit("a", 0, cpu, key1, key2)
 				began := time.Now()
 				var stream []Command
 				for range 10 {
@@ -80,10 +81,10 @@ func TestDo_NoEffectLeavesQueue(t *testing.T) {
 func TestDo_ClearOfEmptyCache(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
 		f.startEngine("evicted", replyTokens(0))
-		f.admit("evicted", 0, cpu, 4)
-		time.AfterFunc(time.Second, func() { f.evict("evicted", 0, cpu, 4) })
+		f.admit("evicted", 0, cpu, key1)
+		time.AfterFunc(time.Second, func() { f.evict("evicted", 0, cpu, key1) })
 		f.startEngine("refilled", func(m lmcache.Message) []byte {
-			f.admit("refilled", 0, cpu, 4)
+			f.admit("refilled", 0, cpu, key1)
 			return replyTokens(0)(m)
 		})
 		f.wantDone(clearOf("evicted"), 0)
@@ -134,8 +135,8 @@ func TestDo_UnknownLocation(t *testing.T) {
 
 func TestDo_NothingDone(t *testing.T) {
 	for _, c := range []Command{
-		clearOf("a"), pinOf("a", 4), compressOf("a", 4), decompressOf("a", 4), moveOf("a", "b", 256),
-		onDisk(clearOf("plugin-a")), clearPromptOf("plugin-a", 4),
+		clearOf("a"), pinOf("a", oneChunk), compressOf("a", oneChunk), decompressOf("a", oneChunk),
+		moveOf("a", "b", 256), onDisk(clearOf("plugin-a")), clearPromptOf("plugin-a", oneChunk),
 	} {
 		withFleet(t, fmt.Sprint(c.Kind, " in ", c.Source.Location), func(t *testing.T, f *fleet) {
 			recorded, _ := f.log.Registry().Event(f.wantDone(c, 0).ID)

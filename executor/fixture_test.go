@@ -28,6 +28,20 @@ const (
 	testTimeout = time.Minute
 )
 
+// Lengths in tokens, of a prompt or of the part that a command has affected.
+const (
+	oneChunk    = chunkSize
+	twoChunks   = 2 * chunkSize
+	threeChunks = 3 * chunkSize
+)
+
+// The keys of the first chunks of two prompts, as keyOf computes them. Commands use the first prompt, unless
+// withOtherPrompt has changed them.
+const (
+	key1, key2, key3, key4 registry.Key = 4, 8, 12, 16
+	otherKey1, otherKey2   registry.Key = 104, 108
+)
+
 // fixture is an executor that is the leader of an in-memory log.
 type fixture struct {
 	t        *testing.T
@@ -294,5 +308,11 @@ func moveOf(from, to string, tokens int) Command {
 func copyOf(from, to string, tokens int) Command {
 	c := moveOf(from, to, tokens)
 	c.Copy = new(true)
+	return c
+}
+
+// withOtherPrompt changes a command's prompt to the one whose keys are otherKey1, otherKey2 and so on.
+func withOtherPrompt(c Command) Command {
+	(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
 	return c
 }

@@ -2,10 +2,16 @@ package executor
 
 import "testing"
 
-var tooSmall = room{instance: "x", need: 4, free: 3, chunkSize: 256}
+var (
+	tooSmall = room{instance: "x", need: 4, free: 3, chunkSize: 256}
+
+	// Moves that involve an old engine, by how many ranks of the destination already have the prompt.
+	oldNoRankHasIt    = oldEngineFacts{involved: true}
+	oldOneRankHasIt   = oldEngineFacts{involved: true, anyTransferEmpty: true}
+	oldEveryRankHasIt = oldEngineFacts{involved: true, anyTransferEmpty: true, allTransfersEmpty: true}
+)
 
 func TestDecideMove(t *testing.T) {
-	old := oldEngineFacts{involved: true}
 	for _, tt := range []struct {
 		name               string
 		facts              moveFacts
@@ -27,10 +33,10 @@ func TestDecideMove(t *testing.T) {
 			copyOnly, copyOnly},
 		{"from disk with the plugin", moveFacts{fromDisk: true, sourceRoom: tooSmall, sourcePlugin: true},
 			copyOnly, copyAndDelete},
-		{"old engine", moveFacts{old: old}, copyOnly, oneMove},
-		{"old engine with only a disk", moveFacts{old: old, destHasCPUCache: no}, copyOnly, copyOnly},
-		{"old engine, one rank has it", moveFacts{old: oldEngineFacts{true, true, false}}, copyOnly, copyOnly},
-		{"old engine has it", moveFacts{old: oldEngineFacts{true, true, true}}, sendNothing, sendNothing},
+		{"old engine", moveFacts{old: oldNoRankHasIt}, copyOnly, oneMove},
+		{"old engine with only a disk", moveFacts{old: oldNoRankHasIt, destHasCPUCache: no}, copyOnly, copyOnly},
+		{"old engine, one rank has it", moveFacts{old: oldOneRankHasIt}, copyOnly, copyOnly},
+		{"old engine has it", moveFacts{old: oldEveryRankHasIt}, sendNothing, sendNothing},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			for deletes, want := range map[bool]strategy{false: tt.wantCopy, true: tt.wantMove} {
@@ -54,7 +60,8 @@ func vary[F, T any](all []F, field func(*F) *T, values ...T) (varied []F) {
 	return varied
 }
 
-func TestDecideMove_EveryCombination(t *testing.T) {
+// allMoveFacts returns every combination of the facts that decideMove considers.
+func allMoveFacts() []moveFacts {
 	fits := room{instance: "x", need: 4, free: 4}
 	all := []moveFacts{{}}
 	all = vary(all, func(f *moveFacts) *bool { return &f.deletes }, false, true)
@@ -70,39 +77,67 @@ func TestDecideMove_EveryCombination(t *testing.T) {
 	all = vary(all, func(f *moveFacts) *room { return &f.sourceRoom }, room{}, fits, tooSmall)
 	all = vary(all, func(f *moveFacts) *room { return &f.destRoom }, room{}, fits, tooSmall)
 	all = vary(all, func(f *moveFacts) *oldEngineFacts { return &f.old }, oldEngineFacts{},
-		oldEngineFacts{true, false, false}, oldEngineFacts{true, true, false}, oldEngineFacts{true, true, true})
+		oldNoRankHasIt, oldOneRankHasIt, oldEveryRankHasIt)
+	return all
+}
 
-	for _, f := range all {
-		m := decideMove(f)
-		want := func(rule string, applies, holds bool) {
-			if applies && !holds {
-				t.Fatalf("got %+v for %+v, want: %s", m, f, rule)
+// TestDecideMove_EveryCombination checks the rules that every plan must follow.
+func TestDecideMove_EveryCombination(t *testing.T) {
+	for _, facts := range allMoveFacts() {
+		plan := decideMove(facts)
+		require := func(rule string, holds bool) {
+			if !holds {
+				t.Fatalf("got %+v for %+v, want: %s", plan, facts, rule)
 			}
 		}
-		sends := m.strategy != refuse && m.strategy != sendNothing
-		deletes := m.strategy == oneMove || m.strategy == copyAndDelete
-		loadsAndLeaks := sends && f.fromDisk && !f.sourcePlugin && !m.readsCPU
-		sourceFull, destFull := !f.sourcePlugin && f.sourceRoom == tooSmall, !f.destPlugin && f.destRoom == tooSmall
+		sends := plan.strategy != refuse && plan.strategy != sendNothing
+		deletes := plan.strategy == oneMove || plan.strategy == copyAndDelete
+		// Only an engine without the plugin runs out of room.
+		sourceFull := !facts.sourcePlugin && facts.sourceRoom == tooSmall
+		destFull := !facts.destPlugin && facts.destRoom == tooSmall
+		compressed := facts.compressedOn != ""
 
-		want("a reason", true, m.reason != "")
-		want("a cause only for a refusal", true, (m.cause != "") == (m.strategy == refuse))
-		want("no move of compressed chunks", f.compressedOn != "", m.cause == CauseCompressed)
-		want("a refusal only on evidence", m.strategy == refuse,
-			f.compressedOn != "" || f.destStalled || sourceFull || destFull)
-		want("nothing only on evidence", m.strategy == sendNothing && !f.old.involved, f.destHasPrompt == yes)
-		want("no delete in a copy", !f.deletes, !deletes)
-		want("no transfer to a full or stalled destination", destFull || f.destStalled, !sends)
-		want("no load on a full source", loadsAndLeaks, !sourceFull)
-		want("no second load", loadsAndLeaks, !f.loadedByMove && m.strategy != copyAndDelete)
-		want("no second message to an old engine", f.old.involved, m.strategy != copyAndDelete)
-		want("no empty transfer to an old engine", f.old.allTransfersEmpty, !sends)
-		if !f.tooShort {
-			want("no delete from another location", m.readsCPU, !deletes)
-			want("no blind delete without a CPU cache", f.destHasCPUCache == no && !f.destPlugin, m.strategy != oneMove)
-			want("a confirmed move with the plugin",
-				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "" &&
-					!f.destStalled,
-				m.strategy == copyAndDelete)
+		require("a reason", plan.reason != "")
+		require("a cause only for a refusal", (plan.cause != "") == (plan.strategy == refuse))
+		if compressed {
+			require("no move of compressed chunks", plan.cause == CauseCompressed)
+		}
+		if plan.strategy == refuse {
+			require("a refusal only on evidence", compressed || facts.destStalled || sourceFull || destFull)
+		}
+		if plan.strategy == sendNothing && !facts.old.involved {
+			require("a skipped transfer only on evidence", facts.destHasPrompt == yes)
+		}
+		if !facts.deletes {
+			require("no delete in a copy", !deletes)
+		}
+		if destFull || facts.destStalled {
+			require("no transfer to a full or stalled destination", !sends)
+		}
+		// A source without the plugin leaks the memory into which it loads chunks from its disk.
+		if sends && facts.fromDisk && !facts.sourcePlugin && !plan.readsCPU {
+			require("no load on a full source", !sourceFull)
+			require("no second load", !facts.loadedByMove && plan.strategy != copyAndDelete)
+		}
+		if facts.old.involved {
+			require("no second message to an old engine", plan.strategy != copyAndDelete)
+		}
+		if facts.old.allTransfersEmpty {
+			require("no empty transfer to an old engine", !sends)
+		}
+
+		if facts.tooShort {
+			continue // The remaining rules apply only to prompts that are long enough to confirm.
+		}
+		if plan.readsCPU {
+			require("no delete from another location", !deletes)
+		}
+		if facts.destHasCPUCache == no && !facts.destPlugin {
+			require("no unconfirmed delete if the destination has no CPU cache", plan.strategy != oneMove)
+		}
+		bothHavePlugin := facts.sourcePlugin && facts.destPlugin && !facts.old.involved
+		if facts.deletes && bothHavePlugin && !compressed && !facts.destStalled {
+			require("a confirmed move with the plugin", plan.strategy == copyAndDelete)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"testing"
@@ -19,6 +20,9 @@ func (w *worker) copyFlags() (flags []bool) {
 	return flags
 }
 
+// foreignKey is a key under a hash profile that the executor does not know.
+const foreignKey registry.Key = 99
+
 // keysByRank has the keys that the ranks of an instance report.
 type keysByRank map[int64][]registry.Key
 
@@ -31,42 +35,127 @@ func (f *fixture) admitAll(instance, location string, keys keysByRank) {
 // A move deletes only after every destination rank that was sent chunks has reported all of them. The response of the
 // source proves nothing.
 func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
-	indexed, unknownProfile := keysByRank{0: {4, 8}, 1: {4, 8}}, keysByRank{0: {99}, 1: {99}}
-	arrived := keysByRank{3: {4, 8}, 5: {4, 8}}
-	copyOnly, copyAndDelete, oneStep := []bool{true}, []bool{true, false}, []bool{false}
+	// The source has the ranks 0 and 1, and the destination the ranks 3 and 5.
+	var (
+		indexed        = keysByRank{0: {key1, key2}, 1: {key1, key2}}
+		arrived        = keysByRank{3: {key1, key2}, 5: {key1, key2}}
+		foreignIndexed = keysByRank{0: {foreignKey}, 1: {foreignKey}}
+		foreignArrived = keysByRank{3: {foreignKey}, 5: {foreignKey}}
+		bothSendAll    = [2]int64{twoChunks, twoChunks}
+	)
+	// The copy flags of the messages that each rank of the source receives.
+	var (
+		copyOnly      = []bool{true}
+		copyAndDelete = []bool{true, false}
+		oneStep       = []bool{false}
+	)
 	for _, tt := range []struct {
 		name          string
-		tokens        int
-		source        keysByRank
-		replies       [2]int64
+		tokens        int        // the length of the prompt
+		source        keysByRank // what the index lists before the move
+		replies       [2]int64   // the number of tokens that each rank of the source claims to have sent
 		reported      keysByRank // by the destination, a second after the copy
-		location      string     // in which they are reported
+		reportedIn    string     // the location of that report; the default is the CPU cache
 		wantSteps     []bool
 		wantCause     Cause
 		wantConfirmed bool
 	}{
-		{"all ranks report", 13, indexed, [2]int64{8, 8}, arrived, cpu, copyAndDelete, "", true},
-		{"new engine reports nothing", 8, indexed, [2]int64{8, 8}, nil, cpu, copyOnly, CauseNotArrived, false},
-		{"disk-only engine", 8, indexed, [2]int64{8, 8}, arrived, disk, copyOnly, CauseNotArrived, false},
-		{"one rank lacks a chunk", 8, indexed, [2]int64{8, 8}, keysByRank{3: {4, 8}, 5: {4}}, cpu,
-			copyOnly, CauseNotArrived, false},
-		{"one rank has only the tail", 8, indexed, [2]int64{8, 8}, keysByRank{3: {4, 8}, 5: {8}}, cpu,
-			copyOnly, CauseNotArrived, false},
-		{"MLA model", 8, keysByRank{0: {4, 8}}, [2]int64{8, 0}, keysByRank{3: {4, 8}}, cpu, copyAndDelete, "", true},
-		{"partial chunk is ignored", 8, indexed, [2]int64{6, 6}, keysByRank{3: {4}, 5: {4}}, cpu,
-			copyAndDelete, "", true},
-		{"less than a chunk", 8, indexed, [2]int64{3, 3}, nil, cpu, copyOnly, CauseNotArrived, false},
-		{"count exceeds the prompt", 8, indexed, [2]int64{600, 600}, arrived, cpu, copyAndDelete, "", true},
-		{"ranks disagree", 8, indexed, [2]int64{8, 4}, arrived, cpu, copyOnly, CauseDisagree, false},
-		{"nothing to move", 256, nil, [2]int64{}, nil, cpu, copyOnly, "", false},
-		{"source has not reported", 256, nil, [2]int64{8, 8}, arrived, cpu, copyAndDelete, "", true},
-		{"neither has reported", 256, nil, [2]int64{8, 8}, nil, cpu, copyOnly, CauseNotArrived, false},
-		{"unknown profile", 256, unknownProfile, [2]int64{8, 8}, keysByRank{3: {99}, 5: {99}}, cpu,
-			copyAndDelete, "", false},
-		{"unknown profile, disk-only engine", 256, unknownProfile, [2]int64{8, 8}, keysByRank{3: {99}, 5: {99}}, disk,
-			copyOnly, CauseNotArrived, false},
-		{"short, unindexed prompt", 8, unknownProfile, [2]int64{8, 8}, nil, cpu, oneStep, "", false},
-		{"empty prompt", 0, indexed, [2]int64{}, nil, cpu, oneStep, "", false},
+		{
+			name:   "all ranks report",
+			tokens: threeChunks + 1, source: indexed, replies: bothSendAll,
+			reported:  arrived,
+			wantSteps: copyAndDelete, wantConfirmed: true,
+		},
+		{
+			name:   "new engine reports nothing",
+			tokens: twoChunks, source: indexed, replies: bothSendAll,
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "disk-only engine",
+			tokens: twoChunks, source: indexed, replies: bothSendAll,
+			reported: arrived, reportedIn: disk,
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "one rank lacks a chunk",
+			tokens: twoChunks, source: indexed, replies: bothSendAll,
+			reported:  keysByRank{3: {key1, key2}, 5: {key1}},
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "one rank has only the tail",
+			tokens: twoChunks, source: indexed, replies: bothSendAll,
+			reported:  keysByRank{3: {key1, key2}, 5: {key2}},
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "MLA model",
+			tokens: twoChunks, source: keysByRank{0: {key1, key2}}, replies: [2]int64{twoChunks, 0},
+			reported:  keysByRank{3: {key1, key2}},
+			wantSteps: copyAndDelete, wantConfirmed: true,
+		},
+		{
+			name:   "partial chunk is ignored",
+			tokens: twoChunks, source: indexed, replies: [2]int64{6, 6},
+			reported:  keysByRank{3: {key1}, 5: {key1}},
+			wantSteps: copyAndDelete, wantConfirmed: true,
+		},
+		{
+			name:   "less than a chunk",
+			tokens: twoChunks, source: indexed, replies: [2]int64{3, 3},
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "count exceeds the prompt",
+			tokens: twoChunks, source: indexed, replies: [2]int64{600, 600},
+			reported:  arrived,
+			wantSteps: copyAndDelete, wantConfirmed: true,
+		},
+		{
+			name:   "ranks disagree",
+			tokens: twoChunks, source: indexed, replies: [2]int64{twoChunks, oneChunk},
+			reported:  arrived,
+			wantSteps: copyOnly, wantCause: CauseDisagree,
+		},
+		{
+			name:      "nothing to move",
+			tokens:    256,
+			wantSteps: copyOnly,
+		},
+		{
+			name:   "source has not reported",
+			tokens: 256, replies: bothSendAll,
+			reported:  arrived,
+			wantSteps: copyAndDelete, wantConfirmed: true,
+		},
+		{
+			name:   "neither has reported",
+			tokens: 256, replies: bothSendAll,
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "unknown profile",
+			tokens: 256, source: foreignIndexed, replies: bothSendAll,
+			reported:  foreignArrived,
+			wantSteps: copyAndDelete,
+		},
+		{
+			name:   "unknown profile, disk-only engine",
+			tokens: 256, source: foreignIndexed, replies: bothSendAll,
+			reported: foreignArrived, reportedIn: disk,
+			wantSteps: copyOnly, wantCause: CauseNotArrived,
+		},
+		{
+			name:   "short, unindexed prompt",
+			tokens: twoChunks, source: foreignIndexed, replies: bothSendAll,
+			wantSteps: oneStep,
+		},
+		{
+			name:   "empty prompt",
+			tokens: 0, source: indexed,
+			wantSteps: oneStep,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
@@ -78,7 +167,7 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 					if got := source[0].copyFlags(); !slices.Equal(got, copyOnly) {
 						t.Errorf("before the report: got copy flags %v, want %v", got, copyOnly)
 					}
-					f.admitAll("b", tt.location, tt.reported)
+					f.admitAll("b", cmp.Or(tt.reportedIn, cpu), tt.reported)
 				}).Stop()
 
 				ev, err := f.do(moveOf("a", "b", tt.tokens))
@@ -102,15 +191,15 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 // since.
 func TestMove_PrefixGrowsOnOneRank(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
-		source := f.startEngine("a", replyTokens(4), replyTokens(0))
+		source := f.startEngine("a", replyTokens(oneChunk), replyTokens(0))
 		f.startEngine("b", replyTokens(0), replyTokens(0))
-		f.admit("a", 0, cpu, 4)
+		f.admit("a", 0, cpu, key1)
 		defer time.AfterFunc(time.Second, func() {
-			f.admit("a", 1, cpu, 4, 8)
-			f.admit("b", 0, cpu, 4)
+			f.admit("a", 1, cpu, key1, key2)
+			f.admit("b", 0, cpu, key1)
 		}).Stop()
 
-		wantWarnings(t, f.wantDone(moveOf("a", "b", 8), 4), "useless without its beginning")
+		wantWarnings(t, f.wantDone(moveOf("a", "b", twoChunks), oneChunk), "useless without its beginning")
 		for rank, w := range source {
 			if got, want := w.copyFlags(), []bool{true}; !slices.Equal(got, want) {
 				t.Errorf("rank %d: got copy flags %v, want %v", rank, got, want)
@@ -122,17 +211,17 @@ func TestMove_PrefixGrowsOnOneRank(t *testing.T) {
 // Chunks that the destination reported before the copy prove nothing if the keys are unknown or events were lost.
 // The move succeeds with a warning, and deletes nothing.
 func TestMove_DistrustsEarlierReports(t *testing.T) {
-	for name, key := range map[string]registry.Key{"unknown profile": 99, "lossy index": 4} {
+	for name, key := range map[string]registry.Key{"unknown profile": foreignKey, "lossy index": key1} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
-				source := f.startEngine("a", replyTokens(4))[0]
+				source := f.startEngine("a", replyTokens(oneChunk))[0]
 				f.startEngine("b", replyTokens(0))
 				f.admit("a", 0, cpu, key)
 				f.admit("b", 0, cpu, key)
 				if name == "lossy index" {
 					f.loseEvent("b")
 				}
-				wantWarnings(t, f.wantDone(moveOf("a", "b", 256), 4), "cannot confirm", `"a" keeps the prompt`)
+				wantWarnings(t, f.wantDone(moveOf("a", "b", 256), oneChunk), "cannot confirm", `"a" keeps the prompt`)
 				if got, want := source.copyFlags(), []bool{true}; !slices.Equal(got, want) {
 					t.Errorf("got copy flags %v, want %v", got, want)
 				}
@@ -144,15 +233,15 @@ func TestMove_DistrustsEarlierReports(t *testing.T) {
 // A copy is confirmed like a move, but never deletes.
 func TestMove_Copy(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
-		source := f.startEngine("a", replyTokens(4))[0]
+		source := f.startEngine("a", replyTokens(oneChunk))[0]
 		f.startEngine("b", replyTokens(0))
-		f.admit("a", 0, cpu, 4)
-		c := moveOf("a", "b", 4)
+		f.admit("a", 0, cpu, key1)
+		c := moveOf("a", "b", oneChunk)
 		c.Copy = new(true)
 		if ev, _ := f.do(c); Cause(ev.Cause) != CauseNotArrived {
 			t.Errorf("without a report: got cause %q, want %q", ev.Cause, CauseNotArrived)
 		}
-		f.admit("b", 0, cpu, 4)
+		f.admit("b", 0, cpu, key1)
 		if ev, err := f.do(c); err != nil || ev.Confirmed != registry.MoveConfirmed {
 			t.Errorf("with a report: got %+v, %v, want a confirmed copy", ev, err)
 		}
@@ -167,19 +256,19 @@ func TestMove_FailedDelete(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 		source := f.startEngine("a", func(m lmcache.Message) []byte {
 			if *m.(*lmcache.MoveWorkerMsg).Copy {
-				return replyTokens(4)(m)
+				return replyTokens(oneChunk)(m)
 			}
 			return nil
 		})[0]
 		f.startEngine("b", replyTokens(0))
-		f.admit("a", 0, cpu, 4)
-		f.admit("b", 0, cpu, 4)
-		ev, _ := f.do(moveOf("a", "b", 12))
+		f.admit("a", 0, cpu, key1)
+		f.admit("b", 0, cpu, key1)
+		ev, _ := f.do(moveOf("a", "b", threeChunks))
 		if ev.State != registry.EventPartial || !strings.Contains(ev.Detail, "may still have them") {
 			t.Fatalf("got %+v, want a partial move", ev)
 		}
-		if got := len(*source.requests()[1].(*lmcache.MoveWorkerMsg).Tokens); got != 4 {
-			t.Errorf("got a delete of %d tokens, want 4", got)
+		if got := len(*source.requests()[1].(*lmcache.MoveWorkerMsg).Tokens); got != oneChunk {
+			t.Errorf("got a delete of %d tokens, want %d", got, oneChunk)
 		}
 	})
 }
@@ -189,12 +278,12 @@ func TestMove_ComputesKeysBeforeSending(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 		f.startEngine("a", func(m lmcache.Message) []byte {
 			f.register("a", 0, 100, "") // This drops the worker's keys.
-			return replyTokens(4)(m)
+			return replyTokens(oneChunk)(m)
 		})
 		f.startEngine("b", replyTokens(0))
-		f.admit("a", 0, cpu, 4)
-		f.admit("b", 0, cpu, 99)
-		if ev, _ := f.do(moveOf("a", "b", 4)); Cause(ev.Cause) != CauseNotArrived {
+		f.admit("a", 0, cpu, key1)
+		f.admit("b", 0, cpu, foreignKey)
+		if ev, _ := f.do(moveOf("a", "b", oneChunk)); Cause(ev.Cause) != CauseNotArrived {
 			t.Errorf("got cause %q, want %q", ev.Cause, CauseNotArrived)
 		}
 	})
@@ -203,10 +292,10 @@ func TestMove_ComputesKeysBeforeSending(t *testing.T) {
 // A prompt with a token ID above 2^63-1 has no keys, so its move is not confirmed.
 func TestMove_HugeTokenID(t *testing.T) {
 	inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
-		f.startEngine("a", replyTokens(4))
+		f.startEngine("a", replyTokens(oneChunk))
 		f.startEngine("b", replyTokens(0))
-		f.admit("a", 0, cpu, 4)
-		c := moveOf("a", "b", 4)
+		f.admit("a", 0, cpu, key1)
+		c := moveOf("a", "b", oneChunk)
 		(*c.Tokens)[0] = lmcache.LargeTokenOf(1 << 63)
 		if ev, err := f.do(c); err != nil || ev.Confirmed != "" {
 			t.Errorf("got %+v, %v, want success without a confirmation", ev, err)

@@ -26,13 +26,13 @@ func TestMove_Messages(t *testing.T) {
 		{"to an engine that turns out to be old", "a", cpu, "old-b", "", copyOnly},
 	} {
 		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
-			f.store(tt.source, tt.location, 4, 8)
+			f.store(tt.source, tt.location, key1, key2)
 			if tt.destLocation != "" {
-				f.store(tt.dest, tt.destLocation, 104)
+				f.store(tt.dest, tt.destLocation, otherKey1)
 			}
-			c := moveOf(tt.source, tt.dest, 8)
+			c := moveOf(tt.source, tt.dest, twoChunks)
 			c.Source.Location = tt.location
-			ev, _ := f.log.Registry().Event(f.wantDone(c, 8).ID)
+			ev, _ := f.log.Registry().Event(f.wantDone(c, twoChunks).ID)
 			if got := f.engines[tt.source].copyFlags(); !slices.Equal(got, tt.want) {
 				t.Errorf("got copy flags %v, want %v", got, tt.want)
 			}
@@ -54,12 +54,12 @@ func TestMove_Messages(t *testing.T) {
 func TestMove_RepeatedCopies(t *testing.T) {
 	for _, source := range []registry.Target{cpuOf("a"), cpuOf("old-a"), {Instance: "a", Location: disk}} {
 		withFleet(t, source.Instance+" "+source.Location, func(t *testing.T, f *fleet) {
-			f.store(source.Instance, source.Location, 4, 8)
+			f.store(source.Instance, source.Location, key1, key2)
 			f.loseEvent("b")
 			for i, dest := range []string{"b", "b", "old-b", "old-b", "c", "old-b"} {
 				c := moveOf("", dest, 10)
 				c.Source, c.Copy = source, new(i < 5)
-				f.wantDone(c, 8)
+				f.wantDone(c, twoChunks)
 				if got := len(f.engines[dest].chunks[cpu]); got != 2 {
 					t.Errorf("got %d chunks on %s, want 2", got, dest)
 				}
@@ -70,12 +70,12 @@ func TestMove_RepeatedCopies(t *testing.T) {
 
 func TestMove_MarksUnevictableChunks(t *testing.T) {
 	withFleet(t, "copy, then move", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4, 8, 12)
-		f.store("b", cpu, 4)
+		f.store("a", cpu, key1, key2, key3)
+		f.store("b", cpu, key1)
 		for i, want := range []map[string]int{{"a": 3, "b": 2}, {"a": 3, "b": 2}, {"a": 0, "b": 2}} {
-			c := moveOf("a", "b", 12)
+			c := moveOf("a", "b", threeChunks)
 			c.Copy = new(i < 2)
-			f.wantDone(c, 12)
+			f.wantDone(c, threeChunks)
 			for name := range want {
 				got := 0
 				for _, set := range f.log.Registry().Marks(workerRef(name, 0)) {
@@ -92,7 +92,7 @@ func TestMove_MarksUnevictableChunks(t *testing.T) {
 // A move from disk must fit into the part of the source's CPU cache that earlier moves have left.
 func TestMove_FromDiskNeedsRoom(t *testing.T) {
 	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
-		f.store("a", disk, 4, 8, 12, 16, 104, 108)
+		f.store("a", disk, key1, key2, key3, key4, otherKey1, otherKey2)
 		f.store("a", cpu, 201, 202, 203)
 		f.locked(func() { f.engines["a"].remove(cpu, 201) })
 		f.store("b", cpu, 301)
@@ -102,7 +102,7 @@ func TestMove_FromDiskNeedsRoom(t *testing.T) {
 
 		c.Tokens = prompt(8)
 		f.locked(func() { f.engines["a"].remove(cpu, 202, 203) }) // evicted by the move
-		f.wantDone(c, 8)
+		f.wantDone(c, twoChunks)
 		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")
 		f.engines["a"].wantRequests(t, 1)
@@ -111,10 +111,10 @@ func TestMove_FromDiskNeedsRoom(t *testing.T) {
 
 func TestMove_ConcurrentlyToOldEngine(t *testing.T) {
 	withFleet(t, "same prompt", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
-		f.store("old-a", cpu, 4)
-		f.store("old-b", cpu, 104)
-		first, second := f.start(moveOf("a", "old-b", 4)), f.start(moveOf("old-a", "old-b", 4))
+		f.store("a", cpu, key1)
+		f.store("old-a", cpu, key1)
+		f.store("old-b", cpu, otherKey1)
+		first, second := f.start(moveOf("a", "old-b", oneChunk)), f.start(moveOf("old-a", "old-b", oneChunk))
 		wantError(t, <-first, nil)
 		wantError(t, <-second, nil)
 	})
@@ -127,7 +127,7 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 		source := &engine{name: "small", capacity: 32, hasDisk: true}
 		f.add(source, 1)
 		source.serve(f.keys(*prompt(20 * chunkSize)))
-		source.serve(f.keys(*secondPrompt(pinOf("", 32*chunkSize)).Tokens))
+		source.serve(f.keys(*withOtherPrompt(pinOf("", 32*chunkSize)).Tokens))
 		f.settle()
 		f.wantDone(copyFromDisk("small", "plugin-b", 12*chunkSize), 12*chunkSize)
 		f.wantDone(copyFromDisk("small", "plugin-b", 13*chunkSize), 13*chunkSize)
@@ -139,21 +139,21 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 
 func TestMove_LoadsOnceIfEventsAreLate(t *testing.T) {
 	withFleet(t, "two copies from disk", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 104)
-		f.store("a", disk, 4, 8)
+		f.store("a", cpu, otherKey1)
+		f.store("a", disk, key1, key2)
 		f.timing = lateEvents{of: "a", by: 2 * eventLag}
-		first, second := f.detach(copyFromDisk("a", "b", 8)), f.detach(copyFromDisk("a", "c", 8))
-		f.wantDone(first, 8)
-		f.wantDone(second, 8)
+		first, second := f.detach(copyFromDisk("a", "b", twoChunks)), f.detach(copyFromDisk("a", "c", twoChunks))
+		f.wantDone(first, twoChunks)
+		f.wantDone(second, twoChunks)
 	})
 }
 
 // A source reports the chunks that it has loaded after its response, and the next command must see them.
 func TestMove_WaitsForTheLoadedChunks(t *testing.T) {
 	withFleet(t, "a copy from disk", func(t *testing.T, f *fleet) {
-		f.store("a", disk, 4)
+		f.store("a", disk, key1)
 		f.timing = lateEvents{of: "a", by: eventLag / 2}
-		f.wantDone(copyFromDisk("a", "b", 4), 4)
+		f.wantDone(copyFromDisk("a", "b", oneChunk), oneChunk)
 		if !f.log.Registry().Holds(f.engines["a"].stream(cpu), 4) {
 			t.Error("got no chunk in the source's CPU cache, want the loaded one")
 		}
@@ -164,15 +164,15 @@ func TestMove_WaitsForTheLoadedChunks(t *testing.T) {
 // were never loaded. That one corrects the marks.
 func TestMove_AfterMarksWithoutALoad(t *testing.T) {
 	withFleet(t, "the retry succeeds", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 104)
-		f.store("a", disk, 4)
+		f.store("a", cpu, otherKey1)
+		f.store("a", disk, key1)
 		f.locked(func() { f.engines["a"].pause(true) })
-		f.detach(copyFromDisk("a", "b", 4))
+		f.detach(copyFromDisk("a", "b", oneChunk))
 		f.settle()
 		f.stepDown()
 		f.lead(2)
 		f.locked(f.engines["a"].resume)
-		f.wantFailure(copyFromDisk("a", "b", 4), registry.EventFailed, CauseNoEffect, "")
-		f.wantDone(copyFromDisk("a", "b", 4), 4)
+		f.wantFailure(copyFromDisk("a", "b", oneChunk), registry.EventFailed, CauseNoEffect, "")
+		f.wantDone(copyFromDisk("a", "b", oneChunk), oneChunk)
 	})
 }

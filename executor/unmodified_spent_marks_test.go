@@ -20,10 +20,10 @@ func (lateSource) events(r *rank) (time.Duration, bool) {
 }
 
 func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
-	storeAgain := func(f *fleet) { f.locked(func() { f.engines["a"].put(cpu, chunk{}, 4, 8) }) }
-	copyNothing := func(f *fleet) { _, _ = f.exec.Do(context.Background(), copyOf("a", "plugin-c", 8)) }
-	copyAgain := func(f *fleet) { f.wantDone(copyOf("a", "plugin-c", 8), 8) }
-	moveAgain := func(f *fleet) { f.wantDone(moveOf("a", "plugin-c", 8), 8) }
+	storeAgain := func(f *fleet) { f.locked(func() { f.engines["a"].put(cpu, chunk{}, key1, key2) }) }
+	copyNothing := func(f *fleet) { _, _ = f.exec.Do(context.Background(), copyOf("a", "plugin-c", twoChunks)) }
+	copyAgain := func(f *fleet) { f.wantDone(copyOf("a", "plugin-c", twoChunks), twoChunks) }
+	moveAgain := func(f *fleet) { f.wantDone(moveOf("a", "plugin-c", twoChunks), twoChunks) }
 	for _, test := range []struct {
 		name  string
 		steps []func(*fleet)
@@ -37,9 +37,9 @@ func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
 		{"a copy after one that found nothing", []func(*fleet){copyNothing, storeAgain, copyAgain}, 3},
 	} {
 		withFleet(t, test.name, func(t *testing.T, f *fleet) {
-			f.store("a", cpu, 4, 8)
+			f.store("a", cpu, key1, key2)
 			f.locked(func() { f.timing = lateSource{} })
-			wantWarnings(t, f.wantDone(moveOf("a", "plugin-b", 8), 8), lateEvictions)
+			wantWarnings(t, f.wantDone(moveOf("a", "plugin-b", twoChunks), twoChunks), lateEvictions)
 			for _, step := range test.steps {
 				step(f)
 			}
@@ -48,7 +48,7 @@ func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
 			if got := f.log.Registry().MayBeLostToMoves(stream); got != test.want {
 				t.Errorf("got %d pages that may be lost, want %d", got, test.want)
 			}
-			if got := f.exec.spent.among(stream, []registry.Key{4, 8}); len(got) != 0 {
+			if got := f.exec.spent.among(stream, []registry.Key{key1, key2}); len(got) != 0 {
 				t.Errorf("got spent marks %v, want none", got)
 			}
 		})
@@ -58,15 +58,15 @@ func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
 // Concurrent moves can mark a chunk twice. No eviction is on its way for the surplus, so it must not count as spent.
 func TestMove_TimelyEvictionLeavesNoSpentMark(t *testing.T) {
 	withFleet(t, "after two copies", func(t *testing.T, f *fleet) {
-		f.store("plugin-a", cpu, 4, 8)
-		f.store("plugin-b", cpu, 4, 8)
+		f.store("plugin-a", cpu, key1, key2)
+		f.store("plugin-b", cpu, key1, key2)
 		f.delayEntries(fsm.TypeRunEvent, time.Second)
-		first := f.detach(copyOf("plugin-a", "a", 8))
-		f.wantDone(copyOf("plugin-b", "a", 8), 8)
-		f.wantDone(first, 8)
-		f.wantDone(moveOf("a", "plugin-c", 8), 8)
+		first := f.detach(copyOf("plugin-a", "a", twoChunks))
+		f.wantDone(copyOf("plugin-b", "a", twoChunks), twoChunks)
+		f.wantDone(first, twoChunks)
+		f.wantDone(moveOf("a", "plugin-c", twoChunks), twoChunks)
 		stream := registry.StreamRef{WorkerRef: workerRef("a", 0), Location: cpu}
-		if got := f.exec.spent.among(stream, []registry.Key{4, 8}); len(got) != 0 {
+		if got := f.exec.spent.among(stream, []registry.Key{key1, key2}); len(got) != 0 {
 			t.Errorf("got spent marks %v, want none", got)
 		}
 	})
