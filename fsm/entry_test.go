@@ -1,10 +1,13 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -34,96 +37,251 @@ func decodeError(t testing.TB, entry []byte) *RefusedError {
 	return refused
 }
 
-// TestDecode_RejectsInvalidEntries tests that an invalid entry is rejected with a specific reason, and is marked
-// Unknown if a newer build may have written it. Bytes 0 to 3 of an entry are its type, version, plane and key width;
-// FORMATS.md describes the rest.
-func TestDecode_RejectsInvalidEntries(t *testing.T) {
-	setByte := func(at int, v byte) func([]byte) []byte {
-		return func(b []byte) []byte { b[at] = v; return b }
+// Offsets in an entry's header. FORMATS.md describes the layout of the bodies.
+const (
+	typeOffset = iota
+	versionOffset
+	planeOffset
+	keyWidthOffset
+	bodyOffset
+)
+
+// withByte returns a copy of an entry in which one byte is replaced, with a valid checksum.
+func withByte(entry []byte, offset int, value byte) []byte {
+	return reseal(entry, func(b []byte) []byte {
+		b[offset] = value
+		return b
+	})
+}
+
+// withLastByte is like withByte, but replaces the last byte of the body with any number of bytes.
+func withLastByte(entry []byte, replacement ...byte) []byte {
+	return reseal(entry, func(b []byte) []byte { return append(b[:len(b)-1], replacement...) })
+}
+
+// invalidEntry is an entry that Decode must reject.
+type invalidEntry struct {
+	name        string
+	entry       []byte
+	want        string // a substring of the error
+	wantUnknown bool   // a newer build may have written the entry
+}
+
+func invalidHeaders() []invalidEntry {
+	term := EncodeTermBegin(registry.TermBegin{Term: 3, Node: "n1", At: 1})
+	member := EncodeSetMember(registry.Member{NodeID: "n1"})
+	return []invalidEntry{
+		{name: "empty", entry: nil, want: "0 bytes"},
+		{name: "too short", entry: term[:7], want: "7 bytes"},
+		{name: "zeros", entry: make([]byte, 64), want: "checksum"},
+		{name: "sealed zeros", entry: seal(make([]byte, 64)), want: "type 0"},
+		{
+			name:  "too large",
+			entry: seal(append(appendHeader(nil, TypeTermBegin), make([]byte, MaxEntry)...)),
+			want:  "limit 524288",
+		},
+		{
+			name:        "unknown type",
+			entry:       withByte(term, typeOffset, 12),
+			want:        "knows the types 1 to 11",
+			wantUnknown: true,
+		},
+		{
+			name:        "last type that is not ignorable",
+			entry:       withByte(term, typeOffset, 127),
+			want:        "does not know plane 0",
+			wantUnknown: true,
+		},
+		{name: "version 0", entry: withByte(term, versionOffset, 0), want: "version 0"},
+		{
+			name:        "newer version",
+			entry:       withByte(term, versionOffset, 2),
+			want:        "term begin up to version 1",
+			wantUnknown: true,
+		},
+		{
+			name:  "version before the first release",
+			entry: withByte(member, versionOffset, 1),
+			want:  "set member from version 2 on",
+		},
+		{name: "other plane", entry: withByte(term, planeOffset, 1), want: "plane 1", wantUnknown: true},
+		{
+			name:        "other key width",
+			entry:       withByte(term, keyWidthOffset, 32),
+			want:        "keys of 32 bytes",
+			wantUnknown: true,
+		},
 	}
-	truncate := func(n int) func([]byte) []byte {
-		return func(b []byte) []byte { return b[:len(b)-n] }
-	}
+}
+
+func invalidBodies() []invalidEntry {
+	const (
+		nodeLengthOffset  = bodyOffset + 1 // in term, after the term's number
+		kindOffset        = bodyOffset + 2 // in create, after the ID and its length
+		workerCountOffset = bodyOffset + 3 // in run, after the ID, its length and the term
+	)
+	// The last byte of term and of run is a time, and that of member has its flags.
 	term := EncodeTermBegin(registry.TermBegin{Term: 3, Node: "n1", At: 1})
 	create := EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear})
 	run := EncodeRunEvent(registry.EventRun{ID: "e"})
 	member := EncodeSetMember(registry.Member{NodeID: "n1"})
-	// batch returns a worker batch with a valid header and the given body.
-	batch := func(body ...byte) []byte {
-		head := append(appendHeader(nil, TypeWorkerBatch), make([]byte, sessionSize)...)
-		return seal(append(append(head, 1, 0), body...))
+	liveness := EncodeLivenessReport(registry.LivenessReport{Heard: []registry.Heard{{WorkerRef: workerA}}})
+	hasHeartbeatOffset := len(liveness) - trailerSize - 2 // Only the count of expired workers follows.
+
+	paddedVarint := []byte{0x82, 0x00}
+	overflowingVarint := append(bytes.Repeat([]byte{0xff}, 9), 0x7f)
+	return []invalidEntry{
+		{
+			name:        "member flag of a newer build",
+			entry:       withLastByte(member, 0b10),
+			want:        "flags 00000010",
+			wantUnknown: true,
+		},
+		{
+			name:  "truncated body",
+			entry: reseal(term, func(b []byte) []byte { return b[:len(b)-1] }),
+			want:  "at byte 8: number cut off",
+		},
+		{
+			name:  "trailing byte",
+			entry: reseal(term, func(b []byte) []byte { return append(b, 0) }),
+			want:  "1 bytes left over",
+		},
+		{
+			name:  "name exceeds the entry",
+			entry: withByte(term, nodeLengthOffset, 100),
+			want:  "100 bytes wanted, 3 left",
+		},
+		{name: "number not shortest", entry: withLastByte(term, paddedVarint...), want: "shortest form"},
+		{name: "number beyond 64 bits", entry: withLastByte(run, overflowingVarint...), want: "beyond 64 bits"},
+		{name: "kind 0", entry: withByte(create, kindOffset, 0), want: "command kind 0"},
+		{
+			name:        "kind of a newer build",
+			entry:       withByte(create, kindOffset, 13),
+			want:        "command kind 13, this build knows 1 to 12",
+			wantUnknown: true,
+		},
+		{
+			name:  "long name",
+			entry: EncodeRemoveMember(strings.Repeat("n", MaxName+1)),
+			want:  "node of 1025 bytes, limit 1024",
+		},
+		{
+			name:        "level of a newer build",
+			entry:       EncodeRaiseLevel(registry.NewestLevel + 1),
+			want:        "format level 14, this build knows 1 to 13",
+			wantUnknown: true,
+		},
+		{name: "initial level", entry: EncodeRaiseLevel(registry.Level1), want: "format level 1 is never written"},
+		{
+			name:  "count exceeds the entry",
+			entry: withByte(run, workerCountOffset, 5),
+			want:  "5 workers of at least 2 bytes do not fit",
+		},
+		{name: "invalid boolean", entry: withByte(liveness, hasHeartbeatOffset, 2), want: "boolean 2"},
 	}
-	// record returns a batch with one name, one worker and one stream, and the given bytes as its only record.
-	record := func(body ...byte) []byte {
-		return batch(append([]byte{1, 1, 'a', 1, 0, 0, 1, 0, 0, 1}, body...)...)
+}
+
+// The encoded lists of a worker batch. Each begins with its length, and refers to earlier lists by index.
+var (
+	emptyList = []byte{0}
+	oneName   = []byte{1, 1, 'a'} // the name "a", of one byte
+	oneWorker = []byte{1, 0, 0}   // name 0, rank 0
+	oneStream = []byte{1, 0, 0}   // worker 0, name 0
+)
+
+// rawBatch returns a worker batch with a valid header, followed by its names, workers, streams and records.
+func rawBatch(lists ...[]byte) []byte {
+	const number, at = 1, 0
+	header := slices.Concat(appendHeader(nil, TypeWorkerBatch), make([]byte, sessionSize), []byte{number, at})
+	return seal(append(header, slices.Concat(lists...)...))
+}
+
+// oneRecord returns a list with one record, which refers to the first worker or stream.
+func oneRecord(tag byte, fields ...byte) []byte {
+	const count, index, at = 1, 0, 0
+	return append([]byte{count, tag, index, at}, fields...)
+}
+
+// batchWithRecord returns a worker batch with a valid dictionary and one record.
+func batchWithRecord(tag byte, fields ...byte) []byte {
+	return rawBatch(oneName, oneWorker, oneStream, oneRecord(tag, fields...))
+}
+
+func invalidBatches() []invalidEntry {
+	const (
+		firstFlag = 0x10 // of a record's tag; a deregistration has no flags
+		hasEvicts = 0x40 // a bitmap follows the keys
+	)
+	hugeCount := []byte{0xff, 0xff, 0xff, 0x7f}
+	key := []byte{1, 2, 3, 4, 5, 6, 7, 8}
+	// keys returns a list that claims a number of keys, but has one, and is followed by the given bytes.
+	keys := func(count byte, following ...byte) []byte { return slices.Concat([]byte{count}, key, following) }
+	valid := batchWithRecord(recDeregister)
+	return []invalidEntry{
+		{
+			name:  "many names claimed",
+			entry: rawBatch(hugeCount, emptyList),
+			want:  "names of at least 1 bytes do not fit",
+		},
+		{
+			name:  "name index out of range",
+			entry: rawBatch(emptyList, oneWorker, emptyList, emptyList),
+			want:  "instance name 0 of 0",
+		},
+		{
+			name:  "worker index out of range",
+			entry: rawBatch(emptyList, emptyList, oneStream, emptyList),
+			want:  "worker 0 of 0",
+		},
+		{
+			name:  "stream index out of range",
+			entry: rawBatch(emptyList, emptyList, emptyList, oneRecord(recOps, emptyList...)),
+			want:  "stream 0 of 0",
+		},
+		{name: "record tag 0", entry: batchWithRecord(0), want: "record tag 0x00", wantUnknown: true},
+		{name: "record tag 10", entry: batchWithRecord(10), want: "record tag 0x0a", wantUnknown: true},
+		{
+			name:        "flag of a newer build",
+			entry:       batchWithRecord(recDeregister | firstFlag),
+			want:        "record tag 0x13",
+			wantUnknown: true,
+		},
+		{
+			name:  "keys exceed the entry",
+			entry: batchWithRecord(recOps, keys(2, 9)...),
+			want:  "2 keys of at least 8 bytes do not fit in the 9",
+		},
+		{
+			name:  "bitmap missing",
+			entry: batchWithRecord(recOps|hasEvicts, keys(1)...),
+			want:  "1 bytes wanted, 0 left",
+		},
+		{name: "bitmap empty", entry: batchWithRecord(recOps|hasEvicts, keys(1, 0b00)...), want: "bitmap is empty"},
+		{
+			name:  "bitmap too wide",
+			entry: batchWithRecord(recOps|hasEvicts, keys(1, 0b11)...),
+			want:  "beyond operation 1",
+		},
+		{name: "records missing", entry: valid[:len(valid)-trailerSize-1], want: "checksum"},
 	}
-	for _, tt := range []struct {
-		name    string
-		entry   []byte
-		unknown bool
-		want    string
-	}{
-		{"empty", nil, false, "0 bytes"},
-		{"too short", term[:7], false, "7 bytes"},
-		{"zeros", make([]byte, 64), false, "checksum"},
-		{"sealed zeros", seal(make([]byte, 64)), false, "type 0"},
-		{"too large", seal(append(appendHeader(nil, TypeTermBegin), make([]byte, MaxEntry)...)), false, "limit 524288"},
-		{"unknown type", reseal(term, setByte(0, 12)), true, "knows the types 1 to 11"},
-		{"last type that is not ignorable", reseal(term, setByte(0, 127)), true, "does not know plane 0"},
-		{"version 0", reseal(term, setByte(1, 0)), false, "version 0"},
-		{"newer version", reseal(term, setByte(1, 2)), true, "term begin up to version 1"},
-		{"version before the first release", reseal(member, setByte(1, 1)), false, "set member from version 2 on"},
-		{"member flag of a newer build", reseal(member, func(b []byte) []byte { b[len(b)-1] = 2; return b }), true,
-			"flags 00000010"},
-		{"other plane", reseal(term, setByte(2, 1)), true, "plane 1"},
-		{"other key width", reseal(term, setByte(3, 32)), true, "keys of 32 bytes"},
-		{"truncated body", reseal(term, truncate(1)), false, "at byte 8: number cut off"},
-		{"trailing byte", reseal(term, func(b []byte) []byte { return append(b, 0) }), false, "1 bytes left over"},
-		{"name exceeds the entry", reseal(term, setByte(5, 100)), false, "100 bytes wanted, 3 left"},
-		{"number not shortest", reseal(term, func(b []byte) []byte { return append(b[:len(b)-1], 0x82, 0x00) }), false,
-			"shortest form"},
-		{"number beyond 64 bits", reseal(run, func(b []byte) []byte {
-			return append(b[:len(b)-1], 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f)
-		}), false, "beyond 64 bits"},
-		{"kind 0", reseal(create, setByte(6, 0)), false, "command kind 0"},
-		{"kind of a newer build", reseal(create, setByte(6, 13)), true, "command kind 13, this build knows 1 to 12"},
-		{"long name", EncodeRemoveMember(strings.Repeat("n", MaxName+1)), false, "node of 1025 bytes, limit 1024"},
-		{"level of a newer build", EncodeRaiseLevel(registry.NewestLevel + 1), true,
-			"format level 14, this build knows 1 to 13"},
-		{"initial level", EncodeRaiseLevel(registry.Level1), false, "format level 1 is never written"},
-		{"count exceeds the entry", reseal(run, setByte(7, 5)), false, "5 workers of at least 2 bytes do not fit"},
-		{"many names claimed", batch(0xff, 0xff, 0xff, 0x7f, 0), false, "names of at least 1 bytes do not fit"},
-		{"name index out of range", batch(0, 1, 0, 0, 0, 0), false, "instance name 0 of 0"},
-		{"worker index out of range", batch(0, 0, 1, 0, 0, 0), false, "worker 0 of 0"},
-		{"stream index out of range", batch(0, 0, 0, 1, recOps, 0, 0, 0), false, "stream 0 of 0"},
-		{"record tag 0", record(0, 0, 0), true, "record tag 0x00"},
-		{"record tag 10", record(10, 0, 0), true, "record tag 0x0a"},
-		{"flag of a newer build", record(recDeregister|0x10, 0, 0), true, "record tag 0x13"},
-		{"keys exceed the entry", record(recOps, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7, 8, 9), false,
-			"2 keys of at least 8 bytes do not fit in the 9"},
-		{"bitmap missing", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8), false, "1 bytes wanted, 0 left"},
-		{"bitmap empty", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 0), false, "bitmap is empty"},
-		{"bitmap too wide", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 3), false, "beyond operation 1"},
-		{"records missing", record(recDeregister, 0, 0)[:len(record(recDeregister, 0, 0))-5], false, "checksum"},
-		{"invalid boolean",
-			reseal(EncodeLivenessReport(registry.LivenessReport{
-				Heard: []registry.Heard{{WorkerRef: workerA}},
-			}), func(b []byte) []byte {
-				b[len(b)-2] = 2
-				return b
-			}), false, "boolean 2"},
-	} {
+}
+
+// TestDecode_RejectsInvalidEntries tests that an invalid entry is rejected with a specific reason, and is marked
+// Unknown if a newer build may have written it.
+func TestDecode_RejectsInvalidEntries(t *testing.T) {
+	for _, tt := range slices.Concat(invalidHeaders(), invalidBodies(), invalidBatches()) {
 		t.Run(tt.name, func(t *testing.T) {
 			r := decodeError(t, tt.entry)
 			if r == nil {
 				t.Fatalf("got no error, want %q", tt.want)
 			}
-			if r.Unknown != tt.unknown || !strings.Contains(r.Error(), tt.want) {
-				t.Errorf("got Unknown = %t and error %q, want %t and %q", r.Unknown, r, tt.unknown, tt.want)
+			if r.Unknown != tt.wantUnknown || !strings.Contains(r.Error(), tt.want) {
+				t.Errorf("got Unknown = %t and error %q, want %t and %q", r.Unknown, r, tt.wantUnknown, tt.want)
 			}
 		})
 	}
-	if r := decodeError(t, record(recDeregister, 0, 0)); r != nil {
+	if r := decodeError(t, batchWithRecord(recDeregister)); r != nil {
 		t.Errorf("valid record: got %v, want no error", r)
 	}
 }
@@ -131,12 +289,13 @@ func TestDecode_RejectsInvalidEntries(t *testing.T) {
 // TestDecode_IgnorableType tests that an unknown entry of an ignorable type (128 and above) is accepted, provided that
 // its checksum is valid.
 func TestDecode_IgnorableType(t *testing.T) {
-	entry := seal([]byte{200, 9, 1, 32, 'x', 'y'})
+	const entryType, version, plane, keyWidth = 200, 9, 1, 32
+	entry := seal([]byte{entryType, version, plane, keyWidth, 'x', 'y'})
 	dec, err := Decode(entry)
-	if err != nil || dec.Type != 200 || dec.Version != 9 || dec.Value != nil {
-		t.Errorf("Decode() = %+v, %v, want type 200, version 9 and no value", dec, err)
+	if err != nil || dec.Type != entryType || dec.Version != version || dec.Value != nil {
+		t.Errorf("Decode() = %+v, %v, want type %d, version %d and no value", dec, err, entryType, version)
 	}
-	entry[4] ^= 1
+	entry[bodyOffset] ^= 1
 	if r := decodeError(t, entry); r == nil || r.Unknown {
 		t.Errorf("corrupt entry: got %v, want an error that is not marked Unknown", r)
 	}
@@ -221,7 +380,11 @@ func TestEncodeFinishEvent_TruncatesText(t *testing.T) {
 func TestEncode_EmptyAndExtreme(t *testing.T) {
 	for _, l := range []registry.LivenessReport{
 		{},
-		{At: -1 << 63, Heard: []registry.Heard{{Any: 1<<63 - 1, Heartbeat: -1 << 63}}, SyncTimeout: -1 << 63},
+		{
+			At:          math.MinInt64,
+			Heard:       []registry.Heard{{Any: math.MaxInt64, Heartbeat: math.MinInt64}},
+			SyncTimeout: math.MinInt64,
+		},
 	} {
 		dec, err := Decode(EncodeLivenessReport(l))
 		if err != nil || !reflect.DeepEqual(dec.Value, l) {
