@@ -1,7 +1,6 @@
 package registry
 
 import (
-	"bytes"
 	"fmt"
 	"testing"
 )
@@ -31,7 +30,11 @@ func (c *testCache) report(evict Bitmap, keys []Key) {
 func (c *testCache) admit(keys ...Key) { c.report(nil, keys) }
 
 func (c *testCache) evict(keys ...Key) {
-	c.report(append(bytes.Repeat([]byte{0xff}, len(keys)/8), 1<<(len(keys)%8)-1), keys)
+	evictAll := make(Bitmap, len(keys)/8+1)
+	for i := range keys {
+		evictAll[i/8] |= 1 << (i % 8)
+	}
+	c.report(evictAll, keys)
 }
 
 func (c *testCache) must(err error) {
@@ -41,6 +44,7 @@ func (c *testCache) must(err error) {
 	}
 }
 
+// begin starts a command, to which later calls of mark and finish refer.
 func (c *testCache) begin(kind CommandKind) {
 	c.commands++
 	c.CreateEvent(EventCreate{ID: fmt.Sprint(c.commands), Kind: kind, At: c.now})
@@ -57,7 +61,10 @@ func (c *testCache) mark(instance string, kind MarkKind, keys ...Key) error {
 	}})
 }
 
+// An eviction shows that a cache is full, unless a command may have caused it or events were lost. The capacity is then
+// the most chunks that the cache has held.
 func TestCapacity(t *testing.T) {
+	const known, unknown = 4, 0
 	during := func(kind CommandKind) func(*testCache) { return func(c *testCache) { c.begin(kind) } }
 	afterClear := func(state EventState, delay Micros) func(*testCache) {
 		return func(c *testCache) {
@@ -71,29 +78,29 @@ func TestCapacity(t *testing.T) {
 		beforeEviction func(*testCache)
 		want           int64
 	}{
-		{"no command", func(*testCache) {}, 4},
-		{"during a pin", during(CommandPin), 4},
-		{"during a clear", during(CommandClear), 0},
-		{"during a move", during(CommandMove), 0},
-		{"during a compression", during(CommandCompress), 0},
-		{"during a decompression", during(CommandDecompress), 0},
-		{"just after a clear", afterClear(EventDone, second), 0},
-		{"long after a clear", afterClear(EventDone, 60*second), 4},
-		{"after a clear timed out", afterClear(EventTimedOut, 60*second), 0},
-		{"after a clear was interrupted", afterClear(EventInterrupted, 60*second), 0},
+		{"no command", func(*testCache) {}, known},
+		{"during a pin", during(CommandPin), known},
+		{"during a clear", during(CommandClear), unknown},
+		{"during a move", during(CommandMove), unknown},
+		{"during a compression", during(CommandCompress), unknown},
+		{"during a decompression", during(CommandDecompress), unknown},
+		{"just after a clear", afterClear(EventDone, second), unknown},
+		{"long after a clear", afterClear(EventDone, 60*second), known},
+		{"after a clear timed out", afterClear(EventTimedOut, 60*second), unknown},
+		{"after a clear was interrupted", afterClear(EventInterrupted, 60*second), unknown},
 		{"late event of a compression", func(c *testCache) {
 			c.begin(CommandCompress)
 			c.must(c.mark("a", MarkCompressed, 1))
 			c.finish(EventDone)
 			c.now += hour
-		}, 0},
+		}, unknown},
 		{"snapshot during a clear", func(c *testCache) {
 			c.begin(CommandClear)
 			loader, err := NewLoader(c.State(), Options{Shards: 1})
 			c.must(err)
 			c.Registry = loader.reg
-		}, 0},
-		{"lost events", func(c *testCache) { c.seq++ }, 0},
+		}, unknown},
+		{"lost events", func(c *testCache) { c.seq++ }, unknown},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := newTestCache(t)
@@ -122,7 +129,15 @@ func TestLostToMoves(t *testing.T) {
 	c := newTestCache(t)
 	c.admit(1, 2, 3, 4)
 	c.evict(1, 2, 3, 4)
-	for i, want := range []struct{ copied, deleted int64 }{{2, 0}, {2, 0}, {2, 2}, {4, 4}} {
+
+	// The capacity is now known to be 4. Each move takes two chunks, which count as lost until it has deleted them.
+	// Once the moves have deleted more chunks than the capacity, the excess stays lost.
+	for i, want := range []struct{ copied, deleted int64 }{
+		{copied: 2, deleted: 0},
+		{copied: 2, deleted: 0},
+		{copied: 2, deleted: 2},
+		{copied: 4, deleted: 4},
+	} {
 		c.admit(1, 2)
 		c.begin(CommandMove)
 		c.must(c.mark("a", MarkMoved, 1, 2, 3)) // The last chunk is not cached.
@@ -136,12 +151,15 @@ func TestLostToMoves(t *testing.T) {
 	}
 }
 
+// LostToMoves counts only the moved chunks that the index lists. MayBeLostToMoves counts all moved chunks, and half of
+// the deleted ones.
 func TestMayBeLostToMoves(t *testing.T) {
 	c := newTestCache(t)
-	want := func(step string, lower, upper int64) {
+	type bounds struct{ lower, upper int64 }
+	wantLost := func(step string, want bounds) {
 		t.Helper()
-		if l, u := c.LostToMoves(c.ref), c.MayBeLostToMoves(c.ref); l != lower || u != upper {
-			t.Errorf("%s: got between %d and %d lost chunks, want between %d and %d", step, l, u, lower, upper)
+		if got := (bounds{lower: c.LostToMoves(c.ref), upper: c.MayBeLostToMoves(c.ref)}); got != want {
+			t.Errorf("%s: got %+v lost chunks, want %+v", step, got, want)
 		}
 	}
 	moveFrom := func(location string, keys ...Key) {
@@ -153,11 +171,11 @@ func TestMayBeLostToMoves(t *testing.T) {
 	}
 	c.admit(1, 2, 3, 4)
 	moveFrom(CPULocation, 1, 2)
-	want("sent from the CPU cache", 2, 2)
+	wantLost("sent from the CPU cache", bounds{lower: 2, upper: 2})
 	c.evict(1, 2)
-	want("deleted", 0, 1)
+	wantLost("deleted", bounds{lower: 0, upper: 1})
 	moveFrom("LocalDiskBackend", 5, 6)
-	want("loaded, but not reported yet", 0, 3)
+	wantLost("loaded, but not reported yet", bounds{lower: 0, upper: 3})
 	moveFrom("LocalDiskBackend", 3, 4, 5, 6)
-	want("loaded again", 2, 7)
+	wantLost("loaded again", bounds{lower: 2, upper: 7})
 }
