@@ -9,49 +9,85 @@ import (
 
 func TestJudge_WeighsPrefillWorkAndWaits(t *testing.T) {
 	for name, tt := range map[string]struct {
-		observed, history, kvctrl outcome
-		improves                  bool
-		baseline                  routing.Policy
-		text                      string
+		observed, history, kvctrl outcome // with the current routing, a router's own history, and kvctrl
+		wantImproves              bool
+		wantBaseline              routing.Policy
+		wantText                  string
 	}{
 		"a hot server at the same hit rate": {
-			outcome{0.6, 24}, outcome{0.4, 2}, outcome{0.6, 1.3}, true, routing.Observed,
-			"would cut the p90 wait to 1.30s, from 24.00s with your current routing",
+			observed:     outcome{hitRate: 0.6, wait: 24},
+			history:      outcome{hitRate: 0.4, wait: 2},
+			kvctrl:       outcome{hitRate: 0.6, wait: 1.3},
+			wantImproves: true,
+			wantBaseline: routing.Observed,
+			wantText:     "would cut the p90 wait to 1.30s, from 24.00s with your current routing",
 		},
 		"a hot server that any cache-aware router relieves": {
-			outcome{0.62, 24}, outcome{0.6, 1.3}, outcome{0.6, 1.3}, false, routing.RouterHistory,
-			"would improve on your current routing, which has a hit rate of 62.0% and a p90 wait of 24.00s",
+			observed:     outcome{hitRate: 0.62, wait: 24},
+			history:      outcome{hitRate: 0.6, wait: 1.3},
+			kvctrl:       outcome{hitRate: 0.6, wait: 1.3},
+			wantImproves: false,
+			wantBaseline: routing.RouterHistory,
+			wantText: "would improve on your current routing, " +
+				"which has a hit rate of 62.0% and a p90 wait of 24.00s",
 		},
-		"one point that is half of the work": {
-			outcome{0.979, 0.1}, outcome{0.9, 0.1}, outcome{0.991, 0.1}, true, routing.Observed,
-			"save 57% of the prefill work",
+		"a small gain in hit rate that halves the prefill work": {
+			observed:     outcome{hitRate: 0.979, wait: 0.1},
+			history:      outcome{hitRate: 0.9, wait: 0.1},
+			kvctrl:       outcome{hitRate: 0.991, wait: 0.1},
+			wantImproves: true,
+			wantBaseline: routing.Observed,
+			wantText:     "save 57% of the prefill work",
 		},
-		"two points that are little of the work": {
-			outcome{0.1, 1}, outcome{0.2, 1}, outcome{0.225, 1}, false, routing.RouterHistory, "would not improve",
+		"a larger gain in hit rate that saves little prefill work": {
+			observed:     outcome{hitRate: 0.1, wait: 1},
+			history:      outcome{hitRate: 0.2, wait: 1},
+			kvctrl:       outcome{hitRate: 0.225, wait: 1},
+			wantImproves: false,
+			wantBaseline: routing.RouterHistory,
+			wantText:     "would not improve",
 		},
 		"more hits with much longer waits": {
-			outcome{0.5, 1}, outcome{0.4, 9}, outcome{0.6, 4}, false, routing.Observed, "a p90 wait of 4.00s",
+			observed:     outcome{hitRate: 0.5, wait: 1},
+			history:      outcome{hitRate: 0.4, wait: 9},
+			kvctrl:       outcome{hitRate: 0.6, wait: 4},
+			wantImproves: false,
+			wantBaseline: routing.Observed,
+			wantText:     "a p90 wait of 4.00s",
 		},
 		"waits that are too short to matter": {
-			outcome{0.5, 0.1}, outcome{0.5, 0.1}, outcome{0.5, 0.02}, false, routing.Observed, "would not improve",
+			observed:     outcome{hitRate: 0.5, wait: 0.1},
+			history:      outcome{hitRate: 0.5, wait: 0.1},
+			kvctrl:       outcome{hitRate: 0.5, wait: 0.02},
+			wantImproves: false,
+			wantBaseline: routing.Observed,
+			wantText:     "would not improve",
 		},
 		"nothing left to save": {
-			outcome{1, 0}, outcome{1, 0}, outcome{1, 0}, false, routing.Observed, "would not improve",
+			observed:     outcome{hitRate: 1, wait: 0},
+			history:      outcome{hitRate: 1, wait: 0},
+			kvctrl:       outcome{hitRate: 1, wait: 0},
+			wantImproves: false,
+			wantBaseline: routing.Observed,
+			wantText:     "would not improve",
 		},
 	} {
 		figures := Figures{HitRates: ByPolicy{routing.Unlimited: 1}, WaitP90: ByPolicy{}}
 		for policy, o := range map[routing.Policy]outcome{
 			routing.Observed: tt.observed, routing.RouterHistory: tt.history, routing.KVCtrl: tt.kvctrl,
 		} {
-			figures.HitRates[policy], figures.WaitP90[policy] = o.hitRate, o.wait
+			figures.HitRates[policy] = o.hitRate
+			figures.WaitP90[policy] = o.wait
 		}
 		report := Report{
 			Servers: 4, Figures: figures, Variations: []Variation{{Figures: figures}},
 			Curve: []CurvePoint{{Figures: figures}}, isLoggedFleet: true,
 		}
 		got := report.judge()
-		if got.Improves != tt.improves || got.Baseline != tt.baseline || !strings.Contains(got.Text, tt.text) {
-			t.Errorf("%s: got %+v, want improves=%t against %s, and %q", name, got, tt.improves, tt.baseline, tt.text)
+		if got.Improves != tt.wantImproves || got.Baseline != tt.wantBaseline ||
+			!strings.Contains(got.Text, tt.wantText) {
+			t.Errorf("%s: got %+v, want improves=%t against %s, and %q",
+				name, got, tt.wantImproves, tt.wantBaseline, tt.wantText)
 		}
 	}
 }
@@ -86,15 +122,27 @@ func TestJudge_PromisesNothingForVLLMRouterInARollout(t *testing.T) {
 			routing.CacheAware: 0.2,
 		}}
 	}
-	tie, gain, rollout := figures(0.5), figures(0.9), Setup{Rollout: true}
+	tie, gain := figures(0.5), figures(0.9) // of kvctrl against the router's history
+	rollout := Setup{Rollout: true}
 	for _, test := range []struct {
 		name                     string
 		configured, variation    Variation
 		improves, needsDiscovery bool
 	}{
-		{"only with vllm-router", Variation{rollout, tie}, Variation{Setup{}, tie}, false, false},
-		{"in the rollout", Variation{rollout, gain}, Variation{Setup{}, tie}, true, true},
-		{"in a variation", Variation{rollout, tie}, Variation{Setup{Rollout: true, Routers: 2}, gain}, false, true},
+		{name: "only with vllm-router", configured: Variation{rollout, tie}, variation: Variation{Setup{}, tie}},
+		{
+			name:           "in the rollout",
+			configured:     Variation{rollout, gain},
+			variation:      Variation{Setup{}, tie},
+			improves:       true,
+			needsDiscovery: true,
+		},
+		{
+			name:           "in a variation",
+			configured:     Variation{rollout, tie},
+			variation:      Variation{Setup{Rollout: true, Routers: 2}, gain},
+			needsDiscovery: true,
+		},
 	} {
 		report := Report{
 			Servers: 4, Setup: test.configured.Setup, Figures: test.configured.Figures,
