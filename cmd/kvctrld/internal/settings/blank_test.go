@@ -93,7 +93,7 @@ func TestConfigFile_NamesCharactersThatLookLikeSpaces(t *testing.T) {
 		inUTF16("port: 1 # a\u00a0comment\r\n"):    "",
 		"\ufeffport: 1\n# a\u00a0comment\nhost: a": "",
 	} {
-		got := messagesOf(load(t, []string{"--config", tempFile(t, content)}, nil, nil))
+		got := messagesOf(load(t, sources{flags: []string{"--config", tempFile(t, content)}}))
 		if !strings.Contains(got, want) || want == "" && got != "" {
 			t.Errorf("%q: got %q, want %q", content, got, want)
 		}

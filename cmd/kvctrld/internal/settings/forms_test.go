@@ -107,7 +107,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 		},
 	} {
 		variable := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(tt.name, "-", "_"))
-		want := mustLoad(t, []string{"--" + tt.name + "=" + tt.canonical}, nil, nil)
+		want := mustLoad(t, sources{flags: []string{"--" + tt.name + "=" + tt.canonical}})
 		if tt.canonical == "" {
 			want.Warnings = nil // Only the blank form causes a warning.
 		}
@@ -123,12 +123,12 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 			if err := os.WriteFile(file, []byte(tt.name+": "+value+"\n"), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			checkSame("YAML "+value, mustLoad(t, []string{"--config", file}, nil, nil))
+			checkSame("YAML "+value, mustLoad(t, sources{flags: []string{"--config", file}}))
 		}
 		for _, form := range tt.forms {
-			checkSame(fmt.Sprintf("flag %q", form), mustLoad(t, []string{"--" + tt.name + "=" + form}, nil, nil))
-			checkSame(fmt.Sprintf("argument %q", form), mustLoad(t, nil, []string{tt.name + "=" + form}, nil))
-			checkSame(fmt.Sprintf("variable %q", form), mustLoad(t, nil, nil, []string{variable + "=" + form}))
+			checkSame(fmt.Sprintf("flag %q", form), mustLoad(t, sources{flags: []string{"--" + tt.name + "=" + form}}))
+			checkSame(fmt.Sprintf("argument %q", form), mustLoad(t, sources{args: []string{tt.name + "=" + form}}))
+			checkSame(fmt.Sprintf("variable %q", form), mustLoad(t, sources{env: []string{variable + "=" + form}}))
 			checkInFile(fmt.Sprintf("%q", form))
 		}
 		for _, form := range tt.yaml {
@@ -139,9 +139,13 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 
 func TestConfig_RepeatedListsAccumulateAndTheLastScalarWins(t *testing.T) {
 	for _, c := range []Config{
-		mustLoad(t, []string{"--hash-seeds", "7", "--hash-seeds", "8, 9", "--port", "1", "--port", "2"}, nil, nil),
-		mustLoad(t, nil, []string{"hash_seeds=7", "port=1", "hash-seeds=8,9", "controller_port=2"},
-			[]string{"KVCTRL_HASH_SEEDS=1"}),
+		mustLoad(t, sources{
+			flags: []string{"--hash-seeds", "7", "--hash-seeds", "8, 9", "--port", "1", "--port", "2"},
+		}),
+		mustLoad(t, sources{
+			args: []string{"hash_seeds=7", "port=1", "hash-seeds=8,9", "controller_port=2"},
+			env:  []string{"KVCTRL_HASH_SEEDS=1"},
+		}),
 	} {
 		if !cmp.Equal(c.HashSeeds, []string{"7", "8", "9"}) || c.Port != 2 {
 			t.Errorf("got seeds %q and port %d, want [7 8 9] and 2", c.HashSeeds, c.Port)
@@ -151,13 +155,13 @@ func TestConfig_RepeatedListsAccumulateAndTheLastScalarWins(t *testing.T) {
 
 func TestConfig_DataDirKeepsItsQuotesOnlyIfThatDirectoryExists(t *testing.T) {
 	t.Chdir(t.TempDir())
-	if c := mustLoad(t, nil, nil, []string{`KVCTRL_DATA_DIR="data"`}); c.DataDir != "data" {
+	if c := mustLoad(t, sources{env: []string{`KVCTRL_DATA_DIR="data"`}}); c.DataDir != "data" {
 		t.Errorf("got data directory %s, want the name without quotes", c.DataDir)
 	}
 	if err := os.Mkdir(`"data"`, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if c := mustLoad(t, nil, nil, []string{`KVCTRL_DATA_DIR="data"`}); c.DataDir != `"data"` {
+	if c := mustLoad(t, sources{env: []string{`KVCTRL_DATA_DIR="data"`}}); c.DataDir != `"data"` {
 		t.Errorf("got data directory %s, want the existing directory with quotes in its name", c.DataDir)
 	}
 }
@@ -174,19 +178,23 @@ func TestConfig_EmptyVariablesKeepTheDefaults(t *testing.T) {
 		}
 	}
 	for _, environ := range [][]string{some, all} {
-		got := mustLoad(t, nil, nil, environ)
+		got := mustLoad(t, sources{env: environ})
 		got.Warnings = nil
-		if diff := cmp.Diff(mustLoad(t, nil, nil, nil), got); diff != "" {
+		if diff := cmp.Diff(mustLoad(t, sources{}), got); diff != "" {
 			t.Errorf("%q changed the configuration (-want +got):\n%s", environ, diff)
 		}
 	}
 }
 
 func TestConfig_LMCachesFlagsCanBeAbbreviated(t *testing.T) {
-	want := mustLoad(t, []string{"--host", "127.0.0.1", "--port", "1", "--health-check-interval", "30",
-		"--lmcache-worker-timeout", "20", "--monitor-ports", `{"pull":1,"reply":2}`}, nil, nil)
-	got := mustLoad(t, []string{"--ho", "127.0.0.1", "--po", "1", "--health", "30", "--lmcache=20", "--monitor-ports",
-		`{"pull":1,"reply":2}`}, nil, nil)
+	want := mustLoad(t, sources{
+		flags: []string{"--host", "127.0.0.1", "--port", "1", "--health-check-interval", "30",
+			"--lmcache-worker-timeout", "20", "--monitor-ports", `{"pull":1,"reply":2}`},
+	})
+	got := mustLoad(t, sources{
+		flags: []string{"--ho", "127.0.0.1", "--po", "1", "--health", "30", "--lmcache=20", "--monitor-ports",
+			`{"pull":1,"reply":2}`},
+	})
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("abbreviated flags give another configuration (-want +got):\n%s", diff)
 	}
@@ -221,21 +229,24 @@ func TestConfig_InvalidValueErrorShowsTheExpectedForm(t *testing.T) {
 		{flag: "monitor-ports", value: "8300", want: `want JSON such as`},
 		{flag: "monitor-ports", value: `{"pull":"a","reply":2}`, want: `pull is "a", want a port number`},
 	} {
-		_, err := load(t, []string{"--" + tt.flag, tt.value}, nil, nil)
+		_, err := load(t, sources{flags: []string{"--" + tt.flag, tt.value}})
 		if err == nil || !strings.Contains(err.Error(), tt.want) || strings.Contains(err.Error(), "strconv") {
 			t.Errorf("--%s %q: got error %v, want %s", tt.flag, tt.value, err, tt.want)
 		}
 	}
 	for word, want := range map[string]string{"yes": "after =", "—port": "write --port", "port": "want key=value"} {
-		if _, err := load(t, nil, []string{word}, nil); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := load(t, sources{args: []string{word}}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got error %v, want %q", word, err, want)
 		}
 	}
 }
 
 func TestConfig_WarnsAboutAMisspelledVariablePrefix(t *testing.T) {
-	c := mustLoad(t, nil, nil,
-		[]string{"KVCTRLD_PORT=9100", "KVCTRLD_SERVICE_HOST=10.0.0.1", "KVCTRLD_PORT_9000_TCP=tcp://10.0.0.1:9000"})
+	c := mustLoad(t, sources{
+		env: []string{
+			"KVCTRLD_PORT=9100", "KVCTRLD_SERVICE_HOST=10.0.0.1", "KVCTRLD_PORT_9000_TCP=tcp://10.0.0.1:9000",
+		},
+	})
 	if !cmp.Equal(c.Warnings, []string{"KVCTRLD_PORT has no effect (did you mean KVCTRL_PORT?)"}) {
 		t.Errorf("got warnings %q, want only one, about KVCTRLD_PORT", c.Warnings)
 	}
@@ -249,7 +260,7 @@ func TestConfig_WarnsAboutALoopbackPeerAddressWithRemotePeers(t *testing.T) {
 		"--join 10.0.0.1:9000 --peer-advertise 10.0.0.2:9400": false,
 		"--join 127.0.0.2:9000,127.0.0.3:9000":                false,
 	} {
-		c := mustLoad(t, strings.Fields(args), nil, nil)
+		c := mustLoad(t, sources{flags: strings.Fields(args)})
 		if warned := strings.Contains(strings.Join(c.Warnings, "\n"), "set peer-addr"); warned != wantWarning {
 			t.Errorf("%s: got warnings %q, want a warning about peer-addr: %t", args, c.Warnings, wantWarning)
 		}
@@ -263,7 +274,7 @@ func TestConfig_WarnsAboutSuspiciousAddressesAndPaths(t *testing.T) {
 		"--host=::": false, "--advertise-host=kv:18082": false,
 		"--data-dir=~/kv": true, "--data-dir=$HOME/kv": true, "--data-dir=file:///kv": true, "--data-dir=/kv~1": false,
 		"--join=10.0.0.1": true, "--join=10.0.0.1:9000": false} {
-		c := mustLoad(t, []string{"--peer-addr=10.0.0.2:9400", flag}, nil, nil)
+		c := mustLoad(t, sources{flags: []string{"--peer-addr=10.0.0.2:9400", flag}})
 		if (len(c.Warnings) == 1) != wantWarning {
 			t.Errorf("%s: got warnings %q, want one warning: %t", flag, c.Warnings, wantWarning)
 		}

@@ -14,43 +14,56 @@ func TestSettings_TrailingCommentNeverBecomesPartOfAValue(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, o := range append(Serve.Options, Coordinator.Options...) {
 		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))
-		loads := func(environ ...string) error {
+		loadError := func(environ ...string) error {
 			if Serve.FindOption(o.Name) != nil {
-				_, err := load(t, nil, nil, environ)
+				_, err := load(t, sources{env: environ})
 				return err
 			}
 			_, err := loadCoordinator(t, environ)
 			return err
 		}
-		if _, list := o.defaultValue.([]string); list || o.Name == "extra-config" { // serve only warns about the latter
+		// A list drops the comment, and serve only warns about extra-config.
+		if _, isList := o.defaultValue.([]string); isList || o.Name == "extra-config" {
 			continue
 		}
 		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {
-			err := loads(name + "=" + value)
+			err := loadError(name + "=" + value)
 			if err == nil || !strings.Contains(err.Error(), name) ||
 				!strings.Contains(err.Error(), "its own line") {
-				t.Errorf("%s=%s: %v", name, value, err)
+				t.Errorf("%s=%s: got error %v, want advice to move the comment", name, value, err)
 			}
 		}
 	}
+}
+
+func TestSettings_DataDirMayContainANumberSign(t *testing.T) {
+	t.Chdir(t.TempDir())
 	if err := os.MkdirAll("kv # fast disk", 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if c := mustLoad(t, nil, nil, []string{"KVCTRL_DATA_DIR=kv # fast disk"}); c.DataDir != "kv # fast disk" {
-		t.Errorf("the directory that is there is not used, but %q", c.DataDir)
+	if c := mustLoad(t, sources{env: []string{"KVCTRL_DATA_DIR=kv # fast disk"}}); c.DataDir != "kv # fast disk" {
+		t.Errorf("got the data directory %q, want the existing one", c.DataDir)
 	}
-	if c := mustLoad(t, nil, nil, []string{"KVCTRL_DATA_DIR=kv#1"}); c.DataDir != "kv#1" {
-		t.Errorf("no comment: %q", c.DataDir)
+	if c := mustLoad(t, sources{env: []string{"KVCTRL_DATA_DIR=kv#1"}}); c.DataDir != "kv#1" {
+		t.Errorf("got the data directory %q, want kv#1", c.DataDir)
 	}
-	// An item of a list cannot have a comment in it, so that is left out.
-	if c := mustLoad(t, nil, nil, []string{"KVCTRL_HASH_SEEDS=0,1 # engines",
-		"KVCTRL_CHUNK_SIZES=# 512"}); !slices.Equal(c.HashSeeds, []string{"0", "1"}) || len(c.ChunkSizes) != 1 {
-		t.Errorf("seeds %q, chunk sizes %d", c.HashSeeds, c.ChunkSizes)
+}
+
+// An item of a list cannot contain a comment, so it is safe to drop one.
+func TestSettings_ListDropsATrailingComment(t *testing.T) {
+	c := mustLoad(t, sources{env: []string{"KVCTRL_HASH_SEEDS=0,1 # engines", "KVCTRL_CHUNK_SIZES=# 512"}})
+	if !slices.Equal(c.HashSeeds, []string{"0", "1"}) || len(c.ChunkSizes) != 1 {
+		t.Errorf("got the seeds %q and chunk sizes %d, want 0 and 1, and the default size", c.HashSeeds, c.ChunkSizes)
 	}
-	c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED=0 # theirs", "KVCTRL_TOKEN=secret # mine",
-		"LMCACHE_API_KEY=secret # mine", "PATH=/bin # mine"})
+}
+
+// The first three variables are used literally, so a comment becomes part of their values. PATH is not checked.
+func TestSettings_WarnsAboutACommentInOtherVariablesWithoutShowingSecrets(t *testing.T) {
+	c := mustLoad(t, sources{env: []string{
+		"PYTHONHASHSEED=0 # theirs", "KVCTRL_TOKEN=secret # mine", "LMCACHE_API_KEY=secret # mine", "PATH=/bin # mine",
+	}})
 	if all := strings.Join(c.Warnings, "\n"); len(c.Warnings) != 3 || strings.Contains(all, "secret") {
-		t.Errorf("warnings: %s", all)
+		t.Errorf("got the warnings\n%s\nwant three, without the secret", all)
 	}
 }
 
@@ -60,29 +73,32 @@ func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
 		0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := load(t, []string{"--config", file}, nil, nil)
+	_, err := load(t, sources{flags: []string{"--config", file}})
 	for _, want := range []string{
 		":2: port is 70000, want 0 to 65535", `:3: max-syncs is "many"`, `:5: unknown setting "log_levle"`,
 		`:6: host is "http://a"`,
 	} {
 		if err == nil || !strings.Contains(err.Error(), file+want) {
-			t.Errorf("%v\nwant %q in it", err, want)
+			t.Errorf("got error %v, want one with %q", err, want)
 		}
 	}
 	for text, want := range map[string]string{
-		"port: 1\nport: 2\n": "already defined", "- port\n": "cannot unmarshal", "": "",
+		"port: 1\nport: 2\n": "already defined",
+		"- port\n":           "cannot unmarshal",
+		"":                   "", // An empty file is valid.
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		_, err := load(t, []string{"--config", file}, nil, nil)
+		_, err := load(t, sources{flags: []string{"--config", file}})
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", text, err, want)
+			t.Errorf("%q: got error %v, want %q", text, err, want)
 		}
 	}
 }
 
 func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
+	// An empty result means that the address is rejected.
 	for typed, want := range map[string]string{
 		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
 		"k1, k2:9093":      "k1:9092 k2:9093",
@@ -93,17 +109,17 @@ func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
 		c, err := loadCoordinator(t, nil, "--event-transport", "kafka", "--kafka-bootstrap-servers", typed)
 		got := strings.Join(c.Coordinator.Kafka.Servers, " ")
 		if (err == nil) != (want != "") || err == nil && got != want {
-			t.Errorf("%s: %s, %v, want %q", typed, got, err, want)
+			t.Errorf("%s: got %q, %v, want %q", typed, got, err, want)
 		}
 	}
 }
 
 func TestSettings_AcceptsLMCachesNamesForTheAdvertisedHost(t *testing.T) {
-	want := mustLoad(t, []string{"--advertise-host", "kv"}, nil, nil)
+	want := mustLoad(t, sources{flags: []string{"--advertise-host", "kv"}})
 	for _, c := range []Config{
-		mustLoad(t, nil, []string{"controller_advertise_host=kv"}, nil),
-		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_CONTROLLER_ADVERTISE_HOST=kv"}),
-		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_ADVERTISE_HOST=kv"}),
+		mustLoad(t, sources{args: []string{"controller_advertise_host=kv"}}),
+		mustLoad(t, sources{env: []string{"LMCACHE_CONTROLLER_CONTROLLER_ADVERTISE_HOST=kv"}}),
+		mustLoad(t, sources{env: []string{"LMCACHE_CONTROLLER_ADVERTISE_HOST=kv"}}),
 	} {
 		if diff := cmp.Diff(want, c); diff != "" {
 			t.Error(diff)
@@ -115,14 +131,16 @@ func TestSettings_TrimsTheNewlineOfAnAPIKey(t *testing.T) {
 	for _, name := range []string{"LMCACHE_API_KEY", "LMCACHE_HTTP_API_KEY"} {
 		c, err := loadCoordinator(t, []string{name + "=k\n"})
 		if err != nil || !slices.Equal(c.Coordinator.Keys, []string{"k"}) {
-			t.Errorf("%s: %q, %v", name, c.Coordinator.Keys, err)
+			t.Errorf("%s: got %q, %v, want the key without its newline", name, c.Coordinator.Keys, err)
 		}
 	}
 }
 
 func TestSettings_WebUIIsAllowedUnderEveryConfiguredHostName(t *testing.T) {
-	c := mustLoad(t, []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a",
-		"--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"}, nil, nil)
+	c := mustLoad(t, sources{
+		flags: []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a",
+			"--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"},
+	})
 	for _, name := range []string{
 		"kv-0.kv", "10.0.0.1", "kv.example", "engines.example", "front.example", "other.example",
 	} {
@@ -130,8 +148,8 @@ func TestSettings_WebUIIsAllowedUnderEveryConfiguredHostName(t *testing.T) {
 			t.Errorf("%s is not in %q", name, c.PageNames())
 		}
 	}
-	_, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil)
+	_, err := load(t, sources{flags: []string{"--page-names", "https://front.example"}})
 	if err == nil || !strings.Contains(err.Error(), "without scheme or port, such as front.example") {
-		t.Errorf("a URL: %v", err)
+		t.Errorf("with a URL: got error %v, want advice to give only the host", err)
 	}
 }

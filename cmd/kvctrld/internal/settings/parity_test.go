@@ -98,10 +98,13 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 	}
 	want.Controller, want.Host = true, "127.0.0.1"
 	for source, got := range map[string]Config{
-		"flags":       mustLoad(t, flags, nil, seed),
-		"arguments":   mustLoad(t, nil, arguments, seed),
-		"environment": mustLoad(t, nil, nil, append(variables, seed...)),
-		"config file": mustLoad(t, []string{"--config", tempFile(t, strings.Join(yamlLines, "\n"))}, nil, seed),
+		"flags":       mustLoad(t, sources{flags: flags, env: seed}),
+		"arguments":   mustLoad(t, sources{args: arguments, env: seed}),
+		"environment": mustLoad(t, sources{env: append(variables, seed...)}),
+		"config file": mustLoad(t, sources{
+			flags: []string{"--config", tempFile(t, strings.Join(yamlLines, "\n"))},
+			env:   seed,
+		}),
 	} {
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("serve configured through %s (-coordinator +serve):\n%s", source, diff)
@@ -114,8 +117,9 @@ func TestServeHasTheMPDefaultsOfCoordinator(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := mustLoad(t, []string{"--coordinator-port", "9300", "--chunk-size", "64", "--health-check-interval", "99"},
-		nil, nil)
+	got := mustLoad(t, sources{
+		flags: []string{"--coordinator-port", "9300", "--chunk-size", "64", "--health-check-interval", "99"},
+	})
 	if diff := cmp.Diff(want.Coordinator, got.Coordinator); diff != "" || len(got.Warnings) > 0 {
 		t.Errorf("got warnings %q, want none; MP configuration (-coordinator +serve):\n%s", got.Warnings, diff)
 	}
@@ -148,12 +152,12 @@ func TestServeReportsMPSettingsWithoutCoordinatorPort(t *testing.T) {
 }
 
 func TestServeStillStartsWithTheExtraConfigOfLMCachesController(t *testing.T) {
-	want := mustLoad(t, nil, nil, nil)
+	want := mustLoad(t, sources{})
 	for _, value := range []string{`{"a":1}`, `[1]`, `a # b`, `{}`} {
 		for source, got := range map[string]Config{
-			"argument":    mustLoad(t, nil, []string{"extra_config=" + value}, nil),
-			"environment": mustLoad(t, nil, nil, []string{"KVCTRL_EXTRA_CONFIG=" + value}),
-			"config file": mustLoad(t, []string{"--config", tempFile(t, "extra_config: "+value)}, nil, nil),
+			"argument":    mustLoad(t, sources{args: []string{"extra_config=" + value}}),
+			"environment": mustLoad(t, sources{env: []string{"KVCTRL_EXTRA_CONFIG=" + value}}),
+			"config file": mustLoad(t, sources{flags: []string{"--config", tempFile(t, "extra_config: "+value)}}),
 		} {
 			if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(Config{}, "Warnings")); diff != "" {
 				t.Errorf("%s %s changed the configuration (-want +got):\n%s", source, value, diff)
