@@ -25,32 +25,111 @@ func TestDifference(t *testing.T) {
 }
 
 func TestJudge(t *testing.T) {
-	samples := func(n int, distance float64, load Load) []Sample {
-		return slices.Repeat([]Sample{{Repeated: 2 * distance, Unrelated: 2, Load: load}}, n)
+	// group describes samples that have the same distance and load.
+	type group struct {
+		count    int
+		distance float64
+		load     Load
+	}
+	samples := func(groups ...group) (all []Sample) {
+		const unrelated = 2 // The distance is the ratio of Repeated to Unrelated.
+		for _, g := range groups {
+			sample := Sample{Repeated: g.distance * unrelated, Unrelated: unrelated, Load: g.load}
+			all = append(all, slices.Repeat([]Sample{sample}, g.count)...)
+		}
+		return all
 	}
 	for _, tt := range []struct {
-		name        string
-		samples     []Sample
-		first, last Verdict // if this is the first round, and if it is the last
+		name                string
+		samples             []Sample
+		wantFirst, wantLast Verdict // if this is the first round, and if it is the last
 	}{
-		{"rounding", samples(8, 0.04, Loaded), Match, Match},
-		{"just below the limit", samples(8, 0.19, Loaded), Undecided, Match},
-		{"just above the limit", samples(8, 0.21, Loaded), Undecided, Mismatch},
-		{"garbage", samples(8, 1, Loaded), Mismatch, Mismatch},
-		{"garbage on a busy engine", samples(8, 1, MaybeLoaded), Mismatch, Mismatch},
-		{"one wrong prompt", append(samples(15, 0, Loaded), samples(1, 1, Loaded)...), Undecided, Outlier},
-		{"one wrong and unconfirmed", append(samples(8, 0, Loaded), samples(1, 1, MaybeLoaded)...), Undecided, Outlier},
-		{"misses do not dilute", append(samples(8, 0.3, Loaded), samples(8, 0, NotLoaded)...), Undecided, Mismatch},
-		{"nor do possible ones", append(samples(8, 0.3, Loaded), samples(8, 0, MaybeLoaded)...), Undecided, Mismatch},
-		{"too few loads", append(samples(7, 0, Loaded), samples(9, 0, MaybeLoaded)...), Undecided, Unconfirmed},
-		{"no load", samples(8, 0, NotLoaded), Unconfirmed, Unconfirmed},
-		{"noise without a load", samples(8, 1, NotLoaded), Unconfirmed, Unconfirmed},
-		{"constant output", slices.Repeat([]Sample{{Load: Loaded}}, 8), Insensitive, Insensitive},
+		{
+			name:      "rounding",
+			samples:   samples(group{count: 8, distance: 0.04, load: Loaded}),
+			wantFirst: Match, wantLast: Match,
+		},
+		{
+			name:      "just below the limit",
+			samples:   samples(group{count: 8, distance: 0.19, load: Loaded}),
+			wantFirst: Undecided, wantLast: Match,
+		},
+		{
+			name:      "just above the limit",
+			samples:   samples(group{count: 8, distance: 0.21, load: Loaded}),
+			wantFirst: Undecided, wantLast: Mismatch,
+		},
+		{
+			name:      "garbage",
+			samples:   samples(group{count: 8, distance: 1, load: Loaded}),
+			wantFirst: Mismatch, wantLast: Mismatch,
+		},
+		{
+			name:      "garbage on a busy engine",
+			samples:   samples(group{count: 8, distance: 1, load: MaybeLoaded}),
+			wantFirst: Mismatch, wantLast: Mismatch,
+		},
+		{
+			name: "one wrong prompt",
+			samples: samples(
+				group{count: 15, distance: 0, load: Loaded},
+				group{count: 1, distance: 1, load: Loaded},
+			),
+			wantFirst: Undecided, wantLast: Outlier,
+		},
+		{
+			name: "one wrong and unconfirmed",
+			samples: samples(
+				group{count: 8, distance: 0, load: Loaded},
+				group{count: 1, distance: 1, load: MaybeLoaded},
+			),
+			wantFirst: Undecided, wantLast: Outlier,
+		},
+		{
+			name: "misses do not dilute",
+			samples: samples(
+				group{count: 8, distance: 0.3, load: Loaded},
+				group{count: 8, distance: 0, load: NotLoaded},
+			),
+			wantFirst: Undecided, wantLast: Mismatch,
+		},
+		{
+			name: "possible misses do not dilute",
+			samples: samples(
+				group{count: 8, distance: 0.3, load: Loaded},
+				group{count: 8, distance: 0, load: MaybeLoaded},
+			),
+			wantFirst: Undecided, wantLast: Mismatch,
+		},
+		{
+			name: "too few loads",
+			samples: samples(
+				group{count: 7, distance: 0, load: Loaded},
+				group{count: 9, distance: 0, load: MaybeLoaded},
+			),
+			wantFirst: Undecided, wantLast: Unconfirmed,
+		},
+		{
+			name:      "no load",
+			samples:   samples(group{count: 8, distance: 0, load: NotLoaded}),
+			wantFirst: Unconfirmed, wantLast: Unconfirmed,
+		},
+		{
+			name:      "noise without a load",
+			samples:   samples(group{count: 8, distance: 1, load: NotLoaded}),
+			wantFirst: Unconfirmed, wantLast: Unconfirmed,
+		},
+		{
+			name:      "constant output",
+			samples:   slices.Repeat([]Sample{{Load: Loaded}}, 8),
+			wantFirst: Insensitive, wantLast: Insensitive,
+		},
 	} {
 		first, _ := Judge(tt.samples, false)
 		last, _ := Judge(tt.samples, true)
-		if first != tt.first || last != tt.last {
-			t.Errorf("%s: got the verdicts %d and %d, want %d and %d", tt.name, first, last, tt.first, tt.last)
+		if first != tt.wantFirst || last != tt.wantLast {
+			t.Errorf("%s: got the verdicts %d and %d, want %d and %d",
+				tt.name, first, last, tt.wantFirst, tt.wantLast)
 		}
 	}
 }
