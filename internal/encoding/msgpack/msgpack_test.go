@@ -9,17 +9,43 @@ import (
 	"strings"
 	"testing"
 
-	other "github.com/vmihailenco/msgpack/v5"
+	reference "github.com/vmihailenco/msgpack/v5"
 )
 
+// samples has values on both sides of each boundary between two encodings.
 var samples = []any{
-	nil, true, false, 0, 127, 128, 255, 256, 65535, 65536, math.MaxUint32, uint64(math.MaxUint64), -1, -32, -33, -128,
-	-129, -32768, -32769,
-	math.MinInt32, math.MinInt32 - 1, math.MinInt64, 1.5, math.Inf(-1), "", "é", strings.Repeat("a", 31),
-	strings.Repeat("a", 32),
-	strings.Repeat("a", 256), strings.Repeat("a", 65536), []any{}, make([]any, 15), make([]any, 16), make([]any, 65536),
+	nil, true, false,
+	0, 127, 128, 255, 256, 65535, 65536, math.MaxUint32, uint64(math.MaxUint64),
+	-1, -32, -33, -128, -129, -32768, -32769, math.MinInt32, math.MinInt32 - 1, math.MinInt64,
+	1.5, math.Inf(-1),
+	"", "é", strings.Repeat("a", 31), strings.Repeat("a", 32), strings.Repeat("a", 256), strings.Repeat("a", 65536),
+	[]any{}, make([]any, 15), make([]any, 16), make([]any, 65536),
 	map[string]any{}, map[string]any{"a": []any{1, "b", map[string]any{"c": nil}}},
 }
+
+// The first bytes of encoded values, named as in the MessagePack specification. The sizes and numbers that follow them
+// are big-endian.
+const (
+	emptyFixarray = "\x90"
+	fixarrayOf1   = "\x91"
+	fixstrOf1     = "\xa1"
+	nilMarker     = "\xc0"
+	neverUsed     = "\xc1"
+	bin8          = "\xc4"
+	bin16         = "\xc5"
+	ext8          = "\xc7"
+	float32Marker = "\xca"
+	uint8Marker   = "\xcc"
+	uint16Marker  = "\xcd"
+	uint32Marker  = "\xce"
+	uint64Marker  = "\xcf"
+	int64Marker   = "\xd3"
+	fixext1       = "\xd4"
+	fixext16      = "\xd8"
+	str32         = "\xdb"
+	array32       = "\xdd"
+	map32         = "\xdf"
+)
 
 func write(dst []byte, v any) []byte {
 	switch v := v.(type) {
@@ -49,36 +75,37 @@ func write(dst []byte, v any) []byte {
 	return AppendNil(dst)
 }
 
-// TestAsOthersWriteIt compares every form with another library, and reads it again.
+// TestAsOthersWriteIt compares the encoding of each sample with that of a reference library, and decodes it again.
 func TestAsOthersWriteIt(t *testing.T) {
 	for _, v := range samples {
 		b := write(nil, v)
-		var theirs bytes.Buffer
-		e := other.NewEncoder(&theirs)
+		var want bytes.Buffer
+		e := reference.NewEncoder(&want)
 		e.UseCompactInts(true)
 		if err := e.Encode(v); err != nil {
 			t.Fatal(err)
 		}
-		if !bytes.Equal(b, theirs.Bytes()) {
-			t.Errorf("%.40v is %.20x, and %.20x elsewhere", v, b, theirs.Bytes())
+		if !bytes.Equal(b, want.Bytes()) {
+			t.Errorf("%.40v: got the encoding %.20x, want %.20x", v, b, want.Bytes())
 		}
 		r := Reader{Data: b}
 		if got := read(t, &r); r.Left() != 0 || !reflect.DeepEqual(got, v) {
-			t.Errorf("%.40v is read as %.40v, and %d bytes are left", v, got, r.Left())
+			t.Errorf("%.40v: read %.40v and left %d bytes, want the same value and 0", v, got, r.Left())
 		}
 		r = Reader{Data: b}
 		if err := r.Skip(); err != nil || r.Left() != 0 {
-			t.Errorf("%.40v is skipped but for %d bytes: %v", v, r.Left(), err)
+			t.Errorf("%.40v: Skip left %d bytes with error %v, want 0 and nil", v, r.Left(), err)
 		}
 		for n := range min(len(b), 300) {
 			r := Reader{Data: b[:n]}
 			if err := r.Skip(); !errors.Is(err, ErrShort) {
-				t.Errorf("%d bytes of %.40v: %v", n, v, err)
+				t.Errorf("first %d bytes of %.40v: Skip() = %v, want ErrShort", n, v, err)
 			}
 		}
 		if n, ok := v.(int); ok {
-			if bits, size := PeekInt(append(b, make([]byte, 8)...)); int(bits) != n || size != len(b) {
-				t.Errorf("%d is %d in %d bytes", n, int(bits), size)
+			padded := append(b, make([]byte, 8)...) // PeekInt needs nine bytes.
+			if bits, size := PeekInt(padded); int(bits) != n || size != len(b) {
+				t.Errorf("PeekInt() = %d, %d, want %d, %d", int(bits), size, n, len(b))
 			}
 		}
 	}
@@ -121,13 +148,13 @@ func read(t *testing.T, r *Reader) any {
 
 func TestFormsThatWeNeverWrite(t *testing.T) {
 	for text, want := range map[string]string{
-		"\xca\x3f\xc0\x00\x00":                 "float 1.5",
-		"\xc4\x02ab":                           "bin ab",
-		"\xc5\x00\x01a":                        "bin a",
-		"\xd4\x01a":                            "ext \x01a",
-		"\xd8\x010123456789abcdef":             "ext \x010123456789abcdef",
-		"\xc7\x02\x01ab":                       "ext \x01ab",
-		"\xd3\x00\x00\x00\x00\x00\x00\x00\x07": "int 7",
+		float32Marker + "\x3f\xc0\x00\x00":               "float 1.5",
+		bin8 + "\x02ab":                                  "bin ab",
+		bin16 + "\x00\x01a":                              "bin a",
+		fixext1 + "\x01a":                                "ext \x01a", // The bytes of an extension begin with its type.
+		fixext16 + "\x010123456789abcdef":                "ext \x010123456789abcdef",
+		ext8 + "\x02\x01ab":                              "ext \x01ab",
+		int64Marker + "\x00\x00\x00\x00\x00\x00\x00\x07": "int 7",
 	} {
 		r := Reader{Data: []byte(text)}
 		v, err := r.Next()
@@ -136,34 +163,50 @@ func TestFormsThatWeNeverWrite(t *testing.T) {
 			got += fmt.Sprint(v.Float())
 		}
 		if err != nil || got != want || r.Left() != 0 {
-			t.Errorf("%x: %q, %v", text, got, err)
+			t.Errorf("%x: got %q, %v and %d remaining bytes, want %q", text, got, err, r.Left(), want)
 		}
 	}
+}
+
+func TestSkip_RejectsInvalidAndDeeplyNestedValues(t *testing.T) {
+	const hugeSize = "\xff\xff\xff\xff"
+	deepest := strings.Repeat(fixarrayOf1, MaxDepth)
 	for text, want := range map[string]error{
-		"\xc1": ErrSyntax, "\xdd\xff\xff\xff\xff\x01": ErrShort, "\xdf\x00\x00\x00\x01\x01": ErrShort,
-		"\xdb\xff\xff\xff\xff":                    ErrShort,
-		strings.Repeat("\x91", MaxDepth) + "\xc0": nil, strings.Repeat("\x91", MaxDepth) + "\x90": ErrDepth,
+		neverUsed:                           ErrSyntax,
+		array32 + hugeSize + "\x01":         ErrShort,
+		map32 + "\x00\x00\x00\x01" + "\x01": ErrShort, // a key without a value
+		str32 + hugeSize:                    ErrShort,
+		deepest + nilMarker:                 nil,
+		deepest + emptyFixarray:             ErrDepth,
 	} {
 		r := Reader{Data: []byte(text)}
 		if err := r.Skip(); !errors.Is(err, want) {
-			t.Errorf("%.20x: %v, want %v", text, err, want)
+			t.Errorf("%.20x: got %v, want %v", text, err, want)
 		}
 	}
 }
 
 func TestAppendTokens(t *testing.T) {
 	want := []uint32{1, 200, 300, 70000, math.MaxUint32, math.MaxUint32, 5}
-	b := []byte{1, 0xcc, 200, 0xcd, 1, 44, 0xce, 0, 1, 0x11, 0x70, 0xce, 255, 255, 255, 255, 0xff, 5}
-	r := Reader{Data: b}
-	if got, ok := r.AppendTokens(nil, 7); !ok || !reflect.DeepEqual(got, want) || r.Left() != 0 {
-		t.Errorf("%v, %v", got, ok)
+	r := Reader{Data: []byte("\x01" +
+		uint8Marker + "\xc8" +
+		uint16Marker + "\x01\x2c" +
+		uint32Marker + "\x00\x01\x11\x70" +
+		uint32Marker + "\xff\xff\xff\xff" +
+		"\xff" + // -1, which has the same 32 bits
+		"\x05")}
+	if got, ok := r.AppendTokens(nil, uint64(len(want))); !ok || !reflect.DeepEqual(got, want) || r.Left() != 0 {
+		t.Errorf("got %v, %t and %d remaining bytes, want %v, true and 0", got, ok, r.Left(), want)
 	}
-	for _, odd := range []string{
-		"\xa1a", "\xcf\x00\x00\x00\x01\x00\x00\x00\x00", "\xd3\xff\xff\xff\x00\x00\x00\x00\x00", "",
+	for name, text := range map[string]string{
+		"a string": fixstrOf1 + "a",
+		"2^32":     uint64Marker + "\x00\x00\x00\x01\x00\x00\x00\x00",
+		"-2^40":    int64Marker + "\xff\xff\xff\x00\x00\x00\x00\x00",
+		"no data":  "",
 	} {
-		r := Reader{Data: []byte(odd)}
+		r := Reader{Data: []byte(text)}
 		if got, ok := r.AppendTokens(nil, 1); ok {
-			t.Errorf("%x is %v", odd, got)
+			t.Errorf("%s: got the tokens %v, want a failure", name, got)
 		}
 	}
 }
