@@ -10,7 +10,7 @@ import (
 func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
 	t.Parallel()
 	const messages = 100 // more than the socket reads ahead
-	socket := startSocket(t, Pull, pulse{interval, timeToLive})
+	socket := startSocket(t, Pull, defaultPulse)
 	stream := append(greeting(), ready("PUSH")...)
 	for n := range byte(messages) {
 		stream = append(stream, 0, 1, n)
@@ -23,7 +23,7 @@ func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
 	if _, err := conn.Write(stream); err != nil {
 		t.Fatal(err)
 	}
-	take(t, socket)
+	receive(t, socket)
 
 	if err := conn.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
 	}
 	conn.Close()
 	for want := byte(1); want < messages; want++ {
-		if got := take(t, socket).Parts[0][0]; got != want {
+		if got := receive(t, socket).Parts[0][0]; got != want {
 			t.Fatalf("got message %d, want %d", got, want)
 		}
 	}
@@ -50,12 +50,12 @@ func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
 
 func TestDisconnectPeers_LibzmqReconnects(t *testing.T) {
 	t.Parallel()
-	socket := startSocket(t, Pull, pulse{interval, timeToLive})
+	socket := startSocket(t, Pull, defaultPulse)
 	push := startPush(t, socket.Port())
 	if _, err := push.Send("before", 0); err != nil {
 		t.Fatal(err)
 	}
-	oldPeer := take(t, socket).Peer
+	oldPeer := receive(t, socket).Peer
 
 	isNew := func(peer string) bool { return peer != oldPeer }
 	deadline := time.Now().Add(time.Minute)
@@ -69,7 +69,7 @@ func TestDisconnectPeers_LibzmqReconnects(t *testing.T) {
 	if _, err := push.Send("after", 0); err != nil {
 		t.Fatal(err)
 	}
-	if got := take(t, socket); string(got.Parts[0]) != "after" || !isNew(got.Peer) {
+	if got := receive(t, socket); string(got.Parts[0]) != "after" || !isNew(got.Peer) {
 		t.Errorf("got %q on connection %s, want \"after\" on a new connection", got.Parts[0], got.Peer)
 	}
 }

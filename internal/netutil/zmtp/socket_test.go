@@ -1,10 +1,13 @@
 package zmtp
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -19,11 +22,27 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-const patience = time.Minute
+const (
+	testTimeout  = time.Minute
+	testMaxFrame = 1 << 20
+)
+
+var defaultPulse = pulse{interval: interval, timeToLive: timeToLive}
+
+// opening returns the bytes with which a peer of the given type begins a connection.
+func opening(socketType string) []byte { return append(greeting(), ready(socketType)...) }
+
+// shortFrame returns the frame of a message with one part, of at most 255 bytes.
+func shortFrame(body ...byte) []byte { return append([]byte{0, byte(len(body))}, body...) }
+
+// longHeader returns the header of a frame whose size takes eight bytes.
+func longHeader(flags byte, size uint64) []byte {
+	return binary.BigEndian.AppendUint64([]byte{flagLong | flags}, size)
+}
 
 func startSocket(t *testing.T, kind Type, p pulse) *Socket {
 	t.Helper()
-	l, err := listen(kind, "tcp4", "127.0.0.1:0", 1<<20, p)
+	l, err := listen(kind, "tcp4", "127.0.0.1:0", testMaxFrame, p)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +50,7 @@ func startSocket(t *testing.T, kind Type, p pulse) *Socket {
 	return l
 }
 
-// startPush returns a PUSH socket of libzmq, as workers have it.
+// startPush returns a libzmq PUSH socket, like that of a worker.
 func startPush(t *testing.T, port int) *zmq.Socket { return startPeer(t, zmq.PUSH, port) }
 
 func startPeer(t *testing.T, kind zmq.Type, port int) *zmq.Socket {
@@ -49,20 +68,20 @@ func startPeer(t *testing.T, kind zmq.Type, port int) *zmq.Socket {
 			t.Error(err)
 		}
 	})
-	if err := errors.Join(s.SetLinger(0), s.SetSndtimeo(500*time.Millisecond), s.SetRcvtimeo(patience),
+	if err := errors.Join(s.SetLinger(0), s.SetSndtimeo(500*time.Millisecond), s.SetRcvtimeo(testTimeout),
 		s.Connect("tcp://127.0.0.1:"+strconv.Itoa(port))); err != nil {
 		t.Fatal(err)
 	}
 	return s
 }
 
-func take(t *testing.T, p *Socket) Message {
+func receive(t *testing.T, p *Socket) Message {
 	t.Helper()
 	select {
 	case m := <-p.Messages():
 		return m
-	case <-time.After(patience):
-		t.Fatalf("no message within %s", patience)
+	case <-time.After(testTimeout):
+		t.Fatalf("no message within %s", testTimeout)
 		return Message{}
 	}
 }
@@ -78,12 +97,12 @@ func fill(t *testing.T, s *zmq.Socket) int {
 	}
 }
 
-// TestPull_Sizes sends messages of all forms, in several parts.
+// TestPull_Sizes sends a multipart message with short and long frames, around the buffer size and the frame limit.
 func TestPull_Sizes(t *testing.T) {
 	t.Parallel()
-	p := startSocket(t, Pull, pulse{interval, timeToLive})
+	p := startSocket(t, Pull, defaultPulse)
 	s := startPush(t, p.Port())
-	sizes := []int{0, 1, 255, 256, Pull.buffer, Pull.buffer + 1, 1<<20 - 1, 1 << 20}
+	sizes := []int{0, 1, 255, 256, Pull.buffer, Pull.buffer + 1, testMaxFrame - 1, testMaxFrame}
 	var parts [][]byte
 	for i, size := range sizes {
 		part := make([]byte, size)
@@ -96,47 +115,48 @@ func TestPull_Sizes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, want := range parts {
-		if m := take(t, p); string(m.Parts[0]) != string(want) || m.From != "127.0.0.1" {
+		if m := receive(t, p); string(m.Parts[0]) != string(want) || m.From != "127.0.0.1" {
 			t.Errorf("part %d: %d bytes from %s, want the %d that were sent", i, len(m.Parts[0]), m.From, len(want))
 		}
 	}
 }
 
-// TestPull_BackPressure checks that a sender whose messages are not taken keeps them and its
-// connection, for as long as that lasts.
+// TestPull_BackPressure checks that a sender loses neither messages nor its connection while the receiver does not
+// consume them.
 func TestPull_BackPressure(t *testing.T) {
 	t.Parallel()
-	beat := pulse{20 * time.Millisecond, patience}
-	p := startSocket(t, Pull, beat)
+	pings := pulse{interval: 20 * time.Millisecond, timeToLive: testTimeout}
+	p := startSocket(t, Pull, pings)
 	s := startPush(t, p.Port())
 	sent := fill(t, s)
-	<-time.After((maxSilence + 20) * beat.interval) // time is what could do harm here
+	<-time.After((maxSilence + 20) * pings.interval) // longer than a peer may stay silent
 	for n := range sent {
-		if m := take(t, p); string(m.Parts[0]) != strconv.Itoa(n) {
-			t.Fatalf("message %d of %d is %q", n, sent, m.Parts[0])
+		if m := receive(t, p); string(m.Parts[0]) != strconv.Itoa(n) {
+			t.Fatalf("message %d of %d: got %q, want its number", n, sent, m.Parts[0])
 		}
-		take(t, p) // the padding
+		receive(t, p) // the padding
 	}
 }
 
-// TestPull_SenderDiesUnderBackPressure is what ends a process that uses libzmq's heartbeats.
+// TestPull_SenderDiesUnderBackPressure checks that the socket survives senders that reset their connections while
+// their messages wait. That crashes a process that uses libzmq's heartbeats.
 func TestPull_SenderDiesUnderBackPressure(t *testing.T) {
 	t.Parallel()
-	p := startSocket(t, Pull, pulse{5 * time.Millisecond, patience})
+	p := startSocket(t, Pull, pulse{interval: 5 * time.Millisecond, timeToLive: testTimeout})
 	for range 3 {
 		c, err := net.Dial("tcp4", p.listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
-		message := append([]byte{0, 200}, make([]byte, 200)...)
-		hello := append(greeting(), ready("PUSH")...)
+		message := shortFrame(make([]byte, 200)...)
+		stream := opening("PUSH")
 		for range 100 {
-			hello = append(hello, message...)
+			stream = append(stream, message...)
 		}
-		if _, err := c.Write(hello); err != nil {
+		if _, err := c.Write(stream); err != nil {
 			t.Fatal(err)
 		}
-		take(t, p) // the rest waits
+		receive(t, p) // The other messages stay queued.
 		if err := errors.Join(c.(*net.TCPConn).SetLinger(0), c.Close()); err != nil {
 			t.Fatal(err)
 		}
@@ -145,88 +165,88 @@ func TestPull_SenderDiesUnderBackPressure(t *testing.T) {
 	if _, err := s.Send("alive", 0); err != nil {
 		t.Fatal(err)
 	}
-	for string(take(t, p).Parts[0]) != "alive" {
+	for string(receive(t, p).Parts[0]) != "alive" {
 	}
 }
 
-// TestPull_Frozen checks that libzmq leaves a replica that has stopped answering, without a
-// proxy that would close the connection.
+// TestPull_Frozen checks that libzmq reconnects when its replica stops responding, even if the load balancer keeps the
+// connection open.
 func TestPull_Frozen(t *testing.T) {
 	t.Parallel()
-	beat := pulse{50 * time.Millisecond, 500 * time.Millisecond}
-	first, second := startSocket(t, Pull, beat), startSocket(t, Pull, beat)
-	service := startService(t, first.Port())
-	s := startPush(t, service.port())
+	pings := pulse{interval: 50 * time.Millisecond, timeToLive: 500 * time.Millisecond}
+	first, second := startSocket(t, Pull, pings), startSocket(t, Pull, pings)
+	lb := startBalancer(t, first.Port())
+	s := startPush(t, lb.port())
 	if _, err := s.Send("1", 0); err != nil {
 		t.Fatal(err)
 	}
-	if m := take(t, first); string(m.Parts[0]) != "1" {
-		t.Fatalf("received %q", m.Parts[0])
+	if m := receive(t, first); string(m.Parts[0]) != "1" {
+		t.Fatalf("got %q, want 1", m.Parts[0])
 	}
-	awaitPing(t, service, greetingSize+len(ready("PULL")))
-	service.freeze(second.Port())
-	awaitMove(t, s, second)
+	awaitPing(t, lb, greetingSize+len(ready("PULL")))
+	lb.freeze(second.Port())
+	awaitReconnect(t, s, second)
 }
 
-// TestPull_Thawed checks that a sender which has left a frozen replica, and has come back to it, loses
-// nothing, and does not overtake itself. Frozen means here that no PINGs are sent and nothing is read.
+// TestPull_Thawed checks that no message is lost or reordered if a sender gives up on a frozen replica, and then
+// reconnects to it. The replica sends no regular PINGs, and the test consumes nothing until the end.
 func TestPull_Thawed(t *testing.T) {
 	t.Parallel()
-	beat := pulse{time.Hour, 300 * time.Millisecond}
-	p := startSocket(t, Pull, beat)
+	pings := pulse{interval: time.Hour, timeToLive: 300 * time.Millisecond}
+	p := startSocket(t, Pull, pings)
 	s := startPush(t, p.Port())
 	const messages = 200
 	for n := range messages {
 		if _, err := s.Send(strconv.Itoa(n), 0); err != nil {
 			t.Fatal(err)
 		}
-		<-time.After(5 * time.Millisecond) // over several times to live
+		<-time.After(5 * time.Millisecond) // The loop spans several times to live.
 	}
 	for n := range messages {
-		if m := take(t, p); string(m.Parts[0]) != strconv.Itoa(n) {
-			t.Fatalf("message %d is %q", n, m.Parts[0])
+		if m := receive(t, p); string(m.Parts[0]) != strconv.Itoa(n) {
+			t.Fatalf("message %d: got %q, want its number", n, m.Parts[0])
 		}
 	}
 }
 
-// TestRouter_Frozen is the same just after an answer, which ends the time to live of the PING
-// before it. There is no other PING.
+// TestRouter_Frozen is like TestPull_Frozen, but the replica freezes just after a response. A response cancels the
+// time to live of the previous PING, so another PING has to follow it. No regular PING is due during the test.
 func TestRouter_Frozen(t *testing.T) {
 	t.Parallel()
-	beat := pulse{time.Hour, 2 * time.Second}
-	first, second := startSocket(t, Router, beat), startSocket(t, Router, beat)
-	service := startService(t, first.Port())
-	s := startPeer(t, zmq.DEALER, service.port())
+	pings := pulse{interval: time.Hour, timeToLive: 2 * time.Second}
+	first, second := startSocket(t, Router, pings), startSocket(t, Router, pings)
+	lb := startBalancer(t, first.Port())
+	s := startPeer(t, zmq.DEALER, lb.port())
 	if _, err := s.Send("question", 0); err != nil {
 		t.Fatal(err)
 	}
-	if err := first.Send(take(t, first).Peer, []byte("answer")); err != nil {
+	if err := first.Send(receive(t, first).Peer, []byte("answer")); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := s.Recv(0); err != nil || got != "answer" {
-		t.Fatalf("%q, %v", got, err)
+		t.Fatalf("got %q, %v, want the answer", got, err)
 	}
-	awaitPing(t, service, greetingSize+len(ready("ROUTER"))+len(beat.ping())+len("\x00\x06answer"))
-	service.freeze(second.Port())
-	awaitMove(t, s, second)
+	awaitPing(t, lb, greetingSize+len(ready("ROUTER"))+len(pings.ping())+len("\x00\x06answer"))
+	lb.freeze(second.Port())
+	awaitReconnect(t, s, second)
 }
 
-// awaitPing waits until a PING has passed after so many bytes: the kernel would still deliver
-// what a frozen process has sent.
-func awaitPing(t *testing.T, s *service, after int) {
+// awaitPing waits until the load balancer has forwarded the given number of bytes and then a PING. A test freezes it
+// only afterward, because the kernel would still deliver what a frozen process has sent.
+func awaitPing(t *testing.T, lb *balancer, after int) {
 	t.Helper()
 	pinged := int64(after + len(pulse{}.ping()))
-	for deadline := time.Now().Add(patience); s.back.Load() < pinged; {
+	for deadline := time.Now().Add(testTimeout); lb.returned.Load() < pinged; {
 		if time.Now().After(deadline) {
-			t.Fatalf("no PING within %s", patience)
+			t.Fatalf("no PING within %s", testTimeout)
 		}
 		<-time.After(time.Millisecond)
 	}
 }
 
-// awaitMove sends messages until one arrives at another socket. What is on its way when the
-// old connection is given up is lost.
-func awaitMove(t *testing.T, s *zmq.Socket, to *Socket) {
+// awaitReconnect sends messages until one arrives at the given socket. Those that are in flight on the old connection
+// are lost.
+func awaitReconnect(t *testing.T, s *zmq.Socket, to *Socket) {
 	t.Helper()
 	for n := 2; ; n++ {
 		if _, err := s.Send(strconv.Itoa(n), 0); err != nil {
@@ -236,80 +256,79 @@ func awaitMove(t *testing.T, s *zmq.Socket, to *Socket) {
 		case <-to.Messages():
 			return
 		case <-time.After(20 * time.Millisecond):
-			if time.Duration(n)*20*time.Millisecond > patience {
-				t.Fatalf("the sender is still connected after %s", patience)
+			if time.Duration(n)*20*time.Millisecond > testTimeout {
+				t.Fatalf("the sender is still connected after %s", testTimeout)
 			}
 		}
 	}
 }
 
-// service passes connections on, like a Service in Kubernetes: it never closes one because
-// of what is behind it.
-type service struct {
-	t      *testing.T
-	l      net.Listener
-	target atomic.Int64
-	back   atomic.Int64                  // bytes passed to senders
-	frozen atomic.Pointer[chan struct{}] // closed: connections made before pass nothing on
-	wg     sync.WaitGroup
+// balancer forwards connections like a Kubernetes Service, which keeps them open even if their backend is frozen.
+type balancer struct {
+	t        *testing.T
+	l        net.Listener
+	target   atomic.Int64
+	returned atomic.Int64                  // the bytes that were forwarded to clients
+	frozen   atomic.Pointer[chan struct{}] // closed to freeze the connections to the current target
+	wg       sync.WaitGroup
 }
 
-func startService(t *testing.T, port int) *service {
+func startBalancer(t *testing.T, port int) *balancer {
 	t.Helper()
 	l, err := net.Listen("tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &service{t: t, l: l}
-	s.aim(port)
-	s.wg.Go(func() {
+	lb := &balancer{t: t, l: l}
+	lb.setTarget(port)
+	lb.wg.Go(func() {
 		for {
 			in, err := l.Accept()
 			if err != nil {
 				return
 			}
-			s.wg.Go(func() { s.pass(in, *s.frozen.Load()) })
+			lb.wg.Go(func() { lb.serveConn(in, *lb.frozen.Load()) })
 		}
 	})
 	t.Cleanup(func() {
 		l.Close()
-		s.wg.Wait()
+		lb.wg.Wait()
 	})
-	return s
+	return lb
 }
 
-func (s *service) port() int { return s.l.Addr().(*net.TCPAddr).Port }
+func (lb *balancer) port() int { return lb.l.Addr().(*net.TCPAddr).Port }
 
-func (s *service) aim(port int) {
-	s.target.Store(int64(port))
+func (lb *balancer) setTarget(port int) {
+	lb.target.Store(int64(port))
 	frozen := make(chan struct{})
-	s.frozen.Store(&frozen)
+	lb.frozen.Store(&frozen)
 }
 
 // freeze stops all traffic of existing connections, and sends new ones to another port.
-func (s *service) freeze(port int) {
-	old := *s.frozen.Load()
-	s.aim(port)
+func (lb *balancer) freeze(port int) {
+	old := *lb.frozen.Load()
+	lb.setTarget(port)
 	close(old)
 }
 
-func (s *service) pass(in net.Conn, frozen <-chan struct{}) {
+func (lb *balancer) serveConn(in net.Conn, frozen <-chan struct{}) {
 	defer in.Close()
-	out, err := net.Dial("tcp4", fmt.Sprintf("127.0.0.1:%d", s.target.Load()))
+	out, err := net.Dial("tcp4", fmt.Sprintf("127.0.0.1:%d", lb.target.Load()))
 	if err != nil {
-		s.t.Error(err)
+		lb.t.Error(err)
 		return
 	}
 	defer out.Close()
-	var ways sync.WaitGroup
-	way := func(to, from net.Conn, passed *atomic.Int64) {
+	var directions sync.WaitGroup
+	forward := func(to, from net.Conn, passed *atomic.Int64) {
 		b := make([]byte, 4096)
 		for {
 			n, err := from.Read(b)
 			select {
 			case <-frozen:
 				if err != nil {
-					out.Close() // and not the other one, which has to find out by itself
+					out.Close() // The client's connection stays open, so it has to detect the failure itself.
 					return
 				}
 				continue
@@ -326,35 +345,35 @@ func (s *service) pass(in net.Conn, frozen <-chan struct{}) {
 			}
 		}
 	}
-	ways.Go(func() { way(out, in, new(atomic.Int64)) })
-	ways.Go(func() { way(in, out, &s.back) })
-	ways.Wait()
+	directions.Go(func() { forward(out, in, new(atomic.Int64)) })
+	directions.Go(func() { forward(in, out, &lb.returned) })
+	directions.Wait()
 }
 
-// TestPull_Stop checks that what has arrived is still handed over, and that the port is free.
+// TestPull_Stop checks that Stop still delivers the messages that have arrived, and releases the port.
 func TestPull_Stop(t *testing.T) {
 	t.Parallel()
-	p := startSocket(t, Pull, pulse{interval, timeToLive})
-	hello := append(greeting(), ready("PUSH")...)
+	p := startSocket(t, Pull, defaultPulse)
+	stream := opening("PUSH")
 	for n := range byte(100) {
-		hello = append(hello, 0, 1, n)
+		stream = append(stream, shortFrame(n)...)
 	}
 	c, err := net.Dial("tcp4", p.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	if _, err := c.Write(hello); err != nil {
+	if _, err := c.Write(stream); err != nil {
 		t.Fatal(err)
 	}
-	take(t, p)
+	receive(t, p)
 	p.Stop()
 	n := 1
 	for range p.Messages() {
 		n++
 	}
 	if n != 100 {
-		t.Errorf("%d of 100 messages", n)
+		t.Errorf("got %d messages, want 100", n)
 	}
 	l, err := net.Listen("tcp4", p.listener.Addr().String())
 	if err != nil {
@@ -363,16 +382,15 @@ func TestPull_Stop(t *testing.T) {
 	l.Close()
 }
 
-// TestRouter_Answers asks as workers do: a REQ one question after the other, a DEALER many at
-// once.
+// TestRouter_Answers sends requests as workers do: one at a time from a REQ socket, and many at once from a DEALER.
 func TestRouter_Answers(t *testing.T) {
 	t.Parallel()
-	r := startSocket(t, Router, pulse{interval, timeToLive})
+	r := startSocket(t, Router, defaultPulse)
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		for m := range r.Messages() {
 			if len(m.Parts) != 2 || len(m.Parts[0]) != 0 {
-				t.Errorf("received %q", m.Parts)
+				t.Errorf("got %q, want an empty delimiter and a body", m.Parts)
 			}
 			if err := r.Send(m.Peer, nil, m.Parts[len(m.Parts)-1]); err != nil {
 				t.Error(err)
@@ -390,7 +408,7 @@ func TestRouter_Answers(t *testing.T) {
 			t.Fatal(err)
 		}
 		if answer, err := req.RecvBytes(0); err != nil || len(answer) != size {
-			t.Errorf("answer of %d bytes to %d, %v", len(answer), size, err)
+			t.Errorf("got an answer of %d bytes, want %d; error %v", len(answer), size, err)
 		}
 	}
 	const questions = 500
@@ -401,66 +419,66 @@ func TestRouter_Answers(t *testing.T) {
 	}
 	for n := range questions {
 		if answer, err := dealer.RecvMessage(0); err != nil || len(answer) != 2 || answer[1] != strconv.Itoa(n) {
-			t.Fatalf("answer %d is %q, %v", n, answer, err)
+			t.Fatalf("answer %d: got %q, %v, want its number", n, answer, err)
 		}
 	}
 }
 
-// TestRouter_LastAnswers checks that Close still sends what Send was given, and that a peer
-// which is gone, or does not read, is an error for Send and nothing else.
+// TestRouter_LastAnswers checks that Close flushes the queued responses, and that a peer that is gone or does not
+// read only makes Send fail.
 func TestRouter_LastAnswers(t *testing.T) {
 	t.Parallel()
-	r := startSocket(t, Router, pulse{interval, timeToLive})
-	deaf, err := net.Dial("tcp4", r.listener.Addr().String())
+	r := startSocket(t, Router, defaultPulse)
+	notReading, err := net.Dial("tcp4", r.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer deaf.Close()
-	if _, err := deaf.Write(append(append(greeting(), ready("DEALER")...), 0, 1, 'x')); err != nil {
+	defer notReading.Close()
+	if _, err := notReading.Write(append(opening("DEALER"), shortFrame('x')...)); err != nil {
 		t.Fatal(err)
 	}
-	m := take(t, r)
+	m := receive(t, r)
 	answer := make([]byte, 100_000)
 	for n := 0; ; n++ {
 		if err = r.Send(m.Peer, answer); err != nil {
 			break
 		}
 		if n > 100*maxUnsent {
-			t.Fatal("everything is accepted for a peer that does not read")
+			t.Fatal("Send never fails for a peer that does not read")
 		}
 	}
 	if !errors.Is(err, ErrUnread) {
-		t.Errorf("a peer that does not read: %v", err)
+		t.Errorf("a peer that does not read: got %v, want ErrUnread", err)
 	}
 	if err := r.Send("nobody", answer); !errors.Is(err, ErrGone) {
-		t.Errorf("a peer that is gone: %v", err)
+		t.Errorf("a peer that is gone: got %v, want ErrGone", err)
 	}
 
 	dealer := startPeer(t, zmq.DEALER, r.Port())
 	if _, err := dealer.Send("question", 0); err != nil {
 		t.Fatal(err)
 	}
-	if err := r.Send(take(t, r).Peer, []byte("answer")); err != nil {
+	if err := r.Send(receive(t, r).Peer, []byte("answer")); err != nil {
 		t.Fatal(err)
 	}
 	r.Close()
 	if got, err := dealer.Recv(0); err != nil || got != "answer" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v, want the answer", got, err)
 	}
 }
 
-// TestRouter_Stop checks that a question which has arrived can still be answered.
+// TestRouter_Stop checks that a request that arrived before Stop can still be answered.
 func TestRouter_Stop(t *testing.T) {
 	t.Parallel()
-	r := startSocket(t, Router, pulse{interval, timeToLive})
+	r := startSocket(t, Router, defaultPulse)
 	dealer := startPeer(t, zmq.DEALER, r.Port())
 	for range 2 {
 		if _, err := dealer.Send("question", 0); err != nil {
 			t.Fatal(err)
 		}
 	}
-	m := take(t, r)
-	for deadline := time.Now().Add(patience); len(r.Messages()) == 0 && time.Now().Before(deadline); {
+	m := receive(t, r)
+	for deadline := time.Now().Add(testTimeout); len(r.Messages()) == 0 && time.Now().Before(deadline); {
 		<-time.After(time.Millisecond)
 	}
 	r.Stop()
@@ -469,41 +487,40 @@ func TestRouter_Stop(t *testing.T) {
 		n++
 	}
 	if n != 2 {
-		t.Errorf("%d of 2 questions", n)
+		t.Errorf("got %d requests, want 2", n)
 	}
 	if err := r.Send(m.Peer, []byte("answer")); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := dealer.Recv(0); err != nil || got != "answer" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v, want the answer", got, err)
 	}
 }
 
-// TestRouter_StopDuringHandshake checks that whoever connects and says nothing does not delay
-// a stop, or the answers to others.
+// TestRouter_StopDuringHandshake checks that a client that never completes its handshake does not delay Stop.
 func TestRouter_StopDuringHandshake(t *testing.T) {
 	t.Parallel()
-	r := startSocket(t, Router, pulse{interval, timeToLive})
-	mute, err := net.Dial("tcp4", r.listener.Addr().String())
+	r := startSocket(t, Router, defaultPulse)
+	silent, err := net.Dial("tcp4", r.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer mute.Close()
-	if _, err := io.ReadFull(mute, make([]byte, greetingSize)); err != nil { // it is being served
+	defer silent.Close()
+	if _, err := io.ReadFull(silent, make([]byte, greetingSize)); err != nil { // The handshake has begun.
 		t.Fatal(err)
 	}
 	r.Stop()
 	select {
 	case _, open := <-r.Messages():
 		if open {
-			t.Error("a message from nobody")
+			t.Error("got a message, want the channel to be closed")
 		}
 	case <-time.After(handshakeLimit / 2):
-		t.Error("the end waits for a handshake")
+		t.Error("Stop waits for the handshake")
 	}
 }
 
-// slowToEnd is a connection that was closed during a write, which has yet to notice.
+// slowToEnd is a closed connection on which a write takes a second to fail.
 type slowToEnd struct {
 	net.Conn
 	written bool
@@ -517,7 +534,7 @@ func (c *slowToEnd) Write([]byte) (int, error) {
 func (c *slowToEnd) SetWriteDeadline(time.Time) error { return net.ErrClosed }
 func (c *slowToEnd) Close() error                     { return nil }
 
-// TestConn_FinishWaits checks that no goroutine is left, whoever has closed the connection.
+// TestConn_FinishWaits checks that finish waits for the writing goroutine, even if the connection is already closed.
 func TestConn_FinishWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		closed := &slowToEnd{}
@@ -528,38 +545,38 @@ func TestConn_FinishWaits(t *testing.T) {
 		synctest.Wait() // for the write
 		c.finish()
 		if !closed.written {
-			t.Error("the goroutine that writes still runs")
+			t.Error("finish returned before the write did")
 		}
 	})
 }
 
-// TestPull_Strangers checks that whatever is not a PUSH socket is disconnected, and others
-// are not disturbed.
+// TestPull_Strangers checks that a client that is not a valid PUSH socket is disconnected, and that the socket
+// keeps serving others.
 func TestPull_Strangers(t *testing.T) {
 	t.Parallel()
-	p := startSocket(t, Pull, pulse{interval, timeToLive})
+	p := startSocket(t, Pull, defaultPulse)
 	old := greeting()
 	old[versionAt] = 1
 	curve := greeting()
 	copy(curve[mechanismAt:], "CURVE")
-	hello := func(b ...byte) string { return string(greeting()) + string(ready("PUSH")) + string(b) }
+	afterOpening := func(b []byte) string { return string(opening("PUSH")) + string(b) }
 	for name, send := range map[string]string{
 		"HTTP":                     "GET / HTTP/1.1\r\nHost: x\r\n\r\n",
 		"ZMTP 2":                   string(old),
 		"CURVE":                    string(curve),
-		"a DEALER":                 string(greeting()) + string(ready("DEALER")),
-		"no type":                  string(greeting()) + "\x04\x06\x05READY",
+		"a DEALER":                 string(opening("DEALER")),
+		"READY without a type":     string(greeting()) + "\x04\x06\x05READY",
 		"a property without value": string(greeting()) + "\x04\x07\x05READY\xff",
-		"a message instead":        string(greeting()) + "\x00\x01x",
-		"a frame too long":         hello(flagLong, 0, 0, 0, 0, 0, 0x10, 0, 1),
-		"a frame of 2^64 bytes":    hello(flagLong, 255, 255, 255, 255, 255, 255, 255, 255),
-		"a long command":           hello(flagLong|flagCommand, 0, 0, 0, 0, 0, 1, 0, 0),
+		"a message before READY":   string(greeting()) + "\x00\x01x",
+		"a frame above the limit":  afterOpening(longHeader(0, testMaxFrame+1)),
+		"a frame of 2^64 bytes":    afterOpening(longHeader(0, math.MaxUint64)),
+		"a long command":           afterOpening(longHeader(flagCommand, 1<<16)),
 	} {
 		c, err := net.Dial("tcp4", p.listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := c.SetDeadline(time.Now().Add(patience)); err != nil {
+		if err := c.SetDeadline(time.Now().Add(testTimeout)); err != nil {
 			t.Fatal(err)
 		}
 		_, err = io.WriteString(c, send)
@@ -576,8 +593,8 @@ func TestPull_Strangers(t *testing.T) {
 	if _, err := s.Send("hello", 0); err != nil {
 		t.Fatal(err)
 	}
-	if m := take(t, p); string(m.Parts[0]) != "hello" {
-		t.Errorf("received %q", m.Parts[0])
+	if m := receive(t, p); string(m.Parts[0]) != "hello" {
+		t.Errorf("got %q, want hello", m.Parts[0])
 	}
 }
 
@@ -588,27 +605,27 @@ type overTCP struct{ net.Conn }
 func (overTCP) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1} }
 
 func (c overTCP) SetReadDeadline(t time.Time) error {
-	_ = c.Conn.SetReadDeadline(t) // a pipe that the other side has closed refuses
+	_ = c.Conn.SetReadDeadline(t) // It fails once the other side has closed the pipe.
 	return nil
 }
 
-// FuzzServe: a message arrives, and no bytes after it disturb the process.
+// FuzzServe checks that a valid message is delivered, and that no bytes after it cause a panic or a hang.
 func FuzzServe(f *testing.F) {
 	f.Add([]byte("\x00\x05hello"))
-	f.Add(pulse{interval, timeToLive}.ping())
-	f.Add([]byte{flagLong, 0, 0, 0, 0, 0, 0, 0, 1, 'x'})
-	f.Add([]byte{flagMore, 1, 'x', flagMore | flagLong, 0, 0, 0, 0, 0, 0, 0, 1, 'x', 0, 0})
+	f.Add(defaultPulse.ping())
+	f.Add(append(longHeader(0, 1), 'x'))
+	f.Add(slices.Concat([]byte{flagMore, 1, 'x'}, longHeader(flagMore, 1), []byte{'x'}, shortFrame()))
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		for _, kind := range []Type{Pull, Router} {
-			s := &Socket{kind: kind, maxFrame: 1 << 20, ping: pulse{interval, timeToLive}.ping(),
+			s := &Socket{kind: kind, maxFrame: testMaxFrame, ping: defaultPulse.ping(),
 				messages: make(chan Message, len(sent)+1), stopping: t.Context(), closing: t.Context(),
 				conns: map[string]*conn{}}
 			client, server := net.Pipe()
 			var both sync.WaitGroup
 			both.Go(func() { _, _ = io.Copy(io.Discard, client) })
 			both.Go(func() {
-				hello := append(greeting(), ready(kind.peers[0])...)
-				_, _ = client.Write(append(append(hello, "\x00\x05first"...), sent...))
+				stream := opening(kind.peers[0])
+				_, _ = client.Write(append(append(stream, "\x00\x05first"...), sent...))
 				client.Close()
 			})
 			s.reading.Add(1)
@@ -617,7 +634,7 @@ func FuzzServe(f *testing.F) {
 			select {
 			case m := <-s.messages:
 				if string(m.Parts[0]) != "first" || m.From != "127.0.0.1" {
-					t.Errorf("%s: received %q from %s", kind.name, m.Parts, m.From)
+					t.Errorf("%s: got %q from %s, want the first message from loopback", kind.name, m.Parts, m.From)
 				}
 			default:
 				t.Errorf("%s: nothing was received", kind.name)
