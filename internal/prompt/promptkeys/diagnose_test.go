@@ -8,54 +8,74 @@ import (
 )
 
 func TestDiagnose(t *testing.T) {
+	const (
+		sharedProfile  = "sha256_cbor@seed=0" // of a and b
+		pairProfile    = "builtin-pair@0"     // of b
+		untriedProfile = "builtin@seed=42"    // of c, with a chunk size that lookups do not try
+		usedProfile    = "builtin@seed=0"     // of d, which holds another prompt
+	)
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 600)
-	reg.store("a", "sha256_cbor@seed=0", 256, tokens, 1)
-	reg.store("b", "builtin-pair@0", 256, tokens, 2)
-	reg.store("b", "sha256_cbor@seed=0", 256, tokens, 2)
-	reg.store("c", "builtin@seed=42", 64, tokens, 9)
-	if list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens}); list[0].InUse || list[0].Profile != "builtin@0" ||
-		len(inUse(f, reg.Registry)) > 0 {
-		t.Errorf("before any lookup: %+v", list[0])
-	}
-	reg.store("d", "builtin@seed=0", 256, prompt(2, 256), 0)
-	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 256)})
+	reg.store(cached{instance: "a", profile: sharedProfile, tokens: tokens, chunks: 1})
+	reg.store(cached{instance: "b", profile: pairProfile, tokens: tokens, chunks: 2})
+	reg.store(cached{instance: "b", profile: sharedProfile, tokens: tokens, chunks: 2})
+	reg.store(cached{instance: "c", profile: untriedProfile, chunkSize: 64, tokens: tokens, chunks: 9})
 
-	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
-	tried := lmcache.AutoCandidates(nil)
-	if len(list) != len(tried)+1 {
-		t.Fatalf("%d findings, want %d candidates and one more", len(list), len(tried))
+	first := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})[0]
+	if first.InUse || first.Profile != "builtin@0" || len(inUse(f, reg.Registry)) > 0 {
+		t.Errorf("before any lookup: got %+v first, want builtin@0, and no profile in use", first)
 	}
-	first := list[0]
-	if first.Profile != "builtin@seed=0" || !first.InUse || first.HitChunks != 0 || first.FullChunks != 2 {
-		t.Errorf("first %+v", first)
+
+	reg.store(cached{instance: "d", profile: usedProfile, tokens: prompt(2, 256)})
+	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 256)})
+	findings := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
+	candidates := len(lmcache.AutoCandidates(nil))
+	if len(findings) != candidates+1 {
+		t.Fatalf("got %d findings, want %d candidates and one more", len(findings), candidates)
 	}
-	chunks := map[string]int{"sha256_cbor@seed=0": 2, "builtin-pair@0": 2}
-	for _, found := range list[:len(tried)] {
-		if !found.Tried || found.ChunkSize != 256 || found.HitChunks != chunks[found.Profile] ||
-			found.InUse != (found.Profile == "builtin@seed=0") {
-			t.Errorf("%+v, want %d chunks", found, chunks[found.Profile])
+
+	t.Run("lists the profile in use first", func(t *testing.T) {
+		if got := findings[0]; got.Profile != usedProfile || !got.InUse || got.HitChunks != 0 || got.FullChunks != 2 {
+			t.Errorf("got %+v, want %s in use, with 0 of 2 chunks", got, usedProfile)
 		}
-		if found.Profile == "sha256_cbor@seed=0" &&
-			(len(found.Instances) != 2 || found.Instances[0].Instance != "b" || found.Instances[1].Chunks != 1) {
-			t.Errorf("hits %+v", found.Instances)
+	})
+	t.Run("lists the hits of every candidate", func(t *testing.T) {
+		wantChunks := map[string]int{sharedProfile: 2, pairProfile: 2}
+		for _, got := range findings[:candidates] {
+			if !got.Tried || got.ChunkSize != 256 || got.HitChunks != wantChunks[got.Profile] {
+				t.Errorf("got %+v, want it tried, with %d chunks of 256", got, wantChunks[got.Profile])
+			}
+			if got.InUse != (got.Profile == usedProfile) {
+				t.Errorf("got %+v, want only %s in use", got, usedProfile)
+			}
+			if got.Profile != sharedProfile {
+				continue
+			}
+			if hits := got.Instances; len(hits) != 2 || hits[0].Instance != "b" || hits[1].Chunks != 1 {
+				t.Errorf("got the hits %+v, want b, and then one of a single chunk", hits)
+			}
 		}
-	}
-	last := list[len(tried)]
-	if last.Tried || last.InUse || last.Profile != "builtin@seed=42" || last.ChunkSize != 64 || last.HitChunks != 9 ||
-		last.FullChunks != 9 {
-		t.Errorf("last %+v, want the chunk size that is not tried", last)
-	}
-	for _, found := range f.Diagnose(reg.Registry, Prompt{Tokens: tokens, Instance: "a"}) {
-		want := min(chunks[found.Profile], 1)
-		if found.Profile == "sha256_cbor@seed=0" && found.HitChunks != want || found.Profile != "sha256_cbor@seed=0" &&
-			found.HitChunks > 0 {
-			t.Errorf("asked for a: %+v", found)
+	})
+	t.Run("lists a hit that lookups would miss last", func(t *testing.T) {
+		got := findings[candidates]
+		if got.Tried || got.InUse || got.Profile != untriedProfile || got.ChunkSize != 64 || got.HitChunks != 9 ||
+			got.FullChunks != 9 {
+			t.Errorf("got %+v, want %s, neither tried nor in use, with all 9 chunks of 64", got, untriedProfile)
 		}
-	}
-	if list := f.Diagnose(reg.Registry, Prompt{}); len(list) != len(tried) || list[0].FullChunks != 0 {
-		t.Errorf("nothing asked: %d findings", len(list))
-	}
+	})
+	t.Run("counts only the requested instance", func(t *testing.T) {
+		wantChunks := map[string]int{sharedProfile: 1}
+		for _, got := range f.Diagnose(reg.Registry, Prompt{Tokens: tokens, Instance: "a"}) {
+			if got.HitChunks != wantChunks[got.Profile] {
+				t.Errorf("got %+v, want %d chunks", got, wantChunks[got.Profile])
+			}
+		}
+	})
+	t.Run("lists only the candidates for an empty prompt", func(t *testing.T) {
+		if got := f.Diagnose(reg.Registry, Prompt{}); len(got) != candidates || got[0].FullChunks != 0 {
+			t.Errorf("got %+v, want %d findings without chunks", got, candidates)
+		}
+	})
 }
 
 // TestDiagnose_FixedSeesWhatItDoesNotTry checks that with a fixed profile, hits under another
@@ -63,14 +83,14 @@ func TestDiagnose(t *testing.T) {
 func TestDiagnose_FixedSeesWhatItDoesNotTry(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0", Seeds: []string{"4711"}})
 	tokens := prompt(1, 300)
-	reg.store("a", "builtin@seed=4711", 256, tokens, 0)
+	reg.store(cached{instance: "a", profile: "builtin@seed=4711", tokens: tokens})
 	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
 	if len(list) != 2 || !list[0].Tried || !list[0].InUse || list[0].Profile != "builtin@0" || list[1].Tried ||
 		list[1].Profile != "builtin@seed=4711" || list[1].HitChunks != 1 {
-		t.Errorf("%+v", list)
+		t.Errorf("got %+v, want the fixed profile in use, and an untried one with one chunk", list)
 	}
 	if len(f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits) > 0 {
-		t.Error("a diagnose has changed what lookups try")
+		t.Error("got a hit, want the diagnosis not to change what lookups try")
 	}
 }
 
@@ -78,10 +98,10 @@ func TestDiagnose_FixedSeesWhatItDoesNotTry(t *testing.T) {
 func TestDiagnose_FixedListsEachOnce(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0"})
 	tokens := prompt(1, 300)
-	reg.store("a", "builtin@0", 64, tokens, 0)
+	reg.store(cached{instance: "a", profile: "builtin@0", chunkSize: 64, tokens: tokens})
 	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
 	if len(list) != 2 || list[1].ChunkSize != 64 || list[1].HitChunks != 4 {
-		t.Errorf("%+v, want the fixed one and one of chunks of 64", list)
+		t.Errorf("got %+v, want the fixed profile once for each chunk size", list)
 	}
 }
 
@@ -99,17 +119,17 @@ func TestDiagnose_Evicted(t *testing.T) {
 		}
 		return names
 	}
-	reg.store("a", profile, 256, tokens, 0)
-	reg.store("b", profile, 256, tokens, 0)
-	reg.evict("a", profile, 256, tokens, 0)
+	reg.store(cached{instance: "a", profile: profile, tokens: tokens})
+	reg.store(cached{instance: "b", profile: profile, tokens: tokens})
+	reg.evict(cached{instance: "a", profile: profile, tokens: tokens})
 	if got := evicted(); len(got) > 0 {
 		t.Errorf("b holds it, and it counts as evicted under %q", got)
 	}
-	reg.evict("b", profile, 256, tokens, 0)
+	reg.evict(cached{instance: "b", profile: profile, tokens: tokens})
 	if got := evicted(); !slices.Equal(got, []string{profile}) {
 		t.Errorf("evicted under %q, want %s alone", got, profile)
 	}
-	reg.store("a", profile, 256, tokens, 1)
+	reg.store(cached{instance: "a", profile: profile, tokens: tokens, chunks: 1})
 	if got := evicted(); len(got) > 0 {
 		t.Errorf("a holds it again, and it counts as evicted under %q", got)
 	}

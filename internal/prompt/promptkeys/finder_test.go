@@ -34,19 +34,19 @@ func TestFind_EveryProfileAtTheFirstLookup(t *testing.T) {
 	for _, size := range []int{256, 16} {
 		for _, name := range profiles {
 			t.Run(fmt.Sprintf("%s/%d", name, size), func(t *testing.T) {
-				reg, f := newFleet(t),
-					newFinder(t, Options{Seeds: []string{"4711", "fleet"}, ChunkSizes: []int{256, 16}})
+				reg := newFleet(t)
+				f := newFinder(t, Options{Seeds: []string{"4711", "fleet"}, ChunkSizes: []int{256, 16}})
 				tokens := prompt(1, 2*256+10)
-				reg.store("a", name, size, tokens, 512/size)
+				reg.store(cached{instance: "a", profile: name, chunkSize: size, tokens: tokens, chunks: 512 / size})
 				r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 				if len(r.Hits) != 1 || r.Hits[0].Instance != "a" || r.Hits[0].Tokens != 512 {
-					t.Fatalf("found %+v", r.Hits)
+					t.Fatalf("got the hits %+v", r.Hits)
 				}
 				if c := f.instances.candidate("a"); c == nil || c.name != name || c.size != size {
-					t.Errorf("a is known under %+v", c)
+					t.Errorf("got the profile %+v for a, want the one that it stored with", c)
 				}
 				if got := inUse(f, reg.Registry); !slices.Equal(got, []string{name}) {
-					t.Errorf("in use are %q", got)
+					t.Errorf("got the profiles %q in use, want only this one", got)
 				}
 			})
 		}
@@ -58,12 +58,12 @@ func TestFind_AllCandidates(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	list := lmcache.AutoCandidates(nil)
 	for i, p := range list {
-		reg.store(p.String(), p.String(), 256, prompt(i, 256), 0)
+		reg.store(cached{instance: p.String(), profile: p.String(), tokens: prompt(i, 256)})
 	}
 	for i, p := range list {
 		r := f.Find(reg.Registry, Prompt{Tokens: prompt(i, 300)})
 		if len(r.Hits) != 1 || r.Hits[0].Instance != p.String() || r.Hits[0].Tokens != 256 {
-			t.Errorf("%s: found %+v", p, r.Hits)
+			t.Errorf("%s: got the hits %+v", p, r.Hits)
 		}
 	}
 	s := f.Stats(reg.Registry)
@@ -89,23 +89,25 @@ func TestFind_EnginesOfDifferentProfiles(t *testing.T) {
 	}{{"builtin@0", 256, 2}, {"sha256_cbor@seed=0", 256, 3}, {"builtin-none@seed=123", 128, 7}}
 	for i, e := range engines {
 		name := fmt.Sprintf("e%d", i)
-		reg.store(name, e.profile, e.size, prompt(i, 512), 0)
+		reg.store(cached{instance: name, profile: e.profile, chunkSize: e.size, tokens: prompt(i, 512)})
 	}
 	for i := range engines {
 		r := f.Find(reg.Registry, Prompt{Tokens: prompt(i, 512)})
 		if len(r.Hits) != 1 || r.Hits[0].Instance != fmt.Sprintf("e%d", i) || r.Hits[0].Tokens != 512 {
-			t.Errorf("engine %d: found %+v", i, r.Hits)
+			t.Errorf("engine %d: got the hits %+v", i, r.Hits)
 		}
 	}
 	for i, e := range engines {
-		reg.store(fmt.Sprintf("e%d", i), e.profile, e.size, shared, e.chunks)
+		reg.store(cached{
+			instance: fmt.Sprintf("e%d", i), profile: e.profile, chunkSize: e.size, tokens: shared, chunks: e.chunks,
+		})
 	}
 	r := f.Find(reg.Registry, Prompt{Tokens: shared})
 	var got []string
 	for _, h := range r.Hits {
-		got = append(got, fmt.Sprint(h.Instance, h.Tokens))
+		got = append(got, fmt.Sprintf("%s:%d", h.Instance, h.Tokens))
 	}
-	if want := []string{"e2896", "e1768", "e0512"}; !slices.Equal(got, want) {
+	if want := []string{"e2:896", "e1:768", "e0:512"}; !slices.Equal(got, want) {
 		t.Errorf("shared: %q, want %q", got, want)
 	}
 	if r := f.Find(reg.Registry, Prompt{Tokens: shared, Instance: "e1"}); len(r.Hits) != 1 || r.Hits[0].Tokens != 768 {
@@ -120,7 +122,7 @@ func TestFind_FollowsSoManyAtMost(t *testing.T) {
 	tokens := prompt(1, 512)
 	for _, p := range lmcache.AutoCandidates(nil) {
 		for _, size := range []int{256, 64} {
-			reg.store(fmt.Sprint(p, size), p.String(), size, tokens, 0)
+			reg.store(cached{instance: fmt.Sprint(p, size), profile: p.String(), chunkSize: size, tokens: tokens})
 		}
 	}
 	followed := func() (n int) {
@@ -129,14 +131,14 @@ func TestFind_FollowsSoManyAtMost(t *testing.T) {
 		}
 		return n
 	}
-	most := 0
+	maxFollowed := 0
 	for range 200 {
 		before := followed()
 		f.Find(reg.Registry, Prompt{Tokens: tokens})
-		most = max(most, followed()-before)
+		maxFollowed = max(maxFollowed, followed()-before)
 	}
-	if most > 2*maxInUse || most <= maxInUse {
-		t.Errorf("a lookup followed %d profiles, want more than those in use and %d at most", most, 2*maxInUse)
+	if maxFollowed > 2*maxInUse || maxFollowed <= maxInUse {
+		t.Errorf("a lookup followed %d profiles, want more than those in use and %d at most", maxFollowed, 2*maxInUse)
 	}
 }
 
@@ -145,19 +147,19 @@ func TestFind_FollowsSoManyAtMost(t *testing.T) {
 func TestFind_SharedPromptsAreProbedNowAndThen(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 512)
-	reg.store("a", "builtin@0", 256, tokens, 1)
+	reg.store(cached{instance: "a", profile: "builtin@0", tokens: tokens, chunks: 1})
 	f.Find(reg.Registry, Prompt{Tokens: tokens})
-	reg.store("b", "xxhash@seed=0", 256, tokens, 2)
-	looks := 1
+	reg.store(cached{instance: "b", profile: "xxhash@seed=0", tokens: tokens, chunks: 2})
+	lookups := 1
 	for len(f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits) < 2 {
-		looks++
-		if looks > 100 {
-			t.Fatalf("b is not found by %d lookups", looks)
+		lookups++
+		if lookups > 100 {
+			t.Fatalf("b is not found by %d lookups", lookups)
 		}
 	}
 	r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if len(r.Hits) != 2 || r.Hits[0].Instance != "b" || r.Hits[1].Instance != "a" {
-		t.Errorf("found %+v", r.Hits)
+		t.Errorf("got the hits %+v", r.Hits)
 	}
 }
 
@@ -165,18 +167,18 @@ func TestFind_SharedPromptsAreProbedNowAndThen(t *testing.T) {
 // prompt, try the other candidates, however many prompts are looked up in turn.
 func TestFind_ProbesAreScattered(t *testing.T) {
 	const lookups = 1 << 16
-	for _, turns := range []int{1, 2, 3, 8, 13, 16, 21, 32, 48, 64} {
+	for _, prompts := range []int{1, 2, 3, 8, 13, 16, 21, 32, 48, 64} {
 		f := newFinder(t, Options{})
-		due := make([]int, turns)
+		due := make([]int, prompts)
 		for i := range lookups {
 			if f.probeDue() {
-				due[i%turns]++
+				due[i%prompts]++
 			}
 		}
 		for prompt, n := range due {
-			if want := lookups >> probeShift / turns; n < want/2 || n > 2*want {
-				t.Errorf("%d prompts by turns: of prompt %d every other profile is tried %d times, want about %d",
-					turns, prompt, n, want)
+			if want := lookups >> probeShift / prompts; n < want/2 || n > 2*want {
+				t.Errorf("%d prompts in turn: prompt %d got %d probes, want about %d",
+					prompts, prompt, n, want)
 			}
 		}
 	}
@@ -189,39 +191,39 @@ func TestFind_OneInstanceUnderTwoProfiles(t *testing.T) {
 		reg, f := newFleet(t), newFinder(t, Options{})
 		tokens := prompt(1, 1024)
 		profiles := []string{"builtin@0", "builtin@seed=0"}
-		reg.store("a", profiles[first], 256, tokens, 1)
-		reg.store("a", profiles[1-first], 256, tokens, 3)
-		reg.store("b", profiles[0], 256, tokens, 2)
-		reg.store("c", profiles[1], 256, tokens, 2)
+		reg.store(cached{instance: "a", profile: profiles[first], tokens: tokens, chunks: 1})
+		reg.store(cached{instance: "a", profile: profiles[1-first], tokens: tokens, chunks: 3})
+		reg.store(cached{instance: "b", profile: profiles[0], tokens: tokens, chunks: 2})
+		reg.store(cached{instance: "c", profile: profiles[1], tokens: tokens, chunks: 2})
 		r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 		// All three are found at once, because nothing was in use. b and c are equal, and
 		// are listed in the order of registration.
 		if len(r.Hits) != 3 || r.Hits[0].Instance != "a" || r.Hits[0].Tokens != 768 || r.Hits[1].Instance != "b" ||
 			r.Hits[2].Instance != "c" {
-			t.Errorf("first %d: found %+v", first, r.Hits)
+			t.Errorf("first %d: got the hits %+v", first, r.Hits)
 		}
 	}
 }
 
-// TestFind_SuspectsComeLast checks this across profiles.
+// TestFind_SuspectsComeLast checks that a suspect instance is listed last, even after a hit under another profile.
 func TestFind_SuspectsComeLast(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 512)
-	reg.store("silent", "builtin@0", 256, tokens, 2)
-	reg.store("fresh", "builtin@seed=0", 256, tokens, 1)
+	reg.store(cached{instance: "silent", profile: "builtin@0", tokens: tokens, chunks: 2})
+	reg.store(cached{instance: "fresh", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
 	beat := []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "silent"}, Any: at, Heartbeat: at}}
 	reg.ApplyLivenessReport(registry.LivenessReport{At: at + 1_000_000_000, SuspectAfter: 1_000_000, Heard: beat})
 	r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if len(r.Hits) != 2 || r.Hits[0].Instance != "fresh" || !r.Hits[1].Suspect {
-		t.Errorf("found %+v", r.Hits)
+		t.Errorf("got the hits %+v", r.Hits)
 	}
 }
 
 func TestFind_LostEventsOnlyBreakTiesAcrossProfiles(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 512)
-	reg.store("lossy", "builtin@0", 256, tokens, 2)
-	reg.store("sound", "builtin@seed=0", 256, tokens, 1)
+	reg.store(cached{instance: "lossy", profile: "builtin@0", tokens: tokens, chunks: 2})
+	reg.store(cached{instance: "sound", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
 	reg.lose("lossy")
 	for length, want := range map[int]string{512: "lossy", 256: "sound"} {
 		hits := f.Find(reg.Registry, Prompt{Tokens: tokens[:length]}).Hits
@@ -231,25 +233,31 @@ func TestFind_LostEventsOnlyBreakTiesAcrossProfiles(t *testing.T) {
 	}
 }
 
+// Of an instance's matches under two profiles, the longer counts. If they are equal, the one that is not lossy counts.
 func TestMerged_OneInstance(t *testing.T) {
-	a, b := &candidate{size: 256}, &candidate{size: 128}
-	one := func(chunks int, lossy bool) []registry.Hit {
-		return []registry.Hit{{Instance: "a", Chunks: chunks, Lossy: lossy}}
+	largeChunks, smallChunks := &candidate{size: 256}, &candidate{size: 128}
+	type hit struct {
+		chunks int
+		lossy  bool
 	}
-	for _, c := range []struct {
-		under, alsoUnder []registry.Hit // of chunks twice and once as large
-		tokens           int
-		lossy            bool
+	matchOf := func(c *candidate, h hit) match {
+		return match{c, []registry.Hit{{Instance: "a", Chunks: h.chunks, Lossy: h.lossy}}}
+	}
+	for _, tt := range []struct {
+		large, small hit
+		wantTokens   int
+		wantLossy    bool
 	}{
-		{one(1, false), one(1, false), 256, false},
-		{one(1, false), one(3, true), 384, true},
-		{one(1, true), one(2, false), 256, false},
-		{one(1, false), one(2, true), 256, false},
-		{one(2, true), one(3, false), 512, true},
+		{large: hit{chunks: 1}, small: hit{chunks: 1}, wantTokens: 256},
+		{large: hit{chunks: 1}, small: hit{chunks: 3, lossy: true}, wantTokens: 384, wantLossy: true},
+		{large: hit{chunks: 1, lossy: true}, small: hit{chunks: 2}, wantTokens: 256},
+		{large: hit{chunks: 1}, small: hit{chunks: 2, lossy: true}, wantTokens: 256},
+		{large: hit{chunks: 2, lossy: true}, small: hit{chunks: 3}, wantTokens: 512, wantLossy: true},
 	} {
-		hits := mergeMatches([]match{{a, c.under}, {b, c.alsoUnder}}, 1000)
-		if len(hits) != 1 || hits[0].Tokens != c.tokens || hits[0].Lossy != c.lossy {
-			t.Errorf("%+v and %+v give %+v, want %d tokens, lossy %t", c.under, c.alsoUnder, hits, c.tokens, c.lossy)
+		const promptTokens = 1000
+		hits := mergeMatches([]match{matchOf(largeChunks, tt.large), matchOf(smallChunks, tt.small)}, promptTokens)
+		if len(hits) != 1 || hits[0].Tokens != tt.wantTokens || hits[0].Lossy != tt.wantLossy {
+			t.Errorf("%+v: got %+v", tt, hits)
 		}
 	}
 }
@@ -257,22 +265,22 @@ func TestMerged_OneInstance(t *testing.T) {
 func TestFind_FixedNeverTriesAnother(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0"})
 	tokens := prompt(1, 512)
-	reg.store("a", "builtin@seed=0", 256, tokens, 0)
+	reg.store(cached{instance: "a", profile: "builtin@seed=0", tokens: tokens})
 	for range 100 {
 		if r := f.Find(reg.Registry, Prompt{Tokens: tokens}); len(r.Hits) > 0 {
-			t.Fatalf("found %+v", r.Hits)
+			t.Fatalf("got the hits %+v", r.Hits)
 		}
 	}
-	reg.store("b", "builtin@0", 256, tokens, 1)
+	reg.store(cached{instance: "b", profile: "builtin@0", tokens: tokens, chunks: 1})
 	for range 100 {
 		if r := f.Find(reg.Registry, Prompt{Tokens: tokens}); len(r.Hits) != 1 || r.Hits[0].Instance != "b" {
-			t.Fatalf("found %+v", r.Hits)
+			t.Fatalf("got the hits %+v", r.Hits)
 		}
 	}
 	s := f.Stats(reg.Registry)
 	if s.Mode == Auto || s.Candidates != 1 || s.ProbesHit+s.ProbesMiss != 0 || len(s.Profiles) != 1 ||
 		s.Profiles[0].Hits != 100 || !s.Profiles[0].InUse {
-		t.Errorf("%+v", s)
+		t.Errorf("got %+v, want one fixed profile with 100 hits, and no probes", s)
 	}
 }
 
@@ -280,32 +288,32 @@ func TestFind_FixedNeverTriesAnother(t *testing.T) {
 // profile, also after another one was found, and that it says nothing about the chunk size.
 func TestFind_ShortPrompts(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Seeds: []string{"4711"}, ChunkSizes: []int{256, 512, 64}})
-	find := func(tokens []int64, instance string, held int) {
+	wantHit := func(tokens []int64, instance string, held int) {
 		t.Helper()
 		r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 		if len(r.Hits) != 1 || r.Hits[0].Instance != instance || r.Hits[0].Tokens != held {
-			t.Errorf("found %+v, want %d tokens at %s", r.Hits, held, instance)
+			t.Errorf("got the hits %+v, want %d tokens at %s", r.Hits, held, instance)
 		}
 		if _, ok := f.KeysOf(reg.Registry, instance, tokens); !ok {
 			t.Errorf("a command would not find the %d tokens at %s", len(tokens), instance)
 		}
 	}
 	if r := f.Find(reg.Registry, Prompt{}); len(r.Hits) > 0 {
-		t.Errorf("nothing is held by %+v", r.Hits)
+		t.Errorf("empty prompt: got %+v, want no hits", r.Hits)
 	}
 	for i, profile := range []string{"builtin@0", "builtin@seed=4711", "sha256_cbor@seed=4711"} {
-		unfull := prompt(i, 12)
-		reg.store(profile, profile, 256, unfull, 1)
-		find(unfull, profile, 12)
+		short := prompt(i, 12)
+		reg.store(cached{instance: profile, profile: profile, tokens: short, chunks: 1})
+		wantHit(short, profile, 12)
 		if f.HasFoundAt(profile) || len(inUse(f, reg.Registry)) > 0 {
-			t.Errorf("%s: a short chunk was taken for evidence", profile)
+			t.Errorf("%s: a partial chunk put the profile in use", profile)
 		}
 	}
-	// Long enough for one chunk size, but not for the others.
-	reg.store("b", "builtin@seed=0", 64, prompt(3, 100), 1)
-	find(prompt(3, 100), "b", 64)
-	reg.store("c", "sha256_cbor@seed=4711", 256, prompt(4, 100), 1) // unfull
-	find(prompt(4, 100), "c", 100)
+	// Long enough for one chunk size, but not for the others. At c, the prompt is a partial chunk.
+	reg.store(cached{instance: "b", profile: "builtin@seed=0", chunkSize: 64, tokens: prompt(3, 100), chunks: 1})
+	wantHit(prompt(3, 100), "b", 64)
+	reg.store(cached{instance: "c", profile: "sha256_cbor@seed=4711", tokens: prompt(4, 100), chunks: 1})
+	wantHit(prompt(4, 100), "c", 100)
 }
 
 // TestFind_TokensBeyond64Bits checks that only profiles with Python's hash are tried for
@@ -313,15 +321,15 @@ func TestFind_ShortPrompts(t *testing.T) {
 func TestFind_TokensBeyond64Bits(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 256)
-	reg.store("a", "sha256@seed=0", 256, tokens, 0)
+	reg.store(cached{instance: "a", profile: "sha256@seed=0", tokens: tokens})
 	if r := f.Find(reg.Registry, Prompt{Tokens: tokens, Beyond: true}); len(r.Hits) > 0 {
-		t.Errorf("found %+v", r.Hits)
+		t.Errorf("got the hits %+v", r.Hits)
 	}
 	if r := f.Find(reg.Registry, Prompt{Tokens: tokens}); len(r.Hits) != 1 {
-		t.Errorf("found %+v", r.Hits)
+		t.Errorf("got the hits %+v", r.Hits)
 	}
 	if r := f.Find(reg.Registry, Prompt{Tokens: tokens, Beyond: true}); len(r.Hits) > 0 {
-		t.Errorf("found %+v", r.Hits)
+		t.Errorf("got the hits %+v", r.Hits)
 	}
 }
 
@@ -335,7 +343,7 @@ func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 	for round := range 2 {
 		for i, p := range list {
 			if round == 0 {
-				reg.store(fmt.Sprintf("i%d", i), p.String(), 256, prompt(i, 256), 0)
+				reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: prompt(i, 256)})
 			}
 			f.Find(reg.Registry, Prompt{Tokens: prompt(i, 256)})
 		}
@@ -345,7 +353,7 @@ func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 	}
 	if !strings.Contains(log.String(), "profile=builtin@seed=0 chunk_size=256 instance=i1 in_use=2") &&
 		!strings.Contains(log.String(), `profile="builtin@seed=0" chunk_size=256 instance=i1 in_use=2`) {
-		t.Errorf("no such line:\n%s", log.String())
+		t.Errorf("got no line about the second profile:\n%s", log.String())
 	}
 	if s := f.Stats(reg.Registry); int(s.Found) <= len(list) {
 		t.Errorf("%d profiles put in use, want more than %d", s.Found, len(list))
@@ -358,7 +366,7 @@ func TestFind_Concurrent(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Now: time.Now})
 	list := lmcache.AutoCandidates(nil)[:maxInUse]
 	for i, p := range list {
-		reg.store(fmt.Sprintf("i%d", i), p.String(), 256, prompt(i, 256), 0)
+		reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: prompt(i, 256)})
 	}
 	var wg sync.WaitGroup
 	for g := range 4 {

@@ -10,57 +10,85 @@ import (
 func TestKeysOf(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 64}})
 	tokens := prompt(1, 600)
-	reg.store("a", "builtin@0", 256, tokens, 1)
-	f.Find(reg.Registry, Prompt{Tokens: tokens}) // in use
-	reg.store("b", "xxhash_cbor@seed=123", 64, tokens, 1)
-	reg.store("c", "builtin@0", 256, prompt(2, 256), 0) // another prompt
+	reg.store(cached{instance: "a", profile: "builtin@0", tokens: tokens, chunks: 1})
+	f.Find(reg.Registry, Prompt{Tokens: tokens}) // The profile of a is now in use, but not that of b.
+	reg.store(cached{instance: "b", profile: "xxhash_cbor@seed=123", chunkSize: 64, tokens: tokens, chunks: 1})
+	reg.store(cached{instance: "c", profile: "builtin@0", tokens: prompt(2, 256)})
 
-	for _, c := range []struct {
-		instance, profile string
-		size              int
-	}{{"a", "builtin@0", 256}, {"b", "xxhash_cbor@seed=123", 64}} {
-		keys, ok := f.KeysOf(reg.Registry, c.instance, tokens)
-		if !ok || keys.candidate.name != c.profile || keys.candidate.size != c.size {
-			t.Errorf("%s: %s at %d, %t; want %s at %d",
-				c.instance, keys.candidate.name, keys.candidate.size, ok, c.profile, c.size)
-			continue
-		}
-		p, err := lmcache.ParseProfile(c.profile)
-		if err != nil {
-			t.Fatal(err)
-		}
-		chain := p.Chain(tokens, c.size, true)
-		// Chunks that the source drops after the request change nothing.
-		reg.Deregister(registry.WorkerRef{Instance: c.instance}, at+1)
-		for _, n := range []int{0, 1, 63, 64, 255, 256, 300, 512, 599, 600, 1000} {
-			full := min(n, len(tokens)) / c.size
-			if n >= len(tokens) {
-				full = len(chain)
+	for _, tt := range []struct {
+		name, instance string
+		tokens         []int64
+	}{
+		{name: "an instance with another prompt", instance: "c", tokens: tokens},
+		{name: "an unknown instance", instance: "nobody", tokens: tokens},
+		{name: "no instance", instance: "", tokens: tokens},
+		{name: "no tokens", instance: "a", tokens: nil},
+		{name: "less than a chunk", instance: "b", tokens: tokens[:63]},
+	} {
+		t.Run("finds nothing for "+tt.name, func(t *testing.T) {
+			if keys, ok := f.KeysOf(reg.Registry, tt.instance, tt.tokens); ok {
+				t.Errorf("got keys under %s, want none", keys.candidate.name)
 			}
-			key, ok := keys.Last(n)
-			if ok != (full > 0) || ok && key != registry.Key(chain[full-1]) {
-				t.Errorf("%s: %d tokens: key %d, %t; want that of chunk %d", c.instance, n, key, ok, full-1)
+		})
+	}
+
+	for _, tt := range []struct {
+		instance, wantProfile string
+		wantChunkSize         int
+	}{
+		{instance: "a", wantProfile: "builtin@0", wantChunkSize: 256},
+		{instance: "b", wantProfile: "xxhash_cbor@seed=123", wantChunkSize: 64},
+	} {
+		t.Run("finds "+tt.wantProfile, func(t *testing.T) {
+			keys, ok := f.KeysOf(reg.Registry, tt.instance, tokens)
+			if !ok || keys.candidate.name != tt.wantProfile || keys.candidate.size != tt.wantChunkSize {
+				t.Fatalf("got %+v, %t, want %s with chunks of %d", keys.candidate, ok, tt.wantProfile, tt.wantChunkSize)
 			}
+			// The keys stay valid after the instance has dropped its chunks.
+			reg.Deregister(registry.WorkerRef{Instance: tt.instance}, at+1)
+			checkLastKeys(t, keys, tokens)
+			if _, ok := f.KeysOf(reg.Registry, tt.instance, tokens); ok {
+				t.Error("got keys after the deregistration, want none")
+			}
+		})
+	}
+
+	t.Run("prefers the profile of the instance's last hit", func(t *testing.T) {
+		const lastHit = "builtin@seed=0"
+		otherPrompt := prompt(4, 256)
+		reg.store(cached{instance: "d", profile: lastHit, tokens: tokens, chunks: 1})
+		reg.store(cached{instance: "d", profile: "builtin@0", tokens: tokens, chunks: 1})
+		reg.store(cached{instance: "d", profile: lastHit, tokens: otherPrompt, chunks: 1})
+		f.Find(reg.Registry, Prompt{Tokens: otherPrompt})
+		if keys, ok := f.KeysOf(reg.Registry, "d", tokens); !ok || keys.candidate.name != lastHit {
+			t.Errorf("got %+v, %t, want %s", keys.candidate, ok, lastHit)
 		}
-	}
-	for _, c := range []struct {
-		instance string
-		tokens   []int64
-	}{{"c", tokens}, {"nobody", tokens}, {"", tokens}, {"a", nil}, {"b", tokens[:63]}} {
-		if keys, ok := f.KeysOf(reg.Registry, c.instance, c.tokens); ok {
-			t.Errorf("%q keys %d tokens under %s", c.instance, len(c.tokens), keys.candidate.name)
+	})
+
+	t.Run("the zero value has no last key", func(t *testing.T) {
+		if key, ok := (Keys{}).Last(256); ok {
+			t.Errorf("got the key %d, want none", key)
 		}
+	})
+}
+
+// checkLastKeys compares Keys.Last with the prompt's chain of keys, for prefixes that end around chunk boundaries.
+func checkLastKeys(t *testing.T, keys Keys, tokens []int64) {
+	t.Helper()
+	profile, err := lmcache.ParseProfile(keys.candidate.name)
+	if err != nil {
+		t.Fatal(err)
 	}
-	// If an instance holds a prompt under two profiles, the one with which it was last
-	// found is used.
-	reg.store("d", "builtin@seed=0", 256, tokens, 1)
-	reg.store("d", "builtin@0", 256, tokens, 1)
-	reg.store("d", "builtin@seed=0", 256, prompt(4, 256), 1)
-	f.Find(reg.Registry, Prompt{Tokens: prompt(4, 256)})
-	if keys, ok := f.KeysOf(reg.Registry, "d", tokens); !ok || keys.candidate.name != "builtin@seed=0" {
-		t.Errorf("d keys by %t, %+v; want builtin@seed=0", ok, keys.candidate)
-	}
-	if _, ok := (Keys{}).Last(256); ok {
-		t.Error("no keys have a last one")
+	const withPartialChunk = true
+	chain := profile.Chain(tokens, keys.candidate.size, withPartialChunk)
+	for _, length := range []int{0, 1, 63, 64, 255, 256, 300, 512, 599, 600, 1000} {
+		chunks := length / keys.candidate.size
+		if length >= len(tokens) { // A partial chunk counts only at the end of the prompt.
+			chunks = len(chain)
+		}
+		key, ok := keys.Last(length)
+		if ok != (chunks > 0) || ok && key != registry.Key(chain[chunks-1]) {
+			t.Errorf("Last(%d) = %d, %t, want the last key of the first %d chunks", length, key, ok, chunks)
+		}
 	}
 }

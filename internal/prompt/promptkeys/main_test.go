@@ -2,6 +2,7 @@ package promptkeys
 
 import (
 	"bytes"
+	"cmp"
 	"testing"
 	"time"
 
@@ -21,33 +22,39 @@ func newFleet(t testing.TB) fleet {
 	return fleet{t, registry.New(registry.Options{Shards: 4})}
 }
 
-// store makes an engine hold the first chunks of a prompt (all if 0), with the keys of its
-// profile.
-func (f fleet) store(instance, profile string, size int, tokens []int64, chunks int) {
-	f.t.Helper()
-	f.apply(instance, profile, size, tokens, chunks, false)
+// cached describes the first chunks of a prompt on an instance, with the keys of a hash profile.
+type cached struct {
+	instance, profile string
+	chunkSize         int // the default is 256
+	tokens            []int64
+	chunks            int // the default is all of them
 }
 
-// evict removes them again.
-func (f fleet) evict(instance, profile string, size int, tokens []int64, chunks int) {
+// store admits chunks, and registers their instance if necessary.
+func (f fleet) store(c cached) {
 	f.t.Helper()
-	f.apply(instance, profile, size, tokens, chunks, true)
+	f.apply(c, false)
 }
 
-func (f fleet) apply(instance, profile string, size int, tokens []int64, chunks int, evict bool) {
+func (f fleet) evict(c cached) {
 	f.t.Helper()
-	p, err := lmcache.ParseProfile(profile)
+	f.apply(c, true)
+}
+
+func (f fleet) apply(c cached, evict bool) {
+	f.t.Helper()
+	p, err := lmcache.ParseProfile(c.profile)
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	if !f.Registered(instance) {
-		f.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1",
-			Port: 1, At: at})
+	ref := registry.WorkerRef{Instance: c.instance}
+	if !f.Registered(c.instance) {
+		f.Register(registry.Registration{WorkerRef: ref, IP: "127.0.0.1", Port: 1, At: at})
 	}
-	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance}, Location: "L"},
-		At: at}
-	for _, k := range p.Chain(tokens, size, len(tokens) < size) {
-		if chunks == 0 || len(o.Keys) < chunks {
+	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: ref, Location: "L"}, At: at}
+	size := cmp.Or(c.chunkSize, lmcache.DefaultChunkSize)
+	for _, k := range p.Chain(c.tokens, size, len(c.tokens) < size) {
+		if c.chunks == 0 || len(o.Keys) < c.chunks {
 			o.Keys = append(o.Keys, registry.Key(k))
 		}
 	}
@@ -55,7 +62,7 @@ func (f fleet) apply(instance, profile string, size int, tokens []int64, chunks 
 		o.Evict = bytes.Repeat([]byte{0xff}, (len(o.Keys)+7)/8)
 	}
 	if res := f.ApplyOps(o); res.Unknown || res.Refused != "" || len(o.Keys) == 0 {
-		f.t.Fatalf("%s stores %d keys: %+v", instance, len(o.Keys), res)
+		f.t.Fatalf("%s stores %d keys: %+v", c.instance, len(o.Keys), res)
 	}
 }
 

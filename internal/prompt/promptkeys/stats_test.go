@@ -14,73 +14,81 @@ func TestStats(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 64}, Now: func() time.Time { return now }})
 	if s := f.Stats(reg.Registry); s.Mode != Auto || len(s.Profiles) != 0 || s.Found != 0 ||
 		!slices.Equal(s.ChunkSizes, []int{256, 64}) {
-		t.Errorf("before any lookup: %+v", s)
+		t.Errorf("before any lookup: got %+v, want the configuration and no profiles", s)
 	}
+
 	tokens := prompt(1, 512)
 	f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if f.HasFound() {
-		t.Error("a miss counts as a find")
+		t.Error("HasFound() = true after a miss, want false")
 	}
-	reg.store("b", "builtin@seed=0", 256, tokens, 0)
-	reg.store("a", "builtin@seed=0", 256, tokens, 1)
+	reg.store(cached{instance: "b", profile: "builtin@seed=0", tokens: tokens})
+	reg.store(cached{instance: "a", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
 	f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if !f.HasFound() {
-		t.Error("a find does not count")
+		t.Error("HasFound() = false after a hit, want true")
 	}
+
+	// Profiles are listed with the most recent hit first.
 	now = now.Add(time.Second)
-	reg.store("c", "builtin@0", 64, prompt(2, 64), 0)
+	reg.store(cached{instance: "c", profile: "builtin@0", chunkSize: 64, tokens: prompt(2, 64)})
 	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 64)})
 	s := f.Stats(reg.Registry)
 	if len(s.Profiles) != 2 || s.Found != 2 || s.ProbesHit != 2 {
-		t.Fatalf("%+v", s)
+		t.Fatalf("got %+v, want two profiles, each found once", s)
 	}
-	x, y := s.Profiles[0], s.Profiles[1]
-	if x.Name != "builtin@0" || x.ChunkSize != 64 || x.LastHit != at+1_000_000 || x.Hits != 1 ||
-		!slices.Equal(x.Instances, []string{"c"}) {
-		t.Errorf("first %+v", x)
+	newer, older := s.Profiles[0], s.Profiles[1]
+	if newer.Name != "builtin@0" || newer.ChunkSize != 64 || newer.LastHit != at+1_000_000 ||
+		newer.Hits != 1 || !slices.Equal(newer.Instances, []string{"c"}) {
+		t.Errorf("got the first profile %+v, want that of c, with one hit", newer)
 	}
-	if y.Name != "builtin@seed=0" || y.ChunkSize != 256 || y.LastHit != at ||
-		!slices.Equal(y.Instances, []string{"a", "b"}) || y.Count != 2 || !y.InUse {
-		t.Errorf("second %+v", y)
+	if older.Name != "builtin@seed=0" || older.ChunkSize != 256 || older.LastHit != at ||
+		!slices.Equal(older.Instances, []string{"a", "b"}) || older.Count != 2 || !older.InUse {
+		t.Errorf("got the second profile %+v, want that of a and b, in use", older)
 	}
 
 	// An engine that returns with another seed is listed with its current profile.
 	reg.Deregister(registry.WorkerRef{Instance: "b"}, at+2_000_000)
 	reg.Deregister(registry.WorkerRef{Instance: "a"}, at+2_000_000)
 	if s := f.Stats(reg.Registry); s.Profiles[1].Count != 0 || s.Profiles[1].Hits != 1 {
-		t.Errorf("gone instances are still there: %+v", s.Profiles[1])
+		t.Errorf("after the deregistrations: got %+v, want no instances and one hit", s.Profiles[1])
 	}
-	reg.store("b", "builtin@0", 64, prompt(2, 64), 0)
+	reg.store(cached{instance: "b", profile: "builtin@0", chunkSize: 64, tokens: prompt(2, 64)})
 	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 64)})
 	if c := f.instances.candidate("b"); c == nil || c.name != "builtin@0" || c.size != 64 {
-		t.Errorf("b is known under %+v", c)
+		t.Errorf("got the profile %+v for b, want builtin@0 with chunks of 64", c)
 	}
 }
 
-// TestInstances_Bounded checks that instances that are gone make room for others, with at
-// most one search per minute.
+// TestInstances_Bounded checks that the number of tracked instances is limited. At the limit, a sweep removes those
+// that are not registered, but at most once per interval.
 func TestInstances_Bounded(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	c := f.candidates[0]
 	var now int64 = at
+
+	// None of these instances is registered, so the sweep at the limit leaves only the ten that follow it.
 	for i := range maxInstances + 10 {
 		f.instances.record(reg.Registry, fmt.Sprintf("i%d", i), c, now)
 	}
-	// The first search, at the limit, found that all of them are gone.
 	if f.instances.count != 10 || f.instances.candidate("i0") != nil ||
 		f.instances.candidate(fmt.Sprintf("i%d", maxInstances)) != c {
-		t.Errorf("%d are remembered, want 10", f.instances.count)
+		t.Errorf("got %d tracked instances, want 10", f.instances.count)
 	}
+
+	// There is no second sweep within the interval.
 	for i := range maxInstances {
 		f.instances.record(reg.Registry, fmt.Sprintf("j%d", i), c, now)
 	}
 	if f.instances.count != maxInstances {
-		t.Errorf("%d are remembered, want %d", f.instances.count, maxInstances)
+		t.Errorf("got %d tracked instances, want %d", f.instances.count, maxInstances)
 	}
-	reg.store("kept", "builtin@0", 256, prompt(1, 256), 0)
+
+	// The next sweep makes room for a registered instance.
+	reg.store(cached{instance: "kept", profile: "builtin@0", tokens: prompt(1, 256)})
 	now += sweepIntervalMicros
 	f.instances.record(reg.Registry, "kept", c, now)
 	if f.instances.count != 1 || f.instances.candidate("kept") != c {
-		t.Errorf("%d are remembered, want the one", f.instances.count)
+		t.Errorf("got %d tracked instances, want only the registered one", f.instances.count)
 	}
 }
