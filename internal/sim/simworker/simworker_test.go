@@ -22,7 +22,7 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// controller is the real worker-facing side over a log in memory.
+// controller is a real ingest server with an in-memory log.
 type controller struct {
 	t   *testing.T
 	s   *ingest.Server
@@ -51,7 +51,7 @@ func (c *controller) endpoint() simworker.Endpoint {
 
 func addr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
 
-// worker starts a worker of instance name, rank 0.
+// worker starts rank 0 of an instance.
 func (c *controller) worker(name string, change func(*simworker.Options)) *simworker.Worker {
 	c.t.Helper()
 	e := c.endpoint()
@@ -74,14 +74,14 @@ func (c *controller) info(w *simworker.Worker) registry.WorkerInfo {
 	return i
 }
 
-// agrees waits until the controller has exactly the keys that the worker holds in its CPU
+// awaitIndex waits until the controller has exactly the keys that the worker holds in its CPU
 // cache, without a gap.
-func (c *controller) agrees(ws ...*simworker.Worker) {
+func (c *controller) awaitIndex(ws ...*simworker.Worker) {
 	c.t.Helper()
 	for _, w := range ws {
 		ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
 			Location: simworker.LocalCPU}
-		eventually(c.t, fmt.Sprintf("the controller knows what %s holds", w), func() bool {
+		eventually(c.t, fmt.Sprintf("the index matches the cache of %s", w), func() bool {
 			keys := w.Holds(simworker.LocalCPU)
 			var known int64
 			for _, l := range c.info(w).Locations {
@@ -115,7 +115,7 @@ func tokens(from, n int) []int64 {
 
 func ptr[T any](v T) *T { return &v }
 
-// command sends one to a worker's port, as a controller does.
+// command sends a frame to a worker's port, as a controller does. It returns the response, both decoded and raw.
 func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte,
 	wait time.Duration) (lmcache.Message, []byte, error) {
 	t.Helper()
@@ -161,20 +161,20 @@ func TestWorker_RegistersStoresEvicts(t *testing.T) {
 	if got := w.Store(tokens(0, 1000)); got != 768 {
 		t.Errorf("stored %d tokens of 1000, want the three full chunks", got)
 	}
-	c.agrees(w)
+	c.awaitIndex(w)
 	// The keys are LMCache's own, recorded for tokens 0 to 599.
 	want := uint64(3131758554629441992)
 	if !slices.Contains(w.Holds(simworker.LocalCPU), lmcache.Key(want)) {
 		t.Error("the first chunk's key is not the one LMCache computes")
 	}
-	w.Store(tokens(5000, 4*256)) // the two longest unused of the first prompt go
-	c.agrees(w)
+	w.Store(tokens(5000, 4*256)) // This evicts the two least recently used chunks of the first prompt.
+	c.awaitIndex(w)
 	if n := len(w.Holds(simworker.LocalCPU)); n != 5 {
-		t.Errorf("%d chunks, capacity 5", n)
+		t.Errorf("got %d chunks, want the capacity of 5", n)
 	}
 	w.StoreKeys(simworker.LocalDisk, []lmcache.Key{1, 2})
 	w.Evict(simworker.LocalDisk, []lmcache.Key{1, 9})
-	eventually(t, "disk is known", func() bool { return c.info(w).Keys == 6 })
+	eventually(t, "the index lists the disk", func() bool { return c.info(w).Keys == 6 })
 	for _, l := range c.info(w).Locations {
 		if l.Gaps != 0 || !l.Numbered {
 			t.Errorf("stream %+v, want numbers without a gap", l)
@@ -184,17 +184,21 @@ func TestWorker_RegistersStoresEvicts(t *testing.T) {
 	eventually(t, "the worker has left", func() bool { return c.log.Registry().Totals().Workers == 0 })
 }
 
-// TestWorker_Keep: a prompt to be kept survives a full cache, wherever it is copied, but no command.
+// TestWorker_Keep tests that neither a prompt in Options.Keep nor its copy is evicted, but that a clear removes it.
 func TestWorker_Keep(t *testing.T) {
 	c := startController(t)
 	var peers simworker.Peers
 	kept := tokens(0, 2*256)
-	keep := func(o *simworker.Options) { o.Capacity, o.Keep, o.Peers = 5, [][]int64{kept}, &peers }
+	keep := func(o *simworker.Options) {
+		o.Capacity = 5
+		o.Keep = [][]int64{kept}
+		o.Peers = &peers
+	}
 	a, b := c.worker("a", keep), c.worker("b", keep)
 	a.Store(kept)
-	asked := lmcache.TokensOf(kept...)
+	promptTokens := lmcache.TokensOf(kept...)
 	do(t, a, &lmcache.MoveWorkerMsg{WorkerEventID: "e", OldPosition: simworker.LocalCPU,
-		NewPosition: [2]string{*b.PeerInitURL(), simworker.LocalCPU}, Tokens: &asked, Copy: ptr(true)})
+		NewPosition: [2]string{*b.PeerInitURL(), simworker.LocalCPU}, Tokens: &promptTokens, Copy: ptr(true)})
 	for _, w := range []*simworker.Worker{a, b} {
 		for i := range 10 {
 			w.Store(tokens(5000*(i+1), 2*256))
@@ -204,10 +208,10 @@ func TestWorker_Keep(t *testing.T) {
 			t.Errorf("%s holds %v, want five chunks with both of %v", w, holds, w.Chunks(kept))
 		}
 	}
-	c.agrees(a, b)
+	c.awaitIndex(a, b)
 	do(t, a, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU})
 	if n := len(a.Holds(simworker.LocalCPU)); n != 0 {
-		t.Errorf("%d chunks after a clear", n)
+		t.Errorf("got %d chunks after a clear, want 0", n)
 	}
 }
 
@@ -220,60 +224,154 @@ func TestWorker_Commands(t *testing.T) {
 	prompt := tokens(0, 4*256)
 	a.Store(prompt)
 	alone.Store(prompt)
-	asked := lmcache.TokensOf(prompt...)
-	move := func(to *simworker.Worker, location string, tokens *[]lmcache.Token, keep *bool) lmcache.Message {
+	promptTokens := lmcache.TokensOf(prompt...)
+	move := func(to *simworker.Worker, tokens *[]lmcache.Token) *lmcache.MoveWorkerMsg {
 		url := "nowhere:1"
 		if to.PeerInitURL() != nil {
 			url = *to.PeerInitURL()
 		}
 		return &lmcache.MoveWorkerMsg{WorkerEventID: "e", OldPosition: simworker.LocalCPU,
-			NewPosition: [2]string{url, location}, Tokens: tokens, Copy: keep}
+			NewPosition: [2]string{url, simworker.LocalCPU}, Tokens: tokens}
 	}
+	copyToB := move(b, &promptTokens)
+	copyToB.Copy = ptr(true)
+	moveToDisk := move(b, &promptTokens)
+	moveToDisk.NewPosition[1] = simworker.LocalDisk
+
+	// Each step builds on the previous ones.
 	for _, tt := range []struct {
-		name string
-		w    *simworker.Worker
-		m    lmcache.Message
-		want lmcache.Message
-		a, b int // chunks afterwards
+		name             string
+		worker           *simworker.Worker
+		command          lmcache.Message
+		want             lmcache.Message
+		wantOnA, wantOnB int // the chunks in their CPU caches afterward
 	}{
-		{"health", a, &lmcache.HealthWorkerMsg{}, &lmcache.HealthWorkerRetMsg{}, 4, 0},
-		{"copy", a, move(b, simworker.LocalCPU, &asked, ptr(true)), &lmcache.MoveWorkerRetMsg{NumTokens: 1024}, 4, 4},
-		{"clear", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
-			&lmcache.ClearWorkerRetMsg{NumTokens: 1024}, 4, 0},
-		{"clear of disk", a, &lmcache.ClearWorkerMsg{Location: simworker.LocalDisk},
-			&lmcache.ClearWorkerRetMsg{}, 4, 0},
-		{"move", a, move(b, simworker.LocalCPU, ptr(asked[:600]), nil),
-			&lmcache.MoveWorkerRetMsg{NumTokens: 512}, 2, 2},
-		{"move of nothing", a, move(b, simworker.LocalCPU, &asked, nil), &lmcache.MoveWorkerRetMsg{}, 2, 2},
-		{"move to disk", a, move(b, simworker.LocalDisk, &asked, nil),
-			&lmcache.ErrorMsg{Error: "Worker error: Only support moving to cpu for now."}, 2, 2},
-		{"move without tokens", a, move(b, simworker.LocalCPU, nil, nil),
-			&lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
-		{"move without P2P", alone, move(b, simworker.LocalCPU, &asked, nil),
-			&lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}, 2, 2},
-		{"move to nobody", b, move(alone, simworker.LocalCPU, &asked, nil),
-			&lmcache.ErrorMsg{Error: "Worker error: no peer at nowhere:1"}, 2, 2},
-		{"pin", b, &lmcache.PinWorkerMsg{Location: simworker.LocalCPU, Tokens: asked},
-			&lmcache.PinWorkerRetMsg{NumTokens: 512}, 2, 2},
-		{"clear of pinned", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
-			&lmcache.ClearWorkerRetMsg{}, 2, 2},
-		{"compress", b, &lmcache.CompressWorkerMsg{Method: "cachegen", Location: simworker.LocalCPU, Tokens: &asked},
-			&lmcache.CompressWorkerRetMsg{NumTokens: 512}, 2, 2},
-		{"decompress by an unknown method", b, &lmcache.DecompressWorkerMsg{Method: "zip", Location: simworker.LocalCPU,
-			Tokens: &asked}, &lmcache.DecompressWorkerRetMsg{}, 2, 2},
-		{"compress without tokens", b, &lmcache.CompressWorkerMsg{Method: "cachegen"},
-			&lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
-		{"no command", a, &lmcache.CheckFinishWorkerMsg{},
-			&lmcache.ErrorMsg{Error: "Unknown message: CheckFinishWorkerMsg"}, 2, 2},
+		{
+			name:    "health",
+			worker:  a,
+			command: &lmcache.HealthWorkerMsg{},
+			want:    &lmcache.HealthWorkerRetMsg{},
+			wantOnA: 4, wantOnB: 0,
+		},
+		{
+			name:    "copy",
+			worker:  a,
+			command: copyToB,
+			want:    &lmcache.MoveWorkerRetMsg{NumTokens: 1024},
+			wantOnA: 4, wantOnB: 4,
+		},
+		{
+			name:    "clear",
+			worker:  b,
+			command: &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
+			want:    &lmcache.ClearWorkerRetMsg{NumTokens: 1024},
+			wantOnA: 4, wantOnB: 0,
+		},
+		{
+			name:    "clear of disk",
+			worker:  a,
+			command: &lmcache.ClearWorkerMsg{Location: simworker.LocalDisk},
+			want:    &lmcache.ClearWorkerRetMsg{},
+			wantOnA: 4, wantOnB: 0,
+		},
+		{
+			name:    "move",
+			worker:  a,
+			command: move(b, ptr(promptTokens[:600])),
+			want:    &lmcache.MoveWorkerRetMsg{NumTokens: 512},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "move of a prompt whose beginning is gone",
+			worker:  a,
+			command: move(b, &promptTokens),
+			want:    &lmcache.MoveWorkerRetMsg{},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "move to disk",
+			worker:  a,
+			command: moveToDisk,
+			want:    &lmcache.ErrorMsg{Error: "Worker error: Only support moving to cpu for now."},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "move without tokens",
+			worker:  a,
+			command: move(b, nil),
+			want:    &lmcache.ErrorMsg{Error: "Worker error: "},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "move without P2P",
+			worker:  alone,
+			command: move(b, &promptTokens),
+			want:    &lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "move to an unknown peer",
+			worker:  b,
+			command: move(alone, &promptTokens),
+			want:    &lmcache.ErrorMsg{Error: "Worker error: no peer at nowhere:1"},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "pin",
+			worker:  b,
+			command: &lmcache.PinWorkerMsg{Location: simworker.LocalCPU, Tokens: promptTokens},
+			want:    &lmcache.PinWorkerRetMsg{NumTokens: 512},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "clear of pinned",
+			worker:  b,
+			command: &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
+			want:    &lmcache.ClearWorkerRetMsg{},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:   "compress",
+			worker: b,
+			command: &lmcache.CompressWorkerMsg{
+				Method: "cachegen", Location: simworker.LocalCPU, Tokens: &promptTokens,
+			},
+			want:    &lmcache.CompressWorkerRetMsg{NumTokens: 512},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:   "decompress by an unknown method",
+			worker: b,
+			command: &lmcache.DecompressWorkerMsg{
+				Method: "zip", Location: simworker.LocalCPU, Tokens: &promptTokens,
+			},
+			want:    &lmcache.DecompressWorkerRetMsg{},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "compress without tokens",
+			worker:  b,
+			command: &lmcache.CompressWorkerMsg{Method: "cachegen"},
+			want:    &lmcache.ErrorMsg{Error: "Worker error: "},
+			wantOnA: 2, wantOnB: 2,
+		},
+		{
+			name:    "unsupported message",
+			worker:  a,
+			command: &lmcache.CheckFinishWorkerMsg{},
+			want:    &lmcache.ErrorMsg{Error: "Unknown message: CheckFinishWorkerMsg"},
+			wantOnA: 2, wantOnB: 2,
+		},
 	} {
-		if got := do(t, tt.w, tt.m); fmt.Sprintf("%#v", got) != fmt.Sprintf("%#v", tt.want) {
-			t.Errorf("%s: %#v, want %#v", tt.name, got, tt.want)
+		if got := do(t, tt.worker, tt.command); fmt.Sprintf("%#v", got) != fmt.Sprintf("%#v", tt.want) {
+			t.Errorf("%s: got %#v, want %#v", tt.name, got, tt.want)
 		}
-		if na, nb := len(a.Holds(simworker.LocalCPU)), len(b.Holds(simworker.LocalCPU)); na != tt.a || nb != tt.b {
-			t.Errorf("%s: %d and %d chunks afterwards, want %d and %d", tt.name, na, nb, tt.a, tt.b)
+		onA, onB := len(a.Holds(simworker.LocalCPU)), len(b.Holds(simworker.LocalCPU))
+		if onA != tt.wantOnA || onB != tt.wantOnB {
+			t.Errorf("%s: got %d and %d chunks, want %d and %d", tt.name, onA, onB, tt.wantOnA, tt.wantOnB)
 		}
 	}
-	c.agrees(a, b, alone)
+	c.awaitIndex(a, b, alone)
 	var hit lmcache.P2PLayout
 	var err error
 	eventually(t, "the controller has probed a peer", func() bool {
@@ -302,7 +400,7 @@ func TestWorker_Script(t *testing.T) {
 		t.Errorf("clear: %+v, want the scripted 600", got)
 	}
 	if got, ok := do(t, w, &lmcache.MoveWorkerMsg{}).(*lmcache.ErrorMsg); !ok || got.Error != "no such location" {
-		t.Errorf("move: %+v, want the script for any", got)
+		t.Errorf("move: %+v, want the default script", got)
 	}
 	if _, raw, err := command(t, w, zmq.DEALER, lmcache.Append(nil, &lmcache.PinWorkerMsg{}),
 		time.Minute); err == nil || string(raw) != "\xc1" {
@@ -335,30 +433,30 @@ func TestWorker_Script(t *testing.T) {
 
 func TestWorker_FullSyncAfterALoss(t *testing.T) {
 	c := startController(t)
-	var round sync.Map
+	var sentBatches sync.Map
 	w := c.worker("a", func(o *simworker.Options) {
 		o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
-		o.BatchOps = 1                       // every event a message of its own
-		o.Sync.Lose = func(batch int) bool { // one batch is lost once: it is asked for again
-			_, before := round.LoadOrStore(batch, true)
+		o.BatchOps = 1                       // Each event is sent in its own message.
+		o.Sync.Lose = func(batch int) bool { // Batch 1 is lost the first time, so the controller asks for it again.
+			_, before := sentBatches.LoadOrStore(batch, true)
 			return batch == 1 && !before
 		}
 	})
 	w.Store(tokens(0, 10*256))
-	c.agrees(w)
+	c.awaitIndex(w)
 	w.LoseNext(2)
 	w.Store(tokens(90000, 3*256))
-	eventually(t, "the loss was noticed and made good", func() bool {
+	eventually(t, "the loss was repaired by a full sync", func() bool {
 		st := w.Stats()
 		return st.SyncsGood == 1 && st.Sent.Lost == 2
 	})
-	c.agrees(w)
+	c.awaitIndex(w)
 	eventually(t, "the worker stores again", func() bool { return !w.Frozen() })
 	if l := c.info(w).Locations[0]; l.Lossy {
 		t.Errorf("stream %+v is still lossy", l)
 	}
 	w.Store(tokens(70000, 256))
-	c.agrees(w)
+	c.awaitIndex(w)
 }
 
 func TestWorker_KnownAgainByItsHeartbeat(t *testing.T) {
@@ -367,10 +465,10 @@ func TestWorker_KnownAgainByItsHeartbeat(t *testing.T) {
 		o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
 	})
 	w.Store(tokens(0, 10*256))
-	c.agrees(w)
-	w.Deregister() // as good as a controller that has lost its state
-	eventually(t, "it is known again and has synced", func() bool { return w.Stats().SyncsGood >= 1 })
-	c.agrees(w)
+	c.awaitIndex(w)
+	w.Deregister() // This has the same effect as a controller that has lost its state.
+	eventually(t, "the worker has registered again and synced", func() bool { return w.Stats().SyncsGood >= 1 })
+	c.awaitIndex(w)
 }
 
 func TestWorker_StaysDeregisteredAfterStopHeartbeats(t *testing.T) {
@@ -400,9 +498,9 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 			f.Step()
 		}
 		if !f.Flush(10 * time.Second) {
-			t.Error("events are left")
+			t.Error("Flush() = false, want all events to be sent")
 		}
-		c.agrees(f.Workers()...)
+		c.awaitIndex(f.Workers()...)
 		if n := c.log.Registry().Totals(); n.Instances != 3 || n.Workers != 6 || n.Gaps != 0 {
 			t.Errorf("totals %+v, want 3 instances, 6 workers, no gap", n)
 		}
@@ -415,9 +513,9 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 		}
 		must(t, f.Restart(context.Background(), 1, 0))
 		if n := len(f.Worker(1, 0).Holds(simworker.LocalCPU)); n != 0 {
-			t.Errorf("%d chunks after the restart", n)
+			t.Errorf("got %d chunks after the restart, want 0", n)
 		}
-		c.agrees(f.Workers()...)
+		c.awaitIndex(f.Workers()...)
 		must(t, f.Stop())
 		return out
 	}
@@ -465,14 +563,14 @@ func TestOptions_Refusals(t *testing.T) {
 }
 
 func TestWorker_NobodyAnswers(t *testing.T) {
-	l, err := net.Listen("tcp4", "127.0.0.1:0") // accepts and says nothing
+	l, err := net.Listen("tcp4", "127.0.0.1:0") // It accepts connections, but never responds.
 	must(t, err)
 	defer l.Close()
 	w, err := simworker.New(simworker.Options{Instance: "a", Pull: l.Addr().String(), Reply: l.Addr().String(),
 		AnswerTimeout: 50 * time.Millisecond})
 	must(t, err)
 	if err := w.Start(context.Background()); err == nil {
-		t.Error("a worker that is not answered has started")
+		t.Error("Start() = nil without a response, want an error")
 	}
 	must(t, w.Stop())
 }
