@@ -20,36 +20,49 @@ func fill(p *Pool, t Target) (taken int64, refusal error) {
 	}
 }
 
+// Each step takes as many units for a target as the pool allows. A share shrinks as others fill the pool.
 func TestPool_Shares(t *testing.T) {
 	type step struct {
-		target  Target
-		want    int64
-		refusal string
+		target      Target
+		wantUnits   int64
+		wantRefusal string // a substring of the error that follows them
 	}
+	member := func(name string) Target { return Target{Member: name} }
+	move := func(from, to string) Target { return Target{Member: from, Partner: to} }
 	for name, steps := range map[string][]step{
 		"each member leaves room": {
-			{Target{"a", ""}, 16, `"a"`}, {Target{"b", ""}, 12, `"b"`}, {Target{"c", ""}, 9, `"c"`},
+			{target: member("a"), wantUnits: 16, wantRefusal: `"a"`},
+			{target: member("b"), wantUnits: 12, wantRefusal: `"b"`},
+			{target: member("c"), wantUnits: 9, wantRefusal: `"c"`},
 		},
 		"a pair leaves room for its members": {
-			{Target{"a", "hung"}, 8, `between "a" and "hung"`}, {Target{"hung", "a"}, 0, "between"},
-			{Target{"a", ""}, 8, `for "a"`},
+			{target: move("a", "hung"), wantUnits: 8, wantRefusal: `between "a" and "hung"`},
+			{target: move("hung", "a"), wantUnits: 0, wantRefusal: "between"},
+			{target: member("a"), wantUnits: 8, wantRefusal: `for "a"`},
 		},
 		"moves from all sources count against the destination": {
-			{Target{"a", "hung"}, 8, `"hung"`}, {Target{"b", "hung"}, 7, `"hung"`},
-			{Target{"c", "hung"}, 1, `for "hung"`},
+			{target: move("a", "hung"), wantUnits: 8, wantRefusal: `"hung"`},
+			{target: move("b", "hung"), wantUnits: 7, wantRefusal: `"hung"`},
+			{target: move("c", "hung"), wantUnits: 1, wantRefusal: `for "hung"`},
 		},
-		"a move within a member counts once": {{Target{"a", "a"}, 16, `for "a"`}},
-		"no target":                          {{Target{}, 64, "64 commands"}, {Target{"a", ""}, 0, `"a"`}},
+		"a move within a member counts once": {
+			{target: move("a", "a"), wantUnits: 16, wantRefusal: `for "a"`},
+		},
+		"no target": {
+			{target: Target{}, wantUnits: 64, wantRefusal: "64 commands"},
+			{target: member("a"), wantUnits: 0, wantRefusal: `"a"`},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := NewPool(testLimits)
 			for _, s := range steps {
-				if got, err := fill(p, s.target); got != s.want || !strings.Contains(err.Error(), s.refusal) {
-					t.Fatalf("%v: got %d units and %q, want %d and %q", s.target, got, err, s.want, s.refusal)
+				got, err := fill(p, s.target)
+				if got != s.wantUnits || !strings.Contains(err.Error(), s.wantRefusal) {
+					t.Fatalf("%v: got %d units and %q, want %d and %q", s.target, got, err, s.wantUnits, s.wantRefusal)
 				}
 			}
 			for _, s := range steps {
-				p.Release(s.target, s.want)
+				p.Release(s.target, s.wantUnits)
 			}
 			if p.ledger.used != 0 || len(p.ledger.held) != 0 {
 				t.Errorf("got %+v after the releases, want an empty ledger", p.ledger)
@@ -64,7 +77,13 @@ func TestPool_LargeRequests(t *testing.T) {
 		member string
 		n      int64
 		want   bool
-	}{{"a", 1, true}, {"b", 40, true}, {"b", 1, false}, {"b", 0, true}, {"c", 40, false}} {
+	}{
+		{member: "a", n: 1, want: true},
+		{member: "b", n: 40, want: true}, // A member's first request may exceed its share.
+		{member: "b", n: 1, want: false},
+		{member: "b", n: 0, want: true},
+		{member: "c", n: 40, want: false}, // It would exceed the total.
+	} {
 		if err := p.Take(Target{Member: step.member}, step.n); (err == nil) != step.want {
 			t.Errorf("Take(%q, %d) = %v, want success to be %t", step.member, step.n, err, step.want)
 		}
@@ -73,9 +92,11 @@ func TestPool_LargeRequests(t *testing.T) {
 
 func TestSemaphore_WaitersDelayOnlyTheirTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, hung := NewSemaphore(Limits{Of: "slots", Total: 4, PerMember: 1}), Target{Member: "hung"}
+		s := NewSemaphore(Limits{Of: "slots", Total: 4, PerMember: 1})
+		hung := Target{Member: "hung"}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+		// Three requests for the hung member arrive in order. Each reports its number and its error.
 		results := make(chan string, 3)
 		for i := range cap(results) {
 			go func() { results <- fmt.Sprint(i, " ", s.Acquire(ctx, hung)) }()
@@ -84,7 +105,7 @@ func TestSemaphore_WaitersDelayOnlyTheirTarget(t *testing.T) {
 		if err := s.Acquire(ctx, Target{Member: "healthy"}); err != nil || len(results) != 1 {
 			t.Errorf("got %v and %d holders for the hung member, want nil and 1", err, len(results))
 		}
-		s.Release(hung)
+		s.Release(hung) // The second request gets the slot, and the third times out.
 		for _, want := range []string{"0 <nil>", "1 <nil>", `2 the share of slots for "hung"`} {
 			if got := <-results; !strings.HasPrefix(got, want) {
 				t.Errorf("got %q, want %q", got, want)
