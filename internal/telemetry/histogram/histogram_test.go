@@ -14,13 +14,34 @@ func TestHistogram_Snapshot(t *testing.T) {
 		values []float64
 		want   Snapshot
 	}{
-		{"nothing observed", []float64{1, 2}, nil, Snapshot{Buckets: map[float64]uint64{1: 0, 2: 0}}},
-		{"a bound is in its bucket", []float64{1, 2}, []float64{1, 2}, Snapshot{map[float64]uint64{1: 1, 2: 2}, 2, 3}},
-		{"buckets are cumulative", []float64{1, 2, 4}, []float64{.5, 1.5, 1.75, 3},
-			Snapshot{map[float64]uint64{1: 1, 2: 3, 4: 4}, 4, 6.75}},
-		{"below and above all bounds", []float64{1, 2}, []float64{-1, 0, 2.5, 1e9},
-			Snapshot{map[float64]uint64{1: 2, 2: 2}, 4, 1e9 + 1.5}},
-		{"no bounds", nil, []float64{7}, Snapshot{map[float64]uint64{}, 1, 7}},
+		{
+			name:   "nothing observed",
+			bounds: []float64{1, 2},
+			want:   Snapshot{Buckets: map[float64]uint64{1: 0, 2: 0}},
+		},
+		{
+			name:   "a bound is in its bucket",
+			bounds: []float64{1, 2},
+			values: []float64{1, 2},
+			want:   Snapshot{Buckets: map[float64]uint64{1: 1, 2: 2}, Count: 2, Sum: 3},
+		},
+		{
+			name:   "buckets are cumulative",
+			bounds: []float64{1, 2, 4},
+			values: []float64{.5, 1.5, 1.75, 3},
+			want:   Snapshot{Buckets: map[float64]uint64{1: 1, 2: 3, 4: 4}, Count: 4, Sum: 6.75},
+		},
+		{
+			name:   "below and above all bounds",
+			bounds: []float64{1, 2},
+			values: []float64{-1, 0, 2.5, 1e9},
+			want:   Snapshot{Buckets: map[float64]uint64{1: 2, 2: 2}, Count: 4, Sum: 1e9 + 1.5},
+		},
+		{
+			name:   "no bounds",
+			values: []float64{7},
+			want:   Snapshot{Buckets: map[float64]uint64{}, Count: 1, Sum: 7},
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			h := New(tt.bounds...)
@@ -28,7 +49,7 @@ func TestHistogram_Snapshot(t *testing.T) {
 				h.Observe(v)
 			}
 			if got := h.Snapshot(); !reflect.DeepEqual(got, tt.want) {
-				t.Errorf("%+v, want %+v", got, tt.want)
+				t.Errorf("got %+v, want %+v", got, tt.want)
 			}
 		})
 	}
@@ -37,25 +58,29 @@ func TestHistogram_Snapshot(t *testing.T) {
 // No observation may be lost, and a snapshot taken meanwhile must be a valid histogram.
 func TestHistogram_Concurrent(t *testing.T) {
 	h := New(1, 2, 3)
-	const writers, each = 8, 2000
+	const writers, perWriter = 8, 2000
 	var wg sync.WaitGroup
 	for w := range writers {
 		wg.Go(func() {
-			for range each {
+			for range perWriter {
 				h.Observe(float64(w % 4))
 			}
 		})
 	}
 	for range 200 {
 		if s := h.Snapshot(); s.Buckets[1] > s.Buckets[2] || s.Buckets[2] > s.Buckets[3] || s.Buckets[3] > s.Count {
-			t.Fatalf("%+v", s)
+			t.Fatalf("got %+v, want cumulative counts", s)
 		}
 	}
 	wg.Wait()
-	want := Snapshot{map[float64]uint64{1: writers / 2 * each, 2: writers * 3 / 4 * each, 3: writers * each},
-		writers * each, writers / 4 * each * (0 + 1 + 2 + 3)}
+	const perValue = writers * perWriter / 4 // The writers observe 0, 1, 2 and 3 equally often.
+	want := Snapshot{
+		Buckets: map[float64]uint64{1: 2 * perValue, 2: 3 * perValue, 3: 4 * perValue},
+		Count:   4 * perValue,
+		Sum:     perValue * (0 + 1 + 2 + 3),
+	}
 	if got := h.Snapshot(); !reflect.DeepEqual(got, want) {
-		t.Errorf("%+v, want %+v", got, want)
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 
@@ -65,7 +90,7 @@ func TestNew_KeepsItsBounds(t *testing.T) {
 	bounds[0] = 5
 	h.Observe(1.5)
 	if got := h.Snapshot().Buckets; !reflect.DeepEqual(got, map[float64]uint64{1: 0, 2: 1}) {
-		t.Errorf("%v", got)
+		t.Errorf("got the buckets %v, want those of the original bounds", got)
 	}
 }
 
@@ -74,7 +99,7 @@ func TestNew_RefusesBounds(t *testing.T) {
 		func() {
 			defer func() {
 				if recover() == nil {
-					t.Errorf("bounds %v are taken", bounds)
+					t.Errorf("New(%v) returned, want a panic", bounds)
 				}
 			}()
 			New(bounds...)
@@ -85,6 +110,6 @@ func TestNew_RefusesBounds(t *testing.T) {
 func TestObserve_DoesNotAllocate(t *testing.T) {
 	h := New(.001, .01, .1, 1)
 	if n := testing.AllocsPerRun(100, func() { h.Observe(.05) }); n != 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("got %v allocations, want 0", n)
 	}
 }
