@@ -6,32 +6,47 @@ import (
 	"time"
 )
 
-func TestLimiter(t *testing.T) {
-	l := Limiter{Every: time.Minute, Max: 100}
-	t0 := time.Unix(1000, 0)
-	say := func(subject string, after time.Duration, wantOK bool, wantSuppressed int) {
-		t.Helper()
-		if n, ok := l.Due(subject, t0.Add(after)); ok != wantOK || n != wantSuppressed {
-			t.Errorf("%s after %v: %v with %d suppressed, want %v with %d", subject, after, ok, n, wantOK,
-				wantSuppressed)
-		}
-	}
-	say("a", 0, true, 0)
-	say("a", time.Second, false, 0)
-	say("a", 59*time.Second, false, 0)
-	say("b", time.Second, true, 0)
-	say("a", 60*time.Second, true, 2)
-	say("a", 61*time.Second, false, 0)
-	for i := range 2 * l.Max {
-		l.Due(fmt.Sprint(i), t0)
-	}
-	if len(l.subjects) > l.Max+1 {
-		t.Errorf("%d subjects are remembered, want at most %d and the others' place", len(l.subjects), l.Max)
-	}
-	say("new", 0, false, 0) // shares a place with all others beyond the bound
-	say("new", 2*time.Minute, true, 0)
+// message is a call of Due, and its expected result.
+type message struct {
+	subject        string
+	at             time.Duration // since the start of the test
+	wantLogged     bool
+	wantSuppressed int
 }
 
+func TestLimiter(t *testing.T) {
+	l := Limiter{Every: time.Minute, Max: 100}
+	start := time.Unix(1000, 0)
+	check := func(m message) {
+		t.Helper()
+		suppressed, logged := l.Due(m.subject, start.Add(m.at))
+		if logged != m.wantLogged || suppressed != m.wantSuppressed {
+			t.Errorf("Due(%q) after %v = %d, %t, want %d, %t",
+				m.subject, m.at, suppressed, logged, m.wantSuppressed, m.wantLogged)
+		}
+	}
+
+	// Each subject is logged once per interval, with the number of messages that were suppressed in between.
+	check(message{subject: "a", at: 0, wantLogged: true})
+	check(message{subject: "a", at: time.Second, wantLogged: false})
+	check(message{subject: "a", at: 59 * time.Second, wantLogged: false})
+	check(message{subject: "b", at: time.Second, wantLogged: true})
+	check(message{subject: "a", at: 60 * time.Second, wantLogged: true, wantSuppressed: 2})
+	check(message{subject: "a", at: 61 * time.Second, wantLogged: false})
+
+	// The subjects beyond Max share one limit, until the tracked ones expire.
+	for i := range 2 * l.Max {
+		l.Due(fmt.Sprint(i), start)
+	}
+	if len(l.subjects) > l.Max+1 {
+		t.Errorf("got %d tracked subjects, want at most %d and the overflow subject", len(l.subjects), l.Max)
+	}
+	check(message{subject: "new", at: 0, wantLogged: false})
+	check(message{subject: "new", at: 2 * time.Minute, wantLogged: true})
+}
+
+// Of one message per second, the first three of each minute are logged. The last message begins a third minute, and
+// reports the suppressed messages of the second.
 func TestLimiter_Burst(t *testing.T) {
 	l := Limiter{Every: time.Minute, Burst: 3, Max: 1}
 	var logged, suppressed int
