@@ -38,7 +38,7 @@ func TestSplitBatch_SplitsWhereTheFormatSpecifies(t *testing.T) {
 		}
 		got = append(got, text)
 	}
-	if want := []string{ // ranks in hexadecimal, and how many hashes
+	if want := []string{ // Each run is "tenant/rank mask:number of hashes".
 		"tenant-0/3:5000 tenant-0/1:1 tenant-0/2:1 tenant-0/3:1868 ",
 		"tenant-0/3:3131 tenant-1/3:3739 ",
 		"tenant-1/3:6261 tenant-2/3:609 ",
@@ -49,79 +49,110 @@ func TestSplitBatch_SplitsWhereTheFormatSpecifies(t *testing.T) {
 	}
 }
 
-// The parts of two replicas must be interchangeable, even if the replicas received different token IDs.
+// maxPartBytes is the size to which TestSplitBatch_PartsFitAndEqualTheBatch splits.
+const maxPartBytes = 100_000
+
+// batchShape describes a batch of stores.
+type batchShape struct {
+	tenants int
+	chunks  int // per tenant
+	tokens  int // the number of token IDs per chunk, or 0 for none
+}
+
+func (s batchShape) batch() directory.Batch {
+	b := directory.Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+		Seq: 1, Type: directory.Store}
+	hashWidths := []int{16, 24, 32}
+	for tenant := range s.tenants {
+		width := hashWidths[tenant%len(hashWidths)]
+		b.Families = append(b.Families, chunks.Family{Model: "meta-llama/Llama-3.1-70B-Instruct",
+			Salt: fmt.Sprintf("tenant-%032d", tenant), Ranks: chunks.KVRank(1, 0), Width: width})
+		run := chunks.Run{Family: tenant, Ranks: 1, Size: 10}
+		for chunk := range s.chunks {
+			hash := fmt.Appendf(nil, "%0*d", width, tenant*s.chunks+chunk)
+			run.Hashes = append(run.Hashes, hash...)
+			if s.tokens > 0 {
+				b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hash, Tokens: make([]uint32, s.tokens)})
+			}
+		}
+		b.Runs = append(b.Runs, run)
+	}
+	return b
+}
+
 func TestSplitBatch_PartsFitAndEqualTheBatch(t *testing.T) {
-	const most = 100_000
-	for name, c := range map[string]struct{ tenants, chunks, tokens int }{
-		"one tenant":                {1, 20_000, 0},
-		"many tenants":              {5_000, 1, 0},
-		"many with some chunks":     {3_000, 7, 0},
-		"contents":                  {1, 1_000, 256},
-		"contents of many tenants":  {2_000, 2, 16},
-		"small, with contents":      {1, 1, 256},
-		"contents that fit nowhere": {1, 10, most},
+	for name, shape := range map[string]batchShape{
+		"one tenant":                {tenants: 1, chunks: 20_000},
+		"many tenants":              {tenants: 5_000, chunks: 1},
+		"many with some chunks":     {tenants: 3_000, chunks: 7},
+		"contents":                  {tenants: 1, chunks: 1_000, tokens: 256},
+		"contents of many tenants":  {tenants: 2_000, chunks: 2, tokens: 16},
+		"small, with contents":      {tenants: 1, chunks: 1, tokens: 256},
+		"contents that fit nowhere": {tenants: 1, chunks: 10, tokens: maxPartBytes},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := directory.Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
-				Seq: 1, Type: directory.Store}
-			for i := range c.tenants {
-				b.Families = append(b.Families, chunks.Family{Model: "meta-llama/Llama-3.1-70B-Instruct",
-					Salt: fmt.Sprintf("tenant-%032d", i), Ranks: 1<<24 | 1<<8, Width: 16 + i%3*8})
-				r := chunks.Run{Family: i, Ranks: 1, Size: 10}
-				for j := range c.chunks {
-					hash := fmt.Appendf(nil, "%0*d", b.Families[i].Width, i*c.chunks+j)
-					r.Hashes = append(r.Hashes, hash...)
-					if c.tokens > 0 {
-						b.Contents = append(b.Contents,
-							directory.ChunkTokens{Hash: hash, Tokens: make([]uint32, c.tokens)})
-					}
-				}
-				b.Runs = append(b.Runs, r)
-			}
-			bare := b
-			bare.Contents = nil
-			full, plain := SplitBatch(b, most), SplitBatch(bare, most)
-
-			size, dir := 0, &directory.Directory{}
-			var keys []chunks.Key
-			for i := range full {
-				n := len(EncodeEvents(0, full[i:i+1]))
-				if n > most+batchCost {
-					t.Errorf("part %d: got %d bytes, want it to fit into an entry", i, n)
-				}
-				size += n
-				keys = append(keys, keysOf(full[i].Families, full[i].Runs)...)
-				dir.Apply(&full[i])
-			}
-			if size > EventsSize(&b)+len(full)*1000 {
-				t.Errorf("%d parts of together %d bytes, of a batch of %d", len(full), size, EventsSize(&b))
-			}
-			if !reflect.DeepEqual(keys, keysOf(b.Families, b.Runs)) {
-				t.Error("got other keys in the parts, want the keys of the batch")
-			}
-			for i := range b.Contents {
-				if _, known := dir.ChunkTokens(b.Contents[i].Hash); known != (c.tokens < most) {
-					t.Fatalf("content %d is known: %t", i, known)
-				}
-			}
-
-			for cut := range full { // one replica commits some parts, the next one all
-				dir := &directory.Directory{}
-				if cut > 3 && cut < len(full)-3 {
-					continue
-				}
-				for i := range cut {
-					dir.Apply(&full[i])
-				}
-				for i := range plain {
-					dir.Apply(&plain[i])
-				}
-				next := directory.Batch{Holder: b.Holder, Seq: 2, Type: directory.Access}
-				dir.Apply(&next)
-				if s := dir.Streams()[0]; s.Gap || s.Seq != 2 || dir.Chunks().Keys() != int64(c.tenants*c.chunks) {
-					t.Errorf("after %d of %d parts: %+v, %d keys", cut, len(full), s, dir.Chunks().Keys())
-				}
-			}
+			b := shape.batch()
+			parts := SplitBatch(b, maxPartBytes)
+			checkPartsEqualBatch(t, shape, b, parts)
+			checkPartsAreInterchangeable(t, shape, b, parts)
 		})
+	}
+}
+
+// checkPartsEqualBatch checks that each part fits into an entry, and that together they have the keys of the batch,
+// and those of its token IDs that fit.
+func checkPartsEqualBatch(t *testing.T, shape batchShape, b directory.Batch, parts []directory.Batch) {
+	t.Helper()
+	const maxOverheadPerPart = 1000 // bytes
+	dir := &directory.Directory{}
+	totalBytes := 0
+	var keys []chunks.Key
+	for i := range parts {
+		size := len(EncodeEvents(0, parts[i:i+1]))
+		if size > maxPartBytes+batchCost {
+			t.Errorf("part %d: got %d bytes, want it to fit into an entry", i, size)
+		}
+		totalBytes += size
+		keys = append(keys, keysOf(parts[i].Families, parts[i].Runs)...)
+		dir.Apply(&parts[i])
+	}
+	if limit := EventsSize(&b) + len(parts)*maxOverheadPerPart; totalBytes > limit {
+		t.Errorf("got %d bytes in %d parts, want at most %d", totalBytes, len(parts), limit)
+	}
+	if !reflect.DeepEqual(keys, keysOf(b.Families, b.Runs)) {
+		t.Error("got other keys in the parts, want the keys of the batch")
+	}
+	tokensFit := shape.tokens < maxPartBytes
+	for i := range b.Contents {
+		if _, known := dir.ChunkTokens(b.Contents[i].Hash); known != tokensFit {
+			t.Fatalf("chunk %d: got known token IDs = %t, want %t", i, known, tokensFit)
+		}
+	}
+}
+
+// checkPartsAreInterchangeable lets one replica commit some of the parts. A second replica, which has received the
+// batch without token IDs, then commits all of its own parts. No key may be lost, and the stream must have no gap.
+func checkPartsAreInterchangeable(t *testing.T, shape batchShape, b directory.Batch, parts []directory.Batch) {
+	t.Helper()
+	withoutTokens := b
+	withoutTokens.Contents = nil
+	otherParts := SplitBatch(withoutTokens, maxPartBytes)
+	wantKeys := int64(shape.tenants * shape.chunks)
+	for committed := range parts {
+		if committed > 3 && committed < len(parts)-3 { // Trying both ends is enough.
+			continue
+		}
+		dir := &directory.Directory{}
+		for i := range committed {
+			dir.Apply(&parts[i])
+		}
+		for i := range otherParts {
+			dir.Apply(&otherParts[i])
+		}
+		dir.Apply(&directory.Batch{Holder: b.Holder, Seq: 2, Type: directory.Access})
+		if s := dir.Streams()[0]; s.Gap || s.Seq != 2 || dir.Chunks().Keys() != wantKeys {
+			t.Errorf("after %d of %d parts: got stream %+v and %d keys, want batch 2 without a gap and %d keys",
+				committed, len(parts), s, dir.Chunks().Keys(), wantKeys)
+		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// registerAt returns an entry that registers mp-node-1 with a registration ID, at a time.
 func registerAt(lease uint64, at registry.Micros) []byte {
 	return EncodeRegister(directory.Registration{ID: "mp-node-1", IP: fmt.Sprint("h", lease), Lease: lease, At: at}, 0)
 }
@@ -17,29 +18,72 @@ func registerAt(lease uint64, at registry.Micros) []byte {
 // An attempt with an unknown outcome can reach the log after its retry, and after newer writes.
 func TestGuard_DelayedDuplicateDoesNotUndoANewerWrite(t *testing.T) {
 	onDisk := sampleBatches()[1]
-	onDisk.Tier, onDisk.Backend = chunks.L2, "fs"
+	onDisk.Tier = chunks.L2
+	onDisk.Backend = "fs"
+	firstRegistration := registerAt(1, 10)
+	secondRegistration := registerAt(2, 20)
 	for name, c := range map[string]struct {
 		old   []byte
 		newer [][]byte
-		never bool // the old write also has no effect if none of its attempts was applied before
+		// alsoIfNeverApplied is set if the old write has no effect even if none of its attempts was applied before.
+		alsoIfNeverApplied bool
 	}{
-		"registration": {registerAt(1, 10), [][]byte{registerAt(2, 20)}, true},
-		"of one that left": {registerAt(1, 10),
-			[][]byte{registerAt(2, 20), EncodeDeregister("mp-node-1", 2, 30)}, true},
-		"removal":        {EncodeDeregister("mp-node-1", 1, 10), [][]byte{registerAt(2, 20)}, true},
-		"removal of any": {EncodeDeregister("mp-node-1", 0, 10), [][]byte{registerAt(2, 20)}, true},
-		"forgetting": {EncodeForget("mp-node-1", 10),
-			[][]byte{EncodeEvents(0, []directory.Batch{onDisk})}, false},
-		"quota":         {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", 2)}, false},
-		"removed quota": {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.NoQuota)}, false},
-		"no quota":      {EncodeQuota("a", directory.NoQuota), [][]byte{EncodeQuota("a", 2)}, false},
-		"default quota": {EncodeDefaultQuota(1), [][]byte{EncodeDefaultQuota(2)}, false},
-		"chunk size":    {EncodeChangeChunkSize(1, true), [][]byte{EncodeChangeChunkSize(2, true)}, false},
-		"pin":           {EncodePins(7, samplePins, 1), [][]byte{EncodePins(8, samplePins, 0)}, false},
-		"unpin":         {EncodePins(7, samplePins, 0), [][]byte{EncodePins(8, samplePins, 1)}, false},
+		"registration": {
+			old:                firstRegistration,
+			newer:              [][]byte{secondRegistration},
+			alsoIfNeverApplied: true,
+		},
+		"registration of a server that has left": {
+			old:                firstRegistration,
+			newer:              [][]byte{secondRegistration, EncodeDeregister("mp-node-1", 2, 30)},
+			alsoIfNeverApplied: true,
+		},
+		"removal": {
+			old:                EncodeDeregister("mp-node-1", 1, 10),
+			newer:              [][]byte{secondRegistration},
+			alsoIfNeverApplied: true,
+		},
+		"removal of any registration": {
+			old:                EncodeDeregister("mp-node-1", 0, 10),
+			newer:              [][]byte{secondRegistration},
+			alsoIfNeverApplied: true,
+		},
+		"forgetting": {
+			old:   EncodeForget("mp-node-1", 10),
+			newer: [][]byte{EncodeEvents(0, []directory.Batch{onDisk})},
+		},
+		"quota": {
+			old:   EncodeQuota("a", 1),
+			newer: [][]byte{EncodeQuota("a", 2)},
+		},
+		"removed quota": {
+			old:   EncodeQuota("a", 1),
+			newer: [][]byte{EncodeQuota("a", directory.NoQuota)},
+		},
+		"no quota": {
+			old:   EncodeQuota("a", directory.NoQuota),
+			newer: [][]byte{EncodeQuota("a", 2)},
+		},
+		"default quota": {
+			old:   EncodeDefaultQuota(1),
+			newer: [][]byte{EncodeDefaultQuota(2)},
+		},
+		"chunk size": {
+			old:   EncodeChangeChunkSize(1, true),
+			newer: [][]byte{EncodeChangeChunkSize(2, true)},
+		},
+		"pin": {
+			old:   EncodePins(7, samplePins, 1),
+			newer: [][]byte{EncodePins(8, samplePins, 0)},
+		},
+		"unpin": {
+			old:   EncodePins(7, samplePins, 0),
+			newer: [][]byte{EncodePins(8, samplePins, 1)},
+		},
 	} {
-		for _, applied := range []bool{true, !c.never} {
-			r, old := newReplica(), WithIdempotencyKey(1, c.old)
+		for _, applied := range []bool{true, !c.alsoIfNeverApplied} {
+			r := newReplica()
+			old := WithIdempotencyKey(1, c.old)
 			if applied {
 				r.apply(old)
 			}
@@ -67,7 +111,9 @@ func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 		}
 	}
 	register(1, 5*hour, directory.RegisterResult{})
-	register(1, 5*hour, directory.RegisterResult{})
+	register(1, 5*hour, directory.RegisterResult{}) // a duplicate
+
+	// A clock that is slightly behind needs NextChangeTime.
 	register(2, 5*hour-9, directory.RegisterResult{Late: true})
 	register(3, d.NextChangeTime("mp-node-1", 5*hour-9), directory.RegisterResult{Again: true})
 	register(1, 5*hour, directory.RegisterResult{Late: true})
