@@ -11,12 +11,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// currentStoreEvent is like tierStoreEvent, but has the current time.
+// currentStoreEvent is like tierStore.json, but has the current time.
 func currentStoreEvent(t *testing.T, incarnation, seq int, tier, backend string) string {
 	var body struct {
 		Batches []map[string]any `json:"batches"`
 	}
-	if err := json.Unmarshal([]byte(tierStoreEvent(incarnation, seq, tier, backend, 0)), &body); err != nil {
+	store := tierStore{incarnation: incarnation, seq: seq, tier: tier, backend: backend}
+	if err := json.Unmarshal([]byte(store.json()), &body); err != nil {
 		t.Fatal(err)
 	}
 	body.Batches[0]["ts"] = time.Now().Unix()
@@ -65,7 +66,8 @@ func TestCompleteness_OverdueListingRaisesANotice(t *testing.T) {
 	withReplicasAt(t, 1, registry.Level7, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		want(t, r.send(t, "POST", "/events", tierStoreEvent(1, 1, "l2", "s3", 0)), 200, "") // It dates from 1970.
+		ancient := tierStore{incarnation: 1, seq: 1, tier: "l2", backend: "s3"} // It dates from 1970.
+		want(t, r.send(t, "POST", "/events", ancient.json()), 200, "")
 		wantMention(t, r, "/status", `"code":"incomplete"`, true)
 	})
 }
@@ -74,9 +76,9 @@ func TestVolatileAdapter_IsEmptyAfterARestartFromLevel7On(t *testing.T) {
 	for level, total := range map[int]string{registry.Level6: `"total":3`, registry.Level7: `"total":2`} {
 		withReplicasAt(t, 1, level, func(t *testing.T, c *replicas) {
 			r := c.all[0]
-			want(t, r.send(t, "POST", "/events", tierStoreEvent(1, 1, "l2", "nixl_store", 0)), 200, oneApplied)
-			want(t, r.send(t, "POST", "/events", tierStoreEvent(1, 2, "l2", "fs", 0)), 200, oneApplied)
-			want(t, r.send(t, "POST", "/events", tierStoreEvent(2, 1, "l1", "dram", 0)), 200, oneApplied)
+			tierStore{incarnation: 1, seq: 1, tier: "l2", backend: "nixl_store"}.wantApplied(t, r)
+			tierStore{incarnation: 1, seq: 2, tier: "l2", backend: "fs"}.wantApplied(t, r)
+			tierStore{incarnation: 2, seq: 1, tier: "l1", backend: "dram"}.wantApplied(t, r)
 			wantMention(t, r, "/directory/keys", total, true)
 		})
 	}

@@ -17,89 +17,134 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// footprintJSON returns the expected footprint response of a server. The values in n are three pairs of used and unique
-// bytes: in total, in L1 and in L2.
-func footprintJSON(id string, window int, n ...int) string {
+// usedBytes is how much of a server's data was used within the window, and how much of that only it holds.
+type usedBytes struct{ used, unique int }
+
+// footprint is the expected footprint of a server.
+type footprint struct {
+	server        string
+	windowSeconds int
+	total, l1, l2 usedBytes
+}
+
+func (f footprint) json() string {
 	return fmt.Sprintf(`{"instance_id":%q,"window_seconds":%d,"used_bytes":%d,"only_here_bytes":%d,"by_tier":{`+
 		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}},`+
-		`"contents":"complete"}`, id, window, n[0], n[1], n[2], n[3], n[4], n[5])
+		`"contents":"complete"}`, f.server, f.windowSeconds, f.total.used, f.total.unique,
+		f.l1.used, f.l1.unique, f.l2.used, f.l2.unique)
+}
+
+// footprintFleet reports cache events to three replicas, and checks their footprint responses.
+type footprintFleet struct {
+	*replicas
+	seq map[string]int // the number of each server's last batch
+}
+
+// chunkEvent is a batch of events for some chunks. Each chunk has two ranks of 50 bytes.
+type chunkEvent struct {
+	server, kind, tier, backend string
+	hashes                      string // in hexadecimal, separated by spaces
+}
+
+// report sends a server's next batch. The replicas take turns in receiving them.
+func (f footprintFleet) report(t *testing.T, e chunkEvent) {
+	t.Helper()
+	var entries []string
+	for _, hash := range strings.Fields(e.hashes) {
+		for rank := range 2 {
+			entries = append(entries,
+				fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064s","model_name":"m","kv_rank":%d},"size_bytes":50}`,
+					hash, chunks.KVRank(2, rank)))
+		}
+	}
+	f.seq[e.server]++
+	seq := f.seq[e.server]
+	body := fmt.Sprintf(`{"batches":[{"instance_id":%q,`+
+		`"incarnation":1,"seq":%d,"event_type":%q,"tier":%q,"backend":%q,"shared":%t,"entries":[%s]}]}`,
+		e.server, seq, e.kind, e.tier, e.backend, e.backend == "s3", strings.Join(entries, ","))
+	want(t, f.all[seq%len(f.all)].send(t, "POST", "/events", body), 200, oneApplied)
+}
+
+// check compares the response of every replica to a GET request.
+func (f footprintFleet) check(t *testing.T, when, path, response string) {
+	t.Helper()
+	// A server that was silent stays suspect for two liveness reports, which are sent once a second: one
+	// takes its heartbeat to the leader, and the response to the next one informs the followers.
+	time.Sleep(3 * time.Second)
+	for _, r := range f.all {
+		if w := r.send(t, "GET", path, ""); w.Code != 200 || w.Body.String() != response {
+			t.Errorf("%s: GET %s at %s: got %d %s\nwant %s", when, path, r.id, w.Code, w.Body, response)
+		}
+	}
 }
 
 func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
 	withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
-		seq := map[string]int{}
-		report := func(id, kind, tier, backend, hashes string) {
-			t.Helper()
-			var entries []string
-			for _, hash := range strings.Fields(hashes) {
-				for _, rank := range []int{0x02000200, 0x02010201} {
-					entries = append(entries,
-						fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064s","model_name":"m","kv_rank":%d},"size_bytes":50}`,
-							hash, rank))
-				}
-			}
-			seq[id]++
-			want(t, c.all[seq[id]%3].send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,`+
-				`"incarnation":1,"seq":%d,"event_type":%q,"tier":%q,"backend":%q,"shared":%t,"entries":[%s]}]}`,
-				id, seq[id], kind, tier, backend, backend == "s3", strings.Join(entries, ","))), 200, oneApplied)
-		}
-		check := func(when, path, response string) {
-			t.Helper()
-			// A server that was silent stays suspect for two liveness reports, which are sent once a second: one
-			// takes its heartbeat to the leader, and the response to the next one informs the followers.
-			time.Sleep(3 * time.Second)
-			for _, r := range c.all {
-				if w := r.send(t, "GET", path, ""); w.Code != 200 || w.Body.String() != response {
-					t.Errorf("%s: GET %s at %s: got %d %s\nwant %s", when, path, r.id, w.Code, w.Body, response)
-				}
-			}
-		}
+		f := footprintFleet{replicas: c, seq: map[string]int{}}
 		for i, id := range []string{"a", "b", "gone"} {
 			want(t, c.all[0].send(t, "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":1}`, id, i+1)), 200, "")
 		}
-		report("a", "store", "l1", "dram", "01 02 03 04")
-		report("a", "store", "l2", "fs", "01 05")
-		report("b", "store", "l1", "dram", "02 06")
-		report("b", "store", "l2", "s3", "03")
-		report("gone", "store", "l2", "fs", "04")
-		report("stranger", "store", "l1", "dram", "07")
-		check("at first", "/instances/a/worth", footprintJSON("a", 3600, 500, 200, 400, 100, 200, 200))
+		f.report(t, chunkEvent{server: "a", kind: "store", tier: "l1", backend: "dram", hashes: "01 02 03 04"})
+		f.report(t, chunkEvent{server: "a", kind: "store", tier: "l2", backend: "fs", hashes: "01 05"})
+		f.report(t, chunkEvent{server: "b", kind: "store", tier: "l1", backend: "dram", hashes: "02 06"})
+		f.report(t, chunkEvent{server: "b", kind: "store", tier: "l2", backend: "s3", hashes: "03"})
+		f.report(t, chunkEvent{server: "gone", kind: "store", tier: "l2", backend: "fs", hashes: "04"})
+		f.report(t, chunkEvent{server: "stranger", kind: "store", tier: "l1", backend: "dram", hashes: "07"})
+		a := footprint{
+			server: "a", windowSeconds: 3600,
+			total: usedBytes{used: 500, unique: 200},
+			l1:    usedBytes{used: 400, unique: 100},
+			l2:    usedBytes{used: 200, unique: 200},
+		}
+		f.check(t, "at first", "/instances/a/worth", a.json())
 
 		want(t, c.all[1].send(t, "DELETE", "/instances/gone", ""), 204, "")
-		report("gone", "store", "l2", "fs", "03") // a write that was in flight during the deregistration
-		a, b := footprintJSON("a", 3600, 500, 300, 400, 200, 200, 200),
-			footprintJSON("b", 3600, 200, 100, 200, 100, 0, 0)
-		check("after one server deregistered", "/instances/a/worth", a)
-		check("in the fleet-wide list", "/instances/worth",
-			`{"instances":[`+a+`,`+b+`,`+footprintJSON("stranger", 3600, 100, 100, 100, 100, 0, 0)+`]}`)
-		for path, status := range map[string]int{
-			"gone/worth": 404, "nobody/worth": 404, "a%2Fb/worth": 404, "a/worth?window=0": 422,
-			"a/worth?window=604801": 422, "a/worth?window=1h": 422,
-			"a/worth?window=604800": 200, "a/worth?consistency=linearizable": 200,
-		} {
-			w := c.all[2].send(t, "GET", "/instances/"+path, "")
-			want(t, w, status, "")
-			if status == 404 && !strings.Contains(w.Body.String(), `"code":"unknown_server"`) {
-				t.Errorf("%s: got %s, want the code unknown_server", path, w.Body)
-			}
+		// This write was in flight during the deregistration.
+		f.report(t, chunkEvent{server: "gone", kind: "store", tier: "l2", backend: "fs", hashes: "03"})
+		a.total.unique = 300 // Chunk 04 now has no other copy.
+		a.l1.unique = 200
+		f.check(t, "after one server deregistered", "/instances/a/worth", a.json())
+
+		inL1Only := func(server string, windowSeconds int, bytes usedBytes) string {
+			return footprint{server: server, windowSeconds: windowSeconds, total: bytes, l1: bytes}.json()
 		}
+		b := inL1Only("b", 3600, usedBytes{used: 200, unique: 100})
+		stranger := inL1Only("stranger", 3600, usedBytes{used: 100, unique: 100})
+		f.check(t, "in the fleet-wide list", "/instances/worth", `{"instances":[`+a.json()+`,`+b+`,`+stranger+`]}`)
+		f.checkStatusCodes(t)
 		text := c.all[0].send(t, "GET", "/metrics", "").Body.String()
 		if !strings.Contains(text, `_only_here_bytes{instance="a",instance_id="a",tier="l2"} 200`+"\n") {
 			t.Error("got metrics without 200 unique L2 bytes for server a, want that series")
 		}
 
 		time.Sleep(3 * time.Minute)
-		report("b", "access", "l1", "", "02 04")
-		check("three minutes later", "/instances/a/worth?window=60", footprintJSON("a", 60, 200, 100, 200, 100, 0, 0))
-		check("within an hour", "/instances/a/worth", footprintJSON("a", 3600, 500, 300, 400, 200, 200, 200))
+		f.report(t, chunkEvent{server: "b", kind: "access", tier: "l1", hashes: "02 04"})
+		lastMinute := inL1Only("a", 60, usedBytes{used: 200, unique: 100})
+		f.check(t, "three minutes later", "/instances/a/worth?window=60", lastMinute)
+		f.check(t, "within an hour", "/instances/a/worth", a.json())
 		c.restart()
-		check("after a restart of all replicas", "/instances/a/worth?window=60",
-			footprintJSON("a", 60, 200, 100, 200, 100, 0, 0))
+		f.check(t, "after a restart of all replicas", "/instances/a/worth?window=60", lastMinute)
 		want(t, c.all[1].send(t, "DELETE", "/instances/b", ""), 204, "")
-		check("after both other servers deregistered", "/instances/a/worth?window=60",
-			footprintJSON("a", 60, 200, 200, 200, 200, 0, 0))
+		f.check(t, "after both other servers deregistered", "/instances/a/worth?window=60",
+			inL1Only("a", 60, usedBytes{used: 200, unique: 200}))
 	})
+}
+
+// checkStatusCodes requests the footprints of unknown servers, and uses valid and invalid parameters.
+func (f footprintFleet) checkStatusCodes(t *testing.T) {
+	t.Helper()
+	for path, status := range map[string]int{
+		"gone/worth": 404, "nobody/worth": 404, "a%2Fb/worth": 404, "a/worth?window=0": 422,
+		"a/worth?window=604801": 422, "a/worth?window=1h": 422,
+		"a/worth?window=604800": 200, "a/worth?consistency=linearizable": 200,
+	} {
+		w := f.all[2].send(t, "GET", "/instances/"+path, "")
+		want(t, w, status, "")
+		if status == 404 && !strings.Contains(w.Body.String(), `"code":"unknown_server"`) {
+			t.Errorf("%s: got %s, want the code unknown_server", path, w.Body)
+		}
+	}
 }
 
 func TestFootprint_IsUnknownInsteadOfZero(t *testing.T) {
@@ -129,7 +174,9 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 			dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
 				Lease: uint64(i + 1)}, 4)
 		}
-		families, hashes := []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}}, []byte(nil)
+		const hashBytes = 8
+		families := []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: hashBytes}}
+		var hashes []byte
 		for i := range uint64(tableBytesPerCacheSecond / 64) {
 			hashes = binary.LittleEndian.AppendUint64(hashes, i)
 		}
@@ -148,16 +195,17 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 				t.Errorf("%s: got %d %s, want %d unique bytes", kind, w.Code, w.Body, want)
 			}
 		}
+		numChunks := len(hashes) / hashBytes // Each has a size of one byte.
 		store("mp-0", hashes)
-		check("at first", "", len(hashes)/8)
-		store("mp-1", hashes[:80])
-		check("a moment later", "", len(hashes)/8)
-		check("with min_index", "?min_index=0", len(hashes)/8-10)
-		store("mp-1", hashes[:160])
+		check("at first", "", numChunks)
+		store("mp-1", hashes[:10*hashBytes])
+		check("a moment later", "", numChunks)
+		check("with min_index", "?min_index=0", numChunks-10)
+		store("mp-1", hashes[:20*hashBytes])
 		dir.Deregister("mp-1", 0, 0)
-		check("after a deregistration", "", len(hashes)/8)
+		check("after a deregistration", "", numChunks)
 		store("mp-0", []byte("one more"))
 		time.Sleep(2 * time.Second)
-		check("some seconds later", "", len(hashes)/8+1)
+		check("some seconds later", "", numChunks+1)
 	})
 }

@@ -36,13 +36,13 @@ func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
 		}
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		for i, backend := range []string{"fs", "fs", "s3", "resp"} { // one byte each
-			want(t, r.send(t, "POST", "/events", tierStoreEvent(7, i+1, "l2", backend, 0)), 200, oneApplied)
+			tierStore{incarnation: 7, seq: i + 1, tier: "l2", backend: backend}.wantApplied(t, r)
 		}
 		wantStorage("3 of 14, 1 unlimited, fullest 0.5")
 
 		want(t, r.send(t, "POST", "/instances", server1), 200, "") // The same process registers again.
 		wantStart(7000)
-		want(t, r.send(t, "POST", "/events", tierStoreEvent(9, 1, "l1", "dram", 0)), 200, oneApplied)
+		tierStore{incarnation: 9, seq: 1, tier: "l1", backend: "dram"}.wantApplied(t, r)
 		wantStart(9000)
 
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")

@@ -3,6 +3,7 @@ package api
 import (
 	"encoding/json"
 	"fmt"
+	"net/http/httptest"
 	"regexp"
 	"slices"
 	"strings"
@@ -13,6 +14,26 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// leaseRequest returns the body of a request to /cache/pins. fields has further JSON fields, or is empty.
+func leaseRequest(model, tokenIDs, fields string) string {
+	if fields != "" {
+		fields = "," + fields
+	}
+	return fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[%s]%s}`, model, tokenIDs, fields)
+}
+
+// leaseExpiry returns the expiry in a response of /cache/pins, in Unix seconds, or 0 if it has none.
+func leaseExpiry(t *testing.T, w *httptest.ResponseRecorder) float64 {
+	t.Helper()
+	var response struct {
+		Expires float64 `json:"expires_at"`
+	}
+	if err := json.Unmarshal(w.Body.Bytes(), &response); err != nil {
+		t.Errorf("got %d %s, want JSON: %v", w.Code, w.Body, err)
+	}
+	return response.Expires
+}
+
 func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
@@ -20,60 +41,70 @@ func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
 			sequence(8), singleRank)
 		size := r.dir.Chunks().Usage()[0].Bytes / 2 // bytes per chunk
-		pin := func(method, tokens, fields string, status int) (expiry float64, text string) {
+		// pin sends POST /cache/pins with more JSON fields, and returns the expiry and the body of the response.
+		pin := func(tokens, fields string, status int) (expiry float64, text string) {
 			t.Helper()
-			w := r.send(t, method, "/cache/pins",
-				fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":[%s]%s}`, tokens, fields))
-			var response struct {
-				Expires float64 `json:"expires_at"`
+			w := r.send(t, "POST", "/cache/pins", leaseRequest("m", tokens, fields))
+			if w.Code != status {
+				t.Errorf("pin of %s with %s: got %d %s, want %d", tokens, fields, w.Code, w.Body, status)
 			}
-			if err := json.Unmarshal(w.Body.Bytes(), &response); err != nil || w.Code != status {
-				t.Errorf("%s %s%s: got %d %s, want %d", method, tokens, fields, w.Code, w.Body, status)
+			return leaseExpiry(t, w), w.Body.String()
+		}
+		unpin := func(tokens string) {
+			t.Helper()
+			w := r.send(t, "DELETE", "/cache/pins", leaseRequest("m", tokens, ""))
+			if w.Code != 200 || !json.Valid(w.Body.Bytes()) {
+				t.Errorf("unpin of %s: got %d %s, want 200 and JSON", tokens, w.Code, w.Body)
 			}
-			return response.Expires, w.Body.String()
 		}
 		listed := func() string {
 			return r.send(t, "GET", "/cache/pins", "").Body.String()
 		}
-		const first, both = "1,2,3,4", "1,2,3,4,5,6,7,8"
+		const oneChunk, twoChunks = "1,2,3,4", "1,2,3,4,5,6,7,8"
+
 		now := float64(time.Now().Unix())
-		long, _ := pin("POST", first, `,"ttl_seconds":3600,"renew":true`, 200)
+		long, _ := pin(oneChunk, `"ttl_seconds":3600,"renew":true`, 200)
 		if long < now+3600 || long > now+3660 {
 			t.Errorf("got expiry %f, want about an hour after %f", long, now)
 		}
-		if expiry, _ := pin("POST", first, `,"ttl_seconds":60`, 200); expiry != long {
+		if expiry, _ := pin(oneChunk, `"ttl_seconds":60`, 200); expiry != long {
 			t.Errorf("shorter TTL for the same prompt: got expiry %f, want %f", expiry, long)
 		}
-		if expiry, _ := pin("POST", both, `,"ttl_seconds":60`, 200); expiry >= long {
+		if expiry, _ := pin(twoChunks, `"ttl_seconds":60`, 200); expiry >= long {
 			t.Errorf("longer prompt: got expiry %f, want the expiry of its least protected key, before %f",
 				expiry, long)
 		}
-		pin("POST", first, "", 200)
+
+		// A pin without a TTL is counted, and exists beside the lease.
+		pin(oneChunk, "", 200)
 		if all := listed(); strings.Count(all, `"expires_at":`) != 2 ||
 			!strings.Contains(all, `"pin_count":1,"expires_at":`) {
 			t.Errorf("got pins %s, want two keys with an expiry and a key with pin count 1", all)
 		}
-		pin("DELETE", first, "", 200) // The lease is released before the counted pin.
-		pin("DELETE", both, "", 200)
-		pin("DELETE", first, "", 200)
+		unpin(oneChunk) // The lease is released before the counted pin.
+		unpin(twoChunks)
+		unpin(oneChunk)
 		if all := listed(); !strings.Contains(all, `"total":0`) {
 			t.Errorf("got pins %s, want none", all)
 		}
+
+		// With a quota of three chunks, the share for leases has room for one chunk, but not for two.
 		want(t, r.send(t, "PUT", "/quota/_default", fmt.Sprintf(`{"limit_gb":%g}`, float64(3*size)/gib)), 200, "")
-		pin("POST", first, `,"ttl_seconds":60`, 200)
+		pin(oneChunk, `"ttl_seconds":60`, 200)
 		if text := r.send(t, "GET", "/quota", "").Body.String(); !strings.Contains(text, `"leased_gb":`) {
 			t.Errorf("got quotas %s, want leased_gb", text)
 		}
-		if _, text := pin("POST", both, `,"ttl_seconds":60`, 409); !strings.Contains(text, `"code":"lease_share"`) {
+		if _, text := pin(twoChunks, `"ttl_seconds":60`, 409); !strings.Contains(text, `"code":"lease_share"`) {
 			t.Errorf("got %s, want the code lease_share", text)
 		}
 		if all := listed(); !strings.Contains(all, `"total":1`) {
 			t.Errorf("got pins %s, want 1 key", all)
 		}
+
 		for _, invalid := range []string{`"ttl_seconds":-1`, `"renew":true`, `"ttl_seconds":"soon"`} {
-			pin("POST", first, ","+invalid, 422)
+			pin(oneChunk, invalid, 422)
 		}
-		if _, text := pin("POST", first, `,"ttl_seconds":60,"prefetch_to":"b"`, 404); !strings.Contains(text, "'b'") {
+		if _, text := pin(oneChunk, `"ttl_seconds":60,"prefetch_to":"b"`, 404); !strings.Contains(text, "'b'") {
 			t.Errorf("got %s, want an error that names server b", text)
 		}
 	})
@@ -200,68 +231,101 @@ func TestPins_LeasesExpireOnTimeDespiteLeaderLoss(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`),
 			200, "")
-		// The key of expiry is the model. The key of seen is the replica ID followed by the model.
-		expiry, seen := map[string]time.Time{}, map[string]bool{}
-		isolatedID, until := "", time.Time{}
-		// No lease can end without a leader. ledSince is when the leader was first seen, or zero during an election.
-		ledSince := time.Now()
-		isSuccessor := func(r *testReplica) bool { return r.id != isolatedID && r.node.IsLeader() }
-		for step := range 600 { // one minute
+		run := &leaseRun{t: t, c: c, expiry: map[string]time.Time{}, seen: map[replicaLease]bool{},
+			ledSince: time.Now()}
+		// The run takes a minute. It requests a lease every 0.7s during the first 50s, and isolates the leader
+		// every 10s.
+		const stepTime = 100 * time.Millisecond
+		for step := range 600 {
 			if step%7 == 0 && step < 500 {
-				model, r := fmt.Sprintf("m%d", step), c.all[step%3]
-				w := r.send(t, "POST", "/cache/pins",
-					fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":%d}`,
-						model, 1+step%9))
-				var response struct {
-					Expires float64 `json:"expires_at"`
-				}
-				if err := json.Unmarshal(w.Body.Bytes(), &response); err != nil {
-					t.Error(err)
-				}
-				if w.Code == 200 {
-					expiry[model] = time.Unix(int64(response.Expires), 0)
-				}
+				ttlSeconds := 1 + step%9
+				run.requestLease(c.all[step%len(c.all)], fmt.Sprintf("m%d", step), ttlSeconds)
 			}
-			switch now := time.Now(); {
-			case isolatedID == "" && step%100 == 50:
-				leader, _ := c.leaderAndFollowers()
-				isolatedID, until, ledSince = leader.id, now.Add(5*time.Second), time.Time{}
-				c.net.Partition([]string{isolatedID}, otherNodeIDs(isolatedID))
-			case isolatedID != "" && now.After(until):
-				if !slices.ContainsFunc(c.all, isSuccessor) {
-					t.Fatalf("step %d: the majority has no leader after 5s", step)
-				}
-				c.net.HealAll()
-				c.waitReady()
-				isolatedID = ""
+			switch {
+			case run.isolatedID == "" && step%100 == 50:
+				run.isolateLeader()
+			case run.isolatedID != "" && time.Now().After(run.isolatedUntil):
+				run.heal(step)
 			}
-			time.Sleep(100 * time.Millisecond)
-			if ledSince.IsZero() && slices.ContainsFunc(c.all, isSuccessor) {
-				ledSince = time.Now()
-			}
-			for _, r := range c.all {
-				if r.id == isolatedID {
-					continue
-				}
-				_, all := r.dir.Pins("", "", 0, 1000)
-				kept := map[string]bool{}
-				for _, p := range all {
-					kept[p.Model], seen[r.id+p.Model] = true, true
-				}
-				for model, end := range expiry {
-					left := time.Until(end)
-					overdue := left < -time.Second && !ledSince.IsZero() && time.Since(ledSince) > time.Second
-					if left > 0 && !kept[model] && seen[r.id+model] || overdue && kept[model] {
-						t.Fatalf("step %d: lease of %s expires in %v: replica %s: got pinned %t, want %t",
-							step, model, left, r.id, kept[model], !kept[model])
-					}
-				}
-			}
+			time.Sleep(stepTime)
+			run.checkLeases(step)
 		}
-		if len(expiry) < 50 {
-			t.Errorf("got %d leases, want at least 50", len(expiry))
+		if len(run.expiry) < 50 {
+			t.Errorf("got %d leases, want at least 50", len(run.expiry))
 		}
 	})
+}
+
+// leaseRun tracks the leases of a cluster whose leader is isolated from time to time. Each lease has its own model.
+type leaseRun struct {
+	t      *testing.T
+	c      *replicas
+	expiry map[string]time.Time  // by model
+	seen   map[replicaLease]bool // the leases that a replica has had at some time
+
+	isolatedID    string // empty if the network is whole
+	isolatedUntil time.Time
+	// ledSince is when the leader was first seen, or zero during an election. No lease can end without a leader.
+	ledSince time.Time
+}
+
+type replicaLease struct{ replica, model string }
+
+// requestLease records the lease if it is granted, which it may not be during a partition.
+func (l *leaseRun) requestLease(r *testReplica, model string, ttlSeconds int) {
+	w := r.send(l.t, "POST", "/cache/pins", leaseRequest(model, "1,2,3,4", fmt.Sprintf(`"ttl_seconds":%d`, ttlSeconds)))
+	if expiry := leaseExpiry(l.t, w); w.Code == 200 {
+		l.expiry[model] = time.Unix(int64(expiry), 0)
+	}
+}
+
+func (l *leaseRun) isolateLeader() {
+	l.isolatedUntil = time.Now().Add(5 * time.Second)
+	leader, _ := l.c.leaderAndFollowers()
+	l.isolatedID = leader.id
+	l.ledSince = time.Time{}
+	l.c.net.Partition([]string{l.isolatedID}, otherNodeIDs(l.isolatedID))
+}
+
+func (l *leaseRun) majorityHasLeader() bool {
+	return slices.ContainsFunc(l.c.all, func(r *testReplica) bool { return r.id != l.isolatedID && r.node.IsLeader() })
+}
+
+func (l *leaseRun) heal(step int) {
+	if !l.majorityHasLeader() {
+		l.t.Fatalf("step %d: the majority has no leader after 5s", step)
+	}
+	l.c.net.HealAll()
+	l.c.waitReady()
+	l.isolatedID = ""
+}
+
+// checkLeases checks that no replica of the majority has ended a lease early, or keeps one that is overdue.
+func (l *leaseRun) checkLeases(step int) {
+	if l.ledSince.IsZero() && l.majorityHasLeader() {
+		l.ledSince = time.Now()
+	}
+	ledForASecond := !l.ledSince.IsZero() && time.Since(l.ledSince) > time.Second
+	for _, r := range l.c.all {
+		if r.id == l.isolatedID {
+			continue
+		}
+		_, pins := r.dir.Pins("", "", 0, 1000)
+		pinned := map[string]bool{}
+		for _, p := range pins {
+			pinned[p.Model] = true
+			l.seen[replicaLease{r.id, p.Model}] = true
+		}
+		for model, end := range l.expiry {
+			left := time.Until(end)
+			endedEarly := left > 0 && !pinned[model] && l.seen[replicaLease{r.id, model}]
+			overdue := left < -time.Second && pinned[model] && ledForASecond
+			if endedEarly || overdue {
+				l.t.Fatalf("step %d: lease of %s expires in %v: replica %s: got pinned %t, want %t",
+					step, model, left, r.id, pinned[model], !pinned[model])
+			}
+		}
+	}
 }
 
 // otherNodeIDs returns the node IDs of a three-node cluster, without id.

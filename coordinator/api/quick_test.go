@@ -67,48 +67,54 @@ func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
 	quicktest.Compare(t, quick.Addr(), plain.Addr(), 200, "/query")
 }
 
+// rawPost returns the text of an HTTP request.
+func rawPost(target, contentType, body string) string {
+	return fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
+		target, contentType, len(body), body)
+}
+
 func TestQuick_DirectoryLookupsRespondAndCountLikeNetHTTP(t *testing.T) {
 	quick, plain := startTwins(t, 1<<20)
 	prompt := func(tokens int, fields string) string {
 		return `{"token_ids":` + tokensJSON(quicktest.Prompt(tokens)) + `,"model_name":"m"` + fields + `}`
 	}
-	key := `{"chunk_hash_hex":"` + strings.Repeat("ab", 32) + `","model_name":"m","kv_rank":16777472}`
+	key := fmt.Sprintf(`{"chunk_hash_hex":%q,"model_name":"m","kv_rank":%d}`, strings.Repeat("ab", 32),
+		chunks.KVRank(1, 0))
 	keys := func(n int) string { return `{"keys":[` + strings.Repeat(key+",", n-1) + key + `]}` }
 	// The long name makes the response of a lookup outgrow one block, although the prompt is short.
 	unexpectedlyLong := `{"token_ids":` + tokensJSON(quicktest.Prompt(256)) + `,"world_size":128,"model_name":"` +
 		strings.Repeat(`\u0001`, 400) + `"}`
 	for _, c := range []struct {
 		body                    string
-		quickLookup, quickMatch bool
+		quickLookup, quickMatch bool // whether the route's fast path accepts the body
 	}{
-		{prompt(2000, ""), true, true},
-		{prompt(3000, `,"world_size":2`), true, true},
-		{prompt(10, ""), true, true},
-		{prompt(600, `,"cache_salt":"s","tags":{"lora":"a"}`), true, true},
-		{prompt(600, `,"instance_ids":["mp-2"]`), true, true},
-		{` { "model_name" : "m", "token\u005fids" : [1.0, "2"] } `, true, true},
-		{`{"model_name":"m","tokens_b64":"AQAAAA=="}`, false, true},
-		{keys(2), true, false},
-		{keys(2000), false, false},
-		{prompt(2000, `,"world_size":200`), false, true},
-		{unexpectedlyLong, false, true},
-		{prompt(600, `,"cache_salt":"a@b"`), false, false},
-		{prompt(600, `,"world_size":0`), false, false},
-		{`{"token_ids":[-1],"model_name":"m"}`, false, false},
-		{`{"token_ids":[1,]}`, false, false},
-		{`{}`, false, false},
+		{body: prompt(2000, ""), quickLookup: true, quickMatch: true},
+		{body: prompt(3000, `,"world_size":2`), quickLookup: true, quickMatch: true},
+		{body: prompt(10, ""), quickLookup: true, quickMatch: true},
+		{body: prompt(600, `,"cache_salt":"s","tags":{"lora":"a"}`), quickLookup: true, quickMatch: true},
+		{body: prompt(600, `,"instance_ids":["mp-2"]`), quickLookup: true, quickMatch: true},
+		{body: ` { "model_name" : "m", "token\u005fids" : [1.0, "2"] } `, quickLookup: true, quickMatch: true},
+		{body: `{"model_name":"m","tokens_b64":"AQAAAA=="}`, quickMatch: true},
+		{body: keys(2), quickLookup: true},
+		{body: keys(2000)},
+		{body: prompt(2000, `,"world_size":200`), quickMatch: true},
+		{body: unexpectedlyLong, quickMatch: true},
+		{body: prompt(600, `,"cache_salt":"a@b"`)},
+		{body: prompt(600, `,"world_size":0`)},
+		{body: `{"token_ids":[-1],"model_name":"m"}`},
+		{body: `{"token_ids":[1,]}`},
+		{body: `{}`},
 	} {
 		for route, wantQuick := range map[string]bool{"lookup": c.quickLookup, "match": c.quickMatch} {
 			path := "/directory/" + route
-			request := func(query, contentType, body string) string {
-				return fmt.Sprintf("POST %s%s HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
-					path, query, contentType, len(body), body)
-			}
 			// The connection leaves the fast path, and returns to it after the first hit.
-			subject, hit := request("", "application/json", c.body), request("", "application/json", prompt(600, ""))
-			all := subject + request("", "application/msgpack", c.body) + hit + subject +
-				request("?consistency=odd", "application/json", c.body) + hit + hit
-			got, want := quicktest.Converse(t, quick.Addr(), 0, all), quicktest.Converse(t, plain.Addr(), 0, all)
+			subject := rawPost(path, "application/json", c.body)
+			hit := rawPost(path, "application/json", prompt(600, ""))
+			otherType := rawPost(path, "application/msgpack", c.body)
+			badQuery := rawPost(path+"?consistency=odd", "application/json", c.body)
+			pipelined := subject + otherType + hit + subject + badQuery + hit + hit
+			got := quicktest.Converse(t, quick.Addr(), 0, pipelined)
+			want := quicktest.Converse(t, plain.Addr(), 0, pipelined)
 			if got != want || strings.Count(got, "HTTP/1.1 ") != 7 {
 				t.Errorf("%s %.60s: got\n%.2000q\nwant seven responses:\n%.2000q", path, c.body, got, want)
 			}

@@ -8,18 +8,33 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// tierStoreEvent returns a POST /events body in which mp-1 stores one chunk in the given tier and backend.
-func tierStoreEvent(incarnation, seq int, tier, backend string, dropped int) string {
+// tierStore is a batch in which mp-1 stores one chunk. Each batch has another chunk, and the timestamp 1000+seq.
+type tierStore struct {
+	incarnation, seq int
+	tier, backend    string
+	dropped          int // the cumulative number of lost events
+}
+
+// json returns the body of the batch's POST /events.
+func (s tierStore) json() string {
+	hash := s.incarnation*100 + s.seq
 	return fmt.Sprintf(`{"batches":[{"instance_id":"mp-1","incarnation":%d,"seq":%d,"event_type":"store","tier":%q,
 		"backend":%q,"ts":%d,"dropped_events":%d,"entries":[
-		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
-		incarnation, seq, tier, backend, 1000+seq, dropped, incarnation*100+seq)
+		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":%d},"size_bytes":1}]}]}`,
+		s.incarnation, s.seq, s.tier, s.backend, 1000+s.seq, s.dropped, hash, chunks.KVRank(1, 0))
+}
+
+// wantApplied sends the batch to a replica, and checks that it is applied.
+func (s tierStore) wantApplied(t *testing.T, r *testReplica) {
+	t.Helper()
+	want(t, r.send(t, "POST", "/events", s.json()), 200, oneApplied)
 }
 
 // oneApplied is the response to a POST /events request whose only batch was applied.
@@ -30,7 +45,7 @@ const oneApplied = `{"applied":1,"duplicates":0,"stale":0}`
 func TestRepair_ReturningServerKeepsItsPlacements(t *testing.T) {
 	timing := liveness.Options{Timeout: 30 * time.Second, CheckInterval: 10 * time.Second}
 	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing}, 3, func(t *testing.T, c *replicas) {
-		total := func(when string, n int) {
+		wantKeys := func(when string, n int) {
 			t.Helper()
 			time.Sleep(time.Second)
 			for _, r := range c.all {
@@ -42,20 +57,20 @@ func TestRepair_ReturningServerKeepsItsPlacements(t *testing.T) {
 		}
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		want(t, r.send(t, "POST", "/events", tierStoreEvent(50, 1, "l1", "dram", 0)), 200, oneApplied)
-		want(t, r.send(t, "POST", "/events", tierStoreEvent(50, 2, "l2", "fs", 0)), 200, oneApplied)
-		total("at first", 2)
+		tierStore{incarnation: 50, seq: 1, tier: "l1", backend: "dram"}.wantApplied(t, r)
+		tierStore{incarnation: 50, seq: 2, tier: "l2", backend: "fs"}.wantApplied(t, r)
+		wantKeys("at first", 2)
 		time.Sleep(time.Minute)
 		want(t, r.send(t, "GET", "/instances", ""), 200, `{"instances":[]}`)
-		total("after the server expired", 1)
-		want(t, c.all[1].send(t, "POST", "/events", tierStoreEvent(50, 3, "l1", "dram", 0)), 200, oneApplied)
-		total("after the server reports again", 3)
+		wantKeys("after the server expired", 1)
+		tierStore{incarnation: 50, seq: 3, tier: "l1", backend: "dram"}.wantApplied(t, c.all[1])
+		wantKeys("after the server reports again", 3)
 
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		want(t, c.all[2].send(t, "POST", "/events", tierStoreEvent(40, 1, "l1", "dram", 0)), 200, oneApplied)
-		total("a new process whose clock was set back", 2)
-		want(t, c.all[1].send(t, "POST", "/events", tierStoreEvent(50, 4, "l1", "dram", 0)), 200,
-			`{"applied":0,"duplicates":0,"stale":1}`)
+		tierStore{incarnation: 40, seq: 1, tier: "l1", backend: "dram"}.wantApplied(t, c.all[2])
+		wantKeys("a new process whose clock was set back", 2)
+		late := tierStore{incarnation: 50, seq: 4, tier: "l1", backend: "dram"}
+		want(t, c.all[1].send(t, "POST", "/events", late.json()), 200, `{"applied":0,"duplicates":0,"stale":1}`)
 	})
 }
 
@@ -72,12 +87,10 @@ func testIncompleteHoldersReported(t *testing.T, level int, l1Repair string) {
 	withReplicasAt(t, 3, level, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		for i, body := range []string{
-			tierStoreEvent(1, 1, "l2", "s3", 0), tierStoreEvent(1, 4, "l1", "dram", 0),
-			tierStoreEvent(1, 5, "l1", "dram", 7),
-		} {
-			want(t, c.all[i].send(t, "POST", "/events", body), 200, oneApplied)
-		}
+		// Batches 2 and 3 are missing, and the server drops 7 events.
+		tierStore{incarnation: 1, seq: 1, tier: "l2", backend: "s3"}.wantApplied(t, c.all[0])
+		tierStore{incarnation: 1, seq: 4, tier: "l1", backend: "dram"}.wantApplied(t, c.all[1])
+		tierStore{incarnation: 1, seq: 5, tier: "l1", backend: "dram", dropped: 7}.wantApplied(t, c.all[2])
 		time.Sleep(time.Second)
 		for _, r := range c.all {
 			var got struct {
@@ -109,7 +122,7 @@ func testIncompleteHoldersReported(t *testing.T, level int, l1Repair string) {
 				}
 			}
 		}
-		want(t, r.send(t, "POST", "/events", tierStoreEvent(2, 1, "l1", "dram", 0)), 200, oneApplied)
+		tierStore{incarnation: 2, seq: 1, tier: "l1", backend: "dram"}.wantApplied(t, r)
 		if w := r.send(t, "GET", "/status", ""); strings.Contains(w.Body.String(), `"tier":"l1"`) {
 			t.Errorf("after a restart: got status %s, want no incomplete L1", w.Body)
 		}
