@@ -58,7 +58,7 @@ func BenchmarkFind(b *testing.B) {
 			began := threadTime(b)
 			f, into := &Finder{}, []Match(nil)
 			for i := 0; b.Loop(); i++ {
-				into = f.Find(in, prompts[i%len(prompts)], size, 1, all, into[:0])
+				into = f.Find(in, prompts[i%len(prompts)], size, 1, acceptAll, into[:0])
 				if len(into) < n/size/2-1 {
 					b.Fatal(len(into), "matches")
 				}

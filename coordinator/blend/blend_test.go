@@ -13,12 +13,12 @@ func chunkOf(hash string, offset int64, tokens ...uint32) *Chunk {
 	return &Chunk{Hash: hash, Offset: offset, Tokens: packed, Width: width}
 }
 
-func all(*Chunk) bool { return true }
+func acceptAll(*Chunk) bool { return true }
 
-// The value is what LMCache computes.
+// The fingerprint must equal LMCache's, and the rolling hash must agree with it at every position.
 func TestFingerprint(t *testing.T) {
 	if got := fingerprint([]uint32{0, 1, 2, 3}); got != 1995974887614534118 {
-		t.Errorf("fingerprint %d", got)
+		t.Errorf("got the fingerprint %d, want LMCache's", got)
 	}
 	prompt := make([]uint32, 50)
 	for i := range prompt {
@@ -44,13 +44,13 @@ func TestPack(t *testing.T) {
 		packed, got := Pack(nil, tokens)
 		c := Chunk{Tokens: packed, Width: got}
 		if got != width || c.Len() != 3 || !slices.Equal(c.Append(nil), tokens) {
-			t.Errorf("%d: width %d, %x", largest, got, packed)
+			t.Errorf("tokens %v: got %x with width %d, want width %d and the same tokens", tokens, packed, got, width)
 		}
 	}
 }
 
-// naive is LMCache's search, word for word in its rules, without an index.
-func naive(chunks []*Chunk, prompt []uint32, size, stride int, usable func(*Chunk) bool) (out []Match) {
+// naiveFind follows the rules of LMCache's search, without an index.
+func naiveFind(chunks []*Chunk, prompt []uint32, size, stride int, usable func(*Chunk) bool) (out []Match) {
 	taken := map[string]bool{}
 	for at := 0; at+size <= len(prompt); at += stride {
 		for _, c := range chunks {
@@ -64,86 +64,120 @@ func naive(chunks []*Chunk, prompt []uint32, size, stride int, usable func(*Chun
 	return out
 }
 
-// Chunks of few different tokens are in a prompt many times, overlap, and have equal texts.
+// randomText draws tokens from a very small vocabulary, so that chunks occur in a prompt many times, overlap, and have
+// equal token IDs.
+type randomText struct {
+	*rand.Rand
+	vocabulary uint32
+}
+
+// tokens returns n token IDs. Each is shifted by up to three bytes, so that all packed widths occur.
+func (r randomText) tokens(n int) []uint32 {
+	tokens := make([]uint32, n)
+	for i := range tokens {
+		tokens[i] = r.Uint32N(r.vocabulary) << (8 * r.IntN(4))
+	}
+	return tokens
+}
+
+// fillIndexes returns two indexes with random chunks, and the list of those chunks.
+func (r randomText) fillIndexes(chunkSize int) (indexes []*Index, stored []*Chunk) {
+	const chunksPerIndex = 30
+	indexes = []*Index{{}, {}}
+	for i := range r.IntN(2 * chunksPerIndex) {
+		length := chunkSize
+		if r.IntN(10) == 0 {
+			length++ // A chunk of another size never matches.
+		}
+		c := chunkOf(fmt.Sprint(i), int64(i), r.tokens(length)...)
+		stored = append(stored, c)
+		indexes[i/chunksPerIndex].Add(c)
+		if i < chunksPerIndex && r.IntN(4) == 0 { // Some chunks are in both indexes.
+			duplicate := *c
+			indexes[1].Add(&duplicate)
+		}
+	}
+	return indexes, stored
+}
+
+// TestFind_AsNaive compares Find with naiveFind on random chunks and prompts.
 func TestFind_AsNaive(t *testing.T) {
-	f, matches := &Finder{}, 0
+	finder := &Finder{}
+	numMatches := 0
 	for seed := range uint64(3000) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
-		size, kinds := 1+rnd.IntN(5), uint32(1+rnd.IntN(4))
-		random := func(n int) []uint32 {
-			tokens := make([]uint32, n)
-			for i := range tokens {
-				tokens[i] = rnd.Uint32N(kinds) << (8 * rnd.IntN(4))
-			}
-			return tokens
+		chunkSize := 1 + rnd.IntN(5)
+		text := randomText{Rand: rnd, vocabulary: uint32(1 + rnd.IntN(4))}
+		indexes, stored := text.fillIndexes(chunkSize)
+		// With three seeds in four, a third of the chunks are unusable.
+		usable := func(c *Chunk) bool { return c.Offset%3 != int64(seed%4) }
+		prompt := text.tokens(rnd.IntN(200))
+		stride := 1 + rnd.IntN(3)
+		if seed%100 == 0 { // This prompt needs several batches of lookups.
+			prompt = text.tokens(3 * lookupBatchSize)
 		}
-		in, stored := []*Index{{}, {}}, []*Chunk{}
-		for i := range rnd.IntN(60) {
-			n := size
-			if rnd.IntN(10) == 0 {
-				n++ // never a match
-			}
-			c := chunkOf(fmt.Sprint(i), int64(i), random(n)...)
-			stored = append(stored, c)
-			in[i/30].Add(c)
-			if i < 30 && rnd.IntN(4) == 0 { // in both
-				again := *c
-				in[1].Add(&again)
-			}
+
+		got := finder.Find(indexes, prompt, chunkSize, stride, usable, nil)
+		want := naiveFind(stored, prompt, chunkSize, stride, usable)
+		if !slices.EqualFunc(got, want, func(a, b Match) bool { return a.Hash == b.Hash && a.At == b.At }) {
+			t.Fatalf("seed %d: got %v, want %v", seed, got, want)
 		}
-		odd := func(c *Chunk) bool { return c.Offset%3 != int64(seed%4) }
-		prompt, stride := random(rnd.IntN(200)), 1+rnd.IntN(3)
-		if seed%100 == 0 { // over more than one lock
-			prompt = random(3 * lookupBatchSize)
-		}
-		got, want := f.Find(in, prompt, size, stride, odd, nil), naive(stored, prompt, size, stride, odd)
-		same := slices.EqualFunc(got, want, func(a, b Match) bool { return a.Hash == b.Hash && a.At == b.At })
-		matches += len(want)
-		if !same {
-			t.Fatalf("seed %d: %v, want %v", seed, got, want)
-		}
+		numMatches += len(want)
 	}
-	if matches < 10_000 {
-		t.Errorf("only %d matches were compared", matches)
+	if numMatches < 10_000 {
+		t.Errorf("compared %d matches, want at least 10,000", numMatches)
 	}
+}
+
+// findAll returns the chunks of an index that occur at any position of a prompt.
+func findAll(f *Finder, index *Index, prompt []uint32, chunkSize int) []Match {
+	const stride = 1
+	return f.Find([]*Index{index}, prompt, chunkSize, stride, acceptAll, nil)
 }
 
 // The Thue-Morse sequence and its complement have equal fingerprints, whatever the base is.
 func TestFind_EqualFingerprints(t *testing.T) {
-	one, other := make([]uint32, 256), make([]uint32, 256)
+	const chunkSize = 256
+	const token = 1 << 20 // Both chunks consist of this token and token 0.
+	one := make([]uint32, chunkSize)
+	other := make([]uint32, chunkSize)
 	for i := range one {
-		one[i] = uint32(bits.OnesCount(uint(i))%2) << 20
-		other[i] = one[i] ^ 1<<20
+		one[i] = uint32(bits.OnesCount(uint(i))%2) * token
+		other[i] = token - one[i]
 	}
 	if fingerprint(one) != fingerprint(other) {
 		t.Fatal("the fingerprints differ")
 	}
-	x, f := &Index{}, &Finder{}
+	index := &Index{}
+	f := &Finder{}
 	prompt := slices.Concat([]uint32{7}, one, other)
-	x.Add(chunkOf("other", 0, other...))
-	if got := f.Find([]*Index{x}, prompt, 256, 1, all, nil); len(got) != 1 || got[0].At != 257 {
-		t.Errorf("one of two: %v", got)
+	index.Add(chunkOf("other", 0, other...))
+	if got := findAll(f, index, prompt, chunkSize); len(got) != 1 || got[0].At != 1+chunkSize {
+		t.Errorf("with one chunk in the index: got %v, want it at the end of the prompt", got)
 	}
-	if x.Has(chunkOf("one", 0, one...)) || !x.Add(chunkOf("one", 0, one...)) {
-		t.Error("another text counts as the same")
+	if index.Has(chunkOf("one", 0, one...)) || !index.Add(chunkOf("one", 0, one...)) {
+		t.Error("the index confuses two chunks with equal fingerprints")
 	}
-	got := f.Find([]*Index{x}, prompt, 256, 1, all, nil)
+	got := findAll(f, index, prompt, chunkSize)
 	if len(got) != 2 || got[0].Hash != "one" || got[0].At != 1 || got[1].Hash != "other" {
-		t.Errorf("both: %v", got)
+		t.Errorf("with both chunks in the index: got %v, want both in order", got)
 	}
 }
 
+// TestFind_WhileChunksCome searches a prompt while another goroutine adds chunks of it to the index.
 func TestFind_WhileChunksCome(t *testing.T) {
-	x, done := &Index{}, make(chan struct{})
+	const chunkSize, numOffsets = 16, 4000
+	index := &Index{}
+	done := make(chan struct{})
 	prompt := make([]uint32, 4*lookupBatchSize)
 	for i := range prompt {
 		prompt[i] = uint32(i % 5000)
 	}
-	go func() { // ends by itself
+	go func() {
 		defer close(done)
 		for i := range 20_000 {
-			at := i * 7 % 4000
-			x.Add(chunkOf(fmt.Sprint(i), int64(at), prompt[at:at+16]...))
+			at := i * 7 % numOffsets // visits every offset five times, out of order
+			index.Add(chunkOf(fmt.Sprint(i), int64(at), prompt[at:at+chunkSize]...))
 		}
 	}()
 	f := &Finder{}
@@ -153,13 +187,13 @@ func TestFind_WhileChunksCome(t *testing.T) {
 			running = false
 		default:
 		}
-		for _, m := range f.Find([]*Index{x}, prompt, 16, 1, all, nil) {
+		for _, m := range findAll(f, index, prompt, chunkSize) {
 			if int(m.Offset) != m.At {
-				t.Fatalf("chunk of %d at %d", m.Offset, m.At)
+				t.Fatalf("got the chunk with offset %d at position %d, want them equal", m.Offset, m.At)
 			}
 		}
 	}
-	if n := len(f.Find([]*Index{x}, prompt, 16, 1, all, nil)); n != 4000 {
-		t.Errorf("%d matches, want 4000", n)
+	if n := len(findAll(f, index, prompt, chunkSize)); n != numOffsets {
+		t.Errorf("got %d matches, want %d", n, numOffsets)
 	}
 }
