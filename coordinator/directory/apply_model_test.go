@@ -98,7 +98,7 @@ type modelRun struct {
 // register registers a server with a new registration ID.
 func (r *modelRun) register(id string) {
 	r.lastRegistrationID++
-	r.directory.Register(newRegistration(id, r.lastRegistrationID), 0)
+	r.directory.Register(newRegistration(id, r.lastRegistrationID), noChunkSize)
 	m := r.models[id]
 	if m.received == nil {
 		*m = serverModel{}
@@ -156,7 +156,7 @@ func (r *modelRun) randomBatch(rnd *rand.Rand, id string) *Batch {
 		incarnation = m.incarnation
 		seq = max(m.newest.Seq+int64(rnd.IntN(3)), 1)
 	}
-	return newBatch(incarnation, seq, options...)
+	return process(incarnation).batch(seq, options...)
 }
 
 // apply applies a batch, and returns the directory's verdict and the model's.

@@ -12,7 +12,7 @@ func TestSetCopyMark_IsACompareAndSetWithinOneRegistration(t *testing.T) {
 	register := func(id string, registrationID uint64) {
 		r := newRegistration(id, registrationID)
 		r.Metadata = map[string]string{"rack": "7"}
-		d.Register(r, 0)
+		d.Register(r, noChunkSize)
 	}
 	expectDraining := func(when string, want ...string) {
 		t.Helper()
@@ -64,9 +64,9 @@ func TestSetCopyMark_IsACompareAndSetWithinOneRegistration(t *testing.T) {
 
 func TestResumableCopyMarks_RequireTheSameProcessToReturn(t *testing.T) {
 	drain := CopyMark{Event: "e", Drain: true}
-	register := func(d *Directory) { d.Register(newRegistration("i1", 2), 0) }
-	reportFromSameProcess := func(d *Directory) { d.Apply(newBatch(1, 2)) }
-	reportFromNewProcess := func(d *Directory) { d.Apply(newBatch(2, 1)) }
+	register := func(d *Directory) { d.Register(newRegistration("i1", 2), noChunkSize) }
+	reportFromSameProcess := func(d *Directory) { d.Apply(process(1).batch(2)) }
+	reportFromNewProcess := func(d *Directory) { d.Apply(process(2).batch(1)) }
 	markAgain := func(d *Directory) { d.SetCopyMark("i1", 2, "", drain) }
 	exceedRetention := func(d *Directory) { d.Expire(nil, nil, 2*expiredRetention) }
 
@@ -86,8 +86,8 @@ func TestResumableCopyMarks_RequireTheSameProcessToReturn(t *testing.T) {
 		"the state has been replaced":    {afterExpiry: steps{(*Directory).Reset, register, reportFromSameProcess}},
 	} {
 		d := &Directory{}
-		d.Register(newRegistration("i1", 1), 0)
-		d.Apply(newBatch(1, 1))
+		d.Register(newRegistration("i1", 1), noChunkSize)
+		d.Apply(process(1).batch(1))
 		d.SetCopyMark("i1", 1, "", drain)
 		d.Expire([]uint64{1}, nil, 1)
 		for _, step := range test.afterExpiry {

@@ -18,7 +18,7 @@ func BenchmarkExpire(b *testing.B) {
 			registrationIDs[i] = uint64(i + 1)
 			d.Register(newRegistration(id, registrationIDs[i]), 256)
 			for tier := chunks.L1; tier <= chunks.L2; tier++ {
-				stored := newBatch(1, int64(tier), fromServer(id))
+				stored := process(1).batch(int64(tier), fromServer(id))
 				stored.Tier = tier
 				d.Apply(stored)
 			}

@@ -15,6 +15,13 @@ const (
 	hour                   = 3600 * second
 )
 
+// Names for the zero arguments of Directory's methods.
+const (
+	noChunkSize     = 0 // Register: the server has no chunk size yet
+	anyRegistration = 0 // Deregister: whichever registration the server has
+	timeZero        = 0 // the time of an entry, in tests in which it does not matter
+)
+
 // expectEqual fails the test unless got and want are deeply equal. subject names the value in the failure message.
 func expectEqual(t *testing.T, subject string, got, want any) {
 	t.Helper()
@@ -32,16 +39,20 @@ func newRegistration(id string, registrationID uint64) Registration {
 func registerAt(d *Directory, seconds int64) {
 	r := newRegistration("i1", uint64(seconds))
 	r.At = registry.Micros(seconds) * second
-	d.Register(r, 0)
+	d.Register(r, noChunkSize)
 }
 
-// batchOption modifies the batch that newBatch returns.
+// batchOption modifies the batch that process.batch returns.
 type batchOption func(*Batch)
 
-// newBatch returns a batch in which the server "i1" stores one chunk in L1. The chunk's hash is the single byte seq.
-func newBatch(incarnation, seq int64, options ...batchOption) *Batch {
+// process is one run of an MP server, identified by its incarnation.
+type process int64
+
+// batch returns the process's batch number seq, in which the server "i1" stores one chunk in L1. The chunk's hash is
+// the single byte seq.
+func (p process) batch(seq int64, options ...batchOption) *Batch {
 	b := &Batch{
-		Holder:   chunks.Holder{Instance: "i1", Incarnation: incarnation, Tier: chunks.L1, Backend: "dram"},
+		Holder:   chunks.Holder{Instance: "i1", Incarnation: int64(p), Tier: chunks.L1, Backend: "dram"},
 		Seq:      seq,
 		Type:     Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},

@@ -7,8 +7,8 @@ import "testing"
 func newDirectoryWithGap() (*Directory, L1Repair) {
 	d := &Directory{}
 	d.Register(newRegistration("i1", 1), 4)
-	d.ApplyOrdered(newBatch(100, 1), 0)
-	d.ApplyOrdered(newBatch(100, 3), 0)
+	d.ApplyOrdered(process(100).batch(1), timeZero)
+	d.ApplyOrdered(process(100).batch(3), timeZero)
 	stream, _ := d.StreamState("i1")
 	keysOf := func(b *Batch) KeySet { return KeySet{Families: b.Families, Runs: b.Runs} }
 	return d, L1Repair{
@@ -16,8 +16,8 @@ func newDirectoryWithGap() (*Directory, L1Repair) {
 		Backend:      "dram",
 		Change:       CloseGap,
 		ResidentKeys: 2,
-		Remove:       keysOf(newBatch(100, 1)),
-		Add:          keysOf(newBatch(100, 2)),
+		Remove:       keysOf(process(100).batch(1)),
+		Add:          keysOf(process(100).batch(2)),
 	}
 }
 
@@ -28,7 +28,7 @@ func TestRepairL1_CorrectsTheIndexAndClosesTheGap(t *testing.T) {
 	expectEqual(t, "index", placements(d), "2 l1 i1, 3 l1 i1")
 	expectEqual(t, "index state", d.IndexState("i1"), IndexComplete)
 
-	d.ApplyOrdered(newBatch(100, 4, inL2), 0)
+	d.ApplyOrdered(process(100).batch(4, inL2), timeZero)
 	// The lost batch may have been about a pool that the server names only after the repair.
 	mark, _ := d.IncompletePool(Pool{Instance: "i1", Backend: "fs"})
 	expectEqual(t, "certain loss in the new pool", mark.Certain, true)
@@ -36,10 +36,10 @@ func TestRepairL1_CorrectsTheIndexAndClosesTheGap(t *testing.T) {
 
 func TestRepairL1_KeepsTheGapIfAnythingHasChanged(t *testing.T) {
 	for name, change := range map[string]func(*Directory, *L1Repair){
-		"a newer batch":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(newBatch(100, 4), 0) },
-		"a new process":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(newBatch(200, 3), 0) },
-		"a new registration": func(d *Directory, _ *L1Repair) { d.Register(newRegistration("i1", 2), 0) },
-		"a deregistration":   func(d *Directory, _ *L1Repair) { d.Deregister("i1", 0, 0) },
+		"a newer batch":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(process(100).batch(4), timeZero) },
+		"a new process":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(process(200).batch(3), timeZero) },
+		"a new registration": func(d *Directory, _ *L1Repair) { d.Register(newRegistration("i1", 2), noChunkSize) },
+		"a deregistration":   func(d *Directory, _ *L1Repair) { d.Deregister("i1", anyRegistration, timeZero) },
 		"a restore":          func(d *Directory, _ *L1Repair) { d.MarkRestored() },
 		"a new chunk size":   func(d *Directory, _ *L1Repair) { d.ChangeChunkSize(8, true) },
 		"another key count":  func(_ *Directory, r *L1Repair) { r.ResidentKeys++ },

@@ -14,7 +14,7 @@ func randomStoresAndReads(numChunks int64) (stores, reads []*Batch) {
 	const chunksPerBatch, tokensPerChunk, hashBytes, vocabularySize = 1000, 256, 32, 128_256
 	rnd := rand.New(rand.NewPCG(1, 1))
 	for i := range numChunks / chunksPerBatch {
-		store := newBatch(1, 1+i)
+		store := process(1).batch(1 + i)
 		store.Families[0].Width = hashBytes
 		store.Runs[0].Hashes = nil
 		for range chunksPerBatch {

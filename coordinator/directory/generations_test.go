@@ -8,19 +8,32 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 )
 
-// withTokens makes the batch store the chunk with a one-byte hash, together with the chunk's offset and token IDs.
-func withTokens(hash byte, offset int64, tokens ...uint32) batchOption {
+// textChunk is a chunk with a one-byte hash, its offset in its prompt, and its token IDs.
+type textChunk struct {
+	hash   byte
+	offset int64
+	tokens []uint32
+}
+
+var (
+	firstChunk  = textChunk{hash: 1, offset: 0, tokens: []uint32{10, 11}}
+	secondChunk = textChunk{hash: 2, offset: 2, tokens: []uint32{20, 21}}
+)
+
+// withTokens makes the batch store a chunk, together with the chunk's offset and token IDs.
+func withTokens(c textChunk) batchOption {
 	return func(b *Batch) {
-		b.Runs[0].Hashes = []byte{hash}
-		b.Contents = []ChunkTokens{{Hash: []byte{hash}, Offset: offset, Tokens: tokens}}
+		b.Runs[0].Hashes = []byte{c.hash}
+		b.Contents = []ChunkTokens{{Hash: []byte{c.hash}, Offset: c.offset, Tokens: c.tokens}}
 	}
 }
 
 // findFragments returns the two-token chunks that the CacheBlend index finds in a prompt, as "hash@position".
 func findFragments(d *Directory, prompt ...uint32) string {
+	const chunkSize, stride = 2, 1
 	acceptAll := func(*blend.Chunk) bool { return true }
 	var found []string
-	for _, match := range new(blend.Finder).Find(d.Fragments(), prompt, 2, 1, acceptAll, nil) {
+	for _, match := range new(blend.Finder).Find(d.Fragments(), prompt, chunkSize, stride, acceptAll, nil) {
 		found = append(found, fmt.Sprintf("%d@%d", match.Hash[0], match.At))
 	}
 	return strings.Join(found, " ")
@@ -34,11 +47,13 @@ func fragmentCounts(d *Directory) FragmentCounts {
 }
 
 func TestRotateGenerations_KeepsOnlyRecentlyReadChunks(t *testing.T) {
+	sameTokensLater := textChunk{hash: 3, offset: 4, tokens: firstChunk.tokens}
+	unknownOffset := textChunk{hash: 4, offset: -1, tokens: []uint32{30, 31}} // is not indexed
 	d := &Directory{Blend: true}
-	d.Apply(newBatch(1, 1, withTokens(1, 0, 10, 11)))
-	d.Apply(newBatch(1, 2, withTokens(2, 2, 20, 21)))
-	d.Apply(newBatch(1, 3, withTokens(3, 4, 10, 11)))  // the tokens of chunk 1 after another prefix
-	d.Apply(newBatch(1, 4, withTokens(4, -1, 30, 31))) // not indexed, because the offset is unknown
+	d.Apply(process(1).batch(1, withTokens(firstChunk)))
+	d.Apply(process(1).batch(2, withTokens(secondChunk)))
+	d.Apply(process(1).batch(3, withTokens(sameTokensLater)))
+	d.Apply(process(1).batch(4, withTokens(unknownOffset)))
 	prompt := []uint32{20, 21, 10, 11, 30, 31, 10, 11}
 	const allFragments = "2@0 1@2 3@6"
 	wantCounts := FragmentCounts{Chunks: 3, Texts: 2, Spaces: 1, Claims: 3}
@@ -46,7 +61,7 @@ func TestRotateGenerations_KeepsOnlyRecentlyReadChunks(t *testing.T) {
 	expectEqual(t, "counts of one generation", fragmentCounts(d), wantCounts)
 
 	d.RotateGenerations(1)
-	d.Apply(newBatch(1, 5, accesses(3, 9)))
+	d.Apply(process(1).batch(5, accesses(3, 9)))
 	expectEqual(t, "fragments in two generations", findFragments(d, prompt...), allFragments)
 	expectEqual(t, "counts of two generations", fragmentCounts(d), wantCounts)
 
@@ -62,7 +77,7 @@ func TestRotateGenerations_KeepsOnlyRecentlyReadChunks(t *testing.T) {
 
 func TestFragments_HasNoIndexUnlessBlendIsSet(t *testing.T) {
 	d := &Directory{}
-	expectEqual(t, "verdict", d.Apply(newBatch(1, 1, withTokens(1, 0, 10, 11))), Applied)
+	expectEqual(t, "verdict", d.Apply(process(1).batch(1, withTokens(firstChunk))), Applied)
 	expectEqual(t, "indexes", d.Fragments(), []*blend.Index(nil))
 }
 
@@ -73,9 +88,9 @@ func TestFragments_FindChunksStoredBeforeTheChunkSizeWasBound(t *testing.T) {
 		"ChangeChunkSize": func(d *Directory) { d.ChangeChunkSize(2, false) },
 	} {
 		d := &Directory{Blend: true, BlendSize: 3}
-		d.Apply(newBatch(1, 1, withTokens(1, 0, 10, 11)))
+		d.Apply(process(1).batch(1, withTokens(firstChunk)))
 		d.RotateGenerations(1)
-		d.Apply(newBatch(1, 2, withTokens(2, 2, 20, 21)))
+		d.Apply(process(1).batch(2, withTokens(secondChunk)))
 		expectEqual(t, "fragments before "+name, findFragments(d, 20, 21, 10, 11), "")
 		bindTo2(d)
 		expectEqual(t, "fragments after "+name, findFragments(d, 20, 21, 10, 11), "2@0 1@2")
@@ -84,14 +99,14 @@ func TestFragments_FindChunksStoredBeforeTheChunkSizeWasBound(t *testing.T) {
 
 func TestApply_CopiesTokenIDsFromTheGenerationsBackToThePrefixStore(t *testing.T) {
 	d := &Directory{}
-	d.Apply(newBatch(1, 1, withTokens(1, 0, 10, 11)))
-	d.Apply(newBatch(1, 2, deletes(1)))
+	d.Apply(process(1).batch(1, withTokens(firstChunk)))
+	d.Apply(process(1).batch(2, deletes(1)))
 	for range 3 {
 		d.Prefixes().Collect(t.Context(), d.ChunksInUse())
 	}
 	expectEqual(t, "chunks after collection", d.Prefixes().Stats().Chunks, 0)
 
-	d.Apply(newBatch(1, 3, func(b *Batch) { b.Runs[0].Hashes = []byte{1} }))
+	d.Apply(process(1).batch(3, func(b *Batch) { b.Runs[0].Hashes = []byte{1} }))
 	tokenIDs, _ := d.Prefixes().AppendTokens(nil, []byte{1})
 	expectEqual(t, "token IDs after a report that omits them", tokenIDs, []uint32{10, 11})
 }

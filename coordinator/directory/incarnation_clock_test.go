@@ -16,7 +16,7 @@ type batchTimes struct {
 
 // applyAt applies a batch of the server "i1" with the given times.
 func applyAt(d *Directory, incarnation, seq int64, times batchTimes) Verdict {
-	return d.ApplyAt(newBatch(incarnation, seq, sentAt(registry.Micros(times.sent)*second)), times.proposed)
+	return d.ApplyAt(process(incarnation).batch(seq, sentAt(registry.Micros(times.sent)*second)), times.proposed)
 }
 
 // A server restarts with a clock that was set back, and registers. Delayed batches of its earlier processes arrive only
@@ -26,21 +26,21 @@ func TestApply_DelayedBatchesDoNotBlockAProcessWithALowerIncarnation(t *testing.
 	register := func(registrationID uint64, at registry.Micros) {
 		r := newRegistration("i1", registrationID)
 		r.At = at
-		d.Register(r, 0)
+		d.Register(r, noChunkSize)
 	}
 	register(1, 100)
-	expectEqual(t, "batch of process 1", d.Apply(newBatch(100, 1, sentAt(110))), Applied)
+	expectEqual(t, "batch of process 1", d.Apply(process(100).batch(1, sentAt(110))), Applied)
 	register(2, 200)
 	register(3, 300)
-	expectEqual(t, "delayed batch of process 1", d.Apply(newBatch(100, 2, sentAt(120), inL2)), Applied)
-	expectEqual(t, "delayed first batch of process 2", d.Apply(newBatch(200, 1, sentAt(220), inL2)), Applied)
-	expectEqual(t, "batch of process 3, whose clock was set back", d.Apply(newBatch(50, 1, sentAt(60))), Applied)
+	expectEqual(t, "delayed batch of process 1", d.Apply(process(100).batch(2, sentAt(120), inL2)), Applied)
+	expectEqual(t, "delayed first batch of process 2", d.Apply(process(200).batch(1, sentAt(220), inL2)), Applied)
+	expectEqual(t, "batch of process 3, whose clock was set back", d.Apply(process(50).batch(1, sentAt(60))), Applied)
 	expectEqual(t, "placements", placements(d), "1 l1 i1, 1 l2 i1, 2 l2 i1")
-	expectEqual(t, "batch of the ended process 2", d.Apply(newBatch(200, 2, sentAt(230))), Stale)
+	expectEqual(t, "batch of the ended process 2", d.Apply(process(200).batch(2, sentAt(230))), Stale)
 
 	register(4, 400)
-	expectEqual(t, "batch of process 3 after it registers again", d.Apply(newBatch(50, 2, sentAt(410))), Applied)
-	expectEqual(t, "batch of an unseen older process", d.Apply(newBatch(40, 1, sentAt(45))), Stale)
+	expectEqual(t, "batch of process 3 after it registers again", d.Apply(process(50).batch(2, sentAt(410))), Applied)
+	expectEqual(t, "batch of an unseen older process", d.Apply(process(40).batch(1, sentAt(45))), Stale)
 }
 
 // A delayed first batch of an ended process looks like a restart, and takes the stream from the running process.

@@ -59,7 +59,7 @@ func TestApplyOrdered_IgnoresClocks(t *testing.T) {
 				if s.register {
 					registerAt(d, now)
 				}
-				b := newBatch(s.incarnation, s.seq)
+				b := process(s.incarnation).batch(s.seq)
 				b.Sent = registry.Micros((now + skewSeconds) * 1e6)
 				if s.revision != 0 {
 					declaresCapacity(1000, s.revision)(b)
@@ -77,20 +77,25 @@ func TestAdopt_NeedsTheStateThatTheLeaderSaw(t *testing.T) {
 		meanwhile func(*Directory)
 		want      bool
 	}{
-		"nothing has changed":         {meanwhile: func(*Directory) {}, want: true},
-		"the owner has reported":      {meanwhile: func(d *Directory) { d.ApplyOrdered(newBatch(200, 2), 0) }},
-		"the server has registered":   {meanwhile: func(d *Directory) { registerAt(d, 2) }},
-		"the server has deregistered": {meanwhile: func(d *Directory) { d.Deregister("i1", 0, 0) }},
+		"nothing has changed": {meanwhile: func(*Directory) {}, want: true},
+		"the owner has reported": {meanwhile: func(d *Directory) {
+			d.ApplyOrdered(process(200).batch(2), timeZero)
+		}},
+		"the server has registered": {meanwhile: func(d *Directory) { registerAt(d, 2) }},
+		"the server has deregistered": {meanwhile: func(d *Directory) {
+			d.Deregister("i1", anyRegistration, timeZero)
+		}},
 	} {
 		d := &Directory{}
 		registerAt(d, 1)
-		d.ApplyOrdered(newBatch(100, 1), 0)
-		d.ApplyOrdered(newBatch(200, 1), 0)
+		d.ApplyOrdered(process(100).batch(1), timeZero)
+		d.ApplyOrdered(process(200).batch(1), timeZero)
 		stream, _ := d.StreamState("i1")
 		adoption := Adoption{Stream: stream.StreamRef, Incarnation: 100, Next: StreamPosition{Seq: 9}}
 		test.meanwhile(d)
 		expectEqual(t, name, d.Adopt(&adoption), test.want)
 		expectEqual(t, name+", repeated", d.Adopt(&adoption), false)
-		expectEqual(t, name+", next batch applied", d.ApplyOrdered(newBatch(100, 9), 0) == Applied, test.want)
+		verdict := d.ApplyOrdered(process(100).batch(9), timeZero)
+		expectEqual(t, name+", next batch applied", verdict == Applied, test.want)
 	}
 }

@@ -80,7 +80,7 @@ func TestLimits_RemovalFreesBytes(t *testing.T) {
 		d.Register(Registration{ID: "a", Metadata: map[string]string{"k": value}, Lease: uint64(i + 1)}, 0)
 	}
 	d.Register(Registration{ID: "b", IP: "host", Lease: 9}, 0)
-	d.Deregister("b", 0, 1)
+	d.Deregister("b", anyRegistration, 1)
 	if got, want := d.servers.nameBytes(), len("a"+"k"+"short"); got != want {
 		t.Errorf("got %d bytes, want %d", got, want)
 	}

@@ -23,35 +23,35 @@ func expectIncompletePools(t *testing.T, when string, d *Directory, want ...stri
 
 func TestIncompletePools_RecordCertainAndPossibleLosses(t *testing.T) {
 	d := &Directory{}
-	d.Apply(newBatch(1, 1))
+	d.Apply(process(1).batch(1))
 	expectIncompletePools(t, "after an L1 batch", d)
 
 	// A new pool may hold keys that were never reported. Such a possible loss is dropped if it cannot be repaired.
-	d.Apply(newBatch(1, 2, inL2))
+	d.Apply(process(1).batch(2, inL2))
 	expectIncompletePools(t, "after the first L2 batch", d, "i1/fs certain=false batches=0")
 	d.Repair(&Repair{Pool: privatePool, Step: Unlistable})
 	expectIncompletePools(t, "after a possible loss is unlistable", d)
 
 	// A certain loss stays.
-	d.Apply(newBatch(1, 5))
+	d.Apply(process(1).batch(5))
 	expectIncompletePools(t, "after a gap", d, "i1/fs certain=true batches=2")
 	d.Repair(&Repair{Pool: privatePool, Step: Unlistable})
 	expectIncompletePools(t, "after a certain loss is unlistable", d, "i1/fs certain=true batches=2")
 
-	d.Apply(newBatch(2, 1))
+	d.Apply(process(2).batch(1))
 	expectEqual(t, "Unlistable after a restart", d.IncompletePools()[0].Unlistable, false)
 	expectEqual(t, "L1 gap after a restart", d.Streams()[0].Gap, false)
 
-	d.Apply(newBatch(2, 3, inL2, func(b *Batch) { b.Shared = true }))
+	d.Apply(process(2).batch(3, inL2, func(b *Batch) { b.Shared = true }))
 	expectIncompletePools(t, "after a gap that precedes a new shared pool", d,
 		"/fs certain=true batches=1", "i1/fs certain=true batches=3")
 
-	d.Apply(newBatch(2, 5, inL2, withBackend(p2pBackend)))
+	d.Apply(process(2).batch(5, inL2, withBackend(p2pBackend)))
 	expectIncompletePools(t, "after a gap and a batch of the P2P adapter", d,
 		"/fs certain=true batches=2", "i1/fs certain=true batches=4")
 	expectEqual(t, "adapters without the P2P adapter", d.Adapters("i1"), []string{"fs"})
 
-	d.Deregister("i1", 0, 0)
+	d.Deregister("i1", anyRegistration, timeZero)
 	d.Expire(nil, nil, deregisteredRetention)
 	expectIncompletePools(t, "after the server's stream is removed", d, "/fs certain=true batches=2")
 }
@@ -64,21 +64,21 @@ func repairStep(step RepairStep, hashes ...byte) *Repair {
 		Pool:     privatePool,
 		Step:     step,
 		Bits:     FilterBits(0),
-		Families: newBatch(1, 1).Families,
+		Families: process(1).batch(1).Families,
 		Runs:     []chunks.Run{{Ranks: 1, Size: 10, Hashes: hashes}},
 	}
 }
 
 func TestRepair_SkipsChunksThatEventsChangeDuringTheListing(t *testing.T) {
 	d := &Directory{}
-	d.Apply(newBatch(1, 1, inL2))
-	d.Apply(newBatch(1, 2, inL2))
+	d.Apply(process(1).batch(1, inL2))
+	d.Apply(process(1).batch(2, inL2))
 	expectEqual(t, "Add before Begin", d.Repair(repairStep(Add, 7)), RepairResult{})
 	expectEqual(t, "Begin", d.Repair(repairStep(Begin)), RepairResult{Active: true})
 
-	d.Apply(newBatch(1, 3, inL2))
-	d.Apply(newBatch(1, 4, inL2, deletes(2)))
-	d.Apply(newBatch(1, 5, inL2, fromServer("i2"))) // The pool of i2 may be the same bucket.
+	d.Apply(process(1).batch(3, inL2))
+	d.Apply(process(1).batch(4, inL2, deletes(2)))
+	d.Apply(process(1).batch(5, inL2, fromServer("i2"))) // The pool of i2 may be the same bucket.
 	oneCorrectedOneSpared := RepairResult{Active: true, Corrected: 1, Spared: 1, Changed: 2}
 	expectEqual(t, "Add", d.Repair(repairStep(Add, 1, 2, 5, 6)), oneCorrectedOneSpared)
 	expectEqual(t, "Remove", d.Repair(repairStep(Remove, 1, 3, 9)), oneCorrectedOneSpared)
@@ -88,7 +88,7 @@ func TestRepair_SkipsChunksThatEventsChangeDuringTheListing(t *testing.T) {
 	fromOldLeader.Term = 4
 	expectEqual(t, "Begin from an earlier term", d.Repair(fromOldLeader), RepairResult{})
 
-	d.Apply(newBatch(1, 7)) // Batches 5 and 6 of i1 are lost during the repair.
+	d.Apply(process(1).batch(7)) // Batches 5 and 6 of i1 are lost during the repair.
 	d.Repair(repairStep(Complete))
 	expectIncompletePools(t, "after a repair that began before the last loss", d,
 		"i1/fs certain=true batches=2", "i2/fs certain=true batches=0")
@@ -113,7 +113,7 @@ func TestRepair_SkipsChunksThatEventsChangeDuringTheListing(t *testing.T) {
 func TestRepair_EndsOnlyWhenTooManyDistinctChunksChange(t *testing.T) {
 	for _, indexedChunks := range []int64{100_000, 400_000} {
 		d := &Directory{}
-		d.Apply(newBatch(1, 1, inL2))
+		d.Apply(process(1).batch(1, inL2))
 		d.Repair(&Repair{Term: 1, Number: 1, Pool: privatePool, Step: Begin, Bits: FilterBits(indexedChunks)})
 		remove := repairStep(Remove, 1)
 		remove.Term = 1
@@ -125,7 +125,7 @@ func TestRepair_EndsOnlyWhenTooManyDistinctChunksChange(t *testing.T) {
 				hashes = binary.BigEndian.AppendUint64(hashes, uint64(i))
 			}
 			seq++
-			b := newBatch(1, seq, inL2, deletes(hashes...))
+			b := process(1).batch(seq, inL2, deletes(hashes...))
 			b.Families[0].Width = 8
 			d.Apply(b)
 		}

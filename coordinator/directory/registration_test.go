@@ -16,11 +16,12 @@ func serverIDs(d *Directory) (ids []string) {
 func TestRegistrationID_IdentifiesDuplicatesAndOutdatedRemovals(t *testing.T) {
 	d := &Directory{}
 	replaced := RegisterResult{Again: true}
-	expectEqual(t, "first registration of a", d.Register(newRegistration("a", 1), 0), RegisterResult{})
-	expectEqual(t, "first registration of b", d.Register(newRegistration("b", 2), 0), RegisterResult{})
-	expectEqual(t, "duplicate of the first registration", d.Register(newRegistration("a", 1), 0), RegisterResult{})
-	expectEqual(t, "second registration of a", d.Register(newRegistration("a", 3), 0), replaced)
-	expectEqual(t, "duplicate of the second registration", d.Register(newRegistration("a", 3), 0), replaced)
+	expectEqual(t, "first registration of a", d.Register(newRegistration("a", 1), noChunkSize), RegisterResult{})
+	expectEqual(t, "first registration of b", d.Register(newRegistration("b", 2), noChunkSize), RegisterResult{})
+	expectEqual(t, "duplicate of the first registration",
+		d.Register(newRegistration("a", 1), noChunkSize), RegisterResult{})
+	expectEqual(t, "second registration of a", d.Register(newRegistration("a", 3), noChunkSize), replaced)
+	expectEqual(t, "duplicate of the second registration", d.Register(newRegistration("a", 3), noChunkSize), replaced)
 	expectEqual(t, "registered servers", serverIDs(d), []string{"a", "b"})
 
 	d.Expire([]uint64{1, 99}, nil, 0)
@@ -28,11 +29,11 @@ func TestRegistrationID_IdentifiesDuplicatesAndOutdatedRemovals(t *testing.T) {
 	d.Expire([]uint64{3}, nil, 0)
 	expectEqual(t, "servers after expiring the current registration", serverIDs(d), []string{"b"})
 
-	expectEqual(t, "Deregister with another registration ID", d.Deregister("b", 1, 0), false)
-	expectEqual(t, "Deregister with the current registration ID", d.Deregister("b", 2, 0), true)
-	expectEqual(t, "duplicate of Deregister", d.Deregister("b", 2, 0), false)
-	expectEqual(t, "registration after Deregister", d.Register(newRegistration("b", 4), 0), RegisterResult{})
-	expectEqual(t, "Deregister with registration ID 0", d.Deregister("b", 0, 0), true)
+	expectEqual(t, "Deregister with another registration ID", d.Deregister("b", 1, timeZero), false)
+	expectEqual(t, "Deregister with the current registration ID", d.Deregister("b", 2, timeZero), true)
+	expectEqual(t, "duplicate of Deregister", d.Deregister("b", 2, timeZero), false)
+	expectEqual(t, "registration after Deregister", d.Register(newRegistration("b", 4), noChunkSize), RegisterResult{})
+	expectEqual(t, "Deregister with registration ID 0", d.Deregister("b", anyRegistration, timeZero), true)
 	expectEqual(t, "counters", d.State().Changes, Changes{Registered: 3, Again: 1, Deregistered: 2, Expired: 1})
 }
 
@@ -53,7 +54,7 @@ func TestChunkSize_IsBoundOnce(t *testing.T) {
 			expectEqual(t, "server with another size", d.Register(newRegistration("b", 2), 256),
 				RegisterResult{Bound: 300})
 			expectEqual(t, "server with the same size", d.Register(newRegistration("c", 3), 300), RegisterResult{})
-			expectEqual(t, "server without a size", d.Register(newRegistration("d", 4), 0), RegisterResult{})
+			expectEqual(t, "server without a size", d.Register(newRegistration("d", 4), noChunkSize), RegisterResult{})
 			_, registered := d.Server("b")
 			expectEqual(t, "rejected server is registered", registered, false)
 		})
