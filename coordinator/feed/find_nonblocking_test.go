@@ -45,7 +45,8 @@ func TestFind_DoesNotWaitForTheWriter(t *testing.T) {
 			running.Go(func() { found <- feed.Find(query, nil) })
 			select {
 			case got := <-found:
-				if want := []routers.PrefixMatch{reach("a", 3, 3, 0)}; !slices.Equal(got, want) {
+				want := []routers.PrefixMatch{matchOn("a", prefixChunks{cpu: 3, disk: 3})}
+				if !slices.Equal(got, want) {
 					t.Errorf("got %+v, want %+v", got, want)
 				}
 			case <-time.After(testTimeout):

@@ -3,6 +3,7 @@ package feed
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"runtime"
 	"slices"
@@ -16,9 +17,12 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-func reach(server string, cpu, disk, shared int) routers.PrefixMatch {
-	return routers.PrefixMatch{Holder: routers.Holder{Server: server}, CPU: cpu * size, Disk: disk * size,
-		Shared: shared * size}
+// prefixChunks has the lengths of a routers.PrefixMatch, in chunks.
+type prefixChunks struct{ cpu, disk, shared int }
+
+func matchOn(server string, n prefixChunks) routers.PrefixMatch {
+	return routers.PrefixMatch{Holder: routers.Holder{Server: server}, CPU: n.cpu * size, Disk: n.disk * size,
+		Shared: n.shared * size}
 }
 
 // Find selects chunks by their tags, of any revision unless the request names one. Follow reports a LoRA
@@ -36,9 +40,12 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 		tags map[string]string
 		want []routers.PrefixMatch
 	}{
-		{nil, []routers.PrefixMatch{reach("a", 1, 1, 0), reach("c", 3, 3, 0)}},
-		{lora, []routers.PrefixMatch{reach("b", 2, 2, 0)}},
-		{revision, []routers.PrefixMatch{reach("c", 3, 3, 0)}},
+		{nil, []routers.PrefixMatch{
+			matchOn("a", prefixChunks{cpu: 1, disk: 1}),
+			matchOn("c", prefixChunks{cpu: 3, disk: 3}),
+		}},
+		{lora, []routers.PrefixMatch{matchOn("b", prefixChunks{cpu: 2, disk: 2})}},
+		{revision, []routers.PrefixMatch{matchOn("c", prefixChunks{cpu: 3, disk: 3})}},
 		{map[string]string{"lora": "5b0c", "revision": "8a72"}, nil},
 	} {
 		if got := feed.Find(&routers.Query{Tokens: ids, Model: "m", Tags: c.tags}, nil); !slices.Equal(got, c.want) {
@@ -46,28 +53,29 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 		}
 	}
 	sub := f.subscribe(feed.Follow)
-	chunksPerServer := func() string {
+	chunksPerServer := func() map[string]int {
 		n := map[string]int{}
 		for _, c := range sub.snapshot() {
 			n[c.Copies[0].Server]++
 		}
-		return fmt.Sprint(n)
+		return n
 	}
-	await := func(want string) {
+	await := func(want map[string]int) {
 		t.Helper()
 		f.NotifyWatcher() // as the log does
-		for deadline := time.Now().Add(testTimeout); chunksPerServer() != want; time.Sleep(time.Millisecond) {
+		deadline := time.Now().Add(testTimeout)
+		for ; !maps.Equal(chunksPerServer(), want); time.Sleep(time.Millisecond) {
 			if time.Now().After(deadline) {
-				t.Fatalf("got chunks per server %s, want %s", chunksPerServer(), want)
+				t.Fatalf("got chunks per server %v, want %v", chunksPerServer(), want)
 			}
 		}
 	}
-	await("map[a:1 b:2 c:3]")
+	await(map[string]int{"a": 1, "b": 2, "c": 3})
 	f.delete(location{server: "c", model: "m", tags: revision}, ids[:size])
-	await("map[a:1 b:2 c:2]")
+	await(map[string]int{"a": 1, "b": 2, "c": 2})
 	f.store(location{server: "b", model: "m"}, ids[:2*size])
 	f.delete(location{server: "b", model: "m", tags: lora}, ids[:2*size])
-	await("map[a:1 b:1 c:2]")
+	await(map[string]int{"a": 1, "b": 1, "c": 2})
 }
 
 func TestFind_ReportsLongestPrefixPerRegisteredServer(t *testing.T) {
@@ -90,13 +98,20 @@ func TestFind_ReportsLongestPrefixPerRegisteredServer(t *testing.T) {
 		model, salt string
 		want        []routers.PrefixMatch
 	}{
-		{"m", "", []routers.PrefixMatch{reach("a", 3, 5, 0), reach("b", 2, 4, 4), reach("c", 0, 4, 4)}},
-		{"m", "tenant", []routers.PrefixMatch{reach("c", 6, 6, 0)}},
-		{"groups", "", []routers.PrefixMatch{reach("d", 2, 2, 0)}},
-		{"x", "", []routers.PrefixMatch{reach("b", 0, 1, 1), reach("c", 0, 1, 1)}},
+		{"m", "", []routers.PrefixMatch{
+			matchOn("a", prefixChunks{cpu: 3, disk: 5}),
+			matchOn("b", prefixChunks{cpu: 2, disk: 4, shared: 4}),
+			matchOn("c", prefixChunks{disk: 4, shared: 4}),
+		}},
+		{"m", "tenant", []routers.PrefixMatch{matchOn("c", prefixChunks{cpu: 6, disk: 6})}},
+		{"groups", "", []routers.PrefixMatch{matchOn("d", prefixChunks{cpu: 2, disk: 2})}},
+		{"x", "", []routers.PrefixMatch{
+			matchOn("b", prefixChunks{disk: 1, shared: 1}),
+			matchOn("c", prefixChunks{disk: 1, shared: 1}),
+		}},
 		{"other", "", nil},
 	} {
-		kept := reach("kept", 1, 1, 1)
+		kept := matchOn("kept", prefixChunks{cpu: 1, disk: 1, shared: 1})
 		got := feed.Find(&routers.Query{Tokens: append(ids, 1), Model: c.model, Salt: c.salt},
 			[]routers.PrefixMatch{kept})
 		if got[0] != kept {
@@ -130,7 +145,7 @@ func TestFind_UsesConfiguredChunkSizeUntilFleetHasOne(t *testing.T) {
 		t.Fatal(err)
 	}
 	got := feed.Find(&routers.Query{Tokens: ids, Model: "m"}, nil)
-	if !slices.Equal(got, []routers.PrefixMatch{reach("a", 3, 3, 0)}) {
+	if !slices.Equal(got, []routers.PrefixMatch{matchOn("a", prefixChunks{cpu: 3, disk: 3})}) {
 		t.Errorf("got %+v, want 3 chunks on server a", got)
 	}
 }
@@ -146,25 +161,31 @@ func threadCPUTime() int64 {
 
 // BenchmarkFind looks up prompts of 8,192 tokens that share their first three quarters.
 func BenchmarkFind(b *testing.B) {
-	const chunkSize, n, prompts = 256, 32, 512
+	const (
+		chunkSize       = 256
+		chunksPerPrompt = 32
+		prompts         = 512
+		servers         = 16
+		vocabularySize  = 128_256
+	)
 	f := newFleet(b, chunkSize)
 	feed := f.feed()
 	rnd := rand.New(rand.NewPCG(1, 1))
-	head := make([]uint32, n*chunkSize)
+	head := make([]uint32, chunksPerPrompt*chunkSize)
 	var all [][]uint32
 	for i := range prompts {
 		p := slices.Clone(head)
 		for j := range p {
 			if i == 0 || j >= len(p)/4*3 {
-				p[j] = rnd.Uint32N(128_256)
+				p[j] = rnd.Uint32N(vocabularySize)
 			}
 		}
 		if i == 0 {
 			head = p
 		}
 		all = append(all, p)
-		server := fmt.Sprint("mp-", i%16)
-		if i < 16 {
+		server := fmt.Sprint("mp-", i%servers)
+		if i < servers {
 			f.register(server)
 		}
 		f.store(location{server: server, model: "m", world: 8}, p)
@@ -178,7 +199,7 @@ func BenchmarkFind(b *testing.B) {
 	for b.Loop() {
 		into = feed.Find(&routers.Query{Tokens: all[i%prompts], Model: "m"}, into[:0])
 		i++
-		if len(into) != 16 {
+		if len(into) != servers {
 			b.Fatal(into)
 		}
 	}
