@@ -26,6 +26,15 @@ const (
 	ranks     = 2
 )
 
+// Arguments of the fixture's methods.
+const (
+	withP2P, withoutP2P = true, false
+	noLeader            = -1
+)
+
+// span is a run of consecutive chunks. Chunks are identified by number.
+type span struct{ first, count int }
+
 // fakeServer has the counters of one MP server process.
 type fakeServer struct {
 	started          time.Time
@@ -46,7 +55,7 @@ type fixture struct {
 	servers   map[string]*fakeServer
 	meters    [3]*Meter
 	stop      [3]func() // stops Follow
-	leader    int       // -1 for none
+	leader    int       // or noLeader
 	stepDown  func()
 	noScrapes bool
 }
@@ -96,7 +105,7 @@ func (f *fixture) useOneReplica() {
 	}
 }
 
-// elect makes replica i the leader, or none if i is -1.
+// elect makes replica i the leader, or none if i is noLeader.
 func (f *fixture) elect(i int) {
 	f.stepDown()
 	f.locked(func() { f.leader = i })
@@ -215,15 +224,14 @@ func storeBatch(holder chunks.Holder, seq int64, rankMask uint16, first, count i
 }
 
 // report applies the store events of a server, with one batch for each rank.
-func (f *fixture) report(id string, holder chunks.Holder, first, count int) {
+func (f *fixture) report(id string, holder chunks.Holder, s span) {
 	for rank := range ranks {
-		f.reportRank(id, holder, rank, first, count)
+		f.reportRank(id, holder, rank, s)
 	}
 }
 
 // reportRank applies one batch, which is sent twice.
-func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count int,
-	edits ...func(*directory.Batch)) {
+func (f *fixture) reportRank(id string, holder chunks.Holder, rank int, stored span, edits ...func(*directory.Batch)) {
 	var seq int64
 	var sent time.Time
 	f.change(id, func(s *fakeServer) {
@@ -232,7 +240,7 @@ func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count
 		holder.Instance, holder.Incarnation = id, s.started.Unix()
 	})
 	for range 2 {
-		batch := storeBatch(holder, seq, 1<<rank, first, count)
+		batch := storeBatch(holder, seq, 1<<rank, stored.first, stored.count)
 		batch.Sent = registry.Micros(sent.UnixMicro())
 		for _, edit := range edits {
 			edit(batch)
@@ -247,15 +255,18 @@ var (
 	bucket = chunks.Holder{Tier: chunks.L2, Backend: "s3", Shared: true}
 )
 
-func (f *fixture) compute(id string, first, count int) { f.report(id, l1, first, count) }
+// compute stores chunks in L1 without counting a load.
+func (f *fixture) compute(id string, s span) { f.report(id, l1, s) }
 
+// countLoad raises the server's counter of loaded keys by count chunks, but reports no event.
 func (f *fixture) countLoad(id string, count int) {
 	f.change(id, func(s *fakeServer) { s.loadedKeys += uint64(count * ranks) })
 }
 
-func (f *fixture) load(id string, first, count int) {
-	f.countLoad(id, count)
-	f.report(id, l1, first, count)
+// load stores chunks in L1 and counts them as loaded.
+func (f *fixture) load(id string, s span) {
+	f.countLoad(id, s.count)
+	f.report(id, l1, s)
 }
 
 // settle waits until every replica has the figures of a complete round, and returns the report that all agree on.

@@ -7,40 +7,51 @@ import (
 )
 
 func TestStoreHistory_TellsFailuresFromStoresInFlight(t *testing.T) {
-	type second struct{ submitted, completed, inFlight int64 }
-	busy := func(s int64) second { return second{100 * s, 100 * max(s-10, 0), 1} }
+	// counts has a server's cumulative numbers of objects, and its number of unfinished requests.
+	type counts struct{ submitted, completed, inFlight int64 }
+	const tolerance = 25 // seconds
 	for name, c := range map[string]struct {
-		at          func(s int64) second
-		from, until int64 // the seconds between which failures must be reported, give or take 25
+		at          func(s int64) counts // after s seconds
+		from, until int64                // the seconds between which failures must be reported, within the tolerance
 	}{
-		"stores take 10 s": {at: busy},
-		"a burst": {at: func(s int64) second {
-			return second{5000 * min(s/100, 1), 5000 * min(s/110, 1), min(s/100, 1) - min(s/110, 1)}
+		"stores take 10 s": {at: func(s int64) counts {
+			return counts{submitted: 100 * s, completed: 100 * max(s-10, 0), inFlight: 1}
 		}},
-		"old failures":  {at: func(s int64) second { return second{9000 + 10*s, 10 * s, 0} }},
-		"rare failures": {at: func(s int64) second { return second{1000 * s, 999 * s, 0} }},
-		"a disk is full for 200 s": {from: 100, until: 360, at: func(s int64) second {
-			return second{10 * s, 10 * (s - min(max(s-100, 0), 200)), 1}
+		"a burst": {at: func(s int64) counts {
+			switch {
+			case s < 100:
+				return counts{}
+			case s < 110:
+				return counts{submitted: 5000, inFlight: 1}
+			}
+			return counts{submitted: 5000, completed: 5000}
 		}},
-		"a full disk beside 20 peers": {from: 0, until: 1000, at: func(s int64) second {
-			return second{210 * s, 200 * s, 0}
+		"old failures":  {at: func(s int64) counts { return counts{submitted: 9000 + 10*s, completed: 10 * s} }},
+		"rare failures": {at: func(s int64) counts { return counts{submitted: 1000 * s, completed: 999 * s} }},
+		"a disk is full for 200 s": {from: 100, until: 360, at: func(s int64) counts {
+			secondsFull := min(max(s-100, 0), 200)
+			return counts{submitted: 10 * s, completed: 10 * (s - secondsFull), inFlight: 1}
+		}},
+		"a full disk beside 20 peers": {from: 0, until: 1000, at: func(s int64) counts {
+			return counts{submitted: 210 * s, completed: 200 * s} // Each adapter is sent 10 objects per second.
 		}},
 	} {
 		var h storeHistory
 		for s := int64(0); s < 600; s += 5 {
-			counts := c.at(s)
+			now := c.at(s)
 			r, err := parseReading(fmt.Appendf(nil, `
 				lmcache_mp_l2_store_submitted_objects_chunks_total{cache_salt="t"} %d.0
 				lmcache_mp_l2_store_completed_objects_chunks_total{cache_salt="t"} %d.0
 				lmcache_mp_l2_store_submitted_requests_total %d.0
 				lmcache_mp_l2_store_completed_requests_total{l2_name="fs"} %d.0`,
-				counts.submitted, counts.completed, s+counts.inFlight, s), time.Time{})
+				now.submitted, now.completed, s+now.inFlight, s), time.Time{})
 			if err != nil {
 				t.Fatal(err)
 			}
 			failures, failing := h.add(time.Unix(s, 0), &r)
-			must, may := s > c.from+25 && s < c.until-25, c.until > 0 && s > c.from && s < c.until+25
-			if failing && !may || !failing && must {
+			mustFail := s > c.from+tolerance && s < c.until-tolerance
+			mayFail := c.until > 0 && s > c.from && s < c.until+tolerance
+			if failing && !mayFail || !failing && mustFail {
 				t.Errorf("%s: got failing = %v with %+v after %d s", name, failing, failures, s)
 				break
 			}
@@ -61,25 +72,51 @@ func TestStoreHistory_IgnoresOneInconsistentScrape(t *testing.T) {
 				// Each bit says whether a store is in flight during one of the next three scrapes. If all of them
 				// find the excess unfinished, it cannot be told from a failure.
 				for busy := range 0b111 {
-					var h storeHistory
-					for s := int64(0); s < 400; s += 5 {
-						c := storeCounters{submitted: oldFailures + 4*s + 16, completed: 4*s + 16,
-							submittedRequests: s + 4, completedRequests: s + 4}
-						if s == skewedAt {
-							c.submitted += skew.submitted
-							c.completed += skew.completed
-							c.completedRequests += skew.completedRequests
-						} else if s > skewedAt && (busy>>((s-skewedAt)/5-1)&1 == 1 || s > 100) {
-							c.submitted += 16
-							c.submittedRequests++
-						}
-						if failures, failing := h.add(time.Unix(s, 0), &reading{l2Stores: c}); failing {
-							t.Fatalf("%s after %d s, %d old failures, busy = %03b: got %+v after %d s",
-								name, skewedAt, oldFailures, busy, failures, s)
-						}
-					}
+					server := skewedServer{skew: skew, skewedAt: skewedAt, oldFailures: oldFailures, busy: busy}
+					server.wantNoFailures(t, name)
 				}
 			}
+		}
+	}
+}
+
+// skewedServer stores four objects per second without a failure, but one of its scrapes is inconsistent.
+type skewedServer struct {
+	skew        storeCounters // the error in that scrape
+	skewedAt    int64         // its time in seconds
+	oldFailures int64         // the objects that failed before the first scrape
+	busy        int           // bit i is set if a store is in flight during scrape i after the inconsistent one
+}
+
+// scrapeSeconds is the time between two scrapes of a skewedServer.
+const scrapeSeconds = 5
+
+// countersAt returns the result of the scrape after s seconds.
+func (v skewedServer) countersAt(s int64) storeCounters {
+	c := storeCounters{submitted: v.oldFailures + 4*s + 16, completed: 4*s + 16,
+		submittedRequests: s + 4, completedRequests: s + 4}
+	switch {
+	case s == v.skewedAt:
+		c.submitted += v.skew.submitted
+		c.completed += v.skew.completed
+		c.completedRequests += v.skew.completedRequests
+	case s > v.skewedAt:
+		scrape := (s-v.skewedAt)/scrapeSeconds - 1
+		if v.busy&(1<<scrape) != 0 || s > 100 { // After 100 s, a store is always in flight.
+			c.submitted += 16
+			c.submittedRequests++
+		}
+	}
+	return c
+}
+
+func (v skewedServer) wantNoFailures(t *testing.T, name string) {
+	t.Helper()
+	var h storeHistory
+	for s := int64(0); s < 400; s += scrapeSeconds {
+		if failures, failing := h.add(time.Unix(s, 0), &reading{l2Stores: v.countersAt(s)}); failing {
+			t.Fatalf("%s after %d s, %d old failures, busy = %03b: got %+v after %d s",
+				name, v.skewedAt, v.oldFailures, v.busy, failures, s)
 		}
 	}
 }
@@ -89,7 +126,7 @@ func TestStoreHistory_OneQuietScrapeRevealsFailures(t *testing.T) {
 	for s := int64(0); s <= 300; s += 5 { // Beside 20 peers, a disk is full from 100 to 130 s.
 		c := storeCounters{submitted: 210 * s, completed: 210*s - 10*min(max(s-100, 0), 30),
 			submittedRequests: 21 * s, completedRequests: 21 * s, peerRequests: 20 * s}
-		if s != 140 {
+		if s != 140 { // Only the scrape at 140 s finds no store in flight.
 			c.submitted += 10
 			c.submittedRequests++
 		}

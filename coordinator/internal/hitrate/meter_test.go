@@ -22,7 +22,7 @@ func TestMeter_TotalsEqualTheServersCounters(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))
 			ids := []string{"a", "b", "c"}
 			for _, id := range ids {
-				f.start(id, false)
+				f.start(id, withoutP2P)
 			}
 			var requested, hit uint64
 			for step := range 60 {
@@ -33,19 +33,19 @@ func TestMeter_TotalsEqualTheServersCounters(t *testing.T) {
 				switch rng.IntN(6) {
 				case 0: // A restart loses what was not scraped. The new process may overtake the old counters.
 					f.settle()
-					f.start(id, false)
+					f.start(id, withoutP2P)
 				case 1:
 					f.elect(rng.IntN(3))
 				case 2: // The new leader has just restarted.
 					f.settle()
-					f.elect(-1)
+					f.elect(noLeader)
 					leader := rng.IntN(3)
 					f.restartReplica(leader)
 					f.elect(leader)
 				case 3: // The server expires, and returns with its counters.
 					f.directory.Deregister(id, 0, 0)
 					f.settle()
-					f.register(id, false)
+					f.register(id, withoutP2P)
 				case 4:
 					if got := f.settle().Total; got.Requested != requested || got.Hit != hit {
 						t.Fatalf("seed %d, step %d: got %+v, want %d of %d tokens", seed, step, got, hit, requested)
@@ -59,7 +59,7 @@ func TestMeter_TotalsEqualTheServersCounters(t *testing.T) {
 
 func TestMeter_RatesCoverOnlyRecentTraffic(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
-		f.start("a", false)
+		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.started = time.Now().Add(-time.Hour) })
 		f.serve("a", 1000, 1000)
 		if got := f.settle(); got.Served != nil || got.Total.Hit != 1000 {
@@ -87,8 +87,8 @@ func TestMeter_ReportsWhatItDoesNotKnow(t *testing.T) {
 		if got := f.meters[0].Report(); got != nil {
 			t.Errorf("got %+v without servers, want no report", got)
 		}
-		f.start("a", false)
-		f.start("b", false)
+		f.start("a", withoutP2P)
+		f.start("b", withoutP2P)
 		f.serve("a", 100, 50)
 		f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
 		got := f.settle()
@@ -96,7 +96,7 @@ func TestMeter_ReportsWhatItDoesNotKnow(t *testing.T) {
 		if c := got.Servers; *got.Served != 0.5 || c.Scraped != 1 || c.Failed != 1 || !slices.Equal(c.Errors, want) {
 			t.Errorf("got %+v, want the rate of a and the error of b", got)
 		}
-		f.elect(-1)
+		f.elect(noLeader)
 		time.Sleep(time.Minute)
 		if got := f.settle(); !got.Stale || got.Served != nil || got.Total.Hit != 50 {
 			t.Errorf("got %+v without a leader, want stale totals and no rate", got)
@@ -109,7 +109,7 @@ func TestMeter_ScrapesALargeFleetAtAConstantRate(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		for i := range servers {
 			id := fmt.Sprintf("lmcache-server-%016x", rand.Uint64())
-			f.start(id, false)
+			f.start(id, withoutP2P)
 			f.serve(id, rand.Uint64N(1e10), uint64(i))
 		}
 		const elapsed = 130 * time.Second
@@ -132,8 +132,8 @@ func TestMeter_TakesLittleOfASlowServersTime(t *testing.T) {
 	for _, renderTime := range []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second} {
 		withFixture(t, func(t *testing.T, f *fixture) {
 			f.useOneReplica()
-			f.start("quick", false)
-			f.start("slow", false)
+			f.start("quick", withoutP2P)
+			f.start("slow", withoutP2P)
 			f.change("slow", func(s *fakeServer) { s.renderTime = renderTime })
 			elapsed := 600 * renderTime
 			for began := time.Now(); time.Since(began) < elapsed; time.Sleep(time.Minute) {
@@ -156,7 +156,7 @@ func TestMeter_TakesLittleOfASlowServersTime(t *testing.T) {
 
 func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
-		f.start("a", false)
+		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.renderTime = 8 * time.Second })
 		time.Sleep(7 * time.Minute)
 		c := f.settle().Servers
@@ -174,7 +174,7 @@ func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 // The pause after the first scrape is longer than the cluster's age, but shorter than the window.
 func TestMeter_DoesNotReportOneSlowScrapeOfANewCluster(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
-		f.start("a", false)
+		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.renderTime = 1700 * time.Millisecond })
 		for began := time.Now(); time.Since(began) < 7*time.Minute; {
 			if c := f.settle().Servers; c.Failed != 0 {
@@ -188,13 +188,13 @@ func TestMeter_DoesNotReportOneSlowScrapeOfANewCluster(t *testing.T) {
 func TestMeter_BacksOffFromAServerThatTimesOutAndExpires(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		f.useOneReplica()
-		f.start("a", false)
+		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.renderTime = time.Hour })
 		for range 60 {
 			time.Sleep(45 * time.Second)
 			f.directory.Deregister("a", 0, 0)
 			time.Sleep(10 * time.Second)
-			f.register("a", false)
+			f.register("a", withoutP2P)
 		}
 		f.change("a", func(s *fakeServer) {
 			if s.scrapes > 12 {
@@ -209,12 +209,12 @@ func TestMeter_WithoutScrapesCountsOnlyServersThatCannotLoad(t *testing.T) {
 		f.noScrapes = true
 		f.restartReplica(1)
 		f.elect(1)
-		f.start("a", false)
-		f.start("b", false)
-		f.start("peer", true)
-		f.compute("a", 0, 10)
-		f.compute("b", 0, 10)
-		f.load("peer", 0, 10)
+		f.start("a", withoutP2P)
+		f.start("b", withoutP2P)
+		f.start("peer", withP2P)
+		f.compute("a", span{first: 0, count: 10})
+		f.compute("b", span{first: 0, count: 10})
+		f.load("peer", span{first: 0, count: 10})
 		got := f.settle()
 		if c := got.Servers; !c.Off || c.Scraped+c.Failed > 0 || got.Served != nil || *got.RecomputedShare != 0.5 {
 			t.Errorf("got %+v, want only a recomputed share of 0.5", got)

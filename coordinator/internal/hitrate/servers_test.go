@@ -12,7 +12,7 @@ import (
 func TestMeter_ServerHitRates(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		for _, id := range []string{"warm", "cold", "idle"} {
-			f.start(id, false)
+			f.start(id, withoutP2P)
 		}
 		f.settle()
 		for i := range 70 * 12 { // 70 minutes, with a new leader halfway

@@ -11,9 +11,9 @@ import (
 )
 
 // reportBuffers reports the temporary L1 buffers that a serde uses for some chunks.
-func (f *fixture) reportBuffers(id string, first, count int) {
+func (f *fixture) reportBuffers(id string, s span) {
 	for rank := range ranks {
-		f.reportRank(id, l1, rank, first, count, func(b *directory.Batch) {
+		f.reportRank(id, l1, rank, s, func(b *directory.Batch) {
 			var hashes []byte
 			for hash := range slices.Chunk(b.Runs[0].Hashes, 8) {
 				hashes = append(append(hashes, hash...), "16 random bytes."...)
@@ -23,155 +23,283 @@ func (f *fixture) reportBuffers(id string, first, count int) {
 	}
 }
 
-func TestRecomputed(t *testing.T) {
-	// In each case, server a has computed the chunks 0 to 9 before. The results are in chunks, and exclude those.
-	for _, c := range []struct {
-		name                 string
-		p2p                  bool
-		act                  func(*fixture)
-		computed, recomputed uint64
-	}{
-		{"new chunks", false, func(f *fixture) { f.compute("b", 10, 5) }, 5, 0},
-		{"chunks in another L1", false, func(f *fixture) { f.compute("b", 6, 10) }, 10, 4},
-		{"chunks on another disk", false, func(f *fixture) {
-			f.report("a", disk, 20, 3)
-			f.compute("b", 20, 3)
-			f.report("b", disk, 20, 3)
-		}, 3, 3},
-		{"chunks on the disk of a server that has left", false, func(f *fixture) {
-			f.report("a", disk, 0, 10)
+type chunkCounts struct{ computed, recomputed uint64 }
+
+// recomputeCase is a scenario for TestRecomputed. Before it acts, server a has computed the chunks 0 to 9.
+type recomputeCase struct {
+	name string
+	p2p  bool
+	act  func(*fixture)
+	want chunkCounts // without those first ten chunks
+}
+
+// computeCases have servers that store chunks which they have not loaded.
+var computeCases = []recomputeCase{
+	{
+		name: "new chunks",
+		act:  func(f *fixture) { f.compute("b", span{first: 10, count: 5}) },
+		want: chunkCounts{computed: 5, recomputed: 0},
+	},
+	{
+		name: "chunks in another L1",
+		act:  func(f *fixture) { f.compute("b", span{first: 6, count: 10}) },
+		want: chunkCounts{computed: 10, recomputed: 4},
+	},
+	{
+		name: "chunks on another disk",
+		act: func(f *fixture) {
+			f.report("a", disk, span{first: 20, count: 3})
+			f.compute("b", span{first: 20, count: 3})
+			f.report("b", disk, span{first: 20, count: 3})
+		},
+		want: chunkCounts{computed: 3, recomputed: 3},
+	},
+	{
+		name: "chunks on the disk of a server that has left",
+		act: func(f *fixture) {
+			f.report("a", disk, span{first: 0, count: 10})
 			f.directory.Deregister("a", 0, 0)
-			f.compute("b", 0, 10)
-		}, 10, 0},
-		{"a load from the own disk", false, func(f *fixture) {
-			f.report("b", disk, 0, 10)
-			f.load("b", 0, 10)
-		}, 0, 0},
-		{"a load from shared storage", false, func(f *fixture) {
-			f.report("a", bucket, 0, 10)
-			f.load("b", 0, 10)
-		}, 0, 0},
-		{"a load from storage that is not declared as shared", false, func(f *fixture) {
-			f.report("a", disk, 0, 10)
-			f.load("b", 0, 10)
-		}, 0, 0},
-		{"a load of files that the index lacks", false, func(f *fixture) {
-			f.load("b", 20, 10)
-			f.compute("b", 30, 2)
-		}, 2, 0},
-		{"a recomputation after a load of such files", false, func(f *fixture) {
-			f.load("b", 20, 10)
+			f.compute("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 10, recomputed: 0},
+	},
+	{
+		name: "the buffers of a serde",
+		act: func(f *fixture) {
+			f.compute("b", span{first: 6, count: 10})
+			f.reportBuffers("b", span{first: 6, count: 10})
+		},
+		want: chunkCounts{computed: 10, recomputed: 4},
+	},
+	{
+		name: "an MLA model, of which two ranks in eight store",
+		act: func(f *fixture) {
+			inWorldOf8 := func(b *directory.Batch) { b.Families[0].Ranks = chunks.KVRank(8, 0) }
+			for _, server := range []string{"a", "b"} {
+				f.reportRank(server, l1, 0, span{first: 20, count: 5}, inWorldOf8)
+				f.reportRank(server, l1, 4, span{first: 20, count: 5}, inWorldOf8)
+			}
+		},
+		want: chunkCounts{computed: 10, recomputed: 5},
+	},
+	{
+		name: "a multi-node engine",
+		act: func(f *fixture) {
+			f.directory.SetMultiNodeEngines([][]string{{"a", "b"}})
+			f.compute("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "events that are applied before the election",
+		act: func(f *fixture) {
+			f.elect(noLeader)
+			f.compute("b", span{first: 0, count: 10})
+			f.elect(0)
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+}
+
+// loadCases have servers that load chunks, which must not count as computed.
+var loadCases = []recomputeCase{
+	{
+		name: "a load from the own disk",
+		act: func(f *fixture) {
+			f.report("b", disk, span{first: 0, count: 10})
+			f.load("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "a load from shared storage",
+		act: func(f *fixture) {
+			f.report("a", bucket, span{first: 0, count: 10})
+			f.load("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "a load from storage that is not declared as shared",
+		act: func(f *fixture) {
+			f.report("a", disk, span{first: 0, count: 10})
+			f.load("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "a load of files that the index lacks",
+		act: func(f *fixture) {
+			f.load("b", span{first: 20, count: 10})
+			f.compute("b", span{first: 30, count: 2})
+		},
+		want: chunkCounts{computed: 2, recomputed: 0},
+	},
+	{
+		name: "a recomputation after a load of such files",
+		act: func(f *fixture) {
+			f.load("b", span{first: 20, count: 10})
 			f.settle()
-			f.compute("b", 0, 4)
-		}, 4, 4},
-		{"a recomputation long after a failed load", false, func(f *fixture) {
-			f.report("b", disk, 30, 1)
+			f.compute("b", span{first: 0, count: 4})
+		},
+		want: chunkCounts{computed: 4, recomputed: 4},
+	},
+	{
+		name: "a recomputation long after a failed load",
+		act: func(f *fixture) {
+			f.report("b", disk, span{first: 30, count: 1})
 			f.countLoad("b", 10)
 			time.Sleep(2 * maxLoadTime)
-			f.compute("b", 0, 4)
-		}, 4, 4},
-		{"new chunks before a load in a backlog of reports", true, func(f *fixture) {
-			f.report("b", disk, 30, 1)
+			f.compute("b", span{first: 0, count: 4})
+		},
+		want: chunkCounts{computed: 4, recomputed: 4},
+	},
+	{
+		name: "new chunks before a load in a backlog of reports",
+		p2p:  true,
+		act: func(f *fixture) {
+			f.report("b", disk, span{first: 30, count: 1})
 			f.countLoad("b", 10)
 			time.Sleep(2 * maxLoadTime)
 			f.change("b", func(s *fakeServer) { s.reportDelay = 2 * maxLoadTime })
 			for chunk := range 6 {
-				f.compute("b", 10+chunk, 1)
+				f.compute("b", span{first: 10 + chunk, count: 1})
 				time.Sleep(minRoundLength)
 			}
-			f.report("b", l1, 0, 10)
-		}, 6, 0},
-		{"stores while scrapes time out", true, func(f *fixture) {
+			f.report("b", l1, span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 6, recomputed: 0},
+	},
+	{
+		name: "a load from a peer",
+		p2p:  true,
+		act:  func(f *fixture) { f.load("b", span{first: 0, count: 10}) },
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "a load whose events arrive late",
+		p2p:  true,
+		act: func(f *fixture) {
+			f.countLoad("b", 10)
+			f.settle()
+			f.report("b", l1, span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "a load whose events reach the next leader",
+		p2p:  true,
+		act: func(f *fixture) {
+			f.report("b", disk, span{first: 30, count: 1})
+			f.countLoad("b", 10)
+			f.elect(1)
+			f.report("b", l1, span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "loads and recomputations with P2P",
+		p2p:  true,
+		act: func(f *fixture) {
+			f.report("b", disk, span{first: 30, count: 5})
+			f.load("b", span{first: 30, count: 5})
+			f.settle()
+			f.load("b", span{first: 0, count: 7})
+			f.compute("b", span{first: 7, count: 5})
+		},
+		want: chunkCounts{computed: 5, recomputed: 3},
+	},
+	{
+		name: "loads and recomputations before the first scrape",
+		p2p:  true,
+		act: func(f *fixture) {
+			f.start("c", withP2P)
+			f.load("c", span{first: 0, count: 7})
+			f.compute("c", span{first: 7, count: 5})
+		},
+		want: chunkCounts{computed: 5, recomputed: 3},
+	},
+	{
+		name: "a load through a serde",
+		act: func(f *fixture) {
+			f.reportBuffers("b", span{first: 20, count: 10})
+			f.load("b", span{first: 20, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+}
+
+// counterFaultCases have servers whose counters cannot be scraped, at least for a while.
+var counterFaultCases = []recomputeCase{
+	{
+		name: "stores while scrapes time out",
+		p2p:  true,
+		act: func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.renderTime = time.Hour })
-			f.load("b", 0, 7)
-			f.compute("b", 7, 5)
+			f.load("b", span{first: 0, count: 7})
+			f.compute("b", span{first: 7, count: 5})
 			time.Sleep(3 * time.Minute)
 			f.change("b", func(s *fakeServer) { s.renderTime = 0 })
 			time.Sleep(3 * time.Minute)
-		}, 5, 3},
-		{"a restart while scrapes fail", true, func(f *fixture) {
+		},
+		want: chunkCounts{computed: 5, recomputed: 3},
+	},
+	{
+		name: "a restart while scrapes fail",
+		p2p:  true,
+		act: func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
-			f.load("b", 0, 10)
+			f.load("b", span{first: 0, count: 10})
 			f.settle()
-			f.start("b", true)
-			f.compute("b", 10, 5)
-		}, 5, 0},
-		{"L2 without counters", false, func(f *fixture) {
+			f.start("b", withP2P)
+			f.compute("b", span{first: 10, count: 5})
+		},
+		want: chunkCounts{computed: 5, recomputed: 0},
+	},
+	{
+		name: "L2 without counters",
+		act: func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
-			f.report("b", disk, 30, 1)
-			f.load("b", 0, 10)
-		}, 0, 0},
-		{"a load from a peer", true, func(f *fixture) { f.load("b", 0, 10) }, 0, 0},
-		{"a load whose events arrive late", true, func(f *fixture) {
-			f.countLoad("b", 10)
-			f.settle()
-			f.report("b", l1, 0, 10)
-		}, 0, 0},
-		{"a load whose events reach the next leader", true, func(f *fixture) {
-			f.report("b", disk, 30, 1)
-			f.countLoad("b", 10)
-			f.elect(1)
-			f.report("b", l1, 0, 10)
-		}, 0, 0},
-		{"loads and recomputations with P2P", true, func(f *fixture) {
-			f.report("b", disk, 30, 5)
-			f.load("b", 30, 5)
-			f.settle()
-			f.load("b", 0, 7)
-			f.compute("b", 7, 5)
-		}, 5, 3},
-		{"loads and recomputations before the first scrape", true, func(f *fixture) {
-			f.start("c", true)
-			f.load("c", 0, 7)
-			f.compute("c", 7, 5)
-		}, 5, 3},
-		{"P2P without counters", true, func(f *fixture) {
+			f.report("b", disk, span{first: 30, count: 1})
+			f.load("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "P2P without counters",
+		p2p:  true,
+		act: func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("timed out") })
-			f.load("b", 0, 10)
-			f.compute("b", 10, 5)
-		}, 0, 0},
-		{"no counters and nowhere to load from", false, func(f *fixture) {
+			f.load("b", span{first: 0, count: 10})
+			f.compute("b", span{first: 10, count: 5})
+		},
+		want: chunkCounts{computed: 0, recomputed: 0},
+	},
+	{
+		name: "no counters and nowhere to load from",
+		act: func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("timed out") })
-			f.compute("b", 0, 10)
-		}, 10, 10},
-		{"the buffers of a serde", false, func(f *fixture) {
-			f.compute("b", 6, 10)
-			f.reportBuffers("b", 6, 10)
-		}, 10, 4},
-		{"a load through a serde", false, func(f *fixture) {
-			f.reportBuffers("b", 20, 10)
-			f.load("b", 20, 10)
-		}, 0, 0},
-		{"an MLA model, of which two ranks in eight store", false, func(f *fixture) {
-			inWorldOf8 := func(b *directory.Batch) { b.Families[0].Ranks = chunks.KVRank(8, 0) }
-			for _, server := range []string{"a", "b"} {
-				f.reportRank(server, l1, 0, 20, 5, inWorldOf8)
-				f.reportRank(server, l1, 4, 20, 5, inWorldOf8)
-			}
-		}, 10, 5},
-		{"a multi-node engine", false, func(f *fixture) {
-			f.directory.SetMultiNodeEngines([][]string{{"a", "b"}})
-			f.compute("b", 0, 10)
-		}, 0, 0},
-		{"events that are applied before the election", false, func(f *fixture) {
-			f.elect(-1)
-			f.compute("b", 0, 10)
-			f.elect(0)
-		}, 0, 0},
-	} {
+			f.compute("b", span{first: 0, count: 10})
+		},
+		want: chunkCounts{computed: 10, recomputed: 10},
+	},
+}
+
+func TestRecomputed(t *testing.T) {
+	for _, c := range slices.Concat(computeCases, loadCases, counterFaultCases) {
 		t.Run(c.name, func(t *testing.T) {
 			withFixture(t, func(t *testing.T, f *fixture) {
 				f.start("a", c.p2p)
 				f.start("b", c.p2p)
-				f.compute("a", 0, 10)
+				f.compute("a", span{first: 0, count: 10})
 				f.settle()
 				c.act(f)
 				f.settle()
 				f.elect(2)
 				got := f.settle().Models["m"].Total
-				if got.Computed != (10+c.computed)*chunkSize || got.Recomputed != c.recomputed*chunkSize {
+				if got.Computed != (10+c.want.computed)*chunkSize || got.Recomputed != c.want.recomputed*chunkSize {
 					t.Errorf("got %d computed and %d recomputed chunks, want %d and %d",
-						got.Computed/chunkSize, got.Recomputed/chunkSize, 10+c.computed, c.recomputed)
+						got.Computed/chunkSize, got.Recomputed/chunkSize, 10+c.want.computed, c.want.recomputed)
 				}
 			})
 		})
@@ -181,32 +309,41 @@ func TestRecomputed(t *testing.T) {
 // The steps are those of a server that recomputes, computes and loads one prompt each. A round can end after any of
 // them, with a successful or a failed scrape.
 func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {
-	const recomputed, fresh, loaded = 0, 100, 10 // the first chunks of the prompts
-	report := func(rank, first, count int) func(*fixture) {
-		return func(f *fixture) { f.reportRank("b", l1, rank, first, count) }
+	recomputed := span{first: 0, count: 3}
+	fresh := span{first: 100, count: 5}
+	loaded := span{first: 10, count: 8}
+	const rank0, rank1 = 0, 1
+	report := func(rank int, s span) func(*fixture) {
+		return func(f *fixture) { f.reportRank("b", l1, rank, s) }
 	}
-	countLoad := func(f *fixture) { f.countLoad("b", 8) }
+	countLoad := func(f *fixture) { f.countLoad("b", loaded.count) }
 	for name, steps := range map[string][]func(*fixture){
-		"in order": {report(0, recomputed, 3), report(1, recomputed, 3), report(1, fresh, 5), report(0, fresh, 5),
-			countLoad, report(0, loaded, 8), report(1, loaded, 8)},
-		"interleaved": {report(0, recomputed, 3), report(0, fresh, 5), report(1, fresh, 5), countLoad,
+		"in order": {
+			report(rank0, recomputed), report(rank1, recomputed),
+			report(rank1, fresh), report(rank0, fresh),
+			countLoad, report(rank0, loaded), report(rank1, loaded),
+		},
+		"interleaved": {
+			report(rank0, recomputed), report(rank0, fresh), report(rank1, fresh), countLoad,
 			func(f *fixture) {
-				report(1, recomputed, 3)(f)
-				report(0, loaded, 8)(f)
-			}, report(1, loaded, 8)},
+				report(rank1, recomputed)(f)
+				report(rank0, loaded)(f)
+			},
+			report(rank1, loaded),
+		},
 	} {
 		for ends := range 1 << len(steps) { // Each bit ends a round after one step.
 			withFixture(t, func(t *testing.T, f *fixture) {
 				f.useOneReplica()
-				f.start("a", true)
-				f.start("b", true)
-				f.compute("a", 0, 20)
+				f.start("a", withP2P)
+				f.start("b", withP2P)
+				f.compute("a", span{first: 0, count: 20})
 				for i, step := range steps {
 					step(f)
 					if ends>>i&1 == 0 {
 						continue
 					}
-					if (ends+i)%3 == 0 {
+					if (ends+i)%3 == 0 { // A third of the scrapes fail.
 						f.change("b", func(s *fakeServer) { s.failure = errors.New("connection reset") })
 					}
 					time.Sleep(minRoundLength)
