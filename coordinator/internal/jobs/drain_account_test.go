@@ -46,14 +46,14 @@ func TestDrain_RestartReliesOnlyOnPersistentL2(t *testing.T) {
 		"unknown": "done, copied 1600, saved 1.00",
 	} {
 		withFleet(t, 2, func(_ int, o *options) { o.Adapter = adapter }, func(f *fleet) {
-			f.Store(0, 1, 4)
+			f.onServer(0).store(promptRange(1, 4))
 			s := f.Server(0)
 			s.Evict(testPrompt(1))
 			s.Cache().Delete(f.Now(), s.Objects(testPrompt(2)), "l2", false)
 			f.AwaitReports()
 			id := f.drainForRestart(0, minSaved(1))
 			f.WantResult(id, want)
-			f.WantHeld(2, 2, 1, 1)
+			f.onServer(1).wantAll(onePrompt(2))
 			f.wantReview(id, "saved 1.00, lost 0, new 0")
 		})
 	}
@@ -61,32 +61,32 @@ func TestDrain_RestartReliesOnlyOnPersistentL2(t *testing.T) {
 
 func TestDrain_RestartOfFullFleetDisplacesNothing(t *testing.T) {
 	withFleet(t, 2, func(_ int, o *options) { o.Adapter, o.L1Objects = "fs", 20 }, func(f *fleet) {
-		f.Store(1, 11, 13)
-		f.Store(0, 1, 3)
+		f.onServer(1).store(promptRange(11, 13))
+		f.onServer(0).store(promptRange(1, 3))
 		f.WantResult(f.drainForRestart(0, minSaved(1)), "done, copied 0, saved 1.00")
-		f.WantHeld(11, 13, 3, 1)
+		f.onServer(1).wantAll(promptRange(11, 13))
 		f.WantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 1200, saved 0.00")
 	})
 }
 
 func TestDrain_RepetitionContinuesTheAccount(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 20), func(f *fleet) { // The target takes three prompts.
-		f.Store(1, 9, 9)
-		f.Store(0, 9, 9) // This one is never at risk.
-		f.Store(0, 1, 4)
+		f.onServer(1).store(onePrompt(9))
+		f.onServer(0).store(onePrompt(9)) // This one is never at risk.
+		f.onServer(0).store(promptRange(1, 4))
 		f.WantResult(f.drain(0), "done, copied 800, no_room 800, saved 0.50")
 		for range 2 {
 			f.WantResult(f.start(registry.CommandDrain, 0, minSaved(0.5)), "done, copied 0, no_room 800, saved 0.50")
 		}
-		f.Store(0, 5, 8)
+		f.onServer(0).store(promptRange(5, 8))
 		f.WantResult(f.drain(0), "done, copied 0, no_room 2400, saved 0.25")
 	})
 }
 
 func TestDrain_RepetitionDoesNotCountLostCopies(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(1, 5, 8)
-		f.Store(0, 1, 8)
+		f.onServer(1).store(promptRange(5, 8))
+		f.onServer(0).store(promptRange(1, 8))
 		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
 		f.WantResult(f.drain(0), "done, copied 0, saved 1.00")
 
@@ -99,7 +99,7 @@ func TestDrain_RepetitionDoesNotCountLostCopies(t *testing.T) {
 
 func TestDrain_AccountOmitsWhatIsStoredDuringTheDrain(t *testing.T) {
 	withFleet(t, 2, withCapacities(1000, 64), func(f *fleet) { // The target takes ten prompts.
-		f.Store(0, 1, 10)
+		f.onServer(0).store(promptRange(1, 10))
 		for range 3 { // These are worth more than the new ones.
 			for n := 1; n <= 10; n++ {
 				f.Server(0).Serve(testPrompt(n))
@@ -113,7 +113,7 @@ func TestDrain_AccountOmitsWhatIsStoredDuringTheDrain(t *testing.T) {
 			f.Run(500 * time.Millisecond)
 		}
 		progress := f.job(id).CopyProgress
-		held := int64(f.CountHeld(1, 10, 1)) * promptBytes
+		held := int64(f.onServer(1).count(promptRange(1, 10))) * promptBytes
 		// The first scan cannot tell what was stored in the two seconds before it.
 		if total := progress.TotalBytes(); total > 10*promptBytes+5*chunkBytes || progress.SavedBytes < held {
 			t.Errorf("got %d of %d bytes saved (%s), and the target has %d of the original 4000",
@@ -124,7 +124,7 @@ func TestDrain_AccountOmitsWhatIsStoredDuringTheDrain(t *testing.T) {
 
 func TestDrain_ReportsUnconfirmedCopiesAsPendingWhileItRuns(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.WantRunning(id, 10*time.Second)
 		report := string(jobview.Report(f.job(id)))
@@ -150,7 +150,7 @@ func TestDrain_VerifiesIdleServerThatHoldsNoBeginningOfAPrompt(t *testing.T) {
 	} {
 		for _, losesReport := range []bool{false, true} {
 			withFleet(t, 2, c.configure, func(f *fleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				c.prepare(f)
 				f.Run(10 * time.Second)
 				if losesReport {
@@ -195,7 +195,7 @@ func TestDrain_MinimumOfIdleServerWithoutIndexedChunks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, func(_ int, o *options) { o.Adapter = c.adapter }, func(f *fleet) {
 				if c.peerHasData {
-					f.Store(1, 1, 1)
+					f.onServer(1).store(onePrompt(1))
 				}
 				if c.hiddenFile {
 					f.loseReports(0, false, func(s simulation.Server) {
@@ -217,8 +217,8 @@ func TestDrain_MinimumOfIdleServerWithoutIndexedChunks(t *testing.T) {
 func TestReviewDrains_TellsLostCopiesFromNewData(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		source, peer := f.Server(0), f.Server(1)
-		f.Store(1, 6, 20)
-		f.Store(0, 1, 20)
+		f.onServer(1).store(promptRange(6, 20))
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, minSaved(0.8))
 		f.WantResult(id, "done, copied 2000, saved 1.00")
 		f.wantReview(id, "saved 1.00, lost 0, new 0")
@@ -240,8 +240,8 @@ func TestReviewDrains_TellsLostCopiesFromNewData(t *testing.T) {
 
 func TestReviewDrains_NoticesLossOfCopiesThatPrecededTheDrain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 20)
-		f.Store(1, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
+		f.onServer(1).store(promptRange(1, 20))
 		id := f.drain(0)
 		f.WantResult(id, "done, copied 0, saved 1.00")
 		f.Server(1).Evict(testPrompt(1))
@@ -253,7 +253,7 @@ func TestReviewDrains_NoticesLossOfCopiesThatPrecededTheDrain(t *testing.T) {
 
 func TestReviewDrains_EvictionsOnTheServerHideNoLostCopy(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 26), func(f *fleet) { // The target takes four prompts.
-		f.Store(0, 1, 5)
+		f.onServer(0).store(promptRange(1, 5))
 		id := f.drain(0)
 		f.WantResult(id, "done, copied 1600, no_room 400, saved 0.80")
 		var saved []int
@@ -272,7 +272,7 @@ func TestReviewDrains_EvictionsOnTheServerHideNoLostCopy(t *testing.T) {
 
 func TestReviewDrains_EstimatesKeysOfUnknownSize(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 4)
+		f.onServer(0).store(promptRange(1, 4))
 		f.AwaitReports()
 		// Remove the sizes of the first prompt's keys, as if a repair had added them.
 		table, keys := f.Directory().Chunks(), f.Server(0).Keys(testPrompt(1))

@@ -131,7 +131,7 @@ func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 					o.Adapter = "fs"
 				}
 			}, func(f *fleet) {
-				f.Store(0, 1, 10)
+				f.onServer(0).store(promptRange(1, 10))
 				for n := 1; n < 10; n++ {
 					f.Server(0).Serve(testPrompt(n))
 				}
@@ -153,12 +153,12 @@ func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 func TestDrain_RepetitionKeepsChunksThatReachedAnotherDisk(t *testing.T) {
 	withFleet(t, 2, func(i int, o *options) { o.Adapter = []string{"", "fs"}[i] }, func(f *fleet) {
 		peer := f.Server(1)
-		f.Store(0, 1, 4)
+		f.onServer(0).store(promptRange(1, 4))
 		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
 		for n := 1; n <= 4; n++ {
 			peer.Evict(testPrompt(n))
 		}
-		f.Store(1, 1, 3)
+		f.onServer(1).store(promptRange(1, 3))
 		peer.SetConnected(false)
 		for range 2 {
 			f.WantResult(f.drain(0), "done, copied 0, no_other_server 400, saved 0.75")
@@ -169,7 +169,7 @@ func TestDrain_RepetitionKeepsChunksThatReachedAnotherDisk(t *testing.T) {
 func TestDrain_RestartForgetsChunksThatReachTheOwnDisk(t *testing.T) {
 	withFleet(t, 2, withDisks, func(f *fleet) {
 		source, prompt := f.Server(0), testPrompt(1)
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		source.Cache().Delete(f.Now(), source.Objects(prompt), "l2", false)
 		f.AwaitReports()
 		id := f.drainForRestart(0, minSaved(1))
@@ -196,7 +196,7 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, withCapacities(100, 7), func(f *fleet) { // The target takes one prompt.
 				source := f.Server(0)
-				f.Store(0, 1, 2)
+				f.onServer(0).store(promptRange(1, 2))
 				c.delay(f, source)
 				source.Evict(testPrompt(2))
 				source.Store(testPrompt(3))
@@ -214,8 +214,8 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 // In a scale-down, the only other copy of a chunk is often on a server that has been drained already.
 func TestDrain_AccountKeepsEvictedChunksWhoseOtherCopyIsOnDrainedServer(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.Store(0, 1, 5)
-		f.Store(1, 5, 5)
+		f.onServer(0).store(promptRange(1, 5))
+		f.onServer(1).store(onePrompt(5))
 		f.WantResult(f.drain(1), "done, copied 0, saved 1.00")
 		for n := 1; n < 5; n++ {
 			f.Server(0).Serve(testPrompt(n))
@@ -230,14 +230,14 @@ func TestDrain_AccountKeepsEvictedChunksWhoseOtherCopyIsOnDrainedServer(t *testi
 
 func TestDrain_CatchesUpAfterVerifyingItsServer(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 10)
+		f.onServer(0).store(promptRange(1, 10))
 		spec := slowCopy()
 		spec.MinSavedPPM = 1e6
 		id := f.start(registry.CommandDrain, 0, spec)
 		f.RunUntil(time.Minute, func() bool { return f.prefetchesTo(0) > 0 })
 		f.Server(0).Store(testPrompt(11))
 		f.WantRunning(id, 5*time.Second)
-		f.Store(0, 12, 13)
+		f.onServer(0).store(promptRange(12, 13))
 		f.WantResult(id, "done, copied 5200, saved 1.00")
 	})
 }

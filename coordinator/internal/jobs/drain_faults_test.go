@@ -63,7 +63,7 @@ func TestDrain_BlamesItsOwnServerForFailedStaging(t *testing.T) {
 		"done, copied 1200, saved 1.00":                func(f *fleet) { failPrefetches(f, 3) },
 	} {
 		withFleet(t, 2, withDisks, func(f *fleet) {
-			f.Store(0, 1, 3)
+			f.onServer(0).store(promptRange(1, 3))
 			f.Server(0).Evict(testPrompt(2))
 			f.Server(0).EvictSuffix(testPrompt(3), 2*simulation.ChunkSize)
 			spoil(f)
@@ -91,7 +91,7 @@ func TestJob_CopiesPromptWhoseBeginningIsMissing(t *testing.T) {
 
 func TestDrain_SpendsNoTimeOnChunksEvictedSinceTheScan(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 100)
+		f.onServer(0).store(promptRange(1, 100))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.WantRunning(id, 5*time.Second)
 		for n := 11; n <= 100; n++ {
@@ -107,8 +107,8 @@ func TestDrain_LostReportCannotSatisfyMinSaved(t *testing.T) {
 	for _, reveal := range []bool{false, true} {
 		for evictions := range 3 { // The index then lists fewer keys than the server, as many, or more.
 			withFleet(t, 2, nil, func(f *fleet) {
-				f.Store(0, 1, 4)
-				f.Store(1, 1, 2)
+				f.onServer(0).store(promptRange(1, 4))
+				f.onServer(1).store(promptRange(1, 2))
 				f.loseReports(0, reveal, func(s simulation.Server) {
 					s.Store(testPrompt(5))
 					for n := range evictions {
@@ -137,8 +137,8 @@ func TestDrain_MinSavedRequiresReportFromIdleServer(t *testing.T) {
 		"the server has no status": func(f *fleet) { f.noStatus = true },
 	} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.Store(0, 1, 4)
-			f.Store(1, 1, 4)
+			f.onServer(0).store(promptRange(1, 4))
+			f.onServer(1).store(promptRange(1, 4))
 			f.loseReports(0, false, func(s simulation.Server) { // The key count stays the same.
 				s.Store(testPrompt(5))
 				s.Evict(testPrompt(4))
@@ -155,8 +155,8 @@ func TestDrain_MinSavedRequiresReportFromIdleServer(t *testing.T) {
 
 func TestDrain_MinSavedRetriesRefusedRequestForReport(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
-		f.Store(1, 1, 1)
+		f.onServer(0).store(onePrompt(1))
+		f.onServer(1).store(onePrompt(1))
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if f.prefetchesTo(0) <= 2 {
 				return refusal("busy")
@@ -178,8 +178,8 @@ func TestDrain_EmptyServerSatisfiesMinSaved(t *testing.T) {
 
 func TestDrain_LateReportDoesNotFailMinSaved(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
-		f.Store(1, 1, 2)
+		f.onServer(0).store(onePrompt(1))
+		f.onServer(1).store(promptRange(1, 2))
 		f.Server(0).DelayReports(true)
 		f.Server(0).Store(testPrompt(2))
 		f.After(2500*time.Millisecond, func() { f.Server(0).DelayReports(false) })
@@ -190,7 +190,7 @@ func TestDrain_LateReportDoesNotFailMinSaved(t *testing.T) {
 func TestDrain_DoesNotWaitForNewServerThatServesAnotherModel(t *testing.T) {
 	twoModels := func(i int, o *options) { o.Engines = engines([]string{"m", "other"}[i]) }
 	withFleet(t, 2, twoModels, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.Server(1).Restart()
 		took := f.WantResult(f.drain(0), "failed nothing_copied, copied 0, no_other_server 400, saved 0.00")
 		if took > 20*time.Second {
@@ -205,7 +205,7 @@ func TestJob_WaitsForSlowPeerHandshake(t *testing.T) {
 			continue
 		}
 		withFleet(t, 2, func(_ int, o *options) { o.PeerDiscovery = time.Minute }, func(f *fleet) {
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			f.Server(1).Restart()
 			f.WantResult(job.start(f), job.want)
 		})
@@ -214,7 +214,7 @@ func TestJob_WaitsForSlowPeerHandshake(t *testing.T) {
 
 func TestDrain_IndexRepairsObeyRateLimit(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 8)
+		f.onServer(0).store(promptRange(1, 8))
 		f.loseReportsAtFirstPrefetch(20*time.Second, nil)
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{BytesPerSecond: promptBytes})
 		f.WantRunning(id, 20*time.Second)

@@ -15,43 +15,43 @@ import (
 
 func TestDrain_DisplacesSecondCopiesOfWarmUp(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.Store(1, 1, 16)
-		f.Store(2, 21, 36)
+		f.onServer(1).store(promptRange(1, 16))
+		f.onServer(2).store(promptRange(21, 36))
 		f.Await(f.warm(0))
 		f.Await(f.drain(1))
 		f.AwaitReports()
-		f.WantHeld(1, 16, 16, 0, 2)
-		f.WantHeld(21, 36, 16, 0, 2)
+		f.onServers(0, 2).wantAll(promptRange(1, 16))
+		f.onServers(0, 2).wantAll(promptRange(21, 36))
 	})
 }
 
 func TestDrain_KeepsOldLastCopiesBeforeNewSecondCopies(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.Store(1, 11, 14) // LRU would evict these first.
-		f.Store(1, 21, 32)
-		f.Store(2, 21, 37)
-		f.Store(0, 1, 8)
+		f.onServer(1).store(promptRange(11, 14)) // LRU would evict these first.
+		f.onServer(1).store(promptRange(21, 32))
+		f.onServer(2).store(promptRange(21, 37))
+		f.onServer(0).store(promptRange(1, 8))
 		f.Server(2).SetConnected(false)
 		f.WantResult(f.drain(0), "done, copied 3200, saved 1.00")
-		f.WantHeld(1, 14, 12, 1)
-		f.WantHeld(21, 37, 17, 2)
+		f.onServer(1).wantCount(12, promptRange(1, 14))
+		f.onServer(2).wantAll(promptRange(21, 37))
 	})
 }
 
 // storeSpareCopies stores prompts on server 1 whose last copies are on server 2, which takes no loads.
 func (f *fleet) storeSpareCopies(first, last int) {
-	f.Store(1, first, last)
-	f.Store(2, first, last)
-	f.Store(2, 10_000, 10_000+5*(last-first)) // Server 2 has the higher share of unique data.
+	f.onServer(1).store(promptRange(first, last))
+	f.onServer(2).store(promptRange(first, last))
+	f.onServer(2).store(promptRange(10_000, 10_000+5*(last-first))) // Server 2 has the higher share of unique data.
 	f.Server(2).SetConnected(false)
 }
 
 func TestDrain_DoesNotReorderChunksOlderThanItsOwn(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 16_000), func(f *fleet) {
-		f.Store(1, 11, 14)
+		f.onServer(1).store(promptRange(11, 14))
 		f.Run(40 * time.Minute)
-		f.Store(0, 1, 4)
-		f.Store(1, 15, 16)
+		f.onServer(0).store(promptRange(1, 4))
+		f.onServer(1).store(promptRange(15, 16))
 		f.storeSpareCopies(21, 30)
 		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
 		if got := f.prefetched(1); !slices.Contains(got, 15) || slices.Contains(got, 11) {
@@ -62,11 +62,11 @@ func TestDrain_DoesNotReorderChunksOlderThanItsOwn(t *testing.T) {
 
 func TestDrain_RemembersAgesOfReorderedChunks(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 16_000), func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.Run(10 * time.Minute)
-		f.Store(1, 31, 42)
+		f.onServer(1).store(promptRange(31, 42))
 		f.Run(40 * time.Minute)
-		f.Store(0, 2, 3)
+		f.onServer(0).store(promptRange(2, 3))
 		f.storeSpareCopies(21, 24)
 		stored := false
 		f.onPrefetch = func(server string, _ *plan.Prompt) error {
@@ -81,16 +81,16 @@ func TestDrain_RemembersAgesOfReorderedChunks(t *testing.T) {
 		if got := f.prefetched(1); !slices.Contains(got, 31) {
 			t.Fatalf("got prefetches of %v, want the old prompts to be reordered", got)
 		}
-		f.WantHeld(2, 5, 4, 1)
+		f.onServer(1).wantAll(promptRange(2, 5))
 	})
 }
 
 func TestDrain_ReordersMostRecentChunksWithinBudget(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 16_000, 20_000), func(f *fleet) {
-		f.Store(0, 1, 2)
-		f.Store(1, 1001, 2900)
+		f.onServer(0).store(promptRange(1, 2))
+		f.onServer(1).store(promptRange(1001, 2900))
 		f.Run(time.Minute)
-		f.Store(1, 2901, 3000)
+		f.onServer(1).store(promptRange(2901, 3000))
 		f.storeSpareCopies(5001, 5600)
 		if took := f.WantResult(f.drain(0), "done, copied 800, saved 1.00"); took > 12*time.Second {
 			t.Errorf("the drain took %v, want at most 12s", took)
@@ -108,11 +108,11 @@ func TestDrain_KeepsLoadingWhileTargetIsReordered(t *testing.T) {
 	withFleet(t, 4, withCapacities(100, 4000, 16_000, 7), func(f *fleet) {
 		f.Server(0).Store(longPrompt(1, 8)) // It comes first, and does not fit on server 3.
 		f.Server(0).Serve(longPrompt(1, 8))
-		f.Store(0, 2, 2)
-		f.Store(1, 1001, 1500)
+		f.onServer(0).store(onePrompt(2))
+		f.onServer(1).store(promptRange(1001, 1500))
 		f.storeSpareCopies(5001, 5150)
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		for f.CountHeld(2, 2, 3) == 0 && !f.Finished(id) {
+		for f.onServer(3).count(onePrompt(2)) == 0 && !f.Finished(id) {
 			f.Run(10 * time.Millisecond)
 		}
 		if sent := f.prefetchesTo(1); sent > 20 {
@@ -124,7 +124,7 @@ func TestDrain_KeepsLoadingWhileTargetIsReordered(t *testing.T) {
 
 func TestDrain_DoesNotTakeSharedBeginningsForRoom(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.Store(0, 1, 8)
+		f.onServer(0).store(promptRange(1, 8))
 		for server := 1; server <= 2; server++ {
 			for n := range 8 {
 				f.Server(server).Store(append(longPrompt(50, 32), testPrompt(100*server+n)...))
@@ -140,7 +140,7 @@ func TestDrain_DoesNotTakeSharedBeginningsForRoom(t *testing.T) {
 
 func TestDrain_RetryOfFailedLoadNeedsRoom(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
-		f.Store(0, 1, 4)
+		f.onServer(0).store(promptRange(1, 4))
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			attempts++
@@ -159,7 +159,7 @@ func TestDrain_DisplacesOlderChunksOfFullServers(t *testing.T) {
 		for minute := range 6 { // Every server is 72 % full.
 			for server := range 3 {
 				first := 100*(server+1) + 3*minute
-				f.Store(server, first, first+2)
+				f.onServer(server).store(promptRange(first, first+2))
 			}
 			f.Run(time.Minute - 3*directory.ReportLag)
 		}
@@ -167,20 +167,20 @@ func TestDrain_DisplacesOlderChunksOfFullServers(t *testing.T) {
 		f.AwaitReports()
 		// The fleet keeps the most recent two thirds of each server.
 		for _, first := range []int{109, 209, 309} {
-			f.WantHeld(first, first+8, 9, 1, 2)
+			f.onServers(1, 2).wantAll(promptRange(first, first+8))
 		}
 	})
 }
 
 func TestDrain_PrefersFreeRoomToDisplacing(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.Store(1, 21, 36)
+		f.onServer(1).store(promptRange(21, 36))
 		f.Run(10 * time.Minute)
-		f.Store(0, 1, 12)
+		f.onServer(0).store(promptRange(1, 12))
 		f.Server(2).Restart()
 		f.WantResult(f.drain(0), "done, copied 4800, saved 1.00")
-		f.WantHeld(1, 12, 12, 2)
-		f.WantHeld(21, 36, 16, 1)
+		f.onServer(2).wantAll(promptRange(1, 12))
+		f.onServer(1).wantAll(promptRange(21, 36))
 	})
 }
 
@@ -195,7 +195,7 @@ func TestJob_WaitsForLazilyAllocatedL1(t *testing.T) {
 			}
 		}
 		withFleet(t, 2, lazy, func(f *fleet) {
-			f.Store(0, 1, 30)
+			f.onServer(0).store(promptRange(1, 30))
 			f.Server(1).Restart()
 			f.WantResult(job.start(f), strings.Replace(job.want, "400", "12000", 1))
 			if evicted := f.Server(1).Cache().Counters().Evicted; evicted != 0 {
@@ -207,8 +207,8 @@ func TestJob_WaitsForLazilyAllocatedL1(t *testing.T) {
 
 func TestWarm_LeavesRoomForRunningDrain(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.Store(1, 1, 12)
-		f.Store(2, 21, 36)
+		f.onServer(1).store(promptRange(1, 12))
+		f.onServer(2).store(promptRange(21, 36))
 		for range 3 {
 			for n := 21; n <= 36; n++ {
 				f.Server(2).Serve(testPrompt(n))
@@ -231,14 +231,14 @@ func TestJob_ReachesChunksBeyondFirstPage(t *testing.T) {
 		}
 		withFleet(t, 2, nil, func(f *fleet) {
 			f.SetPageSize(10)
-			f.Store(0, 1, 12)
+			f.onServer(0).store(promptRange(1, 12))
 			f.WantResult(job.start(f), strings.Replace(job.want, "400", "4800", 1))
-			f.WantHeld(1, 12, 12, 1)
+			f.onServer(1).wantAll(promptRange(1, 12))
 		})
 	}
 	withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
 		f.SetPageSize(12)
-		f.Store(0, 1, 12)
+		f.onServer(0).store(promptRange(1, 12))
 		f.WantResult(f.drain(0), "done, copied 800, no_room 4000, saved 0.17")
 	})
 }
@@ -257,7 +257,7 @@ func TestDrain_EndsAlthoughPeersKeepEvictingCopies(t *testing.T) {
 	// An abandoned request keeps its temporary copies for minutes, so the peers never report that they have none.
 	t.Run("abandoned reads", func(t *testing.T) {
 		withBusyPeers(t, 160, func(f *fleet) {
-			f.Store(0, 5, 5)
+			f.onServer(0).store(onePrompt(5))
 			for peer := 1; peer <= 3; peer++ {
 				f.Server(peer).Lookup(testPrompt(5))
 			}
@@ -296,13 +296,13 @@ func withBusyPeers(t *testing.T, capacity int, test func(f *fleet)) {
 
 func TestDrain_ReplacesEvictedCopyWhileItKeepsUp(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 40)
+		f.onServer(0).store(promptRange(1, 40))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(5 * time.Second)
 		first := testPrompt(f.prefetched(1)[0])
 		f.Run(directory.BusyObservation)
 		f.Server(1).Evict(first)
 		f.WantResult(id, "done, copied 16000, saved 1.00")
-		f.WantHeld(1, 40, 40, 1)
+		f.onServer(1).wantAll(promptRange(1, 40))
 	})
 }

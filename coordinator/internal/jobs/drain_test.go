@@ -34,15 +34,15 @@ func TestDrain_DoesNotCountUnconfirmedCopies(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 3, nil, func(f *fleet) {
-				f.Store(0, 1, 1)
-				f.Store(1, 1, 1)
+				f.onServer(0).store(onePrompt(1))
+				f.onServer(1).store(onePrompt(1))
 				spoil(f)
 				id := f.drain(0)
 				f.Await(id)
 				if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
 					t.Errorf("got %s, want a drain that has saved everything", got)
 				}
-				f.WantHeld(1, 1, 1, 1, 2)
+				f.onServers(1, 2).wantAll(onePrompt(1))
 			})
 		})
 	}
@@ -50,7 +50,7 @@ func TestDrain_DoesNotCountUnconfirmedCopies(t *testing.T) {
 
 func TestDrain_CopiesPromptsThatPeersKeepReading(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 6)
+		f.onServer(0).store(promptRange(1, 6))
 		id := f.drain(0)
 		for n := 0; !f.Finished(id); n++ {
 			abort := f.Server(1).Lookup(testPrompt(1 + n%6))
@@ -59,13 +59,13 @@ func TestDrain_CopiesPromptsThatPeersKeepReading(t *testing.T) {
 			f.Run(170 * time.Millisecond)
 		}
 		f.WantResult(id, "done, copied 2400, saved 1.00")
-		f.WantHeld(1, 6, 6, 1)
+		f.onServer(1).wantAll(promptRange(1, 6))
 	})
 }
 
 func TestDrain_ReportsCopiesThatStayTemporary(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 4)
+		f.onServer(0).store(promptRange(1, 4))
 		f.Server(1).Lookup(testPrompt(1))
 		f.WantResult(f.drain(0), "done, copied 1200, unconfirmed 400, saved 0.75")
 	})
@@ -111,7 +111,7 @@ func TestDrain_FailsIfNothingIsSavedOrKnown(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, c.configure, func(f *fleet) {
-				f.Store(0, 1, 2)
+				f.onServer(0).store(promptRange(1, 2))
 				if c.prepare != nil {
 					c.prepare(f)
 				}
@@ -128,8 +128,8 @@ func TestDrain_SucceedsWithNothingToSave(t *testing.T) {
 	for _, noStatus := range []bool{false, true} {
 		withFleet(t, 2, nil, func(f *fleet) {
 			f.noStatus = noStatus
-			f.Store(0, 1, 2)
-			f.Store(1, 1, 2)
+			f.onServer(0).store(promptRange(1, 2))
+			f.onServer(1).store(promptRange(1, 2))
 			f.WantResult(f.drain(0), "done, copied 0, saved 1.00")
 			if n := f.prefetchesTo(1); n != 1 && !noStatus {
 				t.Errorf("got %d prefetches, want one that probes the peer", n)
@@ -141,7 +141,7 @@ func TestDrain_SucceedsWithNothingToSave(t *testing.T) {
 func TestDrain_CountsChunksWhoseReportsWereLost(t *testing.T) {
 	for _, gapIsVisible := range []bool{true, false} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.Store(0, 1, 3)
+			f.onServer(0).store(promptRange(1, 3))
 			f.loseReports(0, gapIsVisible, func(s simulation.Server) { s.Store(testPrompt(4)) })
 			f.WantResult(f.drain(0), "done, copied 1200, not_indexed 400, saved 0.75, index incomplete")
 		})
@@ -152,26 +152,26 @@ func TestDrain_FillsTargetWithMostUsedAndHonorsMinSaved(t *testing.T) {
 	for minimum, verdict := range map[float64]string{0.25: "done", 0.26: "failed below_min_saved"} {
 		// 64 % of 14 chunks survive an eviction, and the target's own prompt takes half of that.
 		withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
-			f.Store(0, 1, 4)
-			f.Store(1, 5, 5)
+			f.onServer(0).store(promptRange(1, 4))
+			f.onServer(1).store(onePrompt(5))
 			f.Server(0).Serve(testPrompt(3))
 			f.AwaitReports()
 			id := f.start(registry.CommandDrain, 0, minSaved(minimum))
 			f.WantResult(id, verdict+", copied 400, no_room 1200, saved 0.25")
-			f.WantHeld(3, 3, 1, 1)
-			f.WantHeld(5, 5, 1, 1)
+			f.onServer(1).wantAll(onePrompt(3))
+			f.onServer(1).wantAll(onePrompt(5))
 		})
 	}
 }
 
 func TestDrain_DisplacesOnlyOlderChunks(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 16), func(f *fleet) {
-		f.Store(0, 1, 1)
-		f.Store(1, 5, 6)
+		f.onServer(0).store(onePrompt(1))
+		f.onServer(1).store(promptRange(5, 6))
 		f.Run(20 * time.Minute)
-		f.Store(0, 2, 2)
+		f.onServer(0).store(onePrompt(2))
 		f.WantResult(f.drain(0), "done, copied 400, no_room 400, saved 0.50")
-		f.WantHeld(2, 2, 1, 1)
+		f.onServer(1).wantAll(onePrompt(2))
 	})
 }
 
@@ -185,7 +185,7 @@ func TestDrain_UnstagesChunksFromDisk(t *testing.T) {
 		}
 		withFleet(t, 2, configure, func(f *fleet) {
 			for n := 1; n <= 20; n++ {
-				f.Store(0, n, n)
+				f.onServer(0).store(onePrompt(n))
 			}
 			id := f.drain(0)
 			for range elections {
@@ -193,7 +193,7 @@ func TestDrain_UnstagesChunksFromDisk(t *testing.T) {
 				f.Elect()
 			}
 			f.Await(id)
-			f.WantHeld(1, 20, 20, 1)
+			f.onServer(1).wantAll(promptRange(1, 20))
 			if buffered := f.Server(0).Cache().Len(mpmodel.L1); buffered != 0 {
 				t.Errorf("%d elections: the buffer-only server keeps %d staged chunks, want 0", elections, buffered)
 			}
@@ -203,7 +203,7 @@ func TestDrain_UnstagesChunksFromDisk(t *testing.T) {
 
 func TestDrain_SavesMemoryAlthoughOwnDiskHangs(t *testing.T) {
 	withFleet(t, 2, withDisks, func(f *fleet) {
-		f.Store(0, 1, 12)
+		f.onServer(0).store(promptRange(1, 12))
 		for n := 1; n <= 8; n++ {
 			f.Server(0).Serve(testPrompt(n))
 			f.Server(0).Evict(testPrompt(n))
@@ -211,7 +211,7 @@ func TestDrain_SavesMemoryAlthoughOwnDiskHangs(t *testing.T) {
 		f.Server(0).HangPrefetches()
 		id := f.drain(0)
 		f.Run(10 * time.Second)
-		f.WantHeld(9, 12, 4, 1)
+		f.onServer(1).wantAll(promptRange(9, 12))
 		f.WantResult(id, "done, copied 1600, not_staged 3200, saved 0.33")
 	})
 }
@@ -224,15 +224,15 @@ func TestDrain_HybridModelDoesNotStopOrdinaryModel(t *testing.T) {
 			hybrid.Store(testPrompt(n))
 			hybrid.Serve(testPrompt(n))
 		}
-		f.Store(0, 1, 4)
+		f.onServer(0).store(promptRange(1, 4))
 		f.WantResult(f.drain(0), "done, copied 1600, prefetch_unsupported 24000, saved 0.06")
-		f.WantHeld(1, 4, 4, 1)
+		f.onServer(1).wantAll(promptRange(1, 4))
 	})
 }
 
 func TestDrain_HangingTargetsDoNotStallOthers(t *testing.T) {
 	withFleet(t, 4, nil, func(f *fleet) {
-		f.Store(0, 1, 40)
+		f.onServer(0).store(promptRange(1, 40))
 		f.Server(1).HangPrefetches()
 		f.Server(2).HangPrefetches()
 		if took := f.WantResult(f.drain(0), "done, copied 16000, saved 1.00"); took > 40*time.Second {
@@ -244,7 +244,7 @@ func TestDrain_HangingTargetsDoNotStallOthers(t *testing.T) {
 func TestDrain_WaitsForRestartedTarget(t *testing.T) {
 	for _, skew := range []time.Duration{0, -5 * time.Second, 5 * time.Second} {
 		withFleet(t, 2, func(_ int, o *options) { o.ClockSkew = skew }, func(f *fleet) {
-			f.Store(0, 1, 3)
+			f.onServer(0).store(promptRange(1, 3))
 			f.Server(1).Restart()
 			if took := f.WantResult(f.drain(0), "done, copied 1200, saved 1.00"); took > 30*time.Second {
 				t.Errorf("clock skew %v: the drain took %v, want at most 30s", skew, took)
@@ -262,7 +262,7 @@ func TestDrain_AcceptsIdleServerWithSlowClock(t *testing.T) {
 
 func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.Server(1).Restart()
 		f.Server(1).SetConnected(false)
 		id := f.drain(0)
@@ -276,7 +276,7 @@ func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T) {
 	withFleet(t, 3, withCapacities(10_000, 100, 10_000), func(f *fleet) {
 		f.Server(2).SetConnected(false)
-		f.Store(0, 1, 50)
+		f.onServer(0).store(promptRange(1, 50))
 		f.Directory().MarkRestored()
 		for i := range 3 {
 			f.Server(i).Expire()
@@ -297,7 +297,7 @@ func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T)
 
 func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			attempts++
@@ -312,7 +312,7 @@ func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 
 func TestDrain_PausesTargetAfterHTTPError(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.Store(0, 1, 30)
+		f.onServer(0).store(promptRange(1, 30))
 		f.onPrefetch = func(server string, _ *plan.Prompt) error {
 			if server == "mp-1" {
 				return refusal("broken")
@@ -330,7 +330,7 @@ func TestDrain_PausesTargetAfterHTTPError(t *testing.T) {
 func TestDrain_SuccessResetsFailureCountOfTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		const prompts = 3 * failuresBeforeGivingUp
-		f.Store(0, 1, prompts)
+		f.onServer(0).store(promptRange(1, prompts))
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			attempts++
@@ -364,7 +364,7 @@ func TestDrain_StopsUsingTargetThatLoadsNothing(t *testing.T) {
 		}
 	}
 	withFleet(t, 3, withoutP2P, func(f *fleet) {
-		f.Store(0, 1, 30)
+		f.onServer(0).store(promptRange(1, 30))
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
 		f.WantResult(id, "done, copied 12000, saved 1.00")
 		if n := f.prefetchesTo(1); n > failuresBeforePause {
@@ -375,20 +375,20 @@ func TestDrain_StopsUsingTargetThatLoadsNothing(t *testing.T) {
 
 func TestDrain_CopiesOnWhatAMoveHasJustDelivered(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(1, 1, 1)
+		f.onServer(1).store(onePrompt(1))
 		f.Server(1).DelayNextDelete(10 * time.Second)
 		move := f.move(1, 0, testPrompt(1))
 		f.RunUntil(time.Minute, func() bool { return f.job(move).MoveProgress.DeleteStarted })
 		f.Run(time.Second) // The request has passed the gate.
 		f.WantResult(f.drain(0), "done, copied 400, saved 1.00")
 		f.Run(time.Minute)
-		f.WantHeld(1, 1, 1, 1)
+		f.onServer(1).wantAll(onePrompt(1))
 	})
 }
 
 func TestDrain_EndsAlthoughEnginesKeepStoring(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 50)
+		f.onServer(0).store(promptRange(1, 50))
 		id := f.drain(0)
 		for n := 100; !f.Finished(id); n++ {
 			if n == 300 {
@@ -400,7 +400,7 @@ func TestDrain_EndsAlthoughEnginesKeepStoring(t *testing.T) {
 		if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.Contains(got, "left") {
 			t.Errorf("got %s, want a drain that has succeeded with something left", got)
 		}
-		f.WantHeld(1, 50, 50, 1)
+		f.onServer(1).wantAll(promptRange(1, 50))
 	})
 }
 
@@ -411,7 +411,7 @@ func TestDrain_WorksWithBoundedSetOfPeers(t *testing.T) {
 		for i := servers - 10; i < servers; i++ {
 			f.Server(i).Store(testPrompt(i))
 		}
-		f.Store(0, servers-12, servers-1)
+		f.onServer(0).store(promptRange(servers-12, servers-1))
 		f.WantResult(f.drain(0), "done, copied 800, saved 1.00")
 		if limit := 2*(maxPeers+1) + 1; f.samples > limit {
 			t.Errorf("got %d status requests, want at most %d in two passes", f.samples, limit)
@@ -421,7 +421,7 @@ func TestDrain_WorksWithBoundedSetOfPeers(t *testing.T) {
 
 func TestDrain_DoesNotCountCopiesLostAfterLeaderChange(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(12 * time.Second)
 		f.Server(1).Kill()
@@ -451,7 +451,7 @@ func TestDrain_MakesProgressInShortTermsAtLowRate(t *testing.T) {
 
 func TestDrain_ContinuesWhenServerRegistersAgain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(8 * time.Second)
 		f.Server(0).Expire()
@@ -463,7 +463,7 @@ func TestDrain_ContinuesWhenServerRegistersAgain(t *testing.T) {
 func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		holder := f.Server(1)
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.loseReports(1, true, func(s simulation.Server) { s.Store(longPrompt(7, 3*promptChunks)) })
 		abort := holder.Lookup(testPrompt(1))
 		f.AwaitReports()
@@ -483,7 +483,7 @@ func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
 func TestDrain_WaitsWhileItsServerIsWithdrawn(t *testing.T) {
 	for _, after := range []time.Duration{0, 5 * time.Second, 90 * time.Second} {
 		withFleet(t, 3, nil, func(f *fleet) {
-			f.Store(0, 1, 150)
+			f.onServer(0).store(promptRange(1, 150))
 			f.After(after, func() { f.Server(0).SetWithdrawn(true) })
 			f.After(after+40*time.Second, func() { f.Server(0).SetWithdrawn(false) })
 			f.WantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 60000, saved 1.00")

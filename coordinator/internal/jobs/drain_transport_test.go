@@ -13,9 +13,9 @@ func TestDrain_CopiesOnlyToServersWithItsTransport(t *testing.T) {
 			table.Track(serverID(i))
 			table.SetPorts(serverID(i), p2p.Ports{Transport: transport})
 		}
-		f.Store(0, 1, 30)
+		f.onServer(0).store(promptRange(1, 30))
 		f.Await(f.drain(0))
-		f.WantHeld(1, 30, 30, 2)
+		f.onServer(2).wantAll(promptRange(1, 30))
 		if n := f.prefetchesTo(1); n > 0 {
 			t.Errorf("the server with another transport got %d prefetches, want none", n)
 		}

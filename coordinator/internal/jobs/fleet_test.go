@@ -119,6 +119,7 @@ func hybridEngine(model string) mpmodel.Engine {
 
 func withDisks(_ int, o *options) { o.Adapter = "fs" }
 
+// withCapacities sets the size of each server's L1, in chunks.
 func withCapacities(chunks ...int) func(int, *options) {
 	return func(i int, o *options) { o.L1Objects = chunks[i] }
 }

@@ -54,13 +54,13 @@ func TestJob_IndexesCopiesWhoseStoreEventsWereLost(t *testing.T) {
 		for _, outage := range []time.Duration{1500 * time.Millisecond, 8 * time.Second, 18 * time.Second} {
 			t.Run(fmt.Sprint(name, "/", outage), func(t *testing.T) {
 				withFleet(t, 2, nil, func(f *fleet) {
-					f.Store(0, 1, 1)
+					f.onServer(0).store(onePrompt(1))
 					f.loseReportsAtFirstPrefetch(outage, nil)
 					// The preStop hook waits 25 s for a drain.
 					if took, limit := f.WantResult(job.start(f), job.want), outage+18*time.Second; took > limit {
 						t.Errorf("the job took %v, want at most %v", took, limit)
 					}
-					f.WantHeld(1, 1, 1, 1)
+					f.onServer(1).wantAll(onePrompt(1))
 					f.wantExactIndex(1)
 					if deletes := f.Server(1).Cache().Counters().Deletes; deletes != 0 {
 						t.Errorf("the target received %d delete requests, want 0", deletes)
@@ -78,7 +78,7 @@ func TestJob_NextLeaderIndexesCopiesWhoseStoreEventsWereLost(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, nil, func(f *fleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				outageEnded := false
 				f.loseReportsAtFirstPrefetch(1500*time.Millisecond, func() { outageEnded = true })
 				id := job.start(f)
@@ -95,7 +95,7 @@ func TestDrain_RollingRestartKeepsPromptsAfterLostStoreEvents(t *testing.T) {
 	const prompts = 100 // more than maxIndexRepairs
 	const ranks = 2
 	withFleet(t, 2, func(_ int, o *options) { o.Engines[0].Ranks = ranks }, func(f *fleet) {
-		f.Store(0, 1, prompts)
+		f.onServer(0).store(promptRange(1, prompts))
 		f.loseReportsAtFirstPrefetch(2500*time.Millisecond, nil)
 		want := fmt.Sprintf("done, copied %d, saved 1.00", prompts*ranks*promptBytes)
 		f.WantResult(f.drain(0), want)
@@ -104,7 +104,7 @@ func TestDrain_RollingRestartKeepsPromptsAfterLostStoreEvents(t *testing.T) {
 		f.Server(0).Restart()
 		f.Run(peerAttachGrace)
 		f.WantResult(f.drain(1), want+", index incomplete")
-		f.WantHeld(1, prompts, prompts, 0)
+		f.onServer(0).wantAll(promptRange(1, prompts))
 	})
 }
 
@@ -115,7 +115,7 @@ func TestJob_NeverReliesOnTemporaryCopyWhoseStoreEventWasLost(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, nil, func(f *fleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				var abort func()
 				f.loseReports(1, true, func(s simulation.Server) { abort = s.Lookup(testPrompt(1)) })
 				id := jobsToServer1[name].start(f)
@@ -137,7 +137,7 @@ func TestJob_DoesNotIndexCopiesThatTheTargetHasEvicted(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		for evictAfter := time.Second; evictAfter < 9*time.Second; evictAfter += 700 * time.Millisecond {
 			withFleet(t, 2, nil, func(f *fleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				f.loseReportsAtFirstPrefetch(2500*time.Millisecond, nil)
 				id := job.start(f)
 				f.Run(evictAfter)
@@ -147,7 +147,7 @@ func TestJob_DoesNotIndexCopiesThatTheTargetHasEvicted(t *testing.T) {
 				f.wantExactIndex(1)
 				result := f.Describe(id)
 				claimsCopy := name != "warm-up" && !finishedFirst && strings.HasPrefix(result, "done")
-				if claimsCopy && f.CountHeld(1, 1, 1) == 0 {
+				if claimsCopy && f.onServer(1).count(onePrompt(1)) == 0 {
 					t.Errorf("%s with an eviction after %v: got %s, but the target lacks the prompt",
 						name, evictAfter, result)
 				}
@@ -182,7 +182,7 @@ func (f *fleet) l1Backend(server int) string {
 
 func TestMove_NextLeaderDistrustsChunksThatAnIndexRepairMayHaveAdded(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		var abort func()
 		f.loseReports(1, true, func(s simulation.Server) { abort = s.Lookup(testPrompt(1)) })
 		id := f.move(0, 1, testPrompt(1))
@@ -200,7 +200,7 @@ func TestMove_NextLeaderDistrustsChunksThatAnIndexRepairMayHaveAdded(t *testing.
 
 func TestJob_WritesNoIndexRepairIfTargetHasTwoL1Backends(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.loseReports(1, true, func(s simulation.Server) { s.Store(testPrompt(1)) })
 		f.addToL1Index(1, "devdax", f.Server(1).Keys(testPrompt(2))[:1])
 		f.WantResult(f.drain(0), "failed nothing_copied, copied 0, not_loaded 400, saved 0.00")

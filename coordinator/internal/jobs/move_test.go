@@ -13,45 +13,53 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// The indexes of the two servers in these tests.
+const sourceServer, targetServer = 0, 1
+
 func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
 	for _, hasStatus := range []bool{true, false} {
 		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
 			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
 				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
 					withFleet(t, 2, nil, func(f *fleet) {
-						if !hasStatus {
-							f.noStatus = true
-						}
-						f.Store(0, 1, 1)
-						abort := f.Server(1).Lookup(testPrompt(1))
-						f.Run(lookupBefore)
-						f.After(requestWaits, abort)
-						id := f.move(0, 1, testPrompt(1))
-						if !hasStatus && requestWaits < 2*directory.ReportLag {
-							// Without a count, the move cannot tell who loaded the chunks after their delete.
-							f.Await(id)
-							f.Run(time.Minute)
-							if !slices.Contains(f.Holders(testPrompt(1), 0, 1), 1) {
-								f.t.Errorf("the target lacks the prompt after the move: %s", f.Describe(id))
-							}
-							return
-						}
-						if requestWaits < time.Minute {
-							f.WantResult(id, "done, deleted 4, skipped 0")
-							f.WantHolders(testPrompt(1), 1)
-							return
-						}
-						want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
-						if !hasStatus {
-							want = "done, deleted 0, skipped 4, unconfirmed 4"
-						}
-						f.WantResult(id, want)
-						f.Run(requestWaits)
-						f.WantHolders(testPrompt(1), 0)
+						f.noStatus = !hasStatus
+						checkMoveDuringRequest(f, lookupBefore, requestWaits)
 					})
 				})
 			}
 		}
+	}
+}
+
+// checkMoveDuringRequest moves a prompt to a server on which a request holds a temporary copy of it. The request starts
+// lookupBefore the move, and is aborted requestWaits after the start of the move.
+func checkMoveDuringRequest(f *fleet, lookupBefore, requestWaits time.Duration) {
+	prompt := testPrompt(1)
+	f.onServer(sourceServer).store(onePrompt(1))
+	abort := f.Server(targetServer).Lookup(prompt)
+	f.Run(lookupBefore)
+	f.After(requestWaits, abort)
+	id := f.move(sourceServer, targetServer, prompt)
+
+	switch {
+	case f.noStatus && requestWaits < 2*directory.ReportLag:
+		// Without a count of temporary copies, the move cannot tell who loaded the chunks after their delete.
+		f.Await(id)
+		f.Run(time.Minute)
+		if !slices.Contains(f.Holders(prompt, sourceServer, targetServer), targetServer) {
+			f.t.Errorf("the target lacks the prompt after the move: %s", f.Describe(id))
+		}
+	case requestWaits < time.Minute:
+		f.WantResult(id, "done, deleted 4, skipped 0")
+		f.WantHolders(prompt, targetServer)
+	default: // The request outlasts the move, so the source keeps its copy.
+		want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
+		if f.noStatus {
+			want = "done, deleted 0, skipped 4, unconfirmed 4"
+		}
+		f.WantResult(id, want)
+		f.Run(requestWaits)
+		f.WantHolders(prompt, sourceServer)
 	}
 }
 
@@ -62,35 +70,36 @@ func TestMove_ReportsUnconfirmedPrefix(t *testing.T) {
 	} {
 		withFleet(t, 2, nil, func(f *fleet) {
 			prompt := longPrompt(1, 2*promptChunks)
-			f.Server(0).Store(prompt)
+			f.Server(sourceServer).Store(prompt)
 			f.Run(5 * time.Second)
-			f.Server(1).Lookup(testPrompt(1))
+			f.Server(targetServer).Lookup(testPrompt(1))
 			f.Run(5 * time.Second)
 
-			f.WantResult(f.StartMove(0, 1, prompt, simulation.MoveOptions{KeepSource: keep}), want)
+			id := f.StartMove(sourceServer, targetServer, prompt, simulation.MoveOptions{KeepSource: keep})
+			f.WantResult(id, want)
 		})
 	}
 }
 
 func TestMove_NoticesRequestThatOvertakesItsPrefetch(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(sourceServer).store(onePrompt(1))
 		var once sync.Once
 		f.onPrefetch = func(string, *plan.Prompt) error {
-			once.Do(func() { f.After(2*time.Minute, f.Server(1).Lookup(testPrompt(1))) })
+			once.Do(func() { f.After(2*time.Minute, f.Server(targetServer).Lookup(testPrompt(1))) })
 			return nil
 		}
-		id := f.move(0, 1, testPrompt(1))
+		id := f.move(sourceServer, targetServer, testPrompt(1))
 		f.WantRunning(id, 110*time.Second)
 		f.WantResult(id, "done, deleted 4, skipped 0")
-		f.WantHolders(testPrompt(1), 1)
+		f.WantHolders(testPrompt(1), targetServer)
 	})
 }
 
 func TestMove_KeepsSourceIfTemporaryCopyReplacesConfirmedOneDuringBacklog(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
-		target, replaced := f.Server(1), false
+		f.onServer(sourceServer).store(onePrompt(1))
+		target, replaced := f.Server(targetServer), false
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if !replaced && target.Holds(testPrompt(1)) { // This is the last check before the delete.
 				replaced = true
@@ -100,40 +109,40 @@ func TestMove_KeepsSourceIfTemporaryCopyReplacesConfirmedOneDuringBacklog(t *tes
 			}
 			return nil
 		}
-		id := f.move(0, 1, testPrompt(1))
+		id := f.move(sourceServer, targetServer, testPrompt(1))
 		f.WantRunning(id, 20*time.Second)
-		if !replaced || !f.Server(0).Holds(testPrompt(1)) {
+		if !replaced || !f.Server(sourceServer).Holds(testPrompt(1)) {
 			f.t.Fatalf("replaced = %v, and the source must still have the prompt: %s", replaced, f.Describe(id))
 		}
 		target.DelayReports(false)
 		f.WantResult(id, "done, deleted 4, skipped 0")
-		f.WantHolders(testPrompt(1), 1)
+		f.WantHolders(testPrompt(1), targetServer)
 	})
 }
 
 func TestMove_SucceedsBesideUnrelatedTraffic(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 2)
-		f.Server(1).Lookup(testPrompt(2))
-		id := f.move(0, 1, testPrompt(1))
+		f.onServer(sourceServer).store(promptRange(1, 2))
+		f.Server(targetServer).Lookup(testPrompt(2))
+		id := f.move(sourceServer, targetServer, testPrompt(1))
 		for n := 10; !f.Finished(id) && n < 200; n++ {
-			f.Server(1).Store(testPrompt(n))
+			f.Server(targetServer).Store(testPrompt(n))
 			f.Run(time.Second)
-			f.Server(1).Evict(testPrompt(n))
+			f.Server(targetServer).Evict(testPrompt(n))
 		}
 		f.WantResult(id, "done, deleted 4, skipped 0")
-		f.WantHolders(testPrompt(1), 1)
+		f.WantHolders(testPrompt(1), targetServer)
 	})
 }
 
 func TestMove_DoesNotTrustIndexAfterLostEviction(t *testing.T) {
 	for _, gapIsVisible := range []bool{true, false} {
 		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 8 }, func(f *fleet) {
-			f.Store(0, 1, 1)
-			f.Store(1, 1, 1)
-			f.loseReports(1, gapIsVisible, func(s simulation.Server) { s.Evict(testPrompt(1)) })
-			f.WantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
-			f.WantHolders(testPrompt(1), 1)
+			f.onServer(sourceServer).store(onePrompt(1))
+			f.onServer(targetServer).store(onePrompt(1))
+			f.loseReports(targetServer, gapIsVisible, func(s simulation.Server) { s.Evict(testPrompt(1)) })
+			f.WantResult(f.move(sourceServer, targetServer, testPrompt(1)), "done, deleted 4, skipped 0")
+			f.WantHolders(testPrompt(1), targetServer)
 		})
 	}
 }
@@ -143,15 +152,15 @@ func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
 	for delay := time.Duration(0); delay < 8*time.Second; delay += 450 * time.Millisecond {
 		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 2 }, func(f *fleet) {
 			f.noStatus = true
-			f.Store(0, 1, 1)
-			id := f.move(0, 1, testPrompt(1))
+			f.onServer(sourceServer).store(onePrompt(1))
+			id := f.move(sourceServer, targetServer, testPrompt(1))
 			f.Run(delay)
 			f.Elect()
 			f.Await(id)
 			if f.job(id).Result.State != registry.EventDone {
 				t.Errorf("election after %v: got %s, want done", delay, f.Describe(id))
 			}
-			f.WantHolders(testPrompt(1), 1)
+			f.WantHolders(testPrompt(1), targetServer)
 		})
 	}
 }
@@ -159,25 +168,25 @@ func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
 func TestMove_ChecksTargetAgainWhileKeysStayLocked(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		prompt := longPrompt(1, 2*promptChunks)
-		f.Server(0).Store(prompt)
+		f.Server(sourceServer).Store(prompt)
 		f.AwaitReports()
-		unlock := f.Server(0).Lookup(testPrompt(1))
-		id := f.move(0, 1, prompt)
-		f.RunUntil(time.Minute, func() bool { return !f.Server(0).Holds(prompt) })
+		unlock := f.Server(sourceServer).Lookup(testPrompt(1))
+		id := f.move(sourceServer, targetServer, prompt)
+		f.RunUntil(time.Minute, func() bool { return !f.Server(sourceServer).Holds(prompt) })
 
-		f.Server(1).LoseReports(true)
-		f.Server(1).Evict(prompt)
+		f.Server(targetServer).LoseReports(true)
+		f.Server(targetServer).Evict(prompt)
 		f.After(4400*time.Millisecond, unlock)
 		f.WantResult(id, "done, deleted 4, skipped 4")
-		f.WantHeld(1, 1, 1, 0)
+		f.onServer(sourceServer).wantAll(onePrompt(1))
 	})
 }
 
 // The last check succeeds, but its polls fail until the target has evicted the prompt without a report.
 func TestMove_DoesNotRelyOnAnOldCheckOfItsTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
-		id := f.move(0, 1, testPrompt(1))
+		f.onServer(sourceServer).store(onePrompt(1))
+		id := f.move(sourceServer, targetServer, testPrompt(1))
 		f.RunUntil(time.Minute, func() bool { return f.job(id).MoveProgress.ClaimsSource })
 		failsPolls := true
 		f.Intercept(func(action plan.Action) bool {
@@ -185,12 +194,12 @@ func TestMove_DoesNotRelyOnAnOldCheckOfItsTarget(t *testing.T) {
 			return isPoll && failsPolls
 		})
 		f.Run(5 * time.Second)
-		f.Server(1).LoseReports(true)
-		f.Server(1).Evict(testPrompt(1))
+		f.Server(targetServer).LoseReports(true)
+		f.Server(targetServer).Evict(testPrompt(1))
 		f.Run(10 * time.Second)
 		failsPolls = false
 		f.Await(id)
-		if !f.Server(0).Holds(testPrompt(1)) && !f.Server(1).Holds(testPrompt(1)) {
+		if !f.Server(sourceServer).Holds(testPrompt(1)) && !f.Server(targetServer).Holds(testPrompt(1)) {
 			t.Errorf("got %s, and no server has the prompt", f.Describe(id))
 		}
 	})
@@ -215,16 +224,16 @@ func TestMove_CompletesWithSlowTarget(t *testing.T) {
 		for _, locked := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%v,locked=%t", duration, locked), func(t *testing.T) {
 				withFleet(t, 2, nil, func(f *fleet) {
-					f.Store(0, 1, 1)
+					f.onServer(sourceServer).store(onePrompt(1))
 					f.slowPrefetches(duration)
-					id := f.move(0, 1, testPrompt(1))
+					id := f.move(sourceServer, targetServer, testPrompt(1))
 					if locked { // The lock lasts long enough for the move to check its target again.
-						unlock := f.Server(0).Lookup(testPrompt(1))
+						unlock := f.Server(sourceServer).Lookup(testPrompt(1))
 						f.RunUntil(time.Hour, func() bool { return f.job(id).MoveProgress.DeleteStarted })
 						f.After(3*time.Second, unlock)
 					}
 					f.WantResult(id, "done, deleted 4, skipped 0")
-					f.WantHolders(testPrompt(1), 1)
+					f.WantHolders(testPrompt(1), targetServer)
 				})
 			})
 		}
@@ -237,9 +246,9 @@ func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
 		time.Minute:     "done, deleted 0, skipped 4",
 	} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.Store(0, 1, 1)
-			f.After(lockedFor, f.Server(0).Lookup(testPrompt(1)))
-			f.WantResult(f.move(0, 1, testPrompt(1)), want)
+			f.onServer(sourceServer).store(onePrompt(1))
+			f.After(lockedFor, f.Server(sourceServer).Lookup(testPrompt(1)))
+			f.WantResult(f.move(sourceServer, targetServer, testPrompt(1)), want)
 			f.Run(lockedFor)
 		})
 	}
@@ -252,14 +261,14 @@ func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
 		configure := func(_ int, o *options) { o.ObjectBytes, o.Link = 80*mib, link }
 		withFleet(t, 2, configure, func(f *fleet) {
 			prompt := longPrompt(1, 128)
-			f.Server(0).Store(prompt)
+			f.Server(sourceServer).Store(prompt)
 			f.AwaitReports()
-			id := f.StartMove(0, 1, prompt, simulation.MoveOptions{Timeout: time.Hour})
+			id := f.StartMove(sourceServer, targetServer, prompt, simulation.MoveOptions{Timeout: time.Hour})
 			f.WantResult(id, "done, deleted 128, skipped 0")
-			timeouts := f.Server(1).Cache().Counters().LoadTimeouts
-			if timeouts > 0 || f.prefetchesTo(1) > maxRequests {
+			timeouts := f.Server(targetServer).Cache().Counters().LoadTimeouts
+			if timeouts > 0 || f.prefetchesTo(targetServer) > maxRequests {
 				t.Errorf("%d MiB/s: got %d load timeouts in %d requests, want none in at most %d",
-					link/mib, timeouts, f.prefetchesTo(1), maxRequests)
+					link/mib, timeouts, f.prefetchesTo(targetServer), maxRequests)
 			}
 		})
 	}
@@ -267,10 +276,10 @@ func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
 
 func TestMove_FromDrainedServerWaitsUntilItIsAPeerAgain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
-		f.Await(f.drain(0))
+		f.onServer(sourceServer).store(onePrompt(1))
+		f.Await(f.drain(sourceServer))
 		f.Run(time.Minute)
-		f.Store(0, 2, 2)
-		f.WantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
+		f.onServer(sourceServer).store(onePrompt(2))
+		f.WantResult(f.move(sourceServer, targetServer, testPrompt(2)), "done, deleted 4, skipped 0")
 	})
 }

@@ -25,7 +25,7 @@ func withAndWithoutStatus(t *testing.T, test func(f *fleet)) {
 func TestMove_TemporaryCopyReplacesConfirmedCopy(t *testing.T) {
 	for after := 500 * time.Millisecond; after <= 2*time.Second; after += 250 * time.Millisecond {
 		withAndWithoutStatus(t, func(f *fleet) {
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			id := f.move(0, 1, testPrompt(1))
 			f.Run(after)
 			if f.Finished(id) {
@@ -40,7 +40,7 @@ func TestMove_TemporaryCopyReplacesConfirmedCopy(t *testing.T) {
 
 func TestMove_SecondSurveyDoesNotHideOvertakingRequest(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		var once sync.Once
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			once.Do(func() { f.After(time.Minute, f.Server(1).Lookup(testPrompt(1))) })
@@ -68,8 +68,8 @@ func TestJob_IgnoresOtherModelWithSameTokens(t *testing.T) {
 		"done, copied 400, saved 1.00": func(f *fleet) string { return f.drain(0) },
 	} {
 		withFleet(t, 3, withOtherModel, func(f *fleet) {
-			f.Store(0, 1, 1)
-			f.Store(2, 1, 1)
+			f.onServer(0).store(onePrompt(1))
+			f.onServer(2).store(onePrompt(1))
 			id := start(f)
 			for !f.Finished(id) {
 				abort := f.Server(1).Engine("other").Lookup(testPrompt(1))
@@ -84,8 +84,8 @@ func TestJob_IgnoresOtherModelWithSameTokens(t *testing.T) {
 
 func TestDrain_EndsWithSparseStoresAndBusyTarget(t *testing.T) {
 	withFleet(t, 3, withOtherModel, func(f *fleet) {
-		f.Store(0, 1, 5)
-		f.Store(2, 50, 50)
+		f.onServer(0).store(promptRange(1, 5))
+		f.onServer(2).store(onePrompt(50))
 		f.Server(1).Engine("other").Lookup(testPrompt(50))
 		f.AwaitReports()
 		id := f.drain(0)
@@ -97,7 +97,7 @@ func TestDrain_EndsWithSparseStoresAndBusyTarget(t *testing.T) {
 			f.Server(0).Store(testPrompt(n))
 			f.Run(10 * time.Second)
 		}
-		if held := f.CountHeld(1, 5, 1); held != 5 {
+		if held := f.onServer(1).count(promptRange(1, 5)); held != 5 {
 			f.t.Errorf("the target has %d of the 5 prompts that preceded the drain: %s", held, f.Describe(id))
 		}
 	})
@@ -105,7 +105,7 @@ func TestDrain_EndsWithSparseStoresAndBusyTarget(t *testing.T) {
 
 func TestDrain_StagesChunksThatLeaveL1DuringPass(t *testing.T) {
 	withFleet(t, 3, withDisks, func(f *fleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(4 * time.Second)
 		for n := 17; n <= 20; n++ {
@@ -117,7 +117,7 @@ func TestDrain_StagesChunksThatLeaveL1DuringPass(t *testing.T) {
 
 func TestDrain_CountsEvictedChunksAsUnsaved(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		request := slowCopy()
 		request.MinSavedPPM = 1_000_000
 		id := f.start(registry.CommandDrain, 0, request)
@@ -126,7 +126,7 @@ func TestDrain_CountsEvictedChunksAsUnsaved(t *testing.T) {
 			f.Server(0).Evict(testPrompt(n))
 		}
 		f.Await(id)
-		held := float64(f.CountHeld(1, 20, 1)) / 20
+		held := float64(f.onServer(1).count(promptRange(1, 20))) / 20
 		result := f.Describe(id)
 		if f.job(id).CopyProgress.SavedFraction() != held || !strings.Contains(result, "evicted") ||
 			!strings.HasPrefix(result, "failed below_min_saved") {

@@ -32,7 +32,7 @@ func TestRun_LeavesNoGoroutines(t *testing.T) {
 		for ending, end := range endings {
 			t.Run(kind+"/"+ending, func(t *testing.T) {
 				withFleet(t, 2, nil, func(f *fleet) {
-					f.Store(0, 1, 1)
+					f.onServer(0).store(onePrompt(1))
 					f.Server(1).LoseReports(true)
 					idle := countTasks()
 					id := job.start(f)

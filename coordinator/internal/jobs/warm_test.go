@@ -43,9 +43,9 @@ func TestWarm_MostUsedPromptsSurviveTheFirstEviction(t *testing.T) {
 				return // Half of L1 is more than the warm-up has loaded.
 			}
 			for n := 100; f.Server(1).Cache().Counters().Evicted == 0; n++ {
-				f.Store(1, n, n)
+				f.onServer(1).store(onePrompt(n))
 			}
-			f.WantHeld(1, 8, 8, 1)
+			f.onServer(1).wantAll(promptRange(1, 8))
 		})
 	}
 }
@@ -57,14 +57,14 @@ func TestWarm_WaitsForPeersOfNewServer(t *testing.T) {
 			f.storeByUse(0, 10)
 			f.Server(1).Restart()
 			f.WantResult(f.warm(1), "done, copied 4000")
-			f.WantHeld(1, 10, 10, 1)
+			f.onServer(1).wantAll(promptRange(1, 10))
 		})
 	}
 }
 
 func TestWarm_WaitsForEngineThenGivesUp(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.onPrefetch = withoutEngine
 		id := f.warm(1)
 		f.WantRunning(id, 5*time.Minute)
@@ -90,7 +90,7 @@ func TestWarm_OtherModelsTakeNoRoom(t *testing.T) {
 			other.Store(testPrompt(n))
 			other.Serve(testPrompt(n))
 		}
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		if took := f.WantResult(f.warm(1), "done, copied 400"); took > time.Minute {
 			t.Errorf("the warm-up took %v, want at most a minute", took)
 		}
@@ -120,7 +120,7 @@ func TestWarm_FailsIfNothingCanBeLoaded(t *testing.T) {
 		"failed unsupported, copied 0": withBufferOnly(1),
 	} {
 		withFleet(t, 2, configure, func(f *fleet) {
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			f.WantResult(f.warm(1), want)
 		})
 	}
@@ -130,13 +130,13 @@ func TestWarm_FailsIfNothingCanBeLoaded(t *testing.T) {
 func TestWarm_SecondCopiesAreEvictedBeforeLastCopies(t *testing.T) {
 	withFleet(t, 2, withCapacities(10_000, 101), func(f *fleet) {
 		f.storeByUse(0, 30)
-		f.Store(1, 51, 54)
+		f.onServer(1).store(promptRange(51, 54))
 		f.WantResult(f.warm(1), "done, copied 4800")
 		for n := 100; f.Server(1).Cache().Counters().Evicted == 0; n++ {
-			f.Store(1, n, n)
+			f.onServer(1).store(onePrompt(n))
 		}
-		f.WantHeld(51, 54, 4, 1)
-		f.WantHeld(1, 4, 4, 1)
+		f.onServer(1).wantAll(promptRange(51, 54))
+		f.onServer(1).wantAll(promptRange(1, 4))
 	})
 }
 
@@ -153,7 +153,7 @@ func TestWarm_PrefersPromptsThatAreStillInUse(t *testing.T) {
 		use(2, 3)
 		use(3, 1)
 		f.WantResult(f.warm(1), "done, copied 400")
-		f.WantHeld(2, 2, 1, 1)
+		f.onServer(1).wantAll(onePrompt(2))
 	})
 }
 
@@ -168,10 +168,10 @@ func TestWarm_FillsAnL1ThatIsStillGrowing(t *testing.T) {
 		f.Server(1).Restart()
 		id := f.warm(1)
 		f.WantRunning(id, time.Minute)
-		f.WantHeld(1, 1, 1, 1)
+		f.onServer(1).wantAll(onePrompt(1))
 		if took := f.WantResult(id, "done, copied 6400"); took > 3*time.Minute {
 			t.Errorf("the warm-up took another %v, want it to end soon after L1 has its full size", took)
 		}
-		f.WantHeld(1, 16, 16, 1)
+		f.onServer(1).wantAll(promptRange(1, 16))
 	})
 }
