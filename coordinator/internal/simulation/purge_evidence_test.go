@@ -151,8 +151,7 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 		s.wantPurge("success, not_listed mp-2/fs")
 	})
 	t.Run("the warning survives a leader change", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("fs", 1)[0]
+		s, server := newSinglePoolScript(t, "fs")
 		failDeletes(server, s.fill(server, 1)[:3])
 		s.every(fixed(time.Millisecond), func() bool {
 			if s.directory().Chunks().Keys() > 0 {
@@ -165,8 +164,7 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 		s.wantPurge("success, not_confirmed mp-2/fs 3, not_listed mp-2/fs")
 	})
 	t.Run("a key that is stored again is not left on the disk", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("fs", 1)[0]
+		s, server := newSinglePoolScript(t, "fs")
 		s.fill(server, 1)
 		hot := s.store(server, dense, 1)
 		s.runFor(3 * time.Second)
@@ -175,22 +173,18 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 			server.process.cache.Store(s.time(), hot.Prompt)
 			return s.now < until
 		})
-		done, await := s.finished()
-		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
-		await()
+		s.runPurge()
 		s.wantInL2(server, 0)
 	})
 	t.Run("a delete fails once", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("fs", 1)[0]
+		s, server := newSinglePoolScript(t, "fs")
 		failDeletes(server, s.fill(server, 1)[:3])
 		s.after(5*time.Second, func() { failDeletes(server, nil) })
 		s.wantPurge("success")
 		s.wantInL2(server, 0)
 	})
 	t.Run("a native adapter has restarted", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("fs_native", 1)[0]
+		s, server := newSinglePoolScript(t, "fs_native")
 		old := s.fill(server, 1)
 		server.stop(true)
 		server.start()
@@ -207,18 +201,26 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 func TestPurge_SilentServersOfASharedPool(t *testing.T) {
 	const page = 1024
 	for _, c := range []struct {
-		name, adapter   string
-		servers, silent int
-		force           bool
-		want            string
+		name, adapter string
+		servers       int
+		silent        int // the number of servers whose deletes have no effect
+		force         bool
+		want          string
 	}{
-		{"without force", "valkey", 2, 2, false, "failure, unconfirmed shared/valkey 1200"},
-		{"with force", "valkey", 2, 2, true, "success, not_confirmed shared/valkey 1200"},
-		{"with force and many servers", "valkey", 16, 16, true, "success, not_confirmed shared/valkey 1200"},
-		{"a disk needs a scan instead", "fs", 2, 2, true, "failure, unconfirmed shared/fs 1200"},
-		{"S3 would report absent keys", "s3", 2, 2, true, "failure, unconfirmed shared/s3 1200"},
-		{"another server can delete", "s3", 4, 3, false, "success"},
-		{"force tries other servers first", "valkey", 3, 2, true, "success"},
+		{name: "without force", adapter: "valkey", servers: 2, silent: 2,
+			want: "failure, unconfirmed shared/valkey 1200"},
+		{name: "with force", adapter: "valkey", servers: 2, silent: 2, force: true,
+			want: "success, not_confirmed shared/valkey 1200"},
+		{name: "with force and many servers", adapter: "valkey", servers: 16, silent: 16, force: true,
+			want: "success, not_confirmed shared/valkey 1200"},
+		{name: "a disk needs a scan instead", adapter: "fs", servers: 2, silent: 2, force: true,
+			want: "failure, unconfirmed shared/fs 1200"},
+		{name: "S3 would report absent keys", adapter: "s3", servers: 2, silent: 2, force: true,
+			want: "failure, unconfirmed shared/s3 1200"},
+		{name: "another server can delete", adapter: "s3", servers: 4, silent: 3,
+			want: "success"},
+		{name: "force tries other servers first", adapter: "valkey", servers: 3, silent: 2, force: true,
+			want: "success"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newScript(t, "")
@@ -388,8 +390,7 @@ func TestPurge_WarnsAboutDisksWithoutAScan(t *testing.T) {
 func TestPurge_NamesOrScansADiskWhoseLastReportWasLost(t *testing.T) {
 	for hasAgent, want := range map[bool]string{false: "success, reports_lost mp-2/fs", true: "success"} {
 		t.Run(fmt.Sprint("agent ", hasAgent), func(t *testing.T) {
-			s := newScript(t, "")
-			server := s.addPool("fs", 1)[0]
+			s, server := newSinglePoolScript(t, "fs")
 			s.fill(server, 1)
 			if hasAgent {
 				s.addSidecar(server, func(*sidecar) {})
@@ -399,9 +400,9 @@ func TestPurge_NamesOrScansADiskWhoseLastReportWasLost(t *testing.T) {
 			server.reportFault = reportsDelivered
 			s.wantPurge(want)
 			if hasAgent {
-				s.wantVerification(true)
+				s.wantVerified()
 			} else {
-				s.wantVerification(false, "mp-2/fs")
+				s.wantUnverified("mp-2/fs")
 			}
 		})
 	}

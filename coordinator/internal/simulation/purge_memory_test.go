@@ -112,7 +112,7 @@ func TestPurge_OfAModelIsNotVerifiedIfReportsStallDuringTheDeletes(t *testing.T)
 	})
 	s.after(15*time.Second, func() { lock.Finish(s.time()) })
 	s.wantPurgeOf(purge.Filter{Model: dense.Model}, "success, not_verified mp-1")
-	s.wantVerification(false)
+	s.wantUnverified()
 }
 
 // Server b is idle, and holds two prompts of a model that is not purged.
@@ -208,7 +208,7 @@ func TestPurge_UncheckedServerLeaves(t *testing.T) {
 		s.b.partitioned = true
 
 		s.wantPurge("success, server_expired mp-1")
-		s.wantVerification(false)
+		s.wantUnverified()
 	})
 	t.Run("deregisters after an overflow", func(t *testing.T) {
 		s := newScript(t, "")
@@ -226,7 +226,7 @@ func TestPurge_UncheckedServerLeaves(t *testing.T) {
 		})
 
 		s.wantPurge("success")
-		inspected, _ := s.wantVerification(true).Inspected.List()
+		inspected, _ := s.wantVerified().Inspected.List()
 		if len(inspected) != 1 || inspected[0].Server != s.a.id {
 			t.Errorf("inspected = %+v, want only %s", inspected, s.a.id)
 		}

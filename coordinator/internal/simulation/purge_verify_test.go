@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
+// addSidecar starts a sidecar that scans a server's disk. configure may be nil.
 func (s *script) addSidecar(on *server, configure func(*sidecar)) *sidecar {
 	sc := on.startSidecar(configure)
 	s.t.Cleanup(sc.stop)
@@ -42,6 +43,18 @@ func (s *script) wantVerification(verified bool, unverified ...string) purge.Pro
 	return got
 }
 
+// wantVerified checks that the latest purge has verified all stores.
+func (s *script) wantVerified() purge.Progress {
+	s.t.Helper()
+	return s.wantVerification(true)
+}
+
+// wantUnverified checks that the latest purge is not verified, and which stores it could not inspect.
+func (s *script) wantUnverified(stores ...string) purge.Progress {
+	s.t.Helper()
+	return s.wantVerification(false, stores...)
+}
+
 // inPhase calls do once, when the latest purge has reached a phase.
 func (s *script) inPhase(phase purge.Phase, do func()) {
 	s.every(fixed(10*time.Millisecond), func() bool {
@@ -54,49 +67,63 @@ func (s *script) inPhase(phase purge.Phase, do func()) {
 	})
 }
 
+// newSinglePoolScript returns a script, and a server that it has added, which keeps its chunks only in an L2 pool.
+func newSinglePoolScript(t *testing.T, adapter string) (*script, *server) {
+	s := newScript(t, "")
+	return s, s.addPool(adapter, 1)[0]
+}
+
+// runPurge purges the tenant without a salt, and returns the finished job.
+func (s *script) runPurge() directory.Job {
+	s.t.Helper()
+	done, await := s.finished()
+	s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+	return await()
+}
+
 func TestPurge_VerifiesDisks(t *testing.T) {
+	checkPurgeOfUnreportedFiles(t)
+	checkPurgeWithUnreliableScans(t)
+	checkPurgeWithSlowOrInterruptedScans(t)
+}
+
+func checkPurgeOfUnreportedFiles(t *testing.T) {
 	nothingMatched := []purge.Finding{{Reason: purge.NothingMatched}}
-	start := func(t *testing.T, adapter string) (*script, *server) {
-		s := newScript(t, "")
-		return s, s.addPool(adapter, 1)[0]
-	}
 	for _, adapter := range []string{"fs", "fs_native"} {
 		t.Run(adapter+" has files that were never reported", func(t *testing.T) {
-			s, server := start(t, adapter)
+			s, server := newSinglePoolScript(t, adapter)
 			s.addSidecar(server, nil)
 			s.fillUnreported(server, 2)
 			s.fill(server, 1)
 			s.wantPurge("success")
-			if got := s.wantVerification(true); got.DeletedKeys != 300 || len(got.Warnings) > 0 {
+			if got := s.wantVerified(); got.DeletedKeys != 300 || len(got.Warnings) > 0 { // 100 keys per prompt
 				t.Errorf("got %+v, want 300 deleted keys and no warning", got)
 			}
 			s.wantInL2(server, 0)
 
 			s.wantPurge("success")
-			if got := s.wantVerification(true).Warnings; !slices.Equal(got, nothingMatched) {
+			if got := s.wantVerified().Warnings; !slices.Equal(got, nothingMatched) {
 				t.Errorf("got the warnings %v for a repeated purge, want %v", got, nothingMatched)
 			}
 		})
 		t.Run(adapter+" keeps some files", func(t *testing.T) {
-			s, server := start(t, adapter)
+			s, server := newSinglePoolScript(t, adapter)
 			s.addSidecar(server, nil)
 			stuck := s.fillUnreported(server, 1)[:7]
 			s.fill(server, 1)
 			failDeletes(server, stuck)
-			done, await := s.finished()
-			s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
-			if job := await(); job.Result.Cause == "" {
+			if job := s.runPurge(); job.Result.Cause == "" {
 				t.Errorf("got %+v, want a failure", job.PurgeProgress)
 			}
 			// Only fs_native confirms the deletes, so that the purge gets as far as the scan.
 			unverified := map[string][]string{"fs": {"mp-2/fs"}}[adapter]
-			if got := s.wantVerification(false, unverified...); got.DeletedKeys != 193 || got.LeftKeys != 7 {
+			if got := s.wantUnverified(unverified...); got.DeletedKeys != 193 || got.LeftKeys != 7 {
 				t.Errorf("got %d deleted keys and %d left, want 193 and 7", got.DeletedKeys, got.LeftKeys)
 			}
 		})
 	}
 	t.Run("a loss of reports shows only after the first scan", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.addSidecar(server, nil)
 		s.fill(server, 1)
 		s.runFor(10 * time.Minute) // The sidecar then waits for its next regular scan.
@@ -104,11 +131,11 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.fill(server, 1)
 		server.reportFault = reportsDelivered
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 		s.wantInL2(server, 0)
 	})
 	t.Run("the repeated scan is slow and finds more files", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		sidecar := s.addSidecar(server, nil)
 		s.fill(server, 1)
 		s.runFor(10 * time.Minute)
@@ -123,62 +150,66 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.wantPurge("success")
 		s.wantInL2(server, 0)
 	})
+}
+
+func checkPurgeWithUnreliableScans(t *testing.T) {
 	t.Run("a purge that gives up has inspected nothing", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.addSidecar(server, nil)
 		s.fill(server, 1)
 		server.stop(false)
-		done, await := s.finished()
-		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
-		await()
-		s.wantVerification(false, "mp-2/fs")
+		s.runPurge()
+		s.wantUnverified("mp-2/fs")
 	})
 	t.Run("a scan before the purge verifies nothing", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.fill(server, 1)
 		s.wantPurge("success")
-		s.wantVerification(false, "mp-2/fs")
+		s.wantUnverified("mp-2/fs")
 	})
 	t.Run("the purge empties a directory that only its files have confirmed", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.addSidecar(server, func(sc *sidecar) { sc.location = diskscan.UnknownLocation })
 		s.runFor(10 * time.Minute)
 		s.fill(server, 1)
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 	})
 	for _, location := range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath} {
 		t.Run(fmt.Sprint("the sidecar has the wrong mount in location ", location), func(t *testing.T) {
-			s, server := start(t, "fs")
+			s, server := newSinglePoolScript(t, "fs")
 			s.addSidecar(server, func(sc *sidecar) { sc.wrongMount, sc.location = true, location })
 			s.fillUnreported(server, 1)
 			s.fill(server, 1)
 			s.wantPurge("success, not_listed mp-2/fs")
-			s.wantVerification(false, "mp-2/fs")
+			s.wantUnverified("mp-2/fs")
 		})
 	}
 	t.Run("temporary files", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.addSidecar(server, nil)
 		object := s.fill(server, 1)[0]
 		others := object
 		others.Salt = "other"
 		server.leaveTemporaryFile(others)
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 
 		server.leaveTemporaryFile(object)
 		s.wantPurge("success, leftover_files mp-2/fs")
-		s.wantVerification(false)
+		s.wantUnverified()
 	})
+}
+
+func checkPurgeWithSlowOrInterruptedScans(t *testing.T) {
 	t.Run("a scan takes minutes", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.fill(server, 1)
 		kept := s.newPrompt(dense, "other", make([]int64, 100*chunkSize))
 		server.process.cache.Store(s.time(), kept.Prompt)
 		s.addSidecar(server, nil).listingTime = 2 * time.Minute
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 		s.wantInL2(server, 100)
 	})
 	t.Run("the deletes take a minute", func(t *testing.T) {
@@ -190,22 +221,22 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 			s.inPhase(purge.PhaseDelete, func() { s.after(delay, func() { failDeletes(server, nil) }) })
 		}
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 	})
 	t.Run("the sidecar exits", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.fill(server, 1)
 		s.inPhase(purge.PhaseErase, s.addSidecar(server, nil).stop)
 		s.wantPurge("success, not_listed mp-2/fs")
-		s.wantVerification(false, "mp-2/fs")
+		s.wantUnverified("mp-2/fs")
 	})
 	t.Run("the leader changes", func(t *testing.T) {
-		s, server := start(t, "fs")
+		s, server := newSinglePoolScript(t, "fs")
 		s.fill(server, 1)
 		s.addSidecar(server, nil)
 		s.inPhase(purge.PhaseVerify, s.restartLeaderSoon)
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 	})
 	t.Run("a server of a shared pool has no sidecar", func(t *testing.T) {
 		s := newScript(t, "")
@@ -213,12 +244,12 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.fill(servers[0], 1)
 		s.addSidecar(servers[0], nil)
 		s.wantPurge("success")
-		s.wantVerification(false, "shared/fs on mp-3")
+		s.wantUnverified("shared/fs on mp-3")
 
 		s.fill(servers[1], 1)
 		s.addSidecar(servers[1], nil)
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 	})
 }
 
@@ -229,21 +260,19 @@ func (s *script) restartLeaderSoon() {
 
 func TestPurge_VerifiesListedStores(t *testing.T) {
 	t.Run("a bucket has objects that were never reported", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("s3", 1)[0]
+		s, server := newSinglePoolScript(t, "s3")
 		s.fillUnreported(server, 25)
 		s.wantPurge("success")
-		if got := s.wantVerification(true); got.DeletedKeys != 2500 {
+		if got := s.wantVerified(); got.DeletedKeys != 2500 {
 			t.Errorf("got %d deleted keys, want 2500", got.DeletedKeys)
 		}
 		s.wantInL2(server, 0)
 	})
 	t.Run("a bucket keeps objects that were never reported", func(t *testing.T) {
-		s := newScript(t, "")
-		server := s.addPool("s3", 1)[0]
+		s, server := newSinglePoolScript(t, "s3")
 		failDeletes(server, s.fillUnreported(server, 1)[:7])
 		s.wantPurge("failure, still_present mp-2/s3 7")
-		s.wantVerification(false)
+		s.wantUnverified()
 	})
 	t.Run("two buckets with the same objects look like one pool", func(t *testing.T) {
 		s := newScript(t, "")
@@ -258,7 +287,7 @@ func TestPurge_VerifiesListedStores(t *testing.T) {
 		}
 		s.runFor(3 * time.Second)
 		s.wantPurge("success")
-		s.wantVerification(true)
+		s.wantVerified()
 		s.wantInL2(zones[0], 0)
 		s.wantInL2(zones[1], 0)
 	})
@@ -266,10 +295,8 @@ func TestPurge_VerifiesListedStores(t *testing.T) {
 		s := newScript(t, "")
 		s.fill(s.addPool("valkey", 1)[0], 1)
 		s.repairPool(directory.Pool{Instance: "mp-2", Backend: "valkey"}, false, directory.Unlistable)
-		done, await := s.finished()
-		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
-		await()
-		s.wantVerification(false, "mp-2/valkey")
+		s.runPurge()
+		s.wantUnverified("mp-2/valkey")
 	})
 	t.Run("a server joins during the verification", func(t *testing.T) {
 		s := newScript(t, "fs")
@@ -279,6 +306,6 @@ func TestPurge_VerifiesListedStores(t *testing.T) {
 		s.a.process.cache.Store(s.time(), kept.Prompt)
 		s.inPhase(purge.PhaseVerify, s.addServer(s.b.config).start)
 		s.wantPurge("success")
-		s.wantVerification(false, "mp-2")
+		s.wantUnverified("mp-2")
 	})
 }
