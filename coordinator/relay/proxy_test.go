@@ -9,69 +9,133 @@ import (
 	"time"
 )
 
+// noResponse is the status of a request that fails with an error.
+const noResponse = 0
+
+// proxyOutcome is the result of one proxied request.
+type proxyOutcome struct {
+	status    int
+	requested string // the replicas that got the request, in order
+	took      time.Duration
+}
+
+// proxyOnce sends a request, given as "METHOD path", to replicas with the given behaviors, named a, b and so on.
+func proxyOnce(t *testing.T, request string, behaviors []replicaFunc) (proxyOutcome, error) {
+	f := &fakeReplicas{hosts: map[string]replicaFunc{}}
+	for i, behave := range behaviors {
+		f.hosts[string(rune('a'+i))] = func(req *http.Request) (*http.Response, error) {
+			if body, err := io.ReadAll(req.Body); string(body) != "{}" {
+				t.Errorf("got body %q, %v; want {}", body, err)
+			}
+			return behave(req)
+		}
+	}
+	r := newTestRelay(t, f, Options{})
+	defer r.replicas.close()
+	method, path, _ := strings.Cut(request, " ")
+	req, err := http.NewRequestWithContext(t.Context(), method, "http://relay"+path, strings.NewReader("{}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	start := time.Now()
+	status := noResponse
+	resp, err := r.replicas.RoundTrip(req)
+	if err == nil {
+		status = resp.StatusCode
+		resp.Body.Close()
+	}
+	return proxyOutcome{status: status, requested: f.order(), took: time.Since(start)}, err
+}
+
 func TestProxy_HedgesAndRetriesOnlyWhenSafe(t *testing.T) {
 	type behaviors = []replicaFunc
-	ok, unknown := respondsWith(200, "ok"), respondsWith(404, `{"error":"unknown instance x; re-register"}`)
-	busy, starting := respondsWith(503, `{"code":"unknown_outcome"}`), respondsWith(503, `{"code":"starting"}`)
+	ok := respondsWith(200, "ok")
+	unknown := respondsWith(404, `{"error":"unknown instance x; re-register"}`)
+	busy := respondsWith(503, `{"code":"unknown_outcome"}`)
+	starting := respondsWith(503, `{"code":"starting"}`)
 	for name, c := range map[string]struct {
-		request   string
-		replicas  behaviors
-		status    int // 0 means no response
-		requested string
-		took      time.Duration
+		request  string
+		replicas behaviors
+		want     proxyOutcome
 	}{
-		"one replica hangs": {"PUT /instances/x/heartbeat", behaviors{hangs, ok, ok}, 200, "a b", hedgeDelay},
-		"two hang": {"PUT /config/chunk-size", behaviors{hangs, hangs, ok}, 200, "a b c",
-			2 * hedgeDelay},
-		"one is down":                  {"GET /instances", behaviors{refusesConnection, ok}, 200, "a b", 0},
-		"one has no leader":            {"PUT /config/chunk-size", behaviors{starting, busy, ok}, 200, "a b c", 0},
-		"one does not know the server": {"PUT /instances/x/heartbeat", behaviors{unknown, ok}, 200, "a b", 0},
-		"none knows the server": {"PUT /instances/x/heartbeat", behaviors{unknown, unknown, unknown},
-			404, "a b c", 0},
-		"one hangs, none knows": {"PUT /instances/x/heartbeat", behaviors{hangs, unknown, unknown}, 404, "a b c",
-			2 * hedgeDelay},
-		"a conflict is final":        {"PUT /config/chunk-size", behaviors{respondsWith(409, ""), ok}, 409, "a", 0},
-		"a wrong key is final":       {"GET /instances", behaviors{respondsWith(401, ""), ok}, 401, "a", 0},
-		"a GET gets one round":       {"GET /readyz", behaviors{busy, busy}, 503, "a b", 0},
-		"all hang":                   {"PUT /instances/x/heartbeat", behaviors{hangs, hangs}, 0, "a b", proxyTimeout},
-		"a pin with unknown outcome": {"POST /cache/pins", behaviors{busy, ok}, 503, "a", 0},
-		"a pin that was not executed": {"POST /cache/pins", behaviors{starting, refusesConnection, ok},
-			200, "a b c", 0},
-		"a pin after a reset":          {"POST /cache/pins", behaviors{resetsConnection, ok}, 0, "a", 0},
-		"a registration is sent again": {"POST /instances", behaviors{resetsConnection, ok}, 200, "a b", 0},
-		"a lookup that hangs":          {"POST /directory/lookup", behaviors{hangs, ok}, 200, "a b", hedgeDelay},
-		"an unknown path, everywhere":  {"GET /nothing", behaviors{unknown, unknown}, 404, "a b", 0},
-		"one replica returns 500":      {"GET /instances", behaviors{respondsWith(500, ""), ok}, 200, "a b", 0},
+		"one replica hangs": {
+			request: "PUT /instances/x/heartbeat", replicas: behaviors{hangs, ok, ok},
+			want: proxyOutcome{status: 200, requested: "a b", took: hedgeDelay},
+		},
+		"two hang": {
+			request: "PUT /config/chunk-size", replicas: behaviors{hangs, hangs, ok},
+			want: proxyOutcome{status: 200, requested: "a b c", took: 2 * hedgeDelay},
+		},
+		"one is down": {
+			request: "GET /instances", replicas: behaviors{refusesConnection, ok},
+			want: proxyOutcome{status: 200, requested: "a b"},
+		},
+		"one has no leader": {
+			request: "PUT /config/chunk-size", replicas: behaviors{starting, busy, ok},
+			want: proxyOutcome{status: 200, requested: "a b c"},
+		},
+		"one does not know the server": {
+			request: "PUT /instances/x/heartbeat", replicas: behaviors{unknown, ok},
+			want: proxyOutcome{status: 200, requested: "a b"},
+		},
+		"none knows the server": {
+			request: "PUT /instances/x/heartbeat", replicas: behaviors{unknown, unknown, unknown},
+			want: proxyOutcome{status: 404, requested: "a b c"},
+		},
+		"one hangs, none knows": {
+			request: "PUT /instances/x/heartbeat", replicas: behaviors{hangs, unknown, unknown},
+			want: proxyOutcome{status: 404, requested: "a b c", took: 2 * hedgeDelay},
+		},
+		"a conflict is final": {
+			request: "PUT /config/chunk-size", replicas: behaviors{respondsWith(409, ""), ok},
+			want: proxyOutcome{status: 409, requested: "a"},
+		},
+		"a wrong key is final": {
+			request: "GET /instances", replicas: behaviors{respondsWith(401, ""), ok},
+			want: proxyOutcome{status: 401, requested: "a"},
+		},
+		"a GET gets one round": {
+			request: "GET /readyz", replicas: behaviors{busy, busy},
+			want: proxyOutcome{status: 503, requested: "a b"},
+		},
+		"all hang": {
+			request: "PUT /instances/x/heartbeat", replicas: behaviors{hangs, hangs},
+			want: proxyOutcome{status: noResponse, requested: "a b", took: proxyTimeout},
+		},
+		"a pin with unknown outcome": {
+			request: "POST /cache/pins", replicas: behaviors{busy, ok},
+			want: proxyOutcome{status: 503, requested: "a"},
+		},
+		"a pin that was not executed": {
+			request: "POST /cache/pins", replicas: behaviors{starting, refusesConnection, ok},
+			want: proxyOutcome{status: 200, requested: "a b c"},
+		},
+		"a pin after a reset": {
+			request: "POST /cache/pins", replicas: behaviors{resetsConnection, ok},
+			want: proxyOutcome{status: noResponse, requested: "a"},
+		},
+		"a registration is sent again": {
+			request: "POST /instances", replicas: behaviors{resetsConnection, ok},
+			want: proxyOutcome{status: 200, requested: "a b"},
+		},
+		"a lookup that hangs": {
+			request: "POST /directory/lookup", replicas: behaviors{hangs, ok},
+			want: proxyOutcome{status: 200, requested: "a b", took: hedgeDelay},
+		},
+		"an unknown path, everywhere": {
+			request: "GET /nothing", replicas: behaviors{unknown, unknown},
+			want: proxyOutcome{status: 404, requested: "a b"},
+		},
+		"one replica returns 500": {
+			request: "GET /instances", replicas: behaviors{respondsWith(500, ""), ok},
+			want: proxyOutcome{status: 200, requested: "a b"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := &fakeReplicas{hosts: map[string]replicaFunc{}}
-				for i, a := range c.replicas {
-					f.hosts[string(rune('a'+i))] = func(req *http.Request) (*http.Response, error) {
-						if body, err := io.ReadAll(req.Body); string(body) != "{}" {
-							t.Errorf("got body %q, %v; want {}", body, err)
-						}
-						return a(req)
-					}
+				if got, err := proxyOnce(t, c.request, c.replicas); got != c.want {
+					t.Errorf("got %+v with error %v, want %+v", got, err, c.want)
 				}
-				r := newTestRelay(t, f, Options{})
-				method, path, _ := strings.Cut(c.request, " ")
-				req, err := http.NewRequestWithContext(t.Context(), method, "http://relay"+path,
-					strings.NewReader("{}"))
-				if err != nil {
-					t.Fatal(err)
-				}
-				start, status := time.Now(), 0
-				resp, err := r.replicas.RoundTrip(req)
-				if err == nil {
-					status = resp.StatusCode
-					resp.Body.Close()
-				}
-				if took := time.Since(start); status != c.status || f.order() != c.requested || took != c.took {
-					t.Errorf("got %d, %v after %s from %q; want %d after %s from %q",
-						status, err, took, f.order(), c.status, c.took, c.requested)
-				}
-				r.replicas.close()
 			})
 		})
 	}
