@@ -17,12 +17,12 @@ func TestDrain_CopiesUniqueChunksAndMarksServer(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 3, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.Store(0, 1, 10)
-			f.Store(1, 9, 12)
+			f.onServer(0).store(promptRange(1, 10))
+			f.onServer(1).store(promptRange(9, 12))
 			if took := f.WantResult(f.drain(0), "done, copied 3200, saved 1.00"); took > 10*time.Second {
 				t.Errorf("level %d: the drain took %v, want at most 10s", level, took)
 			}
-			f.WantHeld(1, 10, 10, 1, 2)
+			f.onServers(1, 2).wantAll(promptRange(1, 10))
 			time.Sleep(time.Second)
 			mark := f.dir.CopyMark("mp-0")
 			if !mark.Drain || !mark.Ended || mark.Failed || !f.dir.Members().Drained["mp-0"] {
@@ -52,7 +52,7 @@ func slowCopy() CopyRequest {
 
 func TestDrain_KeepsIDAndProgressAcrossLeaderChanges(t *testing.T) {
 	withJobFleet(t, 3, func(i int, o *simserver.Options) { o.Capacity = []int{1000, 50, 50}[i] }, func(f *jobFleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		var copied int64
 		for elections := 0; !f.Finished(id) && elections < 4; elections++ {
@@ -66,7 +66,7 @@ func TestDrain_KeepsIDAndProgressAcrossLeaderChanges(t *testing.T) {
 		}
 		f.Await(id)
 		job, _ := f.dir.Job(id)
-		truth := float64(f.CountHeld(1, 20, 1, 2)) / 20
+		truth := float64(f.onServers(1, 2).count(promptRange(1, 20))) / 20
 		if got := job.CopyProgress.SavedFraction(); truth != 0.8 || got > truth || got < truth-0.1 {
 			t.Errorf("got %s and a true fraction of %.2f, want 0.8 and a close lower bound", f.Describe(id), truth)
 		}
@@ -77,7 +77,7 @@ func TestDrain_SecondRequestChangesOnlyGivenLimits(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.Store(0, 1, 90)
+			f.onServer(0).store(promptRange(1, 90))
 			id := f.start(registry.CommandDrain, 0, slowCopy())
 			f.WantRunning(id, 20*time.Second)
 			want := directory.CopyMark{Event: f.drain(0), Drain: true, Bytes: promptBytes, Requests: 1, Window: 3600}
@@ -99,7 +99,7 @@ func TestDrain_EndsWhenCancelledOrServerLeaves(t *testing.T) {
 		"failed restored":    func(f *jobFleet) { f.dir.MarkRestored() },
 	} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.Store(0, 1, 20)
+			f.onServer(0).store(promptRange(1, 20))
 			id := f.start(registry.CommandDrain, 0, slowCopy())
 			f.check(f.StopCopying(f.t.Context(), "mp-0", false)) // Cancelling a warm-up does not end a drain.
 			f.WantRunning(id, 8*time.Second)
@@ -121,14 +121,15 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			f.Await(f.drain(0))
 			time.Sleep(time.Second)
 			f.expire(0)
 			f.elect()
 			time.Sleep(time.Minute)
 			if level == registry.Level3 {
-				f.Store(0, 2, 2) // At this level, only the next report proves that the process is the same.
+				// At this level, only the next report proves that the process is the same.
+				f.onServer(0).store(onePrompt(2))
 			}
 			if !f.dir.Draining("mp-0") {
 				t.Errorf("level %d: the same process has registered again and is not drained", level)
@@ -145,7 +146,7 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.setLevel(registry.Level3)
-		f.Store(0, 1, 30)
+		f.onServer(0).store(promptRange(1, 30))
 		minSaved := CopyRequest{Kind: registry.CommandDrain, Server: "mp-0", MinSaved: new(0.5)}
 		if _, err := f.StartCopy(f.t.Context(), minSaved); !errors.Is(err, ErrMinSavedUnsupported) {
 			t.Errorf("min_saved at level 3: got %v, want ErrMinSavedUnsupported", err)
@@ -166,7 +167,7 @@ func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 		if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
 			t.Errorf("got %s, want a drain that has saved everything", got)
 		}
-		f.WantHeld(1, 30, 30, 1)
+		f.onServer(1).wantAll(promptRange(1, 30))
 		if listed := f.state.Operations(registry.EventFilter{Kind: registry.CommandDrain}, 10); len(listed) != 2 {
 			t.Errorf("got %d drains in the list of operations, want 2", len(listed))
 		}
@@ -179,7 +180,7 @@ func TestDrain_AfterRestoreWaitsForTheServerToRegisterAgain(t *testing.T) {
 		false: "failed no_reports, copied 0, saved 0.00",
 	} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			time.Sleep(firstEventsWait)
 			f.dir.MarkRestored()
 			if !running {
@@ -263,17 +264,17 @@ func TestDrain_IncludesPinnedPromptsOfAnyAge(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, withCapacities(100, 16), func(f *jobFleet) {
-				f.Store(0, 1, 2)
+				f.onServer(0).store(promptRange(1, 2))
 				f.state.Commit(f.t, encode(f.newMove("", 0, 1, testPrompt(1))))
 				time.Sleep(62 * time.Minute)
-				f.Store(0, 3, 3)
-				f.Store(1, 5, 6)
+				f.onServer(0).store(onePrompt(3))
+				f.onServer(1).store(promptRange(5, 6))
 				if only := f.dir.Footprints(nowMicros(), time.Hour)["mp-0"][0].Only; only != 2*promptBytes {
 					t.Errorf("got %d unique bytes, want those of the recent and the pinned prompt", only)
 				}
 				f.Await(f.drain(0))
-				f.WantHeld(1, 1, 1, 1)
-				f.WantHeld(2, 2, 0, 1)
+				f.onServer(1).wantAll(onePrompt(1))
+				f.onServer(1).wantCount(0, onePrompt(2))
 			})
 		})
 	}
@@ -283,7 +284,7 @@ func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
 	for _, skew := range []time.Duration{62 * time.Minute, -62 * time.Minute, 30 * time.Hour, -30 * time.Hour} {
 		for _, jumps := range []bool{false, true} {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 10)
+				f.onServer(0).store(promptRange(1, 10))
 				from := time.Now()
 				if jumps {
 					from = from.Add(5 * time.Second)
@@ -302,7 +303,7 @@ func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
 
 func TestWarm_IsReplacedByDrain(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandWarm, 1, slowCopy())
 		f.WantRunning(id, 3*time.Second)
 		f.Await(f.drain(1))

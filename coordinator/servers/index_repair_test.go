@@ -29,7 +29,7 @@ func (f *jobFleet) loseReportsAtFirstPrefetch(outage time.Duration) {
 func TestJob_WritesNoIndexRepairBelowLevel4(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.setLevel(registry.Level3)
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.loseReportsAtFirstPrefetch(1500 * time.Millisecond)
 		f.Await(f.drain(0))
 		if keys := f.dir.Chunks().L1Keys(serverID(1)); keys != 0 {

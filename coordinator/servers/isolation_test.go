@@ -43,7 +43,7 @@ func TestHungServer_LeavesRoomForOthers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 3, nil, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				toHung := f.newMove("", 0, 1, testPrompt(1))
 				f.hangServer(toHung.To)
 				results := make(chan error, 1000)

@@ -36,7 +36,7 @@ func TestMove_RetriesLostRequest(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 2)
+				f.onServer(0).store(promptRange(1, 2))
 				// With a temporary copy on the target, the move depends on its first status request.
 				defer f.sim.Server(1).Lookup(testPrompt(2)).Abort()
 				f.failRequests(c.method, c.path, 1, c.failure)
@@ -62,7 +62,7 @@ func TestMove_LimitsRetries(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				requests := f.failRequests(c.method, c.path, 100, c.failure)
 				_ = f.Move(f.t.Context(), f.newMove("move", 0, 1, testPrompt(1))) // The job's result has the error.
 				f.WantResult("move", c.want+", deleted 0, skipped 0")

@@ -20,7 +20,7 @@ func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.Store(0, 1, 1)
+			f.onServer(0).store(onePrompt(1))
 			if took := f.WantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0"); took > 5*time.Second {
 				t.Errorf("level %d: the move took %v, want at most 5s", level, took)
 			}
@@ -62,7 +62,7 @@ func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, c.configure, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				if c.before != nil {
 					c.before(f)
 				}
@@ -85,7 +85,7 @@ func TestMove_CycleOfMovesLeavesACopy(t *testing.T) {
 		withJobFleet(t, 3, nil, func(f *jobFleet) {
 			f.setLevel(level)
 			for server := range 3 {
-				f.Store(server, 1, 1)
+				f.onServer(server).store(onePrompt(1))
 			}
 			f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 				if r.Method == http.MethodDelete {
@@ -120,7 +120,7 @@ func TestMove_ReplicatesPromptThatExceedsOneEntry(t *testing.T) {
 
 func TestMove_IsIdempotent(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 2)
+		f.onServer(0).store(promptRange(1, 2))
 		var deletes atomic.Int64
 		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if r.Method == http.MethodDelete {
@@ -146,8 +146,8 @@ func TestMove_IsIdempotent(t *testing.T) {
 func TestMove_OpposingMovesWithRequestAfterFirstDelete(t *testing.T) {
 	for offset := time.Duration(0); offset < time.Second; offset += 250 * time.Millisecond {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.Store(0, 1, 1)
-			f.Store(1, 1, 1)
+			f.onServer(0).store(onePrompt(1))
+			f.onServer(1).store(onePrompt(1))
 			time.Sleep(offset)
 			var once sync.Once
 			f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {

@@ -31,8 +31,8 @@ func (f *jobFleet) commitTimedOutMove(skew time.Duration) {
 func TestMove_WaitsForUnansweredDeleteWhateverTheClocks(t *testing.T) {
 	for _, skew := range []time.Duration{-24 * time.Hour, -3 * time.Minute, 0, 24 * time.Hour} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.Store(0, 1, 1)
-			f.Store(1, 1, 2)
+			f.onServer(0).store(onePrompt(1))
+			f.onServer(1).store(promptRange(1, 2))
 			f.commitTimedOutMove(skew)
 			id := f.move(1, 0, testPrompt(1))
 			f.WantRunning(id, 100*time.Second)
@@ -52,7 +52,7 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 	for name, leaderChanges := range map[string]bool{"the request times out": false, "the leader changes": true} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				sent := make(chan struct{})
 				f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 					if r.Method != http.MethodDelete {
@@ -80,11 +80,11 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 
 func TestMove_DoesNotWaitForDeleteOfEndedProcess(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
-		f.Store(1, 1, 1)
+		f.onServer(0).store(onePrompt(1))
+		f.onServer(1).store(onePrompt(1))
 		f.commitTimedOutMove(0)
 		f.check(f.sim.Restart(f.t.Context(), 0))
-		f.Store(0, 2, 2)
+		f.onServer(0).store(onePrompt(2))
 		if took := f.WantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0"); took > 30*time.Second {
 			t.Errorf("the move took %v, want at most 30s", took)
 		}

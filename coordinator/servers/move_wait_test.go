@@ -10,7 +10,7 @@ import (
 
 func TestMove_WaitsWithoutEncodingItsPrompt(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if r.URL.Path == "/cache/prefetches" {
 				<-r.Context().Done()

@@ -82,7 +82,7 @@ func TestPanic_FailsOneJob(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
 				f.setLevel(c.level)
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				faulty := f.useFaultyDirectory()
 				faulty.failsJobs.Store(true)
 				f.wantOutcome(c.start(f), registry.EventFailed, jobs.CauseInternal)
@@ -99,7 +99,7 @@ func TestPanic_FailsOneJob(t *testing.T) {
 
 func TestPanic_MoveKeepsItsClaimWithDeleteInFlight(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if r.Method != http.MethodDelete {
 				return nil, nil
@@ -123,7 +123,7 @@ func TestPanic_MoveKeepsItsClaimWithDeleteInFlight(t *testing.T) {
 
 func TestPanic_ReconcilerRestartsAndResumesItsJobs(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.Store(0, 1, 20)
+		f.onServer(0).store(promptRange(1, 20))
 		faulty := f.useFaultyDirectory()
 		id := f.start(registry.CommandWarm, 1, slowCopy())
 		f.WantRunning(id, 3*time.Second)

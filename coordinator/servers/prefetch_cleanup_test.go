@@ -22,7 +22,7 @@ func TestJob_CleansUpAbandonedPrefetches(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				f.sim.Server(1).HangPrefetches(true)
 				f.Await(job.start(f))
 				f.sim.Server(1).HangPrefetches(false)
@@ -45,7 +45,7 @@ func TestJob_CleansUpThePrefetchesOfAnEarlierTerm(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.Store(0, 1, 1)
+				f.onServer(0).store(onePrompt(1))
 				f.sim.Server(1).HangPrefetches(true)
 				id := job.start(f)
 				for f.sim.Stats().OpenPrefetchJobs == 0 {
@@ -64,7 +64,7 @@ func TestJob_CleansUpThePrefetchesOfAnEarlierTerm(t *testing.T) {
 // A client has ten minutes to ask for the result, and each poll extends that.
 func TestPrefetch_IsCleanedUpOnceItsClientStopsPolling(t *testing.T) {
 	withJobFleet(t, 1, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		server := f.opts.Directory.State().Servers[0]
 		prompt := f.newMove("", 0, 0, testPrompt(1)).Prompt
 		f.sim.Server(0).HangPrefetches(true)
@@ -86,7 +86,7 @@ func TestPrefetch_IsCleanedUpOnceItsClientStopsPolling(t *testing.T) {
 // A replica stops waiting for a slow command, so the cleanup must not depend on the caller.
 func TestPrefetch_UnpolledIsCleanedUpAtOnce(t *testing.T) {
 	withJobFleet(t, 1, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		m := f.newMove("", 0, 0, testPrompt(1))
 		request := Request{EventID: "p", Kind: registry.CommandPrefetch, Server: m.To, Prompt: m.Prompt, Unpolled: true}
 		if submitted, err := f.Prefetch(f.t.Context(), request); err != nil || submitted.ID == "" {
@@ -98,7 +98,7 @@ func TestPrefetch_UnpolledIsCleanedUpAtOnce(t *testing.T) {
 
 func TestProbeL1_IsCleanedUpAfterItsTimeout(t *testing.T) {
 	withJobFleet(t, 1, nil, func(f *jobFleet) {
-		f.Store(0, 1, 1)
+		f.onServer(0).store(onePrompt(1))
 		f.sim.Server(0).HangPrefetches(true)
 		server := f.opts.Directory.State().Servers[0]
 		prompt := f.newMove("", 0, 0, testPrompt(1)).Prompt

@@ -11,8 +11,8 @@ import (
 
 func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
 	withJobFleet(t, 3, nil, func(f *jobFleet) {
-		f.Store(0, 1, 16)
-		f.Store(2, 20, 24)
+		f.onServer(0).store(promptRange(1, 16))
+		f.onServer(2).store(promptRange(20, 24))
 		var requests atomic.Int64
 		f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if server != serverID(1) || r.URL.Path != "/status" {
