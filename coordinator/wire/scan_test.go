@@ -12,10 +12,12 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// tokenFilters returns new filters for ReadEvents, by name. The last one has a memory, as in production.
+// tokenFilters returns new filters for ReadEvents, by name. The filter
+// "new" accepts each hash once, as in production.
 func tokenFilters() map[string]func([]byte) bool {
 	seen := map[string]bool{}
 	return map[string]func([]byte) bool{
@@ -48,19 +50,32 @@ func checkScannerMatchesDecoder(t *testing.T, body []byte) (valid bool) {
 	return valid
 }
 
-// eventsBody returns a POST /events body in LMCache's layout, in which each rank lists all chunks. size is the
-// number of entries per batch, and ids the number of token IDs per entry.
-func eventsBody(batches, size, ranks, ids int, spaced bool) []byte {
+// bodyShape describes a POST /events body.
+type bodyShape struct {
+	batches  int
+	entries  int // per batch
+	ranks    int
+	tokenIDs int  // per entry
+	spaced   bool // whether a space follows each comma and colon
+}
+
+// addSpaces puts a space after each comma and each field name.
+var addSpaces = strings.NewReplacer(`,`, `, `, `":`, `": `).Replace
+
+// eventsBody returns a body in LMCache's layout, in which each rank lists all chunks.
+func eventsBody(shape bodyShape) []byte {
+	const vocabularySize = 128256
+	chunksPerRank := shape.entries / shape.ranks
 	var b strings.Builder
 	b.WriteString(`{"batches":[`)
-	for n := range batches {
+	for n := range shape.batches {
 		if n > 0 {
 			b.WriteByte(',')
 		}
 		fmt.Fprintf(&b, `{"instance_id":"mp-1","incarnation":1790000000,"seq":%d,"event_type":"store","tier":"l1",`+
 			`"backend":"dram","entries":[`, n+1)
-		for i := range size {
-			chunk, rank := i%(size/ranks), i/(size/ranks)
+		for i := range shape.entries {
+			chunk, rank := i%chunksPerRank, i/chunksPerRank
 			if i > 0 {
 				b.WriteByte(',')
 			}
@@ -68,12 +83,12 @@ func eventsBody(batches, size, ranks, ids int, spaced bool) []byte {
 			fmt.Fprintf(&b, `{"key":{"chunk_hash_hex":"%016x%016x%016x%016x",`+
 				`"model_name":"meta-llama/Llama-3.1-8B-Instruct","kv_rank":%d,"object_group_id":0,"cache_salt":""},`+
 				`"size_bytes":4194304,"token_ids":[`,
-				random.Uint64(), random.Uint64(), random.Uint64(), random.Uint64(), ranks<<24|rank<<16|ranks<<8|rank)
-			for j := range ids {
+				random.Uint64(), random.Uint64(), random.Uint64(), random.Uint64(), chunks.KVRank(shape.ranks, rank))
+			for j := range shape.tokenIDs {
 				if j > 0 {
 					b.WriteByte(',')
 				}
-				fmt.Fprint(&b, random.IntN(128256))
+				fmt.Fprint(&b, random.IntN(vocabularySize))
 			}
 			fmt.Fprintf(&b, `],"token_offset":%d}`, 256*chunk)
 		}
@@ -81,14 +96,14 @@ func eventsBody(batches, size, ranks, ids int, spaced bool) []byte {
 			`],"shared":false,"ts":1790000123.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`)
 	}
 	b.WriteString(`]}`)
-	if spaced {
-		return []byte(strings.NewReplacer(`,`, `, `, `":`, `": `).Replace(b.String()))
+	if shape.spaced {
+		return []byte(addSpaces(b.String()))
 	}
 	return []byte(b.String())
 }
 
 // bodyMutations are text replacements that change the meaning of a valid body or make it invalid.
-var bodyMutations = [][2]string{
+var bodyMutations = []struct{ old, new string }{
 	{`"dropped_events":0`, `"dropped_events":0,"new_field":{"a":[1,"]"]}`},
 	{`"token_offset":0}`, `"token_offset":0,"new_field":"}"}`},
 	{`"token_offset":0}`, `"token_offset":0,"size_bytes":1}`},
@@ -156,39 +171,53 @@ var bodyMutations = [][2]string{
 }
 
 func TestScanEvents_MatchesDecoder(t *testing.T) {
-	numScanned := 0
+	numAccepted := 0
 	for _, ids := range []int{0, 3} {
 		for _, spaced := range []bool{false, true} {
-			body := eventsBody(2, 6, 2, ids, spaced)
-			if !checkScannerMatchesDecoder(t, body) {
-				t.Fatalf("the scanner rejected a body in LMCache's layout: %s", body)
-			}
-			for _, change := range bodyMutations {
-				if spaced {
-					for i := range change {
-						change[i] = strings.NewReplacer(`,`, `, `, `":`, `": `).Replace(change[i])
-					}
-				}
-				for _, n := range []int{1, -1} {
-					if checkScannerMatchesDecoder(t, bytes.Replace(body, []byte(change[0]), []byte(change[1]), n)) {
-						numScanned++
-					}
-				}
-			}
-			small := eventsBody(1, 2, 1, ids, spaced)
-			for i := range small { // Delete byte i, and then replace it.
-				checkScannerMatchesDecoder(t, append(bytes.Clone(small[:i]), small[i+1:]...))
-				changed := bytes.Clone(small)
-				changed[i] = `0"],{}x `[i%8]
-				checkScannerMatchesDecoder(t, changed)
-			}
+			numAccepted += checkMutations(t, bodyShape{batches: 2, entries: 6, ranks: 2, tokenIDs: ids, spaced: spaced})
+			checkByteEdits(t, eventsBody(bodyShape{batches: 1, entries: 2, ranks: 1, tokenIDs: ids, spaced: spaced}))
 		}
 	}
-	if numScanned < 20 {
-		t.Errorf("the scanner accepted %d mutated bodies, want at least 20", numScanned)
+	if numAccepted < 20 {
+		t.Errorf("the scanner accepted %d mutated bodies, want at least 20", numAccepted)
 	}
 	for _, r := range recordedEvents(t) {
 		checkScannerMatchesDecoder(t, []byte(*r.Request.Body))
+	}
+}
+
+// checkMutations compares the parsers on a body, and on the result of applying each of bodyMutations to its first match
+// and to all matches. It returns the number of mutated bodies that are valid.
+func checkMutations(t *testing.T, shape bodyShape) (numAccepted int) {
+	t.Helper()
+	const firstMatch, allMatches = 1, -1
+	body := eventsBody(shape)
+	if !checkScannerMatchesDecoder(t, body) {
+		t.Fatalf("the scanner rejected a body in LMCache's layout: %s", body)
+	}
+	for _, change := range bodyMutations {
+		if shape.spaced {
+			change.old = addSpaces(change.old)
+			change.new = addSpaces(change.new)
+		}
+		for _, n := range []int{firstMatch, allMatches} {
+			if checkScannerMatchesDecoder(t, bytes.Replace(body, []byte(change.old), []byte(change.new), n)) {
+				numAccepted++
+			}
+		}
+	}
+	return numAccepted
+}
+
+// checkByteEdits compares the parsers on a body in which each byte in turn is deleted, and then replaced.
+func checkByteEdits(t *testing.T, body []byte) {
+	t.Helper()
+	const replacements = `0"],{}x `
+	for i := range body {
+		checkScannerMatchesDecoder(t, slices.Concat(body[:i], body[i+1:]))
+		changed := bytes.Clone(body)
+		changed[i] = replacements[i%len(replacements)]
+		checkScannerMatchesDecoder(t, changed)
 	}
 }
 
@@ -213,7 +242,7 @@ func reencoded(t testing.TB, body []byte, indent string) []byte {
 
 // Whatever else a report contains, and however it is spelled, every chunk keeps its token IDs.
 func TestReadEvents_KeepsTokenIDsInEverySpelling(t *testing.T) {
-	usual := eventsBody(2, 6, 2, 3, false)
+	usual := eventsBody(bodyShape{batches: 2, entries: 6, ranks: 2, tokenIDs: 3})
 	lastReplaced := func(old, new string) []byte {
 		at := bytes.LastIndex(usual, []byte(old))
 		return slices.Concat(usual[:at], []byte(new), usual[at+len(old):])
@@ -237,7 +266,7 @@ func TestReadEvents_KeepsTokenIDsInEverySpelling(t *testing.T) {
 
 // A Kafka record can end anywhere. The slice has no spare capacity, so a read beyond its end would panic.
 func TestReadEvents_RejectsTruncatedBody(t *testing.T) {
-	body := eventsBody(1, 2, 2, 2, false)
+	body := eventsBody(bodyShape{batches: 1, entries: 2, ranks: 2, tokenIDs: 2})
 	for n := range body {
 		if _, err := ReadEvents(body[:n:n], nil); err == nil {
 			t.Errorf("got no error, want one for %s", body[:n])
@@ -246,11 +275,12 @@ func TestReadEvents_RejectsTruncatedBody(t *testing.T) {
 }
 
 func FuzzReadEvents(f *testing.F) {
-	f.Add(eventsBody(1, 4, 2, 2, false))
-	f.Add(eventsBody(2, 2, 1, 0, true))
-	f.Add(reencoded(f, eventsBody(2, 4, 2, 2, false), " "))
+	f.Add(eventsBody(bodyShape{batches: 1, entries: 4, ranks: 2, tokenIDs: 2}))
+	f.Add(eventsBody(bodyShape{batches: 2, entries: 2, ranks: 1, tokenIDs: 0, spaced: true}))
+	f.Add(reencoded(f, eventsBody(bodyShape{batches: 2, entries: 4, ranks: 2, tokenIDs: 2}), " "))
+	small := eventsBody(bodyShape{batches: 1, entries: 2, ranks: 1, tokenIDs: 2})
 	for _, change := range bodyMutations {
-		f.Add(bytes.Replace(eventsBody(1, 2, 1, 2, false), []byte(change[0]), []byte(change[1]), 1))
+		f.Add(bytes.Replace(small, []byte(change.old), []byte(change.new), 1))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		checkScannerMatchesDecoder(t, body)
@@ -264,7 +294,7 @@ func FuzzReadEvents(f *testing.F) {
 func BenchmarkReadEvents(b *testing.B) {
 	for _, ranks := range []int{1, 8} {
 		for _, ids := range []int{0, 256} {
-			body := eventsBody(1, 4096, ranks, ids, false)
+			body := eventsBody(bodyShape{batches: 1, entries: 4096, ranks: ranks, tokenIDs: ids})
 			for name, wantTokens := range map[string]func([]byte) bool{
 				"": nil, ",wanted": func([]byte) bool { return true },
 			} {
@@ -291,7 +321,7 @@ func BenchmarkReadEvents(b *testing.B) {
 
 // BenchmarkReadEvents_Spellings shows that a body in another layout than LMCache's costs about the same.
 func BenchmarkReadEvents_Spellings(b *testing.B) {
-	usual := eventsBody(1, 4096, 1, 256, false)
+	usual := eventsBody(bodyShape{batches: 1, entries: 4096, ranks: 1, tokenIDs: 256})
 	replaced := func(old, new string) []byte { return bytes.ReplaceAll(usual, []byte(old), []byte(new)) }
 	for _, c := range []struct {
 		name string
@@ -302,7 +332,7 @@ func BenchmarkReadEvents_Spellings(b *testing.B) {
 		{"absent field", replaced(`"size_bytes":4194304,`, ``)},
 		{"unknown field", replaced(`{"key":`, `{"request_ids":["a","b"],"key":`)},
 		{"sorted fields", reencoded(b, usual, "")},
-		{"spaces", eventsBody(1, 4096, 1, 256, true)},
+		{"spaces", eventsBody(bodyShape{batches: 1, entries: 4096, ranks: 1, tokenIDs: 256, spaced: true})},
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			for b.Loop() {
