@@ -2,6 +2,7 @@ package ingest
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -11,129 +12,149 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// process is a worker process that registers.
+type process struct {
+	instance string
+	worker   int64
+	ip       string // the address that it reports
+	port     int64
+	sender   string        // the source address of its connection, or otherReplica
+	after    time.Duration // the time since the previous registration
+}
+
+// otherReplica is the sender of a process that has registered with another replica.
+const otherReplica = ""
+
+// addressCase is a sequence of registrations and its outcome.
+type addressCase struct {
+	processes []process
+	want      []string // the instances of the remaining workers
+}
+
+// hostAddressCases have workers with the address of a host, a container or a pod.
+var hostAddressCases = map[string]addressCase{
+	"a new name after a restart": {processes: []process{
+		{instance: "old", ip: "10.0.0.1", port: 8001, sender: "10.0.0.1"},
+		{instance: "new", ip: "10.0.0.1", port: 8001, sender: "10.0.0.1"},
+	}, want: []string{"new"}},
+	"another port": {processes: []process{
+		{instance: "a", ip: "10.0.0.1", port: 8001, sender: "10.0.0.1"},
+		{instance: "b", ip: "10.0.0.1", port: 8002, sender: "10.0.0.1"},
+	}, want: []string{"a", "b"}},
+	"another host": {processes: []process{
+		{instance: "a", ip: "10.0.0.1", port: 8001, sender: "10.0.0.1"},
+		{instance: "b", ip: "10.0.0.2", port: 8001, sender: "10.0.0.2"},
+	}, want: []string{"a", "b"}},
+	"through a proxy": {processes: []process{
+		{instance: "old", ip: "10.0.0.1", port: 8001, sender: "10.0.0.9"},
+		{instance: "new", ip: "10.0.0.1", port: 8001, sender: "10.0.0.9"},
+	}, want: []string{"new"}},
+	"the old one used another replica": {processes: []process{
+		{instance: "old", ip: "10.0.0.1", port: 8001, sender: otherReplica},
+		{instance: "new", ip: "10.0.0.1", port: 8001, sender: "10.0.0.1"},
+	}, want: []string{"new"}},
+	"containers of two hosts": {processes: []process{
+		{instance: "a", ip: "172.17.0.2", port: 8001, sender: "10.0.0.1"},
+		{instance: "b", ip: "172.17.0.2", port: 8001, sender: "10.0.0.2"},
+	}, want: []string{"a", "b"}},
+	"containers behind one proxy": {processes: []process{
+		{instance: "a", ip: "172.17.0.2", port: 8001, sender: "10.0.0.9"},
+		{instance: "b", ip: "172.17.0.2", port: 8001, sender: "10.0.0.9"},
+	}, want: []string{"a", "b"}},
+	"containers, each with its replica": {processes: []process{
+		{instance: "a", ip: "172.17.0.2", port: 8001, sender: otherReplica},
+		{instance: "b", ip: "172.17.0.2", port: 8001, sender: "172.17.0.2"},
+	}, want: []string{"a", "b"}},
+	"containers of Podman": {processes: []process{
+		{instance: "a", ip: "10.88.0.2", port: 8001, sender: otherReplica},
+		{instance: "b", ip: "10.88.0.2", port: 8001, sender: "10.0.0.2"},
+	}, want: []string{"a", "b"}},
+	"a container on this replica's host": {processes: []process{
+		{instance: "old", ip: "172.17.0.2", port: 8001, sender: "172.17.0.2"},
+		{instance: "new", ip: "172.17.0.2", port: 8001, sender: "172.17.0.2"},
+	}, want: []string{"new"}},
+	"the default network of AWS": {processes: []process{
+		{instance: "old", ip: "172.31.0.2", port: 8001, sender: "172.31.0.9"},
+		{instance: "new", ip: "172.31.0.2", port: 8001, sender: "172.31.0.9"},
+	}, want: []string{"new"}},
+	"a pod behind a Service": {processes: []process{
+		{instance: "old", ip: "10.244.1.7", port: 8001, sender: "10.0.0.4"},
+		{instance: "new", ip: "10.244.1.7", port: 8001, sender: "10.0.0.4"},
+	}, want: []string{"new"}},
+	"IPv6": {processes: []process{
+		{instance: "old", ip: "fd00::1", port: 8001, sender: "fd00::1"},
+		{instance: "new", ip: "fd00::1", port: 8001, sender: "fd00::1"},
+	}, want: []string{"new"}},
+	"IPv6 with brackets": {processes: []process{
+		{instance: "old", ip: "fd00::1", port: 8001, sender: "fd00::1"},
+		{instance: "new", ip: "[fd00::1]", port: 8001, sender: "fd00::1"},
+	}, want: []string{"new"}},
+	"IPv6 loopback with brackets": {processes: []process{
+		{instance: "a", ip: "[::1]", port: 8001, sender: otherReplica},
+		{instance: "b", ip: "[::1]", port: 8001, sender: "::1"},
+	}, want: []string{"a", "b"}},
+	"a pod with the address of a dead one": {processes: []process{
+		{instance: "old", ip: "10.0.0.1", port: 8001, sender: otherReplica},
+		{instance: "new", ip: "10.0.0.1", port: 8001, sender: otherReplica, after: time.Hour},
+	}, want: []string{"new"}},
+}
+
+// localAddressCases have workers with a loopback or incomplete address.
+var localAddressCases = map[string]addressCase{
+	"this machine, without a route": {processes: []process{
+		{instance: "old", ip: "127.0.0.1", port: 8001, sender: "127.0.0.1"},
+		{instance: "new", ip: "127.0.0.1", port: 8001, sender: "127.0.0.1"},
+	}, want: []string{"new"}},
+	"two hosts without a route": {processes: []process{
+		{instance: "a", ip: "127.0.0.1", port: 8001, sender: "10.0.0.1"},
+		{instance: "b", ip: "127.0.0.1", port: 8001, sender: "10.0.0.2"},
+	}, want: []string{"a", "b"}},
+	"two hosts without a route, behind a proxy": {processes: []process{
+		{instance: "a", ip: "127.0.0.1", port: 8001, sender: "10.0.0.9"},
+		{instance: "b", ip: "127.0.0.1", port: 8001, sender: "10.0.0.9"},
+	}, want: []string{"a", "b"}},
+	"loopback, on the hosts of two replicas": {processes: []process{
+		{instance: "a", ip: "127.0.0.1", port: 8001, sender: otherReplica},
+		{instance: "b", ip: "127.0.0.1", port: 8001, sender: "127.0.0.1"},
+	}, want: []string{"a", "b"}},
+	"unspecified addresses": {processes: []process{
+		{instance: "a", ip: "0.0.0.0", port: 8001, sender: "10.0.0.1"},
+		{instance: "b", ip: "0.0.0.0", port: 8001, sender: "10.0.0.1"},
+	}, want: []string{"a", "b"}},
+	"no command port": {processes: []process{
+		{instance: "a", ip: "10.0.0.1", port: 0, sender: "10.0.0.1"},
+		{instance: "b", ip: "10.0.0.1", port: 0, sender: "10.0.0.1"},
+	}, want: []string{"a", "b"}},
+}
+
+// multiRankCases have engines with two ranks.
+var multiRankCases = map[string]addressCase{
+	"all ranks of the old engine are removed": {processes: []process{
+		{instance: "old", worker: 0, ip: "h", port: 8001, sender: otherReplica},
+		{instance: "old", worker: 1, ip: "h", port: 8002, sender: otherReplica},
+		{instance: "new", worker: 0, ip: "h", port: 8001, sender: otherReplica, after: time.Hour},
+	}, want: []string{"new"}},
+	"a rank that has just restarted is kept": {processes: []process{
+		{instance: "old", worker: 0, ip: "h", port: 8001, sender: otherReplica},
+		{instance: "old", worker: 1, ip: "h", port: 8002, sender: otherReplica, after: time.Hour},
+		{instance: "new", worker: 0, ip: "h", port: 8001, sender: otherReplica, after: time.Second},
+	}, want: []string{"old", "new"}},
+	"ranks that change their ports, one at a time": {processes: []process{
+		{instance: "a", worker: 0, ip: "h", port: 8001, sender: otherReplica},
+		{instance: "a", worker: 1, ip: "h", port: 8002, sender: otherReplica},
+		{instance: "a", worker: 0, ip: "h", port: 8002, sender: otherReplica, after: time.Hour},
+		{instance: "a", worker: 1, ip: "h", port: 8001, sender: otherReplica},
+	}, want: []string{"a", "a"}},
+}
+
 // TestRegister_RemovesPreviousOwnerOfAddress tests that a registration removes the worker that had the same address.
 // Loopback and container addresses exist on many machines, so they count as the same only if both workers connected
 // from that address to this replica.
 func TestRegister_RemovesPreviousOwnerOfAddress(t *testing.T) {
-	type process struct {
-		instance string
-		worker   int64
-		ip       string
-		port     int64
-		sender   string        // the source address of its connection; "" if it used another replica
-		after    time.Duration // the time since the previous registration
-	}
-	for name, tt := range map[string]struct {
-		processes []process
-		want      []string // the instances of the remaining workers
-	}{
-		"a new name after a restart": {[]process{
-			{"old", 0, "10.0.0.1", 8001, "10.0.0.1", 0},
-			{"new", 0, "10.0.0.1", 8001, "10.0.0.1", 0},
-		}, []string{"new"}},
-		"another port": {[]process{
-			{"a", 0, "10.0.0.1", 8001, "10.0.0.1", 0},
-			{"b", 0, "10.0.0.1", 8002, "10.0.0.1", 0},
-		}, []string{"a", "b"}},
-		"another host": {[]process{
-			{"a", 0, "10.0.0.1", 8001, "10.0.0.1", 0},
-			{"b", 0, "10.0.0.2", 8001, "10.0.0.2", 0},
-		}, []string{"a", "b"}},
-		"through a proxy": {[]process{
-			{"old", 0, "10.0.0.1", 8001, "10.0.0.9", 0},
-			{"new", 0, "10.0.0.1", 8001, "10.0.0.9", 0},
-		}, []string{"new"}},
-		"the old one used another replica": {[]process{
-			{"old", 0, "10.0.0.1", 8001, "", 0},
-			{"new", 0, "10.0.0.1", 8001, "10.0.0.1", 0},
-		}, []string{"new"}},
-		"containers of two hosts": {[]process{
-			{"a", 0, "172.17.0.2", 8001, "10.0.0.1", 0},
-			{"b", 0, "172.17.0.2", 8001, "10.0.0.2", 0},
-		}, []string{"a", "b"}},
-		"containers behind one proxy": {[]process{
-			{"a", 0, "172.17.0.2", 8001, "10.0.0.9", 0},
-			{"b", 0, "172.17.0.2", 8001, "10.0.0.9", 0},
-		}, []string{"a", "b"}},
-		"containers, each with its replica": {[]process{
-			{"a", 0, "172.17.0.2", 8001, "", 0},
-			{"b", 0, "172.17.0.2", 8001, "172.17.0.2", 0},
-		}, []string{"a", "b"}},
-		"containers of Podman": {[]process{
-			{"a", 0, "10.88.0.2", 8001, "", 0},
-			{"b", 0, "10.88.0.2", 8001, "10.0.0.2", 0},
-		}, []string{"a", "b"}},
-		"a container on this replica's host": {[]process{
-			{"old", 0, "172.17.0.2", 8001, "172.17.0.2", 0},
-			{"new", 0, "172.17.0.2", 8001, "172.17.0.2", 0},
-		}, []string{"new"}},
-		"the default network of AWS": {[]process{
-			{"old", 0, "172.31.0.2", 8001, "172.31.0.9", 0},
-			{"new", 0, "172.31.0.2", 8001, "172.31.0.9", 0},
-		}, []string{"new"}},
-		"a pod behind a Service": {[]process{
-			{"old", 0, "10.244.1.7", 8001, "10.0.0.4", 0},
-			{"new", 0, "10.244.1.7", 8001, "10.0.0.4", 0},
-		}, []string{"new"}},
-		"IPv6": {[]process{
-			{"old", 0, "fd00::1", 8001, "fd00::1", 0},
-			{"new", 0, "fd00::1", 8001, "fd00::1", 0},
-		}, []string{"new"}},
-		"IPv6 with brackets": {[]process{
-			{"old", 0, "fd00::1", 8001, "fd00::1", 0},
-			{"new", 0, "[fd00::1]", 8001, "fd00::1", 0},
-		}, []string{"new"}},
-		"IPv6 loopback with brackets": {[]process{
-			{"a", 0, "[::1]", 8001, "", 0},
-			{"b", 0, "[::1]", 8001, "::1", 0},
-		}, []string{"a", "b"}},
-		"a pod with the address of a dead one": {[]process{
-			{"old", 0, "10.0.0.1", 8001, "", 0},
-			{"new", 0, "10.0.0.1", 8001, "", time.Hour},
-		}, []string{"new"}},
-
-		"this machine, without a route": {[]process{
-			{"old", 0, "127.0.0.1", 8001, "127.0.0.1", 0},
-			{"new", 0, "127.0.0.1", 8001, "127.0.0.1", 0},
-		}, []string{"new"}},
-		"two hosts without a route": {[]process{
-			{"a", 0, "127.0.0.1", 8001, "10.0.0.1", 0},
-			{"b", 0, "127.0.0.1", 8001, "10.0.0.2", 0},
-		}, []string{"a", "b"}},
-		"two hosts without a route, behind a proxy": {[]process{
-			{"a", 0, "127.0.0.1", 8001, "10.0.0.9", 0},
-			{"b", 0, "127.0.0.1", 8001, "10.0.0.9", 0},
-		}, []string{"a", "b"}},
-		"loopback, on the hosts of two replicas": {[]process{
-			{"a", 0, "127.0.0.1", 8001, "", 0},
-			{"b", 0, "127.0.0.1", 8001, "127.0.0.1", 0},
-		}, []string{"a", "b"}},
-		"unspecified addresses": {[]process{
-			{"a", 0, "0.0.0.0", 8001, "10.0.0.1", 0},
-			{"b", 0, "0.0.0.0", 8001, "10.0.0.1", 0},
-		}, []string{"a", "b"}},
-		"no command port": {[]process{
-			{"a", 0, "10.0.0.1", 0, "10.0.0.1", 0},
-			{"b", 0, "10.0.0.1", 0, "10.0.0.1", 0},
-		}, []string{"a", "b"}},
-
-		"all ranks of the old engine are removed": {[]process{
-			{"old", 0, "h", 8001, "", 0},
-			{"old", 1, "h", 8002, "", 0},
-			{"new", 0, "h", 8001, "", time.Hour},
-		}, []string{"new"}},
-		"a rank that has just restarted is kept": {[]process{
-			{"old", 0, "h", 8001, "", 0},
-			{"old", 1, "h", 8002, "", time.Hour},
-			{"new", 0, "h", 8001, "", time.Second},
-		}, []string{"old", "new"}},
-		"ranks that change their ports, one at a time": {[]process{
-			{"a", 0, "h", 8001, "", 0},
-			{"a", 1, "h", 8002, "", 0},
-			{"a", 0, "h", 8002, "", time.Hour},
-			{"a", 1, "h", 8001, "", 0},
-		}, []string{"a", "a"}},
-	} {
+	cases := maps.Clone(hostAddressCases)
+	maps.Copy(cases, localAddressCases)
+	maps.Copy(cases, multiRankCases)
+	for name, tt := range cases {
 		t.Run(name, func(t *testing.T) {
 			clock := &fakeClock{}
 			ts := startServer(t, func(o *Options) { o.Now = clock.now })
@@ -162,17 +183,19 @@ func TestRegister_RemovesPreviousOwnerOfAddress(t *testing.T) {
 // TestRegister_RemovesPreviousOwnerBeforeResponding tests that the keys of an address's previous owner are gone by the
 // time that the new worker gets its response.
 func TestRegister_RemovesPreviousOwnerBeforeResponding(t *testing.T) {
+	const key = 7
 	ts := startServer(t, nil)
 	for _, instance := range []string{"old", "new"} {
 		m := registerMsg(instance)
-		m.IP, m.Port = "127.0.0.1", 8001
+		m.IP = "127.0.0.1"
+		m.Port = 8001
 		wantType(t, ts.dialReply().call(m), "RegisterRetMsg")
-		if held := ts.log.Registry().Held(7); held {
-			t.Errorf("after %s registered: Held(7) = true, want false", instance)
+		if held := ts.log.Registry().Held(key); held {
+			t.Errorf("after %s registered: Held(%d) = true, want false", instance, key)
 		}
 		if instance == "old" {
-			ts.dialPull().send(admitMsg(instance, registry.CPULocation, 0, 7))
-			eventually(t, "the key is known", func() bool { return ts.log.Registry().Held(7) })
+			ts.dialPull().send(admitMsg(instance, registry.CPULocation, 0, key))
+			eventually(t, "the key is known", func() bool { return ts.log.Registry().Held(key) })
 		}
 	}
 }
@@ -187,13 +210,41 @@ func TestRegister_HeartbeatAddressIsReachableByTheWorker(t *testing.T) {
 		from, local string // the source and destination of the connection
 		want        string
 	}{
-		{"one network", "10.0.0.3", "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
-		{"no default route", noDefaultRoute, "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
-		{"no default route on either side", noDefaultRoute, noDefaultRoute, "10.0.0.9", "10.0.0.3", "10.0.0.3"},
-		{"workers on a second network", "192.0.2.3", "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
-		{"proxy on a second network", "192.0.2.3", "192.0.2.9", "10.0.0.5", "10.0.0.3", "192.0.2.3"},
-		{"proxy on this machine", "10.0.0.3", "10.0.0.9", "127.0.0.1", "127.0.0.1", "10.0.0.3"},
-		{"worker on this machine", "10.0.0.3", "10.0.0.3", "10.0.0.3", "10.0.0.3", "127.0.0.1"},
+		{
+			name: "one network",
+			own:  "10.0.0.3", worker: "10.0.0.9", from: "10.0.0.9", local: "10.0.0.3",
+			want: "10.0.0.3",
+		},
+		{
+			name: "no default route",
+			own:  noDefaultRoute, worker: "10.0.0.9", from: "10.0.0.9", local: "10.0.0.3",
+			want: "10.0.0.3",
+		},
+		{
+			name: "no default route on either side",
+			own:  noDefaultRoute, worker: noDefaultRoute, from: "10.0.0.9", local: "10.0.0.3",
+			want: "10.0.0.3",
+		},
+		{
+			name: "workers on a second network",
+			own:  "192.0.2.3", worker: "10.0.0.9", from: "10.0.0.9", local: "10.0.0.3",
+			want: "10.0.0.3",
+		},
+		{
+			name: "proxy on a second network",
+			own:  "192.0.2.3", worker: "192.0.2.9", from: "10.0.0.5", local: "10.0.0.3",
+			want: "192.0.2.3",
+		},
+		{
+			name: "proxy on this machine",
+			own:  "10.0.0.3", worker: "10.0.0.9", from: "127.0.0.1", local: "127.0.0.1",
+			want: "10.0.0.3",
+		},
+		{
+			name: "worker on this machine",
+			own:  "10.0.0.3", worker: "10.0.0.3", from: "10.0.0.3", local: "10.0.0.3",
+			want: "127.0.0.1",
+		},
 	} {
 		ts := startServer(t, nil, func(s *Server) { s.opts.Host, s.ownIP = "0.0.0.0", tt.own })
 		m := registerMsg("i")
@@ -212,19 +263,22 @@ func TestHeartbeatURL(t *testing.T) {
 	for _, tt := range []struct {
 		name, advertise, bind, worker, want string
 	}{
-		{"all interfaces", "", "0.0.0.0", "10.0.0.9", "10.0.0.7:8082"},
-		{"all interfaces, star", "", "*", "10.0.0.9", "10.0.0.7:8082"},
-		{"all interfaces, empty", "", "", "10.0.0.9", "10.0.0.7:8082"},
-		{"all interfaces, worker on this machine", "", "0.0.0.0", own, "127.0.0.1:8082"},
-		{"bound to one address", "", "127.0.0.1", "10.0.0.9", "127.0.0.1:8082"},
-		{"bound to one address, worker on this machine", "", "10.0.0.7", own, "10.0.0.7:8082"},
-		{"bound to a name", "", "controller.local", "10.0.0.9", "controller.local:8082"},
-		{"advertised", "kvctrl.svc", "0.0.0.0", own, "kvctrl.svc:8082"},
-		{"advertised before a bind address", "kvctrl.svc", "10.0.0.7", own, "kvctrl.svc:8082"},
-		{"advertised with a port", "kvctrl.svc:18082", "0.0.0.0", own, "kvctrl.svc:18082"},
-		{"advertised with a port, IPv6", "[fd00::1]:18082", "0.0.0.0", own, "[fd00::1]:18082"},
-		{"IPv6", "", "fd00::1", "fd00::2", "[fd00::1]:8082"},
-		{"IPv6 in brackets", "[fd00::1]", "*", "", "[fd00::1]:8082"},
+		{name: "all interfaces", bind: "0.0.0.0", worker: "10.0.0.9", want: "10.0.0.7:8082"},
+		{name: "all interfaces, star", bind: "*", worker: "10.0.0.9", want: "10.0.0.7:8082"},
+		{name: "all interfaces, empty", worker: "10.0.0.9", want: "10.0.0.7:8082"},
+		{name: "all interfaces, worker on this machine", bind: "0.0.0.0", worker: own, want: "127.0.0.1:8082"},
+		{name: "bound to one address", bind: "127.0.0.1", worker: "10.0.0.9", want: "127.0.0.1:8082"},
+		{name: "bound to one address, worker on this machine", bind: "10.0.0.7", worker: own, want: "10.0.0.7:8082"},
+		{name: "bound to a name", bind: "controller.local", worker: "10.0.0.9", want: "controller.local:8082"},
+		{name: "advertised", advertise: "kvctrl.svc", bind: "0.0.0.0", worker: own, want: "kvctrl.svc:8082"},
+		{name: "advertised before a bind address",
+			advertise: "kvctrl.svc", bind: "10.0.0.7", worker: own, want: "kvctrl.svc:8082"},
+		{name: "advertised with a port",
+			advertise: "kvctrl.svc:18082", bind: "0.0.0.0", worker: own, want: "kvctrl.svc:18082"},
+		{name: "advertised with a port, IPv6",
+			advertise: "[fd00::1]:18082", bind: "0.0.0.0", worker: own, want: "[fd00::1]:18082"},
+		{name: "IPv6", bind: "fd00::1", worker: "fd00::2", want: "[fd00::1]:8082"},
+		{name: "IPv6 in brackets", advertise: "[fd00::1]", bind: "*", want: "[fd00::1]:8082"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			if got := heartbeatURL(tt.advertise, tt.bind, own, tt.worker, 8082); got != tt.want {

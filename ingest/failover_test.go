@@ -21,97 +21,119 @@ import (
 // and in order, while leaders change and proposals are lost, delayed or rejected. The registry would count a duplicate,
 // a reordering or a loss as a gap.
 func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
-	const opsPerStream = 300
-	// Each element applies to 6% of the proposals.
+	for seed := range uint64(60) {
+		synctest.Test(t, func(t *testing.T) { runLeaderChanges(t, seed) })
+		if t.Failed() {
+			return
+		}
+	}
+}
+
+const (
+	opsPerStream = 300
+	totalOps     = 3 * 2 * opsPerStream // Each of three replicas has one worker, which writes to two streams.
+)
+
+// faultForRoll maps a random number from 0 to 99 to the fault of a proposal.
+func faultForRoll(roll int) fault {
+	const percentEach = 6
 	faults := []fault{
 		faultRequestLost, faultResponseLost, faultUncommitted, faultDelayed, faultNotLeader,
 		faultBusy, faultNotLeader, faultUncommitted, faultResponseLost, faultDelayed,
 	}
-	for seed := range uint64(60) {
-		synctest.Test(t, func(t *testing.T) {
-			injectFaults := true
-			c := newFakeCluster(t, seed, func(roll int) fault {
-				if !injectFaults || roll >= 60 {
-					return faultNone
-				}
-				return faults[roll/6]
-			})
+	if i := roll / percentEach; i < len(faults) {
+		return faults[i]
+	}
+	return faultNone
+}
 
-			// On each replica, one worker writes to two streams.
-			var acked atomic.Int64
-			var adding, running sync.WaitGroup
-			var queues []*batcher
-			for _, n := range c.nodes {
-				o := Options{Submitter: n, State: n, Session: newSession(), MaxBatch: 4 << 10,
-					MaxQueue: 16 << 10}.withDefaults()
-				q := newBatcher(o, newCounters())
-				queues = append(queues, q)
-				running.Go(func() { q.run(context.Background()) })
-				w := registry.WorkerRef{Instance: fmt.Sprint(n.id), Worker: 1}
-				must(t, q.add(priorityRequest, 0, func(b *fsm.Batch) int {
-					return b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 1, At: 1})
-				}, nil))
-				for _, location := range []string{"L", "M"} {
-					adding.Go(func() {
-						for seq := range int64(opsPerStream) {
-							if seq%50 == 49 {
-								time.Sleep(200 * time.Millisecond)
-							}
-							err := q.add(priorityEvent, 1, func(b *fsm.Batch) int {
-								return b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: location},
-									Keys: []registry.Key{registry.Key(seq + 1)}, First: seq, Numbered: true, At: 1})
-							}, func(o outcome) {
-								if o.Err == nil {
-									acked.Add(1)
-								}
-							})
-							if err != nil {
-								t.Error(err)
-							}
-						}
-					})
-				}
-			}
+// runLeaderChanges writes to the batchers of all replicas while the leader changes, and checks the resulting state.
+func runLeaderChanges(t *testing.T, seed uint64) {
+	injectFaults := true // guarded by c.mu
+	c := newFakeCluster(t, seed, func(roll int) fault {
+		if !injectFaults {
+			return faultNone
+		}
+		return faultForRoll(roll)
+	})
 
-			// Change the leader 20 times, then end the faults and drain the queues.
-			rng := rand.New(rand.NewPCG(seed, 2))
-			for range 20 {
-				c.elect(rng.IntN(4) - 1) // -1 is noLeader
-				time.Sleep(time.Duration(rng.IntN(400)) * time.Millisecond)
-			}
-			c.mu.Lock()
-			injectFaults = false
-			c.mu.Unlock()
-			c.elect(0)
-			adding.Wait()
-			for _, q := range queues {
-				q.close()
-			}
-			running.Wait()
-			c.delayed.Wait()
+	var acked atomic.Int64
+	var adding, running sync.WaitGroup
+	var queues []*batcher
+	for _, n := range c.nodes {
+		o := Options{Submitter: n, State: n, Session: newSession(), MaxBatch: 4 << 10, MaxQueue: 16 << 10}
+		q := newBatcher(o.withDefaults(), newCounters())
+		queues = append(queues, q)
+		running.Go(func() { q.run(context.Background()) })
+		w := registry.WorkerRef{Instance: fmt.Sprint(n.id), Worker: 1}
+		must(t, q.add(priorityRequest, 0, func(b *fsm.Batch) int {
+			return b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 1, At: 1})
+		}, nil))
+		for _, location := range []string{"L", "M"} {
+			adding.Go(func() { writeStream(t, q, registry.StreamRef{WorkerRef: w, Location: location}, &acked) })
+		}
+	}
 
-			if acked.Load() != 6*opsPerStream {
-				t.Errorf("seed %d: got %d acknowledged operations, want %d", seed, acked.Load(), 6*opsPerStream)
+	// Change the leader 20 times, then end the faults and drain the queues.
+	rng := rand.New(rand.NewPCG(seed, 2))
+	for range 20 {
+		c.elect(rng.IntN(4) - 1) // -1 is noLeader
+		time.Sleep(time.Duration(rng.IntN(400)) * time.Millisecond)
+	}
+	c.mu.Lock()
+	injectFaults = false
+	c.mu.Unlock()
+	c.elect(0)
+	adding.Wait()
+	for _, q := range queues {
+		q.close()
+	}
+	running.Wait()
+	c.delayed.Wait()
+
+	if acked.Load() != totalOps {
+		t.Errorf("seed %d: got %d acknowledged operations, want %d", seed, acked.Load(), totalOps)
+	}
+	checkAppliedOnceInOrder(t, c, seed)
+}
+
+// writeStream adds opsPerStream numbered operations to q, in bursts, and counts their acknowledgements in acked.
+func writeStream(t *testing.T, q *batcher, stream registry.StreamRef, acked *atomic.Int64) {
+	const burst = 50
+	countAck := func(o outcome) {
+		if o.Err == nil {
+			acked.Add(1)
+		}
+	}
+	for seq := range int64(opsPerStream) {
+		if (seq+1)%burst == 0 {
+			time.Sleep(200 * time.Millisecond)
+		}
+		ops := registry.Ops{Stream: stream, Keys: []registry.Key{registry.Key(seq + 1)}, First: seq, Numbered: true,
+			At: 1}
+		if err := q.add(priorityEvent, 1, func(b *fsm.Batch) int { return b.Ops(ops) }, countAck); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// checkAppliedOnceInOrder checks that every stream is complete and has no gap, and that all replicas agree.
+func checkAppliedOnceInOrder(t *testing.T, c *fakeCluster, seed uint64) {
+	t.Helper()
+	for _, w := range c.nodes[1].Registry().Workers("") {
+		for _, l := range w.Locations {
+			if l.Gaps != 0 || l.NextSeq != opsPerStream || l.Keys != opsPerStream {
+				t.Errorf("seed %d: worker %s: got %+v, want %d operations without a gap",
+					seed, w.Instance, l, opsPerStream)
 			}
-			for _, w := range c.nodes[1].Registry().Workers("") {
-				for _, l := range w.Locations {
-					if l.Gaps != 0 || l.NextSeq != opsPerStream || l.Keys != opsPerStream {
-						t.Errorf("seed %d: worker %s: got %+v, want %d operations without a gap",
-							seed, w.Instance, l, opsPerStream)
-					}
-				}
-			}
-			if totals := c.nodes[1].Registry().Totals(); totals.Keys != 6*opsPerStream {
-				t.Errorf("seed %d: got %d keys, want %d", seed, totals.Keys, 6*opsPerStream)
-			}
-			for _, n := range c.nodes[1:] {
-				if got, want := n.Registry().Digest(), c.nodes[0].Registry().Digest(); got != want {
-					t.Errorf("seed %d: digest of replica %d = %v, want %v", seed, n.id, got, want)
-				}
-			}
-		})
-		if t.Failed() {
-			return
+		}
+	}
+	if totals := c.nodes[1].Registry().Totals(); totals.Keys != totalOps {
+		t.Errorf("seed %d: got %d keys, want %d", seed, totals.Keys, totalOps)
+	}
+	for _, n := range c.nodes[1:] {
+		if got, want := n.Registry().Digest(), c.nodes[0].Registry().Digest(); got != want {
+			t.Errorf("seed %d: digest of replica %d = %v, want %v", seed, n.id, got, want)
 		}
 	}
 }

@@ -9,54 +9,91 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// rankMessage is a message from one rank of an engine.
+type rankMessage struct {
+	rank   int64
+	kind   string          // "register", "heartbeat" or "store"
+	second registry.Micros // the time of its arrival, in seconds
+}
+
+// applyTo changes the registry as the message's log entries would.
+func (m rankMessage) applyTo(reg *registry.Registry) {
+	w := worker("engine", m.rank)
+	at := m.second * sec
+	if m.kind != "store" {
+		reg.Register(registry.Registration{WorkerRef: w, At: at, ByHeartbeat: m.kind == "heartbeat"})
+		return
+	}
+	stream := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
+	reg.ApplyOps(registry.Ops{Stream: stream, Keys: []registry.Key{registry.Key(at)}, At: at})
+	reg.ApplyLivenessReport(registry.LivenessReport{At: at, Heard: []registry.Heard{{WorkerRef: w, Any: at}}})
+}
+
 // TestLiveness_LeftoverRanks tests that the leader removes rank 1 only if its engine has restarted without it. Worker
 // expiry is disabled, as it is by default.
 func TestLiveness_LeftoverRanks(t *testing.T) {
-	type message struct {
-		second registry.Micros
-		rank   int64
-		kind   string
+	// afterServing returns the messages of two ranks that start and store a chunk, followed by more.
+	afterServing := func(more []rankMessage) []rankMessage {
+		return append([]rankMessage{
+			{second: 1, rank: 0, kind: "register"},
+			{second: 1, rank: 1, kind: "register"},
+			{second: 2, rank: 0, kind: "store"},
+			{second: 2, rank: 1, kind: "store"},
+		}, more...)
 	}
-	afterServing := func(more ...message) []message {
-		return append([]message{{1, 0, "register"}, {1, 1, "register"}, {2, 0, "store"}, {2, 1, "store"}}, more...)
-	}
-	restarted := afterServing(message{10, 0, "register"}, message{11, 0, "store"})
+	restarted := afterServing([]rankMessage{
+		{second: 10, rank: 0, kind: "register"},
+		{second: 11, rank: 0, kind: "store"},
+	})
 	for _, tt := range []struct {
 		name         string
-		messages     []message
+		messages     []rankMessage
 		elected, now registry.Micros // in seconds
 		wantRemoved  bool
 	}{
 		{name: "the new engine stores alone", messages: restarted, now: 30, wantRemoved: true},
 		{name: "the restart is recent", messages: restarted, now: 20},
 		{name: "the election is recent", messages: restarted, elected: 20, now: 30},
-		{name: "the old rank's heartbeats have stopped", now: 90, wantRemoved: true,
-			messages: []message{{1, 0, "register"}, {1, 1, "register"}, {11, 1, "heartbeat"}, {40, 0, "register"}}},
-		{name: "rank 1 is between two heartbeats", now: 60,
-			messages: []message{{1, 1, "register"}, {11, 1, "heartbeat"}, {20, 0, "register"}}},
-		{name: "both ranks have restarted", now: 900,
-			messages: afterServing(message{10, 1, "register"}, message{15, 0, "register"}, message{20, 0, "store"})},
-		{name: "rank 1 still stores", now: 900,
-			messages: afterServing(message{10, 0, "register"}, message{11, 0, "store"}, message{11, 1, "store"})},
-		{name: "an idle engine started slowly", now: 900,
-			messages: []message{{1, 1, "register"}, {200, 0, "register"}}},
-		{name: "rank 1 has crashed", now: 900, messages: afterServing(message{11, 1, "heartbeat"})},
-		{name: "a running engine finds a new cluster", now: 40,
-			messages: []message{{1, 1, "heartbeat"}, {1, 1, "store"}, {9, 0, "heartbeat"}, {9, 0, "store"}}},
+		{name: "the old rank's heartbeats have stopped", now: 90, wantRemoved: true, messages: []rankMessage{
+			{second: 1, rank: 0, kind: "register"},
+			{second: 1, rank: 1, kind: "register"},
+			{second: 11, rank: 1, kind: "heartbeat"},
+			{second: 40, rank: 0, kind: "register"},
+		}},
+		{name: "rank 1 is between two heartbeats", now: 60, messages: []rankMessage{
+			{second: 1, rank: 1, kind: "register"},
+			{second: 11, rank: 1, kind: "heartbeat"},
+			{second: 20, rank: 0, kind: "register"},
+		}},
+		{name: "both ranks have restarted", now: 900, messages: afterServing([]rankMessage{
+			{second: 10, rank: 1, kind: "register"},
+			{second: 15, rank: 0, kind: "register"},
+			{second: 20, rank: 0, kind: "store"},
+		})},
+		{name: "rank 1 still stores", now: 900, messages: afterServing([]rankMessage{
+			{second: 10, rank: 0, kind: "register"},
+			{second: 11, rank: 0, kind: "store"},
+			{second: 11, rank: 1, kind: "store"},
+		})},
+		{name: "an idle engine started slowly", now: 900, messages: []rankMessage{
+			{second: 1, rank: 1, kind: "register"},
+			{second: 200, rank: 0, kind: "register"},
+		}},
+		{name: "rank 1 has crashed", now: 900, messages: afterServing([]rankMessage{
+			{second: 11, rank: 1, kind: "heartbeat"},
+		})},
+		{name: "a running engine finds a new cluster", now: 40, messages: []rankMessage{
+			{second: 1, rank: 1, kind: "heartbeat"},
+			{second: 1, rank: 1, kind: "store"},
+			{second: 9, rank: 0, kind: "heartbeat"},
+			{second: 9, rank: 0, kind: "store"},
+		}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			log, _ := newLivenessFixture(t)
 			reg := log.Registry()
 			for _, m := range tt.messages {
-				w, at := worker("engine", m.rank), m.second*sec
-				if m.kind == "store" {
-					stream := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
-					reg.ApplyOps(registry.Ops{Stream: stream, Keys: []registry.Key{registry.Key(at)}, At: at})
-					reg.ApplyLivenessReport(
-						registry.LivenessReport{At: at, Heard: []registry.Heard{{WorkerRef: w, Any: at}}})
-				} else {
-					reg.Register(registry.Registration{WorkerRef: w, At: at, ByHeartbeat: m.kind == "heartbeat"})
-				}
+				m.applyTo(reg)
 			}
 
 			o := livenessReporter{LivenessOptions: LivenessOptions{
