@@ -9,6 +9,8 @@ import (
 	"testing"
 )
 
+// The expected values in the TestPyHash tests are the results of CPython's hash().
+
 func TestPyHash_Tuples(t *testing.T) {
 	tests := []struct {
 		tokens []int64
@@ -44,7 +46,7 @@ func TestPyHash_TupleIsNeverMinusOne(t *testing.T) {
 
 func TestPyHash_Integers(t *testing.T) {
 	tests := []struct {
-		root string // of an int root, which takes any width
+		root string // an integer of any size, which is hashed as the root of a profile
 		want int64
 	}{
 		{"0", 0}, {"1", 1}, {"-1", -2}, {"-2", -2},
@@ -86,21 +88,21 @@ func storedText(s string) []byte {
 
 func TestPyHash_Texts(t *testing.T) {
 	tests := []struct {
-		seed         uint32
+		seed         uint32 // PYTHONHASHSEED
 		text         string
-		py310, py311 int64 // 0: not known
+		py310, py311 int64 // the hashes in Python 3.10 (0 if not recorded) and 3.11
 	}{
-		{0, "0", -5282990986457227702, 5313149338359954478},
-		{0, "123", -8431602076339693759, -720260156515788369},
-		{0, "abcdefg", -6651368143851290504, 7904145750247929094},
-		{0, "abcdefgh", -1847705707669741165, 4574395652268504554},
-		{0, "é", 4954367630624915103, 6047309291227476195},
-		{0, "€", -7838577127164893040, -5529981157763016009},
-		{0, "😀", 2694534307785527896, -3536540696076613844},
-		{123, "123", 5058693379651968498, -6197052367682486848},
-		{1, "1", 0, -3509053104883717537},
-		{4294967295, "0", 0, -7823853590095853671},
-		{0, "00", 0, -592153562366921230},
+		{seed: 0, text: "0", py310: -5282990986457227702, py311: 5313149338359954478},
+		{seed: 0, text: "123", py310: -8431602076339693759, py311: -720260156515788369},
+		{seed: 0, text: "abcdefg", py310: -6651368143851290504, py311: 7904145750247929094},
+		{seed: 0, text: "abcdefgh", py310: -1847705707669741165, py311: 4574395652268504554},
+		{seed: 0, text: "é", py310: 4954367630624915103, py311: 6047309291227476195},
+		{seed: 0, text: "€", py310: -7838577127164893040, py311: -5529981157763016009},
+		{seed: 0, text: "😀", py310: 2694534307785527896, py311: -3536540696076613844},
+		{seed: 123, text: "123", py310: 5058693379651968498, py311: -6197052367682486848},
+		{seed: 1, text: "1", py311: -3509053104883717537},
+		{seed: 4294967295, text: "0", py311: -7823853590095853671},
+		{seed: 0, text: "00", py311: -592153562366921230},
 	}
 	for _, tt := range tests {
 		k0, k1 := pySeedKey(tt.seed)
@@ -119,6 +121,8 @@ func TestPyHash_Texts(t *testing.T) {
 	}
 }
 
+// A chunk is hashed as the Python tuple (prefix, tokens, extra), in CBOR or as a pickle. In the expected bytes,
+// spaces separate the items of that encoding.
 func TestAppendChunk_Bytes(t *testing.T) {
 	wholePrefix := hashPrefix{size: 4, digest: [32]byte{0, 1, 2, 3}}
 	tests := []struct {
@@ -178,7 +182,7 @@ func TestAppendLabel_Bytes(t *testing.T) {
 	}
 }
 
-// 256 tokens have the usual array header.
+// The array of 256 tokens begins with 0x99, followed by its length in two bytes.
 func TestAppendChunk_CBORArrayHead(t *testing.T) {
 	got := appendChunk(nil, formCBOR, hashPrefix{}, make([]int64, 256), extraEmpty)
 	if want := mustHex(t, "83 00 990100"); !bytes.HasPrefix(got, want) {
@@ -201,9 +205,9 @@ func TestAppendChunk_Sizes(t *testing.T) {
 		tokens[i] = math.MinInt64
 	}
 	for _, form := range []hashForm{formCBOR, formPickle} {
-		n, most := len(appendChunk(nil, form, prefix, tokens, extraEmpty)), maxHeadBytes+maxTokenBytes*len(tokens)
-		if n > most {
-			t.Errorf("form %d: %d bytes, more than %d", form, n, most)
+		limit := maxHeadBytes + maxTokenBytes*len(tokens)
+		if n := len(appendChunk(nil, form, prefix, tokens, extraEmpty)); n > limit {
+			t.Errorf("form %d: got %d bytes, want at most %d", form, n, limit)
 		}
 	}
 }
