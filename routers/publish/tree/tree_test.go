@@ -14,17 +14,28 @@ import (
 
 const allTiers = routers.CPU | routers.Disk
 
+// Names for arguments.
+const (
+	testBlockSize       = 16          // New: the tokens in a block
+	bestTier, everyTier = true, false // NewView: which of a chunk's tiers are published
+	withResync, inSync  = true, false // Read: whether the reader may be in any state
+	noTokenLimit        = 1 << 20     // Read: more tokens than any test stores
+)
+
+// cpuAndDisk lists the tiers of allTiers.
+var cpuAndDisk = []routers.Tiers{routers.CPU, routers.Disk}
+
 // fakeRouter is a minimal index that fails the test if a chunk arrives before its parent.
 type fakeRouter struct {
 	t                *testing.T
-	blocks           map[string]*[2]int // chunk hash -> references in CPU and on Disk
-	position         uint64             // position in the view after the last read
-	resync           bool               // true until a read has reached the end of the view
-	countsReferences bool               // like llm-d; a second store without a removal fails the test
+	blocks           map[string]routers.Tiers // by chunk hash
+	position         uint64                   // position in the view after the last read
+	resync           bool                     // true until a read has reached the end of the view
+	countsReferences bool                     // like llm-d; a second store without a removal fails the test
 }
 
 func newFakeRouter(t *testing.T) *fakeRouter {
-	return &fakeRouter{t: t, blocks: map[string]*[2]int{}, resync: true}
+	return &fakeRouter{t: t, blocks: map[string]routers.Tiers{}, resync: true}
 }
 
 // read applies one batch of a view, and reports whether the router has reached the end.
@@ -47,49 +58,37 @@ func (r *fakeRouter) read(v *View, maxTokens int) bool {
 }
 
 func (r *fakeRouter) store(item Item) {
-	if item.Parent != "" && r.blocks[item.Parent] == nil {
+	if _, known := r.blocks[item.Parent]; item.Parent != "" && !known {
 		r.t.Fatalf("got chunk %q before its parent %q", item.Hash, item.Parent)
 	}
-	b := r.blocks[item.Hash]
-	if b == nil {
-		b = new([2]int)
-		r.blocks[item.Hash] = b
+	stored := item.Stored & allTiers
+	if r.countsReferences && r.blocks[item.Hash]&stored != 0 {
+		r.t.Fatalf("got chunk %q twice in one tier without a removal", item.Hash)
 	}
-	for tier := range b {
-		if item.Stored&(routers.CPU<<tier) != 0 {
-			b[tier]++
-			if b[tier] > 1 && r.countsReferences {
-				r.t.Fatalf("got chunk %q twice in one tier without a removal", item.Hash)
-			}
-			b[tier] = 1
-		}
-	}
+	r.blocks[item.Hash] |= stored
 }
 
 func (r *fakeRouter) remove(hash string, tiers routers.Tiers) {
-	b := r.blocks[hash]
-	for tier := range 2 {
-		if b != nil && tiers&(routers.CPU<<tier) != 0 && b[tier] > 0 {
-			b[tier]--
-		}
-	}
-	if b != nil && *b == [2]int{} {
+	r.blocks[hash] &^= tiers
+	if r.blocks[hash] == 0 {
 		delete(r.blocks, hash)
 	}
 }
 
-// contents returns the tiers in which the router believes each chunk to be, by chunk hash.
-func (r *fakeRouter) contents() map[string]routers.Tiers {
-	known := map[string]routers.Tiers{}
-	for hash, b := range r.blocks {
-		for tier := range b {
-			if b[tier] > 0 {
-				known[hash] |= routers.CPU << tier
-			}
-		}
+// readToEnd reads a view in small batches until it has reached the end.
+func (r *fakeRouter) readToEnd(v *View) {
+	for !r.read(v, 100) {
 	}
-	return known
 }
+
+// reconnect makes the router read from the start, as after a new connection or a change of the leader.
+func (r *fakeRouter) reconnect() {
+	r.position = 0
+	r.resync = true
+}
+
+// contents returns the tiers in which the router believes each chunk to be, by chunk hash.
+func (r *fakeRouter) contents() map[string]routers.Tiers { return r.blocks }
 
 // fleetModel is the reference model. It maps each chunk hash to its parent, and to its tiers on each server.
 type fleetModel struct {
@@ -168,83 +167,131 @@ func (f *fleetModel) visible(servers []string, tiers routers.Tiers) map[string]r
 func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 	for seed := range uint64(300) {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
-			r := rand.New(rand.NewPCG(seed, 14))
-			f := newFleetModel(r, 3+r.IntN(40))
-			hashes := slices.Sorted(maps.Keys(f.parents))
-			servers := []string{"a", "b", "c"}
-			tree := New(16, nil)
-			views := []*View{
-				NewView("a", allTiers, true), NewView("a", routers.Disk, false),
-				NewMultiNodeView(servers, allTiers, true),
-				NewView("b", allTiers, false), NewMultiNodeView(servers[1:], allTiers, false), // These two open later.
-			}
-			tree.Open(views[:3]...)
-			readers := make([]*fakeRouter, 2*len(views))
-			for i := range readers {
-				readers[i] = newFakeRouter(t)
-				readers[i].countsReferences = views[i%len(views)].bestTierOnly
-			}
+			run := newRandomRun(t, seed)
 			for step := range 400 {
-				hash := hashes[r.IntN(len(hashes))]
-				if tiers := routers.Tiers(r.IntN(4)) << 1; tiers == 0 {
-					delete(f.copies[hash], servers[r.IntN(len(servers))])
-				} else {
-					f.copies[hash][servers[r.IntN(len(servers))]] = tiers
-				}
-				if r.IntN(50) == 0 {
-					clear(f.copies[hash])
-				}
-				tree.Update([]routers.Chunk{f.chunk(hash)})
+				run.changeChunk()
 				if step == 200 {
-					tree.Open(views[3:]...)
+					run.tree.Open(run.views[numEarlyViews:]...)
 				}
-				if i := r.IntN(len(readers)); r.IntN(3) == 0 {
-					readers[i].read(views[i%len(views)], 1+r.IntN(500))
-				}
-				if i := r.IntN(len(readers)); r.IntN(50) == 0 { // a new connection, or a new leader
-					readers[i].position, readers[i].resync = 0, true
-				}
+				run.advanceReaders()
 			}
-			for i, reader := range readers {
-				v := views[i%len(views)]
-				for !reader.read(v, 100) {
-				}
-				want, got := f.visible(v.servers, v.tiers), reader.contents()
-				for hash, tiers := range want {
-					if v.bestTierOnly && tiers == allTiers {
-						want[hash] = routers.CPU
-					}
-				}
-				if !maps.Equal(got, want) || v.Published() != len(want) {
-					t.Errorf("reader %d: got %v, want %v; the view reports %d chunks", i, got, want, v.Published())
-				}
-			}
-			for _, v := range views {
-				tree.Close(v)
-			}
-			for i, reader := range readers {
-				reader.position, reader.resync = 0, true
-				for !reader.read(views[i%len(views)], 100) {
-				}
-				if got := reader.contents(); len(got) > 0 {
-					t.Errorf("reader %d: got %v after the view was closed, want nothing", i, got)
-				}
-			}
-			for _, hash := range hashes {
-				clear(f.copies[hash])
-				tree.Update([]routers.Chunk{f.chunk(hash)})
-			}
-			if numObjects(tree)+len(tree.servers)+tree.numChunks != 0 {
-				t.Errorf("got %d objects, %d servers and %d chunks, want an empty tree", numObjects(tree),
-					len(tree.servers), tree.numChunks)
-			}
+			run.checkReadersConverge(t)
+			run.checkCloseRemovesEverything(t)
 		})
 	}
 }
 
+// randomRun is a tree that receives random updates, and its readers.
+type randomRun struct {
+	random          *rand.Rand
+	model           *fleetModel
+	hashes, servers []string
+	tree            *Tree
+	views           []*View
+	readers         []viewReader // two for each view
+}
+
+type viewReader struct {
+	*fakeRouter
+	view *View
+}
+
+// numEarlyViews is the number of a randomRun's views that are open from the start.
+const numEarlyViews = 3
+
+func newRandomRun(t *testing.T, seed uint64) *randomRun {
+	r := &randomRun{random: rand.New(rand.NewPCG(seed, 14)), servers: []string{"a", "b", "c"}}
+	r.model = newFleetModel(r.random, 3+r.random.IntN(40))
+	r.hashes = slices.Sorted(maps.Keys(r.model.parents))
+	r.tree = New(testBlockSize, nil)
+	r.views = []*View{
+		NewView("a", allTiers, bestTier),
+		NewView("a", routers.Disk, everyTier),
+		NewMultiNodeView(r.servers, allTiers, bestTier),
+		NewView("b", allTiers, everyTier),
+		NewMultiNodeView(r.servers[1:], allTiers, everyTier),
+	}
+	r.tree.Open(r.views[:numEarlyViews]...)
+	for _, v := range slices.Repeat(r.views, 2) {
+		router := newFakeRouter(t)
+		router.countsReferences = v.bestTierOnly
+		r.readers = append(r.readers, viewReader{fakeRouter: router, view: v})
+	}
+	return r
+}
+
+// changeChunk changes the copy of one chunk on one server. Occasionally, it removes all copies of the chunk.
+func (r *randomRun) changeChunk() {
+	hash := r.hashes[r.random.IntN(len(r.hashes))]
+	choices := []routers.Tiers{0, routers.CPU, routers.Disk, allTiers}
+	tiers := choices[r.random.IntN(len(choices))]
+	server := r.servers[r.random.IntN(len(r.servers))]
+	if tiers == 0 {
+		delete(r.model.copies[hash], server)
+	} else {
+		r.model.copies[hash][server] = tiers
+	}
+	if r.random.IntN(50) == 0 {
+		clear(r.model.copies[hash])
+	}
+	r.tree.Update([]routers.Chunk{r.model.chunk(hash)})
+}
+
+// advanceReaders may let one reader read a batch, and may make one reconnect.
+func (r *randomRun) advanceReaders() {
+	if reader := r.readers[r.random.IntN(len(r.readers))]; r.random.IntN(3) == 0 {
+		reader.read(reader.view, 1+r.random.IntN(500))
+	}
+	if reader := r.readers[r.random.IntN(len(r.readers))]; r.random.IntN(50) == 0 {
+		reader.reconnect()
+	}
+}
+
+// checkReadersConverge lets each reader catch up, and compares it with the reference model.
+func (r *randomRun) checkReadersConverge(t *testing.T) {
+	t.Helper()
+	for i, reader := range r.readers {
+		v := reader.view
+		reader.readToEnd(v)
+		want := r.model.visible(v.servers, v.tiers)
+		for hash, tiers := range want {
+			if v.bestTierOnly && tiers == allTiers {
+				want[hash] = routers.CPU
+			}
+		}
+		if got := reader.contents(); !maps.Equal(got, want) || v.Published() != len(want) {
+			t.Errorf("reader %d: got %v, want %v; the view reports %d chunks", i, got, want, v.Published())
+		}
+	}
+}
+
+// checkCloseRemovesEverything checks that closing the views empties the readers, and that removing all copies then
+// empties the tree.
+func (r *randomRun) checkCloseRemovesEverything(t *testing.T) {
+	t.Helper()
+	for _, v := range r.views {
+		r.tree.Close(v)
+	}
+	for i, reader := range r.readers {
+		reader.reconnect()
+		reader.readToEnd(reader.view)
+		if got := reader.contents(); len(got) > 0 {
+			t.Errorf("reader %d: got %v after the view was closed, want nothing", i, got)
+		}
+	}
+	for _, hash := range r.hashes {
+		clear(r.model.copies[hash])
+		r.tree.Update([]routers.Chunk{r.model.chunk(hash)})
+	}
+	if numObjects(r.tree)+len(r.tree.servers)+r.tree.numChunks != 0 {
+		t.Errorf("got %d objects, %d servers and %d chunks, want an empty tree", numObjects(r.tree),
+			len(r.tree.servers), r.tree.numChunks)
+	}
+}
+
 func TestStats_ClassifiesUnpublishedCopies(t *testing.T) {
-	tree := New(16, nil)
-	tree.Open(NewView("a", routers.CPU, false))
+	tree := New(testBlockSize, nil)
+	tree.Open(NewView("a", routers.CPU, everyTier))
 	copyOn := func(server string, tiers routers.Tiers) []routers.Copy {
 		return []routers.Copy{{Server: server, Tiers: tiers}}
 	}
@@ -262,8 +309,8 @@ func TestStats_ClassifiesUnpublishedCopies(t *testing.T) {
 }
 
 func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
-	tree := New(16, nil)
-	v := NewView("a", allTiers, false)
+	tree := New(testBlockSize, nil)
+	v := NewView("a", allTiers, everyTier)
 	tree.Open(v)
 	tree.epoch -= 2 // The counter wraps around while the removal is retained.
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: zeroTokens(32),
@@ -274,11 +321,13 @@ func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	for range retainedEpochs {
 		tree.AdvanceEpoch()
 	}
-	if items, _ := v.Read(0, true, 100, nil); len(items) != 1 || items[0].First != allTiers || items[0].Stored != 0 {
+	items, _ := v.Read(0, withResync, 100, nil)
+	if len(items) != 1 || items[0].First != allTiers || items[0].Stored != 0 {
 		t.Errorf("got %+v before expiry, want one removal", items)
 	}
 	tree.AdvanceEpoch()
-	if items, _ := v.Read(0, true, 100, nil); len(items) != 0 || v.TruncatedAt() != v.End() {
+	items, _ = v.Read(0, withResync, 100, nil)
+	if len(items) != 0 || v.TruncatedAt() != v.End() {
 		t.Errorf("got %+v after expiry, want no items and TruncatedAt equal to End", items)
 	}
 }
@@ -286,8 +335,8 @@ func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 func BenchmarkUpdate(b *testing.B) {
 	for _, size := range []int{100_000, 1_000_000} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
-			tree := New(16, nil)
-			v := NewView("a", allTiers, false)
+			tree := New(testBlockSize, nil)
+			v := NewView("a", allTiers, everyTier)
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
 				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
@@ -312,7 +361,7 @@ func BenchmarkUpdate(b *testing.B) {
 				tree.Update([]routers.Chunk{c, old})
 				i++
 				if i%20 == 0 {
-					items, position = v.Read(position, false, 1<<20, items[:0])
+					items, position = v.Read(position, inSync, noTokenLimit, items[:0])
 				}
 			}
 			b.ReportMetric(float64(tree.numChunks), "chunks")
@@ -324,7 +373,7 @@ func BenchmarkUpdate(b *testing.B) {
 var benchmarkTokens = make([]byte, 512)
 
 func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
-	tree := New(16, nil)
+	tree := New(testBlockSize, nil)
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: zeroTokens(16),
 		Copies: []routers.Copy{{Server: "s", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
@@ -336,7 +385,9 @@ func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
 }
 
 func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
-	tree, v, r := New(16, nil), NewView("s", allTiers, false), newFakeRouter(t)
+	tree := New(testBlockSize, nil)
+	v := NewView("s", allTiers, everyTier)
+	r := newFakeRouter(t)
 	tree.maxChanges = 1000
 	tree.Open(v)
 	update := func(hash string, tiers routers.Tiers) {
@@ -345,22 +396,24 @@ func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
 	}
 	update("a", allTiers)
 	for i := range tree.maxChanges {
-		update("b", routers.CPU<<(i%2))
+		update("b", cpuAndDisk[i%2])
 	}
-	r.read(v, 1<<20)
+	r.read(v, noTokenLimit)
 	update("a", 0)
 	update("b", 0)
-	r.read(v, 1<<20)
+	r.read(v, noTokenLimit)
 	if known := r.contents(); len(known) > 0 || tree.numChanges > tree.maxChanges {
 		t.Errorf("got chunks %v and %d changes, want no chunks and at most %d", known, tree.numChanges, tree.maxChanges)
 	}
 }
 
 func TestUpdate_DiscardsOldChangesOfBusyViewsBeforeNewOnesOfOthers(t *testing.T) {
-	tree, quiet, r := New(16, nil), NewView("quiet", allTiers, false), newFakeRouter(t)
+	tree := New(testBlockSize, nil)
+	quiet := NewView("quiet", allTiers, everyTier)
+	r := newFakeRouter(t)
 	tree.maxChanges = 1000
 	tree.Open(quiet)
-	tree.Open(NewView("busy", allTiers, false))
+	tree.Open(NewView("busy", allTiers, everyTier))
 	update := func(server string, hash int, tiers routers.Tiers) {
 		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(hash)},
 			Text: zeroTokens(16), Copies: []routers.Copy{{Server: server, Tiers: tiers}}}})
@@ -368,22 +421,23 @@ func TestUpdate_DiscardsOldChangesOfBusyViewsBeforeNewOnesOfOthers(t *testing.T)
 	for i := range 100 {
 		update("quiet", i, allTiers)
 	}
-	r.read(quiet, 1<<20)
+	r.read(quiet, noTokenLimit)
 	for i := range tree.maxChanges - 50 {
-		update("busy", -1, routers.CPU<<(i%2))
+		update("busy", -1, cpuAndDisk[i%2])
 	}
 	tree.AdvanceEpoch()
 	for i := range 100 {
 		update("quiet", i, 0)
 	}
-	r.read(quiet, 1<<20)
+	r.read(quiet, noTokenLimit)
 	if known := len(r.contents()); known > 0 || tree.numChanges > tree.maxChanges {
 		t.Errorf("got %d chunks and %d changes, want none and at most %d", known, tree.numChanges, tree.maxChanges)
 	}
 }
 
 func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
-	tree, v := New(16, nil), NewView("s", allTiers, false)
+	tree := New(testBlockSize, nil)
+	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
 	update := func(copies ...routers.Copy) {
 		for i := range 1000 {
@@ -394,7 +448,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 	update(routers.Copy{Server: "s", Tiers: allTiers})
 	position := v.End()
 	update()
-	if items, _ := v.Read(position, false, 1600, nil); len(items) != 100 {
+	if items, _ := v.Read(position, inSync, 1600, nil); len(items) != 100 {
 		t.Errorf("got %d removals of 16 blocks in a batch of size 1600, want 100", len(items))
 	}
 }
@@ -409,7 +463,8 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 		return int64(stats.HeapAlloc)
 	}
 	before := liveHeap()
-	tree, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
+	tree := NewLazy(testBlockSize, nil, nil)
+	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
 	for i := range numChunks {
 		c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: fmt.Sprintf("%032d", i)}, NumTokens: 256,
@@ -429,13 +484,13 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 
 func TestUpdate_WithholdsSubtreeIfHasherLacksTokenIDs(t *testing.T) {
 	hasher := func([]byte, routers.PackedTokens) ([]uint64, []byte) { return []uint64{1}, []byte{1} }
-	tree := NewLazy(16, hasher, func(id routers.ChunkID) (routers.PackedTokens, bool) {
+	tree := NewLazy(testBlockSize, hasher, func(id routers.ChunkID) (routers.PackedTokens, bool) {
 		if id.Hash == "2" {
 			return routers.PackedTokens{}, false
 		}
 		return zeroTokens(16), true
 	})
-	v := NewView("s", allTiers, false)
+	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
 	parent := ""
 	for _, hash := range []string{"1", "2", "3"} {
@@ -456,7 +511,8 @@ func numObjects(t *Tree) int {
 // A closed view still yields its removals after the nodes of its chunks have been reused. The hashes are longer than a
 // node's key, as they are with tags.
 func TestClose_KeepsRemovalsWhenNodesAreReused(t *testing.T) {
-	tree, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
+	tree := NewLazy(testBlockSize, nil, nil)
+	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
 	hash := func(i int) string { return fmt.Sprintf("%032d tags %d", i, i%2) }
 	update := func(i int, tiers routers.Tiers) {
@@ -470,7 +526,7 @@ func TestClose_KeepsRemovalsWhenNodesAreReused(t *testing.T) {
 	for i := range 10 {
 		update(i, routers.CPU)
 	}
-	if items, _ := v.Read(0, false, 1<<20, nil); len(items) != 10 || items[9].Parent != hash(8) {
+	if items, _ := v.Read(0, inSync, noTokenLimit, nil); len(items) != 10 || items[9].Parent != hash(8) {
 		t.Fatalf("got %+v, want a prompt of 10 chunks", items)
 	}
 	update(9, 0)
@@ -484,7 +540,7 @@ func TestClose_KeepsRemovalsWhenNodesAreReused(t *testing.T) {
 	for i := 10; i < 20; i++ {
 		update(i, routers.CPU)
 	}
-	items, _ := v.Read(0, true, 1<<20, nil)
+	items, _ := v.Read(0, withResync, noTokenLimit, nil)
 	for i, item := range items {
 		if item.Model != "m0" || item.Hash != hash(i) || item.Blocks != 16 || item.First == 0 || item.Stored != 0 {
 			t.Errorf("got %+v, want the removal of chunk %d", item, i)
