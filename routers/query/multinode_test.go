@@ -9,6 +9,7 @@ import (
 )
 
 func TestFind_MultiNodeEngineGetsPrefixThatAllServersHold(t *testing.T) {
+	// The pod abc:1 spans the servers a, b and c, and de:1 spans d and e. The pod d:1 uses only d.
 	m, err := podmap.Parse([]byte(`servers:
   a: {pods: [abc:1]}
   b: {pods: [abc:1]}
@@ -19,29 +20,52 @@ func TestFind_MultiNodeEngineGetsPrefixThatAllServersHold(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	suspect := func(r routers.PrefixMatch) routers.PrefixMatch {
-		r.Quiet = true
-		return r
-	}
+	server := func(id string) routers.Holder { return routers.Holder{Server: id} }
+	pod := func(address string) routers.Holder { return routers.Holder{Pod: address} }
 	type matches = []routers.PrefixMatch
 	for name, test := range map[string]struct{ found, want matches }{
 		"minimum per tier": {
-			found: matches{match("c", "", 0, 6, 6), match("a", "", 0, 2, 8), match("b", "", 0, 4, 4)},
-			want:  matches{match("", "abc:1", 0, 2, 4)},
+			found: matches{
+				{Holder: server("c"), CPU: 6, Disk: 6},
+				{Holder: server("a"), CPU: 2, Disk: 8},
+				{Holder: server("b"), CPU: 4, Disk: 4},
+			},
+			want: matches{{Holder: pod("abc:1"), CPU: 2, Disk: 4}},
 		},
-		"first server holds nothing": {found: matches{match("b", "", 0, 8, 8), match("c", "", 0, 8, 8)}},
-		"last server holds nothing":  {found: matches{match("a", "", 0, 8, 8), match("b", "", 0, 8, 8)}},
+		"first server holds nothing": {
+			found: matches{
+				{Holder: server("b"), CPU: 8, Disk: 8},
+				{Holder: server("c"), CPU: 8, Disk: 8},
+			},
+		},
+		"last server holds nothing": {found: matches{
+			{Holder: server("a"), CPU: 8, Disk: 8},
+			{Holder: server("b"), CPU: 8, Disk: 8}},
+		},
 		"one suspect server": {
-			found: matches{match("a", "", 0, 4, 4), suspect(match("b", "", 0, 4, 4)), match("c", "", 0, 4, 4)},
-			want:  matches{suspect(match("", "abc:1", 0, 4, 4))},
+			found: matches{
+				{Holder: server("a"), CPU: 4, Disk: 4},
+				{Holder: server("b"), CPU: 4, Disk: 4, Quiet: true},
+				{Holder: server("c"), CPU: 4, Disk: 4},
+			},
+			want: matches{{Holder: pod("abc:1"), CPU: 4, Disk: 4, Quiet: true}},
 		},
 		"single-node engine on the same server": {
-			found: matches{match("d", "", 0, 8, 8), match("e", "", 0, 2, 2)},
-			want:  matches{match("", "d:1", 0, 8, 8), match("", "de:1", 0, 2, 2)},
+			found: matches{
+				{Holder: server("d"), CPU: 8, Disk: 8},
+				{Holder: server("e"), CPU: 2, Disk: 2},
+			},
+			want: matches{
+				{Holder: pod("d:1"), CPU: 8, Disk: 8},
+				{Holder: pod("de:1"), CPU: 2, Disk: 2},
+			},
 		},
 		"GPU blocks do not depend on the servers": {
-			found: matches{match("a", "abc:1", 3, 3, 3), match("a", "", 0, 8, 8)},
-			want:  matches{match("", "abc:1", 3, 3, 3)},
+			found: matches{
+				{Holder: routers.Holder{Server: "a", Pod: "abc:1"}, GPU: 3, CPU: 3, Disk: 3},
+				{Holder: server("a"), CPU: 8, Disk: 8},
+			},
+			want: matches{{Holder: pod("abc:1"), GPU: 3, CPU: 3, Disk: 3}},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
