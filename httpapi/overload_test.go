@@ -2,9 +2,12 @@ package httpapi
 
 import (
 	"context"
+	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -125,6 +128,26 @@ func TestOverload_RetryGetsItsResult(t *testing.T) {
 			wantResponse(t, r.post("/pin", body), 200, `"replayed":true`)
 		}
 		wantEqual(t, "requests to the engine", f.requests.Load(), 2)
+	})
+}
+
+// Slow uploads use up the budget for long bodies, and a flood fills the queue behind them.
+func TestOverload_LongRetryPassesAFullQueueOfBodies(t *testing.T) {
+	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+		const longPrompt, slowUploads, queuedBodies = 20_000, 4, 1024
+		f.addEngine("a", 0)
+		wantResponse(t, r.post("/pin", pinBody("a", "e1", longPrompt)), 200)
+		for range slowUploads + queuedBodies {
+			body, client := io.Pipe()
+			defer client.Close()
+			go r.s.Handler().ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", "/pin", body))
+			_, _ = client.Write(make([]byte, 32<<10+1)) // With that much, a body needs the budget.
+			synctest.Wait()
+		}
+
+		wantResponse(t, r.post("/pin", pinBody("a", "e2", longPrompt)), 503, "waiting to be read")
+		wantResponse(t, r.post("/pin", pinBody("a", "e1", longPrompt)), 200, `"replayed":true`)
+		wantEqual(t, "requests to the engine", f.requests.Load(), 1)
 	})
 }
 

@@ -3,6 +3,7 @@ package replica
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"runtime"
@@ -35,28 +36,42 @@ const (
 	reservedBodies = 64
 	// admissionWait is how long they wait if the client specifies no timeout. It equals the default wait for a worker.
 	admissionWait = 40 * time.Second
+	// overflowBytes is the total size of the bodies that found the queue full, and are read only to recognize a retry.
+	overflowBytes = maxBodyCost
+	// overflowWait is how long such a body waits for its part of them.
+	overflowWait = time.Second
 )
+
+var errQueueFull = fmt.Errorf("%d other long commands are waiting to be read", maxQueuedBodies)
 
 // bodyBudget admits bodies in order of arrival.
 type bodyBudget struct {
 	bytes        *semaphore.Weighted
+	overflow     *semaphore.Weighted
 	used, queued atomic.Int64
 	released     atomic.Int64 // in total
 }
 
-func newBodyBudget() *bodyBudget { return &bodyBudget{bytes: semaphore.NewWeighted(bodyBudgetBytes)} }
+func newBodyBudget() *bodyBudget {
+	return &bodyBudget{bytes: semaphore.NewWeighted(bodyBudgetBytes), overflow: semaphore.NewWeighted(overflowBytes)}
+}
 
-// acquire waits until a route's body may be read. size is negative if it is unknown. release is idempotent.
-func (b *bodyBudget) acquire(ctx context.Context, route *routeLoad, size int64) (release func(), err error) {
+// bodyCost returns what a body counts for. size is negative if it is unknown.
+func bodyCost(size int64) int64 {
 	if size < 0 || size > maxBodyCost {
-		size = maxBodyCost
+		return maxBodyCost
 	}
+	return size
+}
+
+// acquire waits until a route's body may be read. size is its bodyCost. release is idempotent.
+func (b *bodyBudget) acquire(ctx context.Context, route *routeLoad, size int64) (release func(), err error) {
 	defer b.queued.Add(-1)
 	defer route.queuedBodies.Add(-1)
 	isFull := b.queued.Add(1) > maxQueuedBodies
 	isReserveUsed := route.queuedBodies.Add(1) > reservedBodies
 	if isFull && isReserveUsed {
-		return nil, fmt.Errorf("%d other long commands are waiting to be read", maxQueuedBodies)
+		return nil, errQueueFull
 	}
 	if b.bytes.Acquire(ctx, size) != nil {
 		return nil, fmt.Errorf("other long commands have used the %d MiB for their bodies for too long",
@@ -67,6 +82,16 @@ func (b *bodyBudget) acquire(ctx context.Context, route *routeLoad, size int64) 
 		b.used.Add(-size)
 		b.bytes.Release(size)
 	}), nil
+}
+
+// acquireOverflow is like acquire, for a body that has found the queue full.
+func (b *bodyBudget) acquireOverflow(ctx context.Context, size int64) (release func(), err error) {
+	ctx, cancel := context.WithTimeout(ctx, overflowWait)
+	defer cancel()
+	if b.overflow.Acquire(ctx, size) != nil {
+		return nil, errQueueFull
+	}
+	return sync.OnceFunc(func() { b.overflow.Release(size) }), nil
 }
 
 // collectGarbage starts a collection whenever very long bodies worth half of the budget have been released. The runtime
@@ -119,22 +144,22 @@ type validBody struct {
 
 // readCommand reads the body of a command, and adds its part of the budget to reserved.
 func (s *Server) readCommand(w http.ResponseWriter, r *http.Request, rt Route, reserved *reservations) ([]byte, error) {
-	var release func()
+	isAdmitted := false
 	text, err := s.ReadReservedBody(w, r, shortBody, func([]byte, int64) (err error) {
-		if release == nil {
-			release, err = s.admitBody(w, r, rt)
+		if !isAdmitted {
+			err = s.admitBody(w, r, rt, reserved)
+			isAdmitted = err == nil
 		}
 		return err
 	})
-	if size := int64(len(text)); release != nil {
-		reserved.add(release)
+	if size := int64(len(text)); isAdmitted {
 		reserved.add(func() { s.bodies.collectGarbage(size) })
 	}
 	return text, err
 }
 
 // admitBody waits for the budget. That time does not count toward the client's time for sending the body.
-func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route) (release func(), err error) {
+func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route, reserved *reservations) error {
 	q := rest.QueryOf(r)
 	timeout := cmp.Or(q.Timeout(), admissionWait)
 	if !q.Boolean("wait", true) {
@@ -145,15 +170,21 @@ func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route) (re
 
 	connection := http.NewResponseController(w)
 	_ = connection.SetReadDeadline(time.Time{}) // Only a request without a connection has no deadlines.
-	release, err = s.bodies.acquire(ctx, rt.load, r.ContentLength)
+	cost := bodyCost(r.ContentLength)
+	release, err := s.bodies.acquire(ctx, rt.load, cost)
+	if errors.Is(err, errQueueFull) {
+		reserved.isOverflow = true
+		release, err = s.bodies.acquireOverflow(ctx, cost)
+	}
 	_ = connection.SetReadDeadline(time.Now().Add(s.BodyTimeout))
 	if err != nil {
 		if r.Context().Err() != nil {
-			return nil, r.Context().Err()
+			return r.Context().Err()
 		}
-		return nil, s.refuse(rt, err)
+		return s.refuse(rt, err)
 	}
-	return release, nil
+	reserved.add(release)
+	return nil
 }
 
 // notAdmitted returns the error for a request that exceeds a limit of this replica. An earlier request with the same

@@ -62,6 +62,9 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved 
 
 // awaitTurn waits until a command has a decoder, which the caller must release, or refuses it.
 func (s *Server) awaitTurn(ctx context.Context, rt Route, command admission.Command, reserved *reservations) error {
+	if reserved.isOverflow {
+		return s.refuse(rt, errQueueFull)
+	}
 	hasRoom := rt.load.backlog.Enter()
 	reserved.add(rt.load.backlog.Leave)
 	if !hasRoom {

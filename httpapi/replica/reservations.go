@@ -8,6 +8,8 @@ type reservations struct {
 	releases []func()
 	// endProposing releases only the slot of a command that this replica proposes directly. It is idempotent, or nil.
 	endProposing func()
+	// isOverflow means that the command has found the queue of bodies full, so it may go on only if it is a retry.
+	isOverflow bool
 }
 
 // reservationsKey is the context key of a command's reservations.
