@@ -32,12 +32,18 @@ type floodClient struct {
 
 	sent     atomic.Int64
 	requests sync.WaitGroup
+	// dials limits the connections that are being opened. Thousands of handshakes would keep the mock engines, which run
+	// in this process too, from answering.
+	dials chan struct{}
 
 	mu       sync.Mutex
 	idle     map[*Replica][]*floodConn
 	outcomes map[string]int
 	lastOK   int64 // the number of the latest request that has succeeded
 }
+
+// maxDials is the capacity of floodClient.dials.
+const maxDials = 16
 
 type floodConn struct {
 	net.Conn
@@ -150,22 +156,42 @@ func (f *floodClient) send(r *Replica, n int64) (outcome string) {
 	return problem.Code
 }
 
+// connect returns an idle connection, or else a new one.
 func (f *floodClient) connect(r *Replica) (*floodConn, error) {
-	f.mu.Lock()
-	if idle := f.idle[r]; len(idle) > 0 {
-		defer f.mu.Unlock()
-		f.idle[r] = idle[:len(idle)-1]
-		return idle[len(idle)-1], nil
+	if conn := f.takeIdle(r); conn != nil {
+		return conn, nil
 	}
-	f.mu.Unlock()
-	conn, err := net.DialTimeout("tcp", r.address(r.Ports.REST), readyTimeout)
+	f.dials <- struct{}{}
+	defer func() { <-f.dials }()
+	if conn := f.takeIdle(r); conn != nil {
+		return conn, nil
+	}
+	conn, err := f.dial(r)
 	if err != nil {
 		return nil, err
 	}
-	if f.security != nil {
-		conn = tls.Client(conn, &tls.Config{RootCAs: f.security.tls.RootCAs, ServerName: r.Host})
-	}
 	return &floodConn{Conn: conn, responses: bufio.NewReader(conn)}, nil
+}
+
+func (f *floodClient) takeIdle(r *Replica) *floodConn {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	idle := f.idle[r]
+	if len(idle) == 0 {
+		return nil
+	}
+	f.idle[r] = idle[:len(idle)-1]
+	return idle[len(idle)-1]
+}
+
+func (f *floodClient) dial(r *Replica) (net.Conn, error) {
+	dialer := &net.Dialer{Timeout: readyTimeout}
+	if f.security == nil {
+		return dialer.Dial("tcp", r.address(r.Ports.REST))
+	}
+	return tls.DialWithDialer(dialer, "tcp", r.address(r.Ports.REST), &tls.Config{
+		RootCAs: f.security.tls.RootCAs, ServerName: r.Host, DynamicRecordSizingDisabled: true,
+	})
 }
 
 // keep pools a connection. Like an HTTP library, it limits the idle ones.

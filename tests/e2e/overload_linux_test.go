@@ -75,7 +75,7 @@ func (o overloadCase) run(b *testing.B) {
 		entries = []*Replica{leader}
 	}
 	flood := &floodClient{replicas: entries, security: c.o.security, path: o.path, body: o.bodies(),
-		idle: map[*Replica][]*floodConn{}, outcomes: map[string]int{}}
+		dials: make(chan struct{}, maxDials), idle: map[*Replica][]*floodConn{}, outcomes: map[string]int{}}
 	defer flood.close()
 	var others *bystanders
 	if o.coordinator {
