@@ -24,12 +24,18 @@ import (
 func runFleet(t *testing.T, args ...string) {
 	t.Helper()
 	cmd := exec.Command(Binary(t), append([]string{"simulate", "--rate", "5"}, args...)...)
+	var output bytes.Buffer
+	cmd.Stdout = &output
+	cmd.Stderr = &output
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
 		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
+		err := cmd.Wait()
+		if t.Failed() {
+			t.Logf("the simulated fleet ended with %v, and printed: %s", err, &output)
+		}
 	})
 }
 
