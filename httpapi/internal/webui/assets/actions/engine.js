@@ -43,7 +43,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     name: "Clear disk", confirm: "Clear", danger: true,
     describe: () => `Deletes ${plural(chunks.get(diskLocation), "chunk")} from the disk of ${id} `
       + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
-      + "The CPU cache is not changed, and files from before the engine's last restart stay.",
+      + "The CPU cache is not changed. From plugin 0.15 on, the files of earlier runs are deleted too.",
     request: () => ({path: "/clear", body: {instance_id: id, location: diskLocation}}),
     ...tokenResult("Cleared"),
   };
