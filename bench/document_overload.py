@@ -29,7 +29,8 @@ LMCache's controller queues no commands: it fails a pin while its engine has ano
 {rows}
 
 At six times the rate, sending and refusing the excess takes most of both cores, so lookups wait, and an election remains possible.
-With TLS, `BenchmarkOverload` in `tests/e2e` kept its leader at twice the rate, but only 38 to 63% of the usual rate succeeded.
+With TLS, the excess must also be decrypted. At twice the rate, `BenchmarkOverload` in `tests/e2e` then had 63% of the usual rate
+succeed at the leader and 67% through the followers, against 76% and 89% without TLS, and no election.
 
 Command: `make bench LEGS=overload`
 """
