@@ -10,13 +10,22 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
+type lookupCase struct {
+	name    string
+	profile string // the hash profile of lookups
+	held    string // the profile under which the engine holds the prompt, or "" if it does not hold it
+}
+
 // BenchmarkLookup measures a lookup over one HTTP connection on loopback.
 func BenchmarkLookup(b *testing.B) {
 	for _, n := range []int{2048, 32768} {
 		prompt := counting(100_000, n)
-		for _, tt := range []struct{ name, profile, held string }{
-			{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-hit", promptkeys.Auto, "builtin@0"},
-			{"auto-miss", promptkeys.Auto, ""}, {"sha256_cbor-hit", "sha256_cbor@seed=0", "sha256_cbor@seed=0"},
+		for _, tt := range []lookupCase{
+			{name: "hit", profile: "builtin@0", held: "builtin@0"},
+			{name: "miss", profile: "builtin@0"},
+			{name: "auto-hit", profile: promptkeys.Auto, held: "builtin@0"},
+			{name: "auto-miss", profile: promptkeys.Auto},
+			{name: "sha256_cbor-hit", profile: "sha256_cbor@seed=0", held: "sha256_cbor@seed=0"},
 		} {
 			b.Run(fmt.Sprintf("%s/%d", tt.name, n), func(b *testing.B) {
 				r := newRig(b, func(o *Options) { o.Finder = finder(b, tt.profile) })
@@ -52,8 +61,10 @@ func BenchmarkLookup(b *testing.B) {
 
 // BenchmarkFind measures the search only.
 func BenchmarkFind(b *testing.B) {
-	for _, tt := range []struct{ name, profile, held string }{
-		{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-miss", promptkeys.Auto, ""},
+	for _, tt := range []lookupCase{
+		{name: "hit", profile: "builtin@0", held: "builtin@0"},
+		{name: "miss", profile: "builtin@0"},
+		{name: "auto-miss", profile: promptkeys.Auto},
 	} {
 		for _, n := range []int{2048, 32768} {
 			b.Run(fmt.Sprintf("%s/%d", tt.name, n), func(b *testing.B) {
@@ -67,9 +78,11 @@ func BenchmarkFind(b *testing.B) {
 					return r.s.opts.Finder.Find(r.state.Registry(), promptkeys.Prompt{Tokens: tokens}).Hits
 				}
 				hits := find()
-				isPartial := len(hits) > 0 && hits[0].Chunks != n/256
-				if len(hits) > 0 != (tt.held != "") || isPartial {
-					b.Fatalf("got %+v, want a full hit: %t", hits, tt.held != "")
+				isHit := len(hits) > 0
+				wantHit := tt.held != ""
+				isPartial := isHit && hits[0].Chunks != n/256
+				if isHit != wantHit || isPartial {
+					b.Fatalf("got %+v, want a full hit: %t", hits, wantHit)
 				}
 				b.ReportAllocs()
 				for b.Loop() {

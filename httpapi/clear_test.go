@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// clearOfA is the start of a clear's body. Tests append further fields and the closing brace.
 const clearOfA = `{"instance_id":"a","location":"LocalCPUBackend"`
 
 func TestClear_SelectsAPromptOrEverything(t *testing.T) {
@@ -30,19 +31,32 @@ func TestClear_SelectsAPromptOrEverything(t *testing.T) {
 	wantEqual(t, "scope", got.Scope, promptscope.Of("alice", nil))
 
 	got = nil
-	for fields, want := range map[string]string{
-		`"tokens":[]`: "is empty", `"tokens":[ ]`: "is empty", `"tokens":""`: "tokens", `"tokens":{}`: "tokens",
-		`"tokens":0`: "tokens", `"tokens":false`: "tokens", `"tokens":[[1]]`: "tokens", `"tokens":[null]`: "tokens",
-		`"tokens":[1],"tokens":null`: "more than once",
-		`"token":[1]`:                "did you mean", `"tokns":[1]`: "did you mean", `"Tokens":[1]`: "did you mean",
-		`"token_ids":[1]`: "token_ids", `"tokenIds":[1]`: "tokenIds", `"prompt_token_ids":[1]`: "prompt_token_ids",
-		`"prompt":[1]`: "as tokens", `"text":"hi"`: "as tokens", `"messages":[]`: "as tokens",
-		`"input_ids":[1]`: "as tokens", `"hashes":[1]`: "hashes",
-		`"prompt_text":"hi"`: "as tokens", `"input_text":"hi"`: "as tokens", `"ids":[1]`: "as tokens",
-		`"cache_salt":"a"`: "needs tokens", `"cache_salt":""`: "needs tokens", `"tags":{"a":"b"}`: "needs tokens",
-		`"lora_name":"a","lora_path":"/a"`: "needs tokens", `"tokens":null,"cache_salt":"a"`: "needs tokens",
+	for _, tt := range []struct {
+		wantError string
+		bodies    []string // the fields that follow clearOfA
+	}{
+		{"is empty", []string{`"tokens":[]`, `"tokens":[ ]`}},
+		{"tokens", []string{
+			`"tokens":""`, `"tokens":{}`, `"tokens":0`, `"tokens":false`, `"tokens":[[1]]`, `"tokens":[null]`,
+		}},
+		{"more than once", []string{`"tokens":[1],"tokens":null`}},
+		{"did you mean", []string{`"token":[1]`, `"tokns":[1]`, `"Tokens":[1]`}},
+		{"token_ids", []string{`"token_ids":[1]`}},
+		{"tokenIds", []string{`"tokenIds":[1]`}},
+		{"prompt_token_ids", []string{`"prompt_token_ids":[1]`}},
+		{"hashes", []string{`"hashes":[1]`}},
+		{"as tokens", []string{
+			`"prompt":[1]`, `"text":"hi"`, `"messages":[]`, `"input_ids":[1]`, `"prompt_text":"hi"`,
+			`"input_text":"hi"`, `"ids":[1]`,
+		}},
+		{"needs tokens", []string{
+			`"cache_salt":"a"`, `"cache_salt":""`, `"tags":{"a":"b"}`, `"lora_name":"a","lora_path":"/a"`,
+			`"tokens":null,"cache_salt":"a"`,
+		}},
 	} {
-		wantResponse(t, r.post("/clear", clearOfA+","+fields+"}"), 422, want)
+		for _, fields := range tt.bodies {
+			wantResponse(t, r.post("/clear", clearOfA+","+fields+"}"), 422, tt.wantError)
+		}
 	}
 	for _, disk := range []string{"disk", "local_disk", "LocalDiskBackend"} {
 		wantResponse(t, r.post("/clear", `{"instance_id":"a","tokens":null,"location":"`+disk+`"}`), 422, "is null")
@@ -59,7 +73,8 @@ func TestClear_OfAPromptNeverReachesAnOlderLeader(t *testing.T) {
 		c := newFakeCluster(t, 2)
 		follower := c.rigs[1]
 		ofPrompt := []string{
-			clearOfA + `,"tokens":[1]}`, " \n" + clearOfA + ` , "tok\u0065ns" : [ "1" ] } `,
+			clearOfA + `,"tokens":[1]}`,
+			" \n" + clearOfA + ` , "tok\u0065ns" : [ "1" ] } `,
 			`{"x":{"tokens":null},"tokens":[1],` + clearOfA[1:] + `}`,
 		}
 		c.rigs[0].state.Registry().RaiseLevel(registry.Level11)
@@ -74,6 +89,7 @@ func TestClear_OfAPromptNeverReachesAnOlderLeader(t *testing.T) {
 		}
 		wantEqual(t, "commands", len(c.attempts()), len(ofPrompt))
 
+		// From now on, the leader knows only the path that older releases have.
 		current := c.peers[0]
 		c.peers[0] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path != "/rest/clear" {

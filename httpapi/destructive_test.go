@@ -69,11 +69,17 @@ const promptTarget = `"instance_id":"a","location":"local_cpu","tokens":[1]`
 
 // writeBodies has the fields of a valid request for each route that changes something.
 var writeBodies = map[string]string{
-	"/clear": `"instance_id":"a","location":"local_cpu"`, "/pin": promptTarget, "/unpin": promptTarget,
-	"/compress": promptTarget + `,"method":"cachegen"`, "/decompress": promptTarget + `,"method":"cachegen"`,
-	"/move":         `"old_position":["a","local_cpu"],"new_position":["b","local_cpu"],"tokens":[1]`,
-	"/admin/forget": `"instance_id":"a"`, "/admin/leave": `"node_id":"n2"`, "/admin/transfer": `"node_id":"n2"`,
-	"/admin/join": `"node_id":"n2","peer_addr":"n2:9400","url":"http://n2:9000"`, "/admin/snapshot": `"x":1`,
+	"/clear":          `"instance_id":"a","location":"local_cpu"`,
+	"/pin":            promptTarget,
+	"/unpin":          promptTarget,
+	"/compress":       promptTarget + `,"method":"cachegen"`,
+	"/decompress":     promptTarget + `,"method":"cachegen"`,
+	"/move":           `"old_position":["a","local_cpu"],"new_position":["b","local_cpu"],"tokens":[1]`,
+	"/admin/forget":   `"instance_id":"a"`,
+	"/admin/leave":    `"node_id":"n2"`,
+	"/admin/transfer": `"node_id":"n2"`,
+	"/admin/join":     `"node_id":"n2","peer_addr":"n2:9400","url":"http://n2:9000"`,
+	"/admin/snapshot": `"x":1`,
 }
 
 func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
@@ -103,7 +109,36 @@ func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
 // TestWrites_RejectScopesInOtherSpellings tests that no route that changes anything ignores a scope, and that the error
 // has the spelling that the route takes.
 func TestWrites_RejectScopesInOtherSpellings(t *testing.T) {
-	const tenant, tags, adapter = "field cache_salt", "object tags", "lora_name and lora_path"
+	mistakes := []struct {
+		spelling string   // the right spelling, as the error gives it
+		queries  []string // wrong spellings in the query
+		fields   []string // wrong spellings in the body
+	}{
+		{
+			spelling: "field cache_salt",
+			queries:  []string{"cache_salt=a", "tenant=a", "x=1;salt=a", "tenant=&tenant=a"},
+			fields: []string{
+				`"tenant":"a"`, `"tenant_id":7`, `"cacheSalt":"a"`, `"scope":"a"`, `"extra_body":{"cache_salt":"a"}`,
+			},
+		},
+		{
+			spelling: "object tags",
+			queries: []string{
+				"tag=app%3Dchat", "tags[app]=chat", "lmcache.tag.app=chat",
+				`kv_transfer_params={"lmcache.tag.app":"chat"}`,
+			},
+			fields: []string{
+				`"tag":"app=chat"`, `"lmcache.tag.app":"chat"`, `"tags":{"lmcache.tag.app":"chat"}`,
+				`"kv_transfer_params":{"x":1,"lmcache.tag.app":"chat"}`,
+				`"extra_body":{"kv_transfer_params":{"lmcache.tag.user":1}}`,
+			},
+		},
+		{
+			spelling: "lora_name and lora_path",
+			queries:  []string{"lora_name=sql", "lora=sql"},
+			fields:   []string{`"lora":"sql=/a"`, `"lora_request":{"lora_name":"sql"}`, `"adapter":"sql"`},
+		},
+	}
 	r := newRig(t, func(o *Options) {
 		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
 	})
@@ -115,31 +150,21 @@ func TestWrites_RejectScopesInOtherSpellings(t *testing.T) {
 		if rt.Method == "GET" || rt.Role == access.Read {
 			continue
 		}
-		hint := func(spelling string) string {
-			if slices.Contains(rt.Body.Names(), "tokens") {
-				return spelling
+		takesPrompt := slices.Contains(rt.Body.Names(), "tokens")
+		for _, mistake := range mistakes {
+			hint := "cannot select by"
+			if takesPrompt {
+				hint = mistake.spelling
 			}
-			return "cannot select by"
-		}
-		for query, want := range map[string]string{
-			"cache_salt=a": tenant, "tenant=a": tenant, "x=1;salt=a": tenant, "tenant=&tenant=a": tenant,
-			"tag=app%3Dchat": tags, "tags[app]=chat": tags, "lmcache.tag.app=chat": tags,
-			`kv_transfer_params={"lmcache.tag.app":"chat"}`: tags, "lora_name=sql": adapter, "lora=sql": adapter,
-		} {
-			wantResponse(t, r.post(rt.Path+"?"+query, "{"+writeBodies[rt.Path]+"}"), 422, hint(want))
-		}
-		if rt.File {
-			continue
-		}
-		for field, want := range map[string]string{
-			`"tenant":"a"`: tenant, `"tenant_id":7`: tenant, `"cacheSalt":"a"`: tenant, `"scope":"a"`: tenant,
-			`"extra_body":{"cache_salt":"a"}`: tenant, `"tag":"app=chat"`: tags, `"lmcache.tag.app":"chat"`: tags,
-			`"tags":{"lmcache.tag.app":"chat"}`:                          tags,
-			`"kv_transfer_params":{"x":1,"lmcache.tag.app":"chat"}`:      tags,
-			`"extra_body":{"kv_transfer_params":{"lmcache.tag.user":1}}`: tags,
-			`"lora":"sql=/a"`: adapter, `"lora_request":{"lora_name":"sql"}`: adapter, `"adapter":"sql"`: adapter,
-		} {
-			wantResponse(t, r.post(rt.Path, "{"+writeBodies[rt.Path]+","+field+"}"), 422, hint(want))
+			for _, query := range mistake.queries {
+				wantResponse(t, r.post(rt.Path+"?"+query, "{"+writeBodies[rt.Path]+"}"), 422, hint)
+			}
+			if rt.File { // The body is not JSON.
+				continue
+			}
+			for _, field := range mistake.fields {
+				wantResponse(t, r.post(rt.Path, "{"+writeBodies[rt.Path]+","+field+"}"), 422, hint)
+			}
 		}
 	}
 	wantResponse(t, r.post("/pin", `{"tenant":tru}`), 422, "json_invalid")

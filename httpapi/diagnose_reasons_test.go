@@ -47,7 +47,7 @@ func (r *rig) applyNumbered(events numberedEvents, keys []lmcache.Key, evict reg
 	worker := registry.WorkerRef{Instance: events.instance, Worker: events.rank}
 	ops := registry.Ops{
 		Stream: registry.StreamRef{WorkerRef: worker, Location: registry.CPULocation},
-		First:  events.firstSeq, Numbered: true, Evict: evict, At: day,
+		First:  events.firstSeq, Numbered: true, Evict: evict, At: registeredAt,
 	}
 	for _, k := range keys {
 		ops.Keys = append(ops.Keys, registry.Key(k))
@@ -59,14 +59,15 @@ func (r *rig) applyNumbered(events numberedEvents, keys []lmcache.Key, evict reg
 
 // makeSuspect reports a heartbeat of an instance's first rank, and then two minutes of silence.
 func (r *rig) makeSuspect(instance string) {
-	heard := registry.Heard{WorkerRef: registry.WorkerRef{Instance: instance}, Any: day, Heartbeat: day}
-	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day, Heard: []registry.Heard{heard}})
-	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 2*60_000_000})
+	worker := registry.WorkerRef{Instance: instance}
+	heard := registry.Heard{WorkerRef: worker, Any: registeredAt, Heartbeat: registeredAt}
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt, Heard: []registry.Heard{heard}})
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt + 2*60_000_000})
 }
 
 // expire makes the leader expire a worker, ten seconds after it registered.
 func (r *rig) expire(instance string, worker int64) {
-	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 10_000_000,
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt + 10_000_000,
 		Expired: []registry.WorkerRef{{Instance: instance, Worker: worker}}})
 }
 
@@ -139,7 +140,7 @@ func hitCases(prompt []int64) []diagnosisCase {
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.register("a", 0)
 				disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
-					Location: "LocalDiskBackend"}, Numbered: true, At: day}
+					Location: "LocalDiskBackend"}, Numbered: true, At: registeredAt}
 				for i, k := range keys {
 					disk.First = int64(2 * i) // Every second event is lost.
 					disk.Keys = []registry.Key{registry.Key(k)}
@@ -446,7 +447,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.registerWith("a", 0, keys...)
 				r.register("b", 0)
-				r.state.Registry().Deregister(registry.WorkerRef{Instance: "a"}, day)
+				r.state.Registry().Deregister(registry.WorkerRef{Instance: "a"}, registeredAt)
 			},
 			wantReasons: []string{"worker_deregistered", "not_stored"},
 			wantMiss:    "not_stored",
@@ -460,7 +461,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 				r.registerWith("a", 0, chain(r.t, "builtin@int=1234567", prompt)...)
 				r.expire("a", 0)
 				r.state.Registry().Register(registry.Registration{WorkerRef: ref, IP: "1.2.3.4", Port: 1,
-					At: day + 20_000_000, ByHeartbeat: true})
+					At: registeredAt + 20_000_000, ByHeartbeat: true})
 				r.admit("a", 0, registry.CPULocation, chain(r.t, "builtin@int=1234567", counting(10_000, 600))...)
 			},
 			wantReasons: []string{"worker_expired", "syncing", "unknown_profile", "not_stored"},
@@ -499,7 +500,7 @@ func unreliableIndexCases() []diagnosisCase {
 			name: "syncing: requested",
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
-					IP: "1.2.3.4", Port: 1, At: day, ByHeartbeat: true})
+					IP: "1.2.3.4", Port: 1, At: registeredAt, ByHeartbeat: true})
 			},
 			wantReasons: []string{"syncing", "not_stored"},
 			wantMiss:    "syncing",
@@ -511,7 +512,7 @@ func unreliableIndexCases() []diagnosisCase {
 				r.register("a", 0)
 				r.state.Registry().SyncStart(
 					registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
-						Location: registry.CPULocation}, SyncID: "s", TotalKeys: 9, BatchCount: 1, At: day})
+						Location: registry.CPULocation}, SyncID: "s", TotalKeys: 9, BatchCount: 1, At: registeredAt})
 			},
 			wantReasons: []string{"syncing", "not_stored"},
 			wantMiss:    "syncing",
@@ -545,7 +546,7 @@ func unreliableIndexCases() []diagnosisCase {
 				r.register("a", 0)
 				for i := range int64(6) { // Two engines on different ports take turns, once a second.
 					r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
-						IP: "1.2.3.4", Port: i % 2, At: day + registry.Micros(i)*1_000_000, ByHeartbeat: true})
+						IP: "1.2.3.4", Port: i % 2, At: registeredAt + registry.Micros(i)*1_000_000, ByHeartbeat: true})
 				}
 			},
 			wantReasons: []string{"same_instance_id", "not_stored"},
@@ -557,7 +558,7 @@ func unreliableIndexCases() []diagnosisCase {
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.register("a", 0)
 				disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
-					Location: "LocalDiskBackend"}, Numbered: true, At: day}
+					Location: "LocalDiskBackend"}, Numbered: true, At: registeredAt}
 				for _, n := range []int64{0, 5} { // The events in between are lost.
 					disk.First = n
 					disk.Keys = []registry.Key{registry.Key(n)}
@@ -579,7 +580,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 	for _, tt := range cases {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newRig(t, func(o *Options) {
-				o.Now = func() time.Time { return time.UnixMicro(day).Add(time.Minute) }
+				o.Now = func() time.Time { return time.UnixMicro(registeredAt).Add(time.Minute) }
 				if tt.autoChunkSizes != nil {
 					auto := promptkeys.Options{Profile: promptkeys.Auto, ChunkSizes: tt.autoChunkSizes}
 					f, err := promptkeys.New(auto)

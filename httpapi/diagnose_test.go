@@ -54,8 +54,6 @@ func (r *rig) miss(tokens []int64, instance string) string {
 	return miss
 }
 
-const day = 1_700_000_000_250_000 // the time of rig.register, in microseconds
-
 func TestDiagnose_Response(t *testing.T) {
 	r := newRig(t)
 	prompt := counting(0, 600)
@@ -148,7 +146,7 @@ func BenchmarkDiagnose(b *testing.B) {
 	}
 	p := promptkeys.Prompt{Tokens: counting(100_000, 2048)}
 	for b.Loop() {
-		d := diagnose.Explain(r.s.opts.Finder, r.state.Registry(), p, 0, time.UnixMicro(day))
+		d := diagnose.Explain(r.s.opts.Finder, r.state.Registry(), p, 0, time.UnixMicro(registeredAt))
 		if d.Reasons[0].Code != "unknown_profile" {
 			b.Fatalf("got reasons %+v, want unknown_profile first", d.Reasons)
 		}

@@ -240,19 +240,22 @@ func want(t testing.TB, w *httptest.ResponseRecorder, status int, body string) {
 	}
 }
 
+// registeredAt is the time at which a rig's workers register and store chunks, in Unix microseconds.
+const registeredAt = 1_700_000_000_250_000
+
 // register registers a worker.
 func (r *rig) register(instance string, worker int64) {
 	url := "127.0.0.1:7000"
 	r.state.Registry().Register(registry.Registration{
 		WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, IP: "127.0.0.1", Port: 8000 + worker,
-		PeerInitURL: &url, At: 1_700_000_000_250_000,
+		PeerInitURL: &url, At: registeredAt,
 	})
 }
 
 // admit makes a worker hold keys.
 func (r *rig) admit(instance string, worker int64, location string, keys ...lmcache.Key) {
 	ops := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker},
-		Location: location}, At: 1_700_000_000_250_000}
+		Location: location}, At: registeredAt}
 	for _, k := range keys {
 		ops.Keys = append(ops.Keys, registry.Key(k))
 	}

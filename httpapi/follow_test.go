@@ -22,6 +22,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// hangs is the response time of an engine that never responds during a test.
 const hangs = time.Hour
 
 // commandFleet is a leader and a follower with a real executor. They share one log, and its engines accept only pins.
@@ -205,35 +206,57 @@ func TestFollow_IndexCoversTheOutcome(t *testing.T) {
 }
 
 func TestFollow_Failures(t *testing.T) {
+	// One command is running on a hung engine, with the default timeout of 40 s, and another is queued behind it.
 	for name, tt := range map[string]struct {
-		timeout              string // of the queued command; the running one has 40 s
-		fault                func(f *commandFleet)
-		running, queued      string // the codes of a running command, and of one behind it
-		replayOfTheQueuedOne string
+		queuedTimeout string
+		fault         func(f *commandFleet)
+
+		// The error codes of both commands, and of a replay of the queued one. An empty wantReplay skips the replay.
+		wantRunning, wantQueued, wantReplay string
 	}{
-		"the engine hangs": {"10s", func(*commandFleet) {}, "timeout", "busy", "unsent"},
-		"the engine leaves": {"60s", func(f *commandFleet) {
-			f.log.Registry().Deregister(registry.WorkerRef{Instance: "a"}, 2)
-		}, "timeout", "unknown_instance", "unknown_instance"},
-		"another leader is elected": {"10s", func(f *commandFleet) {
-			f.stepDown()
-			f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n2", At: 2}))
-		}, "interrupted", "interrupted", ""},
-		"no leader is elected": {"10s", func(f *commandFleet) {
-			f.stepDown()
-			f.leader.Store(noLeader)
-		}, "unknown_outcome", "unknown_outcome", ""},
+		"the engine hangs": {
+			queuedTimeout: "10s",
+			fault:         func(*commandFleet) {},
+			wantRunning:   "timeout",
+			wantQueued:    "busy",
+			wantReplay:    "unsent",
+		},
+		"the engine leaves": {
+			queuedTimeout: "60s",
+			fault:         func(f *commandFleet) { f.log.Registry().Deregister(registry.WorkerRef{Instance: "a"}, 2) },
+			wantRunning:   "timeout",
+			wantQueued:    "unknown_instance",
+			wantReplay:    "unknown_instance",
+		},
+		"another leader is elected": {
+			queuedTimeout: "10s",
+			fault: func(f *commandFleet) {
+				f.stepDown()
+				f.log.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n2", At: 2}))
+			},
+			wantRunning: "interrupted",
+			wantQueued:  "interrupted",
+		},
+		"no leader is elected": {
+			queuedTimeout: "10s",
+			fault: func(f *commandFleet) {
+				f.stepDown()
+				f.leader.Store(noLeader)
+			},
+			wantRunning: "unknown_outcome",
+			wantQueued:  "unknown_outcome",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onEveryPath(t, func(t *testing.T, f *commandFleet, r *rig) {
 				f.addEngine("a", hangs)
 				running := postConcurrently(r, 1, "/pin", pinBody("a", "running", 1))
-				queued := postConcurrently(r, 1, "/pin?timeout="+tt.timeout, pinBody("a", "queued", 1))
+				queued := postConcurrently(r, 1, "/pin?timeout="+tt.queuedTimeout, pinBody("a", "queued", 1))
 				time.Sleep(time.Second)
 				tt.fault(f)
-				wantContains(t, "queued command", (<-queued).Body.String(), `"code":"`+tt.queued+`"`)
-				wantContains(t, "running command", (<-running).Body.String(), `"code":"`+tt.running+`"`)
-				if code := tt.replayOfTheQueuedOne; code != "" {
+				wantContains(t, "queued command", (<-queued).Body.String(), `"code":"`+tt.wantQueued+`"`)
+				wantContains(t, "running command", (<-running).Body.String(), `"code":"`+tt.wantRunning+`"`)
+				if code := tt.wantReplay; code != "" {
 					wantContains(t, "replay", r.post("/pin", pinBody("a", "queued", 1)).Body.String(),
 						`"code":"`+code+`"`, `"replayed":true`)
 				}
@@ -277,7 +300,7 @@ func liveHeap() int {
 }
 
 func TestFollow_WaitingCommandHoldsOnlyItsCompactPrompt(t *testing.T) {
-	const engines, tokens = 64, 32 << 10
+	const engines, commandsPerEngine, tokens = 64, 3, 32 << 10
 	runInVirtualTime(t, "through a follower", func(t *testing.T) {
 		f := newCommandFleet(t)
 		follower := f.rigs[1]
@@ -289,17 +312,19 @@ func TestFollow_WaitingCommandHoldsOnlyItsCompactPrompt(t *testing.T) {
 		f.addEngine("healthy", 0)
 		before := liveHeap()
 		for _, body := range bodies {
-			postConcurrently(follower, 3, "/pin", body)
+			postConcurrently(follower, commandsPerEngine, "/pin", body)
 		}
 		time.Sleep(time.Second)
 
 		// A token takes five bytes in the compact prompt, and seven in the body.
-		wantAtMost(t, "bytes per token", (liveHeap()-before)/(3*engines*tokens), 6)
+		wantAtMost(t, "bytes per token", (liveHeap()-before)/(commandsPerEngine*engines*tokens), 6)
 		runtime.KeepAlive(bodies)
 		for _, r := range f.rigs {
-			wantMetrics(t, r, `kvctrl_limit_usage{limit="command_body_bytes"} 0`,
-				`kvctrl_limit_usage{limit="forwarded_requests"} 0`, `kvctrl_limit_usage{limit="open_commands"} 192`,
-				`kvctrl_limit_usage{limit="open_commands_per_member"} 3`)
+			wantMetrics(t, r,
+				`kvctrl_limit_usage{limit="command_body_bytes"} 0`,
+				`kvctrl_limit_usage{limit="forwarded_requests"} 0`,
+				fmt.Sprint(`kvctrl_limit_usage{limit="open_commands"} `, engines*commandsPerEngine),
+				fmt.Sprint(`kvctrl_limit_usage{limit="open_commands_per_member"} `, commandsPerEngine))
 		}
 		start := time.Now()
 		wantResponse(t, follower.post("/pin", pinBody("healthy", "", tokens)), 200)

@@ -18,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// tokenPool keeps token slices of up to promptlimit.Pooled.
+// tokenPool reuses the token slices of lookups, unless they hold more than promptlimit.Pooled tokens.
 var tokenPool = sync.Pool{New: func() any { return new([]int64) }}
 
 // lookup handles POST /lookup: it returns the instances that hold a prefix of a prompt.
@@ -77,8 +77,8 @@ func putTokens(slice *[]int64) {
 	}
 }
 
-// find searches for a prompt. If no instance holds a prefix, miss is the most likely reason. why equals miss, or
-// reports that the requested instance does not exist.
+// find searches for a prompt. If no instance holds a prefix, it returns the most likely reason twice: miss is for the
+// X-Kvctrl-Miss header, and why is for the body. They differ only if the requested instance does not exist.
 //
 // instance_id is ignored unless that instance is registered. LMCache does not know the field,
 // but its clients send it, as does the example in its documentation. An unknown instance must
@@ -144,8 +144,9 @@ func wouldCrash(reg *registry.Registry, hit *promptkeys.Hit) bool {
 	return hit.Compressed && !hasPlugin(reg, hit.Instance)
 }
 
-// appendHits appends {"event_id":…,"layout_info":{instance:[location,tokens]}}, with "unavailable" if there are such
-// instances, and why it is empty as "miss". It keeps the order of the hits, because LMCache's clients use the first.
+// appendHits appends the response to a lookup, in the form {"event_id":…,"layout_info":{instance:[location,tokens]}}.
+// It adds the fields "unavailable" and "miss" if unavailable and why are not empty. It keeps the order of the hits,
+// because LMCache's clients use the first.
 func appendHits(b []byte, hits []promptkeys.Hit, unavailable []string, why string) []byte {
 	b = append(b, `{"event_id":"Lookup`...)
 	b = append(b, uuid.NewString()...)
@@ -183,16 +184,25 @@ var lookupFields = bodyLookup.Names()
 // unusual it returns false, and the general parser (bodyLookup) decides. Whatever it accepts,
 // the general parser reads in the same way.
 func scanLookup(b []byte, into []int64) (p promptkeys.Prompt, ok bool) {
-	var values [6][]byte
-	p.Tokens, ok = rest.ScanObject(b, lookupFields, 0, values[:], into[:0])
-	if !ok || values[0] == nil {
+	const (
+		tokens = iota // These are the indexes of the fields in bodyLookup.
+		instance
+		salt
+		tags
+		loraName
+		loraPath
+		fieldCount
+	)
+	var raw [fieldCount][]byte
+	p.Tokens, ok = rest.ScanObject(b, lookupFields, tokens, raw[:], into[:0])
+	if !ok || raw[tokens] == nil {
 		return p, false
 	}
-	if values[1] != nil {
-		p.Instance, ok = rest.Text(values[1])
+	if raw[instance] != nil {
+		p.Instance, ok = rest.Text(raw[instance])
 	}
 	if ok {
-		p.Scope, ok = scanScope(values[2], values[3], values[4], values[5])
+		p.Scope, ok = scanScope(raw[salt], raw[tags], raw[loraName], raw[loraPath])
 	}
 	return p, ok
 }
@@ -210,7 +220,7 @@ var _ routers.Finder = (*Engines)(nil)
 // Find implements routers.Finder.
 func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	reg := e.State.Registry()
-	if reg.Empty() { // a miss costs more than a hit
+	if reg.Empty() { // Skip the search, which takes longest when it finds nothing.
 		return into
 	}
 	slice := tokenPool.Get().(*[]int64)
@@ -224,7 +234,8 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	p.UnknownScope = q.LoRA != "" && q.Tags[routers.TagLoRA] == "" // The name alone does not identify an adapter.
 	for _, hit := range e.Prompts.Find(reg, p).Hits {
 		if !hit.CanServe() {
-			// A suspect is not banned: it may be idle and only unreachable from kvctrl, and a request would clear it.
+			// Routers are told to avoid only an engine that would crash. A suspect may merely be idle and cut off from
+			// kvctrl, and serving a request would end the suspicion.
 			if wouldCrash(reg, &hit) {
 				holder := routers.Holder{Server: hit.Instance}
 				into = append(into, routers.PrefixMatch{Holder: holder, Unavailable: true})

@@ -14,7 +14,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// markPrompt marks a prompt in the CPU cache of an instance's rank 1, as the executor does. 0 evictions unmark it.
+// markPrompt marks a prompt as compressed or moved in the CPU cache of an instance's rank 1, as the executor does. The
+// mark ends after the given number of evictions, and 0 removes it.
 func (r *rig) markPrompt(instance string, kind registry.MarkKind, tokens []int64, evictions int64) {
 	r.t.Helper()
 	change := registry.MarkChange{
@@ -35,40 +36,56 @@ func (r *rig) markPrompt(instance string, kind registry.MarkKind, tokens []int64
 	}
 }
 
-// Engine a holds the whole prompt on two ranks, and engine b its first chunk.
+// TestLookups_AvoidEnginesThatCannotServe tests how each route reports an engine that holds a prompt but cannot serve
+// it. Engine a holds the whole prompt on two ranks, and engine b holds its first chunk.
 func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
-	prompt, other := counting(0, 1024), counting(5000, 512)
-	sibling := slices.Concat(prompt[:256], other)
-	mark := func(kind registry.MarkKind, tokens []int64, evictions ...int64) func(*rig) {
+	prompt := counting(0, 1024)
+	other := counting(5000, 512)
+	sibling := slices.Concat(prompt[:256], other) // shares its first chunk with prompt
+	compress := func(tokens []int64) func(*rig) {
+		return func(r *rig) { r.markPrompt("a", registry.MarkCompressed, tokens, registry.EvictionsPerCompression) }
+	}
+	compressWithUnknownKeys := func(tokens []int64) func(*rig) {
 		return func(r *rig) {
-			for _, n := range evictions {
-				r.markPrompt("a", kind, tokens, n)
-			}
+			r.markPrompt("a", registry.MarkCompressedPrompt, tokens, registry.EvictionsPerCompression)
 		}
 	}
 	for _, tt := range []struct {
-		name           string
-		change         func(*rig)
-		plugin, onDisk bool
-		wantReason     string // "" if a can serve
+		name       string
+		change     func(*rig)
+		plugin     bool   // a has the engine plugin
+		onDisk     bool   // a holds the prompt on disk, and not in its CPU cache
+		wantReason string // a part of the diagnosis, or "" if a can serve
 	}{
-		{name: "suspect", change: func(r *rig) { r.state.Registry().SetPeerRefuses("a", "", true) },
-			wantReason: "no heartbeat"},
-		{name: "compressed", change: mark(registry.MarkCompressed, prompt, 2), wantReason: "crashes vLLM"},
-		{name: "compressed with the plugin", change: mark(registry.MarkCompressed, prompt, 2), plugin: true,
-			wantReason: "as a miss"},
-		{name: "shared prefix is compressed", change: mark(registry.MarkCompressed, sibling, 2),
-			wantReason: "crashes vLLM"},
-		{name: "compressed with unknown keys", change: mark(registry.MarkCompressedPrompt, sibling, 2),
-			wantReason: "crashes vLLM"},
-		{name: "another prompt is compressed", change: mark(registry.MarkCompressed, other, 2)},
-		{name: "another prompt with unknown keys", change: mark(registry.MarkCompressedPrompt, other, 2)},
-		{name: "decompressed", change: mark(registry.MarkCompressed, prompt, 2, 0)},
-		{name: "only the disk's copy is left", change: mark(registry.MarkCompressed, prompt, 1), onDisk: true},
-		{name: "moved", change: mark(registry.MarkMoved, prompt, 1)},
+		{
+			name:       "suspect",
+			change:     func(r *rig) { r.state.Registry().SetPeerRefuses("a", "", true) },
+			wantReason: "no heartbeat",
+		},
+		{name: "compressed", change: compress(prompt), wantReason: "crashes vLLM"},
+		{name: "compressed with the plugin", change: compress(prompt), plugin: true, wantReason: "as a miss"},
+		{name: "shared prefix is compressed", change: compress(sibling), wantReason: "crashes vLLM"},
+		{name: "compressed with unknown keys", change: compressWithUnknownKeys(sibling), wantReason: "crashes vLLM"},
+		{name: "another prompt is compressed", change: compress(other)},
+		{name: "another prompt with unknown keys", change: compressWithUnknownKeys(other)},
+		{
+			name: "decompressed",
+			change: func(r *rig) {
+				compress(prompt)(r)
+				r.markPrompt("a", registry.MarkCompressed, prompt, 0)
+			},
+		},
+		{
+			name:   "only the disk's copy is left",
+			change: func(r *rig) { r.markPrompt("a", registry.MarkCompressed, prompt, 1) },
+			onDisk: true,
+		},
+		{name: "moved", change: func(r *rig) { r.markPrompt("a", registry.MarkMoved, prompt, 1) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			r, keys, location := newRig(t), chain(t, "builtin@0", prompt), registry.CPULocation
+			r := newRig(t)
+			keys := chain(t, "builtin@0", prompt)
+			location := registry.CPULocation
 			if tt.onDisk {
 				location = diskLocation
 			}
@@ -83,13 +100,18 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			r.admit("b", 0, registry.CPULocation, keys[0])
 			tt.change(r)
 
-			a, b := `"a":["`+location+`",1024]`, `"b":["LocalCPUBackend",256]`
-			wantLayout, wantOffered := a+","+b, []string{"a", "b"}
-			if tt.wantReason != "" {
-				wantLayout, wantOffered = b+","+a, []string{"b"}
-			}
+			canServe := tt.wantReason == ""
 			wouldCrash := tt.wantReason == "crashes vLLM"
-			wantLayout += "}"
+
+			// /lookup lists a last if it cannot serve, and /query omits it.
+			hitOfA := `"a":["` + location + `",1024]`
+			hitOfB := `"b":["LocalCPUBackend",256]`
+			wantLayout := hitOfA + "," + hitOfB + "}"
+			wantOffered := []string{"a", "b"}
+			if !canServe {
+				wantLayout = hitOfB + "," + hitOfA + "}"
+				wantOffered = []string{"b"}
+			}
 			if wouldCrash || tt.name == "suspect" {
 				wantLayout += `,"unavailable":["a"]`
 			}
@@ -118,7 +140,7 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			reasons := fmt.Sprint(r.diagnose(prompt, "").Reasons)
 			approved := strings.Contains(reasons, "No action needed")
 			warnsNeedlessly := tt.plugin && strings.Contains(reasons, "crash")
-			if approved != (tt.wantReason == "") || !strings.Contains(reasons, tt.wantReason) || warnsNeedlessly {
+			if approved != canServe || !strings.Contains(reasons, tt.wantReason) || warnsNeedlessly {
 				t.Errorf("/diagnose: got %s, want the objection %q and no other", reasons, tt.wantReason)
 			}
 		})

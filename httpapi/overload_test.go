@@ -41,7 +41,8 @@ func fullQueue(isByLength bool) error {
 	return &share.FullError{Err: executor.ErrBusy, Throttle: throttle}
 }
 
-// overfill fills the queue of an engine, lets it age, and has one more pin refused at r.
+// overfill fills the queue of an engine and waits for age. It then checks that r refuses one more pin, which makes r
+// throttle that engine's commands. The older the queue, the longer the throttle lasts.
 func (f *commandFleet) overfill(t *testing.T, r *rig, instance string, age time.Duration) {
 	t.Helper()
 	postConcurrently(f.rigs[0], commandShare, "/pin", pinBody(instance, "", 1))
@@ -75,8 +76,11 @@ func TestOverload_FullQueueRefusesWithoutDecoding(t *testing.T) {
 func TestOverload_ThrottleLetsSomePass(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("hung", hangs)
-		f.overfill(t, r, "hung", 4*time.Second)    // A steady queue of that age completes a command every 10 ms.
-		for _, want := range []int{49, 100, 167} { // in each half second
+		// The leader estimates that a queue of this age completes a command every 10 ms. The throttle halves that
+		// interval every half second, so of 500 commands at 1 ms intervals, one in 10 passes, then one in 5, then
+		// one in 3.
+		f.overfill(t, r, "hung", 4*time.Second)
+		for _, want := range []int{49, 100, 167} {
 			decoded := 0
 			for range 500 {
 				if r.post("/pin", undecodable("hung", "", 1)).Code == http.StatusUnprocessableEntity {
@@ -103,6 +107,7 @@ func TestOverload_SlowEngineNeverIdles(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		const perCommand, duration = 4 * time.Millisecond, 3 * time.Second
 		f.addEngine("a", perCommand)
+		// Send commands three times as fast as the engine completes them.
 		for range duration / (10 * perCommand) {
 			postConcurrently(r, 30, "/pin", pinBody("a", "", 1))
 			time.Sleep(10 * perCommand)
@@ -117,7 +122,7 @@ func TestOverload_RetryGetsItsResult(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("a", time.Second)
 		wantResponse(t, r.post("/pin", pinBody("a", "e1", 1)), 200)
-		f.delays["127.0.0.1:1"] = hangs
+		f.delays["127.0.0.1:1"] = hangs // the address of engine a
 		f.overfill(t, r, "a", 5*time.Second)
 
 		for _, body := range []string{
@@ -170,26 +175,31 @@ func TestOverload_LaggingFollowerForwardsIDs(t *testing.T) {
 	})
 }
 
+// After the leader has refused one command, a replica throttles only the commands that would be refused too.
 func TestOverload_ThrottleIsNoWiderThanTheRefusal(t *testing.T) {
-	const toB, toC = `{"old_position":["a","l"],"new_position":["b","l"],"tokens":[1]}`,
-		`{"old_position":["a","l"],"new_position":["c","l"],"tokens":[1]}`
+	const (
+		toB = `{"old_position":["a","l"],"new_position":["b","l"],"tokens":[1]}`
+		toC = `{"old_position":["a","l"],"new_position":["c","l"],"tokens":[1]}`
+	)
+	pinOf := func(tokens int) string { return pinBody("a", "", tokens) }
 	full := fullQueue(false)
 	tooLong := fullQueue(true)
 	for name, tt := range map[string]struct {
-		refusal           error
-		path, first, next string
-		isRefused         bool
+		refusal     error // the leader's response to the first command
+		path        string
+		first, next string // the bodies of two commands
+		isRefused   bool   // whether the next one is refused, although the leader would accept it
 	}{
-		"same move":           {full, "/move", toB, toB, true},
-		"another destination": {full, "/move", toB, toC, false},
-		"too many commands":   {full, "/pin", pinBody("a", "", 100), pinBody("a", "", 1), true},
-		"longer prompt":       {tooLong, "/pin", pinBody("a", "", 100), pinBody("a", "", 200), true},
-		"shorter prompt":      {tooLong, "/pin", pinBody("a", "", 100), pinBody("a", "", 50), false},
-		"another cause":       {executor.ErrBusy, "/pin", pinBody("a", "", 1), pinBody("a", "", 1), false},
-		"repeated field": {full, "/pin", pinBody("a", "", 1),
-			`{"instance_id":"a","location":"l","tokens":[1],"instance_id":"b"}`, false},
-		"nested field": {full, "/pin", pinBody("a", "", 1),
-			`{"x":{"instance_id":"a"},"instance_id":"b","location":"l","tokens":[1]}`, false},
+		"same move":           {refusal: full, path: "/move", first: toB, next: toB, isRefused: true},
+		"another destination": {refusal: full, path: "/move", first: toB, next: toC},
+		"too many commands":   {refusal: full, path: "/pin", first: pinOf(100), next: pinOf(1), isRefused: true},
+		"longer prompt":       {refusal: tooLong, path: "/pin", first: pinOf(100), next: pinOf(200), isRefused: true},
+		"shorter prompt":      {refusal: tooLong, path: "/pin", first: pinOf(100), next: pinOf(50)},
+		"another cause":       {refusal: executor.ErrBusy, path: "/pin", first: pinOf(1), next: pinOf(1)},
+		"repeated field": {refusal: full, path: "/pin", first: pinOf(1),
+			next: `{"instance_id":"a","location":"l","tokens":[1],"instance_id":"b"}`},
+		"nested field": {refusal: full, path: "/pin", first: pinOf(1),
+			next: `{"x":{"instance_id":"a"},"instance_id":"b","location":"l","tokens":[1]}`},
 	} {
 		for i, path := range []string{"leader", "follower"} {
 			runInVirtualTime(t, name+" at the "+path, func(t *testing.T) {

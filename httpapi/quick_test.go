@@ -87,83 +87,99 @@ func TestQuick_MatchesNetHTTP(t *testing.T) { withAndWithoutTLS(t, testMatchesNe
 
 func testMatchesNetHTTP(t *testing.T, transport func(*Options)) {
 	tw := newTwins(t, transport, func(o *Options) { o.MaxBody = 100_000 })
-	hit, long := lookupRequest("", lookupBody(counting(0, 600), "")),
-		lookupRequest("", lookupBody(counting(0, 5000), ""))
+	const body = `{"tokens":[0]}` // 14 bytes
+	var (
+		hit  = lookupRequest("", lookupBody(counting(0, 600), ""))
+		long = lookupRequest("", lookupBody(counting(0, 5000), "")) // exceeds a connection's buffer
+
+		withBody    = func(body string) string { return lookupRequest("", body) }
+		withHeaders = func(lines ...string) string { return lookupRequest(strings.Join(lines, "\r\n")+"\r\n", body) }
+		// endingIn returns hit with other line breaks after its headers.
+		endingIn = func(lineBreaks string) string { return strings.Replace(hit, "\r\n\r\n", lineBreaks, 1) }
+		// raw returns a request that has only a Host header and the given ones.
+		raw = func(methodAndPath, body string, headers ...string) string {
+			head := append([]string{methodAndPath + " HTTP/1.1", "Host: x"}, headers...)
+			return strings.Join(head, "\r\n") + "\r\n\r\n" + body
+		}
+		withLengths = func(first, second string) string {
+			return raw("POST /lookup", body, "Content-Length: "+first, "Content-Length: "+second)
+		}
+	)
+	const (
+		chunkedBody  = "E\r\n" + body + "\r\n0\r\n\r\n"
+		msgpackQuery = "\x82\xa5model\xa1m\xa9token_ids\x91\x00" // {"model": "m", "token_ids": [0]}
+	)
 	for _, tt := range []struct {
-		name          string
-		requests      []string
-		wantFallbacks int64 // Anything but a plain lookup falls back, and so does the next lookup.
+		name     string
+		requests []string
+		// wantFallbacks counts the requests that reach net/http's handler. Anything but a plain lookup or query falls
+		// back, and so does the next lookup. Malformed requests do not count, because net/http rejects them earlier.
+		wantFallbacks int64
 	}{
-		{"hit, miss and empty prompt",
-			[]string{hit, lookupRequest("", `{"tokens":[7]}`), lookupRequest("", `{"tokens":[]}`)}, 0},
+		// Routes and bodies.
+		{"hit, miss and empty prompt", []string{hit, withBody(`{"tokens":[7]}`), withBody(`{"tokens":[]}`)}, 0},
 		{"longer than a buffer", []string{long, hit, long}, 0},
-		{"usual headers",
-			[]string{
-				lookupRequest("content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; "+
-					"c)\r\nX-Empty:\r\n", `{"tokens":[7]}`),
-			}, 0},
-		{"other routes between", []string{hit, health, hit, "GET /nowhere HTTP/1.1\r\nHost: x\r\n\r\n", long, hit}, 4},
-		{"HEAD", []string{hit, "HEAD /healthz HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
-		{"another field", []string{hit, lookupRequest("", `{"tokens":[0,1],"instance_id":"i"}`),
-			lookupRequest("", `{"tokens":[0],"x":{}}`), hit}, 0},
-		{"another field, long",
-			[]string{lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`)), hit}, 0},
-		{"from another site", []string{hit, lookupRequest("Origin: http://y\r\n", `{"tokens":[0]}`),
-			lookupRequest("Sec-Fetch-Site: cross-site\r\n", `{"tokens":[0]}`), hit}, 3},
-		{"queries", []string{queryRequest("", 600), hit,
-			queryRequest("Content-Type: application/json\r\n", 5000), queryRequest("", 0)}, 0},
-		{"msgpack query", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: " +
-			"application/msgpack\r\nContent-Length: 21\r\n\r\n\x82\xa5model\xa1m\xa9token_ids\x91\x00", hit}, 0},
-		{"a lookup in msgpack", []string{lookupRequest("Content-Type: application/msgpack\r\n", "\x80"), hit}, 2},
-		{"invalid query",
-			[]string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit, queryRequest("", 600)}, 2},
-		{"invalid JSON", []string{lookupRequest("", `{"tokens":[0,1}`), hit}, 2},
-		{"invalid JSON, long", []string{lookupRequest("", lookupBody(counting(0, 5000), `,`)), hit}, 2},
-		{"another type", []string{hit, lookupRequest("Content-Type: text/plain\r\n", `{"tokens":[0]}`), hit}, 2},
-		{"no length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
-		{"chunked", []string{hit, "POST /lookup HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: " +
-			"chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
-		{"length and chunked", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: " +
-			"chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
-		{"two lengths",
-			[]string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\nContent-Length: " +
-				"15\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"two lengths, one 0",
-			[]string{hit,
-				"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}",
-				hit}, 0},
-		{"invalid and valid length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14, " +
-			"14\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"a sign in the length",
-			[]string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: +14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"expect", []string{lookupRequest("Expect: 100-continue\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"close", []string{hit, lookupRequest("Connection: close\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"HTTP/1.0", []string{strings.Replace(hit, "/1.1", "/1.0", 1), hit}, 1},
-		{"no host", []string{"POST /lookup HTTP/1.1\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}"}, 0},
-		{"two hosts", []string{lookupRequest("Host: y\r\n", `{"tokens":[0]}`)}, 0},
-		{"folded header", []string{lookupRequest("A: b\r\n c\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"bare line feeds", []string{strings.ReplaceAll(hit, "\r\n", "\n"), hit}, 1},
-		{"mixed line ends: \\r\\n\\n", []string{strings.Replace(hit, "\r\n\r\n", "\r\n\n", 1), hit}, 1},
-		{"mixed line ends: \\n\\r\\n", []string{strings.Replace(hit, "\r\n\r\n", "\n\r\n", 1), hit}, 1},
-		{"mixed line ends: \\n\\n", []string{strings.Replace(hit, "\r\n\r\n", "\n\n", 1), hit}, 1},
-		{"close without a comma",
-			[]string{hit, lookupRequest("Connection: keep-alive close\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"keep-alive in a list",
-			[]string{lookupRequest("Connection: keep-alive, te\r\n", `{"tokens":[0]}`), hit, hit}, 2},
-		{"OPTIONS *", []string{hit, "OPTIONS * HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit}, 2},
-		{"bad header", []string{lookupRequest("A b: c\r\n", `{"tokens":[0]}`), hit}, 0},
-		{"headers longer than a buffer",
-			[]string{lookupRequest("A: "+strings.Repeat("b", quick.Buffer)+"\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"headers beyond the limit",
-			[]string{lookupRequest("A: "+strings.Repeat("b", 100_000)+"\r\n", `{"tokens":[0]}`)}, 0},
-		{"too large", []string{lookupRequest("", lookupBody(counting(0, 20_000), "")), hit}, 2},
+		{"other routes between", []string{hit, health, hit, raw("GET /nowhere", ""), long, hit}, 4},
+		{"HEAD", []string{hit, raw("HEAD /healthz", ""), hit}, 2},
+		{"OPTIONS *", []string{hit, raw("OPTIONS *", "{}", "Content-Length: 2"), hit}, 2},
 		{"query string", []string{strings.Replace(hit, "/lookup", "/lookup?consistency=odd", 1), hit}, 2},
-		{"a body cut short", []string{hit, long[:len(long)-5]}, 1},
-		{"a head cut short", []string{hit, long[:40]}, 0},
-		{"no input", []string{""}, 0},
+		{"another field",
+			[]string{hit, withBody(`{"tokens":[0,1],"instance_id":"i"}`), withBody(`{"tokens":[0],"x":{}}`), hit}, 0},
+		{"another field, long", []string{withBody(lookupBody(counting(0, 5000), `,"instance_id":"i"`)), hit}, 0},
+		{"queries", []string{
+			queryRequest("", 600), hit, queryRequest("Content-Type: application/json\r\n", 5000), queryRequest("", 0),
+		}, 0},
+		{"msgpack query", []string{
+			raw("POST /query", msgpackQuery, "Content-Type: application/msgpack", "Content-Length: 21"), hit,
+		}, 0},
+		{"a lookup in msgpack", []string{lookupRequest("Content-Type: application/msgpack\r\n", "\x80"), hit}, 2},
+		{"invalid query", []string{raw("POST /query", "{}", "Content-Length: 2"), hit, queryRequest("", 600)}, 2},
+		{"invalid JSON", []string{withBody(`{"tokens":[0,1}`), hit}, 2},
+		{"invalid JSON, long", []string{withBody(lookupBody(counting(0, 5000), `,`)), hit}, 2},
+		{"too large", []string{withBody(lookupBody(counting(0, 20_000), "")), hit}, 2},
+
+		// The length of the body.
+		{"no length", []string{raw("POST /lookup", ""), hit}, 2},
+		{"chunked", []string{hit, raw("POST /lookup", chunkedBody, "Transfer-Encoding: chunked"), hit}, 1},
+		{"length and chunked",
+			[]string{raw("POST /lookup", chunkedBody, "Content-Length: 3", "Transfer-Encoding: chunked"), hit}, 1},
+		{"two lengths", []string{withLengths("14", "15"), hit}, 0},
+		{"two lengths, one 0", []string{hit, withLengths("0", "14"), hit}, 0},
+		{"invalid and valid length", []string{withLengths("14, 14", "14"), hit}, 0},
+		{"a sign in the length", []string{raw("POST /lookup", body, "Content-Length: +14"), hit}, 0},
+
+		// Other headers.
+		{"usual headers", []string{lookupRequest(
+			"content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; c)\r\nX-Empty:\r\n",
+			`{"tokens":[7]}`)}, 0},
+		{"from another site",
+			[]string{hit, withHeaders("Origin: http://y"), withHeaders("Sec-Fetch-Site: cross-site"), hit}, 3},
+		{"another type", []string{hit, withHeaders("Content-Type: text/plain"), hit}, 2},
+		{"expect", []string{withHeaders("Expect: 100-continue"), hit}, 1},
+		{"close", []string{hit, withHeaders("Connection: close"), hit}, 1},
+		{"close without a comma", []string{hit, withHeaders("Connection: keep-alive close"), hit}, 1},
+		{"keep-alive in a list", []string{withHeaders("Connection: keep-alive, te"), hit, hit}, 2},
+		{"HTTP/1.0", []string{strings.Replace(hit, "/1.1", "/1.0", 1), hit}, 1},
+		{"no host", []string{"POST /lookup HTTP/1.1\r\nContent-Length: 14\r\n\r\n" + body}, 0},
+		{"two hosts", []string{withHeaders("Host: y")}, 0},
+		{"folded header", []string{withHeaders("A: b", " c"), hit}, 1},
+		{"bad header", []string{withHeaders("A b: c"), hit}, 0},
+		{"headers longer than a buffer", []string{withHeaders("A: " + strings.Repeat("b", quick.Buffer)), hit}, 1},
+		{"headers beyond the limit", []string{withHeaders("A: " + strings.Repeat("b", 100_000))}, 0},
+
+		// Line breaks.
+		{"bare line feeds", []string{strings.ReplaceAll(hit, "\r\n", "\n"), hit}, 1},
+		{`mixed line ends: \r\n\n`, []string{endingIn("\r\n\n"), hit}, 1},
+		{`mixed line ends: \n\r\n`, []string{endingIn("\n\r\n"), hit}, 1},
+		{`mixed line ends: \n\n`, []string{endingIn("\n\n"), hit}, 1},
 		{"line breaks after a body", []string{hit + "\r\n", hit, hit + "\r\n\r\n" + hit + "\n", health}, 1},
 		{"too many line breaks", []string{hit + "\r\n\r\n\r\n", hit}, 0},
 		{"line breaks before", []string{"\r\n" + hit, hit}, 0},
+
+		// Input that ends too early.
+		{"a body cut short", []string{hit, long[:len(long)-5]}, 1},
+		{"a head cut short", []string{hit, long[:40]}, 0},
+		{"no input", []string{""}, 0},
 		{"one trailing byte", []string{hit, "x"}, 0},
 		{"line break and one trailing byte", []string{hit, "\r\nP"}, 0},
 		{"line break and two trailing bytes", []string{hit, "\r\nab"}, 0},
@@ -172,9 +188,8 @@ func testMatchesNetHTTP(t *testing.T, transport func(*Options)) {
 		t.Run(tt.name, func(t *testing.T) {
 			all := strings.Join(tt.requests, "")
 			want := quicktest.Converse(t, tw.plain.target(), 0, all)
-			for _, parts := range [][]string{
-				{all}, tt.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]},
-			} {
+			splitAt := func(i int) []string { return []string{all[:i], all[i:]} }
+			for _, parts := range [][]string{{all}, tt.requests, splitAt(len(all) / 2), splitAt(len(all) / 30)} {
 				if got := tw.ask(t, tt.wantFallbacks, parts...); got != want {
 					t.Errorf("sent in %d parts, got:\n%s\nwant:\n%s", len(parts), got, want)
 				}

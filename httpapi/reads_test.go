@@ -45,10 +45,13 @@ func TestRead_ConsistencyParameters(t *testing.T) {
 				r := newRig(t)
 				called, start := false, time.Now()
 				r.node.read = func(ctx context.Context, read cluster.Read) (cluster.Freshness, error) {
-					d, bounded := ctx.Deadline()
-					endsAfterWait := d.Sub(start) >= tt.wait && time.Until(d) <= tt.wait
-					isDeadlineRight := !bounded || endsAfterWait
-					if read == tt.want && (tt.wait == 0) != bounded && isDeadlineRight {
+					deadline, hasDeadline := ctx.Deadline()
+					isDeadlineRight := !hasDeadline
+					if tt.wait > 0 {
+						endsAfterWait := deadline.Sub(start) >= tt.wait && time.Until(deadline) <= tt.wait
+						isDeadlineRight = hasDeadline && endsAfterWait
+					}
+					if read == tt.want && isDeadlineRight {
 						called = true
 					}
 					return cluster.Freshness{Index: 99, Staleness: 0}, nil
@@ -342,12 +345,15 @@ func TestAdmin_Status(t *testing.T) {
 	r := newRig(t)
 	r.register("a", 0)
 	r.admit("a", 0, "L", 1, 2, 3)
-	yes, zero, one, seven := true, int64(0), uint64(1), uint64(7)
-	r.node.status = cluster.Status{NodeID: "n1", Role: "leader", Term: 2, Leader: cluster.Leader{NodeID: "n1",
-		URL: "http://n1:9000"}, CommitIndex: 8, AppliedIndex: 7, LastSnapshotIndex: 5, LogBytes: 4096, FormatLevel: 2,
-		Nodes: []cluster.NodeStatus{{NodeID: "n1", PeerAddr: "127.0.0.1:9400", URL: "http://n1:9000", Voter: true,
-			Role: "leader", Reachable: &yes, LastContactMS: &zero, AppliedIndex: &seven, Lag: &one, Version: "1.2",
-			FormatLevel: 99}}}
+	r.node.status = cluster.Status{
+		NodeID: "n1", Role: "leader", Term: 2, Leader: cluster.Leader{NodeID: "n1", URL: "http://n1:9000"},
+		CommitIndex: 8, AppliedIndex: 7, LastSnapshotIndex: 5, LogBytes: 4096, FormatLevel: 2,
+		Nodes: []cluster.NodeStatus{{
+			NodeID: "n1", PeerAddr: "127.0.0.1:9400", URL: "http://n1:9000", Voter: true, Role: "leader",
+			Reachable: new(true), LastContactMS: new(int64(0)), AppliedIndex: new(uint64(7)), Lag: new(uint64(1)),
+			Version: "1.2", FormatLevel: 99,
+		}},
+	}
 	r.node.identity = cluster.Identity{NodeID: "n1", ClusterID: "c1", PeerAddr: "10.0.0.1:9400", URL: "http://n1:9000"}
 	want(t, r.get("/admin/status"), 200, `{"node_id":"n1","role":"leader","term":2,"leader":{"node_id":"n1",`+
 		`"url":"http://n1:9000"},"commit_index":8,"applied_index":7,"last_snapshot_index":5,"log_bytes":4096,`+

@@ -15,33 +15,59 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// show describes the result of parsing a body, or its errors.
-func show(vs rest.Values, err error) string {
+// describeResult formats the result of Schema.Parse in one of three forms:
+//
+//   - A valid body is a list of its values, as in "ints [1 2]"; see describeValue.
+//   - Each validation error is its type, location, input and context, as in `string_type ["body","s"] 5`.
+//   - A body that cannot be parsed is "400" and the reason.
+func describeResult(values rest.Values, err error) string {
+	var parts []string
 	if err == nil {
-		if len(vs) == 0 {
-			return "-"
+		if len(values) == 0 {
+			return "no fields"
 		}
-		var parts []string
-		for _, name := range slices.Sorted(maps.Keys(vs)) {
-			if v := vs[name]; v.Null {
-				parts = append(parts, "null")
-			} else {
-				parts = append(parts,
-					fmt.Sprintf("%q %t %v %t %q", v.Str, v.Boolean, v.Ints, v.OverflowsInt64(), v.Pair))
-			}
+		for _, name := range slices.Sorted(maps.Keys(values)) {
+			parts = append(parts, describeValue(values[name]))
 		}
-		return strings.Join(parts, " | ")
+		return strings.Join(parts, "; ")
 	}
-	fs, ok := err.(rest.Faults)
+	faults, ok := err.(rest.Faults)
 	if !ok {
 		return "400 " + err.Error()
 	}
-	var parts []string
-	for _, f := range fs {
-		loc, _ := json.Marshal(f.Loc)
-		parts = append(parts, fmt.Sprintf("%s %s %s %s", f.Type, loc, f.Input, f.Ctx))
+	for _, f := range faults {
+		location, _ := json.Marshal(f.Loc)
+		parts = append(parts, strings.TrimSpace(fmt.Sprintf("%s %s %s %s", f.Type, location, f.Input, f.Ctx)))
 	}
 	return strings.Join(parts, "; ")
+}
+
+// describeValue lists the members of a value that are set. It returns "zero" if there are none, as for false or an
+// empty list.
+func describeValue(v rest.Value) string {
+	if v.Null {
+		return "null"
+	}
+	var members []string
+	if v.Str != "" {
+		members = append(members, fmt.Sprintf("string %q", v.Str))
+	}
+	if v.Boolean {
+		members = append(members, "true")
+	}
+	if len(v.Ints) > 0 {
+		members = append(members, fmt.Sprint("ints ", v.Ints))
+	}
+	if v.OverflowsInt64() {
+		members = append(members, "overflows")
+	}
+	if v.Pair != [2]string{} {
+		members = append(members, fmt.Sprintf("pair %q", v.Pair))
+	}
+	if len(members) == 0 {
+		return "zero"
+	}
+	return strings.Join(members, ", ")
 }
 
 func TestSchema_Parse(t *testing.T) {
@@ -60,75 +86,76 @@ func TestSchema_Parse(t *testing.T) {
 		return nil
 	}}}
 	long := `"` + strings.Repeat("x", 1025) + `"` // beyond what a log entry can hold
-	intList := func(list string) string { return `"" false [` + list + `] false ["" ""]` }
-	flag := func(b bool) string { return fmt.Sprintf(`"" %t [] false ["" ""]`, b) }
 	for _, tt := range []struct {
-		schema     rest.Schema
-		body, want string
+		schema rest.Schema
+		body   string
+		want   string // see describeResult
 	}{
-		{ints, `{"n":[]}`, intList("")},
-		{ints, `{"n":[1,-1,0,-0,"5",6.0,true,false,1e3,-2.0]}`, intList("1 -1 0 0 5 6 1 0 1000 -2")},
-		{ints, `{"n":[" 7 ","+8","-9","1_000","1.000","007","-0"]}`, intList("7 8 -9 1000 1 7 0")},
-		{ints, `{"n":[9223372036854775807,-9223372036854775808]}`, intList("9223372036854775807 -9223372036854775808")},
-		{ints, `{"n":[2305843009213693951,9223372036854775808]}`, `"" false [2305843009213693951 4] true ["" ""]`},
-		{ints, `{"n":["-9223372036854775809"]}`, `"" false [-5] true ["" ""]`},
-		{ints, `{"n":["_1"]}`, `int_parsing ["body","n",0] "_1" `},
-		{ints, `{"n":["1__0"]}`, `int_parsing ["body","n",0] "1__0" `},
-		{ints, `{"n":["1_"]}`, `int_parsing ["body","n",0] "1_" `},
-		{ints, `{"n":["+-1"]}`, `int_parsing ["body","n",0] "+-1" `},
-		{ints, `{"n":["0x1"]}`, `int_parsing ["body","n",0] "0x1" `},
-		{ints, `{"n":[""]}`, `int_parsing ["body","n",0] "" `},
-		{ints, `{"n":["1.5"]}`, `int_parsing ["body","n",0] "1.5" `},
-		{ints, `{"n":[1e300]}`, `int_parsing_size ["body","n",0] 1e300 `},
-		{ints, `{"n":[1.5,null,{"a":[]},"x"]}`, `int_from_float ["body","n",0] 1.5 ; int_type ["body","n",1] null ; ` +
-			`int_type ["body","n",2] {"a":[]} ; int_parsing ["body","n",3] "x" `},
-		{ints, `{"n":[1],"n":[2]}`, intList("2")},
-		{ints, `{"\u006e":[3]}`, intList("3")},
-		{ints, "\ufeff{\"n\":[4]}", intList("4")},
-		{ints, `{"x":{"n":[1]},"n":[5]}`, intList("5")},
-		{flags, `{"b":true}`, flag(true)},
-		{flags, `{"b":"Yes"}`, flag(true)},
-		{flags, `{"b":"OFF"}`, flag(false)},
-		{flags, `{"b":1}`, flag(true)},
-		{flags, `{"b":0.0}`, flag(false)},
+		{ints, `{"n":[]}`, "zero"},
+		{ints, `{"n":[1,-1,0,-0,"5",6.0,true,false,1e3,-2.0]}`, "ints [1 -1 0 0 5 6 1 0 1000 -2]"},
+		{ints, `{"n":[" 7 ","+8","-9","1_000","1.000","007","-0"]}`, "ints [7 8 -9 1000 1 7 0]"},
+		{ints, `{"n":[9223372036854775807,-9223372036854775808]}`, "ints [9223372036854775807 -9223372036854775808]"},
+		// An integer that overflows is reduced modulo 2^61-1, as by Python's hash, so 2^63 becomes 4.
+		{ints, `{"n":[2305843009213693951,9223372036854775808]}`, "ints [2305843009213693951 4], overflows"},
+		{ints, `{"n":["-9223372036854775809"]}`, "ints [-5], overflows"},
+		{ints, `{"n":["_1"]}`, `int_parsing ["body","n",0] "_1"`},
+		{ints, `{"n":["1__0"]}`, `int_parsing ["body","n",0] "1__0"`},
+		{ints, `{"n":["1_"]}`, `int_parsing ["body","n",0] "1_"`},
+		{ints, `{"n":["+-1"]}`, `int_parsing ["body","n",0] "+-1"`},
+		{ints, `{"n":["0x1"]}`, `int_parsing ["body","n",0] "0x1"`},
+		{ints, `{"n":[""]}`, `int_parsing ["body","n",0] ""`},
+		{ints, `{"n":["1.5"]}`, `int_parsing ["body","n",0] "1.5"`},
+		{ints, `{"n":[1e300]}`, `int_parsing_size ["body","n",0] 1e300`},
+		{ints, `{"n":[1.5,null,{"a":[]},"x"]}`, `int_from_float ["body","n",0] 1.5; int_type ["body","n",1] null; ` +
+			`int_type ["body","n",2] {"a":[]}; int_parsing ["body","n",3] "x"`},
+		{ints, `{"n":[1],"n":[2]}`, "ints [2]"},
+		{ints, `{"\u006e":[3]}`, "ints [3]"},
+		{ints, "\ufeff{\"n\":[4]}", "ints [4]"},
+		{ints, `{"x":{"n":[1]},"n":[5]}`, "ints [5]"},
+		{flags, `{"b":true}`, "true"},
+		{flags, `{"b":"Yes"}`, "true"},
+		{flags, `{"b":"OFF"}`, "zero"},
+		{flags, `{"b":1}`, "true"},
+		{flags, `{"b":0.0}`, "zero"},
 		{flags, `{"b":null}`, "null"},
-		{flags, `{}`, "-"},
-		{flags, `{"b":2}`, `bool_parsing ["body","b"] 2 `},
-		{flags, `{"b":" yes"}`, `bool_parsing ["body","b"] " yes" `},
-		{flags, `{"b":[]}`, `bool_type ["body","b"] [] `},
-		{words, `{"s":"é"}`, `"é" false [] false ["" ""]`},
-		{words, `{"s":"\ud83d\ude00"}`, `"😀" false [] false ["" ""]`},
-		{words, `{"s":"\"\\\/\b"}`, `"\"\\/\b" false [] false ["" ""]`},
+		{flags, `{}`, "no fields"},
+		{flags, `{"b":2}`, `bool_parsing ["body","b"] 2`},
+		{flags, `{"b":" yes"}`, `bool_parsing ["body","b"] " yes"`},
+		{flags, `{"b":[]}`, `bool_type ["body","b"] []`},
+		{words, `{"s":"é"}`, `string "é"`},
+		{words, `{"s":"\ud83d\ude00"}`, `string "😀"`},
+		{words, `{"s":"\"\\\/\b"}`, `string "\"\\/\b"`},
 		{words, `{"s":"12345"}`, `string_too_long ["body","s"] "12345" {"max_length":4}`},
 		{words, `{"s":"ééé"}`, `string_too_long ["body","s"] "ééé" {"max_length":4}`},
-		{letters, `{"s":"界界界"}`, `"界界界" false [] false ["" ""]`},
+		{letters, `{"s":"界界界"}`, `string "界界界"`},
 		{letters, `{"s":"界界界x"}`, `string_too_long ["body","s"] "界界界x" {"max_length":3}`},
-		{words, `{"s":5}`, `string_type ["body","s"] 5 `},
-		{digits, `{"n":[1,9]}`, intList("1 9")},
+		{words, `{"s":5}`, `string_type ["body","s"] 5`},
+		{digits, `{"n":[1,9]}`, "ints [1 9]"},
 		{digits, `{"n":[0,5,10]}`,
 			`greater_than_equal ["body","n",0] 0 {"ge":1}; less_than_equal ["body","n",2] 10 {"le":9}`},
 		{digits, `{"n":[-99999999999999999999]}`, `greater_than_equal ["body","n",0] -99999999999999999999 {"ge":1}`},
 		{share, `{"n":1.5}`, `less_than_equal ["body","n"] 1.5 {"le":1}`},
-		{share, `{"n":"nan"}`, `finite_number ["body","n"] "nan" `},
-		{choice, `{"s":"b"}`, `"b" false [] false ["" ""]`},
+		{share, `{"n":"nan"}`, `finite_number ["body","n"] "nan"`},
+		{choice, `{"s":"b"}`, `string "b"`},
 		{choice, `{"s":5}`, `enum ["body","s"] 5 {"expected":"'a', 'b' or 'c'"}`},
-		{trimmed, `{"s":" x "}`, `"x" false [] false ["" ""]`},
+		{trimmed, `{"s":" x "}`, `string "x"`},
 		{trimmed, `{"s":" "}`, `string_too_short ["body","s"] " " {"min_length":1}`},
-		{trimmed, `{"s":"odd"}`, `value_error ["body","s"] "odd" `},
-		{pairs, `{"p":["a","b"]}`, `"" false [] false ["a" "b"]`},
-		{pairs, `{"p":[]}`, `missing ["body","p",0] [] ; missing ["body","p",1] [] `},
-		{pairs, `{"p":[1]}`, `string_type ["body","p",0] 1 ; missing ["body","p",1] [1] `},
+		{trimmed, `{"s":"odd"}`, `value_error ["body","s"] "odd"`},
+		{pairs, `{"p":["a","b"]}`, `pair ["a" "b"]`},
+		{pairs, `{"p":[]}`, `missing ["body","p",0] []; missing ["body","p",1] []`},
+		{pairs, `{"p":[1]}`, `string_type ["body","p",0] 1; missing ["body","p",1] [1]`},
 		{pairs, `{"p":[1,2,3]}`,
 			`too_long ["body","p"] [1,2,3] {"field_type":"Tuple","max_length":2,"actual_length":3}`},
 		{bodyMove[:1], `{"old_position":["a",` + long + `]}`,
 			`string_too_long ["body","old_position",1] ` + long + ` {"max_length":1024}`},
 		{bodyClear[1:2], `{"location":` + long + `}`,
 			`string_too_long ["body","location"] ` + long + ` {"max_length":1024}`},
-		{pairs, `{"p":"ab"}`, `tuple_type ["body","p"] "ab" `},
+		{pairs, `{"p":"ab"}`, `tuple_type ["body","p"] "ab"`},
 
-		{ints, ``, `missing ["body"]  `},
-		{ints, ` null `, `missing ["body"]  `},
-		{ints, ` [1] `, `model_attributes_type ["body"] [1] `},
+		// Bodies that are not a JSON object. The location of a syntax error has its position, in characters.
+		{ints, ``, `missing ["body"]`},
+		{ints, ` null `, `missing ["body"]`},
+		{ints, ` [1] `, `model_attributes_type ["body"] [1]`},
 		{ints, ` `, `json_invalid ["body",1] {} {"error":"Expecting value"}`},
 		{ints, `{`, `json_invalid ["body",1] {} {"error":"Expecting property name enclosed in double quotes"}`},
 		{ints, `{"é":[1,]}`, `json_invalid ["body",8] {} {"error":"Expecting value"}`},
@@ -156,7 +183,7 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, "{\"n\":[1],\"x\":\"\xff\"}", `400 the body is not valid UTF-8`},
 	} {
 		t.Run(fmt.Sprintf("%.40s", tt.body), func(t *testing.T) {
-			wantEqual(t, "result", show(tt.schema.Parse([]byte(tt.body))), tt.want)
+			wantEqual(t, "result", describeResult(tt.schema.Parse([]byte(tt.body))), tt.want)
 		})
 	}
 }
@@ -184,7 +211,7 @@ func TestSchema_ValidationErrorsAreBounded(t *testing.T) {
 func tokensOf(body []byte) (string, bool) {
 	vs, err := bodyLookup.Parse(body)
 	if err != nil {
-		return show(nil, err), false
+		return describeResult(nil, err), false
 	}
 	return fmt.Sprint(vs["tokens"].Ints, vs["tokens"].OverflowsInt64(), vs["instance_id"].Str), true
 }
@@ -233,6 +260,7 @@ func FuzzLookupBody(f *testing.F) {
 	} {
 		f.Add([]byte(s))
 	}
+	// The fast parser reads long lists in blocks of 64 bytes, so these seeds have an unusual element inside a block.
 	many := `{"tokens":[` + strings.Repeat("1,12,123456,12345678, 0,", 6)
 	for _, odd := range []string{
 		"1", "01", "123456789", "-1", " 1", "1 ", "1.5", "a", ",", "\n1", `"`, "", "\x80", "1:",

@@ -51,8 +51,17 @@ type countedWorker struct {
 }
 
 func counted(w registry.WorkerInfo) countedWorker {
-	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival, w.Plugin, w.ReleasesPins, w.SeparatesScopes,
-		w.PluginProtocol, pluginwire.IsOutdated(w.PluginProtocol)}
+	return countedWorker{
+		workerInfo:      infoOf(w),
+		Keys:            w.Keys,
+		Unregistered:    w.Unregistered,
+		Rival:           w.Rival,
+		Plugin:          w.Plugin,
+		ReleasesPins:    w.ReleasesPins,
+		SeparatesScopes: w.SeparatesScopes,
+		PluginProtocol:  w.PluginProtocol,
+		PluginOutdated:  pluginwire.IsOutdated(w.PluginProtocol),
+	}
 }
 
 // Workers is the response of GET /controller/workers.
@@ -91,7 +100,7 @@ func workerInfos(reg *registry.Registry, instance string, ids []int64) []workerI
 		for _, inst := range reg.Instances() {
 			instances = append(instances, inst.Workers)
 		}
-	case "": // means all in the registry, but is never an instance's name
+	case "": // No instance has an empty name, but Registry.Workers would return all workers for it.
 	default:
 		workers := reg.Workers(instance)
 		slices.SortFunc(workers, func(a, b registry.WorkerInfo) int { return cmp.Compare(a.Worker, b.Worker) })
@@ -153,7 +162,8 @@ func (s *Server) workers(w http.ResponseWriter, r *http.Request) error {
 		return s.WriteJSON(w, http.StatusOK, counted(info))
 	}
 	list := []countedWorker{}
-	if !byInstance || instance != "" { // "" means all in the registry
+	namesEmptyInstance := byInstance && instance == "" // Registry.Workers would return all workers for it.
+	if !namesEmptyInstance {
 		for _, info := range reg.Workers(instance) {
 			list = append(list, counted(info))
 		}
@@ -222,6 +232,29 @@ type listedWorker struct {
 	Locations       []registry.LocationInfo `json:"locations"`
 }
 
+func listedWorkerOf(w registry.WorkerInfo) listedWorker {
+	return listedWorker{
+		Worker:          w.Worker,
+		IP:              w.IP,
+		Port:            w.Port,
+		PeerInitURL:     w.PeerInitURL,
+		Liveness:        w.Liveness,
+		SyncState:       w.SyncState,
+		SyncFailures:    w.SyncFailures,
+		Unregistered:    w.Unregistered,
+		Rival:           w.Rival,
+		Plugin:          w.Plugin,
+		ReleasesPins:    w.ReleasesPins,
+		SeparatesScopes: w.SeparatesScopes,
+		PluginProtocol:  w.PluginProtocol,
+		PluginOutdated:  pluginwire.IsOutdated(w.PluginProtocol),
+		Registered:      rest.Seconds(w.Registered),
+		LastHeartbeat:   rest.Seconds(w.LastHeartbeat),
+		Keys:            w.Keys,
+		Locations:       append([]registry.LocationInfo{}, w.Locations...), // [] in JSON, never null
+	}
+}
+
 // instances returns kvctrl's own, more detailed view of the fleet.
 func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
@@ -229,24 +262,17 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	}
 	all := Instances{Instances: []listedInstance{}}
 	for _, inst := range s.opts.State.Registry().Instances() {
-		row := listedInstance{inst.Instance, inst.Keys, []listedWorker{}}
-		for _, x := range inst.Workers {
-			row.Workers = append(row.Workers, listedWorker{
-				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
-				x.Unregistered, x.Rival, x.Plugin, x.ReleasesPins, x.SeparatesScopes,
-				x.PluginProtocol, pluginwire.IsOutdated(x.PluginProtocol),
-				rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
-				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
-			})
+		row := listedInstance{Instance: inst.Instance, Keys: inst.Keys, Workers: []listedWorker{}}
+		for _, worker := range inst.Workers {
+			row.Workers = append(row.Workers, listedWorkerOf(worker))
 		}
 		all.Instances = append(all.Instances, row)
 	}
 	return s.WriteJSON(w, http.StatusOK, all)
 }
 
-// health asks every worker of an instance to check itself. It changes nothing and needs no
-// leader. LMCache has codes for workers that return invalid answers, but none for those
-// that do not answer (it hangs). If there are any, the answer is a 504 that names them.
+// health asks every worker of an instance to check itself. It changes nothing and needs no leader. If some workers do
+// not respond, the response is a 504 that names them. LMCache has no error code for that case, because it hangs.
 func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
 	q := rest.QueryOf(r)
 	deadline := q.Timeout()

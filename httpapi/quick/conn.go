@@ -66,8 +66,7 @@ func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 			return false
 		}
 		h, eligible := parseHead(read, c.listener.requestLines)
-		ok = c.failed == nil && eligible && int64(h.bodyBytes) <= min(rest.KeepBody, c.server.MaxBody) &&
-			c.listener.routes[h.route].May(string(h.authorization), string(h.apiKey)) && c.server.Requests.Enter()
+		ok = c.failed == nil && eligible && c.admit(&h)
 		if ok {
 			read, ok = c.handle(read, h)
 		}
@@ -82,6 +81,15 @@ func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 	}
 }
 
+// admit reports whether the fast path may serve an eligible request: its body is small enough, its route accepts the
+// client, and the server is not stopping. After true, the caller must call handle.
+func (c *fastConn) admit(h *requestHead) bool {
+	if int64(h.bodyBytes) > min(rest.KeepBody, c.server.MaxBody) {
+		return false
+	}
+	return c.listener.routes[h.route].May(string(h.authorization), string(h.apiKey)) && c.server.Requests.Enter()
+}
+
 // awaitRequest waits for a request and returns its buffered bytes. If the request may be eligible for the fast path,
 // the bytes include all headers. It skips up to blank leading CR and LF bytes. It returns false if nothing arrives
 // within timeout, or if the connection has ended.
@@ -94,7 +102,8 @@ func (c *fastConn) awaitRequest(timeout time.Duration, blank int) (b []byte, ok 
 	if blank > 0 {
 		minBytes = minNextRequestBytes
 	}
-	for begun := false; ; {
+	hasHeaderDeadline := false
+	for {
 		b, _ = c.in.Peek(c.in.Buffered())
 		for ; blank > 0 && len(b) > 0 && isLineBreak(b[0]); blank-- {
 			_, _ = c.in.Discard(1)
@@ -103,13 +112,14 @@ func (c *fastConn) awaitRequest(timeout time.Duration, blank int) (b []byte, ok 
 		}
 		hasEnough := len(b) >= minBytes && !isPartialHead(b, c.listener.requestLines)
 		if c.failed != nil || hasEnough {
-			return b, len(b) >= max(minBytes, 1) && c.idle.CompareAndSwap(true, false)
+			hasRequest := len(b) >= max(minBytes, 1)
+			return b, hasRequest && c.idle.CompareAndSwap(true, false) // The swap fails if closeIdle came first.
 		}
 		switch {
 		case len(b) == 0:
 			_ = c.SetReadDeadline(time.Now().Add(timeout))
-		case !begun:
-			begun = true
+		case !hasHeaderDeadline:
+			hasHeaderDeadline = true
 			_ = c.SetReadDeadline(time.Now().Add(c.server.HeaderTimeout))
 		}
 		_, c.failed = c.in.Peek(len(b) + 1)

@@ -35,15 +35,26 @@ func FuzzHead(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		typ := r.Header.Get("Content-Type")
-		hasOtherType := typ != "" && typ != h.contentType
-		if r.Method != "POST" || "POST "+r.URL.String()+" HTTP/1.1\r\n" != lines[h.route] ||
-			r.ContentLength != int64(h.bodyBytes) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
-			r.Header.Get("Expect") != "" || r.Header.Get("Origin") != "" ||
-			r.Header.Get("Authorization") != string(h.authorization) ||
-			r.Header.Get(access.HeaderKey) != string(h.apiKey) || hasOtherType ||
-			!slices.Contains(contentTypes, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.headBytes {
-			t.Fatalf("%q: got %+v from parseHead, want a fallback or a match for net/http's %+v", b, h, r)
+		contentType := r.Header.Get("Content-Type")
+		bytesAfterHead := buffered.Buffered() + in.Len()
+		for what, holds := range map[string]bool{
+			"the method is POST":      r.Method == "POST",
+			"the route is the same":   "POST "+r.URL.String()+" HTTP/1.1\r\n" == lines[h.route],
+			"the head is as long":     bytesAfterHead == len(b)-h.headBytes,
+			"the body is as long":     r.ContentLength == int64(h.bodyBytes),
+			"the body is not chunked": len(r.TransferEncoding) == 0,
+			"the type is the same":    contentType == "" || contentType == h.contentType,
+			"the type is supported":   slices.Contains(contentTypes, h.contentType),
+			"the token is the same":   r.Header.Get("Authorization") == string(h.authorization),
+			"the API key is the same": r.Header.Get(access.HeaderKey) == string(h.apiKey),
+			"the connection persists": !r.Close,
+			"there is a Host":         r.Host != "",
+			"there is no Expect":      r.Header.Get("Expect") == "",
+			"there is no Origin":      r.Header.Get("Origin") == "",
+		} {
+			if !holds {
+				t.Fatalf("%q: got %+v from parseHead and %+v from net/http, want a fallback unless %s", b, h, r, what)
+			}
 		}
 	})
 }

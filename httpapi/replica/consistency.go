@@ -79,11 +79,13 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]statecheck.Health) (_ Finding, ok bool) {
 	h := health[n.NodeID]
 	leader := st.Leader.NodeID
-	switch {
-	case leader == "" || slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool {
+	// A follower's slow disk explains the stall only if the leader's writes are being delayed.
+	slowDiskDelaysCommits := func(n cluster.NodeStatus) bool {
 		canDelayCommits := n.NodeID == leader || health[leader].WriteDelay() > 0
 		return n.DiskSlow && canDelayCommits
-	}):
+	}
+	switch {
+	case leader == "" || slices.ContainsFunc(st.Nodes, slowDiskDelaysCommits):
 		return Finding{}, false
 	case n.NodeID == leader:
 		return problem.CommitsStalled.Newf("the leader %s has been unable to replicate its log for %s, so cache "+
@@ -94,7 +96,8 @@ func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]stateche
 	if h.ShedsClients {
 		f.Detail += "; it sends its clients to other replicas"
 	}
-	return f, health[leader].CommitWait < statecheck.MaxCommitWait
+	leaderIsStalled := health[leader].CommitWait >= statecheck.MaxCommitWait
+	return f, !leaderIsStalled
 }
 
 // deferToDispute replaces the usual advice for members that are down or behind. During a dispute, the leader withholds

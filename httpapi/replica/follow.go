@@ -12,15 +12,17 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A command may wait a minute for its engine. Its outcome is replicated, so the request does not have to stay with the
-// executor meanwhile. The leader lets go of it, and the replica that serves the client follows the operation's record.
-// The request then holds only the client's connection. A fast command gets its response directly, because a follower
-// learns of a commit several milliseconds after the leader.
+// A command may wait a minute for its engine. Its outcome is replicated, so the leader need not hold the request for
+// that long. Instead, the leader releases a slow command's request, and the replica that serves the client polls the
+// operation's record in its own state. This is called following the record, and uses only the client's connection.
+//
+// A fast command gets its response directly from the leader, because a follower learns of a commit several
+// milliseconds later.
 
 const (
 	// maxHold is how long the leader holds the request of a running command.
 	maxHold = 200 * time.Millisecond
-	// holdCheckInterval is how often it checks whether to let go.
+	// holdCheckInterval is how often it checks whether to release the request.
 	holdCheckInterval = 25 * time.Millisecond
 )
 
@@ -84,7 +86,7 @@ func cancelWhen(ctx context.Context, interval time.Duration, cause error,
 // follow waits until the record of a command is final, and returns the response. The command is never sent
 // again: if the leader is lost, the next one ends the record as interrupted.
 func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error) {
-	// Both functions refer to the prompt.
+	// Release the prompt's memory, which both functions refer to.
 	m.Act = nil
 	m.Recorded = nil
 	releaseBody(r)
@@ -102,7 +104,7 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 				isFinal = true
 				m.leaderIndex = report.Index
 			}
-			askLeaderAt = time.Now().Add(time.Since(m.arrived) / 4)
+			askLeaderAt = time.Now().Add(time.Since(m.arrived) / 4) // The older the request, the less often.
 		}
 		if isFinal {
 			status, body, err := m.Outcome(operation)
@@ -124,13 +126,13 @@ func (s *Server) follow(r *http.Request, m *Mutation) (*bufferedResponse, error)
 			return nil, s.explainInterruption(m, err)
 		}
 		if hadLeader {
-			isLeaderless = s.leaderless(m.leaderWait)
+			isLeaderless = s.leaderless(m.leaderWait) // The wait for a leader starts again.
 		}
 	}
 }
 
 // awaitRecord waits until a command's record is final, or its deadline or ctx has ended. While this replica lags or has
-// no leader, it returns after one poll. hadLeader is true if an earlier poll found nothing wrong.
+// no leader, it returns after one poll. hadLeader is true if the replica had a leader and was current at any poll.
 func (s *Server) awaitRecord(ctx context.Context, m *Mutation) (hadLeader bool) {
 	waiter := s.records.add(m.operationID, m.arrived)
 	select {

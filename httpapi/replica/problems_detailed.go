@@ -61,32 +61,46 @@ func (s *Server) clusterProblems(ctx context.Context, own *Problems, nodes []clu
 		collectReports[[]detailedProblem](ctx, s.opts.Node, nodes, problemsReportPath, struct{}{}))
 }
 
+// listedProblems is the set of problems that a response already has.
+type listedProblems map[listedProblem]bool
+
+// listedProblem identifies a problem by its subject's name or, if it has no subject, by its detail.
+type listedProblem struct{ code, kind, nameOrDetail string }
+
+// add adds p to the set, and removes from p the subjects that were already there. It reports whether p was new, in
+// whole or in part.
+func (l listedProblems) add(p *detailedProblem) bool {
+	if len(p.Subjects) == 0 {
+		return l.addOne(listedProblem{code: p.Code, nameOrDetail: p.Detail})
+	}
+	p.Subjects = slices.DeleteFunc(slices.Clone(p.Subjects), func(s subject) bool {
+		return !l.addOne(listedProblem{code: p.Code, kind: p.Kind, nameOrDetail: s.Name})
+	})
+	return len(p.Subjects) > 0
+}
+
+func (l listedProblems) addOne(p listedProblem) (isNew bool) {
+	isNew = !l[p]
+	l[p] = true
+	return isNew
+}
+
 // mergeProblems adds the problems of other replicas to all, except for the subjects that are already listed.
 func mergeProblems(all []detailedProblem, reports []*peerReport[[]detailedProblem]) []detailedProblem {
-	type key struct{ code, kind, nameOrDetail string }
-	listed := map[key]bool{}
-	isListed := func(k key) bool {
-		was := listed[k]
-		listed[k] = true
-		return was
-	}
-	// isNew records a problem, and removes the subjects that were recorded before.
-	isNew := func(p *detailedProblem) bool {
-		if len(p.Subjects) == 0 {
-			return !isListed(key{p.Code, "", p.Detail})
-		}
-		p.Subjects = slices.DeleteFunc(slices.Clone(p.Subjects),
-			func(s subject) bool { return isListed(key{p.Code, p.Kind, s.Name}) })
-		return len(p.Subjects) > 0
-	}
-	observed := map[[2]string]bool{} // Two replicas describe a third one's problem with different times.
+	// The problem of a replica is identified by its code and node, because its detail may contain a duration that
+	// differs between observers.
+	type replicaProblem struct{ code, node string }
+	observedHere := map[replicaProblem]bool{}
+	listed := listedProblems{}
 	for _, p := range all {
-		isNew(&p)
-		observed[[2]string{p.Code, p.Node}] = p.Node != ""
+		listed.add(&p)
+		if p.Node != "" {
+			observedHere[replicaProblem{p.Code, p.Node}] = true
+		}
 	}
 	for _, report := range reports {
 		for _, p := range report.body {
-			if !observed[[2]string{p.Code, p.Node}] && isNew(&p) {
+			if !observedHere[replicaProblem{p.Code, p.Node}] && listed.add(&p) {
 				p.Detail += " (reported by replica " + displayName(report.from) + ")"
 				all = append(all, p)
 			}

@@ -1,8 +1,7 @@
 package replica
 
 import (
-	"fmt"
-	"slices"
+	"reflect"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -15,6 +14,7 @@ func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 				Reason: Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}})
 		}
 	}
+	// The second replica reports nothing new. The third adds server c and a full disk.
 	var own, second, third Problems
 	own.Add(Problem{Reason: Reason{Code: "notice", Detail: "a notice"}})
 	closedPort(&own, "a", "b")
@@ -23,20 +23,37 @@ func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 	third.Add(Problem{Reason: Reason{Code: "notice", Detail: "a notice"}})
 	third.Add(Problem{Reason: Reason{Code: "disk", Detail: "a full disk"}, Urgent: true})
 
-	var got []string
+	type row struct {
+		detail        string
+		subjectDetail string
+		subjects      []subject
+	}
+	var got []row
 	for _, p := range mergeProblems(own.detailed(), []*peerReport[[]detailedProblem]{
 		{from: cluster.NodeStatus{NodeID: "n2"}, body: second.detailed()},
 		{from: cluster.NodeStatus{NodeID: "n3"}, body: third.detailed()},
 	}) {
-		got = append(got, fmt.Sprint(p.Detail, " ", p.Subjects, p.SubjectDetail))
+		got = append(got, row{detail: p.Detail, subjectDetail: p.SubjectDetail, subjects: p.Subjects})
 	}
-	want := []string{
-		own.List()[0].Detail + " [{a  restart a} {b port of b restart b}]port of a",
-		"MP server c: port of c (reported by replica n3) [{c  }]port of c",
-		"a full disk (reported by replica n3) []",
-		"a notice []",
+	// A subject has its own detail and advice only where they differ from the problem's.
+	want := []row{
+		{
+			detail:        own.List()[0].Detail,
+			subjectDetail: "port of a",
+			subjects: []subject{
+				{Name: "a", Advice: "restart a"},
+				{Name: "b", Detail: "port of b", Advice: "restart b"},
+			},
+		},
+		{
+			detail:        "MP server c: port of c (reported by replica n3)",
+			subjectDetail: "port of c",
+			subjects:      []subject{{Name: "c"}},
+		},
+		{detail: "a full disk (reported by replica n3)"},
+		{detail: "a notice"},
 	}
-	if !slices.Equal(got, want) {
-		t.Errorf("got  %q\nwant %q", got, want)
+	if !reflect.DeepEqual(got, want) {
+		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
 }

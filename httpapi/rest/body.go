@@ -121,7 +121,12 @@ func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
 	if contentLength < 0 {
 		return readBodyOfUnknownLength(buf, in)
 	}
-	for _, step := range [...]struct{ after, upTo int64 }{{KeepBody / 32, KeepBody}, {KeepBody, contentLength}} {
+	// Once step.after bytes have arrived, the buffer grows to hold step.upTo bytes.
+	steps := [...]struct{ after, upTo int64 }{
+		{after: KeepBody / 32, upTo: KeepBody},
+		{after: KeepBody, upTo: contentLength},
+	}
+	for _, step := range steps {
 		if contentLength <= step.after {
 			break
 		}

@@ -154,24 +154,33 @@ const lowBits = 0x0101010101010101
 // does not depend on the previous one. This takes two thirds of the time of going digit by
 // digit (BenchmarkBody).
 func scanShortInts(b []byte, i int, dst []int64) (ints []int64, next int) {
+	// The masks "& 63" change no valid result. They let the compiler omit bounds checks and checks of shift counts.
 	for block := i; block >= 8 && len(b)-block >= 64; block += 64 {
-		p := (*[72]byte)(b[block-8:]) // an integer may begin in the previous block
-		for commas := commaMask64((*[64]byte)(p[8:])); commas != 0; commas &= commas - 1 {
-			at := bits.TrailingZeros64(commas) & 63
+		// The window is the block and the eight bytes before it, in which the block's first integer may begin.
+		window := (*[72]byte)(b[block-8:])
+		// Each iteration handles the lowest set bit of commas, and then clears it.
+		for commas := commaMask64((*[64]byte)(window[8:])); commas != 0; commas &= commas - 1 {
+			at := bits.TrailingZeros64(commas) & 63 // the comma's offset in the block
 			if b[i] == ' ' {
 				i++
 			}
 			n := uint(block + at - i) // number of digits before the comma
-			digits := binary.LittleEndian.Uint64(p[at:]) ^ '0'*lowBits
-			digits >>= (64 - 8*n) & 63 // removes the bytes before them
+
+			// Load the eight bytes before the comma, convert ASCII digits to their values, and shift out the bytes
+			// that precede the integer. Its first digit is then in the low byte.
+			digits := binary.LittleEndian.Uint64(window[at:]) ^ '0'*lowBits
+			digits >>= (64 - 8*n) & 63
+
+			// Adding 0x80-10 sets the high bit of each byte that exceeds 9.
 			nonDigits := (digits + (0x80-10)*lowBits | digits) & (0x80 * lowBits)
-			if n < 1 || n > 8 || nonDigits != 0 || p[at+8] != ',' {
+			if n < 1 || n > 8 || nonDigits != 0 || window[at+8] != ',' {
 				return dst, i
 			}
 			if hasLeadingZero := byte(digits) == 0 && n > 1; hasLeadingZero {
 				return dst, i
 			}
-			dst = append(dst, parseEightDigits(digits<<((64-8*n)&63)))
+			zeroPadded := digits << ((64 - 8*n) & 63)
+			dst = append(dst, parseEightDigits(zeroPadded))
 			i = block + at + 1
 		}
 	}
@@ -189,11 +198,14 @@ func commaMask64(b *[64]byte) uint64 {
 // of a comma and false of digits and spaces.
 func commaMask8(b []byte) uint64 {
 	x := binary.LittleEndian.Uint64(b)
-	return x &^ (x >> 1) & (0x08 * lowBits) >> 3 * 0x0102040810204080 >> 56 // collects one bit of each byte
+	// The expression leaves 1 in each byte that passes the test, and 0 in the others. The multiplication then gathers
+	// those eight bits in the top byte.
+	return ((((x &^ (x >> 1)) & (0x08 * lowBits)) >> 3) * 0x0102040810204080) >> 56
 }
 
 // parseEightDigits converts eight decimal digit values, one per byte with the most significant in the low byte, to
-// a number.
+// a number. Each step merges adjacent numbers in pairs, by adding the more significant one, times 10, 100 or 10,000,
+// to its neighbor.
 func parseEightDigits(x uint64) int64 {
 	x = x * (10<<8 + 1) >> 8 & 0x00ff00ff00ff00ff    // four numbers of two digits
 	x = x * (100<<16 + 1) >> 16 & 0x0000ffff0000ffff // two numbers of four digits

@@ -12,19 +12,27 @@ import (
 // affectedTime is how long an address is reported as a problem after it has made a command fail.
 const affectedTime = 10 * time.Minute
 
-// ReportAddresses calls add for each engine whose addresses keep commands from reaching it. That is only a notice until
-// a command is affected, because a fleet that only serves lookups needs no route to its engines. nodeID is this
-// replica, and now is cluster time. The result lists the other engines, whose failed commands have another cause.
+// ReportAddresses calls add for each engine that commands or moves cannot reach because of its addresses. The finding
+// is only a notice until it makes a command fail, because a fleet that only serves lookups needs no route to its
+// engines. nodeID is this replica, and now is cluster time.
+//
+// It returns the engines whose command addresses are fine. If their commands fail, the cause lies elsewhere.
 func ReportAddresses(reg *registry.Registry, engines []registry.InstanceInfo, nodeID string, now time.Time,
 	add func(problem.Finding)) (others []registry.InstanceInfo) {
-	r := addressReport{book: addresses.Read(reg), nodeID: nodeID, unreached: lastUnreached(reg, now),
-		failedMoves: lastFailedMoves(reg, now), refusedSince: oldestRefusal()}
+	r := addressReport{
+		book:         addresses.Read(reg),
+		nodeID:       nodeID,
+		unreached:    lastUnreached(reg, now),
+		failedMoves:  lastFailedMoves(reg, now),
+		refusedSince: oldestRefusal(),
+	}
 	for _, engine := range engines {
 		command := worstOf(engine, r.commandFinding)
 		move := worstOf(engine, r.moveFinding)
 		isShared := command.Code == problem.AddressShared.Code || command.Code == problem.NoIPv4Address.Code
 		if isShared && !move.Urgent {
-			move = problem.Finding{} // A container's P2P address is usually shared for the same reason.
+			// If the command address is shared, the P2P address usually is too. One notice is enough.
+			move = problem.Finding{}
 		}
 		for _, f := range []problem.Finding{command, move} {
 			if f.Code != "" {
@@ -60,7 +68,8 @@ func ReportRefusals(reg *registry.Registry, now time.Time, add func(problem.Find
 	})
 }
 
-// oldestRefusal returns the time, by this replica's clock, after which a refusal still makes a conflict a problem.
+// oldestRefusal returns the time of the oldest refused command that is still reported. Refusals are recorded with this
+// replica's clock, not in cluster time.
 func oldestRefusal() registry.Micros {
 	return registry.Micros(time.Now().Add(-affectedTime).UnixMicro())
 }
@@ -69,11 +78,12 @@ func oldestRefusal() registry.Micros {
 type addressReport struct {
 	book         *addresses.Book
 	nodeID       string
-	unreached    map[registry.WorkerRef]registry.Micros
-	failedMoves  map[string]registry.Micros
-	refusedSince registry.Micros
+	unreached    map[registry.WorkerRef]registry.Micros // see lastUnreached
+	failedMoves  map[string]registry.Micros             // see lastFailedMoves
+	refusedSince registry.Micros                        // see oldestRefusal
 }
 
+// commandFinding checks the address at which a worker receives commands.
 func (r addressReport) commandFinding(w registry.WorkerInfo) problem.Finding {
 	claim := r.book.Claim(w.WorkerRef)
 	if conflict := r.book.CommandConflict(w.WorkerRef); conflict != nil {
@@ -87,28 +97,36 @@ func (r addressReport) commandFinding(w registry.WorkerInfo) problem.Finding {
 	if addresses.IsFallback(w.IP) {
 		f = f.WithAdvice(addresses.FallbackAdvice)
 	}
-	return f.NoticeIf(r.unreached[w.WorkerRef] < w.Registered).On(r.nodeID)
+	hasFailedSinceRegistering := r.unreached[w.WorkerRef] >= w.Registered
+	return f.NoticeIf(!hasFailedSinceRegistering).On(r.nodeID)
 }
 
+// moveFinding checks the P2P address at which a worker receives moved chunks.
 func (r addressReport) moveFinding(w registry.WorkerInfo) problem.Finding {
 	claim := r.book.Claim(w.WorkerRef)
-	if conflict := r.book.PeerConflict(w.WorkerRef); conflict != nil || claim.PeerUnreachable == "" {
+	if conflict := r.book.PeerConflict(w.WorkerRef); conflict != nil {
 		return r.conflictFinding(conflict, claim.MoveRefused)
 	}
-	return problem.PeerPortClosed.Newf("its P2P address %s cannot be reached: %s", claim.PeerInitURL,
-		claim.PeerUnreachable).NoticeIf(r.failedMoves[w.Instance] < w.Registered).On(r.nodeID)
+	if claim.PeerUnreachable == "" {
+		return problem.Finding{}
+	}
+	f := problem.PeerPortClosed.Newf("its P2P address %s cannot be reached: %s",
+		claim.PeerInitURL, claim.PeerUnreachable)
+	hasFailedSinceRegistering := r.failedMoves[w.Instance] >= w.Registered
+	return f.NoticeIf(!hasFailedSinceRegistering).On(r.nodeID)
 }
 
-// conflictFinding returns the finding for a conflict, which may be nil. refused is the time of the latest refusal.
+// conflictFinding returns the finding for an address conflict. refused is the time at which the conflict last caused a
+// command to be refused.
 func (r addressReport) conflictFinding(c *addresses.Conflict, refused registry.Micros) problem.Finding {
 	switch {
-	case c == nil:
 	case refused > r.refusedSince:
-		return c.On(r.nodeID) // A follower refuses health checks, which no other replica knows of.
-	case !c.Replaced: // The old process of an ordinary restart is not worth a notice.
-		return c.NoticeIf(true)
+		// The finding names this replica, because the others do not learn of the health checks that it refuses.
+		return c.On(r.nodeID)
+	case c.Replaced: // The old process of an ordinary restart is not worth a notice.
+		return problem.Finding{}
 	}
-	return problem.Finding{}
+	return c.NoticeIf(true)
 }
 
 // worstOf returns the first problem among the findings of an engine's workers, or else the first notice.
@@ -123,7 +141,8 @@ func worstOf(engine registry.InstanceInfo, find func(registry.WorkerInfo) proble
 	return worst
 }
 
-// lastUnreached returns, for each worker, when the latest command was created that recently failed to connect to it.
+// lastUnreached finds the commands that could not reach a worker within the last affectedTime. It returns the creation
+// time of the newest one for each worker.
 func lastUnreached(reg *registry.Registry, now time.Time) map[registry.WorkerRef]registry.Micros {
 	last := map[registry.WorkerRef]registry.Micros{}
 	for command := range reg.FinishedSince(registry.Micros(now.Add(-affectedTime).UnixMicro())) {
@@ -139,7 +158,8 @@ func lastUnreached(reg *registry.Registry, now time.Time) map[registry.WorkerRef
 	return last
 }
 
-// lastFailedMoves returns, for each engine, when the latest move to it was created that recently failed.
+// lastFailedMoves finds the moves that failed within the last affectedTime. It returns the creation time of the newest
+// one for each destination engine.
 func lastFailedMoves(reg *registry.Registry, now time.Time) map[string]registry.Micros {
 	last := map[string]registry.Micros{}
 	for command := range reg.FinishedSince(registry.Micros(now.Add(-affectedTime).UnixMicro())) {

@@ -10,7 +10,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// TestReportAddresses registers engine a at 10.0.0.1, for both commands and P2P. Engine b registers 30 seconds later,
+// with the same ports and the addresses of the test case.
 func TestReportAddresses(t *testing.T) {
+	const second = 1_000_000 // in microseconds
 	now := time.Now()
 	at := registry.Micros(now.UnixMicro())
 	a, b := registry.WorkerRef{Instance: "a"}, registry.WorkerRef{Instance: "b"}
@@ -36,33 +39,68 @@ func TestReportAddresses(t *testing.T) {
 	peerClosed := hint(b, registry.AddressHints{PeerUnreachable: "connection refused"})
 	type steps = []func(*registry.Registry)
 	for _, tt := range []struct {
-		name, ip, p2pHost string // of b; both of a's are 10.0.0.1
-		steps             steps
-		want              string
+		name        string
+		ip, p2pHost string // of b
+		steps       steps
+		want        string // the severity, code and engine of each finding
+		wantOthers  int    // the number of engines whose command address is fine
 	}{
-		{"healthy", "10.0.0.2", "10.0.0.2", steps{hearA}, ""},
-		{"replaced", "10.0.0.1", "10.0.0.1", nil, ""},
-		{"replaced and refused", "10.0.0.1", "10.0.0.1", steps{hint(a, registry.AddressHints{CommandRefused: at})},
-			"problem address_shared a"},
-		{"shared", "10.0.0.1", "10.0.0.1", steps{hearA}, "notice address_shared a, notice address_shared b"},
-		{"copied", "10.0.0.2", "10.0.0.1", nil, "notice wrong_p2p_address b"},
-		{"copied and refused", "10.0.0.2", "10.0.0.1", steps{hint(b, registry.AddressHints{MoveRefused: at})},
-			"problem wrong_p2p_address b"},
-		{"refused long ago", "10.0.0.2", "10.0.0.1", steps{hint(b, registry.AddressHints{MoveRefused: at - 660e6})},
-			"notice wrong_p2p_address b"},
-		{"unreachable", "10.0.0.2", "10.0.0.2", steps{unreachable}, "notice address_unreachable b"},
-		{"a command failed", "10.0.0.2", "10.0.0.2", steps{unreachable, failClearOfB}, "problem address_unreachable b"},
-		{"no IPv4 route", "127.0.0.1", "gpu-2", steps{hearA, unreachable}, "notice no_ipv4_address b"},
-		{"loopback leads to an engine", "127.0.0.1", "gpu-2", steps{hearA}, "notice address_shared b"},
-		{"closed P2P port", "10.0.0.2", "gpu-2", steps{peerClosed}, "notice engine_p2p_unreachable b"},
-		{"a move failed", "10.0.0.2", "gpu-2", steps{peerClosed, failMoveToB}, "problem engine_p2p_unreachable b"},
+		{name: "healthy", ip: "10.0.0.2", p2pHost: "10.0.0.2", steps: steps{hearA}, wantOthers: 2},
+		{name: "replaced", ip: "10.0.0.1", p2pHost: "10.0.0.1", wantOthers: 2},
+		{
+			name: "replaced and refused", ip: "10.0.0.1", p2pHost: "10.0.0.1",
+			steps: steps{hint(a, registry.AddressHints{CommandRefused: at})},
+			want:  "problem address_shared a", wantOthers: 1,
+		},
+		{
+			name: "shared", ip: "10.0.0.1", p2pHost: "10.0.0.1", steps: steps{hearA},
+			want: "notice address_shared a, notice address_shared b", wantOthers: 0,
+		},
+		{
+			name: "copied", ip: "10.0.0.2", p2pHost: "10.0.0.1",
+			want: "notice wrong_p2p_address b", wantOthers: 2,
+		},
+		{
+			name: "copied and refused", ip: "10.0.0.2", p2pHost: "10.0.0.1",
+			steps: steps{hint(b, registry.AddressHints{MoveRefused: at})},
+			want:  "problem wrong_p2p_address b", wantOthers: 2,
+		},
+		{
+			name: "refused long ago", ip: "10.0.0.2", p2pHost: "10.0.0.1",
+			steps: steps{hint(b, registry.AddressHints{MoveRefused: at - 11*60*second})},
+			want:  "notice wrong_p2p_address b", wantOthers: 2,
+		},
+		{
+			name: "unreachable", ip: "10.0.0.2", p2pHost: "10.0.0.2", steps: steps{unreachable},
+			want: "notice address_unreachable b", wantOthers: 1,
+		},
+		{
+			name: "a command failed", ip: "10.0.0.2", p2pHost: "10.0.0.2", steps: steps{unreachable, failClearOfB},
+			want: "problem address_unreachable b", wantOthers: 1,
+		},
+		{
+			name: "no IPv4 route", ip: "127.0.0.1", p2pHost: "gpu-2", steps: steps{hearA, unreachable},
+			want: "notice no_ipv4_address b", wantOthers: 1,
+		},
+		{
+			name: "loopback leads to an engine", ip: "127.0.0.1", p2pHost: "gpu-2", steps: steps{hearA},
+			want: "notice address_shared b", wantOthers: 1,
+		},
+		{
+			name: "closed P2P port", ip: "10.0.0.2", p2pHost: "gpu-2", steps: steps{peerClosed},
+			want: "notice engine_p2p_unreachable b", wantOthers: 2,
+		},
+		{
+			name: "a move failed", ip: "10.0.0.2", p2pHost: "gpu-2", steps: steps{peerClosed, failMoveToB},
+			want: "problem engine_p2p_unreachable b", wantOthers: 2,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			reg := registry.New(registry.Options{Shards: 1})
 			reg.Register(registry.Registration{WorkerRef: a, IP: "10.0.0.1", Port: 1, PeerInitURL: new("10.0.0.1:2"),
-				At: at - 60e6})
+				At: at - 60*second})
 			reg.Register(registry.Registration{WorkerRef: b, IP: tt.ip, Port: 1, PeerInitURL: new(tt.p2pHost + ":2"),
-				At: at - 30e6})
+				At: at - 30*second})
 			for _, step := range tt.steps {
 				step(reg)
 			}
@@ -73,8 +111,8 @@ func TestReportAddresses(t *testing.T) {
 			if got := strings.Join(found, ", "); got != tt.want {
 				t.Errorf("got %q, want %q", got, tt.want)
 			}
-			if want := 2 - strings.Count(tt.want, " address_") - strings.Count(tt.want, "ipv4"); len(others) != want {
-				t.Errorf("got %d engines whose command address is fine, want %d", len(others), want)
+			if len(others) != tt.wantOthers {
+				t.Errorf("got %d engines whose command address is fine, want %d", len(others), tt.wantOthers)
 			}
 		})
 	}

@@ -8,37 +8,45 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
-// recentMarks returns the distinct marks of the hour before now, oldest first. It reorders its argument.
+// recentMarks returns the distinct marks of the hour before now, oldest first, and at most charts.MaxMarks of each
+// kind. It reorders its argument.
 func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
 	slices.SortFunc(marks, func(a, b charts.Mark) int {
 		return cmp.Or(cmp.Compare(a.Time, b.Time), cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Subject, b.Subject))
 	})
 	var recent []charts.Mark
 	seen := map[charts.Mark]bool{}
-	count := map[string]int{}
 	for _, m := range marks {
 		key := m
 		if m.Kind == charts.MarkLeader {
-			key.Time = 0
+			key.Time = 0 // Each replica sees an election at a slightly different time.
 		}
-		if !seen[key] && m.Time > now.Add(-time.Hour).UnixMilli() && m.Time <= now.UnixMilli() {
+		isInLastHour := m.Time > now.Add(-time.Hour).UnixMilli() && m.Time <= now.UnixMilli()
+		if isInLastHour && !seen[key] {
 			recent = append(recent, m)
-			count[m.Kind]++
 		}
 		seen[key] = true
 	}
-	var newest []charts.Mark
-	for _, m := range recent {
-		count[m.Kind]--
-		if count[m.Kind] < charts.MaxMarks {
+	return newestOfEachKind(recent)
+}
+
+// newestOfEachKind returns the last charts.MaxMarks marks of each kind, in their original order.
+func newestOfEachKind(marks []charts.Mark) (newest []charts.Mark) {
+	remaining := map[string]int{}
+	for _, m := range marks {
+		remaining[m.Kind]++
+	}
+	for _, m := range marks {
+		if remaining[m.Kind] <= charts.MaxMarks {
 			newest = append(newest, m)
 		}
+		remaining[m.Kind]--
 	}
 	return newest
 }
 
-// addMarks records the marks of a sample. The first leader that a replica sees is no change, because it may have led
-// for days. The caller holds r.mu.
+// addMarks records the marks of a sample. The first leader that a replica sees gets no mark, because it may have been
+// elected days ago. The caller holds r.mu.
 func (r *Recorder) addMarks(now time.Time, c Counters) {
 	marks := slices.Concat(r.marks, c.Marks)
 	if c.Leader.Subject != "" && c.Leader.Term > r.term {

@@ -17,22 +17,41 @@ func leader(id string, term uint64, ms int64) charts.Mark {
 }
 
 func TestRecorder_Marks(t *testing.T) {
-	first, second, elected := start(1000), start(17_000), leader("n2", 3, 11_000)
+	firstStart := start(1000)
+	secondStart := start(17_000)
+	elected := leader("n2", 3, 11_000)
 	var r Recorder
 	for _, tt := range []struct {
 		name   string
-		second int64
+		second int64 // the time of the sample; the times of marks are in milliseconds
 		sample Counters
 		want   marks
 	}{
-		{"the first leader is no change", 5, Counters{Leader: leader("n1", 2, 0), Marks: marks{first}}, marks{first}},
-		{"an election is under way", 10, Counters{Leader: leader("", 3, 10_000), Marks: marks{first}}, marks{first}},
-		{"a new leader, and a server whose clock is fast", 15,
-			Counters{Leader: elected, Marks: marks{second}}, marks{first, elected}},
-		{"the same leader after a partition", 20,
-			Counters{Leader: leader("n2", 3, 19_000), Marks: marks{second}},
-			marks{first, elected, second}},
-		{"an hour later", 3615, Counters{Leader: leader("n2", 3, 19_000)}, marks{second}},
+		{
+			name: "the first leader is no change", second: 5,
+			sample: Counters{Leader: leader("n1", 2, 0), Marks: marks{firstStart}},
+			want:   marks{firstStart},
+		},
+		{
+			name: "an election is under way", second: 10,
+			sample: Counters{Leader: leader("", 3, 10_000), Marks: marks{firstStart}},
+			want:   marks{firstStart},
+		},
+		{
+			name: "a new leader, and a server whose clock is fast", second: 15,
+			sample: Counters{Leader: elected, Marks: marks{secondStart}},
+			want:   marks{firstStart, elected}, // secondStart is still in the future.
+		},
+		{
+			name: "the same leader after a partition", second: 20,
+			sample: Counters{Leader: leader("n2", 3, 19_000), Marks: marks{secondStart}},
+			want:   marks{firstStart, elected, secondStart},
+		},
+		{
+			name: "an hour later", second: 3600 + 15,
+			sample: Counters{Leader: leader("n2", 3, 19_000)},
+			want:   marks{secondStart},
+		},
 	} {
 		now := time.Unix(tt.second, 0)
 		r.add(now, tt.sample)
@@ -44,10 +63,12 @@ func TestRecorder_Marks(t *testing.T) {
 
 func TestMerge_ListsEachMarkOnce(t *testing.T) {
 	drain := charts.Mark{Time: 5000, Kind: charts.MarkDrain, Subject: "a"}
+	// Two replicas have seen the same election, 40 ms apart. The remote one's clock is a minute fast.
 	remote := Series{Marks: marks{drain, leader("n2", 3, 67_000)}}
 	remote.Shift(-time.Minute)
 	replicas := []Series{{Marks: marks{drain, leader("n2", 3, 7040)}}, remote, {}}
-	got, want := Merge(replicas, time.Unix(90, 0), time.Unix(100, 0)).Marks, marks{drain, leader("n2", 3, 7000)}
+	got := Merge(replicas, time.Unix(90, 0), time.Unix(100, 0)).Marks
+	want := marks{drain, leader("n2", 3, 7000)}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}

@@ -1,18 +1,22 @@
 package quicktest
 
 import (
+	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
 	"strings"
 )
 
-// grammar puts requests together.
+// grammar generates random requests, most of which are valid or nearly so.
+//
+// Most choices are calls of usually. Its first argument is the ordinary form, and the others are unusual or invalid.
 type grammar struct {
 	*rand.Rand
 	paths []string
 }
 
+// any returns one of the pieces, each with the same probability.
 func (g grammar) any(pieces ...string) string { return pieces[g.IntN(len(pieces))] }
 
 // usually returns the first piece nearly always, so that most requests have few unusual ones.
@@ -28,20 +32,51 @@ func (g grammar) shuffled(pieces []string) []string {
 	return pieces
 }
 
+// request returns the bytes of one request.
 func (g grammar) request() string {
 	path := g.any(g.paths...)
-	typ := "application/json"
-	body := g.json(path)
+	contentType, body := g.body(path)
+	lineBreak := g.usually("\r\n", "\n")
+	headers := g.headers(contentType, len(body))
+
+	var b strings.Builder
+	b.WriteString(g.requestLine(path) + lineBreak)
+	for _, header := range g.shuffled(headers) {
+		b.WriteString(header + g.usually(lineBreak, "\n", "\r\r\n", "\r\n ", "\r"))
+	}
+	b.WriteString(g.usually(lineBreak, "\n", "\r\n"))
+	b.WriteString(body)
+	b.WriteString(g.usually("", "\r\n", "\n", "\r\n\r\n", "\r\n\r\n\r\n", "x")) // bytes beyond the body's length
+	return b.String()
+}
+
+func (g grammar) requestLine(path string) string {
+	method := g.usually("POST", "GET", "PUT", "post", "HEAD", "OPTIONS")
+	suffix := g.usually("", "/", "?", "?min_index=3", "?consistency=odd", "#a", "%20", ";a")
+	version := g.usually("HTTP/1.1", "HTTP/1.0", "HTTP/1.2", "HTTP/2.0", "HTTP/1.1 ")
+	return method + " " + path + suffix + " " + version
+}
+
+// body returns a body for the route at path. One in twelve is damaged at a random position.
+func (g grammar) body(path string) (contentType, body string) {
+	contentType = "application/json"
+	body = g.json(path)
 	if path == "/query" && g.IntN(2) == 0 {
-		typ = "application/msgpack"
+		contentType = "application/msgpack"
 		body = g.msgpack()
 	}
-	if len(body) > 0 && g.IntN(12) == 0 { // damaged
+	if len(body) > 0 && g.IntN(12) == 0 {
 		at := g.IntN(len(body))
-		body = body[:at] + g.any("", "\x00", `"`, "}", "\xff", "\xc0", " ") + body[at+g.IntN(2):]
+		inserted := g.any("", "\x00", `"`, "}", "\xff", "\xc0", " ")
+		removedBytes := g.IntN(2)
+		body = body[:at] + inserted + body[at+removedBytes:]
 	}
-	length := strconv.Itoa(len(body))
-	end := g.usually("\r\n", "\n")
+	return contentType, body
+}
+
+// headers returns the lines of Host, Content-Length, perhaps Content-Type, and up to two other headers.
+func (g grammar) headers(typ string, bodyBytes int) []string {
+	length := strconv.Itoa(bodyBytes)
 	headers := []string{
 		g.usually("Host: x:9000", "host:x", "Host: ", "Host: x\r\nHost: x", "Host: a b", "Host: [::1]:9000",
 			"Host: a_b", "Host: é", "Host:\tx", "Host: x:y:z", "Host: -", "A: b"),
@@ -68,20 +103,16 @@ func (g grammar) request() string {
 			"A:", ": b", "A", "A b: c", "A : b", " A: b", "A_b: c", "A.b: c", "A: \x01", "A: é",
 			"A: \x7f", "A: \t b", "A: "+strings.Repeat("b", 4000)))
 	}
-	var b strings.Builder
-	b.WriteString(g.usually("POST", "GET", "PUT", "post", "HEAD", "OPTIONS") + " " + path +
-		g.usually("", "/", "?", "?min_index=3", "?consistency=odd", "#a", "%20", ";a") + " " +
-		g.usually("HTTP/1.1", "HTTP/1.0", "HTTP/1.2", "HTTP/2.0", "HTTP/1.1 ") + end)
-	for _, h := range g.shuffled(headers) {
-		b.WriteString(h + g.usually(end, "\n", "\r\r\n", "\r\n ", "\r"))
-	}
-	return b.String() + g.usually(end, "\n", "\r\n") + body +
-		g.usually("", "\r\n", "\n", "\r\n\r\n", "\r\n\r\n\r\n", "x")
+	return headers
 }
 
-// length is that of a prompt, from none to more than a connection's buffer.
-func (g grammar) length() int { return []int{0, 1, 300, 600, 2000}[g.IntN(5)] }
+// length returns a number of tokens, from none to more than fit into a connection's buffer.
+func (g grammar) length() int {
+	lengths := []int{0, 1, 300, 600, 2000}
+	return lengths[g.IntN(len(lengths))]
+}
 
+// json returns the JSON body of a lookup or a query, with up to two additional fields.
 func (g grammar) json(path string) string {
 	prompt := strings.ReplaceAll(strings.Trim(fmt.Sprint(Prompt(g.length())), "[]"), " ", ",")
 	list := g.usually("["+prompt+"]", "[1.0]", `["2"]`, "[true]", "[-1]", "[4294967296]",
@@ -97,29 +128,68 @@ func (g grammar) json(path string) string {
 		fields = append(fields, g.any(`"instance_id":`, `"cache_salt":`, `"lora_name":`,
 			`"model_name":`, `"x":`, `"token\u005fids":`, `"é":`)+text())
 	}
-	return g.usually("", " ", "\xef\xbb\xbf", "\n") + "{" +
-		strings.Join(g.shuffled(fields), g.usually(",", " , ", ",,")) + "}" + g.usually("", " ", "\n", "x", "{}")
+	before := g.usually("", " ", "\ufeff", "\n")
+	object := "{" + strings.Join(g.shuffled(fields), g.usually(",", " , ", ",,")) + "}"
+	after := g.usually("", " ", "\n", "x", "{}")
+	return before + object + after
 }
 
+// msgpack returns the MessagePack body of a query, with up to two additional fields.
 func (g grammar) msgpack() string {
-	text := func() string {
-		return g.usually("\xa1m", "\xa0", "\xc0", "\x05", "\xd9\x01m", "\xc4\x01m", "\xa1\xff",
-			"\xdb\x00\x00\x00\x01m", "\xdb\xff\xff\xff\xffm")
-	}
+	const bin16, fixMap = 0xc5, 0x80 // type bytes
 	n := g.length()
-	packed := []byte{0xc5, byte(4 * n >> 8), byte(4 * n)}
+	packedTokens := binary.BigEndian.AppendUint16([]byte{bin16}, uint16(4*n))
 	for _, id := range Prompt(n) {
-		packed = append(packed, byte(id), byte(id>>8), 0, 0)
+		packedTokens = binary.LittleEndian.AppendUint32(packedTokens, id)
 	}
-	fields := []string{"\xa5model" + text(), "\xa9token_ids" +
-		g.usually(string(packed), "\x93\x00\x01\x02", "\x91\xff", "\x91\xc0", "\x91\xca\x3f\x80\x00\x00",
-			"\x90", "\xc0", "\xdc\x00\x01\x07", "\x91\xcf\xff\xff\xff\xff\xff\xff\xff\xff")}
+	fields := []string{
+		fixStr("model") + g.msgpackString(),
+		fixStr("token_ids") + g.usually(
+			string(packedTokens),
+			"\x93\x00\x01\x02",         // [0, 1, 2]
+			"\x91\xff",                 // [-1]
+			"\x91\xc0",                 // [nil]
+			"\x91\xca\x3f\x80\x00\x00", // [1.0]
+			"\x90",                     // []
+			"\xc0",                     // nil
+			"\xdc\x00\x01\x07",         // [7], with a 16-bit length
+			"\x91\xcf\xff\xff\xff\xff\xff\xff\xff\xff", // [2^64-1]
+		),
+	}
 	for range g.IntN(3) {
-		fields = append(fields, g.any("\xaacache_salt", "\xa9lora_name", "\xaablock_size", "\xa1x")+g.usually(text(),
-			"\x10", "\x91\x91\x01", "\xd4\x01\x01", "\xc7\x01\x01\x01", "\xc1", "\x81\x01\x02", "\xca\x00\x00\x00\x00"))
+		name := g.any("cache_salt", "lora_name", "block_size", "x")
+		value := g.usually(
+			g.msgpackString(),
+			"\x10",                 // 16
+			"\x91\x91\x01",         // [[1]]
+			"\xd4\x01\x01",         // an extension of fixed length
+			"\xc7\x01\x01\x01",     // an extension of variable length
+			"\xc1",                 // a reserved type
+			"\x81\x01\x02",         // {1: 2}
+			"\xca\x00\x00\x00\x00", // 0.0
+		)
+		fields = append(fields, fixStr(name)+value)
 	}
-	return string([]byte{0x80 | byte(len(fields))}) + strings.Join(g.shuffled(fields), "")
+	return string([]byte{fixMap | byte(len(fields))}) + strings.Join(g.shuffled(fields), "")
 }
+
+// msgpackString returns the value of a field that should be a string.
+func (g grammar) msgpackString() string {
+	return g.usually(
+		fixStr("m"),
+		fixStr(""),
+		"\xc0",                  // nil
+		"\x05",                  // 5
+		"\xd9\x01m",             // "m", with an 8-bit length
+		"\xc4\x01m",             // "m", as binary data
+		fixStr("\xff"),          // invalid UTF-8
+		"\xdb\x00\x00\x00\x01m", // "m", with a 32-bit length
+		"\xdb\xff\xff\xff\xffm", // a length that exceeds the body
+	)
+}
+
+// fixStr encodes a string of up to 31 bytes in MessagePack.
+func fixStr(s string) string { return string([]byte{0xa0 | byte(len(s))}) + s }
 
 // Prompt returns the tokens that requests ask for: 0, 1, 2 and so on.
 func Prompt(n int) []uint32 {

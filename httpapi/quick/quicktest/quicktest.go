@@ -36,8 +36,8 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 		conn = tls.Client(conn, &tls.Config{InsecureSkipVerify: true, CurvePreferences: []tls.CurveID{tls.X25519}})
 	}
 	answers := make(chan []byte, 1)
-	go func() { // a server whose answers are not read soon reads no more requests
-		b, _ := io.ReadAll(conn) // a reset ends them too
+	go func() { // Read while writing, because a server stops reading if its responses back up.
+		b, _ := io.ReadAll(conn) // A connection reset also ends the responses.
 		answers <- b
 	}()
 	for i, part := range parts {
@@ -45,7 +45,7 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 			time.Sleep(pause)
 		}
 		if _, err := io.WriteString(conn, part); err != nil {
-			break // it has hung up
+			break // The server has closed the connection.
 		}
 	}
 	_ = conn.(interface{ CloseWrite() error }).CloseWrite()
@@ -63,7 +63,7 @@ func Compare(t *testing.T, quick, plain string, rounds int, paths ...string) {
 		}
 		at := g.IntN(len(all) + 1)
 		var got, want string
-		for range 3 { // a reset may swallow the end of an answer
+		for range 3 { // Retry a mismatch, because a connection reset can truncate a response.
 			want = Converse(t, plain, 200*time.Microsecond, all[:at], all[at:])
 			got = Converse(t, quick, 200*time.Microsecond, all[:at], all[at:])
 			if got == want {
