@@ -11,8 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
-// TestAccess_Follower: what the documents of both planes describe is closed to those without a
-// token or its role, also at a follower, which asks the leader.
+// TestAccess_Follower checks that a follower requires the documented role for every route of both planes, including
+// the routes that it forwards to the leader.
 func TestAccess_Follower(t *testing.T) {
 	t.Parallel()
 	own := filepath.Join(t.TempDir(), "own")

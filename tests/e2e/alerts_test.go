@@ -82,10 +82,11 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 			t.Errorf("%s: a service that sees only its own processes lacks some of client_golang's metrics: %q",
 				name, expr)
 		}
-		hasAll(t, name, expr, lines)
+		wantExported(t, name, expr, lines)
 	}
 	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
-		hasAll(t, name, strings.NewReplacer("{"+clusterMatcher+"}", "", clusterMatcher+", ", "").Replace(expr), lines)
+		withoutCluster := strings.NewReplacer("{"+clusterMatcher+"}", "", clusterMatcher+", ", "").Replace(expr)
+		wantExported(t, name, withoutCluster, lines)
 	}
 }
 
@@ -133,30 +134,32 @@ func TestAlerts_KeepClustersApart(t *testing.T) {
 
 var grouping = regexp.MustCompile(`\bby \(([^)]*)\)`)
 
-// hasAll checks that lines has every series that an expression selects, and every label that it groups by.
-func hasAll(t *testing.T, name, expr string, lines []string) {
+// wantExported checks that the lines of /metrics have every series that an expression selects, and every label that it
+// groups by.
+func wantExported(t *testing.T, name, expr string, lines []string) {
 	t.Helper()
 	found := selectors(expr)
 	if len(found) == 0 && !strings.Contains(expr, `up{job="kvctrl"}`) {
 		t.Errorf("%s: no metric in %q", name, expr)
 	}
-	for _, m := range found {
-		for _, labels := range alternatives(m[2]) {
-			if !hasSeries(lines, m[1], labels) {
-				t.Errorf("%s: no series %s{%s} in /metrics", name, m[1], labels)
+	for _, s := range found {
+		for _, labels := range alternatives(s.labels) {
+			if !hasSeries(lines, s.metric, labels) {
+				t.Errorf("%s: no series %s{%s} in /metrics", name, s.metric, labels)
 			}
 		}
 		if strings.Contains(expr, "group_left") {
-			continue // the two sides have different labels
+			continue // The two sides of the join have different labels.
 		}
-		if strings.Contains(expr, "unless on ("+clusterLabel+", instance) "+m[1]+" ") {
+		if strings.Contains(expr, "unless on ("+clusterLabel+", instance) "+s.metric+" ") {
 			continue // This metric only selects replicas, and is not aggregated.
 		}
-		for _, labels := range grouping.FindAllStringSubmatch(expr, -1) {
-			for label := range strings.SplitSeq(labels[1], ",") {
+		for _, clause := range grouping.FindAllStringSubmatch(expr, -1) {
+			for label := range strings.SplitSeq(clause[1], ",") {
 				label = strings.TrimSpace(label)
-				if label != "instance" && label != clusterLabel && !hasSeries(lines, m[1], label+"=") {
-					t.Errorf("%s: %s has no label %q in /metrics", name, m[1], label)
+				isAddedByPrometheus := label == "instance" || label == clusterLabel
+				if !isAddedByPrometheus && !hasSeries(lines, s.metric, label+"=") {
+					t.Errorf("%s: %s has no label %q in /metrics", name, s.metric, label)
 				}
 			}
 		}
@@ -210,15 +213,21 @@ func dashboardQueries(t *testing.T, file string) map[string]string {
 // selector finds the metrics in an expression, and their labels.
 var selector = regexp.MustCompile(`\b(kvctrl_[a-z0-9_]+|lmcache[:_][a-z0-9_:]+)(?:\{([^}]*)\})?`)
 
-// selectors returns the matches of selector in an expression, except for the cluster label, which is not a metric.
-func selectors(expr string) [][]string {
-	return slices.DeleteFunc(selector.FindAllStringSubmatch(expr, -1),
-		func(m []string) bool { return m[1] == clusterLabel })
+// seriesSelector is a metric in an expression, with the label matchers between its braces.
+type seriesSelector struct{ metric, labels string }
+
+// selectors returns the metrics that an expression selects.
+func selectors(expr string) (found []seriesSelector) {
+	for _, match := range selector.FindAllStringSubmatch(expr, -1) {
+		if match[1] != clusterLabel { // The label has the prefix of a metric.
+			found = append(found, seriesSelector{metric: match[1], labels: match[2]})
+		}
+	}
+	return found
 }
 
-// TestAlerts_FireAndStayQuiet runs the cases in deploy/alerts_test.yml, and checks that none
-// is missing: each alert fires in one, and stays quiet in the first, a healthy cluster that
-// has all of its metrics.
+// TestAlerts_FireAndStayQuiet runs the cases in deploy/alerts_test.yml, and checks that they are complete. The first
+// case is a healthy cluster, which must have the metrics of every alert. Each alert must fire in one of the others.
 func TestAlerts_FireAndStayQuiet(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
@@ -233,13 +242,15 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 		return string(text)
 	}
 	cases := strings.SplitAfter(read("alerts_test.yml"), "  - name: ")
+	healthyCase := cases[1] // cases[0] is the text before the first case.
+	failingCases := strings.Join(cases[2:], "")
 	for name, expr := range alertRules(t, []byte(read("alerts.yml"))) {
-		if !strings.Contains(strings.Join(cases[2:], ""), `{alertname="`+name+`"}`) {
+		if !strings.Contains(failingCases, `{alertname="`+name+`"}`) {
 			t.Errorf("%s: no case in which it fires", name)
 		}
-		for _, m := range selectors(expr) {
-			if !strings.Contains(cases[1], m[1]) {
-				t.Errorf("%s: the healthy cluster has no %s", name, m[1])
+		for _, s := range selectors(expr) {
+			if !strings.Contains(healthyCase, s.metric) {
+				t.Errorf("%s: the healthy cluster has no %s", name, s.metric)
 			}
 		}
 	}
@@ -268,7 +279,8 @@ func TestAlerts_EveryProblemRaisesOne(t *testing.T) {
 	metrics := strings.Split(text(t, Start(t, Options{}), "/metrics"), "\n")
 	type object = map[string]any
 	var inputs, want []object
-	// raise adds a cluster in which all series of one code are 1.
+	// Each scenario is a cluster of its own, named after the problem and any specific alert that is active. raise adds
+	// a cluster in which all series of one code are 1 for ten minutes, which promtool writes as "1x10".
 	raise := func(cluster, code string) {
 		for _, line := range metrics {
 			series, _, _ := strings.Cut(line, " ")

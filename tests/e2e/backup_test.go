@@ -38,8 +38,8 @@ func simulateBeside(t *testing.T, args ...string) (stop func()) {
 	return stop
 }
 
-// TestBackup_RoundTrips saves a cluster of both planes under load, replaces its state while its
-// leader is killed, and begins new clusters of one and of three with it.
+// TestBackup_RoundTrips backs up a cluster that serves both planes under load. It restores the backup into the same
+// cluster while the leader is killed, and then into new clusters of one and of three replicas.
 func TestBackup_RoundTrips(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Parallel()
@@ -52,10 +52,10 @@ func TestBackup_RoundTrips(t *testing.T) {
 	for _, r := range c.Replicas() {
 		pull, reply = append(pull, r.PullAddr()), append(reply, r.ReplyAddr())
 	}
-	engines := simulateBeside(t, "--name", "vllm-", "--prompt", "0..1023", "--pull", strings.Join(pull, ","), "--reply",
-		strings.Join(reply, ","), "--rate", "50", "--capacity", "0")
-	servers := simulateBeside(t, "--mp", "--coordinator", "http://"+addr(port), "--prompt", "0..1023", "--rate", "200",
-		"--capacity", "0")
+	stopEngines := simulateBeside(t, "--name", "vllm-", "--pull", strings.Join(pull, ","),
+		"--reply", strings.Join(reply, ","), "--prompt", "0..1023", "--rate", "50", "--capacity", "0")
+	stopServers := simulateBeside(t, "--mp", "--coordinator", "http://"+addr(port),
+		"--prompt", "0..1023", "--rate", "200", "--capacity", "0")
 	found := func(r *Replica) func() error {
 		return func() error {
 			code, out, errs := runCLI(t, r.URL(""), "lookup", "--tokens", "0..1023")
@@ -73,7 +73,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		Bytes     int64
 		Workers   int
 	}
-	Eventually(t, readyTimeout, "a backup of more than one step", func() error {
+	Eventually(t, readyTimeout, "a backup of at least 1 MiB, with all four workers", func() error {
 		code, out, errs := runCLI(t, c.Followers()[0].URL(""), "backup", file, "--json")
 		if code != 0 {
 			return fmt.Errorf("backup: %s", errs)
@@ -84,7 +84,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		return nil
 	})
 
-	// Replaced while the leader is killed.
+	// Restore the backup through a follower, and kill the leader halfway through the upload.
 	leader, others := c.Roles()
 	other := others[0]
 	whole, err := os.ReadFile(file)
@@ -110,7 +110,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		t.Fatalf("restore: %d %s", resp.StatusCode, answer)
 	}
 	leader.Restart()
-	Eventually(t, formTimeout, "engines are asked for what they hold", func() error {
+	Eventually(t, formTimeout, "the full syncs after the restore", func() error {
 		resp, err := http.Get(c.Await().URL("/metrics"))
 		if err != nil {
 			return err
@@ -122,8 +122,8 @@ func TestBackup_RoundTrips(t *testing.T) {
 		}
 		return nil
 	})
-	engines()
-	servers()
+	stopEngines()
+	stopServers()
 	c.Converge()
 	for _, r := range c.Replicas() {
 		if err := found(r)(); err != nil {
@@ -131,7 +131,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		}
 	}
 
-	// One replica, and three.
+	// Restore the backup into new clusters. Only the first replica of each starts with data.
 	restored := func() string {
 		dir := filepath.Join(t.TempDir(), "data")
 		wantCLI(t, "", 0, []string{saved.Digest}, "restore", file, "--data-dir", dir)
@@ -213,10 +213,10 @@ func TestBackup_CommandsOfThePage(t *testing.T) {
 		}
 		defer resp.Body.Close()
 		body, err := io.ReadAll(resp.Body)
-		made := regexp.MustCompile(`\nkvctrl_backups_total ([3-9]|\d\d+)\n`).Match(body)
+		madeAtLeastThree := regexp.MustCompile(`\nkvctrl_backups_total ([3-9]|\d\d+)\n`).Match(body)
 		files, _ := filepath.Glob(filepath.Join(scheduled, "*.backup"))
-		if err != nil || !made || len(files) != 2 {
-			return fmt.Errorf("%v: %v; enough were made: %v", err, files, made)
+		if err != nil || !madeAtLeastThree || len(files) != 2 {
+			return fmt.Errorf("%v: %v; enough were made: %v", err, files, madeAtLeastThree)
 		}
 		return nil
 	})

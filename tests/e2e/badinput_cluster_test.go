@@ -52,7 +52,7 @@ func TestCluster_BadInput(t *testing.T) {
 	}
 	b.id = s.ClusterID
 	b.c.AwaitMembers(3)
-	b.note(t)
+	b.recordBaseline(t)
 	t.Run("peer port", b.peerPort)
 	t.Run("requests", b.peerRequests)
 	t.Run("join", b.join)
@@ -64,8 +64,8 @@ func TestCluster_BadInput(t *testing.T) {
 	t.Logf("%d cases", b.tries)
 }
 
-// note records the current state as the expected one.
-func (b *badCluster) note(t *testing.T) {
+// recordBaseline records the current state as the expected one.
+func (b *badCluster) recordBaseline(t *testing.T) {
 	t.Helper()
 	b.leader = b.c.Await()
 	b.term = b.c.term(b.leader)
@@ -109,7 +109,7 @@ func (b *badCluster) try(t *testing.T, name string, f func(t *testing.T)) {
 		leader := b.c.Await()
 		if term := b.c.term(leader); leader != b.leader || term != b.term {
 			tell := t.Errorf
-			if raceEnabled { // beside other packages a leader may starve for a moment
+			if raceEnabled { // While other packages' tests run, a leader may starve for a moment.
 				tell = t.Logf
 			}
 			tell("replica %d led in term %d, now replica %d leads in term %d", b.c.indexOf(b.leader), b.term,
@@ -131,7 +131,7 @@ func (b *badCluster) target() *Replica {
 	return b.c.Followers()[0]
 }
 
-// nodeID is a replica's.
+// nodeID returns a replica's node ID.
 func (b *badCluster) nodeID(t *testing.T, r *Replica) string {
 	t.Helper()
 	s, err := b.c.Status(r)
@@ -141,7 +141,8 @@ func (b *badCluster) nodeID(t *testing.T, r *Replica) string {
 	return s.NodeID
 }
 
-// hello returns the first bytes that a replica sends on the peer port (fsm/FORMATS.md).
+// hello returns the first bytes that a replica sends on the peer port; see fsm/FORMATS.md. kind is 'R' for Raft or 'H'
+// for HTTP. The fields of a valid hello are the sender's cluster ID, node ID and address, and the receiver's node ID.
 func hello(kind byte, version byte, fields ...string) []byte {
 	b := []byte{version}
 	for _, f := range fields {
@@ -152,8 +153,7 @@ func hello(kind byte, version byte, fields ...string) []byte {
 	return append(out, b...)
 }
 
-// welcomed reads the answer to a hello: the code of a refusal, or "" if there is none, and
-// its explanation.
+// welcomed reads the response to a hello. If the connection is refused, it returns the code and the explanation.
 func welcomed(conn net.Conn) (code, words string, err error) {
 	var size [2]byte
 	if _, err := io.ReadFull(conn, size[:]); err != nil {
@@ -193,7 +193,7 @@ func (b *badCluster) peerPort(t *testing.T) {
 		for _, c := range []struct {
 			name string
 			send func(r *Replica) []byte
-			code string // of the refusal; "" for none, the connection just ends
+			code string // of the refusal
 		}{
 			{"another cluster", func(*Replica) []byte {
 				return hello(kind, 1, "another-cluster", stranger, at, "")
@@ -207,7 +207,7 @@ func (b *badCluster) peerPort(t *testing.T) {
 			{"another version", func(*Replica) []byte { return hello(kind, 99, b.id, stranger, at, "") }, "version"},
 			{"no fields", func(*Replica) []byte { return hello(kind, 1) }, "malformed"},
 			{"a field beyond the frame", func(*Replica) []byte {
-				return []byte{kind, 0, 5, 1, 255, 255, 'a', 'b'}
+				return []byte{kind, 0, 5, 1, 255, 255, 'a', 'b'} // A frame of 5 bytes has a field of 65,535.
 			}, "malformed"},
 			{"no node id", func(*Replica) []byte { return hello(kind, 1, b.id, "", at, "") }, "malformed"},
 			{"a node id of odd letters", func(*Replica) []byte {
@@ -239,11 +239,11 @@ func (b *badCluster) peerPort(t *testing.T) {
 	})
 	b.try(t, "60 streams of random bytes", func(t *testing.T) {
 		for i := range 60 {
-			bytes := noise(1 + rng.IntN(5000))
-			if i%3 > 0 {
-				bytes[0] = "RH"[i%2]
+			stream := noise(1 + rng.IntN(5000))
+			if i%3 > 0 { // Two thirds start like a hello.
+				stream[0] = "RH"[i%2]
 			}
-			conn := rawConn(t, b.target().PeerAddr(), bytes)
+			conn := rawConn(t, b.target().PeerAddr(), stream)
 			_ = conn.CloseWrite() // the other side may have closed already
 			closes(t, conn)
 		}
@@ -282,10 +282,10 @@ func (b *badCluster) peerPort(t *testing.T) {
 		}
 	})
 	b.works(t)
-	b.note(t)
+	b.recordBaseline(t)
 }
 
-// works sends a command through every live replica.
+// works checks that a command succeeds through every live replica, and records the state that results.
 func (b *badCluster) works(t *testing.T) {
 	t.Helper()
 	for _, r := range b.c.Live() {
@@ -330,28 +330,33 @@ func (b *badCluster) peerRequests(t *testing.T) {
 	copy(tooLarge, fsm.NewBatch([16]byte{1}).Encode(1, 1))
 	for _, c := range []struct {
 		name, request string
-		stranger      bool // asked by a node in no cluster
-		words         string
+		stranger      bool   // the sender belongs to no cluster
+		words         string // a part of the response
 	}{
-		{"an entry over the limit", post("/cluster/propose", tooLarge), false, "larger"},
-		{"an entry of 64 MB", post("/cluster/propose", make([]byte, 64<<20)), false, ""},
-		{"an entry of nothing", post("/cluster/propose", nil), false, ""},
-		{"an entry of garbage", post("/cluster/propose", bytes.Repeat([]byte{0xa5}, 1000)), false, ""},
-		{"an entry that only a leader makes", post("/cluster/propose", fsm.EncodeRemoveMember("n1")), false, ""},
-		{"an entry cut short", post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)[:20]), false, ""},
-		{"an entry of a node in no cluster", post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)),
-			true, ""},
-		{"a command of a node in no cluster",
-			post("/rest/clear", []byte(`{"instance_id":"good","location":"LocalCPUBackend"}`)), true, ""},
-		{"an unknown path", post("/cluster/nothing", nil), false, ""},
-		{"a read by the wrong method", "GET /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\n\r\n", false, ""},
-		{"no HTTP", "hello\r\n\r\n", false, ""},
-		{"a header of 100 KB", "POST /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\nX: " + strings.Repeat("x", 100_000) +
-			"\r\n\r\n", false, ""},
-		{"joining with garbage", post("/cluster/join", []byte("{")), true, ""},
-		{"founding another cluster", post("/cluster/found/agree", []byte(`{"cluster_id":"another"}`)), true, ""},
-		{"heard of garbage", post("/ingest/heard", bytes.Repeat([]byte{0xff}, 500)), false, ""},
-		{"a sync slot for garbage", post("/ingest/sync-slot", bytes.Repeat([]byte{0xff}, 500)), false, ""},
+		{name: "an entry over the limit", request: post("/cluster/propose", tooLarge), words: "larger"},
+		{name: "an entry of 64 MB", request: post("/cluster/propose", make([]byte, 64<<20))},
+		{name: "an entry of nothing", request: post("/cluster/propose", nil)},
+		{name: "an entry of garbage", request: post("/cluster/propose", bytes.Repeat([]byte{0xa5}, 1000))},
+		{name: "an entry that only a leader makes", request: post("/cluster/propose", fsm.EncodeRemoveMember("n1"))},
+		{name: "an entry cut short", request: post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)[:20])},
+		{name: "an entry of a node in no cluster",
+			request: post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)), stranger: true},
+		{name: "a command of a node in no cluster",
+			request:  post("/rest/clear", []byte(`{"instance_id":"good","location":"LocalCPUBackend"}`)),
+			stranger: true},
+		{name: "an unknown path", request: post("/cluster/nothing", nil)},
+		{name: "a read by the wrong method", request: "GET /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\n\r\n"},
+		{name: "no HTTP", request: "hello\r\n\r\n"},
+		{
+			name: "a header of 100 KB",
+			request: "POST /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\nX: " + strings.Repeat("x", 100_000) +
+				"\r\n\r\n",
+		},
+		{name: "joining with garbage", request: post("/cluster/join", []byte("{")), stranger: true},
+		{name: "founding another cluster", request: post("/cluster/found/agree", []byte(`{"cluster_id":"another"}`)),
+			stranger: true},
+		{name: "heard of garbage", request: post("/ingest/heard", bytes.Repeat([]byte{0xff}, 500))},
+		{name: "a sync slot for garbage", request: post("/ingest/sync-slot", bytes.Repeat([]byte{0xff}, 500))},
 	} {
 		b.try(t, c.name, func(t *testing.T) {
 			cluster := b.id
@@ -402,43 +407,33 @@ func (b *badCluster) join(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { silent.Close() }) // takes connections and says nothing
-	const url = "http://127.0.0.1:1"
+	t.Cleanup(func() { silent.Close() }) // It accepts connections, and never responds.
+	request := func(nodeID, peerAddr string) map[string]any {
+		return map[string]any{"node_id": nodeID, "peer_addr": peerAddr, "url": "http://127.0.0.1:1", "voter": true}
+	}
+	member := b.c.replicas[2].PeerAddr()
+	const invalid, conflict = http.StatusUnprocessableEntity, http.StatusConflict
 	for _, c := range []struct {
 		name string
 		body map[string]any
 		want int
 	}{
-		{"nothing said", map[string]any{}, 422},
-		{"an id of odd letters", map[string]any{"node_id": "a b\n", "peer_addr": nobody, "url": url, "voter": true}, 0},
-		{"an address without a port",
-			map[string]any{"node_id": "new", "peer_addr": "127.0.0.1", "url": url, "voter": true}, 0},
-		{"a used id at an address where nobody is",
-			map[string]any{"node_id": used, "peer_addr": nobody, "url": url, "voter": true}, 409},
-		{"a used id at another member's address",
-			map[string]any{"node_id": used, "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
-		{"a used id at an address of another cluster",
-			map[string]any{"node_id": used, "peer_addr": alone.PeerAddr(), "url": url, "voter": true}, 409},
-		{"a new id at an address where nobody is",
-			map[string]any{"node_id": "new", "peer_addr": nobody, "url": url, "voter": true}, 409},
-		{"a new id at a member's address",
-			map[string]any{"node_id": "new", "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
-		{"a new id at an address that says nothing",
-			map[string]any{"node_id": "new", "peer_addr": silent.Addr().String(), "url": url, "voter": true}, 409},
-		{"a new id at a REST port",
-			map[string]any{"node_id": "new", "peer_addr": addr(alone.Ports.REST), "url": url, "voter": true}, 409},
-		{"a new id at a name that is none",
-			map[string]any{"node_id": "new", "peer_addr": "no-such-host.invalid:9400", "url": url, "voter": true}, 409},
-		{"a node of another cluster", map[string]any{"node_id": s.NodeID, "peer_addr": alone.PeerAddr(),
-			"url": alone.URL(""), "voter": true}, 409},
+		{"empty request", map[string]any{}, invalid},
+		{"invalid characters in the ID", request("a b\n", nobody), invalid},
+		{"address without a port", request("new", "127.0.0.1"), invalid},
+		{"member's ID at a closed port", request(used, nobody), conflict},
+		{"member's ID at another member's address", request(used, member), conflict},
+		{"member's ID at an address of another cluster", request(used, alone.PeerAddr()), conflict},
+		{"new ID at a closed port", request("new", nobody), conflict},
+		{"new ID at a member's address", request("new", member), conflict},
+		{"new ID at an address that never responds", request("new", silent.Addr().String()), conflict},
+		{"new ID at a REST port", request("new", addr(alone.Ports.REST)), conflict},
+		{"new ID at an unknown host", request("new", "no-such-host.invalid:9400"), conflict},
+		{"node of another cluster", map[string]any{
+			"node_id": s.NodeID, "peer_addr": alone.PeerAddr(), "url": alone.URL(""), "voter": true,
+		}, conflict},
 	} {
-		b.try(t, c.name, func(t *testing.T) {
-			want := c.want
-			if want == 0 {
-				want = 422
-			}
-			b.refused(t, "/admin/join", c.body, want)
-		})
+		b.try(t, c.name, func(t *testing.T) { b.refused(t, "/admin/join", c.body, c.want) })
 	}
 	if code := alone.Terminate(); code != 0 {
 		t.Errorf("the other cluster's replica ended with %d", code)

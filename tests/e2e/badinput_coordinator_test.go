@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// badKey is a key of LMCache, with a hole for its last field.
+// badKey is the format of an LMCache key in JSON. Its arguments are the hash and kv_rank.
 const badKey = `{"chunk_hash_hex":"%s","model_name":"m","kv_rank":%s}`
 
 // mpBodies are the endpoints of a coordinator that have a body, with a valid one for each.
@@ -39,9 +39,11 @@ func badForMP() (list []badRequest) {
 	for _, p := range mpBodies {
 		name := p.method + " " + p.path
 		add := func(what, contentType, body string) {
-			list = append(list, badRequest{name + ": " + what, p.method, p.path, contentType, body, 0, ""})
+			list = append(list, badRequest{
+				name: name + ": " + what, method: p.method, path: p.path, contentType: contentType, body: body,
+			})
 		}
-		inner := p.body[:len(p.body)-1]
+		inner := strings.TrimSuffix(p.body, "}") // to which a case can add a field
 		add("broken JSON", "", inner)
 		add("no body", "", "")
 		add("a list", "", "["+p.body+"]")
@@ -64,6 +66,7 @@ func badForMP() (list []badRequest) {
 	}
 	long := strings.Repeat("x", 1025)
 	good := fmt.Sprintf(badKey, strings.Repeat("ab", 32), "16777472")
+	// batch returns a valid report with one key. more is appended to the batch, and overrides fields of the same name.
 	batch := func(key, more string) string {
 		return `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2",` +
 			`"backend":"fs","entries":[{"key":` + key + `,"size_bytes":1}]` + more + `}]}`
@@ -99,14 +102,14 @@ func badForMP() (list []badRequest) {
 		{"PUT", "/instances/%00%ff/heartbeat", ""},
 		{"PATCH", "/instances", "{}"},
 	} {
-		list = append(list,
-			badRequest{fmt.Sprintf("%s %.40s %.60s", q.method, q.path, q.body), q.method, q.path, "", q.body, 0, ""})
+		name := fmt.Sprintf("%s %.40s %.60s", q.method, q.path, q.body)
+		list = append(list, badRequest{name: name, method: q.method, path: q.path, body: q.body})
 	}
 	return list
 }
 
-// TestBadInput_Coordinator sends a coordinator what it must not accept: each request is refused
-// at once and in words, changes nothing, and holds up nobody.
+// TestBadInput_Coordinator sends invalid requests to a coordinator. Each must be refused promptly and with an
+// explanation, must change nothing, and must not delay other clients.
 func TestBadInput_Coordinator(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
@@ -120,14 +123,16 @@ func TestBadInput_Coordinator(t *testing.T) {
 	before, shown := c.mustDigest(t), shownByMP(t, c)
 	unchanged := func(t *testing.T) {
 		t.Helper()
-		now, is := c.mustDigest(t), shownByMP(t, c)
-		if now.Index == before.Index && now.Digest != before.Digest || is != shown {
+		now, shownNow := c.mustDigest(t), shownByMP(t, c)
+		// The index may advance, because linearizable reads also write entries.
+		digestChanged := now.Index == before.Index && now.Digest != before.Digest
+		if digestChanged || shownNow != shown {
 			t.Errorf("the state has changed: digest %s at index %d, %s at index %d\nwas %s\nis  %s", before.Digest,
-				before.Index, now.Digest, now.Index, shown, is)
+				before.Index, now.Digest, now.Index, shown, shownNow)
 		}
-		before, shown = now, is // linearizable reads write entries, too
+		before, shown = now, shownNow
 	}
-	slow := slowBodies(t, r)
+	closeSlowBodies := slowBodies(t, r)
 	for i, q := range badForMP() {
 		t.Run(q.name, func(t *testing.T) {
 			began := time.Now()
@@ -142,7 +147,7 @@ func TestBadInput_Coordinator(t *testing.T) {
 	}
 	t.Run("a body of 40 MB beside heartbeats", func(t *testing.T) { largeBeside(t, c) })
 	unchanged(t)
-	slow(t)
+	closeSlowBodies()
 	t.Run("servers", func(t *testing.T) { mp.answers(t, c) })
 	status, answer, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil)
 	if err != nil || status != http.StatusOK {
@@ -170,7 +175,7 @@ func shownByMP(t *testing.T, c *client) string {
 	return all.String()
 }
 
-// refused wants a 4xx, in LMCache's shape and with words.
+// refused sends the request, and checks that it gets a 4xx response with an explanation in LMCache's format.
 func (q badRequest) refused(t *testing.T, c *client) {
 	t.Helper()
 	req, err := http.NewRequest(q.method, c.r.URL(""), strings.NewReader(q.body))
@@ -191,15 +196,16 @@ func (q badRequest) refused(t *testing.T, c *client) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if resp.StatusCode < 400 || resp.StatusCode > 499 || len(answer) < 10 || len(answer) > 64<<10 ||
-		!strings.Contains(string(answer), `"detail"`) && !strings.Contains(string(answer), `"error"`) {
+	isClientError := resp.StatusCode >= 400 && resp.StatusCode <= 499
+	hasSensibleSize := len(answer) >= 10 && len(answer) <= 64<<10
+	isExplained := strings.Contains(string(answer), `"detail"`) || strings.Contains(string(answer), `"error"`)
+	if !isClientError || !hasSensibleSize || !isExplained {
 		t.Errorf("answered %d %.500s", resp.StatusCode, answer)
 	}
 }
 
-// slowBodies begins requests that never end, and returns what checks that they were given up
-// or still wait, without anybody else noticing.
-func slowBodies(t *testing.T, r *Replica) (end func(t *testing.T)) {
+// slowBodies starts 300 requests whose bodies never arrive, and returns a function that closes their connections.
+func slowBodies(t *testing.T, r *Replica) (closeAll func()) {
 	var conns []net.Conn
 	for i := range 300 {
 		conn, err := net.DialTimeout("tcp", addr(r.Ports.REST), 5*time.Second)
@@ -214,15 +220,14 @@ func slowBodies(t *testing.T, r *Replica) (end func(t *testing.T)) {
 			t.Fatal(err)
 		}
 	}
-	return func(t *testing.T) {
+	return func() {
 		for _, conn := range conns {
 			conn.Close()
 		}
 	}
 }
 
-// largeBeside posts events that are refused only at their end, and wants heartbeats to be
-// answered meanwhile.
+// largeBeside posts a large report whose last entry is invalid, and checks that heartbeats succeed while it is parsed.
 func largeBeside(t *testing.T, c *client) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
@@ -260,12 +265,12 @@ func largeBeside(t *testing.T, c *client) {
 	}
 }
 
-// badServer is an MP server that answers what makes no sense.
+// badServer is an MP server with invalid responses.
 type badServer struct {
 	http *httptest.Server
-	say  atomic.Pointer[http.HandlerFunc]
-	asks atomic.Int64
-	led  atomic.Int64 // requests that a redirect led here
+	say  atomic.Pointer[http.HandlerFunc] // writes the response to a command
+	asks atomic.Int64                     // commands received
+	led  atomic.Int64                     // requests that followed a redirect
 }
 
 func newBadServer(t *testing.T) *badServer {
@@ -280,7 +285,7 @@ func newBadServer(t *testing.T) *badServer {
 			return
 		}
 		s.asks.Add(1)
-		_, _ = io.Copy(io.Discard, r.Body) // only then the server sees that the client has gone
+		_, _ = io.Copy(io.Discard, r.Body) // net/http notices a disconnect only after the body is read.
 		if say := s.say.Load(); say != nil {
 			(*say)(w, r)
 		}
@@ -302,7 +307,8 @@ func (s *badServer) register(t *testing.T, c *client, id string) {
 	}
 }
 
-// answers has the server answer a command with all that makes no sense.
+// answers sends a command for each kind of invalid response. The client must get an error that names the server, and
+// the server must get the command only once.
 func (s *badServer) answers(t *testing.T, c *client) {
 	long := strings.Repeat("x", 64<<10)
 	for name, say := range map[string]http.HandlerFunc{
@@ -340,8 +346,8 @@ func (s *badServer) answers(t *testing.T, c *client) {
 			}
 			status, answer, err := c.do(http.MethodPost, "/cache/prefetches?timeout="+timeout,
 				[]byte(`{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1,2,3]}`))
-			if err != nil || status != http.StatusBadGateway && status != http.StatusGatewayTimeout ||
-				len(answer) > 8<<10 || !strings.Contains(string(answer), "good") {
+			blamesServer := status == http.StatusBadGateway || status == http.StatusGatewayTimeout
+			if err != nil || !blamesServer || len(answer) > 8<<10 || !strings.Contains(string(answer), "good") {
 				t.Errorf("answered %d %.500s %v, want 502 or 504 that names the server", status, answer, err)
 			}
 			Eventually(t, readyTimeout, "the request at the server", func() error {

@@ -108,7 +108,7 @@ func fileInfo(t *testing.T, path string) os.FileInfo {
 	return info
 }
 
-// badDataDir are directories that a replica cannot or must not use: exit code 3.
+// badDataDir starts replicas with data directories that they cannot or must not use. Each must exit with codeDataDir.
 func badDataDir(t *testing.T, b *badInputEnv) {
 	used := newUsedData(t, b)
 	edit := func(name, text string) func(*testing.T) string {
@@ -124,56 +124,85 @@ func badDataDir(t *testing.T, b *badInputEnv) {
 		args  []string
 		words []string
 	}{
-		{"held by another process", func(*testing.T) string { return b.r.DataDir }, nil,
-			[]string{fmt.Sprint(b.r.Pid()), "in use"}},
-		{"a file", func(t *testing.T) string {
-			return mustFile(t, filepath.Join(t.TempDir(), "data"), "")
-		}, nil, []string{"the path is a file"}},
-		{"in a file", func(t *testing.T) string {
-			return filepath.Join(mustFile(t, filepath.Join(t.TempDir(), "file"), ""), "data")
-		}, nil, []string{"cannot be created"}},
-		{"a link to nowhere", func(t *testing.T) string {
-			dir := filepath.Join(t.TempDir(), "data")
-			if err := os.Symlink("/nonexistent/data", dir); err != nil {
-				t.Fatal(err)
-			}
-			return dir
-		}, nil, []string{"data directory"}},
-		{"without rights", noRights, nil, []string{"cannot be used by user id"}},
-		{"a used one that has become read-only", func(t *testing.T) string {
-			mount := mountTmpfs(t, "64m")
-			dir := filepath.Join(mount, "data")
-			if err := os.CopyFS(dir, os.DirFS(used.dir)); err != nil {
-				t.Fatal(err)
-			}
-			remountReadOnly(t, mount)
-			return dir
-		}, nil, []string{"cannot be used by user id", "read-only"}},
-		{"where none can be made", func(t *testing.T) string { return filepath.Join(noRights(t), "data") }, nil,
-			[]string{"cannot be created"}},
-		{"a name of 300 letters", func(t *testing.T) string {
-			return filepath.Join(t.TempDir(), strings.Repeat("d", 300))
-		}, nil, []string{"file name too long"}},
-		{"a directory of somebody else", func(t *testing.T) string {
-			dir := t.TempDir()
-			mustFile(t, filepath.Join(dir, "thesis.tex"), "")
-			return dir
-		}, nil, []string{`"thesis.tex"`}},
-		{"of a newer program", edit("VERSION", "99\n"), nil, []string{"format level 98", "newer"}},
-		{"of an unknown format", edit("VERSION", "one\n"), nil, []string{`"one"`}},
-		{"an empty format", edit("VERSION", ""), nil, []string{"VERSION is empty"}},
-		{"another node's", used.copy, []string{"--node-id", "other"}, []string{`"other"`}},
-		{"an empty node id", edit("node-id", ""), nil, []string{"node-id is empty"}},
-		{"a node id of garbage", edit("node-id", "\x00\x01\xff"), nil, []string{"node-id"}},
-		{"the node id gone", func(t *testing.T) string {
-			dir := used.copy(t)
-			if err := os.Remove(filepath.Join(dir, "node-id")); err != nil {
-				t.Fatal(err)
-			}
-			return dir
-		}, nil, []string{"--node-id"}},
-		{"another log store", used.copy, []string{"--log-store", "wal"}, []string{"--log-store=bolt"}},
-		{"a log store of garbage", edit("log-store", "paper"), nil, []string{"paper"}},
+		{name: "held by another process", dir: func(*testing.T) string { return b.r.DataDir },
+			words: []string{fmt.Sprint(b.r.Pid()), "in use"}},
+		{
+			name: "a file",
+			dir: func(t *testing.T) string {
+				return mustFile(t, filepath.Join(t.TempDir(), "data"), "")
+			},
+			words: []string{"the path is a file"},
+		},
+		{
+			name: "in a file",
+			dir: func(t *testing.T) string {
+				return filepath.Join(mustFile(t, filepath.Join(t.TempDir(), "file"), ""), "data")
+			},
+			words: []string{"cannot be created"},
+		},
+		{
+			name: "a link to nowhere",
+			dir: func(t *testing.T) string {
+				dir := filepath.Join(t.TempDir(), "data")
+				if err := os.Symlink("/nonexistent/data", dir); err != nil {
+					t.Fatal(err)
+				}
+				return dir
+			},
+			words: []string{"data directory"},
+		},
+		{name: "without rights", dir: noRights, words: []string{"cannot be used by user id"}},
+		{
+			name: "a used one that has become read-only",
+			dir: func(t *testing.T) string {
+				mount := mountTmpfs(t, "64m")
+				dir := filepath.Join(mount, "data")
+				if err := os.CopyFS(dir, os.DirFS(used.dir)); err != nil {
+					t.Fatal(err)
+				}
+				remountReadOnly(t, mount)
+				return dir
+			},
+			words: []string{"cannot be used by user id", "read-only"},
+		},
+		{name: "where none can be made", dir: func(t *testing.T) string { return filepath.Join(noRights(t), "data") },
+			words: []string{"cannot be created"}},
+		{
+			name: "a name of 300 letters",
+			dir: func(t *testing.T) string {
+				return filepath.Join(t.TempDir(), strings.Repeat("d", 300))
+			},
+			words: []string{"file name too long"},
+		},
+		{
+			name: "a directory of somebody else",
+			dir: func(t *testing.T) string {
+				dir := t.TempDir()
+				mustFile(t, filepath.Join(dir, "thesis.tex"), "")
+				return dir
+			},
+			words: []string{`"thesis.tex"`},
+		},
+		{name: "of a newer program", dir: edit("VERSION", "99\n"), words: []string{"format level 98", "newer"}},
+		{name: "of an unknown format", dir: edit("VERSION", "one\n"), words: []string{`"one"`}},
+		{name: "an empty format", dir: edit("VERSION", ""), words: []string{"VERSION is empty"}},
+		{name: "another node's", dir: used.copy, args: []string{"--node-id", "other"}, words: []string{`"other"`}},
+		{name: "an empty node id", dir: edit("node-id", ""), words: []string{"node-id is empty"}},
+		{name: "a node id of garbage", dir: edit("node-id", "\x00\x01\xff"), words: []string{"node-id"}},
+		{
+			name: "the node id gone",
+			dir: func(t *testing.T) string {
+				dir := used.copy(t)
+				if err := os.Remove(filepath.Join(dir, "node-id")); err != nil {
+					t.Fatal(err)
+				}
+				return dir
+			},
+			words: []string{"--node-id"},
+		},
+		{name: "another log store", dir: used.copy, args: []string{"--log-store", "wal"},
+			words: []string{"--log-store=bolt"}},
+		{name: "a log store of garbage", dir: edit("log-store", "paper"), words: []string{"paper"}},
 	} {
 		b.separate(t, c.name, func(t *testing.T) {
 			dir := c.dir(t)
@@ -245,74 +274,127 @@ func badDamage(t *testing.T, b *badInputEnv) {
 	newest := func(list []string) []string { return list[len(list)-1:] }
 	all := func(list []string) []string { return list }
 	page := os.Getpagesize()
-	const copyBack = "from a backup"
+	const (
+		copyBack      = "from a backup"
+		versionOffset = 20 // of the version field in each of bbolt's two meta pages
+	)
+	flipBothMetaPages := func(b []byte) []byte {
+		b[versionOffset] ^= 1
+		b[page+versionOffset] ^= 1
+		return b
+	}
 	for _, c := range []struct {
 		name   string
 		damage func(t *testing.T, dir string)
-		code   int // 0: it starts and has everything
-		words  []string
+		code   int      // the exit code, or 0 if the replica must start with all its data
+		words  []string // parts of the error message
 	}{
-		{"log: garbage", edit(func(b []byte) []byte {
-			return []byte(strings.Repeat("garbage ", len(b)/8))
-		}), codeDataDir, []string{logFile, copyBack}},
-		{"log: one page", edit(func(b []byte) []byte { return b[:page] }), codeDataDir, []string{logFile, copyBack}},
-		{"log: half", edit(func(b []byte) []byte { return b[:max(3*page, len(b)/8)] }), codeDataDir,
-			[]string{logFile, copyBack}},
-		{"log: one byte", edit(func(b []byte) []byte { return b[:1] }), codeDataDir, []string{logFile, copyBack}},
-		{"log: empty", edit(func([]byte) []byte { return nil }), codeDataDir, []string{logFile, copyBack}},
-		{"log: gone", func(t *testing.T, dir string) {
-			if err := os.Remove(filepath.Join(dir, logFile)); err != nil {
-				t.Fatal(err)
-			}
-		}, codeDataDir, []string{logFile, copyBack}},
-		{"log: a directory", func(t *testing.T, dir string) {
-			path := filepath.Join(dir, logFile)
-			if err := errors.Join(os.Remove(path), os.Mkdir(path, 0o700)); err != nil {
-				t.Fatal(err)
-			}
-		}, codeDataDir, []string{logFile}},
-		{"log: both heads flipped", edit(func(b []byte) []byte { b[20] ^= 1; b[page+20] ^= 1; return b }), codeDataDir,
-			[]string{logFile, copyBack}},
-		{"log: pages of zeros", edit(func(b []byte) []byte {
-			clear(b[2*page : min(len(b), 32*page)])
-			return b
-		}), codeDataDir, []string{logFile, copyBack}},
-		{"log: an entry missing", func(t *testing.T, dir string) {
-			editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Delete(lastKeys(logs, 2)[1]) })
-		}, codeDataDir, []string{copyBack}},
-		{"log: the last entry unreadable", func(t *testing.T, dir string) {
-			editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Put(lastKeys(logs, 1)[0], []byte{0xff}) })
-		}, codeDataDir, []string{logFile, copyBack}},
-		{"log: a bit of an entry", func(t *testing.T, dir string) { flipEntry(t, dir) }, codeEntry,
-			[]string{"log entry", "checksum"}},
-		{"snapshot: newest flipped", snapshots(newest, "state.bin", flipMiddle), 0, nil},
-		{"snapshot: newest cut short", snapshots(newest, "state.bin", func(b []byte) []byte { return b[:len(b)/2] }),
-			0, nil},
-		{"snapshot: newest empty", snapshots(newest, "state.bin", func([]byte) []byte { return nil }), 0, nil},
-		{"snapshot: newest without its file", func(t *testing.T, dir string) {
-			if err := os.Remove(filepath.Join(newest(snapshotDirs(t, dir))[0], "state.bin")); err != nil {
-				t.Fatal(err)
-			}
-		}, 0, nil},
-		{"snapshot: newest without a description",
-			snapshots(newest, "meta.json", func([]byte) []byte { return []byte("{") }), 0, nil},
-		{"snapshot: newest damaged, the log begins above the other", func(t *testing.T, dir string) {
-			cutLog(t, dir)
-			snapshots(newest, "state.bin", flipMiddle)(t, dir)
-		}, codeDataDir, []string{"does not continue from a readable snapshot", copyBack}},
-		{"snapshot: both flipped", snapshots(all, "state.bin", flipMiddle), codeDataDir,
-			[]string{"none of the 2 snapshots", copyBack}},
-		{"snapshot: both empty", snapshots(all, "state.bin", func([]byte) []byte { return nil }), codeDataDir,
-			[]string{"none of the 2 snapshots", copyBack}},
-		{"snapshot: both cut short", snapshots(all, "state.bin", func(b []byte) []byte { return b[:len(b)-1] }),
-			codeDataDir, []string{"none of the 2 snapshots", copyBack}},
-		{"snapshot: an unfinished one", func(t *testing.T, dir string) {
-			tmp := filepath.Join(dir, "snapshots", "9-999-1700000000000.tmp")
-			if err := os.MkdirAll(tmp, 0o700); err != nil {
-				t.Fatal(err)
-			}
-			mustFile(t, filepath.Join(tmp, "state.bin"), "half")
-		}, 0, nil},
+		{
+			name: "log: garbage",
+			damage: edit(func(b []byte) []byte {
+				return []byte(strings.Repeat("garbage ", len(b)/8))
+			}),
+			code:  codeDataDir,
+			words: []string{logFile, copyBack},
+		},
+		{name: "log: one page", damage: edit(func(b []byte) []byte { return b[:page] }), code: codeDataDir,
+			words: []string{logFile, copyBack}},
+		{name: "log: half", damage: edit(func(b []byte) []byte { return b[:max(3*page, len(b)/8)] }),
+			code: codeDataDir, words: []string{logFile, copyBack}},
+		{name: "log: one byte", damage: edit(func(b []byte) []byte { return b[:1] }), code: codeDataDir,
+			words: []string{logFile, copyBack}},
+		{name: "log: empty", damage: edit(func([]byte) []byte { return nil }), code: codeDataDir,
+			words: []string{logFile, copyBack}},
+		{
+			name: "log: gone",
+			damage: func(t *testing.T, dir string) {
+				if err := os.Remove(filepath.Join(dir, logFile)); err != nil {
+					t.Fatal(err)
+				}
+			},
+			code:  codeDataDir,
+			words: []string{logFile, copyBack},
+		},
+		{
+			name: "log: a directory",
+			damage: func(t *testing.T, dir string) {
+				path := filepath.Join(dir, logFile)
+				if err := errors.Join(os.Remove(path), os.Mkdir(path, 0o700)); err != nil {
+					t.Fatal(err)
+				}
+			},
+			code:  codeDataDir,
+			words: []string{logFile},
+		},
+		{name: "log: both heads flipped", damage: edit(flipBothMetaPages), code: codeDataDir,
+			words: []string{logFile, copyBack}},
+		{
+			name: "log: pages of zeros",
+			damage: edit(func(b []byte) []byte {
+				clear(b[2*page : min(len(b), 32*page)])
+				return b
+			}),
+			code:  codeDataDir,
+			words: []string{logFile, copyBack},
+		},
+		{
+			name: "log: an entry missing",
+			damage: func(t *testing.T, dir string) {
+				editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Delete(lastKeys(logs, 2)[1]) })
+			},
+			code:  codeDataDir,
+			words: []string{copyBack},
+		},
+		{
+			name: "log: the last entry unreadable",
+			damage: func(t *testing.T, dir string) {
+				editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Put(lastKeys(logs, 1)[0], []byte{0xff}) })
+			},
+			code:  codeDataDir,
+			words: []string{logFile, copyBack},
+		},
+		{name: "log: a bit of an entry", damage: func(t *testing.T, dir string) { flipEntry(t, dir) }, code: codeEntry,
+			words: []string{"log entry", "checksum"}},
+		{name: "snapshot: newest flipped", damage: snapshots(newest, "state.bin", flipMiddle)},
+		{name: "snapshot: newest cut short",
+			damage: snapshots(newest, "state.bin", func(b []byte) []byte { return b[:len(b)/2] })},
+		{name: "snapshot: newest empty", damage: snapshots(newest, "state.bin", func([]byte) []byte { return nil })},
+		{
+			name: "snapshot: newest without its file",
+			damage: func(t *testing.T, dir string) {
+				if err := os.Remove(filepath.Join(newest(snapshotDirs(t, dir))[0], "state.bin")); err != nil {
+					t.Fatal(err)
+				}
+			},
+		},
+		{name: "snapshot: newest without a description",
+			damage: snapshots(newest, "meta.json", func([]byte) []byte { return []byte("{") })},
+		{
+			name: "snapshot: newest damaged, the log begins above the other",
+			damage: func(t *testing.T, dir string) {
+				cutLog(t, dir)
+				snapshots(newest, "state.bin", flipMiddle)(t, dir)
+			},
+			code:  codeDataDir,
+			words: []string{"does not continue from a readable snapshot", copyBack},
+		},
+		{name: "snapshot: both flipped", damage: snapshots(all, "state.bin", flipMiddle), code: codeDataDir,
+			words: []string{"none of the 2 snapshots", copyBack}},
+		{name: "snapshot: both empty", damage: snapshots(all, "state.bin", func([]byte) []byte { return nil }),
+			code: codeDataDir, words: []string{"none of the 2 snapshots", copyBack}},
+		{name: "snapshot: both cut short",
+			damage: snapshots(all, "state.bin", func(b []byte) []byte { return b[:len(b)-1] }), code: codeDataDir,
+			words: []string{"none of the 2 snapshots", copyBack}},
+		{
+			name: "snapshot: an unfinished one",
+			damage: func(t *testing.T, dir string) {
+				tmp := filepath.Join(dir, "snapshots", "9-999-1700000000000.tmp")
+				if err := os.MkdirAll(tmp, 0o700); err != nil {
+					t.Fatal(err)
+				}
+				mustFile(t, filepath.Join(tmp, "state.bin"), "half")
+			},
+		},
 	} {
 		b.separate(t, c.name, func(t *testing.T) {
 			dir := used.copy(t)
@@ -334,7 +416,7 @@ func badDamage(t *testing.T, b *badInputEnv) {
 	}
 }
 
-// lastKeys are the last n keys of the log, the last one first.
+// lastKeys returns the last n keys of the log, the last one first.
 func lastKeys(logs *bbolt.Bucket, n int) [][]byte {
 	var keys [][]byte
 	c := logs.Cursor()
@@ -400,6 +482,7 @@ func badDisk(t *testing.T, b *badInputEnv) {
 	}
 }
 
+// fillsUp fills the disk of a running replica until only left bytes are free.
 func (b *badInputEnv) fillsUp(t *testing.T, left int64) {
 	mount := mountTmpfs(t, "176m")
 	r := Start(t, Options{DataDir: filepath.Join(mount, "data"),
@@ -428,7 +511,7 @@ func (b *badInputEnv) fillsUp(t *testing.T, left int64) {
 	filler := filepath.Join(mount, "filler")
 	fillDisk(t, filler, mount, left)
 	n := int64(0)
-	err = Poll(30*time.Second, func() error { // events keep coming, so that a write meets the end
+	err = Poll(30*time.Second, func() error { // Keep sending events, so that a write fails.
 		n++
 		more := slices.Repeat([]int64{1000 + n}, 64*testChunkSize)
 		w.Store(more)

@@ -42,7 +42,7 @@ func (b *badInputEnv) asker(t *testing.T, to string) *asker {
 	return a
 }
 
-// socket connects; the test's cleanup closes it, when what was sent has left.
+// socket returns a connected socket. The test's cleanup closes it, after its messages have been sent.
 func (b *badInputEnv) socket(t *testing.T, kind zmq.Type, to string) *zmq.Socket {
 	t.Helper()
 	sock, err := b.zctx.NewSocket(kind)
@@ -100,8 +100,8 @@ type badFrame struct {
 	err   error
 }
 
-// badFrames returns the odd frames from the recordings of LMCache's controller that have no
-// meaning, some others, and random bytes.
+// badFrames returns the undecodable frames from the recordings of LMCache's controller, random bytes, other protocols,
+// and valid messages that no worker sends.
 func badFrames(t *testing.T) []badFrame {
 	t.Helper()
 	var list []badFrame
@@ -172,7 +172,8 @@ func badFrames(t *testing.T) []badFrame {
 	return list
 }
 
-// badPull sends these frames to PULL, which has no answers: they must be counted by reason.
+// badPull sends bad frames to the PULL socket. That socket sends no responses, so the test checks that the metrics
+// count each frame under the right reason.
 func badPull(t *testing.T, b *badInputEnv) {
 	sock := b.socket(t, zmq.PUSH, b.r.PullAddr())
 	send := func(parts ...[]byte) func() error {
@@ -189,7 +190,7 @@ func badPull(t *testing.T, b *badInputEnv) {
 		case lmcache.IsOrchestrator(f.kind):
 			metric = refusedMetric("orchestrator")
 		}
-		b.try(t, f.name, false, func(t *testing.T) { b.wantCounted(t, metric, 1, send(f.bytes)) })
+		b.try(t, f.name, func(t *testing.T) { b.wantCounted(t, metric, 1, send(f.bytes)) })
 	}
 	long := strings.Repeat("x", 2000)
 	for _, c := range []struct {
@@ -213,13 +214,14 @@ func badPull(t *testing.T, b *badInputEnv) {
 		{"a question", refusedMetric("wrong_socket"), 1,
 			[][]byte{lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{InstanceID: "good", Hashes: []lmcache.Key{1}})}},
 	} {
-		b.try(t, c.name, false, func(t *testing.T) { b.wantCounted(t, c.metric, c.n, send(c.parts...)) })
+		b.try(t, c.name, func(t *testing.T) { b.wantCounted(t, c.metric, c.n, send(c.parts...)) })
 	}
-	// The events of a worker that nobody has registered make it known, until somebody removes it.
+	// Events from an unregistered worker add it to the fleet, so the following cases remove it again.
 	nobody := lmcache.Append(nil, &lmcache.BatchedKVOperationMsg{InstanceID: "nobody", Location: simworker.LocalCPU,
 		Operations: []lmcache.KVOp{{Key: 1, Seq: 0}, {Key: 2, Seq: 1}}})
 	// Several messages of a case can add rank 0, so only one from another rank shows that the last has been processed.
 	last := lmcache.Append(nil, &lmcache.KVAdmitMsg{InstanceID: "nobody", WorkerID: 1, Location: simworker.LocalCPU})
+	// comesAndGoes sends a message, waits until the unregistered worker is listed, and forgets it.
 	comesAndGoes := func(t *testing.T, parts ...[]byte) {
 		if err := errors.Join(send(parts...)(), send(last)()); err != nil {
 			t.Fatal(err)
@@ -238,11 +240,11 @@ func badPull(t *testing.T, b *badInputEnv) {
 			t.Errorf("forget is answered %d %s: %v", status, answer, err)
 		}
 	}
-	b.try(t, "events of nobody", true, func(t *testing.T) { comesAndGoes(t, nobody) })
-	b.try(t, "events of nobody between garbage", true, func(t *testing.T) {
+	b.tryCommitting(t, "events of nobody", func(t *testing.T) { comesAndGoes(t, nobody) })
+	b.tryCommitting(t, "events of nobody between garbage", func(t *testing.T) {
 		comesAndGoes(t, []byte("\xc1"), nobody, nil, nobody, []byte("{"))
 	})
-	// These messages are valid but change nothing, because they match nothing, or nobody.
+	// These messages are valid but change nothing, because they refer to no known worker, key or sync.
 	for _, m := range []lmcache.Message{
 		&lmcache.DeRegisterMsg{InstanceID: "nobody"}, &lmcache.DeRegisterMsg{InstanceID: "good", WorkerID: 7},
 		&lmcache.FullSyncBatchMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "none",
@@ -254,7 +256,7 @@ func badPull(t *testing.T, b *badInputEnv) {
 			Operations: []lmcache.KVOp{{Key: 1, Seq: -1 << 63}, {Key: 1, Seq: 1<<63 - 1}}},
 		&lmcache.BatchedKVOperationMsg{InstanceID: "good", Location: simworker.LocalCPU},
 	} {
-		b.try(t, "nothing to do: "+m.Type(), true, func(t *testing.T) {
+		b.tryCommitting(t, "nothing to do: "+m.Type(), func(t *testing.T) {
 			if err := send(lmcache.Append(nil, m))(); err != nil {
 				t.Fatal(err)
 			}
@@ -266,60 +268,50 @@ func badPull(t *testing.T, b *badInputEnv) {
 	}
 }
 
-// badRouter sends these frames to a socket with answers: each must be answered with
-// ErrorMsg, in order.
+// badRouter sends bad frames to a ROUTER socket, which is named "reply" or "heartbeat". Each must get an ErrorMsg, in
+// order. It then sends the invalid messages that are specific to that socket.
 func badRouter(t *testing.T, b *badInputEnv, name, to string) {
 	a := b.asker(t, to)
-	delimiter := []byte{}
-	refused := func(t *testing.T, m lmcache.Message, err error, words string) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		e, ok := m.(*lmcache.ErrorMsg)
-		if !ok || e.Error == "" || !strings.Contains(e.Error, words) || len(e.Error) > 1000 {
-			t.Errorf("answered %s %+v, want an ErrorMsg with %q", m.Type(), m, words)
-		}
-	}
+
 	for _, f := range badFrames(t) {
 		words := ""
 		if f.err == nil {
 			words = f.kind.Type()
 		}
-		b.try(t, f.name, false, func(t *testing.T) {
+		b.try(t, f.name, func(t *testing.T) {
 			m, err := a.ask(delimiter, f.bytes)
-			refused(t, m, err, words)
+			wantErrorMsg(t, m, err, words)
 		})
 	}
-	b.try(t, "no delimiter", false, func(t *testing.T) {
+	b.try(t, "no delimiter", func(t *testing.T) {
 		b.wantCounted(t, badFrameMetric("layout"), 1, func() error { return a.send([]byte("\xc1")) })
 	})
-	b.try(t, "a delimiter only", false, func(t *testing.T) {
+	b.try(t, "a delimiter only", func(t *testing.T) {
 		b.wantCounted(t, badFrameMetric("layout"), 1, func() error { return a.send(delimiter) })
 	})
-	b.try(t, "100 frames", false, func(t *testing.T) {
+	b.try(t, "100 frames", func(t *testing.T) {
 		m, err := a.ask(make([][]byte, 100)...)
-		refused(t, m, err, "")
+		wantErrorMsg(t, m, err, "")
 	})
-	b.try(t, "frames behind the payload", false, func(t *testing.T) {
+	b.try(t, "frames behind the payload", func(t *testing.T) {
 		m, err := a.ask(delimiter, []byte("{"), []byte("more"), []byte("and more"))
-		refused(t, m, err, "")
+		wantErrorMsg(t, m, err, "")
 	})
-	b.try(t, "200 questions at once", false, func(t *testing.T) {
+	b.try(t, "200 questions at once", func(t *testing.T) {
 		for range 199 {
 			if err := a.send(delimiter, []byte("\xc1")); err != nil {
 				t.Fatal(err)
 			}
 		}
 		m, err := a.ask(delimiter, []byte("\xc1"))
-		refused(t, m, err, "")
+		wantErrorMsg(t, m, err, "")
 		for range 199 {
 			if _, err := a.sock.RecvMessageBytes(0); err != nil {
 				t.Fatal(err)
 			}
 		}
 	})
-	b.try(t, "an asker that does not wait", false, func(t *testing.T) {
+	b.try(t, "an asker that does not wait", func(t *testing.T) {
 		b.wantCounted(t, badFrameMetric(lmcache.ReasonSyntax), 50, func() error {
 			var faults []error
 			for range 50 {
@@ -334,39 +326,65 @@ func badRouter(t *testing.T, b *badInputEnv, name, to string) {
 			return errors.Join(faults...)
 		})
 	})
-	long := strings.Repeat("x", 2000)
 	if name == "heartbeat" {
-		for _, m := range []lmcache.Message{
-			&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1},
-			&lmcache.BatchedP2PLookupMsg{InstanceID: "good"},
-			&lmcache.FullSyncStartMsg{InstanceID: "good"}, &lmcache.FullSyncStatusMsg{InstanceID: "good"},
-			&lmcache.DeRegisterMsg{InstanceID: "good"},
-		} {
-			b.try(t, "another socket's message: "+m.Type(), false, func(t *testing.T) {
-				got, err := a.ask(delimiter, lmcache.Append(nil, m))
-				refused(t, got, err, "Expected HeartbeatMsg")
-			})
-		}
-		b.try(t, "an instance of 2000 bytes", false, func(t *testing.T) {
-			b.wantCounted(t, badFrameMetric("too_long"), 1, func() error {
-				m, err := a.ask(delimiter,
-					lmcache.Append(nil, &lmcache.HeartbeatMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}))
-				if err == nil && m.Type() != "HeartbeatRetMsg" {
-					err = fmt.Errorf("answered %s", m.Type())
-				}
-				return err
-			})
-		})
-		return
+		badHeartbeats(t, b, a)
+	} else {
+		badRequestsOfWorkers(t, b, a)
 	}
+}
+
+// delimiter is the empty frame that precedes a request to a ROUTER socket.
+var delimiter = []byte{}
+
+// wantErrorMsg checks that the result of asker.ask is a short ErrorMsg that contains words.
+func wantErrorMsg(t *testing.T, m lmcache.Message, err error, words string) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+	e, ok := m.(*lmcache.ErrorMsg)
+	if !ok || e.Error == "" || !strings.Contains(e.Error, words) || len(e.Error) > 1000 {
+		t.Errorf("answered %s %+v, want an ErrorMsg with %q", m.Type(), m, words)
+	}
+}
+
+// badHeartbeats sends messages that the heartbeat socket must not accept.
+func badHeartbeats(t *testing.T, b *badInputEnv, a *asker) {
+	long := strings.Repeat("x", 2000)
+	for _, m := range []lmcache.Message{
+		&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1},
+		&lmcache.BatchedP2PLookupMsg{InstanceID: "good"},
+		&lmcache.FullSyncStartMsg{InstanceID: "good"}, &lmcache.FullSyncStatusMsg{InstanceID: "good"},
+		&lmcache.DeRegisterMsg{InstanceID: "good"},
+	} {
+		b.try(t, "another socket's message: "+m.Type(), func(t *testing.T) {
+			got, err := a.ask(delimiter, lmcache.Append(nil, m))
+			wantErrorMsg(t, got, err, "Expected HeartbeatMsg")
+		})
+	}
+	b.try(t, "an instance of 2000 bytes", func(t *testing.T) {
+		b.wantCounted(t, badFrameMetric("too_long"), 1, func() error {
+			m, err := a.ask(delimiter,
+				lmcache.Append(nil, &lmcache.HeartbeatMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}))
+			if err == nil && m.Type() != "HeartbeatRetMsg" {
+				err = fmt.Errorf("answered %s", m.Type())
+			}
+			return err
+		})
+	})
+}
+
+// badRequestsOfWorkers sends registrations and full syncs that the reply socket must not accept.
+func badRequestsOfWorkers(t *testing.T, b *badInputEnv, a *asker) {
+	long := strings.Repeat("x", 2000)
 	for _, m := range []lmcache.Message{
 		&lmcache.RegisterMsg{InstanceID: long, IP: "127.0.0.1", Port: 1},
 		&lmcache.RegisterMsg{InstanceID: "bad", IP: long, Port: 1},
 		&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1, PeerInitURL: &long},
 	} {
-		b.try(t, "a registration with 2000 bytes", false, func(t *testing.T) {
+		b.try(t, "a registration with 2000 bytes", func(t *testing.T) {
 			got, err := a.ask(delimiter, lmcache.Append(nil, m))
-			refused(t, got, err, "too long")
+			wantErrorMsg(t, got, err, "too long")
 		})
 	}
 	for _, c := range []struct {
@@ -383,7 +401,7 @@ func badRouter(t *testing.T, b *badInputEnv, name, to string) {
 		{"a sync id of 2000 bytes",
 			lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: long}, "does not fit"},
 	} {
-		b.try(t, c.name, true, func(t *testing.T) {
+		b.tryCommitting(t, c.name, func(t *testing.T) {
 			got, err := a.ask(delimiter, lmcache.Append(nil, &c.start))
 			if err != nil {
 				t.Fatal(err)
@@ -394,7 +412,7 @@ func badRouter(t *testing.T, b *badInputEnv, name, to string) {
 			}
 		})
 	}
-	b.try(t, "the status of no sync", false, func(t *testing.T) {
+	b.try(t, "the status of no sync", func(t *testing.T) {
 		got, err := a.ask(delimiter,
 			lmcache.Append(nil, &lmcache.FullSyncStatusMsg{InstanceID: "nobody", SyncID: "none"}))
 		if err != nil {

@@ -18,78 +18,106 @@ import (
 type badRequest struct {
 	name         string
 	method, path string
-	contentType  string // "" is JSON, "-" none
+	contentType  string // defaults to JSON
 	body         string
 	status       int
 	words        string // in the answer's body
 }
 
-// badRequests are some of each kind, to see that the process lives and its state is unchanged. How each
-// field of each endpoint is refused is tested in httpapi and by TestVectors.
+// noContentType is a badRequest.contentType that omits the header.
+const noContentType = "-"
+
+// badRequests returns a few requests of each kind, to check that the process survives them with its state unchanged.
+// The tests of httpapi and TestVectors check how each field of each endpoint is refused.
 func badRequests() []badRequest {
 	const clear, location = `{"instance_id":"good","location":"LocalCPUBackend"}`, `"location":"LocalCPUBackend"`
 	large := strings.Repeat("x", maxBadBody)
 	return []badRequest{
-		{"no body", "POST", "/lookup", "", "", 422, "Field required"},
-		{"broken JSON", "POST", "/clear", "", clear[:len(clear)-1], 422, "json_invalid"},
-		{"first field is a number", "POST", "/clear", "", `{"instance_id":7}`, 422, `"instance_id"`},
-		{"as text", "POST", "/clear", "text/plain", clear, 422, "model_attributes_type"},
-		{"a type that is none", "POST", "/lookup", ";;;", `{"tokens":[1]}`, 422, "model_attributes_type"},
-		{"gzip", "POST", "/lookup", "application/gzip", "\x1f\x8b\x08", 400, "compressed with gzip"},
-		{"too large", "POST", "/clear", "", clear[:len(clear)-1] + `,"x":"` + large + `"}`, 413, "--max-body"},
-		{"too large for a lookup", "POST", "/lookup", "", `{"tokens":[1],"x":"` + large + `"}`, 413, "--max-body"},
-		{"invalid UTF-8", "POST", "/lookup", "", "\xff\xfe{\x00\"\x00", 400, "not valid UTF-8"},
-		{"MessagePack", "POST", "/lookup", "", "\x81\xa6tokens\x93\x01\x02\x03", 400, "not valid UTF-8"},
-		{"zeros", "POST", "/lookup", "", strings.Repeat("\x00", 1000), 422, "json_invalid"},
-		{"a number of 5000 digits", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat("9", 5000) + `]}`,
-			400, "digits"},
-		{"5000 objects inside each other", "POST", "/lookup", "", strings.Repeat(`{"tokens":`, 5_000), 400,
-			"nested arrays and objects"},
-		{"5000 bad tokens", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat(`"x",`, 5000) + `1]}`, 422,
-			"int_parsing"},
-		{"an index to come", "POST", "/lookup?min_index=999999999&timeout=50ms", "", `{"tokens":[1]}`, 503, "stale"},
-		{"a timeout below nothing", "POST", "/clear?timeout=-1s", "", clear, 422, "timeout"},
-		{"wait perhaps", "POST", "/clear?wait=perhaps", "", clear, 422, "bool_parsing"},
-		{"an instance without a name", "POST", "/clear", "", `{"instance_id":"",` + location + `}`, 404,
-			"unknown_instance"},
-		{"an instance of 2000 bytes", "POST", "/clear", "", `{"instance_id":"` + large[:2000] + `",` + location + `}`,
-			404, "unknown_instance"},
-		{"an event id of 129 bytes", "POST", "/clear", "", `{"event_id":"` + large[:129] + `",` + clear[1:], 422,
-			"at most 128"},
-		{"an event id of another command", "POST", "/clear", "", `{"event_id":"used",` + clear[1:], 409,
-			"choose a new id"},
-		{"an event id with other tokens", "POST", "/pin", "", `{"event_id":"used","tokens":[1],` + clear[1:], 409,
-			"choose a new id"},
-		{"a move of unequal ranks", "POST", "/move", "",
-			`{"old_position":["good","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409,
-			"the same number on both sides"},
-		{"a move onto itself", "POST", "/move", "",
-			`{"old_position":["pair","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409, "are both"},
-		{"a move to a worker without P2P", "POST", "/move", "",
-			`{"old_position":["good","LocalDiskBackend"],"new_position":["good","LocalCPUBackend"]}`, 409,
-			"peer_init_url"},
-		{"a worker id beyond 64 bits", "POST", "/query_worker_info", "",
-			`{"instance_id":"good","worker_ids":[99999999999999999999]}`, 400, "does not fit in 64 bits"},
-		{"events: limit 1001", "GET", "/events?limit=1001", "-", "", 422, "less than or equal to 1000"},
-		{"events: a path upwards", "GET", "/events/..%2f..%2fetc%2fpasswd", "-", "", 404, "unknown_event"},
-		{"threads: an id of letters", "GET", "/threads?thread_id=main", "-", "", 422, "int_parsing"},
-		{"periodic threads: an unknown level", "GET", "/periodic-threads?level=highest", "-", "", 400, "highest"},
-		{"periodic threads: an unknown one", "GET", "/periodic-threads/lost", "-", "", 404, "lost"},
-		{"path: upwards", "GET", "/../../etc/passwd", "-", "", 404, "Not Found"},
-		{"path: a zero byte", "GET", "/%00", "-", "", 404, "Not Found"},
-		{"path: 8000 bytes", "GET", "/" + large[:8000], "-", "", 404, "Not Found"},
-		{"path: uploaded code", "POST", "/run_script", "", `print("hello")`, 404, "Not Found"},
-		{"path: snapshot by GET", "GET", "/admin/snapshot", "-", "", 405, "Method Not Allowed"},
-		{"method: TRACE", "TRACE", "/lookup", "", "", 405, ""},
-		{"method: BREW", "BREW", "/lookup", "", "", 405, ""},
+		{name: "no body", method: "POST", path: "/lookup", status: 422, words: "Field required"},
+		{name: "broken JSON", method: "POST", path: "/clear", body: clear[:len(clear)-1], status: 422,
+			words: "json_invalid"},
+		{name: "first field is a number", method: "POST", path: "/clear", body: `{"instance_id":7}`, status: 422,
+			words: `"instance_id"`},
+		{name: "as text", method: "POST", path: "/clear", contentType: "text/plain", body: clear, status: 422,
+			words: "model_attributes_type"},
+		{name: "a type that is none", method: "POST", path: "/lookup", contentType: ";;;", body: `{"tokens":[1]}`,
+			status: 422, words: "model_attributes_type"},
+		{name: "gzip", method: "POST", path: "/lookup", contentType: "application/gzip", body: "\x1f\x8b\x08",
+			status: 400, words: "compressed with gzip"},
+		{name: "too large", method: "POST", path: "/clear", body: clear[:len(clear)-1] + `,"x":"` + large + `"}`,
+			status: 413, words: "--max-body"},
+		{name: "too large for a lookup", method: "POST", path: "/lookup", body: `{"tokens":[1],"x":"` + large + `"}`,
+			status: 413, words: "--max-body"},
+		{name: "invalid UTF-8", method: "POST", path: "/lookup", body: "\xff\xfe{\x00\"\x00", status: 400,
+			words: "not valid UTF-8"},
+		{name: "MessagePack", method: "POST", path: "/lookup", body: "\x81\xa6tokens\x93\x01\x02\x03", status: 400,
+			words: "not valid UTF-8"},
+		{name: "zeros", method: "POST", path: "/lookup", body: strings.Repeat("\x00", 1000), status: 422,
+			words: "json_invalid"},
+		{name: "a number of 5000 digits", method: "POST", path: "/lookup",
+			body: `{"tokens":[` + strings.Repeat("9", 5000) + `]}`, status: 400, words: "digits"},
+		{name: "5000 objects inside each other", method: "POST", path: "/lookup",
+			body: strings.Repeat(`{"tokens":`, 5_000), status: 400, words: "nested arrays and objects"},
+		{name: "5000 bad tokens", method: "POST", path: "/lookup",
+			body: `{"tokens":[` + strings.Repeat(`"x",`, 5000) + `1]}`, status: 422, words: "int_parsing"},
+		{name: "an index to come", method: "POST", path: "/lookup?min_index=999999999&timeout=50ms",
+			body: `{"tokens":[1]}`, status: 503, words: "stale"},
+		{name: "a timeout below nothing", method: "POST", path: "/clear?timeout=-1s", body: clear, status: 422,
+			words: "timeout"},
+		{name: "wait perhaps", method: "POST", path: "/clear?wait=perhaps", body: clear, status: 422,
+			words: "bool_parsing"},
+		{name: "an instance without a name", method: "POST", path: "/clear",
+			body: `{"instance_id":"",` + location + `}`, status: 404, words: "unknown_instance"},
+		{name: "an instance of 2000 bytes", method: "POST", path: "/clear",
+			body: `{"instance_id":"` + large[:2000] + `",` + location + `}`, status: 404, words: "unknown_instance"},
+		{name: "an event id of 129 bytes", method: "POST", path: "/clear",
+			body: `{"event_id":"` + large[:129] + `",` + clear[1:], status: 422, words: "at most 128"},
+		{name: "an event id of another command", method: "POST", path: "/clear",
+			body: `{"event_id":"used",` + clear[1:], status: 409, words: "choose a new id"},
+		{name: "an event id with other tokens", method: "POST", path: "/pin",
+			body: `{"event_id":"used","tokens":[1],` + clear[1:], status: 409, words: "choose a new id"},
+		{name: "a move of unequal ranks", method: "POST", path: "/move",
+			body: `{"old_position":["good","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, status: 409,
+			words: "the same number on both sides"},
+		{name: "a move onto itself", method: "POST", path: "/move",
+			body: `{"old_position":["pair","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, status: 409,
+			words: "are both"},
+		{name: "a move to a worker without P2P", method: "POST", path: "/move",
+			body:   `{"old_position":["good","LocalDiskBackend"],"new_position":["good","LocalCPUBackend"]}`,
+			status: 409, words: "peer_init_url"},
+		{name: "a worker id beyond 64 bits", method: "POST", path: "/query_worker_info",
+			body: `{"instance_id":"good","worker_ids":[99999999999999999999]}`, status: 400,
+			words: "does not fit in 64 bits"},
+		{name: "events: limit 1001", method: "GET", path: "/events?limit=1001", contentType: noContentType,
+			status: 422, words: "less than or equal to 1000"},
+		{name: "events: a path upwards", method: "GET", path: "/events/..%2f..%2fetc%2fpasswd",
+			contentType: noContentType, status: 404, words: "unknown_event"},
+		{name: "threads: an id of letters", method: "GET", path: "/threads?thread_id=main", contentType: noContentType,
+			status: 422, words: "int_parsing"},
+		{name: "periodic threads: an unknown level", method: "GET", path: "/periodic-threads?level=highest",
+			contentType: noContentType, status: 400, words: "highest"},
+		{name: "periodic threads: an unknown one", method: "GET", path: "/periodic-threads/lost",
+			contentType: noContentType, status: 404, words: "lost"},
+		{name: "path: upwards", method: "GET", path: "/../../etc/passwd", contentType: noContentType, status: 404,
+			words: "Not Found"},
+		{name: "path: a zero byte", method: "GET", path: "/%00", contentType: noContentType, status: 404,
+			words: "Not Found"},
+		{name: "path: 8000 bytes", method: "GET", path: "/" + large[:8000], contentType: noContentType, status: 404,
+			words: "Not Found"},
+		{name: "path: uploaded code", method: "POST", path: "/run_script", body: `print("hello")`, status: 404,
+			words: "Not Found"},
+		{name: "path: snapshot by GET", method: "GET", path: "/admin/snapshot", contentType: noContentType,
+			status: 405, words: "Method Not Allowed"},
+		{name: "method: TRACE", method: "TRACE", path: "/lookup", status: 405},
+		{name: "method: BREW", method: "BREW", path: "/lookup", status: 405},
 	}
 }
 
 func badREST(t *testing.T, b *badInputEnv) {
 	for _, r := range badRequests() {
-		b.try(t, r.name, false, func(t *testing.T) { r.check(t, b) })
+		b.try(t, r.name, func(t *testing.T) { r.check(t, b) })
 	}
-	b.try(t, "a client that leaves before the answer", false, func(t *testing.T) { b.leaveEarly(t) })
+	b.try(t, "a client that leaves before the answer", func(t *testing.T) { b.leaveEarly(t) })
 }
 
 func (r badRequest) check(t *testing.T, b *badInputEnv) {
@@ -98,11 +126,11 @@ func (r badRequest) check(t *testing.T, b *badInputEnv) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	req.URL.Opaque = r.path // as it is written here
+	req.URL.Opaque = r.path // Send the path without cleaning or escaping it.
 	switch r.contentType {
 	case "":
 		req.Header.Set("Content-Type", "application/json")
-	case "-":
+	case noContentType:
 	default:
 		req.Header.Set("Content-Type", r.contentType)
 	}
@@ -141,8 +169,7 @@ func (r badRequest) check(t *testing.T, b *badInputEnv) {
 	}
 }
 
-// leaveEarly disconnects while its command waits for a hung worker. The command must
-// continue, and end like any other whose worker does not answer.
+// leaveEarly disconnects while its lookup waits for a log index that never comes.
 func (b *badInputEnv) leaveEarly(t *testing.T) {
 	t.Helper()
 	req, err := http.NewRequest(http.MethodPost, b.r.URL("/lookup?min_index=999999999&timeout=20s"),
@@ -168,8 +195,8 @@ func (b *badInputEnv) leaveEarly(t *testing.T) {
 	}
 }
 
-// badWorkers are workers with unusable answers to commands. Their commands are recorded as
-// events; nothing else may change.
+// badWorkers sends commands to workers that have invalid responses or addresses. The commands are recorded as
+// operations, and nothing else may change.
 func badWorkers(t *testing.T, b *badInputEnv) {
 	const location = simworker.LocalCPU
 	unused := FreePorts(t, 1)
@@ -199,11 +226,11 @@ func badWorkers(t *testing.T, b *badInputEnv) {
 		{name: "answers a megabyte of zeros", script: simworker.Scripted{Raw: make([]byte, 1<<20)}, status: 502,
 			words: "bad_answer"},
 	} {
-		b.try(t, c.name, true, func(t *testing.T) {
+		b.tryCommitting(t, c.name, func(t *testing.T) {
 			c.worker.Instance = "bad"
 			w := b.worker(t, c.worker)
 			w.Script("*", c.script)
-			patience := requestTimeout // for one that answers, on however busy a machine
+			patience := requestTimeout // long enough for a worker that responds, even on a busy machine
 			if c.status == http.StatusGatewayTimeout {
 				patience = 300 * time.Millisecond
 			}
@@ -237,7 +264,7 @@ func badWorkers(t *testing.T, b *badInputEnv) {
 			}
 			began := time.Now()
 			status, answer, err = b.c.post("/health?timeout=300ms", map[string]any{"instance_id": "bad"})
-			if err != nil || status != 200 && status != 504 {
+			if err != nil || (status != 200 && status != 504) {
 				t.Errorf("health is answered %d %s: %v", status, answer, err)
 			}
 			if took := time.Since(began); took > requestTimeout {
@@ -260,7 +287,7 @@ func badWorkers(t *testing.T, b *badInputEnv) {
 		{"an address of brackets", "[[]]", 9}, {"an address with a zero byte", "127.0.0.1\x00", 9},
 		{"a path", "/etc/passwd", 9},
 	} {
-		b.try(t, c.name, true, func(t *testing.T) {
+		b.tryCommitting(t, c.name, func(t *testing.T) {
 			a := b.asker(t, b.r.ReplyAddr())
 			m, err := a.ask([]byte{},
 				lmcache.Append(nil, &lmcache.RegisterMsg{InstanceID: "bad", IP: c.ip, Port: c.port}))
@@ -275,7 +302,8 @@ func badWorkers(t *testing.T, b *badInputEnv) {
 			}
 			status, answer, err := b.c.post("/clear?timeout=300ms",
 				map[string]any{"instance_id": "bad", "location": location})
-			if err != nil || status != 502 && status != 504 || !strings.Contains(string(answer), `worker \"bad\"/0`) {
+			blamesWorker := status == http.StatusBadGateway || status == http.StatusGatewayTimeout
+			if err != nil || !blamesWorker || !strings.Contains(string(answer), `worker \"bad\"/0`) {
 				t.Errorf("answered %d %s: %v, want 502 or 504 that names the worker", status, answer, err)
 			}
 			status, answer, err = b.c.post("/health?timeout=300ms", map[string]any{"instance_id": "bad"})

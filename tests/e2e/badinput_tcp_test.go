@@ -36,8 +36,11 @@ func rawConn(t *testing.T, to string, send []byte) *net.TCPConn {
 // hungUp reports whether an error means that the other side has closed the connection; it
 // does not have to read all of an invalid input.
 func hungUp(err error) bool {
-	return errors.Is(err, io.EOF) ||
-		err != nil && (strings.Contains(err.Error(), "reset by peer") || strings.Contains(err.Error(), "broken pipe"))
+	if err == nil {
+		return false
+	}
+	text := err.Error()
+	return errors.Is(err, io.EOF) || strings.Contains(text, "reset by peer") || strings.Contains(text, "broken pipe")
 }
 
 // closes waits until the other side has closed the connection.
@@ -94,7 +97,7 @@ func badHTTP(t *testing.T, b *badInputEnv) {
 		{"an unknown expectation", post + "Expect: a miracle\r\nContent-Length: 2\r\n\r\n{}", 417},
 		{"a tunnel", "CONNECT example.com:443 HTTP/1.1\r\nHost: example.com:443\r\n\r\n", 404},
 	} {
-		b.try(t, c.name, false, func(t *testing.T) {
+		b.try(t, c.name, func(t *testing.T) {
 			conn := rawConn(t, addr(b.r.Ports.REST), []byte(c.send))
 			if err := conn.CloseWrite(); err != nil && !hungUp(err) && !strings.Contains(err.Error(), "not connected") {
 				t.Fatal(err)
@@ -110,7 +113,7 @@ func badHTTP(t *testing.T, b *badInputEnv) {
 			}
 		})
 	}
-	b.try(t, "garbage behind a good request", false, func(t *testing.T) {
+	b.try(t, "garbage behind a good request", func(t *testing.T) {
 		conn := rawConn(t, addr(b.r.Ports.REST), []byte("GET /healthz HTTP/1.1\r\n"+host+"\r\n\x00\x01\x02\r\n\r\n"))
 		answers := bufio.NewReader(conn)
 		for _, want := range []int{200, 400} {
@@ -123,7 +126,7 @@ func badHTTP(t *testing.T, b *badInputEnv) {
 			}
 		}
 	})
-	b.try(t, "300 connections that say nothing", false, func(t *testing.T) {
+	b.try(t, "300 connections that say nothing", func(t *testing.T) {
 		for range 300 {
 			rawConn(t, addr(b.r.Ports.REST), nil)
 		}
@@ -133,10 +136,20 @@ func badHTTP(t *testing.T, b *badInputEnv) {
 	})
 }
 
-// zmtpGreeting opens a connection as libzmq does, with any mechanism.
+// A frame of ZMTP, ZeroMQ's wire protocol, consists of flags, a length and a body. These are the flags.
+const (
+	zmtpLast    = 0x00 // the last frame of a message
+	zmtpMore    = 0x01 // more frames follow
+	zmtpLong    = 0x02 // the length has eight bytes instead of one
+	zmtpCommand = 0x04
+)
+
+// zmtpGreeting returns the 64 bytes with which libzmq opens a connection, for any security mechanism.
 func zmtpGreeting(mechanism string) []byte {
+	const signature, majorVersion = "\xff\x00\x00\x00\x00\x00\x00\x00\x01\x7f", 3
 	g := make([]byte, 64)
-	g[0], g[8], g[9], g[10] = 0xff, 1, 0x7f, 3
+	copy(g, signature)
+	g[len(signature)] = majorVersion
 	copy(g[12:32], mechanism)
 	return g
 }
@@ -146,12 +159,12 @@ func zmtpGreeting(mechanism string) []byte {
 func zmtpReady(socketType string) []byte {
 	body := append([]byte("\x05READY\x0bSocket-Type"), 0, 0, 0, byte(len(socketType)))
 	body = append(body, socketType...)
-	return append([]byte{4, byte(len(body))}, body...)
+	return append([]byte{zmtpCommand, byte(len(body))}, body...)
 }
 
 // badTCP sends raw bytes to the ports of the workers.
 func badTCP(t *testing.T, b *badInputEnv) {
-	huge := binary.BigEndian.AppendUint64([]byte{2}, 1<<40) // a frame of a terabyte
+	huge := binary.BigEndian.AppendUint64([]byte{zmtpLong}, 1<<40) // a frame of a terabyte
 	join := func(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
 	greeting := zmtpGreeting("NULL")
 	noise := make([]byte, 10_000)
@@ -168,38 +181,39 @@ func badTCP(t *testing.T, b *badInputEnv) {
 		for _, c := range []struct {
 			name   string
 			send   []byte
-			closes bool
+			closes bool // the replica must close the connection
 		}{
-			{"nothing", nil, false},
-			{"one byte", []byte{0xff}, false},
-			{"random bytes", noise, false},
-			{"HTTP", []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), false},
-			{"a TLS hello",
-				[]byte("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + strings.Repeat("\x00", 100)), false},
-			{"half a greeting", greeting[:20], false},
-			{"a greeting of 0xff", bytes.Repeat([]byte{0xff}, 64), false},
-			{"an unknown mechanism", zmtpGreeting("SECRET"), true},
-			{"a mechanism with a password", zmtpGreeting("PLAIN"), true},
-			{"no handshake", join(greeting, []byte{0, 5}, []byte("hello")), true},
-			{"a handshake of another socket type", join(greeting, zmtpReady("SUB")), true},
-			{"a handshake cut short", join(greeting, zmtpReady(port.peer)[:9]), false},
-			{"a handshake with a bad length",
-				join(greeting, []byte("\x04\x17\x05READY\x0bSocket-Type\xff\xff\xff\xffP")), true},
-			{"an unknown command", join(greeting, zmtpReady(port.peer), []byte("\x04\x06\x05WRECK")), false},
-			{"a frame of a terabyte", join(greeting, zmtpReady(port.peer), huge), true},
-			{"reserved flags", join(greeting, zmtpReady(port.peer), []byte{0xf8, 1, 0}), false},
-			{"a frame without an end", join(greeting, zmtpReady(port.peer), []byte{0, 200}, []byte("short")), false},
-			{"a message without an end",
-				join(greeting, zmtpReady(port.peer), bytes.Repeat([]byte{1, 1, 'x'}, 1000)), false},
+			{name: "nothing"},
+			{name: "one byte", send: []byte{0xff}},
+			{name: "random bytes", send: noise},
+			{name: "HTTP", send: []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")},
+			{name: "a TLS hello",
+				send: []byte("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + strings.Repeat("\x00", 100))},
+			{name: "half a greeting", send: greeting[:20]},
+			{name: "a greeting of 0xff", send: bytes.Repeat([]byte{0xff}, 64)},
+			{name: "an unknown mechanism", send: zmtpGreeting("SECRET"), closes: true},
+			{name: "a mechanism with a password", send: zmtpGreeting("PLAIN"), closes: true},
+			{name: "no handshake", send: join(greeting, []byte{zmtpLast, 5}, []byte("hello")), closes: true},
+			{name: "a handshake of another socket type", send: join(greeting, zmtpReady("SUB")), closes: true},
+			{name: "a handshake cut short", send: join(greeting, zmtpReady(port.peer)[:9])},
+			{name: "a handshake with a bad length",
+				send: join(greeting, []byte("\x04\x17\x05READY\x0bSocket-Type\xff\xff\xff\xffP")), closes: true},
+			{name: "an unknown command", send: join(greeting, zmtpReady(port.peer), []byte("\x04\x06\x05WRECK"))},
+			{name: "a frame of a terabyte", send: join(greeting, zmtpReady(port.peer), huge), closes: true},
+			{name: "reserved flags", send: join(greeting, zmtpReady(port.peer), []byte{0xf8, 1, 0})},
+			{name: "a frame without an end",
+				send: join(greeting, zmtpReady(port.peer), []byte{zmtpLast, 200}, []byte("short"))},
+			{name: "a message without an end",
+				send: join(greeting, zmtpReady(port.peer), bytes.Repeat([]byte{zmtpMore, 1, 'x'}, 1000))},
 		} {
-			b.try(t, port.name+": "+c.name, false, func(t *testing.T) {
+			b.try(t, port.name+": "+c.name, func(t *testing.T) {
 				conn := rawConn(t, port.addr, c.send)
 				if c.closes {
 					closes(t, conn)
 				}
 			})
 		}
-		b.try(t, port.name+": 200 connections", false, func(t *testing.T) {
+		b.try(t, port.name+": 200 connections", func(t *testing.T) {
 			for range 200 {
 				rawConn(t, port.addr, greeting)
 			}
@@ -216,29 +230,29 @@ func badPeer(t *testing.T, b *badInputEnv) {
 	for _, c := range []struct {
 		name   string
 		send   string
-		closes bool
+		closes bool // the replica must close the connection
 	}{
-		{"a zero byte", "\x00", true},
-		{"HTTP", "GET / HTTP/1.1\r\nHost: x\r\n\r\n", true},
-		{"a TLS hello", "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03", true},
-		{"a ZeroMQ greeting", string(zmtpGreeting("NULL")), true},
-		{"a megabyte of 0xff", strings.Repeat("\xff", 1<<20), true},
-		{"nothing", "", false},
-		{"the first byte and the end", "R", false},
+		{name: "a zero byte", send: "\x00", closes: true},
+		{name: "HTTP", send: "GET / HTTP/1.1\r\nHost: x\r\n\r\n", closes: true},
+		{name: "a TLS hello", send: "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03", closes: true},
+		{name: "a ZeroMQ greeting", send: string(zmtpGreeting("NULL")), closes: true},
+		{name: "a megabyte of 0xff", send: strings.Repeat("\xff", 1<<20), closes: true},
+		{name: "nothing"},
+		{name: "the first byte and the end", send: "R"},
 	} {
-		b.try(t, c.name, false, func(t *testing.T) {
+		b.try(t, c.name, func(t *testing.T) {
 			conn := rawConn(t, peer, []byte(c.send))
 			if c.closes {
 				closes(t, conn)
 			}
 		})
 	}
-	b.try(t, "300 connections that say nothing", false, func(t *testing.T) {
+	b.try(t, "300 connections that say nothing", func(t *testing.T) {
 		var open []net.Conn
 		for range 300 {
 			open = append(open, rawConn(t, peer, nil))
 		}
-		closes(t, open[len(open)-1]) // beyond the bound
+		closes(t, open[len(open)-1]) // It exceeds the limit on connections.
 		for _, conn := range open {
 			conn.Close()
 		}
@@ -272,7 +286,7 @@ func newSlowClients(t *testing.T, r *Replica) *slowClients {
 // badSlow checks that the server does not wait forever for the rest of the headers, and
 // that half a body does not delay other requests.
 func badSlow(t *testing.T, b *badInputEnv) {
-	b.try(t, "100 clients with half the headers", false, func(t *testing.T) {
+	b.try(t, "100 clients with half the headers", func(t *testing.T) {
 		for _, conn := range b.slow.headers {
 			if err := conn.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
 				t.Fatal(err)
@@ -281,11 +295,11 @@ func badSlow(t *testing.T, b *badInputEnv) {
 		}
 		t.Logf("closed after at most %s", time.Since(b.slow.began).Round(time.Millisecond))
 	})
-	b.try(t, "50 clients with half the body", false, func(t *testing.T) {
+	b.try(t, "50 clients with half the body", func(t *testing.T) {
 		if err := b.goodLookup(); err != nil {
 			t.Error(err)
 		}
-		for _, conn := range b.slow.bodies { // nothing has come yet, or the refusal has
+		for _, conn := range b.slow.bodies { // Each has either no response yet, or a 400.
 			if err := conn.SetDeadline(time.Now().Add(time.Millisecond)); err != nil {
 				t.Fatal(err)
 			}
@@ -298,7 +312,7 @@ func badSlow(t *testing.T, b *badInputEnv) {
 			conn.Close()
 		}
 	})
-	b.try(t, "200 clients that leave in the middle of a body", false, func(t *testing.T) {
+	b.try(t, "200 clients that leave in the middle of a body", func(t *testing.T) {
 		for i := range 200 {
 			rawConn(t, addr(b.r.Ports.REST), fmt.Appendf(nil,
 				"POST /pin HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n{\"tokens\":[", 100+i)).Close()

@@ -27,8 +27,8 @@ const minBadInputs = 200
 const maxBadBody = 64 << 10
 
 // TestBadInput sends a replica everything that it must not accept, and checks its guarantees:
-// a clear error, an unchanged state, and working sockets. Cases that end a process, or
-// never start one, have their own.
+// a clear error, an unchanged state, and working sockets. Cases in which a replica exits or
+// fails to start use a separate process.
 func TestBadInput(t *testing.T) {
 	t.Parallel()
 	b := newBadInputEnv(t)
@@ -73,14 +73,15 @@ type badInputEnv struct {
 	c     *client
 	zctx  *zmq.Context
 	slow  *slowClients
-	cases int
-	probe int // probes made
+	cases int // the number of cases that have run
+	probe int // the number of calls of checkHealthy
 
 	prompt []int64 // held by the worker "good"
 	good   *simworker.Worker
-	known  string // the fleet and the commands as they are shown
-	last   Digest
-	spans  []entrySpan
+
+	known string // the expected result of view
+	last  Digest // the digest after the previous case
+	spans []entrySpan
 }
 
 // entrySpan is the range of log indexes that were added while a case ran.
@@ -189,9 +190,19 @@ func withoutTimes(v any) any {
 	return v
 }
 
-// try runs a case and then checks that the state has not changed. A case that commits may
-// add its own entries to the log, but they must not be visible anywhere.
-func (b *badInputEnv) try(t *testing.T, name string, commits bool, f func(t *testing.T)) {
+// try runs a case, and then checks that the state has not changed. The case must add no entry to the log.
+func (b *badInputEnv) try(t *testing.T, name string, f func(t *testing.T)) {
+	t.Helper()
+	b.runCase(t, name, false, f)
+}
+
+// tryCommitting is like try, but the case may add entries to the log, as long as they have no visible effect.
+func (b *badInputEnv) tryCommitting(t *testing.T, name string, f func(t *testing.T)) {
+	t.Helper()
+	b.runCase(t, name, true, f)
+}
+
+func (b *badInputEnv) runCase(t *testing.T, name string, commits bool, f func(t *testing.T)) {
 	t.Helper()
 	b.cases++
 	t.Run(name, func(t *testing.T) {
@@ -212,7 +223,7 @@ func (b *badInputEnv) checkUnchanged(t *testing.T, name string, commits bool) {
 	case d.Index < b.last.Index:
 		t.Errorf("index %d has become %d", b.last.Index, d.Index)
 	case d.Index > b.last.Index: // a liveness report or the case's own entry; see stopAndCheckLog
-		b.spans = append(b.spans, entrySpan{name, b.last.Index + 1, d.Index, commits})
+		b.spans = append(b.spans, entrySpan{name: name, from: b.last.Index + 1, to: d.Index, commits: commits})
 	}
 	b.last = d
 	if known, err := b.view(); err != nil || known != b.known {
@@ -299,7 +310,8 @@ func (b *badInputEnv) stopAndCheckLog(t *testing.T) {
 		}
 		offline.entries(t, span.from, span.to, func(entry *raft.Log) {
 			e, err := fsm.Decode(entry.Data)
-			if err != nil || e.Type != fsm.TypeLivenessReport && e.Type != fsm.TypeTermBegin {
+			isRoutine := err == nil && (e.Type == fsm.TypeLivenessReport || e.Type == fsm.TypeTermBegin)
+			if !isRoutine {
 				t.Errorf("case %q: entry %d is a %v (%v), want only liveness reports and no-ops", span.name,
 					entry.Index, e.Type, err)
 			}

@@ -47,7 +47,7 @@ func startCoordinatorBalancerWithLog(t *testing.T, o BalancerOptions, port int) 
 	return fmt.Sprintf("http://%s:%d", o.Host, port), logPath
 }
 
-// serveAt answers at a port of all replicas' addresses.
+// serveAt serves HTTP on a port of each replica's address.
 func serveAt(t *testing.T, o BalancerOptions, port int, answer http.HandlerFunc) {
 	for _, host := range o.Replicas {
 		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
@@ -62,8 +62,8 @@ func serveAt(t *testing.T, o BalancerOptions, port int, answer http.HandlerFunc)
 	}
 }
 
-// TestBalancer_QueriesAvoidAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
-// replica, also if no check notices that the first one hangs.
+// TestBalancer_QueriesAvoidAFrozenReplica checks that both load balancers retry a router's query on another replica if
+// the first one hangs, even if its health checks still succeed.
 func TestBalancer_QueriesAvoidAFrozenReplica(t *testing.T) {
 	t.Parallel()
 	t.Run("default buffer", func(t *testing.T) { testQueriesAvoidAFrozenReplica(t, 8_000) })
@@ -88,10 +88,10 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 			t.Parallel()
 			o := BalancerNetwork(t)
 			o.Env = env
-			var frozen sync.Map // by path: the replica that was asked first
+			var frozen sync.Map // For each path, the replica that gets the first request never responds to it.
 			serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
 				me := r.Context().Value(http.LocalAddrContextKey).(net.Addr).String()
-				_, _ = io.Copy(io.Discard, r.Body) // after which the context ends with the connection
+				_, _ = io.Copy(io.Discard, r.Body) // net/http notices a disconnect only after the body is read.
 				if first, _ := frozen.LoadOrStore(r.URL.Path, me); first == me && r.Method == http.MethodPost {
 					select {
 					case <-r.Context().Done():
@@ -130,8 +130,8 @@ func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
 	}
 }
 
-// TestBalancer_ForwardsClientAddress: two MP servers with one address are two machines if they ask from different ones,
-// and one replaces the other if not. So the load balancer for both kinds of LMCache has to say who asks.
+// TestBalancer_ForwardsClientAddress checks that the load balancer for both planes sets X-Forwarded-For. If two MP
+// servers register the same address, the replicas need the clients' addresses to tell two machines from a restart.
 func TestBalancer_ForwardsClientAddress(t *testing.T) {
 	t.Parallel()
 	o := BalancerNetwork(t)
@@ -140,7 +140,7 @@ func TestBalancer_ForwardsClientAddress(t *testing.T) {
 		fmt.Fprint(w, r.Header.Get("X-Forwarded-For"))
 	})
 	lb, _ := startBalancerWith(t, o)
-	Eventually(t, readyTimeout, "a replica hears who asks", func() error {
+	Eventually(t, readyTimeout, "the client's address reaches a replica", func() error {
 		status, who := doRequest(t, http.MethodGet, "http://"+lb.Addr(o.Ports.peer)+"/instances", "")
 		if net.ParseIP(who) == nil {
 			return fmt.Errorf("%d, X-Forwarded-For: %q", status, who)
@@ -149,8 +149,8 @@ func TestBalancer_ForwardsClientAddress(t *testing.T) {
 	})
 }
 
-// TestBalancer_MPServers: MP servers that know only the load balancer lose no event when replicas are
-// killed, and what they hold is found through it.
+// TestBalancer_MPServers checks that MP servers that know only the load balancer lose no events while each replica is
+// killed in turn, and that lookups through it find their prompts.
 func TestBalancer_MPServers(t *testing.T) {
 	t.Parallel()
 	o := BalancerNetwork(t)

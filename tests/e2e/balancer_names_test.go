@@ -36,7 +36,7 @@ func startNameServer(t *testing.T) *nameServer {
 				return
 			}
 			if answer := s.answer(packet[:max(n, 0)]); err == nil && answer != nil {
-				_, _ = conn.WriteTo(answer, from) // who asks asks again
+				_, _ = conn.WriteTo(answer, from) // The client retries if the response is lost.
 			}
 		}
 	})
@@ -53,14 +53,25 @@ func (s *nameServer) set(names map[string]string) {
 	s.names = maps.Clone(names)
 }
 
-// answer answers a query for one address; a name that is not set does not exist.
+// answer returns the response to a DNS query (RFC 1035), or nil if the query is truncated. A name that has not been set
+// does not exist.
 func (s *nameServer) answer(query []byte) []byte {
-	const header, rest = 12, 4 // rest: type and class of the question
-	if len(query) < header {
+	const (
+		headerBytes       = 12
+		typeAndClassBytes = 4
+		typeA             = 1
+		classInternet     = 1
+
+		authoritativeResponse = 0x8580               // the flags of a response, with recursion desired and available
+		noSuchName            = 3                    // a response code
+		nameOfQuestion        = 0xc000 | headerBytes // a pointer to the name that follows the header
+	)
+	if len(query) < headerBytes {
 		return nil
 	}
+	// The name is a list of labels, each preceded by its length, and ends with a zero byte.
 	var labels []string
-	at := header
+	at := headerBytes
 	for at < len(query) && query[at] != 0 {
 		end := at + 1 + int(query[at])
 		if end > len(query) {
@@ -69,30 +80,36 @@ func (s *nameServer) answer(query []byte) []byte {
 		labels = append(labels, string(query[at+1:end]))
 		at = end
 	}
-	end := at + 1 + rest
-	if end > len(query) {
+	questionEnd := at + 1 + typeAndClassBytes
+	if questionEnd > len(query) {
 		return nil
 	}
+	questionType := binary.BigEndian.Uint16(query[at+1:])
 	s.mu.Lock()
 	ip := net.ParseIP(s.names[strings.Join(labels, ".")]).To4()
 	s.mu.Unlock()
-	isA := binary.BigEndian.Uint16(query[at+1:]) == 1
 
-	out := append([]byte{}, query[:end]...)
-	binary.BigEndian.PutUint16(out[2:], 0x8580) // an answer, with authority
-	binary.BigEndian.PutUint16(out[4:], 1)
-	// with what follows: answers, authority, additional, and two bytes of the name
-	binary.BigEndian.PutUint64(out[6:], 0)
-	copy(out[header:], query[header:end])
+	header := struct{ ID, Flags, Questions, Answers, Authorities, Additionals uint16 }{
+		ID: binary.BigEndian.Uint16(query), Flags: authoritativeResponse, Questions: 1,
+	}
 	switch {
 	case ip == nil:
-		out[3] |= 3 // no such name
-	case isA:
-		binary.BigEndian.PutUint16(out[6:], 1)
-		out = append(out, 0xc0, header, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4) // the name above, A, IN, 1 s, 4 bytes
-		out = append(out, ip...)
+		header.Flags |= noSuchName
+	case questionType == typeA:
+		header.Answers = 1
 	}
-	return out
+	out, _ := binary.Append(nil, binary.BigEndian, header) // It cannot fail for fields of fixed size.
+	out = append(out, query[headerBytes:questionEnd]...)
+	if header.Answers == 0 {
+		return out
+	}
+	record := struct {
+		Name, Type, Class uint16
+		TTLSeconds        uint32
+		Length            uint16
+	}{Name: nameOfQuestion, Type: typeA, Class: classInternet, TTLSeconds: 1, Length: net.IPv4len}
+	out, _ = binary.Append(out, binary.BigEndian, record)
+	return append(out, ip...)
 }
 
 // TestBalancer_Names gives replicas their host names only after the load balancer has started, as in a
@@ -126,7 +143,7 @@ func TestBalancer_Names(t *testing.T) {
 		t.Error(err)
 	}
 
-	// Including the servers that are used when no replica is ready.
+	// The backends that are used when no replica is ready must have resolved the names too.
 	lb.withNoReplicaReady(t, replicas)
 
 	// kv-2 returns at another address.

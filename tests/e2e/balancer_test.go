@@ -183,9 +183,8 @@ func startBalancerWith(t testing.TB, o BalancerOptions) (*Balancer, []*fakeRepli
 }
 
 // workerAt opens a connection to a worker port from one of the fleet's addresses and
-// returns the name of the replica that it reached. HAProxy closes a connection that it is
-// opening to a replica in the moment in which a check finds this dead; then it connects
-// again, as ZeroMQ does.
+// returns the name of the replica that it reached. Like ZeroMQ, it retries, because HAProxy
+// closes a new connection if a health check marks its replica as down at that moment.
 func (lb *Balancer) workerAt(t *testing.T, from string, port int) (net.Conn, string) {
 	t.Helper()
 	conn, who, err := lb.dialWorker(from, port)
@@ -215,7 +214,7 @@ func (lb *Balancer) dialWorker(from string, port int) (net.Conn, string, error) 
 	return conn, strings.TrimSpace(string(who)), nil
 }
 
-// held reports whether a connection is still open: nothing arrives on it, not even its end.
+// held returns an error unless a connection is still open and silent.
 func held(conn net.Conn) error {
 	if err := conn.SetReadDeadline(time.Now().Add(20 * time.Millisecond)); err != nil {
 		return err
@@ -285,32 +284,38 @@ func TestBalancer_Config(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "replicas")
 	own := pemOf(t, ca)
-	const unknown, wrong = "kv-1.invalid", "FRONT_RESOLVE has to be yes or no"
+	// A machine without a network gets warnings about its name servers, which the test ignores.
 	offline := regexp.MustCompile(`(?mi)^\[WARNING\].*(nameserver|resolvers).*(can't connect|unreachable).*$`)
-	const atStart = "could not resolve address 'kv-1.invalid'"
+	const (
+		unknown = "kv-1.invalid"
+		atStart = "could not resolve address 'kv-1.invalid'"
+		wrong   = "FRONT_RESOLVE has to be yes or no"
+	)
 	for _, tt := range []struct {
 		env   []string
-		first string // replica, if not the usual
-		want  string // of what haproxy says; nothing if it accepts the file
+		first string // the first replica's host, if it is not the default
+		want  string // a part of HAProxy's error, or "" if it must accept the file
 	}{
-		{nil, "", ""},
-		{[]string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/balancer.sock"}, "", ""},
-		{[]string{"FRONT_RESOLVE=yes"}, "", ""},
-		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_RESOLVE=yes"}, "", ""},
-		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own,
-			"FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
-		{[]string{"FRONT_TLS_CA=" + ca.File}, "", ""},
-		{[]string{"FRONT_TLS_CERT=" + own}, "", ""},
-		{[]string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own, "FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
+		{},
+		{env: []string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/balancer.sock"}},
+		{env: []string{"FRONT_RESOLVE=yes"}},
+		{env: []string{"FRONT_COORDINATOR_PORT=9300", "FRONT_RESOLVE=yes"}},
+		{
+			env: []string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own,
+				"FRONT_TLS_CLIENT_CA=" + ca.File},
+		},
+		{env: []string{"FRONT_TLS_CA=" + ca.File}},
+		{env: []string{"FRONT_TLS_CERT=" + own}},
+		{env: []string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own, "FRONT_TLS_CLIENT_CA=" + ca.File}},
 
-		{nil, unknown, atStart},
-		{[]string{"FRONT_RESOLVE="}, unknown, atStart},
-		{[]string{"FRONT_RESOLVE=no"}, unknown, atStart},
-		{[]string{"FRONT_RESOLVE=", "FRONT_NAMESERVER="}, unknown, atStart},
-		{[]string{"FRONT_RESOLVE=yes"}, unknown, ""},
-		{[]string{"FRONT_RESOLVE=yes", "FRONT_NAMESERVER="}, unknown, ""},
-		{[]string{"FRONT_NAMESERVER=127.0.0.1:5353"}, unknown, ""},
-		{[]string{"FRONT_RESOLVE=false"}, unknown, wrong},
+		{first: unknown, want: atStart},
+		{env: []string{"FRONT_RESOLVE="}, first: unknown, want: atStart},
+		{env: []string{"FRONT_RESOLVE=no"}, first: unknown, want: atStart},
+		{env: []string{"FRONT_RESOLVE=", "FRONT_NAMESERVER="}, first: unknown, want: atStart},
+		{env: []string{"FRONT_RESOLVE=yes"}, first: unknown},
+		{env: []string{"FRONT_RESOLVE=yes", "FRONT_NAMESERVER="}, first: unknown},
+		{env: []string{"FRONT_NAMESERVER=127.0.0.1:5353"}, first: unknown},
+		{env: []string{"FRONT_RESOLVE=false"}, first: unknown, want: wrong},
 	} {
 		lb := &Balancer{BalancerOptions: BalancerNetwork(t)}
 		lb.Env = tt.env
@@ -319,8 +324,10 @@ func TestBalancer_Config(t *testing.T) {
 		cmd.Env = lb.environment()
 		out, err := cmd.CombinedOutput()
 		said := offline.ReplaceAllString(string(out), "")
-		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) ||
-			tt.first == "" && strings.Contains(said, "WARNING") {
+		isAccepted := err == nil
+		wantAccepted := tt.want == ""
+		hasNeedlessWarning := tt.first == "" && strings.Contains(said, "WARNING")
+		if isAccepted != wantAccepted || !strings.Contains(said, tt.want) || hasNeedlessWarning {
 			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, lb.Replicas[0], err, tt.want, out)
 		}
 	}
@@ -522,16 +529,15 @@ func TestBalancer_DeadReplica(t *testing.T) {
 	}
 }
 
-// TestBalancer_RepeatsReadsOnly checks that only reads are sent again if a connection breaks before the
-// answer, whatever the size of the request and whether or not it is the first on the client's
-// connection, or if a replica has just been started and no check has noticed.
+// TestBalancer_RepeatsReadsOnly checks that the load balancer retries reads on another replica, and never retries
+// commands. One replica fails in a way that its health checks do not show: it is starting, or it resets connections.
 func TestBalancer_RepeatsReadsOnly(t *testing.T) {
 	t.Parallel()
 	lb, replicas := startBalancer(t)
 	breaking := replicas[0]
 	for _, failing := range []struct {
 		as      *atomic.Bool
-		command int // the answer to a command that goes there
+		command int // the status of a command that reaches the failing replica
 	}{{&breaking.starting, http.StatusServiceUnavailable}, {&breaking.dropping, http.StatusBadGateway}} {
 		failing.as.Store(true)
 		for _, read := range []struct{ method, path string }{
@@ -570,13 +576,15 @@ func TestBalancer_RepeatsReadsOnly(t *testing.T) {
 		failing.as.Store(false)
 	}
 
+	// Reads must also be retried if they are large, or are not the first request on their connection.
 	keeping := &http.Transport{}
 	defer keeping.CloseIdleConnections()
 	lb.client = &http.Client{Timeout: requestTimeout, Transport: keeping}
 	for _, size := range []int{100, 5000, 50_000} {
 		before := breaking.count("/lookup")
 		for i := range 30 {
-			breaking.dropping.Store(i%10 >= 4) // sessions have connections of their own to it
+			// The replica works at first, so that HAProxy has open connections to it when it fails.
+			breaking.dropping.Store(i%10 >= 4)
 			resp, err := lb.client.Post(lb.URL("/lookup"), "application/json",
 				strings.NewReader(strings.Repeat("x", size)))
 			if err != nil {

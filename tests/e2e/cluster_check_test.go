@@ -137,7 +137,9 @@ func (l *clusterLoad) checkFullSyncs(drained bool) (gaps map[string]bool) {
 	for _, w := range l.workers() {
 		v := views[w.String()]
 		_, gap, _ := v.at(simworker.LocalCPU)
-		if asked := w.Stats().Syncs; asked > uint64(gap) || gap == 0 && v.SyncState != registry.SyncNone {
+		asked := w.Stats().Syncs
+		syncsWithoutGap := gap == 0 && v.SyncState != registry.SyncNone
+		if asked > uint64(gap) || syncsWithoutGap {
 			t.Errorf("worker %s had %d gaps and ran %d full syncs (state %s)", w, gap,
 				asked, v.SyncState)
 		}
@@ -177,8 +179,9 @@ func (l *clusterLoad) checkStoredState(want Digest, gaps map[string]bool) {
 	}
 	for _, w := range l.workers() {
 		for _, location := range w.Locations() {
-			if gaps[w.String()] && (location != simworker.LocalCPU || w.Outdated()) {
-				continue // a full sync cannot repair this
+			fullSyncRepairs := location == simworker.LocalCPU && !w.Outdated()
+			if gaps[w.String()] && !fullSyncRepairs {
+				continue
 			}
 			ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
 				Location: location}
@@ -199,7 +202,8 @@ func (l *clusterLoad) checkGapsAgainstLog(logged map[string]uint64, gaps map[str
 	l.t.Helper()
 	for _, w := range l.workers() {
 		name, sent := w.String(), w.Stats().Sent.Operations
-		if logged[name] > sent || gaps[name] == (logged[name] == sent) {
+		hasLostEvents := logged[name] < sent
+		if logged[name] > sent || gaps[name] != hasLostEvents {
 			l.t.Errorf("worker %s has sent %d operations, the log has %d, and its gap flag is %v", name, sent,
 				logged[name], gaps[name])
 		}

@@ -67,7 +67,7 @@ func (l *clusterLoad) runCommand(ctx context.Context, s *sentCommand, rng *rand.
 		status, header, result, err := l.sendCommand(i, s)
 		if err == nil && status != http.StatusServiceUnavailable && !l.wentDown(i, epoch) {
 			l.mu.Lock()
-			l.latencies = append(l.latencies, commandLatency{s.id, i, sent, time.Since(sent)})
+			l.latencies = append(l.latencies, commandLatency{id: s.id, replica: i, sent: sent, took: time.Since(sent)})
 			l.mu.Unlock()
 		}
 		if err != nil {
@@ -77,8 +77,8 @@ func (l *clusterLoad) runCommand(ctx context.Context, s *sentCommand, rng *rand.
 			tick(context.Background(), 20*time.Millisecond)
 			continue
 		}
-		over := status == http.StatusOK || result.EventID == s.id && isTerminal(result.Status)
-		if !over {
+		hasFinalError := result.EventID == s.id && isTerminal(result.Status)
+		if status != http.StatusOK && !hasFinalError {
 			if status != http.StatusServiceUnavailable && status != http.StatusGatewayTimeout {
 				l.recordError(fmt.Errorf("%s %s through replica %d returned %d %+v", s.path, s.id, i, status,
 					result))

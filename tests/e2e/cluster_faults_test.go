@@ -292,22 +292,33 @@ func TestCluster_Partition(t *testing.T) {
 			elects bool // the two others must elect another leader
 			cut    func(leader *Replica, followers []*Replica)
 		}{
-			{"isolated leader", true, func(leader *Replica, _ []*Replica) { c.Isolate(leader) }},
-			{"isolated follower", false, func(_ *Replica, followers []*Replica) { c.Isolate(followers[0]) }},
-			{"the leader cannot send", true, func(leader *Replica, followers []*Replica) {
-				c.Cut(leader, followers[0])
-				c.Cut(leader, followers[1])
-			}},
-			{"the leader cannot receive", true, func(leader *Replica, followers []*Replica) {
-				c.Cut(followers[0], leader)
-				c.Cut(followers[1], leader)
-			}},
-			{"leader and one follower", false, func(leader *Replica, followers []*Replica) {
-				c.Cut(leader, followers[1])
-				c.Cut(followers[1], leader)
-			}},
-			{"one follower cannot send to the leader", false,
-				func(leader *Replica, followers []*Replica) { c.Cut(followers[0], leader) }},
+			{name: "isolated leader", elects: true, cut: func(leader *Replica, _ []*Replica) { c.Isolate(leader) }},
+			{name: "isolated follower", cut: func(_ *Replica, followers []*Replica) { c.Isolate(followers[0]) }},
+			{
+				name:   "the leader cannot send",
+				elects: true,
+				cut: func(leader *Replica, followers []*Replica) {
+					c.Cut(leader, followers[0])
+					c.Cut(leader, followers[1])
+				},
+			},
+			{
+				name:   "the leader cannot receive",
+				elects: true,
+				cut: func(leader *Replica, followers []*Replica) {
+					c.Cut(followers[0], leader)
+					c.Cut(followers[1], leader)
+				},
+			},
+			{
+				name: "leader and one follower",
+				cut: func(leader *Replica, followers []*Replica) {
+					c.Cut(leader, followers[1])
+					c.Cut(followers[1], leader)
+				},
+			},
+			{name: "one follower cannot send to the leader",
+				cut: func(leader *Replica, followers []*Replica) { c.Cut(followers[0], leader) }},
 		} {
 			leader := c.Leader()
 			term := c.term(leader)

@@ -210,7 +210,8 @@ func cpuUtilization(t *testing.T) float64 {
 	return (busyNow - busy) / max(1, allNow-all)
 }
 
-// random returns a separate random source for each use.
+// random returns a random source that depends on the load's seed. use is an arbitrary number that gives each caller a
+// sequence of its own.
 func (l *clusterLoad) random(use uint64) *rand.Rand { return rand.New(rand.NewPCG(l.seed, use)) }
 
 // fleet starts workers, the i-th at replica i modulo their number.
@@ -354,7 +355,7 @@ func (l *clusterLoad) storeLoop(ctx context.Context, w *simworker.Worker, seed u
 			continue
 		}
 		l.admits.Add(int64(w.StoreKeys(simworker.LocalCPU, randomKeys(rng, n)))) // none while it is frozen
-		done += max(float64(n), due-share/10)
+		done += max(float64(n), due-share/10)                                    // A dropped backlog counts as done.
 	}
 }
 

@@ -17,23 +17,22 @@ import (
 )
 
 // TestCluster_NonVoters runs two non-voting replicas next to three voters, with workers and
-// clients at all five. First a copy is killed. Then both copies and a voter are killed,
+// clients at all five. First a non-voter is killed. Then both non-voters and a voter are killed,
 // which leaves two of five replicas but two of three votes. Then the leader is killed, and
 // another voter takes over.
 func TestCluster_NonVoters(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	faultTest{nonVoters: 2, rounds: 2, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
-		copies := c.Replicas()[3:]
-		voter := func() *Replica {
-			return c.Followers()[slices.IndexFunc(c.Followers(),
-				func(r *Replica) bool { return !slices.Contains(copies, r) })]
-		}
-		for _, kill := range [][]*Replica{copies[:1], {copies[0], copies[1], voter()}, {c.Leader()}} {
+		nonVoters := c.Replicas()[3:]
+		isVoter := func(r *Replica) bool { return !slices.Contains(nonVoters, r) }
+		followers := c.Followers()
+		voter := followers[slices.IndexFunc(followers, isVoter)]
+		for _, kill := range [][]*Replica{{nonVoters[0]}, {nonVoters[0], nonVoters[1], voter}, {c.Leader()}} {
 			for _, r := range kill {
 				r.Kill()
 			}
 			from := time.Now()
-			if slices.Contains(copies, c.Leader()) {
+			if slices.Contains(nonVoters, c.Leader()) {
 				t.Error("a replica without a vote leads")
 			}
 			<-time.After(loadInterval())
@@ -44,13 +43,13 @@ func TestCluster_NonVoters(t *testing.T) {
 			}
 			c.Await()
 		}
-		c.wantVotes(3, copies)
+		c.wantVotes(3, nonVoters)
 	}}.run(t)
 }
 
-// wantVotes checks that there are that many voters, and that the copies are members without
+// wantVotes checks that there are that many voters, and that the non-voters are members without
 // a vote.
-func (c *Cluster) wantVotes(voters int, copies []*Replica) {
+func (c *Cluster) wantVotes(voters int, nonVoters []*Replica) {
 	c.t.Helper()
 	s, err := c.Status(c.Leader())
 	if err != nil {
@@ -61,33 +60,33 @@ func (c *Cluster) wantVotes(voters int, copies []*Replica) {
 		if m.Voter {
 			votes++
 		}
-		if m.Voter && slices.ContainsFunc(copies, func(r *Replica) bool { return r.PeerAddr() == m.PeerAddr }) {
-			c.t.Errorf("the copy at %s votes", m.PeerAddr)
+		if m.Voter && slices.ContainsFunc(nonVoters, func(r *Replica) bool { return r.PeerAddr() == m.PeerAddr }) {
+			c.t.Errorf("the non-voter at %s votes", m.PeerAddr)
 		}
 	}
-	if votes != voters || len(s.Nodes) != voters+len(copies) {
-		c.t.Errorf("%d members, %d of them vote, want %d and %d", len(s.Nodes), votes, voters+len(copies), voters)
+	if votes != voters || len(s.Nodes) != voters+len(nonVoters) {
+		c.t.Errorf("%d members, %d of them vote, want %d and %d", len(s.Nodes), votes, voters+len(nonVoters), voters)
 	}
 }
 
-// withNonVoters starts three voters under admits and evicts, and two copies that have caught
+// withNonVoters starts three voters under admits and evicts, and two non-voters that have caught
 // up.
-func withNonVoters(b *testing.B, admits float64) (c *Cluster, background *admitLoad, copies []*Replica) {
+func withNonVoters(b *testing.B, admits float64) (c *Cluster, background *admitLoad, nonVoters []*Replica) {
 	b.Helper()
 	c = StartCluster(b, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})
 	background = backgroundAdmits(b, c, admits) // at the voters
-	copies = []*Replica{c.Add("--no-vote"), c.Add("--no-vote")}
-	c.wantVotes(3, copies)
+	nonVoters = []*Replica{c.Add("--no-vote"), c.Add("--no-vote")}
+	c.wantVotes(3, nonVoters)
 	<-time.After(2 * time.Second)
-	return c, background, copies
+	return c, background, nonVoters
 }
 
-// BenchmarkNonVoters_Age measures the staleness that copies report while workers at three
+// BenchmarkNonVoters_Age measures the staleness that non-voters report while workers at three
 // voters admit 20 000 chunks per second and evict as many, and the real time from an admit
-// at a voter until a lookup at a copy finds it.
+// at a voter until a lookup at a non-voter finds it.
 func BenchmarkNonVoters_Age(b *testing.B) {
 	const admits, probes = 20_000, 500
-	c, background, copies := withNonVoters(b, admits)
+	c, background, nonVoters := withNonVoters(b, admits)
 	w := startWorker(b, c.Followers()[0], simworker.Options{Instance: "probe", BatchOps: 1})
 	rng := rand.New(rand.NewPCG(1, 0))
 	var mu sync.Mutex
@@ -98,13 +97,13 @@ func BenchmarkNonVoters_Age(b *testing.B) {
 		pushed := time.Now()
 		w.StoreKeys(simworker.LocalCPU, keys)
 		var asking sync.WaitGroup
-		for _, r := range copies {
+		for _, r := range nonVoters {
 			asking.Go(func() {
 				at := &client{r: r, http: c.client}
 				for found := false; !found; {
 					old, hits, err := at.agedLookup(tokens)
 					if err != nil || time.Since(pushed) > 30*time.Second {
-						b.Errorf("an admit is not visible at a copy after %s: %v", time.Since(pushed), err)
+						b.Errorf("an admit is not visible at a non-voter after %s: %v", time.Since(pushed), err)
 						return
 					}
 					found = hits["probe"] == len(tokens)
@@ -127,11 +126,11 @@ func BenchmarkNonVoters_Age(b *testing.B) {
 	rate := background.stop(b)
 	slices.Sort(took)
 	slices.Sort(stale)
-	fmt.Printf("%s: three voters, two copies, %.0f admits/s and as many evicts:\n", b.Name(), rate)
-	fmt.Printf("  X-Kvctrl-Staleness-Ms of the copies: p50 %s, p99 %s, worst %s\n", quantile(stale, 0.5),
+	fmt.Printf("%s: three voters, two non-voters, %.0f admits/s and as many evicts:\n", b.Name(), rate)
+	fmt.Printf("  X-Kvctrl-Staleness-Ms of the non-voters: p50 %s, p99 %s, worst %s\n", quantile(stale, 0.5),
 		quantile(stale, 0.99),
 		quantile(stale, 1))
-	fmt.Printf("  an admit pushed to a voter, until a lookup at a copy finds it: p50 %s, p99 %s, worst %s\n",
+	fmt.Printf("  an admit pushed to a voter, until a lookup at a non-voter finds it: p50 %s, p99 %s, worst %s\n",
 		quantile(took, 0.5), quantile(took, 0.99), quantile(took, 1))
 	b.ReportMetric(float64(quantile(stale, 0.99).Milliseconds()), "stale-p99-ms")
 	b.ReportMetric(float64(quantile(took, 0.5).Microseconds())/1000, "visible-p50-ms")
@@ -143,22 +142,28 @@ func BenchmarkNonVoters_Age(b *testing.B) {
 // full speed. It includes what a replica uses without any load, which matters if the
 // machine is so busy that the rate is low; the output says how much that is.
 func BenchmarkNonVoters_Cost(b *testing.B) {
-	const operations, round, still = 4_000_000, 1000, 5 * time.Second
-	c, background, copies := withNonVoters(b, 0)
+	const (
+		operations = 4_000_000
+		round      = 1000            // chunks that each worker stores at a time
+		still      = 5 * time.Second // how long the CPU time is measured without load
+	)
+	c, background, nonVoters := withNonVoters(b, 0)
 	leader := c.Leader()
 	kinds := []struct {
 		name string
 		r    *Replica
-	}{{"leader", leader}, {"voter", c.replicas[(c.indexOf(leader)+1)%3]}, {"copy", copies[0]}}
+	}{{"leader", leader}, {"voter", c.replicas[(c.indexOf(leader)+1)%3]}, {"copy", nonVoters[0]}}
 	used := func() (all []time.Duration) {
 		for _, k := range kinds {
 			all = append(all, busyTime(b, k.r))
 		}
 		return all
 	}
-	idle := used()
+	beforeIdle := used()
 	<-time.After(still)
-	first, began, sent := used(), time.Now(), background.fleet.Stats().Sent.Operations
+	beforeLoad := used()
+	began := time.Now()
+	sent := background.fleet.Stats().Sent.Operations
 	rng := rand.New(rand.NewPCG(1, 0))
 	for background.fleet.Stats().Sent.Operations-sent < operations {
 		for _, w := range background.fleet.Workers() {
@@ -169,13 +174,15 @@ func BenchmarkNonVoters_Cost(b *testing.B) {
 		}
 	}
 	c.Converge()
-	last, took, ops := used(), time.Since(began), float64(background.fleet.Stats().Sent.Operations-sent)
-	fmt.Printf("%s: %.0f operations at three voters, two copies beside them, %.0f a second; processor time of each:\n",
+	afterLoad := used()
+	took := time.Since(began)
+	ops := float64(background.fleet.Stats().Sent.Operations - sent)
+	fmt.Printf("%s: %.0f operations at three voters, beside two non-voters, %.0f a second; CPU time of each:\n",
 		b.Name(), ops, ops/took.Seconds())
 	for i, k := range kinds {
-		each := float64(last[i]-first[i]) / ops
+		each := float64(afterLoad[i]-beforeLoad[i]) / ops
 		fmt.Printf("  %s %.0f ns, and %.1f %% of a core without any\n", k.name, each,
-			100*(first[i]-idle[i]).Seconds()/still.Seconds())
+			100*(beforeLoad[i]-beforeIdle[i]).Seconds()/still.Seconds())
 		b.ReportMetric(each, k.name+"-ns/operation")
 	}
 	b.ReportMetric(0, "ns/op")

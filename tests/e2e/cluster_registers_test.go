@@ -16,7 +16,8 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// register is a register that a worker currently writes.
+// register is a prompt that serves as a register in the linearizability check; see history_test.go. Its value is the
+// number of its chunks that a lookup finds. One worker changes the value by storing and evicting chunks.
 type register struct {
 	name     string
 	instance string
@@ -30,11 +31,17 @@ type freshRead struct {
 	bound       time.Duration // maximum staleness that the response may report
 }
 
-var freshReads = []freshRead{
-	{"linearizable", "consistency=linearizable&timeout=5s", 0},
-	{"bounded", "consistency=bounded&max_staleness=200ms&timeout=5s", 200 * time.Millisecond},
-	{"stale", "consistency=stale", never},
-}
+var (
+	linearizableRead = freshRead{consistency: "linearizable", query: "consistency=linearizable&timeout=5s"}
+	boundedRead      = freshRead{
+		consistency: "bounded", query: "consistency=bounded&max_staleness=200ms&timeout=5s",
+		bound: 200 * time.Millisecond,
+	}
+	staleRead = freshRead{consistency: "stale", query: "consistency=stale", bound: never}
+
+	// readMix is the list from which readers pick at random. Half of their reads are linearizable.
+	readMix = []freshRead{linearizableRead, linearizableRead, boundedRead, staleRead}
+)
 
 // startRegisters lets one worker at each replica write registers, and readers at all
 // replicas read them, including paused and cut-off replicas.
@@ -52,12 +59,17 @@ func (l *clusterLoad) startRegisters(storing, requesting context.Context) {
 	}
 }
 
+// newRegister returns register number n of worker i.
 func (l *clusterLoad) newRegister(i, n int, w *simworker.Worker) register {
-	return register{fmt.Sprintf("register %d of worker %d", n, i), w.Instance(),
-		randomTokens(l.random(uint64(10_000+1000*i+n)), registerChunks)}
+	rng := l.random(uint64(10_000 + 1000*i + n))
+	return register{
+		name:     fmt.Sprintf("register %d of worker %d", n, i),
+		instance: w.Instance(),
+		tokens:   randomTokens(rng, registerChunks),
+	}
 }
 
-// writeRegisters stores and evicts one chunk after the other.
+// writeRegisters stores a register's chunks one at a time, evicts them in reverse order, and starts a new register.
 func (l *clusterLoad) writeRegisters(ctx context.Context, i int, w *simworker.Worker) {
 	for n := 1; ; n++ {
 		l.mu.Lock()
@@ -97,7 +109,7 @@ func (l *clusterLoad) readRegisters(ctx context.Context, i, k int) {
 		l.mu.Lock()
 		reg := l.current[rng.IntN(len(l.current))]
 		l.mu.Unlock()
-		how := freshReads[max(0, rng.IntN(4)-1)] // linearizable is twice as likely
+		how := readMix[rng.IntN(len(readMix))]
 		if err := l.readRegister(ctx, i, reg, how); err != nil {
 			l.recordError(err)
 		}
@@ -115,7 +127,7 @@ func (l *clusterLoad) readFromPaused(r *Replica) {
 	for range 16 {
 		for _, reg := range registers {
 			l.running.Go(func() { // exits on the response or the client's timeout
-				if err := l.readRegister(context.Background(), i, reg, freshReads[0]); err != nil {
+				if err := l.readRegister(context.Background(), i, reg, linearizableRead); err != nil {
 					l.recordError(err)
 				}
 			})

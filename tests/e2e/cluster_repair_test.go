@@ -17,7 +17,7 @@ import (
 func TestCluster_LossesAreRepaired(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Parallel()
-	const most = 4 // --max-syncs
+	const most = 4 // the default of --max-syncs
 	c := StartCluster(t, 3,
 		ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--full-sync-timeout", "20s"}})
 	leader := c.Leader()
@@ -33,15 +33,23 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 		return w
 	}
 	const beat = 250 * time.Millisecond
+	secondBatch := func(batch int) bool { return batch == 1 }
+	everyBatch := func(int) bool { return true }
+
+	// These workers must all be repaired, although three of them also lose messages of their full syncs.
+	losses := make([]simworker.SyncOptions, 9)
+	losses[1] = simworker.SyncOptions{Lose: secondBatch}
+	losses[2] = simworker.SyncOptions{LoseEnd: true}
+	losses[3] = simworker.SyncOptions{Lose: everyBatch, LoseEnd: true}
 	var good []*simworker.Worker
-	for i, lost := range []simworker.SyncOptions{{}, {Lose: func(batch int) bool { return batch == 1 }},
-		{LoseEnd: true},
-		{Lose: func(int) bool { return true }, LoseEnd: true}, {}, {}, {}, {}, {}} {
+	for i, lost := range losses {
 		good = append(good, worker(i, fmt.Sprint("good-", i), simworker.Options{HeartbeatEvery: beat, Sync: lost}))
 	}
+	// mute sends no heartbeats, so it cannot be asked for a sync. dead loses all batches, and never resends them.
 	mute := worker(1, "mute", simworker.Options{})
-	dead := worker(2, "dead", simworker.Options{HeartbeatEvery: beat,
-		Sync: simworker.SyncOptions{Lose: func(int) bool { return true }, Poll: time.Hour}})
+	dead := worker(2, "dead", simworker.Options{
+		HeartbeatEvery: beat, Sync: simworker.SyncOptions{Lose: everyBatch, Poll: time.Hour},
+	})
 	all := append([]*simworker.Worker{mute, dead}, good...)
 	at := newClient(t, c.Followers()[0])
 	known := func(of []*simworker.Worker) error {
@@ -58,6 +66,7 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 	}
 	Eventually(t, readyTimeout, "all that was stored", func() error { return known(all) })
 
+	// Each worker loses a message with five evictions. Its next event reveals the gap.
 	for _, w := range all {
 		w.Flush(readyTimeout)
 		w.LoseNext(1)
@@ -73,7 +82,7 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 			return err
 		}
 		peak = max(peak, int(syncing))
-		if !killed && syncing > 0 { // in mid-sync
+		if !killed && syncing > 0 { // Kill the leader during the first syncs.
 			killed = true
 			leader.Kill()
 			leader.Restart()

@@ -51,13 +51,14 @@ type registration struct {
 // whether it could. Otherwise the system may give it to another worker, and an address belongs
 // to whoever registers it last.
 func reservePort(t *testing.T, host string, port int) bool {
-	return nil == Poll(time.Second, func() error { // libzmq closes it a moment later
+	err := Poll(time.Second, func() error { // libzmq closes the port a moment after the worker stops.
 		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
 		if err == nil {
 			t.Cleanup(func() { l.Close() })
 		}
 		return err
 	})
+	return err == nil
 }
 
 // countSyncs returns how many full syncs workers have run.
@@ -104,31 +105,43 @@ func randomCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentC
 	s := &sentCommand{id: id, worker: from.String()}
 	switch rng.IntN(3) {
 	case 0:
-		s.path, s.body = "/clear", map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU}
+		s.path = "/clear"
+		s.body = map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU}
 	case 1:
-		s.path, s.body = "/pin",
-			map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU, "tokens": tokens}
+		s.path = "/pin"
+		s.body = map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU, "tokens": tokens}
 	default:
-		s.path, s.body = "/move", map[string]any{"old_position": []string{from.Instance(), simworker.LocalCPU},
-			"new_position": []string{to.Worker((at+1+rng.IntN(2))%3, 0).Instance(), simworker.LocalCPU},
-			"tokens":       tokens, "copy": n%2 == 0}
+		dest := to.Worker((at+1+rng.IntN(2))%3, 0) // one of the other two
+		s.path = "/move"
+		s.body = map[string]any{
+			"old_position": []string{from.Instance(), simworker.LocalCPU},
+			"new_position": []string{dest.Instance(), simworker.LocalCPU},
+			"tokens":       tokens,
+			"copy":         n%2 == 0,
+		}
 	}
 	s.body["event_id"] = id
 	return s
 }
 
-// compareChunkCounts compares how many chunks a worker holds with how many the replica shows. Where
-// events were lost, a full sync repairs that, but only in the one location that has syncs, and
-// only what had happened when it listed the chunks.
+// compareChunkCounts returns an error unless the replica shows as many chunks as a worker holds. After lost events, it
+// requires a completed full sync instead.
 func compareChunkCounts(w *simworker.Worker, view workerView) error {
 	for _, location := range w.Locations() {
 		keys, gaps, lossy := view.at(location)
 		held := len(w.Holds(location))
+		var ok bool
 		switch {
-		case gaps == 0 && keys == held:
-		case gaps > 0 && location != simworker.LocalCPU:
-		case gaps > 0 && (keys == held || w.Outdated()) && !lossy && view.SyncState == "completed" && !w.Frozen():
+		case gaps == 0:
+			ok = keys == held
+		case location != simworker.LocalCPU:
+			ok = true // Full syncs cover only the CPU cache, so nothing repairs this location.
 		default:
+			// A full sync misses the changes that happen after the worker has listed its chunks.
+			isCountRight := keys == held || w.Outdated()
+			ok = isCountRight && !lossy && view.SyncState == "completed" && !w.Frozen()
+		}
+		if !ok {
 			return fmt.Errorf("worker %s holds %d chunks in %s, the replica shows %d (gaps %d, lossy %v, sync %s)",
 				w, held, location, keys, gaps, lossy, view.SyncState)
 		}
@@ -207,5 +220,6 @@ func (s *sentCommand) delivered(got map[string]int) int {
 		tokens := lmcache.TokensOf(s.body["tokens"].([]int64)...)
 		return max(got[moveKey(&tokens, true)], got[moveKey(&tokens, false)])
 	}
-	return got["Worker"+s.worker[strings.LastIndexByte(s.worker, '/')+1:]+s.id]
+	rank := s.worker[strings.LastIndexByte(s.worker, '/')+1:]
+	return got["Worker"+rank+s.id] // the worker event ID, in LMCache's format
 }

@@ -28,10 +28,12 @@ var (
 
 // commandWorkload is an ordinary use of commands, among engines that are slow, or of which one has failed.
 type commandWorkload struct {
-	// transfers has the time that each engine needs to send a prompt.
+	// transfers has one element for each engine: the time that the engine needs to send a prompt.
 	transfers []time.Duration
-	fsync     time.Duration // is added to each of the replica's
-	submit    func(*workloadRun)
+	// fsync is a delay that is added to each fsync of the replica.
+	fsync time.Duration
+	// submit sends the commands, and says how each should end. It identifies an engine by its index in transfers.
+	submit func(*workloadRun)
 	// hasLongCommands means that the moves of unmodified sources may fail, because they wait for busy destinations.
 	hasLongCommands bool
 }
@@ -93,7 +95,8 @@ func exchange(r *workloadRun) {
 	}
 }
 
-// emptying copies the prompts of the first engine to the second, and clears it.
+// emptying stores prompts on the first engine, and calls disturb. It then copies them to the second engine, and clears
+// the first.
 func emptying(prompts int, disturb func(*workloadRun)) func(*workloadRun) {
 	return func(r *workloadRun) {
 		stored := r.store(0, prompts)
@@ -107,10 +110,12 @@ func emptying(prompts int, disturb func(*workloadRun)) func(*workloadRun) {
 	}
 }
 
+// stalls returns a disturbance in which an engine stops responding for a number of seconds.
 func stalls(engine int, seconds time.Duration) func(*workloadRun) {
 	return func(r *workloadRun) { r.engines[engine].stall(seconds * time.Second) }
 }
 
+// sendsOnward is a disturbance that keeps the second engine busy with a copy to the third.
 func sendsOnward(r *workloadRun) { r.copy(1, 2, r.store(1, 1)[0]) }
 
 // hangsDuringCommand copies a prompt to an engine that hangs with a clear, and then to a healthy one.
@@ -177,8 +182,9 @@ func deadDestination(r *workloadRun) {
 
 func hasFailed(event eventView) bool { return event.Status == "failed" || event.Status == "timed_out" }
 
-// Every command that ends as it should with an earlier release does so with this checkout. Each workload runs on a
-// fleet with the plugin, and on a mixed one. The workloads mostly wait, so several run at once.
+// TestCompare_Commands checks for regressions: if a command ends as it should with an earlier release, it must also do
+// so with this checkout. Each workload runs on a fleet with the plugin, and on a mixed one. The workloads mostly wait,
+// so several run at once.
 //
 //	go test ./tests/e2e -run Compare_Commands -v -e2e.compare OLD,OLDER
 func TestCompare_Commands(t *testing.T) {

@@ -19,8 +19,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// All replicas of a coordinator are killed at once, under load. Whatever was answered with
-// success is there afterwards, on every replica, and a replay of each disk gives the same state.
+// TestCoordinator_AllKilled kills all replicas at once, under load. Afterward, every replica must have every
+// acknowledged write, and a replay of each data directory must give the same state.
 func TestCoordinator_AllKilled(t *testing.T) {
 	t.Parallel()
 	rounds := 2
@@ -60,8 +60,8 @@ func TestCoordinator_AllKilled(t *testing.T) {
 	for _, r := range c.Replicas() {
 		r.Kill()
 		disk := openOffline(t, r.DataDir)
-		if _, got := disk.replayWhole(t, last.Index, true,
-			func() int { return 1 + rng.IntN(64) }).Digest(); got.String() != last.Digest {
+		batchSize := func() int { return 1 + rng.IntN(64) }
+		if _, got := disk.replayWhole(t, last.Index, true, batchSize).Digest(); got.String() != last.Digest {
 			t.Errorf("%s: a replay up to index %d gives digest %s, the replica said %s", r.DataDir, last.Index,
 				got, last.Digest)
 		}
@@ -70,8 +70,8 @@ func TestCoordinator_AllKilled(t *testing.T) {
 	t.Logf("answered with success: %d changes", len(acked.all))
 }
 
-// One replica of three is left. It answers what it knows, also after a restart, keeps events until
-// there is a leader, and refuses the rest.
+// TestCoordinator_OneIsLeft kills two of three replicas. The third must keep serving reads, even after a restart. It
+// must buffer cache events until there is a leader, and refuse other writes.
 func TestCoordinator_OneIsLeft(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Parallel()
@@ -142,8 +142,8 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	c.Converge()
 }
 
-// The disk of a coordinator becomes full under load. The replica ends with a reason, and once
-// there is room again, everything is there that was answered with success.
+// TestCoordinator_DiskFull fills a replica's disk under load. The replica must exit with an explanation, and have every
+// acknowledged write when it restarts with free space.
 func TestCoordinator_DiskFull(t *testing.T) {
 	t.Parallel()
 	mount := mountTmpfs(t, "176m")
@@ -179,6 +179,43 @@ type ackedWrites struct {
 	all  map[string]string // maps the expected text to the path whose response must contain it
 }
 
+// visibleWrite is a request, and the evidence that it has taken effect.
+type visibleWrite struct {
+	method, path, body string
+	where              string // the path of a GET request
+	shown              string // the text that its response must then contain
+}
+
+// writes returns one write of each kind. They are unique to the number n and to the client's replica, home.
+func (p *ackedWrites) writes(home, n int) []visibleWrite {
+	id := fmt.Sprintf("%d-%d", home, n)
+	ttlSeconds := n % 2 * 86400 // Every second pin is a lease.
+	return []visibleWrite{
+		{
+			method: "POST", path: "/instances", body: mpRegistration(id, p.port),
+			where: "/instances", shown: fmt.Sprintf(`"instance_id":%q`, id),
+		},
+		{
+			method: "PUT", path: "/quota/" + id, body: fmt.Sprintf(`{"limit_gb":%d}`, n),
+			where: "/quota", shown: fmt.Sprintf(`"cache_salt":%q,"quota_limit_gb":%d.0`, id, n),
+		},
+		{
+			method: "POST", path: "/cache/pins",
+			body: fmt.Sprintf(`{"model_name":%q,"world_size":1,`+
+				`"token_ids":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16],"ttl_seconds":%d}`, id, ttlSeconds),
+			where: "/cache/pins?limit=10000", shown: fmt.Sprintf(`"model_name":%q`, id),
+		},
+		{
+			method: "POST", path: "/events",
+			body: fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":%d,
+				"event_type":"store","tier":"l2","backend":"fs","entries":[
+				{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
+				home, n, n),
+			where: "/directory/keys?limit=10000", shown: fmt.Sprintf("%064x", n),
+		},
+	}
+}
+
 // load sends writes through one replica until ctx ends.
 func (p *ackedWrites) load(ctx context.Context, t *testing.T, r *Replica, home int) {
 	client := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{MaxIdleConnsPerHost: 1}}
@@ -188,19 +225,7 @@ func (p *ackedWrites) load(ctx context.Context, t *testing.T, r *Replica, home i
 		p.n++
 		n := p.n
 		p.mu.Unlock()
-		id := fmt.Sprintf("%d-%d", home, n)
-		for _, change := range []struct{ method, path, body, where, shown string }{
-			{"POST", "/instances", mpRegistration(id, p.port), "/instances", fmt.Sprintf(`"instance_id":%q`, id)},
-			{"PUT", "/quota/" + id, fmt.Sprintf(`{"limit_gb":%d}`, n), "/quota",
-				fmt.Sprintf(`"cache_salt":%q,"quota_limit_gb":%d.0`, id, n)},
-			{"POST", "/cache/pins", fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4,5,6,7,8,9,10,`+
-				`11,12,13,14,15,16],"ttl_seconds":%d}`, id, n%2*86400), "/cache/pins?limit=10000",
-				fmt.Sprintf(`"model_name":%q`, id)},
-			{"POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":%d,
-				"event_type":"store","tier":"l2","backend":"fs","entries":[
-				{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
-				home, n, n), "/directory/keys?limit=10000", fmt.Sprintf("%064x", n)},
-		} {
+		for _, change := range p.writes(home, n) {
 			req, err := http.NewRequestWithContext(ctx, change.method, r.URL(change.path),
 				strings.NewReader(change.body))
 			if err != nil {

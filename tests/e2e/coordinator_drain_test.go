@@ -12,11 +12,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
-// A server is drained and a prompt moves, while the leader is killed. Then the server is killed, too, and engines at
-// the others hit all that it had.
+// TestCoordinator_Drain kills the leader during a drain of server 0 and a move from server 1 to server 2. It then kills
+// the drained server, and checks that the other servers hold every prompt.
 func TestCoordinator_Drain(t *testing.T) {
 	t.Parallel()
-	const prompts, tokens, chunk, bytes = 40, 64, 16, 1 << 20
+	const (
+		prompts = 40      // on server 0
+		tokens  = 64      // per prompt
+		chunk   = 16      // tokens per chunk
+		bytes   = 1 << 20 // per chunk
+	)
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	o := simserver.Options{MemoryOnly: true, ChunkSize: chunk, ChunkBytes: bytes, Heartbeat: time.Second,
 		Flush: 100 * time.Millisecond, Patience: readyTimeout, PeerDiscovery: -1}
@@ -49,7 +54,7 @@ func TestCoordinator_Drain(t *testing.T) {
 		return json.Unmarshal([]byte(answer), into)
 	}
 	for id, want := range map[string]int64{"mp-0": prompts * tokens / chunk * bytes, "mp-1": tokens / chunk * bytes} {
-		Eventually(t, readyTimeout, "what "+id+" has is known everywhere", func() error {
+		Eventually(t, readyTimeout, "the unique data of "+id+" on every replica", func() error {
 			for _, r := range c.Replicas() {
 				_, answer := doRequest(t, http.MethodGet, r.URL("/instances/"+id+"/worth"), "")
 				var worth struct {
@@ -66,7 +71,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	var begun struct {
 		Event string `json:"event_id"`
 	}
-	const limits = `{"max_bytes_per_second":33554432}` // five seconds for all
+	const limits = `{"max_bytes_per_second":33554432}` // At 32 MiB/s, the 160 MiB take five seconds.
 	drain := func() error { return call(http.MethodPost, "/instances/mp-0/drain", limits, &begun) }
 	Eventually(t, readyTimeout, "a drain begins", drain)
 	if err := call(http.MethodPost, "/cache/moves", fmt.Sprintf(
@@ -88,7 +93,7 @@ func TestCoordinator_Drain(t *testing.T) {
 			return err
 		}
 		if ev.Status == "interrupted" {
-			if err := drain(); err != nil { // which says what it is now
+			if err := drain(); err != nil { // This updates the ID in begun.
 				return err
 			}
 		}

@@ -18,14 +18,11 @@ func unknownInstance(id string) expectation {
 	return expectation{status: 404, code: "unknown_instance", detail: []string{fmt.Sprintf("%q", id)}, received: none}
 }
 
-func gauge(pairs ...any) expectation {
-	m := map[string]float64{}
-	for i := 0; i < len(pairs); i += 2 {
-		m[pairs[i].(string)] = pairs[i+1].(float64)
-	}
-	return expectation{metrics: m}
-}
+// gauges maps the names of LMCache's metrics, without their prefix, to the expected values.
+type gauges = map[string]float64
 
+// worker returns the JSON of rank 0 of an instance, as in the lists of workers. peer is its P2P address or "null", and
+// keys is its number of keys, or "" for a list that has no counts.
 func worker(instance, ip string, port int, peer, keys string) string {
 	if peer != "null" {
 		peer = `"` + peer + `"`
@@ -39,238 +36,571 @@ func worker(instance, ip string, port int, peer, keys string) string {
 	return w + "}"
 }
 
+// instA and instB return the JSON of the two workers in the scenario "registry".
 func instA(keys string) string {
 	return worker("inst-a", "127.0.0.1", 21400, "127.0.0.1:21900", keys)
 }
 func instB(keys string) string { return worker("inst-b", "127.0.0.1", 21402, "null", keys) }
 
 const (
-	asRecorded  = "the answer itself is right; the defect is in what came before or after it"
+	asRecorded  = "this response is right; the defect is in an earlier or later step"
 	commandVerb = `(clear|pin|compress|decompress)`
 )
 
-// corrections is how kvctrl answers, by rule, where the Python controller is wrong, blind or
-// stuck. Every defect in the recording has exactly one entry.
+// corrections are kvctrl's responses for the rows of the recording in which LMCache's controller has a defect: it
+// responds wrongly, ignores a message or hangs. Every such row matches exactly one rule.
+//
+// Names such as err-d and tp2-b are the scripted instances of the recording. Where a message has no response, the
+// reason names the later row that shows its effect.
 var corrections = []rule{
 	// Errors that state their cause.
-	{[]string{`^empty: /(clear|pin|compress|decompress|move) (nobody registered|extra field)$`,
-		`^empty: /(compress|decompress|move) (without tokens|tokens null|without should_copy|should_copy null)$`},
-		"an unknown instance is 404 and named", unknownInstance("nobody")},
-	{[]string{"empty: /move old flag name"}, "an unknown instance is 404 and named", unknownInstance("a")},
-	{[]string{`^fleet: ` + commandVerb + ` nobody$`, "fleet: move unknown source", "fleet: move unknown destination",
-		"fleet: move both unknown"},
-		"an unknown instance is 404 and named; nothing is sent to the known side", unknownInstance("nobody")},
-	{[]string{`^fleet: ` + commandVerb + ` $`}, "the empty name is an unknown instance", unknownInstance("")},
-	{[]string{"registry: command to it after that"}, "an instance that has gone is 404", unknownInstance("inst-a")},
-	{[]string{"empty: /query_instance nobody registered", "empty: /query_instance extra field",
-		"fleet: query_instance unknown"},
-		"an unknown address is 404 and named",
-		expectation{status: 404, code: "unknown_address", detail: []string{"10.9.9.9"}}},
-	{[]string{"fleet: query_instance with port"}, "an address with a port is none",
-		expectation{status: 404, code: "unknown_address", detail: []string{"127.0.0.1:21400"}}},
-	{[]string{"fleet: query_instance empty"}, "the empty address is unknown",
-		expectation{status: 404, code: "unknown_address"}},
-	{[]string{"empty: /check_finish nobody registered", "empty: /check_finish extra field",
-		"fleet: check_finish of a real event"},
-		"check_finish answers; these events are none of this controller's",
-		expectation{status: 200, body: `{"status":"unknown"}`}},
-	{[]string{`^fleet: ` + commandVerb + ` err-d$`, "fleet: move from err-d"},
-		"a worker's error is 502 with its own words",
-		expectation{status: 502, code: "worker_error", detail: []string{"err-d", "no such location"}, workers: 1}},
-	{[]string{`^fleet: ` + commandVerb + ` err1-f$`, "fleet: move from err1-f"},
-		"one rank did it, one did not: 502 partial with both outcomes",
-		expectation{status: 502, code: "partial", detail: []string{"err1-f", "no such location"}, workers: 2}},
-	{[]string{`^fleet: ` + commandVerb + ` uneven-e$`, "fleet: move from uneven-e"},
-		"ranks that disagree are 502 with both counts",
-		expectation{status: 502, code: "disagree", detail: []string{"uneven-e", "512", "256"}, workers: 2}},
-	{[]string{`^fleet: ` + commandVerb + ` (junk-g|nil-j|floattokens-m)$`, "fleet: move from junk-g",
-		"fleet: move from nil-j"},
-		"an answer that is no message is 502", expectation{status: 502, code: "bad_answer", workers: 1}},
-	{[]string{`^fleet: (clear|compress|decompress) othertype-h$`, `^fleet: ` + commandVerb + ` othertype-i$`,
-		"fleet: move from othertype-h", "fleet: move from othertype-i"},
-		"an answer of another type is 502, with or without num_tokens",
-		expectation{status: 502, code: "bad_answer", detail: []string{"WorkerRetMsg"}, workers: 1}},
-	{[]string{"fleet: pin othertype-h"},
-		"recorded as a defect with its group; the type is pin's own and the answer good",
-		expectation{status: 200, body: `{"event_id":"Pin<uuid>","num_tokens":5}`}},
-	{[]string{`^fleet: ` + commandVerb + ` negtokens-l$`}, "a negative count is no answer",
-		expectation{status: 502, code: "bad_answer", detail: []string{"-7"}, workers: 1}},
-	{[]string{"fleet: pin 2^64", "fleet: pin below -2^63", `^fleet: (compress|decompress|move) tokens 2\^64$`},
-		"a token beyond 64 bits is the client's fault", expectation{status: 400, received: none}},
-	{[]string{"empty: /lookup body: NaN", "empty: /lookup body: Infinity"}, "not JSON: 422",
-		expectation{status: 422, list: true}},
-	{[]string{"empty: /lookup body: lone surrogate"}, "no Unicode, like invalid UTF-8: 400",
-		expectation{status: 400, code: "bad_body", detail: []string{"surrogate"}}},
+	{
+		names: []string{
+			`^empty: /(clear|pin|compress|decompress|move) (nobody registered|extra field)$`,
+			`^empty: /(compress|decompress|move) (without tokens|tokens null|without should_copy|should_copy null)$`,
+		},
+		reason: "an unknown instance is 404 and named",
+		want:   unknownInstance("nobody"),
+	},
+	{
+		names:  []string{"empty: /move old flag name"},
+		reason: "an unknown instance is 404 and named",
+		want:   unknownInstance("a"),
+	},
+	{
+		names: []string{
+			`^fleet: ` + commandVerb + ` nobody$`, "fleet: move unknown source", "fleet: move unknown destination",
+			"fleet: move both unknown",
+		},
+		reason: "an unknown instance is 404 and named; nothing is sent to the known side",
+		want:   unknownInstance("nobody"),
+	},
+	{
+		names:  []string{`^fleet: ` + commandVerb + ` $`},
+		reason: "the empty name is an unknown instance",
+		want:   unknownInstance(""),
+	},
+	{
+		names:  []string{"registry: command to it after that"},
+		reason: "an instance that has gone is 404",
+		want:   unknownInstance("inst-a"),
+	},
+	{
+		names: []string{
+			"empty: /query_instance nobody registered", "empty: /query_instance extra field",
+			"fleet: query_instance unknown",
+		},
+		reason: "an unknown address is 404 and named",
+		want:   expectation{status: 404, code: "unknown_address", detail: []string{"10.9.9.9"}},
+	},
+	{
+		names:  []string{"fleet: query_instance with port"},
+		reason: "an address with a port is unknown",
+		want:   expectation{status: 404, code: "unknown_address", detail: []string{"127.0.0.1:21400"}},
+	},
+	{
+		names:  []string{"fleet: query_instance empty"},
+		reason: "the empty address is unknown",
+		want:   expectation{status: 404, code: "unknown_address"},
+	},
+	{
+		names: []string{
+			"empty: /check_finish nobody registered", "empty: /check_finish extra field",
+			"fleet: check_finish of a real event",
+		},
+		reason: "check_finish responds, with unknown for an operation of another controller",
+		want:   expectation{status: 200, body: `{"status":"unknown"}`},
+	},
+	{
+		names:  []string{`^fleet: ` + commandVerb + ` err-d$`, "fleet: move from err-d"},
+		reason: "a worker's error is 502, with the worker's message",
+		want: expectation{
+			status: 502, code: "worker_error", detail: []string{"err-d", "no such location"}, workers: 1,
+		},
+	},
+	{
+		names:  []string{`^fleet: ` + commandVerb + ` err1-f$`, "fleet: move from err1-f"},
+		reason: "if only one rank succeeds, the result is 502 partial, with both outcomes",
+		want:   expectation{status: 502, code: "partial", detail: []string{"err1-f", "no such location"}, workers: 2},
+	},
+	{
+		names:  []string{`^fleet: ` + commandVerb + ` uneven-e$`, "fleet: move from uneven-e"},
+		reason: "ranks that disagree are 502 with both counts",
+		want:   expectation{status: 502, code: "disagree", detail: []string{"uneven-e", "512", "256"}, workers: 2},
+	},
+	{
+		names: []string{
+			`^fleet: ` + commandVerb + ` (junk-g|nil-j|floattokens-m)$`, "fleet: move from junk-g",
+			"fleet: move from nil-j",
+		},
+		reason: "a response that cannot be decoded is 502",
+		want:   expectation{status: 502, code: "bad_answer", workers: 1},
+	},
+	{
+		names: []string{
+			`^fleet: (clear|compress|decompress) othertype-h$`, `^fleet: ` + commandVerb + ` othertype-i$`,
+			"fleet: move from othertype-h", "fleet: move from othertype-i",
+		},
+		reason: "an answer of another type is 502, with or without num_tokens",
+		want:   expectation{status: 502, code: "bad_answer", detail: []string{"WorkerRetMsg"}, workers: 1},
+	},
+	{
+		names:  []string{"fleet: pin othertype-h"},
+		reason: "this row is marked as a defect with its group, but the response has the right type for a pin",
+		want:   expectation{status: 200, body: `{"event_id":"Pin<uuid>","num_tokens":5}`},
+	},
+	{
+		names:  []string{`^fleet: ` + commandVerb + ` negtokens-l$`},
+		reason: "a negative count is an invalid response",
+		want:   expectation{status: 502, code: "bad_answer", detail: []string{"-7"}, workers: 1},
+	},
+	{
+		names: []string{
+			"fleet: pin 2^64", "fleet: pin below -2^63", `^fleet: (compress|decompress|move) tokens 2\^64$`,
+		},
+		reason: "a token beyond 64 bits is the client's fault",
+		want:   expectation{status: 400, received: none},
+	},
+	{
+		names:  []string{"empty: /lookup body: NaN", "empty: /lookup body: Infinity"},
+		reason: "NaN and Infinity are not JSON, so the response is 422",
+		want:   expectation{status: 422, list: true},
+	},
+	{
+		names:  []string{"empty: /lookup body: lone surrogate"},
+		reason: "an unpaired surrogate is 400, like invalid UTF-8",
+		want:   expectation{status: 400, code: "bad_body", detail: []string{"surrogate"}},
+	},
 
 	// Moves.
-	{[]string{"fleet: move TP=1 to TP=2", "fleet: move TP=2 to TP=1"},
-		"ranks that do not match are refused before anything is sent",
-		expectation{status: 409, code: "ranks", detail: []string{"tp1-a", "tp2-b"}, received: none}},
-	{[]string{"fleet: move destination without P2P"}, "refused as things stand, and says why",
-		expectation{status: 409, code: "no_p2p", detail: []string{"nop2p-c", "peer_init_url"}, received: none}},
-	{[]string{"fleet: move old flag name copy"}, "copy is taken for should_copy", expectation{do: copyStaysACopy}},
+	{
+		names:  []string{"fleet: move TP=1 to TP=2", "fleet: move TP=2 to TP=1"},
+		reason: "ranks that do not match are refused before anything is sent",
+		want:   expectation{status: 409, code: "ranks", detail: []string{"tp1-a", "tp2-b"}, received: none},
+	},
+	{
+		names:  []string{"fleet: move destination without P2P"},
+		reason: "the move is refused with an explanation",
+		want: expectation{
+			status: 409, code: "no_p2p", detail: []string{"nop2p-c", "peer_init_url"}, received: none,
+		},
+	},
+	{
+		names:  []string{"fleet: move old flag name copy"},
+		reason: "copy is accepted as an alias of should_copy",
+		want:   expectation{do: copyStaysACopy},
+	},
 
 	// Lookups.
-	{[]string{"fleet: lookup ranks disagree"}, "an instance holds what all its ranks hold",
-		expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{"tp2-b":["LocalDiskBackend",256]}}`}},
-	{[]string{"fleet: lookup chunks at two instances in turn"}, "neither instance holds the prefix",
-		expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{}}`}},
-	{[]string{"p2p: p2p hit"}, "the longest prefix wins", expectation{reply: p2pHit("later", 3, 21905)}},
-	{[]string{"p2p: p2p hit as rank 1"}, "of equal runs, the asker's own rank",
-		expectation{reply: p2pHit("holder2", 3, 21903)}},
-	{[]string{"p2p: p2p holder without address first"}, "a holder without an address hides nobody",
-		expectation{reply: p2pHit("later", 2, 21905)}},
+	{
+		names:  []string{"fleet: lookup ranks disagree"},
+		reason: "an instance holds what all its ranks hold",
+		want: expectation{
+			status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{"tp2-b":["LocalDiskBackend",256]}}`,
+		},
+	},
+	{
+		names:  []string{"fleet: lookup chunks at two instances in turn"},
+		reason: "neither instance holds the prefix",
+		want:   expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{}}`},
+	},
+	{
+		names:  []string{"p2p: p2p hit"},
+		reason: "the longest prefix wins",
+		want:   expectation{reply: p2pHit("later", 3, 21905)},
+	},
+	{
+		names:  []string{"p2p: p2p hit as rank 1"},
+		reason: "among prefixes of equal length, the asker's own rank wins",
+		want:   expectation{reply: p2pHit("holder2", 3, 21903)},
+	},
+	{
+		names:  []string{"p2p: p2p holder without address first"},
+		reason: "a holder without an address does not hide the other holders",
+		want:   expectation{reply: p2pHit("later", 2, 21905)},
+	},
 
 	// Registration and lists.
-	{[]string{"registry: disk without numbers"},
-		"a stream whose first two numbers are 0 has none: not judged (the gauge of the next row)",
-		expectation{consumed: true}},
-	{[]string{"registry: metrics: gaps"}, "three gaps: the unnumbered stream is none; nobody is in a sync",
-		gauge("kv_op_seq_discontinuity_count", 3.0, "full_sync_global_progress", 1.0)},
-	{[]string{"registry: metrics: no further gap"}, "still three; a new process numbers from 0: what came first is " +
-		"missing, so the worker owes a sync, and is in none",
-		gauge("kv_op_seq_discontinuity_count", 3.0, "full_sync_global_progress", 1.0)},
-	{[]string{"registry: workers of inst-a: the old address"}, "registering again updates the address",
-		expectation{status: 200, body: `{"workers":[` + worker("inst-a", "localhost", 21401, "127.0.0.1:21999", "0") +
-			`],"total_count":1}`}},
-	{[]string{"registry: command goes to the old address"}, "commands go to the new address",
-		expectation{status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":2}`}},
-	{[]string{"registry: last_heartbeat_time after heartbeats"}, "both lists show the heartbeat",
-		expectation{do: heartbeatTimes}},
-	{[]string{"registry: workers: cached"}, "lists are current",
-		expectation{status: 200, body: `{"workers":[` + instA("2") + `,` + instB("0") + `],"total_count":2}`}},
-	{[]string{"registry: query_worker_info all: cached"}, "lists are current",
-		expectation{status: 200,
-			body: `{"event_id":"QueryWorkerInfo<uuid>","worker_infos":[` + instA("") + `,` + instB("") + `]}`}},
-	{[]string{"registry: metrics: registered_workers_count from the same cache"},
-		"gauges are current; both workers owe a sync, the second because it came by heartbeat, and nobody is in one",
-		gauge("registered_workers_count", 2.0, "kv_op_seq_discontinuity_count", 3.0, "full_sync_global_progress", 1.0)},
-	{[]string{"registry: workers: a worker that has gone, from the cache"}, "who has gone is not listed",
-		expectation{status: 200, body: `{"workers":[` + instB("0") + `],"total_count":1}`}},
-	{[]string{"registry: KVAdmitMsg", "registry: KVAdmitMsg as JSON"},
-		"events of older workers count (key stats: inst-b only)", expectation{consumed: true}},
-	{[]string{"registry: RegisterMsg on PUSH"}, "older workers register on PULL (key stats: inst-b only)",
-		expectation{consumed: true}},
-	{[]string{"registry: ClearMsg on PUSH", "stuck: ClearMsg on PUSH for a worker that takes 2.5 s"},
-		"a command on PULL is read and not carried out", expectation{do: notCarriedOut}},
-	{[]string{"registry: worker received because of the ClearMsg on PUSH"}, "nothing",
-		expectation{do: pushedClearNowhere}},
+	{
+		names:  []string{"registry: disk without numbers"},
+		reason: "a stream that starts with two zeros is unnumbered, and has no gaps; see the next row",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"registry: metrics: gaps"},
+		reason: "there are three gaps, none of them in the unnumbered stream, and no sync is in progress",
+		want: expectation{metrics: gauges{
+			"kv_op_seq_discontinuity_count": 3,
+			"full_sync_global_progress":     1,
+		}},
+	},
+	{
+		names:  []string{"registry: metrics: no further gap"},
+		reason: "there are still three gaps; the restarted worker needs a sync, but has not started one",
+		want: expectation{metrics: gauges{
+			"kv_op_seq_discontinuity_count": 3,
+			"full_sync_global_progress":     1,
+		}},
+	},
+	{
+		names:  []string{"registry: workers of inst-a: the old address"},
+		reason: "registering again updates the address",
+		want: expectation{
+			status: 200,
+			body: `{"workers":[` + worker("inst-a", "localhost", 21401, "127.0.0.1:21999", "0") +
+				`],"total_count":1}`,
+		},
+	},
+	{
+		names:  []string{"registry: command goes to the old address"},
+		reason: "commands go to the new address",
+		want:   expectation{status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":2}`},
+	},
+	{
+		names:  []string{"registry: last_heartbeat_time after heartbeats"},
+		reason: "both lists show the heartbeat",
+		want:   expectation{do: heartbeatTimes},
+	},
+	{
+		names:  []string{"registry: workers: cached"},
+		reason: "lists are current",
+		want:   expectation{status: 200, body: `{"workers":[` + instA("2") + `,` + instB("0") + `],"total_count":2}`},
+	},
+	{
+		names:  []string{"registry: query_worker_info all: cached"},
+		reason: "lists are current",
+		want: expectation{
+			status: 200,
+			body:   `{"event_id":"QueryWorkerInfo<uuid>","worker_infos":[` + instA("") + `,` + instB("") + `]}`,
+		},
+	},
+	{
+		names:  []string{"registry: metrics: registered_workers_count from the same cache"},
+		reason: "the gauges are current; both workers need a sync, but neither has started one",
+		want: expectation{metrics: gauges{
+			"registered_workers_count":      2,
+			"kv_op_seq_discontinuity_count": 3,
+			"full_sync_global_progress":     1,
+		}},
+	},
+	{
+		names:  []string{"registry: workers: a worker that has gone, from the cache"},
+		reason: "a worker that has left is not listed",
+		want:   expectation{status: 200, body: `{"workers":[` + instB("0") + `],"total_count":1}`},
+	},
+	{
+		names:  []string{"registry: KVAdmitMsg", "registry: KVAdmitMsg as JSON"},
+		reason: "the events of older workers are applied; see the row 'key stats: inst-b only'",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"registry: RegisterMsg on PUSH"},
+		reason: "older workers register on PULL; see the row 'key stats: inst-b only'",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"registry: ClearMsg on PUSH", "stuck: ClearMsg on PUSH for a worker that takes 2.5 s"},
+		reason: "a command on PULL is read and not carried out",
+		want:   expectation{do: notCarriedOut},
+	},
+	{
+		names:  []string{"registry: worker received because of the ClearMsg on PUSH"},
+		reason: "no worker receives the command",
+		want:   expectation{do: pushedClearNowhere},
+	},
 
 	// Full sync: the old keys are visible until everything has arrived.
-	{[]string{"full_sync: key stats: CPU keys gone"}, "the keys stay until the sync is complete",
-		expectation{status: 200, body: syncStats(5)}},
-	{[]string{"full_sync: start with another sync id", "full_sync: start of the restarted worker"},
-		"a worker that starts anew has given up the sync before",
-		expectation{do: syncAccepted}},
-	{[]string{"full_sync: event during the sync"}, "events count during a sync (key stats after the end)",
-		expectation{consumed: true}},
-	{[]string{"full_sync: end with missing batches", "full_sync: batch 0 after the end"},
-		"the end waits for what is missing (the status after it)", expectation{consumed: true}},
-	{[]string{"full_sync: status after the end"},
-		"two batches never came: not complete, and they are named; of the workers that sync none is done",
-		expectation{reply: `{"type":"FullSyncStatusRetMsg","sync_id":"inst-a_0_00000001","is_complete":false,` +
-			`"global_progress":0.0,"can_exit_freeze":false,"missing_batches":[0,2]}`}},
-	{[]string{"full_sync: key stats after the end"},
-		"batch 2 is missing: the keys from before and the events since (1 2 3 60; disk 50 51 61)",
-		expectation{status: 200, body: syncStats(7)}},
-	{[]string{"full_sync: event on disk after the end"}, "taken; number 3 was never sent: a gap (the gauge)",
-		expectation{consumed: true}},
-	{[]string{"full_sync: heartbeat inst-b which never synced"}, "nothing was lost there: no sync is asked for",
-		expectation{asRecorded: true}},
-	{[]string{"full_sync: metrics after the sync"}, "the sync still waits for batch 2",
-		gauge("kv_pool_keys_count", 9.0, "full_sync_workers_syncing", 1.0, "full_sync_workers_completed", 0.0,
-			"full_sync_global_progress", 0.0, "full_sync_missing_batches_total", 1.0)},
-	{[]string{"full_sync: register during a sync", "full_sync: event after registering again"},
-		"registering ends the sync; the event counts (key stats of the locked-out worker)", expectation{do: taken}},
-	{[]string{"full_sync: heartbeat of the restarted worker"}, "it syncs: no command", expectation{asRecorded: true}},
-	{[]string{"full_sync: key stats of the locked-out worker"}, "not locked out: its event after registering is in",
-		expectation{status: 200, body: syncStats(1)}},
-	{[]string{"sync_flag: status before anybody registered", "sync_flag: register inst-a", "sync_flag: register inst-b",
-		"sync_flag: start",
-		"sync_flag_status_only: register", "sync_flag_status_only: heartbeat after it",
-		"sync_flag: heartbeat of inst-b"}, asRecorded, expectation{asRecorded: true}},
-	{[]string{"sync_flag: batch and end"}, asRecorded, expectation{consumed: true}},
-	{[]string{"sync_flag: status after the end", "sync_flag: status 31 s later"},
-		"complete: the worker may go on at once",
-		expectation{reply: `{"type":"FullSyncStatusRetMsg","sync_id":"x","is_complete":true,"global_progress":1.0,` +
-			`"can_exit_freeze":true,"missing_batches":[]}`}},
-	{[]string{"sync_flag: metrics"}, "current",
-		gauge("full_sync_workers_completed", 1.0, "full_sync_global_progress", 1.0)},
-	{[]string{"sync_flag_status_only: status of a sync that never was"}, "who never synced this is not told to go on",
-		expectation{reply: `{"type":"FullSyncStatusRetMsg","sync_id":"none","is_complete":false,` +
-			`"global_progress":1.0,"can_exit_freeze":false,"missing_batches":[]}`}},
+	{
+		names:  []string{"full_sync: key stats: CPU keys gone"},
+		reason: "the keys stay until the sync is complete",
+		want:   expectation{status: 200, body: syncStats(5)},
+	},
+	{
+		names:  []string{"full_sync: start with another sync id", "full_sync: start of the restarted worker"},
+		reason: "a worker that starts a new sync has abandoned its previous one",
+		want:   expectation{do: syncAccepted},
+	},
+	{
+		names:  []string{"full_sync: event during the sync"},
+		reason: "events are applied during a sync; see the row 'key stats after the end'",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"full_sync: end with missing batches", "full_sync: batch 0 after the end"},
+		reason: "the sync waits for its missing batches; see the row 'status after the end'",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"full_sync: status after the end"},
+		reason: "two batches have not arrived, so the sync is incomplete, and the status lists them",
+		want: expectation{
+			reply: `{"type":"FullSyncStatusRetMsg","sync_id":"inst-a_0_00000001","is_complete":false,` +
+				`"global_progress":0.0,"can_exit_freeze":false,"missing_batches":[0,2]}`,
+		},
+	},
+	{
+		names:  []string{"full_sync: key stats after the end"},
+		reason: "batch 2 is missing, so the index keeps the keys 1, 2, 3 and 60, and on disk 50, 51 and 61",
+		want:   expectation{status: 200, body: syncStats(7)},
+	},
+	{
+		names:  []string{"full_sync: event on disk after the end"},
+		reason: "the event is applied, and the missing sequence number 3 counts as a gap",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"full_sync: heartbeat inst-b which never synced"},
+		reason: "that worker has lost no events, so no sync is requested",
+		want:   expectation{asRecorded: true},
+	},
+	{
+		names:  []string{"full_sync: metrics after the sync"},
+		reason: "the sync still waits for batch 2",
+		want: expectation{metrics: gauges{
+			"kv_pool_keys_count":              9,
+			"full_sync_workers_syncing":       1,
+			"full_sync_workers_completed":     0,
+			"full_sync_global_progress":       0,
+			"full_sync_missing_batches_total": 1,
+		}},
+	},
+	{
+		names:  []string{"full_sync: register during a sync", "full_sync: event after registering again"},
+		reason: "registering ends the sync, and the event is applied; see 'key stats of the locked-out worker'",
+		want:   expectation{do: taken},
+	},
+	{
+		names:  []string{"full_sync: heartbeat of the restarted worker"},
+		reason: "the worker is already syncing, so it gets no command",
+		want:   expectation{asRecorded: true},
+	},
+	{
+		names:  []string{"full_sync: key stats of the locked-out worker"},
+		reason: "the worker is not locked out, so the event after its registration is indexed",
+		want:   expectation{status: 200, body: syncStats(1)},
+	},
+	{
+		names: []string{
+			"sync_flag: status before anybody registered", "sync_flag: register inst-a",
+			"sync_flag: register inst-b", "sync_flag: start", "sync_flag_status_only: register",
+			"sync_flag_status_only: heartbeat after it", "sync_flag: heartbeat of inst-b",
+		},
+		reason: asRecorded,
+		want:   expectation{asRecorded: true},
+	},
+	{
+		names:  []string{"sync_flag: batch and end"},
+		reason: asRecorded,
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"sync_flag: status after the end", "sync_flag: status 31 s later"},
+		reason: "the sync is complete, so the worker may resume at once",
+		want: expectation{
+			reply: `{"type":"FullSyncStatusRetMsg","sync_id":"x","is_complete":true,"global_progress":1.0,` +
+				`"can_exit_freeze":true,"missing_batches":[]}`,
+		},
+	},
+	{
+		names:  []string{"sync_flag: metrics"},
+		reason: "the gauges are current",
+		want: expectation{metrics: gauges{
+			"full_sync_workers_completed": 1,
+			"full_sync_global_progress":   1,
+		}},
+	},
+	{
+		names:  []string{"sync_flag_status_only: status of a sync that never was"},
+		reason: "a worker is not told to resume after a sync that it never started",
+		want: expectation{
+			reply: `{"type":"FullSyncStatusRetMsg","sync_id":"none","is_complete":false,` +
+				`"global_progress":1.0,"can_exit_freeze":false,"missing_batches":[]}`,
+		},
+	},
 
 	// Bad frames stop nothing.
-	{[]string{`^bad_pull_\w+: register inst-a/0$`}, asRecorded, expectation{asRecorded: true}},
-	{[]string{`^bad_pull_\w+: events 0$`}, asRecorded, expectation{consumed: true}},
-	{[]string{`^bad_pull_\w+: bad frame: (empty|truncated|unknown_tag|utf8)$`},
-		"read and counted (PULL after, metrics after)", expectation{consumed: true}},
-	{[]string{"bad_pull_json: bad frame: json"},
-		"older workers send JSON; this one is not registered, and holds a chunk",
-		expectation{do: strangerIsFound("m", 0)}},
-	{[]string{`^bad_pull_\w+: PULL (after|from a new connection)$`, "old_worker: PULL after", "stuck: PULL meanwhile"},
-		"events go on", expectation{do: eventTaken}},
-	{[]string{`^bad_pull_\w+: metrics (after|at the end)$`}, "the socket goes on: all is counted and nothing waits",
-		gauge("pull_socket_has_pending", 0.0)},
-	{[]string{"bad_router: bad frame: invalid UTF-8 in a string",
-		"bad_heartbeat: bad frame: invalid UTF-8 in a string"}, "answered with ErrorMsg",
-		expectation{reply: `{"type":"ErrorMsg","error":"<text>"}`}},
-	{[]string{"bad_router: metrics", "bad_heartbeat: metrics"}, "the socket goes on: all is counted and nothing waits",
-		gauge("reply_socket_has_pending", 0.0)},
-	{[]string{"old_worker: RegisterMsg of 0.3.9.post2"}, "registers the worker", expectation{do: oldWorkerIsThere}},
+	{
+		names:  []string{`^bad_pull_\w+: register inst-a/0$`},
+		reason: asRecorded,
+		want:   expectation{asRecorded: true},
+	},
+	{
+		names:  []string{`^bad_pull_\w+: events 0$`},
+		reason: asRecorded,
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{`^bad_pull_\w+: bad frame: (empty|truncated|unknown_tag|utf8)$`},
+		reason: "the frame is read and counted; see the rows 'PULL after' and 'metrics after'",
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"bad_pull_json: bad frame: json"},
+		reason: "older workers send JSON; this one is not registered, and holds a chunk",
+		want:   expectation{do: strangerIsFound("m", 0)},
+	},
+	{
+		names: []string{
+			`^bad_pull_\w+: PULL (after|from a new connection)$`, "old_worker: PULL after", "stuck: PULL meanwhile",
+		},
+		reason: "later events are still applied",
+		want:   expectation{do: eventTaken},
+	},
+	{
+		names:  []string{`^bad_pull_\w+: metrics (after|at the end)$`},
+		reason: "the socket keeps working, so every message is counted and none is pending",
+		want:   expectation{metrics: gauges{"pull_socket_has_pending": 0}},
+	},
+	{
+		names: []string{
+			"bad_router: bad frame: invalid UTF-8 in a string",
+			"bad_heartbeat: bad frame: invalid UTF-8 in a string",
+		},
+		reason: "answered with ErrorMsg",
+		want:   expectation{reply: `{"type":"ErrorMsg","error":"<text>"}`},
+	},
+	{
+		names:  []string{"bad_router: metrics", "bad_heartbeat: metrics"},
+		reason: "the socket keeps working, so every message is counted and none is pending",
+		want:   expectation{metrics: gauges{"reply_socket_has_pending": 0}},
+	},
+	{
+		names:  []string{"old_worker: RegisterMsg of 0.3.9.post2"},
+		reason: "registers the worker",
+		want:   expectation{do: oldWorkerIsThere},
+	},
 
 	// Silence.
-	{[]string{"reaping: register quiet", "reaping: register beating"}, asRecorded, expectation{asRecorded: true}},
-	{[]string{"reaping: keys"}, asRecorded, expectation{consumed: true}},
-	{[]string{"reaping: key stats after 6 s", "reaping: key stats then"}, "a worker that sends events lives",
-		expectation{status: 200,
+	{
+		names:  []string{"reaping: register quiet", "reaping: register beating"},
+		reason: asRecorded,
+		want:   expectation{asRecorded: true},
+	},
+	{
+		names:  []string{"reaping: keys"},
+		reason: asRecorded,
+		want:   expectation{consumed: true},
+	},
+	{
+		names:  []string{"reaping: key stats after 6 s", "reaping: key stats then"},
+		reason: "a worker that sends events does not expire",
+		want: expectation{
+			status: 200,
 			body: `{"total_key_count":3,"total_instance_count":2,"total_worker_count":2,"instances":[` +
 				`{"instance_id":"quiet","key_count":2,"worker_count":1},{"instance_id":"beating","key_count":1,` +
-				`"worker_count":1}]}`}},
-	{[]string{"reaping: workers of quiet"}, "a worker that sends events lives",
-		expectation{status: 200,
-			body: `{"workers":[` + worker("quiet", "127.0.0.1", 21400, "127.0.0.1:21900", "2") + `],"total_count":1}`}},
-	{[]string{"reaping: heartbeat of the reaped one"}, "it was not reaped: nothing to sync",
-		expectation{reply: `{"type":"HeartbeatRetMsg","commands":[]}`}},
+				`"worker_count":1}]}`,
+		},
+	},
+	{
+		names:  []string{"reaping: workers of quiet"},
+		reason: "a worker that sends events does not expire",
+		want: expectation{
+			status: 200,
+			body:   `{"workers":[` + worker("quiet", "127.0.0.1", 21400, "127.0.0.1:21900", "2") + `],"total_count":1}`,
+		},
+	},
+	{
+		names:  []string{"reaping: heartbeat of the reaped one"},
+		reason: "the worker has not expired, so it needs no sync",
+		want:   expectation{reply: `{"type":"HeartbeatRetMsg","commands":[]}`},
+	},
 
-	{[]string{"stuck: silent: no answer"}, "504 at the deadline",
-		expectation{status: 504, code: "timeout", detail: []string{"silent-a", "8s"}, workers: 1,
-			received: []string{"silent-a/0 ClearWorkerMsg"}}},
-	{[]string{"stuck: silent: health"}, "504 with what is known of every rank",
-		expectation{status: 504, code: "timeout",
-			body: `{"detail":"<text>","code":"timeout","error_codes":{"0":-1004}}`, detail: []string{"silent-a"},
-			received: []string{"silent-a/0 HealthWorkerMsg"}}},
-	{[]string{"stuck: silent: second command", "stuck: silent: pin", "stuck: silent: decompress"},
-		"504, and nothing is sent that could overtake the first command",
-		expectation{status: 504, code: "unreachable", detail: []string{"silent-a"}, workers: 1, received: []string{},
-			afterChecks: true}},
-	{[]string{"stuck: half: one rank silent"},
-		"one rank did it, the other is silent: partial, with both outcomes",
-		expectation{status: 502, code: "partial", detail: []string{"half-b", "8s"}, workers: 2,
-			received: []string{"half-b/0 ClearWorkerMsg", "half-b/1 ClearWorkerMsg"}}},
-	{[]string{"stuck: half: again"}, "504, and no rank gets it while one is silent",
-		expectation{status: 504, code: "unreachable", detail: []string{"half-b"}, workers: 2, received: []string{},
-			afterChecks: true}},
-	{[]string{"stuck: silent: worker restarted at the same address", "stuck: silent: after registering again"},
-		"a worker that is back gets its commands",
-		expectation{status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":9}`,
-			received: []string{"silent-a/0 ClearWorkerMsg"}, afterChecks: true}},
-	{[]string{"stuck: late: client gives up"}, "the client's patience is its own affair; the worker has the command",
-		expectation{do: clientGivesUp}},
-	{[]string{"stuck: late: second command meanwhile"}, "the second command waits for the first",
-		expectation{status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":5}`,
-			received: []string{"late-c/0 ClearWorkerMsg"}}},
-	{[]string{"stuck: late: two /clear at the same time"}, "both get their answer", expectation{do: twoAtATime}},
-	{[]string{"stuck: absent: nobody listens"}, "504, unreachable, nothing sent",
-		expectation{status: 504, code: "unreachable", detail: []string{"absent-d"}, workers: 1}},
-	{[]string{"stuck: absent: what the worker receives when it appears later"}, "nothing of what was given up",
-		expectation{do: appearsLater}},
-	{[]string{"stuck: absent: health"}, "504, unreachable",
-		expectation{status: 504, body: `{"detail":"<text>","code":"unreachable","error_codes":{"0":-1005}}`,
-			detail: []string{"absent-g"}}},
-	{[]string{"stuck: silent: the request that was waiting"}, "504 that names the worker",
-		expectation{do: waitingRequestEnds}},
-	{[]string{"stuck: PULL after the answer"}, "as recorded, without having waited", expectation{asRecorded: true}},
+	{
+		names:  []string{"stuck: silent: no answer"},
+		reason: "504 at the deadline",
+		want: expectation{
+			status: 504, code: "timeout", detail: []string{"silent-a", "8s"}, workers: 1,
+			received: []string{"silent-a/0 ClearWorkerMsg"},
+		},
+	},
+	{
+		names:  []string{"stuck: silent: health"},
+		reason: "504, with the error code of every rank",
+		want: expectation{
+			status: 504, code: "timeout", body: `{"detail":"<text>","code":"timeout","error_codes":{"0":-1004}}`,
+			detail: []string{"silent-a"}, received: []string{"silent-a/0 HealthWorkerMsg"},
+		},
+	},
+	{
+		names:  []string{"stuck: silent: second command", "stuck: silent: pin", "stuck: silent: decompress"},
+		reason: "504, and nothing is sent that could overtake the first command",
+		want: expectation{
+			status: 504, code: "unreachable", detail: []string{"silent-a"}, workers: 1, received: []string{},
+			afterChecks: true,
+		},
+	},
+	{
+		names:  []string{"stuck: half: one rank silent"},
+		reason: "one rank succeeds and the other is silent, so the result is partial, with both outcomes",
+		want: expectation{
+			status: 502, code: "partial", detail: []string{"half-b", "8s"}, workers: 2,
+			received: []string{"half-b/0 ClearWorkerMsg", "half-b/1 ClearWorkerMsg"},
+		},
+	},
+	{
+		names:  []string{"stuck: half: again"},
+		reason: "504, and no rank gets it while one is silent",
+		want: expectation{
+			status: 504, code: "unreachable", detail: []string{"half-b"}, workers: 2, received: []string{},
+			afterChecks: true,
+		},
+	},
+	{
+		names: []string{
+			"stuck: silent: worker restarted at the same address", "stuck: silent: after registering again",
+		},
+		reason: "a worker that is back gets its commands",
+		want: expectation{
+			status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":9}`,
+			received: []string{"silent-a/0 ClearWorkerMsg"}, afterChecks: true,
+		},
+	},
+	{
+		names:  []string{"stuck: late: client gives up"},
+		reason: "the worker receives the command, although the client disconnects",
+		want:   expectation{do: clientGivesUp},
+	},
+	{
+		names:  []string{"stuck: late: second command meanwhile"},
+		reason: "the second command waits for the first",
+		want: expectation{
+			status: 200, body: `{"event_id":"Clear<uuid>","num_tokens":5}`,
+			received: []string{"late-c/0 ClearWorkerMsg"},
+		},
+	},
+	{
+		names:  []string{"stuck: late: two /clear at the same time"},
+		reason: "both get their answer",
+		want:   expectation{do: twoAtATime},
+	},
+	{
+		names:  []string{"stuck: absent: nobody listens"},
+		reason: "504, unreachable, nothing sent",
+		want:   expectation{status: 504, code: "unreachable", detail: []string{"absent-d"}, workers: 1},
+	},
+	{
+		names:  []string{"stuck: absent: what the worker receives when it appears later"},
+		reason: "the worker receives none of the commands that have failed",
+		want:   expectation{do: appearsLater},
+	},
+	{
+		names:  []string{"stuck: absent: health"},
+		reason: "504, unreachable",
+		want: expectation{
+			status: 504, body: `{"detail":"<text>","code":"unreachable","error_codes":{"0":-1005}}`,
+			detail: []string{"absent-g"},
+		},
+	},
+	{
+		names:  []string{"stuck: silent: the request that was waiting"},
+		reason: "504 that names the worker",
+		want:   expectation{do: waitingRequestEnds},
+	},
+	{
+		names:  []string{"stuck: PULL after the answer"},
+		reason: "the response is as recorded, but without the delay",
+		want:   expectation{asRecorded: true},
+	},
 }
 
 func p2pHit(instance string, chunks, peer int) string {
@@ -278,14 +608,14 @@ func p2pHit(instance string, chunks, peer int) string {
 		instance, chunks, peer)
 }
 
-// syncStats is the key-stats of scenario full_sync if inst-a has that many keys.
+// syncStats returns the response of /controller/key-stats in the scenario "full_sync", given inst-a's number of keys.
 func syncStats(keys int) string {
 	return fmt.Sprintf(`{"total_key_count":%d,"total_instance_count":2,"total_worker_count":2,"instances":[`+
 		`{"instance_id":"inst-a","key_count":%d,"worker_count":1},{"instance_id":"inst-b","key_count":0,`+
 		`"worker_count":1}]}`, keys, keys)
 }
 
-// taken executes the row; later rows show its effect.
+// taken sends the row's message. Later rows show its effect.
 func taken(r *replay, row *row) []string {
 	if *row.zmq.Socket == "PUSH/PULL" {
 		return r.runPush(row)
@@ -363,8 +693,8 @@ func heartbeatLater(r *replay, path string) error {
 	return nil
 }
 
-// strangerIsFound checks that the events of a row make a worker known that nobody has
-// registered, and removes it, so that the rows after it can be compared.
+// strangerIsFound checks that the events of a row add an unregistered worker to the fleet. It
+// then removes that worker, so that the later rows still match the recording.
 func strangerIsFound(instance string, id int) func(r *replay, row *row) []string {
 	return func(r *replay, row *row) []string {
 		faults := r.runPush(row)
@@ -396,6 +726,7 @@ func notCarriedOut(r *replay, row *row) []string {
 	return faults
 }
 
+// pushedClearNowhere checks that no worker has received the clear that was sent to the PULL socket.
 func pushedClearNowhere(r *replay, _ *row) []string {
 	var faults []string
 	for _, h := range r.received(nil) {
@@ -436,6 +767,7 @@ func clientGivesUp(r *replay, row *row) []string {
 	return diffReceived(r.commandsOf(row), r.received(marks))
 }
 
+// twoAtATime sends two clears at once. Both must succeed, and reach the worker one after the other.
 func twoAtATime(r *replay, _ *row) []string {
 	marks := r.marks()
 	var wg sync.WaitGroup
@@ -478,6 +810,7 @@ func appearsLater(r *replay, _ *row) []string {
 	return nil
 }
 
+// waitingRequestEnds checks that the request that an earlier row sent to a silent worker ends with a timeout.
 func waitingRequestEnds(r *replay, _ *row) []string {
 	select {
 	case got := <-r.background["silent-h"]:

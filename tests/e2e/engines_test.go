@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// Engines as they come and go: see docs/engines.md, "Engine liveness".
+// This file tests engines that restart or are removed. See docs/engines.md, "Engine liveness".
 
 // engine starts a simulated engine; the test ends it.
 func engine(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {
@@ -35,6 +35,7 @@ func engine(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {
 	return w
 }
 
+// prompt returns one chunk of consecutive token IDs.
 func prompt(first int64) []int64 {
 	tokens := make([]int64, 256)
 	for i := range tokens {
@@ -97,7 +98,7 @@ func TestEngines_Unregistered(t *testing.T) {
 	r.Restart()
 	for i, how := range []string{"the data is lost", "removed by a person"} {
 		tokens := prompt(int64(1000 * (i + 1)))
-		Eventually(t, readyTimeout, how, func() error { // until its connection is back
+		Eventually(t, readyTimeout, how, func() error { // Repeat until the engine has reconnected.
 			w.Evict(simworker.LocalCPU, w.Chunks(tokens))
 			w.Store(tokens)
 			hits, err := c.lookup(tokens)
@@ -138,8 +139,8 @@ func TestEngines_Unregistered(t *testing.T) {
 	}
 }
 
-// TestEngines_OneNameForTwo: two engines with one instance id are named to whoever looks, and
-// are not kept busy with full syncs.
+// TestEngines_OneNameForTwo checks that two engines with the same instance ID are reported in the log, the metrics and
+// the list of workers, and that they are not asked for one full sync after another.
 func TestEngines_OneNameForTwo(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
@@ -158,10 +159,13 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 	Eventually(t, readyTimeout, "a warning with both addresses", func() error {
 		store()
 		for line := range strings.Lines(r.Log()) {
-			if strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[0]) &&
-				strings.Contains(line, "port="+addresses[1][len("127.0.0.1:"):]) ||
-				strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[1]) &&
-					strings.Contains(line, "port="+addresses[0][len("127.0.0.1:"):]) {
+			// The warning has the port of one engine, and the whole address of the other.
+			names := func(byPort, byAddress int) bool {
+				return strings.Contains(line, fmt.Sprint("port=", both[byPort].Port())) &&
+					strings.Contains(line, addresses[byAddress])
+			}
+			namesBoth := names(0, 1) || names(1, 0)
+			if strings.Contains(line, "[WARN]") && namesBoth {
 				return nil
 			}
 		}
@@ -186,8 +190,8 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 		t.Errorf("kvctrl_registry_rival_workers is %v, %v", n, err)
 	}
 	_, answer, err := c.do(http.MethodGet, "/controller/workers", nil)
-	if err != nil || !strings.Contains(string(answer), addresses[0]) &&
-		!strings.Contains(string(answer), addresses[1]) {
+	namesRival := strings.Contains(string(answer), addresses[0]) || strings.Contains(string(answer), addresses[1])
+	if err != nil || !namesRival {
 		t.Errorf("the list of workers does not name the other one: %s %v", answer, err)
 	}
 }

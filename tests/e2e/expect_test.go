@@ -35,8 +35,8 @@ type expectation struct {
 	do func(r *replay, row *row) []string
 }
 
-// rule is the expectation for one or more rows, with its reason. A name that begins with ^
-// is a regular expression.
+// rule is the expectation for one or more rows of the recording, with its reason. A row's name has the form
+// "scenario: step". A name that begins with ^ is a regular expression.
 type rule struct {
 	names  []string
 	reason string
