@@ -757,7 +757,7 @@ func oldWorkerIsThere(r *replay, row *row) []string {
 // client waited 0.8 s for an answer that takes 2 s.
 func clientGivesUp(r *replay, row *row) []string {
 	marks := r.marks()
-	cancel := r.inBackground("late-c", r.ranks[3])
+	cancel := r.inBackground("late-c", r.ranks[lateWorkerOffset])
 	cancel()
 	got := <-r.background["late-c"]
 	if !errors.Is(got.err, context.Canceled) {
@@ -798,13 +798,14 @@ func twoAtATime(r *replay, _ *row) []string {
 // appearsLater lets the worker open its port after its command was given up. The next
 // command must be the first that it receives.
 func appearsLater(r *replay, _ *row) []string {
-	r.ranks[4] = listen(r.t, "absent-d", 0, r.base+4, map[string]scriptedReply{
+	r.ranks[absentWorkerOffset] = listen(r.t, "absent-d", 0, r.base+absentWorkerOffset, map[string]scriptedReply{
 		"*": {frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":4}`)}})
 	a, err := r.post("/health", `{"instance_id":"absent-d"}`)
 	if err != nil {
 		return []string{err.Error()}
 	}
-	if got := summarize(r.ranks[4].since(0)); !slices.Equal(got, []string{"absent-d/0 HealthWorkerMsg"}) {
+	got := summarize(r.ranks[absentWorkerOffset].since(0))
+	if !slices.Equal(got, []string{"absent-d/0 HealthWorkerMsg"}) {
 		return []string{fmt.Sprintf("want only our /health at absent-d, got %q (answer %s)", got, a.raw)}
 	}
 	return nil

@@ -41,18 +41,23 @@ func readTrace(t testing.TB, pattern string) *trace.Trace {
 	return read
 }
 
-// sampleRequests returns n requests from a fixed random choice of whole conversations. The start of a trace would
-// consist of first turns. The conversations are staggered, so that new ones evict those that have ended.
+// sampleRequests returns n requests from whole conversations, which it picks at random with a fixed seed. It does not
+// take the start of the trace, because that consists of first turns. The conversations are staggered, so that new ones
+// evict those that have ended.
 func sampleRequests(source *trace.Trace, n, servers int) (sample []tracedRequest) {
 	conversations := make([][]*trace.Request, source.Conversations())
 	for i, r := range source.Requests {
 		conversations[r.Session] = append(conversations[r.Session], &source.Requests[i])
 	}
-	for i, chosen := range rand.New(rand.NewPCG(1, 2)).Perm(len(conversations)) {
-		start := 3 * source.Duration() / time.Duration(n) * time.Duration(len(sample))
+	shuffled := rand.New(rand.NewPCG(1, 2)).Perm(len(conversations))
+	for i, chosen := range shuffled {
+		// Spread the starts of the conversations over three times the duration of the trace.
+		delayPerRequest := 3 * source.Duration() / time.Duration(n)
+		start := delayPerRequest * time.Duration(len(sample))
 		for _, r := range conversations[chosen] {
 			if segments := source.Path(nil, r); len(segments) > 0 && len(sample) < n {
-				sample = append(sample, tracedRequest{i % servers, start + r.Arrival, segments})
+				request := tracedRequest{server: i % servers, arrival: start + r.Arrival, segments: segments}
+				sample = append(sample, request)
 			}
 		}
 	}
@@ -73,16 +78,20 @@ func (r tracedRequest) prompt(seed uint64) []int64 {
 
 // queryBody returns the body of POST /query for a prompt.
 func queryBody(model string, prompt []int64) []byte {
-	body := append(make([]byte, 0, 100+7*len(prompt)), `{"model_name":"`+model+`","token_ids":[`...)
+	const overhead, bytesPerToken = 100, 7 // estimates, to avoid growing the buffer
+	body := make([]byte, 0, overhead+bytesPerToken*len(prompt))
+	body = append(body, `{"model_name":"`+model+`","token_ids":[`...)
 	for _, id := range prompt {
 		body = append(strconv.AppendInt(body, id, 10), ',')
 	}
-	return append(body[:len(body)-1], "]}"...)
+	body = body[:len(body)-1] // Drop the last comma.
+	return append(body, "]}"...)
 }
 
 // l1Capacity returns an L1 size in chunks that holds two thirds of what a server stores, and any one of its prompts.
 func l1Capacity(requests []tracedRequest, server int) int {
-	seen, distinct, longest := map[int32]bool{}, 0, 0
+	seen := map[int32]bool{}
+	var distinct, longest int // in tokens
 	for _, r := range requests {
 		if r.server != server {
 			continue
@@ -90,7 +99,8 @@ func l1Capacity(requests []tracedRequest, server int) int {
 		longest = max(longest, r.tokens())
 		for _, s := range r.segments {
 			if !seen[s.ID] {
-				seen[s.ID], distinct = true, distinct+int(s.End-s.Start)
+				seen[s.ID] = true
+				distinct += int(s.End - s.Start)
 			}
 		}
 	}

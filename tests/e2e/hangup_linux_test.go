@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -14,28 +15,28 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestHangup: SIGHUP never kills a replica in the middle of its work. One whose terminal is
-// closed stops as with SIGTERM. A service goes on, and so does what nohup started.
+// TestHangup checks that SIGHUP never kills a replica abruptly. A replica whose terminal closes shuts down gracefully,
+// as it does on SIGTERM. A replica that runs as a service or under nohup keeps running.
 func TestHangup(t *testing.T) {
 	t.Parallel()
-	// If these tests run under nohup, only a signal that they handle is not ignored by their
-	// children.
+	// If the tests run under nohup, child processes inherit an ignored SIGHUP. Handling it here restores their default.
 	handled := make(chan os.Signal, 1)
 	signal.Notify(handled, syscall.SIGHUP)
 	defer signal.Stop(handled)
 	for _, tt := range []struct {
-		name     string
-		before   []string
-		terminal bool
-		ends     bool
+		name        string
+		wrapper     []string // the command that starts kvctrld, if any
+		hasTerminal bool
+		wantExit    bool
 	}{
-		{"in a terminal", nil, true, true},
-		{"after nohup in a terminal", []string{"nohup"}, true, false},
-		{"a service", nil, false, false},
+		{name: "in a terminal", hasTerminal: true, wantExit: true},
+		{name: "after nohup in a terminal", wrapper: []string{"nohup"}, hasTerminal: true},
+		{name: "a service"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			args := freeArgs(t, t.TempDir())
-			command := append(append(tt.before, Binary(t), "serve"), args...)
+			port := args[slices.Index(args, "--port")+1]
+			command := slices.Concat(tt.wrapper, []string{Binary(t), "serve"}, args)
 			cmd := exec.Command(command[0], command[1:]...)
 			log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 			if err != nil {
@@ -44,8 +45,9 @@ func TestHangup(t *testing.T) {
 			defer log.Close()
 			cmd.Env, cmd.Stdout, cmd.Stderr = cleanEnv(), log, log
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
-			if tt.terminal {
-				cmd.Stdin, cmd.SysProcAttr.Setctty = terminal(t), true
+			if tt.hasTerminal {
+				cmd.Stdin = openTerminal(t)
+				cmd.SysProcAttr.Setctty = true
 			}
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
@@ -63,7 +65,7 @@ func TestHangup(t *testing.T) {
 			ready := func() error {
 				client := http.Client{Timeout: readyTimeout}
 				defer client.CloseIdleConnections()
-				resp, err := client.Get("http://127.0.0.1:" + args[3] + "/readyz") // after --host and --port
+				resp, err := client.Get("http://127.0.0.1:" + port + "/readyz")
 				if err != nil {
 					return err
 				}
@@ -77,7 +79,8 @@ func TestHangup(t *testing.T) {
 			if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 				t.Fatal(err)
 			}
-			if !tt.ends { // a signal that ends a process does so before SIGTERM, which comes later
+			if !tt.wantExit {
+				// SIGHUP is delivered first. If it killed the process, the exit status below shows that.
 				if err := ready(); err != nil {
 					t.Errorf("after SIGHUP: %v", err)
 				}
@@ -85,23 +88,23 @@ func TestHangup(t *testing.T) {
 			}
 			select {
 			case err := <-ended:
-				ended <- err
+				ended <- err // The deferred cleanup receives from the channel again.
 				if err != nil {
-					t.Errorf("it ended with %v", err)
+					t.Errorf("the replica ended with %v, want exit code 0", err)
 				}
 			case <-time.After(readyTimeout):
-				t.Error("it goes on")
+				t.Error("the replica did not exit")
 			}
 		})
 	}
 }
 
-// terminal returns a new terminal that lives as long as the test.
-func terminal(t *testing.T) *os.File {
+// openTerminal creates a pseudoterminal and returns the side for the child process. The test's cleanup closes it.
+func openTerminal(t *testing.T) *os.File {
 	t.Helper()
 	main, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
-		t.Skipf("no terminal can be made here: %v", err)
+		t.Skipf("cannot create a pseudoterminal: %v", err)
 	}
 	t.Cleanup(func() { main.Close() })
 	if err := unix.IoctlSetPointerInt(int(main.Fd()), unix.TIOCSPTLCK, 0); err != nil {

@@ -14,35 +14,38 @@ import (
 // TestNetwork_Directions checks that a drop affects one direction only, that heal ends it,
 // that the test still reaches all replicas, and that the network leaves nothing behind.
 func TestNetwork_Directions(t *testing.T) {
-	var left string
+	var prefix string // of the network's namespaces
 	t.Run("network", func(t *testing.T) {
 		n := newNetwork(t)
-		left = n.prefix
-		_, first := n.add()
-		_, second := n.add()
-		a, b, outside := listenIn(t, n.namespace(0), first), listenIn(t, n.namespace(1), second),
-			listenIn(t, "", n.host())
-		reaches := func(what string, from, to *net.UDPConn, want bool) {
+		prefix = n.prefix
+		_, firstHost := n.add()
+		_, secondHost := n.add()
+		first := listenIn(t, n.namespace(0), firstHost)
+		second := listenIn(t, n.namespace(1), secondHost)
+		outside := listenIn(t, "", n.host())
+		wantDelivery := func(what string, from, to *net.UDPConn, want bool) {
 			t.Helper()
-			if got := sends(t, from, to, want); got != want {
+			if got := packetArrives(t, from, to, want); got != want {
 				t.Errorf("%s: a packet arrives: %v, want %v", what, got, want)
 			}
 		}
-		reaches("first to second", a, b, true)
-		reaches("second to first", b, a, true)
+		wantDelivery("first to second", first, second, true)
+		wantDelivery("second to first", second, first, true)
+
 		n.drop(0, 1)
-		reaches("first to second, cut", a, b, false)
-		reaches("second to first, the other cut", b, a, true)
-		reaches("test to second", outside, b, true)
-		reaches("second to test", b, outside, true)
-		reaches("first to test", a, outside, true)
+		wantDelivery("first to second, cut", first, second, false)
+		wantDelivery("second to first, the other cut", second, first, true)
+		wantDelivery("test to second", outside, second, true)
+		wantDelivery("second to test", second, outside, true)
+		wantDelivery("first to test", first, outside, true)
+
 		n.heal()
-		reaches("first to second, healed", a, b, true)
+		wantDelivery("first to second, healed", first, second, true)
 	})
-	if left == "" {
-		return // skipped
+	if prefix == "" {
+		return // The subtest was skipped.
 	}
-	if names, err := filepath.Glob(filepath.Join(namespaces, left+"*")); err != nil || len(names) > 0 {
+	if names, err := filepath.Glob(filepath.Join(namespaces, prefix+"*")); err != nil || len(names) > 0 {
 		t.Errorf("left behind: %q, %v", names, err)
 	}
 }
@@ -62,12 +65,13 @@ func listenIn(t *testing.T, namespace, host string) *net.UDPConn {
 	return conn
 }
 
-// sends reports whether what one socket sends reaches another. Packets may be dropped while an address is being
-// resolved, and late on a busy machine: one that should arrive gets time, and one of an earlier call does not count.
-func sends(t *testing.T, from, to *net.UDPConn, should bool) bool {
+// packetArrives reports whether a packet from one socket reaches another. It tries for much longer if the packet is
+// expected, because packets can be dropped during address resolution and delayed on a busy machine. Each call sends a
+// random payload, so that a late packet of an earlier call does not count.
+func packetArrives(t *testing.T, from, to *net.UDPConn, expected bool) bool {
 	t.Helper()
 	tries := 3
-	if should {
+	if expected {
 		tries = 150
 	}
 	packet := []byte(rand.Text())
@@ -79,12 +83,16 @@ func sends(t *testing.T, from, to *net.UDPConn, should bool) bool {
 			t.Fatal(err)
 		}
 		got := make([]byte, len(packet))
-		for err := error(nil); err == nil; {
-			if _, _, err = to.ReadFrom(got); err == nil && bytes.Equal(got, packet) {
-				return true
+		for {
+			_, _, err := to.ReadFrom(got)
+			if errors.Is(err, os.ErrDeadlineExceeded) {
+				break
 			}
-			if err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
+			if err != nil {
 				t.Fatal(err)
+			}
+			if bytes.Equal(got, packet) {
+				return true
 			}
 		}
 	}

@@ -75,15 +75,17 @@ func (h *history) check(t *testing.T, model porcupine.Model) (operations int) {
 // process.
 func dropRedundantReads(part []porcupine.Operation) (out []porcupine.Operation) {
 	for i, op := range part {
-		repeats := func(j int) bool {
-			o := part[j]
-			inside := op.Call <= o.Call && o.Return <= op.Return
-			same := op.Call == o.Call && o.Return == op.Return
-			return i != j && isRead(op) && isRead(o) && op.Output == o.Output && inside && (!same || j < i)
-		}
 		redundant := false
-		for j := range part {
-			redundant = redundant || repeats(j)
+		for j, other := range part {
+			if i == j || !isRead(op) || !isRead(other) || op.Output != other.Output {
+				continue
+			}
+			containsOther := op.Call <= other.Call && other.Return <= op.Return
+			sameInterval := op.Call == other.Call && other.Return == op.Return
+			if sameInterval && i < j {
+				continue // Of several identical reads, keep the first.
+			}
+			redundant = redundant || containsOther
 		}
 		if !redundant {
 			out = append(out, op)
@@ -202,59 +204,128 @@ var commandModel = porcupine.Model{
 // ones.
 func TestHistory_Checker(t *testing.T) {
 	type op = porcupine.Operation
+	// The last two arguments of write, read and poll are the times of the call and of its return.
+	// write is the worker's n-th operation on a register.
 	write := func(n int, call, end int64) op { return op{Input: registerWrite(n), Call: call, Return: end} }
-	read := func(v int, call, end int64) op {
-		return op{Input: registerRead{"client"}, Output: v, Call: call, Return: end}
+	// read is a lookup that finds the given number of chunks.
+	read := func(chunks int, call, end int64) op {
+		return op{Input: registerRead{by: "client"}, Output: chunks, Call: call, Return: end}
 	}
-	full := func() (ops []op) {
+	// allWrites stores every chunk of the register, and then evicts every chunk.
+	allWrites := func() (ops []op) {
 		for n := 1; n <= 2*registerChunks; n++ {
 			ops = append(ops, write(n, int64(n), never))
 		}
 		return ops
 	}
-	asked := func(state string, call, end int64) op {
-		return op{Input: commandRead{"client"}, Output: state, Call: call, Return: end}
+	// poll is a request for a command that returns the given state.
+	poll := func(state string, call, end int64) op {
+		return op{Input: commandRead{by: "client"}, Output: state, Call: call, Return: end}
 	}
+	// command is a command that is issued at time 10 and acknowledged as done at time end, followed by more operations.
 	command := func(end int64, more ...op) []op {
 		return append([]op{{Input: commandCreated{}, Call: 10, Return: end},
 			{Input: commandSent{}, Call: 10, Return: end},
 			{Input: commandEnded{}, Output: "done", Call: 10, Return: end}}, more...)
 	}
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name  string
 		model porcupine.Model
 		ops   []op
-		want  bool
+		want  bool // whether the history is linearizable
 	}{
-		{"nothing written is seen", registerModel, []op{write(1, 1, never), read(0, 5, 6)}, true},
-		{"seen at once", registerModel, []op{write(1, 1, never), read(1, 1, 2)}, true},
-		{"seen before it was written", registerModel, []op{write(1, 5, never), read(1, 1, 2)}, false},
-		{"a later read sees less", registerModel,
-			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"concurrent reads", registerModel,
-			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 8), read(1, 5, 6)}, true},
-		{"more than was written", registerModel, []op{write(1, 1, never), read(2, 3, 4)}, false},
-		{"all stored, all evicted", registerModel,
-			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(0, 104, 105)), true},
-		{"an evicted chunk is back", registerModel,
-			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(4, 104, 105)), false},
-		{"the same value twice, once stale", registerModel,
-			[]op{write(1, 1, never), write(2, 2, never), read(1, 1, 20), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"a command's lifecycle", commandModel, command(20, asked("unknown", 1, 2), asked("pending", 10, 12),
-			asked("running", 13, 14), asked("done", 13, 15), asked("done", 25, 26)), true},
-		{"acknowledged but still running", commandModel, command(20, asked("running", 21, 22)), false},
-		{"acknowledged but missing", commandModel, command(20, asked("unknown", 21, 22)), false},
-		{"known before it was sent", commandModel, command(20, asked("pending", 1, 2)), false},
-		{"no response, long-running", commandModel,
-			command(never, asked("running", 100, 200), asked("done", 300, 400)), true},
-		{"no response, conflicting outcomes", commandModel,
-			command(never, asked("interrupted", 100, 200), asked("done", 300, 400)), false},
-		{"ended twice", commandModel, command(never, asked("done", 100, 200), asked("running", 300, 400)), false},
+		{
+			name:  "nothing written is seen",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), read(0, 5, 6)},
+			want:  true,
+		},
+		{
+			name:  "seen at once",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), read(1, 1, 2)},
+			want:  true,
+		},
+		{
+			name:  "seen before it was written",
+			model: registerModel,
+			ops:   []op{write(1, 5, never), read(1, 1, 2)},
+		},
+		{
+			name:  "a later read sees less",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), write(2, 2, never), read(2, 3, 4), read(1, 5, 6)},
+		},
+		{
+			name:  "concurrent reads",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), write(2, 2, never), read(2, 3, 8), read(1, 5, 6)},
+			want:  true,
+		},
+		{
+			name:  "more than was written",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), read(2, 3, 4)},
+		},
+		{
+			name:  "all stored, all evicted",
+			model: registerModel,
+			ops:   append(allWrites(), read(registerChunks, 100, 101), read(3, 102, 103), read(0, 104, 105)),
+			want:  true,
+		},
+		{
+			name:  "an evicted chunk is back",
+			model: registerModel,
+			ops:   append(allWrites(), read(registerChunks, 100, 101), read(3, 102, 103), read(4, 104, 105)),
+		},
+		{
+			name:  "the same value twice, once stale",
+			model: registerModel,
+			ops:   []op{write(1, 1, never), write(2, 2, never), read(1, 1, 20), read(2, 3, 4), read(1, 5, 6)},
+		},
+		{
+			name:  "a command's lifecycle",
+			model: commandModel,
+			ops: command(20, poll("unknown", 1, 2), poll("pending", 10, 12),
+				poll("running", 13, 14), poll("done", 13, 15), poll("done", 25, 26)),
+			want: true,
+		},
+		{
+			name:  "acknowledged but still running",
+			model: commandModel,
+			ops:   command(20, poll("running", 21, 22)),
+		},
+		{
+			name:  "acknowledged but missing",
+			model: commandModel,
+			ops:   command(20, poll("unknown", 21, 22)),
+		},
+		{
+			name:  "known before it was sent",
+			model: commandModel,
+			ops:   command(20, poll("pending", 1, 2)),
+		},
+		{
+			name:  "no response, long-running",
+			model: commandModel,
+			ops:   command(never, poll("running", 100, 200), poll("done", 300, 400)),
+			want:  true,
+		},
+		{
+			name:  "no response, conflicting outcomes",
+			model: commandModel,
+			ops:   command(never, poll("interrupted", 100, 200), poll("done", 300, 400)),
+		},
+		{
+			name:  "ended twice",
+			model: commandModel,
+			ops:   command(never, poll("done", 100, 200), poll("running", 300, 400)),
+		},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			for _, ops := range [][]op{c.ops, dropRedundantReads(c.ops)} {
-				if got := porcupine.CheckOperations(c.model, ops); got != c.want {
-					t.Errorf("linearizable: %v, want %v:\n%s", got, c.want, formatHistory(ops, c.model))
+		t.Run(tt.name, func(t *testing.T) {
+			for _, ops := range [][]op{tt.ops, dropRedundantReads(tt.ops)} {
+				if got := porcupine.CheckOperations(tt.model, ops); got != tt.want {
+					t.Errorf("linearizable: %v, want %v:\n%s", got, tt.want, formatHistory(ops, tt.model))
 				}
 			}
 		})

@@ -17,8 +17,9 @@ import (
 	"time"
 )
 
-// TestInterrupt_EndsWhatReadsAPipe: a signal ends a command, whichever of its files never ends, and it dies of SIGINT,
-// as shells want it.
+// TestInterrupt_EndsWhatReadsAPipe checks that a signal stops a command that is blocked on reading a file. In each
+// command line, the file FIFO is a named pipe that never delivers data. The command must die of SIGINT, so that the
+// shell sees the interruption.
 func TestInterrupt_EndsWhatReadsAPipe(t *testing.T) {
 	t.Parallel()
 	const (
@@ -71,8 +72,8 @@ func TestInterrupt_EndsWhatReadsAPipe(t *testing.T) {
 	}
 }
 
-// TestInterrupt_ReplicaHasTime: a replica that serves has longer than other commands, here for a client that does not
-// send its body. That does not depend on where its name is in the command line.
+// TestInterrupt_ReplicaHasTime checks that a replica gets a longer grace period after a signal than other commands do,
+// even if a flag precedes the subcommand. A client that never sends its request body delays the shutdown.
 func TestInterrupt_ReplicaHasTime(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -82,8 +83,9 @@ func TestInterrupt_ReplicaHasTime(t *testing.T) {
 	cmd.Dir, cmd.Env, cmd.SysProcAttr = t.TempDir(), cleanEnv(), sysProcAttr()
 	log, err := cmd.StderrPipe()
 	if err != nil || cmd.Start() != nil {
-		t.Fatal("it does not start: ", err)
+		t.Fatal("the replica did not start: ", err)
 	}
+	// Read the log until the replica reports the address that it listens on.
 	var line struct{ Coordinator string }
 	for lines := json.NewDecoder(log); line.Coordinator == ""; {
 		if err := lines.Decode(&line); err != nil {
@@ -96,14 +98,14 @@ func TestInterrupt_ReplicaHasTime(t *testing.T) {
 	}
 	defer client.Close()
 	fmt.Fprint(client, "POST /tokenize HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n")
-	if said, _ := bufio.NewReader(client).ReadString('\n'); !strings.Contains(said, "100 Continue") {
-		t.Fatalf("it does not wait for the body: %q", said)
+	if statusLine, _ := bufio.NewReader(client).ReadString('\n'); !strings.Contains(statusLine, "100 Continue") {
+		t.Fatalf("got %q, want 100 Continue", statusLine)
 	}
 	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	said, _ := io.ReadAll(log)
+	output, _ := io.ReadAll(log)
 	if err := cmd.Wait(); err != nil {
-		t.Errorf("after SIGTERM: %v\n%s", err, said)
+		t.Errorf("after SIGTERM: %v\n%s", err, output)
 	}
 }

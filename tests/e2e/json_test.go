@@ -121,10 +121,14 @@ func parseValue(dec *json.Decoder) (any, error) {
 
 // comparison collects the differences between a recorded value and an answer.
 //
-// Placeholders in recorded strings: <uuid> a uuid4 in it, <time> a number of Unix
-// seconds of today, <text> any text that is not empty, <any> anything.
+// Recorded strings may use these placeholders:
+//
+//	<uuid>          a version 4 UUID, as any part of the string
+//	<time>          a recent time, in Unix seconds with a fraction
+//	<text>          any non-empty string
+//	<any>, <value>  any value
 type comparison struct {
-	superset bool // more keys and items than recorded are fine
+	superset bool // whether the answer may have more keys and items than the recording
 	problems []string
 }
 
@@ -154,7 +158,8 @@ func (c *comparison) value(path string, want, got any) {
 			c.fault(path, "want a list, got %s", show(got))
 			return
 		}
-		if len(got) < len(want) || (len(got) > len(want) && !c.superset) {
+		tooMany := len(got) > len(want) && !c.superset
+		if len(got) < len(want) || tooMany {
 			c.fault(path, "want %d items, got %d: want %s, got %s", len(want), len(got), show(want), show(got))
 			return
 		}
@@ -175,7 +180,7 @@ func (c *comparison) value(path string, want, got any) {
 	}
 }
 
-// ordered are the objects whose order of keys is significant also where there may be more keys.
+// ordered lists the objects whose key order matters even in a superset comparison.
 var ordered = []string{"$.layout_info", "$.error_codes"}
 
 // additions are the fields that kvctrl adds to LMCache's responses.
@@ -203,7 +208,8 @@ func (c *comparison) object(path string, want, got object) {
 			}
 		}
 	}
-	if (!c.superset || slices.Contains(ordered, path)) && !slices.Equal(order, gotOrder) {
+	orderMatters := !c.superset || slices.Contains(ordered, path)
+	if orderMatters && !slices.Equal(order, gotOrder) {
 		c.fault(path, "want the keys in the order %q, got %q", order, gotOrder)
 	}
 }
@@ -215,10 +221,7 @@ func (c *comparison) text(path, want string, got any) {
 	case "<any>", "<value>":
 		return
 	case "<time>":
-		n, ok := got.(json.Number)
-		f, err := n.Float64()
-		age := float64(time.Now().Unix()) - f
-		if !ok || err != nil || age < -60 || age > 3600 || !strings.Contains(n.String(), ".") {
+		if !isRecentTimestamp(got) {
 			c.fault(path, "want the Unix seconds of now, with a fraction, got %s", show(got))
 		}
 		return
@@ -243,6 +246,17 @@ func (c *comparison) text(path, want string, got any) {
 	if !regexp.MustCompile(pattern).MatchString(s) {
 		c.fault(path, "want %q with a uuid4, got %q", want, s)
 	}
+}
+
+// isRecentTimestamp reports whether v is a fractional number of Unix seconds from the last hour or the next minute.
+func isRecentTimestamp(v any) bool {
+	n, ok := v.(json.Number)
+	if !ok || !strings.Contains(n.String(), ".") {
+		return false
+	}
+	seconds, err := n.Float64()
+	age := float64(time.Now().Unix()) - seconds
+	return err == nil && age >= -time.Minute.Seconds() && age <= time.Hour.Seconds()
 }
 
 func sameNumber(a, b json.Number) bool {

@@ -52,8 +52,8 @@ transaction.state.log.min.isr=1
 	return broker
 }
 
-// TestKafka_LeadersAreKilled: while LMCache's own sink writes to a real broker, leaders are
-// killed. Every record is applied once, and every replica has what the servers have stored.
+// TestKafka_LeadersAreKilled kills three leaders while LMCache's own sink writes to a real broker. Every record must be
+// applied exactly once, and every replica must list the chunks that the servers have stored.
 func TestKafka_LeadersAreKilled(t *testing.T) {
 	jars, python := os.Getenv("KAFKA_JARS"), os.Getenv("KAFKA_PYTHON")
 	if jars == "" || python == "" {
@@ -90,6 +90,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 		return s.Ingest.Applied, s.Ingest.Duplicate, s.Ingest.Missing
 	}
 	for round := range 3 {
+		// Kill the leader after each of the first three fifths of the records.
 		Eventually(t, 2*time.Minute, "records", func() error {
 			if n, _, _ := applied(c.Leader()); n < (round+1)*servers*batches/5 {
 				return fmt.Errorf("%d batches", n)
@@ -97,7 +98,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 			return nil
 		})
 		if len(produced) > 0 {
-			t.Fatal("the records came to an end before the leader was killed")
+			t.Fatal("the producer finished before the leader was killed")
 		}
 		leader := c.Leader()
 		leader.Kill()
@@ -109,7 +110,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 	if p.err != nil {
 		t.Fatal(p.err)
 	}
-	want := strings.Fields(string(p.out))
+	want := strings.Fields(string(p.out)) // two words for each placement: the server and the chunk hash
 	for _, r := range c.LeaderLast() {
 		Eventually(t, formTimeout, "all records", func() error {
 			if n, duplicate, missing := applied(r); n != servers*batches || duplicate+missing != 0 {
@@ -126,13 +127,15 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 		servers, len(want)/2)
 }
 
-// placements returns all servers and hashes, by server and hash.
+// placements returns the directory in the producer's format: a server ID followed by a chunk hash for each placement,
+// sorted by server and then by hash.
 func placements(t *testing.T, r *Replica) (all []string) {
 	t.Helper()
+	const pageSize = 10_000
 	var pairs [][2]string
-	for offset := 0; ; offset += 10_000 {
-		_, answer := doRequest(t, http.MethodGet, r.URL(fmt.Sprintf("/directory/keys?limit=10000&offset=%d", offset)),
-			"")
+	for offset := 0; ; offset += pageSize {
+		path := fmt.Sprintf("/directory/keys?limit=%d&offset=%d", pageSize, offset)
+		_, answer := doRequest(t, http.MethodGet, r.URL(path), "")
 		var page struct {
 			Total int
 			Keys  []struct {
@@ -152,7 +155,7 @@ func placements(t *testing.T, r *Replica) (all []string) {
 				pairs = append(pairs, [2]string{p.Instance, k.Key.Hash})
 			}
 		}
-		if offset+10_000 >= page.Total {
+		if offset+pageSize >= page.Total {
 			break
 		}
 	}

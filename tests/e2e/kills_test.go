@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -14,32 +15,33 @@ import (
 	"time"
 )
 
-// kills is how often BenchmarkCoordinator_Kills kills the leader.
-const kills = 10
+// leaderKills is the number of times that BenchmarkCoordinator_Kills kills the leader.
+const leaderKills = 10
 
-// BenchmarkCoordinator_Kills kills one leader after the other while MP servers report four
-// stores a second, each of them once, as LMCache's do. It counts those that are missing at the
-// end. Three servers send to a replica of their own, or to the next one if that does not listen,
-// as if a name stood for all three; three more have a relay.
+// BenchmarkCoordinator_Kills counts the store events that are lost while the leader is killed repeatedly. Each MP
+// server reports four stores per second and, like LMCache, never resends one.
+//
+// Three servers report directly, each to a different replica. They fall back to the next replica if the connection is
+// refused, as they would with a DNS name for all three. Three more servers report through a relay.
 func BenchmarkCoordinator_Kills(b *testing.B) {
 	c := StartCluster(b, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	var urls []string
 	for _, r := range c.Replicas() {
 		urls = append(urls, r.URL(""))
 	}
-	var direct, relayed []*reporting
+	var direct, relayed []*eventReporter
 	end := make(chan struct{})
 	var servers sync.WaitGroup
 	for i := range urls {
-		direct = append(direct,
-			&reporting{instance: fmt.Sprintf("direct-%d", i), urls: append(urls[i:len(urls):len(urls)], urls[:i]...)})
+		rotated := slices.Concat(urls[i:], urls[:i])
+		direct = append(direct, &eventReporter{instance: fmt.Sprintf("direct-%d", i), urls: rotated})
 		relayed = append(relayed,
-			&reporting{instance: fmt.Sprintf("relayed-%d", i), urls: []string{startRelay(b, urls)}})
+			&eventReporter{instance: fmt.Sprintf("relayed-%d", i), urls: []string{startRelay(b, urls)}})
 	}
-	for _, s := range append(direct[:len(direct):len(direct)], relayed...) {
+	for _, s := range slices.Concat(direct, relayed) {
 		servers.Go(func() { s.run(end) })
 	}
-	for n := range kills {
+	for n := range leaderKills {
 		time.Sleep(time.Second)
 		leader := c.Await()
 		leader.ExpectDown()
@@ -52,38 +54,45 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 	close(end)
 	servers.Wait()
 	c.Converge()
-	count := func(of []*reporting) (sent, inFlight, lost int) {
-		for _, s := range of {
-			var missing int
-			Eventually(b, formTimeout, "the stores of "+s.instance, func() error { // a relay may still deliver
-				stored, err := s.stored(c.Leader())
-				missing = 0
-				if err != nil {
-					return err
-				}
-				for seq := 1; seq <= s.sent; seq++ {
-					if !stored[s.hash(seq)] && !s.inFlight[seq] {
-						missing++
-					}
-				}
-				if missing > 0 && time.Since(s.ended) < 20*time.Second {
-					return fmt.Errorf("%d are missing", missing)
-				}
-				return nil
-			})
-			sent, inFlight, lost = sent+s.sent, inFlight+len(s.inFlight), lost+missing
-		}
-		return sent, inFlight, lost
-	}
-	sent, inFlight, lost := count(direct)
+
+	sent, inFlight, lost := countStores(b, c, direct)
 	fmt.Printf("%s: %d stores, %d of them in flight at a killed replica; %d others lost\n", b.Name(), sent,
 		inFlight, lost)
 	b.ReportMetric(float64(lost), "lost")
 	b.ReportMetric(float64(inFlight), "in-flight")
-	sent, inFlight, lost = count(relayed)
+	sent, inFlight, lost = countStores(b, c, relayed)
 	fmt.Printf("%s: %d stores through relays, %d lost\n", b.Name(), sent, lost+inFlight)
 	b.ReportMetric(float64(lost+inFlight), "lost-through-relay")
 	b.ReportMetric(0, "ns/op")
+}
+
+// countStores returns how many stores the servers have sent, how many of them were in flight at a killed replica, and
+// how many of the others are missing from the directory.
+func countStores(b *testing.B, c *Cluster, servers []*eventReporter) (sent, inFlight, lost int) {
+	const deliveryGrace = 20 * time.Second // A relay may still be delivering after its server has stopped.
+	for _, s := range servers {
+		var missing int
+		Eventually(b, formTimeout, "the stores of "+s.instance, func() error {
+			stored, err := s.stored(c.Leader())
+			missing = 0
+			if err != nil {
+				return err
+			}
+			for seq := 1; seq <= s.sent; seq++ {
+				if !stored[s.hash(seq)] && !s.inFlight[seq] {
+					missing++
+				}
+			}
+			if missing > 0 && time.Since(s.ended) < deliveryGrace {
+				return fmt.Errorf("%d are missing", missing)
+			}
+			return nil
+		})
+		sent += s.sent
+		inFlight += len(s.inFlight)
+		lost += missing
+	}
+	return sent, inFlight, lost
 }
 
 // startRelay starts a relay, and returns its URL.
@@ -112,19 +121,19 @@ func startRelay(b *testing.B, urls []string) string {
 	return "http://" + at
 }
 
-// reporting is an MP server that reports a new chunk every 250 ms.
-type reporting struct {
+// eventReporter simulates an MP server that reports a new chunk every 250 ms.
+type eventReporter struct {
 	instance string
-	urls     []string // the next one is asked if one refuses connections
+	urls     []string // tried in order, until one accepts the connection
 
 	sent     int
-	inFlight map[int]bool // those that got no answer, because the replica was killed
+	inFlight map[int]bool // sequence numbers that got no response, because the replica was killed
 	ended    time.Time
 }
 
-func (s *reporting) hash(seq int) string { return fmt.Sprintf("%x%032x", s.instance[:4], seq) }
+func (s *eventReporter) hash(seq int) string { return fmt.Sprintf("%x%032x", s.instance[:4], seq) }
 
-func (s *reporting) run(end chan struct{}) {
+func (s *eventReporter) run(end chan struct{}) {
 	s.inFlight = map[int]bool{}
 	client := &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{}}
 	defer client.CloseIdleConnections()
@@ -156,7 +165,7 @@ func (s *reporting) run(end chan struct{}) {
 }
 
 // stored returns the hashes of this server's chunks in the directory.
-func (s *reporting) stored(r *Replica) (map[string]bool, error) {
+func (s *eventReporter) stored(r *Replica) (map[string]bool, error) {
 	resp, err := http.Get(r.URL("/directory/keys?limit=10000&instance_id=" + s.instance))
 	if err != nil {
 		return nil, err

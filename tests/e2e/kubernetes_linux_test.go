@@ -17,25 +17,25 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// TestKubernetes_FormsByNames starts replicas with the settings of deploy/kubernetes/kvctrl.yaml,
-// each with an address of its own and the names that pods have in their namespace. There are
-// five, of which --join names three. The names appear later than the processes, and a pod
-// that is made anew has another address.
+// TestKubernetes_FormsByNames checks that replicas with the settings of deploy/kubernetes/kvctrl.yaml form a cluster by
+// their DNS names. It starts five replicas, of which --join lists three. Each has its own IP address, and a hosts file
+// stands in for the cluster's DNS. As in Kubernetes, the names resolve only after the processes have started, and a
+// recreated pod gets a new address.
 func TestKubernetes_FormsByNames(t *testing.T) {
 	t.Parallel()
 	const pods = 5
 	n := newNetwork(t)
 	container := podContainer(t)
 	hosts := filepath.Join(t.TempDir(), "hosts")
-	known := make([]string, pods) // lines of hosts
-	tell := func() {
-		// In place, because the file is mounted.
-		err := os.WriteFile(hosts, []byte("127.0.0.1 localhost\n"+strings.Join(known, "\n")+"\n"), 0o644)
+	hostLines := make([]string, pods)
+	writeHosts := func() {
+		// Overwrite the file in place, because a bind mount would not follow a rename.
+		err := os.WriteFile(hosts, []byte("127.0.0.1 localhost\n"+strings.Join(hostLines, "\n")+"\n"), 0o644)
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	tell()
+	writeHosts()
 
 	binary, dir := Binary(t), t.TempDir()
 	address := make([]string, pods)
@@ -43,13 +43,15 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 	start := func(i int) {
 		name := fmt.Sprintf("kvctrl-%d", i)
 		namespace, host := n.add()
-		address[i], known[i] = host, host+" "+name+".kvctrl-peers"
-		env, args := container.of(name)
+		address[i] = host
+		hostLines[i] = host + " " + name + ".kvctrl-peers"
+		env, args := container.expand(name)
 		env = append(append(cleanEnv(), "HOSTS="+hosts), env...)
-		// The last one counts.
+		// These override the manifest, because the last value of a variable wins.
 		env = append(env, "KVCTRL_DATA_DIR="+filepath.Join(dir, name),
 			"PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
 		log := filepath.Join(dir, name+".log")
+		// Run the replica in its own mount namespace, where the hosts file replaces /etc/hosts.
 		p, err := launch("unshare", append([]string{"--mount", "sh", "-c",
 			`mount --bind "$HOSTS" /etc/hosts && exec "$@"`, "sh"}, args...), env, log, namespace)
 		if err != nil {
@@ -67,9 +69,9 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 			}
 		})
 	}
-	allWell := func() error {
+	allHealthy := func() error {
 		for i := range pods {
-			if err := seesWell(address[i], pods); err != nil {
+			if err := checkPodSeesCluster(address[i], pods); err != nil {
 				return fmt.Errorf("kvctrl-%d: %w", i, err)
 			}
 		}
@@ -83,42 +85,45 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 		_, err := podStatus(address[0])
 		return err
 	})
-	tell()
-	Eventually(t, readyTimeout, "one cluster of all pods", allWell)
+	writeHosts()
+	Eventually(t, readyTimeout, "one cluster of all pods", allHealthy)
 
+	// Recreate the first pod.
 	if err := running[0].killGroup(); err != nil {
 		t.Fatal(err)
 	}
 	<-running[0].done
 	start(0)
-	tell()
-	Eventually(t, readyTimeout, "the pod is back at another address", allWell)
+	writeHosts()
+	Eventually(t, readyTimeout, "the pod is back at another address", allHealthy)
 }
 
-// container is what Kubernetes takes from the file to start a replica.
+// container is the part of a Kubernetes container spec that starts a replica.
 type container struct {
 	Command, Args []string
 	Env           []struct{ Name, Value string }
 }
 
-// of returns the environment and the command line in a pod, with the variables in them replaced.
-func (c container) of(pod string) (env, args []string) {
-	known := []string{"$(POD)", pod}
+// expand returns the environment and the command line of a pod. Like Kubernetes, it replaces each $(NAME) with the
+// value of an earlier variable.
+func (c container) expand(pod string) (env, args []string) {
+	replacements := []string{"$(POD)", pod}
 	env = []string{"POD=" + pod}
 	for _, v := range c.Env {
 		if v.Value == "" {
 			continue
 		}
-		value := strings.NewReplacer(known...).Replace(v.Value)
+		value := strings.NewReplacer(replacements...).Replace(v.Value)
 		env = append(env, v.Name+"="+value)
-		known = append(known, "$("+v.Name+")", value)
+		replacements = append(replacements, "$("+v.Name+")", value)
 	}
 	for _, arg := range slices.Concat(c.Command, c.Args) {
-		args = append(args, strings.NewReplacer(known...).Replace(arg))
+		args = append(args, strings.NewReplacer(replacements...).Replace(arg))
 	}
 	return env, args
 }
 
+// podContainer returns the only container of the manifest's StatefulSet.
 func podContainer(t *testing.T) container {
 	t.Helper()
 	root, err := moduleRoot()
@@ -146,7 +151,7 @@ func podContainer(t *testing.T) container {
 			continue
 		}
 		if err != nil || len(d.Spec.Template.Spec.Containers) != 1 {
-			t.Fatal("one container is wanted: ", err)
+			t.Fatal("want exactly one container: ", err)
 		}
 		return d.Spec.Template.Spec.Containers[0]
 	}
@@ -163,8 +168,8 @@ func podStatus(host string) (s Status, err error) {
 	return s, json.NewDecoder(resp.Body).Decode(&s)
 }
 
-// seesWell checks that a replica belongs to a cluster of so many, which all vote and are there.
-func seesWell(host string, replicas int) error {
+// checkPodSeesCluster checks that the replica on host reports the given number of members, all reachable voters.
+func checkPodSeesCluster(host string, replicas int) error {
 	s, err := podStatus(host)
 	if err != nil {
 		return err
@@ -174,7 +179,7 @@ func seesWell(host string, replicas int) error {
 	}
 	for _, n := range s.Nodes {
 		if !n.Voter || n.Reachable == nil || !*n.Reachable {
-			return fmt.Errorf("replica %s does not vote, or is not there", n.PeerAddr)
+			return fmt.Errorf("replica %s is not a voter, or is unreachable", n.PeerAddr)
 		}
 	}
 	return nil

@@ -73,10 +73,12 @@ func TestEngines_LargeFleetIsQuiet(t *testing.T) {
 		if err := fleet[i].Kill(); err != nil {
 			t.Error(err)
 		}
-		switch i / 3 % 3 {
-		case 1:
+		// Groups of three engines take turns among the three kinds of restart.
+		switch group := i / 3; group % 3 {
+		case 0: // The name and the address stay the same.
+		case 1: // The name changes.
 			options[i].Instance += "-new"
-		case 2:
+		case 2: // The address changes.
 			options[i].IP, options[i].Port = fmt.Sprintf("127.2.%d.%d", i/250, 1+i%250), 0
 		}
 		start(i)

@@ -30,32 +30,44 @@ func metrics(text string) (map[string]family, error) {
 	out := map[string]family{}
 	for line := range strings.Lines(text) {
 		line = strings.TrimSpace(line)
-		comment := strings.HasPrefix(line, "# ")
-		words := strings.SplitN(strings.TrimPrefix(line, "# "), " ", 3)
-		switch {
-		case !strings.Contains(line, metricPrefix):
-		case comment && len(words) == 3 && (words[0] == "HELP" || words[0] == "TYPE"):
-			name := strings.TrimPrefix(words[1], metricPrefix)
-			f := out[name]
-			if words[0] == "HELP" {
-				f.help = words[2]
-			} else {
-				f.kind = words[2]
-			}
-			out[name] = f
-		case !comment:
-			series, number, ok := strings.Cut(line, " ")
-			name, labels, labelled := strings.Cut(strings.TrimPrefix(series, metricPrefix), "{")
-			v, err := strconv.ParseFloat(number, 64)
-			if !ok || !labelled || err != nil {
-				return nil, fmt.Errorf("line %q of /metrics", line)
-			}
-			f := out[name]
-			f.labels, f.value = labels, v
-			out[name] = f
+		if !strings.Contains(line, metricPrefix) {
+			continue
 		}
+		if comment, isComment := strings.CutPrefix(line, "# "); isComment {
+			addMetadata(out, comment)
+			continue
+		}
+		// A sample has the form `NAME{LABELS} VALUE`.
+		series, number, hasValue := strings.Cut(line, " ")
+		name, labels, hasLabels := strings.Cut(strings.TrimPrefix(series, metricPrefix), "{")
+		v, err := strconv.ParseFloat(number, 64)
+		if !hasValue || !hasLabels || err != nil {
+			return nil, fmt.Errorf("line %q of /metrics", line)
+		}
+		f := out[name]
+		f.labels, f.value = labels, v
+		out[name] = f
 	}
 	return out, nil
+}
+
+// addMetadata records a comment of the form "HELP NAME TEXT" or "TYPE NAME TEXT", and ignores all others.
+func addMetadata(families map[string]family, comment string) {
+	words := strings.SplitN(comment, " ", 3)
+	if len(words) != 3 {
+		return
+	}
+	keyword, name, text := words[0], strings.TrimPrefix(words[1], metricPrefix), words[2]
+	f := families[name]
+	switch keyword {
+	case "HELP":
+		f.help = text
+	case "TYPE":
+		f.kind = text
+	default:
+		return
+	}
+	families[name] = f
 }
 
 func recordedMetrics(recorded any) (map[string]family, error) {

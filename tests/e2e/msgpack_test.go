@@ -10,10 +10,10 @@ import (
 	"testing"
 
 	"github.com/vmihailenco/msgpack/v5"
+	"github.com/vmihailenco/msgpack/v5/msgpcode"
 )
 
-// The recorded messages are encoded, and the answers decoded, by a codec that is not the
-// product's own.
+// The tests encode and decode messages with a third-party library, so that a bug in kvctrl's codec cannot hide itself.
 
 // pack encodes a recorded message as LMCache's encoder would: keys in their order, shortest
 // integers. {"hex": ...} is a raw frame.
@@ -101,7 +101,7 @@ func unpackValue(dec *msgpack.Decoder) (any, error) {
 		return nil, err
 	}
 	switch {
-	case code&0xf0 == 0x90 || code == 0xdc || code == 0xdd:
+	case msgpcode.IsFixedArray(code), code == msgpcode.Array16, code == msgpcode.Array32:
 		n, err := dec.DecodeArrayLen()
 		if err != nil {
 			return nil, err
@@ -113,7 +113,7 @@ func unpackValue(dec *msgpack.Decoder) (any, error) {
 			}
 		}
 		return list, nil
-	case code&0xf0 == 0x80 || code == 0xde || code == 0xdf:
+	case msgpcode.IsFixedMap(code), code == msgpcode.Map16, code == msgpcode.Map32:
 		n, err := dec.DecodeMapLen()
 		if err != nil {
 			return nil, err
@@ -150,7 +150,7 @@ func unpackValue(dec *msgpack.Decoder) (any, error) {
 	case int8, int16, int32, int64, uint8, uint16, uint32, uint64:
 		return json.Number(fmt.Sprint(v)), nil
 	}
-	return nil, fmt.Errorf("msgpack code %#x is no JSON", code)
+	return nil, fmt.Errorf("msgpack code %#x has no JSON equivalent", code)
 }
 
 func TestMsgpack_RoundTrip(t *testing.T) {

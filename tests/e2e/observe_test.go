@@ -11,18 +11,31 @@ import (
 	zmq "github.com/pebbe/zmq4"
 )
 
+// The port offsets of some workers in the scenario "stuck". They are the keys of replay.ranks, and come from
+// testdata/fleets.json.
+const (
+	restartedWorkerOffset = 0 // silent-a
+	lateWorkerOffset      = 3 // late-c
+	absentWorkerOffset    = 4 // absent-d
+	slowRankOffset        = 6 // rank 0 of slow0-f
+	fastRankOffset        = 7 // rank 1 of slow0-f
+	leavingWorkerOffset   = 9 // silent-h
+)
+
 // beforeRow reproduces what happened during the recording before a row, such as a worker's restart
 // or a pending request.
 var beforeRow = map[string]func(*replay){
 	// The worker returns at the same address, and replies with 9 from now on.
 	"stuck: silent: worker restarted at the same address": func(r *replay) {
-		r.ranks[0].setReply(scriptedReply{frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":9}`)})
+		reply := mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":9}`)
+		r.ranks[restartedWorkerOffset].setReply(scriptedReply{frame: reply})
 	},
-	// On a busy machine, the scripted delay is too short. Delivery in sequence still fails, at the worker deadline.
-	"stuck: slow rank 0": func(r *replay) { r.ranks[6].replyAfter(r.ranks[7]) },
+	// The scripted delay is too short on a busy machine, so rank 0 also waits for rank 1. If the commands were sent one
+	// after the other, the row would still fail, at the worker deadline.
+	"stuck: slow rank 0": func(r *replay) { r.ranks[slowRankOffset].replyAfter(r.ranks[fastRankOffset]) },
 	// A request is waiting for silent-h when it deregisters.
 	"stuck: silent: deregisters while a request waits for it": func(r *replay) {
-		r.inBackground("silent-h", r.ranks[9])
+		r.inBackground("silent-h", r.ranks[leavingWorkerOffset])
 	},
 	// The earlier heartbeats have restored the old address.
 	"registry: heartbeat with another address": func(r *replay) {
@@ -74,10 +87,10 @@ func (r *replay) observe(row *row) []string {
 	_, what, _ := strings.Cut(row.Name, ": ")
 	switch {
 	case strings.HasPrefix(what, "PULL"):
-		// The recording includes the event from a socket that was read, but not the one
-		// from a socket that was not; later rows count the keys.
-		keep := strings.Contains(string(row.zmq.Observed), "true") || row.Scenario == "stuck"
-		return r.probe(row, keep)
+		// These rows probe whether the PULL socket is still read. Later rows count the keys, so the probe's key must
+		// stay only if the Python controller also received it.
+		wasReceived := strings.Contains(string(row.zmq.Observed), "true") || row.Scenario == "stuck"
+		return r.probe(row, wasReceived)
 	case row.Name == "stuck: slow rank 0: rank 1 was reached":
 		return r.checkConcurrentDelivery()
 	case row.Scenario == "order":
@@ -95,8 +108,7 @@ func (r *replay) observe(row *row) []string {
 	return []string{"bug: no observer for this row"}
 }
 
-// probe sends an event and waits until its key is counted. If the key should not remain, it
-// is evicted again.
+// probe admits a key and waits until it is counted. Unless keep is set, it then evicts the key.
 func (r *replay) probe(row *row, keep bool) []string {
 	instance := "inst-a"
 	if row.Scenario == "stuck" {
@@ -109,7 +121,10 @@ func (r *replay) probe(row *row, keep bool) []string {
 		}
 		old := r.push
 		r.push = sock
-		defer func() { r.push = old; _ = sock.Close() }() // all its messages have been read
+		defer func() {
+			r.push = old
+			_ = sock.Close() // All of its messages have been read.
+		}()
 	}
 	had, err := r.totalKeys(instance)
 	if err != nil {
@@ -122,7 +137,7 @@ func (r *replay) probe(row *row, keep bool) []string {
 	}{{"admit", had + 1}, {"evict", had}}
 	if keep {
 		steps = steps[:1]
-		r.extraPushed-- // the recording has this one
+		r.extraPushed-- // The recorded message count already includes this admit.
 	}
 	for _, s := range steps {
 		if diffs := r.event(instance, s.op, key+int64(row.Step)); diffs != nil {
@@ -145,7 +160,7 @@ func (r *replay) probe(row *row, keep bool) []string {
 // checkConcurrentDelivery checks that rank 1 of slow0-f received its command before rank 0, which is
 // slow, had replied.
 func (r *replay) checkConcurrentDelivery() []string {
-	slow, other := r.ranks[6].since(0), r.ranks[7].since(0)
+	slow, other := r.ranks[slowRankOffset].since(0), r.ranks[fastRankOffset].since(0)
 	if len(slow) != 1 || len(other) != 1 {
 		return []string{fmt.Sprintf("want one command at each rank, got %q and %q", summarize(slow), summarize(other))}
 	}

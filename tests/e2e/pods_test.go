@@ -17,15 +17,15 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 )
 
-// TestPods_NewAddress: a pod that Kubernetes makes anew has another address, and its engine's KV events are read from
-// there.
+// TestPods_NewAddress checks that when Kubernetes recreates a pod, kvctrl reads the engine's KV events from the pod's
+// new address.
 func TestPods_NewAddress(t *testing.T) {
 	t.Parallel()
 	var address atomic.Value // of the pod
 	address.Store("127.0.0.2")
 	kubernetes := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		answer := `{"metadata":{"resourceVersion":"1"},"items":[%s]}`
-		if r.URL.Query().Get("watch") == "true" { // which ends early, and is asked for again after a second
+		if r.URL.Query().Get("watch") == "true" { // The watch ends after one event, and kvctrl reopens it.
 			answer = `{"type":"MODIFIED","object":%s}`
 		}
 		fmt.Fprintf(w, answer, fmt.Sprintf(`{"metadata":{"name":"vllm-0","namespace":"llm","resourceVersion":"1"},
@@ -57,7 +57,8 @@ func TestPods_NewAddress(t *testing.T) {
 		}
 		address.Store(host)
 		Eventually(t, readyTimeout, "the prompt on the GPU of the pod at "+host, func() error {
-			if err := engine.store(); err != nil { // again and again, because nobody may have subscribed before
+			// Publish on every attempt, because a PUB socket drops events until kvctrl has subscribed.
+			if err := engine.store(); err != nil {
 				return err
 			}
 			status, answer := doRequest(t, http.MethodPost, r.URL("/query"), `{"model_name":"m","token_ids":[1,2,3,4]}`)
@@ -74,7 +75,7 @@ func TestPods_NewAddress(t *testing.T) {
 	}
 }
 
-// publisher is the socket with a vLLM engine's KV events.
+// publisher simulates the socket on which a vLLM engine publishes its KV events.
 type publisher struct {
 	zctx   *zmq.Context
 	socket *zmq.Socket
@@ -97,11 +98,12 @@ func publishing(endpoint string) (*publisher, error) {
 	return p, nil
 }
 
-// store tells that a block of four tokens is on the GPU.
+// store publishes the event that a block of four tokens was stored on the GPU.
 func (p *publisher) store() error {
-	batch, err := msgpack.Marshal([]any{1.5,
-		[]any{map[string]any{"type": "BlockStored", "block_hashes": []int{7}, "parent_block_hash": nil,
-			"token_ids": []int{1, 2, 3, 4}, "block_size": 4, "lora_id": nil, "medium": "GPU", "lora_name": nil}}, 0})
+	const timestamp, dataParallelRank = 1.5, 0
+	event := map[string]any{"type": "BlockStored", "block_hashes": []int{7}, "parent_block_hash": nil,
+		"token_ids": []int{1, 2, 3, 4}, "block_size": 4, "lora_id": nil, "medium": "GPU", "lora_name": nil}
+	batch, err := msgpack.Marshal([]any{timestamp, []any{event}, dataParallelRank})
 	if err == nil {
 		_, err = p.socket.SendMessage("", binary.BigEndian.AppendUint64(nil, p.number), batch)
 		p.number++

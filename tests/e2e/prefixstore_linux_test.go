@@ -36,6 +36,7 @@ type conversation struct {
 	gone   bool    // evicted
 }
 
+// prompt returns the token IDs: the system prompt, which has a fixed seed, followed by tokens seeded with the ID.
 func (c *conversation) prompt() []int64 {
 	ids := make([]int64, (systemChunks+c.chunks)*tokensPerChunk)
 	random := rand.NewPCG(0, 0)
@@ -97,36 +98,47 @@ func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
 // chat serves conversations until a third of all chunks has been evicted again. The fleet then caches about capacity
 // chunks. Servers send their events after every reportEvery new chunks.
 func (f *chatFleet) chat(capacity, reportEvery int) {
+	const (
+		chunksPerSecond     = 8   // for each server, which is about 2,000 tokens per second
+		nextTurnProbability = 0.8 // that a conversation continues after a turn
+		// The pause between two turns is log-normal, with a median of about 60 seconds.
+		pauseMu, pauseSigma = 4.1, 1.5
+	)
 	f.rounds++
-	random, servers := rand.New(rand.NewPCG(f.rounds, 2)), len(f.cached)
+	random := rand.New(rand.NewPCG(f.rounds, 2))
+	servers := len(f.cached)
 	var waiting nextTurns
-	now, unreported := 0.0, 0
+	now := 0.0 // in simulated seconds
+	unreported := 0
 	for stored := 0; stored < capacity*3/2; {
-		c, more := &conversation{id: random.Uint64(), server: random.IntN(servers)}, 2+random.IntN(19)
+		// Start a conversation with 2 to 20 chunks, unless an existing one is due. That one grows by 1 to 3 chunks.
+		c := &conversation{id: random.Uint64(), server: random.IntN(servers)}
+		newChunks := 2 + random.IntN(19)
 		if len(waiting) > 0 && waiting[0].due <= now {
-			c, more = heap.Pop(&waiting).(*conversation), 1+random.IntN(3)
+			c = heap.Pop(&waiting).(*conversation)
+			newChunks = 1 + random.IntN(3)
 		} else {
 			f.cached[c.server] = append(f.cached[c.server], c)
 		}
 		if c.gone {
 			continue
 		}
-		c.chunks += more
-		f.chunks[c.server] += more
+		c.chunks += newChunks
+		f.chunks[c.server] += newChunks
 		prompt := c.prompt()
 		if f.onTurn != nil {
-			f.onTurn(prompt, more)
+			f.onTurn(prompt, newChunks)
 		}
 		f.Server(c.server).Serve(prompt)
 		f.evict(c.server, capacity/servers)
 
-		stored += more
-		now += float64(more) / float64(8*servers) // Each server computes 2,000 tokens per second.
-		if random.Float64() < 0.8 {
-			c.due = now + math.Exp(4.1+1.5*random.NormFloat64())
+		stored += newChunks
+		now += float64(newChunks) / float64(chunksPerSecond*servers)
+		if random.Float64() < nextTurnProbability {
+			c.due = now + math.Exp(pauseMu+pauseSigma*random.NormFloat64())
 			heap.Push(&waiting, c)
 		}
-		unreported += more
+		unreported += newChunks
 		if unreported >= reportEvery {
 			f.report()
 			unreported = 0
@@ -138,6 +150,7 @@ func (f *chatFleet) chat(capacity, reportEvery int) {
 	f.report()
 }
 
+// evict evicts a server's oldest conversations until it holds at most capacity chunks.
 func (f *chatFleet) evict(server, capacity int) {
 	for f.chunks[server] > capacity {
 		oldest := f.cached[server][0]
@@ -188,7 +201,8 @@ func (f *chatFleet) drain(server int, via *Replica) (saved float64) {
 	return float64(held) / float64(f.chunks[server])
 }
 
-// After each way in which a replica gets its state back, a drain that the replica leads saves the server's cache.
+// A drain needs the prefix store of the leader. However a replica has recovered its state, a drain must save the
+// server's cache once that replica leads.
 func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true,
@@ -292,7 +306,8 @@ func BenchmarkDiskUnderChurn(b *testing.B) {
 			b.ReportMetric(float64(peaks[phase]>>20), fmt.Sprintf("phase%d-peak-MiB", phase+1))
 		}
 		f.reportTicker.Stop()
-		if slices.Max(peaks[3:]) > slices.Max(peaks[:3])*11/10 {
+		earlyPeak, latePeak := slices.Max(peaks[:3]), slices.Max(peaks[3:])
+		if latePeak > earlyPeak*11/10 {
 			b.Errorf("peak disk usage by phase is %d bytes, want at most 10%% growth in the last two phases", peaks)
 		}
 	}

@@ -11,9 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// TestProfiles_OneFleetOfMany checks that a replica finds engines with different hash
-// settings in one fleet. It is only given an additional chunk size, and has a seed in its
-// environment.
+// TestProfiles_OneFleetOfMany checks that a replica detects the hash profile of each engine in a mixed fleet. Its only
+// hints are an additional chunk size and the PYTHONHASHSEED in its environment.
 func TestProfiles_OneFleetOfMany(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{Args: []string{"--chunk-sizes", "64"}, Env: []string{"PYTHONHASHSEED=4711"}})
@@ -22,11 +21,15 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 		profile string
 		size    int
 	}{
-		{"builtin@0", 256}, {"builtin@seed=4711", 256}, {"sha256_cbor@seed=4711", 256}, {"xxhash@seed=0", 64},
-		{"builtin-pair@0", 64},
+		{profile: "builtin@0", size: 256},
+		{profile: "builtin@seed=4711", size: 256},
+		{profile: "sha256_cbor@seed=4711", size: 256},
+		{profile: "xxhash@seed=0", size: 64},
+		{profile: "builtin-pair@0", size: 64},
 	}
+	const promptTokens = 512
 	prompt := func(first int) []int64 {
-		tokens := make([]int64, 512)
+		tokens := make([]int64, promptTokens)
 		for i := range tokens {
 			tokens[i] = int64(1000*first + i)
 		}
@@ -51,9 +54,9 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 		workers = append(workers, w)
 		w.Store(prompt(i))
 	}
-	keys := func(want int) {
+	awaitKeys := func(want int) {
 		t.Helper()
-		Eventually(t, readyTimeout, "what the engines store", func() error {
+		Eventually(t, readyTimeout, "the engines' keys in the index", func() error {
 			var s struct{ Keys int }
 			status, answer, err := c.do(http.MethodGet, "/admin/status", nil)
 			if err == nil && status == http.StatusOK {
@@ -65,31 +68,37 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 			return err
 		})
 	}
-	each := 0 // chunks of a prompt at all engines
+
+	// Each engine has stored a prompt of its own.
+	keysPerRound := 0 // the keys that the fleet adds when every engine stores one prompt
 	for _, e := range engines {
-		each += 512 / e.size
+		keysPerRound += promptTokens / e.size
 	}
-	keys(each)
+	awaitKeys(keysPerRound)
 	for i := range engines {
 		hits, err := c.lookup(prompt(i))
-		if name := fmt.Sprintf("e%d", i); err != nil || len(hits) != 1 || hits[name] != 512 {
+		if name := fmt.Sprintf("e%d", i); err != nil || len(hits) != 1 || hits[name] != promptTokens {
 			t.Errorf("the first lookup of what %s holds: %v, %v", name, hits, err)
 		}
 	}
+
+	// Now all engines store the same prompt, and one lookup must find it under every profile.
 	for _, w := range workers {
 		w.Store(shared)
 	}
-	keys(2 * each)
+	awaitKeys(2 * keysPerRound)
 	hits, err := c.lookup(shared)
 	names := slices.Sorted(maps.Keys(hits))
 	if err != nil || !slices.Equal(names, []string{"e0", "e1", "e2", "e3", "e4"}) {
-		t.Errorf("what all hold: %v, %v", hits, err)
+		t.Errorf("lookup of the shared prompt: got %v, %v, want all engines", hits, err)
 	}
 	for name, tokens := range hits {
-		if tokens != 512 {
-			t.Errorf("%s holds %d tokens of it, want 512", name, tokens)
+		if tokens != promptTokens {
+			t.Errorf("%s holds %d tokens of the shared prompt, want %d", name, tokens, promptTokens)
 		}
 	}
+
+	// The status lists each engine under its profile.
 	var s struct {
 		Hash struct {
 			Mode     string
@@ -108,13 +117,15 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 		t.Fatalf("status %d %s: %v", status, answer, err)
 	}
 	for i, e := range engines {
+		wantInstances := []string{fmt.Sprintf("e%d", i)}
 		found := false
 		for _, p := range s.Hash.Profiles {
-			found = found || p.Name == e.profile && p.ChunkSize == e.size &&
-				slices.Equal(p.Instances, []string{fmt.Sprintf("e%d", i)})
+			if p.Name == e.profile && p.ChunkSize == e.size && slices.Equal(p.Instances, wantInstances) {
+				found = true
+			}
 		}
 		if !found {
-			t.Errorf("e%d is not known by %s at %d: %+v", i, e.profile, e.size, s.Hash.Profiles)
+			t.Errorf("e%d is not listed under %s with chunk size %d: %+v", i, e.profile, e.size, s.Hash.Profiles)
 		}
 	}
 }

@@ -108,8 +108,10 @@ func TestTokenMemoryZero_DiscardsStoredPrompts(t *testing.T) {
 		t.Helper()
 		Eventually(t, readyTimeout, "the expected prompts", func() error {
 			response := must(http.MethodPost, "/directory/lookup", map[string]any{"keys": keys})
-			cached, readable := strings.Count(response, `"dram"`), strings.Count(response, `"token_ids":[7`)
-			backup, inBackup := must(http.MethodGet, "/admin/backup", nil), 0
+			cached := strings.Count(response, `"dram"`)
+			readable := strings.Count(response, `"token_ids":[7`) // Every prompt starts with a token ID in the 70,000s.
+			backup := must(http.MethodGet, "/admin/backup", nil)
+			inBackup := 0
 			for _, prompt := range packed {
 				inBackup += strings.Count(backup, prompt)
 			}

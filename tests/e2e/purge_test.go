@@ -19,13 +19,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
-const purgeChunkTokens = 64
+const (
+	purgeChunkTokens  = 64
+	purgePromptChunks = 4
+)
 
-// randomPrompts returns prompts of four chunks whose token IDs occur nowhere else.
+// randomPrompts returns prompts of purgePromptChunks chunks whose token IDs occur nowhere else.
 func randomPrompts(seed uint64, count int) (prompts [][]int64) {
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range count {
-		prompt := make([]int64, 4*purgeChunkTokens)
+		prompt := make([]int64, purgePromptChunks*purgeChunkTokens)
 		for i := range prompt {
 			prompt[i] = 70_000 + random.Int64N(60_000)
 		}
@@ -34,23 +37,29 @@ func randomPrompts(seed uint64, count int) (prompts [][]int64) {
 	return prompts
 }
 
-// filesWithTokens returns the files below the paths that hold the start of any chunk of the prompts: packed in 3, 4 or
-// 8 bytes, as varints, or as text. The paths are relative to the one below which they were found.
+// tokenEncodings returns the token IDs in every form in which a file might hold them.
+func tokenEncodings(ids []int64) [][]byte {
+	var packed24, packed32, packed64, uvarints, varints, compactText, spacedText []byte
+	for _, id := range ids {
+		littleEndian := binary.LittleEndian.AppendUint64(nil, uint64(id))
+		packed24 = append(packed24, littleEndian[:3]...)
+		packed32 = append(packed32, littleEndian[:4]...)
+		packed64 = append(packed64, littleEndian...)
+		uvarints = binary.AppendUvarint(uvarints, uint64(id))
+		varints = binary.AppendVarint(varints, id)
+		compactText = fmt.Appendf(compactText, "%d,", id)
+		spacedText = fmt.Appendf(spacedText, "%d, ", id)
+	}
+	return [][]byte{packed24, packed32, packed64, uvarints, varints, compactText, spacedText}
+}
+
+// filesWithTokens searches the paths recursively for the first four token IDs of any chunk of the prompts, in any
+// encoding. It returns the names of the matching files, each starting with the base name of its path.
 func filesWithTokens(t *testing.T, prompts [][]int64, paths ...string) (found []string) {
 	t.Helper()
 	var patterns [][]byte
 	for chunk := range slices.Chunk(slices.Concat(prompts...), purgeChunkTokens) {
-		var encodings [7][]byte
-		for _, id := range chunk[:4] {
-			for i, width := range []int{3, 4, 8} {
-				encodings[i] = append(encodings[i], binary.LittleEndian.AppendUint64(nil, uint64(id))[:width]...)
-			}
-			encodings[3] = binary.AppendUvarint(encodings[3], uint64(id))
-			encodings[4] = binary.AppendVarint(encodings[4], id)
-			encodings[5] = fmt.Appendf(encodings[5], "%d,", id)
-			encodings[6] = fmt.Appendf(encodings[6], "%d, ", id)
-		}
-		patterns = append(patterns, encodings[:]...)
+		patterns = append(patterns, tokenEncodings(chunk[:4])...)
 	}
 	for _, root := range paths {
 		err := filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
@@ -147,8 +156,8 @@ func TestPurge_ErasesATenant(t *testing.T) {
 	for _, prompt := range others {
 		f.fleet.Server(1).Store(prompt)
 	}
-	const keys = 11 * 4
-	f.awaitKeys("leaver", 2*keys) // in L1 and on disk
+	const keys = 11 * purgePromptChunks // Each tenant has ten prompts of its own, and the shared one.
+	f.awaitKeys("leaver", 2*keys)       // in L1 and on disk
 	f.awaitKeys("stayer", keys)
 	pin := fmt.Sprintf(`{"model_name":"sim","world_size":1,"cache_salt":"leaver","token_ids":%s}`, asJSON(t, secret[0]))
 	if status, body := doWhenAvailable(t, http.MethodPost, f.Leader().URL("/cache/pins"), pin); status != 200 {
@@ -169,7 +178,7 @@ func TestPurge_ErasesATenant(t *testing.T) {
 	wantCLI(t, f.urls(), 1, []string{"nothing was deleted", "--force"}, "purge", "--salt", "leaver", "--yes")
 	f.awaitKeys("leaver", 2*keys)
 
-	// The reports of the deletes wait, so the purge cannot end before the leader is killed.
+	// Hold back the server's reports of its deletes, so that the purge cannot end before the leader is killed.
 	f.fleet.Server(0).DelayReports(true)
 	finished := make(chan struct{})
 	go func() {
@@ -221,8 +230,9 @@ func TestPurge_ErasesATenant(t *testing.T) {
 			Saved  float64 `json:"saved_fraction"`
 			Copied int     `json:"copied_bytes"`
 		}
-		if json.Unmarshal([]byte(body), &drain) != nil || drain.Status != "done" || drain.Saved != 1 ||
-			drain.Copied != keys<<20 {
+		const wantBytes = keys << 20 // Each chunk has 1 MiB.
+		err := json.Unmarshal([]byte(body), &drain)
+		if err != nil || drain.Status != "done" || drain.Saved != 1 || drain.Copied != wantBytes {
 			return errors.New(body)
 		}
 		return nil
@@ -239,8 +249,8 @@ func TestPurge_ReplicaErasesWhenItReturns(t *testing.T) {
 		f.fleet.Server(0).Store(prompt)
 	}
 	f.fleet.Server(1).Store(evicted[0])
-	f.awaitKeys("leaver", 2*2*4)
-	f.awaitKeys("stayer", 4)
+	f.awaitKeys("leaver", 2*len(secret)*purgePromptChunks) // in L1 and on disk
+	f.awaitKeys("stayer", purgePromptChunks)
 	f.fleet.Server(1).Evict(evicted[0])
 	f.awaitKeys("stayer", 0)
 	backup := f.backup("b")
@@ -255,7 +265,7 @@ func TestPurge_ReplicaErasesWhenItReturns(t *testing.T) {
 	if status, body := doWhenAvailable(t, http.MethodPost, url, purge); status != http.StatusOK {
 		t.Fatalf("purge: %d %s", status, body)
 	}
-	erased := func(r *Replica) {
+	awaitErased := func(r *Replica) {
 		Eventually(t, readyTimeout, "the replica has erased", func() error {
 			if !strings.Contains(r.Log(), "erased unused token IDs") {
 				return errors.New("not yet")
@@ -267,7 +277,7 @@ func TestPurge_ReplicaErasesWhenItReturns(t *testing.T) {
 		}
 	}
 	for _, r := range f.Running() {
-		erased(r)
+		awaitErased(r)
 	}
 	if _, body := doRequest(t, http.MethodGet, url+"/p", ""); strings.Contains(body, "completed") {
 		t.Errorf("the purge has succeeded although a replica is down: %s", body)
@@ -279,7 +289,7 @@ func TestPurge_ReplicaErasesWhenItReturns(t *testing.T) {
 		t.Error("the search finds no token IDs in the files of the replica that is down")
 	}
 	down.Restart()
-	erased(down)
+	awaitErased(down)
 
 	for _, r := range f.Replicas() {
 		r.Kill()

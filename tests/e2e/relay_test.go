@@ -45,7 +45,7 @@ func (r *relayed) kill() {
 	<-r.proc.done
 }
 
-// streamOf returns what a coordinator has of a server's events.
+// streamOf returns the state of a server's event stream, as a coordinator reports it.
 func streamOf(t *testing.T, url, id string) (s struct {
 	Last    int  `json:"last_seq"`
 	Gap     bool `json:"gap_detected"`
@@ -64,8 +64,8 @@ func streamOf(t *testing.T, url, id string) (s struct {
 	return s
 }
 
-// What the relay has answered is in the log, whoever is killed or hangs: leaders, which have
-// events in memory, and the relay itself.
+// Every event that the relay has acknowledged must reach the Raft log, even if the relay is killed, or if a leader with
+// events in memory is killed or hangs.
 func TestRelay_LosesNothing(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true})
@@ -93,23 +93,24 @@ func TestRelay_LosesNothing(t *testing.T) {
 		}
 		return status == http.StatusOK
 	}
-	for round := range 4 {
+	for _, fault := range []string{"kill the leader", "kill the relay", "kill the leader", "pause the leader"} {
 		for range 10 + rand.IntN(20) {
 			if !post() {
-				t.Fatal("a relay that lives did not take events")
+				t.Fatal("the running relay refused an event")
 			}
 		}
-		switch leader := c.Leader(); round {
-		case 0, 2:
+		leader := c.Leader()
+		switch fault {
+		case "kill the leader":
 			leader.Kill()
 			for range 20 {
 				post()
 			}
 			leader.Restart()
-		case 1:
+		case "kill the relay":
 			r.kill()
 			r.start()
-		case 3:
+		case "pause the leader":
 			leader.Pause()
 			for range 20 {
 				post()
@@ -126,8 +127,7 @@ func TestRelay_LosesNothing(t *testing.T) {
 	})
 }
 
-// A new cluster of three begins with the files of LMCache's coordinator, also if replicas are
-// killed at once.
+// A new cluster imports the checkpoint of LMCache's coordinator, even if its leader is killed right after the start.
 func TestCoordinator_WarmStart(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
@@ -162,7 +162,8 @@ func TestCoordinator_WarmStart(t *testing.T) {
 			return nil
 		})
 	}
-	registerMP(t, c.Leader().URL(""), "mp-0") // without any server, another size would be taken
+	// The chunk size is imported too. A change is refused only while a server is registered.
+	registerMP(t, c.Leader().URL(""), "mp-0")
 	status, answer := doRequest(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`)
 	if status != http.StatusConflict || !strings.Contains(answer, "256") {
 		t.Errorf("another chunk size: %d %s", status, answer)

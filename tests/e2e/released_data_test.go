@@ -15,12 +15,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// releasedData has a data directory of every release and log store, with what the replicas
-// of that release answered. Nothing in it changes any more: every later build opens it.
+// releasedData holds a data directory for each release and log store, together with that release's responses. The
+// recordings never change, and every later build must be able to open them.
 const releasedData = "../../testdata/released/directories"
 
-// releasedDir is what is known of a data directory: the state's digest at an index, and what
-// REST showed of the state.
+// releasedDir describes a recorded data directory: the digest of the state at a log index, and the REST responses.
 type releasedDir struct {
 	LogStore string         `json:"log_store"`
 	NodeID   string         `json:"node_id"`
@@ -70,9 +69,8 @@ func tokenSequence(first, count int64) (tokens []int64) {
 	return tokens
 }
 
-// TestReleased_DataOpensWhole opens data directories of all releases: every entry and
-// snapshot is read, the state has the digest that it had, and lookups and lists say what
-// they said.
+// TestReleased_DataOpensWhole opens the data directories of all releases. Every log entry and snapshot must be
+// readable, the state must have the recorded digest, and lookups and listings must return the recorded responses.
 func TestReleased_DataOpensWhole(t *testing.T) {
 	t.Parallel()
 	files, err := filepath.Glob(filepath.Join(releasedData, "*.json"))
@@ -102,21 +100,9 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				t.Errorf("the state at index %d has digest %s, want %s", want.Index, got, want.Digest)
 			}
 			st := whole.Registry().State()
-			// From 0.8.0, a move whose chunks do not arrive fails, instead of awaiting its confirmation.
-			failsMoves := slices.ContainsFunc(st.Events,
-				func(e registry.EventEntry) bool { return e.Cause == "not_arrived" })
-			for _, path := range empty(reflect.ValueOf(st)) {
-				if failsMoves && path == "State.Events.Event.Confirm" {
-					continue
-				}
-				if path == "State.Retired" { // see TestReleased_FullHistoryOpensWhole
-					continue
-				}
-				if st.Level >= fieldLevels[path] {
-					t.Errorf("the data says nothing about %s", path)
-				}
-			}
-			// One of three replicas goes on alone, as after the loss of the others.
+			wantEveryFieldRecorded(t, st)
+
+			// Start the recorded replica alone, as an operator would after losing the other two.
 			port := FreePorts(t, 1)
 			r := newReplica(t, Options{DataDir: dir,
 				Args: []string{"--log-store", want.LogStore, "--coordinator-port", fmt.Sprint(port)}})
@@ -132,7 +118,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				if err == nil && !reflect.DeepEqual(prompt, want.Prompt) {
 					err = fmt.Errorf("the prompt is found at %v, want %v", prompt, want.Prompt)
 				}
-				if err == nil && !has(withoutNewOperations(shown, want.Shown), want.Shown) {
+				if err == nil && !containsJSON(withoutNewOperations(shown, want.Shown), want.Shown) {
 					got, _ := json.Marshal(shown)
 					should, _ := json.Marshal(want.Shown)
 					err = fmt.Errorf("shows\n%s\nwant\n%s", got, should)
@@ -142,7 +128,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			for path, recorded := range want.Coordinator {
 				Eventually(t, readyTimeout, "GET "+path, func() error {
 					status, body := doRequest(t, http.MethodGet, "http://"+addr(port)+path, "")
-					if status != http.StatusOK || !has(parse(t, body), recorded) {
+					if status != http.StatusOK || !containsJSON(parse(t, body), recorded) {
 						return fmt.Errorf("got %d %s, want at least %s", status, body, asJSON(t, recorded))
 					}
 					return nil
@@ -162,13 +148,15 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			if st.Level >= registry.Level6 {
 				wantSplitStores(t, "http://"+addr(port))
 			}
-			// What the release did not know is served beside it.
+			// A new MP server registers alongside the recorded ones, and all of them survive a restart.
 			registerMP(t, "http://"+addr(port), "mp")
 			r.Kill()
 			r.Restart()
 			Eventually(t, readyTimeout, "the MP servers", func() error {
 				got := slices.Sorted(slices.Values(listed(t, "http://"+addr(port))))
-				if !slices.Equal(got, slices.Sorted(slices.Values(append([]string{"mp"}, want.Servers...)))) {
+				wantServers := append([]string{"mp"}, want.Servers...)
+				slices.Sort(wantServers)
+				if !slices.Equal(got, wantServers) {
 					return fmt.Errorf("%v, want mp and %v", got, want.Servers)
 				}
 				return nil
@@ -177,6 +165,25 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				t.Error(err)
 			}
 		})
+	}
+}
+
+// wantEveryFieldRecorded checks that a recording sets every field of the state that its format level has. Otherwise
+// the digest would not show whether this build reads the field correctly.
+func wantEveryFieldRecorded(t *testing.T, st registry.State) {
+	t.Helper()
+	// From 0.8.0, a move whose chunks do not arrive fails, instead of awaiting its confirmation.
+	failsMoves := slices.ContainsFunc(st.Events, func(e registry.EventEntry) bool { return e.Cause == "not_arrived" })
+	for _, path := range zeroFields(reflect.ValueOf(st)) {
+		if failsMoves && path == "State.Events.Event.Confirm" {
+			continue
+		}
+		if path == "State.Retired" { // see TestReleased_FullHistoryOpensWhole
+			continue
+		}
+		if st.Level >= fieldLevels[path] {
+			t.Errorf("the recording never sets %s", path)
+		}
 	}
 }
 
@@ -214,22 +221,24 @@ func withoutNewOperations(shown, recorded any) any {
 	return shown
 }
 
-// has reports whether an answer has everything that an earlier one had.
-func has(got, want any) bool {
+// containsJSON reports whether the decoded JSON value got equals want, except that its objects may have more fields.
+func containsJSON(got, want any) bool {
 	switch want := want.(type) {
 	case map[string]any:
 		g, ok := got.(map[string]any)
 		for k, v := range want {
-			ok = ok && has(g[k], v)
+			ok = ok && containsJSON(g[k], v)
 		}
 		return ok
 	case []any:
 		g, ok := got.([]any)
-		return ok && slices.EqualFunc(g, want, has)
+		return ok && slices.EqualFunc(g, want, containsJSON)
 	}
 	return reflect.DeepEqual(got, want)
 }
 
+// answersOfRelease returns the responses that a recording keeps: the lookup of releasedPrompt, and the listings of
+// instances and events by path.
 func answersOfRelease(c *client) (prompt map[string]int, shown any, err error) {
 	if prompt, err = c.lookup(releasedPrompt); err != nil {
 		return nil, nil, err
@@ -240,13 +249,13 @@ func answersOfRelease(c *client) (prompt map[string]int, shown any, err error) {
 		if err := c.getJSON(path+query, &v); err != nil {
 			return nil, nil, err
 		}
-		all[path] = lasting(v)
+		all[path] = withoutVolatileFields(v)
 	}
 	return prompt, all, nil
 }
 
-// lasting removes what changes without an entry, or as soon as there is another leader.
-func lasting(v any) any {
+// withoutVolatileFields removes the fields of a response that change without a log entry, or with a new leader.
+func withoutVolatileFields(v any) any {
 	switch v := v.(type) {
 	case map[string]any:
 		for k := range v {
@@ -255,18 +264,18 @@ func lasting(v any) any {
 				delete(v, k)
 				continue
 			}
-			v[k] = lasting(v[k])
+			v[k] = withoutVolatileFields(v[k])
 		}
 	case []any:
 		for i := range v {
-			v[i] = lasting(v[i])
+			v[i] = withoutVolatileFields(v[i])
 		}
 	}
 	return v
 }
 
-// empty returns the paths of all fields that are zero wherever they occur.
-func empty(v reflect.Value) []string {
+// zeroFields returns the paths of all fields that are zero wherever they occur.
+func zeroFields(v reflect.Value) []string {
 	filled := map[string]bool{}
 	var walk func(path string, v reflect.Value)
 	walk = func(path string, v reflect.Value) {
@@ -291,8 +300,8 @@ func empty(v reflect.Value) []string {
 	}
 	walk("State", v)
 	var out []string
-	for path, is := range filled {
-		if !is {
+	for path, isFilled := range filled {
+		if !isFilled {
 			out = append(out, path)
 		}
 	}

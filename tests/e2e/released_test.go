@@ -20,7 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// released returns the text of a file about what each release offered, by the release's commit.
+// released returns the contents of the named file in each release's recording, keyed by the release's commit.
 func released(t *testing.T, name string) map[string]string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join("..", "..", "testdata", "released", "*", name))
@@ -49,8 +49,9 @@ func gunzip(compressed []byte) ([]byte, error) {
 	return io.ReadAll(r)
 }
 
-// eachPort calls compare with a replica of either kind, and the end of the names of its files.
-func eachPort(t *testing.T, compare func(t *testing.T, r *Replica, kind string)) {
+// forEachPort calls compare once with a controller and once with a coordinator. kind is the suffix of the recorded
+// files for that port.
+func forEachPort(t *testing.T, compare func(t *testing.T, r *Replica, kind string)) {
 	for _, kind := range []string{"", "-coordinator"} {
 		t.Run("serve"+kind, func(t *testing.T) {
 			t.Parallel()
@@ -59,7 +60,7 @@ func eachPort(t *testing.T, compare func(t *testing.T, r *Replica, kind string))
 	}
 }
 
-// text returns the answer to a GET request.
+// text returns the response body of a GET request, which must succeed.
 func text(t *testing.T, r *Replica, path string) string {
 	t.Helper()
 	status, answer, err := newClient(t, r).do(http.MethodGet, path, nil)
@@ -69,7 +70,7 @@ func text(t *testing.T, r *Replica, path string) string {
 	return string(answer)
 }
 
-// TestReleased_Flags: every command of a release is there, with all its flags.
+// TestReleased_Flags checks that every released command still exists, with all of its flags.
 func TestReleased_Flags(t *testing.T) {
 	t.Parallel()
 	help := map[string]string{}
@@ -100,13 +101,13 @@ var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` 
 var compatibleSchemas = regexp.MustCompile(`, and was #/components/schemas/Object$|` +
 	`/FleetServers/.*/modules/items/\$ref is gone$|/requestBody/.*/required no longer has `)
 
-// TestReleased_REST: every route, parameter and field of a release is there, of the same type.
+// TestReleased_REST checks that every released route, parameter and field still exists, with the same type.
 func TestReleased_REST(t *testing.T) {
 	t.Parallel()
-	eachPort(t, func(t *testing.T, r *Replica, kind string) {
+	forEachPort(t, func(t *testing.T, r *Replica, kind string) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json.gz") {
-			for _, m := range missing("", parse(t, then), now) {
+			for _, m := range incompatibleChanges("", parse(t, then), now) {
 				if !correctedSchemas.MatchString(m) && !compatibleSchemas.MatchString(m) {
 					t.Errorf("since %s: %s", release, m)
 				}
@@ -123,22 +124,27 @@ func parse(t *testing.T, text string) (v any) {
 	return v
 }
 
-// missing lists what the old value has and the new one lacks. Lists are sets here: of types,
-// of required fields, of the words that an enumeration allows. A single word may have become one of several.
-func missing(at string, old, new any) []string {
+// incompatibleChanges compares the nodes at one path of two OpenAPI documents, and lists what the new one has removed
+// or changed. Arrays are compared as sets, because they hold types, required fields or the values of an enum.
+func incompatibleChanges(at string, old, new any) []string {
 	switch old := old.(type) {
 	case map[string]any:
 		fields, ok := new.(map[string]any)
 		if !ok {
-			return []string{fmt.Sprintf("%s is no object any more", at)}
+			return []string{fmt.Sprintf("%s is no longer an object", at)}
 		}
 		var out []string
-		for name, v := range old {
-			if n, ok := fields[name]; ok {
-				out = append(out, missing(at+"/"+name, v, n)...)
-			} else if name == "pattern" && strings.HasSuffix(at, "/parameters/schema") {
-				continue // The parameter now accepts any text.
-			} else if words, _ := fields["enum"].([]any); name != "const" || !slices.Contains(words, v) {
+		enum, _ := fields["enum"].([]any)
+		for name, oldField := range old {
+			newField, exists := fields[name]
+			switch {
+			case exists:
+				out = append(out, incompatibleChanges(at+"/"+name, oldField, newField)...)
+			case name == "pattern" && strings.HasSuffix(at, "/parameters/schema"):
+				// The parameter now accepts any text.
+			case name == "const" && slices.Contains(enum, oldField):
+				// The constant has become one value of an enum.
+			default:
 				out = append(out, fmt.Sprintf("%s/%s is gone", at, name))
 			}
 		}
@@ -147,7 +153,7 @@ func missing(at string, old, new any) []string {
 		items, _ := new.([]any)
 		var out []string
 		for _, v := range old {
-			if !slices.ContainsFunc(items, func(n any) bool { return missing(at, v, n) == nil }) {
+			if !slices.ContainsFunc(items, func(n any) bool { return incompatibleChanges(at, v, n) == nil }) {
 				out = append(out, fmt.Sprintf("%s no longer has %v", at, v))
 			}
 		}
@@ -192,11 +198,11 @@ func matchesReleasedDurations(pattern string) bool {
 	return result
 }
 
-// TestReleased_Metrics: every metric of a release is there, of the same kind. Labels are compared where there is a
-// sample.
+// TestReleased_Metrics checks that every released metric still exists, with the same type. It compares the labels of
+// the metrics that have a sample.
 func TestReleased_Metrics(t *testing.T) {
 	t.Parallel()
-	eachPort(t, func(t *testing.T, r *Replica, kind string) {
+	forEachPort(t, func(t *testing.T, r *Replica, kind string) {
 		if kind == "" {
 			hitOnce(t, r) // some metrics appear with the first hit
 		}
@@ -206,6 +212,7 @@ func TestReleased_Metrics(t *testing.T) {
 	})
 }
 
+// compareMetrics compares a replica's metrics with a recording, whose lines have the form "NAME TYPE LABEL...".
 func compareMetrics(t *testing.T, r *Replica, release, then string) {
 	t.Helper()
 	kinds, labels := map[string]string{}, map[string]string{}

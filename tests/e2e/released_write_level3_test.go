@@ -194,7 +194,7 @@ func (w *level3Writer) record(responses map[string]any, path string) {
 	if status != http.StatusOK {
 		w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)
 	}
-	responses[path] = lasting(parse(w.t, body))
+	responses[path] = withoutVolatileFields(parse(w.t, body))
 }
 
 // serverIDs returns the registered MP servers, sorted.

@@ -110,7 +110,7 @@ func (r *recorder) writeSnapshot() {
 	r.level3.startSilentServers("early")
 	r.killLeaderDuringCommand()
 	r.c.awaitSuspect("quiet/1")
-	r.rare.continues()
+	r.rare.sendLateEventAndTimeOut()
 
 	r.writeWorkers("snapshot", 0)
 	r.since(registry.Level6, r.level6.beforeSnapshot)
@@ -284,13 +284,13 @@ func (c *Cluster) everyCommand() {
 		map[string]any{"event_id": "clear-1", "instance_id": "sim-2", "location": "LocalCPUBackend"})
 }
 
-// rareWorker sends what real fleets send only now and then.
+// rareWorker sends the messages that are rare in a real fleet, such as reordered events and unfinished full syncs.
 type rareWorker struct {
 	t    *testing.T
 	c    *Cluster
 	zctx *zmq.Context
 	ask  *dealer
-	port *zmq.Socket // for its peers, which never get an answer
+	port *zmq.Socket // its P2P port, which never replies
 }
 
 func newRareWorker(t *testing.T, c *Cluster) *rareWorker {
@@ -322,7 +322,7 @@ func (w *rareWorker) request(d *dealer, m lmcache.Message) {
 	}
 }
 
-// push sends messages to a replica and waits until they are applied everywhere.
+// push sends messages to the replica with index at, and waits until they are applied everywhere.
 func (w *rareWorker) push(at int, messages ...lmcache.Message) {
 	w.t.Helper()
 	c := newClient(w.t, w.c.replicas[at])
@@ -355,6 +355,7 @@ func (w *rareWorker) push(at int, messages ...lmcache.Message) {
 
 const rareLocation = "LocalCPUBackend"
 
+// rareOps returns a batch with one operation for each key. The sequence numbers count up from first.
 func rareOps(location string, first int64, kind lmcache.OpKind, keys ...lmcache.Key) lmcache.Message {
 	m := &lmcache.BatchedKVOperationMsg{InstanceID: "rare", WorkerID: 7, Location: location}
 	for i, k := range keys {
@@ -363,8 +364,8 @@ func rareOps(location string, first int64, kind lmcache.OpKind, keys ...lmcache.
 	return m
 }
 
-// begin registers workers, one of them by a heartbeat alone, and stores something with
-// numbers of every kind.
+// begin registers two workers, one of them by a heartbeat alone. It then sends events whose sequence numbers are
+// consecutive, repeated and reordered, and completes one of two full syncs.
 func (w *rareWorker) begin() {
 	w.t.Helper()
 	peer, err := w.port.GetLastEndpoint()
@@ -385,7 +386,7 @@ func (w *rareWorker) begin() {
 		rareOps("one", 0, lmcache.Admit, 1),
 		rareOps("unnumbered", 0, lmcache.Admit, 1),
 		rareOps("unnumbered", 0, lmcache.Admit, 2))
-	w.push(1, rareOps(rareLocation, 9, lmcache.Admit, 10, 11)) // 6 to 8 are on another way
+	w.push(1, rareOps(rareLocation, 9, lmcache.Admit, 10, 11)) // This overtakes the sequence numbers 6 to 8.
 	w.push(0, rareOps(rareLocation, 6, lmcache.Admit, 7))
 	w.startSync("one", "sync-1", 2, 1)
 	w.push(1,
@@ -393,11 +394,11 @@ func (w *rareWorker) begin() {
 		&lmcache.FullSyncBatchMsg{InstanceID: "rare", WorkerID: 7, Location: "one", SyncID: "sync-1",
 			Keys: []lmcache.Key{1, 2}},
 		&lmcache.FullSyncEndMsg{InstanceID: "rare", WorkerID: 7, Location: "one", SyncID: "sync-1", ActualTotalKeys: 2})
-	w.startSync(rareLocation, "sync-2", 2, 1) // which is given up
+	w.startSync(rareLocation, "sync-2", 2, 1) // This sync is abandoned.
 }
 
-// continues lets more events come late, and sends a command that nobody answers.
-func (w *rareWorker) continues() {
+// sendLateEventAndTimeOut delivers another overtaken event, and sends a command that times out.
+func (w *rareWorker) sendLateEventAndTimeOut() {
 	w.t.Helper()
 	w.push(0, rareOps(rareLocation, 7, lmcache.Admit, 8))
 	status, answer, err := w.c.Post(w.c.replicas[1], "/clear",

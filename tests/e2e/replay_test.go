@@ -33,19 +33,19 @@ type scenarioOptions struct {
 	scale float64
 }
 
-// stuck: LMCache's clients waited 0.8 to 1.5 s for workers that take 1 to 2.5 s. Here
-// everything is five times as fast, with a deadline that is long enough for two late
-// replies. registry: LMCache asks all workers for a full sync at the same moment.
+// optionsOf lists the scenarios that need special options.
 var optionsOf = map[string]scenarioOptions{
+	// In the recording, clients waited 0.8 to 1.5 s for workers that took 1 to 2.5 s. The replay runs five times as
+	// fast, with a deadline that is long enough for two late replies.
 	"stuck":             {args: []string{"--worker-deadline", "8s"}, scale: 0.2},
 	"reaping":           {args: []string{"--health-check-interval", "1", "--lmcache-worker-timeout", "10"}},
 	"no_heartbeat_port": {noHeartbeat: true},
-	"registry":          {args: []string{"--max-syncs", "100000"}},
+	// LMCache asks all workers for a full sync at the same moment.
+	"registry": {args: []string{"--max-syncs", "100000"}},
 }
 
-// commandPorts are the ports of the workers in scenarios that register them by themselves:
-// workers with the replies in the recording, and another one for an address that the Python
-// controller never used.
+// commandPorts lists the workers that must listen in the scenarios that send their own registrations. Two of them give
+// the recorded replies. The third is at an address that the Python controller never contacted.
 var commandPorts = map[string][]fleetWorker{
 	"registry": {
 		scriptedWorker("inst-a", 0, `{"type":"ClearWorkerRetMsg","num_tokens":1}`),
@@ -77,14 +77,14 @@ type replay struct {
 	replyDealer, heartbeatDealer *dealer
 	push                         *zmq.Socket
 
-	// What the harness has sent, and how much of it is not in the recording.
+	// The number of messages sent to the PULL and ROUTER sockets. The extra ones are not in the recording.
 	pushed, extraPushed       int
 	requested, extraRequested int
 
 	peersMu sync.Mutex
 	peers   map[string]string // addresses of P2P ports, by the recorded ones
 
-	nextSeq    map[string]int64 // of the probes, by instance
+	nextSeq    map[string]int64 // the next sequence number for event, by instance
 	background map[string]chan asyncResponse
 	once       map[string]bool
 }
@@ -99,12 +99,22 @@ type rules struct{ corrections, exceptions *ruleSet }
 
 func newReplay(t *testing.T, zctx *zmq.Context, scenario string, rows []*row, rl rules, tl *tally) *replay {
 	o := optionsOf[scenario]
-	r := &replay{t: t, rules: rl, tally: tl, zctx: zctx, base: FreePorts(t, portsOfAFleet), ranks: map[int]*rank{},
-		peers: map[string]string{},
-		client: &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DisableCompression: true},
-			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }},
-		nextSeq: map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2}, background: map[string]chan asyncResponse{},
-		once: map[string]bool{}}
+	r := &replay{
+		t:     t,
+		rules: rl,
+		tally: tl,
+		zctx:  zctx,
+		base:  FreePorts(t, portsOfAFleet),
+		ranks: map[int]*rank{},
+		client: &http.Client{
+			Transport:     &http.Transport{DisableKeepAlives: true, DisableCompression: true},
+			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		},
+		peers:      map[string]string{},
+		nextSeq:    map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2},
+		background: map[string]chan asyncResponse{},
+		once:       map[string]bool{},
+	}
 	r.replica = Start(t, Options{Args: o.args, NoHeartbeat: o.noHeartbeat})
 	r.replyDealer = &dealer{zctx: zctx, addr: r.replica.ReplyAddr()}
 	r.heartbeatDealer = &dealer{zctx: zctx, addr: r.replica.HeartbeatAddr()}
@@ -188,9 +198,9 @@ func (r *replay) run(row *row) []string {
 
 // retryUntilSettled repeats a request until there are no differences, if the request changes nothing and an
 // earlier message may not have taken effect yet.
-func (r *replay) retryUntilSettled(again bool, try func() []string) []string {
+func (r *replay) retryUntilSettled(isReadOnly bool, try func() []string) []string {
 	var diffs []string
-	if !again || r.pushed == 0 {
+	if !isReadOnly || r.pushed == 0 {
 		return try()
 	}
 	_ = Poll(settleTimeout, func() error { // diffs holds the result of the last attempt
@@ -217,6 +227,8 @@ func (r *replay) runREST(row *row, want *expectation) []string {
 	})
 }
 
+// check compares a REST response, and the commands that the workers got, with want. If want is nil, it compares them
+// with the recording, as strictly as the row's verdict requires.
 func (r *replay) check(row *row, want *expectation, a response, got []receivedCommand) []string {
 	got = withoutDestinationChecks(got)
 	if want != nil {
@@ -263,9 +275,9 @@ func withoutDestinationChecks(got []receivedCommand) []receivedCommand {
 	return slices.DeleteFunc(got, hasType("HealthWorkerMsg"))
 }
 
-// gauges are the values that must differ from the recording: those of a rule, and the
-// counts of what the harness has sent. Where the recording is a defect, its counts are
-// those of a socket that is no longer read.
+// gauges returns the metric values that override the recorded ones: those of a rule, and the message counts, which
+// include the harness's extra messages. For a defect, the recorded counts are useless, because the Python controller
+// had stopped reading its socket.
 func (r *replay) gauges(recorded any, verdict string, rule map[string]float64) map[string]float64 {
 	fs, err := recordedMetrics(recorded)
 	if err != nil {
@@ -328,7 +340,7 @@ func (r *replay) get(path string) (response, error) {
 	return r.send(context.Background(), http.MethodGet, path, nil, nil)
 }
 
-// runPush sends what a row has for PULL and waits until it has been read.
+// runPush sends a row's messages to the PULL socket, and waits until they are applied.
 func (r *replay) runPush(row *row) []string {
 	request := r.relocate(mustJSON(string(row.zmq.Request)))
 	list, ok := request.([]any)
@@ -502,7 +514,7 @@ func (r *replay) peerPort(recorded string) string {
 	return r.peers[recorded]
 }
 
-// marks and received return what reached the workers between two moments.
+// marks returns the number of commands that each worker has received so far, by port offset.
 func (r *replay) marks() map[int]int {
 	out := map[int]int{}
 	for offset, k := range r.ranks {
@@ -511,6 +523,7 @@ func (r *replay) marks() map[int]int {
 	return out
 }
 
+// received returns the commands that have arrived since marks was taken, sorted by instance and worker.
 func (r *replay) received(marks map[int]int) []receivedCommand {
 	var out []receivedCommand
 	for offset, k := range r.ranks {
@@ -552,7 +565,7 @@ func (r *replay) totalKeys(instance string) (int64, error) {
 	return stats.Total, nil
 }
 
-// event is a numbered operation on the CPU cache of an instance's rank 0.
+// event pushes an admit or an evict for the CPU cache of an instance's rank 0, with the next sequence number.
 func (r *replay) event(instance, op string, key int64) []string {
 	seq := r.nextSeq[instance]
 	r.nextSeq[instance]++

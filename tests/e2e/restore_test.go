@@ -63,11 +63,12 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 		backupLevel, clusterLevel int
 		replace                   bool
 	}{
-		{"empty directory", registry.NewestLevel, registry.NewestLevel, false},
-		{"empty directory, level 2 backup", registry.Level2, registry.NewestLevel, false},
-		{"empty directory, level 3 cluster", registry.Level3, registry.Level3, false},
-		{"replace, level 3 backup", registry.Level3, registry.NewestLevel, true},
-		{"replace, level 3 cluster", registry.Level3, registry.Level3, true},
+		{name: "empty directory", backupLevel: registry.NewestLevel, clusterLevel: registry.NewestLevel},
+		{name: "empty directory, level 2 backup", backupLevel: registry.Level2, clusterLevel: registry.NewestLevel},
+		{name: "empty directory, level 3 cluster", backupLevel: registry.Level3, clusterLevel: registry.Level3},
+		{name: "replace, level 3 backup", backupLevel: registry.Level3, clusterLevel: registry.NewestLevel,
+			replace: true},
+		{name: "replace, level 3 cluster", backupLevel: registry.Level3, clusterLevel: registry.Level3, replace: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()

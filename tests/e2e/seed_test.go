@@ -62,7 +62,7 @@ func TestSeedCurlLines(t *testing.T) {
 	lookup := func(want string) {
 		t.Helper()
 		Eventually(t, readyTimeout, "lookup as the seed writes it", func() error {
-			for _, a := range []any{curl(t, r, seedLookup), asked(t, r, seedLookup)} {
+			for _, a := range []any{curl(t, r, seedLookup), sendWithoutCurl(t, r, seedLookup)} {
 				if d := differences(mustJSON(want), a, false); len(d) > 0 {
 					return errors.New(d[0])
 				}
@@ -111,7 +111,7 @@ func curl(t *testing.T, r *Replica, line string) any {
 	t.Helper()
 	if _, err := exec.LookPath("curl"); err != nil {
 		t.Log("no curl here: the same request without it")
-		return asked(t, r, line)
+		return sendWithoutCurl(t, r, line)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
@@ -128,24 +128,27 @@ func curl(t *testing.T, r *Replica, line string) any {
 	return parsed(t, line, out[:end])
 }
 
+// atPort replaces the default port in a command line with the replica's.
 func atPort(r *Replica, line string) string {
 	return strings.Replace(line, "localhost:9000", "localhost:"+strconv.Itoa(r.Ports.REST), 1)
 }
 
+// curlLine captures the method, the URL, the header's name and value, and the body.
 var curlLine = regexp.MustCompile(`(?s)^curl -X (\S+) (\S+) .*-H "([^:]+): ([^"]+)" .*-d '(.*)'$`)
 
-// asked sends a line's request without curl.
-func asked(t *testing.T, r *Replica, line string) any {
+// sendWithoutCurl parses a curl command line, and sends the same request with Go's HTTP client.
+func sendWithoutCurl(t *testing.T, r *Replica, line string) any {
 	t.Helper()
 	part := curlLine.FindStringSubmatch(atPort(r, line))
 	if part == nil {
 		t.Fatalf("bug: no curl line: %s", line)
 	}
-	req, err := http.NewRequest(part[1], part[2], strings.NewReader(part[5]))
+	method, url, headerName, headerValue, body := part[1], part[2], part[3], part[4], part[5]
+	req, err := http.NewRequest(method, url, strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
-	req.Header.Set(part[3], part[4])
+	req.Header.Set(headerName, headerValue)
 	resp, err := (&http.Client{Timeout: requestTimeout, Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
 	if err != nil {
 		t.Fatal(err)

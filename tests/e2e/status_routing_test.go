@@ -66,14 +66,14 @@ func TestStatus_ReportsEachRoutingFaultOnAllReplicasUntilItIsFixed(t *testing.T)
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600",
 		"--kv-events-map", podMap, "--kv-events-connect", routerEndpoint, "--vllm-events", engineFile}})
 	first := c.Replicas()[0]
-	for _, request := range [][2]string{
+	for _, request := range []struct{ path, body string }{
 		{"/instances", fmt.Sprintf(`{"instance_id":"mp-1","ip":%q,"http_port":%d}`, loopback, httpPort)},
 		{"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"store",
 			"tier":"l1","backend":"dram","entries":[{"size_bytes":1,"token_ids":[],"token_offset":-1,
 			"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, 1)},
 	} {
-		Eventually(t, formTimeout, "POST "+request[0], func() error {
-			status, body := doRequest(t, http.MethodPost, first.URL(request[0]), request[1])
+		Eventually(t, formTimeout, "POST "+request.path, func() error {
+			status, body := doRequest(t, http.MethodPost, first.URL(request.path), request.body)
 			if status != http.StatusOK {
 				return fmt.Errorf("got %d %s, want 200", status, body)
 			}
@@ -103,6 +103,7 @@ func TestStatus_ReportsEachRoutingFaultOnAllReplicasUntilItIsFixed(t *testing.T)
 		return nil
 	})
 
+	// Fix each fault: open the server's HTTP port, start the engine and the router, and correct the pod map.
 	listener, err := net.Listen("tcp", addr(httpPort))
 	if err != nil {
 		t.Fatal(err)

@@ -25,14 +25,14 @@ func reportPool(t *testing.T, r *Replica, chunks int) {
 	}
 	store := `"incarnation":1,"event_type":"store","entries":[` + strings.Join(entries, ",") + `]`
 	const batch = `{"batches":[{"instance_id":"disk","seq":1,"tier":"l2","backend":"fs_native","ts":1,%s}]}`
-	for _, request := range [][2]string{
+	for _, request := range []struct{ path, body string }{
 		{"/events", fmt.Sprintf(batch, store)},
 		{"/events", fmt.Sprintf(batch, `"incarnation":2,"event_type":"config","capacity_bytes":10485760`)},
 		{"/instances", fmt.Sprintf(`{"instance_id":"disk","ip":"127.0.0.1","http_port":%d}`,
 			server.Listener.Addr().(*net.TCPAddr).Port)},
 	} {
-		Eventually(t, readyTimeout, "the replica accepts "+request[0], func() error {
-			response, err := r.client.Post(r.URL(request[0]), "application/json", strings.NewReader(request[1]))
+		Eventually(t, readyTimeout, "the replica accepts "+request.path, func() error {
+			response, err := r.client.Post(r.URL(request.path), "application/json", strings.NewReader(request.body))
 			if err != nil {
 				return err
 			}

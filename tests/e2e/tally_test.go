@@ -10,10 +10,13 @@ import (
 // tally counts the rows of all scenarios for the table at the end.
 type tally struct {
 	mu         sync.Mutex
-	rows       map[string]map[string][2]int // scenario, verdict: rows and passed
+	rows       map[string]map[string]rowCount // by scenario, and then by verdict
 	exceptions []string
 	notes      []string
 }
+
+// rowCount is one cell of the table.
+type rowCount struct{ passed, total int }
 
 var verdicts = []string{"contract", "shape", "superset", "defect", "optional"}
 
@@ -21,15 +24,15 @@ func (tl *tally) count(row *row, passed bool) {
 	tl.mu.Lock()
 	defer tl.mu.Unlock()
 	if tl.rows == nil {
-		tl.rows = map[string]map[string][2]int{}
+		tl.rows = map[string]map[string]rowCount{}
 	}
 	if tl.rows[row.Scenario] == nil {
-		tl.rows[row.Scenario] = map[string][2]int{}
+		tl.rows[row.Scenario] = map[string]rowCount{}
 	}
 	n := tl.rows[row.Scenario][row.Verdict]
-	n[0]++
+	n.total++
 	if passed {
-		n[1]++
+		n.passed++
 	}
 	tl.rows[row.Scenario][row.Verdict] = n
 }
@@ -52,12 +55,12 @@ func (tl *tally) String() string {
 	tl.mu.Lock()
 	defer tl.mu.Unlock()
 	var b strings.Builder
-	line := func(name string, of map[string][2]int) {
+	line := func(name string, counts map[string]rowCount) {
 		fmt.Fprintf(&b, "%-22s", name)
 		for _, v := range verdicts {
 			cell := "-"
-			if n := of[v]; n[0] > 0 {
-				cell = fmt.Sprintf("%d of %d", n[1], n[0])
+			if n := counts[v]; n.total > 0 {
+				cell = fmt.Sprintf("%d of %d", n.passed, n.total)
 			}
 			fmt.Fprintf(&b, " %12s", cell)
 		}
@@ -68,7 +71,7 @@ func (tl *tally) String() string {
 		fmt.Fprintf(&b, " %12s", v)
 	}
 	b.WriteByte('\n')
-	total := map[string][2]int{}
+	sums := map[string]rowCount{}
 	scenarios := make([]string, 0, len(tl.rows))
 	for s := range tl.rows {
 		scenarios = append(scenarios, s)
@@ -77,10 +80,10 @@ func (tl *tally) String() string {
 	for _, s := range scenarios {
 		line(s, tl.rows[s])
 		for v, n := range tl.rows[s] {
-			total[v] = [2]int{total[v][0] + n[0], total[v][1] + n[1]}
+			sums[v] = rowCount{passed: sums[v].passed + n.passed, total: sums[v].total + n.total}
 		}
 	}
-	line("all", total)
+	line("all", sums)
 	section := func(title string, lines []string) {
 		slices.Sort(lines)
 		fmt.Fprintf(&b, "\n%s: %d\n", title, len(lines))

@@ -35,9 +35,9 @@ func TestUpgrade_MPServers(t *testing.T) {
 			t.Errorf("events: %d %s", status, answer)
 		}
 	}
-	keys := func(when string, want int) {
+	awaitKeys := func(when string, want int) {
 		t.Helper()
-		// A response to POST /events can mean that they are only queued.
+		// A response to POST /events can mean that the events are only queued.
 		Eventually(t, readyTimeout, when, func() error {
 			c.Converge()
 			for _, r := range c.Live() {
@@ -50,7 +50,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 		})
 	}
 	const lora = `,"tags":{"lora":"5b0c"}`
-	known := 0
+	untagged := 0 // the number of chunks reported without tags
 	roll := func(binary string, level int) {
 		t.Helper()
 		for _, r := range c.LeaderLast() {
@@ -61,11 +61,11 @@ func TestUpgrade_MPServers(t *testing.T) {
 			r.Restart("--format-level", fmt.Sprint(level))
 			c.Await()
 			report(r, "")
-			known++
+			untagged++
 			if binary == today && level == registry.Level2 {
 				report(r, lora)
 			}
-			keys("while replicas are of two releases", known)
+			awaitKeys("while the replicas run two releases", untagged)
 		}
 	}
 	roll(today, registry.Level2)
@@ -77,7 +77,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 	roll(today, registry.NewestLevel)
 	c.awaitLevel(registry.NewestLevel)
 	report(c.Leader(), lora)
-	keys("after the upgrade", known+1)
+	awaitKeys("after the upgrade", untagged+1)
 }
 
 // CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
@@ -104,18 +104,18 @@ func upgradeBothPlanes(t *testing.T, release string) {
 	c.awaitLevel(oldLevel)
 	l := startClusterLoad(t, c, upgradeRates())
 	servers, url := 0, ""
-	arrive := func() {
+	addServer := func() {
 		id := fmt.Sprint("mp-", servers)
 		servers++
-		for _, r := range [][3]string{
+		for _, r := range []struct{ method, path, body string }{
 			{http.MethodPost, "/instances", mpRegistration(id, FreePorts(t, 1))},
 			{http.MethodPut, "/quota/" + id, `{"limit_gb":1}`},
 			{http.MethodPost, "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,
 				"event_type":"store","tier":"l2","backend":"fs","entries":[{"size_bytes":100,
 				"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, id, servers)},
 		} {
-			Eventually(t, formTimeout, r[1], func() error {
-				if status, answer := doRequest(t, r[0], url+r[1], r[2]); status != http.StatusOK {
+			Eventually(t, formTimeout, r.path, func() error {
+				if status, answer := doRequest(t, r.method, url+r.path, r.body); status != http.StatusOK {
 					return fmt.Errorf("%d %s", status, answer)
 				}
 				return nil
@@ -126,7 +126,7 @@ func upgradeBothPlanes(t *testing.T, release string) {
 		ports := FreePorts(t, 3)
 		c.rollEach(binary, func(i int) []string {
 			if i > 0 {
-				arrive()
+				addServer()
 			}
 			url = "http://" + addr(ports+i)
 			args := []string{"--coordinator-port", fmt.Sprint(ports + i), "--format-level", fmt.Sprint(level)}
@@ -138,7 +138,7 @@ func upgradeBothPlanes(t *testing.T, release string) {
 		c.awaitLevel(level)
 		for i := range 3 {
 			at := "http://" + addr(ports+i)
-			Eventually(t, formTimeout, "all that MP servers have said", func() error {
+			Eventually(t, formTimeout, "the keys and quotas of all MP servers", func() error {
 				_, keys := doRequest(t, http.MethodGet, at+"/directory/keys?limit=1", "")
 				_, quotas := doRequest(t, http.MethodGet, at+"/quota", "")
 				if !strings.Contains(keys, fmt.Sprintf(`"total":%d,`, servers)) ||

@@ -13,22 +13,35 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// nextFormat is what a next release has to change for one more field of the state, the
-// number of terms since its format level, which an existing entry changes. The steps are
-// those in fsm/FORMATS.md, "Changing a format".
+// nextFormat is a patch that turns this checkout into a hypothetical next release. It adds a format level and one field
+// of the state, Terms, which counts the Raft terms since that level. It follows the steps in fsm/FORMATS.md,
+// "Changing a format".
 var nextFormat = []struct{ file, line, becomes string }{
-	{"registry/level.go", "	NewestLevel = Level13\n",
-		"	nextLevel = Level13 + 1\n	NewestLevel = nextLevel\n"},
-	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from nextLevel on\n"},
-	{"registry/state.go", "	codec.List(f, \"sessions\",",
-		"	if f.Version >= nextLevel {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
-	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n",
-		"	r.state.Term, r.state.Leader = t.Term, t.Node\n" +
-			"	if r.state.Level >= nextLevel {\n		r.state.Terms++\n	}\n"},
+	{ // Add the level.
+		file:    "registry/level.go",
+		line:    "\tNewestLevel = Level13\n",
+		becomes: "\tnextLevel = Level13 + 1\n\tNewestLevel = nextLevel\n",
+	},
+	{ // Add the field.
+		file:    "registry/state.go",
+		line:    "\tLate       int64\n",
+		becomes: "\tLate       int64\n\tTerms      int64 // from nextLevel on\n",
+	},
+	{ // Encode the field from the new level on.
+		file:    "registry/state.go",
+		line:    "\tcodec.List(f, \"sessions\",",
+		becomes: "\tif f.Version >= nextLevel {\n\t\tf.Int(&s.Terms)\n\t}\n\tcodec.List(f, \"sessions\",",
+	},
+	{ // Update the field when an existing kind of entry is applied.
+		file: "registry/replicas.go",
+		line: "\tr.state.Term, r.state.Leader = t.Term, t.Node\n",
+		becomes: "\tr.state.Term, r.state.Leader = t.Term, t.Node\n" +
+			"\tif r.state.Level >= nextLevel {\n\t\tr.state.Terms++\n\t}\n",
+	},
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,
-// goes back, and upgrades again, as TestUpgrade_Rolling does with the release before.
+// rolls back, and upgrades again, as TestUpgrade_Rolling does with an earlier release.
 func TestUpgrade_NextFormat(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	today, next := Binary(t), nextRelease(t)
@@ -50,7 +63,7 @@ func TestUpgrade_NextFormat(t *testing.T) {
 	l.checkGuarantees(false)
 }
 
-// nextRelease builds this checkout with nextFormat.
+// nextRelease builds this checkout with nextFormat applied as an overlay, and returns the path of the binary.
 func nextRelease(t *testing.T) string {
 	t.Helper()
 	root, err := moduleRoot()

@@ -12,16 +12,15 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// upgradeRates are enough to have something in every kind of entry while replicas change.
+// upgradeRates is a light load that still produces every kind of log entry during an upgrade.
 func upgradeRates() rates { return rates{admits: 2_000, lookups: 20, commands: 10} }
 
-// upgradeArgs have snapshots taken in spite of the little load.
+// upgradeArgs lowers the snapshot threshold, so that the light load triggers snapshots.
 var upgradeArgs = append(slices.Clone(clusterArgs), "--log-bytes-snapshot", "1048576")
 
-// TestUpgrade_Rolling upgrades the first release to this build, one replica at a time and
-// under load, goes back, and upgrades again. Replicas of both builds must agree on every
-// digest, and nothing may be lost. Only then does the cluster write what the first release
-// cannot read, and a replica of that release is told so.
+// TestUpgrade_Rolling upgrades the first release to this build one replica at a time and under load, rolls back, and
+// upgrades again. Replicas of both builds must agree on every digest, and no write may be lost. The format level rises
+// only at the end, and from then on the first release must be refused.
 func TestUpgrade_Rolling(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	old, today := Released(t, firstRelease), Binary(t)
@@ -32,26 +31,27 @@ func TestUpgrade_Rolling(t *testing.T) {
 	c.awaitLevel(registry.Level1)
 	c.roll(old)
 	mp := upgradeMP{t: t, ports: FreePorts(t, 4)}
-	c.rollEach(today, mp.arrive)
+	c.rollEach(today, mp.beforeRestart)
 	c.awaitLevel(registry.NewestLevel)
-	mp.served()
+	mp.checkAfterUpgrade()
 
 	c.tooOld(old)
 	l.stopAndVerify(false)
 }
 
-// tooOld checks what a replica of an older release says when the cluster writes a newer
-// format: when it is started with the data of that format, and when it wants to join.
+// tooOld checks that an older release gives a clear error once the cluster writes a newer format, both when it starts
+// on a member's data directory and when it tries to join.
 func (c *Cluster) tooOld(old string) {
 	c.t.Helper()
 	member := c.Followers()[0]
 	c.mustPost(member, http.StatusOK, "/admin/snapshot", nil)
 	member.Terminate()
-	today, told := member.opts.Binary, len(member.Log())
+	today := member.opts.Binary
+	logOffset := len(member.Log())
 	member.Use(old)
-	member.Relaunch(c.o.Args...) // none that it does not know
+	member.Relaunch(c.o.Args...) // The old release knows all of these flags.
 	code := member.AwaitExit()
-	if code == 0 || !strings.Contains(member.Log()[told:], "was written by a newer kvctrld") {
+	if code == 0 || !strings.Contains(member.Log()[logOffset:], "was written by a newer kvctrld") {
 		c.t.Errorf("a replica of an older release ended with exit code %d, and does not say that it is too old", code)
 	}
 	member.Use(today)
@@ -77,15 +77,14 @@ func (c *Cluster) roll(binary string, args ...string) {
 	c.rollEach(binary, func(int) []string { return args })
 }
 
-// rollEach is like roll. args returns the flags of the replica that is restarted after so many
-// others.
+// rollEach is like roll, but calls args before each restart to get the flags of the i-th replica, counting from 0.
 func (c *Cluster) rollEach(binary string, args func(i int) []string) {
 	c.t.Helper()
 	for i, r := range c.LeaderLast() {
 		c.restartWith(r, binary, args(i))
-		told := c.Compared()
+		comparedBefore := c.Compared()
 		Eventually(c.t, formTimeout, "digests of both builds for the same entries", func() error {
-			if n := c.Compared() - told; n < 3 {
+			if n := c.Compared() - comparedBefore; n < 3 {
 				return fmt.Errorf("%d compared", n)
 			}
 			return nil
@@ -107,11 +106,11 @@ func (c *Cluster) restartWith(r *Replica, binary string, args []string) {
 		c.t.Fatalf("SIGTERM ended the replica on %s with exit code %d", r.PeerAddr(), code)
 	}
 	r.Use(binary)
-	r.Restart(append(append([]string{}, c.o.Args...), args...)...)
+	r.Restart(append(slices.Clone(c.o.Args), args...)...)
 	c.Await()
 }
 
-// awaitLevel waits until all replicas show a format level and the version of each other.
+// awaitLevel waits until every replica reports the given format level and knows the versions of all members.
 func (c *Cluster) awaitLevel(level int) {
 	c.t.Helper()
 	Eventually(c.t, formTimeout, fmt.Sprintf("format level %d", level), func() error {
@@ -134,22 +133,23 @@ func (c *Cluster) awaitLevel(level int) {
 	})
 }
 
-// upgradeMP is MP servers that come while a cluster is upgraded. Replicas that know them listen
-// from port ports on; nothing listens at the port after those.
+// upgradeMP simulates MP servers that arrive during an upgrade.
 type upgradeMP struct {
-	t     *testing.T
+	t *testing.T
+	// ports is the first of four consecutive ports: the coordinator ports of the three replicas, and the port that the
+	// MP servers register. Nothing listens on the last one.
 	ports int
 }
 
 func (u *upgradeMP) url(i int) string { return "http://" + addr(u.ports+i) }
 
-// arrive returns the flags of replica i. Where the ones before it serve MP servers already, it
-// checks that they say why they cannot yet, and has them take events.
-func (u *upgradeMP) arrive(i int) []string {
+// beforeRestart returns the flags that open the coordinator port of replica i. If replica 0 is already upgraded, it
+// first checks that this replica refuses registrations with an explanation, and queues events.
+func (u *upgradeMP) beforeRestart(i int) []string {
 	u.t.Helper()
 	if i > 0 {
 		status, answer := 0, "unknown_outcome"
-		// the leader ended meanwhile: send it again
+		// The outcome is unknown if the leader changed during the request, so retry.
 		for tries := 0; tries < 5 && strings.Contains(answer, "unknown_outcome"); tries++ {
 			status, answer = doRequest(u.t, http.MethodPost, u.url(0)+"/instances", mpRegistration("mp-0", u.ports+3))
 		}
@@ -163,15 +163,16 @@ func (u *upgradeMP) arrive(i int) []string {
 	return []string{"--coordinator-port", fmt.Sprint(u.ports + i)}
 }
 
+// report sends a store event of server mp-i to replica i.
 func (u *upgradeMP) report(i, seq int) (status int, answer string) {
 	return doRequest(u.t, http.MethodPost, u.url(i)+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d",
 		"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, i, seq, 100*i+seq))
 }
 
-// served checks that every replica serves MP servers, and that all show the same: also the
-// events that came before the format level rose.
-func (u *upgradeMP) served() {
+// checkAfterUpgrade checks that every replica accepts MP servers, and lists the same servers and keys. Two of the five
+// keys were queued before the format level rose.
+func (u *upgradeMP) checkAfterUpgrade() {
 	u.t.Helper()
 	for i := range 3 {
 		if status, answer := doRequest(u.t, http.MethodPost, u.url(i)+"/instances",
