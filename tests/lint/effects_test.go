@@ -79,6 +79,11 @@ func hiddenEffects(f *ast.File) []ast.Stmt {
 	return effects
 }
 
+// isStatusName reports whether a variable's name marks it as an error or an ok value.
+func isStatusName(name string) bool {
+	return name == "ok" || name == "err" || strings.HasSuffix(name, "Err")
+}
+
 // isUsualInit reports whether init is a declaration, or assigns the results of one operation whose error or ok value
 // the condition checks. The condition may be nil.
 func isUsualInit(init ast.Stmt, condition ast.Expr) bool {
@@ -96,7 +101,7 @@ func isUsualInit(init ast.Stmt, condition ast.Expr) bool {
 		return false
 	}
 	status, ok := assignment.Lhs[len(assignment.Lhs)-1].(*ast.Ident)
-	if !ok || status.Name != "ok" && status.Name != "err" && !strings.HasSuffix(status.Name, "Err") {
+	if !ok || !isStatusName(status.Name) {
 		return false
 	}
 	for n := range ast.Preorder(condition) {

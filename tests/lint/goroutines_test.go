@@ -21,20 +21,34 @@ var (
 func TestGuardedPackagesStartGoroutinesWithAGroup(t *testing.T) {
 	eachFile(t, func(t *testing.T, pkg, name string, f *ast.File) {
 		isBelow := func(dir string) bool { return strings.HasPrefix(pkg+"/", dir) }
-		if strings.HasSuffix(name, "_test.go") || strings.HasSuffix(name, "snapshot_load.go") || // It is the FSM's.
-			!slices.ContainsFunc(guardedDirs, isBelow) || slices.ContainsFunc(unguardedDirs, isBelow) {
+		if !slices.ContainsFunc(guardedDirs, isBelow) || slices.ContainsFunc(unguardedDirs, isBelow) {
+			return
+		}
+		// Loading a snapshot is part of the state machine, which is not guarded.
+		if strings.HasSuffix(name, "_test.go") || strings.HasSuffix(name, "snapshot_load.go") {
 			return
 		}
 		for n := range ast.Preorder(f) {
-			_, isUnguarded := n.(*ast.GoStmt)
-			if selector, ok := n.(*ast.SelectorExpr); ok {
-				x, ok := selector.X.(*ast.Ident)
-				isUnguarded = ok && (x.Name == "errgroup" || x.Name == "sync" && selector.Sel.Name == "WaitGroup")
-			}
-			if isUnguarded {
+			if startsUnguardedGoroutine(n) {
 				t.Errorf("%s starts goroutines whose panics end the replica: use a panics.Group", name)
 				return
 			}
 		}
 	})
+}
+
+// startsUnguardedGoroutine reports whether n is a go statement, or a use of errgroup or sync.WaitGroup.
+func startsUnguardedGoroutine(n ast.Node) bool {
+	switch n := n.(type) {
+	case *ast.GoStmt:
+		return true
+	case *ast.SelectorExpr:
+		pkg, ok := n.X.(*ast.Ident)
+		if !ok {
+			return false
+		}
+		isWaitGroup := pkg.Name == "sync" && n.Sel.Name == "WaitGroup"
+		return isWaitGroup || pkg.Name == "errgroup"
+	}
+	return false
 }

@@ -11,22 +11,27 @@ import (
 )
 
 var (
-	link     = regexp.MustCompile(`\]\(([^)\s]+)\)`)
-	mention  = regexp.MustCompile(`\b(?:docs/[\w/-]+|fsm/FORMATS)\.md(?:#[\w-]+|, "[^"]+")?`)
-	wrapped  = regexp.MustCompile(`\n\s*(?://|#)? *`) // a comment that goes on
-	heading  = regexp.MustCompile(`(?m)^#+ +(.+)$`)
-	anchor   = regexp.MustCompile(`<a id="([^"]+)">`)
-	fenced   = regexp.MustCompile("(?ms)^```.*?^```")
-	unlinked = regexp.MustCompile(`\[([^\]]*)\]\([^)]*\)`)
-	unnamed  = regexp.MustCompile(`[^\p{L}\p{N}_ -]+`)
+	// link matches a Markdown link, and captures its target.
+	link = regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	// linkWithText matches a Markdown link, and captures its text.
+	linkWithText = regexp.MustCompile(`\[([^\]]*)\]\([^)]*\)`)
+	// mention matches the path of a page of the manual, optionally followed by an anchor or a quoted heading.
+	mention = regexp.MustCompile(`\b(?:docs/[\w/-]+|fsm/FORMATS)\.md(?:#[\w-]+|, "[^"]+")?`)
+	// lineBreak matches a line break, including the comment marker that may start the next line.
+	lineBreak = regexp.MustCompile(`\n\s*(?://|#)? *`)
+	// notInSlug matches the characters of a heading that GitHub omits from its anchor.
+	notInSlug = regexp.MustCompile(`[^\p{L}\p{N}_ -]+`)
+
+	heading = regexp.MustCompile(`(?m)^#+ +(.+)$`)
+	anchor  = regexp.MustCompile(`<a id="([^"]+)">`)
+	fenced  = regexp.MustCompile("(?ms)^```.*?^```")
 )
 
-// texts are the files in which pages of docs/ are named.
+// texts lists the extensions of the files that may mention a page of the manual.
 var texts = []string{".md", ".go", ".yml", ".yaml", ".cfg", ".service", ".py", ".sh", ".js", ".html"}
 
-// TestLinks: every link from one document to another hits a file and a heading. So does every
-// mention of a page of docs/, or of the formats, in code, alerts and settings, with a heading in
-// quotes or without.
+// TestLinks checks that every link between documents leads to an existing file and heading. It checks the same for
+// every mention of a page of the manual in code, alerts and configuration files.
 func TestLinks(t *testing.T) {
 	root := filepath.Join("..", "..")
 	read := func(path string) string {
@@ -57,8 +62,7 @@ func TestLinks(t *testing.T) {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && (strings.HasPrefix(d.Name(), ".") && len(d.Name()) > 2 ||
-			slices.Contains([]string{"bin", "dist", "testdata", "node_modules"}, d.Name())):
+		case d.IsDir() && isSkippedDir(d.Name()):
 			return filepath.SkipDir
 		case d.IsDir() || !slices.Contains(texts, filepath.Ext(path)):
 			return nil
@@ -67,7 +71,7 @@ func TestLinks(t *testing.T) {
 		if filepath.Ext(path) != ".md" && !strings.Contains(text, ".md") {
 			return nil // It mentions no page, and the expressions below are slow.
 		}
-		for _, m := range mention.FindAllString(wrapped.ReplaceAllString(text, " "), -1) {
+		for _, m := range mention.FindAllString(lineBreak.ReplaceAllString(text, " "), -1) {
 			page, title, quoted := strings.Cut(m, ", ")
 			if quoted {
 				_, title, _ = strings.Cut(title, `"`)
@@ -81,6 +85,7 @@ func TestLinks(t *testing.T) {
 		for _, m := range link.FindAllStringSubmatch(fenced.ReplaceAllString(text, ""), -1) {
 			switch to := m[1]; {
 			case strings.Contains(to, "://"), strings.HasPrefix(to, "mailto:"):
+				// External links are not checked.
 			case strings.HasPrefix(to, "#"):
 				check(path, path+to)
 			default:
@@ -94,7 +99,13 @@ func TestLinks(t *testing.T) {
 	}
 }
 
-// places returns the anchors of a document, as GitHub makes them of its headings.
+// isSkippedDir reports whether a directory is hidden, or holds build output, dependencies or test data.
+func isSkippedDir(name string) bool {
+	isHidden := strings.HasPrefix(name, ".") && len(name) > len("..") // The root of the walk is named "..".
+	return isHidden || slices.Contains([]string{"bin", "dist", "testdata", "node_modules"}, name)
+}
+
+// places returns the anchors of a document: the explicit ones, and those that GitHub generates for its headings.
 func places(text string) map[string]bool {
 	all := map[string]bool{}
 	for _, m := range anchor.FindAllStringSubmatch(text, -1) {
@@ -106,7 +117,10 @@ func places(text string) map[string]bool {
 	return all
 }
 
+// slug returns the anchor that GitHub generates for a heading.
 func slug(title string) string {
-	title = unlinked.ReplaceAllString(title, "$1")
-	return strings.ReplaceAll(unnamed.ReplaceAllString(strings.ToLower(strings.TrimSpace(title)), ""), " ", "-")
+	title = linkWithText.ReplaceAllString(title, "$1")
+	title = strings.ToLower(strings.TrimSpace(title))
+	title = notInSlug.ReplaceAllString(title, "")
+	return strings.ReplaceAll(title, " ", "-")
 }
