@@ -34,60 +34,79 @@ var sampleServer = directory.Registration{
 	P2PURL: "tcp://10.0.0.7:7000", MQPort: 5555, Lease: 0x1122334455667788, At: 1_760_000_000_000_000,
 }
 
+// sample is an encoded log entry, and the value that it must decode to.
 type sample struct {
 	name  string
 	entry []byte
 	want  any
 }
 
-var sampleSpeakers = []directory.Reporter{{Instance: "mp-node-3", Incarnation: 1_760_000_000,
+var sampleReporters = []directory.Reporter{{Instance: "mp-node-3", Incarnation: 1_760_000_000,
 	Next: directory.StreamPosition{Seq: 8}}}
 
-// samples are the plane's entries, one of each type, with what is decoded from them.
+// sampleID stands for a random 64-bit number, such as an idempotency key.
+const sampleID = 0x1122334455667788
+
+// samples has one entry of each type that exists in version 1.
 var samples = []sample{
-	{"register", EncodeRegister(sampleServer, 256), &register{sampleServer, 256}},
+	{"register", EncodeRegister(sampleServer, 256), &register{Registration: sampleServer, chunkSize: 256}},
 	{"deregister", EncodeDeregister("mp-node-1", sampleServer.Lease, 9),
-		&deregister{"mp-node-1", sampleServer.Lease, 9}},
-	{"expire", EncodeExpire([]uint64{1, 0x1122334455667788}, sampleSpeakers, 9),
-		&expire{[]uint64{1, 0x1122334455667788}, sampleSpeakers, 9}},
+		&deregister{id: "mp-node-1", registrationID: sampleServer.Lease, at: 9}},
+	{"expire", EncodeExpire([]uint64{1, sampleID}, sampleReporters, 9),
+		&expire{registrationIDs: []uint64{1, sampleID}, silent: sampleReporters, at: 9}},
 	{"bind-chunk-size", EncodeBindChunkSize(256), &setChunkSize{size: 256}},
 	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
-		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0, false, false}},
-	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{"tenant-a", 1 << 30}},
-	{"default-quota", EncodeDefaultQuota(directory.NoQuota), &defaultQuota{directory.NoQuota}},
-	{"pins", EncodePins(0x1122334455667788, samplePins, 1),
-		&changeKeyPins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
+		&events{generation: 1, positions: []directory.Position{samplePosition}, batches: sampleDecoded()}},
+	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{Salt: "tenant-a", Bytes: 1 << 30}},
+	{"default-quota", EncodeDefaultQuota(directory.NoQuota), &defaultQuota{bytes: directory.NoQuota}},
+	{"pins", EncodePins(sampleID, samplePins, 1),
+		&changeKeyPins{idempotencyKey: sampleID, change: 1, families: sampleLost.families, runs: sampleLost.runs}},
 	{"warm", EncodeCheckpointImport(sampleWarm()), &checkpointImport{sampleWarm()}},
 	{"lost", EncodeLost(sampleBatches()[2].Holder, samplePins), &sampleLost},
 	{"repair", EncodeRepair(sampleRepair), &repair{sampleRepair}},
-	{"forget", EncodeForget("mp-node-1", 9), &forget{"mp-node-1", 9}},
+	{"forget", EncodeForget("mp-node-1", 9), &forget{id: "mp-node-1", at: 9}},
 }
 
-// tagged are entries of version 2: most name keys with tags.
+// tagged returns the entries of version 2. Most of them are the samples with tags added to their keys.
 func tagged() []sample {
 	tags := chunks.NewTags(map[string]string{"revision": "8a72", "lora": "5b0c"})
-	batches, decoded, pinned := sampleBatches()[2:], sampleDecoded()[2:], samplePins[0]
-	batches[0].Families[0].Tags, decoded[0].Families[0].Tags, pinned.Tags = tags, tags, tags
-	w, r, l := sampleWarm(), sampleRepair, sampleLost
-	w.Batches, r.Families, l.families = decoded[1:], slices.Clone(r.Families), slices.Clone(l.families)
-	r.Families[0].Tags, l.families[0].Tags = tags, tags
+
+	batches := sampleBatches()[2:]
+	batches[0].Families[0].Tags = tags
+	decodedBatches := sampleDecoded()[2:]
+	decodedBatches[0].Families[0].Tags = tags
+	eventsWith := func(batches []directory.Batch) *events {
+		positions := []directory.Position{samplePosition}
+		return &events{generation: 1, positions: positions, batches: batches, at: 1_760_000_000}
+	}
+
+	key := samplePins[0]
+	key.Tags = tags
+	importStep := sampleWarm()
+	importStep.Batches = decodedBatches[1:]
+	repairStep := sampleRepair
+	repairStep.Families = slices.Clone(repairStep.Families)
+	repairStep.Families[0].Tags = tags
+	lost := sampleLost
+	lost.families = slices.Clone(lost.families)
+	lost.families[0].Tags = tags
+	lease := directory.Lease{Until: 1_760_000_600, Renew: 600}
+
 	return []sample{
-		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000, false, false}),
-			&events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000, false, false}},
-		{"pins", EncodePins(0x1122334455667788, []chunks.Key{pinned}, 1),
-			&changeKeyPins{0x1122334455667788, 1, l.families, l.runs}},
-		{"warm", EncodeCheckpointImport(w), &checkpointImport{w}},
-		{"lost", EncodeLost(l.holder, []chunks.Key{pinned}), &l},
-		{"repair", EncodeRepair(r), &repair{r}},
-		{"bind-chunk-size", EncodeChangeChunkSize(544, true), &setChunkSize{544, true, true}},
-		{"lease", EncodeLease(0x1122334455667788, samplePins, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1<<30),
-			&leaseKeys{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30,
-				sampleLost.families,
-				sampleLost.runs}},
+		{"events", encodeEvents(eventsWith(batches)), eventsWith(decodedBatches)},
+		{"pins", EncodePins(sampleID, []chunks.Key{key}, 1),
+			&changeKeyPins{idempotencyKey: sampleID, change: 1, families: lost.families, runs: lost.runs}},
+		{"warm", EncodeCheckpointImport(importStep), &checkpointImport{importStep}},
+		{"lost", EncodeLost(lost.holder, []chunks.Key{key}), &lost},
+		{"repair", EncodeRepair(repairStep), &repair{repairStep}},
+		{"bind-chunk-size", EncodeChangeChunkSize(544, true), &setChunkSize{size: 544, change: true, force: true}},
+		{"lease", EncodeLease(sampleID, samplePins, lease, 1<<30),
+			&leaseKeys{idempotencyKey: sampleID, Lease: lease, maxTenantBytes: 1 << 30,
+				families: sampleLost.families, runs: sampleLost.runs}},
 		{"copying", EncodeCopyMark("mp-node-1", 7, "Warm1", sampleCopying),
-			&setCopyMark{"mp-node-1", 7, "Warm1", sampleCopying}},
-		{"guarded", WithIdempotencyKey(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)),
-			&guarded{0x1122334455667788, TypeQuota, &quota{"tenant-a", 1 << 30}}},
+			&setCopyMark{id: "mp-node-1", registrationID: 7, expectedEvent: "Warm1", Copying: sampleCopying}},
+		{"guarded", WithIdempotencyKey(sampleID, EncodeQuota("tenant-a", 1<<30)),
+			&guarded{key: sampleID, innerType: TypeQuota, inner: &quota{Salt: "tenant-a", Bytes: 1 << 30}}},
 	}
 }
 
@@ -103,13 +122,13 @@ var (
 	sampleFamily   = chunks.Family{Model: "m", Ranks: 0x08000800, Width: 8}
 	samplePins     = []chunks.Key{{Hash: []byte("hash-001"), Model: "m", Salt: "tenant-a", Rank: 0x01000100}}
 	sampleLost     = removeLostKeys{
-		chunks.Holder{Instance: "mp-node-1", Tier: chunks.L2, Backend: "fs", Shared: true},
-		[]chunks.Family{{Model: "m", Salt: "tenant-a", Ranks: 0x01000100, Width: 8}},
-		[]chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}},
+		holder:   chunks.Holder{Instance: "mp-node-1", Tier: chunks.L2, Backend: "fs", Shared: true},
+		families: []chunks.Family{{Model: "m", Salt: "tenant-a", Ranks: 0x01000100, Width: 8}},
+		runs:     []chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}},
 	}
 )
 
-// sampleWarm is the first step of a warm start.
+// sampleWarm returns the first step of a checkpoint import.
 func sampleWarm() directory.CheckpointImport {
 	return directory.CheckpointImport{
 		Source: directory.ImportSourcePrefix + "1122334455667788",
@@ -141,7 +160,7 @@ func sampleBatches() []directory.Batch {
 	}
 }
 
-// sampleDecoded is what becomes of them.
+// sampleDecoded returns sampleBatches as the decoder does, which leaves token IDs packed.
 func sampleDecoded() []directory.Batch {
 	all := sampleBatches()
 	all[1].Contents = []directory.ChunkTokens{{Hash: []byte("hash-001"), Offset: 256,
@@ -149,6 +168,8 @@ func sampleDecoded() []directory.Batch {
 	return all
 }
 
+// decoded decodes a log entry. An entry has a 4-byte header, which begins with its type and its version, and ends with
+// a 4-byte checksum.
 func decoded(written []byte) (entry, error) {
 	c := codec.Reader{Data: written[:len(written)-4], Off: 4}
 	v := Plane{}.Decode(fsm.Type(written[0]), written[1], &c)
@@ -236,7 +257,7 @@ func TestSection_Golden(t *testing.T) {
 			{Ranks: 0xff, Size: 4096}},
 		Accesses: []uint64{7},
 	}
-	write := func(version int) []byte { // the first one leaves out minutes
+	write := func(version int) []byte { // Version 1 omits the minutes of last use.
 		f := codec.Fields{Version: version}
 		placementPageFields(&f, portion)
 		return f.Out
@@ -288,67 +309,98 @@ func (r *replica) snapshot(t testing.TB) []byte {
 
 func (r *replica) digest() registry.Digest { _, d := r.Digest(); return d }
 
-// anyEntry is one of the changes that a fleet makes, about few servers, so that they meet. The
-// speakers are those of the state.
-func anyEntry(rnd *rand.Rand, speakers []directory.Reporter) []byte {
-	id := fmt.Sprintf("mp-%d", rnd.IntN(6))
-	at := registry.Micros(rnd.IntN(50)) * 3600e6 // hours
-	if len(speakers) > 0 && rnd.IntN(16) == 0 {
-		return anyStreamEntry(rnd, speakers)
+// The random entries draw from small ranges, so that they often concern the same server or registration.
+func anyServerID(rnd *rand.Rand) string       { return fmt.Sprintf("mp-%d", rnd.IntN(6)) }
+func anyRegistrationID(rnd *rand.Rand) uint64 { return uint64(rnd.IntN(40)) }
+
+// anyRegistrationIDOrZero returns 0 for about half of the calls.
+func anyRegistrationIDOrZero(rnd *rand.Rand) uint64 {
+	return uint64(rnd.IntN(2)) * anyRegistrationID(rnd)
+}
+
+// anyQuota returns directory.NoQuota, 0 or 1.
+func anyQuota(rnd *rand.Rand) int64 { return int64(rnd.IntN(3)) - 1 }
+
+// oneIn returns true with a probability of 1/n.
+func oneIn(rnd *rand.Rand, n int) bool { return rnd.IntN(n) == 0 }
+
+func oneOf[T any](rnd *rand.Rand, values ...T) T { return values[rnd.IntN(len(values))] }
+
+// anyEntry returns a random log entry. reporters are the servers that have an event stream in the current state.
+func anyEntry(rnd *rand.Rand, reporters []directory.Reporter) []byte {
+	const hour registry.Micros = 3600e6
+	id := anyServerID(rnd)
+	at := registry.Micros(rnd.IntN(50)) * hour
+	if len(reporters) > 0 && oneIn(rnd, 16) {
+		return anyStreamEntry(rnd, reporters)
 	}
 	switch rnd.IntN(24) {
-	case 20, 21, 22, 23:
-		return anyRepair(rnd)
 	case 0:
-		return EncodeDeregister(id, uint64(rnd.IntN(2)*rnd.IntN(40)), at)
+		return EncodeDeregister(id, anyRegistrationIDOrZero(rnd), at)
 	case 1, 2:
-		if len(speakers) > 0 {
-			speakers = []directory.Reporter{speakers[rnd.IntN(len(speakers))]}
+		var silent []directory.Reporter
+		if len(reporters) > 0 {
+			silent = append(silent, oneOf(rnd, reporters...))
 		}
-		return EncodeExpire([]uint64{uint64(rnd.IntN(40)), uint64(rnd.IntN(40))}, speakers, at)
+		return EncodeExpire([]uint64{anyRegistrationID(rnd), anyRegistrationID(rnd)}, silent, at)
 	case 3:
-		if size := 1 + int64(rnd.IntN(2)); rnd.IntN(2) == 0 {
+		size := 1 + int64(rnd.IntN(2))
+		if oneIn(rnd, 2) {
 			return EncodeBindChunkSize(size)
-		} else {
-			return EncodeChangeChunkSize(size, rnd.IntN(4) == 0)
 		}
+		return EncodeChangeChunkSize(size, oneIn(rnd, 4))
 	case 4:
-		return EncodeQuota(id, int64(rnd.IntN(3))-1)
+		return EncodeQuota(id, anyQuota(rnd))
 	case 5:
-		if rnd.IntN(2) == 0 {
-			return EncodeCopyMark(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)],
-				directory.CopyMark{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
+		if oneIn(rnd, 2) {
+			return EncodeCopyMark(id, anyRegistrationID(rnd), oneOf(rnd, "", "e"),
+				directory.CopyMark{Event: oneOf(rnd, "", "e"), Drain: oneIn(rnd, 2)})
 		}
-		return EncodeDefaultQuota(int64(rnd.IntN(3)) - 1)
+		return EncodeDefaultQuota(anyQuota(rnd))
 	case 6:
-		return EncodePins(rnd.Uint64(), []chunks.Key{anyKey(rnd), anyKey(rnd)}, rnd.IntN(3)-1)
+		return EncodePins(rnd.Uint64(), []chunks.Key{anyKey(rnd), anyKey(rnd)}, oneOf(rnd, -1, 0, +1))
 	case 7:
-		if rnd.IntN(4) > 0 {
-			x := directory.Lease{Until: int64(at/1e6) + int64(rnd.IntN(50)), Renew: int64(rnd.IntN(2) * 30)}
-			return EncodeLease(rnd.Uint64(), []chunks.Key{anyKey(rnd)}, x, int64(rnd.IntN(3))*4-1)
+		if oneIn(rnd, 4) {
+			return EncodeLost(anyBatch(rnd).Holder, []chunks.Key{anyKey(rnd), anyKey(rnd)})
 		}
-		return EncodeLost(anyBatch(rnd).Holder, []chunks.Key{anyKey(rnd), anyKey(rnd)})
+		lease := directory.Lease{Until: int64(at/1e6) + int64(rnd.IntN(50)), Renew: oneOf[int64](rnd, 0, 30)}
+		return EncodeLease(rnd.Uint64(), []chunks.Key{anyKey(rnd)}, lease, oneOf[int64](rnd, directory.NoQuota, 3, 7))
 	case 8, 9, 10:
-		r := directory.Registration{ID: id, IP: "h", HTTPPort: 1, Lease: uint64(rnd.IntN(40)), At: at}
-		if rnd.IntN(2) == 0 {
+		r := directory.Registration{ID: id, IP: "h", HTTPPort: 1, Lease: anyRegistrationID(rnd), At: at}
+		if oneIn(rnd, 2) {
 			r.Metadata = map[string]string{"a": "b", "c": "d"}
 		}
 		return EncodeRegister(r, int64(rnd.IntN(3)))
+	case 20, 21, 22, 23:
+		return anyRepair(rnd)
+	default:
+		return anyEvents(rnd, id)
 	}
+}
+
+// anyEvents returns an entry with one to three random batches, and an offset in the given source.
+func anyEvents(rnd *rand.Rand, source string) []byte {
 	batches := make([]directory.Batch, 1+rnd.IntN(3))
 	for i := range batches {
 		batches[i] = anyBatch(rnd)
 	}
 	e := events{
-		generation: uint64(rnd.IntN(4)), positions: []directory.Position{{Source: id, Next: int64(rnd.IntN(9))}},
-		batches: batches,
+		generation: uint64(rnd.IntN(4)),
+		positions:  []directory.Position{{Source: source, Next: int64(rnd.IntN(9))}},
+		batches:    batches,
+		ordered:    oneIn(rnd, 4),
 	}
-	e.ordered = rnd.IntN(4) == 0
-	if rnd.IntN(2) == 0 {
-		e.at = int64(30_000_000+rnd.IntN(200)) * 60
+	if oneIn(rnd, 2) {
+		e.at = int64(firstEventMinute+rnd.IntN(eventMinutes)) * 60
 	}
 	return encodeEvents(&e)
 }
+
+// Random events happen within a period of eventMinutes, which begins at this minute of Unix time.
+const (
+	firstEventMinute = 30_000_000
+	eventMinutes     = 200
+)
 
 func anyRepair(rnd *rand.Rand) []byte {
 	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Pool: directory.Pool{Backend: "b"},
@@ -372,17 +424,21 @@ func anyKey(rnd *rand.Rand) chunks.Key {
 }
 
 func anyTags(rnd *rand.Rand) chunks.Tags {
-	return []chunks.Tags{"", "", "", chunks.NewTags(map[string]string{"lora": ""})}[rnd.IntN(4)]
+	return oneOf(rnd, "", "", "", chunks.NewTags(map[string]string{"lora": ""}))
 }
 
 func anyHash(rnd *rand.Rand) []byte { return fmt.Appendf(nil, "hash-%d", rnd.IntN(9)) }
 
 func anyBatch(rnd *rand.Rand) directory.Batch {
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: fmt.Sprintf("mp-%d", rnd.IntN(6)), Incarnation: int64(rnd.IntN(4)),
-			Tier: chunks.Tier(1 + rnd.IntN(2)), Backend: "b"},
-		Seq: 1 + int64(rnd.IntN(12)), Part: int64(rnd.IntN(6) / 4), More: rnd.IntN(3) == 0,
-		Type: directory.EventType(1 + rnd.IntN(4)), Sent: registry.Micros(rnd.IntN(3)), Dropped: int64(rnd.IntN(3)),
+		Holder: chunks.Holder{Instance: anyServerID(rnd), Incarnation: int64(rnd.IntN(4)),
+			Tier: oneOf(rnd, chunks.L1, chunks.L2), Backend: "b"},
+		Seq:     1 + int64(rnd.IntN(12)),
+		Part:    oneOf[int64](rnd, 0, 0, 0, 0, 1, 1),
+		More:    oneIn(rnd, 3),
+		Type:    directory.EventType(1 + rnd.IntN(4)),
+		Sent:    registry.Micros(rnd.IntN(3)),
+		Dropped: int64(rnd.IntN(3)),
 	}
 	b.Shared = b.Tier == chunks.L2 && rnd.IntN(2) == 0
 	if b.Type == directory.Config {
@@ -409,8 +465,9 @@ func anyBatch(rnd *rand.Rand) directory.Batch {
 	return b
 }
 
-// The same entries give the same state, whether they are applied, applied twice or restored
-// from a snapshot in between, and also while a snapshot is written, which keeps what is gone.
+// Three replicas get the same random log and must have the same digest after every entry. Replica a only applies it.
+// Replica b is regularly replaced by one that is restored from a snapshot. The third applies each entry twice, and
+// always has a snapshot open, which retains the data that is deleted in the meantime.
 func TestPlane_ReplicasAgree(t *testing.T) {
 	seeds := uint64(20)
 	if !testutil.Long() {
@@ -442,7 +499,7 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 			}
 			if i%20 == 19 {
 				c := newReplica()
-				c.apply(EncodeRegister(sampleServer, 7)) // what was there goes
+				c.apply(EncodeRegister(sampleServer, 7)) // The restore must discard this state.
 				if err := c.Restore(io.NopCloser(bytes.NewReader(a.snapshot(t)))); err != nil {
 					t.Fatalf("seed %d, entry %d: %v", seed, i, err)
 				}
@@ -469,16 +526,15 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 	}
 }
 
-// everything is all that the reads of a directory return.
+// everything formats the results of a directory's queries, so that two replicas can be compared.
 func everything(r *replica) string {
 	d := r.plane.Directory
 	generation, size := d.CurrentGeneration()
 	_, pins := d.Pins("", "", 0, 100)
 	_, keys := d.Chunks().List(chunks.Filter{}, 0, 1000)
-	worth := d.Footprints(30_000_200*60e6, time.Hour)
-	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.BatchStats(), d.Capacities(),
-		d.IncompletePools(),
-		d.RepairState(), d.Quotas(), pins, generation, size, keys})
+	footprints := d.Footprints((firstEventMinute+eventMinutes)*60e6, time.Hour)
+	return fmt.Sprintf("%+v\n", []any{footprints, d.State(), d.Streams(), d.BatchStats(), d.Capacities(),
+		d.IncompletePools(), d.RepairState(), d.Quotas(), pins, generation, size, keys})
 }
 
 // A duplicate also has the same result, unless the result reports the previous state.
@@ -488,7 +544,9 @@ func TestPlane_EntriesAreIdempotent(t *testing.T) {
 		first := r.apply(s.entry)
 		before := r.digest()
 		again := r.apply(s.entry)
-		if s.name != "events" && s.name != "quota" && !reflect.DeepEqual(again, first) || r.digest() != before {
+		reportsPreviousState := s.name == "events" || s.name == "quota"
+		resultOK := reportsPreviousState || reflect.DeepEqual(again, first)
+		if !resultOK || r.digest() != before {
 			t.Errorf("%s: got result %v, then %v, want the same result and digest", s.name, first, again)
 		}
 		if !fsm.Repeatable(s.entry) {
@@ -511,8 +569,9 @@ func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 		r.apply(EncodeEvents(0, nil, positions...))
 		verdicts, err := DecodeVerdicts(
 			r.apply(EncodeEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
-		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) ||
-			(r.plane.Directory.Position(c.source) == 2) != (c.want == directory.Applied) {
+		advanced := r.plane.Directory.Position(c.source) == 2
+		wantAdvanced := c.want == directory.Applied
+		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) || advanced != wantAdvanced {
 			t.Errorf("source %s: got verdicts %v and error %v, want %v", c.source, verdicts, err, c.want)
 		}
 	}
@@ -541,8 +600,7 @@ func TestPlane_CostsNothingUnused(t *testing.T) {
 	}
 }
 
-// Below its format level no entry of the plane may come into the log: older replicas would
-// stop there.
+// An entry must not reach the log before the cluster has its format level, because older replicas cannot apply it.
 func TestPlane_NotBelowItsLevel(t *testing.T) {
 	f := fsm.New(fsm.Options{Planes: []fsm.Plane{Plane{&directory.Directory{}}}, Registry: registry.Options{Shards: 1}})
 	if err := f.Check(samples[0].entry); err == nil || !strings.Contains(err.Error(), "not before format level 2") {
@@ -579,8 +637,8 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 	}
 }
 
-// FuzzPlane decodes anything as an entry and as a section. What is accepted is encoded to the
-// same bytes again.
+// FuzzPlane decodes arbitrary bytes as an entry, or as a snapshot section if the type is unknown. Input that is
+// accepted must survive a round trip.
 func FuzzPlane(f *testing.F) {
 	for _, s := range slices.Concat(samples, tagged(), ticketSamples(), pinSamples()) {
 		f.Add(s.entry[0], s.entry[4:len(s.entry)-4])
@@ -652,6 +710,7 @@ func restoreAnything(t *testing.T, body []byte) {
 	}
 }
 
+// restored loads a snapshot section into a plane, and returns its digest.
 func restored(p Plane, section []byte) (registry.Digest, error) {
 	l := p.Loader()
 	if err := l.Add(section); err != nil {

@@ -16,11 +16,21 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// From format level 5 on, a named pin can follow a conversation. A turn is a request that moves the pin to the
+// conversation's next prompt. entry_pins_test.go has the fixture and explains the notation of prompts.
+
 func TestPinsLevel5_Golden(t *testing.T) {
+	// The turn extends the sample pin to three chunks, and omits the hash of the first one.
 	old := pinSamples()[0]
 	turn := directory.PinRequest(*old.want.(*pinRequest))
-	turn.Request, turn.Revision, turn.Level5, turn.Replace, turn.Skipped = 5, 1, true, true, 1
-	turn.Prompt, turn.Algorithm, turn.TokenBytes = directory.DigestPrompt([]uint32{1, 2, 3}), "", 0
+	turn.Request = 5
+	turn.Revision = 1
+	turn.Level5 = true
+	turn.Replace = true
+	turn.Skipped = 1
+	turn.Prompt = directory.DigestPrompt([]uint32{1, 2, 3})
+	turn.Algorithm = ""
+	turn.TokenBytes = 0
 	turn.Payload = directory.PinPayload{Inline: []byte("hash-002hash-003")}
 	release := directory.ReleaseRequest{
 		Request: 6, Revision: 2, Mode: directory.ReleaseByID, ID: "agent-2", Tenant: new("t"), Level5: true,
@@ -97,7 +107,7 @@ func TestPinsLevel5_RenewalAndLeaseShareFollowThePin(t *testing.T) {
 	f := newPinFixture(t, pinChunkSize)
 	f.level5 = true
 	f.report(directory.Store, "abcd", pinEpoch)
-	f.apply(EncodeQuota(testScope.Salt, 2*3*200)) // three chunks may be leased
+	f.apply(EncodeQuota(testScope.Salt, 6*pinChunkBytes)) // Half of the quota, three chunks, may be leased.
 	turn := func(prompt string, want directory.PinStatus) {
 		t.Helper()
 		r := f.pinRequest(prompt, "s", pinEpoch+60)
@@ -111,7 +121,10 @@ func TestPinsLevel5_RenewalAndLeaseShareFollowThePin(t *testing.T) {
 	for _, read := range []struct {
 		prompt        string
 		at, wantUntil int64
-	}{{"ab", pinEpoch + 10, pinEpoch + 60}, {"abc", pinEpoch + 20, pinEpoch + 80}} {
+	}{
+		{prompt: "ab", at: pinEpoch + 10, wantUntil: pinEpoch + 60}, // Only a read of the last chunk renews.
+		{prompt: "abc", at: pinEpoch + 20, wantUntil: pinEpoch + 80},
+	} {
 		f.report(directory.Access, read.prompt, read.at)
 		if pin, _ := f.dir.PinByID("s"); pin.Until != read.wantUntil {
 			t.Errorf("read of %q: got expiry %d, want %d", read.prompt, pin.Until, read.wantUntil)
@@ -127,8 +140,8 @@ func TestPinsLevel5_RepeatWeighsChunksThatWereNotStoredYet(t *testing.T) {
 	f.report(directory.Store, "ab", pinEpoch)
 	f.pin(f.pinRequest("ab", "s", pinEpoch+60), directory.PinOK)
 	f.restart()
-	if got := f.dir.LeasedBytesByTenant()["t"]; got != 400 {
-		t.Errorf("got %d leased bytes, want 400", got)
+	if got := f.dir.LeasedBytesByTenant()["t"]; got != 2*pinChunkBytes {
+		t.Errorf("got %d leased bytes, want %d", got, 2*pinChunkBytes)
 	}
 }
 
@@ -206,7 +219,8 @@ func BenchmarkLeases(b *testing.B) {
 	var entry []byte
 	for turn := 0; b.Loop(); turn++ {
 		b.StopTimer()
-		entry = EncodePin(sessionRequest(r.plane.Directory, turn%sessions, sessionChunks+2+turn/sessions*2))
+		session, round := turn%sessions, turn/sessions
+		entry = EncodePin(sessionRequest(r.plane.Directory, session, sessionChunks+2*(round+1)))
 		b.StartTimer()
 		applyPin(b, r, entry)
 	}

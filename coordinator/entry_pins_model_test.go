@@ -12,14 +12,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// modelPrompts share prefixes. A chunk is identified by the prefix that ends with it.
+// modelPrompts have one chunk per letter, and share prefixes. A chunk is identified by the prefix that ends with it.
 var modelPrompts = []string{"s", "sa", "sab", "sac", "sd", "x", "xy"}
 
 // modelPin is an acknowledged lease or named pin.
 type modelPin struct {
 	id, prompt string
 	named      bool
-	until      int64
+	until      int64 // Unix seconds, or 0 for a pin without a TTL
 }
 
 // pinModel runs random requests against a state machine and a naive model of the API's contract.
@@ -51,7 +51,8 @@ func TestPinObjects_MatchModel(t *testing.T) {
 				m.report(directory.Store, prompt, m.now)
 			}
 			for step := range 300 {
-				m.level5 = step >= 100*int(seed%4)
+				upgradeStep := 100 * int(seed%4) // 300 is never reached
+				m.level5 = step >= upgradeStep
 				m.step()
 				m.check()
 			}
@@ -62,6 +63,7 @@ func TestPinObjects_MatchModel(t *testing.T) {
 	}
 }
 
+// step performs one random operation.
 func (m *pinModel) step() {
 	prompt := modelPrompts[m.rand.IntN(len(modelPrompts))]
 	id := fmt.Sprint("id", m.rand.IntN(5))
@@ -72,7 +74,10 @@ func (m *pinModel) step() {
 	case op < 4:
 		m.pinObject(prompt, "", until)
 	case op < 8:
-		m.pinObject(prompt, id, until*m.rand.Int64N(2))
+		if m.rand.Int64N(2) == 0 {
+			until = 0
+		}
+		m.pinObject(prompt, id, until)
 	case op < 12:
 		m.unpinPrompt(prompt)
 	case op < 13:
@@ -89,6 +94,7 @@ func (m *pinModel) step() {
 	}
 }
 
+// find returns the newest pin that matches, or nil.
 func (m *pinModel) find(match func(*modelPin) bool) *modelPin {
 	for _, p := range slices.Backward(m.pins) {
 		if match(p) {
@@ -100,6 +106,7 @@ func (m *pinModel) find(match func(*modelPin) bool) *modelPin {
 
 func (m *pinModel) remove(match func(*modelPin) bool) { m.pins = slices.DeleteFunc(m.pins, match) }
 
+// pinCounted pins a prompt as LMCache does, which increments the count of each chunk.
 func (m *pinModel) pinCounted(prompt string) {
 	r := m.pinRequest(prompt, "", 0)
 	m.pin(r, directory.PinOK)
@@ -109,13 +116,23 @@ func (m *pinModel) pinCounted(prompt string) {
 	}
 }
 
+// pinObject creates or extends a named pin, or an anonymous lease if id is empty. The request's first attempt is
+// delayed, and its retry is applied.
 func (m *pinModel) pinObject(prompt, id string, until int64) {
-	p := m.find(func(p *modelPin) bool { return p.id == id || id == "" && !p.named && p.prompt == prompt })
+	p := m.find(func(p *modelPin) bool {
+		if id == "" {
+			return !p.named && p.prompt == prompt
+		}
+		return p.id == id
+	})
 	firstAttempt, retry := m.pinRequest(prompt, id, until), m.pinRequest(prompt, id, until)
 	firstAttempt.Replace = m.level5 && id != "" && m.rand.IntN(2) == 0
 	retry.Replace = firstAttempt.Replace
+	// From level 5 on, a pin moves to a prompt that continues its own, or to any prompt if Replace is set.
 	if p != nil && m.level5 && (retry.Replace || strings.HasPrefix(prompt, p.prompt)) {
-		m.expired[p.prompt] = m.expired[p.prompt] || p.prompt != prompt
+		if p.prompt != prompt {
+			m.expired[p.prompt] = true
+		}
 		p.prompt = prompt
 	}
 	if p != nil && p.prompt != prompt {
@@ -135,6 +152,8 @@ func (m *pinModel) pinObject(prompt, id string, until int64) {
 	}
 }
 
+// unpinPrompt releases a prompt without naming a pin. The release applies to the first of these that the prompt has:
+// an anonymous lease, a counted pin, a named pin, or an expired lease. Otherwise it decrements the count of each chunk.
 func (m *pinModel) unpinPrompt(prompt string) {
 	firstAttempt, r := m.releasePrompt(prompt), m.releasePrompt(prompt)
 	target := m.find(func(p *modelPin) bool { return !p.named && p.prompt == prompt })
@@ -187,7 +206,9 @@ func (m *pinModel) expireLeases() {
 	m.expire(m.now)
 	m.remove(func(p *modelPin) bool {
 		expired := p.until != 0 && p.until <= m.now
-		m.expired[p.prompt] = m.expired[p.prompt] || expired
+		if expired {
+			m.expired[p.prompt] = true
+		}
 		return expired
 	})
 }
@@ -198,15 +219,20 @@ func (m *pinModel) deliverLateEntry() {
 	m.apply(recent[m.rand.IntN(len(recent))])
 	_, objects := m.dir.PinObjects("", "", 0, 100)
 	for _, prompt := range modelPrompts {
-		m.expired[prompt] = m.expired[prompt] || slices.ContainsFunc(objects, func(o directory.PinInfo) bool {
+		recreated := slices.ContainsFunc(objects, func(o directory.PinInfo) bool {
 			return o.Until != 0 && o.Until <= m.now && o.Prompt == directory.DigestPrompt(promptOf(prompt))
 		})
+		if recreated {
+			m.expired[prompt] = true
+		}
 	}
 	m.expire(m.now)
 }
 
+// check compares the state machine with the model.
 func (m *pinModel) check() {
 	m.t.Helper()
+	// For each chunk, these are the number of pins without a TTL and the latest expiry of a lease.
 	counts, expiries := maps.Clone(m.counts), map[string]int64{}
 	for _, p := range m.pins {
 		if got, ok := m.dir.PinByID(p.id); !ok || got.Until != p.until || got.Chunks != len(p.prompt) {
@@ -221,7 +247,7 @@ func (m *pinModel) check() {
 			}
 		}
 	}
-	if got, want := m.dir.LeasedBytesByTenant()["t"], int64(200*len(expiries)); got != want {
+	if got, want := m.dir.LeasedBytesByTenant()["t"], int64(pinChunkBytes*len(expiries)); got != want {
 		m.t.Fatalf("leased bytes: got %d, want %d", got, want)
 	}
 
@@ -232,14 +258,20 @@ func (m *pinModel) check() {
 	}
 	numKeys := 0
 	for _, chunk := range modelPrompts {
-		key := keysOfPrompt(chunk, pinChunkSize)[len(chunk)*testScope.World-1]
-		want := counts[chunk] + min(expiries[chunk], 1)
+		keys := keysOfPrompt(chunk, pinChunkSize)
+		key := keys[len(keys)-1]
+		want := counts[chunk]
+		if expiries[chunk] != 0 {
+			want++ // All leases of a chunk count as one pin.
+		}
 		row := listed[string(key.Hash)]
 		if got := m.dir.Pinned(key); got != want || row.Count != counts[chunk] || row.Until != expiries[chunk] {
 			m.t.Fatalf("chunk %q: got pin count %d, listed with count %d until %d; want %d, %d and %d",
 				chunk, got, row.Count, row.Until, want, counts[chunk], expiries[chunk])
 		}
-		numKeys += testScope.World * int(min(want, 1))
+		if want > 0 {
+			numKeys += testScope.World
+		}
 	}
 	if len(page) != numKeys {
 		m.t.Fatalf("got %d listed keys, want %d", len(page), numKeys)

@@ -17,9 +17,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// The pin tests write a prompt as a string with one letter per chunk, so "abc" and "abd" share two chunks.
 const (
-	pinChunkSize = 2
-	pinEpoch     = 1_760_000_000 // Unix seconds
+	pinChunkSize  = 2             // tokens
+	pinChunkBytes = 200           // a key of 100 bytes on each of the two ranks of testScope
+	pinEpoch      = 1_760_000_000 // Unix seconds
 )
 
 var testScope = directory.PinScope{Space: chunks.Space{Model: "m", Salt: "t"}, World: 2}
@@ -77,6 +79,8 @@ func (f *pinFixture) nextRequest() uint64 {
 	return f.requests
 }
 
+// pinRequest builds a request from the current state. An empty id makes the pin anonymous, and an until of 0 gives it
+// no TTL.
 func (f *pinFixture) pinRequest(prompt, id string, until int64) directory.PinRequest {
 	r := directory.PinRequest{
 		Request: f.nextRequest(), Revision: f.dir.PinRevision(), ID: id, Until: until, LeaseShare: 0.5,
@@ -113,6 +117,7 @@ func (f *pinFixture) releaseKeys(prompt string, mode directory.ReleaseMode) dire
 	}
 }
 
+// releasePrompt builds the request that unpins a prompt without a pin ID.
 func (f *pinFixture) releasePrompt(prompt string) directory.ReleaseRequest {
 	r := f.releaseKeys(prompt, directory.ReleaseKeys)
 	if id, _ := f.dir.FindReleaseTarget(r.Scope, r.Prompt); id != "" {
@@ -146,7 +151,7 @@ func (f *pinFixture) report(event directory.EventType, prompt string, at int64) 
 	f.apply(encodeEvents(&events{batches: []directory.Batch{b}, at: at}))
 }
 
-// wantPinned checks Directory.Pinned for each chunk of a prompt, on all ranks.
+// wantPinned checks the pin count of each chunk of a prompt, on all ranks. want has one count per chunk.
 func (f *pinFixture) wantPinned(prompt string, want ...int64) {
 	f.t.Helper()
 	for i, key := range keysOfPrompt(prompt, int(f.dir.ChunkSize())) {
@@ -156,6 +161,7 @@ func (f *pinFixture) wantPinned(prompt string, want ...int64) {
 	}
 }
 
+// wantUsage checks the total number of pinned keys.
 func (f *pinFixture) wantUsage(wantKeys int) {
 	f.t.Helper()
 	keys, size := f.dir.PinUsage()
@@ -264,7 +270,8 @@ func TestPinObjects_MadeBeforeTheChunkSizeProtectAtAnySize(t *testing.T) {
 				for _, r := range []directory.PinRequest{
 					f.pinRequest("abcd", "", 0), f.pinRequest("abcd", "", 0), f.pinRequest("abcd", "x", pinEpoch),
 				} {
-					r.Algorithm, r.TokenBytes = tokens.Blake3, 4*4*pinChunkSize
+					r.Algorithm = tokens.Blake3
+					r.TokenBytes = int64(4 * len(promptOf("abcd")))
 					r.Payload.Inline = directory.AppendPinTokens(r.Payload.Inline, promptOf("abcd"))
 					f.pin(r, directory.PinOK)
 				}
@@ -326,6 +333,7 @@ func TestPinObjects_LeaseShareUsesTheReplicatedQuota(t *testing.T) {
 
 func TestPinObjects_KeyLimitIsAllOrNothing(t *testing.T) {
 	f := newPinFixture(t, pinChunkSize)
+	// With 1,000 ranks, 1,000 chunks reach the limit of one million keys.
 	wide := func(prompt string) directory.PinRequest {
 		r := f.pinRequest(prompt, "", 0)
 		r.Scope.World = 1000

@@ -40,11 +40,11 @@ func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 }
 
 // anyStreamEntry returns a random L1 repair or adoption for one of the given streams.
-func anyStreamEntry(rnd *rand.Rand, speakers []directory.Reporter) []byte {
-	speaker := speakers[rnd.IntN(len(speakers))]
+func anyStreamEntry(rnd *rand.Rand, reporters []directory.Reporter) []byte {
+	reporter := oneOf(rnd, reporters...)
 	stream := directory.StreamRef{
-		Instance: speaker.Instance, RegistrationID: uint64(rnd.IntN(2) * rnd.IntN(40)),
-		Incarnation: speaker.Incarnation, Next: speaker.Next,
+		Instance: reporter.Instance, RegistrationID: anyRegistrationIDOrZero(rnd),
+		Incarnation: reporter.Incarnation, Next: reporter.Next,
 	}
 	if rnd.IntN(2) == 0 {
 		return EncodeAdoption(directory.Adoption{

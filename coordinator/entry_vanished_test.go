@@ -56,13 +56,13 @@ func TestVanished_RecordEnds(t *testing.T) {
 		entries              [][]byte
 		recorded, registered bool
 	}{
-		"duplicate entry":             {[][]byte{vanish}, true, false},
-		"barrier":                     {[][]byte{EncodeDeregister(sampleServer.ID, 1, 0)}, true, false},
-		"removal":                     {[][]byte{remove}, false, false},
-		"duplicate after the removal": {[][]byte{remove, vanish}, false, false},
-		"deregistration":              {[][]byte{EncodeDeregister(sampleServer.ID, 0, 9)}, false, false},
-		"forget":                      {[][]byte{EncodeForget(sampleServer.ID, 9)}, false, false},
-		"duplicate after the return":  {[][]byte{EncodeRegister(again, 0), vanish}, false, true},
+		"duplicate entry":             {entries: [][]byte{vanish}, recorded: true},
+		"barrier":                     {entries: [][]byte{EncodeDeregister(sampleServer.ID, 1, 0)}, recorded: true},
+		"removal":                     {entries: [][]byte{remove}},
+		"duplicate after the removal": {entries: [][]byte{remove, vanish}},
+		"deregistration":              {entries: [][]byte{EncodeDeregister(sampleServer.ID, 0, 9)}},
+		"forget":                      {entries: [][]byte{EncodeForget(sampleServer.ID, 9)}},
+		"duplicate after the return":  {entries: [][]byte{EncodeRegister(again, 0), vanish}, registered: true},
 	} {
 		r := newReplica()
 		r.apply(EncodeRegister(sampleServer, 0))

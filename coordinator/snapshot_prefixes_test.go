@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"reflect"
 	"slices"
+	"strconv"
 	"testing"
 	"time"
 
@@ -16,9 +17,11 @@ import (
 func TestEvents_ParentsGolden(t *testing.T) {
 	batch := sampleDecoded()[1]
 	batch.Contents = slices.Repeat(batch.Contents, 4)
+	// The four chunks cover the four forms of a parent: none, the preceding chunk, an explicit hash, and unknown.
 	for i, parent := range []string{"", "hash-000", "hash-000"} {
 		c := &batch.Contents[i]
-		c.Hash, c.ParentKnown = []byte{'h', 'a', 's', 'h', '-', '0', '0', '0' + byte(i)}, true
+		c.Hash = []byte("hash-00" + strconv.Itoa(i))
+		c.ParentKnown = true
 		if parent != "" {
 			c.Parent = []byte(parent)
 		}

@@ -72,25 +72,26 @@ func everyRead(d *directory.Directory) {
 func TestSnapshot_LoadsFromManyPartsThatShareOneBuffer(t *testing.T) {
 	r := newReplica()
 	rnd := rand.New(rand.NewPCG(1, 1))
+	// Fill the state with enough placements, token IDs and pins for several blocks of each.
 	for seq := range int64(20) {
-		b := stored(rnd, seq+1, 4000, 1)
-		for i := range 500 {
-			b.Contents = append(b.Contents,
-				directory.ChunkTokens{Hash: b.Runs[0].Hashes[32*i : 32*i+32],
-					Tokens: []uint32{uint32(i), rnd.Uint32()}})
-		}
-		r.apply(EncodeEvents(uint64(seq/15), []directory.Batch{b}))
+		batch := stored(rnd, seq+1, 4000, 1)
 		var keys []chunks.Key
 		for i := range 500 {
-			keys = append(keys, chunks.Key{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Model: strings.Repeat("m", 100),
-				Rank: chunks.KVRank(1, 0)})
+			hash := batch.Runs[0].Hashes[32*i : 32*i+32]
+			batch.Contents = append(batch.Contents,
+				directory.ChunkTokens{Hash: hash, Tokens: []uint32{uint32(i), rnd.Uint32()}})
+			keys = append(keys, chunks.Key{Hash: hash, Model: strings.Repeat("m", 100), Rank: chunks.KVRank(1, 0)})
 		}
+		generation := uint64(seq / 15) // The last five batches go to a second generation of token IDs.
+		r.apply(EncodeEvents(generation, []directory.Batch{batch}))
 		r.apply(EncodePins(rnd.Uint64(), keys, 1))
 	}
 	state := r.plane.Capture()
 	defer state.Release()
 	into := Plane{&directory.Directory{}}
-	l, parts, memory := into.Loader(), 0, make([]byte, fsm.MaxPlanePart)
+	l := into.Loader()
+	parts := 0
+	memory := make([]byte, fsm.MaxPlanePart) // Clearing it corrupts any data that the loader has not copied.
 	for part := range state.Parts() {
 		clear(memory)
 		if err := l.Add(memory[:copy(memory, part)]); err != nil {
