@@ -17,6 +17,18 @@ func TestPageCandidates_ReturnsUniqueOrMissingChunksMostReadFirst(t *testing.T) 
 	memoryOfA := Holder{Instance: "a", Tier: L1}
 	memoryOfB := Holder{Instance: "b", Tier: L1}
 	longHash := []byte(strings.Repeat("long", 10))
+
+	// A chunk has a hash of two letters, except for the long one, and two ranks of 10 bytes each. Server a holds:
+	//
+	//	aa    in L1, and so does b
+	//	bb    in L1, of which b has only rank 0
+	//	cc    in L1, and the shared pool has it too
+	//	dd    in L1 and on its disk
+	//	ee    in L1, with another copy only on a server that no longer exists; it is read 3 times
+	//	ff    only on its disk; it is read 6 times
+	//	long  only in L1
+	//
+	// Server b alone holds zz.
 	store(memoryOfA, bothRanks, "aabbccddee")
 	table.Store(memoryOfA, families, []Run{{Family: 1, Ranks: bothRanks, Size: 10, Hashes: longHash}})
 	store(memoryOfB, bothRanks, "aazz")
@@ -33,7 +45,7 @@ func TestPageCandidates_ReturnsUniqueOrMissingChunksMostReadFirst(t *testing.T) 
 		pageSize     int
 		pagesToSkip  int
 		minutesLater int64
-		want         string
+		want         string // "totals of all pages: chunk bytes, ...", with "disk" after a chunk that is only in L2
 	}{
 		{
 			name: "drain of a", server: "a", draining: true, pageSize: 100,

@@ -69,16 +69,23 @@ func (t *Table) EachCandidate(servers []string, selection Selection, scope Scope
 // isSpare reports whether the fleet keeps the current row's chunk if the server self evicts it from L1. Of several L1
 // copies, the one on the most preferred server is never spare, so that not all of them are given up.
 func (s *ownerScan) isSpare(self *ownerState) bool {
-	var kept uint16
+	var kept uint16 // the ranks of which another owner keeps a confirmed copy
 	for _, ownerID := range s.rowOwners {
 		other := &s.owners[ownerID]
-		outranks := other.trust.Preference > self.trust.Preference ||
-			other.trust.Preference == self.trust.Preference && other.instance < self.instance
-		switch {
-		case other == self:
-		case other.isPool(), outranks, !self.trust.L1:
+		if other == self {
+			continue
+		}
+		if other.isPool() || other.isPreferredTo(self) || !self.trust.L1 {
 			kept |= other.confirmedRanks()
 		}
 	}
 	return !self.trust.Shard && self.ranks[L1]&^kept == 0
+}
+
+// isPreferredTo orders servers as keepers of a chunk. If their preferences are equal, the lower ID wins.
+func (o *ownerState) isPreferredTo(other *ownerState) bool {
+	if o.trust.Preference != other.trust.Preference {
+		return o.trust.Preference > other.trust.Preference
+	}
+	return o.instance < other.instance
 }

@@ -21,7 +21,8 @@ type minutes struct {
 	first     int64 // the first minute that the table knew
 	reference int64 // the first minute that it knew since it loaded short stamps
 	latest    int64 // the minute of the latest entry that had one
-	// No entry had a minute after silentFrom and before silentUntil. Snapshots do not keep these.
+	// silentFrom and silentUntil are the minutes before and after the most recent period in which no entry recorded a
+	// use. Snapshots do not keep them.
 	silentFrom, silentUntil int64
 }
 
@@ -78,14 +79,21 @@ func (m minutes) lastUse(stamp rows.Stamp, now int64) int64 {
 	case stamp.IsLong():
 		return stamp.Nearest(now)
 	case stamp != 0:
-		return reference - ((reference+minutesPerDay-int64(stamp)+1)%rows.MaxMinute - minutesPerDay)
+		// A short stamp is a position in a cycle of MaxMinute minutes. Return the latest minute at that position that
+		// is at most a day after the reference, which allows for clock skew.
+		latest := reference + minutesPerDay
+		position := int64(stamp) - 1
+		return latest - (latest-position)%rows.MaxMinute
 	}
 	return reference // The chunk was indexed without a time, or its short stamp has been cleared.
 }
 
 // shorten returns a stamp as snapshots below format level 5 store it: 0 for an estimate or after MaxWindow.
 func (m minutes) shorten(stamp rows.Stamp) uint16 {
-	if stamp&rows.Estimated != 0 || m.latest != 0 && m.latest-m.lastUse(stamp, m.latest) > MaxWindow {
+	if stamp&rows.Estimated != 0 {
+		return 0
+	}
+	if m.latest != 0 && m.latest-m.lastUse(stamp, m.latest) > MaxWindow {
 		return 0
 	}
 	return stamp.Short()

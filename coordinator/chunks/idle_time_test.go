@@ -36,14 +36,22 @@ func TestFootprints_KeepOldChunksOutOfWindow(t *testing.T) {
 	}
 }
 
-// reload restores a table from its snapshot. Unless long is true, it keeps only what format level 4 stores.
-func reload(t *testing.T, table *Table, long bool) *Table {
+// stampFormat is the kind of stamps that a snapshot stores.
+type stampFormat int
+
+const (
+	shortStamps stampFormat = iota // up to format level 4
+	longStamps
+)
+
+// reload restores a table from a snapshot that has only the given kind of stamps.
+func reload(t *testing.T, table *Table, format stampFormat) *Table {
 	snapshot := table.Snapshot()
 	defer snapshot.Release()
 	loader := NewLoader(Options{})
 	for page := range snapshot.Pages() {
 		for i := range page.Rows {
-			if long {
+			if format == longStamps {
 				page.Rows[i].Minute = 0
 			} else {
 				page.Rows[i].Stamp, page.Reference, page.Latest = 0, 0, 0
@@ -57,13 +65,14 @@ func reload(t *testing.T, table *Table, long bool) *Table {
 }
 
 func TestLastUseMinute_IsNeverEarlyAndSurvivesSnapshots(t *testing.T) {
-	const day = minutesPerDay
+	const day, unknownTime = minutesPerDay, 0
 	table := New(Options{})
 	store := func(minute int64, hash string) {
 		table.SetMinute(minute)
 		table.Store(Holder{Instance: "a", Tier: L2}, []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 2}},
 			[]Run{{Ranks: 1, Size: 1, Hashes: []byte(hash)}})
 	}
+	// check compares the last use of each chunk in want. now and the values of want are minutes since startMinute.
 	check := func(when string, now int64, want map[string]int64) {
 		t.Helper()
 		for hash, minute := range want {
@@ -74,23 +83,29 @@ func TestLastUseMinute_IsNeverEarlyAndSurvivesSnapshots(t *testing.T) {
 		}
 	}
 
-	store(0, "im") // an import, before the table knows the time
+	// A chunk is imported before the table knows the time, so it may have been used just now.
+	store(unknownTime, "im")
 	check("without a time", 5*day, map[string]int64{"im": 5 * day})
+
+	// The imported chunk now dates from the first known minute. A repair has no time either: it gives the new chunk
+	// "rp" the latest known minute, and does not change the known chunk "aa".
 	store(startMinute, "aa")
 	store(startMinute+40*day, "bb")
-	store(0, "rp") // a repair
-	store(0, "aa")
+	store(unknownTime, "rp")
+	store(unknownTime, "aa")
 	exact := map[string]int64{"im": 0, "aa": 0, "bb": 40 * day, "rp": 40 * day}
 	check("after a quiet year", 400*day, exact)
-	table = reload(t, table, true)
+	table = reload(t, table, longStamps)
 	check("after a restart", 400*day, exact)
 
-	table = reload(t, table, false)
+	// Short stamps hold neither the old time of "aa" nor the estimate of "rp". Both count as used in the first minute
+	// that the table learns afterward.
+	table = reload(t, table, shortStamps)
 	store(startMinute+41*day, "cc")
 	upgraded := map[string]int64{"aa": 41 * day, "rp": 41 * day, "bb": 40 * day, "cc": 41 * day}
 	check("after an upgrade", 90*day, upgraded)
 	store(startMinute+90*day, "dd")
-	table = reload(t, table, true)
+	table = reload(t, table, longStamps)
 	check("after an upgrade and a restart", 100*day, upgraded)
 }
 
@@ -100,7 +115,7 @@ func TestSnapshot_KeepsShortStampsAfterAWrongClock(t *testing.T) {
 	table.SetMinute(startMinute)
 	storeNumberedChunks(table, "", 1)
 	key := Key{Hash: []byte("00000000"), Model: "m", Rank: KVRank(1, 0)}
-	if got := reload(t, table, false).LastUseMinute(key, startMinute+5); got != startMinute {
+	if got := reload(t, table, shortStamps).LastUseMinute(key, startMinute+5); got != startMinute {
 		t.Errorf("got a last use in minute %d, want 0", got-startMinute)
 	}
 }

@@ -17,81 +17,115 @@ import (
 //
 // Cost: it reads all rows once, however many queries there are, without blocking the writer for long.
 func (t *Table) ScanOldest(queries []*oldest.Query, nowMinute int64, keepGoing func() bool) {
-	type cursor struct {
-		*oldest.Query
-		lastRow uint32 // A row can have several records in one scope.
+	scan := &oldestScan{
+		table:     t,
+		nowMinute: nowMinute,
+		byPool:    map[poolAndWriter][]*queryCursor{},
+		bySalt:    map[string][]*queryCursor{},
 	}
-	type poolKey struct {
-		storageKey
-		writer string
-	}
-	byPool := map[poolKey][]*cursor{}
-	bySalt := map[string][]*cursor{}
 	for _, q := range queries {
 		if q.HasPool {
-			storage := storageKey{instance: q.Instance, backend: q.Backend, tier: L2, shared: q.Instance == ""}
-			key := poolKey{storageKey: storage, writer: q.Writer}
-			byPool[key] = append(byPool[key], &cursor{Query: q})
+			key := poolAndWriter{pool: poolOf(&q.Scope), writer: q.Writer}
+			scan.byPool[key] = append(scan.byPool[key], &queryCursor{query: q})
 		} else {
-			bySalt[q.Salt] = append(bySalt[q.Salt], &cursor{Query: q})
+			scan.bySalt[q.Salt] = append(scan.bySalt[q.Salt], &queryCursor{query: q})
 		}
 	}
-
-	type offer struct {
-		query     *oldest.Query
-		candidate oldest.Candidate
-	}
-	type cachedHolder struct {
-		holder  *Holder // shows whether the ID has been reused during the scan
-		cursors []*cursor
-	}
-	var offers []offer
-	var byHolder []cachedHolder
-	match := func(cursors []*cursor, rowNum uint32, row *rows.Row) {
-		for _, c := range cursors {
-			if c.lastRow == rowNum || c.HasSalt && c.Salt != t.families.entries[row.Family()].key.Salt {
-				continue
-			}
-			if len(c.SkipModels) > 0 && c.SkipModels[t.families.entries[row.Family()].key.Model] {
-				continue
-			}
-			c.lastRow = rowNum
-			candidate := oldest.Candidate{Used: t.usedIn(&c.Scope, row, nowMinute), Row: rowNum}
-			offers = append(offers, offer{query: c.Query, candidate: candidate})
+	t.scanRows(nil, scan.visit, func() bool { // An offer can take milliseconds, so it must not hold the lock.
+		for _, offer := range scan.pending {
+			offer.query.Offer(offer.candidate)
 		}
-	}
-	visit := func(rowNum uint32, row *rows.Row, _ uint16) {
-		if missing := len(t.holderAttrs) - len(byHolder); missing > 0 {
-			byHolder = append(byHolder, make([]cachedHolder, missing)...)
-		}
-		inL2 := false
-		for _, record := range t.rows.Records(row) {
-			id := record.Holder()
-			if t.holderAttrs[id].tier != L2 || !t.isVisible(id) {
-				continue
-			}
-			inL2 = true
-			if holder := t.holders.entries[id].value.Holder; byHolder[id].holder != holder {
-				cursors := slices.Concat(byPool[poolKey{storageKey: holder.storageKey()}],
-					byPool[poolKey{storageKey: holder.storageKey(), writer: holder.Instance}])
-				byHolder[id] = cachedHolder{holder: holder, cursors: cursors}
-			}
-			match(byHolder[id].cursors, rowNum, row)
-		}
-		if inL2 && len(bySalt) > 0 {
-			match(bySalt[t.families.entries[row.Family()].key.Salt], rowNum, row)
-		}
-	}
-	t.scanRows(nil, visit, func() bool { // An offer can take milliseconds, so it must not hold the lock.
-		for _, o := range offers {
-			o.query.Offer(o.candidate)
-		}
-		offers = offers[:0]
+		scan.pending = scan.pending[:0]
 		return keepGoing()
 	})
 }
 
-// usedIn returns the position of a row in the order of a scope.
+// oldestScan is the state of one call of Table.ScanOldest.
+type oldestScan struct {
+	table     *Table
+	nowMinute int64
+	byPool    map[poolAndWriter][]*queryCursor // the queries for one pool
+	bySalt    map[string][]*queryCursor        // the queries for one tenant in all pools
+	byHolder  []holderQueries                  // a cache of the lookups in byPool, indexed by holder ID
+	pending   []pendingOffer                   // what the current batch of rows has found
+}
+
+// poolAndWriter selects the placements that one server has written to a pool, or all of the pool's if writer is "".
+type poolAndWriter struct {
+	pool   storageKey
+	writer string
+}
+
+// queryCursor is a query with the last row that it was offered. A row can have several records in the query's scope,
+// but must be offered only once.
+type queryCursor struct {
+	query   *oldest.Query
+	lastRow uint32
+}
+
+// holderQueries lists the queries for the pool of one holder.
+type holderQueries struct {
+	holder  *Holder // shows whether the holder's ID has been reused during the scan
+	cursors []*queryCursor
+}
+
+// pendingOffer is a candidate that is offered to a query once the table's lock is released.
+type pendingOffer struct {
+	query     *oldest.Query
+	candidate oldest.Candidate
+}
+
+// visit matches a row against the queries for each pool that holds it, and against the queries for its tenant.
+func (s *oldestScan) visit(rowNum uint32, row *rows.Row, _ uint16) {
+	t := s.table
+	if missing := len(t.holderAttrs) - len(s.byHolder); missing > 0 {
+		s.byHolder = append(s.byHolder, make([]holderQueries, missing)...)
+	}
+	inL2 := false
+	for _, record := range t.rows.Records(row) {
+		id := record.Holder()
+		if t.holderAttrs[id].tier != L2 || !t.isVisible(id) {
+			continue
+		}
+		inL2 = true
+		if holder := t.holders.entries[id].value.Holder; s.byHolder[id].holder != holder {
+			forPool := s.byPool[poolAndWriter{pool: holder.storageKey()}]
+			forWriter := s.byPool[poolAndWriter{pool: holder.storageKey(), writer: holder.Instance}]
+			s.byHolder[id] = holderQueries{holder: holder, cursors: slices.Concat(forPool, forWriter)}
+		}
+		s.match(s.byHolder[id].cursors, rowNum, row)
+	}
+	if inL2 && len(s.bySalt) > 0 {
+		s.match(s.bySalt[t.families.entries[row.Family()].key.Salt], rowNum, row)
+	}
+}
+
+// match queues an offer of a row for each of the queries that accepts the row's tenant and model.
+func (s *oldestScan) match(cursors []*queryCursor, rowNum uint32, row *rows.Row) {
+	family := &s.table.families.entries[row.Family()].key
+	for _, c := range cursors {
+		if c.lastRow == rowNum {
+			continue
+		}
+		q := c.query
+		if q.HasSalt && q.Salt != family.Salt {
+			continue
+		}
+		if len(q.SkipModels) > 0 && q.SkipModels[family.Model] {
+			continue
+		}
+		c.lastRow = rowNum
+		candidate := oldest.Candidate{Used: s.table.usedIn(&q.Scope, row, s.nowMinute), Row: rowNum}
+		s.pending = append(s.pending, pendingOffer{query: q, candidate: candidate})
+	}
+}
+
+// poolOf returns the pool that a scope names. A pool without a server is shared.
+func poolOf(scope *oldest.Scope) storageKey {
+	return storageKey{instance: scope.Instance, backend: scope.Backend, tier: L2, shared: scope.Instance == ""}
+}
+
+// usedIn returns a row's sort key for a scope. Rows with lower keys are evicted first.
 func (t *Table) usedIn(scope *oldest.Scope, row *rows.Row, nowMinute int64) int64 {
 	if scope.ByMinute {
 		return t.minutes.lastUse(row.Stamp(), nowMinute)
@@ -109,10 +143,14 @@ func (t *Table) CandidateEntries(scope *oldest.Scope, c oldest.Candidate, nowMin
 	defer t.mu.RUnlock()
 	row := t.rows.At(c.Row)
 	family := &t.families.entries[row.Family()].key
-	if row.Family() == 0 || t.usedIn(scope, row, nowMinute) != c.Used || scope.HasSalt && family.Salt != scope.Salt {
+	isFreed := row.Family() == 0
+	if isFreed || t.usedIn(scope, row, nowMinute) != c.Used {
 		return nil
 	}
-	storage := storageKey{instance: scope.Instance, backend: scope.Backend, tier: L2, shared: scope.Instance == ""}
+	if scope.HasSalt && family.Salt != scope.Salt { // The row has been reused for another tenant.
+		return nil
+	}
+	storage := poolOf(scope)
 	filter := Filter{Tier: L2, Instance: cmp.Or(scope.Writer, scope.Instance), Backend: scope.Backend}
 	hash := t.appendHash(nil, row, t.longHashes[c.Row])
 	var ranks uint16

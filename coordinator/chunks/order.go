@@ -14,7 +14,7 @@ type Order struct {
 	table  *Table
 	filter Filter
 	rows   []orderedRow
-	// keysBefore has the number of keys in the rows before every rowsPerMark'th row.
+	// keysBefore[i] is the number of keys in rows[:i*rowsPerMark]. These marks let Page seek to an offset.
 	keysBefore []int
 	total      int
 }
@@ -23,8 +23,8 @@ const rowsPerMark = 1024
 
 // orderedRow is a row in an Order.
 type orderedRow struct {
-	// word is the part of the chunk hash that decided the row's position, and depth is its index. It also reveals that
-	// the row has since been reused for another chunk.
+	// word is the 8-byte part of the chunk hash that decided the row's position, and depth is its index in the hash.
+	// If the table's row no longer has this word, the row has been reused for another chunk.
 	word   uint64
 	rowNum uint32
 	ranks  uint16
@@ -61,8 +61,8 @@ func (t *Table) sortByHash(list []orderedRow, depth uint8) {
 		equal := list[:n]
 		list = list[n:]
 		switch {
-		case n == 1:
-		case int(depth)+1 == len(rows.Hash{}):
+		case n == 1: // The word alone decides the row's position.
+		case int(depth)+1 == len(rows.Hash{}): // There are no more words to compare.
 			for i := 1; i < n; i++ {
 				equal[i].tied = true
 			}

@@ -11,7 +11,7 @@ import (
 func TestUsage_RunningTotalsMatchTheSums(t *testing.T) {
 	table, random := New(Options{}), rand.New(rand.NewPCG(1, 2))
 	for step := range 2000 {
-		h := Holder{Instance: fmt.Sprint(random.IntN(3)), Incarnation: 1, Tier: []Tier{L1, L2}[random.IntN(2)]}
+		h := Holder{Instance: fmt.Sprint(random.IntN(3)), Incarnation: 1, Tier: pickOne(random, []Tier{L1, L2})}
 		h.Shared = h.Tier == L2 && random.IntN(2) == 0
 		families := []Family{{Model: "m", Salt: fmt.Sprint(random.IntN(4)), Ranks: KVRank(2, 0), Width: 1}}
 		runs := []Run{{Ranks: uint16(1 + random.IntN(3)), Size: random.Int64N(3), Hashes: []byte{byte(random.IntN(4))}}}
@@ -24,8 +24,10 @@ func TestUsage_RunningTotalsMatchTheSums(t *testing.T) {
 			table.Hide(h.Instance)
 		case op < 19:
 			table.Show(h.Instance)
+		case random.IntN(2) == 0:
+			table.Drop(h.Instance)
 		default:
-			[]func(string){table.Drop, table.Forget}[random.IntN(2)](h.Instance)
+			table.Forget(h.Instance)
 		}
 		table.Sweep(8)
 

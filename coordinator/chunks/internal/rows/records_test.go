@@ -9,6 +9,7 @@ import (
 func TestRecords_MatchModelFromInlineToLargerThanSegment(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	table := New(nil)
+	// Fill three rows, the last with more records than a segment holds.
 	rows, want := make([]Row, 3), make([][]Record, 3)
 	for i, count := range []int{5, 300, 40_000} {
 		for n := 0; n < count; n++ {
@@ -16,9 +17,11 @@ func TestRecords_MatchModelFromInlineToLargerThanSegment(t *testing.T) {
 			want[i] = append(want[i], Record(n))
 		}
 	}
+	// Empty them again. Each round removes up to half of one row's records, at random positions.
 	for len(want[0])+len(want[1])+len(want[2]) > 0 {
 		i := r.IntN(3)
-		for range min(len(want[i]), 1+r.IntN(1+len(want[i])/2)) {
+		numRemoved := min(len(want[i]), 1+r.IntN(1+len(want[i])/2))
+		for range numRemoved {
 			at := r.IntN(len(want[i]))
 			table.Remove(&rows[i], at)
 			last := len(want[i]) - 1

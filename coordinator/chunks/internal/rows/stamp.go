@@ -29,10 +29,20 @@ func (s Stamp) Short() uint16 { return uint16(s & MaxMinute) }
 func (s Stamp) IsLong() bool { return s&^Estimated > MaxMinute }
 
 // Valid reports whether s is 0, a short stamp, or a long one.
-func (s Stamp) Valid() bool { return s <= MaxMinute || s < 2*Estimated && s.IsLong() && s.Short() != 0 }
+func (s Stamp) Valid() bool {
+	if s <= MaxMinute {
+		return true
+	}
+	hasUnknownBits := s >= 2*Estimated
+	return !hasUnknownBits && s.IsLong() && s.Short() != 0
+}
 
 // Nearest returns the Unix minute with this long stamp that is closest to another Unix minute.
 func (s Stamp) Nearest(minute int64) int64 {
-	inPeriod := int64(s&^Estimated>>shortStampBits-1)*MaxMinute + int64(s.Short()) - 1
-	return minute - ((minute+stampPeriod*3/2-inPeriod)%stampPeriod - stampPeriod/2)
+	cycle := int64((s&^Estimated)>>shortStampBits - 1)
+	inPeriod := cycle*MaxMinute + int64(s.Short()) - 1
+	// The age is negative for a minute in the future. Adding half a period centers its range on 0, and adding a whole
+	// one keeps the dividend positive.
+	age := (minute+stampPeriod*3/2-inPeriod)%stampPeriod - stampPeriod/2
+	return minute - age
 }
