@@ -35,7 +35,7 @@ func (c *Cursor) reporter() Reporter {
 func (d *Directory) ActiveReporters() []Reporter {
 	var reporters []Reporter
 	for stream := range captureMap(d, &d.streams).each() {
-		if !stream.Silent && stream.Incarnation >= 0 {
+		if !stream.Silent && stream.hasReported() {
 			reporters = append(reporters, stream.reporter())
 		}
 	}
@@ -85,7 +85,7 @@ func (d *Directory) markPresent(id string) {
 	if !found {
 		return
 	}
-	if current.Incarnation < 0 { // The stream only served to reject a delayed first batch.
+	if !current.hasReported() { // The stream only served to reject a delayed first batch.
 		d.streams.remove(id)
 		return
 	}

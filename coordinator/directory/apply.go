@@ -86,7 +86,7 @@ func (d *Directory) admitBatch(b *Batch, now int64, rule incarnationRule) Verdic
 	switch {
 	case !reportedBefore:
 		stream = newCursor(b.Instance, b.Incarnation)
-	case before.Incarnation < 0: // The server deregistered before this first batch arrived.
+	case !before.hasReported(): // The server deregistered before this first batch arrived.
 		stream = *before
 		stream.Incarnation = b.Incarnation
 		reportedBefore = false
@@ -178,7 +178,8 @@ func (d *Directory) advanceCursor(stream *Cursor, b *Batch, reportedBefore bool)
 		d.batchStats.Missing += uint64(lostBatches)
 	}
 
-	// Events that the server discarded.
+	// Events that the server discarded. It reports a running total, which is unknown (negative) for a stream that has
+	// just been created, unless this is the first batch of the process.
 	if stream.Reported < 0 && b.Seq == 1 {
 		stream.Reported = 0
 	}
@@ -237,8 +238,7 @@ func (d *Directory) makeRoomForStream() bool {
 		if !stream.Silent {
 			continue
 		}
-		if oldest == nil || stream.Since < oldest.Since ||
-			stream.Since == oldest.Since && stream.Instance < oldest.Instance {
+		if oldest == nil || stream.absentLongerThan(oldest) {
 			oldest = stream
 		}
 	}
@@ -247,6 +247,14 @@ func (d *Directory) makeRoomForStream() bool {
 	}
 	d.removeStream(oldest.Instance)
 	return true
+}
+
+// absentLongerThan orders the streams of absent servers. The server ID breaks ties, so that all replicas agree.
+func (c *Cursor) absentLongerThan(other *Cursor) bool {
+	if c.Since != other.Since {
+		return c.Since < other.Since
+	}
+	return c.Instance < other.Instance
 }
 
 // usedFamilies returns the families of the batch's keys. A decoded batch lists those of its whole entry, which can

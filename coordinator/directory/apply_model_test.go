@@ -45,7 +45,8 @@ func (m *serverModel) apply(b *Batch) Verdict {
 		m.startProcess(b.Incarnation)
 	}
 	if b.Incarnation != m.incarnation {
-		if m.endedIncarnations[b.Incarnation] || b.Incarnation < m.incarnation && !m.awaitsReport {
+		isOlderProcess := b.Incarnation < m.incarnation && !m.awaitsReport
+		if m.endedIncarnations[b.Incarnation] || isOlderProcess {
 			return Stale
 		}
 		if m.endedIncarnations == nil {
@@ -56,7 +57,8 @@ func (m *serverModel) apply(b *Batch) Verdict {
 		m.startProcess(b.Incarnation)
 	}
 
-	isOld := !m.newest.before(b.Position()) || !m.moreExpected && b.Seq == m.newest.Seq
+	newestBatchHasEnded := b.Seq == m.newest.Seq && !m.moreExpected
+	isOld := !m.newest.before(b.Position()) || newestBatchHasEnded
 	switch {
 	case m.deregistered && b.Tier == chunks.L1:
 		if !isOld {

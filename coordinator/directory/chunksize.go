@@ -67,7 +67,7 @@ func (d *Directory) dropAllChunks() {
 	}
 	for _, id := range slices.Sorted(maps.Keys(d.streams.indexOf)) {
 		stream := d.streams.edit(id)
-		if stream.Incarnation >= 0 {
+		if stream.hasReported() {
 			d.markCachesIncomplete(stream)
 		}
 	}

@@ -95,7 +95,9 @@ type Evidence struct {
 // Confirm decides whether a copy that the directory lists in the server's L1 is confirmed.
 func (s Standing) Confirm(e Evidence) CopyState {
 	provenPresent := e.Prefetched && s.Epoch.Continues(e.Epoch)
-	if s.State != CopyConfirmed && (s.State != CopyUnproven || !provenPresent) {
+	// A prefetch since the last loss makes up for lost reports, but for no other doubt about the server.
+	trusted := s.State == CopyConfirmed || (s.State == CopyUnproven && provenPresent)
+	if !trusted {
 		return s.State
 	}
 
@@ -103,16 +105,18 @@ func (s Standing) Confirm(e Evidence) CopyState {
 	// is temporary only if a request overtook the prefetch, which raises the server's count.
 	loadedByJob := provenPresent && e.NewCopy
 	countKnown := e.FewestTemporary != UnknownCount
+	neverReportedCount := !countKnown && e.Baseline == UnknownCount
+	countDidNotRise := countKnown && e.FewestTemporary <= e.Baseline
 	switch {
 	case e.Age < ReportLag:
 		return CopyMaybeTemporary
 	case e.FewestTemporary == 0:
 		return CopyConfirmed
-	case loadedByJob && !countKnown && e.Baseline == UnknownCount:
+	case loadedByJob && neverReportedCount:
 		return CopyConfirmed
-	case loadedByJob && countKnown && e.FewestTemporary <= e.Baseline && e.Age >= BusyObservation:
+	case loadedByJob && countDidNotRise && e.Age >= BusyObservation:
 		return CopyConfirmed
-	case !countKnown && e.Baseline == UnknownCount && e.Age >= BlindObservation:
+	case neverReportedCount && e.Age >= BlindObservation:
 		return CopyPresumed
 	}
 	return CopyMaybeTemporary
@@ -137,8 +141,9 @@ func (d *Directory) Standing(id string) Standing {
 		standing.Epoch.LostEvents = stream.Dropped
 		standing.Epoch.FirstReportFound = true
 	}
+	isReporting := hasStream && !stream.Silent && !stream.Left
 	switch {
-	case registered && server.Unverified(), !registered && (!hasStream || stream.Silent || stream.Left):
+	case registered && server.Unverified(), !registered && !isReporting:
 		standing.State = CopyAbsent
 	case d.MultiNode(id):
 		standing.State = CopyShard
@@ -192,7 +197,7 @@ func (d *Directory) IndexState(id string) IndexState {
 	server, registered := d.servers.get(id)
 	stream, hasStream := d.streams.get(id)
 	switch {
-	case !hasStream || stream.Incarnation < 0 || registered && server.Unverified():
+	case !hasStream, !stream.hasReported(), registered && server.Unverified():
 		return IndexUnknown
 	case registered && d.streamMayBeOutdated(stream):
 		return IndexUnknown

@@ -9,7 +9,8 @@ func TestConfirm_NeedsProofOfPresenceAndPermanence(t *testing.T) {
 	epoch := StreamEpoch{RegistrationID: 1, Incarnation: 1, LostBatches: 2, FirstReportFound: true}
 	earlier := epoch
 	earlier.LostBatches = 1
-	// seen returns the evidence for a copy that the job has only seen reported.
+	// seen returns the evidence for a copy that the job has only seen reported. baseline and fewest count the server's
+	// temporary copies: before the prefetch, and at their lowest since the copy was first seen.
 	seen := func(age time.Duration, baseline, fewest int64) Evidence {
 		return Evidence{Age: age, Baseline: baseline, FewestTemporary: fewest}
 	}

@@ -97,7 +97,7 @@ func (d *Directory) moveDisk(disk Disk) bool {
 	loss := poolLoss{certain: mark.Certain, at: mark.Since, batches: mark.Batches, events: mark.Events}
 	d.markPoolIncomplete(target, loss)
 	if listing := &d.repairs.Listing; listing.Pool == disk.Pool || listing.Pool == target {
-		listing.Filter = nil
+		listing.end()
 	}
 	d.mu.Unlock()
 

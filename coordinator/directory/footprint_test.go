@@ -9,7 +9,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// Server a has a chunk of 100 bytes in L1, and server b has a copy in its L1, on its disk or in a shared pool. The
+// chunk counts as unique to a once that copy is no longer confirmed.
 func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
+	const bothTiers = 0 // index in a chunks.Footprint
+	uniqueBytesOfA := func(d *Directory) int64 { return d.Footprints(0, time.Hour)["a"][bothTiers].Only }
 	store := func(d *Directory, id string, seq int64, tier chunks.Tier, shared bool) {
 		d.Apply(&Batch{
 			Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "x", Shared: shared},
@@ -60,15 +64,16 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 			d.Register(Registration{ID: "b", Lease: 2}, 0)
 			store(d, "a", 1, chunks.L1, false)
 			store(d, "b", 1, otherCopy.tier, otherCopy.shared)
-			if got := d.Footprints(0, time.Hour)["a"][0].Only; got != 0 {
+			if got := uniqueBytesOfA(d); got != 0 {
 				t.Errorf("%+v: got %d unique bytes beside a healthy copy, want 0", otherCopy, got)
 			}
 			test.invalidate(d)
 			want := int64(100)
-			if otherCopy.shared && test.confirmedInSharedPool || otherCopy.tier == chunks.L2 && test.confirmedInL2 {
+			switch {
+			case otherCopy.shared && test.confirmedInSharedPool, otherCopy.tier == chunks.L2 && test.confirmedInL2:
 				want = 0
 			}
-			if got := d.Footprints(0, time.Hour)["a"][0].Only; got != want {
+			if got := uniqueBytesOfA(d); got != want {
 				t.Errorf("%+v, %s: got %d unique bytes, want %d", otherCopy, name, got, want)
 			}
 		}
@@ -81,6 +86,7 @@ func TestScope_IncludesIndexedLeases(t *testing.T) {
 	}
 	d := &Directory{}
 	d.BindChunkSize(1)
+	// turn moves a lease to a prompt of two chunks, with the hashes 'a' and last.
 	turn := func(last byte) {
 		result := d.ApplyPin(&PinRequest{
 			Request: d.PinRevision(), Revision: d.PinRevision(), Level5: true, Replace: true, ID: "s", Until: 100,

@@ -33,14 +33,16 @@ func (d *Directory) countStoresAfterDrain(b *Batch) {
 	if marking == nil || marking.Running() || !marking.CopyProgress.Account.Kept {
 		return
 	}
-	// A store of unknown size counts as the most, because the sum is only used as an upper bound.
-	const most = 1 << 53
+	// The sum is only used as an upper bound, so it saturates if it gets too large or a store has an unknown size.
+	const maxStoredBytes = 1 << 53
 	j := *marking
 	stored := &j.CopyProgress.Account.StoredBytes
 	for _, run := range b.Runs {
-		keys := int64(len(run.Hashes) / b.Families[run.Family].Width * bits.OnesCount16(run.Ranks))
-		if run.Size == chunks.SizeKept || run.Size > (most-*stored)/max(keys, 1) {
-			*stored = most
+		numChunks := len(run.Hashes) / b.Families[run.Family].Width
+		keys := int64(numChunks * bits.OnesCount16(run.Ranks))
+		roomPerKey := (maxStoredBytes - *stored) / max(keys, 1)
+		if run.Size == chunks.SizeKept || run.Size > roomPerKey {
+			*stored = maxStoredBytes
 		} else {
 			*stored += keys * run.Size
 		}

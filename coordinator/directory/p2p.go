@@ -29,8 +29,11 @@ func (d *Directory) P2PTransportsDiffer(a, b string) bool {
 //
 // Ownership: the map must not be modified afterwards.
 func (d *Directory) SetUnresponsive(registrationIDs map[uint64]bool) {
-	previous := d.unresponsive.Swap(&registrationIDs)
-	if previous == nil && len(registrationIDs) > 0 || previous != nil && !maps.Equal(*previous, registrationIDs) {
+	var previous map[uint64]bool
+	if stored := d.unresponsive.Swap(&registrationIDs); stored != nil {
+		previous = *stored
+	}
+	if !maps.Equal(previous, registrationIDs) {
 		d.marksVersion.Add(1)
 	}
 }

@@ -12,6 +12,9 @@ import (
 
 // This file indexes the chunks of leases from format level 5 on. Agents lease millions of chunks, so the index has no
 // pointers and no order, and snapshots omit it: it is rebuilt from the leases.
+//
+// A chunk's weight is the number of bytes with which it counts against its tenant's lease share. It counts once,
+// however many leases name it.
 
 const (
 	// maxLeasedChunks limits the distinct chunks of all leases. All replicas must use the same value.
@@ -106,8 +109,9 @@ func (t *pinTable) sharedLeaseChunks(o, old *PinObject) int {
 	return commonPinChunks(o, old, 0)
 }
 
-// untouchedChunks returns how many leading chunks keep their index entries when o replaces old. This makes the cost of
-// a turn depend on its new chunks only. A request for the same prompt weighs all chunks again.
+// untouchedChunks returns how many leading chunks keep their index entries when o replaces old. When a lease moves to
+// the next turn of a conversation, only the new chunks then cost time. A request for the same prompt weighs all chunks
+// again.
 func (t *pinTable) untouchedChunks(o, old *PinObject) int {
 	if old == nil || o.Prompt == old.Prompt {
 		return 0
@@ -210,7 +214,7 @@ func (t *pinTable) referenceLease(use *scopeUse, o *PinObject, sign int64, from 
 func (t *pinTable) leaseFits(o, old *PinObject) bool {
 	shared := t.sharedLeaseChunks(o, old)
 	if t.numLeased+o.numChunks()-shared <= maxLeasedChunks {
-		return true
+		return true // The lease fits even if no other lease names any of its new chunks.
 	}
 	growth := 0
 	leased := t.leasesOf(o.Scope)
@@ -256,7 +260,8 @@ func (d *Directory) weighIndexedLease(o, old *PinObject) (tenantBytes int64) {
 	for i := untouched; i < o.numChunks(); i++ {
 		chunk := leased.get(o.hash(i))
 		weight := chunk.weight()
-		if chunk.leases() == 0 || chunk.leases() == 1 && i < shared {
+		onlyInOldLease := chunk.leases() == 1 && i < shared
+		if chunk.leases() == 0 || onlyInOldLease {
 			weight = min(weigh(o.hash(i)), maxChunkWeight)
 		}
 		tenantBytes += weight - chunk.weight()

@@ -14,7 +14,8 @@ func (d *Directory) SkippablePinChunks(id string, scope PinScope, hashes []byte,
 	if !found || *o.Scope != scope || o.Source != nil {
 		return 0
 	}
-	return int64(max(commonPinChunks(&o, &PinObject{Hashes: hashes, Width: width}, 0)-1, 0))
+	common := commonPinChunks(&o, &PinObject{Hashes: hashes, Width: width}, 0)
+	return int64(max(common-1, 0)) // The request keeps the last common hash; see restoreSkippedHashes.
 }
 
 // restoreSkippedHashes prepends the hashes that a request has left out to its payload. The payload's first hash covers
@@ -41,7 +42,10 @@ func (t *pinTable) mayMove(o *PinObject, r *PinRequest, hashes []byte) bool {
 	if !t.level5 || o.Kind != PinNamed || r.SingleUse {
 		return false
 	}
-	return r.Replace || *o.Scope == r.Scope && bytes.HasPrefix(hashes, o.Hashes)
+	if r.Replace {
+		return true
+	}
+	return *o.Scope == r.Scope && bytes.HasPrefix(hashes, o.Hashes)
 }
 
 // movedPin returns a named pin with the prompt of a request. It keeps its age and its TTL. The caller holds d.mu.

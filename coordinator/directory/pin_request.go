@@ -90,7 +90,7 @@ func (d *Directory) ApplyPin(r *PinRequest) PinResult {
 	}
 	var result PinResult
 	result.Status, _ = t.history.find(requestKey(r.Request))
-	if result.Status == 0 {
+	if result.Status == 0 { // The history has no record of the request, so it is not a duplicate.
 		if !complete || d.isStalePin(r) {
 			return PinResult{Status: PinStale}
 		}
@@ -128,6 +128,13 @@ func (r *PinRequest) hashes(payload []byte) []byte {
 	return slices.Clone(payload[:len(payload)-int(r.TokenBytes)])
 }
 
+// repeats reports whether a request pins the prompt of an existing object again. A counted pin cannot be extended
+// through its generated ID.
+func (r *PinRequest) repeats(o *PinObject) bool {
+	namesCountedPin := o.Kind == PinCounted && r.ID != ""
+	return r.isForPromptOf(o) && !namesCountedPin
+}
+
 // objectFor returns the existing object that a request refers to, or nil.
 func (t *pinTable) objectFor(r *PinRequest) *PinObject {
 	if r.ID == "" {
@@ -145,7 +152,9 @@ func (d *Directory) isStalePin(r *PinRequest) bool {
 	switch r.kind() {
 	case PinNamed:
 		releasedAt, _ = t.lastRelease(r.Scope.Salt, r.ID)
-		if o := t.objectFor(r); t.level5 && o != nil && o.Updated > r.Revision && !r.isForPromptOf(o) {
+		o := t.objectFor(r)
+		hasMovedSince := o != nil && o.Updated > r.Revision && !r.isForPromptOf(o)
+		if t.level5 && hasMovedSince {
 			return true
 		}
 	case PinLease:
@@ -155,7 +164,7 @@ func (d *Directory) isStalePin(r *PinRequest) bool {
 		return true
 	}
 	if d.chunkSize == 0 {
-		return r.TokenBytes == 0
+		return r.TokenBytes == 0 // Without token IDs, the pin could not be rehashed once the size is set.
 	}
 	return r.ChunkSize != d.chunkSize
 }
@@ -168,7 +177,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 	old := t.objectFor(r)
 	var o PinObject
 	switch {
-	case old == nil:
+	case old == nil: // The request creates a pin.
 		if _, ended := t.lastRelease(r.Scope.Salt, r.ID); r.SingleUse && ended {
 			return PinResult{Status: PinReleased}
 		}
@@ -176,7 +185,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		if t.holderOfID(r.Scope.Salt, o.ID) != nil { // a client has chosen the generated ID for another pin
 			return PinResult{Status: PinConflict}
 		}
-	case r.isForPromptOf(old) && (old.Kind != PinCounted || r.ID == ""):
+	case r.repeats(old):
 		o = *old
 		if hashes := r.hashes(payload); d.chunkSize != 0 && !bytes.Equal(hashes, o.Hashes) {
 			o = withHashes(o, hashes, r.Width) // the replicas were restarted with another hash algorithm
@@ -188,7 +197,9 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		return PinResult{Status: PinConflict}
 	}
 	o.Updated = revision
-	o.ExactTags = o.Kind == PinCounted && !o.Scope.anyWorld() && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
+	mayHaveExactTags := o.Kind == PinCounted && !o.Scope.anyWorld()
+	exactSoFar := old == nil || old.ExactTags
+	o.ExactTags = mayHaveExactTags && exactSoFar && d.storesAnyChunk(&o)
 	if !t.fits(&o, old, d.legacyPins.len()) {
 		return PinResult{Status: PinFull}
 	}

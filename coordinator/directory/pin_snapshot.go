@@ -57,6 +57,19 @@ func (t *pinTable) export() PinState {
 func (t *pinTable) load(s *PinState) error {
 	t.init()
 	t.level5 = s.Level5
+	if err := t.loadHistoryAndUploads(s); err != nil {
+		return err
+	}
+	if err := t.loadChunkOrder(s); err != nil {
+		return err
+	}
+	if err := t.loadObjects(s); err != nil {
+		return err
+	}
+	return t.loadLeasedBytes(s)
+}
+
+func (t *pinTable) loadHistoryAndUploads(s *PinState) error {
 	if len(s.History) > MaxPinHistory || uint64(len(s.History)) > s.Revision || len(s.Uploads) > MaxPinUploads {
 		return fmt.Errorf("%d pin records and %d uploads at revision %d", len(s.History), len(s.Uploads), s.Revision)
 	}
@@ -69,6 +82,12 @@ func (t *pinTable) load(s *PinState) error {
 		t.uploads = append(t.uploads, u)
 	}
 
+	return nil
+}
+
+// loadChunkOrder adds the pinned chunks with all counters at zero. It precedes loadObjects, which sets the counters, so
+// that the chunks keep the order in which they were first pinned.
+func (t *pinTable) loadChunkOrder(s *PinState) error {
 	err := t.chunks.load("pinned chunk", s.Chunks, MaxPins, func(c *PinnedChunk) chunkRef {
 		return chunkRef{scope: c.Scope, hash: c.Hash}
 	})
@@ -76,10 +95,15 @@ func (t *pinTable) load(s *PinState) error {
 		return err
 	}
 	for c := range t.chunks.each() {
-		*c = PinnedChunk{Scope: c.Scope, Hash: c.Hash} // the leased bytes are set once the leases are known
+		*c = PinnedChunk{Scope: c.Scope, Hash: c.Hash}
 		t.numKeys += c.Scope.keysPerChunk()
 	}
-	var scopes []*PinScope
+	return nil
+}
+
+// loadObjects adds the pin objects. They must use exactly the scopes that the snapshot lists, and no other chunks.
+func (t *pinTable) loadObjects(s *PinState) error {
+	var scopes []*PinScope // in order of first use
 	for _, o := range s.Objects {
 		shared := t.sharedScope(*o.Scope)
 		if shared == nil {
@@ -87,7 +111,9 @@ func (t *pinTable) load(s *PinState) error {
 		}
 		owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
 		duplicate := t.holderOfID(o.Scope.Salt, o.ID) != nil || t.unnamedObject(owner, o.Kind) != nil
-		if duplicate || shared != nil && shared != o.Scope || o.Created == 0 || o.Created > s.Revision {
+		duplicateScope := shared != nil && shared != o.Scope
+		impossibleRevision := o.Created == 0 || o.Created > s.Revision
+		if duplicate || duplicateScope || impossibleRevision {
 			return fmt.Errorf("pin %q has a duplicate ID, prompt or scope, or an impossible revision", o.ID)
 		}
 		if !t.hasValidWeights(&o) {
@@ -98,9 +124,16 @@ func (t *pinTable) load(s *PinState) error {
 	if !slices.Equal(scopes, s.Scopes) || t.chunks.len() != len(s.Chunks) {
 		return errors.New("the pin objects do not match the list of scopes or the list of pinned chunks")
 	}
+	return nil
+}
+
+// loadLeasedBytes restores the size of each leased chunk, and checks that an object accounts for every chunk.
+func (t *pinTable) loadLeasedBytes(s *PinState) error {
 	for _, saved := range s.Chunks {
 		c := t.chunks.edit(chunkRef{scope: saved.Scope, hash: saved.Hash})
-		if c.leases == 0 && (c.pins == 0 || saved.LeasedBytes != 0) {
+		unreferenced := c.leases == 0 && c.pins == 0
+		bytesWithoutLease := c.leases == 0 && saved.LeasedBytes != 0
+		if unreferenced || bytesWithoutLease {
 			return fmt.Errorf("no pin object accounts for pinned chunk %x", saved.Hash)
 		}
 		t.setLeasedBytes(c, saved.LeasedBytes)

@@ -37,6 +37,7 @@ func TestPinTable_LeasesAndPinsHaveSeparateLimits(t *testing.T) {
 	} {
 		d := &Directory{}
 		d.BindChunkSize(1)
+		// pin creates or moves a named pin. Each letter of hashes is a chunk, and an until of 0 means no TTL.
 		pin := func(id, hashes string, until int64, want PinStatus) {
 			t.Helper()
 			got := d.ApplyPin(&PinRequest{
@@ -50,11 +51,11 @@ func TestPinTable_LeasesAndPinsHaveSeparateLimits(t *testing.T) {
 		}
 		pin("session", "ab", 100, PinOK)
 		fill(&d.pinTable)
-		pin("other", "x", 100, PinFull)
-		pin("session", "abc", 100, PinFull)
-		pin("session", "ab", 200, PinOK)
-		pin("session", "ad", 200, PinOK)
-		pin("permanent", "x", 0, PinOK)
+		pin("other", "x", 100, PinFull)     // a new lease
+		pin("session", "abc", 100, PinFull) // one more chunk
+		pin("session", "ab", 200, PinOK)    // only a later expiry
+		pin("session", "ad", 200, PinOK)    // one chunk in place of another
+		pin("permanent", "x", 0, PinOK)     // not a lease
 		for _, usage := range d.LimitUsage() {
 			if usage.IsHigh() != (usage.Name == limit) {
 				t.Errorf("%s is full: got %d of %d for %s", limit, usage.Used, usage.Max, usage.Name)

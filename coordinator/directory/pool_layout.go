@@ -29,7 +29,8 @@ func (d *Directory) ServerAdapters(instance string) (adapters []topology.Adapter
 	return adapters
 }
 
-// inStore returns a batch with the backend of the store to which its server writes. The caller holds d.mu.
+// inStore translates the backend of a batch about a shared pool. Servers report only the type of their adapter, such as
+// "s3", while the index has one backend for each store, such as "s3#2". The caller holds d.mu.
 func (d *Directory) inStore(b *Batch) *Batch {
 	if b.Tier != chunks.L2 || !b.Shared {
 		return b
@@ -56,15 +57,17 @@ func (d *Directory) recordServedModels(b *Batch) {
 	}
 }
 
-// modelsServedSoFar returns the models whose placements come from cache events. A listing adds placements that look
-// the same, so s3 pools count only if no repair has ever added a key.
+// modelsServedSoFar returns the models that have placements from cache events, which seed the first layout. A scan or a
+// listing may also have indexed the objects of other fleets. Scanned placements have incarnation 0. Listed ones cannot
+// be told apart, so s3 pools count only if no repair has ever added a key.
 func (d *Directory) modelsServedSoFar() []string {
 	allFromEvents := d.RepairState().Added == 0
 	models := map[string]bool{}
 	d.Chunks().EachUsage(func(u topology.Usage) {
 		inL1 := u.Backend == ""
-		notListed := u.Incarnation != 0 && topology.Type(u.Backend) != "s3" // The format names this adapter.
-		if allFromEvents || inL1 || notListed {
+		fromScan := u.Incarnation == 0
+		mayBeFromListing := topology.Type(u.Backend) == "s3" // The name is fixed, because all replicas must agree.
+		if allFromEvents || inL1 || (!fromScan && !mayBeFromListing) {
 			models[u.Model] = true
 		}
 	})
@@ -88,12 +91,11 @@ func (d *Directory) UpdateLayout(update topology.Update) bool {
 
 	d.mu.Lock()
 	d.layout = next
-	movesOf := map[string][]int{} // server ID -> indexes in moves; a merge has the empty ID
-	incarnations := map[string]int64{}
+	plan := movePlan{moves: moves, byServer: map[string][]int{}, incarnations: map[string]int64{}}
 	for i, move := range moves {
-		movesOf[move.From.Server] = append(movesOf[move.From.Server], i)
+		plan.byServer[move.From.Server] = append(plan.byServer[move.From.Server], i)
 		if stream, found := d.streams.get(move.From.Server); found {
-			incarnations[stream.Instance] = stream.Incarnation
+			plan.incarnations[stream.Instance] = stream.Incarnation
 		}
 		d.moveMounts(move)
 	}
@@ -102,32 +104,51 @@ func (d *Directory) UpdateLayout(update topology.Update) bool {
 		return true
 	}
 
-	d.Chunks().MovePlacements(func(w topology.Writer) topology.Writer {
-		for _, i := range slices.Sorted(slices.Values(slices.Concat(movesOf[w.Server], movesOf[""]))) {
-			move := &moves[i]
-			if w.Backend != move.From.Backend || w.Shared != move.From.Shared ||
-				move.Action == topology.Relocate && w.Incarnation != incarnations[w.Server] {
-				continue
-			}
-			if !move.To.Shared && w.Server != move.To.Server {
-				w.Server = move.To.Server
-				w.Incarnation = 0
-			}
-			w.Backend = move.To.Backend
-			w.Shared = move.To.Shared
-		}
-		return w
-	})
+	d.Chunks().MovePlacements(plan.destination)
 	d.unmarkAbandonedPools(moves)
 	return true
+}
+
+// movePlan decides where placements go after an update of the layout.
+type movePlan struct {
+	moves        []topology.Move
+	byServer     map[string][]int // ID of the source's server, or wholePool -> indexes in moves
+	incarnations map[string]int64 // server ID -> the process that owns its stream
+}
+
+// wholePool is the server ID in the source of a move that takes all placements of a shared pool.
+const wholePool = ""
+
+// destination returns the writer that receives the placements of w. It applies the moves in order, because one move can
+// start where another has ended.
+func (p *movePlan) destination(w topology.Writer) topology.Writer {
+	indexes := slices.Concat(p.byServer[w.Server], p.byServer[wholePool])
+	slices.Sort(indexes)
+	for _, i := range indexes {
+		move := &p.moves[i]
+		if w.Backend != move.From.Backend || w.Shared != move.From.Shared {
+			continue
+		}
+		if move.Action == topology.Relocate && w.Incarnation != p.incarnations[w.Server] {
+			continue // Earlier processes wrote to the previous store.
+		}
+		if !move.To.Shared && w.Server != move.To.Server {
+			w.Server = move.To.Server
+			w.Incarnation = 0 // No process of that server has written the placements.
+		}
+		w.Backend = move.To.Backend
+		w.Shared = move.To.Shared
+	}
+	return w
 }
 
 func poolOfAttachment(a topology.Attachment) Pool {
 	return PoolOf(&chunks.Holder{Instance: a.Server, Backend: a.Backend, Shared: a.Shared})
 }
 
-// moveMounts makes the streams name the new pool of a move. Both pools become incomplete: while they were one, a key
-// that both stores hold had only one placement. The caller holds d.mu.
+// moveMounts replaces the source of a move with its target in the mounts of the affected servers. It marks both pools
+// as incomplete, because a key that is in both stores had only one placement while they counted as one pool. The caller
+// holds d.mu.
 func (d *Directory) moveMounts(move topology.Move) {
 	from := Mount{Backend: move.From.Backend, Shared: move.From.Shared}
 	to := Mount{Backend: move.To.Backend, Shared: move.To.Shared}
@@ -136,7 +157,7 @@ func (d *Directory) moveMounts(move topology.Move) {
 	case topology.Merge:
 		ids = slices.Collect(maps.Keys(d.streams.indexOf))
 	case topology.Inherit:
-		to = from // The previous server does not get the heir's adapter.
+		to = from // The previous server does not mount the target, so replaceMount only removes the source.
 	}
 	for _, id := range ids {
 		if stream, found := d.streams.get(id); found && slices.Contains(stream.Mounts, from) {
@@ -154,7 +175,7 @@ func (d *Directory) moveMounts(move topology.Move) {
 	for _, pool := range []Pool{source, target} {
 		d.markPoolIncomplete(pool, loss)
 		if d.repairs.Listing.Pool == pool {
-			d.repairs.Listing.Filter = nil
+			d.repairs.Listing.end()
 		}
 	}
 	if !source.isShared() {
@@ -165,7 +186,8 @@ func (d *Directory) moveMounts(move topology.Move) {
 	}
 }
 
-// replaceMount renames a mount, or removes it if the server has the new one or that has another "shared" setting.
+// replaceMount replaces the mount from with to, and renames the backend of the matching shared capacities. If the
+// server already has the mount to, or only one of the two is shared, from is removed without a replacement.
 func (c *Cursor) replaceMount(from, to Mount) {
 	c.Mounts = slices.Clone(c.Mounts)
 	i := slices.Index(c.Mounts, from)

@@ -44,6 +44,9 @@ type Listing struct {
 // inProgress reports whether the repair has begun and has not ended.
 func (l *Listing) inProgress() bool { return l.Filter != nil }
 
+// end ends the repair, whether or not it is complete.
+func (l *Listing) end() { l.Filter = nil }
+
 // RepairStep selects the effect of a Repair entry.
 type RepairStep uint8
 
@@ -144,15 +147,15 @@ func (d *Directory) Repair(r *Repair) RepairResult {
 		result = d.applyCorrections(r)
 	case Complete:
 		d.repairs.Repairs++
-		if incomplete && mark.Last <= listing.Seen {
+		if incomplete && mark.Last <= listing.Seen { // The pool has had no loss since the repair began.
 			d.incompletePools.remove(r.Pool)
 		}
 		if r.Scan && !d.incompletePools.has(r.Pool) {
 			d.recordScan(r.Pool)
 		}
-		listing.Filter = nil
+		listing.end()
 	case Abandon:
-		listing.Filter = nil
+		listing.end()
 	}
 	result.Active = listing.inProgress()
 	result.Changed = listing.Changed
@@ -182,26 +185,26 @@ func (d *Directory) applyCorrections(r *Repair) RepairResult {
 	var writtenAt []int64        // of the corrections of a scan
 	for i := range r.Runs {
 		for key, run := range chunks.Keys(r.Families, r.Runs[i:i+1]) {
-			indexed := r.Has(d.Chunks(), key, &entry)
+			indexed := r.Pool.Has(d.Chunks(), key, &entry)
 			needsCorrection := indexed
 			if r.Step == Add {
-				needsCorrection = !indexed && (r.Scan || !r.IndexedElsewhere(&entry))
+				needsCorrection = !indexed && (r.Scan || !r.Pool.IndexedElsewhere(&entry))
 			}
 			switch {
 			case !needsCorrection:
 			case d.repairs.Listing.mayHaveChanged(key.Hash):
 				result.Spared++
-			case r.Scan && r.Step == Add:
-				writtenAt = append(writtenAt, r.WrittenAt[i])
-				fallthrough
 			default:
 				corrections = append(corrections, run)
+				if r.Scan && r.Step == Add {
+					writtenAt = append(writtenAt, r.WrittenAt[i])
+				}
 			}
 		}
 	}
 
-	holder := r.Holder()
-	holder.Instance = cmp.Or(r.Instance, r.Server)
+	holder := r.Pool.Holder()
+	holder.Instance = cmp.Or(r.Pool.Instance, r.Server)
 	// The files that a scan finds belong to no process, so its holder has incarnation 0.
 	if stream, found := d.streams.get(holder.Instance); found && !r.Scan {
 		holder.Incarnation = max(stream.Incarnation, 0)
@@ -210,8 +213,8 @@ func (d *Directory) applyCorrections(r *Repair) RepairResult {
 	case r.Step == Remove:
 		d.Chunks().Delete(holder, r.Families, corrections)
 		d.repairs.Removed += uint64(len(corrections))
-	case d.storeLimit(holder, r.Families, corrections) != "":
-		d.repairs.Listing.Filter = nil
+	case d.storeLimit(holder, r.Families, corrections) != "": // The keys would exceed a limit.
+		d.repairs.Listing.end()
 		return result
 	case r.Scan:
 		d.Chunks().StoreFound(holder, r.Families, corrections, writtenAt, r.Now)

@@ -97,7 +97,7 @@ func (d *Directory) recordChangedChunks(b *Batch) {
 	}
 	capacity := int64(len(listing.Filter)) * 8 / filterBitsPerChunk
 	if listing.Changed > capacity {
-		listing.Filter = nil
+		listing.end()
 	}
 }
 

@@ -79,6 +79,9 @@ func TestRepair_SkipsChunksThatEventsChangeDuringTheListing(t *testing.T) {
 	d.Apply(process(1).batch(3, inL2))
 	d.Apply(process(1).batch(4, inL2, deletes(2)))
 	d.Apply(process(1).batch(5, inL2, fromServer("i2"))) // The pool of i2 may be the same bucket.
+
+	// Events have changed the chunks 2 and 3, so the repair spares them. It adds only 6, because 1 is indexed and 5 is
+	// in the other pool. It removes only 1, because 9 is not indexed.
 	oneCorrectedOneSpared := RepairResult{Active: true, Corrected: 1, Spared: 1, Changed: 2}
 	expectEqual(t, "Add", d.Repair(repairStep(Add, 1, 2, 5, 6)), oneCorrectedOneSpared)
 	expectEqual(t, "Remove", d.Repair(repairStep(Remove, 1, 3, 9)), oneCorrectedOneSpared)

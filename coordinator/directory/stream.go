@@ -138,6 +138,9 @@ func (c *Cursor) forNewProcess(incarnation int64) Cursor {
 	return next
 }
 
+// hasReported is false for the stream of a server that deregistered before its first batch.
+func (c *Cursor) hasReported() bool { return c.Incarnation >= 0 }
+
 // skipped reports whether a position lies in one of the stream's holes.
 func (c *Cursor) skipped(position StreamPosition) bool {
 	return slices.ContainsFunc(c.Holes, func(hole Hole) bool {
@@ -153,7 +156,7 @@ func (d *Directory) sortedCursors() []*Cursor {
 
 // Streams returns the streams of all servers that have neither expired nor deregistered, sorted by server ID.
 func (d *Directory) Streams() []Stream {
-	cursors := slices.DeleteFunc(d.sortedCursors(), func(c *Cursor) bool { return c.Silent || c.Incarnation < 0 })
+	cursors := slices.DeleteFunc(d.sortedCursors(), func(c *Cursor) bool { return c.Silent || !c.hasReported() })
 	streams := slices.Grow([]Stream(nil), len(cursors))
 	for _, cursor := range cursors {
 		newestSeq := cursor.Next.Seq
