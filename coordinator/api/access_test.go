@@ -2,6 +2,7 @@ package api
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/fsm"
@@ -30,7 +31,11 @@ func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
 		found := map[string][]string{}
 		for _, operation := range doc.Operations() {
 			role := doc.Operation(operation).Role()
-			if role != map[bool]string{true: "read", false: "operate"}[operation[:4] == "GET "] {
+			defaultRole := "operate"
+			if strings.HasPrefix(operation, "GET ") {
+				defaultRole = "read"
+			}
+			if role != defaultRole {
 				found[role] = append(found[role], operation)
 			}
 		}

@@ -46,7 +46,11 @@ func cpuTime(b testing.TB) time.Duration {
 // BenchmarkDirectory measures lookups and matches over HTTP on loopback, with four clients in the
 // same process, in a directory of placements in L1 and L2.
 func BenchmarkDirectory(b *testing.B) {
-	const placements, prompts = 10_000_000, 64
+	const (
+		placements     = 10_000_000
+		prompts        = 64
+		vocabularySize = 128_256 // of Llama 3.1
+	)
 	for _, world := range []int{1, 8} {
 		dir := &directory.Directory{}
 		for i := range 8 {
@@ -63,6 +67,7 @@ func BenchmarkDirectory(b *testing.B) {
 			}
 		}
 		hashes := make([]byte, 32*1024)
+		// Each call of store adds 1024 chunks, with a placement for each tier and rank.
 		for i := range placements / 2 / world / 1024 {
 			for at := 0; at < len(hashes); at += 8 {
 				binary.LittleEndian.PutUint64(hashes[at:], rand.Uint64())
@@ -89,7 +94,7 @@ func BenchmarkDirectory(b *testing.B) {
 			for i := range prompts {
 				prompt := make([]uint32, n)
 				for j := range prompt {
-					prompt[j] = rand.Uint32N(128_256)
+					prompt[j] = rand.Uint32N(vocabularySize)
 				}
 				store(i, hasher.Hashes(nil, prompt))
 				bodies = append(bodies, fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"world_size":%d}`,
@@ -97,31 +102,7 @@ func BenchmarkDirectory(b *testing.B) {
 			}
 			for _, path := range []string{"lookup", "match"} {
 				b.Run(fmt.Sprintf("%s/%d/ranks=%d", path, n, world), func(b *testing.B) {
-					client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 8}}
-					defer client.CloseIdleConnections()
-					b.ReportAllocs()
-					b.SetParallelism(2)
-					start := cpuTime(b)
-					b.RunParallel(func(pb *testing.PB) {
-						for i := rand.IntN(prompts); pb.Next(); i++ {
-							resp, err := client.Post("http://"+s.Addr()+"/directory/"+path, "application/json",
-								strings.NewReader(bodies[i%prompts]))
-							if err != nil {
-								b.Error(err)
-								return
-							}
-							size, err := io.Copy(io.Discard, resp.Body)
-							resp.Body.Close()
-							if err != nil || resp.StatusCode != 200 || size < 100 {
-								b.Errorf("got status %d, %d bytes and error %v; want 200 and at least 100 bytes",
-									resp.StatusCode, size, err)
-								return
-							}
-						}
-					})
-					b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "/s")
-					// Unlike throughput, CPU time is meaningful on a busy machine.
-					b.ReportMetric(float64((cpuTime(b)-start).Microseconds())/float64(b.N), "cpu-us/op")
+					benchmarkPosts(b, "http://"+s.Addr()+"/directory/"+path, bodies)
 				})
 			}
 		}
@@ -130,4 +111,32 @@ func BenchmarkDirectory(b *testing.B) {
 			b.Error(err)
 		}
 	}
+}
+
+// benchmarkPosts posts the bodies to url from parallel clients, and reports the throughput and the CPU time.
+func benchmarkPosts(b *testing.B, url string, bodies []string) {
+	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 8}}
+	defer client.CloseIdleConnections()
+	b.ReportAllocs()
+	b.SetParallelism(2)
+	start := cpuTime(b)
+	b.RunParallel(func(pb *testing.PB) {
+		for i := rand.IntN(len(bodies)); pb.Next(); i++ {
+			resp, err := client.Post(url, "application/json", strings.NewReader(bodies[i%len(bodies)]))
+			if err != nil {
+				b.Error(err)
+				return
+			}
+			size, err := io.Copy(io.Discard, resp.Body)
+			resp.Body.Close()
+			if err != nil || resp.StatusCode != 200 || size < 100 {
+				b.Errorf("got status %d, %d bytes and error %v; want 200 and at least 100 bytes",
+					resp.StatusCode, size, err)
+				return
+			}
+		}
+	})
+	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "/s")
+	// Unlike throughput, CPU time is meaningful on a busy machine.
+	b.ReportMetric(float64((cpuTime(b)-start).Microseconds())/float64(b.N), "cpu-us/op")
 }

@@ -45,7 +45,9 @@ func (c *reviewCache) getCurrent(ctx context.Context) map[string]jobs.DrainRevie
 	return c.lookUp(ctx, true)
 }
 
-func (c *reviewCache) lookUp(ctx context.Context, current bool) map[string]jobs.DrainReview {
+// lookUp returns the reviews from the cache or from a new scan. If mustBeCurrent is true, it uses no scan that is older
+// than maxVerdictAge.
+func (c *reviewCache) lookUp(ctx context.Context, mustBeCurrent bool) map[string]jobs.DrainReview {
 	dir := c.opts.Directory
 	drains := map[string]string{}
 	for _, id := range dir.MarkedServers() {
@@ -58,24 +60,28 @@ func (c *reviewCache) lookUp(ctx context.Context, current bool) map[string]jobs.
 	}
 	requestedAt := time.Now()
 	ttl := time.Duration(float64(dir.Chunks().Bytes()) / tableBytesPerCacheSecond * float64(time.Second))
-	if current {
+	if mustBeCurrent {
 		ttl = min(ttl, maxVerdictAge)
 	}
 	last := c.last.Load()
 	sameDrains := last != nil && maps.Equal(last.drains, drains)
-	switch {
-	case sameDrains && requestedAt.Sub(last.startedAt) < ttl:
+	if sameDrains && requestedAt.Sub(last.startedAt) < ttl {
 		return last.byServer
-	case !sameDrains, current:
+	}
+
+	mayUseExpired := sameDrains && !mustBeCurrent
+	if !mayUseExpired {
 		c.scanning.Lock()
-	case !c.scanning.TryLock():
+	} else if !c.scanning.TryLock() {
 		return last.byServer // The whole fleet polls GET /instances, and should not queue behind a scan.
 	}
 	defer c.scanning.Unlock()
-	newer := c.last.Load()
-	if newer != last && maps.Equal(newer.drains, drains) &&
-		(!current || requestedAt.Sub(newer.startedAt) < maxVerdictAge) {
-		return newer.byServer
+
+	// Another request may have completed a scan in the meantime.
+	if newer := c.last.Load(); newer != last && maps.Equal(newer.drains, drains) {
+		if !mustBeCurrent || requestedAt.Sub(newer.startedAt) < maxVerdictAge {
+			return newer.byServer
+		}
 	}
 	scan := &reviewScan{drains: drains, startedAt: time.Now()}
 	scan.byServer = c.scan(ctx, drains)

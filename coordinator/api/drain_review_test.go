@@ -10,6 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
+// In these tests, server a starts with the first 8 tokens of the prompt. A chunk has 4 tokens and 20 bytes (two ranks
+// of 10), so storing a prefix of 12 tokens adds 20 bytes. In wantBodyOnAll, "!" marks text that must not occur.
+
 func TestDrain_EndsWhenServerGainsUniqueData(t *testing.T) {
 	withP2PFixture(t, func(m *moveFixture, setPeersOfB func(...string)) {
 		setPeersOfB()
@@ -130,12 +133,12 @@ func TestDrain_ShowsItsPresentAccount(t *testing.T) {
 
 func TestDrain_OtherRestartSettingReplacesRunningDrain(t *testing.T) {
 	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
-		for _, step := range [][2]string{
-			{`{"event_id":"1","restart":true}`, `{"event_id":"1"}`},
-			{`{"event_id":"2"}`, `{"event_id":"1"}`},
-			{`{"event_id":"3","restart":false}`, `{"event_id":"3"}`},
+		for _, step := range []struct{ request, wantResponse string }{
+			{request: `{"event_id":"1","restart":true}`, wantResponse: `{"event_id":"1"}`},
+			{request: `{"event_id":"2"}`, wantResponse: `{"event_id":"1"}`},
+			{request: `{"event_id":"3","restart":false}`, wantResponse: `{"event_id":"3"}`},
 		} {
-			want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", step[0]), 202, step[1])
+			want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", step.request), 202, step.wantResponse)
 		}
 	})
 }

@@ -42,8 +42,9 @@ func (m *moveFixture) entriesWithTokens() string {
 		m.t.Fatal(err)
 	}
 	var entries []string
-	for i, hashes := 0, hasher.Hashes(nil, sequence(8)); i < 2; i++ {
-		for _, rank := range []int{0x02000200, 0x02010201} {
+	hashes := hasher.Hashes(nil, sequence(8))
+	for i := range 2 {
+		for _, rank := range []int{0x02000200, 0x02010201} { // The kv_rank of ranks 0 and 1 with a world size of 2.
 			entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},`+
 				`"size_bytes":10,"token_offset":%d,"token_ids":[%d,%d,%d,%d]}`,
 				hashes[32*i:32*i+32], rank, 4*i, 4*i, 4*i+1, 4*i+2, 4*i+3))

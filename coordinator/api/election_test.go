@@ -155,8 +155,9 @@ func (f *faultyNode) Read(ctx context.Context, r cluster.Read) (cluster.Freshnes
 
 // The response to a deregistration is lost, and the server registers again before the retry.
 func TestDeregister_RetryDoesNotRemoveNewerRegistration(t *testing.T) {
-	for _, request := range [][]string{
-		{"DELETE", "/instances/mp-1", ""}, {"POST", "/admin/forget", `{"instance_id":"mp-1"}`},
+	for _, request := range []writeRequest{
+		{method: "DELETE", path: "/instances/mp-1"},
+		{method: "POST", path: "/admin/forget", body: `{"instance_id":"mp-1"}`},
 	} {
 		node := &faultyNode{}
 		withReplicas(t, 1, func(t *testing.T, c *replicas) {
@@ -178,12 +179,12 @@ func TestDeregister_RetryDoesNotRemoveNewerRegistration(t *testing.T) {
 				}
 				return cluster.ErrUnknownOutcome
 			}
-			if w := r.send(t, request[0], request[1], request[2]); w.Code >= 300 || attempts != 2 {
+			if w := r.send(t, request.method, request.path, request.body); w.Code >= 300 || attempts != 2 {
 				t.Errorf("got %d %s after %d attempts, want success after 2", w.Code, w.Body, attempts)
 			}
 			if s, _ := r.dir.Server("mp-1"); s.Lease != 7 {
 				t.Errorf("%s: got registration ID %d after the retry, want the newer registration 7",
-					request[0], s.Lease)
+					request.method, s.Lease)
 			}
 		}, func(o *Options) { node.Node, o.Node = o.Node, node })
 	}

@@ -87,16 +87,18 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 		})
 		named, _ := json.Marshal(ids)
 		prompt := `{"model_name":"m","token_ids":` + tokensJSON(sequence(8))
-		for _, x := range [][3]string{
-			{"POST", "/directory/match", prompt + "}"},
-			{"POST", "/directory/match?named", prompt + `,"instance_ids":` + string(named) + "}"},
-			{"POST", "/directory/diagnose", prompt + "}"},
-			{"POST", "/query", prompt + "}"}, {"GET", "/directory/keys"}, {"GET", "/directory/stats"},
-			{"GET", "/instances/usage"}, {"GET", "/instances/worth"}, {"GET", "/quota"},
-			{"GET", "/admin/status"}, {"GET", "/status"}, {"GET", "/metrics"},
-			{"GET", "/admin/status?problems=detailed"}, {"GET", "/fleet/totals"}, {"GET", "/fleet/servers"},
+		measure := func(method, path, body string) {
+			costs[path] = minCPUTime(t, func() { want(t, r.send(t, method, path, body), 200, "") })
+		}
+		measure("POST", "/directory/match", prompt+"}")
+		measure("POST", "/directory/match?named", prompt+`,"instance_ids":`+string(named)+"}")
+		measure("POST", "/directory/diagnose", prompt+"}")
+		measure("POST", "/query", prompt+"}")
+		for _, path := range []string{
+			"/directory/keys", "/directory/stats", "/instances/usage", "/instances/worth", "/quota", "/admin/status",
+			"/status", "/metrics", "/admin/status?problems=detailed", "/fleet/totals", "/fleet/servers",
 		} {
-			costs[x[1]] = minCPUTime(t, func() { want(t, r.send(t, x[0], x[1], x[2]), 200, "") })
+			measure("GET", path, "")
 		}
 	}, withQuery)
 	return costs

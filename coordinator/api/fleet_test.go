@@ -11,18 +11,35 @@ import (
 )
 
 func TestSumTier(t *testing.T) {
-	memory, disk := storageModule{Tier: "l1", Used: 7}, storageModule{Tier: "l2", Used: 1, Capacity: 10}
+	memory := storageModule{Tier: "l1", Used: 7}
+	disk := storageModule{Tier: "l2", Used: 1, Capacity: 10}
+	unbounded := storageModule{Tier: "l2", Used: 3}
 	limited := storageModule{Tier: "l2", Used: 2, Capacity: 10, pool: directory.Pool{Instance: "a", Backend: "fs"}}
 	peer := storageModule{Tier: "l2", Backend: "p2p"}
 	limits := poolLimits{limited.pool: 4}
-	for want, modules := range map[string][]storageModule{
-		`{"used_bytes":0,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":0}`:  {memory},
-		`{"used_bytes":2,"capacity_bytes":20,"size_bytes":20,"unbounded_bytes":0}`:   {memory, disk, disk, peer},
-		`{"used_bytes":4,"capacity_bytes":null,"size_bytes":10,"unbounded_bytes":3}`: {disk, {Tier: "l2", Used: 3}},
-		`{"used_bytes":3,"capacity_bytes":20,"size_bytes":14,"unbounded_bytes":0}`:   {disk, limited},
+	for name, tt := range map[string]struct {
+		modules []storageModule
+		want    string
+	}{
+		"no L2": {
+			modules: []storageModule{memory},
+			want:    `{"used_bytes":0,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":0}`,
+		},
+		"L1 and peers do not count": {
+			modules: []storageModule{memory, disk, disk, peer},
+			want:    `{"used_bytes":2,"capacity_bytes":20,"size_bytes":20,"unbounded_bytes":0}`,
+		},
+		"a module without a capacity": {
+			modules: []storageModule{disk, unbounded},
+			want:    `{"used_bytes":4,"capacity_bytes":null,"size_bytes":10,"unbounded_bytes":3}`,
+		},
+		"a limit below the capacity": {
+			modules: []storageModule{disk, limited},
+			want:    `{"used_bytes":3,"capacity_bytes":20,"size_bytes":14,"unbounded_bytes":0}`,
+		},
 	} {
-		if got, _ := json.Marshal(sumTier(modules, chunks.L2, limits)); string(got) != want {
-			t.Errorf("%+v: got %s, want %s", modules, got, want)
+		if got, _ := json.Marshal(sumTier(tt.modules, chunks.L2, limits)); string(got) != tt.want {
+			t.Errorf("%s: got %s, want %s", name, got, tt.want)
 		}
 	}
 }

@@ -198,8 +198,12 @@ func (s *Server) scanFootprints(windowSeconds int64, requestedAt time.Time, must
 	last := slot.last
 	isValid := last != nil && last.windowSeconds == windowSeconds && last.fleetVersion == scan.fleetVersion &&
 		last.visibilityVersion == scan.visibilityVersion
-	if isValid && (last.startedAt.After(requestedAt) || !mustBeFresh && time.Since(last.startedAt) < ttl) {
-		return last
+	if isValid {
+		isFresh := last.startedAt.After(requestedAt)
+		mayUseCached := !mustBeFresh && time.Since(last.startedAt) < ttl
+		if isFresh || mayUseCached {
+			return last
+		}
 	}
 	scan.freshness, _ = s.opts.Node.Read(s.Life, cluster.Read{}) // A stale read does not wait.
 	scan.byServer = dir.Footprints(registry.Micros(s.opts.Now().UnixMicro()), time.Duration(windowSeconds)*time.Second)

@@ -91,6 +91,7 @@ func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
 		f.report(t, chunkEvent{server: "b", kind: "store", tier: "l2", backend: "s3", hashes: "03"})
 		f.report(t, chunkEvent{server: "gone", kind: "store", tier: "l2", backend: "fs", hashes: "04"})
 		f.report(t, chunkEvent{server: "stranger", kind: "store", tier: "l1", backend: "dram", hashes: "07"})
+		// A chunk has 100 bytes. Server a holds chunks 01 to 05, and no other server holds 01 or 05.
 		a := footprint{
 			server: "a", windowSeconds: 3600,
 			total: usedBytes{used: 500, unique: 200},

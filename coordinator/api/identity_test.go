@@ -185,12 +185,20 @@ func TestAttention_RestartAtNewAddressIsNoDuplicateID(t *testing.T) {
 
 // On the replica's machine, the loopback address may belong to an unrelated server.
 func TestAttention_LoopbackAddressOfRemoteServerIsReportedAndNotDialed(t *testing.T) {
-	for from, remoteLoopback := range map[string]bool{"10.0.0.7:1": true, "127.0.0.1:1": false, "": false} {
+	for _, tt := range []struct {
+		origin       string // where the registration comes from
+		wantRefused  bool
+		wantProblems string
+	}{
+		{origin: "10.0.0.7:1", wantRefused: true, wantProblems: "far unreachable_address; "},
+		{origin: "127.0.0.1:1"},
+		{origin: ""},
+	} {
 		withReplicas(t, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			m := startServers(t, c.net, map[string]mpNode{"somebody": {Port: 8080}})
 			defer m.close()
-			r.remoteAddr = from
+			r.remoteAddr = tt.origin
 			want(t, r.send(t, "POST", "/instances", `{"instance_id":"far","ip":"127.0.0.1","http_port":8080,
 				"metadata":{"rack":"7","kvctrl.registered_from":"me"}}`), 200, "")
 			list := r.send(t, "GET", "/instances", "").Body.String()
@@ -199,13 +207,15 @@ func TestAttention_LoopbackAddressOfRemoteServerIsReportedAndNotDialed(t *testin
 			}
 			w := r.send(t, "POST", "/cache/prefetches",
 				`{"instance_id":"far","model_name":"m","world_size":1,"token_ids":[1]}`)
-			if requests := m.takeRequests(); len(requests) == 0 != remoteLoopback || w.Code == 502 != remoteLoopback {
+			requests := m.takeRequests()
+			notDialed := len(requests) == 0
+			refused := w.Code == http.StatusBadGateway
+			if notDialed != tt.wantRefused || refused != tt.wantRefused {
 				t.Errorf("origin %q: got requests %v and response %d %s; want 502 without a request: %t",
-					from, requests, w.Code, w.Body, remoteLoopback)
+					tt.origin, requests, w.Code, w.Body, tt.wantRefused)
 			}
-			if all,
-				_ := r.serverProblems(t); all != map[bool]string{true: "far unreachable_address; "}[remoteLoopback] {
-				t.Errorf("origin %q: got problems %q; want unreachable_address: %t", from, all, remoteLoopback)
+			if got, _ := r.serverProblems(t); got != tt.wantProblems {
+				t.Errorf("origin %q: got problems %q, want %q", tt.origin, got, tt.wantProblems)
 			}
 		})
 	}
@@ -244,32 +254,45 @@ func TestAttention_ReportsStorageOfServerAbsentForADay(t *testing.T) {
 // Servers on two machines have different origins, even if their containers have the same address. All addresses of the
 // replica's machine have the same origin.
 func TestRequestOrigin_IdentifiesMachine(t *testing.T) {
-	originOf := func(peer, own string, hops ...string) string {
+	here := loopback.HostID()
+	for name, tt := range map[string]struct {
+		peer, local  string // the two ends of the TCP connection
+		forwardedFor []string
+		want         string
+	}{
+		"other machine": {peer: "10.0.0.7", local: "10.0.0.1", want: "10.0.0.7"},
+		"loopback":      {peer: "127.0.0.1", local: "127.0.0.1", want: here},
+		"own address":   {peer: "10.0.0.1", local: "10.0.0.1", want: here},
+		"proxy on the replica's machine": {
+			peer: "10.0.0.1", local: "10.0.0.1", forwardedFor: []string{"127.0.0.1"}, want: here,
+		},
+		"container behind its machine's proxy": {
+			peer: "10.0.0.8", local: "10.0.0.1", forwardedFor: []string{"172.17.0.2"}, want: "172.17.0.2,10.0.0.8",
+		},
+		"same container address on another machine": {
+			peer: "10.0.0.9", local: "10.0.0.1", forwardedFor: []string{"172.17.0.2"}, want: "172.17.0.2,10.0.0.9",
+		},
+		"replica's machine through a remote proxy": {
+			peer: "10.0.0.9", local: "10.0.0.1", forwardedFor: []string{"10.0.0.1"}, want: "10.0.0.1,10.0.0.9",
+		},
+		"invalid and IPv4-mapped hops": {
+			peer: "10.0.0.9", local: "10.0.0.1", forwardedFor: []string{"odd, ::ffff:10.0.0.5"},
+			want: "10.0.0.5,10.0.0.9",
+		},
+		"more hops than are kept": {
+			peer: "10.0.0.9", local: "10.0.0.1", forwardedFor: []string{"1.1.1.1,1.1.1.2", "1.1.1.3,1.1.1.4"},
+			want: "1.1.1.2,1.1.1.3,1.1.1.4,10.0.0.9",
+		},
+	} {
+		localAddr := net.Addr(&net.TCPAddr{IP: net.ParseIP(tt.local)})
 		r := httptest.NewRequest(http.MethodPost, "/instances", nil)
-		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey,
-			net.Addr(&net.TCPAddr{IP: net.ParseIP(own)})))
-		r.RemoteAddr = net.JoinHostPort(peer, "5000")
-		for _, hop := range hops {
+		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey, localAddr))
+		r.RemoteAddr = net.JoinHostPort(tt.peer, "5000")
+		for _, hop := range tt.forwardedFor {
 			r.Header.Add("X-Forwarded-For", hop)
 		}
-		return requestOrigin(r)
-	}
-	here := loopback.HostID()
-	for _, c := range []struct{ got, want string }{
-		{originOf("10.0.0.7", "10.0.0.1"), "10.0.0.7"},
-		{originOf("127.0.0.1", "127.0.0.1"), here},
-		{originOf("10.0.0.1", "10.0.0.1"), here},
-		{originOf("10.0.0.1", "10.0.0.1", "127.0.0.1"), here},
-		// a container behind its machine's proxy
-		{originOf("10.0.0.8", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.8"},
-		{originOf("10.0.0.9", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.9"},
-		// A server on the replica's machine connects through a remote proxy.
-		{originOf("10.0.0.9", "10.0.0.1", "10.0.0.1"), "10.0.0.1,10.0.0.9"},
-		{originOf("10.0.0.9", "10.0.0.1", "odd, ::ffff:10.0.0.5"), "10.0.0.5,10.0.0.9"},
-		{originOf("10.0.0.9", "10.0.0.1", "1.1.1.1,1.1.1.2", "1.1.1.3,1.1.1.4"), "1.1.1.2,1.1.1.3,1.1.1.4,10.0.0.9"},
-	} {
-		if c.got != c.want {
-			t.Errorf("got origin %q, want %q", c.got, c.want)
+		if got := requestOrigin(r); got != tt.want {
+			t.Errorf("%s: got origin %q, want %q", name, got, tt.want)
 		}
 	}
 }

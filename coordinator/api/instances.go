@@ -298,8 +298,9 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	hasStores := s.opts.Directory.HasStorage(id) || pools.IsUnaccounted(s.opts.Directory, id) ||
 		len(s.opts.Directory.AbandonedLocalPools(id)) > 0
 	onlyStorageRemains := !known && hasStores
+	nothingToRemove := !known && !hasStores
 	switch {
-	case body["worker_id"].Present || !known && !onlyStorageRemains:
+	case body["worker_id"].Present || nothingToRemove:
 		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)
 	case onlyStorageRemains && !forgetStorage:
 		return rest.Problemf(codeUnknownServer, "MP server %q is already removed; to also remove the chunks on its "+

@@ -87,23 +87,25 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	registered := s.opts.Directory.State().Servers
 	zeroMQ, grpc := s.opts.Directory.Attached().Transports()
 	for _, server := range append(registered, departures.Unregistered(registered)...) {
-		job := s.opts.Directory.CopyMark(server.ID)
+		mark := s.opts.Directory.CopyMark(server.ID)
 		withdrawn := s.opts.Directory.WithdrawnFromP2P(server.ID)
 		// The URL must stay in any case: a server that does not find its own URL in the list drops all of its peers.
 		switch {
 		case withdrawn && dropping.Has(server.Lease), departures.Stage(server.Lease) == departure.Held:
 			server.MQPort = p2p.DropPort
-			if grpc > 0 || zeroMQ == 0 { // Other clients read the ip too, so it stays valid if no peer can need this.
+			// Only gRPC peers need an invalid ip to drop the server. Other clients read the ip too, so it stays valid
+			// in a fleet that is known to use only ZeroMQ.
+			if onlyZeroMQ := zeroMQ > 0 && grpc == 0; !onlyZeroMQ {
 				server.IP = p2p.DropHost(server.IP)
 			}
 		case withdrawn:
 			server.MQPort = 0 // Peers ignore such an entry.
 		}
-		if job.Ended {
+		if mark.Ended {
 			drained[server.ID] = withdrawn
 		}
 		var review jobs.DrainReview
-		if !job.Failed {
+		if !mark.Failed {
 			review = reviews[server.ID]
 		}
 		instances = append(instances, Instance{
@@ -114,13 +116,13 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 			Metadata:       server.ClientMetadata(),
 			P2PURL:         server.P2PURL,
 			MQPort:         server.MQPort,
-			Draining:       job.Drain,
-			Drained:        job.Ended && !job.Failed && !review.Outdated,
+			Draining:       mark.Drain,
+			Drained:        mark.Ended && !mark.Failed && !review.Outdated,
 			NewUniqueBytes: review.NewBytes,
 			LostCopyBytes:  review.LostBytes,
-			DrainFailed:    job.Failed,
-			Warming:        job.Event != "" && !job.Drain,
-			EventID:        job.Event,
+			DrainFailed:    mark.Failed,
+			Warming:        mark.Event != "" && !mark.Drain,
+			EventID:        mark.Event,
 			Unverified:     server.Unverified(),
 		})
 	}

@@ -39,14 +39,20 @@ func (s *Server) EventsBlocked(until time.Time) bool {
 
 // kafkaBlocks reports whether events may be held back. A topic that does not exist yet has no backlog.
 func (s *Server) kafkaBlocks(health kafka.Health, mayHaveBacklog bool) bool {
-	return len(s.kafkaProblems(health)) > 0 || mayHaveBacklog && !health.TopicMissing
+	if len(s.kafkaProblems(health)) > 0 {
+		return true
+	}
+	return mayHaveBacklog && !health.TopicMissing
 }
 
 // kafkaProblems returns a problem if the health of the leader's consumer shows that cache events cannot arrive. The
 // first event creates the topic, so a missing one counts only if a server holds chunks or has reported before.
 func (s *Server) kafkaProblems(health kafka.Health) []replica.Finding {
 	hasEvents := func(server directory.Server) bool {
-		return s.opts.Directory.Incarnation(server.ID) >= 0 || s.opts.Probe != nil && s.opts.Probe(server.ID).HasL1Keys
+		if hasReported := s.opts.Directory.Incarnation(server.ID) >= 0; hasReported {
+			return true
+		}
+		return s.opts.Probe != nil && s.opts.Probe(server.ID).HasL1Keys
 	}
 	switch {
 	case health.Blocked():

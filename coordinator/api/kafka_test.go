@@ -11,17 +11,18 @@ import (
 )
 
 func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
+	refused := kafka.Health{Error: "refused"}
 	missing := kafka.Health{Error: "unknown topic", TopicMissing: true}
 	for name, tc := range map[string]struct {
 		health    kafka.Health
 		hasChunks bool
 		want      []string // the codes of the problems
 	}{
-		"a wrong broker address":          {kafka.Health{Error: "refused"}, true, []string{"kafka_unreadable"}},
-		"the same with an idle server":    {kafka.Health{Error: "refused"}, false, []string{"kafka_unreadable"}},
-		"a topic that does not exist yet": {missing, false, nil},
-		"a wrong topic":                   {missing, true, []string{"kafka_unreadable"}},
-		"a server that does not publish":  {kafka.Health{}, true, []string{"no_events"}},
+		"a wrong broker address":          {health: refused, hasChunks: true, want: []string{"kafka_unreadable"}},
+		"the same with an idle server":    {health: refused, want: []string{"kafka_unreadable"}},
+		"a topic that does not exist yet": {health: missing},
+		"a wrong topic":                   {health: missing, hasChunks: true, want: []string{"kafka_unreadable"}},
+		"a server that does not publish":  {hasChunks: true, want: []string{"no_events"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			configure := func(o *Options) {

@@ -14,12 +14,13 @@ import (
 
 func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 	for _, tt := range []struct {
-		path, members string
-		share         int
+		path        string
+		members     string // format of the JSON members that name the server
+		numRequests int    // enough waiting requests to make the hung server busy
 	}{
-		{"/cache/prefetches", `"instance_id":%q`, 819},
-		{"/cache/delete", `"instance_id":%q`, 819},
-		{"/cache/moves", `"source_instance_id":"other","target_instance_id":%q`, 200},
+		{path: "/cache/prefetches", members: `"instance_id":%q`, numRequests: 819},
+		{path: "/cache/delete", members: `"instance_id":%q`, numRequests: 819},
+		{path: "/cache/moves", members: `"source_instance_id":"other","target_instance_id":%q`, numRequests: 200},
 	} {
 		t.Run(tt.path, func(t *testing.T) {
 			var flood sync.WaitGroup
@@ -38,12 +39,13 @@ func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 					members := fmt.Sprintf(tt.members, server)
 					return fmt.Sprintf(`{%s,"model_name":"m","world_size":1,"token_ids":%s}`, members, tokens)
 				}
-				for range tt.share {
+				for range tt.numRequests {
 					flood.Go(func() { leader.send(t, "POST", tt.path, body("hung", "[1,2,3,4]")) })
 				}
 				defer flood.Wait()
 				time.Sleep(2 * time.Second)
 
+				// The token ID 0.5 is invalid, so a replica that decodes it responds with 422.
 				for _, tokens := range []string{"[1,2,3,4]", "[0.5]"} {
 					w := followers[0].send(t, "POST", tt.path, body("hung", tokens))
 					if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), `"code":"busy"`) {

@@ -167,7 +167,8 @@ func (s *peerSurvey) askBatch(ctx context.Context, batch []directory.Server) boo
 				uses, known = client.UsesPeer(requestCtx, s.client, current, s.server)
 			}
 			assumed := !known && ctx.Err() == nil && !time.Now().Before(s.assumeFrom)
-			dropped := known && !uses || assumed
+			confirmed := known && !uses
+			dropped := confirmed || assumed
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			s.dropped[peer.ID] = s.dropped[peer.ID] || dropped

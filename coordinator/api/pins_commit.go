@@ -237,7 +237,8 @@ func requestNumber(operation, key string, prompt *wire.Lookup) uint64 {
 // not a valid ID is hashed.
 func idempotencyKey(r *http.Request, eventID string) string {
 	key := cmp.Or(eventID, strings.Trim(r.Header.Get("Idempotency-Key"), `"`))
-	if key == "" || len(key) <= directory.MaxPinID && pinIDPattern.MatchString(key) {
+	isValidID := len(key) <= directory.MaxPinID && pinIDPattern.MatchString(key)
+	if key == "" || isValidID {
 		return key
 	}
 	sum := sha256.Sum256([]byte(key))

@@ -254,7 +254,8 @@ type TenantQuota struct {
 
 // tenantQuotas returns the tenants that have a quota or cached chunks in a tier, keyed by salt, and their total usage.
 func (s *Server) tenantQuotas(tier string) (bySalt map[string]TenantQuota, totalBytes int64) {
-	used := s.opts.Directory.Chunks().BytesByTenant(map[string]chunks.Tier{"l1": chunks.L1, "l2": chunks.L2}[tier])
+	tiersByName := map[string]chunks.Tier{"l1": chunks.L1, "l2": chunks.L2}
+	used := s.opts.Directory.Chunks().BytesByTenant(tiersByName[tier])
 	bySalt = make(map[string]TenantQuota, len(used))
 	for salt, bytes := range used {
 		totalBytes += bytes

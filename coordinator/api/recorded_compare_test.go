@@ -15,12 +15,12 @@ import (
 func (r *row) checkNodeRequests(t *testing.T, requests []nodeRequest) {
 	t.Helper()
 	wanted := r.Nodes
-	if b, listed := deviations[r.Name]; listed && b.nodes != "" {
+	if deviation, deviates := deviations[r.Name]; deviates && deviation.nodes != "" {
 		if r.Verdict == "contract" {
 			t.Errorf("%s: a deviation must not change the requests to MP servers of a contract row", r.Name)
 		}
 		wanted = nil
-		if err := json.Unmarshal([]byte(b.nodes), &wanted); err != nil {
+		if err := json.Unmarshal([]byte(deviation.nodes), &wanted); err != nil {
 			t.Fatal(err)
 		}
 	} else if r.Verdict == "defect" && r.Request == nil {
@@ -40,12 +40,12 @@ func (r *row) checkResponse(t *testing.T, w *httptest.ResponseRecorder, singleRe
 		t.Errorf("%s (%s): %s; got %d %.1000s", r.Name, r.Verdict, fmt.Sprintf(format, args...), w.Code, w.Body)
 	}
 	status, wanted := r.Response.Status, r.Response.Body
-	b, listed := deviations[r.Name]
+	deviation, deviates := deviations[r.Name]
 	switch {
-	case listed:
-		status = b.status
+	case deviates:
+		status = deviation.status
 		wanted = nil
-		if err := json.Unmarshal([]byte(b.body), &wanted); err != nil {
+		if err := json.Unmarshal([]byte(deviation.body), &wanted); err != nil {
 			t.Fatal(err)
 		}
 	case r.Verdict == "defect":
@@ -56,14 +56,16 @@ func (r *row) checkResponse(t *testing.T, w *httptest.ResponseRecorder, singleRe
 		fail("want %d %v", status, wanted)
 		return
 	}
-	if a := r.Response.Headers["www-authenticate"]; w.Header().Get("WWW-Authenticate") != a {
-		fail("want WWW-Authenticate %q", a)
+	if challenge := r.Response.Headers["www-authenticate"]; w.Header().Get("WWW-Authenticate") != challenge {
+		fail("want WWW-Authenticate %q", challenge)
 	}
-	switch {
-	case r.Request.Path == "/openapi.json" && status == 200, w.Body.Len() == 0 && (wanted == nil || wanted == ""),
-		listed && b.body == "null":
+	isAPIDocument := r.Request.Path == "/openapi.json" && status == 200
+	bothEmpty := w.Body.Len() == 0 && (wanted == nil || wanted == "")
+	acceptsAnyBody := deviates && deviation.body == "null"
+	if isAPIDocument || bothEmpty || acceptsAnyBody {
 		return
-	case strings.HasPrefix(r.Request.Path, "/metrics") && status == 200:
+	}
+	if strings.HasPrefix(r.Request.Path, "/metrics") && status == 200 {
 		r.checkMetrics(fail, w.Body.String(), singleReplica)
 		return
 	}
@@ -72,14 +74,8 @@ func (r *row) checkResponse(t *testing.T, w *httptest.ResponseRecorder, singleRe
 		fail("%v", err)
 		return
 	}
-	switch {
-	case listed || r.Verdict != "shape":
-	case status >= 400:
-		wanted = withoutMessages(wanted)
-	case r.Request.Path == "/status":
-		// LMCache runs its first health check only after one interval, so the recording has no times.
-		health := wanted.(map[string]any)["background_loops"].(map[string]any)["health"].(map[string]any)
-		health["last_success_timestamp"], health["seconds_since_last_success"] = "<seconds>", "<seconds>"
+	if r.Verdict == "shape" && !deviates {
+		wanted = shapeOf(wanted, r.Request.Path, status)
 	}
 	if stats, ok := wanted.(map[string]any); ok && !singleReplica {
 		delete(stats, "lookups") // Each replica counts only its own lookups.
@@ -88,6 +84,21 @@ func (r *row) checkResponse(t *testing.T, w *httptest.ResponseRecorder, singleRe
 		text, _ := json.Marshal(wanted)
 		fail("differs at %s, want %s", where, text)
 	}
+}
+
+// shapeOf relaxes a recorded body for a row with the verdict "shape". It may modify the body.
+func shapeOf(body any, path string, status int) any {
+	if status >= 400 {
+		return withoutMessages(body)
+	}
+	if path == "/status" {
+		// LMCache runs its first health check only after one interval, so the recording has no times.
+		loops := body.(map[string]any)["background_loops"].(map[string]any)
+		health := loops["health"].(map[string]any)
+		health["last_success_timestamp"] = "<seconds>"
+		health["seconds_since_last_success"] = "<seconds>"
+	}
+	return body
 }
 
 // withoutMessages removes the human-readable messages from a decoded error response.
@@ -108,6 +119,9 @@ func withoutMessages(v any) any {
 	}
 	return v
 }
+
+// endOfPath ends the path of a scalar that differs, so that the path is not empty even at the top level.
+const endOfPath = " "
 
 // firstDifference returns the path of a recorded value that got lacks, or "" if there is none. Additional fields are
 // allowed, because LMCache's clients read fields by name.
@@ -133,28 +147,35 @@ func firstDifference(recorded, got any) string {
 		}
 		return ""
 	case string:
-		text, _ := got.(string)
-		number, numeric := got.(float64)
-		switch want {
-		case "<time>":
-			numeric = numeric && number > 1e9/2
-		case "<seconds>":
-			numeric = numeric || got == nil // an age is null at a replica that does not know it
-		case "<count>", "<size>":
-		case "mp-<uuid>":
-			numeric = generatedIDPattern.MatchString(text)
-		default:
-			numeric = text == want && got != nil
-		}
-		if numeric {
+		if matchesRecordedString(want, got) {
 			return ""
 		}
-		return " "
+		return endOfPath
 	}
 	if recorded != got {
-		return " "
+		return endOfPath
 	}
 	return ""
+}
+
+// matchesRecordedString reports whether got matches a string of the recording. The recording has placeholders, such as
+// "<time>", for values that change from run to run. Any other string must be equal.
+func matchesRecordedString(recorded string, got any) bool {
+	text, _ := got.(string)
+	number, isNumber := got.(float64)
+	switch recorded {
+	case "<time>":
+		const minUnixSeconds = 5e8 // Tells a Unix time from a duration.
+		return isNumber && number > minUnixSeconds
+	case "<seconds>":
+		return isNumber || got == nil // An age is null at a replica that does not know it.
+	case "<count>", "<size>":
+		return isNumber
+	case "mp-<uuid>":
+		return generatedIDPattern.MatchString(text)
+	default:
+		return got != nil && text == recorded
+	}
 }
 
 var generatedIDPattern = regexp.MustCompile(`^mp-[0-9a-f]{32}$`)
@@ -163,20 +184,21 @@ var generatedIDPattern = regexp.MustCompile(`^mp-[0-9a-f]{32}$`)
 func (r *row) checkMetrics(fail func(string, ...any), got string, singleReplica bool) {
 	for _, line := range r.Response.Body.([]any) {
 		line := strings.TrimPrefix(line.(string), "# TYPE ")
-		if slices.ContainsFunc(ignoredMetricPrefixes,
-			func(begin string) bool { return strings.HasPrefix(line, begin) }) {
+		hasPrefix := func(prefix string) bool { return strings.HasPrefix(line, prefix) }
+		if slices.ContainsFunc(ignoredMetricPrefixes, hasPrefix) {
 			continue
 		}
-		end := "\n"
 		series, value, _ := strings.Cut(line, " ")
-		if strings.HasPrefix(value, "<") ||
-			!singleReplica && (strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")) {
-			line, end = series, " "
-		} else {
-			line = strings.TrimSuffix(line, ".0")
+		isPlaceholder := strings.HasPrefix(value, "<")
+		countsRequests := strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")
+		isSplitAcrossReplicas := countsRequests && !singleReplica
+
+		wanted := strings.TrimSuffix(line, ".0") + "\n"
+		if isPlaceholder || isSplitAcrossReplicas {
+			wanted = series + " " // with any value
 		}
-		if !strings.Contains(got, "\n"+line+end) && !strings.Contains(got, "\n# TYPE "+line+end) {
-			fail("want the line %s", line)
+		if !strings.Contains(got, "\n"+wanted) && !strings.Contains(got, "\n# TYPE "+wanted) {
+			fail("want the line %s", strings.TrimSpace(wanted))
 		}
 	}
 }

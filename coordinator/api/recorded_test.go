@@ -21,8 +21,11 @@ import (
 // row is one step of a scenario in http.jsonl (testdata/mp and testdata/mp-0.5.8). A step is either a request to
 // LMCache's coordinator with its response, or an action such as a restart.
 type row struct {
-	Name, Scenario, Verdict string
-	Request                 *struct {
+	Name, Scenario string
+	// Verdict says how closely kvctrl must follow the recording. A "contract" row must match. A "shape" row needs the
+	// same status and fields, in any wording. In a "defect" row, LMCache misbehaves, and deviations has the result.
+	Verdict string
+	Request *struct {
 		Method, Path string
 		Headers      map[string]string
 		Body         *string
@@ -128,8 +131,8 @@ func (s scenario) replicas(t testing.TB) replicas {
 		keys: strings.Fields(s.Files["key"] + " " + s.Env["LMCACHE_API_KEY"]),
 		change: []func(*Options){func(o *Options) {
 			o.ChunkSize = int64(s.number(t, "--chunk-size", 0))
-			o.Directory.Blend, o.Directory.BlendSize = slices.Contains(s.Args, "--enable-blend-lookup"),
-				int(o.ChunkSize)
+			o.Directory.Blend = slices.Contains(s.Args, "--enable-blend-lookup")
+			o.Directory.BlendSize = int(o.ChunkSize)
 			o.NoEviction = slices.Contains(extra.Disabled, "FleetEvictionController")
 			if s.flag("--event-transport", "http") == "kafka" {
 				o.Kafka = silentKafka(t)
@@ -238,14 +241,21 @@ func TestClients_RecordedRequestsGetRecordedStatus(t *testing.T) {
 		Body               json.RawMessage
 		Reply              int // status code in the recording
 	}
-	for _, keys := range [][]string{nil, {"second", "first"}} {
-		withCluster(t, replicas{level: registry.NewestLevel, keys: keys}, 1, func(t *testing.T, c *replicas) {
-			n := 0
+	for _, tt := range []struct {
+		keys         []string
+		wantRequests int
+	}{
+		{keys: nil, wantRequests: 13},
+		{keys: []string{"second", "first"}, wantRequests: 6},
+	} {
+		withCluster(t, replicas{level: registry.NewestLevel, keys: tt.keys}, 1, func(t *testing.T, c *replicas) {
+			numRequests := 0
 			for _, q := range readLines[request](t, "mp/clients.jsonl") {
-				if keys != nil && q.Headers["authorization"] == "" || q.Reply >= 400 {
+				lacksKey := tt.keys != nil && q.Headers["authorization"] == ""
+				if lacksKey || q.Reply >= 400 {
 					continue
 				}
-				n++
+				numRequests++
 				body := string(q.Body)
 				if body == "null" {
 					body = ""
@@ -255,8 +265,8 @@ func TestClients_RecordedRequestsGetRecordedStatus(t *testing.T) {
 					t.Errorf("%s: got %d %s, want %d", q.Name, w.Code, w.Body, q.Reply)
 				}
 			}
-			if want := map[bool]int{true: 13, false: 6}[keys == nil]; n != want {
-				t.Errorf("got %d requests, want %d", n, want)
+			if numRequests != tt.wantRequests {
+				t.Errorf("got %d requests, want %d", numRequests, tt.wantRequests)
 			}
 		})
 	}

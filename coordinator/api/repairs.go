@@ -160,7 +160,7 @@ type repairStatus struct {
 func newRepairStatus(sample *planeSample) repairStatus {
 	return repairStatus{
 		Incomplete:  sample.incomplete,
-		InProgress:  sample.repairs.Listing.Changed >= 0,
+		InProgress:  sample.repairs.Listing.Changed >= 0, // Changed is -1 if no repair is in progress.
 		Completed:   sample.repairs.Repairs,
 		KeysAdded:   sample.repairs.Added,
 		KeysRemoved: sample.repairs.Removed,

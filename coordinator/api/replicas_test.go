@@ -178,8 +178,11 @@ func (c *replicas) build(r *testReplica) {
 	if o.Access, err = access.New(access.Options{Keys: c.keys, File: c.authFile}); err != nil {
 		c.t.Fatal(err)
 	}
-	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""),
-		&http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
+	var serverKey string
+	if len(c.keys) > 0 {
+		serverKey = c.keys[0]
+	}
+	o.Servers = servers.NewClient(serverKey, &http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
 	o.Commander = servers.NewCommander(servers.Options{Log: r.node, Registry: r.state.Registry, Directory: r.dir,
 		Client: o.Servers, Eviction: c.eviction, Leader: r.node})
 	o.Loops["eviction"] = &o.Commander.Looks

@@ -28,46 +28,135 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 	for _, tt := range []struct {
 		name       string
 		change     func(*serverCheck)
-		want       string
+		want       string // in the format of findingCodes
 		wantAdvice []string
 	}{
-		{"healthy", func(c *serverCheck) { c.probe = probe{LMCacheDriven: true, HashAlgorithm: "blake3"} }, "", nil},
-		{"port never open", func(c *serverCheck) { c.probe.PortError = "connection refused" },
-			"http_port_unreachable!", []string{"--http-host 0.0.0.0", "spec.extraArgs"}},
-		{"port stopped responding", func(c *serverCheck) { c.probe = probe{PortError: "x", WasReachable: true} },
-			"http_port_unreachable!", []string{"responded earlier"}},
-		{"port of a crashed server", func(c *serverCheck) { c.probe.PortError, c.missedHeartbeats = "x", true },
-			"", nil},
-		{"wrong API key", func(c *serverCheck) { c.probe.KeyRejected = true },
-			"api_key_rejected!", []string{"--api-key-file", "spec.env"}},
-		{"wrong hash", func(c *serverCheck) { c.probe.HashAlgorithm = "builtin" },
-			"hash_mismatch!", []string{"--hash-algorithm", "spec.server.hashAlgorithm"}},
-		{"hash that falls back to builtin", func(c *serverCheck) {
-			c.probe.HashAlgorithm, c.hashAlgorithm = "sha256_cbor", "builtin"
-		}, "", nil},
-		{"no events from an idle server", func(c *serverCheck) { c.reportsEvents = false },
-			"no_events", []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"}},
-		{"no events from a server with chunks", func(c *serverCheck) {
-			c.reportsEvents, c.probe.HasL1Keys = false, true
-		}, "no_events!", []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"}},
-		{"engine_driven without routers", func(c *serverCheck) { c.probe.EngineDriven = true },
-			"no_token_ids", []string{"lmcache_driven"}},
-		{"no token IDs for routers", func(c *serverCheck) { c.omitsTokenIDs, c.routersNeedTokenIDs = true, true },
-			"no_token_ids!", []string{"lmcache_driven"}},
-		{"token IDs discarded by kvctrl", func(c *serverCheck) {
-			c.omitsTokenIDs, c.discardsTokenIDs, c.probe.LMCacheDriven = true, true, true
-		}, "no_token_ids", []string{"--token-memory 0"}},
-		{"only prefetched chunks", func(c *serverCheck) { c.omitsTokenIDs, c.probe.LMCacheDriven = true, true },
-			"", nil},
-		{"adapter evicts", func(c *serverCheck) { c.probe.EvictsFromL2 = true }, "adapter_evicts", nil},
-		{"adapter evicts despite pins", func(c *serverCheck) { c.probe.EvictsFromL2, c.hasPins = true, true },
-			"adapter_evicts!", []string{`"eviction"`, "--l2-limit"}},
-		{"untested", func(c *serverCheck) { c.probe.Version = "0.9.0" }, "lmcache_version", []string{"tested"}},
-		{"no engines", func(c *serverCheck) { c.probe.NoEngines = true }, "no_engines", []string{"lmcache-inject"}},
-		{"ID from LMCache", func(c *serverCheck) { c.ID = "0b0e4b0a-9c5e-4d0b-8a3e-2f6f1c7d9e11" },
-			"random_instance_id", []string{"--instance-id", "spec.extraArgs"}},
-		{"ID from kvctrl", func(c *serverCheck) { c.ID = "mp-0b0e4b0a9c5e4d0b8a3e2f6f1c7d9e11" },
-			"random_instance_id", nil},
+		{
+			name:   "healthy",
+			change: func(c *serverCheck) { c.probe = probe{LMCacheDriven: true, HashAlgorithm: "blake3"} },
+		},
+		{
+			name:       "port never open",
+			change:     func(c *serverCheck) { c.probe.PortError = "connection refused" },
+			want:       "http_port_unreachable!",
+			wantAdvice: []string{"--http-host 0.0.0.0", "spec.extraArgs"},
+		},
+		{
+			name:       "port stopped responding",
+			change:     func(c *serverCheck) { c.probe = probe{PortError: "x", WasReachable: true} },
+			want:       "http_port_unreachable!",
+			wantAdvice: []string{"responded earlier"},
+		},
+		{
+			name: "port of a crashed server",
+			change: func(c *serverCheck) {
+				c.probe.PortError = "x"
+				c.missedHeartbeats = true
+			},
+		},
+		{
+			name:       "wrong API key",
+			change:     func(c *serverCheck) { c.probe.KeyRejected = true },
+			want:       "api_key_rejected!",
+			wantAdvice: []string{"--api-key-file", "spec.env"},
+		},
+		{
+			name:       "wrong hash",
+			change:     func(c *serverCheck) { c.probe.HashAlgorithm = "builtin" },
+			want:       "hash_mismatch!",
+			wantAdvice: []string{"--hash-algorithm", "spec.server.hashAlgorithm"},
+		},
+		{
+			name: "hash that falls back to builtin",
+			change: func(c *serverCheck) {
+				c.probe.HashAlgorithm = "sha256_cbor"
+				c.hashAlgorithm = "builtin"
+			},
+		},
+		{
+			name:       "no events from an idle server",
+			change:     func(c *serverCheck) { c.reportsEvents = false },
+			want:       "no_events",
+			wantAdvice: []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"},
+		},
+		{
+			name: "no events from a server with chunks",
+			change: func(c *serverCheck) {
+				c.reportsEvents = false
+				c.probe.HasL1Keys = true
+			},
+			want:       "no_events!",
+			wantAdvice: []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"},
+		},
+		{
+			name:       "engine_driven without routers",
+			change:     func(c *serverCheck) { c.probe.EngineDriven = true },
+			want:       "no_token_ids",
+			wantAdvice: []string{"lmcache_driven"},
+		},
+		{
+			name: "no token IDs for routers",
+			change: func(c *serverCheck) {
+				c.omitsTokenIDs = true
+				c.routersNeedTokenIDs = true
+			},
+			want:       "no_token_ids!",
+			wantAdvice: []string{"lmcache_driven"},
+		},
+		{
+			name: "token IDs discarded by kvctrl",
+			change: func(c *serverCheck) {
+				c.omitsTokenIDs = true
+				c.discardsTokenIDs = true
+				c.probe.LMCacheDriven = true
+			},
+			want:       "no_token_ids",
+			wantAdvice: []string{"--token-memory 0"},
+		},
+		{
+			name: "only prefetched chunks",
+			change: func(c *serverCheck) {
+				c.omitsTokenIDs = true
+				c.probe.LMCacheDriven = true
+			},
+		},
+		{
+			name:   "adapter evicts",
+			change: func(c *serverCheck) { c.probe.EvictsFromL2 = true },
+			want:   "adapter_evicts",
+		},
+		{
+			name: "adapter evicts despite pins",
+			change: func(c *serverCheck) {
+				c.probe.EvictsFromL2 = true
+				c.hasPins = true
+			},
+			want:       "adapter_evicts!",
+			wantAdvice: []string{`"eviction"`, "--l2-limit"},
+		},
+		{
+			name:       "untested",
+			change:     func(c *serverCheck) { c.probe.Version = "0.9.0" },
+			want:       "lmcache_version",
+			wantAdvice: []string{"tested"},
+		},
+		{
+			name:       "no engines",
+			change:     func(c *serverCheck) { c.probe.NoEngines = true },
+			want:       "no_engines",
+			wantAdvice: []string{"lmcache-inject"},
+		},
+		{
+			name:       "ID from LMCache",
+			change:     func(c *serverCheck) { c.ID = "0b0e4b0a-9c5e-4d0b-8a3e-2f6f1c7d9e11" },
+			want:       "random_instance_id",
+			wantAdvice: []string{"--instance-id", "spec.extraArgs"},
+		},
+		{
+			name:   "ID from kvctrl",
+			change: func(c *serverCheck) { c.ID = "mp-0b0e4b0a9c5e4d0b8a3e2f6f1c7d9e11" },
+			want:   "random_instance_id",
+		},
 	} {
 		check := serverCheck{reportsEvents: true, hashAlgorithm: "blake3"}
 		check.ID = "mp-1"
@@ -92,13 +181,13 @@ func TestCheckP2P_NamesOnlyServersThatCannotExchangeChunks(t *testing.T) {
 	a, b, withP2P := server("a", ""), server("b", ""), server("c", "c:8500")
 	for _, tt := range []struct {
 		servers []directory.Server
-		shared  []string
+		shared  []string // the servers that share a pool
 		want    []string // the subjects; "" is the whole fleet
 	}{
-		{[]directory.Server{a}, nil, nil},
-		{[]directory.Server{a, b}, nil, []string{""}},
-		{[]directory.Server{a, b}, []string{"a", "b"}, nil},
-		{[]directory.Server{a, b, withP2P}, []string{"b"}, []string{"a"}},
+		{servers: []directory.Server{a}},
+		{servers: []directory.Server{a, b}, want: []string{""}},
+		{servers: []directory.Server{a, b}, shared: []string{"a", "b"}},
+		{servers: []directory.Server{a, b, withP2P}, shared: []string{"b"}, want: []string{"a"}},
 	} {
 		var got []string
 		for _, f := range checkP2P(tt.servers, map[string][]string{"s3": tt.shared}) {

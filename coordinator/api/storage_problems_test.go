@@ -23,14 +23,25 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 		disk   topology.Attachment
 		want   string // the code of the only urgent problem
 	}{
-		"one disk":                  {"--l2-limit 1GiB", topology.Attachment{Count: 1}, ""},
-		"two disks":                 {"--l2-limit 1GiB", topology.Attachment{Count: 2}, "pool_unmanaged"},
-		"two disks without a limit": {"no limits", topology.Attachment{Count: 2}, ""},
-		"undeclared sharing": {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-2"},
-			"pool_shared_undeclared"},
-		"sharing with a gone server": {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-3"}, ""},
-		"limit for another adapter": {"--l2-limit 5 --l2-limit fs_native=1GiB", topology.Attachment{},
-			"pool_limit_held"},
+		"one disk":  {limits: "--l2-limit 1GiB", disk: topology.Attachment{Count: 1}},
+		"two disks": {limits: "--l2-limit 1GiB", disk: topology.Attachment{Count: 2}, want: "pool_unmanaged"},
+		"two disks without a limit": {
+			limits: "no limits",
+			disk:   topology.Attachment{Count: 2},
+		},
+		"undeclared sharing": {
+			limits: "--l2-limit 1GiB",
+			disk:   topology.Attachment{SharesWith: "mp-2"},
+			want:   "pool_shared_undeclared",
+		},
+		"sharing with a gone server": {
+			limits: "--l2-limit 1GiB",
+			disk:   topology.Attachment{SharesWith: "mp-3"},
+		},
+		"limit for another adapter": {
+			limits: "--l2-limit 5 --l2-limit fs_native=1GiB",
+			want:   "pool_limit_held",
+		},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
 		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
@@ -38,7 +49,10 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 			want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 			want(t, r.send(t, "POST", "/instances", registration("mp-2", "10.0.1.2", 8080)), 200, "")
 			disk := tt.disk
-			disk.Server, disk.Type, disk.Backend, disk.Location = "mp-1", "fs", "fs", "/cache"
+			disk.Server = "mp-1"
+			disk.Type = "fs"
+			disk.Backend = "fs"
+			disk.Location = "/cache"
 			update := topology.Update{Changes: []topology.Change{{Action: topology.Attach, Attachment: disk}}}
 			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(update)); err != nil {
 				t.Fatal(err)
@@ -125,7 +139,8 @@ func TestStorage_ACrashedServerRaisesNoStall(t *testing.T) {
 		c.store(disk, 1, sequence(8), singleRank)
 		urgent := func() (codes []string) {
 			view := r.api.viewStorage(t.Context(), time.Second, false)
-			pool, refused := view.pools[0], &l2policy.Stall{Cause: l2policy.RequestsFail, Error: "connection refused"}
+			pool := view.pools[0]
+			refused := &l2policy.Stall{Cause: l2policy.RequestsFail, Error: "connection refused"}
 			view.limits[pool.Pool] = l2policy.Limit{Bytes: 1}
 			view.reports[pool.Pool] = l2policy.PoolReport{LimitStall: refused, ExpiryStall: refused}
 			for _, f := range r.api.poolProblems(view, pool) {

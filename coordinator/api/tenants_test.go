@@ -35,6 +35,7 @@ func TestTenants_SmallOnesAreFoundBeyondTheFirstPage(t *testing.T) {
 		storeForTenant(r.dir, "a", "m", "small", hasher.Hashes(nil, small))
 		storeForTenant(r.dir, "a", "second", "", hasher.Hashes(nil, system))
 
+		// Each page is summarized as "LISTED of TOTAL from MODEL/TENANT", which names its first entry.
 		for query, want := range map[string]string{
 			"":                       "1000 of 1102 from m/user-0",
 			"?offset=1100":           "2 of 1102 from m/small",
@@ -55,6 +56,7 @@ func TestTenants_SmallOnesAreFoundBeyondTheFirstPage(t *testing.T) {
 			}
 		}
 
+		// The keys are additional fields of the request, and the values are strings that the diagnosis must contain.
 		for fields, want := range map[string][]string{
 			`,"model_name":"m","cache_salt":"small"`: {`"cache_salt":"small","tags":{},"world_size":1,"tokens":8`},
 			`,"model_name":"second"`:                 {`"model_name":"second"`},

@@ -108,18 +108,24 @@ func TestVariants_MatchAndDiagnoseFindAnyVariantButNeverJoinTwo(t *testing.T) {
 }
 
 func TestVariants_PinsCoverTheVariantsThatTheyDoNotName(t *testing.T) {
-	all := []chunks.Tags{"", revisionA, revisionB, adapterA}
+	const untagged chunks.Tags = ""
+	all := []chunks.Tags{untagged, revisionA, revisionB, adapterA}
+	withoutAdapter := []chunks.Tags{untagged, revisionA, revisionB}
 	for name, test := range map[string]struct {
-		fields       string
-		storedBefore chunks.Tags
+		fields       string      // of the pin request
+		storedBefore chunks.Tags // the only variant that exists when the pin is created
 		want         []chunks.Tags
 	}{
-		"lease":                      {`,"ttl_seconds":60`, "", all[:3]},
-		"named pin":                  {`,"pin_id":"p"`, "", all[:3]},
-		"named revision":             {`,"pin_id":"p","tags":{"revision":"b"}`, revisionA, all[2:3]},
-		"adapter":                    {`,"pin_id":"p","tags":{"lora":"5b"}`, revisionA, all[3:]},
-		"counted, no untagged key":   {"", revisionA, all[:3]},
-		"counted, with untagged key": {"", "", all[:1]},
+		"lease":     {fields: `,"ttl_seconds":60`, storedBefore: untagged, want: withoutAdapter},
+		"named pin": {fields: `,"pin_id":"p"`, storedBefore: untagged, want: withoutAdapter},
+		"named revision": {
+			fields: `,"pin_id":"p","tags":{"revision":"b"}`, storedBefore: revisionA, want: []chunks.Tags{revisionB},
+		},
+		"adapter": {
+			fields: `,"pin_id":"p","tags":{"lora":"5b"}`, storedBefore: revisionA, want: []chunks.Tags{adapterA},
+		},
+		"counted, no untagged key":   {storedBefore: revisionA, want: withoutAdapter},
+		"counted, with untagged key": {storedBefore: untagged, want: []chunks.Tags{untagged}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
@@ -280,12 +286,20 @@ func TestVariants_ForcedDeleteReleasesPinsThatProtectNoOtherVariant(t *testing.T
 		otherPrompt []uint32
 		wantPinned  bool
 	}{
-		"counted pin":                   {"", adapterA, prompt, false},
-		"lease":                         {`,"ttl_seconds":600`, adapterA, prompt, false},
-		"revision of another prompt":    {`,"pin_id":"p"`, revisionB, otherPrompt, false},
-		"revision of the same prompt":   {`,"pin_id":"p"`, revisionB, prompt, true},
-		"untagged copy of the prompt":   {`,"pin_id":"p"`, "", prompt, true},
-		"revision that the pin ignores": {`,"pin_id":"p","tags":{"revision":"a"}`, revisionB, prompt, false},
+		"counted pin": {otherTags: adapterA, otherPrompt: prompt},
+		"lease":       {pinFields: `,"ttl_seconds":600`, otherTags: adapterA, otherPrompt: prompt},
+		"revision of another prompt": {
+			pinFields: `,"pin_id":"p"`, otherTags: revisionB, otherPrompt: otherPrompt,
+		},
+		"revision of the same prompt": {
+			pinFields: `,"pin_id":"p"`, otherTags: revisionB, otherPrompt: prompt, wantPinned: true,
+		},
+		"untagged copy of the prompt": {
+			pinFields: `,"pin_id":"p"`, otherTags: "", otherPrompt: prompt, wantPinned: true,
+		},
+		"revision that the pin ignores": {
+			pinFields: `,"pin_id":"p","tags":{"revision":"a"}`, otherTags: revisionB, otherPrompt: prompt,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {

@@ -66,7 +66,9 @@ func TestWrite_TimedOutWriteDoesNotUndoNewerWrite(t *testing.T) {
 			for _, stall := range []fsm.Type{coordinator.TypeTicketed, coordinator.TypeIssueTicket} {
 				node.stall = stall
 				status := send(x.older)
-				if status != 503 && (status != 504 || stall == coordinator.TypeIssueTicket) {
+				// The outcome is unknown (504) only if the write itself was submitted, not just its ticket.
+				outcomeUnknown := status == 504 && stall != coordinator.TypeIssueTicket
+				if status != 503 && !outcomeUnknown {
 					t.Fatalf("%v with entry type %d stalled: got status %d", x.older, stall, status)
 				}
 				node.stall = 0
