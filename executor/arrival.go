@@ -45,10 +45,11 @@ func newArrival(m *move, transfer registry.EventFinish) *arrival {
 
 func (a *arrival) keys() []registry.Key { return a.move.chunks.within(a.tokens) }
 
-// await waits for the destination's cache events. Only a failure is worth the whole arrivalTimeout.
+// await waits for the destination's cache events, and sets the verdict. It waits for the whole arrivalTimeout only
+// while the chunks are missing. needsReport says whether the move's outcome depends on the verdict.
 //
-// A worker sends no events while it executes a command or stalls. A move that needs the report waits that out. One that
-// does not gives way to the commands behind it.
+// A worker sends no events while it executes a command or stalls. A move that needs the report extends its wait for
+// such a worker. Any other move stops waiting as soon as that would hold up another command.
 func (a *arrival) await(ctx context.Context, needsReport bool) {
 	m := a.move
 	c := m.command
@@ -56,18 +57,19 @@ func (a *arrival) await(ctx context.Context, needsReport bool) {
 	giveUp := began.Add(arrivalTimeout)
 	m.awaitIndex(ctx, c.Deadline, func() bool {
 		known := m.findChunks(c.Source.Instance) || m.findChunks(c.Dest.Instance)
-		v := confirmed
+		worst := confirmed
 		for _, partner := range a.partners {
-			v = min(v, a.judge(partner))
+			worst = min(worst, a.judge(partner))
 		}
-		a.verdict = v
+		a.verdict = worst
 		a.isPostponed = c.hasPartner() && m.dest.isBusy()
 		switch {
-		case v == missing && !needsReport && a.isPostponed && m.executor.queues.hasFollowers(m.place):
+		case worst == missing && !needsReport && a.isPostponed && m.executor.queues.hasFollowers(m.place):
 			return true
-		case time.Since(began) < min(eventLag, c.Deadline/2): // The source may just have stored the prompt.
-			return known && v == confirmed
-		case v != missing:
+		case time.Since(began) < min(eventLag, c.Deadline/2):
+			// Accept only certainty at first. If the source has just stored the prompt, its keys will soon be known.
+			return known && worst == confirmed
+		case worst != missing:
 			return true
 		case needsReport && a.isPartnerSlow():
 			giveUp = time.Now().Add(arrivalTimeout - eventLag)
@@ -76,8 +78,9 @@ func (a *arrival) await(ctx context.Context, needsReport bool) {
 	})
 }
 
-// isPartnerSlow reports whether the destination has not responded since its events became late, and does not count as
-// hung yet. It takes two responses, because the first may precede the events that have been waiting.
+// isPartnerSlow reports whether the destination is late in responding to a health check, but does not count as hung
+// yet. It sends up to two checks, one after the other, because the response to the first may overtake the cache events
+// that the worker has not sent yet.
 func (a *arrival) isPartnerSlow() bool {
 	m := a.move
 	isOpen := func(p *probe) bool { return !isClosed(p.done) }
@@ -98,10 +101,10 @@ func (a *arrival) judge(partner registry.WorkerInfo) verdict {
 	before := locationOf(partner, location)
 	now := a.move.current(partner.WorkerRef, location)
 	isListed := now.Keys > 0 && a.move.prefixChunks(streamOf(partner, location)) >= len(keys)
-	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // as a full cache does
+	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // A full cache evicts as it admits.
 	hasAdmitted := now.Keys > before.Keys || hasReplaced
-	isExact := len(keys) > 0 && !now.Lossy
-	isCredible := isExact || hasAdmitted
+	isIndexReliable := len(keys) > 0 && !now.Lossy
+	isCredible := isIndexReliable || hasAdmitted
 	switch {
 	case isListed && isCredible:
 		return confirmed

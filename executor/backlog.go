@@ -19,9 +19,12 @@ func mentionsLateEvictions(warning string) bool { return strings.HasSuffix(warni
 // backlog describes the recent commands of an engine that may have removed chunks. A late eviction from one of them
 // would count toward a newer mark, and end it early.
 type backlog struct {
-	commands  int
-	uncertain int  // those with an unknown outcome
-	isLate    bool // one has ended before the index showed its result, so the events of all may still be on their way
+	commands  int // those that have ended within maxEventLag
+	uncertain int // those of them whose outcome is unknown
+
+	// isLate means that one of them stopped waiting for its evictions. The evictions of all of them may then
+	// still be on their way.
+	isLate bool
 }
 
 // readBacklog returns the backlog of the command's source.

@@ -46,6 +46,7 @@ func (op *operation) findChunks(instance string) bool {
 // tokenIDBuffers holds the arguments of KeysOf, which a waiting move may call many times.
 var tokenIDBuffers warmpool.Pool[[]int64]
 
+// chunksOf computes the keys under which an instance stores a prompt. It returns the zero value if they are unknown.
 func (e *Executor) chunksOf(prompt *lmcache.EncodedTokens, instance string) (p promptChunks) {
 	if e.opts.KeysOf == nil || prompt.Len() == 0 {
 		return p
@@ -61,6 +62,8 @@ func (e *Executor) chunksOf(prompt *lmcache.EncodedTokens, instance string) (p p
 	if !ok {
 		return p
 	}
+
+	// The chunk size is the length of the shortest prefix that has a key.
 	size := sort.Search(len(ids), func(n int) bool { _, ok := last(n); return ok && n > 0 })
 	for end := size; end < len(ids)+size; end += size {
 		if key, ok := last(min(end, len(ids))); ok {

@@ -28,7 +28,8 @@ func (c *Command) clearMessage(workerEventID string) lmcache.Message {
 		return &lmcache.PinWorkerMsg{WorkerEventID: workerEventID, Location: location.String()}
 	}
 	m := &lmcache.ClearWorkerMsg{WorkerEventID: workerEventID, Location: c.Source.Location}
-	if c.Source.Location == diskBackend { // A worker that was still busy at the deadline would look hung.
+	if c.Source.Location == diskBackend {
+		// Stop after three quarters of the deadline, because a worker that is still busy at its end looks hung.
 		m.TimeLimit = max(c.Deadline.Milliseconds()*3/4, 1)
 	}
 	return m
@@ -112,7 +113,9 @@ func (op *operation) evictedSince(w registry.WorkerInfo) (evicted int64, now reg
 	before := locationOf(w, location)
 	now = op.current(w.WorkerRef, location)
 	evicted = before.Keys - now.Keys
-	if before.Numbered && now.Gaps == before.Gaps { // Each event adds or removes one key.
+	if before.Numbered && now.Gaps == before.Gaps {
+		// New chunks may hide some evictions. Each event admits or evicts one key, so the number of events is the sum
+		// of both, and the drop in keys is their difference. Half of the two together is the number of evictions.
 		evicted = max(evicted, (now.NextSeq-before.NextSeq+evicted)/2)
 	}
 	return max(evicted, 0), now
@@ -163,7 +166,10 @@ func (op *operation) unmarkCleared() {
 		if len(prompts) == 0 {
 			continue
 		}
-		// uncleared is too low if events were on their way when the clear began. Only with the plugin is that harmless.
+
+		// The keys of these prompts are unknown, so their marks end only if no chunk that may be theirs remains.
+		// uncleared is too low if events were on their way when the clear began. That is harmless only with the plugin,
+		// so on an unmodified engine, every listed chunk counts.
 		remaining := op.current(t.source.WorkerRef, cpuBackend).Keys
 		if t.source.Plugin {
 			remaining = op.uncleared(t.source)

@@ -18,10 +18,12 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	c := op.command
 	kind := registry.MarkCompressed
 	keys := op.chunks.keys
-	if !op.chunks.known() {
+	if !op.chunks.known() { // Without its keys, the prompt is marked as a whole.
 		kind = registry.MarkCompressedPrompt
 		keys = []registry.Key{op.promptKey()}
 	}
+
+	// A mark ends after a number of evictions, so it must also outlast those of earlier commands that arrive late.
 	mark := mayBeCompressed + markState(op.readBacklog().evictions())
 	for _, t := range op.tasks {
 		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mark)
@@ -35,17 +37,17 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	for i, result := range results {
 		unchanged := keys
 		switch {
-		case !mayHaveCompressed(result):
-		case result.cause == "" && op.chunks.known():
+		case !mayHaveCompressed(result): // All chunks are unchanged.
+		case result.cause == "" && op.chunks.known(): // The chunks after the first NumTokens tokens are unchanged.
 			unchanged = keys[min(int((result.NumTokens-1)/op.chunks.size)+1, len(keys)):]
-		default:
+		default: // Any chunk may be compressed, so all marks stay.
 			continue
 		}
 		stream := streamOf(op.tasks[i].source, c.Source.Location)
 		op.changeMarks(stream, kind, unchanged, -mark) // This leaves the marks of earlier compressions.
 	}
 	switch {
-	case !slices.ContainsFunc(results, mayHaveCompressed):
+	case !slices.ContainsFunc(results, mayHaveCompressed): // The caveats describe a compression.
 		op.effects.Warnings = nil
 	case op.registry().Level() < registry.Level8:
 		op.warnf("a move or P2P read of this prompt would deliver another prompt's data, which kvctrl cannot " +
@@ -75,29 +77,38 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		if result.cause != "" {
 			continue
 		}
-		if result.NumTokens == 0 { // No events follow, so only time shows that the index has caught up.
+
+		if result.NumTokens == 0 {
+			// Nothing was decompressed, so no cache events follow. A marked chunk that the index lacks may only be
+			// reported late, so wait for it before its mark is removed.
 			marked := op.marked(stream, registry.MarkCompressed)
 			op.awaitIndex(lagCtx, eventLag, func() bool { return len(op.held(stream, marked)) == len(marked) })
 			op.unmarkAbsent(stream, marked)
 			continue
 		}
-		keys := op.chunks.within(result.NumTokens)
-		// The evictions of the compressed chunks end their marks. If they arrived later, they would count toward the
-		// marks of the next compression.
+
+		// Wait for the evictions of the compressed chunks, which end their marks. If they arrived later, they would
+		// count toward the marks of the next compression.
+		decompressed := op.chunks.within(result.NumTokens)
 		isCurrent := op.awaitIndex(lagCtx, eventLag, func() bool {
-			return !op.anyMarked(stream, registry.MarkCompressed, keys) && op.prefixChunks(stream) >= len(keys)
+			return !op.anyMarked(stream, registry.MarkCompressed, decompressed) &&
+				op.prefixChunks(stream) >= len(decompressed)
 		})
 		if isCurrent {
-			op.unmarkAbsent(stream, op.chunks.keys[len(keys):])
+			op.unmarkAbsent(stream, op.chunks.keys[len(decompressed):])
 		} else {
-			op.changeMarks(stream, registry.MarkCompressed, keys, unmarked)
+			op.changeMarks(stream, registry.MarkCompressed, decompressed, unmarked)
 		}
+
+		// The mark of a whole prompt ends only if less than one chunk of it was left out.
 		if prompt := op.markedPrompt(stream); int64(op.prompt.Len())-result.NumTokens < lmcache.DefaultChunkSize {
 			op.changeMarks(stream, registry.MarkCompressedPrompt, prompt, unmarked)
 		} else if len(prompt) > 0 {
 			isIncomplete = true
 		}
-		if op.anyMarked(stream, registry.MarkCompressed, op.held(stream, op.chunks.keys[len(keys):])) {
+
+		// A later chunk that is still cached and marked may still be compressed.
+		if op.anyMarked(stream, registry.MarkCompressed, op.held(stream, op.chunks.keys[len(decompressed):])) {
 			isIncomplete = true
 		}
 	}

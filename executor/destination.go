@@ -31,9 +31,9 @@ type destination struct {
 	op       *operation
 	accepted time.Time // when the move arrived, in cluster time
 
-	watched      []*probe
-	watchedSince time.Time
-	greeted      time.Time
+	watched      []*probe  // the latest probes of its workers
+	watchedSince time.Time // when the move first probed it
+	greeted      time.Time // when its P2P ports were last known to respond; see greeting
 	silentAt     time.Time // when a probe was last seen unanswered, in cluster time
 }
 
@@ -66,17 +66,19 @@ func (d *destination) noteSilence() {
 	}
 }
 
-// isStuck reports whether the source of another move has given up on the destination while this one waited,
-// although the destination responded to its probes. If it was silent then, its next response shows a recovery.
+// isStuck reports whether the destination passes its probes, but has left the transfer of another move unanswered while
+// this one waited. A transfer that failed while the destination was silent does not count, because the silence explains
+// it, and the destination has responded since.
 func (d *destination) isStuck() bool {
 	since := d.accepted
-	if explained := d.silentAt.Add(2 * probeInterval); explained.After(since) {
-		since = explained
+	if recovered := d.silentAt.Add(2 * probeInterval); recovered.After(since) {
+		since = recovered
 	}
 	return timeouts.HasStalledTransfer(d.op.registry(), d.op.tasks[0].partner, since)
 }
 
-// probe calls join, which is Executor.probe or Executor.watch, for every worker of the destination.
+// probe returns a probe of each kind for every worker of the destination. It gets them from join, which is
+// Executor.probe or Executor.watch. The move's first call repeats an unanswered probe sooner than later calls do.
 func (d *destination) probe(join func(registry.WorkerInfo, probeKind, time.Duration) *probe,
 	kinds ...probeKind) (probes []*probe) {
 	maxAge := retryInterval
@@ -126,8 +128,9 @@ func (d *destination) isUnanswered() bool {
 	return d.op.command.hasPartner() && slices.ContainsFunc(d.op.tasks, isUnanswered)
 }
 
-// drain is the second health check of such a destination, whose first one began at the given time. The move
-// could otherwise overtake a clear that has timed out. Its errors are those of await.
+// drain repeats the health check of a destination that may still execute an earlier request, because the first check
+// can overtake that request (see drainTime). The move could otherwise overtake a clear that has timed out. began is
+// when the first check began. The errors are those of await.
 func (d *destination) drain(ctx context.Context, began time.Time) error {
 	backoff.Sleep(ctx, min(drainTime, d.op.command.Deadline/4))
 	probes := d.probe(d.op.executor.probe, healthCheck)
@@ -175,7 +178,7 @@ func (d *destination) awaitProbes(ctx context.Context, probes []*probe) error {
 }
 
 // judgeProbe returns an error if a probe of the destination has failed. Otherwise it returns how much longer the move
-// may wait for it, which is 0 if it has passed.
+// may wait for it, which is 0 if it has passed. isLastChance means that the move's own wait has ended.
 func (d *destination) judgeProbe(p *probe, isLastChance bool) (remaining time.Duration, _ error) {
 	s := d.op.executor.probes.silenceOf(p)
 	if isClosed(p.done) {
@@ -188,6 +191,9 @@ func (d *destination) judgeProbe(p *probe, isLastChance bool) (remaining time.Du
 	if d.isExcused(p, s) {
 		return 0, nil
 	}
+
+	// The worker may be silent for half of the deadline. Even if that was used up earlier, it gets shortCheck to
+	// respond, counted from the start of the probe and, while there is time, from this move's first check.
 	remaining = max(d.op.command.Deadline/2-s.total, shortCheck-s.probed)
 	if !isLastChance {
 		remaining = max(remaining, shortCheck-time.Since(d.watchedSince))
@@ -214,7 +220,7 @@ func describeFault(p *probe, err error) string {
 func (d *destination) isExcused(p *probe, s silence) bool {
 	switch {
 	case !s.isBusy || s.idle >= d.op.command.Deadline/2 || !pluginsOf(d.op.command, d.op.tasks).source:
-		return false
+		return false // It has no command, it was already silent before that command, or the source lacks the plugin.
 	case s.probed < shortCheck && d.op.executor.queues.isClearing(p.WorkerRef):
 		return false // A clear is quick, and would undo a copy.
 	}

@@ -197,6 +197,8 @@ func TestDialer_ManyHungRequests(t *testing.T) {
 func TestDialer_PacesLongRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, began := newZMQDialer(), time.Now()
+
+		// pace admits a request, and checks how long after the start of the test that happens.
 		pace := func(size int, want time.Duration) (done func()) {
 			t.Helper()
 			done, err := d.pace(t.Context(), size)
@@ -206,12 +208,23 @@ func TestDialer_PacesLongRequests(t *testing.T) {
 			return done
 		}
 		const flushTime = maxUnsent * time.Second / slowConnection
-		pace(2*maxUnsent, 0)()
-		late := pace(maxUnsent, 0)
-		pace(hugeRequest, 0)()
+
+		// A request that exceeds the whole budget is admitted, and returns the budget when it ends.
+		endOversized := pace(2*maxUnsent, 0)
+		endOversized()
+
+		// A hung request takes the whole budget, but shorter requests have their own.
+		endHung := pace(maxUnsent, 0)
+		endShorter := pace(hugeRequest, 0)
+		endShorter()
+
+		// The next long request waits until the hung one must have been transmitted. It hangs too.
 		pace(maxUnsent, flushTime)
-		late()
-		pace(maxUnsent, 2*flushTime)()
+
+		// The end of the first hung request does not return its budget a second time.
+		endHung()
+		endLast := pace(maxUnsent, 2*flushTime)
+		endLast()
 	})
 }
 

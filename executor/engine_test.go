@@ -67,7 +67,7 @@ type chunk struct {
 
 func (c *chunk) isEvictable() bool { return !c.moved && !time.Now().Before(c.pinnedUntil) }
 
-// page is the memory of one chunk.
+// page is the memory of one chunk. It is finalized once Python has run its finalizer; see release.
 type page struct{ finalized bool }
 
 // put stores chunks without allocating memory.
@@ -94,7 +94,8 @@ func (r *rank) remove(location string, keys ...registry.Key) {
 	r.report(location, keys, true)
 }
 
-// release returns a page. One that is still referenced is freed only by its finalizer, which Python runs once.
+// release frees a page. A page that a move still references is freed only by its finalizer. Python runs that only once,
+// so the page is lost if the same happens to it again.
 func (r *rank) release(p *page, referenced bool) {
 	switch {
 	case p == nil:
@@ -118,7 +119,7 @@ func (r *rank) evictable(keep []registry.Key) []registry.Key {
 
 // allocate returns n pages, or as many as it can free.
 func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
-	if r.engine.capacity == 0 {
+	if r.engine.capacity == 0 { // A cache without a limit does not track its pages, so they are nil.
 		return make([]*page, n)
 	}
 	if missing := n - len(r.free); missing > 0 {
@@ -126,7 +127,8 @@ func (r *rank) allocate(n int, keep []registry.Key) (pages []*page) {
 		r.remove(cpu, victims[:min(missing, len(victims))]...)
 	}
 	n = min(n, len(r.free))
-	pages, r.free = r.free[:n:n], r.free[n:]
+	pages = r.free[:n:n]
+	r.free = r.free[n:]
 	return pages
 }
 
@@ -148,6 +150,7 @@ func (r *rank) serve(keys []registry.Key) {
 	}
 }
 
+// lacks returns those of the keys that a location does not hold.
 func (r *rank) lacks(location string, keys []registry.Key) []registry.Key {
 	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return r.chunks[location][key] != nil })
 }
@@ -210,6 +213,7 @@ func (r *rank) pin(p pluginwire.Pin, keys []registry.Key) []registry.Key {
 	return keys
 }
 
+// convert compresses or decompresses the leading chunks of a prompt. It fails if any of them is already in that form.
 func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]registry.Key, error) {
 	keys = r.prefix(cpu, keys)
 	if slices.ContainsFunc(keys, func(key registry.Key) bool { return r.chunks[cpu][key].compressed == compressed }) {
@@ -217,7 +221,8 @@ func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]re
 	}
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
-		c.compressed, c.moved = compressed, false // LMCache replaces the object.
+		c.compressed = compressed
+		c.moved = false // LMCache replaces the object.
 		c.wasIndexBehind = req.wasIndexBehind || r.isIndexBehind()
 	}
 	r.report(cpu, keys, true)
@@ -231,6 +236,7 @@ func (r *rank) isIndexBehind() bool {
 	return areOnTheirWay || r.skipped[cpu] > 0
 }
 
+// move reads the leading chunks of a prompt, transfers them, and deletes them unless the message asks for a copy.
 func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key, err error) {
 	f := r.engine.fleet
 	keys = r.prefix(m.OldPosition, f.keys(*m.Tokens))
@@ -257,25 +263,34 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 	if m.Copy == nil || !*m.Copy {
 		req.longestBefore = f.longestPrefix(r.id, req.prompt)
 		r.remove(m.OldPosition, keys...)
-		req.deleted, req.longestAfter = true, f.longestPrefix(r.id, req.prompt)
+		req.deleted = true
+		req.longestAfter = f.longestPrefix(r.id, req.prompt)
 		req.peerDropped = len(req.peer.prefix(cpu, keys)) < len(keys) || req.peer.alive.Err() != nil
 		req.lastServed = r.lastServed
 	}
 	return keys, nil
 }
 
-// read takes a reference to each chunk of a move, and never releases it. It loads a chunk from disk into a new page
-// even if the CPU cache has it.
+// read prepares a move's chunks as an unmodified engine does. It takes a reference to each, and never releases it.
 func (r *rank) read(req *request, location string, keys []registry.Key) error {
-	if location == cpu {
-		for _, key := range keys {
-			r.chunks[cpu][key].moved = true
-			if c := r.chunks[cpu][key]; c.compressed {
-				req.harm, req.wasIndexCurrent = harmWrongData, req.wasIndexCurrent || !c.wasIndexBehind
-			}
-		}
-		return nil
+	if location != cpu {
+		return r.load(req, keys)
 	}
+
+	for _, key := range keys {
+		c := r.chunks[cpu][key]
+		c.moved = true
+		if c.compressed {
+			req.harm = harmWrongData
+			req.wasIndexCurrent = req.wasIndexCurrent || !c.wasIndexBehind
+		}
+	}
+	return nil
+}
+
+// load is read for a disk. It loads each chunk into a new page even if the CPU cache has it, and hangs if there are too
+// few pages.
+func (r *rank) load(req *request, keys []registry.Key) error {
 	isLoaded := func(key registry.Key) bool { return r.chunks[cpu][key] != nil && r.chunks[cpu][key].moved }
 	if r.engine.capacity == 0 && slices.ContainsFunc(keys, isLoaded) {
 		req.harm = harmSecondLoad
@@ -317,7 +332,8 @@ func (r *rank) readWithPlugin(location string, keys []registry.Key) ([]registry.
 func (r *rank) transfer(req *request, keys []registry.Key) error {
 	req.sent = len(keys)
 	dest := req.peer
-	timeout, silence := transferTimeout, errors.New("Resource temporarily unavailable")
+	timeout := transferTimeout
+	silence := errors.New("Resource temporarily unavailable") // the error if the destination does not respond
 	if r.engine.plugin {
 		timeout = pluginTransferTimeout
 		silence = errors.New("the destination " + dest.peerURL() + " does not respond; nothing was transferred")
@@ -346,7 +362,7 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 		return r.hang(req, harmEmptyTransfer, dest)
 	case len(dest.lacks(cpu, keys)) > 0 && r.engine.fleet.timing.losesTransfer(dest):
 		req.wasLost = true
-	case !dest.receive(req, keys):
+	case !dest.receive(req, keys): // The destination waits for memory forever.
 		dest.stuck = true
 		req.blame(harmNoMemory, dest)
 		dest.engine.fail()
@@ -376,7 +392,8 @@ func (r *rank) receive(req *request, keys []registry.Key) bool {
 	var pages []*page
 	for _, key := range keys {
 		if r.chunks[cpu][key] == nil {
-			req.received, pages = append(req.received, key), append(pages, r.allocate(1, nil)...)
+			req.received = append(req.received, key)
+			pages = append(pages, r.allocate(1, nil)...)
 		}
 	}
 	if len(pages) < len(req.received) {
@@ -389,9 +406,11 @@ func (r *rank) receive(req *request, keys []registry.Key) bool {
 
 // receiveWithPlugin stores all chunks of a transfer or none, and replaces compressed ones.
 func (r *rank) receiveWithPlugin(keys []registry.Key) error {
-	r.remove(cpu, slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool {
+	compressed := slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool {
 		return r.chunks[cpu][key] == nil || !r.chunks[cpu][key].compressed
-	})...)
+	})
+	r.remove(cpu, compressed...)
+
 	missing := r.lacks(cpu, keys)
 	if r.engine.capacity > 0 && len(missing) > len(r.free)+len(r.evictable(keys)) {
 		return errors.New("the destination stored nothing: no room in its CPU cache")
@@ -408,8 +427,11 @@ func (r *rank) hang(req *request, h harm, culprit *rank) error {
 	return r.alive.Err()
 }
 
+// blame records the harm that a request has done, and the state of the worker that has caused it.
 func (req *request) blame(h harm, culprit *rank) {
-	req.harm, req.culprit, req.blamed = h, culprit, time.Now()
+	req.harm = h
+	req.culprit = culprit
+	req.blamed = time.Now()
 	for _, c := range culprit.chunks[cpu] {
 		if time.Now().Before(c.pinnedUntil) && !c.moved {
 			req.pinnedPages++

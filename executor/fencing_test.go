@@ -88,14 +88,22 @@ func TestFence_LeadershipLostDuringProposal(t *testing.T) {
 		wantRequests int    // from the old leader
 		wantDetail   string // on the new leader; "" if it executes the command
 	}{
-		{"create rejected", fsm.TypeCreateEvent, false, rejected, ErrNotLeading, 0, ""},
-		{"create lost", fsm.TypeCreateEvent, false, unknown, ErrOutcomeUnknown, 0, ""},
-		{"create committed", fsm.TypeCreateEvent, true, unknown, ErrOutcomeUnknown, 0, notSent},
-		{"run rejected", fsm.TypeRunEvent, false, rejected, ErrOutcomeUnknown, 0, notSent},
-		{"run lost", fsm.TypeRunEvent, false, unknown, ErrOutcomeUnknown, 0, notSent},
-		{"run committed", fsm.TypeRunEvent, true, unknown, ErrOutcomeUnknown, 0, maybeSent},
-		{"finish rejected", fsm.TypeFinishEvent, false, rejected, ErrOutcomeUnknown, 1, maybeSent},
-		{"finish lost", fsm.TypeFinishEvent, false, unknown, ErrOutcomeUnknown, 1, maybeSent},
+		{name: "create rejected", entry: fsm.TypeCreateEvent, proposalErr: rejected,
+			wantErr: ErrNotLeading},
+		{name: "create lost", entry: fsm.TypeCreateEvent, proposalErr: unknown,
+			wantErr: ErrOutcomeUnknown},
+		{name: "create committed", entry: fsm.TypeCreateEvent, proposalErr: unknown, committed: true,
+			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+		{name: "run rejected", entry: fsm.TypeRunEvent, proposalErr: rejected,
+			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+		{name: "run lost", entry: fsm.TypeRunEvent, proposalErr: unknown,
+			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+		{name: "run committed", entry: fsm.TypeRunEvent, proposalErr: unknown, committed: true,
+			wantErr: ErrOutcomeUnknown, wantDetail: maybeSent},
+		{name: "finish rejected", entry: fsm.TypeFinishEvent, proposalErr: rejected,
+			wantErr: ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
+		{name: "finish lost", entry: fsm.TypeFinishEvent, proposalErr: unknown,
+			wantErr: ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := startWorker(t, 0, replyTokens(7))

@@ -106,7 +106,7 @@ func (r *rank) keysWithin(history []chunkEvent, from, to time.Time) (keys []regi
 	return keys
 }
 
-// interval is a span of time. One that has not ended has no end.
+// interval is a span of time. to is zero until it has ended.
 type interval struct{ from, to time.Time }
 
 // harm is what a request has done to an engine.
@@ -122,38 +122,46 @@ const (
 
 // request is the record of a message that has reached a worker.
 type request struct {
-	rank                         *rank
-	msg                          lmcache.Message
-	asked, arrived, began, ended time.Time
-	released                     time.Time // when the executor stopped waiting for it
-	tokens                       int64
-	err                          error
-	answered                     bool // the executor has received the response
-	harm                         harm
-	culprit                      *rank // the worker whose state has caused the harm
-	blamed                       time.Time
-	missingPages, pinnedPages    int  // of the culprit
-	wasIndexBehind               bool // when it arrived
-	looksEmpty                   bool // the index had never listed a chunk of the rank; set by onSend
-	wasIndexCurrent              bool // at the compression of a chunk that it has transferred
+	rank *rank
+	msg  lmcache.Message
+
+	asked    time.Time // when the executor began to send it
+	arrived  time.Time // when it reached the worker's socket
+	began    time.Time // when the worker began to execute it
+	ended    time.Time // when the worker finished it
+	released time.Time // when the executor stopped waiting for it
+
+	tokens   int64
+	err      error
+	answered bool // the executor has received the response
+
+	harm         harm
+	culprit      *rank     // the worker whose state has caused the harm
+	blamed       time.Time // when the harm happened
+	missingPages int       // the pages that the culprit lacked
+	pinnedPages  int       // the pages that pins took on the culprit
+
+	wasIndexBehind  bool // the index lacked some of the rank's events when the request arrived
+	looksEmpty      bool // the index had never listed a chunk of the rank; set by onSend
+	wasIndexCurrent bool // it has transferred a chunk that was compressed while the index was not behind
 
 	cleared map[string][]registry.Key // by location, the chunks that a clear has removed
 
 	// Only for moves.
 	prompt                      []registry.Key // the chunks for longestBefore and longestAfter; set by onSend
 	indexed                     int            // the leading chunks that the index listed on the source; set by onSend
-	peer                        *rank
+	peer                        *rank          // the worker of the destination
 	found                       int            // the leading chunks that the source held
 	sent                        int            // those of them that it had the memory to send
 	reloaded                    []registry.Key // the evictable chunks that an unmodified source loaded again
 	received                    []registry.Key // the chunks that an unmodified peer lacked
 	transferred                 int            // the leading chunks that the peer held after the transfer
-	peerSilent                  bool
-	wasLost                     bool      // the peer has silently stored nothing
-	peerDropped                 bool      // the peer lacks some of the chunks at the delete
-	lastServed                  time.Time // of the source, at the delete
-	deleted                     bool
-	longestBefore, longestAfter int
+	peerSilent                  bool           // the source has given up on the peer
+	wasLost                     bool           // the peer has silently stored nothing
+	peerDropped                 bool           // the peer lacks some of the chunks at the delete
+	lastServed                  time.Time      // when the source last served a prompt before the delete
+	deleted                     bool           // the source has deleted the chunks
+	longestBefore, longestAfter int            // the fleet's longest prefix of the prompt, before and after the delete
 }
 
 func newFleet(base *fixture, chunkSize int, timing timing) *fleet {
@@ -196,8 +204,11 @@ func (f *fleet) close() {
 
 // add starts an engine.
 func (f *fleet) add(e *engine, ranks int) {
-	e.fleet, e.plugin, e.old = f, hasPlugin(e.name), strings.HasPrefix(e.name, "old")
-	e.protocol, e.ranks = protocolOf(e.name), make([]*rank, ranks)
+	e.fleet = f
+	e.plugin = hasPlugin(e.name)
+	e.old = strings.HasPrefix(e.name, "old")
+	e.protocol = protocolOf(e.name)
+	e.ranks = make([]*rank, ranks)
 	f.engines[e.name] = e
 	e.restart()
 }
@@ -277,6 +288,7 @@ func (e *engine) crash() {
 	e.fail()
 }
 
+// fail begins an outage, unless the engine already has one.
 func (e *engine) fail() {
 	if !e.isFailing() {
 		e.outages = append(e.outages, interval{from: time.Now()})
@@ -366,7 +378,7 @@ func (r *rank) loop() {
 	defer func() { r.isLooping = false }()
 	for len(r.inbox)+len(r.outbox) > 0 && r.alive.Err() == nil {
 		switch {
-		case !r.awaitPeer(r, time.Hour):
+		case !r.awaitPeer(r, time.Hour): // Its own engine still hangs, or it was killed.
 		case len(r.outbox) > 0:
 			send := r.outbox[0]
 			r.outbox = r.outbox[1:]
@@ -381,7 +393,8 @@ func (r *rank) loop() {
 	}
 }
 
-// report sends cache events, in order.
+// report sends cache events in the background. They pass through the worker's loop, are delayed or lost as the timing
+// decides, and arrive after the previous report.
 func (r *rank) report(location string, keys []registry.Key, evict bool) {
 	if len(keys) == 0 {
 		return
@@ -398,7 +411,8 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 		ops.Evict = bytes.Repeat([]byte{0xff}, len(keys))
 	}
 	previous, done := r.lastReport, make(chan struct{})
-	r.lastReport, r.skipped[location] = done, 0
+	r.lastReport = done
+	r.skipped[location] = 0
 	f.running.Go(func() {
 		defer close(done)
 		sent := make(chan struct{})
@@ -515,7 +529,9 @@ func (r *rank) handle(req *request, replies chan<- []byte) {
 	if r.alive.Err() != nil {
 		return
 	}
-	req.ended, req.tokens, req.err = time.Now(), int64(f.chunkSize*len(keys)), err
+	req.ended = time.Now()
+	req.tokens = int64(f.chunkSize * len(keys))
+	req.err = err
 	switch {
 	case r.silent:
 	case err != nil:

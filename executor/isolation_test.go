@@ -19,8 +19,8 @@ import (
 // Detached commands hold no connection, so only the executor bounds them.
 func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 	for name, tt := range map[string]struct{ tokens, wantOpen int }{
-		"commands": {tokens: 8, wantOpen: 819},
-		"tokens":   {tokens: 1 << 20, wantOpen: 25},
+		"commands": {tokens: 8, wantOpen: 819},      // An engine's share is 40% of the 2,048 open commands,
+		"tokens":   {tokens: 1 << 20, wantOpen: 25}, // and 64% of their 40 Mi tokens.
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
@@ -47,7 +47,7 @@ func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 	for name, frozen := range map[string]bool{"frozen processes": true, "hung engines": false} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.store("a", cpu, 4)
+			f.store("a", cpu, key1)
 			hung := []string{"b", "c", "plugin-b"}
 			for _, name := range hung {
 				f.locked(func() { f.engines[name].pause(frozen) })
@@ -56,10 +56,10 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 				t.Helper()
 				var moves []Command
 				for i := range 20 {
-					moves = append(moves, f.detach(moveOf("a", hung[i%len(hung)], 4)))
+					moves = append(moves, f.detach(moveOf("a", hung[i%len(hung)], oneChunk)))
 				}
 				began := time.Now()
-				f.wantDone(pinOf("a", 4), 4)
+				f.wantDone(pinOf("a", oneChunk), oneChunk)
 				if took := time.Since(began); took > want+probeTick {
 					t.Errorf("a pin on the source took %v, want %v", took, want)
 				}
@@ -72,7 +72,7 @@ func TestHungDestinations_DelayTheSourceOnce(t *testing.T) {
 			f.wantHung(hung...)
 
 			f.locked(f.engines["b"].resume)
-			f.wantDone(moveOf("a", "b", 4), 4)
+			f.wantDone(moveOf("a", "b", oneChunk), oneChunk)
 			f.wantHung("c", "plugin-b")
 		})
 	}
@@ -84,25 +84,25 @@ func TestSuspectDestination_GetsShortCheck(t *testing.T) {
 		"frozen": {frozen: true}, "hung": {}, "hung with a command": {busy: true},
 	} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.store("plugin-a", cpu, 4)
+			f.store("plugin-a", cpu, key1)
 			f.locked(func() { f.engines["b"].pause(tt.frozen) })
 			f.missHeartbeats("b")
 			if tt.busy {
-				f.detach(pinOf("b", 4))
+				f.detach(pinOf("b", oneChunk))
 				f.settle()
 			}
 			began := time.Now()
-			f.wantFailure(copyOf("plugin-a", "b", 4), registry.EventFailed, CauseUnreachable, "silent for 2m")
+			f.wantFailure(copyOf("plugin-a", "b", oneChunk), registry.EventFailed, CauseUnreachable, "silent for 2m")
 			wantElapsed(t, began, shortCheck)
 		})
 	}
 	withFleet(t, "it responds to a move that has waited for its turn", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
+		f.store("a", cpu, key1)
 		f.missHeartbeats("b")
 		f.timing = slowCommands{of: map[string]time.Duration{"a": 3 * time.Second}}
-		f.detach(pinOf("a", 4))
+		f.detach(pinOf("a", oneChunk))
 		time.AfterFunc(3*time.Second-shortCheck/4, func() { f.stall("b", true, shortCheck/2) })
-		f.wantDone(copyOf("a", "b", 4), 4)
+		f.wantDone(copyOf("a", "b", oneChunk), oneChunk)
 	})
 }
 
@@ -117,17 +117,17 @@ func (f *fleet) missHeartbeats(name string) {
 // A closed port is no timeout, even if the command has waited before it was refused.
 func TestClosedPort_IsNoTimeout(t *testing.T) {
 	withFleet(t, "of a destination", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
+		f.store("a", cpu, key1)
 		f.locked(f.engines["b"].crash)
 		f.timing = slowCommands{of: map[string]time.Duration{"a": 3 * timeouts.MinWait}}
-		f.detach(pinOf("a", 4))
-		f.wantFailure(copyOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "refused")
+		f.detach(pinOf("a", oneChunk))
+		f.wantFailure(copyOf("a", "b", oneChunk), registry.EventFailed, CauseUnreachable, "refused")
 		f.wantHung()
 	})
 	withFleet(t, "of the command's own engine", func(t *testing.T, f *fleet) {
 		f.locked(f.engines["a"].crash)
 		f.delayEntries(fsm.TypeRunEvent, 3*timeouts.MinWait)
-		f.wantFailure(pinOf("a", 4), registry.EventFailed, CauseUnreachable, "refused")
+		f.wantFailure(pinOf("a", oneChunk), registry.EventFailed, CauseUnreachable, "refused")
 		f.wantHung()
 	})
 }
@@ -136,7 +136,7 @@ func TestClosedPort_IsNoTimeout(t *testing.T) {
 func TestHungDestination_StaysKnown(t *testing.T) {
 	for name, dropsPackets := range map[string]bool{"a hung engine": false, "a host that drops packets": true} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.store("a", cpu, 4)
+			f.store("a", cpu, key1)
 			f.locked(func() { f.engines["b"].pause(dropsPackets) })
 			if dropsPackets {
 				f.exec.opts.PeerAnswers = func(ctx context.Context, _, _ string) error {
@@ -144,11 +144,11 @@ func TestHungDestination_StaysKnown(t *testing.T) {
 					return syscall.ETIMEDOUT
 				}
 			}
-			f.wantFailure(moveOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "silent")
+			f.wantFailure(moveOf("a", "b", oneChunk), registry.EventFailed, CauseUnreachable, "silent")
 			for range 15 {
 				time.Sleep(time.Minute)
 				began := time.Now()
-				f.wantFailure(moveOf("a", "b", 4), registry.EventFailed, CauseUnreachable, "silent")
+				f.wantFailure(moveOf("a", "b", oneChunk), registry.EventFailed, CauseUnreachable, "silent")
 				if took := time.Since(began); took > shortCheck+probeTick {
 					t.Errorf("a later move took %v, want %v", took, shortCheck)
 				}
@@ -161,11 +161,11 @@ func TestHungDestination_StaysKnown(t *testing.T) {
 // An unmodified engine that has run out of memory passes its health check, but ends no transfer.
 func TestStuckDestination_FailsTheWaitingMoves(t *testing.T) {
 	withFleet(t, "five moves", func(t *testing.T, f *fleet) {
-		f.store("plugin-a", cpu, 4)
+		f.store("plugin-a", cpu, key1)
 		f.engines["b"].stuck = true
 		var last Command
 		for range 5 {
-			last = f.detach(moveOf("plugin-a", "b", 4))
+			last = f.detach(moveOf("plugin-a", "b", oneChunk))
 		}
 		f.wantFailure(last, registry.EventFailed, CauseUnreachable, "earlier move")
 		f.engines["plugin-a"].wantRequests(t, 1)

@@ -55,16 +55,24 @@ func pinPage(more bool, pins ...pluginwire.ListedPin) lmcache.Message {
 }
 
 func TestPins_MergesTheRanks(t *testing.T) {
-	got, err := pinLister(func(rank int, request pluginwire.ListPins) lmcache.Message {
-		id := fmt.Sprint("Worker", rank)
+	lister := pinLister(func(rank int, request pluginwire.ListPins) lmcache.Message {
+		idPrefix := fmt.Sprint("Worker", rank)
 		if request.Location == diskBackend {
-			return pinPage(false, pluginwire.ListedPin{Prompt: "a", CommandID: id + fmt.Sprint(rank), Tokens: 1024})
+			// Each rank's pin is from another operation, "0" or "1", so the two stay apart.
+			return pinPage(false,
+				pluginwire.ListedPin{Prompt: "a", CommandID: idPrefix + fmt.Sprint(rank), Tokens: 1024})
 		}
-		return pinPage(false,
-			pluginwire.ListedPin{Prompt: "a", CommandID: id + "short", Tokens: 256},
-			pluginwire.ListedPin{Prompt: "b", CommandID: id + "long", Tokens: int64(768 - 256*rank),
-				TTL: new(60.5 - float64(rank))})
-	}).pins(t, true)
+
+		short := pluginwire.ListedPin{Prompt: "a", CommandID: idPrefix + "short", Tokens: 256}
+		long := pluginwire.ListedPin{Prompt: "b", CommandID: idPrefix + "long", Tokens: 768, TTL: new(60.5)}
+		if rank == 1 { // The merged pin has these lower values.
+			long.Tokens = 512
+			long.TTL = new(59.5)
+		}
+		return pinPage(false, short, long)
+	})
+	got, err := lister.pins(t, true)
+
 	want := []Pin{
 		{Location: cpuBackend, EventID: "long", Tokens: 512, Expires: true, Remaining: 59500 * time.Millisecond,
 			Ranks: []int64{0, 1}, prompt: "b"},
@@ -114,7 +122,10 @@ func TestPins_FailsUnlessEveryRankLists(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				_, err := pinLister(func(rank int, _ pluginwire.ListPins) lmcache.Message {
-					return []lmcache.Message{pinPage(false), tt.response}[rank]
+					if rank == 0 {
+						return pinPage(false)
+					}
+					return tt.response
 				}).pins(t, !tt.older)
 				got, ok := errors.AsType[*PlanError](err)
 				if !ok || got.Code != tt.code || !strings.Contains(got.Detail, tt.text) {

@@ -19,41 +19,58 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 	f := newFixture(t, Options{})
 	ranks := f.startEngine("a", replyTokens(512), replyTokens(512))
 	partners := f.startEngine("b", replyTokens(1), replyTokens(1))
-	list := lmcache.TokensOf(1, 2, 3)
-	tokens := &list
-	source, dest := registry.Target{Instance: "a", Location: "LocalCPUBackend"},
-		registry.Target{Instance: "b", Location: "L2"}
+	tokens := new(lmcache.TokensOf(1, 2, 3))
+	source := cpuOf("a")
+	dest := registry.Target{Instance: "b", Location: "L2"}
 	yes := true
+
 	for _, tt := range []struct {
 		command Command
-		prefix  string // of the event id
-		idForm  string // of the worker's event id, before the uuid
+		prefix  string // of the event ID
+		idForm  string // of the worker's event ID, before the UUID; %d is the rank
 		want    func(id string, rank int) lmcache.Message
 	}{
-		{Command{Kind: registry.CommandClear, Source: source}, "Clear", "Worker%dClear",
-			func(id string, _ int) lmcache.Message {
-				return &lmcache.ClearWorkerMsg{WorkerEventID: id, Location: "LocalCPUBackend"}
-			}},
-		{Command{Kind: registry.CommandPin, Source: source, Tokens: tokens}, "Pin", "Worker%dPin",
-			func(id string, _ int) lmcache.Message {
-				return &lmcache.PinWorkerMsg{WorkerEventID: id, Location: "LocalCPUBackend", Tokens: *tokens}
-			}},
-		{Command{Kind: registry.CommandCompress, Source: source, Method: "cachegen", Tokens: tokens}, "Compress",
-			"CompressWorker%d",
-			func(id string, _ int) lmcache.Message {
-				return &lmcache.CompressWorkerMsg{WorkerEventID: id, Method: "cachegen", Location: "LocalCPUBackend",
-					Tokens: tokens}
-			}},
-		{Command{Kind: registry.CommandDecompress, Source: source, Method: "m"}, "Decompress", "DecompressWorker%d",
-			func(id string, _ int) lmcache.Message {
-				return &lmcache.DecompressWorkerMsg{WorkerEventID: id, Method: "m", Location: "LocalCPUBackend"}
-			}},
-		{Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes}, "Move",
-			"MoveWorker%d",
-			func(id string, rank int) lmcache.Message {
-				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: "LocalCPUBackend",
+		{
+			command: Command{Kind: registry.CommandClear, Source: source},
+			prefix:  "Clear",
+			idForm:  "Worker%dClear",
+			want: func(id string, _ int) lmcache.Message {
+				return &lmcache.ClearWorkerMsg{WorkerEventID: id, Location: cpu}
+			},
+		},
+		{
+			command: Command{Kind: registry.CommandPin, Source: source, Tokens: tokens},
+			prefix:  "Pin",
+			idForm:  "Worker%dPin",
+			want: func(id string, _ int) lmcache.Message {
+				return &lmcache.PinWorkerMsg{WorkerEventID: id, Location: cpu, Tokens: *tokens}
+			},
+		},
+		{
+			command: Command{Kind: registry.CommandCompress, Source: source, Method: "cachegen", Tokens: tokens},
+			prefix:  "Compress",
+			idForm:  "CompressWorker%d",
+			want: func(id string, _ int) lmcache.Message {
+				return &lmcache.CompressWorkerMsg{WorkerEventID: id, Method: "cachegen", Location: cpu, Tokens: tokens}
+			},
+		},
+		{
+			command: Command{Kind: registry.CommandDecompress, Source: source, Method: "m"},
+			prefix:  "Decompress",
+			idForm:  "DecompressWorker%d",
+			want: func(id string, _ int) lmcache.Message {
+				return &lmcache.DecompressWorkerMsg{WorkerEventID: id, Method: "m", Location: cpu}
+			},
+		},
+		{
+			command: Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes},
+			prefix:  "Move",
+			idForm:  "MoveWorker%d",
+			want: func(id string, rank int) lmcache.Message {
+				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: cpu,
 					NewPosition: [2]string{partners[rank].peerURL(), "L2"}, Tokens: tokens, Copy: &yes}
-			}},
+			},
+		},
 	} {
 		t.Run(string(tt.command.Kind), func(t *testing.T) {
 			if ev := f.wantDone(tt.command, 512); !strings.HasPrefix(ev.ID, tt.prefix) || len(ev.Workers) != 2 {

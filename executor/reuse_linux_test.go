@@ -25,9 +25,9 @@ func TestReuse_Partition(t *testing.T) {
 	host.mu.Lock()
 	conn := host.open[0].(*net.TCPConn) // Any later one is a probe.
 	host.mu.Unlock()
-	setFilter(t, conn, 0)
+	setFilter(t, conn, dropPackets)
 	f.wantFailure(clearOf("i"), registry.EventTimedOut, CauseTimeout, "")
-	setFilter(t, conn, 1<<20)
+	setFilter(t, conn, passPackets)
 
 	f.wantDone(pinOf("i", 4), 4)
 	memlog.Eventually(t, "the kernel has nothing left to retransmit", func() bool { return !hasUnsentBytes(t, conn) })
@@ -47,14 +47,20 @@ func TestReuse_OutageEndsCommand(t *testing.T) {
 	host.mu.Lock()
 	conn := host.open[0].(*net.TCPConn)
 	host.mu.Unlock()
-	setFilter(t, conn, 0)
+	setFilter(t, conn, dropPackets)
 	lost := f.detach(clearOf("i"))
 	f.wantDone(pinOf("i", 4), 4)
 	f.wantFailure(lost, registry.EventTimedOut, CauseTimeout, "the connection was lost; it may still execute")
 	w.wantCommands(t, "PinWorkerMsg", "PinWorkerMsg")
 }
 
-// setFilter makes the kernel keep that many bytes of each packet for a connection. With 0, TCP never sees the packet.
+// The arguments of setFilter that begin and end a partition.
+const (
+	dropPackets = 0       // TCP never sees the packet.
+	passPackets = 1 << 20 // more than any packet has
+)
+
+// setFilter makes the kernel keep that many bytes of each packet for a connection.
 func setFilter(t *testing.T, conn *net.TCPConn, bytes uint32) {
 	t.Helper()
 	raw, err := conn.SyscallConn()
@@ -71,6 +77,8 @@ func setFilter(t *testing.T, conn *net.TCPConn, bytes uint32) {
 func hasUnsentBytes(t *testing.T, conn net.Conn) bool {
 	t.Helper()
 	from, to := conn.RemoteAddr().(*net.TCPAddr).Port, conn.LocalAddr().(*net.TCPAddr).Port
+
+	// A row has "address:port address:port state tx_queue:rx_queue" in hexadecimal. Match a tx_queue other than 0.
 	withQueue := regexp.MustCompile(fmt.Sprintf(`:%04X \w+:%04X \w\w 0*[1-9A-F]\w*:`, from, to))
 	for _, name := range []string{"/proc/net/tcp", "/proc/net/tcp6"} {
 		if table, _ := os.ReadFile(name); withQueue.Match(table) { // A machine without IPv6 lacks the second.

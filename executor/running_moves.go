@@ -21,7 +21,8 @@ type runningMove struct {
 	// takes has the chunks that the move makes unevictable on each worker, and that have no marks until it begins.
 	takes map[registry.WorkerRef][]registry.Key
 
-	// Guarded by runningMoves.mu.
+	// isDeleting means that the move has begun to delete its source's chunks, and mustKeep that it may no longer do
+	// so. They are guarded by runningMoves.mu.
 	isDeleting, mustKeep bool
 }
 
@@ -36,7 +37,8 @@ func (m *runningMove) engines() []string {
 	return slices.Compact([]string{m.command.Source.Instance, m.command.Dest.Instance})
 }
 
-// feeds reports whether m relies on chunks that next may delete.
+// feeds reports whether m moves chunks to the location from which next may move them away. If both deleted their
+// source's chunks, as two moves in opposite directions would, no copy might be left.
 func (m *runningMove) feeds(next *runningMove) bool {
 	mayShareFirstChunk := m.firstChunk == next.firstChunk || m.firstChunk == 0 || next.firstChunk == 0
 	mayShareChunks := m.head == next.head && mayShareFirstChunk
@@ -45,7 +47,8 @@ func (m *runningMove) feeds(next *runningMove) bool {
 
 // add registers a move until remove is called, and returns the room that the earlier ones take on its workers.
 //
-// If one move feeds another, the latter keeps its chunks. If it is too late for that, the former does.
+// If one move feeds another, the move that is fed must keep its source's chunks. If it has already begun to delete
+// them, the feeding move must keep its own.
 func (r *runningMoves) add(m *runningMove) (taken map[registry.WorkerRef]takenRoom) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

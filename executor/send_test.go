@@ -67,11 +67,16 @@ func TestDo_RanksThatStoreNothing(t *testing.T) {
 		tokens  int64
 		cause   Cause
 	}{
-		{"rank 0 stores for all", []int64{0}, []replyFunc{replyTokens(512), replyTokens(0), replyTokens(0)}, 512, ""},
-		{"rank 0 lacks the prompt", []int64{0}, []replyFunc{replyTokens(0), replyTokens(0), replyTokens(0)}, 0, ""},
-		{"rank 1 has lost its chunks", []int64{0, 1}, []replyFunc{replyTokens(512), replyTokens(0)}, 0, CauseDisagree},
-		{"an empty rank has a count", []int64{0}, []replyFunc{replyTokens(512), replyTokens(256)}, 0, CauseDisagree},
-		{"rank 0 times out", []int64{0}, []replyFunc{noReply, replyTokens(0)}, 0, CausePartial},
+		{name: "rank 0 stores for all", stores: []int64{0},
+			replies: []replyFunc{replyTokens(512), replyTokens(0), replyTokens(0)}, tokens: 512},
+		{name: "rank 0 lacks the prompt", stores: []int64{0},
+			replies: []replyFunc{replyTokens(0), replyTokens(0), replyTokens(0)}, tokens: 0},
+		{name: "rank 1 has lost its chunks", stores: []int64{0, 1},
+			replies: []replyFunc{replyTokens(512), replyTokens(0)}, cause: CauseDisagree},
+		{name: "an empty rank has a count", stores: []int64{0},
+			replies: []replyFunc{replyTokens(512), replyTokens(256)}, cause: CauseDisagree},
+		{name: "rank 0 times out", stores: []int64{0},
+			replies: []replyFunc{noReply, replyTokens(0)}, cause: CausePartial},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inVirtualTime(t, Options{Deadline: 300 * time.Millisecond}, func(t *testing.T, f *fixture) {

@@ -29,19 +29,24 @@ type indexView struct {
 type statusSample struct {
 	at    time.Time
 	after *simCommand
-	named map[string]bool // the value is false for a notice
+	named map[string]bool // by engine: true for a problem, and false for a notice
 }
 
-// observeCommit is called when a command proposes entries, and its result when that has ended.
+// observeCommit records that a command proposes entries. The caller calls ended when the proposal has returned.
 func (s *simulation) observeCommit(entries [][]byte) (ended func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// Each entry contains its command's event ID, such as "#007", whose digits are the index in s.commands.
 	_, number, _ := bytes.Cut(entries[0], []byte("#"))
 	i, _ := strconv.Atoi(string(number[:3]))
-	c, began := s.commands[i], time.Now()
+	c := s.commands[i]
+	began := time.Now()
+
 	running := slices.IndexFunc(entries, func(entry []byte) bool { return fsm.Type(entry[0]) == fsm.TypeRunEvent })
 	if running >= 0 {
-		c.decided, c.sharesCommit = began, running > 0
+		c.decided = began
+		c.sharesCommit = running > 0 // Only "created" can precede "running".
 		c.runEntries++
 		s.observeDecision(c)
 	}
@@ -81,6 +86,7 @@ func (s *simulation) isLossy(r *rank, location string) bool {
 	return locationOf(w, location).Lossy
 }
 
+// indexedPrefix returns how many leading chunks of a command's prompt the index lists on a rank of its source.
 func (s *simulation) indexedPrefix(c *simCommand, source *rank) (n int) {
 	for n < len(c.keys) && s.log.Registry().Holds(source.stream(c.Source.Location), c.keys[n]) {
 		n++
@@ -88,15 +94,20 @@ func (s *simulation) indexedPrefix(c *simCommand, source *rank) (n int) {
 	return n
 }
 
+// observeRequest links a request to its command, and records what the index said when the request arrived.
 func (s *simulation) observeRequest(req *request) {
 	if c := s.senderOf(req.msg); c != nil {
-		s.commandOf[req], c.requests = c, append(c.requests, req)
-		req.prompt, req.indexed = c.keys, s.indexedPrefix(c, req.rank)
+		s.commandOf[req] = c
+		c.requests = append(c.requests, req)
+		req.prompt = c.keys
+		req.indexed = s.indexedPrefix(c, req.rank)
 		w, _ := s.log.Registry().Worker(workerRef(req.rank.engine.name, req.rank.id))
 		req.looksEmpty = !w.Stores
 	}
 }
 
+// senderOf returns the command that has sent a message, or nil for a health check. The command's number is in the event
+// ID of a clear, and in the token at tagIndex of any other message.
 func (s *simulation) senderOf(m lmcache.Message) *simCommand {
 	var tokens []lmcache.Token
 	switch m := m.(type) {
@@ -119,8 +130,10 @@ func (s *simulation) senderOf(m lmcache.Message) *simCommand {
 	return s.commands[i]
 }
 
+// sampleStatus records which engines status would name for their timeouts, now that a command has ended.
 func (s *simulation) sampleStatus(after *simCommand) {
-	reg, sample := s.log.Registry(), statusSample{at: time.Now(), after: after, named: map[string]bool{}}
+	reg := s.log.Registry()
+	sample := statusSample{at: time.Now(), after: after, named: map[string]bool{}}
 	unanswered := timeouts.FindEngines(reg, time.Now())
 	for name := range unanswered {
 		w, _ := reg.Worker(workerRef(name, 0))

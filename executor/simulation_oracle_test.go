@@ -56,9 +56,21 @@ const (
 // ceilings has, for each exception, how many of 1,000 seeds may need it. They are about 1.5 times the measured rates,
 // so a change that makes an exception common fails the run.
 var ceilings = map[exception]float64{
-	lossByOneMove: 5, prefixGrows: 6, destinationEvicts: 5, staleConfirmation: 85, rankLooksEmpty: 18,
-	prefixEvicted: 55, cacheUnchecked: 45, indexBehind: 55, pinsFillCache: 3, failureAfterCheck: 50, sourceGivesUp: 35,
-	unconfirmedLoss: 11, arrivalUnreported: 32, destinationStuck: 32, copyDuringDelete: 1,
+	lossByOneMove:     5,
+	prefixGrows:       6,
+	copyDuringDelete:  1,
+	destinationEvicts: 5,
+	staleConfirmation: 85,
+	unconfirmedLoss:   11,
+	rankLooksEmpty:    18,
+	prefixEvicted:     55,
+	cacheUnchecked:    45,
+	indexBehind:       55,
+	pinsFillCache:     3,
+	failureAfterCheck: 50,
+	sourceGivesUp:     35,
+	arrivalUnreported: 32,
+	destinationStuck:  32,
 }
 
 // expectedCoverage is what a few hundred seeds must reach, so that no rule holds only because it is never tested.
@@ -75,8 +87,8 @@ var expectedCoverage = []string{
 // oracle judges a finished simulation.
 type oracle struct {
 	*simulation
-	violations []violation // the first of each rule
-	seen       map[string]bool
+	violations []violation     // the first of each rule
+	seen       map[string]bool // the violations, exceptions and situations that have occurred
 }
 
 func (s *simulation) judge() *oracle {
@@ -107,6 +119,7 @@ func (s *simulation) judge() *oracle {
 	return o
 }
 
+// check records a violation of a rule unless the condition holds.
 func (o *oracle) check(holds bool, rule, format string, args ...any) {
 	if name := "violation: " + rule; !holds && !o.seen[name] {
 		o.seen[name] = true
@@ -114,7 +127,7 @@ func (o *oracle) check(holds bool, rule, format string, args ...any) {
 	}
 }
 
-// excuse returns applies, and counts it.
+// excuse reports whether an exception applies, and if so, counts it toward its ceiling.
 func (o *oracle) excuse(applies bool, e exception) bool {
 	o.cover(applies, "exception: "+string(e))
 	return applies
@@ -135,8 +148,9 @@ func (o *oracle) checkOrder(c *simCommand) {
 		}
 		for _, first := range earlier.requests {
 			for _, second := range c.requests {
-				o.check(first.rank.engine != second.rank.engine || first.arrived.Before(second.arrived), "order",
-					"%s was sent before %s", c, earlier)
+				if first.rank.engine == second.rank.engine {
+					o.check(first.arrived.Before(second.arrived), "order", "%s was sent before %s", c, earlier)
+				}
 				if first.rank == second.rank && !second.began.IsZero() {
 					o.cover(!first.answered, "a command follows an unanswered one")
 					o.check(first.began.Before(second.began), "order", "%s took effect before %s", c, earlier)
@@ -146,25 +160,37 @@ func (o *oracle) checkOrder(c *simCommand) {
 	}
 }
 
+// checkLoss checks that a move's delete has not shortened the longest prefix of its prompt that the fleet holds.
 func (o *oracle) checkLoss(c *simCommand, req *request) {
 	if !req.deleted {
 		return
 	}
 	o.seen["a move deletes"] = true
-	first := c.requestsTo(req.rank)[0]
-	isOneMove := first == req && !req.rank.engine.plugin && c.Source.Location == disk
-	// A rank that had less to send than the others deletes as much as they do. What the index listed must survive that.
-	isUnlisted := req.indexed <= first.found || req.indexed <= min(req.found, req.longestAfter)
-	hasGrown := req.lastServed.After(first.began) && req.longestBefore > first.found && isUnlisted &&
-		req.longestAfter >= first.found
-	hasReceivedMore := isUnlisted && req.longestAfter >= first.found && o.hasCopyDuring(req)
-	wasEvicted := req.peerDropped && !o.hasMovedAway(req.peer, first.began, req)
-	o.check(req.longestAfter >= req.longestBefore || o.excuse(isOneMove, lossByOneMove) ||
-		o.excuse(hasGrown, prefixGrows) || o.excuse(hasReceivedMore, copyDuringDelete) ||
-		o.excuse(first.wasLost && c.wasOnPeer(first, first.found), staleConfirmation) ||
-		o.excuse(first.wasLost && c.hasBlindConfirmation(first), unconfirmedLoss) ||
-		o.excuse(!first.wasLost && wasEvicted && c.wasOnPeer(first, first.found), destinationEvicts),
-		"no loss", "%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
+	o.check(req.longestAfter >= req.longestBefore || o.excuseLoss(c, req), "no loss",
+		"%s shortened the longest prefix from %d chunks to %d", c, req.longestBefore, req.longestAfter)
+}
+
+// excuseLoss reports whether an exception allows a delete to shorten the longest prefix.
+func (o *oracle) excuseLoss(c *simCommand, deletion *request) bool {
+	transfer := c.requestsTo(deletion.rank)[0]
+	isOneMove := transfer == deletion && !deletion.rank.engine.plugin && c.Source.Location == disk
+
+	// The source may gain chunks after the transfer, and lose them in the delete, because a rank that had less to send
+	// than the others deletes as much as they do. The chunks that it has sent, or that the index listed, must survive.
+	keepsSent := deletion.longestAfter >= transfer.found
+	keepsListed := deletion.indexed <= transfer.found || deletion.indexed <= min(deletion.found, deletion.longestAfter)
+	losesOnlyNewChunks := keepsSent && keepsListed
+	hasGrown := deletion.lastServed.After(transfer.began) && deletion.longestBefore > transfer.found
+
+	wasOnPeer := func() bool { return c.wasOnPeer(transfer, transfer.found) }
+	wasEvicted := deletion.peerDropped && !o.hasMovedAway(deletion.peer, transfer.began, deletion)
+
+	return o.excuse(isOneMove, lossByOneMove) ||
+		o.excuse(losesOnlyNewChunks && hasGrown, prefixGrows) ||
+		o.excuse(losesOnlyNewChunks && o.hasCopyDuring(deletion), copyDuringDelete) ||
+		o.excuse(transfer.wasLost && wasOnPeer(), staleConfirmation) ||
+		o.excuse(transfer.wasLost && c.hasBlindConfirmation(transfer), unconfirmedLoss) ||
+		o.excuse(!transfer.wasLost && wasEvicted && wasOnPeer(), destinationEvicts)
 }
 
 // hasCopyDuring reports whether another rank sent the longest prefix to a rank during its delete, and no move removed
@@ -173,9 +199,13 @@ func (o *oracle) hasCopyDuring(deletion *request) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
 		c := o.commandOf[req]
 		isDuring := req.began.After(deletion.arrived) && req.began.Before(deletion.ended)
-		return c != nil && isDuring && req.peer == deletion.rank && req.transferred >= deletion.longestBefore &&
-			slices.Equal(c.keys[:deletion.longestBefore], deletion.prompt[:deletion.longestBefore]) &&
-			!o.hasMovedAway(req.rank, req.began, deletion)
+		if c == nil || !isDuring || req.peer != deletion.rank {
+			return false
+		}
+
+		longest := deletion.longestBefore
+		hasSentLongest := req.transferred >= longest && slices.Equal(c.keys[:longest], deletion.prompt[:longest])
+		return hasSentLongest && !o.hasMovedAway(req.rank, req.began, deletion)
 	})
 }
 
@@ -219,8 +249,8 @@ func (o *oracle) checkMovesDuringClear(clear *simCommand) {
 		o.cover(clear.clearsPrompt() && move.warns("about to be cleared"), "a move gives way to the clear of a prompt")
 		for _, req := range move.requests {
 			for _, later := range clear.requestsTo(req.peer) {
-				hasLostCopy := later.ended.After(move.requests[0].asked) &&
-					len(without(move.keys, later.cleared[cpu])) < len(move.keys)
+				hasClearedPrompt := len(without(move.keys, later.cleared[cpu])) < len(move.keys)
+				hasLostCopy := hasClearedPrompt && later.ended.After(move.requests[0].asked)
 				o.check(!req.deleted || !hasLostCopy, "no loss", "%s deleted what %s then cleared", move, clear)
 			}
 		}
@@ -230,9 +260,15 @@ func (o *oracle) checkMovesDuringClear(clear *simCommand) {
 // wasOnPeer reports whether each of the first chunks of a transfer was on its destination, or listed there, at some
 // time during the move. The index cannot tell how it got there, or that its eviction is on the way.
 func (c *simCommand) wasOnPeer(req *request, chunks int) bool {
-	view, peer := c.views[req.rank], req.peer
-	admitted := peer.keysWithin(peer.engine.admissions, c.decided, c.ended.Add(time.Microsecond)) // It is rounded down.
-	return len(without(c.keys[:chunks], slices.Concat(view.onPeer, view.inMemory[peer], admitted))) == 0
+	view := c.views[req.rank]
+	everOnPeer := slices.Concat(view.onPeer, view.inMemory[req.peer], c.admittedOnPeer(req))
+	return len(without(c.keys[:chunks], everOnPeer)) == 0
+}
+
+// admittedOnPeer returns the chunks that the destination of a transfer has stored or reported during the move.
+func (c *simCommand) admittedOnPeer(req *request) []registry.Key {
+	ended := c.ended.Add(time.Microsecond) // The record rounds it down.
+	return req.peer.keysWithin(req.peer.engine.admissions, c.decided, ended)
 }
 
 // lostOnPeer returns the chunks of which the destination of a transfer had lost an event when the move ended.
@@ -250,8 +286,8 @@ func (c *simCommand) hasReasonToDoubt(req *request) bool {
 // hasBlindConfirmation reports whether the keys of a transfer were unknown, so that any new chunk on the destination
 // could confirm it, and there was one.
 func (c *simCommand) hasBlindConfirmation(req *request) bool {
-	return c.views[req.rank].prefix == 0 && c.event.Confirmed != registry.MoveConfirmed &&
-		len(req.peer.keysWithin(req.peer.engine.admissions, c.decided, c.ended.Add(time.Microsecond))) > 0
+	wereKeysUnknown := c.views[req.rank].prefix == 0 && c.event.Confirmed != registry.MoveConfirmed
+	return wereKeysUnknown && len(c.admittedOnPeer(req)) > 0
 }
 
 func (c *simCommand) requestsTo(r *rank) []*request {
@@ -280,9 +316,11 @@ func (o *oracle) checkOutcome(c *simCommand) {
 	o.check(len(c.requests) >= len(o.engines[0].ranks), "truth", "%s is done, but was not sent to all ranks", c)
 	for _, req := range c.requests {
 		o.check(req.answered && req.err == nil, "truth", "%s is done without a response", c)
-		all := c.requestsTo(req.rank)
+
+		// Only a rank's first request counts toward the reported tokens.
+		isFirst := c.requestsTo(req.rank)[0] == req
 		isIgnored := req.tokens == 0 && ev.NumTokens > 0 && req.looksEmpty
-		if all[0] != req || o.excuse(isIgnored, rankLooksEmpty) {
+		if !isFirst || o.excuse(isIgnored, rankLooksEmpty) {
 			continue
 		}
 		tokens := req.tokens
@@ -293,28 +331,43 @@ func (o *oracle) checkOutcome(c *simCommand) {
 		}
 		o.check(tokens == ev.NumTokens, "truth", "%s reports %d tokens instead of %d", c, ev.NumTokens, tokens)
 		if c.Kind == registry.CommandMove && req.tokens > 0 {
-			// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
-			hasEvicted := !req.peer.engine.plugin && len(req.received) > 0 && len(req.received) < req.found
-			hasArrived := int64(req.transferred*simChunk) == ev.NumTokens
-			isUnconfirmable := c.hasReasonToDoubt(req) || c.hasBlindConfirmation(req)
-			o.check(hasArrived || o.excuse(hasEvicted, prefixEvicted) ||
-				o.excuse(req.wasLost && isUnconfirmable, unconfirmedLoss) ||
-				o.excuse(req.wasLost && c.wasOnPeer(req, req.sent), staleConfirmation),
-				"truth", "%s is done, but has not arrived", c)
-			last := all[len(all)-1]
-			o.check(last.deleted == (!*c.Copy && !c.warns("keeps the prompt")) || last.found == 0, "truth",
-				"%s misreports whether the source keeps the prompt", c)
+			o.checkSuccessfulMove(c, req)
 		}
 	}
 }
 
+// checkSuccessfulMove checks that the chunks of a rank's transfer have arrived, and that the move's record says
+// correctly whether the source keeps them.
+func (o *oracle) checkSuccessfulMove(c *simCommand, transfer *request) {
+	hasArrived := int64(transfer.transferred*simChunk) == c.event.NumTokens
+	// An unmodified engine may evict the chunks that it has skipped, and a request may then store them again.
+	hasSkippedSome := len(transfer.received) > 0 && len(transfer.received) < transfer.found
+	mayHaveEvicted := hasSkippedSome && !transfer.peer.engine.plugin
+	isUnconfirmable := c.hasReasonToDoubt(transfer) || c.hasBlindConfirmation(transfer)
+	isAcceptable := hasArrived ||
+		o.excuse(mayHaveEvicted, prefixEvicted) ||
+		o.excuse(transfer.wasLost && isUnconfirmable, unconfirmedLoss) ||
+		o.excuse(transfer.wasLost && c.wasOnPeer(transfer, transfer.sent), staleConfirmation)
+	o.check(isAcceptable, "truth", "%s is done, but has not arrived", c)
+
+	requests := c.requestsTo(transfer.rank)
+	last := requests[len(requests)-1]
+	claimsDelete := !*c.Copy && !c.warns("keeps the prompt")
+	o.check(last.deleted == claimsDelete || last.found == 0, "truth",
+		"%s misreports whether the source keeps the prompt", c)
+}
+
+// checkHarm checks that a request was sent once, to the right engine and in time, and that it has harmed no engine.
 func (o *oracle) checkHarm(c *simCommand, req *request) {
-	kinds := map[bool]int{}
+	var copies, others int // A move may send one of each.
 	for _, other := range c.requestsTo(req.rank) {
-		m, isMove := other.msg.(*lmcache.MoveWorkerMsg)
-		kinds[isMove && *m.Copy]++
+		if m, isMove := other.msg.(*lmcache.MoveWorkerMsg); isMove && *m.Copy {
+			copies++
+		} else {
+			others++
+		}
 	}
-	o.check(kinds[true] <= 1 && kinds[false] <= 1, "no harm", "%s was sent twice", c)
+	o.check(copies <= 1 && others <= 1, "no harm", "%s was sent twice", c)
 	o.check(req.rank.engine.name == c.Source.Instance, "no harm", "%s reached %s", c, req.rank.engine.name)
 	o.checkDeadline(c, req)
 
@@ -322,7 +375,8 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	case "":
 		return
 	case harmNoMemory:
-		view, unforeseen := c.views[req.rank], o.countUnforeseenChunks(req.culprit, req)
+		view := c.views[req.rank]
+		unforeseen := o.countUnforeseenChunks(req.culprit, req)
 		if o.excuse(!view.isChecked[req.culprit] || view.isLossy, cacheUnchecked) ||
 			o.excuse(unforeseen > 0 && unforeseen+req.pinnedPages >= req.missingPages, indexBehind) ||
 			o.excuse(req.pinnedPages >= req.missingPages, pinsFillCache) {
@@ -346,8 +400,8 @@ func (o *oracle) checkHarm(c *simCommand, req *request) {
 	o.check(false, rule, "after %s, %s %s", c, cmp.Or(req.culprit, req.rank).engine.name, req.harm)
 }
 
-// countUnforeseenChunks returns how much room on a worker the moves, up to the one that found no memory, have taken for
-// chunks that the index did not list on their source, or about which it was wrong in a CPU cache.
+// countUnforeseenChunks returns how many chunks of a worker's CPU cache went to moves without the executor knowing,
+// because the index was behind. It counts the moves up to harmful, which found no memory.
 func (o *oracle) countUnforeseenChunks(r *rank, harmful *request) (n int) {
 	for _, req := range o.requests {
 		isElsewhere := req.rank != r && req.peer != r
@@ -356,13 +410,13 @@ func (o *oracle) countUnforeseenChunks(r *rank, harmful *request) (n int) {
 		}
 		c := o.commandOf[req]
 		view := c.views[req.rank]
-		n += max(req.found-view.prefix, 0)
+		n += max(req.found-view.prefix, 0) // The source had more chunks than the index listed.
 		switch isDelete := c.requestsTo(req.rank)[0] != req; {
-		case req.rank == r:
+		case req.rank == r: // It has loaded chunks again that the index did not list in its memory.
 			n += len(without(req.reloaded, view.inMemory[r]))
-		case isDelete:
+		case isDelete: // A delete is expected to transfer nothing.
 			n += len(req.received)
-		default:
+		default: // It has received chunks that the index already listed there.
 			n += len(req.received) - len(without(req.received, view.inMemory[r]))
 		}
 	}
@@ -377,27 +431,42 @@ func (o *oracle) checkStatus(i int) {
 		o.seen["status names an engine"] = true
 		isGuilty := slices.ContainsFunc(o.commands, func(c *simCommand) bool {
 			isInvolved := c.Source.Instance == name || c.Dest.Instance == name
-			return isInvolved && c.err != nil && !c.accepted.IsZero() && !c.ended.After(now.at) &&
-				!c.wasRefusedByPort() && o.wasSilent(name, c.submitted, c.ended, justNow/10)
+			hasFailed := c.err != nil && !c.accepted.IsZero() && !c.ended.After(now.at)
+			if !isInvolved || !hasFailed || c.wasRefusedByPort() {
+				return false
+			}
+			return o.wasSilent(name, c.submitted, c.ended, justNow/10)
 		})
 		o.check(isGuilty || !isUrgent, "status", "after %s, status names the healthy %s", now.after.EventID, name)
 	}
 	for _, earlier := range o.statuses[:i+1] {
-		c := earlier.after
-		source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
-		isSourceHung := source.failedThroughout(c.submitted, now.at)
-		_, namesSource := now.named[source.name]
-		_, namesDest := now.named[c.Dest.Instance]
-		switch {
-		case c.event.State == registry.EventTimedOut && isSourceHung && c.requests[0].began.IsZero():
-			o.check(namesSource || namesDest || o.hasResponded(source, c.ended, now.at), "status",
-				"after %s, status omits %s, on which %s timed out", now.after.EventID, source.name, c.EventID)
-		case dest == nil || !dest.failedThroughout(c.submitted, now.at) || o.hasResponded(dest, c.ended, now.at):
-		case c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent,
-			strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second:
-			o.check(namesDest, "status", "after %s, status omits %s, for which %s waited",
-				now.after.EventID, dest.name, c.EventID)
-		}
+		o.checkHungEnginesAreNamed(now, earlier.after)
+	}
+}
+
+// checkHungEnginesAreNamed checks that a status names the engine for which an earlier command has waited in vain, if
+// that engine has hung ever since.
+func (o *oracle) checkHungEnginesAreNamed(now statusSample, c *simCommand) {
+	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
+	_, namesSource := now.named[source.name]
+	_, namesDest := now.named[c.Dest.Instance]
+
+	isSourceHung := source.failedThroughout(c.submitted, now.at)
+	if c.event.State == registry.EventTimedOut && isSourceHung && c.requests[0].began.IsZero() {
+		o.check(namesSource || namesDest || o.hasResponded(source, c.ended, now.at), "status",
+			"after %s, status omits %s, on which %s timed out", now.after.EventID, source.name, c.EventID)
+		return
+	}
+
+	isDestHung := dest != nil && dest.failedThroughout(c.submitted, now.at) && !o.hasResponded(dest, c.ended, now.at)
+	if !isDestHung {
+		return
+	}
+	hasSourceGivenUp := c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent
+	hasFailedLongCheck := strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second
+	if hasSourceGivenUp || hasFailedLongCheck {
+		o.check(namesDest, "status", "after %s, status omits %s, for which %s waited",
+			now.after.EventID, dest.name, c.EventID)
 	}
 }
 

@@ -56,7 +56,13 @@ type conditions struct {
 	// slowDisks is the time in which commits take up to slowCommit.
 	slowDisks interval
 
-	stalls, hangs, swaps, lostEvents, lostTransfers, leaderChanges, deadline bool
+	stalls         bool // engines stop for up to longestStall
+	hangs          bool // engines hang, freeze or crash until they are repaired
+	swaps          bool // engines restart at each other's addresses
+	lostEvents     bool
+	lostTransfers  bool
+	leaderChanges  bool
+	shortDeadlines bool
 }
 
 const (
@@ -92,6 +98,9 @@ func (c conditions) draw(limit time.Duration, what ...any) time.Duration {
 	return time.Duration(rand.NewPCG(c.seed^h.Sum64(), uint64(time.Now().UnixNano())).Uint64() % uint64(limit))
 }
 
+// oneIn returns true in one of n cases. Like draw, it depends only on the seed, the time and what.
+func (c conditions) oneIn(n int, what ...any) bool { return c.draw(time.Duration(n), what...) == 0 }
+
 func (c conditions) network(what ...any) time.Duration { return c.draw(time.Millisecond, what...) }
 func (c conditions) reply(r *rank) time.Duration       { return c.draw(50*time.Millisecond, "reply", r.port) }
 
@@ -99,7 +108,7 @@ func (c conditions) execution(r *rank, m lmcache.Message) time.Duration {
 	if _, isCheck := m.(*lmcache.HealthWorkerMsg); isCheck {
 		return c.draw(3*time.Millisecond, r.port)
 	}
-	if c.slowWork > 0 && c.draw(5, "slow", r.port) == 0 {
+	if c.slowWork > 0 && c.oneIn(5, "slow", r.port) {
 		return c.draw(c.slowWork, r.port)
 	}
 	return c.draw(50*time.Millisecond, r.port)
@@ -107,13 +116,13 @@ func (c conditions) execution(r *rank, m lmcache.Message) time.Duration {
 
 func (c conditions) events(r *rank) (time.Duration, bool) {
 	lag := time.Millisecond + c.draw(c.eventLag, "lag", r.port) + c.diskDelay(r.port)
-	return lag, c.lostEvents && c.draw(15, "loss", r.port) == 0
+	return lag, c.lostEvents && c.oneIn(15, "loss", r.port)
 }
 
 func (c conditions) pick(r *rank, n int) int { return int(c.draw(time.Duration(n), "pick", r.port)) }
 
 func (c conditions) losesTransfer(r *rank) bool {
-	return c.lostTransfers && c.draw(5, "transfer", r.port) == 0
+	return c.lostTransfers && c.oneIn(5, "transfer", r.port)
 }
 
 // diskDelay returns the time that slow disks add to a commit.
@@ -157,7 +166,7 @@ func (l simLog) ProposeAll(ctx context.Context, entries [][]byte) (applied []clu
 func (s *simulation) commit(ctx context.Context, entry []byte) (bool, error) {
 	time.Sleep(time.Millisecond + s.draw(4*time.Millisecond, string(entry)))
 	if ctx.Err() != nil {
-		return s.draw(2, string(entry)) == 0, cluster.ErrUnknownOutcome
+		return s.oneIn(2, string(entry)), cluster.ErrUnknownOutcome
 	}
 	return true, nil
 }
@@ -166,19 +175,31 @@ func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values
 
 func pause(r *rand.Rand, limit time.Duration) { time.Sleep(time.Duration(r.Int64N(int64(limit)))) }
 
+// drawConditions chooses the faults of a seed.
+func drawConditions(r *rand.Rand, seed uint64) conditions {
+	c := conditions{
+		seed:           seed,
+		eventLag:       oneOf(r, 20*time.Millisecond, 20*time.Millisecond, 500*time.Millisecond, 5*time.Second),
+		slowWork:       oneOf(r, 0, 0, 0, 0, 8*time.Second, 20*time.Second),
+		stalls:         r.IntN(3) == 0,
+		hangs:          r.IntN(5) < 2,
+		swaps:          r.IntN(8) == 0,
+		lostEvents:     r.IntN(4) == 0,
+		lostTransfers:  r.IntN(4) == 0,
+		leaderChanges:  r.IntN(4) == 0,
+		shortDeadlines: r.IntN(3) == 0,
+	}
+	if r.IntN(6) == 0 {
+		from := time.Now().Add(time.Duration(r.IntN(30)) * time.Second)
+		c.slowDisks = interval{from, from.Add(oneOf(r, 10*time.Second, 2*time.Minute))}
+	}
+	return c
+}
+
 // simulate runs a seed. It must be called in a synctest bubble.
 func simulate(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
-	s := &simulation{commandOf: map[*request]*simCommand{}, conditions: conditions{
-		seed: seed, eventLag: oneOf(r, 20*time.Millisecond, 20*time.Millisecond, 500*time.Millisecond, 5*time.Second),
-		slowWork: oneOf(r, 0, 0, 0, 0, 8*time.Second, 20*time.Second),
-		stalls:   r.IntN(3) == 0, hangs: r.IntN(5) < 2, swaps: r.IntN(8) == 0, lostEvents: r.IntN(4) == 0,
-		lostTransfers: r.IntN(4) == 0, leaderChanges: r.IntN(4) == 0, deadline: r.IntN(3) == 0,
-	}}
-	if r.IntN(6) == 0 {
-		from := time.Now().Add(time.Duration(r.IntN(30)) * time.Second)
-		s.slowDisks = interval{from, from.Add(oneOf(r, 10*time.Second, 2*time.Minute))}
-	}
+	s := &simulation{commandOf: map[*request]*simCommand{}, conditions: drawConditions(r, seed)}
 	s.fleet = newFleet(&fixture{t: t, log: memlog.New(), dialer: &fakeDialer{t: t}}, simChunk, s.conditions)
 	s.onSend = s.observeRequest
 	s.log.SetFault(s.commit)
@@ -188,10 +209,14 @@ func simulate(t *testing.T, seed uint64) *simulation {
 
 	background, stop := context.WithCancel(t.Context())
 	var others sync.WaitGroup
+
+	// actor starts a goroutine with its own random source, so that scheduling does not change what it draws.
 	actor := func(group *sync.WaitGroup, run func(*rand.Rand)) {
 		own := rand.New(rand.NewPCG(seed, r.Uint64()))
 		group.Go(func() { run(own) })
 	}
+
+	// repeat takes a step after each random pause of up to interval, until the clients have finished.
 	repeat := func(interval time.Duration, step func(*rand.Rand)) {
 		actor(&others, func(r *rand.Rand) {
 			for pause(r, interval); background.Err() == nil; pause(r, interval) {
@@ -207,7 +232,8 @@ func simulate(t *testing.T, seed uint64) *simulation {
 	if s.swaps {
 		repeat(20*time.Second, s.swap)
 	}
-	if term := uint64(1); s.leaderChanges {
+	if s.leaderChanges {
+		term := uint64(1)
 		repeat(15*time.Second, func(r *rand.Rand) {
 			began := time.Now()
 			s.stepDown()
@@ -248,19 +274,23 @@ func (s *simulation) elect(term uint64) {
 // populate creates the prompts and the engines, and fills the caches.
 func (s *simulation) populate(r *rand.Rand) {
 	for i := range 1 + r.IntN(4) {
+		fullChunks := 3 + r.IntN(6)
+		extraTokens := r.IntN(2) * simChunk / 2
+		prompt := make([]int64, fullChunks*simChunk+extraTokens)
+
 		// Prompts with the same first token share a system prompt of two chunks.
-		prompt := make([]int64, (3+r.IntN(6))*simChunk+r.IntN(2)*simChunk/2)
 		prompt[0] = oneOf[int64](r, 1, 2)
 		for j := 2 * simChunk; j < len(prompt); j++ {
 			prompt[j] = int64(1 + i)
 		}
 		s.prompts = append(s.prompts, prompt)
 	}
-	ranks, withPlugin := oneOf(r, 1, 1, 2, 3), oneOf(r, 0, 0.5, 1)
+	ranks := oneOf(r, 1, 1, 2, 3)
+	pluginShare := oneOf(r, 0, 0.5, 1)
 	s.mu.Lock()
 	for i := range 2 + r.IntN(5) {
 		e := &engine{name: fmt.Sprint("engine-", i), capacity: oneOf(r, 6, 12, 20, 40), hasDisk: r.IntN(2) == 0}
-		if r.Float64() < withPlugin {
+		if r.Float64() < pluginShare {
 			e.name = fmt.Sprint("plugin-", i)
 		}
 		s.add(e, ranks)
@@ -279,7 +309,7 @@ func (s *simulation) populate(r *rand.Rand) {
 func (s *simulation) fill(e *engine) {
 	keys := make([]registry.Key, e.capacity+1)
 	for i := range keys {
-		keys[i] = registry.Key(1<<40 + i)
+		keys[i] = registry.Key(1<<40 + i) // No prompt has such a key.
 	}
 	for _, r := range e.ranks {
 		r.serve(keys[1:])
@@ -299,7 +329,8 @@ func (s *simulation) serve(e *engine, prompt []int64) {
 func (s *simulation) pickPrompt(r *rand.Rand) []int64 {
 	prompt := oneOf(r, s.prompts...)
 	if r.IntN(5) == 0 {
-		prompt = prompt[:(1+r.IntN(len(prompt)/simChunk))*simChunk]
+		chunks := 1 + r.IntN(len(prompt)/simChunk)
+		prompt = prompt[:chunks*simChunk]
 	}
 	return slices.Clone(prompt)
 }
@@ -343,7 +374,7 @@ func (s *simulation) injectFault(r *rand.Rand) {
 // choosePlugin sometimes gives an engine's next process the previous plugin, which clears only the whole CPU cache.
 func (s *simulation) choosePlugin(e *engine) {
 	e.protocol = protocolOf(e.name)
-	if e.plugin && s.draw(3, "plugin", e.name) == 0 {
+	if e.plugin && s.oneIn(3, "plugin", e.name) {
 		e.protocol = pluginwire.RepairsCopies
 		s.logf("%s gets the previous plugin", e.name)
 	}
@@ -395,7 +426,9 @@ func (s *simulation) runClient(r *rand.Rand) {
 	waits := r.IntN(2) == 0
 	for range 6 {
 		pause(r, 4*time.Second)
-		source, prompt, sameSource := oneOf(r, s.engines...), s.pickPrompt(r), r.IntN(2) == 0
+		source := oneOf(r, s.engines...)
+		prompt := s.pickPrompt(r)
+		sameSource := r.IntN(2) == 0
 		var batch sync.WaitGroup
 		for range oneOf(r, 1, 1, 2, 4, 6) {
 			if !sameSource {
@@ -417,6 +450,8 @@ func (s *simulation) runClient(r *rand.Rand) {
 	}
 }
 
+// newCommand draws a command. Of 20 commands, 3 are clears, 2 pins or unpins, 1 a compression or decompression, and the
+// rest moves or copies.
 func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *simCommand {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -425,8 +460,9 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 		EventID: fmt.Sprintf("#%03d", len(s.commands)), Source: cpuOf(source.name),
 		Tokens: new(lmcache.TokensOf(prompt...)),
 	}}
-	s.commands, c.keys = append(s.commands, c), s.keys(*c.Tokens)
-	if s.deadline && r.IntN(4) == 0 {
+	c.keys = s.keys(*c.Tokens)
+	s.commands = append(s.commands, c)
+	if s.shortDeadlines && r.IntN(4) == 0 {
 		c.Deadline = oneOf(r, 30*time.Millisecond, 2*time.Second, 10*time.Second)
 	}
 	switch n := r.IntN(20); {
@@ -440,10 +476,13 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 			c.TTL = oneOf(r, 0, 5*time.Second)
 		}
 	case n < 6:
-		c.Kind, c.Method = oneOf(r, registry.CommandCompress, registry.CommandDecompress), "cachegen"
+		c.Kind = oneOf(r, registry.CommandCompress, registry.CommandDecompress)
+		c.Method = "cachegen"
 	default:
 		others := slices.DeleteFunc(slices.Clone(s.engines), func(e *engine) bool { return e == source })
-		c.Kind, c.Dest, c.Copy = registry.CommandMove, cpuOf(oneOf(r, others...).name), new(r.IntN(3) == 0)
+		c.Kind = registry.CommandMove
+		c.Dest = cpuOf(oneOf(r, others...).name)
+		c.Copy = new(r.IntN(3) == 0)
 		if source.hasDisk && r.IntN(2) == 0 {
 			c.Source.Location = disk
 		}
@@ -457,11 +496,11 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 // plugin.
 func (s *simulation) makeClear(c *simCommand, source *engine) {
 	c.Kind = registry.CommandClear
-	mayNeedPlugin := source.plugin || s.draw(8, "plugin", c.EventID) == 0
-	if !mayNeedPlugin || s.draw(2, "prompt", c.EventID) == 0 {
+	mayNeedPlugin := source.plugin || s.oneIn(8, "plugin", c.EventID)
+	if !mayNeedPlugin || s.oneIn(2, "prompt", c.EventID) {
 		c.Tokens = nil
 	}
-	if mayNeedPlugin && source.hasDisk && s.draw(2, "disk", c.EventID) == 0 {
+	if mayNeedPlugin && source.hasDisk && s.oneIn(2, "disk", c.EventID) {
 		c.Source.Location = disk
 	}
 }

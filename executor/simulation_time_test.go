@@ -22,6 +22,17 @@ const (
 	freeCommitTime = time.Second
 )
 
+// laterOf returns the later of two times.
+func laterOf(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+	return a
+}
+
+// contains reports whether a time is within the interval.
+func (i interval) contains(t time.Time) bool { return i.overlaps(t, t) }
+
 func (i interval) overlaps(from, to time.Time) bool {
 	endsEarlier := !i.to.IsZero() && i.to.Before(from)
 	return !i.from.After(to) && !endsEarlier
@@ -34,7 +45,7 @@ func (e *engine) failedWithin(from, to time.Time) bool {
 
 // failedThroughout reports whether an engine was unhealthy all the time.
 func (e *engine) failedThroughout(from, to time.Time) bool {
-	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.overlaps(from, from) && i.overlaps(to, to) })
+	return slices.ContainsFunc(e.outages, func(i interval) bool { return i.contains(from) && i.contains(to) })
 }
 
 // busyTimes returns the times at which a worker of an engine was executing a command.
@@ -65,7 +76,8 @@ func uncovered(from, to time.Time, intervals []interval) (total time.Duration) {
 
 // wasSilent reports whether an engine could not have responded for some time, because of a fault or a long command.
 func (o *oracle) wasSilent(name string, from, to time.Time, least time.Duration) bool {
-	return o.fleet.engines[name].failedWithin(from, to) || to.Sub(from)-uncovered(from, to, o.busyTimes(name)) >= least
+	busy := to.Sub(from) - uncovered(from, to, o.busyTimes(name))
+	return o.fleet.engines[name].failedWithin(from, to) || busy >= least
 }
 
 // silences returns the times in which an engine was unhealthy, or executed a command that no leader waited for.
@@ -87,10 +99,13 @@ func (o *oracle) wasSilentFor(e *engine, least time.Duration, c *simCommand) boo
 		if to.IsZero() || to.After(c.ended) {
 			to = c.ended
 		}
-		all := append(o.silences(e), o.busyTimes(e.name)...)
-		until := slices.MaxFunc([]time.Time{to, c.accepted}, time.Time.Compare)
-		return !silence.from.After(c.ended) && uncovered(to.Add(-least), until, all) <= justNow
+		return !silence.from.After(c.ended) && o.wasSilentOrBusy(e, to.Add(-least), laterOf(to, c.accepted))
 	})
+}
+
+// wasSilentOrBusy reports whether an engine was silent or executing commands for virtually all of the given time.
+func (o *oracle) wasSilentOrBusy(e *engine, from, to time.Time) bool {
+	return uncovered(from, to, append(o.silences(e), o.busyTimes(e.name)...)) <= justNow
 }
 
 func (e *engine) diedWithin(from, to time.Time) bool {
@@ -111,7 +126,10 @@ func (o *oracle) checkProgress(c *simCommand) {
 	}
 	isStuck := o.wasStuck(dest, c.accepted, c.ended)
 	o.check(c.runEntries <= 1+len(o.elections), "progress", "%s has repeated a commit that was only slow", c)
-	took, isJustified := c.ended.Sub(c.accepted), false
+
+	took := c.ended.Sub(c.accepted)
+	ranUntilDeadline := c.ended.Sub(c.decided) >= c.deadline()
+	isJustified := false // whether the cause is true even if both engines were healthy
 	switch Cause(c.event.Cause) {
 	case "":
 		o.cover(dest != nil && dest.failedWithin(c.accepted, c.accepted) && took > 5*time.Second,
@@ -122,16 +140,15 @@ func (o *oracle) checkProgress(c *simCommand) {
 	case CauseUnsent, CauseUnreachable:
 		isJustified = took >= c.deadline()
 	case CauseTimeout:
-		isJustified = c.ended.Sub(c.decided) >= c.deadline()
+		isJustified = ranUntilDeadline
 	case CauseNotArrived:
-		isJustified = c.ended.Sub(c.decided) >= c.deadline() || o.hasMissedPeer(c) ||
-			o.excuse(c.hasLostArrival(), arrivalUnreported)
+		isJustified = ranUntilDeadline || o.hasMissedPeer(c) || o.excuse(c.hasLostArrival(), arrivalUnreported)
 	case CauseInterrupted:
 		isJustified = slices.ContainsFunc(o.elections, func(i interval) bool { return i.overlaps(c.accepted, c.ended) })
 	case CauseWorkerError, CausePartial:
 		haveAllResponded := !slices.ContainsFunc(c.requests, func(req *request) bool { return !req.answered }) &&
 			!strings.Contains(c.event.Detail, "could not be reached")
-		isJustified = haveAllResponded || c.ended.Sub(c.decided) >= c.deadline()
+		isJustified = haveAllResponded || ranUntilDeadline
 		hasGivenUp := slices.ContainsFunc(c.requests, func(req *request) bool { return req.peerSilent })
 		o.excuse(hasGivenUp && !isHung(dest) && !isStuck, sourceGivesUp)
 	default: // It does not depend on time.
@@ -140,32 +157,36 @@ func (o *oracle) checkProgress(c *simCommand) {
 	hasWaited := dest != nil && o.hasWaitedInVain(c, dest)
 	hasAvoidedHarm := hasWaited && !source.plugin
 	o.cover(hasAvoidedHarm && !isHung(dest), "an unmodified source waits for a busy destination")
-	o.check(isJustified || isHung(source) || isHung(dest) || hasAvoidedHarm || o.excuse(isStuck, destinationStuck) ||
-		o.excuse(hasWaited && o.wasAbandoned(dest, c), sourceGivesUp), "progress",
+	isAcceptable := isJustified || isHung(source) || isHung(dest) || hasAvoidedHarm ||
+		o.excuse(isStuck, destinationStuck) ||
+		o.excuse(hasWaited && o.wasAbandoned(dest, c), sourceGivesUp)
+	o.check(isAcceptable, "progress",
 		"%s failed after %s, although its engines were only slow: %s", c, took, c.event.Detail)
 }
 
 // hasWaitedInVain reports whether a move has failed its check after its destination was silent or busy for half of the
 // deadline.
 func (o *oracle) hasWaitedInVain(c *simCommand, dest *engine) bool {
-	return len(c.requests) == 0 &&
-		uncovered(c.ended.Add(-c.deadline()/2), c.ended, append(o.silences(dest), o.busyTimes(dest.name)...)) <= justNow
+	return len(c.requests) == 0 && o.wasSilentOrBusy(dest, c.ended.Add(-c.deadline()/2), c.ended)
 }
 
 // wasAbandoned reports whether a source has given up on a move's destination while that move waited.
 func (o *oracle) wasAbandoned(dest *engine, c *simCommand) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.peerSilent && req.peer.engine == dest && req.ended.After(c.accepted) && req.ended.Before(c.ended) &&
-			o.commandOf[req] != c
+		hasGivenUp := req.peerSilent && req.peer.engine == dest
+		isDuringWait := req.ended.After(c.accepted) && req.ended.Before(c.ended)
+		return hasGivenUp && isDuringWait && o.commandOf[req] != c
 	})
 }
 
 // hasMissedPeer reports whether a move's destination lacked some of the chunks at a time when the move looked for them.
 func (o *oracle) hasMissedPeer(c *simCommand) bool {
 	return slices.ContainsFunc(c.requests, func(req *request) bool {
-		return req.transferred < req.found || slices.ContainsFunc(req.peer.removals, func(r removal) bool {
-			return !r.at.Before(req.began) && r.at.Before(c.ended) && slices.Contains(c.keys[:req.found], r.key)
-		})
+		isOfTransferredChunk := func(r removal) bool {
+			isDuringMove := !r.at.Before(req.began) && r.at.Before(c.ended)
+			return isDuringMove && slices.Contains(c.keys[:req.found], r.key)
+		}
+		return req.transferred < req.found || slices.ContainsFunc(req.peer.removals, isOfTransferredChunk)
 	})
 }
 
@@ -179,23 +200,37 @@ func (c *simCommand) hasLostArrival() bool {
 // checkDeadline checks that a command begins within its deadline, and sends nothing once it has run for as long again.
 func (o *oracle) checkDeadline(c *simCommand, req *request) {
 	began := c.requests[0].asked
-	o.check(began.Sub(c.accepted) <= c.deadline()+freeCommitTime+justNow &&
-		req.arrived.Sub(began) <= c.deadline()+justNow, "no harm", "%s was sent after its deadline", c)
+	hasBegunInTime := began.Sub(c.accepted) <= c.deadline()+freeCommitTime+justNow
+	hasArrivedInTime := req.arrived.Sub(began) <= c.deadline()+justNow
+	o.check(hasBegunInTime && hasArrivedInTime, "no harm", "%s was sent after its deadline", c)
 }
 
-// checkIsolation checks that a command waits only for its own commits, for its engine, for the earlier commands of that
-// engine, and for silent destinations, or busy ones if the engine is unmodified. Those may take half of a deadline,
-// which runs for all moves at once.
+// checkIsolation checks that there is a reason for the time between a command's acceptance and its first request.
 func (o *oracle) checkIsolation(c *simCommand) {
-	source, started := o.fleet.engines[c.Source.Instance], c.ended
+	started := c.ended
 	if len(c.requests) > 0 {
 		started = c.requests[0].asked
 		if c.Kind == registry.CommandMove {
 			o.checkPartnerWasChecked(c, c.requests[0])
 		}
 	}
-	reasons := append(o.silences(source), o.elections...)
-	var doubted []interval // the commands of destinations that have to respond again
+
+	reasons, doubted := o.reasonsToWait(c)
+	idle := uncovered(c.accepted, started, reasons)
+	idleWithDoubted := uncovered(c.accepted, started, append(reasons, doubted...))
+	o.check(idle <= idleAllowance || o.excuse(idleWithDoubted <= idleAllowance, sourceGivesUp),
+		"isolation", "%s waited for %s without a reason", c, idle)
+}
+
+// reasonsToWait returns the times in which a command may wait: for an election, for slow commits, for its engine, for
+// the earlier commands of that engine, and for the destinations of those that are moves. A destination is a reason
+// while it is silent or, if the source is unmodified, busy.
+//
+// doubted are the times in which a destination was busy after another move had given up on it. Waiting for those
+// needs an exception.
+func (o *oracle) reasonsToWait(c *simCommand) (reasons, doubted []interval) {
+	source := o.fleet.engines[c.Source.Instance]
+	reasons = append(o.silences(source), o.elections...)
 	for _, other := range o.commands {
 		if other.Source.Instance != source.name {
 			continue
@@ -228,19 +263,17 @@ func (o *oracle) checkIsolation(c *simCommand) {
 		}
 		reasons = append(reasons, o.waitingTimes(other, partner, o.silences(partner))...)
 	}
-	idle := uncovered(c.accepted, started, reasons)
-	o.check(idle <= idleAllowance ||
-		o.excuse(uncovered(c.accepted, started, append(reasons, doubted...)) <= idleAllowance, sourceGivesUp),
-		"isolation", "%s waited for %s without a reason", c, idle)
+	return reasons, doubted
 }
 
-// waitingTimes returns the part of each silence for which a move may wait for its destination. Each has its own
-// allowance, which a response restarts unless it ends that silence.
+// waitingTimes returns the part of each silence for which a move may wait for its destination. That is half of its
+// deadline, counted from the start of the silence, the start of the move's wait, or the destination's last response
+// during the silence, whichever is latest.
 func (o *oracle) waitingTimes(move *simCommand, dest *engine, silences []interval) (waits []interval) {
 	for _, silence := range silences {
 		times := []time.Time{silence.from, queuedAt(move)}
 		for _, req := range o.requests { // An engine that hangs can still finish its running command.
-			isDuringSilence := silence.overlaps(req.ended, req.ended) && !req.ended.Equal(silence.to)
+			isDuringSilence := silence.contains(req.ended) && !req.ended.Equal(silence.to)
 			if req.rank.engine == dest && req.answered && isDuringSilence {
 				times = append(times, req.ended)
 			}
@@ -258,7 +291,7 @@ func (o *oracle) waitingTimes(move *simCommand, dest *engine, silences []interva
 func (o *oracle) clearTimes(dest *engine, move *simCommand) (times []interval) {
 	for _, req := range o.requests {
 		if c := o.commandOf[req]; c != nil && c.Kind == registry.CommandClear && req.rank.engine == dest {
-			from := slices.MaxFunc([]time.Time{req.asked, move.accepted}, time.Time.Compare)
+			from := laterOf(req.asked, move.accepted)
 			to := slices.MinFunc([]time.Time{req.released, from.Add(noticeTime)}, time.Time.Compare)
 			if to.After(from) {
 				times = append(times, interval{from, to})
@@ -306,15 +339,16 @@ func (o *oracle) mayHaveStalled(e *engine, from, to time.Time) bool {
 // responds to health checks, and only a transfer shows the fault.
 func (o *oracle) wasStuck(e *engine, from, to time.Time) bool {
 	return slices.ContainsFunc(o.requests, func(req *request) bool {
-		return req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e &&
-			interval{req.blamed, req.culprit.died}.overlaps(from, to)
+		ranOutAsDestination := req.harm == harmNoMemory && req.culprit.engine == e && req.rank.engine != e
+		return ranOutAsDestination && interval{req.blamed, req.culprit.died}.overlaps(from, to)
 	})
 }
 
 // hasPassedCheck reports whether a move's destination was healthy at its check, or ended a command then, which an
 // engine that hangs can still do. For a source with the plugin, it is enough that the destination was busy.
 func (o *oracle) hasPassedCheck(c *simCommand) bool {
-	source, dest, checked := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance], c.checkedAt()
+	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]
+	checked := c.checkedAt()
 	isExcused := slices.ContainsFunc(o.requests, func(req *request) bool {
 		if req.rank.engine != dest || req.isHealthCheck() {
 			return false
@@ -322,7 +356,7 @@ func (o *oracle) hasPassedCheck(c *simCommand) bool {
 		if source.plugin {
 			return interval{req.asked, req.released}.overlaps(checked, c.decided)
 		}
-		return req.answered && interval{checked, c.decided}.overlaps(req.released, req.released)
+		return req.answered && interval{checked, c.decided}.contains(req.released)
 	})
 	o.cover(isExcused && source.plugin, "a move goes to a busy destination")
 	return isExcused || !dest.failedThroughout(checked, c.decided)
@@ -333,6 +367,9 @@ func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
 	dest := o.fleet.engines[c.Dest.Instance]
 	o.check(o.hasPassedCheck(c) || o.excuse(o.wasStuck(dest, c.checkedAt(), c.decided), destinationStuck),
 		"isolation", "%s was sent to a destination that hung", c)
+
+	// A destination without memory passes its check. Once a move has timed out on it, the moves that were waiting
+	// behind that one must not be sent.
 	for _, other := range o.commands {
 		hasWaited := slices.ContainsFunc(other.requests, func(req *request) bool {
 			return req.peerSilent && req.answered && req.peer.stuck && req.peer == first.peer

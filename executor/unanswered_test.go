@@ -27,22 +27,22 @@ func TestOrder_AfterUnansweredRequest(t *testing.T) {
 		},
 	} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
-			f.store("plugin-a", cpu, 4)
+			f.store("plugin-a", cpu, key1)
 			f.stall("plugin-a", false, 10*time.Second)
-			pin, unpin := pinOf("plugin-a", 4), pinOf("plugin-a", 4)
+			pin, unpin := pinOf("plugin-a", oneChunk), pinOf("plugin-a", oneChunk)
 			pin.Deadline, unpin.Kind = time.Second, registry.CommandUnpin
 			abandon(f, pin)
-			f.wantDone(unpin, 4)
+			f.wantDone(unpin, oneChunk)
 			f.settle()
-			if !f.engines["plugin-a"].chunks[cpu][4].isEvictable() {
+			if !f.engines["plugin-a"].chunks[cpu][key1].isEvictable() {
 				t.Error("got a pinned chunk, want the unpin to come last")
 			}
 
 			checks := f.healthChecks("plugin-a")
-			f.wantDone(pin, 4)
+			f.wantDone(pin, oneChunk)
 			f.stepDown()
 			f.lead(3)
-			f.wantDone(pin, 4)
+			f.wantDone(pin, oneChunk)
 			if got := f.healthChecks("plugin-a") - checks; got != 0 {
 				t.Errorf("got %d health checks after the worker's response, want 0", got)
 			}
@@ -53,14 +53,14 @@ func TestOrder_AfterUnansweredRequest(t *testing.T) {
 // A move does not overtake a clear that is still in its destination's socket, although its health check does.
 func TestMove_AfterUnansweredClear(t *testing.T) {
 	withFleet(t, "the clear comes first", func(t *testing.T, f *fleet) {
-		f.store("plugin-a", cpu, 4)
-		f.store("plugin-b", cpu, 4)
+		f.store("plugin-a", cpu, key1)
+		f.store("plugin-b", cpu, key1)
 		f.timing = slowCommands{of: map[string]time.Duration{"plugin-b": 3 * time.Second}}
 		f.stall("plugin-b", false, 5*time.Second)
 		late := clearOf("plugin-b")
 		late.Deadline = time.Second
 		f.wantFailure(late, registry.EventTimedOut, CauseTimeout, "")
-		f.wantDone(moveOf("plugin-a", "plugin-b", 4), 4)
+		f.wantDone(moveOf("plugin-a", "plugin-b", oneChunk), oneChunk)
 		time.Sleep(time.Minute)
 		for name, want := range map[string]int{"plugin-a": 0, "plugin-b": 1} {
 			if got := len(f.engines[name].chunks[cpu]); got != want {
@@ -69,7 +69,7 @@ func TestMove_AfterUnansweredClear(t *testing.T) {
 		}
 
 		checks := f.healthChecks("plugin-b")
-		f.wantDone(copyOf("plugin-b", "plugin-a", 4), 4)
+		f.wantDone(copyOf("plugin-b", "plugin-a", oneChunk), oneChunk)
 		if got := f.healthChecks("plugin-b") - checks; got != 0 {
 			t.Errorf("got %d health checks after the worker's responses, want 0", got)
 		}
@@ -90,9 +90,9 @@ func TestOrder_HungWorkerGetsOneCommand(t *testing.T) {
 // The next command waits for the marks of the last one.
 func TestOrder_NextCommandSeesTheMarks(t *testing.T) {
 	withFleet(t, "a pin and a clear", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
+		f.store("a", cpu, key1)
 		f.delayEntries(fsm.TypeEventEffects, time.Second)
-		f.detach(pinOf("a", 4))
+		f.detach(pinOf("a", oneChunk))
 		f.detach(clearOf("a"))
 		time.Sleep(time.Second / 2)
 		f.engines["a"].wantRequests(t, 1)
@@ -115,9 +115,9 @@ func TestDo_AddressesAreSwapped(t *testing.T) {
 		f.engines["c"].wantRequests(t, 0)
 	})
 	withFleet(t, "between the messages of a move", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
+		f.store("a", cpu, key1)
 		swapAfter(f, reportDelay/2)
-		f.wantFailure(moveOf("a", "b", 4), registry.EventPartial, CausePartial, "restarted")
+		f.wantFailure(moveOf("a", "b", oneChunk), registry.EventPartial, CausePartial, "restarted")
 		f.engines["c"].wantRequests(t, 0)
 	})
 }

@@ -14,15 +14,17 @@ type movedChunks struct {
 	task     int // the index of the rank's task
 	isSource bool
 	stream   registry.StreamRef
-	exempt   []registry.Key // already marked, or skipped by the destination
-	expected []registry.Key // marked before the transfer
-	spent    []registry.Key // already marked, but not exempt; see spentMarks
+	exempt   []registry.Key // chunks that need no new mark: they have one, or the destination will skip them
+	expected []registry.Key // chunks that the move marks before the transfer, because it expects to send them
+	spent    []registry.Key // chunks whose old mark is about to end, so that they need a new one; see spentMarks
 }
 
 // markMoved marks the chunks before they are sent, so that a move still counts if a failover interrupts it. The marks
 // are committed by begin.
 func (m *move) markMoved() {
 	from := m.readLocation()
+
+	// mark adds the marks of one worker. skipped are the chunks that it will not store, because it has them.
 	mark := func(task int, w registry.WorkerInfo, skipped []registry.Key) {
 		chunks := m.transfers[task].chunks
 		moved := movedChunks{task: task, isSource: w.WorkerRef == m.transfers[task].source.WorkerRef,
@@ -36,7 +38,9 @@ func (m *move) markMoved() {
 		moved.spent = m.executor.spent.among(moved.stream, marked)
 		moved.exempt = append(without(marked, moved.spent), skipped...)
 		moved.expected = without(chunks, moved.exempt)
-		if moved.isSource && from != cpuBackend { // The registry counts the chunks that are loaded again.
+		if moved.isSource && from != cpuBackend {
+			// The source loads every chunk from its disk, even one that it has loaded before. The registry counts such
+			// a reload when a chunk is marked again, so mark all chunks, and then take back the unneeded marks.
 			m.changeMarks(moved.stream, registry.MarkMoved, chunks, untilEvicted)
 			m.changeMarks(moved.stream, registry.MarkMoved, without(chunks, moved.expected), -untilEvicted)
 		} else {
@@ -64,30 +68,41 @@ func (m *move) correctMovedMarks() {
 		result := m.copies[moved.task]
 		hasFailedMidway := mayHaveTransferred(result) && result.cause != ""
 		isDestUntouched := !moved.isSource && result.cause == CauseWorkerError && !timeouts.IsPeerSilent(result.Error)
-		if hasFailedMidway && !isDestUntouched {
+		if hasFailedMidway && !isDestUntouched { // Any chunk may have been sent, so all the new marks stay.
 			m.executor.spent.remove(moved.stream, moved.expected)
 			continue
 		}
+
+		// Compare the chunks that were marked in advance with those that were sent.
 		var sent []registry.Key
 		if result.NumTokens > 0 {
 			sent = m.chunks.within(result.NumTokens)
 		}
-		missed := without(without(sent, moved.exempt), moved.expected)
-		surplus := without(moved.expected, sent)
+		sentButUnmarked := without(without(sent, moved.exempt), moved.expected)
+		markedButUnsent := without(moved.expected, sent)
 		if moved.isSource && from == cpuBackend {
-			missed = m.held(moved.stream, missed) // The move may have deleted them.
+			sentButUnmarked = m.held(moved.stream, sentButUnmarked) // The move may have deleted them.
 		}
-		m.executor.spent.remove(moved.stream, append(without(moved.expected, surplus), missed...))
-		// A spent mark stays until its eviction, which the estimate of the lost pages has to count.
-		m.changeMarks(moved.stream, registry.MarkMoved, without(surplus, without(surplus, moved.spent)), -untilEvicted)
+
+		// The chunks that were sent have new marks, so they no longer count as spent.
+		m.executor.spent.remove(moved.stream, append(without(moved.expected, markedButUnsent), sentButUnmarked...))
+
+		// An unsent chunk that also has a spent mark loses only the mark of this move. The spent one stays until its
+		// eviction arrives, which the estimate of the lost pages has to count.
+		m.changeMarks(moved.stream, registry.MarkMoved,
+			without(markedButUnsent, without(markedButUnsent, moved.spent)), -untilEvicted)
+
 		if moved.isSource && from != m.command.Source.Location && result.cause == "" {
-			// It has relied on the marks of an earlier load, which a failover may have prevented.
-			rest := m.chunks.keys[len(sent):]
-			surplus = append(surplus, without(without(rest, moved.expected), m.held(moved.stream, rest))...)
+			// The move has read the CPU cache instead of the disk, because marks showed that an earlier move had
+			// loaded the prompt. A failover may have prevented that load, so unmark the chunks that are not there.
+			unsent := m.chunks.keys[len(sent):]
+			markedButUnsent = append(markedButUnsent,
+				without(without(unsent, moved.expected), m.held(moved.stream, unsent))...)
 		}
-		m.changeMarks(moved.stream, registry.MarkMoved, missed, untilEvicted)
-		surplus = m.registry().Marked(moved.stream, registry.MarkMoved, without(surplus, moved.spent))
-		m.changeMarks(moved.stream, registry.MarkMoved, surplus, unmarked)
+
+		m.changeMarks(moved.stream, registry.MarkMoved, sentButUnmarked, untilEvicted)
+		markedButUnsent = m.registry().Marked(moved.stream, registry.MarkMoved, without(markedButUnsent, moved.spent))
+		m.changeMarks(moved.stream, registry.MarkMoved, markedButUnsent, unmarked)
 	}
 }
 

@@ -4,26 +4,41 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// The messages of a move depend on its location, the age of its engines, and what the destination has reported.
 func TestMove_Messages(t *testing.T) {
-	copyOnly, copyAndDelete, plain := []bool{true}, []bool{true, false}, []bool{false}
+	// The copy flags of the messages that the source receives.
+	var (
+		copyOnly      = []bool{true}
+		copyAndDelete = []bool{true, false}
+		oneStep       = []bool{false}
+	)
+
 	for _, tt := range []struct {
 		name, source, location, dest string
-		destLocation                 string // in which the destination has another prompt
+		destLocation                 string // where the destination has another prompt; "" if it has reported nothing
 		want                         []bool
 	}{
-		{"from CPU", "a", cpu, "b", "", copyAndDelete},
-		{"from disk", "a", disk, "b", cpu, plain},
-		{"from disk to a new engine", "a", disk, "b", "", copyOnly},
-		{"from disk to an engine with only a disk", "a", disk, "b", disk, copyOnly},
-		{"between old engines", "old-a", cpu, "old-b", cpu, plain},
-		{"between old engines, to a new one", "old-a", cpu, "old-b", "", plain},
-		{"between old engines, to one with only a disk", "old-a", cpu, "old-b", disk, copyOnly},
-		{"to an old engine", "a", cpu, "old-b", cpu, plain},
-		{"to an engine that turns out to be old", "a", cpu, "old-b", "", copyOnly},
+		{name: "from CPU",
+			source: "a", location: cpu, dest: "b", want: copyAndDelete},
+		{name: "from disk",
+			source: "a", location: disk, dest: "b", destLocation: cpu, want: oneStep},
+		{name: "from disk to a new engine",
+			source: "a", location: disk, dest: "b", want: copyOnly},
+		{name: "from disk to an engine with only a disk",
+			source: "a", location: disk, dest: "b", destLocation: disk, want: copyOnly},
+		{name: "between old engines",
+			source: "old-a", location: cpu, dest: "old-b", destLocation: cpu, want: oneStep},
+		{name: "between old engines, to a new one",
+			source: "old-a", location: cpu, dest: "old-b", want: oneStep},
+		{name: "between old engines, to one with only a disk",
+			source: "old-a", location: cpu, dest: "old-b", destLocation: disk, want: copyOnly},
+		{name: "to an old engine",
+			source: "a", location: cpu, dest: "old-b", destLocation: cpu, want: oneStep},
+		{name: "to an engine that turns out to be old",
+			source: "a", location: cpu, dest: "old-b", want: copyOnly},
 	} {
 		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
 			f.store(tt.source, tt.location, key1, key2)
@@ -37,7 +52,8 @@ func TestMove_Messages(t *testing.T) {
 				t.Errorf("got copy flags %v, want %v", got, tt.want)
 			}
 			wantWarnings(t, ev, "never evicts")
-			var want int64
+
+			var want int64 // the chunks that stay on the source
 			if slices.Equal(tt.want, copyOnly) {
 				want = 2
 				wantWarnings(t, ev, "keeps the prompt")
@@ -56,9 +72,12 @@ func TestMove_RepeatedCopies(t *testing.T) {
 		withFleet(t, source.Instance+" "+source.Location, func(t *testing.T, f *fleet) {
 			f.store(source.Instance, source.Location, key1, key2)
 			f.loseEvent("b")
-			for i, dest := range []string{"b", "b", "old-b", "old-b", "c", "old-b"} {
-				c := moveOf("", dest, 10)
-				c.Source, c.Copy = source, new(i < 5)
+
+			dests := []string{"b", "b", "old-b", "old-b", "c", "old-b"}
+			for i, dest := range dests {
+				c := moveOf("", dest, twoChunks+chunkSize/2)
+				c.Source = source
+				c.Copy = new(i < len(dests)-1) // The last one is a move.
 				f.wantDone(c, twoChunks)
 				if got := len(f.engines[dest].chunks[cpu]); got != 2 {
 					t.Errorf("got %d chunks on %s, want 2", got, dest)
@@ -72,17 +91,26 @@ func TestMove_MarksUnevictableChunks(t *testing.T) {
 	withFleet(t, "copy, then move", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, key1, key2, key3)
 		f.store("b", cpu, key1)
-		for i, want := range []map[string]int{{"a": 3, "b": 2}, {"a": 3, "b": 2}, {"a": 0, "b": 2}} {
+
+		// The source marks the three chunks that it sends, and the destination the two that it lacked.
+		for i, step := range []struct {
+			isCopy    bool
+			wantMarks map[string]int // by engine
+		}{
+			{isCopy: true, wantMarks: map[string]int{"a": 3, "b": 2}},
+			{isCopy: true, wantMarks: map[string]int{"a": 3, "b": 2}},
+			{isCopy: false, wantMarks: map[string]int{"a": 0, "b": 2}}, // The delete ends the source's marks.
+		} {
 			c := moveOf("a", "b", threeChunks)
-			c.Copy = new(i < 2)
+			c.Copy = new(step.isCopy)
 			f.wantDone(c, threeChunks)
-			for name := range want {
+			for name, want := range step.wantMarks {
 				got := 0
 				for _, set := range f.log.Registry().Marks(workerRef(name, 0)) {
 					got += len(set.Marks)
 				}
-				if got != want[name] {
-					t.Errorf("step %d: got %d marks on %s, want %d", i, got, name, want[name])
+				if got != want {
+					t.Errorf("step %d: got %d marks on %s, want %d", i, got, name, want)
 				}
 			}
 		}
@@ -93,18 +121,25 @@ func TestMove_MarksUnevictableChunks(t *testing.T) {
 func TestMove_FromDiskNeedsRoom(t *testing.T) {
 	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
 		f.store("a", disk, key1, key2, key3, key4, otherKey1, otherKey2)
-		f.store("a", cpu, 201, 202, 203)
-		f.locked(func() { f.engines["a"].remove(cpu, 201) })
-		f.store("b", cpu, 301)
-		c := moveOf("a", "b", 16)
+
+		// An eviction reveals that the source's CPU cache holds three chunks.
+		unrelated := []registry.Key{201, 202, 203}
+		f.store("a", cpu, unrelated...)
+		f.locked(func() { f.engines["a"].remove(cpu, unrelated[0]) })
+		f.store("b", cpu, 301) // The destination shows that it has a CPU cache.
+
+		// Four chunks do not fit.
+		c := moveOf("a", "b", 4*chunkSize)
 		c.Source.Location = disk
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 12 tokens")
 
-		c.Tokens = prompt(8)
-		f.locked(func() { f.engines["a"].remove(cpu, 202, 203) }) // evicted by the move
+		// Two do, and they stay in the CPU cache.
+		c.Tokens = prompt(twoChunks)
+		f.locked(func() { f.engines["a"].remove(cpu, unrelated[1:]...) }) // evicted by the move
 		f.wantDone(c, twoChunks)
-		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
-		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")
+
+		// That leaves room for only one chunk of another prompt.
+		f.wantFailure(withOtherPrompt(c), registry.EventFailed, CauseNoRoom, "at most 4 tokens")
 		f.engines["a"].wantRequests(t, 1)
 	})
 }
@@ -126,6 +161,8 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 	withFleet(t, "is refused before the source hangs", func(t *testing.T, f *fleet) {
 		source := &engine{name: "small", capacity: 32, hasDisk: true}
 		f.add(source, 1)
+
+		// The second prompt fills the CPU cache, so the first one is left only on disk.
 		source.serve(f.keys(*prompt(20 * chunkSize)))
 		source.serve(f.keys(*withOtherPrompt(pinOf("", 32*chunkSize)).Tokens))
 		f.settle()
@@ -154,7 +191,7 @@ func TestMove_WaitsForTheLoadedChunks(t *testing.T) {
 		f.store("a", disk, key1)
 		f.timing = lateEvents{of: "a", by: eventLag / 2}
 		f.wantDone(copyFromDisk("a", "b", oneChunk), oneChunk)
-		if !f.log.Registry().Holds(f.engines["a"].stream(cpu), 4) {
+		if !f.log.Registry().Holds(f.engines["a"].stream(cpu), key1) {
 			t.Error("got no chunk in the source's CPU cache, want the loaded one")
 		}
 	})

@@ -19,6 +19,8 @@ func (lateSource) events(r *rank) (time.Duration, bool) {
 	return reportDelay, false
 }
 
+// Each case first moves two chunks away from an unmodified engine whose cache events are late, and takes its steps
+// before those evictions arrive. The evictions must end the marks of that first move, but not those of a later one.
 func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
 	storeAgain := func(f *fleet) { f.locked(func() { f.engines["a"].put(cpu, chunk{}, key1, key2) }) }
 	copyNothing := func(f *fleet) { _, _ = f.exec.Do(context.Background(), copyOf("a", "plugin-c", twoChunks)) }
@@ -27,7 +29,10 @@ func TestMove_LateEvictionEndsOnlyItsOwnMark(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		steps []func(*fleet)
-		want  int64 // a marked chunk counts as one page, and a deleted one as half a page
+
+		// want is the number of pages that may be lost. A move that has deleted the two chunks counts as one page
+		// (half a page each), and the chunks count as two pages while they are marked.
+		want int64
 	}{
 		{"a copy", []func(*fleet){storeAgain, copyAgain}, 3},
 		{"two copies", []func(*fleet){storeAgain, copyAgain, copyAgain}, 3},
