@@ -21,7 +21,8 @@ func (r *Runner) LimitUsage() []telemetry.Usage {
 // server. A move counts for its source, in whose queue it waits. Runner.mu guards it.
 type limits struct {
 	commands, tokens limit
-	// accepted is the sum of the times at which a pair's open commands were accepted. It may overflow.
+	// accepted is the sum of the times at which a pair's open commands were accepted, from which queue computes their
+	// total age. The sum may overflow, which does not change that result.
 	accepted map[pair]registry.Micros
 }
 
@@ -96,10 +97,11 @@ func (l *limit) share(member string) int64 {
 	return max(0, l.total-l.total/5-others) * l.percent / 100
 }
 
-// checkShare returns an error unless n more fit into a member's share. Its first command may exceed that, which is what
-// the reserve is for. Eviction has no member, and no share.
+// checkShare returns an error unless n more fit into a member's share. A member's first command may exceed its share,
+// and then uses the reserve. An eviction has no member, so no share applies to it.
 //
-// The moves to one destination may take only three quarters of what is left of the share, because it may hang.
+// A destination may hang, so the moves to it may take only three quarters of what the member's other commands leave of
+// the share.
 func (l *limit) checkShare(p pair, n int64) error {
 	member := p.member
 	pairHeld := l.byPair[p]

@@ -27,8 +27,18 @@ func (l *limits) fill(j Job) (n int) {
 // newExecutorLimits returns limits with the executor's defaults.
 func newExecutorLimits() limits { return newLimits(Options{MaxOpen: 2048, MaxTokens: 40 << 20}) }
 
+// In an idle fleet, one member may have half of the commands and 80% of the tokens, after a reserve of a fifth of each.
+const (
+	commandShare = 819        // 2,048 * 4/5 * 50%
+	tokenShare   = 26_843_545 // 40 Mi * 4/5 * 80%
+)
+
 func TestLimits_AllowBursts(t *testing.T) {
-	for tokens, want := range map[int64]int{2048: 819, 131_072: 204, 1 << 30: 1} {
+	for tokens, want := range map[int64]int{
+		2048:    commandShare,
+		131_072: tokenShare / 131_072,
+		1 << 30: 1, // A first command may exceed the share.
+	} {
 		l := newExecutorLimits()
 		if got := l.fill(jobFor("a", tokens)); got != want {
 			t.Errorf("admitted %d commands of %d tokens, want %d", got, tokens, want)
@@ -81,9 +91,11 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 	for step := range 10_000 {
 		if j := jobFor(rng.IntN(40), rng.Int64N(20)); len(open) > 0 && rng.IntN(3) == 0 {
 			l.release(open[0], 0)
-			open, tokens = open[1:], tokens-open[0].Tokens
+			tokens -= open[0].Tokens
+			open = open[1:]
 		} else if err := l.admit(j, 0); err == nil {
-			open, tokens = append(open, j), tokens+j.Tokens
+			tokens += j.Tokens
+			open = append(open, j)
 		} else if !errors.Is(err, ErrBusy) {
 			t.Fatalf("got %v, want ErrBusy", err)
 		}
@@ -100,6 +112,8 @@ func TestLimits_CountExactlyTheAdmittedCommands(t *testing.T) {
 	}
 }
 
+// A member's share is filled at one moment, and another command is refused when those have reached the given age. In
+// each case but the first, the age is 1 ms or 1 s for each command in the share, which sets the throttle's interval.
 func TestLimits_ThrottleFollowsTheAgeOfTheQueue(t *testing.T) {
 	const start = registry.Micros(math.MaxInt64 / 100) // The sum of the times overflows.
 	for name, tt := range map[string]struct {
@@ -107,19 +121,29 @@ func TestLimits_ThrottleFollowsTheAgeOfTheQueue(t *testing.T) {
 		age    time.Duration
 		want   share.Throttle
 	}{
-		"burst": {1, 0, share.Throttle{}},
-		"fast member": {1, 819 * time.Millisecond,
-			share.Throttle{Duration: 819 * time.Millisecond / 4, Interval: 2 * time.Millisecond}},
-		"slow member": {1, 819 * time.Second, share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second}},
-		"long prompts": {1 << 20, 25 * time.Second,
-			share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second, IsByLength: true}},
+		"burst": {tokens: 1, age: 0, want: share.Throttle{}},
+		"fast member": {
+			tokens: 1, age: commandShare * time.Millisecond,
+			want: share.Throttle{Duration: commandShare * time.Millisecond / 4, Interval: 2 * time.Millisecond},
+		},
+		"slow member": {
+			tokens: 1, age: commandShare * time.Second,
+			want: share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second},
+		},
+		"long prompts": {
+			tokens: 1 << 20, age: 25 * time.Second, // 25 such prompts fit into tokenShare.
+			want: share.Throttle{Duration: share.MaxThrottle, Interval: 2 * time.Second, IsByLength: true},
+		},
 	} {
 		l := newExecutorLimits()
 		job := jobFor("a", tt.tokens)
+
+		// A much older command that has been released must not count toward the age.
 		_ = l.admit(job, 1)
 		_ = l.admit(job, start)
 		l.release(job, 1)
-		for l.admit(job, start) == nil {
+
+		for l.admit(job, start) == nil { // Fill the share.
 		}
 		err := l.admit(job, start+registry.Micros(tt.age.Microseconds()))
 		if got, ok := errors.AsType[*share.FullError](err); !ok || got.Throttle != tt.want {

@@ -17,7 +17,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// roundLog is a batchLog that records its rounds, with a letter for each entry.
+// roundLog is a batchLog that records its rounds of replication. A round has a letter for each of its entries: c for
+// "created", r for "running", e for effects and f for "finished".
 type roundLog struct {
 	*memlog.Log
 	rounds chan string
@@ -39,7 +40,8 @@ func (l roundLog) ProposeAll(ctx context.Context, entries [][]byte) (applied []c
 		if err != nil {
 			return applied, err
 		}
-		applied, round = append(applied, one), round+letters[fsm.Type(entry[0])]
+		applied = append(applied, one)
+		round += letters[fsm.Type(entry[0])]
 	}
 	return applied, nil
 }
@@ -62,8 +64,8 @@ func TestRun_RoundsOfReplication(t *testing.T) {
 		name          string
 		detach        bool
 		waits         time.Duration
-		before, after bool // effects are staged before Begin, or after it
-		want          string
+		before, after bool   // effects are staged before Begin, or after it
+		want          string // the rounds as roundLog records them, separated by spaces
 	}{
 		{name: "ordinary", want: "cr f"},
 		{name: "with warnings", after: true, want: "cr ef"},
