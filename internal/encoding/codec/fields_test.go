@@ -28,10 +28,18 @@ func (s *sample) fields(f *Fields) {
 	List(f, "items", 1, &s.items, func(n *uint64) { f.Uint(n) })
 }
 
-// TestFields: what a list of fields writes, it reads, up to any byte that is missing.
+// A value decodes to what was encoded, and any truncated encoding is an error. So are values beyond their limits.
 func TestFields(t *testing.T) {
-	want := sample{-7, 9, [16]byte{1, 2}, 1 << 63, [3]bool{true, false, true}, "n", strings.Repeat("é", MaxText),
-		[]uint64{1, 300}}
+	want := sample{
+		at:     -7,
+		small:  9,
+		id:     [16]byte{1, 2},
+		random: 1 << 63,
+		flags:  [3]bool{true, false, true},
+		name:   "n",
+		text:   strings.Repeat("é", MaxText), // twice the limit, so that it is cut
+		items:  []uint64{1, 300},
+	}
 	out := Fields{}
 	want.fields(&out)
 	want.text = CutText(want.text)
@@ -39,30 +47,36 @@ func TestFields(t *testing.T) {
 		c := &Reader{Data: out.Out[:n]}
 		got := sample{}
 		got.fields(&Fields{In: c})
-		if whole := n == len(out.Out); (c.Err == nil) != whole || whole && !reflect.DeepEqual(got, want) {
+		isRight := c.Err != nil
+		if n == len(out.Out) {
+			isRight = c.Err == nil && reflect.DeepEqual(got, want)
+		}
+		if !isRight {
 			t.Fatalf("%d of %d bytes: %+v, %v", n, len(out.Out), got, c.Err)
 		}
 	}
-	for what, one := range map[string]sample{
-		"small 0": {}, "name of 1025 bytes": {small: 1, name: strings.Repeat("n", MaxName+1)},
+
+	for wantError, invalid := range map[string]sample{
+		"small 0":            {small: 0},
+		"name of 1025 bytes": {small: 1, name: strings.Repeat("n", MaxName+1)},
 	} {
 		out := Fields{}
-		one.fields(&out)
+		invalid.fields(&out)
 		c := &Reader{Data: out.Out}
-		one.fields(&Fields{In: c})
-		if c.Err == nil || !strings.Contains(c.Err.Error(), what) {
-			t.Errorf("%v, want %q", c.Err, what)
+		invalid.fields(&Fields{In: c})
+		if c.Err == nil || !strings.Contains(c.Err.Error(), wantError) {
+			t.Errorf("%v, want %q", c.Err, wantError)
 		}
 	}
 }
 
-// TestList_WrongCount: a length that is not true takes no memory before the items come.
+// A corrupt length does not make List allocate room for all the items that it claims.
 func TestList_WrongCount(t *testing.T) {
 	var all [][100]uint64
 	c := &Reader{Data: append(AppendUint(nil, 1<<20), make([]byte, 1<<20)...)}
 	List(&Fields{In: c}, "items", 1, &all, func(*[100]uint64) {
 		if cap(all) > 2*maxPrealloc {
-			t.Fatalf("room for %d", cap(all))
+			t.Fatalf("got room for %d items before the first was decoded", cap(all))
 		}
 		c.Fail("enough")
 	})
