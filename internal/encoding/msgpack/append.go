@@ -6,22 +6,26 @@ import (
 	"slices"
 )
 
-// The Append functions write what msgspec writes: the shortest forms, and unsigned ones for all numbers from 0 on.
+// The Append functions produce the same bytes as Python's msgspec: the shortest format of each value, and an unsigned
+// format for every number that is not negative.
 
-func AppendNil(dst []byte) []byte { return append(dst, 0xc0) }
+// AppendNil appends nil.
+func AppendNil(dst []byte) []byte { return append(dst, Null) }
 
+// AppendBool appends a boolean.
 func AppendBool(dst []byte, v bool) []byte {
 	if v {
-		return append(dst, 0xc3)
+		return append(dst, markerTrue)
 	}
-	return append(dst, 0xc2)
+	return append(dst, markerFalse)
 }
 
+// AppendUint appends an unsigned integer.
 func AppendUint(dst []byte, v uint64) []byte {
-	if v < 0x80 {
+	if v <= maxFixint {
 		return append(dst, byte(v))
 	}
-	return appendSized(dst, 0xcc, v)
+	return appendSized(dst, markerUint8, v)
 }
 
 // AppendUint32s appends an array of numbers. It is faster than calling AppendUint for each.
@@ -32,25 +36,26 @@ func AppendUint32s(dst []byte, values []uint32) []byte {
 	for _, v := range values {
 		switch out := (*[5]byte)(dst[end:]); {
 		case v > math.MaxUint16:
-			out[0] = 0xce
-			end = end + 5
+			out[0] = markerUint32
+			end += 5
 			binary.BigEndian.PutUint32(out[1:], v)
 		case v > math.MaxUint8:
-			out[0] = 0xcd
-			end = end + 3
+			out[0] = markerUint16
+			end += 3
 			binary.BigEndian.PutUint16(out[1:], uint16(v))
-		case v >= 0x80:
-			out[0] = 0xcc
+		case v > maxFixint:
+			out[0] = markerUint8
 			out[1] = byte(v)
-			end = end + 2
+			end += 2
 		default:
 			out[0] = byte(v)
-			end = end + 1
+			end++
 		}
 	}
 	return dst[:end]
 }
 
+// AppendInt appends a signed integer.
 func AppendInt(dst []byte, v int64) []byte {
 	switch {
 	case v >= 0:
@@ -58,34 +63,40 @@ func AppendInt(dst []byte, v int64) []byte {
 	case v >= -32:
 		return append(dst, byte(v))
 	case v >= math.MinInt8:
-		return append(dst, 0xd0, byte(v))
+		return append(dst, markerInt8, byte(v))
 	case v >= math.MinInt16:
-		return binary.BigEndian.AppendUint16(append(dst, 0xd1), uint16(v))
+		return binary.BigEndian.AppendUint16(append(dst, markerInt16), uint16(v))
 	case v >= math.MinInt32:
-		return binary.BigEndian.AppendUint32(append(dst, 0xd2), uint32(v))
+		return binary.BigEndian.AppendUint32(append(dst, markerInt32), uint32(v))
 	}
-	return binary.BigEndian.AppendUint64(append(dst, 0xd3), uint64(v))
+	return binary.BigEndian.AppendUint64(append(dst, markerInt64), uint64(v))
 }
 
+// AppendFloat appends a 64-bit float.
 func AppendFloat(dst []byte, v float64) []byte {
-	return binary.BigEndian.AppendUint64(append(dst, 0xcb), math.Float64bits(v))
+	return binary.BigEndian.AppendUint64(append(dst, markerFloat64), math.Float64bits(v))
 }
 
+// AppendStr appends a string.
 func AppendStr(dst []byte, s string) []byte {
 	if len(s) < 32 {
-		dst = append(dst, 0xa0|byte(len(s)))
+		dst = append(dst, markerFixstr|byte(len(s)))
 	} else {
-		dst = appendSized(dst, 0xd9, uint64(len(s)))
+		dst = appendSized(dst, markerStr8, uint64(len(s)))
 	}
 	return append(dst, s...)
 }
 
 // AppendArray begins an array of n elements.
-func AppendArray(dst []byte, n int) []byte { return appendLength(dst, 0x90, 0xdc, n) }
+func AppendArray(dst []byte, n int) []byte {
+	return appendLength(dst, markerFixarray, markerArray16, n)
+}
 
 // AppendMap begins a map of n pairs.
-func AppendMap(dst []byte, n int) []byte { return appendLength(dst, 0x80, 0xde, n) }
+func AppendMap(dst []byte, n int) []byte { return appendLength(dst, markerFixmap, markerMap16, n) }
 
+// appendLength appends the header of an array or a map. short is the marker of its fixed format, and long that of its
+// 16-bit format, which the 32-bit one follows.
 func appendLength(dst []byte, short, long byte, n int) []byte {
 	switch {
 	case n < 16:
@@ -96,7 +107,8 @@ func appendLength(dst []byte, short, long byte, n int) []byte {
 	return binary.BigEndian.AppendUint32(append(dst, long+1), uint32(n))
 }
 
-// appendSized writes a number after the first byte of its form: 1, 2, 4 and 8 bytes have one each.
+// appendSized appends a marker and a number in the fewest bytes. first is the marker for one byte, which those for two,
+// four and eight bytes follow.
 func appendSized(dst []byte, first byte, v uint64) []byte {
 	switch {
 	case v <= math.MaxUint8:

@@ -1,7 +1,8 @@
-// Package msgpack reads and writes MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md). Nothing that
-// it returns is larger than what is left to read, and it allocates nothing: texts are parts of the input.
+// Package msgpack reads and writes MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md). A Reader
+// checks every length against the remaining input, and does not allocate: strings are slices of the input.
 //
-// Callers: lmcache for messages of engines, routers/kvevents for KV events, routers/query for questions of routers.
+// Callers: lmcache for the messages of engines, routers/kvevents for KV events, and routers/query for the requests of
+// routers.
 //
 // Concurrency: a Reader has one owner. Functions may be called by any goroutine.
 package msgpack
@@ -12,7 +13,7 @@ import (
 	"math"
 )
 
-// Kind is what a value is.
+// Kind is the type of a value.
 type Kind uint8
 
 const (
@@ -31,12 +32,46 @@ func (k Kind) String() string {
 	return [...]string{"nil", "bool", "int", "float", "str", "bin", "array", "map", "ext"}[k]
 }
 
-// The first bytes of some values.
+// A value begins with a marker byte, which selects its format. These are the markers that other packages need.
 const (
 	Null    = 0xc0
 	Uint64  = 0xcf
 	Array32 = 0xdd
 	Map32   = 0xdf
+)
+
+// The other markers, named as in the specification. The "fix" formats up to fixstr, and the negative fixint, hold a
+// number or a length in the low bits of the marker, so each has a range of markers that begins with the one listed.
+const (
+	maxFixint            = 0x7f // Up to here, the marker is itself the integer.
+	markerFixmap         = 0x80
+	markerFixarray       = 0x90
+	markerFixstr         = 0xa0
+	markerNeverUsed      = 0xc1
+	markerFalse          = 0xc2
+	markerTrue           = 0xc3
+	markerBin8           = 0xc4
+	markerBin16          = 0xc5
+	markerBin32          = 0xc6
+	markerExt8           = 0xc7
+	markerExt16          = 0xc8
+	markerExt32          = 0xc9
+	markerFloat32        = 0xca
+	markerFloat64        = 0xcb
+	markerUint8          = 0xcc
+	markerUint16         = 0xcd
+	markerUint32         = 0xce
+	markerInt8           = 0xd0
+	markerInt16          = 0xd1
+	markerInt32          = 0xd2
+	markerInt64          = 0xd3
+	markerFixext1        = 0xd4
+	markerStr8           = 0xd9
+	markerStr16          = 0xda
+	markerStr32          = 0xdb
+	markerArray16        = 0xdc
+	markerMap16          = 0xde
+	markerNegativeFixint = 0xe0
 )
 
 // MaxDepth is how deeply arrays and maps may be nested in a value that is skipped.
@@ -48,8 +83,8 @@ var (
 	ErrDepth  = errors.New("more than 128 nested arrays and maps")
 )
 
-// Value is a value. The elements of an Array or a Map follow as values of their own. It is small enough for registers,
-// which makes reading twice as fast.
+// Value is a decoded scalar, or the header of an Array or a Map, whose elements follow as separate values. It is small
+// enough to be passed in registers, which makes reading twice as fast.
 type Value struct {
 	Kind     Kind
 	Negative bool   // of an Int
@@ -60,7 +95,7 @@ type Value struct {
 // IsText reports whether it is a string, which older writers have as Bin.
 func (v Value) IsText() bool { return v.Kind == Str || v.Kind == Bin }
 
-// Float returns a number.
+// Float returns an Int or a Float as a float64.
 func (v Value) Float() float64 {
 	switch {
 	case v.Kind == Float:
@@ -88,35 +123,35 @@ func (r *Reader) Next() (Value, error) {
 	c := r.Data[r.At]
 	r.At++
 	switch {
-	case c < 0x80:
+	case c <= maxFixint:
 		return Value{Kind: Int, N: uint64(c)}, nil
-	case c < 0x90:
-		return r.several(Map, uint64(c&0x0f))
-	case c < 0xa0:
-		return r.several(Array, uint64(c&0x0f))
-	case c < 0xc0:
+	case c < markerFixarray: // fixmap
+		return r.container(Map, uint64(c&0x0f))
+	case c < markerFixstr: // fixarray
+		return r.container(Array, uint64(c&0x0f))
+	case c < Null: // fixstr
 		return r.bytes(Str, uint64(c&0x1f))
-	case c >= 0xe0:
+	case c >= markerNegativeFixint:
 		return Value{Kind: Int, Negative: true, N: uint64(int64(int8(c)))}, nil
 	}
 	size := 0 // of the number that follows
 	switch c {
-	case 0xc0:
+	case Null:
 		return Value{}, nil
-	case 0xc1:
+	case markerNeverUsed:
 		return Value{}, ErrSyntax
-	case 0xc2, 0xc3:
+	case markerFalse, markerTrue:
 		return Value{Kind: Bool, N: uint64(c & 1)}, nil
-	case 0xc4, 0xc7, 0xcc, 0xd0, 0xd9:
+	case markerBin8, markerExt8, markerUint8, markerInt8, markerStr8:
 		size = 1
-	case 0xc5, 0xc8, 0xcd, 0xd1, 0xda, 0xdc, 0xde:
+	case markerBin16, markerExt16, markerUint16, markerInt16, markerStr16, markerArray16, markerMap16:
 		size = 2
-	case 0xc6, 0xc9, 0xca, 0xce, 0xd2, 0xdb, 0xdd, 0xdf:
+	case markerBin32, markerExt32, markerFloat32, markerUint32, markerInt32, markerStr32, Array32, Map32:
 		size = 4
-	case 0xcb, 0xcf, 0xd3:
+	case markerFloat64, Uint64, markerInt64:
 		size = 8
-	default: // 0xd4 to 0xd8: extensions of 1 to 16 bytes
-		return r.bytes(Ext, 1+1<<(c-0xd4))
+	default: // fixext: a type byte, and 1, 2, 4, 8 or 16 bytes of data
+		return r.bytes(Ext, 1+1<<(c-markerFixext1))
 	}
 	if size > r.Left() {
 		return Value{}, ErrShort
@@ -127,23 +162,25 @@ func (r *Reader) Next() (Value, error) {
 	}
 	r.At += size
 	switch c {
-	case 0xc4, 0xc5, 0xc6:
+	case markerBin8, markerBin16, markerBin32:
 		return r.bytes(Bin, n)
-	case 0xc7, 0xc8, 0xc9:
+	case markerExt8, markerExt16, markerExt32:
 		return r.bytes(Ext, 1+n)
-	case 0xca:
+	case markerFloat32:
 		return Value{Kind: Float, N: math.Float64bits(float64(math.Float32frombits(uint32(n))))}, nil
-	case 0xcb:
+	case markerFloat64:
 		return Value{Kind: Float, N: n}, nil
-	case 0xcc, 0xcd, 0xce, 0xcf:
+	case markerUint8, markerUint16, markerUint32, Uint64:
 		return Value{Kind: Int, N: n}, nil
-	case 0xd9, 0xda, 0xdb:
+	case markerStr8, markerStr16, markerStr32:
 		return r.bytes(Str, n)
-	case 0xdc, 0xdd:
-		return r.several(Array, n)
-	case 0xde, 0xdf:
-		return r.several(Map, n)
+	case markerArray16, Array32:
+		return r.container(Array, n)
+	case markerMap16, Map32:
+		return r.container(Map, n)
 	}
+
+	// Only the signed integers remain. Extend the sign to 64 bits.
 	unused := 64 - 8*size
 	signed := int64(n<<unused) >> unused
 	return Value{Kind: Int, Negative: signed < 0, N: uint64(signed)}, nil
@@ -166,8 +203,8 @@ func (r *Reader) Bytes(v Value) []byte {
 	return r.Data[v.at:end:end]
 }
 
-// several returns the beginning of n elements or pairs, each of which has at least one byte.
-func (r *Reader) several(k Kind, n uint64) (Value, error) {
+// container returns the header of an Array or a Map with n elements or pairs. Each value takes at least one byte.
+func (r *Reader) container(k Kind, n uint64) (Value, error) {
 	v := Value{Kind: k, N: n}
 	if v.inner() > uint64(r.Left()) {
 		return Value{}, ErrShort
@@ -211,16 +248,16 @@ func (r *Reader) skip(n uint64, depth int) error {
 // PeekInt reads an integer of any width. b must have the 9 bytes of the widest one. size is 0 for other values.
 func PeekInt(b []byte) (bits uint64, size int) {
 	switch c := b[0]; {
-	case c == 0xcf || c == 0xd3:
+	case c == Uint64 || c == markerInt64:
 		return binary.BigEndian.Uint64(b[1:9]), 9
-	case c < 0x80:
+	case c <= maxFixint:
 		return uint64(c), 1
-	case c >= 0xe0:
+	case c >= markerNegativeFixint:
 		return uint64(int64(int8(c))), 1
-	case c >= 0xcc && c < 0xcf:
-		return binary.BigEndian.Uint64(b[1:9]) >> (64 - 8<<(c-0xcc)), 1 + 1<<(c-0xcc)
-	case c >= 0xd0 && c < 0xd3:
-		return uint64(int64(binary.BigEndian.Uint64(b[1:9])) >> (64 - 8<<(c-0xd0))), 1 + 1<<(c-0xd0)
+	case c >= markerUint8 && c < Uint64: // 1, 2 or 4 bytes: load eight, and shift out the rest.
+		return binary.BigEndian.Uint64(b[1:9]) >> (64 - 8<<(c-markerUint8)), 1 + 1<<(c-markerUint8)
+	case c >= markerInt8 && c < markerInt64:
+		return uint64(int64(binary.BigEndian.Uint64(b[1:9])) >> (64 - 8<<(c-markerInt8))), 1 + 1<<(c-markerInt8)
 	}
 	return 0, 0
 }
@@ -233,18 +270,19 @@ type uintForm struct {
 
 // uintForms is indexed by marker. The widths of token IDs follow no pattern, so a branch would often be mispredicted.
 var uintForms = func() (forms [256]uintForm) {
-	for marker := range 0x80 {
+	for marker := range maxFixint + 1 {
 		forms[marker] = uintForm{size: 1, shift: 56, mask: math.MaxUint8}
 	}
-	forms[0xcc] = uintForm{size: 2, shift: 48, mask: math.MaxUint8}
-	forms[0xcd] = uintForm{size: 3, shift: 40, mask: math.MaxUint16}
-	forms[0xce] = uintForm{size: 5, shift: 24, mask: math.MaxUint32}
+	forms[markerUint8] = uintForm{size: 2, shift: 48, mask: math.MaxUint8}
+	forms[markerUint16] = uintForm{size: 3, shift: 40, mask: math.MaxUint16}
+	forms[markerUint32] = uintForm{size: 5, shift: 24, mask: math.MaxUint32}
 	return forms
 }()
 
 // AppendTokens reads n integers of 32 bits, with or without a sign. ok is false if there is anything else.
 func (r *Reader) AppendTokens(dst []uint32, n uint64) (all []uint32, ok bool) {
 	for n > 0 {
+		// Decode unsigned integers directly, for as long as eight bytes can be loaded at once.
 		b := r.Data
 		at := r.At
 		for ; n > 0 && at <= len(b)-8; n-- {
@@ -259,6 +297,8 @@ func (r *Reader) AppendTokens(dst []uint32, n uint64) (all []uint32, ok bool) {
 		if n == 0 {
 			break
 		}
+
+		// The next value has another format, or is near the end of the data.
 		v, err := r.Next()
 		fits := v.N <= math.MaxUint32 || v.Negative && int64(v.N) >= math.MinInt32
 		if err != nil || v.Kind != Int || !fits {
