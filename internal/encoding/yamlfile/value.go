@@ -94,7 +94,8 @@ func (v Value) Text() string {
 func (v Value) Whole(least, most int) int {
 	text := v.Text()
 	n, err := strconv.Atoi(text)
-	if f := 0.5; err != nil && v.node.Decode(&f) == nil && f == math.Trunc(f) && math.Abs(f) < 1e15 {
+	f := 0.5 // Decoding null leaves it unchanged, which must not pass for an integer.
+	if err != nil && v.node.Decode(&f) == nil && f == math.Trunc(f) && math.Abs(f) < 1e15 {
 		n = int(f)
 		err = nil
 	}
