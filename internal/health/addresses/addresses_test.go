@@ -34,7 +34,11 @@ func (f *fleet) hear(name string) {
 	f.ApplyLivenessReport(registry.LivenessReport{At: f.now, Heard: []registry.Heard{heard}})
 }
 
-// run applies a script of registrations ("NAME IP PORT P2P"), contacts ("heard NAME") and events ("stores NAME").
+// run applies a script, whose steps are separated by semicolons. A step is one of:
+//
+//	NAME IP PORT P2P   an engine registers its command address, and its P2P address or "-"
+//	heard NAME         the engine shows that it is alive
+//	stores NAME        the engine sends a cache event, just after the previous step
 func (f *fleet) run(script string) *fleet {
 	for line := range strings.SplitSeq(script, "; ") {
 		var port int64
@@ -62,7 +66,11 @@ func (f *fleet) bookFor(names ...string) *Book {
 }
 
 func TestCommandConflict(t *testing.T) {
-	for _, tt := range []struct{ name, script, refused string }{
+	for _, tt := range []struct {
+		name    string
+		script  string // see fleet.run
+		refused string // the engines whose commands are refused
+	}{
 		{"two machines", "a 10.0.0.1 8500 -; b 10.0.0.2 8500 -; heard a", ""},
 		{"one machine", "a 10.0.0.1 8500 -; b 10.0.0.1 8501 -; heard a", ""},
 		{"one machine without a route", "a 127.0.0.1 8500 -; b 127.0.0.1 8501 -; heard a", ""},
@@ -92,18 +100,60 @@ func TestCommandConflict(t *testing.T) {
 }
 
 func TestMoveConflict(t *testing.T) {
-	const a, c = "a 10.0.0.1 8500 10.0.0.1:8200; ", "; c 10.0.0.3 8500 10.0.0.3:8200"
-	for _, tt := range []struct{ name, script, refused, reported string }{
-		{"two machines", a + "b 10.0.0.2 8500 10.0.0.2:8200", "", ""},
-		{"a second network", a + "b 10.0.0.2 8500 192.168.0.2:8200", "", ""},
-		{"LMCache's example", "a 10.0.0.1 8500 localhost:8200; b 10.0.0.1 8501 localhost:8202", "", ""},
-		{"restart with a new ID", a + "b 10.0.0.1 8500 10.0.0.1:8200" + c, "a>b b>a c>a", "a"},
-		{"copied p2p_host", a + "b 10.0.0.2 8500 tcp://10.0.0.1:8200" + c, "a>b b>a c>b", "b"},
-		{"copied on a second network", "a 10.0.0.1 1 h:1; b 10.0.0.2 1 h:1; heard a" + c, "a>b b>a c>a c>b", "a b"},
-		{"copied ports", "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 127.0.0.1:1; heard a", "a>b b>a", "a b"},
-		{"localhost on two machines", "a 10.0.0.1 1 localhost:1; b 10.0.0.2 1 0.0.0.0:2", "a>b b>a", "a b"},
-		{"localhost in pairs", "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 localhost:2; c 10.0.0.2 2 localhost:2",
-			"a>c b>c c>a c>b", "a b c"},
+	// Engines a and c are configured correctly, each on its own machine.
+	const (
+		a = "a 10.0.0.1 8500 10.0.0.1:8200; "
+		c = "; c 10.0.0.3 8500 10.0.0.3:8200"
+	)
+
+	for _, tt := range []struct {
+		name     string
+		script   string // see fleet.run
+		refused  string // the moves that are refused; "a>b" is a move from a to b
+		reported string // the engines whose P2P address the status reports
+	}{
+		{
+			name:   "two machines",
+			script: a + "b 10.0.0.2 8500 10.0.0.2:8200",
+		},
+		{
+			name:   "a second network",
+			script: a + "b 10.0.0.2 8500 192.168.0.2:8200",
+		},
+		{
+			name:   "LMCache's example",
+			script: "a 10.0.0.1 8500 localhost:8200; b 10.0.0.1 8501 localhost:8202",
+		},
+		{
+			name:    "restart with a new ID",
+			script:  a + "b 10.0.0.1 8500 10.0.0.1:8200" + c,
+			refused: "a>b b>a c>a", reported: "a",
+		},
+		{
+			name:    "copied p2p_host",
+			script:  a + "b 10.0.0.2 8500 tcp://10.0.0.1:8200" + c,
+			refused: "a>b b>a c>b", reported: "b",
+		},
+		{
+			name:    "copied on a second network",
+			script:  "a 10.0.0.1 1 h:1; b 10.0.0.2 1 h:1; heard a" + c,
+			refused: "a>b b>a c>a c>b", reported: "a b",
+		},
+		{
+			name:    "copied ports",
+			script:  "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 127.0.0.1:1; heard a",
+			refused: "a>b b>a", reported: "a b",
+		},
+		{
+			name:    "localhost on two machines",
+			script:  "a 10.0.0.1 1 localhost:1; b 10.0.0.2 1 0.0.0.0:2",
+			refused: "a>b b>a", reported: "a b",
+		},
+		{
+			name:    "localhost in pairs",
+			script:  "a 10.0.0.1 1 localhost:1; b 10.0.0.1 2 localhost:2; c 10.0.0.2 2 localhost:2",
+			refused: "a>c b>c c>a c>b", reported: "a b c",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFleet().run(tt.script)
@@ -134,11 +184,16 @@ func TestMoveConflict(t *testing.T) {
 // must give the same verdicts as Read.
 func TestConflicts_RandomFleets(t *testing.T) {
 	ips := []string{"172.17.0.2", "172.17.0.2", "10.0.0.1", "10.0.0.2"} // by machine
+	type machinePort struct{ machine, port int }
+
 	rapid.Check(t, func(t *rapid.T) {
 		f := newFleet()
-		running := map[[2]int]string{} // by machine and port
+		running := map[machinePort]string{}
 		for range rapid.IntRange(1, 12).Draw(t, "starts") {
-			place := [2]int{rapid.IntRange(0, 3).Draw(t, "machine"), rapid.IntRange(1, 2).Draw(t, "port")}
+			place := machinePort{
+				machine: rapid.IntRange(0, 3).Draw(t, "machine"),
+				port:    rapid.IntRange(1, 2).Draw(t, "port"),
+			}
 			name := rapid.SampledFrom([]string{"a", "b", "c", "d", "e"}).Draw(t, "name")
 			for other := range running {
 				if running[other] == name {
@@ -146,8 +201,8 @@ func TestConflicts_RandomFleets(t *testing.T) {
 				}
 			}
 			running[place] = name
-			host := rapid.SampledFrom([]string{ips[place[0]], "10.0.0.1", "localhost"}).Draw(t, "p2p_host")
-			f.register(name, ips[place[0]], int64(place[1]), fmt.Sprint(host, ":", place[1]))
+			host := rapid.SampledFrom([]string{ips[place.machine], "10.0.0.1", "localhost"}).Draw(t, "p2p_host")
+			f.register(name, ips[place.machine], int64(place.port), fmt.Sprint(host, ":", place.port))
 			if f.bookFor(name).CommandConflict(ref(name)) != nil {
 				t.Fatalf("got a conflict for %s immediately after its start", name)
 			}
@@ -159,7 +214,7 @@ func TestConflicts_RandomFleets(t *testing.T) {
 		for _, w := range f.Workers("") {
 			allowed := f.bookFor(w.Instance).CommandConflict(w.WorkerRef) == nil
 			for place, name := range running {
-				if allowed && name != w.Instance && ips[place[0]] == w.IP && int64(place[1]) == w.Port {
+				if allowed && name != w.Instance && ips[place.machine] == w.IP && int64(place.port) == w.Port {
 					t.Fatalf("a command for %s is allowed, but may reach %s", w.Instance, name)
 				}
 			}
@@ -173,6 +228,8 @@ func TestConflicts_RandomFleets(t *testing.T) {
 	})
 }
 
+// Engine b seems to have replaced a at its command address, and d has taken the P2P address of c. Once a is heard from,
+// it no longer seems replaced.
 func TestContested(t *testing.T) {
 	f := newFleet().run("a 172.17.0.2 1 -; b 172.17.0.2 1 -; c 10.0.0.1 1 h:1; d 10.0.0.2 1 h:1; e 10.0.0.3 1 -")
 	for _, want := range [][]string{{"a", "c"}, {"c"}} {
@@ -192,9 +249,10 @@ func TestContested(t *testing.T) {
 func BenchmarkFleet(b *testing.B) {
 	reg := registry.New(registry.Options{Shards: 1})
 	for i := range int64(8000) {
-		ip := fmt.Sprintf("10.0.%d.%d", i/8/250, i/8%250)
-		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: fmt.Sprint(i / 8), Worker: i % 8},
-			IP: ip, Port: 8500 + i%8, PeerInitURL: new(fmt.Sprint(ip, ":", 8200+i%8))})
+		engine, rank := i/8, i%8
+		ip := fmt.Sprintf("10.0.%d.%d", engine/250, engine%250)
+		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: fmt.Sprint(engine), Worker: rank},
+			IP: ip, Port: 8500 + rank, PeerInitURL: new(fmt.Sprint(ip, ":", 8200+rank))})
 	}
 	b.Run("move", func(b *testing.B) {
 		workers := append(reg.Workers("500"), reg.Workers("501")...)
