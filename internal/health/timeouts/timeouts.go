@@ -77,8 +77,8 @@ func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.Comman
 		}
 		hasTransferred := command.State == registry.EventDone && command.NumTokens > 0 && hasResponded(command)
 		if hasTransferred && dest != "" && dest != source {
-			// The destination has responded to the transfer at some point. A move that has left chunks behind may have
-			// waited for them since.
+			// The destination has responded at some time during the move. Only a confirmed move that has left no chunks
+			// behind shows that this was near its end, because any other may have been waiting since.
 			at := command.Created
 			if command.Confirmed == registry.MoveConfirmed && command.Remaining == 0 {
 				at = max(at, command.Finished-maxReportDelay)
@@ -94,17 +94,24 @@ func readHistory(reg *registry.Registry, now time.Time, kinds ...registry.Comman
 func (h history) unanswered(registered func(member string) registry.Micros) Unanswered {
 	unanswered := Unanswered{}
 	blame := func(member string, command *registry.Event) {
-		if at, ok := h.responded[member]; ok && at >= command.Finished || command.Created < registered(member) {
+		respondedAt, ok := h.responded[member]
+		hasRespondedSince := ok && respondedAt >= command.Finished
+		if hasRespondedSince || command.Created < registered(member) {
 			return
 		}
-		if h.delivered[route{command.Source.Instance, member}] > command.Created { // It was next in the same queue.
+
+		// A source runs its moves in order, so a later one that was delivered shows that the member has recovered.
+		if h.delivered[route{command.Source.Instance, member}] > command.Created {
 			return
 		}
 		if other, ok := unanswered[member]; !ok || isBetterEvidence(command, &other) {
 			unanswered[member] = *command
 		}
 	}
-	var timedOutMoves []registry.Event
+
+	// The timeouts are sorted newest first, so a destination that still hangs is blamed before its earlier moves are
+	// examined.
+	var timedOutMoves []registry.Event // to such a destination
 	for _, command := range h.timeouts {
 		switch _, destHangs := unanswered[command.Dest.Instance]; {
 		case hasDestinationTimedOut(&command):
