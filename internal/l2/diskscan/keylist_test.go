@@ -8,15 +8,20 @@ import (
 	"testing"
 )
 
+// Keys in directory order need nearly one group each. Sorted, they need one group for each tenant and rank.
 func TestKeyList_SortNeedsOneGroupPerFamily(t *testing.T) {
 	const tenants, ranks, chunksPerTenant = 600, 8, 4
 	familyOf := func(n int) Family {
 		return Family{Model: "org/model", Salt: fmt.Sprint("user-", n%tenants), Rank: int64(n / tenants % ranks)}
 	}
+
+	// The last four bytes of each hash are the key's number, from which the test recomputes its family.
 	var list keyList
 	for _, n := range rand.New(rand.NewPCG(1, 1)).Perm(tenants * ranks * chunksPerTenant) {
 		list.add(familyOf(n), binary.BigEndian.AppendUint32(make([]byte, 28), uint32(n)))
 	}
+
+	// requests splits the list into batches as a scan does, and returns their totals.
 	requests := func() (batches, groups, bytes int) {
 		for i := 0; i < len(list.keys); batches++ {
 			var b batch
@@ -28,7 +33,8 @@ func TestKeyList_SortNeedsOneGroupPerFamily(t *testing.T) {
 				b.add(family, hash)
 			}
 			body, _ := json.Marshal(b.Keys)
-			groups, bytes = groups+len(b.Keys), bytes+len(body)
+			groups += len(b.Keys)
+			bytes += len(body)
 		}
 		return batches, groups, bytes
 	}

@@ -62,7 +62,8 @@ type Scan struct {
 	Now   func() time.Time
 	Sleep func(time.Duration)
 
-	// A Sidecar sets the next three fields. progress is called often during the scan.
+	// A Sidecar sets the next three fields. unattended means that no operator has chosen the directory for this scan.
+	// progress is called often during the scan.
 	unattended bool
 	searches   []Search
 	progress   func()
@@ -170,10 +171,13 @@ func (s *Scan) checkDirectory(c *comparison) error {
 	case unindexed == 0, c.target.Shared, s.result.SharesWith != "":
 		return nil
 	case c.target.Witnesses: // Such a cluster would count the files twice if both servers use the directory.
-	case s.unattended, c.location == SameDirectory, c.current.isProof(), c.current.hasMost() && c.indexed.lacksFew():
+	case s.unattended:
 		return nil
+	case c.location == SameDirectory, c.current.isProof(), c.current.hasMost() && c.indexed.lacksFew():
+		return nil // The directory is evidently this server's.
 	}
 
+	// Ask the cluster whether another server has an evenly spaced sample of the unindexed files.
 	sample := batch{Request: Request{Step: StepIdentify, Unindexed: int64(unindexed), Indexed: c.indexed.present}}
 	n := min(unindexed, sampleSize)
 	for i := 0; i < n && !sample.full(); i++ {

@@ -57,7 +57,9 @@ func (s *Sidecar) Target() Target { return s.scanned }
 // after any scan, such as those with leftovers. They need another one only after a restart or a loss of events.
 func (s *Sidecar) IsOutdated(now Target) bool {
 	hasChanged := now.Processes != s.scanned.Processes || now.Losses != s.scanned.Losses
-	return now.Incomplete && (s.completed || hasChanged && s.scanned != Target{})
+	hasScanned := s.scanned != Target{}
+	hasChangedSinceScan := hasScanned && hasChanged
+	return now.Incomplete && (s.completed || hasChangedSinceScan)
 }
 
 // Run performs one scan, and reports what it has found to the purges that were waiting when it began.
@@ -65,6 +67,8 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	scan := s.Scan
 	scan.unattended = true
 	scan.progress = s.pollIfDue
+
+	// Repeat a search only if its earlier result was an error.
 	scan.searches = slices.DeleteFunc(slices.Clone(s.searches), func(search Search) bool {
 		earlier, answered := s.results[search.ID]
 		return answered && earlier.Error == ""
@@ -81,14 +85,23 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	}
 	s.Scan.announced = scan.announced
 	s.Adapter = cmp.Or(result.Adapter, s.Adapter)
-	s.settled = err == nil && result.Confirmed && !scan.unsettled && !scan.leftEmpty &&
-		!(scan.leftDifferences && !s.settled)
+
+	// Remaining differences keep a sidecar unsettled, but do not unsettle one that has already settled.
+	hasWorkLeft := scan.unsettled || scan.leftEmpty || (scan.leftDifferences && !s.settled)
+	s.settled = err == nil && result.Confirmed && !hasWorkLeft
 	s.scanned = scan.scanned
 	s.completed = s.settled && result.Leftovers == 0 && result.SharesWith == ""
 	if err == nil && result.Confirmed {
 		s.Scan.confirmed = &confirmation{directory: scan.Directory, processes: scan.scanned.Processes, began: began}
 	}
 
+	s.answerSearches(&scan, result, err)
+	return result, err
+}
+
+// answerSearches records what a scan has found for each of its searches, and reports that to the leader. result and err
+// are the outcome of the scan.
+func (s *Sidecar) answerSearches(scan *Scan, result Result, err error) {
 	if s.results == nil {
 		s.results = map[string]SearchResult{}
 	}
@@ -110,7 +123,6 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	if len(scan.searches) > 0 {
 		s.poll()
 	}
-	return result, err
 }
 
 // Wait returns after a delay, or as soon as a purge needs a scan or ctx ends. It reports whether it returned

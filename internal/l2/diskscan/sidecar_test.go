@@ -24,7 +24,9 @@ func (p *fakePurges) CheckIn(c CheckIn) ([]Search, error) {
 }
 
 func TestSidecar_AnswersSearches(t *testing.T) {
-	purges, path, now := &fakePurges{}, t.TempDir(), time.Unix(1, 0)
+	purges := &fakePurges{}
+	path := t.TempDir()
+	now := time.Unix(1, 0)
 	var openErr error
 	sidecar := Sidecar{
 		Scan: Scan{
@@ -51,7 +53,7 @@ func TestSidecar_AnswersSearches(t *testing.T) {
 		t.Helper()
 		began := now
 		sidecar.Wait(t.Context(), time.Hour)
-		if now.Sub(began) < time.Hour != wantEarly {
+		if isEarly := now.Sub(began) < time.Hour; isEarly != wantEarly {
 			t.Fatalf("the sidecar has waited for %v", now.Sub(began))
 		}
 	}
@@ -61,9 +63,11 @@ func TestSidecar_AnswersSearches(t *testing.T) {
 			t.Fatalf("got the results %+v, want %+v", got, want)
 		}
 	}
-	wait(false)
+	wait(false) // There is no search yet.
 
-	purges.search, openErr = "first", fs.ErrNotExist
+	// A search ends the wait. The directory cannot be opened, so its result is that error.
+	purges.search = "first"
+	openErr = fs.ErrNotExist
 	wait(true)
 	_, _ = sidecar.Run(t.Context())
 	wantResult(SearchResult{ID: "first", Error: fs.ErrNotExist.Error()})

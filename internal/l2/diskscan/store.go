@@ -65,9 +65,14 @@ func (s Sample) IsMostlyMissing() bool { return s.Total > 0 && !s.tally().hasMos
 // after the server has started, because the server may have another store than before.
 func (s *Scan) announceStore(ctx context.Context, c *comparison) error {
 	// An equal path is too little to replace a confirmed ID.
-	isPlausible := c.location == SameDirectory || c.location == SamePath && c.target.ConfirmedID == ""
-	isNews := isPlausible && !s.announced && c.store.ID != "" && (c.target.Shared || c.target.ConfirmedID != "")
+	isFirstIDAtPath := c.location == SamePath && c.target.ConfirmedID == ""
+	isPlausible := c.location == SameDirectory || isFirstIDAtPath
+	mayChangePool := c.target.Shared || c.target.ConfirmedID != ""
+	isNews := isPlausible && !s.announced && c.store.ID != "" && mayChangePool
+
+	// After a restart of the server, the cluster also waits to hear that the store is the same as before.
 	isUnchanged := c.target.AwaitsID && c.hasConfirmedID() && c.location != OtherDirectory
+
 	if s.unattended && c.target.StoreIDs && (isNews || isUnchanged) {
 		response, err := s.step(Request{Step: StepStore, Store: &StoreReport{StoreID: c.store}, Repeats: true})
 		if err == nil && response.Moved {
@@ -86,6 +91,8 @@ func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err 
 	if !c.target.StoreIDs {
 		return false, nil
 	}
+
+	// These are the keys that the server stored before its latest start.
 	earlier := tally{keys: c.own.keys - c.current.keys, present: c.own.present - c.current.present}
 	report := StoreReport{StoreID: c.store, Emptied: earlier.keys > 0 && !earlier.hasMost()}
 	if report.Samples, err = s.checkSamples(ctx, c); err != nil {
@@ -93,10 +100,10 @@ func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err 
 	}
 	report.Confirmed = s.Force || c.isServersStore()
 	switch {
-	case s.Force:
+	case s.Force: // The operator vouches for the directory, so omit the samples that contradict it.
 		report.Samples = slices.DeleteFunc(report.Samples, Sample.LacksSome)
 	case report.Confirmed:
-	case !s.unattended, c.isRefuted():
+	case !s.unattended, c.isRefuted(): // Only a sidecar reports an unconfirmed ID, and only while it may be right.
 		report.StoreID = StoreID{}
 	default:
 		report.Withheld = len(c.unindexed.keys) > 0 && !c.isHarmless()
@@ -109,7 +116,9 @@ func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err 
 	s.result.SharesWith = response.Other
 	s.unsettled = response.Unsettled
 	s.result.Previous = cmp.Or(response.Previous, s.result.Previous)
-	if response.Lacks != "" && (report.Confirmed || !s.unattended) && c.check() == nil {
+
+	isTrusted := report.Confirmed || !s.unattended
+	if response.Lacks != "" && isTrusted && c.check() == nil {
 		return false, fmt.Errorf("%w: the directory lacks the recent files of %s, which should use it too; %s",
 			ErrAmbiguous, response.Lacks, AmbiguityRemedy)
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/moby/sys/mountinfo"
 )
 
+// Each case has a directory, its lines of /proc/PID/mountinfo and the expected ID, which is "" if there is none. The
+// directory always has the inode number 77 and the birth time 5, and is on the device 0:53.
 func TestFileSystemID(t *testing.T) {
 	const root = "22 1 259:2 / / rw,relatime shared:1 - ext4 /dev/nvme0n1p2 rw\n"
 	const nfs = "net:filer.example:/export/kv/l2:77"
