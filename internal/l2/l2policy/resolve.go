@@ -15,7 +15,7 @@ import (
 // under a working limit never gets there.
 const holdFactor = 2
 
-// Pool is what its limit depends on.
+// Pool holds the properties of a pool that its limit depends on.
 type Pool struct {
 	// ID and Name differ only for a numbered shared pool that is the last of its type.
 	ID, Name, Adapter string
@@ -79,7 +79,12 @@ func limitsOf(p Policy, pools []Pool) []Limit {
 	for i, pool := range pools {
 		selector := selectorFor(p, patterns, pool)
 		limit := Limit{Bytes: p.Limit(selector, pool.Capacity), Declared: p.Setting(selector) == Declared}
-		if own := limit.Bytes; own > 0 && pool.Bytes/holdFactor > own && specificity(selector) < math.MaxInt {
+
+		// If the pool is far above its limit, a more lenient selector that matches no pool may have been meant for it.
+		// There is no such doubt about a limit that names the pool.
+		own := limit.Bytes
+		isFarAbove := own > 0 && pool.Bytes/holdFactor > own
+		if isFarAbove && specificity(selector) < poolNameSpecificity {
 			for _, other := range unused {
 				if bytes := p.Limit(other, pool.Capacity); isAbove(bytes, limit.Bytes) {
 					limit = Limit{Bytes: bytes, HeldBy: other, Withheld: own}
@@ -100,9 +105,13 @@ func selectorFor(p Policy, patterns []string, pool Pool) string {
 	}
 	best := pool.Adapter
 	for _, pattern := range patterns {
-		rank := specificity(pattern) - specificity(best)
-		if pool.matches(pattern) &&
-			(rank > 0 || rank == 0 && isAbove(p.Limit(pattern, pool.Capacity), p.Limit(best, pool.Capacity))) {
+		if !pool.matches(pattern) {
+			continue
+		}
+		isMoreSpecific := specificity(pattern) > specificity(best)
+		winsTie := specificity(pattern) == specificity(best) &&
+			isAbove(p.Limit(pattern, pool.Capacity), p.Limit(best, pool.Capacity))
+		if isMoreSpecific || winsTie {
 			best = pattern
 		}
 	}
@@ -134,6 +143,9 @@ func NamesPools(selector string) bool { return strings.ContainsAny(selector, "/*
 
 func isPattern(selector string) bool { return strings.Contains(selector, "*") }
 
+// poolNameSpecificity is the specificity of a selector that names one pool.
+const poolNameSpecificity = math.MaxInt
+
 // specificity ranks selectors: a name, then patterns by their number of fixed characters, an adapter type, and last the
 // general limit.
 func specificity(selector string) int {
@@ -141,7 +153,7 @@ func specificity(selector string) int {
 	case isPattern(selector):
 		return 2 + len(selector) - strings.Count(selector, "*")
 	case NamesPools(selector):
-		return math.MaxInt
+		return poolNameSpecificity
 	case selector != AnyAdapter:
 		return 1
 	}
