@@ -23,7 +23,7 @@ func TestOf(t *testing.T) {
 		seed := sha256.Sum256([]byte(name))
 		return ed25519.NewKeyFromSeed(seed[:])
 	}
-	// Certificates with the same name have the same key.
+	// cert returns a certificate that expires after the remaining time. Those with the same name have the same key.
 	cert := func(name, issuer string, lifetime, remaining time.Duration) []byte {
 		der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 			Subject: pkix.Name{CommonName: name}, IsCA: name != "leaf", BasicConstraintsValid: true,
@@ -40,37 +40,87 @@ func TestOf(t *testing.T) {
 		}
 		return text
 	}
-	leaf, daily := cert("leaf", "root", year, 90*day), cert("leaf", "root", day, 8*time.Hour)
-	root, oldRoot := cert("root", "root", 10*year, year), cert("root", "root", 10*year, 3*day)
-	other := cert("other", "other", year, 2*day)
+
+	// A warning begins in the last tenth of a lifetime, but at most 30 days before its end.
+	var (
+		leaf    = cert("leaf", "root", year, 90*day)
+		daily   = cert("leaf", "root", day, 8*time.Hour)
+		root    = cert("root", "root", 10*year, year)
+		oldRoot = cert("root", "root", 10*year, 3*day)
+		other   = cert("other", "other", year, 2*day)
+	)
 
 	for name, tt := range map[string]struct {
-		chain, files [][]byte
-		end          time.Duration
-		warning      string // the CA's subject, "leaf", or "" for none
+		chain   [][]byte // what the port presents
+		files   [][]byte // its CA files
+		end     time.Duration
+		warning string // the CA's subject, "leaf", or "" for none
 	}{
-		"healthy":                    {[][]byte{leaf}, [][]byte{file(root)}, 90 * day, ""},
-		"last week, without CA file": {[][]byte{cert("leaf", "root", year, 6*day)}, [][]byte{nil}, 6 * day, "leaf"},
-		"last month":                 {[][]byte{cert("leaf", "root", year, 29*day)}, nil, 29 * day, "leaf"},
-		"before automatic renewal":   {[][]byte{cert("leaf", "root", 90*day, 29*day)}, nil, 29 * day, ""},
-		"short-lived":                {[][]byte{daily}, [][]byte{file(root)}, 8 * time.Hour, ""},
-		"short-lived and overdue":    {[][]byte{cert("leaf", "root", day, time.Hour)}, nil, time.Hour, "leaf"},
-		"CA expires":                 {[][]byte{leaf}, [][]byte{file(oldRoot)}, 3 * day, "CN=root"},
-		"CA has expired": {[][]byte{leaf}, [][]byte{file(cert("root", "root", year, -day))},
-			-day, "CN=root"},
-		"CA of a short-lived certificate expires": {[][]byte{daily}, [][]byte{file(oldRoot)}, 8 * time.Hour, "CN=root"},
-		"intermediate expires": {[][]byte{cert("leaf", "mid", year, 90*day), cert("mid", "root", year, day)},
-			[][]byte{file(root)}, day, "CN=mid"},
-		"CA was renewed":          {[][]byte{leaf}, [][]byte{file(oldRoot, root)}, 90 * day, ""},
-		"unused CA expires":       {[][]byte{leaf}, [][]byte{file(other, root)}, 90 * day, ""},
-		"the clients' CA expires": {[][]byte{leaf}, [][]byte{file(other), file(root)}, 2 * day, "CN=other"},
-		"new CA has issued nothing": {[][]byte{leaf}, [][]byte{file(oldRoot, cert("new", "new", year, year))},
-			3 * day, "CN=root"},
-		"CAs sign each other": {[][]byte{leaf, cert("root", "mid", year, year), cert("mid", "root", year, year)},
-			nil, 90 * day, ""},
+		"healthy": {
+			chain: [][]byte{leaf}, files: [][]byte{file(root)},
+			end: 90 * day,
+		},
+		"last week, without CA file": {
+			chain: [][]byte{cert("leaf", "root", year, 6*day)}, files: [][]byte{nil},
+			end: 6 * day, warning: "leaf",
+		},
+		"last month": {
+			chain: [][]byte{cert("leaf", "root", year, 29*day)},
+			end:   29 * day, warning: "leaf",
+		},
+		"before automatic renewal": {
+			chain: [][]byte{cert("leaf", "root", 90*day, 29*day)},
+			end:   29 * day,
+		},
+		"short-lived": {
+			chain: [][]byte{daily}, files: [][]byte{file(root)},
+			end: 8 * time.Hour,
+		},
+		"short-lived and overdue": {
+			chain: [][]byte{cert("leaf", "root", day, time.Hour)},
+			end:   time.Hour, warning: "leaf",
+		},
+		"CA expires": {
+			chain: [][]byte{leaf}, files: [][]byte{file(oldRoot)},
+			end: 3 * day, warning: "CN=root",
+		},
+		"CA has expired": {
+			chain: [][]byte{leaf}, files: [][]byte{file(cert("root", "root", year, -day))},
+			end: -day, warning: "CN=root",
+		},
+		"CA of a short-lived certificate expires": {
+			chain: [][]byte{daily}, files: [][]byte{file(oldRoot)},
+			end: 8 * time.Hour, warning: "CN=root",
+		},
+		"intermediate expires": {
+			chain: [][]byte{cert("leaf", "mid", year, 90*day), cert("mid", "root", year, day)},
+			files: [][]byte{file(root)},
+			end:   day, warning: "CN=mid",
+		},
+		"CA was renewed": {
+			chain: [][]byte{leaf}, files: [][]byte{file(oldRoot, root)},
+			end: 90 * day,
+		},
+		"unused CA expires": {
+			chain: [][]byte{leaf}, files: [][]byte{file(other, root)},
+			end: 90 * day,
+		},
+		"the clients' CA expires": {
+			chain: [][]byte{leaf}, files: [][]byte{file(other), file(root)},
+			end: 2 * day, warning: "CN=other",
+		},
+		"new CA has issued nothing": {
+			chain: [][]byte{leaf}, files: [][]byte{file(oldRoot, cert("new", "new", year, year))},
+			end: 3 * day, warning: "CN=root",
+		},
+		"CAs sign each other": {
+			chain: [][]byte{leaf, cert("root", "mid", year, year), cert("mid", "root", year, year)},
+			end:   90 * day,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e, warning := Of(tt.chain, tt.files...), ""
+			e := Of(tt.chain, tt.files...)
+			warning := ""
 			if e.Warning.IsDue(now) {
 				warning = cmp.Or(e.Warning.CA, "leaf")
 			}
