@@ -36,19 +36,19 @@ func (p pulse) ping() []byte {
 // conn is a connection from a peer.
 type conn struct {
 	net.Conn
-	peer        string       // its name
+	peer        string       // see Message.Peer
 	established bool         // the handshake is complete; guarded by Socket.mu
 	ping        []byte       // empty if the peer does not support PINGs; immutable after the handshake
 	silence     atomic.Int32 // PINGs sent since the last received data
-	busy        atomic.Bool  // a message waits to be taken, so nothing is read
+	busy        atomic.Bool  // reading has paused, because the socket's queue of messages is full
 
 	lapse time.Duration // time without outgoing traffic after which the peer drops the connection
-	gone  chan struct{} // closed when everything is read
+	gone  chan struct{} // closed when the connection has been read to its end
 
 	mu       sync.Mutex
 	unsent   [][]byte
 	lastSent time.Time     // time of the last send
-	writing  chan struct{} // while flush runs; closed at its end
+	writing  chan struct{} // not nil while flush runs, and closed when it returns
 	ended    bool          // nothing more is sent
 }
 
@@ -71,8 +71,8 @@ func pongTo(cmd []byte) []byte {
 	return command(append([]byte("\x04PONG"), context[ttlSize:min(len(context), ttlSize+maxContext)]...))
 }
 
-// send sends frames without waiting for the peer, and a PING after them: for libzmq, whatever
-// arrives ends the time to live of the PING before it.
+// send queues frames for the peer, followed by a PING. libzmq cancels the time to live of the previous PING whenever it
+// receives anything, so without another one, it would not notice if this process froze.
 func (c *conn) send(frames []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -149,7 +149,7 @@ func (c *conn) sendPing() bool {
 	stuck := len(c.unsent) > 0
 	c.mu.Unlock()
 	if !stuck {
-		_ = c.send(nil) // a peer that is gone is read to its end
+		_ = c.send(nil) // If the peer is gone, its earlier messages must still be read.
 	}
 	return true
 }

@@ -27,31 +27,31 @@ const MaxTopic = 4097
 
 // Link is one connection to another socket, whichever side has opened it.
 //
-// Concurrency: one goroutine calls Receive or Next, and any the other methods.
+// Concurrency: one goroutine calls Receive or Next. Any goroutine may call the other methods.
 type Link struct {
-	conn    io.ReadWriteCloser
-	r       *bufio.Reader
-	most    int64
-	unbind  func() bool // from the ctx of Dial
-	writing sync.Mutex
+	conn     io.ReadWriteCloser
+	r        *bufio.Reader
+	maxBytes int64
+	unbind   func() bool // stops the ctx of Dial from closing the connection
+	writing  sync.Mutex
 }
 
-// connectLimit is how long it may take until a connection is of use.
+// connectLimit limits the time that Dial takes to connect and to complete the handshake.
 const connectLimit = 5 * time.Second
 
 // Without keep-alives, an idle peer cannot be distinguished from a host that is down.
 var dialer = net.Dialer{KeepAliveConfig: net.KeepAliveConfig{
 	Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}}
 
-// Dial connects to a socket that listens, for messages of at most that many bytes. The connection ends with ctx.
-func Dial(ctx context.Context, kind Type, address string, most int64) (*Link, error) {
+// Dial connects to a socket that listens, for messages of at most maxBytes. The connection ends with ctx.
+func Dial(ctx context.Context, kind Type, address string, maxBytes int64) (*Link, error) {
 	connecting, cancel := context.WithTimeout(ctx, connectLimit)
 	defer cancel()
 	conn, err := dialer.DialContext(connecting, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
-	l, err := Connect(connecting, conn, kind, most)
+	l, err := Connect(connecting, conn, kind, maxBytes)
 	if err == nil {
 		l.unbind = context.AfterFunc(ctx, func() { conn.Close() })
 	}
@@ -60,8 +60,13 @@ func Dial(ctx context.Context, kind Type, address string, most int64) (*Link, er
 
 // Connect performs the handshake on a new connection. It closes the connection if the handshake fails or ctx ends
 // first.
-func Connect(ctx context.Context, conn io.ReadWriteCloser, kind Type, most int64) (*Link, error) {
-	l := &Link{conn: conn, r: bufio.NewReaderSize(conn, kind.buffer), most: most, unbind: func() bool { return true }}
+func Connect(ctx context.Context, conn io.ReadWriteCloser, kind Type, maxBytes int64) (*Link, error) {
+	l := &Link{
+		conn:     conn,
+		r:        bufio.NewReaderSize(conn, kind.buffer),
+		maxBytes: maxBytes,
+		unbind:   func() bool { return true },
+	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeLimit)
 	defer cancel()
 	unbind := context.AfterFunc(ctx, func() { conn.Close() })
@@ -98,10 +103,10 @@ func (l *Link) write(b ...[]byte) error {
 	return err
 }
 
-// frame returns the next frame, and answers the other side's heartbeats before.
-func (l *Link) frame(most int64) (frame, error) {
+// frame returns the next frame other than a PING. It responds to the PINGs that precede it.
+func (l *Link) frame(maxBytes int64) (frame, error) {
 	for {
-		f, err := readFrame(l.r, most)
+		f, err := readFrame(l.r, maxBytes)
 		if err != nil || !f.command() {
 			return f, err
 		}
@@ -119,7 +124,7 @@ func (l *Link) frame(most int64) (frame, error) {
 func (l *Link) Receive() ([][]byte, error) {
 	var parts [][]byte
 	for size := int64(0); ; {
-		f, err := l.frame(l.most - size)
+		f, err := l.frame(l.maxBytes - size)
 		switch {
 		case err != nil:
 			return nil, err
@@ -139,20 +144,20 @@ func (l *Link) Receive() ([][]byte, error) {
 // Next returns the next topic prefix that the peer of a Pub subscribes to or unsubscribes from.
 func (l *Link) Next() (topic string, subscribed bool, err error) {
 	for {
-		f, err := l.frame(l.most)
+		f, err := l.frame(l.maxBytes)
 		switch {
 		case err != nil:
 			return "", false, err
 		case f.more():
 			return "", false, errors.New("a subscription has several parts")
-		case f.command(): // as ZMTP 3.1 has it
+		case f.command(): // In ZMTP 3.1, a subscription is a command.
 			if topic, ok := bytes.CutPrefix(f.body, []byte("\x09SUBSCRIBE")); ok {
 				return string(topic), true, nil
 			}
 			if topic, ok := bytes.CutPrefix(f.body, []byte("\x06CANCEL")); ok {
 				return string(topic), false, nil
 			}
-		case len(f.body) > 0 && f.body[0] <= 1:
+		case len(f.body) > 0 && f.body[0] <= 1: // In ZMTP 3.0, it is a message: 1 subscribes, and 0 cancels.
 			return string(f.body[1:]), f.body[0] == 1, nil
 		}
 	}

@@ -14,12 +14,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// Type is a type of socket that listens.
+// Type is a ZeroMQ socket type.
 type Type struct {
 	name   string
 	peers  []string // types that may connect
-	whole  bool     // whether the parts of a message belong together
-	buffer int      // bytes that each connection takes, and that a system call reads
+	whole  bool     // a multipart message is received whole, and can be answered
+	buffer int      // the size of each connection's read buffer, in bytes
 }
 
 var (
@@ -32,7 +32,7 @@ var (
 // Message is what a peer has sent. The receiver owns the parts.
 type Message struct {
 	Parts [][]byte
-	Peer  string // the connection, for Send; never used again
+	Peer  string // identifies the connection for Send; no later connection gets the same name
 	From  string // the peer's address, without its port
 	To    string // the local address that the peer has connected to, without its port
 }
@@ -44,8 +44,8 @@ const (
 	// send queued messages.
 	stopGracePeriod = 50 * time.Millisecond
 	linger          = 500 * time.Millisecond
-	// overtakeLimit is less than the 30 s for which a peer waits for the handshake: it may have
-	// begun to wait while this process was frozen.
+	// overtakeLimit limits the wait in awaitLapsed. It is well below the 30 s for which a peer waits for the handshake,
+	// because the peer may have begun to wait while this process was frozen.
 	overtakeLimit = 10 * time.Second
 	// readAhead is the total number of messages that are buffered across all connections. Buffered messages are lost if
 	// the process exits, unlike messages that are still queued at their senders.
@@ -143,7 +143,7 @@ func (s *Socket) Stop() { s.end(stopGracePeriod) }
 
 // end stops all goroutines. Established connections are still read for the given grace period. A connection in its
 // handshake has sent no messages, so it gets no grace period.
-func (s *Socket) end(moment time.Duration) {
+func (s *Socket) end(gracePeriod time.Duration) {
 	s.stop()
 	s.listener.Close()
 	s.mu.Lock()
@@ -152,12 +152,12 @@ func (s *Socket) end(moment time.Duration) {
 		if !c.established {
 			c.Close()
 		}
-		_ = c.SetReadDeadline(time.Now().Add(moment)) // it fails only if the connection is closed
+		_ = c.SetReadDeadline(time.Now().Add(gracePeriod)) // it fails only if the connection is closed
 	}
 }
 
-// Close closes everything and waits for all goroutines. What Send was given before is still
-// sent, if the peers take it soon.
+// Close closes all connections, and waits for all goroutines. Queued messages are still sent to the peers that read
+// them within linger.
 func (s *Socket) Close() {
 	s.close()
 	s.end(0)
@@ -199,7 +199,7 @@ func (s *Socket) serve(c *conn) {
 	defer c.finish()
 	err := s.read(c)
 	s.reading.Done()
-	if s.kind.whole && errors.Is(err, os.ErrDeadlineExceeded) { // after Stop
+	if s.kind.whole && errors.Is(err, os.ErrDeadlineExceeded) { // After Stop, a Router can still respond.
 		<-s.closing.Done()
 	}
 	s.forget(c)
@@ -257,7 +257,7 @@ func (s *Socket) handshake(c *conn, r *bufio.Reader) error {
 	}
 	beats, err := handshake(c.Conn, r, s.kind)
 	if err != nil {
-		return fmt.Errorf("handshake: %v", err) // not a deadline of Stop
+		return fmt.Errorf("handshake: %v", err) // Not %w, or serve would take a timeout for Stop.
 	}
 	if beats {
 		c.mu.Lock()
@@ -268,15 +268,15 @@ func (s *Socket) handshake(c *conn, r *bufio.Reader) error {
 	if !s.markEstablished(c) {
 		return net.ErrClosed
 	}
-	// The first PING at once: this process may freeze before the next tick.
+	// Send the first PING at once, because this process may freeze before the next tick.
 	if !c.sendPing() {
 		return net.ErrClosed
 	}
 	return nil
 }
 
-// awaitLapsed waits until lapsed connections are read to their end, for at most overtakeLimit: the
-// peers are back on new ones, and their events would overtake those that they sent before.
+// awaitLapsed waits until the connections that peers have dropped (see conn.lapsed) are read to their end, for at most
+// overtakeLimit. Those peers reconnect, and their new events must not overtake the ones on the old connections.
 func (s *Socket) awaitLapsed() {
 	limit, cancel := context.WithTimeout(s.stopping, overtakeLimit)
 	defer cancel()
