@@ -69,12 +69,15 @@ func TestStore_EndsAreCutOff(t *testing.T) {
 		have = append(have, logs...)
 	}
 	for len(have) > 20 {
+		// Delete the oldest entries, as after a snapshot.
 		n := 1 + rand.IntN(12)
 		if err := s.DeleteRange(have[0].Index, have[n-1].Index); err != nil {
 			t.Fatal(err)
 		}
 		have = have[n:]
 		mustHave(t, s, have)
+
+		// Replace the newest ones with a single entry, as a new leader does.
 		n = len(have) - 1 - rand.IntN(8)
 		if err := s.DeleteRange(have[n].Index, have[len(have)-1].Index); err != nil {
 			t.Fatal(err)
@@ -104,6 +107,8 @@ func TestStore_PieceLayout(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
+	// The entry has two pieces: a full one with all its fields, and a shorter one with only its term.
 	data := bytes.Repeat([]byte("0123456"), PieceBytes/4)
 	entry := raft.Log{Index: 7, Term: 3, Type: raft.LogBarrier, Data: data, Extensions: []byte("x"),
 		AppendedAt: time.Unix(1_700_000_000, 5)}
@@ -111,6 +116,7 @@ func TestStore_PieceLayout(t *testing.T) {
 	head.Index, head.Data = 7<<indexBits, data[:PieceBytes]
 	pieces := []*raft.Log{&head, {Index: 7<<indexBits | 1, Term: 3, Data: data[PieceBytes:]}}
 
+	// raft-boltdb reads what the store has written.
 	s, err := Open(path, false)
 	must(err)
 	must(errors.Join(s.StoreLog(&entry), s.SetUint64([]byte("term"), 3), s.Close()))
@@ -126,12 +132,19 @@ func TestStore_PieceLayout(t *testing.T) {
 	if term, err := raw.GetUint64([]byte("term")); term != 3 {
 		t.Errorf("raft-boltdb reads term %d, %v, want 3", term, err)
 	}
-	// Entry 7 is written again, entry 8 has pieces of two terms, and entry 9 lacks its end.
-	must(errors.Join(raw.StoreLogs(append(pieces,
-		&raft.Log{Index: 8 << indexBits, Term: 3, Data: head.Data}, &raft.Log{Index: 8<<indexBits | 1, Term: 4},
+
+	// The store reads what raft-boltdb has written.
+	must(raw.StoreLogs(append(pieces,
+		// Entry 8 has pieces of two terms.
+		&raft.Log{Index: 8 << indexBits, Term: 3, Data: head.Data},
+		&raft.Log{Index: 8<<indexBits | 1, Term: 4},
+		// Entry 9 lacks its last piece.
 		&raft.Log{Index: 9 << indexBits, Term: 4, Data: head.Data},
+		// Entry 10 fits into one piece.
 		&raft.Log{Index: 10 << indexBits, Term: 4, Data: data[:5000]},
-	)), raw.SetUint64([]byte("term"), 4), raw.Close()))
+	)))
+	must(raw.SetUint64([]byte("term"), 4))
+	must(raw.Close())
 
 	s, err = Open(path, true)
 	must(err)
@@ -166,9 +179,9 @@ func TestStore_LargestEntry(t *testing.T) {
 	if err := s.StoreLogs(largest); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.StoreLogs([]*raft.Log{{Index: 2, Term: 1}, {Index: 3, Term: 1, Data: make([]byte, MaxEntry+1)}}); err ==
-		nil {
-		t.Error("a larger one is taken")
+	oversized := []*raft.Log{{Index: 2, Term: 1}, {Index: 3, Term: 1, Data: make([]byte, MaxEntry+1)}}
+	if err := s.StoreLogs(oversized); err == nil {
+		t.Error("got no error for an entry above MaxEntry")
 	}
 	mustHave(t, s, largest)
 }
