@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// A file is written in two steps, replaced by one with an older date, broken, deleted and there again.
+// A change takes effect once two consecutive calls of Get have read the same content. The modification time never
+// changes, so only the content reveals it.
 func TestFile(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "file")
 	write := func(text string) {
@@ -19,58 +20,69 @@ func TestFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	passing := false
+	failsTemporarily := false
 	parse := func(b []byte) (string, error) {
-		if string(b) == "bad" || passing {
+		if string(b) == "bad" || failsTemporarily {
 			return "", errors.New("it is bad")
 		}
 		return string(b), nil
 	}
 	if _, err := File(name, parse, nil); err == nil {
-		t.Error("no file, and no error")
+		t.Error("got no error for a missing file")
 	}
 	write("one")
-	var told error
-	f, err := File(name, parse, func(err error) { told = err })
+	var reported error
+	f, err := File(name, parse, func(err error) { reported = err })
 	if err != nil {
 		t.Fatal(err)
 	}
-	look := func(value, fault string) {
+
+	// get calls Get once, and checks its value and the error that it reports, if any.
+	get := func(wantValue, wantError string) {
 		t.Helper()
-		told = nil
+		reported = nil
 		got := f.Get()
-		if got != value || (told == nil) != (fault == "") || told != nil && !strings.Contains(told.Error(), fault) {
-			t.Errorf("%q, %v; want %q, %q", got, told, value, fault)
+		hasWrongText := reported != nil && !strings.Contains(reported.Error(), wantError)
+		if got != wantValue || (reported == nil) != (wantError == "") || hasWrongText {
+			t.Errorf("got %q and the error %v, want %q and %q", got, reported, wantValue, wantError)
 		}
 	}
-	look("one", "")
+	get("one", "")
+
+	// A partially written file is never loaded.
 	write("tw")
-	look("one", "")
+	get("one", "")
 	write("two")
-	look("one", "")
-	look("two", "")
-	look("two", "")
+	get("one", "")
+	get("two", "")
+	get("two", "")
+
+	// An invalid file is reported once, and the previous value stays.
 	write("bad")
-	look("two", "")
-	look("two", "file: it is bad")
-	look("two", "")
+	get("two", "")
+	get("two", "file: it is bad")
+	get("two", "")
+
+	// So is a missing file, until it is back.
 	if err := os.Remove(name); err != nil {
 		t.Fatal(err)
 	}
-	look("two", "")
-	look("two", "no such file")
+	get("two", "")
+	get("two", "no such file")
 	write("three")
-	look("two", "")
-	look("three", "")
+	get("two", "")
+	get("three", "")
+
+	// A temporary error, such as too many open files, is retried without another change.
 	write("4")
-	passing = true // as when there are too many open files
-	look("three", "")
-	look("three", "it is bad")
-	passing = false
-	look("4", "")
+	failsTemporarily = true
+	get("three", "")
+	get("three", "it is bad")
+	failsTemporarily = false
+	get("4", "")
 }
 
-// Somebody begins to write between a look at the file and what is made of it.
+// A write that begins just after the second read does not affect the value, because the file is not read again.
 func TestFile_WrittenWhileLoaded(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "file")
 	write := func(text string) {
@@ -85,12 +97,12 @@ func TestFile_WrittenWhileLoaded(t *testing.T) {
 	}
 	write("two")
 	f.Get()
-	look := f.readVersion
+	readVersion := f.readVersion
 	f.readVersion = func() version {
 		defer write("thr")
-		return look()
+		return readVersion()
 	}
 	if got := f.Get(); got != "two" {
-		t.Errorf("%q, want what both looks have found", got)
+		t.Errorf("got %q, want the content that both reads have found", got)
 	}
 }

@@ -95,7 +95,9 @@ func (v *Value[T]) Get() T {
 	v.seen = now
 	v.looked = time.Now()
 	changed := now != v.tried
-	if !changed && !v.bad || v.debounce && now != before {
+	needsLoad := changed || v.bad
+	mayBeIncomplete := v.debounce && now != before
+	if !needsLoad || mayBeIncomplete {
 		return v.value
 	}
 	value, err := v.load(now)
