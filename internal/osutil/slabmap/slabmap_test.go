@@ -14,7 +14,10 @@ func TestMap_MatchesAGoMap(t *testing.T) {
 		hash  string
 	}
 	var m Map[uint64]
-	listed, hidden := map[name]ID{}, map[ID]name{}
+
+	// The model of m. A hidden record has been unlisted, but not deleted.
+	listed := map[name]ID{}
+	hidden := map[ID]name{}
 	values := map[ID]uint64{}
 	random := rand.New(rand.NewPCG(1, 2))
 	for step := range uint64(300_000) {
@@ -23,19 +26,28 @@ func TestMap_MatchesAGoMap(t *testing.T) {
 		}
 		// Hashes of different lengths that differ only in trailing zeros are different keys.
 		hash := append(binary.BigEndian.AppendUint16(nil, uint16(random.IntN(20_000))), make([]byte, 30)...)
-		n := name{scope: MaxScope * random.Uint32N(2), hash: string(hash[:31+random.IntN(2)])}
+		n := name{
+			scope: MaxScope * random.Uint32N(2),            // 0 or MaxScope
+			hash:  string(hash[:MaxHash-1+random.IntN(2)]), // 31 or 32 bytes
+		}
+
 		m.Prefetch([]Key{KeyOf(n.scope, n.hash)})
 		id, value := m.Find(KeyOf(n.scope, n.hash))
-		if id != listed[n] || id != 0 && *value != values[id] {
+		hasWrongValue := id != 0 && *value != values[id]
+		if id != listed[n] || hasWrongValue {
 			t.Fatalf("step %d: found record %d, want %d with value %d", step, id, listed[n], values[listed[n]])
 		}
+
+		// Insert a missing key. Of those that are found, unlist 10% and delete 20%.
 		switch action := random.IntN(10); {
 		case id == 0:
 			id, value = m.Insert(KeyOf(n.scope, []byte(n.hash)))
 			if *value != 0 || values[id] != 0 {
 				t.Fatalf("step %d: the new record %d has the value %d or is in use", step, id, *value)
 			}
-			*value, values[id], listed[n] = step+1, step+1, id
+			*value = step + 1
+			values[id] = step + 1
+			listed[n] = id
 		case action == 0:
 			m.Unlist(id)
 			hidden[id] = n
