@@ -11,16 +11,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// unknowable are the rows of testdata/chunk-hash.json that auto does not find, with the
-// reasons.
-var unknowable = map[string]string{
-	"MP mode blake3, full chunks only": "another protocol, with keys of " +
-		"32 bytes",
-	"MP mode blake3, full chunks only tokens=wide": "another protocol, with keys of " +
-		"32 bytes",
-	"sha256 hex strings (0.3.2 and older)": "releases that no worker of a " +
-		"supported controller has",
-	"builtin seed0 two-tuple, NONE_HASH=sha256 int (0.3.3 with vLLM before #20511)": "a root of 256 bits, to be named",
+// undetectable has the rows of testdata/chunk-hash.json whose profile Auto cannot detect, each with the reason.
+var undetectable = map[string]string{
+	"MP mode blake3, full chunks only":             "another protocol, with keys of 32 bytes",
+	"MP mode blake3, full chunks only tokens=wide": "another protocol, with keys of 32 bytes",
+	"sha256 hex strings (0.3.2 and older)":         "from an unsupported release",
+
+	"builtin seed0 two-tuple, NONE_HASH=sha256 int (0.3.3 with vLLM before #20511)": "based on a root of 256 bits",
 }
 
 // TestFind_ReleasedEngines checks that an engine with keys created by released code is
@@ -30,7 +27,7 @@ func TestFind_ReleasedEngines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var rows map[string][2]json.RawMessage
+	var rows map[string][2]json.RawMessage // The second element of a row lists its keys.
 	if err := json.Unmarshal(raw, &rows); err != nil {
 		t.Fatal(err)
 	}
@@ -41,6 +38,8 @@ func TestFind_ReleasedEngines(t *testing.T) {
 			if err := json.Unmarshal(row[1], &keys); err != nil {
 				t.Fatal(err)
 			}
+
+			// The keys were recorded for the tokens 0 to 599, or in a "wide" row, for tokens from a whole vocabulary.
 			tokens := make([]int64, 600)
 			for i := range tokens {
 				tokens[i] = int64(i)
@@ -58,7 +57,7 @@ func TestFind_ReleasedEngines(t *testing.T) {
 			}
 			reg.ApplyOps(o)
 			hits := f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits
-			if why, not := unknowable[name]; not {
+			if why, isUndetectable := undetectable[name]; isUndetectable {
 				if len(hits) > 0 {
 					t.Errorf("found, although it is %s", why)
 				}
@@ -70,7 +69,7 @@ func TestFind_ReleasedEngines(t *testing.T) {
 			}
 		})
 	}
-	if want := len(rows) - len(unknowable); found != want || want < 25 {
+	if want := len(rows) - len(undetectable); found != want || want < 25 {
 		t.Errorf("%d rows are to be found, want %d", found, want)
 	}
 }
