@@ -34,7 +34,8 @@ func (b *bpe) load(raw json.RawMessage) error {
 		return err
 	}
 	empty := func(s *string) bool { return s == nil || *s == "" }
-	if m.Dropout != nil && *m.Dropout != 0 || !empty(m.Unk) || !empty(m.Prefix) || !empty(m.Suffix) || m.ByteFallback {
+	hasDropout := m.Dropout != nil && *m.Dropout != 0
+	if hasDropout || !empty(m.Unk) || !empty(m.Prefix) || !empty(m.Suffix) || m.ByteFallback {
 		return unsupported("BPE with dropout, unk_token, byte_fallback, " +
 			"continuing_subword_prefix or end_of_word_suffix")
 	}
@@ -43,7 +44,8 @@ func (b *bpe) load(raw json.RawMessage) error {
 	b.vocab = make(map[string]int64, len(m.Vocab))
 	alphabet := byteAlphabet()
 	for text, id := range m.Vocab {
-		if word, ok := bytesOf(text, alphabet); ok { // otherwise an added token, which no word can be
+		// A token with characters outside the alphabet is an added token, and never matches a word.
+		if word, ok := bytesOf(text, alphabet); ok {
 			b.vocab[word] = id
 		}
 	}
@@ -63,29 +65,29 @@ func (b *bpe) load(raw json.RawMessage) error {
 	return nil
 }
 
-// addMerge reads "left right" or ["left", "right"].
+// addMerge adds a merge rule, which is written either as "left right" or as ["left", "right"].
 func (b *bpe) addMerge(raw json.RawMessage, rank int) error {
-	var two []string
-	if json.Unmarshal(raw, &two) != nil {
+	var parts []string
+	if json.Unmarshal(raw, &parts) != nil {
 		var text string
 		if err := json.Unmarshal(raw, &text); err != nil {
 			return err
 		}
-		two = strings.Split(text, " ")
+		parts = strings.Split(text, " ")
 	}
-	if len(two) != 2 {
+	if len(parts) != 2 {
 		return fmt.Errorf("%s: want two tokens", raw)
 	}
-	l, lk := b.texts[two[0]]
-	r, rk := b.texts[two[1]]
-	id, known := b.texts[two[0]+two[1]]
-	if !lk || !rk || !known {
+	left, hasLeft := b.texts[parts[0]]
+	right, hasRight := b.texts[parts[1]]
+	merged, hasMerged := b.texts[parts[0]+parts[1]]
+	if !hasLeft || !hasRight || !hasMerged {
 		return fmt.Errorf("%s: a token is not in the vocabulary", raw)
 	}
-	if _, twice := b.merges[pair{l, r}]; twice {
+	if _, twice := b.merges[pair{left, right}]; twice {
 		return fmt.Errorf("%s: listed twice", raw)
 	}
-	b.merges[pair{l, r}] = merge{rank, id}
+	b.merges[pair{left, right}] = merge{rank, merged}
 	return nil
 }
 
@@ -96,7 +98,8 @@ func byteAlphabet() map[rune]byte {
 	next := rune(256)
 	for c := range 256 {
 		r := rune(c)
-		if !(r >= '!' && r <= '~' || r >= '¡' && r <= '¬' || r >= '®' && r <= 'ÿ') {
+		printable := (r >= '!' && r <= '~') || (r >= '¡' && r <= '¬') || (r >= '®' && r <= 'ÿ')
+		if !printable {
 			r = next
 			next++
 		}
