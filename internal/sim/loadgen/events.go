@@ -82,7 +82,7 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &EventStats{Registering: time.Since(began)}
+	stats := &EventStats{Registering: time.Since(began)}
 
 	began = time.Now()
 	sending, sendCtx := errgroup.WithContext(ctx)
@@ -97,10 +97,7 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 			return nil, err
 		}
 		defer s.sock.Close()
-		// Keep the queue on this side short, so that the load ends soon after its time.
-		if err := errors.Join(s.sock.SetSndhwm(8), s.sock.SetSndbuf(64<<10), s.sock.SetSndtimeo(100*time.Millisecond),
-			s.sock.SetLinger(5*time.Second),
-			s.sock.Connect("tcp://"+e.Pull[i%len(e.Pull)])); err != nil {
+		if err := s.connect(e.Pull[i%len(e.Pull)]); err != nil {
 			return nil, err
 		}
 		senders[i] = s
@@ -111,22 +108,22 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 	if err := sending.Wait(); err != nil {
 		return nil, err
 	}
-	f.Sending = time.Since(began)
-	f.Operations = sent.Load()
+	stats.Sending = time.Since(began)
+	stats.Operations = sent.Load()
 	for _, s := range streams {
-		f.Keys += s.held()
+		stats.Keys += s.held()
 	}
 	for _, url := range e.URLs {
-		if err := e.awaitKeyCount(ctx, client, url, f.Keys); err != nil {
+		if err := e.awaitKeyCount(ctx, client, url, stats.Keys); err != nil {
 			return nil, err
 		}
 	}
-	f.Elapsed = time.Since(began)
+	stats.Elapsed = time.Since(began)
 	if e.Taken != nil {
-		e.Taken(f)
+		e.Taken(stats)
 	}
 	if e.Keep {
-		return f, nil
+		return stats, nil
 	}
 	for i, s := range senders {
 		for w := i; w < len(streams); w += len(senders) {
@@ -136,7 +133,7 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 			}
 		}
 	}
-	return f, nil
+	return stats, nil
 }
 
 func (e *Events) instance(worker int) string { return e.Name + strconv.Itoa(worker) }
@@ -145,16 +142,23 @@ func (e *Events) instance(worker int) string { return e.Name + strconv.Itoa(work
 // replica to which it pushes.
 func (e *Events) register(ctx context.Context, zctx *zmq.Context, ports []int64) ([]*stream, error) {
 	streams := make([]*stream, e.Workers)
-	at := make([][]*lmcache.RegisterMsg, len(e.Reply))
-	row := rand.Uint64()
+	byReplica := make([][]*lmcache.RegisterMsg, len(e.Reply))
+	seed := rand.Uint64()
 	for w := range streams {
-		replica := w % e.Connections % len(e.Reply)
-		at[replica] = append(at[replica], &lmcache.RegisterMsg{InstanceID: e.instance(w), IP: e.IP, Port: ports[w]})
-		streams[w] = &stream{instance: e.instance(w), row: uint64(streamKey(row, uint64(w/e.Holders))),
-			evicts: e.Evicts, capacity: uint64(e.Capacity)}
+		connection := w % e.Connections
+		replica := connection % len(e.Reply)
+		byReplica[replica] = append(byReplica[replica],
+			&lmcache.RegisterMsg{InstanceID: e.instance(w), IP: e.IP, Port: ports[w]})
+		holderGroup := uint64(w / e.Holders) // The workers of one group hold the same chunks.
+		streams[w] = &stream{
+			instance: e.instance(w),
+			row:      uint64(streamKey(seed, holderGroup)),
+			evicts:   e.Evicts,
+			capacity: uint64(e.Capacity),
+		}
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	for i, workers := range at {
+	for i, workers := range byReplica {
 		group.Go(func() error { return register(ctx, zctx, e.Reply[i], workers) })
 	}
 	return streams, group.Wait()
@@ -197,6 +201,17 @@ type sender struct {
 	sent    *atomic.Uint64 // operations sent by all senders
 }
 
+// connect connects the socket to a replica. It keeps the send queue short, so that the load ends soon after its time.
+func (s *sender) connect(address string) error {
+	return errors.Join(
+		s.sock.SetSndhwm(8),
+		s.sock.SetSndbuf(64<<10),
+		s.sock.SetSndtimeo(100*time.Millisecond),
+		s.sock.SetLinger(5*time.Second),
+		s.sock.Connect("tcp://"+address),
+	)
+}
+
 func (s *sender) run(ctx context.Context) error {
 	m := &lmcache.BatchedKVOperationMsg{Operations: make([]lmcache.KVOp, s.Batch)}
 	var message []byte
@@ -216,7 +231,7 @@ func (s *sender) run(ctx context.Context) error {
 			}
 		}
 		if all := s.sent.Add(uint64(s.Batch)); s.Operations > 0 && all > s.Operations {
-			s.sent.Add(-uint64(s.Batch))
+			s.sent.Add(-uint64(s.Batch)) // This batch would exceed the limit, so it is not sent.
 			break
 		}
 		s.streams[n%len(s.streams)].next(m)

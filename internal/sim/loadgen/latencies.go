@@ -5,15 +5,20 @@ import (
 	"time"
 )
 
-// bucketsPerOctave is the number of buckets per power of two: a percentile is at most 1/steps too
-// high, and never too low.
-const bucketsPerOctave = 128
+// Each octave, the range between two powers of two, is divided into buckets of equal width. A percentile is therefore
+// at most 1/bucketsPerOctave too high, and never too low.
+const (
+	precisionBits    = 7
+	bucketsPerOctave = 1 << precisionBits
+	// numBuckets is enough for every 64-bit value.
+	numBuckets = (64 - precisionBits + 1) * bucketsPerOctave
+)
 
 // Latencies is a log-linear histogram of durations. The zero value is empty.
 //
 // Concurrency: one goroutine. Each connection has its own Latencies, and Add combines them.
 type Latencies struct {
-	counts [(64 - 7 + 1) * bucketsPerOctave]uint64
+	counts [numBuckets]uint64
 	n      uint64
 	max    time.Duration
 }
@@ -26,10 +31,10 @@ func (l *Latencies) Record(d time.Duration) {
 	l.max = max(l.max, d)
 }
 
-// bucket returns the bucket of a value. The first 2*steps buckets are one nanosecond wide,
-// then the width doubles every steps buckets.
+// bucket returns the bucket of a value. The first 2*bucketsPerOctave buckets are one nanosecond wide. After those, the
+// width doubles with every octave.
 func bucket(v uint64) int {
-	shift := max(bits.Len64(v)-8, 0)
+	shift := max(bits.Len64(v)-(precisionBits+1), 0)
 	return shift*bucketsPerOctave + int(v>>shift)
 }
 
@@ -56,11 +61,12 @@ func (l *Latencies) Max() time.Duration { return l.max }
 
 // Percentile returns the p-th percentile (p from 0 to 100), or 0 if no duration was recorded.
 func (l *Latencies) Percentile(p float64) time.Duration {
-	want := max(uint64(p/100*float64(l.n)+0.999999), 1)
+	const roundUp = 0.999999 // Unlike math.Ceil, this tolerates a rounding error in the product.
+	rank := max(uint64(p/100*float64(l.n)+roundUp), 1)
 	seen := uint64(0)
 	for b, n := range l.counts {
 		seen += n
-		if seen >= want {
+		if seen >= rank {
 			return min(time.Duration(bucketUpperBound(b)), l.max)
 		}
 	}

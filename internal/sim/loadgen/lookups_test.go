@@ -10,13 +10,13 @@ import (
 	"time"
 )
 
-// serve answers lookups like a controller where instance "i" holds every prompt. The
-// fault-th answer, from 1 on, is made by fault.
-func serve(t *testing.T, tokens int, fault int64, instead http.HandlerFunc) (url string) {
+// serve starts a fake controller that reports a hit of the given number of tokens on instance "i" for every lookup.
+// The only exception is lookup number nth, counting from 1, which is passed to handleNth.
+func serve(t *testing.T, tokens int, nth int64, handleNth http.HandlerFunc) (url string) {
 	var asked atomic.Int64
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if n := asked.Add(1); n == fault {
-			instead(w, r)
+		if n := asked.Add(1); n == nth {
+			handleNth(w, r)
 			return
 		}
 		fmt.Fprintf(w, `{"event_id":"Lookup%d","layout_info":{"i":["LocalCPUBackend",%d]}}`, asked.Load(), tokens)
@@ -38,14 +38,14 @@ func TestLookups_OpenLoop(t *testing.T) {
 	if err := l.Learn(t.Context(), prompts, "i", time.Minute); err != nil {
 		t.Fatal(err)
 	}
-	f, err := l.Run(t.Context(), prompts)
+	stats, err := l.Run(t.Context(), prompts)
 	if err != nil {
 		t.Fatal(err)
 	}
-	// 60 of 200 lookups are due during the stall; half of them wait for at least half of
-	// it.
-	if got := f.Latencies.Percentile(85); f.Latencies.Count() != 200 || got < stall/2-10*time.Millisecond {
-		t.Errorf("%d lookups, p85 %s, want 200 and at least %s", f.Latencies.Count(), got, stall/2)
+	// 60 of the 200 lookups are due during the stall. Half of those, 15% of all, wait for at least half of it.
+	count, p85 := stats.Latencies.Count(), stats.Latencies.Percentile(85)
+	if count != 200 || p85 < stall/2-10*time.Millisecond {
+		t.Errorf("got %d lookups with a p85 of %s, want 200 and at least %s", count, p85, stall/2)
 	}
 }
 
@@ -61,7 +61,7 @@ func TestLookups_ClosedLoop(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := l.Run(t.Context(), prompts); err == nil || !strings.Contains(err.Error(), fault) {
-			t.Errorf("a lookup answered with %s ends the load with %v", fault, err)
+			t.Errorf("Run() = %v, want an error that quotes the response %s", err, fault)
 		}
 	}
 }
@@ -74,20 +74,20 @@ func TestLookups_Learn(t *testing.T) {
 	} {
 		err := l.Learn(t.Context(), NewPrompts(1, 1, 512), instance, 1100*time.Millisecond)
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("a prompt stored at %q, of which 256 tokens are found at i: %v, want %q", instance, err, want)
+			t.Errorf("Learn() for instance %q = %v, want %q in the error", instance, err, want)
 		}
 	}
 }
 
 // TestLookups_Token checks that replicas which ask for a token receive it.
 func TestLookups_Token(t *testing.T) {
-	var shown string
+	var header string
 	url := serve(t, 512, 1, func(w http.ResponseWriter, r *http.Request) {
-		shown = r.Header.Get("Authorization")
+		header = r.Header.Get("Authorization")
 		fmt.Fprint(w, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",512]}}`)
 	})
 	l := Lookups{Credentials: Credentials{Token: "secret"}, URLs: []string{url}}
-	if err := l.Learn(t.Context(), NewPrompts(1, 1, 512), "i", time.Minute); err != nil || shown != "Bearer secret" {
-		t.Errorf("%q was shown: %v", shown, err)
+	if err := l.Learn(t.Context(), NewPrompts(1, 1, 512), "i", time.Minute); err != nil || header != "Bearer secret" {
+		t.Errorf("got the Authorization header %q and the error %v, want the bearer token", header, err)
 	}
 }

@@ -11,6 +11,12 @@ import (
 // maxResponseBytes limits a response. A lookup's response has a few hundred bytes, or a few thousand in a large fleet.
 const maxResponseBytes = 16 << 20
 
+// maxHeaderBytes limits the status line and the headers of a response.
+const maxHeaderBytes = 64 << 10
+
+// chunkedLength is the length that readHead returns for a response with chunked encoding.
+const chunkedLength = -1
+
 // responseReader reads HTTP/1.1 responses from a connection with one request at a time. It supports only what
 // controllers use for a lookup: a status, and either a Content-Length or chunked encoding.
 type responseReader struct {
@@ -27,48 +33,58 @@ func (a *responseReader) next() (status int, body []byte, err error) {
 	if a.buf == nil {
 		a.buf = make([]byte, 4096)
 	}
-	var n, head, whole int
-	for whole == 0 || n < whole {
-		if n == len(a.buf) {
+	var (
+		received  int // bytes in a.buf
+		bodyStart int // 0 until the headers are complete
+		total     int // size of the headers and the body; 0 until a Content-Length has been read
+	)
+	incomplete := func() bool { return total == 0 || received < total }
+	for incomplete() {
+		if received == len(a.buf) {
 			a.buf = append(a.buf, make([]byte, len(a.buf))...)
 		}
-		more, err := a.r.Read(a.buf[n:])
-		n += more
-		if err != nil && (whole == 0 || n < whole) {
+		n, err := a.r.Read(a.buf[received:])
+		received += n
+		if err != nil && incomplete() {
 			if errors.Is(err, io.EOF) {
-				err = fmt.Errorf("connection closed after %d bytes of a response", n)
+				err = fmt.Errorf("connection closed after %d bytes of a response", received)
 			}
 			return 0, nil, err
 		}
-		if head > 0 && whole == 0 && bytes.HasSuffix(a.buf[:n], lastChunk) {
-			return status, a.buf[head:n], nil
-		}
-		if head > 0 {
+		if bodyStart > 0 {
+			isChunked := total == 0
+			if isChunked && bytes.HasSuffix(a.buf[:received], lastChunk) {
+				return status, a.buf[bodyStart:received], nil
+			}
 			continue
 		}
-		if end := bytes.Index(a.buf[:n], []byte("\r\n\r\n")); end >= 0 {
-			head = end + 4
-			length := 0
-			if status, length, err = readHead(a.buf[:end]); err != nil {
-				return 0, nil, fmt.Errorf("%w; its body is %.200q", err, a.buf[head:n])
+
+		const blankLine = "\r\n\r\n"
+		headEnd := bytes.Index(a.buf[:received], []byte(blankLine))
+		if headEnd < 0 {
+			if received > maxHeaderBytes {
+				return 0, nil, errors.New("the response headers are too long or incomplete")
 			}
-			if length >= 0 {
-				whole = head + length
-			} else if bytes.HasSuffix(a.buf[head:n], lastChunk) {
-				return status, a.buf[head:n], nil
-			}
-		} else if n > 64<<10 {
-			return 0, nil, errors.New("the response headers are too long or incomplete")
+			continue
+		}
+		bodyStart = headEnd + len(blankLine)
+		var length int
+		if status, length, err = readHead(a.buf[:headEnd]); err != nil {
+			return 0, nil, fmt.Errorf("%w; its body is %.200q", err, a.buf[bodyStart:received])
+		}
+		if length != chunkedLength {
+			total = bodyStart + length
+		} else if bytes.HasSuffix(a.buf[bodyStart:received], lastChunk) {
+			return status, a.buf[bodyStart:received], nil
 		}
 	}
-	if n > whole {
-		return 0, nil, fmt.Errorf("%d unexpected bytes after a response of %d bytes", n-whole, whole)
+	if received > total {
+		return 0, nil, fmt.Errorf("%d unexpected bytes after a response of %d bytes", received-total, total)
 	}
-	return status, a.buf[head:n], nil
+	return status, a.buf[bodyStart:received], nil
 }
 
-// readHead extracts the status and the Content-Length from the status line and the headers. The length is -1 for a
-// chunked response.
+// readHead returns the status of a response, and its Content-Length or chunkedLength.
 func readHead(head []byte) (status, length int, err error) {
 	first, rest, _ := bytes.Cut(head, []byte("\r\n"))
 	if len(first) < 12 || !bytes.HasPrefix(first, []byte("HTTP/1.1 ")) {
@@ -83,7 +99,7 @@ func readHead(head []byte) (status, length int, err error) {
 		name, value, _ := bytes.Cut(line, []byte(":"))
 		if bytes.EqualFold(name, []byte("Transfer-Encoding")) &&
 			bytes.Equal(bytes.TrimSpace(value), []byte("chunked")) {
-			return status, -1, nil
+			return status, chunkedLength, nil
 		}
 		if !bytes.EqualFold(name, []byte("Content-Length")) {
 			continue

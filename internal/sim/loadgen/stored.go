@@ -25,11 +25,14 @@ type StoredPrompts struct {
 
 // newStoredPrompts creates prompts whose lookup requests go to path.
 func newStoredPrompts(seed uint64, prompts, size int, path string, ranks int) *StoredPrompts {
-	after := fmt.Sprintf(`],"model_name":%q`, model)
+	// The body of a request is prefix, the token IDs, and suffix.
+	const prefix = `{"token_ids":[`
+	suffix := fmt.Sprintf(`],"model_name":%q`, model)
 	if path != pathQuery {
-		after += fmt.Sprintf(`,"world_size":%d`, ranks)
+		suffix += fmt.Sprintf(`,"world_size":%d`, ranks)
 	}
-	return &StoredPrompts{newPrompts(seed, prompts, size, path, `{"token_ids":[`, after+"}"), path, ranks}
+	suffix += "}"
+	return &StoredPrompts{Prompts: newPrompts(seed, prompts, size, path, prefix, suffix), path: path, ranks: ranks}
 }
 
 // pathQuery is the route that routers query.
@@ -51,8 +54,8 @@ func (all *StoredPrompts) Pack() {
 	}
 }
 
-// StorePrompts makes an MP server report prompts to the first replica, with all ranks of an engine. They are for POST
-// path: /directory/lookup, /directory/match or /query.
+// StorePrompts generates prompts, and reports them to the first replica as an MP server would, for all ranks of an
+// engine. path is the route on which they will be looked up: /directory/lookup, /directory/match or /query.
 func (l *Lookups) StorePrompts(ctx context.Context, name, path string, seed uint64,
 	prompts, size, ranks int) (*StoredPrompts, error) {
 	all := newStoredPrompts(seed, prompts, size, path, ranks)
@@ -71,12 +74,13 @@ func (l *Lookups) StorePrompts(ctx context.Context, name, path string, seed uint
 		for i, t := range p.Tokens {
 			ids[i] = uint32(t)
 		}
-		digits := hex.AppendEncode(nil, hasher.Hashes(nil, ids))
-		n := len(p.Tokens) / chunkSize
+		hexHashes := hex.AppendEncode(nil, hasher.Hashes(nil, ids))
+		numChunks := len(p.Tokens) / chunkSize
 		r.entries = r.entries[:0]
 		for rank := range ranks {
-			for i := range n {
-				r.entries = s.entry(r.entries, digits[i*len(digits)/n:(i+1)*len(digits)/n], rank, []byte("[]"), i)
+			for i := range numChunks {
+				hashLen := len(hexHashes) / numChunks
+				r.entries = s.entry(r.entries, hexHashes[i*hashLen:][:hashLen], rank, []byte("[]"), i)
 			}
 		}
 		r.entries = bytes.TrimSuffix(r.entries, []byte(","))
@@ -94,23 +98,31 @@ func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit tim
 		if all.path != pathQuery && status == http.StatusOK && response[0] != '{' { // The response is chunked.
 			response, _ = io.ReadAll(httputil.NewChunkedReader(bytes.NewReader(response)))
 		}
-		n := len(p.Tokens) / chunkSize
-		found := 0
-		whole := fmt.Appendf(nil, `"tiers":{"l1":%d,"l2":%d}`, n*chunkSize, n*chunkSize)
-		if all.path == pathQuery {
-			whole = fmt.Appendf(nil, `"longest_matched":%d,`, n*chunkSize)
-		}
-		switch {
-		case all.path == "/directory/lookup":
-			found = bytes.Count(response, []byte(`"tier":"l2"`)) / all.ranks
-		case bytes.Contains(response, whole),
-			bytes.Contains(response, binary.BigEndian.AppendUint32([]byte("longest_matched\xce"), uint32(n*chunkSize))):
-			found = n
-		}
-		if status != http.StatusOK || found != n {
+		numChunks := len(p.Tokens) / chunkSize
+		found := all.chunksFound(response, numChunks)
+		if status != http.StatusOK || found != numChunks {
 			return fmt.Errorf("a lookup of a stored prompt of %d chunks returned status %d and %d chunks: %.200s",
-				n, status, found, response)
+				numChunks, status, found, response)
 		}
 		return nil
 	})
+}
+
+// chunksFound returns how many of a prompt's chunks a lookup has found. On the routes that respond with a prefix
+// length, anything less than a full match counts as 0.
+func (all *StoredPrompts) chunksFound(response []byte, numChunks int) int {
+	if all.path == "/directory/lookup" {
+		return bytes.Count(response, []byte(`"tier":"l2"`)) / all.ranks
+	}
+	numTokens := numChunks * chunkSize
+	fullMatchJSON := fmt.Appendf(nil, `"tiers":{"l1":%d,"l2":%d}`, numTokens, numTokens)
+	if all.path == pathQuery {
+		fullMatchJSON = fmt.Appendf(nil, `"longest_matched":%d,`, numTokens)
+	}
+	const msgpackUint32 = "\xce"
+	fullMatchMsgpack := binary.BigEndian.AppendUint32([]byte("longest_matched"+msgpackUint32), uint32(numTokens))
+	if bytes.Contains(response, fullMatchJSON) || bytes.Contains(response, fullMatchMsgpack) {
+		return numChunks
+	}
+	return 0
 }

@@ -21,6 +21,9 @@ import (
 
 const chunkSize = tokens.DefaultChunkSize
 
+// reportedTiers is the number of tiers in which each chunk is reported: L1 and L2.
+const reportedTiers = 2
+
 // Stores generates the load of MP servers that report new chunks to a coordinator.
 type Stores struct {
 	Credentials
@@ -61,7 +64,8 @@ func (s *Stores) Run(ctx context.Context) (*StoreStats, error) {
 			return nil, err
 		}
 		defer r.conn.Close()
-		if err := r.buildEntries(max(s.Entries/2/s.Ranks, 1)); err != nil {
+		chunksPerRequest := max(s.Entries/reportedTiers/s.Ranks, 1)
+		if err := r.buildEntries(chunksPerRequest); err != nil {
 			return nil, err
 		}
 		reporters[i] = r
@@ -74,28 +78,29 @@ func (s *Stores) Run(ctx context.Context) (*StoreStats, error) {
 	if s.Beats > 0 {
 		beating.Go(func() error { return s.sendHeartbeats(ctx, &beats, ended) }) // until the reports have ended
 	}
-	reports, whole := errgroup.WithContext(ctx)
+	reports, reportsCtx := errgroup.WithContext(ctx)
 	for _, r := range reporters {
-		defer context.AfterFunc(whole, func() { r.conn.Close() })()
+		stop := context.AfterFunc(reportsCtx, func() { r.conn.Close() })
+		defer stop()
 		reports.Go(func() error { return r.run(began, &sent) })
 	}
 	err := reports.Wait()
-	f := &StoreStats{Elapsed: time.Since(began)}
+	stats := &StoreStats{Elapsed: time.Since(began)}
 	close(ended)
-	if broken := beating.Wait(); err == nil {
-		err = broken
+	if heartbeatErr := beating.Wait(); err == nil {
+		err = heartbeatErr
 	}
 	if err != nil {
 		return nil, err
 	}
-	f.Beats = beats
+	stats.Beats = beats
 	for _, r := range reporters {
-		f.Placements += r.placements
-		f.Chunks += r.placements / uint64(2*s.Ranks)
-		f.Queued += r.queued
-		f.Requests.Add(&r.latencies)
+		stats.Placements += r.placements
+		stats.Chunks += r.placements / uint64(reportedTiers*s.Ranks)
+		stats.Queued += r.queued
+		stats.Requests.Add(&r.latencies)
 	}
-	return f, nil
+	return stats, nil
 }
 
 // reporter simulates one MP server. It encodes its entries once and patches them for each request, which keeps
@@ -106,7 +111,7 @@ type reporter struct {
 	instance string
 	entries  []byte
 	hashes   []int32 // offsets of the hashes in entries, by chunk and then by rank
-	row      uint64  // selects the hashes
+	hashSeed uint64  // of the random hashes; changes with every request
 	seq      int
 	chain    *chainedPrompt // nil if the hashes are random
 	phase    float64        // fraction of the request interval by which this server is delayed
@@ -120,8 +125,13 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &reporter{Stores: s, connection: c, instance: s.Name + strconv.Itoa(number), row: rand.Uint64(),
-		phase: float64(number) / float64(max(s.Servers, 1))}
+	r := &reporter{
+		Stores:     s,
+		connection: c,
+		instance:   s.Name + strconv.Itoa(number),
+		hashSeed:   rand.Uint64(),
+		phase:      float64(number) / float64(max(s.Servers, 1)),
+	}
 	// A registration replaces an older one with the same address, so each server gets its own loopback address. The
 	// replicas probe the registered port, so it must be one on which no service of their machine listens.
 	const unusedPort = 1
@@ -205,16 +215,19 @@ func encodeTokenIDs(ids []uint32) []byte {
 	return append(b, ']')
 }
 
+// run sends reports until the duration has passed, or all servers together have sent enough placements.
 func (r *reporter) run(began time.Time, sent *atomic.Uint64) error {
-	each := uint64(2 * len(r.hashes))
+	perRequest := uint64(reportedTiers * len(r.hashes))
 	for n := 0; ; n++ {
 		if r.Rate > 0 { // The phase spreads the servers' requests evenly over the interval.
-			time.Sleep(time.Until(began.Add(time.Duration((float64(n) + r.phase) / r.Rate * float64(time.Second)))))
+			seconds := (float64(n) + r.phase) / r.Rate
+			time.Sleep(time.Until(began.Add(time.Duration(seconds * float64(time.Second)))))
 		}
 		if r.Duration > 0 && time.Since(began) >= r.Duration {
 			return nil
 		}
-		if all := sent.Add(each); r.Placements > 0 && all > r.Placements+each-1 {
+		sentBefore := sent.Add(perRequest) - perRequest
+		if r.Placements > 0 && sentBefore >= r.Placements {
 			return nil
 		}
 		r.renew()
@@ -223,7 +236,7 @@ func (r *reporter) run(began time.Time, sent *atomic.Uint64) error {
 			return err
 		}
 		r.latencies.Record(time.Since(asked))
-		r.placements += each
+		r.placements += perRequest
 	}
 }
 
@@ -233,23 +246,26 @@ func (r *reporter) renew() {
 		r.chain.renew(r.entries, r.hashes, r.Ranks)
 		return
 	}
-	r.row++
-	var digits [16]byte
+	r.hashSeed++
+	var digits [16]byte // Replacing the first 16 digits is enough to make a hash unique.
 	for i := 0; i < len(r.hashes); i += r.Ranks {
-		putHex(&digits, uint64(streamKey(r.row<<32, uint64(i))))
-		for _, at := range r.hashes[i:][:r.Ranks] {
-			copy(r.entries[at:][:16], digits[:])
+		putHex(&digits, uint64(streamKey(r.hashSeed<<32, uint64(i))))
+		for _, offset := range r.hashes[i:][:r.Ranks] {
+			copy(r.entries[offset:][:len(digits)], digits[:])
 		}
 	}
 }
 
-// putHex writes a number in hexadecimal, eight digits at a time.
+// putHex writes a number in hexadecimal, with the least significant digit first. For speed, it converts eight digits at
+// a time, one in each byte of a uint64.
 func putHex(to *[16]byte, v uint64) {
 	for i := range 2 {
+		// Spread the eight nibbles of one half over eight bytes.
 		x := v >> (32 * i) & 0xffffffff
 		x = (x | x<<16) & 0x0000ffff0000ffff
 		x = (x | x<<8) & 0x00ff00ff00ff00ff
 		x = (x | x<<4) & 0x0f0f0f0f0f0f0f0f
+		// Adding 6 carries into bit 4 exactly for the nibbles from 10 up, which are written as letters.
 		letters := (x + 0x0606060606060606) >> 4 & 0x0101010101010101
 		binary.LittleEndian.PutUint64(to[8*i:], x+0x3030303030303030+letters*('a'-'0'-10))
 	}
