@@ -40,6 +40,7 @@ func (l *load) isLocked(index int) bool { return l.locked[index] != nil }
 // startLoad locks the objects that L1 has, finds sources for the others, and reserves memory for them. If the missing
 // objects do not fit, none of them is fetched. The caller must call admit later.
 func (s *Server) startLoad(prompt Prompt, kind loadKind) *load {
+	// Lock the parts that are in L1, and look for the others in L2.
 	l := &load{kind: kind, prompt: prompt, locked: make([]*entry, len(prompt.Parts))}
 	sources := make([]fetch, len(prompt.Parts))
 	for i, p := range prompt.Parts {
@@ -51,6 +52,7 @@ func (s *Server) startLoad(prompt Prompt, kind loadKind) *load {
 		}
 	}
 
+	// Ask the peers for the parts that still have no source.
 	missed := prompt.usableChunks(l.isLocked) < len(prompt.Chunks)
 	l.startsAt = s.awaitPrefetchThread(missed)
 	if missed && kind != localLookupLoad {
@@ -63,6 +65,7 @@ func (s *Server) startLoad(prompt Prompt, kind loadKind) *load {
 		}
 	}
 
+	// A prefetch fetches every part that has a source. A lookup fetches only those that the engine will read.
 	usable := prompt.usableChunks(func(i int) bool { return l.locked[i] != nil || sources[i].source != nil })
 	for i, f := range sources {
 		if f.source != nil && (kind == prefetchLoad || prompt.readsPart(usable, i)) {
