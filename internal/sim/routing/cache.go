@@ -27,24 +27,26 @@ type caches struct {
 	size    CacheSize
 	models  []trace.Model
 	used    []int64 // by server
-	holders []int32 // by segment: the first entry, or none
-	// The first len(used) entries are the heads of the servers' circular LRU lists: newer is the oldest entry.
+	holders []int32 // by segment: the first of the entries that hold it, or none
+	// entries is the storage of all lists, whose links are indexes into it. Entry i, for each server i, is the head of
+	// that server's circular LRU list: head.newer is the oldest entry, and head.older is the newest.
 	entries []entry
 	free    int32   // the first unused entry, linked by nextHolder
-	sources []int32 // scratch space of serve
+	sources []int32 // scratch space of serve: the entry that serves each segment of the path, or none
 	// fromPeers is the part of the last hit of serve that peers supplied.
 	fromPeers int32
 }
 
-// none ends a list of entries. Entry 0 is the head of an LRU list, so it is in no other list.
+// none ends a list of holders or of unused entries. Entry 0 is the head of an LRU list, so it is in neither kind of
+// list, and has no tokens.
 const none = 0
 
 // entry is a segment, or the beginning of one, on a server.
 type entry struct {
 	segment, server, model int32
-	tokens                 int32
-	nextHolder             int32
-	older, newer           int32
+	tokens                 int32 // less than the segment's length if its end has been evicted
+	nextHolder             int32 // the entry of another server for the same segment
+	older, newer           int32 // neighbors in the server's LRU list
 }
 
 func newCaches(t *trace.Trace, servers int, size CacheSize) *caches {
@@ -100,7 +102,7 @@ func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit
 	c.fromPeers = 0
 	for _, segment := range path {
 		source := c.find(segment.ID, server)
-		if hit == segment.Start {
+		if hit == segment.Start { // All earlier segments were cached.
 			longest := source
 			if p2p && c.entries[source].tokens < segment.End-segment.Start {
 				longest = c.findLongest(segment.ID)
@@ -108,11 +110,13 @@ func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit
 			}
 			hit += c.entries[longest].tokens
 			if hit == segment.End {
-				source = longest
+				source = longest // If this is a peer's entry, the server stores no copy.
 			}
 		}
 		c.sources = append(c.sources, source)
 	}
+
+	// Touch the segments in reverse order, so that the end of the prompt is evicted first.
 	for i, segment := range slices.Backward(path) {
 		id := c.sources[i]
 		if id == none {
@@ -146,6 +150,7 @@ func (c *caches) findLongest(segment int32) (longest int32) {
 	return longest
 }
 
+// evict evicts from a server's cache until it no longer exceeds the watermark.
 func (c *caches) evict(server int32) {
 	limit := c.size.Watermark * float64(c.size.Capacity)
 	for c.used[server] > 0 {
@@ -161,17 +166,18 @@ func (c *caches) evict(server int32) {
 	}
 }
 
-// evictOldest evicts as many chunks as fit into an amount, and at least one.
+// evictOldest evicts the least recently used chunks up to a total size of amount, but always at least one chunk.
 func (c *caches) evictOldest(server int32, amount int64) {
 	for first := true; c.used[server] > 0; first = false {
 		id := c.entries[server].newer
 		e := &c.entries[id]
 		if cost := c.cost(e.model, e.tokens); cost <= amount {
-			amount = amount - cost
-			c.used[server] = c.used[server] - cost
+			amount -= cost
+			c.used[server] -= cost
 			c.remove(id)
 			continue
 		}
+		// The entry is larger than the remaining amount, so only its end is evicted.
 		chunkTokens := int32(c.models[e.model].ChunkSize)
 		chunkCost := c.cost(e.model, chunkTokens)
 		chunks := min(amount/chunkCost, int64(e.tokens/chunkTokens))

@@ -11,35 +11,43 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
 )
 
-// Round robin sends the second request to the other server, and the third one back to the first.
+// The same prompt of 1024 tokens is sent three times. Round robin sends the second request to the other server, and the
+// third one back to the first. Computing the whole prompt takes 8 s, reading it from L2 takes 2 s, and loading it from
+// a peer takes 1 s. A small L1 keeps half of the prompt, which halves these times for the third request.
 func TestRun_ChargesForTransfers(t *testing.T) {
 	requests := mustRead(t, `{"timestamp":0,"input_length":1024,"hash_ids":[1,2]}
 		{"timestamp":20000,"input_length":1024,"hash_ids":[1,2]}
 		{"timestamp":40000,"input_length":1024,"hash_ids":[1,2]}`)
 	large, small := CacheSize{Capacity: 1024}, CacheSize{Capacity: 512}
 	for name, tt := range map[string]struct {
-		scenario Scenario
-		want     []time.Duration // in seconds
+		scenario  Scenario
+		wantWaits []int // in seconds
 	}{
-		"own L1":    {Scenario{Cache: large}, []time.Duration{8, 8, 0}},
-		"P2P":       {Scenario{Cache: large, P2P: true}, []time.Duration{8, 1, 0}},
-		"small L1":  {Scenario{Cache: small}, []time.Duration{8, 8, 4}},
-		"local L2":  {Scenario{Cache: small, L2Capacity: 1024}, []time.Duration{8, 8, 1}},
-		"shared L2": {Scenario{Cache: small, L2Capacity: 1024, SharedL2: true}, []time.Duration{8, 2, 1}},
+		"own L1":   {scenario: Scenario{Cache: large}, wantWaits: []int{8, 8, 0}},
+		"P2P":      {scenario: Scenario{Cache: large, P2P: true}, wantWaits: []int{8, 1, 0}},
+		"small L1": {scenario: Scenario{Cache: small}, wantWaits: []int{8, 8, 4}},
+		"local L2": {scenario: Scenario{Cache: small, L2Capacity: 1024}, wantWaits: []int{8, 8, 1}},
+		"shared L2": {
+			scenario:  Scenario{Cache: small, L2Capacity: 1024, SharedL2: true},
+			wantWaits: []int{8, 2, 1},
+		},
 	} {
 		s := tt.scenario
-		s.Policy, s.Servers, s.Cache.Watermark = RoundRobin, 2, 1
-		s.PrefillSpeed, s.L2Speed, s.P2PSpeed = 128, 512, 1024
-		if got := mustRun(t, requests, s).waits; !slices.EqualFunc(got, tt.want, func(got, seconds time.Duration) bool {
-			return got == seconds*time.Second
-		}) {
-			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.want)
+		s.Policy = RoundRobin
+		s.Servers = 2
+		s.Cache.Watermark = 1
+		s.PrefillSpeed = 128
+		s.L2Speed = 512
+		s.P2PSpeed = 1024
+		if got := mustRun(t, requests, s).waits; !equalSeconds(got, tt.wantWaits) {
+			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.wantWaits)
 		}
 	}
 }
 
 func TestRun_OnlyKVCtrlFindsTheDisksAfterARollout(t *testing.T) {
 	requests := mustRead(t, tracetest.Conversations(tracetest.Options{Requests: 3000, Active: 500}))
+	// loss returns how much of the hit rate a rollout costs.
 	loss := func(policy Policy, l2 int64) float64 {
 		s := Scenario{
 			Policy: policy, Servers: 6, Cache: CacheSize{Capacity: 1 << 29, Watermark: 1}, L2Capacity: l2,
@@ -89,9 +97,11 @@ func TestKVAware_LeavesABusyServerUnlessItHasHalfOfThePrompt(t *testing.T) {
 	}
 }
 
-// Every request continues one prompt, and they all arrive while the first is still open.
+// All requests have the same prompt, and arrive while the first is still open. They stay on one server until its lead
+// in open requests exceeds balanceAbsThreshold.
 func TestCacheAware_StaysWithAPromptUntilTheLoadIsUneven(t *testing.T) {
-	for count, want := range map[int]int{balanceAbsThreshold + 1: 1, balanceAbsThreshold + 2: 2} {
+	serversByRequests := map[int]int{balanceAbsThreshold + 1: 1, balanceAbsThreshold + 2: 2}
+	for count, want := range serversByRequests {
 		requests := mustRead(t, strings.Repeat(`{"timestamp":0,"input_length":2048,"hash_ids":[1,2,3,4]}`+"\n", count))
 		s := Scenario{
 			Policy: CacheAware, Servers: 2, Cache: CacheSize{Capacity: 1 << 20, Watermark: 1}, PrefillSpeed: 1e6,
@@ -105,10 +115,12 @@ func TestCacheAware_StaysWithAPromptUntilTheLoadIsUneven(t *testing.T) {
 
 func TestCacheAware_ChoosesTheLeastBusyServerAmongEqualPrefixes(t *testing.T) {
 	router := newVLLMRouter(Scenario{Routers: 1, Servers: 3})
+	candidates := []int{0, 1, 2}
+	cachedTokens := []int32{512, 256, 512}
 	var got []int
 	for range 4 {
 		request := &trace.Request{Length: 1024}
-		got = append(got, router.cacheAware(request, 0, []int{0, 1, 2}, []int32{512, 256, 512}))
+		got = append(got, router.cacheAware(request, 0, candidates, cachedTokens))
 		router.started(openRequest{firstToken: time.Second})
 	}
 	if !slices.Equal(got, []int{0, 2, 0, 2}) {

@@ -30,7 +30,13 @@ func mustRun(t *testing.T, requests *trace.Trace, s Scenario) *Result {
 	return result
 }
 
-// naiveCache is a list of chunks, the least recently used first.
+func equalSeconds(durations []time.Duration, seconds []int) bool {
+	return slices.EqualFunc(durations, seconds, func(d time.Duration, s int) bool {
+		return d == time.Duration(s)*time.Second
+	})
+}
+
+// naiveCache is the reference for the cache of one server: a list of chunks, the least recently used first.
 type naiveCache []trace.Segment
 
 func (c *naiveCache) serve(prompt []trace.Segment, size CacheSize) {
@@ -38,8 +44,14 @@ func (c *naiveCache) serve(prompt []trace.Segment, size CacheSize) {
 		*c = append(slices.DeleteFunc(*c, func(other trace.Segment) bool { return other == chunk }), chunk)
 	}
 	limit := size.Watermark * float64(size.Capacity)
-	for used := float64(len(*c)); used > limit || used == limit && size.EvictionRatio > 0; used = float64(len(*c)) {
-		*c = (*c)[max(1, int(used*size.EvictionRatio)):]
+	for {
+		used := float64(len(*c))
+		mustEvict := used > limit || (used == limit && size.EvictionRatio > 0)
+		if !mustEvict {
+			return
+		}
+		evicted := max(1, int(used*size.EvictionRatio))
+		*c = (*c)[evicted:]
 	}
 }
 
@@ -104,17 +116,17 @@ func TestRun_RanksThePolicies(t *testing.T) {
 	best := run(Unlimited, nil).HitRate()
 	for name, tt := range map[string]struct {
 		result           *Result
-		minLoss, maxLoss float64
+		minLoss, maxLoss float64 // of hit rate, compared with an unlimited cache
 	}{
-		"kvctrl":                      {run(KVCtrl, nil), 0, 0.01},
-		"kvctrl with three routers":   {run(KVCtrl, threeRouters), 0, 0.01},
-		"kvctrl with restarts":        {run(KVCtrl, restarts), 0, 0.01},
-		"history":                     {run(RouterHistory, nil), 0, 0.01},
-		"history with three routers":  {run(RouterHistory, threeRouters), 0.1, 0.4},
-		"history with restarts":       {run(RouterHistory, restarts), 0.1, 0.4},
-		"affinity with three routers": {run(SessionAffinity, threeRouters), 0, 0.01},
-		"round robin":                 {run(RoundRobin, nil), 0.25, 0.6},
-		"round robin with P2P":        {run(RoundRobin, func(s *Scenario) { s.P2P = true }), 0, 0},
+		"kvctrl":                      {result: run(KVCtrl, nil), maxLoss: 0.01},
+		"kvctrl with three routers":   {result: run(KVCtrl, threeRouters), maxLoss: 0.01},
+		"kvctrl with restarts":        {result: run(KVCtrl, restarts), maxLoss: 0.01},
+		"history":                     {result: run(RouterHistory, nil), maxLoss: 0.01},
+		"history with three routers":  {result: run(RouterHistory, threeRouters), minLoss: 0.1, maxLoss: 0.4},
+		"history with restarts":       {result: run(RouterHistory, restarts), minLoss: 0.1, maxLoss: 0.4},
+		"affinity with three routers": {result: run(SessionAffinity, threeRouters), maxLoss: 0.01},
+		"round robin":                 {result: run(RoundRobin, nil), minLoss: 0.25, maxLoss: 0.6},
+		"round robin with P2P":        {result: run(RoundRobin, func(s *Scenario) { s.P2P = true }), maxLoss: 0},
 	} {
 		// The fleet is almost idle, and all prompts share their start. Even so, every policy must use all servers.
 		loss, imbalance := best-tt.result.HitRate(), tt.result.Imbalance()
@@ -130,22 +142,34 @@ func TestCaches_DoNotKeepWhatAPeerSupplied(t *testing.T) {
 		{"timestamp":1000,"input_length":1536,"hash_ids":[1,2,3]}`)
 	first, second := requests.Path(nil, &requests.Requests[0]), requests.Path(nil, &requests.Requests[1])
 	c := newCaches(requests, 2, CacheSize{Capacity: 1 << 20, Watermark: 1})
-	hits := []int32{c.serve(0, 0, first, true), c.serve(1, 0, second, true), c.serve(0, 0, second, true)}
-	if got, want := fmt.Sprint(hits, c.used), "[0 1024 1536] [1024 512]"; got != want {
-		t.Errorf("got the hits and usage %s, want %s", got, want)
+	const model, p2p = 0, true
+	hits := []int32{
+		c.serve(0, model, first, p2p),  // Server 0 computes 1024 tokens.
+		c.serve(1, model, second, p2p), // Server 1 loads those, and computes another 512.
+		c.serve(0, model, second, p2p), // Server 0 loads those 512.
+	}
+	if want := []int32{0, 1024, 1536}; !slices.Equal(hits, want) {
+		t.Errorf("got the hits %v, want %v", hits, want)
+	}
+	if want := []int64{1024, 512}; !slices.Equal(c.used, want) {
+		t.Errorf("got the usage %v, want %v", c.used, want)
 	}
 }
 
 func TestRouter_SendsAModelOnlyToServersThatLoggedIt(t *testing.T) {
 	requests := mustRead(t, tracetest.Conversations(tracetest.Options{Requests: 300, Active: 10}))
-	requests.Servers, requests.Models = []string{"a", "b", "c"}, slices.Repeat(requests.Models, 2)
+	requests.Servers = []string{"a", "b", "c"}
+	requests.Models = slices.Repeat(requests.Models, 2)
+	modelOfServer := []int32{0, 0, 1}
 	for i := range requests.Requests {
-		requests.Requests[i].Server, requests.Requests[i].Model = int32(i%3), int32(i%3/2)
+		server := i % len(requests.Servers)
+		requests.Requests[i].Server = int32(server)
+		requests.Requests[i].Model = modelOfServer[server]
 	}
 	for _, policy := range []Policy{Observed, RoundRobin, SessionAffinity, RouterHistory, KVCtrl} {
 		router := NewRouter(requests, Scenario{Policy: policy, Servers: 3, PrefillSpeed: 1000})
 		for _, request := range requests.Requests {
-			if server := router.Route(&request, nil, make([]int32, 3)); int32(server/2) != request.Model {
+			if server := router.Route(&request, nil, make([]int32, 3)); modelOfServer[server] != request.Model {
 				t.Fatalf("%s: got server %d for model %d", policy, server, request.Model)
 			}
 		}

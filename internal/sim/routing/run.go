@@ -102,13 +102,13 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 	var random rand.PCG
 	for {
 		pivot := values[random.Uint64()%uint64(len(values))]
-		less, greater := 0, len(values) // the ends of the values that equal the pivot
+		less, greater := 0, len(values) // At the end, values[less:greater] equal the pivot.
 		for i := 0; i < greater; {
 			switch {
 			case values[i] < pivot:
 				values[i], values[less] = values[less], values[i]
-				less = less + 1
-				i = i + 1
+				less++
+				i++
 			case values[i] > pivot:
 				greater--
 				values[i], values[greater] = values[greater], values[i]
@@ -121,7 +121,7 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 			values = values[:less]
 		case n >= greater:
 			values = values[greater:]
-			n = n - greater
+			n -= greater
 		default:
 			return pivot
 		}
@@ -156,18 +156,22 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 		recorded, sentAt := schedule.next()
 		*request = *recorded
 		request.Arrival = sentAt
-		// The previous turn was stored when it was routed, and may have been evicted during a long wait. If this
-		// turn has been waiting for it, it has only just been computed.
+
+		// The model stores a turn when it is routed, so a long queue may have evicted it since. If this turn has been
+		// waiting for the previous one, that one has only just been computed, so it is stored again.
 		previous := &schedule.latest[recorded.Session]
 		if previous.isWaiting && uint64(previous.address) == router.addresses[previous.server] {
 			path = t.Path(path, previous.recorded)
 			fleet.l1.serve(int32(previous.server), previous.recorded.Model, path, s.P2P)
 		}
+
+		// Replace the servers whose time in the rollout has come.
 		for s.Rollout && replaced < s.Servers && request.Arrival >= s.WarmUp+time.Duration(replaced)*rolloutStep {
 			fleet.l1.empty(replaced)
 			router.replace(replaced)
 			replaced++
 		}
+
 		path = t.Path(path, request)
 		if s.Policy == KVCtrl || s.Policy == KVAware {
 			fleet.match(path, cached)

@@ -2,32 +2,47 @@ package routing
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 )
 
-// Each request takes 8 s on the only server, and shares nothing with the others.
+// Each request takes 8 s on the only server, which caches nothing. A turn is sent no earlier than thinkTime (1 s) after
+// the response to the previous turn of its session, and its wait begins when it is sent.
 func TestRun_TurnsWaitForThePreviousResponse(t *testing.T) {
-	type request struct{ milliseconds, session int }
+	type request struct{ second, session int }
 	for name, tt := range map[string]struct {
-		requests []request
-		want     []time.Duration // in seconds
+		requests  []request
+		wantWaits []int // in seconds, in the order in which the requests are sent
 	}{
-		"one conversation":      {[]request{{0, 1}, {2000, 1}, {4000, 1}}, []time.Duration{8, 8, 8}},
-		"three conversations":   {[]request{{0, 1}, {2000, 2}, {4000, 3}}, []time.Duration{8, 14, 20}},
-		"parallel requests":     {[]request{{0, 1}, {0, 1}, {2000, 1}}, []time.Duration{8, 16, 8}},
-		"overtaken by a client": {[]request{{0, 1}, {2000, 1}, {4000, 2}}, []time.Duration{8, 12, 15}},
+		"one conversation": {
+			requests:  []request{{second: 0, session: 1}, {second: 2, session: 1}, {second: 4, session: 1}},
+			wantWaits: []int{8, 8, 8},
+		},
+		// All are sent on time, and finish after 8, 16 and 24 s.
+		"three conversations": {
+			requests:  []request{{second: 0, session: 1}, {second: 2, session: 2}, {second: 4, session: 3}},
+			wantWaits: []int{8, 14, 20},
+		},
+		// The first two are sent together, and the third waits for both.
+		"parallel requests": {
+			requests:  []request{{second: 0, session: 1}, {second: 0, session: 1}, {second: 2, session: 1}},
+			wantWaits: []int{8, 16, 8},
+		},
+		// Session 2 is sent at 4 s and finishes at 16 s. The postponed turn is sent at 9 s and finishes at 24 s.
+		"overtaken by a client": {
+			requests:  []request{{second: 0, session: 1}, {second: 2, session: 1}, {second: 4, session: 2}},
+			wantWaits: []int{8, 12, 15},
+		},
 	} {
 		text := ""
 		for i, r := range tt.requests {
 			text += fmt.Sprintf(`{"timestamp":%d,"session_id":%d,"input_length":1536,"hash_ids":[0,%d,%d]}`+"\n",
-				r.milliseconds, r.session, 1+2*i, 2+2*i)
+				1000*r.second, r.session, 1+2*i, 2+2*i)
 		}
 		s := Scenario{Policy: RoundRobin, Servers: 1, Cache: CacheSize{Watermark: 1}, PrefillSpeed: 192}
 		got := mustRun(t, mustRead(t, text), s).waits
-		if !slices.EqualFunc(got, tt.want, func(got, want time.Duration) bool { return got == want*time.Second }) {
-			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.want)
+		if !equalSeconds(got, tt.wantWaits) {
+			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.wantWaits)
 		}
 	}
 }
