@@ -107,7 +107,8 @@ func (f *virtualFleet) newBatches(s *Server) []reportedBatch {
 	return batches
 }
 
-// wantEvents compares a server's new batches with a list such as "store l1 2, access l1 2".
+// wantEvents compares a server's new batches with a list such as "store l1 2, access l1 2". Each element is one batch:
+// its event type, its tier and its number of entries.
 func (f *virtualFleet) wantEvents(s *Server, want string) {
 	f.t.Helper()
 	var got []string

@@ -13,18 +13,18 @@ import (
 	"time"
 )
 
-// callWait is how long LMCache waits for all answers but those to events.
+// callWait is LMCache's timeout for all requests to the coordinator except event reports.
 const callWait = 10 * time.Second
 
 // maxResponseBytes is enough for GET /instances of the largest fleet.
 const maxResponseBytes = 16 << 20
 
-// coordinator is the client of the replicas.
+// coordinator is an HTTP client for the coordinator's replicas.
 type coordinator struct {
-	urls []string
-	now  atomic.Uint32 // the place in urls of the one that answered last
-	key  string
-	http *http.Client
+	urls    []string
+	current atomic.Uint32 // index in urls of the replica to try first
+	key     string
+	http    *http.Client
 
 	retryLost bool
 }
@@ -38,7 +38,7 @@ func newCoordinator(o Options) *coordinator {
 	}
 	return &coordinator{urls: o.Coordinators, key: o.Key, retryLost: o.RetryLost, http: &http.Client{
 		Transport: transport,
-		// a redirect is an error for LMCache
+		// LMCache treats a redirect as an error.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}
 }
@@ -73,16 +73,17 @@ func (c *coordinator) fetchWithin(
 	defer cancel()
 	var errs []error
 	for range c.urls {
-		n := c.now.Load()
+		n := c.current.Load()
 		response, err := c.send(ctx, method, strings.TrimSuffix(c.urls[n], "/")+path, body)
 		var dial *net.OpError
 		unreachable := errors.As(err, &dial) && dial.Op == "dial"
-		lost := err != nil && ctx.Err() == nil && !errors.As(err, new(*refusal))
-		if retry := unreachable || lost && c.retryLost; !retry {
+		responseLost := err != nil && ctx.Err() == nil && !errors.As(err, new(*refusal))
+		shouldRetry := unreachable || (responseLost && c.retryLost)
+		if !shouldRetry {
 			return response, err
 		}
 		errs = append(errs, err)
-		c.now.CompareAndSwap(n, (n+1)%uint32(len(c.urls)))
+		c.current.CompareAndSwap(n, (n+1)%uint32(len(c.urls)))
 	}
 	return nil, errors.Join(errs...)
 }
