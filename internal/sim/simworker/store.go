@@ -45,12 +45,12 @@ func newStore(capacity int, keep []lmcache.Key, emit func(string, lmcache.OpKind
 
 // cacheOf returns the cache of a location, and creates it if necessary. The caller holds mu.
 func (s *store) cacheOf(location string) *lruCache {
-	sh := s.locations[location]
-	if sh == nil {
-		sh = &lruCache{chunks: make(map[lmcache.Key]*list.Element), used: list.New()}
-		s.locations[location] = sh
+	cache := s.locations[location]
+	if cache == nil {
+		cache = &lruCache{chunks: make(map[lmcache.Key]*list.Element), used: list.New()}
+		s.locations[location] = cache
 	}
-	return sh
+	return cache
 }
 
 // put stores chunks; those that exist already are marked as used. If the capacity is
@@ -59,18 +59,18 @@ func (s *store) cacheOf(location string) *lruCache {
 func (s *store) put(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
+	cache := s.cacheOf(location)
 	n := 0
 	for _, k := range keys {
-		if e := sh.chunks[k]; e != nil {
-			sh.used.MoveToFront(e)
+		if e := cache.chunks[k]; e != nil {
+			cache.used.MoveToFront(e)
 			n++
 			continue
 		}
-		if s.capacity > 0 && len(sh.chunks) >= s.capacity && !s.evictOne(location, sh) {
+		if s.capacity > 0 && len(cache.chunks) >= s.capacity && !s.evictOne(location, cache) {
 			break
 		}
-		sh.chunks[k] = sh.used.PushFront(&chunk{key: k})
+		cache.chunks[k] = cache.used.PushFront(&chunk{key: k})
 		s.emit(location, lmcache.Admit, k)
 		n++
 	}
@@ -78,10 +78,10 @@ func (s *store) put(location string, keys []lmcache.Key) int {
 }
 
 // evictOne makes room for a chunk. The caller holds mu.
-func (s *store) evictOne(location string, sh *lruCache) bool {
-	for e := sh.used.Back(); e != nil; e = e.Prev() {
+func (s *store) evictOne(location string, cache *lruCache) bool {
+	for e := cache.used.Back(); e != nil; e = e.Prev() {
 		if c := e.Value.(*chunk); !c.pins.isActive() && !s.keep[c.key] {
-			s.drop(location, sh, e)
+			s.drop(location, cache, e)
 			return true
 		}
 	}
@@ -89,10 +89,10 @@ func (s *store) evictOne(location string, sh *lruCache) bool {
 }
 
 // drop removes one chunk. The caller holds mu.
-func (s *store) drop(location string, sh *lruCache, e *list.Element) {
+func (s *store) drop(location string, cache *lruCache, e *list.Element) {
 	k := e.Value.(*chunk).key
-	sh.used.Remove(e)
-	delete(sh.chunks, k)
+	cache.used.Remove(e)
+	delete(cache.chunks, k)
 	s.emit(location, lmcache.Evict, k)
 }
 
@@ -100,10 +100,10 @@ func (s *store) drop(location string, sh *lruCache, e *list.Element) {
 func (s *store) remove(location string, keys []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
+	cache := s.cacheOf(location)
 	for _, k := range keys {
-		if e := sh.chunks[k]; e != nil {
-			s.drop(location, sh, e)
+		if e := cache.chunks[k]; e != nil {
+			s.drop(location, cache, e)
 		}
 	}
 }
@@ -112,12 +112,12 @@ func (s *store) remove(location string, keys []lmcache.Key) {
 func (s *store) replace(location string, keys []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
+	cache := s.cacheOf(location)
 	for _, k := range keys {
-		if e := sh.chunks[k]; e != nil {
+		if e := cache.chunks[k]; e != nil {
 			pins := e.Value.(*chunk).pins
-			s.drop(location, sh, e)
-			sh.chunks[k] = sh.used.PushFront(&chunk{key: k, pins: pins})
+			s.drop(location, cache, e)
+			cache.chunks[k] = cache.used.PushFront(&chunk{key: k, pins: pins})
 			s.emit(location, lmcache.Admit, k)
 		}
 	}
@@ -127,11 +127,11 @@ func (s *store) replace(location string, keys []lmcache.Key) {
 func (s *store) clear(location string) (cleared []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
-	for e := sh.used.Back(); e != nil; {
+	cache := s.cacheOf(location)
+	for e := cache.used.Back(); e != nil; {
 		prev := e.Prev()
 		if c := e.Value.(*chunk); !c.pins.isActive() {
-			s.drop(location, sh, e)
+			s.drop(location, cache, e)
 			cleared = append(cleared, c.key)
 		}
 		e = prev
@@ -143,10 +143,10 @@ func (s *store) clear(location string) (cleared []lmcache.Key) {
 func (s *store) clearKeys(location string, keys []lmcache.Key) (cleared []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
+	cache := s.cacheOf(location)
 	for _, k := range keys {
-		if e := sh.chunks[k]; e != nil && !e.Value.(*chunk).pins.isActive() {
-			s.drop(location, sh, e)
+		if e := cache.chunks[k]; e != nil && !e.Value.(*chunk).pins.isActive() {
+			s.drop(location, cache, e)
 			cleared = append(cleared, k)
 		}
 	}
@@ -157,9 +157,9 @@ func (s *store) clearKeys(location string, keys []lmcache.Key) (cleared []lmcach
 func (s *store) prefix(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.cacheOf(location)
+	cache := s.cacheOf(location)
 	for i, k := range keys {
-		if sh.chunks[k] == nil {
+		if cache.chunks[k] == nil {
 			return i
 		}
 	}

@@ -200,14 +200,14 @@ func (w *Worker) StopHeartbeats() {
 
 // sendHeartbeats sends heartbeats until ctx ends or StopHeartbeats is called. The Worker owns the goroutine.
 func (w *Worker) sendHeartbeats(ctx context.Context) error {
-	asks := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.AnswerTimeout}
-	defer asks.close()
+	client := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.AnswerTimeout}
+	defer client.close()
 	for wait := w.opts.HeartbeatDelay; backoff.Sleep(ctx, wait); wait = w.opts.HeartbeatEvery {
 		if w.heartbeatsStopped.Load() {
 			break
 		}
 		syncsBefore := w.Stats().Syncs
-		m, err := asks.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
+		m, err := client.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL, Plugin: w.opts.Plugin})
 		if err != nil {
 			if ctx.Err() == nil {
@@ -262,7 +262,7 @@ func (w *Worker) Kill() error {
 
 // close closes the sockets that no goroutine owns any more.
 func (w *Worker) close() error {
-	var faults []error
+	var errs []error
 	if w.commands != nil {
 		w.commands.Close()
 	}
@@ -270,12 +270,12 @@ func (w *Worker) close() error {
 		w.requester.close()
 	}
 	if w.pushSock != nil {
-		faults = append(faults, w.pushSock.SetLinger(time.Duration(w.linger.Load())), w.pushSock.Close())
+		errs = append(errs, w.pushSock.SetLinger(time.Duration(w.linger.Load())), w.pushSock.Close())
 	}
 	if w.ownContext {
-		faults = append(faults, w.zctx.Term())
+		errs = append(errs, w.zctx.Term())
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
 // Chunks returns the keys of the chunks that the worker stores for a prompt: the full ones, except for Options.Keep.
@@ -283,8 +283,9 @@ func (w *Worker) Chunks(tokens []int64) []lmcache.Key {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var keys []lmcache.Key
-	w.hasher.Start(tokens, len(tokens) < w.opts.ChunkSize &&
-		slices.ContainsFunc(w.opts.Keep, func(kept []int64) bool { return slices.Equal(kept, tokens) }))
+	keepPartialChunk := len(tokens) < w.opts.ChunkSize &&
+		slices.ContainsFunc(w.opts.Keep, func(kept []int64) bool { return slices.Equal(kept, tokens) })
+	w.hasher.Start(tokens, keepPartialChunk)
 	for k, _, ok := w.hasher.Next(); ok; k, _, ok = w.hasher.Next() {
 		keys = append(keys, k)
 	}
