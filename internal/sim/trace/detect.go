@@ -14,7 +14,7 @@ import (
 
 const mooncakeBlockSize = 512
 
-// sizeRange is the range of block sizes that fit some rows.
+// sizeRange is the range of block sizes that fit some rows. It is empty if min exceeds max.
 type sizeRange struct{ min, max int }
 
 // fitWithPartialBlock returns the block sizes for which a row has one ID per block, including a partial last block.
@@ -126,7 +126,10 @@ func (r *reader) checkBlockSize(size int) error {
 		at := &r.rows[i]
 		length := int(at.Length)
 		ids := int(at.blocks)
-		if ids < length/size || ids > max(ceilDiv(length+int(at.outputLength), size), length/size+1) {
+		fullBlocks := length / size
+		blocksWithOutput := ceilDiv(length+int(at.outputLength), size)
+		maxIDs := max(blocksWithOutput, fullBlocks+1) // An empty last block may have an ID too.
+		if ids < fullBlocks || ids > maxIDs {
 			return fmt.Errorf("%s: input_length is %d with %d hash_ids, but --block-size %d needs %d",
 				r.place(at), length, ids, size, ceilDiv(length, size))
 		}
@@ -156,7 +159,7 @@ func (r *reader) resolveArrivals() (err error) {
 	first, last := &r.rows[0], &r.rows[0] // The first row has no delay, because it continues no session.
 	for i := range r.rows {
 		switch at := &r.rows[i]; {
-		case at.isDelay:
+		case at.isDelay: // A delay is not a point in time.
 		case at.isDate != first.isDate:
 			return fmt.Errorf("%s and %s: the timestamps mix dates and numbers", r.place(first), r.place(at))
 		case at.timestamp < first.timestamp:

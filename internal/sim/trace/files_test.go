@@ -8,6 +8,7 @@ import (
 	"testing"
 )
 
+// lookup returns a line of a lookup log. The prompt has one chunk of 256 tokens per hash, and 7 more tokens.
 func lookup(second int, model string, hashes ...string) string {
 	return fmt.Sprintf(`{"timestamp": %d.5, "request_id": "r%[1]d", "model_name": %q, "chunk_size": 256, `+
 		`"seq_len": %d, "dtypes": ["torch.bfloat16", "torch.float8_e4m3fn"], "shapes": [[2, 4, 256, 8], [256, 3]], `+
@@ -45,12 +46,22 @@ func TestReadFiles_MergesRotatedAndUnfinishedLogs(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%q: %v", last[:cut], err)
 		}
-		got := fmt.Sprint(describe(trace), trace.Servers, trace.Requests[1].Server, trace.Models, len(trace.Notes))
-		const want = "[0s 263 [{1 0 256}] 1s 263 [{3 0 256}] 2s 519 [{1 0 256} {4 256 512}]][a b idle] 1 " +
-			"[{m 256 33536} {other 256 33536}] 2"
-		if got != want {
-			t.Fatalf("%q: got %s, want %s", last[:cut], got, want)
+		check := func(what string, got, want any) {
+			t.Helper()
+			if fmt.Sprint(got) != fmt.Sprint(want) {
+				t.Fatalf("%q: got the %s %v, want %v", last[:cut], what, got, want)
+			}
 		}
+		// The second request is for another model, so it shares no segment with the others.
+		check("requests", describe(trace), "[0s 263 [{1 0 256}] 1s 263 [{3 0 256}] 2s 519 [{1 0 256} {4 256 512}]]")
+		check("servers", trace.Servers, []string{"a", "b", "idle"})
+		check("server of the second request", trace.Requests[1].Server, 1)
+		const chunkBytes = (2*4*256*8)*2 + 256*3 // the tensors in lookup, in bfloat16 and in float8
+		check("models", trace.Models, []Model{
+			{Name: "m", ChunkSize: 256, ChunkBytes: chunkBytes},
+			{Name: "other", ChunkSize: 256, ChunkBytes: chunkBytes},
+		})
+		check("number of notes", len(trace.Notes), 2) // about the unfinished line and the idle server
 	}
 }
 

@@ -81,7 +81,7 @@ type reader struct {
 	isAIPerf, isQwenBailian bool
 
 	lookups map[uint64]struct{} // fingerprints of request IDs with their prompts
-	repeats int
+	repeats int                 // lookups whose fingerprint had been seen before
 
 	subagents int // that were skipped
 }
@@ -175,7 +175,7 @@ func (r *reader) add(rec *record, f file, at row) error {
 		return fmt.Errorf("%s is missing, so the input does not say which prompts share a prefix; %s", field,
 			wantFormat)
 	}
-	if r.kind == "" && len(r.trace.Servers) > 0 {
+	if r.kind == "" && len(r.trace.Servers) > 0 { // A log directory was named, even if it is empty.
 		r.kind = lookupLog
 	}
 	r.kind = cmp.Or(r.kind, kind)
@@ -221,7 +221,8 @@ func (r *reader) addLookup(rec *record, at row) error {
 
 func (r *reader) addRequest(rec *record, at row) error {
 	r.isQwenBailian = r.isQwenBailian || rec.parentChat != nil
-	r.isAIPerf = r.isAIPerf || rec.session != nil && (rec.delay != nil || rec.group != nil)
+	hasAIPerfFields := rec.session != nil && (rec.delay != nil || rec.group != nil)
+	r.isAIPerf = r.isAIPerf || hasAIPerfFields
 	if rec.blockSize != nil && r.trace.BlockSize == 0 {
 		var err error
 		if r.trace.BlockSize, err = rec.blockSize.tokens("block_size"); err != nil {
@@ -241,7 +242,8 @@ func (r *reader) addRequest(rec *record, at row) error {
 	return err
 }
 
-// session returns the conversation that continued belongs to, or else a new one, and adds id to it.
+// session assigns id to the same conversation as the ID continued, or to a new conversation if that ID is unknown. It
+// returns the conversation's number.
 func (r *reader) session(id, continued string) int32 {
 	session, known := r.sessions[continued]
 	if !known {
@@ -279,7 +281,8 @@ func (r *reader) addConversation(rec *record, at row) error {
 		case request.blocksField == "":
 			c.err = errors.New("hash_ids is missing")
 		default:
-			_, c.err = r.addRow(&request, at, "in", root{request.model.text(), blockSize, scope})
+			below := root{model: request.model.text(), blockSize: blockSize, scope: scope}
+			_, c.err = r.addRow(&request, at, "in", below)
 		}
 	})
 	if c.err != nil {

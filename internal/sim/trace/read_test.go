@@ -24,7 +24,9 @@ func mustRead(t *testing.T, text string, format Format) *Trace {
 	return trace
 }
 
-// describe returns the arrival time, the length and the path of each request.
+// describe returns the arrival time, the length and the path of each request. For example, "1s 600 [{1 0 512}]" is a
+// prompt of 600 tokens that arrives after one second, and whose tokens 0 to 512 are segment 1. Prompts that share a
+// prefix have the same segment IDs for it.
 func describe(t *Trace) string {
 	var values []any
 	for _, request := range t.Requests {
@@ -49,7 +51,9 @@ func TestRead_GivesTheSameRequestsForEverySpelling(t *testing.T) {
 	)
 	want := "[0s 1000 [{1 0 512} {2 512 768}] 1.5s 1100 [{1 0 512} {3 512 1024}]]"
 	replace := func(pairs ...string) string { return strings.NewReplacer(pairs...).Replace(plain) }
-	times := func(a, b string) string { return replace(`p": 0`, `p": `+a, `p": 1500`, `p": `+b) }
+	times := func(a, b string) string {
+		return replace(`"timestamp": 0`, `"timestamp": `+a, `"timestamp": 1500`, `"timestamp": `+b)
+	}
 	utf16, _ := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(plain)
 	utf32Text, _ := utf32.UTF32(utf32.LittleEndian, utf32.UseBOM).NewEncoder().String(plain)
 	zstdEncoder, _ := zstd.NewWriter(nil)

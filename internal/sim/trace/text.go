@@ -81,9 +81,12 @@ func toUTF8(content *bufio.Reader) (io.Reader, error) {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, explainReadError(err)
 	}
+	isBinary := bytes.IndexByte(head, 0) >= 0
 	for _, f := range unsupportedFiles {
-		isText := bytes.IndexByte(head, 0) < 0 && f.offset > 0 // JSON can have any word at that offset.
-		if !isText && bytes.HasPrefix(head[min(f.offset, len(head)):], []byte(f.signature)) {
+		if f.offset > 0 && !isBinary {
+			continue // JSON can have any word at that offset.
+		}
+		if bytes.HasPrefix(head[min(f.offset, len(head)):], []byte(f.signature)) {
 			return nil, errors.New("the file " + f.cause)
 		}
 	}

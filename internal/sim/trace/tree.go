@@ -14,6 +14,7 @@ type node struct {
 // 32 bits are enough: among a million first blocks, about a hundred match by accident.
 type blockID uint32
 
+// edge identifies a child by its parent and the first block of its label.
 type edge struct {
 	parent int32
 	first  blockID
@@ -23,7 +24,7 @@ type edge struct {
 // known yet. After toChunks, they count tokens.
 type tree struct {
 	nodes    []node
-	labels   [][]blockID // by node
+	labels   [][]blockID // by node: the blocks between its parent's end and its own
 	children map[edge]int32
 }
 
@@ -54,7 +55,7 @@ func (t *tree) insert(root int32, blocks []blockID) int32 {
 			shared++
 		}
 		if shared < len(label) {
-			// The new node takes the first part, so that prompts that ended at child still do.
+			// Split the child. The new node takes the shared part, so that prompts that ended at child still do.
 			upper := t.addLabeled(at, t.nodes[at].end+int32(shared), label[:shared])
 			t.nodes[child].parent = upper
 			t.labels[child] = label[shared:]
@@ -73,12 +74,15 @@ func (t *tree) insert(root int32, blocks []blockID) int32 {
 func (t *tree) toChunks(sizes func(root int32) (block, chunk int)) {
 	t.labels = nil
 	t.children = nil
-	roots := slices.Repeat([]int32{noNode}, len(t.nodes))
+	roots := slices.Repeat([]int32{noNode}, len(t.nodes)) // by node; noNode until the node has been converted
 	var pending []int32
 	for id := range t.nodes {
+		// Walk up to the root or to a converted node, and then convert the nodes on the way.
 		at := int32(id)
-		for pending = pending[:0]; roots[at] == noNode && t.nodes[at].parent != noNode; at = t.nodes[at].parent {
+		pending = pending[:0]
+		for roots[at] == noNode && t.nodes[at].parent != noNode {
 			pending = append(pending, at)
+			at = t.nodes[at].parent
 		}
 		if roots[at] == noNode {
 			roots[at] = at
@@ -98,6 +102,7 @@ func (t *tree) resize(id, end int32) int32 {
 	if t.nodes[id].end < end {
 		return t.add(id, end)
 	}
+	// Find the highest node that reaches the position, and split it if it extends further.
 	for parent := t.nodes[id].parent; parent != noNode && t.nodes[parent].end >= end; parent = t.nodes[id].parent {
 		id = parent
 	}
@@ -116,11 +121,14 @@ func (t *tree) compact(requests []Request) []node {
 	renumbered := slices.Repeat([]int32{noNode}, len(t.nodes))
 	var pending []int32
 	for i := range requests {
+		// Walk up to the first node that already has a new ID, and then number the nodes below it from the top.
 		at := requests[i].leaf
-		for pending = pending[:0]; at != noNode && renumbered[at] == noNode; at = t.nodes[at].parent {
+		pending = pending[:0]
+		for at != noNode && renumbered[at] == noNode {
 			pending = append(pending, at)
+			at = t.nodes[at].parent
 		}
-		last := int32(noNode)
+		last := int32(noNode) // the new ID of the lowest node so far; an empty node gets the ID of its parent
 		if at != noNode {
 			last = renumbered[at]
 		}

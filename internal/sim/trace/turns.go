@@ -41,8 +41,9 @@ func (r *reader) resolveTurns() error {
 		}
 		lastTurns[at.Session] = at
 	}
+	repeatsFirstBlock := sameStart*10 > followUps // in more than a tenth of the follow-ups
 	switch {
-	case sameStart*10 > followUps, followUps == 0 && !r.isAIPerf:
+	case repeatsFirstBlock, followUps == 0 && !r.isAIPerf:
 		r.trace.Turns = FullTurns
 	case r.isAIPerf:
 		r.trace.Turns = IncrementalTurns
@@ -78,13 +79,17 @@ func (t *Trace) prefixUses() []prefixUse {
 // continues reports whether a request that shares everything up to the end of a segment with an earlier request belongs
 // to the same conversation. It errs toward yes, which favors the baseline session affinity.
 func (t *Trace) continues(earlier *Request, shared Segment, use prefixUse) bool {
-	// A conversation can fork, when a message is edited. A rare prefix with few branches is taken for that.
-	if use.branches < 16 && int(use.requests) <= len(t.Requests)/100 {
+	// A conversation forks when a message is edited, so a rare prefix with a moderate number of branches is assumed
+	// to belong to one conversation.
+	const maxBranchesIfRare, maxBranchesIfCommon = 15, 3
+	isRare := int(use.requests) <= len(t.Requests)/100
+	if isRare && use.branches <= maxBranchesIfRare {
 		return true
 	}
 	// Otherwise, most of the earlier prompt must recur. The ID of a partial last block never does.
 	unshared := t.nodes[earlier.leaf].end - shared.End
-	return use.branches < 4 && (int(unshared) < t.BlockSize || unshared <= shared.End/4)
+	mostlyRecurs := int(unshared) < t.BlockSize || unshared <= shared.End/4
+	return mostlyRecurs && use.branches <= maxBranchesIfCommon
 }
 
 // numberSessions numbers the conversations in the order of their first requests. identified is the number of sessions
@@ -109,6 +114,7 @@ func (t *Trace) numberSessions(identified int) {
 			}
 			lastUsers[segment.ID] = request
 		}
+		// A session ID in the input takes precedence over the inferred conversation.
 		session := &inferred
 		if request.Session != noSession {
 			session = &numbers[request.Session]

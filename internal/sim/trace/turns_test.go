@@ -15,12 +15,15 @@ func sessions(t *Trace) (numbers []int32) {
 	return numbers
 }
 
+// Each trace has two turns of session a, with one request of session b in between. See describe for the notation of the
+// expected requests.
 func TestRead_UnderstandsAgentTraces(t *testing.T) {
 	const (
 		aiperf = `
 {"session_id":"a","input_length":1000,"output_length":100,"hash_ids":[0,1],"timestamp":0.0,"group_id":0}
 {"session_id":"a","input_length":500,"output_length":9,"hash_ids":[2],"delay":2000.0}
 {"session_id":"b","input_length":600,"output_length":9,"hash_ids":[0,3],"timestamp":1000.0,"group_id":0}`
+		// The second turn has 1600 tokens: the first prompt, its output of 100, and 500 new ones.
 		incremental = "[0s 1000 [{1 0 512} {2 512 768}] 1s 600 [{1 0 512}] " +
 			"2s 1600 [{1 0 512} {2 512 768} {3 768 1536}]]"
 
