@@ -17,19 +17,18 @@ const (
 	lastPort  = 32000
 	blockSize = 250
 
-	// The recorded scenarios name these. Where they are replaced by ports of a run, those must
-	// not look like further recorded ones.
+	// The recorded scenarios use these ports. A replay substitutes its own ports for them, so the two must not overlap.
 	firstRecorded = 21300
 	lastRecorded  = 21999
 )
 
-// ports are those that this process may hand out: the rest of a block. A block belongs to the
-// process that listens on its first port, so that tests of several packages at a time do not take
-// each other's, which they may bind late or repeatedly.
+// ports is the unused part of this process's current block of ports. A process reserves a block by listening on its
+// first port. This keeps the tests of packages that run in parallel from taking each other's ports, which they may bind
+// late or repeatedly.
 var ports struct {
 	sync.Mutex
 	next, end int
-	held      []net.Listener // until the process ends
+	held      []net.Listener // the reservations, which last until the process ends
 }
 
 // FreePorts returns the first of n consecutive TCP ports that are free on 127.0.0.1 and
@@ -59,6 +58,7 @@ func ClosedAddr(t testing.TB) string {
 	return "127.0.0.1:" + strconv.Itoa(FreePorts(t, 1))
 }
 
+// takeBlock tries to reserve a random block. The caller holds the lock of ports.
 func takeBlock() bool {
 	first := firstPort + blockSize*rand.IntN((lastPort-firstPort)/blockSize)
 	if first <= lastRecorded && first+blockSize > firstRecorded {
