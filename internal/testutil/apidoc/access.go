@@ -39,24 +39,27 @@ func (o *Operation) Role() string {
 // must return 403. send sends a request without a body and returns the status.
 func (d *Document) Access(t testing.TB, send func(method, path, token string) int) {
 	t.Helper()
-	for _, each := range append(d.Operations(), "GET /nowhere") {
-		method, path := Request(each)
+	for _, operation := range append(d.Operations(), "GET /nowhere") {
+		method, path := Request(operation)
 		needed := roles[0] // an unknown path needs any valid token
-		if op := d.Operation(each); op != nil {
+		if op := d.Operation(operation); op != nil {
 			needed = op.Role()
 		}
 		for _, tried := range []string{method, "GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH"} {
 			for _, token := range []string{"", "nobody"} {
-				if status := send(tried, path, token); (status == http.StatusUnauthorized) == (needed == "") {
+				status := send(tried, path, token)
+				unauthorized := status == http.StatusUnauthorized
+				if wantUnauthorized := needed != ""; unauthorized != wantUnauthorized {
 					t.Errorf("%s %s with token %q: %d", tried, path, token, status)
 				}
 			}
 		}
 		for i, role := range roles {
 			status := send(method, path, role)
-			refused := status == http.StatusForbidden
-			if refused != (i < slices.Index(roles, needed)) || status == http.StatusUnauthorized {
-				t.Errorf("%s as %s, which needs %q: %d", each, role, needed, status)
+			forbidden := status == http.StatusForbidden
+			wantForbidden := i < slices.Index(roles, needed)
+			if forbidden != wantForbidden || status == http.StatusUnauthorized {
+				t.Errorf("%s as %s, which needs %q: %d", operation, role, needed, status)
 			}
 		}
 	}
