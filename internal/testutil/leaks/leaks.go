@@ -9,13 +9,14 @@ import (
 	"go.uber.org/goleak"
 )
 
-// patience is for a machine that does much else; goroutines that end never use it up.
+// patience is how long goroutines may take to end. It is generous, because the machine may be heavily loaded.
 const patience = time.Minute
 
-// Main runs the tests, as TestMain, and fails if a goroutine is left. By itself, goleak gives those that are about
-// to end half a second.
+// Main runs the tests from a TestMain, and fails if a goroutine is left afterward. It waits longer than goleak, which
+// allows only half a second.
 func Main(m goleak.TestingM) { goleak.VerifyTestMain(patient{m}) }
 
+// patient runs the tests, and then waits for their goroutines to end.
 type patient struct{ goleak.TestingM }
 
 func (p patient) Run() int {
