@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// patience is for a machine that does much else; tests that pass never use it up.
+// patience is the timeout of Eventually. It is generous, because the machine may be heavily loaded.
 const patience = 2 * time.Minute
 
-// Eventually waits until ok, for what gives no sign of its own.
+// Eventually polls ok until it returns true, and fails the test after a timeout. what describes the condition.
 func Eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for began := time.Now(); !ok(); time.Sleep(time.Millisecond) {

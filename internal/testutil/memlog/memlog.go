@@ -1,5 +1,5 @@
-// Package memlog is the replicated log for tests: one replica in memory, with the real state machine and
-// without raft. It is a Log for whoever proposes entries, and a State for whoever reads.
+// Package memlog is a fake replicated log for tests: a single replica in memory, with the real state machine but
+// without Raft. A Log serves both the code that proposes entries and the code that reads the state.
 package memlog
 
 import (
@@ -16,12 +16,12 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Fault decides what happens to a proposed entry. With an error, its proposer gets that instead of the result,
-// and the entry is applied only if apply is true. It may wait, as a log without a leader does, and is called for
-// several entries at a time.
+// Fault decides what happens to a proposed entry. If it returns nil, the entry is applied as usual. If it returns an
+// error, the proposer receives that error, and the entry is applied only if apply is true. A Fault may block, as a
+// log without a leader does, and must be safe for concurrent use.
 type Fault func(ctx context.Context, entry []byte) (apply bool, err error)
 
-// Log applies what is proposed at once, unless a fault is set.
+// Log applies each proposed entry immediately, unless a fault is set.
 type Log struct {
 	*fsm.FSM
 
@@ -30,7 +30,7 @@ type Log struct {
 	fault   Fault
 }
 
-// New returns an empty log whose state machine has these planes, and the newest level.
+// New returns a log whose state machine has the given planes. If there are any, it starts at the newest format level.
 func New(planes ...fsm.Plane) *Log {
 	l := &Log{FSM: fsm.New(fsm.Options{Planes: planes, Registry: registry.Options{Shards: 1}})}
 	if len(planes) > 0 {
@@ -61,12 +61,12 @@ func (l *Log) Propose(ctx context.Context, entry []byte) (cluster.Applied, error
 	return l.commit(entry), nil
 }
 
-// Submit is Propose: there is no other replica to send an entry to.
+// Submit is the same as Propose, because there is no other replica to forward an entry to.
 func (l *Log) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return l.Propose(ctx, entry)
 }
 
-// Commit applies an entry that a test needs, whatever fault is set. It fails the test if the state refuses.
+// Commit applies an entry regardless of any fault, and returns its result. It fails the test if that is an error.
 func (l *Log) Commit(t testing.TB, entry []byte) any {
 	t.Helper()
 	result := l.commit(entry).Result
@@ -85,7 +85,7 @@ func (l *Log) commit(entry []byte) cluster.Applied {
 	return cluster.Applied{Index: index, Result: result}
 }
 
-// Entries returns what was applied.
+// Entries returns the entries that have been applied.
 func (l *Log) Entries() [][]byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -99,26 +99,26 @@ func (l *Log) Len() int {
 	return len(l.entries)
 }
 
-// SetFault sets what happens to the next entries; nil is nothing unusual.
+// SetFault sets the fault for all later proposals. nil removes it.
 func (l *Log) SetFault(f Fault) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.fault = f
 }
 
-// Refuse is a Fault that applies nothing.
+// Refuse returns a Fault that fails every proposal with err, without applying it.
 func Refuse(err error) Fault {
 	return func(context.Context, []byte) (bool, error) { return false, err }
 }
 
-// Hold makes proposals wait until release is called. Each that begins to wait is told to waiting.
+// Hold blocks proposals until release is called. waiting receives a value for each proposal that blocks.
 func (l *Log) Hold() (waiting <-chan struct{}, release func()) {
 	begun := make(chan struct{}, 1000)
 	free := make(chan struct{})
 	l.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
 		select {
 		case begun <- struct{}{}:
-		default: // nobody listens
+		default: // The buffer is full, because the test does not read it.
 		}
 		select {
 		case <-free:
