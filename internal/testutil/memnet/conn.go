@@ -21,31 +21,38 @@ type conn struct {
 	net           *Network
 	local, remote address
 	peer          *conn
-	way           *link     // from the peer; peer.way is the one for acknowledgements
-	changed       sync.Cond // something that a Read here or a Write of the peer may wait for
+	inbound       *link     // carries data from the peer to this end; peer.inbound carries the acknowledgements
+	changed       sync.Cond // signals a change that a Read on this end or a Write on the peer may be waiting for
 
-	segments  []segment
-	size      int  // bytes in the window: written by the peer and not yet acknowledged
-	taken     int  // how many of these were read while peer.way was cut
-	resetHeld bool // this end will learn of a reset once way is healed
+	segments     []segment
+	unacked      int  // bytes in the window: written by the peer and not yet acknowledged
+	pendingAcks  int  // how many of these have been read while the link back to the peer was cut
+	resetPending bool // this end will learn of a reset once the inbound link is healed
 
-	closed          bool // closed by its owner
-	broken          bool // broken by the network
-	jammed          bool // nothing more arrives; see Network.LimitWrites
-	readBy, writeBy time.Time
+	closed                      bool // closed by its owner
+	broken                      bool // broken by the network
+	jammed                      bool // nothing more arrives; see Network.LimitWrites
+	readDeadline, writeDeadline time.Time
 }
 
-// segment is the data of one write, or without any the end of the stream.
+// segment is the data of one write. An empty segment marks the end of the stream.
 type segment struct {
 	data    []byte
-	arrives time.Time // zero if it was sent while the way was cut
+	arrives time.Time // zero if it was sent while the link was cut
 }
 
 // connect creates both ends. The caller holds mu.
 func (n *Network) connect(from, to address) (a, b *conn) {
-	a = &conn{net: n, local: from, remote: to, way: n.link(to.host, from.host), changed: sync.Cond{L: &n.mu}}
-	b = &conn{net: n, local: to, remote: from, way: n.link(from.host, to.host), changed: sync.Cond{L: &n.mu}, peer: a}
+	newEnd := func(local, remote address) *conn {
+		return &conn{
+			net: n, local: local, remote: remote,
+			inbound: n.link(remote.host, local.host), changed: sync.Cond{L: &n.mu},
+		}
+	}
+	a = newEnd(from, to)
+	b = newEnd(to, from)
 	a.peer = b
+	b.peer = a
 	n.conns = append(n.conns, a, b)
 	return a, b
 }
@@ -59,10 +66,10 @@ func (c *conn) Read(b []byte) (int, error) {
 	defer c.net.mu.Unlock()
 	for len(b) > 0 {
 		now := time.Now()
-		if err := c.usable(now, c.readBy); err != nil {
+		if err := c.usable(now, c.readDeadline); err != nil {
 			return 0, c.opError("read", err)
 		}
-		until := c.readBy
+		until := c.readDeadline
 		if len(c.segments) > 0 && !c.held(c.segments[0]) {
 			s := &c.segments[0]
 			switch arrived := !now.Before(s.arrives); {
@@ -74,7 +81,7 @@ func (c *conn) Read(b []byte) (int, error) {
 				if len(s.data) == 0 {
 					c.segments = slices.Delete(c.segments, 0, 1)
 				}
-				c.taken += k
+				c.pendingAcks += k
 				c.acknowledge()
 				c.changed.Broadcast() // there is room in the window
 				return k, nil
@@ -92,30 +99,31 @@ func (c *conn) Write(b []byte) (done int, err error) {
 	c.net.mu.Lock()
 	defer c.net.mu.Unlock()
 	for {
-		if err := c.usable(time.Now(), c.writeBy); err != nil {
+		if err := c.usable(time.Now(), c.writeDeadline); err != nil {
 			return done, c.opError("write", err)
 		}
-		if c.peer.closed && c.net.whole(c.local.host, c.remote.host) { // this end knows
+		if c.peer.closed && c.net.whole(c.local.host, c.remote.host) { // A cut link would hide the close.
 			return done, c.opError("write", syscall.EPIPE)
 		}
-		if part := b[done:][:min(len(b)-done, Window-c.peer.size)]; len(part) > 0 {
-			c.peer.size += len(part)
+		room := Window - c.peer.unacked
+		if part := b[done:][:min(len(b)-done, room)]; len(part) > 0 {
+			c.peer.unacked += len(part)
 			c.peer.send(part)
 			done += len(part)
 		}
 		if done == len(b) {
 			return done, nil
 		}
-		wait(&c.peer.changed, c.writeBy)
+		wait(&c.peer.changed, c.writeDeadline)
 	}
 }
 
 // usable returns an error if the connection cannot be used any more. The caller holds mu.
-func (c *conn) usable(now, by time.Time) error {
+func (c *conn) usable(now, deadline time.Time) error {
 	switch {
 	case c.closed:
 		return net.ErrClosed
-	case !by.IsZero() && !now.Before(by):
+	case !deadline.IsZero() && !now.Before(deadline):
 		return os.ErrDeadlineExceeded
 	case c.broken:
 		return syscall.ECONNRESET
@@ -127,16 +135,18 @@ func (c *conn) opError(op string, err error) error {
 	return &net.OpError{Op: op, Net: "memnet", Source: c.local, Addr: c.remote, Err: err}
 }
 
-// send puts data in flight to this end, or without any the end of the stream. It arrives after
-// what was sent earlier. The caller holds mu.
+// send puts data in flight to this end, behind the data that was sent earlier. Empty data ends the stream. The caller
+// holds mu.
 func (c *conn) send(data []byte) {
-	c.jammed = c.jammed || c.way.mtu > 0 && len(data) > c.way.mtu
-	if c.closed || c.broken || c.jammed { // discarded, until the sender learns of it
+	if mtu := c.inbound.mtu; mtu > 0 && len(data) > mtu {
+		c.jammed = true
+	}
+	if c.closed || c.broken || c.jammed { // The data is lost without an error for the sender.
 		return
 	}
 	s := segment{data: bytes.Clone(data)}
-	if c.way.cut.IsZero() {
-		s.arrives = time.Now().Add(c.net.transit(c.way))
+	if c.inbound.cut.IsZero() {
+		s.arrives = time.Now().Add(c.net.transit(c.inbound))
 		if k := len(c.segments); k > 0 && s.arrives.Before(c.segments[k-1].arrives) {
 			s.arrives = c.segments[k-1].arrives
 		}
@@ -145,19 +155,23 @@ func (c *conn) send(data []byte) {
 	c.changed.Broadcast()
 }
 
-// held reports whether a segment has not arrived before the way was cut.
+// held reports whether a cut of the inbound link holds a segment back: it was sent during the cut, or was still in
+// flight when the cut began.
 func (c *conn) held(s segment) bool {
-	return s.arrives.IsZero() || !c.way.cut.IsZero() && s.arrives.After(c.way.cut)
+	sentDuringCut := s.arrives.IsZero()
+	inFlightAtCut := !c.inbound.cut.IsZero() && s.arrives.After(c.inbound.cut)
+	return sentDuringCut || inFlightAtCut
 }
 
-// release makes what is held arrive at a time, because the way is about to be healed. The caller holds mu.
+// release schedules the held segments to arrive at the given time, and delivers a pending reset. It is called just
+// before the inbound link is healed. The caller holds mu.
 func (c *conn) release(at time.Time) {
 	for i := range c.segments {
 		if s := &c.segments[i]; c.held(*s) {
 			s.arrives = at
 		}
 	}
-	if c.resetHeld {
+	if c.resetPending {
 		c.breakOff()
 	}
 }
@@ -165,9 +179,9 @@ func (c *conn) release(at time.Time) {
 // acknowledge frees window space for data that was read, as soon as the peer can know of
 // it. The caller holds mu.
 func (c *conn) acknowledge() {
-	if c.peer.way.cut.IsZero() {
-		c.size -= c.taken
-		c.taken = 0
+	if c.peer.inbound.cut.IsZero() {
+		c.unacked -= c.pendingAcks
+		c.pendingAcks = 0
 	}
 }
 
@@ -195,12 +209,12 @@ func (c *conn) breakOff() {
 	}
 }
 
-// drop forgets this end, which takes nothing any more. The caller holds mu.
+// drop removes this end from the network, and discards its unread data. The caller holds mu.
 func (c *conn) drop() {
 	c.net.conns = slices.DeleteFunc(c.net.conns, func(o *conn) bool { return o == c })
 	c.segments = nil
-	c.size = 0
-	c.taken = 0
+	c.unacked = 0
+	c.pendingAcks = 0
 	c.wake()
 }
 
@@ -208,16 +222,18 @@ func (c *conn) drop() {
 // The caller holds mu.
 func (c *conn) die() {
 	c.breakOff()
-	if c.peer.way.cut.IsZero() {
+	if c.peer.inbound.cut.IsZero() {
 		c.peer.breakOff()
 	} else {
-		c.peer.resetHeld = true
+		c.peer.resetPending = true
 	}
 }
 
-func (c *conn) SetDeadline(t time.Time) error      { return c.setDeadlines(t, &c.readBy, &c.writeBy) }
-func (c *conn) SetReadDeadline(t time.Time) error  { return c.setDeadlines(t, &c.readBy) }
-func (c *conn) SetWriteDeadline(t time.Time) error { return c.setDeadlines(t, &c.writeBy) }
+func (c *conn) SetDeadline(t time.Time) error {
+	return c.setDeadlines(t, &c.readDeadline, &c.writeDeadline)
+}
+func (c *conn) SetReadDeadline(t time.Time) error  { return c.setDeadlines(t, &c.readDeadline) }
+func (c *conn) SetWriteDeadline(t time.Time) error { return c.setDeadlines(t, &c.writeDeadline) }
 
 func (c *conn) setDeadlines(t time.Time, which ...*time.Time) error {
 	c.net.mu.Lock()
@@ -232,7 +248,7 @@ func (c *conn) setDeadlines(t time.Time, which ...*time.Time) error {
 	return nil
 }
 
-// wake makes everybody who waits at either end check again. The caller holds mu.
+// wake wakes all goroutines that wait at either end. The caller holds mu.
 func (c *conn) wake() {
 	c.changed.Broadcast()
 	c.peer.changed.Broadcast()

@@ -17,7 +17,7 @@ type Host struct {
 	net  *Network
 	name string
 
-	// of net.mu
+	// Protected by net.mu.
 	dials int
 	down  bool
 	lives int // how often the host went down
@@ -72,18 +72,20 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 			return fail(syscall.ENETDOWN)
 		case !n.whole(h.name, to.host):
 			n.changed.Wait()
-			if n.resend > 0 { // a dial's first pause is 1 s
-				n.sleep(ctx, resent(began, time.Now(), time.Second))
+			if n.resend > 0 { // TCP first retransmits a SYN after one second.
+				n.sleep(ctx, nextRetransmission(began, time.Now(), time.Second))
 			}
 			arrived = false // the request is sent again
 		case !arrived:
-			n.sleep(ctx, time.Now().Add(n.transit(n.link(h.name, to.host))+n.transit(n.link(to.host, h.name))))
+			roundTrip := n.transit(n.link(h.name, to.host)) + n.transit(n.link(to.host, h.name))
+			n.sleep(ctx, time.Now().Add(roundTrip))
 			arrived = true
 		case n.ports[to] == nil:
 			return fail(syscall.ECONNREFUSED)
 		default:
 			h.dials++
-			ours, theirs := n.connect(address{h.name, strconv.Itoa(40000 + h.dials%20000)}, to)
+			ephemeralPort := strconv.Itoa(40000 + h.dials%20000)
+			ours, theirs := n.connect(address{host: h.name, port: ephemeralPort}, to)
 			n.ports[to].queue = append(n.ports[to].queue, theirs)
 			n.changed.Broadcast()
 			return ours, nil
@@ -121,11 +123,11 @@ func (h *Host) Up() {
 	h.down = false
 }
 
-// listener is an open port, as long as the network has it.
+// listener is a port. It is open as long as it is in Network.ports.
 type listener struct {
 	net   *Network
 	addr  address
-	queue []*conn // that were not accepted yet
+	queue []*conn // connections that have not been accepted yet
 }
 
 func (l *listener) Addr() net.Addr { return l.addr }

@@ -18,7 +18,7 @@ type Network struct {
 	links   map[[2]string]*link
 	ports   map[address]*listener
 	conns   []*conn       // the ends that are neither closed nor broken, in the order of creation
-	changed sync.Cond     // on mu: something that a dial or an Accept may wait for
+	changed sync.Cond     // signals a change that a Dial or an Accept may be waiting for; uses mu
 	resend  time.Duration // see Resend
 }
 
@@ -61,24 +61,25 @@ func (n *Network) Cut(from, to string) {
 	}
 }
 
-// Resend makes data that was held arrive when TCP would send it again after the link is
-// healed: this long after it was cut, and then each time twice as long after the last
-// attempt. On Linux, the first pause is at least 200 ms. With 0, held data arrives at once.
+// Resend makes held data arrive at TCP's next retransmission after a link is healed. The first retransmission happens
+// this long after the cut, and each later pause is twice the previous one. On Linux, the first pause is at least
+// 200 ms. With 0, held data arrives as soon as the link is healed.
 func (n *Network) Resend(first time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.resend = first
 }
 
-// resent returns when data that was first sent at a time is sent again after now.
-func resent(first, now time.Time, pause time.Duration) time.Time {
+// nextRetransmission returns the earliest transmission that is not before now. The first transmission is at first, and
+// the pause doubles after each one.
+func nextRetransmission(first, now time.Time, pause time.Duration) time.Time {
 	for ; first.Before(now); pause *= 2 {
 		first = first.Add(pause)
 	}
 	return first
 }
 
-// wait waits until something changes, or a time unless that is zero. The caller holds the lock.
+// wait waits for a signal on c, or until a deadline. A zero deadline means none. The caller holds the lock.
 func wait(c *sync.Cond, until time.Time) {
 	if !until.IsZero() {
 		defer time.AfterFunc(time.Until(until), func() { broadcast(c) }).Stop()
@@ -92,7 +93,7 @@ func broadcast(c *sync.Cond) {
 	c.Broadcast()
 }
 
-// sleep waits until a time, unless ctx ends before. The caller holds mu, and wakes it when ctx ends.
+// sleep waits until the given time, or until ctx ends. The caller holds mu, and must signal n.changed when ctx ends.
 func (n *Network) sleep(ctx context.Context, until time.Time) {
 	for ctx.Err() == nil && time.Now().Before(until) {
 		wait(&n.changed, until)
@@ -163,7 +164,7 @@ func (n *Network) Reset(a, b string) {
 	for _, c := range slices.Clone(n.conns) {
 		here := c.local.host
 		there := c.remote.host
-		if here == a && there == b || here == b && there == a {
+		if (here == a && there == b) || (here == b && there == a) {
 			c.breakOff()
 		}
 	}
@@ -201,10 +202,10 @@ func (n *Network) heal(l *link) {
 	}
 	sent := time.Now()
 	if n.resend > 0 {
-		sent = resent(l.cut, sent, n.resend)
+		sent = nextRetransmission(l.cut, sent, n.resend)
 	}
 	for _, c := range slices.Clone(n.conns) {
-		if c.way == l {
+		if c.inbound == l {
 			c.release(sent.Add(n.transit(l)))
 		}
 	}

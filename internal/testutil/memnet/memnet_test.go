@@ -102,9 +102,11 @@ func TestConn_BothWays(t *testing.T) {
 		wantRead(t, p.b, "hel")
 		wantRead(t, p.b, "lo")
 		wantRead(t, p.a, "and back")
-		if got := p.b.LocalAddr().String() + p.b.RemoteAddr().String() + p.a.RemoteAddr().String(); got != "b:9400"+
-			p.a.LocalAddr().String()+"b:9400" {
-			t.Errorf("addresses %s", got)
+		if local, remote := p.b.LocalAddr().String(), p.a.RemoteAddr().String(); local != "b:9400" || remote != local {
+			t.Errorf("b has the address %s, and a sees %s, want b:9400 for both", local, remote)
+		}
+		if got, want := p.b.RemoteAddr().String(), p.a.LocalAddr().String(); got != want {
+			t.Errorf("b sees the address %s, want %s", got, want)
 		}
 		mustWrite(t, p.a, "last")
 		wantError(t, "close", p.a.Close(), nil)
@@ -231,7 +233,7 @@ func TestCut_OneWay(t *testing.T) {
 	})
 }
 
-// After an interruption of 3.1 s, TCP's next attempt is at 6.2 s, and a dial's at 7 s.
+// Data is retransmitted after 0.2, 0.6, 1.4, 3 and 6.2 s, and a SYN after 1, 3 and 7 s. The link is healed after 3.1 s.
 func TestResend_PausesDouble(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := mustPair(t)
@@ -307,7 +309,7 @@ func TestDial_CutWaitsForHeal(t *testing.T) {
 		for _, way := range [][2]string{{"a", "b"}, {"b", "a"}} {
 			n.Cut(way[0], way[1])
 			if n.Whole("a", "b") || n.Whole("b", "a") {
-				t.Errorf("cut from %s to %s, and whole", way[0], way[1])
+				t.Errorf("Whole() = true after a cut from %s to %s", way[0], way[1])
 			}
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			begin := time.Now()
@@ -389,6 +391,7 @@ func TestResetAndDown(t *testing.T) {
 		wantError(t, "listen of a dead host", err, syscall.ENETDOWN)
 		_, err = p.Host("c").Dial(context.Background(), "b:9400")
 		wantError(t, "dial by a dead host", err, syscall.ENETDOWN)
+		// A dial does not survive a restart of its host.
 		p.Host("c").Up()
 		p.Cut("c", "b")
 		late := make(chan error, 1)
@@ -397,7 +400,7 @@ func TestResetAndDown(t *testing.T) {
 		p.Host("c").Down()
 		p.Host("c").Up()
 		p.Heal("c", "b")
-		wantError(t, "dial by who is dead since", <-late, syscall.ENETDOWN)
+		wantError(t, "dial of a host that restarted meanwhile", <-late, syscall.ENETDOWN)
 		cl = mustListen(t, p.Host("c"), "c:7")
 		mustDial(t, p.Host("a"), cl)
 	})
@@ -410,28 +413,28 @@ func TestConn_RandomFaults(t *testing.T) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				p := mustPair(t)
-				chance := rand.New(rand.NewPCG(seed, 1))
+				random := rand.New(rand.NewPCG(seed, 1))
 				stop := make(chan struct{})
 				var wg sync.WaitGroup
 				wg.Go(func() {
 					for {
 						from, to := "a", "b"
-						if chance.IntN(2) == 0 {
+						if random.IntN(2) == 0 {
 							from, to = to, from
 						}
-						switch chance.IntN(4) {
+						switch random.IntN(4) {
 						case 0:
 							p.Cut(from, to)
 						case 1, 2:
 							p.Heal(from, to)
 						case 3:
-							p.Delay(from, to, time.Duration(chance.IntN(20))*time.Millisecond,
-								time.Duration(chance.IntN(20))*time.Millisecond)
+							p.Delay(from, to, time.Duration(random.IntN(20))*time.Millisecond,
+								time.Duration(random.IntN(20))*time.Millisecond)
 						}
 						select {
 						case <-stop:
 							return
-						case <-time.After(time.Duration(chance.IntN(50)) * time.Millisecond):
+						case <-time.After(time.Duration(random.IntN(50)) * time.Millisecond):
 						}
 					}
 				})
@@ -453,6 +456,7 @@ func TestConn_RandomFaults(t *testing.T) {
 						}
 					})
 					ends.Go(func() {
+						// Generate the same data as the writer, from the same seeds.
 						want, got := make([]byte, total), make([]byte, total)
 						pieces := rand.New(rand.NewPCG(seed, uint64(2+i)))
 						stream := source()
