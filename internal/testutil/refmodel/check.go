@@ -106,7 +106,9 @@ func (m *Model) checkWorkers(reg *registry.Registry) error {
 			continue // While two processes share a name, the registry requests no sync. That is not modeled.
 		}
 		wantNeeded := w.syncReason != "" && !w.syncing()
-		if got, needed := reg.SyncWanted(w.ref); needed != wantNeeded || !w.syncing() && got.Reason != w.syncReason {
+		got, needed := reg.SyncWanted(w.ref)
+		wrongReason := !w.syncing() && got.Reason != w.syncReason
+		if needed != wantNeeded || wrongReason {
 			return fmt.Errorf("SyncWanted(%v) = %q, %t, want %q, %t",
 				w.ref, got.Reason, needed, w.syncReason, wantNeeded)
 		}

@@ -96,7 +96,8 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	syncTimeout := cmp.Or(report.SyncTimeout, registry.DefaultSyncTimeout)
 	for _, w := range m.workers() {
 		isSilent := suspectAfter > 0 && w.sendsHeartbeats && report.At-w.lastSeen > suspectAfter
-		w.suspect = isSilent || w.suspect && m.level >= registry.Level11
+		staysSuspect := w.suspect && m.level >= registry.Level11 // until it is heard from again
+		w.suspect = isSilent || staysSuspect
 		for _, s := range w.streams {
 			if s.sync != nil && syncTimeout > 0 && report.At-s.sync.startedAt > syncTimeout {
 				m.Cases["syncs aborted by a timeout"]++
@@ -117,8 +118,8 @@ func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 		}
 	}
 	for ref, w := range m.removed {
-		if w.at == 0 {
-			m.removed[ref] = removedWorker{w.locations, m.now}
+		if w.at == 0 { // It was removed before the registry had a time, so its TTL starts now.
+			m.removed[ref] = removedWorker{locations: w.locations, at: m.now}
 		} else if m.now-w.at > removedTTL {
 			delete(m.removed, ref)
 		}
