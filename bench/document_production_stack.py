@@ -9,11 +9,18 @@ from document_routing import by_name
 class Workload(NamedTuple):
     name: str
     cache: str  # a key of CPU_GIB
-    sample: str  # the traffic and the load for routerbench, or a generator of stack_traffic.py
-    chunk_tokens: int  # of this traffic
+    sample: str  # TRAFFIC:LOAD for routerbench's -samples, or the name of a generator in stack_traffic.py
+    chunk_tokens: int
     warm_up_minutes: int
-    minutes: int  # that are measured
-    samples: int
+    minutes: int  # the measured time, which follows the warm-up
+    samples: int  # the number of seeds
+
+
+class Situation(NamedTuple):
+    """What happens to the fleet during a run."""
+
+    label: str
+    run_fields: dict[str, Any]  # fields of stack_replay.Run
 
 
 class Case(NamedTuple):
@@ -22,7 +29,7 @@ class Case(NamedTuple):
     workload: Workload
     routers: str  # a key of ROUTERS
     situation: str = "steady"  # a key of SITUATIONS
-    sessions: bool = False
+    sessions: bool = False  # Clients send session IDs.
 
     @property
     def policies(self) -> tuple[str, ...]:
@@ -34,50 +41,60 @@ class Case(NamedTuple):
         return ("wrapper", "history", "roundrobin") if self in STEADY else ("wrapper", "roundrobin")
 
     def __str__(self) -> str:
-        parts = [self.workload.name, f"{self.workload.cache} cache", SITUATIONS[self.situation][0].lower(),
-                 f"{self.routers} router{'s' * (self.routers == 'three')}", "with session IDs" * self.sessions]
-        return ", ".join(filter(None, parts))
+        parts = [self.workload.name, f"{self.workload.cache} cache"]
+        if label := SITUATIONS[self.situation].label:
+            parts.append(label.lower())
+        parts.append("three routers" if self.routers == "three" else f"{self.routers} router")
+        if self.sessions:
+            parts.append("with session IDs")
+        return ", ".join(parts)
 
 
 CPU_GIB = {"small": 5, "large": 160}  # LMCache's default, and the guide's setting
-# The fields of stack_replay.Run for each part of a case.
-ROUTERS: dict[str, dict[str, Any]] = {"one": {}, "three": {"routers": 3}, "restarted": {"restart": True}}
-IMPATIENT = {"timeout": 60}
-SITUATIONS: dict[str, tuple[str, dict[str, Any]]] = {
-    "steady": ("", {}),
-    "responses": ("Responses API", {"api": "/v1/responses"}),
-    "join": ("An engine joins", {"event": "join", **IMPATIENT}),
-    "drain": ("An engine drains", {"event": "drain", **IMPATIENT}),
-    "crash": ("An engine crashes", {"event": "crash", **IMPATIENT}),
-    "refuse": ("An engine refuses", {"event": "refuse", **IMPATIENT}),
-    "hang": ("An engine hangs", {"event": "hang", **IMPATIENT, "timeout": 30}),
-    "failing": ("A client fails everywhere", {"client": "failing"}),
-    "job": ("A batch job does not stream", {"client": "job"}),
-}
-CLIENTS = "failing", "job"
 
-CODING = Workload("Coding", "large", "agents:0.2", 1024, 15, 20, 5)
-ASSISTANT = Workload("Assistant", "large", "assistant", 256, 3, 5, 1)
-SHORT_CHATS = Workload("Short chats", "large", "short:0.5", 256, 15, 2, 1)
-DOCUMENTS = Workload("Documents", "large", "documents", 256, 5, 5, 1)
-WORKLOADS = (
-    CODING,
-    Workload("Coding", "small", "agents:0.06", 1024, 15, 20, 25),  # These vary the most.
-    *(Workload("Mooncake's chats", cache, "chat:0.75", 512, 15, 10, 1) for cache in ("large", "small")),
-    SHORT_CHATS,
-    SHORT_CHATS._replace(cache="small"),
-)
+# The fields of stack_replay.Run for each setup of the routers.
+ROUTERS: dict[str, dict[str, Any]] = {"one": {}, "three": {"routers": 3}, "restarted": {"restart": True}}
+SITUATIONS = {
+    "steady": Situation("", {}),
+    "responses": Situation("Responses API", {"api": "/v1/responses"}),
+    "join": Situation("An engine joins", {"event": "join", "timeout": 60}),
+    "drain": Situation("An engine drains", {"event": "drain", "timeout": 60}),
+    "crash": Situation("An engine crashes", {"event": "crash", "timeout": 60}),
+    "refuse": Situation("An engine refuses", {"event": "refuse", "timeout": 60}),
+    "hang": Situation("An engine hangs", {"event": "hang", "timeout": 30}),
+    "failing": Situation("A client fails everywhere", {"client": "failing"}),
+    "job": Situation("A batch job does not stream", {"client": "job"}),
+}
+CLIENTS = "failing", "job"  # the situations in which another client shares the fleet
+
+# The workloads that routerbench writes to files.
+CODING = Workload("Coding", cache="large", sample="agents:0.2", chunk_tokens=1024, warm_up_minutes=15, minutes=20, samples=5)
+CODING_SMALL_CACHE = CODING._replace(cache="small", sample="agents:0.06", samples=25)  # Its samples vary the most.
+CHATS = Workload("Mooncake's chats", cache="large", sample="chat:0.75", chunk_tokens=512, warm_up_minutes=15, minutes=10, samples=1)
+SHORT_CHATS = Workload("Short chats", cache="large", sample="short:0.5", chunk_tokens=256, warm_up_minutes=15, minutes=2, samples=1)
+WORKLOADS = (CODING, CODING_SMALL_CACHE, CHATS, CHATS._replace(cache="small"), SHORT_CHATS, SHORT_CHATS._replace(cache="small"))
+
+# The workloads that stack_traffic.py generates.
+ASSISTANT = Workload("Assistant", cache="large", sample="assistant", chunk_tokens=256, warm_up_minutes=3, minutes=5, samples=1)
+DOCUMENTS = Workload("Documents", cache="large", sample="documents", chunk_tokens=256, warm_up_minutes=5, minutes=5, samples=1)
+
+# The first table, in which all engines keep serving.
 STEADY = [Case(workload, routers) for workload in WORKLOADS for routers in ROUTERS]
 STEADY += [Case(workload, routers) for workload in (ASSISTANT, DOCUMENTS) for routers in ("one", "three")]
 WITH_IDS = [case._replace(sessions=True) for case in STEADY]
+
+# The second table.
 EVENTS = [Case(ASSISTANT, routers, event) for event in ("join", "drain", "crash", "refuse", "hang") for routers in ("one", "three")]
 EVENTS += [Case(CODING, "one", situation) for situation in ("drain", "hang", "responses")]
-COMPARED = STEADY + WITH_IDS + EVENTS  # with other policies
+
+# The third table, which compares each of these cases with the same case beside another client.
 UNDISTURBED = [Case(CODING, "one"), Case(SHORT_CHATS, "one"), Case(SHORT_CHATS, "three")]
+
+COMPARED = STEADY + WITH_IDS + EVENTS  # the cases that are also measured with other policies
 CASES = COMPARED + [case._replace(situation=client) for case in UNDISTURBED for client in CLIENTS]
 AFTERMATH_MINUTES = 5  # the most that is measured after a restart or an event
 PROMPT_SIZES = (2000, 30_000)
-TOLERANCE = 1.1
+TOLERANCE = 1.1  # The wrapper counts as behind if its figure exceeds another policy's by more than this factor.
 NAMES = {"history": "history alone", "roundrobin": "round robin", "session": "session affinity"}
 
 CONCLUSION = """\
@@ -174,7 +191,8 @@ Command: `make bench LEGS=production-stack-cpu PRODUCTION_STACK=venv/bin/python`
 
 def row_name(case: Case, policy: str, seed: int, figure: str) -> str:
     workload = case.workload
-    return f"{workload.sample}/{workload.cache}/{case.situation}/{case.routers}/{policy}{'+ids' * case.sessions}: {figure}, seed {seed}"
+    setup = f"{policy}+ids" if case.sessions else policy
+    return f"{workload.sample}/{workload.cache}/{case.situation}/{case.routers}/{setup}: {figure}, seed {seed}"
 
 
 def cpu_row_name(logic: str, prompt_tokens: int) -> str:
@@ -182,6 +200,8 @@ def cpu_row_name(logic: str, prompt_tokens: int) -> str:
 
 
 class Results:
+    """The recorded figures, and the tables and phrases that are made from them."""
+
     def __init__(self, leg: dict[str, Any]) -> None:
         self._rows = by_name(leg)
 
@@ -227,9 +247,13 @@ class Results:
     def steady_table(self) -> str:
         lines = []
         for case in self.measured(STEADY):
-            workload, rate = case.workload, median(self.samples(case._replace(routers="one"), "wrapper", "requests_per_second"))
-            traffic = f"{workload.name}, {rate:.1f} requests/s, {CPU_GIB[workload.cache]} GiB" if case.routers == "one" else ""
-            cells = [self._wait_and_hits(shown, policy) for shown in (case, case._replace(sessions=True)) for policy in shown.policies]
+            workload, traffic = case.workload, ""
+            if case.routers == "one":  # Only the first row of a workload names it.
+                rate = median(self.samples(case, "wrapper", "requests_per_second"))
+                traffic = f"{workload.name}, {rate:.1f} requests/s, {CPU_GIB[workload.cache]} GiB"
+            with_ids = case._replace(sessions=True)
+            cells = [self._wait_and_hits(case, policy) for policy in case.policies]
+            cells += [self._wait_and_hits(with_ids, policy) for policy in with_ids.policies]
             lines.append(f"| {traffic} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
@@ -237,7 +261,7 @@ class Results:
         lines = []
         for case in self.measured(EVENTS):
             cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.policies]
-            event = f"{case.workload.name} | {SITUATIONS[case.situation][0]}" if case.routers == "one" else "|"
+            event = f"{case.workload.name} | {SITUATIONS[case.situation].label}" if case.routers == "one" else "|"
             lines.append(f"| {event} | {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
@@ -249,6 +273,7 @@ class Results:
         return "\n".join(lines)
 
     def _shortfalls(self, case: Case) -> list[str]:
+        """Returns a phrase if the wrapper is behind in its p90, and another if it is behind in its failures."""
         ours, others = self.p90(case, "wrapper"), case.policies[1:]
         rivals = {f"with {NAMES[policy]}": self.p90(case, policy) for policy in others}
         if case.sessions:
@@ -293,7 +318,8 @@ def section(leg: dict[str, Any]) -> str:
                           restarted=results.gain("restarted", "history"), restarted_affinity=results.gain("restarted", "session"),
                           steady=results.steady_table(), events=results.events_table(), clients=results.clients_table(),
                           misses=results.misses(), notes="".join(f"\n\n{note}" for note in leg["notes"]),
-                          large_samples=len(results.seeds(Case(CODING, "one"))), small_samples=len(results.seeds(Case(WORKLOADS[1], "one"))),
+                          large_samples=len(results.seeds(Case(CODING, "one"))),
+                          small_samples=len(results.seeds(Case(CODING_SMALL_CACHE, "one"))),
                           unmeasured=results.unmeasured())
 
 

@@ -131,7 +131,9 @@ def by_name(leg: dict[str, Any]) -> dict[str, float]:
 
 def samples(leg: dict[str, Any], case: str, replicas: int, setup: str, figure: str) -> list[float]:
     """Returns a figure of the routers benchmark for each seed."""
-    prefix = router_row_name(case, 1 if setup == STATELESS else replicas, setup, 0, figure).removesuffix("0")
+    if setup == STATELESS:
+        replicas = 1
+    prefix = router_row_name(case, replicas, setup, 0, figure).removesuffix("0")  # the name without the seed
     return [value for name, value in by_name(leg).items() if name.startswith(prefix)]
 
 
@@ -150,7 +152,8 @@ def with_range(values: list[float]) -> str:
 
 def best_goodputs(leg: dict[str, Any], case: str, replicas: int, setups: list[str]) -> list[float]:
     """Returns the goodput for each seed of the setup with the highest mean, or nothing if none was measured."""
-    return max(filter(None, (samples(leg, case, replicas, setup, "goodput") for setup in setups)), key=mean, default=[])
+    by_setup = [samples(leg, case, replicas, setup, "goodput") for setup in setups]
+    return max((goodputs for goodputs in by_setup if goodputs), key=mean, default=[])
 
 
 def goodput_table(leg: dict[str, Any]) -> str:
@@ -188,12 +191,19 @@ def conclusion(leg: dict[str, Any]) -> str:
 
 def measured_verdicts(leg: dict[str, Any], case: str, replicas: int) -> list[bool]:
     """Applies the rule of kvctrld estimate's verdict to what vllm-router reached with and without kvctrl, for each seed."""
-    def improves(our_hits: float, our_wait: float, their_hits: float, their_wait: float) -> bool:
-        saves_work = our_hits - their_hits >= 0.05 * (100 - their_hits)
-        return their_wait >= max(1.5 * our_wait, our_wait + 0.25) or saves_work and our_wait < max(1.5 * their_wait, their_wait + 0.25)
+    def clearly_longer(wait: float, other: float) -> bool:
+        return wait >= max(1.5 * other, other + 0.25)
 
-    return list(map(improves, *(samples(leg, case, replicas, setup, figure)
-                                for setup in ("kv_aware+kvctrl", "cache_aware") for figure in ("hit_rate", "wait_p90_seconds"))))
+    def improves(our_hits: float, our_wait: float, their_hits: float, their_wait: float) -> bool:
+        saves_work = our_hits - their_hits >= 0.05 * (100 - their_hits)  # avoids at least 5% of the misses
+        return clearly_longer(their_wait, our_wait) or (saves_work and not clearly_longer(our_wait, their_wait))
+
+    def hits_and_waits(setup: str) -> tuple[list[float], list[float]]:
+        return samples(leg, case, replicas, setup, "hit_rate"), samples(leg, case, replicas, setup, "wait_p90_seconds")
+
+    our_hits, our_waits = hits_and_waits("kv_aware+kvctrl")
+    their_hits, their_waits = hits_and_waits("cache_aware")
+    return list(map(improves, our_hits, our_waits, their_hits, their_waits))
 
 
 def estimate_accuracy(leg: dict[str, Any]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""The measurements of the coordinator plane, C1 to C7."""
+"""The benchmarks of the coordinator plane: cache events, lookups, memory, restarts and failovers. C1 to C7 are the IDs of their targets."""
 
 import functools
 import os
@@ -8,52 +8,87 @@ from coordinators import Coordinators
 from legs import MILLION, Row, of
 from processes import wait_until
 
+# The flags of kvctrld bench mp-events for each kind of event.
 EVENTS = {"8 ranks": {"ranks": 8}, "1 rank": {"ranks": 1}, "8 ranks with token ids": {"ranks": 8, "token_ids": 256}}
+
+# The flags for each pace of the large POSTs that compete with heartbeats.
+PACES = {"10/s": {"rate": 10}, "one after the other": {}}
+
+# The targets for events, in entries per second.
+MIN_EVENT_RATES = {"8 ranks": MILLION, "1 rank": 600_000, "8 ranks with token ids": 300_000}
+MIN_REPLICATED_EVENT_RATES = {"8 ranks": 500_000, "1 rank": 250_000}
+
+# The targets for /directory/lookup, with the load tool's short and long prompt. /directory/match must reach twice the rate.
+LOOKUP_TARGETS = ({"min_rate": 5000, "max_p50_ms": 0.5}, {"min_rate": 900, "max_p50_ms": 4})
 
 
 def mp(leg):
-    """C1, C3, C4 and C5, with ten million placements; LMCache's coordinator has what it can take in the same time."""
+    """Compares one replica that has ten million placements with LMCache's coordinator, which has only those that the loads store."""
     coordinators = Coordinators(leg.systems)
 
-    def measure(system, placements):
-        took = {}
-        if placements:
-            took["memory"] = _fill(system, placements, ranks=8)
-        for match in ({}, {"match": True})[:2 if placements else 1]:
-            took[f"lookup{len(match)}"] = system.load("mp-lookup", duration=f"{leg.part_of(4)}s", **match)
-        beside = {"servers": 1, "entries": 20_000, "heartbeats": 100, "duration": f"{leg.part_of(8)}s"}
-        took["beats"] = [system.load("mp-events", **beside, **pace)["heartbeat_max_ms"] for pace in ({"rate": 10}, {})]
-        before, stored = system.memory(), 0
-        for name, flags in EVENTS.items():
-            figures = system.load("mp-events", duration=f"{leg.part_of(8)}s", **flags)
-            took[name], stored = figures["per_second"], stored + figures["placements"]
-            if not placements:
-                took.setdefault("memory", (system.memory() - before) / stored)
-        return took
+    def measure_lmcache(system):
+        figures = _measure(leg, system, placements=0)
+        _restart_lmcache(system, leg)
+        return figures
 
-    theirs = {}
-    if leg.systems.package:
-        theirs = leg.on(coordinators.lmcache(), lambda system: measure(system, 0) | {"restart": _restart_lmcache(system, leg)})
-    ours = leg.on(coordinators.replicas(1), lambda system: measure(system, leg.part_of(10 * MILLION)))
-    rows = []
-    for (name, _), least in zip(EVENTS.items(), (MILLION, 600_000, 300_000)):
-        rows.append(_least("C1", f"POST /events, entries of {name}", ours[name], theirs.get(name), least, 50))
-    for key, path, factor in (("lookup0", "lookup", 1), ("lookup1", "match", 2)):
-        for i, (least, most) in enumerate(((5000, 0.5), (900, 4))):
-            figures, their = ours[key][i], (theirs.get(key) or [{}, {}])[i]
-            what = f"/directory/{path} by {figures['tokens']} tokens, 8 ranks"
-            rows.append(_least("C3", what, figures["per_second"], their.get("per_second"), least * factor))
-            if factor == 1:
-                rows.append(Row.most("C3", f"{what}: p50", "ms", figures["p50_ms"], most, their.get("p50_ms")))
+    theirs = leg.on(coordinators.lmcache(), measure_lmcache) if leg.systems.package else {}
+    ours = leg.on(coordinators.replicas(1), lambda system: _measure(leg, system, placements=leg.part_of(10 * MILLION)))
+
+    rows = [_rate_row("C1", f"POST /events, entries of {name}", ours[name], theirs.get(name), min_rate, factor=50)
+            for name, min_rate in MIN_EVENT_RATES.items()]
+    rows += _lookup_rows(ours, theirs)
     rows.append(Row.most("C4", "memory of a placement, 8 ranks in L1 and L2", "B", ours["memory"], 8, theirs.get("memory")))
-    return rows + [Row.most("C5", f"longest heartbeat of 100/s beside POSTs of 20 000 entries, {pace}", "ms", our, 10, their)
-                   for pace, our, their in zip(("10/s", "one after the other"), ours["beats"], theirs.get("beats") or [None, None])]
+    for pace in PACES:
+        what = f"longest heartbeat of 100/s beside POSTs of 20 000 entries, {pace}"
+        rows.append(Row.most("C5", what, "ms", ours["heartbeat_ms"][pace], 10, theirs.get("heartbeat_ms", {}).get(pace)))
+    return rows
 
 
-def _least(target, what, ours, theirs, least, factor=0):
-    """A row whose target is a rate and, if factor is given, that many times LMCache's."""
-    reached = ours >= least and (not theirs or ours >= factor * theirs)
-    return Row(target, what, "/s", ours, theirs, f"{least:,}".replace(",", " ") + (f" and {factor}x" if factor else ""), reached)
+def _measure(leg, system, placements):
+    """Fills a coordinator with placements, runs every load, and returns the figures by name.
+
+    placements is 0 for LMCache's coordinator, which is too slow to be filled and has no /directory/match.
+    """
+    figures = {}
+    if placements:
+        figures["memory"] = _fill(system, placements, ranks=8)
+
+    figures["lookup"] = system.load("mp-lookup", duration=f"{leg.part_of(4)}s")
+    if placements:
+        figures["match"] = system.load("mp-lookup", duration=f"{leg.part_of(4)}s", match=True)
+
+    large_posts = {"servers": 1, "entries": 20_000, "heartbeats": 100, "duration": f"{leg.part_of(8)}s"}
+    figures["heartbeat_ms"] = {pace: system.load("mp-events", **large_posts, **flags)["heartbeat_max_ms"] for pace, flags in PACES.items()}
+
+    memory_before = system.memory()
+    for name, flags in EVENTS.items():
+        result = system.load("mp-events", duration=f"{leg.part_of(8)}s", **flags)
+        figures[name] = result["per_second"]
+        if "memory" not in figures:  # Without a fill, the first of these loads shows the memory per placement.
+            figures["memory"] = (system.memory() - memory_before) / result["placements"]
+    return figures
+
+
+def _lookup_rows(ours, theirs):
+    rows = []
+    for route, rate_multiple in (("lookup", 1), ("match", 2)):
+        for i, target in enumerate(LOOKUP_TARGETS):
+            our = ours[route][i]
+            their = theirs[route][i] if theirs.get(route) else {}
+            what = f"/directory/{route} by {our['tokens']} tokens, 8 ranks"
+            rows.append(_rate_row("C3", what, our["per_second"], their.get("per_second"), target["min_rate"] * rate_multiple))
+            if route == "lookup":
+                rows.append(Row.most("C3", f"{what}: p50", "ms", our["p50_ms"], target["max_p50_ms"], their.get("p50_ms")))
+    return rows
+
+
+def _rate_row(target, what, ours, theirs, min_rate, factor=0):
+    """Returns a row whose target is min_rate and, if factor is given, that many times LMCache's rate."""
+    reached = ours >= min_rate and (not theirs or ours >= factor * theirs)
+    want = f"{min_rate:,}".replace(",", " ")
+    if factor:
+        want += f" and {factor}x"
+    return Row(target, what, "/s", ours, theirs, want, reached)
 
 
 def _restart_lmcache(system, leg):
@@ -64,7 +99,6 @@ def _restart_lmcache(system, leg):
     held = coordinator.endpoint.request("GET", "/directory/stats")[1]["num_placements"]
     took = _restart(coordinator)
     leg.notes.append(f"LMCache's coordinator, killed with {held} placements, answers after {took:.1f} s, from its checkpoint.")
-    return took
 
 
 def _restart(coordinator):
@@ -76,7 +110,7 @@ def _restart(coordinator):
 
 
 def _fill(system, placements, **flags):
-    """Stores placements and returns the memory that each takes, without what the first tenth needs once."""
+    """Stores placements, and returns the memory per placement. The first tenth is not counted, because it includes fixed costs."""
     first, held = placements // 10, []
     for n in (first, placements - first):
         system.load("mp-events", placements=n, duration="0s", **flags)
@@ -86,28 +120,31 @@ def _fill(system, placements, **flags):
 
 
 def mp_restart(leg):
-    """C6, and C4 with one rank."""
-
+    """Measures the time to restart after kill -9, and the memory per placement with one rank."""
     def measure(system, placements):
-        return _fill(system, placements, ranks=1), _restart(system.controllers[0])
+        memory = _fill(system, placements, ranks=1)
+        return {"memory": memory, "restart_seconds": _restart(system.controllers[0])}
 
-    new = Coordinators(leg.systems).replicas
-    few, many = (leg.on(new(1), functools.partial(measure, placements=leg.part_of(n * MILLION))) for n in (1, 10))
-    return [Row.most("C4", "the same, 1 rank", "B", many[0], 42),
-            Row.most("C6", "kill -9 with 1 M placements, until it answers", "s", few[1], 1),
-            Row.most("C6", "the same with 10 M", "s", many[1], 3)]
+    coordinators = Coordinators(leg.systems)
+    few = leg.on(coordinators.replicas(1), functools.partial(measure, placements=leg.part_of(MILLION)))
+    many = leg.on(coordinators.replicas(1), functools.partial(measure, placements=leg.part_of(10 * MILLION)))
+    return [Row.most("C4", "the same, 1 rank", "B", many["memory"], 42),
+            Row.most("C6", "kill -9 with 1 M placements, until it answers", "s", few["restart_seconds"], 1),
+            Row.most("C6", "the same with 10 M", "s", many["restart_seconds"], 3)]
 
 
 def mp_three(leg):
-    """C2."""
-    ours = leg.on(Coordinators(leg.systems).replicas(3), lambda system: [
-        system.load("mp-events", duration=f"{leg.part_of(8)}s", **EVENTS[name])["per_second"] for name in ("8 ranks", "1 rank")])
-    return [_least("C2", f"the same through three replicas, {name}", rate, None, least)
-            for name, rate, least in zip(("8 ranks", "1 rank"), ours, (500_000, 250_000))]
+    """Measures the rate of events through three replicas."""
+    def measure(system):
+        return {name: system.load("mp-events", duration=f"{leg.part_of(8)}s", **EVENTS[name])["per_second"] for name in MIN_REPLICATED_EVENT_RATES}
+
+    rates = leg.on(Coordinators(leg.systems).replicas(3), measure)
+    return [_rate_row("C2", f"the same through three replicas, {name}", rates[name], None, min_rate)
+            for name, min_rate in MIN_REPLICATED_EVENT_RATES.items()]
 
 
 def mp_kills(leg):
-    """C7."""
+    """Counts the stores that are lost while leaders are killed."""
     figures = leg.go("./tests/e2e", "^BenchmarkCoordinator_Kills$", "-benchtime", "1x")
     lost = {unit: of(figures, "BenchmarkCoordinator_Kills", unit) for unit in ("lost", "lost-through-relay")}
     return [Row.most("C7", "ten leaders killed: stores lost, but for those in flight at the killed one", "", lost["lost"], 0),

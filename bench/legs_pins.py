@@ -144,21 +144,28 @@ def pins(leg: Leg) -> list[Row]:
     require_lmcache(leg)
     systems, other_work = leg.systems, []
     binary = older_binary(systems.home())
-    rounds: list[list[dict[str, float]]] = []
+    rounds: list[dict[str, dict[str, float]]] = []  # the figures of each system, by its name in contenders
     for _ in range(ROUNDS):
-        rounds.append([])
-        for system in (systems.three(*FLAGS, binary=binary), systems.three(*FLAGS), systems.three(*FLAGS, *WAL), systems.lmcache()):
+        rounds.append({})
+        contenders = {
+            "older": systems.three(*FLAGS, binary=binary),
+            "current": systems.three(*FLAGS),
+            "wal": systems.three(*FLAGS, *WAL),
+            "lmcache": systems.lmcache(),
+        }
+        for contender, system in contenders.items():
             other_work.append(busy_cores())
             with system:
-                rounds[-1].append(measure(leg, system))
+                rounds[-1][contender] = measure(leg, system)
     leg.commands.append("make bench LEGS=pins")
     if max(*other_work, busy_cores()) > SHARED_CORES:
         leg.notes.append("The machine was shared with other work.")
-    older, current, wal, lmcache = map(medians, zip(*rounds))
+    older, current, wal, lmcache = (medians([one[contender] for one in rounds]) for contender in ("older", "current", "wal", "lmcache"))
     rows = [row for name in document_pins.LABELS for row in rows_of(name, lmcache.get(name), older[name], current[name])]
     rows += [Row("P12", document_pins.wal_row_name(name), unit_of(name), wal[name], lmcache.get(name)) for name in document_pins.LABELS]
-    return rows + [Row("P12", document_pins.round_row_name(number), "/s", ours[RATE], theirs[RATE])
-                   for number, (_, ours, _, theirs) in enumerate(rounds)]
+    for number, figures in enumerate(rounds):
+        rows.append(Row("P12", document_pins.round_row_name(number), "/s", figures["current"][RATE], figures["lmcache"][RATE]))
+    return rows
 
 
 def medians(rounds: Sequence[dict[str, float]]) -> dict[str, float]:

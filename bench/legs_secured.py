@@ -135,8 +135,15 @@ def secured_traces(leg: Leg) -> list[Row]:
                    *(f"-fleet-{name}={path}" for name, path in paths.items()))
     for path in paths.values():
         leg.commands[-1] = leg.commands[-1].replace(path, os.path.basename(path))
-    return [Row("C2", case.partition("/")[2], unit, *((None, value) if unit == "lmcache-ms" else (value, None)))
-            for case, figures in cases.items() for unit, value in figures.items()]
+    rows = []
+    for case, figures in cases.items():
+        name = case.partition("/")[2]  # without the name of the Go benchmark
+        for unit, value in figures.items():
+            if unit == "lmcache-ms":
+                rows.append(Row("C2", name, unit, ours=None, lmcache=value))
+            else:
+                rows.append(Row("C2", name, unit, ours=value))
+    return rows
 
 
 def long_lookups(leg: Leg) -> list[Row]:

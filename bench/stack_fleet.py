@@ -55,7 +55,9 @@ class Cache:
 
     def prefix(self, request: Request) -> int:
         """Returns the number of the request's first tokens that are cached."""
-        return request.chunk_tokens * bisect.bisect(request.full_chunks, False, key=lambda chunk: chunk not in self._chunks)
+        # The cached chunks of a prompt are always its first ones, so a binary search finds the first that is missing.
+        first_missing = bisect.bisect(request.full_chunks, False, key=lambda chunk: chunk not in self._chunks)
+        return request.chunk_tokens * first_missing
 
     def clear(self) -> None:
         self._chunks.clear()
@@ -92,7 +94,9 @@ class Engine:
         """Returns the status of the response to a new request."""
         if self.state is State.DOWN:
             raise CannotConnect
-        return 500 if self.state is State.DRAINING or request.fails else 503 if self.state is State.REFUSING else 200
+        if self.state is State.DRAINING or request.fails:
+            return 500
+        return 503 if self.state is State.REFUSING else 200
 
     async def prefill(self, request: Request) -> int:
         """Returns at the first token, with the number of tokens that were cached."""

@@ -51,7 +51,7 @@ class Router:
         self.url = f"http://127.0.0.1:{port}"
         command = [python, "-m", MODULES[logic], "--host", "127.0.0.1", "--port", str(port), "--routing-logic", logic, "--session-key", "x-user-id",
                    "--service-discovery", "static", "--static-backends", ",".join(f"http://{address}" for address in addresses),
-                   "--static-models", ",".join("m" * len(addresses))]
+                   "--static-models", ",".join(["m"] * len(addresses))]
         self.process = Process(f"router-{logic}", command, os.path.join(directory, f"router-{logic}.log"), env, directory)
 
     def cpu_seconds(self, prompt_tokens: int, first: int) -> float:
@@ -89,9 +89,14 @@ def measure(python: str, env: dict[str, str], ports: Ports, directory: str, size
         results: dict[tuple[str, int], float] = {}
         for size in sizes:
             Mock.expect(size, addresses)
-            times = [{logic: router.cpu_seconds(size, i * BATCH) for logic, router in routers.items()} for i in range(1 + batches)]
-            results |= {(logic, size): sum(batch[logic] for batch in times[1:]) / (batches * BATCH) for logic in routers}  # The first warms up.
-        if f'kvctrl_router_lookups_total{{result="ok"}} {len(sizes) * (1 + batches) * BATCH}.0' not in call(f"{routers['kvaware'].url}/metrics"):
+            times: dict[str, list[float]] = {logic: [] for logic in routers}
+            for batch in range(1 + batches):
+                for logic, router in routers.items():
+                    times[logic].append(router.cpu_seconds(size, batch * BATCH))
+            for logic, (_warm_up, *measured) in times.items():
+                results[logic, size] = sum(measured) / (batches * BATCH)
+        requests = len(sizes) * (1 + batches) * BATCH
+        if f'kvctrl_router_lookups_total{{result="ok"}} {requests}.0' not in call(f"{routers['kvaware'].url}/metrics"):
             raise GaveUp("the wrapper has not looked up every request")
         return results
     finally:

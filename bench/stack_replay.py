@@ -35,13 +35,13 @@ class Run:
     workload: str  # the path of a file from routerbench, or a generator and its seed, such as assistant-1
     chunk_tokens: int
     warm_up_minutes: int
-    minutes: int  # that are measured
+    minutes: int  # the measured time, which follows the warm-up
     cpu_gib: int
     policy: str  # wrapper, history, session or roundrobin
     sessions: bool  # Clients send session IDs.
-    api: str = CHATS  # for a file's requests
+    api: str = CHATS  # the API of the requests that are read from a file
     routers: int = 1
-    restart: bool = False  # of the routers, at the end of the warm-up
+    restart: bool = False  # The routers restart at the end of the warm-up.
     event: str = "none"  # what happens to the first engine
     timeout: float | None = None  # how many seconds a client waits for a first token
     client: str | None = None  # a key of CLIENTS. It begins after the warm-up, and its own requests are not measured.
@@ -85,30 +85,34 @@ async def batch_job(send: Send, chunk_tokens: int) -> None:
     size, interrupt_at, restart_at = 48, 10, 15
     for first in itertools.count(1, size):
         batch = [unique_request(first + i, 1024, chunk_tokens, streams=False, decode_seconds=20) for i in range(size)]
-        for timeout, pause in (interrupt_at, restart_at), (None, 60 - restart_at):
-            for request in batch:
-                send(request, timeout)
-            await asyncio.sleep(pause)
+        for request in batch:
+            send(request, interrupt_at)
+        await asyncio.sleep(restart_at)
+        for request in batch:
+            send(request, None)
+        await asyncio.sleep(60 - restart_at)
 
 
 CLIENTS = {"failing": failing_client, "job": batch_job}
 
 
 async def replay(run: Run, workload: Workload) -> dict[str, float]:
+    """Sends all conversations to new routers and engines, and returns the figures of the requests that arrive after the warm-up."""
     loop, engines = asyncio.get_running_loop(), [Engine(number, run.cpu_gib) for number in range(ENGINES)]
     start, end = 60 * run.warm_up_minutes, 60 * (run.warm_up_minutes + run.minutes)
     for offset, state in EVENTS[run.event].items():
         loop.call_at(max(start + offset, 0), engines[0].enter, state)
-    before = [Router(run.policy, workload, engines) for _ in range(run.routers)]
-    after = [Router(run.policy, workload, engines) for _ in before] if run.restart else before
-    measured: list[Served | None] = []
+    warm_up_routers = [Router(run.policy, workload, engines) for _ in range(run.routers)]
+    routers = [Router(run.policy, workload, engines) for _ in range(run.routers)] if run.restart else warm_up_routers
+    measured: list[Served | None] = []  # None stands for a request whose attempts have all failed.
 
     async def send(request: Request, balancer: random.Random) -> Served | None:
         sent = loop.time()
         for attempts, pause in enumerate(BACKOFF, 1):
             if pause:
                 await asyncio.sleep(pause)
-            result = await attempt(run, balancer.choice(after if loop.time() >= start else before), request, run.timeout)
+            router = balancer.choice(routers if loop.time() >= start else warm_up_routers)
+            result = await attempt(run, router, request, run.timeout)
             if result:
                 return Served(request, loop.time() - sent, attempts, *result)
         return None
@@ -127,7 +131,7 @@ async def replay(run: Run, workload: Workload) -> dict[str, float]:
 
         def send_once(request: Request, timeout: float | None) -> None:
             workload.add(request)
-            attempts.append(loop.create_task(attempt(run, balancer.choice(after), request, timeout)))
+            attempts.append(loop.create_task(attempt(run, balancer.choice(routers), request, timeout)))
 
         attempts: list[asyncio.Task[object]] = []
         await asyncio.sleep(start)
@@ -139,6 +143,10 @@ async def replay(run: Run, workload: Workload) -> dict[str, float]:
     others = [disturb(run.client)] if run.client else []
     await asyncio.gather(*others, *(converse(turns) for turns in workload.conversations if turns[0].arrival <= end))
     await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)  # the last streams
+    return summarize(measured, start, end, engines[0])
+
+
+def summarize(measured: list[Served | None], start: int, end: int, first_engine: Engine) -> dict[str, float]:
     served = sorted(filter(None, measured), key=lambda served: served.wait)
     first_minute = [one.engine for one in served if one.request.arrival < start + 60]
     return {
@@ -147,7 +155,7 @@ async def replay(run: Run, workload: Workload) -> dict[str, float]:
         "wait_p90_seconds": served[len(served) * 9 // 10].wait,
         "failed": 1 - len(served) / len(measured),
         "retried": 1 - sum(one.attempts == 1 for one in served) / len(measured),
-        "first_engine_share": first_minute.count(engines[0]) / max(len(first_minute), 1),
+        "first_engine_share": first_minute.count(first_engine) / max(len(first_minute), 1),
     }
 
 

@@ -47,7 +47,11 @@ class Tokens:
 
 
 class Workload:
-    """A request's body has only its number for a text, because handling real texts and token IDs would take most of a run's time."""
+    """The requests of a run.
+
+    Handling real texts and token IDs would take most of a run's time. The text in a request's body is therefore only its number,
+    which is its index in self.requests, and the simulated tokenizer returns that number as the only token ID.
+    """
 
     def __init__(self, conversations: list[list[Request]]) -> None:
         self.conversations = conversations
@@ -64,11 +68,14 @@ class Workload:
 
     @staticmethod
     def number(body: dict[str, Any]) -> int:
-        return int(body.get("prompt") or (body.get("messages") or body["input"])[-1]["content"])
+        if body.get("prompt"):
+            return int(body["prompt"])
+        messages = body.get("messages") or body["input"]
+        return int(messages[-1]["content"])
 
     @contextlib.contextmanager
     def patched(self) -> Iterator[None]:
-        """Makes the wrapper see the real prompts."""
+        """Patches the wrapper, so that it sees the prompt and the tokens that a request's number stands for."""
         patches: dict[str, Any] = {
             "_routing.prompt.Prompt.of": partial(self._describe, Prompt.of),
             "_routing.tokenizer.JsonTokens": lambda text: Tokens(self.requests[int(text[1:-1])]),
@@ -135,6 +142,7 @@ def respond(status: int, content: bytes) -> httpx.Response:
 
 
 def new_instance(singleton: Any, *arguments: object) -> Any:
+    """Creates a separate instance of one of the router's singleton classes, because a run can have several routers."""
     instance = object.__new__(singleton)
     instance.__init__(*arguments)
     return instance
@@ -157,7 +165,10 @@ def new_logic(policy: str, network: Network) -> Any:
 
 @dataclass
 class Call:
-    """One HTTP request to a router. served gets its engine and the number of cached tokens at the first output, or None."""
+    """One HTTP request to a router.
+
+    At the first output, served is set to the engine and the number of cached tokens. It is set to None if the request fails.
+    """
 
     simulated: Request
     headers: dict[str, str]
@@ -186,7 +197,8 @@ class Router:
         now = asyncio.get_running_loop().time()
         endpoints = [engine for engine in self._engines.values() if engine.state is not State.UNLISTED]
         if now >= self._next_scrape:
-            self._scraped, self._next_scrape = {engine.url for engine in endpoints if engine.state is not State.DOWN}, now + SCRAPE_INTERVAL
+            self._scraped = {engine.url for engine in endpoints if engine.state is not State.DOWN}
+            self._next_scrape = now + SCRAPE_INTERVAL
         statistics = self._scraped, self._monitor.get_request_stats(now)
         for _ in range(1 + REROUTES):
             if self._is_async:

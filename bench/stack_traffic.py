@@ -39,12 +39,15 @@ class Request:
         """Returns a request of this length, whose text shares its prefixes with other requests as the chunks say."""
         chunk_bytes = self.chunk_tokens * BYTES_PER_TOKEN
         text = "".join([f"{chunk:016}" * (chunk_bytes // 16) for chunk in self.chunks])[:self.length * BYTES_PER_TOKEN]
-        system, reply = self.system_tokens * BYTES_PER_TOKEN, self.reply_at * BYTES_PER_TOKEN or len(text)
-        return body_for(self.api, text[:system], text[system:reply], text[reply:])
+        question_start = self.system_tokens * BYTES_PER_TOKEN
+        reply_start = self.reply_at * BYTES_PER_TOKEN if self.reply_at else len(text)
+        return body_for(self.api, text[:question_start], text[question_start:reply_start], text[reply_start:])
 
 
 def body_for(api: str, system: str, question: str, reply: str = "") -> dict[str, Any]:
-    turns = [{"role": "user", "content": question}] + [{"role": "assistant", "content": reply}] * bool(reply)
+    turns = [{"role": "user", "content": question}]
+    if reply:
+        turns.append({"role": "assistant", "content": reply})
     if api == COMPLETIONS:
         return {"model": "sim", "prompt": system + question + reply}
     if api == RESPONSES:
@@ -57,11 +60,12 @@ def body_for(api: str, system: str, question: str, reply: str = "") -> dict[str,
 def read_conversations(path: str, chunk_tokens: int, api: str = CHATS) -> list[list[Request]]:
     """Reads a workload that routerbench has written.
 
-    The traces have no roles, so the last reply is placed where the longest earlier request that this one continues has
-    ended. If a later turn continues none, its client has rewritten the conversation, and the reply is placed near its end.
+    The traces have no roles, so the position of the model's last reply is inferred. If a request continues earlier ones, the
+    reply begins where the longest of them ended. If a later turn of a conversation continues none, its client has rewritten
+    the conversation, and the reply is placed after its last full chunk.
     """
     conversations: defaultdict[int, list[Request]] = defaultdict(list)
-    ends: dict[tuple[int, int], Request] = {}  # by its session and its last full chunk
+    ends: dict[tuple[int, int], Request] = {}  # the requests so far, by their session and their last full chunk
     continuations: list[tuple[Request, Request]] = []
     with open(path) as lines:
         for row in map(json.loads, lines):
@@ -74,8 +78,10 @@ def read_conversations(path: str, chunk_tokens: int, api: str = CHATS) -> list[l
             elif conversations[session]:
                 request = replace(request, reply_at=len(full) * chunk_tokens)
             conversations[session].append(request)
-            ends.update(((session, chunk), request) for chunk in full[-1:])
-    for previous, request in reversed(continuations):  # The traces do not identify partial chunks.
+            if full:
+                ends[session, full[-1]] = request
+    # A partial chunk has an arbitrary number in the file. Give it the number that it has in the next turn, so that the texts agree.
+    for previous, request in reversed(continuations):
         previous.chunks[:] = request.chunks[:len(previous.chunks)]
     return list(conversations.values())
 
@@ -90,17 +96,21 @@ def assistant(seed: int, seconds: float) -> Iterator[list[Request]]:
             previous = turns[-1].length if turns else 0
             length = (previous or system_tokens) + rng.randint(100, 1500)
             chunks = chunks_of((0, system_tokens), (session, length))
-            turns.append(Request(arrival, session, length, CHUNK_TOKENS, chunks, previous, system_tokens, APIS[session % len(APIS)]))
+            turns.append(Request(arrival, session, length, CHUNK_TOKENS, chunks,
+                                 reply_at=previous, system_tokens=system_tokens, api=APIS[session % len(APIS)]))
             arrival += rng.lognormvariate(math.log(median_pause), 0.8)
         yield turns
 
 
 def documents(seed: int, seconds: float) -> Iterator[list[Request]]:
     """An application asks single questions about documents. Every prompt begins with the same worked example."""
-    example_reply_at, example_tokens, document_tokens, count, questions_per_second = 768, 1024, 8192, 300, 3
+    example_tokens, example_reply_at = 1024, 768
+    document_count, document_tokens = 300, 8192
+    questions_per_second = 3
     rng = random.Random(seed)
     for session, arrival in arrivals(rng, questions_per_second, seconds):
-        document, end = -rng.randint(1, count), example_tokens + document_tokens
+        document = -rng.randint(1, document_count)  # negative, so that it differs from the numbers of the sessions' texts
+        end = example_tokens + document_tokens
         length = end + rng.randint(20, 200)
         chunks = chunks_of((0, example_tokens), (document, end), (session, length))
         yield [Request(arrival, session, length, CHUNK_TOKENS, chunks, example_reply_at)]
@@ -111,7 +121,7 @@ GENERATORS = {"assistant": assistant, "documents": documents}
 
 def unique_request(number: int, length: int, chunk_tokens: int, **fields: Any) -> Request:
     """Returns a request that shares no prefix with those of a workload, or with one that has another number."""
-    first = -(10**9 + number) << 16
+    first = -(10**9 + number) << 16  # as in chunks_of, for a text whose number is lower than that of any document
     return Request(0, -number, length, chunk_tokens, list(range(first, first + math.ceil(length / chunk_tokens))), **fields)
 
 

@@ -20,6 +20,7 @@ class EngineTest(unittest.TestCase):
         tokens = 100_000
 
         async def repeat(cpu_gib: int, tokens_between: int) -> tuple[int, float]:
+            """Sends a prompt, another one, and the first again. Returns the last request's cached tokens, and its time without tokenizing."""
             engine, now = Engine(0, cpu_gib), asyncio.get_running_loop().time
             await engine.prefill(request(0, tokens))
             await engine.prefill(request(10**6, tokens_between))
@@ -27,10 +28,10 @@ class EngineTest(unittest.TestCase):
             return await engine.prefill(request(0, tokens)), now() - began - tokens / TOKENIZE_SPEED
 
         for cpu_gib, between, want_cached, want_seconds in (
-            (5, CHUNK, tokens, 0),
-            (160, GPU_TOKENS, tokens, tokens / LOAD_SPEED),
-            (5, GPU_TOKENS - 60_000, 60_000, 40_000 / PREFILL_SPEED),
-            (5, GPU_TOKENS, 0, tokens / PREFILL_SPEED),
+            (5, CHUNK, tokens, 0),  # The prompt is still on the GPU.
+            (160, GPU_TOKENS, tokens, tokens / LOAD_SPEED),  # The GPU has evicted it, but the large CPU cache has not.
+            (5, GPU_TOKENS - 60_000, 60_000, 40_000 / PREFILL_SPEED),  # The GPU had room for its first 60,000 tokens.
+            (5, GPU_TOKENS, 0, tokens / PREFILL_SPEED),  # Both caches have evicted it.
         ):
             with self.subTest(cpu_gib=cpu_gib, between=between):
                 cached, seconds = VirtualLoop().run(repeat(cpu_gib, between))
@@ -65,7 +66,13 @@ class EngineTest(unittest.TestCase):
 
 class WorkloadTest(unittest.TestCase):
     def test_reply_follows_the_request_that_a_turn_continues(self) -> None:
-        turns = [(1, [1, 2, -1]), (2, [1, 2, 7, -2]), (1, [1, 2, 3, 4, -3]), (1, [1, 5, 6, -4])]
+        # Each turn is a session and the numbers of its chunks. The last chunk lacks one token.
+        turns = [
+            (1, [1, 2, -1]),
+            (2, [1, 2, 7, -2]),  # begins like the first turn, but in another session
+            (1, [1, 2, 3, 4, -3]),  # continues the first turn
+            (1, [1, 5, 6, -4]),  # rewrites the conversation
+        ]
         with tempfile.TemporaryDirectory() as directory:
             with open(path := os.path.join(directory, "workload"), "w") as file:
                 for session, ids in turns:

@@ -29,6 +29,23 @@ const (
 	immediateResponse   = 7
 )
 
+// Fields of the nested messages, each named after its message.
+const (
+	httpHeadersMap          = 1
+	headerMapHeaders        = 1
+	headerValueKey          = 1
+	headerValueRaw          = 3
+	httpBodyContent         = 1
+	httpBodyEndOfStream     = 2
+	headersResponseCommon   = 1
+	commonResponseMutation  = 2
+	headerMutationSet       = 1
+	headerValueOptionHeader = 1
+)
+
+// grpcPrefixBytes is the length of the prefix of a gRPC message: a compression flag, and the length in four bytes.
+const grpcPrefixBytes = 5
+
 // processing is the gRPC stream of one HTTP request. It implements response.
 type processing struct {
 	requests *io.PipeWriter
@@ -67,10 +84,11 @@ func pickEndpoint(
 	if err != nil {
 		return "", nil, errors.Join(fmt.Errorf("%w %s", err, response.Header.Get("Grpc-Message")), p.close())
 	}
-	// HeadersResponse.response, CommonResponse.header_mutation, HeaderMutation.set_headers
-	for _, option := range fields(field(headers, 1, 2), 1) {
-		if header := field(option, 1); string(field(header, 1)) == "x-gateway-destination-endpoint" {
-			return string(field(header, 3)), p, nil
+	mutation := field(headers, headersResponseCommon, commonResponseMutation)
+	for _, option := range fields(mutation, headerMutationSet) {
+		header := field(option, headerValueOptionHeader)
+		if string(field(header, headerValueKey)) == "x-gateway-destination-endpoint" {
+			return string(field(header, headerValueRaw)), p, nil
 		}
 	}
 	return "", nil, errors.Join(errors.New("the endpoint picker chose no endpoint"), p.close())
@@ -104,7 +122,7 @@ func (p *processing) sendBody(chunk string, isLast bool) error {
 // await skips replies until one has a field, and returns that field.
 func (p *processing) await(number int) ([]byte, error) {
 	for {
-		var prefix [5]byte
+		var prefix [grpcPrefixBytes]byte
 		if _, err := io.ReadFull(p.replies, prefix[:]); err != nil {
 			return nil, fmt.Errorf("reply of the endpoint picker: %w", err)
 		}
@@ -125,37 +143,46 @@ func (p *processing) await(number int) ([]byte, error) {
 func headersMessage(number int, pairs ...string) []byte {
 	var headerMap []byte
 	for pair := range slices.Chunk(pairs, 2) {
-		headerMap = appendField(headerMap, 1, appendField(appendField(nil, 1, []byte(pair[0])), 3, []byte(pair[1])))
+		header := appendField(nil, headerValueKey, []byte(pair[0]))
+		header = appendField(header, headerValueRaw, []byte(pair[1]))
+		headerMap = appendField(headerMap, headerMapHeaders, header)
 	}
-	return grpcMessage(number, appendField(nil, 1, headerMap))
+	return grpcMessage(number, appendField(nil, httpHeadersMap, headerMap))
 }
 
 // bodyMessage returns a gRPC message with an HttpBody.
 func bodyMessage(number int, body []byte, isLast bool) []byte {
-	content := appendField(nil, 1, body)
+	content := appendField(nil, httpBodyContent, body)
 	if isLast {
-		content = append(content, 2<<3, 1) // end_of_stream
+		content = append(content, httpBodyEndOfStream<<wireTypeBits|wireVarint, 1)
 	}
 	return grpcMessage(number, content)
 }
 
 func grpcMessage(number int, content []byte) []byte {
-	message := appendField(make([]byte, 5, len(content)+16), number, content)
-	binary.BigEndian.PutUint32(message[1:], uint32(len(message)-5))
+	message := appendField(make([]byte, grpcPrefixBytes, len(content)+16), number, content)
+	binary.BigEndian.PutUint32(message[1:], uint32(len(message)-grpcPrefixBytes))
 	return message
 }
 
-// Wire types of Protocol Buffers.
+// A field of Protocol Buffers begins with a tag, which has the wire type in its low bits and the number above them.
 const (
+	wireTypeBits = 3
+	wireTypeMask = 1<<wireTypeBits - 1
+
 	wireVarint = 0
 	wireBytes  = 2
 )
 
+// appendField appends a length-delimited field.
 func appendField(b []byte, number int, content []byte) []byte {
-	return append(binary.AppendUvarint(append(b, byte(number<<3|wireBytes)), uint64(len(content))), content...)
+	b = append(b, byte(number<<wireTypeBits|wireBytes))
+	b = binary.AppendUvarint(b, uint64(len(content)))
+	return append(b, content...)
 }
 
-// fields returns the occurrences of a length-delimited field. It stops at anything but those and varints.
+// fields returns the occurrences of a length-delimited field. It skips varints, and stops at any other wire type and
+// at a truncated field.
 func fields(message []byte, number int) (found [][]byte) {
 	for {
 		tag, n := binary.Uvarint(message)
@@ -164,12 +191,12 @@ func fields(message []byte, number int) (found [][]byte) {
 			return found
 		}
 		message = message[n+m:]
-		switch {
-		case tag&7 == wireVarint:
-		case tag&7 != wireBytes || value > uint64(len(message)):
+		switch wireType := tag & wireTypeMask; {
+		case wireType == wireVarint:
+		case wireType != wireBytes || value > uint64(len(message)):
 			return found
-		default:
-			if int(tag>>3) == number {
+		default: // value is the length of the content.
+			if int(tag>>wireTypeBits) == number {
 				found = append(found, message[:value])
 			}
 			message = message[value:]

@@ -150,6 +150,8 @@ func (p *process) settle(ctx context.Context) error {
 	return nil
 }
 
+// isBusy reports whether a thread of the process is running or waits for a disk. It keeps the threads' stat files open
+// between calls. If the set of threads has changed, it reopens the files and returns true, so the caller asks again.
 func (p *process) isBusy() bool {
 	const stateField, numThreadsField = 0, 17 // after the name
 	var buffer [256]byte
