@@ -11,6 +11,7 @@ from processes import wait_until
 DISK = "LocalDiskBackend"
 EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000  # first tokens
 LENGTH = 8192
+# Both conversations have the same ranking: the whole prompt on the lossy disk comes before one chunk in inst0's memory.
 EXPECTED = [[["on-disk", DISK, LENGTH], ["inst0", CPU, CHUNK]]] * 2
 
 

@@ -1,7 +1,7 @@
-"""The script for a fleet in which an engine is gone: the others must not notice.
+"""The script for a fleet in which an engine has died. The other engines must keep working.
 
-LMCache has no time limit for the first word to a peer. An engine that is sent to one that is gone waits until it is
-restarted, and with it everything else that it should do. So here no engine has spoken to the one that is killed.
+LMCache has no timeout for its first connection to a peer. An engine that is directed to a dead peer therefore hangs until that
+peer restarts, and handles no other command meanwhile. To provoke this, no engine contacts inst2 before it is killed.
 """
 
 from typing import Any
@@ -9,6 +9,7 @@ from typing import Any
 from in_process.stand import CPU, Stand
 from script import Script, error
 
+# The prompts, as ranges of token IDs. inst0 stores HELD and LATER, and inst2 stores LOST before it dies and AGAIN after its restart.
 HELD, LOST, LATER, AGAIN = (0, 1024), (10000, 10512), (20000, 20512), (30000, 30512)
 IN_TIME = 10  # seconds; an engine that waits for a peer that is gone does not answer at all
 

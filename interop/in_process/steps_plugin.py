@@ -1,4 +1,14 @@
-"""The engine plugin. The steps check the contents of what requests load, and that no page is lost or freed twice."""
+"""The engine plugin. The steps check the contents of what requests load, and that no page is lost or freed twice.
+
+f.first (inst0) and f.second (inst1) have the plugin, and only the second has a disk. f.unmodified (inst2) has no plugin.
+Sizes are in chunks, and a page is the memory for one chunk. A step returns its observations by name:
+
+  - A command's result is the number of chunks that it has affected, or its error.
+  - A request's result counts the chunks that it has loaded: "exact" ones, "lossy" ones after compression, and "wrong" ones.
+    A miss is {}. admit() looks a prompt up and leaves the request waiting, and the function that it returns does the load.
+  - "room" has the usable pages of both engines with the plugin. f.with_room adds it, and whole_caches expects all pages.
+  - "unrepaired" is the result with one of the plugin's repairs turned off, which shows that the step can detect the bug.
+"""
 
 import itertools
 import os
@@ -19,10 +29,12 @@ LARGE_DISK_CHUNKS = 20_000 if os.environ.get("LONG_TESTS") == "1" else 2_000
 
 
 def whole_caches(**results: Any) -> dict[str, Any]:
+    """Expects these results, and that both engines can still use all their pages."""
     return {**results, "room": [CACHE_CHUNKS, CACHE_CHUNKS]}
 
 
 def exact(chunks: int) -> dict[str, int]:
+    """Expects a request to load this many chunks with their original contents."""
     return {"exact": chunks}
 
 
@@ -98,6 +110,7 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     arrived: Counter[str] = Counter()
     left: Counter[str] = Counter()
+    # Each of the 8 rounds transfers three prompts of half a cache. Only the copied one stays on its source.
     moves = [(f.first, f.second, CPU, False), (f.second, f.first, DISK, False), (f.second, f.first, CPU, True)]
     for source, destination, location, copy in 8 * moves:
         prompt = f.new_prompt(source, CACHE_CHUNKS // 2)
@@ -114,7 +127,9 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.first, 4)
     requests = [f.first.admit(prompt), f.first.admit(prompt)]
-    moved, new, waiting = f.send(f.first, f.second, prompt), f.first.request(prompt), []
+    moved = f.send(f.first, f.second, prompt)
+    new = f.first.request(prompt)
+    waiting = []
     for finish in requests:
         f.refill(f.first)
         waiting.append(finish())
@@ -141,9 +156,15 @@ def _(f: PluginFixture) -> Any:
     f.command("/pin", f.second, beginning)
     finish = f.second.admit(prompt)
     _, response = f.controller.endpoint.request("POST", "/clear", {"instance_id": "inst1", "location": CPU, "tokens": list(range(*prompt))})
-    results = {"cleared": [response["num_tokens"] // CHUNK, f.command("/clear", f.second, prompt, DISK)], "remaining": response["remaining_chunks"],
-               "warned": DISK in response["warnings"][-1], "files": f.second.files(prompt),
-               "other": [f.second.verify(*other), len(f.second.files(other))]}
+    cleared_in_memory = response["num_tokens"] // CHUNK  # all but the pinned chunk
+    cleared_on_disk = f.command("/clear", f.second, prompt, DISK)
+    results = {
+        "cleared": [cleared_in_memory, cleared_on_disk],
+        "remaining": response["remaining_chunks"],
+        "warned": DISK in response["warnings"][-1],
+        "files": f.second.files(prompt),
+        "other": [f.second.verify(*other), len(f.second.files(other))],  # The other prompt stays in memory and on disk.
+    }
     f.refill(f.second)
     results.update(waiting=finish(), left=f.second.request(prompt))
     f.command("/unpin", f.second, beginning)
@@ -159,12 +180,15 @@ def _(f: PluginFixture) -> Any:
     f.clear(f.second)
     f.command("/pin", f.second, pinned, DISK)
     finish = f.second.admit(awaited)
-    remaining = f.clear_disk(f.second)["remaining_chunks"]
-    files, indexed, waiting = [len(os.listdir(f.second.disk_path))], [f.indexed_on_disk(f.second)], finish()
+    remaining = f.clear_disk(f.second)["remaining_chunks"]  # the pinned chunk and the two awaited ones
+    files, indexed = [len(os.listdir(f.second.disk_path))], [f.indexed_on_disk(f.second)]
+    waiting = finish()
+
     f.command("/unpin", f.second, pinned, DISK)
     f.clear_disk(f.second)
-    return f.with_room(remaining=remaining, files=[*files, len(os.listdir(f.second.disk_path))], indexed=[*indexed, f.indexed_on_disk(f.second)],
-                       waiting=waiting)
+    files.append(len(os.listdir(f.second.disk_path)))
+    indexed.append(f.indexed_on_disk(f.second))
+    return f.with_room(remaining=remaining, files=files, indexed=indexed, waiting=waiting)
 
 
 @step("clear-large-disk", f"clear {LARGE_DISK_CHUNKS:,} chunks from a slow disk with too short a deadline, and then again",
@@ -179,7 +203,8 @@ def _(f: PluginFixture) -> Any:
         heartbeats = f.second.heartbeats_answered() - before
     wait_until("a clear finishes", lambda: "num_tokens" in f.clear_disk(f.second), 300)
     files = len(os.listdir(f.second.disk_path))
-    results = f.with_room(first=first.get("code"), heartbeats=heartbeats >= 3 or heartbeats, files=files)
+    enough_heartbeats = True if heartbeats >= 3 else heartbeats  # A failure shows the count.
+    results = f.with_room(first=first.get("code"), heartbeats=enough_heartbeats, files=files)
     return lambda: {**results(), "indexed": f.indexed_on_disk(f.second)}
 
 
@@ -201,8 +226,11 @@ def _(f: PluginFixture) -> Any:
 @step("lost-files", "load prompts whose last file is missing or truncated, and store them again",
       whole_caches(loaded=2 * [{}, exact(1)], stored_again=2 * [exact(1), exact(2)], indexed=True))
 def _(f: PluginFixture) -> Any:
+    def truncate(path: str) -> None:
+        os.truncate(path, 1000)
+
     loaded, stored_again = [], []
-    for damage, chunks in itertools.product((os.remove, lambda path: os.truncate(path, 1000)), (1, 2)):  # LMCache has a path for one chunk.
+    for damage, chunks in itertools.product((os.remove, truncate), (1, 2)):  # LMCache loads a single chunk with different code.
         prompt = f.new_prompt(f.second, chunks)
         f.clear(f.second)
         damage(f.second.files(prompt)[-1]["path"])
@@ -314,6 +342,7 @@ def _(f: PluginFixture) -> Any:
     half = (prompt[0], prompt[0] + 2 * CHUNK)
     pinned = [f.command("/pin", f.first, tokens) for tokens in (prompt, prompt, half)]
     f.clear(f.first)
+    # The whole prompt is kept at first. Its first unpin leaves the pinned half, the second has no effect, and the last frees the half.
     released, kept = [], [f.survivors(f.first, prompt)]
     for tokens in prompt, prompt, half:
         released.append(f.command("/unpin", f.first, tokens))
@@ -323,6 +352,7 @@ def _(f: PluginFixture) -> Any:
 
 @step("pin-limit", "pin more than half of the cache", whole_caches(pinned=[6, 2], warned=[False, True], stored=CACHE_CHUNKS // 2, released=[6, 2]))
 def _(f: PluginFixture) -> Any:
+    # Pins may hold half of the cache's 16 chunks, so the second pin gets only 2 of its 6.
     prompts = [f.new_prompt(f.first, 6) for _ in range(2)]
     responses = [f.controller.endpoint.request("POST", "/pin", {"instance_id": "inst0", "location": CPU, "tokens": list(range(*prompt))})[1]
                  for prompt in prompts]
@@ -353,7 +383,8 @@ def _(f: PluginFixture) -> Any:
     blocked = fails_with("at most half", f.command("/pin", f.second, f.new_prompt(f.second, 1)))
     listed = []
     for pin in f.pins(f.second):
-        hours = pin["expires_in_seconds"] and round(pin["expires_in_seconds"] / 3600)
+        seconds = pin["expires_in_seconds"]  # None for a pin without a TTL
+        hours = round(seconds / 3600) if seconds else seconds
         listed.append([pin["event_id"], pin["location"], pin["num_tokens"] // CHUNK, hours])
     released = f.controller.endpoint.request("POST", "/unpin", {"instance_id": f.second.instance, "all": True})[1]["num_tokens"] // CHUNK
     return f.with_room(listed=listed, blocked=blocked, released=released, left=f.pins(f.second),
@@ -397,6 +428,7 @@ def _(f: PluginFixture) -> Any:
       {"failed": True, "stored": CACHE_CHUNKS - 4, "kept": exact(4), "moved": 4, "arrived": exact(4), "room": [CACHE_CHUNKS - 4, CACHE_CHUNKS]})
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.first, 4)
+    # The source cannot know that the transfer has ended, so it does not reuse the prompt's 4 pages.
     with f.second.pausing(lambda: f.send(f.first, f.second, prompt)) as move:
         f.second.kill()
     f.second.start(same_ports=True)

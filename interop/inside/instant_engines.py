@@ -34,9 +34,10 @@ def decode(message: memoryview) -> Command:
     """Decodes a command without its tokens, because even skipping them takes milliseconds. Only "copy" can follow them."""
     head, tokens_key, _ = bytes(message[:1024]).partition(msgspec.msgpack.encode("tokens"))
     if tokens_key:
-        head += tokens_key + msgspec.msgpack.encode(None)
+        head += tokens_key + msgspec.msgpack.encode(None)  # nil replaces the list of tokens.
     if b"MoveWorkerMsg" in head:
-        head += message[-len(msgspec.msgpack.encode("copy")) - 1:]
+        copy_field_bytes = len(msgspec.msgpack.encode("copy")) + 1  # the key, and a boolean of one byte
+        head += message[-copy_field_bytes:]
     return msgspec.msgpack.decode(head, type=Command)
 
 

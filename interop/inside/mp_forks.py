@@ -1,4 +1,4 @@
-"""MP servers and what plays their engines, all from one import of LMCache: a server that is started again is there within seconds.
+"""Runs MP servers and their scripted engines from one import of LMCache, so that a server restarts within seconds.
 
 Runs inside the virtual environment. Prints "ready" after its imports, and then answers each line of its input, a JSON list, with one line
 of JSON:
@@ -27,20 +27,24 @@ from mp_engine import Engine
 add_storage_manager_args(argparse.ArgumentParser())  # imports all adapters
 
 
-def nurse(orders: IO[str]) -> None:
-    """Starts and ends servers. Only this process does, because one with threads must not fork."""
+def supervise(requests: IO[str]) -> None:
+    """Starts and ends servers, and answers each request with the server's process ID.
+
+    It runs in a process of its own, because the engines give the main process threads, which makes forking unsafe.
+    """
     running: dict[str, int] = {}
-    for line in orders:
-        order, name, *more = json.loads(line)
-        if order == "end":
-            os.kill(running[name], signal.Signals[more[0]])
+    for line in requests:
+        command, name, *arguments = json.loads(line)
+        if command == "end":
+            signal_name = arguments[0]
+            os.kill(running[name], signal.Signals[signal_name])
             os.waitpid(running[name], 0)
         else:
             running[name] = os.fork()
             if running[name] == 0:
-                serve(*more)
-        orders.write(f"{running[name]}\n")
-        orders.flush()
+                serve(*arguments)
+        requests.write(f"{running[name]}\n")
+        requests.flush()
 
 
 def serve(log: str, arguments: list[str], directory: str = ".") -> None:
@@ -55,31 +59,31 @@ def serve(log: str, arguments: list[str], directory: str = ".") -> None:
         os._exit(1)
 
 
-ours, theirs = socket.socketpair()
+main_end, supervisor_end = socket.socketpair()
 if os.fork() == 0:
-    ours.close()
-    nurse(theirs.makefile("rw"))
+    main_end.close()
+    supervise(supervisor_end.makefile("rw"))
     os._exit(0)
-theirs.close()
-nursery = ours.makefile("rw")
+supervisor_end.close()
+supervisor = main_end.makefile("rw")
 engines: dict[str, Engine] = {}
 
 
-def answer(command: str, name: str, *more: Any) -> Any:
+def answer(command: str, name: str, *arguments: Any) -> Any:
     if command in ("start", "end"):
-        nursery.write(json.dumps([command, name, *more]) + "\n")
-        nursery.flush()
-        return int(nursery.readline())
+        supervisor.write(json.dumps([command, name, *arguments]) + "\n")
+        supervisor.flush()
+        return int(supervisor.readline())
     if command == "engine":
-        engines[name] = Engine(*more)
+        engines[name] = Engine(*arguments)
         return engines[name].attach()
-    return getattr(engines[name], command)(*more)
+    return getattr(engines[name], command)(*arguments)
 
 
 print("ready", flush=True)
 for line in sys.stdin:
     try:
-        said = answer(*json.loads(line))
+        result = answer(*json.loads(line))
     except TimeoutError as why:
-        said = f"no answer in time {why}"
-    print(json.dumps(said), flush=True)
+        result = f"no answer in time {why}"
+    print(json.dumps(result), flush=True)

@@ -27,7 +27,9 @@ from kvctrl_lmcache._gpu import _copies, _self_test
 
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256
+# A layout lists the dimensions of the cache from the outermost: layer, block, token (N), head and channel.
 LAYOUTS = "LBNHC", "LBHNC", "BLNHC", "BLHNC"
+MAP_NORESERVE = 0x4000
 FULL_ATTENTION = getattr(interface, "FullAttentionSpec", interface.AttentionSpec)  # vLLM 0.36 has only the latter.
 KERNEL, FALLBACK = lmcache_cpu_connector.multi_layer_kv_transfer, device_ops.multi_layer_kv_transfer
 
@@ -38,17 +40,26 @@ class Model:
     heads: int
     head_size: int
     dtype: torch.dtype = torch.bfloat16
-    planes: int = 2
+    planes: int = 2  # keys and values, or 1 for MLA
     layers: int = 3
     block_size: int = 16
     kernel_block_size: int | None = None  # if the attention backend splits the blocks
 
 
-LLAMA = Model("Llama 3", 8, 128)
-MLA = Model("MLA", 1, 576, planes=1, block_size=64)
-MODELS = (LLAMA, MLA, Model("gpt-oss", 8, 64), Model("Gemma 3", 4, 256), Model("Phi-3", 4, 96, torch.float16), Model("FP8", 8, 128, torch.uint8),
-          Model("one head", 1, 128), Model("as many heads as tokens", 16, 32, torch.float32),
-          Model("blocks larger than chunks", 2, 64, block_size=384), Model("split blocks", 2, 128, block_size=128, kernel_block_size=64))
+LLAMA = Model("Llama 3", heads=8, head_size=128)
+MLA = Model("MLA", heads=1, head_size=576, planes=1, block_size=64)
+MODELS = (
+    LLAMA,
+    MLA,
+    Model("gpt-oss", heads=8, head_size=64),
+    Model("Gemma 3", heads=4, head_size=256),
+    Model("Phi-3", heads=4, head_size=96, dtype=torch.float16),
+    Model("FP8", heads=8, head_size=128, dtype=torch.uint8),
+    Model("one head", heads=1, head_size=128),
+    Model("as many heads as tokens", heads=16, head_size=32, dtype=torch.float32),
+    Model("blocks larger than chunks", heads=2, head_size=64, block_size=384),
+    Model("split blocks", heads=2, head_size=128, block_size=128, kernel_block_size=64),
+)
 
 
 def setUpModule():
@@ -70,16 +81,21 @@ class Engine:
     """A KV cache and its connector. Only the last blocks are used, so the memory of the others is never touched."""
 
     def __init__(self, model, layout, blocks=None, gib=0, **settings):
+        """blocks is the number of used blocks, and gib the distance of the first from the start of its layer. settings are LMCache's."""
         self.model, self.random = model, random.Random(f"{SEED} {model.name} {layout}")
         kind = interface.MLAAttentionSpec if model.planes == 1 else FULL_ATTENTION
         spec = kind(block_size=model.block_size, num_kv_heads=model.heads, head_size=model.head_size, dtype=model.dtype)
-        page, used = spec.page_size_bytes, blocks or 4 * (CHUNK_TOKENS // model.block_size + 2)
-        total = used + (gib << 30) // (page * (model.layers if layout.startswith("B") else 1))
+        page = spec.page_size_bytes  # of one block in one layer
+        is_block_major = layout.startswith("B")  # Each block then holds all layers.
+        block_stride = model.layers * page if is_block_major else page
+        used = blocks or 4 * (CHUNK_TOKENS // model.block_size + 2)
+        total = used + (gib << 30) // block_stride
+        layer_stride = page if is_block_major else total * page
         size = total * model.layers * page
-        # The margin contains the stray writes of the unrepaired kernel.
-        memory = mmap.mmap(-1, 3 * size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x4000)  # MAP_NORESERVE
+
+        # The mapping is three times as large as the cache, so that the stray writes of the unrepaired kernel stay inside it.
+        memory = mmap.mmap(-1, 3 * size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
         raw = torch.frombuffer(memory, dtype=torch.int8)[:size]
-        layer_stride, block_stride = (page, model.layers * page) if layout.startswith("B") else (total * page, page)
         placement = interface.KVCacheTensor(size=size, layers=[str(i) for i in range(model.layers)], layer_stride=layer_stride,
                                             block_stride=block_stride)
         self.caches = interface.create_kv_cache_views(raw, spec, total, KVCacheLayout[layout], placement, model.kernel_block_size)
@@ -87,6 +103,7 @@ class Engine:
         self.random.shuffle(self.blocks)
 
         self.first_slot = (total - used) * model.block_size
+        # Each layer's window has the bytes of the used blocks, which get random contents.
         self._windows = [cache.view(torch.uint8)[self.first_slot // cache.shape[2]:] for cache in self.caches]
         generator = torch.Generator().manual_seed(self.random.getrandbits(63))
         for window in self._windows:

@@ -22,7 +22,7 @@ BLOCK = 16
 
 
 class Stub(types.ModuleType):
-    """A module that has whatever somebody imports from it."""
+    """A module that returns a mock for any name that is imported from it."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -62,7 +62,7 @@ from vllm.v1.core.kv_cache_utils import hash_block_tokens, init_none_hash  # noq
 
 
 class Request(types.SimpleNamespace):
-    """What is not given is None, as in vLLM's requests."""
+    """A stand-in for vLLM's request, whose other attributes are all None."""
 
     def __getattr__(self, name: str) -> None:
         return None
@@ -70,19 +70,19 @@ class Request(types.SimpleNamespace):
 
 class Engine:
     def __init__(self, events: int, replay: int) -> None:
-        zmq.PUB = zmq.XPUB  # which does the same, and hears of subscribers
+        zmq.PUB = zmq.XPUB  # The publisher then gets a socket that also reports subscriptions.
         self._publisher = ZmqEventPublisher(0, f"tcp://*:{events}", f"tcp://*:{replay}")
         self._pool = BlockPool(2000, True, BLOCK, enable_kv_cache_events=True)
         init_none_hash(sha256)
 
     def await_subscribers(self, number: int) -> None:
-        """Nothing may have been published before: then the socket belongs to the publisher's thread."""
+        """Waits for a number of subscriptions. Call it before the first event, after which the publisher's thread uses the socket."""
         self._publisher._pub.setsockopt(zmq.XPUB_VERBOSE, 1)
         for _ in range(number):
             self._publisher._pub.recv()
 
     def compute(self, tokens: list[int], requests: int = 1) -> None:
-        """So many requests with a prompt come at once, and find nothing in the cache."""
+        """Caches a prompt as if a number of requests had computed it at once, each in blocks of its own."""
         hashes = self._hashes(tokens)
         request = Request(block_hashes=hashes, all_token_ids=tokens, mm_features=[])
         all_blocks = [self._pool.get_new_blocks(len(hashes)) for _ in range(requests)]
@@ -93,7 +93,7 @@ class Engine:
         self._publish()
 
     def evict(self, number: int) -> None:
-        """Other requests need so many of the blocks that were not used for longest."""
+        """Allocates blocks until the pool has evicted this number of its least recently used ones."""
         taken = []
         while len(self._pool.kv_event_queue) < number:
             taken += self._pool.get_new_blocks(1)
@@ -106,7 +106,7 @@ class Engine:
         return BLOCK * next((i for i, h in enumerate(hashes) if not self._pool.get_cached_block(h, [0])), len(hashes))
 
     def history(self, batches: int, tokens: int) -> None:
-        """Publishes that so many prompts were computed, of this length each: from 10 000 000 on, from 10 001 000 on, and so on."""
+        """Publishes one batch for each of many prompts with this number of tokens. Prompt i begins at token ID 10,000,000 + 1,000 i."""
         for first in range(10_000_000, 10_000_000 + batches * 1000, 1000):
             self._publisher.publish(KVEventBatch(ts=time.time(), events=[BlockStored(
                 block_hashes=list(range(first + 1, first + tokens, BLOCK)), parent_block_hash=None, medium="GPU", lora_id=None,

@@ -167,9 +167,14 @@ class Manifests:
             if {owner(resource) for resource in resources} != set(installations):
                 errors.append(f"an installation has no {plural}")
             for resource in resources:
-                target, suffixes = ("services", ["peers"]) if plural == "servicemonitors" else ("pods", ["0", "1", "2"])
+                # A ServiceMonitor must select its installation's peer Service, and everything else its three pods.
+                if plural == "servicemonitors":
+                    target, suffixes = "services", ["peers"]
+                else:
+                    target, suffixes = "pods", ["0", "1", "2"]
                 want = [f"{owner(resource)}-{suffix}" for suffix in suffixes]
-                for labels in [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"]):
+                selectors = [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"])
+                for labels in selectors:
                     got = sorted(match["metadata"]["name"] for match in in_namespace("/api/v1", target, labels))
                     if got != want:
                         errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")
@@ -226,7 +231,9 @@ def normalize(resources: list[Resource]) -> dict[str, Any]:
                 if key not in IGNORED_FIELDS:
                     add(f"{path}.{key}", item)
         elif isinstance(value, list) and value and isinstance(value[0], dict):
-            for index, item in enumerate(sorted(value, key=lambda item: item["port"]) if path.endswith(".ports") and "port" in value[0] else value):
+            if path.endswith(".ports") and "port" in value[0]:  # The order of ports does not matter.
+                value = sorted(value, key=lambda item: item["port"])
+            for index, item in enumerate(value):
                 add(f"{path}[{item.get('mountPath') or item.get('name') or index}]", item)
         else:
             fields[path] = value
@@ -255,6 +262,7 @@ def settings_of(resources: list[Resource]) -> dict[str, Any]:
     if "KVCTRL_CONFIG" in variables:
         config = config_of(find(resources, "ConfigMap", "-config"))
         settings.update({key: ",".join(value) if isinstance(value, list) else str(value) for key, value in config.items()})
+    # The kustomize manifests set defaults in the container's shell command, as in: export KVCTRL_X="${KVCTRL_X-default}".
     for name, default in re.findall(r'export (KVCTRL_\w+)="\$\{\w+-(.*)\}"', " ".join(container["command"])):
         variables[name] = default.replace("$SET", variables["SET"]).replace("$PEERS", variables["PEERS"]).replace("$POD", "$(POD)")
     for name, value in variables.items():

@@ -23,6 +23,14 @@ SEED = {"name": "PYTHONHASHSEED", "value": "7"}
 SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
 
 
+class Differences(list[str]):
+    """The checks of a step that have failed."""
+
+    def check(self, name: str, got: Any, want: Any) -> None:
+        if got != want:
+            self.append(f"{name}: got {got}, want {want}")
+
+
 @step("start", "the control plane starts: its major version", "1")
 def _(fixture: ManifestsFixture) -> Any:
     fixture.start()
@@ -44,10 +52,17 @@ def _(fixture: ManifestsFixture) -> Any:
 
 @step("effects", "each option has its documented effect: the differences", [])
 def _(fixture: ManifestsFixture) -> Any:
+    """A release is the name of a set of values in manifests.OPTIONS, which the previous step has rendered."""
     option = fixture.manifests.option
 
+    def container(release: str) -> Resource:
+        return container_of(option(release, "StatefulSet"))
+
+    def claims(release: str) -> list[str]:
+        return [claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
+
     def env(release: str) -> dict[str, Any]:
-        return {variable["name"]: variable.get("value") for variable in container_of(option(release, "StatefulSet"))["env"]}
+        return {variable["name"]: variable.get("value") for variable in container(release)["env"]}
 
     def config(release: str) -> dict[str, Any]:
         return config_of(option(release, "ConfigMap", "-config"))
@@ -58,7 +73,11 @@ def _(fixture: ManifestsFixture) -> Any:
     def ports(rules: list[Resource]) -> list[int]:
         return sorted(port["port"] for rule in rules for port in rule["ports"])
 
+    def service_ports(release: str, name_suffix: str = "kvctrl") -> list[int]:
+        return ports([option(release, "Service", name_suffix)["spec"]])
+
     def open_ports(release: str) -> list[int]:
+        """Returns the ports that the NetworkPolicy opens to every source."""
         return ports([rule for rule in option(release, "NetworkPolicy")["spec"]["ingress"] if "from" not in rule])
 
     def checksum(values: dict[str, Any]) -> list[str]:
@@ -68,53 +87,78 @@ def _(fixture: ManifestsFixture) -> Any:
         alerts = re.findall(r"- alert: (\w+)", file.read())
     with open(os.path.join(fixture.root, "deploy", "grafana", "kvctrl.json")) as file:
         dashboard = json.load(file)
+    differences = Differences()
+    check = differences.check
+
+    # GOMEMLIMIT is 90% of the memory limit, unless extraEnv sets it.
+    for release, limit in {"defaults": "3865470566", "sizes": "1350000000", "no-limit": None, "scheduling": "1GiB"}.items():
+        check(f"GOMEMLIMIT of {release}", env(release).get("GOMEMLIMIT"), limit)
+    for release, voters in {"one-replica": 1, "defaults": 3, "five-replicas": 3}.items():
+        check(f"bootstrap-expect of {release}", config(release)["bootstrap-expect"], voters)
+    for release, urls in {"one-replica": 1, "five-replicas": 3, "five-bootstrap": 5}.items():
+        check(f"join URLs of {release}", len(config(release).get("join", [])), urls)
+
+    # The config file
+    check("overridden default", config("config")["health-check-interval"], -1)
+    check("large number", repr(config("config")["token-disk"]), "17179869184")
+    check("overridden variable", "KVCTRL_ADVERTISE_URL" in env("config"), False)
+    for key, value in {"instance-timeout": "60s", "ready-dns-name": "ready", "l2-max-idle": "1d", "join-ca": "ca.crt"}.items():
+        check(f"{key} in camelCase", config("habits").get(key), value)
+    for release, l2_limit in {"defaults": None, "l2-limit": "500Gi", "l2-limits": ["fs=500GiB", "s3=declared"]}.items():
+        check(f"l2-limit of {release}", config(release).get("l2-limit"), l2_limit)
+    for release, max_idle in {"defaults": None, "l2-limit": None, "l2-limits": "7d"}.items():
+        check(f"l2-max-idle of {release}", config(release).get("l2-max-idle"), max_idle)
+    check("config restarts pods", checksum({}) != checksum({"config": {"log-level": "debug"}}), True)
+    check("scaling from 3 to 5 restarts no pod", checksum({}) == checksum({"replicaCount": 5}), True)
+
+    # Ports and Services
+    check("probe port", container("config")["readinessProbe"]["httpGet"]["port"], 9100)
+    check("Service ports", service_ports("config"), [8301, 8401, 9100])
+    check("open ports", open_ports("network-policy"), [8082, 8300, 8400, 9000, 9001, 9300])
+    check("open ports with config", open_ports("config"), [8301, 8401, 9100])
+    check("open ports with clients", open_ports("network-clients"), [])
+    check("in-process with MP servers only", config("mp-only")["in-process"], False)
+    check("open ports with MP servers only", open_ports("mp-only"), [9000, 9300])
+    check("Service ports with MP servers only", service_ports("mp-only"), [9000, 9300])
+    check("ports of the HTTP Service", service_ports("external", "-http"), [9000, 9300])
+    check("type of the HTTP Service", option("external", "Service", "-http")["spec"]["type"], "NodePort")
+    check("type of the Service beside it", option("external", "Service")["spec"]["type"], "ClusterIP")
+    check("Service type", option("habits", "Service")["spec"]["type"], "NodePort")
+
+    # Monitoring and backups
     rule_groups = option("monitoring", "PrometheusRule")["spec"]["groups"]
-    cases: dict[str, tuple[Any, Any]] = {
-        "GOMEMLIMIT": ([env(release).get("GOMEMLIMIT") for release in ("defaults", "sizes", "no-limit", "scheduling")],
-                       ["3865470566", "1350000000", None, "1GiB"]),
-        "bootstrap-expect": ([config(release)["bootstrap-expect"] for release in ("one-replica", "defaults", "five-replicas")], [1, 3, 3]),
-        "join URLs": ([len(config(release).get("join", [])) for release in ("one-replica", "five-replicas", "five-bootstrap")], [1, 3, 5]),
-        "image": (container_of(option("image", "StatefulSet"))["image"], "registry.example/kvctrld:1.0"),
-        "overridden default": (config("config")["health-check-interval"], -1),
-        "large number": (repr(config("config")["token-disk"]), "17179869184"),
-        "overridden variable": ("KVCTRL_ADVERTISE_URL" in env("config"), False),
-        "probe port": (container_of(option("config", "StatefulSet"))["readinessProbe"]["httpGet"]["port"], 9100),
-        "Service ports": (ports([option("config", "Service")["spec"]]), [8301, 8401, 9100]),
-        "open ports": (open_ports("network-policy"), [8082, 8300, 8400, 9000, 9001, 9300]),
-        "MP servers only": ([config("mp-only")["in-process"], open_ports("mp-only"), ports([option("mp-only", "Service")["spec"]])],
-                            [False, [9000, 9300], [9000, 9300]]),
-        "HTTP Service": ([ports([option("external", "Service", "-http")["spec"]]), option("external", "Service", "-http")["spec"]["type"],
-                          option("external", "Service")["spec"]["type"]], [[9000, 9300], "NodePort", "ClusterIP"]),
-        "open ports with config": (open_ports("config"), [8301, 8401, 9100]),
-        "open ports with clients": (open_ports("network-clients"), []),
-        "OpenShift IDs": (sorted({"runAsUser", "runAsGroup", "fsGroup"} & template("openshift")["spec"]["securityContext"].keys()), []),
-        "alerts": ([rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts),
-        "dashboard": (json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True),
-        "discovery in all namespaces": (option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"]),
-        "backup volumes": ([[claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
-                            for release in ("backup", "shared-backup")], [["data", "backup"], ["data"]]),
-        "backup directory": ([config(release).get("backup-dir") for release in ("defaults", "backup")], [None, "/backup/kvctrl"]),
-        "L2 limits": ([[config(release).get(key) for key in ("l2-limit", "l2-max-idle")] for release in ("defaults", "l2-limit", "l2-limits")],
-                      [[None, None], ["500Gi", None], [["fs=500GiB", "s3=declared"], "7d"]]),
-        "registry": ([container_of(option(release, "StatefulSet"))["image"] for release in ("habits", "own-registry")],
-                     ["mirror.example/kvctrld:1.0", "localhost:5000/kvctrld:1.0"]),
-        "pull secrets": (template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}]),
-        "common labels": ([option("habits", "Service")["metadata"]["labels"]["team"], template("habits")["metadata"]["labels"]["team"],
-                           "team" in option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"]], ["llm", "llm", False]),
-        "Service type": (option("habits", "Service")["spec"]["type"], "NodePort"),
-        "ServiceAccount": ([option("habits", "ServiceAccount", "kv")["metadata"]["annotations"], template("habits")["spec"]["serviceAccountName"],
-                            option("habits", "RoleBinding")["subjects"][0]["name"]], [{"owner": "llm", "role": "kv"}, "kv", "kv"]),
-        "security context": ([template("habits")["spec"]["securityContext"][field] for field in ("runAsUser", "runAsNonRoot")], [2000, True]),
-        "camelCase": ([config("habits").get(key) for key in ("instance-timeout", "ready-dns-name", "l2-max-idle", "join-ca")],
-                      ["60s", "ready", "1d", "ca.crt"]),
-        "blank auth-file stays visible": (config("blanks").get("auth-file"), ""),
-        "blank Secrets stay visible": ([config("blank-secrets").get(key) for key in ("auth-file", "tls-cert")], ["", ""]),
-        "blanks keep their defaults": ([option("blanks", "Role")["rules"], container_of(option("blanks", "StatefulSet"))["lifecycle"]],
-                                       [option("defaults", "Role")["rules"], container_of(option("defaults", "StatefulSet"))["lifecycle"]]),
-        "config restarts pods": (checksum({}) != checksum({"config": {"log-level": "debug"}}), True),
-        "scaling from 3 to 5 restarts no pod": (checksum({}) == checksum({"replicaCount": 5}), True),
-    }
-    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+    check("alerts", [rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts)
+    check("dashboard", json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True)
+    check("volumes with backups", claims("backup"), ["data", "backup"])
+    check("volumes with a shared claim for backups", claims("shared-backup"), ["data"])
+    check("default backup directory", config("defaults").get("backup-dir"), None)
+    check("backup directory", config("backup").get("backup-dir"), "/backup/kvctrl")
+
+    # Images and labels
+    check("image", container("image")["image"], "registry.example/kvctrld:1.0")
+    check("global registry", container("habits")["image"], "mirror.example/kvctrld:1.0")
+    check("image with its own registry", container("own-registry")["image"], "localhost:5000/kvctrld:1.0")
+    check("pull secrets", template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}])
+    check("common label of the Service", option("habits", "Service")["metadata"]["labels"]["team"], "llm")
+    check("common label of the pods", template("habits")["metadata"]["labels"]["team"], "llm")
+    check("common label in the selector", "team" in option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"], False)
+
+    # Permissions
+    check("OpenShift IDs", sorted({"runAsUser", "runAsGroup", "fsGroup"} & template("openshift")["spec"]["securityContext"].keys()), [])
+    check("runAsUser", template("habits")["spec"]["securityContext"]["runAsUser"], 2000)
+    check("runAsNonRoot", template("habits")["spec"]["securityContext"]["runAsNonRoot"], True)
+    check("discovery in all namespaces", option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"])
+    check("ServiceAccount annotations", option("habits", "ServiceAccount", "kv")["metadata"]["annotations"], {"owner": "llm", "role": "kv"})
+    check("ServiceAccount of the pods", template("habits")["spec"]["serviceAccountName"], "kv")
+    check("ServiceAccount of the RoleBinding", option("habits", "RoleBinding")["subjects"][0]["name"], "kv")
+
+    # Blank values
+    check("blank auth-file stays visible", config("blanks").get("auth-file"), "")
+    for key in ("auth-file", "tls-cert"):
+        check(f"blank Secret for {key} stays visible", config("blank-secrets").get(key), "")
+    check("blank rbac.create keeps its default", option("blanks", "Role")["rules"], option("defaults", "Role")["rules"])
+    check("blank preStopDelaySeconds keeps its default", container("blanks")["lifecycle"], container("defaults")["lifecycle"])
+    return list(differences)
 
 
 @step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
@@ -122,7 +166,7 @@ def _(fixture: ManifestsFixture) -> Any:
     def servers(**values: Any) -> dict[str, Any]:
         return {"mpServers": {"enabled": True, **values}}
 
-    invalid: dict[str, dict[str, Any]] = {
+    invalid: dict[str, dict[str, Any]] = {  # a part of the expected error, and the values that cause it
         "replicaCount": {"replicaCount": 0},
         "replicas": {"replicas": 3},
         "existingSecrets": {"auth": {"existingSecrets": "tokens"}},
@@ -254,15 +298,28 @@ def _(fixture: ManifestsFixture) -> Any:
         pods = {"replica": pod(full, "StatefulSet"), "server": pod(full), "test": find(full, "Pod", "-test")}
         return [name for labels in selectors for name, item in pods.items() if labels.items() <= item["metadata"]["labels"].items()]
 
+    def selected_by_service(name: str) -> list[str]:
+        return selected(find(full, "Service", name)["spec"]["selector"])
+
     def selected_by(kind: str, name: str, field: str) -> list[str]:
         return selected(*match_labels(find(full, kind, name)["spec"][field]))
 
+    def server(resources: list[Resource]) -> Resource:
+        return dict(pod(resources)["spec"]["containers"][0])
+
+    def host_paths(resources: list[Resource]) -> list[str]:
+        return [volume["hostPath"]["path"] for volume in pod(resources)["spec"]["volumes"] if "hostPath" in volume]
+
+    def connector_config(resources: list[Resource]) -> str:
+        return str(find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"])
+
     def hashing(resources: list[Resource]) -> list[str]:
-        server = pod(resources)["spec"]["containers"][0]
-        settings = server["args"] + [f"{variable['name']}={variable.get('value')}" for variable in server["env"]]
+        container = server(resources)
+        settings = container["args"] + [f"{variable['name']}={variable.get('value')}" for variable in container["env"]]
         return [setting for setting in settings if re.search("(?i)hash|chunk|KVCTRL_LOG", setting)]
 
     def disk_setup(resources: list[Resource]) -> list[Any]:
+        """Returns the pod's user, its init containers and the type of the disk's hostPath."""
         spec = pod(resources)["spec"]
         return [spec["securityContext"].get("runAsUser"), [container["name"] for container in spec["initContainers"]],
                 next(volume["hostPath"]["type"] for volume in spec["volumes"] if volume["name"] == "disk")]
@@ -276,39 +333,52 @@ def _(fixture: ManifestsFixture) -> Any:
     hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
                     extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
     shared = render({"disk": {"enabled": False}, "drain": {"enabled": True}, "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"]})
-    openshift = [render(servers, openshift={"enabled": True}) for servers in ({}, {"podSecurityContext": {"runAsUser": 2000}})]
+    openshift = render({}, openshift={"enabled": True})
+    openshift_with_user = render({"podSecurityContext": {"runAsUser": 2000}}, openshift={"enabled": True})
     chown = pod(defaults)["spec"]["initContainers"][0]["command"]
     old_chart = fixture.manifests.copy_chart("without-servers")  # Before 0.8.0, the chart had no such values.
     fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart}")
     fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
     reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
-    cases: dict[str, tuple[Any, Any]] = {
-        "defaults after --reuse-values": (reused["spec"], find(defaults, "DaemonSet", "")["spec"]),
-        "scaling and limits restart no server": (pod(rescaled), pod(defaults)),
-        "Services": ([selected(find(full, "Service", name)["spec"]["selector"]) for name in ("kvctrl", "-lmcache", "-servers")],
-                     [["replica"], ["server"], ["server"]]),
-        "PodMonitor": (selected_by("PodMonitor", "", "selector"), ["server"]),
-        "the servers' policy": ([selected_by("NetworkPolicy", "-lmcache", field) for field in ("podSelector", "ingress")],
-                                [["server"], ["replica", "server"]]),
-        "the replicas' policy": (selected_by("NetworkPolicy", "kvctrl", "ingress"), ["replica", "test", "server"]),
-        "grace period": ([pod(resources)["spec"]["terminationGracePeriodSeconds"] for resources in (defaults, full)], [60, 160]),
-        "pause": ([find(resources, "DaemonSet", "")["spec"].get("minReadySeconds") for resources in (defaults, bare)], [20, None]),
-        "host paths": ([[volume["hostPath"]["path"] for volume in pod(resources)["spec"]["volumes"] if "hostPath" in volume]
-                        for resources in (defaults, bare)], [["/var/cache/lmcache"], ["/dev/shm"]]),
-        "isolated IPC": ([["--isolated-ipc" in pod(resources)["spec"]["containers"][0]["args"],
-                           'isolated_ipc": true' in find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]]
-                          for resources in (defaults, bare)], [[True, True], [False, False]]),
-        "failed loads": ([json.loads(find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]).get("kv_load_failure_policy")
-                          for resources in (defaults, bare)], [None, "recompute"]),
-        "memory": (pod(bare)["spec"]["containers"][0]["resources"]["requests"]["memory"], "7Gi"),
-        "hashing": ([hashing(defaults), hashing(hashed)], [[], ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"]]),
-        "drain to shared storage": (pod(shared)["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], HOOK),
-        "user": (disk_setup(defaults), [1000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]),
-        "user on OpenShift": ([disk_setup(resources) for resources in openshift],
-                              [[None, ["kvctrl-agent"], "Directory"], [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]]),
-        "refused chown": (run_script(chown, chown="false"), [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."]),
-    }
-    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+    differences = Differences()
+    check = differences.check
+    check("defaults after --reuse-values", reused["spec"], find(defaults, "DaemonSet", "")["spec"])
+    check("scaling and limits restart no server", pod(rescaled), pod(defaults))
+
+    # The pods that each selector matches
+    for service, pods in {"kvctrl": ["replica"], "-lmcache": ["server"], "-servers": ["server"]}.items():
+        check(f"Service {service}", selected_by_service(service), pods)
+    check("PodMonitor", selected_by("PodMonitor", "", "selector"), ["server"])
+    check("pods of the servers' policy", selected_by("NetworkPolicy", "-lmcache", "podSelector"), ["server"])
+    check("sources in the servers' policy", selected_by("NetworkPolicy", "-lmcache", "ingress"), ["replica", "server"])
+    check("sources in the replicas' policy", selected_by("NetworkPolicy", "kvctrl", "ingress"), ["replica", "test", "server"])
+
+    # Restarts and drains
+    check("default grace period", pod(defaults)["spec"]["terminationGracePeriodSeconds"], 60)
+    check("grace period with a drain of 100 s", pod(full)["spec"]["terminationGracePeriodSeconds"], 160)
+    check("default pause", find(defaults, "DaemonSet", "")["spec"].get("minReadySeconds"), 20)
+    check("pause of 0 s", find(bare, "DaemonSet", "")["spec"].get("minReadySeconds"), None)
+    check("drain to shared storage", server(shared)["lifecycle"]["preStop"]["exec"]["command"], HOOK)
+
+    # The settings of the server and its engines
+    for resources, is_isolated in (defaults, True), (bare, False):
+        check("isolated IPC in the server", "--isolated-ipc" in server(resources)["args"], is_isolated)
+        check("isolated IPC in the engines", 'isolated_ipc": true' in connector_config(resources), is_isolated)
+    check("default for failed loads", json.loads(connector_config(defaults)).get("kv_load_failure_policy"), None)
+    check("recomputed failed loads", json.loads(connector_config(bare)).get("kv_load_failure_policy"), "recompute")
+    check("memory", server(bare)["resources"]["requests"]["memory"], "7Gi")
+    check("default hashing", hashing(defaults), [])
+    check("hashing", hashing(hashed), ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"])
+
+    # The disk
+    check("default host paths", host_paths(defaults), ["/var/cache/lmcache"])
+    check("host paths without a disk or isolated IPC", host_paths(bare), ["/dev/shm"])
+    check("user", disk_setup(defaults), [1000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"])
+    check("no user on OpenShift", disk_setup(openshift), [None, ["kvctrl-agent"], "Directory"])
+    check("user on OpenShift", disk_setup(openshift_with_user), [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"])
+    check("refused chown", run_script(chown, chown="false"), [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."])
+    return list(differences)
 
 
 @step("helm-test", "helm test requires every server's pod to be registered: its exit code and first sentence", {

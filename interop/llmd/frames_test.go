@@ -14,12 +14,13 @@ import (
 	"github.com/llm-d/llm-d-router/pkg/kvevents/engineadapter"
 )
 
-// recorded are frames of KV events that were written by the named software.
+// recorded has frames of KV events. The name of each begins with the software that wrote it.
 const recorded = "../../routers/kvevents/testdata/kv-events.jsonl"
 
-// What some of them are worth afterwards, as they come one after the other.
-var worth = map[string]struct {
-	first, last uint32 // token ids
+// scoresAfter has the scores of a prompt after some of the frames, which are sent in the order of the file. A block has
+// 16 tokens, and counts 1 on a GPU and 0.8 in CPU memory, so a chunk of 256 tokens in CPU memory scores 12.8.
+var scoresAfter = map[string]struct {
+	first, last uint32 // the range of the prompt's token IDs
 	want        scores
 }{
 	"vllm-0.9.3/stored-minimal":           {1, 16, scores{"127.0.0.1:8000": 1}},
@@ -35,7 +36,7 @@ var worth = map[string]struct {
 	"lmcache-pr-4768/stored":              {4000, 4255, scores{"node:n1": 0}}, // a tier that llm-d has no weight for
 }
 
-// llm-d accepts every recorded frame of which the record says so, and scores what was stored.
+// llm-d accepts exactly the frames that are recorded as acceptable to it, and scores the blocks that they store.
 func TestRecordedFrames(t *testing.T) {
 	f, err := os.Open(recorded)
 	if err != nil {
@@ -83,12 +84,12 @@ func TestRecordedFrames(t *testing.T) {
 		if err := publisher.SendMulti(zmq4.NewMsgFrom(frames...)); err != nil {
 			t.Fatal(err)
 		}
-		if w, ok := worth[row.Name]; ok {
+		if w, ok := scoresAfter[row.Name]; ok {
 			scored++
 			i.await(t, soon, question{Model: "m", TokenIDs: ids(w.first, w.last)}, w.want)
 		}
 	}
-	if scored != len(worth) {
-		t.Errorf("%d of %d frames were there to be scored", scored, len(worth))
+	if scored != len(scoresAfter) {
+		t.Errorf("%d of %d frames were there to be scored", scored, len(scoresAfter))
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/llm-d/llm-d-router/pkg/kvevents/engineadapter"
 )
 
-// index is llm-d's.
+// index is llm-d's index of KV events.
 type index struct {
 	indexer   *kvcache.Indexer
 	blockSize int
@@ -57,7 +57,7 @@ type question struct {
 	Salt     string   `json:"cache_salt"`
 }
 
-// score returns what each pod that holds the beginning of the prompt is worth.
+// score returns the score of each pod that holds a prefix of the prompt.
 func (x *index) score(ctx context.Context, q question) (map[string]float64, error) {
 	var extra []*kvblock.BlockExtraFeatures
 	if n := len(q.TokenIDs) / x.blockSize; q.Salt != "" && n > 0 {

@@ -15,10 +15,10 @@ import (
 	"time"
 )
 
-// soon is enough for everything that needs no failover.
+// soon is the timeout for everything that involves no failover.
 const soon = 10 * time.Second
 
-// The test binary is the program, too, so that an indexer can be killed.
+// TestMain runs main if LLMD_PROGRAM is set, so that tests can start an indexer as a process and kill it.
 func TestMain(m *testing.M) {
 	if os.Getenv("LLMD_PROGRAM") != "" {
 		main()
@@ -27,7 +27,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// indexer is the program as a process.
+// indexer is a process that runs this command.
 type indexer struct {
 	events, http string
 	log          string
@@ -101,7 +101,7 @@ func ids(first, last uint32) []uint32 {
 	return tokens
 }
 
-// begin starts a process that ends with the test.
+// begin starts a process, and appends its output to the file log. The caller must end it.
 func begin(t *testing.T, log, program string, args ...string) *exec.Cmd {
 	t.Helper()
 	out, err := os.OpenFile(log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
@@ -132,10 +132,10 @@ func eventually(t *testing.T, limit time.Duration, what string, f func() error) 
 	}
 }
 
-// given are the ports of this run.
+// given has the addresses that freeAddress has returned.
 var given = map[string]bool{}
 
-// freeAddress returns one on which nobody listens, each only once.
+// freeAddress returns an unused loopback address, and never the same one twice.
 func freeAddress(t *testing.T) string {
 	t.Helper()
 	for {

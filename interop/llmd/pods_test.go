@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// llm-d has ten places for each block. Copies on the disks of eight pods do not take those of the
-// copies in memory.
+// llm-d keeps at most ten entries for a block, each a pod and a tier. When eight pods have a block both in memory and
+// on disk, entries for the disks must not displace those for memory.
 func TestManyPods(t *testing.T) {
 	i := startIndexer(t)
 	var pods []string
@@ -25,7 +25,7 @@ func TestManyPods(t *testing.T) {
 	s.tell(t, "store", "l2", a)
 	s.tell(t, "store", "l1", later)
 	i.await(t, soon, later, want)
-	time.Sleep(time.Second) // for what llm-d should not hear
+	time.Sleep(time.Second) // Give any wrong event time to arrive.
 	i.await(t, 0, a, want)
 }
 

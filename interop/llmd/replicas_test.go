@@ -8,22 +8,23 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 )
 
-// replicas are three of `kvctrld coordinator`.
+// replicas is a cluster of three `kvctrld coordinator` processes.
 type replicas struct {
 	urls      []string
 	commands  [][]string
 	processes []*exec.Cmd // nil: killed
 }
 
-// startReplicas returns once there is a leader. All publish to the given endpoint. before is what runs the program, if
-// anything does.
-func startReplicas(t *testing.T, events, podMap string, before ...string) *replicas {
+// startReplicas starts a cluster that publishes KV events to the endpoint events, and waits until it has a leader.
+// wrapper is an optional command that runs each replica.
+func startReplicas(t *testing.T, events, podMap string, wrapper ...string) *replicas {
 	program := os.Getenv("KVCTRLD")
 	if program == "" {
 		program = "../../bin/kvctrld"
@@ -39,7 +40,7 @@ func startReplicas(t *testing.T, events, podMap string, before ...string) *repli
 	}
 	for n, url := range r.urls {
 		host, port, _ := strings.Cut(strings.TrimPrefix(url, "http://"), ":")
-		r.commands = append(r.commands, append(before[:len(before):len(before)], program, "coordinator",
+		r.commands = append(r.commands, append(slices.Clone(wrapper), program, "coordinator",
 			"--node-id", fmt.Sprint("replica-", n), "--data-dir", filepath.Join(dir, fmt.Sprint("data-", n)),
 			"--host", host, "--port", port, "--peer-addr", freeAddress(t), "--join", strings.Join(r.urls, ","),
 			"--bootstrap-expect", "3",
@@ -56,7 +57,7 @@ func startReplicas(t *testing.T, events, podMap string, before ...string) *repli
 	return r
 }
 
-// start starts what is not running, and returns once all are ready.
+// start starts the replicas that are not running, and waits until all are ready.
 func (r *replicas) start(t *testing.T) {
 	t.Helper()
 	for n, p := range r.processes {
@@ -98,14 +99,13 @@ func (r *replicas) leader() (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		for i, url := range r.urls {
-			if url == status.Leader.URL && r.processes[i] != nil && (led < 0 || led == i) {
-				led, p = i, nil
-			}
-		}
-		if p != nil {
+		followed := slices.Index(r.urls, status.Leader.URL)
+		isRunning := followed >= 0 && r.processes[followed] != nil
+		othersAgree := led < 0 || led == followed
+		if !isRunning || !othersAgree {
 			return 0, fmt.Errorf("replica %d follows %q", n, status.Leader.URL)
 		}
+		led = followed
 	}
 	if led < 0 {
 		return 0, errors.New("none is running")
@@ -133,7 +133,7 @@ func (r *replicas) end(n int, signal syscall.Signal) {
 	}
 }
 
-// post sends a body to a running replica until it is taken, as LMCache's MP servers do.
+// post sends a body to the first running replica, and retries until it is accepted.
 func (r *replicas) post(t *testing.T, path string, body any) {
 	t.Helper()
 	b, err := json.Marshal(body)
@@ -160,7 +160,7 @@ func (r *replicas) post(t *testing.T, path string, body any) {
 	})
 }
 
-// logs returns the directory for the logs, which stay in LLMD_LOGS.
+// logs returns the directory for the processes' logs. Set LLMD_LOGS to keep them.
 func logs(t *testing.T) string {
 	if dir := os.Getenv("LLMD_LOGS"); dir != "" {
 		return dir
@@ -168,7 +168,7 @@ func logs(t *testing.T) string {
 	return t.TempDir()
 }
 
-// environment is ours without what could lead kvctrld elsewhere.
+// environment returns the test's environment without the variables that configure kvctrld.
 func environment() (env []string) {
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "KVCTRL") && !strings.HasPrefix(v, "LMCACHE") {

@@ -16,14 +16,14 @@ const (
 	oneRank   = 1<<24 | 1<<8 // kv_rank of a model on one GPU
 )
 
-// server is an MP server that says what its caches hold.
+// server is a fake MP server, which only reports cache events.
 type server struct {
 	id  string
 	seq int
 	r   *replicas
 }
 
-// register returns a new server. Its HTTP port knows no request.
+// register registers a new server, whose HTTP port answers every request with 404.
 func (r *replicas) register(t *testing.T, id string) *server {
 	t.Helper()
 	port := httptest.NewServer(http.NotFoundHandler())
@@ -47,7 +47,7 @@ type entry struct {
 	Offset int      `json:"token_offset"`
 }
 
-// backends are the names of the tiers' compartments.
+// backends has the name of each tier's backend.
 var backends = map[string]string{"l1": "dram", "l2": "fs"}
 
 // tell reports one event, "store" or "delete", of all chunks of a prompt.
@@ -60,7 +60,7 @@ func (s *server) tell(t *testing.T, event, tier string, q question) {
 	}}})
 }
 
-// chunks are the entries of a prompt as LMCache sends them.
+// chunks returns the entries that LMCache sends for a prompt. A chunk's hash covers its parent's hash and its tokens.
 func chunks(event string, q question) (entries []entry) {
 	parent := blake3.Sum256(make([]byte, 12))
 	for at := 0; at+chunkSize <= len(q.TokenIDs); at += chunkSize {

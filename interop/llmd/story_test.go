@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// Two MP servers; the second one serves two engines. Requests name the model otherwise than LMCache.
+// The fleet has two MP servers, and the second serves two engines. The model has one name in requests, and another in
+// LMCache's keys.
 const (
 	requested, stored = "meta/llama", "llama"
 
@@ -25,12 +26,12 @@ const afterFailover = 20 * time.Second
 
 type scores = map[string]float64
 
-// prompt returns one of 64 blocks, which shares none with other prompts.
+// prompt returns the nth prompt. It has 64 blocks, and shares none with other prompts.
 func prompt(n uint32) question {
 	return question{Model: requested, TokenIDs: ids(10_000*n, 10_000*n+1023)}
 }
 
-// What a whole prompt is worth to llm-d.
+// The scores of a whole prompt in L1 and in L2: its number of blocks times llm-d's weight for the tier.
 const inMemory, onDisk = 64 * 0.8, 64 * 0.6
 
 // llm-d scores the pods by what MP servers report to three replicas, through failovers and its own
@@ -72,12 +73,13 @@ func TestRouterSeesWhatServersHold(t *testing.T) {
 	killed := time.Now()
 	i.await(t, 0, a, scores{pod2: onDisk, pod3: onDisk})
 	i.await(t, 0, b, scores{pod1: inMemory})
-	one.tell(t, "delete", "l1", c) // while nobody can tell llm-d
+	one.tell(t, "delete", "l1", c) // llm-d's socket is closed at this point.
 	two.tell(t, "store", "l1", d)
 	i.await(t, afterFailover, d, scores{pod2: inMemory, pod3: inMemory})
 	i.await(t, soon, c, scores{})
 	t.Logf("llm-d has heard of changes %.1f s after the kill", time.Since(killed).Seconds())
-	// What the new leader repeats is taken back and stored in one message, which llm-d applies step by step.
+	// The new leader announces each chunk again, as a removal and a store in one message. llm-d applies them one at a
+	// time, so these scores can be wrong for a moment.
 	i.await(t, soon, a, scores{pod2: onDisk, pod3: onDisk})
 	i.await(t, soon, b, scores{pod1: inMemory})
 	i.await(t, soon, salted, scores{pod1: inMemory})

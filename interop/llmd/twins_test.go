@@ -12,13 +12,13 @@ import (
 	"time"
 )
 
-// known says what a router is to answer about a prompt.
+// known is a prompt with the scores that a router must return for it.
 type known struct {
 	question
 	want scores
 }
 
-// Two routers behind one name, as llm-d's chart makes them, both know what servers hold. They go on choosing right
+// Two routers share one DNS name, as in llm-d's chart, and both learn what the servers hold. Their scores stay correct
 // while the leader is killed, and while each replica restarts in turn.
 func TestRoutersBehindOneName(t *testing.T) {
 	const name = "llm-d.test"
@@ -53,7 +53,7 @@ func TestRoutersBehindOneName(t *testing.T) {
 	r.killLeader(t)
 	for n := range r.processes {
 		r.start(t)
-		time.Sleep(time.Second) // of questions
+		time.Sleep(time.Second) // Let watch query the routers between restarts.
 		r.end(n, syscall.SIGTERM)
 	}
 	r.start(t)
@@ -65,10 +65,11 @@ func TestRoutersBehindOneName(t *testing.T) {
 	stop()
 }
 
-// momentarily is how long an answer may be wrong: llm-d takes back what it is told again, one chunk after the other.
+// momentarily is how long an answer may be wrong. When a new leader announces the chunks again, llm-d removes each one
+// before it stores it.
 const momentarily = 200 * time.Millisecond
 
-// watch asks routers all the time until the returned function is called.
+// watch queries the routers until stop is called, and fails the test if an answer stays wrong.
 func watch(t *testing.T, routers []*indexer, prompts []known) (stop func()) {
 	over := make(chan struct{})
 	var asking sync.WaitGroup

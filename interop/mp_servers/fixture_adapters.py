@@ -1,4 +1,4 @@
-"""Two MP servers that share storages, and what the coordinator says of these, held against what is in them."""
+"""Two MP servers that share L2 pools. The fixture compares the coordinator's index and usage with what the pools really hold."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from mp_servers.pools import Key, Pool
 from processes import START, Ports, Process, wait_until
 from release import Release
 
-# The coordinator looks at quotas all the time. After the time of 720 looks, which is an hour by default, it compares what was
-# deleted in a bucket with what is there.
+# After a delete in a bucket, the coordinator waits for 720 eviction checks before it lists the bucket again. That is an hour by
+# default, and about 15 s with this interval.
 QUICK = ["--instance-timeout", "12", "--health-check-interval", "1", "--eviction-check-interval", "0.02"]
 SALT = "tenant"
-PROMPTS = 24  # those that the steps name
+PROMPTS = 24  # The steps use the prompts below this number, and work() makes up the later ones.
 CHUNKS = 4  # of a prompt
 TOKENS = 256  # of a chunk
 CHUNK_KIB = 64  # on each of an engine's two workers
-PATIENCE = 240  # seconds; a server that has failed is left alone for a minute
+PATIENCE = 240  # seconds; it exceeds the minute for which the coordinator avoids a server that has failed
 
 
 class AdaptersFixture:
@@ -33,10 +33,10 @@ class AdaptersFixture:
         self.remarks: list[str] = []
         self.random = random.Random(20)
         self._release = release
-        self._ports = {name: (ports.take(), ports.take()) for name in ("mp-0", "mp-1")}
+        self._ports = {name: (ports.take(), ports.take()) for name in ("mp-0", "mp-1")}  # the port for engines, and the HTTP port
         self.servers = list(self._ports)
         self._forks: Process | None = None
-        self._next = PROMPTS  # the next one that is made up
+        self._next = PROMPTS  # the number of the next new prompt
 
     def start(self) -> list[int]:
         """Returns the chunk size that each server gives its engine."""
@@ -48,7 +48,7 @@ class AdaptersFixture:
         self.coordinator.start()
         self._forks.answer(START)  # it is ready
         launched = {server: self._launch(server) for server in self.servers}
-        return [self._attach(*one) for one in launched.items()]
+        return [self._attach(server, pid) for server, pid in launched.items()]
 
     def restart(self, server: str, signal: str) -> int:
         self.do("end", server, signal)
@@ -119,67 +119,77 @@ class AdaptersFixture:
             "instance_id": server, "model_name": "m", "world_size": 2, "token_ids": list(range(*span(prompt))), "cache_salt": SALT})
 
     def work(self, times: int) -> int:
-        """Does what engines and people do, at random, so many times. Returns the number of new prompts.
+        """Performs a number of random stores, reads, clears and deletes. Returns the number of new prompts.
 
-        Reports have no times, so nobody can say which was last if one server stores a chunk and another one deletes it within a second.
-        So no prompt is stored twice, and those that are deleted were there before.
+        If one server stores a chunk and another deletes it within a second, their events do not show which came last.
+        To avoid that, no prompt is stored twice, and only prompts from before this call are deleted.
         """
         first = self._next
         for _ in range(times):
             server = self.random.choice(self.servers)
-            what = self.random.choices(["store", "retrieve", "clear", "delete"], [75, 15, 5, 5])[0]
-            end = first if what == "delete" else self._next
-            known = self.random.randrange(max(0, end - 40), end)
-            if what == "store":
+            action = self.random.choices(["store", "retrieve", "clear", "delete"], weights=[75, 15, 5, 5])[0]
+            end = first if action == "delete" else self._next
+            recent = self.random.randrange(max(0, end - 40), end)
+            if action == "store":
                 self.store(server, range(self._next, self._next + 1))
                 self._next += 1
-            elif what == "delete":
-                self.delete(server, known)
+            elif action == "delete":
+                self.delete(server, recent)
+            elif action == "retrieve":
+                self.do("retrieve", server, *span(recent), SALT)
             else:
-                self.do(what, server, *([*span(known), SALT] if what == "retrieve" else []))
+                self.do("clear", server)
         return self._next - first
 
     def differences(self) -> dict[str, Any]:
-        """Waits until usage, directory and storages agree, and the usage is within the quota, for as long as a report takes. Returns
-        what is still different after PATIENCE.
+        """Waits until the usage and the index agree with the pools, and the usage is within the quota.
+
+        The usage must also stay unchanged for a second, in case a report is on its way. Returns what still differs after PATIENCE.
         """
-        deadline, last, since = time.monotonic() + PATIENCE, None, 0.0
+        deadline = time.monotonic() + PATIENCE
+        correct_usage, correct_since = None, 0.0
         while True:
             found, usage, stored = self._compare()
-            if found or usage != last:
-                last, since = None if found else usage, time.monotonic()
-            if not found and time.monotonic() - since > 1 or time.monotonic() > deadline:
+            if found or usage != correct_usage:
+                correct_usage = None if found else usage
+                correct_since = time.monotonic()
+            has_settled = not found and time.monotonic() - correct_since > 1
+            if has_settled or time.monotonic() > deadline:
                 self.remarks.append(f"{usage >> 20} MiB in L2: " + ", ".join(f"{name} {n} keys" for name, n in stored.items()))
                 return found
             time.sleep(0.2)
 
     def _compare(self) -> tuple[dict[str, Any], int, dict[str, int]]:
+        """Returns the current differences, the tenant's usage in bytes, and the number of keys in each pool."""
         listed: dict[str, dict[Key, int]] = {pool.type: {} for pool in self.pools}
         for row in self.ask("GET", "/directory/keys?limit=10000&tier=l2")["keys"]:
-            key = row["key"]
+            fields = row["key"]
+            key = Key(fields["model_name"], fields["kv_rank"], fields["object_group_id"], fields["chunk_hash_hex"], fields["cache_salt"])
             for place in row["placements"]:
                 if place["tier"] == "l2":
-                    listed[place["backend"]][Key(key["model_name"], key["kv_rank"], key["object_group_id"], key["chunk_hash_hex"],
-                                                 key["cache_salt"])] = place["size_bytes"]
+                    listed[place["backend"]][key] = place["size_bytes"]
         found: dict[str, Any] = {}
         stored = {pool.type: pool.stored() for pool in self.pools}
-        for name, has in stored.items():
-            wrong = {"not listed": len(has.keys() - listed[name].keys()), "not stored": len(listed[name].keys() - has.keys()),
-                     "of another size": sum(size != has[key] for key, size in listed[name].items() if key in has)}
+        for name, sizes in stored.items():
+            wrong = {
+                "not listed": len(sizes.keys() - listed[name].keys()),
+                "not stored": len(listed[name].keys() - sizes.keys()),
+                "of another size": sum(size != sizes[key] for key, size in listed[name].items() if key in sizes),
+            }
             if any(wrong.values()):
                 found[name] = wrong
         quota = self.ask("GET", f"/quota/{SALT}")
         usage, limit = round(quota["usage_gb"] * 2**30), round(quota["quota_limit_gb"] * 2**30)
-        if usage != sum(sum(has.values()) for has in stored.values()):
+        if usage != sum(sum(sizes.values()) for sizes in stored.values()):
             found["usage"] = usage
         if quota["quota_exists"] and usage > limit:
             found["over quota"] = usage - limit
-        return found, usage, {name: len(has) for name, has in stored.items()}
+        return found, usage, {name: len(sizes) for name, sizes in stored.items()}
 
     def close(self) -> None:
-        """The processes are ended together."""
+        """Does nothing: the caller ends all processes of the run."""
 
 
 def span(prompt: int) -> tuple[int, int]:
-    """Returns the first token of a prompt, and the end."""
+    """Returns the start and the end of a prompt's range of token IDs."""
     return prompt * 100_000, prompt * 100_000 + CHUNKS * TOKENS

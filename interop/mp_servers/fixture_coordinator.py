@@ -22,7 +22,7 @@ from release import Release
 
 # Both take these flags. LMCache's defaults are 30, 10 and 5 seconds; servers send a heartbeat every 5.
 FLAGS = ["--instance-timeout", "12", "--health-check-interval", "1", "--eviction-check-interval", "1"]
-QUIET = ["--instance-timeout", "600"]
+QUIET = ["--instance-timeout", "600"]  # for replays, whose servers send no heartbeats
 # What `lmcache query coordinator --api` takes.
 QUERIES = ["usage", "instances", "health", "directory", "keys", "quota", "quota-config", "metrics", "prefetch"]
 
@@ -37,7 +37,7 @@ class Coordinator(Kvctrld):
 
 
 class Relay(Kvctrld):
-    """Stands beside an MP server, and keeps its events on disk until a replica has them."""
+    """A relay, which keeps an MP server's events on disk until a replica has accepted them."""
 
     def command(self) -> list[str]:
         return [self._binary, "relay", "--listen", f"{self.endpoint.host}:{self.endpoint.rest}",
@@ -48,7 +48,7 @@ class Relay(Kvctrld):
 
 
 class Coordinators(Cluster):
-    """The cluster, and a relay. There is nothing in front of the replicas."""
+    """Three replicas and a relay, without a load balancer."""
 
     process = None
 
@@ -64,11 +64,9 @@ class Coordinators(Cluster):
         self.relay = Relay(binary, None, Endpoint.take(ports), run_dir, "relay", ["--coordinator", join])
 
     def addresses(self, server: int) -> tuple[list[str], int]:
-        """Returns where a server finds the coordinator, as hosts and their port: the first one at the relay, the others at any
-        replica.
-        """
-        at = [self.relay] if server == 0 else self.replicas
-        return [process.endpoint.host for process in at], at[0].endpoint.rest
+        """Returns the hosts and the port to which a server reports. Server 0 uses the relay, and the others use any replica."""
+        targets = [self.relay] if server == 0 else self.replicas
+        return [process.endpoint.host for process in targets], targets[0].endpoint.rest
 
     @property
     def endpoint(self) -> Endpoint:
@@ -85,19 +83,19 @@ class Coordinators(Cluster):
             replica.wait_ready()
 
     def without_leader(self, act: Callable[[], Any]) -> Any:
-        """Does something right after kill -9 of the leader, and returns the result once all replicas are back."""
+        """Kills the leader and calls act at once. Returns its result when all replicas are back."""
         self.leader().kill()
-        return self._then_whole(act)
+        return self._act_and_recover(act)
 
     def without_quorum(self, act: Callable[[], Any]) -> Any:
-        """The same with kill -9 of a follower, and then of the leader: there is no leader while act runs."""
+        """Is like without_leader, but kills a follower first, so that no leader is elected while act runs."""
         leader = self.leader()
         next(replica for replica in self.replicas if replica is not leader).kill()
         leader.kill()
-        return self._then_whole(act)
+        return self._act_and_recover(act)
 
     def hurt(self) -> None:
-        """Kills the leader (-9), and starts it again after 3 seconds; then the same with a follower."""
+        """Kills the leader and then a follower, and keeps each down for 3 seconds."""
         leader = self.leader()
         for replica in (leader, next(replica for replica in self.replicas if replica is not leader)):
             time.sleep(1)
@@ -105,7 +103,7 @@ class Coordinators(Cluster):
             time.sleep(3)
             self.start()
 
-    def _then_whole(self, act: Callable[[], Any]) -> Any:
+    def _act_and_recover(self, act: Callable[[], Any]) -> Any:
         result = act()
         self.start()
         self.leader()
@@ -148,15 +146,17 @@ class LMCacheCoordinator(Controller):
 
 
 class CoordinatorFixture:
+    """Runs two MP servers with a coordinator, and sends the requests of steps_coordinator.py."""
+
     def __init__(self, coordinator: Coordinators | LMCacheCoordinator, release: Release, ports: Ports,
                  rclone: str | None) -> None:
         self.coordinator, self.release, self._ports = coordinator, release, ports
         self.remarks: list[str] = []
-        self.first: dict[str, float] = {}
-        self._ids = {"request_id": ""}
-        self._prefetch = ("", "")
+        self.first: dict[str, float] = {}  # the time of each server's first registration
+        self._ids = {"request_id": ""}  # the IDs in the response to the last write
+        self._prefetch = ("", "")  # the server and the request ID of the last prefetch
         self._bucket = Bucket(rclone, ports, coordinator.run_dir) if rclone else None
-        # The bucket is mp-1's alone, so that it has to get mp-0's content from mp-0.
+        # Only mp-1 mounts the bucket, so it can get mp-0's chunks only over P2P.
         self.servers = [MPServer(f"mp-{i}", release, *coordinator.addresses(i), ports, coordinator.run_dir, bucket)
                         for i, bucket in enumerate((None, self._bucket))]
 
@@ -168,7 +168,7 @@ class CoordinatorFixture:
         self.coordinator.start()
         for server in self.servers:
             server.wait_engine()
-        self.first = wait_until("both servers are registered", self._both, START)
+        self.first = wait_until("both servers are registered", self._registrations_if_complete, START)
 
     def ask(self, method: str, path: str, body: Any = None) -> Any:
         """Returns the answer that all running replicas give, or the answer of each one if they differ."""
@@ -180,7 +180,7 @@ class CoordinatorFixture:
         return first if all(answer == first for answer in answers.values()) else answers
 
     def tell(self, method: str, path: str, body: Any = None) -> Any:
-        """Sends a request that changes something to one replica. Returns its answer without ids, which are kept apart."""
+        """Sends a write to a random replica. Returns the response without its IDs, which differ in every run and go to self._ids."""
         status, answer = random.choice(self.coordinator.running()).endpoint.request(method, path, body)
         if status != 200:
             return {"status": status, "answer": answer}
@@ -192,7 +192,7 @@ class CoordinatorFixture:
         return {instance["instance_id"]: instance["registration_time"]
                 for instance in self.ask("GET", "/instances").get("instances", [])}
 
-    def _both(self) -> dict[str, float]:
+    def _registrations_if_complete(self) -> dict[str, float]:
         found = self.registrations()
         return found if len(found) == len(self.servers) else {}
 
@@ -201,10 +201,12 @@ class CoordinatorFixture:
         return {"model_name": "m", "world_size": 2, "token_ids": list(range(start, end)), "cache_salt": salt}
 
     def holders(self, start: int, end: int, salt: str = "") -> dict[str, int]:
-        """Returns how many keys of a prompt are where, according to the directory."""
+        """Counts the prompt's keys in the index by server and tier, as in {"mp-0 l1": 8}. If it has none, returns the whole response."""
         answer = self.ask("POST", "/directory/lookup", self.prompt(start, end, salt))
-        return dict(sorted(Counter(f"{place['instance_id']} {place['tier']}" for result in answer.get("results", [answer])
-                                   for place in result.get("placements", [])).items())) or answer
+        counts: Counter[str] = Counter()
+        for result in answer.get("results", [answer]):
+            counts.update(f"{place['instance_id']} {place['tier']}" for place in result.get("placements", []))
+        return dict(sorted(counts.items())) or answer
 
     def prefetch(self, server: str, start: int, end: int) -> Any:
         answer = self.tell("POST", "/cache/prefetches", {"instance_id": server, **self.prompt(start, end)})
@@ -231,20 +233,20 @@ class CoordinatorFixture:
 
     def drain(self, server: str) -> None:
         """Drains a server, if the coordinator can."""
-        at = self.coordinator.running()[0].endpoint
-        status, answer = at.request("POST", f"/instances/{server}/drain", {})
+        endpoint = self.coordinator.running()[0].endpoint
+        status, answer = endpoint.request("POST", f"/instances/{server}/drain", {})
         if status != 202:
             self.remarks.append(f"{status} {answer}")
             return
         path = f"/events/{answer['event_id']}"
-        wait_until("the drain has ended", lambda: at.request("GET", path)[1].get("finished_us"), 120)
-        said = at.request("GET", path)[1]
-        self.remarks.append(f"{said['status']}, {said['copied_bytes']} bytes, {said['unsaved']}")
+        wait_until("the drain has ended", lambda: endpoint.request("GET", path)[1].get("finished_us"), 120)
+        _, job = endpoint.request("GET", path)
+        self.remarks.append(f"{job['status']}, {job['copied_bytes']} bytes, {job['unsaved']}")
 
     def query(self) -> Any:
-        """Asks everything with LMCache's own client. Returns what it says about the last prefetch, or what it could not ask."""
+        """Runs each query of LMCache's CLI. Returns the output of those that fail, or else the result of the last, about the prefetch."""
         server, request_id = self._prefetch
-        failed, said = {}, {}
+        failed, last_result = {}, {}
         for api in QUERIES:
             command = ["query", "coordinator", "--api", api, "--url", url(self.coordinator.running()[-1].endpoint), "--format", "json"]
             if api == "prefetch":
@@ -253,13 +255,16 @@ class CoordinatorFixture:
             if api == "metrics" and "lmcache_coordinator_" in printed:
                 continue
             try:
-                said = json.loads(printed)["metrics"]
+                last_result = json.loads(printed)["metrics"]
             except ValueError:
                 failed[api] = printed
-        return failed or {field: value for field, value in said.items() if field != "request_id"}
+        return failed or {field: value for field, value in last_result.items() if field != "request_id"}
 
     def replay(self) -> Any:
-        """Returns the differences for which differences.py has no reason. The reasons for the others are remarks."""
+        """Replays both servers' recorded events into a new LMCache coordinator and a new cluster, and compares their responses.
+
+        Returns the differences that differences.py does not explain. The explanations of the others become remarks.
+        """
         if isinstance(self.coordinator, LMCacheCoordinator):
             return "nothing to compare it with"
         home = os.path.join(self.coordinator.run_dir, "replay")
@@ -290,8 +295,9 @@ class CoordinatorFixture:
         return [tier for tier in ("l1", "l2") if self.ask("GET", f"/directory/keys?limit=1&tier={tier}").get("total")]
 
     def audit(self) -> dict[str, Any]:
-        """Compares the directory of every replica with what the servers hold. Returns what is different after 15 seconds, and
-        whether GET /status says that something of this server is missing.
+        """Compares the index of every replica with what the servers hold.
+
+        Returns what still differs after 15 seconds. In each entry, "said" tells whether GET /status reports a gap for that server.
         """
         deadline = time.monotonic() + 15
         while (found := self._audit()) and time.monotonic() < deadline:
@@ -299,7 +305,10 @@ class CoordinatorFixture:
         if not found:
             return {}
         _, status = self.coordinator.running()[0].endpoint.request("GET", "/status")
-        return {where: {**wrong, "said": status["ingest"]["streams"][where.split()[0]]["gap_detected"]} for where, wrong in found.items()}
+        for where, wrong in found.items():
+            server = where.split()[0]
+            wrong["said"] = status["ingest"]["streams"][server]["gap_detected"]
+        return found
 
     def _audit(self) -> dict[str, dict[str, int]]:
         held = {(server.name, tier): {text(key) for key in keys} for server in self.servers for tier, keys in server.held().items()}
@@ -319,7 +328,7 @@ class CoordinatorFixture:
         return found
 
     def close(self) -> None:
-        """The processes are ended together."""
+        """Does nothing: the caller ends all processes of the run."""
 
 
 def url(endpoint: Endpoint) -> str:
@@ -327,5 +336,5 @@ def url(endpoint: Endpoint) -> str:
 
 
 def text(key: dict[str, Any]) -> str:
-    # Releases before 0.5.8 know no tags, and whoever does names them also where there are none.
+    """Returns a key in a comparable form. LMCache before 0.5.8 omits the tags, and later releases list them even if there are none."""
     return json.dumps({"tags": {}, **key}, sort_keys=True)

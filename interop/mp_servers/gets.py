@@ -1,5 +1,6 @@
-"""Compares what two coordinators answer to GET and to lookups: every field of LMCache's answers has to be in ours, with the
-same value.
+"""Compares the responses of LMCache's coordinator ("theirs") and kvctrl ("ours") to GET requests and lookups.
+
+Every field of LMCache's response must be in kvctrl's, with the same value.
 """
 
 from __future__ import annotations
@@ -19,23 +20,30 @@ PATHS = [
     "/quota/config", "/quota/alice", "/quota/nobody", "/quota/_default", "/cache/pins", "/cache/pins?cache_salt=alice",
     "/cache/prefetches/nobody/1",
 ]
-# Times and durations, and how often the coordinator's own loops have run.
+# Matches the fields that are not compared: times, durations, and how often the coordinator's own loops have run.
 TIMES = re.compile(r"time$|_time_|seconds|timestamp|delay|passes")
 
 
 def compare(theirs: Endpoint, ours: Endpoint, lookups: list[dict[str, Any]]) -> tuple[dict[str, str], set[str]]:
-    """Returns the differences by path and field, theirs first, and the reasons for those that have one."""
+    """Returns the unexplained differences by path and field, and the reasons that differences.GETS gives for all others."""
     found: dict[str, str] = {}
     requests = [("GET", path, None) for path in PATHS] + [("POST", "/directory/lookup", lookup) for lookup in lookups]
     for method, path, body in requests:
-        (status, answer), (our_status, our_answer) = (endpoint.request(method, path, body) for endpoint in (theirs, ours))
-        differ(path, {"status": status, "": parsed(answer)}, {"status": our_status, "": parsed(our_answer)}, found)
-    explained = {name: reason for name, values in found.items() for known, reason in GETS.items() if re.match(known, f"{name}: {values}")}
+        their_status, their_answer = theirs.request(method, path, body)
+        our_status, our_answer = ours.request(method, path, body)
+        # The body has an empty name, so that the names of its fields follow the path directly.
+        differ(path, {"status": their_status, "": parsed(their_answer)}, {"status": our_status, "": parsed(our_answer)}, found)
+
+    explained = {}
+    for name, values in found.items():
+        for pattern, reason in GETS.items():
+            if re.match(pattern, f"{name}: {values}"):
+                explained[name] = reason
     return {name: values for name, values in found.items() if name not in explained}, set(explained.values())
 
 
 def parsed(answer: Any) -> Any:
-    """Makes a table of metrics; everything else is JSON."""
+    """Converts the text of /metrics to a dictionary of its samples. Any other response is JSON, and is returned unchanged."""
     if isinstance(answer, str):
         return {sample: float(value) for sample, value in re.findall(r"^(lmcache_coordinator\S+) (\S+)$", answer, re.MULTILINE)}
     return answer
@@ -50,12 +58,16 @@ def differ(name: str, theirs: Any, ours: Any, found: dict[str, str]) -> None:
     elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
         for i, (value, our_value) in enumerate(zip(sorted(theirs, key=subject), sorted(ours, key=subject))):
             differ(f"{name} {i}", value, our_value, found)
-    elif theirs != ours and not (isinstance(theirs, float) and isinstance(ours, (int, float)) and abs(theirs - ours) < 1e-9):
+    elif theirs != ours and not is_rounding_error(theirs, ours):
         found[name] = f"{json.dumps(theirs)[:200]}, {json.dumps(ours)[:200]}"
 
 
+def is_rounding_error(theirs: Any, ours: Any) -> bool:
+    return isinstance(theirs, float) and isinstance(ours, (int, float)) and abs(theirs - ours) < 1e-9
+
+
 def subject(item: Any) -> str:
-    """Returns what an item of a list is about, so that items with different values are compared with each other."""
+    """Returns the identity of a list's item. Sorting by it pairs the items of both lists, even if their other fields differ."""
     if isinstance(item, dict):
         item = item.get("key") or [item.get(name) for name in ("instance_id", "tier", "backend", "cache_salt")]
     return json.dumps(item, sort_keys=True)

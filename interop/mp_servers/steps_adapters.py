@@ -1,4 +1,8 @@
-"""The script for storages that MP servers share: after stores, restarts, evictions and deletes, usage and directory are what is stored."""
+"""The script for L2 pools that two MP servers share.
+
+After stores, restarts, evictions and deletes, the tenant's usage and the index must match what the pools hold. Most steps
+return fixture.differences(), and expect it to be empty.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,12 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
-OWN, COMMON = (range(0, 10), range(10, 20)), range(20, PROMPTS)
+OWN = range(0, 10), range(10, 20)  # the prompts that mp-0 and mp-1 store first
+COMMON = range(20, PROMPTS)  # the prompts that both store
 
 
 def quota(fixture: AdaptersFixture, part: float | None) -> None:
-    """Gives the tenant a part of what it uses, or as much as it wants."""
+    """Sets the tenant's quota to a fraction of its current usage, or removes it if part is None."""
     if part is None:
         answer = fixture.ask("DELETE", f"/quota/{SALT}")
     else:
@@ -54,7 +59,8 @@ def _(fixture: AdaptersFixture) -> Any:
     for server, prompts in zip(fixture.servers, reversed(OWN)):
         fixture.do("clear", server)
         fixture.store(server, prompts)
-    # mp-1 was asked to delete these, so mp-0 takes them for stored, and reports none in the bucket. A listing shows them.
+    # The eviction has deleted these prompts through mp-1. mp-0 still believes that they are in the bucket, so it reports no new
+    # copy there, and the coordinator finds them only by listing the bucket.
     fixture.store(fixture.servers[0], COMMON)
     fixture.delete(fixture.servers[1], OWN[0][0])
     return fixture.differences()

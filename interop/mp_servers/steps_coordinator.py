@@ -1,4 +1,8 @@
-"""The script for the MP coordinator: what MP servers hold is known, evicted, deleted and loaded, whichever replica dies."""
+"""The script for the MP coordinator. It must index, evict, delete and load what the MP servers hold, whichever replica dies.
+
+A prompt is a range of token IDs, given by its start and end, and a chunk has 256 tokens. An engine's command returns the number
+of tokens that it has stored or read. fixture.holders counts a prompt's keys by server and tier.
+"""
 
 from typing import Any
 
@@ -12,6 +16,11 @@ step = STEPS.step
 KEYS = 8  # of a prompt of 1024 tokens: 4 chunks, each with a key for either of the engine's two workers
 MIB = 1 / 1024  # in GiB; a chunk has 1/8 MiB
 
+FIRST_OF_MP0 = 0, 1024
+FIRST_OF_MP1 = 5000, 6024
+LEASED = 10_000, 10_512
+DRAINED = 3_000_000, 3_001_024
+
 
 @step("engine", "kill -9 of the leader; at that moment mp-0's first engine asks for its chunk size", 256)
 def _(fixture: CoordinatorFixture) -> Any:
@@ -21,7 +30,7 @@ def _(fixture: CoordinatorFixture) -> Any:
 
 @step("no-quorum", "kill -9 of two replicas; mp-1's first engine asks, and stores a prompt; then they return", [256, 1024])
 def _(fixture: CoordinatorFixture) -> Any:
-    return fixture.coordinator.without_quorum(lambda: [fixture.servers[1].do("attach"), fixture.servers[1].do("store", 5000, 6024, "")])
+    return fixture.coordinator.without_quorum(lambda: [fixture.servers[1].do("attach"), fixture.servers[1].do("store", *FIRST_OF_MP1, "")])
 
 
 @step("list", "the servers that are listed", ["mp-0", "mp-1"])
@@ -31,13 +40,13 @@ def _(fixture: CoordinatorFixture) -> Any:
 
 @step("no-quorum-store", "how many keys of that prompt are where", {"mp-1 l1": KEYS, "mp-1 l2": KEYS})
 def _(fixture: CoordinatorFixture) -> Any:
-    return lambda: fixture.holders(5000, 6024)
+    return lambda: fixture.holders(*FIRST_OF_MP1)
 
 
 @step("store", "mp-0 stores another one", {"mp-0 l1": KEYS, "mp-0 l2": KEYS})
 def _(fixture: CoordinatorFixture) -> Any:
-    fixture.servers[0].do("store", 0, 1024, "")
-    return lambda: fixture.holders(0, 1024)
+    fixture.servers[0].do("store", *FIRST_OF_MP0, "")
+    return lambda: fixture.holders(*FIRST_OF_MP0)
 
 
 @step("p2p-peers", "the servers from which each one can read", [["mp-1"], ["mp-0"]])
@@ -47,48 +56,48 @@ def _(fixture: CoordinatorFixture) -> Any:
 
 @step("p2p", "mp-1 is asked for the prompt of mp-0, and gives its engine the right content", 1024)
 def _(fixture: CoordinatorFixture) -> Any:
-    return fixture.servers[1].do("retrieve", 0, 1024, "")
+    return fixture.servers[1].do("retrieve", *FIRST_OF_MP0, "")
 
 
 @step("clear", "mp-0's L1 is cleared", {"mp-0 l2": KEYS})
 def _(fixture: CoordinatorFixture) -> Any:
     fixture.servers[0].do("clear")
-    return lambda: fixture.holders(0, 1024)
+    return lambda: fixture.holders(*FIRST_OF_MP0)
 
 
 @step("prefetch", "mp-0 is to load the prompt", {"instance_id": "mp-0", "chunks": 4, "status": "submitted"})
 def _(fixture: CoordinatorFixture) -> Any:
-    return fixture.prefetch("mp-0", 0, 1024)
+    return fixture.prefetch("mp-0", *FIRST_OF_MP0)
 
 
 @step("prefetched", "it is in L1 again", {"mp-0 l1": KEYS, "mp-0 l2": KEYS})
 def _(fixture: CoordinatorFixture) -> Any:
-    return lambda: fixture.holders(0, 1024)
+    return lambda: fixture.holders(*FIRST_OF_MP0)
 
 
 @step("p2p-move", "the prompt moves from mp-0's memory to that of mp-1", {"mp-0 l2": KEYS, "mp-1 l1": KEYS})
 def _(fixture: CoordinatorFixture) -> Any:
-    fixture.move("mp-0", "mp-1", 0, 1024)
+    fixture.move("mp-0", "mp-1", *FIRST_OF_MP0)
     fixture.remarks.append(fixture.wait_for_move())
-    return lambda: fixture.holders(0, 1024)
+    return lambda: fixture.holders(*FIRST_OF_MP0)
 
 
 @step("p2p-move-back", "the prompt moves back, and the leader is killed meanwhile: the move's status, and where the keys are",
       ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
 def _(fixture: CoordinatorFixture) -> Any:
-    fixture.move("mp-1", "mp-0", 0, 1024)
+    fixture.move("mp-1", "mp-0", *FIRST_OF_MP0)
     fixture.coordinator.without_leader(lambda: None)
     status = fixture.wait_for_move()
-    return (lambda: [status, fixture.holders(0, 1024)]) if status == "completed" else status
+    return (lambda: [status, fixture.holders(*FIRST_OF_MP0)]) if status == "completed" else status
 
 
 @step("p2p-copy", "the prompt is copied to mp-1, which then clears its memory: the copy's status, and where the keys are",
       ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
 def _(fixture: CoordinatorFixture) -> Any:
-    fixture.move("mp-0", "mp-1", 0, 1024, keep_source=True)
+    fixture.move("mp-0", "mp-1", *FIRST_OF_MP0, keep_source=True)
     status = fixture.wait_for_move()
     fixture.servers[1].do("clear")
-    return (lambda: [status, fixture.holders(0, 1024)]) if status == "completed" else status
+    return (lambda: [status, fixture.holders(*FIRST_OF_MP0)]) if status == "completed" else status
 
 
 @step("query", "`lmcache query coordinator` with every --api: what it says about the prefetch",
@@ -103,15 +112,16 @@ def _(fixture: CoordinatorFixture) -> Any:
     return {field: answer.get(field) for field in ("requested", "affected", "status")}  # kvctrl adds further fields
 
 
+# The three chunks that are not pinned have 12 placements: one for each worker in each tier. The pinned chunk has 2 keys.
 @step("delete", "the prompt is deleted at mp-0",
       {"instance_id": "mp-0", "requested": 4, "affected": 12, "skipped": 2, "status": "deleted"})
 def _(fixture: CoordinatorFixture) -> Any:
-    return fixture.tell("POST", "/cache/delete", {"instance_id": "mp-0", **fixture.prompt(0, 1024)})
+    return fixture.tell("POST", "/cache/delete", {"instance_id": "mp-0", **fixture.prompt(*FIRST_OF_MP0)})
 
 
 @step("deleted", "only the pinned chunk is left", {"mp-0 l1": 2, "mp-0 l2": 2})
 def _(fixture: CoordinatorFixture) -> Any:
-    return lambda: fixture.holders(0, 1024)
+    return lambda: fixture.holders(*FIRST_OF_MP0)
 
 
 @step("quota", "alice has 2 MiB, and her first chunk is pinned; kill -9 of the leader; she may use 1 MiB",
@@ -127,19 +137,22 @@ def _(fixture: CoordinatorFixture) -> Any:
 @step("lease", "alice leases a prompt, and stores more than she may use, while bob fills mp-1's memory: how much of it she hits", 512)
 def _(fixture: CoordinatorFixture) -> Any:
     mp1 = fixture.servers[1]
-    mp1.do("store", 10_000, 10_512, "alice")
-    wait_until("her prompt is known", lambda: fixture.holders(10_000, 10_512, "alice").get("mp-1 l2") == KEYS / 2, 15)
-    fixture.remarks.append(str(fixture.tell("POST", "/cache/pins", {**fixture.prompt(10_000, 10_512, "alice"), "ttl_seconds": 600})))
+    mp1.do("store", *LEASED, "alice")
+    wait_until("her prompt is known", lambda: fixture.holders(*LEASED, "alice").get("mp-1 l2") == KEYS / 2, 15)
+    fixture.remarks.append(str(fixture.tell("POST", "/cache/pins", {**fixture.prompt(*LEASED, "alice"), "ttl_seconds": 600})))
     mp1.do("store", 20_000, 24_096, "alice")
     for start in range(7_000_000, 7_500_000, 4096):  # 16 chunks each, of 128 KiB
         mp1.do("store", start, start + 4096, "bob")
-    wait_until("it has left the memory", lambda: "mp-1 l1" not in fixture.holders(10_000, 10_512, "alice"), 15)
+    wait_until("it has left the memory", lambda: "mp-1 l1" not in fixture.holders(*LEASED, "alice"), 15)
     mp1.do("clear")  # A server cannot load from L2 while its L1 is full, and it evicts only once a second.
-    return mp1.do("retrieve", 10_000, 10_512, "alice")
+    return mp1.do("retrieve", *LEASED, "alice")
 
 
 def admitted(answer: Any) -> bool:
-    """mp-0 has a relay, so nothing of it may be lost. mp-1 may lose what a killed replica had not yet passed on."""
+    """Accepts an audit in which only mp-1 has differences, and GET /status reports a gap for it.
+
+    mp-0 has a relay, so it must lose no event. mp-1 may lose those that a killed replica had not yet forwarded.
+    """
     return all(where.startswith("mp-1") and wrong["said"] for where, wrong in answer.items())
 
 
@@ -163,12 +176,12 @@ def _(fixture: CoordinatorFixture) -> Any:
 @step("drain", "mp-0 stores, is drained meanwhile, and killed (-9): how much of its first prompt mp-1's engine hits", 1024)
 def _(fixture: CoordinatorFixture) -> Any:
     mp0, mp1 = fixture.servers
-    mp0.do("store", 3_000_000, 3_001_024, "")
+    mp0.do("store", *DRAINED, "")
     mp0.tell("traffic", 4_000_000, 5, 0.2)
     fixture.drain("mp-0")
     fixture.remarks.append(f"{mp0.answer()} prompts")
     mp0.kill()
-    return mp1.do("retrieve", 3_000_000, 3_001_024, "")
+    return mp1.do("retrieve", *DRAINED, "")
 
 
 @step("server", "SIGTERM to mp-1: the servers that are listed, and what is", [[], ["l2"]])

@@ -1,4 +1,7 @@
-"""Thirty drains in a full, healthy fleet. Each exit code and figure must agree with what the servers really hold."""
+"""Thirty drains in a full, healthy fleet. Each exit code and figure must agree with what the servers really hold.
+
+A drain's account is its report in GET /events/{id}: the bytes that stopping the server would lose, and the fraction it has saved.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ STEPS = Script()
 step = STEPS.step
 
 DRAINS = 30
-MINIMUMS = (0, 0.8, 0.1, 0, 0.5)
+MINIMUMS = (0, 0.8, 0.1, 0, 0.5)  # the values of --min-saved
 PROMPTS_BETWEEN_DRAINS = 6  # for each server
 ROUNDING = 1e-9
 
@@ -36,6 +39,15 @@ class Case:
         return self.number % 4 >= 2
 
     @property
+    def lacks_files(self) -> bool:
+        """Reports whether some chunks lose their files first. Otherwise, a restart would find nearly everything on the disk."""
+        return self.restart and self.number % 8 < 6
+
+    @property
+    def is_repeated(self) -> bool:
+        return not self.busy and self.number % 3 == 0
+
+    @property
     def minimum(self) -> float:
         return MINIMUMS[self.number % len(MINIMUMS)]
 
@@ -51,7 +63,7 @@ def _(fixture: DrainsFixture) -> Any:
     first = fixture.servers[0]
     fixture.serve(first)
     first_prompt = fixture.contents(first).l1
-    for _prompt in range(3 * DISK_LIMIT_BYTES // PROMPT_BYTES // 2):
+    for _prompt in range(3 * DISK_LIMIT_BYTES // PROMPT_BYTES // 2):  # one and a half times what a disk may hold
         for server in fixture.servers:
             fixture.serve(server)
         time.sleep(0.1)  # A server evicts only once a second.
@@ -65,7 +77,7 @@ def run_case(case: Case, fixture: DrainsFixture) -> list[str]:
     fixture.wait_for_all_peers()
     for other in fixture.servers * PROMPTS_BETWEEN_DRAINS:
         fixture.serve(other)
-    if case.restart and case.number % 8 < 6:  # In the other cases, nearly everything is on the disk.
+    if case.lacks_files:
         fixture.wait_until_quiet()  # LMCache can report the delete of a new file before its store.
         fixture.delete_files_of_l1(server, chunks=9)
     fixture.wait_until_quiet()
@@ -73,7 +85,7 @@ def run_case(case: Case, fixture: DrainsFixture) -> list[str]:
     before = fixture.contents(server)
     with ThreadPoolExecutor(1) as pool:
         drain = pool.submit(fixture.drain, server, case.flags)
-        # The first scan opens the account. Traffic begins after it, because no snapshot could catch that moment.
+        # The drain's first scan of the index determines the bytes at risk. Traffic waits for it, so that it sees the same as `before`.
         fixture.wait_for_first_scan(server)
         with fixture.traffic(list(fixture.servers) if case.busy else []):
             code, result = drain.result()
@@ -85,14 +97,14 @@ def run_case(case: Case, fixture: DrainsFixture) -> list[str]:
     faults += check_exit_code(case, code, result)
     faults += check_account(fixture, case, account, before, fixture.contents(server))
     fixture.remarks.append(f"exit code {code}")
-    if not case.busy and case.number % 3 == 0:
+    if case.is_repeated:
         faults += check_repetition(fixture, case, server, before, account)
     fixture.request("DELETE", f"/instances/{server.name}/drain")
     return faults
 
 
 def check_exit_code(case: Case, code: int, result: dict[str, Any]) -> list[str]:
-    """A healthy fleet leaves a drain no other reason to fail than its saved fraction."""
+    """In a healthy fleet, a drain must fail exactly if it has saved less than the minimum, or nothing of what it could have saved."""
     fraction = result["saved_fraction"]
     evicted = sum(skipped["bytes"] for skipped in result["unsaved"] if skipped["reason"] == "evicted")
     saved_nothing = fraction == 0 and result.get("at_risk_bytes", 0) > evicted and not result.get("lost_copy_bytes")
@@ -107,9 +119,11 @@ def check_account(fixture: DrainsFixture, case: Case, account: dict[str, Any], b
     at_risk = before.lost_by_stopping(case.restart)
     saved = at_risk - after.without_copy(at_risk)
     truth = len(saved) / len(at_risk) if at_risk else 1
-    # A key that had a copy and has lost it counts against the drain too.
+
+    # A key is exposed if it had a copy when the drain began, and has lost it since. The drain may count those as unsaved too,
+    # so the fraction that it reports must be between lowest and truth.
     exposed = (after.lost_by_stopping(case.restart) & (before.l1 | before.disk)) - at_risk
-    if case.busy:  # If the copy was in a peer's L1, it does so even after the server has evicted the key.
+    if case.busy:  # If the copy was in a peer's L1, the key stays exposed even after the drained server has evicted it.
         unevicted = Contents(before.l1, before.disk, after.other_l1s, before.other_disks)
         exposed |= unevicted.lost_by_stopping(case.restart) - at_risk
     lowest = len(saved) / len(at_risk | exposed) if at_risk | exposed else 1
@@ -125,7 +139,8 @@ def check_account(fixture: DrainsFixture, case: Case, account: dict[str, Any], b
     if not len(at_risk) <= at_risk_keys <= len(at_risk | exposed):
         faults.append("wrong at_risk_bytes")
     new = after.lost_by_stopping(case.restart) - before.l1 - before.disk
-    if account.get("new_unique_bytes", 0) > (len(new | exposed) * KEY_BYTES if case.busy else 0):
+    max_new_bytes = len(new | exposed) * KEY_BYTES if case.busy else 0
+    if account.get("new_unique_bytes", 0) > max_new_bytes:
         faults.append(f"new_unique_bytes is {account['new_unique_bytes']}, but {len(new)} keys are new")
     if account.get("index_incomplete"):
         faults.append("the index is incomplete")

@@ -1,4 +1,7 @@
-"""The script for MinIO: lookups, a limit and purges hold for models whose names it changes, also for old objects."""
+"""The script for MinIO, which drops leading and repeated slashes from the names of objects, and thereby changes the model's name.
+
+Lookups, the limit and purges must still work for such models, including for objects that an earlier cluster has written.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,12 @@ from mp_servers.fixture_minio import LIMIT, MinIOFixture
 from processes import wait_until
 from script import Script
 
+# Each model's real name, and the name under which MinIO lists it.
 MODEL, LISTED = "/models/llama", "models/llama"
 ODD, ODD_LISTED = "/my models//llama/", "my models/llama/"
 OTHER, OTHER_LISTED = "/models/llama-2", "models/llama-2"  # which the second cluster never serves
-OLD = 4  # prompts of each model
-WHOLE = CHUNKS * TOKENS
+OLD = 4  # the number of prompts that the earlier cluster stores for each model
+WHOLE = CHUNKS * TOKENS  # the tokens of a whole prompt
 
 STEPS = Script()
 step = STEPS.step
@@ -76,4 +80,5 @@ def _(fixture: MinIOFixture) -> Any:
 
 @step("purge", "a purge of that model, the prompts in the bucket, and the tokens that its engine loads", [[True, []], {OTHER_LISTED: OLD}, 0])
 def _(fixture: MinIOFixture) -> Any:
-    return [fixture.purge(MODEL), fixture.prompts_in_bucket(), fixture.do("retrieve", MODEL, *span(9 + 2 * LIMIT), SALT)]
+    newest_prompt = 9 + 2 * LIMIT  # of the previous step
+    return [fixture.purge(MODEL), fixture.prompts_in_bucket(), fixture.do("retrieve", MODEL, *span(newest_prompt), SALT)]

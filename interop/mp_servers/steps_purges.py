@@ -48,7 +48,8 @@ def _(fixture: PurgesFixture) -> Any:
 @step("old-files", "another model is purged while idle mp-2 holds only chunks from old files, so it must load one to report",
       {"verified": True, "chunks loaded": 1})
 def _(fixture: PurgesFixture) -> Any:
-    idle, read, held, on_peer = fixture.servers[2], next(fixture.prompts), next(fixture.prompts), next(fixture.prompts)
+    idle = fixture.servers[2]
+    read, held, on_peer = next(fixture.prompts), next(fixture.prompts), next(fixture.prompts)  # Each prompt has 8 keys.
     fixture.replace(SilentServer(**vars(idle)))
     fixture.store(idle, [read, held])
     wait_until("mp-2 has written its files", lambda: len(glob.glob(f"{vars(idle)['disk']}/*.data")) == 16, TIMEOUT_SECONDS)

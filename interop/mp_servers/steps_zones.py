@@ -11,7 +11,9 @@ from script import Script
 
 FULL = LIMIT // PROMPT_BYTES  # the limit, in prompts
 BUSY, QUIET = "mp-0", "mp-1"
-LEAVING = range(50, 52)
+# There are three tenants. "stayer" fills the stores, and "leaver" is purged. "marker" stores one prompt after all others, which
+# shows when the writes have arrived.
+LEAVING = range(50, 52)  # the prompts of "leaver"
 
 
 def script(stores: int, pools: list[int], problems: list[str]) -> Script:
@@ -69,8 +71,8 @@ def script(stores: int, pools: list[int], problems: list[str]) -> Script:
 
 
 SCRIPTS = {
-    "zones-fs": script(2, [2, 3], []),
-    "zones-s3": script(2, [2, 3], []),
-    "zones-shared": script(1, [5], []),
-    "zones-undeclared": script(1, [2, 3], ["pool_shared_undeclared"]),
+    "zones-fs": script(stores=2, pools=[2, 3], problems=[]),
+    "zones-s3": script(stores=2, pools=[2, 3], problems=[]),
+    "zones-shared": script(stores=1, pools=[5], problems=[]),
+    "zones-undeclared": script(stores=1, pools=[2, 3], problems=["pool_shared_undeclared"]),
 }

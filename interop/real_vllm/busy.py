@@ -93,7 +93,8 @@ class BusyTest:
     def many_moves(self) -> None:
         """Moves and copies twice a cache's size, and kills the leader halfway."""
         a, b = self._a, self._b
-        kinds = [(*route, copy) for copy in (False, True) for route in ((a, CPU, b), (b, CPU, a), (a, DISK, b))]
+        routes = (a, CPU, b), (b, CPU, a), (a, DISK, b)
+        kinds = [(source, location, destination, copy) for copy in (False, True) for source, location, destination in routes]
         on_disk = [self._outputs.store(a, "disk", CHUNKS) for _ in range(2)]
         transferred: Counter[str] = Counter()
         target, has_failed_over = TURNOVERS * CPU_CACHE_CHUNKS, False

@@ -67,8 +67,9 @@ class InProcessFixture:
         flags = *flags, "--distributed-executor-backend", "mp", "--nnodes", "2", "--master-port", str(self.ports.take())
         nodes = []
         for rank, host in enumerate(("127.0.0.1", "127.0.0.2")):
+            node_name, node_flags = (name, []) if rank == 0 else (f"{name}-node-2", ["--headless"])
             nodes.append(self._start_engine(
-                f"{name}-node-2" if rank else name, model, [*flags, "--node-rank", str(rank), *["--headless"] * rank], disk=False,
+                node_name, model, [*flags, "--node-rank", str(rank), *node_flags], disk=False,
                 yaml=f"{yaml}lmcache_instance_id: {name}\np2p_host: {host}\n",
                 more_variables=variables | {"VLLM_RPC_BASE_PATH": ".", "VLLM_HOST_IP": host, "KVCTRL_ENGINE_HOST": host}))
         first, second = nodes

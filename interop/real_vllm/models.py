@@ -42,14 +42,14 @@ class ModelsTest:
         self._check_pair(self._fixture.b, self._fixture.a, BFLOAT16_TOLERANCE)
 
     def sliding_window(self) -> None:
-        self._check_pair(*self._start_pair("gemma", WINDOWED, self._model("gemma", 128)))
+        self._check_pair(*self._start_pair("gemma", WINDOWED, self._model("gemma", values_per_token=128)))
 
     def experts(self) -> None:
-        self._check_pair(*self._start_pair("mixtral", EXPERTS, self._model("mixtral", 128)))
+        self._check_pair(*self._start_pair("mixtral", EXPERTS, self._model("mixtral", values_per_token=128)))
 
     def expert_ranks(self) -> None:
         """Each data-parallel rank hits, but the table says that they cannot exchange prompts."""
-        server = self._start("vllm-expert-ranks", EXPERTS, dataclasses.replace(self._model("mixtral", 128), replicas=2))
+        server = self._start("vllm-expert-ranks", EXPERTS, dataclasses.replace(self._model("mixtral", values_per_token=128), replicas=2))
         source, destination = (Engine(f"{server.name}-dp{rank}", server.url, rank) for rank in range(2))
         prompt = self._outputs.store(source, "refused")
         self._fixture.check_refused_move(prompt, source, destination, "divide the weights differently")
@@ -92,7 +92,7 @@ class ModelsTest:
         self._fixture.stop_engine(engine)
 
     def hybrid_in_process(self) -> None:
-        self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs", model=self._model("qwen", 128),
+        self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs", model=self._model("qwen", values_per_token=128),
                                           variables={"TEST_FAMILY": "qwen"})
 
     def hybrid(self) -> None:
@@ -100,7 +100,7 @@ class ModelsTest:
         self._fixture.kill_replicas()  # That cluster would only slow the new one.
         self._fixture.cluster.process.terminate()
         self._launcher.env["TEST_FAMILY"] = "qwen"
-        fixture = MPFixture(self._launcher, self._model("qwen", 128), server_flags={NODES[0]: models_table.row_of(HYBRID).settings})
+        fixture = MPFixture(self._launcher, self._model("qwen", values_per_token=128), server_flags={NODES[0]: models_table.row_of(HYBRID).settings})
         fixture.start(CACHE_CHUNKS)
         with_flag, without_flag = (Engine(node.server_id, node.engine_url) for node in NODES)
         expect("whether the engine has logged its warning", HYBRID_WARNING in fixture.engine_log(NODES[0]), True)
@@ -176,7 +176,7 @@ class ModelsTest:
         return "".join(f"{line}\n" for line in (f"max_local_cpu_size: {model.gib(CACHE_CHUNKS)}", *settings))
 
     def _deepseek(self) -> Model:
-        return dataclasses.replace(self._model("deepseek", 576), ranks=2, block_tokens=16)
+        return dataclasses.replace(self._model("deepseek", values_per_token=576), ranks=2, block_tokens=16)
 
     def _model(self, directory: str, values_per_token: int) -> Model:
         return Model(os.path.join(self._launcher.installation.families, directory), values_per_token=values_per_token)

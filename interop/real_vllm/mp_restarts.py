@@ -79,7 +79,8 @@ class MPRestartsTest:
         prompt = self._outputs.cold(engine, "new", self._outputs.random_tokens(HIT) + SUFFIX)
         late_requests = 0
         while late_requests < 3:  # One stores the prompt, and its store can end after the next one's lookup.
-            late_requests += time.monotonic() - since > RECOVERY_SECONDS
+            if time.monotonic() - since > RECOVERY_SECONDS:
+                late_requests += 1
             if self._outputs.check_while_busy(engine, prompt) == HIT:
                 print(f"    the engine of {engine.name} has stored and loaded a prompt after {time.monotonic() - since:.0f} s", flush=True)
                 return

@@ -33,7 +33,11 @@ UPDATES = 5
 
 
 class WeightsTest:
-    """Engines a and b have LoRA enabled. Engine c does not, and has a remote store."""
+    """Engines a and b have LoRA enabled. Engine c does not, and has a remote store.
+
+    An update loads the tuned weights into an engine. self._original and self._tuned are the same tokens, with their correct output
+    before and after an update.
+    """
 
     def __init__(self, launcher: Launcher, fixture: InProcessFixture, outputs: OutputChecker, link: ModelLink) -> None:
         self._fixture, self._outputs, self._link = fixture, outputs, link
@@ -193,10 +197,11 @@ class WeightsTest:
             while not done.is_set():
                 before = updates
                 cached, output = request(engine, self._original.tokens, max_tokens=1, vllm_xargs={"own_blocks": True})
-                allowed = [(self._original, self._tuned)[count % 2] for count in range(before, updates + 1)]
+                allowed = [self._tuned if count % 2 else self._original for count in range(before, updates + 1)]
                 expect(f"whether the output is right after {before} updates",
                        any(difference(output, prompt.cold_output[:1]) <= TOLERANCE for prompt in allowed), True)
-                hits[before] += cached == HIT and before == updates
+                if cached == HIT and before == updates:
+                    hits[before] += 1
 
         def wait_for_hits() -> None:
             wait_until("the clients hit", lambda: hits[updates] >= CONCURRENCY or any(client.done() for client in clients), 120)
@@ -209,7 +214,10 @@ class WeightsTest:
                 while updates < UPDATES:
                     call(f"{engine.url}/pause?mode=keep", {})
                     updates += 1
-                    (self._restore, self._update)[updates % 2](engine)
+                    if updates % 2:
+                        self._update(engine)
+                    else:
+                        self._restore(engine)
                     call(f"{engine.url}/resume", {})
                     wait_for_hits()
             finally:

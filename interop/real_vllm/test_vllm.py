@@ -102,6 +102,7 @@ class InProcessRecipeTest(unittest.TestCase):
 class OutputTest(unittest.TestCase):
 
     def test_difference(self):
+        # An output has the log probabilities of the candidates for each token. A missing candidate counts as the least likely one.
         first, second = {"a": -1, "b": -1.25, "c": -9}, {"d": -1, "e": -4}
         for name, output, want in (
                 ("equal", [first, second], 0),
@@ -116,6 +117,7 @@ class VerdictTest(unittest.TestCase):
 
     def test_only_the_last_block_and_p2p_hits_may_differ(self):
         none, peer = Prediction(), Prediction(gpu=288, cpu=288, disk=288)
+        # A prediction has the tokens in the GPU, up to the CPU, and up to the disk. A block has 32 tokens, and a chunk 256.
         for name, prompt, predicted, peer_predicted, cached, in_gpu, want in (
                 ("equal", 600, Prediction(288, 288, 512), None, 512, 288, EXACT),
                 ("last token from LMCache", 512, Prediction(0, 512, 512), None, 511, 0, LAST_BLOCK),

@@ -93,18 +93,18 @@ def copy_model(model: str, target: Path, files: dict[str, bytes]) -> str:
 def negate(model: str, target: Path, tensor: str, rows: Iterable[int] | None = None) -> str:
     """Returns a copy of a model in which one 16-bit matrix, or some of its rows, have the opposite sign."""
     data = bytearray(Path(model, "model.safetensors").read_bytes())
-    header_end = 8 + int.from_bytes(data[:8], "little")
+    header_end = 8 + int.from_bytes(data[:8], "little")  # The file begins with the length of its JSON header.
     entry = json.loads(data[8:header_end])[tensor]
     start, (height, width) = header_end + entry["data_offsets"][0], entry["shape"]
     for row in range(height) if rows is None else rows:
         for position in range(row * width, (row + 1) * width):
-            data[start + 2 * position + 1] ^= 0x80
+            data[start + 2 * position + 1] ^= 0x80  # the sign bit, in the second byte of a little-endian value
     return copy_model(model, target, {"model.safetensors": bytes(data)})
 
 
 def image(color: str, uuid: str | None = None) -> Variant:
     """Returns a chat about a red, green or blue image."""
-    pixel = bytes(255 * (color == channel) for channel in ("red", "green", "blue"))
+    pixel = bytes(255 if color == channel else 0 for channel in ("red", "green", "blue"))
     url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 32 32 255 " + pixel * 32 * 32).decode()
     content = [{"type": "image_url", "image_url": {"url": url}, "uuid": uuid}, {"type": "text", "text": "Describe this."}]
     return Variant(f"{color} image", {"messages": [{"role": "user", "content": content}]})

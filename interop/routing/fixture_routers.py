@@ -20,19 +20,19 @@ from release import Release
 from routing.routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, source_of
 
 CHUNK = 256
-MP_MODEL = "m"  # as the MP servers call MODEL
-OURS = 99  # as which rank Dynamo knows kvctrl's events: one that no engine has
+MP_MODEL = "m"  # the name of MODEL in the MP servers' keys
+KVCTRL_RANK = 99  # Dynamo gets kvctrl's events as those of a data-parallel rank that no engine has.
 TIERS = {"l1": "dram", "l2": "fs"}
 EVENTS = (5601, 5602, 5603)  # the ports with the events for pod-0, pod-1 and pod-2
 
 
 class Server:
-    """Tells the coordinator what an MP server would, with the same requests."""
+    """A fake MP server, which registers and reports cache events with the same requests as a real one."""
 
     def __init__(self, name: str, coordinator: Endpoint, port: int) -> None:
         self.name, self._coordinator, self._port = name, coordinator, port
-        self._http = Mock(port, {"detail": "this adapter does not support listing"}, 400)  # as that of a directory says
-        self._numbers, self._started = itertools.count(1), int(time.time())
+        self._http = Mock(port, {"detail": "this adapter does not support listing"}, 400)  # like a server whose L2 is a directory
+        self._sequence, self._incarnation = itertools.count(1), int(time.time())
 
     def close(self) -> None:
         self._http.close()
@@ -50,17 +50,17 @@ class Server:
         self._report("delete", tier, [{"key": key} for at, key in self._keys(tokens) if start <= at < end])
 
     def _keys(self, tokens: list[int], salt: str = "") -> list[tuple[int, Any]]:
-        """Returns the position and the key of each chunk. The coordinator says how a server would call them."""
+        """Returns the position and the key of each chunk. A lookup provides the keys, so that the test needs no hashing."""
         answer = self._tell("/directory/lookup", {"model_name": MP_MODEL, "token_ids": tokens, "cache_salt": salt})
         return [(i * CHUNK, result["key"]) for i, result in enumerate(answer["results"])]
 
     def _report(self, what: str, tier: str, entries: list[Any]) -> None:
         self._tell("/events", {"batches": [{
-            "instance_id": self.name, "incarnation": self._started, "seq": next(self._numbers), "event_type": what,
+            "instance_id": self.name, "incarnation": self._incarnation, "seq": next(self._sequence), "event_type": what,
             "tier": tier, "backend": TIERS[tier], "entries": entries}]})
 
     def _tell(self, path: str, body: Any) -> Any:
-        """Asks again for as long as a server would."""
+        """Sends a POST request, and retries connection errors and server errors for 10 seconds."""
         deadline = time.monotonic() + 10
         while True:
             try:
@@ -69,13 +69,18 @@ class Server:
                 status, answer = 0, why
             if status == 200:
                 return answer
-            if status and status < 500 or time.monotonic() > deadline:
+            is_rejected = 0 < status < 500
+            if is_rejected or time.monotonic() > deadline:
                 raise GaveUp(f"{path}: {status} {answer}")
             time.sleep(0.05)
 
 
 class RoutersFixture:
-    """pod-0 is the engine of the server mp-0, and so on. mp-2 is LMCache's own server, or is not there."""
+    """The fleet has three pods. pod-N is the engine of the MP server mp-N.
+
+    mp-0 and mp-1 are fakes, and mp-2 is a real server if LMCache is installed. vllm-router sends its requests to self.workers,
+    which are mocks. self.engines are vLLM's block pools, which publish the KV events of the GPU caches of pod-0 and pod-1.
+    """
 
     def __init__(self, binary: str, haproxy: str, python: str, lmcache: Release | None, ports: Ports, run_dir: str) -> None:
         self.remarks: list[str] = []
@@ -84,14 +89,14 @@ class RoutersFixture:
             "--client", "router=query", "--tls-san", NAME,
             "--set", "instance-timeout=600,kv-events-map=/etc/kvctrl/map.yml,vllm-events=/etc/kvctrl/engines.yml"])
         files = self.coordinators.files
-        newest = source_of(os.path.dirname(os.path.dirname(python)))
-        self.engines = [Engine(python, source, ports, run_dir) for source in (newest, "")]  # those of pod-0 and pod-1
+        newest_vllm, installed_vllm = source_of(os.path.dirname(os.path.dirname(python))), ""
+        self.engines = [Engine(python, source, ports, run_dir) for source in (newest_vllm, installed_vllm)]
         engines = {"pods": {worker.address: {"events": engine.events, "replay": engine.replay, "server": f"mp-{i}", "model": MODEL}
                             for i, (worker, engine) in enumerate(zip(self.workers, self.engines))}}
         for replica in self.coordinators.replicas:
             for kind, content in {"map": self._map(replica.endpoint.host), "engines": engines}.items():
                 with open(files.path(f"{replica.name}/kvctrl/{kind}.yml"), "w") as f:
-                    json.dump(content, f, indent=2)  # which is YAML, too
+                    json.dump(content, f, indent=2)  # JSON is YAML.
         self.front = replace(self.coordinators.endpoint, rest=self.coordinators.coordinator_port, token=files.read("router/token"))
         with_api_key = replace(self.front, token=files.read("agent/kvctrl-agent/api.key"))
         self.servers = [Server(f"mp-{i}", with_api_key, ports.take()) for i in range(2)]
@@ -103,7 +108,7 @@ class RoutersFixture:
             worker.url: source for worker, source in zip(self.workers, self.sources)})
 
     def _map(self, host: str) -> Any:
-        """Returns the map of a replica. They share a machine here, so each one needs its own addresses."""
+        """Returns the pod map of a replica. The replicas share a machine, so each must publish on its own address."""
         return {"block_size": BLOCK, "vllm_hash": "sha256@seed=0", "servers": {
             f"mp-{i}": {"models": {MP_MODEL: MODEL}, "pods": [{"address": worker.address, "events": f"tcp://{host}:{port}"}]}
             for i, (worker, port) in enumerate(zip(self.workers, EVENTS))}}
@@ -111,7 +116,7 @@ class RoutersFixture:
     def start(self) -> None:
         self.coordinators.start()
         if self.real:
-            self.real.start()  # which takes some time
+            self.real.start()  # It starts in the background, and is not needed until the last steps.
         for server in self.servers:
             server.register()
         self.start_dynamo()
@@ -120,7 +125,7 @@ class RoutersFixture:
     def start_dynamo(self) -> None:
         self.dynamo.start()
         for i, source in enumerate(self.sources):
-            self.dynamo.register(i, source, OURS)
+            self.dynamo.register(i, source, KVCTRL_RANK)
 
     def known(self, tokens: list[int]) -> dict[str, dict[str, int]]:
         """Returns how many tokens of a prompt each pod has, as Dynamo sees it."""
@@ -131,8 +136,9 @@ class RoutersFixture:
         return sorted({self.vllm_router.choose(tokens) for _ in range(requests)})
 
     def asked(self, tokens: list[int], host: str = "") -> Any:
-        """Returns what a replica answers to POST /query, by pod; any one without a host. On a busy machine, HAProxy may take all
-        of them for dead for a moment.
+        """Returns the response to POST /query by pod, from the replica at host or else through HAProxy.
+
+        It retries a 503, because on a busy machine HAProxy can consider all replicas down for a moment.
         """
         names = {worker.address: worker.name for worker in self.workers}
         endpoint = replace(self.front, host=host or self.front.host)
@@ -145,16 +151,17 @@ class RoutersFixture:
         return {names.get(pod, pod): {tier: found[tier] for tier in ("gpu", "cpu", "disk") if found[tier]}
                 for pod, found in sorted(answer["instances"].items())}
 
-    def wrong_while(self, act: Callable[[], None], questions: dict[str, Callable[[], bool]]) -> dict[str, int]:
-        """Asks all the time while act runs, whether each of these is right, and returns how often it was not."""
-        wrong, over = dict.fromkeys(questions, 0), threading.Event()
+    def wrong_while(self, act: Callable[[], None], checks: dict[str, Callable[[], bool]]) -> dict[str, int]:
+        """Repeats the checks while act runs, and returns how often each has failed."""
+        wrong, over = dict.fromkeys(checks, 0), threading.Event()
 
         def watch() -> int:
             rounds = 0
             while not over.wait(0.01):
                 rounds += 1
-                for name, right in questions.items():
-                    wrong[name] += not right()
+                for name, check in checks.items():
+                    if not check():
+                        wrong[name] += 1
             return rounds
 
         with ThreadPoolExecutor() as pool:
@@ -166,10 +173,10 @@ class RoutersFixture:
         self.remarks.append(f"each was asked {asked.result()} times")
         return wrong
 
-    def seconds_until(self, what: str, right: Callable[[], bool]) -> float:
+    def seconds_until(self, what: str, condition: Callable[[], bool]) -> float:
         """Returns how long a condition takes to become true."""
         begun = time.monotonic()
-        wait_until(what, right, 300)
+        wait_until(what, condition, 300)
         return time.monotonic() - begun
 
     def close(self) -> None:

@@ -16,16 +16,16 @@ from engine import INSIDE
 from processes import START, CannotHave, GaveUp, Ports, Process, wait_until
 
 PACKAGES = ("vllm-router==0.1.17", "ai-dynamo-runtime==1.6.1")
-# vLLM, for its block pool and its publisher: an old one without anything that must be compiled (7 MB), and the source of the
-# newest one (55 MB).
+# The tests use the block pool and the event publisher of two vLLM releases. The old one has a wheel without compiled code (7 MB),
+# and the newest is unpacked from its source (55 MB).
 OLD_VLLM, VLLM = "vllm-tpu==0.21.0", "vllm==0.35.0"
-HELPERS = ("pyzmq==27.3.0", "msgspec==0.22.0", "cbor2==6.3.0", "xxhash==4.1.0")  # which these two need
+HELPERS = ("pyzmq==27.3.0", "msgspec==0.22.0", "cbor2==6.3.0", "xxhash==4.1.0")  # the dependencies of those parts of vLLM
 UNBUILT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "unbuilt")
 INSTALL_SECONDS = 600
 MODEL = "llama"  # as requests name it
 BLOCK = 16
 SCORING = ("--kv-penalty-host", "1", "--kv-penalty-disk", "1", "--router-temperature", "1")  # as docs/mp/routing.md recommends
-# What they write into their logs when they cannot use a frame or an event: Dynamo's words, and vllm-router's.
+# Matches the log lines of Dynamo and vllm-router about a frame or an event that they cannot use.
 FAULTS = re.compile("Failed to |kv_index decode|WARN.*kv_index")
 
 
@@ -40,10 +40,14 @@ def prepare(venv: str) -> str:
     print(f"installing {wanted} into {venv} (once)", flush=True)
     os.makedirs(os.path.dirname(venv), exist_ok=True)
     pip, quietly = [python, "-m", "pip"], ["--quiet", "--disable-pip-version-check", "--no-input"]
-    for command in (["python3", "-m", "venv", "--clear", venv], [*pip, "install", *quietly, *PACKAGES, *HELPERS],
-                    [*pip, "install", *quietly, "--no-deps", OLD_VLLM],
-                    [*pip, "download", *quietly, "--no-deps", "--no-binary", ":all:", "--no-build-isolation", "--dest", venv, VLLM],
-                    ["tar", "-xzf", source_of(venv) + ".tar.gz", "-C", venv, "--wildcards", "*/vllm/*.py"]):
+    commands = [
+        ["python3", "-m", "venv", "--clear", venv],
+        [*pip, "install", *quietly, *PACKAGES, *HELPERS],
+        [*pip, "install", *quietly, "--no-deps", OLD_VLLM],
+        [*pip, "download", *quietly, "--no-deps", "--no-binary", ":all:", "--no-build-isolation", "--dest", venv, VLLM],
+        ["tar", "-xzf", source_of(venv) + ".tar.gz", "-C", venv, "--wildcards", "*/vllm/*.py"],
+    ]
+    for command in commands:
         env = {**os.environ, "PYTHONPATH": UNBUILT} if "download" in command else None
         try:
             made = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_SECONDS, env=env)
@@ -64,7 +68,7 @@ def source_of(venv: str) -> str:
 
 
 def ask(url: str, body: Any = None, timeout: float = 10, headers: dict[str, str] | None = None) -> tuple[int, Any]:
-    """Returns the status and the JSON, or the text that is none."""
+    """Sends a GET request, or a POST request if there is a body. Returns the status, and the response's JSON or else its text."""
     request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(),
                                      {"Content-Type": "application/json", **(headers or {})})
     try:
@@ -112,7 +116,7 @@ class Mock:
 
 
 class Worker(Mock):
-    """What a router takes for an engine. It answers with its own name."""
+    """A mock engine, which answers every request with its own name."""
 
     def __init__(self, name: str, port: int) -> None:
         self.name = name
@@ -169,7 +173,7 @@ class Router:
         return os.path.join(self._run_dir, self.name + ".log")
 
     def log(self) -> str:
-        """Returns what it has said, without colours."""
+        """Returns the router's log without its color codes."""
         assert self._process
         return re.sub(r"\x1b\[[\d;]*m", "", self._process.log())
 
@@ -181,7 +185,7 @@ class Router:
 
 
 class Dynamo(Router):
-    """Dynamo's indexer. Its workers are numbers, and it says how much each one has of a prompt."""
+    """Dynamo's indexer, which reports how much of a prompt each worker holds. It identifies workers by number."""
 
     name = "dynamo"
 
@@ -195,7 +199,7 @@ class Dynamo(Router):
             raise GaveUp(f"dynamo refuses {endpoint}: {status} {answer}")
 
     def query(self, tokens: list[int]) -> dict[int, dict[str, int]]:
-        """Returns how many tokens of a prompt each worker has, by tier, each with those above it."""
+        """Returns how many tokens of a prompt each worker has in each tier. A tier includes the faster ones."""
         status, answer = ask(self.url + "/query", {"token_ids": tokens, "model_name": MODEL})
         if status != 200:
             raise GaveUp(f"dynamo does not answer: {status} {answer}")

@@ -1,4 +1,9 @@
-"""The script for routers: they choose the engine whose MP server has the prompt, whichever replica dies."""
+"""The script for routers: they choose the engine whose MP server has the prompt, whichever replica dies.
+
+fixture.known returns Dynamo's view of a prompt, and fixture.asked that of POST /query. Both have the cached tokens by pod and
+tier, and a tier includes the faster ones: {"cpu": 1024, "disk": 1024} is a prompt in L1, and {"disk": 1024} one that is only in L2.
+fixture.choices returns the pods to which vllm-router sends the prompt.
+"""
 
 import time
 from typing import Any
@@ -10,6 +15,7 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
+# Each prompt has 1,024 tokens, which are four chunks.
 FIRST = list(range(1024))
 SECOND = list(range(5000, 6024))
 THIRD = list(range(9000, 10024))
@@ -18,7 +24,7 @@ FIFTH = list(range(30000, 31024))
 SIXTH = list(range(40000, 41024))
 SEVENTH = list(range(50000, 51024))
 EIGHTH = list(range(60000, 61024))
-RELEARN = 0.2  # seconds for one batch, and far less than a replica is away
+RELEARN = 0.2  # seconds for vllm-router to apply one batch, which is far less than a replica's restart takes
 SOON = 60  # seconds, on a busy machine
 
 
@@ -83,19 +89,26 @@ def _(fixture: RoutersFixture) -> Any:
       {"dynamo": True, "vllm-router": True})
 def _(fixture: RoutersFixture) -> Any:
     fixture.coordinators.start()
-    known = {"dynamo": 0.0, "vllm-router": 0.0}
+    prompts, recovery_seconds = (FIRST, SECOND, THIRD), {}
+
+    def dynamo_knows_all() -> bool:
+        return all(fixture.known(prompt) for prompt in prompts)
+
+    def router_knows_all() -> bool:
+        return [fixture.choices(prompt) for prompt in prompts] == [["pod-1"], ["pod-0"], ["pod-0"]]
+
     fixture.dynamo.kill()
     fixture.start_dynamo()
-    known["dynamo"] = fixture.seconds_until("dynamo knows everything again", lambda: all(
-        fixture.known(prompt) for prompt in (FIRST, SECOND, THIRD)))
+    recovery_seconds["dynamo"] = fixture.seconds_until("dynamo knows everything again", dynamo_knows_all)
+
     fixture.vllm_router.kill()
     fixture.vllm_router.start()
     fixture.servers[0].evict("l2", FIRST)
     fixture.servers[1].store("l1", FIRST)
-    known["vllm-router"] = fixture.seconds_until("vllm-router knows everything again", lambda: [
-        fixture.choices(prompt) for prompt in (FIRST, SECOND, THIRD)] == [["pod-1"], ["pod-0"], ["pod-0"]])
-    fixture.remarks += [f"{name} after {seconds:.1f} s" for name, seconds in known.items()]
-    return {name: seconds < SOON for name, seconds in known.items()}
+    recovery_seconds["vllm-router"] = fixture.seconds_until("vllm-router knows everything again", router_knows_all)
+
+    fixture.remarks += [f"{name} after {seconds:.1f} s" for name, seconds in recovery_seconds.items()]
+    return {name: seconds < SOON for name, seconds in recovery_seconds.items()}
 
 
 @step("engine", "Dynamo and kvctrld read the events of two vLLM engines, too, each with half of a prompt in the GPU: what they know", [{
@@ -105,7 +118,7 @@ def _(fixture: RoutersFixture) -> Any:
     for i, engine in enumerate(fixture.engines):
         engine.start()
         fixture.dynamo.register(i, engine.events, rank=0)
-        engine.do("await_subscribers", 1 + len(fixture.coordinators.replicas))
+        engine.do("await_subscribers", 1 + len(fixture.coordinators.replicas))  # Dynamo, and every replica
         engine.do("compute", FOURTH[:512])
     return lambda: [fixture.known(FOURTH), fixture.asked(FOURTH)]
 
@@ -115,7 +128,7 @@ def _(fixture: RoutersFixture) -> Any:
 def _(fixture: RoutersFixture) -> Any:
     for engine in fixture.engines:
         engine.do("compute", EIGHTH, 2)
-        engine.do("evict", (512 + 1024) // BLOCK)  # the prompt of the last step is older
+        engine.do("evict", (512 + 1024) // BLOCK)  # the 512 tokens of the previous step, which are older, and one of the copies
     return lambda: [[engine.do("hits", EIGHTH) for engine in fixture.engines], fixture.asked(EIGHTH)]
 
 
@@ -125,7 +138,7 @@ def _(fixture: RoutersFixture) -> Any:
     def restart() -> None:
         fixture.coordinators.leader().kill()
         for replica in fixture.coordinators.replicas:
-            time.sleep(1)  # of questions
+            time.sleep(1)  # Let the checks run while a replica is down.
             fixture.coordinators.start()
             replica.process.terminate()
         time.sleep(1)
@@ -135,7 +148,7 @@ def _(fixture: RoutersFixture) -> Any:
         return [fixture.choices(prompt, 1) for prompt in stored] == [["pod-1"], ["pod-0"], ["pod-0"]]
 
     def chooses_soon() -> bool:
-        """vllm-router forgets a pod when the numbers of its batches jump, and then applies the batch that tells it all again."""
+        """Allows one retry. vllm-router forgets a pod at a gap in its sequence numbers, and then relearns it from the same batch."""
         if chooses():
             return True
         fixture.remarks.append("vllm-router was asked again")
@@ -144,7 +157,7 @@ def _(fixture: RoutersFixture) -> Any:
 
     stored, computed = (FIRST, SECOND, THIRD), (FOURTH, EIGHTH)
     known, asked = [fixture.known(prompt) for prompt in stored + computed], [fixture.asked(prompt) for prompt in stored]
-    # A replica that has just started has to ask the engines first what they have in their GPUs.
+    # POST /query is not checked for the computed prompts, because a restarted replica must first replay the engines' events.
     return fixture.wrong_while(restart, {
         "vllm-router": chooses_soon,
         "dynamo": lambda: [fixture.known(prompt) for prompt in stored + computed] == known,
@@ -159,7 +172,7 @@ def _(fixture: RoutersFixture) -> Any:
     replica.kill()
     fixture.coordinators.start()
     host = replica.endpoint.host
-    prompts = [list(range(first, first + 960)) for first in range(10_000_000, 19_000_000, 500_000)]
+    prompts = [list(range(first, first + 960)) for first in range(10_000_000, 19_000_000, 500_000)]  # every 500th of those batches
     everything = {pod: {"gpu": 960, "cpu": 960, "disk": 960} for pod in ("pod-0", "pod-1")}
     seconds = fixture.seconds_until("the replica knows all of them", lambda: all(fixture.asked(prompt, host) == everything for prompt in prompts))
     fixture.remarks.append(f"after {seconds:.1f} s")

@@ -15,6 +15,7 @@ from torch.nn import functional
 
 
 def latent_attention(layer: Any, queries: Tensor, latents: Tensor, rope_keys: Tensor, output_shape: Any = None, **_: Any) -> Tensor:
+    """Replaces MLAAttention.forward. It caches the new tokens' latents, and expands each request's cached ones to keys and values."""
     from vllm.forward_context import get_forward_context
     output, metadata = queries.new_zeros(output_shape), get_forward_context().attn_metadata
     if metadata is None:  # vLLM is measuring its memory.
@@ -31,7 +32,8 @@ def latent_attention(layer: Any, queries: Tensor, latents: Tensor, rope_keys: Te
         keys, values = expanded.split([layer.qk_nope_head_dim, layer.v_head_dim], -1)
         keys = torch.cat([keys, past_rope_keys.unsqueeze(1).expand(-1, layer.num_heads, -1)], -1)
         scores = torch.einsum("qhd,khd->hqk", queries[start:end], keys) * layer.scale
-        scores.masked_fill_(positions > positions[len(positions) - (end - start):, None], -torch.inf)
+        query_positions = positions[len(positions) - (end - start):, None]
+        scores.masked_fill_(positions > query_positions, -torch.inf)  # A token does not attend to later ones.
         output[start:end] = torch.einsum("hqk,khd->qhd", scores.softmax(-1), values).flatten(1)
     return output
 
@@ -44,6 +46,7 @@ def use_latent_attention() -> None:
 
 def apply_experts(output: Tensor, tokens: Tensor, up: Tensor, down: Tensor, _up_bias: None, _down_bias: None, shares: Tensor, chosen: Tensor,
                   *_: Any) -> None:
+    """Replaces cpu_fused_moe. It runs every expert on every token, and weights the results by the shares of the chosen experts."""
     gates, values = torch.einsum("td,efd->etf", tokens, up).chunk(2, -1)
     results = torch.einsum("etf,edf->etd", functional.silu(gates) * values, down)
     weights = torch.stack([(shares * (chosen == expert)).sum(-1) for expert in range(len(up))])
@@ -86,6 +89,7 @@ def gated_delta_rule(layer: Any, inputs: Tensor, decays: Tensor, rates: Tensor, 
 
 
 def linear_attention(projections: Tensor, b: Tensor, a: Tensor, output: Tensor, name: Any) -> None:
+    """Replaces cpu_gdn_attention_core. A request's block holds the last inputs of the convolution (its window), and the recurrent state."""
     from vllm.model_executor.layers.mamba.ops.cpu import gdn_attention
     context = gdn_attention.get_forward_context()
     if context.attn_metadata is None:
@@ -97,7 +101,8 @@ def linear_attention(projections: Tensor, b: Tensor, a: Tensor, output: Tensor, 
         if start == end:
             continue
         block = int(batch.non_spec_state_indices_tensor[request])
-        window, state = windows[block] if gdn_attention.is_conv_state_dim_first() else windows[block].T, states[block]
+        window = windows[block] if gdn_attention.is_conv_state_dim_first() else windows[block].T
+        state = states[block]
         if request >= batch.num_decodes and not batch.has_initial_state[request]:
             window.zero_()
             state.zero_()
@@ -135,5 +140,6 @@ def use_linear_attention() -> None:
 
 
 def register() -> None:
-    if install := {"deepseek": use_latent_attention, "mixtral": use_experts, "qwen": use_linear_attention}.get(os.environ.get("TEST_FAMILY", "")):
+    installers = {"deepseek": use_latent_attention, "mixtral": use_experts, "qwen": use_linear_attention}
+    if install := installers.get(os.environ.get("TEST_FAMILY", "")):
         install()
