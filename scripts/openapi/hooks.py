@@ -1,12 +1,12 @@
-"""What schemathesis cannot know from the documents."""
+"""Hooks that teach schemathesis the rules of the API that the OpenAPI documents cannot express."""
 
 import re
 
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData
 
-# What the replica connects to when it is asked to, and what it is given instead: no test makes
-# it look for others. Anything else in these fields is refused, and stays.
+# These fields name an address that the replica may connect to. Each has a pattern for the values that the replica would accept, and
+# a loopback address that replaces them, so that no test reaches another host. Other values are kept, because the replica rejects them.
 ADDRESSES = {
     "ip": (re.compile(r"\S"), "127.0.0.1"),
     "peer_addr": (re.compile(r"[^\s/]+:[0-9]{1,5}"), "127.0.0.1:1"),
@@ -34,12 +34,12 @@ DOCUMENTED = {
 @schemathesis.hook
 def before_call(context, case, kwargs):
     if isinstance(case.body, dict):
-        for name, (accepted, own) in ADDRESSES.items():
+        for name, (accepted, loopback) in ADDRESSES.items():
             value = case.body.get(name)
             if isinstance(value, str) and accepted.search(value):
-                case.body[name] = own
+                case.body[name] = loopback
         if not case.body.get("ttl_seconds"):
-            case.body.pop("renew", None)  # a pin without an end cannot be renewed
+            case.body.pop("renew", None)  # a pin without a TTL cannot be renewed
         name_adapter(case.body)
         if case.path == "/unpin":
             select_pins(case.body)
@@ -48,7 +48,7 @@ def before_call(context, case, kwargs):
         if case.path == "/directory/blend-lookup" and case.body.get("model_name", "") == "":
             case.body["model_name"] = "model"  # required if the request has tokens
     if case.query:
-        ask(case.query)
+        adjust_query(case.query)
 
 
 def name_adapter(body):
@@ -67,16 +67,16 @@ def select_pins(body):
         body.setdefault("tokens", [])
 
 
-def ask(query):
-    # A bound goes with consistency=bounded, and only with that.
+def adjust_query(query):
+    # max_staleness is required with consistency=bounded, and not allowed with the other levels.
     if query.get("consistency") == "bounded":
         query.setdefault("max_staleness", "1s")
     elif "consistency" in query:
         query.pop("max_staleness", None)
-    # Nobody waits for an index that never comes.
+    # The replica would wait for a log index that it never reaches.
     if isinstance(query.get("min_index"), int) and 1 < query["min_index"] < 2**63:
         query["min_index"] = 1
-    # More durations are taken than are documented. One that is none stands for them.
+    # The replica accepts more forms of durations than the documents allow. Replace an undocumented one with one that it rejects.
     for name in ("timeout", "max_staleness"):
         if name in query and not DOCUMENTED[name].fullmatch(str(query[name])):
             query[name] = "soon"
@@ -84,7 +84,7 @@ def ask(query):
 
 @schemathesis.hook
 def filter_failure(context, failure, case, response):
-    # LMCache converts what comes close: false is 0, and "1" is 1.
+    # Like LMCache, the replica converts values of a similar type: false is 0, and "1" is 1.
     if isinstance(failure, AcceptedNegativeData) and "Incorrect type" in failure.message:
         return False
     # Schemathesis compares large integers as floating-point numbers.
