@@ -1,4 +1,4 @@
-"""Which engine or MP server belongs to an address."""
+"""Finds the engine or MP server that has an address."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from urllib.parse import urlsplit
 
 logger = logging.getLogger("kvctrl")
 
-REFRESH = 10.0  # seconds after which the list is fetched again when it is used
-REFRESH_UNKNOWN = 1.0  # the same when an address is not in it
+# The age, in seconds, at which a use of the instance list fetches it again:
+REFRESH = 10.0
+REFRESH_UNKNOWN = 1.0  # if the address is not in the list
 
 
 class Addresses:
-    """Keeps GET /instances of either port. It is fetched again while the old one is in use."""
+    """Caches the response to GET /instances of either port. Callers use the old list while a new one is being fetched."""
 
     def __init__(self, fetch: Callable[[], Awaitable[Any]]) -> None:
         self._fetch = fetch
@@ -30,8 +31,8 @@ class Addresses:
         self._task: asyncio.Task[None] | None = None
 
     async def find(self, address: str, deadline: float) -> str | None:
-        """Returns the instance at an address. Calls wait only for the very first list, and not longer than a
-        deadline all together."""
+        """Returns the ID of the instance at an address. It waits only for the first list, and at most until deadline
+        seconds after that fetch began."""
         instance = self._at(address)
         return self._at(address) if await self._refresh(REFRESH if instance else REFRESH_UNKNOWN, deadline) else instance
 
@@ -60,7 +61,7 @@ class Addresses:
         try:
             parts = urlsplit(address if "//" in address else "//" + address)
             return known.get(f"{parts.hostname}:{parts.port}") or known.get(parts.hostname or "")
-        except (TypeError, ValueError):  # no address, or an IPv6 one without brackets
+        except (TypeError, ValueError):  # It is not a valid address, or an IPv6 address without brackets.
             return known.get(address)
 
     async def _load(self) -> None:
@@ -70,7 +71,7 @@ class Addresses:
             self.suspects = {row["instance_id"] for row in rows for worker in row.get("workers", ()) if worker.get("liveness") == "suspect"}
             self._have_plugin = all(worker.get("plugin") for row in rows for worker in row.get("workers", ()))
             self._are_servers = any("http_port" in row for row in rows)
-        except Exception as e:  # the old list is still the best there is
+        except Exception as e:  # The old list stays in use.
             self.suspects = set()  # They may recover while kvctrl is unreachable.
             logger.info("the instances are not known: %s", e)
 
@@ -81,12 +82,12 @@ class Addresses:
 
 
 def by_address(rows: Iterable[Any]) -> dict[str, str]:
-    """Maps each "ip:port", and each "ip" with a single instance, to the instance. Those that are silent
-    count only where nobody else is: an engine that was restarted has another name."""
+    """Maps each "ip:port" and each "ip" to its instance, if it has only one. A suspect instance counts only if no live one
+    has the same address, because a restarted engine registers under a new ID."""
     everybody: defaultdict[str, set[str]] = defaultdict(set)
     alive: defaultdict[str, set[str]] = defaultdict(set)
     for row in rows:
-        for place in row.get("workers", [row]):  # MP servers have none
+        for place in row.get("workers", [row]):  # An MP server has no workers, and the row itself has its address.
             port = place["port"] if "port" in place else place["http_port"]
             for address in (place["ip"], f"{place['ip']}:{port}"):
                 everybody[address].add(row["instance_id"])

@@ -1,4 +1,4 @@
-"""What kvctrl answers. Fields that this release does not know are ignored."""
+"""The types of kvctrl's responses. Fields that this release does not know are ignored."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ A = TypeVar("A", bound="Answer")
 
 
 class NoAnswer(Exception):
-    """No replica has answered a question."""
+    """No replica has answered a request."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What all answers have. One that did not come in time is empty, and error says why."""
+    """The fields of every response. If no replica responded in time, the response is empty, and error says why."""
 
     error: str = ""
     replica: str = ""  # the URL of the replica that answered
@@ -58,8 +58,8 @@ class Lookup(Answer):
 
 @dataclass(frozen=True)
 class Server:
-    """An MP server that has the first tokens of a prompt; l1, l2 and gpu have the same for one tier alone. gpu is 0
-    unless kvctrld reads the engines' own KV events."""
+    """An MP server that has a prefix of a prompt. tokens is the prefix's length, and l1, l2 and gpu are its length in
+    each tier alone. gpu is 0 unless kvctrld reads the engines' own KV events."""
 
     instance_id: str
     ip: str
@@ -217,7 +217,7 @@ def tiers(tokens: Mapping[str, int]) -> dict[str, int]:
 
 @dataclass(frozen=True)
 class Reach:
-    """How many of a prompt's first tokens somebody has, each tier together with the faster ones."""
+    """The length in tokens of the prefix that an instance has. Each tier's length includes the faster tiers."""
 
     longest_matched: int
     gpu: int
@@ -227,8 +227,8 @@ class Reach:
 
 @dataclass(frozen=True)
 class Query(Answer):
-    """Who has the beginning of a prompt: pods by their addresses if kvctrld has a map of them, and
-    else engines and MP servers by their ids. unavailable names those that hold the prompt but cannot serve it."""
+    """The instances that have a prefix of a prompt. The keys are pod addresses if kvctrld has a pod map, and otherwise the
+    IDs of engines and MP servers. unavailable names those that hold the prompt but cannot serve it."""
 
     instances: Mapping[str, Reach] = field(default_factory=dict)
     unavailable: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Sends a question to replicas until one of them answers or the time is over."""
+"""Sends a request to replicas until one of them answers or the deadline passes."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from ._deadline import Deadline
 from ._replicas import Replica, Replicas
 from ._trust import is_untrusted
 
-# httpx loads this with its first request otherwise, which takes that request longer than its deadline.
+# Otherwise httpx imports this module during its first request, which would then miss its deadline.
 with contextlib.suppress(ImportError):
     importlib.import_module("anyio._backends._asyncio")
 
-# The question's own fault: every replica would say the same.
+# The statuses that mean that the request itself is wrong. Every replica would return the same, so it is not retried.
 FINAL = (400, 404, 409, 413, 422)
-# A replica that has heard from no leader for so long (milliseconds) is used only if there is no better one.
+# A replica that has not heard from a leader for this many milliseconds is used only if there is no better one.
 STALE = 10_000
-# Requests go on after their deadline, so that a connection that takes longer is there for the next one: so
-# many, and each step of them for so long (seconds).
+# A request continues in the background after its deadline, so that the next request finds a slow connection established.
+# MOST_LATE limits the number of such requests. LATE_STEP is the minimum timeout, in seconds, of each of a request's steps:
+# connecting, writing and reading.
 MOST_LATE, LATE_STEP = 64, 1.0
 CONNECT_TIMEOUT = 5.0  # seconds
 # The response for an unknown route, as opposed to an unknown model or server.
@@ -68,16 +69,18 @@ def is_answer(response: httpx.Response) -> bool:
 
 
 class Asker:
+    """Sends requests to a cluster, with hedging and failover among its replicas."""
+
     def __init__(self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str], grace: float = 0) -> None:
-        """grace is the most by which a late event loop extends a deadline."""
+        """If the event loop is running late, deadlines are extended by up to grace seconds."""
         self._connect = connect
         self._grace = grace
         self.http = connect()
-        self._loop: asyncio.AbstractEventLoop | None = None  # that of http's connections
+        self._loop: asyncio.AbstractEventLoop | None = None  # the loop that owns the connections of self.http
         self._closed = False
         self._replicas = Replicas(urls)
         self._headers = headers
-        self._late: set[asyncio.Task[Outcome]] = set()
+        self._late: set[asyncio.Task[Outcome]] = set()  # requests that continue in the background
 
     async def ask(
         self,
@@ -90,9 +93,10 @@ class Asker:
         is_final: Callable[[httpx.Response], bool] = is_answer,
         probe: bool = True,
     ) -> tuple[str, httpx.Response]:
-        """Returns the first answer and the URL that it is from. While there is none, it asks one replica more
-        as soon as one has failed, or has said nothing for hedge_after, unless that is this program's own fault.
-        Raises AllFailed.
+        """Returns the URL of the first replica that answers, and its response. Raises AllFailed if none does.
+
+        The request goes to the next replica as soon as one has failed, or has not responded for hedge_after seconds.
+        A delay of the program's own event loop does not count against a replica.
 
         is_final: tells an answer from a replica's failure
         probe: also send the request to a failed replica, to learn whether it has recovered
@@ -135,28 +139,28 @@ class Asker:
         timeout = httpx.Timeout(step, connect=min(step, CONNECT_TIMEOUT))
         try:
             response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=timeout)
-        except Exception as e:  # httpx has many, and none of them may reach a user's request
+        except Exception as e:  # httpx raises many types, and none of them may fail a user's request
             replica.failed()
             return Failure.from_error(replica.url, e)
         if not is_final(response):
             replica.failed()
             return Failure(f"{replica.url}: {reason(response)}", response)
         staleness = response.headers.get("x-kvctrl-staleness-ms", "0")
-        if not staleness.isdigit() or int(staleness) > STALE:  # without digits, it has never heard from a leader
+        if not staleness.isdigit() or int(staleness) > STALE:  # The header has no number if the replica has never heard from a leader.
             replica.failed()
         elif time.monotonic() - began <= deadline:
             replica.succeeded()
         return response
 
     def _enter_loop(self) -> None:
-        """Connections are of no use after the event loop that made them, such as that of asyncio.run."""
+        """Creates a new HTTP client if the event loop has changed, as with each asyncio.run. Connections cannot move between loops."""
         loop = asyncio.get_running_loop()
         if self._loop not in (None, loop):
             self.http, self._late = self._connect(), set()
         self._loop = loop
 
     def _leave(self, task: asyncio.Task[Outcome]) -> None:
-        """Lets a request go on by itself."""
+        """Lets a request finish in the background, or cancels it if the client is closed or has too many such requests."""
         if self._closed or len(self._late) >= MOST_LATE:
             task.cancel()
         else:

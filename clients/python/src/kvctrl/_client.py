@@ -24,7 +24,7 @@ from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 from ._trust import trusted
 
-LIST = 5.0  # seconds for what no user waits for
+LIST = 5.0  # the default deadline, in seconds, of calls that do not delay a user's request
 HOUR = 3600.0
 
 
@@ -364,8 +364,8 @@ class AsyncClient:
         return await self._ask(Release, "DELETE", path, lambda: None, deadline, LIST / 5, empty_on="not_pinned")
 
     async def worth(self, *, window: int = 3600, deadline: float = LIST) -> Worths:
-        """How much of what was stored or read within so many seconds would be lost with each MP server (port 9300).
-        Remove the first, then ask again."""
+        """Returns how much of the data that was stored or read in the last window seconds would be lost with each MP server
+        (port 9300). To scale down, remove the first server, and then call it again."""
         return await self._ask(Worths, "GET", f"/instances/worth?window={window}", lambda: None, deadline, LIST / 5)
 
     async def drain(
@@ -494,7 +494,7 @@ def limits(max_bytes_per_second: int | None, max_requests: int | None, window: i
 
 
 def bases(urls: str | Iterable[str]) -> list[str]:
-    """The URLs, with the scheme in small letters and without a slash at their end."""
+    """Returns the URLs with a lowercase scheme and without a trailing slash."""
     found = []
     for text in urls.split(",") if isinstance(urls, str) else urls:
         if text := text.strip():

@@ -30,16 +30,18 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
         replica, begun = await ask(asker, "POST", f"/instances/{quote(instance_id, safe='')}/{kind}", order)
     except (NoAnswer, ValueError) as e:
         return Copied(error=str(e))
-    now, before = Copied.read(replica, begun), 0  # bytes that were copied with earlier events
-    answered = time.monotonic()
+    # now is the latest known state of the job's current event, and before counts the bytes that its earlier events copied.
+    now, before = Copied.read(replica, begun), 0
+    answered = time.monotonic()  # when a replica last knew the event
     while True:
         why = ""
         try:
             seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))
             answered, last = time.monotonic(), now.event_id
+            # A change of leader can end the event in either of these ways while the job continues.
             if seen.status == "interrupted" or (seen.status == "failed" and seen.saved_fraction is None):
                 last = await latest(asker, kind, instance_id, now.event_id)
-            if last != now.event_id:
+            if last != now.event_id:  # The job continues under a new event ID.
                 before, now = before + now.copied_bytes, Copied(replica=seen.replica, event_id=last, status="running")
             elif seen.status == "interrupted":
                 why = f"{instance_id} has left or restarted, or the job was cancelled"
@@ -84,6 +86,7 @@ async def latest(asker: Asker, kind: str, instance_id: str, event_id: str) -> st
     for server in fleet["instances"]:
         noted = server.get("event_id")
         if server["instance_id"] == instance_id and noted and server.get("warming", False) == (kind == "warm"):
+            # Each of these fields shows that the leader has recorded the end of the job.
             if noted == event_id and not any(map(server.get, ("drained", "drain_failed", "new_unique_bytes"))):
                 raise NoAnswer("the leader has not yet recorded whether the job continues")
             return str(noted)

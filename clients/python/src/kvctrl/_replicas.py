@@ -1,15 +1,15 @@
-"""Which replicas to ask, and in which order."""
+"""Decides which replicas to ask, and in which order."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
 
-FIRST_REST, LONGEST_REST = 0.1, 5.0  # seconds
+FIRST_REST, LONGEST_REST = 0.1, 5.0  # the first and the longest backoff, in seconds
 
 
 class Replica:
-    """A replica, and whether it has done well. After a failure it rests, longer after each further one."""
+    """A replica and its backoff. It is well until a request fails. It then rests, twice as long after each further failure."""
 
     def __init__(self, url: str, clock: Callable[[], float]) -> None:
         self.url = url
@@ -29,7 +29,7 @@ class Replica:
         self._failures = 0
 
     def failed(self) -> None:
-        """Counts once for all requests that were under way together."""
+        """Starts the next rest. A failure during a rest is ignored, so that concurrent requests count only once."""
         if self.well or self.rested:
             self.rests_until = self._clock() + min(FIRST_REST * 2**self._failures, LONGEST_REST)
             self._failures = min(self._failures + 1, 10)
@@ -42,12 +42,14 @@ class Replicas:
         self._all = [Replica(url, clock) for url in urls]
 
     def order(self) -> list[Replica]:
-        """Those that are well come first, and then those that have rested longest."""
+        """Returns the healthy replicas, followed by the failed ones in the order in which their rests end."""
         return sorted(self._all, key=lambda r: 0.0 if r.well else r.rests_until)
 
     def on_trial(self) -> Replica | None:
-        """One that has rested and should be tried beside a request to another one. Until it has answered,
-        it counts as failed once more, so nobody else tries it."""
+        """Returns a failed replica whose rest has ended, to be probed in parallel with a request to a healthy one.
+
+        It starts another rest at once, so that no other request probes it too.
+        """
         if any(r.well for r in self._all):
             for replica in self._all:
                 if not replica.well and replica.rested:

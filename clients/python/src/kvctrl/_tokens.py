@@ -1,4 +1,4 @@
-"""Token ids as a request has them."""
+"""Encodes token IDs for a request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
-# Of the buffers, an array has a token in each element, and bytes have 4 for each, little endian.
+# A buffer is either an array with one token ID per element, or raw bytes with one little-endian uint32 per token ID.
 Tokens: TypeAlias = "Sequence[int] | Buffer"
 
 
@@ -39,12 +39,13 @@ class JsonTokens(Sequence[int]):
 def as_json(tokens: Tokens) -> str:
     if isinstance(tokens, JsonTokens):
         return tokens.text
-    return json.dumps(_integers(tokens), separators=(",", ":"), default=operator.index)  # which numpy's integers need
+    return json.dumps(_integers(tokens), separators=(",", ":"), default=operator.index)  # default converts numpy's integers.
 
 
 def as_base64(tokens: Tokens) -> str:
-    """Little-endian uint32 in base64. Buffers that are that already are not copied before."""
+    """Encodes the IDs as little-endian uint32 in base64. A buffer that already has that layout is encoded without a copy."""
     view = _view(tokens)
+    # The format "B" means raw bytes. "I" and "i" mean 32-bit integers in the machine's byte order.
     if view is not None and (view.format == "B" or view.format in ("I", "i") and sys.byteorder == "little"):
         if view.nbytes % 4:
             raise ValueError(f"{view.nbytes} bytes are no whole number of token ids of 4 bytes")

@@ -76,13 +76,14 @@ def expected_hits(facts: Facts, engines: list[Engine], home: Engine | None, now:
     blocks, block_tokens = facts.prompt.blocks, facts.tokens_in(BLOCK_BYTES)
 
     def remembered(engine: Engine, beyond: int) -> float:
+        """Returns how many tokens history expects the engine to have after the first beyond tokens."""
         return block_tokens * engine.history.likely(blocks, beyond / block_tokens, now) if blocks else 0
 
     hits = {engine: facts.indexed.hits.get(engine, Hit()).extended(partial(remembered, engine)) for engine in engines}
     if home:
         previous_turn = facts.tokens_in(facts.prompt.previous_size)
         found = max(max(hit.tokens, block_tokens * engine.history.known(blocks)) for engine, hit in hits.items())
-        if previous_turn > found + 2 * SLACK:
+        if previous_turn > found + 2 * SLACK:  # No engine is known to have the previous turn, so assume that the home has it.
             hits[home] = hits[home].extended(lambda beyond: min(max(previous_turn - beyond, 0), MAX_HOME_HIT))
     return hits
 
@@ -94,8 +95,10 @@ def cheapest(facts: Facts, hits: dict[Engine, Hit], home: Engine | None) -> list
     if ignores_caches:
         hits, longest = dict.fromkeys(hits, Hit()), 0
     is_untraceable = not (longest or prompt.blocks)  # Only its session could lead the next turn to the same engine.
+    # The session decides alone if its engine stores the conversation, or if the caches give no reason to choose another.
     if home and (prompt.is_stored or prompt.continues_stored or ignores_caches or is_untraceable):
         return [home]
+    # shared is the length in tokens of the prefix that other conversations use too, as far as any engine has it.
     shared, costs = min(facts.tokens_in(facts.shared.blocks * BLOCK_BYTES) + SLACK, longest), {}
     for engine, hit in hits.items():
         work = hit.work(tokens)

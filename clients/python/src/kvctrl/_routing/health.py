@@ -1,4 +1,4 @@
-"""Records what an engine's health check does not show. One that hangs or drains still passes it."""
+"""Detects the faults that an engine's health check does not show. An engine that hangs or drains still passes that check."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ import math
 
 from .log import logger
 
-MAX_STRIKES = 3  # different requests in a row without a token, after which each one pauses the engine
-MAX_REFUSALS = 3  # server errors in a row, after which the engine is taken to be draining
+# A strike is a request whose client gave up before the first token. Once an engine has this many strikes in a row, with
+# different prompts, it is paused, and every further strike pauses it again.
+MAX_STRIKES = 3
+# A refusal is a server error. After this many in a row, the engine is taken to be draining.
+MAX_REFUSALS = 3
 
 # In seconds:
-PAUSE = 3.0  # outlasts the backoff before a client's retry
-MAX_DRAIN_GAP = 60.0  # without a refusal, after which the earlier ones no longer count
-MIN_SILENCE = 1.0  # A client that leaves sooner has changed its mind.
+PAUSE = 3.0  # It outlasts the backoff before a client's retry.
+MAX_DRAIN_GAP = 60.0  # After this long without a refusal, the earlier ones no longer count.
+MIN_SILENCE = 1.0  # A client that leaves sooner has only changed its mind, so its request is no strike.
 
 
 class Record:
-    """What has become of an engine's requests since it last served one."""
+    """The strikes and refusals of an engine since it last served a request."""
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._strikes: set[int] = set()  # the keys of their prompts, which retries share
+        self._strikes: set[int] = set()  # the keys of the prompts, so that the retries of a request count once
         self._refusals = 0
         self._served_at = self._refusing_since = self._refused_at = self.paused_until = -math.inf
 
@@ -40,6 +43,7 @@ class Record:
 
     def abandoned(self, key: int, sent_at: float, now: float) -> None:
         """Records that a client has left before its first token. An engine that has served others meanwhile is only busy."""
+        # It is a strike only if the engine served nothing during the second half of the wait, and for at least MIN_SILENCE.
         if now - max(sent_at, self._served_at) < max((now - sent_at) / 2, MIN_SILENCE):
             return
         if len(self._strikes) < MAX_STRIKES:

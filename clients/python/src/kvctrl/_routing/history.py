@@ -19,8 +19,8 @@ class History:
     def __init__(self) -> None:
         self._current: dict[int, float] = {}
         self._previous: dict[int, float] = {}
-        self._expected: Counter[int] = Counter()
-        self._waiting = 0  # prompts
+        self._expected: Counter[int] = Counter()  # for each block, the number of waiting prompts that contain it
+        self._waiting = 0  # the prompts that have been expected and not yet withdrawn
 
     def expect(self, blocks: list[int]) -> None:
         """Counts a prompt as cached until it is withdrawn. The engine will compute it before any request that is sent later."""
@@ -49,16 +49,16 @@ class History:
         """Returns how many of a prompt's first blocks are remembered."""
         if not blocks or self._is_unknown(blocks[0]):
             return 0
-        return bisect.bisect(blocks, False, key=self._is_unknown)
+        return bisect.bisect(blocks, False, key=self._is_unknown)  # the position of the first unknown block
 
     def likely(self, blocks: list[int], start: float, now: float) -> float:
         """Returns how many of a prompt's blocks from start on the engine is likely to have. start can lie within a block.
 
-        Each block counts by its own age, so a longer match never counts for less. None counts for nothing, because an
-        idle engine evicts nothing.
+        Each block is weighted by its own age, so a longer match never counts for less. The weight never reaches zero,
+        because an idle engine evicts nothing.
         """
         total, known = 0.0, self.known(blocks)
-        while start < known:
+        while start < known:  # Each iteration adds a run of blocks of the same age.
             age = self.age(blocks[int(start)], now)
             end = bisect.bisect(blocks, age, int(start) + 1, known, key=lambda block: self.age(block, now))
             total += (end - start) * HALF_LIFE / (HALF_LIFE + age)

@@ -40,6 +40,7 @@ def shortened(item: dict[str, Any]) -> list[Any]:
 
 
 def conversation(body: Mapping[str, Any]) -> tuple[str, list[Any]]:
+    """Returns the name of the field that holds a request's messages, and the messages."""
     name = "messages" if body.get("messages") else "input"
     items = body.get(name)
     return name, items if isinstance(items, list) else []
@@ -53,6 +54,7 @@ def media_in(item: Any) -> Iterator[str]:
         if not isinstance(part, dict):
             continue
         kind = part.get("type")
+        # A part with a type is judged by that. A message has a role, and is not media itself. Any other part is judged by its fields.
         yield from MEDIA.intersection([kind] if isinstance(kind, str) else () if "role" in part else part)
         for name in "content", "output":
             if isinstance(part.get(name), list):

@@ -6,7 +6,9 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
-MIN_BRANCHES = 8  # A single conversation reuses its prefixes too, but each turn branches off at another block.
+# A prefix is shared once this many prompts have branched off at its last block. A single conversation reuses its prefixes
+# too, but each of its turns branches off at another block.
+MIN_BRANCHES = 8
 MAX_FORKS = 4096
 RECENT_REQUESTS = 64  # per engine
 
@@ -27,9 +29,9 @@ class Shared(NamedTuple):
 class Fork:
     """A block after which prompts have differed from all that history knew."""
 
-    blocks: int  # up to and including this one
-    branches: int = 0
-    uses: float = 0.0  # by recent requests
+    blocks: int  # the length of the prefix, including this block
+    branches: int = 0  # the prompts that have branched off here
+    uses: float = 0.0  # a decaying count of the requests with this prefix
     last_request: int = 0
 
 
@@ -50,6 +52,7 @@ class SharedPrefixes:
         for block in self._shared.intersection(blocks) if self._shared else ():
             self._forks.move_to_end(block)
             fork = self._forks[block]
+            # The count decays with every request, so it covers about the last RECENT_REQUESTS requests of each engine.
             fork.uses = 1 + fork.uses * (1 - 1 / (RECENT_REQUESTS * engines)) ** (self._requests - fork.last_request)
             fork.last_request = self._requests
             prefixes.append(Shared(fork.blocks, max(fork.uses / engines, 1)))
