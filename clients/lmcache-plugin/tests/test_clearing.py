@@ -11,7 +11,7 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
+from typing import NamedTuple, cast
 from unittest import mock
 
 from fakes import PAGE_BYTES, Memory, Page, key
@@ -20,7 +20,8 @@ from kvctrl_lmcache._cache._eviction_holds import hold_file, hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK, DiskBackend, Engine, Tokens
 
 FOREVER = 3600.0
-OLD = "-models-llama.1f@2@1@-5e0b@bfloat16.pt"  # a file of the engine's rank, which is 1
+# LMCache names a chunk's file model@world_size@rank@hash@dtype.pt. This one is from an earlier run of the engine's rank, which is 1.
+OLD = "-models-llama.1f@2@1@-5e0b@bfloat16.pt"
 
 
 @dataclass(eq=False)
@@ -65,12 +66,18 @@ class Disk:
             os.remove(self.dict.pop(chunk).path)
 
 
+class Contents(NamedTuple):
+    memory: str
+    disk: str
+
+
 def tokens(prompt: str) -> Tokens:
     return list(map(ord, prompt))
 
 
 class ClearingTest(unittest.IsolatedAsyncioTestCase):
-    """A prompt is a string, with a token and a chunk for each character. Both locations begin with the chunks a to f."""
+    """A prompt is a string, with a token and a chunk for each character. Both locations begin with the chunks a to f, so
+    any other character, such as "?", is not cached. A clear returns the number of tokens that it has removed."""
 
     async def asyncSetUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
@@ -86,40 +93,52 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
     async def clear(self, prompt: str, location: str) -> int:
         return await _clearing.clear_prompt(self.engine, tokens(prompt), location, FOREVER)
 
-    def contents(self) -> tuple[str, str]:
-        """Returns the chunks in memory and on disk."""
+    async def clear_disk(self, seconds: float = FOREVER) -> int:
+        return await _clearing.clear_disk(self.engine, seconds)
+
+    def contents(self) -> Contents:
+        """Returns the cached chunks, and checks that the disk's files and size match its index."""
         self.assertEqual(sorted(os.listdir(self.disk.path)), sorted(self.disk.dict))
         self.assertEqual(self.disk.current_cache_size, len(self.disk.dict) * PAGE_BYTES)
-        return "".join(self.memory.hot_cache), "".join(self.disk.dict)
+        return Contents(memory="".join(self.memory.hot_cache), disk="".join(self.disk.dict))
 
     async def test_removes_a_prompt_from_one_location(self) -> None:
-        self.assertEqual((await self.clear("a?c", CPU), self.contents()), (2, ("bdef", "abcdef")))
-        self.assertEqual((await self.clear("?ef", DISK), self.contents()), (2, ("bdef", "abcd")))
+        self.assertEqual(await self.clear("a?c", CPU), 2)
+        self.assertEqual(self.contents(), Contents(memory="bdef", disk="abcdef"))
+        self.assertEqual(await self.clear("?ef", DISK), 2)
+        self.assertEqual(self.contents(), Contents(memory="bdef", disk="abcd"))
 
     async def test_removes_nothing_without_a_prompt_or_a_location(self) -> None:
         for prompt, location in ("", CPU), ("", DISK), ("abc", ""), ("abc", "RemoteBackend"), ("abc", f"{CPU};unpin"):
             self.assertEqual(await self.clear(prompt, location), 0)
         del self.backends[DISK]
-        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (0, ("abcdef", "abcdef")))
+        self.assertEqual(await self.clear_disk(), 0)
+        self.assertEqual(self.contents(), Contents(memory="abcdef", disk="abcdef"))
 
     async def test_a_pinned_beginning_stays_pinned(self) -> None:
         for location in CPU, DISK:
             _pins.run(self.engine, tokens("ab"), location, "pin")
             self.assertEqual(await self.clear("abcd", location), 2)
-        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (2, ("abef", "ab")))
+        self.assertEqual(await self.clear_disk(), 2)
+        self.assertEqual(self.contents(), Contents(memory="abef", disk="ab"))
         self.assertEqual(_pins.run(self.engine, tokens("ab"), ";unpin", "unpin"), 4)
-        self.assertEqual((await self.clear("abcd", CPU), await self.clear("abcd", DISK), self.contents()), (2, 2, ("ef", "")))
+        self.assertEqual(await self.clear("abcd", CPU), 2)
+        self.assertEqual(await self.clear("abcd", DISK), 2)
+        self.assertEqual(self.contents(), Contents(memory="ef", disk=""))
 
     async def test_requests_can_load_what_they_hold(self) -> None:
         page, file = hold_page(self.memory.backend, key("a")), hold_file(self.disk.backend, key("a"))
         assert page and file
         self.memory.hot_cache["b"].is_pinned = True
-        self.assertEqual((await self.clear("abc", CPU), await self.clear("abc", DISK), self.contents()), (2, 2, ("bdef", "adef")))
+        self.assertEqual(await self.clear("abc", CPU), 2)  # LMCache's own pin keeps b, but the held page of a is removed.
+        self.assertEqual(await self.clear("abc", DISK), 2)  # The held file of a stays.
+        self.assertEqual(self.contents(), Contents(memory="bdef", disk="adef"))
         self.assertEqual(cast(Page, page.copy).references, 1)
 
     async def test_a_missing_file_is_no_obstacle(self) -> None:
         os.remove(self.disk.dict["c"].path)
-        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (6, ("abcdef", "")))
+        self.assertEqual(await self.clear_disk(), 6)
+        self.assertEqual(self.contents(), Contents(memory="abcdef", disk=""))
 
     async def test_deletes_only_this_ranks_files_of_earlier_runs(self) -> None:
         own = [OLD, "org-other@main@1@1@7@fp8_e4m3fn.pt", "m@2@1@ab@half@3.pt", "m@2@1@ab@float@user%alice.pt"]
@@ -130,7 +149,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         for name in own + others:
             (directory / name).touch()
         (directory / "m@2@1@ef@half.pt").symlink_to("weights.pt")
-        self.assertEqual(await _clearing.clear_disk(self.engine, FOREVER), 6 + len(own))
+        self.assertEqual(await self.clear_disk(), 6 + len(own))
         self.assertCountEqual([str(path.relative_to(directory)) for path in directory.rglob("*")],
                               [*others, "dp1", "m@2@1@cd@half.pt", "m@2@1@ef@half.pt"])
 
@@ -149,7 +168,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.assertFalse(_files.delete_unlisted(self.disk.backend, path, modified))
         self.disk.write(self.disk.disk_worker.put_tasks.pop())
         self.assertFalse(_files.delete_unlisted(self.disk.backend, path, modified))
-        self.assertEqual(self.contents()[1], f"abcdef{OLD}")
+        self.assertEqual(self.contents().disk, f"abcdef{OLD}")
 
     async def test_reports_files_that_remain_and_deletes_them_later(self) -> None:
         self.disk.write(OLD)
@@ -158,37 +177,40 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
                 with self.assertRaisesRegex(OSError, "^2 files could not be deleted.*Read-only"):
                     await self.clear("ab", DISK)
             with self.assertRaisesRegex(OSError, "^5 files could not be deleted"):
-                await _clearing.clear_disk(self.engine, FOREVER)
-        self.assertEqual((self.disk.dict, await self.clear("abcdef", DISK)), ({}, 6))
-        self.assertEqual((await _clearing.clear_disk(self.engine, FOREVER), self.contents()), (1, ("abcdef", "")))
+                await self.clear_disk()
+        self.assertEqual(self.disk.dict, {})
+        self.assertEqual(await self.clear("abcdef", DISK), 6)
+        self.assertEqual(await self.clear_disk(), 1)
+        self.assertEqual(self.contents(), Contents(memory="abcdef", disk=""))
 
     async def test_each_clear_makes_progress_among_too_many_old_files(self) -> None:
         for number in range(20):
             Path(self.disk.path, f"m@2@1@{number}@half.pt").touch()
-        clock = itertools.count()
+        clock = itertools.count()  # Each deletion reads it three times, so a clear of 30 seconds deletes 10 files.
         with mock.patch.multiple(_clearing, BATCH_FILES=4, time=SimpleNamespace(monotonic=lambda: next(clock))):
-            for remaining in 16, 6:
+            for remaining in 16, 6:  # of 20 old files and 6 chunks
                 with self.assertRaisesRegex(TimeoutError, "after 10 chunks"):
-                    await _clearing.clear_disk(self.engine, 30)
+                    await self.clear_disk(seconds=30)
                 self.assertEqual((self.disk.dict, len(os.listdir(self.disk.path))), ({}, remaining))
-            self.assertEqual((await _clearing.clear_disk(self.engine, 30), self.contents()), (6, ("abcdef", "")))
+            self.assertEqual(await self.clear_disk(seconds=30), 6)
+            self.assertEqual(self.contents(), Contents(memory="abcdef", disk=""))
 
     async def test_a_directory_that_cannot_be_read_still_loses_its_chunks(self) -> None:
         with mock.patch("os.scandir", side_effect=OSError(errno.EIO, "Input/output error")), self.assertRaisesRegex(OSError, "Input/output"):
-            await _clearing.clear_disk(self.engine, FOREVER)
-        self.assertEqual(self.contents()[1], "")
+            await self.clear_disk()
+        self.assertEqual(self.contents().disk, "")
 
     async def test_waits_for_a_chunk_that_is_being_written(self) -> None:
         async def finish_write(seconds: float) -> None:
             if seconds:
                 self.disk.write(self.disk.disk_worker.put_tasks.pop())
 
-        for clear in self.clear("g", DISK), _clearing.clear_disk(self.engine, FOREVER):
+        for clear in self.clear("g", DISK), self.clear_disk():
             self.disk.disk_worker.put_tasks.append("g")
             with mock.patch("asyncio.sleep", finish_write):
                 await clear
             self.assertEqual(self.disk.disk_worker.put_tasks, [])
-            self.assertNotIn("g", self.contents()[1])
+            self.assertNotIn("g", self.contents().disk)
 
     async def test_a_slow_disk_shares_the_loop_and_is_finished_by_the_next_clear(self) -> None:
         seen = set()
@@ -198,13 +220,15 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
                 seen.add(len(self.disk.dict))
                 await asyncio.sleep(0)
 
-        clock, task = itertools.count(), asyncio.create_task(heartbeats())
+        clock = itertools.count()  # Each deletion reads it three times, so a clear of 9 seconds deletes 3 files.
+        task = asyncio.create_task(heartbeats())
         self.addCleanup(task.cancel)
         with mock.patch.object(_clearing, "time", SimpleNamespace(monotonic=lambda: next(clock))):
             with self.assertRaisesRegex(TimeoutError, "after 3 chunks"):
-                await _clearing.clear_disk(self.engine, 9)
-            self.assertEqual((await _clearing.clear_disk(self.engine, 9), self.contents()), (3, ("abcdef", "")))
-        self.assertLessEqual({1, 2, 3, 4, 5}, seen)
+                await self.clear_disk(seconds=9)
+            self.assertEqual(await self.clear_disk(seconds=9), 3)
+            self.assertEqual(self.contents(), Contents(memory="abcdef", disk=""))
+        self.assertLessEqual({1, 2, 3, 4, 5}, seen, "the other task must run after each deletion")
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from kvctrl_lmcache._peers import _deferral
 
 CHUNK, TIMEOUT_SECONDS = 4, 3
 TOKENS = list(range(2 * CHUNK + 1))
+DONE, READING = b"\0", b"\1"  # a rank's replies to the scheduler
 
 
 def request(name: str = "r", **fields: object) -> Any:
@@ -24,7 +25,7 @@ class DeferralTest(unittest.TestCase):
         client = mock.Mock(spec=["token_database", "transport"])
         client.token_database.process_tokens.return_value = [(0, CHUNK, "first"), (CHUNK, 2 * CHUNK, "second"), (2 * CHUNK, len(TOKENS), "partial")]
         self.ranks = client.transport.send_and_recv_all
-        self.ranks.return_value = [b"\0", b"\1"]
+        self.ranks.return_value = [DONE, READING]
         config = SimpleNamespace(kvctrl_reads_peers=True, chunk_size=CHUNK, lookup_timeout_ms=1000 * TIMEOUT_SECONDS)
         deferrals = _deferral.of(mock.Mock(config=config, lookup_client=SimpleNamespace(actual_lookup_client=client)))
         assert deferrals
@@ -40,9 +41,9 @@ class DeferralTest(unittest.TestCase):
         self.assertTrue(self.start(request(), CHUNK + 1))
         self.ranks.assert_called_once_with([["first", "second"], [], "r", '{"kvctrl.read": 1}'])
         self.assertTrue(self.deferrals.is_waiting(request()))
-        self.ranks.return_value = [b"\0", b"\0"]
+        self.ranks.return_value = [DONE, DONE]
         self.assertFalse(self.deferrals.is_waiting(request()))
-        self.ranks.return_value = [b"\1", b"\1"]
+        self.ranks.return_value = [READING, READING]
         self.assertFalse(self.start(request()))
         self.assertTrue(self.start(request()), "after a preemption, it may read again")
 

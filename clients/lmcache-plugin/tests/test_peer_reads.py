@@ -1,4 +1,8 @@
-"""Tests reads between ranks: only right chunks are stored, no failure lasts, and every page returns to its pool."""
+"""Tests reads between ranks: only correct chunks are stored, no failure lasts, and every page returns to its pool.
+
+A prompt is a string, with one character for each chunk. A rank's cache has eight pages unless a test says otherwise.
+Rank.read returns all chunks that the cache holds after the read.
+"""
 
 import asyncio
 import logging
@@ -16,7 +20,7 @@ from kvctrl_lmcache._sharing import _weights
 
 
 def results() -> list[str]:
-    """Returns what has been counted since the last call."""
+    """Returns the outcome of each read that the metrics have recorded since the last call."""
     stats = _metrics.take()
     return [kind for kind, _, _ in stats.events if kind != _metrics.STARTED] if stats else []
 
@@ -177,7 +181,11 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((await read, peer.is_skipped(), results()), ("abc", False, ["timeout", "hit"]))
 
     async def test_pages_of_a_broken_transfer_return_only_when_nothing_can_arrive(self) -> None:
-        for error, delay, held in ("nixlRemoteDisconnectError", 600, 3), ("nixlRemoteDisconnectError", 0, 0), ("nixlBackendError", 0, 3):
+        for error, delay, held in (
+            ("nixlRemoteDisconnectError", 600, 3),  # The pages of all three chunks are held until the delay has passed.
+            ("nixlRemoteDisconnectError", 0, 0),
+            ("nixlBackendError", 0, 3),  # After any other error, they never return.
+        ):
             with self.subTest(error), mock.patch.object(_transfer, "DISCONNECT_SECONDS", delay), mock.patch.object(_cpu, "_leaked", []):
                 fleet = Fleet()
                 fleet.add("holder", "abc")

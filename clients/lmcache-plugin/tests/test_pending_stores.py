@@ -56,9 +56,11 @@ class StoresTest(unittest.TestCase):
         self.addCleanup(patch.stop)
 
     def store(self, *groups: list[int], ends_at: float = math.inf) -> None:
+        """Submits a store that reads these groups of GPU blocks until the time ends_at."""
         self.adapter.submit("request", SimpleNamespace(block_ids=groups), SimpleNamespace(query=lambda: self.clock.now >= ends_at))
 
     def schedule(self, *blocks: int) -> object:
+        """Allocates the blocks, and returns the step's metadata as a worker receives it from the scheduler."""
         for block in blocks:
             self.pool.allocate(block)
         build = wrap(lambda *_: SimpleNamespace(), _pending_stores.build_connector_meta)
@@ -74,7 +76,11 @@ class StoresTest(unittest.TestCase):
         self.store([1, 2], [3, 4], ends_at=2)
         self.store([5, 6], [7, 8], ends_at=5)
         self.store([9], [10], ends_at=7)
-        self.assertEqual([self.start_of_step(*blocks) for blocks in ([], [11, 12], [11, 4], [1], [10, 5])], [0, 0, 2, 2, 7])
+        self.assertEqual(self.start_of_step(), 0)
+        self.assertEqual(self.start_of_step(11, 12), 0)  # No store reads these blocks.
+        self.assertEqual(self.start_of_step(11, 4), 2)  # It waits for the first store.
+        self.assertEqual(self.start_of_step(1), 2)  # That store has already ended.
+        self.assertEqual(self.start_of_step(10, 5), 7)  # It waits for both other stores.
         self.start_of_step()
         self.assertEqual(_pending_stores._stores, [])
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import random
 import unittest
 from types import SimpleNamespace
@@ -15,7 +16,8 @@ from kvctrl_lmcache._lmcache import CPU, DISK, Engine
 
 
 class PinsTest(unittest.TestCase):
-    """A prompt is a string, with a token and a chunk for each character. The limit is four chunks."""
+    """A prompt is a string, with a token and a chunk for each character. Only the chunks a to h are cached, so a pin ends
+    at any other character, such as "?". At most four chunks can be pinned."""
 
     def setUp(self) -> None:
         self.memory, self.now = Memory("abcdefgh"), 0.0
@@ -45,12 +47,17 @@ class PinsTest(unittest.TestCase):
         return json.loads(self.command(f"{location};list={after}")["kvctrl_pins"])
 
     def listed(self) -> dict[str, tuple[int, float | None]]:
+        """Returns the pinned tokens and the remaining TTL of each prompt."""
         return {pin["id"]: (pin["tokens"], pin["ttl"]) for pin in self.page()["pins"]}
 
     def test_pins_the_cached_prefix(self) -> None:
         pinned = self.pin("ab?c")
-        self.assertEqual((pinned, type(pinned), self.memory.held()), (2, int, "ab"))
-        self.assertEqual((self.unpin("ab?c"), self.unpin("ab?c"), self.memory.held()), (2, 0, ""))
+        self.assertEqual(pinned, 2)
+        self.assertIs(type(pinned), int)  # It is not Limited.
+        self.assertEqual(self.memory.held(), "ab")
+        self.assertEqual(self.unpin("ab?c"), 2)
+        self.assertEqual(self.unpin("ab?c"), 0)
+        self.assertEqual(self.memory.held(), "")
 
     def test_prompts_that_share_chunks_end_independently(self) -> None:
         self.pin("abc", ttl=10)
@@ -66,6 +73,7 @@ class PinsTest(unittest.TestCase):
         self.assertEqual(self.memory.held(), "")
 
     def test_repeating_a_pin_replaces_its_expiry(self) -> None:
+        # The TTLs of the two pins, and the chunks that are held after 4, 10 and 20 seconds.
         for first, second, held in (5, 20, ["a", "a", ""]), (20, 5, ["a", "", ""]), (None, 5, ["a", "", ""]), (5, None, ["a", "a", "a"]):
             with self.subTest(first=first, second=second):
                 self.pin("a", first)
@@ -123,6 +131,7 @@ class PinsTest(unittest.TestCase):
         self.assertCountEqual([pin["id"] for pin in first["pins"] + second["pins"]], prompts)
 
     def test_largest_page_fits_into_a_response(self) -> None:
+        # Every field is long: a huge prompt, a TTL of ten years, and an ID whose characters JSON must escape.
         for i in range(_pins.PAGE_SIZE + 1):
             self.pins.pin([i], [(2**21, hold_page(self.memory.backend, key("a")))], 316_224_000.001, "\0" * 1000)
         self.assertLess(len(self.command(f"{CPU};list=")["kvctrl_pins"].encode()), 2**20 - 1000)
@@ -144,11 +153,13 @@ class PinsTest(unittest.TestCase):
         for _ in range(2000):
             prompt, ttl = rng.choice(["a", "ab", "abc", "abde", "fg", "fh?"]), rng.choice([None, 1.5, 3.5])
             if rng.random() < 0.6:
-                pinned[prompt] = prompt[:self.pin(prompt, ttl)], self.now + (ttl or 1e9)
+                length = self.pin(prompt, ttl)
+                pinned[prompt] = prompt[:length], self.now + (ttl or math.inf)
             else:
-                self.assertEqual(self.unpin(prompt), len(pinned.pop(prompt, ("", 0))[0]))
+                prefix, _ = pinned.pop(prompt, ("", 0))
+                self.assertEqual(self.unpin(prompt), len(prefix))
             self.advance(rng.randrange(2))
-            pinned = {prompt: pin for prompt, pin in pinned.items() if pin[1] > self.now}
+            pinned = {name: (prefix, expiry) for name, (prefix, expiry) in pinned.items() if expiry > self.now}
             self.assertEqual(set(self.memory.held()), {chunk for prefix, _ in pinned.values() for chunk in prefix})
             self.assertLessEqual(len(self.memory.held()), 4)
             self.assertEqual({name: tokens for name, (tokens, _) in self.listed().items()},

@@ -3,12 +3,24 @@
 import unittest
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 from kvctrl_lmcache._cache import _emptying
 from kvctrl_lmcache._hooks import wrap
 from kvctrl_lmcache._sharing import _checksum, _reset, _weights
+
+
+class CacheState(NamedTuple):
+    has_chunks: bool
+    uses_shared_store: bool
+
+
+KEPT = CacheState(has_chunks=True, uses_shared_store=True)
+EMPTIED = CacheState(has_chunks=False, uses_shared_store=True)
+# After a change of weights, a rank also stops using its shared store.
+EMPTIED_AND_DETACHED = CacheState(has_chunks=False, uses_shared_store=False)
+REFILLED_AND_DETACHED = CacheState(has_chunks=True, uses_shared_store=False)
 
 
 class Rank:
@@ -86,38 +98,50 @@ class Core:
         self.pause()
         self.model_executor.sleeping_tags = {"weights", "kv_cache"}
 
-    def run(self, steps: str) -> tuple[bool, bool]:
-        """Returns whether the last rank still has its chunks, and uses its shared store. Only the first one gets new weights."""
+    def run(self, steps: str) -> CacheState:
+        """Runs the actions that steps names, and returns the state of the last rank. Only the first rank gets new weights."""
         actions: dict[str, Callable[[], object]] = {
-            "reset": self.reset, "external": lambda: self.reset(False, True), "pause": self.pause, "resume": self.resume,
-            "sleep": self.sleep, "wake": self.wake_up, "wake-weights": lambda: self.wake_up({"weights"}), "lookup": _reset.verify_weights,
-            "update": lambda: setattr(self.first, "weights", "new"), "restore": lambda: setattr(self.first, "weights", "old"),
-            "load": self.load, "load-in-place": lambda: self.load(in_place=True), "load-after-unload": lambda: self.load(number=2),
-            "load-new-path": lambda: self.load("/b", in_place=True), "store": lambda: setattr(self.last, "has_chunks", True)}
+            "reset": self.reset,
+            "external": lambda: self.reset(False, True),  # a reset that includes the external cache
+            "pause": self.pause,
+            "resume": self.resume,
+            "sleep": self.sleep,
+            "wake": self.wake_up,
+            "wake-weights": lambda: self.wake_up({"weights"}),
+            "lookup": _reset.verify_weights,
+            "update": lambda: setattr(self.first, "weights", "new"),
+            "restore": lambda: setattr(self.first, "weights", "old"),
+            "store": lambda: setattr(self.last, "has_chunks", True),
+            # These load a LoRA adapter.
+            "load": self.load,
+            "load-in-place": lambda: self.load(in_place=True),
+            "load-after-unload": lambda: self.load(number=2),
+            "load-new-path": lambda: self.load("/b", in_place=True),
+        }
         for step in steps.split():
             actions[step]()
-        return self.last.has_chunks, self.last.uses_shared_store
+        return CacheState(self.last.has_chunks, self.last.uses_shared_store)
 
 
 class ResetTest(unittest.TestCase):
     def test_same_weights_keep_the_cache(self) -> None:
         for steps in "reset lookup", "pause resume lookup", "sleep wake lookup", "sleep reset sleep wake lookup":
-            self.assertEqual(Core().run(steps), (True, True), steps)
+            self.assertEqual(Core().run(steps), KEPT, steps)
 
     def test_weights_that_are_reloaded_after_a_deep_sleep_keep_the_cache(self) -> None:
-        self.assertEqual(Core().run("sleep update wake restore lookup"), (True, True))
+        self.assertEqual(Core().run("sleep update wake restore lookup"), KEPT)
 
     def test_new_weights_empty_every_rank(self) -> None:
         for steps in ("update reset", "update pause", "reset update lookup", "pause update resume", "pause resume update lookup",
                       "sleep wake-weights update wake", "sleep wake update lookup", "external store update lookup"):
-            self.assertEqual(Core().run(steps), (False, False), steps)
+            self.assertEqual(Core().run(steps), EMPTIED_AND_DETACHED, steps)
 
     def test_new_weights_empty_it_only_once(self) -> None:
-        self.assertEqual(Core().run("update reset store lookup reset lookup"), (True, False))
+        self.assertEqual(Core().run("update reset store lookup reset lookup"), REFILLED_AND_DETACHED)
 
     def test_external_reset_always_empties_it(self) -> None:
-        self.assertEqual(Core().run("external"), (False, True))
-        self.assertEqual(Core().run("sleep external"), (False, True))
+        self.assertEqual(Core().run("external"), EMPTIED)
+        self.assertEqual(Core().run("sleep external"), EMPTIED)
 
     def test_only_an_external_reset_fails_because_of_a_shared_store(self) -> None:
         core = Core(shared_stores=("RemoteBackend",))
@@ -127,30 +151,30 @@ class ResetTest(unittest.TestCase):
             self.assertFalse(core.reset(False, True))
 
     def test_with_lora_only_a_plain_reset_trusts_the_checksum(self) -> None:
-        self.assertEqual(Core(has_lora=True).run("reset lookup"), (True, True))
+        self.assertEqual(Core(has_lora=True).run("reset lookup"), KEPT)
         for steps in "pause", "sleep", "external":
-            self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
+            self.assertEqual(Core(has_lora=True).run(steps), EMPTIED_AND_DETACHED, steps)
 
     def test_pause_empties_it_if_the_checksum_omits_a_weight(self) -> None:
-        self.assertEqual(Core(is_checksum_complete=False).run("pause"), (False, False))
+        self.assertEqual(Core(is_checksum_complete=False).run("pause"), EMPTIED_AND_DETACHED)
 
     def test_adapter_from_a_new_path_keeps_the_cache(self) -> None:
         for steps in "load load reset lookup", "load-in-place reset lookup", "load load-new-path reset lookup":
-            self.assertEqual(Core(has_lora=True).run(steps), (True, True), steps)
+            self.assertEqual(Core(has_lora=True).run(steps), KEPT, steps)
 
     def test_adapter_from_an_earlier_path_counts_as_new_weights(self) -> None:
         for steps in ("load load-in-place reset", "load reset load-in-place lookup", "load load-after-unload reset",
                       "load load-new-path load-in-place reset"):
-            self.assertEqual(Core(has_lora=True).run(steps), (False, False), steps)
-        self.assertEqual(Core(has_lora=True).run("load load-in-place reset store lookup reset lookup"), (True, False))
+            self.assertEqual(Core(has_lora=True).run(steps), EMPTIED_AND_DETACHED, steps)
+        self.assertEqual(Core(has_lora=True).run("load load-in-place reset store lookup reset lookup"), REFILLED_AND_DETACHED)
 
     def test_blocks_that_survive_a_failed_reset_are_not_kept(self) -> None:
         core = Core()
         core.has_running_requests = True
-        self.assertEqual(core.run("reset lookup"), (True, True))
-        self.assertEqual(core.run("update reset lookup store"), (True, False))
+        self.assertEqual(core.run("reset lookup"), KEPT)
+        self.assertEqual(core.run("update reset lookup store"), REFILLED_AND_DETACHED)
         core.has_running_requests = False
-        self.assertEqual(core.run("reset"), (False, False))
+        self.assertEqual(core.run("reset"), EMPTIED_AND_DETACHED)
 
     def test_reset_that_a_busy_disk_has_failed_is_repeated(self) -> None:
         core = Core()
@@ -159,7 +183,7 @@ class ResetTest(unittest.TestCase):
         with self.assertLogs("kvctrl_lmcache", "ERROR"):
             self.assertFalse(core.reset())
         core.last.obstacle = None
-        self.assertEqual(core.run("reset"), (False, False))
+        self.assertEqual(core.run("reset"), EMPTIED_AND_DETACHED)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Replicas without sockets."""
+"""Fake replicas that need no sockets, and a virtual clock."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class VirtualTime:
 
 
 class Fleet:
-    """Replicas a, b, ... that behave as they are told, and what they were asked."""
+    """Fake replicas, each named by a letter and with a handler of its own. It records their requests."""
 
     def __init__(self, **behaviours: Behaviour) -> None:
         self.behaviours = behaviours
@@ -78,7 +78,7 @@ class Fleet:
         )
 
     def hosts(self) -> str:
-        """Who was asked since the last call."""
+        """Returns the replicas that have received a request since the last call, in order, such as "aab"."""
         hosts = "".join(request.url.host for request in self.asked)
         self.asked.clear()
         return hosts

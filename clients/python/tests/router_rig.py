@@ -1,4 +1,11 @@
-"""The wrapper in virtual time, with the real router's modules if they are installed, and otherwise with a stand-in."""
+"""Runs the router wrapper in virtual time, with the real router's modules if they are installed, and otherwise with a stand-in.
+
+Engines are named by single letters, so a string such as "ab" is a set of engines.
+
+A response script says what an engine does with a request. It is a list that begins with the HTTP status. Each further
+item is a step: bytes are sent, a number is a pause in seconds, an exception is raised, and CRASH makes the engine fail its
+health checks. For example, [200, 0.5, TOKEN] sends a token after half a second.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +48,7 @@ def url(engine: str) -> str:
 
 
 def hit(tokens: int, on_disk: int = 0) -> dict[str, int]:
+    """Returns an engine's entry in a response to /query: a prefix of this many tokens, of which the last on_disk are not in memory."""
     return {"longest_matched": tokens, "gpu": 0, "cpu": tokens - on_disk, "disk": tokens}
 
 
@@ -57,7 +65,7 @@ class Reply(NamedTuple):
 
 
 class RouterTest(unittest.IsolatedAsyncioTestCase):
-    """A router with the engines a, b and c, which are idle and have empty caches. Attributes name the engines that have a fault."""
+    """A router with the engines a, b and c, which are idle and have empty caches. Tests change the attributes that reset sets."""
 
     async def asyncSetUp(self) -> None:
         asyncio.get_running_loop().set_debug(False)  # It records a traceback for every timer, which takes most of the time.
@@ -68,17 +76,31 @@ class RouterTest(unittest.IsolatedAsyncioTestCase):
         self.endpoints = [SimpleNamespace(url=url(name)) for name in "abc"]
         self.stats = {url(name): SimpleNamespace(qps=0, in_prefill_requests=0, in_decoding_requests=0) for name in "abc"}
         self.prompt_tokens = 5000  # With 0, the engines reject every request for tokens.
-        self.found: dict[str, Any] = {}
+
+        # What kvctrl reports.
+        self.found: dict[str, Any] = {}  # the hit of each engine
         self.status = 200  # of /query. With 0, kvctrl hangs.
         self.found_tags: dict[str, str] | None = None  # A query with other tags finds nothing.
-        self.has_plugin, self.has_mp_servers, self.render_status = False, False, 200
+        self.has_plugin = False
+        self.has_mp_servers = False
         self.registered = "abc"
+        self.suspect = ""  # /instances lists these engines as suspect.
+        self.unavailable = ""  # /query lists these as unavailable.
+
+        # How the engines behave.
+        self.render_status = 200
         self.adapters = {"sql": "/adapters/sql"}
-        self.suspect = self.unavailable = self.dead = self.frozen = self.crashed = self.draining = self.slow = ""
-        self.seconds_per_call, self.busy = 0.0, {name: asyncio.Lock() for name in "abc"}
-        # What an engine does with a request: a status, followed by chunks, pauses in seconds, exceptions and CRASH.
-        self.responses: dict[str, list[Any]] = {name: [200, TOKEN] for name in "abcd"}
-        self.attempts: list[str] = []  # the engines that have got a request
+        self.dead = ""  # These engines refuse connections.
+        self.frozen = ""  # These hang in health checks and in requests for tokens.
+        self.slow = ""  # These hang in requests for tokens, but pass health checks.
+        self.crashed = ""  # These fail health checks.
+        self.draining = ""  # These pass health checks, and respond to everything else with 500.
+        self.seconds_per_call = 0.0
+        self.busy = {name: asyncio.Lock() for name in "abc"}  # With seconds_per_call, an engine handles one call at a time.
+        self.responses: dict[str, list[Any]] = {name: [200, TOKEN] for name in "abcd"}  # the response script of each engine
+
+        # What the router has sent.
+        self.attempts: list[str] = []  # the engines to which it has forwarded a request
         self.queries: list[Any] = []
         self.tokenized: list[httpx.Request] = []
         self.start()

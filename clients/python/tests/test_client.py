@@ -97,7 +97,7 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((fleet.asked[0].method, str(fleet.asked[0].url)), ("GET", "http://a/instances/worth?window=60"))
 
     async def test_lease(self) -> None:
-        """A replica of a release without leases pins for good, which is no lease."""
+        """A replica of a release without leases pins the prompt permanently, which the client reports as an error."""
         pinned = {"requested": 2, "affected": 4, "status": "pinned"}
         async with Fleet(a=says(pinned | {"expires_at": 60.0})).client() as client:
             self.assertEqual((await client.lease(TOKENS, "llama", 60)).raise_for_status().expires_at, 60)
@@ -107,7 +107,8 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
 
 class CopyingTest(unittest.IsolatedAsyncioTestCase):
     async def drained(self, answers: dict[str, list[Any]], **limits: Any) -> tuple[Copied, Fleet]:
-        """Drains a/b at a replica that has these answers, one after the other. None is an unknown event."""
+        """Drains the server "a/b" through a fake replica. answers lists the successive responses for each path, where None
+        stands for the error unknown_event."""
 
         async def answer(request: httpx.Request) -> httpx.Response:
             body = answers[request.url.raw_path.decode().partition("?")[0]].pop(0)
@@ -119,7 +120,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
                 return await client.drain("a/b", max_bytes_per_second=7, **limits), fleet
 
     async def test_drain(self) -> None:
-        """It ends with the event with which another leader goes on, and counts what the first one has copied."""
+        """A new leader resumes event 1 as event 2. The result is that of event 2, plus the bytes that event 1 has copied."""
         server = {"instance_id": "a/b", "draining": True}
         got, fleet = await self.drained(
             {
@@ -174,7 +175,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
                 got.raise_for_status()
 
     async def test_warm(self) -> None:
-        """A refusal is told at once, and so is the end of the time; then it goes on."""
+        """A refusal is returned at once. When the deadline passes, the error says that the job is still running."""
         async with Fleet(a=says({"detail": "drained", "code": "draining"}, 409)).client() as client:
             self.assertIn("409", (await client.warm("a")).error)
         async with Fleet(a=says({"event_id": "1", "status": "running", "copied_bytes": 5})).client() as client:
@@ -202,7 +203,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
         await self.check(Fleet(a=says(MATCH)), "TypeError", tokens=None)  # type: ignore[arg-type]
 
     async def test_the_questions_own_fault(self) -> None:
-        """The next replica would say the same."""
+        """An invalid request is not retried, because the next replica would reject it too."""
         fleet = Fleet(a=says({"detail": "unknown model"}, 404), b=says(MATCH))
         await self.check(fleet, "unknown model")
         self.assertEqual(fleet.hosts(), "a")
@@ -217,7 +218,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
                 kvctrl.AsyncClient(urls)
 
     def test_keys(self) -> None:
-        """A key from a file has a line break at its end. One that cannot be sent is in no error."""
+        """A key that is not valid in a header is rejected, and the error does not reveal it."""
         for key in ("se\ncret", "s\u00e9cret"):
             with self.assertRaisesRegex(ValueError, "^api_key has characters that a header cannot have$"):
                 kvctrl.AsyncClient("http://a", api_key=key)
@@ -230,7 +231,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
                 self.assertFalse(made.call_args.kwargs["trust_env"], "HTTP_PROXY would see the key")
 
     def test_own_ca(self) -> None:
-        """KVCTRL_CACERT is read as kvctrld's own commands read it: nothing else is trusted then."""
+        """With KVCTRL_CACERT, the client trusts no other CA, like kvctrld's own commands."""
         one = Path(certifi.where()).read_text().partition("-----END CERTIFICATE-----")
         with NamedTemporaryFile("w", suffix=".pem") as ca, patch("httpx.AsyncClient") as made:
             ca.write(one[0] + one[1])
@@ -240,6 +241,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(len(made.call_args.kwargs["verify"].current.get_ca_certs()), 1)
 
 
+# Prints the HTTP modules that are imported during a client's first request.
 FIRST = """
 import asyncio, sys, kvctrl
 
@@ -256,11 +258,11 @@ asyncio.run(main())
 
 class LoopsTest(unittest.TestCase):
     def test_first_question(self) -> None:
-        """It has no modules to load, which takes longer than its deadline."""
+        """The first request imports no modules, because that would take longer than its deadline."""
         self.assertEqual(subprocess.run([sys.executable, "-c", FIRST], check=True, capture_output=True, text=True).stdout, "[]\n")
 
     def test_one_after_the_other(self) -> None:
-        """Each asyncio.run has a loop, and connections of its own."""
+        """Each asyncio.run has its own event loop, so the client opens new connections for it."""
         made: list[httpx.AsyncClient] = []
         fleet = Fleet(a=found("i1"))
 
@@ -281,7 +283,7 @@ class LoopsTest(unittest.TestCase):
 
 class ReplicasTest(unittest.IsolatedAsyncioTestCase):
     async def test_next_one_at_once(self) -> None:
-        """One that is gone, says that it cannot, or is slow is followed by the next one."""
+        """If a replica is down, returns a server error or is slow, the request goes to the next one."""
         for bad in (gone, hangs, says({"detail": "starting"}, 503)):
             fleet = Fleet(a=bad, b=bad, c=found("i1"))
             async with fleet.client(hedge_after=0 if bad is hangs else FOREVER) as client:
@@ -289,7 +291,7 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(fleet.hosts(), "abc")
 
     async def test_busy_program(self) -> None:
-        """More requests would make it even later."""
+        """The client does not hedge when its own event loop is late, because more requests would delay it further."""
 
         async def answers(request: httpx.Request) -> httpx.Response:
             time.sleep(0.2)  # the program does something else
@@ -317,7 +319,7 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
     async def test_lookup_ends_although_the_backlog_does_not(self) -> None:
         clock = VirtualTime()
         async with Fleet(a=hangs).client(deadline=0.01) as client:
-            for backlog, want in (0, 0.01), (1, 1.01), (60, 5.01):
+            for backlog, want in (0, 0.01), (1, 1.01), (60, 5.01):  # A backlog extends the deadline by at most 5 s.
                 with self.subTest(backlog=backlog):
                     began, busy = clock.now, asyncio.create_task(clock.block(backlog))
                     self.assertIn("no answer", (await client.lookup(TOKENS)).error)
@@ -325,13 +327,13 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
                     busy.cancel()
 
     async def test_a_stale_one_is_used_once(self) -> None:
-        for staleness in ("60000", ""):  # "" without a leader since it started
+        for staleness in ("60000", ""):  # The header is empty if the replica has had no leader since it started.
             fleet = Fleet(a=says({"layout_info": {}}, x_kvctrl_staleness_ms=staleness), b=found("i1"))
             async with fleet.client() as client:
                 self.assertEqual([(await client.lookup(TOKENS)).replica for _ in range(2)], ["http://a", "http://b"])
 
     async def test_late_requests_go_on(self) -> None:
-        """A connection that takes longer than the deadline, with TLS, is there for the next question."""
+        """A request continues after its deadline, so that the next one can use a connection whose TLS handshake was slow."""
         connected, arrived = asyncio.Event(), asyncio.Event()
 
         async def connects(request: httpx.Request) -> httpx.Response:
@@ -345,7 +347,7 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
             await arrived.wait()
 
     async def test_closed_under_way(self) -> None:
-        """Nothing goes on after a client is closed and its last question is over."""
+        """No task remains after a client is closed and its last request has ended."""
         client = Fleet(a=hangs).client()
         question = asyncio.ensure_future(client.lookup(TOKENS, deadline=0.01))
         await asyncio.sleep(0)

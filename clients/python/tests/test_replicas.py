@@ -23,7 +23,7 @@ class OrderTest(unittest.TestCase):
         self.assertEqual(self.order(), "cab")
 
     def test_trial(self) -> None:
-        """Whoever has failed is tried again after its rest, by one request only, and then counts as before."""
+        """After its backoff, a failed replica is probed by only one request. If that succeeds, it regains its place."""
         self.a.failed()
         self.assertIsNone(self.replicas.on_trial())
         self.now += FIRST_REST
@@ -42,7 +42,7 @@ class OrderTest(unittest.TestCase):
         self.assertEqual(self.a.rests_until, self.now + LONGEST_REST)
 
     def test_nobody_is_well(self) -> None:
-        """Then requests go to all of them anyway."""
+        """If all replicas have failed, none needs a probe, because ordinary requests go to all of them."""
         for replica in (self.a, self.b, self.c):
             replica.failed()
         self.now += FIRST_REST

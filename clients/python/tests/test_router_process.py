@@ -1,4 +1,4 @@
-"""Production-stack's router itself, where it is installed, between kvctrl and two engines without models."""
+"""Tests production-stack's real router, if it is installed, with a kvctrl cluster and two fake engines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ BURST = 24  # requests
 
 
 class Engine(BaseHTTPRequestHandler):
-    """Says who it is. A prompt is a number, and its tokens are those below it."""
+    """A fake engine that responds with its own address. A prompt is a number n, and its tokens are 0 to n - 1.
+
+    Extra fields of a request cause faults. refuse, crash and hang name the engine that does so. With fail, any engine closes
+    the connection without a response. With burst, it waits until BURST such requests have arrived.
+    """
 
     burst = threading.Barrier(BURST)
     is_hanging, was_released = threading.Event(), threading.Event()
@@ -66,7 +70,7 @@ class Engine(BaseHTTPRequestHandler):
 
 
 def post(url: str, **body: Any) -> Any:
-    """Returns an answer; one of an error is empty."""
+    """Returns the body of the response, or one with empty fields if the request fails."""
     request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
     try:
         with urllib.request.urlopen(request) as response:
@@ -83,7 +87,8 @@ def knows(replica: str) -> bool:
 @unittest.skipUnless(os.path.exists(BINARY), "make build makes bin/kvctrld")
 class RouterProcessTest(unittest.TestCase):
     def setUp(self) -> None:
-        servers = [ThreadingHTTPServer((ip, 0), Engine) for ip in ("127.0.0.2", "127.0.0.1")]  # kvctrl's MP server has the second ip
+        # The second engine has the same IP address as the simulated MP server, so the router takes it to hold the prompt.
+        servers = [ThreadingHTTPServer((ip, 0), Engine) for ip in ("127.0.0.2", "127.0.0.1")]
         self.holder = servers[1]
         for server in servers:
             server.socket.listen(BURST)
@@ -117,7 +122,7 @@ class RouterProcessTest(unittest.TestCase):
         return engine
 
     def test_goes_to_the_holder(self) -> None:
-        """The second engine has the prompt, also while a replica is gone."""
+        """Requests go to the second engine, which has the prompt, even while a replica is down."""
         first, second = self.engines
         for replica in self.replicas.servers:
             wait_until("it knows who has the prompt", partial(knows, replica))
@@ -127,7 +132,8 @@ class RouterProcessTest(unittest.TestCase):
             self.assertEqual(self.ask("completions", prompt="1024"), second)
             self.assertEqual(self.ask("chat/completions", messages=[{"role": "user", "content": "1030"}]), second)
             self.assertEqual(self.ask("completions", prompt=list(range(512))), second)
-        self.assertEqual(self.ask("completions", prompt="5000"), first)  # most of it is nowhere, and second has had more requests
+        # No engine has most of this prompt, so it goes to the one that has had fewer requests.
+        self.assertEqual(self.ask("completions", prompt="5000"), first)
         with urllib.request.urlopen(self.url + "/metrics") as response:
             self.assertIn(b'kvctrl_router_requests_total{source="index"} 31.0', response.read())
 

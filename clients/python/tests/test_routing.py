@@ -1,15 +1,24 @@
-"""Tests how the wrapper weighs index, history, load and health."""
+"""Tests how the router wrapper weighs index, history, load and health.
+
+router_rig explains the attributes that the tests set, and response scripts such as [200, 10, TOKEN]. A prompt has 5,000
+tokens unless a test says otherwise, and a new router chooses engine a if all engines cost the same.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from collections import Counter
+from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 from unittest import IsolatedAsyncioTestCase, mock
 
 from router_rig import CHAT, CHATS, TOKEN, AbortAwareMonitor, RouterTest, chat, hit, url
+
+
+def nonzero(counts: Mapping[str, int]) -> Counter[str]:
+    return Counter({name: count for name, count in counts.items() if count})
 
 
 class CostTest(RouterTest):
@@ -47,7 +56,7 @@ class CostTest(RouterTest):
     async def test_burst_is_spread_before_the_statistics_change(self) -> None:
         self.found, self.responses = {"c": hit(1024)}, dict.fromkeys("abc", [200, 1, TOKEN])
         counts = Counter(await asyncio.gather(*(self.route() for _ in range(30))))
-        self.assertLessEqual(max(counts.values()), 13, counts)
+        self.assertLessEqual(max(counts.values()), 13, counts)  # An even spread gives each engine 10.
 
     async def test_system_prompt_does_not_keep_light_traffic_on_one_engine(self) -> None:
         self.prompt_tokens, self.found = 2012, {"c": hit(512)}
@@ -60,6 +69,7 @@ class CostTest(RouterTest):
 
     async def test_explicit_threshold_ignores_short_hits(self) -> None:
         self.found = {"c": hit(1024)}
+        # The hit leaves 3,976 tokens to compute, so a lower threshold ignores it.
         for threshold, argv, want in (10, [], "a"), (4000, [], "c"), (2000, ["--kv-aware-threshold=2000"], "a"), (None, [], "c"):
             with self.subTest(threshold=threshold), mock.patch.object(sys, "argv", argv):
                 self.start(threshold)
@@ -103,9 +113,10 @@ class HistoryTest(RouterTest):
                 self.assertEqual(set(first.values()), set("abc"))
                 self.assertEqual({i: await self.route(chat(i, turn=1)) for i in reversed(first)}, first)
                 want = {"index": 16} if source == "index" else {"none": 8, "history": 8}
-                self.assertEqual(+Counter(self.router.counts.requests), want)
+                self.assertEqual(nonzero(self.router.counts.requests), want)
 
     async def test_longer_prefix_wins_and_history_ages(self) -> None:
+        # History says that a had the previous turn age seconds ago, and the index says that c has the indexed tokens.
         for indexed, age, want in (1024, 0, "a"), (1024, 600, "a"), (4096, 0, "a"), (4096, 600, "c"), (5000, 0, "c"), (0, 3000, "a"):
             with self.subTest(indexed=indexed, age=age):
                 self.reset()
@@ -134,7 +145,7 @@ class HistoryTest(RouterTest):
             with self.subTest(sign):
                 self.reset()
                 self.assertEqual(await self.route(chat(1)), "a")
-                for faulty in "a", "":
+                for faulty in "a", "":  # Engine a fails, and then recovers.
                     setattr(self, sign, faulty)
                     await asyncio.sleep(5)
                     await self.spread(3)
@@ -163,7 +174,7 @@ class HistoryTest(RouterTest):
                 first = await self.route(chat(1))
                 await asyncio.sleep(pause)
                 self.assertEqual(await self.route(chat(1, turn)), first)
-                self.assertEqual(+Counter(self.router.counts.lookups), Counter(["ok", want]))
+                self.assertEqual(nonzero(self.router.counts.lookups), Counter(["ok", want]))
                 self.assertEqual(len(self.tokenized), self.router.counts.lookups["ok"])
 
     async def test_routing_logic_works_without_the_outcomes(self) -> None:
@@ -210,7 +221,8 @@ class FailureTest(RouterTest):
 
     async def test_engine_is_used_again_after_it_has_passed_a_check(self) -> None:
         self.found = {"a": hit(4096), "c": hit(2048)}
-        for self.dead, want in ("a", "c"), ("a", "c"), ("", "a"):
+        for dead, want in ("a", "c"), ("a", "c"), ("", "a"):
+            self.dead = dead
             await asyncio.sleep(60)
             self.assertEqual(await self.spread(3), {want: 3})
 
@@ -218,7 +230,7 @@ class FailureTest(RouterTest):
         self.found = {"c": hit(4096)}
         backlog = asyncio.create_task(self.clock.block(4))
         self.assertEqual(await self.route(), "c")
-        self.assertEqual(+Counter(self.router.counts.lookups), {"ok": 1})
+        self.assertEqual(nonzero(self.router.counts.lookups), {"ok": 1})
         backlog.cancel()
 
     async def test_engines_that_work_through_a_burst_are_waited_for(self) -> None:
@@ -231,7 +243,9 @@ class FailureTest(RouterTest):
         await self.spread(3)
         began, self.tokenized = self.clock.now, []
         await self.spread()
-        self.assertEqual((self.clock.now - began, self.tokenized, self.router.counts.lookups["failed"]), (0, [], 12))
+        self.assertEqual(self.clock.now - began, 0)
+        self.assertEqual(self.tokenized, [])
+        self.assertEqual(self.router.counts.lookups["failed"], 3 + 9)  # the requests of both calls to spread
         self.status = 200
         await asyncio.sleep(1)
         self.found = {"c:8000": hit(4096)}
@@ -249,7 +263,8 @@ class FailureTest(RouterTest):
                 with self.assertLogs("kvctrl", "WARNING") as logs:
                     self.assertEqual(await self.spread(), dict.fromkeys("abc", 3))
                     self.assertEqual(len(await self.spread(user="ann")), 1)
-                self.assertEqual([warning in line for line in logs.output], [True], logs.output)
+                self.assertEqual(len(logs.output), 1, logs.output)
+                self.assertIn(warning, logs.output[0])
 
     async def test_useless_lookups_show_in_the_metrics(self) -> None:
         for name, status, registered, holder, want in (
@@ -263,8 +278,8 @@ class FailureTest(RouterTest):
                 self.status, self.registered, self.found = status, registered, {holder: hit(256)}
                 with self.assertNoLogs("kvctrl", "WARNING") if want == "ok" else self.assertLogs("kvctrl", "WARNING"):
                     await self.spread(4)
-                self.assertEqual(+Counter(self.router.counts.lookups), {want: 4})
-                self.assertEqual(+Counter(self.router.counts.requests), {"index" if want == "ok" else "none": 4})
+                self.assertEqual(nonzero(self.router.counts.lookups), {want: 4})
+                self.assertEqual(nonzero(self.router.counts.requests), {"index" if want == "ok" else "none": 4})
 
     async def test_empty_index_does_not_hide_a_later_outage(self) -> None:
         with self.assertLogs("kvctrl", "WARNING") as logs:
@@ -309,7 +324,7 @@ class MonitorTest(IsolatedAsyncioTestCase):
             for step in steps:
                 step("a", "the same ID", 1)
 
-        await handle(new, respond, new)  # These two stay open.
+        await handle(new, respond, new)  # These two requests stay open: one is decoding, and the other is in prefill.
         for name, steps in {"failed": [new], "canceled": [new, respond], "empty": [new, complete], "complete": [new, respond, complete]}.items():
             with self.subTest(name):
                 await asyncio.wait([asyncio.create_task(handle(*steps))])

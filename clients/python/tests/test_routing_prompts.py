@@ -28,13 +28,14 @@ class TokenizerTest(RouterTest):
             with self.subTest(api):
                 self.reset()
                 await self.route(body | prompt, path="/root" + api)
-                self.assertEqual(self.asked(), [(f"{api}/render", body | prompt | ({} if "prompt" in prompt else {"mm_payload": "none"}))])
+                added = {} if "prompt" in prompt else {"mm_payload": "none"}  # The response then omits the tensors of images.
+                self.assertEqual(self.asked(), [(f"{api}/render", body | prompt | added)])
                 self.assertEqual(self.tokenized[0].headers["authorization"], "Bearer key")
                 self.assertEqual([query["token_ids"] for query in self.queries], [list(range(self.prompt_tokens))])
 
     async def test_engine_without_render_tokenizes_completions_and_chats(self) -> None:
         options = CHAT | {"tools": [{"type": "function"}], "chat_template_kwargs": {"x": 1}, "add_generation_prompt": False}
-        cases: list[tuple[str, Any, Any]] = [
+        cases: list[tuple[str, Any, Any]] = [  # the API, the request, and the body that /tokenize gets, if it is called
             (CHATS, options | {"stream": True, "cache_salt": "s"}, options),
             ("/v1/completions", {"prompt": ["one", "two"], "add_special_tokens": False}, {"prompt": "one", "add_special_tokens": False}),
             ("/v1/messages", CHAT, None),
@@ -57,7 +58,7 @@ class TokenizerTest(RouterTest):
     async def test_query(self) -> None:
         self.prompt_tokens = 2
         self.endpoints[0].model_info = {"sql": SimpleNamespace(parent="llama")}
-        cases: list[tuple[Any, Any]] = [
+        cases: list[tuple[Any, Any]] = [  # the fields of the request, and the fields that they change in the query
             ({"prompt": [[7, 8, 9], [1]]}, {}),
             ({"cache_salt": "tenant"}, {"cache_salt": "tenant"}),
             ({"model": "sql"}, {"lora_name": "sql", "tags": {"lora": SQL_TAG}}),
@@ -107,6 +108,7 @@ class ScopeTest(RouterTest):
 
 class MediaTest(RouterTest):
     async def test_no_engine_processes_media_for_a_lookup(self) -> None:
+        """Each random request has some text parts "before", then media, then the text "after". Only "before" may be tokenized."""
         source = {"type": "image", "source": {"type": "base64", "data": "MEDIA"}}
         parts: dict[str, list[Any]] = {
             CHATS: [{"type": name, name: {"url": "MEDIA"}} for name in ("image_url", "video_url", "audio_url", "input_audio", "image_embeds")],
@@ -127,8 +129,11 @@ class MediaTest(RouterTest):
                 before = 0
             self.tokenized.clear()
             await self.route({"input" if api == "/v1/responses" else "messages": items}, path=api)
-            self.assertEqual({tuple(sent.content.count(word) for word in (b"before", b"MEDIA", b"after")) for sent in self.tokenized},
-                             {(before, 0, 0)}, items)
+            self.assertTrue(self.tokenized, items)
+            for sent in self.tokenized:
+                self.assertEqual(sent.content.count(b"before"), before, items)
+                self.assertNotIn(b"MEDIA", sent.content, items)
+                self.assertNotIn(b"after", sent.content, items)
 
     async def test_arguments_of_a_tool_are_not_media(self) -> None:
         body = {"messages": [{"role": "assistant", "content": [{"type": "tool_use", "input": {"image_url": "x", "type": "image"}}]}]}
@@ -141,6 +146,7 @@ def describe(body: dict[str, Any]) -> Prompt:
 
 
 def text(name: str) -> str:
+    """Returns a text of three blocks, which repeats the first letter of name."""
     return name[0] * 3 * BLOCK_BYTES
 
 
@@ -181,12 +187,14 @@ class PromptTest(unittest.TestCase):
 
 class HistoryTest(unittest.TestCase):
     def test_counts_each_block_by_its_own_age(self) -> None:
+        """Compares History with a simple model while random prompts are sent, and then accepted or rejected."""
         rng, history = random.Random(1), History()
-        accepted: dict[int, int] = {}
-        waiting: list[list[int]] = []
+        accepted: dict[int, int] = {}  # when each block was last accepted
+        waiting: list[list[int]] = []  # the blocks of each prompt that has no outcome yet
         for now in range(0, 30_000, 30):
-            path = rng.choices("ab", k=rng.randrange(12))
-            blocks, start = [hash(tuple(path[:i + 1])) for i in range(len(path))], rng.randrange(4)
+            path = rng.choices("ab", k=rng.randrange(12))  # With two letters, many prompts share a prefix.
+            blocks = [hash(tuple(path[:i + 1])) for i in range(len(path))]
+            start = rng.randrange(4)
             times = accepted | {block: now for prompt in waiting for block in prompt}
             self.assertEqual(history.known(blocks), sum(block in times for block in blocks))
             want = sum(HALF_LIFE / (HALF_LIFE + now - times[block]) for block in blocks[start:] if block in times)

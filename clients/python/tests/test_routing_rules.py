@@ -1,4 +1,7 @@
-"""Tests the rules of _routing/DESIGN.md with seeded traffic. MediaTest in test_routing_prompts.py has the last."""
+"""Tests the rules of _routing/DESIGN.md with seeded traffic. MediaTest in test_routing_prompts.py tests the last rule.
+
+Lists such as [200, 0.5, TOKEN] are response scripts: a status, followed by chunks, pauses in seconds and faults. See router_rig.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,14 @@ from router_rig import CRASH, TOKEN, RouterTest, chat, hit, url
 
 SEEDS = range(4)
 FOREVER = 1e5  # seconds
+CLIENT_CLOSED = 499  # the status of a request whose client has disconnected
 
 
 def event(**fields: Any) -> bytes:
     return b"event: x\r\ndata: %s\r\n\r\n" % json.dumps(fields).encode()
 
 
+# What the Responses API streams before its first output. The instructions only look like an error event.
 CREATED = event(type="response.created", instructions='data: {"error": 1}\n') + b": keep-alive\n\n" + event(type="response.in_progress")
 SERVER_ERRORS: dict[str, list[Any]] = {
     "draining": [500, b"{}"],
@@ -50,6 +55,7 @@ CLIENT_ERRORS: list[list[Any]] = [
 
 
 def turns(*texts: str) -> dict[str, Any]:
+    """Returns a chat whose messages alternate between the user and the assistant."""
     return {"messages": [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(texts)]}
 
 
@@ -61,35 +67,44 @@ class RuleTest(RouterTest):
     def engine_at(self, name: str) -> Engine:
         return self.router._fleet[url(name)]
 
+    def allow_reroutes(self, attempts: int) -> None:
+        self.router.max_instance_failover_reroute_attempts = attempts
+
 
 class FailoverTest(RuleTest):
     async def test_request_fails_over_whatever_the_caches_say(self) -> None:
         for seed, (fault, response) in enumerate(SERVER_ERRORS.items()):
             with self.subTest(fault):
                 self.reset()
-                self.router.max_instance_failover_reroute_attempts, rng = 1, random.Random(seed)
+                self.allow_reroutes(1)
+                rng = random.Random(seed)
                 self.prompt_tokens, self.found, self.responses["a"] = 512, {"a": hit(512)}, response
 
                 async def client(delay: float, conversation: int) -> int:
                     await asyncio.sleep(delay)
                     return (await self.send(chat(conversation))).status
 
-                self.assertEqual(set(await asyncio.gather(*(client(rng.uniform(0, 5), rng.randrange(9)) for _ in range(20)))), {200})
+                clients = [client(delay=rng.uniform(0, 5), conversation=rng.randrange(9)) for _ in range(20)]
+                self.assertEqual(set(await asyncio.gather(*clients)), {200})
                 self.assertIn("a", self.attempts)
-                self.assertEqual((len(self.tokenized), sum(self.router.counts.requests.values())), (20, 20))
+                # A request that fails over is tokenized and counted only once.
+                self.assertEqual(len(self.tokenized), len(clients))
+                self.assertEqual(sum(self.router.counts.requests.values()), len(clients))
 
     async def test_request_that_has_crashed_an_engine_goes_to_no_other(self) -> None:
         for crash, (response, want_status) in CRASHES.items():
             with self.subTest(crash):
                 self.reset()
-                self.router.max_instance_failover_reroute_attempts, self.responses = 2, dict.fromkeys("abc", [500, b"{}"])
+                self.allow_reroutes(2)
+                self.responses = dict.fromkeys("abc", [500, b"{}"])
                 for _ in range(MAX_REFUSALS):  # These errors are forgotten once the engines have served other requests.
                     await self.send()
                 await asyncio.sleep(1)
                 self.responses = dict.fromkeys("abc", [200, TOKEN])
                 await self.spread()
                 self.responses = dict.fromkeys("abc", response)
-                self.assertEqual(((await self.send()).status, len(self.crashed)), (want_status, 1))
+                self.assertEqual((await self.send()).status, want_status)
+                self.assertEqual(len(self.crashed), 1)
                 self.responses = dict.fromkeys("abc", [200, TOKEN])
                 self.assertNotIn(self.crashed, await self.spread())
 
@@ -99,7 +114,8 @@ class FailoverTest(RuleTest):
             await asyncio.sleep(0.2)
             return httpx.Response(status)
 
-        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, 2, CRASH, event(error={"code": 500})]
+        self.allow_reroutes(1)
+        self.responses["a"] = [200, 2, CRASH, event(error={"code": 500})]
         request = asyncio.create_task(self.send())
         await asyncio.sleep(1.9)
         with mock.patch.object(self.router.engines, "get", respond_late):
@@ -111,11 +127,13 @@ class FailoverTest(RuleTest):
         class CannotConnect(ConnectionError):  # like aiohttp's ClientConnectorError
             os_error = ConnectionRefusedError()
 
-        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, CRASH, CannotConnect()]
+        self.allow_reroutes(1)
+        self.responses["a"] = [200, CRASH, CannotConnect()]
         self.assertEqual(((await self.send()).status, self.attempts), (200, ["a", "b"]))
 
     async def test_drain_fails_no_request_even_as_the_engine_exits(self) -> None:
-        self.router.max_instance_failover_reroute_attempts, self.responses["a"] = 1, [200, 5, TOKEN]
+        self.allow_reroutes(1)
+        self.responses["a"] = [200, 5, TOKEN]
         self.prompt_tokens, self.found = 2048, {"a": hit(2048)}
         last = asyncio.create_task(self.send())
         await asyncio.sleep(1)
@@ -130,21 +148,23 @@ class FailoverTest(RuleTest):
 
     async def test_warns_if_failover_is_off(self) -> None:
         with self.assertNoLogs("kvctrl", "WARNING"):
-            self.router.max_instance_failover_reroute_attempts = 1
+            self.allow_reroutes(1)
         with self.assertLogs("kvctrl", "WARNING") as logs:
-            self.router.max_instance_failover_reroute_attempts = 0
+            self.allow_reroutes(0)
         self.assertIn("failover is off", logs.output[0])
 
     async def test_last_engines_error_reaches_the_client(self) -> None:
         for reroutes, dead, want_attempts in (0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1):
             self.reset()
-            self.router.max_instance_failover_reroute_attempts, self.dead = reroutes, dead
+            self.allow_reroutes(reroutes)
+            self.dead = dead
             self.responses = dict.fromkeys("abc", [503, b"busy"])
             reply = await self.send()
             self.assertEqual((reply.status, reply.body, len(self.attempts)), (503, b"busy", want_attempts))
 
     async def test_stored_conversation_does_not_fail_over(self) -> None:
-        self.router.max_instance_failover_reroute_attempts, self.responses = 1, dict.fromkeys("abc", [503, b"{}"])
+        self.allow_reroutes(1)
+        self.responses = dict.fromkeys("abc", [503, b"{}"])
         for _ in range(2):
             await self.send({"input": "x", "previous_response_id": "1"}, user="ann", path="/v1/responses")
         self.assertEqual(self.attempts, [self.attempts[0]] * 2)
@@ -178,7 +198,9 @@ class PauseTest(RuleTest):
         self.assertEqual(await asyncio.gather(*map(client, range(MAX_STRIKES))), [["a", mock.ANY]] * MAX_STRIKES)
         self.assertEqual(self.attempts.count("a"), MAX_STRIKES)
         await asyncio.sleep(PAUSE)
-        self.assertEqual(((await self.send(patience=8)).engine, self.paused()), ("a", ["a"]))
+        # After the pause, the engine gets one more request. It still hangs, and is paused again at once.
+        self.assertEqual((await self.send(patience=8)).engine, "a")
+        self.assertEqual(self.paused(), ["a"])
         self.responses["a"] = [200, TOKEN]
         await asyncio.sleep(PAUSE)
         self.assertEqual(await self.spread(3), {"a": 3})
@@ -193,7 +215,8 @@ class PauseTest(RuleTest):
         home = await self.route(chat(1))
         self.responses[home] = [200, 60, TOKEN]
         for patience in 0.2, 2, 2, 30, 30:
-            self.assertEqual((await self.send(chat(1, 1), patience=patience))[:2], (home, 499))
+            reply = await self.send(chat(1, turn=1), patience=patience)
+            self.assertEqual((reply.engine, reply.status), (home, CLIENT_CLOSED))
         self.assertEqual(await self.route(chat(1, 1)), home)
 
     async def test_interrupted_job_is_spread_whenever_it_restarts(self) -> None:
@@ -203,7 +226,7 @@ class PauseTest(RuleTest):
             return Counter(reply.engine for reply in replies)
 
         for pause in 0, 1, PAUSE, 20, 0, 100, 1:
-            self.assertLessEqual(max((await run_job()).values()), 12, pause)
+            self.assertLessEqual(max((await run_job()).values()), 12, pause)  # An even spread gives each engine 10.
             await asyncio.sleep(pause)
             self.responses = dict.fromkeys("abc", [200, TOKEN])
             await self.send()
@@ -211,7 +234,8 @@ class PauseTest(RuleTest):
     async def test_errors_cost_no_conversation_its_engine(self) -> None:
         for seed in SEEDS:
             self.reset()
-            self.router.max_instance_failover_reroute_attempts, rng = 1, random.Random(seed)
+            self.allow_reroutes(1)
+            rng = random.Random(seed)
             homes = {conversation: await self.route(chat(conversation)) for conversation in range(3)}
             changed_mind = [200, 0.5, TOKEN]
             for number in range(30):
@@ -227,7 +251,8 @@ class PauseTest(RuleTest):
         patient = asyncio.create_task(self.send())
         await asyncio.sleep(4)
         replies = await asyncio.gather(*(self.send(turns(str(number)), patience=8) for number in range(5)), patient)
-        self.assertEqual(([reply.status for reply in replies], self.paused()), ([499] * 5 + [200], []))
+        self.assertEqual([reply.status for reply in replies], [CLIENT_CLOSED] * 5 + [200])
+        self.assertEqual(self.paused(), [])
 
 
 class KnowledgeTest(RuleTest):
@@ -285,13 +310,16 @@ class LoadTest(RuleTest):
             preamble, cut = rng.choice([b"", CREATED]), rng.randrange(len(CREATED))
             output = rng.choice([TOKEN, event(type="message_start"), event(type="response.output_item.added")])
             ending: list[Any] = rng.choice([[], [ConnectionResetError()], [FOREVER]])
-            self.responses["a"] = [200, *filter(None, [preamble[:cut], preamble[cut:]]), 10, output, 10, *ending]
-            request, phases = asyncio.create_task(self.send()), []
+            split_preamble = [chunk for chunk in (preamble[:cut], preamble[cut:]) if chunk]
+            self.responses["a"] = [200, *split_preamble, 10, output, 10, *ending]
+            request = asyncio.create_task(self.send())
+            phases = []  # the waiting and running requests before the output, after it, and after the last pause
             for pause in 5, 10, 10:
                 await asyncio.sleep(pause)
                 load = self.engine_at("a").load
                 phases.append((load.waiting, load.running))
-            self.assertEqual(phases, [(1, 0), (0, 1), (0, ending == [FOREVER])])
+            still_running = 1 if ending == [FOREVER] else 0
+            self.assertEqual(phases, [(1, 0), (0, 1), (0, still_running)])
             request.cancel()
             (reply,) = await asyncio.gather(request, return_exceptions=True)
             self.assertEqual((load.waiting, load.running, load.queued), (0, 0, 0))
@@ -310,7 +338,8 @@ class LoadTest(RuleTest):
                     self.endpoints = [*self.endpoints, SimpleNamespace(url=url("d"))]
                 requests.append(asyncio.create_task(self.route(turns(f"{system}{number}" + "?" * 2000))))
                 await asyncio.sleep(rng.expovariate(per_second))
-            self.assertGreaterEqual((await asyncio.gather(*requests)).count("d"), 40 / 4 / 2, seed)
+            fair_share = 40 / 4  # The last 40 requests have four engines.
+            self.assertGreaterEqual((await asyncio.gather(*requests)).count("d"), fair_share / 2, seed)
 
     async def test_conversations_own_prefix_is_not_worth_computing_twice(self) -> None:
         self.assertEqual(len({await self.route(chat(1, turn)) for turn in range(60)}), 1)
