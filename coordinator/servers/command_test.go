@@ -19,10 +19,19 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// These tests use the scripted fleet, which writes a delete request as "SERVER [ADAPTER] TIER: CHUNK/GROUP ...". For
+// example, "a fs l2: 02/0" asks the L2 adapter fs of server a to delete chunk 02 in object group 0.
+
+// keyOf returns the key of a chunk for an engine with one rank.
+func keyOf(hash string) chunks.Key {
+	return chunks.Key{Hash: []byte(hash), Model: "m", Rank: chunks.KVRank(1, 0)}
+}
+
+// keysOf returns n keys, whose hashes repeat after 256.
 func keysOf(n int) []chunks.Key {
 	keys := make([]chunks.Key, n)
 	for i := range keys {
-		keys[i] = chunks.Key{Hash: fmt.Appendf(nil, "%02x", i%256), Model: "m", Rank: 1<<24 | 1<<8}
+		keys[i] = keyOf(fmt.Sprintf("%02x", i%256))
 	}
 	return keys
 }
@@ -37,10 +46,12 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 			t.Errorf("without a leader: got %v, want ErrNotLeading", err)
 		}
 		defer f.lead()()
-		f.commit(coordinator.EncodePins(1, keysOf(2), 1))
-		want := Removed{Chunks: 7, Deleted: 2*MaxDelete + 1, Skipped: 3}
+		f.pin(keysOf(2)...)
+		const numKeys = 2*MaxDelete + 1   // takes three requests
+		const numChunks, numPinned = 7, 3 // Delete only passes these on to its result.
+		want := Removed{Chunks: numChunks, Deleted: numKeys, Skipped: numPinned}
 		for range 2 {
-			if got, err := f.Delete(t.Context(), r, keysOf(2*MaxDelete+1), 7, 3); err != nil || got != want {
+			if got, err := f.Delete(t.Context(), r, keysOf(numKeys), numChunks, numPinned); err != nil || got != want {
 				t.Errorf("got %+v, %v, want %+v", got, err, want)
 			}
 		}
@@ -53,7 +64,9 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		if n, _ := f.dir.Pins("", "", 0, 10); n != 0 {
 			t.Errorf("%d keys are still pinned", n)
 		}
-		other, conflict := r, (*lifecycle.ConflictError)(nil)
+
+		var conflict *lifecycle.ConflictError
+		other := r
 		other.Force = false
 		if _, err := f.Delete(t.Context(), other, keysOf(1), 1, 0); !errors.As(err, &conflict) {
 			t.Errorf("a different delete with the same ID: got %v, want a ConflictError", err)
@@ -74,17 +87,16 @@ func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 		f.store(chunks.Holder{Instance: "b", Incarnation: 1, Backend: "fs_native", Shared: true}, "", "0304")
 		f.store(chunks.Holder{Instance: "b", Incarnation: 2, Backend: "fs_native", Shared: true}, "", "05")
 		defer f.lead()()
-		var keys []chunks.Key
-		for _, hash := range []string{"01", "03", "05"} {
-			keys = append(keys, chunks.Key{Hash: []byte(hash), Model: "m", Rank: 1<<24 | 1<<8})
-		}
+		keys := []chunks.Key{keyOf("01"), keyOf("03"), keyOf("05")}
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
 		if got, err := f.Delete(t.Context(), r, keys, 3, 0); err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
 		f.wantDeletesAfter(time.Minute, "both", "a all: 01/0 03/0 05/0; b l2: 03/0 05/0")
-		if n := f.numL2Keys(); n != 4 { // 01 and 05 are reported by those who have stored them
+		// Chunk 03 is removed at once, because b has restarted since storing it and will not report the delete.
+		// Chunks 01 and 05 stay in the directory until their writers report them.
+		if n := f.numL2Keys(); n != 4 {
 			t.Errorf("got %d keys in the directory, want 4", n)
 		}
 	})
@@ -96,14 +108,14 @@ func TestDelete_ReachesEveryAdapter(t *testing.T) {
 		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "", "0102")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "", "02")
 		defer f.lead()()
-		key := func(hash string) chunks.Key { return chunks.Key{Hash: []byte(hash), Model: "m", Rank: 1<<24 | 1<<8} }
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
-		got, err := f.Delete(t.Context(), r, []chunks.Key{key("01"), key("02")}, 2, 0)
+		got, err := f.Delete(t.Context(), r, []chunks.Key{keyOf("01"), keyOf("02")}, 2, 0)
 		if err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
-		f.wantDeletesAfter(2*time.Second, "all keys, and what the other has", "a fs l2: 02/0; a s3 all: 01/0 02/0")
+		// The first adapter gets all keys, and the other one only those that it has.
+		f.wantDeletesAfter(2*time.Second, "after the delete", "a fs l2: 02/0; a s3 all: 01/0 02/0")
 	})
 }
 
@@ -111,18 +123,20 @@ func TestDelete_ReachesEveryAdapter(t *testing.T) {
 func TestDelete_MissingL2AdapterIsNoError(t *testing.T) {
 	for _, detail := range []string{"no L2 adapters configured", "no L2 adapter with type_name='fs'"} {
 		synctest.Test(t, func(t *testing.T) {
-			f, left := newFleet(t, Eviction{}, "a"), 4
+			f := newFleet(t, Eviction{}, "a")
 			defer f.lead()()
+			const lockedKeys = 1
+			keysInL1 := 4
 			f.servers["a"].respond = func(w http.ResponseWriter, _ *http.Request) bool {
+				request := f.latestDelete("a")
 				f.mu.Lock()
 				defer f.mu.Unlock()
-				tier := f.servers["a"].deletes[len(f.servers["a"].deletes)-1]
-				deleted := left - 1 // one is locked
-				if !strings.HasPrefix(tier, "a l2") {
-					left = 1
+				deleted := keysInL1 - lockedKeys
+				if includesL1 := !strings.HasPrefix(request, "a l2"); includesL1 {
+					keysInL1 = lockedKeys
 				}
-				if strings.HasPrefix(tier, "a l1") {
-					fmt.Fprintf(w, `{"deleted":%d,"skipped":1,"ok":true}`, deleted)
+				if onlyL1 := strings.HasPrefix(request, "a l1"); onlyL1 {
+					fmt.Fprintf(w, `{"deleted":%d,"skipped":%d,"ok":true}`, deleted, lockedKeys)
 				} else {
 					w.WriteHeader(http.StatusServiceUnavailable)
 					fmt.Fprintf(w, `{"detail":%q}`, detail)
@@ -144,42 +158,62 @@ func TestCommand_RecordsStateAndReasonOfFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
-		n := 0
-		f.servers["a"].respond = func(w http.ResponseWriter, r *http.Request) bool {
-			n++
-			switch n {
-			case 1:
-				fmt.Fprint(w, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`)
-			case 2:
-				return false
-			case 4:
-				<-r.Context().Done()
-			case 5:
-				fmt.Fprint(w, "no json")
-			case 6:
-				fmt.Fprintf(w, `{"request_id":"%s"}`, strings.Repeat("x", 2000))
-			default:
-				w.WriteHeader(400)
-			}
-			return true
+		respondWith := func(body string) http.HandlerFunc {
+			return func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, body) }
 		}
+		confirmBatch := respondWith(fmt.Sprintf(`{"deleted":%d,"skipped":0,"ok":true}`, MaxDelete))
+		reject := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadRequest) }
+		neverRespond := func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }
+
 		for i, tt := range []struct {
-			keys        int
+			deleteKeys  int                // 0 sends a prefetch instead of a delete
+			responses   []http.HandlerFunc // one for each request
 			state       registry.EventState
 			wantMessage string
 		}{
-			{1, registry.EventFailed,
-				"delete to 'a' failed: the server deleted 0 keys and then failed: adapter timed out"},
-			{MaxDelete + 1, registry.EventPartial, "400"},
-			{1, registry.EventTimedOut, "the server may still execute it"},
-			{0, registry.EventFailed,
-				"prefetch submit to 'a' failed: the server responded with 200, but not with the expected JSON"},
-			{0, registry.EventPartial, "too long"},
+			{
+				deleteKeys: 1,
+				responses: []http.HandlerFunc{
+					respondWith(`{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`),
+				},
+				state:       registry.EventFailed,
+				wantMessage: "delete to 'a' failed: the server deleted 0 keys and then failed: adapter timed out",
+			},
+			{
+				deleteKeys:  MaxDelete + 1,
+				responses:   []http.HandlerFunc{confirmBatch, reject},
+				state:       registry.EventPartial,
+				wantMessage: "400",
+			},
+			{
+				deleteKeys:  1,
+				responses:   []http.HandlerFunc{neverRespond},
+				state:       registry.EventTimedOut,
+				wantMessage: "the server may still execute it",
+			},
+			{
+				responses: []http.HandlerFunc{respondWith("no json")},
+				state:     registry.EventFailed,
+				wantMessage: "prefetch submit to 'a' failed: " +
+					"the server responded with 200, but not with the expected JSON",
+			},
+			{
+				responses:   []http.HandlerFunc{respondWith(`{"request_id":"` + strings.Repeat("x", 2000) + `"}`)},
+				state:       registry.EventPartial,
+				wantMessage: "too long",
+			},
 		} {
+			responses := tt.responses
+			f.servers["a"].respond = func(w http.ResponseWriter, r *http.Request) bool {
+				next := responses[0]
+				responses = responses[1:]
+				next(w, r)
+				return true
+			}
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "a"}
 			var err error
-			if tt.keys > 0 {
-				_, err = f.Delete(t.Context(), r, keysOf(tt.keys), 1, 0)
+			if tt.deleteKeys > 0 {
+				_, err = f.Delete(t.Context(), r, keysOf(tt.deleteKeys), 1, 0)
 			} else {
 				r.Kind = registry.CommandPrefetch
 				_, err = f.Prefetch(t.Context(), r)
@@ -234,7 +268,7 @@ func TestDelete_ReportsDeletedKeysWhenUnpinFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
-		f.commit(coordinator.EncodePins(1, keysOf(1), 1))
+		f.pin(keysOf(1)...)
 		f.state.SetFault(func(_ context.Context, entry []byte) (apply bool, err error) {
 			if fsm.Type(entry[0]) == coordinator.TypePins {
 				return false, errors.New("no room")
@@ -297,7 +331,8 @@ func TestOptions_NowTimestampsOperations(t *testing.T) {
 	})
 }
 
-// TestOptions_Fewest: without texts and a leader to ask, a drain fails and says why.
+// A Commander works with only the required options. A drain that cannot run then fails with a message, and a running
+// move is reported in its first phase.
 func TestOptions_Fewest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
@@ -305,11 +340,11 @@ func TestOptions_Fewest(t *testing.T) {
 		id, err := f.Copy(t.Context(), "a", directory.CopyMark{Drain: true})
 		time.Sleep(time.Minute)
 		ev, _ := f.state.Operation(id)
-		if now := f.Copied(t.Context(), &ev); err != nil || ev.State != registry.EventFailed || now.Error == "" {
-			t.Errorf("%s, %+v: %v", ev.State, now, err)
+		if got := f.Copied(t.Context(), &ev); err != nil || ev.State != registry.EventFailed || got.Error == "" {
+			t.Errorf("got the state %s, %+v and the error %v, want a failed drain with a message", ev.State, got, err)
 		}
 		if m := f.Moved(t.Context(), &registry.Event{ID: "m", State: registry.EventRunning}); m.Phase != "load" {
-			t.Errorf("%+v", m)
+			t.Errorf("got %+v, want the load phase", m)
 		}
 	})
 }

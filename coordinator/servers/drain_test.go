@@ -13,6 +13,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// The tests refer to servers and prompts by number. A result such as "done, copied 3200, saved 1.00" gives the job's
+// state, the bytes that it has copied, and the fraction of the unique data that is safe. A prompt takes 400 bytes.
+
+// Server 0 has the prompts 1 to 10. Server 1 already has two of them, so the drain copies eight.
 func TestDrain_CopiesUniqueChunksAndMarksServer(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 3, nil, func(f *jobFleet) {
@@ -46,12 +50,14 @@ func TestDrain_CopiesUniqueChunksAndMarksServer(t *testing.T) {
 	}
 }
 
+// slowCopy returns limits under which a job copies one prompt per second.
 func slowCopy() CopyRequest {
 	return CopyRequest{BytesPerSecond: new(int64(promptBytes)), MaxRequests: 1}
 }
 
+// The two targets are too small for all 20 prompts, so the drain saves only 80% of them.
 func TestDrain_KeepsIDAndProgressAcrossLeaderChanges(t *testing.T) {
-	withJobFleet(t, 3, func(i int, o *simserver.Options) { o.Capacity = []int{1000, 50, 50}[i] }, func(f *jobFleet) {
+	withJobFleet(t, 3, withCapacities(1000, 50, 50), func(f *jobFleet) {
 		f.onServer(0).store(promptRange(1, 20))
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		var copied int64
@@ -66,9 +72,9 @@ func TestDrain_KeepsIDAndProgressAcrossLeaderChanges(t *testing.T) {
 		}
 		f.Await(id)
 		job, _ := f.dir.Job(id)
-		truth := float64(f.onServers(1, 2).count(promptRange(1, 20))) / 20
-		if got := job.CopyProgress.SavedFraction(); truth != 0.8 || got > truth || got < truth-0.1 {
-			t.Errorf("got %s and a true fraction of %.2f, want 0.8 and a close lower bound", f.Describe(id), truth)
+		held := float64(f.onServers(1, 2).count(promptRange(1, 20))) / 20
+		if got := job.CopyProgress.SavedFraction(); held != 0.8 || got > held || got < held-0.1 {
+			t.Errorf("got %s and a true fraction of %.2f, want 0.8 and a close lower bound", f.Describe(id), held)
 		}
 	})
 }
@@ -241,10 +247,12 @@ func TestDrain_RetriesDamagedTokenIDs(t *testing.T) {
 	}
 }
 
+// withCapacities sets the size of each server's L1, in chunks.
 func withCapacities(chunks ...int) func(int, *simserver.Options) {
 	return func(i int, o *simserver.Options) { o.Capacity = chunks[i] }
 }
 
+// Prompts 1 and 2 were last used before the drain's one-hour window, but prompt 1 is pinned. Prompt 3 is recent.
 func TestDrain_IncludesPinnedPromptsOfAnyAge(t *testing.T) {
 	pinObject := func(level5 bool, until int64) func(Move) []byte {
 		return func(m Move) []byte {

@@ -87,50 +87,51 @@ func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
 		"delete":                   deleteOn("b"),
 		"delete in another's pool": deleteOn("a"),
 	}
-	pin := func(f *fleet) { f.commit(coordinator.EncodePins(1, []chunks.Key{tenantKey("01")}, 1)) }
 	faults := map[string]struct {
 		onBarrier   func(f *fleet, clock *pausableClock, number int64) error
 		wantDeleted []string
 	}{
-		"none": {func(*fleet, *pausableClock, int64) error { return nil }, []string{"01", "02"}},
-		"deposed": {func(*fleet, *pausableClock, int64) error {
-			return &cluster.NotLeaderError{}
-		}, nil},
-		"pinned before the barrier": {func(f *fleet, _ *pausableClock, _ int64) error {
-			pin(f)
+		"none": {onBarrier: func(*fleet, *pausableClock, int64) error {
 			return nil
-		}, []string{"02"}},
-		"paused and deposed": {func(_ *fleet, clock *pausableClock, number int64) error {
+		}, wantDeleted: []string{"01", "02"}},
+		"deposed": {onBarrier: func(*fleet, *pausableClock, int64) error {
+			return &cluster.NotLeaderError{}
+		}},
+		"pinned before the barrier": {onBarrier: func(f *fleet, _ *pausableClock, _ int64) error {
+			f.pin(tenantKey("01"))
+			return nil
+		}, wantDeleted: []string{"02"}},
+		"paused and deposed": {onBarrier: func(_ *fleet, clock *pausableClock, number int64) error {
 			if number > 1 {
 				return &cluster.NotLeaderError{}
 			}
 			clock.pause()
 			return nil
-		}, nil},
-		"pinned during a pause": {func(f *fleet, clock *pausableClock, number int64) error {
+		}},
+		"pinned during a pause": {onBarrier: func(f *fleet, clock *pausableClock, number int64) error {
 			if number == 1 {
 				clock.pause()
 			} else {
-				pin(f)
+				f.pin(tenantKey("01"))
 			}
 			return nil
-		}, []string{"02"}},
-		"always paused": {func(_ *fleet, clock *pausableClock, _ int64) error {
+		}, wantDeleted: []string{"02"}},
+		"always paused": {onBarrier: func(_ *fleet, clock *pausableClock, _ int64) error {
 			clock.pause()
 			return nil
-		}, nil},
-		"slow log": {func(*fleet, *pausableClock, int64) error {
+		}},
+		"slow log": {onBarrier: func(*fleet, *pausableClock, int64) error {
 			time.Sleep(3 * time.Second)
 			return nil
-		}, []string{"01", "02"}},
-		"the replicas disagree": {func(f *fleet, _ *pausableClock, _ int64) error {
+		}, wantDeleted: []string{"01", "02"}},
+		"the replicas disagree": {onBarrier: func(f *fleet, _ *pausableClock, _ int64) error {
 			f.opts.Log.(wrappedLog).Log.(*gateLog).disputed.Store(true)
 			return nil
-		}, nil},
-		"restored": {func(f *fleet, _ *pausableClock, _ int64) error {
+		}},
+		"restored": {onBarrier: func(f *fleet, _ *pausableClock, _ int64) error {
 			f.dir.MarkRestored()
 			return nil
-		}, nil},
+		}},
 	}
 	for senderName, send := range senders {
 		for faultName, fault := range faults {

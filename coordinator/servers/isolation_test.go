@@ -92,7 +92,7 @@ func TestHungWriter_DelaysOnlyTheFirstDelete(t *testing.T) {
 			return true
 		}
 		defer f.lead()()
-		keys := []chunks.Key{{Hash: []byte("02"), Model: "m", Rank: 1<<24 | 1<<8}}
+		keys := []chunks.Key{keyOf("02")}
 		for i, want := range []time.Duration{writerTimeout(1), 0} {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
 			began := time.Now()

@@ -16,12 +16,14 @@ func TestLeases(t *testing.T) {
 	withStorageFleet(t, eachSecond, []string{"t"}, func(f *storageFleet) {
 		f.storeChunks(0, 1, 3)
 		began := time.Now()
-		for n, renew := range map[int]int64{1: 0, 2: 60} {
-			f.state.Commit(t, coordinator.EncodeLease(uint64(60+renew), []chunks.Key{f.key(0, n)},
-				directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.NoQuota))
+		const ttl = 60                                          // in seconds
+		for chunk, renew := range map[int]int64{1: 0, 2: ttl} { // Only the lease of chunk 2 is renewable.
+			idempotencyKey := uint64(ttl + renew)
+			f.state.Commit(t, coordinator.EncodeLease(idempotencyKey, []chunks.Key{f.key(0, chunk)},
+				directory.Lease{Until: began.Unix() + ttl, Renew: renew}, directory.NoQuota))
 		}
 		f.state.Commit(t, coordinator.EncodeQuota("t", chunkBytes))
-		leased := func(when time.Duration, want int) {
+		wantLeasedAt := func(when time.Duration, want int) {
 			t.Helper()
 			time.Sleep(time.Until(began.Add(when)))
 			synctest.Wait()
@@ -30,13 +32,14 @@ func TestLeases(t *testing.T) {
 			}
 		}
 		f.wantDeletes(10*time.Second, "the chunk without a lease", "mp-0: 3")
+		// After this use at 10 s, the lease of chunk 1 still ends at 60 s, and that of chunk 2 at 70 s.
 		f.use(0, 1)
 		f.use(0, 2)
-		leased(59900*time.Millisecond, 2)
+		wantLeasedAt(59900*time.Millisecond, 2)
 		f.elect()
-		leased(61*time.Second, 1)
-		leased(69900*time.Millisecond, 1)
-		leased(71*time.Second, 0)
+		wantLeasedAt(61*time.Second, 1)
+		wantLeasedAt(69900*time.Millisecond, 1)
+		wantLeasedAt(71*time.Second, 0)
 		f.wantDeletes(10*time.Second, "after both leases and the new leader's wait", "mp-0: 1; mp-0: 2")
 	})
 }

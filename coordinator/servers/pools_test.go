@@ -25,7 +25,7 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 				f.commit(coordinator.EncodeRepair(directory.Repair{Pool: p, Step: directory.Unlistable}))
 			}
 		}
-		expectRepair := func(after time.Duration, when string, want bool) {
+		wantRepairAfter := func(after time.Duration, when string, want bool) {
 			t.Helper()
 			time.Sleep(after)
 			synctest.Wait()
@@ -39,26 +39,26 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		clearLosses()
 		end := f.lead()
 		defer func() { end() }()
-		expectRepair(2*time.Hour, "nothing was deleted", false)
+		wantRepairAfter(2*time.Hour, "nothing was deleted", false)
 		f.commit(coordinator.EncodeQuota("t", 0))
 		f.wantDeletesAfter(8*time.Second, "the eviction", "a fs_native: 01/0; a s3: 01/0; b: 02/0")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "01")
 		f.reportDeletes(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "02")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "01")
-		expectRepair(50*time.Minute, "soon after an eviction", false)
+		wantRepairAfter(50*time.Minute, "soon after an eviction", false)
 		_, err := f.Delete(t.Context(), Request{EventID: "by hand", Kind: registry.CommandDelete, Server: "a"},
 			nil, 0, 0)
 		if err != nil {
 			t.Error(err)
 		}
-		expectRepair(12*time.Minute, "an hour after the first delete", true)
+		wantRepairAfter(12*time.Minute, "an hour after the first delete", true)
 		clearLosses()
-		expectRepair(30*time.Minute, "soon after that", false)
+		wantRepairAfter(30*time.Minute, "soon after that", false)
 		end()
-		expectRepair(time.Hour, "without a leader", false)
+		wantRepairAfter(time.Hour, "without a leader", false)
 		end = f.lead()
-		expectRepair(2*time.Minute, "an hour after the last delete", true)
+		wantRepairAfter(2*time.Minute, "an hour after the last delete", true)
 		clearLosses()
-		expectRepair(3*time.Hour, "once", false)
+		wantRepairAfter(3*time.Hour, "once", false)
 	})
 }

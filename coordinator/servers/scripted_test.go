@@ -118,6 +118,24 @@ func (f *fleet) report(h chunks.Holder, event directory.EventType, family chunks
 	f.commit(coordinator.EncodeReportsAt(f.dir, time.Now(), 0, []directory.Batch{batch}))
 }
 
+// declareAdapter reports that a server is now configured with the holder's L2 adapter, whose capacity is in bytes.
+func (f *fleet) declareAdapter(h chunks.Holder, capacity int64) {
+	h.Tier = chunks.L2
+	batch := directory.Batch{Holder: h, Seq: f.nextSeq(h.Instance), Type: directory.Config, Capacity: capacity}
+	f.commit(coordinator.EncodeEvents(0, []directory.Batch{batch}))
+}
+
+func (f *fleet) deregister(id string) {
+	const anyRegistration, at = 0, 1
+	f.commit(coordinator.EncodeDeregister(id, anyRegistration, at))
+}
+
+// pin adds an anonymous pin to each key.
+func (f *fleet) pin(keys ...chunks.Key) {
+	const idempotencyKey, increment = 1, 1
+	f.commit(coordinator.EncodePins(idempotencyKey, keys, increment))
+}
+
 // nextSeq returns the sequence number of a server's next event.
 func (f *fleet) nextSeq(id string) int64 {
 	f.mu.Lock()
@@ -188,6 +206,14 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	fmt.Fprintf(w, `{"deleted":%d,"skipped":0,"ok":true}`, numKeys)
 	return w.Result(), nil
+}
+
+// latestDelete returns the last delete request that a server has received.
+func (f *fleet) latestDelete(id string) string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	deletes := f.servers[id].deletes
+	return deletes[len(deletes)-1]
 }
 
 // takeDeletes returns the delete requests of all servers since the last call, sorted and separated by semicolons.

@@ -20,8 +20,8 @@ import (
 const (
 	// policyCheckInterval is how often the leader asks the other replicas for their policies.
 	policyCheckInterval = 5 * time.Second
-	// policyPatience is how long a new leader holds back its limits for want of answers from a majority. Replicas
-	// before version 0.5 never answer.
+	// policyPatience is how long a new leader waits for responses from a majority before it enforces its limits
+	// anyway. Replicas before version 0.5 never respond.
 	policyPatience = 30 * time.Second
 )
 
@@ -38,8 +38,9 @@ func (c *Commander) policies() l2policy.Policies {
 	return l2policy.PoliciesOf(report)
 }
 
-// comparePolicies is the leader task that keeps the dissent up to date. A replica that does not answer counts with its
-// last policy if it was part of a disagreement, and otherwise not at all.
+// comparePolicies is the leader task that keeps track of the dissent: the policies of other replicas that differ from
+// the leader's. While there is any, the policies of all replicas are recorded in the log. A replica that does not
+// respond counts with its recorded policy, or not at all if it has none.
 func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 	node, ok := c.opts.Leader.(members)
 	if !ok {
@@ -52,7 +53,7 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 	for pause := time.Duration(0); backoff.Sleep(ctx, pause); {
 		others := node.OtherMembers()
 		answers := askForPolicies(ctx, node, others)
-		hasMajority := 2*(len(answers)+1) > len(others)+1
+		hasMajority := 2*(len(answers)+1) > len(others)+1 // Both counts include the leader.
 		pause = time.Second
 		if !hasMajority && time.Since(began) < policyPatience && c.storage.dissent.Load() == nil {
 			continue

@@ -45,20 +45,23 @@ func (o *otherReplicas) AskMember(_ context.Context, id, _ string, _ []byte) ([]
 	return []byte(o.policies[id]), nil
 }
 
+// The leader n1 has the strict limit and stores 10 keys, of which that limit leaves 3. It must not evict while another
+// replica is known to have a more lenient limit.
 func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
+	const allKeys, strictKeys = 10, 3
 	const strict, lenient, down = "--l2-limit 400", "--l2-limit 1GiB", ""
 	type replicas = map[string]string
 	split := replicas{"n2": lenient, "n3": strict}
 	for name, c := range map[string]struct {
-		before, after replicas // the election
-		want          int      // of 10 keys
+		before, after replicas // the other replicas' policies before and after an election
+		wantKeys      int
 	}{
-		"a follower is lenient":   {nil, split, 10},
-		"a follower has no limit": {nil, replicas{"n2": "no limits", "n3": strict}, 10},
-		"it is down":              {split, replicas{"n2": down, "n3": strict}, 10},
-		"it has left":             {split, replicas{"n3": strict}, 3},
-		"it has been corrected":   {split, replicas{"n2": strict, "n3": down}, 3},
-		"no replica ever answers": {nil, replicas{"n2": down, "n3": down}, 3},
+		"a follower is lenient":   {after: split, wantKeys: allKeys},
+		"a follower has no limit": {after: replicas{"n2": "no limits", "n3": strict}, wantKeys: allKeys},
+		"it is down":              {before: split, after: replicas{"n2": down, "n3": strict}, wantKeys: allKeys},
+		"it has left":             {before: split, after: replicas{"n3": strict}, wantKeys: strictKeys},
+		"it has been corrected":   {before: split, after: replicas{"n2": strict, "n3": down}, wantKeys: strictKeys},
+		"no replica ever answers": {after: replicas{"n2": down, "n3": down}, wantKeys: strictKeys},
 	} {
 		t.Run(name, func(t *testing.T) {
 			eviction, others := eachSecond, &otherReplicas{policies: c.before}
@@ -72,12 +75,13 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 				f.resign()
 
 				others.set(c.after)
-				f.storeChunks(0, 1, 10)
+				f.storeChunks(0, 1, allKeys)
 				f.elect()
 				time.Sleep(time.Minute)
 				recorded := f.dir.Layout().Policies()
-				if held := f.files(0); held != c.want || (len(recorded) > 0) != (c.want == 10) {
-					t.Errorf("got %d keys and the recorded policies %v, want %d keys", held, recorded, c.want)
+				wantRecorded := c.wantKeys == allKeys // Policies are recorded only while they differ.
+				if held := f.files(0); held != c.wantKeys || (len(recorded) > 0) != wantRecorded {
+					t.Errorf("got %d keys and the recorded policies %v, want %d keys", held, recorded, c.wantKeys)
 				}
 			})
 		})
