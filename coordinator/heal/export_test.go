@@ -8,3 +8,5 @@ const (
 	PoolCheckInterval = poolCheckInterval
 	RecheckInterval   = recheckInterval
 )
+
+var RepairInProgress = repairInProgress

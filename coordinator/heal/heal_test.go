@@ -76,7 +76,7 @@ func TestHealer_LargeFleet(t *testing.T) {
 		l := newLeader(t, unreachable)
 		for i := range disks + 1 {
 			holder := chunks.Holder{Instance: fmt.Sprint("s", i), Tier: chunks.L2, Backend: "fs"}
-			if i == disks {
+			if i == disks { // The last server has a bucket, and comes last in the order of repairs.
 				holder.Instance, holder.Backend = "z", "s3"
 			} else if i%2 == 0 {
 				unreachable[holder.Instance] = true
@@ -93,7 +93,7 @@ func TestHealer_LargeFleet(t *testing.T) {
 		}
 	})
 	if took := processorTime(t) - began; took > time.Minute { // It needs 2 s, or 12 with the race detector.
-		t.Errorf("took %v", took)
+		t.Errorf("got %v of CPU time, want at most a minute", took)
 	}
 }
 
@@ -105,32 +105,39 @@ func processorTime(t *testing.T) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// endless are servers that answer nothing.
-type endless struct{}
+// The IDs of the servers in hangingServers.
+const (
+	hangsAtOnce    = "hangs at once"
+	hangsOnListing = "hangs on listing"
+)
 
-func (endless) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
-	if of.ID == "lists nothing" {
+// hangingServers never respond, except that hangsOnListing returns its adapters.
+type hangingServers struct{}
+
+func (hangingServers) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
+	if of.ID == hangsOnListing {
 		return nil, nil
 	}
 	<-ctx.Done()
 	return nil, ctx.Err()
 }
 
-func (endless) List(ctx context.Context, _ directory.Server, _, _ string, _ int) (servers.Page, error) {
+func (hangingServers) List(ctx context.Context, _ directory.Server, _, _ string, _ int) (servers.Page, error) {
 	<-ctx.Done()
 	return servers.Page{}, ctx.Err()
 }
 
-// TestHealer_Deadlines: each question has one, whatever asks the servers.
+// The Healer sets a deadline on each request itself, and does not rely on the implementation of Servers for that.
 func TestHealer_Deadlines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		for _, id := range []string{"tells nothing", "lists nothing"} {
-			from, began := directory.Server{Registration: directory.Registration{ID: id}}, time.Now()
-			err := New(Options{Servers: endless{}}).repairPool(ctx, directory.Repair{}, from)
+		for _, id := range []string{hangsAtOnce, hangsOnListing} {
+			from := directory.Server{Registration: directory.Registration{ID: id}}
+			began := time.Now()
+			err := New(Options{Servers: hangingServers{}}).repairPool(ctx, directory.Repair{}, from)
 			if took := time.Since(began); err == nil || took != servers.DefaultDeadline {
-				t.Errorf("%s: %v after %v", id, err, took)
+				t.Errorf("%s: got %v after %v, want an error after %v", id, err, took, servers.DefaultDeadline)
 			}
 		}
 	})

@@ -75,11 +75,13 @@ func TestHealer_AnythingLost(t *testing.T) {
 
 func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 	const chunksPerServer = 60
-	random, shared := rand.New(rand.NewPCG(seed, 1)), f.newBucket()
+	random := rand.New(rand.NewPCG(seed, 1))
+	shared := f.newBucket()
 	listable := []server{f.addServer(shared, true), f.addServer(shared, true), f.addServer(f.newBucket(), false)}
 	disk := f.addServer(f.NewStore("fs", 0), false)
 	all := append(slices.Clone(listable), disk)
 	toggleAny := func(i int) { all[i].toggle(i*chunksPerServer + random.IntN(chunksPerServer)) }
+	// awaitRepairs keeps all servers busy until the buckets are repaired, and then compares them with the index.
 	awaitRepairs := func(when string) {
 		t.Helper()
 		isListable := func(mark directory.IncompletePool) bool { return mark.Pool != disk.pool }
@@ -101,6 +103,7 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 		}
 	}
 
+	// For ten minutes, the servers lose a quarter of their reports, and restarts and elections happen at random.
 	injectFaults(f, seed)
 	f.startHealer()
 	for range 600 {
@@ -118,6 +121,7 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 			f.Elect()
 		}
 	}
+
 	for _, s := range all {
 		s.LoseReports(false)
 	}
@@ -136,7 +140,7 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 	if len(marks) != 1 || marks[0].Pool != disk.pool || !marks[0].Unlistable || marks[0].Batches == 0 {
 		t.Errorf("got the incomplete pools %+v, want only the disk", marks)
 	}
-	if state := f.Directory().RepairState(); state.Added+state.Removed == 0 || state.Listing.Changed >= 0 {
+	if state := f.Directory().RepairState(); state.Added+state.Removed == 0 || heal.RepairInProgress(state.Listing) {
 		t.Errorf("got %+v, want some corrections and no repair in progress", state)
 	}
 }
@@ -151,12 +155,14 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 			s = f.addServer(bucket, false)
 			s.storeEach(20*i, 20*i+20)
 		}
-		s.LeaveFiles(tokens(1000), time.Hour)
+		s.LeaveFiles(tokens(1000), time.Hour) // one more object, which no server has reported
 		f.startHealer()
 		f.Run(10 * time.Minute)
 		if marks := f.Directory().IncompletePools(); f.indexed() != 101 || len(marks) != 0 {
 			t.Errorf("got %d keys for 101 objects, and the incomplete pools %+v", f.indexed(), marks)
 		}
+
+		// The last server deletes chunk 99 and stores chunk 100 in a lost report. Storing chunk 101 reveals the gap.
 		s.toggleUnreported(99, 100)
 		s.toggle(101)
 		f.Run(10 * time.Minute)
@@ -203,6 +209,9 @@ func TestHealer_BusyPool(t *testing.T) {
 
 // Servers with different buckets start in one pool, which their endpoints split. The keys of a bucket stay in the index
 // while its server is away or does not respond.
+//
+// Each of the two buckets ends up with own+common+1 objects, or with 3 if own is 0. If the second bucket cannot be
+// listed, the index stays incomplete, and has one key more than the buckets have objects.
 func TestHealer_OtherBucket(t *testing.T) {
 	leaveFile := func(s server) { s.LeaveFiles(tokens(500), time.Hour) }
 	hideLocations := func(s server) { s.f.hidesLocations = true }
@@ -234,8 +243,8 @@ func TestHealer_OtherBucket(t *testing.T) {
 				s = f.addServer(f.newBucket(), true)
 				s.storeEach(first, first+tt.own)
 				s.storeEach(0, tt.common)
-				s.toggleUnreported(first, first+99)
-				s.toggle(first + 98)
+				s.toggleUnreported(first, first+99) // deletes the first own chunk, if any, and stores a new one
+				s.toggle(first + 98)                // stores another, which reveals the gap
 			}
 			f.Run(reportTime)
 			if tt.then != nil {
@@ -243,7 +252,8 @@ func TestHealer_OtherBucket(t *testing.T) {
 			}
 			f.startHealer()
 			f.Run(3 * time.Hour)
-			if marks := f.Directory().IncompletePools(); f.indexed() != tt.wantKeys || len(marks) == 0 != tt.complete {
+			marks := f.Directory().IncompletePools()
+			if complete := len(marks) == 0; f.indexed() != tt.wantKeys || complete != tt.complete {
 				t.Errorf("%s: got %d keys, want %d; incomplete: %+v", tt.name, f.indexed(), tt.wantKeys, marks)
 			}
 		})
@@ -348,7 +358,8 @@ func TestRepairs_ShareTheirTurnWithScans(t *testing.T) {
 		}))
 
 		f.Run(heal.MaxScanTurn)
-		if listing := f.Directory().RepairState().Listing; listing.Pool != scanned || listing.Changed < 0 {
+		listing := f.Directory().RepairState().Listing
+		if listing.Pool != scanned || !heal.RepairInProgress(listing) {
 			t.Errorf("got the repair %+v, want the scan's to be still in progress", listing)
 		}
 		f.Run(3 * heal.PoolCheckInterval)
