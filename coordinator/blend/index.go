@@ -43,13 +43,24 @@ func (t *sequence) chunk(i int) *Chunk {
 	return t.others[i-1]
 }
 
-// tagOf returns the 32 bits of a mixed fingerprint that are stored in a slot.
+// shardOf returns the shard that the top 8 bits of a mixed fingerprint select.
+func (x *Index) shardOf(sum uint64) *shard { return &x.shards[sum>>56] }
+
+// tagOf returns the next 32 bits of a mixed fingerprint, which are stored in a slot.
 func tagOf(sum uint64) uint64 { return sum >> 24 & 0xffffffff }
 
-// homeSlot returns the slot at which probing for a tag starts.
+// slotTag returns the tag in an occupied slot.
+func slotTag(slot uint64) uint64 { return slot >> 32 }
+
+// slotSequence returns the index into shard.sequences in an occupied slot.
+func slotSequence(slot uint64) uint32 { return uint32(slot) - 1 }
+
+// homeSlot returns the slot at which probing for a tag starts. It scales the tag to the number of slots, which avoids a
+// division.
 func (s *shard) homeSlot(tag uint64) int { return int(tag * uint64(len(s.slots)) >> 32) }
 
-// filterBit returns the position of a tag's bit in the filter.
+// filterBit returns the position of a tag's bit in the filter. It scales the tag as homeSlot does, but to eight times
+// as many positions.
 func (s *shard) filterBit(tag uint64) uint64 { return tag * uint64(len(s.filter)) >> 29 }
 
 // nextSlot returns the slot that is probed after slot i.
@@ -67,7 +78,7 @@ func (x *Index) Add(c *Chunk) (first bool) {
 	sum := mix(fingerprint(x.ids))
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	s := &x.shards[sum>>56]
+	s := x.shardOf(sum)
 	if seq := s.find(sum, c); seq != nil {
 		seq.others = append(seq.others, c)
 		return false
@@ -77,7 +88,7 @@ func (x *Index) Add(c *Chunk) (first bool) {
 			x.shards[i].resize(minSlots)
 		}
 	}
-	if len(s.sequences) >= len(s.slots)/3*2 {
+	if len(s.sequences) >= len(s.slots)/3*2 { // A shard that is two thirds full grows by half.
 		s.resize(len(s.slots) * 3 / 2)
 	}
 	s.sequences = append(s.sequences, sequence{first: c})
@@ -90,7 +101,7 @@ func (x *Index) Add(c *Chunk) (first bool) {
 func (x *Index) Has(c *Chunk) bool {
 	x.ids = c.Append(x.ids[:0])
 	sum := mix(fingerprint(x.ids))
-	return x.shards[sum>>56].find(sum, c) != nil
+	return x.shardOf(sum).find(sum, c) != nil
 }
 
 // find returns the sequence with the same tokens as c, or nil. sum is the mixed fingerprint of c.
@@ -100,10 +111,10 @@ func (s *shard) find(sum uint64, c *Chunk) *sequence {
 	}
 	tag := tagOf(sum)
 	for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
-		if s.slots[i]>>32 != tag {
+		if slotTag(s.slots[i]) != tag {
 			continue
 		}
-		seq := &s.sequences[uint32(s.slots[i])-1]
+		seq := &s.sequences[slotSequence(s.slots[i])]
 		if seq.first.Width == c.Width && bytes.Equal(seq.first.Tokens, c.Tokens) {
 			return seq
 		}
@@ -126,9 +137,9 @@ func (s *shard) resize(slots int) {
 
 // insert stores a slot value in the first free slot from its home slot on, and sets its filter bit.
 func (s *shard) insert(slot uint64) {
-	bit := s.filterBit(slot >> 32)
+	bit := s.filterBit(slotTag(slot))
 	s.filter[bit>>3] |= 1 << (bit & 7)
-	i := s.homeSlot(slot >> 32)
+	i := s.homeSlot(slotTag(slot))
 	for s.slots[i] != 0 {
 		i = s.nextSlot(i)
 	}
@@ -158,10 +169,12 @@ func (x *Index) lookup(sums []uint64, from, step int, into []candidate) []candid
 	if x.numSequences == 0 {
 		return into
 	}
+	// Collect the indexes of the sums that pass the filter. Every index is written, but n advances only if the filter
+	// bit is set. The loop thus needs no branch, and its cache misses overlap.
 	var hits [lookupBatchSize]uint16
 	n := 0
-	for i, sum := range sums { // The loop is branch-free, so that cache misses overlap.
-		s := &x.shards[sum>>56]
+	for i, sum := range sums {
+		s := x.shardOf(sum)
 		bit := s.filterBit(tagOf(sum))
 		hits[n] = uint16(i)
 		n += int(s.filter[bit>>3] >> (bit & 7) & 1)
@@ -169,11 +182,11 @@ func (x *Index) lookup(sums []uint64, from, step int, into []candidate) []candid
 	x.prefetchSlots(sums, hits[:n])
 	for _, hit := range hits[:n] {
 		sum := sums[hit]
-		s := &x.shards[sum>>56]
+		s := x.shardOf(sum)
 		tag := tagOf(sum)
 		for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
-			if s.slots[i]>>32 == tag {
-				into = append(into, candidate{from + int(hit)*step, s.sequences[uint32(s.slots[i])-1]})
+			if slotTag(s.slots[i]) == tag {
+				into = append(into, candidate{from + int(hit)*step, s.sequences[slotSequence(s.slots[i])]})
 			}
 		}
 	}
@@ -185,7 +198,7 @@ func (x *Index) lookup(sums []uint64, from, step int, into []candidate) []candid
 //go:noinline
 func (x *Index) prefetchSlots(sums []uint64, hits []uint16) (touched uint64) {
 	for _, hit := range hits {
-		s := &x.shards[sums[hit]>>56]
+		s := x.shardOf(sums[hit])
 		touched += s.slots[s.homeSlot(tagOf(sums[hit]))]
 	}
 	return touched // Without a result, the compiler would remove the loads.
