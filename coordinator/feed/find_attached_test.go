@@ -12,10 +12,11 @@ import (
 
 // The server's disk has one chunk of the prompt for two ranks, and two chunks from an earlier deployment with one.
 func TestFindAndExtend_CountsOnlyChunksThatAnAttachedEngineCanLoad(t *testing.T) {
+	const chunkSize, anyWorld = 2, 0
 	dir := &directory.Directory{}
-	dir.Register(directory.Registration{ID: "a", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, 2)
+	dir.Register(directory.Registration{ID: "a", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, chunkSize)
 	dir.Attached().Track("a")
-	hasher, _ := tokens.New(tokens.Blake3, 2)
+	hasher, _ := tokens.New(tokens.Blake3, chunkSize)
 	prompt, seq := []uint32{1, 2, 3, 4}, int64(0)
 	store := func(world int, ids []uint32) {
 		seq++
@@ -27,12 +28,12 @@ func TestFindAndExtend_CountsOnlyChunksThatAnAttachedEngineCanLoad(t *testing.T)
 		})
 	}
 	store(1, prompt)
-	store(2, prompt[:2])
+	store(2, prompt[:chunkSize])
 	f, err := New(Options{Directory: dir})
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := func(when string, world, wantTokens int) {
+	wantMatch := func(when string, world, wantTokens int) {
 		t.Helper()
 		engines, got := []routers.EnginePrefix{{Pod: "e:8000", Server: "a"}}, 0
 		query := routers.Query{Model: "m", Tokens: prompt, WorldSize: world}
@@ -48,18 +49,18 @@ func TestFindAndExtend_CountsOnlyChunksThatAnAttachedEngineCanLoad(t *testing.T)
 		dir.Attached().Set("a", append([]attached.Engine{}, engines...), dir.Attached().Activity("a"))
 	}
 
-	want("before a probe", 0, 4)
-	want("for a pod with two ranks", 2, 2)
+	wantMatch("before a probe", anyWorld, 2*chunkSize)
+	wantMatch("for a pod with two ranks", 2, chunkSize)
 	probe(attached.Engine{Model: "m", World: 2})
-	want("with an engine of two ranks", 0, 2)
+	wantMatch("with an engine of two ranks", anyWorld, chunkSize)
 	probe(attached.Engine{Model: "other", World: 1})
-	want("with an engine of another model", 0, 0)
+	wantMatch("with an engine of another model", anyWorld, 0)
 	probe()
-	want("after the engine was dropped", 0, 0)
+	wantMatch("after the engine was dropped", anyWorld, 0)
 
 	requested := dir.Attached().Activity("a")
 	store(1, []uint32{5, 6})
-	want("after a new engine has stored a chunk", 0, 4)
+	wantMatch("after a new engine has stored a chunk", anyWorld, 2*chunkSize)
 	dir.Attached().Set("a", []attached.Engine{}, requested)
-	want("after a status from before that store", 0, 4)
+	wantMatch("after a status from before that store", anyWorld, 2*chunkSize)
 }

@@ -197,6 +197,7 @@ type randomChanges struct {
 
 func pick[T any](p *randomChanges, all ...T) T { return all[p.IntN(len(all))] }
 
+// step makes one random change and returns its description. More than half of the changes are cache events.
 func (p *randomChanges) step() string {
 	server := pick(p, "a", "b", "c", "d")
 	switch n := p.IntN(40); {
@@ -244,11 +245,18 @@ func (p *randomChanges) batch(server string) directory.Batch {
 	ids := p.prompt()
 	hashes := p.hashes(ids)
 	from := p.IntN(len(hashes) / 32)
+	// The repeated choices and the products of two draws make the batches favor one model, tenant, world size and
+	// object group, so that they often refer to the same keys.
 	world := 1 + p.IntN(2)*p.IntN(2)
-	part := chunks.SingleNodeLayout(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"),
-		Group: int64(p.IntN(2) * p.IntN(p.groups+1)), Width: 32}, world)[0]
+	family := chunks.Family{
+		Model: pick(p, "m", "m", "n"),
+		Salt:  pick(p, "", "", "s"),
+		Group: int64(p.IntN(2) * p.IntN(p.groups+1)),
+		Width: 32,
+	}
+	part := chunks.SingleNodeLayout(family, world)[0]
 	if p.IntN(4) == 0 {
-		part.All = 1
+		part.All = 0b1 // only the first rank
 	}
 	p.seqs[server]++
 	b := directory.Batch{
@@ -263,7 +271,7 @@ func (p *randomChanges) batch(server string) directory.Batch {
 		b.Shared = b.Backend == "s3"
 	}
 	if b.Type == directory.Store {
-		for i := from; i < len(hashes)/32 && p.IntN(8) > 0; i++ {
+		for i := from; i < len(hashes)/32 && p.IntN(8) > 0; i++ { // The last chunks may lack their token IDs.
 			b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size),
 				Tokens: ids[i*size : (i+1)*size]})
 		}
@@ -402,7 +410,8 @@ func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
 	}
 }
 
-// The subscription knows a published chunk only by its node in the prefix store.
+// The subscription knows a published chunk only by its node in the prefix store. That node must outlive the chunk's
+// token IDs until the chunk is retracted, and must be released afterward.
 func TestFollowPlacements_RetractsChunksThatWereCollectedMeanwhile(t *testing.T) {
 	const numChunks = 5
 	f := newFleet(t, size)
@@ -452,7 +461,8 @@ func TestFollowPlacements_RetractsChunksThatWereCollectedMeanwhile(t *testing.T)
 	collect()
 	watcher := store.Watch(func() {})
 	defer watcher.Close()
-	for hash := range slices.Chunk(append(f.hashes(prompt(1, numChunks)), newHashes...), len(newHashes)/(numChunks+1)) {
+	allHashes := append(f.hashes(prompt(1, numChunks)), newHashes...)
+	for hash := range slices.Chunk(allHashes, 32) {
 		if watcher.IDOf(hash) != 0 {
 			t.Errorf("the store still has a node for chunk %x after the subscription has ended", hash)
 		}
