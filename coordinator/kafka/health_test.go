@@ -63,7 +63,7 @@ func TestHealth_FollowsAnOutage(t *testing.T) {
 			})
 			down.Store(false)
 			w.await("the recovery", isHealthy)
-			w.produce(report("a", 1, 1, 0))
+			w.produce(oneKeyReport("a", 1))
 			w.awaitApplied(1)
 		})
 	}
@@ -116,7 +116,7 @@ func TestAppliedUntil_WaitsForTheBacklog(t *testing.T) {
 		w.broker.KeepControl()
 		return request.ResponseKind(), nil, true
 	})
-	w.produce(report("a", 1, 1, 0))
+	w.produce(oneKeyReport("a", 1))
 	published := time.Now()
 	c, _ := w.lead()
 	w.await("the backlog", func() bool { return c.Health() == Health{} && c.Stats().Unread[0] == 1 })
@@ -125,7 +125,7 @@ func TestAppliedUntil_WaitsForTheBacklog(t *testing.T) {
 	}
 	held.Store(false)
 	w.await("the progress", func() bool { return c.AppliedUntil().After(published) })
-	w.complete(1, w.dir.Chunks().Keys())
+	w.wantAppliedOnce(1, w.dir.Chunks().Keys())
 }
 
 func TestAppliedUntil_LetsProducersReconnect(t *testing.T) {

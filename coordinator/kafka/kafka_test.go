@@ -23,7 +23,7 @@ import (
 
 const topicName = "lmcache-cache-events"
 
-// leader is a log, and the directory that it is applied to.
+// leader is a Raft log and the directory to which it is applied.
 type leader struct {
 	*memlog.Log
 	dir *directory.Directory
@@ -34,7 +34,7 @@ func newLeader() *leader {
 	return &leader{memlog.New(coordinator.Plane{Directory: dir}), dir}
 }
 
-// world is a broker, a log, and somebody who produces.
+// world holds a fake Kafka broker, a producer, and the leader for which the tests run consumers.
 type world struct {
 	*leader
 	t        testing.TB
@@ -44,19 +44,20 @@ type world struct {
 	options  Options
 }
 
-// produces returns the options of a producer that soon sees new topics and partitions.
-func produces(broker *kfake.Cluster) []kgo.Opt {
+// producerOptions returns the options of a producer that soon sees new topics and partitions.
+func producerOptions(broker *kfake.Cluster) []kgo.Opt {
 	return []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...), kgo.MetadataMinAge(10 * time.Millisecond),
 		kgo.MetadataMaxAge(50 * time.Millisecond)}
 }
 
+// newWorld starts the broker. It creates the topic unless partitions is 0.
 func newWorld(t testing.TB, partitions int32) *world {
 	broker, err := kfake.NewCluster(kfake.NumBrokers(1))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(broker.Close)
-	producer, err := kgo.NewClient(produces(broker)...)
+	producer, err := kgo.NewClient(producerOptions(broker)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +78,7 @@ func (w *world) create(topic string, partitions int32) {
 	}
 }
 
-// lead runs the task for one term.
+// lead runs a new consumer for one term, which lasts until stop is called or the test ends.
 func (w *world) lead() (c *Consumer, stop func()) {
 	w.t.Helper()
 	c, err := New(w.options)
@@ -105,7 +106,8 @@ func (w *world) produce(records ...*kgo.Record) {
 	}
 }
 
-// report is a record as LMCache writes it: one batch, with one key for each chunk.
+// report returns a record as LMCache writes it. The record has one batch that stores the given number of chunks, each
+// with one key and the given number of token IDs.
 func report(instance string, seq, chunks, tokens int) *kgo.Record {
 	var b strings.Builder
 	fmt.Fprintf(&b, `{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1",`+
@@ -129,6 +131,9 @@ func report(instance string, seq, chunks, tokens int) *kgo.Record {
 	return &kgo.Record{Topic: topicName, Key: []byte(instance), Value: []byte(b.String())}
 }
 
+// oneKeyReport returns a record that stores one key, without token IDs.
+func oneKeyReport(instance string, seq int) *kgo.Record { return report(instance, seq, 1, 0) }
+
 func (w *world) await(what string, ok func() bool) {
 	w.t.Helper()
 	for began := time.Now(); !ok(); time.Sleep(5 * time.Millisecond) {
@@ -143,88 +148,102 @@ func (w *world) awaitApplied(n uint64) {
 	w.await(fmt.Sprintf("%d batches", n), func() bool { return w.dir.BatchStats().Applied >= n })
 }
 
-// complete checks that every batch was applied, and none a second time.
-func (w *world) complete(batches uint64, keys int64) {
+// wantAppliedOnce waits for the given totals of batches and keys, and checks that no batch was repeated or skipped.
+func (w *world) wantAppliedOnce(batches uint64, keys int64) {
 	w.t.Helper()
 	w.awaitApplied(batches)
-	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= keys }) // a batch is counted first
+	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= keys }) // A batch is counted before its keys.
 	if c := w.dir.BatchStats(); c != (directory.BatchStats{Applied: batches}) || w.dir.Chunks().Keys() != keys {
 		w.t.Errorf("%+v, %d keys, want %d batches and %d keys", c, w.dir.Chunks().Keys(), batches, keys)
 	}
 }
 
-// Terms come and go while servers report: every record is applied once.
+// Every record is applied exactly once, although the leader changes after every 500 batches.
 func TestConsumer_Terms(t *testing.T) {
 	w := newWorld(t, 5)
-	const servers, each = 12, 600
+	const servers, perServer, chunksPerBatch, tokensPerChunk = 12, 600, 3, 4
 	var producing sync.WaitGroup
 	producing.Go(func() {
-		for seq := 1; seq <= each; seq++ {
+		for seq := 1; seq <= perServer; seq++ {
 			var all []*kgo.Record
 			for s := range servers {
-				all = append(all, report(fmt.Sprintf("server-%d", s), seq, 3, 4))
+				all = append(all, report(fmt.Sprintf("server-%d", s), seq, chunksPerBatch, tokensPerChunk))
 			}
 			w.produce(all...)
 		}
 	})
-	for w.dir.BatchStats().Applied < servers*each {
+	for w.dir.BatchStats().Applied < servers*perServer {
 		c, stop := w.lead()
-		w.awaitApplied(min(servers*each, w.dir.BatchStats().Applied+500))
-		if f := c.Stats(); f.Partitions != 5 && f.Partitions != 0 {
-			t.Errorf("%+v", f)
+		w.awaitApplied(min(servers*perServer, w.dir.BatchStats().Applied+500))
+		if stats := c.Stats(); stats.Partitions != 5 && stats.Partitions != 0 {
+			t.Errorf("during the term: got %+v, want all 5 partitions or none yet", stats)
 		}
 		stop()
-		if f := c.Stats(); f.Partitions != 0 || len(f.Next) != 0 {
-			t.Errorf("after the term: %+v", f)
+		if stats := c.Stats(); stats.Partitions != 0 || len(stats.Next) != 0 {
+			t.Errorf("after the term: got %+v, want no partitions", stats)
 		}
 	}
 	producing.Wait()
-	w.complete(servers*each, servers*each*3)
+	w.wantAppliedOnce(servers*perServer, servers*perServer*chunksPerBatch)
 }
 
-// Whatever happens to entries, every record is applied, in order.
+// Every record is applied in order, although most proposals fail, and some take effect despite their error.
 func TestConsumer_Faults(t *testing.T) {
+	const batchesPerServer, chunksPerBatch = 50, 2
+	const batches = 3 * batchesPerServer
+	const keys = batches * chunksPerBatch
 	w := newWorld(t, 3)
+	outcomes := []error{
+		nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil, cluster.ErrBusy, cluster.ErrUnknownOutcome,
+	}
 	var attempts atomic.Int64
 	w.SetFault(func(context.Context, []byte) (bool, error) {
-		n := attempts.Add(1)
-		return n%5 == 0, []error{nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil, cluster.ErrBusy,
-			cluster.ErrUnknownOutcome}[n%6]
+		n := int(attempts.Add(1))
+		applyDespiteError := n%5 == 0
+		return applyDespiteError, outcomes[n%len(outcomes)]
 	})
 	w.lead()
-	for seq := 1; seq <= 50; seq++ {
-		w.produce(report("a", seq, 2, 0), report("b", seq, 2, 0), report("c", seq, 2, 0))
+	for seq := 1; seq <= batchesPerServer; seq++ {
+		w.produce(
+			report("a", seq, chunksPerBatch, 0),
+			report("b", seq, chunksPerBatch, 0),
+			report("c", seq, chunksPerBatch, 0))
 	}
-	w.awaitApplied(150)
-	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= 300 })
-	if c := w.dir.BatchStats(); c.Applied != 150 || c.Late+c.Missing+c.Stale != 0 || w.dir.Chunks().Keys() != 300 {
-		t.Errorf("%+v, %d keys", c, w.dir.Chunks().Keys())
+	w.awaitApplied(batches)
+	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= keys })
+	if got := w.dir.BatchStats(); got.Applied != batches || got.Late+got.Missing+got.Stale != 0 {
+		t.Errorf("got %+v, want %d applied batches, and none late, missing or stale", got, batches)
+	}
+	if got := w.dir.Chunks().Keys(); got != keys {
+		t.Errorf("got %d keys, want %d", got, keys)
 	}
 }
 
-// Topics and partitions may appear later, and a topic that is created anew is read anew.
+// The consumer picks up a topic and partitions that appear later. It reads a recreated topic, or one with another name,
+// from the beginning.
 func TestConsumer_TopicChanges(t *testing.T) {
 	w := newWorld(t, 0)
 	c, stop := w.lead()
 	time.Sleep(100 * time.Millisecond)
 	w.create(topicName, 1)
-	w.produce(report("a", 1, 1, 0))
+	w.produce(oneKeyReport("a", 1))
 	w.awaitApplied(1)
 	if _, err := w.admin.CreatePartitions(t.Context(), 3, topicName); err != nil {
 		t.Fatal(err)
 	}
 	w.await("partitions", func() bool { return c.Stats().Partitions == 4 })
 	sent := uint64(1)
-	w.await("records in the new ones", func() bool { // until the producer sees them, too
-		r := report(fmt.Sprint("s", sent), 1, 1, 0)
+	// Produce for new servers until the producer has noticed the new partitions too.
+	w.await("a record in a new partition", func() bool {
+		r := oneKeyReport(fmt.Sprint("s", sent), 1)
 		w.produce(r)
 		sent++
 		return r.Partition > 0
 	})
-	w.complete(sent, int64(sent))
-	w.await("the figures", func() bool { return c.Stats().Applied >= sent }) // they follow the state
-	if f := c.Stats(); f.Applied != sent || len(f.Next) < 2 {
-		t.Errorf("%+v after %d records", f, sent)
+	w.wantAppliedOnce(sent, int64(sent))
+	w.await("the statistics", func() bool { return c.Stats().Applied >= sent }) // They lag behind the state.
+	if stats := c.Stats(); stats.Applied != sent || len(stats.Next) < 2 {
+		t.Errorf("got %+v, want %d records from at least 2 partitions", stats, sent)
 	}
 	if _, err := w.admin.DeleteTopic(t.Context(), topicName); err != nil {
 		t.Fatal(err)
@@ -232,27 +251,28 @@ func TestConsumer_TopicChanges(t *testing.T) {
 	w.create(topicName, 2)
 	w.producer.PurgeTopicsFromClient(topicName)
 	w.await("the new topic", func() bool { return c.Stats().Partitions == 2 })
-	w.produce(report("a", 2, 1, 0))
-	w.complete(sent+1, int64(sent)+1)
+	w.produce(oneKeyReport("a", 2))
+	w.wantAppliedOnce(sent+1, int64(sent)+1)
 	stop()
 
 	w.options.Topic = "another"
 	w.create("another", 1)
 	w.lead()
-	r := report("a", 3, 1, 0)
+	r := oneKeyReport("a", 3)
 	r.Topic = "another"
 	w.produce(r)
-	w.complete(sent+2, int64(sent)+2)
+	w.wantAppliedOnce(sent+2, int64(sent)+2)
 }
 
-// When partitions are added, Kafka moves servers to them. What they reported before comes first.
+// When partitions are added, Kafka moves some servers to them. A server's records in its old partition must be applied
+// before those in its new one.
 func TestConsumer_MovedServer(t *testing.T) {
 	w := newWorld(t, 1)
 	_, stop := w.lead()
-	w.produce(report("first", 1, 1, 0))
+	w.produce(oneKeyReport("first", 1))
 	w.awaitApplied(1)
 	stop()
-	manual, err := kgo.NewClient(append(produces(w.broker), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
+	manual, err := kgo.NewClient(append(producerOptions(w.broker), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -260,40 +280,46 @@ func TestConsumer_MovedServer(t *testing.T) {
 	if _, err := w.admin.CreatePartitions(t.Context(), 1, topicName); err != nil {
 		t.Fatal(err)
 	}
-	for seq := 1; seq <= 400; seq++ {
-		r := report("a", seq, 50, 0)
-		r.Partition = int32(seq / 399)
+	const batches, chunksPerBatch = 400, 50
+	for seq := 1; seq <= batches; seq++ {
+		r := report("a", seq, chunksPerBatch, 0)
+		if seq > batches-2 { // The last two batches go to the new partition.
+			r.Partition = 1
+		}
 		if err := manual.ProduceSync(t.Context(), r).FirstErr(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	w.lead()
-	w.complete(401, 1+400*50)
+	w.wantAppliedOnce(1+batches, 1+batches*chunksPerBatch)
 }
 
-// Records that the broker has deleted are a gap, and reading goes on.
+// Records that the broker has deleted count as lost and leave an event gap. The consumer continues after them.
 func TestConsumer_Retention(t *testing.T) {
 	w := newWorld(t, 1)
 	_, stop := w.lead()
-	w.produce(report("a", 1, 1, 0), report("a", 2, 1, 0))
+	w.produce(oneKeyReport("a", 1), oneKeyReport("a", 2))
 	w.awaitApplied(2)
 	stop()
 	for seq := 3; seq <= 10; seq++ {
-		w.produce(report("a", seq, 1, 0))
+		w.produce(oneKeyReport("a", seq))
 	}
-	w.deleteBefore(7)
+	w.deleteBefore(7) // Of the ten records, two have been read, five are lost, and three remain.
 	c, stop := w.lead()
 	w.awaitApplied(5)
 	w.await("the position", func() bool { return c.Stats().Next[0] == 10 })
-	f, streams := c.Stats(), w.dir.Streams()
-	if f.Lost[0] != 5 || f.Next[0] != 10 || f.Unread[0] != 0 || !streams[0].Gap || streams[0].Missing != 5 {
-		t.Errorf("%+v, %+v", f, streams)
+	if stats := c.Stats(); stats.Lost[0] != 5 || stats.Next[0] != 10 || stats.Unread[0] != 0 {
+		t.Errorf("got %+v, want 5 lost records, the offset 10 and no lag", stats)
+	}
+	if stream := w.dir.Streams()[0]; !stream.Gap || stream.Missing != 5 {
+		t.Errorf("got the stream %+v, want a gap of 5 batches", stream)
 	}
 	stop()
-	c, _ = w.lead() // it is still known
+
+	c, _ = w.lead()
 	w.await("partitions", func() bool { return c.Stats().Partitions == 1 })
-	if f := c.Stats(); f.Lost[0] != 5 {
-		t.Errorf("%+v", f)
+	if stats := c.Stats(); stats.Lost[0] != 5 {
+		t.Errorf("next leader: got %+v, want the same 5 lost records", stats)
 	}
 }
 
@@ -306,25 +332,24 @@ func (w *world) deleteBefore(offset int64) {
 	}
 }
 
-// What is no report is skipped, once.
+// A record that is not a valid report is counted and skipped, and the next leader does not read it again.
 func TestConsumer_Undecodable(t *testing.T) {
 	w := newWorld(t, 1)
 	for _, value := range []string{"", "{", `{"batches":[{}]}`, `[]`} {
 		w.produce(&kgo.Record{Topic: topicName, Value: []byte(value)})
 	}
-	w.produce(report("a", 1, 1, 0), &kgo.Record{Topic: topicName})
+	w.produce(oneKeyReport("a", 1), &kgo.Record{Topic: topicName})
 	c, stop := w.lead()
 	w.await("all records", func() bool { return c.Stats().Next[0] == 6 })
 	w.await("their counts", func() bool { return c.Stats().Counts == Counts{Applied: 1, Undecodable: 5} })
 	stop()
 	c, _ = w.lead()
-	w.produce(report("a", 2, 1, 0))
-	w.complete(2, 2)
+	w.produce(oneKeyReport("a", 2))
+	w.wantAppliedOnce(2, 2)
 	w.await("the count", func() bool { return c.Stats().Counts == Counts{Applied: 1} })
 }
 
-// A record that takes several entries is applied whole when the leader changes in the middle,
-// although the state then knows some of its contents.
+// A record that takes several log entries is applied completely, even if the leader changes after the first of them.
 func TestConsumer_LargeRecord(t *testing.T) {
 	w := newWorld(t, 1)
 	w.options.TokenMemory = 64 << 20
@@ -332,7 +357,7 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	entries := 0
 	w.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
 		entries++
-		if entries == 2 {
+		if entries == 2 { // The second entry hangs until the term ends.
 			<-ctx.Done()
 			return false, ctx.Err()
 		}
@@ -346,7 +371,7 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	c, _ := w.lead()
 	w.await("both records", func() bool { return c.Stats().Next[0] == 2 && w.dir.Chunks().Keys() == 401 })
 	if s := w.dir.Streams(); s[0].Gap || s[0].Seq != 2 {
-		t.Errorf("%+v", s)
+		t.Errorf("got the streams %+v, want both batches without a gap", s)
 	}
 	largest := 0
 	for _, entry := range w.Entries() {
@@ -357,52 +382,50 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	}
 }
 
-// While the log takes nothing, reading stops, and it goes on afterwards.
+// The consumer pauses while the log has no leader, and resumes afterward.
 func TestConsumer_NoQuorum(t *testing.T) {
 	w := newWorld(t, 2)
-	var held sync.Mutex
-	held.Lock()
-	w.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
-		if held.TryLock() {
-			held.Unlock()
+	var hasQuorum atomic.Bool
+	w.SetFault(func(context.Context, []byte) (bool, error) {
+		if hasQuorum.Load() {
 			return false, nil
 		}
 		return false, cluster.ErrNoLeader
 	})
 	w.lead()
-	const records = 60 // of some 200 KB
+	const records = 60 // of about 200 KB each
 	for seq := 1; seq <= records; seq++ {
 		w.produce(report("a", seq, 1000, 0))
 	}
 	time.Sleep(200 * time.Millisecond)
 	if w.dir.BatchStats().Applied != 0 {
-		t.Error("applied without a log")
+		t.Error("batches were applied without a quorum")
 	}
-	held.Unlock()
-	w.complete(records, 1000*records)
+	hasQuorum.Store(true)
+	w.wantAppliedOnce(records, 1000*records)
 }
 
-// One batch that the log refuses for good takes no others with it.
+// A batch that the log rejects permanently does not affect the batches around it.
 func TestConsumer_Refused(t *testing.T) {
 	w := newWorld(t, 1)
 	w.SetFault(func(_ context.Context, entry []byte) (bool, error) {
-		if strings.Contains(string(entry), "unfit") {
+		if strings.Contains(string(entry), "rejected") {
 			return false, cluster.ErrInvalid
 		}
 		return false, nil
 	})
-	w.produce(report("a", 1, 1, 0), report("unfit", 1, 1, 0), report("b", 1, 1, 0))
+	w.produce(oneKeyReport("a", 1), oneKeyReport("rejected", 1), oneKeyReport("b", 1))
 	c, _ := w.lead()
 	w.await("all records", func() bool { return c.Stats().Counts == Counts{Applied: 2, Failed: 1} })
-	if f := c.Stats(); f.Next[0] != 3 || w.dir.BatchStats().Applied != 2 {
-		t.Errorf("%+v %+v", f, w.dir.BatchStats())
+	if stats := c.Stats(); stats.Next[0] != 3 || w.dir.BatchStats().Applied != 2 {
+		t.Errorf("got %+v and %+v, want the offset 3 and 2 applied batches", stats, w.dir.BatchStats())
 	}
 }
 
 func TestNew_Invalid(t *testing.T) {
 	for _, o := range []Options{{Topic: "t"}, {Servers: []string{"a:port"}, Topic: "t"}, {Servers: []string{"a:1"}}} {
 		if _, err := New(o); err == nil {
-			t.Errorf("%+v is taken", o)
+			t.Errorf("got no error for the options %+v", o)
 		}
 	}
 }
