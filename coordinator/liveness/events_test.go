@@ -14,7 +14,7 @@ import (
 // at its next check.
 const maxStallDelay = maxExpiryDelay + check
 
-// report commits a batch of a server: one chunk in L1.
+// report commits a batch in which a server stores one chunk in L1. It is the same chunk for all servers.
 func (f *fleet) report(id string, seq int64) {
 	f.commit(coordinator.EncodeEvents(0, []directory.Batch{{
 		Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: seq,
@@ -24,6 +24,7 @@ func (f *fleet) report(id string, seq int64) {
 	}}))
 }
 
+// wantHolders checks how many servers hold that chunk, according to each replica.
 func (f *fleet) wantHolders(when string, want int) {
 	f.t.Helper()
 	for i, n := range f.nodes {
@@ -42,29 +43,32 @@ func TestTracker_UnregisteredServerIsHiddenWhileItsEventsStall(t *testing.T) {
 		f := newFleet(t)
 		f.elect(f.nodes[0])
 		f.report("silent", 1)
+		// One server keeps reporting: 12 times within the timeout, and 12 times while the other one times out.
 		for seq := range int64(12) {
-			f.report("speaks", seq+1)
+			f.report("active", seq+1)
 			f.wantHolders("within the timeout", 2)
 			time.Sleep(timeout / 12)
 		}
 		for seq := range int64(12) {
-			f.report("speaks", seq+13)
+			f.report("active", seq+13)
 			time.Sleep(maxStallDelay / 12)
 		}
 		f.wantHolders("one is silent", 1)
 		f.report("silent", 2)
-		f.wantHolders("it speaks again", 2)
+		f.wantHolders("it reports again", 2)
 		time.Sleep(maxStallDelay)
 		f.wantHolders("both are silent", 0)
+
+		// After two hours, both servers have been forgotten. One that returns starts with a gap.
 		before := f.logLength()
 		time.Sleep(2 * time.Hour)
 		if n := f.logLength() - before; n != 2 && n != 1 {
-			t.Errorf("%d entries in the log after that, want those that forget the two", n)
+			t.Errorf("got %d more log entries, want one or two that forget the servers", n)
 		}
-		f.report("speaks", 25)
-		f.wantHolders("forgotten, what it had is not shown", 1)
+		f.report("active", 25)
+		f.wantHolders("one has returned", 1)
 		if s := f.nodes[1].directory.Streams(); len(s) != 1 || !s[0].Gap {
-			t.Errorf("streams %+v, want one that was joined midway", s)
+			t.Errorf("got the streams %+v, want one with a gap", s)
 		}
 	})
 }

@@ -21,8 +21,8 @@ import (
 
 const (
 	timeout = 30 * time.Second
-	check   = 10 * time.Second
-	beat    = 5 * time.Second
+	check   = 10 * time.Second // the check interval
+	beat    = 5 * time.Second  // the heartbeat interval
 	// maxExpiryDelay is how long a server may stay registered after its last heartbeat: the timeout, the delay of a
 	// report, and the time until the next check.
 	maxExpiryDelay = timeout + 3*time.Second + check
@@ -161,16 +161,16 @@ func (n *node) setCut(cut bool) {
 
 // pause stops this replica as SIGSTOP does, until the returned function is called.
 func (n *node) pause() (resume func()) {
-	stand := make(chan struct{})
+	resumed := make(chan struct{})
 	set := func(to chan struct{}) {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		n.paused = to
 	}
-	set(stand)
+	set(resumed)
 	return func() {
 		set(nil)
-		close(stand)
+		close(resumed)
 	}
 }
 
@@ -312,7 +312,7 @@ func TestTracker_PauseOfTheLeaderExpiresNoServer(t *testing.T) {
 			f.nodes[1].RecordHeartbeat("b", b)
 			time.Sleep(beat)
 		}
-		f.wantServers("both have spoken again", "a", "b")
+		f.wantServers("both send heartbeats again", "a", "b")
 		f.sendHeartbeats(f.nodes[0], "a", a, maxExpiryDelay+beat)
 		f.wantServers("one has fallen silent", "a")
 	})
@@ -334,7 +334,7 @@ func TestTracker_TenThousandServersExpireInOneEntry(t *testing.T) {
 			time.Sleep(beat)
 		}
 		if n := len(f.nodes[1].directory.State().Servers); n != len(registrationIDs) {
-			t.Fatalf("got %d servers, want none", n)
+			t.Fatalf("got %d servers, want %d", n, len(registrationIDs))
 		}
 		time.Sleep(maxExpiryDelay)
 		f.wantServers("all fall silent")
@@ -365,16 +365,16 @@ func TestTracker_HeartbeatAgesDoNotDependOnChecks(t *testing.T) {
 			dies, lives := f.register("dies"), f.register("lives")
 			f.sendHeartbeats(f.nodes[1], "dies", dies, beat)
 			f.sendHeartbeats(f.nodes[1], "lives", lives, time.Minute)
-			silence, err := f.nodes[2].HeartbeatAges(t.Context())
-			const most = beat + reportInterval // a report may come just before the leader's second ends
-			if of, known := silence[lives]; err != nil || !known || of > most || silence[dies] < time.Minute {
-				t.Errorf("checks every %s: silences %v (%v), want up to %s for %d, and a minute for %d",
-					interval, silence, err, most, lives, dies)
+			ages, err := f.nodes[2].HeartbeatAges(t.Context())
+			const maxAge = beat + reportInterval // The leader's clock may tick right after a report.
+			if age, known := ages[lives]; err != nil || !known || age > maxAge || ages[dies] < time.Minute {
+				t.Errorf("checks every %s: got ages %v (%v), want up to %s for %d, and a minute for %d",
+					interval, ages, err, maxAge, lives, dies)
 			}
 			f.register("dies")
 			time.Sleep(max(interval, check))
-			if silence, _ := f.nodes[2].HeartbeatAges(t.Context()); silence[dies] != 0 {
-				t.Errorf("checks every %s: got ages %v, want none for the replaced registration", interval, silence)
+			if ages, _ := f.nodes[2].HeartbeatAges(t.Context()); ages[dies] != 0 {
+				t.Errorf("checks every %s: got ages %v, want none for the replaced registration", interval, ages)
 			}
 		})
 	}
@@ -384,16 +384,18 @@ func TestPeerHandler_RejectsInvalidAndMisdirectedReports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
 		f.elect(f.nodes[0])
+		const idBytes = 8
+		const maxBytes = idBytes * directory.MaxServers
 		for _, c := range []struct {
 			what   string
 			node   int
 			body   []byte
 			status int
 		}{
-			{"no leader", 1, make([]byte, 8), http.StatusMisdirectedRequest},
-			{"half a registration ID", 0, make([]byte, 12), http.StatusBadRequest},
-			{"too many", 0, make([]byte, 8*directory.MaxServers+8), http.StatusRequestEntityTooLarge},
-			{"an unknown registration ID", 0, make([]byte, 8), http.StatusOK},
+			{what: "sent to a follower", node: 1, body: make([]byte, idBytes), status: http.StatusMisdirectedRequest},
+			{what: "half a registration ID", body: make([]byte, idBytes+idBytes/2), status: http.StatusBadRequest},
+			{what: "too many", body: make([]byte, maxBytes+idBytes), status: http.StatusRequestEntityTooLarge},
+			{what: "an unknown registration ID", body: make([]byte, idBytes), status: http.StatusOK},
 		} {
 			if status, text := f.nodes[c.node].servePeer(PeerPath, c.body); status != c.status {
 				t.Errorf("%s: %d %s, want %d", c.what, status, text, c.status)
@@ -407,7 +409,7 @@ func TestTracker_AllReplicasLearnOfSuspectServersBeforeExpiry(t *testing.T) {
 		f := newFleet(t)
 		f.elect(f.nodes[0])
 		dies, lives := f.register("dies"), f.register("lives")
-		both := func(during time.Duration, registrationIDs map[string]uint64) {
+		keepAlive := func(during time.Duration, registrationIDs map[string]uint64) {
 			for range during / beat {
 				for id, registrationID := range registrationIDs {
 					f.nodes[1].RecordHeartbeat(id, registrationID)
@@ -415,7 +417,7 @@ func TestTracker_AllReplicasLearnOfSuspectServersBeforeExpiry(t *testing.T) {
 				time.Sleep(beat)
 			}
 		}
-		quiet := func(when string, want bool) {
+		wantSuspect := func(when string, want bool) {
 			t.Helper()
 			for i, n := range f.nodes {
 				if n.directory.SuspectOrDraining("dies") != want || n.directory.SuspectOrDraining("lives") {
@@ -424,12 +426,12 @@ func TestTracker_AllReplicasLearnOfSuspectServersBeforeExpiry(t *testing.T) {
 				}
 			}
 		}
-		both(time.Minute, map[string]uint64{"dies": dies, "lives": lives})
-		quiet("both live", false)
-		both(suspectAfter+2*beat, map[string]uint64{"lives": lives})
-		quiet("one is gone", true)
+		keepAlive(time.Minute, map[string]uint64{"dies": dies, "lives": lives})
+		wantSuspect("both live", false)
+		keepAlive(suspectAfter+2*beat, map[string]uint64{"lives": lives})
+		wantSuspect("one is gone", true)
 		f.wantServers("but still registered", "dies", "lives")
-		both(2*beat, map[string]uint64{"dies": dies, "lives": lives})
-		quiet("it is back", false)
+		keepAlive(2*beat, map[string]uint64{"dies": dies, "lives": lives})
+		wantSuspect("it is back", false)
 	})
 }

@@ -36,8 +36,9 @@ func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) 
 func wasDrained(dir *directory.Directory, id string, lastSeen registry.Micros) bool {
 	mark := dir.CopyMark(id)
 	drain, _ := dir.Job(mark.Event)
-	return mark.Drain && mark.Ended && !mark.Failed &&
-		(!drain.CopyProgress.IndexIncomplete || lastSeen > drain.Result.Finished)
+	succeeded := mark.Drain && mark.Ended && !mark.Failed
+	mayHaveBeenDead := drain.CopyProgress.IndexIncomplete && lastSeen <= drain.Result.Finished
+	return succeeded && !mayHaveBeenDead
 }
 
 // clearReplaced removes the records of the vanished servers that have been replaced, until ctx ends. It looks at the
@@ -47,13 +48,13 @@ func (t *Tracker) clearReplaced(ctx context.Context) {
 	dir := t.opts.Directory
 	matcher := vanished.Matcher{Delay: maxSilenceFactor*t.opts.Timeout + t.opts.CheckInterval}
 	var seen directory.Changes
-	for due := 0; ; due-- {
-		if changes := dir.Version().Changes; changes != seen || due <= 0 {
+	for ticksLeft := 0; ; ticksLeft-- {
+		if changes := dir.Version().Changes; changes != seen || ticksLeft <= 0 {
 			seen = changes
-			due = idleTicks
+			ticksLeft = idleTicks
 			if err := t.removeEndedRecords(ctx, &matcher); err != nil && ctx.Err() == nil {
 				t.opts.Logger.Warn("cannot clear vanished MP servers that have been replaced; will retry", "error", err)
-				due = 0
+				ticksLeft = 0
 			}
 		}
 		if !backoff.Sleep(ctx, reportInterval) {
