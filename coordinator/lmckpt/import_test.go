@@ -52,6 +52,8 @@ func (l *testLog) Read(context.Context, cluster.Read) (cluster.Freshness, error)
 
 func (l *testLog) digest() registry.Digest { _, d := l.Digest(); return d }
 
+// testOptions imports files with 8 keys, 6 pins, 2 quotas and a chunk size of 256. They have the event streams of two
+// servers, of which s1 has reached sequence number 7.
 func testOptions(l *testLog) Options {
 	return Options{
 		Log: l, Directory: l.dir, Level: func() int { return fsm.PlaneLevel }, TokenMemory: 1 << 20,
@@ -142,7 +144,7 @@ func TestStart_ImportsAfterEventsOnlyOnNewReplica(t *testing.T) {
 		if _, begun := l.dir.ImportPosition(); begun != isNew {
 			t.Errorf("New=%t: import started: got %t, want %t", isNew, begun, isNew)
 		}
-		key := chunks.Key{Hash: []byte{0xff, 0, 0xff, 0, 0xff, 0, 0xff, 0}, Model: "m", Rank: 1<<24 | 1<<8}
+		key := chunks.Key{Hash: []byte{0xff, 0, 0xff, 0, 0xff, 0, 0xff, 0}, Model: "m", Rank: chunks.KVRank(1, 0)}
 		if found := l.dir.Chunks().Find(key, &chunks.Entry{}); found != isNew {
 			t.Errorf("New=%t: key imported: got %t, want %t", isNew, found, isNew)
 		}
@@ -154,7 +156,7 @@ func TestStart_SkipsClusterWithQuotasOrPins(t *testing.T) {
 		"quota":         coordinator.EncodeQuota("somebody", 12345),
 		"default quota": coordinator.EncodeDefaultQuota(12345),
 		"pin": coordinator.EncodePins(1,
-			[]chunks.Key{{Hash: []byte("hash"), Model: "m", Rank: 1<<24 | 1<<8}}, 1),
+			[]chunks.Key{{Hash: []byte("hash"), Model: "m", Rank: chunks.KVRank(1, 0)}}, 1),
 	} {
 		l := newTestLog()
 		l.Commit(t, set)

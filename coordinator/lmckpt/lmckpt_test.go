@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
-	"fmt"
 	"math"
 	"os"
 	"reflect"
@@ -24,6 +23,30 @@ import (
 // releases are the LMCache versions whose coordinators wrote the files in testdata, after receiving the requests of
 // testdata/feed.py.
 var releases = []string{"0.5.6", "0.5.7.post1"}
+
+// keysInCheckpoint is the number of keys in each checkpoint in testdata.
+const keysInCheckpoint = 8
+
+// MessagePack fragments by which the tests find places in a checkpoint.
+const (
+	// endOfSecondCursor is the end of the cursor of server s2: sequence number 10, a gap, and 7 lost events.
+	endOfSecondCursor = "\x0a\xc3\x07"
+	// startOfHash begins a binary value of 32 bytes.
+	startOfHash = "\xc4\x20"
+	// startOfKey begins an array of five elements, of which the first is a hash.
+	startOfKey = "\x95" + startOfHash
+	// endOfKey is object group 0 and an empty salt.
+	endOfKey = "\x00\xa0"
+)
+
+// headerBytes is the size of the magic and the version. The next byte begins the map of sections, and holds their
+// number in its low bits.
+const headerBytes = len(magic) + 4
+
+// indexAfter returns the offset of the first occurrence of s in file that is not before the offset from.
+func indexAfter(file []byte, from int, s string) int {
+	return from + bytes.Index(file[from:], []byte(s))
+}
 
 func readTestdata(t testing.TB, name string) []byte {
 	t.Helper()
@@ -109,7 +132,7 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 			t.Fatal(err)
 		}
 		c, _ := mustRead(t, release)
-		if c.Keys() != want.Keys.Total || c.Keys() != 8 || c.Skipped != 0 {
+		if c.Keys() != want.Keys.Total || c.Keys() != keysInCheckpoint || c.Skipped != 0 {
 			t.Errorf("%s: got %d keys and %d skipped, want %d and 0", release, c.Keys(), c.Skipped, want.Keys.Total)
 		}
 		d := &directory.Directory{}
@@ -144,29 +167,47 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 				t.Errorf("%s: %x has %d tokens, want %d", release, key.Hash, n, k.Tokens)
 			}
 		}
-		dropped := int64(7)
-		if release == "0.5.6" {
-			dropped = -1
-		}
-		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100,
-			Next: directory.StreamPosition{Seq: 11}, Gap: true,
-			Reported: dropped, Revision: 2,
-			Capacities: []directory.DeclaredCapacity{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true,
-				Bytes: 5 << 40}}}
-		if len(c.Streams) != 2 || c.Streams[0].Gap || c.Streams[0].Next.Seq != 8 || len(c.Streams[0].Capacities) != 2 ||
-			!reflect.DeepEqual(c.Streams[1], s2) {
-			t.Errorf("%s: got streams %+v, want s1 at sequence number 8 and %+v", release, c.Streams, s2)
-		}
+		checkStreams(t, release, c.Streams)
 		if size := c.ChunkSize(); size != 256 {
 			t.Errorf("%s: got chunk size %d, want 256", release, size)
 		}
 	}
 }
 
+// checkStreams compares the event streams of a checkpoint with what testdata/feed.py has sent.
+func checkStreams(t *testing.T, release string, streams []directory.Cursor) {
+	t.Helper()
+	if len(streams) != 2 {
+		t.Fatalf("%s: got streams %+v, want two", release, streams)
+	}
+	if s1 := streams[0]; s1.Gap || s1.Next.Seq != 8 || len(s1.Capacities) != 2 {
+		t.Errorf("%s: got %+v, want s1 at sequence number 8, with two capacities and no gap", release, s1)
+	}
+	s2 := directory.Cursor{
+		Instance:    "s2",
+		Incarnation: 1750000100,
+		Next:        directory.StreamPosition{Seq: 11},
+		Gap:         true,
+		Reported:    7,
+		Revision:    2,
+		Capacities: []directory.DeclaredCapacity{
+			{Tier: chunks.L2, Backend: "mooncake_store", Shared: true, Bytes: 5 << 40},
+		},
+	}
+	if release == "0.5.6" {
+		s2.Reported = -1 // This release does not record the number of lost events.
+	}
+	if !reflect.DeepEqual(streams[1], s2) {
+		t.Errorf("%s: got %+v, want %+v", release, streams[1], s2)
+	}
+}
+
 // MessagePack encodes numbers from 128 as unsigned integers.
 func TestCheckpoint_ReadsLostEventCountAbove127(t *testing.T) {
 	file := readTestdata(t, "checkpoint-0.5.7.post1")
-	file = bytes.Replace(file, []byte("\x0a\xc3\x07"), []byte("\x0a\xc3\xcc\xc8"), 1)
+	const unsigned200 = "\xcc\xc8"
+	with200Lost := strings.TrimSuffix(endOfSecondCursor, "\x07") + unsigned200
+	file = bytes.Replace(file, []byte(endOfSecondCursor), []byte(with200Lost), 1)
 	c, err := ReadCheckpoint(bytes.NewReader(file))
 	if err != nil || c.Streams[1].Reported != 200 {
 		t.Errorf("got %+v, %v; want 200 lost events in the second stream", c, err)
@@ -179,15 +220,16 @@ func TestCheckpoint_RejectsDamagedLengthWithoutAllocatingIt(t *testing.T) {
 	file := readTestdata(t, "checkpoint-0.5.7.post1")
 	section := bytes.Index(file, []byte("key_directory"))
 	offsets := map[string]int{
-		"optional field": bytes.Index(file, []byte("\x0a\xc3\x07")) + 2,
-		"hash":           section + bytes.Index(file[section:], []byte("\xc4\x20")),
+		"optional field": bytes.Index(file, []byte(endOfSecondCursor)) + len(endOfSecondCursor) - 1,
+		"hash":           indexAfter(file, section, startOfHash),
 		"skipped field":  bytes.Index(file, []byte("placements")) + len("placements"),
 	}
+	// Each of these type codes is followed by a length of 32 bits.
 	codes := map[string]byte{"array": 0xdd, "map": 0xdf, "binary": 0xc6, "string": 0xdb, "extension": 0xc9}
 	for field, offset := range offsets {
 		for kind, code := range codes {
 			damaged := bytes.Clone(file)
-			copy(damaged[offset:], []byte{code, 0x04, 0, 0, 0})
+			copy(damaged[offset:], []byte{code, 0x04, 0, 0, 0}) // a length of 64 Mi
 			var before, after runtime.MemStats
 			runtime.ReadMemStats(&before)
 			_, err := ReadCheckpoint(bytes.NewReader(damaged))
@@ -204,9 +246,8 @@ func TestCheckpoint_SkipsDeeplyNestedValues(t *testing.T) {
 	defer debug.SetMaxStack(debug.SetMaxStack(8 << 20))
 	nested := append(bytes.Repeat([]byte{0x91, 0x81, 0x00}, 200_000), 0x00) // [{0: [{0: … 0}]}]
 	file := readTestdata(t, "checkpoint-0.5.7.post1")
-	const sections = len(magic) + 4
-	withSection := slices.Concat(file, []byte("\xa3new"), nested)
-	withSection[sections]++
+	withSection := slices.Concat(file, []byte("\xa3new"), nested) // a section with the name "new"
+	withSection[headerBytes]++
 
 	for _, c := range []struct {
 		name        string
@@ -220,9 +261,9 @@ func TestCheckpoint_SkipsDeeplyNestedValues(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", c.name, err)
 		}
-		if read.Skipped != c.wantSkipped || read.Keys() != 8-c.wantSkipped {
+		if read.Skipped != c.wantSkipped || read.Keys() != keysInCheckpoint-c.wantSkipped {
 			t.Errorf("%s: got %d keys and %d skipped, want %d and %d",
-				c.name, read.Keys(), read.Skipped, 8-c.wantSkipped, c.wantSkipped)
+				c.name, read.Keys(), read.Skipped, keysInCheckpoint-c.wantSkipped, c.wantSkipped)
 		}
 	}
 }
@@ -269,13 +310,16 @@ func TestMetadata_PinsKeepTheirTags(t *testing.T) {
 func checkpointWithExtraKeyFields(t *testing.T, extra ...any) []byte {
 	file := readTestdata(t, "checkpoint-0.5.7.post1")
 	section := bytes.Index(file, []byte("key_directory"))
-	first := section + bytes.Index(file[section:], []byte("\x95\xc4\x20"))
-	end := first + bytes.Index(file[first:], []byte("\x00\xa0")) + 2 // after the key's group and salt
+	start := indexAfter(file, section, startOfKey)
+	end := indexAfter(file, start, endOfKey) + len(endOfKey)
 	fields, err := msgpack.Marshal(extra)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return slices.Concat(file[:first], []byte{0x95 + byte(len(extra))}, file[first+1:end], fields[1:], file[end:])
+	// The first byte of a short array holds its length, and the elements follow.
+	key := slices.Concat(file[start:end], fields[1:])
+	key[0] += byte(len(extra))
+	return slices.Concat(file[:start], key, file[end:])
 }
 
 // encodeTags encodes a JSON object of tags as LMCache stores it in a key.
@@ -284,34 +328,43 @@ func encodeTags(tags string) string {
 }
 
 func TestCheckpoint_ReadsTagsAndSkipsKeysWithUnknownFields(t *testing.T) {
-	const skipped = "skipped"
+	const loraJSON = `{"lora":"5b0c?>","revision":"ü"}`
 	lora := chunks.NewTags(map[string]string{"lora": "5b0c?>", "revision": "ü"})
-	for _, c := range []struct {
-		more []any
-		want chunks.Tags
+	tooLong := `{"lora":"` + strings.Repeat("a", chunks.MaxTags) + `"}`
+	for name, c := range map[string]struct {
+		extra       []any // the fields after the salt of one key
+		wantTags    chunks.Tags
+		wantSkipped int
 	}{
-		{[]any{nil}, ""}, {[]any{""}, ""}, {[]any{[]any{}}, ""}, {[]any{map[string]string{}}, ""},
-		{[]any{encodeTags(`{"lora":"5b0c?>","revision":"ü"}`)}, lora},
-		{[]any{encodeTags(`{"lora":"5b0c?>","revision":"ü"}`), ""}, lora},
-		{[]any{encodeTags(`{"lora":"5b0c"}`), "bf16"}, skipped},
-		{[]any{encodeTags(`{"":"5b0c"}`)}, skipped},
-		{[]any{encodeTags(`{"lora":1}`)}, skipped},
-		{[]any{encodeTags(`{"lora":"` + strings.Repeat("a", chunks.MaxTags) + `"}`)}, skipped},
-		{[]any{"x2-kZKkbG9yYaFh"}, skipped},
-		{[]any{"x1-!"}, skipped},
-		{[]any{"bf16"}, skipped},
-		{[]any{map[string]string{"lora": "5b0c"}}, skipped},
+		"nil":                       {extra: []any{nil}},
+		"an empty string":           {extra: []any{""}},
+		"an empty array":            {extra: []any{[]any{}}},
+		"an empty map":              {extra: []any{map[string]string{}}},
+		"tags":                      {extra: []any{encodeTags(loraJSON)}, wantTags: lora},
+		"tags and an empty field":   {extra: []any{encodeTags(loraJSON), ""}, wantTags: lora},
+		"tags and an unknown field": {extra: []any{encodeTags(`{"lora":"5b0c"}`), "bf16"}, wantSkipped: 1},
+		"a tag without a name":      {extra: []any{encodeTags(`{"":"5b0c"}`)}, wantSkipped: 1},
+		"a numeric tag":             {extra: []any{encodeTags(`{"lora":1}`)}, wantSkipped: 1},
+		"tags that are too long":    {extra: []any{encodeTags(tooLong)}, wantSkipped: 1},
+		"a newer encoding":          {extra: []any{"x2-kZKkbG9yYaFh"}, wantSkipped: 1},
+		"invalid base64":            {extra: []any{"x1-!"}, wantSkipped: 1},
+		"an unknown field":          {extra: []any{"bf16"}, wantSkipped: 1},
+		"tags as a map":             {extra: []any{map[string]string{"lora": "5b0c"}}, wantSkipped: 1},
 	} {
-		read, err := ReadCheckpoint(bytes.NewReader(checkpointWithExtraKeyFields(t, c.more...)))
+		read, err := ReadCheckpoint(bytes.NewReader(checkpointWithExtraKeyFields(t, c.extra...)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		got := chunks.Tags(strings.Repeat(skipped, read.Skipped))
+		var tags chunks.Tags // of all keys together, of which at most one has any
 		for _, k := range read.keys {
-			got += k.Tags
+			tags += k.Tags
 		}
-		if got != c.want || read.Keys()+read.Skipped != 8 {
-			t.Errorf("%.100s: %q, want %q; %d keys", fmt.Sprint(c.more), got, c.want, read.Keys())
+		if tags != c.wantTags {
+			t.Errorf("%s: got the tags %q, want %q", name, tags, c.wantTags)
+		}
+		if wantKeys := keysInCheckpoint - c.wantSkipped; read.Keys() != wantKeys || read.Skipped != c.wantSkipped {
+			t.Errorf("%s: got %d keys and %d skipped, want %d and %d",
+				name, read.Keys(), read.Skipped, wantKeys, c.wantSkipped)
 		}
 	}
 }
@@ -331,14 +384,17 @@ func TestRead_ExplainsCorruptedAndTruncatedFiles(t *testing.T) {
 	overwrite := func(b []byte, at int, to string) []byte {
 		return slices.Concat(b[:at], []byte(to), b[at+len(to):])
 	}
-	tier := bytes.LastIndex(checkpoint[:bytes.Index(checkpoint, []byte("server_config"))], []byte("\xa2l2"))
+	const invalidCode = "\xc1"
+	const firstSection = headerBytes + 1 + 15 // after the map's length and the name of its first section
+	serverConfig := bytes.Index(checkpoint, []byte("server_config"))
+	tier := bytes.LastIndex(checkpoint[:serverConfig], []byte("\xa2l2")) // the string "l2"
 	for want, b := range map[string][]byte{
 		"the file is empty": nil,
 		"the file is not a checkpoint of LMCache's MP coordinator": meta,
-		"the file has format version 2, and this build reads 1":    overwrite(checkpoint, 8, "\x02"),
+		"the file has format version 2, and this build reads 1":    overwrite(checkpoint, len(magic), "\x02"),
 		"the file is damaged: unexpected data after the end":       append(slices.Clone(checkpoint), 0),
 		`the file is damaged: field 3 is l3`:                       overwrite(checkpoint, tier, "\xa2l3"),
-		"the file is damaged: msgpack: unexpected code=c1":         overwrite(checkpoint, 12+1+15, "\xc1"),
+		"the file is damaged: msgpack: unexpected code=c1":         overwrite(checkpoint, firstSection, invalidCode),
 	} {
 		if _, err := ReadCheckpoint(bytes.NewReader(b)); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("got error %v, want %s", err, want)
