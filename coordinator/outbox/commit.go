@@ -78,9 +78,13 @@ func (o *Outbox) nextProposal() *proposal {
 	for size := int64(0); len(o.ready) > 0; o.ready = o.ready[1:] {
 		s := o.ready[0]
 		n := 0
-		for n < len(s.waiting) && len(p.parts) < maxParts && (size == 0 || size+s.waiting[n].size <= maxEntryBytes) {
-			p.parts = append(p.parts, s.waiting[n])
-			size += s.waiting[n].size
+		for _, next := range s.waiting {
+			fits := size == 0 || size+next.size <= maxEntryBytes // An entry always takes its first part.
+			if !fits || len(p.parts) >= maxParts {
+				break
+			}
+			p.parts = append(p.parts, next)
+			size += next.size
 			n++
 		}
 		if n == 0 {
@@ -114,28 +118,7 @@ func (o *Outbox) finishProposal(p *proposal) {
 // commit proposes the parts as one entry, and records the verdicts in the parts' requests. If the log rejects the entry
 // permanently, commit proposes each part separately, so that one invalid part does not fail the others.
 func (o *Outbox) commit(ctx context.Context, parts []*part) {
-	var entry []byte
-	began := time.Now()
-	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
-		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.
-			return cluster.Applied{}, cluster.ErrNoLeader
-		}
-		if entry == nil {
-			entry = o.encode(parts)
-		}
-		return o.opts.Log.Submit(ctx, entry)
-	}, func(err error) {
-		if errors.Is(err, cluster.ErrLevel) { // Encode again, for the cluster's current format level.
-			entry = nil
-		}
-		o.mu.Lock()
-		defer o.mu.Unlock()
-		o.counts.Retries++
-		if time.Since(began) >= loglimit.ElectionTime {
-			o.logLimit.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
-				"batches", len(parts), "error", err)
-		}
-	})
+	applied, err := o.submit(ctx, parts)
 	verdicts := make([]directory.Verdict, len(parts))
 	if err == nil {
 		var all []directory.Verdict
@@ -153,6 +136,40 @@ func (o *Outbox) commit(ctx context.Context, parts []*part) {
 		}
 		return
 	}
+	o.recordOutcome(parts, verdicts, applied, err)
+}
+
+// submit sends the entry with the parts to the leader, and retries until it is applied or has failed permanently.
+func (o *Outbox) submit(ctx context.Context, parts []*part) (cluster.Applied, error) {
+	var entry []byte
+	began := time.Now()
+	attempt := func(ctx context.Context) (cluster.Applied, error) {
+		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.
+			return cluster.Applied{}, cluster.ErrNoLeader
+		}
+		if entry == nil {
+			entry = o.encode(parts)
+		}
+		return o.opts.Log.Submit(ctx, entry)
+	}
+	onRetry := func(err error) {
+		if errors.Is(err, cluster.ErrLevel) { // Encode again, for the cluster's current format level.
+			entry = nil
+		}
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		o.counts.Retries++
+		if time.Since(began) >= loglimit.ElectionTime {
+			o.logLimit.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
+				"batches", len(parts), "error", err)
+		}
+	}
+	return cluster.Commit(ctx, attempt, onRetry)
+}
+
+// recordOutcome removes the parts of an entry from the queue, passes their verdicts or err to their requests, and
+// completes each request that has no other parts left.
+func (o *Outbox) recordOutcome(parts []*part, verdicts []directory.Verdict, applied cluster.Applied, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for i, p := range parts {
@@ -174,16 +191,25 @@ func (o *Outbox) commit(ctx context.Context, parts []*part) {
 		}
 		o.queuedBytes -= p.size
 		r := p.request
-		// A batch is rejected if any part is. Otherwise its verdict is that of its last part with a stream position.
-		previous := r.Verdicts[p.batchIndex]
-		if verdict == directory.Refused ||
-			!p.More && (previous == 0 || verdict == directory.Applied && previous != directory.Refused) {
-			r.Verdicts[p.batchIndex] = verdict
-		}
+		r.Verdicts[p.batchIndex] = p.mergeVerdict(r.Verdicts[p.batchIndex], verdict)
 		r.Index = max(r.Index, applied.Index)
 		r.pendingParts--
 		if r.pendingParts == 0 {
 			r.onDone()
 		}
 	}
+}
+
+// mergeVerdict returns the verdict of p's batch, given its verdict so far and that of p. The former is 0 if there is
+// none yet.
+func (p *part) mergeVerdict(ofBatch, ofPart directory.Verdict) directory.Verdict {
+	switch {
+	case ofBatch == directory.Refused || ofPart == directory.Refused:
+		return directory.Refused // A batch is rejected if any part is.
+	case p.More:
+		return ofBatch // Another part of the batch follows and decides.
+	case ofBatch == 0 || ofPart == directory.Applied:
+		return ofPart
+	}
+	return ofBatch
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// leader is a log, and the directory that it is applied to.
+// leader is a Raft log and the directory to which it is applied.
 type leader struct {
 	*memlog.Log
 	dir      *directory.Directory
@@ -41,7 +41,8 @@ func newLeader() *leader {
 	return l
 }
 
-// fault sets what happens to attempts, as memlog.Fault; they are counted from 1.
+// fault decides the outcome of each attempt to commit an entry, counting from 1. If f returns an error, the attempt
+// fails with it, and apply says whether the entry takes effect nevertheless.
 func (l *leader) fault(f func(ctx context.Context, attempt int) (apply bool, err error)) {
 	l.SetFault(func(ctx context.Context, _ []byte) (bool, error) {
 		n := int(l.attempts.Add(1))
@@ -50,8 +51,19 @@ func (l *leader) fault(f func(ctx context.Context, attempt int) (apply bool, err
 	})
 }
 
-// with runs f beside an Outbox, and stops that cleanly.
-func with(t *testing.T, o Options, f func(t *testing.T, o *Outbox, l *leader)) {
+// loseQuorum makes all attempts fail with ErrNoLeader for a while.
+func (l *leader) loseQuorum(outage time.Duration) {
+	began := time.Now()
+	l.fault(func(context.Context, int) (bool, error) {
+		if time.Since(began) < outage {
+			return false, cluster.ErrNoLeader
+		}
+		return false, nil
+	})
+}
+
+// withOutbox runs f in a synctest bubble with a serving Outbox. It then stops the Outbox, whose queue must be empty.
+func withOutbox(t *testing.T, o Options, f func(t *testing.T, o *Outbox, l *leader)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		l := newLeader()
@@ -65,12 +77,13 @@ func with(t *testing.T, o Options, f func(t *testing.T, o *Outbox, l *leader)) {
 		if err := <-ended; err != nil {
 			t.Error(err)
 		}
-		if f := q.Stats(); f.Bytes != 0 || f.Instances != 0 || f.Waiting != 0 {
-			t.Errorf("left in the queue: %+v", f)
+		if stats := q.Stats(); stats.Bytes != 0 || stats.Instances != 0 || stats.Waiting != 0 {
+			t.Errorf("left in the queue: %+v", stats)
 		}
 	})
 }
 
+// store returns a batch that stores the given number of chunks, which no other batch has. Each chunk has one key.
 func store(instance string, seq int64, hashes int) directory.Batch {
 	all := make([]byte, 32*hashes)
 	for i := range hashes {
@@ -79,23 +92,26 @@ func store(instance string, seq int64, hashes int) directory.Batch {
 	return directory.Batch{
 		Holder: chunks.Holder{Instance: instance, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: seq,
 		Type: directory.Store, Sent: registry.Micros(seq),
-		Families: []chunks.Family{{Model: "m", Ranks: 1<<24 | 1<<8, Width: 32}},
+		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 32}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: 10, Hashes: all}},
 	}
 }
 
+// allApplied is the verdicts of a request whose two batches were applied.
+var allApplied = []directory.Verdict{directory.Applied, directory.Applied}
+
+// within returns a context that ends after d.
 func within(t testing.TB, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// TestOutbox_Order: whatever happens to attempts, all batches of all instances are applied
-// once, each instance's in order.
+// Although half of all attempts fail, every batch is applied exactly once, and each instance's batches are in order.
 func TestOutbox_Order(t *testing.T) {
-	const instances, batches = 30, 40
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
-		l.fault(func(_ context.Context, attempt int) (after bool, err error) {
+	const instances, batches, keysPerBatch = 30, 40, 5
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+		l.fault(func(_ context.Context, attempt int) (apply bool, err error) {
 			switch rand.N(10) {
 			case 0:
 				return true, fmt.Errorf("the answer is lost: %w", cluster.ErrUnknownOutcome)
@@ -115,12 +131,15 @@ func TestOutbox_Order(t *testing.T) {
 		for i := range instances {
 			clients.Go(func() {
 				for seq := int64(1); seq <= batches; seq += 2 {
-					// As LMCache: the next request once the last one is answered.
-					a, err := o.Put(within(t, 1500*time.Millisecond),
-						[]directory.Batch{store(fmt.Sprint(i), seq, 5), store(fmt.Sprint(i), seq+1, 5)})
-					if err != nil && !errors.Is(err, ErrQueued) || err == nil &&
-						!slices.Equal(a.Verdicts, []directory.Verdict{directory.Applied, directory.Applied}) {
-						t.Errorf("instance %d, seq %d: %v, %v", i, seq, a, err)
+					// Like LMCache, the client sends its next request when the previous one has returned.
+					name := fmt.Sprint(i)
+					request := []directory.Batch{store(name, seq, keysPerBatch), store(name, seq+1, keysPerBatch)}
+					result, err := o.Put(within(t, 1500*time.Millisecond), request)
+					if errors.Is(err, ErrQueued) {
+						continue
+					}
+					if err != nil || !slices.Equal(result.Verdicts, allApplied) {
+						t.Errorf("instance %d, seq %d: got %v, %v; want two applied batches", i, seq, result, err)
 					}
 				}
 			})
@@ -132,25 +151,25 @@ func TestOutbox_Order(t *testing.T) {
 		streams := l.dir.Streams()
 		c := l.dir.BatchStats()
 		if c.Applied != instances*batches || c.Late+c.Stale+c.Missing != 0 || len(streams) != instances {
-			t.Errorf("%d streams, %+v", len(streams), c)
+			t.Errorf("got %d streams and %+v, want %d with every batch applied in order", len(streams), c, instances)
 		}
 		for _, s := range streams {
 			if s.Seq != batches || s.Gap {
-				t.Errorf("%+v", s)
+				t.Errorf("got the stream %+v, want %d batches without a gap", s, batches)
 			}
 		}
-		if keys := l.dir.Chunks().Keys(); keys != instances*batches*5 {
-			t.Errorf("%d keys", keys)
+		if got, want := l.dir.Chunks().Keys(), int64(instances*batches*keysPerBatch); got != want {
+			t.Errorf("got %d keys, want %d", got, want)
 		}
-		if f := o.Stats(); f.Lost+f.Refused != 0 || f.Retries == 0 {
-			t.Errorf("%+v", f)
+		if stats := o.Stats(); stats.Lost+stats.Refused != 0 || stats.Retries == 0 {
+			t.Errorf("got %+v, want some retries, and no lost or rejected batches", stats)
 		}
 	})
 }
 
-// TestOutbox_Packs: what comes while entries are on their way goes into the next one.
+// Batches that arrive while entries are in flight share the next entry.
 func TestOutbox_Packs(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		var clients sync.WaitGroup
 		for i := range 100 {
 			clients.Go(func() {
@@ -163,53 +182,54 @@ func TestOutbox_Packs(t *testing.T) {
 		}
 		clients.Wait()
 		if l.attempts.Load() > 2*maxInFlight {
-			t.Errorf("%d entries for what fits into one", l.attempts.Load())
+			t.Errorf("got %d entries for 100 requests, want at most %d", l.attempts.Load(), 2*maxInFlight)
 		}
 	})
 }
 
-// TestOutbox_Election: a request is answered when its time is over, and its batches are applied
-// by the next leader.
+// During an election, a request returns ErrQueued at its deadline, and the next leader applies its batches.
 func TestOutbox_Election(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		began := time.Now()
-		l.fault(func(context.Context, int) (bool, error) {
-			if time.Since(began) < 3*time.Second {
-				return false, cluster.ErrNoLeader
-			}
-			return false, nil
-		})
-		a, err := o.Put(within(t, 1500*time.Millisecond), []directory.Batch{store("a", 1, 1)})
-		if !errors.Is(err, ErrQueued) || a.Verdicts[0] != 0 || time.Since(began) != 1500*time.Millisecond {
-			t.Errorf("%v, %v after %v", a, err, time.Since(began))
+		l.loseQuorum(3 * time.Second)
+		result, err := o.Put(within(t, 1500*time.Millisecond), []directory.Batch{store("a", 1, 1)})
+		if !errors.Is(err, ErrQueued) || result.Verdicts[0] != 0 || time.Since(began) != 1500*time.Millisecond {
+			t.Errorf("got %v, %v after %v; want ErrQueued at the deadline", result, err, time.Since(began))
 		}
-		if f := o.Stats(); f.Bytes == 0 || f.Instances != 1 || f.Waiting == 0 || f.Held != 1 {
-			t.Errorf("%+v", f)
+		if stats := o.Stats(); stats.Bytes == 0 || stats.Instances != 1 || stats.Waiting == 0 || stats.Held != 1 {
+			t.Errorf("got %+v, want one request in the queue", stats)
 		}
-		a, err = o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 2, 1)})
-		if err != nil || a.Verdicts[0] != directory.Applied || a.Index == 0 {
-			t.Errorf("%v, %v", a, err)
+		result, err = o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 2, 1)})
+		if err != nil || result.Verdicts[0] != directory.Applied || result.Index == 0 {
+			t.Errorf("after the election: got %v, %v; want an applied batch with its log index", result, err)
 		}
 		if s := l.dir.Streams(); len(s) != 1 || s[0].Seq != 2 || s[0].Gap {
-			t.Errorf("%+v", s)
+			t.Errorf("got the streams %+v, want both batches without a gap", s)
 		}
 	})
 }
 
-// TestOutbox_Repeats: senders that repeat their batches while there is no leader take no more room
-// than their first attempts. Nobody's batches are applied out of order for it.
+// Senders that retry while there is no leader do not fill the queue with copies of their batches. Removing those copies
+// does not reorder any batches, even if a sender that does not retry uses the same stream.
 func TestOutbox_Repeats(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
-		began := time.Now()
-		l.fault(func(context.Context, int) (bool, error) {
-			if time.Since(began) < time.Minute {
-				return false, cluster.ErrNoLeader
-			}
-			return false, nil
-		})
+	const (
+		numSenders = 20
+		largeBatch = 40_001 // keys, which take several entries
+		// Each sender has two batches, and two more are sent with Put.
+		wantBatches = 2*numSenders + 2
+		// The first batch of every other sender is large. All other batches have one key.
+		numLarge = numSenders / 2
+		wantKeys = numLarge*largeBatch + (wantBatches - numLarge)
+	)
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+		l.loseQuorum(time.Minute)
 		var senders sync.WaitGroup
-		for i := range 20 {
-			name, size := fmt.Sprint("mp-", i), 1+i%2*40_000 // also some that take several entries
+		for i := range numSenders {
+			name := fmt.Sprint("mp-", i)
+			size := 1
+			if i%2 == 1 {
+				size = largeBatch
+			}
 			senders.Go(func() {
 				for err := ErrQueued; err != nil; {
 					_, err = o.Try(within(t, 5*time.Second), []directory.Batch{store(name, 1, size), store(name, 2, 1)})
@@ -224,27 +244,28 @@ func TestOutbox_Repeats(t *testing.T) {
 			t.Error(err)
 		}
 		time.Sleep(30 * time.Second)
-		if f := o.Stats(); f.Bytes > 2*first {
-			t.Errorf("%d bytes after repeats, %d before", f.Bytes, first)
+		if stats := o.Stats(); stats.Bytes > 2*first {
+			t.Errorf("got %d queued bytes after the retries, want at most twice the initial %d", stats.Bytes, first)
 		}
 		senders.Wait()
 		for _, s := range l.dir.Streams() {
 			if s.Gap || s.Seq < 2 {
-				t.Errorf("%+v", s)
+				t.Errorf("got the stream %+v, want both batches without a gap", s)
 			}
 		}
-		if c := l.dir.BatchStats(); c.Applied < 42 || c.Late != 0 || c.Duplicate > 3*c.Applied {
-			t.Errorf("%+v", c)
+		if c := l.dir.BatchStats(); c.Applied < wantBatches || c.Late != 0 || c.Duplicate > 3*c.Applied {
+			t.Errorf("got %+v, want at least %d applied batches, none late and few duplicates", c, wantBatches)
 		}
-		if keys := l.dir.Chunks().Keys(); keys != 10*40_002+10*2+2 {
-			t.Errorf("%d keys", keys)
+		if keys := l.dir.Chunks().Keys(); keys != wantKeys {
+			t.Errorf("got %d keys, want %d", keys, wantKeys)
 		}
 	})
 }
 
-// TestOutbox_LeaderHangs: an attempt has an end. Its entry may have been applied.
+// An attempt that hangs times out and is retried. If it had taken effect, the sender is still told Applied, and gets
+// Duplicate only if it sends the batch again itself.
 func TestOutbox_LeaderHangs(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		l.fault(func(ctx context.Context, attempt int) (bool, error) {
 			if attempt > 1 {
 				return false, nil
@@ -252,38 +273,32 @@ func TestOutbox_LeaderHangs(t *testing.T) {
 			<-ctx.Done()
 			return true, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, ctx.Err())
 		})
-		a, err := o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, 1)})
-		if err != nil || a.Verdicts[0] != directory.Applied {
-			t.Errorf("%v, %v", a, err)
+		result, err := o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, 1)})
+		if err != nil || result.Verdicts[0] != directory.Applied {
+			t.Errorf("got %v, %v; want the verdict Applied", result, err)
 		}
-		a, err = o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, 1)})
-		if err != nil || a.Verdicts[0] != directory.Duplicate {
-			t.Errorf("%v, %v", a, err)
+		result, err = o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, 1)})
+		if err != nil || result.Verdicts[0] != directory.Duplicate {
+			t.Errorf("got %v, %v; want the verdict Duplicate", result, err)
 		}
 	})
 }
 
-// TestOutbox_Full: a full queue refuses at once, whole requests.
+// A full queue rejects a whole request at once.
 func TestOutbox_Full(t *testing.T) {
-	with(t, Options{MaxBytes: 10_000}, func(t *testing.T, o *Outbox, l *leader) {
-		began := time.Now()
-		l.fault(func(context.Context, int) (bool, error) {
-			if time.Since(began) < 2*time.Second {
-				return false, cluster.ErrNoLeader
-			}
-			return false, nil
-		})
-		// One that is larger than the queue is taken while nothing else waits.
+	withOutbox(t, Options{MaxBytes: 10_000}, func(t *testing.T, o *Outbox, l *leader) {
+		l.loseQuorum(2 * time.Second)
+		// An empty queue accepts a request even if it exceeds the limit.
 		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("a", 1, 1000)}); !errors.Is(err, ErrQueued) {
 			t.Error(err)
 		}
 		asked := time.Now()
-		if _, err := o.Put(within(t, time.Second),
-			[]directory.Batch{store("b", 1, 1), store("b", 2, 1)}); !errors.Is(err, ErrFull) || time.Since(asked) > 0 {
-			t.Errorf("%v after %v", err, time.Since(asked))
+		_, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 1, 1), store("b", 2, 1)})
+		if !errors.Is(err, ErrFull) || time.Since(asked) > 0 {
+			t.Errorf("got %v after %v, want ErrFull at once", err, time.Since(asked))
 		}
-		if f := o.Stats(); f.Refused != 2 {
-			t.Errorf("%+v", f)
+		if stats := o.Stats(); stats.Refused != 2 {
+			t.Errorf("got %+v, want 2 rejected batches", stats)
 		}
 		time.Sleep(2 * time.Second)
 		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 3, 1)}); err != nil {
@@ -292,21 +307,18 @@ func TestOutbox_Full(t *testing.T) {
 	})
 }
 
-// TestOutbox_Stop: a stop waits for the next leader, but not for ever.
+// A stopping outbox waits for the next leader, but only until its drain timeout.
 func TestOutbox_Stop(t *testing.T) {
-	for _, away := range []time.Duration{3 * time.Second, time.Hour} {
+	const stopAfter, defaultDrainTimeout = time.Second, 5 * time.Second
+	const givesUpAfter = stopAfter + defaultDrainTimeout
+	for _, outage := range []time.Duration{3 * time.Second, time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
 			l := newLeader()
 			began := time.Now()
-			l.fault(func(context.Context, int) (bool, error) {
-				if time.Since(began) < away {
-					return false, cluster.ErrNoLeader
-				}
-				return false, nil
-			})
+			l.loseQuorum(outage)
 			o := New(Options{Log: l, Directory: l.dir})
 			ctx, stop := context.WithCancel(t.Context())
-			time.AfterFunc(time.Second, stop)
+			time.AfterFunc(stopAfter, stop)
 			answers := make(chan error)
 			go func() {
 				_, err := o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, 1)})
@@ -320,12 +332,13 @@ func TestOutbox_Stop(t *testing.T) {
 				t.Error("Serve failed")
 			}
 			lost, took := o.Stats().Lost, time.Since(began)
-			if away < time.Minute && (err != nil || lost != 0 || took > away+time.Second) {
-				t.Errorf("%v, %d lost after %v", err, lost, took)
-			}
-			if away > time.Minute &&
-				(!errors.Is(err, ErrClosed) || lost != 1 || took < 6*time.Second || took > 6*time.Second+commitTime) {
-				t.Errorf("%v, %d lost after %v", err, lost, took)
+			if outage < givesUpAfter {
+				if err != nil || lost != 0 || took > outage+time.Second {
+					t.Errorf("got %v and %d lost batches after %v, want a commit after the outage", err, lost, took)
+				}
+			} else if !errors.Is(err, ErrClosed) || lost != 1 || took < givesUpAfter || took > givesUpAfter+commitTime {
+				t.Errorf("got %v and %d lost batches after %v, want ErrClosed and 1 after %v",
+					err, lost, took, givesUpAfter)
 			}
 			if _, err := o.Put(t.Context(), []directory.Batch{store("a", 2, 1)}); !errors.Is(err, ErrClosed) {
 				t.Error(err)
@@ -334,57 +347,58 @@ func TestOutbox_Stop(t *testing.T) {
 	}
 }
 
-// TestOutbox_Unfit: a batch that the log refuses for good takes no others with it.
+// A batch that the log rejects permanently does not affect the other batches of its entry.
 func TestOutbox_Unfit(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		l.fault(func(_ context.Context, attempt int) (bool, error) {
 			if attempt <= 2 { // both together, then the first alone
 				return false, cluster.ErrInvalid
 			}
 			return false, nil
 		})
-		a, err := o.Put(within(t, time.Second), []directory.Batch{store("a", 1, 1), store("a", 2, 1)})
-		if !errors.Is(err, cluster.ErrInvalid) || !slices.Equal(a.Verdicts, []directory.Verdict{0, directory.Applied}) {
-			t.Errorf("%v, %v", a, err)
+		result, err := o.Put(within(t, time.Second), []directory.Batch{store("a", 1, 1), store("a", 2, 1)})
+		want := []directory.Verdict{0, directory.Applied}
+		if !errors.Is(err, cluster.ErrInvalid) || !slices.Equal(result.Verdicts, want) {
+			t.Errorf("got %v, %v; want ErrInvalid, and only the second batch applied", result, err)
 		}
-		if f := o.Stats(); f.Lost != 1 {
-			t.Errorf("%+v", f)
+		if stats := o.Stats(); stats.Lost != 1 {
+			t.Errorf("got %+v, want 1 lost batch", stats)
 		}
 	})
 }
 
-// TestOutbox_Refused: the log of the process says that a limit of the state was reached, once.
+// A server declares two capacities more than the state has room for. That is logged once, for the first of them.
 func TestOutbox_Refused(t *testing.T) {
 	var log bytes.Buffer
-	with(t, Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}, func(t *testing.T, o *Outbox, _ *leader) {
+	logger := hclog.New(&hclog.LoggerOptions{Output: &log})
+	withOutbox(t, Options{Logger: logger}, func(t *testing.T, o *Outbox, _ *leader) {
 		batches := make([]directory.Batch, directory.MaxCapacities+2)
 		for i := range batches {
 			batches[i] = directory.Batch{Holder: chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: fmt.Sprint(i)},
 				Seq: int64(i + 1), Type: directory.Config}
 		}
-		a, err := o.Put(within(t, time.Second), batches)
-		if err != nil || a.Verdicts[directory.MaxCapacities-1] != directory.Applied ||
-			a.Verdicts[directory.MaxCapacities] != directory.Refused {
-			t.Errorf("%v, %v", a, err)
+		result, err := o.Put(within(t, time.Second), batches)
+		if err != nil || result.Verdicts[directory.MaxCapacities-1] != directory.Applied ||
+			result.Verdicts[directory.MaxCapacities] != directory.Refused {
+			t.Errorf("got %v, %v; want only the batches within the limit applied", result, err)
 		}
 	})
-	said := log.String()
-	if strings.Count(said, "a limit of the replicated state was reached") != 1 ||
-		!strings.Contains(said, "instance=a seq=65") {
-		t.Error(said)
+	logged := log.String()
+	if strings.Count(logged, "a limit of the replicated state was reached") != 1 ||
+		!strings.Contains(logged, fmt.Sprint("instance=a seq=", directory.MaxCapacities+1)) {
+		t.Errorf("got the log %q, want one message about the first rejected batch", logged)
 	}
 }
 
-// TestOutbox_Large: a batch that takes many entries has one verdict, and others do not wait for
-// all of them.
+// A batch that takes many entries gets one verdict, and other instances do not have to wait for all of those entries.
 func TestOutbox_Large(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		const hashes = 100_000
 		large := make(chan error)
 		go func() {
-			a, err := o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, hashes), store("a", 2, 1)})
-			if !slices.Equal(a.Verdicts, []directory.Verdict{directory.Applied, directory.Applied}) {
-				t.Error(a)
+			result, err := o.Put(within(t, time.Minute), []directory.Batch{store("a", 1, hashes), store("a", 2, 1)})
+			if !slices.Equal(result.Verdicts, allApplied) {
+				t.Errorf("got %v, want two applied batches", result)
 			}
 			large <- err
 		}()
@@ -392,170 +406,189 @@ func TestOutbox_Large(t *testing.T) {
 		began := time.Now()
 		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 1, 1)}); err != nil ||
 			time.Since(began) > 2*commitTime {
-			t.Errorf("%v after %v", err, time.Since(began))
+			t.Errorf("the small batch: got %v after %v, want success within two commits", err, time.Since(began))
 		}
 		if l.dir.Chunks().Keys() > hashes {
-			t.Error("the large one was first")
+			t.Error("the small batch has waited for the large one")
 		}
 		if err := <-large; err != nil || l.dir.Chunks().Keys() != hashes+2 {
-			t.Errorf("%v, %d keys", err, l.dir.Chunks().Keys())
+			t.Errorf("got %v and %d keys, want %d keys", err, l.dir.Chunks().Keys(), hashes+2)
 		}
 	})
 }
 
-// TestOutbox_Contents: the log gets the tokens of a chunk once, until the state begins to
-// forget them.
+// Below format level 4, the state keeps token IDs in two generations of half the memory each. The token IDs of a chunk
+// are written to the log only once per generation.
 func TestOutbox_Contents(t *testing.T) {
-	const memory = 32 << 10
-	with(t, Options{TokenMemory: memory}, func(t *testing.T, o *Outbox, l *leader) {
+	const memory, numChunks = 32 << 10, 100
+	hashOf := func(chunk int) []byte { return fmt.Appendf(nil, "%032d", chunk) }
+	withOutbox(t, Options{TokenMemory: memory}, func(t *testing.T, o *Outbox, l *leader) {
 		seq := int64(0)
+		// put reports a chunk twice in one request, as a server with two tiers does.
 		put := func(chunk int) {
 			seq += 2
-			l1, l2 := store("a", seq-1, 1), store("a", seq, 1)
+			batches := []directory.Batch{store("a", seq-1, 1), store("a", seq, 1)}
 			wanted := o.TokenIDFilter()
-			for _, b := range []*directory.Batch{&l1, &l2} {
-				if wanted == nil || !wanted(fmt.Appendf(nil, "%032d", chunk)) {
+			for i := range batches {
+				if wanted == nil || !wanted(hashOf(chunk)) {
 					continue
 				}
-				b.Contents = []directory.ChunkTokens{
-					{Hash: fmt.Appendf(nil, "%032d", chunk), Tokens: make([]uint32, 256)}}
-				b.Contents[0].Tokens[0], b.Contents[0].Tokens[1] = uint32(chunk), 1<<31
+				ids := make([]uint32, 256)
+				ids[0] = uint32(chunk)
+				ids[1] = 1 << 31 // makes every ID take four bytes
+				batches[i].Contents = []directory.ChunkTokens{{Hash: hashOf(chunk), Tokens: ids}}
 			}
-			if _, err := o.Put(within(t, time.Second), []directory.Batch{l1, l2}); err != nil {
+			if _, err := o.Put(within(t, time.Second), batches); err != nil {
 				t.Fatal(err)
 			}
 		}
 		l.dir.Level = func() int { return registry.Level3 }
 		put(0)
-		_, one := l.dir.CurrentGeneration()
+		_, chunkBytes := l.dir.CurrentGeneration()
 		for range 10 {
 			put(0)
 		}
-		if _, bytes := l.dir.CurrentGeneration(); bytes != one || one == 0 {
-			t.Errorf("%d bytes for the same chunk, at first %d", bytes, one)
+		if _, bytes := l.dir.CurrentGeneration(); bytes != chunkBytes || chunkBytes == 0 {
+			t.Errorf("got %d bytes after repeating one chunk, want the initial %d", bytes, chunkBytes)
 		}
-		for chunk := range 100 {
+
+		for chunk := range numChunks {
 			put(chunk)
-			if _, bytes := l.dir.CurrentGeneration(); bytes > memory/2+one {
-				t.Fatalf("%d bytes", bytes)
+			if _, bytes := l.dir.CurrentGeneration(); bytes > memory/2+chunkBytes {
+				t.Fatalf("got a generation of %d bytes, want at most one chunk more than %d", bytes, memory/2)
 			}
 		}
 		known := 0
-		for chunk := range 100 {
-			if c, ok := l.dir.ChunkTokens(fmt.Appendf(nil, "%032d", chunk)); ok && c.Tokens[0] == uint32(chunk) {
+		for chunk := range numChunks {
+			if c, ok := l.dir.ChunkTokens(hashOf(chunk)); ok && c.Tokens[0] == uint32(chunk) {
 				known++
 			}
 		}
-		if most := int(memory / one); known < most/2 || known > most+2 {
-			t.Errorf("%d contents are known, and there is room for %d", known, most)
+		// At least one generation is full, and each may exceed its share by one chunk.
+		if capacity := int(memory / chunkBytes); known < capacity/2 || known > capacity+2 {
+			t.Errorf("got the token IDs of %d chunks, want %d to %d", known, capacity/2, capacity+2)
 		}
 	})
 }
 
-// TestOutbox_Wanted: what a generation has no room for within seconds is left out.
+// Below format level 4, a full generation of token IDs is replaced only after minGenerationAge. Until then, the filter
+// rejects new token IDs.
 func TestOutbox_Wanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		const memory = 8000
 		d := &directory.Directory{Level: func() int { return registry.Level3 }}
-		o := New(Options{Directory: d, TokenMemory: 8000})
-		report := func(generation uint64, hash string) {
+		o := New(Options{Directory: d, TokenMemory: memory})
+		// fillGeneration begins a generation, and fills it with a single chunk.
+		fillGeneration := func(generation uint64, hash string) {
 			d.RotateGenerations(generation)
 			d.Apply(&directory.Batch{Type: directory.Store,
-				Contents: []directory.ChunkTokens{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
+				Contents: []directory.ChunkTokens{{Hash: []byte(hash), Tokens: make([]uint32, memory/2)}}})
 		}
 		wants := func(hash string) bool {
 			wanted := o.TokenIDFilter()
 			return wanted != nil && wanted([]byte(hash))
 		}
 		time.Sleep(minGenerationAge)
-		report(0, "first")
+		fillGeneration(0, "first")
 		if wants("first") || !wants("second") {
-			t.Error("a generation that is full for long does not take what is new, or takes what it has")
+			t.Error("with an old, full generation, the filter should accept only the chunk that it lacks")
 		}
-		report(1, "second")
+		fillGeneration(1, "second")
 		if wants("third") {
-			t.Error("a young generation takes more than it has room for")
+			t.Error("with a new, full generation, the filter should reject a new chunk")
 		}
-		time.Sleep(minGenerationAge - 1)
+		time.Sleep(minGenerationAge - time.Nanosecond)
 		if wants("third") {
-			t.Error("a young generation takes more than it has room for")
+			t.Error("just before minGenerationAge, the filter should still reject a new chunk")
 		}
 		time.Sleep(time.Nanosecond)
 		if !wants("third") || !wants("first") || wants("second") {
-			t.Error("the next generation does not begin")
+			t.Error("at minGenerationAge, the filter should accept the chunks that the current generation lacks")
 		}
 		if wanted := o.TokenIDFilter(); !wanted([]byte("third")) || wanted([]byte("third")) {
-			t.Error("a content is not read once of a request")
+			t.Error("the filter should accept a chunk exactly once per request")
 		}
 		if New(Options{Directory: d}).TokenIDFilter() != nil {
-			t.Error("contents are wanted without memory")
+			t.Error("got a filter without TokenMemory, want nil")
 		}
 	})
 }
 
-// TestOutbox_LevelRises: the log refuses events until all replicas know them.
+// The outbox retries an entry that the log rejects because the cluster's format level is still too low.
 func TestOutbox_LevelRises(t *testing.T) {
-	with(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
+	withOutbox(t, Options{}, func(t *testing.T, o *Outbox, l *leader) {
 		l.fault(func(_ context.Context, attempt int) (bool, error) {
 			if attempt > 3 {
 				return false, nil
 			}
 			return false, fmt.Errorf("%w: not yet", cluster.ErrLevel)
 		})
-		a, err := o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 1, 1000)})
-		if err != nil || a.Verdicts[0] != directory.Applied {
-			t.Error(a, err)
+		result, err := o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 1, 1000)})
+		if err != nil || result.Verdicts[0] != directory.Applied {
+			t.Errorf("got %v, %v; want the verdict Applied", result, err)
 		}
 	})
 }
 
-// TestOutbox_Feed: what is read from sources gets into the log in order, each position with or after the
-// batches before it, and none is taken beyond the bound.
+// The records of each source are applied in order despite failed attempts. A source's position is never committed
+// before the batches that precede it, and the queue stays within its limit.
 func TestOutbox_Feed(t *testing.T) {
 	const records = 300
-	with(t, Options{MaxBytes: 50_000}, func(t *testing.T, o *Outbox, l *leader) {
-		l.fault(func(_ context.Context, attempt int) (bool, error) {
-			return attempt%5 == 0, []error{nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil}[attempt%4]
+	sources := []string{"x", "y", "z"}
+	// Every tenth record is empty. The others have one batch for each of the source's two servers. seqAfter returns
+	// the sequence number that these servers have reached after n records.
+	const serversPerSource = 2
+	seqAfter := func(n int64) int64 { return n - n/10 }
+
+	withOutbox(t, Options{MaxBytes: 50_000}, func(t *testing.T, o *Outbox, l *leader) {
+		outcomes := []error{nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil}
+		l.fault(func(_ context.Context, attempt int) (apply bool, err error) {
+			return attempt%5 == 0, outcomes[attempt%len(outcomes)]
 		})
-		ended := make(chan error, 3*records)
-		var sources sync.WaitGroup
-		for _, source := range []string{"x", "y", "z"} {
-			sources.Go(func() {
+		checkPosition := func(source string) {
+			position := l.dir.Position(source)
+			l.Len() // Waits for the entry that advanced the position, which applies its batches afterwards.
+			for _, s := range l.dir.Streams() {
+				if strings.HasPrefix(s.Instance, source) && s.Seq < seqAfter(position) {
+					t.Errorf("%s is at position %d, but %s is only at batch %d", source, position, s.Instance, s.Seq)
+				}
+			}
+		}
+		ended := make(chan error, len(sources)*records)
+		var feeding sync.WaitGroup
+		for _, source := range sources {
+			feeding.Go(func() {
 				for n := int64(1); n <= records; n++ {
-					seq := n - n/10
-					batches := []directory.Batch{store(source+"-1", seq, 5), store(source+"-2", seq, 5)}
-					if n%10 == 0 {
-						batches = nil // a record without any
+					var batches []directory.Batch
+					if n%10 != 0 {
+						seq := seqAfter(n)
+						batches = []directory.Batch{store(source+"-1", seq, 5), store(source+"-2", seq, 5)}
 					}
-					if err := o.Feed(source, []directory.Position{{Source: source, Next: n}}, batches,
-						func(err error) { ended <- err }); err != nil {
+					positions := []directory.Position{{Source: source, Next: n}}
+					if err := o.Feed(source, positions, batches, func(err error) { ended <- err }); err != nil {
 						t.Error(err)
 					}
-					if f := o.Stats(); f.Bytes > f.MaxBytes {
-						t.Errorf("%+v", f)
+					if stats := o.Stats(); stats.Bytes > stats.MaxBytes {
+						t.Errorf("got %+v, want a queue within its limit", stats)
 					}
-					at := l.dir.Position(source)
-					l.Len() // Waits for the entry that advanced the position, which applies its batches afterwards.
-					for _, s := range l.dir.Streams() {
-						if strings.HasPrefix(s.Instance, source) && s.Seq < at-at/10 {
-							t.Errorf("%s is read up to %d, and %s up to %d", source, at, s.Instance, s.Seq)
-						}
-					}
+					checkPosition(source)
 				}
 			})
 		}
-		sources.Wait()
-		for range 3 * records {
+		feeding.Wait()
+		for range len(sources) * records {
 			if err := <-ended; err != nil {
 				t.Error(err)
 			}
 		}
-		for _, source := range []string{"x", "y", "z"} {
-			if at := l.dir.Position(source); at != records {
-				t.Errorf("%s is read up to %d", source, at)
+		for _, source := range sources {
+			if position := l.dir.Position(source); position != records {
+				t.Errorf("%s: got position %d, want %d", source, position, records)
 			}
 		}
-		if c := l.dir.BatchStats(); c.Applied != 3*2*records*9/10 || c.Late+c.Refused != 0 {
-			t.Errorf("%+v", c)
+		want := uint64(len(sources)*serversPerSource) * uint64(seqAfter(records))
+		if c := l.dir.BatchStats(); c.Applied != want || c.Late+c.Refused != 0 {
+			t.Errorf("got %+v, want %d applied batches, and none late or rejected", c, want)
 		}
 	})
 }
