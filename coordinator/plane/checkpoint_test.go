@@ -19,9 +19,10 @@ func TestCheckpointImport_FilesNotFound(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(used, "metadata.json"), []byte("{}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for path, mistake := range map[string]bool{
-		filepath.Join(used, "metdata.json"): true, filepath.Join(used, "volume", "metadata.json"): true,
-		filepath.Join(empty, "metadata.json"): false,
+	for path, isMistake := range map[string]bool{
+		filepath.Join(used, "metdata.json"):            true, // a typo
+		filepath.Join(used, "volume", "metadata.json"): true, // a missing volume
+		filepath.Join(empty, "metadata.json"):          false,
 	} {
 		for _, files := range []lmckpt.Paths{{Checkpoint: path}, {Metadata: path}} {
 			for _, hasPeers := range []bool{false, true} {
@@ -30,10 +31,18 @@ func TestCheckpointImport_FilesNotFound(t *testing.T) {
 					Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}}
 				p.opts.Files = files
 				_, err := p.prepareCheckpointImport()
-				refused := mistake && !hasPeers
-				if (err != nil) != refused || refused && !strings.Contains(err.Error(), path) ||
-					strings.Contains(log.String(), path) != (mistake && hasPeers) {
-					t.Errorf("%+v with peers = %t: %v, log %q", files, hasPeers, err, log.String())
+
+				// A mistake stops a single replica. With peers, which may have the files, it causes only a warning.
+				wantErr := isMistake && !hasPeers
+				wantWarning := isMistake && hasPeers
+				if (err != nil) != wantErr {
+					t.Errorf("%+v with peers = %t: got the error %v, want one: %t", files, hasPeers, err, wantErr)
+				} else if err != nil && !strings.Contains(err.Error(), path) {
+					t.Errorf("%+v: got the error %v, want it to name the file", files, err)
+				}
+				if strings.Contains(log.String(), path) != wantWarning {
+					t.Errorf("%+v with peers = %t: got the log %q, want a warning: %t",
+						files, hasPeers, log.String(), wantWarning)
 				}
 			}
 		}
