@@ -23,13 +23,16 @@ const (
 // authorize decides whether a request may send events.
 func (s *replicaSet) authorize(req *http.Request) (credential, verdict) {
 	c, isConfigured := s.keys.credentialOf(req.Header)
-	if isConfigured && !s.keys.hasOtherKey() { // Otherwise, a revoked key could write by means of its successor.
+	// If the cluster has accepted another key, the configured one may have been revoked. It must then be checked too,
+	// or the relay would deliver its events with the other key.
+	if isConfigured && !s.keys.hasOtherKey() {
 		return c, accepted
 	}
 	v, isRecent := s.keys.recentVerdict(c)
 	if !isRecent {
 		v = s.verify(context.WithoutCancel(req.Context()), c)
 	}
+	// Even during an outage, a request without a key is rejected if the MP servers are known to use one.
 	if _, serversHaveKeys := s.keys.own(); v == unverified && c == anonymous && serversHaveKeys {
 		return c, unauthorized
 	}
@@ -87,7 +90,12 @@ func (r *Relay) credentialFor(unverifiedSender string) (c credential, isFinal bo
 		return own, false
 	}
 	c, isKnown := r.replicas.keys.find(unverifiedSender)
-	return c, isKnown || own != anonymous && time.Since(r.startedAt) > senderTimeout
+	if isKnown {
+		return c, true
+	}
+	// The relay has restarted, and the sender has not presented its key since. The events are sent without a key, and
+	// a refusal is final only when there is no point in waiting for the sender any longer.
+	return c, own != anonymous && time.Since(r.startedAt) > senderTimeout
 }
 
 // isSentWithoutKey reports whether req is one of the two requests that MP servers send without their API key: peer

@@ -19,6 +19,7 @@ type securedCluster struct {
 	keys   []string // none while the cluster is down; "" admits requests without a key
 }
 
+// accept replaces the cluster's keys. Without any, the cluster is down, as it is at the start of a test.
 func (c *securedCluster) accept(keys ...string) {
 	c.keysMu.Lock()
 	defer c.keysMu.Unlock()
@@ -75,16 +76,19 @@ func restart(t *testing.T, old *Relay) *Relay {
 
 const heartbeat = "PUT /instances/mp-1/heartbeat"
 
+// forbiddenBatch is the sequence number of a batch that must never reach the cluster. If it did, it would leave a gap.
+const forbiddenBatch = 9
+
 func TestAuth_OtherClientsNeitherBorrowNorReplaceTheKey(t *testing.T) {
 	for _, relayKey := range []string{"server", "", "revoked"} {
 		withSecuredCluster(t, relayKey, func(t *testing.T, c *securedCluster, r *Relay) {
 			c.accept("server")
 			wantStatus(t, r, 200, "POST /events", "server", eventBody(1))
-			wantStatus(t, r, 401, "POST /events", "", eventBody(9))
-			wantStatus(t, r, 401, "POST /events", "revoked", eventBody(9))
-			wantStatus(t, r, 403, "POST /events", "router", eventBody(9))
+			wantStatus(t, r, 401, "POST /events", "", eventBody(forbiddenBatch))
+			wantStatus(t, r, 401, "POST /events", "revoked", eventBody(forbiddenBatch))
+			wantStatus(t, r, 403, "POST /events", "router", eventBody(forbiddenBatch))
 			for i := range 2 * maxCredentials {
-				wantStatus(t, r, 401, "POST /events", fmt.Sprint("wrong-", i), eventBody(9))
+				wantStatus(t, r, 401, "POST /events", fmt.Sprint("wrong-", i), eventBody(forbiddenBatch))
 			}
 			wantStatus(t, r, 200, "POST /query", "router", "{}")
 			wantStatus(t, r, 200, "GET /instances", "", "")
@@ -97,13 +101,20 @@ func TestAuth_OtherClientsNeitherBorrowNorReplaceTheKey(t *testing.T) {
 	}
 }
 
+// While the cluster is down, the relay acknowledges events with any key. Afterward, it delivers only those whose key
+// the cluster accepts, even if the relay has restarted and must wait for the server to present its key again.
 func TestAuth_OutageLosesOnlyUnauthorizedEvents(t *testing.T) {
-	for _, tt := range []struct{ relayKey, serverKey string }{{"k", "k"}, {"old", "new"}, {"", "k"}, {"unused", ""}} {
+	for _, tt := range []struct{ relayKey, serverKey string }{
+		{relayKey: "k", serverKey: "k"},
+		{relayKey: "old", serverKey: "new"},
+		{relayKey: "", serverKey: "k"},
+		{relayKey: "unused", serverKey: ""},
+	} {
 		for _, restarts := range []bool{false, true} {
 			withSecuredCluster(t, tt.relayKey, func(t *testing.T, c *securedCluster, r *Relay) {
 				wantStatus(t, r, 200, "POST /events", tt.serverKey, eventBody(1))
 				if tt.serverKey != "" {
-					wantStatus(t, r, 200, "POST /events", "wrong", eventBody(9))
+					wantStatus(t, r, 200, "POST /events", "wrong", eventBody(forbiddenBatch))
 				}
 				wantStatus(t, r, 200, "POST /events", tt.serverKey, eventBody(2))
 				if restarts {
@@ -133,6 +144,8 @@ func TestAuth_QueueSurvivesKeyRotation(t *testing.T) {
 	})
 }
 
+// Events that were accepted without a key are still delivered once the cluster requires one. Later requests without a
+// key are rejected, whether the cluster is up or down (no keys).
 func TestAuth_FollowsAClusterThatEnablesAuthentication(t *testing.T) {
 	for _, laterKeys := range [][]string{{"k"}, nil} {
 		withSecuredCluster(t, "k", func(t *testing.T, c *securedCluster, r *Relay) {
@@ -144,7 +157,7 @@ func TestAuth_FollowsAClusterThatEnablesAuthentication(t *testing.T) {
 			deliverAll(t, r)
 			c.wantAllUpTo(t, 1)
 			c.accept(laterKeys...)
-			wantStatus(t, r, 401, "POST /events", "", eventBody(9))
+			wantStatus(t, r, 401, "POST /events", "", eventBody(forbiddenBatch))
 		})
 	}
 }

@@ -32,13 +32,13 @@ func TestDeliver_FailsOverAndKeepsOrder(t *testing.T) {
 		first       replicaFunc
 		maxDuration time.Duration
 	}{
-		"refuses connections": {refusesConnection, 0},
-		"resets":              {resetsConnection, 0},
-		"hangs":               {hangs, minDeliveryTimeout},
-		"has no leader":       {respondsWith(503, `{"detail":"no leader","code":"no_leader"}`), 0},
-		"runs an old version": {respondsWith(404, `{"detail":"Not Found"}`), 0},
-		"rejects the API key": {respondsWith(401, `{"detail":"Invalid or missing API key"}`), 0},
-		"redirects":           {respondsWith(307, ""), 0},
+		"refuses connections": {first: refusesConnection},
+		"resets":              {first: resetsConnection},
+		"hangs":               {first: hangs, maxDuration: minDeliveryTimeout},
+		"has no leader":       {first: respondsWith(503, `{"detail":"no leader","code":"no_leader"}`)},
+		"runs an old version": {first: respondsWith(404, `{"detail":"Not Found"}`)},
+		"rejects the API key": {first: respondsWith(401, `{"detail":"Invalid or missing API key"}`)},
+		"redirects":           {first: respondsWith(307, "")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -92,10 +92,24 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 		rejections int
 		grace      time.Duration // before the rejections count
 	}{
-		"invalid":      {respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1, 0},
-		"too large":    {respondsWith(413, `{"detail":"the body is larger","code":"too_large"}`), maxRejections, 0},
-		"server error": {respondsWith(500, `{"detail":"a bug","code":"internal"}`), maxRejections, refusalGrace},
-		"proxy limit":  {respondsWith(413, "<html>Request Entity Too Large</html>"), maxRejections, refusalGrace},
+		"invalid": {
+			respond:    respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`),
+			rejections: 1,
+		},
+		"too large": {
+			respond:    respondsWith(413, `{"detail":"the body is larger","code":"too_large"}`),
+			rejections: maxRejections,
+		},
+		"server error": {
+			respond:    respondsWith(500, `{"detail":"a bug","code":"internal"}`),
+			rejections: maxRejections,
+			grace:      refusalGrace,
+		},
+		"proxy limit": {
+			respond:    respondsWith(413, "<html>Request Entity Too Large</html>"),
+			rejections: maxRejections,
+			grace:      refusalGrace,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -105,6 +119,7 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 						t.Errorf("got headers %v, want the API key k", req.Header)
 					}
 					if rejections < c.rejections {
+						// Like the relay, count only rejections of the uncompressed body after the grace period.
 						isPlain := req.Header.Get("Content-Encoding") == ""
 						if isPlain && (c.grace == 0 || time.Since(began) > c.grace) {
 							rejections++

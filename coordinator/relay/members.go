@@ -37,8 +37,8 @@ const (
 	membersFile = "replicas.json"
 )
 
-// savedMembers is what the relay has learned. It applies only to the same seeds, because others may belong to another
-// cluster.
+// savedMembers is what the relay has learned about the cluster. It is valid only for the same seeds, the URLs in
+// --coordinator, because other seeds may belong to another cluster.
 type savedMembers struct {
 	Seeds     []string          `json:"seeds"`
 	ClusterID string            `json:"cluster_id"`
@@ -53,9 +53,9 @@ type memberWatcher struct {
 	path     string
 
 	known     savedMembers
-	isUnsaved bool
+	isUnsaved bool                // true if known differs from the file at path
 	members   []memberlist.Member // the list for which the addresses were last checked
-	locateAt  time.Time
+	locateAt  time.Time           // when to check them again, even if the list is unchanged
 }
 
 // newMemberWatcher returns a watcher that has added the replicas of the previous run.
@@ -63,7 +63,7 @@ func (r *Relay) newMemberWatcher() *memberWatcher {
 	w := &memberWatcher{replicas: r.replicas, logger: r.Logger, path: filepath.Join(r.DataDir, membersFile)}
 	w.known.Seeds = slices.Sorted(slices.Values(r.Replicas))
 	var saved savedMembers
-	text, _ := os.ReadFile(w.path) // Without a valid file, the seeds have to do.
+	text, _ := os.ReadFile(w.path) // Without a valid file, the relay starts with only the seeds.
 	if json.Unmarshal(text, &saved) == nil && slices.Equal(saved.Seeds, w.known.Seeds) {
 		w.known = saved
 		w.replicas.setLearned(saved.URLs)
@@ -96,7 +96,9 @@ func (w *memberWatcher) refresh(ctx context.Context) error {
 		if !slices.Equal(view.Members, w.members) || time.Now().After(w.locateAt) {
 			w.locateAll(ctx, view, replica.Scheme, isDirect)
 		}
-		w.isUnsaved = w.isUnsaved && w.save() != nil // The disk may be full.
+		if w.isUnsaved && w.save() == nil { // If the disk is full, the next refresh tries again.
+			w.isUnsaved = false
+		}
 		return nil
 	}
 	return errors.Join(errs...)
@@ -104,16 +106,9 @@ func (w *memberWatcher) refresh(ctx context.Context) error {
 
 // locateAll finds an address for each member. It prefers the seeds, so that no replica is listed under two names.
 func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, scheme string, isDirect bool) {
-	seeds := map[string]string{}
-	leadElsewhere := !isDirect
-	for _, seed := range w.replicas.seeds {
-		if found, isDirect, err := w.fetch(ctx, seed); err == nil && isDirect && found.ClusterID == view.ClusterID {
-			seeds[found.NodeID] = seed.String()
-		} else if err == nil {
-			leadElsewhere = true
-		}
-	}
-	if len(seeds) == 0 && leadElsewhere {
+	seeds, someLeadElsewhere := w.identifySeeds(ctx, view.ClusterID)
+	if len(seeds) == 0 && (someLeadElsewhere || !isDirect) {
+		// The members' own addresses would bypass the operator's proxy, or belong to a former cluster.
 		if w.members == nil || len(w.known.URLs) > 0 {
 			w.logger.Info("using only --coordinator, which leads to a proxy, through NAT or to a new cluster")
 			w.setKnown(nil)
@@ -131,7 +126,8 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 		}
 		if !ok {
 			delay = locateRetry
-			address, ok = w.known.URLs[member.NodeID] // It may only be restarting.
+			// The member may only be restarting, so keep its previous address.
+			address, ok = w.known.URLs[member.NodeID]
 			ok = ok && w.known.ClusterID == view.ClusterID
 		}
 		if ok {
@@ -148,14 +144,36 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 	}
 }
 
+// identifySeeds returns the URLs of the seeds that lead directly to a replica of the cluster, by node ID. It also
+// reports whether any seed has responded through a proxy or for another cluster.
+func (w *memberWatcher) identifySeeds(
+	ctx context.Context, clusterID string,
+) (urls map[string]string, someLeadElsewhere bool) {
+	urls = map[string]string{}
+	for _, seed := range w.replicas.seeds {
+		view, isDirect, err := w.fetch(ctx, seed)
+		if err != nil {
+			continue
+		}
+		if isDirect && view.ClusterID == clusterID {
+			urls[view.NodeID] = seed.String()
+		} else {
+			someLeadElsewhere = true
+		}
+	}
+	return urls, someLeadElsewhere
+}
+
+// setKnown replaces the learned URLs, which are keyed by node ID.
 func (w *memberWatcher) setKnown(urls map[string]string) {
 	w.known.URLs = urls
 	w.isUnsaved = true
 	w.replicas.setLearned(urls)
 }
 
-// locate returns the URL of a member's port for MP servers. The member may advertise its other REST port, which a
-// firewall may close, so it first tries the ports of other replicas.
+// locate returns the URL of a member's port for MP servers, and whether the member has responded there. The URL that a
+// member advertises may have its other REST port, which a firewall may block. locate therefore first tries the ports
+// that the responding replica and the first seed use, and only then asks the member at its advertised URL.
 func (w *memberWatcher) locate(
 	ctx context.Context, view memberlist.View, member memberlist.Member, scheme string,
 ) (string, bool) {

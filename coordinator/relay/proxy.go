@@ -125,6 +125,7 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 			}
 		case result := <-results:
 			delete(running, result.replica)
+			// A body that is too large to buffer cannot be sent again once a connection has begun to read it.
 			bodyConsumed := unbuffered != nil && (result.err == nil || errors.Is(result.err, errWrongURL))
 			if result.isFinal(idempotent) || bodyConsumed {
 				list.preferred.Store(result.replica)
@@ -132,17 +133,19 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 				return result.resp, result.err
 			}
 			// Prefer a response to a transport error, and a permanent failure to a transient one.
-			if bestFailure.resp == nil || result.err == nil && !isTransient(result.resp) {
+			isPermanent := result.err == nil && !isTransient(result.resp)
+			if bestFailure.resp == nil || isPermanent {
 				bestFailure.closeBody()
 				bestFailure = result
 			} else {
 				result.closeBody()
 			}
 			onlyWrongURLs = onlyWrongURLs && errors.Is(result.err, errWrongURL)
+			retryIsPointless := onlyWrongURLs || bestFailure.isNotWorthRetrying(req)
 			switch {
 			case attempts%numReplicas != 0: // This round has untried replicas.
 				nextAttempt = time.After(0)
-			case !idempotent, len(running) == 0 && (onlyWrongURLs || bestFailure.isNotWorthRetrying(req)):
+			case !idempotent, len(running) == 0 && retryIsPointless:
 				return bestFailure.resp, bestFailure.err
 			default:
 				nextAttempt = time.After(roundDelay.Next())
@@ -194,7 +197,8 @@ func (r *attemptResult) isFinal(idempotent bool) bool {
 	switch {
 	case !idempotent && r.err != nil:
 		opErr, isOpErr := errors.AsType[*net.OpError](r.err)
-		return (!isOpErr || opErr.Op != "dial") && !errors.Is(r.err, errWrongURL)
+		neverConnected := isOpErr && opErr.Op == "dial"
+		return !neverConnected && !errors.Is(r.err, errWrongURL)
 	case !idempotent:
 		return !wasNotExecuted(r.resp)
 	case r.err != nil:

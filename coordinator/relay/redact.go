@@ -31,14 +31,15 @@ func copyWithoutTokenIDs(out io.ByteWriter, in io.ByteReader) error {
 		}
 		switch {
 		case inArray && b != ']':
-			continue
+			continue // Drop the elements.
 		case inArray:
 			inArray = false
 		case matched < len(tokenIDsKey) && b == tokenIDsKey[matched]:
 			matched++
 		case matched == len(tokenIDsKey) && (b == ':' || b <= ' '):
+			// A colon and white space separate the key from its value.
 		case b == '"':
-			matched = 1
+			matched = 1 // The match has failed, but this quote may begin the key.
 		default:
 			inArray = matched == len(tokenIDsKey) && b == '['
 			matched = 0

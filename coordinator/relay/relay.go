@@ -103,8 +103,15 @@ func (o Options) validate() (replicas []*url.URL, err error) {
 // isOwnAddress reports whether a URL obviously leads to the listen address. headerRelay catches the other loops.
 func isOwnAddress(u *url.URL, listen string) bool {
 	host, port, _ := net.SplitHostPort(listen)
-	return u.Port() == port && (u.Hostname() == host || u.Hostname() == "localhost" && host == "127.0.0.1" ||
-		loopback.IsWildcard(host) && loopback.Is(u.Hostname()))
+	switch {
+	case u.Port() != port:
+		return false
+	case u.Hostname() == host:
+		return true
+	case u.Hostname() == "localhost" && host == "127.0.0.1":
+		return true
+	}
+	return loopback.IsWildcard(host) && loopback.Is(u.Hostname())
 }
 
 // Relay is the relay server. Create a Relay with New, and then call Open and Serve.

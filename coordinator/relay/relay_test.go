@@ -71,7 +71,8 @@ func postEvents(url, body string) (status int) {
 // The relay is killed repeatedly at random moments while the replicas fail some requests. Every acknowledged batch
 // arrives, in order.
 func TestRelay_DeliversAcknowledgedEventsDespiteCrashes(t *testing.T) {
-	coord, calls := &fakeCoordinator{accepted: make(chan int, 1000)}, atomic.Int64{}
+	coord := &fakeCoordinator{accepted: make(chan int, 1000)}
+	var calls atomic.Int64
 	var replicas []string
 	for range 2 {
 		s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
@@ -100,8 +101,8 @@ func TestRelay_DeliversAcknowledgedEventsDespiteCrashes(t *testing.T) {
 			_ = cmd.Process.Kill()
 			_ = cmd.Wait()
 		}()
-		for after := rand.IntN(20); ; after-- {
-			if after == 0 {
+		for batchesUntilKill := rand.IntN(20); ; batchesUntilKill-- {
+			if batchesUntilKill == 0 {
 				close(kill)
 			}
 			// An unacknowledged batch is sent again with the same number, although it may have arrived.
@@ -121,15 +122,13 @@ func TestRelay_DeliversAcknowledgedEventsDespiteCrashes(t *testing.T) {
 	if status := postEvents(url, eventBody(seq)); status != http.StatusOK {
 		t.Fatalf("got status %d, want 200", status)
 	}
-	for deadline := time.After(time.Minute); ; {
+	deadline := time.After(time.Minute)
+	for latest := 0; latest < seq; {
 		select {
-		case got := <-coord.accepted:
-			if got < seq {
-				continue
-			}
+		case latest = <-coord.accepted:
 		case <-deadline:
+			t.Fatalf("got batches up to %d within a minute, want %d", latest, seq)
 		}
-		break
 	}
 	coord.wantAllUpTo(t, seq)
 }
