@@ -32,7 +32,7 @@ func TestHashes_AsLMCache(t *testing.T) {
 		t.Fatal(err)
 	}
 	if len(file.Rows) != 54 {
-		t.Errorf("%d rows", len(file.Rows))
+		t.Errorf("got %d recorded prompts, want 54", len(file.Rows))
 	}
 	for _, r := range file.Rows {
 		h, err := New(r.Algorithm, r.ChunkSize)
@@ -46,19 +46,19 @@ func TestHashes_AsLMCache(t *testing.T) {
 			width = 8
 		}
 		var hashes []string
-		var before []byte
+		var parent []byte
 		for hash := range slices.Chunk(got, width) {
 			at := len(hashes) * r.ChunkSize
-			if next := h.Next(nil, before, ids[at:at+r.ChunkSize]); !slices.Equal(next, hash) {
+			if next := h.Next(nil, parent, ids[at:at+r.ChunkSize]); !slices.Equal(next, hash) {
 				t.Fatalf("%s: chunk %d alone: %x, want %x", r.Algorithm, len(hashes), next, hash)
 			}
-			hashes, before = append(hashes, hex.EncodeToString(hash)), hash
+			hashes, parent = append(hashes, hex.EncodeToString(hash)), hash
 		}
 		if len(hashes) != r.NumChunks {
-			t.Errorf("%v: %d chunks", r, len(hashes))
+			t.Errorf("%v: got %d chunks, want %d", r, len(hashes), r.NumChunks)
 			continue
 		}
-		if r.Only == "first two, last two" {
+		if r.Only == "first two, last two" { // The recording omits the middle of a long prompt.
 			hashes = append(hashes[:2:2], hashes[len(hashes)-2:]...)
 		}
 		if !slices.Equal(hashes, r.Hashes) {
@@ -68,6 +68,7 @@ func TestHashes_AsLMCache(t *testing.T) {
 	}
 }
 
+// sequence returns the n token IDs of a pattern that hashes.json names.
 func sequence(t testing.TB, pattern string, n int) []uint32 {
 	t.Helper()
 	ids := make([]uint32, n)
@@ -94,11 +95,11 @@ func TestNew_Refuses(t *testing.T) {
 		"sha256_cbor": "no seed", "md5": "unknown", "": "unknown", "builtin@seed=x": "seed",
 	} {
 		if _, err := New(algorithm, 256); err == nil || !strings.Contains(err.Error(), why) {
-			t.Errorf("%q: %v", algorithm, err)
+			t.Errorf("%q: got %v, want an error with %q", algorithm, err, why)
 		}
 	}
 	if _, err := New(Blake3, 0); err == nil {
-		t.Error("chunks of no tokens")
+		t.Error("got no error for a chunk size of 0")
 	}
 }
 
