@@ -2,6 +2,7 @@ package wire
 
 import (
 	"bufio"
+	"bytes"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -109,37 +110,76 @@ func TestReadEvents_MatchesRecordedLMCacheResponses(t *testing.T) {
 const batchPrefix = `{"batches":[{"instance_id":"i1","incarnation":100,"seq":1,"event_type":"EVENT","tier":"l2",` +
 	`"backend":"fs","entries":[`
 
+// entryJSON returns an entry of a batch. Its hash is the two hexadecimal digits in hash, repeated 32 times.
 func entryJSON(hash, rank, moreFields string) string {
 	return `{"key":{"chunk_hash_hex":"` + strings.Repeat(hash, 32) + `","model_name":"m","kv_rank":` + rank +
 		`,"object_group_id":0,"cache_salt":""}` + moreFields + `}`
 }
 
-func TestReadEvents_GroupsRanksByChunk(t *testing.T) {
-	const r0, r1 = "33554944", "33620481"
-	family := chunks.Family{Model: "m", Ranks: 33554944, Width: 32}
-	hashes := func(s string) (b []byte) {
-		for _, c := range []byte(s) {
-			b = append(b, []byte(strings.Repeat(string(c-'0'), 32))...)
-		}
-		return b
+// The values of kv_rank for the two ranks of an engine with world size 2.
+const rank0Of2, rank1Of2 = "33554944", "33620481"
+
+// hashesOf returns the concatenated hashes of the given chunks. The hash of chunk 1 is that of entryJSON("01", …).
+func hashesOf(numbers ...byte) (hashes []byte) {
+	for _, n := range numbers {
+		hashes = append(hashes, bytes.Repeat([]byte{n}, 32)...)
 	}
+	return hashes
+}
+
+func TestReadEvents_GroupsRanksByChunk(t *testing.T) {
+	const first, second, both = 0b01, 0b10, 0b11 // masks of ranks
+	family := chunks.Family{Model: "m", Ranks: chunks.KVRank(2, 0), Width: 32}
 	for _, tt := range []struct {
 		event   string
 		entries []string
 		want    []chunks.Run
 	}{
-		{"store", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("02", r0, `,"size_bytes":5`),
-			entryJSON("01", r1, `,"size_bytes":5`), entryJSON("02", r1, `,"size_bytes":5`)},
-			[]chunks.Run{{Ranks: 3, Size: 5, Hashes: hashes("12")}}},
-		{"store", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("01", r1, `,"size_bytes":6`),
-			entryJSON("01", r0, `,"size_bytes":7`)},
-			[]chunks.Run{{Ranks: 1, Size: 7, Hashes: hashes("1")}, {Ranks: 2, Size: 6, Hashes: hashes("1")}}},
-		{"access", []string{entryJSON("01", r0, ``), entryJSON("01", r0, ``), entryJSON("01", r1, ``),
-			entryJSON("02", r0, ``)},
-			[]chunks.Run{{Ranks: 1, Times: 2, Hashes: hashes("1")}, {Ranks: 2, Times: 1, Hashes: hashes("1")},
-				{Ranks: 1, Times: 1, Hashes: hashes("2")}}},
-		{"delete", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("01", r0, ``), entryJSON("03", r0, ``)},
-			[]chunks.Run{{Ranks: 1, Hashes: hashes("13")}}},
+		{ // Chunks with the same ranks and size form one run.
+			event: "store",
+			entries: []string{
+				entryJSON("01", rank0Of2, `,"size_bytes":5`),
+				entryJSON("02", rank0Of2, `,"size_bytes":5`),
+				entryJSON("01", rank1Of2, `,"size_bytes":5`),
+				entryJSON("02", rank1Of2, `,"size_bytes":5`),
+			},
+			want: []chunks.Run{{Ranks: both, Size: 5, Hashes: hashesOf(1, 2)}},
+		},
+		{ // Ranks with different sizes stay apart, and the last size of a repeated key counts.
+			event: "store",
+			entries: []string{
+				entryJSON("01", rank0Of2, `,"size_bytes":5`),
+				entryJSON("01", rank1Of2, `,"size_bytes":6`),
+				entryJSON("01", rank0Of2, `,"size_bytes":7`),
+			},
+			want: []chunks.Run{
+				{Ranks: first, Size: 7, Hashes: hashesOf(1)},
+				{Ranks: second, Size: 6, Hashes: hashesOf(1)},
+			},
+		},
+		{ // Accesses are counted per key.
+			event: "access",
+			entries: []string{
+				entryJSON("01", rank0Of2, ``),
+				entryJSON("01", rank0Of2, ``),
+				entryJSON("01", rank1Of2, ``),
+				entryJSON("02", rank0Of2, ``),
+			},
+			want: []chunks.Run{
+				{Ranks: first, Times: 2, Hashes: hashesOf(1)},
+				{Ranks: second, Times: 1, Hashes: hashesOf(1)},
+				{Ranks: first, Times: 1, Hashes: hashesOf(2)},
+			},
+		},
+		{ // Deletes ignore sizes and repetitions.
+			event: "delete",
+			entries: []string{
+				entryJSON("01", rank0Of2, `,"size_bytes":5`),
+				entryJSON("01", rank0Of2, ``),
+				entryJSON("03", rank0Of2, ``),
+			},
+			want: []chunks.Run{{Ranks: first, Hashes: hashesOf(1, 3)}},
+		},
 	} {
 		body := strings.Replace(batchPrefix, "EVENT", tt.event, 1) + strings.Join(tt.entries, ",") + `]}]}`
 		got, err := ReadEvents([]byte(body), nil)
@@ -157,18 +197,19 @@ func TestReadEvents_GroupsRanksByChunk(t *testing.T) {
 
 func TestReadEvents_KeepsWantedValidTokensOncePerChunk(t *testing.T) {
 	body := strings.Replace(batchPrefix, "EVENT", "store", 1) + strings.Join([]string{
-		entryJSON("01", "33554944", `,"token_ids":[1,2],"token_offset":4`),
-		entryJSON("02", "33554944", `,"token_ids":[3]`),
-		entryJSON("01", "33620481", `,"token_ids":[1,2],"token_offset":4`),
-		entryJSON("03", "33554944", `,"token_ids":[-1]`), entryJSON("04", "33554944", `,"token_ids":[7]`),
+		entryJSON("01", rank0Of2, `,"token_ids":[1,2],"token_offset":4`),
+		entryJSON("02", rank0Of2, `,"token_ids":[3]`),
+		entryJSON("01", rank1Of2, `,"token_ids":[1,2],"token_offset":4`),
+		entryJSON("03", rank0Of2, `,"token_ids":[-1]`), // invalid
+		entryJSON("04", rank0Of2, `,"token_ids":[7]`),  // not wanted
 	}, ",") + `]}]}`
 	got, err := ReadEvents([]byte(body), func(hash []byte) bool { return hash[0] != 4 })
 	if err != nil {
 		t.Fatal(err)
 	}
 	want := []directory.ChunkTokens{
-		{Hash: []byte(strings.Repeat("\x01", 32)), Offset: 4, Packed: []byte{1, 2}, Width: 1},
-		{Hash: []byte(strings.Repeat("\x02", 32)), Offset: -1, Packed: []byte{3}, Width: 1}}
+		{Hash: hashesOf(1), Offset: 4, Packed: []byte{1, 2}, Width: 1},
+		{Hash: hashesOf(2), Offset: -1, Packed: []byte{3}, Width: 1}}
 	if diff := cmp.Diff(want, got[0].Contents); diff != "" {
 		t.Error(diff)
 	}

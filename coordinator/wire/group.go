@@ -108,8 +108,10 @@ func (g *chunkGrouper) internFamily(family chunks.Family) int32 {
 	if g.familyIndex == nil && len(g.families) > maxListedFamilies {
 		g.familyIndex = map[chunks.Family]int32{}
 	}
-	for i := len(g.familyIndex); g.familyIndex != nil && i < len(g.families); i++ {
-		g.familyIndex[g.families[i]] = int32(i)
+	if g.familyIndex != nil { // Add the new family, or all of them if the map is new.
+		for i := len(g.familyIndex); i < len(g.families); i++ {
+			g.familyIndex[g.families[i]] = int32(i)
+		}
 	}
 	return int32(len(g.families) - 1)
 }
@@ -275,6 +277,7 @@ func (g *chunkGrouper) eachRankSet(f func(chunk int, ranks uint16, value int64))
 			continue
 		}
 		values := &g.rankValues[c.rankValuesRef-1]
+		// Each round takes the lowest remaining rank, and all others that have its value.
 		for remaining := c.ranks; remaining != 0; {
 			var ranks uint16
 			value := int64(-1)

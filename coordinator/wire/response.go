@@ -85,6 +85,7 @@ func AppendTokens(b []byte, ids []uint32) []byte {
 			n = len(append(strconv.AppendUint(b[:n], uint64(id), 10), ','))
 			continue
 		}
+		// Write the ID as six digits and a comma in one word, and shift out its leading zeros.
 		const (
 			lastDigit = 1 << 40             // a bit of the sixth digit, which is written even if it is zero
 			template  = 0x2c_3030_3030_3030 // "000000," with the first character in the low byte

@@ -123,6 +123,8 @@ func (s *scanner) scanBatch(i, index int) (b directory.Batch, next int, ok bool)
 		entries.invalid = !ok
 		return next, ok
 	}
+	// The entries are scanned where they appear, with a guess of the event type if that has not appeared yet. The other
+	// fields are only located here, and converted afterward.
 	next, ok = s.scanObject(i, func(name []byte, i int) (next int, ok bool) {
 		field := slices.IndexFunc(batchNames, func(known string) bool { return known == string(name) })
 		if field == fieldEntries {
@@ -145,7 +147,7 @@ func (s *scanner) scanBatch(i, index int) (b directory.Batch, next int, ok bool)
 	if len(faults) > 0 || validateBatch(&b, v[:], entries.count) != nil {
 		return b, next, false
 	}
-	if entries.grouper == nil {
+	if entries.grouper == nil { // The batch has no entries field.
 		return b, next, true
 	}
 	if entries.grouper.event != b.Type { // event_type came after the entries

@@ -8,6 +8,10 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
+// This file scans the entries of a batch. Consecutive entries differ in only a few values, so the scanner does not
+// parse each entry. It compares the entry's text with a layout (see scan_layout.go), and reads only the values in
+// between. As everywhere in the scanner, i is an offset in the body, and next is the offset after what was read.
+
 // entryList is the entries array of one batch.
 type entryList struct {
 	id      int // positive, and unique in the body
@@ -40,8 +44,11 @@ func (s *scanner) scanEntries(i int, list *entryList) (next int, ok bool) {
 	})
 }
 
-// scanEntry parses an entry into e and returns its layout. Stores list the keys rank by rank, so that a layout repeats,
-// and accesses chunk by chunk, so that the layouts take turns. It first tries whichever happened the last time.
+// scanEntry parses an entry into e and returns its layout.
+//
+// Each rank has its own layout. A store batch lists its keys rank by rank, so an entry usually has the same layout as
+// the previous one. An access batch lists them chunk by chunk, so the layouts of the ranks alternate. scanEntry first
+// tries whichever followed the previous layout the last time, then the other possibility, and finally findLayout.
 func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next int, ok bool) {
 	previous := s.layouts.current
 	if previous != nil {
@@ -66,7 +73,7 @@ func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next i
 		}
 		next, ok = s.matchLayout(i, l, g, e)
 	}
-	if previous != nil {
+	if previous != nil { // Correct the prediction for the next time.
 		previous.alternates = l != previous
 		if previous.alternates {
 			previous.successor = l
@@ -80,7 +87,7 @@ func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next i
 // invalid value.
 func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next int, ok bool) {
 	*e = entry{offset: -1}
-	afterHash := 0 // set if the hash is the first value
+	afterHash := 0 // offset after the hash, if that is the entry's first value
 	for n := range l.parts {
 		part := &l.parts[n]
 		if !bytes.HasPrefix(s.body[i:], part.text) {
@@ -89,15 +96,17 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 		i = rest.Blanks(s.body, i+len(part.text))
 		switch part.slot {
 		case slotHash:
+			// If the hash is one that the grouper expects, its digits need no decoding.
 			e.hash, e.predicted = g.predict(s.body, i)
 			if e.predicted != nil {
-				i = rest.Blanks(s.body, i+2+2*len(e.hash))
+				i = rest.Blanks(s.body, i+len(`""`)+hex.EncodedLen(len(e.hash)))
 				ok = true
 			} else {
 				e.hash, e.hashText, i, ok = s.scanHash(i)
 			}
 			ok = ok && len(e.hash) == l.family.Width
 			if ok && n == 0 {
+				// If the rest of the entry repeats that of an earlier one, so do its values.
 				if l.tail.text != nil && bytes.HasPrefix(s.body[i:], l.tail.text) {
 					e.size = l.tail.size
 					e.offset = l.tail.offset
@@ -120,7 +129,7 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 			i, ok = s.skipValue(i, entryDepth)
 		case slotOtherKeyField:
 			i, ok = s.skipValue(i, keyDepth)
-		case slotNone:
+		case slotNone: // The entry is complete. An offset of -1 means that it is unknown.
 			ok = e.size >= 0 && e.offset >= -1
 		}
 		if !ok {
@@ -138,11 +147,11 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 func (s *scanner) scanEntryTokens(i int, g *chunkGrouper) (a tokenArray, next int, ok bool) {
 	switch chunk := g.lastChunk; {
 	case chunk+1 < len(g.chunks) && s.repeats(i, g.chunks[chunk+1].tokens):
-		a = g.chunks[chunk+1].tokens
+		a = g.chunks[chunk+1].tokens // Another rank lists the same chunks in the same order.
 	case len(g.chunks) < len(s.prevTokens) && s.repeats(i, s.prevTokens[len(g.chunks)]):
-		a = s.prevTokens[len(g.chunks)]
+		a = s.prevTokens[len(g.chunks)] // The batch repeats the chunks of the previous store batch.
 	case chunk < len(g.chunks) && s.repeats(i, g.chunks[chunk].tokens):
-		a = g.chunks[chunk].tokens
+		a = g.chunks[chunk].tokens // The entry is for another rank of the previous entry's chunk.
 	default:
 		return s.scanTokenArray(i)
 	}
@@ -152,7 +161,7 @@ func (s *scanner) scanEntryTokens(i int, g *chunkGrouper) (a tokenArray, next in
 // addEntry adds the key of a valid entry to its batch, and notes where its token IDs are.
 func (s *scanner) addEntry(list *entryList, l *layout, e *entry) {
 	g := list.grouper
-	if l.listID != list.id {
+	if l.listID != list.id { // The layout is new to this batch, and each batch numbers its own families.
 		l.listID = list.id
 		l.familyIndex = g.internFamily(l.family)
 	}

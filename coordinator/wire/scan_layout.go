@@ -49,8 +49,8 @@ type layout struct {
 	familyIndex int32
 }
 
-// entryTail is the text after the hash in a layout's latest entry without token IDs, and its values. Most events are
-// accesses, which differ only in their hashes.
+// entryTail holds the text that follows the hash in a layout's latest entry without token IDs, and the values in that
+// text. Most entries are accesses, which differ only in their hashes, so one comparison covers the rest of them.
 type entryTail struct {
 	text         []byte
 	size, offset int64
@@ -99,7 +99,8 @@ func (s *scanner) findLayout(i int) *layout {
 	}
 	c.values = append(c.values, entryValue{span: span{start: end}, slot: slotNone})
 
-	// JSON text contains no control characters other than whitespace, so the signature is unambiguous.
+	// The signature identifies a layout. It consists of the hash's length and the entry's text, in which each value is
+	// replaced by the number of its slot. Those numbers are control characters that JSON text cannot contain.
 	c.signature = binary.AppendUvarint(c.signature[:0], uint64(len(hash)))
 	at := i
 	for _, v := range c.values {
@@ -110,6 +111,7 @@ func (s *scanner) findLayout(i int) *layout {
 		return l
 	}
 
+	// The layout is new. Its key is validated once here, for all entries that share it.
 	var d decoder
 	k, err := d.decodeKey(nil, s.body[key.start:key.end])
 	if err != nil || len(d.faults) > 0 {
@@ -152,7 +154,7 @@ func (s *scanner) locateValues(i int) (key span, end int, ok bool) {
 		switch slices.IndexFunc(keyNames, func(known string) bool { return known == string(name) }) {
 		case keyHash:
 			add(slotHash, i, next)
-		case -1:
+		case -1: // an unknown field
 			add(slotOtherKeyField, i, next)
 		}
 		return next, ok
@@ -170,7 +172,7 @@ func (s *scanner) locateValues(i int) (key span, end int, ok bool) {
 		if kind == slotTokens {
 			_, next, ok = s.scanTokenArray(i)
 		}
-		if !ok {
+		if !ok { // The value is not a valid array of token IDs, or belongs to another field.
 			next, ok = s.skipValue(i, entryDepth)
 		}
 		add(kind, i, next)

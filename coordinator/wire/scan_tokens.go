@@ -87,7 +87,7 @@ func (s *scanner) addTokenIDs(batches []directory.Batch, wantTokens func(hash []
 			size += source.hash.len() + source.tokens.len()
 		}
 	}
-	arena := make([]byte, 0, size)
+	arena := make([]byte, 0, size) // one allocation for all hashes and token IDs
 	contents := make([]directory.ChunkTokens, len(wanted))
 	keep := func(b []byte) []byte {
 		arena = append(arena, b...)
@@ -99,7 +99,8 @@ func (s *scanner) addTokenIDs(batches []directory.Batch, wantTokens func(hash []
 			Packed: keep(source.tokens.in(s.packed)), Width: source.width,
 			Parent: claimedParent(source.parent.in(s.body)),
 		}
-		b := &batches[source.batch] // The sources of a batch are adjacent.
+		// The sources of a batch are adjacent, so its Contents is a range of contents, which now grows by one.
+		b := &batches[source.batch]
 		b.Contents = slices.Clip(contents[i-len(b.Contents) : i+1])
 	}
 }
@@ -121,10 +122,12 @@ const (
 	highBits = 0x80 * lowBits     // the high bit of each byte
 )
 
-// nonZeroBytes returns a mask with the high bit set in each byte of x that is not 0.
+// nonZeroBytes returns a mask with the high bit set in each byte of x that is not 0. Adding 0x7f to the low seven bits
+// of a byte carries into its high bit unless they are all 0.
 func nonZeroBytes(x uint64) uint64 { return ((x&^highBits + 0x7f*lowBits) | x) & highBits }
 
-// nonDigitBytes returns a mask with the high bit set in each byte of x that is not an ASCII digit.
+// nonDigitBytes returns a mask with the high bit set in each byte of x that is not an ASCII digit. The XOR maps the
+// digits to 0 to 9, and the addition then carries into the high bit of any byte that is 10 or more.
 func nonDigitBytes(x uint64) uint64 {
 	x ^= '0' * lowBits
 	return ((x&^highBits + (0x80-10)*lowBits) | x) & highBits
@@ -137,17 +140,26 @@ func appendCompactIDs(dst []uint32, b []byte, i int) (ids []uint32, end int, ok 
 		return dst, i, false
 	}
 	for at := i + 1; at <= len(b)-8; {
+		// Each round decodes one number from the next eight characters. The first character is in the low byte.
 		word := binary.LittleEndian.Uint64(b[at : at+8])
-		digits := word ^ '0'*lowBits
-		// The sum may carry, but only past the first byte that is not a digit. The last byte always counts as one.
-		numBits := uint(bits.TrailingZeros64((digits+(0x80-10)*lowBits|digits)&highBits|1<<63)) & 56
-		if numBits == 0 || byte(digits) == 0 && numBits > 8 { // no number, or a leading zero
+		digits := word ^ '0'*lowBits // turns the characters '0' to '9' into the values 0 to 9
+
+		// This is a cheaper nonDigitBytes. Its sum may carry, but only past the first byte that is not a digit.
+		nonDigits := (digits + (0x80-10)*lowBits | digits) & highBits
+		const lastByte = 1 << 63 // always ends the number, which therefore has at most seven digits
+		// numBits is eight times the number of digits. The mask rounds down to the start of the byte.
+		numBits := uint(bits.TrailingZeros64(nonDigits|lastByte)) & 56
+		hasLeadingZero := byte(digits) == 0 && numBits > 8
+		if numBits == 0 || hasLeadingZero {
 			break
 		}
+
+		// Shift out the text after the number, which pads it to eight digits with leading zeros. Each multiplication
+		// then combines all pairs of neighbors at once.
 		digits <<= (64 - numBits) & 63
 		digits = digits * (10<<8 + 1) >> 8 & 0x00ff00ff00ff00ff    // four numbers of two digits
 		digits = digits * (100<<16 + 1) >> 16 & 0x0000ffff0000ffff // two numbers of four digits
-		dst = append(dst, uint32(digits*(10_000<<32+1)>>32))
+		dst = append(dst, uint32(digits*(10_000<<32+1)>>32))       // one number of eight digits
 		at += int(numBits/8) + 1
 		if terminator := byte(word >> numBits); terminator != ',' {
 			return dst, at, terminator == ']'
@@ -178,8 +190,10 @@ func skipCompactIDs(b []byte, i int) (end int, ok bool) {
 		zeros := highBits &^ nonZeroBytes(word^'0'*lowBits)
 		suspect := numberStarts & (nonDigits | zeros) // an empty element, a leading zero, or the ID 0
 		if terminators := nonDigits & nonZeroBytes(word^','*lowBits); terminators != 0 {
+			// Byte n is neither a digit nor a comma, so it must close the array. The bytes after it do not count.
 			n := bits.TrailingZeros64(terminators) / 8
-			return at + n + 1, b[at+n] == ']' && suspect<<(56-8*n) == 0
+			suspectInArray := suspect << (56 - 8*n)
+			return at + n + 1, b[at+n] == ']' && suspectInArray == 0
 		}
 		if suspect != 0 {
 			break
