@@ -11,7 +11,9 @@ import (
 func TestHoldings_CountATenantsBlocksWithAnyLoRAAdapter(t *testing.T) {
 	publisher := newFakePublisher(10)
 	runWithSinglePod(t, publisher, false, func(t *testing.T, s *singlePod) {
-		for prompt, owner := range []struct{ salt, lora string }{{"", ""}, {"a", ""}, {"a", "sql"}, {"b", "sql"}} {
+		// Each owner stores one prompt of two blocks.
+		owners := []struct{ salt, lora string }{{}, {salt: "a"}, {salt: "a", lora: "sql"}, {salt: "b", lora: "sql"}}
+		for prompt, owner := range owners {
 			first := storedBlock(prompt, 0)
 			first.Salt, first.LoRA = owner.salt, owner.lora
 			second := storedBlock(prompt, 1)
@@ -22,7 +24,13 @@ func TestHoldings_CountATenantsBlocksWithAnyLoRAAdapter(t *testing.T) {
 		for _, tt := range []struct {
 			salt   *string
 			blocks int64
-		}{{nil, 8}, {new(""), 2}, {new("a"), 4}, {new("b"), 2}, {new("c"), 0}} {
+		}{
+			{salt: nil, blocks: 8}, // all tenants
+			{salt: new(""), blocks: 2},
+			{salt: new("a"), blocks: 4},
+			{salt: new("b"), blocks: 2},
+			{salt: new("c"), blocks: 0},
+		} {
 			var want []routers.Holding
 			if tt.blocks > 0 {
 				want = []routers.Holding{{Pod: singlePodAddress, Model: "llama", Blocks: tt.blocks}}

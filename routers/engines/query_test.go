@@ -17,13 +17,24 @@ import (
 // These tests use chunks of 8 tokens and GPU blocks of 2.
 const testChunkSize, testBlockSize = 8, 2
 
-// wantPrefixes checks the GPU and CPU prefix lengths that POST /query returns for one pod.
-func (f *testFleet) wantPrefixes(when, address string, prompt []uint32, salt string, gpu, cpu int) {
+// noSalt is the cache salt of the default tenant.
+const noSalt = ""
+
+// cached holds the lengths of a pod's prefixes, in tokens. cpu includes gpu.
+type cached struct{ gpu, cpu int }
+
+// wantPrefixes checks the prefix lengths that POST /query returns for one pod.
+func (f *testFleet) wantPrefixes(when, address string, prompt []uint32, salt string, want cached) {
 	f.Helper()
-	if got := f.query(prompt, salt)[address]; got.GPU != gpu || got.CPU != cpu {
-		f.Errorf("%s: got gpu %d and cpu %d for %s and tenant %q, want %d and %d",
-			when, got.GPU, got.CPU, address, salt, gpu, cpu)
+	result := f.query(prompt, salt)[address]
+	if got := (cached{gpu: result.GPU, cpu: result.CPU}); got != want {
+		f.Errorf("%s: got %+v for %s and tenant %q, want %+v", when, got, address, salt, want)
 	}
+}
+
+// addSingleRank adds an engine with one rank, and returns the rank's cache.
+func (f *testFleet) addSingleRank(address, server string) *rankCache {
+	return f.addEngine(address, server, 1)[0]
 }
 
 func (f *testFleet) setPodMap(text string) {
@@ -44,28 +55,28 @@ func (f *testFleet) connectorEvent(prompt []uint32) kvevents.Event {
 
 func TestQuery_ServerContinuesOnlyTheGPUPrefixOfItsOwnEngines(t *testing.T) {
 	for name, test := range map[string]struct{ server, podMap string }{
-		"server in the events file": {"mp", "servers: {}"},
-		"server in the pod map":     {"", "servers: {mp: {pods: [hot:1, short:1, cold:1]}}"},
+		"server in the events file": {server: "mp", podMap: "servers: {}"},
+		"server in the pod map":     {podMap: "servers: {mp: {pods: [hot:1, short:1, cold:1]}}"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, 3*testChunkSize+1)
 			f.setPodMap(test.podMap)
-			hot := f.addEngine("hot:1", test.server, 1)[0]
-			f.publish(hot, gpuBlocks(prompt[:10], testBlockSize, "", 1))
-			f.publish(f.addEngine("short:1", test.server, 1)[0], gpuBlocks(prompt[:6], testBlockSize, "", 1))
-			f.publish(f.addEngine("other:1", "other-mp", 1)[0], gpuBlocks(prompt[:8], testBlockSize, "", 1))
-			f.addEngine("cold:1", test.server, 1)
+			hot := f.addSingleRank("hot:1", test.server)
+			f.publish(hot, gpuBlocks(prompt[:10], testBlockSize, noSalt, 1))
+			f.publish(f.addSingleRank("short:1", test.server), gpuBlocks(prompt[:6], testBlockSize, noSalt, 1))
+			f.publish(f.addSingleRank("other:1", "other-mp"), gpuBlocks(prompt[:8], testBlockSize, noSalt, 1))
+			f.addSingleRank("cold:1", test.server)
 			hashes := f.hasher.Hashes(nil, prompt)
-			f.report("mp", directory.Store, "", hashes[hashBytes:])
+			f.report("mp", directory.Store, noSalt, hashes[hashBytes:]) // all but the first of the three chunks
 
-			f.wantPrefixes("the GPU has the first chunk", "hot:1", prompt, "", 10, 24)
-			f.wantPrefixes("the GPU has less than a chunk", "short:1", prompt, "", 6, 6)
-			f.wantPrefixes("the GPU has nothing", "cold:1", prompt, "", 0, 0)
-			f.wantPrefixes("the engine uses another server", "other:1", prompt, "", 8, 8)
-			f.publish(hot, removal("GPU", 5, 4))
-			f.wantPrefixes("the GPU has evicted a part of the first chunk", "hot:1", prompt, "", 6, 6)
-			f.report("mp", directory.Store, "", hashes[:hashBytes])
-			f.wantPrefixes("the server has the whole prompt", "cold:1", prompt, "", 0, 24)
+			f.wantPrefixes("the GPU has the first chunk", "hot:1", prompt, noSalt, cached{gpu: 10, cpu: 24})
+			f.wantPrefixes("the GPU has less than a chunk", "short:1", prompt, noSalt, cached{gpu: 6, cpu: 6})
+			f.wantPrefixes("the GPU has nothing", "cold:1", prompt, noSalt, cached{})
+			f.wantPrefixes("the engine uses another server", "other:1", prompt, noSalt, cached{gpu: 8, cpu: 8})
+			f.publish(hot, removal("GPU", 5, 4)) // the last two of its five blocks
+			f.wantPrefixes("the first chunk is partly evicted", "hot:1", prompt, noSalt, cached{gpu: 6, cpu: 6})
+			f.report("mp", directory.Store, noSalt, hashes[:hashBytes])
+			f.wantPrefixes("the server has the whole prompt", "cold:1", prompt, noSalt, cached{cpu: 24})
 		})
 	}
 }
@@ -74,44 +85,44 @@ func TestQuery_MultiNodeEngineContinuesWithWhatAllServersHold(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, 3*testChunkSize)
 	f.setPodMap("servers: {a: {pods: [e:1]}, b: {pods: [e:1]}}")
 	f.directory.SetMultiNodeEngines(f.podMap.MultiNodeEngines())
-	f.publish(f.addEngine("e:1", "a", 1)[0], gpuBlocks(prompt[:8], testBlockSize, "", 1))
+	f.publish(f.addSingleRank("e:1", "a"), gpuBlocks(prompt[:8], testBlockSize, noSalt, 1))
 	hashes := f.hasher.Hashes(nil, prompt)
-	f.report("a", directory.Store, "", hashes[hashBytes:])
-	f.wantPrefixes("one server holds nothing", "e:1", prompt, "", 8, 8)
-	f.report("b", directory.Store, "", hashes[hashBytes:2*hashBytes])
-	f.wantPrefixes("one server holds less", "e:1", prompt, "", 8, 16)
+	f.report("a", directory.Store, noSalt, hashes[hashBytes:])
+	f.wantPrefixes("one server holds nothing", "e:1", prompt, noSalt, cached{gpu: 8, cpu: 8})
+	f.report("b", directory.Store, noSalt, hashes[hashBytes:2*hashBytes])
+	f.wantPrefixes("one server holds less", "e:1", prompt, noSalt, cached{gpu: 8, cpu: 16})
 }
 
 func TestQuery_DirectoryOverridesConnectorEvents(t *testing.T) {
 	for name, server := range map[string]string{"known server": "mp", "unknown server": ""} {
 		t.Run(name, func(t *testing.T) {
 			f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize+1)
-			engine, hash := f.addEngine("e:1", server, 1)[0], f.hasher.Hashes(nil, prompt)
+			engine, hash := f.addSingleRank("e:1", server), f.hasher.Hashes(nil, prompt)
 			f.report("mp", directory.Store, "alice", hash)
 			f.publish(engine, f.connectorEvent(prompt))
-			f.wantPrefixes("the tenant's chunk", "e:1", prompt, "alice", 0, 8)
-			f.wantPrefixes("another tenant's chunk", "e:1", prompt, "", 0, 0)
-			f.wantPrefixes("another tenant's chunk", "e:1", prompt, "bob", 0, 0)
-			f.report("mp", directory.Store, "", hash)
-			f.wantPrefixes("both tenants have the chunk", "e:1", prompt, "", 0, 8)
-			f.report("mp", directory.Delete, "", hash)
+			f.wantPrefixes("the tenant's chunk", "e:1", prompt, "alice", cached{cpu: 8})
+			f.wantPrefixes("another tenant's chunk", "e:1", prompt, noSalt, cached{})
+			f.wantPrefixes("another tenant's chunk", "e:1", prompt, "bob", cached{})
+			f.report("mp", directory.Store, noSalt, hash)
+			f.wantPrefixes("both tenants have the chunk", "e:1", prompt, noSalt, cached{cpu: 8})
+			f.report("mp", directory.Delete, noSalt, hash)
 			f.report("mp", directory.Delete, "alice", hash)
-			f.wantPrefixes("deleted while the engine is idle", "e:1", prompt, "", 0, 0)
-			f.wantPrefixes("deleted while the engine is idle", "e:1", prompt, "alice", 0, 0)
+			f.wantPrefixes("deleted while the engine is idle", "e:1", prompt, noSalt, cached{})
+			f.wantPrefixes("deleted while the engine is idle", "e:1", prompt, "alice", cached{})
 		})
 	}
 }
 
 func TestQuery_ConnectorEventsCountWithoutReportsUntilTenantsAppear(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
-	engine, stored := f.addEngine("e:1", "silent-mp", 1)[0], f.connectorEvent(prompt)
+	engine, stored := f.addSingleRank("e:1", "silent-mp"), f.connectorEvent(prompt)
 	f.publish(engine, stored, kvevents.Event{Kind: kvevents.Cleared})
-	f.wantPrefixes("no tenant is known", "e:1", prompt, "", 0, 8)
-	f.wantPrefixes("the event names no tenant", "e:1", prompt, "alice", 0, 0)
+	f.wantPrefixes("no tenant is known", "e:1", prompt, noSalt, cached{cpu: 8})
+	f.wantPrefixes("the event names no tenant", "e:1", prompt, "alice", cached{})
 	f.publish(engine, removal("CPU", stored.Hashes...))
-	f.wantPrefixes("the connector has removed the chunk", "e:1", prompt, "", 0, 0)
+	f.wantPrefixes("the connector has removed the chunk", "e:1", prompt, noSalt, cached{})
 	f.publish(engine, gpuBlocks(prompt, testBlockSize, "alice", 1), stored)
-	f.wantPrefixes("the chunk may be a tenant's", "e:1", prompt, "", 0, 0)
+	f.wantPrefixes("the chunk may be a tenant's", "e:1", prompt, noSalt, cached{})
 }
 
 func TestQuery_OffloadedBlocksKeepTheTenantOfTheirGPUBlocks(t *testing.T) {
@@ -134,19 +145,19 @@ func TestQuery_OffloadedBlocksKeepTheTenantOfTheirGPUBlocks(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newTestFleet(t, testChunkSize)
-			f.report("mp", directory.Store, "", f.hasher.Hashes(nil, tokenRange(100, testChunkSize)))
-			engine, onGPU := f.addEngine("e:1", "mp", 1)[0], gpuBlocks(prompt, test.blockSize, "alice", 1)
+			f.report("mp", directory.Store, noSalt, f.hasher.Hashes(nil, tokenRange(100, testChunkSize)))
+			engine, onGPU := f.addSingleRank("e:1", "mp"), gpuBlocks(prompt, test.blockSize, "alice", 1)
 			f.publish(engine, onGPU)
 			f.publish(engine, test.offload(onGPU))
 			f.publish(engine, removal("GPU", onGPU.Hashes...))
-			f.wantPrefixes("after the GPU eviction", "e:1", prompt, "alice", 0, 16)
-			f.wantPrefixes("after the GPU eviction", "e:1", prompt, "", 0, 0)
+			f.wantPrefixes("after the GPU eviction", "e:1", prompt, "alice", cached{cpu: 16})
+			f.wantPrefixes("after the GPU eviction", "e:1", prompt, noSalt, cached{})
 			f.publish(engine, removal("CPU", onGPU.Hashes[testChunkSize/test.blockSize:]...))
-			f.wantPrefixes("after a partial CPU eviction", "e:1", prompt, "alice", 0, 8)
+			f.wantPrefixes("after a partial CPU eviction", "e:1", prompt, "alice", cached{cpu: 8})
 
 			unknown := gpuBlocks(tokenRange(50, testChunkSize), testBlockSize, "alice", 100)
 			f.publish(engine, test.offload(unknown))
-			f.wantPrefixes("the GPU blocks are unknown", "e:1", unknown.Tokens, "", 0, 0)
+			f.wantPrefixes("the GPU blocks are unknown", "e:1", unknown.Tokens, noSalt, cached{})
 			checkInvariants(t, f.engines.index)
 		})
 	}
@@ -154,7 +165,7 @@ func TestQuery_OffloadedBlocksKeepTheTenantOfTheirGPUBlocks(t *testing.T) {
 
 func TestQuery_OtherLayerGroupsDoNotAffectFullAttentionBlocks(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, 4)
-	engine, full := f.addEngine("e:1", "", 1)[0], gpuBlocks(prompt, testBlockSize, "", 1)
+	engine, full := f.addSingleRank("e:1", ""), gpuBlocks(prompt, testBlockSize, noSalt, 1)
 	window := full
 	window.Group, window.Attention = 1, "sliding_window"
 	offloadedWindow := kvevents.Event{Kind: kvevents.Stored, Medium: "CPU", Hashes: full.Hashes, Group: 1}
@@ -162,20 +173,20 @@ func TestQuery_OtherLayerGroupsDoNotAffectFullAttentionBlocks(t *testing.T) {
 	for _, group := range []int{1, 2} { // group 2 has sent only stores that could not be read
 		f.publish(engine, kvevents.Event{Kind: kvevents.Removed, Medium: "GPU", Hashes: full.Hashes, Group: group})
 	}
-	f.wantPrefixes("other groups have evicted the blocks", "e:1", prompt, "", 4, 4)
+	f.wantPrefixes("other groups have evicted the blocks", "e:1", prompt, noSalt, cached{gpu: 4, cpu: 4})
 	f.publish(engine, removal("GPU", full.Hashes...))
-	f.wantPrefixes("only the window group is offloaded", "e:1", prompt, "", 0, 0)
+	f.wantPrefixes("only the window group is offloaded", "e:1", prompt, noSalt, cached{})
 }
 
 func TestQuery_ReportsEachDataParallelRank(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, 2*testChunkSize)
-	f.report("mp", directory.Store, "", f.hasher.Hashes(nil, prompt)[hashBytes:])
-	f.publish(f.addEngine("e:1", "mp", 2)[1], gpuBlocks(prompt[:8], testBlockSize, "", 1))
+	f.report("mp", directory.Store, noSalt, f.hasher.Hashes(nil, prompt)[hashBytes:])
+	f.publish(f.addEngine("e:1", "mp", 2)[1], gpuBlocks(prompt[:8], testBlockSize, noSalt, 1))
 	secondNode := f.addEngine("e:2", "", 2) // has ranks 2 and 3
 	f.engines.index.applyBatch(secondNode[0],
-		&kvevents.Batch{Rank: 2, Events: []kvevents.Event{gpuBlocks(prompt[:4], testBlockSize, "", 1)}})
+		&kvevents.Batch{Rank: 2, Events: []kvevents.Event{gpuBlocks(prompt[:4], testBlockSize, noSalt, 1)}})
 	for address, want := range map[string]map[string]int{"e:1": {"0": 0, "1": 8}, "e:2": {"2": 4, "3": 0}} {
-		if got := f.query(prompt, "")[address].DP; !maps.Equal(got, want) {
+		if got := f.query(prompt, noSalt)[address].DP; !maps.Equal(got, want) {
 			t.Errorf("%s: got dp %v, want %v", address, got, want)
 		}
 	}
@@ -200,11 +211,11 @@ func TestQuery_ReportsEachDataParallelRank(t *testing.T) {
 
 func TestHasOnGPU_FollowsTheLastBlockOfAChunk(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize+testBlockSize)
-	engine := f.addEngine("e:1", "", 1)[0]
+	engine := f.addSingleRank("e:1", "")
 	chunk := routers.EngineChunk{Model: "m", Salt: "alice", Hash: string(f.hasher.Hashes(nil, prompt))}
 	otherTenant, otherModel := chunk, chunk
 	otherTenant.Salt, otherModel.Model = "", "other"
-	f.publish(engine, gpuBlocks(prompt, testBlockSize, "alice", 1), removal("GPU", 5))
+	f.publish(engine, gpuBlocks(prompt, testBlockSize, "alice", 1), removal("GPU", 5)) // the block after the chunk
 	if !f.engines.HasOnGPU("e:1", chunk) {
 		t.Error("got false for a chunk in GPU memory, want true")
 	}
@@ -223,11 +234,11 @@ func TestQuery_AdapterDoesNotGetTheGPUBlocksOfItsBaseModel(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
 			f.setPodMap("adapters: {sql: {model: m, path: /adapters/sql}}\nservers: {mp: {pods: [e:1]}}")
-			engine := f.addEngine("e:1", "mp", 1)[0]
+			engine := f.addSingleRank("e:1", "mp")
 			f.engines.pods["e:1"].model = model
-			adapterBlocks := gpuBlocks(prompt[:testBlockSize], testBlockSize, "", 100)
+			adapterBlocks := gpuBlocks(prompt[:testBlockSize], testBlockSize, noSalt, 100)
 			adapterBlocks.LoRA = "sql"
-			f.publish(engine, gpuBlocks(prompt, testBlockSize, "", 1), adapterBlocks)
+			f.publish(engine, gpuBlocks(prompt, testBlockSize, noSalt, 1), adapterBlocks)
 			for requested, want := range map[string]int{"m": testChunkSize, "sql": testBlockSize} {
 				got := f.queryWith(map[string]any{"model_name": requested, "token_ids": prompt})["e:1"].GPU
 				if got != want {
@@ -243,32 +254,32 @@ func TestQuery_ConnectorEventsOfRemovedServerDoNotCount(t *testing.T) {
 	for name, server := range map[string]string{"known server": "mp", "unknown server": ""} {
 		t.Run(name, func(t *testing.T) {
 			f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
-			f.report("mp", directory.Store, "", f.hasher.Hashes(nil, prompt))
-			f.publish(f.addEngine("e:1", server, 1)[0], f.connectorEvent(prompt))
-			f.wantPrefixes("the server is registered", "e:1", prompt, "", 0, 8)
+			f.report("mp", directory.Store, noSalt, f.hasher.Hashes(nil, prompt))
+			f.publish(f.addSingleRank("e:1", server), f.connectorEvent(prompt))
+			f.wantPrefixes("the server is registered", "e:1", prompt, noSalt, cached{cpu: 8})
 			f.directory.Forget("mp", 1)
-			f.wantPrefixes("the server is removed", "e:1", prompt, "", 0, 0)
+			f.wantPrefixes("the server is removed", "e:1", prompt, noSalt, cached{})
 			f.directory.Expire(nil, nil, week)
-			f.wantPrefixes("the server's event stream has expired", "e:1", prompt, "", 0, 0)
+			f.wantPrefixes("the server's event stream has expired", "e:1", prompt, noSalt, cached{})
 		})
 	}
 }
 
 func TestQuery_ConnectorEventsCountForRegisteredServerWithoutReports(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
-	f.report("mp", directory.Store, "", f.hasher.Hashes(nil, tokenRange(100, testChunkSize)))
+	f.report("mp", directory.Store, noSalt, f.hasher.Hashes(nil, tokenRange(100, testChunkSize)))
 	f.directory.Register(directory.Registration{ID: "silent-mp", IP: "h", HTTPPort: 2, Lease: 99}, 0)
-	f.publish(f.addEngine("e:1", "silent-mp", 1)[0], f.connectorEvent(prompt))
-	f.wantPrefixes("only another server reports", "e:1", prompt, "", 0, 8)
+	f.publish(f.addSingleRank("e:1", "silent-mp"), f.connectorEvent(prompt))
+	f.wantPrefixes("only another server reports", "e:1", prompt, noSalt, cached{cpu: 8})
 }
 
 func TestQuery_OffloadedAdapterBlocksOfUnknownTenantCountOnlyWithoutSalts(t *testing.T) {
 	for salt, want := range map[string]int{"": testChunkSize, "alice": 0} {
 		f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
-		offloaded := gpuBlocks(prompt, testBlockSize, "", 1)
+		offloaded := gpuBlocks(prompt, testBlockSize, noSalt, 1)
 		offloaded.Medium, offloaded.LoRA = "CPU", "sql"
 		onGPU := gpuBlocks(tokenRange(50, testChunkSize), testBlockSize, salt, 100)
-		f.publish(f.addEngine("e:1", "", 1)[0], onGPU, offloaded)
+		f.publish(f.addSingleRank("e:1", ""), onGPU, offloaded)
 		got := f.queryWith(map[string]any{"model_name": "m", "lora_name": "sql", "token_ids": prompt})["e:1"].CPU
 		if got != want {
 			t.Errorf("after a GPU block with salt %q: got cpu %d for the default tenant, want %d", salt, got, want)
