@@ -79,6 +79,7 @@ func TestRead_SkipsOnlyTheMalformedEvent(t *testing.T) {
 		bad      any
 		wantLost int
 	}{
+		// The array of a BlockStored event begins with its tag, hashes, parent, token IDs and block size.
 		"unknown tag":              {[]any{"BlockMoved", hashes, orderedMap{"to", "GPU"}}, 0},
 		"unknown tag of a map":     {orderedMap{"type", "BlockMoved", "block_hashes", "none"}, 1},
 		"scalar instead of event":  {5, 1},
@@ -91,10 +92,12 @@ func TestRead_SkipsOnlyTheMalformedEvent(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var b Batch
-			if err := b.Read(appendValue(nil, []any{1, []any{good, test.bad, good}, 3, "more"})); err != nil {
+			const timestamp, rank = 1, 3
+			batch := []any{timestamp, []any{good, test.bad, good}, rank, "an unknown field"}
+			if err := b.Read(appendValue(nil, batch)); err != nil {
 				t.Fatal(err)
 			}
-			if len(b.Events) != 2 || b.Lost != test.wantLost || b.Rank != 3 {
+			if len(b.Events) != 2 || b.Lost != test.wantLost || b.Rank != rank {
 				t.Errorf("got %d events, %d lost and rank %d, want 2, %d and 3",
 					len(b.Events), b.Lost, b.Rank, test.wantLost)
 			}
@@ -102,25 +105,42 @@ func TestRead_SkipsOnlyTheMalformedEvent(t *testing.T) {
 	}
 }
 
+// The event has three blocks and the LoRA adapter "a". Its extra keys list, for each block, the inputs of the block's
+// hash other than its tokens. Event.Other counts the blocks from the first one with an image on.
 func TestRead_ExtraKeysYieldSaltAndMultimodalBlocks(t *testing.T) {
+	type list = []any
 	for name, test := range map[string]struct {
 		parent    any
-		keys      []any
+		keys      list
 		wantSalt  string
 		wantOther int
 	}{
-		"none":                     {nil, []any{nil, nil, nil}, "", 0},
-		"adapter":                  {nil, []any{[]any{"a"}, []any{"a"}, []any{"a"}}, "", 0},
-		"salt and adapter":         {nil, []any{[]any{"a", "s"}, []any{"a"}, []any{"a"}}, "s", 0},
-		"image in the second":      {nil, []any{nil, []any{[]any{"image", 3}}, nil}, "", 2},
-		"image after a salt":       {nil, []any{[]any{"s"}, []any{"image"}, nil}, "s", 2},
-		"image in a later event":   {6, []any{[]any{"image"}, nil, nil}, "", 3},
-		"image and salt in first":  {nil, []any{[]any{"image", "s"}, nil, nil}, "image", 3},
-		"key that is not a string": {nil, []any{nil, nil, []any{orderedMap{"a", 1}}}, "", 1},
+		"none":                     {keys: list{nil, nil, nil}},
+		"adapter":                  {keys: list{list{"a"}, list{"a"}, list{"a"}}},
+		"salt and adapter":         {keys: list{list{"a", "s"}, list{"a"}, list{"a"}}, wantSalt: "s"},
+		"image in the second":      {keys: list{nil, list{list{"image", 3}}, nil}, wantOther: 2},
+		"image after a salt":       {keys: list{list{"s"}, list{"image"}, nil}, wantSalt: "s", wantOther: 2},
+		"image in a later event":   {parent: 6, keys: list{list{"image"}, nil, nil}, wantOther: 3},
+		"image and salt in first":  {keys: list{list{"image", "s"}, nil, nil}, wantSalt: "image", wantOther: 3},
+		"key that is not a string": {keys: list{nil, nil, list{orderedMap{"a", 1}}}, wantOther: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			stored := []any{"BlockStored", []any{1, 2, 3}, test.parent, []any{1, 2, 3}, 1, nil, "GPU", "a",
-				test.keys, 2, "mamba", 0, "REMOTE", "x", "y", []any{}}
+			stored := list{
+				"BlockStored",
+				list{1, 2, 3},    // block_hashes
+				test.parent,      // parent_block_hash
+				list{1, 2, 3},    // token_ids
+				1,                // block_size
+				nil,              // lora_id
+				"GPU",            // medium
+				"a",              // lora_name
+				test.keys,        // extra_keys
+				2,                // group_idx
+				"mamba",          // kv_cache_spec_kind
+				0,                // kv_cache_spec_sliding_window
+				"REMOTE",         // locality
+				"x", "y", list{}, // unknown fields
+			}
 			var b Batch
 			if err := b.Read(appendValue(nil, []any{1, []any{stored}})); err != nil || len(b.Events) != 1 {
 				t.Fatalf("got error %v and %d events, want one event", err, len(b.Events))
@@ -144,7 +164,7 @@ func FuzzRead(f *testing.F) {
 			f.Add(decodeFrames(f, r.Frames)[2])
 		}
 	}
-	f.Add([]byte{0x92, 0, 0xdd, 0xff, 0xff, 0xff, 0xff, 0x92})
+	f.Add([]byte{0x92, 0, 0xdd, 0xff, 0xff, 0xff, 0xff, 0x92}) // a batch that claims to have 4 billion events
 	f.Fuzz(func(t *testing.T, payload []byte) {
 		var b, reread Batch
 		err := b.Read(payload)

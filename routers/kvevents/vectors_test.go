@@ -84,7 +84,7 @@ func TestRead_MatchesRecordedValueOfEveryLiveMessage(t *testing.T) {
 			values = append(values, r.Value)
 		case "live-recorded":
 			for _, v := range r.Value.([]any) {
-				values = append(values, v.([]any)[2])
+				values = append(values, v.([]any)[2]) // after the topic and the sequence number
 			}
 		default:
 			continue
@@ -214,7 +214,7 @@ func TestSplit_ParsesRecordedReplayResponses(t *testing.T) {
 			t.Errorf("%s: got request frame %x, want the recorded %x", r.Name, SequenceFrame(1), request[1])
 		}
 		for i, v := range r.Value.([]any) {
-			want := v.([]any)
+			want := v.([]any) // the number of frames, the sequence number and the size of the payload
 			n, payload, ok := Split(decodeFrames(t, r.Messages[i]))
 			if !ok || float64(n) != jsonNumber(want[1]) || float64(len(payload)) != jsonNumber(want[2]) {
 				t.Errorf("%s, message %d: got sequence number %d, %d bytes and ok %t, want %v and %v bytes",
