@@ -56,10 +56,13 @@ func BenchmarkLeader(b *testing.B) {
 	b.ReportMetric(float64(p.Status().Bytes)/float64(i), "bytes/chunk")
 }
 
+// packedTokens is 256 token IDs of four bytes each. The two high bytes of each ID are 0.
 var packedTokens = func() []byte {
 	b := make([]byte, 1024)
 	for i := range b {
-		b[i] = byte(i * (1 - i%4/2)) // token IDs below 65536
+		if i%4 < 2 {
+			b[i] = byte(i)
+		}
 	}
 	return b
 }()

@@ -1,6 +1,7 @@
 package publish
 
 import (
+	"encoding/binary"
 	"slices"
 	"testing"
 
@@ -9,6 +10,17 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
 )
+
+// blocksFrom returns one block of 16 consecutive token IDs for each given first ID.
+func blocksFrom(firstIDs ...int) routers.PackedTokens {
+	var packed []byte
+	for _, first := range firstIDs {
+		for i := range 16 {
+			packed = binary.LittleEndian.AppendUint16(packed, uint16(first+i))
+		}
+	}
+	return routers.PackedTokens{Packed: packed, Width: 2}
+}
 
 // The expected hashes come from vLLM 0.21, which hashes (parent, tokens, None) with pickle and SHA-256. The test
 // reports a chunk before its parent, and also checks the hashes in removals.
@@ -21,32 +33,35 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		text := func(firsts ...int) routers.PackedTokens {
-			var packed []byte
-			for _, first := range firsts {
-				for i := range 16 {
-					packed = append(packed, byte(first+i), byte((first+i)>>8))
-				}
-			}
-			return routers.PackedTokens{Packed: packed, Width: 2}
-		}
 		source := newFakeSource()
-		tr, v := tree.NewLazy(m.BlockSize, engineBlockHasher(m), source.TokenIDs), tree.NewView("s", routers.CPU, false)
+		tr := tree.NewLazy(m.BlockSize, engineBlockHasher(m), source.TokenIDs)
+		v := tree.NewView("s", routers.CPU, false)
 		tr.Open(v)
+
+		// The prompt has three blocks: two in its first chunk, and one in its second.
 		copies := []routers.Copy{{Server: "s", Tiers: routers.CPU}}
-		first := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: text(0, 16000), Copies: copies}
-		second := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1",
-			Text: text(32000), Copies: copies}
+		first := routers.Chunk{
+			ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: blocksFrom(0, 16000), Copies: copies,
+		}
+		second := routers.Chunk{
+			ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1", Text: blocksFrom(32000), Copies: copies,
+		}
 		source.update(first, second)
-		second.Text, second.NumTokens = routers.PackedTokens{}, 16 // these token IDs must be loaded
+		// The tree must load the second chunk's token IDs from the source.
+		second.Text = routers.PackedTokens{}
+		second.NumTokens = 16
 		tr.Update([]routers.Chunk{second, first})
-		items, position := v.Read(0, true, 1000, nil)
+
+		const maxTokens = 1000
+		items, position := v.Read(0, true, maxTokens, nil)
 		var got []uint64
 		for _, e := range new(eventBuilder).updateEvents(items, m.BlockSize) {
 			if e.Kind != kvevents.Stored {
 				continue
 			}
-			if e.HasParent != (len(got) > 0) || e.HasParent && e.Parent != want[1] {
+			isSecondChunk := len(got) > 0
+			lastOfFirstChunk := want[1]
+			if e.HasParent != isSecondChunk || (isSecondChunk && e.Parent != lastOfFirstChunk) {
 				t.Errorf("%s: got parent %x for blocks %x, want the preceding block", hash, e.Parent, e.Hashes)
 			}
 			got = append(got, e.Hashes...)
@@ -54,9 +69,11 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got blocks %x, want %x", hash, got, want)
 		}
+
+		// Removing the first chunk removes all three blocks.
 		first.Copies = nil
 		tr.Update([]routers.Chunk{first})
-		items, _ = v.Read(position, false, 1000, nil)
+		items, _ = v.Read(position, false, maxTokens, nil)
 		got = nil
 		for _, e := range new(eventBuilder).updateEvents(items, m.BlockSize) {
 			got = append(got, e.Hashes...)

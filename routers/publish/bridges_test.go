@@ -16,6 +16,8 @@ func (ancestorSource) Ancestor(id routers.ChunkID, _ []string) (routers.Ancestor
 	return ancestor, strings.HasSuffix(id.Hash, "0")
 }
 
+// The server has the second chunk of three prompts, but not their first. Of those first chunks, one is in the pod's GPU
+// memory, one is in a shared pool, and one is lost. Only the first two can bridge the gap.
 func TestBridges_RoutersReceiveChunksThatContinueAnotherTier(t *testing.T) {
 	t.Parallel()
 	inL1, inL2 := on("s1", routers.CPU), on("s1", routers.Disk)

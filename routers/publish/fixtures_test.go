@@ -76,7 +76,7 @@ func (s *fakeSource) update(chunks ...routers.Chunk) {
 	s.changed = make(chan struct{})
 }
 
-// chunk returns the i-th chunk of a prompt, with 32 tokens.
+// chunk returns the i-th chunk of a prompt, with 32 tokens. As an update, a chunk without copies is a removal.
 func chunk(prompt string, i int, copies ...routers.Copy) routers.Chunk {
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)},
 		Text: routers.PackedTokens{Packed: make([]byte, 32), Width: 1}, Copies: copies}

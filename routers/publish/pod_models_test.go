@@ -19,8 +19,14 @@ servers: {s: {pods: [{address: declared:1, model: a}, reports-b:1, alias:1, unkn
 	names[adapter] = "sql"
 	reported := map[string]string{"reports-b:1": "b", "alias:1": "another name for c"}
 	filterOf := modelFilters(m, func(pod string) string { return reported[pod] })
-	for i, want := range [][]string{{"a", "sql"}, {"b", "c"}, {"c"}, {"a", "sql", "b", "c"}} {
-		pod := m.Servers["s"].Pods[i]
+	wantByPod := map[string][]string{
+		"declared:1":  {"a", "sql"},
+		"reports-b:1": {"b", "c"},
+		"alias:1":     {"c"},
+		"unknown:1":   {"a", "sql", "b", "c"},
+	}
+	for _, pod := range m.Servers["s"].Pods {
+		want := wantByPod[pod.Address]
 		group := podGroup{models: names, runs: filterOf(pod)}
 		var got []string
 		for _, stored := range []string{"/a", adapter, "b", "c"} {

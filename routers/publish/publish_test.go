@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"runtime"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -128,8 +129,8 @@ func TestInbound_PublishesUnscopedChunksWithoutSequenceGaps(t *testing.T) {
 		t.Fatal(err)
 	}
 	response, err := replayClient.RecvMessage(0)
-	if err != nil || len(response) != 3 || response[0]+response[2] != "" ||
-		response[1] != "\xff\xff\xff\xff\xff\xff\xff\xff" {
+	const minusOne = "\xff\xff\xff\xff\xff\xff\xff\xff" // the sequence number that ends a replay
+	if err != nil || !slices.Equal(response, []string{"", minusOne, ""}) {
 		t.Errorf("got replay response %q and error %v, want only the end marker", response, err)
 	}
 }
@@ -219,6 +220,22 @@ func TestResync_OmitsSelfPublishedTiersAndRepeatsState(t *testing.T) {
 	r.await(chunksByTopic{topic("p1:80"): {onDisk, a1}, topic("p2:80"): {a0, a1}})
 }
 
+// subscriberHandshake returns the bytes with which a SUB socket opens a ZMTP 3.0 connection and subscribes to all
+// topics.
+func subscriberHandshake() []byte {
+	const (
+		signature    = "\xff\x00\x00\x00\x00\x00\x00\x00\x00\x7f"
+		version      = "\x03\x00"
+		mechanism    = "NULL"
+		readyCommand = "\x04\x19\x05READY\x0bSocket-Type\x00\x00\x00\x03SUB"
+		subscribeAll = "\x00\x01\x01"
+	)
+	greeting := make([]byte, 64)
+	copy(greeting, signature+version+mechanism)
+	return append(greeting, readyCommand+subscribeAll...)
+}
+
+// The stalled router subscribes, and then never reads.
 func TestOutbound_StalledRouterDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -240,11 +257,7 @@ func TestOutbound_StalledRouterDoesNotBlockOthers(t *testing.T) {
 		Connect: []string{"tcp://" + l.Addr().String(), address}})
 	stuck := <-connected
 	defer stuck.Close()
-	greeting := make([]byte, 64)
-	greeting[0], greeting[9], greeting[10] = 0xff, 0x7f, 3
-	copy(greeting[12:], "NULL")
-	if _, err := stuck.Write(append(greeting,
-		"\x04\x19\x05READY\x0bSocket-Type\x00\x00\x00\x03SUB\x00\x01\x01"...)); err != nil {
+	if _, err := stuck.Write(subscriberHandshake()); err != nil {
 		t.Fatal(err)
 	}
 	var chunks []routers.Chunk

@@ -14,28 +14,37 @@ import (
 // randomFleet generates random pod maps and chunk placements.
 type randomFleet struct {
 	*rand.Rand
-	ports  []string
+	ports  []string // the addresses of the inbound routers
 	m      *podmap.Map
 	copies map[string][]routers.Copy // by prompt, each of one chunk
 }
 
 var serverIDs = []string{"s0", "s1", "s2"}
 
-// nextMap assigns pods to servers, and gives some pods a port.
+// The tiers that the pod map may allow for a server, where 0 allows all, and the tiers in which a server may hold a
+// chunk, where 0 means that it has no copy.
+var (
+	allowedTierChoices = []routers.Tiers{0, routers.CPU, routers.Disk}
+	heldTierChoices    = []routers.Tiers{0, routers.CPU, routers.Disk, routers.CPU | routers.Disk}
+)
+
+// nextMap assigns up to four pods to random servers. About half of the pods get a port, while ports are left.
 func (g *randomFleet) nextMap() *podmap.Map {
 	g.m = mapOf(map[string][]string{"s0": nil, "s1": nil, "s2": nil})
-	ports := g.Perm(len(g.ports))
+	unusedPorts := g.Perm(len(g.ports)) // indexes in g.ports
 	for i := range 4 {
-		name := serverIDs[g.IntN(len(serverIDs))]
-		s, pod := g.m.Servers[name], podmap.Pod{Address: fmt.Sprintf("p%d:80", i)}
-		if len(ports) > 0 && g.IntN(2) == 0 {
-			pod.Events, ports = g.ports[ports[0]], ports[1:]
+		id := serverIDs[g.IntN(len(serverIDs))]
+		pod := podmap.Pod{Address: fmt.Sprintf("p%d:80", i)}
+		if len(unusedPorts) > 0 && g.IntN(2) == 0 {
+			pod.Events = g.ports[unusedPorts[0]]
+			unusedPorts = unusedPorts[1:]
 		}
-		s.Tiers = []routers.Tiers{0, routers.CPU, routers.Disk}[g.IntN(3)]
-		if g.IntN(5) > 0 {
-			s.Pods = append(s.Pods, pod)
+		server := g.m.Servers[id]
+		server.Tiers = allowedTierChoices[g.IntN(len(allowedTierChoices))]
+		if g.IntN(5) > 0 { // One pod in five is left out of the map.
+			server.Pods = append(server.Pods, pod)
 		}
-		g.m.Servers[name] = s
+		g.m.Servers[id] = server
 	}
 	return g.m
 }
@@ -45,33 +54,50 @@ func (g *randomFleet) nextUpdate() routers.Chunk {
 	prompt := fmt.Sprintf("prompt%d-", g.IntN(8))
 	g.copies[prompt] = nil
 	for _, s := range serverIDs {
-		if tiers := routers.Tiers(g.IntN(4)) * routers.CPU; tiers != 0 {
+		if tiers := heldTierChoices[g.IntN(len(heldTierChoices))]; tiers != 0 {
 			g.copies[prompt] = append(g.copies[prompt], on(s, tiers))
 		}
 	}
 	return chunk(prompt, 0, g.copies[prompt]...)
 }
 
-// want returns the expected index of the router on a port, or of the outbound router if port is "".
-func (g *randomFleet) want(port string) chunksByTopic {
-	want := chunksByTopic{}
+// forEachPublished calls visit for each pod and each chunk that the pod can load. The chunk has one copy, which is on
+// the pod's server and in the tiers that the pod map allows.
+func (g *randomFleet) forEachPublished(visit func(podmap.Pod, routers.Chunk)) {
 	for prompt, copies := range g.copies {
 		for _, c := range copies {
-			s := g.m.Servers[c.Server]
-			if s.Tiers != 0 {
-				c.Tiers &= s.Tiers
+			server := g.m.Servers[c.Server]
+			if server.Tiers != 0 {
+				c.Tiers &= server.Tiers
 			}
-			for _, p := range s.Pods {
-				name := topic(p.Address)
-				if port != "" {
-					name = ""
-				}
-				if c.Tiers != 0 && (port == "" || port == p.Events) {
-					want[name] = append(want[name], chunk(prompt, 0, c))
-				}
+			if c.Tiers == 0 {
+				continue
+			}
+			for _, pod := range server.Pods {
+				visit(pod, chunk(prompt, 0, c))
 			}
 		}
 	}
+}
+
+// wantOutbound returns the expected index of the outbound router, which has one topic for each pod.
+func (g *randomFleet) wantOutbound() chunksByTopic {
+	want := chunksByTopic{}
+	g.forEachPublished(func(pod podmap.Pod, c routers.Chunk) {
+		name := topic(pod.Address)
+		want[name] = append(want[name], c)
+	})
+	return want
+}
+
+// wantInbound returns the expected index of the router that connects to a pod's port. Its topic is empty.
+func (g *randomFleet) wantInbound(port string) chunksByTopic {
+	want := chunksByTopic{}
+	g.forEachPublished(func(pod podmap.Pod, c routers.Chunk) {
+		if pod.Events == port {
+			want[""] = append(want[""], c)
+		}
+	})
 	return want
 }
 
@@ -110,9 +136,9 @@ func TestPublisher_RoutersConvergeAfterRandomChangesAndDisconnects(t *testing.T)
 						source.update(g.nextUpdate())
 					}
 				}
-				outbound.await(g.want(""))
+				outbound.await(g.wantOutbound())
 				for i, r := range inbound {
-					r.await(g.want(g.ports[i]))
+					r.await(g.wantInbound(g.ports[i]))
 				}
 			}
 		})

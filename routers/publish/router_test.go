@@ -113,8 +113,7 @@ func (r *fakeRouter) read() {
 	if seq <= r.lastSeq && r.inbound { // a bound socket may still hold messages from the previous leader
 		r.t.Fatalf("got sequence number %d, want more than %d", seq, r.lastSeq)
 	}
-	r.lastSeq++
-	if r.lastSeq != seq {
+	if seq != r.lastSeq+1 {
 		r.firstSeq = seq
 	}
 	r.lastSeq = seq
@@ -182,7 +181,7 @@ func (r *fakeRouter) await(want chunksByTopic) {
 			for _, h := range appendDerivedHashes(nil, model, c.Salt, c.Hash, 0, c.Text.Len()/r.blockSize) {
 				tiers := c.Copies[0].Tiers
 				if !r.inbound { // outbound connections get only the best tier
-					tiers &= -tiers
+					tiers &= -tiers // keeps the lowest bit
 				}
 				for _, m := range media {
 					if tiers&m.tier != 0 {
