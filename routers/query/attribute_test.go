@@ -10,7 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// fakeServers holds, on the servers s and t, two tokens per rank of each stored model and world size.
+// fakeServers maps each stored model to its world sizes. The servers s and t both hold a prefix of twice the world
+// size on disk, so the length of a match shows which world size it came from.
 type fakeServers map[string][]int
 
 func (f fakeServers) Knows(model string) bool { return f[model] != nil }
@@ -55,21 +56,56 @@ func TestFind_NamesOnlyPodsThatServeTheModel(t *testing.T) {
 		podMap  string
 		stored  fakeServers
 		engines fakeEngines
-		want    string
+		want    string // "pod=tokens" for each match
 	}{
-		"models are unknown":   {twoPods, fakeServers{"m": {1}}, nil, "a:1=2 b:1=2"},
-		"engines name models":  {twoPods, fakeServers{"m": {1}}, fakeEngines{"a:1": "m", "b:1": "n"}, "a:1=2"},
-		"multi-node is right":  {twoPods, fakeServers{"m": {1}}, fakeEngines{"a:1": "n", "b:1": "m"}, "b:1=2"},
-		"one engine is known":  {twoPods, fakeServers{"m": {1}, "n": {1}}, fakeEngines{"b:1": "n"}, "a:1=2"},
-		"alias without a name": {twoPods, fakeServers{"m": {1}}, fakeEngines{"a:1": "alias"}, "a:1=2 b:1=2"},
-		"renamed model": {"models: {/m: m}\n" + twoPods, fakeServers{"/m": {1}},
-			fakeEngines{"a:1": "m", "b:1": "n"}, "a:1=2"},
+		"models are unknown": {
+			podMap: twoPods,
+			stored: fakeServers{"m": {1}},
+			want:   "a:1=2 b:1=2",
+		},
+		"engines name models": {
+			podMap:  twoPods,
+			stored:  fakeServers{"m": {1}},
+			engines: fakeEngines{"a:1": "m", "b:1": "n"},
+			want:    "a:1=2",
+		},
+		"only the multi-node engine runs the model": {
+			podMap:  twoPods,
+			stored:  fakeServers{"m": {1}},
+			engines: fakeEngines{"a:1": "n", "b:1": "m"},
+			want:    "b:1=2",
+		},
+		"one engine runs another stored model": {
+			podMap:  twoPods,
+			stored:  fakeServers{"m": {1}, "n": {1}},
+			engines: fakeEngines{"b:1": "n"},
+			want:    "a:1=2",
+		},
+		"an unknown name may be an alias": {
+			podMap:  twoPods,
+			stored:  fakeServers{"m": {1}},
+			engines: fakeEngines{"a:1": "alias"},
+			want:    "a:1=2 b:1=2",
+		},
+		"renamed model": {
+			podMap:  "models: {/m: m}\n" + twoPods,
+			stored:  fakeServers{"/m": {1}},
+			engines: fakeEngines{"a:1": "m", "b:1": "n"},
+			want:    "a:1=2",
+		},
 		"pod map names models": {
-			"servers: {s: {pods: [{address: a:1, model: n}, {address: b:1, model: m}]}, t: {pods: [b:1]}}",
-			fakeServers{"m": {1}}, fakeEngines{"a:1": ""}, "b:1=2"},
+			podMap:  "servers: {s: {pods: [{address: a:1, model: n}, {address: b:1, model: m}]}, t: {pods: [b:1]}}",
+			stored:  fakeServers{"m": {1}},
+			engines: fakeEngines{"a:1": ""},
+			want:    "b:1=2",
+		},
 		"pod map names world sizes": {
-			"servers: {s: {pods: [{address: a:1, world_size: 2}, {address: b:1, world_size: 8}]}, t: {pods: [c:1]}}",
-			fakeServers{"m": {2, 4}}, fakeEngines{"a:1": "m", "b:1": "m", "c:1": "m"}, "a:1=4 c:1=8"},
+			podMap: "servers: {s: {pods: [{address: a:1, world_size: 2}, {address: b:1, world_size: 8}]}, " +
+				"t: {pods: [c:1]}}",
+			stored:  fakeServers{"m": {2, 4}},
+			engines: fakeEngines{"a:1": "m", "b:1": "m", "c:1": "m"},
+			want:    "a:1=4 c:1=8",
+		},
 	} {
 		m, err := podmap.Parse([]byte(test.podMap))
 		if err != nil {

@@ -9,6 +9,8 @@ import (
 )
 
 func TestQuery_LimitsTokens(t *testing.T) {
+	const array32, bin32 = 0xdd, 0xc6 // MessagePack's markers for an array and a bin with a 32-bit size
+	// msgpackBody returns {"model": "llama", "token_ids": value}. The value has the marker and size zero bytes.
 	msgpackBody := func(marker byte, size int) []byte {
 		head := append([]byte("\x82\xa5model\xa5llama\xa9token_ids"), marker)
 		return append(binary.BigEndian.AppendUint32(head, uint32(size)), make([]byte, size)...)
@@ -20,8 +22,8 @@ func TestQuery_LimitsTokens(t *testing.T) {
 		"JSON": {&jsonEncoding, func(tokens int) []byte {
 			return []byte(`{"model_name":"llama","token_ids":[` + strings.Repeat("1,", tokens-1) + "1]}")
 		}},
-		"MessagePack array": {&msgpackEncoding, func(tokens int) []byte { return msgpackBody(0xdd, tokens) }},
-		"MessagePack bin":   {&msgpackEncoding, func(tokens int) []byte { return msgpackBody(0xc6, 4*tokens) }},
+		"MessagePack array": {&msgpackEncoding, func(tokens int) []byte { return msgpackBody(array32, tokens) }},
+		"MessagePack bin":   {&msgpackEncoding, func(tokens int) []byte { return msgpackBody(bin32, 4*tokens) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var accepted, refused request

@@ -89,26 +89,36 @@ func TestFind_MatchesOnlyChunksOfRequestedLoRAAdapter(t *testing.T) {
 		Models: map[string]string{"llama": "meta/llama", routers.JoinLoRATag("llama", "5b0c"): "sql"},
 		Pods:   []podmap.Pod{{Address: "10.0.0.5:8000"}},
 	}})
-	for _, pods := range []func() *podmap.Map{func() *podmap.Map { return m }, nil} {
-		e := New([]routers.Finder{fakeLoRAFinder{model: "llama", tag: "5b0c"}}, pods)
-		holder, model := "10.0.0.5:8000", "meta/llama"
-		if pods == nil {
-			holder, model = "mp-1", "llama"
-		}
-		for fields, want := range map[string]int{
-			`"model_name":"sql"`: 1, `"model_name":"MODEL","lora_name":"sql"`: 1,
-			`"model_name":"MODEL","tags":{"lora":"5b0c"}`: 1,
-			`"model_name":"MODEL","tags":{"lora":"77aa"}`: 0, `"model_name":"MODEL","lora_name":"chat"`: 0,
-			`"model_name":"MODEL","lora_name":"chat","lora_path":"/chat"`: 0,
-		} {
-			if pods == nil && strings.Contains(fields, "sql") {
+	requests := []struct {
+		fields      string // MODEL stands for the name of the base model
+		needsPodMap bool   // only the pod map knows the adapter's name
+		wantMatches int
+	}{
+		{fields: `"model_name":"sql"`, needsPodMap: true, wantMatches: 1},
+		{fields: `"model_name":"MODEL","lora_name":"sql"`, needsPodMap: true, wantMatches: 1},
+		{fields: `"model_name":"MODEL","tags":{"lora":"5b0c"}`, wantMatches: 1},
+		{fields: `"model_name":"MODEL","tags":{"lora":"77aa"}`},
+		{fields: `"model_name":"MODEL","lora_name":"chat"`},
+		{fields: `"model_name":"MODEL","lora_name":"chat","lora_path":"/chat"`},
+	}
+	for _, setup := range []struct {
+		podMap        func() *podmap.Map
+		holder, model string
+	}{
+		{podMap: func() *podmap.Map { return m }, holder: "10.0.0.5:8000", model: "meta/llama"},
+		{podMap: nil, holder: "mp-1", model: "llama"},
+	} {
+		e := New([]routers.Finder{fakeLoRAFinder{model: "llama", tag: "5b0c"}}, setup.podMap)
+		for _, r := range requests {
+			if r.needsPodMap && setup.podMap == nil {
 				continue
 			}
-			got, err := runQuery(e, &jsonEncoding,
-				[]byte(`{"token_ids":[1,2,3],`+strings.Replace(fields, "MODEL", model, 1)+`}`))
-			if err != nil || strings.Count(string(got), holder) != want || strings.Contains(string(got), "base") {
+			body := `{"token_ids":[1,2,3],` + strings.Replace(r.fields, "MODEL", setup.model, 1) + `}`
+			got, err := runQuery(e, &jsonEncoding, []byte(body))
+			numMatches := strings.Count(string(got), setup.holder)
+			if err != nil || numMatches != r.wantMatches || strings.Contains(string(got), "base") {
 				t.Errorf("%s: got response %s and error %v, want %d matches for %s and none for the base model",
-					fields, got, err, want, holder)
+					r.fields, got, err, r.wantMatches, setup.holder)
 			}
 		}
 	}
@@ -259,24 +269,28 @@ func TestQuery_RejectsInvalidJSON(t *testing.T) {
 }
 
 func TestQuery_RejectsInvalidMsgpack(t *testing.T) {
-	for body, wantMessage := range map[string]string{
-		"":                                    "map",
-		"\xc0":                                "map",
-		"\x91\x01":                            "map",
-		"\x81\x01\x01":                        "names",
-		"\x81\xa5model\x01":                   `"model": want a string`,
-		"\x81\xa5model\xa1m":                  "token_ids is required",
-		"\x81\xa9token_ids\x90":               "model is required",
-		"\x82\xa5model\xa1m\xa9token_ids\xc0": `"token_ids": want a bin`,
-		"\x82\xa5model\xa1m\xa9token_ids\xc4\x03\x01\x02\x03": `"token_ids": want a bin`,
-		"\x82\xa5model\xa1m\xa9token_ids\xc4\x04\x01\x02\x03": `"token_ids": want a bin`,
-		"\x82\xa5model\xa1m\xa9token_ids\x91\xa1a":            `"token_ids": want a bin`,
-		"\x81\xa1x\xdd\xff\xff\xff\xff\x01":                   `"x": `,
+	const (
+		beforeTokens = "\x82\xa5model\xa1m\xa9token_ids" // {"model": "m", "token_ids":
+		notTokens    = `"token_ids": want a bin`
+	)
+	for name, test := range map[string]struct{ body, wantMessage string }{
+		"empty body":                   {"", "map"},
+		"nil":                          {"\xc0", "map"},
+		"array":                        {"\x91\x01", "map"},
+		"integer as a field name":      {"\x81\x01\x01", "names"},
+		"integer as the model":         {"\x81\xa5model\x01", `"model": want a string`},
+		"no tokens":                    {"\x81\xa5model\xa1m", "token_ids is required"},
+		"no model":                     {"\x81\xa9token_ids\x90", "model is required"},
+		"nil as the tokens":            {beforeTokens + "\xc0", notTokens},
+		"bin of three bytes":           {beforeTokens + "\xc4\x03\x01\x02\x03", notTokens},
+		"truncated bin":                {beforeTokens + "\xc4\x04\x01\x02\x03", notTokens},
+		"string as a token":            {beforeTokens + "\x91\xa1a", notTokens},
+		"truncated array in a field x": {"\x81\xa1x\xdd\xff\xff\xff\xff\x01", `"x": `},
 	} {
 		var p *rest.Problem
-		_, err := runQuery(newTestEndpoint(nil), &msgpackEncoding, []byte(body))
-		if !errors.As(err, &p) || p.Code != codeInvalidMsgpack || !strings.Contains(p.Detail, wantMessage) {
-			t.Errorf("%q: got error %v, want invalid_msgpack with %q", body, err, wantMessage)
+		_, err := runQuery(newTestEndpoint(nil), &msgpackEncoding, []byte(test.body))
+		if !errors.As(err, &p) || p.Code != codeInvalidMsgpack || !strings.Contains(p.Detail, test.wantMessage) {
+			t.Errorf("%s: got error %v, want invalid_msgpack with %q", name, err, test.wantMessage)
 		}
 	}
 }
@@ -325,9 +339,11 @@ func FuzzJSON(f *testing.F) {
 // is valid MessagePack.
 func FuzzMsgpack(f *testing.F) {
 	for _, body := range []string{
+		// Valid requests, with the tokens as a bin and as an array.
 		"83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c40c010000000200000003000000",
 		"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa63616368655f73" +
 			"616c74a173",
+		// An array, a map and an extension that declare more contents than they have.
 		"82a56d6f64656ca16da9746f6b656e5f696473ddffffffff01", "81a178dfffffffff81a17890", "81a178c90000000401",
 	} {
 		b, err := hex.DecodeString(body)
@@ -336,7 +352,7 @@ func FuzzMsgpack(f *testing.F) {
 		}
 		f.Add(b)
 	}
-	f.Add([]byte("\x81\xa1x" + strings.Repeat("\x91", 5000)))
+	f.Add([]byte("\x81\xa1x" + strings.Repeat("\x91", 5000))) // deeply nested arrays
 	e := newTestEndpoint(testPodMap)
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var q request
