@@ -27,9 +27,10 @@ func (t PackedTokens) Append(dst []uint32) []uint32 {
 	dst = slices.Grow(dst, t.Len())
 	remaining := t.Packed
 	if t.Width == 3 { // Vocabularies of more than 65,536 tokens, which most models have.
+		// Two overlapping loads cover four IDs.
 		for ; len(remaining) >= 12; remaining = remaining[12:] {
-			low := binary.LittleEndian.Uint64(remaining)
-			high := binary.LittleEndian.Uint64(remaining[4:])
+			low := binary.LittleEndian.Uint64(remaining)      // The first two IDs are in its low six bytes.
+			high := binary.LittleEndian.Uint64(remaining[4:]) // The other two are in its high six bytes.
 			dst = append(dst, uint32(low&0xffffff), uint32(low>>24&0xffffff),
 				uint32(high>>16&0xffffff), uint32(high>>40))
 		}
