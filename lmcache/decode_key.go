@@ -36,10 +36,16 @@ func (r *reader) key() Key {
 	return 0
 }
 
-// signsOf returns the Signs of an integer key. lead is the key's MessagePack format byte. If bit 63 is set, the
-// format 0xcf means unsigned and any higher format means negative. The function is branch-free because it runs for
-// nearly every key.
-func signsOf(bits uint64, lead byte) Signs { return Signs(bits>>63) << ((lead - 0xd0) >> 7) }
+// signsOf returns the Signs of an integer key. lead is the key's MessagePack format byte. A key without bit 63 has no
+// Signs. With that bit, the format uint64 yields SignUnsigned, and the signed formats after it yield SignNegative. The
+// function is branch-free because it runs for nearly every key.
+func signsOf(bits uint64, lead byte) Signs {
+	isUnsigned := (lead - formatInt8) >> 7 // 1 if the subtraction wraps around
+	return Signs(bits>>63) << isUnsigned
+}
+
+// maxIntBytes is the size of the longest MessagePack integer.
+const maxIntBytes = 9
 
 // keys reads an array of keys. An empty one becomes nil.
 func (r *reader) keys() []Key {
@@ -50,7 +56,7 @@ func (r *reader) keys() []Key {
 	out := make([]Key, n)
 	var signs Signs
 	for i := range out {
-		if r.Left() >= 9 {
+		if r.Left() >= maxIntBytes {
 			if bits, size := msgpack.PeekInt(r.Data[r.At:]); size > 0 {
 				signs |= signsOf(bits, r.Data[r.At])
 				r.At += size
@@ -149,7 +155,7 @@ func parseBits(digits string, base int, negative bool) (Key, Signs, bool) {
 		return 0, 0, false
 	}
 	if negative {
-		return Key(-v), signsOf(-v, 0xff), true
+		return Key(-v), signsOf(-v, formatInt64), true
 	}
 	return Key(v), signsOf(v, msgpack.Uint64), true
 }

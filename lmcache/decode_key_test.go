@@ -64,6 +64,7 @@ func TestParseKey(t *testing.T) {
 }
 
 func TestDecode_KeySigns(t *testing.T) {
+	// head is a MessagePack message up to the value of its last field, the array of keys.
 	const head = "\x87\xa4type\xb0FullSyncBatchMsg\xabinstance_id\xa1i\xa9worker_id\x00" +
 		"\xa8location\xa1L\xa7sync_id\xa1s\xa8batch_id\x00\xa4keys"
 	tests := []struct {
@@ -94,7 +95,12 @@ func TestDecode_KeySigns(t *testing.T) {
 		key    Key
 		signed bool
 		want   Signs
-	}{{5, false, 0}, {1 << 63, false, SignUnsigned}, {1 << 63, true, SignNegative}, {1<<64 - 1, true, SignNegative}} {
+	}{
+		{key: 5, want: 0},
+		{key: 1 << 63, want: SignUnsigned},
+		{key: 1 << 63, signed: true, want: SignNegative},
+		{key: 1<<64 - 1, signed: true, want: SignNegative},
+	} {
 		batch := &BatchedKVOperationMsg{Operations: []KVOp{{Key: tt.key}, {Key: 1}, {Key: 2}}}
 		m, err := Decode(AppendWith(nil, batch, Options{SignedKeys: tt.signed}))
 		if err != nil {
@@ -106,6 +112,7 @@ func TestDecode_KeySigns(t *testing.T) {
 	}
 }
 
+// A key may be a MessagePack bin (0xc4, then the length), of which the first eight bytes count.
 func TestDecode_BinKey(t *testing.T) {
 	const head = "\x85\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xa3key"
 	m, err := Decode([]byte(head + "\xc4\x20" + "\x80\x02\x03\x04\x05\x06\x07\x08" + strings.Repeat("x", 24)))

@@ -18,8 +18,8 @@ type oddRow struct {
 
 func oddRows(tb testing.TB) []oddRow { return readLines[oddRow](tb, "../testdata/wire-odd.jsonl") }
 
-// refusedOdd are the frames that LMCache accepts and we reject, with the reasons.
-var refusedOdd = map[string]struct {
+// rejectedOnlyHere are the frames that LMCache accepts and we reject, with the reasons.
+var rejectedOnlyHere = map[string]struct {
 	reason Reason
 	why    string
 }{
@@ -28,15 +28,15 @@ var refusedOdd = map[string]struct {
 	"json_nested_900":             {ReasonDepth, "MaxDepth is 128, Python's is its recursion limit"},
 	"json_key_2_64":               {ReasonRange, "integers beyond 64 bits: no sender can make them from a key"},
 	"json_key_below_int64":        {ReasonRange, "integers beyond 64 bits: no sender can make them from a key"},
-	"json_nan_extra":              {ReasonSyntax, "NaN is no JSON"},
+	"json_nan_extra":              {ReasonSyntax, "NaN is not valid JSON"},
 	"json_lone_surrogate":         {ReasonUTF8, "a string that cannot be written back as UTF-8"},
 	"json_lone_surrogate_sync_id": {ReasonUTF8, "a string that cannot be written back as UTF-8"},
 	"json_utf16":                  {ReasonSyntax, "UTF-16: nobody sends it, and UTF-8 is what RFC 8259 asks for"},
 }
 
-// takenOdd are the frames that LMCache rejects and we accept, with our value and the
+// acceptedOnlyHere are the frames that LMCache rejects and we accept, with our value and the
 // reasons.
-var takenOdd = map[string]struct{ value, why string }{
+var acceptedOnlyHere = map[string]struct{ value, why string }{
 	"bin_for_int": {
 		`{"type":"BatchedKVOperationMsg","instance_id":"inst-a","worker_id":0,"location":"LocalCPUBackend",` +
 			`"operations":[{"op_type":"admit","key":283686952306183,"seq_num":0}]}`,
@@ -79,33 +79,33 @@ var takenOdd = map[string]struct{ value, why string }{
 func TestDecode_OddFrames(t *testing.T) {
 	used := map[string]bool{}
 	for _, row := range oddRows(t) {
-		if row.Decode == nil { // a layout of several frames: the sockets' business
+		if row.Decode == nil { // The row has several frames, and Decode reads only one.
 			continue
 		}
 		t.Run(row.Name, func(t *testing.T) {
 			m, err := Decode(unhex(t, row.FrameHex))
-			if refused, ok := refusedOdd[row.Name]; ok {
+			if rejected, ok := rejectedOnlyHere[row.Name]; ok {
 				used[row.Name] = true
 				if !row.Decode.OK {
-					t.Error("listed as refused by us, but LMCache refuses it too")
+					t.Error("listed as rejected only by kvctrl, but LMCache rejects it too")
 				}
-				if ReasonOf(err) != refused.reason {
-					t.Errorf("error %v, want reason %s", err, refused.reason)
+				if ReasonOf(err) != rejected.reason {
+					t.Errorf("error %v, want reason %s", err, rejected.reason)
 				}
 				return
 			}
 			want := row.Decode.Value
-			if taken, ok := takenOdd[row.Name]; ok {
+			if accepted, ok := acceptedOnlyHere[row.Name]; ok {
 				used[row.Name] = true
 				if row.Decode.OK {
-					t.Error("listed as taken by us only, but LMCache takes it too")
+					t.Error("listed as accepted only by kvctrl, but LMCache accepts it too")
 				}
-				want = json.RawMessage(taken.value)
+				want = json.RawMessage(accepted.value)
 			} else if !row.Decode.OK {
 				if err == nil {
-					t.Errorf("taken as %+v, and not listed as such", m)
+					t.Errorf("got %+v, want an error as from LMCache", m)
 				} else if ReasonOf(err) == "" {
-					t.Errorf("error %v is no DecodeError", err)
+					t.Errorf("error %v is not a DecodeError", err)
 				}
 				return
 			}
@@ -115,14 +115,14 @@ func TestDecode_OddFrames(t *testing.T) {
 			compareValue(t, m, want, GenCurrent)
 		})
 	}
-	for name := range refusedOdd {
+	for name := range rejectedOnlyHere {
 		if !used[name] {
-			t.Errorf("refusedOdd lists %s, which is no row", name)
+			t.Errorf("rejectedOnlyHere lists %s, which is not in the test data", name)
 		}
 	}
-	for name := range takenOdd {
+	for name := range acceptedOnlyHere {
 		if !used[name] {
-			t.Errorf("takenOdd lists %s, which is no row", name)
+			t.Errorf("acceptedOnlyHere lists %s, which is not in the test data", name)
 		}
 	}
 }
@@ -207,6 +207,6 @@ func TestDecode_OddReasons(t *testing.T) {
 		}
 	}
 	for name := range want {
-		t.Errorf("%s is no row", name)
+		t.Errorf("%s is not in the test data", name)
 	}
 }

@@ -26,7 +26,7 @@ func TestDecode_DoesNotAliasFrame(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i := range frame {
-			frame[i] = 0xc1
+			frame[i] = 0xc1 // never valid as a MessagePack format byte
 		}
 		if !reflect.DeepEqual(m, want) {
 			t.Errorf("%s: the message changed with its frame: %+v", row.Name, m)
@@ -140,7 +140,14 @@ func TestDecode_Depth(t *testing.T) {
 	for _, tt := range []struct {
 		depth int
 		want  Reason
-	}{{1, ""}, {MaxDepth - 1, ""}, {MaxDepth, ""}, {MaxDepth + 1, ReasonDepth}, {100_000, ReasonDepth}} {
+	}{
+		{depth: 1},
+		{depth: MaxDepth - 1},
+		{depth: MaxDepth},
+		{depth: MaxDepth + 1, want: ReasonDepth},
+		{depth: 100_000, want: ReasonDepth},
+	} {
+		// The unknown field x holds nested arrays: 0x91 starts an array of one element, and 0x90 is an empty one.
 		packed := "\x83\xa4type\xa8ErrorMsg\xa5error\xa1a\xa1x" + strings.Repeat("\x91", tt.depth-1) + "\x90"
 		if _, err := Decode([]byte(packed)); ReasonOf(err) != tt.want {
 			t.Errorf("msgpack %d deep: error %v, want reason %q", tt.depth, err, tt.want)
@@ -205,23 +212,41 @@ func TestDecode_JSON(t *testing.T) {
 	}
 }
 
+// batchBeforeOperations is a batch in MessagePack, up to the value of its last field.
+const batchBeforeOperations = "\x85\xa4type\xb5BatchedKVOperationMsg" +
+	"\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperations"
+
 // TestDecode_Allocation checks that declared lengths are not allocated.
 func TestDecode_Allocation(t *testing.T) {
-	batch := "\x85\xa4type\xb5BatchedKVOperationMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperations"
+	// MessagePack headers. The huge ones declare 2^32-1 elements, and the long ones 2^16.
+	const (
+		hugeArray  = "\xdd\xff\xff\xff\xff"
+		hugeMap    = "\xdf\xff\xff\xff\xff"
+		hugeString = "\xdb\xff\xff\xff\xff"
+		longArray  = "\xdd\x00\x01\x00\x00"
+		longMap    = "\xdf\x00\x01\x00\x00"
+	)
+	// The shortest MessagePack values.
+	const (
+		one         = "\x01"
+		emptyMap    = "\x80"
+		emptyString = "\xa0"
+		emptyLayout = "\x94\xa0\xa0\x00\xa0" // ["", "", 0, ""]
+	)
 	frames := map[string]string{
-		"operations":       batch + "\xdd\xff\xff\xff\xff\x80",
-		"operations, long": batch + "\xdd\x00\x01\x00\x00" + strings.Repeat("\x80", 1<<16),
-		"keys":             "\x82\xa4type\xb0FullSyncBatchMsg\xa4keys\xdd\xff\xff\xff\xff\x01",
-		"tokens":           "\x82\xa4type\xa9LookupMsg\xa6tokens\xdd\xff\xff\xff\xff\x01",
-		"extra_config":     "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\xff\xff\xff\xff\xa0",
-		"extra_config, bad": "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\x00\x01\x00\x00" +
-			strings.Repeat("\xa0", 1<<17-1) + "\x01",
-		"layout_info, long": "\x82\xa4type\xb6BatchedP2PLookupRetMsg\xablayout_info\xdd\x00\x01\x00\x00" +
-			strings.Repeat("\x94\xa0\xa0\x00\xa0", 1<<16),
-		"worker_infos": "\x82\xa4type\xb5QueryWorkerInfoRetMsg\xacworker_infos\xdd\x00\x01\x00\x00" +
-			strings.Repeat("\x01", 1<<16),
-		"message":      "\xdf\xff\xff\xff\xff\xa4type\xa8ErrorMsg",
-		"string":       "\x82\xa4type\xa8ErrorMsg\xa5error\xdb\xff\xff\xff\xff",
+		"operations":       batchBeforeOperations + hugeArray + emptyMap,
+		"operations, long": batchBeforeOperations + longArray + strings.Repeat(emptyMap, 1<<16),
+		"keys":             "\x82\xa4type\xb0FullSyncBatchMsg\xa4keys" + hugeArray + one,
+		"tokens":           "\x82\xa4type\xa9LookupMsg\xa6tokens" + hugeArray + one,
+		"extra_config":     "\x82\xa4type\xaeRegisterRetMsg\xacextra_config" + hugeMap + emptyString,
+		"extra_config, bad": "\x82\xa4type\xaeRegisterRetMsg\xacextra_config" + longMap +
+			strings.Repeat(emptyString, 1<<17-1) + one,
+		"layout_info, long": "\x82\xa4type\xb6BatchedP2PLookupRetMsg\xablayout_info" + longArray +
+			strings.Repeat(emptyLayout, 1<<16),
+		"worker_infos": "\x82\xa4type\xb5QueryWorkerInfoRetMsg\xacworker_infos" + longArray +
+			strings.Repeat(one, 1<<16),
+		"message":      hugeMap + "\xa4type\xa8ErrorMsg",
+		"string":       "\x82\xa4type\xa8ErrorMsg\xa5error" + hugeString,
 		"json":         `{"type":"LookupMsg","event_id":"","tokens":[` + strings.Repeat("1,", 1<<16) + `1]}`,
 		"json, nested": `{"type":"ErrorMsg","error":"","x":[` + strings.Repeat("[],", 1<<16) + `[]]}`,
 	}
@@ -275,10 +300,19 @@ func batchOf(n int) *BatchedKVOperationMsg {
 // TestDecode_OperationForms checks that the fast path and the general one agree on every
 // form.
 func TestDecode_OperationForms(t *testing.T) {
-	ints := []string{"\x07", "\xff", "\xcc\x07", "\xcd\x00\x07", "\xce\x00\x00\x00\x07",
-		"\xcf\x00\x00\x00\x00\x00\x00\x00\x07",
-		"\xd0\xf7", "\xd1\xff\xf7", "\xd2\xff\xff\xff\xf7", "\xd3\xff\xff\xff\xff\xff\xff\xff\xf7",
-		"\xd3\x00\x00\x00\x00\x00\x00\x00\x07"}
+	ints := []string{
+		"\x07",                                 // positive fixint
+		"\xff",                                 // negative fixint
+		"\xcc\x07",                             // uint8
+		"\xcd\x00\x07",                         // uint16
+		"\xce\x00\x00\x00\x07",                 // uint32
+		"\xcf\x00\x00\x00\x00\x00\x00\x00\x07", // uint64
+		"\xd0\xf7",                             // int8
+		"\xd1\xff\xf7",                         // int16
+		"\xd2\xff\xff\xff\xf7",                 // int32
+		"\xd3\xff\xff\xff\xff\xff\xff\xff\xf7", // negative int64
+		"\xd3\x00\x00\x00\x00\x00\x00\x00\x07", // positive int64
+	}
 	pad := strings.Repeat("\x00", opWindow)
 	for _, kind := range []string{"admit", "evict"} {
 		for _, k := range ints {
@@ -303,11 +337,14 @@ func TestDecode_OperationForms(t *testing.T) {
 	}
 }
 
-// TestDecode_SeqBeyondInt64 checks on both paths that the keys are accepted.
+// A sequence number above 2^63-1 is read as 2^63-1, so that the key is not lost.
 func TestDecode_SeqBeyondInt64(t *testing.T) {
-	const op = "\x83\xa7op_type\xa5admit\xa3key\x07\xa7seq_num\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
-	frame := "\x85\xa4type\xb5BatchedKVOperationMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperatio" +
-		"ns\x93" + op + op + op
+	const (
+		maxUint64    = "\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
+		op           = "\x83\xa7op_type\xa5admit\xa3key\x07\xa7seq_num" + maxUint64
+		arrayOfThree = "\x93"
+	)
+	frame := batchBeforeOperations + arrayOfThree + op + op + op
 	m, err := Decode([]byte(frame))
 	if err != nil {
 		t.Fatal(err)
@@ -318,7 +355,7 @@ func TestDecode_SeqBeyondInt64(t *testing.T) {
 		}
 	}
 	frame = "\x86\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa3key\x07\xa8location\xa1L\xa7seq_num" +
-		"\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
+		maxUint64
 	if m, err = Decode([]byte(frame)); err != nil || m.(*KVAdmitMsg).SeqNum != math.MaxInt64 {
 		t.Errorf("single admit: %+v, %v", m, err)
 	}
@@ -333,19 +370,36 @@ func TestAppend_Generations(t *testing.T) {
 		o    Options
 		want string
 	}{
-		{"register", register, Options{}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f6964a169a9776f726b" +
-			"65725f696401a26970a831302e302e302e31a4706f7274cd1f41ad706565725f696e69745f75726ca3683a31"},
-		{"register 0.3.9", register, Options{Gen: Gen0309}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f" +
-			"6964a169a9776f726b65725f696401a26970a831302e302e302e31a4706f7274cd1f41af64697374726962757465645f75726ca3" +
-			"683a31"},
-		{"admit 0.3.9", admit, Options{Gen: Gen0309, SignedKeys: true}, "85a474797065aa4b5641646d69744d7367ab696e7374" +
-			"616e63655f6964a169a9776f726b65725f696401a36b6579fba86c6f636174696f6eaf4c6f63616c4350554261636b656e64"},
-		{"health answer 0.3.3", &HealthWorkerRetMsg{ErrorCode: -1}, Options{Gen: Gen0303},
-			"82a474797065b24865616c7468576f726b65725265744d7367a5616c697665c2"},
+		{
+			name: "register",
+			m:    register,
+			want: "\x86\xa4type\xabRegisterMsg\xabinstance_id\xa1i\xa9worker_id\x01\xa2ip\xa810.0.0.1" +
+				"\xa4port\xcd\x1f\x41\xadpeer_init_url\xa3h:1",
+		},
+		{
+			name: "register 0.3.9",
+			m:    register,
+			o:    Options{Gen: Gen0309},
+			want: "\x86\xa4type\xabRegisterMsg\xabinstance_id\xa1i\xa9worker_id\x01\xa2ip\xa810.0.0.1" +
+				"\xa4port\xcd\x1f\x41\xafdistributed_url\xa3h:1",
+		},
+		{
+			name: "admit 0.3.9", // The key is -5, and there is no seq_num.
+			m:    admit,
+			o:    Options{Gen: Gen0309, SignedKeys: true},
+			want: "\x85\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x01\xa3key\xfb" +
+				"\xa8location\xafLocalCPUBackend",
+		},
+		{
+			name: "health answer 0.3.3", // The error code becomes alive: false.
+			m:    &HealthWorkerRetMsg{ErrorCode: -1},
+			o:    Options{Gen: Gen0303},
+			want: "\x82\xa4type\xb2HealthWorkerRetMsg\xa5alive\xc2",
+		},
 	}
 	for _, tt := range tests {
-		if got := AppendWith([]byte{}, tt.m, tt.o); !bytes.Equal(got, unhex(t, tt.want)) {
-			t.Errorf("%s:\n got %x\nwant %s", tt.name, got, tt.want)
+		if got := AppendWith([]byte{}, tt.m, tt.o); !bytes.Equal(got, []byte(tt.want)) {
+			t.Errorf("%s:\n got %x\nwant %x", tt.name, got, tt.want)
 		}
 	}
 }

@@ -18,6 +18,17 @@ var (
 	operationFields  = fieldsOf(reflect.TypeFor[KVOp]())
 )
 
+// Lower bounds for the encoded size of one element of a list or map, in bytes. See safeCapacity.
+const (
+	minIntBytes            = 1
+	minStringPairBytes     = 2
+	minWorkerCodeBytes     = 2
+	minInstanceLayoutBytes = 4
+	minP2PLayoutBytes      = 5
+	minCommandBytes        = 24
+	minWorkerInfoBytes     = 80
+)
+
 // value decodes the value of the named field into v, according to v's Go type.
 func (r *reader) value(name string, v reflect.Value) {
 	switch v.Kind() { // fast path for the common kinds, because v.Addr is slower
@@ -51,9 +62,9 @@ func (r *reader) value(name string, v reflect.Value) {
 	case *[]Key:
 		*p = r.keys()
 	case *[]int64:
-		*p = readList(r, 1, func(n *int64) { *n = r.int64() })
+		*p = readList(r, minIntBytes, func(n *int64) { *n = r.int64() })
 	case *[]Token:
-		*p = readList(r, 1, func(t *Token) { t.set(r.number()) })
+		*p = readList(r, minIntBytes, func(t *Token) { t.set(r.number()) })
 	case *[]byte:
 		*p = r.rawArgs()
 	case *[2]string:
@@ -61,30 +72,31 @@ func (r *reader) value(name string, v reflect.Value) {
 			*p = [2]string{r.str(), r.str()}
 		}
 	case *[]StringPair:
-		*p = readDict(r, 2, func(e *StringPair) string { return e.Key },
+		*p = readDict(r, minStringPairBytes, func(e *StringPair) string { return e.Key },
 			func(e *StringPair) {
 				e.Key = r.str()
 				e.Value = r.str()
 			})
 	case *[]P2PLayout:
-		*p = readList(r, 5, func(e *P2PLayout) {
+		*p = readList(r, minP2PLayoutBytes, func(e *P2PLayout) {
 			if r.tuple(4) {
 				*e = P2PLayout{r.str(), r.str(), r.int64(), r.str()}
 			}
 		})
 	case *[]HeartbeatCommand:
-		*p = readList(r, 24, func(e *HeartbeatCommand) {
+		*p = readList(r, minCommandBytes, func(e *HeartbeatCommand) {
 			r.fields(r.mapLen(), reflect.ValueOf(e).Elem(), commandFields, "")
 			if e.CommandType != "full_sync" && e.CommandType != "HeartbeatCommand" { // msgspec takes the base class too
 				r.fail(ReasonUnknownType, "unknown heartbeat command %s", quoted([]byte(e.CommandType)))
 			}
 		})
 	case *[]WorkerInfo:
-		*p = readList(r, 80, func(e *WorkerInfo) {
+		*p = readList(r, minWorkerInfoBytes, func(e *WorkerInfo) {
 			r.fields(r.mapLen(), reflect.ValueOf(e).Elem(), workerInfoFields, "")
 		})
 	case *[]InstanceLayout:
-		*p = readDict(r, 4, func(e *InstanceLayout) string { return e.InstanceID }, func(e *InstanceLayout) {
+		instanceOf := func(e *InstanceLayout) string { return e.InstanceID }
+		*p = readDict(r, minInstanceLayoutBytes, instanceOf, func(e *InstanceLayout) {
 			e.InstanceID = r.str()
 			if r.tuple(2) {
 				e.Location = r.str()
@@ -96,7 +108,7 @@ func (r *reader) value(name string, v reflect.Value) {
 			*p = []WorkerCode{{Code: r.integer(name)}}
 			return
 		}
-		*p = readDict(r, 2, func(e *WorkerCode) int64 { return e.WorkerID },
+		*p = readDict(r, minWorkerCodeBytes, func(e *WorkerCode) int64 { return e.WorkerID },
 			func(e *WorkerCode) {
 				e.WorkerID = r.int64()
 				e.Code = r.int64()

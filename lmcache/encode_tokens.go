@@ -48,14 +48,16 @@ func (e *EncodedTokens) ReplacePrefix(head []Token) *EncodedTokens {
 func (e *EncodedTokens) AppendIDs(dst []int64) (ids []int64, ok bool) {
 	dst = slices.Grow(dst, e.count)
 	for b := e.bytes; len(b) > 0; {
-		// As in appendTokens, the two usual formats share a path without a branch.
+		// As in appendTokens, the two usual formats share a path without a branch. wide is 0 for a uint16, and 1 for a
+		// uint32.
 		if wide := uint(b[0]) - formatUint16; wide <= 1 && len(b) >= 5 {
-			dst = append(dst, int64(binary.BigEndian.Uint32(b[1:])>>((16-16*wide)&31)))
+			excessBits := (16 - 16*wide) & 31 // The mask spares the compiler a check of the shift count.
+			dst = append(dst, int64(binary.BigEndian.Uint32(b[1:])>>excessBits))
 			b = b[3+2*wide:]
 			continue
 		}
 		size := payloadSize(b[0])
-		id := int64(int8(b[0]))
+		id := int64(int8(b[0])) // Without a payload, the first byte is the integer.
 		if size > 0 {
 			var payload [8]byte
 			copy(payload[:], b[1:1+size])
@@ -84,7 +86,7 @@ func payloadSize(first byte) int {
 	if first < formatUint8 || first > formatInt64 {
 		return 0
 	}
-	return 1 << (first & 3)
+	return 1 << (first & 3) // The low two bits are the format's position among its four.
 }
 
 // roomAfterTokens is enough for the fields that follow a message's tokens.
@@ -110,8 +112,11 @@ func appendTokens(dst []byte, tokens []Token) []byte {
 			continue
 		}
 		// IDs fall on both sides of 65,536 unpredictably, so the format is selected without a branch.
-		wide := (math.MaxUint16 - id) >> 63
-		binary.BigEndian.PutUint64(dst[end:end+8], (formatUint16+wide)<<56|id<<((40-16*wide)&63))
+		// One store writes the format byte and, directly after it, the two or four bytes of the ID.
+		wide := (math.MaxUint16 - id) >> 63 // 0 for a uint16, and 1 for a uint32
+		format := formatUint16 + wide
+		bitsAfterID := (40 - 16*wide) & 63
+		binary.BigEndian.PutUint64(dst[end:end+8], format<<56|id<<bitsAfterID)
 		dst = dst[:end+3+2*int(wide)]
 	}
 	return dst

@@ -51,6 +51,7 @@ func (f *hashFamily) digestOf(b []byte) (hashPrefix, Key) {
 // writes). Only what a chunk needs is implemented: a tuple of a prefix (integer or bytes),
 // a tuple of integers and () or None; and a single text for NONE_HASH.
 
+// The first byte of a CBOR item has the major type in its high three bits. cborNull is a whole item.
 const (
 	cborUint   = 0 << 5
 	cborNegint = 1 << 5
@@ -58,6 +59,41 @@ const (
 	cborText   = 3 << 5
 	cborArray  = 4 << 5
 	cborNull   = 0xf6
+)
+
+// The low five bits of that byte hold either an argument below cborArg8, or the width of the argument that follows.
+const (
+	cborArg8  = 24
+	cborArg16 = 25
+	cborArg32 = 26
+	cborArg64 = 27
+)
+
+// The opcodes of pickle, named as in CPython's pickletools.
+const (
+	pickleProto           = 0x80
+	pickleFrame           = 0x95
+	pickleStop            = 0x2e
+	pickleMemo            = 0x94 // MEMOIZE: the pickler remembers every object but numbers, None and ()
+	pickleNone            = 0x4e
+	pickleBinInt1         = 0x4b // an unsigned integer of one byte
+	pickleBinInt2         = 0x4d // an unsigned integer of two bytes
+	pickleBinInt          = 0x4a // a signed integer of four bytes
+	pickleLong1           = 0x8a // a length, and a signed integer of that many bytes
+	pickleShortBinBytes   = 0x43
+	pickleShortBinUnicode = 0x8c
+	pickleEmptyTuple      = 0x29
+	pickleTuple1          = 0x85 // TUPLE2 and TUPLE3 have the next two codes
+	pickleTuple3          = 0x87
+	pickleMark            = 0x28 // starts a tuple of more than three elements
+	pickleTuple           = 0x74 // ends such a tuple
+)
+
+// A pickle starts with PROTO and the protocol version, and then FRAME and the frame's length in eight bytes.
+const (
+	pickleProtocol     = 5
+	pickleLengthOffset = 3
+	pickleHeaderBytes  = pickleLengthOffset + 8
 )
 
 // maxTokenBytes is the largest size of a token in either serialization: pickle's LONG1, a
@@ -102,13 +138,13 @@ func appendChunkTrailer(b []byte, form hashForm, tokens int, extra hashExtra) []
 	case extra == extraNone:
 		return append(b, cborNull)
 	}
-	return append(b, cborArray)
+	return append(b, cborArray) // the empty array, for ()
 }
 
 // appendSeedText appends the serialization of a seed string of up to 255 bytes, from which NONE_HASH is derived.
 func appendSeedText(b []byte, form hashForm, text string) []byte {
 	if form == formPickle {
-		b = append(openPickle(b), 0x8c, byte(len(text))) // SHORT_BINUNICODE
+		b = append(openPickle(b), pickleShortBinUnicode, byte(len(text)))
 		return closePickle(append(append(b, text...), pickleMemo))
 	}
 	return append(appendCBORHead(b, cborText, uint64(len(text))), text...)
@@ -134,14 +170,14 @@ func appendCBORTokens(b []byte, tokens []int64) []byte {
 	b = b[:n+maxTokenBytes*len(tokens)]
 	for _, t := range tokens {
 		u := uint64(t)
-		if u-256 >= 1<<32-256 {
+		if u-256 >= 1<<32-256 { // t is below 256, or needs more than 32 bits
 			n = len(appendCBORInt(b[:n], t))
 			continue
 		}
 		// This is for nearly all tokens, and writes two or four bytes without a branch: the
 		// widths follow no pattern, and a misprediction costs more than everything else.
-		wide := (math.MaxUint16 - u) >> 63
-		b[n] = cborUint | 25 + byte(wide)
+		wide := (math.MaxUint16 - u) >> 63 // 1 if t needs four bytes, and 0 if it needs two
+		b[n] = cborUint | cborArg16 + byte(wide)
 		binary.BigEndian.PutUint32(b[n+1:n+5], uint32(u<<(16*(1-wide))))
 		n += 3 + 2*int(wide)
 	}
@@ -158,35 +194,29 @@ func appendCBORInt(b []byte, n int64) []byte {
 // appendCBORHead appends a major type and its argument in the shortest form.
 func appendCBORHead(b []byte, major byte, n uint64) []byte {
 	switch {
-	case n < 24:
+	case n < cborArg8:
 		return append(b, major|byte(n))
 	case n <= math.MaxUint8:
-		return append(b, major|24, byte(n))
+		return append(b, major|cborArg8, byte(n))
 	case n <= math.MaxUint16:
-		return append(b, major|25, byte(n>>8), byte(n))
+		return append(b, major|cborArg16, byte(n>>8), byte(n))
 	case n <= math.MaxUint32:
-		return binary.BigEndian.AppendUint32(append(b, major|26), uint32(n))
+		return binary.BigEndian.AppendUint32(append(b, major|cborArg32), uint32(n))
 	default:
-		return binary.BigEndian.AppendUint64(append(b, major|27), n)
+		return binary.BigEndian.AppendUint64(append(b, major|cborArg64), n)
 	}
 }
-
-const (
-	pickleFrameHead = 9    // FRAME and its length
-	pickleMemo      = 0x94 // MEMOIZE: the pickler remembers every object but numbers, None and ()
-	pickleStop      = 0x2e
-)
 
 // openPickle appends the start of a pickle with one frame. closePickle expects it at offset
 // 0.
 func openPickle(b []byte) []byte {
-	return append(b, 0x80, 5, 0x95, 0, 0, 0, 0, 0, 0, 0, 0)
+	return append(b, pickleProto, pickleProtocol, pickleFrame, 0, 0, 0, 0, 0, 0, 0, 0)
 }
 
 // closePickle appends the STOP opcode and fills in the frame length that openPickle left blank.
 func closePickle(b []byte) []byte {
 	b = append(b, pickleStop)
-	binary.LittleEndian.PutUint64(b[3:], uint64(len(b)-2-pickleFrameHead))
+	binary.LittleEndian.PutUint64(b[pickleLengthOffset:], uint64(len(b)-pickleHeaderBytes))
 	return b
 }
 
@@ -195,17 +225,18 @@ func appendPickleChunkHeader(b []byte, prefix hashPrefix, tokens int) []byte {
 	b = openPickle(b)
 	switch {
 	case prefix.size > 0:
-		b = append(append(b, 0x43, prefix.size), prefix.bytes()...) // SHORT_BINBYTES
+		b = append(append(b, pickleShortBinBytes, prefix.size), prefix.bytes()...)
 		b = append(b, pickleMemo)
 	case !prefix.negative && prefix.n > math.MaxInt64:
-		b = binary.LittleEndian.AppendUint64(append(b, 0x8a, 9), prefix.n)
+		// A ninth byte of 0 keeps the number positive.
+		b = binary.LittleEndian.AppendUint64(append(b, pickleLong1, 9), prefix.n)
 		b = append(b, 0)
 	default:
 		b = appendPickleInt(b, int64(prefix.n))
 	}
 
 	if tokens > 3 {
-		b = append(b, 0x28) // MARK
+		b = append(b, pickleMark)
 	}
 	return b
 }
@@ -216,12 +247,13 @@ func appendPickleTokens(b []byte, tokens []int64) []byte {
 	b = b[:n+maxTokenBytes*len(tokens)]
 	for _, t := range tokens {
 		u := uint64(t)
-		if u-256 >= 1<<31-256 {
+		if u-256 >= 1<<31-256 { // t is below 256, or above math.MaxInt32
 			n = len(appendPickleInt(b[:n], t))
 			continue
 		}
-		wide := (math.MaxUint16 - u) >> 63 // no branch, as in CBOR
-		b[n] = 0x4d - 3*byte(wide)         // BININT2 or BININT
+		// As in appendCBORTokens, the width is selected without a branch.
+		wide := (math.MaxUint16 - u) >> 63
+		b[n] = pickleBinInt2 - (pickleBinInt2-pickleBinInt)*byte(wide)
 		binary.LittleEndian.PutUint32(b[n+1:n+5], uint32(u))
 		n += 3 + 2*int(wide)
 	}
@@ -233,33 +265,35 @@ func appendPickleTokens(b []byte, tokens []int64) []byte {
 func appendPickleChunkTrailer(b []byte, tokens int, extra hashExtra) []byte {
 	switch tokens {
 	case 0:
-		b = append(b, 0x29) // EMPTY_TUPLE, not remembered
+		b = append(b, pickleEmptyTuple)
 	case 1, 2, 3:
-		b = append(b, 0x84+byte(tokens), pickleMemo) // TUPLE1 to TUPLE3
+		b = append(b, pickleTuple1-1+byte(tokens), pickleMemo)
 	default:
-		b = append(b, 0x74, pickleMemo) // TUPLE
+		b = append(b, pickleTuple, pickleMemo)
 	}
-	last := byte(0x29) // EMPTY_TUPLE
+	last := byte(pickleEmptyTuple)
 	if extra == extraNone {
-		last = 0x4e // NONE
+		last = pickleNone
 	}
-	return closePickle(append(b, last, 0x87, pickleMemo)) // TUPLE3
+	return closePickle(append(b, last, pickleTuple3, pickleMemo))
 }
 
 // appendPickleInt appends n in the form that CPython's pickler chooses.
 func appendPickleInt(b []byte, n int64) []byte {
 	switch {
 	case n >= 0 && n <= math.MaxUint8:
-		return append(b, 0x4b, byte(n)) // BININT1
+		return append(b, pickleBinInt1, byte(n))
 	case n >= 0 && n <= math.MaxUint16:
-		return append(b, 0x4d, byte(n), byte(n>>8)) // BININT2
+		return append(b, pickleBinInt2, byte(n), byte(n>>8))
 	case n >= math.MinInt32 && n <= math.MaxInt32:
-		return binary.LittleEndian.AppendUint32(append(b, 0x4a), uint32(n)) // BININT
+		return binary.LittleEndian.AppendUint32(append(b, pickleBinInt), uint32(n))
 	}
-	size := 5 // LONG1: two's complement, as short as the sign allows
-	for ; size < 8 && n>>(8*size-1) != n>>63; size++ {
+	// Use the fewest bytes of the two's complement such that their highest bit, and all bits above it, equal the sign.
+	size := 5
+	for size < 8 && n>>(8*size-1) != n>>63 {
+		size++
 	}
-	b = append(b, 0x8a, byte(size))
+	b = append(b, pickleLong1, byte(size))
 	for i := range size {
 		b = append(b, byte(n>>(8*i)))
 	}

@@ -119,23 +119,65 @@ while pos < len(data):
 sys.stdout.buffer.write(b"".join(out))
 `
 
-// pythonMode returns the letters of pythonChains for a family, and the module that it
-// needs.
+// pythonMode returns the three letters that select a family in pythonChains: its hash, shape and value. It also returns
+// the modules that the family needs.
 func pythonMode(f hashFamily) (mode [3]byte, module string) {
-	mode[0], module = 'b', "hashlib"
+	var hash byte
 	switch {
 	case f.hash == hashSHA256 && f.form == formPickle:
-		mode[0] = 's'
+		hash, module = 's', "hashlib"
 	case f.hash == hashSHA256:
-		mode[0], module = 'S', "cbor2"
+		hash, module = 'S', "cbor2"
 	case f.hash == hashXXH3 && f.form == formPickle:
-		mode[0], module = 'x', "xxhash"
+		hash, module = 'x', "xxhash"
 	case f.hash == hashXXH3:
-		mode[0], module = 'X', "cbor2,xxhash"
+		hash, module = 'X', "cbor2,xxhash"
+	default:
+		hash, module = 'b', "hashlib"
 	}
-	mode[1] = map[hashExtra]byte{extraEmpty: 'E', extraNone: 'N', extraAbsent: 'T'}[f.extra]
-	mode[2] = map[hashValue]byte{valueFirst8: 'f', valueLast8: 'l', valueWhole: 'w'}[f.value]
-	return mode, module
+	shapes := map[hashExtra]byte{extraEmpty: 'E', extraNone: 'N', extraAbsent: 'T'}
+	values := map[hashValue]byte{valueFirst8: 'f', valueLast8: 'l', valueWhole: 'w'}
+	return [3]byte{hash, shapes[f.extra], values[f.value]}, module
+}
+
+// randomPrompt is one input for the comparison with Python.
+type randomPrompt struct {
+	noneHash int64
+	profile  Profile // has that NONE_HASH
+	size     int     // tokens per chunk
+	tokens   []int64
+}
+
+// newRandomPrompt usually returns a short prompt with small chunks, and now and then one of a realistic size.
+func newRandomPrompt(rng *rand.Rand, f hashFamily) randomPrompt {
+	noneHash := randomToken(rng)
+	prefix := hashPrefix{n: uint64(noneHash), negative: noneHash < 0}
+	if f.hash == hashBuiltin {
+		prefix = hashPrefix{n: pyIntHash(noneHash)}
+	}
+	size := 1 + rng.IntN(12)
+	numTokens := rng.IntN(30)
+	if rng.IntN(200) == 0 {
+		size = 256
+		numTokens = rng.IntN(1500)
+	}
+	tokens := make([]int64, numTokens)
+	for i := range tokens {
+		tokens[i] = randomToken(rng)
+	}
+	return randomPrompt{noneHash: noneHash, profile: Profile{family: f, none: prefix}, size: size, tokens: tokens}
+}
+
+// appendRecord appends the prompt in the input format of pythonChains.
+func (p randomPrompt) appendRecord(b []byte, mode [3]byte) []byte {
+	b = append(b, mode[:]...)
+	b = binary.LittleEndian.AppendUint64(b, uint64(p.noneHash))
+	b = binary.LittleEndian.AppendUint32(b, uint32(p.size))
+	b = binary.LittleEndian.AppendUint32(b, uint32(len(p.tokens)))
+	for _, token := range p.tokens {
+		b = binary.LittleEndian.AppendUint64(b, uint64(token))
+	}
+	return b
 }
 
 // TestChain_EqualsPython compares random prompts, with any integers for tokens and
@@ -143,17 +185,12 @@ func pythonMode(f hashFamily) (mode [3]byte, module string) {
 // pickle, and cbor2 and xxhash where it has them.
 func TestChain_EqualsPython(t *testing.T) {
 	py := needPython(t)
-	many, some := 100_000, 5_000
+	builtinPrompts, digestPrompts := 100_000, 5_000 // for each family
 	if !testutil.Long() {
-		many, some = 5_000, 1_000
+		builtinPrompts, digestPrompts = 5_000, 1_000
 	}
 	rng := rand.New(rand.NewPCG(1, 2))
-	type prompt struct {
-		profile Profile
-		size    int
-		tokens  []int64
-	}
-	var prompts []prompt
+	var prompts []randomPrompt
 	var in []byte
 	for _, f := range families() {
 		mode, module := pythonMode(f)
@@ -161,35 +198,17 @@ func TestChain_EqualsPython(t *testing.T) {
 			t.Logf("%s: not compared: this Python has no %s", f.name, module)
 			continue
 		}
-		count := some
+		count := digestPrompts
 		if f.hash == hashBuiltin {
-			count = many
+			count = builtinPrompts
 		}
 		if f.name == "builtin-none" && py.minor < 12 {
 			t.Logf("%s: not compared: None has no fixed hash before Python 3.12", f.name)
 			continue
 		}
 		for range count {
-			none := randomToken(rng)
-			p := prompt{Profile{family: f, none: hashPrefix{n: uint64(none), negative: none < 0}},
-				1 + rng.IntN(12), nil}
-			if f.hash == hashBuiltin {
-				p.profile.none = hashPrefix{n: pyIntHash(none)}
-			}
-			n := rng.IntN(30)
-			if rng.IntN(200) == 0 {
-				n, p.size = rng.IntN(1500), 256
-			}
-			p.tokens = make([]int64, n)
-			for i := range p.tokens {
-				p.tokens[i] = randomToken(rng)
-			}
-			in = binary.LittleEndian.AppendUint64(append(in, mode[:]...), uint64(none))
-			in = binary.LittleEndian.AppendUint32(in, uint32(p.size))
-			in = binary.LittleEndian.AppendUint32(in, uint32(n))
-			for _, token := range p.tokens {
-				in = binary.LittleEndian.AppendUint64(in, uint64(token))
-			}
+			p := newRandomPrompt(rng, f)
+			in = p.appendRecord(in, mode)
 			prompts = append(prompts, p)
 		}
 	}

@@ -125,6 +125,7 @@ func TestPyHash_Texts(t *testing.T) {
 // spaces separate the items of that encoding.
 func TestAppendChunk_Bytes(t *testing.T) {
 	wholePrefix := hashPrefix{size: 4, digest: [32]byte{0, 1, 2, 3}}
+	minusOne := hashPrefix{n: ^uint64(0), negative: true}
 	tests := []struct {
 		name   string
 		form   hashForm
@@ -133,26 +134,56 @@ func TestAppendChunk_Bytes(t *testing.T) {
 		extra  hashExtra
 		want   string
 	}{
-		{"cbor 64-bit prefix", formCBOR, hashPrefix{n: 5313149338359954478}, []int64{0, 1, 2}, extraEmpty,
-			"83 1b 49bc192c478bfc2e 83 00 01 02 80"},
-		{"cbor widths", formCBOR, hashPrefix{}, []int64{300, 70000, 1}, extraEmpty,
-			"83 00 83 19012c 1a00011170 01 80"},
-		{"cbor negative prefix", formCBOR, hashPrefix{n: ^uint64(0), negative: true}, []int64{1}, extraNone,
-			"83 20 81 01 f6"},
-		{"cbor bytes prefix", formCBOR, wholePrefix, []int64{1, 2}, extraNone, "83 44 00010203 82 01 02 f6"},
-		{"cbor without tokens", formCBOR, hashPrefix{}, []int64{}, extraEmpty, "83 00 80 80"},
-		{"cbor limits of the forms", formCBOR, hashPrefix{},
-			[]int64{23, 24, 255, 256, 65535, 65536, math.MaxUint32, math.MaxUint32 + 1, -24, -25, -256, -257,
-				math.MinInt64}, extraEmpty,
-			"83 00 8d 17 1818 18ff 190100 19ffff 1a00010000 1affffffff 1b0000000100000000 37 3818 38ff 390100 " +
-				"3b7fffffffffffffff 80"},
-		{"pickle widths", formPickle, hashPrefix{}, []int64{300, 70000, 1}, extraEmpty,
-			"8005 95 1200000000000000 4b00 4d2c01 4a70110100 4b01 8794 29 8794 2e"},
-		{"pickle negative prefix", formPickle, hashPrefix{n: ^uint64(0), negative: true}, []int64{1}, extraNone,
-			"8005 95 0d00000000000000 4affffffff 4b01 8594 4e 8794 2e"},
-		{"pickle prefix from 2^63 up", formPickle, hashPrefix{n: 9223372036854775813},
-			[]int64{7, 8, 9, 2147483648}, extraEmpty,
-			"8005 95 1f00000000000000 8a09050000000000008000 28 4b07 4b08 4b09 8a050000008000 7494 29 8794 2e"},
+		{
+			name: "cbor 64-bit prefix", form: formCBOR,
+			prefix: hashPrefix{n: 5313149338359954478}, tokens: []int64{0, 1, 2}, extra: extraEmpty,
+			want: "83 1b 49bc192c478bfc2e 83 00 01 02 80",
+		},
+		{
+			name: "cbor widths", form: formCBOR,
+			tokens: []int64{300, 70000, 1}, extra: extraEmpty,
+			want: "83 00 83 19012c 1a00011170 01 80",
+		},
+		{
+			name: "cbor negative prefix", form: formCBOR,
+			prefix: minusOne, tokens: []int64{1}, extra: extraNone,
+			want: "83 20 81 01 f6",
+		},
+		{
+			name: "cbor bytes prefix", form: formCBOR,
+			prefix: wholePrefix, tokens: []int64{1, 2}, extra: extraNone,
+			want: "83 44 00010203 82 01 02 f6",
+		},
+		{
+			name: "cbor without tokens", form: formCBOR,
+			tokens: []int64{}, extra: extraEmpty,
+			want: "83 00 80 80",
+		},
+		{
+			name: "cbor limits of the forms", form: formCBOR,
+			tokens: []int64{
+				23, 24, 255, 256, 65535, 65536, math.MaxUint32, math.MaxUint32 + 1,
+				-24, -25, -256, -257, math.MinInt64,
+			},
+			extra: extraEmpty,
+			want: "83 00 8d 17 1818 18ff 190100 19ffff 1a00010000 1affffffff 1b0000000100000000 " +
+				"37 3818 38ff 390100 3b7fffffffffffffff 80",
+		},
+		{
+			name: "pickle widths", form: formPickle,
+			tokens: []int64{300, 70000, 1}, extra: extraEmpty,
+			want: "8005 95 1200000000000000 4b00 4d2c01 4a70110100 4b01 8794 29 8794 2e",
+		},
+		{
+			name: "pickle negative prefix", form: formPickle,
+			prefix: minusOne, tokens: []int64{1}, extra: extraNone,
+			want: "8005 95 0d00000000000000 4affffffff 4b01 8594 4e 8794 2e",
+		},
+		{
+			name: "pickle prefix from 2^63 up", form: formPickle,
+			prefix: hashPrefix{n: 1<<63 + 5}, tokens: []int64{7, 8, 9, 1 << 31}, extra: extraEmpty,
+			want: "8005 95 1f00000000000000 8a09050000000000008000 28 4b07 4b08 4b09 8a050000008000 7494 29 8794 2e",
+		},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -90,8 +90,8 @@ var otherBytes = map[string]string{
 }
 
 func TestWire_DecodeAndAppend(t *testing.T) {
-	seen := map[string]bool{}
-	unused := map[string]bool{}
+	seen := map[string]bool{}   // the message types that have a row
+	unused := map[string]bool{} // the listed exceptions that no row has needed so far
 	for name := range otherValues {
 		unused[name] = true
 	}
@@ -122,12 +122,9 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 				}
 				compareValue(t, m, want, row.gen())
 				if !bytes.Equal(Append(nil, m), Append(nil, redecode(t, m))) {
-					t.Errorf("%s: encoded and decoded, the message is another one", encoding)
+					t.Errorf("%s: the message changed when it was encoded and decoded", encoding)
 				}
-				if want := frames["msgpack"]; !slices.ContainsFunc([]bool{false, true}, func(signed bool) bool {
-					o := Options{Gen: row.gen(), SignedKeys: signed}
-					return bytes.Equal(AppendWith([]byte("x"), m, o), append([]byte("x"), want...))
-				}) {
+				if want := frames["msgpack"]; !encodesAs(m, row.gen(), want) {
 					if otherBytes[row.Name] == "" {
 						t.Errorf("%s:\n got %x\nwant %x", encoding, AppendWith(nil, m, Options{Gen: row.gen()}), want)
 					}
@@ -137,7 +134,7 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 		})
 	}
 	for name := range unused {
-		t.Errorf("%s is listed as an exception and is none", name)
+		t.Errorf("%s is listed as an exception, but needs none", name)
 	}
 	for name := range typeByName {
 		if !seen[name] {
@@ -147,6 +144,15 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 	if len(typeByName) != 51 {
 		t.Errorf("%d types, want the 51 of 0.5.6", len(typeByName))
 	}
+}
+
+// encodesAs reports whether AppendWith appends the wanted bytes to a non-empty buffer, with unsigned or signed keys.
+func encodesAs(m Message, gen Gen, want []byte) bool {
+	const prefix = "x"
+	return slices.ContainsFunc([]bool{false, true}, func(signed bool) bool {
+		got := AppendWith([]byte(prefix), m, Options{Gen: gen, SignedKeys: signed})
+		return string(got) == prefix+string(want)
+	})
 }
 
 func redecode(t *testing.T, m Message) Message {
@@ -170,27 +176,25 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	}
 	got := renderStruct(reflect.ValueOf(m).Elem())
 	got["type"] = m.Type()
-	for _, field := range []string{"plugin", "registration_id"} { // LMCache lacks these fields.
-		if got[field] == "0" {
-			delete(got, field)
-		}
-	}
-	if got["limited"] == false { // And these.
-		delete(got, "limited")
-	}
-	if got["time_limit"] == "0" {
-		delete(got, "time_limit")
-	}
-	if got["pins"] == "" {
-		delete(got, "pins")
-	}
-	if got["reader"] == false && got["skip"] == "" {
-		delete(got, "reader")
-		delete(got, "skip")
-	}
+	deleteUnsetPluginFields(got)
 	adaptOld(got, gen)
 	if g, w := canonical(got), canonical(want); g != w {
 		t.Errorf("decoded value differs\n got %s\nwant %s", g, w)
+	}
+}
+
+// deleteUnsetPluginFields deletes the fields of kvctrl's engine plugin from a rendered message if they have their zero
+// values. LMCache lacks these fields.
+func deleteUnsetPluginFields(v map[string]any) {
+	zeroValues := map[string]any{"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "pins": ""}
+	for field, zero := range zeroValues {
+		if v[field] == zero {
+			delete(v, field)
+		}
+	}
+	if v["reader"] == false && v["skip"] == "" {
+		delete(v, "reader")
+		delete(v, "skip")
 	}
 }
 
@@ -198,11 +202,11 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 func adaptOld(v map[string]any, gen Gen) {
 	if gen >= Gen0309 {
 		infos, _ := v["worker_infos"].([]any)
-		for _, i := range append(infos, v) {
-			i := i.(map[string]any)
-			if url, ok := i["peer_init_url"]; ok {
-				i["distributed_url"] = url
-				delete(i, "peer_init_url")
+		for _, object := range append(infos, v) {
+			fields := object.(map[string]any)
+			if url, ok := fields["peer_init_url"]; ok {
+				fields["distributed_url"] = url
+				delete(fields, "peer_init_url")
 			}
 		}
 		delete(v, "seq_num")
@@ -222,8 +226,10 @@ func adaptOld(v map[string]any, gen Gen) {
 	}
 }
 
+// wordEnd matches the boundary between two words of a Go name, as in "eI" of InstanceID and "PAd" of IPAddress.
 var wordEnd = regexp.MustCompile(`([a-z0-9])([A-Z])|([A-Z])([A-Z][a-z])`)
 
+// snake converts the name of a Go field to snake case.
 func snake(name string) string {
 	name = strings.ReplaceAll(name, "IDs", "Ids")
 	return strings.ToLower(wordEnd.ReplaceAllString(name, "${1}${3}_${2}${4}"))
@@ -330,29 +336,31 @@ func renderPacked(r *reader) any {
 // canonical renders a JSON value as text, with numbers by value: a key has the same 64-bit
 // pattern for both signs.
 func canonical(v any) string {
-	b, err := json.Marshal(plain("", v))
+	b, err := json.Marshal(normalizeNumbers("", v))
 	if err != nil {
 		panic(err)
 	}
 	return string(b)
 }
 
-func plain(name string, v any) any {
+// normalizeNumbers returns the value of the named field with each number as text in a single notation. Keys become
+// unsigned.
+func normalizeNumbers(name string, v any) any {
 	switch x := v.(type) {
 	case map[string]any:
 		out := map[string]any{}
 		for k, e := range x {
-			out[k] = plain(k, e)
+			out[k] = normalizeNumbers(k, e)
 		}
 		return out
 	case []any:
 		out := []any{}
 		for _, e := range x {
-			out = append(out, plain(name, e))
+			out = append(out, normalizeNumbers(name, e))
 		}
 		return out
 	case json.Number:
-		return plain(name, string(x))
+		return normalizeNumbers(name, string(x))
 	case string:
 		isKey := name == "key" || name == "keys" || name == "hashes"
 		if i, err := strconv.ParseInt(x, 10, 64); err == nil && isKey {
