@@ -46,6 +46,7 @@ func TestCheck_RejectsCorruptedOrTruncatedBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	for at := range golden {
+		// To save time, test all offsets near both ends, but only every 13th in between.
 		if at > 200 && at < len(golden)-200 && at%13 != 0 {
 			continue
 		}
@@ -123,13 +124,10 @@ func TestSchedule_KeepsIntervalAndRetentionAcrossRestarts(t *testing.T) {
 		replica := &fakeSource{snapshot: snapshot}
 		run := func(d time.Duration) *Schedule {
 			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 3, Node: replica, Logger: hclog.NewNullLogger()}
-			ctx, cancel := context.WithTimeout(t.Context(), d)
-			defer cancel()
-			if err := s.Serve(ctx); err != nil {
-				t.Error(err)
-			}
+			serveFor(t, s, d)
 			return s
 		}
+		// count returns the number of this replica's backups: at most the newest one and Keep more.
 		count := func() int {
 			all, err := filepath.Glob(filepath.Join(dir, "kvctrl-n1-*.backup"))
 			if err != nil {
@@ -245,14 +243,7 @@ func TestSchedule_DeletesOwnPartialAndFutureDatedFiles(t *testing.T) {
 		}
 		replica := &fakeSource{snapshot: snapshot, err: cluster.ErrStarting}
 		s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica, Logger: hclog.NewNullLogger()}
-		run := func(d time.Duration) {
-			ctx, cancel := context.WithTimeout(t.Context(), d)
-			defer cancel()
-			if err := s.Serve(ctx); err != nil {
-				t.Error(err)
-			}
-		}
-		run(3 * time.Hour)
+		serveFor(t, s, 3*time.Hour)
 		if stats := s.Stats(); stats.Failures == 0 || stats.Age < 2*time.Hour {
 			t.Errorf("while backups fail: got %+v, want failures and an age over 2h", stats)
 		}
@@ -262,10 +253,15 @@ func TestSchedule_DeletesOwnPartialAndFutureDatedFiles(t *testing.T) {
 			}
 		}
 		replica.err = nil
-		run(150 * time.Minute)
-		if stats := s.Stats(); stats.Made != 3 || exists(future) || !exists(otherPartial) {
-			t.Errorf("other replica's file exists, future-dated file exists, stats: got %t, %t, %+v; "+
-				"want true, false, 3 backups", exists(otherPartial), exists(future), stats)
+		serveFor(t, s, 150*time.Minute)
+		if made := s.Stats().Made; made != 3 {
+			t.Errorf("got %d backups, want 3", made)
+		}
+		if exists(future) {
+			t.Error("the future-dated file was kept")
+		}
+		if !exists(otherPartial) {
+			t.Error("the other replica's partial file was deleted")
 		}
 	})
 }
@@ -281,11 +277,7 @@ func TestSchedule_NeverDeletesBackupsOfAnotherCluster(t *testing.T) {
 			replica := &fakeSource{snapshot: snapshot, clusterID: cluster}
 			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica,
 				Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
-			ctx, cancel := context.WithTimeout(t.Context(), d)
-			defer cancel()
-			if err := s.Serve(ctx); err != nil {
-				t.Error(err)
-			}
+			serveFor(t, s, d)
 			return s.Stats()
 		}
 		count := func(cluster string) (n int) {
@@ -303,7 +295,7 @@ func TestSchedule_NeverDeletesBackupsOfAnotherCluster(t *testing.T) {
 			return n
 		}
 		run("before", 4*time.Hour)
-		if count("before") != 3 || log.Len() > 0 && strings.Contains(log.String(), "another cluster") {
+		if count("before") != 3 || strings.Contains(log.String(), "another cluster") {
 			t.Fatalf("got %d backups, want 3 and no warning; log:\n%s", count("before"), &log)
 		}
 		// Give an old backup the name that the new cluster will choose for its first backup.
