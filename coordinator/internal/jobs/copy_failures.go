@@ -17,9 +17,11 @@ func (c *copier) handleFailure(l *load, err error) {
 	c.releaseRoom(l)
 
 	failure := plan.FailureOf(err)
+	requestFailed := failure != 0
 	prefetchable, probed := c.prefetchable[l.last.Model]
 	switch {
 	case probed && !prefetchable, errors.Is(err, errNotStaged):
+		// The cause is the model or the drained server, and has already been recorded.
 	case plan.Refuses(err, noLayoutMessage):
 		engine := entryOf(c.engines, t.engine(l.last.engineKind))
 		engine.missingAt = c.Now()
@@ -28,11 +30,11 @@ func (c *copier) handleFailure(l *load, err error) {
 		c.handleTimeout(l)
 	case errors.Is(err, errFoundNothing) && !l.staging.fellShort && c.peersMayBeMissing(t):
 		t.paused[l.last.Model] = true
-	case errors.Is(err, errTargetLeft), failure != 0 && failure != plan.Refused:
+	case errors.Is(err, errTargetLeft), requestFailed && failure != plan.Refused:
 		c.countTargetFailure(l, true) // The target may be restarting.
 	default:
 		if !errors.Is(err, errFoundPart) && !l.staging.fellShort {
-			c.countTargetFailure(l, failure != 0)
+			c.countTargetFailure(l, requestFailed)
 		}
 		history := c.historyOf(l.prefix)
 		if history.failedOn != "" {

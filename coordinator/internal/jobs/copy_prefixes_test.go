@@ -21,19 +21,31 @@ func (letterTexts) Append(dst []uint32, hash string) []uint32 {
 }
 
 func TestGroupIntoPrefixes_PutsEveryChunkIntoOnePrefix(t *testing.T) {
-	for _, c := range []struct{ name, known, wanted, want string }{
-		{"chunks of one prompt", " a ab abc ", "abc ab", "abc: 2 wanted"},
-		{"a shared ancestor", " a ab ac acd ", "a acd ab", "acd: 2 wanted, ab: 1 wanted"},
-		{"ancestors that are not wanted", " a ab abc abcd ", "abcd", "abcd: 1 wanted"},
-		{"an unknown first chunk", " ab abc x ", "abc x ab", "x: 1 wanted, orphan abc, orphan ab"},
-		{"an unknown middle chunk", " a abc ", "abc a ab", "a: 1 wanted, orphan abc, orphan ab"},
-		{"nothing", "", "", ""},
+	for _, c := range []struct {
+		name   string
+		known  string // see letterTexts
+		wanted string // the chunks to copy, in order
+		want   string // each prefix with its number of wanted chunks, followed by the orphans
+	}{
+		{name: "chunks of one prompt", known: " a ab abc ", wanted: "abc ab", want: "abc: 2 wanted"},
+		{name: "a shared ancestor", known: " a ab ac acd ", wanted: "a acd ab", want: "acd: 2 wanted, ab: 1 wanted"},
+		{name: "ancestors that are not wanted", known: " a ab abc abcd ", wanted: "abcd", want: "abcd: 1 wanted"},
+		{
+			name: "an unknown first chunk", known: " ab abc x ", wanted: "abc x ab",
+			want: "x: 1 wanted, orphan abc, orphan ab",
+		},
+		{
+			name: "an unknown middle chunk", known: " a abc ", wanted: "abc a ab",
+			want: "a: 1 wanted, orphan abc, orphan ab",
+		},
+		{name: "nothing"},
 	} {
+		const bothRanks = 0b11 // Each chunk has two ranks of 4 bytes.
 		var wanted []*wantedChunk
 		for _, hash := range strings.Fields(c.wanted) {
 			family := chunks.Family{Ranks: chunks.KVRank(2, 0)}
-			wanted = append(wanted,
-				&wantedChunk{Candidate: chunks.Candidate{Family: family, Hash: hash, Ranks: 3, BytesPerRank: 4}})
+			candidate := chunks.Candidate{Family: family, Hash: hash, Ranks: bothRanks, BytesPerRank: 4}
+			wanted = append(wanted, &wantedChunk{Candidate: candidate})
 		}
 		prefixes, orphans := groupIntoPrefixes(wanted, letterTexts(c.known))
 		var got []string

@@ -90,11 +90,11 @@ func (c *copier) maxRequests() int { return int(min(max(c.job.Copy.MaxRequests, 
 // dispatch starts as many loads as the limits allow.
 func (c *copier) dispatch() {
 	q := &c.queue
-	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported &&
-		q.mayOvertake() {
+	isWarmUp := !c.isDrain
+	for len(q.prefixes) > 0 && c.mayStartLoad() {
 		l := &load{resolvedPrefix: resolvedPrefix{prefix: q.prefixes[0]}}
 		reason := c.prepare(l)
-		if reason == reasonNoRoom && !c.isDrain && len(q.running) > 0 {
+		if reason == reasonNoRoom && isWarmUp && len(q.running) > 0 {
 			return // A running load that fails releases its reserved bytes.
 		}
 		q.prefixes = q.prefixes[1:]
@@ -103,13 +103,13 @@ func (c *copier) dispatch() {
 			c.postpone(l)
 		case reason == "":
 			c.start(l)
-		case l.awaitsRoom && !c.isDrain: // Less valuable prefixes must not take the room.
+		case l.awaitsRoom && isWarmUp: // Less valuable prefixes must not take the room.
 			q.prefixes = nil
 			q.deferred = true
 			q.awaitsRoom = true
 		case reason == reasonDeferred:
 			q.deferred = true
-		case reason == reasonNoRoom && !c.isDrain:
+		case reason == reasonNoRoom && isWarmUp:
 			q.prefixes = nil
 			q.full = !q.deferred
 		default:
@@ -118,18 +118,30 @@ func (c *copier) dispatch() {
 	}
 }
 
+// mayStartLoad reports whether the limits allow another load.
+func (c *copier) mayStartLoad() bool {
+	q := &c.queue
+	return len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported && q.mayOvertake()
+}
+
+// updateStagingNeed checks whether the drained server has evicted any of a load's chunks to its own L2 since the scan.
+func (c *copier) updateStagingNeed(l *load) {
+	if !c.isDrain {
+		return
+	}
+	for _, w := range l.wanted {
+		inL2 := c.holds(c.job.Server.ID, chunks.L2, w)
+		w.InL1 = c.inL1At(c.job.Server.ID, w)
+		if inL2 && !w.InL1 {
+			l.needsStaging = true
+		}
+	}
+}
+
 // prepare fills in a load. It returns "" if the load can start, reasonDeferred if a later pass should retry, and
 // otherwise the reason for giving up on the prefix.
 func (c *copier) prepare(l *load) (reason string) {
-	// Since the scan, the drained server may have evicted chunks to its own L2.
-	leftL1 := func(w *wantedChunk) bool {
-		onDisk := c.Directory.Chunks().RanksAt(c.job.Server.ID, chunks.L2, w.Family, []byte(w.Hash))
-		w.InL1 = c.inL1At(c.job.Server.ID, w)
-		return w.Ranks&^onDisk == 0 && !w.InL1
-	}
-	for _, w := range l.wanted {
-		l.needsStaging = c.isDrain && leftL1(w) || l.needsStaging
-	}
+	c.updateStagingNeed(l)
 	l.staging.obstacle = c.stagingObstacle(l.prefix)
 
 	history := c.historyOf(l.prefix)
@@ -144,7 +156,7 @@ func (c *copier) prepare(l *load) (reason string) {
 	case l.staging.obstacle != "" && !slices.ContainsFunc(l.wanted, inL1):
 		return reasonDeferred // The next pass reports the obstacle if it persists.
 	case l.needsStaging && l.staging.obstacle == "" && c.staging.failedInPass == c.pass:
-		return reasonDeferred
+		return reasonDeferred // Staging has already failed in this pass.
 	}
 	var known bool
 	l.hashes, known = c.chain(l.last.hash)

@@ -31,7 +31,8 @@ func (c *copier) ageOnTarget(held *chunks.Candidate) int64 {
 	return max(c.scope.NowMinute-touched.usedAt, 0)
 }
 
-// needsReordering reports whether a load relies on its target evicting spare copies first, which it does not yet.
+// needsReordering reports whether a load has to wait until its target's LRU order puts the spare copies first. Until
+// then, the load could displace last copies.
 func (c *copier) needsReordering(l *load) bool {
 	return l.displaces != displacesNothing && l.target.hasSpareRoom() && !l.target.history.reordered
 }
@@ -59,7 +60,10 @@ func (c *copier) postpone(l *load) {
 // mayOvertake reports whether further prefixes may be loaded before the postponed ones. None may take the room of a
 // pinned prompt.
 func (q *loadQueue) mayOvertake() bool {
-	return len(q.postponed) == 0 || len(q.postponed) < maxPostponed && q.postponed[0].age != pinnedAge
+	if len(q.postponed) == 0 {
+		return true
+	}
+	return len(q.postponed) < maxPostponed && q.postponed[0].age != pinnedAge
 }
 
 // protectLastCopies moves a target's last copies to the end of its LRU order, the most recent last. LMCache knows
@@ -92,6 +96,7 @@ func (c *copier) protectLastCopies(t *plan.Task, target *target) error {
 		return err
 	}
 	target.history.reordered = true
+	// The server reports these prefetches as accesses, by this Unix minute at the latest.
 	reportedBy := time.UnixMicro(int64(c.timestamp())).Add(directory.ReportLag).Unix() / 60
 	for _, p := range touched {
 		for _, w := range p.wanted {
@@ -115,8 +120,8 @@ func (c *copier) discountAncestors(t *target, prefixes []*prefix, spare map[chun
 				t.history.ancestors[at] = true
 				sum := entryOf(t.contents.byAge, c.ageOnTarget(&held))
 				moved := min(held.Bytes(), sum.spare)
-				sum.spare = sum.spare - moved
-				sum.last = sum.last + moved
+				sum.spare -= moved
+				sum.last += moved
 			}
 		}
 	}
@@ -153,6 +158,7 @@ func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix
 			return nil, err
 		}
 		if latency > 0 {
+			// Keep as many prefixes as can be requested before the deadline, at the mean latency so far.
 			rounds := max(int(deadline.Sub(c.Now()).Seconds()/latency.Seconds()*float64(finished)), 1)
 			prefixes = prefixes[:min(len(prefixes), rounds*c.maxRequests())]
 		}

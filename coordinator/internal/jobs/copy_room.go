@@ -44,8 +44,12 @@ type occupancy struct {
 	upTo []occupied
 }
 
-// occupied is the size of last copies and of spare ones. drained is the part of last that a drained server holds too.
-type occupied struct{ last, spare, drained int64 }
+// occupied is the size in bytes of some of a target's chunks.
+type occupied struct {
+	last    int64 // the fleet's last copies
+	spare   int64 // copies of chunks that the fleet also has elsewhere
+	drained int64 // the part of last that the drained server holds too
+}
 
 // accumulate derives ages and upTo from byAge.
 func (o *occupancy) accumulate() {
@@ -119,6 +123,7 @@ func (t *target) usedBytes() int64 {
 	return total.last + total.spare
 }
 
+// hasSpareRoom reports whether spare copies take at least minSpareShare of the target's usable L1.
 func (t *target) hasSpareRoom() bool {
 	return float64(t.contents.total().spare) >= max(minSpareShare*float64(t.usableBytes), 1)
 }
@@ -138,23 +143,32 @@ func (c *copier) displacement(t *target, p *prefix, bytes int64) displacement {
 	case t.hasSpareRoom() && t.contents.total().last <= room:
 		return displacesSpare
 	}
-	keep := func(age int64) int64 {
-		held := t.contents.atMost(age)
-		if t.hasSpareRoom() {
-			return held.last
-		}
-		return held.last + held.spare
-	}
-	protected := keep(p.age)
-	if sameAge := t.contents.byAge[p.age]; sameAge != nil && t.history.busy && p.age != pinnedAge {
-		// Ages are whole minutes, and a busy cache can turn over in one. Half of the chunks of the same age are older.
-		// The drain's own copies are exempt, because replacing one with another saves nothing.
-		protected -= (protected - keep(p.age-1) - sameAge.drained) / 2
-	}
-	if protected <= room {
+	if t.protectedBytes(p.age) <= room {
 		return displacesOlder
 	}
 	return displacesTooMuch
+}
+
+// protectedBytes returns the size of the target's chunks that a prefix of the given age must not displace.
+func (t *target) protectedBytes(age int64) int64 {
+	protected := t.bytesToKeep(age)
+	if sameAge := t.contents.byAge[age]; sameAge != nil && t.history.busy && age != pinnedAge {
+		// Ages are whole minutes, and a busy cache can turn over in one, so half of the chunks of the same age count as
+		// older. The drain's own copies stay protected, because replacing one with another saves nothing.
+		sameAgeBytes := protected - t.bytesToKeep(age-1)
+		protected -= (sameAgeBytes - sameAge.drained) / 2
+	}
+	return protected
+}
+
+// bytesToKeep returns the size of the target's chunks that are at most age minutes old. It omits the spare copies if
+// the target has enough of them to be reordered, because it then evicts them first.
+func (t *target) bytesToKeep(age int64) int64 {
+	held := t.contents.atMost(age)
+	if t.hasSpareRoom() {
+		return held.last
+	}
+	return held.last + held.spare
 }
 
 // willHaveRoom reports whether a target will have free room for more bytes once it has allocated its L1, or once the

@@ -30,7 +30,7 @@ const (
 	chunkConfirmed                   // the copy is permanent; only drains get this far
 )
 
-// credit says whether a chunk's copy is the job's achievement.
+// credit says whether a chunk counts toward the bytes that the job has copied.
 type credit uint8
 
 const (
@@ -47,9 +47,12 @@ type wantedChunk struct {
 	skipReason string        // in state chunkSkipped
 	copy       *observedCopy // from state chunkLoaded on
 	credit     credit
-	// entered is true once a drain has set the next two fields. original is true if its server may have held the chunk
-	// when it began to drain, and wasUnique if the chunk is known to have been at risk then.
-	entered, original, wasUnique bool
+	// entered is true once a drain has set original and wasUnique. See enterChunk.
+	entered bool
+	// original is true if the drained server may have held the chunk when it began to drain.
+	original bool
+	// wasUnique is true if the chunk is known to have been at risk at that time.
+	wasUnique bool
 	// durable is true if the chunk has gained a copy in a shared pool or in another server's L2 during a drain.
 	durable bool
 	// leftDelayedHolder is true once a drain has given up a copy because the events of its server were late.
@@ -199,14 +202,17 @@ func (c *copier) update(w *wantedChunk, scanned *chunks.Candidate) {
 func (c *copier) dropIfIrrelevant(w *wantedChunk) (dropped bool) {
 	switch {
 	case w.credit == creditNone && !w.wasUnique:
-	case c.progress.Account.Restart && !w.isSaved() && c.holds(c.job.Server.ID, chunks.L2, w): // no longer at risk
+	// The chunk has always had another copy.
+	case c.progress.Account.Restart && !w.isSaved() && c.holds(c.job.Server.ID, chunks.L2, w):
+	// It has reached the server's own L2, so the restart no longer puts it at risk.
 	case w.copy != nil:
-		return false
+		return false // The job is observing a copy of it.
 	case !w.original || w.state == chunkIgnored:
+	// It is not part of the drain's account.
 	case !c.heldAnywhere(w):
 		c.evicted.add(w.Keys(), w.Bytes())
 	case w.wasUnique:
-		return false
+		return false // It was at risk and is still cached somewhere, so the drain may yet find a copy.
 	}
 	delete(c.byID, w.id())
 	return true
@@ -253,8 +259,11 @@ func (c *copier) nextPage() *page {
 	if c.outOfRoom && c.omitted.keys > 0 {
 		return &page{order: c.order}
 	}
-	return &page{size: max(min(size, maxPages*c.pageSize()-len(c.byID)), 0), order: c.order}
+	return &page{size: max(min(size, c.trackingRoom()), 0), order: c.order}
 }
+
+// trackingRoom returns how many more chunks the job may track.
+func (c *copier) trackingRoom() int { return maxPages*c.pageSize() - len(c.byID) }
 
 // watchWanted subscribes to the deletes of the tracked chunks. A delete invalidates the evidence about a copy, even if
 // the server stores the chunk again.
@@ -327,7 +336,8 @@ func (c *copier) holds(server string, tier chunks.Tier, w *wantedChunk) bool {
 // waits. Call it exactly once per pass, because it decides whether the job has converged.
 func (c *copier) hasWork() bool {
 	var newBytes int64
-	backlog := c.omitted.keys > 0 && !c.outOfRoom && len(c.byID) < maxPages*c.pageSize() && len(c.queue.prefixes) == 0
+	hasNextPage := c.omitted.keys > 0 && !c.outOfRoom && c.trackingRoom() > 0
+	backlog := hasNextPage && len(c.queue.prefixes) == 0
 	for _, p := range c.queue.prefixes {
 		for _, w := range p.wanted {
 			if w.neededSince() == c.pass {
@@ -341,7 +351,8 @@ func (c *copier) hasWork() bool {
 		c.convergedInPass = c.pass
 	}
 	c.previousNewBytes = cmp.Or(newBytes, c.previousNewBytes)
-	return backlog || c.convergedInPass == 0 && newBytes > 0
+	converged := c.convergedInPass != 0
+	return backlog || (!converged && newBytes > 0)
 }
 
 // foundBeforeConvergence reports whether the job keeps running for a chunk.

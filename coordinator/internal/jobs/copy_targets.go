@@ -198,7 +198,7 @@ func (c *copier) setCapacity(t *target, configured int64) {
 	}}
 }
 
-// isAllocating reports whether a server has allocated only part of its L1.
+// isAllocating reports whether a server has allocated only part of its L1, that is, less than 99%.
 func isAllocating(status *plan.Status) bool {
 	return status.AllocatedBytes > 0 && status.AllocatedBytes < status.CapacityBytes/100*99
 }
@@ -364,7 +364,9 @@ func (c *copier) chooseTarget(p *resolvedPrefix) (a assignment, reason string) {
 		rejected := c.rejectionReason(t, p.prefix)
 		switch {
 		case rejected != "":
-			roomComing = roomComing || rejected == reasonDeferred && displaces == displacesNothing && c.isAttaching(t)
+			if rejected == reasonDeferred && displaces == displacesNothing && c.isAttaching(t) {
+				roomComing = true
+			}
 		case displaces != displacesNothing && c.willHaveRoom(t, bytes):
 			rejected = reasonDeferred
 			roomComing = true
@@ -373,6 +375,7 @@ func (c *copier) chooseTarget(p *resolvedPrefix) (a assignment, reason string) {
 			rejected = reasonNoRoom
 		}
 		if rejected != "" {
+			// Keep the first specific reason, unless some target may take the prefix in a later pass.
 			if reason == reasonNoOtherServer || rejected == reasonDeferred {
 				reason = rejected
 			}

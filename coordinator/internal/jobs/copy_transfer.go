@@ -93,7 +93,9 @@ func (c *copier) awaitNextPart(t *plan.Task, l *load, begin int) part {
 	if limit := c.job.Copy.BytesPerSecond; limit > 0 {
 		maxBytes = min(maxBytes, limit)
 	}
+	// Take as many chunks as these limits allow, or more if the prefix would otherwise need over maxParts requests.
 	count := max(maxBytes/l.bytesPerChunk(), int64(len(l.hashes)/maxParts))
+	// The size that fits into LMCache's deadline takes precedence, but a part has at least one chunk.
 	count = max(min(count, c.sizer.size(l.target.Lease)/l.bytesPerChunk()), 1)
 	count = min(count, int64(len(l.hashes)-begin))
 	p := part{begin: begin, end: begin + int(count), bytes: count * l.bytesPerChunk()}
@@ -122,6 +124,7 @@ func (c *copier) fetchPart(t *plan.Task, l *load, p part) (plan.PrefetchResult, 
 	case err != nil || c.foundLoadable(l, p, result):
 		return result, err
 	case result.FoundKeys*int64(p.end) <= result.TotalKeys*int64(p.begin):
+		// The share of keys that were found is at most begin/end, which is what the target had before.
 		return result, errFoundNothing
 	}
 	return result, errFoundPart
@@ -141,6 +144,7 @@ func (c *copier) foundLoadable(l *load, p part, result plan.PrefetchResult) bool
 			loadable++
 		}
 	}
+	// The share of keys that were found must be at least loadable/end.
 	return result.FoundKeys*int64(p.end) >= result.TotalKeys*loadable
 }
 
@@ -149,7 +153,8 @@ func (c *copier) loadable(l *load, family chunks.Family, hash string) bool {
 	var entry chunks.Entry
 	canStage := l.staging.isUsed
 	reachable := func(p chunks.Placement) bool {
-		return p.Tier == chunks.L1 || p.Shared || p.Instance == l.target.ID || canStage && p.Instance == l.source.ID
+		staged := canStage && p.Instance == l.source.ID
+		return p.Tier == chunks.L1 || p.Shared || p.Instance == l.target.ID || staged
 	}
 	for _, key := range plan.AppendKeys(nil, family, []byte(hash), l.wanted[0].Ranks) {
 		if !c.Directory.Chunks().Find(key, &entry) || !slices.ContainsFunc(entry.Placements, reachable) {

@@ -43,11 +43,17 @@ func OpenAccount(dir *directory.Directory, server directory.ServerProcess, resta
 // unless the index has been catching up or the drain has stopped relying on a store. In case of doubt, the chunk is
 // original but not unique, so that it can only lower the saved fraction.
 func (d *drain) enterChunk(w *wantedChunk) {
-	predates := w.firstPass <= d.initialPasses || !d.progress.Account.Kept ||
-		d.source.mayHideChunks && d.streams.tracker(d.server.ID).WasDelayed()
+	foundAtStart := w.firstPass <= d.initialPasses
+	predates := foundAtStart || !d.progress.Account.Kept || d.mayBeReportedLate()
 	w.entered = true
 	w.original = predates || d.source.mayHideChunks || d.lostTrust
 	w.wasUnique = predates && (w.copy == nil || d.wasAtRisk(&w.Candidate))
+}
+
+// mayBeReportedLate reports whether a chunk that appears now may be from before the drain, because the drained server's
+// events have been delayed.
+func (d *drain) mayBeReportedLate() bool {
+	return d.source.mayHideChunks && d.streams.tracker(d.server.ID).WasDelayed()
 }
 
 // trustsFewerStores reports whether a scope has stopped relying on an L2 store, which puts its chunks at risk.
@@ -74,7 +80,9 @@ func (d *drain) inherit(withoutHolder int64) {
 	}
 	notCopied := d.previous.AtRiskBytes() - unsavedBytes(&d.previous, reasonEvicted, reasonUnconfirmed,
 		reasonReportsDelayed)
-	d.maxInheritedBytes = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
+	// If more chunks lack a holder than were left uncopied, the difference has lost its copies since.
+	lostBytes := max(withoutHolder-notCopied, 0)
+	d.maxInheritedBytes = max(d.previous.ReportedBytes-lostBytes, 0)
 }
 
 // inheritDurableChunks tracks the listed chunks that have reached another L2. The regular scan does not select them,
@@ -173,11 +181,13 @@ func (d *drain) updateProgress() {
 				sum.saved = addBytes(sum.saved, w.Bytes())
 			}
 		}
+		departed := w.lastPass != d.pass // The latest scan no longer selects the chunk.
 		switch {
-		case w.isSaved(), w.state == chunkIgnored, w.lastPass != d.pass && !w.seenAtRisk():
-		case w.lastPass != d.pass && (w.copy == nil || d.phase == phaseConclude):
+		case w.isSaved(), w.state == chunkIgnored, departed && !w.seenAtRisk():
+		// The chunk needs no further copy.
+		case departed && (w.copy == nil || d.phase == phaseConclude):
 			unsaved.add(reasonEvicted, w.Keys(), w.Bytes())
-		case w.lastPass != d.pass:
+		case departed:
 			unsaved.add(reasonUnconfirmed, w.Keys(), w.Bytes())
 		case w.state == chunkSkipped:
 			unsaved.add(w.skipReason, w.Keys(), w.Bytes())
@@ -202,8 +212,9 @@ func (d *drain) updateProgress() {
 	d.progress.LeftBytes = left
 	d.progress.Unsaved = unsaved.sorted()
 	if account := &d.progress.Account; account.Kept {
-		account.Bytes = total + d.progress.SavedBytes - own.saved +
-			d.omitted.bytes + d.source.notIndexed.bytes + d.evicted.bytes
+		inheritedBytes := d.progress.SavedBytes - own.saved
+		untrackedBytes := d.omitted.bytes + d.source.notIndexed.bytes + d.evicted.bytes
+		account.Bytes = total + inheritedBytes + untrackedBytes
 		account.Chunks = "" // The list is too large for routine updates.
 	}
 }
@@ -238,8 +249,8 @@ func unsavedBytes(progress *directory.CopyProgress, reasons ...string) (bytes in
 // maxListedChunks is the most chunks that an account lists, so that the list fits into one log entry.
 const maxListedChunks = 1 << 16
 
-// chunkSet is a set of chunks in the form of directory.DrainAccount.Chunks. The chance that it seems to contain
-// another chunk is at most 1 in 32,768.
+// chunkSet is a set of chunks in the form of directory.DrainAccount.Chunks: their sorted fingerprints, of 4 bytes each.
+// The chance that it seems to contain another chunk is at most 1 in 32,768.
 type chunkSet string
 
 func newChunkSet(fingerprints []uint32) chunkSet {
@@ -295,9 +306,9 @@ func keptByServer(dir Directory, drain *directory.Job) func(*chunks.Candidate) b
 		return h.Instance == id && h.Tier == chunks.L2 && !h.Shared && !doubtful[h.Backend] &&
 			l2type.Of(h.Backend).Restart == l2type.Persistent
 	}
-	if !slices.ContainsFunc(dir.Chunks().StorageUsage(), func(u chunks.Usage) bool {
-		return u.Instance == id && u.Tier == chunks.L2 && !survives(u.Holder)
-	}) {
+	isLostStorage := func(u chunks.Usage) bool { return u.Instance == id && u.Tier == chunks.L2 && !survives(u.Holder) }
+	if !slices.ContainsFunc(dir.Chunks().StorageUsage(), isLostStorage) {
+		// All of the server's L2 survives, so there is no need to look up each key.
 		return func(c *chunks.Candidate) bool { return c.InL2 }
 	}
 	var entry chunks.Entry

@@ -50,7 +50,9 @@ func (d *drain) prefersHolder(w *wantedChunk, holder *peer) bool {
 		return false
 	}
 	observed := d.peers[w.copy.server]
-	return observed.delayed || holder.status.TemporaryKeys == 0 && observed.status.TemporaryKeys != 0
+	// A server without temporary keys can confirm its copy at once.
+	easierToConfirm := holder.status.TemporaryKeys == 0 && observed.status.TemporaryKeys != 0
+	return observed.delayed || easierToConfirm
 }
 
 // confirmCopy updates a chunk's state from the evidence about its copy. A copy that cannot become confirmed is
@@ -100,17 +102,18 @@ func (d *drain) deferConfirmation(w *wantedChunk, holder *peer) {
 // confirmByTemporaryCount confirms copies that could still be temporary. A peer that reports n temporary keys cannot
 // have more than n among these copies, so n keys stay unconfirmed on each peer, and the rest count as confirmed.
 func (d *drain) confirmByTemporaryCount() {
-	suspected := map[string]int64{}                   // server ID -> keys that stay unconfirmed
-	for _, loadedByJob := range []bool{false, true} { // The job's own copies are the least likely ones.
+	suspected := map[string]int64{} // server ID -> keys that stay unconfirmed
+	// The job's own copies are the least likely to be temporary, so they are suspected last.
+	for _, loadedByJob := range []bool{false, true} {
 		for w := range d.tracked() {
-			affectsResult := w.lastPass == d.pass || w.seenAtRisk() && !w.durable
+			affectsResult := w.lastPass == d.pass || (w.seenAtRisk() && !w.durable)
 			if !affectsResult || w.state != chunkReported || w.copy.evidence.NewCopy != loadedByJob {
 				continue
 			}
 			holder := d.peers[w.copy.server]
 			status := &holder.status
-			if !holder.current || status.TemporaryKeys == directory.UnknownCount ||
-				status.Requested.Before(w.copy.since) {
+			countCoversCopy := status.TemporaryKeys != directory.UnknownCount && !status.Requested.Before(w.copy.since)
+			if !holder.current || !countCoversCopy {
 				continue
 			}
 			if suspected[w.copy.server] < status.TemporaryKeys {

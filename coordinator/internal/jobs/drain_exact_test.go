@@ -27,12 +27,16 @@ func TestDrain_AccountIsExactInHealthyFleet(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			withFleet(t, exactFleetSize, func(_ int, o *options) {
 				o.Engines[0].Ranks = 2
-				o.Adapter, o.L1Objects, o.L2Objects = "fs", 96+random.IntN(400), 128+2*random.IntN(64)
+				o.Adapter = "fs"
+				o.L1Objects = 96 + random.IntN(400)
+				o.L2Objects = 128 + 2*random.IntN(64)
 			}, func(f *fleet) { drainBusyFleet(f, random) })
 		})
 	}
 }
 
+// drainBusyFleet fills the fleet, drains a random server under traffic, and compares the drain's account with what the
+// servers really hold.
 func drainBusyFleet(f *fleet, random *rand.Rand) {
 	withSystemPrompt := func(n int) []int64 { return append(longPrompt(1, 1), longPrompt(2+n, 3)...) }
 	requests := 0
@@ -48,9 +52,11 @@ func drainBusyFleet(f *fleet, random *rand.Rand) {
 
 	drained := random.IntN(exactFleetSize)
 	atRisk := f.uniqueObjects(drained)
-	id := f.start(registry.CommandDrain, drained, minSaved([]float64{0, 0.1}[random.IntN(2)]))
+	minimums := []float64{0, 0.1}
+	id := f.start(registry.CommandDrain, drained, minSaved(minimums[random.IntN(2)]))
 	f.RunUntil(time.Minute, func() bool { return f.job(id).CopyProgress.Surveyed })
-	maxPause, peerRecomputes := 100+random.IntN(2000), random.IntN(2) == 0
+	maxPause := 100 + random.IntN(2000) // between two requests, in milliseconds
+	peerRecomputes := random.IntN(2) == 0
 	for !f.Finished(id) {
 		serve()
 		if peerRecomputes {
@@ -66,6 +72,7 @@ func drainBusyFleet(f *fleet, random *rand.Rand) {
 	if peerRecomputes {
 		return // The drain cannot know yet what the peer has stored in the last second.
 	}
+	// A chunk is saved only if other servers hold all of its ranks.
 	incomplete := map[string]bool{} // by chunk hash
 	for _, o := range atRisk {
 		incomplete[o.Hash] = incomplete[o.Hash] || !f.heldByOthers(o, drained)
@@ -102,31 +109,44 @@ func (f *fleet) heldByOthers(o mpmodel.Object, server int) bool {
 // that prompt is stored.
 func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 	const peer = 1
+	const bothRanks = 2 * promptBytes // the size of one prompt
 	for name, c := range map[string]struct {
 		peerHasDisk bool
 		change      func(f *fleet, prompt []int64)
 		wantSaved   int64 // of the prompt
 	}{
-		"a peer writes it to its disk": {true, func(f *fleet, prompt []int64) {
-			f.Server(peer).Store(prompt)
-		}, 2 * promptBytes},
-		"only a peer's disk keeps it": {true, func(f *fleet, prompt []int64) {
-			f.Server(peer).Store(prompt)
-			f.Server(peer).Evict(prompt)
-			f.Server(0).Evict(prompt)
-		}, 2 * promptBytes},
-		"only a peer's L1 keeps it": {false, func(f *fleet, prompt []int64) {
-			f.Server(peer).Store(prompt)
-			f.Server(0).Evict(prompt)
-		}, 2 * promptBytes},
-		"the server evicts one rank of it": {false, func(f *fleet, prompt []int64) {
-			objects := f.Server(0).Objects(prompt)
-			f.Server(0).Cache().Delete(f.Now(), objects[len(objects)-1:], "l1", false)
-		}, 0},
+		"a peer writes it to its disk": {
+			peerHasDisk: true,
+			change:      func(f *fleet, prompt []int64) { f.Server(peer).Store(prompt) },
+			wantSaved:   bothRanks,
+		},
+		"only a peer's disk keeps it": {
+			peerHasDisk: true,
+			change: func(f *fleet, prompt []int64) {
+				f.Server(peer).Store(prompt)
+				f.Server(peer).Evict(prompt)
+				f.Server(0).Evict(prompt)
+			},
+			wantSaved: bothRanks,
+		},
+		"only a peer's L1 keeps it": {
+			change: func(f *fleet, prompt []int64) {
+				f.Server(peer).Store(prompt)
+				f.Server(0).Evict(prompt)
+			},
+			wantSaved: bothRanks,
+		},
+		"the server evicts one rank of it": {
+			change: func(f *fleet, prompt []int64) {
+				objects := f.Server(0).Objects(prompt)
+				f.Server(0).Cache().Delete(f.Now(), objects[len(objects)-1:], "l1", false)
+			},
+			wantSaved: 0,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, func(i int, o *options) {
-				o.Engines[0].Ranks, o.L1Objects = 2, 116 // A drain fills 64% of it.
+				o.Engines[0].Ranks, o.L1Objects = 2, 116 // 64% of it takes nine prompts of 8 objects.
 				if i == peer && c.peerHasDisk {
 					o.Adapter = "fs"
 				}
@@ -140,10 +160,10 @@ func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 				f.WantRunning(id, 500*time.Millisecond)
 				c.change(f, testPrompt(10))
 				f.Await(id)
-				progress, wantSaved := f.job(id).CopyProgress, 18*promptBytes+c.wantSaved
-				if progress.SavedBytes != wantSaved || progress.TotalBytes() != 20*promptBytes {
+				progress, wantSaved := f.job(id).CopyProgress, 9*bothRanks+c.wantSaved
+				if progress.SavedBytes != wantSaved || progress.TotalBytes() != 10*bothRanks {
 					t.Errorf("got %d of %d bytes saved, want %d of %d (%s)",
-						progress.SavedBytes, progress.TotalBytes(), wantSaved, 20*promptBytes, f.Describe(id))
+						progress.SavedBytes, progress.TotalBytes(), wantSaved, 10*bothRanks, f.Describe(id))
 				}
 			})
 		})
@@ -187,11 +207,16 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 		minimum float64
 		delay   func(*fleet, simulation.Server)
 	}{
-		"a relay has a backlog": {0, func(_ *fleet, s simulation.Server) { s.SetBacklog(5 * time.Second) }},
-		"the server flushes late": {0.1, func(f *fleet, s simulation.Server) {
-			s.DelayReports(true)
-			f.After(5*time.Second, func() { s.DelayReports(false) })
-		}},
+		"a relay has a backlog": {
+			delay: func(_ *fleet, s simulation.Server) { s.SetBacklog(5 * time.Second) },
+		},
+		"the server flushes late": {
+			minimum: 0.1,
+			delay: func(f *fleet, s simulation.Server) {
+				s.DelayReports(true)
+				f.After(5*time.Second, func() { s.DelayReports(false) })
+			},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, withCapacities(100, 7), func(f *fleet) { // The target takes one prompt.

@@ -13,26 +13,38 @@ import (
 )
 
 func TestJob_KeepsRequestsWithinLoadTimeout(t *testing.T) {
-	const chunk = 80 << 20
-	// At the lower rate, even the first requests miss the deadline.
+	const (
+		prompts         = 4
+		chunksPerPrompt = 128
+		totalChunks     = prompts * chunksPerPrompt
+	)
 	for _, c := range []struct {
-		link, chunkBytes int64
-		maxTimeouts      int
-	}{{1250e6, chunk, 0}, {12 << 20, chunk / 8, 4}} {
+		link        int64 // bytes per second
+		chunkBytes  int64
+		maxTimeouts int
+	}{
+		{link: 1250e6, chunkBytes: 80 << 20, maxTimeouts: 0},
+		// At this rate, even the first requests miss the deadline.
+		{link: 12 << 20, chunkBytes: 10 << 20, maxTimeouts: 4},
+	} {
 		for _, kind := range []registry.CommandKind{registry.CommandDrain, registry.CommandWarm} {
 			slowLink := func(_ int, o *options) {
-				o.ObjectBytes, o.L1Objects, o.Link = c.chunkBytes, 2560, c.link
+				o.ObjectBytes, o.L1Objects, o.Link = c.chunkBytes, 5*totalChunks, c.link
 			}
 			withFleet(t, 2, slowLink, func(f *fleet) {
-				for n := 1; n <= 4; n++ {
-					f.Server(0).Store(longPrompt(n, 128))
+				for n := 1; n <= prompts; n++ {
+					f.Server(0).Store(longPrompt(n, chunksPerPrompt))
 				}
 				f.AwaitReports()
-				server := map[registry.CommandKind]int{registry.CommandWarm: 1}[kind]
+				server := 0 // Both jobs copy from server 0 to server 1.
+				if kind == registry.CommandWarm {
+					server = 1
+				}
 				took := f.Await(f.start(kind, server, directory.CopySpec{}))
-				held, timeouts := f.Server(1).Cache().Len(mpmodel.L1), f.Server(1).Cache().Counters().LoadTimeouts
-				ideal := time.Duration(512*c.chunkBytes/c.link) * time.Second
-				if held != 512 || int(timeouts) > c.maxTimeouts || took > ideal*5/4+10*time.Second {
+				held := f.Server(1).Cache().Len(mpmodel.L1)
+				timeouts := f.Server(1).Cache().Counters().LoadTimeouts
+				ideal := time.Duration(totalChunks*c.chunkBytes/c.link) * time.Second
+				if held != totalChunks || int(timeouts) > c.maxTimeouts || took > ideal*5/4+10*time.Second {
 					t.Errorf("%s at %d B/s: got %d chunks and %d timeouts in %v, want 512 and at most %d in about %v",
 						kind, c.link, held, timeouts, took, c.maxTimeouts, ideal)
 				}
@@ -55,6 +67,7 @@ func TestDrain_BlamesItsOwnServerForFailedStaging(t *testing.T) {
 			return nil
 		}
 	}
+	// Of the 12 chunks, the server has 6 only on its disk: all of prompt 2, and half of prompt 3.
 	for want, spoil := range map[string]func(f *fleet){
 		"done, copied 600, no_source_engine 600, saved 0.50": func(f *fleet) {
 			f.Server(0).SetConnected(false)
@@ -84,6 +97,7 @@ func TestJob_CopiesPromptWhoseBeginningIsMissing(t *testing.T) {
 			objects := f.Server(0).Objects(prompt)
 			f.Server(0).Cache().Delete(f.Now(), []mpmodel.Object{objects[0], objects[3]}, "l1", false)
 			f.AwaitReports()
+			// The job copies the remaining 6 chunks instead of the usual 4.
 			f.WantResult(job.start(f), strings.Replace(job.want, "400", "600", 1))
 		})
 	}

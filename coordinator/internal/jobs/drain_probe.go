@@ -143,5 +143,8 @@ func (d *drain) heldParts(server string, prefixes []*prefix) (requests []plan.Pr
 // phaseProbe or later. If the peer cannot be probed, its silence and its key count have to suffice.
 func (d *drain) isCurrent(p *peer, stream *evidence.Tracker) bool {
 	_, silent := stream.Surplus()
-	return stream.TimelySince(d.freshAfter) || p.cannotProbe && silent && stream.State() != evidence.Delayed
+	if stream.TimelySince(d.freshAfter) {
+		return true
+	}
+	return p.cannotProbe && silent && stream.State() != evidence.Delayed
 }

@@ -27,8 +27,10 @@ type DrainReview struct {
 
 // uniqueData is the size of a drained server's chunks that have no other copy.
 type uniqueData struct {
-	// The drain's account lists two parts as saved and unsaved. inWindow and outside are the rest of what is at risk.
-	saved, unsaved, inWindow, outside int64
+	// saved and unsaved are the chunks that the drain's account lists as such. The saved ones have lost their copies.
+	saved, unsaved int64
+	// inWindow and outside are the chunks that it does not list, by whether they were used within the drain's window.
+	inWindow, outside int64
 	// kept is the part that will survive the restart for which the server was drained.
 	kept int64
 }
@@ -55,9 +57,9 @@ func ReviewDrains(dir Directory, drains []directory.Job, now registry.Micros) ma
 	tallies := map[string]*tally{}
 	for i := range drains {
 		drain := &drains[i]
-		start := int64(drain.Created)/1e6 - drain.Copy.WindowSeconds
+		startSecond := int64(drain.Created)/1e6 - drain.Copy.WindowSeconds
 		tallies[drain.Server.ID] = &tally{
-			drain: drain, isKept: keptByServer(dir, drain), windowMinutes: scope.NowMinute - start/60,
+			drain: drain, isKept: keptByServer(dir, drain), windowMinutes: scope.NowMinute - startSecond/60,
 		}
 	}
 	servers := slices.Collect(maps.Keys(tallies))
@@ -68,8 +70,11 @@ func ReviewDrains(dir Directory, drains []directory.Job, now registry.Micros) ma
 			bytes = meanChunkBytes(t.drain)
 			t.held[chunks.L1] += bytes
 		}
+		hasOtherCopy := chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0
+		if hasOtherCopy || IsPartial(dir, chunk.Hash) {
+			continue
+		}
 		switch {
-		case chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0, IsPartial(dir, chunk.Hash):
 		case t.isKept(chunk):
 			t.kept += bytes
 		case chunkSet(t.drain.CopyProgress.Account.Chunks).containsAs(chunk, true):
@@ -107,20 +112,25 @@ func meanChunkBytes(drain *directory.Job) int64 {
 func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainReview {
 	progress := drain.CopyProgress
 	account := progress.Account
+	// uncopied is the unique data that the drain has left behind, as far as its account does not list it. It excludes
+	// the chunks that were evicted or never indexed, which a scan of the index cannot find.
 	invisible := unsavedBytes(&progress, reasonEvicted, reasonNotIndexed)
 	uncopied := progress.AtRiskBytes() - invisible
-
 	lostFromAccount := unique.saved
-	isListed := account.Chunks != "" || account.Kept && account.Bytes == 0
+	isEmpty := account.Kept && account.Bytes == 0
+	isListed := account.Chunks != "" || isEmpty
 	if isListed {
 		uncopied -= account.Bytes - progress.SavedBytes - invisible
 	}
-	// Whatever else has become unique is new, as far as the server has stored anything.
+
+	// excess has become unique since the drain. It counts as new up to the amount that the server has stored since, and
+	// the rest has lost its copies.
 	excess := max(unique.inWindow-uncopied, 0)
+	uncopiedOutside := max(uncopied-unique.inWindow, 0)
 	r := DrainReview{
 		NewBytes: excess,
 		// A drain extends its window back for an idle server, so some of the uncopied bytes may be older.
-		OutsideWindowBytes: max(unique.outside-max(uncopied-unique.inWindow, 0), 0),
+		OutsideWindowBytes: max(unique.outside-uncopiedOutside, 0),
 		UniqueBytes:        unique.saved + unique.unsaved + unique.inWindow + unique.outside + unique.kept,
 	}
 	if account.Kept {
@@ -128,7 +138,7 @@ func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainRevie
 	}
 	r.LostBytes = lostFromAccount + excess - r.NewBytes
 	if !isListed {
-		lostFromAccount = excess // Any of it may be.
+		lostFromAccount = excess // Without a list, all of it may belong to the account.
 	}
 
 	r.SavedFraction = progress.SavedFraction()
@@ -137,9 +147,11 @@ func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainRevie
 	}
 	if r.LostBytes > 0 {
 		// A server that had nothing at risk is not safe once it has lost the copies that it relied on.
-		r.SavedFraction = min(r.SavedFraction, float64(max(heldBytes-r.LostBytes, 0))/float64(max(heldBytes, 1)))
+		safeShare := float64(max(heldBytes-r.LostBytes, 0)) / float64(max(heldBytes, 1))
+		r.SavedFraction = min(r.SavedFraction, safeShare)
 	}
-	r.Outdated = r.NewBytes > 0 || r.LostBytes > 0 && (r.SavedFraction == 0 || r.SavedFraction < minimumOf(drain))
+	tooLittleSaved := r.SavedFraction == 0 || r.SavedFraction < minimumOf(drain)
+	r.Outdated = r.NewBytes > 0 || (r.LostBytes > 0 && tooLittleSaved)
 	return r
 }
 

@@ -11,7 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file tests which chunks a drain takes on, and what they displace.
+// This file tests which chunks a drain takes on, and what they displace. Capacities are in chunks. A prompt has 4
+// chunks of 100 bytes, and a job fills 64% of a target, so a server with a capacity of 100 takes 16 prompts.
 
 func TestDrain_DisplacesSecondCopiesOfWarmUp(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
@@ -96,8 +97,9 @@ func TestDrain_ReordersMostRecentChunksWithinBudget(t *testing.T) {
 			t.Errorf("the drain took %v, want at most 12s", took)
 		}
 		got := f.prefetched(1)
+		last := got[max(len(got)-110, 0):] // the 100 recent prompts, with a margin for the drain's own requests
 		for n := 2901; n <= 3000; n++ {
-			if !slices.Contains(got[max(len(got)-110, 0):], n) {
+			if !slices.Contains(last, n) {
 				t.Fatalf("the recent prompt %d is not among the last to be reordered: %v", n, got)
 			}
 		}
@@ -165,8 +167,9 @@ func TestDrain_DisplacesOlderChunksOfFullServers(t *testing.T) {
 		}
 		f.Await(f.drain(0))
 		f.AwaitReports()
-		// The fleet keeps the most recent two thirds of each server.
-		for _, first := range []int{109, 209, 309} {
+		// The fleet keeps at least the nine prompts that each server stored in the last three minutes.
+		for server := range 3 {
+			first := 100*(server+1) + 3*3 // the first prompt of minute 3
 			f.onServers(1, 2).wantAll(promptRange(first, first+8))
 		}
 	})
@@ -280,7 +283,7 @@ func withBusyPeers(t *testing.T, capacity int, test func(f *fleet)) {
 		request = func(peer int) { // A prompt per second turns over a peer's L1 in less than a minute.
 			n++
 			f.Server(peer).Store(testPrompt(n))
-			if n%7 == 0 && n < 300 {
+			if n%7 == 0 && n < 300 { // Until shortly before the test, server 0 also stores some of the prompts.
 				f.Server(0).Store(testPrompt(n))
 			}
 			f.After(readTime, f.Server(peer).Lookup(testPrompt(n-1)))

@@ -36,40 +36,53 @@ type sourceIndex struct {
 // has delivered everything from before the drain.
 func (d *drain) assessSource() {
 	id := d.server.ID
-	status := &d.ownStatus
 	source := &d.source
 	stream := d.streams.judge(id)
 	state := stream.State()
-	covered := stream.Covers(d.startedAt)
-
+	coversStart := stream.Covers(d.startedAt)
+	hasMinimum := d.job.Copy.MinSavedPPM != 0
 	wasBehind := source.behind
 	wasCaughtUp := source.caughtUp
 	// Without a minimum, equal key counts are enough, as long as the reports that follow are timely and have no gap.
-	wasIdle := source.idle && d.job.Copy.MinSavedPPM == 0 && stream.Timed() && !stream.WasDelayed()
-	source.unverified = !covered && !d.hasNothingToLose()
-	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed()) ||
-		source.unverified && d.eventsBlocked(d.startedAt)
+	wasIdle := source.idle && !hasMinimum && stream.Timed() && !stream.WasDelayed()
+
+	// Have all reports from before the drain arrived? They can be held up by a backlog on the server, or in Kafka.
+	source.unverified = !coversStart && !d.hasNothingToLose()
+	hasBacklog := !coversStart && (state == evidence.Delayed || stream.WasDelayed())
+	source.behind = hasBacklog || (source.unverified && d.eventsBlocked(d.startedAt))
 	// A server that is reporting covers the start of the drain with one of its next reports.
-	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
+	expectsReport := source.unverified && state == evidence.Current
+	source.unsettled = source.behind || stream.Tentative() || expectsReport
+
+	// Have any reports been lost?
 	hasGap := d.Directory.IndexState(id) != directory.IndexComplete
 	source.hadGap = source.hadGap || hasGap
 	// The repair of a silent server's index relies on key counts too, and only a drain with a minimum verifies it.
-	repairUnproven := source.hadGap && source.unverified && d.job.Copy.MinSavedPPM == 0
-	d.progress.IndexIncomplete = source.behind || state == evidence.Unknown || stream.Incomplete() || hasGap ||
-		repairUnproven
+	repairUnproven := source.hadGap && source.unverified && !hasMinimum
+	mayLackEvents := state == evidence.Unknown || stream.Incomplete() || hasGap || repairUnproven
+	d.progress.IndexIncomplete = source.behind || mayLackEvents
+
 	source.caughtUp = !source.unverified && !d.progress.IndexIncomplete
 	source.idle = state == evidence.Idle && stream.Counted() && !d.progress.IndexIncomplete
-	source.mayHideChunks = !source.caughtUp || !wasCaughtUp && !wasIdle
-	if wasBehind || source.behind || source.caughtUp && !wasCaughtUp {
-		d.previousNewBytes = 0 // The drain must not converge before it has tried to copy such chunks.
+	previousPassSawAll := wasCaughtUp || wasIdle
+	source.mayHideChunks = !source.caughtUp || !previousPassSawAll
+	justCaughtUp := source.caughtUp && !wasCaughtUp
+	if wasBehind || source.behind || justCaughtUp {
+		d.previousNewBytes = 0 // The drain must not converge before it has tried to copy the chunks that arrive late.
 	}
+	source.notIndexed = d.estimateNotIndexed()
+}
 
-	source.notIndexed = totals{}
-	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - d.Directory.Chunks().L1Keys(id)
-	if d.progress.IndexIncomplete && surplus > 0 {
-		bytes := float64(status.UsedBytes) * float64(surplus) / float64(status.ResidentKeys)
-		source.notIndexed = totals{keys: surplus, bytes: max(int64(bytes), 1)}
+// estimateNotIndexed returns the permanent keys that the drained server has in L1 beyond those that an incomplete index
+// lists. It assumes that they have the mean size of the server's keys.
+func (d *drain) estimateNotIndexed() totals {
+	status := &d.ownStatus
+	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - d.Directory.Chunks().L1Keys(d.server.ID)
+	if !d.progress.IndexIncomplete || surplus <= 0 {
+		return totals{}
 	}
+	bytes := float64(status.UsedBytes) * float64(surplus) / float64(status.ResidentKeys)
+	return totals{keys: surplus, bytes: max(int64(bytes), 1)}
 }
 
 // hasNothingToLose reports whether the drain needs no report to know that its server has nothing at risk. The server
@@ -99,6 +112,7 @@ func (d *drain) verdict() error {
 		return errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved%s",
 			Quote(d.server.ID), d.tokenHint())
 	case minimumOf(job) == 0 || fraction < minimumOf(job):
+		// The remaining cases only question a result that seems to satisfy a minimum.
 	case d.source.behind:
 		return unverifiable(job, "has events that arrive late; drain it again when its agent or Kafka has caught up")
 	case !d.ownStatus.Reachable:

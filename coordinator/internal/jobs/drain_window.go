@@ -32,6 +32,7 @@ func (d *drain) currentScope() chunks.Scope {
 		}
 		*w = drainWindow{fixedAt: d.Now(), nowMinute: scope.NowMinute, minutes: scope.WindowMinutes, seconds: setting}
 	}
+	// The window grows by the minutes that have passed, so that its beginning stays fixed.
 	elapsed := max(scope.NowMinute-w.nowMinute, int64(d.Since(w.fixedAt)/time.Minute))
 	scope.NowMinute = w.nowMinute + elapsed
 	scope.WindowMinutes = w.minutes + elapsed
@@ -45,7 +46,7 @@ func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found b
 	scope.Servers = maps.Clone(scope.Servers)
 	for id, trust := range scope.Servers {
 		if trust.L1 {
-			trust.Preference = 1
+			trust.Preference = 1 // The scan names such a server as the holder if there is one.
 			scope.Servers[id] = trust
 		}
 	}
@@ -54,8 +55,8 @@ func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found b
 	doubtful := int64(none)
 	sameWindow := d.job.Copy.WindowSeconds == d.previous.Account.WindowSeconds
 	for _, c := range d.candidates(scope) {
-		if c.IdleMinutes < unique && (c.Holder == "" || sameWindow && d.wasAtRisk(c)) &&
-			!IsPartial(d.Directory, c.Hash) {
+		isUnique := c.Holder == "" || (sameWindow && d.wasAtRisk(c))
+		if isUnique && c.IdleMinutes < unique && !IsPartial(d.Directory, c.Hash) {
 			unique = c.IdleMinutes
 		} else if c.Holder != "" && !scope.Servers[c.Holder].L1 {
 			doubtful = min(doubtful, c.IdleMinutes)

@@ -17,6 +17,10 @@ import (
 )
 
 // The tests of the planners run on the deterministic driver of package simulation, whose oracle checks them too.
+//
+// A test states a job's result as in "done, copied 800, no_room 400, saved 0.67": the outcome, the bytes copied, the
+// bytes skipped for each reason, and a drain's saved fraction. A prompt has 400 bytes. A move counts keys instead, of
+// which a prompt has 4. By default, a drain or warm-up fills 64% of a target's L1.
 
 var traceFlag = flag.Bool("trace-fleet", false, "log every event of the simulated fleets")
 

@@ -149,7 +149,7 @@ func (m *move) assess() (assessment, error) {
 	switch reported := m.targetReportedAll(); {
 	case !valid:
 		return targetUnconfirmed, errEvidenceLost
-	case delayed || reported && !m.targetIsCurrent():
+	case delayed, reported && !m.targetIsCurrent():
 		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its agent or Kafka"
 		if observed >= eventReportTimeout {
 			// The report may be lost, and only another prefetch makes an idle target send one.
@@ -171,8 +171,9 @@ func (m *move) assess() (assessment, error) {
 func (m *move) assessPermanence(newState, inheritedState directory.CopyState) (assessment, error) {
 	observed := m.Since(m.newCopy.since)
 	lastChance := m.deadline.Sub(m.Now()) < 2*directory.ReportLag && observed >= directory.ReportLag
+	waitedEnough := observed >= directory.BusyObservation || lastChance
 	inheritedSettled := inheritedState == directory.CopyConfirmed || inheritedState == directory.CopyPresumed ||
-		inheritedState == directory.CopyMaybeTemporary && (observed >= directory.BusyObservation || lastChance)
+		(inheritedState == directory.CopyMaybeTemporary && waitedEnough)
 	anyNew := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin == loadedByMove })
 	anyInherited := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin != loadedByMove })
 

@@ -15,10 +15,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
-// Only a report proves that an L2 key is gone. An adapter that cannot delete a key only logs that, and most are just as
-// silent about a key that was already gone. If an adapter is known to work, a key that it has twice failed to report is
-// presumed gone: the purge deletes it once more, removes it from the index, and warns. Any other unreported key stays
-// in the index, and is an obstacle, unless the purge is forced and nothing could ever correct the index.
+// Only a report proves that an L2 key is gone. A missing report is ambiguous: an adapter that cannot delete a key only
+// logs the failure, and most adapters do not report a key that was already gone either.
+//
+// If an adapter is known to work, a key that it has twice failed to report is presumed gone. The purge deletes it once
+// more, removes it from the index, and warns. Any other unreported key stays in the index and is an obstacle, unless
+// the purge is forced and nothing could ever correct the index.
 
 // deletedFromL2 handles a response. Keys leave the index without a report only here, right after they were deleted,
 // because a key that is still listed later may have been stored again.
@@ -87,8 +89,8 @@ func (p *purger) awaitReports(t *plan.Task, requests []*purgeRequest) error {
 
 // judgeUnreported decides for each unreported key whether it is presumed gone or must still be reported.
 func (p *purger) judgeUnreported(requests []*purgeRequest) {
-	reporting := map[l2adapter.Adapter]bool{}
-	earlier := map[*purgedStorage]map[chunks.Name]bool{}
+	reporting := map[l2adapter.Adapter]bool{}            // the adapters that have reported a delete of this pass
+	earlier := map[*purgedStorage]map[chunks.Name]bool{} // the overdue keys of the previous pass
 	for _, q := range requests {
 		isGone := func(key chunks.Key) bool { return !p.isListed(q, key) }
 		q.unreported = slices.DeleteFunc(slices.Clone(q.unreported), isGone)
@@ -104,32 +106,49 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 	}
 	for _, q := range requests {
 		s := p.storage(storageOf(q.holder))
-		isL2 := q.holder.Tier == chunks.L2
-		reports := reporting[q.adapter()]
-		mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
-			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
-		isExplained := reports || isL2 && (p.explainsSilence(q) || p.overridesSilence(q, s))
-		var stuck, presumed int64
-		for _, key := range q.unreported {
-			worked, repeated := earlier[s][key.Name()]
-			if repeated && mayBeGone && (worked || isExplained) {
-				s.presumedGone[key.Name()] = true
-				presumed++
-				continue
-			}
-			s.overdue[key.Name()] = reports
-			if repeated {
-				stuck++
-			}
+		p.judgeRequest(q, s, reporting[q.adapter()], earlier[s])
+	}
+}
+
+// judgeRequest judges the unreported keys of one request. adapterReports is true if its adapter has reported any delete
+// of this pass, and overdueBefore is what s.overdue held after the previous pass.
+func (p *purger) judgeRequest(q *purgeRequest, s *purgedStorage, adapterReports bool,
+	overdueBefore map[chunks.Name]bool) {
+	isL2 := q.holder.Tier == chunks.L2
+	// Silence can mean that a key was already gone only if the adapter omits such keys, and does execute deletes.
+	mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
+		!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
+	assumeWorking := adapterReports
+	if isL2 && !assumeWorking {
+		assumeWorking = p.explainsSilence(q) || p.overridesSilence(q, s)
+	}
+
+	var presumed int64
+	var stuck int64 // keys that have gone unreported twice, and cannot be presumed gone
+	for _, key := range q.unreported {
+		workedBefore, repeated := overdueBefore[key.Name()]
+		if repeated && mayBeGone && (workedBefore || assumeWorking) {
+			s.presumedGone[key.Name()] = true
+			presumed++
+			continue
 		}
-		if isL2 && (stuck > 0 || !reports && presumed == 0) {
-			s.obstacle = cmp.Or(s.obstacle, purge.Unconfirmed)
+		s.overdue[key.Name()] = adapterReports
+		if repeated {
+			stuck++
 		}
-		if isL2 && stuck > 0 {
-			s.skip += stuck
-			s.silentSince = cmp.Or(s.silentSince, p.Now())
-			p.failedAt[q.adapter()] = p.Now()
-		}
+	}
+	if !isL2 {
+		return
+	}
+
+	noProgress := !adapterReports && presumed == 0
+	if stuck > 0 || noProgress {
+		s.obstacle = cmp.Or(s.obstacle, purge.Unconfirmed)
+	}
+	if stuck > 0 {
+		s.skip += stuck
+		s.silentSince = cmp.Or(s.silentSince, p.Now())
+		p.failedAt[q.adapter()] = p.Now()
 	}
 }
 
@@ -138,8 +157,8 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 func (p *purger) explainsSilence(q *purgeRequest) bool {
 	pool := directory.PoolOf(&q.holder)
 	mark, _ := p.Directory.IncompletePool(pool)
-	return p.lostDeletes[q.server.ID] || mark.Certain && !p.lostBefore[pools.ID(pool)] ||
-		pools.Overlap(p.Inspector.Directory(), pool) != ""
+	lostDuringPurge := mark.Certain && !p.lostBefore[pools.ID(pool)]
+	return p.lostDeletes[q.server.ID] || lostDuringPurge || pools.Overlap(p.Inspector.Directory(), pool) != ""
 }
 
 // overridesSilence reports whether a forced purge stops waiting for the reports of an L2 request. A store such as Redis

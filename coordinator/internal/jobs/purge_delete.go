@@ -97,7 +97,8 @@ func (p *purger) deletePage(t *plan.Task, left []chunks.Usage, pins int64) error
 // selectPage returns the requests of one pass.
 func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 	share := max(int64(cmp.Or(p.PageSize, purgePageKeys)/max(len(left), 1)), minPurgeShare)
-	wanted := map[chunks.Holder]int64{} // by storage
+	// By storage, the number of keys that the walk has yet to take, and to pass over before that.
+	wanted := map[chunks.Holder]int64{}
 	skipped := map[chunks.Holder]int64{}
 	for _, usage := range left {
 		s := p.storage(usage.Holder)
@@ -118,7 +119,7 @@ func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 		return nil
 	}
 
-	byHolder := map[chunks.Holder]*purgeRequest{}
+	byHolder := map[chunks.Holder]*purgeRequest{} // nil for a holder that no server can reach
 	p.Directory.Chunks().WalkIn(p.spec.Matches, func(holder *chunks.Holder, key chunks.Key) bool {
 		storage := storageOf(*holder)
 		if wanted[storage] == 0 {
@@ -162,7 +163,7 @@ func CanDeleteFrom(d Directory, storage chunks.Holder) bool {
 		return len(d.MountingServers(directory.PoolOf(&storage))) > 0
 	}
 	server, registered := d.Server(storage.Instance)
-	return storage.Shared || registered && !server.Unverified()
+	return storage.Shared || (registered && !server.Unverified())
 }
 
 // deleter returns the server through which a holder's keys are deleted. In a shared pool, that is the server that
@@ -171,8 +172,9 @@ func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
 	pool := directory.PoolOf(&h)
 	if h.Tier == chunks.L1 || !h.Shared {
 		server, registered := p.Directory.Server(h.Instance)
-		isSecond := h.Tier == chunks.L2 && len(p.Directory.MountingServers(pool)) > len(p.serversOf(pool))
-		return server, registered && !server.Unverified() && !isSecond
+		// A server can mount a pool that its deletes do not reach, such as that of a second adapter of the same type.
+		outOfReach := h.Tier == chunks.L2 && len(p.Directory.MountingServers(pool)) > len(p.serversOf(pool))
+		return server, registered && !server.Unverified() && !outOfReach
 	}
 	candidates := p.serversOf(pool)
 	if len(candidates) == 0 {
@@ -198,9 +200,10 @@ func (p *purger) send(t *plan.Task, q *purgeRequest) error {
 		q.keys = slices.DeleteFunc(q.keys, func(key chunks.Key) bool { return p.Directory.Pinned(key) > 0 })
 		deletion := plan.Deletion{Keys: q.keys, Tier: q.holder.Tier.String()}
 		if q.holder.Tier == chunks.L1 {
-			deletion.Force = new(p.spec.Force && !s.lockedSince.IsZero() && p.Since(s.lockedSince) >= lockPatience)
+			lockedTooLong := !s.lockedSince.IsZero() && p.Since(s.lockedSince) >= lockPatience
+			deletion.Force = new(p.spec.Force && lockedTooLong)
 		} else if !slices.Equal(p.Directory.Adapters(adapter.Server), []string{topology.Type(adapter.Backend)}) {
-			// The adapter is also named if the server has dropped it, so that the server refuses.
+			// Name the adapter unless it is the server's only one. A server that has dropped it then refuses.
 			deletion.Adapter = topology.Type(adapter.Backend)
 		}
 		return deletion, nil

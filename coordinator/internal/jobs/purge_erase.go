@@ -58,11 +58,14 @@ func (p *purger) awaitReplicas(t *plan.Task, request int64) ([]purge.Finding, er
 				failed[answer.Replica] = p.Since(progressAt) >= purgePatience
 			case answer.State == erasure.Retrying:
 				finding.Reason = purge.ErasureFailed
-				retrying = retrying || !failed[answer.Replica] && p.Since(began) < maxErasureTime
+				if !failed[answer.Replica] && p.Since(began) < maxErasureTime {
+					retrying = true
+				}
 			}
 			pending = append(pending, finding)
 		}
-		if len(pending) == 0 || p.Since(progressAt) >= purgePatience && !retrying {
+		stalled := p.Since(progressAt) >= purgePatience && !retrying
+		if len(pending) == 0 || stalled {
 			return pending, nil
 		}
 		if err := p.sleep(t, pollInterval); err != nil {

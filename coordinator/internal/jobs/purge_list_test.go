@@ -45,25 +45,36 @@ func TestListPools_ListsThroughEveryServer(t *testing.T) {
 	for n := range common {
 		common[n].Key = chunks.Key{Model: "m", Hash: binary.BigEndian.AppendUint32(nil, uint32(n))}
 	}
-	got, now, inMirror := map[string]int{}, time.Unix(1, 0), true
+	// Execute the planner's actions, and count the list requests by server.
+	got := map[string]int{}
+	now := time.Unix(1, 0)
+	mirrorHasMatch := true
 	for actions := p.Step(now, plan.Start{}); len(actions) > 0; actions = actions[1:] {
 		switch a := actions[0].(type) {
 		case *plan.Sleep:
 			now = now.Add(a.For)
 		case *plan.Delete: // Only the next listing tells the purge that the object is gone.
 			got["delete through "+a.Server.ID]++
-			inMirror = false
+			mirrorHasMatch = false
 		case *plan.List:
 			got[a.Server.ID]++
+			seesMirror := a.Server.ID == "c" || a.Server.ID == "d"
 			if page, _ := strconv.Atoi(a.Token); page+1 < pages {
 				a.Objects, a.Next = common, strconv.Itoa(page+1)
-			} else if a.Server.ID >= "c" && inMirror {
+			} else if seesMirror && mirrorHasMatch {
 				a.Objects = []plan.ListedObject{{Key: chunks.Key{Model: "retired", Hash: []byte{1}}}}
 			}
 		}
 		actions = append(actions, p.Step(now, plan.Done{Action: actions[0]})...)
 	}
-	want := map[string]int{"a": pages, "b": pages, "c": 3 * pages, "d": 2 * pages, "delete through c": 1}
+	want := map[string]int{
+		"a": pages,
+		"b": pages,
+		"c": 3 * pages, // to find the object, to delete it, and to check that it is gone
+		"d": 2 * pages, // to find the object, and to see that c has deleted it
+
+		"delete through c": 1,
+	}
 	if !finished || !maps.Equal(got, want) || p.progress.DeletedKeys != 1 {
 		t.Errorf("got the requests %v and %d deleted keys (finished: %t), want %v and 1", got, p.progress.DeletedKeys,
 			finished, want)

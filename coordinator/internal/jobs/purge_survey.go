@@ -40,7 +40,8 @@ func (p *purger) reachableServers() []directory.Server {
 func (p *purger) checkOf(server directory.Server) (check memoryCheck, valid bool) {
 	check = p.memory[server.ID]
 	stream, _ := p.Directory.StreamState(server.ID)
-	lostEvents := !stream.Continues(check.stream) || stream.Gap && !check.stream.Gap
+	hasNewGap := stream.Gap && !check.stream.Gap
+	lostEvents := !stream.Continues(check.stream) || hasNewGap
 	isCurrent := check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease && !lostEvents
 	return check, check.doubt == nil && isCurrent
 }
@@ -120,12 +121,17 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 	unlisted, silent := stream.Surplus()
 	neededUntil := p.reportsNeededUntil(server, count)
 	caughtUp := stream.Timed() && stream.Covers(neededUntil)
-	hasBacklog := stream.Timed() && !caughtUp && (!silent || stream.State() == evidence.Delayed && !stream.Unanswered())
+	// Reports are still on their way if the server is sending old ones, or is delayed but has answered every probe.
+	isDelayed := stream.State() == evidence.Delayed && !stream.Unanswered()
+	hasBacklog := stream.Timed() && !caughtUp && (!silent || isDelayed)
+	// A silent server seems idle if its key count agrees with the index, and none of its reports was late or lost.
 	seemsIdle := silent && unlisted == 0 && !p.lostDeletes[id] && !stream.WasDelayed() && !stream.Unanswered()
+	reportsComplete := caughtUp || seemsIdle
 
 	check := memoryCheck{
-		registrationID: server.Lease, at: p.Now(),
-		missesReports: !caughtUp && !seemsIdle || count.err == errQueueOverflowed,
+		registrationID: server.Lease,
+		at:             p.Now(),
+		missesReports:  !reportsComplete || count.err == errQueueOverflowed,
 	}
 	check.stream, _ = p.Directory.StreamState(id)
 	incomplete := &purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)}
@@ -158,7 +164,8 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 // the last delete, unless its count shows that it has stored nothing since the purge began.
 func (p *purger) reportsNeededUntil(server directory.Server, count tenantCount) time.Time {
 	writes, known := p.initialWrites[server.Lease]
-	if p.spec.Model == "" || known && count.all.Written == writes {
+	storedNothing := known && count.all.Written == writes
+	if p.spec.Model == "" || storedNothing {
 		return p.began
 	}
 	return p.lastDeleteAt

@@ -117,7 +117,8 @@ func (v *verification) found() (most []*inspection) {
 	return most
 }
 
-// recount corrects the progress for the chunks that were found: unconfirmed deletes have then not happened.
+// recount corrects the progress if the verification has found chunks in a pool with unconfirmed deletes. Those deletes
+// have evidently not happened, so they no longer count.
 func (p *purger) recount(v *verification) {
 	for _, i := range v.found() {
 		p.fewestKeys = math.MaxInt64
@@ -180,6 +181,12 @@ func (c *coverage) settles(warning purge.Finding) bool {
 	return false
 }
 
+// mount is one server's access to a pool.
+type mount struct {
+	pool   directory.Pool
+	server string
+}
+
 // coverage compares the verification with the fleet as it is now, which may have gained servers since.
 func (p *purger) coverage() coverage {
 	c := coverage{inspected: map[string]bool{}}
@@ -192,67 +199,75 @@ func (p *purger) coverage() coverage {
 		}
 		return c
 	}
-	type mount struct {
-		pool   directory.Pool
-		server string
-	}
 	byMount := map[mount]*inspection{}
 	for _, i := range v.inspections {
-		byMount[mount{i.pool, i.server.ID}] = i
+		byMount[mount{pool: i.pool, server: i.server.ID}] = i
 	}
 	mounted := map[string][]string{} // the types of each server's pools
 	for _, pool := range p.knownPools() {
-		name := pools.ID(pool)
 		servers := p.Directory.MountingServers(pool)
-		var missed []string
-		var cause string
-		var leftovers *inspection
-		var ambiguous int64
 		for _, server := range servers {
 			mounted[server.ID] = append(mounted[server.ID], topology.Type(pool.Backend))
-			i := byMount[mount{pool, server.ID}]
-			if i == nil || !i.done || i.server.Lease != server.Lease { // A new process may have another store.
-				missed = append(missed, server.ID)
-			}
-			if i != nil && i.err != "" {
-				cause = fmt.Sprintf("through %s: %s", server.ID, i.err)
-			}
-			if i != nil && i.leftovers > 0 {
-				leftovers = i
-			}
-			if i != nil {
-				ambiguous = max(ambiguous, i.ambiguous)
-			}
 		}
-		if ambiguous > 0 {
-			c.warnings = append(c.warnings, purge.Finding{
-				Reason: purge.AmbiguousName, Subject: name, Keys: ambiguous,
-				Error: fmt.Sprintf("it lists them under %q", spelling.Normalize(p.spec.Model)),
-			})
-		}
-		if leftovers != nil {
-			c.warnings = append(c.warnings, purge.Finding{
-				Reason: purge.LeftoverFiles, Subject: name,
-				Error: fmt.Sprintf("%d found, such as %q", leftovers.leftovers, leftovers.leftover),
-			})
-		}
-		switch {
-		case len(missed) == len(servers):
-			c.miss(name, cause)
-		case len(missed) == 0:
-			c.inspected[name] = true
-		default:
-			for _, id := range missed {
-				c.miss(name+" on "+id, "")
-			}
-			if cause != "" {
-				c.warnings = append(c.warnings, purge.Finding{Reason: purge.NotListed, Subject: name, Error: cause})
-			}
-		}
+		p.coverPool(&c, pool, servers, byMount)
 	}
 	p.coverAdapters(&c, mounted)
 	p.coverStores(&c)
 	return c
+}
+
+// coverPool records whether a pool was inspected through all of its servers, and warns about what cannot be deleted.
+func (p *purger) coverPool(c *coverage, pool directory.Pool, servers []directory.Server,
+	byMount map[mount]*inspection) {
+	name := pools.ID(pool)
+	var missed []string // the servers through which the pool was not seen
+	var cause string
+	var leftovers *inspection
+	var ambiguous int64
+	for _, server := range servers {
+		i := byMount[mount{pool: pool, server: server.ID}]
+		if i == nil {
+			missed = append(missed, server.ID)
+			continue
+		}
+		if !i.done || i.server.Lease != server.Lease { // A new process may have another store.
+			missed = append(missed, server.ID)
+		}
+		if i.err != "" {
+			cause = fmt.Sprintf("through %s: %s", server.ID, i.err)
+		}
+		if i.leftovers > 0 {
+			leftovers = i
+		}
+		ambiguous = max(ambiguous, i.ambiguous)
+	}
+
+	if ambiguous > 0 {
+		c.warnings = append(c.warnings, purge.Finding{
+			Reason: purge.AmbiguousName, Subject: name, Keys: ambiguous,
+			Error: fmt.Sprintf("it lists them under %q", spelling.Normalize(p.spec.Model)),
+		})
+	}
+	if leftovers != nil {
+		c.warnings = append(c.warnings, purge.Finding{
+			Reason: purge.LeftoverFiles, Subject: name,
+			Error: fmt.Sprintf("%d found, such as %q", leftovers.leftovers, leftovers.leftover),
+		})
+	}
+
+	switch {
+	case len(missed) == len(servers):
+		c.miss(name, cause)
+	case len(missed) == 0:
+		c.inspected[name] = true
+	default:
+		for _, id := range missed {
+			c.miss(name+" on "+id, "")
+		}
+		if cause != "" {
+			c.warnings = append(c.warnings, purge.Finding{Reason: purge.NotListed, Subject: name, Error: cause})
+		}
+	}
 }
 
 // coverAdapters records the adapters that are not among the mounted pools of their servers.
