@@ -13,16 +13,35 @@ func TestPacer(t *testing.T) {
 		pause time.Duration
 	}
 	noAnswer, unreachable := errorf(NoAnswer, "timed out"), errorf(Unreachable, "no connection")
+	// After a response, the pause is 60 times the shorter of the last two response times.
 	for name, requests := range map[string][]request{
-		"a slow server":         {{s, nil, 60 * s}, {s, nil, 60 * s}, {10 * ms, nil, 600 * ms}},
-		"one stall":             {{10 * ms, nil, 600 * ms}, {4 * s, nil, 600 * ms}, {10 * ms, nil, 600 * ms}},
-		"a server that slows":   {{0, nil, 0}, {s, nil, 60}, {2 * s, nil, 60 * s}},
-		"a slow error response": {{2 * s, errorf(BadAnswer, "too large"), 120 * s}},
-		"no connection":         {{4 * s, unreachable, 0}, {4 * s, unreachable, 0}},
-		"a reset connection":    {{ms, noAnswer, 60 * ms}},
-		"timeouts": {
-			{100 * s, noAnswer, 200 * s}, {100 * s, noAnswer, 400 * s}, {100 * s, noAnswer, maxPause},
-			{ms, nil, 60 * ms}, {100 * s, noAnswer, 200 * s},
+		"a slow server": {
+			{took: s, pause: 60 * s},
+			{took: s, pause: 60 * s},
+			{took: 10 * ms, pause: 600 * ms},
+		},
+		"one stall": {
+			{took: 10 * ms, pause: 600 * ms},
+			{took: 4 * s, pause: 600 * ms},
+			{took: 10 * ms, pause: 600 * ms},
+		},
+		"a server that slows": {
+			{took: 0, pause: 0},
+			{took: s, pause: 60 * time.Nanosecond}, // The previous response counts as 1 ns.
+			{took: 2 * s, pause: 60 * s},
+		},
+		"a slow error response": {{took: 2 * s, err: errorf(BadAnswer, "too large"), pause: 120 * s}},
+		"no connection": {
+			{took: 4 * s, err: unreachable, pause: 0},
+			{took: 4 * s, err: unreachable, pause: 0},
+		},
+		"a reset connection": {{took: ms, err: noAnswer, pause: 60 * ms}},
+		"timeouts": { // The pause doubles with each timeout, until a response arrives.
+			{took: 100 * s, err: noAnswer, pause: 200 * s},
+			{took: 100 * s, err: noAnswer, pause: 400 * s},
+			{took: 100 * s, err: noAnswer, pause: maxPause},
+			{took: ms, pause: 60 * ms},
+			{took: 100 * s, err: noAnswer, pause: 200 * s},
 		},
 	} {
 		var p Pacer

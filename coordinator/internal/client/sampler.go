@@ -75,7 +75,9 @@ func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 	number := src.latestNumber
 	next := src.next
 	s.mu.Unlock()
-	if number > started || number > seen && latest.Err != nil {
+	beganAfterCall := number > started
+	endedAfterCall := number > seen
+	if beganAfterCall || (endedAfterCall && latest.Err != nil) {
 		return *latest
 	}
 	if wait := time.Until(next); wait > 0 && !backoff.Sleep(ctx, wait) {

@@ -90,7 +90,9 @@ func decodeStatus(resp response) *serverStatus {
 		return s
 	}
 	err := json.Unmarshal(resp.body, &s.statusBody)
-	if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](err); err != nil && (!ok || mismatch.Field == "") {
+	mismatch, isMismatch := errors.AsType[*json.UnmarshalTypeError](err)
+	onlyFieldIsWrong := isMismatch && mismatch.Field != ""
+	if err != nil && !onlyFieldIsWrong {
 		return &serverStatus{response: resp, invalid: resp.notExpectedJSON()}
 	}
 

@@ -14,18 +14,31 @@ import (
 
 func TestDecodeStatus_AnUnexpectedPartDoesNotHideTheOthers(t *testing.T) {
 	const unknown = directory.UnknownCount
+	const onePeer, sevenKeys = `["a"]`, `"l1_manager":{"total_object_count":7}`
 	for _, c := range []struct {
 		name, peers, storage string
 		wantPeers, wantKeys  int64
 	}{
-		{"one manager", `["a"]`, `"l1_manager":{"total_object_count":7}`, 1, 7},
-		{"several managers", `["a"]`,
-			`"l1_manager":null,"l1_managers":{"x":{"total_object_count":7},"y":{"total_object_count":2}}`, 1, 9},
-		{"peers", `{"a":1}`, `"l1_manager":{"total_object_count":7}`, 0, 7},
-		{"adapters", `["a"]`, `"l1_manager":{"total_object_count":7},"l2_adapters":[{"base_path":[]}]`, 1, 7},
-		{"a count", `["a"]`, `"l1_manager":{"total_object_count":"7"}`, 1, unknown},
-		{"the policy", `["a"]`,
-			`"l1_manager":{"total_object_count":7},"l1_eviction_controller":{"eviction_policy":1}`, 1, unknown},
+		{name: "one manager", peers: onePeer, storage: sevenKeys, wantPeers: 1, wantKeys: 7},
+		{
+			name: "several managers", peers: onePeer,
+			storage:   `"l1_manager":null,"l1_managers":{"x":{"total_object_count":7},"y":{"total_object_count":2}}`,
+			wantPeers: 1, wantKeys: 9,
+		},
+		// In the remaining cases, the named part has an unexpected type.
+		{name: "peers", peers: `{"a":1}`, storage: sevenKeys, wantPeers: 0, wantKeys: 7},
+		{
+			name: "adapters", peers: onePeer, storage: sevenKeys + `,"l2_adapters":[{"base_path":[]}]`,
+			wantPeers: 1, wantKeys: 7,
+		},
+		{
+			name: "a count", peers: onePeer, storage: `"l1_manager":{"total_object_count":"7"}`,
+			wantPeers: 1, wantKeys: unknown,
+		},
+		{
+			name: "the policy", peers: onePeer, storage: sevenKeys + `,"l1_eviction_controller":{"eviction_policy":1}`,
+			wantPeers: 1, wantKeys: unknown,
+		},
 	} {
 		body := fmt.Appendf(nil, `{"p2p_peers":%s,"storage_manager":{%s}}`, c.peers, c.storage)
 		status := decodeStatus(response{status: http.StatusOK, body: body})

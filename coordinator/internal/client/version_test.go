@@ -11,15 +11,15 @@ func TestProber_AsksEachRegistrationForItsVersion(t *testing.T) {
 		for i, tt := range []struct {
 			status     int
 			body, want string
-			repeats    bool
+			repeats    bool // the Prober asks again
 		}{
-			{200, `"0.5.7.post1"`, "0.5.7.post1", false},
-			{200, `"0.5.8.dev3+g1a2b"`, "0.5.8.dev3+g1a2b", false},
-			{200, `""`, "", false},
-			{200, `"1\u001b[2J"`, "", false},
-			{200, `{"version":1}`, "", false},
-			{404, `{"detail":"Not Found"}`, "", false},
-			{503, ``, "", true},
+			{status: 200, body: `"0.5.7.post1"`, want: "0.5.7.post1"},
+			{status: 200, body: `"0.5.8.dev3+g1a2b"`, want: "0.5.8.dev3+g1a2b"},
+			{status: 200, body: `""`},
+			{status: 200, body: `"1\u001b[2J"`},
+			{status: 200, body: `{"version":1}`},
+			{status: 404, body: `{"detail":"Not Found"}`},
+			{status: 503, repeats: true},
 		} {
 			f.setResponder(func(r *http.Request) (*http.Response, error) {
 				if r.URL.Path == "/lmc_version" {
