@@ -127,7 +127,8 @@ func (t *Tracker) Sampled(s Sample) {
 		t.silentSince = &s
 	}
 	// A report that seemed late may only have been the first with the new time.
-	if t.report != nil && (!t.judged || clockWasSet && t.delay > maxDelay) {
+	mayBeMisjudged := clockWasSet && t.delay > maxDelay
+	if t.report != nil && (!t.judged || mayBeMisjudged) {
 		t.judgeReport()
 	}
 }
@@ -226,7 +227,7 @@ func (t *Tracker) Incomplete() bool { return t.gap || t.mismatches > 0 }
 
 // Tentative reports whether the judgment rests on a single failed sample or a single mismatch of the key counts.
 // Another sample may show that it was only a lost request or a slow report.
-func (t *Tracker) Tentative() bool { return t.failedSamples == 1 || t.mismatches == 1 && t.compared }
+func (t *Tracker) Tentative() bool { return t.failedSamples == 1 || (t.mismatches == 1 && t.compared) }
 
 // Covers reports whether all events from before a time have arrived or left a gap. A stream with a steady delay stays
 // in state Delayed, but eventually covers any given time.
@@ -281,7 +282,8 @@ func (t *Tracker) Losses() int64 { return t.losses }
 // Settled returns the first sample of a silence that has outlasted the server's flush interval and the delay of its
 // latest report. All events from before that sample have then arrived, unless the delay has grown.
 func (t *Tracker) Settled() (first Sample, ok bool) {
-	needed := min(max(minSettleTime, t.flushInterval+directory.ReportLag), maxSettleTime) + min(t.delay, maxSettleDelay)
+	flushTime := min(max(minSettleTime, t.flushInterval+directory.ReportLag), maxSettleTime)
+	needed := flushTime + min(t.delay, maxSettleDelay)
 	if t.silentSince == nil || t.sample.Requested.Sub(t.silentSince.Received) < needed {
 		return Sample{}, false
 	}
