@@ -17,26 +17,28 @@ func TestFailureHistory_ReportsOnlyWhatAHealthyCacheDoesNot(t *testing.T) {
 		contended    = `l2_prefetch_failure_chunks_total{model_name="m",reason="l1_contended"}`
 		healthy      = figures.NumOperations
 	)
-	// Each operation succeeds 100 times a second. The failures begin after 300 s.
+	// Each operation succeeds 100 times a second. From firstFailure on, one series also counts failures.
+	const firstFailure, testSeconds = 300, 1500
 	for name, c := range map[string]struct {
-		series             string
-		perSecond, seconds int64
-		want               figures.Operation
+		series    string
+		perSecond int64             // the rate of the failures
+		seconds   int64             // how long they last
+		want      figures.Operation // the operation that is reported as failing, or healthy
 	}{
-		"dropped stores":              {noRoom, 100, 600, figures.L1Store},
-		"no room for loads":           {noRoomToLoad, 100, 600, figures.L1Store},
-		"failed reads":                {unreadable, 20, 600, figures.L1Read},
-		"failed loads":                {notLoaded, 50, 600, figures.L2Load},
-		"a busy full cache":           {noRoom, 15, 600, healthy},
-		"a burst":                     {noRoom, 50_000, 10, healthy},
-		"evictions after lookups":     {notLoaded, 2, 600, healthy},
-		"concurrent loads of a chunk": {contended, 1000, 600, healthy},
+		"dropped stores":              {series: noRoom, perSecond: 100, seconds: 600, want: figures.L1Store},
+		"no room for loads":           {series: noRoomToLoad, perSecond: 100, seconds: 600, want: figures.L1Store},
+		"failed reads":                {series: unreadable, perSecond: 20, seconds: 600, want: figures.L1Read},
+		"failed loads":                {series: notLoaded, perSecond: 50, seconds: 600, want: figures.L2Load},
+		"a busy full cache":           {series: noRoom, perSecond: 15, seconds: 600, want: healthy},
+		"a burst":                     {series: noRoom, perSecond: 50_000, seconds: 10, want: healthy},
+		"evictions after lookups":     {series: notLoaded, perSecond: 2, seconds: 600, want: healthy},
+		"concurrent loads of a chunk": {series: contended, perSecond: 1000, seconds: 600, want: healthy},
 	} {
 		for _, interval := range []int64{5, 120} {
 			var h failureHistory
-			for s := int64(0); s < 1500; s += interval {
+			for s := int64(0); s < testSeconds; s += interval {
 				const beforeFirstScrape = 1_000_000
-				failed := beforeFirstScrape + c.perSecond*min(max(s-300, 0), c.seconds)
+				failed := beforeFirstScrape + c.perSecond*min(max(s-firstFailure, 0), c.seconds)
 				r, err := parseReading(fmt.Appendf(nil, `
 					lmcache_mp_l1_write_chunks_total{l1_tag="_default"} %d.0
 					lmcache_mp_l1_read_chunks_total{l1_tag="_default"} %[1]d.0
@@ -46,9 +48,17 @@ func TestFailureHistory_ReportsOnlyWhatAHealthyCacheDoesNot(t *testing.T) {
 					t.Fatal(err)
 				}
 				got := h.add("a", time.Unix(s, 0), &r)
-				must := c.want != healthy && s >= 345+2*interval && s <= 900
-				may := c.want != healthy && s > 300 && s < 1020+interval
-				if len(got) == 0 && must || len(got) > 0 && (!may || len(got) > 1 || got[0].Operation != c.want) {
+
+				// Failures must be reported from 45 s and two scrapes after they begin. The report may outlast them by
+				// the failureWindow of 120 s and one scrape.
+				lastFailure := firstFailure + c.seconds
+				mustReport := c.want != healthy && s >= firstFailure+45+2*interval && s <= lastFailure
+				mayReport := c.want != healthy && s > firstFailure && s < lastFailure+120+interval
+				ok := !mustReport
+				if len(got) > 0 {
+					ok = mayReport && len(got) == 1 && got[0].Operation == c.want
+				}
+				if !ok {
 					t.Errorf("%s, scraped every %d s: got %+v after %d s", name, interval, got, s)
 					break
 				}

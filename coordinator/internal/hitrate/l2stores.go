@@ -49,6 +49,7 @@ func (c *storeCounters) field(metric []byte) *int64 {
 // unfinished returns the number of objects that have failed or are in flight.
 func (c storeCounters) unfinished() int64 { return c.submitted - c.completed }
 
+// isQuiet reports whether the server has stored something, and has no request in flight.
 func (c storeCounters) isQuiet() bool {
 	return c.submittedRequests > 0 && c.submittedRequests == c.completedRequests
 }
@@ -74,8 +75,10 @@ type storeSample struct {
 // add records a reading, and returns the recent failures if they are worth reporting.
 func (h *storeHistory) add(now time.Time, r *reading) (failures figures.StoreFailures, failing bool) {
 	current := r.l2Stores
-	if n := len(h.samples); n > 0 && (h.started != r.started || current.submitted < h.samples[n-1].submitted) {
-		*h = storeHistory{}
+	if n := len(h.samples); n > 0 {
+		if restarted := h.started != r.started || current.submitted < h.samples[n-1].submitted; restarted {
+			*h = storeHistory{}
+		}
 	}
 	for len(h.samples) > 2 && now.Sub(h.samples[0].at) > storeWindow {
 		h.samples = h.samples[1:]
@@ -94,8 +97,9 @@ func (h *storeHistory) add(now time.Time, r *reading) (failures figures.StoreFai
 		peerShare := float64(current.peerRequests-h.samples[0].peerRequests) / float64(requests)
 		failures.Submitted = max(int64(math.Round(float64(failures.Submitted)*(1-peerShare))), failures.Failed)
 	}
-	return failures, now.Sub(h.failedAt) < storeRecovery && failures.Failed >= minFailedStores &&
-		100*failures.Failed >= minFailedStorePercent*failures.Submitted
+	isRecent := now.Sub(h.failedAt) < storeRecovery
+	isNoise := failures.Failed < minFailedStores || 100*failures.Failed < minFailedStorePercent*failures.Submitted
+	return failures, isRecent && !isNoise
 }
 
 // updateBounds applies a new scrape to the bounds of the failed objects.
@@ -112,9 +116,11 @@ func (h *storeHistory) updateBounds(now time.Time, current storeCounters) {
 		earlier.maxFailed = min(earlier.maxFailed, maxFailed)
 		overdue := now.Sub(earlier.at) >= storeDeadline
 		if earlier.isQuiet() && (current.isQuiet() || overdue) {
+			// Nothing was in flight then, so the objects that have stayed unfinished since have failed.
 			failed = max(failed, earlier.stillUnfinished)
 		}
 		if overdue {
+			// Everything that was submitted by then should have completed by now.
 			failed = max(failed, earlier.submitted-current.completed)
 		}
 	}

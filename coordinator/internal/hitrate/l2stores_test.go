@@ -51,7 +51,7 @@ func TestStoreHistory_TellsFailuresFromStoresInFlight(t *testing.T) {
 			failures, failing := h.add(time.Unix(s, 0), &r)
 			mustFail := s > c.from+tolerance && s < c.until-tolerance
 			mayFail := c.until > 0 && s > c.from && s < c.until+tolerance
-			if failing && !mayFail || !failing && mustFail {
+			if (failing && !mayFail) || (!failing && mustFail) {
 				t.Errorf("%s: got failing = %v with %+v after %d s", name, failing, failures, s)
 				break
 			}
@@ -123,14 +123,20 @@ func (v skewedServer) wantNoFailures(t *testing.T, name string) {
 
 func TestStoreHistory_OneQuietScrapeRevealsFailures(t *testing.T) {
 	var h storeHistory
-	for s := int64(0); s <= 300; s += 5 { // Beside 20 peers, a disk is full from 100 to 130 s.
-		c := storeCounters{submitted: 210 * s, completed: 210*s - 10*min(max(s-100, 0), 30),
-			submittedRequests: 21 * s, completedRequests: 21 * s, peerRequests: 20 * s}
+	// Each second, the server sends a request with 10 objects to its disk and to each of 20 peers. The disk is full from
+	// 100 to 130 s.
+	for s := int64(0); s <= 300; s += 5 {
+		secondsFull := min(max(s-100, 0), 30)
+		c := storeCounters{
+			submitted: 210 * s, completed: 210*s - 10*secondsFull,
+			submittedRequests: 21 * s, completedRequests: 21 * s, peerRequests: 20 * s,
+		}
 		if s != 140 { // Only the scrape at 140 s finds no store in flight.
 			c.submitted += 10
 			c.submittedRequests++
 		}
 		failures, failing := h.add(time.Unix(s, 0), &reading{l2Stores: c})
+		// The failures are certain storeDeadline after that scrape, and are then reported for storeRecovery.
 		if want := s >= 155 && s < 215; failing != want {
 			t.Errorf("got failing = %v with %+v after %d s", failing, failures, s)
 		}
@@ -140,7 +146,9 @@ func TestStoreHistory_OneQuietScrapeRevealsFailures(t *testing.T) {
 func TestStoreHistory_LeavesOutP2PPeers(t *testing.T) {
 	for _, peers := range []int64{0, 10, 110, 1000} {
 		var h storeHistory
-		for s := int64(0); s <= 100; s += 5 { // Each second, one of ten objects fails on the disk.
+		// Each second, the disk and every peer get a request with 10 objects, and one object fails on the disk. The
+		// disk is thus sent 1000 objects in all.
+		for s := int64(0); s <= 100; s += 5 {
 			r, err := parseReading(fmt.Appendf(nil, `
 				lmcache_mp_l2_store_submitted_objects_chunks_total %d
 				lmcache_mp_l2_store_completed_objects_chunks_total %d

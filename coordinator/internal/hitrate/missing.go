@@ -37,7 +37,8 @@ func (r *reading) lacksSuccesses(f figures.Failures) bool {
 		return false
 	}
 	for _, t := range r.models {
-		if t.HitL2 > 0 || t.Hit > 0 && f.Operation != figures.L2Load {
+		// Any hit implies a store and a read in L1, but only a hit in L2 implies a load.
+		if t.HitL2 > 0 || (t.Hit > 0 && f.Operation != figures.L2Load) {
 			return true
 		}
 	}

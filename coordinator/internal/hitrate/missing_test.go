@@ -8,6 +8,8 @@ import (
 )
 
 func TestParseReading_RenamedCountersGiveNoRate(t *testing.T) {
+	// Each case renames the counters that contain its key. The result is the served hit rate, the hit rate in L1 and
+	// the rate that includes the GPU, with "-" for one that is unknown.
 	for renamed, want := range map[string]string{
 		"nothing":            "0.75 0.25 0.75",
 		"lookup_hit_tokens":  "0.75 0.25 0.75",
@@ -16,8 +18,10 @@ func TestParseReading_RenamedCountersGiveNoRate(t *testing.T) {
 		"lookup_hit_l2":      "0.75 - 0.75",
 		"lookup_request_hit": "0.75 0.25 -",
 	} {
-		r, err := parseReading([]byte(strings.ReplaceAll(string(recorded(t, "busy")), renamed, "new")), time.Time{})
-		rates, got := r.models["m"].Rates(), []string{"-", "-", "-"}
+		metrics := strings.ReplaceAll(string(recorded(t, "busy")), renamed, "new")
+		r, err := parseReading([]byte(metrics), time.Time{})
+		rates := r.models["m"].Rates()
+		got := []string{"-", "-", "-"}
 		for i, rate := range []*float64{rates.Served, rates.L1, rates.WithGPU} {
 			if rate != nil {
 				got[i] = fmt.Sprint(*rate)
@@ -30,7 +34,10 @@ func TestParseReading_RenamedCountersGiveNoRate(t *testing.T) {
 }
 
 func TestTarget_AbsentSuccessCountersAreZeroUnlessSomethingHasSucceeded(t *testing.T) {
-	for hits, wantFailing := range []bool{true, false} {
+	// The server exports no counter of successes. Without a hit, all of its stores have failed. With one, some have
+	// succeeded, so the counters must have been renamed.
+	for _, hits := range []int{0, 1} {
+		wantFailing := hits == 0
 		server := target{id: "a"}
 		for i := range int64(10) {
 			r, err := parseReading(fmt.Appendf(nil, `

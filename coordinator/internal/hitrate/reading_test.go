@@ -22,11 +22,16 @@ func TestParseReading_RecordedServers(t *testing.T) {
 	const started = 1.79831319302e+09
 	for name, want := range map[string]reading{
 		"idle": {models: byModel{}, started: started, uptime: time.Minute},
-		"busy": {started: started, uptime: time.Minute, loadedKeys: 24, countsLoads: true, models: byModel{
-			"m": {Requested: 4096, Hit: 3072, HitL1: 1024, HitL2: 2048, Prompt: 4096, PromptHit: 3072},
-		}, l2Stores: storeCounters{
-			submitted: 16, completed: 16, submittedRequests: 4, completedRequests: 4, peerRequests: 2,
-		}, outcomes: outcomes{{succeeded: 32}, {succeeded: 64}, {succeeded: 24}}},
+		"busy": {
+			started: started, uptime: time.Minute, loadedKeys: 24, countsLoads: true,
+			models: byModel{
+				"m": {Requested: 4096, Hit: 3072, HitL1: 1024, HitL2: 2048, Prompt: 4096, PromptHit: 3072},
+			},
+			l2Stores: storeCounters{
+				submitted: 16, completed: 16, submittedRequests: 4, completedRequests: 4, peerRequests: 2,
+			},
+			outcomes: outcomes{{succeeded: 32}, {succeeded: 64}, {succeeded: 24}}, // L1 stores, L1 reads, L2 loads
+		},
 	} {
 		want.serverTime = time.Unix(1798313193+60, 0)
 		got, err := parseReading(recorded(t, name), want.serverTime)

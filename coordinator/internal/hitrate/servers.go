@@ -46,25 +46,36 @@ func (l *ledger) sampleServers(length time.Duration) {
 		}
 	}
 	for server, increase := range l.increases {
-		t := increase.tokens
-		sample := figures.Sample{From: roundStart, To: l.Clock, Requested: t.Requested, Hit: t.Hit, HitL1: t.HitL1,
-			HitL2: t.HitL2}
-		if increase.uptime != nil {
-			sample.From = min(roundStart, l.Clock-min(*increase.uptime, figures.Window).Milliseconds())
-		}
-		samples := slices.Clip(all[server]) // Published ledgers share the array.
-		if n := len(samples); n > 0 {
-			last := samples[n-1]
-			if increase.uptime == nil || sample.From < last.To {
-				sample.From = last.To
-			}
-			if sample.From == last.To && last.To-last.From < sampleLength.Milliseconds() {
-				samples = slices.Clip(samples[:n-1])
-				sample = last.Plus(sample)
-			}
-		}
-		all[server] = append(samples, sample)
+		all[server] = appendSample(all[server], increase, roundStart, l.Clock)
 	}
 	l.Samples = all
 	l.increases = nil
+}
+
+// appendSample returns a server's samples followed by its increase in a round. It does not modify samples, because
+// published ledgers share the array.
+func appendSample(samples []figures.Sample, increase serverIncrease, roundStart, roundEnd int64) []figures.Sample {
+	t := increase.tokens
+	sample := figures.Sample{
+		From: roundStart, To: roundEnd, Requested: t.Requested, Hit: t.Hit, HitL1: t.HitL1, HitL2: t.HitL2,
+	}
+	followsPrevious := increase.uptime == nil
+	if !followsPrevious {
+		covered := min(*increase.uptime, figures.Window)
+		sample.From = min(roundStart, roundEnd-covered.Milliseconds())
+	}
+
+	samples = slices.Clip(samples)
+	if n := len(samples); n > 0 {
+		last := samples[n-1]
+		if followsPrevious || sample.From < last.To {
+			sample.From = last.To
+		}
+		// Extend the last sample if the two are adjacent, until it has the full length.
+		if sample.From == last.To && last.To-last.From < sampleLength.Milliseconds() {
+			samples = slices.Clip(samples[:n-1])
+			sample = last.Plus(sample)
+		}
+	}
+	return append(samples, sample)
 }

@@ -114,13 +114,13 @@ func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := w.byServer[b.Instance]
-	if s == nil || isFirst && s.canLoad { // The loads of the previous process can no longer be scraped.
+	if s == nil || (isFirst && s.canLoad) { // The loads of the previous process can no longer be scraped.
 		s = &stores{}
 		w.byServer[b.Instance] = s
 	}
 	s.fromStart = s.fromStart || isFirst
 	s.canLoad = s.canLoad || usesL2
-	s.wroteL2 = s.wroteL2 || usesL2 && b.Type == directory.Store
+	s.wroteL2 = s.wroteL2 || (usesL2 && b.Type == directory.Store)
 	if !isL1Store {
 		return
 	}
@@ -169,21 +169,26 @@ func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family,
 		hashes = hashes[len(batch):]
 		table.LookupUnsorted(*family, batch, &w.found)
 		for i := range w.found.Chunks {
-			var loadable, onOthers, onLeaving bool
+			var loadable bool  // the chunk was in the server's own L2 or in shared storage
+			var onOthers bool  // it was on another server that routers can use
+			var onLeaving bool // it was in the L1 of a server that is draining or gone
 			for _, c := range w.found.Chunks[i].Copies {
 				switch {
 				case c.Ranks&run.Ranks == 0:
+				// The copy is of other ranks.
 				case c.Tier == chunks.L2 && (c.Shared || c.Instance == server.ID):
 					loadable = true
 				case c.Instance == server.ID || onOthers:
+				// The copy is the server's own, or cannot change the result.
 				case isRoutable(c.Instance):
 					onOthers = true
 				default:
 					onLeaving = onLeaving || c.Tier == chunks.L1
 				}
 			}
+			fromLeavingPeer := onLeaving && !onOthers && server.P2PURL != ""
 			switch {
-			case loadable, !onOthers && onLeaving && server.P2PURL != "":
+			case loadable, fromLeavingPeer:
 				inStorage++
 			case onOthers:
 				elsewhere++
