@@ -58,8 +58,11 @@ type Query struct {
 
 // Offer considers one candidate. Its amortized cost is constant.
 func (q *Query) Offer(c Candidate) {
-	if c.Used > q.Until || c.Compare(q.After) <= 0 || q.truncated && c.Compare(q.items[q.Limit-1]) > 0 {
+	if c.Used > q.Until || c.Compare(q.After) <= 0 {
 		return
+	}
+	if q.truncated && c.Compare(q.items[q.Limit-1]) > 0 {
+		return // The query already has Limit older candidates.
 	}
 	q.offered++
 	if q.Stride > 1 && q.offered%q.Stride != 1 {
@@ -86,7 +89,8 @@ func (q *Query) truncate() {
 	k := q.Limit - 1
 	for low, high := 0, len(items)-1; low < high; {
 		// The rows of a table often form ascending runs, which defeat a pivot at a fixed position.
-		pivot := items[low+int((uint64(low+high)*0x9e3779b97f4a7c15>>32)%uint64(high-low+1))]
+		pseudoRandom := uint64(low+high) * 0x9e3779b97f4a7c15 >> 32 // Fibonacci hashing
+		pivot := items[low+int(pseudoRandom%uint64(high-low+1))]
 		i, j := low, high
 		for i <= j {
 			for items[i].Compare(pivot) < 0 {

@@ -13,7 +13,9 @@ func TestQuery_EqualsSorting(t *testing.T) {
 		q := Query{After: Candidate{Used: r.Int64N(spread) / 4}, Until: r.Int64N(2 * spread), Limit: 1 + r.IntN(100)}
 		var want []Candidate
 		for row := range r.Uint32N(1000) {
-			c := Candidate{Used: [...]int64{r.Int64N(spread), int64(row), int64(1000 - row)}[seed%3], Row: row + 1}
+			// Depending on the seed, the rows are offered in random, ascending or descending order of use.
+			orders := [...]int64{r.Int64N(spread), int64(row), int64(1000 - row)}
+			c := Candidate{Used: orders[seed%3], Row: row + 1}
 			q.Offer(c)
 			if c.Used >= q.After.Used && c.Used <= q.Until {
 				want = append(want, c)
