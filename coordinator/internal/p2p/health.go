@@ -74,7 +74,8 @@ func (h *health) observeAge(age time.Duration, now time.Time) {
 
 // startProbe reports whether a probe is due. If so, the caller must pass its result to finishProbe.
 func (h *health) startProbe(now time.Time) bool {
-	if h.probing || now.Before(h.nextProbe) || !h.dead && !h.overdue() {
+	suspect := h.dead || h.overdue()
+	if !suspect || h.probing || now.Before(h.nextProbe) {
 		return false
 	}
 	h.probing = true

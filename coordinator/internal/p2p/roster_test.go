@@ -26,10 +26,11 @@ type process struct {
 	connections map[string]*process // by URL
 }
 
+// adapter is a process's entry for one of its peers.
 type adapter struct {
 	url        string
 	port       int
-	misses     int
+	misses     int      // consecutive polls that did not list the peer
 	connection *process // nil once the connection is closed
 }
 
@@ -98,12 +99,20 @@ func (w *world) start(id, url string) *process {
 func (w *world) register(p *process) {
 	p.Again = false
 	for _, old := range w.processes {
-		p.Again = p.Again || old.registered && old.ID == p.ID
-		old.registered = old.registered && old.ID != p.ID && old.URL != p.URL
+		if old.registered && old.ID == p.ID {
+			p.Again = true
+		}
+		if old.ID == p.ID || old.URL == p.URL {
+			old.registered = false
+		}
 	}
 	w.registrations++
-	p.RegistrationID, p.RegisteredAt, p.Unverified, p.registered = w.registrations, w.time(), false, true
-	p.lastHeartbeat, p.reportsAt = w.now, w.now+w.reportDelay
+	p.RegistrationID = w.registrations
+	p.RegisteredAt = w.time()
+	p.Unverified = false
+	p.registered = true
+	p.lastHeartbeat = w.now
+	p.reportsAt = w.now + w.reportDelay
 }
 
 // restore replaces the registrations with unverified ones. Those of an old backup have other registration IDs.
@@ -129,6 +138,7 @@ func (w *world) registerAll() {
 
 func (w *world) time() time.Time { return time.Unix(1e9, 0).Add(w.now) }
 
+// pass advances the time. Each running process sends a heartbeat and polls once per interval.
 func (w *world) pass(d time.Duration) {
 	for range d / time.Second {
 		w.now += time.Second
@@ -151,7 +161,9 @@ func (w *world) tick() {
 	var servers []Server
 	ages, byRegistration := map[uint64]time.Duration{}, map[uint64]*process{}
 	for _, p := range w.processes {
-		p.registered = p.registered && (p.running || w.now-p.lastHeartbeat < 8*w.interval)
+		if expired := !p.running && w.now-p.lastHeartbeat >= 8*w.interval; expired {
+			p.registered = false
+		}
 		if p.registered {
 			server := p.Server
 			if p.Unverified || w.now < p.reportsAt {
@@ -186,6 +198,7 @@ func (w *world) tick() {
 	}
 }
 
+// poll updates a process's peers from the list, as LMCache does.
 func (w *world) poll(p *process) {
 	for _, a := range p.peers {
 		a.misses++
@@ -199,14 +212,16 @@ func (w *world) poll(p *process) {
 			a.misses = 0
 			continue
 		}
+		// The peer is new, or its entry has changed. The process drops it, and tries to connect again.
 		w.drop(p, peer.ID)
-		if port == DropPort || p.connections[peer.URL] == nil && !peer.running {
+		unreachable := p.connections[peer.URL] == nil && !peer.running
+		if port == DropPort || unreachable {
 			continue
 		}
 		if p.connections[peer.URL] == nil {
 			p.connections[peer.URL] = peer
 			if peer.connections[p.URL] == nil {
-				peer.connections[p.URL] = p
+				peer.connections[p.URL] = p // A connection also creates one in the opposite direction.
 			}
 		}
 		p.peers[peer.ID] = &adapter{url: peer.URL, port: port, connection: p.connections[peer.URL]}
@@ -218,6 +233,7 @@ func (w *world) poll(p *process) {
 	}
 }
 
+// drop removes one of a process's peers, and closes the connection to that peer's URL.
 func (w *world) drop(p *process, id string) {
 	dropped := p.peers[id]
 	if dropped == nil {
@@ -542,15 +558,15 @@ func TestRoster_RandomFaultsDoNoLastingHarm(t *testing.T) {
 			w.pass(time.Duration(1+w.rand.IntN(25)) * time.Second)
 			i := w.rand.IntN(len(slots))
 			switch p := slots[i]; w.rand.IntN(12) {
-			case 0:
+			case 0: // The server crashes.
 				p.running = false
-			case 1:
+			case 1: // It ends, and is deregistered at once.
 				p.running, p.registered = false, false
 			case 2:
 				p.Drained = !p.Drained
-			case 3:
+			case 3: // Its heartbeats stop or resume.
 				p.muted, p.result = !p.muted, ProbeResult(w.rand.IntN(3))
-			case 4:
+			case 4: // The cluster loses or regains its leader.
 				w.leaderless, w.whenDead = !w.leaderless, Unresponsive+ProbeResult(w.rand.IntN(2))
 			case 5:
 				if p.running {
