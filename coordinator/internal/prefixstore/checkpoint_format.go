@@ -52,6 +52,13 @@ type entry struct {
 // packedSize returns the size of the entry's token IDs.
 func (e *entry) packedSize() int { return max(len(e.Packed), int(e.at.size)) }
 
+// isWellFormed reports whether the entry has a hash, and a whole number of tokens that lie within one segment.
+func (e *entry) isWellFormed() bool {
+	size := e.packedSize()
+	hasWholeTokens := e.Width >= 1 && e.Width <= 4 && size != 0 && size%e.Width == 0
+	return len(e.Hash) > 0 && hasWholeTokens && int(e.at.position)+size <= segmentSize
+}
+
 // fileEnd returns the offset in the file at which the entry's token IDs end.
 func (e *entry) fileEnd() int64 {
 	return slotOffset(int(e.at.segment)) + int64(e.at.position+e.at.size)
@@ -109,9 +116,8 @@ func readEntries(frame []byte, pinned slotSet, use func(*entry)) error {
 		if r.Err != nil {
 			return r.Err
 		}
-		size := e.packedSize()
-		if len(e.Hash) == 0 || e.Width < 1 || e.Width > 4 || size == 0 || size%e.Width != 0 ||
-			int(e.at.position)+size > segmentSize || flags&flagInline == 0 && !pinned.has(int(e.at.segment)) {
+		inFile := flags&flagInline == 0
+		if !e.isWellFormed() || (inFile && !pinned.has(int(e.at.segment))) {
 			return fmt.Errorf("invalid entry before byte %d of a frame", r.Off)
 		}
 		use(&e)
@@ -206,7 +212,7 @@ func (r *checkpointReader) readSummary() error {
 	if magic := fields.Bytes(len(checkpointMagic)); string(magic) != checkpointMagic {
 		return errors.New("it has no summary")
 	}
-	r.numEntries = int(min(fields.Uint(), uint64(offset)))
+	r.numEntries = int(min(fields.Uint(), uint64(offset))) // An entry takes at least a byte.
 	r.contentSize = int64(fields.Uint() & math.MaxInt64)
 	for i, bits := range fields.RawString("slots", maxSlots/8) {
 		for bit := range 8 {

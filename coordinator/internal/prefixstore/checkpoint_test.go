@@ -98,6 +98,7 @@ func receive(t testing.TB, content io.ReadCloser, size int64) *Store {
 	return peer
 }
 
+// send returns the store of a peer that has received a snapshot of s.
 func send(t testing.TB, s *Store, snapshot string) *Store {
 	t.Helper()
 	content, size, err := s.OpenContent(snapshot)
@@ -171,8 +172,8 @@ func TestStoreLeavesTheFileAloneUnlessItOwnsTheDirectory(t *testing.T) {
 				t.Fatalf("%s: got %v and error %v, want a file of %d bytes", when, info, err, want)
 			}
 		}
-		putAll(s, chunks[:3])
-		wantSize("before Recover", 6)
+		putAll(s, chunks[:3]) // The last one stays in the active segment.
+		wantSize("before Recover", int64(len("in use")))
 		must(t, s.Recover(d.path))
 		wantSize("after Recover", 2*segmentSize)
 		must(t, s.Release())
@@ -225,18 +226,28 @@ func TestTransferFailsIfTheStoreIsClosed(t *testing.T) {
 }
 
 func TestDamagedFileCostsOnlyTheAffectedChunks(t *testing.T) {
+	// A token takes 3 bytes. The prompt fills two segments, which are in the file, and part of a third in memory.
 	const chunksPerSegment = segmentSize / (3 * chunkSize)
+	const damageAt = segmentSize + 800 // in the second chunk of the second segment
 	for name, c := range map[string]struct {
-		damage        func(path string) error
-		lost, atStart int
+		damage  func(path string) error
+		lost    int // chunks
+		atStart int // the lost chunks that the store notices without reading the file
 	}{
-		"missing":   {os.Remove, 2 * chunksPerSegment, 2 * chunksPerSegment},
-		"truncated": {func(path string) error { return os.Truncate(path, segmentSize+800) }, 1364, 1364},
-		"one bit": {func(path string) error {
-			data, err := os.ReadFile(path)
-			data[segmentSize+800] ^= 1
-			return errors.Join(err, os.WriteFile(path, data, 0o600))
-		}, 1, 0},
+		"missing": {damage: os.Remove, lost: 2 * chunksPerSegment, atStart: 2 * chunksPerSegment},
+		"truncated": {
+			damage:  func(path string) error { return os.Truncate(path, damageAt) },
+			lost:    chunksPerSegment - 1,
+			atStart: chunksPerSegment - 1,
+		},
+		"one bit": {
+			damage: func(path string) error {
+				data, err := os.ReadFile(path)
+				data[damageAt] ^= 1
+				return errors.Join(err, os.WriteFile(path, data, 0o600))
+			},
+			lost: 1,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -280,6 +291,8 @@ func TestDamagedCheckpointIsRefusedAndKeepsItsSlots(t *testing.T) {
 		path := d.file("a/" + companion.FileName)
 		intact, err := os.ReadFile(path)
 		must(t, err)
+		// The checkpoint is empty, truncated or zeroed, or has one flipped bit: in the header of the first frame, in the
+		// entries, in the summary or in the trailer.
 		variants := [][]byte{nil, intact[:len(intact)/2], intact[:len(intact)-1], make([]byte, len(intact))}
 		for _, at := range []int{0, 3, 4, 100, len(intact) / 2, len(intact) - 12, len(intact) - 8, len(intact) - 1} {
 			flipped := bytes.Clone(intact)

@@ -195,7 +195,8 @@ func (s *Store) refreshFragments(ctx context.Context) {
 	defer s.rebuildMu.Unlock()
 	s.mu.RLock()
 	_, chunks, stale := s.fragments.totals()
-	due := s.fragments.rebuildPending || stale > 0 && 2*stale >= chunks
+	tooStale := stale > 0 && 2*stale >= chunks
+	due := s.fragments.rebuildPending || tooStale
 	s.mu.RUnlock()
 	if due {
 		s.rebuildFragments(ctx)

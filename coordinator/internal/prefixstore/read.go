@@ -36,6 +36,7 @@ func (s *Store) Needs(hash []byte) bool {
 	needed := func(n *node) bool {
 		return n == nil || !n.hasTokens() || !n.parentKnown() || n.localOnly || n.lastUsedCycle < s.lastMarkedCycle
 	}
+	// The write lock is needed only to extend the retention, so check under the read lock first.
 	isNeeded, isRetained := func() (bool, bool) {
 		s.mu.RLock()
 		defer s.mu.RUnlock()

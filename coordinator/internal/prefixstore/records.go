@@ -46,7 +46,8 @@ func recordSize(c *Chunk, packedSize int) int {
 		sizeWithLength(packedSize)
 }
 
-// sizeWithLength returns the number of bytes that appendBytes appends for size bytes.
+// sizeWithLength returns the number of bytes that appendBytes appends for size bytes. The length is a varint, with 7
+// bits in each byte.
 func sizeWithLength(size int) int { return (bits.Len(uint(size)|1)+6)/7 + size }
 
 // readRecords decodes a series of records and calls use for each valid chunk. It skips invalid chunks, and returns an
@@ -151,6 +152,7 @@ func (e *exporter) add(id nodeID, n *node) {
 func (e *exporter) flush(unreadable func(*exportedChunk)) {
 	slices.SortFunc(e.batch, func(a, b exportedChunk) int { return a.ref.compare(b.ref.location) })
 	for rest := e.batch; len(rest) > 0; {
+		// Take the next n chunks that are adjacent in one segment.
 		first := &rest[0].ref
 		n := 1
 		size := first.size
@@ -228,6 +230,7 @@ func (s *Store) Import(records []byte) error {
 	s.mu.Lock()
 	s.lastImportAt = time.Now()
 	s.importedBytes += int64(len(records))
+	// The file may grow to hold the backlog and these records, with a margin for segments that are not full.
 	s.file.owe(len(s.file.slots) + len(s.backlog) + 2*len(records)/segmentSize + 2)
 	s.mu.Unlock()
 	return readRecords(records, func(c *Chunk) { s.put(c, false, importTimeout) })

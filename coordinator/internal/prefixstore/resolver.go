@@ -163,8 +163,7 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 		case len(claimed) > 0 && v.isChildOf(c.Hash, claimed):
 			c.Parent = claimed
 			c.ParentKnown = true
-		case c.Offset != 0 && before != nil && (c.Offset < 0 || endOf(before) < 0 || endOf(before) == c.Offset) &&
-			v.isChildOf(c.Hash, before.Hash):
+		case before != nil && mayFollow(c, before) && v.isChildOf(c.Hash, before.Hash):
 			c.Parent = before.Hash
 			c.ParentKnown = true
 		case c.Offset <= 0:
@@ -181,6 +180,14 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	if last := len(chunks) - 1; last >= 0 && chunks[last].ParentKnown {
 		r.remember(server, endOf(&chunks[last]), chunks[last].Hash)
 	}
+}
+
+// mayFollow reports whether the offsets, as far as they are known, allow c to be a child of before.
+func mayFollow(c, before *Chunk) bool {
+	if c.Offset == 0 {
+		return false // It is the first chunk of its prompt.
+	}
+	return c.Offset < 0 || endOf(before) < 0 || endOf(before) == c.Offset
 }
 
 // endOf returns the offset at which a child of c begins, or -1 if the offset of c is unknown.
