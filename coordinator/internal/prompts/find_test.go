@@ -23,6 +23,7 @@ func TestFind_AgreesWithHashingTheWholePrompt(t *testing.T) {
 	stoppedEarly := 0
 	for seed := range 200 {
 		random := rand.New(rand.NewPCG(uint64(seed), 0))
+		// nearBatchEnd returns a number of chunks that is within 1 of a multiple of hashBatchChunks.
 		nearBatchEnd := func() int { return max(random.IntN(5)*hashBatchChunks+random.IntN(3)-1, 0) }
 		d := &directory.Directory{}
 		finder := New(d, algorithms[seed%len(algorithms)], chunkSize)
@@ -34,13 +35,18 @@ func TestFind_AgreesWithHashingTheWholePrompt(t *testing.T) {
 		for i, id := range []string{"a", "b"} {
 			d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: int64(i + 1), Lease: uint64(i + 1)},
 				chunkSize)
+
+			// The server holds the chunks from first up to end. In half of the cases, those begin the prompt.
 			first := random.IntN(2) * nearBatchEnd()
 			end := min(first+nearBatchEnd()+1, numChunks)
 			tags := chunks.NewTags(map[string]string{"revision": id})
-			ranks := chunks.SingleNodeLayout(chunks.Family{Model: "m", Tags: tags, Width: want.Width}, i+1)[0]
-			d.Chunks().Store(chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"},
-				[]chunks.Family{ranks.Family},
-				[]chunks.Run{{Ranks: ranks.All, Size: 1, Hashes: want.Hashes[first*want.Width : end*want.Width]}})
+			worldSize := i + 1
+			ranks := chunks.SingleNodeLayout(chunks.Family{Model: "m", Tags: tags, Width: want.Width}, worldSize)[0]
+			held := chunks.Run{Ranks: ranks.All, Size: 1, Hashes: want.Hashes[first*want.Width : end*want.Width]}
+			l1 := chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"}
+			d.Chunks().Store(l1, []chunks.Family{ranks.Family}, []chunks.Run{held})
+
+			// The GPU prefix of its engine ends just inside the first of those chunks.
 			var engine routers.EnginePrefix
 			engine.Server, engine.GPU = id, first*chunkSize+1
 			wantEngines = append(wantEngines, engine)
