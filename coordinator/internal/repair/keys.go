@@ -13,8 +13,9 @@ import (
 
 // This file finds the survivors: the keys that have been in L1 since before tracking began, so that no store event
 // names them. It relies on turnovers. L1 has turned over once LRU eviction has removed every key that was last used
-// before some batch, which is called the turnover's bound. Eviction skips locked keys, so a turnover is partial if such
-// keys may remain, and full otherwise.
+// before some batch, which is called the turnover's bound. A key that is still resident must then have been accessed
+// since, so an event has named it. Eviction skips locked keys, so a turnover is partial if such keys may remain, and
+// full otherwise.
 
 // batchNumber is a logical clock that orders the uses of keys. It counts the L1 batches since tracking began, from 1.
 type batchNumber int64
@@ -168,6 +169,7 @@ func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.R
 		case resident:
 			k.recordStoredKeyUse(id)
 		case c != nil && c.lastUse < k.fullTurnoverBound:
+			// Had the key been resident, the turnover would have evicted it.
 			delete(k.candidates, id)
 		case c != nil:
 			c.lastUse = k.currentBatch
@@ -238,7 +240,8 @@ func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheC
 		}
 	}
 	surplus := int64(len(k.evictions)) - needed
-	if surplus < 0 || len(lastUses) == 0 || lastUses[0] > oldestRemaining {
+	deletedOldest := len(lastUses) > 0 && lastUses[0] <= oldestRemaining
+	if surplus < 0 || !deletedOldest {
 		return
 	}
 	k.evictions = slices.Delete(k.evictions, 0, int(surplus))

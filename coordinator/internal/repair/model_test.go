@@ -198,7 +198,7 @@ func (m *lruModel) step(busy bool) {
 	if m.now.Nanosecond() != 0 {
 		return
 	}
-	if len(m.order)*5 >= m.capacity*4 {
+	if len(m.order)*5 >= m.capacity*4 { // At a watermark of 80%, the server evicts 20% of its keys.
 		victims := len(m.order) / 5
 		for _, key := range slices.Clone(m.order) {
 			if victims > 0 && m.remove(key) {
@@ -233,7 +233,7 @@ func (m *lruModel) sample() statusSample {
 }
 
 // trackModel loses all events of a model for a while, and then tracks it through busy and idle periods.
-// It checks every exact conclusion, and reports whether there was one.
+// It checks every exact conclusion, and reports whether there was one, and whether one was possible without a probe.
 func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 	m := newLRUModel(seed)
 	for range 2 * m.capacity {
@@ -244,7 +244,7 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 		m.hotKeys = append(m.hotKeys, m.order[len(m.order)-1-i])
 	}
 	for i := range absentHot {
-		m.hotKeys = append(m.hotKeys, 1<<30+i)
+		m.hotKeys = append(m.hotKeys, 1<<30+i) // The server never stores a key with so high a number.
 	}
 	m.pending = nil
 	m.inFlight = nil
@@ -263,7 +263,7 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 			reported = m.inFlight[0].resident
 			m.inFlight = m.inFlight[1:]
 		}
-		if m.rnd.IntN(3) != 0 {
+		if m.rnd.IntN(3) != 0 { // The tracker gets a sample after a third of the steps.
 			continue
 		}
 		tracker.addSample(m.sample(), arrived)

@@ -58,7 +58,10 @@ func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	if w.lastReportAt.IsZero() {
 		return false
 	}
-	return b.sent != w.lastReportSent || b.sent == 0 && b.appliedAt.Sub(w.lastReportAt) >= directory.ReportLag
+	if b.sent != w.lastReportSent {
+		return true
+	}
+	return b.sent == 0 && b.appliedAt.Sub(w.lastReportAt) >= directory.ReportLag
 }
 
 // initialKeyCounter bounds the number of keys that L1 held when tracking began.

@@ -147,13 +147,14 @@ func (t *tracker) inferResidentKeys(isIndexed func(chunks.Key) bool) inference {
 func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.Time,
 	isIndexed func(chunks.Key) bool) inference {
 	keys := t.keys
+	// L1 now holds the initial keys plus the net stores. Those that are not stored keys are the survivors.
 	offset := keys.netStores - int64(len(keys.stored))
 	minSurvivors := max(initialKeys.min+offset, 0)
 	maxSurvivors := initialKeys.max + offset
 
 	// A candidate that a prefetch has found, and that the prefetch has not loaded, is a survivor.
 	verified := map[keyID]*candidate{}
-	recent := map[keyID]*candidate{}
+	recent := map[keyID]*candidate{} // those, and the candidates that the latest turnover has not reached
 	if keys.partialTurnoverBound > 0 {
 		for id, c := range keys.candidates {
 			isVerified := !c.foundAt.IsZero() && c.foundAt.Before(syncedUntil)
@@ -166,6 +167,8 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		}
 	}
 
+	numCandidates := int64(len(keys.candidates))
+	countMatchesCandidates := minSurvivors == numCandidates && maxSurvivors == numCandidates
 	inferred := inference{maxSurvivors: maxSurvivors}
 	switch {
 	case maxSurvivors < max(minSurvivors, int64(len(verified))):
@@ -173,10 +176,9 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 	case maxSurvivors == int64(len(verified)):
 		inferred.kind = inferredExactSet
 		inferred.survivors = verified
-	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
+	case keys.hasFullTurnover() && minSurvivors > numCandidates:
 		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
-	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && maxSurvivors == minSurvivors &&
-		!keys.hasDoubtfulCandidate(isIndexed):
+	case keys.hasFullTurnover() && countMatchesCandidates && !keys.hasDoubtfulCandidate(isIndexed):
 		// Explicit deletes can look like a turnover, so the key count must leave no room for other survivors.
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
