@@ -123,8 +123,8 @@ func (v skewedServer) wantNoFailures(t *testing.T, name string) {
 
 func TestStoreHistory_OneQuietScrapeRevealsFailures(t *testing.T) {
 	var h storeHistory
-	// Each second, the server sends a request with 10 objects to its disk and to each of 20 peers. The disk is full from
-	// 100 to 130 s.
+	// Each second, the server sends a request with 10 objects to its disk and to each of 20 peers. The disk is full
+	// from 100 to 130 s.
 	for s := int64(0); s <= 300; s += 5 {
 		secondsFull := min(max(s-100, 0), 30)
 		c := storeCounters{
