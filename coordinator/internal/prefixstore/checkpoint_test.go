@@ -291,8 +291,8 @@ func TestDamagedCheckpointIsRefusedAndKeepsItsSlots(t *testing.T) {
 		path := d.file("a/" + companion.FileName)
 		intact, err := os.ReadFile(path)
 		must(t, err)
-		// The checkpoint is empty, truncated or zeroed, or has one flipped bit: in the header of the first frame, in the
-		// entries, in the summary or in the trailer.
+		// The checkpoint is empty, truncated or zeroed, or has one flipped bit: in the header of the first frame,
+		// in the entries, in the summary or in the trailer.
 		variants := [][]byte{nil, intact[:len(intact)/2], intact[:len(intact)-1], make([]byte, len(intact))}
 		for _, at := range []int{0, 3, 4, 100, len(intact) / 2, len(intact) - 12, len(intact) - 8, len(intact) - 1} {
 			flipped := bytes.Clone(intact)
