@@ -28,7 +28,7 @@ func (f *fleet) wantPools(want map[string]int) {
 	f.t.Helper()
 	got := map[string]int{}
 	for _, pool := range f.Pools() {
-		got[pools.Name(f.Directory, pool)] += 0
+		got[pools.Name(f.Directory, pool)] += 0 // An empty pool is listed too.
 		f.Chunks().Walk(pool.Holder(), func(chunks.Key) { got[pools.Name(f.Directory, pool)]++ })
 	}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -66,7 +66,7 @@ func TestLayout_ScanSplitsStoresWithEqualPaths(t *testing.T) {
 			f.mount("a1", zoneA, "/nfs", true), f.mount("a2", zoneA, "/nfs", true), f.mount("b1", zoneB, "/nfs", true),
 		}
 		f.run(5 * time.Second)
-		for i, s := range servers {
+		for i, s := range servers { // Each server stores ten keys of its own, and ten that all of them have.
 			s.store(keys(10*i+10, 10*i+20)...)
 			s.store(keys(0, 10)...)
 		}
@@ -82,6 +82,7 @@ func TestLayout_ScanSplitsStoresWithEqualPaths(t *testing.T) {
 				_, _ = s.tryScan(s.path)
 			}
 		}
+		// Zone A has 30 keys and zone B 20. The zone that was scanned first keeps the original pool.
 		want := map[string]int{"shared/fs": 30, "shared/fs#2": 20}
 		if first == 2 {
 			want = map[string]int{"shared/fs": 20, "shared/fs#2": 30}

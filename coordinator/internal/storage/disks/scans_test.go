@@ -204,6 +204,7 @@ func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The directory has 7 of the 11 reported files, 6 unreported ones, and 2 foreign entries. Server b has 101 files.
 	want := diskscan.Result{Instance: "a", Adapter: "fs", Confirmed: true, Files: 13, Added: 6, Removed: 4}
 	want.StoreID, want.Foreign, want.ForeignBytes = "local:"+d.path, 2, fileBytes
 	if got := d.scan(); got != want {
@@ -261,6 +262,8 @@ func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
 	engine.Serve(prompt)
 	d.process.Flush()
 
+	// The files that the scans have found come first, oldest first. The stored keys follow, and then key 5, whose old
+	// file has just been read.
 	got := []int{0, 1, 2, 3, 4, 5, 6}
 	slices.SortFunc(got, func(a, b int) int {
 		return int(int64(f.Chunks().LastUsed(key(a))) - int64(f.Chunks().LastUsed(key(b))))
@@ -277,7 +280,15 @@ func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
 	other.writeFile(diskscan.FileName(key(7)), 30*365*24*time.Hour)
 	other.scan()
 	now := f.sim.Now().Unix() / 60
-	for n, wantHours := range map[int]int64{0: 0, 2: 1, 3: 400 * 24, 4: 0, 5: 0, 6: 24, 7: 2 * 365 * 24} {
+	for n, wantHours := range map[int]int64{
+		0: 0, // stored during the test
+		2: 1,
+		3: 400 * 24,
+		4: 0,            // written in the future
+		5: 0,            // read during the test
+		6: 24,           // the newer of two copies
+		7: 2 * 365 * 24, // the longest idle time that a scan records
+	} {
 		if got := (now - f.Chunks().LastUseMinute(key(n), now)) / 60; got != wantHours {
 			t.Errorf("key %d: got an idle time of %d hours, want %d", n, got, wantHours)
 		}
@@ -407,7 +418,7 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 		name string
 		as   *disk
 		path string
-		want error
+		want error // nil accepts any error
 	}{
 		{"missing directory", a, filepath.Join(a.path, "nope"), os.ErrNotExist},
 		{"a file", a, filepath.Join(a.path, diskscan.FileName(key(0))), nil},
@@ -421,7 +432,8 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 	} {
 		for _, tt.as.location = range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath} {
 			_, err := tt.as.tryScan(tt.path)
-			if err == nil || tt.want != nil && !errors.Is(err, tt.want) || f.entries != entries {
+			isWanted := err != nil && (tt.want == nil || errors.Is(err, tt.want))
+			if !isWanted || f.entries != entries {
 				t.Fatalf("%s (location %d): got the error %v and %d entries, want %v and none", tt.name,
 					tt.as.location, err, f.entries-entries, tt.want)
 			}
