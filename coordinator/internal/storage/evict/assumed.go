@@ -46,7 +46,8 @@ func (p *planner) recordAssumptions(victims []victim) {
 	var scratch chunks.Entry
 	for _, deleted := range groupByPool(victims) {
 		a := &p.poolState(deleted.pool).assumed
-		for i := 0; i < len(deleted.keys); i += (len(deleted.keys) + samplePerCall - 1) / samplePerCall {
+		stride := (len(deleted.keys) + samplePerCall - 1) / samplePerCall
+		for i := 0; i < len(deleted.keys); i += stride {
 			if key := deleted.keys[i]; a.refuted || !deleted.pool.Has(p.Directory.Chunks(), key, &scratch) {
 				a.sample = append(a.sample, sampledKey{Key: key})
 			}
@@ -75,26 +76,42 @@ func (p *planner) checkAssumptions() {
 		return
 	}
 	p.corrections = repairs.Added + repairs.Removed
-	var entry chunks.Entry
+	var scratch chunks.Entry
 	for pool, state := range p.pools {
 		a := &state.assumed
 		contradictions := 0
-		wasScanned := func(found chunks.Placement) bool {
-			return found.Tier == chunks.L2 && found.Incarnation == 0 && directory.PoolOf(&found.Holder) == pool
-		}
 		for i := range a.sample {
 			key := &a.sample[i]
-			indexed := pool.Has(p.Directory.Chunks(), key.Key, &entry)
-			if a.refuted && !indexed || !a.refuted && indexed && slices.ContainsFunc(entry.Placements, wasScanned) {
+			if p.contradicts(pool, key.Key, a.refuted, &scratch) {
 				key.contradicts = true
 			}
 			if key.contradicts {
 				contradictions++
 			}
 		}
-		isEnough := contradictions >= minFound || a.refuted && contradictions > 0
-		if isEnough && 4*contradictions >= len(a.sample) {
+
+		// The verdict is reversed if a quarter of the sample contradicts it. Refuting also takes minFound keys.
+		needed := minFound
+		if a.refuted {
+			needed = 1
+		}
+		if contradictions >= needed && 4*contradictions >= len(a.sample) {
 			*a = assumptions{refuted: !a.refuted}
 		}
 	}
 }
+
+// contradicts reports whether a deleted key speaks against the current verdict on its pool. If the deletes are refuted,
+// that is a key that has left the index. Otherwise it is one that a scan has added again.
+func (p *planner) contradicts(pool directory.Pool, key chunks.Key, refuted bool, scratch *chunks.Entry) bool {
+	indexed := pool.Has(p.Directory.Chunks(), key, scratch)
+	if refuted {
+		return !indexed
+	}
+	return indexed && slices.ContainsFunc(scratch.Placements, func(found chunks.Placement) bool {
+		return found.Tier == chunks.L2 && foundByScan(found) && directory.PoolOf(&found.Holder) == pool
+	})
+}
+
+// foundByScan reports whether a scan has added a placement, rather than a server's cache event.
+func foundByScan(p chunks.Placement) bool { return p.Incarnation == 0 }

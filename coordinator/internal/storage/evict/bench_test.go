@@ -17,7 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 )
 
-// plannerWithLocalDisks returns a planner for a fleet in which each server has two chunks on a local disk.
+// plannerWithLocalDisks returns a planner for a fleet in which each server has two chunks of 100 bytes on a local disk.
 func plannerWithLocalDisks(servers int) *planner {
 	d := &directory.Directory{}
 	for i := range servers {
@@ -26,7 +26,7 @@ func plannerWithLocalDisks(servers int) *planner {
 		d.Apply(&directory.Batch{
 			Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 1,
 			Type:     directory.Store,
-			Families: []chunks.Family{{Model: "m", Ranks: 1<<24 | 1<<8, Width: 8}},
+			Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			Runs:     []chunks.Run{{Ranks: 1, Size: 100, Hashes: fmt.Appendf(nil, "%08d%08d", i, servers+i)}},
 		})
 	}
@@ -110,7 +110,7 @@ func timePerServer(t *testing.T, p *planner, servers int, wantRound bool) time.D
 	for range passes {
 		p.queues = queues{}
 		rounds := p.planRounds(true)
-		if len(rounds) > 0 != wantRound {
+		if hasRound := len(rounds) > 0; hasRound != wantRound {
 			t.Fatalf("got %d rounds, want one: %t", len(rounds), wantRound)
 		}
 		for _, r := range rounds {

@@ -14,6 +14,7 @@ import (
 func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 	p := plannerWithLocalDisks(1)
 	d := p.Directory
+	// Besides the tenant of those two chunks, a large one has more copies than a round takes. Its chunks have 8 ranks.
 	var hashes []byte
 	for n := range maxVictimsPerRound/8 + 1 {
 		hashes = append(hashes, byte(n>>8), byte(n))
@@ -54,7 +55,12 @@ func TestProgress_ReadsTheLatestOperationOfTheTenant(t *testing.T) {
 	operations := []registry.Event{
 		{State: registry.EventRunning}, operation("refused", "a", "it's"), operation("", "a", ""),
 	}
-	for salt, want := range map[string]string{"a": "'mp': refused", "it's": "'mp': refused", "": "evicting", "mp": ""} {
+	for salt, want := range map[string]string{
+		"a":    "'mp': refused",
+		"it's": "'mp': refused",
+		"":     "evicting", // The tenant without a salt is only in the older, successful operation.
+		"mp":   "",         // This is the name of a server, not of a tenant.
+	} {
 		evicting, got := Progress(operations, salt)
 		if evicting {
 			got = "evicting"

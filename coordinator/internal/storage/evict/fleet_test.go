@@ -15,7 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
-// The scenarios run on package simulation. This file only lets them refer to chunks by number.
+// The scenarios run on package simulation. This file only lets them refer to chunks by number. They state limits and
+// quotas in chunks, and each chunk is one file. A pool above its limit is reduced to 90% of it.
 
 var traceFlag = flag.Bool("trace-fleet", false, "log every event of the simulated fleets")
 

@@ -134,14 +134,16 @@ func (r *review) isGone(v victim, q *request, reported reportCount) bool {
 		r.silentRequest = q
 		r.next.markSilent(q.Server)
 		r.recordFailure(&l2policy.Stall{Cause: l2policy.Unreported}, v)
+		// A server that falls silent beside others has not had a probe of its own yet.
 		wasProbed := slices.Contains(v.goal.probed, v.pool) && (wasSilent || len(r.previous.silent) == 0)
 		r.probeFailed = r.probeFailed || wasProbed
 		reportsAbsentKeys := l2type.Of(v.pool.Backend).Reports == l2type.ReportsAllKeys
 		if (wasProbed || reportsAbsentKeys) && hasInterchangeableServers(v.pool) {
 			r.next.disconnected[q.Server] = true
 		}
-	case wasSilent, count+1 >= maxUnreportedDeletes: // If it was silent, missing files explain that too.
-		if reported.all == reported.probes { // The next round probably meets missing files too.
+	case wasSilent, count+1 >= maxUnreportedDeletes:
+		// The adapter can delete, so the file is missing. That also explains any earlier silence.
+		if reported.all == reported.probes { // Only probes existed, so the next round probably meets missing files too.
 			r.next.markSilent(q.Server)
 			r.next.failedProbes = r.previous.failedProbes
 		}
@@ -165,7 +167,7 @@ func (r *review) finish() {
 		delete(r.next.disconnected, id)
 	}
 	switch {
-	case r.silentRequest == nil:
+	case r.silentRequest == nil: // Every adapter has reported something.
 	case len(r.reporters) > 0 && l2type.Of(r.pool.Backend).Reports == l2type.ReportsOwnKeys:
 		r.next.substitute = r.reporters[0]
 	default:

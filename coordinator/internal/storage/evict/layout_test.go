@@ -29,6 +29,9 @@ func withUnservedFiles(t *testing.T, count int) server {
 }
 
 func TestUnserved_CountsAsUsageButIsNotEvicted(t *testing.T) {
+	// The fleet has 50 files of its own. A pool above its limit is reduced to 90% of it, so a limit of 70 leaves 63
+	// files. Unserved files count toward a limit unless they alone exceed it, and never toward a quota. A tenant above
+	// its quota loses a fifth of its files.
 	for name, tt := range map[string]struct {
 		policy            l2policy.Policy
 		quota             int64
@@ -95,7 +98,11 @@ func TestPolicies_NothingIsEvictedUntilAllAreKnown(t *testing.T) {
 	for _, step := range []struct {
 		policies l2policy.Policies
 		want     int
-	}{{nil, 100}, {l2policy.Policies{strict, limitOf(50)}, 45}, {l2policy.Policies{strict}, 0}} {
+	}{
+		{policies: nil, want: 100},
+		{policies: l2policy.Policies{strict, limitOf(50)}, want: 45}, // 90% of the higher limit, and no expiry
+		{policies: l2policy.Policies{strict}, want: 0},
+	} {
 		all = step.policies
 		f.Run(10 * time.Minute)
 		if s.disk.Len() != step.want {
@@ -153,10 +160,10 @@ func TestLimit_OneFileThatReturnsRefutesNoDeletes(t *testing.T) {
 	s.Scan()
 	f.enforce(limitOf(20))
 	f.Run(time.Minute)
-	if s.disk.Len() != 18 {
+	if s.disk.Len() != 18 { // 90% of the limit
 		t.Fatalf("got %d files, want 18", s.disk.Len())
 	}
-	returns := 0
+	returns := 0 // the first chunk that was evicted
 	for s.has(returns) {
 		returns++
 	}

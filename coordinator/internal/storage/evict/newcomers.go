@@ -7,8 +7,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
 
-// The keys of a server that has just started may be in the pool of another store, so a limit waits until that is known.
-// The store fills meanwhile, so it waits only briefly for what happens at every start.
+// Until kvctrl knows which store a new server uses, the index may list its keys in the pool of another store. That pool
+// then seems fuller than it is, so its limit is not enforced at once. The store keeps filling meanwhile, which is why
+// the wait for a store ID, which follows every start, is short.
 const (
 	// newcomerTime is how long a server counts as new. A limit waits that long for its location, and for the scan that
 	// removes the keys of a store that it has replaced.
@@ -28,16 +29,20 @@ func (p *planner) patience(pool directory.Pool) (longest time.Duration) {
 	for _, server := range servers {
 		a := pools.Record(p.Directory, server.ID, pool)
 		isLocated := a.Registration == server.Lease
+		wasNeverLocated := a.Registration == 0
+		hasReportedID := isLocated && a.Observed
+		isNew := now.Sub(time.UnixMicro(int64(server.At))) < newcomerTime
 		mayBeReplaced := a.Store != "" && (a.ReplacedAt >= int64(server.At) || !a.Confirmed)
 		switch {
-		case a.Shared && a.Registration == 0 && len(servers) > 1: // After an upgrade from 0.5.0, old servers are too.
-			return newcomerTime
-		case now.Sub(time.UnixMicro(int64(server.At))) >= newcomerTime:
+		case a.Shared && wasNeverLocated && len(servers) > 1:
+			return newcomerTime // After an upgrade from 0.5.0, this applies to servers of any age.
+		case !isNew:
+		// The server has had time to report its store.
 		case a.Shared && !isLocated:
 			return newcomerTime
 		case mayBeReplaced && !p.Directory.Scanned(pool):
-			return newcomerTime
-		case hasIDs && !(isLocated && a.Observed):
+			return newcomerTime // The pool may still list the keys of the server's previous store.
+		case hasIDs && !hasReportedID:
 			longest = storeIDTime
 		}
 	}

@@ -36,6 +36,7 @@ func TestLimit_BoundsRealUsageAcrossFaults(t *testing.T) {
 						next += perSecond
 					}
 					f.Run(time.Second)
+					// The leader changes about every two minutes, and the server crashes about once a minute.
 					switch n := r.IntN(60); {
 					case n == 0 && second%2 == 0:
 						f.Depose(2 * time.Second)
@@ -46,7 +47,9 @@ func TestLimit_BoundsRealUsageAcrossFaults(t *testing.T) {
 					}
 					used := busy.disk.Len()
 					filled = filled || used >= limit
-					if tooFew := filled && used < limit*7/10; tooFew || used > limit+10*perSecond {
+					tooFew := filled && used < limit*7/10
+					tooMany := used > limit+10*perSecond // The limit may lag by ten seconds of writes.
+					if tooFew || tooMany {
 						t.Fatalf("got %d files after %d s, with a limit of %d", used, second, limit)
 					}
 				}
@@ -114,7 +117,12 @@ func TestLimit_StartsNoRoundWhileTheTermIsEnding(t *testing.T) {
 func TestLimit_DependsOnTheAdapter(t *testing.T) {
 	const capacity = 100
 	f := newFleet(t)
-	servers, want := map[string]server{}, map[string]int{"fs": 45, "valkey": 81, "s3": capacity}
+	servers := map[string]server{}
+	want := map[string]int{
+		"fs":     45,       // 90% of its limit of 50
+		"valkey": 81,       // 90% of the limit of 90 that its declared capacity yields
+		"s3":     capacity, // It has no limit.
+	}
 	for adapter := range want {
 		servers[adapter] = f.addServerOn(f.NewStore(adapter, capacity), nil)
 		servers[adapter].storeEach(0, capacity)
@@ -135,7 +143,7 @@ func TestEvict_RemovesTheEndOfAPromptFirst(t *testing.T) {
 		f := newFleet(t)
 		s := f.addServer("fs")
 		bound(f, 50)
-		for first := 0; first < 700; first += 7 {
+		for first := 0; first < 700; first += 7 { // Each prompt has seven consecutive chunks.
 			s.Store(s.prompt(first, first+1, first+2, first+3, first+4, first+5, first+6))
 			f.Run(10 * time.Second)
 			for n := max(first-100, 0); n < first+7; n++ {

@@ -11,6 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
+// This file chooses probes: newer copies whose deletes show whether a silent adapter can delete. See history.go.
+
 // probeSample is the approximate number of chunks among which a probe is chosen.
 const probeSample = 1000
 
@@ -59,13 +61,15 @@ func (s *selection) probePool(g *goal, query *oldest.Query) {
 	history := s.histories[g.in(pool)]
 	sample, _ := query.Result()
 	position := probePositions[min(history.failedProbes, maxFailedProbes)]
-	slices.Reverse(sample[:int(math.Ceil(position*float64(len(sample))))])
+	upToPosition := int(math.Ceil(position * float64(len(sample))))
+	slices.Reverse(sample[:upToPosition])
 	g.probed = append(g.probed, pool)
 	for _, id := range history.silent {
 		q := s.filling[l2adapter.Adapter{Server: id, Backend: pool.Backend}]
-		if q == nil && pool.Instance == "" {
+		if isShared := pool.Instance == ""; isShared && q == nil {
 			continue // This round's victims go to other servers.
 		}
+		// Take the next copy whose delete would be reported.
 		for found := false; !found && len(sample) > 0; sample = sample[1:] {
 			victims, _ := s.victimsOf(g, &query.Scope, sample[0])
 			i := slices.IndexFunc(victims, func(v victim) bool { return !v.noReport })

@@ -109,7 +109,10 @@ func (qs *queues) isOutdated(q *queue) bool {
 
 // canGrow reports whether a scan may find further candidates. A new chunk cannot expire before its queue is outdated.
 func (q *queue) canGrow() bool {
-	return !q.complete || q.goal.reason != idle && q.goal.copies() != q.copiesAtScan
+	if !q.complete {
+		return true
+	}
+	return q.goal.reason != idle && q.goal.copies() != q.copiesAtScan
 }
 
 func (qs *queues) mayScan() bool { return qs.credit > 0 }
@@ -132,6 +135,7 @@ func (p *planner) refill(short *queue) {
 	var filled []*queue
 	var queries []*oldest.Query
 	for _, q := range qs.byGoal { // The queries are independent, so their order does not matter.
+		// A queue should hold a quarter of its goal's copies, plus room for the candidates that cannot be deleted.
 		length := min(int(q.goal.copies()/4)+2*lookahead, share) + q.skipped
 		if qs.isOutdated(q) {
 			*q = queue{goal: q.goal, neededAt: q.neededAt, startedAt: qs.now}
@@ -144,6 +148,7 @@ func (p *planner) refill(short *queue) {
 			Scope: q.goal.scope(), After: q.last, Until: math.MaxInt64, Limit: length - len(q.candidates),
 		}
 		if q.goal.reason == idle {
+			// Include the chunks that will expire before the queue is outdated.
 			query.Until = q.goal.lastIdleMinute + int64(qs.maxAge()/time.Minute) + 1
 		}
 		filled = append(filled, q)

@@ -10,7 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 )
 
-// wantRequests lets time pass, and checks the delete requests since the last check.
+// wantRequests lets time pass, and checks the delete requests since the last check. In want, "mp-0: [1 2]" is one
+// request to server mp-0 for the chunks 1 and 2.
 func wantRequests(t *testing.T, f *fleet, wait time.Duration, want string) {
 	t.Helper()
 	f.Run(wait)
@@ -24,6 +25,7 @@ func TestQuota_ConvergesWithoutRepeatingDeletes(t *testing.T) {
 	f.addServer("fs").storeEach(0, 10)
 	f.Directory().SetDefaultQuota(5 * chunkBytes)
 	f.ConfigureEviction(func(env *evict.Env) { env.Watermark = 0.8 })
+	// Each round evicts a fifth of the chunks, but at least one, until fewer than the watermark of 4 remain.
 	wantRequests(t, f, 2*time.Minute, "mp-0: [0 1]; mp-0: [2]; mp-0: [3]; mp-0: [4]; mp-0: [5]; mp-0: [6]")
 }
 

@@ -98,6 +98,8 @@ func fullPools(t testing.TB, pools, keysPerPool int) (f *fleet, write func(count
 }
 
 func TestLimit_DoesNotScanForEachRound(t *testing.T) {
+	const batchesPerScan = 10 * 20_000 / 1024
+	const wantKeys = 10 * 19_000 * 9 / 10 // Each pool is reduced to 90% of its limit.
 	f, _ := fullPools(t, 10, 20_000)
 	batches := 0
 	f.ConfigureEviction(func(env *evict.Env) {
@@ -105,7 +107,7 @@ func TestLimit_DoesNotScanForEachRound(t *testing.T) {
 		env.Stopping = func() bool { batches++; return false } // A scan calls it once per 1,024 rows.
 	})
 	f.Run(time.Minute)
-	if scans := batches / 195; scans != 1 || f.indexed() != 171_000 {
+	if scans := batches / batchesPerScan; scans != 1 || f.indexed() != wantKeys {
 		t.Errorf("got %d scans and %d keys, want 1 scan for all pools and 171000 keys", scans, f.indexed())
 	}
 }

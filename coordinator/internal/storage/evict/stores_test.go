@@ -36,13 +36,15 @@ func TestLimit_WaitsForTheLocationsAfterAnUpgrade(t *testing.T) {
 			t.Errorf("level %d: got %d deletes before the servers could report their locations", level, f.deleted)
 		}
 		f.Run(evict.NewcomerTime)
-		if f.deleted != 70 {
+		if f.deleted != 70 { // The pool shrinks from 160 keys to 90% of its limit.
 			t.Errorf("level %d: got %d deletes without any location, want 70", level, f.deleted)
 		}
 	}
 }
 
 func TestQuota_CountsEachFileOnce(t *testing.T) {
+	// Two servers list the same 60 chunks. The quota of 100 is exceeded only if their files count separately. id takes
+	// a store ID and a boot ID.
 	type record = func(*topology.Attachment)
 	id := func(store, boot string) record {
 		return func(a *topology.Attachment) { a.Store, a.Boot = store, boot }
