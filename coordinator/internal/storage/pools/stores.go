@@ -38,7 +38,10 @@ func hasAdapter(d *directory.Directory, a topology.Attachment) bool {
 
 // isAbandoned reports whether no server uses the pool of a record any more.
 func isAbandoned(d *directory.Directory, a topology.Attachment) bool {
-	return !inUse(d, a) && !(a.Shared && slices.ContainsFunc(d.Members().Mounts[a.Backend], d.IsActive))
+	if inUse(d, a) {
+		return false
+	}
+	return !a.Shared || !slices.ContainsFunc(d.Members().Mounts[a.Backend], d.IsActive)
 }
 
 // Overlap returns a running server that writes to the store of a pool under another pool, or "". The index then spreads
@@ -71,8 +74,8 @@ func AwaitsMerge(d *directory.Directory, pool directory.Pool) bool {
 	})
 }
 
-// areSplit reports whether two adapters could be in one shared pool. If they are not, a scan is about to change that,
-// or release 0.6.0 has found them to differ.
+// areSplit reports whether two adapters of different pools could be in one shared pool. That they are apart means that
+// a scan is about to join them, or that release 0.6.0 has found their stores to differ.
 func areSplit(a, b topology.Attachment) bool { return a.Shared && b.Shared && a.Type == b.Type }
 
 // Unconfirmed returns a server of a pool whose sidecar has found files, but cannot confirm its directory, or "".
@@ -115,6 +118,8 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 			departed = append(departed, a)
 		}
 	}
+
+	// Find the confirmed stores and the locations that running servers use.
 	stores := map[topology.StoreKey]bool{}
 	places := map[typedLocation]bool{}
 	for _, a := range layout.Attachments() {
@@ -123,7 +128,7 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 			places[typedLocation{a.Type, a.Location}] = true
 		}
 	}
-	return slices.DeleteFunc(departed, func(a topology.Attachment) bool {
+	isAccountedFor := func(a topology.Attachment) bool {
 		switch {
 		case hidesAdapters(d, a):
 			return false
@@ -132,8 +137,10 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 		case !a.Shared:
 			return true // Its pool remains until another server has taken it over.
 		}
+		// An endpoint identifies a store, but equal paths on different machines do not.
 		return !l2type.Of(a.Type).Scannable && places[typedLocation{a.Type, a.Location}]
-	})
+	}
+	return slices.DeleteFunc(departed, isAccountedFor)
 }
 
 // replacedRetention is how long a replaced store keeps purges from being verified, like that of a deregistered server.
@@ -144,7 +151,7 @@ const replacedRetention = 24 * time.Hour
 func replacedAt(d *directory.Directory, previous topology.Attachment, at registry.Micros) int64 {
 	remaining, _ := remainingPools(d)
 	usesIt := func(a topology.Attachment) bool {
-		isSame := a.SameStore(previous) || previous.Store == "" && Of(a) == Of(previous)
+		isSame := a.SameStore(previous) || (previous.Store == "" && Of(a) == Of(previous))
 		return isSame && a.Server != previous.Server && hasAdapter(d, a) && (a.Shared || remaining[Of(a)])
 	}
 	if !d.KnowsLevel7() || slices.ContainsFunc(d.Layout().Attachments(), usesIt) {
@@ -203,9 +210,8 @@ func (c *Comparer) Record(pool directory.Pool) topology.Attachment {
 		records = slices.DeleteFunc(c.directory.Layout().Attachments(), isOther)
 	}
 	for _, a := range records {
-		switch {
-		case best.Store != "":
-		case a.Store != "", a.SharesWith != "", best.Location == "":
+		// The first record with a store ID is best. Without one, an overlap or a location is better than nothing.
+		if best.Store == "" && (a.Store != "" || a.SharesWith != "" || best.Location == "") {
 			best = a
 		}
 	}
@@ -227,7 +233,7 @@ func (c *Comparer) Compare(x, y directory.Pool) Relation {
 	case haveIDs && a.Store == b.Store:
 		return Unknown // One may be a clone, or the same disk after a reboot.
 	case haveIDs && (a.Boot != "" || b.Boot != ""):
-		return Distinct
+		return Distinct // The IDs differ, and one of the stores is local to its machine.
 	case wasSharing(a, b), wasSharing(b, a):
 		return Same
 	}
