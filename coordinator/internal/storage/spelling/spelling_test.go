@@ -33,16 +33,25 @@ func TestNormalize(t *testing.T) {
 
 func TestResolver(t *testing.T) {
 	type names = []string
-	for name, tc := range map[string]struct{ fleet, indexed, listed, want names }{
-		"a path":                  {names{"/a", "b"}, nil, names{"a", "b", "c"}, names{"/a", "b", "c"}},
-		"a misnamed index entry":  {names{"/a"}, names{"a"}, names{"a"}, names{"/a"}},
-		"a trailing slash":        {names{"/a/"}, nil, names{"a/", "a"}, names{"/a/", "a"}},
-		"a store that keeps them": {names{"/a"}, nil, names{"/a", "a"}, names{"/a", "a"}},
-		"both, none indexed":      {names{"/a", "a"}, nil, names{"a"}, names{"a"}},
-		"both, the path indexed":  {names{"/a", "a"}, names{"/a"}, names{"a"}, names{"/a"}},
-		"both indexed":            {names{"/a", "a"}, names{"/a", "a"}, names{"a"}, names{"a"}},
-		"two paths":               {names{"//a", "/a"}, nil, names{"a"}, names{"a"}},
-		"two paths, one indexed":  {names{"//a", "/a"}, names{"/a"}, names{"a"}, names{"/a"}},
+	for name, tc := range map[string]struct {
+		fleet   names // the fleet's models
+		indexed names // the models under which the pool has the key
+		listed  names // the names in the listing, in order
+		want    names // the model of each listed name
+	}{
+		"a path":                  {fleet: names{"/a", "b"}, listed: names{"a", "b", "c"}, want: names{"/a", "b", "c"}},
+		"a misnamed index entry":  {fleet: names{"/a"}, indexed: names{"a"}, listed: names{"a"}, want: names{"/a"}},
+		"a trailing slash":        {fleet: names{"/a/"}, listed: names{"a/", "a"}, want: names{"/a/", "a"}},
+		"a store that keeps them": {fleet: names{"/a"}, listed: names{"/a", "a"}, want: names{"/a", "a"}},
+		"both, none indexed":      {fleet: names{"/a", "a"}, listed: names{"a"}, want: names{"a"}},
+		"both, the path indexed": {
+			fleet: names{"/a", "a"}, indexed: names{"/a"}, listed: names{"a"}, want: names{"/a"},
+		},
+		"both indexed": {fleet: names{"/a", "a"}, indexed: names{"/a", "a"}, listed: names{"a"}, want: names{"a"}},
+		"two paths":    {fleet: names{"//a", "/a"}, listed: names{"a"}, want: names{"a"}},
+		"two paths, one indexed": {
+			fleet: names{"//a", "/a"}, indexed: names{"/a"}, listed: names{"a"}, want: names{"/a"},
+		},
 	} {
 		r := NewResolver(tc.fleet, func(key chunks.Key) bool { return slices.Contains(tc.indexed, key.Model) })
 		var got names
