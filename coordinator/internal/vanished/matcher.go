@@ -127,9 +127,10 @@ func (m *Matcher) observe(members []Member, records []Server, now registry.Micro
 	if isFirstCall := m.members == nil; !isFirstCall || len(records) == 0 {
 		for _, member := range members {
 			if _, known := m.members[member.ID]; !known && !m.recorded[member.ID] {
+				mayHaveRestarted := isFirstCall && !IsRandomID(member.ID)
 				m.history = append(m.history, &movement{
 					id: member.ID, address: member.Address, at: member.RegisteredAt, arrival: true,
-					mayBeBack: m.departed[member.ID] || isFirstCall && !IsRandomID(member.ID),
+					mayBeBack: m.departed[member.ID] || mayHaveRestarted,
 				})
 			}
 		}
@@ -153,6 +154,11 @@ func pair(arrival, departure *movement) {
 	departure.partner = arrival
 }
 
+// mayReplaceInAdvance reports whether an arrival can fill the vacancy of a later departure.
+func mayReplaceInAdvance(arrival, departure *movement) bool {
+	return arrival.id != departure.id && arrival.at >= departure.earliest
+}
+
 // pairByKey pairs the arrivals and departures that have the same key. The timeline is sorted by time.
 func pairByKey(timeline []*movement, key func(*movement) string) {
 	latest := map[string]*movement{}
@@ -162,9 +168,10 @@ func pairByKey(timeline []*movement, key func(*movement) string) {
 		}
 		switch previous := latest[key(move)]; {
 		case previous == nil || previous.partner != nil || previous.arrival == move.arrival:
+			// No unpaired movement in the opposite direction precedes this one.
 		case move.arrival:
 			pair(move, previous)
-		case previous.id != move.id && previous.at >= move.earliest:
+		case mayReplaceInAdvance(previous, move):
 			pair(previous, move) // The new server registered before the old registration was removed.
 		}
 		latest[key(move)] = move
@@ -174,7 +181,8 @@ func pairByKey(timeline []*movement, key func(*movement) string) {
 // pairByTime gives each remaining arrival the most recent open vacancy, or else one that opens soon afterwards. The
 // timeline is sorted by time.
 func pairByTime(timeline []*movement) {
-	var vacancies, spares []*movement // stacks, with the most recent on top
+	// These stacks hold the unpaired departures and arrivals, with the most recent on top.
+	var vacancies, spares []*movement
 	for _, move := range timeline {
 		switch {
 		case move.partner != nil:
@@ -189,7 +197,7 @@ func pairByTime(timeline []*movement) {
 			if move.partner == nil {
 				spares = append(spares, move)
 			}
-		case len(spares) > 0 && spares[len(spares)-1].at >= move.earliest && spares[len(spares)-1].id != move.id:
+		case len(spares) > 0 && mayReplaceInAdvance(spares[len(spares)-1], move):
 			pair(spares[len(spares)-1], move)
 			spares = spares[:len(spares)-1]
 		default:

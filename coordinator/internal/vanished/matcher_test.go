@@ -76,6 +76,7 @@ func (f *fleet) pass(d time.Duration) {
 	}
 }
 
+// Each case has steps in the notation of fleet.run, and the IDs of the servers that remain vanished afterward.
 func TestMatcher(t *testing.T) {
 	const settled = "+a@1, +b@2, +c@3, 1h, "
 	const randomID = "3f2b8c1e-7a4d-4e5f-9b6a-0c1d2e3f4a5b"
