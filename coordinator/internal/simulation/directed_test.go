@@ -239,8 +239,9 @@ func TestDrain_WaitsForABacklogOfReports(t *testing.T) {
 				done, await := s.finished()
 				s.operator.copy(registry.CommandDrain, s.b, spec, done)
 				job := await()
-				if succeeded := job.Result.State == registry.EventDone; succeeded != wantSaved ||
-					s.a.hasInL1(latest) != wantSaved || job.CopyProgress.IndexIncomplete == wantSaved {
+				succeeded := job.Result.State == registry.EventDone
+				indexComplete := !job.CopyProgress.IndexIncomplete
+				if succeeded != wantSaved || s.a.hasInL1(latest) != wantSaved || indexComplete != wantSaved {
 					t.Errorf("got %+v, want the latest prompt saved: %v", job.JobStatus, wantSaved)
 				}
 			})

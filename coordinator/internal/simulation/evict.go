@@ -39,8 +39,11 @@ func (s *scenario) chooseStoragePolicy() {
 
 // recordUses records the stores and reads of applied batches.
 func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdict, submittedAt time.Time) {
+	if w.storage.MaxIdle == 0 && w.layout == nil {
+		return // No oracle needs them.
+	}
 	for i, b := range batches {
-		if w.storage.MaxIdle == 0 && w.layout == nil || verdicts[i] != directory.Applied || b.Type == directory.Delete {
+		if verdicts[i] != directory.Applied || b.Type == directory.Delete {
 			continue
 		}
 		for key := range chunks.Keys(b.Families, b.Runs) {
@@ -99,9 +102,9 @@ func (w *world) checkRound(round plan.Planner) plan.Planner {
 		poolBytes[pool.Instance] = pool.Bytes
 		overLimit[pool.Instance] = limit > 0 && pool.Bytes > limit
 	}
+	anyOverLimit := slices.ContainsFunc(w.servers, func(s *server) bool { return overLimit[s.id] })
 	for _, s := range w.servers {
-		if bytes := poolBytes[s.id]; bytes > 0 && bytes <= limit && slices.ContainsFunc(w.servers,
-			func(other *server) bool { return overLimit[other.id] }) {
+		if bytes := poolBytes[s.id]; anyOverLimit && bytes > 0 && bytes <= limit {
 			w.count("pools below their limit while another was above")
 		}
 	}

@@ -11,7 +11,7 @@ func (s *scenario) injectFault() {
 	r := s.faults
 	server := pick(r, s.servers)
 	seconds := func(low, high time.Duration) time.Duration { return r.between(low*time.Second, high*time.Second) }
-	switch r.IntN(18) {
+	switch r.IntN(18) { // A fault with several numbers is more likely.
 	case 0, 1, 2:
 		s.changeLeader()
 	case 3:

@@ -7,9 +7,9 @@ func TestViolate_ToleratesOnlyBestEffortInvariantsAfterAFault(t *testing.T) {
 		invariant                 string
 		faultInjected, wantStrict bool
 	}{
-		{keepsLastCopy, true, false},
-		{keepsLastCopy, false, true},
-		{"every job ends", true, true},
+		{invariant: keepsLastCopy, faultInjected: true, wantStrict: false},
+		{invariant: keepsLastCopy, faultInjected: false, wantStrict: true},
+		{invariant: "every job ends", faultInjected: true, wantStrict: true},
 	} {
 		w := newWorld(1, chunkSize, false)
 		w.faultInjected = tt.faultInjected

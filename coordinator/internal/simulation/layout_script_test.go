@@ -53,7 +53,8 @@ func (l layoutScript) newMount(adapter, path string) *mount {
 	return &mount{store: st, path: path}
 }
 
-// start starts a server, with an agent if it has a directory, and lets it store one prompt.
+// start starts a server, with an agent if it has a directory, and lets it store a prompt of two chunks for tenant "a".
+// Each chunk is one file.
 func (l layoutScript) start(s *server) *server {
 	s.start()
 	if st := s.mount.store; st.isDirectory() {
@@ -266,7 +267,7 @@ func TestLayouts_EvictionDoesNotCountWhatAPurgeIsDeleting(t *testing.T) {
 				})
 				s.process.cache.Store(l.time(), l.newPrompt(other, "a", slices.Repeat([]int64{1}, 5*chunkSize)).Prompt)
 				l.awaitJobs()
-				if got := len(s.mount.store.files); got != 11 {
+				if got := len(s.mount.store.files); got != 11 { // the 6 and the 5 chunks of the other model
 					t.Errorf("got %d files, want 11", got)
 				}
 			})

@@ -150,33 +150,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		w.violate(invariant, "%s has satisfied --min-saved with an incomplete index", job.ID)
 	}
 
-	restart := progress.Account.Restart
-	var saved, unsaved, unindexed []mpmodel.Object
-	h := o.history(s)
-	for _, object := range h.seen {
-		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
-			return (holder != s || restart && other.tier == mpmodel.L2) && o.mayCount(d, holder, other)
-		})
-		var held []*copyHistory // since before the drain
-		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
-			if c := h.copies[copyID{Object: object, tier: tier}]; c != nil && c.lost == nil && c.stored.at < d.created {
-				held = append(held, c)
-			}
-		}
-		switch {
-		case elsewhere:
-			saved = append(saved, object)
-		case len(held) == 0:
-		case o.isIndexed(s, object) && !d.unindexedAtProposal[object]:
-			unsaved = append(unsaved, object)
-		case !progress.IndexIncomplete && d.wasMisledByClock(s):
-			w.count("drains that a clock hid a backlog from")
-		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d, job, c) }):
-			unindexed = append(unindexed, object)
-		default:
-			w.count("drains of objects that left no evidence")
-		}
-	}
+	saved, unsaved, unindexed := o.classifyObjects(d, job)
 	if len(unindexed) > 0 {
 		w.count("drains of objects that the index never saw")
 	}
@@ -197,24 +171,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 			"%s reports %d objects at risk on %s, but no other server has these %d: %v (not indexed: %v)",
 			job.ID, atRisk, s.id, len(unsaved), w.names(unsaved...), w.names(unindexed...))
 	}
-	// The account may leave out an object whose durable copy has disappeared only since the drain began.
-	inAccount := slices.DeleteFunc(slices.Clone(unsaved), func(object mpmodel.Object) bool {
-		return o.anyCopy(object, func(holder *server, other *copyHistory) bool {
-			return other.tier == mpmodel.L2 && (holder != s || restart) && other.lost != nil &&
-				other.lost.knownAt >= d.created
-		})
-	})
-	// If a clock has hidden a backlog, the objects that arrive from it seem to be new.
-	if d.wasMisledByClock(s) {
-		inAccount = slices.DeleteFunc(inAccount, func(object mpmodel.Object) bool {
-			c := h.copies[copyID{Object: object, tier: mpmodel.L1}]
-			arrivedLate := c != nil && c.stored.knownAt > d.created && c.stored.knownAt < never
-			if arrivedLate {
-				w.count("drains that a clock hid a backlog from")
-			}
-			return arrivedLate
-		})
-	}
+	inAccount := o.requiredInAccount(d, job, unsaved)
 	if missing := (progress.TotalBytes() - progress.SavedBytes) / size; missing < int64(len(inAccount)) {
 		w.violate(invariant, "the account of %s lacks %d objects of %s, but no other server has these %d: %v",
 			job.ID, missing, s.id, len(inAccount), w.names(inAccount...))
@@ -223,6 +180,65 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		w.violate(invariant, "%s reports %d objects of %s as saved, but other servers have only these %d: %v",
 			job.ID, claimed, s.id, len(saved), w.names(saved...))
 	}
+}
+
+// classifyObjects sorts the objects that a drained server has ever had. saved holds those of which the drain may count
+// a copy. Of the others that the server has held since before the drain, unsaved holds those that the index lists, and
+// unindexed those that it lacks although the leader had reason to suspect that.
+func (o *oracle) classifyObjects(d *drainRecord, job *directory.Job) (saved, unsaved, unindexed []mpmodel.Object) {
+	s := d.process.server
+	progress := &job.CopyProgress
+	h := o.history(s)
+	for _, object := range h.seen {
+		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
+			survivesRestart := progress.Account.Restart && other.tier == mpmodel.L2
+			return (holder != s || survivesRestart) && o.mayCount(d, holder, other)
+		})
+		var held []*copyHistory // since before the drain
+		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
+			if c := h.copies[copyID{Object: object, tier: tier}]; c != nil && c.lost == nil && c.stored.at < d.created {
+				held = append(held, c)
+			}
+		}
+		switch {
+		case elsewhere:
+			saved = append(saved, object)
+		case len(held) == 0: // The object is gone, or newer than the drain.
+		case o.isIndexed(s, object) && !d.unindexedAtProposal[object]:
+			unsaved = append(unsaved, object)
+		case !progress.IndexIncomplete && d.wasMisledByClock(s):
+			o.w.count("drains that a clock hid a backlog from")
+		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d, job, c) }):
+			unindexed = append(unindexed, object)
+		default:
+			o.w.count("drains of objects that left no evidence")
+		}
+	}
+	return saved, unsaved, unindexed
+}
+
+// requiredInAccount returns those of the unsaved objects that a drain's account must include.
+func (o *oracle) requiredInAccount(d *drainRecord, job *directory.Job, unsaved []mpmodel.Object) []mpmodel.Object {
+	s := d.process.server
+	// The account may leave out an object whose durable copy has disappeared only since the drain began.
+	required := slices.DeleteFunc(slices.Clone(unsaved), func(object mpmodel.Object) bool {
+		return o.anyCopy(object, func(holder *server, other *copyHistory) bool {
+			wasDurable := other.tier == mpmodel.L2 && (holder != s || job.CopyProgress.Account.Restart)
+			return wasDurable && other.lost != nil && other.lost.knownAt >= d.created
+		})
+	})
+	if !d.wasMisledByClock(s) {
+		return required
+	}
+	// A clock has hidden a backlog, so the objects that arrive from it seem to be new.
+	return slices.DeleteFunc(required, func(object mpmodel.Object) bool {
+		c := o.history(s).copies[copyID{Object: object, tier: mpmodel.L1}]
+		arrivedLate := c != nil && c.stored.knownAt > d.created && c.stored.knownAt < never
+		if arrivedLate {
+			o.w.count("drains that a clock hid a backlog from")
+		}
+		return arrivedLate
+	})
 }
 
 // countKindOfDrain records the coverage of a successful drain.
@@ -257,9 +273,10 @@ func (o *oracle) mayCount(d *drainRecord, holder *server, c *copyHistory) bool {
 	return true
 }
 
-// leftEvidence reports whether anything told the leader that the index may lack a copy. Nothing does if the process has
-// ended before its store event or a gap arrived. Nor does it if the server's last report was lost, and the report's
-// deletes have kept the key count equal to that of the index, unless the drain has a minimum and must ask for a report.
+// leftEvidence reports whether the leader had any way to learn that the index may lack a copy. It had none if the
+// process ended before the store event or a gap arrived. It also had none if the server's last report was lost, and
+// that report's deletes kept the key count equal to that of the index. The second excuse does not apply to a drain with
+// a minimum, which must ask for another report.
 func (o *oracle) leftEvidence(d *drainRecord, drain *directory.Job, c *copyHistory) bool {
 	s := d.process.server
 	revealedByGap := c.stored.knownAt < never

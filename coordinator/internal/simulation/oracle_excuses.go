@@ -10,8 +10,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 )
 
-// This file defines the contract within which the layouts must behave, and the two excuses for a failure within it. All
-// are decided by what has happened to the servers and stores. None applies to a verified purge that leaves data.
+// The oracle of the random layouts expects that no file is deleted early, that every store ends within its limit, and
+// that a purge without faults is verified. This file defines when it tolerates an exception:
+//
+//   - The layout is outside the contract: nothing lets kvctrl tell two stores apart, or see that two pools are one.
+//   - A server's report was lost or late, so the index is stale.
+//   - No sidecar could confirm a directory.
+//
+// Each is decided by what has happened to the servers and stores. None excuses a verified purge that leaves data.
 
 const (
 	outsideContract      = "outside the contract"
@@ -73,6 +79,7 @@ func (l *layout) excuseForStores(stores []*store) string {
 
 // storesOf returns the stores of the servers that a purge can mean by the name of a pool.
 func (l *layout) storesOf(subject string) (stores []*store) {
+	// The subject has the form "mp-1/fs", "shared/fs" or "shared/fs on mp-1".
 	name, member, _ := strings.Cut(subject, " on ")
 	owner, backend, _ := strings.Cut(name, "/")
 	hasLeftKeys := map[string]bool{} // A pool can outlive its members.
@@ -164,7 +171,8 @@ func (l *layout) neighborsOf(s *server) (stores []*store) {
 // hasUnrelatedPools reports whether a store that nothing identifies has had servers that their settings do not put into
 // one pool, or a server that has been replaced under a new ID.
 func (l *layout) hasUnrelatedPools(st *store) bool {
-	if st.adapter == "s3" || st.isDirectory() && !l.unidentified[st] {
+	hasStoreID := st.isDirectory() && !l.unidentified[st]
+	if st.adapter == "s3" || hasStoreID {
 		return false
 	}
 	users := slices.DeleteFunc(slices.Clone(l.servers), func(s *server) bool { return s.mount.store != st })
@@ -186,11 +194,11 @@ func (l *layout) haveMissedReports(stores ...*store) bool {
 // files to exceed the limit or the quota, or have missed the write from which the file's idle time counts.
 func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	var staleBytes int64 // of the file's tenant
-	var causes []*store
+	var causes []*store  // the stores whose stale keys can explain the delete
 	for _, other := range l.stores {
 		for _, o := range l.staleFiles(other) {
 			if o.Salt == f.Salt {
-				staleBytes = staleBytes + objectBytes
+				staleBytes += objectBytes
 				causes = append(causes, other)
 			}
 		}
@@ -198,7 +206,9 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	quota, hasQuota := l.quotas[f.Salt]
 	switch stale := int64(len(l.staleFiles(st))) * objectBytes; {
 	case hasQuota && staleBytes > 0 && l.tenantBytes[f.Salt]+staleBytes >= quota:
+		// With the stale keys of all stores, the tenant has reached its quota.
 	case l.limit() > 0 && stale > 0 && st.bytes()+stale > l.limit():
+		// With its own stale keys, the store exceeds its limit.
 		causes = []*store{st}
 		if l.hasUnreportedDeletes(st) {
 			return missedReport
@@ -226,8 +236,9 @@ func (l *layout) hasUnreportedDeletes(st *store) bool {
 // Without a store ID, a confirmation lasts only until one of the store's servers restarts.
 func (sc *storeSidecar) isUnconfirmable() bool {
 	hasStopped := sc.w.layout.sidecars[sc.server] != sc
+	hasStoreID := sc.mount.store.id.ID != ""
 	switch {
-	case sc.hasConfirmed && (hasStopped || sc.mount.store.id.ID != "" || slices.Equal(sc.confirmedFor, sc.processes())):
+	case sc.hasConfirmed && (hasStopped || hasStoreID || slices.Equal(sc.confirmedFor, sc.processes())):
 		return false
 	case sc.setup != rightDirectory, sc.mount.second != nil, hasStopped:
 		return true

@@ -89,7 +89,8 @@ func (w *world) checkInventory(p *purgeRecord, inventory purge.Inventory) {
 		}
 	}
 	for _, s := range w.servers {
-		if p.covers(s) && (!l1[s.id] || s.config.Adapter != "" && !l2[s.id]) {
+		lacksL2 := s.config.Adapter != "" && !l2[s.id]
+		if p.covers(s) && (!l1[s.id] || lacksL2) {
 			w.violate("a verified purge lists its scope", "%s lacks a tier of %s: %v", p.id, s.id, inspections)
 		}
 	}
@@ -202,37 +203,51 @@ func (o *oracle) checkVerified(p *purgeRecord) {
 	}
 }
 
+// mayLeave reports whether a successful purge may leave a copy on a server, because it could not know of the copy or
+// has warned about it.
+func (o *oracle) mayLeave(p *purgeRecord, warnings []purge.Finding, s *server, c *copyHistory) bool {
+	warnsOf := func(subject string, reasons ...string) bool {
+		return slices.ContainsFunc(warnings, func(f purge.Finding) bool {
+			return f.Subject == subject && slices.Contains(reasons, f.Reason)
+		})
+	}
+	if c.stored.undelivered {
+		return true
+	}
+	if c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified) {
+		return true
+	}
+
+	if c.tier == mpmodel.L1 {
+		_, registered := o.w.directory().Server(s.id)
+		isExiting := s.process != nil && s.process.departing && !registered
+		// An expired server cannot be asked about the events that it has lost.
+		return isExiting || (c.stored.skipped && warnsOf(s.id, purge.ServerExpired))
+	}
+
+	disk := s.id + "/" + s.config.Adapter
+	switch {
+	case warnsOf(disk, purge.ReportsLost):
+		return true // A report about the disk has turned out to be lost during the deletes.
+	case c.stored.knownAt > p.decidedAt && p.countAgreed[s]:
+		return true // The loss showed only after the verdict.
+	case c.stored.dropped && warnsOf(disk, purge.NotListed):
+		return true // Only a listing finds a file whose event was dropped in an overflow.
+	}
+	warnsOfSharedPool := s.config.SharedL2 && warnsOf("shared/"+s.config.Adapter, purge.NotConfirmed)
+	warnsOfKeptFiles := warnsOf(disk, purge.NotConfirmed, purge.NotListed) || warnsOfSharedPool
+	return slices.Contains(s.undeletable, c.Object) && warnsOfKeptFiles
+}
+
 // checkPurged checks that nothing is left that was cached or pinned when a successful purge began.
 func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 	const invariant = "no purge overstates"
 	w := o.w
 	w.advanceCaches()
 	for _, s := range w.servers {
-		warnsOf := func(subject string, reasons ...string) bool {
-			return slices.ContainsFunc(warnings, func(f purge.Finding) bool {
-				return f.Subject == subject && slices.Contains(reasons, f.Reason)
-			})
-		}
-		disk := s.id + "/" + s.config.Adapter
-		warnsOfKeptFiles := warnsOf(disk, purge.NotConfirmed, purge.NotListed) ||
-			s.config.SharedL2 && warnsOf("shared/"+s.config.Adapter, purge.NotConfirmed)
-		_, registered := w.directory().Server(s.id)
-		isExiting := s.process != nil && s.process.departing && !registered
 		for _, c := range o.history(s).ordered {
-			excused := c.stored.undelivered ||
-				c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified)
-			if c.tier == mpmodel.L1 {
-				// An expired server cannot be asked about the events that it has lost.
-				excused = excused || isExiting || c.stored.skipped && warnsOf(s.id, purge.ServerExpired)
-			} else {
-				// A report about a disk may turn out to be lost during the deletes, or only after the verdict.
-				// Only a listing finds a file whose event was dropped in an overflow.
-				excused = excused || warnsOf(disk, purge.ReportsLost) ||
-					c.stored.dropped && warnsOf(disk, purge.NotListed) ||
-					c.stored.knownAt > p.decidedAt && p.countAgreed[s] ||
-					slices.Contains(s.undeletable, c.Object) && warnsOfKeptFiles
-			}
-			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
+			isLeft := c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object)
+			if isLeft && !o.mayLeave(p, warnings, s, c) {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
 			}
 		}

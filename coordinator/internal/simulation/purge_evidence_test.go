@@ -16,7 +16,9 @@ import (
 // The tests in this file check that the verdict of a purge is no better, and no worse, than its evidence.
 
 // wantPurge purges the tenant without a salt, and compares its result and its findings with want. It
-// ignores the warning that nothing has matched.
+// ignores the warning that nothing has matched. want is "success" or "failure", followed by the reason, the subject
+// and any number of keys of each finding, as in "failure, unconfirmed mp-2/fs 7". The script's own servers are mp-0
+// and mp-1, so those that a test adds begin with mp-2.
 func (s *script) wantPurge(want string) {
 	s.t.Helper()
 	s.wantPurgeOf(purge.Filter{BySalt: true}, want)
@@ -285,7 +287,7 @@ func TestPurge_SharedPools(t *testing.T) {
 			c.before(s, servers, objects)
 			s.runFor(time.Second)
 			s.wantPurge(c.want)
-			s.wantInL2(servers[1], c.wantLeft+1)
+			s.wantInL2(servers[1], c.wantLeft+1) // The other tenant's chunk stays.
 		})
 	}
 }

@@ -15,18 +15,33 @@ import (
 func TestPurge_FindsAModelUnderItsListedName(t *testing.T) {
 	const path, listed, other = "/models/m", "models/m", "/models/m2"
 	for name, tc := range map[string]struct {
-		stored, served []string
-		want           string
-		left           int
+		stored         []string // Models with two chunks that no event has reported.
+		served         []string // Models with two reported chunks.
 		preservesNames bool
+		want           string
+		left           int // Objects that remain after the purge.
 	}{
-		"served":       {[]string{path, other}, []string{path, other}, "success", 4, false},
-		"never served": {[]string{path, other}, []string{other}, "success, ambiguous_name mp-2/s3 2", 6, false},
+		"served": {
+			stored: []string{path, other}, served: []string{path, other},
+			want: "success", left: 4,
+		},
+		"never served": {
+			stored: []string{path, other}, served: []string{other},
+			want: "success, ambiguous_name mp-2/s3 2", left: 6,
+		},
 		"served under both names": {
-			[]string{listed, other}, []string{path, listed}, "success, ambiguous_name mp-2/s3 4", 6, false},
+			stored: []string{listed, other}, served: []string{path, listed},
+			want: "success, ambiguous_name mp-2/s3 4", left: 6,
+		},
 		// The deletes of the indexed chunks remove every object that shows what kind of store this is.
-		"served under both names, which are preserved": {nil, []string{path, listed}, "success", 2, true},
-		"another fleet's model, with names preserved":  {[]string{listed}, []string{path}, "success", 2, true},
+		"served under both names, which are preserved": {
+			served: []string{path, listed}, preservesNames: true,
+			want: "success", left: 2,
+		},
+		"another fleet's model, with names preserved": {
+			stored: []string{listed}, served: []string{path}, preservesNames: true,
+			want: "success", left: 2,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newScript(t, "")

@@ -39,11 +39,17 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 	defer s.startSidecars(victim)()
 
 	// In most runs, the purged traffic stops first, and the faults begin with the purge.
-	keepsTraffic, earlyFaults, purging := setup.oneIn(4), setup.oneIn(3), false
+	keepsTraffic := setup.oneIn(4)
+	earlyFaults := setup.oneIn(3)
+	purging := false
 	s.repeat(s.workload, time.Second, func() {
 		server, p := pick(s.workload, s.servers), s.nextPrompt()
 		if !purging || keepsTraffic || !matchesObject(spec.Filter, p.Parts[0].Object) {
-			s.serve(server, p, s.workload.between(0, 3*time.Second)*time.Duration(1+4*s.workload.IntN(2)))
+			wait := s.workload.between(0, 3*time.Second)
+			if s.workload.IntN(2) == 1 {
+				wait *= 5
+			}
+			s.serve(server, p, wait)
 		}
 	})
 	// Other jobs promise nothing about events that a server has dropped, so they do not run beside an overflow.

@@ -116,7 +116,11 @@ func checkPurgeOfUnreportedFiles(t *testing.T) {
 				t.Errorf("got %+v, want a failure", job.PurgeProgress)
 			}
 			// Only fs_native confirms the deletes, so that the purge gets as far as the scan.
-			unverified := map[string][]string{"fs": {"mp-2/fs"}}[adapter]
+			var unverified []string
+			if adapter == "fs" {
+				unverified = []string{"mp-2/fs"}
+			}
+			// The two prompts have 200 keys, of which 7 are stuck.
 			if got := s.wantUnverified(unverified...); got.DeletedKeys != 193 || got.LeftKeys != 7 {
 				t.Errorf("got %d deleted keys and %d left, want 193 and 7", got.DeletedKeys, got.LeftKeys)
 			}

@@ -101,11 +101,7 @@ func (sc *scanner) currentFiles() map[string]time.Duration {
 }
 
 func (sc *scanner) keyOf(o mpmodel.Object) chunks.Key {
-	world := int64(sc.ranks())
-	return chunks.Key{
-		Hash: []byte(o.Hash), Model: o.Model, Salt: o.Salt, Group: int64(o.Group),
-		Rank: world<<24 | int64(o.Rank)<<16 | world<<8 | int64(o.Rank),
-	}
+	return keyOf(o, sc.ranks())
 }
 
 // List returns a listing that is out of date by the time it ends.
