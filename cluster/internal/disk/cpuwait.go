@@ -9,22 +9,24 @@ import (
 const (
 	// cpuProbeInterval is how often a cpuWait samples. Most writes end before the first sample.
 	cpuProbeInterval = 20 * time.Millisecond
-	// maxReschedules is about how often a write has to be scheduled again. Further delays of the timer coincide with
-	// the wait for the disk, and must not hide it.
+	// maxReschedules is roughly how often one write waits for the CPU. The estimate is limited to that many of the
+	// longest delay. Otherwise, the timer's delays during a long wait for the disk would add up and hide a slow disk.
 	maxReschedules = 8
 )
 
 // cpuWait estimates how long a write has waited for the CPU instead of the disk. A write consists of several system
-// calls, and must be scheduled again after each. On an overloaded machine, or in a paused process, a timer is just as
-// late, so its delays are added up.
+// calls, and its goroutine must be scheduled again after each. That delay cannot be measured directly. But on an
+// overloaded machine, or in a paused process, a timer fires just as late, so cpuWait runs a timer during the write and
+// adds up its delays.
 //
 // Concurrency: any goroutine may call the methods. The timer runs until stop is called.
 type cpuWait struct {
 	mu    sync.Mutex
 	timer *time.Timer
-	due   time.Time // of the next sample, or zero after stop
-	// sum and longest are of the samples' delays.
-	sum, longest time.Duration
+	due   time.Time // when the timer should fire next, or zero after stop
+
+	sum     time.Duration // the total of the timer's delays
+	longest time.Duration // the longest of them
 }
 
 func watchCPUWait() *cpuWait {
@@ -35,8 +37,10 @@ func watchCPUWait() *cpuWait {
 	return w
 }
 
+// sample records how late the timer has fired, and restarts it.
 func (w *cpuWait) sample() {
-	runtime.Gosched() // A timer's goroutine skips the run queue, which one that returns from a system call does not.
+	// A timer's goroutine runs ahead of the run queue. Yield, to wait like one that returns from a system call.
+	runtime.Gosched()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.due.IsZero() {

@@ -101,7 +101,7 @@ func (d *StoppedDir) readSnapshot(files *Dir, state raft.BatchingFSM) (index uin
 	return 0, errors.Join(faults...)
 }
 
-// readLog applies the log behind the snapshot.
+// readLog applies the entries after the snapshot, whose index is from.
 func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (err error) {
 	if d.LogStore == "" {
 		return nil
@@ -121,38 +121,45 @@ func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (e
 	if err != nil {
 		return fmt.Errorf("%w: the log cannot be read: %w", ErrDamaged, err)
 	}
-	return Guard(func() error {
-		last := d.LastLog
-		if d.Committed > 0 {
-			last = min(last, max(d.Committed, from))
+	return Guard(func() error { return d.applyEntries(store, from, state) })
+}
+
+// applyEntries applies the entries after snapshotIndex: up to the commit index if that is known, and otherwise all.
+func (d *StoppedDir) applyEntries(store LogStore, snapshotIndex uint64, state raft.BatchingFSM) error {
+	last := d.LastLog
+	if d.Committed > 0 {
+		last = min(last, max(d.Committed, snapshotIndex))
+	}
+	hasGap := d.FirstLog > snapshotIndex+1
+	if hasGap && last > snapshotIndex {
+		return fmt.Errorf(
+			"%w: the log begins with entry %d, and the newest snapshot that can be read ends with entry %d",
+			ErrDamaged, d.FirstLog, snapshotIndex)
+	}
+	if newest := max(d.LastLog, snapshotIndex); d.Committed > newest {
+		return fmt.Errorf("%w: entry %d was committed, but the log and the snapshots end with entry %d",
+			ErrDamaged, d.Committed, newest)
+	}
+	if d.FirstLog == 0 {
+		return nil // The log is empty.
+	}
+	for i := snapshotIndex + 1; i <= last; i++ {
+		entry := new(raft.Log)
+		if err := store.GetLog(i, entry); err != nil {
+			return fmt.Errorf("entry %d: %w", i, err)
 		}
-		if d.FirstLog > from+1 && last > from {
-			return fmt.Errorf(
-				"%w: the log begins with entry %d, and the newest snapshot that can be read ends with entry %d",
-				ErrDamaged, d.FirstLog, from)
+		switch entry.Type {
+		case raft.LogConfiguration:
+			d.Servers = raft.DecodeConfiguration(entry.Data).Servers
+		case raft.LogCommand:
+		default:
+			continue
 		}
-		if newest := max(d.LastLog, from); d.Committed > newest {
-			return fmt.Errorf("%w: entry %d was committed, but the log and the snapshots end with entry %d",
-				ErrDamaged, d.Committed, newest)
+		if err := fsm.Refusal(state.ApplyBatch([]*raft.Log{entry})[0]); err != nil {
+			return err
 		}
-		for i := from + 1; i <= last && d.FirstLog > 0; i++ {
-			entry := new(raft.Log)
-			if err := store.GetLog(i, entry); err != nil {
-				return fmt.Errorf("entry %d: %w", i, err)
-			}
-			switch entry.Type {
-			case raft.LogConfiguration:
-				d.Servers = raft.DecodeConfiguration(entry.Data).Servers
-			case raft.LogCommand:
-			default:
-				continue
-			}
-			if err := fsm.Refusal(state.ApplyBatch([]*raft.Log{entry})[0]); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	}
+	return nil
 }
 
 // openToRead opens a log without changing it. raft-wal can only be opened for writing, so openToRead opens a copy. The

@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// A disk is slow when slow writes have added up to slowAfter. One write counts for at most maxDebit, so a single stall
-// or a pause of the process is not enough. Fast writes pay the debt back at half the rate, so a disk that stalls for
-// less than a third of the time never becomes slow, and a repaired disk recovers within 20 s.
+// The meter keeps a debt of time spent in slow writes, and the disk counts as slow from when the debt reaches slowAfter
+// until it is zero again. One slow write adds at most maxDebit, so a single stall or a pause of the process is not
+// enough. A fast write subtracts half of the time since the previous write. A disk that stalls for less than a third of
+// the time therefore never becomes slow, and a repaired disk recovers within 20 s.
 const (
 	// SlowWrite is the duration above which a small write is slow. Healthy disks need a few milliseconds.
 	SlowWrite = 250 * time.Millisecond
@@ -62,10 +63,13 @@ func (m *latencyMeter) end() {
 	now := time.Now()
 	took := m.diskTime(now)
 	m.cpuWait.stop()
+	sincePrevious := now.Sub(m.ended)
 	if took > m.limit {
-		m.debt = min(m.debt+min(took, maxDebit), maxDebt)
+		debit := min(took, maxDebit)
+		m.debt = min(m.debt+debit, maxDebt)
 	} else {
-		m.debt = max(m.debt-min(now.Sub(m.ended), 2*maxDebit)/2, 0)
+		credit := min(sincePrevious/2, maxDebit)
+		m.debt = max(m.debt-credit, 0)
 	}
 	staysSlow := m.slow && m.debt > 0
 	m.slow = m.debt >= slowAfter || staysSlow
@@ -73,7 +77,8 @@ func (m *latencyMeter) end() {
 		m.average = took
 	}
 	// The average is weighted by time, so that many fast writes cannot hide the stalls between them.
-	weight := min(max(took, now.Sub(m.ended)).Seconds()/maxDebit.Seconds(), 1)
+	period := max(took, sincePrevious)
+	weight := min(period.Seconds()/maxDebit.Seconds(), 1)
 	m.average += time.Duration(weight * float64(took-m.average))
 	m.began = time.Time{}
 	m.ended = now
@@ -90,7 +95,10 @@ func (m *latencyMeter) read() Latency {
 	l := Latency{Write: m.average, Slow: m.slow, Suspect: m.debt > 0}
 	if m.began.IsZero() {
 		l.Idle = time.Since(m.ended)
-	} else if age := m.diskTime(time.Now()); age > m.limit {
+		return l
+	}
+	// A write in progress counts as soon as it is slow, because it may never end.
+	if age := m.diskTime(time.Now()); age > m.limit {
 		l.Write = max(l.Write, age)
 		l.Suspect = true
 		l.Slow = m.slow || m.debt+min(age, maxDebit) >= slowAfter
