@@ -18,10 +18,11 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// A replica that starts at a new address has either moved or been copied. It is withheld from the cluster until it has
-// asked the members at their recorded addresses. A copy can also have the original's address, so every replica asks
-// again while it has no leader. A copy marks its directory and stops, so that it cannot replace the original while
-// that restarts.
+// A replica that starts at a new address has either moved, or runs on a copy of another replica's data directory, the
+// original. It starts on probation: it is withheld from Raft until it has asked the other members whether the original
+// is still running. A copy can also have the original's address, so every replica asks again while it has no leader.
+// A replica that turns out to be a copy marks its directory and stops. The mark keeps it from taking the original's
+// place later, while the original restarts.
 
 // copiedError returns the error for a data directory that is a copy.
 func copiedError(dir, node, mark string) error {
@@ -104,22 +105,24 @@ type copyCheckResult struct {
 // address.
 func (m *Membership) checkWithMembers(ctx context.Context, withheld bool) []copyCheckResult {
 	return MapConcurrently(m.configuration().Servers, func(s raft.Server) copyCheckResult {
+		var result copyCheckResult
 		if string(s.ID) != m.NodeID {
-			a := m.requestCopyCheck(ctx, m.Target(s))
-			a.member = s
-			return a
+			result = m.requestCopyCheck(ctx, m.Target(s))
+		} else if withheld && m.originalIsRunning(ctx) {
+			result.Copy = "the original is running at " + m.probation.formerAddr
 		}
-		a := copyCheckResult{member: s}
-		if !withheld {
-			return a
-		}
-		former := peer.Target{ID: m.NodeID, Addr: m.probation.formerAddr}
-		refused, ok := errors.AsType[*peer.Refusal](m.call(ctx, m.callbackTimeout(), former, pathDescribe, nil, nil))
-		if ok && refused.Code == peer.SameNode && refused.ClusterID == m.Cluster.ID() && refused.Run != m.run {
-			a.Copy = "the original is running at " + former.Addr
-		}
-		return a
+		result.member = s
+		return result
 	})
+}
+
+// originalIsRunning reports whether another process with this replica's node ID and cluster ID responds at the former
+// address. Such a process refuses the connection, and identifies itself in the refusal.
+func (m *Membership) originalIsRunning(ctx context.Context) bool {
+	former := peer.Target{ID: m.NodeID, Addr: m.probation.formerAddr}
+	err := m.call(ctx, m.callbackTimeout(), former, pathDescribe, nil, nil)
+	refused, ok := errors.AsType[*peer.Refusal](err)
+	return ok && refused.Code == peer.SameNode && refused.ClusterID == m.Cluster.ID() && refused.Run != m.run
 }
 
 func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a copyCheckResult) {
@@ -130,14 +133,15 @@ func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a co
 	return a
 }
 
-// provenCopy returns why this replica is a copy, or "". A follower's configuration may be outdated, so its verdict
-// does not stop a replica that is already a member at its address, or that a leader accepts.
+// provenCopy returns why this replica is a copy, or "". A running original or the leader's verdict is proof. A
+// follower's configuration may be outdated, so its verdict counts only if a majority of the voters agree, or if this
+// replica is withheld and no leader has responded.
 func (m *Membership) provenCopy(results []copyCheckResult, withheld bool) (reason string) {
 	voters := 0
-	against := 0
-	leader := false
+	accusers := 0 // the voters that consider this replica a copy
+	leaderResponded := false
 	for _, a := range results {
-		leader = leader || a.Leading
+		leaderResponded = leaderResponded || a.Leading
 		isVoter := a.member.Suffrage == raft.Voter
 		if isVoter {
 			voters++
@@ -149,20 +153,23 @@ func (m *Membership) provenCopy(results []copyCheckResult, withheld bool) (reaso
 		case a.Leading:
 			return fmt.Sprintf("the leader, %q, reports that %s", a.member.ID, a.Copy)
 		case isVoter:
-			against++
+			accusers++
 			reason = fmt.Sprintf("voter %q reports that %s", a.member.ID, a.Copy)
 		}
 	}
-	isWithheldWithoutLeader := withheld && !leader
-	if 2*against > voters || isWithheldWithoutLeader {
+	isWithheldWithoutLeader := withheld && !leaderResponded
+	if 2*accusers > voters || isWithheldWithoutLeader {
 		return reason
 	}
 	return ""
 }
 
-// joinListAgrees reports whether --join is consistent with a move. If members still run at their recorded addresses, a
-// list that leads to none of them belongs to a cloned deployment, even if this replica's original is down. If none
-// does, all may have moved, and the list must lead to another one that has.
+// joinListAgrees reports whether --join suggests that this replica has moved, and is not part of a cloned deployment.
+// results are the responses from the members' recorded addresses.
+//
+// If a member still runs at its recorded address, --join must lead to a running member. Otherwise the replica belongs
+// to a clone, even if its original is down. If no member runs at its recorded address, all may have moved, and --join
+// only has to lead to another one.
 func (m *Membership) joinListAgrees(ctx context.Context, results []copyCheckResult) bool {
 	listed, _ := Find(m.configuration(), m.NodeID)
 	leader, _, _ := m.View()
@@ -170,27 +177,29 @@ func (m *Membership) joinListAgrees(ctx context.Context, results []copyCheckResu
 		return true // An operator has added the new address.
 	}
 	d := m.discoverAll(ctx)
-	if len(d.members)+len(d.empty)+len(d.missing) == 0 || SoleVoter(m.configuration(), m.NodeID) {
+	listsNoOthers := len(d.members)+len(d.empty)+len(d.missing) == 0
+	if listsNoOthers || SoleVoter(m.configuration(), m.NodeID) {
 		return true
 	}
 	if previous, _ := m.Files.Read(joinFile); previous == m.joinText() {
-		return true // The list is outdated, or its names have moved with their replicas.
+		return true // An unchanged list proves nothing: it may be outdated, or its host names may have moved too.
 	}
 	found := MapConcurrently(slices.Collect(maps.Values(d.members)), func(other peer.Identity) copyCheckResult {
 		return m.requestCopyCheck(ctx, other.Target())
 	})
 	isRunning := func(a copyCheckResult) bool { return a.responded && !a.Withheld }
 	reason := "waiting for another member at the URLs in --join; " + d.missingText()
-	switch i := slices.IndexFunc(results, isRunning); {
+	running := slices.IndexFunc(results, isRunning) // a member that still runs at its recorded address, or -1
+	switch {
 	case slices.ContainsFunc(found, isRunning):
 		return true
-	case i >= 0:
+	case running >= 0:
 		reason = fmt.Sprintf("node %q is running at %s, but --join leads to no running member. If this replica has "+
 			"moved, list a running member in --join. If its data directory is a copy, stop it and run "+
 			"\"kvctrld detach %s\" to make it an independent cluster",
-			results[i].member.ID, results[i].member.Address, m.DataDir)
+			results[running].member.ID, results[running].member.Address, m.DataDir)
 	case slices.ContainsFunc(found, func(a copyCheckResult) bool { return a.responded }):
-		return true
+		return true // Another member has moved too, and is still withheld.
 	}
 	m.logLimit.Log(m.Log.Warn, "withheld", "this replica has a new address, and stays out of the cluster for now",
 		"reason", reason)

@@ -63,37 +63,43 @@ func (m *Membership) Observe(id string, p peer.Process) {
 	}
 }
 
-// Admit implements peer.Guard. It calls the member back only for a process that it has not seen there before.
+// Admit implements peer.Guard. For a process that it has not seen before, it asks which process responds at the
+// member's address.
 func (m *Membership) Admit(ctx context.Context, c peer.Claim) error {
 	known, isMember := Find(m.configuration(), c.NodeID)
 	if !isMember || c.ClusterID == "" {
 		return nil
 	}
 	at := m.Target(known)
-	s := m.processes.get(c.NodeID)
-	if key := claimKey(c); key == at.Addr || key == s.current.Run || key == s.provisional {
+	seen := m.processes.get(c.NodeID)
+	key := claimKey(c)
+	isOldReleaseAtAddress := key == at.Addr
+	isKnownProcess := key == seen.current.Run || key == seen.provisional
+	if isOldReleaseAtAddress || isKnownProcess {
 		return nil
 	}
 
 	calling, cancel := context.WithTimeout(ctx, m.callbackTimeout())
 	defer cancel()
 	current, err := m.Describe(calling, at)
+	// A claim from a release before 0.5 has no run, so only its address can tell it from the member.
 	isDistinguishable := c.Run != "" || current.PeerAddr != c.PeerAddr
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case err == nil && current.Run != c.Run && isDistinguishable:
 		return &copyError{reason: fmt.Sprintf("node %q is running at %s", c.NodeID, at.Addr), certain: true}
-	case err == nil && c.Run != "":
+	case err == nil && c.Run != "": // The claim is from the process at the member's address.
 		m.Observe(c.NodeID, current.process())
 		return nil
 	}
+	// The member's address has not settled the question, so admit the process provisionally unless its data is old.
 	if err := m.checkCurrent(known, c); err != nil {
 		return err
 	}
 	m.processes.mu.Lock()
 	defer m.processes.mu.Unlock()
-	m.processes.byID[c.NodeID] = memberProcess{current: m.processes.byID[c.NodeID].current, provisional: claimKey(c)}
+	m.processes.byID[c.NodeID] = memberProcess{current: m.processes.byID[c.NodeID].current, provisional: key}
 	return nil
 }
 

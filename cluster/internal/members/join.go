@@ -144,35 +144,11 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		}
 		return JoinResult{}, explainJoinError(r.NodeID, err)
 	}
-	reads := max(description.Reads, registry.Level1)
-	level := m.Level()
-	if reads < level {
-		return JoinResult{}, conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
-			"start it with the release that this cluster runs", reads, level)
+	if err := m.checkJoiner(ctx, conf, at, description); err != nil {
+		return JoinResult{}, err
 	}
 	desired.URL = cmp.Or(description.URL, desired.URL)
 	empty := description.ClusterID == ""
-	if err := m.CheckState(); empty && err != nil {
-		return JoinResult{}, conflict("%v, and an empty replica would only copy the leader; "+
-			"see docs/runbook.md#kvctrlstatediverged", err)
-	}
-	switch {
-	case !empty && description.ClusterID != m.Cluster.ID():
-		return JoinResult{},
-			conflict("the node is in cluster %q, and this is cluster %q; %s",
-				description.ClusterID, m.Cluster.ID(), startEmptyAdvice)
-	case !isMember && description.WasMember:
-		return JoinResult{}, fmt.Errorf("%w and still has its old data: %s", peer.ErrRemoved, startEmptyAdvice)
-	case isMember && known.Address != addr:
-		if err := m.checkMoved(ctx, known, description); err != nil {
-			return JoinResult{}, err
-		}
-	}
-	if empty {
-		if err := m.checkReachableFrom(ctx, at); err != nil {
-			return JoinResult{}, err
-		}
-	}
 	if other, ok := findAt(conf, r.PeerAddr); ok && string(other.ID) != r.NodeID {
 		if isMember { // both have moved
 			err = m.freeAddress(ctx, other.Address, r.NodeID)
@@ -216,6 +192,37 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	}
 	m.Log.Info("member added or updated", "node", r.NodeID, "peer", r.PeerAddr, "url", desired.URL)
 	return m.recordMember(ctx, desired, true)
+}
+
+// checkJoiner returns an error if the replica that has responded at an address with this description must not join.
+func (m *Membership) checkJoiner(ctx context.Context, conf raft.Configuration, at peer.Target, d Description) error {
+	readableLevel := max(d.Reads, registry.Level1)
+	level := m.Level()
+	if readableLevel < level {
+		return conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
+			"start it with the release that this cluster runs", readableLevel, level)
+	}
+	empty := d.ClusterID == ""
+	if err := m.CheckState(); empty && err != nil {
+		return conflict("%v, and an empty replica would only copy the leader; "+
+			"see docs/runbook.md#kvctrlstatediverged", err)
+	}
+	known, isMember := Find(conf, at.ID)
+	switch {
+	case !empty && d.ClusterID != m.Cluster.ID():
+		return conflict("the node is in cluster %q, and this is cluster %q; %s",
+			d.ClusterID, m.Cluster.ID(), startEmptyAdvice)
+	case !isMember && d.WasMember:
+		return fmt.Errorf("%w and still has its old data: %s", peer.ErrRemoved, startEmptyAdvice)
+	case isMember && string(known.Address) != at.Addr:
+		if err := m.checkMoved(ctx, known, d); err != nil {
+			return err
+		}
+	}
+	if empty {
+		return m.checkReachableFrom(ctx, at)
+	}
+	return nil
 }
 
 // recordMember writes the member to the replicated state, and returns the member's current status.
