@@ -23,12 +23,14 @@ type History struct {
 // with an entry that has been deleted.
 func (h History) contradicts(e disk.EntryID) bool {
 	switch {
-	case e.Index == 0:
+	case e.Index == 0: // The request names no entry.
 		return false
-	case e.Index > h.Last.Index:
+	case e.Index > h.Last.Index: // Terms never decrease along a log.
 		return e.Term < h.Last.Term
-	case e.Index == h.Last.Index || e.Term > h.Last.Term:
+	case e.Index == h.Last.Index:
 		return e.Term != h.Last.Term
+	case e.Term > h.Last.Term: // An earlier entry cannot have a later term.
+		return true
 	}
 	local, ok := h.Lookup(e.Index)
 	return ok && local.Term != e.Term
@@ -37,7 +39,8 @@ func (h History) contradicts(e disk.EntryID) bool {
 // conflict returns the index at which a leader's request contradicts the history, or 0.
 func (h History) conflict(r *raft.AppendEntriesRequest) (index uint64) {
 	if p, ok := decodeCommitPoint(r); ok && p.Index <= h.Last.Index && p.Term > h.Last.Term {
-		return p.Index // The entry of a commit point is from the leader's own term.
+		// The entry at a commit point is from the leader's own term, and the history has an older one at that index.
+		return p.Index
 	}
 	if h.contradicts(disk.EntryID{Index: r.PrevLogEntry, Term: r.PrevLogTerm}) {
 		return r.PrevLogEntry
