@@ -75,7 +75,7 @@ const (
 	// replaceStepTimeout limits one step of a restore, including retries across elections.
 	replaceStepTimeout = 30 * time.Second
 	replaceStepBytes   = 256 << 10
-	// replaceUncheckedBytes is how much of a backup fits on any disk on which a replica runs.
+	// replaceUncheckedBytes is how much of a backup is accepted even if a member's disk is nearly full.
 	replaceUncheckedBytes = 4 << 20
 )
 
@@ -174,9 +174,9 @@ func (n *Node) replaceStep(ctx context.Context, r fsm.Replace) (index uint64, er
 	r.At = n.now()
 	entry := fsm.EncodeReplace(r)
 	applied, err := Commit(ctx, func(ctx context.Context) (Applied, error) { return n.Submit(ctx, entry) })
-	refused, ok := applied.Result.(error)
+	refused, isRefused := applied.Result.(error)
 	switch {
-	case !ok:
+	case !isRefused:
 		return applied.Index, err
 	case applied.Repeated: // An earlier attempt may have applied the step.
 		return 0, fmt.Errorf("%w: %w", ErrUnknownOutcome, refused)
@@ -192,24 +192,25 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 		return nil
 	}
 	before := state.Replaced()
-	var last [16]byte
-	var bytes uint64
-	since := time.Now()
+	var lastID [16]byte
+	var lastReceived uint64
+	idleSince := time.Now()
 	for backoff.Sleep(ctx, replacePollInterval) {
 		if state.Replaced() != before {
 			return errReplaced
 		}
-		id, received, on := state.Replacing()
-		if !on || id != last || received != bytes {
-			last = id
-			bytes = received
-			since = time.Now()
+		id, received, inProgress := state.Replacing()
+		isIdle := inProgress && id == lastID && received == lastReceived
+		if !isIdle {
+			lastID = id
+			lastReceived = received
+			idleSince = time.Now()
 			continue
 		}
-		if time.Since(since) < replaceIdleTimeout {
+		if time.Since(idleSince) < replaceIdleTimeout {
 			continue
 		}
-		since = time.Now()
+		idleSince = time.Now()
 		abort := fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: n.now()}
 		if _, err := n.apply(ctx, fsm.EncodeReplace(abort)); err != nil {
 			n.log.Warn("cannot abort a stalled restore; will retry", "error", err)

@@ -51,8 +51,9 @@ type pendingCheck struct {
 	state raft.FSMSnapshot
 }
 
-// wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
-// whose digests the others no longer have. After a conflict, the indexes of that time mean nothing.
+// wantsCheck reports whether this replica takes part in the check at an index. It skips the checks that were committed
+// before it started, because the others no longer have those digests. Once a repair has replaced the log, the old
+// commit index no longer identifies those checks, so the replica takes part in all of them.
 func (n *Node) wantsCheck(index uint64) bool {
 	if !n.started.Load() || n.opts.CheckInterval <= 0 {
 		return false
@@ -66,7 +67,7 @@ func (n *Node) wantsCheck(index uint64) bool {
 func (n *Node) hashAndRepair() {
 	defer n.machine.discardPending()
 	retries := backoff.Exponential{Initial: checkPollInterval, Max: maxRepairPause}
-	costlyRetries := backoff.Exponential{Initial: time.Second, Max: maxTransferPause}
+	transferRetries := backoff.Exponential{Initial: time.Second, Max: maxTransferPause}
 	var nextRepair time.Time
 	for {
 		var repairDue <-chan time.Time
@@ -74,7 +75,7 @@ func (n *Node) hashAndRepair() {
 			repairDue = time.After(time.Until(nextRepair))
 		} else {
 			retries.Reset()
-			costlyRetries.Reset()
+			transferRetries.Reset()
 		}
 		select {
 		case <-n.lifetime.Done():
@@ -83,11 +84,13 @@ func (n *Node) hashAndRepair() {
 			n.hash(check)
 		case <-n.monitor.Found():
 		case <-repairDue:
-			transfers := n.repairTransfers
-			switch repaired := n.tryRepair(); {
+			transfersBefore := n.repairTransfers
+			repaired := n.tryRepair()
+			leaderSentSnapshot := n.repairTransfers > transfersBefore
+			switch {
 			case repaired:
-			case n.repairTransfers > transfers:
-				nextRepair = time.Now().Add(costlyRetries.Next())
+			case leaderSentSnapshot:
+				nextRepair = time.Now().Add(transferRetries.Next())
 			default:
 				nextRepair = time.Now().Add(retries.Next())
 			}
@@ -179,14 +182,16 @@ func (n *Node) commitChecks(ctx context.Context, term uint64) error {
 		if time.Since(last) < minCheckInterval {
 			continue
 		}
-		origins, interval, busy := n.surveyMembers()
+		origins, interval, isHashing := n.surveyMembers()
 		due := time.Since(last) >= interval
 		for id, origin := range origins {
-			due = due || checked[id] != origin
+			hasUncheckedState := checked[id] != origin
+			due = due || hasUncheckedState
 		}
-		// If checks came faster than a member can hash, it would skip other checks than the rest.
-		awaitsBusyMember := busy && time.Since(last) < interval+recheckInterval
-		if !due || len(origins) < 2 || awaitsBusyMember {
+		canCompare := len(origins) >= 2
+		// A member that is still hashing may skip the next check, and its digests could then not be compared.
+		awaitsHashingMember := isHashing && time.Since(last) < interval+recheckInterval
+		if !due || !canCompare || awaitsHashingMember {
 			continue
 		}
 		last = time.Now()
@@ -197,9 +202,9 @@ func (n *Node) commitChecks(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// surveyMembers returns the members that would take part in a check, the interval that suits their condition, and
-// whether one of them is still hashing.
-func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval time.Duration, busy bool) {
+// surveyMembers returns the members that would take part in a check, the time between checks, and whether one of the
+// members is still hashing. The interval is shorter while a member has diverged or its state is disputed.
+func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval time.Duration, isHashing bool) {
 	origins = map[raft.ServerID]stateOrigin{}
 	interval = n.opts.CheckInterval
 	for _, member := range n.configuration().Servers {
@@ -215,7 +220,7 @@ func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval 
 			interval = min(interval, recheckInterval)
 		}
 		origins[member.ID] = origin
-		busy = busy || v.Checks.Hashing
+		isHashing = isHashing || v.Checks.Hashing
 	}
-	return origins, interval, busy
+	return origins, interval, isHashing
 }

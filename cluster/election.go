@@ -12,25 +12,26 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 )
 
-// watchLeader makes raft check for its leader's silence in time. By itself, a follower
-// checks only once every one to two heartbeat timeouts, so it notices a dead leader after
-// one and a half to two of them, and with pre-vote half of the followers must notice.
-// Here, each follower checks when the leader has been silent for the timeout plus a delay
-// that depends on the follower's rank, so that no two campaign at the same time
-// and split the vote.
+// watchLeader makes Raft notice a dead leader sooner. By itself, a follower checks for its leader's silence only once
+// every one to two heartbeat timeouts. It therefore notices a dead leader after one and a half to two timeouts, and
+// with pre-vote, half of the followers must notice before one can be elected.
 //
-// This changes when raft checks, not what it finds: the timeout, the pre-vote and the
-// election are raft's. Owner: Node, until it stops.
+// watchLeader triggers that check as soon as the leader has been silent for one timeout. Each follower adds a delay
+// that depends on its rank, so that no two campaign at the same time and split the vote. The timeout, the pre-vote and
+// the election are still Raft's. Owner: Node, until it stops.
 func (n *Node) watchLeader() {
 	timeout := n.timeout
-	var checkedContact time.Time // the last contact for which raft was made to check
-	late := false
+	var checkedContact time.Time // the last contact after which a check has been triggered
+	wokeLate := false
 	for {
-		last := n.raft().LastContact()
-		silent := n.raft().State() == raft.Follower && !last.IsZero() && !last.Equal(checkedContact)
+		lastContact := n.raft().LastContact()
+		needsCheck := n.raft().State() == raft.Follower && !lastContact.IsZero() && !lastContact.Equal(checkedContact)
 		wait := timeout / 4
-		if silent && !late {
-			wait = max(0, time.Until(last)+timeout+time.Duration(n.electionRank())*timeout/8+rand.N(timeout/32))
+		if needsCheck && !wokeLate {
+			untilTimeout := time.Until(lastContact) + timeout
+			rankDelay := time.Duration(n.electionRank()) * timeout / 8
+			jitter := rand.N(timeout / 32)
+			wait = max(0, untilTimeout+rankDelay+jitter)
 		}
 		due := time.Now().Add(wait)
 		select {
@@ -41,10 +42,10 @@ func (n *Node) watchLeader() {
 			continue
 		case <-time.After(wait):
 		}
-		// If this node itself is late, heartbeats may be waiting to be read.
-		late = time.Since(due) > timeout/10
-		if silent && !late && n.raft().LastContact().Equal(last) {
-			checkedContact = last
+		// If this process was paused or starved, the leader's heartbeats may be waiting to be read.
+		wokeLate = time.Since(due) > timeout/10
+		if needsCheck && !wokeLate && n.raft().LastContact().Equal(lastContact) {
+			checkedContact = lastContact
 			n.checkLeader()
 		}
 	}
@@ -72,7 +73,9 @@ func (n *Node) replaceEndedLeader() {
 		return
 	}
 	timeout := n.timeout
-	delay := timeout/10 + time.Duration(n.electionRank())*timeout/4 + rand.N(timeout/32)
+	rankDelay := time.Duration(n.electionRank()) * timeout / 4
+	jitter := rand.N(timeout / 32)
+	delay := timeout/10 + rankDelay + jitter
 	ctx, cancel := context.WithTimeout(n.lifetime, timeout)
 	defer cancel()
 	for n.port.HasExited(ctx, leader) {
@@ -122,7 +125,8 @@ func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uin
 			responses <- err == nil && lost && status.Term <= term
 		})
 	}
-	missing := quorumSize(configuration) - 1
+	// Stop as soon as enough voters have confirmed the loss, or too few responses are pending for that.
+	missing := quorumSize(configuration) - 1 // This replica is the first to confirm it.
 	for pending := len(voters); missing > 0 && pending >= missing; pending-- {
 		if <-responses {
 			missing--

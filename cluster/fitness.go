@@ -12,8 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// A replica with a slow disk or a wrong clock is unfit to lead. It campaigns last, is the last choice for a transfer,
-// and hands over if it leads anyway. It is never barred, because an unfit leader is better than none.
+// A replica with a slow disk or a wrong clock is unfit to lead. It campaigns last, is the last choice for a leadership
+// transfer, and hands leadership over if it is elected anyway. It is never excluded from elections, because an unfit
+// leader is better than none.
 
 const (
 	// fitnessInterval is how often a replica checks itself.
@@ -93,13 +94,14 @@ func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
 	var best candidate
 	for _, voter := range members.OtherVoters(n.configuration(), n.id) {
 		v, responds := n.vitalsOf(voter.ID)
-		better := !v.skewed && v.Write < disk.SlowWrite
+		isFitter := !v.skewed && v.Write < disk.SlowWrite
 		if own.SlowDisk {
-			better = v.Write*minSpeedup < own.Write
+			isFitter = v.Write*minSpeedup < own.Write
 		}
 		c := n.candidate(voter.ID)
+		isEligible := responds && c.reporting && c.handicap < slowDisk
 		isBestSoFar := !ok || c.betterThan(best)
-		if responds && better && c.handicap < slowDisk && c.reporting && isBestSoFar {
+		if isEligible && isFitter && isBestSoFar {
 			id = string(voter.ID)
 			best = c
 			ok = true
@@ -142,14 +144,14 @@ func (c candidate) betterThan(other candidate) bool {
 	return c.lag < other.lag
 }
 
-// The handicaps, from the mildest.
+// A handicap is a fault that makes a member less fit to lead. These are in ascending order of severity.
 const (
 	wrongClock = iota + 1
 	slowDisk
 	divergedState
 )
 
-// handicap orders members by their fitness to lead. It is 0 for a member without a known fault.
+// handicap returns a member's most severe handicap, or 0 if it has no known fault.
 func (n *Node) handicap(id raft.ServerID) int {
 	v, _ := n.vitalsOf(id)
 	isDivergedSelf := string(id) == n.id && n.diverged() != nil
@@ -174,9 +176,9 @@ func (n *Node) Lagging() error {
 	return n.cannotCommit()
 }
 
-// watchLag measures how far the state is behind a live leader. Staleness alone is no fault: without a leader, all
-// replicas are stale. Neither is a lag like the leader's own delay, which the clients of every replica suffer. Owner:
-// Node, until it stops.
+// watchLag measures how far the state is behind a live leader. It records no lag without a leader, because all replicas
+// are stale then. Nor does it record a lag that the leader's own slow writes explain, because those delay the clients
+// of every replica. Owner: Node, until it stops.
 func (n *Node) watchLag() {
 	for backoff.Sleep(n.lifetime, fitnessInterval) {
 		asOf := n.freshness.asOf(n.machine.Applied())
@@ -195,17 +197,20 @@ func (n *Node) watchLag() {
 	}
 }
 
-// probeDisk writes to an idle log store. That shows whether a suspect disk is still slow, and it advances the ticks of
-// a working member, which leaves copies of its data directory behind. Owner: Node, until it stops.
+// probeDisk writes to an idle log store, for two purposes. The write shows whether a disk that was slow has recovered.
+// It also advances the member's tick counter (peer.Progress.Ticks), by which the others can tell the member from an
+// older copy of its data directory. Owner: Node, until it stops.
 func (n *Node) probeDisk() {
 	for backoff.Sleep(n.lifetime, diskCheckInterval) {
 		latency := n.store.Latency()
 		ticks := n.ticks.Load()
-		switch {
-		case latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 && n.leadsOrHasContact():
-			ticks++
-		case !latency.Suspect || latency.Idle < diskCheckInterval/2:
+		isTickDue := latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 && n.leadsOrHasContact()
+		needsMeasurement := latency.Suspect && latency.Idle >= diskCheckInterval/2
+		if !isTickDue && !needsMeasurement {
 			continue
+		}
+		if isTickDue {
+			ticks++
 		}
 		// Close must not wait for a disk that hangs. The store reports its own errors.
 		err := n.await(n.lifetime, func() error { return n.store.Probe(ticks) })

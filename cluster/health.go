@@ -11,8 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 )
 
-// This file finds the members that cannot serve or make no progress. Each member reports the former with its vitals.
-// The latter shows in their applied indexes, whatever the cause.
+// This file detects two kinds of unhealthy members. A member that cannot serve clients says so in its vitals. A member
+// that has stalled, for whatever reason, is recognized by an applied index that does not advance.
 
 const (
 	// notServingGrace is how long a replica may turn its clients away before it reports that. An ordinary restart takes
@@ -47,6 +47,7 @@ func (n *Node) notServing() error {
 func (n *Node) trackProgress() {
 	now := time.Now()
 	serving := n.notServing() == nil
+	// A member has entries to apply if it is behind this index.
 	newest := n.raft().CommitIndex()
 	all := map[raft.ServerID]*memberVitals{} // nil for a member that does not respond
 	for _, member := range n.configuration().Servers {
@@ -72,18 +73,17 @@ func (n *Node) trackProgress() {
 	t.byMember = map[raft.ServerID]memberProgress{}
 	for id, v := range all {
 		p, known := previous[id]
-		if !known || v != nil {
+		responds := v != nil
+		if !known || responds {
 			p.respondedAt = now
 		}
-		// Releases before 0.5 do not report their progress.
-		if v == nil || v.Process.Run == "" || v.Process.Progress.Applied != p.applied || p.applied >= newest {
+		reportsProgress := responds && v.Process.Run != "" // Releases before 0.5 do not.
+		isStalled := known && reportsProgress && v.Process.Progress.Applied == p.applied && p.applied < newest
+		if !isStalled {
 			p.advancedAt = now
 		}
-		if v != nil {
+		if responds {
 			p.applied = v.Process.Progress.Applied
-		}
-		if !known {
-			p.advancedAt = now
 		}
 		t.byMember[id] = p
 	}

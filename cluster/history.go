@@ -12,7 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 )
 
-// This file protects the entries that a replica has applied, which Raft takes for granted: see raftnet.History.
+// A replica's history is the part of its log that it has applied. Raft assumes that every leader has those entries,
+// which is false after volumes have been restored. This file tracks where the history ends, and withholds the replica's
+// vote from candidates that lack a part of it. raftnet.History compares a leader's requests with it.
 
 // historyEnd is the newest entry that the replica has applied, or will apply without a leader's help. It is safe for
 // concurrent use.
@@ -62,8 +64,9 @@ func (n *Node) deleteLogUpTo(index uint64) error {
 	return n.cachedLog.DeleteRange(first, min(index, last))
 }
 
-// deleteUnrelatedLog deletes the entries up to a snapshot, unless the log leads to that snapshot. Raft keeps them when
-// it installs a snapshot, although they may never have been committed, and as the leader would send them to others.
+// deleteUnrelatedLog deletes the entries up to a snapshot, unless the log contains the snapshot's last entry. Raft
+// keeps the old entries when it installs a snapshot, although they may never have been committed. If this replica
+// became the leader, it would send them to its followers.
 func (n *Node) deleteUnrelatedLog(snapshot disk.EntryID) error {
 	if entry, ok := n.lookup(snapshot.Index); ok && entry.Term == snapshot.Term {
 		return nil
@@ -79,13 +82,14 @@ func (n *Node) loadHistory() error {
 	return n.deleteUnrelatedLog(snapshot) // The last run may have ended right after an installation.
 }
 
-// supports implements raftnet.Node.Supports.
+// supports reports whether this replica may vote for a candidate whose log ends with the given entry. It implements
+// raftnet.Node.Supports.
 func (n *Node) supports(candidate string, last disk.EntryID) bool {
 	if !n.started.Load() {
 		return false
 	}
 	if candidate == n.id && n.monitor.Diverged().IsConflict() {
-		return false
+		return false // The majority has rejected this replica's log.
 	}
 	if n.monitor.IsRival(candidate, time.Now()) {
 		return false
@@ -100,8 +104,9 @@ func (n *Node) supports(candidate string, last disk.EntryID) bool {
 // newestHistory returns the other voter with the newest history, and the end of that history. polled is false until
 // this replica has tried to ask all of them.
 //
-// A replica that has just started may run on a restored volume, and so may a majority. It therefore votes only for
-// candidates that have what any other voter has applied. That never excludes a candidate that Raft could rightly elect.
+// A replica that has just started may run on a restored volume, and so may a majority of the voters. It therefore votes
+// only for candidates whose logs include everything that any other voter has applied. Without restored volumes, Raft's
+// own rules elect only such candidates anyway.
 func (n *Node) newestHistory() (voter string, end disk.EntryID, polled bool) {
 	voters := members.OtherVoters(n.configuration(), n.id)
 	n.vitals.mu.Lock()
@@ -119,14 +124,14 @@ func (n *Node) newestHistory() (voter string, end disk.EntryID, polled bool) {
 	return voter, end, true
 }
 
-// hasCaughtUp reports whether the state has included everything that a leader had committed at some time since the
-// start.
+// hasCaughtUp reports whether this replica is the leader, or has been up to date with a leader at some time since it
+// started.
 func (n *Node) hasCaughtUp() bool {
 	return !n.freshness.asOf(n.machine.Applied()).Before(n.startedAt) || n.IsLeader()
 }
 
-// offeredHistory returns the end of the history for newestHistory at other replicas. It is zero if this replica cannot
-// become the leader.
+// offeredHistory returns the end of the history that this replica reports in its vitals. It is zero if this replica
+// cannot become the leader, because the other voters would otherwise wait for it in vain.
 func (n *Node) offeredHistory() disk.EntryID {
 	if n.monitor.Diverged().IsConflict() || !members.IsVoter(n.configuration(), n.id) {
 		return disk.EntryID{}

@@ -55,14 +55,16 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 	}
 	nodes := n.ownMemberStatuses(s)
 	for i, own := range nodes {
-		if k := slices.IndexFunc(reported, func(r NodeStatus) bool {
+		k := slices.IndexFunc(reported, func(r NodeStatus) bool {
 			return r.NodeID == own.NodeID && r.PeerAddr == own.PeerAddr
-		}); k >= 0 {
-			nodes[i] = reported[k]
-			isJoining := own.Joining || reported[k].Joining
-			nodes[i].Voter = own.Voter
-			nodes[i].Joining = !own.Voter && isJoining
+		})
+		if k < 0 {
+			continue
 		}
+		isJoining := own.Joining || reported[k].Joining
+		nodes[i] = reported[k]
+		nodes[i].Voter = own.Voter
+		nodes[i].Joining = !own.Voter && isJoining
 	}
 	return nodes
 }
@@ -71,6 +73,7 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 	leading := n.IsLeader()
 	now := time.Now()
+	hasLeader := s.Leader.NodeID != ""
 	var out []NodeStatus
 	for _, server := range n.configuration().Servers {
 		id := string(server.ID)
@@ -84,7 +87,7 @@ func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 			node.Role = "leader"
 		case id == n.id:
 			node.Role = s.Role
-		case s.Leader.NodeID != "":
+		case hasLeader:
 			node.Role = "follower"
 		}
 		switch {
@@ -97,21 +100,12 @@ func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 			if leading {
 				node.Lag = new(uint64(0)) // The leader applies entries as it commits them.
 			}
-		case s.Leader.NodeID == "" && !members.IsVoter(n.configuration(), n.id): // A non-voter only polls the others.
+		case !hasLeader && !members.IsVoter(n.configuration(), n.id): // A non-voter only polls the others.
 			_, responds := n.vitalsOf(server.ID)
 			node.Reachable = &responds
-		case leading, s.Leader.NodeID == "": // This node contacts the others itself, as the leader or as a candidate.
-			if last, answers, known := n.resources.transport.LastContact(server.ID); known {
-				ago := now.Sub(last)
-				node.Reachable = new(answers && ago <= n.reachableWindow())
-				node.LastContactMS = new(ago.Milliseconds())
-			}
-			if r, ok := n.followerReports.latest(id); ok {
-				node.AppliedIndex = new(r.Applied)
-				node.Lag = new(r.sustainedLag)
-				node.Version = r.Version
-				node.FormatLevel = r.Level
-			}
+		case leading, !hasLeader: // This node contacts the others itself, as the leader or as a candidate.
+			n.addLastContact(&node, now)
+			n.addLatestReport(&node)
 		case id == s.Leader.NodeID: // The leader's list has not arrived yet.
 			if last := n.raft().LastContact(); !last.IsZero() {
 				node.Reachable = new(true)
@@ -126,6 +120,25 @@ func (n *Node) ownMemberStatuses(s Status) []NodeStatus {
 		out = append(out, node)
 	}
 	return out
+}
+
+// addLastContact adds the outcome of this replica's latest Raft requests to a member's status.
+func (n *Node) addLastContact(node *NodeStatus, now time.Time) {
+	if last, responsive, known := n.resources.transport.LastContact(raft.ServerID(node.NodeID)); known {
+		ago := now.Sub(last)
+		node.Reachable = new(responsive && ago <= n.reachableWindow())
+		node.LastContactMS = new(ago.Milliseconds())
+	}
+}
+
+// addLatestReport adds what a follower has last reported to this replica to its status.
+func (n *Node) addLatestReport(node *NodeStatus) {
+	if r, ok := n.followerReports.latest(node.NodeID); ok {
+		node.AppliedIndex = new(r.Applied)
+		node.Lag = new(r.sustainedLag)
+		node.Version = r.Version
+		node.FormatLevel = r.Level
+	}
 }
 
 // reachableWindow is the maximum age of the last contact for a replica to count as reachable. It tolerates a few late

@@ -247,7 +247,8 @@ func distinctURLs(urls []string) []string {
 // optionErrors collects the validation errors of Options.
 type optionErrors []error
 
-func (f *optionErrors) check(ok bool, format string, args ...any) {
+// require records an error with the given message unless ok is true.
+func (f *optionErrors) require(ok bool, format string, args ...any) {
 	if !ok {
 		*f = append(*f, fmt.Errorf(format, args...))
 	}
@@ -265,66 +266,67 @@ func InCluster(dataDir string) bool {
 func (o Options) Validate() error {
 	o = o.withDefaults()
 	var all optionErrors
-	bad := all.check
-	bad(o.FSM != nil, "no state machine given")
-	bad(o.NodeID == "" || disk.IDPattern.MatchString(o.NodeID),
+	require := all.require
+	require(o.FSM != nil, "no state machine given")
+	require(o.NodeID == "" || disk.IDPattern.MatchString(o.NodeID),
 		"node id %q: want 1 to 64 letters, digits, dots, dashes or underscores, the first a letter or digit", o.NodeID)
-	bad(o.LogStore == LogStoreBolt || o.LogStore == LogStoreWAL,
+	require(o.LogStore == LogStoreBolt || o.LogStore == LogStoreWAL,
 		"log store %q: want %q or %q", o.LogStore, LogStoreBolt, LogStoreWAL)
-	bad(len(o.URL) <= fsm.MaxName, "REST URL of %d bytes: want at most %d", len(o.URL), fsm.MaxName)
-	bad(len(o.PeerAdvertise) <= peer.MaxAddr && len(o.PeerAddr) <= peer.MaxAddr,
+	require(len(o.URL) <= fsm.MaxName, "REST URL of %d bytes: want at most %d", len(o.URL), fsm.MaxName)
+	require(len(o.PeerAdvertise) <= peer.MaxAddr && len(o.PeerAddr) <= peer.MaxAddr,
 		"peer address of %d bytes: want at most %d", max(len(o.PeerAdvertise), len(o.PeerAddr)), peer.MaxAddr)
 	hasAllTLSFiles := o.PeerTLS.Cert != "" && o.PeerTLS.Key != "" && o.PeerTLS.CA != ""
-	bad(!o.PeerTLS.Set() || hasAllTLSFiles,
+	require(!o.PeerTLS.Set() || hasAllTLSFiles,
 		"peer TLS with certificate %q, key %q, CA %q: want all three or none",
 		o.PeerTLS.Cert, o.PeerTLS.Key, o.PeerTLS.CA)
 	for prefix, h := range o.PeerHandlers {
-		bad(h != nil && strings.HasPrefix(prefix, "/") && strings.HasSuffix(prefix, "/") && len(prefix) > 1 &&
-			!strings.HasPrefix(prefix, "/cluster/"),
+		isDirectory := strings.HasPrefix(prefix, "/") && strings.HasSuffix(prefix, "/") && len(prefix) > 1
+		isReserved := strings.HasPrefix(prefix, "/cluster/")
+		require(h != nil && isDirectory && !isReserved,
 			"peer handler for %q: want a handler, and a path like \"/rest/\" that is not the node's own", prefix)
 	}
 	for _, u := range o.Join {
 		parsed, err := url.Parse(u)
-		bad(err == nil && isHTTP(parsed) && parsed.Host != "",
+		require(err == nil && isHTTP(parsed) && parsed.Host != "",
 			"replica %q to join: want a REST URL, like http://host:9000", u)
 	}
-	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join require a Discover function")
-	bad(len(o.Join) <= members.MaxJoin, "%d replicas to join: want at most %d", len(o.Join), members.MaxJoin)
-	bad(o.BootstrapExpect >= 0,
+	require(len(o.Join) == 0 || o.Discover != nil, "replicas to join require a Discover function")
+	require(len(o.Join) <= members.MaxJoin, "%d replicas to join: want at most %d", len(o.Join), members.MaxJoin)
+	require(o.BootstrapExpect >= 0,
 		"bootstrap expect %d: want the number of replicas that form a cluster, or 0 to form none", o.BootstrapExpect)
 	if !InCluster(o.DataDir) {
 		all = append(all, o.validateFirstStart()...)
 	}
-	bad(o.FormatLevel >= registry.Level1 && o.FormatLevel <= registry.NewestLevel,
+	require(o.FormatLevel >= registry.Level1 && o.FormatLevel <= registry.NewestLevel,
 		"format level %d: this build supports %d to %d", o.FormatLevel, registry.Level1, registry.NewestLevel)
-	bad(o.TimingFactor >= 0.4 && o.TimingFactor <= 20,
+	require(o.TimingFactor >= 0.4 && o.TimingFactor <= 20,
 		"timing factor %v: want 0.4 to 20 (with a lower factor, ordinary pauses of a host look like a failed leader)",
 		o.TimingFactor)
-	bad(o.SnapshotThreshold >= 16, "snapshot threshold %d: want at least 16 entries", o.SnapshotThreshold)
-	bad(2*o.TrailingLogs >= 3*o.SnapshotThreshold,
+	require(o.SnapshotThreshold >= 16, "snapshot threshold %d: want at least 16 entries", o.SnapshotThreshold)
+	require(2*o.TrailingLogs >= 3*o.SnapshotThreshold,
 		"trailing logs %d: want at least 1.5 times the snapshot threshold %d, so that the previous snapshot can "+
 			"replace a damaged one", o.TrailingLogs, o.SnapshotThreshold)
-	bad(o.SnapshotBytes >= 1<<20, "snapshot bytes %d: want at least 1 MiB", o.SnapshotBytes)
-	bad(o.SnapshotInterval >= 5*time.Millisecond, "snapshot interval %v: want at least 5ms", o.SnapshotInterval)
-	bad(o.MaxEntry >= 1024 && o.MaxEntry <= boltlog.MaxEntry,
+	require(o.SnapshotBytes >= 1<<20, "snapshot bytes %d: want at least 1 MiB", o.SnapshotBytes)
+	require(o.SnapshotInterval >= 5*time.Millisecond, "snapshot interval %v: want at least 5ms", o.SnapshotInterval)
+	require(o.MaxEntry >= 1024 && o.MaxEntry <= boltlog.MaxEntry,
 		"largest entry %d: want 1 KiB to %d bytes", o.MaxEntry, boltlog.MaxEntry)
-	bad(o.MaxInFlight >= 1, "entries in flight %d: want at least 1", o.MaxInFlight)
-	bad(o.MinFreeBytes >= -1, "minimum free disk space %d: want a number of bytes, or -1 for no minimum",
+	require(o.MaxInFlight >= 1, "entries in flight %d: want at least 1", o.MaxInFlight)
+	require(o.MinFreeBytes >= -1, "minimum free disk space %d: want a number of bytes, or -1 for no minimum",
 		o.MinFreeBytes)
-	bad(o.StoreTimeout > 0, "log store timeout %v: want a positive duration", o.StoreTimeout)
+	require(o.StoreTimeout > 0, "log store timeout %v: want a positive duration", o.StoreTimeout)
 	host, _, err := net.SplitHostPort(o.PeerAddr)
-	bad(err == nil, "peer address %q: want host:port", o.PeerAddr)
+	require(err == nil, "peer address %q: want host:port", o.PeerAddr)
 	if o.PeerAdvertise == "" {
-		bad(err != nil || !loopback.IsWildcard(host),
+		require(err != nil || !loopback.IsWildcard(host),
 			"other replicas cannot connect to peer address %q: also set the address to advertise (--peer-advertise)",
 			o.PeerAddr)
 	} else {
 		host, port, err := net.SplitHostPort(o.PeerAdvertise)
-		bad(err == nil && !loopback.IsWildcard(host) && port != "0",
+		require(err == nil && !loopback.IsWildcard(host) && port != "0",
 			"advertised peer address %q: want a host:port that other replicas can dial", o.PeerAdvertise)
 	}
 	for i, task := range o.LeaderTasks {
-		bad(task.Name != "" && task.Run != nil, "leader task %d (%q): want a name and a function", i, task.Name)
+		require(task.Name != "" && task.Run != nil, "leader task %d (%q): want a name and a function", i, task.Name)
 	}
 	if len(all) == 0 {
 		return nil
@@ -335,22 +337,22 @@ func (o Options) Validate() error {
 // validateFirstStart returns the option errors that prevent a replica without data from joining or bootstrapping a
 // cluster.
 func (o Options) validateFirstStart() (all optionErrors) {
-	bad := all.check
+	require := all.require
 	named := len(o.Join)
-	bad(!o.NoVote || len(o.Join) > 0,
+	require(!o.NoVote || len(o.Join) > 0,
 		"--no-vote without replicas to join: list the replicas of the cluster in --join")
-	bad(!o.NoVote || o.BootstrapExpect < 2,
+	require(!o.NoVote || o.BootstrapExpect < 2,
 		"--no-vote with --bootstrap-expect=%d: replicas that form a cluster must vote; remove one of the two flags",
 		o.BootstrapExpect)
 	if o.BootstrapExpect < 2 {
 		return all
 	}
-	bad(len(o.Join) > 0,
+	require(len(o.Join) > 0,
 		"bootstrap expect %d without replicas to join: list all of them in --join, with the same list on each replica",
 		o.BootstrapExpect)
-	bad(len(o.Join) == 0 || o.BootstrapExpect <= named+1,
+	require(len(o.Join) == 0 || o.BootstrapExpect <= named+1,
 		"bootstrap expect %d, but only %d replicas are listed in --join: list all of them", o.BootstrapExpect, named)
-	bad(2*o.BootstrapExpect > named,
+	require(2*o.BootstrapExpect > named,
 		"bootstrap expect %d of %d replicas listed in --join could form two clusters: want at least %d",
 		o.BootstrapExpect, named, named/2+1)
 	return all

@@ -96,7 +96,7 @@ func (n *Node) repair(ctx context.Context) error {
 	if err := n.switchToSnapshot(ctx, sink); err != nil {
 		return err
 	}
-	// Reads must not go back in time, unless what they saw has been discarded.
+	// Reads stay blocked until the replica has applied its history again, so that they do not go back in time.
 	ctx, cancel := context.WithTimeout(ctx, replayTimeout)
 	defer cancel()
 	_ = n.machine.WaitApplied(ctx, n.history.get().Index) // A slow replica is then merely behind.
@@ -125,9 +125,12 @@ func (n *Node) awaitOtherLeader(ctx context.Context) (peer.Target, error) {
 // state may be the only copy of acknowledged writes.
 func (n *Node) saveDivergedState() error {
 	d := n.monitor.Diverged()
-	hasGivenUp := d != nil && !d.Conflict && d.Obstacle != ""
-	if d == nil || d.Saved != "" || n.opts.SaveDiverged == nil || hasGivenUp {
+	if d == nil || d.Saved != "" || n.opts.SaveDiverged == nil {
 		return nil
+	}
+	isRetry := d.Obstacle != ""
+	if isRetry && !d.Conflict {
+		return nil // The first attempt could not save the state, and the repair does not depend on it.
 	}
 	path, err := n.saveState()
 	switch {
@@ -142,7 +145,7 @@ func (n *Node) saveDivergedState() error {
 	return nil
 }
 
-// saveState passes a snapshot without token IDs to Settings.Save.
+// saveState passes a snapshot without token IDs to Options.SaveDiverged.
 func (n *Node) saveState() (path string, err error) {
 	ctx, cancel := context.WithTimeout(n.lifetime, replayTimeout)
 	defer cancel()
@@ -288,16 +291,16 @@ func (n *Node) settleRepair() error {
 func (n *Node) alignLog(snapshot disk.EntryID) error {
 	entry, ok := n.lookup(snapshot.Index)
 	hasOtherTerm := ok && entry.Term != snapshot.Term
-	foreign := n.monitor.Diverged().IsConflict() || hasOtherTerm
+	isForeignLog := n.monitor.Diverged().IsConflict() || hasOtherTerm
 	committed, _ := n.resources.committed.Load() // A damaged record is replaced.
-	if foreign || committed.Index < snapshot.Index {
+	if isForeignLog || committed.Index < snapshot.Index {
 		committed = snapshot
 	}
 	if err := errors.Join(n.resources.committed.Save(committed), n.resources.committed.Sync()); err != nil {
 		return err
 	}
 	last, err := n.store.LastIndex()
-	if err == nil && foreign && last > snapshot.Index {
+	if err == nil && isForeignLog && last > snapshot.Index {
 		err = n.cachedLog.DeleteRange(snapshot.Index+1, last)
 	}
 	if err != nil {

@@ -189,7 +189,8 @@ func (n *Node) sendReport() time.Duration {
 	if n.diverged() != nil || n.instance.Load() != instance {
 		return reportInterval
 	}
-	if response.Points && response.Term >= r.Term && response.Commit < applied {
+	leaderLacksAppliedEntries := response.Points && response.Term >= r.Term && response.Commit < applied
+	if leaderLacksAppliedEntries {
 		// Restored replicas reuse term numbers, so the leader's Raft messages may not reveal the conflict.
 		n.monitor.Consider(raftnet.Leader{ID: leader.ID, Term: response.Term, Established: true}, response.Commit+1,
 			receivedAt)

@@ -24,24 +24,25 @@ func (n *Node) checkState() error {
 	list, listErr := p.snapshots.List()
 	term, termErr := n.readStable(raftTermKey)
 	vote, voteErr := n.readStable(raftVoteKey)
-	hadLog, hadErr := p.dir.Read(disk.LogStoreFile)
-	if err := errors.Join(lastErr, listErr, termErr, voteErr, hadErr); err != nil {
+	logMarker, markerErr := p.dir.Read(disk.LogStoreFile)
+	if err := errors.Join(lastErr, listErr, termErr, voteErr, markerErr); err != nil {
 		return err
 	}
-	if hadLog == "" { // from its first entry on, an empty log counts as lost (I7)
+	hadEntries := logMarker != ""
+	if !hadEntries { // Write the marker with the first entry. From then on, an empty log counts as lost (I7).
 		n.store.Begin = func() error { return p.dir.Write(disk.LogStoreFile, n.opts.LogStore) }
 	}
 	if last == 0 && len(list) == 0 {
 		createsLog := n.membership.HasCommitted() || len(p.bootstrap.Servers) > 0
+		// Raft creates a log with two writes: first term 1, then the first entry. A process that ends between them
+		// leaves a term without a log, and Raft then refuses to create the log. If this node has not voted, no other
+		// node knows of the log, so the term can be reset.
+		creationWasInterrupted := createsLog && term == 1 && vote == 0
 		switch {
-		case term == 1 && vote == 0 && createsLog:
-			// raft creates a new log with two writes: first term 1, then the first entry. A process that
-			// ends between them leaves a term without a log, and raft refuses to create a log where there
-			// is a term. This node was to create it and has not voted. So no other node knows of the log,
-			// and the term has no meaning.
+		case creationWasInterrupted:
 			n.log.Info("Raft log creation was interrupted in an earlier run; creating the log again", "node", n.id)
 			return n.store.SetUint64(raftTermKey, 0)
-		case hadLog != "":
+		case hadEntries:
 			return errors.New("the log had entries, but now it is empty and there is no snapshot")
 		}
 		return nil
@@ -60,12 +61,15 @@ func (n *Node) checkState() error {
 				e.Index, newest.Index)
 		}
 	}
-	if term < newest.Term { // The node's vote is lost, unless the node has never run.
-		backup, err := p.dir.Read(disk.RestoredFile)
-		switch {
-		case err != nil:
+	// A term older than the newest entry means that the vote was lost, unless the directory was created from a backup
+	// and has not been used yet.
+	if term < newest.Term {
+		restoredAt, err := p.dir.Read(disk.RestoredFile)
+		if err != nil {
 			return err
-		case backup == "" || last > 0:
+		}
+		isUnusedRestore := restoredAt != "" && last == 0
+		if !isUnusedRestore {
 			return fmt.Errorf("its last entry is of term %d, but the vote is of term %d", newest.Term, term)
 		}
 		// Raft would start at term 1, and reuse terms that the state already contains.
@@ -73,7 +77,7 @@ func (n *Node) checkState() error {
 			return err
 		}
 	}
-	return n.store.RecordEntries() // for the next start; the store records new ones
+	return n.store.RecordEntries() // Write the marker now if a crash has prevented that.
 }
 
 // readStable returns a number from Raft's stable store, or 0 if the key is absent.
@@ -128,8 +132,8 @@ func (n *Node) loadCommitIndex() disk.EntryID {
 
 // applyCommitted makes a new instance of Raft apply the log up to the end of the history.
 //
-// No request of another replica has reached it yet, so no leader is known that the request could replace. If an
-// election raises the term first, raft ignores it.
+// It does so with an AppendEntries request that names no leader. That is safe, because the instance has not heard from
+// another replica yet, and so has no leader to forget. If an election raises the term first, Raft ignores the request.
 func (n *Node) applyCommitted() {
 	if end := n.history.get().Index; end > n.machine.Applied() {
 		n.resources.transport.Commit(n.raft().CurrentTerm(), end)

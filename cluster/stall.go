@@ -32,8 +32,9 @@ type commitWatch struct {
 	shedClients atomic.Bool  // writes are stalled here, but not at the leader
 
 	mu sync.Mutex
-	// forwarded has the entries that this replica is trying to commit through the leader, by their first byte. A retry
-	// submits the same slice. Each entry is tracked by itself, because small ones can succeed while a large one fails.
+	// forwarded has the entries that this replica is trying to commit through the leader, by the address of their
+	// first byte, because a retry submits the same slice. Each entry is tracked separately, because small ones can
+	// succeed while a large one fails.
 	forwarded map[*byte]*forwardedEntry
 	// proposals has the start times of this replica's pending proposals, oldest first.
 	proposals list.List
@@ -131,12 +132,15 @@ func (n *Node) watchCommits() {
 	for backoff.Sleep(n.lifetime, fitnessInterval) {
 		r := n.raft()
 		leading := r.State() == raft.Leader
-		if index := r.CommitIndex(); !leading || index != committed || index >= r.LastIndex() {
+		index := r.CommitIndex()
+		isLogStalled := leading && index == committed && index < r.LastIndex()
+		if !isLogStalled {
 			committed = index
 			advancedAt = time.Now()
 		}
 		oldest := max(n.commits.oldestForward(), time.Since(advancedAt))
-		wait = min(oldest, n.view.leaderKnownFor(), wait+time.Second) // A pause of this process does not count.
+		// The wait grows by at most a second per iteration, so that a pause of this process does not count.
+		wait = min(oldest, n.view.leaderKnownFor(), wait+time.Second)
 		n.commits.wait.Store(int64(wait))
 		n.commits.shedClients.Store(!leading && wait >= statecheck.MaxCommitWait && n.leaderCommitsFaster(wait))
 	}

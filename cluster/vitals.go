@@ -154,7 +154,8 @@ func (n *Node) pollVitals() {
 		_, leaderChanged := n.view.get()
 		for _, member := range n.beginPolls() {
 			polls.Go(func() {
-				withheld := n.membership.Withheld() != nil // It cannot reach any member then.
+				// A replica that is withheld as a possible copy sends no requests, so its polls do not count.
+				withheld := n.membership.Withheld() != nil
 				n.poll(n.lifetime, member)
 				n.judgeChecks()
 				n.vitals.mu.Lock()
@@ -171,7 +172,8 @@ func (n *Node) pollVitals() {
 		n.trackProgress()
 		interval := vitalsRetryInterval
 		lacksDigests := n.judgeChecks()
-		if awaited := lacksDigests && n.digestsDue(); n.clock.Synced() && !awaited {
+		awaitsDigests := lacksDigests && n.digestsDue()
+		if n.clock.Synced() && !awaitsDigests {
 			interval = vitalsInterval
 			leaderChanged = nil
 		}
