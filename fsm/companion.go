@@ -57,7 +57,8 @@ func (r *snapshotReader) startCompanionLoad(payload []byte) error {
 	if r.localDir == "" {
 		return nil
 	}
-	if len(payload) == 1 && r.parts == 1 {
+	isFirstSection := r.parts == 1
+	if isFirstSection && len(payload) == 1 {
 		if i := planeIndex(r.opts.Planes, payload[0]); i >= 0 {
 			if loader, ok := r.planes[i].(companion.Loader); ok {
 				r.companionLoad.Go(func() error { return loader.LoadCompanion(r.localDir) })
@@ -97,23 +98,35 @@ func Complete(file io.ReaderAt, size int64, openContent func() (io.Reader, int64
 		return nil, 0, err
 	}
 
-	var contents Contents
-	var sections uint64
-	contents.codeEndSection(&codec.Fields{In: &codec.Reader{Data: endPayload}}, &sections)
-	added := (contentSize + contentPerSection - 1) / contentPerSection
-	sections += uint64(added) - 1
+	// The complete form omits the companion section, has the content as further plane sections, and therefore needs
+	// a new end section.
+	contentSections := (contentSize + contentPerSection - 1) / contentPerSection
 	var end bytes.Buffer
 	out := newSectionWriter(&end)
+	writeCompleteEnd(out, endPayload, contentSections)
+	added := &planeSections{plane: plane[0], content: content, left: contentSize, out: out}
+	out.w = &added.pending
+
+	header := bytes.NewReader(head[:snapshotHeaderSize])
+	body := io.NewSectionReader(file, bodyStart, bodyEnd-bodyStart)
+	const planeSectionOverhead = sectionHeaderSize + 1 // the header and the plane's number
+	addedSize := contentSize + contentSections*planeSectionOverhead
+	completeSize := header.Size() + body.Size() + addedSize + int64(end.Len())
+	return io.MultiReader(header, body, added, &end), completeSize, nil
+}
+
+// writeCompleteEnd writes the end section of a snapshot's complete form. It differs from the local form's, whose
+// payload is given, only in the number of sections.
+func writeCompleteEnd(out *sectionWriter, localPayload []byte, contentSections int64) {
+	var contents Contents
+	var sections uint64
+	contents.codeEndSection(&codec.Fields{In: &codec.Reader{Data: localPayload}}, &sections)
+	sections += uint64(contentSections)
+	sections-- // the companion section
 	f := codec.Fields{Out: out.buf}
 	contents.codeEndSection(&f, &sections)
 	out.buf = f.Out
 	out.flush(sectionEnd)
-
-	middle := &planeSections{plane: plane[0], content: content, left: contentSize, out: out}
-	out.w = &middle.pending
-	completeSize := bodyEnd - companionSectionSize + contentSize + added*(sectionHeaderSize+1) + int64(end.Len())
-	return io.MultiReader(bytes.NewReader(head[:snapshotHeaderSize]),
-		io.NewSectionReader(file, bodyStart, bodyEnd-bodyStart), middle, &end), completeSize, nil
 }
 
 // findEndSection follows the section headers from the second section, which begins at offset, to the end section. It

@@ -26,36 +26,69 @@ type entrySpec struct {
 func newEntrySpec[T any](
 	name string, oldest, newest uint8, minLevel int, fields func(*T, *codec.Fields), apply func(*FSM, T) any,
 ) entrySpec {
-	return entrySpec{name, oldest, newest, minLevel, func(_ *decoder, body *codec.Reader, version uint8) any {
-		var value T
-		fields(&value, &codec.Fields{In: body, Version: int(version)})
-		return value
-	}, func(f *FSM, value any) any { return apply(f, value.(T)) }}
+	return entrySpec{
+		name: name, oldest: oldest, newest: newest, minLevel: minLevel,
+		decode: func(_ *decoder, body *codec.Reader, version uint8) any {
+			var value T
+			fields(&value, &codec.Fields{In: body, Version: int(version)})
+			return value
+		},
+		apply: func(f *FSM, value any) any { return apply(f, value.(T)) },
+	}
 }
 
-// entrySpecs holds the spec of each core entry type. For the entry types of planes, see planeEntrySpec.
+// entrySpecs holds the spec of each core entry type. For the entry types of planes, see planeEntrySpec. The two numbers
+// in each call of newEntrySpec are the oldest and the newest version that this build reads.
 var entrySpecs = map[Type]entrySpec{
-	TypeWorkerBatch: {"worker batch", 1, 1, registry.Level1, (*decoder).checkBatch,
-		func(f *FSM, v any) any { return f.applyWorkerBatch(v.(*codec.Reader)) }},
+	TypeWorkerBatch: {
+		name: "worker batch", oldest: 1, newest: 1, minLevel: registry.Level1,
+		decode: (*decoder).checkBatch,
+		apply:  func(f *FSM, body any) any { return f.applyWorkerBatch(body.(*codec.Reader)) },
+	},
+
 	TypeTermBegin: newEntrySpec("term begin", 1, 1, registry.Level1, (*registry.TermBegin).Fields,
 		func(f *FSM, t registry.TermBegin) any { return f.Registry().BeginTerm(t) }),
-	TypeLivenessReport: {"lease", 1, 1, registry.Level1, (*decoder).decodeLivenessReport,
-		func(f *FSM, v any) any { f.Registry().ApplyLivenessReport(v.(registry.LivenessReport)); return nil }},
+
+	TypeLivenessReport: {
+		name: "lease", oldest: 1, newest: 1, minLevel: registry.Level1,
+		decode: (*decoder).decodeLivenessReport,
+		apply: func(f *FSM, report any) any {
+			f.Registry().ApplyLivenessReport(report.(registry.LivenessReport))
+			return nil
+		},
+	},
+
 	// Version 2 adds the command's options.
 	TypeCreateEvent: newEntrySpec("create event", 1, 2, registry.Level11, (*registry.EventCreate).Fields,
 		func(f *FSM, e registry.EventCreate) any { return f.Registry().CreateEvent(e) }),
+
 	TypeRunEvent: newEntrySpec("run event", 1, 1, registry.Level1, (*registry.EventRun).Fields,
 		func(f *FSM, e registry.EventRun) any { return f.Registry().RunEvent(e) }),
+
 	// Version 2 adds the data that is needed to confirm the operation by cache events.
 	TypeFinishEvent: newEntrySpec("finish event", 1, 2, registry.Level1, (*registry.EventFinish).Fields,
 		func(f *FSM, e registry.EventFinish) any { return f.Registry().FinishEvent(e) }),
+
 	TypeSetMember: newEntrySpec("set member", 2, 2, registry.Level1, (*registry.Member).Fields,
-		func(f *FSM, m registry.Member) any { f.Registry().SetMember(m); return nil }),
+		func(f *FSM, m registry.Member) any {
+			f.Registry().SetMember(m)
+			return nil
+		}),
+
 	TypeRemoveMember: newEntrySpec("remove member", 1, 1, registry.Level1, (*RemoveMember).fields,
-		func(f *FSM, m RemoveMember) any { f.Registry().RemoveMember(m.NodeID); return nil }),
+		func(f *FSM, m RemoveMember) any {
+			f.Registry().RemoveMember(m.NodeID)
+			return nil
+		}),
+
 	TypeRaiseLevel: newEntrySpec("raise level", 1, 1, registry.Level1, (*RaiseLevel).fields,
-		func(f *FSM, r RaiseLevel) any { f.Registry().RaiseLevel(r.Level); return nil }),
+		func(f *FSM, r RaiseLevel) any {
+			f.Registry().RaiseLevel(r.Level)
+			return nil
+		}),
+
 	TypeReplace: newEntrySpec("replace state", 1, 1, registry.Level2, (*Replace).fields, (*FSM).applyReplace),
+
 	TypeEventEffects: newEntrySpec("event effects", 1, 1, registry.Level8, (*registry.EventEffects).Fields,
 		func(f *FSM, e registry.EventEffects) any { return f.Registry().RecordEffects(e) }),
 }

@@ -26,6 +26,12 @@ const (
 	recRegisterIdentified = 9
 )
 
+// The parts of a tag byte.
+const (
+	tagKindMask   = 0x0f
+	tagFlagsShift = 4
+)
+
 // recordCodec encodes or decodes the records of one worker batch in order. Its code methods decode if f.In is set,
 // and encode otherwise.
 type recordCodec struct {
@@ -57,14 +63,15 @@ func (x *recordCodec) codeHeader(f *codec.Fields, b *WorkerBatch, count int) int
 // returned as a *registry.Ops to avoid an allocation. That value and all key slices are valid only until the next
 // call.
 func (x *recordCodec) decodeNext() any {
-	switch tag := x.f.In.Byte(); tag & 0x0f {
+	tag := x.f.In.Byte()
+	switch kind := tag & tagKindMask; kind {
 	case recOps:
 		x.currentOps = registry.Ops{}
 		x.codeOps(&x.currentOps)
 		return &x.currentOps
 	case recRegister, recRegisterScoped, recRegisterVersioned, recRegisterIdentified:
-		g := registry.Registration{SeparatesScopes: tag&0x0f == recRegisterScoped}
-		x.codeRegister(tag&0x0f, &g)
+		g := registry.Registration{SeparatesScopes: kind == recRegisterScoped}
+		x.codeRegister(kind, &g)
 		return g
 	case recDeregister:
 		return decodeRecord(x.codeDeregister)
@@ -170,9 +177,14 @@ func (x *recordCodec) codeSyncHeader(kind byte, s *registry.StreamRef, at *regis
 // codeTag encodes or decodes a record's tag byte. When decoding, decodeNext has already consumed the byte, so
 // codeTag only extracts the flags. An unknown flag is an error.
 func (x *recordCodec) codeTag(kind byte, flags ...*bool) {
-	if c := x.f.In; c == nil {
-		x.f.Out = append(x.f.Out, kind|byte(codec.Pack(flags...))<<4)
-	} else if tag := c.Data[c.Off-1]; !codec.Unpack(uint64(tag>>4), flags...) {
+	c := x.f.In
+	if c == nil {
+		x.f.Out = append(x.f.Out, kind|byte(codec.Pack(flags...))<<tagFlagsShift)
+		return
+	}
+	tag := c.Data[c.Off-1]
+	allKnown := codec.Unpack(uint64(tag>>tagFlagsShift), flags...)
+	if !allKnown {
 		x.failUnknownTag(tag)
 	}
 }
@@ -225,7 +237,8 @@ func (x *recordCodec) codeEvictBitmap(m *registry.Bitmap, n int) {
 	if c := x.f.In; c != nil {
 		b := c.Bytes(size)
 		*m = b
-		if c.Err == nil && n%8 != 0 && b[size-1]>>(n%8) != 0 {
+		hasExtraBits := c.Err == nil && n%8 != 0 && b[size-1]>>(n%8) != 0
+		if hasExtraBits {
 			c.Fail("evict bitmap has bits beyond operation %d", n)
 		} else if !anyBitSet(b, n) {
 			c.Fail("evict bitmap is empty")
@@ -237,15 +250,18 @@ func (x *recordCodec) codeEvictBitmap(m *registry.Bitmap, n int) {
 	out := x.f.Out[at:]
 	copy(out, *m)
 	if n%8 != 0 {
-		out[size-1] &= 1<<(n%8) - 1
+		out[size-1] &= lastByteMask(n)
 	}
 }
+
+// lastByteMask returns the bits that a bitmap of n bits uses in its last byte, if n is not a multiple of 8.
+func lastByteMask(n int) byte { return 1<<(n%8) - 1 }
 
 // anyBitSet reports whether any of the first n bits of m is set.
 func anyBitSet(m registry.Bitmap, n int) bool {
 	for i, v := range m[:min(len(m), (n+7)/8)] {
 		if i == n/8 {
-			v &= 1<<(n%8) - 1
+			v &= lastByteMask(n)
 		}
 		if v != 0 {
 			return true
