@@ -15,7 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file gathers the evidence about the workers' addresses, on which package addresses and the status rely.
+// This file checks whether the workers can be reached at the addresses that they have registered. Package addresses and
+// the status use the results.
 
 const (
 	addressCheckInterval = time.Second
@@ -87,7 +88,8 @@ func (a *addressChecker) update() (due []*addressCheck) {
 		}
 		isRunning := micros(now)-max(claim.LastHeard, claim.LastEvent) <= registry.DefaultSuspectAfter
 		isReported := verdict != "" || c.peerReason != ""
-		if !c.done && claim.Port != 0 && !time.Now().Before(c.nextAt) && (isRunning || isReported) {
+		isWorthChecking := claim.Port != 0 && (isRunning || isReported)
+		if isWorthChecking && !c.done && !time.Now().Before(c.nextAt) {
 			due = append(due, c)
 		}
 	}
@@ -103,16 +105,24 @@ func (a *addressChecker) update() (due []*addressCheck) {
 	return due[:min(len(due), maxAddressChecks)]
 }
 
-// priority puts the confirmation of a failure first, so that the first report is early even in a large fleet.
+// The priorities of checks, the most urgent first. Confirming a failure comes before new checks, so that the first
+// unreachable worker is reported early even in a large fleet.
+const (
+	confirmingCheck = iota
+	firstCheck
+	repeatedCheck
+)
+
 func (c *addressCheck) priority() int {
 	switch {
 	case c.reached: // Only its P2P port is in doubt.
+		return repeatedCheck
 	case c.failures == 1:
-		return 0
+		return confirmingCheck
 	case c.failures == 0:
-		return 1
+		return firstCheck
 	}
-	return 2
+	return repeatedCheck
 }
 
 // verdict returns the reason why a worker is unreachable, or "". A failed check also results from an engine that has
@@ -123,7 +133,9 @@ func (c *addressCheck) verdict(claim registry.Claim, now time.Time) string {
 	}
 	wasNew := micros(c.firstFailure.Add(-newWorkerTime)) < claim.Registered
 	sendsNoHeartbeats := !c.worker.Beats && now.Sub(c.firstFailure) >= newWorkerTime
-	if addresses.IsAliveAfter(&claim, micros(c.firstFailure)) || wasNew && sendsNoHeartbeats {
+	isKnownToHaveRun := addresses.IsAliveAfter(&claim, micros(c.firstFailure))
+	isAssumedToHaveRun := wasNew && sendsNoHeartbeats
+	if isKnownToHaveRun || isAssumedToHaveRun {
 		return c.reason
 	}
 	return ""
@@ -190,7 +202,9 @@ func shortReason(err error) string {
 // contestedWorkers caches the result of addresses.Book.Contested. Only runPeriodicTasks uses it.
 type contestedWorkers struct {
 	workers []registry.Claim
-	fleet   registry.Micros // the sum of all registration times when workers was computed; 0 if it is outdated
+	// fingerprint is the sum of all registration times when workers was computed, so it changes when a worker registers
+	// or is removed. It is 0 if workers is outdated.
+	fingerprint registry.Micros
 }
 
 // confirmContestedWorkers records a contact for each worker that seems to have been replaced at its address, but whose
@@ -198,18 +212,18 @@ type contestedWorkers struct {
 // receive the commands for its supposed successor.
 func (s *Server) confirmContestedWorkers(contested *contestedWorkers) {
 	reg := s.opts.State.Registry()
-	var fleet registry.Micros
+	var fingerprint registry.Micros
 	for claim := range reg.Claims() {
-		fleet += claim.Registered
+		fingerprint += claim.Registered
 	}
-	if fleet != contested.fleet {
+	if fingerprint != contested.fingerprint {
 		contested.workers = addresses.Read(reg).Contested()
-		contested.fleet = fleet
+		contested.fingerprint = fingerprint
 	}
 	for _, w := range contested.workers {
 		if s.senders.get(w.WorkerRef).connection.responds() {
 			s.recordContact(w.WorkerRef, micros(s.opts.Now()), false)
-			contested.fleet = 0
+			contested.fingerprint = 0
 		}
 	}
 }

@@ -73,9 +73,12 @@ type batch struct {
 
 // waiter is a callback for the outcome of a record or of a whole batch.
 type waiter struct {
-	record int // index of the record in its batch; -1 for the whole batch
+	record int // index of the record in its batch, or wholeBatch
 	notify func(outcome)
 }
+
+// wholeBatch is the record index of a waiter that waits for all records of its batch.
+const wholeBatch = -1
 
 // waiterBytes is the approximate memory of a waiter, including its callback and the pending request. It dominates the
 // size of a registration, which takes only 20 bytes in the log.
@@ -135,9 +138,11 @@ func (q *batcher) add(prio priority, ops int, put func(*fsm.Batch) int, notify f
 func (q *batcher) barrier(notify func(outcome)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	w := waiter{-1, notify}
-	switch n := len(q.sealed); {
-	case q.full(priorityRequest), q.closed && n == 0 && q.records.Records() == 0:
+	w := waiter{record: wholeBatch, notify: notify}
+	n := len(q.sealed)
+	isDrained := q.closed && n == 0 && q.records.Records() == 0
+	switch {
+	case q.full(priorityRequest), isDrained:
 		notify(outcome{})
 		return
 	case q.records.Records() > 0:

@@ -7,17 +7,19 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// An engine that exits before its first heartbeat looks like one that sends none. If it has no P2P port either, a
-// failed probe cannot tell it from an idle engine behind a firewall. This file adds the evidence that lets it expire
-// nevertheless: it holds no chunks, and nothing shows that it has outlived its start.
+// A worker that exits before its first heartbeat looks like one that is configured to send none. If it has no P2P port
+// either, a failed probe cannot tell it from an idle worker behind a firewall, so it would never expire. This file lets
+// such a worker expire if its engine holds no chunks and the worker has not been seen since its startup.
 
-// startupTime is how long after its registration a worker must give a sign of life to have outlived its start.
-// LMCache sends the first heartbeat after 10 s. It is shorter than the silence after which probes count.
+// startupTime is how long after its registration a worker counts as starting. LMCache sends the first heartbeat after
+// 10 s. startupTime is shorter than registry.DefaultSuspectAfter, the silence after which failed probes count.
 const startupTime = registry.Micros(45 * time.Second / time.Microsecond)
 
 // mayHaveExitedEarly reports whether a worker without a P2P port may have exited while its engine was starting.
 func mayHaveExitedEarly(reg *registry.Registry, w registry.WorkerInfo) bool {
-	if w.Beats || w.Unverified || w.Port <= 0 || peerURL(w) != "" || w.LastHeard-w.Registered >= startupTime {
+	hasOnlyCommandPort := w.Port > 0 && peerURL(w) == ""
+	wasSeenAfterStartup := w.LastHeard-w.Registered >= startupTime
+	if w.Beats || w.Unverified || !hasOnlyCommandPort || wasSeenAfterStartup {
 		return false
 	}
 	// Some ranks of a running engine never store anything.
@@ -31,7 +33,9 @@ func (s *Server) confirmStartedWorkers() {
 	now := micros(s.opts.Now())
 	var unconfirmed []registry.WorkerRef
 	for c := range reg.Claims() {
-		if c.PeerInitURL == "" && c.LastHeard-c.Registered < startupTime && now-c.Registered >= startupTime {
+		isStartupOver := now-c.Registered >= startupTime
+		wasSeenAfterStartup := c.LastHeard-c.Registered >= startupTime
+		if c.PeerInitURL == "" && isStartupOver && !wasSeenAfterStartup {
 			unconfirmed = append(unconfirmed, c.WorkerRef)
 		}
 	}

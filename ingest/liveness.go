@@ -31,6 +31,9 @@ const leftoverWait = registry.Micros(15 * time.Second / time.Microsecond)
 // maxTimeAhead is how far the difference between the replicas' clocks can put a worker's times ahead of the leader's.
 const maxTimeAhead = registry.Micros(clustertime.MaxSkew / time.Microsecond)
 
+// neverSuspect, as the SuspectAfter of a report, marks no worker as suspect.
+const neverSuspect = -1
+
 // LivenessOptions configures LivenessTask.
 type LivenessOptions struct {
 	Log   Log
@@ -122,19 +125,12 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 	reg := o.State.Registry()
 	totals := reg.Totals()
 	o.reportedAt = min(max(o.reportedAt, since), now) // The clock may have been set back.
-	retentionDue := totals.Events > totals.OpenEvents && now-min(o.reportedAt, totals.Time) >= registry.MaxTick
 	workers := reg.Workers("")
-	// Lookups rank a worker last if it was suspect at the time of the last entry, so that time must advance.
-	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
-		return now-w.LastHeard > registry.DefaultSuspectAfter && totals.Time-w.LastHeard <= registry.DefaultSuspectAfter
-	})
-	// After the clock was set back, a report corrects the times that now lie in the future.
-	isAhead := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.LastHeard-now > maxTimeAhead })
 	plan := reportInputs{
 		Now: now, Since: since, Timeout: timeout,
 		SuspectAfter: registry.Micros(o.SuspectAfter.Microseconds()),
 		SyncTimeout:  registry.Micros(o.SyncTimeout.Microseconds()),
-		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || retentionDue || becomesSuspect || isAhead,
+		Waits:        o.registryNeedsTime(totals, workers, now),
 		Workers:      workers,
 		Leftovers:    map[registry.WorkerRef]bool{},
 	}
@@ -176,6 +172,24 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 	return nil
 }
 
+// registryNeedsTime reports whether the registry's time must advance to now, even if no worker has sent anything.
+func (o *livenessReporter) registryNeedsTime(
+	totals registry.Totals, workers []registry.WorkerInfo, now registry.Micros,
+) bool {
+	hasRunningTimeouts := totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0
+	hasFinishedOperations := totals.Events > totals.OpenEvents
+	retentionDue := hasFinishedOperations && now-min(o.reportedAt, totals.Time) >= registry.MaxTick
+	// Lookups rank a worker last only if it was already suspect at the time of the last entry.
+	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
+		wasSuspect := totals.Time-w.LastHeard > registry.DefaultSuspectAfter
+		isSuspect := now-w.LastHeard > registry.DefaultSuspectAfter
+		return isSuspect && !wasSuspect
+	})
+	// After the clock was set back, a report corrects the times that now lie in the future.
+	isAhead := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.LastHeard-now > maxTimeAhead })
+	return hasRunningTimeouts || retentionDue || becomesSuspect || isAhead
+}
+
 // splitReport splits a liveness report into entries of about maxBytes. The last-seen times come first and the expiries
 // last, so that no worker expires before all last-seen times are committed.
 func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessReport {
@@ -184,7 +198,7 @@ func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessRep
 	blank.Expired = nil
 	parts := []registry.LivenessReport{blank}
 	room := maxBytes
-	with := func(w registry.WorkerRef) *registry.LivenessReport {
+	partFor := func(w registry.WorkerRef) *registry.LivenessReport {
 		cost := len(w.Instance) + reportBytesPerWorker
 		if cost > room {
 			parts = append(parts, blank)
@@ -194,11 +208,11 @@ func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessRep
 		return &parts[len(parts)-1]
 	}
 	for _, h := range l.Heard {
-		p := with(h.WorkerRef)
+		p := partFor(h.WorkerRef)
 		p.Heard = append(p.Heard, h)
 	}
 	for _, w := range l.Expired {
-		p := with(w)
+		p := partFor(w)
 		p.Expired = append(p.Expired, w)
 	}
 	return parts
@@ -252,14 +266,11 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 	for _, h := range p.Heard {
 		heard[h.WorkerRef] = h
 	}
-	silence := p.SuspectAfter
-	if silence == 0 {
-		silence = registry.DefaultSuspectAfter
-	}
 	report := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
-	if p.Now-p.Since <= silence { // The workers may have had no replica to report to before this term.
-		silence = -1
-		report.SuspectAfter = -1
+	suspectAfter := cmp.Or(p.SuspectAfter, registry.DefaultSuspectAfter)
+	if p.Now-p.Since <= suspectAfter { // The workers may have had no replica to report to before this term.
+		suspectAfter = neverSuspect
+		report.SuspectAfter = neverSuspect
 	}
 	due := p.Waits
 	for _, w := range p.Workers {
@@ -273,7 +284,9 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 		if hasTimedOut || isLeftover {
 			report.Expired = append(report.Expired, w.WorkerRef)
 		}
-		if silence > 0 && w.Beats && w.Liveness == registry.Alive && p.Now-last > silence {
+		isSilent := suspectAfter > 0 && p.Now-last > suspectAfter
+		becomesSuspect := isSilent && w.Beats && w.Liveness == registry.Alive
+		if becomesSuspect {
 			due = true
 		}
 	}

@@ -78,12 +78,12 @@ func (s *Server) bestPeer(deadline time.Time, query peerQuery) (none lmcache.P2P
 		if !ok {
 			break
 		}
-		answers, tried := s.peers.check(deadline, peer{hit.Instance, hit.PeerInitURL})
-		if answers {
+		responsive, probed := s.peers.check(deadline, peer{hit.Instance, hit.PeerInitURL})
+		if responsive {
 			return lmcache.P2PLayout{InstanceID: hit.Instance, Location: hit.Location, HitChunks: int64(hit.Chunks),
 				PeerInitURL: hit.PeerInitURL}
 		}
-		if !tried {
+		if !probed {
 			break
 		}
 	}
@@ -164,11 +164,11 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 			return false, false
 		}
 	}
-	trying := port.probeDone
+	probeDone := port.probeDone
 	p.numWaiters++
 	p.mu.Unlock()
 	select {
-	case <-trying:
+	case <-probeDone:
 		probed = true
 	case <-time.After(time.Until(deadline)):
 	}
@@ -190,16 +190,17 @@ func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.Wo
 	gone := make(map[registry.WorkerRef]bool)
 	for _, i := range rand.Perm(len(workers)) { // The random order gives every worker a turn.
 		w := workers[i]
-		target, ok := probeTarget(w)
+		target, isConclusive := probeTarget(w)
+		hasOnlyCommandPort := target.url == ""
 		switch port := p.ports[target]; {
-		case !ok && !exitedEarly[i]:
-		case port == nil:
+		case !isConclusive && !exitedEarly[i]: // A probe would prove nothing.
+		case port == nil: // It has not been probed yet.
 			port = new(peerPort)
 			started := p.startProbe(target, port, maxBackgroundProbes)
 			if started {
 				p.ports[target] = port
 			}
-		case target.url == "" && !exitedEarly[i]:
+		case hasOnlyCommandPort && !exitedEarly[i]: // It may be idle behind a firewall.
 		case port.unresponsive && port.probedAt.Sub(port.unresponsiveSince) >= unresponsiveExpiry:
 			gone[w.WorkerRef] = true
 		}
@@ -237,6 +238,7 @@ func peerURL(w registry.WorkerInfo) string {
 	return *w.PeerInitURL
 }
 
+// probe connects to a peer, and returns nil if it responds.
 func (p *peerPorts) probe(ctx context.Context, target peer) error {
 	for _, w := range p.opts.State.Registry().Workers(target.instance) {
 		if peerURL(w) != target.url || w.Unverified {
@@ -256,7 +258,10 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	if err == nil {
 		p.anyReached.Store(true)
 	}
-	gone := errors.Is(err, syscall.ECONNREFUSED) || err != nil && err != errNoEvidence && p.anyReached.Load()
+	// A refused connection always counts. Other failures count only once this replica has reached some engine.
+	isRefused := errors.Is(err, syscall.ECONNREFUSED)
+	hasFailed := err != nil && err != errNoEvidence
+	gone := isRefused || (hasFailed && p.anyReached.Load())
 	if gone || port.unresponsive {
 		p.opts.State.Registry().SetPeerRefuses(target.instance, target.url, gone)
 	}

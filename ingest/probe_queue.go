@@ -81,7 +81,14 @@ func probeTargets(workers []registry.WorkerInfo, now time.Time) (silent, active 
 // probeTarget returns the peer that stands for a worker. ok is false if a probe would prove nothing.
 func probeTarget(w registry.WorkerInfo) (target peer, ok bool) {
 	target = peer{w.Instance, peerURL(w)}
-	return target, !w.Unverified && (target.url != "" || w.Port > 0 && !isAmbiguousHost(w.IP))
+	if w.Unverified {
+		return target, false
+	}
+	if target.url != "" {
+		return target, true
+	}
+	// Only the command port is left, and an ambiguous address may lead to another machine.
+	return target, w.Port > 0 && !isAmbiguousHost(w.IP)
 }
 
 // discardUnused deletes outdated results. Those of silent peers stay, because their age decides whose turn is next.
@@ -103,7 +110,9 @@ func (p *peerPorts) isDue(port *peerPort, now time.Time) bool {
 	case port.probeDone != nil, port.unresponsive:
 		return false
 	}
-	return now.Sub(port.probedAt) > silentProbeInterval || port.inconclusive && p.anyReached.Load()
+	isOutdated := now.Sub(port.probedAt) > silentProbeInterval
+	canBeDecidedNow := port.inconclusive && p.anyReached.Load()
+	return isOutdated || canBeDecidedNow
 }
 
 // due returns the silent peers to probe next, the least recently probed first. The caller holds mu.

@@ -93,22 +93,24 @@ func (p *puller) enqueueOps(of registry.StreamRef, ops []lmcache.KVOp, numbered 
 	})
 }
 
-// syncBatch adds one batch of a full sync, as several records if it is large. Only the last
-// one has the batch's number. The registry adds the keys of the others but continues to
-// wait for the batch, so if a part is given up, the batch counts as missing.
+// syncBatch enqueues one batch of a full sync, as several records if it is large. Only the last record has the batch's
+// ID. The registry adds the keys of the others but keeps waiting for the batch, so the batch counts as missing unless
+// all of its records were enqueued.
 func (p *puller) syncBatch(b registry.SyncBatch, keys []lmcache.Key) error {
-	for id := b.BatchID; ; keys = keys[maxSyncRun:] {
-		last := len(keys) <= maxSyncRun
+	batchID := b.BatchID
+	for {
+		isLast := len(keys) <= maxSyncRun
 		b.BatchID = notAnnounced
-		if last {
-			b.BatchID = id
+		if isLast {
+			b.BatchID = batchID
 		}
 		p.keys = toKeys(p.keys[:0], keys[:min(len(keys), maxSyncRun)])
 		b.Keys = p.keys
 		err := p.s.queue.add(priorityEvent, 0, func(e *fsm.Batch) int { return e.SyncBatch(b) }, nil)
-		if err != nil || last {
+		if err != nil || isLast {
 			return err
 		}
+		keys = keys[maxSyncRun:]
 	}
 }
 
@@ -138,8 +140,7 @@ func (c *runSplitter) split(stream registry.StreamRef, ops []lmcache.KVOp, at re
 	emit func(o registry.Ops, evicts int) error) error {
 	for from := 0; from < len(ops); {
 		end := from + 1
-		for end < len(ops) && end-from < maxRun &&
-			ops[end-1].Seq != math.MaxInt64 && ops[end].Seq == ops[end-1].Seq+1 {
+		for end < len(ops) && end-from < maxRun && areConsecutive(ops[end-1].Seq, ops[end].Seq) {
 			end++
 		}
 		c.keys = c.keys[:0]
@@ -161,6 +162,9 @@ func (c *runSplitter) split(stream registry.StreamRef, ops []lmcache.KVOp, at re
 	}
 	return nil
 }
+
+// areConsecutive reports whether the sequence number b follows a without an overflow.
+func areConsecutive(a, b int64) bool { return a != math.MaxInt64 && b == a+1 }
 
 // toKeys appends keys, converted to the registry's type, to dst.
 func toKeys(dst []registry.Key, keys []lmcache.Key) []registry.Key {

@@ -92,7 +92,8 @@ func (s *Server) enqueueRegistration(reg registry.Registration, prio priority, n
 		log := s.workerLogger(reg.WorkerRef)
 		at := []any{"ip", reg.IP, "port", reg.Port}
 		switch r := o.Result.Register; {
-		case o.Err != nil || o.Duplicate || r.Known && reg.ByHeartbeat:
+		case o.Err != nil, o.Duplicate: // There is no result to log.
+		case r.Known && reg.ByHeartbeat: // The heartbeat has only updated a known worker.
 		case r.Refused != "":
 			s.warnAboutSender(reg.Instance, "worker registration rejected", "instance", reg.Instance, "worker",
 				reg.Worker,
@@ -133,7 +134,9 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	reg := s.registration((*lmcache.RegisterMsg)(m), micros(s.opts.Now()))
 	reg.ByHeartbeat = true
 	s.recordContact(reg.WorkerRef, reg.At, true)
-	var pending *registry.Registration // Read before the state: it stays set until the state has it.
+	// Read the pending registration before the registry. It is cleared only after it has been applied, so at least one
+	// of the two reads sees it.
+	var pending *registry.Registration
 	s.senders.update(reg.WorkerRef, func(x *sender) {
 		x.address = from.address
 		x.connection = from.connection
@@ -151,7 +154,8 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 	}
 	samePlugin := info.Plugin == reg.Plugin && info.ReleasesPins == reg.ReleasesPins &&
 		info.SeparatesScopes == reg.SeparatesScopes && info.PluginProtocol == reg.PluginProtocol
-	if (known || pending != nil) && sameAddress(info, reg) && samePlugin {
+	isKnownOrPending := known || pending != nil
+	if isKnownOrPending && sameAddress(info, reg) && samePlugin {
 		return func() bool { return known }, nil
 	}
 	applied := s.await(s.opts.LogPatience)
@@ -168,16 +172,21 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) 
 		if known {
 			return true
 		}
-		o, told := applied.wait()
-		return told && o.Err == nil && o.Result.Register.Refused == ""
+		o, inTime := applied.wait()
+		return inTime && o.Err == nil && o.Result.Register.Refused == ""
 	}, nil
 }
 
-// sameAddress reports whether a heartbeat contains the known address. A heartbeat without a
-// peer URL does not mean that there is none any more: it repeats the registration.
+// sameAddress reports whether a heartbeat contains the worker's known address. A heartbeat without a peer URL leaves
+// the known URL unchanged.
 func sameAddress(w registry.WorkerInfo, r registry.Registration) bool {
-	return w.IP == r.IP && w.Port == r.Port &&
-		(r.PeerInitURL == nil || w.PeerInitURL != nil && *w.PeerInitURL == *r.PeerInitURL)
+	if w.IP != r.IP || w.Port != r.Port {
+		return false
+	}
+	if r.PeerInitURL == nil {
+		return true
+	}
+	return w.PeerInitURL != nil && *w.PeerInitURL == *r.PeerInitURL
 }
 
 // senders holds the per-worker data that is local to this replica and not in the registry. It is safe for concurrent
@@ -223,7 +232,7 @@ func (s *senders) update(w registry.WorkerRef, change func(*sender)) {
 	s.all[w] = x
 }
 
-// heartbeatURL is the address that a worker is told to send heartbeats to: host:port
+// heartbeatURL is the address that a worker is inTime to send heartbeats to: host:port
 // without a scheme, because LMCache's workers prepend "tcp://".
 //
 // LMCache's rule: if the controller is bound to all interfaces, this is the controller's
@@ -251,10 +260,14 @@ func heartbeatURL(advertise, bind, own, worker string, port int) string {
 // heartbeats would then never arrive. In both cases, the address that the worker has just connected to is better.
 func addressFor(worker string, from origin, own string) string {
 	isDirect := from.address == worker // A proxy may reach addresses that its clients cannot.
-	if from.local == "" || isLoopbackIP(from.local) || !isDirect && !isLoopbackIP(own) {
+	hasDefaultRoute := !isLoopbackIP(own)
+	if from.local == "" || isLoopbackIP(from.local) {
 		return own
 	}
-	return from.local
+	if isDirect || !hasDefaultRoute {
+		return from.local
+	}
+	return own
 }
 
 func isLoopbackIP(address string) bool { return net.ParseIP(address).IsLoopback() }

@@ -90,20 +90,19 @@ func (s *Server) replacedBy(reg registry.Registration, from string) (gone []regi
 	return gone
 }
 
-// sameMachine reports whether two workers that registered the same IP are on one machine. a
-// and b are the addresses that their messages came from, "" if unknown: those of the
-// workers, or of a proxy or router in between.
-//
-// An address that many machines have proves it only if this replica has heard from both
-// workers directly: from that address, or over loopback. Otherwise they may be on two hosts,
-// behind one proxy. Any other address can only belong to two machines if they are behind
-// address translation, and then their messages usually come from different addresses.
-func sameMachine(registered, a, b string) bool {
+// sameMachine reports whether two workers that have registered the same IP address are on one machine. sourceA and
+// sourceB are the addresses from which their messages came, which may be a proxy's, or "" if unknown.
+func sameMachine(registered, sourceA, sourceB string) bool {
 	registered = strings.Trim(registered, "[]")
+	areBothKnown := sourceA != "" && sourceB != ""
 	if isAmbiguousHost(registered) {
-		return a != "" && a == b && (a == registered || loopback.Is(a))
+		// Many machines have this address, and two of them may be behind one proxy. The address therefore counts only
+		// if both workers have connected directly: from that address, or over loopback.
+		isDirect := sourceA == registered || loopback.Is(sourceA)
+		return areBothKnown && sourceA == sourceB && isDirect
 	}
-	return a == "" || b == "" || a == b
+	// Two machines can share any other address only behind address translation, and their sources then usually differ.
+	return !areBothKnown || sourceA == sourceB
 }
 
 // containerNetworks are those that Docker and Podman give to containers by default, the same
@@ -140,7 +139,9 @@ func isAmbiguousHost(host string) bool {
 func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (forgotten []int64, err error) {
 	workers := s.opts.State.Registry().Workers(instance)
 	workers = slices.DeleteFunc(workers, func(w registry.WorkerInfo) bool {
-		return w.Instance != instance || worker != nil && w.Worker != *worker // "" means all in the registry
+		isOtherInstance := w.Instance != instance // For an empty name, Workers returns all instances.
+		isOtherWorker := worker != nil && w.Worker != *worker
+		return isOtherInstance || isOtherWorker
 	})
 	outcomes := make([]chan outcome, len(workers))
 	for i, w := range workers {

@@ -98,12 +98,16 @@ func (s *syncSlots) tryGrant(w registry.WorkerRef, owed registry.Owed, now time.
 		return true // Repeat the grant until it expires, because the response may have been lost.
 	}
 	past := cmp.Or(s.history[w], new(slotHistory))
-	failed := time.UnixMicro(int64(owed.FailedAt))
-	if now.Before(s.next) || now.Before(past.backoffUntil) || now.Before(failed.Add(syncBackoff(owed.Failures))) {
+	failureBackoffUntil := time.UnixMicro(int64(owed.FailedAt)).Add(syncBackoff(owed.Failures))
+	if now.Before(s.next) || now.Before(past.backoffUntil) || now.Before(failureBackoffUntil) {
 		return false
 	}
 	s.endSlots(now)
-	if now.Before(past.backoffUntil) || past.unusedGrants > 0 && s.countRepeatGrants() >= (s.max+1)/2 {
+	if now.Before(past.backoffUntil) { // endSlots may have ended this worker's own slot.
+		return false
+	}
+	isRepeatGrant := past.unusedGrants > 0
+	if isRepeatGrant && s.countRepeatGrants() >= (s.max+1)/2 {
 		return false
 	}
 	if s.syncing()+len(s.granted) >= s.max {
