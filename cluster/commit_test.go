@@ -16,28 +16,46 @@ import (
 // TestCommit_RetriesUntilDefiniteOutcome tests that Commit retries transient errors, stops at permanent ones, and
 // reports ErrUnknownOutcome if a failed attempt may have been applied.
 func TestCommit_RetriesUntilDefiniteOutcome(t *testing.T) {
+	const untilDeadline = 0 // Commit retries until its context expires.
 	other := errors.New("something else")
 	for _, tt := range []struct {
 		name         string
 		results      []error // of each attempt; the last one repeats
-		wantAttempts int     // 0 means until the context expires
+		wantAttempts int     // or untilDeadline
 		wantErrs     []error
 		wantRepeated bool
 	}{
-		{"immediate success", []error{nil}, 1, nil, false},
-		{"transient errors", []error{ErrNoLeader, &NotLeaderError{}, ErrBusy, ErrStarting, other, nil},
-			6, nil, false},
-		{"format level is raised later", []error{fmt.Errorf("%w: %w", ErrLevel, ErrInvalid), nil}, 2, nil, false},
-		{"lost response", []error{unknown(ErrStopped), ErrNoLeader, nil}, 3, nil, true},
-		{"too large", []error{ErrNoLeader, ErrTooLarge}, 2, []error{ErrTooLarge}, false},
-		{"invalid", []error{ErrInvalid}, 1, []error{ErrInvalid}, false},
-		{"stopped", []error{ErrStopped}, 1, []error{ErrStopped}, false},
-		{"stopped after a lost response", []error{unknown(other), ErrStopped}, 2,
-			[]error{ErrStopped, ErrUnknownOutcome}, false},
-		{"no leader", []error{ErrNoLeader}, 0, []error{ErrNoLeader}, false},
-		{"no leader after a lost response", []error{unknown(other), ErrNoLeader}, 0,
-			[]error{ErrNoLeader, ErrUnknownOutcome}, false},
-		{"format level is never raised", []error{ErrLevel}, 0, []error{ErrLevel, ErrInvalid}, false},
+		{name: "immediate success", results: []error{nil}, wantAttempts: 1},
+		{
+			name:         "transient errors",
+			results:      []error{ErrNoLeader, &NotLeaderError{}, ErrBusy, ErrStarting, other, nil},
+			wantAttempts: 6,
+		},
+		{
+			name:         "format level is raised later",
+			results:      []error{fmt.Errorf("%w: %w", ErrLevel, ErrInvalid), nil},
+			wantAttempts: 2,
+		},
+		{
+			name: "lost response", results: []error{unknown(ErrStopped), ErrNoLeader, nil},
+			wantAttempts: 3, wantRepeated: true,
+		},
+		{name: "too large", results: []error{ErrNoLeader, ErrTooLarge}, wantAttempts: 2, wantErrs: []error{ErrTooLarge}},
+		{name: "invalid", results: []error{ErrInvalid}, wantAttempts: 1, wantErrs: []error{ErrInvalid}},
+		{name: "stopped", results: []error{ErrStopped}, wantAttempts: 1, wantErrs: []error{ErrStopped}},
+		{
+			name: "stopped after a lost response", results: []error{unknown(other), ErrStopped},
+			wantAttempts: 2, wantErrs: []error{ErrStopped, ErrUnknownOutcome},
+		},
+		{name: "no leader", results: []error{ErrNoLeader}, wantAttempts: untilDeadline, wantErrs: []error{ErrNoLeader}},
+		{
+			name: "no leader after a lost response", results: []error{unknown(other), ErrNoLeader},
+			wantAttempts: untilDeadline, wantErrs: []error{ErrNoLeader, ErrUnknownOutcome},
+		},
+		{
+			name: "format level is never raised", results: []error{ErrLevel},
+			wantAttempts: untilDeadline, wantErrs: []error{ErrLevel, ErrInvalid},
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -55,9 +73,9 @@ func TestCommit_RetriesUntilDefiniteOutcome(t *testing.T) {
 				wantErrors(t, "Commit", err, tt.wantErrs...)
 				wantUnknown := slices.Contains(tt.wantErrs, ErrUnknownOutcome)
 				wantEqual(t, "unknown outcome", errors.Is(err, ErrUnknownOutcome), wantUnknown)
-				if tt.wantAttempts == 0 {
+				if tt.wantAttempts == untilDeadline {
 					wantError(t, "context", ctx.Err(), context.DeadlineExceeded)
-					wantAtLeast(t, "attempts", attempts, 400)
+					wantAtLeast(t, "attempts", attempts, 400) // about one per commitMaxBackoff, for a minute
 				} else {
 					wantEqual(t, "attempts", attempts, tt.wantAttempts)
 					wantEqual(t, "reported retries", retries, attempts-1)

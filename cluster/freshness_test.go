@@ -45,11 +45,15 @@ func TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample(t *testing
 	var f freshnessTracker
 	start := time.Now()
 	const noConversion = time.Duration(math.MinInt64)
+	// The leader of term 3 has been running for an hour at start. Its successor leads term 4.
+	const base = time.Hour
+	oldLeaderAt := func(clock time.Duration) raftnet.CommitPoint {
+		return raftnet.CommitPoint{Term: 3, Index: 80, At: clock}
+	}
 	// wantConversion passes a commit point to f, and checks its local time. received and want are relative to start.
-	wantConversion := func(when string, term, index uint64, leaderTime, received, want time.Duration) {
+	wantConversion := func(when string, point raftnet.CommitPoint, received, want time.Duration) {
 		t.Helper()
 		got := noConversion
-		point := raftnet.CommitPoint{Term: term, Index: index, At: leaderTime}
 		if at, ok := f.observeCommitPoint(point, start.Add(received)); ok {
 			got = at.Sub(start)
 		}
@@ -58,19 +62,24 @@ func TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample(t *testing
 		}
 	}
 
-	wantConversion("without a sample", 3, 70, time.Hour, 0, noConversion)
-	f.observeReportResponse(3, 80, start, start, time.Hour)
-	wantConversion("at the sample", 3, 80, time.Hour, time.Second, 0)
-	wantConversion("after the sample", 3, 80, time.Hour+time.Second, time.Second, 900*time.Millisecond)
-	wantConversion("before the sample", 3, 80, time.Hour-time.Second, time.Second, -1100*time.Millisecond)
+	wantConversion("without a sample", raftnet.CommitPoint{Term: 3, Index: 70, At: base}, 0, noConversion)
 
-	f.observeReportResponse(3, 80, start.Add(100*time.Millisecond), start.Add(time.Second), time.Hour+time.Second)
-	wantConversion("after a slow response", 3, 80, time.Hour+time.Second, time.Second, 900*time.Millisecond)
-	wantConversion("after a suspension of an hour", 3, 80, 2*time.Hour, 2*time.Second, noConversion)
-	wantConversion("before the next sample", 3, 80, 2*time.Hour, 2*time.Second, noConversion)
-	wantConversion("from a new leader", 4, 90, time.Hour, 0, noConversion)
+	// The margin always makes the state look older: a second after the sample is 0.9 s, and a second before it 1.1 s.
+	f.observeReportResponse(3, 80, start, start, base)
+	wantConversion("at the sample", oldLeaderAt(base), time.Second, 0)
+	wantConversion("after the sample", oldLeaderAt(base+time.Second), time.Second, 900*time.Millisecond)
+	wantConversion("before the sample", oldLeaderAt(base-time.Second), time.Second, -1100*time.Millisecond)
 
-	f.observeReportResponse(3, 80, start, start, 2*time.Hour) // a late response from the deposed leader
+	// A report that takes from 0.1 s to 1 s gives a worse bound than the previous sample, which therefore still counts.
+	f.observeReportResponse(3, 80, start.Add(100*time.Millisecond), start.Add(time.Second), base+time.Second)
+	wantConversion("after a slow response", oldLeaderAt(base+time.Second), time.Second, 900*time.Millisecond)
+
+	wantConversion("after a suspension of an hour", oldLeaderAt(base+time.Hour), 2*time.Second, noConversion)
+	wantConversion("before the next sample", oldLeaderAt(base+time.Hour), 2*time.Second, noConversion)
+	wantConversion("from a new leader", raftnet.CommitPoint{Term: 4, Index: 90, At: base}, 0, noConversion)
+
+	// A follower has caught up at the first commit index of the current leader, which was 90.
+	f.observeReportResponse(3, 80, start, start, base+time.Hour) // a late response from the deposed leader
 	for _, tt := range []struct {
 		term, applied, wantTarget uint64
 		wantReached               bool

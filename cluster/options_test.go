@@ -23,7 +23,8 @@ func TestOptions_Defaults(t *testing.T) {
 	}
 	c := o.raftConfig("n1")
 	timings := []time.Duration{c.HeartbeatTimeout, c.ElectionTimeout, c.LeaderLeaseTimeout, c.CommitTimeout}
-	if want := []time.Duration{500e6, 500e6, 400e6, 5e6}; !slices.Equal(timings, want) {
+	const ms = time.Millisecond
+	if want := []time.Duration{500 * ms, 500 * ms, 400 * ms, 5 * ms}; !slices.Equal(timings, want) {
 		t.Errorf("got timeouts %v, want %v", timings, want)
 	}
 	for _, factor := range []float64{0.4, 1, 3, 20} {
@@ -82,11 +83,11 @@ func TestOptions_BootstrapSettingsApplyToFirstStart(t *testing.T) {
 		noVote                bool
 		want                  string
 	}{
-		{7, 3, false, "could form two clusters"},
-		{1, 3, false, "only 1 replicas are listed"},
-		{0, 3, false, "without replicas to join"},
-		{3, 3, true, "--no-vote with --bootstrap-expect=3"},
-		{0, 1, true, "--no-vote without replicas to join"},
+		{join: 7, bootstrapExpect: 3, want: "could form two clusters"},
+		{join: 1, bootstrapExpect: 3, want: "only 1 replicas are listed"},
+		{join: 0, bootstrapExpect: 3, want: "without replicas to join"},
+		{join: 3, bootstrapExpect: 3, noVote: true, want: "--no-vote with --bootstrap-expect=3"},
+		{join: 0, bootstrapExpect: 1, noVote: true, want: "--no-vote without replicas to join"},
 	} {
 		o := testOptions(t, testutil.MemoryDir(t))
 		o.Join, o.BootstrapExpect, o.NoVote = urls[:tt.join], tt.bootstrapExpect, tt.noVote

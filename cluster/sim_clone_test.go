@@ -160,8 +160,11 @@ func TestSim_MovedReplicaIsNotAClone(t *testing.T) {
 		// sameJoin is true if the moved replicas list only each other, by names that have moved with them.
 		sameJoin bool
 	}{
-		"one": {1, true, false}, "one without a join list": {1, false, false}, "two": {2, true, false},
-		"two that list only each other": {2, false, true}, "all": {3, true, false},
+		"one":                           {moving: 1, withJoin: true},
+		"one without a join list":       {moving: 1},
+		"two":                           {moving: 2, withJoin: true},
+		"two that list only each other": {moving: 2, sameJoin: true},
+		"all":                           {moving: 3, withJoin: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
@@ -178,18 +181,19 @@ func TestSim_MovedReplicaIsNotAClone(t *testing.T) {
 					node.replica.hostname = "new-" + node.NodeID()
 				}
 				for _, node := range moving {
-					for _, r := range c.replicas() {
-						if tt.withJoin {
-							node.replica.join = append(node.replica.join, r.hostname)
+					r := node.replica
+					if tt.withJoin {
+						for _, listed := range c.replicas() {
+							r.join = append(r.join, listed.hostname)
 						}
 					}
 					if tt.sameJoin {
-						node.replica.join = slices.Sorted(slices.Values([]string{first.hostname,
-							moving[1].replica.hostname}))
-						previousList := urlOf(node.replica.join[0]) + "," + urlOf(node.replica.join[1])
-						node.replica.disk.setFile("join", previousList)
+						r.join = []string{first.hostname, moving[1].replica.hostname}
+						slices.Sort(r.join)
+						// The data directory says that the replica had the same list before the move.
+						r.disk.setFile("join", urlOf(r.join[0])+","+urlOf(r.join[1]))
 					}
-					node.replica.start()
+					r.start()
 				}
 				began := time.Now()
 				for _, node := range c.nodes() {

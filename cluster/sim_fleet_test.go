@@ -42,7 +42,8 @@ func testFleet(t *testing.T, seed uint64) {
 	cycles := quickOrLong(8, 12)
 	f := newMPFleet(seed)
 	c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, wal: seed%2 == 0, fleet: f})
-	f.c, c.load.slowdown = c, 8
+	f.c = c
+	c.load.slowdown = 8
 	c.waitFormatLevel(registry.Level3) // needed for leases
 	for _, s := range f.servers {
 		s.startProcess()
@@ -144,12 +145,22 @@ type fleetCounts struct {
 func newMPFleet(seed uint64) *mpFleet {
 	f := &mpFleet{forgetsExpired: seed%4 == 0}
 	for i := range 5 {
-		s := &mpServer{fleet: f, id: fmt.Sprintf("mp-%d", i), relayed: i < 2,
-			rand: rand.New(rand.NewPCG(seed, 300+uint64(i))), copies: map[mpCopyID]mpCopy{}}
-		f.servers = append(f.servers, s)
+		f.servers = append(f.servers, &mpServer{
+			fleet:   f,
+			id:      fmt.Sprintf("mp-%d", i),
+			relayed: i < 2,
+			rand:    rand.New(rand.NewPCG(seed, 300+uint64(i))), // Each actor has its own random sequence.
+			copies:  map[mpCopyID]mpCopy{},
+		})
 	}
-	f.operator = &mpOperator{fleet: f, rand: rand.New(rand.NewPCG(seed, 400)), quotas: map[string]int64{},
-		retriedQuotas: map[string]map[int64]bool{}, pins: map[int]int64{}, leases: map[int]int64{}}
+	f.operator = &mpOperator{
+		fleet:         f,
+		rand:          rand.New(rand.NewPCG(seed, 400)),
+		quotas:        map[string]int64{},
+		retriedQuotas: map[string]map[int64]bool{},
+		pins:          map[int]int64{},
+		leases:        map[int]int64{},
+	}
 	return f
 }
 
@@ -157,7 +168,10 @@ func newMPFleet(seed uint64) *mpFleet {
 func (f *mpFleet) start() {
 	f.stopping = make(chan struct{})
 	for _, s := range f.servers {
-		f.running.Go(func() { f.loop(s.rand, s.step); s.flush() })
+		f.running.Go(func() {
+			f.loop(s.rand, s.step)
+			s.flush()
+		})
 	}
 	f.running.Go(func() { f.loop(f.operator.rand, f.operator.step) })
 }
@@ -169,11 +183,14 @@ func (f *mpFleet) stop() {
 
 // loop calls step at random intervals until the fleet stops.
 func (f *mpFleet) loop(r *rand.Rand, step func()) {
-	for stopping := f.stopping; ; step() {
+	stopping := f.stopping
+	for {
+		pause := time.Duration(r.Int64N(int64(120 * time.Millisecond)))
 		select {
 		case <-stopping:
 			return
-		case <-time.After(time.Duration(r.Int64N(int64(120 * time.Millisecond)))):
+		case <-time.After(pause):
+			step()
 		}
 	}
 }
@@ -223,8 +240,7 @@ func (f *mpFleet) verify(node *simNode) {
 		isBehind := stream.Incarnation != s.incarnation || stream.Seq != s.seq
 		if !s.deregistered && isBehind {
 			f.c.history.failf("%s: stream of %s: got %+v, want batch %d of incarnation %d",
-				node.NodeID(), s.id, stream, s.seq,
-				s.incarnation)
+				node.NodeID(), s.id, stream, s.seq, s.incarnation)
 		}
 		s.verify(node.NodeID(), d, stream.Gap || s.deregistered, incomplete)
 	}

@@ -40,7 +40,8 @@ func testGrayFailures(t *testing.T, seed uint64) {
 			slow = c.randomReplica()
 		}
 		slow.disk.stallFor(c.randomDuration(2 * time.Second))
-		clones := c.cloneAll(fmt.Sprintf("copy%d-", cycle))[:1+c.rand.IntN(3)]
+		clones := c.cloneAll(fmt.Sprintf("copy%d-", cycle))
+		clones = clones[:1+c.rand.IntN(3)] // One to three of them will run.
 		time.Sleep(c.randomDuration(5 * time.Second))
 		if c.rand.IntN(2) == 0 {
 			c.randomReplica().crash()
@@ -118,13 +119,14 @@ func (s *simLeases) take(ctx context.Context, i int) {
 	if len(nodes) == 0 {
 		return
 	}
-	node, ttl := nodes[s.rand.IntN(len(nodes))],
-		time.Second+time.Duration(s.rand.Int64N(int64(maxSimLease-time.Second)))
+	node := nodes[s.rand.IntN(len(nodes))]
+	ttl := time.Second + time.Duration(s.rand.Int64N(int64(maxSimLease-time.Second)))
 	if !node.Clock().Synced() {
 		return
 	}
 	from := node.Clock().NotBeforeWall(node.Clock().Now())
-	end, lease := time.Now().Add(ttl), directory.Lease{Until: from.Add(ttl).Unix() + 1}
+	end := time.Now().Add(ttl)
+	lease := directory.Lease{Until: from.Add(ttl).Unix() + 1} // rounded up to a whole second
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	entry := coordinator.EncodeLease(s.rand.Uint64(), []chunks.Key{leasedKey(i)}, lease, directory.NoQuota)

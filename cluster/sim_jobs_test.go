@@ -275,7 +275,9 @@ func checkJobCoverage(t *testing.T, total *jobCounters) {
 	}
 	for name, share := range expectedCoverage {
 		expected := share * float64(total.runs)
-		want := max(1, int(min(expected/2, expected-4*math.Sqrt(expected*(1-share)))))
+		deviation := math.Sqrt(expected * (1 - share)) // of a binomial distribution
+		threshold := min(expected/2, expected-4*deviation)
+		want := max(1, int(threshold))
 		if got := total.inRuns[name]; got < want {
 			t.Errorf("%s: got %d of %d runs, want at least %d", name, got, total.runs, want)
 		}

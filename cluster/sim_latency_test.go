@@ -39,8 +39,8 @@ func TestSim_EventVisibilityLatency(t *testing.T) {
 						}
 						mu.Lock()
 						defer mu.Unlock()
-						ackLatencies, visibleLatencies = append(ackLatencies, took),
-							append(visibleLatencies, time.Since(arrival))
+						ackLatencies = append(ackLatencies, took)
+						visibleLatencies = append(visibleLatencies, time.Since(arrival))
 					})
 				}
 			})

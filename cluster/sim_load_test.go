@@ -37,7 +37,8 @@ const (
 )
 
 func (s *simLoad) init(c *simCluster, seed uint64) {
-	s.c, s.slowdown = c, quickOrLong[time.Duration](3, 1)
+	s.c = c
+	s.slowdown = quickOrLong[time.Duration](3, 1)
 	s.operations = map[string]registry.EventState{}
 	for i := range 3 {
 		s.writers = append(s.writers, newSimWriter(c, i, seed))
@@ -98,9 +99,13 @@ func newSimWriter(c *simCluster, i int, seed uint64) *simWriter {
 			Location: "LocalCPUBackend"},
 		keys: map[registry.Key]bool{},
 	}
-	w.session[0], w.session[15] = byte(i+1), 0xee
+	w.session[0] = byte(i + 1)
+	w.session[15] = 0xee // The sessions that tests create by hand end with 0.
 	return w
 }
+
+// key returns one of the writer's simKeys keys. No two writers share a key.
+func (w *simWriter) key(i int) registry.Key { return registry.Key(w.home*1000 + i) }
 
 func (w *simWriter) run(stopping <-chan struct{}) {
 	for {
@@ -113,12 +118,14 @@ func (w *simWriter) run(stopping <-chan struct{}) {
 	}
 }
 
-// write sends one batch and waits for its acknowledgement.
-func (w *simWriter) write() (a Applied) {
-	number, keys, evict := w.number+1, make([]registry.Key, 1+w.rand.IntN(12)), registry.Bitmap{0, 0}
-	after := maps.Clone(w.keys)
+// randomOps returns up to 12 random keys, a bitmap that marks a third of them as evicts, and the keys that the worker
+// holds afterwards.
+func (w *simWriter) randomOps() (keys []registry.Key, evict registry.Bitmap, after map[registry.Key]bool) {
+	keys = make([]registry.Key, 1+w.rand.IntN(12))
+	evict = make(registry.Bitmap, 2)
+	after = maps.Clone(w.keys)
 	for i := range keys {
-		keys[i] = registry.Key(w.home*1000 + w.rand.IntN(simKeys))
+		keys[i] = w.key(w.rand.IntN(simKeys))
 		if w.rand.IntN(3) == 0 {
 			evict[i/8] |= 1 << (i % 8)
 			delete(after, keys[i])
@@ -126,6 +133,13 @@ func (w *simWriter) write() (a Applied) {
 			after[keys[i]] = true
 		}
 	}
+	return keys, evict, after
+}
+
+// write sends one batch and waits for its acknowledgement.
+func (w *simWriter) write() (a Applied) {
+	number := w.number + 1
+	keys, evict, after := w.randomOps()
 	at := now()
 	b := fsm.NewBatch(w.session)
 	if number == 1 {
@@ -148,7 +162,9 @@ func (w *simWriter) write() (a Applied) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.number, w.nextSeq, w.keys = number, w.nextSeq+int64(len(keys)), after
+	w.number = number
+	w.nextSeq += int64(len(keys))
+	w.keys = after
 	return a
 }
 
@@ -220,11 +236,10 @@ func (s *simLoad) verify(node *simNode) {
 		loc, ok := locationInfo(reg, w.stream)
 		if !ok || loc.NextSeq != w.nextSeq || loc.Keys != int64(len(w.keys)) || loc.Gaps != 0 || loc.Lossy {
 			s.c.history.failf("%s: writer %d: got %+v, want %d keys and no gaps up to sequence number %d",
-				node.NodeID(),
-				w.home, loc, len(w.keys), w.nextSeq-1)
+				node.NodeID(), w.home, loc, len(w.keys), w.nextSeq-1)
 		}
-		for k := range registry.Key(simKeys) {
-			k += registry.Key(w.home * 1000)
+		for i := range simKeys {
+			k := w.key(i)
 			if held := slices.Contains(reg.Holders(k), w.stream); held != w.keys[k] {
 				s.c.history.failf("%s: key %d of writer %d: got present %t, want %t", node.NodeID(), k, w.home,
 					held, w.keys[k])
@@ -362,8 +377,8 @@ func (c *simCluster) checkLinearizableRead(node *simNode) {
 		return
 	}
 	if err != nil {
-		mayPass := errors.Is(err, ErrStale) || retryable(err)
-		if !mayPass || errors.Is(err, ErrNotLeader) {
+		isTransientError := errors.Is(err, ErrStale) || retryable(err)
+		if !isTransientError || errors.Is(err, ErrNotLeader) {
 			c.history.failf("%s: linearizable read: got %v, want success or a transient error", node.NodeID(), err)
 		}
 		c.history.count(func(s *historyStats) { s.refusedReads++ })
@@ -395,8 +410,8 @@ func (c *simCluster) checkRead(node *simNode, read Read, timeout time.Duration) 
 	}
 	bounded := read.Consistency == Bounded
 	if err != nil {
-		mayPass := errors.Is(err, ErrStale) || retryable(err)
-		isExcused := bounded && mayPass
+		isTransientError := errors.Is(err, ErrStale) || retryable(err)
+		isExcused := bounded && isTransientError
 		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) && !isExcused {
 			c.history.failf("%s: read %+v: got %v, want success or a transient error", node.NodeID(), read, err)
 		}

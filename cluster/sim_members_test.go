@@ -181,12 +181,21 @@ func (c *simCluster) notRemoved() []*simReplica {
 func (c *simCluster) changeMembers(newcomer string) (what string) {
 	present := c.notRemoved()
 	r := present[c.rand.IntN(len(present))]
-	switch k := c.rand.IntN(3); {
-	case k == 0 && len(present) < 5, len(present) <= 3 && k < 2:
+	const join, leave, replaceDisk = 0, 1, 2
+	action := c.rand.IntN(3)
+	// Keep the cluster at three to five members.
+	if action == leave && len(present) <= 3 {
+		action = join
+	}
+	if action == join && len(present) >= 5 {
+		action = replaceDisk
+	}
+	switch action {
+	case join:
 		r = c.add(newcomer)
 		c.joinEmpty(r)
 		return newcomer + " joins"
-	case k == 1:
+	case leave:
 		return c.tryRemove(r)
 	default: // Replace a disk only while all replicas are running.
 		if r.node() != nil && len(c.nodes()) == len(present) {

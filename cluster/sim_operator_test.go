@@ -25,6 +25,8 @@ type mpOperator struct {
 
 const mpPins = 8 // number of keys for pins; leases use as many other keys
 
+const secondInMicros = 1e6
+
 // step performs one random action.
 func (o *mpOperator) step() {
 	i := o.rand.IntN(mpPins)
@@ -41,8 +43,9 @@ func (o *mpOperator) step() {
 }
 
 func (o *mpOperator) setQuota(i int) {
-	salt, size := fmt.Sprint("tenant-", i), o.rand.Int64N(1000)
-	if size < 200 {
+	salt := fmt.Sprint("tenant-", i)
+	size := o.rand.Int64N(1000)
+	if size < 200 { // One in five requests removes the quota.
 		size = directory.NoQuota
 	}
 	retries := o.fleet.retries.Load()
@@ -61,9 +64,8 @@ func (o *mpOperator) setQuota(i int) {
 // changePin pins a key (+1), unpins it (-1), or removes all its pins (0).
 func (o *mpOperator) changePin(i int) {
 	change := o.rand.IntN(3) - 1
-	err := coordinator.DecodePins(o.fleet.submit(o.rand,
-		coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)))
-	if err != nil {
+	entry := coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)
+	if err := coordinator.DecodePins(o.fleet.submit(o.rand, entry)); err != nil {
 		o.fleet.c.history.failf("change pin: got %v, want success", err)
 	}
 	o.pins[i] = max(0, o.pins[i]+int64(change))
@@ -72,11 +74,11 @@ func (o *mpOperator) changePin(i int) {
 	}
 }
 
+// lease leases a key for 1 to 20 seconds.
 func (o *mpOperator) lease(i int) {
-	lease := directory.Lease{Until: int64(now()/1e6) + 1 + o.rand.Int64N(20)}
-	keys := []chunks.Key{o.key(mpPins + i)}
-	result, err := coordinator.DecodeLeased(o.fleet.submit(o.rand,
-		coordinator.EncodeLease(o.rand.Uint64(), keys, lease, directory.NoQuota)))
+	lease := directory.Lease{Until: int64(now()/secondInMicros) + 1 + o.rand.Int64N(20)}
+	entry := coordinator.EncodeLease(o.rand.Uint64(), []chunks.Key{o.key(mpPins + i)}, lease, directory.NoQuota)
+	result, err := coordinator.DecodeLeased(o.fleet.submit(o.rand, entry))
 	if err != nil || result.Full {
 		o.fleet.c.history.failf("lease: got %+v, %v, want success", result, err)
 	}
@@ -93,8 +95,8 @@ func (o *mpOperator) toggleDrain(s *mpServer) {
 	if previous.Event != "" {
 		mark = directory.CopyMark{}
 	}
-	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand,
-		coordinator.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)))
+	entry := coordinator.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)
+	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand, entry))
 	isWronglyMarked := marked && !registered
 	if err != nil || isWronglyMarked {
 		o.fleet.c.history.failf("drain %s: got marked %t, registered %t, %v, want a mark only on a registered server",
@@ -132,9 +134,9 @@ func (o *mpOperator) verify(node string, d *directory.Directory) {
 		}
 	}
 	for i, until := range o.leases {
-		sinceExpiry := now() - registry.Micros(until*1e6)
+		sinceExpiry := now() - registry.Micros(until*secondInMicros)
 		switch pinned := d.Pinned(o.key(mpPins+i)) > 0; {
-		case pinned && sinceExpiry >= 1e6:
+		case pinned && sinceExpiry >= secondInMicros:
 			o.fleet.c.history.failf("%s: lease of key %d: got active %d µs after its expiry, want expired",
 				node, i, sinceExpiry)
 		case !pinned && sinceExpiry < 0 && !o.fleet.forgetsExpired:

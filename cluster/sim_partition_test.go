@@ -14,10 +14,10 @@ func TestSim_Partition(t *testing.T) {
 		minority         int // number of replicas
 		leaderInMinority bool
 	}{
-		{"one follower of three replicas", 3, 1, false},
-		{"leader of three replicas", 3, 1, true},
-		{"two followers of five replicas", 5, 2, false},
-		{"leader and one follower of five replicas", 5, 2, true},
+		{name: "one follower of three replicas", replicas: 3, minority: 1},
+		{name: "leader of three replicas", replicas: 3, minority: 1, leaderInMinority: true},
+		{name: "two followers of five replicas", replicas: 5, minority: 2},
+		{name: "leader and one follower of five replicas", replicas: 5, minority: 2, leaderInMinority: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
@@ -86,21 +86,26 @@ func wantOnlyStaleReads(t *testing.T, node *simNode) {
 func TestSim_AsymmetricLinks(t *testing.T) {
 	const leader, a, b = 0, 1, 2 // a and b are the followers
 	type link struct{ from, to int }
+	type outcome int
+	const (
+		sameLeader outcome = iota
+		newLeader
+		noQuorum
+	)
 	for _, tt := range []struct {
-		name           string
-		cut            []link
-		wantSameLeader bool
-		wantCommits    bool
+		name string
+		cut  []link
+		want outcome
 	}{
-		{"follower cannot send", []link{{a, leader}, {a, b}}, true, true},
-		{"follower cannot receive", []link{{leader, a}, {b, a}}, true, true},
-		{"follower to leader", []link{{a, leader}}, true, true},
-		{"leader to follower", []link{{leader, a}}, true, true},
-		{"between the followers", []link{{a, b}, {b, a}}, true, true},
-		{"between leader and follower", []link{{leader, a}, {a, leader}}, true, true},
-		{"leader cannot receive", []link{{a, leader}, {b, leader}}, false, true},
-		{"leader cannot send", []link{{leader, a}, {leader, b}}, false, true},
-		{"one-way ring", []link{{leader, a}, {a, b}, {b, leader}}, false, false},
+		{"follower cannot send", []link{{a, leader}, {a, b}}, sameLeader},
+		{"follower cannot receive", []link{{leader, a}, {b, a}}, sameLeader},
+		{"follower to leader", []link{{a, leader}}, sameLeader},
+		{"leader to follower", []link{{leader, a}}, sameLeader},
+		{"between the followers", []link{{a, b}, {b, a}}, sameLeader},
+		{"between leader and follower", []link{{leader, a}, {a, leader}}, sameLeader},
+		{"leader cannot receive", []link{{a, leader}, {b, leader}}, newLeader},
+		{"leader cannot send", []link{{leader, a}, {leader, b}}, newLeader},
+		{"one-way ring", []link{{leader, a}, {a, b}, {b, leader}}, noQuorum},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
@@ -117,12 +122,12 @@ func TestSim_AsymmetricLinks(t *testing.T) {
 				time.Sleep(5 * time.Second) // Any election completes.
 				before := c.history.stats().acked
 				time.Sleep(5 * time.Second)
-				if writes := c.history.stats().acked - before; tt.wantCommits {
+				if writes := c.history.stats().acked - before; tt.want != noQuorum {
 					wantAtLeast(t, "writes in five seconds", writes, 100)
 				} else {
 					wantEqual(t, "writes without a quorum", writes, 0)
 				}
-				if tt.wantSameLeader {
+				if tt.want == sameLeader {
 					c.wantLeader(nodes[leader], term)
 				}
 
@@ -131,7 +136,7 @@ func TestSim_AsymmetricLinks(t *testing.T) {
 				c.load.stop()
 				c.waitConverged()
 				c.load.verify(c.waitLeader())
-				if tt.wantSameLeader {
+				if tt.want == sameLeader {
 					c.wantLeader(nodes[leader], term)
 				}
 			})

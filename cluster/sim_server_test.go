@@ -69,16 +69,29 @@ func (s *mpServer) set(k mpCopyID, held mpCopy) {
 	s.copies[k] = held
 }
 
+// mpFirstRank is LMCache's packed kv_rank for rank 0 of an engine with two ranks: the world size is at bit 24, and the
+// number of ranks per machine at bit 8.
+const mpFirstRank = 2<<24 | 2<<8
+
 // mpFamily describes the keys of all servers: one model with two ranks.
-var mpFamily = chunks.Family{Model: "model", Salt: "tenant", Ranks: 2<<24 | 2<<8, Width: 32}
+var mpFamily = chunks.Family{Model: "model", Salt: "tenant", Ranks: mpFirstRank, Width: 32}
+
+const hourInMicros = 3600e6
+
+// mpTokens returns the token IDs of a chunk.
+func mpTokens(chunk int) []uint32 { return []uint32{uint32(chunk), 7} }
 
 // startProcess starts a new process with an empty L1, sometimes with its clock set back, and registers it.
 func (s *mpServer) startProcess() {
-	s.clockLag, s.reported = 0, false
+	s.clockLag = 0
 	if s.rand.IntN(3) == 0 {
-		s.clockLag = registry.Micros(s.rand.Int64N(3600e6))
+		s.clockLag = registry.Micros(s.rand.Int64N(hourInMicros))
 	}
-	s.incarnation, s.seq, s.deregistered, s.expired = int64(s.clock()), 0, false, false
+	s.incarnation = int64(s.clock())
+	s.seq = 0
+	s.reported = false
+	s.deregistered = false
+	s.expired = false
 	s.highestIncarnation = max(s.highestIncarnation, s.incarnation)
 	s.clearL1()
 	s.register()
@@ -180,7 +193,7 @@ func (s *mpServer) expire() {
 		}
 	}
 	if s.fleet.forgetsExpired && s.rand.IntN(2) == 0 {
-		at += 2 * 3600e6
+		at += 2 * hourInMicros
 	}
 	s.expired = true
 	s.fleet.submit(s.rand, coordinator.EncodeExpire([]uint64{server.Lease}, reporters, at))
@@ -196,39 +209,42 @@ type mpBatch struct {
 // nextBatch makes a random change in one backend, and returns the batch that reports it.
 func (s *mpServer) nextBatch() mpBatch {
 	s.seq++
-	backend, first := s.rand.IntN(len(mpBackends)), s.seq <= int64(len(mpBackends))
-	if first { // A new process first announces each of its backends.
+	backend := s.rand.IntN(len(mpBackends))
+	isAnnouncement := s.seq <= int64(len(mpBackends)) // A new process first announces each of its backends.
+	if isAnnouncement {
 		backend = int(s.seq) - 1
 	}
 	r := mpBatch{Batch: directory.Batch{Holder: mpBackends[backend], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
 		Families: []chunks.Family{mpFamily}}}
 	r.Instance, r.Incarnation = s.id, s.incarnation
 	switch roll := s.rand.IntN(10); {
-	case roll == 0 || first:
-		r.Type, r.Capacity, r.Revision = directory.Config, 1<<30, 1
+	case roll == 0 || isAnnouncement:
+		r.Type = directory.Config
+		r.Capacity = 1 << 30
+		r.Revision = 1
 		return r
 	case roll == 1:
 		r.Type = directory.Access
 	case roll < 5:
 		r.Type = directory.Delete
-	default:
+	default: // It stays a store.
 		r.size = 1 + s.rand.Int64N(1000)
 	}
-	run := chunks.Run{Ranks: 3, Size: r.size} // Ranks is a bit mask.
+	const bothRanks = 0b11
+	run := chunks.Run{Ranks: bothRanks, Size: r.size}
 	if r.Type == directory.Access {
 		run.Times = 1
 	}
 	for range 1 + s.rand.IntN(8) {
-		k := mpCopyID{backend, s.rand.IntN(mpChunks)}
+		k := mpCopyID{backend: backend, chunk: s.rand.IntN(mpChunks)}
 		run.Hashes = append(run.Hashes, s.hash(k.chunk)...)
 		if r.Type == directory.Access {
 			continue
 		}
 		r.keys = append(r.keys, k)
-		s.set(k, mpCopy{r.size, s.incarnation, false})
+		s.set(k, mpCopy{size: r.size, incarnation: s.incarnation})
 		if r.Type == directory.Store {
-			r.Contents = append(r.Contents,
-				directory.ChunkTokens{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
+			r.Contents = append(r.Contents, directory.ChunkTokens{Hash: s.hash(k.chunk), Tokens: mpTokens(k.chunk)})
 		}
 	}
 	r.Runs = []chunks.Run{run}
@@ -281,12 +297,13 @@ func (s *mpServer) send(r mpBatch) bool {
 	verdict, err := node.outbox.Put(ctx, r.Batch)
 	isFromEarlierProcess := verdict == directory.Stale && r.Incarnation != s.incarnation
 	isOutdated := verdict == directory.Late || isFromEarlierProcess
+	hasClockSetBack := s.incarnation < s.highestIncarnation
 	switch {
 	case err != nil || node.hasExited() || s.rand.IntN(20) == 0: // The request or its response is lost.
 		return false
 	case !s.relayed && isOutdated:
 		return false
-	case verdict == directory.Stale && r.Incarnation == s.incarnation && s.incarnation < s.highestIncarnation:
+	case verdict == directory.Stale && r.Incarnation == s.incarnation && hasClockSetBack:
 		// The process looks older than its predecessor. The leader accepts it once it has reported for 10 s.
 		s.rejected = true
 		return false
@@ -317,7 +334,8 @@ func (s *mpServer) flush() {
 func (s *mpServer) verify(node string, d *directory.Directory, gap bool, incomplete map[directory.Pool]bool) {
 	for id, want := range s.copies {
 		backend := mpBackends[id.backend]
-		mustMatch, knownIncomplete := want.acked, gap
+		mustMatch := want.acked
+		knownIncomplete := gap
 		if backend.Tier == chunks.L2 {
 			pool, mounted := s.pool(d, backend)
 			// If the pool's announcement was lost, only a gap can show that, and a restart clears the gap.
@@ -341,7 +359,7 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, incompl
 					node, id.chunk, s.id, backend, got, knownIncomplete, want)
 			}
 		}
-		wantTokens := []uint32{uint32(id.chunk), 7}
+		wantTokens := mpTokens(id.chunk)
 		if got, ok := d.ChunkTokens(s.hash(id.chunk)); ok && !slices.Equal(got.Tokens, wantTokens) {
 			s.fleet.c.history.failf("%s: chunk %d of %s: got tokens %v, want %v",
 				node, id.chunk, s.id, got.Tokens, wantTokens)

@@ -16,9 +16,37 @@ func TestSim_StalenessIsAnUpperBound(t *testing.T) {
 	forEachSeed(t, seeds{quick: 2, long: 4}, testStalenessIsAnUpperBound)
 }
 
+// damageLinks cuts 60% of the leader's outbound links and 20% of the others. With forceDeposal, it cuts all of the
+// former and none of the latter. It also delays some of the remaining links.
+func (c *simCluster) damageLinks(leader *simReplica, forceDeposal bool) {
+	for _, from := range c.replicas() {
+		for _, to := range c.idsExcept(from.id) {
+			roll := c.rand.IntN(10)
+			var cut bool
+			switch {
+			case forceDeposal:
+				cut = from == leader
+			case from == leader:
+				cut = roll < 6
+			default:
+				cut = roll < 2
+			}
+			if cut {
+				c.net.Cut(from.id, to)
+			} else if roll < 4 {
+				d := c.randomDuration(150 * time.Millisecond)
+				c.net.Delay(from.id, to, d, d/2)
+			}
+		}
+	}
+}
+
 func testStalenessIsAnUpperBound(t *testing.T, seed uint64) {
 	cycles := max(faultCycles()/4, 12)
-	replicas := 3 + 2*int(seed%2)
+	replicas := 3
+	if seed%2 == 1 {
+		replicas = 5
+	}
 	c := startSim(t, simOptions{seed: seed, replicas: replicas, latency: time.Millisecond})
 	c.load.slowdown = 2
 	c.waitLeader()
@@ -48,19 +76,7 @@ func testStalenessIsAnUpperBound(t *testing.T, seed uint64) {
 		if forceDeposal || c.rand.IntN(3) > 0 {
 			release = leader.disk.hang()
 		}
-		for _, from := range c.replicas() {
-			for _, to := range c.idsExcept(from.id) {
-				n := c.rand.IntN(10)
-				cutsLeader := forceDeposal || n < 6
-				switch {
-				case from == leader && cutsLeader, n < 2 && !forceDeposal:
-					c.net.Cut(from.id, to)
-				case n < 4:
-					d := c.randomDuration(150 * time.Millisecond)
-					c.net.Delay(from.id, to, d, d/2)
-				}
-			}
-		}
+		c.damageLinks(leader, forceDeposal)
 		time.Sleep(500*time.Millisecond + c.randomDuration(2*time.Second))
 		if c.rand.IntN(2) == 0 { // The disk recovers either before or after the network.
 			release()

@@ -12,6 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// onePacket is the largest write that gets through a link that drops large packets.
+const onePacket = 1450
+
 // submitLargeBatch commits an entry of several packets.
 func submitLargeBatch(ctx context.Context, node *simNode, session byte, number uint64) error {
 	b := fsm.NewBatch(registry.SessionID{session})
@@ -52,6 +55,8 @@ func TestSim_LargePacketsAreLost(t *testing.T) {
 				}
 			}
 		}
+		// wantStates checks that all replicas know that stalled cannot commit, and that only shedding sends its clients
+		// away. Either may be nil.
 		wantStates := func(when string, stalled, shedding *simNode) {
 			t.Helper()
 			for _, node := range c.nodes() {
@@ -64,7 +69,7 @@ func TestSim_LargePacketsAreLost(t *testing.T) {
 			}
 		}
 
-		limitWrites(1450)
+		limitWrites(onePacket)
 		forwarded := commitLargeBatch(t, stuck, 1)
 		for number := range uint64(13) { // Small entries of the same replica do not hide the large one.
 			_, err := stuck.Submit(testContext(t), registerBatch(2, number+1, 0))
@@ -124,7 +129,7 @@ func TestSim_SlowDisksEverywhere(t *testing.T) {
 				var stuck *simNode
 				if tt.oneLosesPackets {
 					stuck = followers[0]
-					c.net.LimitWrites(stuck.NodeID(), leader.NodeID(), 1450)
+					c.net.LimitWrites(stuck.NodeID(), leader.NodeID(), onePacket)
 				}
 				ctx, cancel := context.WithCancel(t.Context())
 				var writers sync.WaitGroup

@@ -119,13 +119,14 @@ func TestShouldSnapshot(t *testing.T) {
 		bytes, state int64
 		want         bool
 	}{
-		{"a short log", 65_535, 64*mib - 1, 0, false},
-		{"many entries", 65_536, 5 * mib, 10 * mib, true},
-		{"many entries, below half the state", 65_536, 5 * mib, 11 * mib, false},
-		{"large entries", 600, 64 * mib, 128 * mib, true},
-		{"large entries, below half the state", 600, 64 * mib, 129 * mib, false},
-		{"almost empty log", 3, 192, 4 * mib, false},
-		{"a year of tiny entries", 6_000_000, 200_000 * kib, 1000 * mib, false},
+		// The default thresholds are 65,536 entries and 64 MiB.
+		{name: "a short log", entries: 65_535, bytes: 64*mib - 1, state: 0, want: false},
+		{name: "many entries", entries: 65_536, bytes: 5 * mib, state: 10 * mib, want: true},
+		{name: "many entries, below half the state", entries: 65_536, bytes: 5 * mib, state: 11 * mib, want: false},
+		{name: "large entries", entries: 600, bytes: 64 * mib, state: 128 * mib, want: true},
+		{name: "large entries, below half the state", entries: 600, bytes: 64 * mib, state: 129 * mib, want: false},
+		{name: "almost empty log", entries: 3, bytes: 192, state: 4 * mib, want: false},
+		{name: "a year of tiny entries", entries: 6_000_000, bytes: 200_000 * kib, state: 1000 * mib, want: false},
 	} {
 		if got := shouldSnapshot(o, tt.entries, tt.bytes, tt.state); got != tt.want {
 			t.Errorf("%s: got %v, want %v", tt.name, got, tt.want)

@@ -129,29 +129,50 @@ func TestSnapshots_DueAfterSeveralRestarts(t *testing.T) {
 // TestTrailingEntries tests that compaction retains at most TrailingLogs entries and 1.75 times SnapshotBytes, but at
 // least 1.5 times the entries since the previous snapshot.
 func TestTrailingEntries(t *testing.T) {
-	const mib = 1 << 20
+	const kib, mib = 1 << 10, 1 << 20
+	usual := Options{TrailingLogs: 4096, SnapshotBytes: 256 * mib}
+	const sizeLimit = 448 * mib // 1.75 times the usual SnapshotBytes
 	for _, tt := range []struct {
-		name          string
-		trailingLogs  uint64
-		snapshotBytes int64
-		entries       uint64 // since the last snapshot
-		entrySize     int64
-		want          uint64
+		name      string
+		options   Options
+		entries   uint64 // since the last snapshot
+		entrySize int64
+		want      uint64
 	}{
-		{"nothing new", 4096, 256 * mib, 0, 0, 4096},
-		{"8 KiB entries, limited by count", 4096, 256 * mib, 2048, 8 << 10, 4096},
-		{"64 KiB entries, limited by count", 4096, 256 * mib, 2048, 64 << 10, 4096},
-		{"256 KiB entries, limited by size", 4096, 256 * mib, 1024, 256 << 10, 1792},
-		{"512 KiB entries, limited by size", 4096, 256 * mib, 512, 512 << 10, 896},
-		{"previous snapshot overrides the size limit", 4096, 256 * mib, 1000, 512 << 10, 1500},
-		{"previous snapshot overrides the count limit", 4096, 256 * mib, 5000, 100, 7500},
-		{"an odd number is rounded up", 64, 256 * mib, 101, 100, 152},
-		{"huge entries keep the minimum", 4096, mib, 1, 16 * mib, minTrailing},
-		{"count limit below the minimum", 24, mib, 1, 16 * mib, 24},
+		{name: "nothing new", options: usual, want: 4096},
+		{name: "8 KiB entries, limited by count", options: usual, entries: 2048, entrySize: 8 * kib, want: 4096},
+		{name: "64 KiB entries, limited by count", options: usual, entries: 2048, entrySize: 64 * kib, want: 4096},
+		{
+			name: "256 KiB entries, limited by size", options: usual,
+			entries: 1024, entrySize: 256 * kib, want: sizeLimit / (256 * kib),
+		},
+		{
+			name: "512 KiB entries, limited by size", options: usual,
+			entries: 512, entrySize: 512 * kib, want: sizeLimit / (512 * kib),
+		},
+		{
+			name: "previous snapshot overrides the size limit", options: usual,
+			entries: 1000, entrySize: 512 * kib, want: 1500,
+		},
+		{
+			name: "previous snapshot overrides the count limit", options: usual,
+			entries: 5000, entrySize: 100, want: 7500,
+		},
+		{
+			name: "an odd number is rounded up", options: Options{TrailingLogs: 64, SnapshotBytes: 256 * mib},
+			entries: 101, entrySize: 100, want: 152,
+		},
+		{
+			name: "huge entries keep the minimum", options: Options{TrailingLogs: 4096, SnapshotBytes: mib},
+			entries: 1, entrySize: 16 * mib, want: minTrailing,
+		},
+		{
+			name: "count limit below the minimum", options: Options{TrailingLogs: 24, SnapshotBytes: mib},
+			entries: 1, entrySize: 16 * mib, want: 24,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			o := Options{TrailingLogs: tt.trailingLogs, SnapshotBytes: tt.snapshotBytes}
-			if got := trailingEntries(o, tt.entries, int64(tt.entries)*tt.entrySize); got != tt.want {
+			if got := trailingEntries(tt.options, tt.entries, int64(tt.entries)*tt.entrySize); got != tt.want {
 				t.Errorf("got %d entries, want %d", got, tt.want)
 			}
 		})

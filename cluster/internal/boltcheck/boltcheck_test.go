@@ -135,7 +135,10 @@ func TestCheck_AcceptedFilesDoNotCrashBolt(t *testing.T) {
 		for range 200 {
 			b := slices.Clone(valid)
 			for range 1 + rnd.IntN(3) {
-				at := offsets[rnd.IntN(len(offsets))] + rnd.IntN([]int{16, 64, 1024}[rnd.IntN(3)])
+				// Prefer the start of a page, where its header and the descriptions of its elements are.
+				page := offsets[rnd.IntN(len(offsets))]
+				within := []int{16, 64, 1024}[rnd.IntN(3)]
+				at := page + rnd.IntN(within)
 				b[at] ^= byte(1 + rnd.IntN(255))
 			}
 			path := filepath.Join(dir, fmt.Sprint(passed))

@@ -31,7 +31,8 @@ type tokenReplica struct {
 
 func openTokenReplica(t *testing.T, path string) tokenReplica {
 	hasher, _ := tokens.New(tokens.Blake3, tokens.DefaultChunkSize)
-	r, dir := tokenReplica{directory: &directory.Directory{}}, &Dir{Path: path}
+	r := tokenReplica{directory: &directory.Directory{}}
+	dir := &Dir{Path: path}
 	r.directory.OpenPrefixStore(directory.PrefixStoreOptions{Path: dir.File("prefixes.dat"), Durable: true,
 		Hash: hasher.Next})
 	store := r.directory.Prefixes()
@@ -45,20 +46,40 @@ func openTokenReplica(t *testing.T, path string) tokenReplica {
 	return r
 }
 
+// chunkTokens returns the token IDs of the chunk with the given number.
+func chunkTokens(number int) []uint32 { return slices.Repeat([]uint32{uint32(70000 + number)}, 256) }
+
+// persistSnapshot writes a snapshot of the state, and returns its ID.
+func (r tokenReplica) persistSnapshot(t *testing.T) string {
+	_, transport := raft.NewInmemTransport("")
+	sink, err := r.snapshots.Create(1, 1, 1, raft.Configuration{}, 1, transport)
+	must(t, err)
+	snapshot, err := r.Snapshot()
+	must(t, err)
+	must(t, snapshot.Persist(sink))
+	snapshot.Release()
+	return sink.ID()
+}
+
 // TestSnapshotWithCompanion tests that a restarted replica and a peer both restore all token IDs from a snapshot. From
 // format level 5 on, a local snapshot refers to them through a companion file.
 func TestSnapshotWithCompanion(t *testing.T) {
-	for _, tt := range []struct{ level, chunks int }{
-		{registry.Level4, 3000}, {registry.Level5, 3000}, {registry.Level5, 1}, {registry.Level5, 0},
+	for _, tt := range []struct {
+		level, chunks int
+		wantCompanion bool
+	}{
+		{level: registry.Level4, chunks: 3000},
+		{level: registry.Level5, chunks: 3000, wantCompanion: true},
+		{level: registry.Level5, chunks: 1, wantCompanion: true},
+		{level: registry.Level5, chunks: 0, wantCompanion: true},
 	} {
 		path := testutil.MemoryDir(t)
 		r := openTokenReplica(t, path)
 		r.Apply(&raft.Log{Index: 1, Term: 1, Data: fsm.EncodeRaiseLevel(tt.level)})
 		r.directory.DropGenerations()
-		chunk := func(i int) []uint32 { return slices.Repeat([]uint32{uint32(70000 + i)}, 256) }
 		var hashes [][]byte
 		for i := range tt.chunks {
-			hashes = append(hashes, r.directory.Prefixes().Learn(nil, chunk(i)))
+			hashes = append(hashes, r.directory.Prefixes().Learn(nil, chunkTokens(i)))
 		}
 		_, digest := r.Digest()
 		wantRestored := func(how string, to tokenReplica, source io.ReadCloser) {
@@ -68,25 +89,21 @@ func TestSnapshotWithCompanion(t *testing.T) {
 				t.Errorf("%+v, %s: got digest %v, want %v", tt, how, got, digest)
 			}
 			for i, hash := range hashes {
-				if got, _ := to.directory.ChunkTokens(hash); !slices.Equal(got.Tokens, chunk(i)) {
+				if got, _ := to.directory.ChunkTokens(hash); !slices.Equal(got.Tokens, chunkTokens(i)) {
 					t.Fatalf("%+v, %s: chunk %d: got token IDs %v, want the original ones", tt, how, i, got.Tokens)
 				}
 			}
 		}
 
-		_, transport := raft.NewInmemTransport("")
-		sink, err := r.snapshots.Create(1, 1, 1, raft.Configuration{}, 1, transport)
-		must(t, err)
-		snapshot, err := r.Snapshot()
-		must(t, err)
-		must(t, snapshot.Persist(sink))
-		snapshot.Release()
-		companionPath := filepath.Join(path, SnapshotDir, sink.ID(), companion.FileName)
-		if _, err := os.Stat(companionPath); (err == nil) != (tt.level >= registry.Level5) {
+		id := r.persistSnapshot(t)
+		companionPath := filepath.Join(path, SnapshotDir, id, companion.FileName)
+		_, err := os.Stat(companionPath)
+		if hasCompanion := err == nil; hasCompanion != tt.wantCompanion {
 			t.Errorf("%+v: got error %v for the companion, want one only below level 5", tt, err)
 		}
 
-		meta, source, err := r.snapshots.Open(sink.ID())
+		// A peer receives the complete form of the snapshot, which counts as a transfer if there is a companion file.
+		meta, source, err := r.snapshots.Open(id)
 		must(t, err)
 		complete, err := io.ReadAll(source)
 		must(t, err)
@@ -95,22 +112,23 @@ func TestSnapshotWithCompanion(t *testing.T) {
 			t.Errorf("%+v: got %d bytes, want the announced %d", tt, len(complete), meta.Size)
 		}
 		wantRestored("peer", openTokenReplica(t, testutil.MemoryDir(t)), io.NopCloser(bytes.NewReader(complete)))
-
-		if got := r.snapshots.TransferSize(); (got == meta.Size) != (tt.level >= registry.Level5) {
-			t.Errorf("%+v: got transfer size %d, want %d only from level 5 on", tt, got, meta.Size)
+		transferSize := r.snapshots.TransferSize()
+		if isCounted := transferSize == meta.Size; isCounted != tt.wantCompanion {
+			t.Errorf("%+v: got transfer size %d, want %d only from level 5 on", tt, transferSize, meta.Size)
 		}
 
+		// After a restart, the replica reads its own files, which is not a transfer.
 		must(t, r.directory.Prefixes().Release())
 		restarted := openTokenReplica(t, path)
-		_, source, err = restarted.snapshots.Open(sink.ID())
+		_, source, err = restarted.snapshots.Open(id)
 		must(t, err)
 		wantRestored("restart", restarted, source)
 		if got := restarted.snapshots.TransferSize(); got != 0 {
 			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", tt, got)
 		}
 
-		if os.Remove(companionPath) == nil {
-			if _, _, err := restarted.snapshots.Open(sink.ID()); err == nil {
+		if err := os.Remove(companionPath); err == nil {
+			if _, _, err := restarted.snapshots.Open(id); err == nil {
 				t.Errorf("%+v: got no error for a snapshot that has lost its companion, want one", tt)
 			}
 		}
@@ -122,22 +140,26 @@ func TestSnapshotWithCompanion(t *testing.T) {
 func TestTransfers_CountUntilReceiverCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all transfers
-		endLarge, endSmall := all.begin(100), all.begin(10)
-		for _, step := range []struct {
-			do   func()
-			want int64
-		}{
-			{func() { time.Sleep(5 * minCatchUpTime) }, 100},
-			{func() { endLarge(true) }, 100},
-			{func() { time.Sleep(4 * minCatchUpTime) }, 100},
-			{func() { time.Sleep(2 * minCatchUpTime) }, 10},
-			{func() { endSmall(false) }, 0},
-		} {
-			step.do()
-			if all.largest() != step.want {
-				t.Fatalf("got size %d, want %d", all.largest(), step.want)
+		wantLargest := func(want int64) {
+			t.Helper()
+			if got := all.largest(); got != want {
+				t.Fatalf("got size %d, want %d", got, want)
 			}
 		}
+		const large, small = 100, 10
+		endLarge, endSmall := all.begin(large), all.begin(small)
+		time.Sleep(5 * minCatchUpTime)
+		wantLargest(large)
+
+		endLarge(true) // It counts for another 5 * minCatchUpTime.
+		wantLargest(large)
+		time.Sleep(4 * minCatchUpTime)
+		wantLargest(large)
+		time.Sleep(2 * minCatchUpTime)
+		wantLargest(small)
+
+		endSmall(false)
+		wantLargest(0)
 	})
 }
 
@@ -167,7 +189,8 @@ func TestSnapshotFiles_RemovesSnapshotWithoutMetadata(t *testing.T) {
 // restored from, until a new one is written.
 func TestSnapshotFiles_FullDiskKeepsFallback(t *testing.T) {
 	files := openTokenReplica(t, testutil.MemoryDir(t)).snapshots.(*snapshotFiles)
-	files.reclaim, files.reserve = func() {}, 1<<60
+	files.reclaim = func() {}
+	files.reserve = 1 << 60 // The disk always counts as full.
 	wantAfterMakeRoom := func(want int) {
 		t.Helper()
 		files.makeRoom()

@@ -133,11 +133,12 @@ func TestWatchedStore_DeletesPrefixInSteps(t *testing.T) {
 		lo, hi    uint64
 		want      [][2]uint64
 	}{
-		{"prefix", false, 1, 150, [][2]uint64{{1, 64}, {65, 128}, {129, 150}}},
-		{"prefix, one step", false, 1, 64, [][2]uint64{{1, 64}}},
-		{"suffix", false, 80, 200, [][2]uint64{{80, 200}}},
-		{"monotonic", true, 1, 150, [][2]uint64{{1, 150}}},
-		{"whole log", false, 1, 200, [][2]uint64{{1, 200}}},
+		// The log has the entries 1 to 200, and a step has 64 entries.
+		{name: "prefix", lo: 1, hi: 150, want: [][2]uint64{{1, 64}, {65, 128}, {129, 150}}},
+		{name: "prefix, one step", lo: 1, hi: 64, want: [][2]uint64{{1, 64}}},
+		{name: "suffix", lo: 80, hi: 200, want: [][2]uint64{{80, 200}}},
+		{name: "monotonic", monotonic: true, lo: 1, hi: 150, want: [][2]uint64{{1, 150}}},
+		{name: "whole log", lo: 1, hi: 200, want: [][2]uint64{{1, 200}}},
 	} {
 		s := &deleteRecorder{memStore: newMemStore(), monotonic: tt.monotonic}
 		appendRange(t, s, 1, 200)
@@ -268,8 +269,12 @@ func TestWatchHang_CountsChecks(t *testing.T) {
 // TestDeleteStep tests that a compaction step covers about 16 MiB, within the limits of 64 and 4096 entries.
 func TestDeleteStep(t *testing.T) {
 	for _, tt := range []struct{ entries, bytes, want uint64 }{
-		{0, 0, 64}, {10, 0, 4096}, {1000, 100_000, 4096}, {100, 100 * 16 << 10, 1023}, {100, 100 * 256 << 10, 64},
-		{3, 3 * 512 << 10, 64},
+		{entries: 0, bytes: 0, want: 64},
+		{entries: 10, bytes: 0, want: 4096},
+		{entries: 1000, bytes: 100_000, want: 4096},
+		{entries: 100, bytes: 100 * 16 << 10, want: 1023}, // deleteStep adds 1 to the mean size of 16 KiB.
+		{entries: 100, bytes: 100 * 256 << 10, want: 64},
+		{entries: 3, bytes: 3 * 512 << 10, want: 64},
 	} {
 		if got := deleteStep(tt.entries, tt.bytes); got != tt.want {
 			t.Errorf("deleteStep(%d, %d): got %d, want %d", tt.entries, tt.bytes, got, tt.want)

@@ -120,19 +120,24 @@ func TestNotHandled(t *testing.T) {
 		err                  error
 		wantRetry, wantKnown bool
 	}{
-		{fmt.Errorf("%w: no route", ErrUnreachable), true, true},
-		{errors.New("connection reset"), false, false},
-		{roundTrip(fmt.Errorf("%w: %w", ErrUnknownOutcome, ErrStopped)), false, false},
-		{roundTrip(&NotLeaderError{}), true, true},
-		{roundTrip(ErrNoLeader), true, true},
-		{roundTrip(ErrStopped), true, true},
-		{roundTrip(context.Canceled), true, true},
-		{roundTrip(ErrInvalid), false, true},
-		{roundTrip(ErrTooLarge), false, true},
-		{roundTrip(ErrBusy), false, true},
-		{roundTrip(errors.New("something new")), false, false},
-		{decodeError(500, []byte("?")), false, false},
-		{&Error{Code: codeCluster}, true, true},
+		// The request was not executed, and another attempt may succeed.
+		{err: fmt.Errorf("%w: no route", ErrUnreachable), wantRetry: true, wantKnown: true},
+		{err: roundTrip(&NotLeaderError{}), wantRetry: true, wantKnown: true},
+		{err: roundTrip(ErrNoLeader), wantRetry: true, wantKnown: true},
+		{err: roundTrip(ErrStopped), wantRetry: true, wantKnown: true},
+		{err: roundTrip(context.Canceled), wantRetry: true, wantKnown: true},
+		{err: &Error{Code: codeCluster}, wantRetry: true, wantKnown: true},
+
+		// The leader has rejected the request.
+		{err: roundTrip(ErrInvalid), wantKnown: true},
+		{err: roundTrip(ErrTooLarge), wantKnown: true},
+		{err: roundTrip(ErrBusy), wantKnown: true},
+
+		// The request may have been executed.
+		{err: errors.New("connection reset")},
+		{err: roundTrip(fmt.Errorf("%w: %w", ErrUnknownOutcome, ErrStopped))},
+		{err: roundTrip(errors.New("something new"))},
+		{err: decodeError(500, []byte("?"))},
 	} {
 		if retry, known := NotHandled(tt.err); retry != tt.wantRetry || known != tt.wantKnown {
 			t.Errorf("NotHandled(%v): got %t, %t, want %t, %t", tt.err, retry, known, tt.wantRetry, tt.wantKnown)

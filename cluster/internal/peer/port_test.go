@@ -119,7 +119,19 @@ func TestPort_RaftConnections(t *testing.T) {
 // reason and are counted.
 func TestPort_Hello(t *testing.T) {
 	valid := hello{Identity: Identity{ClusterID: "c", NodeID: "n2", PeerAddr: "n2:9400"}}
-	with := func(f func(*hello)) []byte { h := valid; f(&h); return h.frame() }
+	with := func(change func(*hello)) []byte {
+		h := valid
+		change(&h)
+		return h.frame()
+	}
+	withoutCluster := with(func(h *hello) { h.ClusterID = "" })
+	// A frame has a length of two bytes, a version, and fields with a length of two bytes each (hello.go).
+	var (
+		version9       = []byte{0, 1, 9}
+		emptyFrame     = []byte{0, 0}
+		length1025     = []byte{4, 1}
+		truncatedField = []byte{0, 4, helloVersion, 0, 9, 'x'} // The field announces 9 bytes.
+	)
 	for _, tt := range []struct {
 		name       string
 		kind       byte
@@ -142,14 +154,9 @@ func TestPort_Hello(t *testing.T) {
 			wantCode: WrongNode},
 		{name: "the same node", kind: streamRaft, cluster: "c", frame: with(func(h *hello) { h.NodeID = "n1" }),
 			wantCode: SameNode},
-		{name: "raft without a cluster", kind: streamRaft, cluster: "c", frame: with(func(h *hello) {
-			h.ClusterID = ""
-		}),
-			wantCode: noCluster},
-		{name: "HTTP, client without a cluster", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) {
-			h.ClusterID = ""
-		})},
-		{name: "HTTP, both without a cluster", kind: streamHTTP, frame: with(func(h *hello) { h.ClusterID = "" })},
+		{name: "raft without a cluster", kind: streamRaft, cluster: "c", frame: withoutCluster, wantCode: noCluster},
+		{name: "HTTP, client without a cluster", kind: streamHTTP, cluster: "c", frame: withoutCluster},
+		{name: "HTTP, both without a cluster", kind: streamHTTP, frame: withoutCluster},
 		{name: "HTTP, server without a cluster", kind: streamHTTP, frame: valid.frame()},
 		{name: "raft, no cluster expected", kind: streamRaft, frame: with(func(h *hello) { h.Wanted = "n1" }),
 			wantCode: notExpected},
@@ -179,12 +186,12 @@ func TestPort_Hello(t *testing.T) {
 		{name: "oversized address", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) {
 			h.PeerAddr = strings.Repeat("x", MaxAddr+1)
 		}), wantCode: malformed},
-		{name: "another version", kind: streamHTTP, cluster: "c", frame: []byte{0, 1, 9}, wantCode: otherVersion,
+		{name: "another version", kind: streamHTTP, cluster: "c", frame: version9, wantCode: otherVersion,
 			wantReason: "version 9 of the peer protocol, this one version 1"},
-		{name: "no length", kind: streamHTTP, cluster: "c", frame: []byte{0, 0}, wantCode: malformed},
-		{name: "oversize", kind: streamRaft, cluster: "c", frame: []byte{4, 1}, wantCode: malformed,
+		{name: "no length", kind: streamHTTP, cluster: "c", frame: emptyFrame, wantCode: malformed},
+		{name: "oversize", kind: streamRaft, cluster: "c", frame: length1025, wantCode: malformed,
 			wantReason: "larger than 1024"},
-		{name: "truncated", kind: streamRaft, cluster: "c", frame: []byte{0, 4, 1, 0, 9, 'x'}, wantCode: malformed},
+		{name: "truncated", kind: streamRaft, cluster: "c", frame: truncatedField, wantCode: malformed},
 		{name: "missing field", kind: streamRaft, cluster: "c", frame: appendHelloFrame("c", "n2", "n2:9400"),
 			wantCode: malformed},
 		{name: "a field of a later version", kind: streamRaft, cluster: "c",
@@ -276,6 +283,8 @@ func TestPort_SlowHandshakes(t *testing.T) {
 		client := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
 		slowHost := net.Host("x")
 		begin := time.Now()
+		slowHello := hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}
+		handshake := append([]byte{streamHTTP}, slowHello.frame()...)
 		var lifetimes []time.Duration
 		done := make(chan time.Duration, 3*maxConns)
 		for i := range 3 * maxConns {
@@ -287,8 +296,7 @@ func TestPort_SlowHandshakes(t *testing.T) {
 				if i%2 == 0 {
 					_, _ = c.Read(make([]byte, 1)) // Half of the clients send nothing.
 				}
-				for _, b := range append([]byte{streamHTTP},
-					hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}.frame()...) {
+				for _, b := range handshake { // one byte per second
 					if _, err := c.Write([]byte{b}); err != nil {
 						break
 					}

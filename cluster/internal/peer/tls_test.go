@@ -49,34 +49,34 @@ func TestTLS_VerifiesBothSides(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	trustingCA := func(files TLS) *certificates { return loadUnverified(t, files, good.ca) }
+	expired := func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }
+	otherAddress := func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)} }
 	for _, tt := range []struct {
 		name         string
 		tls          *certificates
 		wantAsClient bool // whether the certificate is accepted in this role
 		wantAsServer bool
 	}{
-		{"good", good, true, true},
-		{"client only", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageClientAuth)), good.ca), false, false},
-		{"server only", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageServerAuth)), good.ca), false, false},
-		{"for code signing", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageCodeSigning)), good.ca), false,
-			false},
-		{"of another CA", loadUnverified(t, issueCert(other), good.ca), false, false},
-		{"expired", loadUnverified(t, issueCert(ca, func(c *x509.Certificate) {
-			c.NotAfter = time.Now().Add(-time.Minute)
-		}),
-			good.ca), false, false},
-		{"for another address", loadUnverified(t, issueCert(ca, func(c *x509.Certificate) {
-			c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)}
-		}), good.ca), true, false},
+		{name: "good", tls: good, wantAsClient: true, wantAsServer: true},
+		{name: "client only", tls: trustingCA(issueCert(ca, usage(x509.ExtKeyUsageClientAuth)))},
+		{name: "server only", tls: trustingCA(issueCert(ca, usage(x509.ExtKeyUsageServerAuth)))},
+		{name: "for code signing", tls: trustingCA(issueCert(ca, usage(x509.ExtKeyUsageCodeSigning)))},
+		{name: "of another CA", tls: trustingCA(issueCert(other))},
+		{name: "expired", tls: trustingCA(issueCert(ca, expired))},
+		{name: "for another address", tls: trustingCA(issueCert(ca, otherAddress)), wantAsClient: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			p := startPort(t, Config{}, "n1", "c", withCerts(good))
-			q := startPort(t, Config{}, "n2", "c", withCerts(tt.tls))
+			valid := startPort(t, Config{}, "n1", "c", withCerts(good))
+			tested := startPort(t, Config{}, "n2", "c", withCerts(tt.tls))
 			for _, try := range []struct {
 				what     string
 				from, to testPort
 				want     bool
-			}{{"as client", q, p, tt.wantAsClient}, {"as server", p, q, tt.wantAsServer}} {
+			}{
+				{what: "as client", from: tested, to: valid, want: tt.wantAsClient},
+				{what: "as server", from: valid, to: tested, want: tt.wantAsServer},
+			} {
 				opened, err := try.from.dial(testContext(t), streamRaft, Target{"", try.to.Addr().String()})
 				if (err == nil) != try.want {
 					t.Errorf("%s: got %v, want success: %t", try.what, err, try.want)

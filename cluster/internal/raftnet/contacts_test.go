@@ -24,6 +24,7 @@ func TestLeadershipConfirmedAt(t *testing.T) {
 	three, five := voters("a", "b", "c"), voters("a", "b", "c", "d", "e")
 	withNonVoter := voters("a", "b", "c")
 	withNonVoter.Servers = append(withNonVoter.Servers, raft.Server{ID: "r", Suffrage: raft.Nonvoter})
+	const unconfirmed = -1
 	type ack struct {
 		node raft.ServerID
 		term uint64 // 0 if the peer responded with a higher term
@@ -32,23 +33,24 @@ func TestLeadershipConfirmedAt(t *testing.T) {
 	for name, tt := range map[string]struct {
 		members raft.Configuration
 		acks    []ack
-		want    int // in ms, or -1 if unconfirmed
+		want    int // in ms, or unconfirmed
 	}{
-		"no responses":                   {three, nil, -1},
+		// Each ack lists the peer, its term, and the time at which the request was sent.
+		"no responses":                   {three, nil, unconfirmed},
 		"sole voter":                     {voters("a"), nil, 1000},
 		"one of two others":              {three, []ack{{"b", 7, 900}}, 900},
 		"the later of two":               {three, []ack{{"b", 7, 900}, {"c", 7, 950}}, 950},
 		"reordered responses":            {three, []ack{{"b", 7, 900}, {"b", 7, 100}}, 900},
 		"only old responses":             {three, []ack{{"b", 7, 300}, {"c", 7, 310}}, 310},
-		"non-voter":                      {withNonVoter, []ack{{"r", 7, 900}}, -1},
-		"non-member":                     {three, []ack{{"x", 7, 900}}, -1},
+		"non-voter":                      {withNonVoter, []ack{{"r", 7, 900}}, unconfirmed},
+		"non-member":                     {three, []ack{{"x", 7, 900}}, unconfirmed},
 		"two of four others":             {five, []ack{{"b", 7, 900}, {"c", 7, 800}, {"d", 7, 700}}, 800},
-		"one of four others":             {five, []ack{{"b", 7, 900}}, -1},
-		"one of three others":            {voters("a", "b", "c", "d"), []ack{{"b", 7, 900}}, -1},
+		"one of four others":             {five, []ack{{"b", 7, 900}}, unconfirmed},
+		"one of three others":            {voters("a", "b", "c", "d"), []ack{{"b", 7, 900}}, unconfirmed},
 		"the only other":                 {voters("a", "b"), []ack{{"b", 7, 900}}, 900},
-		"in an earlier term":             {three, []ack{{"b", 6, 900}}, -1},
+		"in an earlier term":             {three, []ack{{"b", 6, 900}}, unconfirmed},
 		"in an earlier and in this term": {three, []ack{{"b", 6, 900}, {"c", 7, 910}}, 910},
-		"in a later term":                {three, []ack{{"b", 0, 900}}, -1},
+		"in a later term":                {three, []ack{{"b", 0, 900}}, unconfirmed},
 		"capped at the current time":     {three, []ack{{"b", 7, 1010}, {"c", 7, 1020}}, 1000},
 		"leader is not a voter":          {voters("b", "c", "d"), []ack{{"b", 7, 900}, {"c", 7, 800}}, 800},
 	} {
@@ -59,7 +61,7 @@ func TestLeadershipConfirmedAt(t *testing.T) {
 			}
 			until, ok := transport.LeadershipConfirmedAt(at(1000), 7, "a", tt.members)
 			hasWrongTime := ok && !until.Equal(at(tt.want))
-			if ok != (tt.want >= 0) || hasWrongTime {
+			if ok != (tt.want != unconfirmed) || hasWrongTime {
 				t.Errorf("got %v (confirmed: %t), want %d ms", until.Sub(t0), ok, tt.want)
 			}
 		})
@@ -82,13 +84,13 @@ func TestLastContact(t *testing.T) {
 		wantLast      int
 		wantReachable bool
 	}{
-		{"first failure", 0, refused, 0, false},
-		{"second failure", 100, refused, 0, false},
-		{"success", 200, nil, 200, true},
-		{"late failure of an older request", 150, refused, 200, true},
-		{"late success of an older request", 190, nil, 200, true},
-		{"new failure", 300, refused, 200, false},
-		{"new success", 400, nil, 400, true},
+		{what: "first failure", sent: 0, err: refused, wantLast: 0},
+		{what: "second failure", sent: 100, err: refused, wantLast: 0},
+		{what: "success", sent: 200, wantLast: 200, wantReachable: true},
+		{what: "late failure of an older request", sent: 150, err: refused, wantLast: 200, wantReachable: true},
+		{what: "late success of an older request", sent: 190, wantLast: 200, wantReachable: true},
+		{what: "new failure", sent: 300, err: refused, wantLast: 200},
+		{what: "new success", sent: 400, wantLast: 400, wantReachable: true},
 	} {
 		transport.contacts.record("b", at(step.sent), 7, step.err)
 		last, reachable, known := transport.LastContact("b")

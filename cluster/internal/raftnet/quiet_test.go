@@ -32,8 +32,12 @@ func TestQuietLogger(t *testing.T) {
 			time.Sleep(400 * time.Millisecond)
 		}
 		for part, want := range map[string]int{
-			"failed to heartbeat": 2, "failed to appendEntries": 4, "peer=\"{Voter n2 }": 2, "requestVote": 4,
-			"candidate state": 3, "failed to take snapshot": 200,
+			"failed to heartbeat":     2, // after 30 s and 60 s
+			"failed to appendEntries": 4, // the same, for two peers
+			"peer=\"{Voter n2 }":      2,
+			"requestVote":             4,
+			"candidate state":         3, // also at the start
+			"failed to take snapshot": 200,
 		} {
 			if got := strings.Count(out.String(), part); got != want {
 				t.Errorf("%q: got %d lines in 80s, want %d", part, got, want)
