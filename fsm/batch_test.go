@@ -175,14 +175,20 @@ func TestBatch_Size(t *testing.T) {
 	for i := 0; i < 1000; i += 3 {
 		everyThird[i/8] |= 1 << (i % 8)
 	}
+	const (
+		keyBytes      = 1000 * keyWidth
+		bitmapBytes   = 1000 / 8
+		entryOverhead = 80 // the header, the session, the dictionary, the first record's fields and the checksum
+		runOverhead   = 8  // the fields of a further record
+	)
 	ops := registry.Ops{Stream: streamA, Keys: randomKeys(1, 1000), Numbered: true, First: 123456, At: sampleAt}
 	for _, tt := range []struct {
 		name  string
 		evict registry.Bitmap
 		want  int
 	}{
-		{"admits", nil, 8080},
-		{"admits and evicts", everyThird, 8080 + 125},
+		{"admits", nil, entryOverhead + keyBytes},
+		{"admits and evicts", everyThird, entryOverhead + keyBytes + bitmapBytes},
 	} {
 		b := NewBatch(sampleSession)
 		ops.Evict = tt.evict
@@ -197,7 +203,7 @@ func TestBatch_Size(t *testing.T) {
 	b.Ops(ops)
 	one := len(b.Encode(1000, sampleAt))
 	b.Ops(ops)
-	if got := len(b.Encode(1000, sampleAt)) - one; got != 8000+125+8 {
+	if got := len(b.Encode(1000, sampleAt)) - one; got != runOverhead+keyBytes+bitmapBytes {
 		t.Errorf("a second run of 1 000: got %d bytes, want 8133", got)
 	}
 }

@@ -86,7 +86,7 @@ type steadyLoad struct {
 }
 
 func steadyKey(stream, i int) registry.Key {
-	return registry.Key(uint64(stream<<40+i) * 0x9e3779b97f4a7c15)
+	return scatteredKey(uint64(stream<<40 + i))
 }
 
 // entry returns the next 10 000 operations. If filling is set, they are all admits.

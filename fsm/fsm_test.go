@@ -25,8 +25,9 @@ func TestFSM_WorkerBatch(t *testing.T) {
 	if !ok || got.Duplicate || len(got.Records) != len(sampleRecords()) {
 		t.Fatalf("Apply() = %+v, want one result per record", got)
 	}
-	if !got.Records[5].SyncStart.Accepted || !got.Records[7].Sync.Complete || !got.Records[8].Deregistered ||
-		!got.Records[3].Ops.Gap {
+	const opsAfterGap, syncStart, syncEnd, deregistration = 3, 5, 7, 8 // positions in sampleRecords
+	if !got.Records[opsAfterGap].Ops.Gap || !got.Records[syncStart].SyncStart.Accepted ||
+		!got.Records[syncEnd].Sync.Complete || !got.Records[deregistration].Deregistered {
 		t.Errorf("results = %+v, want a gap, an accepted and completed sync, and a deregistration", got.Records)
 	}
 	reg := f.Registry()
@@ -48,6 +49,7 @@ func TestFSM_WorkerBatch(t *testing.T) {
 	if reg.Digest() != digest || f.Applied() != 7 {
 		t.Errorf("after duplicates: got digest %v at index %d, want %v at 7", reg.Digest(), f.Applied(), digest)
 	}
+	// The sample has six admits and evicts, and two keys in its full sync.
 	if s := f.Stats(); s.Entries != 3 || s.Duplicates != 2 || s.Operations != 8 {
 		t.Errorf("Stats() = %+v, want 3 entries, 2 duplicates and 8 operations", s)
 	}
@@ -56,40 +58,47 @@ func TestFSM_WorkerBatch(t *testing.T) {
 	}
 }
 
+// emptyEntry returns an entry of version 1 without a body.
+func emptyEntry(t Type) []byte { return seal([]byte{byte(t), 1, planeInProcess, keyWidth}) }
+
 // TestFSM_Results tests that Apply returns the registry's result for each type of entry, and that an error result does
 // not stop the FSM.
 func TestFSM_Results(t *testing.T) {
 	f, _ := newFSM(t)
 	create := registry.EventCreate{ID: "e1", Kind: registry.CommandPin, Term: 1, At: sampleAt}
 	isNil := func(v any) bool { return v == nil }
-	isErr := func(v any) bool { _, ok := v.(error); return ok }
+	isErr := func(v any) bool {
+		_, ok := v.(error)
+		return ok
+	}
+	interruptsNone := func(v any) bool {
+		ids, ok := v.([]string)
+		return ok && len(ids) == 0
+	}
+	interruptsE1 := func(v any) bool { return reflect.DeepEqual(v, []string{"e1"}) }
+	createsE1 := func(v any) bool { return v.(registry.EventCreateResult).Event.ID == "e1" }
+	findsExisting := func(v any) bool { return v.(registry.EventCreateResult).Existing }
+	beginTerm := func(term uint64) []byte {
+		return EncodeTermBegin(registry.TermBegin{Term: term, Node: "n", At: sampleAt})
+	}
+	const ignorableType = 200
 	for i, step := range []struct {
 		want  string
 		entry []byte
 		ok    func(any) bool
 	}{
-		{"no interrupted events", EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n", At: sampleAt}),
-			func(v any) bool {
-				ids, ok := v.([]string)
-				return ok && len(ids) == 0
-			}},
-		{"the new event", EncodeCreateEvent(create), func(v any) bool {
-			return v.(registry.EventCreateResult).Event.ID == "e1"
-		}},
-		{"the existing event", EncodeCreateEvent(create), func(v any) bool {
-			return v.(registry.EventCreateResult).Existing
-		}},
+		{"no interrupted events", beginTerm(1), interruptsNone},
+		{"the new event", EncodeCreateEvent(create), createsE1},
+		{"the existing event", EncodeCreateEvent(create), findsExisting},
 		{"nil", EncodeRunEvent(registry.EventRun{ID: "e1", Term: 1, At: sampleAt}), isNil},
 		{"an error for an unknown event", EncodeRunEvent(registry.EventRun{ID: "e9", Term: 1}), isErr},
-		{"e1 interrupted", EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n", At: sampleAt}), func(v any) bool {
-			return reflect.DeepEqual(v, []string{"e1"})
-		}},
+		{"e1 interrupted", beginTerm(2), interruptsE1},
 		{"an error for an interrupted event",
 			EncodeFinishEvent(registry.EventFinish{ID: "e1", Term: 1, State: registry.EventDone}), isErr},
 		{"nil", EncodeLivenessReport(registry.LivenessReport{At: sampleAt}), isNil},
 		{"nil", EncodeSetMember(registry.Member{NodeID: "n"}), isNil},
 		{"nil", EncodeRemoveMember("n"), isNil},
-		{"nil for an ignorable type", seal([]byte{200, 1, 0, 8}), isNil},
+		{"nil for an ignorable type", emptyEntry(ignorableType), isNil},
 	} {
 		if got := f.Apply(command(uint64(i)+1, step.entry)); !step.ok(got) {
 			t.Errorf("entry %d: Apply() = %T %+v, want %s", i+1, got, got, step.want)
@@ -148,11 +157,11 @@ func TestFSM_StopsAtInvalidEntry(t *testing.T) {
 		entry []byte
 		want  []string
 	}{
-		{"newer type", seal([]byte{70, 1, 0, 8}),
+		{"newer type", emptyEntry(70),
 			[]string{"log entry 11 (type 70, version 1)", "does not know plane 0", "upgrade this replica"}},
-		{"newer version", reseal(member, func(b []byte) []byte { b[1] = 3; return b }),
+		{"newer version", withByte(member, versionOffset, 3),
 			[]string{"log entry 11 (type 7, version 3)", "set member up to version 2", "upgrade this replica"}},
-		{"before the first release", reseal(member, func(b []byte) []byte { b[1] = 1; return b }),
+		{"before the first release", withByte(member, versionOffset, 1),
 			[]string{"log entry 11 (type 7, version 1)", "set member from version 2 on",
 				"start with an empty data directory"}},
 		{"wrong checksum", corrupt,

@@ -147,19 +147,23 @@ func resealSnapshot(b []byte) []byte {
 		return b
 	}
 	parts := splitSections(b)
-	parts[0] = seal(bytes.Clone(parts[0][:snapshotHeaderSize-4]))
-	for i, p := range parts[1:] {
+	parts[headerPart] = reseal(parts[headerPart], func(b []byte) []byte { return b })
+	level := int(parts[headerPart][headerLevelOffset])
+	sections := parts[headerPart+1:]
+	for i, p := range sections {
 		p = bytes.Clone(p)
 		if sectionType(p[0]) == sectionEnd {
 			c := codec.Reader{Data: p[sectionHeaderSize:]}
 			if e := readEnd(&c); c.Err == nil {
 				e.sections = uint64(i)
-				e.Digest = digestOf(int(parts[0][8]), parts[1:i+1])
+				e.Digest = digestOf(level, sections[:i])
 				p = encodeSection(sectionEnd, appendEnd(nil, e))
 			}
 		}
-		binary.LittleEndian.PutUint32(p[5:], sectionChecksum(p[:5], p[sectionHeaderSize:]))
-		parts[i+1] = p
+		const checksumOffset = 5 // after the section's type and length
+		checksum := sectionChecksum(p[:checksumOffset], p[sectionHeaderSize:])
+		binary.LittleEndian.PutUint32(p[checksumOffset:], checksum)
+		sections[i] = p
 	}
 	return bytes.Join(parts, nil)
 }

@@ -167,8 +167,8 @@ func checkSameState(t testing.TB, got, want *FSM) {
 	if got, want := a.Members(), b.Members(); !slices.Equal(got, want) {
 		t.Errorf("members = %+v, want %+v", got, want)
 	}
-	for i := range uint64(400) { // all keys that generateLog uses
-		k := registry.Key(i * 0x9e3779b97f4a7c15)
+	for i := range uint64(generatedKeys) {
+		k := scatteredKey(i)
 		x, y := a.Holders(k), b.Holders(k)
 		if len(x) != len(y) {
 			t.Fatalf("key %x: got holders %v, want %v", k, x, y)

@@ -24,15 +24,22 @@ func generateLogWithMarks(seed uint64, entries int) []*raft.Log {
 		case 0, 1:
 			g.markChunks()
 		case 2:
-			g.now = sampleAt + registry.Micros(entry.Index)*3_000_000 // not before the worker's registration
-			b := NewBatch(registry.SessionID{0xff})
-			b.Register(registry.Registration{WorkerRef: g.worker(), At: g.now, ByHeartbeat: true, Plugin: true,
-				ReleasesPins: entry.Index%2 == 0, SeparatesScopes: entry.Index%4 == 0,
-				PluginProtocol: int64(entry.Index % 5)})
-			g.add(b.Encode(entry.Index, sampleAt))
+			g.announcePlugin(entry.Index)
 		}
 	}
 	return g.log
+}
+
+// announcePlugin adds a heartbeat in which a worker announces the plugin, with features that vary with the index.
+func (g *logGenerator) announcePlugin(index uint64) {
+	// generateLog advances by at most 3 s per entry, so this time is not before the worker's registration.
+	g.now = sampleAt + registry.Micros(index)*3_000_000
+	b := NewBatch(registry.SessionID{0xff})
+	b.Register(registry.Registration{
+		WorkerRef: g.worker(), At: g.now, ByHeartbeat: true, Plugin: true,
+		ReleasesPins: index%2 == 0, SeparatesScopes: index%4 == 0, PluginProtocol: int64(index % 5),
+	})
+	g.add(b.Encode(index, sampleAt))
 }
 
 // markChunks adds a command that creates, shortens or removes marks.
@@ -44,10 +51,15 @@ func (g *logGenerator) markChunks() {
 		registry.MarkCompressed, registry.MarkCompressedPrompt, registry.MarkMoved, registry.MarkPinned,
 	} {
 		stream := g.stream()
+		ranks := []int64{0, 1}
+		evictions := []int64{2, 2, 1, 0, -2}
 		effects.Marks = append(effects.Marks, registry.MarkChange{
-			Target: registry.Target{Instance: stream.Instance, Location: stream.Location},
-			Ranks:  []int64{0, 1}[stream.Worker:], Kind: kind, Keys: g.keys(20), Head: g.rng.Uint64(),
-			Evictions: []int64{2, 2, 1, 0, -2}[g.rng.IntN(5)],
+			Target:    registry.Target{Instance: stream.Instance, Location: stream.Location},
+			Ranks:     ranks[stream.Worker:], // both ranks, or only the second
+			Kind:      kind,
+			Keys:      g.keys(20),
+			Head:      g.rng.Uint64(),
+			Evictions: evictions[g.rng.IntN(len(evictions))],
 		})
 	}
 	g.add(EncodeEventEffects(effects))

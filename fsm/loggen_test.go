@@ -69,10 +69,16 @@ func (g *logGenerator) stream() registry.StreamRef {
 		Location: []string{"LocalCPUBackend", "LocalDiskBackend"}[g.rng.IntN(2)]}
 }
 
+// generatedKeys is the number of different keys in a generated log.
+const generatedKeys = 400
+
+// scatteredKey returns the key with the given number. The odd multiplier spreads the numbers over all shards.
+func scatteredKey(number uint64) registry.Key { return registry.Key(number * 0x9e3779b97f4a7c15) }
+
 func (g *logGenerator) keys(n int) []registry.Key {
 	keys := make([]registry.Key, n)
 	for i := range keys {
-		keys[i] = registry.Key(g.rng.Uint64N(400) * 0x9e3779b97f4a7c15)
+		keys[i] = scatteredKey(g.rng.Uint64N(generatedKeys))
 	}
 	return keys
 }
@@ -86,8 +92,11 @@ func (g *logGenerator) entry() []byte {
 	case 1:
 		l := registry.LivenessReport{At: g.now, SyncTimeout: 40_000_000}
 		for range g.rng.IntN(5) {
-			l.Heard = append(l.Heard,
-				registry.Heard{WorkerRef: g.worker(), Any: g.now, Heartbeat: g.now * registry.Micros(g.rng.IntN(2))})
+			heard := registry.Heard{WorkerRef: g.worker(), Any: g.now}
+			if g.rng.IntN(2) == 1 {
+				heard.Heartbeat = g.now
+			}
+			l.Heard = append(l.Heard, heard)
 		}
 		if g.rng.IntN(4) == 0 {
 			l.Expired = append(l.Expired, g.worker())
@@ -124,7 +133,7 @@ func (g *logGenerator) confirmation() *registry.Confirmation {
 	if g.events%2 == 0 {
 		return nil
 	}
-	return &registry.Confirmation{Key: registry.Key(uint64(g.events) * 0x9e3779b97f4a7c15), Ranks: []int64{0}}
+	return &registry.Confirmation{Key: scatteredKey(uint64(g.events)), Ranks: []int64{0}}
 }
 
 // batch returns a random replica's next batch. Some batches are delayed, so that others overtake them.

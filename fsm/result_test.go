@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -179,41 +180,68 @@ func TestResult_TextsAreBounded(t *testing.T) {
 // TestResult_Size tests that the result of a successful record takes one byte.
 func TestResult_Size(t *testing.T) {
 	b, err := AppendResult(nil, BatchResult{Records: make([]RecordResult, 100)})
-	if err != nil || len(b) != 105 {
+	if err != nil || len(b) != 105 { // The version, the kind, the flags and the lengths of two lists take five bytes.
 		t.Errorf("got %d bytes and error %v, want 105 and nil", len(b), err)
 	}
 }
 
+// varints encodes numbers as a result does. One below 128 takes a single byte.
+func varints(numbers ...uint64) (b []byte) {
+	for _, n := range numbers {
+		b = codec.AppendUint(b, n)
+	}
+	return b
+}
+
+// rawBatchResult returns a batch result with the given flags, followed by its lists of texts and of records. Each list
+// begins with its length, each text with its size, and each record with the bitmap of its fields (FORMATS.md).
+func rawBatchResult(flags byte, lists ...[]byte) []byte {
+	return append([]byte{ResultVersion, resultBatch, flags}, slices.Concat(lists...)...)
+}
+
 // TestDecodeResult_RejectsInvalidResults tests that a malformed or truncated result is rejected with a specific reason.
-// A batch result consists of its version, kind, flags, texts and records; see FORMATS.md.
 func TestDecodeResult_RejectsInvalidResults(t *testing.T) {
+	const noFlags, duplicate, unknownFlag = 0b00, 0b01, 0b10
+	const ( // bitmaps of a record's fields
+		noFields     = 0
+		opsRefused   = 1 << 2  // The index of a text follows.
+		late         = 1 << 10 // The number of late operations follows.
+		unknownField = 1 << 13
+	)
+	textX := []byte{1, 'x'}
+	oneText := append(varints(1), textX...)
+	// withRecord returns a result without texts that has one record.
+	withRecord := func(record []byte) []byte { return rawBatchResult(noFlags, emptyList, varints(1), record) }
 	for _, tt := range []struct {
 		name string
 		b    []byte
 		want string // a part of the error; "|" separates alternatives
 	}{
 		{"empty", nil, "1 bytes wanted, 0 left"},
-		{"version 0", []byte{0, 1}, "version 0, this build reads version 1"},
-		{"newer version", []byte{2, 1, 0, 0, 0}, "version 2, this build reads version 1"},
-		{"kind 0", []byte{1, 0}, "kind 0"},
-		{"kind 5", []byte{1, 5}, "kind 5"},
-		{"no kind", []byte{1}, "1 bytes wanted, 0 left"},
-		{"flag", []byte{1, 1, 2, 0, 0}, "flags 00000010"},
-		{"records exceed the input", []byte{1, 1, 0, 0, 2, 0}, "2 records of at least 1 bytes do not fit in the 1"},
-		{"many records claimed", []byte{1, 1, 0, 0, 0xff, 0xff, 0xff, 0x7f}, "do not fit"},
-		{"texts exceed the input", []byte{1, 1, 0, 3, 1, 'x', 0, 0}, "3 texts of at least 2 bytes do not fit"},
-		{"too many texts", append([]byte{1, 1, 0, 0x81, 0x02}, bytes.Repeat([]byte{1, 'x'}, 257)...),
-			"more than 256 texts"},
-		{"empty text", []byte{1, 1, 0, 1, 0, 0}, "text is empty"},
-		{"text too long", append([]byte{1, 2, 0x81, 0x08}, make([]byte, 1025)...), "error of 1025 bytes, limit 1024"},
-		{"text index missing", []byte{1, 1, 0, 0, 1, 4}, "1 bytes wanted|text 0 of 0|number cut off"},
-		{"text index out of range", []byte{1, 1, 0, 1, 1, 'x', 1, 4, 1}, "text 1 of 1"},
-		{"unknown bit", []byte{1, 1, 0, 0, 1, 0x80, 0x40}, "result bits 2000"},
-		{"late count of zero", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0}, "late operations 0, want 1 to 65536"},
-		{"late count too large", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0x81, 0x80, 0x04}, "late operations 65537"},
-		{"bits not shortest", []byte{1, 1, 0, 0, 1, 0x81, 0}, "shortest form"},
-		{"duplicate with records", []byte{1, 1, 1, 0, 1, 0}, "a duplicate has 0 texts and 1 records"},
-		{"left over", []byte{1, 1, 1, 0, 0, 0}, "1 bytes left over"},
+		{"version 0", []byte{0, resultBatch}, "version 0, this build reads version 1"},
+		{"newer version", []byte{2, resultBatch, noFlags, 0, 0}, "version 2, this build reads version 1"},
+		{"kind 0", []byte{ResultVersion, 0}, "kind 0"},
+		{"kind 5", []byte{ResultVersion, 5}, "kind 5"},
+		{"no kind", []byte{ResultVersion}, "1 bytes wanted, 0 left"},
+		{"flag", rawBatchResult(unknownFlag, emptyList, emptyList), "flags 00000010"},
+		{"records exceed the input", rawBatchResult(noFlags, emptyList, varints(2, noFields)),
+			"2 records of at least 1 bytes do not fit in the 1"},
+		{"many records claimed", rawBatchResult(noFlags, emptyList, varints(1<<28-1)), "do not fit"},
+		{"texts exceed the input", rawBatchResult(noFlags, varints(3), textX, make([]byte, 2)),
+			"3 texts of at least 2 bytes do not fit"},
+		{"too many texts", rawBatchResult(noFlags, varints(257), bytes.Repeat(textX, 257)), "more than 256 texts"},
+		{"empty text", rawBatchResult(noFlags, varints(1, 0), emptyList), "text is empty"},
+		{"text too long", slices.Concat([]byte{ResultVersion, resultError}, varints(1025), make([]byte, 1025)),
+			"error of 1025 bytes, limit 1024"},
+		{"text index missing", withRecord(varints(opsRefused)), "1 bytes wanted|text 0 of 0|number cut off"},
+		{"text index out of range", rawBatchResult(noFlags, oneText, varints(1, opsRefused, 1)), "text 1 of 1"},
+		{"unknown bit", withRecord(varints(unknownField)), "result bits 2000"},
+		{"late count of zero", withRecord(varints(late, 0)), "late operations 0, want 1 to 65536"},
+		{"late count too large", withRecord(varints(late, 65537)), "late operations 65537"},
+		{"bits not shortest", withRecord([]byte{0x81, 0}), "shortest form"},
+		{"duplicate with records", rawBatchResult(duplicate, emptyList, varints(1, noFields)),
+			"a duplicate has 0 texts and 1 records"},
+		{"left over", rawBatchResult(duplicate, emptyList, emptyList, []byte{0}), "1 bytes left over"},
 		{"too large", make([]byte, MaxResult+1), "limit 1048576"},
 	} {
 		got, err := DecodeResult(tt.b)

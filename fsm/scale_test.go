@@ -41,7 +41,7 @@ func fleetStream(w int) registry.StreamRef {
 }
 
 func fleetKey(w int, i int64) registry.Key {
-	return registry.Key((uint64(w)<<32 + uint64(i)) * 0x9e3779b97f4a7c15)
+	return scatteredKey(uint64(w)<<32 + uint64(i))
 }
 
 func newFleet(b *testing.B, keys int) *fleet {
@@ -103,10 +103,16 @@ func (p *latencies) measure(f *fleet, stop func(n int) bool) {
 	defer runtime.UnlockOSThread()
 	for n := 0; !stop(n); n++ {
 		entry := f.admitEntry(n*10%fleetWorkers, 10, 100)
-		start, cpu := time.Now(), threadTime()
-		f.apply(entry)
-		p.wall, p.cpu = append(p.wall, time.Since(start)), append(p.cpu, threadTime()-cpu)
+		p.timeApply(f, entry)
 	}
+}
+
+// timeApply applies an entry, and records how long that took. The goroutine must be locked to its thread.
+func (p *latencies) timeApply(f *fleet, entry []byte) {
+	start, cpu := time.Now(), threadTime()
+	f.apply(entry)
+	p.wall = append(p.wall, time.Since(start))
+	p.cpu = append(p.cpu, threadTime()-cpu)
 }
 
 // threadTime is the processor time of this thread.
@@ -186,10 +192,7 @@ func BenchmarkFSM_Deregister(b *testing.B) {
 			f.apply(f.admitEntry(0, 1, 10_000))
 		}
 		f.batch.Deregister(fleetStream(0).WorkerRef, sampleAt)
-		entry := f.encodeEntry()
-		start, cpu := time.Now(), threadTime()
-		f.apply(entry)
-		took.wall, took.cpu = append(took.wall, time.Since(start)), append(took.cpu, threadTime()-cpu)
+		took.timeApply(f, f.encodeEntry())
 		if dead := f.Registry().Totals().DeadSlots; dead < big/2 {
 			b.Fatalf("got %d dead entries after the deregistration, want at least %d", dead, big/2)
 		}
@@ -309,7 +312,7 @@ func residentBytes(b *testing.B) (now, peak uint64) {
 			peak = kb << 10
 		}
 	}
-	if err := os.WriteFile("/proc/self/clear_refs", []byte("5"), 0); err != nil {
+	if err := os.WriteFile("/proc/self/clear_refs", []byte("5"), 0); err != nil { // This resets the peak.
 		b.Fatal(err)
 	}
 	return now, peak

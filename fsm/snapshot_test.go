@@ -230,91 +230,95 @@ func encodeSection(t sectionType, payload []byte) []byte {
 	return w.Bytes()
 }
 
+// Offsets in a snapshot's header.
+const (
+	headerLevelOffset    = 8
+	headerPlaneOffset    = 9
+	headerKeyWidthOffset = 10
+)
+
+// Positions in the result of splitSections. Further sections of keys may follow, and the end section is last.
+const (
+	headerPart = iota
+	statePart
+	keysPart
+)
+
+// snapshotParts is a snapshot that has been split by splitSections. Its methods return modified copies with valid
+// checksums.
+type snapshotParts [][]byte
+
+func (p snapshotParts) join() []byte { return bytes.Join(p, nil) }
+
+// payload returns a copy of a section's payload.
+func (p snapshotParts) payload(i int) []byte { return slices.Clone(p[i][sectionHeaderSize:]) }
+
+func (p snapshotParts) replace(i int, part []byte) snapshotParts {
+	return slices.Replace(slices.Clone(p), i, i+1, part)
+}
+
+func (p snapshotParts) insert(i int, part []byte) snapshotParts {
+	return slices.Insert(slices.Clone(p), i, part)
+}
+
+func (p snapshotParts) without(i int) snapshotParts { return slices.Delete(slices.Clone(p), i, i+1) }
+
+func (p snapshotParts) withHeaderByte(offset int, value byte) snapshotParts {
+	return p.replace(headerPart, withByte(p[headerPart], offset, value))
+}
+
+func (p snapshotParts) withState(payload []byte) snapshotParts {
+	return p.replace(statePart, encodeSection(sectionState, payload))
+}
+
+func (p snapshotParts) withKeys(payload []byte) snapshotParts {
+	return p.replace(keysPart, encodeSection(sectionKeys, payload))
+}
+
+func (p snapshotParts) withEnd(change func(*snapshotEnd)) snapshotParts {
+	last := len(p) - 1
+	e := readEnd(&codec.Reader{Data: p.payload(last)})
+	change(&e)
+	return p.replace(last, encodeSection(sectionEnd, appendEnd(nil, e)))
+}
+
 // TestRestore_RejectsInconsistentSections tests that a snapshot with valid checksums is rejected if its sections are
 // unknown or contradict each other. An ignorable section is skipped.
 func TestRestore_RejectsInconsistentSections(t *testing.T) {
-	b := persist(t, newPopulatedFSM(t, 7, 120))
-	parts := splitSections(b) // the header, the state, the keys and the end section
-	last := len(parts) - 1
-	// Bytes 8, 9 and 10 of the header are the format level, the plane and the key width.
-	header := func(change func([]byte)) []byte {
-		h := slices.Clone(parts[0][:snapshotHeaderSize-4])
-		change(h)
-		return seal(h)
-	}
-	withSections := func(change func(p [][]byte) [][]byte) []byte {
-		return bytes.Join(change(slices.Clone(parts)), nil)
-	}
-	withEnd := func(change func(*snapshotEnd)) []byte {
-		e := readEnd(&codec.Reader{Data: parts[last][sectionHeaderSize:]})
-		change(&e)
-		return withSections(func(p [][]byte) [][]byte {
-			p[last] = encodeSection(sectionEnd, appendEnd(nil, e))
-			return p
-		})
-	}
+	valid := snapshotParts(splitSections(persist(t, newPopulatedFSM(t, 7, 120)))) // of format level 1
+	stateWithoutVersion := valid.payload(statePart)[1:]                           // as from level 2 on
+	otherKeys := valid.payload(keysPart)
+	otherKeys[0] ^= 1
 	for _, tt := range []struct {
 		name, want string
-		snapshot   []byte
+		snapshot   snapshotParts
 	}{
 		{"empty", "header: cut off after 0 of 32", nil},
-		{"other file", "not a kvctrl snapshot", make([]byte, 100)},
-		{"no level", "format level 0 is not valid", withSections(func(p [][]byte) [][]byte {
-			p[0] = header(func(h []byte) { h[8] = 0 })
-			return p
-		})},
-		{"other level", "digest", withSections(func(p [][]byte) [][]byte {
-			p[0] = header(func(h []byte) { h[8] = 2 })
-			p[1] = encodeSection(sectionState, p[1][sectionHeaderSize+1:]) // without its version
-			return p
-		})},
+		{"other file", "not a kvctrl snapshot", snapshotParts{make([]byte, 100)}},
+		{"no level", "format level 0 is not valid", valid.withHeaderByte(headerLevelOffset, 0)},
+		{"other level", "digest", valid.withHeaderByte(headerLevelOffset, 2).withState(stateWithoutVersion)},
 		{"newer level", "format level 14, this build knows 1 to 13: a newer build wrote it",
-			withSections(func(p [][]byte) [][]byte {
-				p[0] = header(func(h []byte) { h[8] = registry.NewestLevel + 1 })
-				return p
-			})},
-		{"other plane", "plane 1", withSections(func(p [][]byte) [][]byte {
-			p[0] = header(func(h []byte) { h[9] = 1 })
-			return p
-		})},
-		{"other key width", "keys of 32 bytes", withSections(func(p [][]byte) [][]byte {
-			p[0] = header(func(h []byte) { h[10] = 32 })
-			return p
-		})},
-		{"newer section", "type 9 section: this build does not know type 9", withSections(func(p [][]byte) [][]byte {
-			return slices.Insert(p, 2, encodeSection(9, []byte("x")))
-		})},
-		{"newer state", "state version 4", withSections(func(p [][]byte) [][]byte {
-			p[1] = encodeSection(sectionState, []byte{4})
-			return p
-		})},
-		{"no state", "state before it", withSections(func(p [][]byte) [][]byte { return slices.Delete(p, 1, 2) })},
-		{"keys missing", "sections, want", withSections(func(p [][]byte) [][]byte { return slices.Delete(p, 2, 3) })},
-		{"keys twice", "twice", withSections(func(p [][]byte) [][]byte { return slices.Insert(p, 2, p[2]) })},
-		{"state again", "state after keys",
-			withSections(func(p [][]byte) [][]byte { return slices.Insert(p, 3, p[1]) })},
-		{"key count", "keys, want", withEnd(func(e *snapshotEnd) { e.Keys++ })},
-		{"section count", "sections, want", withEnd(func(e *snapshotEnd) { e.sections++ })},
-		{"digest", "digest", withEnd(func(e *snapshotEnd) { e.Digest[3] ^= 1 })},
-		{"key without holder", "keys, want", withSections(func(p [][]byte) [][]byte {
-			p[2] = encodeSection(sectionKeys, appendKey(nil, 1, nil))
-			return p
-		})},
-		{"key of unknown holder", "holder 999 of", withSections(func(p [][]byte) [][]byte {
-			p[2] = encodeSection(sectionKeys, appendKey(nil, 1, []uint32{999}))
-			return p
-		})},
-		{"other key", "digest", withSections(func(p [][]byte) [][]byte {
-			payload := slices.Clone(p[2][sectionHeaderSize:])
-			payload[0] ^= 1
-			p[2] = encodeSection(sectionKeys, payload)
-			return p
-		})},
+			valid.withHeaderByte(headerLevelOffset, registry.NewestLevel+1)},
+		{"other plane", "plane 1", valid.withHeaderByte(headerPlaneOffset, 1)},
+		{"other key width", "keys of 32 bytes", valid.withHeaderByte(headerKeyWidthOffset, 32)},
+		{"newer section", "type 9 section: this build does not know type 9",
+			valid.insert(keysPart, encodeSection(9, []byte("x")))},
+		{"newer state", "state version 4", valid.withState([]byte{4})},
+		{"no state", "state before it", valid.without(statePart)},
+		{"keys missing", "sections, want", valid.without(keysPart)},
+		{"keys twice", "twice", valid.insert(keysPart, valid[keysPart])},
+		{"state again", "state after keys", valid.insert(keysPart+1, valid[statePart])},
+		{"key count", "keys, want", valid.withEnd(func(e *snapshotEnd) { e.Keys++ })},
+		{"section count", "sections, want", valid.withEnd(func(e *snapshotEnd) { e.sections++ })},
+		{"digest", "digest", valid.withEnd(func(e *snapshotEnd) { e.Digest[3] ^= 1 })},
+		{"key without holder", "keys, want", valid.withKeys(appendKey(nil, 1, nil))},
+		{"key of unknown holder", "holder 999 of", valid.withKeys(appendKey(nil, 1, []uint32{999}))},
+		{"other key", "digest", valid.withKeys(otherKeys)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f, _ := newFSM(t)
 			digest := f.Registry().Digest()
-			err := restore(f, tt.snapshot)
+			err := restore(f, tt.snapshot.join())
 			var se *SnapshotError
 			if !errors.As(err, &se) || !strings.Contains(err.Error(), tt.want) {
 				t.Errorf("got %v\nwant a SnapshotError with %q", err, tt.want)
@@ -325,13 +329,9 @@ func TestRestore_RejectsInconsistentSections(t *testing.T) {
 		})
 	}
 	f, _ := newFSM(t)
-	ignorable := withSections(func(p [][]byte) [][]byte {
-		e := readEnd(&codec.Reader{Data: p[last][sectionHeaderSize:]})
-		e.sections++
-		p[last] = encodeSection(sectionEnd, appendEnd(nil, e))
-		return slices.Insert(p, 2, encodeSection(sectionIgnorable, []byte("newer")))
-	})
-	if err := restore(f, ignorable); err != nil {
+	ignorable := valid.insert(keysPart, encodeSection(sectionIgnorable, []byte("newer")))
+	ignorable = ignorable.withEnd(func(e *snapshotEnd) { e.sections++ })
+	if err := restore(f, ignorable.join()); err != nil {
 		t.Errorf("ignorable section: got %v, want nil", err)
 	}
 }
@@ -426,9 +426,9 @@ type snapshotEnd struct {
 	sections uint64
 }
 
-func readEnd(tt *codec.Reader) (e snapshotEnd) {
-	e.codeEndSection(&codec.Fields{In: tt}, &e.sections)
-	tt.End()
+func readEnd(r *codec.Reader) (e snapshotEnd) {
+	e.codeEndSection(&codec.Fields{In: r}, &e.sections)
+	r.End()
 	return e
 }
 
