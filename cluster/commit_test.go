@@ -40,7 +40,10 @@ func TestCommit_RetriesUntilDefiniteOutcome(t *testing.T) {
 			name: "lost response", results: []error{unknown(ErrStopped), ErrNoLeader, nil},
 			wantAttempts: 3, wantRepeated: true,
 		},
-		{name: "too large", results: []error{ErrNoLeader, ErrTooLarge}, wantAttempts: 2, wantErrs: []error{ErrTooLarge}},
+		{
+			name: "too large", results: []error{ErrNoLeader, ErrTooLarge},
+			wantAttempts: 2, wantErrs: []error{ErrTooLarge},
+		},
 		{name: "invalid", results: []error{ErrInvalid}, wantAttempts: 1, wantErrs: []error{ErrInvalid}},
 		{name: "stopped", results: []error{ErrStopped}, wantAttempts: 1, wantErrs: []error{ErrStopped}},
 		{
