@@ -180,7 +180,11 @@ func TestBatcher_BlocksWhenQueueIsFull(t *testing.T) {
 // TestBatcher_CountsWaitersInQueueSize tests that the memory of waiting callbacks counts toward MaxQueue, even if their
 // records are tiny or, for barriers, absent.
 func TestBatcher_CountsWaitersInQueueSize(t *testing.T) {
-	const maxQueue, maxWaiters = 64 << 10, (64<<10 + 4<<10) / waiterBytes
+	const (
+		maxQueue       = 64 << 10
+		requestReserve = maxQueue / 16 // see priorityRequest
+		maxWaiters     = (maxQueue + requestReserve) / waiterBytes
+	)
 	for name, fill := range map[string]func(*batcher) int{
 		"registrations": func(q *batcher) (kept int) {
 			for q.add(priorityRequest, 0, registerRecord, func(outcome) {}) == nil {
@@ -256,11 +260,11 @@ func TestBatcher_RetriesIdenticalEntry(t *testing.T) {
 		err       error
 		duplicate bool
 	}{
-		{"no leader", false, cluster.ErrNoLeader, false},
-		{"not leader", false, &cluster.NotLeaderError{}, false},
-		{"unknown, was not applied", false, cluster.ErrUnknownOutcome, false},
-		{"unknown, was applied", true, cluster.ErrUnknownOutcome, true},
-		{"some other error", false, errors.New("disk on fire"), false},
+		{name: "no leader", err: cluster.ErrNoLeader},
+		{name: "not leader", err: &cluster.NotLeaderError{}},
+		{name: "unknown, was not applied", err: cluster.ErrUnknownOutcome},
+		{name: "unknown, was applied", apply: true, err: cluster.ErrUnknownOutcome, duplicate: true},
+		{name: "some other error", err: errors.New("disk on fire")},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			log := memlog.New()

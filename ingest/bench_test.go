@@ -49,7 +49,7 @@ func BenchmarkPull_Operations(b *testing.B) {
 		for range partsPerMessage {
 			keys := make([]lmcache.Key, opsPerPart)
 			for k := range keys {
-				keys[k] = lmcache.Key(uint64(seq+int64(k)) % (1 << 20) * 0x9e3779b97f4a7c15)
+				keys[k] = spreadKey(uint64(seq+int64(k)) % (1 << 20))
 			}
 			parts = append(parts, lmcache.Append(nil, admitMsg("i", "L", seq, keys...)))
 			seq += opsPerPart
@@ -116,7 +116,7 @@ func BenchmarkRouter_P2PLookup(b *testing.B) {
 	call(lmcache.Append(nil, registerMsg("i")))
 	keys := make([]lmcache.Key, 100)
 	for i := range keys {
-		keys[i] = lmcache.Key(uint64(i+1) * 0x9e3779b97f4a7c15)
+		keys[i] = spreadKey(uint64(i + 1))
 	}
 	p := &puller{s: s, name: "benchmark"}
 	p.handleMessage(lmcache.Append(nil, admitMsg("i", "L", 0, keys...)), origin{})

@@ -60,18 +60,16 @@ func TestContacts_ForwardedToLeader(t *testing.T) {
 // sends them with the next one.
 func TestContacts_KeptUntilAcknowledged(t *testing.T) {
 	for _, tt := range []struct {
-		name           string
-		leader         int
-		arrives        bool
-		err            error
-		wantAtLeader   int // after the failed request
-		wantAtFollower int
-		wantAfterRetry int
+		name         string
+		leader       int
+		arrives      bool  // the request reaches the leader
+		err          error // of the request
+		wantAtLeader int   // contacts after the failed request
 	}{
-		{"no leader", noLeader, false, nil, 0, 1, 1},
-		{"the request is lost", 0, false, errors.New("connection reset"), 0, 1, 1},
-		{"the response is lost", 0, true, context.DeadlineExceeded, 1, 1, 1},
-		{"deposed leader", 1, false, nil, 0, 1, 1},
+		{name: "no leader", leader: noLeader},
+		{name: "the request is lost", leader: 0, err: errors.New("connection reset")},
+		{name: "the response is lost", leader: 0, arrives: true, err: context.DeadlineExceeded, wantAtLeader: 1},
+		{name: "deposed leader", leader: 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := newFakeCluster(t, 1, noFaults)
@@ -93,16 +91,14 @@ func TestContacts_KeptUntilAcknowledged(t *testing.T) {
 			if n := count(c.nodes[0].server); n != tt.wantAtLeader {
 				t.Errorf("got %d contacts at the leader, want %d", n, tt.wantAtLeader)
 			}
-			if n := count(follower); n != tt.wantAtFollower || follower.Stats().HeardLate != 1 {
-				t.Errorf("got %d contacts at the follower, %d counted as late, want %d and 1",
-					n, follower.Stats().HeardLate, tt.wantAtFollower)
+			if n, late := count(follower), follower.Stats().HeardLate; n != 1 || late != 1 {
+				t.Errorf("got %d contacts at the follower, %d counted as late, want 1 and 1", n, late)
 			}
 			c.rpcFault = nil
 			c.elect(0)
 			follower.sendContacts(context.Background())
-			if n, left := count(c.nodes[0].server), count(follower); n != tt.wantAfterRetry || left != 0 {
-				t.Errorf("later: got %d contacts at the leader, %d left at the follower, want %d and 0",
-					n, left, tt.wantAfterRetry)
+			if n, left := count(c.nodes[0].server), count(follower); n != 1 || left != 0 {
+				t.Errorf("later: got %d contacts at the leader, %d left at the follower, want 1 and 0", n, left)
 			}
 		})
 	}
@@ -155,8 +151,11 @@ func TestContacts_SplitIntoRequests(t *testing.T) {
 func TestPeerHandler_RejectsInvalidContacts(t *testing.T) {
 	c := newFakeCluster(t, 1, noFaults)
 	c.createServers(nil)
-	c.elect(0)
+	const leader, follower = 0, 1
+	c.elect(leader)
 	report := fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: []registry.Heard{lastSeen("a", 4, 0)}})
+	withExpiry := fsm.EncodeLivenessReport(registry.LivenessReport{Expired: []registry.WorkerRef{workerRef("a")}})
+	otherEntry := fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"})
 	for _, tt := range []struct {
 		name     string
 		node     int
@@ -165,17 +164,14 @@ func TestPeerHandler_RejectsInvalidContacts(t *testing.T) {
 		status   int
 		wantBody string
 	}{
-		{"sent to a follower", 1, pathHeard, report, http.StatusMisdirectedRequest, `"code":"not_leader"`},
-		{"empty body", 0, pathHeard, nil, http.StatusBadRequest, "0 bytes"},
-		{"garbage", 0, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
-		{"another entry", 0, pathHeard, fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"}),
-			http.StatusBadRequest, "want a liveness report"},
-		{"expired workers", 0, pathHeard,
-			fsm.EncodeLivenessReport(registry.LivenessReport{Expired: []registry.WorkerRef{workerRef("a")}}),
-			http.StatusBadRequest, "1 expired"},
-		{"too large", 0, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
+		{"sent to a follower", follower, pathHeard, report, http.StatusMisdirectedRequest, `"code":"not_leader"`},
+		{"empty body", leader, pathHeard, nil, http.StatusBadRequest, "0 bytes"},
+		{"garbage", leader, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
+		{"another entry", leader, pathHeard, otherEntry, http.StatusBadRequest, "want a liveness report"},
+		{"expired workers", leader, pathHeard, withExpiry, http.StatusBadRequest, "1 expired"},
+		{"too large", leader, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
 			`"code":"body_too_large"`},
-		{"another path", 0, "/ingest/other", report, http.StatusNotFound, ""},
+		{"another path", leader, "/ingest/other", report, http.StatusNotFound, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			status, body := c.nodes[tt.node].post(tt.path, tt.body)
@@ -205,10 +201,15 @@ func TestContacts_KeepWorkersAliveAcrossLeaderChange(t *testing.T) {
 		becomeLeader := func(id int) (stop func()) {
 			c.elect(id)
 			n := c.nodes[id]
-			task := LivenessTask(LivenessOptions{Log: n, State: n, Heard: n.server.TakeHeard,
+			task := LivenessTask(LivenessOptions{
+				Log:                 n,
+				State:               n,
+				Heard:               n.server.TakeHeard,
 				PutBack:             n.server.PutBackHeard,
 				Gone:                n.server.Gone,
-				HealthCheckInterval: 5 * time.Second, WorkerTimeout: 30 * time.Second})
+				HealthCheckInterval: 5 * time.Second,
+				WorkerTimeout:       30 * time.Second,
+			})
 			term, end := context.WithCancel(ctx)
 			ended := make(chan error, 1)
 			running.Go(func() { ended <- task.Run(term, c.nodes[id].Term()) })

@@ -81,7 +81,7 @@ func (n *fakeNode) AskLeader(ctx context.Context, path string, body []byte) ([]b
 	n.cluster.mu.Lock()
 	leader, rpcFault := n.cluster.leader, n.cluster.rpcFault
 	n.cluster.mu.Unlock()
-	if leader < 0 {
+	if leader == noLeader {
 		return nil, cluster.ErrNoLeader
 	}
 	if rpcFault != nil {
@@ -210,7 +210,7 @@ func (n *fakeNode) Submit(ctx context.Context, entry []byte) (cluster.Applied, e
 	for {
 		c.mu.Lock()
 		changed := c.leaderChanged
-		if c.leader >= 0 {
+		if c.leader != noLeader {
 			break // with mu held
 		}
 		c.mu.Unlock()
@@ -261,7 +261,7 @@ func (c *fakeCluster) deliverLater(entry []byte) {
 		time.Sleep(wait)
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if c.leader >= 0 {
+		if c.leader != noLeader {
 			c.commit(entry)
 		}
 	})

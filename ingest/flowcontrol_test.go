@@ -19,7 +19,7 @@ func TestRouter_RespondsInOrderPerConnection(t *testing.T) {
 	for i := range 5 {
 		slow.sendRequest(registerMsg(fmt.Sprint(i)))                             // waits for the log
 		slow.sendRequest(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}}) // does not wait
-		slow.sendFrames(nil, []byte{0xc1})                                       // invalid; does not wait
+		slow.sendFrames(nil, invalidMsgpack)                                     // invalid; does not wait
 		slow.sendRequest(&lmcache.FullSyncStartMsg{InstanceID: fmt.Sprint(i), WorkerID: 1,
 			SyncID: fmt.Sprint("sync-", i), BatchCount: 1})
 	}
@@ -219,10 +219,10 @@ func TestWarnings_RateLimitedPerSender(t *testing.T) {
 	ts := startServer(t, nil)
 	d := ts.dialReply()
 	for range 3 {
-		d.sendFrames(nil, []byte{0xc1})
+		d.sendFrames(nil, invalidMsgpack)
 		d.receive()
 	}
-	ts.dialPull().sendFrames([]byte{0xc1}, []byte{0xc1})
+	ts.dialPull().sendFrames(invalidMsgpack, invalidMsgpack)
 	eventually(t, "all are counted", func() bool { return ts.badFrames() == 5 })
 	suppressed, ok := ts.server.warnLimit.Due("127.0.0.1", time.Now().Add(senderWarningInterval))
 	if !ok || suppressed != 4 {

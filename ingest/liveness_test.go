@@ -21,17 +21,19 @@ import (
 
 const sec registry.Micros = 1_000_000
 
+// workerInfo returns a live worker with the times of its registration and of its last message.
 func workerInfo(instance string, registered, seen registry.Micros) registry.WorkerInfo {
 	return registry.WorkerInfo{WorkerRef: workerRef(instance), Registered: registered, LastHeard: seen,
 		LastHeartbeat: registered, Liveness: registry.Alive}
 }
 
+// lastSeen returns a contact with the times of a worker's last message and of its last heartbeat, which is 0 for none.
 func lastSeen(instance string, seen, heartbeat registry.Micros) registry.Heard {
 	return registry.Heard{WorkerRef: workerRef(instance), Any: seen, Heartbeat: heartbeat}
 }
 
 // TestBuildReport tests that the leader builds a liveness report only when one is needed, and that it lists the right
-// workers as seen and as expired.
+// workers as seen and as expired. SuspectAfter is 60 s unless a case sets it.
 func TestBuildReport(t *testing.T) {
 	heartbeating := func(w registry.WorkerInfo) registry.WorkerInfo { w.Beats = true; return w }
 	suspect := func(w registry.WorkerInfo) registry.WorkerInfo { w.Liveness = registry.Suspect; return w }

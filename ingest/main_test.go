@@ -236,6 +236,15 @@ func admitMsg(instance, location string, first int64, keys ...lmcache.Key) *lmca
 	return m
 }
 
+// spreadKey maps consecutive numbers to distinct keys that are spread over all 64 bits, as real hashes are.
+func spreadKey(n uint64) lmcache.Key {
+	const goldenRatio = 0x9e3779b97f4a7c15
+	return lmcache.Key(n * goldenRatio)
+}
+
+// invalidMsgpack is a frame that cannot be decoded: MessagePack never uses this byte.
+var invalidMsgpack = []byte{0xc1}
+
 func workerRef(instance string) registry.WorkerRef {
 	return registry.WorkerRef{Instance: instance, Worker: 1}
 }

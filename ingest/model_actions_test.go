@@ -156,14 +156,21 @@ func (sim *simulation) raiseLevel() {
 // store admits a random key, or evicts it if it is cached already. An engine that is frozen for a sync only completes
 // the stores that were in progress.
 func (sim *simulation) store(e *simEngine) {
-	if e.registered && (e.sync == nil || e.sync.stage == syncRequested || oneIn(sim.t, "in progress", 3)) {
-		l, k := sim.pickLocation(), pick(sim.t, "key", modelKeys)
-		if held := e.keys(l); len(held) >= 3 && !e.cache[l][k] { // The cache is full.
-			e.apply(l, pick(sim.t, "evicted", held), lmcache.Evict)
-		}
-		if !e.apply(l, k, lmcache.Admit) {
-			e.apply(l, k, lmcache.Evict)
-		}
+	if !e.registered {
+		return
+	}
+	frozen := e.sync != nil && e.sync.stage != syncRequested
+	if frozen && !oneIn(sim.t, "in progress", 3) {
+		return
+	}
+	const cacheCapacity = 3
+	location := sim.pickLocation()
+	key := pick(sim.t, "key", modelKeys)
+	if held := e.keys(location); len(held) >= cacheCapacity && !e.cache[location][key] {
+		e.apply(location, pick(sim.t, "evicted", held), lmcache.Evict)
+	}
+	if !e.apply(location, key, lmcache.Admit) {
+		e.apply(location, key, lmcache.Evict)
 	}
 }
 
@@ -226,27 +233,43 @@ func (sim *simulation) commitCommand() {
 	if oneIn(sim.t, "stale term", 8) {
 		term--
 	}
+	const tokens = 7
+	source := registry.WorkerRef{Instance: "a"}
 	switch draw(sim.t, "step", 3) {
 	case 0:
 		sim.commands++
-		sim.commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandMove,
-			Source: registry.Target{Instance: "a", Location: cpuLocation},
-			Dest: registry.Target{Instance: pick(sim.t, "to", []string{"a", "b"}),
-				Location: pick(sim.t, "location", []string{cpuLocation, diskLocation, ""})}, Tokens: 7, Term: term,
-			At: at}))
+		dest := registry.Target{
+			Instance: pick(sim.t, "to", []string{"a", "b"}),
+			Location: pick(sim.t, "location", []string{cpuLocation, diskLocation, ""}),
+		}
+		sim.commit(fsm.EncodeCreateEvent(registry.EventCreate{
+			ID:     id,
+			Kind:   registry.CommandMove,
+			Source: registry.Target{Instance: source.Instance, Location: cpuLocation},
+			Dest:   dest,
+			Tokens: tokens,
+			Term:   term,
+			At:     at,
+		}))
 	case 1:
-		sim.commit(fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term,
-			Workers: []registry.WorkerRef{{Instance: "a"}}, At: at}))
+		run := registry.EventRun{ID: id, Term: term, Workers: []registry.WorkerRef{source}, At: at}
+		sim.commit(fsm.EncodeRunEvent(run))
 	case 2:
 		var confirm *registry.Confirmation
 		if draw(sim.t, "confirm", 4) > 0 {
-			confirm = &registry.Confirmation{Key: registry.Key(pick(sim.t, "key", modelKeys)),
-				Ranks: pick(sim.t, "ranks", [][]int64{{0}, {0, 1}})}
+			confirm = &registry.Confirmation{
+				Key:   registry.Key(pick(sim.t, "key", modelKeys)),
+				Ranks: pick(sim.t, "ranks", [][]int64{{0}, {0, 1}}),
+			}
 		}
-		sim.commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone,
-			NumTokens: 7,
-			Confirm:   confirm, At: at,
-			Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a"}, State: registry.EventDone,
-				NumTokens: 7}}}))
+		sim.commit(fsm.EncodeFinishEvent(registry.EventFinish{
+			ID:        id,
+			Term:      term,
+			State:     registry.EventDone,
+			NumTokens: tokens,
+			Confirm:   confirm,
+			Workers:   []registry.WorkerOutcome{{WorkerRef: source, State: registry.EventDone, NumTokens: tokens}},
+			At:        at,
+		}))
 	}
 }

@@ -89,11 +89,18 @@ type engineSync struct {
 // startEngine starts a new process for a worker, and sends its registration.
 func (sim *simulation) startEngine(ref registry.WorkerRef, sendsHeartbeats bool, peer *string) *simEngine {
 	sim.processes++
-	e := &simEngine{sim: sim, ref: ref, process: sim.processes, sendsHeartbeats: sendsHeartbeats, peerURL: peer,
-		port:  int64(8000 + sim.processes),
-		cache: make(map[string]map[lmcache.Key]bool), queue: make(map[string][]queuedOp),
-		nextSeq: make(map[string]int64),
-		lost:    make(map[string]bool)}
+	e := &simEngine{
+		sim:             sim,
+		ref:             ref,
+		peerURL:         peer,
+		port:            int64(8000 + sim.processes),
+		process:         sim.processes,
+		sendsHeartbeats: sendsHeartbeats,
+		lost:            make(map[string]bool),
+		cache:           make(map[string]map[lmcache.Key]bool),
+		queue:           make(map[string][]queuedOp),
+		nextSeq:         make(map[string]int64),
+	}
 	sim.engines = append(sim.engines, e)
 	if i := slices.IndexFunc(sim.newest, func(old *simEngine) bool { return old.ref == ref }); i >= 0 {
 		sim.newest[i] = e
@@ -287,12 +294,20 @@ func (e *simEngine) sendEnd() {
 		SyncID: e.sync.id, ActualTotalKeys: int64(len(e.keys(cpuLocation)))})
 }
 
-// stepSync takes the next step of the running sync, unless a request is pending.
+// canStepSync reports whether a sync is running, and waits neither for a response nor for its next status request.
+func (e *simEngine) canStepSync() bool {
+	if e.sync == nil || e.replyConn.pending != nil {
+		return false
+	}
+	return e.sync.stage != syncPolling || time.Since(e.sync.polledAt) >= syncPollInterval
+}
+
+// stepSync takes the next step of the running sync, if it can.
 func (e *simEngine) stepSync() {
-	s := e.sync
-	if s == nil || e.replyConn.pending != nil {
+	if !e.canStepSync() {
 		return
 	}
+	s := e.sync
 	switch s.stage {
 	case syncRequested:
 		e.syncs++
@@ -319,10 +334,8 @@ func (e *simEngine) stepSync() {
 		e.sendEnd()
 		s.stage, s.polledAt = syncPolling, time.Now()
 	case syncPolling:
-		if time.Since(s.polledAt) >= syncPollInterval {
-			s.polledAt = time.Now()
-			e.request(&e.replyConn, &lmcache.FullSyncStatusMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
-				SyncID: s.id})
-		}
+		s.polledAt = time.Now()
+		status := &lmcache.FullSyncStatusMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, SyncID: s.id}
+		e.request(&e.replyConn, status)
 	}
 }

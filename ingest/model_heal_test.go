@@ -2,7 +2,6 @@ package ingest
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -102,9 +101,7 @@ func (sim *simulation) runUntilIdle() {
 					e.deliverRequest(d, to, to.heartbeat)
 				}
 			}
-			s := e.sync
-			if s != nil && e.replyConn.pending == nil &&
-				(s.stage != syncPolling || time.Since(s.polledAt) >= syncPollInterval) {
+			if e.canStepSync() {
 				busy = true
 				e.stepSync()
 			}
@@ -134,8 +131,11 @@ func (sim *simulation) syncPending() bool {
 			continue
 		}
 		info, known := sim.leader.Registry().Worker(e.ref)
-		if !known || e.sync != nil || slices.Contains([]string{registry.SyncWanted, registry.SyncUnrepaired,
-			registry.SyncSyncing}, info.SyncState) {
+		if !known || e.sync != nil {
+			return true
+		}
+		switch info.SyncState {
+		case registry.SyncWanted, registry.SyncUnrepaired, registry.SyncSyncing:
 			return true
 		}
 	}

@@ -3,6 +3,7 @@ package ingest
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
 	"sync"
 	"testing/synctest"
@@ -37,8 +38,8 @@ type simReplica struct {
 // boot starts a new Server. The state machine is kept, as if it had been restored from disk.
 func (r *simReplica) boot() {
 	r.sim.sessions++
-	s := New(Options{Submitter: r, State: r, Leader: r, Session: registry.SessionID{byte(r.sim.sessions),
-		byte(r.sim.sessions >> 8), 1}, MaxSyncs: r.sim.maxSyncs, Now: r.clock})
+	session := registry.SessionID{byte(r.sim.sessions), byte(r.sim.sessions >> 8), 1} // unique, and never all zeros
+	s := New(Options{Submitter: r, State: r, Leader: r, Session: session, MaxSyncs: r.sim.maxSyncs, Now: r.clock})
 	s.ports.Heartbeat = 1
 	r.server, r.inFlight, r.responses = s, nil, new(responseRecorder)
 	r.pull = &puller{s: s, name: "pull"}
@@ -97,9 +98,14 @@ func (r *simReplica) Propose(ctx context.Context, entry []byte) (cluster.Applied
 	return r.Submit(ctx, entry)
 }
 
+// reachesLeader reports whether there is a leader, and neither it nor this replica is partitioned.
+func (r *simReplica) reachesLeader() bool {
+	return r.sim.leader != nil && !r.partitioned && !r.sim.leader.partitioned
+}
+
 // Submit commits an entry if the leader is reachable.
 func (r *simReplica) Submit(_ context.Context, entry []byte) (cluster.Applied, error) {
-	if r.sim.leader == nil || r.partitioned || r.sim.leader.partitioned {
+	if !r.reachesLeader() {
 		return cluster.Applied{}, cluster.ErrNoLeader
 	}
 	return r.sim.commit(entry), nil
@@ -114,7 +120,7 @@ func (r *simReplica) propose(f fault) bool {
 		}
 		r.inFlight = q.nextBatch()
 	}
-	if r.sim.leader == nil || r.partitioned && r.sim.leader != r || r.sim.leader.partitioned {
+	if !r.reachesLeader() {
 		return false
 	}
 	switch f {
@@ -206,6 +212,6 @@ func (sim *simulation) elect(r *simReplica) {
 	r.observingSince, r.lastReport = micros(r.clock()), micros(r.clock())
 	r.server.updateSlotTerm()
 	r.catchUp(uint64(len(sim.log)))
-	sim.commit(fsm.EncodeTermBegin(registry.TermBegin{Term: sim.term, Node: "n" + string(rune('0'+r.id)),
-		At: micros(r.clock())}))
+	begin := registry.TermBegin{Term: sim.term, Node: fmt.Sprint("n", r.id), At: micros(r.clock())}
+	sim.commit(fsm.EncodeTermBegin(begin))
 }

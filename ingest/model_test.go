@@ -162,7 +162,9 @@ var drawBits = rapid.Uint32()
 
 // draw returns a number below n. It scrambles rapid's output, which favors small numbers, but still shrinks to 0.
 func draw(t *rapid.T, what string, n int) int {
-	return int(uint64(drawBits.Draw(t, what)*0x9e3779b1) * uint64(n) >> 32)
+	const goldenRatio = 0x9e3779b1
+	scrambled := drawBits.Draw(t, what) * goldenRatio
+	return int(uint64(scrambled) * uint64(n) >> 32) // Scale from [0, 2^32) to [0, n).
 }
 
 func pick[T any](t *rapid.T, what string, from []T) T { return from[draw(t, what, len(from))] }

@@ -129,9 +129,9 @@ func TestP2PLookup_ReaderNeedsCPUCacheOfItsRank(t *testing.T) {
 		key          lmcache.Key
 		wantIfReader string
 	}{
-		{"CPU cache", 1, 1, "i"},
-		{"other rank", 0, 1, ""},
-		{"disk", 1, 2, ""},
+		{name: "CPU cache", rank: 1, key: 1, wantIfReader: "i"},
+		{name: "other rank", rank: 0, key: 1},
+		{name: "disk", rank: 1, key: 2},
 	} {
 		for isReader, want := range map[bool]string{true: tt.wantIfReader, false: "i"} {
 			response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{tt.key},

@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// attempt returns the registration of a worker with the plugin, which repeats it.
+// attempt returns one attempt of a worker with the plugin to register. All attempts of a process have the same ID.
 func attempt(id int64) *lmcache.RegisterMsg {
 	m := registerMsg("i")
 	m.Plugin, m.RegistrationID = pluginwire.Current, id

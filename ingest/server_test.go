@@ -53,8 +53,8 @@ func TestServer_WithoutHeartbeatPort(t *testing.T) {
 func TestServer_AdvertiseHost(t *testing.T) {
 	ts := startServer(t, func(o *Options) { o.AdvertiseHost = "kvctrl.example" })
 	resp := ts.dialReply().call(registerMsg("i")).(*lmcache.RegisterRetMsg)
-	if got, want := resp.ExtraConfig[0].Value,
-		fmt.Sprintf("kvctrl.example:%d", ts.server.Ports().Heartbeat); got != want {
+	want := fmt.Sprintf("kvctrl.example:%d", ts.server.Ports().Heartbeat)
+	if got := resp.ExtraConfig[0].Value; got != want {
 		t.Errorf("got heartbeat_url %s, want %s", got, want)
 	}
 }
@@ -239,8 +239,8 @@ func TestServer_P2PLookup(t *testing.T) {
 		{"j", nil, lmcache.P2PLayout{}},
 		{"i", []lmcache.Key{1}, lmcache.P2PLayout{}},
 	} {
-		resp, ok := d.call(&lmcache.BatchedP2PLookupMsg{Hashes: tt.keys,
-			InstanceID: tt.requester}).(*lmcache.BatchedP2PLookupRetMsg)
+		lookup := &lmcache.BatchedP2PLookupMsg{Hashes: tt.keys, InstanceID: tt.requester}
+		resp, ok := d.call(lookup).(*lmcache.BatchedP2PLookupRetMsg)
 		if !ok || len(resp.LayoutInfo) != 1 || resp.LayoutInfo[0] != tt.want {
 			t.Errorf("%s asks for %v: got %+v, want %+v", tt.requester, tt.keys, resp, tt.want)
 		}
@@ -258,8 +258,8 @@ func TestServer_FullSync(t *testing.T) {
 
 	startMsg := &lmcache.FullSyncStartMsg{InstanceID: "nobody", WorkerID: 1, Location: "L", SyncID: "s", TotalKeys: 3,
 		BatchCount: 2}
-	if resp := d.call(startMsg).(*lmcache.FullSyncStartRetMsg); resp.Accepted || resp.SyncID != "s" ||
-		resp.ErrorMsg == nil {
+	resp := d.call(startMsg).(*lmcache.FullSyncStartRetMsg)
+	if resp.Accepted || resp.SyncID != "s" || resp.ErrorMsg == nil {
 		t.Fatalf("unknown worker: got %+v, want a refusal", resp)
 	}
 	startMsg.InstanceID = "i"
@@ -267,8 +267,8 @@ func TestServer_FullSync(t *testing.T) {
 		t.Fatalf("start: got %+v, want accepted", resp)
 	}
 	status := func() *lmcache.FullSyncStatusRetMsg {
-		return d.call(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
-			SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg)
+		request := &lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1, SyncID: "s"}
+		return d.call(request).(*lmcache.FullSyncStatusRetMsg)
 	}
 	batch := func(id int64, keys ...lmcache.Key) *lmcache.FullSyncBatchMsg {
 		return &lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
@@ -299,10 +299,7 @@ func TestServer_FullSyncBatchLargerThanARecord(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")
 	d, p := ts.dialReply(), ts.dialPull()
-	keys := make([]lmcache.Key, 3*maxSyncRun+5)
-	for i := range keys {
-		keys[i] = lmcache.Key(i + 1)
-	}
+	keys := sequentialKeys(3*maxSyncRun + 5)
 	d.call(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
 		TotalKeys: int64(len(keys)), BatchCount: 1})
 	p.send(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", Keys: keys},
@@ -317,7 +314,7 @@ func TestServer_LargeMessageIsSplitOverEntries(t *testing.T) {
 	ts.register("i")
 	keys := make([]lmcache.Key, 200_000)
 	for i := range keys {
-		keys[i] = lmcache.Key(uint64(i+1) * 0x9e3779b97f4a7c15)
+		keys[i] = spreadKey(uint64(i + 1))
 	}
 	ts.dialPull().send(admitMsg("i", "L", 0, keys...))
 	eventually(t, "all keys", func() bool { return ts.keyCount("i") == int64(len(keys)) })
@@ -376,9 +373,14 @@ func TestServer_SkipsBadParts(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")
 	p := ts.dialPull()
-	p.sendFrames(lmcache.Append(nil, admitMsg("i", "L", 0, 1)), []byte{0xc1},
-		lmcache.Append(nil, admitMsg("i", "L", 1, 2)), nil,
-		[]byte(`{"type":`), lmcache.Append(nil, admitMsg("i", "L", 2, 3)))
+	p.sendFrames(
+		lmcache.Append(nil, admitMsg("i", "L", 0, 1)),
+		invalidMsgpack,
+		lmcache.Append(nil, admitMsg("i", "L", 1, 2)),
+		nil,
+		[]byte(`{"type":`),
+		lmcache.Append(nil, admitMsg("i", "L", 2, 3)),
+	)
 	eventually(t, "the valid parts are applied", func() bool { return ts.keyCount("i") == 3 })
 	st := ts.server.Stats()
 	bad := ts.badFrames()

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"io"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -17,9 +18,15 @@ import (
 func TestListen_Hosts(t *testing.T) {
 	resolveTo(t, net.IPv6loopback)
 	for host, dialHost := range map[string]string{
-		"127.0.0.1": "127.0.0.1", "::1": "::1", "[::1]": "::1", "only-ipv6.test.": "::1", "": "127.0.0.1",
-		"*":       "127.0.0.1",
-		"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1",
+		"127.0.0.1":       "127.0.0.1",
+		"::1":             "::1",
+		"[::1]":           "::1",
+		"only-ipv6.test.": "::1",
+		"":                "127.0.0.1",
+		"*":               "127.0.0.1",
+		"0.0.0.0":         "127.0.0.1",
+		"::":              "::1",
+		"[::]":            "::1",
 	} {
 		t.Run(host, func(t *testing.T) {
 			if dialHost == "::1" && !haveIPv6() {
@@ -68,8 +75,7 @@ func haveIPv6() bool {
 	return err == nil
 }
 
-// resolveTo makes every name resolve to one IPv6 address and nothing else, without any
-// query to a name server.
+// resolveTo makes every name resolve to one IPv6 address and nothing else, without querying a name server.
 func resolveTo(t *testing.T, ip net.IP) {
 	t.Helper()
 	old := net.DefaultResolver
@@ -81,7 +87,7 @@ func resolveTo(t *testing.T, ip net.IP) {
 	}}
 }
 
-// answerQuery answers one DNS query, in the form that is used over TCP.
+// answerQuery answers one DNS query over TCP, where each message is preceded by its length.
 func answerQuery(conn net.Conn, ip net.IP) {
 	defer conn.Close()
 	var size [2]byte
@@ -92,20 +98,43 @@ func answerQuery(conn net.Conn, ip net.IP) {
 	if _, err := io.ReadFull(conn, query); err != nil {
 		return
 	}
-	name := 12 // after the header
-	for query[name] != 0 {
-		name += 1 + int(query[name])
+	response := dnsResponse(query, ip)
+	_, _ = conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(response))), response...))
+}
+
+// dnsResponse returns the response to a DNS query (RFC 1035, section 4.1). It answers a question for an IPv6 address
+// with ip, and any other question with no records.
+func dnsResponse(query []byte, ip net.IP) []byte {
+	const (
+		headerSize = 12
+		typeAAAA   = 28
+	)
+	// The question is a name, a type of two bytes, and a class of two bytes. The name ends with an empty label.
+	nameEnd := headerSize
+	for query[nameEnd] != 0 {
+		nameEnd += 1 + int(query[nameEnd])
 	}
-	question := query[12 : name+5]
-	const aaaa = 28
-	answers := byte(0)
-	var record []byte
-	if question[len(question)-3] == aaaa {
-		answers = 1
-		// the name of the question, valid for 1 s
-		record = append([]byte{0xc0, 12, 0, aaaa, 0, 1, 0, 0, 0, 1, 0, 16}, ip.To16()...)
+	nameEnd++
+	question := query[headerSize : nameEnd+4]
+
+	var numAnswers byte
+	var answer []byte
+	if binary.BigEndian.Uint16(query[nameEnd:]) == typeAAAA {
+		numAnswers = 1
+		answer = append([]byte{
+			0xc0, headerSize, // a pointer to the name in the question
+			0, typeAAAA,
+			0, 1, // class IN
+			0, 0, 0, 1, // TTL in seconds
+			0, net.IPv6len,
+		}, ip.To16()...)
 	}
-	answer := append([]byte{query[0], query[1], 0x81, 0x80, 0, 1, 0, answers, 0, 0, 0, 0}, question...)
-	answer = append(answer, record...)
-	_, _ = conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(answer))), answer...))
+	header := []byte{
+		query[0], query[1], // the query's ID
+		0x81, 0x80, // flags: a response, with recursion desired and available
+		0, 1, // one question
+		0, numAnswers,
+		0, 0, 0, 0, // no authority or additional records
+	}
+	return slices.Concat(header, question, answer)
 }

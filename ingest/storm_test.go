@@ -150,10 +150,16 @@ func (s *storm) beginPhase(name string) {
 	s.phases = append(s.phases, p)
 }
 
+// privateKey returns the nth key of the range that only this engine uses.
+func privateKey(engine, n int) lmcache.Key {
+	const keysPerEngine = 1000
+	return lmcache.Key(engine*keysPerEngine + n)
+}
+
 // stormKeys returns an engine's private keys, which start at an offset, and the shared keys.
 func stormKeys(engine, from int) (keys []lmcache.Key) {
 	for k := range privateKeys {
-		keys = append(keys, lmcache.Key(engine*1000+from+k))
+		keys = append(keys, privateKey(engine, from+k))
 	}
 	for k := range sharedKeys {
 		keys = append(keys, lmcache.Key(1<<30+k))
@@ -192,8 +198,8 @@ func (s *storm) heartbeatAll() {
 func (s *storm) syncAll() {
 	s.beginPhase("syncs")
 	for i, e := range s.engines {
-		e.loseEvents(lmcache.Evict, lmcache.Key(i*1000))
-		e.admit(lmcache.Key(i*1000 + 500))
+		e.loseEvents(lmcache.Evict, privateKey(i, 0))
+		e.admit(privateKey(i, 500)) // This event reveals the gap.
 	}
 	for group := range slices.Chunk(s.engines, s.server.opts.MaxSyncs) {
 		for _, e := range group {
@@ -204,7 +210,8 @@ func (s *storm) syncAll() {
 		}
 		for _, e := range group {
 			e.syncNumber++
-			e.dealer.sendRequest(e.startMsg(len(e.held), (len(e.held)+e.batchKeys-1)/e.batchKeys))
+			batches := (len(e.held) + e.batchKeys - 1) / e.batchKeys
+			e.dealer.sendRequest(e.startMsg(len(e.held), batches))
 		}
 		for _, e := range group {
 			if resp, ok := e.dealer.receive().(*lmcache.FullSyncStartRetMsg); !ok || !resp.Accepted {
@@ -235,8 +242,8 @@ func (s *storm) syncAll() {
 func (s *storm) restartAll() {
 	s.beginPhase("restarts")
 	for i, e := range s.engines {
-		e.loseEvents(lmcache.Evict, lmcache.Key(i*1000+1))
-		e.admit(lmcache.Key(i*1000 + 501))
+		e.loseEvents(lmcache.Evict, privateKey(i, 1))
+		e.admit(privateKey(i, 501))
 	}
 	s.engines[0].waitApplied()
 	for _, e := range s.engines[:50] {
@@ -346,9 +353,8 @@ func (o *observer) run(ctx context.Context) {
 		p, start := o.storm.current.Load(), time.Now()
 		o.key++
 		o.storm.engines[0].sent.Add(1) // All senders share this counter.
-		_, err := o.sock.SendMessage(lmcache.Append(nil,
-			admitMsg(o.name, registry.CPULocation, o.seq, lmcache.Key(o.key))))
-		if err != nil {
+		event := admitMsg(o.name, registry.CPULocation, o.seq, lmcache.Key(o.key))
+		if _, err := o.sock.SendMessage(lmcache.Append(nil, event)); err != nil {
 			o.storm.t.Errorf("%s: %v", o.name, err)
 			return
 		}

@@ -87,39 +87,68 @@ const registrySyncTimeout = time.Duration(registry.DefaultSyncTimeout) * time.Mi
 // TestSync_WrongCounts tests that a sync that announces wrong numbers of keys or batches indexes only the keys that
 // were sent, affects no other worker, and is repaired by a correct sync.
 func TestSync_WrongCounts(t *testing.T) {
-	const huge = int64(1) << 62
+	const (
+		huge       = int64(1) << 62
+		maxBatches = registry.MaxSyncBatches
+	)
+	type batchesByID = map[int64][]lmcache.Key
 	for name, tt := range map[string]struct {
-		total, count int64 // the keys and batches that the start message announces
+		startKeys, startBatches int64 // what the start message announces
+		batches                 batchesByID
+		endKeys                 int64 // what the end message reports
+
 		wantRejected bool
-		batches      map[int64][]lmcache.Key
-		endTotal     int64 // the keys that the end message reports
 		wantKeys     int64 // the worker has 3 before the sync
 		wantComplete bool
 	}{
-		"fewer keys announced": {total: 0, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, endTotal: 2,
-			wantKeys: 2, wantComplete: true},
-		"huge key count": {total: huge, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, endTotal: 2,
-			wantKeys: 2, wantComplete: true},
-		"negative key count": {total: -1, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, endTotal: -huge,
-			wantKeys: 2, wantComplete: true},
-		"wrong total at the end": {total: 2, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, endTotal: huge,
-			wantKeys: 2, wantComplete: true},
-		"unannounced batch": {total: 2, count: 0, batches: map[int64][]lmcache.Key{0: {4, 5}}, endTotal: 2,
-			wantKeys: 2, wantComplete: true},
-		"no batches": {total: 2, count: 0, endTotal: 2, wantKeys: 0, wantComplete: true},
-		"more batches than announced": {total: 2, count: 1,
-			batches: map[int64][]lmcache.Key{0: {4}, 1: {5}, -1: {6}, huge: {7}}, endTotal: 2, wantKeys: 4,
-			wantComplete: true},
-		"fewer batches than announced": {total: 2, count: 3, batches: map[int64][]lmcache.Key{0: {4}, 2: {5}},
-			endTotal: 2, wantKeys: 3},
-		"a million batches": {total: 2, count: registry.MaxSyncBatches,
-			batches: map[int64][]lmcache.Key{0: {4}, registry.MaxSyncBatches - 1: {5}}, endTotal: 2, wantKeys: 3},
-		"too many batches": {total: 2, count: registry.MaxSyncBatches + 1, wantRejected: true,
-			batches: map[int64][]lmcache.Key{0: {4}}, endTotal: 1, wantKeys: 3},
-		"huge batch count": {total: 2, count: huge, wantRejected: true, batches: map[int64][]lmcache.Key{0: {4}},
-			endTotal: 1, wantKeys: 3},
-		"negative batch count": {total: 2, count: -1, wantRejected: true, batches: map[int64][]lmcache.Key{0: {4}},
-			endTotal: 1, wantKeys: 3},
+		"fewer keys announced": {
+			startKeys: 0, startBatches: 1, batches: batchesByID{0: {4, 5}}, endKeys: 2,
+			wantKeys: 2, wantComplete: true,
+		},
+		"huge key count": {
+			startKeys: huge, startBatches: 1, batches: batchesByID{0: {4, 5}}, endKeys: 2,
+			wantKeys: 2, wantComplete: true,
+		},
+		"negative key count": {
+			startKeys: -1, startBatches: 1, batches: batchesByID{0: {4, 5}}, endKeys: -huge,
+			wantKeys: 2, wantComplete: true,
+		},
+		"wrong total at the end": {
+			startKeys: 2, startBatches: 1, batches: batchesByID{0: {4, 5}}, endKeys: huge,
+			wantKeys: 2, wantComplete: true,
+		},
+		"unannounced batch": {
+			startKeys: 2, startBatches: 0, batches: batchesByID{0: {4, 5}}, endKeys: 2,
+			wantKeys: 2, wantComplete: true,
+		},
+		"no batches": {
+			startKeys: 2, startBatches: 0, endKeys: 2,
+			wantKeys: 0, wantComplete: true,
+		},
+		"more batches than announced": {
+			startKeys: 2, startBatches: 1, batches: batchesByID{0: {4}, 1: {5}, -1: {6}, huge: {7}}, endKeys: 2,
+			wantKeys: 4, wantComplete: true,
+		},
+		"fewer batches than announced": {
+			startKeys: 2, startBatches: 3, batches: batchesByID{0: {4}, 2: {5}}, endKeys: 2,
+			wantKeys: 3,
+		},
+		"a million batches": {
+			startKeys: 2, startBatches: maxBatches, batches: batchesByID{0: {4}, maxBatches - 1: {5}}, endKeys: 2,
+			wantKeys: 3,
+		},
+		"too many batches": {
+			startKeys: 2, startBatches: maxBatches + 1, batches: batchesByID{0: {4}}, endKeys: 1,
+			wantRejected: true, wantKeys: 3,
+		},
+		"huge batch count": {
+			startKeys: 2, startBatches: huge, batches: batchesByID{0: {4}}, endKeys: 1,
+			wantRejected: true, wantKeys: 3,
+		},
+		"negative batch count": {
+			startKeys: 2, startBatches: -1, batches: batchesByID{0: {4}}, endKeys: 1,
+			wantRejected: true, wantKeys: 3,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ts := startServer(t, nil)
@@ -131,9 +160,15 @@ func TestSync_WrongCounts(t *testing.T) {
 			}
 			e.waitApplied()
 			e.syncNumber++
-			resp, ok := e.dealer.call(&lmcache.FullSyncStartMsg{InstanceID: "faulty", WorkerID: 1,
-				Location: registry.CPULocation, SyncID: e.syncID(),
-				TotalKeys: tt.total, BatchCount: tt.count}).(*lmcache.FullSyncStartRetMsg)
+			start := &lmcache.FullSyncStartMsg{
+				InstanceID: "faulty",
+				WorkerID:   1,
+				Location:   registry.CPULocation,
+				SyncID:     e.syncID(),
+				TotalKeys:  tt.startKeys,
+				BatchCount: tt.startBatches,
+			}
+			resp, ok := e.dealer.call(start).(*lmcache.FullSyncStartRetMsg)
 			if !ok || resp.Accepted == tt.wantRejected {
 				t.Fatalf("start = %+v, want rejected = %t", resp, tt.wantRejected)
 			}
@@ -143,7 +178,7 @@ func TestSync_WrongCounts(t *testing.T) {
 				e.send(m)
 			}
 			m := e.endMsg(0)
-			m.ActualTotalKeys = tt.endTotal
+			m.ActualTotalKeys = tt.endKeys
 			e.send(m)
 			e.waitApplied()
 			if n := ts.keyCount("faulty"); n != tt.wantKeys {

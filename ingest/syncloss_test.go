@@ -17,25 +17,34 @@ func TestSync_RecoversFromLostMessages(t *testing.T) {
 		return func(part string, _, round int) bool { return round == 0 && slices.Contains(parts, part) }
 	}
 	for name, tt := range map[string]struct {
-		drop  func(part string, number, round int) bool
-		polls int // the most status requests that the sync may take
+		drop     func(part string, number, round int) bool
+		maxPolls int // the most status requests that the sync may take
 	}{
-		"nothing":                   {nil, 1},
-		"the start":                 {dropOnce("start"), 1},
-		"the response to the start": {dropOnce("accepted"), 1},
-		"one batch": {func(part string, n, round int) bool {
-			return part == "batch" && n == 1 && round == 0
-		}, 2},
-		"every other batch twice": {func(part string, n, round int) bool {
-			return part == "batch" && n%2 == 0 && round < 2
-		}, 3},
-		"all batches":             {dropOnce("batch"), 2},
-		"the end":                 {dropOnce("end"), 1},
-		"all batches and the end": {dropOnce("batch", "end"), 2},
-		"the end every time":      {func(part string, n, _ int) bool { return part == "end" }, 1},
-		"the end every time, and a batch": {func(part string, n, round int) bool {
-			return part == "end" || part == "batch" && n == 0 && round == 0
-		}, 2},
+		"nothing":                   {maxPolls: 1},
+		"the start":                 {drop: dropOnce("start"), maxPolls: 1},
+		"the response to the start": {drop: dropOnce("accepted"), maxPolls: 1},
+		"all batches":               {drop: dropOnce("batch"), maxPolls: 2},
+		"the end":                   {drop: dropOnce("end"), maxPolls: 1},
+		"all batches and the end":   {drop: dropOnce("batch", "end"), maxPolls: 2},
+		"one batch": {
+			drop:     func(part string, n, round int) bool { return part == "batch" && n == 1 && round == 0 },
+			maxPolls: 2,
+		},
+		"every other batch twice": {
+			drop:     func(part string, n, round int) bool { return part == "batch" && n%2 == 0 && round < 2 },
+			maxPolls: 3,
+		},
+		"the end every time": {
+			drop:     func(part string, _, _ int) bool { return part == "end" },
+			maxPolls: 1,
+		},
+		"the end every time, and a batch": {
+			drop: func(part string, n, round int) bool {
+				isFirstBatch := part == "batch" && n == 0 && round == 0
+				return part == "end" || isFirstBatch
+			},
+			maxPolls: 2,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ts := startServer(t, nil)
@@ -53,8 +62,8 @@ func TestSync_RecoversFromLostMessages(t *testing.T) {
 					t.Errorf("during the sync: got %d holders of key 1, want 1", n)
 				}
 			}
-			if polls := e.fullSync(); polls < 1 || polls > tt.polls {
-				t.Errorf("fullSync() = %d status requests, want 1 to %d", polls, tt.polls)
+			if polls := e.fullSync(); polls < 1 || polls > tt.maxPolls {
+				t.Errorf("fullSync() = %d status requests, want 1 to %d", polls, tt.maxPolls)
 			}
 			e.checkIndex("after the sync")
 			info := ts.worker("i")
@@ -77,9 +86,9 @@ func TestSync_RetriedStartKeepsItsResult(t *testing.T) {
 		register bool
 		accepted bool
 	}{
-		"accepted":                  {1, true, true},
-		"refused":                   {registry.MaxSyncBatches + 1, true, false},
-		"of an unregistered worker": {1, false, false},
+		"accepted":                  {batches: 1, register: true, accepted: true},
+		"refused":                   {batches: registry.MaxSyncBatches + 1, register: true},
+		"of an unregistered worker": {batches: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ts := startServer(t, nil)

@@ -31,7 +31,10 @@ func (l stubFollower) AskLeader(ctx context.Context, path string, body []byte) (
 	return l.askLeader(ctx, path, body)
 }
 
-func encodeSlotResponse(resp slotResponse) ([]byte, error) { return json.Marshal(resp) }
+// sleepBetween sleeps for a random whole number of milliseconds in [from, to).
+func sleepBetween(rng *rand.Rand, from, to time.Duration) {
+	time.Sleep(from + time.Duration(rng.IntN(int((to-from).Milliseconds())))*time.Millisecond)
+}
 
 // adoptWorkers registers workers by heartbeat, so that they need a full sync. It also records the three nodes as
 // members.
@@ -58,10 +61,7 @@ func TestSyncSlots_LimitIsClusterWide(t *testing.T) {
 			c := newFakeCluster(t, seed, noFaults)
 			c.createServers(func(_ int, o *Options) { o.MaxSyncs = maxSyncs })
 			c.elect(0)
-			var names []string
-			for i := range workers {
-				names = append(names, fmt.Sprint("w", i))
-			}
+			names := numberedNames("w", workers)
 			c.adoptWorkers(names...)
 			ctx, cancel := context.WithCancel(context.Background())
 			var running sync.WaitGroup
@@ -87,17 +87,17 @@ func TestSyncSlots_LimitIsClusterWide(t *testing.T) {
 				rng := rand.New(rand.NewPCG(seed, uint64(i)))
 				working.Go(func() {
 					for {
-						time.Sleep(time.Duration(1000+rng.IntN(3000)) * time.Millisecond)
+						sleepBetween(rng, time.Second, 4*time.Second)
 						if !heartbeat(rng, name) {
 							continue
 						}
-						time.Sleep(time.Duration(rng.IntN(5000)) * time.Millisecond)
+						sleepBetween(rng, 0, 5*time.Second)
 						stream := registry.StreamRef{WorkerRef: workerRef(name), Location: registry.CPULocation}
 						commit(func(b *fsm.Batch) {
 							b.SyncStart(registry.SyncStart{Stream: stream, SyncID: name, BatchCount: 0,
 								At: micros(time.Now())})
 						})
-						time.Sleep(time.Duration(5000+rng.IntN(10000)) * time.Millisecond)
+						sleepBetween(rng, 5*time.Second, 15*time.Second)
 						commit(func(b *fsm.Batch) {
 							b.SyncEnd(registry.SyncEnd{Stream: stream, SyncID: name, At: micros(time.Now())})
 						})
@@ -115,7 +115,7 @@ func TestSyncSlots_LimitIsClusterWide(t *testing.T) {
 						return
 					case <-time.After(time.Duration(10000+rng.IntN(50000)) * time.Millisecond):
 						c.elect(noLeader)
-						time.Sleep(time.Duration(rng.IntN(1500)) * time.Millisecond)
+						sleepBetween(rng, 0, 1500*time.Millisecond)
 						c.elect(rng.IntN(3))
 					}
 				}
@@ -227,33 +227,33 @@ func TestSyncSlots_BackoffSurvivesLeaderChange(t *testing.T) {
 // slot.
 func TestSyncSlots_FollowerNeedsGrant(t *testing.T) {
 	for name, tt := range map[string]struct {
-		response   func() ([]byte, error)
-		granted    bool
-		unanswered uint64
+		response       string // the leader's
+		err            error
+		wantGranted    bool
+		wantUnanswered uint64
 	}{
-		"timeout":          {func() ([]byte, error) { return nil, context.DeadlineExceeded }, false, 1},
-		"invalid response": {func() ([]byte, error) { return []byte("x"), nil }, false, 1},
-		"denied":           {func() ([]byte, error) { return encodeSlotResponse(slotResponse{}) }, false, 0},
-		"denied by an older release": {func() ([]byte, error) { return []byte(`{"granted":false,"full":true}`), nil },
-			false, 0},
-		"granted": {func() ([]byte,
-			error) {
-			return encodeSlotResponse(slotResponse{Granted: true, Reason: "r"})
-		}, true, 0},
+		"timeout":                    {err: context.DeadlineExceeded, wantUnanswered: 1},
+		"invalid response":           {response: "x", wantUnanswered: 1},
+		"denied":                     {response: `{"granted":false}`},
+		"denied by an older release": {response: `{"granted":false,"full":true}`},
+		"granted":                    {response: `{"granted":true,"reason":"r"}`, wantGranted: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFakeCluster(t, 1, noFaults)
 			c.createServers(func(_ int, o *Options) {
-				o.Leader = stubFollower{func(context.Context, string, []byte) ([]byte, error) { return tt.response() }}
+				o.Leader = stubFollower{func(context.Context, string, []byte) ([]byte, error) {
+					return []byte(tt.response), tt.err
+				}}
 			})
 			c.adoptWorkers("a")
 			s := c.nodes[2].server
 			commands := s.heartbeatCommands(t.Context(), workerRef("a"))
-			if granted := len(commands) == 1; granted != tt.granted || granted && *commands[0].Reason != "r" {
-				t.Errorf("commands = %+v, want granted = %t", commands, tt.granted)
+			granted := len(commands) == 1
+			if granted != tt.wantGranted || (granted && *commands[0].Reason != "r") {
+				t.Errorf("commands = %+v, want granted = %t", commands, tt.wantGranted)
 			}
-			if n := s.Stats().SlotsUnanswered; n != tt.unanswered {
-				t.Errorf("SlotsUnanswered = %d, want %d", n, tt.unanswered)
+			if n := s.Stats().SlotsUnanswered; n != tt.wantUnanswered {
+				t.Errorf("SlotsUnanswered = %d, want %d", n, tt.wantUnanswered)
 			}
 		})
 	}
@@ -294,7 +294,8 @@ func TestSyncSlots_FollowerLimitsRequests(t *testing.T) {
 func TestPeerHandler_SyncSlot(t *testing.T) {
 	c := newFakeCluster(t, 1, noFaults)
 	c.createServers(func(_ int, o *Options) { o.MaxSyncs = 1 })
-	c.elect(0)
+	const leader, follower = 0, 1
+	c.elect(leader)
 	b := fsm.NewBatch(newSession())
 	for _, name := range []string{"a", "b"} {
 		b.Register(registry.Registration{WorkerRef: workerRef(name), IP: "10.0.0.1", Port: 1, At: 1, ByHeartbeat: true})
@@ -309,15 +310,15 @@ func TestPeerHandler_SyncSlot(t *testing.T) {
 		status   int
 		wantBody string
 	}{
-		{"granted", 0, `{"instance":"a","worker":1}`, http.StatusOK,
+		{"granted", leader, `{"instance":"a","worker":1}`, http.StatusOK,
 			`{"granted":true,"reason":"worker_re_registered"}`},
-		{"repeated", 0, `{"instance":"a","worker":1}`, http.StatusOK, `"granted":true`},
-		{"no free slot", 0, `{"instance":"b","worker":1}`, http.StatusOK, `{"granted":false}`},
-		{"no sync needed", 0, `{"instance":"c","worker":1}`, http.StatusOK, `{"granted":false}`},
-		{"sent to a follower", 1, `{"instance":"a","worker":1}`, http.StatusMisdirectedRequest, "not_leader"},
-		{"invalid JSON", 0, `{`, http.StatusBadRequest, "invalid"},
-		{"no instance", 0, `{}`, http.StatusBadRequest, "0 bytes"},
-		{"a long name", 0, `{"instance":"` + strings.Repeat("x", fsm.MaxName+1) + `"}`, http.StatusBadRequest,
+		{"repeated", leader, `{"instance":"a","worker":1}`, http.StatusOK, `"granted":true`},
+		{"no free slot", leader, `{"instance":"b","worker":1}`, http.StatusOK, `{"granted":false}`},
+		{"no sync needed", leader, `{"instance":"c","worker":1}`, http.StatusOK, `{"granted":false}`},
+		{"sent to a follower", follower, `{"instance":"a","worker":1}`, http.StatusMisdirectedRequest, "not_leader"},
+		{"invalid JSON", leader, `{`, http.StatusBadRequest, "invalid"},
+		{"no instance", leader, `{}`, http.StatusBadRequest, "0 bytes"},
+		{"a long name", leader, `{"instance":"` + strings.Repeat("x", fsm.MaxName+1) + `"}`, http.StatusBadRequest,
 			"1025 bytes"},
 	} {
 		status, response := c.nodes[tt.node].post(pathSyncSlot, []byte(tt.body))
@@ -346,7 +347,7 @@ func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
 				if err != nil {
 					return nil, err
 				}
-				return encodeSlotResponse(slotResponse{Granted: true, Reason: "because"})
+				return json.Marshal(slotResponse{Granted: true, Reason: "because"})
 			case <-t.Context().Done(): // The request's own timeout could expire on a busy machine.
 				return nil, t.Context().Err()
 			}
@@ -356,7 +357,10 @@ func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
 	for _, tt := range []struct {
 		leaderErr    error
 		wantCommands int
-	}{{nil, 1}, {errors.New("connection reset"), 0}} {
+	}{
+		{leaderErr: nil, wantCommands: 1},
+		{leaderErr: errors.New("connection reset"), wantCommands: 0},
+	} {
 		d.sendRequest(heartbeatMsg("i"))
 		d.sendRequest(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}})
 		if req := <-requests; req != (slotRequest{"i", 1}) {

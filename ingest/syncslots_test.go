@@ -78,19 +78,19 @@ func TestSyncSlots_LimitConcurrentSyncs(t *testing.T) {
 
 // TestSyncSlots_GrantsAreSpaced tests that grants are spread evenly over minSyncDuration, even if all slots are free.
 func TestSyncSlots_GrantsAreSpaced(t *testing.T) {
-	for slots, want := range map[int]time.Duration{
+	for slots, spacing := range map[int]time.Duration{
 		1: 5 * time.Second, 4: 1250 * time.Millisecond, 50: 100 * time.Millisecond,
 	} {
 		f := newSlotsFixture(t, slots, numberedNames("w", slots+1)...)
 		granted := 0
 		for after := time.Duration(0); after < minSyncDuration; after += time.Millisecond {
 			name := fmt.Sprint("w", granted)
-			last := granted
-			if f.slots.tryGrant(workerRef(name), f.pending[name], f.t0.Add(after)) {
-				granted++
+			got := f.slots.tryGrant(workerRef(name), f.pending[name], f.t0.Add(after))
+			if due := time.Duration(granted) * spacing; got != (after == due) {
+				t.Fatalf("%d slots: granted at %v = %t, want the next grant at %v", slots, after, got, due)
 			}
-			if at := time.Duration(last) * want; (granted > last) != (after == at) {
-				t.Fatalf("%d slots: granted at %v = %t, want the next grant at %v", slots, after, granted > last, at)
+			if got {
+				granted++
 			}
 		}
 		if granted != slots {
@@ -196,12 +196,14 @@ func TestSyncSlots_BackoffAfterRepeatedSyncs(t *testing.T) {
 // TestSyncSlots_NoStarvation tests that workers that never start their syncs get at most half of the slots on later
 // attempts, so that other workers can sync.
 func TestSyncSlots_NoStarvation(t *testing.T) {
-	f := newSlotsFixture(t, 4, numberedNames("stuck", 200)...)
+	const interval = 100 * time.Millisecond // at which the stuck workers take turns asking for a slot
+	stuck := numberedNames("stuck", 200)
+	f := newSlotsFixture(t, 4, stuck...)
 	f.pending["good"] = registry.Owed{}
 	after := time.Duration(0)
-	for ; after < time.Hour; after += 100 * time.Millisecond {
-		f.slots.tryGrant(workerRef(fmt.Sprint("stuck", int(after/(100*time.Millisecond))%200)), registry.Owed{},
-			f.t0.Add(after))
+	for ; after < time.Hour; after += interval {
+		name := stuck[int(after/interval)%len(stuck)]
+		f.slots.tryGrant(workerRef(name), registry.Owed{}, f.t0.Add(after))
 		if granted, repeated := len(f.slots.granted), f.slots.countRepeatGrants(); granted > 4 || repeated > 2 {
 			t.Fatalf("after %v: got %d grants, %d of them repeated, want at most 4 and 2", after, granted, repeated)
 		}

@@ -38,8 +38,9 @@ func TestReplicas_WorkerUsesThreeReplicas(t *testing.T) {
 	servers[0].register("i")
 	push, heartbeat := servers[1].dialPull(), servers[2].dialHeartbeat()
 	for i := range int64(20) {
-		push.send(admitMsg("i", "LocalCPUBackend", 5*i, lmcache.Key(5*i), lmcache.Key(5*i+1), lmcache.Key(5*i+2),
-			lmcache.Key(5*i+3), lmcache.Key(5*i+4)))
+		seq := 5 * i
+		key := lmcache.Key(seq)
+		push.send(admitMsg("i", "LocalCPUBackend", seq, key, key+1, key+2, key+3, key+4))
 		if resp, ok := heartbeat.call(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(resp.Commands) != 0 {
 			t.Fatalf("heartbeat response = %+v, want one without commands", resp)
 		}
@@ -91,8 +92,10 @@ func TestReplicas_WorkerSwitchesReplica(t *testing.T) {
 		t.Fatalf("heartbeat commands = %+v, want full_sync for lost events", resp.Commands)
 	}
 	d, p := servers[2].dialReply(), servers[0].dialPull()
-	if resp := d.call(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", TotalKeys: 5,
-		BatchCount: 1}).(*lmcache.FullSyncStartRetMsg); !resp.Accepted {
+	start := &lmcache.FullSyncStartMsg{
+		InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", TotalKeys: 5, BatchCount: 1,
+	}
+	if resp := d.call(start).(*lmcache.FullSyncStartRetMsg); !resp.Accepted {
 		t.Fatalf("sync start = %+v, want it accepted", resp)
 	}
 	p.send(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s",
@@ -100,8 +103,8 @@ func TestReplicas_WorkerSwitchesReplica(t *testing.T) {
 		&lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", ActualTotalKeys: 5},
 		admitMsg("i", cpu, 7, 105))
 	eventually(t, "the sync is complete", func() bool {
-		return d.call(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
-			SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg).IsComplete
+		status := &lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1, SyncID: "s"}
+		return d.call(status).(*lmcache.FullSyncStatusRetMsg).IsComplete
 	})
 	eventually(t, "the stream is repaired", func() bool {
 		w := c.nodes[1].worker("i")

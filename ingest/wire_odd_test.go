@@ -77,8 +77,10 @@ func (ts *testServer) registerRecordedWorkers() {
 // TestRouter_MalformedFrames tests that both ROUTER sockets respond to each recorded frame with the same message type
 // as LMCache. A rejected frame must not change the state or break the socket.
 func TestRouter_MalformedFrames(t *testing.T) {
-	for socket, dial := range map[string]func(*testServer) *client{"reply": (*testServer).dialReply,
-		"heartbeat": (*testServer).dialHeartbeat} {
+	for socket, dial := range map[string]func(*testServer) *client{
+		"reply":     (*testServer).dialReply,
+		"heartbeat": (*testServer).dialHeartbeat,
+	} {
 		t.Run(socket, func(t *testing.T) {
 			ts := startServer(t, nil)
 			ts.registerRecordedWorkers()
@@ -95,16 +97,15 @@ func TestRouter_MalformedFrames(t *testing.T) {
 				c.sendFrames(row.frames(t, true)...)
 				c.sendRequest(probe)
 				resp := c.receive()
-				responses := 1
-				if row.Name != "layout_no_delimiter" && row.Name != "layout_only_delimiter" {
-					// Every row but these two gets a response, which precedes the probe's.
+				// Every row but these two gets a response, which precedes the probe's.
+				answered := row.Name != "layout_no_delimiter" && row.Name != "layout_only_delimiter"
+				if answered {
 					if m := c.receive(); m.Type() != "HeartbeatRetMsg" {
 						t.Fatalf("%s: response to the probe = %s, want HeartbeatRetMsg", row.Name, m.Type())
 					}
-					responses = 2
 				}
-				if want.Reply != nil && (responses != 2 || resp.Type() != want.Reply.Type) &&
-					!slices.Contains(acceptedOnlyByKvctrl, row.Name) {
+				mustMatch := want.Reply != nil && !slices.Contains(acceptedOnlyByKvctrl, row.Name)
+				if mustMatch && (!answered || resp.Type() != want.Reply.Type) {
 					t.Errorf("%s: response = %s, want %s", row.Name, resp.Type(), want.Reply.Type)
 				}
 				if resp.Type() == "ErrorMsg" && resp.(*lmcache.ErrorMsg).Error == "" {
