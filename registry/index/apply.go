@@ -26,7 +26,7 @@ func Apply[K ~uint64, V any](x *Index[V], h *Holder[V], keys []K, evict []byte) 
 		}
 		x.prefetch(hashes[:len(part)])
 		for i, key := range part {
-			if n := start + i; n>>3 < len(evict) && evict[n>>3]&(1<<(n&7)) != 0 {
+			if isBitSet(evict, start+i) {
 				if x.evict(h, Key(key), hashes[i]) {
 					sum -= KeySum(Key(key))
 					evicted++
@@ -42,13 +42,17 @@ func Apply[K ~uint64, V any](x *Index[V], h *Holder[V], keys []K, evict []byte) 
 	return admitted, evicted
 }
 
+// isBitSet reports whether a bitmap has bit n. Bits beyond its end are not set.
+func isBitSet(bitmap []byte, n int) bool { return n>>3 < len(bitmap) && bitmap[n>>3]&(1<<(n&7)) != 0 }
+
 // prefetch loads each hash's first probe slot and its bucket in the eviction history into the CPU cache. The result
 // has no meaning. Writer only.
 func (x *Index[V]) prefetch(hashes []uint64) (seen uint64) {
 	for _, hash := range hashes {
-		s := x.tables[hash>>(64-x.shardBits)].Load().slots
-		seen |= atomic.LoadUint64(&s[scale(hash<<x.shardBits, len(s))].val)
-		seen |= uint64(x.evicted.bucket(hash).Load())
+		// The high bits of a hash select the shard, and the remaining bits select the slot.
+		slots := x.tables[hash>>(64-x.shardBits)].Load().slots
+		firstProbe := scale(hash<<x.shardBits, len(slots))
+		seen |= atomic.LoadUint64(&slots[firstProbe].val)
 	}
 	return seen
 }
@@ -65,11 +69,14 @@ func (x *Index[V]) Put(key Key, holders []*Holder[V]) int {
 	t := s.table.Load()
 	i, old := t.find(key, hash<<x.shardBits)
 	from := orEmpty(old)
-	if len(holders) == 1 && from == emptySet && holders[0].droppedAt.Load() == 0 { // common case: cached transition
+	// Most keys are new and have one live holder. Their set can come from the cache of transitions.
+	if len(holders) == 1 && from == emptySet && holders[0].droppedAt.Load() == 0 {
 		holders[0].addTotals(1, KeySum(key))
 		x.loadSlot(s, t, i, key, hash, old, x.transition(addHolder, from, holders[0]))
 		return 1
 	}
+
+	// Build the union of the old set and the live holders in x.scratch.
 	set := x.sets.get(from).holders
 	setHash := x.sets.metaOf(uint32(from)).hash
 	x.scratch = append(x.scratch[:0], set...)
@@ -104,7 +111,9 @@ func (x *Index[V]) Put(key Key, holders []*Holder[V]) int {
 // so far, which avoids repeated rebuilds.
 func (x *Index[V]) loadSlot(s *shard, t *table, slotIndex int, key Key, hash, oldVal, newVal uint64) {
 	// Sizing for 6/7 of the keys gives a load factor of 61 to 70%, the average for a table (see slotsFor).
-	if capacity := x.maxLoadedKeys * 6 / 7; oldVal == 0 && s.used >= t.limit && s.live < capacity {
+	capacity := x.maxLoadedKeys * 6 / 7
+	mustGrow := oldVal == 0 && s.used >= t.limit // The key needs a new slot, and the table is full.
+	if mustGrow && s.live < capacity {
 		x.bytes += s.rebuild(x.shardBits, capacity, x.memory)
 		t = s.table.Load()
 		slotIndex, _ = t.find(key, hash<<x.shardBits)

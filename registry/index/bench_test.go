@@ -11,7 +11,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
-const benchKeys = 10_000_000
+const (
+	benchKeys = 10_000_000
+
+	// The engines of benchIndex take turns to admit keysPerTurn keys.
+	benchEngines = 64
+	keysPerTurn  = 256
+
+	// primeStride makes a loop visit the elements of a range in a scattered order.
+	primeStride = 7919
+)
 
 var inHeap = flag.Bool("heap", false, "allocate the benchmarks' tables on the Go heap")
 
@@ -26,24 +35,31 @@ func benchOptions() Options {
 // benchKey returns a unique key for each i, distributed like a chunk hash.
 func benchKey(i int) Key { return mix(uint64(i) + 1) }
 
-// benchIndex returns an index of n keys. 64 engines take turns to admit 256 keys, each on holdersPerKey ranks.
+// benchIndex returns an index of n keys, and its holders. Each key is held by the holdersPerKey ranks of one engine.
 func benchIndex(n, holdersPerKey int) (*Index[int], []*Holder[int]) {
 	idx := New[int](benchOptions())
-	holders := make([]*Holder[int], 64*holdersPerKey)
+	holders := make([]*Holder[int], benchEngines*holdersPerKey)
 	for i := range holders {
 		holders[i] = idx.NewHolder(i)
 	}
-	var keys [256]Key
-	for at := 0; at < n; at += len(keys) {
+	var keys [keysPerTurn]Key
+	for at := 0; at < n; at += keysPerTurn {
 		for i := range keys {
 			keys[i] = benchKey(at + i)
 		}
-		engine := at / len(keys) % 64
-		for _, h := range holders[engine*holdersPerKey:][:holdersPerKey] {
-			Apply(idx, h, keys[:min(len(keys), n-at)], nil)
+		engine := at / keysPerTurn % benchEngines
+		ranks := holders[engine*holdersPerKey : (engine+1)*holdersPerKey]
+		for _, h := range ranks {
+			Apply(idx, h, keys[:min(keysPerTurn, n-at)], nil)
 		}
 	}
 	return idx, holders
+}
+
+// nthKeyOf returns the nth key that an engine admits in benchIndex.
+func nthKeyOf(engine, n int) Key {
+	turn := n/keysPerTurn*benchEngines + engine
+	return benchKey(turn*keysPerTurn + n%keysPerTurn)
 }
 
 // BenchmarkHolders measures random probes of ten million keys:
@@ -54,8 +70,9 @@ func benchIndex(n, holdersPerKey int) (*Index[int], []*Holder[int]) {
 func BenchmarkHolders(b *testing.B) {
 	idx, _ := benchIndex(benchKeys, 1)
 	rng := rand.New(rand.NewPCG(1, 2))
+	// The keys to probe. The length is a power of two, so at&(len(order)-1) wraps around without a division.
 	order := make([]Key, 1<<20)
-	fill := func(from int) {
+	fill := func(from int) { // The index has the keys that are numbered below benchKeys.
 		for i := range order {
 			order[i] = benchKey(rng.IntN(benchKeys) + from)
 		}
@@ -63,9 +80,11 @@ func BenchmarkHolders(b *testing.B) {
 	dependent := func(b *testing.B) {
 		b.ReportAllocs()
 		seen, at := 0, 0
+		seen, at := 0, 0
 		for b.Loop() {
 			seen = len(idx.Holders(order[at&(len(order)-1)]))
-			at += 1 + seen&^1 // always 1, but creates a data dependency
+			// seen is 1, so the step is always 1. But the CPU cannot know that, and must wait for the probe.
+			at += 1 + seen&^1
 		}
 	}
 	independent := func(b *testing.B) {
@@ -119,7 +138,9 @@ func BenchmarkApply(b *testing.B) {
 			idx, holders := benchIndex(benchKeys, 1)
 			const batch = 10_000
 			keys, evict := make([]Key, batch), make([]byte, batch/8)
-			fresh, old, took := benchKeys, make([]int, len(holders)), []time.Duration(nil)
+			nextNewKey := benchKeys
+			evictedBy := make([]int, len(holders)) // number of keys, by engine
+			var took []time.Duration
 			var f *Frozen[int]
 			b.ReportAllocs()
 			b.ResetTimer()
@@ -129,13 +150,12 @@ func BenchmarkApply(b *testing.B) {
 				clear(evict)
 				for i := range keys {
 					if i%4 == 3 {
-						// This holder's oldest key. benchIndex gave it every 64th batch of 256.
-						keys[i] = benchKey((old[engine]/256*64+engine)*256 + old[engine]%256)
-						old[engine]++
+						keys[i] = nthKeyOf(engine, evictedBy[engine]) // the engine's oldest key
+						evictedBy[engine]++
 						evict[i/8] |= 1 << (i % 8)
 					} else {
-						keys[i] = benchKey(fresh)
-						fresh++
+						keys[i] = benchKey(nextNewKey)
+						nextNewKey++
 					}
 				}
 				if mode == "frozen" && n%50 == 0 {
@@ -165,9 +185,9 @@ func BenchmarkBytes(b *testing.B) {
 		keys, holdersPerKey int
 		scattered           bool
 	}{
-		{"1-holder", benchKeys, 1, false},
-		{"3-holders", benchKeys, 3, false},
-		{"3-of-10000-at-random", 1_000_000, 3, true},
+		{name: "1-holder", keys: benchKeys, holdersPerKey: 1},
+		{name: "3-holders", keys: benchKeys, holdersPerKey: 3},
+		{name: "3-of-10000-at-random", keys: 1_000_000, holdersPerKey: 3, scattered: true},
 	} {
 		b.Run(tt.name, func(b *testing.B) {
 			for b.Loop() {
@@ -255,7 +275,7 @@ func BenchmarkWideSet(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for n := 0; b.Loop(); n++ {
-		h := all[n/2*7919%len(all)]
+		h := all[n/2*primeStride%len(all)] // Each holder evicts the key, and then admits it again.
 		if n%2 == 0 {
 			idx.Evict(h, 1)
 		} else {
@@ -272,7 +292,8 @@ func BenchmarkScattered(b *testing.B) {
 	b.ReportAllocs()
 	b.ResetTimer()
 	for n := 0; b.Loop(); n++ {
-		if k := benchKey(n / 2 * 7919 % 1_000_000); n%2 == 0 {
+		k := benchKey(n / 2 * primeStride % 1_000_000) // Each key is admitted, and then evicted again.
+		if n%2 == 0 {
 			idx.Admit(h, k)
 		} else {
 			idx.Evict(h, k)

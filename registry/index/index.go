@@ -74,6 +74,7 @@ func New[V any](o Options) *Index[V] {
 		transitions: make([]cachedTransition, 1<<transitionCacheBits),
 	}
 	x.sets.init()
+	// The fixed overhead. The factors are the approximate sizes of a shard, a cached transition and a bucket, in bytes.
 	x.bytes = int64(n)*64 + int64(len(x.transitions))*24 + int64(len(x.evicted))*4
 	for i := range x.shards {
 		s := &x.shards[i]

@@ -76,7 +76,9 @@ func (t *setTable[V]) init() {
 // already has a newer value. Any goroutine.
 func (t *setTable[V]) get(val uint64) *holderSet[V] {
 	id := uint32(val)
-	s := (*t.dir.Load())[id>>segmentBits].Load()[id%segmentSets].Load()
+	dir := *t.dir.Load()
+	seg := dir[id>>segmentBits].Load()
+	s := seg[id%segmentSets].Load()
 	if s == nil || s.gen != uint32(val>>32) {
 		return nil
 	}
@@ -89,6 +91,9 @@ func (t *setTable[V]) metaOf(id uint32) *setMeta { return &t.meta[id>>segmentBit
 // alive reports whether a value names a set that has not been freed since.
 func (t *setTable[V]) alive(val uint64) bool { return t.metaOf(uint32(val)).gen == uint32(val>>32) }
 
+// slotValueOf returns the value by which slots refer to a set.
+func slotValueOf(id, gen uint32) uint64 { return uint64(gen)<<32 | uint64(id) }
+
 // intern returns the slot value of the set that is the concatenation of a, b and c, and creates the set if
 // necessary. The concatenation must be sorted by seq, and hash must be the sum of its holders' hashes. Taking three
 // slices lets callers insert or remove a holder with a single copy. The slices are not retained.
@@ -99,9 +104,8 @@ func (t *setTable[V]) intern(hash uint64, a, b, c []*Holder[V]) uint64 {
 	}
 	first := t.byHash[hash]
 	for id := first; id != 0; id = t.metaOf(id).next {
-		val := uint64(t.metaOf(id).gen)<<32 | uint64(id)
-		if s := t.get(val).holders; len(s) == n && slices.Equal(s[:len(a)], a) &&
-			slices.Equal(s[len(a):n-len(c)], b) && slices.Equal(s[n-len(c):], c) {
+		val := slotValueOf(id, t.metaOf(id).gen)
+		if isConcatenation(t.get(val).holders, a, b, c) {
 			return val
 		}
 	}
@@ -111,11 +115,23 @@ func (t *setTable[V]) intern(hash uint64, a, b, c []*Holder[V]) uint64 {
 	m.refs = 0
 	m.next = first
 	m.cleanAt = 0
-	holders := append(append(append(make([]*Holder[V], 0, n), a...), b...), c...)
+	holders := make([]*Holder[V], 0, n)
+	holders = append(holders, a...)
+	holders = append(holders, b...)
+	holders = append(holders, c...)
 	t.install(id, &holderSet[V]{holders: holders, gen: m.gen})
 	t.byHash[hash] = id
 	t.bytes += setBytes(n)
-	return uint64(m.gen)<<32 | uint64(id)
+	return slotValueOf(id, m.gen)
+}
+
+// isConcatenation reports whether s consists of a, b and c, in that order.
+func isConcatenation[V any](s, a, b, c []*Holder[V]) bool {
+	endOfB := len(a) + len(b)
+	if len(s) != endOfB+len(c) {
+		return false
+	}
+	return slices.Equal(s[:len(a)], a) && slices.Equal(s[len(a):endOfB], b) && slices.Equal(s[endOfB:], c)
 }
 
 // setBytes estimates the memory of a set of n holders, excluding its segment entry: the struct, the slice, and 40
@@ -152,7 +168,7 @@ func (t *setTable[V]) addSegment(seg int) {
 	t.dir.Store(&dir)
 	t.meta = append(t.meta, new([segmentSets]setMeta))
 	t.segmentEpoch = append(t.segmentEpoch, t.freezeCount)
-	t.bytes += segmentSets * (8 + 24)
+	t.bytes += segmentSets * (8 + 24) // a pointer and a setMeta for each set
 }
 
 // install stores a set, or nil, under an ID. A segment that is shared with a freeze is copied on write.
@@ -179,7 +195,7 @@ func (t *setTable[V]) moveRef(from, to uint64) {
 	t.metaOf(uint32(to)).refs++
 	m := t.metaOf(uint32(from))
 	m.refs--
-	if m.refs == 0 && uint32(from) != 0 {
+	if m.refs == 0 && uint32(from) != 0 { // The empty set, which has ID 0, is never freed.
 		t.retire(uint32(from), m)
 	}
 }
@@ -205,12 +221,13 @@ func (t *setTable[V]) retire(id uint32, m *setMeta) {
 
 // holderCount returns the number of holders in the set with the given ID.
 func (t *setTable[V]) holderCount(id uint32, m *setMeta) int {
-	return len(t.get(uint64(m.gen)<<32 | uint64(id)).holders)
+	return len(t.get(slotValueOf(id, m.gen)).holders)
 }
 
 // release frees a set's id. Its generation is incremented, so that a reader that still
 // has the old value notices.
 func (t *setTable[V]) release(id uint32, m *setMeta, holders int) {
+	// Unlink the set from the chain of sets with the same hash.
 	if first := t.byHash[m.hash]; first != id {
 		before := t.metaOf(first)
 		for before.next != id {
