@@ -15,16 +15,16 @@ type sizeEstimate struct {
 	peak      int64 // the most keys that it has held without lost events
 	evictedAt int64 // the peak when it last evicted a chunk without a command, or 0
 	movedAway int64 // the chunks that moves have deleted from it
-	// finalized is the most pages that can have been left to the finalizer: those of evicted chunks with a mark of a
-	// move, and those into which a move has loaded a chunk again.
+	// finalized is an upper bound on the memory pages that only Python's finalizer can free; see LostToMoves. It counts
+	// the evicted chunks that had a mark of a move, and the chunks that a move has loaded a second time.
 	finalized int64
 }
 
-// isKnown reports whether the cache has been full. An eviction does not show that if the cache has doubled since, as
-// after a clear through the engine's own API.
+// isKnown reports whether the cache has been full, so that peak is its capacity. An eviction normally shows that. But
+// if the cache has doubled since, the eviction had another cause, such as a clear through the engine's own API.
 func (s sizeEstimate) isKnown() bool { return s.peak < 2*s.evictedAt }
 
-// observeSize updates the estimate for a run that has been applied. The stream held before keys until then.
+// observeSize updates the estimate for a run that has been applied. before is the stream's key count before the run.
 func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 	command := st.worker.evictingCommand(o.At)
 	st.size.finalized += marked.moved
@@ -35,7 +35,8 @@ func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 		return
 	}
 	st.size.peak = max(st.size.peak, before, st.Holder.Count())
-	if command == "" && o.Evict.count() > marked.moved+marked.compressed {
+	hasUnmarkedEvictions := o.Evict.count() > marked.moved+marked.compressed
+	if command == "" && hasUnmarkedEvictions { // The cache has evicted a chunk to make room.
 		st.size.evictedAt = st.size.peak
 	}
 }
@@ -43,7 +44,9 @@ func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
 // observeReloads updates the estimates for a change of marks that is about to be applied. A move from disk marks every
 // chunk that it loads.
 func (r *Registry) observeReloads(e *EventEntry, c MarkChange) {
-	if c.Kind != MarkMoved || c.Evictions <= 0 || c.Target.Instance != e.Source.Instance || c.Target == e.Source {
+	isMoveMark := c.Kind == MarkMoved && c.Evictions > 0
+	isOtherLocationOfSource := c.Target.Instance == e.Source.Instance && c.Target != e.Source
+	if !isMoveMark || !isOtherLocationOfSource {
 		return
 	}
 	for _, rank := range c.Ranks {

@@ -169,13 +169,22 @@ func TestMayBeLostToMoves(t *testing.T) {
 		c.must(c.RunEvent(EventRun{ID: id, Workers: []WorkerRef{c.ref.WorkerRef}}))
 		c.must(c.mark("a", MarkMoved, keys...))
 	}
+
+	// Chunks 1 and 2 are marked as moved, and are still in the index.
 	c.admit(1, 2, 3, 4)
 	moveFrom(CPULocation, 1, 2)
 	wantLost("sent from the CPU cache", bounds{lower: 2, upper: 2})
+
+	// No marks are left. The upper bound is half of the two deleted chunks.
 	c.evict(1, 2)
 	wantLost("deleted", bounds{lower: 0, upper: 1})
+
+	// Chunks 5 and 6 are marked, but are not in the index, so they add only to the upper bound.
 	moveFrom("LocalDiskBackend", 5, 6)
 	wantLost("loaded, but not reported yet", bounds{lower: 0, upper: 3})
+
+	// Four chunks are marked, of which the index lists 3 and 4. Loading a chunk again counts like deleting it, so the
+	// upper bound is 4 + (2+4)/2.
 	moveFrom("LocalDiskBackend", 3, 4, 5, 6)
 	wantLost("loaded again", bounds{lower: 2, upper: 7})
 }

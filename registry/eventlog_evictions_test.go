@@ -8,10 +8,11 @@ import (
 // TestEvents_EvictionsDoNotDisplaceOtherOperations tests that from format level 6 on, frequent eviction records use
 // only the part of the history that other operations leave, down to a tenth of it.
 func TestEvents_EvictionsDoNotDisplaceOtherOperations(t *testing.T) {
+	// One operation in 20 is a pin, and the history holds 100.
 	for _, tt := range []struct{ level, operations, wantPins, wantEvictions int }{
-		{level: Level5, operations: 1000, wantPins: 5, wantEvictions: 95},
-		{level: Level6, operations: 1000, wantPins: 50, wantEvictions: 50},
-		{level: Level6, operations: 4000, wantPins: 90, wantEvictions: 10},
+		{level: Level5, operations: 1000, wantPins: 5, wantEvictions: 95},  // the latest 100 operations
+		{level: Level6, operations: 1000, wantPins: 50, wantEvictions: 50}, // all pins
+		{level: Level6, operations: 4000, wantPins: 90, wantEvictions: 10}, // evictions keep their tenth
 	} {
 		opts := Options{MaxEvents: 100}
 		reg := New(opts)

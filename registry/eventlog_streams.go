@@ -2,8 +2,13 @@ package registry
 
 import "strings"
 
-// This file keeps a stream of commands, as from a router, from undoing what the history is for. From Level13 on, such a
-// stream displaces only its own records, and a displaced record still answers the retries of its command.
+// This file keeps frequent commands, such as a router's pins, from displacing everything else in the history of
+// operations. From Level13 on, it uses two terms:
+//
+//   - A routine operation is superseded once a later one has the same routineResult. If superseded records take up more
+//     than half of a full history, they are the first to be displaced.
+//   - A displaced record is retired: a small copy is kept for a while, so that a retry of its command gets the original
+//     response and is not executed again.
 
 const (
 	// retryWindow is how long after its end an operation can be retried, however many others follow. The Python client
@@ -22,7 +27,7 @@ func (k CommandKind) IsRoutine() bool {
 }
 
 // routineResult is what a routine operation shows about the health of its engine or MP server. The history keeps the
-// latest record of each, so that an older timeout is not mistaken for the member's last word.
+// latest record of each result, so that an old timeout does not appear to be the member's most recent response.
 type routineResult struct {
 	member, cause string
 	kind          CommandKind
@@ -42,8 +47,8 @@ func (l *eventLog) supersede(e *EventEntry) {
 	l.latestRoutine[result] = e
 }
 
-// retire keeps the outcome of an operation that leaves a full history while its client may still retry it. The copy
-// lacks the parts that grow with the engine.
+// retire keeps the outcome of an operation that leaves a full history while its client may still retry it. To stay
+// small, the copy omits the parts whose size depends on the number of workers.
 func (l *eventLog) retire(e *EventEntry, now Micros, opts Options) {
 	if e.Kind == CommandEvict || now-e.Finished > retryWindow {
 		return

@@ -51,6 +51,7 @@ func TestEvents_StreamDisplacesOnlyItself(t *testing.T) {
 	for _, kind := range []CommandKind{CommandPin, CommandUnpin, CommandPrefetch} {
 		for _, state := range []EventState{EventDone, EventFailed} {
 			for level, want := range map[int]string{Level12: "", Level13: "response move"} {
+				// want lists the IDs of the quiet engine's operations that stay in the history, newest first.
 				s := newCommandStream(t, level)
 				s.run(CommandMove, "quiet", EventFinish{ID: "move", State: EventTimedOut})
 				s.run(kind, "quiet", EventFinish{ID: "response", State: EventDone})
@@ -75,9 +76,11 @@ func TestEvents_StreamDisplacesOnlyItself(t *testing.T) {
 func TestEvents_StreamAfterSnapshot(t *testing.T) {
 	applied, loaded := newCommandStream(t, Level13), newCommandStream(t, Level13)
 	kinds := []CommandKind{CommandPin, CommandMove, CommandUnpin, CommandPin, CommandEvict}
+	states := []EventState{EventDone, EventFailed}
 	for round := range 100 {
+		count := 1 + round*7%13 // varies irregularly from 1 to 13
 		for _, s := range []*commandStream{applied, loaded} {
-			s.repeat(1+round*7%13, kinds[round%len(kinds)], []EventState{EventDone, EventFailed}[round%2], 0)
+			s.repeat(count, kinds[round%len(kinds)], states[round%len(states)], 0)
 		}
 		loaded.reg = reload(t, loaded.reg, streamOptions)
 		if got, want := loaded.reg.Digest(), applied.reg.Digest(); got != want {
@@ -99,8 +102,8 @@ func TestEvents_RetryWindow(t *testing.T) {
 	s.reg = reload(t, s.reg, streamOptions)
 
 	retry := s.reg.CreateEvent(EventCreate{ID: "pin", Kind: CommandPin})
-	if e := retry.Event; !retry.Existing || retry.Conflict || e.State != EventDone || e.NumTokens != 512 ||
-		e.Workers != nil {
+	isRecognized := retry.Existing && !retry.Conflict
+	if e := retry.Event; !isRecognized || e.State != EventDone || e.NumTokens != 512 || e.Workers != nil {
 		t.Errorf("retry: got %+v, want the earlier result without its workers", retry)
 	}
 	if other := s.reg.CreateEvent(EventCreate{ID: "pin", Kind: CommandUnpin}); !other.Conflict {
@@ -120,7 +123,8 @@ func TestEvents_RetryWindow(t *testing.T) {
 
 func TestEvents_RetiredAreBounded(t *testing.T) {
 	s := newCommandStream(t, Level13)
-	s.repeat((retiredPerEvent+1)*streamOptions.MaxEvents+1, CommandPin, EventDone, 0)
+	capacity := streamOptions.MaxEvents + retiredPerEvent*streamOptions.MaxEvents // history and retired records
+	s.repeat(capacity+1, CommandPin, EventDone, 0)
 	s.wantKnown("e0", false)
 	s.wantKnown("e1", true)
 }

@@ -88,13 +88,26 @@ func (w *worker) isRepeatedRegistration(g Registration) bool {
 	if g.ID != 0 {
 		return g.ID == w.RegistrationID && w.IP == g.IP && w.Port == g.Port
 	}
+	isRecentAndUnused := !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait
+	return !g.ByHeartbeat && isRecentAndUnused && w.hasAddressesOf(g) && w.hasPluginOf(g)
+}
+
+// hasAddressesOf reports whether a registration has the worker's command address and P2P address.
+func (w *worker) hasAddressesOf(g Registration) bool {
+	if w.IP != g.IP || w.Port != g.Port {
+		return false
+	}
 	url := w.PeerInitURL.Load()
-	bothLackURL := url == nil && g.PeerInitURL == nil
-	haveEqualURLs := url != nil && g.PeerInitURL != nil && *url == *g.PeerInitURL
-	isSamePeer := bothLackURL || haveEqualURLs
-	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
-		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins &&
-		w.SeparatesScopes == g.SeparatesScopes && w.PluginProtocol == g.PluginProtocol && isSamePeer
+	if url == nil || g.PeerInitURL == nil {
+		return url == nil && g.PeerInitURL == nil
+	}
+	return *url == *g.PeerInitURL
+}
+
+// hasPluginOf reports whether a registration announces the same plugin features as the worker has.
+func (w *worker) hasPluginOf(g Registration) bool {
+	return w.Plugin == g.Plugin && w.ReleasesPins == g.ReleasesPins && w.SeparatesScopes == g.SeparatesScopes &&
+		w.PluginProtocol == g.PluginProtocol
 }
 
 // recordContact updates the worker's last-seen times. heartbeat is 0 if none of the messages was a heartbeat.
@@ -172,30 +185,64 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	g.Plugin = g.Plugin && r.state.Level >= Level9
-	g.ReleasesPins = g.ReleasesPins && r.state.Level >= Level10
-	g.SeparatesScopes = g.SeparatesScopes && r.state.Level >= Level11
-	if r.state.Level < Level12 {
-		g.PluginProtocol = 0
-	}
-	if r.state.Level < Level13 || g.ByHeartbeat {
-		g.ID = 0
-	}
+	g = g.limitedTo(r.state.Level)
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
-	if !known {
+	switch {
+	case !known:
 		if refused := r.exceededLimit(g.Instance); refused != "" {
 			return RegisterResult{Refused: refused}
 		}
 		w = r.addWorker(g.WorkerRef)
-	} else if w.registeredAfter(g.At) && !overtaken {
+	case w.registeredAfter(g.At) && !overtaken: // a late registration of an earlier process
 		return RegisterResult{Known: true}
-	} else if w.isRepeatedRegistration(g) {
+	case w.isRepeatedRegistration(g):
 		w.recordContact(g.At, 0)
 		w.markVerified()
 		return RegisterResult{Known: true}
 	}
+
 	w.markVerified()
+	r.copyRegistration(w, g, known)
+	switch {
+	case g.ByHeartbeat && known: // The process is the known one.
+		w.recordContact(g.At, g.At)
+	case overtaken: // The process is new, and the worker's keys are already its own.
+		w.Registered = g.At
+		w.Adopted = false
+		r.marks.drop(w.WorkerRef)
+	case g.ByHeartbeat: // The process has been running, and holds unknown keys.
+		w.resetForRegistration(g.At)
+		w.Beats = true
+		w.Adopted = true
+		w.Wanted = ReasonReRegistered
+		r.reopenUnindexedLocations(w)
+	default: // The process is new, and holds no keys.
+		r.dropStreams(w)
+		r.marks.drop(w.WorkerRef)
+		w.resetForRegistration(g.At)
+	}
+	return RegisterResult{Known: known}
+}
+
+// limitedTo returns the registration without the fields that a format level does not support. It also clears the ID of
+// a heartbeat.
+func (g Registration) limitedTo(level int) Registration {
+	g.Plugin = g.Plugin && level >= Level9
+	g.ReleasesPins = g.ReleasesPins && level >= Level10
+	g.SeparatesScopes = g.SeparatesScopes && level >= Level11
+	if level < Level12 {
+		g.PluginProtocol = 0
+	}
+	if level < Level13 || g.ByHeartbeat {
+		g.ID = 0
+	}
+	return g
+}
+
+// copyRegistration stores the addresses, plugin features and ID of a registration in its worker. known is false if the
+// worker has just been added. The caller holds mu.
+func (r *Registry) copyRegistration(w *worker, g Registration, known bool) {
 	from := addressOf(w.IP, w.Port)
 	to := addressOf(g.IP, g.Port)
 	if known && from != to {
@@ -216,25 +263,6 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		w.setPeerURL(g.PeerInitURL)
 	}
 	r.byAddress.add(w)
-	switch {
-	case g.ByHeartbeat && known:
-		w.recordContact(g.At, g.At)
-	case overtaken:
-		w.Registered = g.At
-		w.Adopted = false
-		r.marks.drop(w.WorkerRef)
-	case g.ByHeartbeat:
-		w.resetForRegistration(g.At)
-		w.Beats = true
-		w.Adopted = true
-		w.Wanted = ReasonReRegistered
-		r.reopenUnindexedLocations(w)
-	default:
-		r.dropStreams(w)
-		r.marks.drop(w.WorkerRef)
-		w.resetForRegistration(g.At)
-	}
-	return RegisterResult{Known: known}
 }
 
 // Deregister removes a worker and everything it holds, in O(1) for any number of keys. It

@@ -22,19 +22,27 @@ func (r *Registry) LeftoverRanks(restartedBefore Micros) (leftovers []WorkerRef)
 // restartWithout reports whether a worker's engine has restarted without it, and when. The result depends on local
 // hints, so it must not affect the replicated state. The caller holds mu.
 func (r *Registry) restartWithout(w *worker) (at Micros, ok bool) {
-	first := r.workers[WorkerRef{Instance: w.Instance}]
-	if first == nil || first == w || first.Adopted || first.isSuspect() {
+	rank0 := r.workers[WorkerRef{Instance: w.Instance, Worker: 0}]
+	if rank0 == nil || rank0 == w {
 		return 0, false
 	}
-	if first.Registered-max(w.LastHeard.load(), w.lastEvent) <= expiryGrace {
+	// Rank 0's registration time is the engine's start only if it has registered itself, and it must still be running.
+	if rank0.Adopted || rank0.isSuspect() {
 		return 0, false
 	}
-	// The worker has been silent since rank 0 started, but so is an idle worker that merely registered first.
+	lastSeen := max(w.LastHeard.load(), w.lastEvent)
+	if rank0.Registered-lastSeen <= expiryGrace {
+		return 0, false
+	}
+
+	// The worker has been silent since rank 0 started. That is also true of an idle worker that merely registered
+	// first, so more evidence is needed.
+	registeredLongBefore := rank0.Registered-w.Registered > rankStartWindow
 	switch {
-	case w.stores() && first.stores(): // The ranks of an engine store together.
-		return first.Registered, true
-	case w.Beats || first.Registered-w.Registered > rankStartWindow:
-		return first.Registered, w.isSuspect()
+	case w.stores() && rank0.stores(): // The ranks of an engine store together, so w would not have been silent.
+		return rank0.Registered, true
+	case w.Beats || registeredLongBefore: // w is left over if it also appears to have exited.
+		return rank0.Registered, w.isSuspect()
 	}
 	return 0, false
 }

@@ -36,11 +36,17 @@ type recordedRow struct {
 	Of      string // the instance whose workers were listed
 
 	Lookup []json.Number
-	Hits   map[string][2]any // instance -> location, chunks
+	Hits   recordedHits
 
 	IP       string
 	Instance string
 }
+
+// recordedHits is the result of a lookup in LMCache's format, which has a [location, chunks] pair for each instance.
+type recordedHits map[string][2]any
+
+// recordedHit returns a value of recordedHits, with the types that decoding JSON produces.
+func recordedHit(location string, chunks int) [2]any { return [2]any{location, float64(chunks)} }
 
 type recordedWorker struct {
 	Instance string  `json:"instance_id"`
@@ -98,15 +104,20 @@ func parseKeys(t *testing.T, ns []json.Number) []Key {
 // TestLMCache_Recording tests that the registry gives the same results as LMCache's controller for a recorded sequence
 // of messages and queries.
 func TestLMCache_Recording(t *testing.T) {
-	// The intended differences: LMCache's result is wrong, or has only one of several holders.
+	// For these rows, kvctrl differs on purpose: LMCache's result is wrong, or has only one of several holders.
+	peer := func(instance string, chunks int, url string) P2PHit {
+		return P2PHit{Instance: instance, Location: CPULocation, Chunks: chunks, PeerInitURL: url}
+	}
 	overrides := map[string]any{
-		"registry: lookup: inst-b was there first": map[string][2]any{"inst-b": {CPULocation, 1.0},
-			"inst-a": {CPULocation, 1.0}},
-		"p2p: p2p hit":                                  P2PHit{"later", CPULocation, 3, "127.0.0.1:21905"},
-		"p2p: p2p hit as rank 1":                        P2PHit{"holder2", CPULocation, 3, "127.0.0.1:21903"},
-		"p2p: p2p holder without address first":         P2PHit{"later", CPULocation, 2, "127.0.0.1:21905"},
-		"fleet: lookup ranks disagree":                  map[string][2]any{"tp2-b": {"LocalDiskBackend", 1.0}},
-		"fleet: lookup chunks at two instances in turn": map[string][2]any{},
+		"registry: lookup: inst-b was there first": recordedHits{
+			"inst-a": recordedHit(CPULocation, 1),
+			"inst-b": recordedHit(CPULocation, 1),
+		},
+		"p2p: p2p hit":                                  peer("later", 3, "127.0.0.1:21905"),
+		"p2p: p2p hit as rank 1":                        peer("holder2", 3, "127.0.0.1:21903"),
+		"p2p: p2p holder without address first":         peer("later", 2, "127.0.0.1:21905"),
+		"fleet: lookup ranks disagree":                  recordedHits{"tp2-b": recordedHit("LocalDiskBackend", 1)},
+		"fleet: lookup chunks at two instances in turn": recordedHits{},
 	}
 
 	var reg *Registry
@@ -189,8 +200,13 @@ func recordedPeer(t *testing.T, row recordedRow) P2PHit {
 	if err := json.Unmarshal(row.Reply, &reply); err != nil || len(reply.Layout) != 1 {
 		t.Fatalf("%s: got reply %s (error %v), want one layout", row.Name, row.Reply, err)
 	}
-	l := reply.Layout[0]
-	return P2PHit{l[0].(string), l[1].(string), int(l[2].(float64)), l[3].(string)}
+	layout := reply.Layout[0]
+	return P2PHit{
+		Instance:    layout[0].(string),
+		Location:    layout[1].(string),
+		Chunks:      int(layout[2].(float64)),
+		PeerInitURL: layout[3].(string),
+	}
 }
 
 // applyRecorded applies a worker's message. For a peer lookup, it returns the result and true.
@@ -227,10 +243,10 @@ func applyRecorded(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool
 	return P2PHit{}, false
 }
 
-func lookupOf(reg *Registry, keys []Key) map[string][2]any {
-	got := make(map[string][2]any)
+func lookupOf(reg *Registry, keys []Key) recordedHits {
+	got := recordedHits{}
 	for _, h := range lookup(reg, "", keys) {
-		got[h.Instance] = [2]any{h.Location, float64(h.Chunks)}
+		got[h.Instance] = recordedHit(h.Location, h.Chunks)
 	}
 	return got
 }
@@ -238,7 +254,9 @@ func lookupOf(reg *Registry, keys []Key) map[string][2]any {
 func workersOf(reg *Registry, instance string) []recordedWorker {
 	var out []recordedWorker
 	for _, w := range reg.Workers(instance) {
-		out = append(out, recordedWorker{w.Instance, w.Worker, w.IP, w.Port, w.PeerInitURL, w.Keys})
+		out = append(out, recordedWorker{
+			Instance: w.Instance, Worker: w.Worker, IP: w.IP, Port: w.Port, Peer: w.PeerInitURL, Keys: w.Keys,
+		})
 	}
 	return out
 }
@@ -246,14 +264,20 @@ func workersOf(reg *Registry, instance string) []recordedWorker {
 type keyCounts struct {
 	Keys      int64
 	Workers   int
-	Instances [][3]any
+	Instances []instanceCounts
+}
+
+type instanceCounts struct {
+	ID      string
+	Keys    int64
+	Workers int
 }
 
 func keyStats(reg *Registry) keyCounts {
 	totals := reg.Totals()
 	s := keyCounts{Keys: totals.Keys, Workers: totals.Workers}
 	for _, i := range reg.Instances() {
-		s.Instances = append(s.Instances, [3]any{i.Instance, i.Keys, len(i.Workers)})
+		s.Instances = append(s.Instances, instanceCounts{ID: i.Instance, Keys: i.Keys, Workers: len(i.Workers)})
 	}
 	return s
 }
@@ -261,7 +285,7 @@ func keyStats(reg *Registry) keyCounts {
 func recordedKeyStats(row recordedRow) keyCounts {
 	s := keyCounts{Keys: row.KeyStats.Keys, Workers: row.KeyStats.Workers}
 	for _, i := range row.KeyStats.Instances {
-		s.Instances = append(s.Instances, [3]any{i.ID, i.Keys, i.Workers})
+		s.Instances = append(s.Instances, instanceCounts(i))
 	}
 	return s
 }

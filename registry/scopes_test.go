@@ -2,6 +2,8 @@ package registry
 
 import "testing"
 
+// TestRegister_SeparatesScopes tests when a worker, and the whole fleet, are known to separate scopes, both in the live
+// registry and in one that is loaded from its state.
 func TestRegister_SeparatesScopes(t *testing.T) {
 	current := Registration{WorkerRef: WorkerRef{"a", 0}, Plugin: true, ReleasesPins: true, SeparatesScopes: true}
 	older := Registration{WorkerRef: current.WorkerRef, At: second, Plugin: true, ReleasesPins: true}
@@ -9,24 +11,42 @@ func TestRegister_SeparatesScopes(t *testing.T) {
 	heartbeat := current
 	heartbeat.At, heartbeat.ByHeartbeat = hour, true
 	for _, tt := range []struct {
-		name          string
-		level         int
-		then          func(*Registry)
-		want, wantAll bool
+		name       string
+		level      int
+		then       func(*Registry) // runs after current has registered
+		wantWorker bool            // WorkerInfo.SeparatesScopes of current
+		wantAll    bool            // AllSeparateScopes
 	}{
-		{"level 11", Level11, func(*Registry) {}, true, true},
-		{"below level 11", Level10, func(*Registry) {}, false, false},
-		{"heartbeat after an upgrade", Level10, func(r *Registry) {
-			r.RaiseLevel(Level11)
-			r.Register(heartbeat)
-		}, true, true},
-		{"immediate restart with an older plugin", Level11, func(r *Registry) { r.Register(older) }, false, false},
-		{"restored from a backup", Level11, func(r *Registry) { r.MarkAllLossy(hour) }, false, false},
-		{"an older engine joins", Level11, func(r *Registry) { r.Register(other) }, true, false},
-		{"an older engine leaves", Level11, func(r *Registry) {
-			r.Register(other)
-			r.Deregister(other.WorkerRef, hour)
-		}, true, true},
+		{name: "level 11", level: Level11, then: func(*Registry) {}, wantWorker: true, wantAll: true},
+		{name: "below level 11", level: Level10, then: func(*Registry) {}},
+		{
+			name:  "heartbeat after an upgrade",
+			level: Level10,
+			then: func(r *Registry) {
+				r.RaiseLevel(Level11)
+				r.Register(heartbeat)
+			},
+			wantWorker: true,
+			wantAll:    true,
+		},
+		{name: "immediate restart with an older plugin", level: Level11, then: func(r *Registry) { r.Register(older) }},
+		{name: "restored from a backup", level: Level11, then: func(r *Registry) { r.MarkAllLossy(hour) }},
+		{
+			name:       "an older engine joins",
+			level:      Level11,
+			then:       func(r *Registry) { r.Register(other) },
+			wantWorker: true,
+		},
+		{
+			name:  "an older engine leaves",
+			level: Level11,
+			then: func(r *Registry) {
+				r.Register(other)
+				r.Deregister(other.WorkerRef, hour)
+			},
+			wantWorker: true,
+			wantAll:    true,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := New(Options{Shards: 1})
@@ -39,9 +59,9 @@ func TestRegister_SeparatesScopes(t *testing.T) {
 			}
 			for name, r := range map[string]*Registry{"live": r, "loaded": loader.reg} {
 				w, _ := r.Worker(current.WorkerRef)
-				if all := r.AllSeparateScopes(); w.SeparatesScopes != tt.want || all != tt.wantAll {
+				if all := r.AllSeparateScopes(); w.SeparatesScopes != tt.wantWorker || all != tt.wantAll {
 					t.Errorf("%s registry: got %t for the worker and %t for all, want %t and %t",
-						name, w.SeparatesScopes, all, tt.want, tt.wantAll)
+						name, w.SeparatesScopes, all, tt.wantWorker, tt.wantAll)
 				}
 			}
 		})

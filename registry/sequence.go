@@ -2,9 +2,12 @@ package registry
 
 import "slices"
 
-// LMCache numbers the operations of each backend separately, from 0, for as long as the worker's
-// process lives. Some releases send 0 in every message of a backend that does not number its
-// operations.
+// This file detects lost and late cache events from their sequence numbers. LMCache numbers the operations of each
+// backend separately, from 0, for as long as the worker's process lives. Some releases send 0 in every message of a
+// backend that does not number its operations.
+//
+// A run is an Ops value, whose operations have consecutive numbers. A hole is a range of numbers that the stream has
+// skipped. A session identifies the replica that received a run.
 
 // sequenceCheck is the result of checking the sequence numbers of a run.
 type sequenceCheck struct {
@@ -16,50 +19,52 @@ type sequenceCheck struct {
 // check compares a run's sequence numbers with the expected number and advances the state. A jump forward, a jump
 // back and a repeat all count as gaps. A worker that registered itself counts from 0, so a higher first number
 // means that events were lost. For an adopted worker, any first number is accepted.
-func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
+func (q *SequenceState) check(o Ops, w *worker) (result sequenceCheck) {
 	if !o.Continues {
 		q.Counted = false
 	}
 	if !o.Numbered {
-		return v
+		return result
 	}
-	first := o.First
-	length := len(o.Keys)
 	if q.Unnumbered || q.isRepeatedZero(o) {
 		return q.unnumberedRun(o)
 	}
-	// Numbers in order may still come from an earlier process, if the run was received before this one registered
-	// and its numbers happen to fit. Or two replicas' clocks differ, and the run is this process's. So it is
-	// applied, but makes the stream lossy.
-	early := o.Session != q.Writer && w.registeredAfter(o.At)
-	isValidStart := first == 0 || w.Adopted
-	switch {
-	case q.Begun && first == q.Next, !q.Begun && isValidStart:
-		v.lossy = early
-	default:
-		if o.Session != q.Writer {
-			v.late, v.lossy = q.countLate(o, w)
-			if v.late == length {
-				return v
+
+	length := len(o.Keys)
+	first := o.First // number of the first operation that is not late
+	isFromOtherSession := o.Session != q.Writer
+	// If a run was received before the worker registered, it is either from an earlier process, or two replicas' clocks
+	// differ. If its numbers fit, it is applied, but makes the stream lossy.
+	predatesRegistration := isFromOtherSession && w.registeredAfter(o.At)
+	followsLastRun := q.Begun && first == q.Next
+	isValidFirstRun := !q.Begun && (first == 0 || w.Adopted)
+	if followsLastRun || isValidFirstRun {
+		result.lossy = predatesRegistration
+	} else {
+		if isFromOtherSession {
+			result.late, result.lossy = q.countLate(o, w)
+			if result.late == length {
+				return result
 			}
 		}
-		first += int64(v.late)
-		if v.late > 0 && first == q.Next {
-			v.lossy = v.lossy || early
-			break
+		first += int64(result.late)
+		if result.late > 0 && first == q.Next { // The rest of the run is in order.
+			result.lossy = result.lossy || predatesRegistration
+		} else {
+			result.lossy = true
+			result.gap = q.Begun
+			q.recordJump(first, o.At)
 		}
-		v.lossy = true
-		v.gap = q.Begun
-		q.recordJump(first, o.At)
 	}
+
 	q.LoneZero = !q.Begun && first == 0 && length == 1
 	q.Begun = true
 	q.Writer = o.Session
 	q.Next = o.First + int64(length)
-	if q.Next < o.First {
-		q.Holes = nil // the numbers have wrapped around: the skipped ones lie ahead again
+	if q.Next < o.First { // The numbers have wrapped around, so the skipped ones will be used again.
+		q.Holes = nil
 	}
-	return v
+	return result
 }
 
 // isRepeatedZero reports whether a run starts with 0 on a stream that has sent only zeros. That first operation is
@@ -70,13 +75,13 @@ func (q *SequenceState) isRepeatedZero(o Ops) bool {
 	return o.Numbered && o.First == 0 && hasSentOnlyZeros
 }
 
-// unnumberedRun checks a run of a stream that has sent several numbers, all 0. Any other
-// number shows that the stream counts after all: the 0 came from two processes or arrived
-// twice, and a loss in the meantime went unnoticed.
-func (q *SequenceState) unnumberedRun(o Ops) (v sequenceCheck) {
+// unnumberedRun checks a run of a stream that has sent several numbers, all 0. Any other number shows that the stream
+// is numbered after all, and that the 0 came from two processes or arrived twice. That counts as a gap, because a loss
+// in the meantime would have gone unnoticed.
+func (q *SequenceState) unnumberedRun(o Ops) sequenceCheck {
 	if o.First == 0 {
 		*q = SequenceState{Begun: true, Unnumbered: true}
-		return v
+		return sequenceCheck{}
 	}
 	*q = SequenceState{Begun: true, Next: o.First + int64(len(o.Keys)), Writer: o.Session, Counted: q.Counted}
 	return sequenceCheck{lossy: true, gap: true}
@@ -129,8 +134,9 @@ func (q *SequenceState) clampDeadlines(at Micros) {
 // received no earlier than the operations that overtook them.
 func (q *SequenceState) countLate(o Ops, w *worker) (n int, lossy bool) {
 	length := uint64(len(o.Keys))
-	if w.registeredAfter(o.At) { // from the previous process
-		if o.First < q.Next { // the result must not depend on where runs are cut
+	if w.registeredAfter(o.At) { // The run is from the worker's previous process.
+		// Stop at the expected number, as if a new run began there. The result must not depend on where runs are cut.
+		if o.First < q.Next {
 			return int(min(length, distance(o.First, q.Next))), false
 		}
 		return int(length), false
@@ -140,13 +146,14 @@ func (q *SequenceState) countLate(o Ops, w *worker) (n int, lossy bool) {
 		return 0, false
 	}
 	h := &q.Holes[i]
-	if o.At > h.Until {
+	if o.At > h.Until { // The wait for the hole is over, but it can be extended once.
 		if h.Extended {
 			return 0, false
 		}
 		q.extendHoles(h.Until, o.At)
 	}
-	lossy = h.Extended || o.At >= h.Until-lateWait
+	skippedAt := h.Until - lateWait
+	lossy = h.Extended || o.At >= skippedAt
 	n = int(min(length, distance(o.First, h.To)))
 	q.fillHole(i, o.First, o.First+int64(n))
 	return n, lossy
@@ -171,10 +178,10 @@ func (q *SequenceState) fillHole(i int, from, to int64) {
 	h := q.Holes[i]
 	var rest []HoleState
 	if h.From < from {
-		rest = append(rest, HoleState{h.From, from, h.Until, h.Extended})
+		rest = append(rest, HoleState{From: h.From, To: from, Until: h.Until, Extended: h.Extended})
 	}
 	if to < h.To {
-		rest = append(rest, HoleState{to, h.To, h.Until, h.Extended})
+		rest = append(rest, HoleState{From: to, To: h.To, Until: h.Until, Extended: h.Extended})
 	}
 	q.Holes = slices.Replace(q.Holes, i, i+1, rest...)
 	q.trimHoles()
@@ -188,13 +195,15 @@ func (q *SequenceState) trimHoles() {
 // withoutFirst returns the run without its first n operations.
 func (o Ops) withoutFirst(n int) Ops {
 	var evict Bitmap
-	for i := n; i < len(o.Keys) && i>>3 < len(o.Evict); i++ {
-		if o.Evict.Has(i) {
-			if evict == nil {
-				evict = make(Bitmap, (len(o.Keys)-n+7)/8)
-			}
-			evict[(i-n)>>3] |= 1 << ((i - n) & 7)
+	for i := n; i < len(o.Keys) && i/8 < len(o.Evict); i++ {
+		if !o.Evict.Has(i) {
+			continue
 		}
+		if evict == nil {
+			evict = make(Bitmap, (len(o.Keys)-n+7)/8)
+		}
+		shifted := i - n
+		evict[shifted/8] |= 1 << (shifted % 8)
 	}
 	o.First += int64(n)
 	o.Keys = o.Keys[n:]

@@ -32,6 +32,9 @@ type State struct {
 }
 
 // Fields encodes, decodes or hashes the state. It omits Level, which is stored as the format version.
+//
+// Here and below, the number in a call of codec.List is the smallest encoded size of an element, in bytes. f.In is set
+// only when decoding, and f.Hash only when hashing.
 func (s *State) Fields(f *codec.Fields) {
 	codec.Ints(f, &s.Time)
 	f.Uint(&s.Term)

@@ -47,6 +47,7 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 	if st == nil {
 		return OpsResult{Refused: refused}
 	}
+	// A repeated 0 must be checked by itself; see isRepeatedZero.
 	if st.Sequence.isRepeatedZero(o) && len(o.Keys) > 1 {
 		zero := o
 		zero.Keys = o.Keys[:1]
@@ -61,24 +62,25 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 // late.
 func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 	w := st.worker
-	next := st.Sequence.Next
-	v := st.Sequence.check(o, w)
-	res := OpsResult{Gap: v.gap, Late: v.late}
-	if v.lossy {
+	expected := st.Sequence.Next
+	check := st.Sequence.check(o, w)
+	res := OpsResult{Gap: check.gap, Late: check.late}
+	if check.lossy {
 		r.markLossy(st)
 	}
-	if v.late > 0 {
-		r.state.Late += int64(v.late)
-		o = o.withoutFirst(v.late)
+	if check.late > 0 {
+		r.state.Late += int64(check.late)
+		o = o.withoutFirst(check.late)
 		if len(o.Keys) == 0 {
 			return res
 		}
 	}
-	if v.gap {
+	if check.gap {
+		// If the numbers resume where they broke off at the previous gap, two processes may be taking turns.
 		if o.First == st.nextBeforeGap && st.nextBeforeGap != 0 {
 			w.duplicates.recordReturn(o.At)
 		}
-		st.nextBeforeGap = next
+		st.nextBeforeGap = expected
 		if !st.Sequence.Counted { // the first gap of its message
 			st.Sequence.Counted = true
 			st.Gaps++
@@ -98,14 +100,14 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 
 // applyRun applies a run to a stream's holder and reports whether it admitted a key.
 //
-// A stream that has lost events stops being lossy when its last key is evicted: it then
-// claims no keys, so it cannot be wrong about any. This excludes the CPU cache, which a
-// full sync repairs. Determinism: it does not matter where the run was cut, or what came
-// after the evict.
+// A stream that has lost events stops being lossy when its last key is evicted: it then claims no keys, so it cannot be
+// wrong about any. This excludes the CPU cache, which a full sync repairs. If a run may empty such a stream, it is
+// applied key by key, so that the result does not depend on where the run was cut.
 func (r *Registry) applyRun(st *stream, o Ops) (admitted bool) {
-	if !st.Lossy.Load() || st.Location == CPULocation || st.Sync != nil || o.Evict.count() < st.Holder.Count() {
-		admitted, _ := index.Apply(r.idx, st.Holder, o.Keys, o.Evict)
-		return admitted > 0
+	recoversWhenEmpty := st.Lossy.Load() && st.Location != CPULocation && st.Sync == nil
+	if !recoversWhenEmpty || o.Evict.count() < st.Holder.Count() {
+		added, _ := index.Apply(r.idx, st.Holder, o.Keys, o.Evict)
+		return added > 0
 	}
 	for i, k := range o.Keys {
 		if !o.Evict.Has(i) {

@@ -2,15 +2,16 @@ package registry
 
 import "slices"
 
-// A worker that is removed while its engine runs loses its keys. When it returns, a full sync restores those of its CPU
-// cache, but LMCache cannot list a disk. From Level10 on, a mark therefore remembers each such location, so that it is
-// lossy as soon as the worker returns, and not only from its next event on. A new process drops the mark, like all
-// others, because it starts with an empty disk cache.
+// A worker that is removed while its engine runs loses its keys in the index. When it returns, a full sync restores
+// those of its CPU cache, but LMCache cannot list a disk. From Level10 on, the removal therefore leaves a mark for each
+// other location. When the worker returns, these locations are reported as lossy at once, without waiting for their
+// next event. A new process starts with an empty disk cache, so its registration drops these marks with all others.
 
-// markUnindexed stands for all chunks that a removed worker held in a location. Its key is 0. No entry contains it.
+// markUnindexed is the kind of a mark that stands for all chunks that a removed worker held in a location. Its key is
+// always 0. Only the registry creates such marks, so the kind appears in snapshots but not in log entries.
 const markUnindexed MarkKind = "unindexed"
 
-// maxMarkedWorkers is the number of workers with marks from which a removal adds no more.
+// maxMarkedWorkers bounds the memory of these marks: once this many workers have marks, a removal adds none.
 const maxMarkedWorkers = 1 << 16
 
 // markUnindexedLocations marks the locations of a worker that is about to be removed. The caller holds mu.
@@ -21,8 +22,13 @@ func (r *Registry) markUnindexedLocations(w *worker) {
 	for _, st := range w.Streams {
 		mayHoldChunks := st.Holder.Count() > 0 || st.Lossy.Load()
 		if st.Location != CPULocation && mayHoldChunks {
-			r.marks.apply(MarkChange{Target: Target{Instance: w.Instance, Location: st.Location},
-				Ranks: []int64{w.Worker}, Kind: markUnindexed, Keys: []Key{0}, Evictions: 1}, r.state.Time)
+			r.marks.apply(MarkChange{
+				Target:    Target{Instance: w.Instance, Location: st.Location},
+				Ranks:     []int64{w.Worker},
+				Kind:      markUnindexed,
+				Keys:      []Key{0},
+				Evictions: 1,
+			}, r.state.Time)
 		}
 	}
 }
