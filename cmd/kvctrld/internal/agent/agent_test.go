@@ -23,7 +23,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 )
 
-const filesPerDisk = 16
+const (
+	// filesPerDisk is the number of chunk files that addDisk creates.
+	filesPerDisk = 16
+	// fileRank is the KV rank in the names of these files, which have the form MODEL@RANK@GROUP@HASH.data.
+	fileRank = 0x01000100
+)
 
 // node is an agent between a fake cluster and a fake MP server, in virtual time. The directories are real.
 type node struct {
@@ -37,12 +42,13 @@ type node struct {
 	clusterDown  bool
 	target       diskscan.Target
 	purgeRunning bool
-	beforeOpen   func()
+	beforeOpen   func() // called when a scan opens its directory
+
 	// What the fakes have seen.
-	opened   []string
-	reports  map[string]report // by replica
-	answered []diskscan.SearchResult
-	warnings bytes.Buffer
+	opened   []string                // the directory of each scan
+	reports  map[string]report       // the latest report, by replica
+	answered []diskscan.SearchResult // the agent's latest results for a purge
+	warnings bytes.Buffer            // the agent's log
 }
 
 func withNode(t *testing.T, test func(t *testing.T, n *node)) {
@@ -83,10 +89,11 @@ func (n *node) with(f func()) {
 	f()
 }
 
+// addDisk gives the MP server an L2 adapter of the given class, with a new directory of chunk files.
 func (n *node) addDisk(class string) (dir string) {
 	dir = n.t.TempDir()
 	for i := range filesPerDisk {
-		name := fmt.Sprintf("m@0x01000100@0@00%02x.data", i)
+		name := fmt.Sprintf("m@0x%08x@0@00%02x.data", fileRank, i)
 		if err := os.WriteFile(filepath.Join(dir, name), []byte("x"), 0o600); err != nil {
 			n.t.Fatal(err)
 		}
@@ -111,7 +118,11 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	isForServer := req.URL.Host == "192.0.2.1:8080"
-	if isForServer && n.serverDown || !isForServer && n.clusterDown {
+	isDown := n.clusterDown
+	if isForServer {
+		isDown = n.serverDown
+	}
+	if isDown {
 		return nil, errors.New("connection refused")
 	}
 	w := httptest.NewRecorder()
@@ -157,7 +168,7 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 func (n *node) writeIndex(req *http.Request, respond func(...any)) {
 	target := n.target
 	target.Adapter = req.URL.Query().Get("adapter")
-	keys := diskscan.Group{Family: diskscan.Family{Model: "m", Rank: 0x01000100}}
+	keys := diskscan.Group{Family: diskscan.Family{Model: "m", Rank: fileRank}}
 	keys.Current, keys.Reported, keys.Own = true, true, true
 	for i := range filesPerDisk {
 		keys.Hashes = append(keys.Hashes, diskscan.Hash{0, byte(i)})
@@ -186,13 +197,16 @@ func (n *node) register() {
 	}
 }
 
-// run sends heartbeats for a while.
+// run lets virtual time pass, during which the MP server sends a heartbeat every 5 s.
 func (n *node) run(d time.Duration) {
-	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(min(5*time.Second, time.Until(end))) {
+	end := time.Now().Add(d)
+	for time.Now().Before(end) {
 		n.forward(http.MethodPut, "/instances/rack/mp-1/heartbeat", "")
+		time.Sleep(min(5*time.Second, time.Until(end)))
 	}
 }
 
+// wantScans checks the number of scans since the start of the test.
 func (n *node) wantScans(want int) {
 	n.t.Helper()
 	n.with(func() {
@@ -203,6 +217,7 @@ func (n *node) wantScans(want int) {
 	})
 }
 
+// wantSilence checks that the agent has neither logged a warning nor sent a report.
 func (n *node) wantSilence() {
 	n.t.Helper()
 	n.with(func() {
@@ -213,14 +228,16 @@ func (n *node) wantSilence() {
 	})
 }
 
-// wantScanError checks the latest report to each replica, and that one warning has been logged.
+// wantScanError checks the latest report to each replica, and that one warning has been logged. If want is empty, the
+// report must say that all is well.
 func (n *node) wantScanError(want string) {
 	n.t.Helper()
 	n.with(func() {
 		n.t.Helper()
 		for _, replica := range []string{"a", "b"} {
 			got, reported := n.reports[replica]
-			if !reported || !strings.Contains(got.ScanError, want) || want == "" && got != (report{}) {
+			hasUnwantedProblem := want == "" && got != (report{})
+			if !reported || !strings.Contains(got.ScanError, want) || hasUnwantedProblem {
 				n.t.Errorf("replica %s has the report %+v, want the scan error %q", replica, got, want)
 			}
 		}

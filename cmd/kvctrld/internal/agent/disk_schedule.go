@@ -20,25 +20,27 @@ const (
 // whether the directory has changed, in which case earlier failures say nothing about the next scan.
 func (s *scanner) awaitNextScan(ctx context.Context, delay time.Duration) (hasChanged bool) {
 	deadline := time.Now().Add(delay)
-	// The first checks come sooner: the cluster learns of a restart or a loss only from the server's next event.
-	pause := time.Second
-	indexCheck := time.Now().Add(pause)
+	// The index is checked at growing intervals. They start short, because the cluster learns of a restart or a loss
+	// only from the server's next event, which may arrive just after a scan.
+	indexInterval := time.Second
+	nextIndexCheck := time.Now().Add(indexInterval)
 	for time.Now().Before(deadline) {
-		wait := min(directoryCheckInterval, time.Until(indexCheck), time.Until(deadline))
+		wait := min(directoryCheckInterval, time.Until(nextIndexCheck), time.Until(deadline))
 		if isNeeded := s.sidecar.Wait(ctx, wait); isNeeded {
 			return false
 		}
 		if s.directoryHasChanged() {
 			return true
 		}
-		if time.Now().Before(indexCheck) {
+		if time.Now().Before(nextIndexCheck) {
 			continue
 		}
 		if s.incomplete.fires(s.indexIsOutdated) {
 			return false
 		}
-		pause = min(2*pause, indexCheckInterval*time.Duration(max(s.sidecar.Target().Servers, 1)))
-		indexCheck = time.Now().Add(backoff.Jitter(pause))
+		agentsOfPool := max(s.sidecar.Target().Servers, 1)
+		indexInterval = min(2*indexInterval, indexCheckInterval*time.Duration(agentsOfPool))
+		nextIndexCheck = time.Now().Add(backoff.Jitter(indexInterval))
 	}
 	return false
 }

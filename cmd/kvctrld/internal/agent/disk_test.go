@@ -125,13 +125,15 @@ func (s deletingServer) RoundTrip(req *http.Request) (*http.Response, error) {
 	return httptest.NewRecorder().Result(), nil
 }
 
-// The directory lacks a quarter of the server's files, so only a probe can confirm the directory.
+// The agent cannot see the server's process, and its directory lacks a quarter of the server's files. Only a probe can
+// then confirm that the server uses this directory. A purge must trust the scan only if it does.
 func TestDisk_OfAHiddenServerIsProbedBeforeAPurgeTrustsIt(t *testing.T) {
 	for _, isSameVolume := range []bool{true, false} {
 		withNode(t, func(t *testing.T, n *node) {
 			dir := n.addDisk("FSL2Adapter")
+			// The test removes a quarter of the files, and empties another quarter, which the agent then deletes.
 			volume, wantFiles := dir, filesPerDisk/2
-			if !isSameVolume {
+			if !isSameVolume { // The server has an intact copy, which must stay intact.
 				volume, wantFiles = t.TempDir(), filesPerDisk
 				n.must(os.CopyFS(volume, os.DirFS(dir)))
 			}
@@ -140,13 +142,21 @@ func TestDisk_OfAHiddenServerIsProbedBeforeAPurgeTrustsIt(t *testing.T) {
 				n.must(os.Remove(files[2*i]), os.Truncate(files[2*i+1], 0))
 			}
 			n.agent.toServers = deletingServer{node: n, volume: volume}
-			n.with(func() { n.target.IP, n.target.HTTPPort, n.purgeRunning = "192.0.2.1", 8080, true })
+			n.with(func() {
+				n.target.IP = "192.0.2.1"
+				n.target.HTTPPort = 8080
+				n.purgeRunning = true
+			})
+
 			n.run(10 * time.Second)
+
 			n.with(func() {
 				got := n.answered[0]
-				if isSameVolume && (got.Error != "" || got.Leftovers > 0) ||
-					!isSameVolume && !strings.Contains(got.Error, "--force") {
-					t.Errorf("same volume: %t: the purge got %+v", isSameVolume, got)
+				if isSameVolume && (got.Error != "" || got.Leftovers > 0) {
+					t.Errorf("same volume: the purge got %+v, want no error and no leftovers", got)
+				}
+				if !isSameVolume && !strings.Contains(got.Error, "--force") {
+					t.Errorf("other volume: the purge got %+v, want an error that mentions --force", got)
 				}
 				if files, _ := os.ReadDir(volume); len(files) != wantFiles {
 					t.Errorf("same volume: %t: the server has %d files, want %d", isSameVolume, len(files), wantFiles)

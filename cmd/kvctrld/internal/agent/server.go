@@ -124,7 +124,7 @@ func (a *Agent) watchServer(ctx context.Context, s *server, r registration) {
 		return
 	}
 	cluster := a.newClusterClient(s.credentials)
-	var current map[string][]string
+	var current map[string][]string // the directories being scanned, by adapter; nil until the server has responded
 	stopDisks := func() {}
 	defer func() { stopDisks() }()
 	for failures := 0; ; {
@@ -133,12 +133,13 @@ func (a *Agent) watchServer(ctx context.Context, s *server, r registration) {
 			return
 		}
 		delay := statusInterval
+		isFirstDiscovery := current == nil
 		switch {
-		case err != nil && current == nil:
+		case err != nil && isFirstDiscovery: // After a later failure, the scans of the known disks just continue.
 			failures++
 			delay = statusRetry.Delay(failures)
 			a.recordFailure(&s.failure, err, "cannot find the MP server's disks", "server", s.id)
-		case err == nil && (current == nil || !maps.EqualFunc(current, paths, slices.Equal)):
+		case err == nil && (isFirstDiscovery || !maps.EqualFunc(current, paths, slices.Equal)):
 			a.mu.Lock()
 			s.address = located.address()
 			s.failure = failure{}
