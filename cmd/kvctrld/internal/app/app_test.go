@@ -14,33 +14,33 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/plane"
 )
 
+// TestSpareProcessors tests that a replica raises GOMAXPROCS only if it serves MP servers and nothing else has set it.
 func TestSpareProcessors(t *testing.T) {
 	t.Setenv("GOMAXPROCS", "")
 	cores := runtime.NumCPU()
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(cores))
+	original := runtime.GOMAXPROCS(cores)
+	defer runtime.GOMAXPROCS(original)
 	var c Config
-	c.raiseGOMAXPROCS()
-	if runtime.GOMAXPROCS(0) != cores {
-		t.Errorf("without MP servers: %d processors for %d cores", runtime.GOMAXPROCS(0), cores)
+	wantAfterRaise := func(when string, want int) {
+		t.Helper()
+		c.raiseGOMAXPROCS()
+		if got := runtime.GOMAXPROCS(0); got != want {
+			t.Errorf("%s: got GOMAXPROCS %d on %d cores, want %d", when, got, cores, want)
+		}
 	}
+
+	wantAfterRaise("without MP servers", cores)
+
 	c.Coordinator.Addr = ":9300"
-	for range 2 { // a second replica in this process adds none
-		c.raiseGOMAXPROCS()
-		if runtime.GOMAXPROCS(0) != cores+2 {
-			t.Errorf("%d processors for %d cores", runtime.GOMAXPROCS(0), cores)
-		}
-	}
-	for _, limited := range []func(){
-		func() { runtime.GOMAXPROCS(cores + 1) }, // stands for a container's limit, which is another number
-		func() { runtime.GOMAXPROCS(cores); t.Setenv("GOMAXPROCS", "9") },
-	} {
-		limited()
-		before := runtime.GOMAXPROCS(0)
-		c.raiseGOMAXPROCS()
-		if runtime.GOMAXPROCS(0) != before {
-			t.Errorf("%d processors, and there may be %d", runtime.GOMAXPROCS(0), before)
-		}
-	}
+	wantAfterRaise("with MP servers", cores+2)
+	wantAfterRaise("second replica in the process", cores+2)
+
+	runtime.GOMAXPROCS(cores + 1) // Any value other than the number of cores stands for a container's limit.
+	wantAfterRaise("with a CPU limit", cores+1)
+
+	runtime.GOMAXPROCS(cores)
+	t.Setenv("GOMAXPROCS", "9")
+	wantAfterRaise("with the environment variable", cores)
 }
 
 func TestAdvertisedURL(t *testing.T) {
@@ -49,33 +49,39 @@ func TestAdvertisedURL(t *testing.T) {
 		bound string
 		want  string
 	}{
-		{Config{PeerAddr: "127.0.0.1:9400"}, "[::]:9000", "http://127.0.0.1:9000"},
-		{Config{PeerAddr: "10.0.0.1:9400"}, "0.0.0.0:9000", "http://10.0.0.1:9000"},
-		{Config{PeerAddr: "0.0.0.0:9400", PeerAdvertise: "n1.kv:9400", TLSCert: "c"}, "0.0.0.0:9000",
-			"https://n1.kv:9000"},
-		{Config{PeerAddr: "0.0.0.0:9400"}, "0.0.0.0:9000", "http://127.0.0.1:9000"},
-		{Config{PeerAddr: "10.0.0.1:9400"}, "10.1.0.1:9000", "http://10.1.0.1:9000"},
-		{Config{AdvertiseURL: "http://kv/1", PeerAddr: "10.0.0.1:9400"}, "0.0.0.0:9000", "http://kv/1"},
+		{c: Config{PeerAddr: "127.0.0.1:9400"}, bound: "[::]:9000", want: "http://127.0.0.1:9000"},
+		{c: Config{PeerAddr: "10.0.0.1:9400"}, bound: "0.0.0.0:9000", want: "http://10.0.0.1:9000"},
+		{
+			c:     Config{PeerAddr: "0.0.0.0:9400", PeerAdvertise: "n1.kv:9400", TLSCert: "c"},
+			bound: "0.0.0.0:9000",
+			want:  "https://n1.kv:9000",
+		},
+		{c: Config{PeerAddr: "0.0.0.0:9400"}, bound: "0.0.0.0:9000", want: "http://127.0.0.1:9000"},
+		{c: Config{PeerAddr: "10.0.0.1:9400"}, bound: "10.1.0.1:9000", want: "http://10.1.0.1:9000"},
+		{c: Config{AdvertiseURL: "http://kv/1", PeerAddr: "10.0.0.1:9400"}, bound: "0.0.0.0:9000", want: "http://kv/1"},
 	} {
 		if got := advertisedURL(tt.c, tt.bound); got != tt.want {
-			t.Errorf("%+v on %s: %s, want %s", tt.c, tt.bound, got, tt.want)
+			t.Errorf("%+v on %s: got %s, want %s", tt.c, tt.bound, got, tt.want)
 		}
 	}
 }
 
-// A replica of serve may lead for others that serve MP servers, and so it shows them their key. Its
-// own ports ask for that key only if MP servers use one of them.
+// Any replica can become the leader, which needs the API key to send commands to MP servers. But a replica requires
+// the key on its own ports only if one of them serves MP servers.
 func TestServe_APIKeys(t *testing.T) {
-	for _, addr := range []string{"", "127.0.0.1:9300"} {
-		p := process{Config: Config{Coordinator: plane.Coordinator{Addr: addr, Keys: []string{"k"}}},
-			log: hclog.NewNullLogger()}
-		if err := p.addAccess(); err != nil || (p.access != nil) != (addr != "") {
-			t.Errorf("%q: asks for keys: %t, %v", addr, p.access != nil, err)
+	for addr, wantAuth := range map[string]bool{"": false, "127.0.0.1:9300": true} {
+		p := process{
+			Config: Config{Coordinator: plane.Coordinator{Addr: addr, Keys: []string{"k"}}},
+			log:    hclog.NewNullLogger(),
+		}
+		err := p.addAccess()
+		if gotAuth := p.access != nil; err != nil || gotAuth != wantAuth {
+			t.Errorf("MP address %q: got authentication = %t and error %v, want %t", addr, gotAuth, err, wantAuth)
 		}
 	}
 }
 
-// Two REST servers share the files that clients may take, and only those that listen count.
+// The REST servers that listen share half of the process's file descriptors, here 512 of 1024.
 func TestMaxConns(t *testing.T) {
 	var before syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &before); err != nil {
@@ -100,7 +106,7 @@ func TestMaxConns(t *testing.T) {
 		{"both", Config{Controller: true, Coordinator: coordinator}, 256},
 	} {
 		if got := tt.c.maxConns(); got != tt.want {
-			t.Errorf("%s: %d connections, want %d", tt.what, got, tt.want)
+			t.Errorf("%s: got %d connections, want %d", tt.what, got, tt.want)
 		}
 	}
 }

@@ -67,8 +67,10 @@ type listener struct{ name, flag, addr string }
 
 // boundAddresses returns the replica's listeners.
 func (c Config) boundAddresses() []listener {
-	listeners := []listener{{"the Raft port", "--peer-addr", c.PeerAddr},
-		{"the port for MP servers", "--coordinator-port", c.Coordinator.Addr}}
+	listeners := []listener{
+		{name: "the Raft port", flag: "--peer-addr", addr: c.PeerAddr},
+		{name: "the port for MP servers", flag: "--coordinator-port", addr: c.Coordinator.Addr},
+	}
 	if c.Controller {
 		add := func(name, flag string, port int) {
 			listeners = append(listeners, listener{name, flag, net.JoinHostPort(c.Host, strconv.Itoa(port))})
@@ -77,7 +79,11 @@ func (c Config) boundAddresses() []listener {
 		add("the reply port", "--monitor-ports reply", c.ReplyPort)
 		add("the heartbeat port", "--monitor-ports heartbeat", c.HeartbeatPort)
 		for i, port := range c.PullPorts {
-			add("a pull port", []string{"--monitor-ports pull", "--monitor-port"}[min(i, 1)], port)
+			flag := "--monitor-ports pull"
+			if i > 0 { // A second pull port comes from LMCache's older flag.
+				flag = "--monitor-port"
+			}
+			add("a pull port", flag, port)
 		}
 	}
 	return listeners
@@ -91,9 +97,11 @@ func (c Config) withBusyPorts(err error) error {
 	}
 	var busy []string
 	for _, l := range c.boundAddresses() {
-		if _, port, _ := net.SplitHostPort(l.addr); port == "" || port == "0" {
+		_, port, _ := net.SplitHostPort(l.addr)
+		if port == "" || port == "0" {
 			continue
-		} else if trial, err := net.Listen("tcp", l.addr); err == nil {
+		}
+		if trial, err := net.Listen("tcp", l.addr); err == nil {
 			trial.Close()
 		} else if errors.Is(err, syscall.EADDRINUSE) {
 			busy = append(busy, l.flag+" "+port)

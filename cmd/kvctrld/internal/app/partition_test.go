@@ -18,7 +18,9 @@ func TestDisconnectWhilePartitioned_BacksOffAndSparesALeaderlessReplica(t *testi
 		start := time.Now()
 		connectivity := func() cluster.Connectivity {
 			seconds := time.Since(start).Seconds()
-			if 10 <= seconds && seconds < 40 || 100 <= seconds && seconds < 105 {
+			inFirstPartition := 10 <= seconds && seconds < 40
+			inSecondPartition := 100 <= seconds && seconds < 105
+			if inFirstPartition || inSecondPartition {
 				return cluster.Partitioned
 			}
 			return cluster.Leaderless
@@ -28,6 +30,7 @@ func TestDisconnectWhilePartitioned_BacksOffAndSparesALeaderlessReplica(t *testi
 		defer cancel()
 		disconnect := func() { got = append(got, time.Since(start).Seconds()) }
 		disconnectWhilePartitioned(ctx, connectivity, []func(){disconnect})
+		// The delays are 3, 6 and 12 s in the first partition, and start again at 3 s in the second.
 		if want := []float64{13, 19, 31, 103}; !slices.Equal(got, want) {
 			t.Errorf("seconds of the disconnects: got %v, want %v", got, want)
 		}

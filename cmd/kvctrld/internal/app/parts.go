@@ -48,15 +48,20 @@ func (p *process) addAccess() (err error) {
 		keys = nil
 	}
 	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
-	p.access, err = access.New(access.Options{File: p.Access.AuthFile, Keys: keys, Failed: func(err error) {
-		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
-	}, Unhashed: func(name string) {
-		if _, due := logLimit.Due(name, time.Now()); due {
-			log.Warn("rejected a request: the bearer token equals a value that --auth-file lists as a SHA-256 hash",
-				"name", name,
-				"hint", "clients must send the plaintext token; --auth-file must contain the token's SHA-256 hash")
-		}
-	}})
+	p.access, err = access.New(access.Options{
+		File: p.Access.AuthFile,
+		Keys: keys,
+		Failed: func(err error) {
+			log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
+		},
+		Unhashed: func(name string) {
+			if _, due := logLimit.Due(name, time.Now()); due {
+				log.Warn("rejected a request: the bearer token equals a value that --auth-file lists as a SHA-256 hash",
+					"name", name,
+					"hint", "clients must send the plaintext token; --auth-file must contain the token's SHA-256 hash")
+			}
+		},
+	})
 	if err != nil {
 		return Error{fmt.Errorf("auth-file: %w", err)}
 	}
@@ -119,6 +124,7 @@ func (p *process) addRouters() error {
 			return Error{fmt.Errorf("kv-events-map: %w", err)}
 		}
 	}
+	// The engines and the publisher refer to each other, so resync is replaced once the publisher exists.
 	resync := func(string) {}
 	if p.Routers.Engines != "" || pods != nil {
 		e, err := engines.New(engines.Options{
@@ -132,8 +138,8 @@ func (p *process) addRouters() error {
 		if p.Routers.Engines != "" || pods.DiscoversEngineEvents() {
 			p.engines = e
 		}
-		// events.SpeaksFor stays unset. LMCache's connector announces only what its own engine has stored, never a
-		// chunk that was prefetched, so no tier can be left to it.
+		// events.SpeaksFor stays unset, so that kvctrl publishes events for all tiers. LMCache's connector announces
+		// only what its own engine has stored, and would miss prefetched chunks.
 		events.HasOnGPU = e.HasOnGPU
 		events.ModelOf = e.ModelOf
 		p.routing.Engines = e
@@ -252,14 +258,35 @@ func (p *process) addController() error {
 	workers := ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
 	rest, err := httpapi.New(httpapi.Options{
-		Addr:    net.JoinHostPort(p.Host, strconv.Itoa(p.Port)),
-		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.TLSServerCA,
-		PageNames: p.Access.PageNames, Node: p.node, State: p.state, Executor: exec, Ingest: workers,
-		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
-		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, Profiler: newProfiler(),
-		MaxBody: p.MaxBody, MaxConns: p.maxConns(), WorkerDeadline: p.WorkerDeadline, Environ: os.Environ(),
-		Version: p.Version, Logger: p.log.Named("http"), EnginePortsClosed: p.Controller && !listensForWorkers,
-		RequirePlugin: p.RequireEnginePlugin, Pins: exec.Pins,
+		Addr:        net.JoinHostPort(p.Host, strconv.Itoa(p.Port)),
+		TLSCert:     p.TLSCert,
+		TLSKey:      p.TLSKey,
+		TLSClientCA: p.TLSCA,
+		TLSServerCA: p.TLSServerCA,
+		PageNames:   p.Access.PageNames,
+		Access:      p.access,
+		Pace:        p.rateLimiter,
+		MaxBody:     p.MaxBody,
+		MaxConns:    p.maxConns(),
+
+		Node:     p.node,
+		State:    p.state,
+		Executor: exec,
+		Pins:     exec.Pins,
+		Ingest:   workers,
+		Forget:   workers.Forget,
+		Finder:   p.prompts,
+		Query:    p.query,
+		Planes:   &p.planes,
+		Metrics:  p.metrics,
+		Profiler: newProfiler(),
+		Logger:   p.log.Named("http"),
+
+		WorkerDeadline:    p.WorkerDeadline,
+		Environ:           os.Environ(),
+		Version:           p.Version,
+		EnginePortsClosed: p.Controller && !listensForWorkers,
+		RequirePlugin:     p.RequireEnginePlugin,
 	})
 	if err != nil {
 		return Error{err}
