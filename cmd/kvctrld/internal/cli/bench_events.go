@@ -34,7 +34,9 @@ func newBenchEvents() *cobra.Command {
 				return err
 			}
 			hasLimit := b.duration > 0 || load.Operations != 0
-			if load.Evicts < 0 || load.Evicts > 50 || load.Capacity < 0 || hold && !load.Keep || !hasLimit {
+			isEvictsInvalid := load.Evicts < 0 || load.Evicts > 50
+			holdsWithoutKeep := hold && !load.Keep
+			if isEvictsInvalid || load.Capacity < 0 || holdsWithoutKeep || !hasLimit {
 				return configError(fmt.Errorf("got --evicts %d, --capacity %d and --duration %s: want --evicts from "+
 					"0 to 50, a non-negative --capacity, a --duration or --operations limit, and --hold only with "+
 					"--keep",
@@ -137,7 +139,8 @@ func newBenchMPEvents() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if load.Ranks > 255 || load.TokenIDs < 0 || b.duration <= 0 && load.Placements == 0 {
+			hasLimit := b.duration > 0 || load.Placements != 0
+			if load.Ranks > 255 || load.TokenIDs < 0 || !hasLimit {
 				return configError(fmt.Errorf("got --ranks %d, --token-ids %d and --duration %s: want at most 255 "+
 					"ranks, a non-negative --token-ids, and a --duration or --placements "+
 					"limit", load.Ranks, load.TokenIDs, b.duration))

@@ -125,7 +125,8 @@ type clearedLocation struct {
 }
 
 // deleteOnEngine clears the prompt from some locations of an engine, one after the other. Like clear, it fails if it
-// removes no tokens.
+// removes no tokens. After a failure in one location, it goes on with the next, unless the first attempt has shown that
+// the whole engine is unavailable.
 func (c *clientCommand) deleteOnEngine(instance string, locations []string) error {
 	if err := c.checkPromptToClear(); err != nil {
 		return err
@@ -133,35 +134,38 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	c.warnOfModelForEngines()
 	c.allowForWorkers(executor.DefaultDeadline)
 	var results []clearedLocation // of the locations that had the prompt
-	var cleared []string
-	var kept []error // of the locations in which all of the prompt's chunks are pinned or in use
+	var cleared []string          // the locations from which tokens were removed
+	var kept []error              // of the locations in which all of the prompt's chunks are pinned or in use
 	var failed []error
 	for i, location := range locations {
 		result, err := c.clearPromptIn(instance, locations, i)
+		isFirstOutcome := len(cleared) == 0 && len(failed) == 0
 		switch {
 		case asResponseError(err).code == string(executor.CauseNoEffect):
 			kept = append(kept, err)
 			result.Warnings = []string{err.Error()}
-		case err != nil && len(cleared)+len(failed) == 0 && !concernsOneLocation(err):
+		case err != nil && isFirstOutcome && !concernsOneLocation(err):
 			return err
 		case err != nil:
 			failed = append(failed, fmt.Errorf("the prompt was not cleared from %s: %w", location, err))
 			continue
 		case result.Tokens > 0:
 			cleared = append(cleared, location)
-		case result.Remaining == 0:
+		case result.Remaining == 0: // The location did not have the prompt.
 			continue
 		}
 		results = append(results, clearedLocation{Location: location, engineResult: result})
 	}
-	switch {
-	case len(failed) > 0 && len(cleared) > 0:
-		return fmt.Errorf("%w; it was cleared from %s", errors.Join(failed...), cleared[0])
-	case len(cleared) == 0 && len(failed)+len(kept) > 0:
-		return errors.Join(slices.Concat(failed, kept)...)
-	case len(cleared) == 0:
+
+	if len(cleared) == 0 {
+		if errs := slices.Concat(failed, kept); len(errs) > 0 {
+			return errors.Join(errs...)
+		}
 		reason := c.explainNoEffect(c.prompt.Tokens, map[string]any{"instance_id": instance})
 		return fmt.Errorf("deleted 0 tokens: %s", reason)
+	}
+	if len(failed) > 0 {
+		return fmt.Errorf("%w; it was cleared from %s", errors.Join(failed...), cleared[0])
 	}
 	for _, err := range kept {
 		warnf(c.Command, "%v", err)
@@ -183,8 +187,8 @@ func concernsOneLocation(err error) bool {
 	return code == string(executor.CauseWorkerError) || code == string(executor.CausePartial)
 }
 
-// clearPromptIn runs the operation of deleteOnEngine for one of its locations, and prints its warnings. It omits those
-// that say that this location had nothing to remove, or that the other operations make obsolete.
+// clearPromptIn runs the operation of deleteOnEngine for locations[i], and prints its warnings. It omits the warnings
+// about other locations that deleteOnEngine clears too, and the one that says that there was nothing to remove.
 func (c *clientCommand) clearPromptIn(instance string, locations []string, i int) (engineResult, error) {
 	operationID := executor.NewEventID(registry.CommandClear)
 	body := map[string]any{
@@ -196,8 +200,9 @@ func (c *clientCommand) clearPromptIn(instance string, locations []string, i int
 	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
 		_, holder, _ := strings.Cut(warning, "still holds chunks of the prompt in ")
 		_, possibleHolder, _ := strings.Cut(warning, "may still hold chunks of the prompt in ")
-		return slices.Contains(locations[i+1:], holder) || slices.Contains(locations, possibleHolder) ||
-			strings.HasPrefix(warning, "clear did nothing")
+		isClearedLater := slices.Contains(locations[i+1:], holder)
+		isAlsoCleared := slices.Contains(locations, possibleHolder)
+		return isClearedLater || isAlsoCleared || strings.HasPrefix(warning, "clear did nothing")
 	})
 	c.printOperationWarnings(operationID, result.Warnings, err)
 	return result, err

@@ -56,21 +56,47 @@ func TestClear_Requests(t *testing.T) {
 	}
 }
 
+// TestDelete_ReportsEachLocation tests the outcome of a delete when the clear of the disk or the CPU cache fails.
 func TestDelete_ReportsEachLocation(t *testing.T) {
-	type results map[string]string // by location: the error code of its clear, if that fails
+	type errorCodes map[string]string // by location; the clears of other locations succeed
 	for name, tt := range map[string]struct {
-		results results
-		code    int
-		want    string // a regular expression for the locations that are asked, stdout and stderr
+		failures errorCodes
+		wantCode int
+		// want is a regular expression for this text: the location of each request, then stdout and stderr.
+		want string
 	}{
-		"read-only disk": {results{diskLocation: "worker_error"}, 1,
-			`^LocalDiskBackend LocalCPUBackend .*not cleared from LocalDiskBackend.*was cleared from LocalCPUBackend`},
-		"slow disk":     {results{diskLocation: "partial"}, 1, `was cleared from LocalCPUBackend`},
-		"failed memory": {results{defaultLocation: "timeout"}, 1, `was cleared from LocalDiskBackend`},
-		"silent engine": {results{diskLocation: "timeout"}, 1, `^LocalDiskBackend [^L]*timeout`},
-		"pinned in memory": {results{defaultLocation: "no_effect"}, 0,
-			`{"location":"LocalCPUBackend","event_id":"Clear[^"]+","num_tokens":0,"warnings":\["[^"]+no_effect`},
-		"pinned in both": {results{diskLocation: "no_effect", defaultLocation: "no_effect"}, 1, `no_effect`},
+		"read-only disk": {
+			failures: errorCodes{diskLocation: "worker_error"},
+			wantCode: exitFailed,
+			want: `^LocalDiskBackend LocalCPUBackend ` +
+				`.*not cleared from LocalDiskBackend.*was cleared from LocalCPUBackend`,
+		},
+		"slow disk": {
+			failures: errorCodes{diskLocation: "partial"},
+			wantCode: exitFailed,
+			want:     `was cleared from LocalCPUBackend`,
+		},
+		"failed memory": {
+			failures: errorCodes{defaultLocation: "timeout"},
+			wantCode: exitFailed,
+			want:     `was cleared from LocalDiskBackend`,
+		},
+		"silent engine": {
+			failures: errorCodes{diskLocation: "timeout"},
+			wantCode: exitFailed,
+			want:     `^LocalDiskBackend [^L]*timeout`, // LocalCPUBackend is not tried.
+		},
+		"pinned in memory": {
+			failures: errorCodes{defaultLocation: "no_effect"},
+			wantCode: 0,
+			want: `{"location":"LocalCPUBackend","event_id":"Clear[^"]+",` +
+				`"num_tokens":0,"warnings":\["[^"]+no_effect`,
+		},
+		"pinned in both": {
+			failures: errorCodes{diskLocation: "no_effect", defaultLocation: "no_effect"},
+			wantCode: exitFailed,
+			want:     `no_effect`,
+		},
 	} {
 		var output strings.Builder
 		engines := startFakeEngines(t, 12)
@@ -82,7 +108,7 @@ func TestDelete_ReportsEachLocation(t *testing.T) {
 			}
 			output.WriteString(body.Location + " ")
 			response := `{"event_id":"E","num_tokens":256}`
-			if code := tt.results[body.Location]; code != "" {
+			if code := tt.failures[body.Location]; code != "" {
 				w.WriteHeader(http.StatusConflict)
 				response = fmt.Sprintf(`{"detail":"it has failed","code":%q}`, code)
 			}
@@ -91,8 +117,8 @@ func TestDelete_ReportsEachLocation(t *testing.T) {
 		code, stdout, stderr := kvctrld("delete", "a", "--tokens=1,2", "--json", "--addr", replica.URL)
 		replica.Close()
 		output.WriteString(stdout + stderr)
-		if code != tt.code || !regexp.MustCompile("(?s)"+tt.want).MatchString(output.String()) {
-			t.Errorf("%s: got exit code %d and %q, want %d and %s", name, code, &output, tt.code, tt.want)
+		if code != tt.wantCode || !regexp.MustCompile("(?s)"+tt.want).MatchString(output.String()) {
+			t.Errorf("%s: got exit code %d and %q, want %d and %s", name, code, &output, tt.wantCode, tt.want)
 		}
 	}
 }
@@ -103,9 +129,9 @@ func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, tt := range []struct {
-		level int
+		level int // the cluster's format level; clearing a prompt needs 12
 		args  []string
-		want  string
+		want  string // part of the error message
 	}{
 		{12, []string{"clear", "a", "--tokens", ""}, "--tokens"},
 		{12, []string{"clear", "a", "--tokens", " "}, "empty"},

@@ -40,23 +40,29 @@ func openTerminal(t *testing.T) (userEnd, programEnd *os.File) {
 	return userEnd, programEnd
 }
 
-// A destructive command always warns, prompts only on a terminal, and changes nothing if the user declines.
-func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
-	const reachableVoter = `,"voter":true,"reachable":true}`
+// startConfirmationFixture starts a fake replica of both planes, which accepts and counts all writes. Its cluster has:
+//
+//   - three voters, of which the leader has not heard from n2 yet;
+//   - a default quota of 5 GiB, the default tenant with 14.8 GiB, and the tenant "own" with 9 of its 10 GiB;
+//   - the engine vllm-0 and the MP server mp-0, which are alive, and "dead" and "late", which are not.
+func startConfirmationFixture(t *testing.T) (url string, writes *atomic.Int32) {
 	responses := map[string]string{
 		"/admin/status": `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines","workers":1,
-			"servers":1,"ports":{"engines":PORT,"mp_servers":PORT},
-			"nodes":[{"node_id":"n1"` + reachableVoter + `,{"node_id":"n2","voter":true}` +
-			`,{"node_id":"n3"` + reachableVoter + `]}`,
-		"/quota": `{"by_cache_salt":[{"cache_salt":"","usage_gb":14.8},{"cache_salt":"own","usage_gb":9.0,` +
-			`"quota_exists":true,"quota_limit_gb":10.0}]}`,
+			"servers":1,"ports":{"engines":PORT,"mp_servers":PORT},"nodes":[
+			{"node_id":"n1","voter":true,"reachable":true},
+			{"node_id":"n2","voter":true},
+			{"node_id":"n3","voter":true,"reachable":true}]}`,
+		"/quota": `{"by_cache_salt":[
+			{"cache_salt":"","usage_gb":14.8},
+			{"cache_salt":"own","usage_gb":9.0,"quota_exists":true,"quota_limit_gb":10.0}]}`,
 		"/quota/config": `{"default_limit_gb":5.0}`,
-		"/instances": `{"instances":[{"instance_id":"vllm-0","workers":[{"worker_id":0,"liveness":"alive"}]},` +
-			`{"instance_id":"dead","workers":[{"worker_id":0,"liveness":"suspect"}]}]}`,
+		"/instances": `{"instances":[
+			{"instance_id":"vllm-0","workers":[{"worker_id":0,"liveness":"alive"}]},
+			{"instance_id":"dead","workers":[{"worker_id":0,"liveness":"suspect"}]}]}`,
 		"/status":           `{"registry":{"seconds_since_heartbeat":{"mp-0":1.5,"late":25}}}`,
 		"/admin/chunk-size": `{"chunk_size":256}`,
 	}
-	var writes atomic.Int32
+	writes = new(atomic.Int32)
 	var s *httptest.Server
 	s = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet {
@@ -68,11 +74,26 @@ func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
 		}
 		_, _ = io.WriteString(w, strings.ReplaceAll(response, "PORT", portOf(s.URL)))
 	}))
-	defer s.Close()
-	old := filepath.Join(t.TempDir(), "old.backup")
-	if err := os.WriteFile(old, []byte("precious"), 0o600); err != nil {
+	t.Cleanup(s.Close)
+	return s.URL, writes
+}
+
+// runOnTerminal runs a command whose stdin and stdout are a terminal, on which the user has typed input.
+func runOnTerminal(t *testing.T, input string, args ...string) (code int, stderr string) {
+	t.Helper()
+	userEnd, programEnd := openTerminal(t)
+	if _, err := io.WriteString(userEnd, input); err != nil {
 		t.Fatal(err)
 	}
+	os.Stdin = programEnd
+	var output bytes.Buffer
+	code = runCommandLine(context.Background(), args, programEnd, &output)
+	return code, output.String()
+}
+
+// A destructive command always warns, prompts only on a terminal, and changes nothing if the user declines.
+func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
+	url, writes := startConfirmationFixture(t)
 	stdin := os.Stdin
 	t.Cleanup(func() { os.Stdin = stdin })
 
@@ -98,64 +119,57 @@ func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
 		{args: "chunk-size 256"},
 	} {
 		t.Run(tt.args, func(t *testing.T) {
-			run := func(input string, extraArgs ...string) (code, newWrites int, stderr string) {
-				userEnd, programEnd := openTerminal(t)
-				if _, err := io.WriteString(userEnd, input); err != nil {
-					t.Fatal(err)
+			args := append(strings.Fields(tt.args), "--addr", url)
+			type outcome struct {
+				code     int
+				writes   int32
+				prompted bool
+			}
+			// check compares the outcome of the command that has just run. The warning must always appear.
+			check := func(when string, code int, stderr string, want outcome) {
+				t.Helper()
+				got := outcome{code: code, writes: writes.Swap(0), prompted: strings.Contains(stderr, "Continue?")}
+				if got != want || !strings.Contains(stderr, tt.wantStderr) {
+					t.Errorf("%s: got %+v and %q, want %+v and the warning %q", when, got, stderr, want, tt.wantStderr)
 				}
-				os.Stdin = programEnd
-				before := writes.Load()
-				var output bytes.Buffer
-				args := slices.Concat(strings.Fields(tt.args), []string{"--addr", s.URL}, extraArgs)
-				code = runCommandLine(context.Background(), args, programEnd, &output)
-				return code, int(writes.Load() - before), output.String()
 			}
-			wantPrompt := tt.wantStderr != ""
-			code, newWrites, stderr := run("n\n")
-			wantCode := 0
-			if wantPrompt {
-				wantCode = exitFailed
+			isDestructive := tt.wantStderr != ""
+			done := outcome{writes: 1}
+
+			code, stderr := runOnTerminal(t, "n\n", args...)
+			if isDestructive {
+				check("declined", code, stderr, outcome{code: exitFailed, prompted: true})
+			} else {
+				check("not destructive", code, stderr, done)
 			}
-			if code != wantCode || (newWrites == 0) != wantPrompt || !strings.Contains(stderr, tt.wantStderr) ||
-				strings.Contains(stderr, "Continue?") != wantPrompt {
-				t.Errorf("declined: got exit code %d, %d writes and %q; want %d, warning %q, prompt and no write: %t",
-					code, newWrites, stderr, wantCode, tt.wantStderr, wantPrompt)
-			}
-			if code, newWrites, stderr := run("y\n"); code != 0 || newWrites != 1 {
-				t.Errorf("accepted: got exit code %d, %d writes and %q, want 0 and 1 write", code, newWrites, stderr)
-			}
+
+			code, stderr = runOnTerminal(t, "y\n", args...)
+			check("accepted", code, stderr, outcome{writes: 1, prompted: isDestructive})
+
 			skipFlags := []string{"--yes"}
 			if tt.hasForce {
 				skipFlags = append(skipFlags, "--force")
 			}
 			for _, flag := range skipFlags {
-				code, newWrites, stderr := run("", flag)
-				if code != 0 || newWrites != 1 || strings.Contains(stderr, "Continue?") ||
-					!strings.Contains(stderr, tt.wantStderr) {
-					t.Errorf("%s: got exit code %d, %d writes and %q, want 0, 1 write and warning %q without a prompt",
-						flag, code, newWrites, stderr, tt.wantStderr)
-				}
+				code, stderr = runOnTerminal(t, "", append(slices.Clone(args), flag)...)
+				check(flag, code, stderr, done)
 			}
+
 			// In a script, stdin may be a terminal while stdout is not.
-			before := writes.Load()
-			if code, _, stderr := kvctrld(append(strings.Fields(tt.args), "--addr", s.URL)...); code != 0 ||
-				writes.Load() != before+1 || strings.Contains(stderr, "Continue?") ||
-				!strings.Contains(stderr, tt.wantStderr) {
-				t.Errorf("in a script: got exit code %d and %q, want 0, 1 write and warning %q without a prompt",
-					code, stderr, tt.wantStderr)
-			}
+			code, _, stderr = kvctrld(args...)
+			check("in a script", code, stderr, done)
 		})
 	}
-	userEnd, programEnd := openTerminal(t)
-	if _, err := io.WriteString(userEnd, "n\n"); err != nil {
+
+	old := filepath.Join(t.TempDir(), "old.backup")
+	if err := os.WriteFile(old, []byte("precious"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	os.Stdin = programEnd
-	var output bytes.Buffer
-	code := runCommandLine(context.Background(), []string{"backup", old, "--addr", s.URL}, programEnd, &output)
-	b, err := os.ReadFile(old)
-	if code != 1 || err != nil || string(b) != "precious" || !strings.Contains(output.String(), "will be overwritten") {
+	code, stderr := runOnTerminal(t, "n\n", "backup", old, "--addr", url)
+	content, err := os.ReadFile(old)
+	isIntact := err == nil && string(content) == "precious"
+	if code != exitFailed || !isIntact || !strings.Contains(stderr, "will be overwritten") {
 		t.Errorf("declined backup: got exit code %d, %q and file content %q (%v), want 1 and the old content",
-			code, &output, b, err)
+			code, stderr, content, err)
 	}
 }

@@ -31,47 +31,64 @@ func TestEngineOperations_CarryAUniqueOperationID(t *testing.T) {
 }
 
 func TestOperations_FailWithTheCauseIfNoChunkIsAffected(t *testing.T) {
-	const zeroTokens = `{"event_id":"E1","num_tokens":0}`
-	r := startFakeReplica(t, 200, map[string]string{"/pin": zeroTokens, "/move": zeroTokens, "/compress": zeroTokens,
-		"/decompress": zeroTokens, "/clear": zeroTokens,
-		"/diagnose": `{"reasons":[{"code":"short_prompt","detail":"it is shorter than a chunk","advice":"ask for ` +
-			`more"}]}`})
-	for args, pastTense := range map[string]string{
-		"pin a": "pinned", "move a b --copy": "copied", "move a b": "moved", "compress a": "compressed",
-		"decompress a": "decompressed",
-	} {
-		code, stdout, stderr := kvctrld(append(strings.Fields(args), "--tokens", "1", "--addr", r.URL)...)
-		if code != 1 || stdout != "" ||
-			!strings.Contains(stderr, pastTense+" 0 tokens (operation E1): it is shorter than a chunk. ask for more") {
-			t.Errorf("%s: got exit code %d, stdout %q and stderr %q, want 1 and only an error with the cause",
-				args, code, stdout, stderr)
-		}
-		if request := r.requests[len(r.requests)-1]; !strings.Contains(request, `"instance_id":"a"`) {
-			t.Errorf("%s: got request %s, want a diagnosis of instance a", args, request)
-		}
-	}
-	checkSuccess(t, "", "clear", "a", "--addr", r.URL) // Clearing an empty backend succeeds.
-	url, _ := startFakeCoordinator(t, map[string]string{
-		"GET /directory/models": `{"models":[{"model_name":"m","world_size":1}]}`,
-		"POST /cache/pins":      `{"requested":0,"status":"pinned"}`,
-		"DELETE /cache/pins":    `{"requested":0,"status":"unpinned"}`,
-		"POST /cache/delete":    `{"requested":0}`, "POST /cache/prefetches": `{"request_id":"","chunks":0}`})
-	for _, args := range []string{"pin", "unpin", "delete mp-0", "prefetch mp-0"} {
+	// wantFailure runs a command with a short prompt, and checks that its only output is an error with the cause.
+	wantFailure := func(t *testing.T, url, args, cause string) {
+		t.Helper()
 		code, stdout, stderr := kvctrld(append(strings.Fields(args), "--tokens", "1", "--addr", url)...)
-		if code != 1 || stdout != "" || !strings.Contains(stderr, "shorter than a chunk") {
-			t.Errorf("%s: got exit code %d, stdout %q and stderr %q, want 1 and only an error with the cause",
-				args, code, stdout, stderr)
+		if code != exitFailed || stdout != "" || !strings.Contains(stderr, cause) {
+			t.Errorf("%s: got exit code %d, stdout %q and stderr %q, want 1 and only an error with %q",
+				args, code, stdout, stderr, cause)
 		}
 	}
-	url, _ = startFakeCoordinator(t, map[string]string{
-		"GET /directory/models":        `{"models":[{"model_name":"m","world_size":1}]}`,
-		"POST /cache/prefetches":       `{"request_id":"r","chunks":2}`,
-		"GET /cache/prefetches/mp-0/r": `{"status":"completed","found_keys":0,"total_keys":2}`})
-	for _, args := range []string{"prefetch mp-0", "prefetch mp-0 --json"} {
-		code, stdout, stderr := kvctrld(append(strings.Fields(args), "--tokens", "1", "--addr", url)...)
-		if code != 1 || stdout != "" || !strings.Contains(stderr, "nothing was loaded: mp-0") {
-			t.Errorf("%s: got exit code %d, stdout %q and stderr %q, want 1 and only an error with the cause",
-				args, code, stdout, stderr)
+	const oneModel = `{"models":[{"model_name":"m","world_size":1}]}`
+
+	t.Run("engines", func(t *testing.T) {
+		const zeroTokens = `{"event_id":"E1","num_tokens":0}`
+		r := startFakeReplica(t, 200, map[string]string{
+			"/pin":        zeroTokens,
+			"/move":       zeroTokens,
+			"/compress":   zeroTokens,
+			"/decompress": zeroTokens,
+			"/clear":      zeroTokens,
+			"/diagnose": `{"reasons":[` +
+				`{"code":"short_prompt","detail":"it is shorter than a chunk","advice":"ask for more"}]}`,
+		})
+		for args, pastTense := range map[string]string{
+			"pin a":           "pinned",
+			"move a b --copy": "copied",
+			"move a b":        "moved",
+			"compress a":      "compressed",
+			"decompress a":    "decompressed",
+		} {
+			wantFailure(t, r.URL, args, pastTense+" 0 tokens (operation E1): it is shorter than a chunk. ask for more")
+			if request := r.requests[len(r.requests)-1]; !strings.Contains(request, `"instance_id":"a"`) {
+				t.Errorf("%s: got request %s, want a diagnosis of instance a", args, request)
+			}
 		}
-	}
+		checkSuccess(t, "", "clear", "a", "--addr", r.URL) // Clearing an empty backend succeeds.
+	})
+
+	t.Run("MP servers", func(t *testing.T) {
+		url, _ := startFakeCoordinator(t, map[string]string{
+			"GET /directory/models":  oneModel,
+			"POST /cache/pins":       `{"requested":0,"status":"pinned"}`,
+			"DELETE /cache/pins":     `{"requested":0,"status":"unpinned"}`,
+			"POST /cache/delete":     `{"requested":0}`,
+			"POST /cache/prefetches": `{"request_id":"","chunks":0}`,
+		})
+		for _, args := range []string{"pin", "unpin", "delete mp-0", "prefetch mp-0"} {
+			wantFailure(t, url, args, "shorter than a chunk")
+		}
+	})
+
+	t.Run("prefetch that finds nothing", func(t *testing.T) {
+		url, _ := startFakeCoordinator(t, map[string]string{
+			"GET /directory/models":        oneModel,
+			"POST /cache/prefetches":       `{"request_id":"r","chunks":2}`,
+			"GET /cache/prefetches/mp-0/r": `{"status":"completed","found_keys":0,"total_keys":2}`,
+		})
+		for _, args := range []string{"prefetch mp-0", "prefetch mp-0 --json"} {
+			wantFailure(t, url, args, "nothing was loaded: mp-0")
+		}
+	})
 }

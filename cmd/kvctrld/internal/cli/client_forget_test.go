@@ -11,21 +11,22 @@ import (
 
 func TestForget_InstanceIDTakesPrecedenceOverWorkerSuffix(t *testing.T) {
 	for _, tt := range []struct {
-		arg, registered string
-		wantWorker      any
-		code            int
+		arg        string // the argument of kvctrld forget
+		registered string // the only instance's ID
+		wantWorker any    // worker_id in the decoded request; nil for the whole instance
+		code       int
 	}{
-		{arg: "a", registered: "a", code: 0},
-		{arg: "a/1", registered: "a", wantWorker: 1.0, code: 0},
-		{arg: "team/a/1", registered: "team/a", wantWorker: 1.0, code: 0},
-		{arg: "team/1", registered: "team/1", code: 0},
-		{arg: "team/a", registered: "team/a", code: 0},
-		{arg: "team/a", registered: "team", code: 1},
+		{arg: "a", registered: "a"},
+		{arg: "a/1", registered: "a", wantWorker: 1.0},
+		{arg: "team/a/1", registered: "team/a", wantWorker: 1.0},
+		{arg: "team/1", registered: "team/1"},
+		{arg: "team/a", registered: "team/a"},
+		{arg: "team/a", registered: "team", code: exitFailed},
 	} {
 		t.Run(tt.arg, func(t *testing.T) {
 			var removed map[string]any
 			s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if r.Method == http.MethodGet {
+				if r.Method == http.MethodGet { // One response serves as both the status and the list of instances.
 					fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"workers":1,"plane":"engines","ports":{"engines":%s},`+
 						`"instances":[{"instance_id":%q,"workers":[{"worker_id":1}]}]}`,
 						portOf("http://"+r.Host), tt.registered)
@@ -45,10 +46,13 @@ func TestForget_InstanceIDTakesPrecedenceOverWorkerSuffix(t *testing.T) {
 			}))
 			defer s.Close()
 			code, _, stderr := kvctrld("forget", tt.arg, "--addr", s.URL)
-			if code != tt.code || code == 0 && removed["worker_id"] != tt.wantWorker ||
-				code != 0 && !strings.Contains(stderr, "no instance is named") {
-				t.Errorf("got exit code %d and request %v, want %d and worker %v\n%s",
-					code, removed, tt.code, tt.wantWorker, stderr)
+			switch {
+			case code != tt.code:
+				t.Errorf("got exit code %d and %q, want %d", code, stderr, tt.code)
+			case code == 0 && removed["worker_id"] != tt.wantWorker:
+				t.Errorf("got request %v, want worker %v", removed, tt.wantWorker)
+			case code != 0 && !strings.Contains(stderr, "no instance is named"):
+				t.Errorf("got %q, want an error about the unknown name", stderr)
 			}
 		})
 	}

@@ -29,13 +29,14 @@ func startHangingReplica(t *testing.T, responses int32, status string) (url stri
 
 func TestStatus_DoesNotWaitUntilTheClusterNoticesAHungReplica(t *testing.T) {
 	for _, tt := range []struct {
-		name, lastContactMS string
-		maxProbes           int32
-		wantUnusable        bool
+		name          string
+		lastContactMS string // how long ago the leader heard from the hung replica, as JSON
+		maxProbes     int32
+		wantUnusable  bool // kvctrld status reports its address as unusable
 	}{
-		{"frozen", "1000", 1, false},
-		{"frozen before the election", "null", 1, false},
-		{"only its REST port is silent", "20", 2, true},
+		{name: "frozen", lastContactMS: "1000", maxProbes: 1},
+		{name: "frozen before the election", lastContactMS: "null", maxProbes: 1},
+		{name: "only its REST port is silent", lastContactMS: "20", maxProbes: 2, wantUnusable: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			hung, probes := startHangingReplica(t, 0, "")

@@ -63,8 +63,9 @@ func newMove() *clientCommand {
 		}
 		if asResponseError(err).status == http.StatusNotFound {
 			target, resolveErr := c.resolveInstance(args[1])
-			crossesPlanes := source.isKnownServer && target.kind == kindEngine ||
-				target.isKnownServer && source.kind == kindEngine
+			isServerToEngine := source.isKnownServer && target.kind == kindEngine
+			isEngineToServer := source.kind == kindEngine && target.isKnownServer
+			crossesPlanes := isServerToEngine || isEngineToServer
 			if resolveErr == nil && crossesPlanes {
 				return fmt.Errorf("%q is an %s and %q is an %s: source and destination must both be engines or both "+
 					"be MP servers", args[0], source.kind, args[1], target.kind)

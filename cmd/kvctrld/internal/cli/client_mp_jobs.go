@@ -224,7 +224,8 @@ func (c *jobCommand) follow() (response []byte, job operationResponse, err error
 			return false, err
 		}
 		// Below format level 4, a leader change ends the operation, and the job continues under another ID.
-		if next.Status == registry.EventInterrupted || next.Status == registry.EventFailed && next.FailureReason == "" {
+		failedWithoutReason := next.Status == registry.EventFailed && next.FailureReason == ""
+		if next.Status == registry.EventInterrupted || failedWithoutReason {
 			latestID, err := c.latestOperationID()
 			if err != nil {
 				return false, err
@@ -257,8 +258,10 @@ func (c *jobCommand) latestOperationID() (string, error) {
 	if err != nil {
 		return "", err
 	}
+	wantsWarmUp := c.kind == registry.CommandWarm
 	for _, server := range fleet.Instances {
-		if server.ID == c.serverID && server.EventID != "" && server.Warming == (c.kind == registry.CommandWarm) {
+		hasJobOfKind := server.EventID != "" && server.Warming == wantsWarmUp
+		if server.ID == c.serverID && hasJobOfKind {
 			finished := server.Drained || server.DrainFailed || server.NewUniqueBytes > 0
 			if server.EventID == c.operationID && !finished {
 				err = errors.New("the new leader has not resumed the job yet")
@@ -266,6 +269,8 @@ func (c *jobCommand) latestOperationID() (string, error) {
 			return server.EventID, err
 		}
 	}
+
+	// The server has no such job any more, so look for its last one in the history.
 	path := "/events?limit=1000&consistency=linearizable&kind=" + string(c.kind) // newest first
 	operations, err := decodeResponse[struct{ Events []replica.Event }](c.get(replica.Servers, path))
 	for _, op := range operations.Events {
@@ -326,8 +331,9 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 	isDrain := c.kind == registry.CommandDrain
 	succeeded := c.jobError(job) == nil
 	notCopied := notCopiedBytes(job.Copied)
+	hadWork := job.Copied.Copied > 0 || notCopied > 0 || job.AtRisk > 0 || job.LostCopyBytes > 0
 	switch {
-	case job.Copied.Copied > 0 || notCopied > 0 || job.AtRisk > 0 || job.LostCopyBytes > 0:
+	case hadWork:
 		direction := "to"
 		if isDrain {
 			direction = "from"
@@ -392,7 +398,7 @@ func (c *jobCommand) printNextStep(w io.Writer, job operationResponse, succeeded
 			outcome, c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
 	case !succeeded && job.CanStop != nil:
 		rowf(w, "no other server uses %s as a P2P peer. To return it to service, run kvctrld undrain %[1]s", c.serverID)
-	case !succeeded:
+	case !succeeded: // The command's error says why.
 	case job.NewUniqueBytes > 0:
 		rowf(w, "%s stopping %s now would lose %s that it has gained since. To save that too, stop its traffic and "+
 			"drain it again", outcome, c.serverID, bytesize.Format(job.NewUniqueBytes))

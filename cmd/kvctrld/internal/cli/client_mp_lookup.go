@@ -78,8 +78,10 @@ func (c *clientCommand) engineOnlyModels(selection *modelSelection, searched []m
 	}
 	for _, name := range names {
 		isSearched := slices.ContainsFunc(searched, func(m modelIdentity) bool {
-			return (s.hasName || name == "" || m.Name == name) && m.Salt == s.Salt &&
-				m.Tags[adapterTag] == s.Tags[adapterTag]
+			// With --model, every search is for that model. An empty name is an engine whose model is unknown.
+			matchesName := s.hasName || name == "" || m.Name == name
+			matchesScope := m.Salt == s.Salt && m.Tags[adapterTag] == s.Tags[adapterTag]
+			return matchesName && matchesScope
 		})
 		if !isSearched {
 			// An engine whose model is unknown matches any name.
@@ -124,7 +126,7 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 		if err != nil {
 			return err
 		}
-		if i < len(models) {
+		if isStoredModel := i < len(models); isStoredModel { // The others are searched only for engines.
 			holders = append(holders, result.holders...)
 		}
 		engines = append(engines, result.engines...)

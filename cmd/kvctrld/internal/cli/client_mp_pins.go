@@ -65,6 +65,8 @@ func newPin() *clientCommand {
 		"ID of an MP server that prefetches the pinned chunks into its memory (L1); the prefetch runs only once")
 	pinOnEngine := c.RunE
 	c.RunE = func(cmd *cobra.Command, args []string) error {
+		hasServerFlags := pin.id != "" || pin.replace || pin.renew || pin.prefetchTo != ""
+		renewsWithoutTTL := pin.renew && pin.ttl == 0
 		switch {
 		case flags.Changed("id") && pin.id == "":
 			return usageErrorf("--id is empty")
@@ -72,9 +74,9 @@ func newPin() *clientCommand {
 			return usageErrorf("--ttl and --for are the same flag: give only one of them")
 		case pin.replace && pin.id == "":
 			return usageErrorf("--replace needs the --id of the pin")
-		case len(args) == 1 && pin != pinFlags{ttl: pin.ttl}:
+		case len(args) == 1 && hasServerFlags:
 			return usageErrorf("--id, --replace, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
-		case pin.ttl < 0 || pin.renew && pin.ttl == 0:
+		case pin.ttl < 0 || renewsWithoutTTL:
 			return usageErrorf("--ttl or --for has to be a time such as 10m")
 		}
 		if pin.ttl == 0 {
@@ -146,8 +148,14 @@ func (c *clientCommand) pinOnServers(flags pinFlags) error {
 	if flags.ttl > 0 && pin.ExpiresAt == 0 {
 		summary += "; the pin already existed without a TTL, and does not expire"
 	}
+	var isUnstored bool
+	if pin.Stored != nil {
+		isUnstored = *pin.Stored == 0
+	} else { // An older replica does not report it, so ask with a lookup.
+		isUnstored = c.isUncached(body["token_ids"].([]int64))
+	}
 	switch {
-	case pin.Stored == nil && c.isUncached(body["token_ids"].([]int64)), pin.Stored != nil && *pin.Stored == 0:
+	case isUnstored:
 		raw = withField(raw, "not_stored", true)
 		summary += "; no server has stored them yet, and they are protected as soon as one does"
 	case pin.Stored != nil && *pin.Stored < pin.Chunks:
@@ -202,16 +210,19 @@ func newUnpin() *clientCommand {
 	unpinOnEngine := c.RunE
 	selectors := []string{"tokens", "text", "id", "model", "salt", "tag", "lora"}
 	c.RunE = func(cmd *cobra.Command, args []string) error {
+		onEngine := len(args) == 1
+		byID := id != ""
+		byPrompt := c.hasPrompt()
 		switch {
-		case all && len(args) == 0:
+		case all && !onEngine:
 			return usageErrorf("--all needs the INSTANCE of an in-process engine")
 		case all && slices.ContainsFunc(selectors, c.Flags().Changed):
 			return usageErrorf("--all releases the pins of all prompts and tenants, so no other flag can select any")
-		case len(args) == 1 && !all && (id != "" || !c.hasPrompt()):
+		case onEngine && !all && (byID || !byPrompt):
 			return usageErrorf("on an engine, give either --tokens or --all; --id is for MP servers")
-		case len(args) == 1:
+		case onEngine:
 			return unpinOnEngine(cmd, args)
-		case (id != "") == c.hasPrompt():
+		case byID == byPrompt: // both or neither
 			return usageErrorf("give either --id or --tokens (or --text); kvctrld pins lists the IDs")
 		}
 		warnIgnored(cmd, "it is for engines", "event-id", "wait", "deadline")
@@ -281,8 +292,8 @@ func (c *clientCommand) unpinPrompt() error {
 	})
 }
 
-// narrowerModels returns the identities that add a stored world size or stored deployment tags to model. The pins of
-// earlier versions and of LMCache name those.
+// narrowerModels returns the identities that add a stored world size or stored deployment tags to model. Pins that were
+// created by earlier versions or by LMCache name those too, so unpin tries them if model itself has no pin.
 func (c *clientCommand) narrowerModels(model modelIdentity) []modelIdentity {
 	selection, _ := c.selectModels()
 	models := []modelIdentity{model}
@@ -293,7 +304,8 @@ func (c *clientCommand) narrowerModels(model modelIdentity) []modelIdentity {
 			models = append(models, sized, stored)
 		}
 	}
-	return distinctModels(models, func(m modelIdentity) modelIdentity { return m })[1:]
+	distinct := distinctModels(models, func(m modelIdentity) modelIdentity { return m })
+	return distinct[1:] // The first is model itself.
 }
 
 // pinList is one page of the response of GET /cache/pin-objects.

@@ -13,13 +13,14 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		completed = `{"purge_id":"p","status":"completed","deleted_keys":8,"deleted_bytes":2048}`
 	)
 	for _, tt := range []struct {
-		name           string
-		args           []string
-		preview, final string
-		wantRequest    string // substring of the requests
-		started        bool
-		code           int
-		output         string
+		name        string
+		args        []string
+		preview     string // response to the preview; the constant above if empty
+		final       string // report of the finished purge; completed if empty
+		wantRequest string // substring of the requests
+		started     bool   // the command must start a purge
+		code        int
+		output      string // substring of stdout and stderr
 	}{
 		{name: "tenant", args: []string{"--salt", "a"}, started: true, wantRequest: `{"cache_salt":"a"}`,
 			output: "deleted 8 keys (2.0 KiB)\npurge of tenant \"a\" succeeded"},
@@ -74,9 +75,12 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 				"GET /cache/purges/p":       cmp.Or(tt.final, completed),
 			})
 			code, stdout, stderr := kvctrld(append([]string{"purge", "--addr", url}, tt.args...)...)
+			started := strings.Contains(requests(), "event_id") // Only the request that starts a purge has one.
+			if started != tt.started {
+				t.Errorf("got started = %t with the requests\n%s\nwant %t", started, requests(), tt.started)
+			}
 			if code != tt.code || !strings.Contains(stdout+stderr, tt.output) ||
-				!strings.Contains(requests(), tt.wantRequest) ||
-				strings.Contains(requests(), "event_id") != tt.started {
+				!strings.Contains(requests(), tt.wantRequest) {
 				t.Errorf("got exit code %d, stdout %q, stderr %q and requests\n%s\nwant %d, %q and %q",
 					code, stdout, stderr, requests(), tt.code, tt.output, tt.wantRequest)
 			}

@@ -80,7 +80,8 @@ func (q quotaTable) excessGiB(name string, limitGiB *float64) float64 {
 	}
 	excess := 0.0
 	for _, tenant := range q.tenants {
-		if name == tenantName(tenant) || name == otherTenants && !tenant.Exists {
+		isAmongOthers := name == otherTenants && !tenant.Exists // Exists means that the tenant has its own quota.
+		if name == tenantName(tenant) || isAmongOthers {
 			excess += max(float64(tenant.Usage)-*limitGiB, 0)
 		}
 	}
@@ -101,14 +102,16 @@ func parseQuota(text string) (gib float64, ok bool) {
 // would evict data.
 func (c *clientCommand) setQuota(tenant, limitArg string) error {
 	gib, isNumber := parseQuota(limitArg)
-	if !isNumber && !strings.EqualFold(limitArg, "none") || gib < 0 || math.IsInf(gib, 1) {
+	isNone := strings.EqualFold(limitArg, "none")
+	isOutOfRange := gib < 0 || math.IsInf(gib, 1)
+	if !(isNumber || isNone) || isOutOfRange {
 		return usageErrorf("invalid quota %q: want a number of GiB, a size such as 2TiB, or none", limitArg)
 	}
 	var limitGiB *float64 // nil removes the quota
 	message := tenant + " has no quota"
 	if isNumber {
 		limitGiB = &gib
-		rounded, _ := strconv.ParseFloat(fmt.Sprintf("%.6g", gib), 64)
+		rounded, _ := strconv.ParseFloat(fmt.Sprintf("%.6g", gib), 64) // Print six digits, but no exponent.
 		message = fmt.Sprintf("the quota of %s is %s GiB", tenant, strconv.FormatFloat(rounded, 'f', -1, 64))
 	}
 
@@ -117,7 +120,7 @@ func (c *clientCommand) setQuota(tenant, limitArg string) error {
 		return err
 	}
 	if excess := current.excessGiB(tenant, limitGiB); excess > 0 {
-		size := bytesize.Format(int64(excess * (1 << 30)))
+		size := bytesize.Format(int64(excess * bytesPerGiB))
 		if err := c.confirm("the new quota will evict %s stored by %s", size, tenant); err != nil {
 			return err
 		}

@@ -8,25 +8,29 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
+// A finished drain withdraws its server from P2P. This file waits until the other servers have noticed, and checks that
+// the drain is still in effect. The operation has the field can_stop only while it is in effect, that is, while the
+// server's record names it. Replicas of older releases never send the field.
+
 // withdrawalTimeout limits how long drain waits for the other servers to drop the drained one as a P2P peer. They need
 // 15 to 20 s with LMCache's default heartbeat interval. Tests shorten it.
 var withdrawalTimeout = 30 * time.Second
 
-// confirmDrain waits until the other servers have dropped the server of a finished drain, which a failed drain
-// withdraws too. It updates job with the drain's latest account, and returns that response.
+// confirmDrain waits until the other servers have dropped the server of a finished drain, even if the drain has failed.
+// It updates job with the drain's latest state, and returns that response.
 func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) ([]byte, error) {
-	failure := c.jobError(*job)
+	hasFailed := c.jobError(*job) != nil
 	if len(job.PeersLeft) > 0 {
 		latest, err := c.awaitWithdrawal(response, job)
-		if err != nil && failure != nil && c.Context().Err() == nil {
-			return response, nil // The failure is what matters.
+		if err != nil && hasFailed && c.Context().Err() == nil {
+			return response, nil // The caller reports the drain's failure, which matters more than this error.
 		}
 		return latest, err
 	}
-	if failure != nil || job.CanStop != nil {
+	if hasFailed || job.CanStop != nil {
 		return response, nil
 	}
-	// Either the drain no longer marks the server, or the replica runs a release without can_stop.
+	// Either the drain is no longer in effect, or the replica runs an older release. The server's record shows which.
 	registered, drained, err := c.drainState()
 	if err != nil {
 		err = fmt.Errorf("the drain has succeeded, but %s may be back in service: %w", c.serverID, err)
@@ -53,7 +57,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 			return false, err
 		}
 		if latest.CanStop == nil {
-			// Either the drain no longer marks the server, or the replica runs a release without these fields.
+			// If the drain is still in effect, the response is from an older release and says nothing. Keep waiting.
 			if _, drained, err := c.drainState(); err != nil || drained {
 				return time.Now().After(deadline), err
 			}
@@ -72,7 +76,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 	return response, err
 }
 
-// drainState reports whether the command's server is registered, and whether the command's drain still marks it.
+// drainState reports whether the command's server is registered, and whether the command's drain is still in effect.
 func (c *jobCommand) drainState() (registered, drained bool, err error) {
 	fleet, err := decodeResponse[serverList](c.get(replica.Servers, "/instances?consistency=linearizable"))
 	for _, server := range fleet.Instances {

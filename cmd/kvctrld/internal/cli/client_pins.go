@@ -84,7 +84,8 @@ func (c *pinsCommand) listEngine(instance string) error {
 	})
 }
 
-// listFleet prints the pins on the MP servers, and those of every engine unless a flag selects among the former.
+// listFleet prints the pins on the MP servers and on every engine. It leaves the engines out if there are none, or if
+// a flag is set that applies only to the pins on MP servers.
 func (c *pinsCommand) listFleet() error {
 	if err := c.connect(); err != nil {
 		return err
@@ -93,8 +94,9 @@ func (c *pinsCommand) listFleet() error {
 	if c.hasFilter() && c.servesOnlyEngines() {
 		return errEnginePinsUnfiltered
 	}
-	selectsServers := c.hasFilter() || c.offset > 0 && status.Servers > 0
-	if selectsServers || status.Workers == 0 && !c.servesOnlyEngines() {
+	pagesThroughServers := c.offset > 0 && status.Servers > 0
+	hasOnlyServers := status.Workers == 0 && !c.servesOnlyEngines()
+	if c.hasFilter() || pagesThroughServers || hasOnlyServers {
 		if status.Workers > 0 && c.offset == 0 {
 			warnf(c.Command, "--model and --tenant select only among the pins on MP servers; omit them to list "+
 				"those of the in-process engines")
@@ -156,13 +158,13 @@ func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
 	}
 	lists = make([]httpapi.Pins, len(fleet.Instances))
 	errs := make([]error, len(fleet.Instances))
-	var older []string
+	var older []string // engines whose plugin cannot list pins
 	var requests errgroup.Group
 	requests.SetLimit(maxPinListings)
 	for i, engine := range fleet.Instances {
 		listsPins := true
 		for _, worker := range engine.Workers {
-			listsPins = listsPins && worker.SeparatesScopes
+			listsPins = listsPins && worker.SeparatesScopes // Both features came with the same plugin release.
 		}
 		if !listsPins {
 			older = append(older, engine.Instance)

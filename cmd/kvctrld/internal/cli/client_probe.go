@@ -79,7 +79,8 @@ func (c *restClient) sendUnlessHung(ctx context.Context, addr string, req restRe
 func (c *restClient) probeAll(ctx context.Context, addrs []string) (usable, failed []probeResult) {
 	for _, result := range c.probeConcurrently(ctx, addrs) {
 		// An error response counts as usable, because the command's own request will get a more specific error.
-		if result.err == nil || asResponseError(result.err).status != 0 && !isPlaintextToTLS(result.err) {
+		isErrorResponse := asResponseError(result.err).status != 0 && !isPlaintextToTLS(result.err)
+		if result.err == nil || isErrorResponse {
 			usable = append(usable, result)
 		} else {
 			failed = append(failed, result)
@@ -132,7 +133,8 @@ func (c *restClient) probeConcurrently(ctx context.Context, addrs []string) []pr
 		case <-ticker.C:
 		}
 		elapsed := time.Since(start)
-		if leaderKnown && elapsed > grace || anySucceeded && elapsed > 3*grace || elapsed > timeout {
+		hasWaitedEnough := (leaderKnown && elapsed > grace) || (anySucceeded && elapsed > 3*grace)
+		if hasWaitedEnough || elapsed > timeout {
 			cancel(fmt.Errorf("%w within %s", errTimeout, elapsed.Round(time.Second)))
 		}
 	}

@@ -39,7 +39,7 @@ func (c *clientCommand) addTokensFlag() {
 // hasPrompt reports whether --tokens or --text is given.
 func (c *clientCommand) hasPrompt() bool { return c.tokensArg != "" || c.Flags().Changed("text") }
 
-// readPrompt returns the token IDs from --tokens or --text. It merges the attributes of a prompt file into r.selector,
+// readPrompt returns the token IDs from --tokens or --text. It merges the attributes of a prompt file into c.selector,
 // and rejects a file that contradicts the command line. The input is read only once.
 func (c *clientCommand) readPrompt() ([]int64, error) {
 	if c.prompt != nil {
@@ -198,7 +198,7 @@ func (c *clientCommand) runPromptQuery(engines, servers func() error) error {
 	}
 	// Scripts rely on the MP servers' result at the top level of a scoped query, whichever port they address.
 	status := c.preferredReplica()
-	hasOnlyEngines := status.Ports.Servers == 0 || status.Servers == 0 && status.Workers > 0
+	hasOnlyEngines := status.Ports.Servers == 0 || (status.Servers == 0 && status.Workers > 0)
 	if c.jsonOutput && c.hasScope() && status.reportsPlane() && !hasOnlyEngines {
 		return c.printPlanesAsJSON(servers, checkedEngines, replica.Engines, status.Workers > 0)
 	}

@@ -166,34 +166,49 @@ func parseText(text string) (in textInput, err error) {
 			"pass an OpenAI chat or completion request, or token IDs with --tokens", format)
 	}
 	isList := func(name string) bool { return len(fields[name]) > 0 && fields[name][0] == '[' }
+	hasPrompt := fields["prompt"] != nil
+	hasOtherTokenList := isList("token_ids") || isList("tokens") || isList("input_ids")
 	switch {
 	case isChat:
 		in, err = parseChat(fields)
-	case isList("prompt_token_ids"),
-		fields["prompt"] == nil && (isList("token_ids") || isList("tokens") || isList("input_ids")):
+	case isList("prompt_token_ids"), hasOtherTokenList && !hasPrompt:
 		in.Prompt, err = tokenids.ParsePrompt(text)
 		return in, err
-	case fields["prompt"] != nil:
+	case hasPrompt:
 		in, err = parseCompletion(fields)
 	default:
-		in.request = map[string]any{"prompt": text}
-		startsLikeJSON := strings.HasPrefix(trimmed, "{") || strings.HasPrefix(trimmed, "[")
-		var first json.RawMessage
-		if startsLikeJSON && json.NewDecoder(strings.NewReader(trimmed)).Decode(&first) == nil &&
-			len(first) < len(trimmed) && requestField.Match(first) {
-			return in, errors.New("the input has more than one request: pass one prompt at a time")
-		}
-		isJSON := startsLikeJSON && json.Valid([]byte(trimmed))
-		if isJSON || requestLookalike.MatchString(trimmed) {
-			in.warning = "--text looks like a saved request but is not one, so it is tokenized as plain text; a " +
-				"saved request is the JSON body of a chat or completion, without comments or a Markdown fence"
-		}
-		return in, nil
+		return parsePlainText(text)
 	}
 	if err == nil {
 		in.Attributes, err = tokenids.AttributesOfRequest(fields)
 	}
 	return in, err
+}
+
+// parsePlainText builds the /tokenize request for a text that is not a saved request. It rejects a series of requests,
+// and warns about a text that resembles one.
+func parsePlainText(text string) (textInput, error) {
+	in := textInput{request: map[string]any{"prompt": text}}
+	trimmed := strings.TrimSpace(text)
+	startsLikeJSON := strings.HasPrefix(trimmed, "{") || strings.HasPrefix(trimmed, "[")
+	if startsLikeJSON && continuesAfterRequest(trimmed) {
+		return in, errors.New("the input has more than one request: pass one prompt at a time")
+	}
+	isJSON := startsLikeJSON && json.Valid([]byte(trimmed))
+	if isJSON || requestLookalike.MatchString(trimmed) {
+		in.warning = "--text looks like a saved request but is not one, so it is tokenized as plain text; a " +
+			"saved request is the JSON body of a chat or completion, without comments or a Markdown fence"
+	}
+	return in, nil
+}
+
+// continuesAfterRequest reports whether text consists of a saved request in JSON and something more.
+func continuesAfterRequest(text string) bool {
+	var first json.RawMessage
+	if json.NewDecoder(strings.NewReader(text)).Decode(&first) != nil {
+		return false
+	}
+	return len(first) < len(text) && requestField.Match(first)
 }
 
 // inlineExtraBody moves the fields of "extra_body" to the top level, as the OpenAI SDK does when it sends a request.
@@ -216,12 +231,13 @@ func unsupportedFormat(fields map[string]json.RawMessage) string {
 	has := func(name string) bool { return fields[name] != nil && string(fields[name]) != "null" }
 	var list []map[string]json.RawMessage // empty unless "messages" is a list of objects
 	_ = json.Unmarshal(fields["messages"], &list)
+	firstHas := func(name string) bool { return len(list) > 0 && list[0][name] != nil }
 	switch {
 	case has("system") && (has("messages") || has("prompt")):
 		return `a request with a top-level "system" prompt (Anthropic or Ollama format)`
-	case has("conversations"), has("conversation"), len(list) > 0 && list[0]["from"] != nil:
+	case has("conversations"), has("conversation"), firstHas("from"):
 		return "a ShareGPT-style record"
-	case len(list) > 0 && (list[0]["conversations"] != nil || list[0]["messages"] != nil || list[0]["prompt"] != nil):
+	case firstHas("conversations"), firstHas("messages"), firstHas("prompt"):
 		return "a list of requests or dataset records"
 	case has("custom_id") && has("params"):
 		return "a line of an Anthropic batch"
@@ -282,6 +298,7 @@ var errNotOnePrompt = errors.New(`the request must have exactly one prompt: ` +
 
 // parseCompletion returns the token IDs of a completion request, or builds the /tokenize request for its text.
 func parseCompletion(fields map[string]json.RawMessage) (in textInput, err error) {
+	// The prompt is a string, a list of strings, or token IDs.
 	prompt := fields["prompt"]
 	texts := []string{""}
 	if prompt[0] == '"' {

@@ -107,7 +107,8 @@ func (c *clientCommand) send(req restRequest) ([]byte, error) {
 			continue
 		}
 		send := c.client.send
-		if req.isRead && slices.ContainsFunc(c.replicas[i+1:], target.isOtherReplica) {
+		canFailOver := slices.ContainsFunc(c.replicas[i+1:], target.isOtherReplica)
+		if req.isRead && canFailOver {
 			send = c.client.sendUnlessHung
 		}
 		response, err := send(c.Context(), baseURL, req)
@@ -118,7 +119,8 @@ func (c *clientCommand) send(req restRequest) ([]byte, error) {
 			return response, nil
 		}
 		respErr := asResponseError(err)
-		rejected := respErr.status != 0 && respErr.status != http.StatusServiceUnavailable && !isUnknownRoute(err)
+		hasResponded := respErr.status != 0
+		rejected := hasResponded && respErr.status != http.StatusServiceUnavailable && !isUnknownRoute(err)
 		if rejected || isLocalFileError(err) { // Any other replica would give the same result.
 			return nil, errors.Join(append(errs, err)...)
 		}
@@ -127,10 +129,12 @@ func (c *clientCommand) send(req restRequest) ([]byte, error) {
 		}
 		errs = append(errs, fmt.Errorf("%s: %w", baseURL, err))
 
-		mayHaveApplied := respErr.status == 0 && !isDialError(err) || respErr.code == "unknown_outcome"
+		lostResponse := !hasResponded && !isDialError(err)
+		mayHaveApplied := lostResponse || respErr.code == "unknown_outcome"
+		isUnsafeToRetry := mayHaveApplied && !req.idempotent
 		// Without a leader, every other replica would also wait for an election and then fail.
 		leaderless := respErr.code == "no_leader" && !target.knowsLeader()
-		if c.Context().Err() != nil || mayHaveApplied && !req.idempotent || leaderless {
+		if c.Context().Err() != nil || isUnsafeToRetry || leaderless {
 			break
 		}
 	}
@@ -210,7 +214,7 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 	if isForbidden(preferred.err) {
 		return c.runOnOwnPlane(forEngines, forServers)
 	}
-	if !preferred.reportsPlane() {
+	if !preferred.reportsPlane() { // The replica runs an older release, or its probe has failed.
 		if bytes.Contains(preferred.raw, []byte(`"servers":`)) { // Only the status of a coordinator has this field.
 			return forServers()
 		}
@@ -220,20 +224,22 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 		return forServers()
 	}
 
+	servesEngines := preferred.Ports.Engines != 0
+	servesServers := preferred.Ports.Servers != 0
 	// A chunk size shows that the fleet has had MP servers, even if none is registered now.
-	mpPlaneActive := preferred.Servers > 0 || preferred.Ports.Servers != 0 &&
-		(hasVLLMEngines(preferred.Status) || preferred.ChunkSize > 0 && preferred.Workers == 0)
+	hasHadOnlyServers := preferred.ChunkSize > 0 && preferred.Workers == 0
+	isUsedWithoutServers := servesServers && (hasVLLMEngines(preferred.Status) || hasHadOnlyServers)
+	mpPlaneActive := preferred.Servers > 0 || isUsedWithoutServers
 	switch {
-	case preferred.Ports.Engines == 0:
+	case !servesEngines:
 		return forServers()
 	case c.jsonOutput && preferred.Plane == replica.Servers:
 		return c.printPlanesAsJSON(forServers, forEngines, replica.Engines, preferred.Workers > 0)
 	case c.jsonOutput:
-		return c.printPlanesAsJSON(forEngines, forServers, replica.Servers,
-			mpPlaneActive && preferred.Ports.Servers != 0)
+		return c.printPlanesAsJSON(forEngines, forServers, replica.Servers, mpPlaneActive && servesServers)
 	case preferred.Workers == 0 && mpPlaneActive:
 		return forServers()
-	case preferred.Ports.Servers == 0 || !mpPlaneActive:
+	case !servesServers || !mpPlaneActive:
 		return forEngines()
 	}
 
@@ -252,14 +258,15 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 }
 
 // runOnOwnPlane calls the function for the plane of the port in --addr. It is for a token with the role query, which
-// cannot read the status and so cannot find the other port. Each plane's /healthz keeps its own wording. If the token
-// cannot run the command on MP servers either, as in a lookup without a model, the command is meant for engines.
+// cannot read the status and so cannot find the other port. If the token cannot run the command on MP servers either,
+// as in a lookup without a model, the command is meant for engines.
 func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error {
 	health, err := decodeResponse[struct{ Status string }](c.get(anyPlane, "/healthz"))
 	if err != nil {
 		return err
 	}
-	if health.Status != "healthy" {
+	isCoordinatorPort := health.Status == "healthy" // The controller's /healthz uses another word.
+	if !isCoordinatorPort {
 		return forEngines()
 	}
 	err = forServers()
@@ -275,12 +282,12 @@ func (c *clientCommand) runOnOwnPlane(forEngines, forServers func() error) error
 var defaultPorts = replica.Ports{Engines: 9000, Servers: 9300}
 
 // switchToDefaultEnginePort redirects the command from the coordinator's default port to the controller's, and reports
-// whether it has. The status is forbidden there too, but that shows that the port knows the token, and so belongs to
-// the same cluster.
+// whether it has. It uses only ports that respond to the probe with a 403. Such a port knows the token, and so belongs
+// to the same cluster.
 func (c *clientCommand) switchToDefaultEnginePort() bool {
 	var addrs []string
 	for _, probe := range c.replicas {
-		if probe.addr == withPort(probe.addr, defaultPorts.Servers) {
+		if hasDefaultPort := probe.addr == withPort(probe.addr, defaultPorts.Servers); hasDefaultPort {
 			addrs = append(addrs, withPort(probe.addr, defaultPorts.Engines))
 		}
 	}
@@ -293,7 +300,7 @@ func (c *clientCommand) switchToDefaultEnginePort() bool {
 }
 
 // printPlanesAsJSON prints one JSON document. Its top level is the result for the port in --addr, on which scripts
-// rely. If the other plane has instances, its result is the field "mp_servers" or "in_process".
+// rely. If isActive says that the other plane has instances, its result is the field "mp_servers" or "in_process".
 func (c *clientCommand) printPlanesAsJSON(forOwn, forOther func() error, other replica.Plane, isActive bool) error {
 	if !isActive {
 		return forOwn()

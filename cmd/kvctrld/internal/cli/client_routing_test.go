@@ -179,59 +179,74 @@ func TestSend_DoesNotFailOverIfNoReplicaKnowsALeader(t *testing.T) {
 
 func TestSend_ErrorsStateTheCauseAndWhetherTheOperationMayStillRun(t *testing.T) {
 	t.Parallel()
-	dead := closedPortURL(t)
-	_, _, stderr := kvctrld("status", "--addr", dead)
-	if strings.Count(stderr, strings.TrimPrefix(dead, "http://")) != 1 {
-		t.Errorf("got stderr %q, want the unreachable address exactly once", stderr)
-	}
-	invalid := startFakeReplica(t, 422, map[string]string{"/lookup": `{"detail":[{"type":"missing","loc":["query",` +
-		`"max_staleness"],"msg":"Field required","input":null},{"type":"int_type","loc":["body","tokens",0],` +
-		`"msg":"Not so\u001b[2J","input":null}]}`})
-	code, _, stderr := kvctrld("lookup", "--tokens", "1", "--addr", invalid.URL)
-	want := "kvctrld: query max_staleness: Field required; body tokens 0: Not so\\x1b[2J (422)\n"
-	if code != exitFailed || stderr != want {
-		t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
-	}
 
-	release := make(chan struct{})
-	slow := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		if req.URL.Path != "/admin/status" {
-			<-release
+	t.Run("unreachable address", func(t *testing.T) {
+		dead := closedPortURL(t)
+		_, _, stderr := kvctrld("status", "--addr", dead)
+		if strings.Count(stderr, strings.TrimPrefix(dead, "http://")) != 1 {
+			t.Errorf("got stderr %q, want the unreachable address exactly once", stderr)
 		}
-		_, _ = io.WriteString(w, `{"cluster_id":"c","leader":{"node_id":"n1"}}`)
-	}))
-	defer slow.Close()
-	defer close(release)
+	})
+
+	t.Run("validation errors", func(t *testing.T) {
+		invalid := startFakeReplica(t, 422, map[string]string{"/lookup": `{"detail":[
+			{"type":"missing","loc":["query","max_staleness"],"msg":"Field required","input":null},
+			{"type":"int_type","loc":["body","tokens",0],"msg":"Not so\u001b[2J","input":null}]}`})
+		code, _, stderr := kvctrld("lookup", "--tokens", "1", "--addr", invalid.URL)
+		want := "kvctrld: query max_staleness: Field required; body tokens 0: Not so\\x1b[2J (422)\n"
+		if code != exitFailed || stderr != want {
+			t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
+		}
+	})
+
 	leaderless := startFakeReplica(t, 503, map[string]string{"/clear": `{"detail":"no leader","code":"no_leader"}`})
 	limited := startFakeReplica(t, 429, map[string]string{"/clear": `{"detail":"not so often","code":"too_often"}`})
 
-	var timeouts sync.WaitGroup
-	for _, second := range []string{leaderless.URL, limited.URL} {
-		timeouts.Go(func() { // The second replica rejects the operation, but the slow replica may have applied it.
-			checkExit(t, exitFailed, "it may still run", "clear", "i", "--timeout", "5s", "--addr", slow.URL+","+second)
-		})
-	}
-	code, _, stderr = kvctrld("clear", "i", "--event-id", "mine", "--timeout", "5s", "--addr", slow.URL)
-	want = `kvctrld: operation "mine": ` + slow.URL +
-		": no response within 5s; it may still run, and kvctrld events shows its outcome\n"
-	if code != exitFailed || stderr != want {
-		t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
-	}
-	timeouts.Wait()
+	t.Run("timeout", func(t *testing.T) {
+		release := make(chan struct{})
+		slow := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+			if req.URL.Path != "/admin/status" {
+				<-release
+			}
+			_, _ = io.WriteString(w, `{"cluster_id":"c","leader":{"node_id":"n1"}}`)
+		}))
+		defer slow.Close()
+		defer close(release)
 
-	_, _, stderr = kvctrld("clear", "i", "--timeout", "3s", "--addr", dead+","+leaderless.URL)
-	if strings.Contains(stderr, "may still run") {
-		t.Errorf("got stderr %q, want a definite failure, because no replica applied the operation", stderr)
-	}
-
-	missing := startFakeReplica(t, 404,
-		map[string]string{"/clear": `{"detail":"no such location","code":"no_location"}`})
-	for addr, wantOperationID := range map[string]bool{dead: false, limited.URL: false, missing.URL: true} {
-		_, _, stderr := kvctrld("clear", "i", "--event-id", "mine", "--addr", addr)
-		if strings.Contains(stderr, `operation "mine"`) != wantOperationID {
-			t.Errorf("got stderr %q, want the operation ID in it: %t", stderr, wantOperationID)
+		var timeouts sync.WaitGroup
+		for _, second := range []string{leaderless.URL, limited.URL} {
+			addrs := slow.URL + "," + second
+			timeouts.Go(func() { // The second replica rejects the operation, but the slow replica may have applied it.
+				checkExit(t, exitFailed, "it may still run", "clear", "i", "--timeout", "5s", "--addr", addrs)
+			})
 		}
-	}
+		code, _, stderr := kvctrld("clear", "i", "--event-id", "mine", "--timeout", "5s", "--addr", slow.URL)
+		want := `kvctrld: operation "mine": ` + slow.URL +
+			": no response within 5s; it may still run, and kvctrld events shows its outcome\n"
+		if code != exitFailed || stderr != want {
+			t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
+		}
+		timeouts.Wait()
+	})
+
+	t.Run("definite failure", func(t *testing.T) {
+		_, _, stderr := kvctrld("clear", "i", "--timeout", "3s", "--addr", closedPortURL(t)+","+leaderless.URL)
+		if strings.Contains(stderr, "may still run") {
+			t.Errorf("got stderr %q, want a definite failure, because no replica applied the operation", stderr)
+		}
+	})
+
+	t.Run("ID only of a recorded operation", func(t *testing.T) {
+		dead := closedPortURL(t)
+		missing := startFakeReplica(t, 404,
+			map[string]string{"/clear": `{"detail":"no such location","code":"no_location"}`})
+		for addr, wantOperationID := range map[string]bool{dead: false, limited.URL: false, missing.URL: true} {
+			_, _, stderr := kvctrld("clear", "i", "--event-id", "mine", "--addr", addr)
+			if strings.Contains(stderr, `operation "mine"`) != wantOperationID {
+				t.Errorf("got stderr %q, want the operation ID in it: %t", stderr, wantOperationID)
+			}
+		}
+	})
 }
 
 func TestSend_DistinguishesAnOlderReleaseFromTheWrongPort(t *testing.T) {

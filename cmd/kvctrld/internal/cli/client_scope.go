@@ -54,7 +54,9 @@ func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, e
 	if a.name == "" {
 		return s.merge(file)
 	}
-	if file.AdapterName != "" && file.AdapterName != a.name || file.AdapterPath != "" && file.AdapterPath != a.path {
+	hasOtherName := file.AdapterName != "" && file.AdapterName != a.name
+	hasOtherPath := file.AdapterPath != "" && file.AdapterPath != a.path
+	if hasOtherName || hasOtherPath {
 		return s, usageErrorf("the prompt file names another LoRA adapter than --lora %s: remove the flag or the field",
 			&a)
 	}

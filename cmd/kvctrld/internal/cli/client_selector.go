@@ -156,7 +156,10 @@ func (s modelSelector) merge(file tokenids.Attributes) (modelSelector, error) {
 	merged := tagSet{}
 	maps.Copy(merged, file.Tags)
 	for name, value := range s.Tags {
-		if inFile, ok := file.Tags[name]; ok && inFile != value || !ok && file.ExactTags {
+		inFile, isInFile := file.Tags[name]
+		hasOtherValue := isInFile && inFile != value
+		isExcluded := !isInFile && file.ExactTags
+		if hasOtherValue || isExcluded {
 			return conflict("tags", "{"+tagSet(file.Tags).join()+"}", "tag", s.Tags.join())
 		}
 		merged[name] = value
@@ -168,7 +171,8 @@ func (s modelSelector) merge(file tokenids.Attributes) (modelSelector, error) {
 		}
 		merged[adapterTag] = promptscope.AdapterTag(file.AdapterName, file.AdapterPath)
 	}
-	if len(file.Tags) > 0 || file.ExactTags || file.ImpliesNoTags || file.Adapter != "" {
+	fileSpecifiesTags := len(file.Tags) > 0 || file.ExactTags || file.ImpliesNoTags || file.Adapter != ""
+	if fileSpecifiesTags {
 		s.anyDeployment = !file.ExactTags
 		s.Tags = merged
 		s.hasTags = true
@@ -182,8 +186,11 @@ func (s modelSelector) matches(m modelIdentity) bool {
 	if s.anyDeployment {
 		stored = s.stripDeploymentTags(m).Tags
 	}
-	return (!s.hasName || m.Name == s.Name) && (!s.hasSalt || m.Salt == s.Salt) &&
-		(!s.hasWorldSize || m.WorldSize == s.WorldSize) && (!s.hasTags || maps.Equal(stored, s.Tags))
+	matchesName := !s.hasName || m.Name == s.Name
+	matchesSalt := !s.hasSalt || m.Salt == s.Salt
+	matchesWorldSize := !s.hasWorldSize || m.WorldSize == s.WorldSize
+	matchesTags := !s.hasTags || maps.Equal(stored, s.Tags)
+	return matchesName && matchesSalt && matchesWorldSize && matchesTags
 }
 
 // stripDeploymentTags returns a copy of m without the deployment tags that the selector does not name.

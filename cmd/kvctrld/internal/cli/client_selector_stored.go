@@ -10,7 +10,11 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// This file completes a selector from what the MP servers have stored.
+// This file completes a selector from what the MP servers have stored. It uses these terms:
+//
+//   - A selector is complete if it has a model name and a world size.
+//   - The variants of a model differ only in their deployment tags, such as the revision.
+//   - A served name is what inference requests call a model or an adapter. Chunks may be stored under another name.
 
 // storedModel is an element of GET /directory/models: a model under which the MP servers have stored chunks.
 type storedModel struct {
@@ -113,7 +117,7 @@ func (c *clientCommand) selectModels() (modelSelection, error) {
 				}
 			}
 		}
-		return selection, nil // the list is optional here
+		return selection, nil // A complete selector does not need the list, so an error does not matter.
 	}
 	for _, m := range list.Models {
 		if slices.ContainsFunc(selectors, func(s modelSelector) bool { return s.matches(m.modelIdentity) }) {
@@ -170,6 +174,7 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	if rule == exactVariant && len(selection.storedVariants) > 0 {
 		selection.selected = selection.storedVariants
 	}
+	// normalize leaves out what the request will not name, so that models that differ only in that count as one.
 	normalize := func(m modelIdentity) modelIdentity {
 		if rule == everyDeployment && !c.selector.hasWorldSize {
 			m.WorldSize = 0

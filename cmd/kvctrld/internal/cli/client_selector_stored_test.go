@@ -13,7 +13,10 @@ const variantModels = `{"deployment_tags":["revision","kv_dtype"],"models":[
  {"model_name":"m","world_size":1,"tags":{"revision":"b","lora":"5b"},"request_names":["sql"]},
  {"model_name":"m","world_size":1,"tags":{"revision":"b"},"cache_salt":"bob","request_names":["served"]}]}`
 
+// A pin or a move covers all revisions of a model, and so names none unless the user does. A delete or a prefetch needs
+// one revision. Here that is b, under which the prompt is stored.
 func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
+	// Parts of a request. Its fields are sorted, so the tags directly precede the token IDs.
 	const untagged, revisionB = `"token_ids":[1]`, `"tags":{"revision":"b"},"token_ids":[1]`
 	for _, test := range []struct {
 		route string
@@ -51,9 +54,10 @@ func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
 		_, _, stderr := kvctrld(args...)
 		_, request, _ := strings.Cut(requests(), test.route)
 		request, _, _ = strings.Cut(request, "\n")
-		hasWanted := strings.Contains(request, test.want) && strings.Contains(request, `"model_name":"m"`) &&
+		isDefaultTenantOfM := strings.Contains(request, `"model_name":"m"`) &&
 			strings.Contains(request, `"cache_salt":""`)
-		if !hasWanted || test.want == untagged && strings.Contains(request, `"tags"`) {
+		hasUnwantedTags := test.want == untagged && strings.Contains(request, `"tags"`)
+		if !isDefaultTenantOfM || !strings.Contains(request, test.want) || hasUnwantedTags {
 			t.Errorf("%q: got request %q (%s), want the default tenant of model m with %s",
 				args, request, stderr, test.want)
 		}
@@ -76,16 +80,22 @@ func TestLookupAndDiagnoseListEnginesWithoutMPServers(t *testing.T) {
 }
 
 func TestPin_ServedNameOfSeveralModelsSelectsTheOneWithThePrompt(t *testing.T) {
-	const v1, v2 = `{"model_name":"v1","world_size":1,"request_names":["m"]}`,
-		`{"model_name":"v2","world_size":1,"request_names":["m"]}`
-	for holders, want := range map[string]string{v2: "1 of them are stored", v1 + "," + v2: "select one"} {
+	const (
+		v1 = `{"model_name":"v1","world_size":1,"request_names":["m"]}`
+		v2 = `{"model_name":"v2","world_size":1,"request_names":["m"]}`
+	)
+	for holders, want := range map[string]string{
+		v2:            "1 of them are stored", // Only v2 has the prompt, so it is pinned.
+		v1 + "," + v2: "select one",           // Both have it, so the command fails.
+	} {
 		url, requests := startFakeCoordinator(t, map[string]string{
 			"GET /directory/models":    `{"models":[` + v1 + "," + v2 + `]}`,
 			"POST /directory/diagnose": `{"holders":[` + holders + `]}`,
 			"POST /cache/pins":         `{"requested":2,"stored":1}`,
 		})
 		code, stdout, stderr := kvctrld("pin", "--tokens", "1", "--model", "m", "--addr", url)
-		if !strings.Contains(stdout+stderr, want) || (code == 0) != strings.Contains(requests(), `"model_name":"v2"`) {
+		hasPinnedV2 := strings.Contains(requests(), `"model_name":"v2"`)
+		if !strings.Contains(stdout+stderr, want) || (code == 0) != hasPinnedV2 {
 			t.Errorf("holders %s: got exit code %d, %q and %q; want %q", holders, code, stdout, stderr, want)
 		}
 	}
@@ -95,10 +105,10 @@ func TestPins_NameAWorldSizeOnlyIfTheUserDoes(t *testing.T) {
 	const two, four = `{"model_name":"m","world_size":2}`, `{"model_name":"m","world_size":4}`
 	const anySize, sizeTwo = `"token_ids":[1]}`, `"token_ids":[1],"world_size":2}`
 	for name, tt := range map[string]struct{ stored, flags, want string }{
-		"one stored size":  {two, "", anySize},
-		"two stored sizes": {two + "," + four, "", anySize},
-		"nothing stored":   {"", "--model m", anySize},
-		"explicit size":    {two + "," + four, "--ranks 2", sizeTwo},
+		"one stored size":  {stored: two, want: anySize},
+		"two stored sizes": {stored: two + "," + four, want: anySize},
+		"nothing stored":   {flags: "--model m", want: anySize},
+		"explicit size":    {stored: two + "," + four, flags: "--ranks 2", want: sizeTwo},
 	} {
 		for command, route := range map[string]string{"pin": "POST /cache/pins", "unpin": "DELETE /cache/pins"} {
 			t.Run(command+"/"+name, func(t *testing.T) {

@@ -131,7 +131,8 @@ func TestPromptFileNeverSelectsOtherChunks(t *testing.T) {
 			args := slices.Concat(command, []string{"--tokens", tt.file}, tt.flags)
 			code, request, stderr := runWithPrompt(t, route, args...)
 			isMiss := command[0] == "lookup" && strings.HasPrefix(stderr, "warning: no chunks")
-			if code != exitConfig && !isMiss || request != "" || !strings.Contains(stderr, tt.want) {
+			isRefused := code == exitConfig || isMiss
+			if !isRefused || request != "" || !strings.Contains(stderr, tt.want) {
 				t.Errorf("%q: got exit code %d, request %q, %q; want no request and %q",
 					args, code, request, stderr, tt.want)
 			}
@@ -224,37 +225,57 @@ func TestCommandsRejectScopesInOtherSpellings(t *testing.T) {
 }
 
 func TestSimulateRejectsPromptFilesThatItCannotHonor(t *testing.T) {
-	for want, args := range map[string][]string{
-		"add --mp":         {"--prompt", `{"tokens":[1],"cache_salt":"bob"}`},
-		"does not support": {"--mp", "--prompt", `{"tokens":[1],"tags":{"lora":"5b"}}`},
-		"but --model is":   {"--model", "a", "--prompt", `{"tokens":[1],"model":"b"}`},
+	for _, tt := range []struct {
+		prompt     string
+		flags      []string
+		simulateMP bool
+		want       string
+	}{
+		{prompt: `{"tokens":[1],"cache_salt":"bob"}`, want: "add --mp"},
+		{
+			prompt: `{"tokens":[1],"tags":{"lora":"5b"}}`, flags: []string{"--mp"}, simulateMP: true,
+			want: "does not support",
+		},
+		{
+			prompt: `{"tokens":[1],"model":"b"}`, flags: []string{"--model", "a"}, simulateMP: true,
+			want: "but --model is",
+		},
 	} {
-		var s simulation
 		cmd := newSimulate()
-		if err := cmd.ParseFlags(args); err != nil {
+		if err := cmd.ParseFlags(append(tt.flags, "--prompt", tt.prompt)); err != nil {
 			t.Fatal(err)
 		}
-		s.simulateMP, s.promptArgs, s.servers.Model = args[0] != "--prompt", args[len(args)-1:], "a"
-		if err := s.readPrompts(cmd); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: got %v, want an error with %q", args, err, want)
+		var s simulation
+		s.simulateMP = tt.simulateMP
+		s.promptArgs = []string{tt.prompt}
+		s.servers.Model = "a"
+		if err := s.readPrompts(cmd); err == nil || !strings.Contains(err.Error(), tt.want) {
+			t.Errorf("%s with %q: got %v, want an error with %q", tt.prompt, tt.flags, err, tt.want)
 		}
 	}
 }
 
 func TestTextIsTokenizedWholeOrRejected(t *testing.T) {
 	const messages = `"messages":[{"role":"user","content":"hi"}]`
-	for text, want := range map[string]string{
-		`{"custom_id":"1","url":"/v1/chat/completions","body":{` + messages + `}}`: `{` + messages + `}`,
-		`{"reasoning_effort":"low","documents":[1],"chat_template_kwargs":{"a":1},` + messages + `}`: `{"chat_` +
-			`template_kwargs":{"a":1,"documents":[1],"reasoning_effort":"low"},` + messages + `}`,
-		`{"extra_body":{"add_generation_prompt":false},` + messages + `}`: `{"add_generation_prompt":false,` +
-			messages + `}`,
+	for _, tt := range []struct{ text, wantTokenize string }{
+		{
+			text:         `{"custom_id":"1","url":"/v1/chat/completions","body":{` + messages + `}}`,
+			wantTokenize: `{` + messages + `}`,
+		},
+		{
+			text:         `{"reasoning_effort":"low","documents":[1],"chat_template_kwargs":{"a":1},` + messages + `}`,
+			wantTokenize: `{"chat_template_kwargs":{"a":1,"documents":[1],"reasoning_effort":"low"},` + messages + `}`,
+		},
+		{
+			text:         `{"extra_body":{"add_generation_prompt":false},` + messages + `}`,
+			wantTokenize: `{"add_generation_prompt":false,` + messages + `}`,
+		},
 	} {
 		r := startFakeReplica(t, 200, map[string]string{"/lookup": `{"layout_info":{}}`, "/tokenize": `{"tokens":[5]}`})
-		code, _, stderr := kvctrld("lookup", "--text", text, "--tokenize-url", r.URL, "--addr", r.URL)
-		if want := []string{"POST /tokenize " + want, `POST /lookup? {"tokens":[5]}`}; code != 0 ||
-			!slices.Equal(r.requests, want) {
-			t.Errorf("%s: got exit code %d, %s, requests %q; want %q", text, code, stderr, r.requests, want)
+		code, _, stderr := kvctrld("lookup", "--text", tt.text, "--tokenize-url", r.URL, "--addr", r.URL)
+		want := []string{"POST /tokenize " + tt.wantTokenize, `POST /lookup? {"tokens":[5]}`}
+		if code != 0 || !slices.Equal(r.requests, want) {
+			t.Errorf("%s: got exit code %d, %s, requests %q; want %q", tt.text, code, stderr, r.requests, want)
 		}
 	}
 	for text, want := range map[string]string{

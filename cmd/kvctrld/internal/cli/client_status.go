@@ -117,15 +117,18 @@ func splitNotices(problemsAndNotices []replica.Problem) (problems, notices []rep
 func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Problem {
 	preferred := c.preferredReplica()
 	problems := slices.Clone(preferred.Problems)
-	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
-	observed := map[[2]string]bool{}    // Two replicas describe one replica's problem with different times.
+	// Other replicas may repeat a problem in two ways. All report a closed port or a failed pod list in the same words.
+	// Two may also describe the same problem of one replica, but with different times.
+	type subject struct{ code, node string }
+	listed := map[replica.Reason]bool{}
+	observed := map[subject]bool{}
 	for _, problem := range problems {
 		listed[problem.Reason] = true
-		observed[[2]string{problem.Code, problem.Node}] = true
+		observed[subject{problem.Code, problem.Node}] = true
 	}
 	for _, other := range c.replicas[1:] {
 		for _, problem := range other.Problems {
-			isKnown := listed[problem.Reason] || observed[[2]string{problem.Code, problem.Node}]
+			isKnown := listed[problem.Reason] || observed[subject{problem.Code, problem.Node}]
 			if problem.Node != other.NodeID || isKnown {
 				continue
 			}
@@ -169,7 +172,8 @@ func printStatus(w io.Writer, status replica.Status, outage string, verbose bool
 // showsEngines reports whether the status covers in-process engines: if there are any, or if the replica serves nothing
 // else.
 func showsEngines(status replica.Status) bool {
-	return status.Workers > 0 || status.Keys > 0 || status.Ports.Servers == 0 && status.Servers == 0
+	hasCoordinator := status.Ports.Servers != 0 || status.Servers != 0
+	return status.Workers > 0 || status.Keys > 0 || !hasCoordinator
 }
 
 // printFleet prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add

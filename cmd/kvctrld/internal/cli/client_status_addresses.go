@@ -12,7 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// This file tells a wrong address in --addr from the address of a replica that is restarting.
+// This file tells a wrong address in --addr from the address of a replica that is restarting. A failed probe is a
+// suspect while it could be either: its address may belong to a member that the cluster still considers reachable.
 
 // restartNoticeTime is how long a replica that stops or starts can fail to respond while the cluster considers it
 // reachable. Tests change it.
@@ -37,9 +38,10 @@ func (c *clientCommand) findUnusableAddresses() ([]probeResult, error) {
 		}
 		earlier := suspects
 		wrong, suspects = c.classifyFailedProbes()
-		// In a rolling restart, the next replica may have stopped in the meantime.
+		// Keep only the earlier suspects. In a rolling restart, the next replica may have stopped in the meantime.
 		suspects = slices.DeleteFunc(suspects, func(probe probeResult) bool {
-			return !slices.ContainsFunc(earlier, func(p probeResult) bool { return p.addr == probe.addr })
+			wasSuspect := slices.ContainsFunc(earlier, func(p probeResult) bool { return p.addr == probe.addr })
+			return !wasSuspect
 		})
 		if allTimedOut(suspects) {
 			break
@@ -80,7 +82,7 @@ func (c *clientCommand) classifyFailedProbes() (wrong, suspects []probeResult) {
 		switch {
 		case !isReplicaDown(probe.err):
 			wrong = append(wrong, probe)
-		case slices.ContainsFunc(members, isUnreachable):
+		case slices.ContainsFunc(members, isUnreachable): // The cluster already reports the outage.
 		case !preferred.knowsLeader(): // Only a leader knows all members and their health.
 		case len(members) == 0:
 			wrong = append(wrong, probe)
@@ -98,12 +100,14 @@ func (c *clientCommand) possibleMembers(addr string) []cluster.NodeStatus {
 	if i := preferred.nodeIndex(addr); i >= 0 {
 		return preferred.Nodes[i : i+1]
 	}
-	if !slices.ContainsFunc(c.replicas, func(p probeResult) bool { return preferred.nodeIndex(p.addr) < 0 }) {
+	isUnadvertised := func(p probeResult) bool { return preferred.nodeIndex(p.addr) < 0 }
+	if usesOtherNames := slices.ContainsFunc(c.replicas, isUnadvertised); !usesOtherNames {
 		return nil
 	}
-	return slices.DeleteFunc(slices.Clone(preferred.Nodes), func(node cluster.NodeStatus) bool {
+	hasResponded := func(node cluster.NodeStatus) bool {
 		return slices.ContainsFunc(c.replicas, func(p probeResult) bool { return p.NodeID == node.NodeID })
-	})
+	}
+	return slices.DeleteFunc(slices.Clone(preferred.Nodes), hasResponded)
 }
 
 // isReplicaDown reports whether a stopping or starting replica can cause the error of a probe. A connection can break

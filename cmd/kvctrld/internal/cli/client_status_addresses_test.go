@@ -125,11 +125,16 @@ func TestStatus_TheNextReplicaMayStopBetweenTwoProbes(t *testing.T) {
 
 func TestStatus_AddressesThatCannotBeMatchedToMembers(t *testing.T) {
 	stopped := closedPortURL(t)
+
+	// Without a leader, the members are unknown, so the address may belong to one.
 	starting := startCountingReplica(t, statusJSON("c", "", ""))
 	checkUnusable(t, false, starting.URL+","+stopped)
 
+	// --addr uses the leader's advertised URL, but no member advertises the other address.
 	leader := startLeader(t, func(int32) string { return memberJSON("n2", "http://n2.invalid:9300", false) })
 	checkUnusable(t, true, leader+","+stopped)
+
+	// --addr reaches the leader under another name, so the other address may be that of the unreachable n2.
 	tunnel := startCountingReplica(t, statusJSON("c", "n1", `,"nodes":[`+
 		memberJSON("n1", "http://n1.invalid:9300", true)+","+memberJSON("n2", "http://n2.invalid:9300", false)+"]"))
 	checkUnusable(t, false, tunnel.URL+","+stopped)

@@ -36,7 +36,9 @@ func (c *clientCommand) suggestName(err error, args []string) error {
 	var instances, nodes []string
 	placeholders, _ := argumentNames(c.Use)
 	for i, arg := range args[:min(len(args), len(placeholders))] {
-		switch placeholder, _, _ := strings.Cut(strings.Trim(placeholders[i], "[]"), "["); placeholder {
+		// For example, "[INSTANCE[/LOCATION]]" becomes "INSTANCE".
+		placeholder, _, _ := strings.Cut(strings.Trim(placeholders[i], "[]"), "[")
+		switch placeholder {
 		case "INSTANCE", "FROM", "TO":
 			instances = append(instances, arg)
 		case "NODE":
@@ -131,10 +133,12 @@ const minAbbreviation = 4
 // a fleet of numbered servers, a wrong number is equally close to all of them.
 func didYouMean(word string, names []string) string {
 	candidates := slices.DeleteFunc(slices.Clone(names), func(name string) bool {
-		return !strings.EqualFold(name, word) && (len(word) < minAbbreviation || !strings.HasPrefix(name, word))
+		isAbbreviation := len(word) >= minAbbreviation && strings.HasPrefix(name, word)
+		return !strings.EqualFold(name, word) && !isAbbreviation
 	})
 	if len(candidates) != 1 {
-		first, isClose := suggest.Name(word, names) // Name returns the first of several equally close names.
+		// suggest.Name returns the first of several equally close names. A search in reverse order reveals a tie.
+		first, isClose := suggest.Name(word, names)
 		backward := slices.Clone(names)
 		slices.Reverse(backward)
 		if last, _ := suggest.Name(word, backward); !isClose || first != last {

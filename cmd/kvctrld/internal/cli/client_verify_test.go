@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -48,41 +49,48 @@ func TestVerify(t *testing.T) {
 	cluster := startFakeReplica(t, http.StatusOK, map[string]string{"/diagnose": `{"profiles": [{"chunk_size": 256,
 		"full_chunks": 2, "tried": true, "instances": [{"instance_id": "vllm-a", "tokens": 512}]}]}`})
 
-	code, stdout, stderr := kvctrld("verify", engine+"/v1/", engine, "--no-move", "--addr", cluster.URL)
-	want := engine + " (llama): passed\n" +
-		"  index    passed   lookups find the prompts on vllm-a\n" +
-		"  hit      passed   the output is the same after a cache hit (distance 0.00); first token in "
-	if code != 0 || !strings.HasPrefix(stdout, want) || !strings.Contains(stderr, "checking "+engine+" (1 of 1)") {
-		t.Errorf("got exit code %d and\n%s%s\nwant 0 and\n%s", code, stdout, stderr, want)
-	}
-	if !strings.HasSuffix(stdout, "\n\nEngines: 1 passed\n") {
-		t.Errorf("the output does not end with the count:\n%s", stdout)
-	}
-	if !strings.Contains(cluster.requests[0], `"cache_salt":"kvctrl-verify"`) {
-		t.Errorf("the lookup has no scope: %s", cluster.requests[0])
-	}
-
-	for addr, want := range map[string]string{cluster.URL: "passed", dead: "inconclusive"} {
-		code, stdout, stderr = kvctrld("verify", engine+","+dead, "--no-move", "--json", "--addr", addr)
-		var report struct {
-			Engines []struct{ URL, Result string }
+	t.Run("healthy engine, named twice", func(t *testing.T) {
+		code, stdout, stderr := kvctrld("verify", engine+"/v1/", engine, "--no-move", "--addr", cluster.URL)
+		want := engine + " (llama): passed\n" +
+			"  index    passed   lookups find the prompts on vllm-a\n" +
+			"  hit      passed   the output is the same after a cache hit (distance 0.00); first token in "
+		if code != 0 || !strings.HasPrefix(stdout, want) || !strings.Contains(stderr, "checking "+engine+" (1 of 1)") {
+			t.Errorf("got exit code %d and\n%s%s\nwant 0 and\n%s", code, stdout, stderr, want)
 		}
-		err := json.Unmarshal([]byte(stdout), &report)
-		if want := fmt.Sprintf("[{%s %s} {%s inconclusive}]", engine, want, dead); code != 1 || err != nil ||
-			fmt.Sprint(report.Engines) != want {
-			t.Errorf("got exit code %d and\n%s%s\nwant 1 and %s", code, stdout, stderr, want)
+		if !strings.HasSuffix(stdout, "\n\nEngines: 1 passed\n") {
+			t.Errorf("the output does not end with the count:\n%s", stdout)
 		}
-	}
-
-	_, stdout, stderr = kvctrld("verify", dead, engine, "--no-move", "--addr", cluster.URL)
-	if !strings.HasPrefix(stdout, engine) || !strings.HasSuffix(stdout, "Engines: 1 passed, 1 inconclusive\n") ||
-		!strings.HasSuffix(stderr, "not every engine has passed: see "+dead+"\n") {
-		t.Errorf("got\n%s%s\nwant the dead engine last, the counts, and its name in the error", stdout, stderr)
-	}
-
-	for _, args := range [][]string{{}, {""}, {","}, {engine, "ftp://host"}, {engine, "--addr", "ftp://host"}} {
-		if code, _, stderr := kvctrld(append([]string{"verify"}, args...)...); code != exitConfig {
-			t.Errorf("verify %q: got exit code %d and %s, want %d", args, code, stderr, exitConfig)
+		if !strings.Contains(cluster.requests[0], `"cache_salt":"kvctrl-verify"`) {
+			t.Errorf("the lookup has no scope: %s", cluster.requests[0])
 		}
-	}
+	})
+
+	t.Run("JSON, with and without a cluster", func(t *testing.T) {
+		type engineResult struct{ URL, Result string }
+		for clusterURL, wantResult := range map[string]string{cluster.URL: "passed", dead: "inconclusive"} {
+			code, stdout, stderr := kvctrld("verify", engine+","+dead, "--no-move", "--json", "--addr", clusterURL)
+			var report struct{ Engines []engineResult }
+			err := json.Unmarshal([]byte(stdout), &report)
+			want := []engineResult{{URL: engine, Result: wantResult}, {URL: dead, Result: "inconclusive"}}
+			if code != exitFailed || err != nil || !slices.Equal(report.Engines, want) {
+				t.Errorf("got exit code %d and\n%s%s\nwant 1 and %v", code, stdout, stderr, want)
+			}
+		}
+	})
+
+	t.Run("worst engine last", func(t *testing.T) {
+		_, stdout, stderr := kvctrld("verify", dead, engine, "--no-move", "--addr", cluster.URL)
+		if !strings.HasPrefix(stdout, engine) || !strings.HasSuffix(stdout, "Engines: 1 passed, 1 inconclusive\n") ||
+			!strings.HasSuffix(stderr, "not every engine has passed: see "+dead+"\n") {
+			t.Errorf("got\n%s%s\nwant the dead engine last, the counts, and its name in the error", stdout, stderr)
+		}
+	})
+
+	t.Run("invalid arguments", func(t *testing.T) {
+		for _, args := range [][]string{{}, {""}, {","}, {engine, "ftp://host"}, {engine, "--addr", "ftp://host"}} {
+			if code, _, stderr := kvctrld(append([]string{"verify"}, args...)...); code != exitConfig {
+				t.Errorf("verify %q: got exit code %d and %s, want %d", args, code, stderr, exitConfig)
+			}
+		}
+	})
 }
