@@ -18,30 +18,46 @@ import (
 )
 
 func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
-	for _, file := range []string{repoRoot + "/docker-compose.yml", repoRoot + "/Dockerfile",
-		repoRoot + "/deploy/kvctrld.service",
-		repoRoot + "/deploy/kubernetes/kvctrl.yaml", repoRoot + "/deploy/kubernetes/backups/kustomization.yaml",
-		repoRoot + "/deploy/kubernetes/l2-limit/kustomization.yaml",
-		repoRoot + "/deploy/kubernetes/tokens/kustomization.yaml", repoRoot + "/deploy/debian/kvctrld.default",
-		repoRoot + "/docs/reference/without-init.md"} {
-		text, err := os.ReadFile(file)
+	t.Run("variables", checkDeployedVariables)
+	t.Run("compose commands", checkComposeCommands)
+}
+
+// checkDeployedVariables checks that each KVCTRL_ variable in the deployment files is a setting of kvctrld serve.
+func checkDeployedVariables(t *testing.T) {
+	assignment := regexp.MustCompile(`\bKVCTRL_([A-Z0-9_]+)[:=,]`)
+	for _, file := range []string{
+		"docker-compose.yml",
+		"Dockerfile",
+		"deploy/kvctrld.service",
+		"deploy/kubernetes/kvctrl.yaml",
+		"deploy/kubernetes/backups/kustomization.yaml",
+		"deploy/kubernetes/l2-limit/kustomization.yaml",
+		"deploy/kubernetes/tokens/kustomization.yaml",
+		"deploy/debian/kvctrld.default",
+		"docs/reference/without-init.md",
+	} {
+		text, err := os.ReadFile(repoRoot + "/" + file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		names := regexp.MustCompile(`\bKVCTRL_([A-Z0-9_]+)[:=,]`).FindAllStringSubmatch(string(text), -1)
-		if len(names) == 0 {
+		matches := assignment.FindAllStringSubmatch(string(text), -1)
+		if len(matches) == 0 {
 			t.Errorf("%s: got no KVCTRL_ variable, want at least one", file)
 		}
-		for _, m := range names {
-			if oneOf(m[1], "NAME", "TOKEN", "LISTEN") { // a placeholder, the CLI's API token, and the agent's address
+		for _, match := range matches {
+			name := match[1]
+			if oneOf(name, "NAME", "TOKEN", "LISTEN") { // a placeholder, the CLI's API token, and the agent's address
 				continue
 			}
-			if settings.Serve.FindOption(m[1]) == nil {
-				t.Errorf("%s sets KVCTRL_%s, which is not a setting of kvctrld serve", file, m[1])
+			if settings.Serve.FindOption(name) == nil {
+				t.Errorf("%s sets KVCTRL_%s, which is not a setting of kvctrld serve", file, name)
 			}
 		}
 	}
+}
 
+// checkComposeCommands checks that each service of docker-compose.yml that has a command is a valid simulated fleet.
+func checkComposeCommands(t *testing.T) {
 	text, err := os.ReadFile(repoRoot + "/docker-compose.yml")
 	if err != nil {
 		t.Fatal(err)
@@ -131,9 +147,9 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 					t.Errorf("got manifests without %q, want it in them", want)
 				}
 			}
-			users := regexp.MustCompile(`(runAsUser|runAsGroup|fsGroup): `).MatchString(text)
-			if users == (name == "openshift") {
-				t.Errorf("got a fixed user or group ID in the pods: %t, want %t", users, !users)
+			hasFixedID := regexp.MustCompile(`(runAsUser|runAsGroup|fsGroup): `).MatchString(text)
+			if want := name != "openshift"; hasFixedID != want {
+				t.Errorf("got a fixed user or group ID in the pods: %t, want %t", hasFixedID, want)
 			}
 		})
 	}
@@ -141,7 +157,11 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 
 // Following the documented steps in order must give one cluster of three replicas, not three clusters.
 func TestDeploy_ClusterSettingsComeBeforeTheFirstStart(t *testing.T) {
-	for file, steps := range map[string]struct{ from, setting, start string }{
+	for file, steps := range map[string]struct {
+		from    string // the text at which the procedure begins
+		setting string // a regular expression for one of its settings
+		start   string // the text of the step that starts the replica
+	}{
 		repoRoot + "/docs/reference/without-init.md": {
 			from:    "## Three nodes",
 			setting: `(?m)^(KVCTRL_.*)$`,
@@ -231,19 +251,25 @@ func TestDeploy_GracePeriodsExceedTheShutdownTimeout(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for source, pattern := range map[string]string{"setting": gracePattern, "comment": `(\d+) s( at most|\.\n)`} {
-			m := regexp.MustCompile(pattern).FindStringSubmatch(string(text))
+		// Each file has a setting, which must leave a second to spare, and a comment that states the shutdown time.
+		for _, source := range []struct {
+			name, pattern string
+			atLeast       time.Duration
+		}{
+			{name: "setting", pattern: gracePattern, atLeast: shutdownTimeout + time.Second},
+			{name: "comment", pattern: `(\d+) s( at most|\.\n)`, atLeast: shutdownTimeout},
+		} {
+			m := regexp.MustCompile(source.pattern).FindStringSubmatch(string(text))
 			if m == nil {
-				t.Errorf("%s: got no %s with the shutdown time, want a match for %s", file, source, pattern)
+				t.Errorf("%s: got no %s with the shutdown time, want a match for %s", file, source.name, source.pattern)
 				continue
 			}
 			seconds, err := strconv.Atoi(m[1])
 			if err != nil {
 				t.Fatal(err)
 			}
-			limit := time.Duration(seconds) * time.Second
-			if limit < shutdownTimeout || source == "setting" && limit < shutdownTimeout+time.Second {
-				t.Errorf("%s: the %s allows %s, but a shutdown may take %s", file, source, limit, shutdownTimeout)
+			if limit := time.Duration(seconds) * time.Second; limit < source.atLeast {
+				t.Errorf("%s: the %s allows %s, but a shutdown may take %s", file, source.name, limit, shutdownTimeout)
 			}
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -14,12 +15,16 @@ import (
 )
 
 var (
-	shellBlockPattern     = regexp.MustCompile("(?ms)^```(sh|console)\n(.*?)^```")
-	consoleCommandPattern = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`) // a command in a console block
+	shellBlockPattern     = regexp.MustCompile("(?ms)^```(sh|console)\n(.*?)^```") // captures the language and the text
+	consoleCommandPattern = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`)        // a command in a console block
 	inlineCommandPattern  = regexp.MustCompile("`(?:bin/)?kvctrld ([^`]+)`")
-	shellVariablePattern  = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
+
+	// shellVariablePattern matches $NAME, ${NAME} and $(command).
+	shellVariablePattern = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
+	// shellSeparatorPattern matches what ends a command's arguments: an operator, a comment or a redirection.
 	shellSeparatorPattern = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s(?:2?>+|<)\S+`)
-	shellWordPattern      = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
+	// shellWordPattern matches one word, which may have quoted parts.
+	shellWordPattern = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
 )
 
 func TestDocs_EveryCommandLineParses(t *testing.T) {
@@ -29,13 +34,10 @@ func TestDocs_EveryCommandLineParses(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range shellBlockPattern.FindAllStringSubmatch(string(b), -1) {
-			shell := m[2]
-			if m[1] == "console" { // skip the sample output
-				shell = ""
-				for _, command := range consoleCommandPattern.FindAllStringSubmatch(m[2], -1) {
-					shell += command[1]
-				}
+		for _, block := range shellBlockPattern.FindAllStringSubmatch(string(b), -1) {
+			language, shell := block[1], block[2]
+			if language == "console" {
+				shell = withoutSampleOutput(shell)
 			}
 			for _, args := range kvctrldCommandsIn(shell) {
 				blockCommands++
@@ -46,21 +48,7 @@ func TestDocs_EveryCommandLineParses(t *testing.T) {
 		}
 		for _, m := range inlineCommandPattern.FindAllStringSubmatch(string(b), -1) {
 			inlineCommands++
-			words := strings.Fields(m[1])
-			root := newRootCommand()
-			root.InitDefaultCompletionCmd()
-			cmd, _, err := root.Find(words)
-			if err != nil {
-				t.Errorf("%s: kvctrld %s: %v", file, m[1], err)
-				continue
-			}
-			for _, w := range words {
-				name, flag := strings.CutPrefix(w, "--")
-				name, _, _ = strings.Cut(name, "=")
-				if flag && name != "help" && cmd.Flags().Lookup(name) == nil {
-					t.Errorf("%s: kvctrld %s has no --%s", file, cmd.Name(), name)
-				}
-			}
+			checkInlineCommand(t, file, m[1])
 		}
 	}
 	if blockCommands < 60 || inlineCommands < 60 {
@@ -69,29 +57,65 @@ func TestDocs_EveryCommandLineParses(t *testing.T) {
 	}
 }
 
-// kvctrldCommandsIn returns the arguments of each kvctrld invocation in a shell script.
+// withoutSampleOutput returns only the commands of a console block.
+func withoutSampleOutput(block string) (shell string) {
+	for _, command := range consoleCommandPattern.FindAllStringSubmatch(block, -1) {
+		shell += command[1]
+	}
+	return shell
+}
+
+// checkInlineCommand checks the command and the flag names of a command line in prose, which may be incomplete.
+func checkInlineCommand(t *testing.T, file, line string) {
+	words := strings.Fields(line)
+	root := newRootCommand()
+	root.InitDefaultCompletionCmd()
+	cmd, _, err := root.Find(words)
+	if err != nil {
+		t.Errorf("%s: kvctrld %s: %v", file, line, err)
+		return
+	}
+	for _, word := range words {
+		name, isFlag := strings.CutPrefix(word, "--")
+		name, _, _ = strings.Cut(name, "=")
+		if isFlag && name != "help" && cmd.Flags().Lookup(name) == nil {
+			t.Errorf("%s: kvctrld %s has no --%s", file, cmd.Name(), name)
+		}
+	}
+}
+
+// kvctrldCommandsIn returns the arguments of each kvctrld invocation in a shell script. Variables become "1".
 func kvctrldCommandsIn(shell string) (all [][]string) {
 	shell = strings.ReplaceAll(shell, "\\\n", " ")
 	for _, line := range strings.Split(shell, "\n") {
-		for _, part := range shellSeparatorPattern.Split(line+" ", -1) {
-			words := shellWordPattern.FindAllString(shellVariablePattern.ReplaceAllString(part, "1"), -1)
-			for i, w := range words {
-				if w != "kvctrld" && w != "bin/kvctrld" || i > 0 && !oneOf(words[0], "docker", "kubectl", "until") &&
-					!strings.Contains(words[0], "=") {
-					continue
-				}
-				var args []string
-				for _, w := range words[i+1:] {
-					if w != "…" {
-						args = append(args, strings.NewReplacer("'", "", `"`, "").Replace(w))
-					}
-				}
+		for _, command := range shellSeparatorPattern.Split(line+" ", -1) {
+			words := shellWordPattern.FindAllString(shellVariablePattern.ReplaceAllString(command, "1"), -1)
+			if args, ok := kvctrldArguments(words); ok {
 				all = append(all, args)
-				break
 			}
 		}
 	}
 	return all
+}
+
+// kvctrldArguments returns the unquoted arguments if a shell command runs kvctrld, either directly, through another
+// program such as docker, or after assignments of variables.
+func kvctrldArguments(words []string) (args []string, ok bool) {
+	i := slices.IndexFunc(words, func(word string) bool { return oneOf(word, "kvctrld", "bin/kvctrld") })
+	if i < 0 {
+		return nil, false
+	}
+	isRun := i == 0 || oneOf(words[0], "docker", "kubectl", "until") || strings.Contains(words[0], "=")
+	if !isRun { // It is an argument, as in systemctl restart kvctrld.
+		return nil, false
+	}
+	unquote := strings.NewReplacer("'", "", `"`, "")
+	for _, word := range words[i+1:] {
+		if word != "…" {
+			args = append(args, unquote.Replace(word))
+		}
+	}
+	return args, true
 }
 
 // validateCommandLine parses and validates the arguments of kvctrld without running the command.

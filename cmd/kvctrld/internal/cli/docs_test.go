@@ -16,42 +16,39 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
+// otherProgramsFlags are the flags of other programs that the manual mentions, separated by white space.
+var otherProgramsFlags = []string{
+	// LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
+	`l1-size-gb eviction-policy l2-adapter instance-id http-host coordinator-url coordinator-event-reporting
+	coordinator-event-flush-interval kv-transfer-config json block-size coordinator-advertise-ip revision lora-modules
+	prefix-caching-hash-algo policy kv-event-model kv-event-block-size kv-event-source worker-urls routing-logic system
+	home-dir no-create-home shell now profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out
+	separate-object-groups l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode
+	kv-penalty-disk router-temperature kv-aware-session-affinity-ttl-secs retry data-parallel-size force-conflicts
+	skip-tests retry-all-errors retry-delay retry-max-time api-key hf-overrides shutdown-timeout l1-read-ttl-seconds
+	p2p-rpc-port p2p-listen-url stop-timeout max-workers event-bus-queue-size balance-abs-threshold cache-threshold
+	kv-penalty-host lookup-hash-log-dir p2p-load-timeout transport`,
+	// apt-get, pip, git, docker buildx, helm, kubectl and interop/run.sh
+	`short build-arg push platform set reuse-values type patch-file from-file cascade only logs allow-downgrades version
+	depth force-reinstall no-deps`,
+	// LMCache's flags that remove its counters from /metrics
+	`disable-metrics disable-observability otlp-endpoint`,
+	// uv and production-stack's router
+	`python service-discovery static-backends static-models static-backend-health-checks
+	max-instance-failover-reroute-attempts session-key kv-aware-threshold dynamic-config-json dynamic-config-yaml`,
+	// vLLM's flags that affect the engine plugin
+	`attention-backend enable-eplb mm-processor-cache-gb language-model-only max-model-len mm-processor-kwargs
+	no-enable-prefix-caching nnodes node-rank master-addr headless`,
+	// vLLM and Valkey
+	`dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy`,
+}
+
 func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	// cobra adds this flag and this command itself.
 	flags := map[string]bool{"version": true}
 	commands := map[string]bool{"completion": true}
-	for _, name := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host " +
-		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
-		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
-		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
-		"profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
-		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode " +
-		"kv-penalty-disk router-temperature kv-aware-session-affinity-ttl-secs retry data-parallel-size " +
-		"force-conflicts skip-tests retry-all-errors retry-delay retry-max-time api-key hf-overrides " +
-		"shutdown-timeout " +
-		"l1-read-ttl-seconds p2p-rpc-port p2p-listen-url stop-timeout max-workers event-bus-queue-size " +
-		"balance-abs-threshold cache-threshold kv-penalty-host lookup-hash-log-dir p2p-load-timeout transport") {
-		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
-	}
-	for _, name := range strings.Fields("short build-arg push platform set reuse-values type patch-file from-file " +
-		"cascade only logs allow-downgrades version depth force-reinstall no-deps") {
-		flags[name] = true // flags of apt-get, pip, git, docker buildx, helm, kubectl and interop/run.sh
-	}
-	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
-		flags[name] = true // LMCache's flags that remove its counters from /metrics
-	}
-	for _, name := range strings.Fields("python service-discovery static-backends static-models " +
-		"static-backend-health-checks max-instance-failover-reroute-attempts session-key kv-aware-threshold " +
-		"dynamic-config-json dynamic-config-yaml") {
-		flags[name] = true // flags of uv and of production-stack's router
-	}
-	for _, name := range strings.Fields("attention-backend enable-eplb mm-processor-cache-gb " +
-		"language-model-only max-model-len mm-processor-kwargs no-enable-prefix-caching " +
-		"nnodes node-rank master-addr headless") {
-		flags[name] = true // vLLM's flags that affect the engine plugin
-	}
-	for _, name := range strings.Fields("dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy") {
-		flags[name] = true // flags of vLLM and Valkey
+	for _, name := range strings.Fields(strings.Join(otherProgramsFlags, " ")) {
+		flags[name] = true
 	}
 	for _, cmd := range allSubcommands(newRootCommand()) {
 		commands[cmd.Name()] = true
@@ -67,6 +64,8 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		t.Fatal(err)
 	}
 	source := allGoSource(t) + string(wrapperMetrics) + string(pluginMetrics)
+	flagMention := regexp.MustCompile("(?:^|[ `])--([a-z][a-z0-9-]*[a-z])")
+	commandMention := regexp.MustCompile("(?:`|bin/|\\$ )kvctrld ([a-z][a-z-]*)")
 	metricName := regexp.MustCompile(`\b(?:kvctrl|vllm:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`)
 	metricList := readPages(t, "reference/metrics.md", "mp/reference/metrics.md")
 	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/run.sh") {
@@ -75,12 +74,12 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 			t.Fatal(err)
 		}
 		text := string(b)
-		for _, m := range regexp.MustCompile("(?:^|[ `])--([a-z][a-z0-9-]*[a-z])").FindAllStringSubmatch(text, -1) {
+		for _, m := range flagMention.FindAllStringSubmatch(text, -1) {
 			if !flags[m[1]] {
 				t.Errorf("%s mentions the unknown flag --%s", file, m[1])
 			}
 		}
-		for _, m := range regexp.MustCompile("(?:`|bin/|\\$ )kvctrld ([a-z][a-z-]*)").FindAllStringSubmatch(text, -1) {
+		for _, m := range commandMention.FindAllStringSubmatch(text, -1) {
 			if !commands[m[1]] {
 				t.Errorf("%s mentions the unknown command kvctrld %s", file, m[1])
 			}
@@ -94,8 +93,9 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 			if strings.HasPrefix(name, "vllm:") { // Prometheus's Python client adds the suffix to counters.
 				name = strings.TrimSuffix(name, "_total")
 			}
-			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
-				!strings.Contains(string(metricList), "`"+name+"`") {
+			isInSource := strings.Contains(source, `"`+name+`"`) || strings.Contains(source, "`"+name+"{")
+			isInReference := strings.Contains(string(metricList), "`"+name+"`")
+			if !isInSource && !isInReference {
 				t.Errorf("%s mentions the unknown metric %s", file, name)
 			}
 		}

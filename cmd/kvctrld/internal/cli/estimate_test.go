@@ -129,8 +129,9 @@ func TestBenchTrace_StartsItsOwnReplicaAndAgreesWithEstimate(t *testing.T) {
 	if rows[0].Way != "POST /query" || rows[0].Percent == 0 || rows[1].Way != "perfect knowledge" {
 		t.Errorf("got the rows %+v, want hits with POST /query first, and perfect knowledge second", rows)
 	}
-	rows[1].Policy = "kvctrl"
-	for _, row := range rows[1:5] {
+	rows[1].Policy = "kvctrl" // That is the estimate's name for perfect knowledge.
+	baselinesOfSameFleet := rows[1:5]
+	for _, row := range baselinesOfSameFleet {
 		if want := 100 * estimated.HitRates[row.Policy]; math.Abs(row.Percent-want) > 1e-9 {
 			t.Errorf("%s: got %v%%, want the estimate of %v%%", row.Policy, row.Percent, want)
 		}
@@ -142,13 +143,19 @@ func TestBenchTrace_FailsAtOnceIfTheClusterIsUnreachable(t *testing.T) {
 	checkExit(t, exitFailed, addr, "bench", "trace", path, "--addr", addr)
 }
 
-// writeLog writes a lookup log with a request in every even or odd second from start up to end. The prompts have one
-// chunk each, and repeat after 40 seconds.
-func writeLog(t *testing.T, chunkSize, start, end, parity int) string {
+// lookupLog describes the log of one MP server, which has a request in every other second. The prompts have one chunk
+// each, and repeat after 40 seconds.
+type lookupLog struct {
+	chunkSize  int
+	start, end int // in seconds; end is exclusive
+}
+
+// write writes the log to a new directory, and returns its path.
+func (l lookupLog) write(t *testing.T) string {
 	var log strings.Builder
-	for second := start + parity; second < end; second += 2 {
+	for second := l.start; second < l.end; second += 2 {
 		fmt.Fprintf(&log, `{"timestamp": %d, "request_id": "r%[1]d", "model_name": "m", "chunk_size": %d, `+
-			`"seq_len": %[2]d, "chunk_hashes": ["0x%x"]}`+"\n", 1_790_000_000+second, chunkSize, second%40)
+			`"seq_len": %[2]d, "chunk_hashes": ["0x%x"]}`+"\n", 1_790_000_000+second, l.chunkSize, second%40)
 	}
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "lookup_hashes_1.jsonl"), []byte(log.String()), 0o600); err != nil {
@@ -160,8 +167,12 @@ func writeLog(t *testing.T, chunkSize, start, end, parity int) string {
 // The prompts would fit into four caches, but only two servers ever ran at the same time.
 func TestEstimate_DoesNotCountReplacedServersAsExtraCapacity(t *testing.T) {
 	args := []string{
-		"estimate", "--capacity-tokens", "4096", "--routers", "3", writeLog(t, 256, 0, 400, 0),
-		writeLog(t, 256, 0, 400, 1), writeLog(t, 256, 400, 800, 0), writeLog(t, 256, 400, 800, 1),
+		"estimate", "--capacity-tokens", "4096", "--routers", "3",
+		// Two servers take turns, and two others replace them after 400 s.
+		lookupLog{chunkSize: 256, start: 0, end: 400}.write(t),
+		lookupLog{chunkSize: 256, start: 1, end: 400}.write(t),
+		lookupLog{chunkSize: 256, start: 400, end: 800}.write(t),
+		lookupLog{chunkSize: 256, start: 401, end: 800}.write(t),
 	}
 	type output struct {
 		Servers int
@@ -181,15 +192,17 @@ func TestEstimate_DoesNotCountReplacedServersAsExtraCapacity(t *testing.T) {
 
 func TestBenchTrace_RejectsOtherChunkSizes(t *testing.T) {
 	for _, size := range []int{16, 512} {
-		checkExit(t, exitConfig, fmt.Sprintf("chunks of %d tokens", size), "bench", "trace", writeLog(t, size, 0, 9, 0))
+		log := lookupLog{chunkSize: size, end: 9}.write(t)
+		checkExit(t, exitConfig, fmt.Sprintf("chunks of %d tokens", size), "bench", "trace", log)
 	}
 }
 
 // The engines are so slow that only a router that has forgotten its load estimates uses one of them for everything.
 func TestBenchTrace_RestartsTheLiveRouter(t *testing.T) {
+	log := lookupLog{chunkSize: 256, end: 8}.write(t) // four requests, with a restart between each two
 	rows := runForJSON[[]struct {
 		Busiest float64 `json:"busiest_percent"`
-	}](t, "bench", "trace", writeLog(t, 256, 0, 8, 0), "--servers", "2", "--compute", "1", "--restarts", "3")
+	}](t, "bench", "trace", log, "--servers", "2", "--compute", "1", "--restarts", "3")
 	if rows[0].Busiest != 100 || rows[1].Busiest != 100 {
 		t.Errorf("got the rows %+v, want all requests on one server, both live and in the model", rows)
 	}
@@ -212,13 +225,17 @@ func TestEstimate_ObservedMatchesRealMPServers(t *testing.T) {
 
 func TestEstimate_NotesWhatTheLogDoesNotSayAboutAChunk(t *testing.T) {
 	logs, _ := filepath.Glob("../../testdata/lookup-logs/mp-*")
-	for flags, want := range map[string][2]bool{
-		"": {true, true}, "--ranks 1": {false, true}, "--chunk-bytes 64KiB": {false, false},
+	type topics struct{ ranks, hybrid bool }
+	for flags, want := range map[string]topics{
+		"":                    {ranks: true, hybrid: true},
+		"--ranks 1":           {hybrid: true},
+		"--chunk-bytes 64KiB": {},
 	} {
 		args := slices.Concat([]string{"estimate", "--capacity", "16MiB"}, logs, strings.Fields(flags))
 		notes := fmt.Sprint(runForJSON[struct{ Notes []string }](t, args...).Notes)
-		if got := [2]bool{strings.Contains(notes, "--ranks"), strings.Contains(notes, "hybrid")}; got != want {
-			t.Errorf("%q: got the notes %s, want those on ranks and on hybrid models: %t", flags, notes, want)
+		got := topics{ranks: strings.Contains(notes, "--ranks"), hybrid: strings.Contains(notes, "hybrid")}
+		if got != want {
+			t.Errorf("%q: got the notes %s, want notes on %+v", flags, notes, want)
 		}
 	}
 }

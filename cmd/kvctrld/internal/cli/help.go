@@ -54,6 +54,7 @@ func installHelp(root *cobra.Command) {
 			printRootHelp(cmd.OutOrStderr(), root)
 			return nil
 		}
+		// Replace cobra's list of flags with flagSections, as a string constant in the template.
 		cmd.SetUsageTemplate(strings.Replace(template, "Flags:\n{{.LocalFlags.FlagUsages",
 			"{{"+strconv.Quote(flagSections(cmd.LocalFlags())), 1))
 		return defaultUsage(cmd)

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"reflect"
 	"regexp"
 	"strconv"
 	"strings"
@@ -45,6 +46,7 @@ func startBothPlanes(t *testing.T) (engines, servers string) {
 	testutil.Eventually(t, 2*time.Minute, "the simulated instances have stored the prompt", func() error {
 		_, lookup, _ := kvctrld("lookup", "--tokens", "0..1023", "--addr", engines)
 		_, instances, _ := kvctrld("instances", "--addr", engines)
+		// The prompt is on one engine and on all four MP servers, and each fleet has registered its instance 1.
 		if strings.Count(lookup, " 1024") < 5 || strings.Count(instances, "-1 ") < 3 {
 			return fmt.Errorf("got\n%s%s", lookup, instances)
 		}
@@ -66,6 +68,7 @@ func TestCLI_WithBothPlanes(t *testing.T) {
 	checkSuccess(t, "", "clear", "engine-1", "--event-id", "clear-1", "--addr", engines)
 
 	t.Run("JSON has everything that the table shows", func(t *testing.T) {
+		// The JSON must have every name that the table has, and each of these space-separated texts.
 		for command, fields := range map[string]string{
 			"status": "",
 			"instances": `"seconds_since_heartbeat": "used_bytes": "only_here_bytes": "events":"complete" ` +
@@ -98,27 +101,32 @@ func TestCLI_WithBothPlanes(t *testing.T) {
 	})
 
 	t.Run("the top level of the JSON belongs to the port", func(t *testing.T) {
+		type instance struct {
+			ID string `json:"instance_id"`
+		}
 		type list struct {
-			Instances []struct {
-				ID string `json:"instance_id"`
-			}
+			Instances []instance
 			MPServers *list `json:"mp_servers"`
 			InProcess *list `json:"in_process"`
 		}
-		ids := func(addr string) string {
-			_, stdout, _ := kvctrld("instances", "[de]*-0", "--json", "--addr", addr)
-			if strings.Contains(stdout, "instance_id") {
-				t.Errorf("brackets in a pattern are not literal: %s", stdout)
+		_, stdout, _ := kvctrld("instances", "[de]*-0", "--json", "--addr", engines)
+		_, fromServers, _ := kvctrld("instances", "[de]*-0", "--json", "--addr", servers)
+		if strings.Contains(stdout+fromServers, "instance_id") {
+			t.Errorf("brackets in a pattern are not literal: %s%s", stdout, fromServers)
+		}
+
+		engine := []instance{{ID: "engine-0"}}
+		server := []instance{{ID: "dense-0"}}
+		for addr, want := range map[string]list{
+			engines: {Instances: engine, MPServers: &list{Instances: server}},
+			servers: {Instances: server, InProcess: &list{Instances: engine}},
+		} {
+			// The pattern matches engine-0 and dense-0, but not moe-0.
+			_, stdout, _ := kvctrld("instances", "*n?*e-0", "--json", "--addr", addr)
+			if got := mustDecode[list]([]byte(stdout)); !reflect.DeepEqual(got, want) {
+				t.Errorf("%s: got %s, want %v at the top level, and the other plane nested",
+					addr, stdout, want.Instances)
 			}
-			_, stdout, _ = kvctrld("instances", "*n?*e-0", "--json", "--addr", addr)
-			top := mustDecode[list]([]byte(stdout))
-			return fmt.Sprint(top.Instances, top.MPServers, top.InProcess)
-		}
-		if got, want := ids(engines), "[{engine-0}] &{[{dense-0}] <nil> <nil>} <nil>"; got != want {
-			t.Errorf("port for engines: got %s, want %s", got, want)
-		}
-		if got, want := ids(servers), "[{dense-0}] <nil> &{[{engine-0}] <nil> <nil>}"; got != want {
-			t.Errorf("port for MP servers: got %s, want %s", got, want)
 		}
 	})
 
@@ -144,7 +152,7 @@ func TestCLI_WithBothPlanes(t *testing.T) {
 		} {
 			words := strings.Split(line, " ")
 			_, stdout, _ := kvctrld(append([]string{"__complete", words[0], "--addr", engines}, words[1:]...)...)
-			if got := strings.Join(strings.Fields(strings.TrimSuffix(stdout, ":4\n")), " "); got != want {
+			if got := strings.Join(strings.Fields(strings.TrimSuffix(stdout, noFileCompletion)), " "); got != want {
 				t.Errorf("%s<Tab>: got %q, want %q", line, got, want)
 			}
 		}
@@ -152,15 +160,18 @@ func TestCLI_WithBothPlanes(t *testing.T) {
 	})
 }
 
+// noFileCompletion is the last line of cobra's completions. It tells the shell not to offer file names.
+const noFileCompletion = ":4\n"
+
 func init() { completionTimeout = time.Minute }
 
 func TestCompletion_OffersNoNameThatAShellWouldExpand(t *testing.T) {
 	url, _ := startFakeCoordinator(t, map[string]string{"GET /instances": `{"instances":[{"instance_id":"ns/mp-1"},` +
 		`{"instance_id":"$(true)"},{"instance_id":"a b"},{"instance_id":"--force"},{"instance_id":"a\nb"}]}`})
-	if _, stdout, _ := kvctrld("__complete", "drain", "--addr", url, ""); stdout != "ns/mp-1\n:4\n" {
+	if _, stdout, _ := kvctrld("__complete", "drain", "--addr", url, ""); stdout != "ns/mp-1\n"+noFileCompletion {
 		t.Errorf("got %q, want only ns/mp-1", stdout)
 	}
-	if _, stdout, _ := kvctrld("__complete", "drain", "--addr", closedPortURL(t), ""); stdout != ":4\n" {
+	if _, stdout, _ := kvctrld("__complete", "drain", "--addr", closedPortURL(t), ""); stdout != noFileCompletion {
 		t.Errorf("without a cluster: got %q, want no names", stdout)
 	}
 }
@@ -168,7 +179,7 @@ func TestCompletion_OffersNoNameThatAShellWouldExpand(t *testing.T) {
 func TestWatch_PrintsChangesAndOutlastsErrors(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	responses := make(chan string, 5)
-	for _, response := range []string{`{"total":0}`, `{"total":0}`, "", `{"total":1}`} {
+	for _, response := range []string{`{"total":0}`, `{"total":0}`, "", `{"total":1}`} { // "" stands for a 503.
 		responses <- response
 	}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

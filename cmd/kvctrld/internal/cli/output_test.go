@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"unicode"
+
+	"github.com/spf13/cobra"
 )
 
 // hostileText sets the terminal title, clears the screen, reverses the text direction and starts a new line.
@@ -25,29 +27,51 @@ func checkEscaped(t *testing.T, name, output string) {
 	}
 }
 
+// hostileResponse returns a body that serves as the response of every route, with hostileText in every string field.
+func hostileResponse(plane string) string {
+	// X stands for the hostile text, and ITEM for an element of any list.
+	const item = `{"instance_id":X,"event_id":X,"model_name":X,"cache_salt":X,"tags":{X:X},"ip":X,"backend":X,
+		"code":X,"detail":X,"advice":X,"node_id":X,"kind":X,"world_size":1}`
+	const body = `{"node_id":X,"cluster_id":X,"leader":{"node_id":X},"event_id":X,"move_id":X,
+		"status":"failed","error":X,"detail":X,"digest":X,"instance_id":X,"requested":1,"finished_us":1,
+		"layout_info":{X:[X,1]},"instances":[ITEM],"models":[ITEM],"reasons":[ITEM],"problems":[ITEM],"nodes":[ITEM],
+		"events":[ITEM],"by_cache_salt":[ITEM],"servers":1,"plane":"PLANE","ports":{"PLANE":1}}`
+	quoted, err := json.Marshal(hostileText)
+	must(err)
+	template := strings.ReplaceAll(body, "ITEM", item)
+	return strings.NewReplacer("X", string(quoted), "PLANE", plane, "\n\t\t", "").Replace(template)
+}
+
+// hostileArguments returns hostileText for each required argument of a command, and a prompt if it takes one.
+func hostileArguments(t *testing.T, cmd *cobra.Command) (args []string) {
+	for _, placeholder := range strings.Fields(cmd.Use)[1:] {
+		if strings.ContainsAny(placeholder[:1], "-[|") { // a flag, an optional argument or an alternative
+			break
+		}
+		if placeholder == "FILE" {
+			args = append(args, filepath.Join(t.TempDir(), hostileText))
+		} else {
+			args = append(args, hostileText)
+		}
+	}
+	if cmd.Flags().Lookup("tokens") != nil {
+		args = append(args, "--tokens", "1")
+	}
+	return args
+}
+
 // TestEveryClientCommandEscapesItsOutput runs each command with hostile arguments against a server whose responses,
 // successful or not, have hostile text in every field.
 func TestEveryClientCommandEscapesItsOutput(t *testing.T) {
 	t.Parallel()
-	quoted, err := json.Marshal(hostileText)
-	if err != nil {
-		t.Fatal(err)
-	}
-	fill := strings.NewReplacer("X", string(quoted)).Replace
-	item := fill(`{"instance_id":X,"event_id":X,"model_name":X,"cache_salt":X,"tags":{X:X},"ip":X,"backend":X,` +
-		`"code":X,"detail":X,"advice":X,"node_id":X,"kind":X,"world_size":1}`)
-	body := strings.ReplaceAll(fill(`{"node_id":X,"cluster_id":X,"leader":{"node_id":X},"event_id":X,"move_id":X,`+
-		`"status":"failed","error":X,"detail":X,"digest":X,"instance_id":X,"requested":1,"finished_us":1,`+
-		`"layout_info":{X:[X,1]},"instances":[I],"models":[I],"reasons":[I],"problems":[I],"nodes":[I],`+
-		`"events":[I],"by_cache_salt":[I],"servers":1,"plane":"PLANE","ports":{"PLANE":1}}`), "[I]", "["+item+"]")
-
 	for _, plane := range []string{"engines", "mp_servers"} {
 		for _, status := range []int{http.StatusOK, http.StatusConflict} {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				// These two routes always succeed, so that a command gets as far as its own request.
 				if r.URL.Path != "/admin/status" && r.URL.Path != "/directory/models" {
 					w.WriteHeader(status)
 				}
-				_, _ = io.WriteString(w, strings.ReplaceAll(body, "PLANE", plane))
+				_, _ = io.WriteString(w, hostileResponse(plane))
 			}))
 			t.Cleanup(server.Close)
 			for _, cmd := range newRootCommand().Commands() {
@@ -55,19 +79,7 @@ func TestEveryClientCommandEscapesItsOutput(t *testing.T) {
 					continue // not a client command
 				}
 				args := []string{cmd.Name(), "--addr", server.URL, "--timeout", "200ms"}
-				for _, word := range strings.Fields(cmd.Use)[1:] {
-					if strings.ContainsAny(word[:1], "-[|") {
-						break
-					}
-					if word == "FILE" {
-						args = append(args, filepath.Join(t.TempDir(), hostileText))
-					} else {
-						args = append(args, hostileText)
-					}
-				}
-				if cmd.Flags().Lookup("tokens") != nil {
-					args = append(args, "--tokens", "1")
-				}
+				args = append(args, hostileArguments(t, cmd)...)
 				for _, args := range [][]string{args, append(slices.Clone(args), "--json")} {
 					_, stdout, stderr := kvctrld(args...)
 					checkEscaped(t, fmt.Sprintf("%q (%s, %d)", args, plane, status), stdout+stderr)

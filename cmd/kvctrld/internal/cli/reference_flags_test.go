@@ -194,32 +194,36 @@ func writeSharedFlags(p *markdownPage, users map[flagRow][]*cobra.Command) {
 	writeFlagTable(p, slices.DeleteFunc(flags, func(f flagRow) bool { return len(users[f]) < minSharingCommands }))
 }
 
-// writeCommandFlags describes a command's flags. It only names, with a link to their description, those that are shared
-// and those of which an earlier command has several.
+// writeCommandFlags describes a command's flags, given the commands of each flag. To avoid repetition, it only names
+// two kinds of flag, with a link to their description: the shared flags, and flags that an earlier command has
+// described, if there are several of that command.
 func writeCommandFlags(p *markdownPage, cmd *cobra.Command, flags []flagRow, users map[flagRow][]*cobra.Command) {
-	mentioned := map[string][]string{} // by link
-	var listed []flagRow
 	isShared := func(f flagRow) bool { return len(users[f]) >= minSharingCommands }
-	describedBy := map[*cobra.Command]int{}
+	firstUser := func(f flagRow) *cobra.Command { return users[f][0] }
+	countByFirstUser := map[*cobra.Command]int{}
 	for _, f := range flags {
 		if !isShared(f) {
-			describedBy[users[f][0]]++
+			countByFirstUser[firstUser(f)]++
 		}
 	}
+
+	var described []flagRow
+	namesByLink := map[string][]string{}
 	for _, f := range flags {
-		link, first := "[Shared flags](#shared-flags)", users[f][0]
-		if !isShared(f) {
-			if first == cmd || describedBy[first] == 1 {
-				listed = append(listed, f)
-				continue
-			}
-			link = "As for " + commandLink(first)
+		switch first := firstUser(f); {
+		case isShared(f):
+			const link = "[Shared flags](#shared-flags)"
+			namesByLink[link] = append(namesByLink[link], f.name)
+		case first != cmd && countByFirstUser[first] > 1:
+			link := "As for " + commandLink(first)
+			namesByLink[link] = append(namesByLink[link], f.name)
+		default:
+			described = append(described, f)
 		}
-		mentioned[link] = append(mentioned[link], f.name)
 	}
-	writeFlagTable(p, listed)
-	for _, link := range slices.Sorted(maps.Keys(mentioned)) {
-		fmt.Fprintf(p, "\n%s: %s.\n", link, flagList(mentioned[link]))
+	writeFlagTable(p, described)
+	for _, link := range slices.Sorted(maps.Keys(namesByLink)) {
+		fmt.Fprintf(p, "\n%s: %s.\n", link, flagList(namesByLink[link]))
 	}
 }
 

@@ -116,21 +116,25 @@ func parseMetrics(text []byte) map[string]*metricDoc {
 			m.addLabels(line)
 			continue
 		}
-		words := strings.SplitN(strings.TrimSpace(line), " ", 4)
-		if len(words) < 4 || words[0] != "#" || strings.HasPrefix(words[2], "go_") ||
-			strings.HasPrefix(words[2], "process_") {
+		words := strings.SplitN(strings.TrimSpace(line), " ", 4) // "# HELP name text" or "# TYPE name kind"
+		if len(words) < 4 || words[0] != "#" {
 			m = nil
 			continue
 		}
-		m = all[words[2]]
+		keyword, name, value := words[1], words[2], words[3]
+		if strings.HasPrefix(name, "go_") || strings.HasPrefix(name, "process_") {
+			m = nil
+			continue
+		}
+		m = all[name]
 		if m == nil {
 			m = new(metricDoc)
-			all[words[2]] = m
+			all[name] = m
 		}
-		if words[1] == "HELP" {
-			m.help = words[3]
+		if keyword == "HELP" {
+			m.help = value
 		} else {
-			m.kind = words[3]
+			m.kind = value
 		}
 	}
 	return all

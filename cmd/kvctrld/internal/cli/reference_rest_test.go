@@ -92,19 +92,17 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 			c.variables[e.capture] = fmt.Sprint(mustDecode[map[string]any](result.body)[strings.ToLower(e.capture)])
 		}
 
-		recorded := recording{example: e, position: len(r.examples), command: curlCommand(r.port, method, target, e)}
-		for prefix, language := range map[string]string{"application/json": "json", "text/": "text"} {
-			if strings.HasPrefix(result.contentType, prefix) {
-				recorded.language = language
-			}
+		recorded := recording{
+			example:  e,
+			position: len(r.examples),
+			command:  curlCommand(r.port, method, target, e),
+			language: languageOf(result.contentType),
 		}
-		_, rest, _ := strings.Cut(string(current), recorded.command+"\n```\n\n```"+recorded.language+"\n")
-		recorded.response, _, _ = strings.Cut(rest, "\n```\n")
+		recorded.response = recorded.responseOn(string(current))
 		isValid := recorded.response != "" && !*recordExamples && check([]byte(recorded.response)) == nil
-		if *updateReference && stableFields([]byte(recorded.response)) != stableFields(result.body) {
-			isValid = false
-		}
-		if !isValid && recorded.language != "" && e.returns == "" {
+		isOutdated := *updateReference && stableFields([]byte(recorded.response)) != stableFields(result.body)
+		isShown := recorded.language != "" && e.returns == ""
+		if isShown && (!isValid || isOutdated) {
 			if *updateReference && e.until != "" && !regexp.MustCompile(e.until).Match(result.body) {
 				result = c.await(method, target, e.body, e.until)
 			}
@@ -112,6 +110,24 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		}
 		r.examples[e.route] = recorded
 	}
+}
+
+// languageOf returns the language of a response's code block, or "" for a binary response.
+func languageOf(contentType string) string {
+	switch {
+	case strings.HasPrefix(contentType, "application/json"):
+		return "json"
+	case strings.HasPrefix(contentType, "text/"):
+		return "text"
+	}
+	return ""
+}
+
+// responseOn returns the content of the code block that follows the example's command on a page, or "".
+func (r recording) responseOn(page string) string {
+	_, rest, _ := strings.Cut(page, r.command+"\n```\n\n```"+r.language+"\n")
+	response, _, _ := strings.Cut(rest, "\n```\n")
+	return response
 }
 
 // stableFields returns the parts of a response that are the same in every run: a command's warnings, and the format
@@ -133,7 +149,8 @@ func curlCommand(port int, method, target string, e example) string {
 	if strings.ContainsAny(url, "?$") {
 		url = `"` + url + `"`
 	}
-	if method != "GET" && (method != "POST" || e.body == "") {
+	isImplied := method == "GET" || (method == "POST" && e.body != "") // curl infers these.
+	if !isImplied {
 		url = "-X " + method + " " + url
 	}
 	const isJSON = " -H 'Content-Type: application/json'"
@@ -150,7 +167,7 @@ func curlCommand(port int, method, target string, e example) string {
 		return "curl " + url
 	}
 	body := strings.ReplaceAll(e.body, "$TOKENS", `'"$TOKENS"'`)
-	if len(body) > exampleWidth {
+	if len(body) > exampleWidth { // Break it before the last field that starts within the width.
 		middle := strings.LastIndex(body[:exampleWidth], `, "`)
 		body = body[:middle] + ",\n      " + body[middle+2:]
 	}
@@ -176,7 +193,7 @@ func formatJSON(value json.RawMessage, indent string, used int) string {
 	switch value[0] {
 	case '[':
 		items, limit := mustDecode[[]json.RawMessage](value), 4
-		if len(items) > 0 && items[0][0] == '{' {
+		if isListOfObjects := len(items) > 0 && items[0][0] == '{'; isListOfObjects {
 			limit = 1
 		}
 		for _, item := range items[:min(len(items), limit)] {
@@ -192,7 +209,8 @@ func formatJSON(value json.RawMessage, indent string, used int) string {
 	}
 	open, end := string(value[0]), string(value[len(value)-1])
 	line := open + strings.Join(parts, ", ") + end
-	if len(parts) == 0 || len(indent)+used+len(line) <= exampleWidth && !strings.Contains(line, "\n") {
+	fits := len(indent)+used+len(line) <= exampleWidth && !strings.Contains(line, "\n")
+	if len(parts) == 0 || fits {
 		return line
 	}
 	return open + "\n  " + indent + strings.Join(parts, ",\n  "+indent) + "\n" + indent + end

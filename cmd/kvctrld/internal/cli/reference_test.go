@@ -167,7 +167,8 @@ func pollUntilContains(t *testing.T, url, text string) []byte {
 	return nil
 }
 
-// registerMPServer registers an MP server and sends events for it, so that the metrics of servers and pools appear.
+// registerMPServer registers the MP server mp-1 and sends events for it, so that the metrics of servers and pools
+// appear. It stores one key of 3 GiB in each of two pools: fs, and s3, which declares a capacity of 1 GiB.
 func registerMPServer(t *testing.T, servers string) {
 	t.Helper()
 	mpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -178,7 +179,7 @@ func registerMPServer(t *testing.T, servers string) {
 	const l2Batch = `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":%d,"tier":"l2","backend":%q,"ts":1,%s}]}`
 	const l2Store = `"event_type":"store","entries":[{"key":{"chunk_hash_hex":"01","model_name":"m",` +
 		`"kv_rank":16777472},"size_bytes":3221225472}]`
-	for _, request := range [][2]string{
+	for _, request := range []struct{ path, body string }{
 		{"/instances", `{"instance_id":"mp-1","ip":"127.0.0.1","http_port":` + port + `}`},
 		{"/events", `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config","tier":"l1",` +
 			`"backend":"dram","ts":1,"capacity_bytes":1}]}`},
@@ -187,13 +188,13 @@ func registerMPServer(t *testing.T, servers string) {
 		{"/events", fmt.Sprintf(l2Batch, 4, "s3", `"event_type":"config","capacity_bytes":1073741824`)},
 		{"/events", fmt.Sprintf(l2Batch, 5, "s3", l2Store)},
 	} {
-		response, err := testClient.Post(servers+request[0], "application/json", strings.NewReader(request[1]))
+		response, err := testClient.Post(servers+request.path, "application/json", strings.NewReader(request.body))
 		if err != nil {
 			t.Fatal(err)
 		}
 		response.Body.Close()
 		if response.StatusCode != 200 {
-			t.Fatalf("POST %s: got %s, want 200", request[0], response.Status)
+			t.Fatalf("POST %s: got %s, want 200", request.path, response.Status)
 		}
 	}
 }

@@ -15,12 +15,20 @@ func TestCheckConfig_ValidatesSettingsAndTheirFiles(t *testing.T) {
 	ca := testcert.New(t, "ours")
 	cert, key := ca.Leaf()
 	_, otherKey := ca.Leaf()
-	expand := strings.NewReplacer("CERT", cert, "OTHERKEY", otherKey, "KEY", key,
-		"OTHERCA", testcert.New(t, "theirs").File, "CA", ca.File, "JUNK", tempFile(t, "junk: [\n"),
-		"BLANK", tempFile(t, "auth-file:\n"), "MAP", tempFile(t, `servers: {mp-1: {pods: ["10.0.0.5:8000"]}}`))
+	// The words in capitals stand for the paths of these files.
+	expand := strings.NewReplacer(
+		"CERT", cert,
+		"OTHERKEY", otherKey,
+		"KEY", key,
+		"OTHERCA", testcert.New(t, "theirs").File,
+		"CA", ca.File,
+		"JUNK", tempFile(t, "junk: [\n"),
+		"BLANK", tempFile(t, "auth-file:\n"),
+		"MAP", tempFile(t, `servers: {mp-1: {pods: ["10.0.0.5:8000"]}}`),
+	)
 	for args, want := range map[string]struct {
-		code int
-		text string
+		code int    // exit code
+		text string // part of the output
 	}{
 		"":                                   {0, "is valid."},
 		"--coordinator-port 9300 port=9100":  {0, "is valid."},

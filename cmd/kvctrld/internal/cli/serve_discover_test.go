@@ -21,66 +21,71 @@ import (
 )
 
 func TestDiscovery(t *testing.T) {
-	const me = `{"node_id":"n2","cluster_id":"c1","peer_addr":"10.0.0.2:9400","url":"http://10.0.0.2:9000","nodes":[]}`
 	if c, err := (replicaConfig{}).client(); err != nil || c.http.Transport.(*http.Transport).Proxy != nil {
 		t.Error("requests to other replicas may go through a proxy")
 	}
-	got, err := replicaConfig{}.discover(context.Background(),
-		startFakeReplica(t, 200, map[string]string{"/admin/status": me}).URL)
-	want := (cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"})
-	if err != nil || got != want {
-		t.Errorf("%+v, %v", got, err)
+	// replicaWithStatus starts a replica with the given response to GET /admin/status, and returns its URL.
+	replicaWithStatus := func(code int, body string) string {
+		return startFakeReplica(t, code, map[string]string{"/admin/status": body}).URL
 	}
+
+	const status = `{"node_id":"n2","cluster_id":"c1","peer_addr":"10.0.0.2:9400","url":"http://10.0.0.2:9000",` +
+		`"nodes":[]}`
+	got, err := replicaConfig{}.discover(context.Background(), replicaWithStatus(200, status))
+	want := cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"}
+	if err != nil || got != want {
+		t.Errorf("got %+v and error %v, want %+v", got, err, want)
+	}
+
 	hangUp := func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
 	raftPort := httptest.NewServer(http.HandlerFunc(hangUp))
 	defer raftPort.Close()
-	for _, tt := range []struct {
-		url, has string
-	}{
-		{startFakeReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL,
-			"has no node ID yet"},
-		{startFakeReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "not from a kvctrl replica"},
-		{startFakeReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL,
-			"404"},
-		{startFakeReplica(t, 401,
-			map[string]string{"/admin/status": `{"detail":"Invalid or missing API key","code":"unauthorized"}`}).URL,
-			"--token-file"},
-		{closedPortURL(t), "connection refused"},
-		{raftPort.URL, "--join takes REST URLs"},
+	for _, tt := range []struct{ url, wantError string }{
+		{url: replicaWithStatus(200, `{"node_id":""}`), wantError: "has no node ID yet"},
+		{url: replicaWithStatus(200, `<html>`), wantError: "not from a kvctrl replica"},
+		{url: replicaWithStatus(404, `{"detail":"Not Found","code":"not_found"}`), wantError: "404"},
+		{
+			url:       replicaWithStatus(401, `{"detail":"Invalid or missing API key","code":"unauthorized"}`),
+			wantError: "--token-file",
+		},
+		{url: closedPortURL(t), wantError: "connection refused"},
+		{url: raftPort.URL, wantError: "--join takes REST URLs"},
 	} {
 		got, err := (replicaConfig{}).discover(context.Background(), tt.url)
-		if err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) ||
-			got != (cluster.Identity{}) {
-			t.Errorf("%s: %+v, %v; want %q", tt.url, got, err, tt.has)
+		if err == nil || !strings.Contains(err.Error(), tt.wantError) || !strings.Contains(err.Error(), tt.url) {
+			t.Errorf("%s: got error %v, want one with the URL and %q", tt.url, err, tt.wantError)
+		}
+		if got != (cluster.Identity{}) {
+			t.Errorf("%s: got the identity %+v, want none", tt.url, got)
 		}
 	}
 }
 
 func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 	t.Setenv("LMCACHE_API_KEY", "of the environment")
-	var shown []http.Header
-	elsewhere := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		shown = append(shown, r.Header)
+	var headers []http.Header // of the requests to both servers, in order
+	otherHost := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		headers = append(headers, r.Header)
 		_, _ = io.WriteString(w, `{"node_id":"n2"}`)
 	}))
-	defer elsewhere.Close()
-	there := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		shown = append(shown, r.Header)
-		http.Redirect(w, r, strings.Replace(elsewhere.URL, "127.0.0.1", "localhost", 1), http.StatusTemporaryRedirect)
+	defer otherHost.Close()
+	redirecting := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		headers = append(headers, r.Header)
+		http.Redirect(w, r, strings.Replace(otherHost.URL, "127.0.0.1", "localhost", 1), http.StatusTemporaryRedirect)
 	}))
-	defer there.Close()
-	for want, c := range map[string]replicaConfig{
+	defer redirecting.Close()
+	for wantKey, c := range map[string]replicaConfig{
 		"of the environment": {},
 		"first":              {Config: app.Config{Coordinator: plane.Coordinator{Keys: []string{"first", "second"}}}},
 	} {
-		shown = nil
-		if _, err := c.discover(context.Background(), there.URL); err != nil || len(shown) != 2 {
-			t.Fatalf("%d requests, %v", len(shown), err)
+		headers = nil
+		if _, err := c.discover(context.Background(), redirecting.URL); err != nil || len(headers) != 2 {
+			t.Fatalf("got %d requests and error %v, want 2 requests", len(headers), err)
 		}
-		if got := shown[0].Get("Authorization"); got != "Bearer "+want {
-			t.Errorf("shown %q, want %q", got, want)
+		if got := headers[0].Get("Authorization"); got != "Bearer "+wantKey {
+			t.Errorf("got the authorization %q, want the key %q", got, wantKey)
 		}
-		if text := fmt.Sprint(shown[1]); strings.Contains(text, want) {
+		if text := fmt.Sprint(headers[1]); strings.Contains(text, wantKey) {
 			t.Errorf("another host saw the key: %s", text)
 		}
 	}
@@ -88,54 +93,49 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 
 func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
 	url, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
-	for _, tt := range []struct {
-		c  replicaConfig
-		ok bool
-	}{
-		{replicaConfig{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}, true},
-		{replicaConfig{}, false},
-	} {
-		if got, err := tt.c.discover(context.Background(), url); (err == nil) != tt.ok || tt.ok && got.NodeID != "n2" {
-			t.Errorf("%+v: %+v, %v", tt.c, got, err)
-		}
+	withCert := replicaConfig{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}
+	if got, err := withCert.discover(context.Background(), url); err != nil || got.NodeID != "n2" {
+		t.Errorf("with a certificate: got %+v and error %v, want the node n2", got, err)
+	}
+	if got, err := (replicaConfig{}).discover(context.Background(), url); err == nil {
+		t.Errorf("without a certificate: got %+v, want an error", got)
 	}
 	_, err := (replicaConfig{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.keyFile}}).client()
 	if err == nil || !strings.Contains(err.Error(), "/nonexistent") {
-		t.Errorf("without its certificate: %v", err)
+		t.Errorf("with a missing certificate file: got error %v, want one that names the file", err)
 	}
 }
 
 func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) {
 	ca := testcert.New(t, "test")
 	cert, key := ca.Leaf()
-	own, err := tlsFiles{certFile: cert, keyFile: key}.loadConfig()
+	serverTLS, err := tlsFiles{certFile: cert, keyFile: key}.loadConfig()
 	if err != nil {
 		t.Fatal(err)
 	}
-	there := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `{"node_id":"n2"}`)
 	}))
-	there.TLS = own
-	there.Config.ErrorLog = log.New(io.Discard, "", 0)
-	there.StartTLS()
-	defer there.Close()
-	strict, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
-	plain := startFakeReplica(t, 200, nil).URL
-	for _, tt := range []struct {
-		what, url string
-		c         replicaConfig
-		has       string // in the error; "" for none
-	}{
-		{"join-ca", there.URL, replicaConfig{JoinCA: ca.File}, ""},
-		{"no CA", there.URL, replicaConfig{}, "--join-ca"},
-		{"another CA", there.URL, replicaConfig{JoinCA: files.caFile}, "--join-ca"},
-		{"client certificate", strict, replicaConfig{JoinCA: files.caFile}, "--tls-cert"},
-		{"http for https", strings.Replace(there.URL, "https", "http", 1), replicaConfig{}, "https://"},
-		{"https for http", strings.Replace(plain, "http", "https", 1), replicaConfig{}, "http://"},
+	server.TLS = serverTLS
+	server.Config.ErrorLog = log.New(io.Discard, "", 0)
+	server.StartTLS()
+	defer server.Close()
+	mutualTLSURL, otherFiles := startMutualTLSServer(t, `{"node_id":"n2"}`)
+	plainURL := startFakeReplica(t, 200, nil).URL
+
+	if _, err := (replicaConfig{JoinCA: ca.File}).discover(context.Background(), server.URL); err != nil {
+		t.Errorf("with the server's CA: %v", err)
+	}
+	for _, tt := range []struct{ name, url, joinCA, wantError string }{
+		{name: "no CA", url: server.URL, wantError: "--join-ca"},
+		{name: "another CA", url: server.URL, joinCA: otherFiles.caFile, wantError: "--join-ca"},
+		{name: "no client certificate", url: mutualTLSURL, joinCA: otherFiles.caFile, wantError: "--tls-cert"},
+		{name: "http for https", url: strings.Replace(server.URL, "https", "http", 1), wantError: "https://"},
+		{name: "https for http", url: strings.Replace(plainURL, "http", "https", 1), wantError: "http://"},
 	} {
-		_, err := tt.c.discover(context.Background(), tt.url)
-		if tt.has == "" && err != nil || tt.has != "" && (err == nil || !strings.Contains(err.Error(), tt.has)) {
-			t.Errorf("%s: %v, want %q", tt.what, err, tt.has)
+		_, err := replicaConfig{JoinCA: tt.joinCA}.discover(context.Background(), tt.url)
+		if err == nil || !strings.Contains(err.Error(), tt.wantError) {
+			t.Errorf("%s: got error %v, want %q", tt.name, err, tt.wantError)
 		}
 	}
 	if _, err := (replicaConfig{JoinCA: key}).client(); err == nil || !strings.Contains(err.Error(), "no certificate") {
@@ -184,9 +184,12 @@ func TestAlive_FindsTheReplicaOnAnyPortAndWithTLS(t *testing.T) {
 			if code, out, errs := kvctrld("alive"); code != 0 {
 				t.Errorf("a replica that answers: exit code %d, %s%s", code, out, errs)
 			}
-			if code, _, errs := kvctrld("alive", r.URL+"/readyz"); code != exitFailed ||
-				!secure && !strings.Contains(errs, "503") {
-				t.Errorf("not ready: exit code %d, %s", code, errs)
+			code, _, errs := kvctrld("alive", r.URL+"/readyz")
+			if code != exitFailed {
+				t.Errorf("a replica that is not ready: exit code %d, %s", code, errs)
+			}
+			if !secure && !strings.Contains(errs, "503") {
+				t.Errorf("a replica that is not ready: got %q, want the status 503", errs)
 			}
 			r.Close()
 			if code, _, _ := kvctrld("alive"); code != exitFailed {

@@ -130,7 +130,9 @@ func listenThroughSystemd(o *relay.Options) (notifyReady func(), err error) {
 
 // relayExit wraps an error of the relay with the exit code that a replica would use.
 func relayExit(err error) error {
-	if errors.As(err, new(*dirlock.HeldError)) || errors.Is(err, os.ErrPermission) && !app.CannotListen(err) {
+	isLocked := errors.As(err, new(*dirlock.HeldError))
+	isDenied := errors.Is(err, os.ErrPermission) && !app.CannotListen(err)
+	if isLocked || isDenied {
 		return &exitError{code: exitDataDir, err: err}
 	}
 	return withExitCode(err)

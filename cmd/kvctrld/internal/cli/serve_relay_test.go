@@ -19,23 +19,30 @@ func TestRelay_SaysWhatIsWrong(t *testing.T) {
 	defer func() { _ = lock.Release() }()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	for text, c := range map[string]struct {
-		args []string
-		code int
+	for _, tt := range []struct {
+		args     []string
+		wantCode int
+		wantText string
 	}{
-		"missing --coordinator": {nil, exitConfig},
-		`"ftp://a", want a URL`: {[]string{"--coordinator", "ftp://a"}, exitConfig},
-		`address "9300": want host:port`: {[]string{"--coordinator", "127.0.0.1:1", "--listen", "9300"},
-			exitConfig},
-		"in use by process": {[]string{"--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0",
-			"--data-dir", held}, exitDataDir},
-		"log-level is \"loud\"": {[]string{"--coordinator", "127.0.0.1:1", "--log-level", "loud"},
-			exitConfig},
+		{wantCode: exitConfig, wantText: "missing --coordinator"},
+		{args: []string{"--coordinator", "ftp://a"}, wantCode: exitConfig, wantText: `"ftp://a", want a URL`},
+		{
+			args:     []string{"--coordinator", "127.0.0.1:1", "--listen", "9300"},
+			wantCode: exitConfig, wantText: `address "9300": want host:port`,
+		},
+		{
+			args:     []string{"--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", held},
+			wantCode: exitDataDir, wantText: "in use by process",
+		},
+		{
+			args:     []string{"--coordinator", "127.0.0.1:1", "--log-level", "loud"},
+			wantCode: exitConfig, wantText: `log-level is "loud"`,
+		},
 	} {
 		var stderr bytes.Buffer
-		code := runCommandLine(ctx, append([]string{"relay"}, c.args...), &stderr, &stderr)
-		if code != c.code || !strings.Contains(stderr.String(), text) {
-			t.Errorf("%q: exit code %d, want %d with %q\n%s", c.args, code, c.code, text, stderr.String())
+		code := runCommandLine(ctx, append([]string{"relay"}, tt.args...), &stderr, &stderr)
+		if code != tt.wantCode || !strings.Contains(stderr.String(), tt.wantText) {
+			t.Errorf("%q: exit code %d, want %d with %q\n%s", tt.args, code, tt.wantCode, tt.wantText, stderr.String())
 		}
 	}
 }
