@@ -73,8 +73,8 @@ func (o *Options) Validate() error {
 	check(o.RouterRestartInterval >= 0, "--router-restart-every must not be negative")
 	check(o.WarmUp >= 0, "--warm-up must not be negative")
 	checkSpeed := func(flag string, speed float64) {
-		check(speed == 0 || speed >= 1 && !math.IsInf(speed, 0),
-			"%s is %v, want at least 1 token per second", flag, speed)
+		isValid := speed >= 1 && !math.IsInf(speed, 0)
+		check(speed == 0 || isValid, "%s is %v, want at least 1 token per second", flag, speed)
 	}
 	checkSpeed("--compute", o.PrefillSpeed)
 	checkSpeed("--l2-speed", o.L2Speed)
@@ -160,7 +160,9 @@ func (c Capacity) l2() int64 { return max(c.L2Bytes, c.L2Tokens) }
 
 func (c Capacity) times(factor float64) Capacity {
 	scale := func(n int64) int64 { return int64(math.Ceil(float64(n) * factor)) }
-	return Capacity{scale(c.Bytes), scale(c.Tokens), scale(c.L2Bytes), scale(c.L2Tokens)}
+	return Capacity{
+		Bytes: scale(c.Bytes), Tokens: scale(c.Tokens), L2Bytes: scale(c.L2Bytes), L2Tokens: scale(c.L2Tokens),
+	}
 }
 
 // Variation has the results with another setup.
@@ -191,19 +193,34 @@ type runKey struct {
 	capacity Capacity
 }
 
+// newReport returns a report that describes the traffic and the fleet, and has no results yet.
+func newReport(t *trace.Trace, o Options) *Report {
+	return &Report{
+		Requests:        len(t.Requests),
+		Tokens:          t.Tokens(),
+		Models:          len(t.Models),
+		DurationSeconds: t.Duration().Seconds(),
+		Conversations:   t.Conversations(),
+		Servers:         cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
+		Setup: Setup{
+			Routers: o.Routers, RouterRestartSeconds: o.RouterRestartInterval.Seconds(), P2P: o.P2P, Rollout: o.Rollout,
+		},
+		Capacity: Capacity{
+			Bytes: o.CapacityBytes, Tokens: o.CapacityTokens, L2Bytes: o.L2Bytes, L2Tokens: o.L2Tokens,
+		},
+		SharedL2:      o.SharedL2,
+		WarmUpSeconds: o.WarmUp.Seconds(),
+		Policies: []routing.Policy{
+			routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory, routing.KVCtrl, routing.Unlimited,
+		},
+		LoadImbalance: ByPolicy{},
+		Notes:         append([]string{}, t.Notes...),
+	}
+}
+
 // New plans an estimate. It returns an error if the options do not fit the trace.
 func New(t *trace.Trace, o Options) (*Estimate, error) {
-	report := &Report{
-		Requests: len(t.Requests), Tokens: t.Tokens(), Models: len(t.Models), DurationSeconds: t.Duration().Seconds(),
-		Conversations: t.Conversations(),
-		Servers:       cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
-		Setup:         Setup{o.Routers, o.RouterRestartInterval.Seconds(), o.P2P, o.Rollout},
-		Capacity:      Capacity{o.CapacityBytes, o.CapacityTokens, o.L2Bytes, o.L2Tokens},
-		SharedL2:      o.SharedL2, WarmUpSeconds: o.WarmUp.Seconds(),
-		Policies: []routing.Policy{routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory, routing.KVCtrl,
-			routing.Unlimited},
-		LoadImbalance: ByPolicy{}, Notes: append([]string{}, t.Notes...),
-	}
+	report := newReport(t, o)
 	if o.WarmUp > t.Duration() {
 		return nil, fmt.Errorf("--warm-up is %s, but the traffic ends after %s",
 			o.WarmUp, Seconds(report.DurationSeconds))
@@ -236,17 +253,23 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 		},
 	}
 
+	e.planRuns()
+	return e, nil
+}
+
+// planRuns adds the runs for the configured setup, for its variations, and for the other cache sizes.
+func (e *Estimate) planRuns() {
+	report := e.report
 	report.Figures = e.plan(report.Setup, report.Capacity)
 	e.add(newRunKey(routing.KVAware, report.Setup, report.Capacity), report.Figures)
 	e.add(newRunKey(routing.CacheAware, report.Setup, report.Capacity), report.Figures)
-	for _, setup := range report.variations(t.Duration()) {
+	for _, setup := range report.variations(e.trace.Duration()) {
 		report.Variations = append(report.Variations, Variation{setup, e.plan(setup, report.Capacity)})
 	}
 	for _, factor := range curveFactors {
 		capacity := report.Capacity.times(factor)
 		report.Curve = append(report.Curve, CurvePoint{capacity, e.plan(report.Setup, capacity)})
 	}
-	return e, nil
 }
 
 func (r *Report) notef(format string, args ...any) {
@@ -315,19 +338,23 @@ func (r *Report) cacheSize(t *trace.Trace, o Options) (routing.CacheSize, error)
 // prefillSpeed returns a speed at which the fleet keeps up with its usual traffic, as the real fleet must have done: it
 // would be busy half of the time without any cache. The median of short periods is not misled by idle hours.
 func prefillSpeed(t *trace.Trace, servers int) float64 {
-	var rates []float64
-	for period := range slices.Chunk(t.Requests, 32*servers) {
-		if len(period) < 32*servers && len(rates) > 0 {
-			break
+	const requestsPerServer = 32 // in one period
+	periodLength := requestsPerServer * servers
+	var rates []float64 // in tokens per second
+	for period := range slices.Chunk(t.Requests, periodLength) {
+		if len(period) < periodLength && len(rates) > 0 {
+			break // An incomplete period counts only if there is no other.
 		}
 		var tokens float64
 		for _, request := range period {
 			tokens += float64(request.Length)
 		}
-		rates = append(rates, tokens/max(period[len(period)-1].Arrival-period[0].Arrival, time.Millisecond).Seconds())
+		elapsed := max(period[len(period)-1].Arrival-period[0].Arrival, time.Millisecond)
+		rates = append(rates, tokens/elapsed.Seconds())
 	}
 	slices.Sort(rates)
-	return max(MinPrefillSpeed, math.Round(2*rates[len(rates)/2]/float64(servers)))
+	median := rates[len(rates)/2]
+	return max(MinPrefillSpeed, math.Round(2*median/float64(servers)))
 }
 
 // variations returns the setups that differ from the configured one in a single respect. The last one switches P2P.
@@ -349,7 +376,8 @@ func (r *Report) variations(duration time.Duration) (setups []Setup) {
 		vary(func(s *Setup) { s.RouterRestartSeconds = restartInterval.Seconds() })
 	}
 	// Without a local L2, a rollout leaves nothing that kvctrl could know of.
-	if r.Rollout || r.Capacity.l2() > 0 && !r.SharedL2 {
+	hasLocalL2 := r.Capacity.l2() > 0 && !r.SharedL2
+	if r.Rollout || hasLocalL2 {
 		vary(func(s *Setup) { s.Rollout = !s.Rollout })
 	}
 	vary(func(s *Setup) { s.P2P = !s.P2P })
@@ -372,11 +400,13 @@ func (e *Estimate) add(key runKey, figures Figures) {
 	e.runs[key] = append(e.runs[key], figures)
 }
 
+// newRunKey returns the key of a run. It clears the fields that do not affect the policy.
 func newRunKey(policy routing.Policy, setup Setup, capacity Capacity) runKey {
 	switch policy {
 	case routing.Unlimited:
 		return runKey{policy: policy}
 	case routing.RouterHistory, routing.KVAware, routing.CacheAware:
+		// Every field may affect these policies.
 	case routing.KVCtrl:
 		setup.Routers = 0
 	case routing.RoundRobin:

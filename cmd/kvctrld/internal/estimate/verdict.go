@@ -49,26 +49,30 @@ func (o outcome) isFasterThan(other outcome) bool {
 
 // beats reports whether o has clearly shorter waits, or else clearly less prefill work without clearly longer waits.
 func (o outcome) beats(other outcome) bool {
-	return o.isFasterThan(other) || o.saving(other) >= minSaving && !other.isFasterThan(o)
+	if o.isFasterThan(other) {
+		return true
+	}
+	return o.saving(other) >= minSaving && !other.isFasterThan(o)
 }
 
 func (o outcome) String() string {
 	return fmt.Sprintf("a hit rate of %s and a p90 wait of %s", Percent(o.hitRate), Seconds(o.wait))
 }
 
-// baseline returns the policy that kvctrl has to beat: one that it does not beat, or else the one with more hits.
+// baseline returns the policy that kvctrl is compared with: the stronger of Observed and RouterHistory. If kvctrl beats
+// only one of them, the other is the stronger. Otherwise, the hit rate decides.
 func (r *Report) baseline() routing.Policy {
 	if !r.isLoggedFleet || r.Rollout {
-		return routing.RouterHistory
+		return routing.RouterHistory // Observed is not comparable.
 	}
 	ours := r.of(routing.KVCtrl)
 	observed := r.of(routing.Observed)
 	history := r.of(routing.RouterHistory)
-	isStronger := observed.hitRate >= history.hitRate
+	observedIsStronger := observed.hitRate >= history.hitRate
 	if ours.beats(observed) != ours.beats(history) {
-		isStronger = ours.beats(history)
+		observedIsStronger = !ours.beats(observed)
 	}
-	if isStronger {
+	if observedIsStronger {
 		return routing.Observed
 	}
 	return routing.RouterHistory
@@ -78,8 +82,10 @@ func (r *Report) baseline() routing.Policy {
 // routing.
 func (r *Report) improvesVLLMRouter() bool {
 	ours := r.of(routing.KVAware)
-	return r.FitsVLLMRouter() && ours.beats(r.of(routing.CacheAware)) &&
-		(!r.isLoggedFleet || ours.beats(r.of(routing.Observed)))
+	if !r.FitsVLLMRouter() || !ours.beats(r.of(routing.CacheAware)) {
+		return false
+	}
+	return !r.isLoggedFleet || ours.beats(r.of(routing.Observed))
 }
 
 // sentences collects the text of a verdict.
@@ -147,6 +153,7 @@ func (r *Report) describeGain(text *sentences, theirs outcome, baseline string) 
 	const affinityReaches = "If your clients send session IDs, session affinity reaches"
 	switch affinity := r.of(routing.SessionAffinity); {
 	case ours.saving(affinity) >= 2*minSaving:
+		// Session affinity is too far behind to mention.
 	case ours.isFasterThan(affinity):
 		text.addf("%s %s without kvctrl, but it ignores load: its p90 wait is %s.",
 			affinityReaches, Percent(affinity.hitRate), Seconds(affinity.wait))

@@ -92,6 +92,8 @@ func TestJudge_WeighsPrefillWorkAndWaits(t *testing.T) {
 	}
 }
 
+// kvctrl is no better than RouterHistory here, but with vllm-router it cuts the wait from 7 s (CacheAware) to 3 s
+// (KVAware). That is an improvement only if the logged routing is slow, too.
 func TestJudge_ComparesThePoliciesOfVLLMRouter(t *testing.T) {
 	for observedWait, improves := range map[float64]bool{9: true, 3: false} {
 		figures := Figures{
@@ -109,7 +111,8 @@ func TestJudge_ComparesThePoliciesOfVLLMRouter(t *testing.T) {
 			Curve: []CurvePoint{{Figures: figures}}, isLoggedFleet: true,
 		}
 		got := report.judge()
-		if got.Improves != improves || improves != strings.HasPrefix(got.Text, "With vllm-router, kvctrl would") {
+		recommendsKVCtrl := strings.HasPrefix(got.Text, "With vllm-router, kvctrl would")
+		if got.Improves != improves || recommendsKVCtrl != improves {
 			t.Errorf("observed wait of %v s: got %+v, want improves=%t", observedWait, got, improves)
 		}
 	}
