@@ -31,8 +31,8 @@ type replica struct {
 	*httptest.Server
 	fleet       *Fleet
 	mu          sync.Mutex
-	jobs        []string
-	polls       int
+	jobs        []string // such as "drain s0"
+	polls       int      // of the latest job's status
 	interrupted bool
 }
 
@@ -60,12 +60,19 @@ func newReplica(t *testing.T) *replica {
 		defer r.mu.Unlock()
 		fmt.Fprint(w, `{"event_id": "e/1"}`)
 		r.polls = 0
-		if n := len(r.jobs); n > 0 && r.jobs[n-1] == kind+" "+id {
-			return
+		job := kind + " " + id
+		if n := len(r.jobs); n > 0 && r.jobs[n-1] == job {
+			return // The client repeats an interrupted job.
 		}
-		r.jobs = append(r.jobs, kind+" "+id)
+		r.jobs = append(r.jobs, job)
+		// A warm-up fills the named server, and a drain fills all others.
 		for i := range r.fleet.servers {
-			if s := r.fleet.simulated.Server(i); (s.ID() == id) == (kind == "warm") {
+			s := r.fleet.simulated.Server(i)
+			receivesChunks := s.ID() != id
+			if kind == "warm" {
+				receivesChunks = s.ID() == id
+			}
+			if receivesChunks {
 				r.load(t, req.Context(), s)
 			}
 		}
@@ -78,7 +85,7 @@ func newReplica(t *testing.T) *replica {
 			fmt.Fprint(w, `{"status": "interrupted"}`)
 			return
 		}
-		status := "done"
+		status := "done" // from the third poll on
 		r.polls++
 		if r.polls < 3 || req.PathValue("id") != "e/1" {
 			status = "running"
@@ -116,15 +123,19 @@ func (r *replica) load(t *testing.T, ctx context.Context, s *simserver.Server) {
 
 // At its restart, the first server has two of the four prompts. The second server then has all four.
 func TestRollingRestart_LosesACacheUnlessTheServerIsDrained(t *testing.T) {
-	const n = 60
+	const (
+		n             = 60    // requests
+		firstUses     = 4     // Each prompt misses once in any case.
+		lostByRestart = 2 + 4 // prompts of the first and of the second server
+	)
 	for _, c := range []struct {
 		drain, warm bool
 		hitPrompts  int
 		jobs        string
 	}{
-		{false, false, n - 4 - 2 - 4, "[]"},
-		{true, false, n - 4, "[drain s0 drain s1]"},
-		{true, true, n - 4, "[drain s0 warm s0 drain s1 warm s1]"},
+		{hitPrompts: n - firstUses - lostByRestart, jobs: "[]"},
+		{drain: true, hitPrompts: n - firstUses, jobs: "[drain s0 drain s1]"},
+		{drain: true, warm: true, hitPrompts: n - firstUses, jobs: "[drain s0 warm s0 drain s1 warm s1]"},
 	} {
 		coordinator := newReplica(t)
 		clock := NewClock(1000)
@@ -186,7 +197,8 @@ func TestClock_FollowsTheSpeedAndRewindsForALateReplay(t *testing.T) {
 		c.SetRealTime(true)
 		time.Sleep(10 * time.Second)
 		c.SetRealTime(false)
-		if took := <-ended; took != 6*time.Second+3*time.Second+10*time.Second+2*time.Second {
+		// The first trace minute took 6 s. The second passes as 30 s in 3 s, 10 s in real time, and 20 s in 2 s.
+		if took := <-ended; took != (6+3+10+2)*time.Second {
 			t.Errorf("got %s, want a trace minute of which 10 s pass in real time", took)
 		}
 		late := c.Now().Add(-time.Minute)
