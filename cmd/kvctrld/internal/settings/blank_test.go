@@ -63,10 +63,18 @@ func TestBlank_WarningStatesTheEffect(t *testing.T) {
 			args = append(args, "--config", tempFile(t, tt.yaml))
 		}
 		c, err := Coordinator.Parse(args, strings.Fields(tt.environ))
-		if got := messagesOf(c, err); err != nil || !strings.Contains(got, tt.want) || tt.want == "" && got != "" {
+		if err != nil || !matchesMessages(messagesOf(c, err), tt.want) {
 			t.Errorf("%+v: got error %v and warnings %q", tt, err, c.Warnings)
 		}
 	}
+}
+
+// matchesMessages reports whether messages contains want. If want is empty, it reports whether there are no messages.
+func matchesMessages(messages, want string) bool {
+	if want == "" {
+		return messages == ""
+	}
+	return strings.Contains(messages, want)
 }
 
 func TestConfigFile_NamesCharactersThatLookLikeSpaces(t *testing.T) {
@@ -94,7 +102,7 @@ func TestConfigFile_NamesCharactersThatLookLikeSpaces(t *testing.T) {
 		"\ufeffport: 1\n# a\u00a0comment\nhost: a": "",
 	} {
 		got := messagesOf(load(t, sources{flags: []string{"--config", tempFile(t, content)}}))
-		if !strings.Contains(got, want) || want == "" && got != "" {
+		if !matchesMessages(got, want) {
 			t.Errorf("%q: got %q, want %q", content, got, want)
 		}
 	}

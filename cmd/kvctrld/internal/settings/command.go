@@ -20,7 +20,7 @@ type Command struct {
 	variablePrefixes    []string // prefixes of environment variables, in order of increasing precedence
 	configFileVariables []string // variables that name the config file, in order of decreasing precedence
 
-	// The fields below are set by bind.
+	// The fields below are set by Bind.
 	Groups      []Group            // the groups that the command accepts
 	Options     []*Option          // the options of all those groups
 	finishers   []func(*loadState) // Group.finish of the whole table
@@ -99,7 +99,9 @@ func (sc Command) flagsWithPrefix(prefix string) []string {
 func (sc Command) FindOption(key string) *Option {
 	key = dashed(key)
 	for _, o := range sc.Options {
-		if key == o.Name || key != "" && len(key) == len(o.LMCacheKey) && key == dashed(o.LMCacheKey) {
+		// Comparing the lengths first avoids most calls of dashed.
+		isLMCacheKey := key != "" && len(key) == len(o.LMCacheKey) && key == dashed(o.LMCacheKey)
+		if key == o.Name || isLMCacheKey {
 			return o
 		}
 	}

@@ -42,26 +42,27 @@ func (s *loadState) reportConflicts(o *Option) {
 	if len(all) == 0 {
 		return
 	}
-	last := all[len(all)-1]
+	overridden, last := all[:len(all)-1], all[len(all)-1]
 	report := s.warnf
 	deletes := slices.Contains(lmcacheDeletingSettings, o.Name)
 	if slices.Contains(deletingSettings, o.Name) {
 		report = s.errorf
 		deletes = true
 	}
-	for _, earlier := range all[:len(all)-1] {
+	for _, earlier := range overridden {
 		if earlier.layer == last.layer && !slices.Equal(earlier.items(), last.items()) {
 			report("%s%s is also set to another value in %s; remove one of them", last.source, o.Name, earlier.where())
 		}
 	}
 	if deletes && o.kind != "[]string" {
 		final := last.texts[len(last.texts)-1]
-		if i := slices.IndexFunc(last.texts, func(text string) bool { return !o.isSame(text, final) }); i >= 0 {
+		differsFromFinal := func(text string) bool { return !o.isSame(text, final) }
+		if i := slices.IndexFunc(last.texts, differsFromFinal); i >= 0 {
 			report("%s%s is given more than once, as %q and %q", last.source, o.Name, last.texts[i], final)
 		}
 	}
 	if o.Name == "l2-limit" {
-		s.reportHiddenLimits(all[:len(all)-1], last)
+		s.reportHiddenLimits(overridden, last)
 	}
 }
 
@@ -80,33 +81,36 @@ var (
 	commentAfterValue = regexp.MustCompile(`(?m)^[^#\r\n]*[^#\s][\t\p{Zs}]+(#[^\r\n]*)`)
 )
 
+// limitedPools returns the names of the pools that have their own limit in text, in lowercase.
+func limitedPools(text string) []string {
+	var names []string
+	for _, match := range namedLimit.FindAllStringSubmatch(strings.ToLower(text), -1) {
+		names = append(names, match[1])
+	}
+	return names
+}
+
 // reportHiddenLimits reports the limits of particular pools that the effective value of l2-limit has lost. Those pools
 // would get the general limit, which is often far lower.
 func (s *loadState) reportHiddenLimits(overridden []assignment, effective assignment) {
-	names := func(text string) []string {
-		var names []string
-		for _, match := range namedLimit.FindAllStringSubmatch(strings.ToLower(text), -1) {
-			names = append(names, match[1])
-		}
-		return names
-	}
-	kept := names(strings.Join(effective.items(), " "))
-	lost := func(text string) []string {
-		return slices.DeleteFunc(names(text), func(name string) bool { return slices.Contains(kept, name) })
+	kept := limitedPools(strings.Join(effective.items(), " "))
+	lostPools := func(text string) []string {
+		return slices.DeleteFunc(limitedPools(text), func(name string) bool { return slices.Contains(kept, name) })
 	}
 	for _, match := range commentAfterValue.FindAllStringSubmatch(strings.Join(effective.texts, "\n"), -1) {
-		if len(lost(match[1])) > 0 {
+		if comment := match[1]; len(lostPools(comment)) > 0 {
 			s.errorf("%sl2-limit has a limit inside the comment %q: move the comment to its own line",
-				effective.source, match[1])
+				effective.source, comment)
 		}
 	}
 	if len(effective.items()) == 0 {
 		return // No pool has a limit, and the blank value has its own warning.
 	}
 	for _, earlier := range overridden {
-		if names := lost(strings.Join(earlier.items(), " ")); earlier.layer != effective.layer && len(names) > 0 {
+		lost := lostPools(strings.Join(earlier.items(), " "))
+		if earlier.layer != effective.layer && len(lost) > 0 {
 			s.warnf("%sl2-limit replaces the whole list from %s, including its limit for %s",
-				effective.source, earlier.where(), strings.Join(names, ", "))
+				effective.source, earlier.where(), strings.Join(lost, ", "))
 		}
 	}
 }

@@ -66,8 +66,11 @@ func TestConflicts_AreReported(t *testing.T) {
 		if (err != nil) != (tt.wantError != "") || !strings.Contains(fmt.Sprint(err), tt.wantError) {
 			t.Errorf("%+v: got error %v", tt, err)
 		}
+		if err != nil {
+			continue
+		}
 		warnings := strings.Join(got.Warnings, "\n")
-		if err == nil && ((warnings != "") != (tt.wantWarning != "") || !strings.Contains(warnings, tt.wantWarning)) {
+		if (warnings != "") != (tt.wantWarning != "") || !strings.Contains(warnings, tt.wantWarning) {
 			t.Errorf("%+v: got warnings %q", tt, warnings)
 		}
 	}

@@ -59,7 +59,8 @@ func engineSettings(c *Config) Group {
 				"all replicas"),
 	}, finish: func(s *loadState) {
 		if !c.InProcess {
-			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {
+			setsLegacyPort := s.isSet("monitor-port") && legacyPort != 0
+			if s.isSet("monitor-ports") || setsLegacyPort {
 				s.warnf("monitor-ports and monitor-port have no effect, because in-process is false")
 			}
 			return

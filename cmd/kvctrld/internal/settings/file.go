@@ -85,7 +85,7 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 	var document yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
 	switch err := decoder.Decode(&document); {
-	case err == io.EOF:
+	case err == io.EOF: // The file has no document.
 	case err != nil: // yamlfile recognizes the usual causes, such as a tab or another encoding.
 		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.CheckSyntax(content), err))
 		return
@@ -105,16 +105,7 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 		}
 	}
 
-	lineOfKey := map[string]int{}
-	isFolded := map[string]bool{}
-	for _, mapping := range document.Content {
-		for i := 0; i < len(mapping.Content); i += 2 {
-			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line
-			if i+1 < len(mapping.Content) {
-				isFolded[mapping.Content[i].Value] = mapping.Content[i+1].Style&yaml.FoldedStyle != 0
-			}
-		}
-	}
+	lineOfKey, isFolded := describeKeys(&document)
 	for _, key := range sortedKeys(byKey) {
 		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
 		source := fmt.Sprintf("%s:%d: ", path, line)
@@ -134,6 +125,24 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 		}
 		sc.set(s, key, []string{text}, source)
 	}
+}
+
+// describeKeys returns the line of each top-level key in a YAML document, and whether its value is a folded block,
+// which starts with >.
+func describeKeys(document *yaml.Node) (lineOfKey map[string]int, isFolded map[string]bool) {
+	lineOfKey = map[string]int{}
+	isFolded = map[string]bool{}
+	for _, mapping := range document.Content {
+		nodes := mapping.Content // Keys and values alternate.
+		for i := 0; i < len(nodes); i += 2 {
+			key := nodes[i]
+			lineOfKey[key.Value] = key.Line
+			if i+1 < len(nodes) {
+				isFolded[key.Value] = nodes[i+1].Style&yaml.FoldedStyle != 0
+			}
+		}
+	}
+	return lineOfKey, isFolded
 }
 
 // yamlToFlagText converts a YAML value to the text that the flag would have. separator joins the items of a list.

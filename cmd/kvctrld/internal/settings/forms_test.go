@@ -270,10 +270,18 @@ func TestConfig_WarnsAboutALoopbackPeerAddressWithRemotePeers(t *testing.T) {
 // LMCache's workers never set ZMQ_IPV6, so they cannot reach an IPv6 address. A --join address without a port is rarely
 // that of a replica.
 func TestConfig_WarnsAboutSuspiciousAddressesAndPaths(t *testing.T) {
-	for flag, wantWarning := range map[string]bool{"--host=fd00::1": true, "--advertise-host=[fd00::1]:18082": true,
-		"--host=::": false, "--advertise-host=kv:18082": false,
-		"--data-dir=~/kv": true, "--data-dir=$HOME/kv": true, "--data-dir=file:///kv": true, "--data-dir=/kv~1": false,
-		"--join=10.0.0.1": true, "--join=10.0.0.1:9000": false} {
+	for flag, wantWarning := range map[string]bool{
+		"--host=fd00::1":                   true,
+		"--host=::":                        false,
+		"--advertise-host=[fd00::1]:18082": true,
+		"--advertise-host=kv:18082":        false,
+		"--data-dir=~/kv":                  true,
+		"--data-dir=$HOME/kv":              true,
+		"--data-dir=file:///kv":            true,
+		"--data-dir=/kv~1":                 false,
+		"--join=10.0.0.1":                  true,
+		"--join=10.0.0.1:9000":             false,
+	} {
 		c := mustLoad(t, sources{flags: []string{"--peer-addr=10.0.0.2:9400", flag}})
 		if (len(c.Warnings) == 1) != wantWarning {
 			t.Errorf("%s: got warnings %q, want one warning: %t", flag, c.Warnings, wantWarning)

@@ -88,12 +88,15 @@ func loadL2Policy(s *loadState, mp *plane.Coordinator, policy l2policy.Policy, l
 func checkL2Exceptions(s *loadState, limits map[string]int64) {
 	general, hasGeneral := limits[l2policy.AnyAdapter]
 	for _, adapter := range slices.Sorted(maps.Keys(limits)) {
-		isKnown := adapter == l2policy.AnyAdapter || l2policy.NamesPools(adapter) || l2type.IsKnown(adapter)
-		if limit := limits[adapter]; hasGeneral && !isKnown && (limit > general || limit == l2policy.Declared) {
+		if adapter == l2policy.AnyAdapter || l2policy.NamesPools(adapter) || l2type.IsKnown(adapter) {
+			continue
+		}
+		mayBeHigher := limits[adapter] > general || limits[adapter] == l2policy.Declared
+		if hasGeneral && mayBeHigher {
 			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp, "+
 				"or a pool such as mp-1/fs. If the name is right, give each adapter its own limit instead of a "+
 				"general one", adapter)
-		} else if !isKnown {
+		} else {
 			s.warnf("l2-limit names the unknown adapter %q, so it may limit nothing; for one server's disk, write "+
 				"its pool, such as %s/fs", adapter, adapter)
 		}

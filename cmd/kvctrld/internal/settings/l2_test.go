@@ -76,6 +76,7 @@ func TestL2Policy_AcceptsUnknownAdaptersWhereATypoIsHarmless(t *testing.T) {
 
 func TestL2MaxIdle_RejectsAmbiguousValuesFromEverySource(t *testing.T) {
 	const noUnit, months = "has no unit", "months or minutes"
+	// An empty message means that the value is valid.
 	for value, want := range map[string]string{
 		"7": noUnit, "180": noUnit, "180.0": noUnit, `"180"`: noUnit, "2_592_000": noUnit,
 		"1M": months, "3M": months, "3 M": months, "'6M'": months, "2M15d": months,
@@ -92,7 +93,7 @@ func TestL2MaxIdle_RejectsAmbiguousValuesFromEverySource(t *testing.T) {
 			{args: []string{"--config", path}},
 		} {
 			_, err := loadCoordinator(t, c.environ, c.args...)
-			if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			if !matchesError(err, want) {
 				t.Errorf("%s from %q: got error %v, want %q", value, c, err, want)
 			}
 		}

@@ -238,7 +238,10 @@ var serviceLinkSuffix = regexp.MustCompile(
 // The names start with the name of the Service, such as lmcache-controller or kvctrl-peers. NAME_PORT is a service
 // link only if its value is a URL.
 func isServiceLink(name, value string) bool {
-	return serviceLinkSuffix.MatchString(name) || strings.HasSuffix(name, "_PORT") && strings.Contains(value, "://")
+	if serviceLinkSuffix.MatchString(name) {
+		return true
+	}
+	return strings.HasSuffix(name, "_PORT") && strings.Contains(value, "://")
 }
 
 // environmentWarnings returns warnings about misspelled variables and about secrets that include a comment.

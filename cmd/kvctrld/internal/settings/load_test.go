@@ -91,7 +91,7 @@ func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := load(t, sources{flags: []string{"--config", file}})
-		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		if !matchesError(err, want) {
 			t.Errorf("%q: got error %v, want %q", text, err, want)
 		}
 	}
@@ -100,15 +100,26 @@ func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
 func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
 	// An empty result means that the address is rejected.
 	for typed, want := range map[string]string{
-		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
-		"k1, k2:9093":      "k1:9092 k2:9093",
-		`["k1:9092","k2"]`: "k1:9092 k2:9092", "PLAINTEXT://[fd00::1]:9092": "[fd00::1]:9092",
-		"SSL://k1:9093": "", "SASL_PLAINTEXT://k1:9092": "", "k1:9092;k2:9092": "", "http://k1:9092": "",
-		"k1:kafka9": "", "k1:9092/": "",
+		"k1:9092": "k1:9092",
+		"PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
+		"k1, k2:9093":                "k1:9092 k2:9093",
+		`["k1:9092","k2"]`:           "k1:9092 k2:9092",
+		"PLAINTEXT://[fd00::1]:9092": "[fd00::1]:9092",
+
+		"SSL://k1:9093":            "",
+		"SASL_PLAINTEXT://k1:9092": "",
+		"k1:9092;k2:9092":          "",
+		"http://k1:9092":           "",
+		"k1:kafka9":                "",
+		"k1:9092/":                 "",
 	} {
 		c, err := loadCoordinator(t, nil, "--event-transport", "kafka", "--kafka-bootstrap-servers", typed)
 		got := strings.Join(c.Coordinator.Kafka.Servers, " ")
-		if (err == nil) != (want != "") || err == nil && got != want {
+		if want == "" {
+			if err == nil {
+				t.Errorf("%s: got %q, want an error", typed, got)
+			}
+		} else if err != nil || got != want {
 			t.Errorf("%s: got %q, %v, want %q", typed, got, err, want)
 		}
 	}

@@ -18,6 +18,14 @@ func loadCoordinator(t *testing.T, environ []string, args ...string) (Config, er
 	return Coordinator.Parse(args, environ)
 }
 
+// matchesError reports whether the message of err contains want. If want is empty, it reports whether err is nil.
+func matchesError(err error, want string) bool {
+	if want == "" {
+		return err == nil
+	}
+	return err != nil && strings.Contains(err.Error(), want)
+}
+
 func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 	plain, err := loadCoordinator(t, nil)
 	if err != nil {
@@ -28,19 +36,19 @@ func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 		c.CheckInterval != 10*time.Second || c.ChunkSize != 0 {
 		t.Errorf("got defaults %+v, want those of LMCache", plain)
 	}
-	line := "--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0 --eviction-check-interval " +
-		"5 --eviction-ratio 0.2 " +
-		"--trigger-watermark 1.0 --chunk-size 256 --hash-algorithm blake3 --blend-probe-stride 1 " +
-		"--checkpoint-interval 60 --timeout-keep-alive 10 " +
-		"--event-transport http --kafka-bootstrap-servers k:9092 --kafka-topic lmcache-cache-events --kafka-group-id " +
-		"lmcache-coordinator --extra-config {}"
-	whole, err := loadCoordinator(t, nil, strings.Fields(line)...)
-	if whole.Coordinator.ChunkSize != 256 { // An explicit chunk size is enforced as the minimum.
-		t.Errorf("got chunk size %d, want 256", whole.Coordinator.ChunkSize)
+	const everyFlag = `--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0
+		--eviction-check-interval 5 --eviction-ratio 0.2 --trigger-watermark 1.0
+		--chunk-size 256 --hash-algorithm blake3 --blend-probe-stride 1
+		--checkpoint-interval 60 --timeout-keep-alive 10
+		--event-transport http --kafka-bootstrap-servers k:9092 --kafka-topic lmcache-cache-events
+		--kafka-group-id lmcache-coordinator --extra-config {}`
+	explicit, err := loadCoordinator(t, nil, strings.Fields(everyFlag)...)
+	if explicit.Coordinator.ChunkSize != 256 { // An explicit chunk size is enforced as the minimum.
+		t.Errorf("got chunk size %d, want 256", explicit.Coordinator.ChunkSize)
 	}
-	whole.Coordinator.ChunkSize = 0
-	if diff := cmp.Diff(plain, whole); err != nil || diff != "" {
-		t.Errorf("%v; with every flag:\n%s", err, diff)
+	explicit.Coordinator.ChunkSize = 0
+	if diff := cmp.Diff(plain, explicit); err != nil || diff != "" {
+		t.Errorf("with every flag: got error %v and this difference from the defaults:\n%s", err, diff)
 	}
 	short, err := loadCoordinator(t, nil, "--inst", "7", "--health", "0")
 	if err != nil || short.Coordinator.Timeout != 7*time.Second || short.Coordinator.CheckInterval != 0 {
@@ -49,14 +57,15 @@ func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 }
 
 func TestCoordinator_RejectsInvalidAndUnsupportedValues(t *testing.T) {
-	there := filepath.Join(t.TempDir(), "empty")
-	if err := os.WriteFile(there, nil, 0o600); err != nil {
+	emptyFile := filepath.Join(t.TempDir(), "empty")
+	if err := os.WriteFile(emptyFile, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	yaml := filepath.Join(t.TempDir(), "settings.yaml")
 	if err := os.WriteFile(yaml, []byte("extra-config:\n  controller_packages: [a]\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	// An empty message means that the arguments are valid.
 	for args, want := range map[string]string{
 		"--event-transport kafka":                       "needs kafka-bootstrap-servers",
 		"--event-transport mqtt":                        "want http or kafka",
@@ -79,11 +88,11 @@ func TestCoordinator_RejectsInvalidAndUnsupportedValues(t *testing.T) {
 		"--port 70000":                                  "0 to 65535",
 		"--host http://a":                               "without scheme or port",
 		"--monitor-port 1":                              "unknown flag",
-		"--api-key-file " + there:                       "a single line",
+		"--api-key-file " + emptyFile:                   "a single line",
 	} {
 		_, err := loadCoordinator(t, nil, strings.Fields(args)...)
-		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
-			t.Errorf("%s: %v, want %q", args, err, want)
+		if !matchesError(err, want) {
+			t.Errorf("%s: got error %v, want %q", args, err, want)
 		}
 	}
 }
@@ -109,10 +118,17 @@ func TestCoordinator_ReadsLMCachesEnvironmentVariables(t *testing.T) {
 		}
 		return path
 	}
-	c, err := loadCoordinator(t, []string{"LMCACHE_HTTP_API_KEY=old", "LMCACHE_API_KEY=third",
+	environ := []string{
+		"LMCACHE_HTTP_API_KEY=old", // LMCACHE_API_KEY takes precedence.
+		"LMCACHE_API_KEY=third",
 		"LMCACHE_HTTP_API_KEY_FILE=" + file("b", "second"),
-		"LMCACHE_LOG_LEVEL=WARNING", "LMCACHE_CONTROLLER_PORT=1", "KVCTRL_INSTANCE_TIMEOUT=9", "KVCTRL_JOIN=h:9300",
-		"PYTHONHASHSEED=77"}, "--http-api-key-file", file("a", "first\n"))
+		"LMCACHE_LOG_LEVEL=WARNING",
+		"LMCACHE_CONTROLLER_PORT=1",
+		"KVCTRL_INSTANCE_TIMEOUT=9",
+		"KVCTRL_JOIN=h:9300",
+		"PYTHONHASHSEED=77",
+	}
+	c, err := loadCoordinator(t, environ, "--http-api-key-file", file("a", "first\n"))
 	if want := []string{"first", "second", "third"}; err != nil || !slices.Equal(c.Coordinator.Keys, want) {
 		t.Errorf("keys %q, %v, want %q", c.Coordinator.Keys, err, want)
 	}

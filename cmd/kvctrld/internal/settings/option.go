@@ -17,7 +17,7 @@ import (
 // Option is one setting of a server command. Its name is also the flag and the key in the config file. Its environment
 // variable is KVCTRL_ followed by the name in upper case, with underscores.
 //
-// option implements pflag.Value but only records the flag's text. Command.load parses that text like the text of
+// Option implements pflag.Value but only records the flag's text. Command.Load parses that text like the text of
 // any other source, so all sources accept the same syntax and all errors are reported together.
 type Option struct {
 	Name         string

@@ -141,11 +141,11 @@ func TestServeReportsMPSettingsWithoutCoordinatorPort(t *testing.T) {
 		{args: "--coordinator-port 9300 --instance-timeout 5 --api-key-file " + key},
 	} {
 		c, err := Serve.Parse(strings.Fields(tt.args), nil)
-		if (err != nil) != (tt.wantError != "") || err != nil && !strings.Contains(err.Error(), tt.wantError) {
+		if !matchesError(err, tt.wantError) {
 			t.Errorf("%s: got error %v, want %q", tt.args, err, tt.wantError)
 		}
 		got := strings.Join(c.Warnings, "\n")
-		if err == nil && ((got != "") != (tt.wantWarning != "") || !strings.Contains(got, tt.wantWarning)) {
+		if err == nil && !matchesMessages(got, tt.wantWarning) {
 			t.Errorf("%s: got warnings %q, want %q", tt.args, got, tt.wantWarning)
 		}
 	}
