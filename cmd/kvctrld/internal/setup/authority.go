@@ -55,13 +55,27 @@ func (s *caState) advance(step string) error {
 		return inputErrorf("no CA rotation is in progress; begin one with --rotate-ca start")
 	case step != next:
 		return inputErrorf("the next step of the CA rotation is --rotate-ca %s", next)
-	case step == stepStart:
-		s.Newest++
-	case step == stepFinish:
-		step = ""
 	}
 	s.Rotation = step
+	switch step {
+	case stepStart:
+		s.Newest++
+	case stepFinish:
+		s.Rotation = ""
+	}
 	return nil
+}
+
+// inUse returns the numbers of the CAs that the machines trust, and of the CA that issues certificates.
+func (s *caState) inUse() (trusted []int, issuer int) {
+	previous := s.Newest - 1
+	switch s.Rotation {
+	case "":
+		return []int{s.Newest}, s.Newest
+	case stepStart:
+		return []int{previous, s.Newest}, previous
+	}
+	return []int{previous, s.Newest}, s.Newest
 }
 
 // authority is the cluster's CA.
@@ -89,23 +103,17 @@ func loadAuthority(t *tree, isNew bool, step string, now time.Time) (*authority,
 			return nil, damaged(t, caStateFile, err)
 		}
 	}
-	before := state.Newest
+	previousNewest := state.Newest
 	if err := state.advance(step); err != nil {
 		return nil, err
 	}
-	trusted := []int{state.Newest}
-	issuer := state.Newest
-	if state.Rotation != "" {
-		trusted = []int{state.Newest - 1, state.Newest}
-	}
-	if state.Rotation == stepStart {
-		issuer--
-	}
+	trusted, issuer := state.inUse()
 	a := new(authority)
 	for _, n := range trusted {
 		name := fmt.Sprintf("private/ca-%d", n)
+		mayCreate := isNew || n > previousNewest
 		pair, err := readKeyPair(t, name)
-		if _, keyErr := t.read(name + ".key"); errors.Is(keyErr, fs.ErrNotExist) && (isNew || n > before) {
+		if _, keyErr := t.read(name + ".key"); errors.Is(keyErr, fs.ErrNotExist) && mayCreate {
 			pair, err = newCA(now)
 			pair.write(t, name)
 		}

@@ -24,14 +24,15 @@ func TestRun_RenewsCertificatesInTheirLastThird(t *testing.T) {
 		cluster             Request
 		months, wantChanged int
 	}{
-		"not yet due":  {threeReplicas, 7, 0},
-		"expiring":     {threeReplicas, 9, 3},
-		"expired":      {threeReplicas, 13, 3},
-		"with HAProxy": {withProxy, 9, 4},
-		"Kubernetes":   {Request{Kubernetes: "llm"}, 9, 1},
+		"not yet due":  {cluster: threeReplicas, months: 7},
+		"expiring":     {cluster: threeReplicas, months: 9, wantChanged: 3},
+		"expired":      {cluster: threeReplicas, months: 13, wantChanged: 3},
+		"with HAProxy": {cluster: withProxy, months: 9, wantChanged: 4},
+		"Kubernetes":   {cluster: Request{Kubernetes: "llm"}, months: 9, wantChanged: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir, later := filepath.Join(testutil.MemoryDir(t), "cluster"), now.AddDate(0, tt.months, 0)
+			dir := filepath.Join(testutil.MemoryDir(t), "cluster")
+			later := now.AddDate(0, tt.months, 0)
 			runAt(t, dir, tt.cluster, now)
 			result := runAt(t, dir, Request{}, later)
 			if len(result.Changed) != tt.wantChanged || (len(result.Warnings) > 0) != (tt.wantChanged > 0) {

@@ -240,8 +240,9 @@ func parseAddress(text string) (string, error) {
 	host = strings.ToLower(strings.TrimSuffix(host, "."))
 	labels := strings.Split(host, ".")
 	isMistypedIP := strings.Trim(labels[len(labels)-1], "0123456789") == ""
-	if isMistypedIP || len(host) > 253 ||
-		slices.ContainsFunc(labels, func(label string) bool { return !labelPattern.MatchString(label) }) {
+	isInvalidLabel := func(label string) bool { return !labelPattern.MatchString(label) }
+	const maxHostNameLength = 253
+	if isMistypedIP || len(host) > maxHostNameLength || slices.ContainsFunc(labels, isInvalidLabel) {
 		return "", fmt.Errorf("%q, want a host name or IP address, such as 10.0.0.1", text)
 	}
 	return host, nil

@@ -43,7 +43,8 @@ func readCluster(t *tree) (c *cluster, isNew bool, err error) {
 		return nil, false, err
 	}
 	if c, err = decodeCluster(bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n"))); err != nil {
-		err = yamlfile.WithLookalikeSpace(text, errors.New(strings.Join(strings.Fields(err.Error()), " ")))
+		oneLine := strings.Join(strings.Fields(err.Error()), " ")
+		err = yamlfile.WithLookalikeSpace(text, errors.New(oneLine))
 		return nil, false, inputErrorf("%s: %w", t.path(clusterFile), cmp.Or(yamlfile.CheckSyntax(text), err))
 	}
 	return c, false, nil
@@ -145,12 +146,12 @@ func (c *cluster) editedSource(encoded []byte) (text []byte, ok bool) {
 // editMapping applies the difference between before and after to a mapping of the file. section is the mapping's key,
 // which is empty at the top level.
 func editMapping(mapping *yaml.Node, before map[string]any, after *yaml.Node, section string) {
-	added := slices.Collect(slices.Chunk(after.Content, 2))
+	// The content of a mapping node alternates between keys and values, so an entry is a slice of two nodes.
+	added := slices.Collect(slices.Chunk(after.Content, 2)) // The loop removes the entries that the file has.
 	var content []*yaml.Node
 	for entry := range slices.Chunk(mapping.Content, 2) {
-		key := entry[0]
-		value := entry[1]
-		name := entry[0].Value
+		key, value := entry[0], entry[1]
+		name := key.Value
 		if section == "settings" {
 			name = settingName(name)
 		}
@@ -160,16 +161,18 @@ func editMapping(mapping *yaml.Node, before map[string]any, after *yaml.Node, se
 			added = slices.Delete(added, i, i+1)
 		}
 		var wantValue any
-		if want.Decode(&wantValue) != nil || !reflect.DeepEqual(before[name], wantValue) {
+		isUnchanged := want.Decode(&wantValue) == nil && reflect.DeepEqual(before[name], wantValue)
+		if !isUnchanged {
 			editValue(key, value, before[name], want)
-			if want.IsZero() && !hasComments(key, value) {
-				continue
-			}
-			if want.IsZero() && section != "" {
-				// Comments on lines of their own may be about something else, so they move to the section's end.
-				mapping.FootComment = joinComments(mapping.FootComment, key.HeadComment, key.FootComment)
-				continue
-			}
+		}
+		isRemoved := !isUnchanged && want.IsZero()
+		if isRemoved && !hasComments(key, value) {
+			continue
+		}
+		if isRemoved && section != "" {
+			// Comments on lines of their own may be about something else, so they move to the section's end.
+			mapping.FootComment = joinComments(mapping.FootComment, key.HeadComment, key.FootComment)
+			continue
 		}
 		content = append(content, key, value)
 	}
@@ -189,12 +192,15 @@ func editValue(key, value *yaml.Node, before any, want *yaml.Node) {
 	if want.IsZero() {
 		want = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!null"}
 	}
-	for i, item := range want.Content { // The items that stay in a list keep their comments.
-		if j := slices.IndexFunc(value.Content, func(old *yaml.Node) bool { return old.Value == item.Value }); j >= 0 &&
-			want.Kind == yaml.SequenceNode {
-			want.Content[i] = value.Content[j]
+	if want.Kind == yaml.SequenceNode { // The items that stay in a list keep their comments.
+		for i, item := range want.Content {
+			isSameItem := func(old *yaml.Node) bool { return old.Value == item.Value }
+			if j := slices.IndexFunc(value.Content, isSameItem); j >= 0 {
+				want.Content[i] = value.Content[j]
+			}
 		}
 	}
+	// The comment at the end of the line belongs to a scalar value, and otherwise to the key.
 	comment := cmp.Or(value.LineComment, key.LineComment)
 	*value = *want
 	key.LineComment = ""

@@ -39,7 +39,11 @@ func (c *cluster) chooseIPVersion(resolver Resolver, mayOpen bool) (warnings []s
 	for _, host := range slices.Compact(slices.Sorted(slices.Values(c.proxiedHosts()))) {
 		ip, err := netip.ParseAddr(host)
 		isName := err != nil
-		if ip.Is6() || isName && hasOnlyIPv6(ctx, resolver, host) {
+		needsIPv6 := ip.Is6()
+		if isName {
+			needsIPv6 = hasOnlyIPv6(ctx, resolver, host)
+		}
+		if needsIPv6 {
 			withoutIPv4 = append(withoutIPv4, host)
 		} else if isName {
 			c.ipv4Names = append(c.ipv4Names, host)

@@ -28,29 +28,44 @@ var testDNS = fakeDNS{
 
 func TestRun_ProxyAndWorkerPortsAgreeOnTheIPVersion(t *testing.T) {
 	const closed, open, proxy = "in-process=false", "in-process=true", "advertise-host=127.0.0.1"
+	const ipv4Only, dualStack = "0.0.0.0", "::"
+	const opensIPv6, advisesIPv6 = "on IPv6 too", "add --set host=::"
 	for _, tt := range []struct {
-		address     string
+		address     string // of the only replica
 		earlier     string // the settings of an earlier run, if any
 		settings    string
-		wantHost    string
-		wantBackend string
+		wantHost    string // that the replica listens on
+		wantBackend string // the replica's address in HAProxy's variables
 		wantWarning string
 	}{
-		{"10.0.0.1", "", open, "0.0.0.0", "10.0.0.1", ""},
-		{"dual.test", "", open, "0.0.0.0", "ipv4@dual.test", ""},
-		{"unknown.test", "", open, "0.0.0.0", "ipv4@unknown.test", ""},
-		{"dual.test", open, open, "0.0.0.0", "ipv4@dual.test", ""},
-		{"dual.test", "", open + ",host=::", "::", "dual.test", ""},
-		{"six.test", "", closed, "0.0.0.0", "six.test", ""},
+		{address: "10.0.0.1", settings: open, wantHost: ipv4Only, wantBackend: "10.0.0.1"},
+		{address: "dual.test", settings: open, wantHost: ipv4Only, wantBackend: "ipv4@dual.test"},
+		{address: "unknown.test", settings: open, wantHost: ipv4Only, wantBackend: "ipv4@unknown.test"},
+		{address: "dual.test", earlier: open, settings: open, wantHost: ipv4Only, wantBackend: "ipv4@dual.test"},
+		{address: "dual.test", settings: open + ",host=::", wantHost: dualStack, wantBackend: "dual.test"},
+		{address: "six.test", settings: closed, wantHost: ipv4Only, wantBackend: "six.test"},
 
-		{"six.test", "", open, "::", "six.test", "on IPv6 too"},
-		{"fd00::1", "", open, "::", "'[fd00::1]'", "on IPv6 too"},
-		{"fd00::1", closed, open, "::", "'[fd00::1]'", "on IPv6 too"},
+		// The replica has no IPv4 address, and the workers' ports are opened for the first time.
+		{address: "six.test", settings: open, wantHost: dualStack, wantBackend: "six.test", wantWarning: opensIPv6},
+		{address: "fd00::1", settings: open, wantHost: dualStack, wantBackend: "'[fd00::1]'", wantWarning: opensIPv6},
+		{
+			address: "fd00::1", earlier: closed, settings: open,
+			wantHost: dualStack, wantBackend: "'[fd00::1]'", wantWarning: opensIPv6,
+		},
 
 		// The operator has chosen IPv4, or has set up the firewall while the ports accepted only IPv4.
-		{"fd00::1", "", open + ",host=0.0.0.0", "0.0.0.0", "'[fd00::1]'", "add --set host=::"},
-		{"fd00::1", open, open, "0.0.0.0", "'[fd00::1]'", "add --set host=::"},
-		{"six.test", "in-process=yes", open, "0.0.0.0", "six.test", "add --set host=::"},
+		{
+			address: "fd00::1", settings: open + ",host=0.0.0.0",
+			wantHost: ipv4Only, wantBackend: "'[fd00::1]'", wantWarning: advisesIPv6,
+		},
+		{
+			address: "fd00::1", earlier: open, settings: open,
+			wantHost: ipv4Only, wantBackend: "'[fd00::1]'", wantWarning: advisesIPv6,
+		},
+		{
+			address: "six.test", earlier: "in-process=yes", settings: open,
+			wantHost: ipv4Only, wantBackend: "six.test", wantWarning: advisesIPv6,
+		},
 	} {
 		t.Run(tt.address+" "+tt.earlier+" "+tt.settings, func(t *testing.T) {
 			dir := testutil.MemoryDir(t)
@@ -60,7 +75,8 @@ func TestRun_ProxyAndWorkerPortsAgreeOnTheIPVersion(t *testing.T) {
 			result, err := Run(dir, Request{Replicas: []string{"n1=" + tt.address},
 				Settings: []string{proxy, tt.settings}, Resolver: testDNS}, now)
 			warnings := strings.Join(result.Warnings, "\n")
-			if err != nil || !strings.Contains(warnings, tt.wantWarning) || tt.wantWarning == "" && warnings != "" {
+			isUnexpected := tt.wantWarning == "" && warnings != ""
+			if err != nil || isUnexpected || !strings.Contains(warnings, tt.wantWarning) {
 				t.Fatalf("got error %v and warnings %q, want %q", err, warnings, tt.wantWarning)
 			}
 			if got := replicaConfig(t, dir, "n1").Host; got != tt.wantHost {

@@ -55,9 +55,10 @@ func splitSettings(arguments ...string) (pairs []string) {
 		for i, part := range strings.Split(argument, ",") {
 			key, _, isPair := strings.Cut(part, "=")
 			name := settingName(key)
-			isSetting := settings.Serve.FindOption(name) != nil ||
-				namePattern.MatchString(name) && !slices.Contains(settingsWithPairs, current) // a misspelled one
-			if i == 0 || isPair && isSetting {
+			mayBeMisspelled := namePattern.MatchString(name) && !slices.Contains(settingsWithPairs, current)
+			isSetting := settings.Serve.FindOption(name) != nil || mayBeMisspelled
+			startsSetting := isPair && isSetting
+			if i == 0 || startsSetting {
 				pairs = append(pairs, part)
 				current = name
 			} else {

@@ -68,51 +68,26 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	if err != nil {
 		return result, err
 	}
-	hadCoordinator := !isNew && c.hasCoordinator()
 	if r.RemoveOtherReplicas {
 		if len(r.Replicas) == 0 {
 			return result, inputErrorf("--remove-other-replicas needs --replica")
 		}
 		r.Remove = slices.Concat(r.Remove, c.otherReplicas(r))
 	}
-	if err = c.apply(t, r); err == nil {
-		result.Warnings, err = c.validate()
-	}
-	if message := c.lookalikeSpace(t); message != "" && err != nil {
-		err = fmt.Errorf("%w\n%s", err, message)
-	} else if message != "" {
-		result.Warnings = append(result.Warnings, message)
-	}
-	if err != nil {
+	if result.Warnings, err = c.update(t, r, isNew); err != nil {
 		return result, InputError{err}
-	}
-	hadWorkerPorts := !isNew && !hadClosedWorkerPorts(t)
-	result.Warnings = append(result.Warnings, c.chooseIPVersion(r.Resolver, !hadWorkerPorts)...)
-	if len(r.Planes) > 0 {
-		result.Warnings = append(result.Warnings, c.warnOfLostPlane(hadWorkerPorts, hadCoordinator)...)
 	}
 	if isNew && (r.Renew || r.RotateCA != "") {
 		return result, inputErrorf("%s is a new cluster, so it has no certificates to replace", dir)
 	}
+
 	ca, err := loadAuthority(t, isNew, r.RotateCA, now)
 	if err != nil {
 		return result, err
 	}
 	w := writer{tree: t, cluster: c, ca: ca, renew: r.Renew, now: now}
-	if err := errors.Join(w.loadSecrets(isNew), c.write(t)); err != nil {
+	if result.Changed, err = w.writeAll(isNew); err != nil {
 		return result, err
-	}
-	if _, err := t.read(".gitignore"); errors.Is(err, fs.ErrNotExist) {
-		t.put(".gitignore", []byte("# This directory holds private keys and API tokens.\n*\n"))
-	}
-	targets, err := w.writeTargets()
-	if err != nil {
-		return result, err
-	}
-	for _, target := range targets {
-		if t.changes(target.Name) {
-			result.Changed = append(result.Changed, target)
-		}
 	}
 	if w.hasRenewed {
 		result.Warnings = append(result.Warnings,
@@ -126,4 +101,47 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	result.Removed = r.Remove
 	result.EnginePortsClosed = c.Kubernetes == "" && len(c.Planes) == 0 && !c.config.InProcess
 	return result, t.commit()
+}
+
+// update applies a request to the cluster, and validates the outcome.
+func (c *cluster) update(t *tree, r Request, isNew bool) (warnings []string, err error) {
+	hadCoordinator := !isNew && c.hasCoordinator()
+	if err = c.apply(t, r); err == nil {
+		warnings, err = c.validate()
+	}
+	if message := c.lookalikeSpace(t); message != "" && err != nil {
+		err = fmt.Errorf("%w\n%s", err, message) // The character may be the cause of the error.
+	} else if message != "" {
+		warnings = append(warnings, message)
+	}
+	if err != nil {
+		return warnings, err
+	}
+	hadWorkerPorts := !isNew && !hadClosedWorkerPorts(t)
+	warnings = append(warnings, c.chooseIPVersion(r.Resolver, !hadWorkerPorts)...)
+	if len(r.Planes) > 0 {
+		warnings = append(warnings, c.warnOfLostPlane(hadWorkerPorts, hadCoordinator)...)
+	}
+	return warnings, nil
+}
+
+// writeAll schedules all files except those of the CA, and returns the targets whose files change.
+func (w *writer) writeAll(isNew bool) (changed []Target, err error) {
+	t := w.tree
+	if err := errors.Join(w.loadSecrets(isNew), w.cluster.write(t)); err != nil {
+		return nil, err
+	}
+	if _, err := t.read(".gitignore"); errors.Is(err, fs.ErrNotExist) {
+		t.put(".gitignore", []byte("# This directory holds private keys and API tokens.\n*\n"))
+	}
+	targets, err := w.writeTargets()
+	if err != nil {
+		return nil, err
+	}
+	for _, target := range targets {
+		if t.changes(target.Name) {
+			changed = append(changed, target)
+		}
+	}
+	return changed, nil
 }

@@ -164,14 +164,19 @@ func TestRun_NewClusterIsSecured(t *testing.T) {
 	}
 	c := replicaConfig(t, dir, "n3")
 	join := []string{"https://10.0.0.1:9300", "https://kv-2.example.com:9300", "https://[fd00::3]:9300"}
-	if c.InProcess || c.TLSCert == "" || !c.PeerTLS.Set() || c.BootstrapExpect != 3 || !slices.Equal(c.Join, join) ||
-		c.NodeID != "n3" || c.PeerAdvertise != "[fd00::3]:9400" {
+	isSecured := !c.InProcess && c.TLSCert != "" && c.PeerTLS.Set()
+	joinsTheOthers := c.BootstrapExpect == 3 && slices.Equal(c.Join, join)
+	hasOwnIdentity := c.NodeID == "n3" && c.PeerAdvertise == "[fd00::3]:9400"
+	if !isSecured || !joinsTheOthers || !hasOwnIdentity {
 		t.Errorf("got the configuration %+v", c)
 	}
 	caller := callers(t, dir)
-	for file, want := range map[string]access.Role{"operator/token": access.Admin,
-		"n2/kvctrl/replica.token": access.Read, "agent/kvctrl-agent/api.key": access.Operate,
-		"agent/kvctrl-agent/engine.key": access.Open} {
+	for file, want := range map[string]access.Role{
+		"operator/token":                access.Admin,
+		"n2/kvctrl/replica.token":       access.Read,
+		"agent/kvctrl-agent/api.key":    access.Operate,
+		"agent/kvctrl-agent/engine.key": access.Open, // The replicas do not accept this key.
+	} {
 		if got := caller(all[file]).Role; got != want || len(all[file]) < 64 {
 			t.Errorf("%s: got the role %s, want %s", file, got, want)
 		}
@@ -251,7 +256,7 @@ func TestRun_ChangesOnlyWhatIsRequested(t *testing.T) {
 	first := files(t, dir)
 	for _, step := range []struct {
 		request Request
-		want    string
+		want    string // the changed targets
 	}{
 		{Request{}, ""},
 		{threeReplicas, ""},
@@ -501,9 +506,13 @@ func TestRun_KubernetesSecretsSuitTheChart(t *testing.T) {
 		name := secret.Metadata.Namespace + "/" + secret.Metadata.Name
 		secrets[name], keys[name] = secret.Data, sortedKeys(secret.Data)
 	}
-	if diff := cmp.Diff(map[string][]string{"llm/kv-tokens": {"api-key", "replica.token", "tokens.yaml"},
-		"llm/kv-tls": {"ca.crt", "tls.crt", "tls.key"}, "llm/kv-agent": {"api-key", "ca.crt"},
-		"llm/kv-engine": {"engine-key"}}, keys); diff != "" {
+	wantKeys := map[string][]string{
+		"llm/kv-tokens": {"api-key", "replica.token", "tokens.yaml"},
+		"llm/kv-tls":    {"ca.crt", "tls.crt", "tls.key"},
+		"llm/kv-agent":  {"api-key", "ca.crt"},
+		"llm/kv-engine": {"engine-key"},
+	}
+	if diff := cmp.Diff(wantKeys, keys); diff != "" {
 		t.Fatalf("keys (-want +got):\n%s", diff)
 	}
 	for _, host := range []string{"kv", "kv.llm", "kv.llm.svc", "kv.llm.svc.cluster.local", "kv-2.kv-peers.llm.svc",
