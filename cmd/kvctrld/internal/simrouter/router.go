@@ -76,7 +76,8 @@ func Run(ctx context.Context, o Options, perSecond float64) {
 		}
 		o.Serve(r.route(ctx, prompt), prompt)
 		if perSecond > 0 {
-			due = due.Add(time.Duration(arrivals.ExpFloat64() / perSecond * float64(time.Second)))
+			gap := arrivals.ExpFloat64() / perSecond // in seconds, between the arrivals of a Poisson process
+			due = due.Add(time.Duration(gap * float64(time.Second)))
 			backoff.Sleep(ctx, time.Until(due))
 		}
 	}
@@ -84,10 +85,11 @@ func Run(ctx context.Context, o Options, perSecond float64) {
 
 // route returns the instance for a request.
 func (r *router) route(ctx context.Context, prompt []int64) int {
+	allDraining := len(r.draining) >= len(r.Instances)
 	var candidates []int // starting after the previous choice, so that ties rotate
 	for i := range r.Instances {
 		instance := (r.next + i) % len(r.Instances)
-		if !r.draining[r.Instances[instance]] || len(r.draining) >= len(r.Instances) {
+		if !r.draining[r.Instances[instance]] || allDraining {
 			candidates = append(candidates, instance)
 		}
 	}
@@ -96,8 +98,9 @@ func (r *router) route(ctx context.Context, prompt []int64) int {
 		cached, _ := r.Index.Find(ctx, prompt) // Without a response, the router goes by load alone.
 		choice = r.longestPrefix(candidates, cached)
 	}
+	decay := 1 - 1/float64(loadMemory*len(r.load))
 	for i := range r.load {
-		r.load[i] *= 1 - 1/float64(loadMemory*len(r.load))
+		r.load[i] *= decay
 	}
 	r.load[choice]++
 	r.next = choice + 1
@@ -115,8 +118,12 @@ func (r *router) longestPrefix(candidates []int, cached map[string]int) int {
 	}
 	best := leastBusy
 	for _, i := range candidates {
+		if r.load[i] > r.load[leastBusy]+maxImbalance {
+			continue
+		}
 		gain := cached[r.Instances[i]] - cached[r.Instances[best]]
-		if r.load[i] <= r.load[leastBusy]+maxImbalance && (gain > 0 || gain == 0 && r.load[i] < r.load[best]) {
+		winsTie := gain == 0 && r.load[i] < r.load[best]
+		if gain > 0 || winsTie {
 			best = i
 		}
 	}
