@@ -36,18 +36,21 @@ func run(t *testing.T, roundRobin bool) (hitRate float64, requests []int) {
 	defer stop()
 	requests = make([]int, len(names))
 	var sent, tokens, hits int
-	Run(ctx, Options{Index: f, RoundRobin: roundRobin, Instances: names, ChunkSize: 1, Serve: func(i int, p []int64) {
-		cached, _ := f.Find(ctx, p)
-		tokens, hits = tokens+len(p), hits+cached[names[i]]
-		for n := range p {
-			f.caches[names[i]][fmt.Sprint(p[:n+1])] = true
+	serve := func(instance int, prompt []int64) {
+		name := names[instance]
+		cached, _ := f.Find(ctx, prompt)
+		tokens += len(prompt)
+		hits += cached[name]
+		for n := range prompt {
+			f.caches[name][fmt.Sprint(prompt[:n+1])] = true
 		}
-		requests[i]++
+		requests[instance]++
 		sent++
 		if sent == 2000 {
 			stop()
 		}
-	}}, 0)
+	}
+	Run(ctx, Options{Index: f, RoundRobin: roundRobin, Instances: names, ChunkSize: 1, Serve: serve}, 0)
 	return float64(hits) / float64(tokens), requests
 }
 
@@ -57,7 +60,9 @@ func TestRun_CacheAwareRoutingHitsMoreAndStaysBalanced(t *testing.T) {
 	if cacheAware < roundRobin+0.1 {
 		t.Errorf("got a hit rate of %.2f, want clearly more than round robin's %.2f", cacheAware, roundRobin)
 	}
-	if requests[3] != 0 || slices.Max(requests[:3]) > slices.Min(requests[:3])*5/4 {
+	active, draining := requests[:3], requests[3]
+	isEven := slices.Max(active) <= slices.Min(active)*5/4
+	if draining != 0 || !isEven {
 		t.Errorf("got the requests %v, want an even spread and none for the draining instance", requests)
 	}
 }
