@@ -272,13 +272,15 @@ func attributesOfText(text string) (Attributes, error) {
 	var a Attributes
 	text = userText.ReplaceAllString(unwrapLogRecord(text), "")
 	for _, m := range fieldStart.FindAllStringSubmatchIndex(text, -1) {
-		name := text[m[2]:m[3]]
+		nameStart, nameEnd, valueStart := m[2], m[3], m[1]
+		name := text[nameStart:nameEnd]
 		if !isAttribute(name) {
 			continue
 		}
-		value := strings.TrimSpace(fieldValue.FindString(text[m[1]:]))
-		if startsLine := m[0] == 0 || text[m[0]-1] == '\n'; startsLine && text[m[3]] == ':' {
-			if plain := yamlScalar.FindString(text[m[1]:]); plain != "" && strings.Contains(text, "\n") {
+		value := strings.TrimSpace(fieldValue.FindString(text[valueStart:]))
+		startsLine := nameStart == 0 || text[nameStart-1] == '\n'
+		if isYAMLKey := startsLine && text[nameEnd] == ':'; isYAMLKey {
+			if plain := yamlScalar.FindString(text[valueStart:]); plain != "" && strings.Contains(text, "\n") {
 				plain, _, _ = strings.Cut(plain, " #")
 				value = strings.TrimSpace(plain)
 			}
@@ -354,7 +356,8 @@ func attributesOfTable(rows [][]string) (Attributes, error) {
 			}
 			previous = cell
 			value, _ := json.Marshal(cell) // a string always encodes
-			if cell[0] == '{' || cell == "None" || cell == "0" && attributeByName[normalize(name)] == attrAdapter {
+			isBaseModelID := cell == "0" && attributeByName[normalize(name)] == attrAdapter
+			if cell[0] == '{' || cell == "None" || isBaseModelID {
 				value = literalToJSON(cell)
 			}
 			if err := a.add(name, value); err != nil {

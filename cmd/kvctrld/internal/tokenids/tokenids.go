@@ -247,35 +247,50 @@ func stripIndexColumn(text string) (string, error) {
 	numColumns := len(firstRow)
 	isPandas := strings.IndexAny(lines[0], ",;\t") == 0 && isRowNumbers(firstRow) && firstRow[0] == "0"
 	if isPandas {
-		lines = lines[1:]
-		numColumns = numColumns + 1
+		return stripPandasIndex(text, lines[1:], numColumns+1)
 	}
-	if !isPandas && len(lines) < numColumns {
+	if len(lines) < numColumns {
 		return text, nil // the common case: too few lines to be a table
 	}
-	columns := make([][]string, numColumns)
-	var cells []string
+	columns, isTable := splitColumns(lines, numColumns)
+	indexColumn := slices.IndexFunc(columns, isRowNumbers)
+	switch {
+	case !isTable || numColumns < 2 || indexColumn < 0:
+		return text, nil
+	case numColumns > 2 || len(lines) == 2: // two rows can count up by coincidence
+		return "", errUnnamedColumns
+	}
+	return strings.Join(columns[1-indexColumn], "\n"), nil // the other of the two columns
+}
+
+// stripPandasIndex is stripIndexColumn for a text with the header of pandas, whose first column is always the index.
+// rows are the lines below the header. The token IDs must be in a single row or in a single column.
+func stripPandasIndex(text string, rows []string, numColumns int) (string, error) {
+	columns, isTable := splitColumns(rows, numColumns)
+	switch {
+	case !isTable || len(rows) == 0:
+		return text, nil
+	case len(rows) == 1:
+		return strings.Join(slices.Concat(columns[1:]...), "\n"), nil
+	case numColumns > 2:
+		return "", errUnnamedColumns
+	}
+	return strings.Join(columns[1], "\n"), nil
+}
+
+// splitColumns returns the cells of each column. ok is false unless every line has numColumns cells.
+func splitColumns(lines []string, numColumns int) (columns [][]string, ok bool) {
+	columns = make([][]string, numColumns)
 	for _, line := range lines {
-		cells = strings.FieldsFunc(line, isSeparator)
+		cells := strings.FieldsFunc(line, isSeparator)
 		if len(cells) != numColumns {
-			return text, nil
+			return nil, false
 		}
 		for i, cell := range cells {
 			columns[i] = append(columns[i], cell)
 		}
 	}
-	indexColumn := slices.IndexFunc(columns, isRowNumbers)
-	switch {
-	case isPandas && len(lines) == 1:
-		return strings.Join(cells[1:], "\n"), nil
-	case numColumns < 2 || len(lines) == 0 || !isPandas && (indexColumn < 0 || len(lines) < numColumns):
-		return text, nil
-	case numColumns > 2 || !isPandas && len(lines) == 2: // two rows can count up by coincidence
-		return "", errUnnamedColumns
-	case isPandas:
-		indexColumn = 0
-	}
-	return strings.Join(columns[1-indexColumn], "\n"), nil
+	return columns, true
 }
 
 // isRowNumbers reports whether cells are consecutive integers that start at 0 or 1.
