@@ -31,13 +31,21 @@ func ParseRESTURL(text string) (string, error) {
 		fullURL = "http://" + fullURL
 	}
 	u, err := url.Parse(fullURL)
-	valid := err == nil && u.Host != "" && (u.Scheme == "http" || u.Scheme == "https") &&
-		u.RawQuery == "" && u.Fragment == "" && u.User == nil && (u.Port() == "" || isPort(u.Port()))
-	if !valid {
+	if err != nil || !isBaseURL(u) {
 		return "", fmt.Errorf("%q, want a URL such as http://10.0.0.1:9000", text)
 	}
 	u.ForceQuery = false
 	return strings.TrimRight(u.String(), "/"), nil
+}
+
+// isBaseURL reports whether u is an HTTP or HTTPS URL to which the path of a route can be appended.
+func isBaseURL(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	hasExtras := u.RawQuery != "" || u.Fragment != "" || u.User != nil
+	if !isHTTP || u.Host == "" || hasExtras {
+		return false
+	}
+	return u.Port() == "" || isPort(u.Port())
 }
 
 // ParseListenHost parses the host of a listen address. "*" and "" become 0.0.0.0.
