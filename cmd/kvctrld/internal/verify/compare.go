@@ -72,19 +72,22 @@ func (e *engine) addSample(ctx context.Context, c *comparison, p prompt, r reque
 // earlier one that begins in the same way, because a hit in vLLM's own cache uses the same kernels as a load, and those
 // may round differently from the first request's.
 func (e *engine) measureNoise(ctx context.Context, c *comparison, earlier, prompts []prompt) *finding {
-	var samples [2][]distance.Sample
+	var earlierSamples, laterSamples []distance.Sample
 	for i := range prompts {
-		r := bypassing(nil)
-		for j, p := range []prompt{earlier[i], prompts[i]} {
-			r.tokens = p.tokens
-			repeated, f := e.compute(ctx, r)
-			if f != nil {
-				return f
-			}
-			samples[j] = append(samples[j], p.sample(repeated.output, distance.NotLoaded))
+		r := bypassing(earlier[i].tokens)
+		first, f := e.compute(ctx, r)
+		if f != nil {
+			return f
 		}
+		r.tokens = prompts[i].tokens // Both requests have the same salt, so that they share vLLM's own cache.
+		second, f := e.compute(ctx, r)
+		if f != nil {
+			return f
+		}
+		earlierSamples = append(earlierSamples, earlier[i].sample(first.output, distance.NotLoaded))
+		laterSamples = append(laterSamples, prompts[i].sample(second.output, distance.NotLoaded))
 	}
-	c.noise = new(max(distance.Of(samples[0]), distance.Of(samples[1])))
+	c.noise = new(max(distance.Of(earlierSamples), distance.Of(laterSamples)))
 	return nil
 }
 

@@ -24,7 +24,8 @@ func (s *server) readCounters(ctx context.Context) (c counters) {
 	}
 	for line := range strings.Lines(string(metrics)) {
 		name, _, _ := strings.Cut(line, "{")
-		value, _ := strconv.ParseFloat(strings.TrimSpace(line[strings.LastIndexByte(line, '}')+1:]), 64)
+		afterLabels := line[strings.LastIndexByte(line, '}')+1:]
+		value, _ := strconv.ParseFloat(strings.TrimSpace(afterLabels), 64)
 		switch name {
 		case "vllm:external_prefix_cache_queries_total":
 			c.queries += value
@@ -49,10 +50,13 @@ type bounds struct{ atLeast, atMost int }
 func loadedBetween(before, after counters, tokens int) bounds {
 	queries := int(after.queries - before.queries)
 	hits := int(after.hits - before.hits)
-	if before.ranks == 0 || after.ranks == 0 || queries < tokens || hits < 0 || hits > queries {
-		return bounds{0, tokens} // The counters do not include the request.
+	hasMetrics := before.ranks > 0 && after.ranks > 0
+	includesRequest := queries >= tokens && hits >= 0 && hits <= queries
+	if !hasMetrics || !includesRequest {
+		return bounds{atLeast: 0, atMost: tokens}
 	}
-	return bounds{max(tokens-(queries-hits), 0), min(hits, tokens)}
+	misses := queries - hits
+	return bounds{atLeast: max(tokens-misses, 0), atMost: min(hits, tokens)}
 }
 
 // peerReadsBetween returns the number of successful reads from peers between two readings, and whether it is known.

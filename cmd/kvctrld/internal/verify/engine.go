@@ -149,7 +149,9 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 		result.loaded = &mp.Loaded
 	}
 	if r.salt == Tenant || strings.HasPrefix(r.salt, Tenant+".") { // The plugin reports only on these.
-		e.isSeveral = e.isSeveral || e.hasResponded && e.process != plugin.Process
+		if e.hasResponded && e.process != plugin.Process {
+			e.isSeveral = true
+		}
 		e.hasResponded = true
 		e.process = plugin.Process
 		e.ownID = plugin.Instance
@@ -189,10 +191,10 @@ func (e *engine) load(ctx context.Context, r request, damaged string) (completio
 	if err != nil {
 		return result, 0, e.explain(completionsPath, err)
 	}
-	loaded := bounds{0, len(r.tokens)}
+	loaded := bounds{atLeast: 0, atMost: len(r.tokens)}
 	switch {
 	case result.loaded != nil:
-		loaded = bounds{*result.loaded, *result.loaded}
+		loaded = bounds{atLeast: *result.loaded, atMost: *result.loaded}
 	case needsCounters:
 		after := e.readCounters(ctx)
 		loaded = loadedBetween(before, after, len(r.tokens))

@@ -28,10 +28,17 @@ type fakeCluster struct {
 func newFakeCluster(engines ...*fakeEngine) *fakeCluster {
 	for i, e := range engines {
 		e.id = cmp.Or(e.id, string(rune('a'+i)))
-		e.name, e.hasState, e.seed = cmp.Or(e.name, "base"), map[string]bool{}, maphash.MakeSeed()
-		e.model, e.profile = cmp.Or(e.model, "llama"), cmp.Or(e.profile, "seed=0")
-		e.chunkSize, e.maxTokens, e.maxTop = cmp.Or(e.chunkSize, 256), cmp.Or(e.maxTokens, 8192), cmp.Or(e.maxTop, 20)
-		e.vocabulary, e.own, e.stored = cmp.Or(e.vocabulary, 32000), map[uint64]bool{}, map[string]float64{}
+		e.name = cmp.Or(e.name, "base")
+		e.model = cmp.Or(e.model, "llama")
+		e.profile = cmp.Or(e.profile, "seed=0")
+		e.chunkSize = cmp.Or(e.chunkSize, 256)
+		e.maxTokens = cmp.Or(e.maxTokens, 8192)
+		e.maxTop = cmp.Or(e.maxTop, 20)
+		e.vocabulary = cmp.Or(e.vocabulary, 32000)
+		e.seed = maphash.MakeSeed()
+		e.own = map[uint64]bool{}
+		e.stored = map[string]float64{}
+		e.hasState = map[string]bool{}
 		if e.readsPeers {
 			e.peers = slices.Concat(engines[:i], engines[i+1:])
 		}
@@ -47,7 +54,9 @@ func (c *fakeCluster) verify(t *testing.T, opts Options) []EngineReport {
 			opts.URLs = append(opts.URLs, serve(t, e))
 		}
 	}
-	opts.Cluster, opts.IndexWait, opts.Progress = c, 3*time.Millisecond, func(string) {}
+	opts.Cluster = c
+	opts.IndexWait = 3 * time.Millisecond
+	opts.Progress = func(string) {}
 	report, err := Run(t.Context(), opts)
 	if err != nil {
 		t.Fatal(err)
@@ -132,9 +141,10 @@ func (c *fakeCluster) Copy(source, destination string, tokens []int64) error {
 	if c.named(source).indexed(tokens) < len(tokens) {
 		return nil
 	}
-	e, damage := c.named(destination), 0.0
+	e := c.named(destination)
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	damage := 0.0
 	if e.damagesCopies {
 		damage = 1
 	}

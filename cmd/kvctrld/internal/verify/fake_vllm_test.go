@@ -25,14 +25,28 @@ type block struct {
 // fakeEngine imitates vLLM with LMCache. Its zero value is a healthy in-process engine with the current plugin.
 type fakeEngine struct {
 	// Settings.
-	id, name, model, apiKey, profile string
-	chunkSize, maxTokens, maxTop     int
-	vocabulary                       int64
-	mp, noP2P, noPrefixCache         bool
-	unmodified, oldPlugin            bool
-	noMetrics, details, diskOnly     bool
-	unregistered, silent, dropsSalt  bool
-	readsPeers                       bool
+	id         string // the instance ID
+	name       string // the model's name in the API
+	model      string // the model's path
+	apiKey     string
+	profile    string // the hash profile; the index cannot compute "unknown"
+	chunkSize  int
+	maxTokens  int // --max-model-len
+	maxTop     int // --max-logprobs; negative for none
+	vocabulary int64
+
+	mp            bool // it uses an MP server
+	noP2P         bool
+	noPrefixCache bool // vLLM's own cache is off
+	unmodified    bool // it has no plugin
+	oldPlugin     bool // its plugin does not report on requests
+	noMetrics     bool
+	details       bool // --enable-prompt-tokens-details
+	diskOnly      bool // it has no CPU cache
+	unregistered  bool
+	silent        bool // it sends no cache events
+	dropsSalt     bool // as a proxy in front of it may
+	readsPeers    bool
 	// A hybrid model has a recurrent state only at the end of a stored prompt. Without separateGroups, its MP server
 	// serves an empty one elsewhere.
 	hybrid, separateGroups bool
@@ -173,7 +187,8 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, `{"tokens": [2]}`)
 	case r.URL.Path == "/metrics" && !e.noMetrics:
 		if e.busy {
-			e.queries, e.hits = e.queries+5000, e.hits+1000
+			e.queries += 5000
+			e.hits += 1000
 		}
 		fmt.Fprintf(w, "# TYPE vllm:external_prefix_cache_hits_total counter\n"+
 			"vllm:external_prefix_cache_queries_total{engine=\"0\",model_name=\"a} b\"} %e\n"+
@@ -190,27 +205,40 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
-	var request struct {
-		Model      string
-		Prompt     []int64
-		Logprobs   int
-		Salt       string         `json:"cache_salt"`
-		Parameters map[string]any `json:"kv_transfer_params"`
-	}
-	refuse := func(status int, message string) {
-		http.Error(w, fmt.Sprintf(`{"error": {"message": %q}}`, message), status)
-	}
+// fakeRequest is the body of a completion request.
+type fakeRequest struct {
+	Model      string
+	Prompt     []int64
+	Logprobs   int
+	Salt       string         `json:"cache_salt"`
+	Parameters map[string]any `json:"kv_transfer_params"`
+}
+
+// refuse sends one of vLLM's error responses.
+func refuse(w http.ResponseWriter, status int, message string) {
+	http.Error(w, fmt.Sprintf(`{"error": {"message": %q}}`, message), status)
+}
+
+// decode reads a completion request. If it is invalid, decode returns vLLM's message for that.
+func (e *fakeEngine) decode(r *http.Request) (request fakeRequest, problem string) {
+	const startToken = 2 // as /tokenize returns it
 	switch err := json.NewDecoder(r.Body).Decode(&request); {
-	case err != nil || request.Model != e.name || request.Prompt[0] != 2 || len(request.Prompt) >= e.maxTokens:
-		refuse(http.StatusBadRequest, "invalid request")
-		return
+	case err != nil, request.Model != e.name, request.Prompt[0] != startToken, len(request.Prompt) >= e.maxTokens:
+		return request, "invalid request"
 	case slices.Max(request.Prompt) >= e.vocabulary:
-		refuse(http.StatusBadRequest, "Token id 4999 is out of vocabulary")
-		return
+		return request, "Token id 4999 is out of vocabulary"
 	case request.Logprobs > e.maxTop:
-		refuse(http.StatusBadRequest,
-			fmt.Sprint("Requested sample logprobs of 20, which is greater than max allowed: ", max(e.maxTop, 0)))
+		const tooMany = "Requested sample logprobs of 20, which is greater than max allowed: "
+		return request, fmt.Sprint(tooMany, max(e.maxTop, 0))
+	}
+	return request, ""
+}
+
+// complete serves a completion request. e.mu must be held.
+func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
+	request, problem := e.decode(r)
+	if problem != "" {
+		refuse(w, http.StatusBadRequest, problem)
 		return
 	}
 	e.requests++
@@ -220,15 +248,20 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 	if e.dropsSalt {
 		request.Salt = ""
 	}
-	tokens, scope := request.Prompt, e.scope(request.Salt, request.Parameters["lmcache.tag.kvctrl"])
+	tokens := request.Prompt
+	scope := e.scope(request.Salt, request.Parameters["lmcache.tag.kvctrl"])
 	e.fetch(scope, tokens)
-	local, loaded, wrong := e.useOwnCache(request.Salt, tokens), 0, 0.0
+
+	local := e.useOwnCache(request.Salt, tokens)
+	loaded := 0  // the tokens that LMCache serves
+	wrong := 0.0 // how wrong the output is
 	if length, damage := e.held(scope, tokens); length-local > e.minRetrieve {
 		if e.loadStatus != 0 {
-			refuse(e.loadStatus, "no luck")
+			refuse(w, e.loadStatus, "no luck")
 			return
 		}
-		loaded, wrong = length-local, wrong+damage
+		loaded = length - local
+		wrong += damage
 		if e.partDamage != nil {
 			wrong += e.partDamage(local, length)
 		}
@@ -240,33 +273,52 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 	if local+loaded > 0 {
 		wrong += e.kernelNoise
 	}
-	e.queries, e.hits = e.queries+len(tokens)-local, e.hits+loaded
-	skips := !e.mp && request.Parameters["lmcache.skip_save"] == true ||
-		e.mp && request.Parameters["lmcache.max_offload_tokens"] == 0.0
-	if skips {
+	e.queries += len(tokens) - local
+	e.hits += loaded
+	if e.skipsStore(request) {
 		wrong += e.noise
 	} else if !e.storesNothing {
 		e.store(scope, tokens, 0)
 	}
 
-	parameters, usage := map[string]any{}, map[string]any{}
-	report := map[string]any{"process": fmt.Sprintf("%p", e), "instance_id": e.id, "loaded_tokens": loaded}
-	if e.readsPeers {
-		report["reads_peers"] = true
-	}
-	if e.mp {
-		parameters["cached_token_stats"] = map[string]any{"num_lmcache_extra_cached_tokens": loaded}
-		report = map[string]any{"process": report["process"]}
-	}
-	if !e.unmodified && !e.oldPlugin && e.scope(request.Salt, nil) == e.scope(Tenant, nil) {
-		parameters["kvctrl_verify"] = report
-	}
+	usage := map[string]any{}
 	if e.details {
 		usage["prompt_tokens_details"] = map[string]any{"cached_tokens": local + loaded}
 	}
 	top := []any{e.output(tokens, wrong, request.Logprobs)}
-	_ = json.NewEncoder(w).Encode(map[string]any{"kv_transfer_params": parameters, "usage": usage,
-		"choices": []any{map[string]any{"logprobs": map[string]any{"top_logprobs": top}}}})
+	_ = json.NewEncoder(w).Encode(map[string]any{
+		"kv_transfer_params": e.connectorReport(request.Salt, loaded),
+		"usage":              usage,
+		"choices":            []any{map[string]any{"logprobs": map[string]any{"top_logprobs": top}}},
+	})
+}
+
+// skipsStore reports whether a request tells the engine's connector to store nothing.
+func (e *fakeEngine) skipsStore(request fakeRequest) bool {
+	if e.mp {
+		return request.Parameters["lmcache.max_offload_tokens"] == 0.0
+	}
+	return request.Parameters["lmcache.skip_save"] == true
+}
+
+// connectorReport returns the kv_transfer_params of a response.
+func (e *fakeEngine) connectorReport(salt string, loaded int) map[string]any {
+	parameters := map[string]any{}
+	pluginReport := map[string]any{"process": fmt.Sprintf("%p", e)}
+	if e.mp {
+		parameters["cached_token_stats"] = map[string]any{"num_lmcache_extra_cached_tokens": loaded}
+	} else {
+		pluginReport["instance_id"] = e.id
+		pluginReport["loaded_tokens"] = loaded
+		if e.readsPeers {
+			pluginReport["reads_peers"] = true
+		}
+	}
+	hasCurrentPlugin := !e.unmodified && !e.oldPlugin
+	if hasCurrentPlugin && e.scope(salt, nil) == e.scope(Tenant, nil) {
+		parameters["kvctrl_verify"] = pluginReport
+	}
+	return parameters
 }
 
 // output imitates a model that looks back: all log probabilities rise by 1 if the prompt's ending occurs earlier in it.

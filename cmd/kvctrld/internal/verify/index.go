@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -48,26 +49,7 @@ func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
 	var enginesErr error
 	if !e.usesMPServer {
 		diagnosis, err := v.Cluster.DiagnoseEngines(tokens, "")
-		for _, p := range diagnosis.Profiles {
-			if p.Tried {
-				s.minTried = min(cmp.Or(s.minTried, p.ChunkSize), p.ChunkSize)
-				s.maxTried = max(s.maxTried, p.ChunkSize)
-			}
-			// With save_unfull_chunk, a prompt that fills no chunk is found under every size.
-			if len(p.Instances) == 0 || p.FullChunks == 0 {
-				continue
-			}
-			s.chunkSize = p.ChunkSize
-			for _, hit := range p.Instances {
-				inMemory := slices.ContainsFunc(diagnosis.Holders, func(h promptkeys.Holder) bool {
-					return h.Instance == hit.Instance && h.Location == cpuCache && h.Prefix >= p.FullChunks
-				})
-				if p.Tried {
-					s.holders = append(s.holders, holder{instance: hit.Instance, tokens: hit.Tokens,
-						chunkSize: p.ChunkSize, inMemory: inMemory})
-				}
-			}
-		}
+		s = searchOfEngines(diagnosis)
 		if len(s.holders) > 0 || e.ownID != "" {
 			return s, err
 		}
@@ -85,6 +67,32 @@ func (v *verifier) lookUp(e *engine, tokens []int64) (search, error) {
 	return s, enginesErr
 }
 
+// searchOfEngines returns the holders and the chunk sizes in a diagnosis of the in-process engines.
+func searchOfEngines(diagnosis httpapi.Diagnosis) (s search) {
+	for _, p := range diagnosis.Profiles {
+		if p.Tried {
+			s.minTried = min(cmp.Or(s.minTried, p.ChunkSize), p.ChunkSize)
+			s.maxTried = max(s.maxTried, p.ChunkSize)
+		}
+		// With save_unfull_chunk, a prompt that fills no chunk is found under every size.
+		if len(p.Instances) == 0 || p.FullChunks == 0 {
+			continue
+		}
+		s.chunkSize = p.ChunkSize
+		if !p.Tried {
+			continue // A lookup would not find these instances.
+		}
+		for _, hit := range p.Instances {
+			inMemory := slices.ContainsFunc(diagnosis.Holders, func(h promptkeys.Holder) bool {
+				return h.Instance == hit.Instance && h.Location == cpuCache && h.Prefix >= p.FullChunks
+			})
+			s.holders = append(s.holders,
+				holder{instance: hit.Instance, tokens: hit.Tokens, chunkSize: p.ChunkSize, inMemory: inMemory})
+		}
+	}
+	return s
+}
+
 // await looks a prompt up until an instance holds at least minTokens of it, or the deadline has passed. The search
 // lists only such instances. It also waits for a cluster that is unavailable, as during a failover.
 func (v *verifier) await(ctx context.Context, e *engine, tokens []int64, minTokens int,
@@ -92,7 +100,8 @@ func (v *verifier) await(ctx context.Context, e *engine, tokens []int64, minToke
 	for {
 		s, err := v.lookUp(e, tokens)
 		s.holders = slices.DeleteFunc(s.holders, func(h holder) bool { return h.tokens < minTokens })
-		isPending := err == nil && len(s.holders) == 0 || asClusterError(err).Status == http.StatusServiceUnavailable
+		isMissing := err == nil && len(s.holders) == 0
+		isPending := isMissing || asClusterError(err).Status == http.StatusServiceUnavailable
 		if isPending && time.Now().Before(deadline) && backoff.Sleep(ctx, v.IndexWait/pollsPerWait) {
 			continue
 		}

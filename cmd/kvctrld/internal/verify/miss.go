@@ -58,8 +58,8 @@ func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
 	return explainByWorkers(e, workers)
 }
 
-// certainCause returns the finding for the first of the reasons that rests on evidence. Failing that, an engine whose
-// first prompt was found has the right settings, and for any other, the result is nil.
+// certainCause returns the finding for the first of the reasons that rests on evidence. Without such a reason, it
+// suspects the cache's capacity if the engine's first prompt was found, and otherwise returns nil.
 func (e *engine) certainCause(reasons replica.Reasons) *finding {
 	isLimited := e.ownID != ""
 	for _, r := range reasons {

@@ -1,20 +1,31 @@
 package verify
 
 import (
-	"fmt"
 	"net/http"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 )
 
+// What the checks cost a healthy engine. These are the figures of the manual.
+const (
+	hitRequests  = 25               // for the index and hit checks
+	ownRequests  = hitRequests + 24 // with the partial check
+	moveRequests = ownRequests + 8  // with the move check
+	peerRequests = moveRequests + 24
+
+	moveChunks = 34 // stored after the move check
+	peerChunks = moveChunks + 32
+)
+
 func TestMove_CopiesFromEachEngineToTheNext(t *testing.T) {
 	cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{}, &fakeEngine{model: "qwen"}, &fakeEngine{},
 		&fakeEngine{model: "qwen"})
+	sources := []string{"d", "a", "e", "b", "c"} // The engines with the same model form a ring.
 	for i, r := range cluster.verify(t, Options{}) {
-		expect(t, r, Passed, fmt.Sprintf("move passed: the output is the same after a copy from %c", "daebc"[i]))
-		// These are the figures of the manual.
-		if e := cluster.engines[i]; e.requests != 57 || len(e.stored) != 34 || e.wasOverlapped.Load() {
+		expect(t, r, Passed, "move passed: the output is the same after a copy from "+sources[i])
+		e := cluster.engines[i]
+		if e.requests != moveRequests || len(e.stored) != moveChunks || e.wasOverlapped.Load() {
 			t.Errorf("%s got %d requests, holds %d chunks, and had several at once: %t",
 				e.id, e.requests, len(e.stored), e.wasOverlapped.Load())
 		}
@@ -28,14 +39,14 @@ func TestMove_IsSkipped(t *testing.T) {
 		want   Result
 		reason string
 	}{
-		{&fakeEngine{}, true, Passed, "--no-move"},
-		{&fakeEngine{mp: true}, false, Passed, "it is checked only between in-process engines"},
-		{&fakeEngine{noP2P: true}, false, Passed, "the engine has no P2P"},
-		{&fakeEngine{diskOnly: true}, false, Passed, "the engine has no CPU cache"},
-		{&fakeEngine{unmodified: true}, false, Passed, "without the engine plugin"},
-		{&fakeEngine{model: "qwen"}, false, Passed, "it needs a second engine"},
-		{&fakeEngine{name: "same-path"}, false, Passed, "it needs a second engine"},
-		{&fakeEngine{damage: always(1)}, false, Failed, "the other checks must pass first"},
+		{engine: &fakeEngine{}, noMove: true, want: Passed, reason: "--no-move"},
+		{engine: &fakeEngine{mp: true}, want: Passed, reason: "it is checked only between in-process engines"},
+		{engine: &fakeEngine{noP2P: true}, want: Passed, reason: "the engine has no P2P"},
+		{engine: &fakeEngine{diskOnly: true}, want: Passed, reason: "the engine has no CPU cache"},
+		{engine: &fakeEngine{unmodified: true}, want: Passed, reason: "without the engine plugin"},
+		{engine: &fakeEngine{model: "qwen"}, want: Passed, reason: "it needs a second engine"},
+		{engine: &fakeEngine{name: "same-path"}, want: Passed, reason: "it needs a second engine"},
+		{engine: &fakeEngine{damage: always(1)}, want: Failed, reason: "the other checks must pass first"},
 	} {
 		cluster := newFakeCluster(tt.engine, &fakeEngine{})
 		reports := cluster.verify(t, Options{NoMove: tt.noMove})
@@ -60,14 +71,29 @@ func TestMove_BlamesTheDestination(t *testing.T) {
 		want    Result
 		text    string
 	}{
-		{&fakeEngine{damagesCopies: true}, nil, Failed, "the output is wrong after a copy from a"},
-		{&fakeEngine{}, &ClusterError{Status: 504, Code: "unreachable"}, Failed, "p2p_lookup_ports"},
-		{&fakeEngine{}, &ClusterError{502, "worker_error", "transfer failed"}, Failed, "transfer failed See the logs"},
-		{&fakeEngine{}, &ClusterError{Status: 403}, Inconclusive, "the role operate"},
-		{&fakeEngine{}, &ClusterError{Status: 429}, Inconclusive, "run the command again"},
+		{engine: &fakeEngine{damagesCopies: true}, want: Failed, text: "the output is wrong after a copy from a"},
+		{
+			engine:  &fakeEngine{},
+			copyErr: &ClusterError{Status: 504, Code: "unreachable"},
+			want:    Failed,
+			text:    "p2p_lookup_ports",
+		},
+		{
+			engine:  &fakeEngine{},
+			copyErr: &ClusterError{Status: 502, Code: "worker_error", Detail: "transfer failed"},
+			want:    Failed,
+			text:    "transfer failed See the logs",
+		},
+		{engine: &fakeEngine{}, copyErr: &ClusterError{Status: 403}, want: Inconclusive, text: "the role operate"},
+		{engine: &fakeEngine{}, copyErr: &ClusterError{Status: 429}, want: Inconclusive, text: "run the command again"},
 	} {
 		cluster := newFakeCluster(&fakeEngine{}, tt.engine)
-		cluster.copyErr = func(_, destination string) error { return map[string]error{"b": tt.copyErr}[destination] }
+		cluster.copyErr = func(_, destination string) error {
+			if destination == "b" {
+				return tt.copyErr
+			}
+			return nil
+		}
 		reports := cluster.verify(t, Options{})
 		expect(t, reports[0], Passed, "move passed")
 		expect(t, reports[1], tt.want, "hit passed", "move "+string(tt.want), tt.text)
@@ -78,7 +104,7 @@ func TestMove_IsSkippedBetweenIncompatibleEngines(t *testing.T) {
 	const reason = "the destination stored nothing: it " + pluginwire.PhraseIncompatible + ", because of its weights"
 	for _, code := range []string{"worker_error", "partial"} {
 		cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{})
-		cluster.copyErr = func(string, string) error { return &ClusterError{502, code, reason} }
+		cluster.copyErr = func(string, string) error { return &ClusterError{Status: 502, Code: code, Detail: reason} }
 		for _, r := range cluster.verify(t, Options{}) {
 			expect(t, r, Passed, "move skipped: cannot copy from", reason)
 		}
@@ -91,16 +117,24 @@ func TestMove_SurvivesOrdinaryEvents(t *testing.T) {
 			attempts := 0
 			return func(string, string) error {
 				attempts++
-				return map[int]error{1: &ClusterError{Status: http.StatusTooManyRequests}}[attempts%2]
+				if attempts%2 == 1 { // Each copy succeeds at its second attempt.
+					return &ClusterError{Status: http.StatusTooManyRequests}
+				}
+				return nil
 			}
 		},
 		"evictions": func(c *fakeCluster) func(string, string) error {
+			evictAll := func(e *fakeEngine) {
+				e.mu.Lock()
+				defer e.mu.Unlock()
+				clear(e.stored)
+			}
 			return func(string, string) error {
-				// b loses its own prompts before they are copied, and a the second half of its own.
-				if e := map[int32]*fakeEngine{0: c.named("b"), 4: c.named("a")}[c.copies.Load()]; e != nil {
-					e.mu.Lock()
-					defer e.mu.Unlock()
-					clear(e.stored)
+				switch c.copies.Load() {
+				case 0: // b loses its own prompts before they are copied.
+					evictAll(c.named("b"))
+				case 4: // a loses its prompts when half of them have been copied.
+					evictAll(c.named("a"))
 				}
 				return nil
 			}

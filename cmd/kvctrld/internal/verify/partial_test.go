@@ -14,17 +14,47 @@ func TestPartial_HealthyEnginesPass(t *testing.T) {
 		text     string
 		requests int
 	}{
-		{"in-process", &fakeEngine{}, both, 49},
-		{"MP server", &fakeEngine{mp: true}, both, 49},
-		{"small chunks", &fakeEngine{chunkSize: 16}, both, 49},
-		{"three chunks", &fakeEngine{chunkSize: 208}, both, 49},
-		{"very large chunks", &fakeEngine{chunkSize: 4096, maxTokens: 16384}, both, 50},
-		{"a block is computed again", &fakeEngine{recomputed: blockTokens}, both, 49},
-		{"no prefix cache", &fakeEngine{noPrefixCache: true}, onlyBeginning, 49},
-		{"hybrid", &fakeEngine{mp: true, hybrid: true, separateGroups: true}, onlyRest, 49},
-		{"min_retrieve_tokens", &fakeEngine{minRetrieve: 300}, "partial skipped: LMCache serves whole prompts", 49},
-		{"context of one chunk", &fakeEngine{maxTokens: 300}, "partial skipped: the model's context", 25},
-		{"unmodified", &fakeEngine{unmodified: true}, "partial skipped: it needs the engine plugin", 25},
+		{name: "in-process", engine: &fakeEngine{}, text: both, requests: ownRequests},
+		{name: "MP server", engine: &fakeEngine{mp: true}, text: both, requests: ownRequests},
+		{name: "small chunks", engine: &fakeEngine{chunkSize: 16}, text: both, requests: ownRequests},
+		{name: "three chunks", engine: &fakeEngine{chunkSize: 208}, text: both, requests: ownRequests},
+		{
+			name:     "very large chunks",
+			engine:   &fakeEngine{chunkSize: 4096, maxTokens: 16384},
+			text:     both,
+			requests: ownRequests + 1,
+		},
+		{
+			name:     "a block is computed again",
+			engine:   &fakeEngine{recomputed: blockTokens},
+			text:     both,
+			requests: ownRequests,
+		},
+		{name: "no prefix cache", engine: &fakeEngine{noPrefixCache: true}, text: onlyBeginning, requests: ownRequests},
+		{
+			name:     "hybrid",
+			engine:   &fakeEngine{mp: true, hybrid: true, separateGroups: true},
+			text:     onlyRest,
+			requests: ownRequests,
+		},
+		{
+			name:     "min_retrieve_tokens",
+			engine:   &fakeEngine{minRetrieve: 300},
+			text:     "partial skipped: LMCache serves whole prompts",
+			requests: ownRequests,
+		},
+		{
+			name:     "context of one chunk",
+			engine:   &fakeEngine{maxTokens: 300},
+			text:     "partial skipped: the model's context",
+			requests: hitRequests,
+		},
+		{
+			name:     "unmodified",
+			engine:   &fakeEngine{unmodified: true},
+			text:     "partial skipped: it needs the engine plugin",
+			requests: hitRequests,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			expect(t, newFakeCluster(tt.engine).verify(t, Options{})[0], Passed, "hit passed", tt.text)
@@ -37,7 +67,12 @@ func TestPartial_HealthyEnginesPass(t *testing.T) {
 
 // damageOf returns a partDamage for the loads of exactly these tokens.
 func damageOf(start, end int, damage float64) func(int, int) float64 {
-	return func(s, e int) float64 { return map[[2]int]float64{{start, end}: damage}[[2]int{s, e}] }
+	return func(loadStart, loadEnd int) float64 {
+		if loadStart == start && loadEnd == end {
+			return damage
+		}
+		return 0
+	}
 }
 
 func TestPartial_FindsDamageThatWholeHitsLack(t *testing.T) {
@@ -45,22 +80,55 @@ func TestPartial_FindsDamageThatWholeHitsLack(t *testing.T) {
 		wrongBeginning = "partial failed: the output is wrong after a hit on a prompt's beginning"
 		wrongRest      = "partial failed: the output is wrong after a hit that continues vLLM's own cache"
 	)
-	afterHitCheck := func(load int) float64 { return float64(min((load-1)/8, 1) * (1 - load%2)) }
+	// The hit check makes the first 8 loads. After those, every second load is for the rest of a prompt.
+	afterHitCheck := func(load int) float64 {
+		if load > 8 && load%2 == 0 {
+			return 1
+		}
+		return 0
+	}
 	for _, tt := range []struct {
 		name   string
 		engine *fakeEngine
 		want   Result
 		texts  []string
 	}{
-		{"hybrid without separate groups", &fakeEngine{mp: true, hybrid: true}, Failed,
-			[]string{wrongBeginning, "--separate-object-groups"}},
-		{"beginning", &fakeEngine{partDamage: damageOf(0, 256, 1)}, Failed, []string{wrongBeginning}},
-		{"rest", &fakeEngine{partDamage: damageOf(256, 512, 1)}, Failed, []string{wrongRest, "out of service"}},
-		{"slight damage", &fakeEngine{partDamage: damageOf(256, 512, 0.28), noise: 0.03}, Failed, []string{wrongRest}},
-		{"a load is longer than intended", &fakeEngine{noPrefixCache: true, damage: afterHitCheck}, Failed,
-			[]string{wrongRest}},
-		{"noisy", &fakeEngine{partDamage: damageOf(256, 512, 0.1), kernelNoise: 0.15}, Inconclusive,
-			[]string{"partial inconclusive", "also varies without LMCache"}},
+		{
+			name:   "hybrid without separate groups",
+			engine: &fakeEngine{mp: true, hybrid: true},
+			want:   Failed,
+			texts:  []string{wrongBeginning, "--separate-object-groups"},
+		},
+		{
+			name:   "beginning",
+			engine: &fakeEngine{partDamage: damageOf(0, 256, 1)},
+			want:   Failed,
+			texts:  []string{wrongBeginning},
+		},
+		{
+			name:   "rest",
+			engine: &fakeEngine{partDamage: damageOf(256, 512, 1)},
+			want:   Failed,
+			texts:  []string{wrongRest, "out of service"},
+		},
+		{
+			name:   "slight damage",
+			engine: &fakeEngine{partDamage: damageOf(256, 512, 0.28), noise: 0.03},
+			want:   Failed,
+			texts:  []string{wrongRest},
+		},
+		{
+			name:   "a load is longer than intended",
+			engine: &fakeEngine{noPrefixCache: true, damage: afterHitCheck},
+			want:   Failed,
+			texts:  []string{wrongRest},
+		},
+		{
+			name:   "noisy",
+			engine: &fakeEngine{partDamage: damageOf(256, 512, 0.1), kernelNoise: 0.15},
+			want:   Inconclusive,
+			texts:  []string{"partial inconclusive", "also varies without LMCache"},
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newFakeCluster(tt.engine).verify(t, Options{})[0]

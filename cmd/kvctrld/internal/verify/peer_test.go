@@ -12,15 +12,15 @@ import (
 func TestPeer_EachEngineReadsFromThePrevious(t *testing.T) {
 	cluster := newFakeCluster(&fakeEngine{readsPeers: true}, &fakeEngine{readsPeers: true},
 		&fakeEngine{readsPeers: true})
+	sources := []string{"c", "a", "b"}
 	for i, r := range cluster.verify(t, Options{}) {
 		expect(t, r, Passed, "hit passed", "partial passed", "move passed",
-			fmt.Sprintf("peer passed: the output is the same after a read from %c (distance 0.00); first", "cab"[i]))
+			fmt.Sprintf("peer passed: the output is the same after a read from %s (distance 0.00); first", sources[i]))
 		if check := r.Checks[4]; check.LoadedSeconds <= 0 || check.ComputedSeconds <= 0 {
 			t.Errorf("the check lacks a time: %+v", check)
 		}
-		// These are the figures of the manual.
 		e := cluster.engines[i]
-		if e.peerReads != 8 || e.requests != 57+24 || len(e.stored) != 34+32 || e.wasOverlapped.Load() {
+		if e.peerReads != 8 || e.requests != peerRequests || len(e.stored) != peerChunks || e.wasOverlapped.Load() {
 			t.Errorf("%s made %d reads, got %d requests, holds %d chunks, and had several at once: %t",
 				e.id, e.peerReads, e.requests, len(e.stored), e.wasOverlapped.Load())
 		}
@@ -44,8 +44,8 @@ func TestPeer_IsSkipped(t *testing.T) {
 		reports := cluster.verify(t, Options{NoMove: true})
 		expect(t, reports[0], tt.want, "peer skipped: "+tt.reason)
 		expect(t, reports[1], Passed, "peer skipped: it needs a second engine")
-		if got := cluster.engines[1].requests; got != 49 {
-			t.Errorf("%s: the other engine got %d requests, want only the 49 of its own checks", tt.reason, got)
+		if got := cluster.engines[1].requests; got != ownRequests {
+			t.Errorf("%s: the other engine got %d requests, want the %d of its own checks", tt.reason, got, ownRequests)
 		}
 	}
 }
@@ -54,7 +54,7 @@ func TestPeer_IsSkippedBetweenIncompatibleEngines(t *testing.T) {
 	cluster := newFakeCluster(&fakeEngine{readsPeers: true, cannotRead: true},
 		&fakeEngine{readsPeers: true, cannotRead: true})
 	cluster.copyErr = func(string, string) error {
-		return &ClusterError{502, "worker_error", "it " + pluginwire.PhraseIncompatible}
+		return &ClusterError{Status: 502, Code: "worker_error", Detail: "it " + pluginwire.PhraseIncompatible}
 	}
 	for _, r := range cluster.verify(t, Options{}) {
 		expect(t, r, Passed, "peer skipped", "has other weights or settings")

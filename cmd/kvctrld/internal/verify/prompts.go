@@ -80,8 +80,11 @@ func (p prompt) sample(repeated distance.Output, load distance.Load) distance.Sa
 // withEnding completes the ith prompt of a trial. Each ends with a copy of a different part of itself, so that the
 // model has to look back there.
 func withEnding(prefix []int64, i int) []int64 {
-	from := (2*i + 1) * max(len(prefix)-endingTokens, 0) / (2 * distance.Prompts)
-	return slices.Concat(prefix, slices.Repeat(prefix[from:], endingTokens)[:endingTokens])
+	// The copies begin in the middle of equal sections of the prefix. A prefix that is too short is repeated.
+	lastStart := max(len(prefix)-endingTokens, 0)
+	from := (2*i + 1) * lastStart / (2 * distance.Prompts)
+	ending := slices.Repeat(prefix[from:], endingTokens)[:endingTokens]
+	return slices.Concat(prefix, ending)
 }
 
 // newTrial has the engine compute and store new prompts.

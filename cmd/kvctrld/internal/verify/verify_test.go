@@ -37,7 +37,18 @@ func expect(t *testing.T, r EngineReport, want Result, texts ...string) {
 	}
 }
 
+// always returns a fakeEngine.damage that is the same for every load.
 func always(damage float64) func(int) float64 { return func(int) float64 { return damage } }
+
+// firstLoads returns a fakeEngine.damage that spares all loads after the first n.
+func firstLoads(n int, damage float64) func(int) float64 {
+	return func(load int) float64 {
+		if load <= n {
+			return damage
+		}
+		return 0
+	}
+}
 
 func TestRun_HealthyEnginesPass(t *testing.T) {
 	for name, e := range map[string]*fakeEngine{
@@ -48,7 +59,7 @@ func TestRun_HealthyEnginesPass(t *testing.T) {
 		"unmodified":                   {unmodified: true},
 		"unmodified, busy and details": {unmodified: true, busy: true, details: true},
 		"rounding":                     {kernelNoise: 0.15},
-		"doubtful first round":         {damage: func(load int) float64 { return 0.3 * float64(max(1-(load-1)/8, 0)) }},
+		"doubtful first round":         {damage: firstLoads(8, 0.3)},
 		"small chunks":                 {chunkSize: 16},
 		"large chunks":                 {chunkSize: 1024},
 		"large chunks on an MP server": {chunkSize: 784, mp: true},
@@ -76,36 +87,132 @@ func TestRun_Hit(t *testing.T) {
 		want   Result
 		texts  []string
 	}{
-		{"unmodified", &fakeEngine{unmodified: true, damage: always(1)}, Failed, []string{wrong, "4463", upgrade}},
-		{"unmodified without a prefix cache", &fakeEngine{unmodified: true, noPrefixCache: true, damage: always(1)},
-			Failed, []string{wrong, "4463"}},
-		{"unmodified and busy", &fakeEngine{unmodified: true, busy: true, damage: always(1)}, Failed, []string{wrong}},
-		{"slight damage", &fakeEngine{damage: always(0.28), noise: 0.03}, Failed, []string{wrong, "supported pair"}},
-		{"MP server", &fakeEngine{mp: true, noPrefixCache: true, damage: always(1)}, Failed,
-			[]string{wrong, "MP server"}},
-		{"load fails", &fakeEngine{loadStatus: 500}, Failed, []string{"hit failed: a request for a cached prompt"}},
-		{"load is turned away", &fakeEngine{loadStatus: 503}, Inconclusive, []string{"less busy"}},
-		{"one wrong load", &fakeEngine{damage: func(load int) float64 { return float64(1 / load) }}, Inconclusive,
-			[]string{"only for a few of 16 prompts Run the command again when the engine is idle."}},
-		{"near the limit", &fakeEngine{damage: always(0.19)}, Passed,
-			[]string{"within the limit after a cache hit (distance 0.19 of 0.20)"}},
-		{"noisy", &fakeEngine{noise: 0.3}, Inconclusive, []string{"also varies without LMCache", "idle"}},
-		{"noisy kernels", &fakeEngine{kernelNoise: 0.3}, Inconclusive, []string{"also varies without LMCache"}},
-		{"constant output", &fakeEngine{constant: true}, Inconclusive, []string{"hardly depends"}},
-		{"old plugin", &fakeEngine{oldPlugin: true}, Inconclusive, []string{"index passed", "served 0 of 8", upgrade}},
-		{"old plugin and busy", &fakeEngine{oldPlugin: true, busy: true, details: true}, Inconclusive,
-			[]string{"confirm only 0 of 16", upgrade}},
-		{"unmodified with an MP server", &fakeEngine{unmodified: true, mp: true}, Inconclusive,
-			[]string{"index passed", "served 0 of 8", upgrade}},
-		{"healthy but unconfirmed", &fakeEngine{unmodified: true, noMetrics: true}, Inconclusive, []string{upgrade}},
-		{"a proxy drops the salt", &fakeEngine{unmodified: true, dropsSalt: true, details: true}, Inconclusive,
-			[]string{"hit inconclusive"}},
-		{"nothing is stored", &fakeEngine{storesNothing: true, silent: true}, Failed,
-			[]string{"hit inconclusive", "LMCache stores chunks"}},
-		{"short context", &fakeEngine{maxTokens: 256}, Inconclusive, []string{"--max-model-len"}},
-		{"context below a large chunk", &fakeEngine{chunkSize: 4096, maxTokens: 4096}, Inconclusive,
-			[]string{"too short for a chunk of 4096"}},
-		{"no log probabilities", &fakeEngine{maxTop: -1}, Inconclusive, []string{"--max-logprobs"}},
+		{
+			name:   "unmodified",
+			engine: &fakeEngine{unmodified: true, damage: always(1)},
+			want:   Failed,
+			texts:  []string{wrong, "4463", upgrade},
+		},
+		{
+			name:   "unmodified without a prefix cache",
+			engine: &fakeEngine{unmodified: true, noPrefixCache: true, damage: always(1)},
+			want:   Failed,
+			texts:  []string{wrong, "4463"},
+		},
+		{
+			name:   "unmodified and busy",
+			engine: &fakeEngine{unmodified: true, busy: true, damage: always(1)},
+			want:   Failed,
+			texts:  []string{wrong},
+		},
+		{
+			name:   "slight damage",
+			engine: &fakeEngine{damage: always(0.28), noise: 0.03},
+			want:   Failed,
+			texts:  []string{wrong, "supported pair"},
+		},
+		{
+			name:   "MP server",
+			engine: &fakeEngine{mp: true, noPrefixCache: true, damage: always(1)},
+			want:   Failed,
+			texts:  []string{wrong, "MP server"},
+		},
+		{
+			name:   "load fails",
+			engine: &fakeEngine{loadStatus: 500},
+			want:   Failed,
+			texts:  []string{"hit failed: a request for a cached prompt"},
+		},
+		{
+			name:   "load is turned away",
+			engine: &fakeEngine{loadStatus: 503},
+			want:   Inconclusive,
+			texts:  []string{"less busy"},
+		},
+		{
+			name:   "one wrong load",
+			engine: &fakeEngine{damage: firstLoads(1, 1)},
+			want:   Inconclusive,
+			texts:  []string{"only for a few of 16 prompts Run the command again when the engine is idle."},
+		},
+		{
+			name:   "near the limit",
+			engine: &fakeEngine{damage: always(0.19)},
+			want:   Passed,
+			texts:  []string{"within the limit after a cache hit (distance 0.19 of 0.20)"},
+		},
+		{
+			name:   "noisy",
+			engine: &fakeEngine{noise: 0.3},
+			want:   Inconclusive,
+			texts:  []string{"also varies without LMCache", "idle"},
+		},
+		{
+			name:   "noisy kernels",
+			engine: &fakeEngine{kernelNoise: 0.3},
+			want:   Inconclusive,
+			texts:  []string{"also varies without LMCache"},
+		},
+		{
+			name:   "constant output",
+			engine: &fakeEngine{constant: true},
+			want:   Inconclusive,
+			texts:  []string{"hardly depends"},
+		},
+		{
+			name:   "old plugin",
+			engine: &fakeEngine{oldPlugin: true},
+			want:   Inconclusive,
+			texts:  []string{"index passed", "served 0 of 8", upgrade},
+		},
+		{
+			name:   "old plugin and busy",
+			engine: &fakeEngine{oldPlugin: true, busy: true, details: true},
+			want:   Inconclusive,
+			texts:  []string{"confirm only 0 of 16", upgrade},
+		},
+		{
+			name:   "unmodified with an MP server",
+			engine: &fakeEngine{unmodified: true, mp: true},
+			want:   Inconclusive,
+			texts:  []string{"index passed", "served 0 of 8", upgrade},
+		},
+		{
+			name:   "healthy but unconfirmed",
+			engine: &fakeEngine{unmodified: true, noMetrics: true},
+			want:   Inconclusive,
+			texts:  []string{upgrade},
+		},
+		{
+			name:   "a proxy drops the salt",
+			engine: &fakeEngine{unmodified: true, dropsSalt: true, details: true},
+			want:   Inconclusive,
+			texts:  []string{"hit inconclusive"},
+		},
+		{
+			name:   "nothing is stored",
+			engine: &fakeEngine{storesNothing: true, silent: true},
+			want:   Failed,
+			texts:  []string{"hit inconclusive", "LMCache stores chunks"},
+		},
+		{
+			name:   "short context",
+			engine: &fakeEngine{maxTokens: 256},
+			want:   Inconclusive,
+			texts:  []string{"--max-model-len"},
+		},
+		{
+			name:   "context below a large chunk",
+			engine: &fakeEngine{chunkSize: 4096, maxTokens: 4096},
+			want:   Inconclusive,
+			texts:  []string{"too short for a chunk of 4096"},
+		},
+		{
+			name:   "no log probabilities",
+			engine: &fakeEngine{maxTop: -1},
+			want:   Inconclusive,
+			texts:  []string{"--max-logprobs"},
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			expect(t, newFakeCluster(tt.engine).verify(t, Options{})[0], tt.want, tt.texts...)
@@ -122,19 +229,82 @@ func TestRun_Index(t *testing.T) {
 		want     Result
 		text     string
 	}{
-		{"other seed", &fakeEngine{profile: "unknown"}, "", nil, Failed, "prompt Set PYTHONHASHSEED=0"},
-		{"not registered", &fakeEngine{unregistered: true}, "", nil, Failed, `"a" has not registered`},
-		{"no events", &fakeEngine{silent: true}, "", nil, Failed, "reports no chunks"},
-		{"unknown instance", &fakeEngine{unmodified: true, unregistered: true}, "", nil, Failed, "If it does: Set"},
-		{"other chunk size", &fakeEngine{chunkSize: 1024}, "profile_mismatch", nil, Failed, "for profile_mismatch"},
-		{"evicted", &fakeEngine{silent: true}, "all_evicted", nil, Inconclusive, "has room"},
-		{"cut off", &fakeEngine{silent: true}, "worker_suspect", nil, Failed, "for worker_suspect"},
-		{"some are cut off", &fakeEngine{unmodified: true, silent: true}, "worker_suspect", nil, Failed, "If it does"},
-		{"stale replica", &fakeEngine{silent: true}, "stale_replica", nil, Inconclusive, "for stale_replica"},
-		{"silent MP server", &fakeEngine{mp: true, silent: true}, "", nil, Failed, "--coordinator-event-reporting"},
-		{"MP server's hash", &fakeEngine{mp: true, silent: true}, "other_hash", nil, Failed, "for other_hash"},
-		{"cluster is down", &fakeEngine{}, "", errors.New("refused"), Inconclusive, "kvctrld status"},
-		{"router's token", &fakeEngine{}, "", &ClusterError{Status: 403}, Inconclusive, "the role read"},
+		{
+			name:   "other seed",
+			engine: &fakeEngine{profile: "unknown"},
+			want:   Failed,
+			text:   "prompt Set PYTHONHASHSEED=0",
+		},
+		{name: "not registered", engine: &fakeEngine{unregistered: true}, want: Failed, text: `"a" has not registered`},
+		{name: "no events", engine: &fakeEngine{silent: true}, want: Failed, text: "reports no chunks"},
+		{
+			name:   "unknown instance",
+			engine: &fakeEngine{unmodified: true, unregistered: true},
+			want:   Failed,
+			text:   "If it does: Set",
+		},
+		{
+			name:   "other chunk size",
+			engine: &fakeEngine{chunkSize: 1024},
+			reason: "profile_mismatch",
+			want:   Failed,
+			text:   "for profile_mismatch",
+		},
+		{
+			name:   "evicted",
+			engine: &fakeEngine{silent: true},
+			reason: "all_evicted",
+			want:   Inconclusive,
+			text:   "has room",
+		},
+		{
+			name:   "cut off",
+			engine: &fakeEngine{silent: true},
+			reason: "worker_suspect",
+			want:   Failed,
+			text:   "for worker_suspect",
+		},
+		{
+			name:   "some are cut off",
+			engine: &fakeEngine{unmodified: true, silent: true},
+			reason: "worker_suspect",
+			want:   Failed,
+			text:   "If it does",
+		},
+		{
+			name:   "stale replica",
+			engine: &fakeEngine{silent: true},
+			reason: "stale_replica",
+			want:   Inconclusive,
+			text:   "for stale_replica",
+		},
+		{
+			name:   "silent MP server",
+			engine: &fakeEngine{mp: true, silent: true},
+			want:   Failed,
+			text:   "--coordinator-event-reporting",
+		},
+		{
+			name:   "MP server's hash",
+			engine: &fakeEngine{mp: true, silent: true},
+			reason: "other_hash",
+			want:   Failed,
+			text:   "for other_hash",
+		},
+		{
+			name:     "cluster is down",
+			engine:   &fakeEngine{},
+			queryErr: errors.New("refused"),
+			want:     Inconclusive,
+			text:     "kvctrld status",
+		},
+		{
+			name:     "router's token",
+			engine:   &fakeEngine{},
+			queryErr: &ClusterError{Status: 403},
+			want:     Inconclusive,
+			text:     "the role read",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			cluster := newFakeCluster(tt.engine)
