@@ -80,7 +80,6 @@ func BenchmarkHolders(b *testing.B) {
 	dependent := func(b *testing.B) {
 		b.ReportAllocs()
 		seen, at := 0, 0
-		seen, at := 0, 0
 		for b.Loop() {
 			seen = len(idx.Holders(order[at&(len(order)-1)]))
 			// seen is 1, so the step is always 1. But the CPU cannot know that, and must wait for the probe.
