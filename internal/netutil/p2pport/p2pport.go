@@ -33,9 +33,7 @@ func Check(ctx context.Context, url, command string) error {
 	if err != nil {
 		return err
 	}
-	if local(addr) && !local(command) {
-		addr = command
-	}
+	addr = addressToProbe(addr, command)
 	var dialer net.Dialer
 	conn, err := dialer.DialContext(ctx, "tcp", addr)
 	if err != nil {
@@ -55,6 +53,14 @@ func Check(ctx context.Context, url, command string) error {
 		return fmt.Errorf("%s does not speak ZeroMQ", addr)
 	}
 	return nil
+}
+
+// addressToProbe returns the address of the P2P port, unless that is on another machine's loopback interface.
+func addressToProbe(p2p, command string) string {
+	if local(p2p) && !local(command) {
+		return command
+	}
+	return p2p
 }
 
 // Alive returns nil if an engine's process greeted at one of its two ports, given as for Check.

@@ -137,22 +137,16 @@ func TestCheck_AcceptsOnly(t *testing.T) {
 	}
 }
 
-// An engine on another machine, whose P2P port is on that machine's loopback: the command
-// port tells. The other machine is this one, under its name; only the test knows that.
-func TestCheck_LoopbackOfAnotherMachine(t *testing.T) {
-	open, refuses := listener(t, "127.0.0.1"), testutil.ClosedAddr(t)
-	elsewhere := func(addr string) string { // an address that does not look like loopback
-		_, port, _ := net.SplitHostPort(addr)
-		return net.JoinHostPort("localhost.", port)
-	}
-	if _, err := net.LookupHost("localhost."); err != nil {
-		t.Skip("this machine has no second name for itself")
-	}
-	if err := Check(t.Context(), refuses, elsewhere(open)); err != nil {
-		t.Errorf("its process is there: %v", err)
-	}
-	if err := Check(t.Context(), open, elsewhere(refuses)); !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Errorf("its process is gone: %v", err)
+// A P2P port on another machine's loopback interface cannot be reached, so the command port stands in for it.
+func TestAddressToProbe(t *testing.T) {
+	for _, tt := range []struct{ p2p, command, want string }{
+		{p2p: "localhost:8200", command: "gpu-1:8500", want: "gpu-1:8500"},
+		{p2p: "localhost:8200", command: "127.0.0.1:8500", want: "localhost:8200"},
+		{p2p: "gpu-1:8200", command: "gpu-1:8500", want: "gpu-1:8200"},
+	} {
+		if got := addressToProbe(tt.p2p, tt.command); got != tt.want {
+			t.Errorf("P2P port %s and command port %s: got %s, want %s", tt.p2p, tt.command, got, tt.want)
+		}
 	}
 }
 
