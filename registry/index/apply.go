@@ -53,6 +53,7 @@ func (x *Index[V]) prefetch(hashes []uint64) (seen uint64) {
 		slots := x.tables[hash>>(64-x.shardBits)].Load().slots
 		firstProbe := scale(hash<<x.shardBits, len(slots))
 		seen |= atomic.LoadUint64(&slots[firstProbe].val)
+		seen |= uint64(x.evicted.bucket(hash).Load())
 	}
 	return seen
 }
