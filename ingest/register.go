@@ -232,7 +232,7 @@ func (s *senders) update(w registry.WorkerRef, change func(*sender)) {
 	s.all[w] = x
 }
 
-// heartbeatURL is the address that a worker is inTime to send heartbeats to: host:port
+// heartbeatURL is the address that a worker is told to send heartbeats to: host:port
 // without a scheme, because LMCache's workers prepend "tcp://".
 //
 // LMCache's rule: if the controller is bound to all interfaces, this is the controller's

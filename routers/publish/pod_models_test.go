@@ -25,7 +25,11 @@ servers: {s: {pods: [{address: declared:1, model: a}, reports-b:1, alias:1, unkn
 		"alias:1":     {"c"},
 		"unknown:1":   {"a", "sql", "b", "c"},
 	}
-	for _, pod := range m.Servers["s"].Pods {
+	pods := m.Servers["s"].Pods
+	if len(pods) != len(wantByPod) {
+		t.Fatalf("got %d pods, want %d", len(pods), len(wantByPod))
+	}
+	for _, pod := range pods {
 		want := wantByPod[pod.Address]
 		group := podGroup{models: names, runs: filterOf(pod)}
 		var got []string

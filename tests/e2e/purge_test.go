@@ -37,7 +37,7 @@ func randomPrompts(seed uint64, count int) (prompts [][]int64) {
 	return prompts
 }
 
-// tokenEncodings returns the token IDs in every form in which a file might hold them.
+// tokenEncodings returns the token IDs packed into 3, 4 and 8 bytes, as varints, and as decimal text.
 func tokenEncodings(ids []int64) [][]byte {
 	var packed24, packed32, packed64, uvarints, varints, compactText, spacedText []byte
 	for _, id := range ids {
@@ -53,8 +53,8 @@ func tokenEncodings(ids []int64) [][]byte {
 	return [][]byte{packed24, packed32, packed64, uvarints, varints, compactText, spacedText}
 }
 
-// filesWithTokens searches the paths recursively for the first four token IDs of any chunk of the prompts, in any
-// encoding. It returns the names of the matching files, each starting with the base name of its path.
+// filesWithTokens searches the paths recursively for the first four token IDs of any chunk of the prompts, in each of
+// their tokenEncodings. It returns the names of the matching files, each starting with the base name of its path.
 func filesWithTokens(t *testing.T, prompts [][]int64, paths ...string) (found []string) {
 	t.Helper()
 	var patterns [][]byte

@@ -175,11 +175,11 @@ func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family,
 			for _, c := range w.found.Chunks[i].Copies {
 				switch {
 				case c.Ranks&run.Ranks == 0:
-				// The copy is of other ranks.
+					// The copy is of other ranks.
 				case c.Tier == chunks.L2 && (c.Shared || c.Instance == server.ID):
 					loadable = true
 				case c.Instance == server.ID || onOthers:
-				// The copy is the server's own, or cannot change the result.
+					// The copy is the server's own, or cannot change the result.
 				case isRoutable(c.Instance):
 					onOthers = true
 				default:

@@ -202,13 +202,13 @@ func (c *copier) update(w *wantedChunk, scanned *chunks.Candidate) {
 func (c *copier) dropIfIrrelevant(w *wantedChunk) (dropped bool) {
 	switch {
 	case w.credit == creditNone && !w.wasUnique:
-	// The chunk has always had another copy.
+		// The chunk has always had another copy.
 	case c.progress.Account.Restart && !w.isSaved() && c.holds(c.job.Server.ID, chunks.L2, w):
-	// It has reached the server's own L2, so the restart no longer puts it at risk.
+		// It has reached the server's own L2, so the restart no longer puts it at risk.
 	case w.copy != nil:
 		return false // The job is observing a copy of it.
 	case !w.original || w.state == chunkIgnored:
-	// It is not part of the drain's account.
+		// It is not part of the drain's account.
 	case !c.heldAnywhere(w):
 		c.evicted.add(w.Keys(), w.Bytes())
 	case w.wasUnique:

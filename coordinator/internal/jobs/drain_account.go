@@ -184,7 +184,7 @@ func (d *drain) updateProgress() {
 		departed := w.lastPass != d.pass // The latest scan no longer selects the chunk.
 		switch {
 		case w.isSaved(), w.state == chunkIgnored, departed && !w.seenAtRisk():
-		// The chunk needs no further copy.
+			// The chunk needs no further copy.
 		case departed && (w.copy == nil || d.phase == phaseConclude):
 			unsaved.add(reasonEvicted, w.Keys(), w.Bytes())
 		case departed:

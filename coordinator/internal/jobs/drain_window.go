@@ -55,8 +55,9 @@ func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found b
 	doubtful := int64(none)
 	sameWindow := d.job.Copy.WindowSeconds == d.previous.Account.WindowSeconds
 	for _, c := range d.candidates(scope) {
-		isUnique := c.Holder == "" || (sameWindow && d.wasAtRisk(c))
-		if isUnique && c.IdleMinutes < unique && !IsPartial(d.Directory, c.Hash) {
+		isNewer := c.IdleMinutes < unique
+		isNewerUnique := isNewer && (c.Holder == "" || (sameWindow && d.wasAtRisk(c)))
+		if isNewerUnique && !IsPartial(d.Directory, c.Hash) {
 			unique = c.IdleMinutes
 		} else if c.Holder != "" && !scope.Servers[c.Holder].L1 {
 			doubtful = min(doubtful, c.IdleMinutes)

@@ -37,7 +37,7 @@ func (p *planner) patience(pool directory.Pool) (longest time.Duration) {
 		case a.Shared && wasNeverLocated && len(servers) > 1:
 			return newcomerTime // After an upgrade from 0.5.0, this applies to servers of any age.
 		case !isNew:
-		// The server has had time to report its store.
+			// The server has had time to report its store.
 		case a.Shared && !isLocated:
 			return newcomerTime
 		case mayBeReplaced && !p.Directory.Scanned(pool):
