@@ -30,12 +30,15 @@ type cacheState struct {
 	checked time.Time // of the latest attempt, even if there was no response
 }
 
+// isWorking reports whether a worker's cache has started, and has not failed its latest check.
+func (s cacheState) isWorking(w registry.WorkerInfo) bool { return s.started && !w.CacheFailed }
+
 // needsCheck reports whether a worker's cache is due for a check.
 func (s cacheState) needsCheck(w registry.WorkerInfo, now time.Time) bool {
 	if w.Unregistered || now.Sub(time.UnixMicro(int64(w.Registered))) < cacheStartTime {
 		return false
 	}
-	if !s.started || w.CacheFailed {
+	if !s.isWorking(w) {
 		return true
 	}
 	reportsPauses := w.PluginProtocol >= pluginwire.ReadsPeers
@@ -62,7 +65,7 @@ func (e *Executor) checkCaches(ctx context.Context, _ uint64) error {
 func (e *Executor) checkDueCaches(ctx context.Context, previous map[process]cacheState) map[process]cacheState {
 	now := e.opts.Now()
 	states := map[process]cacheState{}
-	var due []registry.WorkerInfo
+	var doubtful, working []registry.WorkerInfo // those that are due
 	for _, engine := range e.opts.Registry().Instances() {
 		// With an MLA model, only rank 0 has a cache.
 		i := slices.IndexFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Worker == 0 })
@@ -73,14 +76,16 @@ func (e *Executor) checkDueCaches(ctx context.Context, previous map[process]cach
 		state := previous[processOf(w)]
 		state.started = state.started || w.Stores
 		states[processOf(w)] = state
-		if state.needsCheck(w, now) {
-			due = append(due, w)
+		if !state.needsCheck(w, now) {
+			continue
+		}
+		if state.isWorking(w) {
+			working = append(working, w)
+		} else {
+			doubtful = append(doubtful, w)
 		}
 	}
-	slices.SortFunc(due, func(a, b registry.WorkerInfo) int { // The longest wait comes first, so all get a turn.
-		return states[processOf(a)].checked.Compare(states[processOf(b)].checked)
-	})
-	due = due[:min(len(due), maxCacheChecks)]
+	due := chooseCacheChecks(doubtful, working, states)
 	ctx, cancel := context.WithTimeout(ctx, cacheCheckTimeout)
 	defer cancel()
 	check := func(w registry.WorkerInfo) bool { return e.checkCache(ctx, w, states[processOf(w)].started) }
@@ -88,6 +93,20 @@ func (e *Executor) checkDueCaches(ctx context.Context, previous map[process]cach
 		states[processOf(due[i])] = cacheState{started: started, checked: now}
 	}
 	return states
+}
+
+// chooseCacheChecks returns the workers to check in one round. Each group is sure of half of the round, so that routine
+// checks do not delay the news of a recovery. Within a group, the longest wait comes first.
+func chooseCacheChecks(doubtful, working []registry.WorkerInfo, states map[process]cacheState) []registry.WorkerInfo {
+	byLatestCheck := func(a, b registry.WorkerInfo) int {
+		return states[processOf(a)].checked.Compare(states[processOf(b)].checked)
+	}
+	slices.SortFunc(doubtful, byLatestCheck)
+	slices.SortFunc(working, byLatestCheck)
+	reservedForWorking := min(len(working), maxCacheChecks/2)
+	doubtful = doubtful[:min(len(doubtful), maxCacheChecks-reservedForWorking)]
+	working = working[:min(len(working), maxCacheChecks-len(doubtful))]
+	return slices.Concat(doubtful, working)
 }
 
 // checkCache records the result of a worker's health check, and reports whether its cache has started by now. A worker

@@ -137,7 +137,8 @@ func TestCheckCaches_EnginesTakeTurns(t *testing.T) {
 			f.startCachingEngine(fmt.Sprint(i), replyWith(&lmcache.ErrorMsg{Error: pluginwire.PhraseCachePaused}))
 		}
 		var states map[process]cacheState
-		for _, want := range []int{maxCacheChecks, 2 * maxCacheChecks, engines} {
+		// After the first round, half of the checks are for the engines that have been found paused.
+		for _, want := range []int{maxCacheChecks, 3 * maxCacheChecks / 2, 2 * maxCacheChecks, engines} {
 			time.Sleep(cacheCheckInterval)
 			states = f.exec.checkDueCaches(t.Context(), states)
 			if got := len(f.log.Registry().CacheFailures()); got != want {
@@ -145,4 +146,23 @@ func TestCheckCaches_EnginesTakeTurns(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestCheckCaches_NeitherGroupStarvesTheOther(t *testing.T) {
+	const many = 10 * maxCacheChecks
+	for _, tt := range []struct{ doubtful, working, wantDoubtful, wantWorking int }{
+		{doubtful: 1, working: many, wantDoubtful: 1, wantWorking: maxCacheChecks - 1},
+		{doubtful: many, working: 1, wantDoubtful: maxCacheChecks - 1, wantWorking: 1},
+		{doubtful: many, working: many, wantDoubtful: maxCacheChecks / 2, wantWorking: maxCacheChecks / 2},
+	} {
+		doubtful := slices.Repeat([]registry.WorkerInfo{{CacheFailed: true}}, tt.doubtful)
+		working := make([]registry.WorkerInfo, tt.working)
+		chosen := map[bool]int{} // by CacheFailed
+		for _, w := range chooseCacheChecks(doubtful, working, nil) {
+			chosen[w.CacheFailed]++
+		}
+		if chosen[true] != tt.wantDoubtful || chosen[false] != tt.wantWorking {
+			t.Errorf("%+v: got %d doubtful and %d working", tt, chosen[true], chosen[false])
+		}
+	}
 }
