@@ -188,7 +188,8 @@ func New(o Options) (*Server, error) {
 	s.misses.Finder = o.Finder
 	s.registerMetrics()
 	s.Describe(replica.Engines, s.describe)
-	s.AddLeaderCheck(s.leaderProblems)
+	s.AddLeaderCheck(s.cacheProblems)
+	s.AddLeaderCheck(s.addressProblems)
 	s.Handle(s.Routed(s.routeTable(), s.document()))
 	return s, nil
 }

@@ -50,15 +50,21 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	}
 }
 
-// leaderProblems returns the problems of engines that follow from the leader's hints in the registry.
-func (s *Server) leaderProblems() (findings []replica.Finding) {
-	if !s.opts.Node.IsLeader() {
-		return nil
+// cacheProblems returns the engines whose cache has failed the leader's health check. It is a leader check.
+func (s *Server) cacheProblems() (findings []replica.Finding) {
+	if s.opts.Node.IsLeader() {
+		add := func(f replica.Finding) { findings = append(findings, f) }
+		diagnose.ReportCacheFailures(s.opts.State.Registry(), add)
 	}
-	add := func(f replica.Finding) { findings = append(findings, f) }
-	reg := s.opts.State.Registry()
-	diagnose.ReportCacheFailures(reg, add)
-	diagnose.ReportRefusals(reg, s.opts.Now(), add)
+	return findings
+}
+
+// addressProblems returns the address conflicts for which the leader has refused commands. It is a leader check.
+func (s *Server) addressProblems() (findings []replica.Finding) {
+	if s.opts.Node.IsLeader() {
+		add := func(f replica.Finding) { findings = append(findings, f) }
+		diagnose.ReportRefusals(s.opts.State.Registry(), s.opts.Now(), add)
+	}
 	return findings
 }
 
