@@ -37,7 +37,7 @@ const (
 	// admissionWait is how long they wait if the client specifies no timeout. It equals the default wait for a worker.
 	admissionWait = 40 * time.Second
 	// overflowBytes is the total size of the bodies that found the queue full, and are read only to recognize a retry.
-	overflowBytes = maxBodyCost
+	overflowBytes = bodyBudgetBytes
 	// overflowWait is how long such a body waits for its part of them.
 	overflowWait = time.Second
 )

@@ -32,8 +32,8 @@ type floodClient struct {
 
 	sent     atomic.Int64
 	requests sync.WaitGroup
-	// dials limits the connections that are being opened. Thousands of handshakes would keep the mock engines, which run
-	// in this process too, from answering.
+	// dials limits the connections that are being opened. Thousands of handshakes would keep the mock engines, which
+	// run in this process too, from answering.
 	dials chan struct{}
 
 	mu       sync.Mutex
