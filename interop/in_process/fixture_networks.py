@@ -44,10 +44,14 @@ class Machine:
     """A network namespace, which lasts until the processes of the run are ended."""
 
     def __init__(self, name: str, create: list[str], run_dir: str) -> None:
-        holder = Process(name, [*create, "sh", "-c", "echo ready; exec sleep infinity"], os.path.join(run_dir, name + ".log"), None, run_dir, True)
+        command = [*create, "sh", "-c", "echo ready; exec sleep infinity"]
+        holder = Process(name, command, os.path.join(run_dir, name + ".log"), None, run_dir, answers=True)
         holder.answer(START)
-        self.pid, self._ip = str(holder.popen.pid), prepare()
-        self.enter = ["nsenter", "--target", self.pid, "--net", *([] if os.getuid() == 0 else ["--user", "--preserve-credentials"])]
+        self.pid = str(holder.popen.pid)
+        self._ip = prepare()
+        self.enter = ["nsenter", "--target", self.pid, "--net"]  # the prefix that runs a command on this machine
+        if os.getuid() != 0:
+            self.enter += ["--user", "--preserve-credentials"]
         self.ip("link set lo up")
 
     def ip(self, *commands: str) -> None:
@@ -82,9 +86,15 @@ class RemoteEngine(Engine):
     """An engine on its own machine. It has the plugin only if it needs it to choose its address."""
 
     def place(self, machine: Machine, private_ip: str) -> None:
-        self.machine, self.private_ip, self.prefix = machine, private_ip, machine.enter
-        self.worker_port, self.p2p_port, self._lookup_port, self._api_port = WORKER_PORT, P2P_PORT, P2P_PORT + 1, 7000
-        self.script, self.settings = "plugin_engine.py", {"p2p_host": private_ip}
+        self.machine = machine
+        self.private_ip = private_ip
+        self.prefix = machine.enter
+        self.worker_port = WORKER_PORT
+        self.p2p_port = P2P_PORT
+        self._lookup_port = P2P_PORT + 1
+        self._api_port = 7000
+        self.script = "plugin_engine.py"
+        self.settings = {"p2p_host": private_ip}
         self.env.update(INTEROP_PLUGIN="off", UCX_NET_DEVICES="eth0")
 
     def use_private_address(self) -> None:
@@ -119,12 +129,14 @@ class NetworksFixture:
 
     def add(self, name: str, default_ip: str) -> RemoteEngine:
         """Adds a machine whose default route has the source address default_ip, with an engine that is not started yet."""
-        hub, private_ip = self.replica.machine, f"10.77.0.{len(self.engines) + 2}"
+        hub = self.replica.machine
+        private_ip = f"10.77.0.{len(self.engines) + 2}"  # The replica has the first address.
         machine = Machine(name + "-machine", [*hub.enter, "unshare", "--net"], self._run_dir)
         hub.ip(f"link add to-{name} type veth peer name eth0 netns {machine.pid}", f"link set to-{name} master switch up")
         machine.ip(f"addr add {private_ip}/24 dev eth0", f"addr add {default_ip}/32 dev eth0", "link set eth0 up",
                    f"route add default via {REPLICA} src {default_ip}")
-        engine = self.engines[name] = RemoteEngine(name, self._release, self.replica.endpoint, self._ports, self._run_dir)
+        engine = RemoteEngine(name, self._release, self.replica.endpoint, self._ports, self._run_dir)
+        self.engines[name] = engine
         engine.place(machine, private_ip)
         return engine
 
@@ -157,12 +169,13 @@ class NetworksFixture:
 
     def reports(self) -> dict[str, str]:
         """Returns the severity and the code of what the status reports about each engine."""
-        reports: dict[str, str] = {}
-        for problem in self.replica.request("GET", "/admin/status?problems=detailed")[1]["problems"]:
+        _, status = self.replica.request("GET", "/admin/status?problems=detailed")
+        reports: dict[str, list[str]] = {}
+        for problem in status["problems"]:
             for subject in problem.get("subjects", []):
-                text = f"{'problem' if problem['urgent'] else 'notice'} {problem['code']}"
-                reports[subject["name"]] = f"{reports[subject['name']]}, {text}" if subject["name"] in reports else text
-        return reports
+                severity = "problem" if problem["urgent"] else "notice"
+                reports.setdefault(subject["name"], []).append(f"{severity} {problem['code']}")
+        return {name: ", ".join(texts) for name, texts in reports.items()}
 
     def await_reports(self, *names: str) -> dict[str, str]:
         wait_until(f"the status names {names}", lambda: set(names) <= set(self.reports()), 120, self.replica.process, 1)

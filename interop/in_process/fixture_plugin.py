@@ -24,10 +24,20 @@ class PluginEngine(Engine):
     """An engine with the routes of inside/plugin_engine.py."""
 
     def admit(self, prompt: Prompt, during_clear: bool = False) -> Callable[[], dict[str, int]]:
-        """Starts a request, and returns the function that finishes it and counts its exact, lossy and wrong chunks."""
-        query = f"id={uuid.uuid4()}&start={prompt[0]}"
-        hit = self._post(f"/interop/admit{'_during_clear' if during_clear else ''}?{query}&end={prompt[1]}")
-        return lambda: dict(Counter(self._post(f"/interop/load?{query}&end={prompt[0] + hit}")))
+        """Looks a prompt up, and leaves the request waiting.
+
+        Returns the function that loads the hit and counts its exact, lossy and wrong chunks.
+        """
+        start, end = prompt
+        query = f"id={uuid.uuid4()}&start={start}"
+        route = "admit_during_clear" if during_clear else "admit"
+        hit_tokens = self._post(f"/interop/{route}?{query}&end={end}")
+
+        def finish() -> dict[str, int]:
+            verdicts = self._post(f"/interop/load?{query}&end={start + hit_tokens}")
+            return dict(Counter(verdicts))
+
+        return finish
 
     def request(self, prompt: Prompt) -> dict[str, int]:
         return self.admit(prompt)()
@@ -54,7 +64,7 @@ class PluginEngine(Engine):
 
     @contextmanager
     def without(self, repair: str) -> Iterator[None]:
-        """See inside/vllm_plugins/plugin_switches.py."""
+        """Turns one of the plugin's repairs off. inside/vllm_plugins/plugin_switches.py watches for the file."""
         switch = Path(self.home, f"without-{repair}")
         switch.touch()
         yield
@@ -94,7 +104,9 @@ class PluginFixture(Stand):
 
     def make_engine(self, instance: str) -> PluginEngine:
         engine = PluginEngine(instance, self.release, self.controller.endpoint, self._ports, self.controller.run_dir)
-        engine.script, engine.cpu_gb, engine.p2p_seconds = "plugin_engine.py", CACHE_CHUNKS * CHUNK_GB, 30
+        engine.script = "plugin_engine.py"
+        engine.cpu_gb = CACHE_CHUNKS * CHUNK_GB
+        engine.p2p_seconds = 30
         engine.env["INTEROP_PLUGIN"] = os.environ.get("INTEROP_PLUGIN", "on")
         return engine
 
@@ -122,11 +134,15 @@ class PluginFixture(Stand):
 
     def send(self, source: PluginEngine, destination: PluginEngine, prompt: Prompt, copy: bool = False, location: str = CPU) -> Any:
         """Moves or copies a prompt, and returns the number of chunks or the error."""
-        return _chunks(self.post("/move", 60, old_position=[source.instance, location], new_position=[destination.instance, CPU],
-                                 tokens=list(range(*prompt)), should_copy=copy))
+        response = self.post("/move", 60, old_position=[source.instance, location],
+                             new_position=[destination.instance, CPU], tokens=list(range(*prompt)), should_copy=copy)
+        return _chunks(response)
 
     def exchange(self, there: Prompt, back: Prompt) -> list[Any]:
-        """Copies a prompt each way with slow moves, the second during the first and with a command waiting behind it."""
+        """Copies one prompt from the first engine to the second, and another one back, while transfers are slow.
+
+        The second copy starts during the first, and a pin waits behind the second. Returns the three results.
+        """
         with self.first.state("slow_moves"), self.second.state("slow_moves"), ThreadPoolExecutor() as pool:
             before = self.first._count("A slow move begins")
             outward = pool.submit(self.send, self.first, self.second, there, copy=True)
@@ -163,7 +179,7 @@ class PluginFixture(Stand):
         return self.controller.endpoint.request("POST", f"/clear?timeout={timeout}", {"instance_id": engine.instance, "location": DISK}, 120)[1]
 
     def with_room(self, **results: Any) -> Callable[[], dict[str, Any]]:
-        """Returns a step's results together with the current room of both engines that have the plugin."""
+        """Returns a function that adds the current room of both engines with the plugin to a step's results."""
         return lambda: {**results, "room": [self.first.room(), self.second.room()]}
 
     def indexed_on_disk(self, engine: PluginEngine) -> int:
@@ -172,10 +188,12 @@ class PluginFixture(Stand):
         return sum(row["key_count"] for row in worker["locations"] if row["location"] == DISK)
 
     def _take_tokens(self, chunks: int) -> Prompt:
-        start, self._next_token = self._next_token, self._next_token + chunks * CHUNK
+        start = self._next_token
+        self._next_token += chunks * CHUNK
         return start, self._next_token
 
 
 def _chunks(response: Any) -> Any:
+    """Converts a command's result from tokens to chunks. An error is returned unchanged."""
     tokens = response.get("num_tokens") if isinstance(response, dict) else response
     return response if tokens is None else tokens // CHUNK

@@ -56,7 +56,9 @@ class ScalingFixture:
                                 env=self._replica.env(), capture_output=True, text=True, timeout=120)
         if status.returncode == 0:
             return []
-        return [p["code"] for p in json.loads(status.stdout or "{}").get("problems", []) if p["urgent"]] or [status.stderr]
+        problems = json.loads(status.stdout or "{}").get("problems", [])
+        codes = [problem["code"] for problem in problems if problem["urgent"]]
+        return codes or [status.stderr]
 
     def problems_during(self, action: Callable[[], None]) -> list[str]:
         """Runs status --strict again and again until the action has ended, and once more afterwards."""
@@ -82,8 +84,13 @@ class ScalingFixture:
         self._forks.answer(START)
 
     def _chunks(self) -> dict[str, int]:
+        """Returns the number of chunks that the index lists for each engine."""
         _, fleet = self._endpoint.request("GET", "/instances")
-        return {i["instance_id"]: sum(row["key_count"] for w in i["workers"] for row in w["locations"] or []) for i in fleet["instances"]}
+        chunks = {}
+        for instance in fleet["instances"]:
+            locations = [location for worker in instance["workers"] for location in worker["locations"] or []]
+            chunks[instance["instance_id"]] = sum(location["key_count"] for location in locations)
+        return chunks
 
     def _write_config(self, name: str) -> str:
         """The cache is so small that each store soon evicts a chunk too."""

@@ -23,7 +23,8 @@ class StartsFixture(ClusterStand):
 
     def __init__(self, cluster: Cluster, release: Release, ports: Ports) -> None:
         super().__init__(cluster, release, ports)
-        self.early, self.stopped = self._new_engine("early", PATIENCE), self._new_engine("stopped", PATIENCE)
+        self.early = self._new_engine("early", PATIENCE)
+        self.stopped = self._new_engine("stopped", PATIENCE)
         self.stopped.settings["enable_p2p"] = False  # LMCache's P2P backend hangs in NixlChannel.close.
         self.interrupted = self._new_engine("interrupted", SHORT_PATIENCE)
         self.engines: list[Engine] = []  # those that have started
@@ -32,7 +33,10 @@ class StartsFixture(ClusterStand):
 
     def _new_engine(self, instance: str, patience: int) -> Engine:
         engine = Engine(instance, self.release, self.controller.endpoint, self._ports, self.controller.run_dir, patience)
-        engine.script, engine.cpu_gb, engine.heartbeats, engine.p2p_seconds = "plugin_engine.py", 16 * CHUNK_GB, False, 30
+        engine.script = "plugin_engine.py"
+        engine.cpu_gb = 16 * CHUNK_GB
+        engine.heartbeats = False
+        engine.p2p_seconds = 30
         engine.env["INTEROP_PLUGIN"] = os.environ.get("INTEROP_PLUGIN", "on")
         return engine
 
@@ -47,14 +51,16 @@ class StartsFixture(ClusterStand):
 
     def store_prompt(self, engine: Engine) -> int:
         """Stores a new prompt of two chunks, and returns how many of them the engine holds."""
-        start, self._next_token = self._next_token, self._next_token + 2 * CHUNK
-        self.prompts[engine].append((start, self._next_token))
-        engine.store(start, self._next_token)
-        return engine.verify(start, self._next_token)
+        prompt = (self._next_token, self._next_token + 2 * CHUNK)
+        self._next_token += 2 * CHUNK
+        self.prompts[engine].append(prompt)
+        engine.store(*prompt)
+        return engine.verify(*prompt)
 
     def let_wait(self, engine: Engine, seconds: float) -> None:
         """Returns when that time has passed since the engine's first registration."""
-        time.sleep(max(engine.said("Registering lmcache instance-worker")[0] + seconds - time.time(), 0))
+        first_registration = engine.said("Registering lmcache instance-worker")[0]
+        time.sleep(max(first_registration + seconds - time.time(), 0))
 
     def wait_holding_registration(self, replica: Replica) -> None:
         def pending() -> bool:

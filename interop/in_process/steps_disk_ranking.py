@@ -9,8 +9,9 @@ from in_process.stand import CPU
 from processes import wait_until
 
 DISK = "LocalDiskBackend"
-EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000  # first tokens
-LENGTH = 8192
+# The first token IDs of the conversations before and after the failover, and of the chunks that are written during it.
+EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000
+LENGTH = 8192  # the tokens of a conversation
 # Both conversations have the same ranking: the whole prompt on the lossy disk comes before one chunk in inst0's memory.
 EXPECTED = [[["on-disk", DISK, LENGTH], ["inst0", CPU, CHUNK]]] * 2
 
@@ -32,8 +33,11 @@ def write_chunk(engine: Engine, start: int) -> None:
 
 
 def rank_after_lost_disk_events(stand: Any) -> Any:
-    """Kills the follower of an engine that is writing to its disk. Returns a function that looks up two conversations,
-    from before and after the kill, which are only on that disk. inst0 has the first chunk of each."""
+    """Kills the replica of an engine that is writing to its disk, so that some of the disk's events are lost.
+
+    Returns a function that looks up two conversations, one from before the kill and one from after it. The engine has
+    both only on its disk, and inst0 has the first chunk of each in memory.
+    """
     stand.start_missing()  # An earlier step has killed a replica.
     engine = stand.add_engine("on-disk", disk_gb=1)
     engine.wait_registered()
@@ -52,16 +56,16 @@ def rank_after_lost_disk_events(stand: Any) -> Any:
     wait_until("the conversation is on disk", lambda: locations().get(DISK, {}).get("key_count") == LENGTH // CHUNK, 60, engine.process)
 
     # The follower is paused first, so that some events are certain to be in its socket when it dies.
-    follower = stand.home(engine)
-    stand.controller.transfer(stand.somebody_elses(engine))
+    follower = stand.home(engine)  # the replica that the engine is connected to
+    stand.controller.transfer(stand.somebody_elses(engine))  # Another replica becomes the leader.
     os.kill(follower.process.popen.pid, signal.SIGSTOP)
     for i in range(40):
         if i == 20:
             stand.kill(follower)
         write_chunk(engine, TRAFFIC + i * CHUNK)
-    for each in engine, stand.engines[0]:
-        stand.home(each)
-        each.wait_settled()
+    for client in engine, stand.engines[0]:
+        stand.home(client)  # waits until the engine is connected to a replica
+        client.wait_settled()
     store_conversation(LATER)
     wait_until("the disk is lossy", lambda: locations()[DISK]["lossy"], 60, engine.process)
 

@@ -10,7 +10,7 @@ from in_process.stand import CPU
 from script import Script
 
 BRIDGE = "172.17.0.2"  # the first container's address on every Docker host
-FIRST, SECOND = (0, 1024), (10000, 10512)
+FIRST, SECOND = (0, 1024), (10000, 10512)  # two prompts as ranges of token IDs, with 4 and 2 chunks
 
 STEPS = Script()
 step = STEPS.step
@@ -21,7 +21,8 @@ def clear(fixture: NetworksFixture, name: str) -> int | str:
 
 
 def copy(fixture: NetworksFixture, source: str, destination: str, prompt: tuple[int, int]) -> int | str:
-    return fixture.command("/move", old_position=[source, CPU], new_position=[destination, CPU], tokens=list(range(*prompt)), should_copy=True)
+    return fixture.command("/move", old_position=[source, CPU], new_position=[destination, CPU],
+                           tokens=list(range(*prompt)), should_copy=True)
 
 
 def cached(fixture: NetworksFixture, *names: str) -> dict[str, int]:
@@ -32,7 +33,9 @@ def cached(fixture: NetworksFixture, *names: str) -> dict[str, int]:
       {"a": "notice address_shared", "b": "notice address_shared", "c": "notice address_unreachable"})
 def _(fixture: NetworksFixture) -> Any:
     fixture.start()
-    a, b, c = fixture.add("a", BRIDGE), fixture.add("b", BRIDGE), fixture.add("c", "192.168.50.4")
+    a = fixture.add("a", BRIDGE)
+    b = fixture.add("b", BRIDGE)
+    c = fixture.add("c", "192.168.50.4")
     a.heartbeats = b.heartbeats = False  # Only their connections show that neither has replaced the other.
     fixture.route(BRIDGE, a)
     fixture.restart(a, b, c)
@@ -57,7 +60,7 @@ def _(fixture: NetworksFixture) -> Any:
 @step("repair", "b and c restart with KVCTRL_ENGINE_HOST, but c has a's p2p_host; status; clear of b",
       {"status": {"a": "notice wrong_p2p_address", "c": "notice wrong_p2p_address"}, "clear": 2, "cached": {"a": 4, "b": 0}})
 def _(fixture: NetworksFixture) -> Any:
-    a, b, c = (fixture.engines[name] for name in "abc")
+    a, b, c = fixture.engines["a"], fixture.engines["b"], fixture.engines["c"]
     b.use_private_address()
     c.use_private_address()
     c.settings["p2p_host"] = a.private_ip
@@ -76,7 +79,8 @@ def _(fixture: NetworksFixture) -> Any:
 @step("corrected", "c restarts with its own p2p_host; kill -9 of a, and d gets its address; copy from b to c; status",
       {"b to c": 4, "intact in c": 4, "status": {}})
 def _(fixture: NetworksFixture) -> Any:
-    c, d = fixture.engines["c"], fixture.add("d", BRIDGE)
+    c = fixture.engines["c"]
+    d = fixture.add("d", BRIDGE)
     c.settings["p2p_host"] = c.private_ip
     fixture.engines["a"].kill()
     fixture.route(BRIDGE, d)

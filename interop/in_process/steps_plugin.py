@@ -16,7 +16,7 @@ from collections import Counter
 from typing import Any
 
 from engine import CHUNK
-from in_process.fixture_plugin import CACHE_CHUNKS, PluginFixture
+from in_process.fixture_plugin import CACHE_CHUNKS, PluginFixture, Prompt
 from in_process.stand import CPU
 from in_process.steps import DISK
 from processes import wait_until
@@ -49,7 +49,8 @@ def _(f: PluginFixture) -> Any:
     f.new_prompt(f.first, 1)
     f.first.load_compression()
     _, fleet = f.controller.endpoint.request("GET", "/instances")
-    return f.with_room(detected=sorted(i["instance_id"] for i in fleet["instances"] if i["workers"][0].get("plugin")))
+    detected = [instance["instance_id"] for instance in fleet["instances"] if instance["workers"][0].get("plugin")]
+    return f.with_room(detected=sorted(detected))
 
 
 @step("compress", "compress a prompt that a request waits for; decompress, move and evict it",
@@ -57,11 +58,17 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.first, 2)
     finish = f.first.admit(prompt)
-    results = {"compressed": f.command("/compress", f.first, prompt), "new": f.first.request(prompt), "waiting": finish()}
-    results.update(decompressed=f.command("/decompress", f.first, prompt), hit=f.first.request(prompt))
+    compressed = f.command("/compress", f.first, prompt)
+    new = f.first.request(prompt)
+    waiting = finish()
+    decompressed = f.command("/decompress", f.first, prompt)
+    hit = f.first.request(prompt)
     f.send(f.first, f.second, prompt, copy=True)
     f.refill(f.first)
-    return f.with_room(**results, copied=f.second.request(prompt), evicted=f.first.request(prompt))
+    copied = f.second.request(prompt)
+    evicted = f.first.request(prompt)
+    return f.with_room(compressed=compressed, new=new, waiting=waiting, decompressed=decompressed, hit=hit,
+                       copied=copied, evicted=evicted)
 
 
 @step("compress-overlap", "compress a pinned prefix and then its prompt; store the prefix again; decompress and move",
@@ -72,9 +79,13 @@ def _(f: PluginFixture) -> Any:
     f.command("/pin", f.first, prefix)
     compressed = [f.command("/compress", f.first, tokens) for tokens in (prefix, prompt)]
     f.first.store(*prefix)
-    return f.with_room(compressed=compressed, stored=f.first.request(prompt), read_by_peer=f.second.read_from(f.first, prompt),
-                       decompressed=f.command("/decompress", f.first, prompt),
-                       moved=f.send(f.first, f.second, prompt), loaded=f.second.request(prompt))
+    stored = f.first.request(prompt)
+    read_by_peer = f.second.read_from(f.first, prompt)
+    decompressed = f.command("/decompress", f.first, prompt)
+    moved = f.send(f.first, f.second, prompt)
+    loaded = f.second.request(prompt)
+    return f.with_room(compressed=compressed, stored=stored, read_by_peer=read_by_peer, decompressed=decompressed,
+                       moved=moved, loaded=loaded)
 
 
 @step("compress-full", "decompress while requests hold all memory; evict the compressed chunk", whole_caches(refused=True, chunks=CACHE_CHUNKS))
@@ -111,12 +122,18 @@ def _(f: PluginFixture) -> Any:
     arrived: Counter[str] = Counter()
     left: Counter[str] = Counter()
     # Each of the 8 rounds transfers three prompts of half a cache. Only the copied one stays on its source.
-    moves = [(f.first, f.second, CPU, False), (f.second, f.first, DISK, False), (f.second, f.first, CPU, True)]
+    moves = [
+        # source, destination, the source's location, whether it is a copy
+        (f.first, f.second, CPU, False),
+        (f.second, f.first, DISK, False),
+        (f.second, f.first, CPU, True),
+    ]
     for source, destination, location, copy in 8 * moves:
         prompt = f.new_prompt(source, CACHE_CHUNKS // 2)
         if location == DISK:
             f.clear(source)
-        if (response := f.send(source, destination, prompt, copy, location)) != CACHE_CHUNKS // 2:
+        response = f.send(source, destination, prompt, copy=copy, location=location)
+        if response != CACHE_CHUNKS // 2:
             return response
         arrived.update(destination.request(prompt))
         left.update(source.request(prompt))
@@ -149,13 +166,16 @@ def _(f: PluginFixture) -> Any:
 
 
 @step("clear-prompt", "clear a prompt whose first chunk is pinned in memory, while a request waits for it",
-      whole_caches(cleared=[3, 4], remaining=1, warned=True, waiting=exact(4), files=[], left=exact(1), other=[2, 2], unmodified=[409, 2]))
+      whole_caches(cleared=[3, 4], remaining=1, warned=True, waiting=exact(4), files=[], left=exact(1), other=[2, 2],
+                   unmodified=[409, 2]))
 def _(f: PluginFixture) -> Any:
-    other, prompt = f.new_prompt(f.second, 2), f.new_prompt(f.second, 4)
+    other = f.new_prompt(f.second, 2)
+    prompt = f.new_prompt(f.second, 4)
     beginning = (prompt[0], prompt[0] + CHUNK)
     f.command("/pin", f.second, beginning)
     finish = f.second.admit(prompt)
-    _, response = f.controller.endpoint.request("POST", "/clear", {"instance_id": "inst1", "location": CPU, "tokens": list(range(*prompt))})
+    body = {"instance_id": "inst1", "location": CPU, "tokens": list(range(*prompt))}
+    _, response = f.controller.endpoint.request("POST", "/clear", body)
     cleared_in_memory = response["num_tokens"] // CHUNK  # all but the pinned chunk
     cleared_on_disk = f.command("/clear", f.second, prompt, DISK)
     results = {
@@ -166,22 +186,28 @@ def _(f: PluginFixture) -> Any:
         "other": [f.second.verify(*other), len(f.second.files(other))],  # The other prompt stays in memory and on disk.
     }
     f.refill(f.second)
-    results.update(waiting=finish(), left=f.second.request(prompt))
+    results["waiting"] = finish()
+    results["left"] = f.second.request(prompt)
     f.command("/unpin", f.second, beginning)
+
+    # kvctrl refuses the same command for an engine without the plugin, which keeps its chunks.
     kept = f.new_prompt(f.unmodified, 2)
-    return f.with_room(**results, unmodified=[f.command("/clear", f.unmodified, kept)["status"], f.unmodified.verify(*kept)])
+    refusal = f.command("/clear", f.unmodified, kept)
+    return f.with_room(**results, unmodified=[refusal["status"], f.unmodified.verify(*kept)])
 
 
 @step("clear-disk", "clear a disk on which one prompt is pinned and a request waits for another; release both, and clear it again",
       whole_caches(remaining=3, files=[3, 0], indexed=[3, 0], waiting=exact(2)))
 def _(f: PluginFixture) -> Any:
-    pinned, awaited = f.new_prompt(f.second, 1), f.new_prompt(f.second, 2)
+    pinned = f.new_prompt(f.second, 1)
+    awaited = f.new_prompt(f.second, 2)
     f.new_prompt(f.second, 4)
     f.clear(f.second)
     f.command("/pin", f.second, pinned, DISK)
     finish = f.second.admit(awaited)
     remaining = f.clear_disk(f.second)["remaining_chunks"]  # the pinned chunk and the two awaited ones
-    files, indexed = [len(os.listdir(f.second.disk_path))], [f.indexed_on_disk(f.second)]
+    files = [len(os.listdir(f.second.disk_path))]
+    indexed = [f.indexed_on_disk(f.second)]
     waiting = finish()
 
     f.command("/unpin", f.second, pinned, DISK)
@@ -229,14 +255,19 @@ def _(f: PluginFixture) -> Any:
     def truncate(path: str) -> None:
         os.truncate(path, 1000)
 
+    def wait_on_disk(prompt: Prompt, chunks: int) -> None:
+        wait_until("the prompt is on disk", lambda: len(f.second.files(prompt)) == chunks)
+
+    # Each kind of damage hits a prompt of one chunk and one of two, because LMCache loads a single chunk with other code.
+    # The first load misses the damaged chunk. Storing the prompt again replaces the file.
     loaded, stored_again = [], []
-    for damage, chunks in itertools.product((os.remove, truncate), (1, 2)):  # LMCache loads a single chunk with different code.
+    for damage, chunks in itertools.product((os.remove, truncate), (1, 2)):
         prompt = f.new_prompt(f.second, chunks)
         f.clear(f.second)
         damage(f.second.files(prompt)[-1]["path"])
         loaded.append(f.second.request(prompt))
         f.second.store(*prompt)
-        wait_until("the prompt is on disk", lambda prompt=prompt, chunks=chunks: len(f.second.files(prompt)) == chunks)  # type: ignore[misc]
+        wait_on_disk(prompt, chunks)
         f.clear(f.second)
         stored_again.append(f.second.request(prompt))
     results = f.with_room(loaded=loaded, stored_again=stored_again)
@@ -265,7 +296,9 @@ def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.second, 4)
     f.clear(f.second)
     finish = f.second.admit((prompt[0], prompt[0] + 2 * CHUNK))
-    return f.with_room(moved=f.send(f.second, f.first, prompt, location=DISK), waiting=finish(), left=f.second.request(prompt))
+    moved = f.send(f.second, f.first, prompt, location=DISK)
+    waiting = finish()
+    return f.with_room(moved=moved, waiting=waiting, left=f.second.request(prompt))
 
 
 @step("peer", "move a prompt while a peer reads it", whole_caches(moved=4, read={"promised_chunks": 4, "fetched_chunks": 4}, left={}))
@@ -280,10 +313,12 @@ def _(f: PluginFixture) -> Any:
 @step("full-destination", "move 8 chunks to an engine with room for 4", whole_caches(refused=True, source=exact(8), destination=exact(4)))
 def _(f: PluginFixture) -> Any:
     finish = f.first.admit(f.new_prompt(f.first, CACHE_CHUNKS - 4))
-    other, prompt = f.new_prompt(f.first, 4), f.new_prompt(f.second, 8)
+    other = f.new_prompt(f.first, 4)
+    prompt = f.new_prompt(f.second, 8)
     response = f.send(f.second, f.first, prompt)
     finish()
-    return f.with_room(refused=fails_with("no room", response), source=exact(f.second.verify(*prompt)), destination=f.first.request(other))
+    return f.with_room(refused=fails_with("no room", response), source=exact(f.second.verify(*prompt)),
+                       destination=f.first.request(other))
 
 
 @step("full-source", "move 8 chunks from the disk of an engine with room for 4", whole_caches(moved=4, arrived=exact(4), deleted=0))
@@ -293,7 +328,9 @@ def _(f: PluginFixture) -> Any:
     files = len(os.listdir(f.second.disk_path))
     moved = f.send(f.second, f.first, prompt, location=DISK)
     finish()
-    return f.with_room(moved=moved, arrived=f.first.request(prompt), deleted=files - len(os.listdir(f.second.disk_path)))
+    arrived = f.first.request(prompt)
+    deleted = files - len(os.listdir(f.second.disk_path))
+    return f.with_room(moved=moved, arrived=arrived, deleted=deleted)
 
 
 @step("full-load", "load 4 chunks from disk while another request waits for all that are in memory",
@@ -303,12 +340,14 @@ def _(f: PluginFixture) -> Any:
     finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS))
     with f.second.without("retrieve"):
         unrepaired = f.second.request(prompt)
-    return f.with_room(loaded=f.second.request(prompt), waiting=finish(), unrepaired=unrepaired)
+    loaded = f.second.request(prompt)
+    return f.with_room(loaded=loaded, waiting=finish(), unrepaired=unrepaired)
 
 
 @step("no-memory", "load from disk while a transfer holds all memory, and afterward", whole_caches(during={}, afterward=exact(2)))
 def _(f: PluginFixture) -> Any:
-    prompt, other = f.new_prompt(f.second, 2), f.new_prompt(f.second, CACHE_CHUNKS)
+    prompt = f.new_prompt(f.second, 2)
+    other = f.new_prompt(f.second, CACHE_CHUNKS)
     with f.first.pausing(lambda: f.send(f.second, f.first, other, copy=True)):
         during = f.second.request(prompt)
     return f.with_room(during=during, afterward=f.second.request(prompt))
@@ -318,7 +357,8 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.second, 2)
     f.clear(f.second)
-    return f.with_room(copied=f.send(f.second, f.second, prompt, copy=True, location=DISK), intact=f.second.verify(*prompt))
+    copied = f.send(f.second, f.second, prompt, copy=True, location=DISK)
+    return f.with_room(copied=copied, intact=f.second.verify(*prompt))
 
 
 @step("one-side", "move to and from the unmodified engine, and then more than fits",
@@ -332,7 +372,8 @@ def _(f: PluginFixture) -> Any:
         left.append(source.request(prompt))
     prompt = f.new_prompt(f.unmodified, CACHE_CHUNKS + 1)
     response = f.send(f.unmodified, f.second, prompt)
-    return f.with_room(moved=moved, arrived=arrived, left=left, refused=fails_with("no room", response), kept=f.unmodified.request(prompt))
+    kept = f.unmodified.request(prompt)
+    return f.with_room(moved=moved, arrived=arrived, left=left, refused=fails_with("no room", response), kept=kept)
 
 
 @step("unpin", "pin a prompt twice and its first half once, and unpin them in turn",
@@ -342,56 +383,80 @@ def _(f: PluginFixture) -> Any:
     half = (prompt[0], prompt[0] + 2 * CHUNK)
     pinned = [f.command("/pin", f.first, tokens) for tokens in (prompt, prompt, half)]
     f.clear(f.first)
-    # The whole prompt is kept at first. Its first unpin leaves the pinned half, the second has no effect, and the last frees the half.
-    released, kept = [], [f.survivors(f.first, prompt)]
+    # The whole prompt is kept at first. Its first unpin leaves the pinned half, the second has no effect, and the
+    # unpin of the half frees the rest.
+    released = []
+    kept = [f.survivors(f.first, prompt)]
     for tokens in prompt, prompt, half:
         released.append(f.command("/unpin", f.first, tokens))
         kept.append(f.survivors(f.first, prompt))
     return f.with_room(pinned=pinned, released=released, kept=kept)
 
 
-@step("pin-limit", "pin more than half of the cache", whole_caches(pinned=[6, 2], warned=[False, True], stored=CACHE_CHUNKS // 2, released=[6, 2]))
+@step("pin-limit", "pin more than half of the cache",
+      whole_caches(pinned=[6, 2], warned=[False, True], stored=CACHE_CHUNKS // 2, released=[6, 2]))
 def _(f: PluginFixture) -> Any:
     # Pins may hold half of the cache's 16 chunks, so the second pin gets only 2 of its 6.
     prompts = [f.new_prompt(f.first, 6) for _ in range(2)]
-    responses = [f.controller.endpoint.request("POST", "/pin", {"instance_id": "inst0", "location": CPU, "tokens": list(range(*prompt))})[1]
-                 for prompt in prompts]
-    return f.with_room(pinned=[response["num_tokens"] // CHUNK for response in responses],
-                       warned=["half" in str(response.get("warnings")) for response in responses], stored=f.refill(f.first),
-                       released=[f.command("/unpin", f.first, prompt) for prompt in prompts])
+    pinned, warned = [], []
+    for prompt in prompts:
+        body = {"instance_id": "inst0", "location": CPU, "tokens": list(range(*prompt))}
+        _, response = f.controller.endpoint.request("POST", "/pin", body)
+        pinned.append(response["num_tokens"] // CHUNK)
+        warned.append("half" in str(response.get("warnings")))
+    stored = f.refill(f.first)
+    released = [f.command("/unpin", f.first, prompt) for prompt in prompts]
+    return f.with_room(pinned=pinned, warned=warned, stored=stored, released=released)
 
 
-@step("pin-disk", "pin a prompt on disk and unpin it; pin it again and move it", whole_caches(pinned=[[True] * 2, [False] * 2], left=[], released=0))
+@step("pin-disk", "pin a prompt on disk and unpin it; pin it again and move it",
+      whole_caches(pinned=[[True, True], [False, False]], left=[], released=0))
 def _(f: PluginFixture) -> Any:
-    prompt, pinned = f.new_prompt(f.second, 2), []
+    prompt = f.new_prompt(f.second, 2)
+    pinned = []  # whether each file is pinned, after the pin and after the unpin
     for path in "/pin", "/unpin":
         f.command(path, f.second, prompt, DISK)
         pinned.append([file["pinned"] for file in f.second.files(prompt)])
+
+    # The move takes the pin away with the files, so an unpin finds nothing to release.
     f.command("/pin", f.second, prompt, DISK, ttl_seconds=3600)
     f.send(f.second, f.first, prompt, location=DISK)
-    return f.with_room(pinned=pinned, left=f.second.files(prompt), released=f.command("/unpin", f.second, prompt, DISK))
+    left = f.second.files(prompt)
+    released = f.command("/unpin", f.second, prompt, DISK)
+    return f.with_room(pinned=pinned, left=left, released=released)
 
 
 @step("pin-lost", "list the pins that have used up the limit, and release them without their tokens",
-      whole_caches(listed=[["lost", CPU, CACHE_CHUNKS // 2, None], ["lost-on-disk", DISK, 2, 1]], blocked=True, released=CACHE_CHUNKS // 2 + 2,
-                   left=[], files=[False] * 2, kept=0, unmodified=409))
+      whole_caches(listed=[["lost", CPU, CACHE_CHUNKS // 2, None], ["lost-on-disk", DISK, 2, 1]], blocked=True,
+                   released=CACHE_CHUNKS // 2 + 2, left=[], files=[False, False], kept=0, unmodified=409))
 def _(f: PluginFixture) -> Any:
     on_disk = f.new_prompt(f.second, 2)
     f.command("/pin", f.second, on_disk, DISK, ttl_seconds=3600, event_id="lost-on-disk")
     lost = f.new_prompt(f.second, CACHE_CHUNKS // 2)
     f.command("/pin", f.second, lost, event_id="lost")
-    blocked = fails_with("at most half", f.command("/pin", f.second, f.new_prompt(f.second, 1)))
+    beyond_limit = f.new_prompt(f.second, 1)
+    blocked = fails_with("at most half", f.command("/pin", f.second, beyond_limit))
+
     listed = []
     for pin in f.pins(f.second):
         seconds = pin["expires_in_seconds"]  # None for a pin without a TTL
         hours = round(seconds / 3600) if seconds else seconds
         listed.append([pin["event_id"], pin["location"], pin["num_tokens"] // CHUNK, hours])
-    released = f.controller.endpoint.request("POST", "/unpin", {"instance_id": f.second.instance, "all": True})[1]["num_tokens"] // CHUNK
-    return f.with_room(listed=listed, blocked=blocked, released=released, left=f.pins(f.second),
-                       files=[file["pinned"] for file in f.second.files(on_disk)], kept=f.survivors(f.second, lost), unmodified=f.pins(f.unmodified))
+
+    _, response = f.controller.endpoint.request("POST", "/unpin", {"instance_id": f.second.instance, "all": True})
+    return f.with_room(
+        listed=listed,
+        blocked=blocked,
+        released=response["num_tokens"] // CHUNK,
+        left=f.pins(f.second),
+        files=[file["pinned"] for file in f.second.files(on_disk)],
+        kept=f.survivors(f.second, lost),
+        unmodified=f.pins(f.unmodified),
+    )
 
 
-@step("pin-ttl", "pin a prompt for an hour and then for two seconds, and stop the controller", whole_caches(kept=[4, 0], unmodified=409))
+@step("pin-ttl", "pin a prompt for an hour and then for two seconds, and stop the controller",
+      whole_caches(kept=[4, 0], unmodified=409))
 def _(f: PluginFixture) -> Any:
     unmodified = f.command("/pin", f.unmodified, f.new_prompt(f.unmodified, 1), ttl_seconds=2)
     prompt = f.new_prompt(f.first, 4)
@@ -406,10 +471,13 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(kept=kept, unmodified=unmodified["status"])
 
 
-@step("slow-exchange", "both engines copy a prompt to each other, and need 8 s for it", whole_caches(chunks=[4, 4, 4], arrived=[exact(4), exact(4)]))
+@step("slow-exchange", "both engines copy a prompt to each other, and need 8 s for it",
+      whole_caches(chunks=[4, 4, 4], arrived=[exact(4), exact(4)]))
 def _(f: PluginFixture) -> Any:
-    there, back = f.new_prompt(f.first, 4), f.new_prompt(f.second, 4)
-    return f.with_room(chunks=f.exchange(there, back), arrived=[f.second.request(there), f.first.request(back)])
+    there = f.new_prompt(f.first, 4)
+    back = f.new_prompt(f.second, 4)
+    chunks = f.exchange(there, back)
+    return f.with_room(chunks=chunks, arrived=[f.second.request(there), f.first.request(back)])
 
 
 @step("late", "the destination reads after the move has timed out and the source has stored other prompts",
@@ -425,7 +493,8 @@ def _(f: PluginFixture) -> Any:
 
 
 @step("killed", "the destination is killed during a transfer, and the move is repeated after its restart",
-      {"failed": True, "stored": CACHE_CHUNKS - 4, "kept": exact(4), "moved": 4, "arrived": exact(4), "room": [CACHE_CHUNKS - 4, CACHE_CHUNKS]})
+      {"failed": True, "stored": CACHE_CHUNKS - 4, "kept": exact(4), "moved": 4, "arrived": exact(4),
+       "room": [CACHE_CHUNKS - 4, CACHE_CHUNKS]})
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.first, 4)
     # The source cannot know that the transfer has ended, so it does not reuse the prompt's 4 pages.
@@ -433,5 +502,9 @@ def _(f: PluginFixture) -> Any:
         f.second.kill()
     f.second.start(same_ports=True)
     f.second.wait_settled()
-    return f.with_room(failed=fails_with("did not finish", move.result()), stored=f.refill(f.first), kept=f.first.request(prompt),
-                       moved=f.send(f.first, f.second, prompt), arrived=f.second.request(prompt))
+    failed = fails_with("did not finish", move.result())
+    stored = f.refill(f.first)
+    kept = f.first.request(prompt)
+    moved = f.send(f.first, f.second, prompt)
+    arrived = f.second.request(prompt)
+    return f.with_room(failed=failed, stored=stored, kept=kept, moved=moved, arrived=arrived)

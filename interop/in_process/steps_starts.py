@@ -11,13 +11,14 @@ from script import Script
 HEAD_START_SECONDS = 60  # twice LMCache's timeout
 STOP_SECONDS = 12  # The plugin waits 3 s for a replica, and LMCache abandons a shutdown after 15 s.
 EXIT_SECONDS = 120  # Unloading PyTorch can take long on a busy machine.
-MOVED = {"tokens": 2 * CHUNK, "chunks": [0, 2]}
+MOVED = {"tokens": 2 * CHUNK, "chunks": [0, 2]}  # The chunks are those on the source and on the destination.
 
 STEPS = Script()
 step = STEPS.step
 
 
 def found(instance: str) -> dict[str, Any]:
+    """Returns the expected result of index_of for an engine that has stored two prompts of two chunks."""
     return {"lookups": 2 * [{instance: [CPU, 2 * CHUNK]}], "plugin": True}
 
 

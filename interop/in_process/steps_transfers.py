@@ -7,9 +7,17 @@ from in_process.stand import CPU, Stand
 from in_process.steps import DISK
 from script import Script, error
 
-CACHE_CHUNKS, LONG_CHUNKS = 32, 20
+CACHE_CHUNKS = 32
+LONG_CHUNKS = 20  # more than half of the cache
+
+# The prompts, as ranges of token IDs.
 LONG = (0, LONG_CHUNKS * CHUNK)
-COMPRESSED, PLAIN, AFTER_MOVE, AFTER_REFUSAL = (10000, 10512), (20000, 20512), (30000, 30512), (40000, 40512)
+COMPRESSED = (10000, 10512)
+PLAIN = (20000, 20512)
+AFTER_MOVE = (30000, 30512)
+AFTER_REFUSAL = (40000, 40512)
+
+# The expected result of store_on_both: each engine's worker 0 has the error code 0, and both engines have the prompt.
 HEALTHY = {"health": {"inst0": {"0": 0}, "inst1": {"0": 0}}, "lookup": {"inst0": [CPU, 512], "inst1": [CPU, 512]}}
 
 STEPS = Script()
