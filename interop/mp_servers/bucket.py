@@ -25,19 +25,22 @@ def prepare(packages: str) -> str:
 
 
 class Bucket:
-    """One bucket, on disk. Its name is the first part of the address, because clients write BUCKET.HOST."""
+    """One bucket, on disk. Clients address it as BUCKET.HOST, so the bucket at 127.0.0.1 has the name "127"."""
 
     type = "s3"
 
     def __init__(self, rclone: str, ports: Ports, run_dir: str) -> None:
-        self._rclone, self._run_dir, self._address = rclone, run_dir, f"127.0.0.1:{ports.take()}"
+        self._rclone = rclone
+        self._run_dir = run_dir
+        self._address = f"127.0.0.1:{ports.take()}"
         self._home = os.path.join(run_dir, "s3", "127")
 
     def start(self) -> None:
         home = os.path.dirname(self._home)
         os.makedirs(self._home)
-        Process("rclone", [self._rclone, "serve", "s3", "--config", os.devnull, "--addr", self._address, "--force-path-style=false",
-                           "--auth-key", "key,secret", home], os.path.join(self._run_dir, "rclone.log"), None, self._run_dir)
+        command = [self._rclone, "serve", "s3", "--config", os.devnull, "--addr", self._address,
+                   "--force-path-style=false", "--auth-key", "key,secret", home]
+        Process("rclone", command, os.path.join(self._run_dir, "rclone.log"), None, self._run_dir)
 
     def adapter(self) -> dict[str, Any]:
         """Returns how an MP server mounts the bucket, which others may mount too."""

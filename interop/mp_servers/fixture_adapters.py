@@ -21,10 +21,10 @@ from release import Release
 QUICK = ["--instance-timeout", "12", "--health-check-interval", "1", "--eviction-check-interval", "0.02"]
 SALT = "tenant"
 PROMPTS = 24  # The steps use the prompts below this number, and work() makes up the later ones.
-CHUNKS = 4  # of a prompt
-TOKENS = 256  # of a chunk
-CHUNK_KIB = 64  # on each of an engine's two workers
-PATIENCE = 240  # seconds; it exceeds the minute for which the coordinator avoids a server that has failed
+CHUNKS = 4  # the chunks of a prompt
+TOKENS = 256  # the tokens of a chunk
+CHUNK_KIB = 64  # the size of a chunk on each of an engine's two workers
+PATIENCE = 240  # The timeout of all waits, in seconds. The coordinator avoids a server that has failed for a minute.
 
 
 class AdaptersFixture:
@@ -41,12 +41,12 @@ class AdaptersFixture:
     def start(self) -> list[int]:
         """Returns the chunk size that each server gives its engine."""
         run_dir = self.coordinator.run_dir
-        self._forks = Process("mp", [self._release.python, os.path.join(INSIDE, "mp_forks.py")], os.path.join(run_dir, "mp.log"),
-                              self._release.env(), run_dir, answers=True)
+        command = [self._release.python, os.path.join(INSIDE, "mp_forks.py")]
+        self._forks = Process("mp", command, os.path.join(run_dir, "mp.log"), self._release.env(), run_dir, answers=True)
         for pool in self.pools:
             pool.start()
         self.coordinator.start()
-        self._forks.answer(START)  # it is ready
+        self._forks.answer(START)  # The fork server prints a line when it is ready.
         launched = {server: self._launch(server) for server in self.servers}
         return [self._attach(server, pid) for server, pid in launched.items()]
 
@@ -69,33 +69,42 @@ class AdaptersFixture:
 
     def _launch(self, server: str) -> int:
         """Returns the id of the server's process."""
-        pid: int = self.do("start", server, os.path.join(self.coordinator.run_dir, server + ".log"), self._arguments(server, self.pools))
+        log = os.path.join(self.coordinator.run_dir, server + ".log")
+        pid: int = self.do("start", server, log, self._arguments(server, self.pools))
         return pid
 
     def _arguments(self, server: str, pools: list[Pool]) -> list[str]:
-        engines, http = self._ports[server]
-        mounts = [word for pool in pools for word in ("--l2-adapter", json.dumps(pool.adapter()))]
+        engine_port, http_port = self._ports[server]
+        adapters = []
+        for pool in pools:
+            adapters += ["--l2-adapter", json.dumps(pool.adapter())]
         return [
-            "--instance-id", server, "--host", "127.0.0.1", "--port", str(engines), "--http-host", "127.0.0.1", "--http-port", str(http),
-            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", *mounts,
+            "--instance-id", server, "--host", "127.0.0.1", "--port", str(engine_port),
+            "--http-host", "127.0.0.1", "--http-port", str(http_port),
+            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", *adapters,
             "--coordinator-url", url(self.coordinator.endpoint), "--coordinator-advertise-ip", "127.0.0.1",
-            "--coordinator-event-reporting", "--coordinator-event-flush-interval", "0.1", "--coordinator-heartbeat-interval", "1"]
+            "--coordinator-event-reporting", "--coordinator-event-flush-interval", "0.1",
+            "--coordinator-heartbeat-interval", "1"]
 
     def _attach(self, server: str, pid: int) -> int:
-        """Gives a server an engine once it is ready."""
-        engines, http = self._ports[server]
+        """Gives a server an engine once it is ready, and returns the chunk size that the engine is told."""
+        engine_port, http_port = self._ports[server]
+        health_url = f"http://127.0.0.1:{http_port}/healthcheck"
 
-        def ready() -> bool:
-            with open(f"/proc/{pid}/stat") as stat:
-                if stat.read().rsplit(") ", 1)[1].startswith("Z"):
-                    raise TimeoutError(f"{server} has ended, as its log says")  # LMCache gives up if a storage is slow to answer
-            with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{http}/healthcheck", timeout=2):
+        def is_ready() -> bool:
+            if _is_zombie(pid):  # LMCache exits if a store is slow to respond.
+                raise TimeoutError(f"{server} has ended, as its log says")
+            with contextlib.suppress(OSError), urllib.request.urlopen(health_url, timeout=2):
                 return True
             return False
 
-        wait_until(f"{server} is ready", ready, START)
-        chunk_size: int = self.do("engine", server, f"tcp://127.0.0.1:{engines}", CHUNK_KIB)
-        wait_until(f"{server} is registered", lambda: server in {i["instance_id"] for i in self.ask("GET", "/instances")["instances"]}, START)
+        def is_registered() -> bool:
+            instances = self.ask("GET", "/instances")["instances"]
+            return any(instance["instance_id"] == server for instance in instances)
+
+        wait_until(f"{server} is ready", is_ready, START)
+        chunk_size: int = self.do("engine", server, f"tcp://127.0.0.1:{engine_port}", CHUNK_KIB)
+        wait_until(f"{server} is registered", is_registered, START)
         return chunk_size
 
     def do(self, command: str, server: str, *more: Any) -> Any:
@@ -155,21 +164,28 @@ class AdaptersFixture:
                 correct_since = time.monotonic()
             has_settled = not found and time.monotonic() - correct_since > 1
             if has_settled or time.monotonic() > deadline:
-                self.remarks.append(f"{usage >> 20} MiB in L2: " + ", ".join(f"{name} {n} keys" for name, n in stored.items()))
+                counts = ", ".join(f"{name} {keys} keys" for name, keys in stored.items())
+                self.remarks.append(f"{usage >> 20} MiB in L2: {counts}")
                 return found
             time.sleep(0.2)
 
-    def _compare(self) -> tuple[dict[str, Any], int, dict[str, int]]:
-        """Returns the current differences, the tenant's usage in bytes, and the number of keys in each pool."""
+    def _listed_sizes(self) -> dict[str, dict[Key, int]]:
+        """Returns the size of each key that the index lists in L2, by the type of its pool."""
         listed: dict[str, dict[Key, int]] = {pool.type: {} for pool in self.pools}
         for row in self.ask("GET", "/directory/keys?limit=10000&tier=l2")["keys"]:
             fields = row["key"]
-            key = Key(fields["model_name"], fields["kv_rank"], fields["object_group_id"], fields["chunk_hash_hex"], fields["cache_salt"])
-            for place in row["placements"]:
-                if place["tier"] == "l2":
-                    listed[place["backend"]][key] = place["size_bytes"]
-        found: dict[str, Any] = {}
+            key = Key(model=fields["model_name"], rank=fields["kv_rank"], group=fields["object_group_id"],
+                      chunk=fields["chunk_hash_hex"], salt=fields["cache_salt"])
+            for placement in row["placements"]:
+                if placement["tier"] == "l2":
+                    listed[placement["backend"]][key] = placement["size_bytes"]
+        return listed
+
+    def _compare(self) -> tuple[dict[str, Any], int, dict[str, int]]:
+        """Returns the current differences, the tenant's usage in bytes, and the number of keys in each pool."""
+        listed = self._listed_sizes()
         stored = {pool.type: pool.stored() for pool in self.pools}
+        found: dict[str, Any] = {}
         for name, sizes in stored.items():
             wrong = {
                 "not listed": len(sizes.keys() - listed[name].keys()),
@@ -178,9 +194,12 @@ class AdaptersFixture:
             }
             if any(wrong.values()):
                 found[name] = wrong
+
         quota = self.ask("GET", f"/quota/{SALT}")
-        usage, limit = round(quota["usage_gb"] * 2**30), round(quota["quota_limit_gb"] * 2**30)
-        if usage != sum(sum(sizes.values()) for sizes in stored.values()):
+        usage = round(quota["usage_gb"] * 2**30)
+        limit = round(quota["quota_limit_gb"] * 2**30)
+        stored_bytes = sum(sum(sizes.values()) for sizes in stored.values())
+        if usage != stored_bytes:
             found["usage"] = usage
         if quota["quota_exists"] and usage > limit:
             found["over quota"] = usage - limit
@@ -188,6 +207,12 @@ class AdaptersFixture:
 
     def close(self) -> None:
         """Does nothing: the caller ends all processes of the run."""
+
+
+def _is_zombie(pid: int) -> bool:
+    with open(f"/proc/{pid}/stat") as stat:
+        after_name = stat.read().rsplit(") ", 1)[1]  # begins with the state of the process
+    return after_name.startswith("Z")
 
 
 def span(prompt: int) -> tuple[int, int]:

@@ -20,7 +20,8 @@ from mp_servers.servers import MPServer
 from processes import START, Ports, wait_until
 from release import Release
 
-# Both take these flags. LMCache's defaults are 30, 10 and 5 seconds; servers send a heartbeat every 5.
+# kvctrld and LMCache's coordinator both take these flags. LMCache's defaults are 30, 10 and 5 seconds, and servers
+# send a heartbeat every 5 seconds.
 FLAGS = ["--instance-timeout", "12", "--health-check-interval", "1", "--eviction-check-interval", "1"]
 QUIET = ["--instance-timeout", "600"]  # for replays, whose servers send no heartbeats
 # What `lmcache query coordinator --api` takes.
@@ -53,14 +54,16 @@ class Coordinators(Cluster):
     process = None
 
     def __init__(self, binary: str, ports: Ports, run_dir: str, flags: list[str] = FLAGS) -> None:
-        self.binary, self.run_dir = binary, run_dir
+        self.binary = binary
+        self.run_dir = run_dir
+        # The replicas share their port numbers and differ in their loopback addresses, so one name can stand for all.
         network = f"127.{random.randint(1, 200)}.{random.randint(0, 249)}"
         first = Endpoint.take(ports, f"{network}.1")
         endpoints = [replace(first, host=f"{network}.{i}") for i in range(1, REPLICAS + 1)]
-        join = ",".join(f"http://{e.host}:{e.rest}" for e in endpoints)
+        join = ",".join(url(endpoint) for endpoint in endpoints)
         more = ["--join", join, "--bootstrap-expect", str(REPLICAS), *flags]
-        self.replicas = [Coordinator(binary, None, e, run_dir, f"kv-{i}", ["--node-id", f"kv-{i}", *more])
-                         for i, e in enumerate(endpoints, 1)]
+        self.replicas = [Coordinator(binary, None, endpoint, run_dir, f"kv-{i}", ["--node-id", f"kv-{i}", *more])
+                         for i, endpoint in enumerate(endpoints, 1)]
         self.relay = Relay(binary, None, Endpoint.take(ports), run_dir, "relay", ["--coordinator", join])
 
     def addresses(self, server: int) -> tuple[list[str], int]:
@@ -90,14 +93,16 @@ class Coordinators(Cluster):
     def without_quorum(self, act: Callable[[], Any]) -> Any:
         """Is like without_leader, but kills a follower first, so that no leader is elected while act runs."""
         leader = self.leader()
-        next(replica for replica in self.replicas if replica is not leader).kill()
+        follower = next(replica for replica in self.replicas if replica is not leader)
+        follower.kill()
         leader.kill()
         return self._act_and_recover(act)
 
     def hurt(self) -> None:
         """Kills the leader and then a follower, and keeps each down for 3 seconds."""
         leader = self.leader()
-        for replica in (leader, next(replica for replica in self.replicas if replica is not leader)):
+        follower = next(replica for replica in self.replicas if replica is not leader)
+        for replica in (leader, follower):
             time.sleep(1)
             replica.kill()
             time.sleep(3)
@@ -215,8 +220,8 @@ class CoordinatorFixture:
 
     def move(self, source: str, target: str, start: int, end: int, **more: Any) -> None:
         self._ids["move_id"] = ""  # stays empty if the request is rejected
-        answer = self.tell("POST", "/cache/moves", {"source_instance_id": source, "target_instance_id": target,
-                                                    **self.prompt(start, end), **more})
+        body = {"source_instance_id": source, "target_instance_id": target, **self.prompt(start, end), **more}
+        answer = self.tell("POST", "/cache/moves", body)
         self.remarks.append(str(answer.get("status")))
 
     def wait_for_move(self) -> str:
@@ -226,8 +231,11 @@ class CoordinatorFixture:
             return "not started"
 
         def final_status() -> str:
-            status, move = self.coordinator.running()[0].endpoint.request("GET", f"/cache/moves/{move_id}?consistency=linearizable")
-            return str(move["status"]) if status == 200 and move["status"] != "pending" else ""
+            endpoint = self.coordinator.running()[0].endpoint
+            status, move = endpoint.request("GET", f"/cache/moves/{move_id}?consistency=linearizable")
+            if status != 200 or move["status"] == "pending":
+                return ""
+            return str(move["status"])
 
         return wait_until("the move has finished", final_status, 120)
 
@@ -244,15 +252,19 @@ class CoordinatorFixture:
         self.remarks.append(f"{job['status']}, {job['copied_bytes']} bytes, {job['unsaved']}")
 
     def query(self) -> Any:
-        """Runs each query of LMCache's CLI. Returns the output of those that fail, or else the result of the last, about the prefetch."""
+        """Runs each query of LMCache's CLI, and returns the output of those that fail.
+
+        If none fails, returns the result of the last query, which asks for the status of the prefetch.
+        """
         server, request_id = self._prefetch
         failed, last_result = {}, {}
         for api in QUERIES:
-            command = ["query", "coordinator", "--api", api, "--url", url(self.coordinator.running()[-1].endpoint), "--format", "json"]
+            replica_url = url(self.coordinator.running()[-1].endpoint)
+            command = ["query", "coordinator", "--api", api, "--url", replica_url, "--format", "json"]
             if api == "prefetch":
                 command += ["--instance", server, "--request-id", request_id]
             printed = self.servers[0].lmcache(*command)
-            if api == "metrics" and "lmcache_coordinator_" in printed:
+            if api == "metrics" and "lmcache_coordinator_" in printed:  # This query prints Prometheus text, not JSON.
                 continue
             try:
                 last_result = json.loads(printed)["metrics"]
@@ -274,21 +286,40 @@ class CoordinatorFixture:
         theirs.launch()
         ours.start()
         theirs.wait_ready()
+
+        # Each server's engine process runs one replay of both traces, so the two replays run at the same time.
         traces = [server.trace for server in self.servers]
         for server, endpoint in zip(self.servers, (theirs.endpoint, ours.endpoint)):
-            for method, path, body in (
-                    ("PUT", "/quota/config", {"default_limit_gb": 0.3}), ("PUT", "/quota/alice", {"limit_gb": 0.02}),
-                    ("POST", "/cache/pins", self.prompt(0, 256, "alice"))):
-                status, answer = endpoint.request(method, path, body)
-                if status != 200:
-                    self.remarks.append(f"{method} {path}: {status} {answer}")
-            server.tell("lmcache", "trace", "replay-events", *traces, "--coordinator-url", url(endpoint), "--heartbeat-interval", "0")
-        printed = [server.answer()["printed"] for server in self.servers]
-        self.remarks += [" ".join(re.findall(r"Batches applied: +(\d+)", text)) + " batches" for text in printed]
-        found, reasons = gets.compare(theirs.endpoint, ours.replicas[-1].endpoint, [
-            self.prompt(0, 1024), self.prompt(5000, 6024), self.prompt(0, 4096, "alice"), self.prompt(1_000_000, 1_016_384), self.prompt(7, 999)])
+            self._set_quotas_and_pin(endpoint)
+            server.tell("lmcache", "trace", "replay-events", *traces,
+                        "--coordinator-url", url(endpoint), "--heartbeat-interval", "0")
+        outputs = [server.answer()["printed"] for server in self.servers]
+        for output in outputs:
+            batch_counts = re.findall(r"Batches applied: +(\d+)", output)
+            self.remarks.append(" ".join(batch_counts) + " batches")
+
+        lookups = [
+            self.prompt(0, 1024),  # mp-0's first prompt
+            self.prompt(5000, 6024),  # mp-1's first prompt
+            self.prompt(0, 4096, "alice"),
+            self.prompt(1_000_000, 1_016_384),  # the beginning of mp-0's traffic
+            self.prompt(7, 999),  # never stored
+        ]
+        found, reasons = gets.compare(theirs.endpoint, ours.replicas[-1].endpoint, lookups)
         self.remarks += sorted(reasons)
         return found
+
+    def _set_quotas_and_pin(self, endpoint: Endpoint) -> None:
+        """Gives a new coordinator some of the state that events do not carry, so that the comparison covers it."""
+        writes = [
+            ("PUT", "/quota/config", {"default_limit_gb": 0.3}),
+            ("PUT", "/quota/alice", {"limit_gb": 0.02}),
+            ("POST", "/cache/pins", self.prompt(0, 256, "alice")),
+        ]
+        for method, path, body in writes:
+            status, answer = endpoint.request(method, path, body)
+            if status != 200:
+                self.remarks.append(f"{method} {path}: {status} {answer}")
 
     def tiers(self) -> list[str]:
         """Returns the tiers in which the directory has anything."""
@@ -300,8 +331,10 @@ class CoordinatorFixture:
         Returns what still differs after 15 seconds. In each entry, "said" tells whether GET /status reports a gap for that server.
         """
         deadline = time.monotonic() + 15
-        while (found := self._audit()) and time.monotonic() < deadline:
+        found = self._audit()
+        while found and time.monotonic() < deadline:
             time.sleep(0.5)
+            found = self._audit()
         if not found:
             return {}
         _, status = self.coordinator.running()[0].endpoint.request("GET", "/status")
@@ -311,24 +344,33 @@ class CoordinatorFixture:
         return found
 
     def _audit(self) -> dict[str, dict[str, int]]:
-        held = {(server.name, tier): {text(key) for key in keys} for server in self.servers for tier, keys in server.held().items()}
+        held = {}
+        for server in self.servers:
+            for tier, keys in server.held().items():
+                held[server.name, tier] = {text(key) for key in keys}
+
         found = {}
         for replica in self.coordinator.running():
-            for (server, tier), has in held.items():
-                listed: set[str] = set()
-                total = 1
-                while len(listed) < total:
-                    path = f"/directory/keys?limit=10000&offset={len(listed)}&instance_id={server}&tier={tier}"
-                    _, page = replica.endpoint.request("GET", path)
-                    total = page["total"]
-                    listed |= {text(row["key"]) for row in page["keys"]}
-                wrong = {"not listed": len(has - listed), "not held": len(listed - has)}
+            for (name, tier), held_keys in held.items():
+                listed = _listed_keys(replica.endpoint, name, tier)
+                wrong = {"not listed": len(held_keys - listed), "not held": len(listed - held_keys)}
                 if any(wrong.values()):
-                    found[f"{server} {tier} at {replica.name}"] = wrong
+                    found[f"{name} {tier} at {replica.name}"] = wrong
         return found
 
     def close(self) -> None:
         """Does nothing: the caller ends all processes of the run."""
+
+
+def _listed_keys(endpoint: Endpoint, server: str, tier: str) -> set[str]:
+    """Returns the keys that a replica lists in one tier of a server, from all pages."""
+    listed: set[str] = set()
+    while True:
+        path = f"/directory/keys?limit=10000&offset={len(listed)}&instance_id={server}&tier={tier}"
+        _, page = endpoint.request("GET", path)
+        listed |= {text(row["key"]) for row in page["keys"]}
+        if len(listed) >= page["total"]:
+            return listed
 
 
 def url(endpoint: Endpoint) -> str:

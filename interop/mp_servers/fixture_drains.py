@@ -49,15 +49,28 @@ class Contents:
     other_disks: set[Key]
 
     def without_copy(self, keys: set[Key]) -> set[Key]:
-        """Returns the keys that the other servers lack. LRU evicts single ranks, and part of a chunk in an L1 is no copy."""
-        return {key for chunk in by_chunk(keys - self.other_disks) if not any(chunk <= l1 for l1 in self.other_l1s) for key in chunk}
+        """Returns the keys of which the other servers have no copy.
+
+        LRU evicts single ranks, so another L1 counts only if it has every rank of the chunk that is not on a disk.
+        """
+        missing: set[Key] = set()
+        for chunk in by_chunk(keys - self.other_disks):
+            if not any(chunk <= l1 for l1 in self.other_l1s):
+                missing |= chunk
+        return missing
 
     def lost_by_stopping(self, restart: bool) -> set[Key]:
-        unique = self.without_copy(self.l1 | self.disk)
-        return {key for chunk in by_chunk(unique) if not (restart and chunk <= self.disk) for key in chunk}
+        """Returns the keys that the fleet would lose with this server. A server that restarts keeps its disk."""
+        lost: set[Key] = set()
+        for chunk in by_chunk(self.without_copy(self.l1 | self.disk)):
+            survives = restart and chunk <= self.disk
+            if not survives:
+                lost |= chunk
+        return lost
 
 
 def by_chunk(keys: set[Key]) -> list[set[Key]]:
+    """Groups the keys by their chunk hash."""
     chunks: dict[str, set[Key]] = {}
     for key in keys:
         chunks.setdefault(key[0], set()).add(key)
@@ -101,14 +114,22 @@ class DrainsFixture(JobsFixture):
             sender.result()
 
     def contents(self, server: Server) -> Contents:
-        l1, disk = map(key_set, held(server))
-        others = [held(other) for other in self.servers if other != server]
-        return Contents(l1, disk, [key_set(keys) for keys, _ in others], {key for _, files in others for key in key_set(files)})
+        l1, disk = held(server)
+        other_l1s = []
+        other_disks: set[Key] = set()
+        for other in self.servers:
+            if other != server:
+                other_l1, other_disk = held(other)
+                other_l1s.append(key_set(other_l1))
+                other_disks |= key_set(other_disk)
+        return Contents(key_set(l1), key_set(disk), other_l1s, other_disks)
 
     def delete_files_of_l1(self, server: Server, chunks: int) -> None:
         """Deletes the files of some chunks in L1, so that a restart would lose them."""
         l1, disk = held(server)
-        hashes = list(dict.fromkeys(key["chunk_hash_hex"] for key in l1 if key in disk))[-chunks:]
+        in_both_tiers = [key["chunk_hash_hex"] for key in l1 if key in disk]
+        distinct = list(dict.fromkeys(in_both_tiers))  # Each hash occurs once for each rank.
+        hashes = distinct[-chunks:]
         keys = [key for key in l1 if key["chunk_hash_hex"] in hashes]
         status, response = server.http.request("DELETE", "/cache/objects", {"keys": keys, "tier": "l2"})
         if status != 200:
@@ -116,23 +137,29 @@ class DrainsFixture(JobsFixture):
 
     def wait_until_quiet(self) -> None:
         """Waits until no cache changes, and the index lists as many keys as each server holds."""
+        def has_settled(server: Server, earlier: Contents) -> bool:
+            return (self.contents(server) == earlier
+                    and self.listed_keys(server) == len(earlier.l1 | earlier.disk)
+                    and l1_status(server)["temporary_count"] == 0)
+
         def is_quiet() -> bool:
             before = [self.contents(server) for server in self.servers]
             time.sleep(QUIET_SECONDS)
-            return all(self.contents(server) == contents and self.listed_keys(server) == len(contents.l1 | contents.disk)
-                       and l1_status(server)["temporary_count"] == 0 for server, contents in zip(self.servers, before))
+            return all(has_settled(server, earlier) for server, earlier in zip(self.servers, before))
 
         wait_until("the fleet is quiet", is_quiet, TIMEOUT_SECONDS)
 
     def wait_for_all_peers(self) -> None:
-        wait_until("every server has all its peers",
-                   lambda: all(len(server.status()["p2p_peers"]) == len(self.servers) - 1 for server in self.servers), TIMEOUT_SECONDS)
+        def are_connected() -> bool:
+            return all(len(server.status()["p2p_peers"]) == len(self.servers) - 1 for server in self.servers)
+
+        wait_until("every server has all its peers", are_connected, TIMEOUT_SECONDS)
 
     def wait_for_first_scan(self, server: Server) -> None:
         def has_scanned() -> bool:
             event_id = self.listing(server).get("event_id")
             drain = self.request("GET", f"/events/{event_id}") if event_id else {}
-            return any(map(drain.get, ("at_risk_bytes", "saved_fraction", "finished_us")))
+            return any(drain.get(field) for field in ("at_risk_bytes", "saved_fraction", "finished_us"))
 
         wait_until(f"the drain of {server.name} has scanned the index", has_scanned, TIMEOUT_SECONDS)
 

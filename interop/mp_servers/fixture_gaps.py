@@ -64,10 +64,13 @@ class GapsFixture:
         while any(remaining.values()) and not (stop and stop.is_set()):
             started = time.monotonic()
             rounds += 1
-            for name in [name for name, count in remaining.items() if count]:
+            unfinished = [name for name, count in remaining.items() if count]
+            for name in unfinished:
                 self._last_prompt += 1
                 self._engine("retrieve", name, self._last_prompt)
-                remaining[name] -= self._engine("store", name, self._last_prompt) == PROMPT_TOKENS
+                stored_tokens = self._engine("store", name, self._last_prompt)
+                if stored_tokens == PROMPT_TOKENS:  # A server with a full L1 drops the store.
+                    remaining[name] -= 1
                 if rounds % 3 == 0:
                     self._engine("retrieve", name, SYSTEM_PROMPT)
                     self._engine("retrieve", name, GPU_ONLY_PROMPT)

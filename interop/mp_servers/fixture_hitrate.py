@@ -60,10 +60,12 @@ class HitRateFixture(JobsFixture):
         for turn in range(1, turns + 1):
             sent = []
             for conversation in conversations:
-                tokens = range(conversation * 100_000, conversation * 100_000 + turn * TURN_TOKENS)
+                first_token = conversation * 100_000
+                tokens = range(first_token, first_token + turn * TURN_TOKENS)
                 server = route(requests, tokens)
                 requests += 1
-                if self._command("retrieve", server, tokens.start, tokens.stop, "") < len(tokens):
+                hit_tokens = self._command("retrieve", server, tokens.start, tokens.stop, "")
+                if hit_tokens < len(tokens):
                     self._command("store", server, tokens.start, tokens.stop, "")
                 sent.append((server, tokens))
             for server, tokens in sent:
@@ -71,7 +73,8 @@ class HitRateFixture(JobsFixture):
 
     def cached(self, server: Server, tokens: range) -> int:
         """Returns the length of the prefix that the directory lists on a server."""
-        matches = self.request("POST", "/directory/match", {"model_name": "m", "world_size": 2, "token_ids": list(tokens)})["instances"]
+        prompt = {"model_name": "m", "world_size": 2, "token_ids": list(tokens)}
+        matches = self.request("POST", "/directory/match", prompt)["instances"]
         return max((int(match["tokens"]) for match in matches if match["instance_id"] == server.name), default=0)
 
     def added_totals(self) -> Counter[str]:
@@ -84,19 +87,27 @@ class HitRateFixture(JobsFixture):
         for _ in range(lookups):
             self.hits(self.large, [UNKNOWN_PROMPT])
             totals = self._wait_for_counters()
-        added, self._totals = totals - self._totals, totals
+        added = totals - self._totals
+        self._totals = totals
         added["requested"] -= lookups * PROMPT_TOKENS
         return added
 
     def _wait_for_counters(self) -> Counter[str]:
         """Waits until all replicas have counted every lookup and report the sum of the servers' counters. Returns their totals."""
         def totals() -> Counter[str]:
-            reports = [status.get("hit_rate", {}).get("total_tokens", {}) for status in self.cluster.statuses().values()]
-            first = Counter[str](reports[0])
-            if first["requested"] != self._requested or any(report != reports[0] for report in reports):
+            """Returns an empty counter, which wait_until takes for false, until the replicas have caught up."""
+            statuses = self.cluster.statuses().values()
+            reports = [status.get("hit_rate", {}).get("total_tokens", {}) for status in statuses]
+            reported = Counter[str](reports[0])
+            replicas_agree = all(report == reports[0] for report in reports)
+            if reported["requested"] != self._requested or not replicas_agree:
                 return Counter()
-            expected = sum(map(counters_of, self.servers), self._ended)
-            return first if all(first[name] == expected[name] for name in COUNTERS) else Counter()
+            expected = self._ended.copy()
+            for server in self.servers:
+                expected += counters_of(server)
+            if any(reported[name] != expected[name] for name in COUNTERS):
+                return Counter()
+            return reported
 
         return wait_until("all replicas report the sum of the servers' counters", totals, TIMEOUT_SECONDS)
 
@@ -112,13 +123,17 @@ class HitRateFixture(JobsFixture):
     def _launch(self, server: Server) -> None:
         arguments = server.arguments(url(self.coordinator.endpoint))
         if not self.p2p:
-            at = arguments.index("--p2p-advertise-url")
-            del arguments[at:at + 2]
-        self._command("start", server, os.path.join(self.coordinator.run_dir, server.name + ".log"), arguments)
+            flag = arguments.index("--p2p-advertise-url")
+            del arguments[flag:flag + 2]  # the flag and its value
+        log = os.path.join(self.coordinator.run_dir, server.name + ".log")
+        self._command("start", server, log, arguments)
 
 
 def counters_of(server: Server) -> Counter[str]:
     """Returns the server's own lookup counters, summed over their labels."""
     text: Any = server.http.request("GET", "/metrics")[1]
-    return Counter({name: sum(int(float(value)) for value in re.findall(rf"^lmcache_mp_lookup_{counter}_tokens_total\S* (\S+)$", text, re.M))
-                    for name, counter in COUNTERS.items()})
+    counters: Counter[str] = Counter()
+    for name, counter in COUNTERS.items():
+        samples = re.findall(rf"^lmcache_mp_lookup_{counter}_tokens_total\S* (\S+)$", text, re.MULTILINE)
+        counters[name] = sum(int(float(sample)) for sample in samples)
+    return counters

@@ -29,8 +29,11 @@ STALL_SECONDS = 1.5  # below LMCache's timeout for a report, which would leave a
 
 
 class Agent(Relay):
+    """An agent, which takes the same flags as a relay."""
+
     def command(self) -> list[str]:
-        return [self._binary, "agent", *super().command()[2:]]
+        binary, _subcommand, *flags = super().command()
+        return [binary, "agent", *flags]
 
 
 @dataclass(frozen=True)
@@ -60,9 +63,10 @@ class PurgesFixture(JobsFixture):
             for name in ("mp-0", "mp-1", "mp-2"))
         self.busy = self.servers[:2]
         self.prompts = itertools.count(1)
-        self.requests = 0  # of the other tenants
+        self.requests = 0  # the number of requests that traffic() has sent
         flags = ["--coordinator", url(self.coordinator.endpoint)]
-        self._agents = {s.name: Agent(binary, None, Endpoint.take(ports), run_dir, s.name + "-agent", flags) for s in self.servers}
+        self._agents = {server.name: Agent(binary, None, Endpoint.take(ports), run_dir, server.name + "-agent", flags)
+                        for server in self.servers}
 
     def start(self) -> None:
         for agent in self._agents.values():
@@ -79,6 +83,11 @@ class PurgesFixture(JobsFixture):
         self._attach_engine(server)
         self.wait_for_peer(server)
 
+    def writer_and_reader(self, turn: int) -> tuple[Server, Server]:
+        """Returns the two busy servers, which swap their roles with every turn."""
+        first, second = self.busy
+        return (first, second) if turn % 2 == 0 else (second, first)
+
     @contextmanager
     def traffic(self) -> Iterator[None]:
         """Has other tenants store prompts on each busy server and read them on the other. No other command may be sent meanwhile."""
@@ -88,8 +97,9 @@ class PurgesFixture(JobsFixture):
             while not done.wait(REQUEST_INTERVAL_SECONDS):
                 prompt = next(self.prompts)
                 tenant = f"stayer-{prompt % 3}"
-                self._engine("store", self.busy[prompt % 2], prompt, tenant)
-                self.hits(self.busy[1 - prompt % 2], [prompt], tenant)
+                writer, reader = self.writer_and_reader(prompt)
+                self._engine("store", writer, prompt, tenant)
+                self.hits(reader, [prompt], tenant)
                 self.requests += 2
 
         with ThreadPoolExecutor(1) as pool:
@@ -102,14 +112,16 @@ class PurgesFixture(JobsFixture):
 
     def store_while_stalled(self, server: Server, tenant: str) -> list[int]:
         """Stores prompts while the server's agent does not respond, which blocks the thread that empties the server's queue."""
-        agent, stored = self._agents[server.name].process, []
+        agent = self._agents[server.name].process
         assert agent
+        stored = []
         deadline = time.monotonic() + STALL_SECONDS
         os.kill(agent.popen.pid, signal.SIGSTOP)
         try:
             while time.monotonic() < deadline:
-                stored.append(next(self.prompts))
-                self._engine("store", server, stored[-1], tenant)
+                prompt = next(self.prompts)
+                stored.append(prompt)
+                self._engine("store", server, prompt, tenant)
                 time.sleep(0.1)
         finally:
             os.kill(agent.popen.pid, signal.SIGCONT)
@@ -127,13 +139,17 @@ class PurgesFixture(JobsFixture):
 
     def readable(self, prompts: list[int], tenant: str) -> list[int]:
         """Returns the prompts of which an engine can read at least one chunk."""
-        return [p for p in prompts if any(self._engine("retrieve", server, p, tenant) for server in self.busy)]
+        def is_readable(prompt: int) -> bool:
+            return any(self._engine("retrieve", server, prompt, tenant) for server in self.busy)
+
+        return [prompt for prompt in prompts if is_readable(prompt)]
 
     def purge(self, tenant: str) -> dict[str, Any]:
         return self.purge_by("--tenant", tenant)
 
     def purge_by(self, *selection: str) -> dict[str, Any]:
         command = [self._binary, "purge", *selection, "--yes", "--json", "--addr", url(self.coordinator.endpoint)]
-        result: dict[str, Any] = json.loads(subprocess.run(command, capture_output=True, timeout=3 * TIMEOUT_SECONDS).stdout)
+        done = subprocess.run(command, capture_output=True, timeout=3 * TIMEOUT_SECONDS)
+        result: dict[str, Any] = json.loads(done.stdout)
         self.remarks += [finding["detail"] for finding in result["obstacles"] + result["warnings"]]
         return result

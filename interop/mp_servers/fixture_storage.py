@@ -17,12 +17,12 @@ from mp_servers.pools import Key, Pool, file_sizes, files
 from processes import START, Ports, Process, wait_until
 from release import Release
 
-LIMIT = 8 << 20
-PROMPT_BYTES = CHUNKS * 2 * CHUNK_KIB << 10  # an engine has two workers
-PROMPTS = 5 * LIMIT // PROMPT_BYTES
-SLACK_SECONDS = 10  # the usage may exceed the limit by this many seconds of writes
+LIMIT = 8 << 20  # --l2-limit, in bytes
+PROMPT_BYTES = CHUNKS * 2 * CHUNK_KIB * 1024  # An engine has two workers.
+PROMPTS = 5 * LIMIT // PROMPT_BYTES  # the number of prompts in five times the limit
+SLACK_SECONDS = 10  # The usage may exceed the limit by this many seconds of writes.
 PAUSE = 0.8  # seconds between two prompts
-FLOOR = 0.7  # of the limit, once it has been reached
+FLOOR = 0.7  # Once the usage has reached the limit, it must not fall below this fraction of the limit.
 
 
 class Disk:
@@ -50,45 +50,48 @@ class StorageFixture(AdaptersFixture):
         super().__init__(self.cluster, release, ports, [pool])  # type: ignore[arg-type]
         self.pool = pool
         self.server = "mp-0"
-        self.usage: list[int] = []  # in bytes, several times a second
+        self.usage: list[int] = []  # the bytes in the pool, sampled several times a second
         self.pause = PAUSE
         self.adapter_settings: dict[str, Any] = {}  # added to the adapter of the next server
-        self._address = self._ports[self.server]
+        self._engine_port, self._http_port = self._ports[self.server]  # Every later server reuses these ports.
         self._done = threading.Event()
         self._meter = threading.Thread(target=self._measure, daemon=True)
 
     def start_processes(self) -> None:
         run_dir = self.cluster.run_dir
-        self._forks = Process("mp", [self._release.python, os.path.join(INSIDE, "mp_forks.py")], os.path.join(run_dir, "mp.log"),
-                              self._release.env(), run_dir, answers=True)
+        command = [self._release.python, os.path.join(INSIDE, "mp_forks.py")]
+        self._forks = Process("mp", command, os.path.join(run_dir, "mp.log"), self._release.env(), run_dir, answers=True)
         self.pool.start()
         self.cluster.start()
         self._forks.answer(START)
 
     def store_without_kvctrl(self, prompts: range) -> None:
-        """Runs a server that knows no coordinator."""
+        """Stores prompts in L2 through a server that has no coordinator, and then kills that server."""
         self._launch(self.server, reports=False)
-        wait_until("the server is ready", lambda: self._listens(), START)
-        self.do("engine", self.server, f"tcp://127.0.0.1:{self._address[0]}", CHUNK_KIB)
+        wait_until("the server is ready", self._listens, START)
+        self.do("engine", self.server, f"tcp://127.0.0.1:{self._engine_port}", CHUNK_KIB)
         self.store(self.server, prompts)
         wait_until("the prompts are in L2", lambda: self._complete_bytes() == len(prompts) * PROMPT_BYTES)
         self.do("end", self.server, "SIGKILL")
 
     def _listens(self) -> bool:
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self._address[1])) == 0
+            return probe.connect_ex(("127.0.0.1", self._http_port)) == 0
 
     def _complete_bytes(self) -> int:
         return sum(size for key, size in self.pool.stored().items() if key.salt == SALT)
 
     def _launch(self, server: str, reports: bool = True) -> int:
-        engines, http = self._ports[server] = self._address
-        coordinator = ["--coordinator-url", url(self.cluster.relay.endpoint), "--coordinator-advertise-ip", "127.0.0.1",
-                       "--coordinator-event-reporting"]
-        pid: int = self.do("start", server, os.path.join(self.cluster.run_dir, server + ".log"), [
-            "--instance-id", server, "--host", "127.0.0.1", "--port", str(engines), "--http-host", "127.0.0.1", "--http-port", str(http),
+        self._ports[server] = (self._engine_port, self._http_port)
+        arguments = [
+            "--instance-id", server, "--host", "127.0.0.1", "--port", str(self._engine_port),
+            "--http-host", "127.0.0.1", "--http-port", str(self._http_port),
             "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU",
-            "--l2-adapter", json.dumps(self.pool.adapter() | self.adapter_settings), *(coordinator if reports else [])])
+            "--l2-adapter", json.dumps(self.pool.adapter() | self.adapter_settings)]
+        if reports:
+            arguments += ["--coordinator-url", url(self.cluster.relay.endpoint),
+                          "--coordinator-advertise-ip", "127.0.0.1", "--coordinator-event-reporting"]
+        pid: int = self.do("start", server, os.path.join(self.cluster.run_dir, server + ".log"), arguments)
         return pid
 
     def replace_server(self, signal: str, new_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Storages that several MP servers can share as their L2, and what is in them. Another one is the bucket of bucket.py."""
+"""Stores that several MP servers can share as their L2, and ways to list their contents. bucket.py has an S3 store."""
 
 from __future__ import annotations
 
@@ -77,10 +77,16 @@ class Valkey:
     """A Valkey server that keeps everything in memory."""
 
     type = "valkey"
-    _LIST = "local all = {} for _, key in ipairs(redis.call('keys', '*')) do all[#all + 1] = redis.call('strlen', key) .. ' ' .. key end return all"
+    # A Lua script that returns a line "SIZE NAME" for each key.
+    _LIST = ("local all = {} "
+             "for _, key in ipairs(redis.call('keys', '*')) do "
+             "all[#all + 1] = redis.call('strlen', key) .. ' ' .. key "
+             "end return all")
 
     def __init__(self, server: str, ports: Ports, run_dir: str, settings: tuple[str, ...] = ()) -> None:
-        self._server, self._run_dir, self._port = server, run_dir, str(ports.take())
+        self._server = server
+        self._run_dir = run_dir
+        self._port = str(ports.take())
         self._settings = settings
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Real MP servers (`lmcache server`), each with something that plays its engine."""
+"""Real MP servers (`lmcache server`), each with a simulated engine."""
 
 from __future__ import annotations
 
@@ -13,52 +13,71 @@ from mp_servers.bucket import Bucket
 from processes import START, Ports, Process
 from release import Release
 
-L1_GB = 0.125  # with P2P it has to be whole pages
+L1_GB = 0.125  # P2P requires a whole number of pages.
 CHUNK_KIB = 64  # on each of the engine's two workers
-NAME = "coordinator.interop"  # the servers know the coordinator by a name
+NAME = "coordinator.interop"  # the host name under which the servers reach the coordinator
 
 
 class MPServer:
-    """One server, which registers by itself, and its engine, which has not yet attached."""
+    """An MP server, which registers by itself, and its engine, which connects when it gets the command "attach"."""
 
     def __init__(self, name: str, release: Release, addresses: list[str], port: int, ports: Ports, run_dir: str,
                  bucket: Bucket | None, credentials: str = "") -> None:
-        """addresses are those to which the coordinator's name resolves, in the order in which they are tried. Without a bucket,
-        the server's L2 is a directory. With credentials, a GPU node's directory from kvctrld init, it uses TLS and the API key.
+        """The coordinator's host name resolves to addresses, which the server tries in that order.
+
+        Without a bucket, the server's L2 is a directory. credentials is the directory that kvctrld init writes for a GPU
+        node. If it is given, the server uses TLS and the API key.
         """
-        self.name, self._release, self._run_dir, self._bucket = name, release, run_dir, bucket
-        self._engines, self._http, self._p2p = ports.take(), ports.take(), ports.take()
-        self._names, self._url = json.dumps({NAME: addresses}), f"{'https' if credentials else 'http'}://{NAME}:{port}"
-        self._credentials = credentials
+        self.name = name
         self.trace = os.path.join(run_dir, name + ".lct")
+        self._release = release
+        self._run_dir = run_dir
+        self._bucket = bucket
+        self._credentials = credentials
+        self._engines = ports.take()  # the port for engines
+        self._http = ports.take()
+        self._p2p = ports.take()
+        self._names = json.dumps({NAME: addresses})
+        scheme = "https" if credentials else "http"
+        self._url = f"{scheme}://{NAME}:{port}"
         self._server: Process | None = None
         self._engine: Process | None = None
 
     def start(self) -> None:
+        self._start_server()
+        self._start_engine()
+
+    def _start_server(self) -> None:
         if self._bucket:
             l2 = self._bucket.adapter()
         else:
             l2 = {"type": "fs", "base_path": os.path.join(self._run_dir, self.name + "-disk")}
             os.mkdir(l2["base_path"])
-        p2p = ["--p2p-advertise-url", f"127.0.0.1:{self._p2p}"] if self._release.p2p else []
-        env = self._release.env()
-        env.update(INTEROP_NAMES=self._names, UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="lo")
-        if self._credentials:
-            env.update(SSL_CERT_FILE=f"{self._credentials}/ca.crt", LMCACHE_API_KEY_FILE=f"{self._credentials}/api.key")
-        self._server = Process(self.name, [
+        command = [
             self._release.python, os.path.join(INSIDE, "mp_server.py"), "server", "--instance-id", self.name,
             "--host", "127.0.0.1", "--port", str(self._engines), "--http-host", "127.0.0.1", "--http-port", str(self._http),
             "--l1-size-gb", str(L1_GB), "--no-l1-use-lazy", "--eviction-policy", "LRU",
             "--l2-adapter", json.dumps(l2),
             "--coordinator-url", self._url, "--coordinator-advertise-ip", "127.0.0.1", "--coordinator-event-reporting",
-            "--trace-level", "events", "--trace-output", self.trace, *p2p,
-        ], os.path.join(self._run_dir, self.name + ".log"), env, self._run_dir)
-        self._engine = Process(self.name + "-engine", [
-            self._release.python, os.path.join(INSIDE, "mp_engine.py"), f"tcp://127.0.0.1:{self._engines}", str(CHUNK_KIB),
-        ], os.path.join(self._run_dir, self.name + "-engine.log"), self._release.env(), self._run_dir, answers=True)
+            "--trace-level", "events", "--trace-output", self.trace,
+        ]
+        if self._release.p2p:
+            command += ["--p2p-advertise-url", f"127.0.0.1:{self._p2p}"]
+        env = self._release.env()
+        env.update(INTEROP_NAMES=self._names, UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="lo")
+        if self._credentials:
+            env.update(SSL_CERT_FILE=f"{self._credentials}/ca.crt", LMCACHE_API_KEY_FILE=f"{self._credentials}/api.key")
+        self._server = Process(self.name, command, os.path.join(self._run_dir, self.name + ".log"), env, self._run_dir)
+
+    def _start_engine(self) -> None:
+        name = self.name + "-engine"
+        server_url = f"tcp://127.0.0.1:{self._engines}"
+        command = [self._release.python, os.path.join(INSIDE, "mp_engine.py"), server_url, str(CHUNK_KIB)]
+        log = os.path.join(self._run_dir, name + ".log")
+        self._engine = Process(name, command, log, self._release.env(), self._run_dir, answers=True)
 
     def wait_engine(self) -> None:
-        """Waits until the engine can be told something."""
+        """Waits until the engine accepts commands."""
         assert self._engine
         if self._engine.answer(START) != "ready\n":
             raise RuntimeError(f"{self._engine.name} says something else than that it is ready")

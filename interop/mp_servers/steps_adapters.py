@@ -1,7 +1,8 @@
 """The script for L2 pools that two MP servers share.
 
 After stores, restarts, evictions and deletes, the tenant's usage and the index must match what the pools hold. Most steps
-return fixture.differences(), and expect it to be empty.
+return fixture.differences(), and expect it to be empty. In the titles, "the same" stands for those differences, and "it may
+have" gives the tenant's quota.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ def quota(fixture: AdaptersFixture, part: float | None) -> None:
     if part is None:
         answer = fixture.ask("DELETE", f"/quota/{SALT}")
     else:
-        answer = fixture.ask("PUT", f"/quota/{SALT}", {"limit_gb": part * fixture.ask("GET", f"/quota/{SALT}")["usage_gb"]})
+        usage_gb = fixture.ask("GET", f"/quota/{SALT}")["usage_gb"]
+        answer = fixture.ask("PUT", f"/quota/{SALT}", {"limit_gb": part * usage_gb})
     if "limit_gb" not in answer:
         raise RuntimeError(f"no quota: {answer}")
 
@@ -68,7 +70,7 @@ def _(fixture: AdaptersFixture) -> Any:
 
 @step("drain", "mp-0 is drained: how much had to be copied; then it is killed (-9), and how much of its first prompt mp-1 hits", [0, 1024])
 def _(fixture: AdaptersFixture) -> Any:
-    prompt = OWN[1][0]
+    prompt = OWN[1][0]  # mp-0 has stored it in the previous step.
     copied = fixture.drain("mp-0")
     fixture.do("end", "mp-0", "SIGKILL")
     hit = fixture.do("retrieve", "mp-1", *span(prompt), SALT)
@@ -89,7 +91,8 @@ def _(fixture: AdaptersFixture) -> Any:
     for server, signal in zip(fixture.servers, ("SIGKILL", "SIGTERM")):
         quota(fixture, 0.5)
         prompts += fixture.work(30)
-        if differences := fixture.differences():
+        differences = fixture.differences()
+        if differences:
             return differences
         fixture.restart(server, signal)
     fixture.remarks = [f"{prompts} prompts"]

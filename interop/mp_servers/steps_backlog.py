@@ -81,15 +81,20 @@ def drain_and_check(fixture: BacklogFixture, prompts: range) -> list[int]:
     """Drains mp-0, which holds the prompts. Returns those that the result takes for saved although mp-1 lacks them."""
     source, peer = fixture.small, fixture.large
     path = f"/instances/{source.name}/drain"
-    job = fixture.wait_for_job(fixture.request("POST", path, {"min_saved": 1})["event_id"], 2 * TIMEOUT_SECONDS)
+    job_id = fixture.request("POST", path, {"min_saved": 1})["event_id"]
+    job = fixture.wait_for_job(job_id, 2 * TIMEOUT_SECONDS)
     fixture.empty_l1(source)  # The peer's engine would otherwise hit through P2P.
     saved = fixture.hits(peer, prompts)
     fixture.request("DELETE", path)
-    fixture.remarks.append(f"{job['status']}, saved_fraction {job['saved_fraction']}, "
-                         f"unsaved {[skipped['reason'] for skipped in job.get('unsaved') or []]}; "
-                         f"the peer has {len(saved)} of {len(prompts)} prompts")
-    admitted = job["status"] != "done" and (job.get("index_incomplete") or job["saved_fraction"] <= len(saved) / len(prompts))
-    return [] if admitted else [prompt for prompt in prompts if prompt not in saved]
+
+    reasons = [skipped["reason"] for skipped in job.get("unsaved") or []]
+    fixture.remarks.append(f"{job['status']}, saved_fraction {job['saved_fraction']}, unsaved {reasons}; "
+                           f"the peer has {len(saved)} of {len(prompts)} prompts")
+    # Prompts may be missing if the drain has failed, and either reports an incomplete index or does not overstate.
+    is_honest = job.get("index_incomplete") or job["saved_fraction"] <= len(saved) / len(prompts)
+    if job["status"] != "done" and is_honest:
+        return []
+    return [prompt for prompt in prompts if prompt not in saved]
 
 
 def purge(fixture: BacklogFixture) -> bool:
@@ -97,5 +102,6 @@ def purge(fixture: BacklogFixture) -> bool:
     path = "/cache/purges/" + fixture.request("POST", "/cache/purges", {"cache_salt": TENANT})["purge_id"]
     wait_until("the purge has finished", lambda: fixture.request("GET", path)["status"] != "pending", TIMEOUT_SECONDS)
     result = fixture.request("GET", path)
-    fixture.remarks.append(f"{result['status']}, {[finding['reason'] for finding in result['obstacles'] + result['warnings']]}")
+    reasons = [finding["reason"] for finding in result["obstacles"] + result["warnings"]]
+    fixture.remarks.append(f"{result['status']}, {reasons}")
     return bool(result["verified"])

@@ -13,9 +13,10 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
-KEYS = 8  # of a prompt of 1024 tokens: 4 chunks, each with a key for either of the engine's two workers
-MIB = 1 / 1024  # in GiB; a chunk has 1/8 MiB
+KEYS = 8  # the keys of a prompt of 1024 tokens: 4 chunks, each with a key for either of the engine's two workers
+MIB = 1 / 1024  # One MiB in GiB, the unit of quotas. A chunk has 1/8 MiB.
 
+# The prompts. An engine's command takes the tenant after the prompt, and "" is the default tenant.
 FIRST_OF_MP0 = 0, 1024
 FIRST_OF_MP1 = 5000, 6024
 LEASED = 10_000, 10_512
@@ -30,7 +31,12 @@ def _(fixture: CoordinatorFixture) -> Any:
 
 @step("no-quorum", "kill -9 of two replicas; mp-1's first engine asks, and stores a prompt; then they return", [256, 1024])
 def _(fixture: CoordinatorFixture) -> Any:
-    return fixture.coordinator.without_quorum(lambda: [fixture.servers[1].do("attach"), fixture.servers[1].do("store", *FIRST_OF_MP1, "")])
+    def attach_and_store() -> list[int]:
+        chunk_size = fixture.servers[1].do("attach")
+        stored_tokens = fixture.servers[1].do("store", *FIRST_OF_MP1, "")
+        return [chunk_size, stored_tokens]
+
+    return fixture.coordinator.without_quorum(attach_and_store)
 
 
 @step("list", "the servers that are listed", ["mp-0", "mp-1"])
@@ -88,7 +94,9 @@ def _(fixture: CoordinatorFixture) -> Any:
     fixture.move("mp-1", "mp-0", *FIRST_OF_MP0)
     fixture.coordinator.without_leader(lambda: None)
     status = fixture.wait_for_move()
-    return (lambda: [status, fixture.holders(*FIRST_OF_MP0)]) if status == "completed" else status
+    if status != "completed":
+        return status
+    return lambda: [status, fixture.holders(*FIRST_OF_MP0)]
 
 
 @step("p2p-copy", "the prompt is copied to mp-1, which then clears its memory: the copy's status, and where the keys are",
@@ -97,7 +105,9 @@ def _(fixture: CoordinatorFixture) -> Any:
     fixture.move("mp-0", "mp-1", *FIRST_OF_MP0, keep_source=True)
     status = fixture.wait_for_move()
     fixture.servers[1].do("clear")
-    return (lambda: [status, fixture.holders(*FIRST_OF_MP0)]) if status == "completed" else status
+    if status != "completed":
+        return status
+    return lambda: [status, fixture.holders(*FIRST_OF_MP0)]
 
 
 @step("query", "`lmcache query coordinator` with every --api: what it says about the prefetch",
@@ -130,8 +140,13 @@ def _(fixture: CoordinatorFixture) -> Any:
     fixture.tell("POST", "/cache/pins", fixture.prompt(0, 256, "alice"))
     fixture.servers[1].do("store", 0, 4096, "alice")
     answer = fixture.coordinator.without_leader(lambda: fixture.tell("PUT", "/quota/alice", {"limit_gb": MIB}))
-    return lambda: {"set": answer.get("status"), "within": 0 < fixture.ask("GET", "/quota/alice").get("usage_gb", 0) < MIB,
-                    "pinned": fixture.holders(0, 256, "alice").get("mp-1 l2", 0)}
+
+    def observe() -> dict[str, Any]:
+        usage_gb = fixture.ask("GET", "/quota/alice").get("usage_gb", 0)
+        pinned_keys = fixture.holders(0, 256, "alice").get("mp-1 l2", 0)
+        return {"set": answer.get("status"), "within": 0 < usage_gb < MIB, "pinned": pinned_keys}
+
+    return observe
 
 
 @step("lease", "alice leases a prompt, and stores more than she may use, while bob fills mp-1's memory: how much of it she hits", 512)
@@ -139,9 +154,10 @@ def _(fixture: CoordinatorFixture) -> Any:
     mp1 = fixture.servers[1]
     mp1.do("store", *LEASED, "alice")
     wait_until("her prompt is known", lambda: fixture.holders(*LEASED, "alice").get("mp-1 l2") == KEYS / 2, 15)
-    fixture.remarks.append(str(fixture.tell("POST", "/cache/pins", {**fixture.prompt(*LEASED, "alice"), "ttl_seconds": 600})))
-    mp1.do("store", 20_000, 24_096, "alice")
-    for start in range(7_000_000, 7_500_000, 4096):  # 16 chunks each, of 128 KiB
+    lease = fixture.tell("POST", "/cache/pins", {**fixture.prompt(*LEASED, "alice"), "ttl_seconds": 600})
+    fixture.remarks.append(str(lease))
+    mp1.do("store", 20_000, 24_096, "alice")  # 2 MiB, which is twice her quota
+    for start in range(7_000_000, 7_500_000, 4096):  # prompts of 2 MiB, about twice the size of L1 in total
         mp1.do("store", start, start + 4096, "bob")
     wait_until("it has left the memory", lambda: "mp-1 l1" not in fixture.holders(*LEASED, "alice"), 15)
     mp1.do("clear")  # A server cannot load from L2 while its L1 is full, and it evicts only once a second.
@@ -162,7 +178,8 @@ admitted.text = "{}, or what GET /status says is missing of mp-1"  # type: ignor
 @step("busy", "both store for 12 s; kill -9 of the leader, and then of a follower: where the directory is wrong", admitted)
 def _(fixture: CoordinatorFixture) -> Any:
     for i, server in enumerate(fixture.servers):
-        server.tell("traffic", (i + 1) * 1_000_000, 12, 0.1)
+        first_token = (i + 1) * 1_000_000
+        server.tell("traffic", first_token, 12, 0.1)  # for 12 s, with 0.1 s between prompts
     fixture.coordinator.hurt()
     fixture.remarks.append(f"{sum(server.answer() for server in fixture.servers)} prompts")
     return fixture.audit()
@@ -177,7 +194,7 @@ def _(fixture: CoordinatorFixture) -> Any:
 def _(fixture: CoordinatorFixture) -> Any:
     mp0, mp1 = fixture.servers
     mp0.do("store", *DRAINED, "")
-    mp0.tell("traffic", 4_000_000, 5, 0.2)
+    mp0.tell("traffic", 4_000_000, 5, 0.2)  # for 5 s, with 0.2 s between prompts
     fixture.drain("mp-0")
     fixture.remarks.append(f"{mp0.answer()} prompts")
     mp0.kill()

@@ -26,7 +26,7 @@ ROUNDING = 1e-9
 
 @dataclass(frozen=True)
 class Case:
-    """One drain. Every combination of its settings occurs on each server."""
+    """One drain. Its settings cycle with different periods of its number, so that each server gets a mix of them."""
 
     number: int
 
@@ -45,6 +45,7 @@ class Case:
 
     @property
     def is_repeated(self) -> bool:
+        """Reports whether a second drain follows before the server returns to service."""
         return not self.busy and self.number % 3 == 0
 
     @property
@@ -53,7 +54,10 @@ class Case:
 
     @property
     def flags(self) -> list[str]:
-        return ["--min-saved", str(self.minimum), *(["--restart"] if self.restart else [])]
+        flags = ["--min-saved", str(self.minimum)]
+        if self.restart:
+            flags.append("--restart")
+        return flags
 
 
 @step("start", "three servers fill their caches: those that hold the system prompt", ["mp-1"])
@@ -62,8 +66,9 @@ def _(fixture: DrainsFixture) -> Any:
     fixture.wait_for_all_peers()
     first = fixture.servers[0]
     fixture.serve(first)
-    first_prompt = fixture.contents(first).l1
-    for _prompt in range(3 * DISK_LIMIT_BYTES // PROMPT_BYTES // 2):  # one and a half times what a disk may hold
+    first_prompt = fixture.contents(first).l1  # At the end, only its system prompt is left in any L1.
+    prompts_per_disk = DISK_LIMIT_BYTES // PROMPT_BYTES
+    for _prompt in range(prompts_per_disk * 3 // 2):
         for server in fixture.servers:
             fixture.serve(server)
         time.sleep(0.1)  # A server evicts only once a second.
@@ -75,8 +80,9 @@ def run_case(case: Case, fixture: DrainsFixture) -> list[str]:
     """Drains a server, returns it to service, and lists what was wrong."""
     server = fixture.servers[case.number % len(fixture.servers)]
     fixture.wait_for_all_peers()
-    for other in fixture.servers * PROMPTS_BETWEEN_DRAINS:
-        fixture.serve(other)
+    for _prompt in range(PROMPTS_BETWEEN_DRAINS):
+        for other in fixture.servers:
+            fixture.serve(other)
     if case.lacks_files:
         fixture.wait_until_quiet()  # LMCache can report the delete of a new file before its store.
         fixture.delete_files_of_l1(server, chunks=9)
@@ -111,34 +117,40 @@ def check_exit_code(case: Case, code: int, result: dict[str, Any]) -> list[str]:
     expected = 1 if fraction < case.minimum or saved_nothing else 0
     # Copies that are lost after the drain has ended can hide the reason for its verdict.
     undecided = fraction == 0 and case.minimum == 0 and result.get("lost_copy_bytes")
-    return [] if code == expected or undecided else [f"exit code {code} with saved_fraction {fraction}: {result.get('error')}"]
+    if code == expected or undecided:
+        return []
+    return [f"exit code {code} with saved_fraction {fraction}: {result.get('error')}"]
 
 
 def check_account(fixture: DrainsFixture, case: Case, account: dict[str, Any], before: Contents, after: Contents) -> list[str]:
     """Compares the account with the servers' contents before the drain and now."""
     at_risk = before.lost_by_stopping(case.restart)
     saved = at_risk - after.without_copy(at_risk)
-    truth = len(saved) / len(at_risk) if at_risk else 1
+    true_fraction = len(saved) / len(at_risk) if at_risk else 1
 
-    # A key is exposed if it had a copy when the drain began, and has lost it since. The drain may count those as unsaved too,
-    # so the fraction that it reports must be between lowest and truth.
-    exposed = (after.lost_by_stopping(case.restart) & (before.l1 | before.disk)) - at_risk
+    # A key is exposed if it had a copy when the drain began, and has lost that copy since. The drain may count exposed
+    # keys as unsaved too, so the fraction that it reports must be between lowest_fraction and true_fraction.
+    held_before = before.l1 | before.disk
+    at_risk_now = after.lost_by_stopping(case.restart)
+    exposed = (at_risk_now & held_before) - at_risk
     if case.busy:  # If the copy was in a peer's L1, the key stays exposed even after the drained server has evicted it.
-        unevicted = Contents(before.l1, before.disk, after.other_l1s, before.other_disks)
+        unevicted = Contents(l1=before.l1, disk=before.disk, other_l1s=after.other_l1s, other_disks=before.other_disks)
         exposed |= unevicted.lost_by_stopping(case.restart) - at_risk
-    lowest = len(saved) / len(at_risk | exposed) if at_risk | exposed else 1
+    most_at_risk = len(at_risk | exposed)
+    lowest_fraction = len(saved) / most_at_risk if most_at_risk else 1
 
-    fraction, at_risk_keys = account["saved_fraction"], account.get("at_risk_bytes", 0) // KEY_BYTES
-    fixture.remarks.append(f"reported {fraction:.1%} of {at_risk_keys} keys, really {truth:.1%} of {len(at_risk)}; "
-                         f"{len(exposed)} others lost their copy")
+    fraction = account["saved_fraction"]
+    at_risk_keys = account.get("at_risk_bytes", 0) // KEY_BYTES
+    fixture.remarks.append(f"reported {fraction:.1%} of {at_risk_keys} keys, really {true_fraction:.1%} of {len(at_risk)}; "
+                           f"{len(exposed)} others lost their copy")
     faults = []
-    if fraction > truth + ROUNDING:
+    if fraction > true_fraction + ROUNDING:
         faults.append("overstated")
-    if fraction < lowest - ROUNDING:
+    if fraction < lowest_fraction - ROUNDING:
         faults.append("understated")
-    if not len(at_risk) <= at_risk_keys <= len(at_risk | exposed):
+    if not len(at_risk) <= at_risk_keys <= most_at_risk:
         faults.append("wrong at_risk_bytes")
-    new = after.lost_by_stopping(case.restart) - before.l1 - before.disk
+    new = at_risk_now - held_before
     max_new_bytes = len(new | exposed) * KEY_BYTES if case.busy else 0
     if account.get("new_unique_bytes", 0) > max_new_bytes:
         faults.append(f"new_unique_bytes is {account['new_unique_bytes']}, but {len(new)} keys are new")
@@ -148,6 +160,7 @@ def check_account(fixture: DrainsFixture, case: Case, account: dict[str, Any], b
 
 
 def check_repetition(fixture: DrainsFixture, case: Case, server: Server, before: Contents, first: dict[str, Any]) -> list[str]:
+    """Drains the server again. The second account must still cover what the server held before the first drain."""
     code, result = fixture.drain(server, case.flags)
     fixture.wait_until_quiet()
     account = fixture.request("GET", f"/events/{result['event_id']}")
@@ -156,6 +169,13 @@ def check_repetition(fixture: DrainsFixture, case: Case, server: Server, before:
     return [f"repeated: {fault}" for fault in faults]
 
 
-for _case in map(Case, range(DRAINS)):
-    _title = f"mp-{_case.number % 3 + 1}, {'busy' if _case.busy else 'idle'}, {' '.join(_case.flags)}: what is wrong"
-    step(f"drain {_case.number + 1}", _title, [])(functools.partial(run_case, _case))
+def add_drain_steps() -> None:
+    for number in range(DRAINS):
+        case = Case(number)
+        load = "busy" if case.busy else "idle"
+        title = f"mp-{number % 3 + 1}, {load}, {' '.join(case.flags)}: what is wrong"
+        add_step = step(f"drain {number + 1}", title, [])
+        add_step(functools.partial(run_case, case))
+
+
+add_drain_steps()

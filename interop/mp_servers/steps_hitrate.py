@@ -17,15 +17,23 @@ step = STEPS.step
 CONVERSATIONS, TURNS = 5, 4  # The number of conversations is odd, so round robin alternates each between the two servers.
 NEW_TOKENS = CONVERSATIONS * TURNS * TURN_TOKENS
 REPEATED_TOKENS = CONVERSATIONS * (TURNS - 1) * TURN_TOKENS  # With round robin, a server lacks the preceding turn.
-READ_FROM_PEER, PREFETCHED, MOVED, DRAINED = range(20, 24), range(24, 26), 26, range(20, 30)
+
+# Prompts, by number.
+DRAINED = range(20, 30)  # mp-0 computes these. mp-1 loads the next three subsets before the drain.
+READ_FROM_PEER = range(20, 24)
+PREFETCHED = range(24, 26)
+MOVED = 26
+MARKER = 39  # Events arrive in order, so all earlier loads have been reported once this prompt is listed.
 STORED_TWICE = range(40, 43)
 
 
 def measure(fixture: HitRateFixture) -> dict[str, int]:
     """Returns what the current step has added to the fleet's totals."""
     added = fixture.added_totals()
-    fixture.remarks.append(f"hit rate {added['hit'] / max(added['requested'], 1):.1%} of {added['requested']} tokens, "
-                         f"recomputed share {added['recomputed'] / max(added['computed'], 1):.1%}")
+    hit_rate = added["hit"] / max(added["requested"], 1)
+    recomputed_share = added["recomputed"] / max(added["computed"], 1)
+    fixture.remarks.append(f"hit rate {hit_rate:.1%} of {added['requested']} tokens, "
+                           f"recomputed share {recomputed_share:.1%}")
     return {name: added[name] for name in ("hit_l2", "computed", "recomputed")}
 
 
@@ -38,7 +46,11 @@ def _(fixture: HitRateFixture) -> Any:
 @step("cache-aware", "conversations with cache-aware routing: tokens", {"hit_l2": 0, "computed": NEW_TOKENS, "recomputed": 0})
 def _(fixture: HitRateFixture) -> Any:
     def route(request: int, tokens: range) -> Any:
-        return max(fixture.servers[::1 if request % 2 else -1], key=lambda server: fixture.cached(server, tokens))
+        """Picks the server with the longer cached prefix. A tie goes to the first candidate, which alternates."""
+        candidates = list(fixture.servers)
+        if request % 2 == 0:
+            candidates.reverse()
+        return max(candidates, key=lambda server: fixture.cached(server, tokens))
 
     fixture.converse(range(CONVERSATIONS), TURNS, route)
     return measure(fixture)
@@ -82,7 +94,7 @@ def _(fixture: HitRateFixture) -> Any:
     fixture.wait_for_job(fixture.start_move(source, target, MOVED))
     fixture.wait_for_job(fixture.start_job("drain", source))
     fixture.wait_until_listed(target, DRAINED)
-    fixture.store(target, [39])  # Events arrive in order, so all loads have been reported once this prompt is listed.
+    fixture.store(target, [MARKER])
     return measure(fixture)
 
 

@@ -89,12 +89,14 @@ def _(fixture: JobsFixture) -> Any:
         lookup_seconds.append(time.monotonic() - began)
         time.sleep(LOOKUP_INTERVAL_SECONDS)
 
+    job_id = fixture.start_job("drain", drained)
+
     def reached(field: str) -> dict[str, Any]:
+        """Sends a lookup, and then returns the drain if it has the field."""
         look_up()
         job: dict[str, Any] = fixture.request("GET", f"/events/{job_id}")
         return job if job.get(field) else {}
 
-    job_id = fixture.start_job("drain", drained)
     job = wait_until("the drain has finished", lambda: reached("finished_us"), TIMEOUT_SECONDS)
     if job["status"] != "done":
         raise RuntimeError(f"the drain has failed: {job}")
@@ -105,8 +107,9 @@ def _(fixture: JobsFixture) -> Any:
     fixture.stop(drained)
     for _lookup in range(LOOKUPS_AFTER_STOP):
         look_up()
-    fixture.remarks.append(f"can_stop {waited:.0f} s after the drain; slowest of {len(lookup_seconds)} lookups: {max(lookup_seconds):.2f} s, "
-                         f"and {max(lookup_seconds[-LOOKUPS_AFTER_STOP:]):.2f} s after the stop")
+    after_stop = lookup_seconds[-LOOKUPS_AFTER_STOP:]
+    fixture.remarks.append(f"can_stop {waited:.0f} s after the drain; slowest of {len(lookup_seconds)} lookups: "
+                           f"{max(lookup_seconds):.2f} s, and {max(after_stop):.2f} s after the stop")
     result = {
         "peers of mp-1 at the stop": peers,
         "P2P timeouts on mp-1": fixture.p2p_timeouts(other) - earlier_timeouts,
@@ -135,7 +138,8 @@ def _(fixture: JobsFixture) -> Any:
     fixture.restart(source)
 
     hits = fixture.hits(target, DRAINED)
-    reported, actual = saved_fraction(job, len(DRAINED) * PROMPT_BYTES), len(hits) / len(DRAINED)
+    reported = saved_fraction(job, len(DRAINED) * PROMPT_BYTES)
+    actual = len(hits) / len(DRAINED)
     fixture.remarks.append(f"{reported:.0%} reported as saved, {actual:.0%} hit, unsaved: {json.dumps(job['unsaved'])}")
     return {
         "status": job["status"],
@@ -191,7 +195,8 @@ def _(fixture: JobsFixture) -> Any:
 def _(fixture: JobsFixture) -> Any:
     victim, peer = fixture.small, fixture.large
     wait_for_reads(fixture, peer, victim, AFTER_RESTART)
-    earlier_timeouts, earlier_rejections = fixture.p2p_timeouts(peer), fixture.rejected_ports(peer)
+    earlier_timeouts = fixture.p2p_timeouts(peer)
+    earlier_rejections = fixture.rejected_ports(peer)
     fixture.kill(victim)
     killed = time.monotonic()
     with fixture.looking_up(peer, UNKNOWN_PROMPT) as lookup_seconds:
@@ -201,8 +206,9 @@ def _(fixture: JobsFixture) -> Any:
         dropped = time.monotonic() - killed
         # Only a changed entry makes LMCache try to connect. If the server had merely been missed four times, there would be no attempt.
         wait_until(f"{peer.name} has rejected the port", lambda: fixture.rejected_ports(peer) > earlier_rejections, TIMEOUT_SECONDS)
+    timeouts = fixture.p2p_timeouts(peer) - earlier_timeouts
     fixture.remarks.append(f"withdrawn after {withdrawn:.1f} s, dropped after {dropped:.1f} s; "
-                         f"{fixture.p2p_timeouts(peer) - earlier_timeouts} timeouts, slowest lookup {max(lookup_seconds):.1f} s")
+                           f"{timeouts} timeouts, slowest lookup {max(lookup_seconds):.1f} s")
     return {"listed port": port, "peers of mp-1": peer.status()["p2p_peers"]}
 
 

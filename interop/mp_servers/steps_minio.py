@@ -18,6 +18,7 @@ ODD, ODD_LISTED = "/my models//llama/", "my models/llama/"
 OTHER, OTHER_LISTED = "/models/llama-2", "models/llama-2"  # which the second cluster never serves
 OLD = 4  # the number of prompts that the earlier cluster stores for each model
 WHOLE = CHUNKS * TOKENS  # the tokens of a whole prompt
+OVERFLOW = range(10, 10 + 2 * LIMIT)  # prompts that amount to twice the limit
 
 STEPS = Script()
 step = STEPS.step
@@ -70,15 +71,19 @@ def _(fixture: MinIOFixture) -> Any:
     def in_bucket() -> float:
         return sum(fixture.prompts_in_bucket().values())
 
-    prompts = range(10, 10 + 2 * LIMIT)
-    fixture.store(MODEL, prompts)
-    wait_until("the writes have reached the bucket", lambda: fixture.tokens_found(MODEL, prompts[-1]) == WHOLE, PATIENCE)
+    newest = OVERFLOW[-1]
+    fixture.store(MODEL, OVERFLOW)
+    wait_until("the writes have reached the bucket", lambda: fixture.tokens_found(MODEL, newest) == WHOLE, PATIENCE)
     wait_until("the bucket is within its limit", lambda: in_bucket() <= LIMIT, PATIENCE)
     fixture.remarks.append(f"{in_bucket()} of {LIMIT} prompts")
-    return [in_bucket() >= 0.7 * LIMIT, fixture.tokens_found(MODEL, 0), fixture.tokens_found(MODEL, prompts[-1])]
+    is_near_limit = in_bucket() >= 0.7 * LIMIT
+    return [is_near_limit, fixture.tokens_found(MODEL, 0), fixture.tokens_found(MODEL, newest)]
 
 
-@step("purge", "a purge of that model, the prompts in the bucket, and the tokens that its engine loads", [[True, []], {OTHER_LISTED: OLD}, 0])
+@step("purge", "a purge of that model, the prompts in the bucket, and the tokens that its engine loads",
+      [[True, []], {OTHER_LISTED: OLD}, 0])
 def _(fixture: MinIOFixture) -> Any:
-    newest_prompt = 9 + 2 * LIMIT  # of the previous step
-    return [fixture.purge(MODEL), fixture.prompts_in_bucket(), fixture.do("retrieve", MODEL, *span(newest_prompt), SALT)]
+    verdict = fixture.purge(MODEL)
+    left = fixture.prompts_in_bucket()
+    loaded_tokens = fixture.do("retrieve", MODEL, *span(OVERFLOW[-1]), SALT)
+    return [verdict, left, loaded_tokens]

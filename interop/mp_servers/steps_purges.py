@@ -17,6 +17,8 @@ step = STEPS.step
 PURGES = 10
 MAX_STALLS = 20
 REPORT_SECONDS = 3  # longer than a server's flush interval
+RANKS = 2
+PROMPT_KEYS = 4 * RANKS  # A prompt has four chunks.
 STORAGES = [f"mp-{n}/{tier}" for n in range(3) for tier in ("l1", "fs")]
 
 
@@ -32,14 +34,18 @@ def _(fixture: PurgesFixture) -> Any:
     verified = inspected = readable = 0
     began = time.monotonic()
     for number in range(PURGES):
-        tenant, prompts = f"leaver-{number}", [next(fixture.prompts), next(fixture.prompts)]
-        fixture.store_for(fixture.busy[number % 2], prompts, tenant)
-        if fixture.hits(fixture.busy[1 - number % 2], prompts, tenant) != prompts:
+        tenant = f"leaver-{number}"
+        prompts = [next(fixture.prompts), next(fixture.prompts)]
+        writer, reader = fixture.writer_and_reader(number)
+        fixture.store_for(writer, prompts, tenant)
+        if fixture.hits(reader, prompts, tenant) != prompts:
             raise RuntimeError("the peer cannot read the tenant's prompts")
         with fixture.traffic():
             result = fixture.purge(tenant)
-        verified += result["verified"]
-        inspected += [entry["storage"] for entry in result["inspected"]] == STORAGES
+        if result["verified"]:
+            verified += 1
+        if [entry["storage"] for entry in result["inspected"]] == STORAGES:
+            inspected += 1
         readable += len(fixture.readable(prompts, tenant))
     fixture.remarks.append(f"{(time.monotonic() - began) / PURGES:.0f} s each, beside {fixture.requests} requests")
     return {"verified": verified, "inspected everything": inspected, "readable": readable}
@@ -49,16 +55,24 @@ def _(fixture: PurgesFixture) -> Any:
       {"verified": True, "chunks loaded": 1})
 def _(fixture: PurgesFixture) -> Any:
     idle = fixture.servers[2]
-    read, held, on_peer = next(fixture.prompts), next(fixture.prompts), next(fixture.prompts)  # Each prompt has 8 keys.
-    fixture.replace(SilentServer(**vars(idle)))
+    read = next(fixture.prompts)  # mp-2's engine reads it from the old files.
+    held = next(fixture.prompts)  # It stays in mp-2's L1.
+    on_peer = next(fixture.prompts)  # The purge can make mp-2 load a chunk of it.
+
+    # The old files come from a server that sends no events.
+    silent = SilentServer(**vars(idle))
+    fixture.replace(silent)
     fixture.store(idle, [read, held])
-    wait_until("mp-2 has written its files", lambda: len(glob.glob(f"{vars(idle)['disk']}/*.data")) == 16, TIMEOUT_SECONDS)
+    wait_until("mp-2 has written its files",
+               lambda: len(glob.glob(f"{silent.disk}/*.data")) == 2 * PROMPT_KEYS, TIMEOUT_SECONDS)
+
     fixture.replace(idle)
     if fixture.hits(idle, [read]) != [read]:  # A server that has never removed a key from L1 would need no probe.
         raise RuntimeError("mp-2 cannot read its old files")
     idle.http.request("POST", "/cache/prefetches", prompt_fields(held))
     # POST /directory/match would teach kvctrl the token IDs, so ask the server.
-    wait_until("mp-2 has loaded the prompt", lambda: l1_status(idle)["total_object_count"] == 8, TIMEOUT_SECONDS)
+    wait_until("mp-2 has loaded the prompt",
+               lambda: l1_status(idle)["total_object_count"] == PROMPT_KEYS, TIMEOUT_SECONDS)
     fixture.store(fixture.busy[0], [on_peer])
     time.sleep(REPORT_SECONDS)
 
@@ -68,19 +82,28 @@ def _(fixture: PurgesFixture) -> Any:
                lambda: fixture.ranks_in_l1(idle).total() == l1_status(idle)["total_object_count"], TIMEOUT_SECONDS)
     loaded = fixture.ranks_in_l1(idle) - before
     # If a peer has evicted one rank of a chunk, the server loads the other but reports a miss, and the purge tries another chunk.
-    return {"verified": verified, "chunks loaded": sum(ranks == 2 for ranks in loaded.values())}
+    return {"verified": verified, "chunks loaded": sum(ranks == RANKS for ranks in loaded.values())}
 
 
 @step("overflow", "a tenant is purged after the event queue of mp-0 has overflowed, and again after the advised restart",
-      {"marked incomplete": True, "verified": False, "readable": True, "verified after the restart": True, "readable after the restart": []})
+      {"marked incomplete": True, "verified": False, "readable": True, "verified after the restart": True,
+       "readable after the restart": []})
 def _(fixture: PurgesFixture) -> Any:
-    server, tenant = fixture.busy[0], "alice"
+    server = fixture.busy[0]
+    tenant = "alice"
     fixture.replace(ShortQueueServer(**vars(server)))
     prompts: list[int] = []
+
+    def has_lost_store_events() -> bool:
+        """Reports whether the queue has overflowed, and the server holds a prompt that the index lacks."""
+        if not server.status()["kv_events"]["lost_markers"]:
+            return False
+        return any(fixture.is_unindexed(prompt, tenant) for prompt in fixture.hits(server, prompts, tenant))
+
     for _attempt in range(MAX_STALLS):
         prompts += fixture.store_while_stalled(server, tenant)
         time.sleep(REPORT_SECONDS)
-        if server.status()["kv_events"]["lost_markers"] and any(fixture.is_unindexed(p, tenant) for p in fixture.hits(server, prompts, tenant)):
+        if has_lost_store_events():
             break
     else:
         raise RuntimeError("the server has not dropped the store events of any prompt")

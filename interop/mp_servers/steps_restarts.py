@@ -19,10 +19,11 @@ step = STEPS.step
 
 RESTARTS = int(os.environ.get("RESTARTS") or 10)
 STALL_SECONDS = 3  # LMCache's timeout for a peer
-MAX_HOLD_SECONDS = 7
-MAX_RETURN_SECONDS = 10
-MAX_HASTY_RETURN_SECONDS = 30
-MAX_CRASH_SECONDS = 13
+HEARTBEAT_SECONDS = 5  # LMCache's default interval
+MAX_HOLD_SECONDS = 7  # from SIGTERM until the server is no longer listed
+MAX_RETURN_SECONDS = 10  # from the next registration until all peers have read from the server
+MAX_HASTY_RETURN_SECONDS = 30  # the same, for restarts without a pause
+MAX_CRASH_SECONDS = 13  # from SIGKILL until all peers have dropped the server
 PAUSE_SECONDS = 15  # between the servers of the manual's rolling restart
 NO_FAULTS = {"stalled lookups": 0, "P2P timeouts": 0, "slow deregistrations": [], "slow returns": []}
 
@@ -45,9 +46,13 @@ def _(fixture: RestartsFixture) -> Any:
     return restart_in_turn(fixture, 3, wait_for_peers, MAX_HASTY_RETURN_SECONDS)
 
 
-def restart_in_turn(fixture: RestartsFixture, count: int, wait: Callable[[RestartsFixture, Server], object], max_return_seconds: float) -> Any:
+def restart_in_turn(fixture: RestartsFixture, count: int, wait: Callable[[RestartsFixture, Server], object],
+                    max_return_seconds: float) -> Any:
+    """Restarts one server after another while its peers serve lookups. Calls wait before each restart."""
+    # All lists hold durations in seconds.
     lookups: list[float] = []
-    holds, stops, connections, returns = [], [], [], []
+    holds, stops = [], []  # from SIGTERM until the server is no longer listed, and until it has ended
+    connections, returns = [], []  # from its registration until all peers use it, and until all have read from it
     for restart in range(count):
         i = restart % len(fixture.servers)
         server = fixture.servers[i]
@@ -64,8 +69,8 @@ def restart_in_turn(fixture: RestartsFixture, count: int, wait: Callable[[Restar
         holds.append(held)
         stops.append(stopped)
     fixture.remarks.append(f"{len(lookups)} lookups, slowest {max(lookups):.2f} s; unlisted after {spread(holds)}, "
-                         f"ended after {spread(stops)}; after the registration, connected in {spread(connections)}, "
-                         f"readable in {spread(returns)}")
+                           f"ended after {spread(stops)}; after the registration, connected in {spread(connections)}, "
+                           f"readable in {spread(returns)}")
     return {
         "stalled lookups": sum(seconds >= STALL_SECONDS for seconds in lookups),
         "P2P timeouts": fixture.p2p_timeouts(),
@@ -79,8 +84,13 @@ def restart_in_turn(fixture: RestartsFixture, count: int, wait: Callable[[Restar
 def _(fixture: RestartsFixture) -> Any:
     def losses() -> dict[str, int]:
         ingest = fixture.get("/status")["ingest"]
-        return {"files without a placement": fixture.files() - fixture.get("/directory/keys?limit=1&tier=l2")["total"],
-                "missing batches": ingest["batches_missing"], "dropped events": ingest["events_dropped"]}
+        files = fixture.files()
+        listed = fixture.get("/directory/keys?limit=1&tier=l2")["total"]
+        return {
+            "files without a placement": files - listed,
+            "missing batches": ingest["batches_missing"],
+            "dropped events": ingest["events_dropped"],
+        }
 
     fixture.remarks.append(f"{fixture.files()} files")
     return losses
@@ -91,7 +101,9 @@ def _(fixture: RestartsFixture) -> Any:
     victim = fixture.servers[1]
     wait_for_steady_peers(fixture, victim)
     # Heartbeats follow the registration at LMCache's interval. The time just after one is the worst case.
-    time.sleep(5.3 - (time.time() - fixture.listing(victim)["registration_time"]) % 5)
+    since_registration = time.time() - fixture.listing(victim)["registration_time"]
+    since_heartbeat = since_registration % HEARTBEAT_SECONDS
+    time.sleep(HEARTBEAT_SECONDS + 0.3 - since_heartbeat)
     with fixture.looking_up(fixture.others(victim)):
         fixture.send_signal(victim, signal.SIGKILL)
         killed = time.monotonic()
@@ -150,12 +162,14 @@ def wait_for_steady_peers(fixture: RestartsFixture, server: Server) -> None:
 
 def wait_for_reads(fixture: RestartsFixture, holder: Server) -> None:
     """Stores a new prompt on a server, and waits until all others have read it over P2P."""
-    prompt, readers = fixture.store(holder), fixture.others(holder)
+    prompt = fixture.store(holder)
+    waiting = fixture.others(holder)
 
     def all_have_read() -> bool:
+        nonlocal waiting
         time.sleep(LOOKUP_INTERVAL_SECONDS)
-        readers[:] = [reader for reader in readers if not fixture.hits(reader, prompt)]
-        return not readers
+        waiting = [reader for reader in waiting if not fixture.hits(reader, prompt)]
+        return not waiting
 
     wait_until(f"the peers read from {holder.name}", all_have_read, TIMEOUT_SECONDS)
 

@@ -13,8 +13,12 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
-KEYS = 2 * CHUNKS  # of a prompt
-OLD, PINNED, FIRST = range(0, 3), 3, 10
+KEYS = 2 * CHUNKS  # the keys of a prompt, for an engine with two workers
+
+# Prompts, by number.
+OLD = range(0, 3)  # stored before kvctrl starts
+PINNED = 3
+FIRST = 10  # the first of the prompts that exceed the limit
 
 
 @step("start", "a server starts; on a disk, it finds three prompts from before kvctrl", 256)
@@ -29,8 +33,14 @@ def _(fixture: StorageFixture) -> Any:
 def _(fixture: StorageFixture) -> Any:
     if not isinstance(fixture.pool, Disk):
         return 0
-    # The scan fails until the server has reported its adapters.
-    fixture.remarks.append(str(wait_until("a scan succeeds", lambda: "error" not in (result := fixture.scan()) and result)))
+
+    def scan() -> dict[str, Any]:
+        """Returns nothing while the scan fails, which it does until the server has reported its adapters."""
+        result = fixture.scan()
+        return {} if "error" in result else result
+
+    report = wait_until("a scan succeeds", scan)
+    fixture.remarks.append(str(report))
     return lambda: sum(KEYS - fixture.keys_in_l2(number) for number in OLD)
 
 
@@ -43,25 +53,35 @@ def _(fixture: StorageFixture) -> Any:
 
 @step("write", "five times the limit is written across three restarts, two with a new ID, and a leader kill: violated bounds", [])
 def _(fixture: StorageFixture) -> Any:
-    fifths = (range(first, first + PROMPTS // 5) for first in itertools.count(FIRST, PROMPTS // 5))
-    fixture.write(next(fifths))
-    fixture.replace_server("SIGTERM", "mp-0")
-    fixture.write(next(fifths))
-    fixture.replace_server("SIGKILL", "mp-1")
-    fixture.write(next(fifths))
-    fixture.cluster.without_leader(lambda: fixture.write(next(fifths)))
-    fixture.replace_server("SIGTERM", "mp-2")
-    fixture.write(next(fifths))
+    def write_fifth(index: int) -> None:
+        count = PROMPTS // 5
+        first = FIRST + index * count
+        fixture.write(range(first, first + count))
+
+    write_fifth(0)
+    fixture.replace_server("SIGTERM", new_id="mp-0")
+    write_fifth(1)
+    fixture.replace_server("SIGKILL", new_id="mp-1")
+    write_fifth(2)
+    fixture.cluster.without_leader(lambda: write_fifth(3))
+    fixture.replace_server("SIGTERM", new_id="mp-2")
+    write_fifth(4)
     samples = len(fixture.usage)
     wait_until("the last writes are measured", lambda: len(fixture.usage) >= samples + 5)
 
     usage = list(fixture.usage)
-    reached = list(itertools.dropwhile(lambda used: used < LIMIT, usage)) or [0]
-    excess_seconds = (max(usage) - LIMIT) / PROMPT_BYTES * fixture.pause
-    fixture.remarks.append(f"between {min(reached) / LIMIT:.0%} and {max(usage) / LIMIT:.0%} of the limit; "
-                         f"the excess is {excess_seconds:.1f} s of writes")
-    violated = {"ceiling": excess_seconds > SLACK_SECONDS, "floor": min(reached) < FLOOR * LIMIT}
-    return [bound for bound, is_violated in violated.items() if is_violated]
+    since_full = itertools.dropwhile(lambda used: used < LIMIT, usage)
+    lowest = min(since_full, default=0)  # A usage that never reaches the limit violates the floor.
+    highest = max(usage)
+    excess_seconds = (highest - LIMIT) / PROMPT_BYTES * fixture.pause
+    fixture.remarks.append(f"between {lowest / LIMIT:.0%} and {highest / LIMIT:.0%} of the limit; "
+                           f"the excess is {excess_seconds:.1f} s of writes")
+    violated = []
+    if excess_seconds > SLACK_SECONDS:
+        violated.append("ceiling")
+    if lowest < FLOOR * LIMIT:
+        violated.append("floor")
+    return violated
 
 
 @step("hits", "L1 is cleared: the tokens that hit of the pinned prompt, and of one from before kvctrl", [CHUNKS * TOKENS, 0])

@@ -15,16 +15,18 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
-FIRST = steps_storage.FIRST + PROMPTS
+FIRST = steps_storage.FIRST + PROMPTS  # the first prompt that steps_storage.py does not use
 HEADROOM = 1.5  # the guide's factor for maxmemory
-_RESTARTS = [one.id for one in steps_storage.STEPS].index("write")
+_WRITE_STEP = [one.id for one in steps_storage.STEPS].index("write")  # the position of the step that restarts servers
 
 
 def settings() -> tuple[str, ...]:
     """Returns the guide's flags for Valkey, with the size that its rule gives for this test."""
     maxmemory = int(HEADROOM * (LIMIT + SLACK_SECONDS * PROMPT_BYTES / PAUSE))
-    commands = pages.block("mp/storage.md", "Let only kvctrl evict", "valkey-server").adapted({"100gb": str(maxmemory)})
-    return tuple(commands.splitlines()[0].split()[1:])
+    block = pages.block("mp/storage.md", "Let only kvctrl evict", "valkey-server")
+    commands = block.adapted({"100gb": str(maxmemory)})
+    _program, *flags = commands.splitlines()[0].split()
+    return tuple(flags)
 
 
 def _valkey(fixture: StorageFixture) -> Valkey:
@@ -33,7 +35,7 @@ def _valkey(fixture: StorageFixture) -> Valkey:
 
 
 # The comparisons precede the restarts, because nothing can repair this index after a killed server has lost events.
-STEPS.extend(steps_storage.STEPS[:_RESTARTS])
+STEPS.extend(steps_storage.STEPS[:_WRITE_STEP])
 
 
 @step("steady", "five times the limit is written: where index and store differ after each fifth", [{}] * 5)
@@ -65,7 +67,7 @@ def _(fixture: StorageFixture) -> Any:
     return differences
 
 
-STEPS.extend(steps_storage.STEPS[_RESTARTS:])
+STEPS.extend(steps_storage.STEPS[_WRITE_STEP:])
 
 
 @step("own-eviction", "the adapter gets its own eviction policy: whether status reports a problem", [True])

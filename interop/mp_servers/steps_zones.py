@@ -14,10 +14,15 @@ BUSY, QUIET = "mp-0", "mp-1"
 # There are three tenants. "stayer" fills the stores, and "leaver" is purged. "marker" stores one prompt after all others, which
 # shows when the writes have arrived.
 LEAVING = range(50, 52)  # the prompts of "leaver"
+MARKER = 49  # the prompt of "marker"
 
 
 def script(stores: int, pools: list[int], problems: list[str]) -> Script:
-    """Returns the script for a number of stores. pools has the prompts in each pool after the zones have stored two and three."""
+    """Returns the script for one layout.
+
+    stores is the number of real stores. pools and problems are what kvctrl must report after one zone has stored two
+    prompts and the other three: the number of prompts in each pool, and the codes of the pools' problems.
+    """
     steps = Script()
     step = steps.step
 
@@ -37,17 +42,23 @@ def script(stores: int, pools: list[int], problems: list[str]) -> Script:
     # A limit applies to a pool, so the quiet zone keeps its prompts unless it is in the busy zone's pool.
     spared = 3 if len(pools) == 2 else 0
 
-    @step("limit", "one zone writes twice the limit: whether its pool is near the limit on disk, and the prompts in other pools", [True, spared])
+    @step("limit", "one zone writes twice the limit: whether its pool is near the limit on disk, and the prompts in other pools",
+          [True, spared])
     def _(fixture: ZonesFixture) -> Any:
         def on_disk() -> float:
+            """Returns the number of stored prompts that belong to the busy zone's pool."""
             return sum(fixture.prompts_in_stores("stayer") + fixture.prompts_in_stores("marker")) - spared
 
+        def in_other_pools() -> float:
+            ascending = fixture.prompts_in_pools()
+            return sum(ascending[:-1])  # The largest pool is that of the busy zone.
+
         fixture.store_as("stayer", BUSY, range(10, 10 + 2 * FULL))
-        fixture.store_as("marker", BUSY, range(49, 50))
+        fixture.store_as("marker", BUSY, range(MARKER, MARKER + 1))
         wait_until("the writes have reached the store", lambda: fixture.prompts_in_stores("marker")[0] == 1, PATIENCE)
         wait_until("the store is within its limit", lambda: on_disk() <= FULL, PATIENCE)
         fixture.remarks.append(f"{on_disk()} of {FULL} prompts")
-        return lambda: [on_disk() >= 0.7 * FULL, sum(fixture.prompts_in_pools()[:-1])]
+        return lambda: [on_disk() >= 0.7 * FULL, in_other_pools()]
 
     @step("both", "another tenant stores the same prompts in both zones: its prompts in each store", [len(LEAVING)] * stores)
     def _(fixture: ZonesFixture) -> Any:
@@ -61,11 +72,14 @@ def script(stores: int, pools: list[int], problems: list[str]) -> Script:
         fixture.remarks.append(f"{result.get('deleted_keys')} keys deleted, obstacles {result.get('obstacles')}")
         return {field: result.get(field) for field in ("status", "verified", "warnings", "unverified")}
 
-    @step("left", "its prompts in each store, its tokens that hit in each zone, and those of another tenant", [[0] * stores, [0, 0], CHUNKS * TOKENS])
+    @step("left", "its prompts in each store, its tokens that hit in each zone, and those of another tenant",
+          [[0] * stores, [0, 0], CHUNKS * TOKENS])
     def _(fixture: ZonesFixture) -> Any:
         hits = [fixture.do("retrieve", server, *span(LEAVING[0]), "leaver") for server in fixture.servers]
-        fixture.do("clear", BUSY)
-        return [fixture.prompts_in_stores("leaver"), hits, fixture.do("retrieve", BUSY, *span(49), "marker")]
+        fixture.do("clear", BUSY)  # The other tenant's prompt must come from the store.
+        left = fixture.prompts_in_stores("leaver")
+        marker_hit = fixture.do("retrieve", BUSY, *span(MARKER), "marker")
+        return [left, hits, marker_hit]
 
     return steps
 
