@@ -1,4 +1,7 @@
-"""Ranks with paged memory, a network and a kvctrl in one event loop. A prompt is a string, with one character for each chunk."""
+"""A fake fleet for the tests of peer reads: ranks with paged memory, their network and kvctrl, in one event loop.
+
+A prompt is a string, with one character for each chunk.
+"""
 
 from __future__ import annotations
 
@@ -57,12 +60,19 @@ class Pool:
 
     def allocate(self, *_: object, busy_loop: bool) -> Page | None:
         assert not busy_loop, "it would block the event loop"
-        if not self.free_blocks and (victim := next((key for key, page in self.hot_cache.items() if page.can_evict), None)):
-            self.hot_cache.pop(victim).ref_count_down()
+        if not self.free_blocks:
+            self._evict_oldest()
         page = next(iter(self.free_blocks), None)
         if page:
             page.ref_count_up()
         return page
+
+    def _evict_oldest(self) -> None:
+        for key, page in self.hot_cache.items():
+            if page.can_evict:
+                del self.hot_cache[key]
+                page.ref_count_down()
+                return
 
     def batched_submit_put_task(self, keys: list[Key], pages: list[Page]) -> None:
         for key, page in zip(keys, pages, strict=True):
@@ -71,7 +81,10 @@ class Pool:
 
 
 class Rank:
-    """It is also its own P2P backend, transfer channel and network."""
+    """A worker that runs the plugin's real reader and lender.
+
+    The same object also stands in for the worker's P2P backend, transfer channel and network.
+    """
 
     def __init__(self, fleet: Fleet, name: str, size: int, checksum: str, number: int, timeout_seconds: float) -> None:
         self.fleet, self.name = fleet, name
@@ -79,21 +92,43 @@ class Rank:
         self.weights = _weights.of(cast(CPUBackend, self.local_cpu_backend))
         self.weights.identity = _weights.Identity("settings", checksum)
         self.links: dict[str, Rank] = {}
+        self.transfers = 0  # the number of transfers that this rank has started
+
+        # Tests set these to inject faults.
         self.has_plugin = True
-        self.lost_requests = 0  # how many of the next ones get no response
-        self.late_responses = 0  # how many of the next ones it serves after the reader has given up
+        self.lost_requests = 0  # This many of the next requests get no response.
+        self.late_responses = 0  # This many of the next requests are served after the reader has given up.
         self.before_transfer: Callable[[], Any] = mock.AsyncMock()
-        self.transfers = 0
-        self.loop, self.transfer_channel = asyncio.get_running_loop(), self
+
+        # The attributes of LMCache's P2P backend.
+        self.loop = asyncio.get_running_loop()
+        self.transfer_channel = self
         self.full_size_shapes = self.dtypes = self.fmt = None
-        self.engine = mock.Mock(config=SimpleNamespace(chunk_size=1, lookup_timeout_ms=1000 * timeout_seconds),
-                                metadata=SimpleNamespace(model_name="model", kv_dtype="half", kv_shape=(1,), worker_id=number))
-        self.engine.token_database.process_tokens = lambda tokens=(), hashes=(), offsets=(): [(0, 1, Key(str(value))) for value in tokens or hashes]
-        self.engine.storage_manager = SimpleNamespace(
-            local_cpu_backend=self.local_cpu_backend, get_active_storage_backends=lambda name: [(name, self)],
-            batched_contains=lambda keys, _: (self.prefix([key.chunk_hash for key in keys]), {}))
-        self.lmcache_worker = SimpleNamespace(lmcache_engine=self.engine, lmcache_instance_id=name, worker_id=number, controller_rep_url=KVCTRL)
+        self.engine = self._new_engine(number, timeout_seconds)
+        self.lmcache_worker = SimpleNamespace(
+            lmcache_engine=self.engine, lmcache_instance_id=name, worker_id=number, controller_rep_url=KVCTRL)
+
         self.reader = _reader.Reader(self.engine, cast(P2PBackend, self), cast(Network, self))
+
+    def _new_engine(self, number: int, timeout_seconds: float) -> mock.Mock:
+        """Returns an LMCache engine in which each token is a chunk, and is also that chunk's hash."""
+        def process_tokens(tokens: Any = (), hashes: Any = (), offsets: Any = ()) -> list[tuple[int, int, Key]]:
+            return [(0, 1, Key(str(value))) for value in tokens or hashes]
+
+        def batched_contains(keys: list[Key], _locations: object) -> tuple[int, dict[str, object]]:
+            return self.prefix([key.chunk_hash for key in keys]), {}
+
+        engine = mock.Mock(
+            config=SimpleNamespace(chunk_size=1, lookup_timeout_ms=1000 * timeout_seconds),
+            metadata=SimpleNamespace(model_name="model", kv_dtype="half", kv_shape=(1,), worker_id=number),
+        )
+        engine.token_database.process_tokens = process_tokens
+        engine.storage_manager = SimpleNamespace(
+            local_cpu_backend=self.local_cpu_backend,
+            get_active_storage_backends=lambda name: [(name, self)],
+            batched_contains=batched_contains,
+        )
+        return engine
 
     def store(self, prompt: str) -> None:
         for chunk in prompt:
@@ -116,7 +151,11 @@ class Rank:
         return "".join(key.chunk_hash for key in cache)
 
     def prefix(self, hashes: list[str]) -> int:
-        return next((i for i, value in enumerate(hashes) if Key(value) not in self.local_cpu_backend.hot_cache), len(hashes))
+        """Returns the length of the cached prefix, in chunks."""
+        for i, chunk_hash in enumerate(hashes):
+            if Key(chunk_hash) not in self.local_cpu_backend.hot_cache:
+                return i
+        return len(hashes)
 
     def held_pages(self) -> int:
         """Counts the references that are not the cache's own."""
@@ -158,12 +197,13 @@ class Rank:
 
 
 class Fleet:
-    """It answers lookups as kvctrl does: the longest prefix wins, and then the oldest rank."""
+    """The ranks, and a kvctrl that answers their lookups: the longest prefix wins, and then the oldest rank."""
 
     def __init__(self) -> None:
         self.ranks: dict[str, Rank] = {}
         self.lookups = 0
-        self.is_silent = self.ignores_skip = False
+        self.is_silent = False  # Lookups time out.
+        self.ignores_skip = False  # Like an older kvctrl, it names peers that the reader asks it to skip.
 
     def add(self, name: str, prompt: str = "", size: int = 8, checksum: str = "weights", number: int = 0,
             timeout_seconds: float = TIMEOUT_SECONDS) -> Rank:
@@ -176,7 +216,9 @@ class Fleet:
         self.lookups += 1
         if self.is_silent:
             raise asyncio.TimeoutError
-        excluded = [request["instance_id"], *([] if self.ignores_skip else request["kvctrl_skip"].split())]
+        excluded = [request["instance_id"]]
+        if not self.ignores_skip:
+            excluded += request["kvctrl_skip"].split()
         counts = [(rank.prefix(request["hashes"]), name) for name, rank in self.ranks.items() if name not in excluded]
         count, name = max(counts, key=lambda hit: hit[0], default=(0, ""))
         return {"layout_info": [[name, CPU, count, name]]}

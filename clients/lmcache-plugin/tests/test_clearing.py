@@ -75,6 +75,11 @@ def tokens(prompt: str) -> Tokens:
     return list(map(ord, prompt))
 
 
+def chunks_of(prompt: list[int]) -> list[tuple[int, int, str]]:
+    """Returns the start, the end and the key of each chunk."""
+    return [(i, i + 1, chr(token)) for i, token in enumerate(prompt)]
+
+
 class ClearingTest(unittest.IsolatedAsyncioTestCase):
     """A prompt is a string, with a token and a chunk for each character. Both locations begin with the chunks a to f, so
     any other character, such as "?", is not cached. A clear returns the number of tokens that it has removed."""
@@ -85,10 +90,14 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.memory, self.disk = Memory("abcdef"), Disk(directory.name, "abcdef")
         self.backends: dict[str, object] = {CPU: self.memory, DISK: self.disk, "RemoteBackend": mock.NonCallableMock(spec=[])}
         self.engine = cast(Engine, SimpleNamespace(
-            storage_manager=SimpleNamespace(storage_backends=self.backends), use_layerwise=False, is_healthy=lambda: True,
-            lmcache_worker=SimpleNamespace(loop=asyncio.get_running_loop()), config=SimpleNamespace(chunk_size=1),
+            storage_manager=SimpleNamespace(storage_backends=self.backends),
+            use_layerwise=False,
+            is_healthy=lambda: True,
+            lmcache_worker=SimpleNamespace(loop=asyncio.get_running_loop()),
+            config=SimpleNamespace(chunk_size=1),
             metadata=SimpleNamespace(worker_id=1),
-            token_database=SimpleNamespace(process_tokens=lambda prompt: [(i, i + 1, chr(token)) for i, token in enumerate(prompt)])))
+            token_database=SimpleNamespace(process_tokens=chunks_of),
+        ))
 
     async def clear(self, prompt: str, location: str) -> int:
         return await _clearing.clear_prompt(self.engine, tokens(prompt), location, FOREVER)
@@ -142,7 +151,9 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_deletes_only_this_ranks_files_of_earlier_runs(self) -> None:
         own = [OLD, "org-other@main@1@1@7@fp8_e4m3fn.pt", "m@2@1@ab@half@3.pt", "m@2@1@ab@float@user%alice.pt"]
-        others = ["m@2@0@ab@half.pt", "m@16@11@ab@half.pt", "m@1@0@1@half.pt", "weights.pt", "run@2@1@ab@final.pt", f"{OLD}.bak", f"dp1/{OLD}"]
+        other_ranks = ["m@2@0@ab@half.pt", "m@16@11@ab@half.pt", "m@1@0@1@half.pt", f"dp1/{OLD}"]
+        not_chunks = ["weights.pt", "run@2@1@ab@final.pt", f"{OLD}.bak"]
+        others = other_ranks + not_chunks
         directory = Path(self.disk.path)
         for name in "dp1", "m@2@1@cd@half.pt":
             (directory / name).mkdir()
@@ -191,7 +202,8 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
             for remaining in 16, 6:  # of 20 old files and 6 chunks
                 with self.assertRaisesRegex(TimeoutError, "after 10 chunks"):
                     await self.clear_disk(seconds=30)
-                self.assertEqual((self.disk.dict, len(os.listdir(self.disk.path))), ({}, remaining))
+                self.assertEqual(self.disk.dict, {})
+                self.assertEqual(len(os.listdir(self.disk.path)), remaining)
             self.assertEqual(await self.clear_disk(seconds=30), 6)
             self.assertEqual(self.contents(), Contents(memory="abcdef", disk=""))
 

@@ -23,13 +23,23 @@ else:
 """
 STUCK_THREAD = "threading.Thread(target=threading.Event().wait).start()"
 STUCK_POOL = "concurrent.futures.ThreadPoolExecutor().submit(threading.Event().wait)"
-# This thread works until the main one has finished, and then waits for the plugin if that has decided to end the process.
-WORKING_THREAD = "threading.Thread(target=lambda: (threading.main_thread().join(), _exit._must_exit.is_set() and threading.Event().wait())).start()"
+# This thread outlives the main thread. If the plugin has decided to end the process, the thread waits for that.
+WORKING_THREAD = """
+def work():
+    threading.main_thread().join()
+    if _exit._must_exit.is_set():
+        threading.Event().wait()
+
+threading.Thread(target=work).start()
+"""
 
 
 def is_forced(*statements: str, subprocess_name: str = "") -> bool:
-    program = PROGRAM.format(statements=textwrap.indent("\n".join(statements), "    "), name=subprocess_name)
-    return "ends this process" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120).stderr
+    """Runs the statements in PROGRAM, or in a subprocess of it, and reports whether the plugin ends that process."""
+    body = textwrap.indent("\n".join(statements), "    ")
+    program = PROGRAM.format(statements=body, name=subprocess_name)
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    return "ends this process" in result.stderr
 
 
 class ExitTest(unittest.TestCase):
@@ -46,4 +56,5 @@ class ExitTest(unittest.TestCase):
             self.assertFalse(is_forced(WORKING_THREAD, subprocess_name=name), name)
 
     def test_started_engine_keeps_its_threads(self) -> None:
-        self.assertFalse(is_forced(WORKING_THREAD, "_exit.mark_started()", "raise ValueError", subprocess_name="EngineCore"))
+        statements = WORKING_THREAD, "_exit.mark_started()", "raise ValueError"
+        self.assertFalse(is_forced(*statements, subprocess_name="EngineCore"))

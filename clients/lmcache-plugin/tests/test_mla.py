@@ -10,21 +10,29 @@ EACH_RANK = {"save_only_first_rank": False}
 
 
 def configured(extra: object, use_mla: bool = True, stages: int = 1, ranks: list[int] | None = None) -> Any:
+    """Returns LMCache's configuration for an engine with four ranks, after the plugin has adjusted it."""
     config: Any = SimpleNamespace(extra_config=extra, lookup_server_worker_ids=ranks, lmcache_worker_ids=ranks)
     vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=use_mla),
                                 parallel_config=SimpleNamespace(world_size=4, pipeline_parallel_size=stages))
     _mla.include_all_ranks(config, vllm)
-    return config.lookup_server_worker_ids, config.lmcache_worker_ids, config.extra_config
+    return config
 
 
 class RanksTest(unittest.TestCase):
     def test_every_rank_that_stores_takes_part(self) -> None:
         for ranks in None, [0]:
-            self.assertEqual(configured(EACH_RANK, ranks=ranks), ([0, 1, 2, 3], [0, 1, 2, 3], EACH_RANK))
+            config = configured(EACH_RANK, ranks=ranks)
+            self.assertEqual(config.lookup_server_worker_ids, [0, 1, 2, 3])
+            self.assertEqual(config.lmcache_worker_ids, [0, 1, 2, 3])
+            self.assertEqual(config.extra_config, EACH_RANK)
 
     def test_pipeline_stages_keep_their_own_remote_chunks(self) -> None:
-        self.assertEqual(configured(EACH_RANK, stages=2)[2], EACH_RANK | {"remote_enable_mla_worker_id_as0": False})
+        config = configured(EACH_RANK, stages=2)
+        self.assertEqual(config.extra_config, EACH_RANK | {"remote_enable_mla_worker_id_as0": False})
 
     def test_other_engines_keep_their_settings(self) -> None:
         for extra, use_mla in (None, True), ({"save_only_first_rank": True}, True), (EACH_RANK, False):
-            self.assertEqual(configured(extra, use_mla, stages=2, ranks=[1]), ([1], [1], extra))
+            config = configured(extra, use_mla, stages=2, ranks=[1])
+            self.assertEqual(config.lookup_server_worker_ids, [1])
+            self.assertEqual(config.lmcache_worker_ids, [1])
+            self.assertEqual(config.extra_config, extra)

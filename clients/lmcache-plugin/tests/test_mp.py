@@ -1,8 +1,8 @@
-"""Tests which caches the MP connector refuses, and when it frees the blocks of a request, for every order of its reports."""
+"""Tests when the MP connector frees the blocks of a request, and which caches it refuses."""
 
 import unittest
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 from kvctrl_lmcache._hooks import wrap
 from kvctrl_lmcache._mp import _mp_connector
@@ -27,11 +27,17 @@ class Scheduler:
 
 class ReportsTest(unittest.TestCase):
     def held_after(self, steps: list[str], is_loading: bool) -> list[bool]:
-        scheduler, held = Scheduler(), []
+        """Ends a request, and returns whether it still holds its blocks after each step.
+
+        A step names the transfers that the connector reports as finished: "load", "stores", both or neither.
+        """
+        scheduler = Scheduler()
         scheduler.free(scheduler.requests["request"], delay_free_blocks=is_loading)
+        held = []
         for step in steps:
-            scheduler.update(SimpleNamespace(finished_recving={"request"} if "load" in step else None,
-                                             finished_sending={"request"} if "stores" in step else None))
+            loaded = {"request"} if "load" in step else None
+            stored = {"request"} if "stores" in step else None
+            scheduler.update(SimpleNamespace(finished_recving=loaded, finished_sending=stored))
             held.append(bool(scheduler.requests))
         self.assertEqual(_mp_connector._loading, set())
         return held
@@ -50,13 +56,26 @@ class ReportsTest(unittest.TestCase):
         self.assertEqual(self.held_after(["", "stores"], is_loading=False), [True, False])
 
 
-def register(cache: object, joined: object = None, is_scratch: bool = False, **group: bool) -> object:
-    """Registers an ordinary layer and a second one, in a pool of 100 blocks of 128 tokens. LMCache may replace the second's cache."""
-    groups = [SimpleNamespace(layer_names=["first"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=False)),
-              SimpleNamespace(layer_names=["second"], kv_cache_spec=SimpleNamespace(block_size=128, is_scratch=is_scratch), **group)]
-    layout = cast(Any, SimpleNamespace(num_blocks=100, kv_cache_groups=groups))
-    return _mp_connector.apply_kv_cache_group_edits(lambda spec: cast(Any, spec).is_scratch, lambda _, caches: caches | {"second": joined or cache},
-                                          layout, {"first": tensor(100, 8, 128, 256), "second": cache})["second"]
+def register(cache: object, joined: object = None, is_scratch: bool = False, **group_fields: bool) -> object:
+    """Registers two layers in a pool of 100 blocks of 128 tokens, and returns the cache that the second ends up with.
+
+    The first layer is ordinary, and the second has the given cache. If joined is set, LMCache replaces that cache with it.
+    """
+    def group(layer: str, is_scratch: bool, **fields: bool) -> SimpleNamespace:
+        spec = SimpleNamespace(block_size=128, is_scratch=is_scratch)
+        return SimpleNamespace(layer_names=[layer], kv_cache_spec=spec, **fields)
+
+    def is_scratch_spec(spec: Any) -> bool:
+        return bool(spec.is_scratch)
+
+    def lmcache_edits(_layout: object, caches: Any) -> Any:
+        return caches | {"second": joined or cache}
+
+    groups = [group("first", is_scratch=False), group("second", is_scratch, **group_fields)]
+    layout: Any = SimpleNamespace(num_blocks=100, kv_cache_groups=groups)
+    caches = {"first": tensor(100, 8, 128, 256), "second": cache}
+    edited = _mp_connector.apply_kv_cache_group_edits(is_scratch_spec, lmcache_edits, layout, caches)
+    return edited["second"]
 
 
 def tensor(*shape: int) -> SimpleNamespace:
@@ -66,19 +85,23 @@ def tensor(*shape: int) -> SimpleNamespace:
 class HybridTest(unittest.TestCase):
     def test_warns_only_of_a_hybrid(self) -> None:
         def start(is_hybrid: bool) -> None:
-            connector: Any = SimpleNamespace(_vllm_config=SimpleNamespace(model_config=SimpleNamespace(is_hybrid=is_hybrid)))
+            config = SimpleNamespace(model_config=SimpleNamespace(is_hybrid=is_hybrid))
+            connector: Any = SimpleNamespace(_vllm_config=config)
             _mp_connector.warn_of_hybrid(lambda *_: None, connector, {})
 
         with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
             start(is_hybrid=True)
             start(is_hybrid=False)
-        self.assertEqual(["--separate-object-groups" in line for line in logs.output], [True])
+        self.assertEqual(len(logs.output), 1)
+        self.assertIn("--separate-object-groups", logs.output[0])
 
 
 class SplitBlocksTest(unittest.TestCase):
     def test_refuses_split_blocks(self) -> None:
-        for cache, size in (tensor(200, 8, 64, 256), 64), (tensor(400, 1, 32, 576), 32):
-            with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, f"128 tokens into blocks of {size} .* second,"):
+        # The first dimension counts blocks. The pool has 100, so these caches split each into two and four.
+        for cache, block_tokens in (tensor(200, 8, 64, 256), 64), (tensor(400, 1, 32, 576), 32):
+            reason = f"128 tokens into blocks of {block_tokens} .* second,"
+            with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, reason):
                 register(cache)
 
     def test_accepts_what_the_server_copies_correctly_or_not_at_all(self) -> None:

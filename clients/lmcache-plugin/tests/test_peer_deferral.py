@@ -23,11 +23,16 @@ class DeferralTest(unittest.TestCase):
         patch.start()
         self.addCleanup(patch.stop)
         client = mock.Mock(spec=["token_database", "transport"])
-        client.token_database.process_tokens.return_value = [(0, CHUNK, "first"), (CHUNK, 2 * CHUNK, "second"), (2 * CHUNK, len(TOKENS), "partial")]
-        self.ranks = client.transport.send_and_recv_all
+        client.token_database.process_tokens.return_value = [
+            (0, CHUNK, "first"),
+            (CHUNK, 2 * CHUNK, "second"),
+            (2 * CHUNK, len(TOKENS), "partial"),
+        ]
+        self.ranks = client.transport.send_and_recv_all  # It returns the reply of each of the two ranks.
         self.ranks.return_value = [DONE, READING]
         config = SimpleNamespace(kvctrl_reads_peers=True, chunk_size=CHUNK, lookup_timeout_ms=1000 * TIMEOUT_SECONDS)
-        deferrals = _deferral.of(mock.Mock(config=config, lookup_client=SimpleNamespace(actual_lookup_client=client)))
+        connector = mock.Mock(config=config, lookup_client=SimpleNamespace(actual_lookup_client=client))
+        deferrals = _deferral.of(connector)
         assert deferrals
         self.deferrals = deferrals
 
@@ -38,7 +43,7 @@ class DeferralTest(unittest.TestCase):
         self.assertIsNone(_deferral.of(mock.Mock(config=SimpleNamespace())))
 
     def test_request_waits_for_the_last_rank_and_reads_once(self) -> None:
-        self.assertTrue(self.start(request(), CHUNK + 1))
+        self.assertTrue(self.start(request(), computed_tokens=CHUNK + 1))
         self.ranks.assert_called_once_with([["first", "second"], [], "r", '{"kvctrl.read": 1}'])
         self.assertTrue(self.deferrals.is_waiting(request()))
         self.ranks.return_value = [DONE, DONE]
@@ -50,7 +55,8 @@ class DeferralTest(unittest.TestCase):
     def test_wait_ends_at_the_timeout(self) -> None:
         self.start(request())
         self.clock.monotonic.return_value += TIMEOUT_SECONDS
-        self.assertEqual((self.deferrals.is_waiting(request()), self.start(request())), (False, False))
+        self.assertIs(self.deferrals.is_waiting(request()), False)
+        self.assertIs(self.start(request()), False)
 
     def test_silent_ranks_defer_nothing(self) -> None:
         self.ranks.return_value = []

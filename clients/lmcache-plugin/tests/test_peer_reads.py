@@ -39,11 +39,13 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def asyncTearDown(self) -> None:
         for link, loan in list(_lender._loans.items()):
             _lender._end(link, loan.id)
-        self.assertEqual([name for name, rank in self.fleet.ranks.items() if rank.held_pages()], [], "ranks that have leaked pages")
+        leaking = [name for name, rank in self.fleet.ranks.items() if rank.held_pages()]
+        self.assertEqual(leaking, [], "ranks that have leaked pages")
 
     async def held_read(self, reader: Rank, prompt: str) -> tuple["asyncio.Task[str]", asyncio.Event]:
-        """Returns a read whose transfer waits for the event."""
-        gate, before = asyncio.Event(), reader.transfers
+        """Starts a read, and returns it with a gate. The read's transfer is blocked until the gate is set."""
+        gate = asyncio.Event()
+        before = reader.transfers
         reader.before_transfer = gate.wait
         read = asyncio.create_task(reader.read(prompt))
         await until(lambda: reader.transfers > before)
@@ -66,7 +68,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_concurrent_requests_share_one_transfer(self) -> None:
         await asyncio.gather(*(self.reader.read("abc") for _ in range(5)))
-        self.assertEqual((self.reader.chunks(), self.reader.transfers), ("abc", 1))
+        self.assertEqual(self.reader.chunks(), "abc")
+        self.assertEqual(self.reader.transfers, 1)
 
     async def test_takes_at_most_half_of_either_cache(self) -> None:
         self.assertEqual(await self.fleet.add("small reader", size=4).read("abc"), "ab")
@@ -77,14 +80,18 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         small = self.fleet.add("small-reader", size=4)
         self.assertEqual(await small.read("abc", computed=2), "")
         holder = self.fleet.add("small-holder", "wxyz", size=4)
-        self.assertEqual((await self.reader.read("wxyz", computed=2), holder.held_pages(), results()), ("", 0, ["miss", "miss"]))
+        self.assertEqual(await self.reader.read("wxyz", computed=2), "")
+        self.assertEqual(holder.held_pages(), 0)
+        self.assertEqual(results(), ["miss", "miss"])
 
     async def test_requests_leave_a_page_for_the_disk_during_a_read(self) -> None:
         self.holder.store("12345")
         self.reader.store("12345")
         read, gate = await self.held_read(self.reader, "abc")
         for rank in self.holder, self.reader:
-            holds = [hold_page(cast(Any, rank.local_cpu_backend), cast(Any, Key(chunk)), keep_a_page_free=True) for chunk in "12345"]
+            backend: Any = rank.local_cpu_backend
+            holds = [hold_page(backend, cast(Any, Key(chunk)), keep_a_page_free=True) for chunk in "12345"]
+            # The read takes three of the eight pages, and one must stay free, so the fifth hold fails.
             self.assertEqual([bool(hold) for hold in holds], 4 * [True] + [False])
             for hold in filter(None, holds):
                 hold.release()
@@ -107,7 +114,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         await until(lambda: not self.holder.held_pages())
         self.holder.store("12345678")
         gate.set()
-        self.assertEqual((await read, results()), ("", ["failed"]))
+        self.assertEqual(await read, "")
+        self.assertEqual(results(), ["failed"])
 
     async def test_passes_over_peers_that_it_cannot_use(self) -> None:
         self.fleet.add("tuned", "abcd", checksum="tuned")
@@ -116,7 +124,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.fleet.add("reloaded", "abcd").weights.is_original = False
         with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
             self.assertEqual(await self.reader.read("abcd"), "abc")
-        for line, reason in zip(logs.output, ("other weights than the reader", "it is rank 1", "no engine plugin", "may have changed"), strict=True):
+        reasons = "other weights than the reader", "it is rank 1", "no engine plugin", "may have changed"
+        for line, reason in zip(logs.output, reasons, strict=True):
             self.assertIn(reason, line)
         self.assertEqual(await self.reader.read("abcd"), "abc")
         self.assertEqual(results(), 4 * ["refused"] + ["hit"])
@@ -124,10 +133,14 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def test_older_kvctrl_that_names_a_skipped_peer_causes_a_miss(self) -> None:
         self.fleet.ignores_skip = True
         self.fleet.add("tuned", "abcd", checksum="tuned")
-        self.assertEqual((await self.reader.read("abcd"), self.fleet.lookups), ("", 2))
+        self.assertEqual(await self.reader.read("abcd"), "")
+        self.assertEqual(self.fleet.lookups, 2)
 
     async def test_change_of_weights_discards_a_running_read(self) -> None:
-        for name, attribute, value in ("noticed", "identity", _weights.Identity("settings", "tuned")), ("possible", "is_original", False):
+        for name, attribute, value in (
+            ("noticed", "identity", _weights.Identity("settings", "tuned")),
+            ("possible", "is_original", False),
+        ):
             with self.subTest(name):
                 reader = self.fleet.add(name)
                 read, gate = await self.held_read(reader, "abc")
@@ -137,7 +150,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_does_not_read_after_a_possible_change_of_weights(self) -> None:
         self.reader.weights.is_original = False
-        self.assertEqual((await self.reader.read("abc"), self.fleet.lookups), ("", 0))
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.assertEqual(self.fleet.lookups, 0)
 
     async def test_repeats_its_handshake_with_a_restarted_peer(self) -> None:
         await self.reader.read("abc")
@@ -150,35 +164,45 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_late_offer_does_not_stay_lent(self) -> None:
         self.holder.late_responses = 1
-        self.assertEqual((await self.reader.read("abc"), self.holder.held_pages()), ("abc", 0))
+        self.assertEqual(await self.reader.read("abc"), "abc")
+        self.assertEqual(self.holder.held_pages(), 0)
 
     async def test_skips_a_silent_peer_for_a_while(self) -> None:
         self.holder.lost_requests = 2
-        self.assertEqual((await self.reader.read("abc"), await self.reader.read("abc"), results()), ("", "", ["timeout"]))
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.assertEqual(results(), ["timeout"])
         self.reader.reader._peers["holder"]._paused_until -= _peer.PAUSE_SECONDS
-        self.assertEqual((await self.reader.read("abc"), len(self.holder.links)), ("abc", 1))
+        self.assertEqual(await self.reader.read("abc"), "abc")
+        self.assertEqual(len(self.holder.links), 1)
 
     async def test_skips_a_frozen_peer_until_its_transfer_ends(self) -> None:
         reader = self.fleet.add("impatient")
         self.fleet.add("healthy", "xy")
         await reader.read("a")
-        results()
+        results()  # Discard the outcome of that read.
         peer = reader.reader._peers["holder"]
         peer._timeout_seconds = 0
         with mock.patch.object(_peer, "PAUSE_SECONDS", 0):
             read, gate = await self.held_read(reader, "abc")
             await until(peer.is_skipped)
         reader.before_transfer = mock.AsyncMock()
-        self.assertEqual((await reader.read("abc"), await reader.read("xy"), reader.transfers), ("a", "axy", 3))
+        self.assertEqual(await reader.read("abc"), "a")
+        self.assertEqual(await reader.read("xy"), "axy")
+        self.assertEqual(reader.transfers, 3)
         gate.set()
-        self.assertEqual((await read, peer.is_skipped(), results()), ("axybc", False, ["timeout", "hit"]))
+        self.assertEqual(await read, "axybc")
+        self.assertIs(peer.is_skipped(), False)
+        self.assertEqual(results(), ["timeout", "hit"])
 
     async def test_queue_does_not_count_against_a_healthy_peer(self) -> None:
         read, gate = await self.held_read(self.reader, "abc")
         peer = self.reader.reader._peers["holder"]
         await peer.read([], known=0, deadline=0)
         gate.set()
-        self.assertEqual((await read, peer.is_skipped(), results()), ("abc", False, ["timeout", "hit"]))
+        self.assertEqual(await read, "abc")
+        self.assertIs(peer.is_skipped(), False)
+        self.assertEqual(results(), ["timeout", "hit"])
 
     async def test_pages_of_a_broken_transfer_return_only_when_nothing_can_arrive(self) -> None:
         for error, delay, held in (
@@ -186,13 +210,15 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
             ("nixlRemoteDisconnectError", 0, 0),
             ("nixlBackendError", 0, 3),  # After any other error, they never return.
         ):
-            with self.subTest(error), mock.patch.object(_transfer, "DISCONNECT_SECONDS", delay), mock.patch.object(_cpu, "_leaked", []):
+            with (self.subTest(error),
+                  mock.patch.object(_transfer, "DISCONNECT_SECONDS", delay),
+                  mock.patch.object(_cpu, "_leaked", [])):
                 fleet = Fleet()
                 fleet.add("holder", "abc")
                 reader = fleet.add("reader")
                 reader.before_transfer = mock.AsyncMock(side_effect=type(error, (Exception,), {}))
                 self.assertEqual(await reader.read("abc"), "")
-                await asyncio.sleep(0.001)  # Timers run in order.
+                await asyncio.sleep(0.001)  # Timers run in order, so one without a delay fires first.
                 self.assertEqual(reader.held_pages(), held)
 
     async def test_stops_before_failing_transfers_use_up_the_cache(self) -> None:
@@ -204,7 +230,8 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         with mock.patch.object(_cpu, "_leaked", []), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
             for _ in range(2):
                 await reader.read("abc")
-        self.assertEqual((reader.transfers, reader.held_pages()), (1, 3))
+        self.assertEqual(reader.transfers, 1)
+        self.assertEqual(reader.held_pages(), 3)
         self.assertIn("until it restarts, because failed transfers", logs.output[-1])
 
     async def test_burst_waits_inline_only_for_its_first_lookup(self) -> None:
@@ -216,7 +243,9 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_does_without_a_silent_kvctrl_for_a_while(self) -> None:
         self.fleet.is_silent = True
-        self.assertEqual((await self.reader.read("abc"), await self.reader.read("abc"), results()), ("", "", ["lookup_failed"]))
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.assertEqual(results(), ["lookup_failed"])
         self.fleet.is_silent = False
         self.reader.reader._locator._paused_until -= _locator.PAUSE_SECONDS
         self.assertEqual(await self.reader.read("abc"), "abc")
@@ -225,12 +254,15 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 class LookupTest(unittest.TestCase):
     def test_ordinary_lookups_pass_through(self) -> None:
         for parameters in None, {"lmcache.skip_save": True}:
-            self.assertEqual(_reader.answer_scheduler(mock.Mock(), mock.Mock(return_value=512), mock.Mock(), request_configs=parameters), 512)
+            lmcache_lookup = mock.Mock(return_value=512)
+            answer = _reader.answer_scheduler(mock.Mock(), lmcache_lookup, mock.Mock(), request_configs=parameters)
+            self.assertEqual(answer, 512)
 
     def test_scheduler_gets_an_answer_after_an_error(self) -> None:
         engine: Any = mock.Mock(storage_manager=None)
         with self.assertLogs("kvctrl_lmcache", "ERROR"):
-            self.assertEqual(_reader.answer_scheduler(mock.Mock(), mock.Mock(), engine, request_configs={_deferral.READ: 0}), 0)
+            answer = _reader.answer_scheduler(mock.Mock(), mock.Mock(), engine, request_configs={_deferral.READ: 0})
+        self.assertEqual(answer, 0)
 
 
 if __name__ == "__main__":

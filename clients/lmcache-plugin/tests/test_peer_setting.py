@@ -9,15 +9,33 @@ from kvctrl_lmcache._worker import _data_parallel
 
 
 def configured(from_command_line: bool = False, **settings: object) -> Any:
-    """Returns the configuration that the connector goes on with."""
-    config: Any = SimpleNamespace(extra_config=None, enable_async_loading=False, enable_p2p=False, local_cpu=True,
-                                  enable_kv_events=False, lookup_server_worker_ids=None, **dict.fromkeys(_setting.CONFLICTS))
-    vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=False), parallel_config=SimpleNamespace(world_size=2),
-                                kv_transfer_config=SimpleNamespace(engine_id="e"))
+    """Returns LMCache's configuration after the plugin has adjusted it.
+
+    The settings come from LMCache's configuration file, or from the extra configuration on vLLM's command line.
+    """
+    config: Any = SimpleNamespace(
+        extra_config=None,
+        enable_async_loading=False,
+        enable_p2p=False,
+        local_cpu=True,
+        enable_kv_events=False,
+        lookup_server_worker_ids=None,
+        **dict.fromkeys(_setting.CONFLICTS, None),
+    )
+    vllm: Any = SimpleNamespace(
+        model_config=SimpleNamespace(use_mla=False),
+        parallel_config=SimpleNamespace(world_size=2),
+        kv_transfer_config=SimpleNamespace(engine_id="e"),
+    )
     if not from_command_line:
         vars(config).update(settings)
+
+    def apply_command_line(*_: object) -> None:
+        if from_command_line:
+            vars(config).update(settings)
+
     connector: Any = None
-    _data_parallel.apply_extra_config(lambda *_: vars(config).update(settings if from_command_line else {}), connector, config, vllm)
+    _data_parallel.apply_extra_config(apply_command_line, connector, config, vllm)
     return config
 
 
@@ -30,13 +48,16 @@ class SettingTest(unittest.TestCase):
 
     def test_p2p_turns_it_into_reads(self) -> None:
         with self.assertLogs("kvctrl_lmcache", "WARNING"):
-            self.assertTrue(_setting.reads_peers(configured(enable_async_loading=True, enable_p2p=True, lookup_server_worker_ids=[0, 1])))
+            config = configured(enable_async_loading=True, enable_p2p=True, lookup_server_worker_ids=[0, 1])
+        self.assertTrue(_setting.reads_peers(config))
 
     def test_log_says_why_an_engine_does_not_read(self) -> None:
-        obstacles = {"enable_p2p": False, "local_cpu": False, "lookup_server_worker_ids": [0], **dict.fromkeys(_setting.CONFLICTS, True)}
+        obstacles: dict[str, Any] = {"enable_p2p": False, "local_cpu": False, "lookup_server_worker_ids": [0]}
+        obstacles |= dict.fromkeys(_setting.CONFLICTS, True)
         for name, value in obstacles.items():
+            settings = {"enable_async_loading": True, "enable_p2p": True, name: value}
             with self.subTest(name), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
-                self.assertFalse(_setting.reads_peers(configured(False, **{"enable_async_loading": True, "enable_p2p": True, name: value})))
+                self.assertFalse(_setting.reads_peers(configured(**settings)))
                 self.assertIn(f"does not read from peers, because {name}", logs.output[0])
 
     def test_p2p_alone_changes_nothing(self) -> None:

@@ -44,6 +44,7 @@ class PinsTest(unittest.TestCase):
             return _pins.respond(dict, _pins.run(cast(Engine, engine), [], target, "command"))
 
     def page(self, after: str = "", location: str = CPU) -> Any:
+        """Returns one page of the list of pins."""
         return json.loads(self.command(f"{location};list={after}")["kvctrl_pins"])
 
     def listed(self) -> dict[str, tuple[int, float | None]]:
@@ -74,7 +75,12 @@ class PinsTest(unittest.TestCase):
 
     def test_repeating_a_pin_replaces_its_expiry(self) -> None:
         # The TTLs of the two pins, and the chunks that are held after 4, 10 and 20 seconds.
-        for first, second, held in (5, 20, ["a", "a", ""]), (20, 5, ["a", "", ""]), (None, 5, ["a", "", ""]), (5, None, ["a", "a", "a"]):
+        for first, second, held in (
+            (5, 20, ["a", "a", ""]),
+            (20, 5, ["a", "", ""]),
+            (None, 5, ["a", "", ""]),
+            (5, None, ["a", "a", "a"]),
+        ):
             with self.subTest(first=first, second=second):
                 self.pin("a", first)
                 self.pin("a", second)
@@ -86,8 +92,9 @@ class PinsTest(unittest.TestCase):
 
     def test_limit_counts_shared_chunks_once(self) -> None:
         results = [self.pin(prompt) for prompt in ("abc", "abd", "abc", "abef", "g")]
-        self.assertEqual([(tokens, isinstance(tokens, _pins.Limited)) for tokens in results],
-                         [(3, False), (3, False), (3, False), (2, True), (0, True)])
+        self.assertEqual(results, [3, 3, 3, 2, 0])
+        is_limited = [isinstance(tokens, _pins.Limited) for tokens in results]
+        self.assertEqual(is_limited, [False, False, False, True, True])
         self.assertEqual(self.memory.held(), "abcd")
 
     def test_number_of_pins_is_limited(self) -> None:
@@ -101,13 +108,16 @@ class PinsTest(unittest.TestCase):
         self.assertEqual(self.memory.held(), "a")
         self.pin("bd")
         self.advance(5)
-        self.assertEqual((self.unpin("abc"), self.memory.held()), (1, "bd"))
+        self.assertEqual(self.unpin("abc"), 1)
+        self.assertEqual(self.memory.held(), "bd")
 
     def test_pin_moves_to_a_new_copy_when_it_is_repeated(self) -> None:
         self.pin("a")
-        old, self.memory.hot_cache["a"] = self.memory.hot_cache["a"], Page()
+        old = self.memory.hot_cache["a"]
+        self.memory.hot_cache["a"] = Page()
         self.pin("a")
-        self.assertEqual((old.references, self.memory.held()), (1, "a"))
+        self.assertEqual(old.references, 1)
+        self.assertEqual(self.memory.held(), "a")
 
     def test_lists_the_time_that_is_left(self) -> None:
         self.now = 1e6
@@ -127,31 +137,37 @@ class PinsTest(unittest.TestCase):
             first = self.page()
             self.unpin(first["pins"][0]["id"])
             second = self.page(after=first["pins"][-1]["prompt"])
-        self.assertEqual((first["more"], second["more"]), (True, False))
+        self.assertIs(first["more"], True)
+        self.assertIs(second["more"], False)
         self.assertCountEqual([pin["id"] for pin in first["pins"] + second["pins"]], prompts)
 
     def test_largest_page_fits_into_a_response(self) -> None:
         # Every field is long: a huge prompt, a TTL of ten years, and an ID whose characters JSON must escape.
         for i in range(_pins.PAGE_SIZE + 1):
-            self.pins.pin([i], [(2**21, hold_page(self.memory.backend, key("a")))], 316_224_000.001, "\0" * 1000)
-        self.assertLess(len(self.command(f"{CPU};list=")["kvctrl_pins"].encode()), 2**20 - 1000)
+            chunks = [(2**21, hold_page(self.memory.backend, key("a")))]
+            self.pins.pin([i], chunks, 316_224_000.001, command_id="\0" * 1000)
+        page = self.command(f"{CPU};list=")["kvctrl_pins"]
+        self.assertLess(len(page.encode()), 2**20 - 1000)
 
     def test_releases_all_pins(self) -> None:
         for location in CPU, "":
             with self.subTest(location=location):
                 self.pin("abc", ttl=5)
                 self.pin("ad")
-                self.assertEqual((self.command(f"{DISK};unpin-all")["num_tokens"], self.memory.held()), (0, "abcd"))
-                self.assertEqual((self.command(f"{location};unpin-all")["num_tokens"], self.memory.held()), (5, ""))
+                self.assertEqual(self.command(f"{DISK};unpin-all")["num_tokens"], 0)
+                self.assertEqual(self.memory.held(), "abcd")
+                self.assertEqual(self.command(f"{location};unpin-all")["num_tokens"], 5)
+                self.assertEqual(self.memory.held(), "")
                 self.assertEqual(self.pin("abc"), 3)
                 self.advance(5)  # The earlier pin's timer must not end this one.
                 self.assertEqual(self.listed(), {"abc": (3, None)})
 
     def test_random_commands_hold_exactly_the_pinned_prefixes(self) -> None:
         rng = random.Random(1)
-        pinned: dict[str, tuple[str, float]] = {}  # the prefix and its expiry
+        pinned: dict[str, tuple[str, float]] = {}  # the expected prefix and expiry of each pinned prompt
         for _ in range(2000):
-            prompt, ttl = rng.choice(["a", "ab", "abc", "abde", "fg", "fh?"]), rng.choice([None, 1.5, 3.5])
+            prompt = rng.choice(["a", "ab", "abc", "abde", "fg", "fh?"])
+            ttl = rng.choice([None, 1.5, 3.5])
             if rng.random() < 0.6:
                 length = self.pin(prompt, ttl)
                 pinned[prompt] = prompt[:length], self.now + (ttl or math.inf)
@@ -160,10 +176,12 @@ class PinsTest(unittest.TestCase):
                 self.assertEqual(self.unpin(prompt), len(prefix))
             self.advance(rng.randrange(2))
             pinned = {name: (prefix, expiry) for name, (prefix, expiry) in pinned.items() if expiry > self.now}
-            self.assertEqual(set(self.memory.held()), {chunk for prefix, _ in pinned.values() for chunk in prefix})
+
+            prefixes = {name: prefix for name, (prefix, _) in pinned.items() if prefix}
+            self.assertEqual(set(self.memory.held()), set("".join(prefixes.values())))
             self.assertLessEqual(len(self.memory.held()), 4)
-            self.assertEqual({name: tokens for name, (tokens, _) in self.listed().items()},
-                             {name: len(prefix) for name, (prefix, _) in pinned.items() if prefix})
+            listed_lengths = {name: tokens for name, (tokens, _) in self.listed().items()}
+            self.assertEqual(listed_lengths, {name: len(prefix) for name, prefix in prefixes.items()})
 
     def test_parses_only_a_positive_ttl(self) -> None:
         self.assertEqual(_pins.parse_ttl("ttl=90.5"), 90.5)

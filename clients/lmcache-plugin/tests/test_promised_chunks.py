@@ -32,13 +32,15 @@ class PromisesTest(unittest.TestCase):
 
     def test_request_keeps_its_own_copy(self) -> None:
         first = self.look_up("first", "a")
-        old, self.memory.hot_cache["a"] = self.memory.hot_cache["a"], Page()
+        old = self.memory.hot_cache["a"]
+        self.memory.hot_cache["a"] = Page()
         old.ref_count_down()
         self.look_up("second", "a")
         self.assertIs(first.acquire_page(key("a")), old)
         old.ref_count_down()
         self.promises.close("first")
-        self.assertEqual((old.references, self.memory.held()), (0, "a"))
+        self.assertEqual(old.references, 0)
+        self.assertEqual(self.memory.held(), "a")
 
     def test_preempted_request_can_look_up_again(self) -> None:
         self.look_up("request", "a")

@@ -46,11 +46,13 @@ class RegistrationTest(unittest.TestCase):
 
     def test_registers_once_if_that_succeeds(self) -> None:
         worker = self.run_worker("accepted", "accepted")
-        self.assertEqual((worker.outcomes, worker.sockets), (["accepted"], 1))
+        self.assertEqual(worker.outcomes, ["accepted"])
+        self.assertEqual(worker.sockets, 1)
 
     def test_repeats_it_on_new_sockets_until_it_succeeds(self) -> None:
         worker = self.run_worker("timeout", "refused", "timeout", "accepted")
-        self.assertEqual((worker.outcomes, worker.sockets), ([], 4))
+        self.assertEqual(worker.outcomes, [])
+        self.assertEqual(worker.sockets, 4)
 
     def test_attempts_share_an_id_that_no_other_worker_has(self) -> None:
         (first,), (second,) = (self.run_worker("timeout", "accepted").ids for _ in range(2))

@@ -9,6 +9,7 @@ from kvctrl_lmcache._worker import _start
 
 
 def traceback_of(error: Exception) -> str:
+    """Returns the traceback of an error that was raised while an earlier one was being handled."""
     try:
         try:
             raise KeyError("an earlier error")
@@ -19,11 +20,16 @@ def traceback_of(error: Exception) -> str:
 
 
 def connector(reason: str | None, p2p_ports: int = 0, use_mla: bool = False) -> Any:
-    """Returns that of an engine with two ranks."""
-    config = SimpleNamespace(enable_p2p=bool(p2p_ports), p2p_init_ports=[8200] * p2p_ports, p2p_lookup_ports=[8300] * p2p_ports,
-                             get_lmcache_worker_ids=lambda use_mla, ranks: [0] if use_mla else list(range(ranks)))
-    return SimpleNamespace(config=config, lmcache_engine_metadata=SimpleNamespace(world_size=2, use_mla=use_mla),
-                           _manager=SimpleNamespace(_init_failed=reason is not None, _init_failed_reason=reason or ""))
+    """Returns the connector of an engine with two ranks. If there is a reason, LMCache has failed to start."""
+    config = SimpleNamespace(
+        enable_p2p=bool(p2p_ports),
+        p2p_init_ports=[8200] * p2p_ports,
+        p2p_lookup_ports=[8300] * p2p_ports,
+        get_lmcache_worker_ids=lambda use_mla, ranks: [0] if use_mla else list(range(ranks)),
+    )
+    metadata = SimpleNamespace(world_size=2, use_mla=use_mla)
+    manager = SimpleNamespace(_init_failed=reason is not None, _init_failed_reason=reason or "")
+    return SimpleNamespace(config=config, lmcache_engine_metadata=metadata, _manager=manager)
 
 
 class StartTest(unittest.TestCase):
@@ -50,8 +56,10 @@ class StartTest(unittest.TestCase):
         self.assertRegex(self.reason(connector(logged)), r"^AssertionError at line \d+ of test_start.py: assert self.id\(\) is None$")
 
     def test_health_check_fails_while_the_cache_is_paused(self) -> None:
-        engine: Any = SimpleNamespace(is_healthy=lambda: False, _init_failed=False, config=SimpleNamespace(remote_url="redis://user:secret@host"))
-        with self.assertRaisesRegex(RuntimeError, "paused its cache, because the redis:// store in remote_url is down") as raised:
+        config = SimpleNamespace(remote_url="redis://user:secret@host")
+        engine: Any = SimpleNamespace(is_healthy=lambda: False, _init_failed=False, config=config)
+        reason = "paused its cache, because the redis:// store in remote_url is down"
+        with self.assertRaisesRegex(RuntimeError, reason) as raised:
             _start.health(lambda _: 0, engine)
         self.assertNotIn("secret", str(raised.exception))
         engine.is_healthy = lambda: True

@@ -13,18 +13,20 @@ def respond(salt: str | None, loaded: int | None = None, parameters: dict[str, o
     """Returns the kv_transfer_params of a response. Only an in-process connector records a load."""
     request = cast(Request, SimpleNamespace(cache_salt=salt))
     if loaded is not None:
-        _verify.update_state_after_alloc(mock.Mock(), mock.Mock(config=SimpleNamespace(lmcache_instance_id="vllm-a", **config)), request, loaded)
-    return _verify.connector_finished(lambda *_: (False, parameters), mock.Mock(), request)[1]
+        connector = mock.Mock(config=SimpleNamespace(lmcache_instance_id="vllm-a", **config))
+        _verify.update_state_after_alloc(mock.Mock(), connector, request, loaded)
+    _, response_parameters = _verify.connector_finished(lambda *_: (False, parameters), mock.Mock(), request)
+    return response_parameters
 
 
 class ReportTest(unittest.TestCase):
     def test_in_process_engine_reports_its_load(self) -> None:
-        self.assertEqual(respond("kvctrl-verify.1", loaded=512),
-                         {"kvctrl_verify": {"process": _verify._process, "instance_id": "vllm-a", "loaded_tokens": 512}})
+        report = {"process": _verify._process, "instance_id": "vllm-a", "loaded_tokens": 512}
+        self.assertEqual(respond("kvctrl-verify.1", loaded=512), {"kvctrl_verify": report})
 
     def test_engine_says_that_it_reads_from_peers(self) -> None:
-        self.assertEqual(respond("kvctrl-verify.1", loaded=0, kvctrl_reads_peers=True),
-                         {"kvctrl_verify": {"process": _verify._process, "instance_id": "vllm-a", "loaded_tokens": 0, "reads_peers": True}})
+        report = {"process": _verify._process, "instance_id": "vllm-a", "loaded_tokens": 0, "reads_peers": True}
+        self.assertEqual(respond("kvctrl-verify.1", loaded=0, kvctrl_reads_peers=True), {"kvctrl_verify": report})
 
     def test_connector_keeps_its_own_parameters(self) -> None:
         self.assertEqual(respond("kvctrl-verify", parameters={"cached_token_stats": {}}),
