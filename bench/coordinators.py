@@ -6,7 +6,7 @@ from controllers import Controller, Endpoint
 from mp_servers.fixture_coordinator import Coordinator
 from systems import Load, System
 
-PATIENCE = ["--instance-timeout", "3600"]  # the load tool's servers send no heartbeats
+LONG_TIMEOUT = ["--instance-timeout", "3600"]  # the load tool's servers send no heartbeats
 
 
 class LMCacheCoordinator(Controller):
@@ -19,7 +19,7 @@ class LMCacheCoordinator(Controller):
 
     def command(self):
         lmcache = os.path.join(os.path.dirname(self._release.python), "lmcache")
-        return [lmcache, "coordinator", "--host", self.endpoint.host, "--port", str(self.endpoint.rest), *PATIENCE,
+        return [lmcache, "coordinator", "--host", self.endpoint.host, "--port", str(self.endpoint.rest), *LONG_TIMEOUT,
                 "--checkpoint-path", self.checkpoint, "--checkpoint-interval", str(self._checkpoint_interval)]
 
     def env(self):
@@ -33,12 +33,16 @@ class CoordinatorSystem(System):
     """A coordinator with one or three replicas."""
 
     def start_load(self, kind, **flags):
+        """Starts kvctrld bench. A flag whose value is True is passed without a value."""
         command = [self.binary, "bench", *kind.split()]
         for name, value in flags.items():
-            command += [f"--{name.replace('_', '-')}"] if value is True else [f"--{name.replace('_', '-')}", str(value)]
+            command.append("--" + name.replace("_", "-"))
+            if value is not True:
+                command.append(str(value))
         self.commands.append(" ".join(["kvctrld", *command[1:]]))
-        command += ["--json", "--addr", ",".join(c.endpoint.url for c in self.controllers), *self.credentials,
-                    "--pid", ",".join(str(c.process.popen.pid) for c in self.controllers)]
+        urls = ",".join(controller.endpoint.url for controller in self.controllers)
+        pids = ",".join(str(controller.process.popen.pid) for controller in self.controllers)
+        command += ["--json", "--addr", urls, *self.credentials, "--pid", pids]
         return Load(f"{self.name}: {self.commands[-1]}", command)
 
 
@@ -49,11 +53,13 @@ class Coordinators:
         self._systems = systems
 
     def lmcache(self, checkpoint_interval=5):
-        s = self._systems
-        coordinator = LMCacheCoordinator(s.package, Endpoint.take(s.ports), s.home(), checkpoint_interval)
-        return CoordinatorSystem("LMCache's coordinator", s.binary, [coordinator])
+        systems = self._systems
+        endpoint = Endpoint.take(systems.ports)
+        coordinator = LMCacheCoordinator(systems.package, endpoint, systems.home(), checkpoint_interval)
+        return CoordinatorSystem("LMCache's coordinator", systems.binary, [coordinator])
 
     def replicas(self, n, binary=None, more=(), secured=False):
-        s = self._systems
-        return CoordinatorSystem("one replica" if n == 1 else f"{n} replicas", s.binary,
-                                 *s.cluster(Coordinator, n, [*PATIENCE, *more], binary, secured))
+        """Returns a cluster of n replicas, with the additional flags in more."""
+        name = "one replica" if n == 1 else f"{n} replicas"
+        cluster = self._systems.cluster(Coordinator, n, [*LONG_TIMEOUT, *more], binary, secured)
+        return CoordinatorSystem(name, self._systems.binary, *cluster)

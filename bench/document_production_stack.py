@@ -38,7 +38,9 @@ class Case(NamedTuple):
             return "wrapper", "session"
         if self.situation in CLIENTS:
             return ("wrapper",)
-        return ("wrapper", "history", "roundrobin") if self in STEADY else ("wrapper", "roundrobin")
+        if self in STEADY:
+            return "wrapper", "history", "roundrobin"
+        return "wrapper", "roundrobin"
 
     def __str__(self) -> str:
         parts = [self.workload.name, f"{self.workload.cache} cache"]
@@ -210,7 +212,8 @@ class Results:
 
     def seeds(self, case: Case) -> list[int]:
         """Returns the samples that were measured. A run may have been cut short."""
-        return [seed for seed in range(1, 1 + case.workload.samples) if row_name(case, "wrapper", seed, "wait_p90_seconds") in self._rows]
+        planned = range(1, 1 + case.workload.samples)
+        return [seed for seed in planned if row_name(case, "wrapper", seed, "wait_p90_seconds") in self._rows]
 
     def measured(self, cases: list[Case]) -> list[Case]:
         return [case for case in cases if self.seeds(case)]
@@ -224,12 +227,14 @@ class Results:
     def gain(self, routers: str, policy: str) -> str:
         """Compares the wrapper with another policy on the coding sessions. Only session affinity gets session IDs."""
         case = Case(CODING, routers)
-        ratio = self.p90(case._replace(sessions=policy == "session"), policy) / self.p90(case, "wrapper")
+        rival = case._replace(sessions=True) if policy == "session" else case
+        ratio = self.p90(rival, policy) / self.p90(case, "wrapper")
         return f"{ratio:.1f} times lower" if ratio >= 1 else f"{1 / ratio:.1f} times higher"
 
     def loss(self) -> str:
         """Says how far one router is behind its history alone, at worst."""
-        ratio = max(self.p90(case, "wrapper") / self.p90(case, "history") for case in self.measured(STEADY) if case.routers == "one")
+        cases = [case for case in self.measured(STEADY) if case.routers == "one"]
+        ratio = max(self.p90(case, "wrapper") / self.p90(case, "history") for case in cases)
         return f"up to {ratio - 1:.0%} higher"
 
     def misses(self) -> str:
@@ -261,8 +266,10 @@ class Results:
         lines = []
         for case in self.measured(EVENTS):
             cells = [f"{self._wait(case, policy)}, {self._outcome(case, policy)}" for policy in case.policies]
-            event = f"{case.workload.name} | {SITUATIONS[case.situation].label}" if case.routers == "one" else "|"
-            lines.append(f"| {event} | {case.routers.capitalize()} | {' | '.join(cells)} |")
+            heading = "| | |"
+            if case.routers == "one":  # Only the first row of an event names it.
+                heading = f"| {case.workload.name} | {SITUATIONS[case.situation].label} |"
+            lines.append(f"{heading} {case.routers.capitalize()} | {' | '.join(cells)} |")
         return "\n".join(lines)
 
     def clients_table(self) -> str:
@@ -274,20 +281,31 @@ class Results:
 
     def _shortfalls(self, case: Case) -> list[str]:
         """Returns a phrase if the wrapper is behind in its p90, and another if it is behind in its failures."""
-        ours, others = self.p90(case, "wrapper"), case.policies[1:]
-        rivals = {f"with {NAMES[policy]}": self.p90(case, policy) for policy in others}
+        phrases = [self._wait_shortfall(case), self._failure_shortfall(case)]
+        return [phrase for phrase in phrases if phrase]
+
+    def _wait_shortfall(self, case: Case) -> str:
+        ours = self.p90(case, "wrapper")
+        rivals = {f"with {NAMES[policy]}": self.p90(case, policy) for policy in case.policies[1:]}
         if case.sessions:
             rivals["without them"] = self.p90(case._replace(sessions=False), "wrapper")
         behind = [f"{ours / p90 - 1:.0%} higher than {name}" for name, p90 in rivals.items() if ours > TOLERANCE * p90]
-        shortfalls = ["the p90 is " + ", and ".join(behind)] if behind else []
-        safest = min(others, key=lambda policy: self.failed(case, policy))
-        if self.failed(case, "wrapper") > TOLERANCE * self.failed(case, safest):
-            shortfalls.append(f"{self.failed(case, 'wrapper'):.2g}% fail, against {self.failed(case, safest):.2g}% with {NAMES[safest]}")
-        return shortfalls
+        return "the p90 is " + ", and ".join(behind) if behind else ""
+
+    def _failure_shortfall(self, case: Case) -> str:
+        safest = min(case.policies[1:], key=lambda policy: self.failed(case, policy))
+        ours = self.failed(case, "wrapper")
+        theirs = self.failed(case, safest)
+        if ours > TOLERANCE * theirs:
+            return f"{ours:.2g}% fail, against {theirs:.2g}% with {NAMES[safest]}"
+        return ""
 
     def _wait(self, case: Case, policy: str) -> str:
         waits = self.samples(case, policy)
-        return f"{median(waits):.3g} s" + (f" ({min(waits):.3g} to {max(waits):.3g})" if policy == "wrapper" and len(waits) > 2 else "")
+        text = f"{median(waits):.3g} s"
+        if policy == "wrapper" and len(waits) > 2:
+            text += f" ({min(waits):.3g} to {max(waits):.3g})"
+        return text
 
     def _wait_and_hits(self, case: Case, policy: str) -> str:
         return f"{self._wait(case, policy)}, {median(self.samples(case, policy, 'hit_rate')):.0f}%"
@@ -313,14 +331,21 @@ def quoted_figures(leg: dict[str, Any]) -> dict[str, str]:
 def section(leg: dict[str, Any]) -> str:
     results = Results(leg)
     overloaded = results.samples(Case(CODING, "three"), "history")
-    return SECTION.format(history=results.gain("three", "history"), affinity=results.gain("three", "session"),
-                          overloaded=f"{min(overloaded):.0f} to {max(overloaded):.0f} s",
-                          restarted=results.gain("restarted", "history"), restarted_affinity=results.gain("restarted", "session"),
-                          steady=results.steady_table(), events=results.events_table(), clients=results.clients_table(),
-                          misses=results.misses(), notes="".join(f"\n\n{note}" for note in leg["notes"]),
-                          large_samples=len(results.seeds(Case(CODING, "one"))),
-                          small_samples=len(results.seeds(Case(CODING_SMALL_CACHE, "one"))),
-                          unmeasured=results.unmeasured())
+    return SECTION.format(
+        history=results.gain("three", "history"),
+        affinity=results.gain("three", "session"),
+        overloaded=f"{min(overloaded):.0f} to {max(overloaded):.0f} s",
+        restarted=results.gain("restarted", "history"),
+        restarted_affinity=results.gain("restarted", "session"),
+        steady=results.steady_table(),
+        events=results.events_table(),
+        clients=results.clients_table(),
+        misses=results.misses(),
+        notes="".join(f"\n\n{note}" for note in leg["notes"]),
+        large_samples=len(results.seeds(Case(CODING, "one"))),
+        small_samples=len(results.seeds(Case(CODING_SMALL_CACHE, "one"))),
+        unmeasured=results.unmeasured(),
+    )
 
 
 def cpu_section(leg: dict[str, Any]) -> str:

@@ -63,22 +63,33 @@ def restarts(leg: dict[str, Any]) -> str:
     def figure(benchmark: str, metric: str) -> float:
         return float(rows[restart_row_name(benchmark, metric)])
 
-    def table(scenarios: dict[str, str]) -> str:
-        return "\n".join(f"| {label} | {figure(name, 'hit-%'):.2f}% ± {figure(name, 'hit-error-%'):.2f} | {figure(name, 'p90-s'):.2f} s | "
-                         f"{figure(name, 'longest-stall-s'):.0f} s |"
-                         for name, label in scenarios.items())
+    def table_row(benchmark: str, label: str) -> str:
+        hit_rate = f"{figure(benchmark, 'hit-%'):.2f}% ± {figure(benchmark, 'hit-error-%'):.2f}"
+        p90 = figure(benchmark, "p90-s")
+        stall = figure(benchmark, "longest-stall-s")
+        return f"| {label} | {hit_rate} | {p90:.2f} s | {stall:.0f} s |"
 
-    def avoided(scenario: str) -> float:
-        none, plain, rate = (figure(f"BenchmarkRestart/{name}", "hit-%") for name in ("none", "plain", scenario))
-        return 100 * (rate - plain) / (none - plain)
+    def avoided(benchmark: str) -> float:
+        """Returns the percentage of the restarts' loss in hit rate that a scenario avoids."""
+        without_restarts = figure("BenchmarkRestart/none", "hit-%")
+        without_drains = figure("BenchmarkRestart/plain", "hit-%")
+        return 100 * (figure(benchmark, "hit-%") - without_drains) / (without_restarts - without_drains)
 
     def change(before: str, after: str) -> str:
+        """Formats the difference between the hit rates of two scenarios, with its standard error."""
+        difference = figure(after, "hit-%") - figure(before, "hit-%")
         error = math.hypot(figure(before, "hit-error-%"), figure(after, "hit-error-%"))
-        return f"{figure(after, 'hit-%') - figure(before, 'hit-%'):+.2f} ± {error:.2f}"
+        return f"{difference:+.2f} ± {error:.2f}"
 
     drain = "BenchmarkRestart/drain"
     cold, warm = SCALE_OUTS
-    return TEXT.format(notes=" ".join(leg["notes"]), restarts=table(RESTARTS),
-                       avoided=avoided("drain"), ideal=avoided("ideal"), saved=figure(drain, "saved-%"),
-                       longest=figure(drain, "longest-job-s"),
-                       warm_scale_out=change(cold, warm), warm_copied=figure(warm, "copied-GB"))
+    return TEXT.format(
+        notes=" ".join(leg["notes"]),
+        restarts="\n".join(table_row(benchmark, label) for benchmark, label in RESTARTS.items()),
+        avoided=avoided(drain),
+        ideal=avoided("BenchmarkRestart/ideal"),
+        saved=figure(drain, "saved-%"),
+        longest=figure(drain, "longest-job-s"),
+        warm_scale_out=change(cold, warm),
+        warm_copied=figure(warm, "copied-GB"),
+    )

@@ -4,7 +4,12 @@ from collections.abc import Callable
 from typing import Any
 
 # The cases and the units of BenchmarkFleetCapacity.
-COLUMNS = {"coding/ranks=8": "Coding, 8 ranks", "coding/ranks=1": "Coding, 1 rank", "chat/ranks=8": "Chat, 8 ranks", "chat/ranks=1": "Chat, 1 rank"}
+COLUMNS = {
+    "coding/ranks=8": "Coding, 8 ranks",
+    "coding/ranks=1": "Coding, 1 rank",
+    "chat/ranks=8": "Chat, 8 ranks",
+    "chat/ranks=1": "Chat, 1 rank",
+}
 ROWS = {
     "tokens": "Prompt tokens",
     "events": "Cache events",
@@ -67,6 +72,14 @@ LOOKUP_ROUTES = {
 }
 
 
+def markdown_rows(rows: list[list[str]]) -> str:
+    return "\n".join("| " + " | ".join(row) + " |" for row in rows)
+
+
+def notes_of(leg: dict[str, Any]) -> str:
+    return "".join("\n" + note for note in leg["notes"])
+
+
 def long_lookups(leg: dict[str, Any]) -> str:
     """Returns the section on BenchmarkLongLookupCPU."""
     microseconds = {(row["what"], row["unit"]): row["ours"] for row in leg["rows"]}
@@ -74,9 +87,13 @@ def long_lookups(leg: dict[str, Any]) -> str:
     def cell(case: str) -> str:
         return f"{microseconds[case, 'cpu-us/request'] / 1000:.1f}"
 
-    rows = [[label, *(cell(f"{tokens}/{route}/{outcome}") for tokens in (100_000, 400_000) for outcome in ("hit", "miss"))]
-            for route, label in LOOKUP_ROUTES.items()]
-    return LONG_LOOKUPS.format(notes="".join("\n" + note for note in leg["notes"]), rows="\n".join("| " + " | ".join(row) + " |" for row in rows))
+    rows = []
+    for route, label in LOOKUP_ROUTES.items():
+        row = [label]
+        for tokens in 100_000, 400_000:
+            row += [cell(f"{tokens}/{route}/hit"), cell(f"{tokens}/{route}/miss")]
+        rows.append(row)
+    return LONG_LOOKUPS.format(notes=notes_of(leg), rows=markdown_rows(rows))
 
 
 def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
@@ -95,16 +112,23 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     measured = {case for case, _ in figures}
     columns = {case: title for case, title in COLUMNS.items() if case in measured}
     table = [["Per request", *columns.values()], ["---"] * (1 + len(columns))]
-    table += [[label, *(figure(case, unit) for case in columns)] for unit, label in ROWS.items()]
+    for unit, label in ROWS.items():
+        cells = [figure(case, unit) for case in columns]
+        table.append([label, *cells])
+
     details = ""
     if "chat/latency" in measured:
         details = DETAILS.format(
-            small=replicas_cost("small"), large=replicas_cost("large"),
-            small_agents=figure("chat/growth", "small-agent-ms"), large_agents=figure("chat/growth", "large-agent-ms"),
+            small=replicas_cost("small"),
+            large=replicas_cost("large"),
+            small_agents=figure("chat/growth", "small-agent-ms"),
+            large_agents=figure("chat/growth", "large-agent-ms"),
             kv_events=figure("chat/kv-events", "replicas-ms"),
-            coding_p99=figure("coding/latency", "query-p99-ms"), coding_rate=figure("coding/latency", "requests/s"),
-            chat_p99=figure("chat/latency", "query-p99-ms"), chat_rate=figure("chat/latency", "requests/s"))
+            coding_p99=figure("coding/latency", "query-p99-ms"),
+            coding_rate=figure("coding/latency", "requests/s"),
+            chat_p99=figure("chat/latency", "query-p99-ms"),
+            chat_rate=figure("chat/latency", "requests/s"),
+        )
     if "chat/lmcache" in measured:
         details += LMCACHE.format(coding=gain("coding/lmcache"), chat=gain("chat/lmcache"))
-    return SECTION.format(notes="".join("\n" + note for note in leg["notes"]), details=details,
-                          table="\n".join("| " + " | ".join(row) + " |" for row in table))
+    return SECTION.format(notes=notes_of(leg), details=details, table=markdown_rows(table))

@@ -26,7 +26,8 @@ FLAGS = ("--raft-multiplier", "5")  # so that a stalled disk causes no election
 VOCABULARY = 128_000
 WARMUP_ROUNDS = 2
 PAUSE_SECONDS = 0.1  # lets a controller process the cache events of one command before the next is timed
-MAX_RATIOS_TO_LMCACHE = {"pin": 0.5, "compress": 0.8, "decompress": 0.8, "move": 0.8, "clear": 0.8}  # with the longest prompt
+# The targets for the longest prompt.
+MAX_RATIOS_TO_LMCACHE = {"pin": 0.5, "compress": 0.8, "decompress": 0.8, "move": 0.8, "clear": 0.8}
 
 
 def body_of(command: str, tokens: list[int]) -> dict[str, Any]:
@@ -47,11 +48,14 @@ class Fleet:
 
     def __init__(self, leg: Leg, system: System, instances: list[str], ranks: int) -> None:
         self.name = system.name
-        self.endpoint = next(c.endpoint for c in system.controllers if len(system.controllers) == 1 or is_follower(c.endpoint))
-        package, home = leg.systems.package, leg.systems.home()
+        endpoints = [controller.endpoint for controller in system.controllers]
+        self.endpoint = endpoints[0] if len(endpoints) == 1 else next(filter(is_follower, endpoints))
+        package = leg.systems.package
+        home = leg.systems.home()
         command = [package.python, os.path.join(ROOT, "interop", "inside", "instant_engines.py"),
                    self.endpoint.address("pull"), self.endpoint.address("reply"), str(ranks), *instances]
-        self.engines = Process("the mock engines", command, os.path.join(home, "engines.log"), package.env(), home, answers=True)
+        log = os.path.join(home, "engines.log")
+        self.engines = Process("the mock engines", command, log, package.env(), home, answers=True)
 
     def store(self, instance: str, tokens: list[int]) -> None:
         self.engines.tell(json.dumps([instance, tokens]))
@@ -59,13 +63,15 @@ class Fleet:
         self.await_holder(instance, tokens)
 
     def await_holder(self, instance: str, tokens: list[int]) -> None:
-        want = {instance: [CPU, len(tokens)]}
-        wait_until(f"{self.name} finds the prompt only on {instance}",
-                   lambda: self.endpoint.request("POST", "/lookup", {"tokens": tokens})[1]["layout_info"] == want)
+        def is_only_holder() -> bool:
+            _, response = self.endpoint.request("POST", "/lookup", {"tokens": tokens})
+            return bool(response["layout_info"] == {instance: [CPU, len(tokens)]})
+
+        wait_until(f"{self.name} finds the prompt only on {instance}", is_only_holder)
 
 
 class Subject(Fleet):
-    """A source and a target, and the latencies measured so far."""
+    """A system under test, with a source and a target engine, and its latencies by command and prompt length."""
 
     def __init__(self, leg: Leg, system: System) -> None:
         super().__init__(leg, system, ["source", "target"], RANKS)
@@ -74,7 +80,8 @@ class Subject(Fleet):
     def measure(self, command: str, tokens: list[int]) -> None:
         """Times one request, and checks that it has applied to the whole prompt."""
         body = json.dumps(body_of(command, tokens)).encode()
-        with contextlib.closing(http.client.HTTPConnection(self.endpoint.host, self.endpoint.rest, timeout=60)) as connection:
+        connection = http.client.HTTPConnection(self.endpoint.host, self.endpoint.rest, timeout=60)
+        with contextlib.closing(connection):
             connection.connect()
             time.sleep(PAUSE_SECONDS)
             began = time.perf_counter()
@@ -123,25 +130,37 @@ def commands(leg: Leg) -> list[Row]:
     require_lmcache(leg)
     rng = random.Random(1)
     with contextlib.ExitStack() as running:
-        subjects = [Subject(leg, running.enter_context(system))
-                    for system in (systems.lmcache(), systems.three(*FLAGS, binary=older_binary(systems.home())), systems.three(*FLAGS))]
+        lmcache = systems.lmcache()
+        older = systems.three(*FLAGS, binary=older_binary(systems.home()))
+        current = systems.three(*FLAGS)
+        subjects = [Subject(leg, running.enter_context(system)) for system in (lmcache, older, current)]
         for _ in range(WARMUP_ROUNDS + leg.part_of(ROUNDS)):
             for length in LENGTHS:
-                tokens = rng.choices(range(VOCABULARY), k=length)
-                for subject in subjects:
-                    subject.store("source", tokens)
-                for command in COMMANDS:
-                    for subject in rng.sample(subjects, len(subjects)):
-                        subject.measure(command, tokens)
+                measure_round(subjects, length, rng)
     leg.commands.append("make bench LEGS=commands")
     if os.getloadavg()[0] > (os.cpu_count() or 1):
         leg.notes.append("The machine was shared with other work.")
-    return [row for length in LENGTHS for command in COMMANDS
-            for row in rows_of(command, length, *(subject.median(command, length) for subject in subjects))]
+
+    rows = []
+    for length in LENGTHS:
+        for command in COMMANDS:
+            lmcache_ms, older_ms, current_ms = (subject.median(command, length) for subject in subjects)
+            rows += rows_of(command, length, lmcache_ms, older_ms, current_ms)
+    return rows
+
+
+def measure_round(subjects: list[Subject], length: int, rng: random.Random) -> None:
+    """Stores a new prompt in every system, and times each command on all systems, in random order."""
+    tokens = rng.choices(range(VOCABULARY), k=length)
+    for subject in subjects:
+        subject.store("source", tokens)
+    for command in COMMANDS:
+        for subject in rng.sample(subjects, len(subjects)):
+            subject.measure(command, tokens)
 
 
 def rows_of(command: str, length: int, lmcache: float, older: float, current: float) -> list[Row]:
-    row = Row("P11", row_name(command, length), "ms", current, lmcache, f"at most {OLDER}'s", current <= older)
+    row = Row("P11", row_name(command, length), "ms", current, lmcache, want=f"at most {OLDER}'s", reached=current <= older)
     if length == LENGTHS[-1] and command in MAX_RATIOS_TO_LMCACHE:
         row.want += f", and {MAX_RATIOS_TO_LMCACHE[command]:g}x LMCache's"
         row.reached = current <= min(older, MAX_RATIOS_TO_LMCACHE[command] * lmcache)

@@ -58,7 +58,10 @@ def _measure(leg, system, placements):
         figures["match"] = system.load("mp-lookup", duration=f"{leg.part_of(4)}s", match=True)
 
     large_posts = {"servers": 1, "entries": 20_000, "heartbeats": 100, "duration": f"{leg.part_of(8)}s"}
-    figures["heartbeat_ms"] = {pace: system.load("mp-events", **large_posts, **flags)["heartbeat_max_ms"] for pace, flags in PACES.items()}
+    figures["heartbeat_ms"] = {}
+    for pace, flags in PACES.items():
+        result = system.load("mp-events", **large_posts, **flags)
+        figures["heartbeat_ms"][pace] = result["heartbeat_max_ms"]
 
     memory_before = system.memory()
     for name, flags in EVENTS.items():
@@ -93,15 +96,22 @@ def _rate_row(target, what, ours, theirs, min_rate, factor=0):
 
 def _restart_lmcache(system, leg):
     """Kills LMCache's coordinator after it has written a checkpoint, and notes how long the next start takes."""
-    coordinator, stopped = system.controllers[0], time.time()
-    wait_until("LMCache's coordinator has written a checkpoint", lambda: os.path.exists(coordinator.checkpoint)
-               and os.path.getmtime(coordinator.checkpoint) > stopped + 5, 120)
-    held = coordinator.endpoint.request("GET", "/directory/stats")[1]["num_placements"]
+    coordinator = system.controllers[0]
+    load_ended = time.time()
+
+    def has_new_checkpoint():
+        path = coordinator.checkpoint
+        return os.path.exists(path) and os.path.getmtime(path) > load_ended + 5
+
+    wait_until("LMCache's coordinator has written a checkpoint", has_new_checkpoint, 120)
+    _, stats = coordinator.endpoint.request("GET", "/directory/stats")
+    held = stats["num_placements"]
     took = _restart(coordinator)
     leg.notes.append(f"LMCache's coordinator, killed with {held} placements, answers after {took:.1f} s, from its checkpoint.")
 
 
 def _restart(coordinator):
+    """Kills and starts a coordinator, and returns the seconds until it is ready."""
     coordinator.kill()
     began = time.monotonic()
     coordinator.launch()
@@ -111,12 +121,16 @@ def _restart(coordinator):
 
 def _fill(system, placements, **flags):
     """Stores placements, and returns the memory per placement. The first tenth is not counted, because it includes fixed costs."""
-    first, held = placements // 10, []
-    for n in (first, placements - first):
-        system.load("mp-events", placements=n, duration="0s", **flags)
+    def memory_after_storing(count):
+        system.load("mp-events", placements=count, duration="0s", **flags)
         time.sleep(4)  # gives the garbage collector time to return unused memory
-        held.append(system.memory())
-    return (held[1] - held[0]) / (placements - first)
+        return system.memory()
+
+    first_tenth = placements // 10
+    rest = placements - first_tenth
+    before = memory_after_storing(first_tenth)
+    after = memory_after_storing(rest)
+    return (after - before) / rest
 
 
 def mp_restart(leg):
@@ -136,7 +150,11 @@ def mp_restart(leg):
 def mp_three(leg):
     """Measures the rate of events through three replicas."""
     def measure(system):
-        return {name: system.load("mp-events", duration=f"{leg.part_of(8)}s", **EVENTS[name])["per_second"] for name in MIN_REPLICATED_EVENT_RATES}
+        rates = {}
+        for name in MIN_REPLICATED_EVENT_RATES:
+            result = system.load("mp-events", duration=f"{leg.part_of(8)}s", **EVENTS[name])
+            rates[name] = result["per_second"]
+        return rates
 
     rates = leg.on(Coordinators(leg.systems).replicas(3), measure)
     return [_rate_row("C2", f"the same through three replicas, {name}", rates[name], None, min_rate)

@@ -21,7 +21,8 @@ MAX_QUERY_P99_MS = 5
 
 def mp_reports(leg: Leg) -> list[Row]:
     """Measures the event throughput of LMCache's coordinator, one replica and three replicas, each alone on the machine."""
-    coordinators, rows = Coordinators(leg.systems), []
+    coordinators = Coordinators(leg.systems)
+    rows = []
     for ranks in (1, 8):
         flags = {**LOAD, "ranks": ranks, "duration": f"{leg.part_of(10)}s"}
         baseline = None
@@ -85,18 +86,23 @@ def measure_throughput(system: CoordinatorSystem, flags: dict[str, Any]) -> tupl
 
 def await_format_level(system: CoordinatorSystem) -> None:
     """Waits until the log carries parents. A new cluster raises its format level shortly after it starts."""
-    wait_until("the cluster has raised its format level", lambda: all(
-        status(replica)["format_level"] >= PREFIX_STORE_FORMAT_LEVEL for replica in system.controllers), 60)
+    def is_raised() -> bool:
+        return all(status(replica)["format_level"] >= PREFIX_STORE_FORMAT_LEVEL for replica in system.controllers)
+
+    wait_until("the cluster has raised its format level", is_raised, 60)
 
 
 def verify_token_ids_kept(system: CoordinatorSystem, chunks: int) -> None:
     """Raises GaveUp unless every replica has the token IDs and the parent of the given number of chunks."""
     deadline = time.monotonic() + 150  # a replica recounts its coverage at least every two minutes
     for replica in system.controllers:
-        while (store := status(replica)["prefix_store"])["with_parent"] < chunks:
-            if store["cached_chunks"] >= chunks and store["stored_chunks"] < chunks or time.monotonic() > deadline:
+        store = status(replica)["prefix_store"]
+        while store["with_parent"] < chunks:
+            has_lost_tokens = store["stored_chunks"] < chunks <= store["cached_chunks"]
+            if has_lost_tokens or time.monotonic() > deadline:
                 raise GaveUp(f"{system.name}: {replica.name} did not keep the token IDs of all {chunks} chunks: {store}")
             time.sleep(0.5)
+            store = status(replica)["prefix_store"]
         if store["rejected_chunks"]:  # fetching them from a peer afterwards is work that was not timed
             raise GaveUp(f"{system.name}: {replica.name} rejected token IDs during the run: {store}")
         print(f"    {replica.name} kept the token IDs and parents of all {chunks} chunks", flush=True)

@@ -13,6 +13,7 @@ import selectors
 import socket
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 
 import document_pins
@@ -24,11 +25,11 @@ from processes import GaveUp, Process
 from systems import System
 
 WARMUP_SECONDS, SERIES_SECONDS = 2, 3
-OPERATIONS_KEPT = 10_000  # From then on, each pin also displaces a record.
+OPERATIONS_KEPT = 10_000  # Once kvctrl has recorded this many operations, each pin also displaces a record.
 TIMEOUT = 60
 WAL = ("--log-store", "wal")
 RATIOS_TO_LMCACHE = {RATE: 1.5, LEADER_CPU: 0.5}  # the targets
-SHARED_CORES = 0.2  # Other work that takes more than this is noted with the results.
+SHARED_CORES = 0.2  # The results get a note if other work uses more cores than this.
 
 
 class Client:
@@ -86,7 +87,8 @@ def repeat(clients: list[Client], seconds: float) -> list[float]:
 
 def cpu_seconds(pid: int) -> float:
     with open(f"/proc/{pid}/stat") as f:
-        user, system = f.read().rpartition(")")[2].split()[11:13]
+        fields_after_name = f.read().rpartition(")")[2].split()
+    user, system = fields_after_name[11:13]  # utime and stime, in clock ticks
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
@@ -133,7 +135,9 @@ def measure(leg: Leg, system: System) -> dict[str, float]:
         began = time.monotonic()
         count = len(repeat(clients, leg.part_of(SECONDS)))
         figures = {RATE: count / (time.monotonic() - began)}
-        figures |= {name: 1000 * (cpu_seconds(process.popen.pid) - before[name]) / count for name, process in processes.items()}
+        for name, process in processes.items():
+            used_seconds = cpu_seconds(process.popen.pid) - before[name]
+            figures[name] = 1000 * used_seconds / count
         figures[SERIES] = statistics.median(repeat(clients[:1], SERIES_SECONDS))
         if processes_of(system, fleet) != processes:
             raise GaveUp(f"{system.name}: the leader has changed")
@@ -141,12 +145,13 @@ def measure(leg: Leg, system: System) -> dict[str, float]:
 
 
 def pins(leg: Leg) -> list[Row]:
+    """Measures each system once per round, and compares the medians."""
     require_lmcache(leg)
-    systems, other_work = leg.systems, []
+    systems = leg.systems
     binary = older_binary(systems.home())
-    rounds: list[dict[str, dict[str, float]]] = []  # the figures of each system, by its name in contenders
+    rounds: dict[str, list[dict[str, float]]] = defaultdict(list)  # each contender's figures in each round
+    other_work = []  # the cores that were busy before each measurement
     for _ in range(ROUNDS):
-        rounds.append({})
         contenders = {
             "older": systems.three(*FLAGS, binary=binary),
             "current": systems.three(*FLAGS),
@@ -156,15 +161,26 @@ def pins(leg: Leg) -> list[Row]:
         for contender, system in contenders.items():
             other_work.append(busy_cores())
             with system:
-                rounds[-1][contender] = measure(leg, system)
+                rounds[contender].append(measure(leg, system))
     leg.commands.append("make bench LEGS=pins")
     if max(*other_work, busy_cores()) > SHARED_CORES:
         leg.notes.append("The machine was shared with other work.")
-    older, current, wal, lmcache = (medians([one[contender] for one in rounds]) for contender in ("older", "current", "wal", "lmcache"))
-    rows = [row for name in document_pins.LABELS for row in rows_of(name, lmcache.get(name), older[name], current[name])]
-    rows += [Row("P12", document_pins.wal_row_name(name), unit_of(name), wal[name], lmcache.get(name)) for name in document_pins.LABELS]
-    for number, figures in enumerate(rounds):
-        rows.append(Row("P12", document_pins.round_row_name(number), "/s", figures["current"][RATE], figures["lmcache"][RATE]))
+    return result_rows(rounds)
+
+
+def result_rows(rounds: dict[str, list[dict[str, float]]]) -> list[Row]:
+    """Returns rows for the medians of all figures, and for the rate in each round."""
+    older = medians(rounds["older"])
+    current = medians(rounds["current"])
+    wal = medians(rounds["wal"])
+    lmcache = medians(rounds["lmcache"])
+    rows = []
+    for name in document_pins.LABELS:
+        rows += rows_of(name, lmcache.get(name), older[name], current[name])
+    for name in document_pins.LABELS:
+        rows.append(Row("P12", document_pins.wal_row_name(name), unit_of(name), wal[name], lmcache.get(name)))
+    for number, (ours, theirs) in enumerate(zip(rounds["current"], rounds["lmcache"])):
+        rows.append(Row("P12", document_pins.round_row_name(number), "/s", ours[RATE], theirs[RATE]))
     return rows
 
 

@@ -24,7 +24,8 @@ class Indexer(Controller):
 
     def __init__(self, python, endpoint, run_dir):
         super().__init__(endpoint, run_dir)
-        self._python, self.events = python, f"tcp://{endpoint.address('pull')}"
+        self._python = python
+        self.events = f"tcp://{endpoint.address('pull')}"
 
     def command(self):
         return [self._python, "-m", "dynamo.indexer", "--port", str(self.endpoint.rest), "--block-size", str(BLOCK),
@@ -44,21 +45,22 @@ def private_network():
     Dynamo's indexer needs this because it listens on all interfaces.
     """
     libc = ctypes.CDLL(None, use_errno=True)
-    home = os.open("/proc/self/ns/net", os.O_RDONLY)
+    original = os.open("/proc/self/ns/net", os.O_RDONLY)
     try:
         if libc.unshare(CLONE_NEWNET):
             raise GaveUp(f"no network namespace: {os.strerror(ctypes.get_errno())}")
         loopback_up()
         yield
     finally:
-        libc.setns(home, CLONE_NEWNET)
-        os.close(home)
+        libc.setns(original, CLONE_NEWNET)
+        os.close(original)
 
 
 def query(leg):
     """Measures the throughput of one replica and of the indexer in alternating runs, and then the replica's latency."""
     flags = {"tokens": 8192, "duration": f"{leg.part_of(4)}s"}
-    coordinators, python = Coordinators(leg.systems), None
+    coordinators = Coordinators(leg.systems)
+    python = None  # the interpreter that has Dynamo
     try:
         python = prepare(os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(ROOT, ".interop", "routers"))
     except CannotHave as why:
@@ -79,7 +81,8 @@ def query(leg):
         with coordinators.replicas(1) as busy:
             p99_ms = {encoding: latency_during_events(leg, busy, encoding) for encoding in (JSON, MSGPACK)}
 
-    leg.commands += dict.fromkeys(command for system in (theirs, ours, busy) if system for command in system.commands)
+    commands = [command for system in (theirs, ours, busy) if system for command in system.commands]
+    leg.commands += dict.fromkeys(commands)  # without duplicates
     medians = {name: statistics.median(runs) if runs else None for name, runs in rates.items()}
     leg.notes.append("The column LMCache has Dynamo's indexer (ai-dynamo-runtime), which is asked in JSON. "
                      "Rates are the medians of three runs in turns.")

@@ -13,6 +13,8 @@ from legs import Leg, Row
 from processes import GaveUp
 from systems import System
 
+# The ID of the target in benchmarks.json, for each route.
+TARGETS = {names.LOOKUP: "P1", names.QUERY: "R1", names.DIRECTORY_MATCH: "C3", names.DIRECTORY_LOOKUP: "C3"}
 TOKENS = 2048
 ROUNDS, ROUND_SECONDS = 8, 1
 TRACE_REQUESTS = 400
@@ -31,6 +33,7 @@ class Total:
         return self.operations / self.seconds
 
     def cost(self) -> float:
+        """Returns the CPU time per operation, in microseconds."""
         return self.cpu_us / self.operations
 
 
@@ -40,9 +43,9 @@ def secured(leg: Leg) -> list[Row]:
     totals = controller_lookups(leg) | coordinator_lookups(leg)
 
     rows = []
-    for work, target in ((names.LOOKUP, "P1"), (names.QUERY, "R1"), (names.DIRECTORY_MATCH, "C3"),
-                         (names.DIRECTORY_LOOKUP, "C3")):
-        total, baseline = totals[work], totals[work].get(names.LMCACHE)
+    for work, target in TARGETS.items():
+        total = totals[work]
+        baseline = total.get(names.LMCACHE)
         for setup in (names.SECURED, names.PLAINTEXT):
             rows.append(Row(target, names.row_name(work, setup, names.CPU), "µs", total[setup].cost(),
                             baseline.cost() if baseline else None))
@@ -78,18 +81,21 @@ def busy_share() -> float:
 
 
 def controller_lookups(leg: Leg) -> dict[str, dict[str, Total]]:
-    new = leg.systems
-    systems = {names.SECURED: new.one(secured=True), names.PLAINTEXT: new.one()}
-    if new.package:
-        systems[names.LMCACHE] = new.lmcache()
+    """Returns the totals of the controller's lookups, by route and setup."""
+    systems = {names.SECURED: leg.systems.one(secured=True), names.PLAINTEXT: leg.systems.one()}
+    if leg.systems.package:
+        systems[names.LMCACHE] = leg.systems.lmcache()
     with running(leg, systems):
         return {names.LOOKUP: alternate(leg, systems, "lookup")}
 
 
 def coordinator_lookups(leg: Leg) -> dict[str, dict[str, Total]]:
-    new = Coordinators(leg.systems)
-    ours = {names.SECURED: new.replicas(1, secured=True), names.PLAINTEXT: new.replicas(1)}
-    systems = ours | ({names.LMCACHE: new.lmcache(legs_ingest.LMCACHE_DEFAULT_CHECKPOINT_INTERVAL)} if leg.systems.package else {})
+    """Returns the totals of the coordinator's lookups, by route and setup. LMCache has only one of the routes."""
+    coordinators = Coordinators(leg.systems)
+    ours = {names.SECURED: coordinators.replicas(1, secured=True), names.PLAINTEXT: coordinators.replicas(1)}
+    systems = dict(ours)
+    if leg.systems.package:
+        systems[names.LMCACHE] = coordinators.lmcache(legs_ingest.LMCACHE_DEFAULT_CHECKPOINT_INTERVAL)
     with running(leg, systems):
         return {names.QUERY: alternate(leg, ours, "mp-lookup", ranks=8, query=True),
                 names.DIRECTORY_MATCH: alternate(leg, ours, "mp-lookup", ranks=8, match=True),
@@ -131,9 +137,10 @@ def secured_traces(leg: Leg) -> list[Row]:
         paths["lmcache"] = os.path.join(os.path.dirname(leg.systems.package.python), "lmcache")
     leg.notes.append(f"Each run has {leg.part_of(TRACE_REQUESTS)} requests.")
     note_if_busy(leg)
-    cases = leg.go("./tests/e2e", "^BenchmarkFleetCapacity$", "-benchtime=1x", "-timeout=1h", f"-fleet-requests={leg.part_of(TRACE_REQUESTS)}",
-                   *(f"-fleet-{name}={path}" for name, path in paths.items()))
-    for path in paths.values():
+    flags = ["-benchtime=1x", "-timeout=1h", f"-fleet-requests={leg.part_of(TRACE_REQUESTS)}"]
+    flags += [f"-fleet-{name}={path}" for name, path in paths.items()]
+    cases = leg.go("./tests/e2e", "^BenchmarkFleetCapacity$", *flags)
+    for path in paths.values():  # The recorded command should not contain the directories of this machine.
         leg.commands[-1] = leg.commands[-1].replace(path, os.path.basename(path))
     rows = []
     for case, figures in cases.items():
@@ -150,7 +157,11 @@ def long_lookups(leg: Leg) -> list[Row]:
     """Measures the CPU time of lookups of 100,000 tokens and more, beside the previous release."""
     note_if_busy(leg)
     cases = leg.go("./tests/e2e", "^BenchmarkLongLookupCPU$", "-benchtime=5x")
-    return [Row("R1", case.partition("/")[2], unit, value, None) for case, figures in cases.items() for unit, value in figures.items()]
+    rows = []
+    for case, figures in cases.items():
+        name = case.partition("/")[2]  # without the name of the Go benchmark
+        rows += [Row("R1", name, unit, ours=value) for unit, value in figures.items()]
+    return rows
 
 
 LEGS = {"secured": secured}

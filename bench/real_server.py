@@ -72,22 +72,29 @@ class RealServer:
         self._port, self._http_port = Ports().take(), Ports().take()
         if disk:
             flags += ("--l2-adapter", json.dumps({"type": "fs", "base_path": os.path.join(home, "disk")}))
-        self._process = Process("server", [
-            os.path.join(os.path.dirname(release.python), "lmcache"), "server", "--instance-id", "mp-0",
-            "--host", HOST, "--port", str(self._port), "--http-host", HOST, "--http-port", str(self._http_port),
-            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", "--chunk-size", str(chunk_size),
-            "--coordinator-url", f"http://{HOST}:{self.coordinator.server_port}", "--coordinator-advertise-ip", HOST, *flags,
-        ], os.path.join(home, "server.log"), release.env() | {"UCX_TLS": "tcp,sm,self", "UCX_NET_DEVICES": "lo"}, home)
+        command = [
+            os.path.join(os.path.dirname(release.python), "lmcache"), "server",
+            "--instance-id", "mp-0",
+            "--host", HOST, "--port", str(self._port),
+            "--http-host", HOST, "--http-port", str(self._http_port),
+            "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU",
+            "--chunk-size", str(chunk_size),
+            "--coordinator-url", f"http://{HOST}:{self.coordinator.server_port}",
+            "--coordinator-advertise-ip", HOST,
+            *flags,
+        ]
+        env = release.env() | {"UCX_TLS": "tcp,sm,self", "UCX_NET_DEVICES": "lo"}
+        self._process = Process("server", command, os.path.join(home, "server.log"), env, home)
 
     def registration(self) -> dict[str, Any]:
         return wait_until("the server has registered", lambda: self.coordinator.registration, START, self._process)
 
     def attach(self, ranks: int, max_tokens: int) -> None:
         """Starts the engine that later commands go to."""
-        self._engine = Process("engine", [
-            self._release.python, os.path.join(INSIDE, "mp_sized_engine.py"), f"tcp://{HOST}:{self._port}",
-            str(ranks), str(max_tokens), str(self._chunk_size),
-        ], os.path.join(self._home, "engine.log"), self._release.env(), self._home, answers=True)
+        command = [self._release.python, os.path.join(INSIDE, "mp_sized_engine.py"), f"tcp://{HOST}:{self._port}",
+                   str(ranks), str(max_tokens), str(self._chunk_size)]
+        log = os.path.join(self._home, "engine.log")
+        self._engine = Process("engine", command, log, self._release.env(), self._home, answers=True)
         self.registration()
         self.do("attach")
 
@@ -106,7 +113,8 @@ class RealServer:
 
     def cpu_seconds(self) -> float:
         with open(f"/proc/{self._process.popen.pid}/stat") as f:
-            user, system = f.read().rpartition(")")[2].split()[11:13]
+            fields_after_name = f.read().rpartition(")")[2].split()
+        user, system = fields_after_name[11:13]  # utime and stime, in clock ticks
         return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
     def await_idle(self) -> None:

@@ -27,7 +27,7 @@ ENGINES = 4
 # In seconds:
 THINK_TIME = 1  # the least time from a turn's first token to the next turn
 BACKOFF = 0, 0.5, 1  # before each of a client's attempts, as in OpenAI's SDK
-GENERATED = 15 * 60  # the length of a generated workload
+GENERATED_SECONDS = 15 * 60  # the length of a generated workload
 
 
 @dataclass(frozen=True)
@@ -49,18 +49,24 @@ class Run:
 
 class Served(NamedTuple):
     request: Request
-    wait: float
+    wait: float  # the seconds from the first attempt to the first token
     attempts: int
     engine: Engine
-    cached: int
+    cached: int  # tokens
 
 
 async def attempt(run: Run, router: Router, request: Request, timeout: float | None) -> tuple[Engine, int] | None:
-    """Returns at the first token, with its engine and the number of cached tokens, or when the request has failed."""
+    """Waits for the first token, and returns its engine and the number of cached tokens, or None after a failure."""
     loop = asyncio.get_running_loop()
-    call = Call(request, {SESSION_KEY: str(request.session)} if run.sessions else {}, {"path": request.api}, loop.create_future())
+    headers = {SESSION_KEY: str(request.session)} if run.sessions else {}
+    call = Call(request, headers, scope={"path": request.api}, served=loop.create_future())
+
+    def fail_unless_served(_handler: object) -> None:
+        if not call.served.done():
+            call.served.set_result(None)
+
     handler = loop.create_task(router.handle(call))
-    handler.add_done_callback(lambda _: None if call.served.done() else call.served.set_result(None))
+    handler.add_done_callback(fail_unless_served)
     timer = loop.call_later(timeout, handler.cancel) if timeout else None
     result = await call.served
     if timer:
@@ -82,7 +88,8 @@ async def failing_client(send: Send, chunk_tokens: int) -> None:
 
 async def batch_job(send: Send, chunk_tokens: int) -> None:
     """Sends a batch of long answers every minute, without streaming. Each batch is interrupted once, and restarted."""
-    size, interrupt_at, restart_at = 48, 10, 15
+    size = 48
+    interrupt_at, restart_at = 10, 15  # seconds after the batch was sent
     for first in itertools.count(1, size):
         batch = [unique_request(first + i, 1024, chunk_tokens, streams=False, decode_seconds=20) for i in range(size)]
         for request in batch:
@@ -96,58 +103,86 @@ async def batch_job(send: Send, chunk_tokens: int) -> None:
 CLIENTS = {"failing": failing_client, "job": batch_job}
 
 
-async def replay(run: Run, workload: Workload) -> dict[str, float]:
-    """Sends all conversations to new routers and engines, and returns the figures of the requests that arrive after the warm-up."""
-    loop, engines = asyncio.get_running_loop(), [Engine(number, run.cpu_gib) for number in range(ENGINES)]
-    start, end = 60 * run.warm_up_minutes, 60 * (run.warm_up_minutes + run.minutes)
-    for offset, state in EVENTS[run.event].items():
-        loop.call_at(max(start + offset, 0), engines[0].enter, state)
-    warm_up_routers = [Router(run.policy, workload, engines) for _ in range(run.routers)]
-    routers = [Router(run.policy, workload, engines) for _ in range(run.routers)] if run.restart else warm_up_routers
-    measured: list[Served | None] = []  # None stands for a request whose attempts have all failed.
+class Replay:
+    """The engines, routers and clients of one run. It must be created in the running event loop."""
 
-    async def send(request: Request, balancer: random.Random) -> Served | None:
-        sent = loop.time()
+    def __init__(self, run: Run, workload: Workload) -> None:
+        self._run = run
+        self._workload = workload
+        self._loop = asyncio.get_running_loop()
+        # The measured period, in seconds.
+        self._start = 60 * run.warm_up_minutes
+        self._end = self._start + 60 * run.minutes
+        self._measured: list[Served | None] = []  # None stands for a request whose attempts have all failed.
+
+        self._engines = [Engine(number, run.cpu_gib) for number in range(ENGINES)]
+        for offset, state in EVENTS[run.event].items():
+            self._loop.call_at(max(self._start + offset, 0), self._engines[0].enter, state)
+        self._warm_up_routers = self._new_routers()
+        self._routers = self._new_routers() if run.restart else self._warm_up_routers
+
+    async def play(self) -> dict[str, float]:
+        """Sends all conversations, and returns the figures of the requests that arrive after the warm-up."""
+        clients = [self._disturb(self._run.client)] if self._run.client else []
+        clients += [self._converse(turns) for turns in self._workload.conversations if turns[0].arrival <= self._end]
+        await asyncio.gather(*clients)
+        last_streams = asyncio.all_tasks() - {asyncio.current_task()}
+        await asyncio.gather(*last_streams, return_exceptions=True)
+        return summarize(self._measured, self._start, self._end, self._engines[0])
+
+    def _new_routers(self) -> list[Router]:
+        return [Router(self._run.policy, self._workload, self._engines) for _ in range(self._run.routers)]
+
+    async def _converse(self, turns: list[Request]) -> None:
+        """Sends each turn at its arrival time, or THINK_TIME after the previous turn's first token if that is later."""
+        balancer = random.Random(turns[0].session)
+        earliest = 0.0
+        for request in turns:
+            if request.arrival > self._end:
+                break
+            await asyncio.sleep(max(request.arrival, earliest) - self._loop.time())
+            served = await self._send(request, balancer)
+            if request.arrival >= self._start:
+                self._measured.append(served)
+            earliest = self._loop.time() + THINK_TIME
+
+    async def _send(self, request: Request, balancer: random.Random) -> Served | None:
+        """Sends a request to random routers until an attempt succeeds. Returns None if all attempts fail."""
+        sent = self._loop.time()
         for attempts, pause in enumerate(BACKOFF, 1):
             if pause:
                 await asyncio.sleep(pause)
-            router = balancer.choice(routers if loop.time() >= start else warm_up_routers)
-            result = await attempt(run, router, request, run.timeout)
+            routers = self._routers if self._loop.time() >= self._start else self._warm_up_routers
+            result = await attempt(self._run, balancer.choice(routers), request, self._run.timeout)
             if result:
-                return Served(request, loop.time() - sent, attempts, *result)
+                engine, cached = result
+                return Served(request, self._loop.time() - sent, attempts, engine, cached)
         return None
 
-    async def converse(turns: list[Request]) -> None:
-        balancer, earliest = random.Random(turns[0].session), 0.0
-        for request in itertools.takewhile(lambda request: request.arrival <= end, turns):
-            await asyncio.sleep(max(request.arrival, earliest) - loop.time())
-            served = await send(request, balancer)
-            if request.arrival >= start:
-                measured.append(served)
-            earliest = loop.time() + THINK_TIME
-
-    async def disturb(client: str) -> None:
+    async def _disturb(self, client: str) -> None:
+        """Runs one of CLIENTS during the measured period."""
         balancer = random.Random(0)
+        attempts: list[asyncio.Task[object]] = []
 
         def send_once(request: Request, timeout: float | None) -> None:
-            workload.add(request)
-            attempts.append(loop.create_task(attempt(run, balancer.choice(routers), request, timeout)))
+            self._workload.add(request)
+            router = balancer.choice(self._routers)
+            attempts.append(self._loop.create_task(attempt(self._run, router, request, timeout)))
 
-        attempts: list[asyncio.Task[object]] = []
-        await asyncio.sleep(start)
-        task = loop.create_task(CLIENTS[client](send_once, run.chunk_tokens))
-        await asyncio.sleep(end - start)
+        await asyncio.sleep(self._start)
+        task = self._loop.create_task(CLIENTS[client](send_once, self._run.chunk_tokens))
+        await asyncio.sleep(self._end - self._start)
         task.cancel()
         await asyncio.gather(*attempts)
 
-    others = [disturb(run.client)] if run.client else []
-    await asyncio.gather(*others, *(converse(turns) for turns in workload.conversations if turns[0].arrival <= end))
-    await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)  # the last streams
-    return summarize(measured, start, end, engines[0])
+
+async def replay(run: Run, workload: Workload) -> dict[str, float]:
+    return await Replay(run, workload).play()
 
 
 def summarize(measured: list[Served | None], start: int, end: int, first_engine: Engine) -> dict[str, float]:
-    served = sorted(filter(None, measured), key=lambda served: served.wait)
+    served = [one for one in measured if one is not None]
+    served.sort(key=lambda one: one.wait)
     first_minute = [one.engine for one in served if one.request.arrival < start + 60]
     return {
         "requests_per_second": len(measured) / (end - start),
@@ -163,7 +198,7 @@ def summarize(measured: list[Served | None], start: int, end: int, first_engine:
 def read_workload(name: str, chunk_tokens: int, api: str) -> Workload:
     generator, _, seed = name.partition("-")
     if generator in GENERATORS:
-        return Workload(list(GENERATORS[generator](int(seed), GENERATED)))
+        return Workload(list(GENERATORS[generator](int(seed), GENERATED_SECONDS)))
     return Workload(read_conversations(name, chunk_tokens, api))
 
 
@@ -179,7 +214,8 @@ def main() -> None:
     gc.freeze()  # The collector would otherwise scan the router's modules again and again.
     gc.set_threshold(100_000)
     for line in sys.stdin:
-        print(json.dumps(measure(Run(**json.loads(line)))), flush=True)
+        run = Run(**json.loads(line))
+        print(json.dumps(measure(run)), flush=True)
 
 
 if __name__ == "__main__":

@@ -12,9 +12,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-COMPLETIONS, CHATS, RESPONSES, MESSAGES = APIS = "/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"
+COMPLETIONS = "/v1/completions"
+CHATS = "/v1/chat/completions"
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
+APIS = COMPLETIONS, CHATS, RESPONSES, MESSAGES
+
 BYTES_PER_TOKEN = 4
 CHUNK_TOKENS = 256  # of the generated workloads
+
+# A generated prompt consists of numbered texts. A chunk's number combines that of its text with its position.
+POSITION_BITS = 16
+SHARED_TEXT = 0  # It begins every prompt. The texts of sessions are positive, and documents are negative.
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,7 +47,9 @@ class Request:
     def body(self) -> dict[str, Any]:
         """Returns a request of this length, whose text shares its prefixes with other requests as the chunks say."""
         chunk_bytes = self.chunk_tokens * BYTES_PER_TOKEN
-        text = "".join([f"{chunk:016}" * (chunk_bytes // 16) for chunk in self.chunks])[:self.length * BYTES_PER_TOKEN]
+        # The text of a chunk repeats its number, in 16 digits.
+        chunk_texts = [f"{chunk:016}" * (chunk_bytes // 16) for chunk in self.chunks]
+        text = "".join(chunk_texts)[:self.length * BYTES_PER_TOKEN]
         question_start = self.system_tokens * BYTES_PER_TOKEN
         reply_start = self.reply_at * BYTES_PER_TOKEN if self.reply_at else len(text)
         return body_for(self.api, text[:question_start], text[question_start:reply_start], text[reply_start:])
@@ -69,7 +80,8 @@ def read_conversations(path: str, chunk_tokens: int, api: str = CHATS) -> list[l
     continuations: list[tuple[Request, Request]] = []
     with open(path) as lines:
         for row in map(json.loads, lines):
-            request = Request(row["timestamp"] / 1000, row["session_id"], row["input_length"], chunk_tokens, row["hash_ids"], api=api)
+            request = Request(arrival=row["timestamp"] / 1000, session=row["session_id"], length=row["input_length"],
+                              chunk_tokens=chunk_tokens, chunks=row["hash_ids"], api=api)
             session, full = request.session, request.full_chunks
             previous = next((ends[session, chunk] for chunk in reversed(full) if (session, chunk) in ends), None)
             if previous and previous.length < request.length:
@@ -88,14 +100,16 @@ def read_conversations(path: str, chunk_tokens: int, api: str = CHATS) -> list[l
 
 def assistant(seed: int, seconds: float) -> Iterator[list[Request]]:
     """People chat with an assistant that has a long system prompt, through all four APIs, and pause to read its answers."""
-    system_tokens, conversations_per_second, median_pause = 16_384, 1.5, 30
+    system_tokens = 16_384
+    conversations_per_second = 1.5
+    median_pause = 30  # seconds
     rng = random.Random(seed)
     for session, arrival in arrivals(rng, conversations_per_second, seconds):
         turns: list[Request] = []
         for _ in range(rng.randint(1, 6)):
             previous = turns[-1].length if turns else 0
             length = (previous or system_tokens) + rng.randint(100, 1500)
-            chunks = chunks_of((0, system_tokens), (session, length))
+            chunks = chunks_of((SHARED_TEXT, system_tokens), (session, length))
             turns.append(Request(arrival, session, length, CHUNK_TOKENS, chunks,
                                  reply_at=previous, system_tokens=system_tokens, api=APIS[session % len(APIS)]))
             arrival += rng.lognormvariate(math.log(median_pause), 0.8)
@@ -109,11 +123,11 @@ def documents(seed: int, seconds: float) -> Iterator[list[Request]]:
     questions_per_second = 3
     rng = random.Random(seed)
     for session, arrival in arrivals(rng, questions_per_second, seconds):
-        document = -rng.randint(1, document_count)  # negative, so that it differs from the numbers of the sessions' texts
+        document = -rng.randint(1, document_count)
         end = example_tokens + document_tokens
         length = end + rng.randint(20, 200)
-        chunks = chunks_of((0, example_tokens), (document, end), (session, length))
-        yield [Request(arrival, session, length, CHUNK_TOKENS, chunks, example_reply_at)]
+        chunks = chunks_of((SHARED_TEXT, example_tokens), (document, end), (session, length))
+        yield [Request(arrival, session, length, CHUNK_TOKENS, chunks, reply_at=example_reply_at)]
 
 
 GENERATORS = {"assistant": assistant, "documents": documents}
@@ -121,19 +135,26 @@ GENERATORS = {"assistant": assistant, "documents": documents}
 
 def unique_request(number: int, length: int, chunk_tokens: int, **fields: Any) -> Request:
     """Returns a request that shares no prefix with those of a workload, or with one that has another number."""
-    first = -(10**9 + number) << 16  # as in chunks_of, for a text whose number is lower than that of any document
-    return Request(0, -number, length, chunk_tokens, list(range(first, first + math.ceil(length / chunk_tokens))), **fields)
+    text = -(10**9 + number)  # lower than the number of any document
+    first = text << POSITION_BITS
+    chunks = list(range(first, first + math.ceil(length / chunk_tokens)))
+    return Request(arrival=0, session=-number, length=length, chunk_tokens=chunk_tokens, chunks=chunks, **fields)
 
 
 def arrivals(rng: random.Random, per_second: float, seconds: float) -> Iterator[tuple[int, float]]:
     """Yields the numbers, from 1, and the times of a Poisson process."""
-    times = itertools.accumulate(rng.expovariate(per_second) for _ in itertools.count())
-    return enumerate(itertools.takewhile(lambda time: time < seconds, times), 1)
+    time = 0.0
+    for number in itertools.count(1):
+        time += rng.expovariate(per_second)
+        if time >= seconds:
+            return
+        yield number, time
 
 
 def chunks_of(*parts: tuple[int, int]) -> list[int]:
     """Returns the chunks of a prompt. Each part has the number of a text, and the token at which it ends."""
     chunks: list[int] = []
     for text, end in parts:
-        chunks += [(text << 16) + position for position in range(len(chunks), math.ceil(end / CHUNK_TOKENS))]
+        positions = range(len(chunks), math.ceil(end / CHUNK_TOKENS))
+        chunks += [(text << POSITION_BITS) + position for position in positions]
     return chunks

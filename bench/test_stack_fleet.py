@@ -1,3 +1,5 @@
+"""Tests the simulated engines and the workloads of the production-stack benchmark."""
+
 import asyncio
 import json
 import os
@@ -5,14 +7,16 @@ import tempfile
 import unittest
 
 from stack_fleet import GPU_TOKENS, LOAD_SPEED, MAX_STREAMS, PREFILL_SPEED, TOKENIZE_SPEED, Engine, State
-from stack_traffic import APIS, Request, assistant, read_conversations
+from stack_traffic import APIS, BYTES_PER_TOKEN, Request, assistant, read_conversations
 from virtual_loop import VirtualLoop
 
 CHUNK = 1000
 
 
 def request(first_chunk: int, tokens: int) -> Request:
-    return Request(0, 0, tokens, CHUNK, list(range(first_chunk, first_chunk + tokens // CHUNK)))
+    """Returns a request whose chunks have consecutive numbers."""
+    chunks = list(range(first_chunk, first_chunk + tokens // CHUNK))
+    return Request(arrival=0, session=0, length=tokens, chunk_tokens=CHUNK, chunks=chunks)
 
 
 class EngineTest(unittest.TestCase):
@@ -20,12 +24,17 @@ class EngineTest(unittest.TestCase):
         tokens = 100_000
 
         async def repeat(cpu_gib: int, tokens_between: int) -> tuple[int, float]:
-            """Sends a prompt, another one, and the first again. Returns the last request's cached tokens, and its time without tokenizing."""
-            engine, now = Engine(0, cpu_gib), asyncio.get_running_loop().time
+            """Sends a prompt, another one, and the first again.
+
+            Returns the last request's cached tokens, and its time without tokenizing.
+            """
+            loop = asyncio.get_running_loop()
+            engine = Engine(0, cpu_gib)
             await engine.prefill(request(0, tokens))
             await engine.prefill(request(10**6, tokens_between))
-            began = now()
-            return await engine.prefill(request(0, tokens)), now() - began - tokens / TOKENIZE_SPEED
+            began = loop.time()
+            cached = await engine.prefill(request(0, tokens))
+            return cached, loop.time() - began - tokens / TOKENIZE_SPEED
 
         for cpu_gib, between, want_cached, want_seconds in (
             (5, CHUNK, tokens, 0),  # The prompt is still on the GPU.
@@ -39,11 +48,14 @@ class EngineTest(unittest.TestCase):
                 self.assertAlmostEqual(seconds, want_seconds, places=3)
 
     def test_streams_slow_the_prefill(self) -> None:
+        tokens = PREFILL_SPEED  # An idle engine prefills them in one second.
+
         async def prefill_beside(streams: int) -> float:
-            engine = Engine(0, 5)
+            """Returns the time of a prefill, without tokenizing."""
+            engine = Engine(0, cpu_gib=5)
             decoding = asyncio.gather(*(engine.decode(request(0, CHUNK)) for _ in range(streams)))
-            await engine.prefill(request(0, PREFILL_SPEED))
-            seconds = asyncio.get_running_loop().time() - PREFILL_SPEED / TOKENIZE_SPEED
+            await engine.prefill(request(0, tokens))
+            seconds = asyncio.get_running_loop().time() - tokens / TOKENIZE_SPEED
             await decoding
             return seconds
 
@@ -52,14 +64,19 @@ class EngineTest(unittest.TestCase):
 
     def test_hung_engine_holds_its_requests_until_it_exits(self) -> None:
         async def hang() -> None:
-            engine, loop = Engine(0, 5), asyncio.get_running_loop()
+            loop = asyncio.get_running_loop()
+            engine = Engine(0, cpu_gib=5)
             await engine.prefill(request(0, CHUNK))
             engine.enter(State.HUNG)
             loop.call_at(100, engine.enter, State.DOWN)
-            results = await asyncio.gather(*(engine.prefill(request(0, CHUNK)) for _ in range(2)), return_exceptions=True)
-            self.assertEqual(([type(result) for result in results], round(loop.time())), ([ConnectionResetError] * 2, 100))
+            prefills = [engine.prefill(request(0, CHUNK)) for _ in range(2)]
+            results = await asyncio.gather(*prefills, return_exceptions=True)
+            self.assertEqual([type(result) for result in results], [ConnectionResetError] * 2)
+            self.assertEqual(round(loop.time()), 100)
+
             engine.enter(State.SERVING)
-            self.assertEqual(await engine.prefill(request(0, CHUNK)), 0)
+            cached = await engine.prefill(request(0, CHUNK))
+            self.assertEqual(cached, 0)
 
         VirtualLoop().run(hang())
 
@@ -74,19 +91,28 @@ class WorkloadTest(unittest.TestCase):
             (1, [1, 5, 6, -4]),  # rewrites the conversation
         ]
         with tempfile.TemporaryDirectory() as directory:
-            with open(path := os.path.join(directory, "workload"), "w") as file:
+            path = os.path.join(directory, "workload")
+            with open(path, "w") as file:
                 for session, ids in turns:
-                    print(json.dumps({"timestamp": 0, "session_id": session, "input_length": len(ids) * CHUNK - 1, "hash_ids": ids}), file=file)
+                    row = {"timestamp": 0, "session_id": session, "input_length": len(ids) * CHUNK - 1, "hash_ids": ids}
+                    print(json.dumps(row), file=file)
             first, second = read_conversations(path, CHUNK)
-        self.assertEqual([[turn.reply_at for turn in turns] for turns in (first, second)], [[0, 3 * CHUNK - 1, 3 * CHUNK], [0]])
-        opening, follow_up = (turn.body()["messages"] for turn in first[:2])
+
+        # The continuation's reply begins where the first turn ended, and the rewrite's after its last full chunk.
+        self.assertEqual([turn.reply_at for turn in first], [0, 3 * CHUNK - 1, 3 * CHUNK])
+        self.assertEqual([turn.reply_at for turn in second], [0])
+
+        opening = first[0].body()["messages"]
+        follow_up = first[1].body()["messages"]
         self.assertEqual(opening, follow_up[:-1])
-        self.assertEqual(sum(len(message["content"]) for message in follow_up), 4 * first[1].length)
+        text_bytes = sum(len(message["content"]) for message in follow_up)
+        self.assertEqual(text_bytes, BYTES_PER_TOKEN * first[1].length)
 
     def test_assistants_conversations_share_only_the_system_prompt(self) -> None:
-        conversations = list(assistant(1, 20))
+        conversations = list(assistant(seed=1, seconds=20))
         self.assertEqual({turns[0].api for turns in conversations}, set(APIS))
         first, second = (turns[-1] for turns in conversations[:2])
-        self.assertEqual(len(set(first.chunks) & set(second.chunks)) * first.chunk_tokens, first.system_tokens)
+        shared_chunks = set(first.chunks) & set(second.chunks)
+        self.assertEqual(len(shared_chunks) * first.chunk_tokens, first.system_tokens)
         for turns in conversations:
             self.assertEqual(turns[-1].chunks[:len(turns[0].chunks)], turns[0].chunks)
