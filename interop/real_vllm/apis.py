@@ -7,7 +7,6 @@ The router's other routes are tested with mock engines.
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import random
@@ -33,7 +32,9 @@ from real_vllm.manual import ROOT
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import eventually, expect
 
-ENGINE, MODEL, API_KEY = "vllm-a", "test", "secret"
+ENGINE = "vllm-a"
+MODEL = "test"
+API_KEY = "secret"
 CHATS = "/v1/chat/completions"
 DRAIN_SECONDS = 600
 CLIENT_TESTS_SECONDS = 1200
@@ -42,13 +43,18 @@ CLIENT_TESTS_SECONDS = 1200
 class APIsTest:
     def __init__(self, launcher: Launcher, model: Model, router: Router, seed: int) -> None:
         """Starts the cluster and the engine."""
-        self._launcher, self._router, self._rng, self._ports = launcher, router, random.Random(seed), Ports()
+        self._launcher = launcher
+        self._router = router
+        self._rng = random.Random(seed)
+        self._ports = Ports()
         self._cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir)
         self._cluster.start()
         self._looked_up: list[list[int]] = []
         port = self._ports.take()
-        self._cold_url, self._engine_url = f"http://127.0.0.2:{port}", f"http://127.0.0.1:{port}"
-        self._model, self._engine = model, self._start_engine(ENGINE, model, port)
+        self._cold_url = f"http://127.0.0.2:{port}"
+        self._engine_url = f"http://127.0.0.1:{port}"
+        self._model = model
+        self._engine = self._start_engine(ENGINE, model, port)
         wait_healthy(self._engine, f"{self._engine_url}/health")
 
     def run(self) -> None:
@@ -76,22 +82,30 @@ class APIsTest:
 
     def _converse(self, router: Process, url: str, path: str, first: dict[str, Any], follow_up: dict[str, Any]) -> None:
         # The first turn bypasses the router, so that only kvctrl can tell it where the conversation is.
-        shared = post(self._engine_url, path, first) // CHUNK_TOKENS * CHUNK_TOKENS
+        first_length = post(self._engine_url, path, first)
+        shared = first_length // CHUNK_TOKENS * CHUNK_TOKENS  # the tokens of its complete chunks
         self._wait_indexed(f"the first turn of {path}", self._render(path, first)[:shared])
-        expect("result of a cache reset", call(f"{self._engine_url}/reset_prefix_cache", {})["success"], True)  # The hit must come from LMCache.
+        reset = call(f"{self._engine_url}/reset_prefix_cache", {})  # The hit must come from LMCache.
+        expect("result of a cache reset", reset["success"], True)
 
         # The index knows only whole chunks, so the follow-up is padded to end with one.
-        follow_up = padded(follow_up, -len(self._render(path, padded(follow_up, 0))) % CHUNK_TOKENS)
+        unpadded_length = len(self._render(path, padded(follow_up, 0)))
+        missing_tokens = -unpadded_length % CHUNK_TOKENS
+        follow_up = padded(follow_up, missing_tokens)
         self._looked_up.clear()
         hits = self._lmcache_hits()
         length = post(url, path, follow_up)
-        expect(f"lengths of the prompts that the wrapper has looked up for {path}", [len(tokens) for tokens in self._looked_up[:1]], [length])
-        # The engine has hashed the tokens that it really prefilled, so the index has the wrapper's only if they are the same.
+        first_lookup_lengths = [len(tokens) for tokens in self._looked_up[:1]]
+        expect(f"lengths of the prompts that the wrapper has looked up for {path}", first_lookup_lengths, [length])
+        # The engine reports the tokens that it really prefilled. If the index contains the prompt that kvctrl's wrapper
+        # of the router has looked up, the wrapper has therefore tokenized the request correctly.
         self._wait_indexed(f"the wrapper's prompt for {path}", self._looked_up[0])
         route = next(line for line in router.log().splitlines() if f"Routing request {path} with" in line)
         expect(f"whether {route!r} names the engine with the cache", f" to {self._engine_url} " in route, True)
-        eventually(f"whether LMCache has supplied {shared} tokens for {path}", lambda: self._lmcache_hits() - hits >= shared, True)
-        print(f"  {path}: all {length} tokens are the engine's, and {self._lmcache_hits() - hits:.0f} came from its cache", flush=True)
+        eventually(f"whether LMCache has supplied {shared} tokens for {path}",
+                   lambda: self._lmcache_hits() - hits >= shared, True)
+        cached_tokens = self._lmcache_hits() - hits
+        print(f"  {path}: all {length} tokens are the engine's, and {cached_tokens:.0f} came from its cache", flush=True)
 
     def _drain(self, kvctrl_url: str) -> None:
         """Checks that no request fails while the engine with the caches finishes its last one."""
@@ -99,25 +113,33 @@ class APIsTest:
         spare_url = f"http://127.0.0.2:{port}"
         wait_healthy(self._start_engine("vllm-b", self._model, port), f"{spare_url}/health")
         router, url = self._start_router("drain-router", kvctrl_url, spare_url)
-        conversations = {path: conversation(lambda tokens: random_text(self._rng, tokens)) for path, conversation in CONVERSATIONS.items()}
+        conversations = {}
+        for path, conversation in CONVERSATIONS.items():
+            conversations[path] = conversation(lambda tokens: random_text(self._rng, tokens))
         for path, (first, _) in conversations.items():
             post(self._engine_url, path, first)
+        # The engine keeps draining for as long as this request runs.
         endless = {"prompt": "Once", "max_tokens": 1500, "ignore_eos": True, "stream": True}
         with send(self._engine_url, "/v1/completions", endless) as stream:
             stream.readline()
             os.kill(self._server_pid(), signal.SIGTERM)
             eventually("whether the engine has begun to drain", self._refuses_to_render, True)
             expect("whether it passes its health check", is_healthy(f"{self._engine_url}/health"), True)
-            for is_streamed, (path, (_, follow_up)) in itertools.product((True, False), conversations.items()):
-                with send(url, path, padded(follow_up, 0) | {"stream": is_streamed}) as response:
-                    body = response.read()
-                expect(f"whether the response to {path} has a body without an error", bool(body) and b'"error":{' not in body, True)
+            for is_streamed in True, False:
+                for path, (_, follow_up) in conversations.items():
+                    with send(url, path, padded(follow_up, 0) | {"stream": is_streamed}) as response:
+                        body = response.read()
+                    is_served = bool(body) and b'"error":{' not in body
+                    expect(f"whether the response to {path} has a body without an error", is_served, True)
         failovers = router.log().count(f"failed on {self._engine_url} (attempt 1/2): status 500")
         expect("whether a request has failed over from the draining engine", failovers > 0, True)
         print(f"  drain: all {2 * len(conversations)} requests were served, {failovers} of them after a server error", flush=True)
 
     def _server_pid(self) -> int:
-        """The engine's own process only stands in for a fork, which it kills when it gets a signal."""
+        """Returns the PID of vLLM's API server.
+
+        self._engine is only a client of the fork server. A signal to it would kill the engine instead of draining it.
+        """
         return int(re.findall(r"APIServer pid=(\d+)", self._engine.log())[0])
 
     def _refuses_to_render(self) -> bool:
@@ -136,9 +158,12 @@ class APIsTest:
 
     def _wait_indexed(self, name: str, tokens: list[int]) -> None:
         def indexed() -> list[Any]:
-            return [replica.endpoint.request("POST", "/lookup", {"tokens": tokens})[1]["layout_info"] for replica in self._cluster.replicas]
+            responses = [replica.endpoint.request("POST", "/lookup", {"tokens": tokens})
+                         for replica in self._cluster.replicas]
+            return [body["layout_info"] for _, body in responses]
 
-        eventually(f"each replica's lookup of {name}", indexed, [{ENGINE: ["LocalCPUBackend", len(tokens)]}] * len(self._cluster.replicas))
+        layout = {ENGINE: ["LocalCPUBackend", len(tokens)]}
+        eventually(f"each replica's lookup of {name}", indexed, [layout] * len(self._cluster.replicas))
 
     def _start_engine(self, name: str, model: Model, port: int) -> Process:
         recipe = Recipe()
@@ -153,17 +178,25 @@ class APIsTest:
 
     def _start_router(self, name: str, kvctrl_url: str, other_engine_url: str) -> tuple[Process, str]:
         port = self._ports.take()
-        command = [os.path.join(self._router.bin_dir, "python3"), "-m", "kvctrl.production_stack", "--host", "127.0.0.1", "--port", str(port),
-                   "--routing-logic", "kvaware", "--service-discovery", "static", "--static-backends", f"{other_engine_url},{self._engine_url}",
-                   "--static-models", f"{MODEL},{MODEL}", "--max-instance-failover-reroute-attempts", "1"]
-        env = inherited_environment() | {"KVCTRL_ADDR": kvctrl_url, "KVCTRL_DEADLINE": "30"}  # The router shares the CPU with the engine.
-        process = Process(name, command, os.path.join(self._launcher.run_dir, f"{name}.log"), env, self._launcher.run_dir)
+        command = [
+            os.path.join(self._router.bin_dir, "python3"), "-m", "kvctrl.production_stack",
+            "--host", "127.0.0.1", "--port", str(port),
+            "--routing-logic", "kvaware", "--service-discovery", "static",
+            "--static-backends", f"{other_engine_url},{self._engine_url}",
+            "--static-models", f"{MODEL},{MODEL}",
+            "--max-instance-failover-reroute-attempts", "1",
+        ]
+        # The deadline is long because the router shares the CPU with the engine.
+        env = inherited_environment() | {"KVCTRL_ADDR": kvctrl_url, "KVCTRL_DEADLINE": "30"}
+        log_path = os.path.join(self._launcher.run_dir, f"{name}.log")
+        process = Process(name, command, log_path, env, self._launcher.run_dir)
         wait_healthy(process, f"http://127.0.0.1:{port}/health")
         return process, f"http://127.0.0.1:{port}"
 
     def _recording_proxy(self) -> ThreadingHTTPServer:
         """Returns a server that forwards to kvctrl, and records the tokens of each lookup."""
-        endpoint, looked_up = self._cluster.endpoint, self._looked_up
+        endpoint = self._cluster.endpoint
+        looked_up = self._looked_up
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
@@ -200,4 +233,5 @@ def post_json(url: str, path: str, body: dict[str, Any]) -> Any:
 def post(url: str, path: str, body: dict[str, Any]) -> int:
     """Sends an inference request, and returns the length of its prompt. The messages API counts cached tokens separately."""
     usage = post_json(url, path, body)["usage"]
-    return sum(usage.get(name) or 0 for name in ("prompt_tokens", "input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"))
+    fields = "prompt_tokens", "input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"
+    return sum(usage.get(name) or 0 for name in fields)

@@ -28,7 +28,9 @@ MAX_COMPRESSION_ERROR = 0.25  # relative to the norm of a chunk
 
 class BusyTest:
     def __init__(self, fixture: InProcessFixture, seed: int) -> None:
-        self._fixture, self._outputs, self._seed = fixture, OutputChecker(seed), seed
+        self._fixture = fixture
+        self._outputs = OutputChecker(seed)
+        self._seed = seed
         self._a, self._b = fixture.a, fixture.b
         self._outputs.check_sensitivity(self._a)
         self._bystander, *prompts = self._outputs.with_shared_prefix(self._b, 1 + SHARED_PROMPTS, CHUNKS)
@@ -46,7 +48,8 @@ class BusyTest:
         must_fail(self.compress_with_waiting_request, "without the plugin", "completions returned 500")
 
     def run_with_plugin(self) -> None:
-        loads, crowd = LoadTest(self._fixture, self._outputs), CrowdTest(self._fixture, self._outputs, self._seed)
+        loads = LoadTest(self._fixture, self._outputs)
+        crowd = CrowdTest(self._fixture, self._outputs, self._seed)
         self._run(loads.one_token_left, loads.preemption_with_cached_output, loads.failed_load, loads.abort_during_failed_load,
                   loads.abort_while_waiting, loads.full_sync_with_waiting_request,
                   self.move_of_awaited_prefix, self.move_with_waiting_request, self.slow_transfers, self.compress_with_waiting_request,
@@ -97,7 +100,8 @@ class BusyTest:
         kinds = [(source, location, destination, copy) for copy in (False, True) for source, location, destination in routes]
         on_disk = [self._outputs.store(a, "disk", CHUNKS) for _ in range(2)]
         transferred: Counter[str] = Counter()
-        target, has_failed_over = TURNOVERS * CPU_CACHE_CHUNKS, False
+        target = TURNOVERS * CPU_CACHE_CHUNKS
+        has_failed_over = False
         for source, location, destination, copy in itertools.islice(itertools.cycle(kinds), target):
             if location == DISK:
                 prompt = on_disk.pop(0)
@@ -141,7 +145,8 @@ class BusyTest:
 
     def pins_end(self) -> None:
         """Pinned prompts survive a turnover until an unpin, or until their TTL ends while the whole cluster is down."""
-        b, cluster = self._b, self._fixture.cluster
+        b = self._b
+        cluster = self._fixture.cluster
         released, expired = (self._cache(b, self._outputs.store(b, name)) for name in ("released", "expired"))
         with self._traffic(b, released):
             self._fixture.command(released, "pin", b.name)

@@ -9,11 +9,15 @@ from real_vllm.outputs import PROMPT_CHUNKS, SUFFIX, OutputChecker, Prompt, even
 
 class ClearTest:
     def __init__(self, fixture: InProcessFixture, outputs: OutputChecker, ranks: int) -> None:
-        self._fixture, self._outputs, self._engine, self._ranks = fixture, outputs, fixture.a, ranks
+        self._fixture = fixture
+        self._outputs = outputs
+        self._engine = fixture.a
+        self._ranks = ranks
 
     def clear_of_one_tenants_prompt(self) -> None:
         """Two tenants send the same tokens. One's are cleared from memory and disk, and the other's must still hit in both."""
-        engine, fixture = self._engine, self._fixture
+        engine = self._engine
+        fixture = self._fixture
         self._outputs.store(engine, "unrelated")
         fixture.kvctrld("clear", f"{engine.name}/{DISK}")
         expect("files after a clear of the disk", self._files(), set())

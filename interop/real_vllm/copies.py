@@ -15,7 +15,8 @@ class CopiesTest:
     """Engines a and b have the default layout of GPUs. A third has that of Blackwell GPUs, and a remote store."""
 
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._fixture, self._outputs = InProcessFixture(launcher, Model(launcher.installation.truncated_model)), OutputChecker(seed)
+        self._fixture = InProcessFixture(launcher, Model(launcher.installation.truncated_model))
+        self._outputs = OutputChecker(seed)
         self._store_dir = os.path.join(launcher.run_dir, "store")
         self._a, self._b = self._fixture.a, self._fixture.b
         self._head_major = self._fixture.add_engine("vllm-head-major", variables={"VLLM_KV_CACHE_LAYOUT": "LBHNC"},
@@ -62,7 +63,8 @@ class CopiesTest:
 
     def remote_store(self) -> None:
         """The engine loads its own chunks from the store, but not those that it has written as an unrepaired engine."""
-        engine, switches = self._head_major, self._fixture.probes[self._head_major]
+        engine = self._head_major
+        switches = self._fixture.probes[self._head_major]
         self._check_load(engine, self._store_remotely("remote"))
         with switches.enabled("without-transfer"), switches.enabled("without-make_key_by_hash"):
             corrupt = self._store_remotely("corrupt")

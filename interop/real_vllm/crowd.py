@@ -9,7 +9,9 @@ from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.outputs import LOSSY_TOLERANCE, CheckFailed, Engine, OutputChecker, Prompt
 
 CHUNKS = 4
-EXACT_PROMPTS, LOSSY_PROMPTS = 8, 2  # Together, they exceed a CPU cache.
+# Together, the prompts exceed a CPU cache. Only the lossy ones are ever compressed.
+EXACT_PROMPTS = 8
+LOSSY_PROMPTS = 2
 ATTEMPTS = 10
 CLEAR_ROUNDS = 3
 
@@ -18,12 +20,19 @@ class CrowdTest:
     """Every response must equal a cold run's, and only lost files may cause errors."""
 
     def __init__(self, fixture: InProcessFixture, outputs: OutputChecker, seed: int) -> None:
-        self._fixture, self._outputs, self._seed = fixture, outputs, seed
-        self._a, self._b, self._rng = fixture.a, fixture.b, random.Random(f"commands-{seed}")
+        self._fixture = fixture
+        self._outputs = outputs
+        self._seed = seed
+        self._a = fixture.a
+        self._b = fixture.b
+        self._rng = random.Random(f"commands-{seed}")
 
     def everything_at_once(self) -> None:
-        a, b, fixture = self._a, self._b, self._fixture
-        exact, lossy = (self._outputs.with_shared_prefix(b, count, CHUNKS, traffic.CROWD_SUFFIX) for count in (EXACT_PROMPTS, LOSSY_PROMPTS))
+        a = self._a
+        b = self._b
+        fixture = self._fixture
+        exact = self._outputs.with_shared_prefix(b, EXACT_PROMPTS, CHUNKS, traffic.CROWD_SUFFIX)
+        lossy = self._outputs.with_shared_prefix(b, LOSSY_PROMPTS, CHUNKS, traffic.CROWD_SUFFIX)
         for prompt in lossy:
             prompt.tolerance = LOSSY_TOLERANCE
         self._crowd = crowd = traffic.Crowd(self._outputs, [a, b], exact + lossy, self._seed)
@@ -38,6 +47,7 @@ class CrowdTest:
             wait_until("a request is preempted", lambda: crowd.preemptions() > preemptions, 600)
             crowd.wait("aborted")
 
+            # Delete the files on engine a's disk. After a clear of its memory, a request has to load one, and fails.
             crowd.may_fail = [a]
             for file in fixture.probes[a].disk_files():
                 with contextlib.suppress(FileNotFoundError):
@@ -58,7 +68,8 @@ class CrowdTest:
 
     def _run_commands(self, exact: list[Prompt], lossy: list[Prompt]) -> None:
         a, b = self._a, self._b
-        for source, location, destination, copy in (a, CPU, b, False), (b, CPU, a, True), (a, DISK, b, False), (b, CPU, a, False):
+        moves = [(a, CPU, b, False), (b, CPU, a, True), (a, DISK, b, False), (b, CPU, a, False)]
+        for source, location, destination, copy in moves:
             self._on_any(source, exact, "move", f"{source.name}/{location}", destination.name, f"--copy={copy}")
         for engine in a, b:
             pinned = self._on_any(engine, exact, "pin", engine.name, "--ttl=1h")
@@ -68,7 +79,10 @@ class CrowdTest:
             self._finds(compressed, "decompress", engine.name)
 
     def _on_any(self, engine: Engine, prompts: list[Prompt], *command: str) -> Prompt:
-        """Sends a random prompt and runs a command for it. If the crowd has evicted it by then, it tries another."""
+        """Sends a random prompt, runs a command for it, and returns it.
+
+        If the crowd evicts the prompt before the command arrives, it tries again with another one.
+        """
         for _ in range(ATTEMPTS):
             prompt = self._rng.choice(prompts)
             self._outputs.check_while_busy(engine, prompt, shares_blocks=True)
@@ -84,9 +98,14 @@ class CrowdTest:
         self._crowd.wait("answered")
 
     def _run(self, *command: str) -> bool:
-        """Reports whether a command had an effect. Its prompt may have been evicted, or requests may hold all that a clear covers."""
+        """Runs a command, and reports whether it had an effect.
+
+        A command may have none, because its prompt was evicted, or because requests are using all chunks of a clear.
+        """
         result = self._fixture.cluster.cli(*command)
-        is_harmless = " 0 tokens" in result.stderr or (command[0] == "clear" and "no_effect" in result.stderr)
+        found_nothing = " 0 tokens" in result.stderr
+        cleared_nothing = command[0] == "clear" and "no_effect" in result.stderr
+        is_harmless = found_nothing or cleared_nothing
         if result.returncode and not is_harmless:
             raise CheckFailed(f"kvctrld {command[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
         return result.returncode == 0

@@ -30,8 +30,11 @@ class DeploymentTest:
     """Without a router, it stops after verifying the engines and testing a backup."""
 
     def __init__(self, installation: Installation, router: Router | None, run_dir: str, seed: int) -> None:
-        self._installation, self._router, self._run_dir = installation, router, run_dir
-        self._model, self._rng = Model(installation.truncated_model), random.Random(seed)
+        self._installation = installation
+        self._router = router
+        self._run_dir = run_dir
+        self._model = Model(installation.truncated_model)
+        self._rng = random.Random(seed)
         self._machines = Machines()
         self._chunks_of_verify = 0
 
@@ -79,7 +82,8 @@ class DeploymentTest:
         self._machines.boot(recipe.SPARE)
         for block in recipe.backup_test():
             self._machines.follow(block)
-        expect("production's members", sorted(node["node_id"] for node in self._kvctrld("status")["nodes"]), [f"n{n}" for n in recipe.REPLICAS])
+        members = sorted(node["node_id"] for node in self._kvctrld("status")["nodes"])
+        expect("production's members", members, [f"n{number}" for number in recipe.REPLICAS])
         self._machines.power_off(recipe.SPARE)
 
     def _start_router(self, router: Router) -> None:
@@ -95,23 +99,35 @@ class DeploymentTest:
         conversations = [Conversation(system_prompt) for _ in range(CONVERSATIONS)]
         # The first turns bypass the router, so that only kvctrl can tell it where they are, and both engines hold some.
         engines = list(recipe.ENGINES)
-        lengths = [self._next_turn(conversation, engines[i % 2])["usage"]["prompt_tokens"] for i, conversation in enumerate(conversations)]
+        lengths = []  # the prompt tokens of each conversation's latest turn
+        for i, conversation in enumerate(conversations):
+            response = self._next_turn(conversation, engines[i % 2])
+            lengths.append(response["usage"]["prompt_tokens"])
 
         def follow_up(when: str, tokens: int = CHUNK_TOKENS) -> None:
+            """Sends another turn of each conversation through the router. It must hit all chunks of the last turn."""
             for number in engines:  # Every hit must come from LMCache.
                 expect("result of a cache reset", self._post(number, "/reset_prefix_cache", {})["success"], True)
             outputs = {}
             for i in self._rng.sample(range(CONVERSATIONS), CONVERSATIONS):
                 response = self._next_turn(conversations[i], recipe.ROUTER, tokens)
-                usage, outputs[i] = response["usage"], chat_output(response)
-                cached, want = usage["prompt_tokens_details"]["cached_tokens"], lengths[i] // CHUNK_TOKENS * CHUNK_TOKENS
+                usage = response["usage"]
+                outputs[i] = chat_output(response)
+                cached = usage["prompt_tokens_details"]["cached_tokens"]
+                want = lengths[i] // CHUNK_TOKENS * CHUNK_TOKENS
                 if cached < want:
                     raise CheckFailed(f"a follow-up chat {when} had {cached} cached tokens, want {want}")
                 lengths[i] = usage["prompt_tokens"]
-            change = max(difference(outputs[i], self._cold_output(conversations[i], engines[i % 2])) for i in outputs)
+            changes = []
+            for i, output in outputs.items():
+                cold_output = self._cold_output(conversations[i], engines[i % 2])
+                changes.append(difference(output, cold_output))
+            change = max(changes)
             if change > TOLERANCE:
-                raise CheckFailed(f"wrong output for a follow-up chat {when}: a log probability differs from the cold run by {change:.2g}")
-            print(f"  all {CONVERSATIONS} follow-up chats {when} hit their cache, and differ from cold runs by at most {change:.2g}", flush=True)
+                raise CheckFailed(f"wrong output for a follow-up chat {when}: "
+                                  f"a log probability differs from the cold run by {change:.2g}")
+            print(f"  all {CONVERSATIONS} follow-up chats {when} hit their cache, "
+                  f"and differ from cold runs by at most {change:.2g}", flush=True)
 
         self._wait_indexed(lengths)
         follow_up("with three replicas")
@@ -123,19 +139,25 @@ class DeploymentTest:
         if self._kvctrld("status")["leader"]["node_id"] != f"n{victim}":
             self._machines.type(f"kvctrld transfer n{victim}")
         self._machines.power_off(victim)
-        follow_up("right after the leader's machine failed", tokens=1)  # The event of a new chunk could be lost.
+        # These turns add only one token, because the cache event of a new chunk could be lost now.
+        follow_up("right after the leader's machine failed", tokens=1)
         wait_until("the engines reconnect", lambda: all(self._connected_replicas(number) - {victim} for number in engines))
         follow_up("with two replicas")
         self._wait_indexed(lengths)
 
     def _connected_replicas(self, node: int) -> set[int]:
         """Returns the replicas to which a GPU node's HAProxy is forwarding events."""
-        established = rf" (\w\w)00000A:{EVENTS_PORT:04X} 01 "  # to 10.0.0.N, with its bytes reversed
-        return {int(number, 16) for number in re.findall(established, self._machines[node].run("cat /proc/net/tcp"))}
+        # Replica N has the address 10.0.0.N. /proc/net/tcp writes it in hexadecimal, with its bytes reversed, and
+        # follows it with the port and the state, in which 01 means established.
+        established = rf" (\w\w)00000A:{EVENTS_PORT:04X} 01 "
+        connections = self._machines[node].run("cat /proc/net/tcp")
+        return {int(number, 16) for number in re.findall(established, connections)}
 
     def _wait_indexed(self, lengths: list[int]) -> None:
-        """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and those of kvctrld verify."""
-        want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + self._chunks_of_verify
+        """Waits until the index has all chunks of conversations with these lengths."""
+        conversation_chunks = sum(length // CHUNK_TOKENS - 1 for length in lengths)  # without the shared system prompt
+        system_prompt_chunks = len(recipe.ENGINES)  # one on each engine
+        want = conversation_chunks + system_prompt_chunks + self._chunks_of_verify
         eventually("indexed chunks", self._indexed_chunks, want)
 
     def _indexed_chunks(self) -> int:
@@ -152,7 +174,8 @@ class DeploymentTest:
         return chat_output(response)
 
     def _chat(self, conversation: Conversation, machine: int, **fields: Any) -> Any:
-        fields |= {"model": recipe.SERVED_MODEL, "logprobs": True, "top_logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True}
+        fields |= {"model": recipe.SERVED_MODEL, "logprobs": True, "top_logprobs": REPORTED_CANDIDATES,
+                   "return_tokens_as_token_ids": True}
         return self._post(machine, "/v1/chat/completions", conversation.request() | fields)
 
     def _post(self, machine: int, path: str, body: Any) -> Any:
@@ -183,4 +206,5 @@ class DeploymentTest:
 def _python_directories(bin_dir: str) -> tuple[str, ...]:
     """Returns a virtual environment and its Python, unless that is Debian's, which the machines have too."""
     command = [os.path.join(bin_dir, "python3"), "-c", "import sys; print(sys.prefix); print(sys.base_prefix)"]
-    return tuple(prefix for prefix in subprocess.check_output(command, text=True, timeout=60).splitlines() if prefix != "/usr")
+    prefixes = subprocess.check_output(command, text=True, timeout=60).splitlines()
+    return tuple(prefix for prefix in prefixes if prefix != "/usr")

@@ -10,7 +10,10 @@ from real_vllm.in_process_recipe import DOCUMENTED_MODEL, PAGE, engine_flags
 from real_vllm.manual import Page
 from real_vllm.model import Model
 
-REPLICAS, ENGINES, ROUTER = (1, 2, 3), {5: "vllm-a", 6: "vllm-b"}, 10  # the last bytes of their addresses
+# Each machine is identified by the last byte of its address.
+REPLICAS = (1, 2, 3)
+ENGINES = {5: "vllm-a", 6: "vllm-b"}
+ROUTER = 10
 SPARE = 21  # the machine on which docs/backup.md tests a backup
 SERVED_MODEL = DOCUMENTED_MODEL
 CPU_CACHE_CHUNKS = 128  # Nothing is evicted.

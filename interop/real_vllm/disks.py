@@ -12,28 +12,35 @@ from real_vllm.outputs import PROMPT_CHUNKS, Engine, OutputChecker, eventually, 
 
 class DisksTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._installation, self._outputs = launcher.installation, OutputChecker(seed)
+        self._installation = launcher.installation
+        self._outputs = OutputChecker(seed)
         self._fixture = InProcessFixture(launcher, Model(self._installation.truncated_model), has_engines=False)
         self._root = Path(launcher.run_dir, "disk")
 
     def run(self) -> None:
-        """The earlier run has two tensor-parallel ranks, and the current one two data-parallel ranks, with one each."""
-        fixture, directory = self._fixture, self._root / "dp0"
+        """Checks that a clear deletes the files of one rank, including those of an earlier run, and no others.
+
+        The earlier engine has two tensor-parallel ranks, which both write to dp0. The current one has two
+        data-parallel ranks, which write to dp0 and dp1.
+        """
+        fixture = self._fixture
+        directory = self._root / "dp0"
         earlier = fixture.add_engine("vllm-earlier", model=Model(self._installation.two_rank_model, ranks=2), yaml=_disk_at(directory))
         self._outputs.store(earlier, "earlier")
         eventually("number of files of the earlier run", lambda: len(self._files()), 2 * PROMPT_CHUNKS)
         fixture.stop_engine(earlier)
-        second_ranks = set(directory.glob("*@2@1@*"))
-        expect("number of files of the second tensor-parallel rank", len(second_ranks), PROMPT_CHUNKS)
-        users = {directory / "notes.txt", directory / "adapter.pt", directory / "run@1@0@5@final.pt"}
-        for path in users:
+        files_of_second_rank = set(directory.glob("*@2@1@*"))  # A file's name contains the world size and the rank.
+        expect("number of files of the second tensor-parallel rank", len(files_of_second_rank), PROMPT_CHUNKS)
+        unrelated_files = {directory / "notes.txt", directory / "adapter.pt", directory / "run@1@0@5@final.pt"}
+        for path in unrelated_files:
             path.touch()
 
-        server = fixture.add_engine("vllm", model=Model(self._installation.truncated_model, replicas=2), yaml=_disk_at(self._root))
+        model = Model(self._installation.truncated_model, replicas=2)
+        server = fixture.add_engine("vllm", model=model, yaml=_disk_at(self._root))
         first, second = (Engine(f"{server.name}-dp{rank}", server.url, rank) for rank in range(2))
         kept = self._outputs.store(second, "kept")
         eventually("number of files of the second data-parallel rank", lambda: len(list(self._root.glob("dp1/*"))), PROMPT_CHUNKS)
-        others = second_ranks | users | set(self._root.glob("dp1/*"))
+        others = files_of_second_rank | unrelated_files | set(self._root.glob("dp1/*"))  # These must survive.
 
         print("  a clear before the first store", flush=True)
         expect("cleared tokens", fixture.kvctrld("clear", f"{first.name}/{DISK}")["num_tokens"], kept.hit)

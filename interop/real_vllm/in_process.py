@@ -9,7 +9,8 @@ class InProcessTest:
     """Each scenario returns its prompt, whose output must then survive a turnover of both caches."""
 
     def __init__(self, fixture: InProcessFixture, seed: int) -> None:
-        self._fixture, self._outputs = fixture, OutputChecker(seed)
+        self._fixture = fixture
+        self._outputs = OutputChecker(seed)
         self._a, self._b = fixture.a, fixture.b
 
     def run(self) -> None:
@@ -59,7 +60,8 @@ class InProcessTest:
         return prompt
 
     def move_from_disk(self) -> Prompt:
-        moved, loaded = self._store(self._a, "moved"), self._store(self._a, "loaded")
+        moved = self._store(self._a, "moved")
+        loaded = self._store(self._a, "loaded")
         self._turn_over(self._a)
         for prompt in moved, loaded:
             self._fixture.wait_lookup(prompt, {self._a: DISK})
@@ -70,7 +72,8 @@ class InProcessTest:
         return moved
 
     def pin(self) -> Prompt:
-        pinned, unpinned = self._store(self._b, "pinned"), self._store(self._b, "unpinned")
+        pinned = self._store(self._b, "pinned")
+        unpinned = self._store(self._b, "unpinned")
         self._fixture.fail_over()
         self._fixture.command(pinned, "pin", self._b.name)
         self._turn_over(self._b)
@@ -80,7 +83,8 @@ class InProcessTest:
         return pinned
 
     def clear(self) -> Prompt:
-        on_disk, cleared = self._store(self._a, "disk"), self._store(self._b, "cleared")
+        on_disk = self._store(self._a, "disk")
+        cleared = self._store(self._b, "cleared")
         self._fixture.fail_over()
         for engine in self._a, self._b:
             self._fixture.kvctrld("clear", engine.name)
@@ -91,7 +95,8 @@ class InProcessTest:
         return cleared
 
     def compress(self) -> Prompt:
-        prompt, other = self._store(self._b, "compressed"), self._store(self._b, "uncompressed")
+        prompt = self._store(self._b, "compressed")
+        other = self._store(self._b, "uncompressed")
         prompt.tolerance = LOSSY_TOLERANCE
         response = self._fixture.command(prompt, "compress", self._b.name, *SLOW)
         self._fixture.fail_over()

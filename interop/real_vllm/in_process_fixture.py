@@ -19,7 +19,8 @@ from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 from real_vllm.probes import Probes
 
-CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
+CPU = "LocalCPUBackend"
+DISK = "LocalDiskBackend"
 SLOW = "--deadline=100s", "--timeout=110s"  # for held transfers, and for CacheGen, whose first use compiles it
 
 
@@ -35,7 +36,10 @@ class InProcessFixture:
         """
         if launcher.with_plugin and "require-engine-plugin=false" not in settings:
             settings = ["require-engine-plugin=true", *settings]
-        self._launcher, self._model, self._recompute, self.ports = launcher, model, recompute, Ports()
+        self._launcher = launcher
+        self._model = model
+        self._recompute = recompute
+        self.ports = Ports()
         self._processes: dict[Engine, Process] = {}
         self._second_nodes: dict[Engine, Process] = {}
         self.probes: dict[Engine, Probes] = {}
@@ -243,7 +247,9 @@ class InProcessFixture:
 
     def _start_engine(self, name: str, model: Model, flags: Sequence[str], disk: bool, without: str | None = None, yaml: str = "",
                       more_variables: dict[str, str] | None = None) -> Engine:
-        recipe, port, directory = Recipe(), self.ports.take(), os.path.join(self._launcher.run_dir, name)
+        recipe = Recipe()
+        port = self.ports.take()
+        directory = os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
         if without:
             Path(directory, f"without-{without}").touch()

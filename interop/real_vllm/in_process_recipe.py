@@ -57,7 +57,8 @@ class Recipe:
         """Returns the environment variables and the command that start an engine."""
         words = self._page.command("PYTHONHASHSEED=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
         program = words.index("vllm")
-        variables, command = dict(word.split("=", 1) for word in words[:program]), words[program:]
+        variables = dict(word.split("=", 1) for word in words[:program])
+        command = words[program:]
         if release.numbers(lmcache_version) < (0, 5, 7):
             command[command.index("--kv-transfer-config") + 1] = self._page.block('{"kv_connector"', {})
         return variables, [*command, "--port", str(port), *engine_flags(model)]

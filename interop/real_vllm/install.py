@@ -118,7 +118,8 @@ def released_plugin_path(installation: Installation) -> str:
 
 def unpack_released_plugin(installation: Installation) -> None:
     """Writes the package of the last plugin that could not lend its chunks."""
-    path, source = released_plugin_path(installation), os.path.normpath(os.path.join(PLUGIN, "src"))
+    path = released_plugin_path(installation)
+    source = os.path.normpath(os.path.join(PLUGIN, "src"))
     run(f"find the commit {PLUGIN_WITHOUT_READS}, which needs the whole history", "git", "-C", ROOT, "archive", f"--output={path}.tar",
         f"{PLUGIN_WITHOUT_READS}:{source}")
     shutil.unpack_archive(f"{path}.tar", path)

@@ -24,21 +24,28 @@ def _in_process_excerpt(cuda: Path) -> str:
     """Returns the kernels, and the functions that launch them up to multi_layer_kv_transfer."""
     source = (cuda / "mem_kernels.cu").read_text()
     last = source.index("\nvoid multi_layer_kv_transfer(")
-    return source[source.index("namespace lmc {"):source.index("\n}\n", last) + 3]
+    start = source.index("namespace lmc {")
+    end = source.index("\n}\n", last) + len("\n}\n")
+    return source[start:end]
 
 
 def _mp_excerpt(cuda: Path) -> str:
     """Returns the kernel, and multi_layer_block_kv_transfer, which launches it."""
     def between(text: str, start: str, end: str) -> str:
-        return text[text.index(start):text.index(end, text.index(start))]
+        """Returns the text from the first start up to, but not including, the next end."""
+        position = text.index(start)
+        return text[position:text.index(end, position)]
 
-    source, detail = (cuda / "mp_mem_kernels.cu").read_text(), cuda / "mp_mem_kernels_detail.cuh"
+    source = (cuda / "mp_mem_kernels.cu").read_text()
+    detail = cuda / "mp_mem_kernels_detail.cuh"
     if detail.exists():  # Since 0.5.7, it holds the kernel.
         header = detail.read_text().replace("#include <cuda_runtime.h>", "")
     else:
-        header = between((cuda / "mp_mem_kernels.cuh").read_text(), "template <typename ScalarType>\nstruct MemoryObj4", "};") + "};"
-    return "\n".join([header, between(source, "\nnamespace {", "#undef LAUNCH_KERNEL"), "}",
-                      between(source, "#define LAUNCH_TEMPLATED", "#undef LAUNCH_TEMPLATED")])
+        declarations = (cuda / "mp_mem_kernels.cuh").read_text()
+        header = between(declarations, "template <typename ScalarType>\nstruct MemoryObj4", "};") + "};"
+    kernel = between(source, "\nnamespace {", "#undef LAUNCH_KERNEL")
+    launcher = between(source, "#define LAUNCH_TEMPLATED", "#undef LAUNCH_TEMPLATED")
+    return "\n".join([header, kernel, "}", launcher])
 
 
 # Each kernel has a file NAME.cpp, which includes this part of LMCache's source as excerpt.inc.
@@ -59,7 +66,9 @@ def build(python: str, version: str) -> None:
             source = excerpt(directory / "csrc" / "cuda")
         except (OSError, ValueError) as error:
             raise CannotHave(f"cannot find the kernel {name} in the source of LMCache {version}: {error}") from None
-        _compile(name, re.sub(r"<<<\s*(\w+),\s*(\w+),[^>]*>>>", r" % Launch{\1, \2}", source), directory)
+        # CUDA's kernel<<<grid, block, ...>>> is not C++, so it becomes kernel % Launch{grid, block}.
+        source = re.sub(r"<<<\s*(\w+),\s*(\w+),[^>]*>>>", r" % Launch{\1, \2}", source)
+        _compile(name, source, directory)
 
 
 def download(python: str, version: str, name: str) -> None:
@@ -69,11 +78,14 @@ def download(python: str, version: str, name: str) -> None:
         return
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
-        _run(f"download the source of LMCache {version}", python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "lmcache",
-             "--no-build-isolation", "--dest", scratch, f"lmcache=={version.partition('+')[0]}", PYTHONPATH=UNBUILT)
+        requirement = f"lmcache=={version.partition('+')[0]}"
+        _run(f"download the source of LMCache {version}",
+             python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "lmcache", "--no-build-isolation",
+             "--dest", scratch, requirement, PYTHONPATH=UNBUILT)
         (path,) = Path(scratch).iterdir()
         with tarfile.open(path) as archive:
-            sources = [member for member in archive if name in member.name.split("/") and member.isfile() and ".." not in member.name]
+            sources = [member for member in archive
+                       if name in member.name.split("/") and member.isfile() and ".." not in member.name]
             archive.extractall(scratch, sources)
         unpacked = min(Path(scratch).rglob(name), key=lambda path: len(path.parts), default=None)
         if unpacked is None:
@@ -82,14 +94,17 @@ def download(python: str, version: str, name: str) -> None:
 
 
 def _compile(name: str, excerpt: str, directory: Path) -> None:
-    main, library, stamp = SOURCES / f"{name}.cpp", directory / f"{name}.so", directory / f"{name}.sha256"
+    main = SOURCES / f"{name}.cpp"
+    library = directory / f"{name}.so"
+    stamp = directory / f"{name}.sha256"
     digest = hashlib.sha256(excerpt.encode() + main.read_bytes() + (SOURCES / "cuda_on_cpu.h").read_bytes()).hexdigest()
     if stamp.exists() and stamp.read_text() == digest:
         return
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         Path(scratch, "excerpt.inc").write_text(excerpt)
         includes = (f"-I{path}" for path in (scratch, directory / "csrc", directory / "csrc" / "cuda"))
-        _run(f"compile the kernel {name}", "g++", "-std=c++17", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
+        _run(f"compile the kernel {name}",
+             "g++", "-std=c++17", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
         os.replace(f"{scratch}/library", library)  # An engine of another run may be using the old one.
     stamp.write_text(digest)
 

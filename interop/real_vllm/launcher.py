@@ -50,7 +50,9 @@ class Launcher:
     """Runs the programs of one installation, and keeps their files in run_dir."""
 
     def __init__(self, installation: Installation, run_dir: str, with_plugin: bool = False) -> None:
-        self.installation, self.run_dir, self.with_plugin = installation, os.path.realpath(run_dir), with_plugin
+        self.installation = installation
+        self.run_dir = os.path.realpath(run_dir)
+        self.with_plugin = with_plugin
         self.env = inherited_environment() | ENVIRONMENT | {"VLLM_CACHE_ROOT": installation.cache_dir}
         self.env.pop("PYTHONDONTWRITEBYTECODE", None)  # Compiling vLLM's modules is most of its start time.
         paths = [*installation.paths, installation.plugin_path if with_plugin else None, self.env.get("PYTHONPATH")]
@@ -89,7 +91,8 @@ class Launcher:
 
     def _forked(self, command: list[str], env: dict[str, str]) -> list[str]:
         """Wraps a command so that it runs in a fork. All forks share the first command's PYTHONHASHSEED."""
-        script, socket = ["python3", os.path.join(INSIDE, "vllm_forks.py")], os.path.join(self.run_dir, "forks.sock")
+        script = ["python3", os.path.join(INSIDE, "vllm_forks.py")]
+        socket = os.path.join(self.run_dir, "forks.sock")
         if not self._fork_server:
             log = os.path.join(self.run_dir, "forks.log")
             self._fork_server = Process("the fork server", [*script, "serve", socket], log, env, self.run_dir, answers=True)

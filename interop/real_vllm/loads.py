@@ -15,8 +15,10 @@ LONG_CHUNKS = 4  # in a prompt that has to wait. A shorter one would need a bloc
 
 class LoadTest:
     def __init__(self, fixture: InProcessFixture, outputs: OutputChecker) -> None:
-        self._fixture, self._outputs = fixture, outputs
-        self._engine, self._probes = fixture.b, fixture.probes[fixture.b]
+        self._fixture = fixture
+        self._outputs = outputs
+        self._engine = fixture.b
+        self._probes = fixture.probes[fixture.b]
 
     def show_that_repairs_are_needed(self) -> None:
         """This damages the engine's cache."""
@@ -41,7 +43,8 @@ class LoadTest:
 
     def preemption_with_cached_output(self) -> None:
         """A chat's next turn has cached a chunk that ends in a prompt's output, and that prompt is then regenerated."""
-        engine, output_tokens = self._engine, BLOCK_TOKENS + 12
+        engine = self._engine
+        output_tokens = BLOCK_TOKENS + 12
         prompt = self._outputs.cold(engine, "preempted", self._outputs.random_tokens(HIT - 2), output_tokens)
         output = [int(max(step, key=step.__getitem__).removeprefix("token_id:")) for step in prompt.cold_output]
         # It leaves exactly the blocks for the prompt and the start of its output, and later takes the last two of them.

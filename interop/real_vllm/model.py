@@ -6,7 +6,8 @@ NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LAYERS = 30
 TRUNCATED_LAYERS = 2  # This model writes nonsense, but its log probabilities depend on the whole KV cache.
 VOCABULARY = range(1000, 49000)  # ordinary tokens
-KV_HEADS, HEAD_SIZE = 3, 64
+KV_HEADS = 3
+HEAD_SIZE = 64
 
 BLOCK_TOKENS = 32  # vLLM's CPU backend rejects the documented 16.
 CHUNK_TOKENS = 256  # LMCache's default

@@ -19,7 +19,14 @@ from real_vllm.outputs import HIT, PROMPT_CHUNKS, SUFFIX, TOLERANCE, Engine, Out
 from real_vllm.verify import MOVED, PASSED, WRONG_PART
 from real_vllm.verify_fixture import REQUEST_TIMEOUT, RUN_SECONDS, Verification
 
-DENSE, WINDOWED, EXPERTS, MLA, HYBRID = FAMILIES = "SmolLM2", "Gemma 3", "Mixtral", "DeepSeek V3", "Qwen3.5"  # as the table names them
+# The families of models, by their names in the table.
+DENSE = "SmolLM2"
+WINDOWED = "Gemma 3"
+EXPERTS = "Mixtral"
+MLA = "DeepSeek V3"
+HYBRID = "Qwen3.5"
+FAMILIES = DENSE, WINDOWED, EXPERTS, MLA, HYBRID
+
 CACHE_CHUNKS = 72  # enough for the prompts of kvctrld verify
 BFLOAT16_TOLERANCE = 0.2  # the limit of kvctrld verify; a logit between 16 and 32 is rounded to a multiple of 0.125
 HYBRID_WARNING = "Make sure that its MP server runs with --separate-object-groups"
@@ -27,13 +34,14 @@ HYBRID_WARNING = "Make sure that its MP server runs with --separate-object-group
 
 class ModelsTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._launcher, self._outputs = launcher, OutputChecker(seed)
+        self._launcher = launcher
+        self._outputs = OutputChecker(seed)
         self._dense = Model(launcher.installation.truncated_model, dtype="bfloat16")
         self._fixture = InProcessFixture(launcher, self._dense, yaml=self._yaml(DENSE, self._dense))
 
     def run(self) -> None:
-        for scenario in (self.dense, self.sliding_window, self.experts, self.expert_ranks, self.mla_on_each_rank, self.mla_on_first_rank,
-                         self.mla_with_stages, self.hybrid_in_process, self.hybrid):
+        for scenario in (self.dense, self.sliding_window, self.experts, self.expert_ranks, self.mla_on_each_rank,
+                         self.mla_on_first_rank, self.mla_with_stages, self.hybrid_in_process, self.hybrid):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         print(f"  {self._outputs.summary()}", flush=True)
@@ -49,7 +57,8 @@ class ModelsTest:
 
     def expert_ranks(self) -> None:
         """Each data-parallel rank hits, but the table says that they cannot exchange prompts."""
-        server = self._start("vllm-expert-ranks", EXPERTS, dataclasses.replace(self._model("mixtral", values_per_token=128), replicas=2))
+        model = dataclasses.replace(self._model("mixtral", values_per_token=128), replicas=2)
+        server = self._start("vllm-expert-ranks", EXPERTS, model)
         source, destination = (Engine(f"{server.name}-dp{rank}", server.url, rank) for rank in range(2))
         prompt = self._outputs.store(source, "refused")
         self._fixture.check_refused_move(prompt, source, destination, "divide the weights differently")
@@ -64,7 +73,8 @@ class ModelsTest:
         self._check_pair(source, destination)
 
         # With P2P, the second rank of an unrepaired engine could not even start.
-        unrepaired = self._start("vllm-mla-unrepaired", MLA, self._deepseek(), yaml="enable_p2p: false\n", without="include_all_ranks")
+        unrepaired = self._start("vllm-mla-unrepaired", MLA, self._deepseek(),
+                                 yaml="enable_p2p: false\n", without="include_all_ranks")
 
         def evictions() -> None:
             self._check_eviction(unrepaired, cached=0)
@@ -82,7 +92,8 @@ class ModelsTest:
         """Each stage loads its own layers from a remote store."""
         store = Path(self._launcher.run_dir, "remote-store")
         store.mkdir()
-        engine = self._start("vllm-mla-stages", MLA, self._deepseek(), "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2",
+        engine = self._start("vllm-mla-stages", MLA, self._deepseek(),
+                             "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2",
                              yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n")
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "remote"))
         eventually("chunks in the remote store", lambda: len(list(store.glob("*.data"))), 2 * PROMPT_CHUNKS)
@@ -92,15 +103,19 @@ class ModelsTest:
         self._fixture.stop_engine(engine)
 
     def hybrid_in_process(self) -> None:
-        self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs", model=self._model("qwen", values_per_token=128),
-                                          variables={"TEST_FAMILY": "qwen"})
+        """An in-process engine cannot serve a hybrid model, and refuses to start."""
+        model = self._model("qwen", values_per_token=128)
+        self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs",
+                                          model=model, variables={"TEST_FAMILY": "qwen"})
 
     def hybrid(self) -> None:
-        """Only the first engine's MP server has the table's flag."""
-        self._fixture.kill_replicas()  # That cluster would only slow the new one.
+        """A hybrid model works only if its MP server has the table's flag. The first server has it, the second not."""
+        self._fixture.kill_replicas()  # The cluster of the in-process engines would only slow the new one.
         self._fixture.cluster.process.terminate()
         self._launcher.env["TEST_FAMILY"] = "qwen"
-        fixture = MPFixture(self._launcher, self._model("qwen", values_per_token=128), server_flags={NODES[0]: models_table.row_of(HYBRID).settings})
+        model = self._model("qwen", values_per_token=128)
+        server_flags = {NODES[0]: models_table.row_of(HYBRID).settings}
+        fixture = MPFixture(self._launcher, model, server_flags=server_flags)
         fixture.start(CACHE_CHUNKS)
         with_flag, without_flag = (Engine(node.server_id, node.engine_url) for node in NODES)
         expect("whether the engine has logged its warning", HYBRID_WARNING in fixture.engine_log(NODES[0]), True)
@@ -108,7 +123,8 @@ class ModelsTest:
         def hits_without_flag() -> None:
             self._check_hits(without_flag, lambda _: fixture.wait_index_current(), has_states=True)
 
-        # Once the other server has stored the states as parts of their own, lookups find this one's chunks incomplete.
+        # The server without the flag goes first. Once the other one has stored recurrent states under keys of their
+        # own, lookups consider chunks without such keys incomplete.
         must_fail(hits_without_flag, "without the table's flag", "wrong output for the branching prompt")
         _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
         self._check_hits(with_flag, lambda _: fixture.wait_index_current(), has_states=True)
@@ -130,15 +146,24 @@ class ModelsTest:
         for engine in source, destination:
             fixture.stop_engine(engine)
 
-    def _check_hits(self, engine: Engine, wait_stored: Callable[[Prompt], None], tolerance: float = TOLERANCE, has_states: bool = False) -> None:
-        """Sends a prompt again, its next turn, and one with only its first chunk. A recurrent layer has no state after that chunk."""
+    def _check_hits(self, engine: Engine, wait_stored: Callable[[Prompt], None], tolerance: float = TOLERANCE,
+                    has_states: bool = False) -> None:
+        """Stores a prompt of two chunks, and then sends it again, with a third chunk, and with only its first chunk.
+
+        The last of these misses if the model has recurrent states, because no state was saved after the first chunk.
+        """
         def cold(name: str, tokens: list[int]) -> Prompt:
             return dataclasses.replace(self._outputs.cold(engine, name, tokens + SUFFIX), tolerance=tolerance)
 
-        first, second, other = (self._outputs.random_tokens(CHUNK_TOKENS) for _ in range(3))
-        whole, longer = cold("whole", first + second), cold("longer", first + second + other)
-        branching, unrelated = cold("branching", first), cold("unrelated", other)
-        expect("whether a wrong chunk would exceed the tolerance", difference(unrelated.cold_output, branching.cold_output) > tolerance, True)
+        first = self._outputs.random_tokens(CHUNK_TOKENS)
+        second = self._outputs.random_tokens(CHUNK_TOKENS)
+        other = self._outputs.random_tokens(CHUNK_TOKENS)
+        whole = cold("whole", first + second)
+        longer = cold("longer", first + second + other)
+        branching = cold("branching", first)
+        unrelated = cold("unrelated", other)
+        change = difference(unrelated.cold_output, branching.cold_output)
+        expect("whether a wrong chunk would exceed the tolerance", change > tolerance, True)
         self._outputs.check(engine, whole, cached=0)
         wait_stored(whole)
         self._check_load(engine, whole, HIT)
@@ -146,8 +171,12 @@ class ModelsTest:
         self._check_load(engine, branching, 0 if has_states else CHUNK_TOKENS)
 
     def _check_eviction(self, engine: Engine, cached: int, tolerance: float = TOLERANCE) -> None:
-        """Other prompts replace the cache's contents, except for a popular one. The evicted one then has this many cached tokens."""
-        popular, evicted = (dataclasses.replace(self._outputs.store(engine, name), tolerance=tolerance) for name in ("popular", "evicted"))
+        """Fills the cache with other prompts, and checks that a prompt survives if it is used in between.
+
+        An unused prompt is evicted from memory, and its next request must have the given number of cached tokens.
+        """
+        popular = dataclasses.replace(self._outputs.store(engine, "popular"), tolerance=tolerance)
+        evicted = dataclasses.replace(self._outputs.store(engine, "evicted"), tolerance=tolerance)
         for _ in range(3):
             self._outputs.turn_over(engine, CACHE_CHUNKS // 3)
             self._outputs.check(engine, popular)
@@ -160,15 +189,18 @@ class ModelsTest:
 
     def _pinned_ranks(self, engine: Engine) -> int:
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "pinned"))
-        event = self._fixture.kvctrld("events", self._fixture.command(prompt, "pin", engine.name)["event_id"])
+        response = self._fixture.command(prompt, "pin", engine.name)
+        event = self._fixture.kvctrld("events", response["event_id"])
         return len(event["workers"])
 
     def _start_pair(self, name: str, family: str | None, model: Model) -> tuple[Engine, Engine]:
         return self._start(f"vllm-{name}-1", family, model), self._start(f"vllm-{name}-2", family, model)
 
-    def _start(self, name: str, family: str | None, model: Model, *flags: str, yaml: str = "", without: str | None = None) -> Engine:
-        return self._fixture.add_engine(name, *flags, model=model, yaml=self._yaml(family, model) + yaml, without=without,
-                                        variables={"TEST_FAMILY": os.path.basename(model.path)})
+    def _start(self, name: str, family: str | None, model: Model, *flags: str, yaml: str = "",
+               without: str | None = None) -> Engine:
+        yaml = self._yaml(family, model) + yaml
+        variables = {"TEST_FAMILY": os.path.basename(model.path)}
+        return self._fixture.add_engine(name, *flags, model=model, yaml=yaml, without=without, variables=variables)
 
     @staticmethod
     def _yaml(family: str | None, model: Model) -> str:

@@ -14,7 +14,8 @@ from real_vllm.outputs import CONCURRENCY, SUFFIX, CheckFailed, Engine, OutputCh
 
 L1_CHUNKS = 32
 A, B = (Engine(node.server_id, node.engine_url) for node in NODES)  # Each engine goes by the name of its MP server.
-L1, L2 = "l1", "l2"
+L1 = "l1"
+L2 = "l2"
 CRASH = "assert req_id in self.requests"  # from vLLM's scheduler
 
 
@@ -22,7 +23,9 @@ class MPTest:
     """Each scenario returns its prompt, whose output must then survive a turnover of both L1 caches."""
 
     def __init__(self, fixture: MPFixture, seed: int) -> None:
-        self._fixture, self._outputs, self._seed = fixture, OutputChecker(seed), seed
+        self._fixture = fixture
+        self._outputs = OutputChecker(seed)
+        self._seed = seed
 
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS, p2p=True)
@@ -110,7 +113,8 @@ class MPTest:
 
     def abort_during_load(self) -> Prompt:
         """A client gives up while its prompt is being loaded. The MP server can write to its blocks until that load ends."""
-        prompt, probes = self._store(A, "abandoned"), self._fixture.probes[NODES[0]]
+        prompt = self._store(A, "abandoned")
+        probes = self._fixture.probes[NODES[0]]
         self._outputs.overwrite_blocks(A)
         before = probes.held_loads()
         with probes.enabled("hold"):

@@ -17,9 +17,13 @@ from real_vllm.outputs import CheckFailed
 from real_vllm.probes import MPProbes, Switches
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
-CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
-ROUTER_HISTORY, SESSION_AFFINITY = "cache_aware", "consistent_hash"  # its policies that follow the cache without kvctrl
-HISTORY_REPLICAS, HISTORY_RESTARTED = "cache_aware, 3 replicas", "cache_aware, restarted"
+# The policies of vllm-router. The last two follow the cache without kvctrl.
+CACHE_AWARE = "kv_aware"
+ROUND_ROBIN = "round_robin"
+ROUTER_HISTORY = "cache_aware"
+SESSION_AFFINITY = "consistent_hash"
+HISTORY_REPLICAS = "cache_aware, 3 replicas"
+HISTORY_RESTARTED = "cache_aware, restarted"
 # The ports of the router replicas of each setup. A setup's name begins with its policy.
 ROUTER_PORTS = {CACHE_AWARE: [30000], ROUND_ROBIN: [30010], ROUTER_HISTORY: [30020], SESSION_AFFINITY: [30030],
                 HISTORY_RESTARTED: [30040], HISTORY_REPLICAS: [30050, 30060, 30070]}
@@ -76,7 +80,10 @@ class MPFixture:
 
     def __init__(self, launcher: Launcher, model: Model, engine_flags: Sequence[str] = (),
                  server_flags: Mapping[Node, Sequence[str]] | None = None) -> None:
-        self._launcher, self._recipe, self._run_dir, self._engine_flags = launcher, Recipe(model), launcher.run_dir, engine_flags
+        self._launcher = launcher
+        self._recipe = Recipe(model)
+        self._run_dir = launcher.run_dir
+        self._engine_flags = engine_flags
         self._server_flags = server_flags or {}
         self._servers: dict[Node, Process] = {}
         self._engines: dict[Node, Process] = {}
@@ -124,7 +131,8 @@ class MPFixture:
         for replica, port in enumerate(ROUTER_PORTS[setup]):
             if port in self._routers:
                 self._routers[port].kill()
-            command = self._recipe.router(setup.split(",")[0], port)
+            policy = setup.split(",")[0]
+            command = self._recipe.router(policy, port)
             self._routers[port] = self._launcher.start(f"router-{port}", command)
             wait_healthy(self._routers[port], f"{router_url(setup, replica)}/health")
 
@@ -137,7 +145,11 @@ class MPFixture:
         self.kill_servers(nodes)
         self.p2p = p2p
         self.start_servers(nodes, l1_chunks)
-        wait_until("the engines reconnect", lambda: all(self.engine_log(node).count(RECONNECTED) >= reconnections[node] for node in nodes), 180)
+
+        def have_reconnected() -> bool:
+            return all(self.engine_log(node).count(RECONNECTED) >= reconnections[node] for node in nodes)
+
+        wait_until("the engines reconnect", have_reconnected, seconds=180)
 
     def kill_servers(self, nodes: Sequence[Node]) -> None:
         for node in nodes:
@@ -174,7 +186,8 @@ class MPFixture:
     def _index_is_current(self, node: Node) -> bool:
         status = call(f"{node.server_url}/status")
         storage = status["storage_manager"]
-        l1, stores = storage["l1_manager"], storage["store_controller"]
+        l1 = storage["l1_manager"]
+        stores = storage["store_controller"]
         if status["active_sessions"] or l1["write_locked_count"] or stores["pending_keys_count"] or stores["in_flight_task_count"]:
             return False
         if l1["memory_usage_ratio"] >= storage["l1_eviction_controller"]["trigger_watermark"]:

@@ -58,7 +58,8 @@ class Recipe:
     """The documented commands and files, with loopback addresses and sizes that suit a small model."""
 
     def __init__(self, model: Model, page_path: str = PAGE) -> None:
-        self._model, self._page = model, Page(page_path)
+        self._model = model
+        self._page = Page(page_path)
 
     def pod_map(self, replica_host: str) -> str:
         return self._page.block("# map.yml", {
@@ -114,7 +115,8 @@ class Recipe:
             "--kv-event-block-size 16": f"--kv-event-block-size {BLOCK_TOKENS}",
         })
         if policy != "kv_aware":
-            previous_words, flags = ["", *command], ("--kv-", "--router-temperature")
+            previous_words = ["", *command]
+            flags = ("--kv-", "--router-temperature")
             command = [word for previous, word in zip(previous_words, command)
                        if not word.startswith(flags) and not previous.startswith(flags)]
         return [*command, "--prometheus-port", str(port + 1)]

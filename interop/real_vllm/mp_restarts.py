@@ -24,7 +24,8 @@ DROPPED = "Reaped"  # from the server's log
 
 class MPRestartsTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._outputs, self._two_rank_model = OutputChecker(seed), Model(launcher.installation.two_rank_model, ranks=2)
+        self._outputs = OutputChecker(seed)
+        self._two_rank_model = Model(launcher.installation.two_rank_model, ranks=2)
         self._server_flags: dict[Node, Sequence[str]] = {ONE_RANK: DROP_SOON}
         self._fixture = MPFixture(launcher, Model(launcher.installation.truncated_model), server_flags=self._server_flags)
 

@@ -33,7 +33,8 @@ STORE_NOTHING = {"kv_transfer_params": {"lmcache.max_offload_tokens": 0}}
 
 class MPSharingTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._files, self._outputs = Variants(launcher.installation.variants), OutputChecker(seed)
+        self._files = Variants(launcher.installation.variants)
+        self._outputs = OutputChecker(seed)
         self._fixture = MPFixture(launcher, Model(self._files.windowed_model), self._files.engine_flags())
         self._full_attention = Model(launcher.installation.truncated_model)
         self._lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
@@ -52,17 +53,23 @@ class MPSharingTest:
                 must_fail(scenario, f"without the repair {repair}", "wrong output")
 
     def variants(self) -> None:
-        files, tokens = self._files, self._outputs.random_tokens(HIT) + SUFFIX
+        files = self._files
+        tokens = self._outputs.random_tokens(HIT) + SUFFIX
         sql = files.adapter("sql")
-        variants = [PLAIN, sql, files.adapter("chat"), tenant("alice"), tenant("alice", sql), files.chat(1), files.chat(2), files.embedded(1)]
-        cold = {variant: tenant(f"cold-{tokens[0]}-{i}", variant).send(A, tokens)[1] for i, variant in enumerate(variants)}
+        variants = [PLAIN, sql, files.adapter("chat"), tenant("alice"), tenant("alice", sql),
+                    files.chat(1), files.chat(2), files.embedded(1)]
+        cold = {}
+        for i, variant in enumerate(variants):
+            isolated = tenant(f"cold-{tokens[0]}-{i}", variant)  # A new tenant cannot hit.
+            _, cold[variant] = isolated.send(A, tokens)
         results = []
         for is_repeated in False, True:
             for variant in variants:
                 cached, output = variant.send(A, tokens)
                 if difference(output, cold[variant]) > TOLERANCE:
                     raise CheckFailed(f"wrong output for {variant.name}, with {cached} cached tokens")
-                results.append((variant.name, cached, HIT if is_repeated and variant.is_cached else 0))
+                want = HIT if is_repeated and variant.is_cached else 0
+                results.append((variant.name, cached, want))
                 self._fixture.wait_index_current()
         for name, cached, want in results:
             expect(f"cached tokens of {name}", cached, want)
@@ -71,7 +78,8 @@ class MPSharingTest:
         """The server loses a prompt, while vLLM still has its end. Another prompt then restores its beginning."""
         prompt = self._outputs.store(A, "windowed", chunks=4)
         self._fixture.wait_index_current()
-        wait_until("the prompt is deleted", lambda: self._fixture.kvctrld("delete", A.name, "--tenant", "_default", prompt.flag).returncode == 0)
+        delete = "delete", A.name, "--tenant", "_default", prompt.flag
+        wait_until("the prompt is deleted", lambda: self._fixture.kvctrld(*delete).returncode == 0)
         self._outputs.check_while_busy(A, prompt, shares_blocks=True)
         shorter = self._outputs.cold(A, "shorter", prompt.tokens[:HIT + HIT // 2] + SUFFIX)
         for _ in range(2):
@@ -88,8 +96,9 @@ class MPSharingTest:
             must_fail(self.slow_store, "without the wait for stores", "wrong output")
 
     def slow_store(self) -> None:
-        """Before the server has read a prompt's blocks, another request needs those behind the window."""
-        outputs, probes = self._outputs, self._fixture.probes[NODES[0]]
+        """vLLM must not reuse the blocks that have left the sliding window until the server has copied them."""
+        outputs = self._outputs
+        probes = self._fixture.probes[NODES[0]]
         tokens = outputs.random_tokens(2 * HIT)
         beginning = outputs.cold(A, "shorter", tokens[:HIT] + SUFFIX)
         self._fixture.wait_index_current()
@@ -99,7 +108,8 @@ class MPSharingTest:
             with self._fixture.server_switches.enabled("hold-copies"):
                 request(A, tokens + SUFFIX)
                 expect("whether a step that reuses no block has waited", probes.has("awaiting-store"), False)
-                other = pool.submit(request, A, outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS), **STORE_NOTHING)
+                longest_prompt = outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)
+                other = pool.submit(request, A, longest_prompt, **STORE_NOTHING)
                 wait_until("the other request waits or ends", lambda: probes.has("awaiting-store") or other.done(), 300)
             other.result()
         reset_prefix_cache(A)  # It succeeds once the stores have ended.
@@ -110,8 +120,13 @@ class MPSharingTest:
         odd_requests.send_all(self._outputs, A)
 
     def split_blocks(self) -> None:
-        """The engine's blocks are twice as large as those of its attention backend. With a sliding window, vLLM would use the smaller size."""
-        fixture, node, size = self._fixture, NODES[1], 2 * BLOCK_TOKENS
+        """An engine refuses to start if its blocks are twice as large as those of its attention backend.
+
+        The model has full attention, because with a sliding window vLLM would simply use the smaller size.
+        """
+        fixture = self._fixture
+        node = NODES[1]
+        size = 2 * BLOCK_TOKENS
 
         def start() -> None:
             flags = "--block-size", str(size), "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // size)

@@ -18,7 +18,8 @@ OPENS_PORT = "takes its lookups at tcp://"
 
 class NodesTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._installation, self._outputs = launcher.installation, OutputChecker(seed)
+        self._installation = launcher.installation
+        self._outputs = OutputChecker(seed)
         self._dense = Model(self._installation.two_rank_model, ranks=2)
         self._fixture = InProcessFixture(launcher, self._dense, has_engines=False)
 

@@ -36,8 +36,9 @@ from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
 # Each step can run alone. The last one ends the reads of engine b.
-STEPS = ("example", "reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd", "other_weights", "other_model",
-         "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla", "data_parallel", "new_weights")
+STEPS = ("example", "reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
+         "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
+         "data_parallel", "new_weights")
 COMPUTE_SECONDS = 12  # what a request may take on a busy machine, apart from its wait for a read
 
 
@@ -53,7 +54,8 @@ class PeersTest:
         return PeersFixture(self._launcher, self._outputs)
 
     def run(self, steps: Collection[str]) -> None:
-        for step in (step for step in STEPS if step in steps):
+        selected = [step for step in STEPS if step in steps]
+        for step in selected:
             print(f"  {step}", flush=True)
             getattr(self, step)()
             if step != "example":
@@ -64,20 +66,23 @@ class PeersTest:
         print(f"  {self._outputs.summary()}", flush=True)
 
     def example(self) -> None:
-        """Has its own engines and prompts, so that the next step gets the same prompts as when it runs alone."""
+        """Runs LMCache's example. It has its own OutputChecker, so it does not change the prompts of later steps."""
         peers_example.check(self._launcher, OutputChecker(self._seed))
 
     def reads(self) -> None:
         """Conversations alternate between the engines, and each turn reads only what its engine lacks."""
-        fixture, outputs = self._fixture, self._outputs
+        fixture = self._fixture
+        outputs = self._outputs
         a, b = fixture.a, fixture.b
         outputs.check_sensitivity(a)
         first = fixture.held_by(a)
-        before = metric(b, "read_bytes_total"), metric(b, "read_seconds_count")
+        bytes_before = metric(b, "read_bytes_total")
+        reads_before = metric(b, "read_seconds_count")
         with fixture.counting(b, "hit"):
             fixture.check_read(b, first)
-        expect("bytes and durations in the metrics", (metric(b, "read_bytes_total"), metric(b, "read_seconds_count")),
-               (before[0] + fixture.model.gib(PROMPT_CHUNKS) * 2**30, before[1] + 1))
+        got = metric(b, "read_bytes_total"), metric(b, "read_seconds_count")
+        prompt_bytes = fixture.model.gib(PROMPT_CHUNKS) * 2**30
+        expect("bytes and durations in the metrics", got, (bytes_before + prompt_bytes, reads_before + 1))
         fixture.wait_holders(first, a, b)
 
         second = self._continuation(b, first)
@@ -99,17 +104,20 @@ class PeersTest:
     def scopes(self) -> None:
         """A tenant reads only its own chunks, and a request with an adapter reads none."""
         fixture = self._fixture
-        tokens, sql = self._outputs.random_tokens(HIT) + SUFFIX, fixture.files.adapter("sql")
+        tokens = self._outputs.random_tokens(HIT) + SUFFIX
+        sql = fixture.files.adapter("sql")
         cold = {}
         for variant in sql, tenant("alice"):
             _, cold[variant] = variant.send(fixture.a, tokens)
-            flags = Prompt("scoped", tokens, []).flag, *variant.flags
-            eventually(f"the holders for {variant.name}", functools.partial(fixture.lookup, *flags), {fixture.a.name: [CPU, HIT]})
-        plain = cold[tenant("alice")]
+            tokens_flag = Prompt("scoped", tokens, []).flag
+            lookup = functools.partial(fixture.lookup, tokens_flag, *variant.flags)
+            eventually(f"the holders for {variant.name}", lookup, {fixture.a.name: [CPU, HIT]})
+        plain = cold[tenant("alice")]  # A tenant does not change the output, unlike an adapter.
         for variant, want in (sql, 0), (PLAIN, 0), (tenant("bob"), 0), (tenant("alice"), HIT):
             cached, output = variant.send(fixture.b, tokens, store=False)
             expect(f"cached tokens for {variant.name}", cached, want)
-            expect(f"whether the output for {variant.name} is right", difference(output, cold.get(variant, plain)) <= TOLERANCE, True)
+            change = difference(output, cold.get(variant, plain))
+            expect(f"whether the output for {variant.name} is right", change <= TOLERANCE, True)
 
     def aborted_read(self) -> None:
         """The read ends without its request, and the lent pages survive a turnover of the holder's cache."""
@@ -118,7 +126,8 @@ class PeersTest:
         with fixture.holding_transfer(fixture.b):
             self._abort_during_transfer(prompt)
             self._outputs.turn_over(fixture.a, CPU_CACHE_CHUNKS)
-        self._wait_end_of_read(prompt, "its loan expired")  # On a busy machine, the turnover can outlast it.
+        # The read normally succeeds, but on a busy machine the turnover can take longer than the loan lasts.
+        self._wait_end_of_read(prompt, "its loan expired")
         fixture.probe(fixture.b, prompt)
         fixture.wait_until_reads(fixture.b, fixture.a)
 
@@ -142,10 +151,12 @@ class PeersTest:
         fixture.wait_until_reads(b, a)
 
     def frozen_peer(self) -> None:
+        """The holder is frozen during a read. That request times out and misses, but does not delay any other."""
         fixture = self._fixture
         a, b = fixture.a, fixture.b
         own = fixture.held_by(b, "own")
-        first, second = fixture.held_by(a), fixture.held_by(a)
+        first = fixture.held_by(a)
+        second = fixture.held_by(a)
         start = time.monotonic()
         with fixture.counting(b, "timeout"), fixture.during_read(b, first) as waiting:
             fixture.send_signal(a, signal.SIGSTOP)
@@ -165,7 +176,8 @@ class PeersTest:
         """Kills the leader, and then all replicas, while requests look for peers."""
         fixture = self._fixture
         a, b = fixture.a, fixture.b
-        shared, unknown = fixture.held_by(a), self._outputs.cold(b, "unknown", self._outputs.random_tokens(HIT) + SUFFIX)
+        shared = fixture.held_by(a)
+        unknown = self._outputs.cold(b, "unknown", self._outputs.random_tokens(HIT) + SUFFIX)
         with traffic.requests(self._outputs, [(b, shared), (b, unknown)], store=False):
             fixture.fail_over()
         fixture.wait_until_reads(b, a)
@@ -223,8 +235,10 @@ class PeersTest:
     def upgraded_and_killed_peer(self) -> None:
         """A peer with the previous release's plugin restarts with the current one at the same address, and dies during a read."""
         fixture = self._fixture
-        b, ports = fixture.b, f"p2p_init_ports: [{fixture.ports.take()}]\np2p_lookup_ports: [{fixture.ports.take()}]\n"
-        path = os.pathsep.join([install.released_plugin_path(self._launcher.installation), self._launcher.env["PYTHONPATH"]])
+        b = fixture.b
+        ports = f"p2p_init_ports: [{fixture.ports.take()}]\np2p_lookup_ports: [{fixture.ports.take()}]\n"
+        released_plugin = install.released_plugin_path(self._launcher.installation)
+        path = os.pathsep.join([released_plugin, self._launcher.env["PYTHONPATH"]])
         plugins = "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", "")
         old = fixture.add_engine("vllm-old", yaml=ports, variables={"PYTHONPATH": path, "VLLM_PLUGINS": plugins})
         self._check_passed_over(old, "older than 0.15.0")
@@ -234,18 +248,24 @@ class PeersTest:
         new = fixture.add_engine("vllm-upgraded", yaml=ports)
         with fixture.counting(b, "failed", 0):
             fixture.wait_until_reads(b, new)
-        prompt, start = fixture.held_by(new, "orphaned"), time.monotonic()
+        prompt = fixture.held_by(new, "orphaned")
+        start = time.monotonic()
         with fixture.during_read(b, prompt) as waiting:
             fixture.kill_engine(new)
         expect("cached tokens of the request whose peer died", waiting.result(), 0)
         _check_duration("the request whose peer died", start, TIMEOUT_SECONDS + COMPUTE_SECONDS)
         fixture.check_read(b, fixture.held_by(fixture.a))
-        wait_until(f"{b.name} has its full size again", lambda: fixture.fill(self._outputs, b)[1] == CPU_CACHE_CHUNKS,
-                   RECOVERY_SECONDS, interval=30)
+
+        def has_full_capacity() -> bool:
+            _, kept_chunks = fixture.fill(self._outputs, b)
+            return kept_chunks == CPU_CACHE_CHUNKS
+
+        wait_until(f"{b.name} has its full size again", has_full_capacity, RECOVERY_SECONDS, interval=30)
 
     def two_ranks(self) -> None:
         """Each rank has a process of its own. An engine with other parallelism misses, in both directions."""
-        fixture, path = self._fixture, self._launcher.installation.two_rank_model
+        fixture = self._fixture
+        path = self._launcher.installation.two_rank_model
         engines = fixture.add_pair("vllm-ranks", Model(path, ranks=2))
         self._check_both_directions(engines, ranks=2)
         single = fixture.add_engine("vllm-single", model=Model(path, values_per_token=256), yaml=reads_yaml())
@@ -256,8 +276,11 @@ class PeersTest:
             fixture.stop_engine(engine)
 
     def mla(self) -> None:
-        model = Model(os.path.join(self._launcher.installation.families, "deepseek"), values_per_token=576, ranks=2, block_tokens=16)
-        for name, yaml, ranks in ("vllm-mla", "extra_config: {save_only_first_rank: false}\n", 2), ("vllm-mla-first", "", 1):
+        """Reads work whether every rank of an MLA model stores chunks, or only the first one."""
+        path = os.path.join(self._launcher.installation.families, "deepseek")
+        model = Model(path, values_per_token=576, ranks=2, block_tokens=16)
+        cases = [("vllm-mla", "extra_config: {save_only_first_rank: false}\n", 2), ("vllm-mla-first", "", 1)]
+        for name, yaml, ranks in cases:
             engines = self._fixture.add_pair(name, model, yaml, {"TEST_FAMILY": "deepseek"})
             self._check_both_directions(engines, ranks)
             for engine in engines:
@@ -272,7 +295,8 @@ class PeersTest:
 
     def new_weights(self) -> None:
         """An engine gets new weights during a read. It discards those chunks, and then neither reads nor lends."""
-        fixture, outputs = self._fixture, self._outputs
+        fixture = self._fixture
+        outputs = self._outputs
         a, b = fixture.a, fixture.b
         old = fixture.held_by(a, "old")
         with fixture.holding_transfer(b):
@@ -294,26 +318,32 @@ class PeersTest:
         call(f"{engine.url}/resume", {})
 
     def _check_both_directions(self, engines: list[Engine], ranks: int) -> None:
-        for reader, holder in engines, engines[::-1]:
+        first, second = engines
+        for reader, holder in (first, second), (second, first):
             prompt = self._fixture.held_by(holder)
             self._fixture.wait_in_memory(holder, prompt, prompt.hit)  # on all ranks
             with self._fixture.counting(reader, "hit", ranks):
                 self._fixture.check_read(reader, prompt)
 
-    def _check_passed_over(self, unlike: Engine, reason: str) -> None:
-        """The unlike engine has the longer prefix, so kvctrl names it first. Engine b must then read the shorter one from a."""
+    def _check_passed_over(self, incompatible: Engine, reason: str) -> None:
+        """Checks that engine b does not read from an incompatible engine, and logs the reason.
+
+        That engine has the longer prefix, so kvctrl lists it first. Engine b must read the shorter one from a instead.
+        """
         fixture = self._fixture
         short = fixture.held_by(fixture.a)
         longer = self._continuation(fixture.a, short)
-        expect(f"cached tokens on {unlike.name}", request(unlike, longer.tokens)[0], 0)
-        fixture.wait_in_memory(unlike, longer, longer.hit)
+        cached_tokens, _ = request(incompatible, longer.tokens)
+        expect(f"cached tokens on {incompatible.name}", cached_tokens, 0)
+        fixture.wait_in_memory(incompatible, longer, longer.hit)
         with fixture.counting(fixture.b, "refused"):
             fixture.check_read(fixture.b, longer, cached=short.hit)
         fixture.wait_log(fixture.b.name, reason)
 
     def _continuation(self, engine: Engine, prompt: Prompt) -> Prompt:
         """Returns a prompt with one more chunk, which is not cached yet."""
-        return self._outputs.cold(engine, "longer", prompt.tokens[:prompt.hit] + self._outputs.random_tokens(CHUNK_TOKENS) + SUFFIX)
+        tokens = prompt.tokens[:prompt.hit] + self._outputs.random_tokens(CHUNK_TOKENS) + SUFFIX
+        return self._outputs.cold(engine, "longer", tokens)
 
     def _abort_during_transfer(self, prompt: Prompt) -> None:
         b = self._fixture.b
@@ -323,8 +353,15 @@ class PeersTest:
         traffic.wait_waiting(b, 0)
 
     def _wait_end_of_read(self, prompt: Prompt, failure: str) -> None:
-        fixture, b = self._fixture, self._fixture.b
-        wait_until("the read ends", lambda: failure in fixture.log(b.name)[self._log_offset:] or fixture.tokens_in_memory(b, prompt))
+        """Waits until engine b has either logged the failure or cached the prompt."""
+        fixture = self._fixture
+        b = self._fixture.b
+
+        def has_ended() -> bool:
+            new_log = fixture.log(b.name)[self._log_offset:]
+            return failure in new_log or fixture.tokens_in_memory(b, prompt) != 0
+
+        wait_until("the read ends", has_ended)
 
 
 def _check_duration(what: str, start: float, limit: float) -> None:

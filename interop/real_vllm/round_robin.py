@@ -22,12 +22,18 @@ from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import BLOCK_TOKENS, CHUNK_TOKENS, VOCABULARY, Model
 from real_vllm.outputs import CheckFailed, expect
 
-ENGINES, CONVERSATIONS, TURNS = 3, 12, 5
-FIRST_TURN_TOKENS, FOLLOW_UP_TOKENS = (1500, 2500), (100, 300)  # A follow-up adds the last reply and a new message.
+ENGINES = 3
+CONVERSATIONS = 12
+TURNS = 5
+FIRST_TURN_TOKENS = (1500, 2500)  # the least and the most
+FOLLOW_UP_TOKENS = (100, 300)  # what a follow-up adds: the last reply and a new message
 MAX_MODEL_TOKENS = 4096
-MISS_ROUNDS, MISS_TOKENS = 100, 2 * CHUNK_TOKENS + 6
+MISS_ROUNDS = 100
+MISS_TOKENS = 2 * CHUNK_TOKENS + 6
 MAX_GAP_POINTS = 5  # between the hit rates of session affinity and of reads, if each cache can hold all conversations
-AFFINITY, READS, NO_READS = "session affinity", "round robin with reads", "round robin without reads"
+AFFINITY = "session affinity"
+READS = "round robin with reads"
+NO_READS = "round robin without reads"
 
 
 @dataclass(frozen=True)
@@ -55,9 +61,11 @@ def schedule(rng: random.Random) -> list[Turn]:
     """Returns the turns of all conversations, which are interleaved at random."""
     order = list(range(CONVERSATIONS)) * TURNS
     rng.shuffle(order)
-    lengths, turns = [0] * CONVERSATIONS, []
+    lengths = [0] * CONVERSATIONS
+    turns = []
     for number in order:
-        lengths[number] += rng.randint(*(FOLLOW_UP_TOKENS if lengths[number] else FIRST_TURN_TOKENS))
+        shortest, longest = FOLLOW_UP_TOKENS if lengths[number] else FIRST_TURN_TOKENS
+        lengths[number] += rng.randint(shortest, longest)
         turns.append(Turn(number, lengths[number]))
     return turns
 
@@ -65,26 +73,33 @@ def schedule(rng: random.Random) -> list[Turn]:
 def complete(url: str, prompt: list[int]) -> Response:
     start = time.monotonic()
     usage = call(f"{url}/v1/completions", {"prompt": prompt, "max_tokens": 1, "temperature": 0})["usage"]
-    return Response(time.monotonic() - start, len(prompt), (usage["prompt_tokens_details"] or {}).get("cached_tokens", 0))
+    seconds = time.monotonic() - start
+    details = usage["prompt_tokens_details"] or {}
+    return Response(seconds, len(prompt), details.get("cached_tokens", 0))
 
 
 def hit_rate(responses: Sequence[Response]) -> float:
-    return 100 * sum(response.cached_tokens for response in responses) / sum(response.prompt_tokens for response in responses)
+    cached_tokens = sum(response.cached_tokens for response in responses)
+    prompt_tokens = sum(response.prompt_tokens for response in responses)
+    return 100 * cached_tokens / prompt_tokens
 
 
 def median_with_interval(values: Sequence[float]) -> tuple[float, float, float]:
     """Returns the median, and the ends of its 95% confidence interval."""
     ordered = sorted(values)
+    # The number of values below the true median is binomial. This is its normal approximation.
     margin = max(math.floor((len(ordered) - 1.96 * math.sqrt(len(ordered))) / 2) - 1, 0)
     return statistics.median(ordered), ordered[margin], ordered[-1 - margin]
 
 
 class RoundRobinTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._launcher, self._model, self._ports = launcher, Model(launcher.installation.truncated_model), Ports()
+        self._launcher = launcher
+        self._model = Model(launcher.installation.truncated_model)
+        self._ports = Ports()
         self._rng = random.Random(seed)
         self._turns = schedule(self._rng)
-        self._lengths = {turn.conversation: turn.tokens for turn in self._turns}
+        self._lengths = {turn.conversation: turn.tokens for turn in self._turns}  # as of each conversation's last turn
         self._all_chunks = sum(math.ceil(length / CHUNK_TOKENS) for length in self._lengths.values())
         self._cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir)
 
@@ -118,16 +133,23 @@ class RoundRobinTest:
             follow_ups = self._converse(choose_engine)
             rates[name] = hit_rate(follow_ups)
             deciles = statistics.quantiles((1000 * response.seconds for response in follow_ups), n=10)
-            print(f"    {name:<25}  hit rate {rates[name]:4.1f}%, first token in {deciles[4]:.0f} ms (median) and {deciles[8]:.0f} ms (p90)",
-                  flush=True)
+            median_ms = deciles[4]
+            p90_ms = deciles[8]
+            print(f"    {name:<25}  hit rate {rates[name]:4.1f}%, "
+                  f"first token in {median_ms:.0f} ms (median) and {p90_ms:.0f} ms (p90)", flush=True)
         return rates
 
     def _converse(self, choose_engine: Callable[[int, Turn], str]) -> list[Response]:
-        """Returns the responses to the follow-up turns. Each call has new tokens, so the chunks of earlier ones only get evicted."""
+        """Sends all turns, and returns the responses to the follow-ups.
+
+        Each call draws new tokens, so a policy never hits the chunks that an earlier policy has left in the caches.
+        """
         texts = {number: self._rng.choices(VOCABULARY, k=length) for number, length in self._lengths.items()}
-        started, follow_ups = set(), []
+        started = set()
+        follow_ups = []
         for position, turn in enumerate(self._turns):
-            response = complete(choose_engine(position, turn), texts[turn.conversation][:turn.tokens])
+            url = choose_engine(position, turn)
+            response = complete(url, texts[turn.conversation][:turn.tokens])
             if turn.conversation in started:
                 follow_ups.append(response)
             started.add(turn.conversation)
@@ -135,15 +157,17 @@ class RoundRobinTest:
 
     def _time_misses(self, fleet: Fleet) -> None:
         """Times pairs of new prompts, one on an engine that reads and one on another, in alternating order."""
-        differences, baseline = [], []
+        differences = []
+        baseline = []
         for number in range(MISS_ROUNDS):
             for reader, other in zip(fleet.readers, fleet.others):
-                seconds = {url: self._miss(url) for url in ((reader, other) if number % 2 else (other, reader))}
+                order = (reader, other) if number % 2 else (other, reader)
+                seconds = {url: self._miss(url) for url in order}
                 differences.append(1000 * (seconds[reader] - seconds[other]))
                 baseline.append(1000 * seconds[other])
         added, low, high = median_with_interval(differences)
-        print(f"    reads add {added:.1f} ms (95% confidence interval {low:.1f} to {high:.1f}) to a miss of {statistics.median(baseline):.0f} ms",
-              flush=True)
+        print(f"    reads add {added:.1f} ms (95% confidence interval {low:.1f} to {high:.1f}) "
+              f"to a miss of {statistics.median(baseline):.0f} ms", flush=True)
 
     def _miss(self, url: str) -> float:
         response = complete(url, self._rng.choices(VOCABULARY, k=MISS_TOKENS))
@@ -165,11 +189,16 @@ class RoundRobinTest:
 
     def _start(self, name: str, chunks: int, more_yaml: str) -> tuple[str, Process]:
         """Starts an engine with the guide's settings. As the guide advises, its CPU cache is twice as large as vLLM's own."""
-        recipe, port, directory = Recipe(), self._ports.take(), Path(self._launcher.run_dir, name)
+        recipe = Recipe()
+        port = self._ports.take()
+        directory = Path(self._launcher.run_dir, name)
         directory.mkdir()
         yaml = recipe.lmcache_yaml(name, self._cluster.endpoint, self._ports, self._model, disk=False)
         (directory / "lmcache.yaml").write_text(f"{yaml}max_local_cpu_size: {self._model.gib(chunks)}\n{more_yaml}")
         variables, command = recipe.engine(self._model, self._launcher.installation.versions["lmcache"], port)
-        for flag, value in ("--max-model-len", MAX_MODEL_TOKENS), ("--num-gpu-blocks-override", chunks * CHUNK_TOKENS // BLOCK_TOKENS // 2):
-            command[command.index(flag) + 1] = str(value)
+        vllm_cache_blocks = chunks * CHUNK_TOKENS // BLOCK_TOKENS // 2
+        new_values = {"--max-model-len": MAX_MODEL_TOKENS, "--num-gpu-blocks-override": vllm_cache_blocks}
+        for flag, value in new_values.items():
+            value_position = command.index(flag) + 1
+            command[value_position] = str(value)
         return f"http://127.0.0.1:{port}", self._launcher.start(name, command, str(directory), variables)

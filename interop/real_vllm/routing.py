@@ -24,7 +24,8 @@ def run(fixture: MPFixture, seed: int) -> tuple[dict[str, Any], list[str]]:
     test.run_without_p2p()
     failures = check_status(fixture)
 
-    summaries, load_averages = {}, []
+    summaries = {}
+    load_averages = []
     for name, p2p in (("without P2P", False), ("with P2P", True)):
         print(f"\nRestarting the MP servers {name}", flush=True)
         fixture.restart_servers(NODES, ttft.L1_CHUNKS, p2p)

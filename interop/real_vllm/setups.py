@@ -25,14 +25,16 @@ class SetupsTest:
     """Engines of several models share one cluster."""
 
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._files, self._outputs = Variants(launcher.installation.variants), OutputChecker(seed)
+        self._files = Variants(launcher.installation.variants)
+        self._outputs = OutputChecker(seed)
         self._link = os.path.join(launcher.run_dir, "model")
         os.symlink(launcher.installation.truncated_model, self._link)
         self._model = Model(self._link)
         self._fixture = InProcessFixture(launcher, self._model)
 
     def run(self) -> None:
-        for scenario in self.odd_fields, self.other_models, self.sliding_window, self.mean_pooling, self.data_parallel, self.draft_model:
+        for scenario in (self.odd_fields, self.other_models, self.sliding_window, self.mean_pooling, self.data_parallel,
+                         self.draft_model):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_logs("Double free")
@@ -49,12 +51,14 @@ class SetupsTest:
 
     def other_models(self) -> None:
         """A move to another path, or to other weights under the same path, fails and loses nothing."""
-        fixture, source = self._fixture, self._fixture.b
+        fixture = self._fixture
+        source = self._fixture.b
         self._windowed = fixture.add_engine("vllm-windowed", model=Model(self._files.windowed_model))
         os.remove(self._link)
         os.symlink(self._files.tuned_model, self._link)
         tuned = fixture.add_engine("vllm-tuned", "--no-enable-prefix-caching")
-        self._outputs.check(tuned, self._outputs.store(tuned, "LMCache-only"))  # That flag alone is no reason to bypass LMCache.
+        # An engine without vLLM's own prefix cache must still use LMCache.
+        self._outputs.check(tuned, self._outputs.store(tuned, "LMCache-only"))
 
         def refused_move(destination: Engine, reason: str) -> None:
             prompt = fixture.cache(self._outputs, source, self._outputs.store(source, "refused"))
@@ -91,13 +95,14 @@ class SetupsTest:
 
     def mean_pooling(self) -> None:
         pooler = json.dumps({"pooling_type": "MEAN"})
-        self._pooling = self._fixture.add_engine("vllm-pooling", "--runner", "pooling", "--convert", "embed", "--pooler-config", pooler,
-                                                 has_gpu_defaults=False)
+        flags = "--runner", "pooling", "--convert", "embed", "--pooler-config", pooler
+        self._pooling = self._fixture.add_engine("vllm-pooling", *flags, has_gpu_defaults=False)
         self._embed_twice(self._pooling)
 
     def data_parallel(self) -> None:
         """Both ranks cache, keep their own files, and exchange prompts."""
-        fixture, model = self._fixture, dataclasses.replace(self._model, replicas=2)
+        fixture = self._fixture
+        model = dataclasses.replace(self._model, replicas=2)
 
         def both_ranks_hit(engine: Engine) -> None:
             destination, source = (Engine(f"{engine.name}-dp{rank}", engine.url, rank) for rank in range(2))
@@ -106,7 +111,8 @@ class SetupsTest:
                 self._outputs.check(rank, prompt)
             fixture.wait_lookup(prompt, {source: CPU})
             self._outputs.check(destination, prompt, cached=0)
-            expect("directories on the disk", [path.name for path in fixture.probes[engine].disk_files()], ["dp0", "dp1"])
+            directories = [path.name for path in fixture.probes[engine].disk_files()]
+            expect("directories on the disk", directories, ["dp0", "dp1"])
             prompt = fixture.cache(self._outputs, source, self._outputs.store(source, "moved"))
             fixture.command(prompt, "move", f"{source.name}/{CPU}", destination.name, *SLOW)
             self._outputs.check(destination, prompt)
@@ -119,7 +125,9 @@ class SetupsTest:
         print("  without the repair apply_extra_config, the ranks need the same port, and the engine does not start", flush=True)
 
     def draft_model(self) -> None:
-        flags = "--speculative-config", json.dumps({"method": "draft_model", "model": self._files.tuned_model, "num_speculative_tokens": 2})
+        """An engine with a draft model refuses to start, because LMCache does not expect that model's layers."""
+        config = {"method": "draft_model", "model": self._files.tuned_model, "num_speculative_tokens": 2}
+        flags = "--speculative-config", json.dumps(config)
         self._fixture.check_refused_start("vllm-draft", "it expects 2 layers, but vLLM has caches for 4", *flags)
         engine = self._fixture.add_engine("vllm-unchecked", *flags, without="check", variables={"KVCTRL_SELF_TEST": "0"})
         with contextlib.suppress(GaveUp, OSError):
@@ -129,8 +137,10 @@ class SetupsTest:
 
     def _embed_twice(self, engine: Engine) -> None:
         tokens = self._outputs.random_tokens(HIT) + SUFFIX
-        first, second = (call(f"{engine.url}/v1/embeddings", {"input": tokens})["data"][0]["embedding"] for _ in range(2))
-        expect("whether a repeated text has the same embedding", max(abs(a - b) for a, b in zip(first, second)) <= TOLERANCE, True)
+        first = call(f"{engine.url}/v1/embeddings", {"input": tokens})["data"][0]["embedding"]
+        second = call(f"{engine.url}/v1/embeddings", {"input": tokens})["data"][0]["embedding"]
+        change = max(abs(a - b) for a, b in zip(first, second))
+        expect("whether a repeated text has the same embedding", change <= TOLERANCE, True)
 
     def _crashes_without(self, repair: str, engine: Engine, scenario: Callable[[Engine], None], error: str = FATAL_ERROR) -> None:
         with self._fixture.probes[engine].enabled(f"without-{repair}"):

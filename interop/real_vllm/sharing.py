@@ -25,13 +25,22 @@ ACTIONS = {"request": 16, "move": 4, "clear": 1, "evict": 1, "reset": 1}  # with
 
 
 class SharingTest:
-    """Tests the scopes of requests, and then lends its cluster to the tests of weights, moves and media."""
+    """Tests the scopes of requests, and then runs the tests of weights, moves and media on the same cluster.
+
+    All requests of a scenario have the same tokens. The test tracks which variants each engine should have cached, and
+    compares every response and lookup with that.
+    """
 
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._files, self._rng, self._outputs = Variants(launcher.installation.variants), random.Random(seed), OutputChecker(seed)
-        self._launcher, self._link = launcher, ModelLink(os.path.join(launcher.run_dir, "model"), launcher.installation.truncated_model)
-        self._fixture = InProcessFixture(launcher, Model(self._link.path), flags=["--served-model-name", SERVED_MODEL, *self._files.engine_flags()],
-                                         settings=["require-engine-plugin=false"])  # The engines themselves must refuse.
+        self._files = Variants(launcher.installation.variants)
+        self._rng = random.Random(seed)
+        self._outputs = OutputChecker(seed)
+        self._launcher = launcher
+        self._link = ModelLink(os.path.join(launcher.run_dir, "model"), launcher.installation.truncated_model)
+        flags = ["--served-model-name", SERVED_MODEL, *self._files.engine_flags()]
+        # kvctrl must not refuse any move, so that the test sees whether the engines themselves do.
+        settings = ["require-engine-plugin=false"]
+        self._fixture = InProcessFixture(launcher, Model(self._link.path), flags=flags, settings=settings)
         self._a, self._b = self._fixture.a, self._fixture.b
         self._tokens: list[int] = []
         self._cold: dict[Variant, Output] = {}
@@ -47,6 +56,7 @@ class SharingTest:
         self._fixture.check_cluster()
 
         sql = self._files.adapter("sql")
+        # Each of these scenarios must fail while the named repair of the plugin is off.
         self._without("adapter_tags", self._pair(PLAIN, sql), "wrong output")
         self._without("add_lora", self.adapter_with_new_weights, "wrong output")
         self._without("mask_of", self._pair(tenant("alice"), tenant("bob")), "cached tokens")
@@ -59,23 +69,29 @@ class SharingTest:
 
     def random_requests(self) -> None:
         """Predicts every hit and miss of requests that have the same tokens."""
-        files, sql = self._files, self._files.adapter("sql")
+        files = self._files
+        sql = self._files.adapter("sql")
         distinct = [PLAIN, sql, files.adapter("chat"), files.embedded(1), files.embedded(2), files.chat(1), files.chat(2)]
         variants = [*distinct, tenant("alice"), tenant("bob"), tenant("alice", sql), tagged("x"), tagged(7),
                     Variant("prompt_logprobs", {"prompt_logprobs": 0, "cache_salt": "reader"}, is_cached=False)]
         self._new_prompt(*variants)
         for first, second in itertools.combinations(distinct, 2):
-            expect(f"whether {first.name} and {second.name} have different outputs", self._differs(first, self._cold[second]), True)
-        for variant in *variants, *variants:
+            differs = self._differs(first, self._cold[second])
+            expect(f"whether {first.name} and {second.name} have different outputs", differs, True)
+        for variant in variants * 2:  # The first round misses, and the second hits.
             self._request(self._a, variant)
-        actions = [*ACTIONS, *self._rng.choices(list(ACTIONS), list(ACTIONS.values()), k=STEPS)]
+
+        # Every action occurs at least once.
+        random_actions = self._rng.choices(list(ACTIONS), weights=list(ACTIONS.values()), k=STEPS)
+        actions = [*ACTIONS, *random_actions]
+        commands = {"move": self._move_any, "clear": self._clear, "evict": self._evict, "reset": self._reset}
         self._rng.shuffle(actions)
         for action in actions:
             engine = self._rng.choice([self._a, self._b])
             if action == "request":
                 self._request(engine, self._rng.choice(variants))
             else:
-                {"move": self._move_any, "clear": self._clear, "evict": self._evict, "reset": self._reset}[action](engine)
+                commands[action](engine)
         for engine, variant in itertools.product((self._a, self._b), variants):
             self._request(engine, variant)
         print(f"    {', '.join(f'{name}: {count}' for name, count in sorted(self._counts.items()))}", flush=True)
@@ -87,8 +103,11 @@ class SharingTest:
         self._request(self._b, Variant(PLAIN.name, {"kv_transfer_params": {"lmcache.tag.lora": "0" * 32}}))
 
     def adapter_with_new_path(self) -> None:
-        chat, before = self._files.adapter("chat"), self._files.adapter("sql")
-        after = Variant("adapter sql from a new path", before.fields, self._files.adapter("sql", self._files.adapters["chat"]).flags)
+        """The adapter sql is loaded again from the files of the adapter chat, and then from its own."""
+        chat = self._files.adapter("chat")
+        before = self._files.adapter("sql")
+        new_flags = self._files.adapter("sql", self._files.adapters["chat"]).flags
+        after = Variant("adapter sql from a new path", before.fields, new_flags)
         self._new_prompt(before, chat)
         self._cold[after] = self._cold[chat]
         self._request(self._b, before)
@@ -103,7 +122,8 @@ class SharingTest:
 
     def adapter_with_new_weights(self) -> None:
         """An adapter is loaded again from the same path, and a plain reset follows."""
-        sql, chat = self._files.adapter("sql"), self._files.adapter("chat")
+        sql = self._files.adapter("sql")
+        chat = self._files.adapter("chat")
         link = ModelLink(os.path.join(self._launcher.run_dir, "adapter"), self._files.adapters["sql"])
         trained = self._files.adapter("trained", link.path)
         self._new_prompt(sql, chat)
@@ -120,6 +140,7 @@ class SharingTest:
         reset_prefix_cache(self._b)
 
     def _pair(self, first: Variant, second: Variant) -> Callable[[], None]:
+        """Returns a scenario in which the second variant must not hit the chunks of the first."""
         def second_request() -> None:
             self._new_prompt(first, second)
             first.send(self._b, self._tokens)
@@ -134,7 +155,10 @@ class SharingTest:
         self._tokens = self._outputs.random_tokens(HIT) + SUFFIX
         for engine in self._a, self._b:
             self._reset(engine)
-        self._cold = {variant: variant.send(self._b, self._tokens, store=False)[1] for variant in variants}
+        self._cold = {}
+        for variant in variants:
+            _, output = variant.send(self._b, self._tokens, store=False)
+            self._cold[variant] = output
 
     def _request(self, engine: Engine, variant: Variant) -> None:
         is_hit = variant in self._in_memory[engine] or (engine == self._a and variant in self._on_disk)
@@ -153,7 +177,8 @@ class SharingTest:
         return difference(output, self._cold[variant]) > TOLERANCE
 
     def _move_any(self, source: Engine) -> None:
-        if candidates := sorted(self._in_memory[source], key=lambda variant: variant.name):
+        candidates = sorted(self._in_memory[source], key=lambda variant: variant.name)
+        if candidates:
             self._move(source, self._rng.choice(candidates), copy=self._rng.random() < 0.5)
 
     def _move(self, source: Engine, variant: Variant, copy: bool) -> None:
@@ -177,7 +202,8 @@ class SharingTest:
         self._check_index("evictions")
 
     def _reset(self, engine: Engine) -> None:
-        eventually(f"result of a reset of {engine.name}", lambda: call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})["success"], True)
+        url = f"{engine.url}/reset_prefix_cache?reset_external=true"
+        eventually(f"result of a reset of {engine.name}", lambda: call(url, {})["success"], True)
         self._in_memory[engine].clear()
         if engine == self._a:
             self._on_disk.clear()

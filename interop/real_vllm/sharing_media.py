@@ -16,7 +16,9 @@ NO_CACHES = "--no-enable-prefix-caching", "--mm-processor-cache-gb", "0"  # vLLM
 
 class MediaTest:
     def __init__(self, launcher: Launcher, fixture: InProcessFixture, outputs: OutputChecker) -> None:
-        self._fixture, self._outputs, self._model = fixture, outputs, Model(launcher.installation.vision_model)
+        self._fixture = fixture
+        self._outputs = outputs
+        self._model = Model(launcher.installation.vision_model)
         self._store = Path(launcher.run_dir, "image-store")
         self._cold: dict[str, Output] = {}  # by color
 

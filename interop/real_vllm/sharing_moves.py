@@ -19,7 +19,10 @@ PIPELINE = "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2"
 
 class MovesTest:
     def __init__(self, launcher: Launcher, fixture: InProcessFixture, outputs: OutputChecker) -> None:
-        self._installation, self._dir, self._fixture, self._outputs = launcher.installation, Path(launcher.run_dir), fixture, outputs
+        self._installation = launcher.installation
+        self._dir = Path(launcher.run_dir)
+        self._fixture = fixture
+        self._outputs = outputs
 
     def run(self) -> None:
         for scenario in self.hash_seed, self.unmodified_engine, self.hub_revisions, self.pipeline_stages:
@@ -33,7 +36,7 @@ class MovesTest:
         fixture.stop_engine(other)
 
     def unmodified_engine(self) -> None:
-        """Its chunks are corrupt, and have other keys."""
+        """Moves to and from an engine without the plugin are refused. Its chunks are corrupt, and have other keys."""
         fixture = self._fixture
         other = fixture.add_engine("vllm-unmodified", variables={"VLLM_PLUGINS": TEST_PLUGINS})
         self._check_refusal(fixture.b, other, "has no engine plugin", "is_repaired", fixture.b)
@@ -49,15 +52,21 @@ class MovesTest:
 
     def hub_revisions(self) -> None:
         """Two commits of a repository have the same weights, but another base for RoPE. Their engines share a remote store."""
-        model, cache, store, engines = self._installation.truncated_model, self._dir / "hub", self._dir / "hub-store", []
+        model = self._installation.truncated_model
+        cache = self._dir / "hub"
+        store = self._dir / "hub-store"
+        engines = []
         store.mkdir()
         config = json.loads(Path(model, "config.json").read_text())
-        for digit, base in ("1", 100_000), ("2", 1000):
-            commit, files = digit * 40, {"config.json": json.dumps(config | {"rope_theta": base}).encode()}
+        for digit, rope_theta in ("1", 100_000), ("2", 1000):
+            commit = digit * 40
+            files = {"config.json": json.dumps(config | {"rope_theta": rope_theta}).encode()}
             copy_model(model, cache / "models--test--model" / "snapshots" / commit, files)
-            engines.append(self._fixture.add_engine(f"vllm-commit-{digit}", "--revision", commit, model=Model("test/model"),
-                                                    variables={"TEST_HUB_CACHE": str(cache)},
-                                                    yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n"))
+            engine = self._fixture.add_engine(
+                f"vllm-commit-{digit}", "--revision", commit, model=Model("test/model"),
+                variables={"TEST_HUB_CACHE": str(cache)},
+                yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n")
+            engines.append(engine)
         source, destination = engines
 
         def shared_store() -> None:
@@ -76,10 +85,13 @@ class MovesTest:
 
     def pipeline_stages(self) -> None:
         """An update changes only the first stage's weights, on which the second stage's chunks depend too."""
-        fixture, outputs = self._fixture, self._outputs
+        fixture = self._fixture
+        outputs = self._outputs
         link = ModelLink(str(self._dir / "two-rank-model"), self._installation.two_rank_model)
-        model, tuned = Model(link.path, ranks=2), negate(link.original, self._dir / "negated", "model.layers.0.self_attn.v_proj.weight")
-        first, second = (fixture.add_engine(name, *PIPELINE, model=model) for name in ("vllm-stages-1", "vllm-stages-2"))
+        model = Model(link.path, ranks=2)
+        tuned = negate(link.original, self._dir / "negated", "model.layers.0.self_attn.v_proj.weight")
+        first = fixture.add_engine("vllm-stages-1", *PIPELINE, model=model)
+        second = fixture.add_engine("vllm-stages-2", *PIPELINE, model=model)
         tensor_parallel = fixture.add_engine("vllm-tensor-parallel", model=model)
         self._refused_move(first, tensor_parallel, "same parallelism")
         fixture.stop_engine(tensor_parallel)
@@ -101,6 +113,7 @@ class MovesTest:
             fixture.stop_engine(engine)
 
     def _check_refusal(self, source: Engine, destination: Engine, reason: str, repair: str, repaired: Engine) -> None:
+        """Checks that a move is refused, and that it is not while the named repair is off on the repaired engine."""
         def refused_move() -> None:
             self._refused_move(source, destination, reason)
 

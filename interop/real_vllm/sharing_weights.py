@@ -40,8 +40,11 @@ class WeightsTest:
     """
 
     def __init__(self, launcher: Launcher, fixture: InProcessFixture, outputs: OutputChecker, link: ModelLink) -> None:
-        self._fixture, self._outputs, self._link = fixture, outputs, link
-        self._tuned_model, self._store = Variants(launcher.installation.variants).tuned_model, Path(launcher.run_dir, "remote-store")
+        self._fixture = fixture
+        self._outputs = outputs
+        self._link = link
+        self._tuned_model = Variants(launcher.installation.variants).tuned_model
+        self._store = Path(launcher.run_dir, "remote-store")
         self._a, self._b = fixture.a, fixture.b
         self._store.mkdir()
         link.point_at(copy_model(link.original, Path(launcher.run_dir, "copy"), {"training_args.bin": b"unused"}))
@@ -54,12 +57,14 @@ class WeightsTest:
         self._original = outputs.cold(self._b, "original", tokens)
         self._update(self._b)
         self._tuned = outputs.cold(self._b, "tuned", tokens)
-        expect("whether the weights change the output", difference(self._original.cold_output, self._tuned.cold_output) > TOLERANCE, True)
+        change = difference(self._original.cold_output, self._tuned.cold_output)
+        expect("whether the weights change the output", change > TOLERANCE, True)
 
     def run(self) -> None:
-        fixture, pair = self._fixture, [self._a, self._b]
-        for scenario in (self.hit_from_store, self.update_then_reset, self.reset_then_update, self.rollout, self.equal_engines, self.sleep,
-                         self.deep_sleep):
+        fixture = self._fixture
+        pair = [self._a, self._b]
+        for scenario in (self.hit_from_store, self.update_then_reset, self.reset_then_update, self.rollout,
+                         self.equal_engines, self.sleep, self.deep_sleep):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         fixture.must_fail_without("reset_prefix_cache", pair, self.update_then_reset, "wrong output")
@@ -92,7 +97,8 @@ class WeightsTest:
         """A plain reset removes a pinned prompt from memory and disk."""
         engine = self._a
         self._start_over(engine)
-        self._fixture.command(self._fixture.cache(self._outputs, engine, self._original), "pin", engine.name)
+        prompt = self._fixture.cache(self._outputs, engine, self._original)
+        self._fixture.command(prompt, "pin", engine.name)
         self._update(engine)
         reset_prefix_cache(engine)
         self._outputs.check(engine, self._tuned, cached=0)
@@ -109,7 +115,8 @@ class WeightsTest:
 
     def rollout(self) -> None:
         """Two engines exchange prompts only while they have the same weights. The destination serves no request in between."""
-        source, destination = self._b, self._a
+        source = self._b
+        destination = self._a
         self._start_over(source, destination)
         self._update(source)
         self._fixture.cache(self._outputs, source, self._tuned)
@@ -130,7 +137,8 @@ class WeightsTest:
 
     def sleep(self) -> None:
         """An engine keeps its memory, its disk and its pins, unless LoRA is enabled."""
-        fixture, engine = self._fixture, self._c
+        fixture = self._fixture
+        engine = self._c
         on_disk = fixture.cache(self._outputs, engine, self._outputs.store(engine, "on disk"))
         fixture.kvctrld("clear", engine.name)
         pinned = fixture.cache(self._outputs, engine, self._outputs.store(engine, "pinned"))
@@ -150,7 +158,10 @@ class WeightsTest:
         fixture.kvctrld("unpin", engine.name, pinned.flag)
 
     def deep_sleep(self) -> None:
-        """After a sleep at level 2, the weights are garbage until they are reloaded. A CPU keeps them, so others stand in."""
+        """A sleep at level 2 keeps the cache, although the weights are garbage until they are reloaded.
+
+        On a CPU, the weights survive the sleep, so the tuned weights play the part of the garbage.
+        """
         engine = self._c
         self._start_over(engine)
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "sleeping"))
@@ -162,7 +173,7 @@ class WeightsTest:
         self._fixture.wait_lookup(prompt, {engine: CPU})
 
     def update_with_store(self) -> None:
-        """The engine neither loads the old weights' chunks from the store, nor adds the new ones'."""
+        """After an update, the engine neither loads old chunks from the remote store, nor adds new ones to it."""
         engine = self._c
         self._start_over(engine)
         stored = self._stored_chunks()
@@ -179,7 +190,8 @@ class WeightsTest:
         """The manual's procedure replaces the embedding of one token."""
         engine = self._c
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "old"))
-        updated = negate(self._link.original, self._store.with_name("one-embedding"), "model.embed_tokens.weight", prompt.tokens[:1])
+        target = self._store.with_name("one-embedding")
+        updated = negate(self._link.original, target, "model.embed_tokens.weight", rows=prompt.tokens[:1])
         call(f"{engine.url}/pause", {})
         self._link.load(engine, updated)
         call(f"{engine.url}/resume", {})
@@ -188,8 +200,13 @@ class WeightsTest:
         self._outputs.check(engine, new, cached=0)
 
     def updates_under_load(self) -> None:
-        """A request that overlaps an update can get either answer, and all others must get the current weights'."""
-        engine, done = self._c, threading.Event()
+        """Switches between the original and the tuned weights while clients send requests.
+
+        The weights are the tuned ones after an odd number of updates. A request that overlaps an update may get the
+        output of either, and all others must get that of the current weights.
+        """
+        engine = self._c
+        done = threading.Event()
         hits: Counter[int] = Counter()  # by the number of updates
         updates = 0
 
@@ -198,13 +215,15 @@ class WeightsTest:
                 before = updates
                 cached, output = request(engine, self._original.tokens, max_tokens=1, vllm_xargs={"own_blocks": True})
                 allowed = [self._tuned if count % 2 else self._original for count in range(before, updates + 1)]
-                expect(f"whether the output is right after {before} updates",
-                       any(difference(output, prompt.cold_output[:1]) <= TOLERANCE for prompt in allowed), True)
+                is_right = any(difference(output, prompt.cold_output[:1]) <= TOLERANCE for prompt in allowed)
+                expect(f"whether the output is right after {before} updates", is_right, True)
                 if cached == HIT and before == updates:
                     hits[before] += 1
 
         def wait_for_hits() -> None:
-            wait_until("the clients hit", lambda: hits[updates] >= CONCURRENCY or any(client.done() for client in clients), 120)
+            # A client ends early only if it has failed. Its error is raised below.
+            wait_until("the clients hit",
+                       lambda: hits[updates] >= CONCURRENCY or any(client.done() for client in clients), 120)
 
         self._start_over(engine)
         with ThreadPoolExecutor(CONCURRENCY) as pool:
@@ -240,9 +259,11 @@ class WeightsTest:
         self._link.load(engine, self._link.original)
 
     def _start_over(self, *engines: Engine) -> None:
-        """Restores the original weights, and empties the engines. That reports a failure if there is a remote store."""
+        """Restores the original weights, and empties the engines' caches."""
         for engine in engines:
             if engine in self._tuned_engines:
                 self._restore(engine)
             reset_prefix_cache(engine)
-            expect("result of a reset", call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})["success"], engine != self._c)
+            response = call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})
+            has_remote_store = engine == self._c  # A reset cannot empty that, and then reports a failure.
+            expect("result of a reset", response["success"], not has_remote_store)

@@ -18,7 +18,8 @@ REFUSAL = "LMCache has failed to start: "
 
 class StartsTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
-        self._launcher, self._outputs = launcher, OutputChecker(seed)
+        self._launcher = launcher
+        self._outputs = OutputChecker(seed)
         self._model = Model(launcher.installation.truncated_model)
         self._fixture = InProcessFixture(launcher, self._model)
 
@@ -30,7 +31,8 @@ class StartsTest:
 
     def taken_port(self) -> None:
         port = self._fixture.ports.take()
-        yaml, reason = f"lmcache_worker_ports: [{port}]\n", f"{REFUSAL}zmq.error.ZMQError: Address already in use"
+        yaml = f"lmcache_worker_ports: [{port}]\n"
+        reason = f"{REFUSAL}zmq.error.ZMQError: Address already in use"
 
         def unchecked() -> None:
             self._fixture.check_refused_start("vllm-unchecked", reason, yaml=yaml, without="check_start")
@@ -41,24 +43,27 @@ class StartsTest:
 
     def url_with_scheme(self) -> None:
         address = self._fixture.cluster.endpoint.address("pull")
-        self._fixture.check_refused_start("vllm-scheme", f"{REFUSAL}zmq.error.ZMQError: Invalid argument (addr='tcp://http://{address}')",
-                                          yaml=f"controller_pull_url: http://{address}\n")
+        reason = f"{REFUSAL}zmq.error.ZMQError: Invalid argument (addr='tcp://http://{address}')"
+        self._fixture.check_refused_start("vllm-scheme", reason, yaml=f"controller_pull_url: http://{address}\n")
 
     def too_few_ports(self) -> None:
         model = Model(self._launcher.installation.two_rank_model, ranks=2)
         for setting, reason in (("lmcache_worker_ports", "lmcache_worker_ports must have at least 2"),
                                 ("p2p_lookup_ports", "list 2 in p2p_lookup_ports")):
-            self._fixture.check_refused_start(f"vllm-{setting}", reason, model=model, yaml=f"{setting}: [{self._fixture.ports.take()}]\n")
+            yaml = f"{setting}: [{self._fixture.ports.take()}]\n"
+            self._fixture.check_refused_start(f"vllm-{setting}", reason, model=model, yaml=yaml)
 
     def unusable_disk(self) -> None:
-        """LMCache creates its storage after its engine."""
+        """The plugin must notice this failure too, although LMCache creates its storage later than its engine."""
         file = Path(self._launcher.run_dir, "not-a-directory")
         file.touch()
-        self._fixture.check_refused_start("vllm-no-disk", f"{REFUSAL}NotADirectoryError", yaml=f"local_disk: {file}/disk\nmax_local_disk_size: 1\n")
+        yaml = f"local_disk: {file}/disk\nmax_local_disk_size: 1\n"
+        self._fixture.check_refused_start("vllm-no-disk", f"{REFUSAL}NotADirectoryError", yaml=yaml)
 
     def remote_store_down(self) -> None:
         engine = self._fixture.add_engine("vllm-no-store", yaml=f"remote_url: redis://127.0.0.1:{self._fixture.ports.take()}\n")
-        self._outputs.check(engine, self._outputs.store(engine, "served"), cached=None)  # LMCache pauses while a store is unhealthy.
+        prompt = self._outputs.store(engine, "served")
+        self._outputs.check(engine, prompt, cached=None)  # It may miss, because LMCache pauses while a store is down.
         self._fixture.stop_engine(engine)
 
     def unusable_remote_url(self) -> None:
@@ -69,21 +74,25 @@ class StartsTest:
         cluster = self._fixture.cluster
         leader = cluster.leader()  # Only the leader checks the engines.
         follower = next(replica for replica in cluster.running() if replica is not leader).endpoint.url
-        eventually("whether a follower's status gives the reason", lambda: reason in cluster.cli("status", "--addr", follower).stdout, True, 120)
+        eventually("whether a follower's status gives the reason",
+                   lambda: reason in cluster.cli("status", "--addr", follower).stdout, True, seconds=120)
         self._fixture.stop_engine(engine)
 
     def capped_loads_and_events(self) -> None:
-        """A limited load follows a prefix in vLLM's own cache that does not end with a chunk."""
+        """max_tokens_per_load limits a hit, even if vLLM's own cache has a prefix that ends in the middle of a chunk."""
         _, command = Recipe().engine(self._model, self._launcher.installation.versions["lmcache"], 0)
         connector = json.loads(command[command.index("--kv-transfer-config") + 1])
         connector["kv_connector_extra_config"] = {"lmcache.max_tokens_per_load": 2 * CHUNK_TOKENS}
-        engine = self._fixture.add_engine("vllm-capped", "--kv-transfer-config", json.dumps(connector), yaml="enable_kv_events: true\n")
+        engine = self._fixture.add_engine("vllm-capped", "--kv-transfer-config", json.dumps(connector),
+                                          yaml="enable_kv_events: true\n")
         prompt = self._outputs.store(engine, "capped", chunks=4)
         reset_prefix_cache(engine)
         request(engine, prompt.tokens[:3 * BLOCK_TOKENS] + SUFFIX)
-        expect("cached tokens of a limited load", self._outputs.check_with_fields(engine, prompt, {}), 2 * CHUNK_TOKENS)
+        cached_tokens = self._outputs.check_with_fields(engine, prompt, {})
+        expect("cached tokens of a limited load", cached_tokens, 2 * CHUNK_TOKENS)
         publishes_events = connector["kv_connector"] == "LMCacheConnectorV1"
-        expect("whether enable_kv_events is ignored", "ignores enable_kv_events" in self._fixture.log(engine.name), not publishes_events)
+        is_ignored = "ignores enable_kv_events" in self._fixture.log(engine.name)
+        expect("whether enable_kv_events is ignored", is_ignored, not publishes_events)
         self._fixture.stop_engine(engine)
 
     def rank_without_ports(self) -> None:

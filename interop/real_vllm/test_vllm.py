@@ -103,7 +103,8 @@ class OutputTest(unittest.TestCase):
 
     def test_difference(self):
         # An output has the log probabilities of the candidates for each token. A missing candidate counts as the least likely one.
-        first, second = {"a": -1, "b": -1.25, "c": -9}, {"d": -1, "e": -4}
+        first = {"a": -1, "b": -1.25, "c": -9}
+        second = {"d": -1, "e": -4}
         for name, output, want in (
                 ("equal", [first, second], 0),
                 ("same text with another probability", [first, {"d": -1, "e": -3}], 1),
@@ -116,7 +117,8 @@ class OutputTest(unittest.TestCase):
 class VerdictTest(unittest.TestCase):
 
     def test_only_the_last_block_and_p2p_hits_may_differ(self):
-        none, peer = Prediction(), Prediction(gpu=288, cpu=288, disk=288)
+        none = Prediction()
+        peer = Prediction(gpu=288, cpu=288, disk=288)
         # A prediction has the tokens in the GPU, up to the CPU, and up to the disk. A block has 32 tokens, and a chunk 256.
         for name, prompt, predicted, peer_predicted, cached, in_gpu, want in (
                 ("equal", 600, Prediction(288, 288, 512), None, 512, 288, EXACT),

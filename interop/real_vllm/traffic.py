@@ -48,7 +48,10 @@ class Crowd:
     def __init__(self, outputs: OutputChecker, engines: Sequence[Engine], prompts: Sequence[Prompt], seed: int) -> None:
         self.may_fail: Collection[Engine] = ()
         self.counts: Counter[str] = Counter()  # of the requests that were answered, aborted and failed
-        self._outputs, self._engines, self._prompts, self._seed = outputs, engines, prompts, seed
+        self._outputs = outputs
+        self._engines = engines
+        self._prompts = prompts
+        self._seed = seed
         self._done = threading.Event()
 
     @contextmanager

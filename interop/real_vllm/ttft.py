@@ -69,7 +69,10 @@ def measure(fixture: MPFixture, seed: int) -> dict[str, list[FollowUp]]:
     words = random.Random(f"ttft-{seed}-{fixture.p2p}")
     balancer = random.Random(f"replicas-{seed}")
     order = schedule(workload)
-    sessions = {(policy, number): Session(f"{fixture.p2p}-{number}", Conversation(), set()) for policy in POLICIES for number in order}
+    sessions = {}
+    for policy in POLICIES:
+        for number in order:
+            sessions[policy, number] = Session(f"{fixture.p2p}-{number}", Conversation(), engines=set())
     follow_ups: dict[str, list[FollowUp]] = {policy: [] for policy in POLICIES}
     # Killing a replica that serves no router would not test the router's failover.
     publisher = max(fixture.cluster.running(), key=lambda replica: metric_sum(replica.url, "kvctrl_kv_events_routers"))
@@ -81,14 +84,19 @@ def measure(fixture: MPFixture, seed: int) -> dict[str, list[FollowUp]]:
             print(f"killed the leader, {leader.name}", flush=True)
             fixture.restart_routers(HISTORY_RESTARTED)
         first_turn = number not in order[:position]
-        tokens = workload.randint(*(FIRST_TURN_TOKENS if first_turn else FOLLOW_UP_TOKENS))
-        for policy in POLICIES if position % 2 else POLICIES[::-1]:
+        shortest, longest = FIRST_TURN_TOKENS if first_turn else FOLLOW_UP_TOKENS
+        tokens = workload.randint(shortest, longest)
+        policies = POLICIES if position % 2 else tuple(reversed(POLICIES))  # No policy always goes first.
+        for policy in policies:
             session = sessions[policy, number]
             session.conversation.user_messages.append(random_text(words, tokens))
             url = router_url(policy, balancer.randrange(len(ROUTER_PORTS[policy])))
             if first_turn:
-                # Most policies must place a conversation themselves in order to find it again. The others get an even placement.
-                send_turn(NODES[number % len(NODES)].engine_url if policy in (CACHE_AWARE, ROUND_ROBIN) else url, session)
+                # Most policies must place a conversation themselves in order to find it again. For these two, the
+                # first turns bypass the router and are spread evenly over the engines.
+                if policy in (CACHE_AWARE, ROUND_ROBIN):
+                    url = NODES[number % len(NODES)].engine_url
+                send_turn(url, session)
                 continue
             turn = send_turn(url, session)
             follow_ups[policy].append(turn)
@@ -106,7 +114,8 @@ def send_turn(base_url: str, session: Session) -> FollowUp:
     # Without X-Session-ID, consistent_hash sends all conversations to one engine.
     headers = {"Content-Type": "application/json", "X-Session-ID": session.session_id}
     request = urllib.request.Request(f"{base_url}/v1/chat/completions", json.dumps(body).encode(), headers)
-    ttft_seconds, usage = None, None
+    ttft_seconds = None
+    usage = None
     start = time.monotonic()
     with urllib.request.urlopen(request, timeout=120) as response:
         for line in response:
@@ -120,7 +129,11 @@ def send_turn(base_url: str, session: Session) -> FollowUp:
     if ttft_seconds is None or usage is None:
         raise GaveUp(f"the response stream of {base_url} ended without a token or without usage")
     session.next_turn_at = time.monotonic() + THINK_SECONDS
-    served_by = wait_until("an engine counts the request", lambda: {node for node, count in request_counts().items() if count > counts_before[node]})
+
+    def engines_with_new_requests() -> set[Node]:
+        return {node for node, count in request_counts().items() if count > counts_before[node]}
+
+    served_by = wait_until("an engine counts the request", engines_with_new_requests)
     new_engine = served_by.isdisjoint(session.engines)
     session.engines |= served_by
     return FollowUp(ttft_seconds=ttft_seconds, prompt_tokens=usage["prompt_tokens"],

@@ -40,7 +40,8 @@ class Variants:
 
     def __init__(self, directory: str) -> None:
         self._dir = Path(directory)
-        self.tuned_model, self.windowed_model = str(self._dir / "tuned"), str(self._dir / "windowed")
+        self.tuned_model = str(self._dir / "tuned")
+        self.windowed_model = str(self._dir / "windowed")
         self.adapters = {"sql": str(self._dir / "adapter-1"), "chat": str(self._dir / "adapter-2")}
 
     def engine_flags(self) -> list[str]:
@@ -65,7 +66,8 @@ class ModelLink:
     """A symbolic link through which engines load their model, so that they can reload other weights from the same path."""
 
     def __init__(self, path: str, original: str) -> None:
-        self.path, self.original = path, original
+        self.path = path
+        self.original = original
         self.point_at(original)
 
     def point_at(self, model: str) -> None:
@@ -95,7 +97,8 @@ def negate(model: str, target: Path, tensor: str, rows: Iterable[int] | None = N
     data = bytearray(Path(model, "model.safetensors").read_bytes())
     header_end = 8 + int.from_bytes(data[:8], "little")  # The file begins with the length of its JSON header.
     entry = json.loads(data[8:header_end])[tensor]
-    start, (height, width) = header_end + entry["data_offsets"][0], entry["shape"]
+    start = header_end + entry["data_offsets"][0]
+    height, width = entry["shape"]
     for row in range(height) if rows is None else rows:
         for position in range(row * width, (row + 1) * width):
             data[start + 2 * position + 1] ^= 0x80  # the sign bit, in the second byte of a little-endian value
