@@ -9,7 +9,8 @@ from lmcache.cli.main import main
 
 def run(*words: str) -> dict[str, Any]:
     """Returns the exit code and what is printed."""
-    printed, code = io.StringIO(), 0
+    printed = io.StringIO()
+    code = 0
     with contextlib.redirect_stdout(printed):
         try:
             main(words)

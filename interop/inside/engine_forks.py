@@ -20,7 +20,8 @@ import traceback
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"))
-CHUNK, STORE_INTERVAL_SECONDS = 256, 0.25
+CHUNK = 256
+STORE_INTERVAL_SECONDS = 0.25
 STANDALONE = os.environ["INTEROP_STANDALONE"]
 
 with contextlib.redirect_stdout(sys.stderr):

@@ -29,7 +29,9 @@ def entry(name: str, tokens: list[int]) -> CacheEventEntry:
 
 def main() -> None:
     """Every fourth batch deletes the chunks that the previous one has stored."""
-    brokers, servers, batches = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    brokers = sys.argv[1]
+    servers = int(sys.argv[2])
+    batches = int(sys.argv[3])
     sink = KafkaCacheEventSink(KafkaCacheEventSinkConfig(bootstrap_servers=brokers))
     stored = {f"server-{n}": set[str]() for n in range(servers)}
     for seq in range(1, batches + 1):

@@ -27,7 +27,8 @@ PATIENCE = mp_engine.PATIENCE = 10.0  # Longer than any stall by a peer, but sho
 
 class ServingEngine(Engine):
     def serve(self, ranges: list[list[int]], salt: str) -> dict[str, Any]:
-        tokens, request = [token for start, end in ranges for token in range(start, end)], uuid.uuid4().hex
+        tokens = [token for start, end in ranges for token in range(start, end)]
+        request = uuid.uuid4().hex
         began = time.monotonic()
         found = self._find(tokens, salt, request)
         lookup_seconds = time.monotonic() - began

@@ -1,11 +1,11 @@
-"""Plays an engine with two tensor-parallel workers towards an MP server: the calls of vLLM's connector, without vLLM.
+"""Simulates an engine with two tensor-parallel workers. It makes the calls of vLLM's connector to an MP server.
 
 Runs inside the virtual environment. Arguments: the server's address, and the KiB of a chunk on one worker. Prints "ready"
 after its imports, and then answers each line of its input, a JSON list, with one line of JSON:
 
-    ["attach"]                                the chunk size, for which an engine asks first of all
+    ["attach"]                                the server's chunk size; this command must come first
     ["store", START, END, SALT]               the number of tokens stored: those of the prompt START, START + 1, ...
-    ["retrieve", START, END, SALT]            the number of tokens that were read back and are what a store writes
+    ["retrieve", START, END, SALT]            the number of tokens that were read back, or 0 if their KV is wrong
     ["lookup", START, END, SALT]              the number of tokens found; the request then waits, and holds its chunks in L1
     ["resume", START, END, SALT]              the same as "retrieve", for the request that "lookup" has left waiting
     ["serve", [[START, END], ...], SALT]      the number of tokens found of a prompt with several parts; the rest is stored
@@ -13,8 +13,8 @@ after its imports, and then answers each line of its input, a JSON list, with on
     ["traffic", START, SECONDS, INTERVAL]     the number of prompts of 4 chunks that were stored within these seconds
     ["lmcache", WORD, ...]                    the exit code of that command, and what it prints
 
-The KV of a block depends on nothing but the worker and the tokens up to its end, so that any engine can check what another
-one has stored, at any server.
+The KV of a block depends only on the worker and on the tokens up to the block's end, so any engine can check what another
+one has stored.
 """
 
 import json
@@ -29,8 +29,10 @@ import torch
 import zmq
 from mp_client import EngineGroupInfo, IPCCacheServerKey, RequestClientFactory, create_transfer_context
 
-MODEL, WORKERS = "m", 2
-BLOCK, HEAD = 16, 8  # tokens of a block, elements of an attention head
+MODEL = "m"
+WORKERS = 2
+BLOCK = 16  # the tokens of a block
+HEAD = 8  # the elements of an attention head
 TOKENS = 16384  # the longest prompt
 PATIENCE = 30.0  # seconds; vLLM waits for 300
 
@@ -63,7 +65,8 @@ class Engine:
         return self._chunk
 
     def store(self, start: int, end: int, salt: str) -> int:
-        tokens, request = list(range(start, end)), uuid.uuid4().hex
+        tokens = list(range(start, end))
+        request = uuid.uuid4().hex
         for rank, cache in enumerate(self._caches):
             cache["layer.0"][:, 1:1 + len(tokens) // BLOCK] = self._content(tokens, rank)
         stored = self._transfer("submit_store", tokens, salt, request)
@@ -81,7 +84,8 @@ class Engine:
         return found
 
     def serve(self, parts: list[list[int]], salt: str) -> int:
-        tokens, request = [token for start, end in parts for token in range(start, end)], uuid.uuid4().hex
+        tokens = [token for start, end in parts for token in range(start, end)]
+        request = uuid.uuid4().hex
         found = self._look_up(tokens, salt, request)
         if found:
             self._transfer("submit_retrieve", tokens[:found], salt, request)
@@ -119,10 +123,12 @@ class Engine:
         return True
 
     def traffic(self, start: int, seconds: float, interval: float) -> int:
-        begun, stored = time.monotonic(), 0
+        begun = time.monotonic()
+        stored = 0
         while time.monotonic() - begun < seconds:
             length = 4 * self._chunk
-            stored += self.store(start, start + length, "") > 0
+            if self.store(start, start + length, "") > 0:
+                stored += 1
             start += length
             time.sleep(interval)
         return stored
@@ -136,8 +142,9 @@ class Engine:
             request_id=request, cache_salt=salt)
 
     def _content(self, tokens: list[int], rank: int) -> torch.Tensor:
-        """Returns the value of all elements of each block; they are exact in 16 bits, and never 0."""
-        checksum, values = rank, []
+        """Returns one value per block, for all of its elements. The values are exact in 16 bits, and never 0."""
+        checksum = rank
+        values = []
         for at in range(0, len(tokens), BLOCK):
             checksum = zlib.crc32(repr(tokens[at:at + BLOCK]).encode(), checksum)
             values.append(1 + checksum % 2000)
@@ -146,10 +153,12 @@ class Engine:
     def _transfer(self, submit: str, tokens: list[int], salt: str, request: str, start: int = 0) -> bool:
         """Submits a transfer of the tokens from start on for every worker, and reports whether all have succeeded."""
         blocks = [list(range(1 + start // BLOCK, 1 + len(tokens) // BLOCK))]
-        pending = [
-            getattr(worker, submit)(request, self._key(tokens, salt, request, rank, start), cache, blocks,
-                                    worker.create_recorded_event(), self._chunk // BLOCK)
-            for rank, (worker, cache) in enumerate(zip(self._workers, self._caches))]
+        pending = []
+        for rank, (worker, cache) in enumerate(zip(self._workers, self._caches)):
+            submit_transfer = getattr(worker, submit)
+            key = self._key(tokens, salt, request, rank, start)
+            event = worker.create_recorded_event()
+            pending.append(submit_transfer(request, key, cache, blocks, event, self._chunk // BLOCK))
         results = [transfer.result(timeout=PATIENCE) for transfer in pending]
         return all(results)
 

@@ -14,7 +14,8 @@ from lmcache.v1.multiprocess.http_server import app
 @app.get("/interop/held")
 def held() -> dict[str, list[dict[str, Any]]]:
     storage = app.state.engine.storage_manager
-    l1, l2 = [], []
+    l1 = []
+    l2 = []
     for manager in storage.l1_managers():
         with manager._lock:
             l1 += [key for key, state in manager._objects.items() if not state.is_temporary]

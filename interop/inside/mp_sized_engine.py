@@ -15,7 +15,8 @@ import mp_engine
 
 class Engine(mp_engine.Engine):
     def time_lookup(self, start: int, end: int) -> tuple[int, float]:
-        tokens, request = list(range(start, end)), uuid.uuid4().hex
+        tokens = list(range(start, end))
+        request = uuid.uuid4().hex
         began = time.monotonic()
         found = self._look_up(tokens, "", request)
         took = time.monotonic() - began

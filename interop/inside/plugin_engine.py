@@ -44,7 +44,8 @@ def admit(request: Request, start: int, end: int, id: str) -> int:
 def admit_during_clear(request: Request, start: int, end: int, id: str) -> int:
     """Looks a request up after a clear has chosen its chunks, and before it removes them."""
     engine = request.app.state.lmcache_adapter.lmcache_engine
-    cpu, hits = engine.storage_manager.local_cpu_backend, []
+    cpu = engine.storage_manager.local_cpu_backend
+    hits = []
 
     def remove(keys: list[Any]) -> Any:
         del cpu.batched_remove
@@ -171,7 +172,8 @@ def files(request: Request, start: int, end: int) -> list[dict[str, Any]]:
 def room(request: Request) -> dict[str, int]:
     """Counts the pages that are free or evictable, and the bytes that the disk counts as used but no chunk takes."""
     storage = request.app.state.lmcache_adapter.lmcache_engine.storage_manager
-    cpu, disk = storage.local_cpu_backend, storage.storage_backends.get("LocalDiskBackend")
+    cpu = storage.local_cpu_backend
+    disk = storage.storage_backends.get("LocalDiskBackend")
     with cpu.cpu_lock:
         evictable = sum(chunk.can_evict and chunk.parent() is not None for chunk in cpu.hot_cache.values())
         pages = len(cpu.memory_allocator.cpu_allocator.free_blocks) + evictable

@@ -31,7 +31,8 @@ CHUNK_TOKENS = 256
 LAYOUTS = "LBNHC", "LBHNC", "BLNHC", "BLHNC"
 MAP_NORESERVE = 0x4000
 FULL_ATTENTION = getattr(interface, "FullAttentionSpec", interface.AttentionSpec)  # vLLM 0.36 has only the latter.
-KERNEL, FALLBACK = lmcache_cpu_connector.multi_layer_kv_transfer, device_ops.multi_layer_kv_transfer
+KERNEL = lmcache_cpu_connector.multi_layer_kv_transfer
+FALLBACK = device_ops.multi_layer_kv_transfer
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,7 +68,9 @@ def setUpModule():
 
 
 def copying_with(kernel, repaired=True):
-    return mock.patch.object(device_ops, "multi_layer_kv_transfer", functools.partial(_copies.transfer, kernel) if repaired else kernel)
+    """Returns a context manager in which LMCache copies with this kernel, with or without the plugin's repair."""
+    transfer = functools.partial(_copies.transfer, kernel) if repaired else kernel
+    return mock.patch.object(device_ops, "multi_layer_kv_transfer", transfer)
 
 
 def cases():
@@ -81,8 +84,13 @@ class Engine:
     """A KV cache and its connector. Only the last blocks are used, so the memory of the others is never touched."""
 
     def __init__(self, model, layout, blocks=None, gib=0, **settings):
-        """blocks is the number of used blocks, and gib the distance of the first from the start of its layer. settings are LMCache's."""
-        self.model, self.random = model, random.Random(f"{SEED} {model.name} {layout}")
+        """Allocates the cache.
+
+        blocks is the number of used blocks. They follow gib GiB of unused ones in each layer. settings are added to
+        LMCache's configuration.
+        """
+        self.model = model
+        self.random = random.Random(f"{SEED} {model.name} {layout}")
         kind = interface.MLAAttentionSpec if model.planes == 1 else FULL_ATTENTION
         spec = kind(block_size=model.block_size, num_kv_heads=model.heads, head_size=model.head_size, dtype=model.dtype)
         page = spec.page_size_bytes  # of one block in one layer
@@ -96,8 +104,9 @@ class Engine:
         # The mapping is three times as large as the cache, so that the stray writes of the unrepaired kernel stay inside it.
         memory = mmap.mmap(-1, 3 * size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
         raw = torch.frombuffer(memory, dtype=torch.int8)[:size]
-        placement = interface.KVCacheTensor(size=size, layers=[str(i) for i in range(model.layers)], layer_stride=layer_stride,
-                                            block_stride=block_stride)
+        layer_names = [str(i) for i in range(model.layers)]
+        placement = interface.KVCacheTensor(
+            size=size, layers=layer_names, layer_stride=layer_stride, block_stride=block_stride)
         self.caches = interface.create_kv_cache_views(raw, spec, total, KVCacheLayout[layout], placement, model.kernel_block_size)
         self.blocks = list(range(total - used, total))
         self.random.shuffle(self.blocks)
@@ -111,7 +120,8 @@ class Engine:
 
         self.metadata = in_process_module("metadata").LMCacheMetadata(
             model_name=model.name, world_size=1, local_world_size=1, worker_id=0, local_worker_id=0, kv_dtype=model.dtype,
-            kv_shape=(model.layers, model.planes, CHUNK_TOKENS, model.heads, model.head_size), use_mla=model.planes == 1, chunk_size=CHUNK_TOKENS)
+            kv_shape=(model.layers, model.planes, CHUNK_TOKENS, model.heads, model.head_size),
+            use_mla=model.planes == 1, chunk_size=CHUNK_TOKENS)
         config = in_process_module("config").LMCacheEngineConfig.from_defaults(**settings)
         self.use_layerwise = config.use_layerwise
         self.gpu_connector = in_process_module("gpu_connector").CreateGPUConnector(
@@ -131,7 +141,8 @@ class Engine:
     def new_chunk(self, tokens):
         model = self.model
         tensor = torch.zeros(model.planes, model.layers, tokens, model.heads * model.head_size, dtype=model.dtype)
-        return _self_test._Chunk(tensor, SimpleNamespace(fmt=MemoryFormat.KV_MLA_FMT if model.planes == 1 else MemoryFormat.KV_2LTD))
+        memory_format = MemoryFormat.KV_MLA_FMT if model.planes == 1 else MemoryFormat.KV_2LTD
+        return _self_test._Chunk(tensor, SimpleNamespace(fmt=memory_format))
 
 
 class CopiesTest(unittest.TestCase):
@@ -140,16 +151,19 @@ class CopiesTest(unittest.TestCase):
         starts = list(range(0, tokens, CHUNK_TOKENS))
         ends = [*starts[1:], tokens]
         chunks = [source.new_chunk(end - start) for start, end in zip(starts, ends)]
-        stored, loaded = source.take_slots(tokens), destination.take_slots(tokens)
+        stored = source.take_slots(tokens)
+        loaded = destination.take_slots(tokens)
         before = source.contents()
         prompt = before[:, :, stored - source.first_slot]
         source.gpu_connector.batched_from_gpu(chunks, starts, ends, kvcaches=source.caches, slot_mapping=stored)
-        self.assertTrue(torch.equal(torch.cat([chunk.tensor for chunk in chunks], 2).view(torch.uint8), prompt), "the chunks are wrong")
+        chunk_bytes = torch.cat([chunk.tensor for chunk in chunks], 2).view(torch.uint8)
+        self.assertTrue(torch.equal(chunk_bytes, prompt), "the chunks are wrong")
         self.assertTrue(torch.equal(source.contents(), before), "the store has changed the cache")
 
         want = destination.contents()
         want[:, :, loaded[skipped:] - destination.first_slot] = prompt[:, :, skipped:]
-        destination.gpu_connector.batched_to_gpu(chunks, starts, ends, kvcaches=destination.caches, slot_mapping=loaded, vllm_cached_tokens=skipped)
+        destination.gpu_connector.batched_to_gpu(
+            chunks, starts, ends, kvcaches=destination.caches, slot_mapping=loaded, vllm_cached_tokens=skipped)
         self.assertTrue(torch.equal(destination.contents(), want), "the load is wrong, or has changed other blocks")
 
     def test_whole_and_partial_chunks_and_skipped_prefixes(self):
@@ -162,10 +176,13 @@ class CopiesTest(unittest.TestCase):
     def test_chunks_suit_every_layout_and_block_size(self):
         for model, (first, second) in itertools.product((LLAMA, MLA), itertools.permutations(LAYOUTS, 2)):
             with self.subTest(model=model.name, layouts=(first, second)), copying_with(KERNEL):
-                self.round_trip(Engine(model, first), Engine(dataclasses.replace(model, block_size=32), second), CHUNK_TOKENS)
+                source = Engine(model, first)
+                destination = Engine(dataclasses.replace(model, block_size=32), second)
+                self.round_trip(source, destination, CHUNK_TOKENS)
 
     def test_offsets_beyond_16_gib(self):
-        for model, layout in itertools.product((LLAMA, MLA, Model("FP8", 8, 64, torch.uint8)), LAYOUTS):
+        fp8 = Model("FP8", heads=8, head_size=64, dtype=torch.uint8)
+        for model, layout in itertools.product((LLAMA, MLA, fp8), LAYOUTS):
             with self.subTest(model=model.name, layout=layout), copying_with(KERNEL):
                 engine = Engine(model, layout, gib=40)
                 self.round_trip(engine, engine, CHUNK_TOKENS + 5)
@@ -174,7 +191,9 @@ class CopiesTest(unittest.TestCase):
         engine = Engine(LLAMA, "LBHNC")
         before = engine.contents()
         with copying_with(KERNEL):
-            engine.gpu_connector.batched_to_gpu([engine.new_chunk(16)], [0], [16], kvcaches=engine.caches, slot_mapping=torch.full([16], -1))
+            chunk = engine.new_chunk(16)
+            slots = torch.full([16], -1)
+            engine.gpu_connector.batched_to_gpu([chunk], [0], [16], kvcaches=engine.caches, slot_mapping=slots)
         self.assertTrue(torch.equal(engine.contents(), before))
 
     def test_fails_without_the_repair(self):
@@ -201,12 +220,17 @@ class CopiesTest(unittest.TestCase):
             with self.subTest(model=model.name):
                 engine = Engine(model, "LBNHC", use_layerwise=True)
                 with self.assertRaises(AssertionError):
-                    next(engine.gpu_connector.batched_from_gpu([], [0], [16], kvcaches=engine.caches, slot_mapping=engine.take_slots(16), sync=True))
+                    steps = engine.gpu_connector.batched_from_gpu(
+                        [], [0], [16], kvcaches=engine.caches, slot_mapping=engine.take_slots(16), sync=True)
+                    next(steps)
 
 
 class SelfTestTest(unittest.TestCase):
+    """Tests the self-test with which the plugin checks an engine's copies when it starts."""
+
     def accepts(self, engine, caches=None):
-        before, generator = engine.contents(), torch.get_rng_state()
+        before = engine.contents()
+        generator = torch.get_rng_state()
         with copying_with(KERNEL):
             _self_test.check(engine, caches or engine.caches)
         self.assertTrue(torch.equal(engine.contents(), before), "the cache has changed")
@@ -214,7 +238,8 @@ class SelfTestTest(unittest.TestCase):
         self.assertEqual(engine.gpu_connector.kv_cache_pointers_on_gpu, {})
 
     def refuses(self, engine):
-        with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, "wrong answers.*cuda_ops.*MP mode.*KVCTRL_SELF_TEST=0"):
+        message = "wrong answers.*cuda_ops.*MP mode.*KVCTRL_SELF_TEST=0"
+        with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, message):
             _self_test.check(engine, engine.caches)
 
     def test_accepts_healthy_engines(self):
@@ -239,14 +264,15 @@ class SelfTestTest(unittest.TestCase):
                 self.accepts(Engine(LLAMA, "LBNHC"), [torch.zeros(shape, dtype=LLAMA.dtype) for _ in range(LLAMA.layers)])
 
     def test_refuses_wrong_copies(self):
-        for layout, (name, kernel, repaired) in itertools.product(LAYOUTS, (
-                ("unrepaired", KERNEL, False), ("fallback", FALLBACK, True), ("unrepaired fallback", FALLBACK, False))):
+        faults = ("unrepaired", KERNEL, False), ("fallback", FALLBACK, True), ("unrepaired fallback", FALLBACK, False)
+        for layout, (name, kernel, repaired) in itertools.product(LAYOUTS, faults):
             with self.subTest(name, layout=layout), copying_with(kernel, repaired):
                 self.refuses(Engine(LLAMA, layout))
 
     def test_can_be_switched_off(self):
         engine = Engine(LLAMA, "LBNHC")
-        with copying_with(KERNEL, repaired=False), mock.patch.dict(os.environ, KVCTRL_SELF_TEST="0"), self.assertLogs("kvctrl_lmcache", "WARNING"):
+        with copying_with(KERNEL, repaired=False), mock.patch.dict(os.environ, KVCTRL_SELF_TEST="0"), \
+                self.assertLogs("kvctrl_lmcache", "WARNING"):
             _self_test.check(engine, engine.caches)
 
 

@@ -34,26 +34,38 @@ SPECS = {
     "MLA with FP8": vllm.MLAAttentionSpec(block_size=64, num_kv_heads=1, head_size=576, dtype=torch.uint8),
 }
 LAYERS = ["layer-0", "layer-1", "layer-2"]
-CHUNK_TOKENS, CHUNKS = 256, 5  # A load takes four chunks at a time.
+CHUNK_TOKENS = 256
+CHUNKS = 5  # more than the four that a load copies at a time
 
 
 class Cache:
     """A rank's KV cache with random contents, as the MP server sees it."""
 
     def __init__(self, layout: str, spec: Any, blocks: int, parts: int = 1) -> None:
-        page = spec.page_size_bytes
-        layer_stride, block_stride = (page * blocks, page) if layout.startswith("L") else (page, page * len(LAYERS))
+        """parts is the number of smaller blocks into which the attention backend splits each block."""
+        page = spec.page_size_bytes  # of one block in one layer
+        if layout.startswith("L"):  # Each layer holds all blocks.
+            layer_stride = page * blocks
+            block_stride = page
+        else:  # Each block holds all layers.
+            layer_stride = page
+            block_stride = page * len(LAYERS)
         tensor = vllm.KVCacheTensor(page * blocks * len(LAYERS), LAYERS, layer_stride, block_stride)
         config = vllm.KVCacheConfig(blocks, [tensor], [vllm.KVCacheGroupSpec(LAYERS, spec)])
         layers = allocate_kv_cache(config, torch.device("cpu"), vllm.KVCacheLayout[layout], [spec.block_size // parts])
-        self._memory = torch.empty(0, dtype=torch.uint8).set_(layers[LAYERS[0]].untyped_storage()).random_()
-        self._shape, self._strides = (blocks, len(LAYERS), page), (block_stride, layer_stride, 1)
+        storage = layers[LAYERS[0]].untyped_storage()  # All layers are views of it.
+        self._memory = torch.empty(0, dtype=torch.uint8).set_(storage)
+        self._memory.random_()
+        self._shape = (blocks, len(LAYERS), page)
+        self._strides = (block_stride, layer_stride, 1)
 
         hints = {"kv_layout": translate_vllm_kv_cache_layout(layout)}
         layers = apply_kv_cache_group_edits(config, layers, layout_hints=hints)
         # CUDA IPC passes a tensor with its dimensions in the order of its memory.
-        handles = [SimpleNamespace(to_tensor=lambda layer=layer: attempt_permute_to_contiguous_view(layer)) for layer in layers.values()]
-        self._context = CPUCacheContext(handles, CHUNK_TOKENS, hints, create_engine_group_infos_from_vllm(config, layers, layout_hints=hints))
+        handles = [SimpleNamespace(to_tensor=lambda layer=layer: attempt_permute_to_contiguous_view(layer))
+                   for layer in layers.values()]
+        groups = create_engine_group_infos_from_vllm(config, layers, layout_hints=hints)
+        self._context = CPUCacheContext(handles, CHUNK_TOKENS, hints, groups)
 
     def blocks(self) -> torch.Tensor:
         """Returns a copy of all bytes, by block and layer."""
@@ -61,7 +73,10 @@ class Cache:
 
     def store(self, blocks: list[int]) -> list[Any]:
         size = self._context.get_temp_object_group_buffer(0, 0).nbytes
-        chunks = [SimpleNamespace(raw_tensor=torch.zeros(size, dtype=torch.uint8), get_size=lambda: size, parent=lambda: None) for _ in range(CHUNKS)]
+        chunks = []
+        for _ in range(CHUNKS):
+            data = torch.zeros(size, dtype=torch.uint8)
+            chunks.append(SimpleNamespace(raw_tensor=data, get_size=lambda: size, parent=lambda: None))
         self._transfer(blocks, chunks, 1, 0, lmcache_native.TransferDirection.D2H)
         return chunks
 
@@ -76,8 +91,10 @@ class Cache:
 def is_copied(rng: random.Random, layout: str, spec: Any, parts: int = 1) -> bool:
     """Stores blocks of one cache, and loads them into other blocks of another, except for a prefix that it already has."""
     count = CHUNKS * CHUNK_TOKENS // spec.block_size
-    source, destination = (Cache(layout, spec, 2 * count, parts) for _ in range(2))
-    stored, loaded = (rng.sample(range(2 * count), count) for _ in range(2))
+    source = Cache(layout, spec, 2 * count, parts)
+    destination = Cache(layout, spec, 2 * count, parts)
+    stored = rng.sample(range(2 * count), count)
+    loaded = rng.sample(range(2 * count), count)
     original = source.blocks()
     chunks = source.store(stored)
     for skipped in rng.randrange(1, count), 0:

@@ -19,29 +19,41 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 
-WIDTH, HEADS, KV_HEADS, HEAD_SIZE, EXPERTS = 128, 4, 2, 32, 4
-LATENT_SIZE, ROPE_SIZE = 512, 64
+WIDTH = 128
+HEADS = 4
+KV_HEADS = 2
+HEAD_SIZE = 32
+EXPERTS = 4
+LATENT_SIZE = 512
+ROPE_SIZE = 64
 STATE_KEY_SIZE, STATE_VALUE_SIZE = 64, 112  # With these, vLLM needs blocks of 256 tokens to hold a state.
 
 Tensors = dict[str, torch.Tensor]
 
 
 def linear(outputs: int, inputs: int = WIDTH, gain: float = 1) -> torch.Tensor:
+    """Returns the random weights of a linear layer that scales its input by about the gain."""
     return torch.randn(outputs, inputs) * gain / inputs**0.5
 
 
 def within(module: str, **weights: torch.Tensor) -> Tensors:
+    """Gives weights the names that they have in a checkpoint, such as mlp.up_proj.weight."""
     return {f"{module}.{name}.weight": weight for name, weight in weights.items()}
 
 
 def norms(value: float, *names: str) -> Tensors:
-    """The value is 0 for the models that add 1 to it."""
+    """Returns a layer's two usual norms, and the named ones. The neutral value is 1, or 0 if the model adds 1 to it."""
     return {f"{name}_layernorm.weight": torch.full([WIDTH], value) for name in ("input", "post_attention", *names)}
 
 
 def attention(query_parts: int = 1) -> Tensors:
-    return within("self_attn", q_proj=linear(query_parts * HEADS * HEAD_SIZE, gain=2), k_proj=linear(KV_HEADS * HEAD_SIZE, gain=2),
-                  v_proj=linear(KV_HEADS * HEAD_SIZE), o_proj=linear(WIDTH, gain=2))
+    return within(
+        "self_attn",
+        q_proj=linear(query_parts * HEADS * HEAD_SIZE, gain=2),
+        k_proj=linear(KV_HEADS * HEAD_SIZE, gain=2),
+        v_proj=linear(KV_HEADS * HEAD_SIZE),
+        o_proj=linear(WIDTH, gain=2),
+    )
 
 
 def head_norms() -> Tensors:
@@ -65,8 +77,13 @@ def mixtral_layer(_index: int) -> Tensors:
 
 def deepseek_layer(_index: int) -> Tensors:
     return norms(1.0) | mlp() | within(
-        "self_attn", q_proj=linear(HEADS * (HEAD_SIZE + ROPE_SIZE), gain=2), kv_a_proj_with_mqa=linear(LATENT_SIZE + ROPE_SIZE, gain=2),
-        kv_a_layernorm=torch.ones(LATENT_SIZE), kv_b_proj=linear(HEADS * 2 * HEAD_SIZE, LATENT_SIZE), o_proj=linear(WIDTH, gain=2))
+        "self_attn",
+        q_proj=linear(HEADS * (HEAD_SIZE + ROPE_SIZE), gain=2),
+        kv_a_proj_with_mqa=linear(LATENT_SIZE + ROPE_SIZE, gain=2),
+        kv_a_layernorm=torch.ones(LATENT_SIZE),
+        kv_b_proj=linear(HEADS * 2 * HEAD_SIZE, LATENT_SIZE),
+        o_proj=linear(WIDTH, gain=2),
+    )
 
 
 def qwen_layer(index: int) -> Tensors:
@@ -76,10 +93,18 @@ def qwen_layer(index: int) -> Tensors:
     channels = 2 * KV_HEADS * STATE_KEY_SIZE + values
     slow_decay = {"linear_attn.A_log": torch.full([HEADS], -5.0), "linear_attn.dt_bias": torch.zeros(HEADS)}
     return norms(0.0) | mlp() | slow_decay | within(
-        "linear_attn", in_proj_qkv=linear(channels), in_proj_z=linear(values), in_proj_a=linear(HEADS), in_proj_b=linear(HEADS),
-        conv1d=linear(channels, 4)[:, None], norm=torch.ones(STATE_VALUE_SIZE), out_proj=linear(WIDTH, values, gain=2))
+        "linear_attn",
+        in_proj_qkv=linear(channels),
+        in_proj_z=linear(values),
+        in_proj_a=linear(HEADS),
+        in_proj_b=linear(HEADS),
+        conv1d=linear(channels, 4)[:, None],
+        norm=torch.ones(STATE_VALUE_SIZE),
+        out_proj=linear(WIDTH, values, gain=2),
+    )
 
 
+# For each family, the function that returns the tensors of a layer, and the family's settings in config.json.
 FAMILIES: dict[str, tuple[Callable[[int], Tensors], dict[str, object]]] = {
     "gemma": (gemma_layer, {
         "architectures": ["Gemma3ForCausalLM"], "model_type": "gemma3_text", "tie_word_embeddings": True, "sliding_window": 320,
@@ -100,14 +125,22 @@ FAMILIES: dict[str, tuple[Callable[[int], Tensors], dict[str, object]]] = {
 def write(family: str, base: Path, target: Path) -> None:
     layer, settings = FAMILIES[family]
     vocabulary = json.loads((base / "config.json").read_text())["vocab_size"]
-    config = {"vocab_size": vocabulary, "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 2, "num_attention_heads": HEADS,
-              "num_key_value_heads": KV_HEADS, "head_dim": HEAD_SIZE, "max_position_embeddings": 4096, "tie_word_embeddings": False} | settings
-    tensors = {f"model.layers.{index}.{name}": tensor for index in range(2) for name, tensor in layer(index).items()}
+    common_settings = {
+        "vocab_size": vocabulary, "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 2,
+        "num_attention_heads": HEADS, "num_key_value_heads": KV_HEADS, "head_dim": HEAD_SIZE,
+        "max_position_embeddings": 4096, "tie_word_embeddings": False,
+    }
+    config = common_settings | settings
+    tensors = {}
+    for index in range(2):
+        for name, tensor in layer(index).items():
+            tensors[f"model.layers.{index}.{name}"] = tensor
     tensors["model.norm.weight"] = tensors["model.layers.0.input_layernorm.weight"].clone()
     if config["tie_word_embeddings"]:
         tensors["model.embed_tokens.weight"] = linear(vocabulary, gain=2)
     else:
-        tensors |= {"model.embed_tokens.weight": torch.randn(vocabulary, WIDTH), "lm_head.weight": linear(vocabulary, gain=3)}
+        tensors["model.embed_tokens.weight"] = torch.randn(vocabulary, WIDTH)
+        tensors["lm_head.weight"] = linear(vocabulary, gain=3)
     shutil.copytree(base, target, ignore=shutil.ignore_patterns("*.safetensors", "config.json"))
     save_file({name: tensor.bfloat16() for name, tensor in tensors.items()}, target / "model.safetensors")
     (target / "config.json").write_text(json.dumps(config))

@@ -43,7 +43,8 @@ def truncate(source: str, target: str, layers: str, kv_heads: str) -> None:
     config = json.loads((partial / "config.json").read_text())
     head_size = config["hidden_size"] // config["num_attention_heads"]
     heads = config["num_attention_heads"] // config["num_key_value_heads"] * int(kv_heads)
-    queries, keys = slice(heads * head_size), slice(int(kv_heads) * head_size)
+    queries = slice(heads * head_size)
+    keys = slice(int(kv_heads) * head_size)
     kept = {"q_proj": queries, "k_proj": keys, "v_proj": keys, "o_proj": (slice(None), queries)}
     weights = {}
     for name, tensor in load_file(Path(source, "model.safetensors")).items():

@@ -18,7 +18,9 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
-ADAPTER_RANK, EMBEDDED_TOKENS, WINDOW_TOKENS = 8, 520, 320
+ADAPTER_RANK = 8
+EMBEDDED_TOKENS = 520
+WINDOW_TOKENS = 320
 WEIGHTS = "model.safetensors"
 
 
@@ -26,7 +28,8 @@ def write_adapter(weights: dict[str, torch.Tensor], target: Path) -> None:
     adapter = {}
     for name, tensor in weights.items():
         if name.endswith(("q_proj.weight", "v_proj.weight")):
-            prefix, (rows, columns) = "base_model.model." + name.removesuffix(".weight"), tensor.shape
+            prefix = "base_model.model." + name.removesuffix(".weight")
+            rows, columns = tensor.shape
             adapter[f"{prefix}.lora_A.weight"] = torch.randn(ADAPTER_RANK, columns) / columns**0.5
             adapter[f"{prefix}.lora_B.weight"] = torch.randn(rows, ADAPTER_RANK) / 2
     target.mkdir()
@@ -37,7 +40,9 @@ def write_adapter(weights: dict[str, torch.Tensor], target: Path) -> None:
 
 def write_embeddings(width: int, target: Path) -> None:
     data = io.BytesIO()
-    torch.save(torch.randn(1, width).repeat(EMBEDDED_TOKENS, 1), data)  # Attention would average different ones.
+    # All tokens have the same embedding, because attention would average different ones to similar values.
+    embeddings = torch.randn(1, width).repeat(EMBEDDED_TOKENS, 1)
+    torch.save(embeddings, data)
     target.write_bytes(base64.b64encode(data.getvalue()))
 
 
@@ -46,13 +51,17 @@ def main(model: Path, target: Path) -> None:
     partial = target.with_name(target.name + ".part")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
-    weights, config = load_file(model / WEIGHTS), json.loads((model / "config.json").read_text())
+    weights = load_file(model / WEIGHTS)
+    config = json.loads((model / "config.json").read_text())
     for number in 1, 2:
         write_adapter(weights, partial / f"adapter-{number}")
         write_embeddings(config["hidden_size"], partial / f"embeddings-{number}")
 
     shutil.copytree(model, partial / "tuned")
-    tuned = {name: tensor + torch.randn_like(tensor) * tensor.std() if "v_proj" in name else tensor for name, tensor in weights.items()}
+    tuned = dict(weights)
+    for name, tensor in weights.items():
+        if "v_proj" in name:
+            tuned[name] = tensor + torch.randn_like(tensor) * tensor.std()
     save_file(tuned, partial / "tuned" / WEIGHTS)
 
     shutil.copytree(model, partial / "windowed")

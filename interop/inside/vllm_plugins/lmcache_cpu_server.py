@@ -21,16 +21,20 @@ def kernel() -> Any:
     return load_kernel("mp")
 
 
-def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], blocks: torch.Tensor, device: object, direction: Any, shape: Any,
-                                  chunk_tokens: int, kv_format: Any, skipped_blocks: int) -> None:
+def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], blocks: torch.Tensor, device: object,
+                                  direction: Any, shape: Any, chunk_tokens: int, kv_format: Any,
+                                  skipped_blocks: int) -> None:
     """Takes the place of the kernel's Python binding."""
     assert all(tensor.is_contiguous() and tensor.dtype == torch.int64 for tensor in (layers, blocks))
     while Path("hold-copies").exists():
         time.sleep(0.02)
-    error = kernel()(
-        ctypes.c_void_p(layers.data_ptr()), ctypes.c_void_p(blocks.data_ptr()), len(blocks), (ctypes.c_void_p * len(chunks))(*chunks), len(chunks),
-        int(direction), (ctypes.c_int * len(SHAPE_FIELDS))(*(getattr(shape, name) for name in SHAPE_FIELDS)), chunk_tokens, int(kv_format),
-        skipped_blocks)
+    transfer = kernel()
+    chunk_addresses = (ctypes.c_void_p * len(chunks))(*chunks)
+    shape_values = [getattr(shape, name) for name in SHAPE_FIELDS]
+    shape_array = (ctypes.c_int * len(SHAPE_FIELDS))(*shape_values)
+    error = transfer(ctypes.c_void_p(layers.data_ptr()), ctypes.c_void_p(blocks.data_ptr()), len(blocks),
+                     chunk_addresses, len(chunks), int(direction), shape_array, chunk_tokens, int(kv_format),
+                     skipped_blocks)
     if error:
         raise RuntimeError(error.decode())
 

@@ -132,7 +132,8 @@ def allow_early_release() -> None:
 
 def allow_short_loans() -> None:
     lender: Any = importlib.import_module("kvctrl_lmcache._peers._lender")
-    original, seconds = lender._lend, lender.LOAN_SECONDS
+    original = lender._lend
+    seconds = lender.LOAN_SECONDS
 
     def lend(*args: Any) -> Any:
         lender.LOAN_SECONDS = 0 if Path("short-loans").exists() else seconds
@@ -143,7 +144,8 @@ def allow_short_loans() -> None:
 
 def allow_held_retrieves() -> None:
     from lmcache.integration.vllm.vllm_multi_process_adapter import LMCacheMPWorkerAdapter
-    original, held = LMCacheMPWorkerAdapter.submit_retrieve_request, Path("hold")
+    original = LMCacheMPWorkerAdapter.submit_retrieve_request
+    held = Path("hold")
 
     def submit(self: Any, request: str, *args: Any, **kwargs: Any) -> None:
         original(self, request, *args, **kwargs)

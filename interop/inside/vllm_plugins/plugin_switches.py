@@ -10,15 +10,17 @@ from typing import Any
 
 
 def switched(name: str, repaired: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a function that calls the original while the file without-NAME exists, and otherwise the repaired one."""
     @functools.wraps(repaired)  # vLLM decodes the arguments of some methods by their annotations.
     def switch(*args: Any, **kwargs: Any) -> Any:
-        return (original if Path(f"without-{name}").exists() else repaired)(*args, **kwargs)
+        function = original if Path(f"without-{name}").exists() else repaired
+        return function(*args, **kwargs)
 
     return switch
 
 
 def install() -> None:
-    """Call it before the engine is created."""
+    """Adds a switch to every repair. It must be called before the engine is created."""
     from kvctrl_lmcache import _connector, _failed_loads, _hooks, _repairs
     from kvctrl_lmcache._cache import _emptying
     from kvctrl_lmcache._gpu import _layers
@@ -28,11 +30,14 @@ def install() -> None:
     from kvctrl_lmcache._worker import _mla, _start
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
-        return switched(getattr(wrapper, "func", wrapper).__name__, _hooks.wrap(original, wrapper), original)
+        name = getattr(wrapper, "func", wrapper).__name__  # A functools.partial has its function in func.
+        return switched(name, _hooks.wrap(original, wrapper), original)
 
+    # Most repairs wrap a function of LMCache or vLLM, and are installed through _repairs.wrap.
     _repairs.wrap = wrap
     _start.check = switched("check_start", _start.check, lambda _: None)
-    # The repairs that wrap nothing, with what happens without them.
+
+    # The other repairs have no original to fall back to, so each gets a substitute that does nothing useful.
     for owner, name, substitute in (
         (_compatibility, "check_description", lambda *_: None),
         (_compatibility, "check_move", lambda *_: None),
@@ -53,9 +58,10 @@ def install() -> None:
     ):
         setattr(owner, name, switched(name, getattr(owner, name), substitute))
 
-    # With without-shared_failures, each rank knows only of its own.
+    # The file without-shared_failures makes each rank consider only its own failed loads.
     failures = _failed_loads.Failures
-    record, may_affect = failures.record, failures.may_affect
+    record = failures.record
+    may_affect = failures.may_affect
 
     def record_own(self: Any, step: int) -> None:
         self.own_step = step

@@ -31,7 +31,8 @@ def imitate_full_graphs() -> None:
     from vllm.v1.worker import cpu_worker  # noqa: F401 (it adapts the modules below to CPUs)
     from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
     from vllm.v1.worker.gpu.model_runner import GPUModelRunner
-    original_gather, original_pre_forward = GPUModelRunner.gather_batch_req_state, ActiveKVConnector.pre_forward
+    original_gather = GPUModelRunner.gather_batch_req_state
+    original_pre_forward = ActiveKVConnector.pre_forward
 
     def gather(runner: Any, *args: Any, **kwargs: Any) -> Any:
         state, tokens_per_request = original_gather(runner, *args, **kwargs)
@@ -45,7 +46,8 @@ def imitate_full_graphs() -> None:
         with override_forward_context(None):
             return original_pre_forward(connector, output, *batch, **kwargs)
 
-    GPUModelRunner.gather_batch_req_state, ActiveKVConnector.pre_forward = gather, pre_forward
+    GPUModelRunner.gather_batch_req_state = gather
+    ActiveKVConnector.pre_forward = pre_forward
 
 
 def report_settings() -> None:
@@ -80,7 +82,8 @@ def sample_with_pytorch() -> None:
 def speed_up_interpreter() -> None:
     """Triton prepares its language for the interpreter at every call, and undoes that for the compiler, which is not used."""
     from triton.runtime import interpreter
-    original, prepared = interpreter._patch_lang, set()
+    original = interpreter._patch_lang
+    prepared = set()
 
     def prepare(kernel: Any) -> SimpleNamespace:
         if kernel not in prepared:
