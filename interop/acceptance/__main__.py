@@ -19,6 +19,8 @@ from acceptance.pages import ROOT, PageError
 from acceptance.shell import CommandFailed
 from processes import CannotHave, GaveUp, end_all
 
+EXIT_NOT_TESTED = 3  # a prerequisite is missing
+
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="acceptance", description="Runs the manual's commands on clean Debian machines.")
@@ -41,7 +43,8 @@ def run_fleet(machines: Machines, logs: str, run_steps: Callable[[Fleet], list[s
     finally:
         fleet.close()
     traffic = fleet.traffic
-    print(f"\n{traffic.requests} requests found {traffic.found_tokens / max(traffic.asked_tokens, 1):.0%} of their tokens. "
+    hit_rate = traffic.found_tokens / max(traffic.asked_tokens, 1)
+    print(f"\n{traffic.requests} requests found {hit_rate:.0%} of their tokens. "
           f"The slowest lookup that was not reported took {traffic.slowest_lookup:.1f} s.")
     return failures
 
@@ -56,7 +59,10 @@ def run(args: argparse.Namespace, machines: Machines, logs: str) -> list[str]:
         failures += tutorial.follow(machines)
     if args.only != "tutorial":
         part = recovery if args.only == "recovery" else week
-        failures += run_fleet(machines, logs, lambda fleet: debug.run(fleet, part) if args.debug else judge.run(fleet, part.STEPS))
+        if args.debug:
+            failures += run_fleet(machines, logs, lambda fleet: debug.run(fleet, part))
+        else:
+            failures += run_fleet(machines, logs, lambda fleet: judge.run(fleet, part.STEPS))
     return failures
 
 
@@ -64,9 +70,13 @@ def main() -> int:
     args = arguments()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    if code := subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
-        return 0 if code == 3 and os.environ.get("WALKTHROUGH_OPTIONAL") == "1" else code
-    machines, logs = Machines(), tempfile.mkdtemp(prefix="kvctrl-acceptance-")
+    code = subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode
+    if code == EXIT_NOT_TESTED and os.environ.get("WALKTHROUGH_OPTIONAL") == "1":
+        return 0
+    if code != 0:
+        return code
+    machines = Machines()
+    logs = tempfile.mkdtemp(prefix="kvctrl-acceptance-")
     try:
         failures = run(args, machines, logs)
     except (CannotHave, CommandFailed, GaveUp, PageError) as why:

@@ -11,6 +11,7 @@ from acceptance.nodes import Node
 
 PATIENCE_SECONDS = 60
 PAGE_SIZE = 5000
+FILE_NAME = "{model_name}@0x{kv_rank:08x}@{object_group_id}@{chunk_hash_hex}@{cache_salt}.data"  # of a key on a disk
 
 
 def lasting_differences(workstation: Machine, node: Node) -> set[tuple[str, int]]:
@@ -40,9 +41,11 @@ def _indexed(workstation: Machine, node: Node) -> dict[str, int]:
     """Returns the file names and sizes that the first replica lists for a node's disk."""
     sizes: dict[str, int] = {}
     while True:
-        page = get(workstation, f"/directory/keys?tier=l2&instance_id={node.name}&limit={PAGE_SIZE}&offset={len(sizes)}")
+        query = f"tier=l2&instance_id={node.name}&limit={PAGE_SIZE}&offset={len(sizes)}"
+        page = get(workstation, f"/directory/keys?{query}")
         for item in page["keys"]:
-            name = "{model_name}@0x{kv_rank:08x}@{object_group_id}@{chunk_hash_hex}@{cache_salt}.data".format(**item["key"])
-            sizes[name] = next(p["size_bytes"] for p in item["placements"] if (p["instance_id"], p["tier"]) == (node.name, "l2"))
+            name = FILE_NAME.format(**item["key"])
+            on_disk = next(p for p in item["placements"] if p["instance_id"] == node.name and p["tier"] == "l2")
+            sizes[name] = on_disk["size_bytes"]
         if len(page["keys"]) < PAGE_SIZE:
             return sizes

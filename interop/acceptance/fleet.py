@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from acceptance import audit, commands
-from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machines
+from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machine, Machines
 from acceptance.nodes import Node
 from acceptance.traffic import Traffic
 from acceptance.watch import Watch
@@ -27,9 +27,10 @@ class Fleet:
         self.workstation = machines[WORKSTATION]
         self.watch = Watch(self.workstation)
         self.traffic = Traffic(self.watch.report)
-        self.replicas = [1, 2, 3]  # their machines
+        self.replicas = [1, 2, 3]  # the numbers of their machines
         self.nodes: dict[str, Node] = {}
-        self._release, self._logs = release, logs
+        self._release = release
+        self._logs = logs
 
     def type(self, text: str) -> str:
         """Runs commands in the operator's shell."""
@@ -59,7 +60,8 @@ class Fleet:
     def add_nodes(self, *names: str) -> None:
         """Sets up GPU nodes as docs/mp/install.md does, starts their servers, and sends them traffic."""
         for name in names:
-            node = self.nodes[name] = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
+            node = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
+            self.nodes[name] = node
             if name == SMALL_NODE:
                 node.mount_small_disk(SMALL_DISK_MIB)
             self.machines.type(commands.SET_UP_AGENT[name])
@@ -77,21 +79,29 @@ class Fleet:
 
     def inspect(self) -> None:
         """Reports the ERROR lines in the logs, lost events, and any difference between the index and the running servers' disks."""
-        for machine in [*(self.machines[number] for number in self.replicas), *(node.machine for node in self.nodes.values())]:
+        replica_machines = [self.machines[number] for number in self.replicas]
+        node_machines = [node.machine for node in self.nodes.values()]
+        for machine in replica_machines + node_machines:
             self.watch.read_logs(machine)
         for node in self.nodes.values():
-            if node.is_running() and (differences := audit.lasting_differences(self.workstation, node)):
-                self.watch.report("index differs from the disk", f"{len(differences)} files on {node.name}, such as {min(differences)}")
+            if not node.is_running():
+                continue
+            differences = audit.lasting_differences(self.workstation, node)
+            if differences:
+                detail = f"{len(differences)} files on {node.name}, such as {min(differences)}"
+                self.watch.report("index differs from the disk", detail)
         for name, stream in audit.get(self.workstation, "/status")["ingest"]["streams"].items():
             if stream["gap_detected"] or stream["missing_batches"] or stream["events_dropped"]:
                 self.watch.report(f"lost events of {name}", json.dumps(stream))
 
     def memory(self) -> dict[str, float]:
         """Returns the resident MiB of each replica and agent."""
-        processes = [(f"n{number}", self.machines[number], "kvctrld") for number in self.replicas]
-        processes += [(f"agent of {name}", node.machine, "kvctrld-agent") for name, node in self.nodes.items()]
-        return {name: int(machine.run(f"awk '/^VmRSS/ {{ print $2 }}' /proc/{machine.unit(unit, 'MainPID')}/status")) / 1024
-                for name, machine, unit in processes}
+        memory = {}
+        for number in self.replicas:
+            memory[f"n{number}"] = _resident_mib(self.machines[number], "kvctrld")
+        for name, node in self.nodes.items():
+            memory[f"agent of {name}"] = _resident_mib(node.machine, "kvctrld-agent")
+        return memory
 
     def close(self) -> None:
         """Stops the traffic and the polls, and saves each machine's journal."""
@@ -100,3 +110,9 @@ class Fleet:
         for machine in self.machines.all():
             with open(os.path.join(self._logs, f"{machine.address}.log"), "w", encoding="utf-8") as file:
                 file.write(machine.run("journalctl -q -o short-precise"))
+
+
+def _resident_mib(machine: Machine, unit: str) -> float:
+    pid = machine.unit(unit, "MainPID")
+    kib = int(machine.run(f"awk '/^VmRSS/ {{ print $2 }}' /proc/{pid}/status"))
+    return kib / 1024

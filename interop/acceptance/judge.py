@@ -1,4 +1,4 @@
-"""Runs steps on a fleet, and fails those that cause a signal that they should not."""
+"""Runs steps on a fleet. A step fails if it causes an unexpected signal: a problem, alert or error (see watch.py)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from acceptance.fleet import Fleet
 
 KNOWN_FAILURES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "known_failures.txt")
 SETTLE_SECONDS = 120
-PENDING_SECONDS = 360  # One event keeps an alert pending for as long as it is in the window of a rate, five minutes.
+PENDING_SECONDS = 360  # One event keeps an alert pending until it leaves the five-minute window of the alert's rate.
 # Whether this alert is pending depends on what else runs on the test's machine. It still fails a step if it fires.
 LOAD_DEPENDENT = "pending KvctrlCommitSlow"
 
@@ -32,7 +32,10 @@ def known_failures() -> list[str]:
 
 
 def unexpected(signals: Iterable[str], patterns: Iterable[str]) -> list[str]:
-    return sorted(signal for signal in signals if not any(fnmatch.fnmatchcase(signal, pattern) for pattern in patterns))
+    """Returns the signals that match none of the shell-style patterns."""
+    def is_expected(signal: str) -> bool:
+        return any(fnmatch.fnmatchcase(signal, pattern) for pattern in patterns)
+    return sorted(signal for signal in signals if not is_expected(signal))
 
 
 def run(fleet: Fleet, steps: list[Step]) -> list[str]:
@@ -42,28 +45,38 @@ def run(fleet: Fleet, steps: list[Step]) -> list[str]:
         print(f"\n== {step.name} (at {time.monotonic() - fleet.began:.0f} s)", flush=True)
         step.run(fleet)
         fleet.inspect()
-        lasting = _settle(fleet, step)
-        seen = fleet.watch.take()
-        found = {f"{step.name}: {signal}": seen[signal] for signal in unexpected(seen, step.causes + step.leaves)}
-        found.update({f"{step.name}: lasting {signal}": "" for signal in lasting})
+        found = _failures_of(fleet, step)
         new = unexpected(found, known_failures())
         for failure, detail in found.items():
-            print(f"{'FAILED' if failure in new else 'known failure'} {failure} {detail}", flush=True)
+            verdict = "FAILED" if failure in new else "known failure"
+            print(f"{verdict} {failure} {detail}", flush=True)
         failures += new
+    return failures
+
+
+def _failures_of(fleet: Fleet, step: Step) -> dict[str, str]:
+    """Returns the failures of a step that has just run, with their details."""
+    lasting = _settle(fleet, step)
+    seen = fleet.watch.take()
+    failures = {}
+    for signal in unexpected(seen, step.causes + step.leaves):
+        failures[f"{step.name}: {signal}"] = seen[signal]
+    for signal in lasting:
+        failures[f"{step.name}: lasting {signal}"] = ""
     return failures
 
 
 def _settle(fleet: Fleet, step: Step) -> list[str]:
     """Waits until the step's problems and alerts are over, and returns those that are not.
 
-    A real week would leave a pending alert enough time to fire, so none may remain either.
+    Pending alerts must end too, because in production they would have time to fire.
     """
-    def lasting() -> list[str]:
-        pending = [signal.replace("alert ", "pending ") for signal in step.leaves]
-        return unexpected(fleet.watch.current(), [*step.leaves, *pending, LOAD_DEPENDENT])
+    may_stay_pending = [signal.replace("alert ", "pending ") for signal in step.leaves]
+    may_remain = [*step.leaves, *may_stay_pending, LOAD_DEPENDENT]
     began = time.monotonic()
-    while signals := lasting():
-        patience = SETTLE_SECONDS if unexpected(signals, ["pending *"]) else PENDING_SECONDS
-        if time.monotonic() - began > patience:
-            break
-    return signals
+    while True:
+        remaining = unexpected(fleet.watch.current(), may_remain)  # blocks until the next poll
+        only_pending = all(signal.startswith("pending ") for signal in remaining)
+        timeout = PENDING_SECONDS if only_pending else SETTLE_SECONDS
+        if not remaining or time.monotonic() - began > timeout:
+            return remaining

@@ -26,20 +26,21 @@ class Node:
         self.name = name
         shared = _directories_of(release)
         self.machine = machines.boot(number, shared)
-        self._python, self._logs = release.python, logs
+        self._python = release.python
+        self._logs = logs
         machines[WORKSTATION].run(f"echo {self.machine.address} {name} >>/etc/hosts")
         self.machine.run(f"hostname {name}; echo {self.machine.address} {name} >>/etc/hosts")
 
-        # Without RDMA, NIXL transfers over TCP. Without a GPU, the server must not insist on CUDA.
-        variables = {name: value for name, value in release.env().items() if name not in os.environ or name.startswith(("PYTHON", "HF_HUB_OFF"))}
-        variables.update(UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0")
-        self._environment = [f"{name}={value}" for name, value in variables.items()]
-        self.machine.write("/etc/systemd/system/lmcache.service.d/test.conf",
-                           f"[Service]\nEnvironment={shlex.join(self._environment)}\nUnsetEnvironment=LMCACHE_DEVICE_BACKEND\n")
+        self._environment = _environment_of(release)
+        # Without a GPU, the server must not insist on the CUDA backend.
+        self.machine.write(
+            "/etc/systemd/system/lmcache.service.d/test.conf",
+            f"[Service]\nEnvironment={shlex.join(self._environment)}\nUnsetEnvironment=LMCACHE_DEVICE_BACKEND\n")
         # An agent must restart within 2 s, but here it competes with the whole fleet for a core.
         self.machine.write("/etc/systemd/system/kvctrld-agent.service.d/test.conf", "[Service]\nNice=-20\n")
         # The shared directories may be below /root.
-        self.machine.run(f"chmod o+x /root; ln -s {shlex.quote(shared[0])} /opt/lmcache")
+        venv = shared[0]
+        self.machine.run(f"chmod o+x /root; ln -s {shlex.quote(venv)} /opt/lmcache")
 
     def mount_small_disk(self, mib: int) -> None:
         """Puts the cache and the agent's queue on one small file system, /srv."""
@@ -57,10 +58,13 @@ class Node:
         self.await_engine()
 
     def _start_engine(self) -> None:
-        engine = shlex.join([self._python, os.path.join(INSIDE, "mp_conversations.py"), "tcp://localhost:5555", str(CHUNK_KIB)])
-        command = self.machine.command(*self._environment, "HOME=/home/lmcache", "setpriv", "--reuid=lmcache", "--regid=lmcache",
-                                       "--init-groups", "bash", "-ec", f"{commands.ENGINE_SETTINGS}exec {engine}")
-        self._engine = Process(f"{self.name}-engine", command, os.path.join(self._logs, f"{self.name}-engine.log"), None, "/", answers=True)
+        script = os.path.join(INSIDE, "mp_conversations.py")
+        engine = shlex.join([self._python, script, "tcp://localhost:5555", str(CHUNK_KIB)])
+        as_lmcache = ["HOME=/home/lmcache", "setpriv", "--reuid=lmcache", "--regid=lmcache", "--init-groups"]
+        shell = ["bash", "-ec", f"{commands.ENGINE_SETTINGS}exec {engine}"]
+        command = self.machine.command(*self._environment, *as_lmcache, *shell)
+        log = os.path.join(self._logs, f"{self.name}-engine.log")
+        self._engine = Process(f"{self.name}-engine", command, log, None, "/", answers=True)
 
     def await_engine(self) -> None:
         self._engine.answer(START)
@@ -85,7 +89,8 @@ class Node:
     def get(self, path: str) -> Any:
         """Returns the response of the server's own HTTP API."""
         key = "$(cat /etc/kvctrl-agent/api.key)"
-        return json.loads(self.machine.run(f'curl -sSf -m 30 -H "Authorization: Bearer {key}" http://{self.machine.address}:8080{path}'))
+        url = f"http://{self.machine.address}:8080{path}"
+        return json.loads(self.machine.run(f'curl -sSf -m 30 -H "Authorization: Bearer {key}" {url}'))
 
     def files(self) -> dict[str, int]:
         """Returns the size of each chunk's file on the disk, by name."""
@@ -105,8 +110,21 @@ def compile_modules(release: Release) -> None:
                    env=release.env(), capture_output=True, check=False)  # A failure only costs time.
 
 
+def _environment_of(release: Release) -> list[str]:
+    """Returns the NAME=value settings of the server and its engine, which inherit little of this process's environment."""
+    variables = {}
+    for name, value in release.env().items():
+        if name not in os.environ or name.startswith(("PYTHON", "HF_HUB_OFF")):
+            variables[name] = value
+    variables.update(UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0")  # Without RDMA, NIXL transfers over TCP.
+    return [f"{name}={value}" for name, value in variables.items()]
+
+
 def _directories_of(release: Release) -> tuple[str, ...]:
-    """Returns the directories that LMCache and the engine need, the virtual environment first. The machines have Debian's own Python."""
-    ask = "import sys; print(sys.prefix); print(sys.base_prefix)"
-    prefixes = subprocess.run([release.python, "-c", ask], capture_output=True, text=True, check=True).stdout.splitlines()
-    return (*(prefix for prefix in prefixes if prefix != "/usr"), *release.env()["PYTHONPATH"].split(":"), INSIDE)
+    """Returns the directories that LMCache and the engine need, beginning with the virtual environment."""
+    print_prefixes = [release.python, "-c", "import sys; print(sys.prefix); print(sys.base_prefix)"]
+    output = subprocess.run(print_prefixes, capture_output=True, text=True, check=True).stdout
+    # The machines have Debian's own Python in /usr.
+    prefixes = [prefix for prefix in output.splitlines() if prefix != "/usr"]
+    python_path = release.env()["PYTHONPATH"].split(":")
+    return (*prefixes, *python_path, INSIDE)

@@ -9,6 +9,12 @@ from dataclasses import dataclass
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
+HEADING_OR_CODE_BLOCK = re.compile(
+    r"^#+ (?P<heading>[^\n]*)$"
+    r"|^(?P<indent> *)```(?P<kind>\w*)\n(?P<body>.*?)^ *```$",
+    re.MULTILINE | re.DOTALL)
+RELEASE_ROW = re.compile(r"^\| ([0-9a-f]+) \| ([\d.]+) \| (\d+) \|$", re.MULTILINE)
+
 
 class PageError(Exception):
     """A page lacks a command or a value that the test expects."""
@@ -27,18 +33,25 @@ class Block:
         for old in replacements:
             if old not in self.commands:
                 raise PageError(f"the commands under {self.heading!r} do not contain {old!r}")
-        return re.sub("|".join(map(re.escape, replacements)), lambda match: replacements[match[0]], self.commands)
+        any_old = "|".join(re.escape(old) for old in replacements)
+        return re.sub(any_old, lambda match: replacements[match[0]], self.commands)
 
     def is_shown_by(self, output: str) -> bool:
         """Reports whether the output has a separate match for each line of the sample, in which "…" matches anything."""
         unmatched = _comparable(output)
         for line in _comparable(self.sample):
-            pattern = re.sub(r" ?… ?", "*", re.sub(r"[\[*?]", r"[\g<0>]", line))
+            pattern = _as_glob(line)
             match = next((candidate for candidate in unmatched if fnmatch.fnmatchcase(candidate, pattern)), None)
             if match is None:
                 return False
             unmatched.remove(match)
         return True
+
+
+def _as_glob(line: str) -> str:
+    """Turns a line of a sample into an fnmatch pattern, in which only "…" is a wildcard."""
+    escaped = re.sub(r"[\[*?]", r"[\g<0>]", line)
+    return re.sub(r" ?… ?", "*", escaped)
 
 
 def _comparable(text: str) -> list[str]:
@@ -53,7 +66,7 @@ def blocks(page: str) -> list[Block]:
         text = file.read()
     found: list[Block] = []
     heading = ""
-    for match in re.finditer(r"^#+ (?P<heading>[^\n]*)$|^(?P<indent> *)```(?P<kind>\w*)\n(?P<body>.*?)^ *```$", text, re.M | re.S):
+    for match in HEADING_OR_CODE_BLOCK.finditer(text):
         if match["heading"]:
             heading = match["heading"]
             continue
@@ -61,7 +74,7 @@ def blocks(page: str) -> list[Block]:
         if match["kind"] == "sh":
             found.append(Block(heading, body))
         elif match["kind"] == "text" and found and found[-1].heading == heading:
-            found[-1] = Block(heading, found[-1].commands, body)
+            found[-1] = Block(heading, found[-1].commands, sample=body)
     return found
 
 
@@ -83,4 +96,6 @@ class KvctrlRelease:
 def previous_release() -> KvctrlRelease:
     """Returns the last row of the table of releases."""
     with open(os.path.join(ROOT, "testdata", "released", "README.md"), encoding="utf-8") as file:
-        return KvctrlRelease(*re.findall(r"^\| ([0-9a-f]+) \| ([\d.]+) \| (\d+) \|$", file.read(), re.M)[-1])
+        rows = RELEASE_ROW.findall(file.read())
+    commit, version, format_level = rows[-1]
+    return KvctrlRelease(commit, version, format_level)

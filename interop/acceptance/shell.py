@@ -27,28 +27,40 @@ class Shell:
 
     def run(self, commands: str, seconds: float = 300) -> str:
         """Runs commands up to the first one that fails, as `set -e` does, and returns their output."""
-        assert self._process.stdin and self._process.stdout
-        end = f"\n{uuid.uuid4().hex} "
-        # Unlike set -e, the trap leaves only the commands, and not the shell.
-        self._process.stdin.write(
-            f"failed=0; set -E; trap 'failed=$?; return $failed 2>/dev/null' ERR\n"
+        assert self._process.stdin
+        # After the commands, the shell prints a unique marker and their exit code.
+        marker = f"\n{uuid.uuid4().hex} "
+        # The commands are sourced, so that the ERR trap can return from them. set -e would end the whole shell.
+        script = (
+            "failed=0; set -E; trap 'failed=$?; return $failed 2>/dev/null' ERR\n"
             f". <(printf '%s\\n' {shlex.quote(commands)}) </dev/null\n"
-            f"trap - ERR; echo {shlex.quote(end)}$failed\n".encode())
+            f"trap - ERR; echo {shlex.quote(marker)}$failed\n")
+        self._process.stdin.write(script.encode())
         self._process.stdin.flush()
         self._is_busy = True
-        deadline, received = time.monotonic() + seconds, b""
-        while end.encode() not in received or not received.endswith(b"\n"):
-            readable = select.select([self._process.stdout], [], [], max(0, deadline - time.monotonic()))[0]
-            more = os.read(self._process.stdout.fileno(), 65536) if readable else b""
+        received = self._read_through(marker, commands, seconds)
+        self._is_busy = False
+        output, _, after_marker = received.partition(marker)
+        code = after_marker.split()[0]
+        if code != "0":
+            raise CommandFailed(f"exit code {code}:\n{commands}\n{output}")
+        return output
+
+    def _read_through(self, marker: str, commands: str, seconds: float) -> str:
+        """Reads the output of the commands, up to the end of the marker's line."""
+        stdout = self._process.stdout
+        assert stdout
+        deadline = time.monotonic() + seconds
+        received = b""
+        while marker.encode() not in received or not received.endswith(b"\n"):
+            timeout = max(0, deadline - time.monotonic())
+            readable, _, _ = select.select([stdout], [], [], timeout)
+            more = os.read(stdout.fileno(), 65536) if readable else b""
             if not more:
                 why = "ended the shell" if readable else f"did not end within {seconds} s"
                 raise GaveUp(f"these commands {why}:\n{commands}\n{received.decode(errors='replace')}")
             received += more
-        self._is_busy = False
-        output, _, rest = received.decode(errors="replace").partition(end)
-        if (code := rest.split()[0]) != "0":
-            raise CommandFailed(f"exit code {code}:\n{commands}\n{output}")
-        return output
+        return received.decode(errors="replace")
 
     def close(self) -> None:
         """Ends the shell, and waits for its exit trap."""

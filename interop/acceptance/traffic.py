@@ -12,7 +12,8 @@ from typing import Any, Protocol
 
 from acceptance.shell import CommandFailed
 
-SYSTEM_PROMPT_TOKENS = TURN_TOKENS = 512  # two chunks
+SYSTEM_PROMPT_TOKENS = 512  # two chunks
+TURN_TOKENS = 512
 TENANTS = ("tenant-a", "tenant-b", "tenant-c")
 TURNS = 4
 OPEN_CONVERSATIONS = 20
@@ -43,7 +44,9 @@ class Traffic:
     def __init__(self, report: Callable[[str], None]) -> None:
         """report is called with everything that a user would notice."""
         self.pause_seconds = 1.0  # between two requests of an engine
-        self.requests = self.asked_tokens = self.found_tokens = 0
+        self.requests = 0
+        self.asked_tokens = 0
+        self.found_tokens = 0
         self.slowest_lookup = 0.0
         self._report = report
         self._lock = threading.Condition()
@@ -52,8 +55,9 @@ class Traffic:
         self._tenants = list(TENANTS)
         self._open: list[Conversation] = []
         self._in_flight: list[str] = []  # the tenant of each request
-        self._attached: dict[str, str] = {}  # server -> the run to which its engine is connected
-        self._read_from_peer: dict[str, str] = {}  # server -> the latest of its runs that has read from a peer
+        # Both map a server's name to a process ID, which changes whenever the server restarts.
+        self._attached: dict[str, str] = {}  # the process to which the engine is connected
+        self._read_from_peer: dict[str, str] = {}  # the latest process that has read from a peer
         self._workers: dict[str, tuple[threading.Thread, threading.Event]] = {}
 
     def add(self, node: Node) -> None:
@@ -77,7 +81,8 @@ class Traffic:
     @contextmanager
     def rush(self, pause_seconds: float) -> Iterator[None]:
         """Shortens the pause between the requests for a while."""
-        usual, self.pause_seconds = self.pause_seconds, pause_seconds
+        usual = self.pause_seconds
+        self.pause_seconds = pause_seconds
         try:
             yield
         finally:
@@ -104,12 +109,12 @@ class Traffic:
 
     def _step(self, node: Node) -> None:
         """Serves one request. Like vLLM's connector, the engine first connects to a server that has restarted."""
-        run = node.process_id()
-        if not run:
+        process = node.process_id()
+        if not process:
             return
-        if self._attached.get(node.name) != run and not self._attach(node):
+        if self._attached.get(node.name) != process and not self._attach(node):
             return
-        self._attached[node.name] = run
+        self._attached[node.name] = process
         conversation = self._next_turn()
         is_new_here = node.name not in conversation.servers
         conversation.servers.add(node.name)
@@ -119,12 +124,14 @@ class Traffic:
         finally:
             self._end_turn(conversation)
         if fault := self._fault_of(answer):
-            if node.is_running() and node.process_id() == run:  # An engine expects nothing of a server that stops.
+            # A request may fail if the server has stopped or restarted in the meantime.
+            if node.is_running() and node.process_id() == process:
                 self._report(f"{fault} on {node.name}")
             return
         with self._lock:
+            # This server has seen no earlier turn, so any hit beyond the system prompt has come from a peer.
             if is_new_here and answer["found"] > SYSTEM_PROMPT_TOKENS:
-                self._read_from_peer[node.name] = run
+                self._read_from_peer[node.name] = process
             self.requests += 1
             self.asked_tokens += tokens
             self.found_tokens += answer["found"]
@@ -152,7 +159,8 @@ class Traffic:
         with self._lock:
             if len(self._open) < OPEN_CONVERSATIONS:
                 system_prompt = 10_000 * self._random.randrange(2)
-                conversation = Conversation(self._random.choice(self._tenants), [(system_prompt, system_prompt + SYSTEM_PROMPT_TOKENS)])
+                tenant = self._random.choice(self._tenants)
+                conversation = Conversation(tenant, ranges=[(system_prompt, system_prompt + SYSTEM_PROMPT_TOKENS)])
             else:
                 conversation = self._open.pop(self._random.randrange(len(self._open)))
             start = next(self._unused_tokens)

@@ -20,9 +20,13 @@ from acceptance.shell import CommandFailed
 from processes import wait_until
 
 POLL_SECONDS = 2.0
+# Matches "[ERROR] logger: message: details", in which the logger is optional, or the first line of a panic.
+ERROR_LINE = re.compile(r"\[ERROR\] +(?:[\w.-]+: )?(?P<message>[^:]*)|^(?P<panic>panic:.*)")
 
 
 class Watch:
+    """Polls the cluster and Prometheus in the background, and collects the signals."""
+
     def __init__(self, workstation: Machine) -> None:
         self._workstation = workstation
         self._lock = threading.Lock()
@@ -41,7 +45,8 @@ class Watch:
         with tempfile.TemporaryDirectory() as downloads:
             os.chmod(downloads, 0o755)  # apt-get downloads as a user of its own.
             subprocess.run(["apt-get", "download", "prometheus"], cwd=downloads, capture_output=True, check=True)
-            shutil.copy(os.path.join(downloads, os.listdir(downloads)[0]), self._workstation.path("/tmp/prometheus.deb"))
+            package = os.path.join(downloads, os.listdir(downloads)[0])
+            shutil.copy(package, self._workstation.path("/tmp/prometheus.deb"))
         shutil.copy(os.path.join(ROOT, "deploy", "alerts.yml"), self._workstation.path(f"{CLUSTER_DIR}/prometheus"))
         self._workstation.run(f"""dpkg-deb --fsys-tarfile /tmp/prometheus.deb | tar -x -C / ./usr/bin/prometheus ./usr/share/prometheus
             systemd-run --unit prometheus prometheus --config.file {CLUSTER_DIR}/prometheus/prometheus.yml""")
@@ -67,8 +72,8 @@ class Watch:
     def report(self, signal: str, detail: str = "") -> None:
         with self._lock:
             if signal not in self._seen:
-                print(f"    seen: {signal}{': ' if detail else ''}{detail}", flush=True)
-            self._seen.setdefault(signal, detail)
+                print(f"    seen: {signal}: {detail}" if detail else f"    seen: {signal}", flush=True)
+                self._seen[signal] = detail
 
     def has_seen(self, signal: str) -> bool:
         with self._lock:
@@ -83,6 +88,7 @@ class Watch:
     def current(self) -> set[str]:
         """Returns the problems, notices and alerts of a poll that begins after this call, including pending alerts."""
         polls = self._polls
+        # The first poll to finish may have begun before this call.
         wait_until("the next poll", lambda: self._polls >= polls + 2, 120)
         return self._current
 
@@ -90,13 +96,16 @@ class Watch:
         """Reports the ERROR lines that kvctrl has logged on a machine since the last call."""
         lines = machine.run("journalctl --sync; journalctl -q -o cat --cursor-file /run/cursor -u kvctrld -u kvctrld-agent")
         for line in lines.splitlines():
-            if match := re.search(r"\[ERROR\] +(?:[\w.-]+: )?([^:]*)|^(panic:.*)", line):
-                self.report(f"error {match[1] or match[2]}", f"{machine.address}: {line}")
+            if match := ERROR_LINE.search(line):
+                message = match["message"] or match["panic"]
+                self.report(f"error {message}", f"{machine.address}: {line}")
 
     def _poll(self) -> None:
         while not self._stop.wait(POLL_SECONDS):
             try:
-                signals = self._problems() | (self._alerts() if self._has_prometheus else {})
+                signals = self._problems()
+                if self._has_prometheus:
+                    signals.update(self._alerts())
             except (CommandFailed, subprocess.TimeoutExpired, ValueError) as why:
                 signals = {"poll failed": str(why)}
             for signal, detail in signals.items():
@@ -108,11 +117,19 @@ class Watch:
     def _problems(self) -> dict[str, str]:
         # The command prints the status, but exits with 1, while there is no leader. That is one of the problems.
         status = json.loads(self._workstation.run(f". {CLUSTER_DIR}/operator/env; kvctrld status --json || true"))
-        return {f"{'problem' if problem['urgent'] else 'notice'} {problem['code']}": problem["detail"] for problem in status["problems"]}
+        signals = {}
+        for problem in status["problems"]:
+            kind = "problem" if problem["urgent"] else "notice"
+            signals[f"{kind} {problem['code']}"] = problem["detail"]
+        return signals
 
     def _alerts(self) -> dict[str, str]:
-        return {f"{'alert' if alert['state'] == 'firing' else 'pending'} {alert['labels']['alertname']}": json.dumps(alert["labels"])
-                for alert in self._prometheus("alerts")["alerts"]}
+        signals = {}
+        for alert in self._prometheus("alerts")["alerts"]:
+            kind = "alert" if alert["state"] == "firing" else "pending"
+            labels = alert["labels"]
+            signals[f"{kind} {labels['alertname']}"] = json.dumps(labels)
+        return signals
 
     def _prometheus(self, path: str) -> Any:
         return json.loads(self._workstation.run(f"curl -sSf -m 30 http://localhost:9090/api/v1/{path}"))["data"]

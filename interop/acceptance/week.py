@@ -1,4 +1,8 @@
-"""An ordinary week of the recommended deployment. Each step runs the manual's commands, and names the signals that it causes."""
+"""The operations and failures of an ordinary week, on the recommended deployment.
+
+Each step runs the manual's commands. STEPS lists the problems, alerts and errors that each may cause; watch.py calls
+these signals. Any other signal fails the step.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,10 @@ from acceptance.judge import Step
 from acceptance.nodes import AGENT_DATA, CHUNK_KIB, Node
 from acceptance.shell import CommandFailed
 
-# The manual asks for room for ten seconds of writes. Each second, a turn stores two chunks on each of two workers.
-LIMIT_SLACK_BYTES = 10 * 2 * 2 * CHUNK_KIB << 10
+# A disk may exceed its limit by ten seconds of writes. Each second, an engine stores two chunks on each of two workers.
+LIMIT_SLACK_BYTES = 10 * 2 * 2 * CHUNK_KIB * 1024
+LIMIT_BYTES = LIMIT_MIB * 2**20
+L1_BYTES = L1_GB * 2**30
 PURGED_TENANT = "tenant-a"
 AGENT_RESTARTS = 20
 
@@ -28,32 +34,51 @@ def install(fleet: Fleet) -> None:
 
 
 def _check_keys(fleet: Fleet, node: Node) -> None:
-    """The engines' key must open the server, but not kvctrl. The agent must take no events without the API key."""
-    key = '-H "Authorization: Bearer $(cat ~lmcache/engine.key)"'
-    for request, want in {
-        f"{key} http://127.0.0.1:8080/status": "200",
-        "http://127.0.0.1:8080/status": "401",
-        f"{key} --cacert /etc/kvctrl-agent/ca.crt https://10.0.0.1:9300/instances": "401",
-        f"{key} --json {{}} http://127.0.0.1:9300/events": "401",
-        "--json {} http://127.0.0.1:9300/events": "401",
-    }.items():
-        if (status := node.machine.run(f"curl -sS -m 30 -o /dev/null -w '%{{http_code}}' {request}")) != want:
+    """Checks that the MP server accepts the engine key, and that the replicas and the agent do not."""
+    engine_key = '-H "Authorization: Bearer $(cat ~lmcache/engine.key)"'
+    server = "http://127.0.0.1:8080/status"
+    replica = "--cacert /etc/kvctrl-agent/ca.crt https://10.0.0.1:9300/instances"
+    agent = "--json {} http://127.0.0.1:9300/events"
+    expected_statuses = {
+        f"{engine_key} {server}": "200",
+        server: "401",
+        f"{engine_key} {replica}": "401",
+        f"{engine_key} {agent}": "401",
+        agent: "401",
+    }
+    for request, want in expected_statuses.items():
+        status = node.machine.run(f"curl -sS -m 30 -o /dev/null -w '%{{http_code}}' {request}")
+        if status != want:
             fleet.watch.report(f"status {status} instead of {want}", request)
     node.machine.run("runuser -u lmcache -- test ! -r /etc/kvctrl-agent/api.key")
 
 
 def fill_caches(fleet: Fleet) -> None:
-    """Sends requests quickly until every disk holds twice as much as an L1, which has then had to evict.
+    """Sends requests quickly until every disk holds twice the size of L1, so that every L1 has had to evict.
 
-    That nearly fills the small disk. Another file takes the rest, and its agent must then restart and deliver without it.
+    That nearly fills the small node's disk, and a filler file takes the rest. The node's agent must still restart and
+    deliver events.
     """
-    with fleet.traffic.rush(0.05):
-        fleet.expect("full caches", lambda: all(sum(node.files().values()) > 2 * L1_GB * 2**30 for node in fleet.nodes.values()), 600)
+    def are_caches_full() -> bool:
+        return all(_disk_usage(node) > 2 * L1_BYTES for node in fleet.nodes.values())
+
+    with fleet.traffic.rush(pause_seconds=0.05):
+        fleet.expect("full caches", are_caches_full, seconds=600)
+
     small = fleet.nodes[SMALL_NODE]
-    fleet.expect("the agent to find its disk full", lambda: "delivering them from memory" in small.machine.run(
-        "cat /dev/zero >>/srv/filler || journalctl -q -u kvctrld-agent"))
+
+    def agent_finds_disk_full() -> bool:
+        # cat fails as soon as the disk is full.
+        log = small.machine.run("cat /dev/zero >>/srv/filler || journalctl -q -u kvctrld-agent")
+        return "delivering them from memory" in log
+
+    fleet.expect("the agent to find its disk full", agent_finds_disk_full)
     small.machine.run("systemctl restart kvctrld-agent")
     _await_events(fleet, small)
+
+
+def _disk_usage(node: Node) -> int:
+    return sum(node.files().values())
 
 
 def _await_events(fleet: Fleet, node: Node) -> None:
@@ -71,9 +96,9 @@ def limit_storage(fleet: Fleet) -> None:
 
 
 def _expect_disks_at_limit(fleet: Fleet) -> None:
-    def is_at_limit(used: int) -> bool:
-        return 0.7 * (LIMIT_MIB << 20) <= used <= (LIMIT_MIB << 20) + LIMIT_SLACK_BYTES
-    fleet.expect("every disk to be at its limit", lambda: all(is_at_limit(sum(node.files().values())) for node in fleet.nodes.values()))
+    def is_at_limit(node: Node) -> bool:
+        return 0.7 * LIMIT_BYTES <= _disk_usage(node) <= LIMIT_BYTES + LIMIT_SLACK_BYTES
+    fleet.expect("every disk to be at its limit", lambda: all(is_at_limit(node) for node in fleet.nodes.values()))
 
 
 def restart_servers(fleet: Fleet) -> None:
@@ -85,10 +110,10 @@ def drain_and_restart_servers(fleet: Fleet) -> None:
 
 
 def _restart_all(fleet: Fleet, loop: str) -> None:
-    runs = {name: node.process_id() for name, node in fleet.nodes.items()}
+    old_ids = {name: node.process_id() for name, node in fleet.nodes.items()}
     fleet.type(loop)
     for name, node in fleet.nodes.items():
-        if node.process_id() == runs[name]:
+        if node.process_id() == old_ids[name]:
             fleet.watch.report("server not restarted", name)
     fleet.await_servers()
     _expect_disks_at_limit(fleet)
@@ -104,7 +129,8 @@ def scale_out(fleet: Fleet) -> None:
 def scale_in(fleet: Fleet) -> None:
     fleet.traffic.remove("mp-4")
     fleet.type(commands.REMOVE_SERVER)
-    fleet.watch.read_logs(fleet.nodes.pop("mp-4").machine)
+    removed = fleet.nodes.pop("mp-4")
+    fleet.watch.read_logs(removed.machine)
     fleet.type("kvctrld init ~/kvctrl-cluster --remove mp-4")
     fleet.watch.reload_targets()
     fleet.await_servers()
@@ -112,7 +138,8 @@ def scale_in(fleet: Fleet) -> None:
 
 def purge_tenant(fleet: Fleet) -> None:
     def files_of_tenant() -> list[str]:
-        return [name for node in fleet.nodes.values() for name in node.files() if name.endswith(f"@{PURGED_TENANT}.data")]
+        suffix = f"@{PURGED_TENANT}.data"
+        return [name for node in fleet.nodes.values() for name in node.files() if name.endswith(suffix)]
     fleet.traffic.stop_tenant(PURGED_TENANT)
     if not files_of_tenant():
         fleet.watch.report("nothing to purge")
@@ -133,12 +160,16 @@ def take_backup(fleet: Fleet) -> None:
 
 
 def renew_certificates(fleet: Fleet) -> None:
-    def served() -> list[str]:
-        return [fleet.workstation.run(f"openssl s_client -connect 10.0.0.{number}:9300 2>/dev/null | openssl x509 -noout -serial")
-                for number in fleet.replicas]
-    old = served()
+    def serial_number(replica: int) -> str:
+        connect = f"openssl s_client -connect 10.0.0.{replica}:9300 2>/dev/null"
+        return fleet.workstation.run(f"{connect} | openssl x509 -noout -serial")
+
+    def serial_numbers() -> set[str]:
+        return {serial_number(replica) for replica in fleet.replicas}
+
+    old = serial_numbers()
     fleet.type(commands.RENEW_CERTIFICATES)
-    fleet.expect("every replica to serve its new certificate", lambda: not set(served()) & set(old))
+    fleet.expect("every replica to serve its new certificate", lambda: serial_numbers().isdisjoint(old))
 
 
 def crash_server(fleet: Fleet) -> None:
@@ -149,8 +180,9 @@ def crash_server(fleet: Fleet) -> None:
 
 
 def crash_replica(fleet: Fleet) -> None:
-    """Kills the leader, and keeps it down until its alert fires. The server's alert needs this time too."""
-    leader = fleet.machines[int(fleet.query("status")["leader"]["node_id"].removeprefix("n"))]
+    """Kills the leader, and keeps it down until its alert fires. The crashed MP server stays down too."""
+    leader_id = fleet.query("status")["leader"]["node_id"]
+    leader = fleet.machines[int(leader_id.removeprefix("n"))]  # Replica nN runs on machine N.
     leader.run("kill -9 $(systemctl show --value -p MainPID kvctrld); systemctl stop kvctrld")
     fleet.expect_signal("problem replica_silent", 60)
     fleet.expect_signal("alert KvctrlReplicaDown", 240)
@@ -161,32 +193,43 @@ def crash_replica(fleet: Fleet) -> None:
 def upgrade_agents(fleet: Fleet) -> None:
     """Installs the package again on every GPU node, and then restarts one agent many times beside its busy server."""
     for node in fleet.nodes.values():
-        agent, server = node.machine.unit("kvctrld-agent", "MainPID"), node.process_id()
+        old_agent = node.machine.unit("kvctrld-agent", "MainPID")
+        old_server = node.process_id()
         node.machine.run("dpkg -i /kvctrld_*.deb")
-        if node.machine.unit("kvctrld-agent", "MainPID") == agent or node.process_id() != server:
+        if node.machine.unit("kvctrld-agent", "MainPID") == old_agent or node.process_id() != old_server:
             fleet.watch.report("upgrade did not restart just the agent", node.name)
     busy = fleet.nodes["mp-3"]
-    with fleet.traffic.rush(0.3):
+    with fleet.traffic.rush(pause_seconds=0.3):
         for _ in range(AGENT_RESTARTS):
             busy.machine.run("systemctl restart kvctrld-agent")
             _await_events(fleet, busy)
-    print(", ".join(f"{name} {mib:.0f} MiB" for name, mib in fleet.memory().items()), flush=True)
+    print(_format_memory(fleet.memory()), flush=True)
+
+
+def _format_memory(memory: dict[str, float]) -> str:
+    return ", ".join(f"{name} {mib:.0f} MiB" for name, mib in memory.items())
 
 
 def replace_replica(fleet: Fleet) -> None:
-    """Replaces n3 without touching an agent. One of them then loses its route to the other seeds, and must use n4."""
+    """Replaces n3 with n4, without reconfiguring the agents. They must discover n4 and be able to use it."""
     fleet.machines.boot(4)
     fleet.type("kvctrld transfer n1")  # In the tutorial, n3 is not the leader either.
     fleet.type(commands.REPLACE_REPLICA + ". ~/kvctrl-cluster/operator/env")
     fleet.replicas = [1, 2, 4]
     fleet.watch.reload_targets()
-    fleet.expect("the agents to learn of n4", lambda: all(
-        "10.0.0.4" in node.machine.run(f"cat {AGENT_DATA}/replicas.json") for node in fleet.nodes.values()))
-    node, seeds = fleet.nodes["mp-3"], "to 10.0.0.0/30 dport 9300 prohibit"
-    node.machine.ip(f"rule add {seeds}")
-    for _ in range(2):  # The first batch may have been on its way.
+
+    def knows_n4(node: Node) -> bool:
+        return "10.0.0.4" in node.machine.run(f"cat {AGENT_DATA}/replicas.json")
+
+    fleet.expect("the agents to learn of n4", lambda: all(knows_n4(node) for node in fleet.nodes.values()))
+
+    # Cut one agent off from the replicas in its configuration, 10.0.0.1 to 10.0.0.3.
+    node = fleet.nodes["mp-3"]
+    block_old_replicas = "to 10.0.0.0/30 dport 9300 prohibit"
+    node.machine.ip(f"rule add {block_old_replicas}")
+    for _ in range(2):  # The first batch may have been sent before the rule took effect.
         _await_events(fleet, node)
-    node.machine.ip(f"rule del {seeds}")
+    node.machine.ip(f"rule del {block_old_replicas}")
 
 
 def repair_server(fleet: Fleet) -> None:
@@ -218,7 +261,7 @@ STEPS = [
     Step("renew the certificates", renew_certificates),
     Step("a server crashes", crash_server, causes=SERVER_DOWN, leaves=VANISHED),
     Step("the leader crashes", crash_replica, causes=REPLICA_DOWN, leaves=VANISHED),
-    # These two use the time until the server's alert fires.
+    # The next two steps run while the crashed server's alert is still pending, which saves time.
     Step("upgrade the agents", upgrade_agents, leaves=VANISHED),
     Step("replace a replica", replace_replica, causes=REPLICA_MISSING, leaves=VANISHED),
     Step("the server returns", repair_server, causes=VANISHED),
@@ -230,13 +273,22 @@ def soak(minutes: int) -> list[Step]:
     def measure(fleet: Fleet) -> None:
         samples = []
         for minute in range(minutes + 1):
-            time.sleep(60 if minute else 0)
-            samples.append(fleet.memory())
-            print(f"minute {minute}: " + ", ".join(f"{name} {mib:.0f} MiB" for name, mib in samples[-1].items()), flush=True)
-        # The first half is the warm-up, in which the Raft log and the histories fill.
-        third_quarter, last_quarter = samples[minutes // 2:3 * minutes // 4 + 1], samples[3 * minutes // 4:]
+            if minute > 0:
+                time.sleep(60)
+            memory = fleet.memory()
+            samples.append(memory)
+            print(f"minute {minute}: {_format_memory(memory)}", flush=True)
+
+        # Ignore the first half of the run, in which the Raft log and the histories fill.
+        half = minutes // 2
+        three_quarters = 3 * minutes // 4
+        third_quarter = samples[half:three_quarters + 1]
+        last_quarter = samples[three_quarters:]
         for name in samples[0]:
-            before, after = (statistics.median(sample[name] for sample in part) for part in (third_quarter, last_quarter))
+            before = statistics.median(sample[name] for sample in third_quarter)
+            after = statistics.median(sample[name] for sample in last_quarter)
             if after > 1.1 * before:
                 fleet.watch.report(f"memory of {name} grows", f"from {before:.0f} to {after:.0f} MiB")
-    return [*STEPS[:3], Step("soak", measure, causes=DISK_FULL)]
+
+    preparation = STEPS[:3]  # install, fill the caches and limit the storage
+    return [*preparation, Step("soak", measure, causes=DISK_FULL)]
