@@ -38,7 +38,7 @@ class FleetFixture:
         self.cpu_values = cpu_values(venv)
         self.nodes = [GPUNode(f"node-{n}", self.api, self.home) for n in (1, 2, 3)]
         self.busy_nodes = self.nodes[:2]  # The third never has an engine.
-        self.faults: set[str] = set()  # what the engines and undisturbed have noticed
+        self.faults: set[str] = set()  # failed requests, and problems during planned changes
         self.traffic = Traffic(self.faults.add)
 
     def close(self) -> None:
@@ -53,32 +53,35 @@ class FleetFixture:
         return Process(name, ["sh", "-c", command], str(log), self.api.env, str(self.clone))
 
     def admin(self, commands: str) -> str:
-        """Runs commands with the guide's setup of the CLI."""
-        forward, source = documented("port-forward").splitlines()
+        """Runs commands after the guide's two commands that forward the ports and configure the CLI."""
+        forward, configure = documented("port-forward").splitlines()
         process = self.background("port-forward", forward.removesuffix("&"))
         try:
             wait_until("the ports are forwarded", lambda: "-> 9300" in process.log(), TIMEOUT_SECONDS, process)
-            return self.api.shell(f"{source}\n{commands}")
+            return self.api.shell(f"{configure}\n{commands}")
         finally:
             process.kill()
             Process.started.remove(process)
 
     def replicas(self) -> list[Resource]:
         """Returns the pods of the ready replicas."""
-        return [pod for pod in self.api.list(f"{NAMESPACE_PATH}/pods", {"app.kubernetes.io/name": "kvctrl"}) if is_ready(pod)]
+        pods = self.api.list(f"{NAMESPACE_PATH}/pods", {"app.kubernetes.io/name": "kvctrl"})
+        return [pod for pod in pods if is_ready(pod)]
 
     def status(self) -> Resource:
         def ask() -> Resource:
             for pod in self.replicas():
+                command = f"kubectl exec {pod['metadata']['name']} -- kvctrld status --json || true"
                 with contextlib.suppress(ValueError):  # The pod has just stopped.
-                    return dict(json.loads(self.api.shell(f"kubectl exec {pod['metadata']['name']} -- kvctrld status --json || true")))
+                    return dict(json.loads(self.api.shell(command)))
             return {}
 
         return self.wait("a replica reports its status", ask)
 
     def problems(self) -> list[str]:
         """Returns the problems, without notices, that kvctrld status reports."""
-        return sorted(f"{problem['code']}: {problem['detail']}" for problem in self.status().get("problems") or [] if problem["urgent"])
+        problems = self.status().get("problems") or []
+        return sorted(f"{problem['code']}: {problem['detail']}" for problem in problems if problem["urgent"])
 
     @contextlib.contextmanager
     def undisturbed(self) -> Iterator[None]:
@@ -125,7 +128,10 @@ class FleetFixture:
         self.wait("no problem is left", lambda: not self.problems())
 
     def await_peer_reads(self) -> None:
-        self.wait("each busy server reads from a peer", lambda: all(map(self.traffic.has_read_from_peer, self.busy_nodes)))
+        def all_have_read() -> bool:
+            return all(self.traffic.has_read_from_peer(node) for node in self.busy_nodes)
+
+        self.wait("each busy server reads from a peer", all_have_read)
 
     def reconcile_engine(self) -> None:
         """Updates the LMCacheEngine's DaemonSet as the operator would, and waits for its rollout. It runs on one node."""

@@ -20,61 +20,131 @@ RESTRICTED_NAMESPACE = "restricted"
 RELEASED_COMMIT = "c93a852a"  # version 0.14.0
 TIMEOUT_SECONDS = 120
 
-CUSTOM_RESOURCES = {"ServiceMonitor": "monitoring.coreos.com/v1", "PrometheusRule": "monitoring.coreos.com/v1",
-                    "PodMonitor": "monitoring.coreos.com/v1"}
+CUSTOM_RESOURCES = {
+    "ServiceMonitor": "monitoring.coreos.com/v1",
+    "PrometheusRule": "monitoring.coreos.com/v1",
+    "PodMonitor": "monitoring.coreos.com/v1",
+}
+# The API path and plural name of each kind of resource that has a label selector.
+KINDS_WITH_SELECTORS = (
+    ("/api/v1", "services"),
+    ("/apis/apps/v1", "statefulsets"),
+    ("/apis/policy/v1", "poddisruptionbudgets"),
+    ("/apis/networking.k8s.io/v1", "networkpolicies"),
+    ("/apis/monitoring.coreos.com/v1", "servicemonitors"),
+)
+# Helm and kustomize differ on purpose in their labels and image name, and in how they pass settings to kvctrld.
+IGNORED_FIELDS = {"metadata", "status", "selector", "matchLabels", "clusterIPs", "image", "imagePullPolicy", "command",
+                  "env", "enableServiceLinks", "volumes", "volumeMounts"}
 POD_MAP = {"kubernetes": {"selector": "app=vllm", "port": 8000}}
 
-# Each entry is rendered as a release of that name.
+# Sets of chart values. Each is rendered as a release with the name of its key.
 OPTIONS: dict[str, dict[str, Any]] = {
     "defaults": {},
     "one-replica": {"replicaCount": 1},
     "five-replicas": {"replicaCount": 5},
     "five-bootstrap": {"replicaCount": 5, "config": {"bootstrap-expect": 5}},
-    "image": {"image": {"repository": "registry.example/kvctrld", "tag": "1.0"}, "imagePullSecrets": [{"name": "registry"}]},
-    "sizes": {"resources": {"requests": {"memory": "1.5G"}, "limits": {"memory": "1.5G"}}, "persistence": {"size": "1Ti", "storageClass": "ssd"}},
+    "image": {
+        "image": {"repository": "registry.example/kvctrld", "tag": "1.0"},
+        "imagePullSecrets": [{"name": "registry"}],
+    },
+    "sizes": {
+        "resources": {"requests": {"memory": "1.5G"}, "limits": {"memory": "1.5G"}},
+        "persistence": {"size": "1Ti", "storageClass": "ssd"},
+    },
     "no-limit": {"resources": {"limits": None}, "preStopDelaySeconds": 0},
     "auth": {"auth": {"existingSecret": "tokens"}},
     "tls": {"tls": {"existingSecret": "tls"}},
-    "mutual-tls": {"tls": {"existingSecret": "tls", "peer": False}, "config": {"tls-ca": "/etc/kvctrl-tls/ca.crt"},
-                   "serviceMonitor": {"enabled": True}},
+    "mutual-tls": {
+        "tls": {"existingSecret": "tls", "peer": False},
+        "config": {"tls-ca": "/etc/kvctrl-tls/ca.crt"},
+        "serviceMonitor": {"enabled": True},
+    },
     "network-policy": {"networkPolicy": {"enabled": True}},
-    "network-clients": {"networkPolicy": {"enabled": True, "clients": [{"podSelector": {}}]}, "service": {"kvEventPorts": [5601]}},
+    "network-clients": {
+        "networkPolicy": {"enabled": True, "clients": [{"podSelector": {}}]},
+        "service": {"kvEventPorts": [5601]},
+    },
     "mp-only": {"inProcess": {"enabled": False}, "networkPolicy": {"enabled": True}},
     "external": {"httpService": {"enabled": True, "type": "NodePort"}, "service": {"kvEventPorts": [5601]}},
-    "monitoring": {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}, "prometheusRule": {"enabled": True},
-                   "grafanaDashboard": {"enabled": True}},
+    "monitoring": {
+        "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
+        "prometheusRule": {"enabled": True},
+        "grafanaDashboard": {"enabled": True},
+    },
     "llm-d": {"llmd": {"enabled": True, "routerSelector": {"llm-d-router-gateway": "llm-d-epp"}}, "podMap": POD_MAP},
-    "namespaces": {"podMap": {"kubernetes": [{**POD_MAP["kubernetes"], "namespace": namespace} for namespace in ("default", "*")]}},
+    "namespaces": {"podMap": {"kubernetes": [
+        {**POD_MAP["kubernetes"], "namespace": "default"},
+        {**POD_MAP["kubernetes"], "namespace": "*"},
+    ]}},
     "openshift": {"openshift": {"enabled": True}},
-    "config": {"networkPolicy": {"enabled": True}, "config": {
-        "controller_port": 9100, "coordinator-port": 0, "peer-addr": "0.0.0.0:9500", "monitor-ports": {"pull": 8301, "reply": 8401},
-        "health_check_interval": -1, "token-disk": 17179869184, "advertise-url": "http://kvctrl.example"}},
+    "config": {
+        "networkPolicy": {"enabled": True},
+        "config": {
+            "controller_port": 9100,
+            "coordinator-port": 0,
+            "peer-addr": "0.0.0.0:9500",
+            "monitor-ports": {"pull": 8301, "reply": 8401},
+            "health_check_interval": -1,
+            "token-disk": 17179869184,
+            "advertise-url": "http://kvctrl.example",
+        },
+    },
     "scheduling": {
-        "nodeSelector": {"pool": "cpu"}, "tolerations": [{"operator": "Exists"}], "affinity": {"nodeAffinity": {}},
-        "topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": {}}],
-        "podLabels": {"team": "llm"}, "podAnnotations": {"owner": "llm"}, "rbac": {"create": False},
-        "extraEnv": [{"name": "GOMEMLIMIT", "value": "1GiB"}], "extraVolumes": [{"name": "backups", "emptyDir": {}}],
-        "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]},
+        "nodeSelector": {"pool": "cpu"},
+        "tolerations": [{"operator": "Exists"}],
+        "affinity": {"nodeAffinity": {}},
+        "topologySpreadConstraints": [
+            {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": {}},
+        ],
+        "podLabels": {"team": "llm"},
+        "podAnnotations": {"owner": "llm"},
+        "rbac": {"create": False},
+        "extraEnv": [{"name": "GOMEMLIMIT", "value": "1GiB"}],
+        "extraVolumes": [{"name": "backups", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}],
+    },
     "backup": {"backup": {"enabled": True, "size": "100Gi"}},
     "l2-limit": {"l2": {"limit": "500Gi"}},
     "l2-limits": {"l2": {"limit": ["fs=500GiB", "s3=declared"], "maxIdle": "7d"}},
     "shared-backup": {"backup": {"enabled": True, "existingClaim": "backups"}},
+    # The values that users know from other charts, and config keys in camelCase.
     "habits": {
-        "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"]}, "image": {"tag": "1.0"},
-        "commonLabels": {"team": "llm"}, "commonAnnotations": {"owner": "llm"}, "podDisruptionBudget": {"enabled": False},
-        "serviceAccount": {"name": "kv", "annotations": {"role": "kv"}}, "podSecurityContext": {"runAsUser": 2000},
-        "service": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack"}, "securityContext": {"readOnlyRootFilesystem": False},
-        "config": {"instanceTimeout": "60s", "readyDNSName": "ready", "l2MaxIdle": "1d", "joinCA": "ca.crt"}},
-    "own-registry": {"global": {"imageRegistry": "mirror.example"}, "image": {"repository": "localhost:5000/kvctrld", "tag": "1.0"}},
-    "blanks": {"auth": {"existingSecret": "tokens"}, "config": {"auth-file": None}, "rbac": {"create": None}, "preStopDelaySeconds": None,
-               "image": {"pullPolicy": None}, "serviceMonitor": {"enabled": True, "interval": None}, "backup": None, "serviceAccount": None},
+        "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"]},
+        "image": {"tag": "1.0"},
+        "commonLabels": {"team": "llm"},
+        "commonAnnotations": {"owner": "llm"},
+        "podDisruptionBudget": {"enabled": False},
+        "serviceAccount": {"name": "kv", "annotations": {"role": "kv"}},
+        "podSecurityContext": {"runAsUser": 2000},
+        "service": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack"},
+        "securityContext": {"readOnlyRootFilesystem": False},
+        "config": {"instanceTimeout": "60s", "readyDNSName": "ready", "l2MaxIdle": "1d", "joinCA": "ca.crt"},
+    },
+    "own-registry": {
+        "global": {"imageRegistry": "mirror.example"},
+        "image": {"repository": "localhost:5000/kvctrld", "tag": "1.0"},
+    },
+    "blanks": {
+        "auth": {"existingSecret": "tokens"},
+        "config": {"auth-file": None},
+        "rbac": {"create": None},
+        "preStopDelaySeconds": None,
+        "image": {"pullPolicy": None},
+        "serviceMonitor": {"enabled": True, "interval": None},
+        "backup": None,
+        "serviceAccount": None,
+    },
     "blank-secrets": {"auth": {"existingSecret": None}, "tls": {"existingSecret": None}},
     "a-release-name-that-has-the-maximum-length-of-53-char": {},
 }
 
 
 class Manifests:
-    """Renders the chart and the kustomize manifests, and submits them to a namespace with the restricted Pod Security level."""
+    """Renders the chart and the kustomize manifests, and submits them to the API server.
+
+    By default, it uses a namespace that enforces the restricted Pod Security level.
+    """
 
     def __init__(self, api: ControlPlane, root: str, run_dir: str) -> None:
         self._api = api
@@ -100,25 +170,34 @@ class Manifests:
         return error_of(lambda: self.render("kvctrl", values, chart))
 
     def copy_chart(self, name: str, aliases: Iterable[str] = (), chart: str = CHART) -> str:
-        """Returns the directory of a copy of a chart or, with aliases, of a parent chart that includes it under each of them."""
+        """Copies a chart, and returns the directory of the copy.
+
+        With aliases, the directory holds a parent chart instead, which includes the copy under each alias.
+        """
+        source = os.path.join(self._root, chart)
         directory = os.path.join(self._overlays, name)
-        shutil.copytree(os.path.join(self._root, chart), os.path.join(directory, "charts", "kvctrl") if aliases else directory)
-        if aliases:
-            dependencies = [{"name": "kvctrl", "version": ">=0.0.0-0", "alias": alias} for alias in aliases]
-            with open(os.path.join(directory, "Chart.yaml"), "w") as file:
-                json.dump({"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies}, file)
+        if not aliases:
+            shutil.copytree(source, directory)
+            return directory
+        shutil.copytree(source, os.path.join(directory, "charts", "kvctrl"))
+        dependencies = [{"name": "kvctrl", "version": ">=0.0.0-0", "alias": alias} for alias in aliases]
+        with open(os.path.join(directory, "Chart.yaml"), "w") as file:
+            json.dump({"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies}, file)
         return directory
 
     def dry_run(self, manifests: str) -> list[Resource]:
         """Returns the resources as the API server would store them. Unknown fields and Pod Security warnings are errors."""
-        output = self._api.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--output=json",
-                               "--filename=-", stdin=manifests)
+        output = self._api.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors",
+                               "--output=json", "--filename=-", stdin=manifests)
+        # kubectl prints a sequence of indented JSON objects, whose outer braces are on lines of their own.
         return [json.loads(text) for text in re.findall(r"(?ms)^\{$.*?^\}$", output)]
 
     def submit_options(self) -> None:
         """Submits a release for each entry of OPTIONS as a dry run."""
-        for resource in self.dry_run("".join(self.render(release, values) for release, values in OPTIONS.items())):
-            self._releases.setdefault(resource["metadata"]["labels"]["app.kubernetes.io/instance"], []).append(resource)
+        manifests = "".join(self.render(release, values) for release, values in OPTIONS.items())
+        for resource in self.dry_run(manifests):
+            release = resource["metadata"]["labels"]["app.kubernetes.io/instance"]
+            self._releases.setdefault(release, []).append(resource)
 
     def option(self, release: str, kind: str, name_suffix: str = "kvctrl") -> Resource:
         """Returns a resource of a release in OPTIONS."""
@@ -126,16 +205,22 @@ class Manifests:
 
     def pod_rejections(self) -> dict[str, str]:
         """Creates each release's pod as a dry run, and returns the API server's errors by release."""
-        errors = {release: self.pod_rejection(find(resources, "StatefulSet", "")["spec"]["template"]["spec"])
-                  for release, resources in self._releases.items()}
-        return {release: error for release, error in errors.items() if error}
+        errors = {}
+        for release, resources in self._releases.items():
+            pod_spec = find(resources, "StatefulSet", "")["spec"]["template"]["spec"]
+            if error := self.pod_rejection(pod_spec):
+                errors[release] = error
+        return errors
 
     def pod_rejection(self, spec: Resource) -> str:
+        """Creates a pod as a dry run, and returns the API server's error or an empty string."""
+        # Add the volumes that the StatefulSet controller would create from the claim templates.
         volumes = {name: {"name": name, "persistentVolumeClaim": {"claimName": name}} for name in ("data", "backup")}
         volumes.update({volume["name"]: volume for volume in spec.get("volumes", [])})
         pod_spec = {**spec, "serviceAccountName": "default", "volumes": list(volumes.values())}
+        pod = {"metadata": {"name": "pod"}, "spec": pod_spec}
         try:
-            self._api.request("POST", f"/api/v1/namespaces/{RESTRICTED_NAMESPACE}/pods?dryRun=All", {"metadata": {"name": "pod"}, "spec": pod_spec})
+            self._api.request("POST", f"/api/v1/namespaces/{RESTRICTED_NAMESPACE}/pods?dryRun=All", pod)
         except APIError as error:
             return str(error)
         return ""
@@ -147,38 +232,49 @@ class Manifests:
         shutil.copy(os.path.join(self._root, KUSTOMIZE_BASE, "servicemonitor.yaml"), directory)
         overlay = overlay.replace("[../kubernetes]", "[../kubernetes, servicemonitor.yaml]")
         with open(os.path.join(directory, "kustomization.yaml"), "w") as file:
-            file.write(f"{overlay}\nnamespace: {RESTRICTED_NAMESPACE}\ncomponents: [../kubernetes/network-policy, ../kubernetes/tokens]\n")
+            file.write(f"{overlay}\n"
+                       f"namespace: {RESTRICTED_NAMESPACE}\n"
+                       "components: [../kubernetes/network-policy, ../kubernetes/tokens]\n")
         return self._api.run("kubectl", "kustomize", directory)
 
     def selector_errors(self, installations: list[str]) -> list[str]:
         """Returns the selectors in the restricted namespace that match anything other than their own installation."""
-        def in_namespace(group: str, plural: str, labels: dict[str, str] | None = None) -> list[Resource]:
-            return self._api.list(f"{group}/namespaces/{RESTRICTED_NAMESPACE}/{plural}", labels)
-
         def owner(resource: Resource) -> str:
-            return max((name for name in installations if resource["metadata"]["name"].startswith(name)), key=len)
+            """Returns the installation whose name is the longest prefix of the resource's name."""
+            prefixes = [name for name in installations if resource["metadata"]["name"].startswith(name)]
+            return max(prefixes, key=len)
 
-        wait_until("the StatefulSets have created their pods", lambda: len(in_namespace("/api/v1", "pods")) == 3 * len(installations),
-                   TIMEOUT_SECONDS)
+        def has_all_pods() -> bool:
+            return len(self._list("/api/v1", "pods")) == 3 * len(installations)
+
+        wait_until("the StatefulSets have created their pods", has_all_pods, TIMEOUT_SECONDS)
         errors = []
-        for group, plural in (("/api/v1", "services"), ("/apis/apps/v1", "statefulsets"), ("/apis/policy/v1", "poddisruptionbudgets"),
-                              ("/apis/networking.k8s.io/v1", "networkpolicies"), ("/apis/monitoring.coreos.com/v1", "servicemonitors")):
-            resources = in_namespace(group, plural)
+        for group, plural in KINDS_WITH_SELECTORS:
+            resources = self._list(group, plural)
             if {owner(resource) for resource in resources} != set(installations):
                 errors.append(f"an installation has no {plural}")
             for resource in resources:
-                # A ServiceMonitor must select its installation's peer Service, and everything else its three pods.
-                if plural == "servicemonitors":
-                    target, suffixes = "services", ["peers"]
-                else:
-                    target, suffixes = "pods", ["0", "1", "2"]
-                want = [f"{owner(resource)}-{suffix}" for suffix in suffixes]
-                selectors = [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"])
-                for labels in selectors:
-                    got = sorted(match["metadata"]["name"] for match in in_namespace("/api/v1", target, labels))
-                    if got != want:
-                        errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")
+                errors += self._check_selectors(plural, resource, owner(resource))
         return errors
+
+    def _check_selectors(self, plural: str, resource: Resource, installation: str) -> list[str]:
+        """A ServiceMonitor must select its installation's peer Service, and every other resource its three pods."""
+        if plural == "servicemonitors":
+            target = "services"
+            want = [f"{installation}-peers"]
+        else:
+            target = "pods"
+            want = [f"{installation}-{ordinal}" for ordinal in range(3)]
+        selectors = [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"])
+        errors = []
+        for labels in selectors:
+            got = sorted(match["metadata"]["name"] for match in self._list("/api/v1", target, labels))
+            if got != want:
+                errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")
+        return errors
+
+    def _list(self, group: str, plural: str, labels: dict[str, str] | None = None) -> list[Resource]:
+        return self._api.list(f"{group}/namespaces/{RESTRICTED_NAMESPACE}/{plural}", labels)
 
 
 def extract_released_chart(root: str, directory: str) -> str:
@@ -200,14 +296,22 @@ def error_of(command: Callable[[], object]) -> str:
 
 
 def find(resources: list[Resource], kind: str, name_suffix: str) -> Resource:
-    return next(resource for resource in resources if resource["kind"] == kind and resource["metadata"]["name"].endswith(name_suffix))
+    """Returns the first resource of a kind whose name has the suffix. An empty suffix matches every name."""
+    of_kind = (resource for resource in resources if resource["kind"] == kind)
+    return next(resource for resource in of_kind if resource["metadata"]["name"].endswith(name_suffix))
 
 
 def match_labels(value: Any) -> list[dict[str, str]]:
     """Returns all matchLabels selectors in a value, at any depth."""
     if isinstance(value, dict):
-        return [value["matchLabels"]] if "matchLabels" in value else match_labels(list(value.values()))
-    return [labels for item in value for labels in match_labels(item)] if isinstance(value, list) else []
+        if "matchLabels" in value:
+            return [value["matchLabels"]]
+        value = list(value.values())
+    selectors = []
+    if isinstance(value, list):
+        for item in value:
+            selectors += match_labels(item)
+    return selectors
 
 
 def config_of(config_map: Resource) -> dict[str, Any]:
@@ -226,6 +330,7 @@ def normalize(resources: list[Resource]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
 
     def add(path: str, value: Any) -> None:
+        """Flattens a value into fields, under paths such as Service/kvctrl.spec.ports[http].port."""
         if isinstance(value, dict) and value:
             for key, item in value.items():
                 if key not in IGNORED_FIELDS:
@@ -234,7 +339,8 @@ def normalize(resources: list[Resource]) -> dict[str, Any]:
             if path.endswith(".ports") and "port" in value[0]:  # The order of ports does not matter.
                 value = sorted(value, key=lambda item: item["port"])
             for index, item in enumerate(value):
-                add(f"{path}[{item.get('mountPath') or item.get('name') or index}]", item)
+                identity = item.get("mountPath") or item.get("name") or index
+                add(f"{path}[{identity}]", item)
         else:
             fields[path] = value
 
@@ -249,11 +355,6 @@ def normalize(resources: list[Resource]) -> dict[str, Any]:
     return fields
 
 
-# The installations differ on purpose in their labels and image name, and in how they pass settings to kvctrld.
-IGNORED_FIELDS = {"metadata", "status", "selector", "matchLabels", "clusterIPs", "image", "imagePullPolicy", "command", "env",
-                  "enableServiceLinks", "volumes", "volumeMounts"}
-
-
 def settings_of(resources: list[Resource]) -> dict[str, Any]:
     """Returns the kvctrld settings and secrets of an installation, with Service names reduced to their short form."""
     container = container_of(find(resources, "StatefulSet", "kvctrl"))
@@ -261,12 +362,23 @@ def settings_of(resources: list[Resource]) -> dict[str, Any]:
     settings: dict[str, Any] = {"preStop": container["lifecycle"]["preStop"]["exec"]["command"]}
     if "KVCTRL_CONFIG" in variables:
         config = config_of(find(resources, "ConfigMap", "-config"))
-        settings.update({key: ",".join(value) if isinstance(value, list) else str(value) for key, value in config.items()})
-    # The kustomize manifests set defaults in the container's shell command, as in: export KVCTRL_X="${KVCTRL_X-default}".
-    for name, default in re.findall(r'export (KVCTRL_\w+)="\$\{\w+-(.*)\}"', " ".join(container["command"])):
-        variables[name] = default.replace("$SET", variables["SET"]).replace("$PEERS", variables["PEERS"]).replace("$POD", "$(POD)")
+        for key, value in config.items():
+            settings[key] = ",".join(value) if isinstance(value, list) else str(value)
+
+    # The kustomize manifests set defaults in the container's shell command: export KVCTRL_X="${KVCTRL_X-default}".
+    script = " ".join(container["command"])
+    for name, default in re.findall(r'export (KVCTRL_\w+)="\$\{\w+-(.*)\}"', script):
+        expanded = default.replace("$SET", variables["SET"]).replace("$PEERS", variables["PEERS"])
+        variables[name] = expanded.replace("$POD", "$(POD)")
+
+    # Only the chart sets the node ID, because existing kustomize installations have generated IDs.
+    ignored_variables = ("KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_NODE_ID")
     for name, value in variables.items():
-        # Only the chart sets the node ID, because existing kustomize installations have generated IDs.
-        if name.startswith(("KVCTRL_", "LMCACHE_")) and name not in ("KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_NODE_ID"):
-            settings[name.removeprefix("KVCTRL_").lower().replace("_", "-")] = value
-    return {key: value.replace(f".{RESTRICTED_NAMESPACE}.svc", "") if isinstance(value, str) else value for key, value in settings.items()}
+        if name.startswith(("KVCTRL_", "LMCACHE_")) and name not in ignored_variables:
+            flag = name.removeprefix("KVCTRL_").lower().replace("_", "-")
+            settings[flag] = value
+
+    for key, value in settings.items():
+        if isinstance(value, str):
+            settings[key] = value.replace(f".{RESTRICTED_NAMESPACE}.svc", "")
+    return settings

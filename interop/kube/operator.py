@@ -14,28 +14,58 @@ SERVER_LABELS = {
 
 
 def build_daemon_set(engine: Resource) -> Resource:
-    """Returns the DaemonSet of an LMCacheEngine, with the arguments, variables, labels and probes that the operator generates."""
-    name, spec = engine["metadata"]["name"], engine["spec"]
+    """Returns the DaemonSet that the operator would generate for an LMCacheEngine."""
+    name = engine["metadata"]["name"]
+    spec = engine["spec"]
+    labels = {**SERVER_LABELS, "app.kubernetes.io/instance": name}
+    template = {
+        "metadata": {"labels": labels, "annotations": spec.get("podAnnotations", {})},
+        "spec": {
+            "containers": [_server_container(spec)],
+            "initContainers": spec.get("initContainers", []),
+            "volumes": spec.get("volumes", []),
+        },
+    }
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": name},
+        "spec": {"selector": {"matchLabels": labels}, "template": template},
+    }
+
+
+def _server_container(spec: Resource) -> Resource:
+    """Returns the MP server's container, with the operator's arguments, variables and probe."""
     arguments = [
-        "--host", "0.0.0.0", "--port", str(SERVER_PORT), "--http-port", "8080", "--l1-size-gb", f"{spec['l1']['sizeGB']:.1f}",
-        "--chunk-size", "256", "--max-workers", "1", "--hash-algorithm", "blake3", "--eviction-policy", "LRU",
-        "--eviction-trigger-watermark", "0.80", "--eviction-ratio", "0.20", "--prometheus-port", "9090",
+        "--host", "0.0.0.0",
+        "--port", str(SERVER_PORT),
+        "--http-port", "8080",
+        "--l1-size-gb", f"{spec['l1']['sizeGB']:.1f}",
+        "--chunk-size", "256",
+        "--max-workers", "1",
+        "--hash-algorithm", "blake3",
+        "--eviction-policy", "LRU",
+        "--eviction-trigger-watermark", "0.80",
+        "--eviction-ratio", "0.20",
+        "--prometheus-port", "9090",
     ]
     env: list[Resource] = [{"name": "LMCACHE_LOG_LEVEL", "value": "INFO"}]
     if coordinator := spec.get("coordinator"):
-        arguments += ["--coordinator-url", coordinator["url"], "--coordinator-heartbeat-interval", "5", "--coordinator-event-flush-interval", "1"]
+        arguments += [
+            "--coordinator-url", coordinator["url"],
+            "--coordinator-heartbeat-interval", "5",
+            "--coordinator-event-flush-interval", "1",
+        ]
         if coordinator.get("l2EventReporting"):
             arguments.append("--coordinator-event-reporting")
-        env.append({"name": "LMCACHE_COORDINATOR_ADVERTISE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
-    container = {
-        "name": "lmcache", "image": "lmcache/vllm-openai", "command": [SERVER_COMMAND, "server"],
-        "args": arguments + spec.get("extraArgs", []), "env": env + spec.get("env", []), "volumeMounts": spec.get("volumeMounts", []),
-        "readinessProbe": {"tcpSocket": {"port": SERVER_PORT}},
-    }
-    labels = {**SERVER_LABELS, "app.kubernetes.io/instance": name}
-    pod_spec = {"containers": [container], "initContainers": spec.get("initContainers", []), "volumes": spec.get("volumes", [])}
-    metadata = {"labels": labels, "annotations": spec.get("podAnnotations", {})}
+        pod_ip = {"fieldRef": {"fieldPath": "status.podIP"}}
+        env.append({"name": "LMCACHE_COORDINATOR_ADVERTISE_IP", "valueFrom": pod_ip})
     return {
-        "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": name},
-        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": metadata, "spec": pod_spec}},
+        "name": "lmcache",
+        "image": "lmcache/vllm-openai",
+        "command": [SERVER_COMMAND, "server"],
+        "args": arguments + spec.get("extraArgs", []),
+        "env": env + spec.get("env", []),
+        "volumeMounts": spec.get("volumeMounts", []),
+        "readinessProbe": {"tcpSocket": {"port": SERVER_PORT}},
     }

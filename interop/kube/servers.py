@@ -22,16 +22,30 @@ L1_SIZE_GB = 0.0625
 
 def cpu_values(venv: str) -> Resource:
     """Returns the values of mpServers with which a small image runs this machine's LMCache."""
-    python = subprocess.check_output([f"{venv}/bin/python", "-c", "import sys; print(sys.base_prefix)"], text=True).strip()
-    # On a CPU, engines pass their KV cache through /dev/shm.
-    mounts = {"/opt/venv": venv, venv: venv, python: python, "/opt/nixl": os.path.join(os.path.dirname(venv), "nixl"),
-              "/opt/inside": INSIDE, "/dev/shm": "/dev/shm"}
+    print_prefix = [f"{venv}/bin/python", "-c", "import sys; print(sys.base_prefix)"]
+    python_prefix = subprocess.check_output(print_prefix, text=True).strip()
+    host_paths = {  # by their path in the container
+        "/opt/venv": venv,
+        venv: venv,
+        python_prefix: python_prefix,
+        "/opt/nixl": os.path.join(os.path.dirname(venv), "nixl"),
+        "/opt/inside": INSIDE,
+        "/dev/shm": "/dev/shm",  # On a CPU, engines pass their KV cache through shared memory.
+    }
+    volumes = []
+    mounts = []
+    for i, (mount_path, host_path) in enumerate(host_paths.items()):
+        volumes.append({"name": f"host-{i}", "hostPath": {"path": host_path}})
+        mounts.append({"name": f"host-{i}", "mountPath": mount_path, "readOnly": mount_path != "/dev/shm"})
     return {
-        "image": {"repository": IMAGE, "tag": "test"}, "l1SizeGB": L1_SIZE_GB, "resources": {"requests": {"cpu": "500m"}},
-        "extraArgs": ["--max-gpu-workers=8", "--no-l1-use-lazy"],  # Without a GPU, P2P needs an L1 that is allocated at startup.
+        "image": {"repository": IMAGE, "tag": "test"},
+        "l1SizeGB": L1_SIZE_GB,
+        "resources": {"requests": {"cpu": "500m"}},
+        # Without a GPU, P2P needs an L1 that is allocated at startup.
+        "extraArgs": ["--max-gpu-workers=8", "--no-l1-use-lazy"],
         "extraEnv": [{"name": "PYTHONPATH", "value": "/opt/nixl"}],
-        "extraVolumes": [{"name": f"host-{i}", "hostPath": {"path": source}} for i, source in enumerate(mounts.values())],
-        "extraVolumeMounts": [{"name": f"host-{i}", "mountPath": path, "readOnly": path != "/dev/shm"} for i, path in enumerate(mounts)],
+        "extraVolumes": volumes,
+        "extraVolumeMounts": mounts,
     }
 
 
@@ -39,7 +53,9 @@ def adapt_to_cpu(pod_spec: Resource, values: Resource) -> None:
     """Gives the image and the mounts of cpu_values to a pod that is not the chart's."""
     container = pod_spec["containers"][0]
     mounts = [mount for mount in container["volumeMounts"] if mount["mountPath"] != "/dev/shm"]
-    container.update(image=f"{IMAGE}:test", resources=values["resources"], volumeMounts=mounts + values["extraVolumeMounts"])
+    container["image"] = f"{IMAGE}:test"
+    container["resources"] = values["resources"]
+    container["volumeMounts"] = mounts + values["extraVolumeMounts"]
     container["env"] += values["extraEnv"]
     pod_spec["volumes"] += values["extraVolumes"]
 
@@ -74,7 +90,8 @@ class GPUNode:
         """Sends a request to the server's HTTP port."""
         try:
             url = f"http://{self.server()['status']['podIP']}:8080{path}"
-            with urllib.request.urlopen(urllib.request.Request(url, headers={"Authorization": f"Bearer {key}"}), timeout=30) as response:
+            request = urllib.request.Request(url, headers={"Authorization": f"Bearer {key}"})
+            with urllib.request.urlopen(request, timeout=30) as response:
                 return json.load(response)
         except (KeyError, OSError) as why:
             raise CommandFailed(f"GET {path} on {self.name}: {why}") from None
@@ -85,17 +102,21 @@ class GPUNode:
     def start_engine(self, values: Resource) -> None:
         """Creates the guide's vLLM pod. In place of vLLM, a script connects to the address in the pod's settings."""
         name = f"vllm-{self.name}"
-        pod = json.loads(self._api.run("kubectl", "create", "--dry-run=server", "--output=json", "--filename=-", stdin=documented("kind: Pod")))
+        dry_run = ["kubectl", "create", "--dry-run=server", "--output=json", "--filename=-"]
+        pod = json.loads(self._api.run(*dry_run, stdin=documented("kind: Pod")))
         pod["metadata"] = {"name": name, "labels": {"llm-d.ai/guide": "lmcache"}}
         pod["spec"].update(nodeSelector={"kubernetes.io/hostname": self.name}, terminationGracePeriodSeconds=1)
         pod["spec"]["containers"][0].update(command=["sleep", "infinity"], args=[])
         adapt_to_cpu(pod["spec"], values)
         self._api.request("POST", f"{NAMESPACE_PATH}/pods", pod)
         self._api.shell(f"kubectl wait --for=condition=Ready pod/{name} --timeout={START}s")
-        config = json.loads(self._api.shell(f"kubectl exec {name} -- printenv KV_CONFIG"))["kv_connector_extra_config"]
+
+        kv_config = json.loads(self._api.shell(f"kubectl exec {name} -- printenv KV_CONFIG"))
+        config = kv_config["kv_connector_extra_config"]
         url = f"{config['lmcache.mp.host']}:{config['lmcache.mp.port']}"
         command = ["kubectl", "exec", "-i", name, "--", "python", "/opt/inside/mp_conversations.py", url, str(CHUNK_KIB)]
-        self._engine = Process(name, command, str(self._home / "engine.log"), self._api.env, str(self._home), answers=True)
+        log = self._home / "engine.log"
+        self._engine = Process(name, command, str(log), self._api.env, str(self._home), answers=True)
 
     def await_engine(self) -> None:
         self._engine.answer(START)

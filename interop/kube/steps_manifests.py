@@ -1,4 +1,7 @@
-"""The Helm chart, the kustomize manifests and the operator recipe, as a real API server sees them."""
+"""Tests the Helm chart, the kustomize manifests and the operator recipe against a real API server.
+
+Each step has an ID, a title and an expected result. The steps run in order and share one control plane.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import json
 import os
 import re
 import subprocess
+from dataclasses import dataclass
 from typing import Any
 
 from kube.api import NAMESPACE_PATH, Resource
@@ -18,7 +22,8 @@ from script import Script
 STEPS = Script()
 step = STEPS.step
 
-HOOK = ["python3", "/etc/kvctrl-drain-hook/drain-hook.py"]
+HOOK_PATH = "/etc/kvctrl-drain-hook/drain-hook.py"
+HOOK = ["python3", HOOK_PATH]
 SEED = {"name": "PYTHONHASHSEED", "value": "7"}
 SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
 
@@ -41,7 +46,8 @@ def _(fixture: ManifestsFixture) -> Any:
     return version["major"]
 
 
-@step("options", "the chart with each option under the restricted Pod Security level", {"rejected": {}, "unrestricted pod rejected": True})
+@step("options", "the chart with each option under the restricted Pod Security level",
+      {"rejected": {}, "unrestricted pod rejected": True})
 def _(fixture: ManifestsFixture) -> Any:
     fixture.api.run("helm", "lint", "--strict", CHART)
     fixture.manifests.submit_options()
@@ -52,14 +58,15 @@ def _(fixture: ManifestsFixture) -> Any:
 
 @step("effects", "each option has its documented effect: the differences", [])
 def _(fixture: ManifestsFixture) -> Any:
-    """A release is the name of a set of values in manifests.OPTIONS, which the previous step has rendered."""
+    """Inspects the releases that the previous step has rendered. Their values are in manifests.OPTIONS."""
     option = fixture.manifests.option
 
     def container(release: str) -> Resource:
         return container_of(option(release, "StatefulSet"))
 
     def claims(release: str) -> list[str]:
-        return [claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
+        templates = option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]
+        return [claim["metadata"]["name"] for claim in templates]
 
     def env(release: str) -> dict[str, Any]:
         return {variable["name"]: variable.get("value") for variable in container(release)["env"]}
@@ -91,7 +98,8 @@ def _(fixture: ManifestsFixture) -> Any:
     check = differences.check
 
     # GOMEMLIMIT is 90% of the memory limit, unless extraEnv sets it.
-    for release, limit in {"defaults": "3865470566", "sizes": "1350000000", "no-limit": None, "scheduling": "1GiB"}.items():
+    memory_limits = {"defaults": "3865470566", "sizes": "1350000000", "no-limit": None, "scheduling": "1GiB"}
+    for release, limit in memory_limits.items():
         check(f"GOMEMLIMIT of {release}", env(release).get("GOMEMLIMIT"), limit)
     for release, voters in {"one-replica": 1, "defaults": 3, "five-replicas": 3}.items():
         check(f"bootstrap-expect of {release}", config(release)["bootstrap-expect"], voters)
@@ -102,9 +110,11 @@ def _(fixture: ManifestsFixture) -> Any:
     check("overridden default", config("config")["health-check-interval"], -1)
     check("large number", repr(config("config")["token-disk"]), "17179869184")
     check("overridden variable", "KVCTRL_ADVERTISE_URL" in env("config"), False)
-    for key, value in {"instance-timeout": "60s", "ready-dns-name": "ready", "l2-max-idle": "1d", "join-ca": "ca.crt"}.items():
+    camel_case_settings = {"instance-timeout": "60s", "ready-dns-name": "ready", "l2-max-idle": "1d", "join-ca": "ca.crt"}
+    for key, value in camel_case_settings.items():
         check(f"{key} in camelCase", config("habits").get(key), value)
-    for release, l2_limit in {"defaults": None, "l2-limit": "500Gi", "l2-limits": ["fs=500GiB", "s3=declared"]}.items():
+    l2_limits = {"defaults": None, "l2-limit": "500Gi", "l2-limits": ["fs=500GiB", "s3=declared"]}
+    for release, l2_limit in l2_limits.items():
         check(f"l2-limit of {release}", config(release).get("l2-limit"), l2_limit)
     for release, max_idle in {"defaults": None, "l2-limit": None, "l2-limits": "7d"}.items():
         check(f"l2-max-idle of {release}", config(release).get("l2-max-idle"), max_idle)
@@ -128,7 +138,8 @@ def _(fixture: ManifestsFixture) -> Any:
     # Monitoring and backups
     rule_groups = option("monitoring", "PrometheusRule")["spec"]["groups"]
     check("alerts", [rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts)
-    check("dashboard", json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True)
+    dashboard_files = option("monitoring", "ConfigMap", "-dashboard")["data"]
+    check("dashboard", json.loads(dashboard_files["kvctrl.json"]) == dashboard, True)
     check("volumes with backups", claims("backup"), ["data", "backup"])
     check("volumes with a shared claim for backups", claims("shared-backup"), ["data"])
     check("default backup directory", config("defaults").get("backup-dir"), None)
@@ -141,14 +152,18 @@ def _(fixture: ManifestsFixture) -> Any:
     check("pull secrets", template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}])
     check("common label of the Service", option("habits", "Service")["metadata"]["labels"]["team"], "llm")
     check("common label of the pods", template("habits")["metadata"]["labels"]["team"], "llm")
-    check("common label in the selector", "team" in option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"], False)
+    selector = option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"]
+    check("common label in the selector", "team" in selector, False)
 
     # Permissions
-    check("OpenShift IDs", sorted({"runAsUser", "runAsGroup", "fsGroup"} & template("openshift")["spec"]["securityContext"].keys()), [])
+    openshift_context = template("openshift")["spec"]["securityContext"]
+    check("OpenShift IDs", sorted({"runAsUser", "runAsGroup", "fsGroup"} & openshift_context.keys()), [])
     check("runAsUser", template("habits")["spec"]["securityContext"]["runAsUser"], 2000)
     check("runAsNonRoot", template("habits")["spec"]["securityContext"]["runAsNonRoot"], True)
-    check("discovery in all namespaces", option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"])
-    check("ServiceAccount annotations", option("habits", "ServiceAccount", "kv")["metadata"]["annotations"], {"owner": "llm", "role": "kv"})
+    default_rules = option("defaults", "Role")["rules"]
+    check("discovery in all namespaces", option("namespaces", "ClusterRole")["rules"], default_rules)
+    account = option("habits", "ServiceAccount", "kv")
+    check("ServiceAccount annotations", account["metadata"]["annotations"], {"owner": "llm", "role": "kv"})
     check("ServiceAccount of the pods", template("habits")["spec"]["serviceAccountName"], "kv")
     check("ServiceAccount of the RoleBinding", option("habits", "RoleBinding")["subjects"][0]["name"], "kv")
 
@@ -156,8 +171,9 @@ def _(fixture: ManifestsFixture) -> Any:
     check("blank auth-file stays visible", config("blanks").get("auth-file"), "")
     for key in ("auth-file", "tls-cert"):
         check(f"blank Secret for {key} stays visible", config("blank-secrets").get(key), "")
-    check("blank rbac.create keeps its default", option("blanks", "Role")["rules"], option("defaults", "Role")["rules"])
-    check("blank preStopDelaySeconds keeps its default", container("blanks")["lifecycle"], container("defaults")["lifecycle"])
+    check("blank rbac.create keeps its default", option("blanks", "Role")["rules"], default_rules)
+    default_lifecycle = container("defaults")["lifecycle"]
+    check("blank preStopDelaySeconds keeps its default", container("blanks")["lifecycle"], default_lifecycle)
     return list(differences)
 
 
@@ -198,13 +214,16 @@ def _(fixture: ManifestsFixture) -> Any:
         "use config.mp-chunk-size": servers(extraArgs=["--chunk-size=512"]),
         "mpServers.extraEnv": servers(extraEnv=[SEED]),
         "config.hash-algorithm must be": {**servers(), "config": {"hash-algorithm": "md5"}},
-        "config.hash-algorithm sha256 requires PYTHONHASHSEED": {**servers(), "config": {"hash-algorithm": "sha256"}},
-        "config.hash-algorithm has the seed 0": {**servers(), "config": {"hash-algorithm": "sha256@seed=0"}, "extraEnv": [SEED]},
+        "config.hash-algorithm sha256 requires PYTHONHASHSEED": {
+            **servers(), "config": {"hash-algorithm": "sha256"}},
+        "config.hash-algorithm has the seed 0": {
+            **servers(), "config": {"hash-algorithm": "sha256@seed=0"}, "extraEnv": [SEED]},
         "builtin is for servers without vLLM": {**servers(), "config": {"hash-algorithm": "builtin"}},
         "config.mp-chunk-size must be": {**servers(), "config": {"mp-chunk-size": "large"}},
         "config.chunk-size": {**servers(), "inProcess": {"enabled": False}, "config": {"chunk-size": 512}},
         "mpServers.drain.enabled": servers(drain={"enabled": True}),
-        "mpServers.drain.enabled requires": servers(drain={"enabled": True}, extraArgs=['--l2-adapter={"type": "fs_native"}']),
+        "mpServers.drain.enabled requires": servers(
+            drain={"enabled": True}, extraArgs=['--l2-adapter={"type": "fs_native"}']),
         "mpServers.extraArgs adds a second fs adapter": servers(extraArgs=["--l2-adapter", SHARED_DIRECTORY]),
         "mpServers.extraArgs adds a second s3 adapter": servers(extraArgs=['--l2-adapter={"type": "s3"}'] * 2),
         "mpServers.extraArgs has an --l2-adapter that is not": servers(extraArgs=["--l2-adapter=fs"]),
@@ -219,14 +238,24 @@ def _(fixture: ManifestsFixture) -> Any:
             -keyout ~/tls.key -out ~/tls.crt
         kubectl create secret tls kvctrl-tls --namespace=tls --key ~/tls.key --cert ~/tls.crt""")
 
-    def install(release: str) -> str:
-        command = f"helm install --dry-run=server --namespace=tls --set=tls.existingSecret=kvctrl-tls {release} {CHART}"
+    def install(arguments: str) -> str:
+        command = f"helm install --dry-run=server --namespace=tls --set=tls.existingSecret=kvctrl-tls {arguments} {CHART}"
         return error_of(lambda: fixture.api.shell(command)) or "installed"
 
     mismatch = "is for *.kvctrl-peers.tls.svc"
-    cases = {"kvctrl": "installed", "cache": mismatch, "cache --set=fullnameOverride=kvctrl": "installed",
-             "cache --set=fullnameOverride=ctrl": mismatch, "cache --set=tls.existingSecret=not-issued-yet": "installed"}
-    return {release: got for release, want in cases.items() if want not in (got := install(release))}
+    cases = {  # the release name with its flags, and a part of the expected outcome
+        "kvctrl": "installed",
+        "cache": mismatch,
+        "cache --set=fullnameOverride=kvctrl": "installed",
+        "cache --set=fullnameOverride=ctrl": mismatch,
+        "cache --set=tls.existingSecret=not-issued-yet": "installed",
+    }
+    unexpected = {}
+    for arguments, want in cases.items():
+        outcome = install(arguments)
+        if want not in outcome:
+            unexpected[arguments] = outcome
+    return unexpected
 
 
 @step("files", "a chart that lacks one of its files is rejected: the exceptions", [])
@@ -234,8 +263,12 @@ def _(fixture: ManifestsFixture) -> Any:
     chart = fixture.manifests.copy_chart("incomplete")
     for name in os.listdir(f"{chart}/files"):
         os.remove(f"{chart}/files/{name}")
-    files = {"prometheusRule": "alerts.yml", "grafanaDashboard": "dashboard.json"}
-    return [name for value, name in files.items() if name not in fixture.manifests.render_error({value: {"enabled": True}}, chart)]
+    unreported = []
+    for feature, name in {"prometheusRule": "alerts.yml", "grafanaDashboard": "dashboard.json"}.items():
+        error = fixture.manifests.render_error({feature: {"enabled": True}}, chart)
+        if name not in error:
+            unreported.append(name)
+    return unreported
 
 
 @step("aliases", "two aliases with a common selector or name are rejected: the exceptions", [])
@@ -246,43 +279,87 @@ def _(fixture: ManifestsFixture) -> Any:
         "common selector": {alias: {"fullnameOverride": alias} for alias in ("dense", "hybrid")},
         "common name": {alias: {"nameOverride": alias, "fullnameOverride": "kv"} for alias in ("dense", "hybrid")},
     }
-    return [name for name, values in colliding.items() if "own nameOverride" not in fixture.manifests.render_error(values, parent)]
+    errors = {name: fixture.manifests.render_error(values, parent) for name, values in colliding.items()}
+    return [name for name, error in errors.items() if "own nameOverride" not in error]
+
+
+@dataclass
+class Upgrade:
+    """A release that is installed from one chart, and then upgraded to another with the same values."""
+
+    old_chart: str
+    new_chart: str
+    values: dict[str, Any]
+    flags: tuple[str, ...] = ()  # of helm upgrade
 
 
 @step("upgrade", "installations of the released chart upgrade in place, and their volumes grow as documented", {
-    "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
-    "fields that the API server adds": []})
+    "errors": {},
+    "recreated": [],
+    "early errors": [True, True, True],
+    "ConfigMap changed": False,
+    "size": "40Gi",
+    "fields that the API server adds": [],
+})
 def _(fixture: ManifestsFixture) -> Any:
-    def helm(*arguments: str, values: Any = None) -> str:
-        return error_of(lambda: fixture.api.run("helm", *arguments, "--namespace=upgrade", "--values=-", stdin=json.dumps(values or {})))
+    stateful_sets = "/apis/apps/v1/namespaces/upgrade/statefulsets"
+
+    def helm(*arguments: str, values: dict[str, Any]) -> str:
+        """Runs Helm, and returns its error or an empty string."""
+        command = ["helm", *arguments, "--namespace=upgrade", "--values=-"]
+        return error_of(lambda: fixture.api.run(*command, stdin=json.dumps(values)))
 
     def uids() -> dict[str, str]:
-        return {item["metadata"]["name"]: item["metadata"]["uid"] for item in fixture.api.list("/apis/apps/v1/namespaces/upgrade/statefulsets")}
+        return {item["metadata"]["name"]: item["metadata"]["uid"] for item in fixture.api.list(stateful_sets)}
 
+    # An upgrade must keep each StatefulSet, and therefore its UID.
     released = fixture.manifests.released_chart
-    releases: dict[str, tuple[str, str, Any, list[str]]] = {  # the old chart, the new chart, the values and the flags of the upgrade
-        "kvctrl": (released, CHART, {}, ["--reuse-values"]),
-        "named": (released, CHART, {"fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}, []),
-        "aliased": (fixture.manifests.copy_chart("old-parent", ["dense"], released), fixture.manifests.copy_chart("new-parent", ["dense"]), {}, []),
+    old_parent = fixture.manifests.copy_chart("old-parent", aliases=["dense"], chart=released)
+    new_parent = fixture.manifests.copy_chart("new-parent", aliases=["dense"])
+    named_values = {"fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}
+    upgrades = {
+        "kvctrl": Upgrade(released, CHART, values={}, flags=("--reuse-values",)),
+        "named": Upgrade(released, CHART, values=named_values),
+        "aliased": Upgrade(old_parent, new_parent, values={}),
     }
-    errors = {name: helm("install", name, old, "--create-namespace", values=values) for name, (old, _, values, _) in releases.items()}
-    before = uids()
-    errors = {name: errors[name] or helm("upgrade", name, new, *flags, values=values) for name, (_, new, values, flags) in releases.items()}
-    recreated = [name for name, uid in uids().items() if before.get(name) != uid]
+    errors = {}
+    for name, upgrade in upgrades.items():
+        errors[name] = helm("install", name, upgrade.old_chart, "--create-namespace", values=upgrade.values)
+    old_uids = uids()
+    for name, upgrade in upgrades.items():
+        if not errors[name]:
+            errors[name] = helm("upgrade", name, upgrade.new_chart, *upgrade.flags, values=upgrade.values)
+    recreated = [name for name, uid in uids().items() if old_uids.get(name) != uid]
 
+    # The chart must reject a change to an immutable field of the StatefulSet before Helm updates the ConfigMap.
     config = {"log-level": "debug"}
-    early = ["--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "persistence": {"size": "40Gi"}}),
-             "--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "backup": {"enabled": True}}),
-             "cannot change" in helm("upgrade", "named", CHART, values={**releases["named"][2], "nameOverride": "other"})]
+    resize_error = helm("upgrade", "kvctrl", CHART, values={"config": config, "persistence": {"size": "40Gi"}})
+    new_volume_error = helm("upgrade", "kvctrl", CHART, values={"config": config, "backup": {"enabled": True}})
+    rename_error = helm("upgrade", "named", CHART, values={**named_values, "nameOverride": "other"})
     config_map = fixture.api.request("GET", "/api/v1/namespaces/upgrade/configmaps/kvctrl-config")
-    # Nothing here can bind or resize a volume, or remove the finalizer of --cascade=orphan.
-    fixture.api.request("DELETE", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")
-    fixture.api.shell(documented("--cascade=orphan").splitlines()[-1] + " --namespace=upgrade")
-    stored = fixture.api.request("GET", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")["spec"]["volumeClaimTemplates"][0]
-    rendered = fixture.manifests.render("kvctrl", {}).partition("volumeClaimTemplates:")[2]
-    return {"errors": {name: error for name, error in errors.items() if error}, "recreated": recreated, "early errors": early,
-            "ConfigMap changed": "log-level" in config_of(config_map), "size": stored["spec"]["resources"]["requests"]["storage"],
-            "fields that the API server adds": [field for field in [*stored, *stored["spec"]] if field != "status" and f"{field}:" not in rendered]}
+
+    # This control plane cannot resize a volume or remove the finalizer of --cascade=orphan. The test therefore deletes
+    # the StatefulSet itself, and runs only the last command of the documented procedure.
+    fixture.api.request("DELETE", f"{stateful_sets}/kvctrl")
+    last_command = documented("--cascade=orphan").splitlines()[-1]
+    fixture.api.shell(last_command + " --namespace=upgrade")
+    stored_claim = fixture.api.request("GET", f"{stateful_sets}/kvctrl")["spec"]["volumeClaimTemplates"][0]
+    stored_fields = [*stored_claim, *stored_claim["spec"]]
+    rendered_claim = fixture.manifests.render("kvctrl", {}).partition("volumeClaimTemplates:")[2]
+    added_fields = [field for field in stored_fields if field != "status" and f"{field}:" not in rendered_claim]
+
+    return {
+        "errors": {name: error for name, error in errors.items() if error},
+        "recreated": recreated,
+        "early errors": [
+            "--cascade=orphan" in resize_error,
+            "--cascade=orphan" in new_volume_error,
+            "cannot change" in rename_error,
+        ],
+        "ConfigMap changed": "log-level" in config_of(config_map),
+        "size": stored_claim["spec"]["resources"]["requests"]["storage"],
+        "fields that the API server adds": added_fields,
+    }
 
 
 @step("mp-servers", "the values of mpServers have their documented effect: the differences", [])
@@ -294,15 +371,19 @@ def _(fixture: ManifestsFixture) -> Any:
     def pod(resources: list[Resource], kind: str = "DaemonSet") -> Resource:
         return dict(find(resources, kind, "")["spec"]["template"])
 
-    def selected(*selectors: dict[str, str]) -> list[str]:
-        pods = {"replica": pod(full, "StatefulSet"), "server": pod(full), "test": find(full, "Pod", "-test")}
-        return [name for labels in selectors for name, item in pods.items() if labels.items() <= item["metadata"]["labels"].items()]
-
-    def selected_by_service(name: str) -> list[str]:
-        return selected(find(full, "Service", name)["spec"]["selector"])
-
-    def selected_by(kind: str, name: str, field: str) -> list[str]:
-        return selected(*match_labels(find(full, kind, name)["spec"][field]))
+    def selected(resources: list[Resource], *selectors: dict[str, str]) -> list[str]:
+        """Returns the kinds of pods that each selector matches, in the order of the selectors."""
+        pods = {
+            "replica": pod(resources, "StatefulSet"),
+            "server": pod(resources),
+            "test": find(resources, "Pod", "-test"),
+        }
+        matches = []
+        for selector in selectors:
+            for name, candidate in pods.items():
+                if selector.items() <= candidate["metadata"]["labels"].items():
+                    matches.append(name)
+        return matches
 
     def server(resources: list[Resource]) -> Resource:
         return dict(pod(resources)["spec"]["containers"][0])
@@ -315,28 +396,47 @@ def _(fixture: ManifestsFixture) -> Any:
 
     def hashing(resources: list[Resource]) -> list[str]:
         container = server(resources)
-        settings = container["args"] + [f"{variable['name']}={variable.get('value')}" for variable in container["env"]]
+        variables = [f"{variable['name']}={variable.get('value')}" for variable in container["env"]]
+        settings = container["args"] + variables
         return [setting for setting in settings if re.search("(?i)hash|chunk|KVCTRL_LOG", setting)]
 
     def disk_setup(resources: list[Resource]) -> list[Any]:
         """Returns the pod's user, its init containers and the type of the disk's hostPath."""
         spec = pod(resources)["spec"]
-        return [spec["securityContext"].get("runAsUser"), [container["name"] for container in spec["initContainers"]],
-                next(volume["hostPath"]["type"] for volume in spec["volumes"] if volume["name"] == "disk")]
+        user = spec["securityContext"].get("runAsUser")
+        init_containers = [container["name"] for container in spec["initContainers"]]
+        disk = next(volume for volume in spec["volumes"] if volume["name"] == "disk")
+        return [user, init_containers, disk["hostPath"]["type"]]
 
     defaults = render({})
-    full = render({"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
-                  auth={"existingSecret": "tokens"}, tls={"existingSecret": "tls"}, serviceMonitor={"enabled": True},
-                  networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]})
-    bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "recomputeFailedLoads": True, "minReadySeconds": 0, "l1SizeGB": 1.5})
+    full = render(
+        {"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
+        auth={"existingSecret": "tokens"},
+        tls={"existingSecret": "tls"},
+        serviceMonitor={"enabled": True},
+        networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]},
+    )
+    bare = render({
+        "disk": {"enabled": False},
+        "isolatedIPC": False,
+        "recomputeFailedLoads": True,
+        "minReadySeconds": 0,
+        "l1SizeGB": 1.5,
+    })
     rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
     hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
                     extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
-    shared = render({"disk": {"enabled": False}, "drain": {"enabled": True}, "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"]})
+    shared = render({
+        "disk": {"enabled": False},
+        "drain": {"enabled": True},
+        "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"],
+    })
     openshift = render({}, openshift={"enabled": True})
     openshift_with_user = render({"podSecurityContext": {"runAsUser": 2000}}, openshift={"enabled": True})
-    chown = pod(defaults)["spec"]["initContainers"][0]["command"]
-    old_chart = fixture.manifests.copy_chart("without-servers")  # Before 0.8.0, the chart had no such values.
+    chown_command = pod(defaults)["spec"]["initContainers"][0]["command"]
+
+    # Upgrade a release that has no mpServers values, like one of a chart before 0.8.0.
+    old_chart = fixture.manifests.copy_chart("without-servers")
     fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart}")
     fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
     reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
@@ -347,12 +447,18 @@ def _(fixture: ManifestsFixture) -> Any:
     check("scaling and limits restart no server", pod(rescaled), pod(defaults))
 
     # The pods that each selector matches
+    def selected_by(kind: str, name_suffix: str, field: str) -> list[str]:
+        selectors = match_labels(find(full, kind, name_suffix)["spec"][field])
+        return selected(full, *selectors)
+
     for service, pods in {"kvctrl": ["replica"], "-lmcache": ["server"], "-servers": ["server"]}.items():
-        check(f"Service {service}", selected_by_service(service), pods)
+        selector = find(full, "Service", service)["spec"]["selector"]
+        check(f"Service {service}", selected(full, selector), pods)
     check("PodMonitor", selected_by("PodMonitor", "", "selector"), ["server"])
     check("pods of the servers' policy", selected_by("NetworkPolicy", "-lmcache", "podSelector"), ["server"])
     check("sources in the servers' policy", selected_by("NetworkPolicy", "-lmcache", "ingress"), ["replica", "server"])
-    check("sources in the replicas' policy", selected_by("NetworkPolicy", "kvctrl", "ingress"), ["replica", "test", "server"])
+    check("sources in the replicas' policy", selected_by("NetworkPolicy", "kvctrl", "ingress"),
+          ["replica", "test", "server"])
 
     # Restarts and drains
     check("default grace period", pod(defaults)["spec"]["terminationGracePeriodSeconds"], 60)
@@ -362,7 +468,7 @@ def _(fixture: ManifestsFixture) -> Any:
     check("drain to shared storage", server(shared)["lifecycle"]["preStop"]["exec"]["command"], HOOK)
 
     # The settings of the server and its engines
-    for resources, is_isolated in (defaults, True), (bare, False):
+    for resources, is_isolated in [(defaults, True), (bare, False)]:
         check("isolated IPC in the server", "--isolated-ipc" in server(resources)["args"], is_isolated)
         check("isolated IPC in the engines", 'isolated_ipc": true' in connector_config(resources), is_isolated)
     check("default for failed loads", json.loads(connector_config(defaults)).get("kv_load_failure_policy"), None)
@@ -376,36 +482,60 @@ def _(fixture: ManifestsFixture) -> Any:
     check("host paths without a disk or isolated IPC", host_paths(bare), ["/dev/shm"])
     check("user", disk_setup(defaults), [1000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"])
     check("no user on OpenShift", disk_setup(openshift), [None, ["kvctrl-agent"], "Directory"])
-    check("user on OpenShift", disk_setup(openshift_with_user), [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"])
-    check("refused chown", run_script(chown, chown="false"), [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."])
+    check("user on OpenShift", disk_setup(openshift_with_user),
+          [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"])
+    check("refused chown", run_script(chown_command, chown="false"),
+          [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."])
     return list(differences)
 
 
 @step("helm-test", "helm test requires every server's pod to be registered: its exit code and first sentence", {
-    "all": [0, "All is well"], "one missing": [1, "The MP server at 10.0.0.1 has not registered"],
-    "no pod": [1, "kvctrl-new-lmcache has no running pod"]})
+    "all": [0, "All is well"],
+    "one missing": [1, "The MP server at 10.0.0.1 has not registered"],
+    "no pod": [1, "kvctrl-new-lmcache has no running pod"],
+})
 def _(fixture: ManifestsFixture) -> Any:
-    resources = fixture.manifests.dry_run(fixture.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}}, namespace="default"))
-    command = find(resources, "Pod", "-test")["spec"]["containers"][0]["command"]
+    rendered = fixture.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}}, namespace="default")
+    test_pod = find(fixture.manifests.dry_run(rendered), "Pod", "-test")
+    command = test_pod["spec"]["containers"][0]["command"]
 
-    def test(pods: list[str], registered: list[str]) -> list[Any]:
-        instances = json.dumps({"instances": [{"instance_id": f"node-{i}", "ip": ip} for i, ip in enumerate(registered)]})
-        code, output = run_script(command, sleep="true", getent=f"for ip in {' '.join(pods)}; do echo $ip STREAM; done",
-                                  kvctrld=f"if [ $1 = instances ]; then echo '{instances}'; else echo All is well; fi")
-        return [code, output.partition(". ")[0]]
+    def test(in_dns: list[str], registered: list[str]) -> list[Any]:
+        """Runs the test pod's script with stubs for getent and kvctrld, which report the given IP addresses."""
+        instances = [{"instance_id": f"node-{i}", "ip": ip} for i, ip in enumerate(registered)]
+        listing = json.dumps({"instances": instances})
+        code, output = run_script(
+            command,
+            sleep="true",
+            getent=f"for ip in {' '.join(in_dns)}; do echo $ip STREAM; done",
+            kvctrld=f"if [ $1 = instances ]; then echo '{listing}'; else echo All is well; fi",
+        )
+        first_sentence = output.partition(". ")[0]
+        return [code, first_sentence]
 
-    pods = ["10.0.0.1", "10.0.0.2"]
-    return {"all": test(pods, pods), "one missing": test(pods, ["10.0.0.10", "10.0.0.2"]), "no pod": test([], pods)}
+    pod_ips = ["10.0.0.1", "10.0.0.2"]
+    return {
+        "all": test(in_dns=pod_ips, registered=pod_ips),
+        "one missing": test(in_dns=pod_ips, registered=["10.0.0.10", "10.0.0.2"]),
+        "no pod": test(in_dns=[], registered=pod_ips),
+    }
 
 
 @step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
 def _(fixture: ManifestsFixture) -> Any:
-    values = {"auth": {"existingSecret": "kvctrl-tokens"}, "networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
-    helm = normalize(fixture.manifests.dry_run(fixture.manifests.render("kvctrl", values)))
-    kustomize = normalize(fixture.manifests.dry_run(fixture.manifests.kustomize("drift", "resources: [../kubernetes]")))
+    manifests = fixture.manifests
+    values = {
+        "auth": {"existingSecret": "kvctrl-tokens"},
+        "networkPolicy": {"enabled": True},
+        "serviceMonitor": {"enabled": True},
+    }
+    helm = normalize(manifests.dry_run(manifests.render("kvctrl", values)))
+    kustomize = normalize(manifests.dry_run(manifests.kustomize("drift", "resources: [../kubernetes]")))
     fixture.remarks.append(f"{len(helm)} fields")
-    paths = sorted(helm.keys() | kustomize.keys())
-    return [f"{path}: Helm has {helm.get(path)}, kustomize has {kustomize.get(path)}" for path in paths if helm.get(path) != kustomize.get(path)]
+    differences = []
+    for path in sorted(helm.keys() | kustomize.keys()):
+        if helm.get(path) != kustomize.get(path):
+            differences.append(f"{path}: Helm has {helm.get(path)}, kustomize has {kustomize.get(path)}")
+    return differences
 
 
 @step("disjoint", "two kustomize installations, a Helm release and two aliases of another share a namespace",
@@ -413,23 +543,36 @@ def _(fixture: ManifestsFixture) -> Any:
 def _(fixture: ManifestsFixture) -> Any:
     for name, overlay in {"first": "resources: [../kubernetes]", "second": documented("namePrefix")}.items():
         fixture.api.run("kubectl", "apply", "--filename=-", stdin=fixture.manifests.kustomize(name, overlay))
-    selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
-    parent = fixture.manifests.copy_chart("parent", ["dense", "hybrid"])
-    aliases = {"dense": selectors, "hybrid": {**selectors, "nameOverride": "hybrid"}}
-    for release, chart, values in [("blue", CHART, selectors), ("green", parent, aliases)]:
-        fixture.api.run("helm", "install", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+
+    all_selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    parent = fixture.manifests.copy_chart("parent", aliases=["dense", "hybrid"])
+    parent_values = {"dense": all_selectors, "hybrid": {**all_selectors, "nameOverride": "hybrid"}}
+    for release, chart, values in [("blue", CHART, all_selectors), ("green", parent, parent_values)]:
+        fixture.api.run("helm", "install", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-",
+                        stdin=json.dumps(values))
+
     base = fixture.api.request("GET", f"/apis/apps/v1/namespaces/{RESTRICTED_NAMESPACE}/statefulsets/kvctrl")
-    return {"base selector": base["spec"]["selector"]["matchLabels"],
-            "wrong selectors": fixture.manifests.selector_errors(["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl", "green-hybrid"])}
+    installations = ["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl", "green-hybrid"]
+    return {
+        "base selector": base["spec"]["selector"]["matchLabels"],
+        "wrong selectors": fixture.manifests.selector_errors(installations),
+    }
 
 
 @step("policy", "the admission policy adds the drain hook: each pod's hook, grace period and timeout", {
-    "patched": [HOOK, 600, ["570"]], "own timeout": [HOOK, 90, ["60s"]], "second container": [HOOK, 600, ["570"]],
-    "own hook": [["true"], 30, []], "not patched": [None, 30, []], "not the operator's": [None, 30, []]})
+    "patched": [HOOK, 600, ["570"]],
+    "own timeout": [HOOK, 90, ["60s"]],
+    "second container": [HOOK, 600, ["570"]],
+    "own hook": [["true"], 30, []],
+    "not patched": [None, 30, []],
+    "not the operator's": [None, 30, []],
+})
 def _(fixture: ManifestsFixture) -> Any:
-    def pod(*env: Resource, **fields: Any) -> Resource:
-        template = build_daemon_set({"metadata": {"name": "cache"}, "spec": {"l1": {"sizeGB": 1}, "env": list(env)}})["spec"]["template"]
-        template["spec"]["containers"][0].update(fields)
+    def pod(*env: Resource, **container_fields: Any) -> Resource:
+        """Returns the operator's pod template, with additional variables and fields in the server's container."""
+        engine = {"metadata": {"name": "cache"}, "spec": {"l1": {"sizeGB": 1}, "env": list(env)}}
+        template = build_daemon_set(engine)["spec"]["template"]
+        template["spec"]["containers"][0].update(container_fields)
         return dict(template)
 
     def admit(template: Resource) -> Any:
@@ -461,27 +604,38 @@ def _(fixture: ManifestsFixture) -> Any:
     return describe_hook(fixture.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
 
 
-@step("sidecars", "each patch adds one sidecar, which the restricted level admits: the rejections", {"agent": "", "secure": "", "scan": ""})
+@step("sidecars", "each patch adds one sidecar, which the restricted level admits: the rejections",
+      {"agent": "", "secure": "", "scan": ""})
 def _(fixture: ManifestsFixture) -> Any:
-    engine = {"apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "disks"},
-              "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]}}
+    engine = {
+        "apiVersion": "lmcache.lmcache.ai/v1alpha1",
+        "kind": "LMCacheEngine",
+        "metadata": {"name": "disks"},
+        "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]},
+    }
 
     def rejection(patch: str) -> str:
-        patched = json.loads(fixture.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
-                                           "--patch-file", f"{RECIPE}/engine-patch-{patch}.yaml", stdin=json.dumps(engine)))["spec"]
+        output = fixture.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
+                                 "--patch-file", f"{RECIPE}/engine-patch-{patch}.yaml", stdin=json.dumps(engine))
+        patched = json.loads(output)["spec"]
         (sidecar,) = patched["initContainers"]
         if any(mount["name"] == "l2-cache" and not mount.get("readOnly") for mount in sidecar["volumeMounts"]):
             return "the sidecar can write to the disk"
         server = {"name": "lmcache", "image": "lmcache", "securityContext": sidecar["securityContext"]}
-        return fixture.manifests.pod_rejection({"initContainers": [sidecar], "volumes": patched["volumes"], "containers": [server]})
+        pod_spec = {"initContainers": [sidecar], "volumes": patched["volumes"], "containers": [server]}
+        return fixture.manifests.pod_rejection(pod_spec)
 
     return {patch: rejection(patch) for patch in ("agent", "secure", "scan")}
 
 
 def run_script(command: list[str], **programs: str) -> list[Any]:
-    """Runs a container's shell script with functions in place of some programs, and returns its exit code and output."""
+    """Runs a container's shell script, and returns its exit code and output.
+
+    Each keyword argument replaces the program of that name with a shell function that has the given body.
+    """
     functions = "".join(f"{name}() {{ {body}; }}\n" for name, body in programs.items())
-    done = subprocess.run([*command[:-1], functions + command[-1]], capture_output=True, text=True, timeout=60)
+    *shell, script = command
+    done = subprocess.run([*shell, functions + script], capture_output=True, text=True, timeout=60)
     return [done.returncode, (done.stdout + done.stderr).strip()]
 
 
@@ -489,9 +643,17 @@ def describe_hook(pod_spec: Resource) -> list[Any]:
     """Returns the MP server's preStop command, the pod's grace period and all values of KVCTRL_DRAIN_TIMEOUT."""
     server = next(container for container in pod_spec["containers"] if container["name"] == "lmcache")
     command = server.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command")
-    if command == HOOK:
-        volumes = {volume["name"] for volume in pod_spec["volumes"] if volume.get("configMap", {}).get("name") == "kvctrl-drain-hook"}
-        if not any(mount["name"] in volumes and mount["mountPath"] == os.path.dirname(HOOK[1]) for mount in server["volumeMounts"]):
-            command = "the hook's ConfigMap is not mounted"
+    if command == HOOK and not mounts_hook(pod_spec, server):
+        command = "the hook's ConfigMap is not mounted"
     timeouts = [variable["value"] for variable in server["env"] if variable["name"] == "KVCTRL_DRAIN_TIMEOUT"]
     return [command, pod_spec["terminationGracePeriodSeconds"], timeouts]
+
+
+def mounts_hook(pod_spec: Resource, container: Resource) -> bool:
+    """Reports whether the container mounts the hook's ConfigMap at the directory from which it runs the hook."""
+    hook_volumes = set()
+    for volume in pod_spec["volumes"]:
+        if volume.get("configMap", {}).get("name") == "kvctrl-drain-hook":
+            hook_volumes.add(volume["name"])
+    directory = os.path.dirname(HOOK_PATH)
+    return any(mount["name"] in hook_volumes and mount["mountPath"] == directory for mount in container["volumeMounts"])

@@ -20,6 +20,7 @@ LONG_TIMEOUT_SECONDS = 120  # for tests in which the hook must not time out
 SHORT_TIMEOUT_SECONDS = 2
 SLACK_SECONDS = 15  # for Python's startup on a busy machine; test_wait_leaves_time_to_exit checks the exact budget
 
+# A response of the mock server is a status with a JSON body, or a function that writes to the connection.
 ACCEPTED = (202, {"event_id": "drain-1"})
 RUNNING = (200, {"status": "running", "copied_bytes": 1, "left_bytes": 3})
 NO_TARGET = (200, {"status": "failed", "unsaved": [{"reason": "no_other_server"}]})
@@ -44,6 +45,16 @@ def raw(content):
     return lambda handler: handler.wfile.write(content)
 
 
+def finished_at_once(outcome):
+    """Returns a response that serves both as the answer to the drain request and as the drain's outcome."""
+    return 200, {**ACCEPTED[1], **outcome[1]}
+
+
+def operation_ids(server):
+    """Returns the operation ID of each drain request that a mock server has received."""
+    return [request["body"]["event_id"] for request in server.requests if request["body"]]
+
+
 class MockHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -54,8 +65,9 @@ class MockHandler(http.server.BaseHTTPRequestHandler):
         if callable(response):
             response(self)
             return
-        content = json.dumps(response[1]).encode()
-        self.send_response(response[0])
+        status, response_body = response
+        content = json.dumps(response_body).encode()
+        self.send_response(status)
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
         self.wfile.write(content)
@@ -75,8 +87,10 @@ class HookTest(unittest.TestCase):
     def serve(self, *responses, tls=None):
         """Starts a mock server that sends the responses in order, and repeats the last one."""
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), MockHandler)
-        server.responses, server.requests = list(responses), []
-        server.closed, server.received = threading.Event(), threading.Event()
+        server.responses = list(responses)
+        server.requests = []
+        server.closed = threading.Event()
+        server.received = threading.Event()
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         server.url = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}"
@@ -180,10 +194,13 @@ class DrainTest(HookTest):
 
     def test_hook_waits_until_the_peers_have_dropped_the_server(self):
         for outcome in (DONE, (200, {"status": "failed"})):
-            with self.subTest(outcome[1]["status"]):
-                still_peer = (200, {**outcome[1], "can_stop": False, "p2p_peers_left": ["node-2"]})
-                from_old_replica, dropped = outcome, (200, {**outcome[1], "can_stop": outcome == DONE})
-                server = self.serve(ACCEPTED, still_peer, RUNNING, (404, {}), from_old_replica, still_peer, dropped)
+            _, event = outcome
+            with self.subTest(event["status"]):
+                still_peer = (200, {**event, "can_stop": False, "p2p_peers_left": ["node-2"]})
+                dropped = (200, {**event, "can_stop": outcome == DONE})
+                # Replicas that lag or run an older release omit can_stop, and the hook must ignore their responses.
+                without_can_stop = [RUNNING, (404, {}), outcome]
+                server = self.serve(ACCEPTED, still_peer, *without_can_stop, still_peer, dropped)
                 self.assertNotIn("p2p_peers_left", self.run_hook(server.url))
                 self.assertEqual(len(server.requests), 7)
 
@@ -200,30 +217,32 @@ class DrainTest(HookTest):
                 self.assertIs(server.requests[0]["body"].get("restart"), want)
 
     def test_retries_reuse_the_operation_id(self):
-        server = self.serve((503, {}), raw(b""), (429, {}), raw(b"not HTTP\r\n"), (202, []), ACCEPTED, (404, {}), ACCEPTED, (503, {}), DONE)
+        failed_starts = [(503, {}), raw(b""), (429, {}), raw(b"not HTTP\r\n"), (202, [])]
+        # The 404 to the first poll causes a seventh drain request. The 503 only repeats a poll.
+        server = self.serve(*failed_starts, ACCEPTED, (404, {}), ACCEPTED, (503, {}), DONE)
         self.assertRegex(self.run_hook(server.url), "^drained")
-        ids = [request["body"]["event_id"] for request in server.requests if request["body"]]
+        ids = operation_ids(server)
         self.assertEqual(ids, ids[:1] * 7)
 
     def test_interrupted_drain_restarts_with_a_new_id(self):
         server = self.serve(ACCEPTED, (200, {"status": "interrupted", "finished_us": 1}), ACCEPTED, DONE)
         self.assertRegex(self.run_hook(server.url), "^drained")
-        self.assertEqual(len({request["body"]["event_id"] for request in server.requests if request["body"]}), 2)
+        self.assertEqual(len(set(operation_ids(server))), 2)
 
     def test_drain_is_repeated_until_another_server_has_registered(self):
         server = self.serve(ACCEPTED, NO_TARGET, ACCEPTED, NO_TARGET, ACCEPTED, DONE)
         self.assertRegex(self.run_hook(server.url), "^drained")
-        self.assertEqual(len({request["body"]["event_id"] for request in server.requests if request["body"]}), 3)
+        self.assertEqual(len(set(operation_ids(server))), 3)
 
     def test_hook_gives_up_if_no_other_server_registers(self):
         self.hook.TARGET_WAIT_SECONDS = 0.05
-        server = self.serve((200, {**ACCEPTED[1], **NO_TARGET[1]}))
+        server = self.serve(finished_at_once(NO_TARGET))
         self.assertRegex(self.run_hook(server.url), "^drain of node-1 failed.*no_other_server")
 
     def test_hook_fails_over_to_the_next_url(self):
         self.hook.REQUEST_TIMEOUT_SECONDS = 0.3
         failing = [self.refusing_url(), self.serve(hang).url, self.serve(trickle(b"HTTP/1.1 200 OK\r\n\r\n")).url]
-        healthy = self.serve((200, {**ACCEPTED[1], **DONE[1]}))  # a request that times out on a busy machine can be repeated
+        healthy = self.serve(finished_at_once(DONE))  # On a busy machine, any request may time out and be repeated.
         self.assertRegex(self.run_hook(", ".join([*failing, healthy.url])), "^drained")
 
     def test_failed_drain_is_logged_with_its_reason(self):
@@ -242,7 +261,12 @@ class DrainTest(HookTest):
         self.assertIn("kvctrl has been unavailable", self.run_hook(self.refusing_url()))
 
     def test_wait_leaves_time_to_exit(self):
-        cases = {"570": 568.5, "10s": 8.5, "2": 1, "0": 0, "-5": 0, "": 23.5, "soon": 23.5, "nan": 23.5, "inf": 23.5, "1e30": 86398.5}
+        # The hook reserves 1.5 s for its exit, but at most half of the timeout.
+        cases = {
+            "570": 568.5, "10s": 8.5, "2": 1, "0": 0, "-5": 0,
+            "": 23.5, "soon": 23.5, "nan": 23.5, "inf": 23.5,  # the default of 25 s
+            "1e30": 86398.5,  # the maximum of one day
+        }
         for timeout, want in cases.items():
             with self.subTest(timeout), mock.patch.object(self.hook, "call_with_timeout", side_effect=TimeoutError) as call:
                 self.assertRegex(self.run_hook("", KVCTRL_DRAIN_TIMEOUT=timeout), "^drain timed out")
@@ -268,8 +292,12 @@ class DrainTest(HookTest):
         key_file = os.path.join(self.directory, "key")
         with open(key_file, "w") as file:
             file.write("from-file\n")
-        cases = [({}, None), ({"KVCTRL_TOKEN": "token\n", "LMCACHE_API_KEY": "key"}, "Bearer token"), ({"LMCACHE_API_KEY": "key"}, "Bearer key"),
-                 ({"LMCACHE_API_KEY_FILE": key_file}, "Bearer from-file")]
+        cases = [
+            ({}, None),
+            ({"KVCTRL_TOKEN": "token\n", "LMCACHE_API_KEY": "key"}, "Bearer token"),
+            ({"LMCACHE_API_KEY": "key"}, "Bearer key"),
+            ({"LMCACHE_API_KEY_FILE": key_file}, "Bearer from-file"),
+        ]
         for variables, want in cases:
             with self.subTest(want):
                 server = self.serve(ACCEPTED, DONE)
