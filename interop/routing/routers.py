@@ -31,35 +31,40 @@ FAULTS = re.compile("Failed to |kv_index decode|WARN.*kv_index")
 
 def prepare(venv: str) -> str:
     """Installs the routers (0.4 GB) into a virtual environment of their own, if they are not there, and returns its Python."""
-    python, done = os.path.join(venv, "bin", "python"), os.path.join(venv, "installed")
+    python = os.path.join(venv, "bin", "python")
+    stamp = os.path.join(venv, "installed")  # lists the packages of a complete installation
     wanted = " ".join((*PACKAGES, *HELPERS, OLD_VLLM, VLLM))
-    if os.path.exists(done):
-        with open(done) as f:
+    if os.path.exists(stamp):
+        with open(stamp) as f:
             if f.read() == wanted:
                 return python
     print(f"installing {wanted} into {venv} (once)", flush=True)
     os.makedirs(os.path.dirname(venv), exist_ok=True)
-    pip, quietly = [python, "-m", "pip"], ["--quiet", "--disable-pip-version-check", "--no-input"]
-    commands = [
-        ["python3", "-m", "venv", "--clear", venv],
-        [*pip, "install", *quietly, *PACKAGES, *HELPERS],
-        [*pip, "install", *quietly, "--no-deps", OLD_VLLM],
-        [*pip, "download", *quietly, "--no-deps", "--no-binary", ":all:", "--no-build-isolation", "--dest", venv, VLLM],
-        ["tar", "-xzf", source_of(venv) + ".tar.gz", "-C", venv, "--wildcards", "*/vllm/*.py"],
-    ]
-    for command in commands:
-        env = {**os.environ, "PYTHONPATH": UNBUILT} if "download" in command else None
-        try:
-            made = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_SECONDS, env=env)
-        except subprocess.TimeoutExpired:
-            raise CannotHave(f"not within {INSTALL_SECONDS} s: {' '.join(command)}") from None
-        if made.returncode:
-            said = (made.stdout + made.stderr).strip().splitlines() or ["no output"]
-            raise CannotHave(f"the routers cannot be installed (is the package index reachable?): {said[-1]}")
-    os.remove(source_of(venv) + ".tar.gz")
-    with open(done, "w") as f:
+    quiet = ["--quiet", "--disable-pip-version-check", "--no-input"]
+    pip_install = [python, "-m", "pip", "install", *quiet]
+    pip_download = [python, "-m", "pip", "download", *quiet]
+    archive = source_of(venv) + ".tar.gz"
+    _run_installer(["python3", "-m", "venv", "--clear", venv])
+    _run_installer([*pip_install, *PACKAGES, *HELPERS])
+    _run_installer([*pip_install, "--no-deps", OLD_VLLM])
+    # The stub of setuptools in UNBUILT lets pip download the source without building it.
+    _run_installer([*pip_download, "--no-deps", "--no-binary", ":all:", "--no-build-isolation", "--dest", venv, VLLM],
+                   env={**os.environ, "PYTHONPATH": UNBUILT})
+    _run_installer(["tar", "-xzf", archive, "-C", venv, "--wildcards", "*/vllm/*.py"])
+    os.remove(archive)
+    with open(stamp, "w") as f:
         f.write(wanted)
     return python
+
+
+def _run_installer(command: list[str], env: dict[str, str] | None = None) -> None:
+    try:
+        result = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_SECONDS, env=env)
+    except subprocess.TimeoutExpired:
+        raise CannotHave(f"not within {INSTALL_SECONDS} s: {' '.join(command)}") from None
+    if result.returncode:
+        lines = (result.stdout + result.stderr).strip().splitlines() or ["no output"]
+        raise CannotHave(f"the routers cannot be installed (is the package index reachable?): {lines[-1]}")
 
 
 def source_of(venv: str) -> str:
@@ -69,8 +74,8 @@ def source_of(venv: str) -> str:
 
 def ask(url: str, body: Any = None, timeout: float = 10, headers: dict[str, str] | None = None) -> tuple[int, Any]:
     """Sends a GET request, or a POST request if there is a body. Returns the status, and the response's JSON or else its text."""
-    request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(),
-                                     {"Content-Type": "application/json", **(headers or {})})
+    payload = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(url, payload, {"Content-Type": "application/json", **(headers or {})})
     try:
         with urllib.request.urlopen(request, timeout=timeout) as response:
             status, data = response.status, response.read()
@@ -120,22 +125,26 @@ class Worker(Mock):
 
     def __init__(self, name: str, port: int) -> None:
         self.name = name
-        super().__init__(port, {"id": name, "object": "text_completion", "model": MODEL, "choices": [
-            {"index": 0, "text": name, "finish_reason": "length"}]})
+        choice = {"index": 0, "text": name, "finish_reason": "length"}
+        super().__init__(port, {"id": name, "object": "text_completion", "model": MODEL, "choices": [choice]})
 
 
 class Engine:
     """The KV cache and the KV events of a vLLM engine."""
 
     def __init__(self, python: str, source: str, ports: Ports, run_dir: str) -> None:
-        """source is a directory with vLLM; without one, it is the installed one."""
-        self._python, self._source, self._run_dir = python, source, run_dir
-        self._ports = [ports.take(), ports.take()]
-        self.events, self.replay = (f"tcp://127.0.0.1:{port}" for port in self._ports)
+        """source is a directory with vLLM's source, or an empty string for the installed vLLM."""
+        self._python = python
+        self._source = source
+        self._run_dir = run_dir
+        self._events_port = ports.take()
+        self._replay_port = ports.take()
+        self.events = f"tcp://127.0.0.1:{self._events_port}"
+        self.replay = f"tcp://127.0.0.1:{self._replay_port}"
         self._process: Process | None = None
 
     def start(self) -> None:
-        command = [self._python, os.path.join(INSIDE, "vllm_engine.py"), *map(str, self._ports)]
+        command = [self._python, os.path.join(INSIDE, "vllm_engine.py"), str(self._events_port), str(self._replay_port)]
         env = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": self._source}
         self._process = Process("vllm", command, os.path.join(self._run_dir, "vllm.log"), env, self._run_dir, answers=True)
 
@@ -152,7 +161,8 @@ class Router:
     name = ""
 
     def __init__(self, python: str, ports: Ports, run_dir: str) -> None:
-        self._python, self._run_dir = python, run_dir
+        self._python = python
+        self._run_dir = run_dir
         self._port = ports.take()
         self.url = f"http://127.0.0.1:{self._port}"
         self._process: Process | None = None
@@ -203,7 +213,10 @@ class Dynamo(Router):
         status, answer = ask(self.url + "/query", {"token_ids": tokens, "model_name": MODEL})
         if status != 200:
             raise GaveUp(f"dynamo does not answer: {status} {answer}")
-        return {int(worker): {tier: found[tier] for tier in ("gpu", "cpu", "disk")} for worker, found in answer["instances"].items()}
+        matches = {}
+        for worker, found in answer["instances"].items():
+            matches[int(worker)] = {tier: found[tier] for tier in ("gpu", "cpu", "disk")}
+        return matches
 
 
 class VLLMRouter(Router):
@@ -214,13 +227,23 @@ class VLLMRouter(Router):
     def __init__(self, python: str, ports: Ports, run_dir: str, sources: dict[str, str]) -> None:
         """sources are the workers' URLs, each with the address of its events."""
         super().__init__(python, ports, run_dir)
-        self._sources, self._metrics = sources, ports.take()
+        self._sources = sources
+        self._metrics_port = ports.take()
 
     def command(self) -> list[str]:
-        command = [os.path.join(os.path.dirname(self._python), "vllm-router"), "--host", "127.0.0.1", "--port", str(self._port),
-                   "--prometheus-host", "127.0.0.1", "--prometheus-port", str(self._metrics), "--log-level", "debug",
-                   *SCORING, "--policy", "kv_aware", "--kv-event-model", MODEL, "--kv-event-block-size", str(BLOCK),
-                   "--worker-urls", *self._sources]
+        command = [
+            os.path.join(os.path.dirname(self._python), "vllm-router"),
+            "--host", "127.0.0.1",
+            "--port", str(self._port),
+            "--prometheus-host", "127.0.0.1",
+            "--prometheus-port", str(self._metrics_port),
+            "--log-level", "debug",
+            *SCORING,
+            "--policy", "kv_aware",
+            "--kv-event-model", MODEL,
+            "--kv-event-block-size", str(BLOCK),
+            "--worker-urls", *self._sources,
+        ]
         for worker, endpoint in self._sources.items():
             command += ["--kv-event-source", f"{worker}={endpoint}"]
         return command
