@@ -17,7 +17,8 @@ class ClusterFiles:
 
     def __init__(self, binary: str, run_dir: str, flags: list[str], ports: dict[int, int]) -> None:
         """ports maps the standard port numbers to the test's."""
-        self._directory, self._ports = os.path.join(run_dir, "kvctrl-cluster"), ports
+        self._directory = os.path.join(run_dir, "kvctrl-cluster")
+        self._ports = ports
         subprocess.run([binary, "init", self._directory, *flags], env=inherited_environment(), check=True,
                        stdout=subprocess.DEVNULL, timeout=60)
         self.tls = ssl.create_default_context(cafile=self.path("operator/ca.crt"))
@@ -31,6 +32,16 @@ class ClusterFiles:
 
     def environment(self, machine: str, name: str) -> dict[str, str]:
         """Returns the environment that systemd would give to a service with this file."""
-        text = re.sub(r"(?<=[:=])\d{4}\b", lambda port: str(self._ports.get(int(port[0]), port[0])), self.read(f"{machine}/{name}"))
-        variables = (word.split("=", 1) for word in shlex.split(text, comments=True))
-        return inherited_environment() | {key: value.replace("/etc/", self.path(machine) + "/") for key, value in variables}
+        text = self._replace_ports(self.read(f"{machine}/{name}"))
+        environment = inherited_environment()
+        for assignment in shlex.split(text, comments=True):
+            key, value = assignment.split("=", 1)
+            environment[key] = value.replace("/etc/", self.path(machine) + "/")
+        return environment
+
+    def _replace_ports(self, text: str) -> str:
+        """Replaces each standard port number that follows a colon or an equals sign with the test's."""
+        def replacement(match: re.Match[str]) -> str:
+            return str(self._ports.get(int(match[0]), match[0]))
+
+        return re.sub(r"(?<=[:=])\d{4}\b", replacement, text)

@@ -10,13 +10,21 @@ import sys
 
 from processes import CannotHave
 
+# From Linux's sockios.h and if.h.
+SIOCGIFFLAGS = 0x8913
+SIOCSIFFLAGS = 0x8914
+IFF_UP = 1
+IFREQ = struct.Struct("16sh")  # an interface's name and flags
+
 
 def command() -> list[str]:
     """Returns the beginning of a command that runs a program in a new network namespace."""
     unshare = shutil.which("unshare")
     if not unshare:
         raise CannotHave("unshare (util-linux) is not installed")
-    prefix = [unshare, "--net", *([] if os.getuid() == 0 else ["--map-root-user"])]
+    prefix = [unshare, "--net"]
+    if os.getuid() != 0:
+        prefix.append("--map-root-user")
     trial = subprocess.run([*prefix, "true"], capture_output=True, text=True)
     if trial.returncode:
         raise CannotHave(f"cannot create a network namespace: {trial.stderr.strip()}")
@@ -32,7 +40,7 @@ def enter(variables: dict[str, str]) -> None:
 
 def loopback_up() -> None:
     """Enables the loopback interface, which is down in a new network namespace."""
-    get, put, up = 0x8913, 0x8914, 1  # SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP
-    with socket.socket() as s:
-        name, flags = struct.unpack("16sh", fcntl.ioctl(s, get, struct.pack("16sh", b"lo", 0)))
-        fcntl.ioctl(s, put, struct.pack("16sh", name, flags | up))
+    with socket.socket() as sock:
+        response = fcntl.ioctl(sock, SIOCGIFFLAGS, IFREQ.pack(b"lo", 0))
+        name, flags = IFREQ.unpack(response)
+        fcntl.ioctl(sock, SIOCSIFFLAGS, IFREQ.pack(name, flags | IFF_UP))

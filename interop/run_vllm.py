@@ -78,10 +78,11 @@ from real_vllm.starts import StartsTest
 from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
 
-PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts", "peers", "nodes", "disks",
-                       "mp-restarts", "mp-sharing")
-PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify", "round-robin", "deployment",
-                     "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts", "mp-sharing")
+PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts",
+                       "peers", "nodes", "disks", "mp-restarts", "mp-sharing")
+PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify",
+                     "round-robin", "deployment", "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts",
+                     "mp-sharing")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
@@ -93,10 +94,12 @@ def main() -> int:
     pairs = list(Recipe().pairs())
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS, help="run these parts")
-    parser.add_argument("--steps", choices=peers.STEPS, nargs="+", default=peers.STEPS, metavar="STEP", help="run these steps of peers: %(choices)s")
+    parser.add_argument("--steps", choices=peers.STEPS, nargs="+", default=peers.STEPS, metavar="STEP",
+                        help="run these steps of peers: %(choices)s")
     parser.add_argument("--pair", choices=pairs, help="run only the pair with this version of vLLM")
     parser.add_argument("--seed", type=int, default=1, help="seed of the prompts and their order (default 1)")
-    parser.add_argument("--output", metavar="FILE", help="measure routing with the full model, and write the results to this file as JSON")
+    parser.add_argument("--output", metavar="FILE",
+                        help="measure routing with the full model, and write the results to this file as JSON")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a successful run")
     args = parser.parse_args()
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -107,8 +110,7 @@ def main() -> int:
     vllm = os.environ.get("VLLM")
     if vllm and args.pair:
         parser.error("choose either VLLM or a pair")
-    selected = pairs[:1] if vllm else [args.pair] if args.pair else pairs
-    plan = {pair: [part for part in args.only if pair == pairs[0] or part in PARTS_FOR_ALL_PAIRS] for pair in selected}
+    plan = plan_parts(args, pairs, has_own_vllm=bool(vllm))
     if not any(plan.values()):
         parser.error(f"these parts run only with the pair {pairs[0]}")
     run = Run(args)
@@ -120,6 +122,21 @@ def main() -> int:
         print(f"interop-vllm: not tested: {error}", file=sys.stderr)
         run.is_incomplete = True
     return run.finish()
+
+
+def plan_parts(args: argparse.Namespace, pairs: list[str], has_own_vllm: bool) -> dict[str, list[str]]:
+    """Returns the parts to run with each selected pair. The first of the pairs is the recommended one."""
+    recommended = pairs[0]
+    if has_own_vllm:
+        selected = [recommended]
+    elif args.pair:
+        selected = [args.pair]
+    else:
+        selected = pairs
+    plan = {}
+    for pair in selected:
+        plan[pair] = [part for part in args.only if pair == recommended or part in PARTS_FOR_ALL_PAIRS]
+    return plan
 
 
 class Run:
@@ -135,7 +152,8 @@ class Run:
         pair = "vLLM {vllm} and LMCache {lmcache}".format(**installation.versions)
         print(f"\nTesting {pair} with {model.NAME}. Logs are in {self.directory}.", flush=True)
         for part in parts:
-            title, start = f"{part} with {pair}", time.monotonic()
+            title = f"{part} with {pair}"
+            start = time.monotonic()
             if reason := obstacle(part, installation):
                 self._results.append(("not run", f"{title}: {reason}"))
                 continue
@@ -152,13 +170,17 @@ class Run:
 
     def finish(self) -> int:
         """Prints the results, and returns the exit code."""
-        print("", *(f"{verdict:<8} {title}" for verdict, title in self._results), sep="\n")
+        print()
+        for verdict, title in self._results:
+            print(f"{verdict:<8} {title}")
         has_failed = any(verdict == "FAILED" for verdict, _ in self._results)
         if has_failed or self._args.keep:
             print(f"Logs are in {self.directory}.")
         else:
             shutil.rmtree(self.directory)
-        return 1 if has_failed else EXIT_NOT_TESTED if self.is_incomplete else 0
+        if has_failed:
+            return 1
+        return EXIT_NOT_TESTED if self.is_incomplete else 0
 
     def _skip(self, title: str) -> None:
         """Records a part that lacks a prerequisite. With REQUIRE_TOOLS=1, as in CI, that is a failure."""
@@ -171,16 +193,30 @@ class Run:
             install.install_plugin(installation)
         if part == "peers":
             install.unpack_released_plugin(installation)
-            kernels.download(os.path.join(installation.bin_dir, "python3"), installation.versions["lmcache"], peers_example.DIRECTORY)
+            python = os.path.join(installation.bin_dir, "python3")
+            kernels.download(python, installation.versions["lmcache"], peers_example.DIRECTORY)
         if part == "deployment":
-            checkout = os.environ.get("PRODUCTION_STACK")
-            if not checkout:
-                self._skip("the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack")
-            DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
-            return
-        router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"])) if part in PARTS_WITH_ROUTER else None
-        env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory, router])}
-        with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
+            self._test_deployment(installation, directory)
+        else:
+            self._test_in_namespace(part, installation, directory)
+
+    def _test_deployment(self, installation: install.Installation, directory: str) -> None:
+        router = None
+        if checkout := os.environ.get("PRODUCTION_STACK"):
+            router = install.prepare_router(checkout)
+        else:
+            self._skip("the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack")
+        DeploymentTest(installation, router, directory, self._args.seed).run()
+
+    def _test_in_namespace(self, part: str, installation: install.Installation, directory: str) -> None:
+        """Runs this script again in a new network namespace, where it calls run_job."""
+        router = None
+        if part in PARTS_WITH_ROUTER:
+            router = dataclasses.asdict(install.prepare_router(os.environ["PRODUCTION_STACK"]))
+        job_arguments = [part, dataclasses.asdict(installation), directory, router]
+        env = os.environ | {JOB_VARIABLE: json.dumps(job_arguments)}
+        command = [*namespace.command(), sys.executable, *sys.argv]
+        with subprocess.Popen(command, env=env, start_new_session=True) as job:
             try:
                 if job.wait():
                     raise CheckFailed(f"see the logs in {directory}")
@@ -189,7 +225,10 @@ class Run:
 
 
 def uses_plugin(part: str, installation: install.Installation) -> bool:
-    """Unmodified engines need the test plugins for CPUs, which give them the repair of the copies."""
+    """Reports whether a part installs the engine plugin.
+
+    On a GPU, every part does. Only on a CPU can the test plugins repair the copies of an unmodified engine.
+    """
     return part in PARTS_WITH_PLUGIN or installation.gpu
 
 
@@ -219,7 +258,8 @@ def missing_prerequisite(part: str) -> str | None:
     return None
 
 
-def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str, router: dict[str, str] | None) -> int:
+def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str,
+            router: dict[str, str] | None) -> int:
     """Runs one part inside its network namespace."""
     namespace.loopback_up()
     installed = install.Installation(**installation)
@@ -228,7 +268,8 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
         if router and part == "tenants":
             TenantsTest(launcher, install.Router(**router), args.seed).run()
         elif router:
-            APIsTest(launcher, model.Model(launcher.installation.truncated_model), install.Router(**router), args.seed).run()
+            truncated = model.Model(launcher.installation.truncated_model)
+            APIsTest(launcher, truncated, install.Router(**router), args.seed).run()
         elif part == "peers":
             peers.PeersTest(launcher, args.seed).run(args.steps)
         else:
@@ -243,9 +284,12 @@ def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], d
 
 def check_kernels(launcher: Launcher, seed: int) -> None:
     install.check_import_of_kernels(launcher.installation)
-    modules = ["test_checksum", "test_copies", *([] if obstacle("mp-sharing", launcher.installation) else ["test_mp_copies"])]
+    modules = ["test_checksum", "test_copies"]
+    if not obstacle("mp-sharing", launcher.installation):
+        modules.append("test_mp_copies")
     command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
-    env = launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": INSIDE + os.pathsep + launcher.env["PYTHONPATH"]}
+    python_path = INSIDE + os.pathsep + launcher.env["PYTHONPATH"]
+    env = launcher.env | {"SEED": str(seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": python_path}
     if subprocess.run(command, env=env, cwd=launcher.run_dir).returncode:
         raise CheckFailed("LMCache's connector or kernels copy wrongly, or the checksum misses a change")
 
@@ -264,7 +308,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
     elif part == "plugin":
         BusyTest(InProcessFixture(launcher, truncated), seed).run_with_plugin()
     elif part == "ranks":
-        BusyTest(InProcessFixture(launcher, model.Model(installation.two_rank_model, ranks=2), recompute=True), seed).run_with_two_ranks()
+        two_ranks = model.Model(installation.two_rank_model, ranks=2)
+        BusyTest(InProcessFixture(launcher, two_ranks, recompute=True), seed).run_with_two_ranks()
     elif part == "sharing":
         SharingTest(launcher, seed).run()
     elif part == "setups":
