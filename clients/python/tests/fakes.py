@@ -21,13 +21,17 @@ Behaviour = Callable[[httpx.Request], Awaitable[httpx.Response]]
 
 
 def says(body: Any, status: int = 200, **headers: str) -> Behaviour:
+    """Returns a handler with a fixed response. Underscores in the names of headers become hyphens."""
+    http_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+
     async def answer(request: httpx.Request) -> httpx.Response:
-        return httpx.Response(status, json=body, headers={name.replace("_", "-"): value for name, value in headers.items()})
+        return httpx.Response(status, json=body, headers=http_headers)
 
     return answer
 
 
 def found(instance: str) -> Behaviour:
+    """Returns a handler for /lookup that finds one chunk on the instance."""
     return says({"event_id": "Lookup1", "layout_info": {instance: ["LocalCPUBackend", 256]}})
 
 
@@ -41,17 +45,24 @@ async def gone(request: httpx.Request) -> httpx.Response:
 
 
 class VirtualTime:
-    """Makes the running event loop skip to its next timer instead of waiting. Adding to now stands for work that blocks the loop."""
+    """Makes the running event loop skip to its next timer instead of waiting.
+
+    To simulate work that blocks the loop, add its duration to the attribute now.
+    """
 
     def __init__(self) -> None:
         loop: Any = asyncio.get_running_loop()
-        self.now, select = loop.time(), loop._selector.select
+        self.now = loop.time()
+        real_select = loop._selector.select
 
-        def skip(timeout: float | None) -> Any:
-            self.now += timeout or 0
-            return select(timeout and 0)
+        def select_without_waiting(timeout: float | None) -> Any:
+            if timeout is None:  # There is no timer to skip to.
+                return real_select(None)
+            self.now += timeout
+            return real_select(0)
 
-        loop.time, loop._selector.select = lambda: self.now, skip
+        loop.time = lambda: self.now
+        loop._selector.select = select_without_waiting
 
     async def block(self, seconds: float) -> None:
         """Gives the loop a backlog: for this long, each of its iterations takes 20 ms."""
@@ -73,9 +84,9 @@ class Fleet:
 
     def client(self, **settings: Any) -> kvctrl.AsyncClient:
         settings = {"deadline": FOREVER, "hedge_after": FOREVER} | settings
-        return kvctrl.AsyncClient(
-            [f"http://{name}" for name in self.behaviours], http=httpx.AsyncClient(transport=httpx.MockTransport(self.handle)), **settings
-        )
+        urls = [f"http://{name}" for name in self.behaviours]
+        http = httpx.AsyncClient(transport=httpx.MockTransport(self.handle))
+        return kvctrl.AsyncClient(urls, http=http, **settings)
 
     def hosts(self) -> str:
         """Returns the replicas that have received a request since the last call, in order, such as "aab"."""
@@ -84,4 +95,5 @@ class Fleet:
         return hosts
 
     def body(self) -> Any:
+        """Returns the body of the latest request."""
         return json.loads(self.asked[-1].content)

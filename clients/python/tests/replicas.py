@@ -1,4 +1,4 @@
-"""Three replicas of kvctrld for both planes, with a simulated engine and MP server that have a prompt."""
+"""Runs three kvctrld replicas with both planes, and a simulated engine and MP server that each hold PROMPT."""
 
 from __future__ import annotations
 
@@ -15,23 +15,30 @@ __all__ = ["BINARY", "PROMPT", "Ports", "Process", "Replicas", "end_all", "wait_
 
 BINARY = os.path.join(REPOSITORY, "bin", "kvctrld")
 PROMPT = list(range(1024))
+PORT_NAMES = ("rest", "coordinator", "peer", "pull", "reply", "heartbeat")
 
 
 class Replicas:
+    """A running cluster. engines and servers list the replicas' URLs for in-process engines and for MP servers."""
+
     def __init__(self) -> None:
         self.directory = tempfile.TemporaryDirectory()
-        ports = Ports()
-        self.ports = [{name: ports.take() for name in ("rest", "coordinator", "peer", "pull", "reply", "heartbeat")} for _ in range(3)]
-        self.engines, self.servers = (
-            [f"http://127.0.0.1:{replica[name]}" for replica in self.ports] for name in ("rest", "coordinator")
-        )
+        free_ports = Ports()
+        self.ports = []  # the ports of each replica, by name
+        for _ in range(3):
+            self.ports.append({name: free_ports.take() for name in PORT_NAMES})
+        self.engines = [f"http://{address}" for address in self.addresses("rest")]
+        self.servers = [f"http://{address}" for address in self.addresses("coordinator")]
         self.running = [self.start(i) for i in range(3)]
-        of = {name: ",".join(f"127.0.0.1:{replica[name]}" for replica in self.ports) for name in ("pull", "reply")}
-        self.run("engines", "simulate", "--name", "vllm-", "--pull", of["pull"], "--reply", of["reply"], *self.fleet())
-        self.run("servers", "simulate", "--mp", "--coordinator", ",".join(self.servers), *self.fleet())
 
-    def fleet(self) -> list[str]:
-        return ["--prompt", f"0..{len(PROMPT) - 1}", "--instances", "1", "--rate", "-1", "--ip", "127.0.0.1"]
+        pull = ",".join(self.addresses("pull"))
+        reply = ",".join(self.addresses("reply"))
+        common_flags = ["--prompt", f"0..{len(PROMPT) - 1}", "--instances", "1", "--rate", "-1", "--ip", "127.0.0.1"]
+        self.run("engines", "simulate", "--name", "vllm-", "--pull", pull, "--reply", reply, *common_flags)
+        self.run("servers", "simulate", "--mp", "--coordinator", ",".join(self.servers), *common_flags)
+
+    def addresses(self, port_name: str) -> list[str]:
+        return [f"127.0.0.1:{ports[port_name]}" for ports in self.ports]
 
     def start(self, i: int) -> Process:
         port = self.ports[i]
@@ -50,7 +57,8 @@ class Replicas:
 
     def run(self, name: str, *arguments: str) -> Process:
         env = {k: v for k, v in os.environ.items() if not k.startswith("KVCTRL")}
-        return Process(name, [BINARY, *arguments], os.path.join(self.directory.name, name + ".log"), env, self.directory.name)
+        log = os.path.join(self.directory.name, name + ".log")
+        return Process(name, [BINARY, *arguments], log, env, self.directory.name)
 
     def close(self) -> None:
         end_all()

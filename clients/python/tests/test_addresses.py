@@ -14,14 +14,16 @@ SERVERS = [{"instance_id": "mp-1", "ip": "fd00::5", "http_port": 8080}]
 
 class AddressesTest(unittest.IsolatedAsyncioTestCase):
     def test_several_at_an_ip(self) -> None:
-        self.assertEqual(by_address(ENGINES), {"10.0.0.1": "i1", "10.0.0.1:1": "i1", "10.0.0.1:2": "i1", "10.0.0.2:1": "i2", "10.0.0.2:2": "i3"})
+        """An IP address names an instance only if no other instance has it."""
+        want = {"10.0.0.1": "i1", "10.0.0.1:1": "i1", "10.0.0.1:2": "i1", "10.0.0.2:1": "i2", "10.0.0.2:2": "i3"}
+        self.assertEqual(by_address(ENGINES), want)
 
     def test_restarted(self) -> None:
         """The engine that was there before is listed until it expires."""
-        old: dict[str, object] = {"ip": "10.0.0.1", "port": 1, "liveness": "suspect"}
-        rows = [{"instance_id": "old", "workers": [old]}, {"instance_id": "new", "workers": [old | {"port": 2, "liveness": "alive"}]}]
-        self.assertEqual(by_address(rows), {"10.0.0.1": "new", "10.0.0.1:1": "old", "10.0.0.1:2": "new"})
-        self.assertEqual(by_address(rows[:1])["10.0.0.1"], "old")
+        old = {"instance_id": "old", "workers": [{"ip": "10.0.0.1", "port": 1, "liveness": "suspect"}]}
+        new = {"instance_id": "new", "workers": [{"ip": "10.0.0.1", "port": 2, "liveness": "alive"}]}
+        self.assertEqual(by_address([old, new]), {"10.0.0.1": "new", "10.0.0.1:1": "old", "10.0.0.1:2": "new"})
+        self.assertEqual(by_address([old])["10.0.0.1"], "old")
 
     async def test_instance(self) -> None:
         fleet = Fleet(a=says({"instances": ENGINES + SERVERS}))
@@ -40,12 +42,18 @@ class AddressesTest(unittest.IsolatedAsyncioTestCase):
                 ("[", None),
             ):
                 self.assertEqual(await client.instance(address), want, address)
-            self.assertEqual(fleet.hosts(), "a")  # once for all
+            self.assertEqual(fleet.hosts(), "a")  # One request has served all the calls.
 
     async def test_all_have_plugin(self) -> None:
-        worker = {"ip": "10.0.0.1", "port": 1}
-        for workers, want in ([worker | {"plugin": True}], True), ([worker | {"plugin": True}, worker], False), ([], True):
-            async with Fleet(a=says({"instances": [{"instance_id": "i1", "workers": workers}, *SERVERS]})).client() as client:
+        unmodified = {"ip": "10.0.0.1", "port": 1}
+        with_plugin = unmodified | {"plugin": True}
+        for workers, want in (
+            ([with_plugin], True),
+            ([with_plugin, unmodified], False),
+            ([], True),
+        ):
+            engine = {"instance_id": "i1", "workers": workers}
+            async with Fleet(a=says({"instances": [engine, *SERVERS]})).client() as client:
                 self.assertEqual(await client.all_have_plugin(), want, workers)
 
     async def test_no_answer(self) -> None:

@@ -1,3 +1,5 @@
+"""Tests AsyncClient with fake replicas: lookups, drains, errors and failover."""
+
 import asyncio
 import json
 import subprocess
@@ -18,14 +20,28 @@ from fakes import FOREVER, Fleet, VirtualTime, found, gone, hangs, says
 from kvctrl import Copied, Holder, Lookup, NoAnswer, Pool, Query, Reach, Server, Unsaved, Worth
 
 TOKENS = [1, 2, 70000]
-PACKED = bytes.fromhex("010000000200000070110100")
+PACKED = bytes.fromhex("010000000200000070110100")  # TOKENS as little-endian 32-bit integers
+
+# Responses to match() and query().
 MATCH = {
     "chunk_size": 256,
     "num_tokens": 600,
-    "instances": [{"instance_id": "mp-1", "ip": "10.0.0.5", "http_port": 8080, "tokens": 512, "tiers": {"gpu": 16, "l1": 256, "l2": 512}, "new": 1}],
+    "instances": [
+        {
+            "instance_id": "mp-1",
+            "ip": "10.0.0.5",
+            "http_port": 8080,
+            "tokens": 512,
+            "tiers": {"gpu": 16, "l1": 256, "l2": 512},
+            "new": 1,  # The client must ignore a field that it does not know.
+        }
+    ],
     "shared": [{"backend": "s3", "tokens": 256}],
 }
-QUERY = {"scores": {}, "instances": {"10.0.0.5:8000": {"longest_matched": 32, "gpu": 16, "dp": {"0": 16}, "cpu": 32, "disk": 32}}}
+QUERY = {
+    "scores": {},
+    "instances": {"10.0.0.5:8000": {"longest_matched": 32, "gpu": 16, "dp": {"0": 16}, "cpu": 32, "disk": 32}},
+}
 
 
 class Number:
@@ -45,16 +61,26 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
     async def test_lookup(self) -> None:
         fleet = Fleet(a=found("i1"))
         async with fleet.client(api_key="secret\n") as client:
-            for tokens in (TOKENS, tuple(TOKENS), PACKED, bytearray(PACKED), memoryview(PACKED), array("I", TOKENS), array("q", TOKENS), NUMBERS):
-                answer = await client.lookup(tokens)
-                self.assertEqual(answer, Lookup(replica="http://a", instances=(Holder("i1", "LocalCPUBackend", 256),)))
+            want = Lookup(replica="http://a", instances=(Holder("i1", "LocalCPUBackend", 256),))
+            for tokens in (
+                TOKENS,
+                tuple(TOKENS),
+                PACKED,
+                bytearray(PACKED),
+                memoryview(PACKED),
+                array("I", TOKENS),
+                array("q", TOKENS),
+                NUMBERS,
+            ):
+                self.assertEqual(await client.lookup(tokens), want)
                 self.assertEqual(fleet.body(), {"tokens": TOKENS})
         self.assertEqual((fleet.asked[0].method, fleet.asked[0].url.path), ("POST", "/lookup"))
         self.assertEqual(fleet.asked[0].headers["authorization"], "Bearer secret")
         self.assertEqual(fleet.asked[0].extensions["timeout"]["read"], FOREVER)
 
     async def test_lookup_names_unavailable_engines(self) -> None:
-        async with Fleet(a=says({"layout_info": {"i1": ["LocalCPUBackend", 256]}, "unavailable": ["i1"]})).client() as client:
+        response = {"layout_info": {"i1": ["LocalCPUBackend", 256]}, "unavailable": ["i1"]}
+        async with Fleet(a=says(response)).client() as client:
             self.assertEqual((await client.lookup(TOKENS)).unavailable, ("i1",))
 
     async def test_match(self) -> None:
@@ -63,7 +89,9 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
             for tokens in (TOKENS, tuple(TOKENS), PACKED, array("I", TOKENS), array("q", TOKENS), NUMBERS):
                 answer = await client.match(tokens, "llama", world_size=8, tags={"lora": "5b0c"})
                 self.assertEqual(answer.instances, (Server("mp-1", "10.0.0.5", 8080, 512, l1=256, l2=512, gpu=16),))
-                self.assertEqual((answer.chunk_size, answer.num_tokens, answer.shared), (256, 600, (Pool("s3", 256),)))
+                self.assertEqual(answer.chunk_size, 256)
+                self.assertEqual(answer.num_tokens, 600)
+                self.assertEqual(answer.shared, (Pool("s3", 256),))
                 self.assertEqual(
                     fleet.body(),
                     {
@@ -82,19 +110,26 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
         fleet = Fleet(a=says(QUERY))
         async with fleet.client() as client:
             answer = await client.query(TOKENS, "llama", cache_salt="t", tags={"lora": "5b0c"})
-            self.assertEqual(answer, Query(replica="http://a", instances={"10.0.0.5:8000": Reach(32, gpu=16, cpu=32, disk=32)}))
-            self.assertEqual(fleet.body(), {"token_ids": TOKENS, "model_name": "llama", "cache_salt": "t", "tags": {"lora": "5b0c"}})
+            reach = Reach(32, gpu=16, cpu=32, disk=32)
+            self.assertEqual(answer, Query(replica="http://a", instances={"10.0.0.5:8000": reach}))
+            want_body = {"token_ids": TOKENS, "model_name": "llama", "cache_salt": "t", "tags": {"lora": "5b0c"}}
+            self.assertEqual(fleet.body(), want_body)
 
     async def test_worth(self) -> None:
-        """The cheapest comes first."""
-        known = (("a", 9, 3), ("c", 7, 0), ("b", 7, 0), ("d", 1, 0))
-        servers = [{"instance_id": name, "used_bytes": used, "only_here_bytes": only, "by_tier": {}} for name, used, only in known]
+        """The servers are sorted by what it would cost to lose them, cheapest first."""
+        servers = [
+            {"instance_id": "a", "used_bytes": 9, "only_here_bytes": 3, "by_tier": {}},
+            {"instance_id": "c", "used_bytes": 7, "only_here_bytes": 0, "by_tier": {}},
+            {"instance_id": "b", "used_bytes": 7, "only_here_bytes": 0, "by_tier": {}},
+            {"instance_id": "d", "used_bytes": 1, "only_here_bytes": 0, "by_tier": {}},
+        ]
         fleet = Fleet(a=says({"instances": servers}))
         async with fleet.client() as client:
             answer = await client.worth(window=60)
             self.assertEqual([w.instance_id for w in answer.instances], ["d", "b", "c", "a"])
             self.assertEqual(answer.instances[3], Worth("a", 9, 3))
-        self.assertEqual((fleet.asked[0].method, str(fleet.asked[0].url)), ("GET", "http://a/instances/worth?window=60"))
+        self.assertEqual(fleet.asked[0].method, "GET")
+        self.assertEqual(str(fleet.asked[0].url), "http://a/instances/worth?window=60")
 
     async def test_lease(self) -> None:
         """A replica of a release without leases pins the prompt permanently, which the client reports as an error."""
@@ -105,14 +140,21 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
             self.assertIn("without leases", (await client.lease(TOKENS, "llama", 60)).error)
 
 
+DRAIN_PATH = "/instances/a%2Fb/drain"
+STARTED = {"event_id": "1"}  # the response to DRAIN_PATH
+UNKNOWN_EVENT = None  # stands for a 404 response with the code unknown_event
+
+
 class CopyingTest(unittest.IsolatedAsyncioTestCase):
     async def drained(self, answers: dict[str, list[Any]], **limits: Any) -> tuple[Copied, Fleet]:
-        """Drains the server "a/b" through a fake replica. answers lists the successive responses for each path, where None
-        stands for the error unknown_event."""
+        """Drains the server "a/b" through a fake replica. answers lists the successive responses for each path."""
 
         async def answer(request: httpx.Request) -> httpx.Response:
-            body = answers[request.url.raw_path.decode().partition("?")[0]].pop(0)
-            return httpx.Response(200, json=body) if body else httpx.Response(404, json={"detail": "no event", "code": "unknown_event"})
+            path = request.url.raw_path.decode().partition("?")[0]
+            body = answers[path].pop(0)
+            if body is UNKNOWN_EVENT:
+                return httpx.Response(404, json={"detail": "no event", "code": "unknown_event"})
+            return httpx.Response(200, json=body)
 
         fleet = Fleet(a=answer)
         with patch("kvctrl._copying.POLL_INTERVAL", 0):
@@ -120,58 +162,80 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
                 return await client.drain("a/b", max_bytes_per_second=7, **limits), fleet
 
     async def test_drain(self) -> None:
-        """A new leader resumes event 1 as event 2. The result is that of event 2, plus the bytes that event 1 has copied."""
-        server = {"instance_id": "a/b", "draining": True}
+        """A new leader resumes event 1 as event 2. The result is that of event 2, plus the bytes of event 1."""
+
+        def instances(event_id: str) -> dict[str, Any]:
+            other = {"instance_id": "c", "event_id": "3"}
+            return {"instances": [other, {"instance_id": "a/b", "draining": True, "event_id": event_id}]}
+
+        running = {"event_id": "1", "status": "running", "copied_bytes": 5}
+        interrupted = {"event_id": "1", "status": "interrupted"}
+        ended = {
+            "event_id": "2",
+            "status": "partial",
+            "copied_bytes": 2,
+            "unsaved": [{"reason": "no_room", "bytes": 9}],
+        }
         got, fleet = await self.drained(
             {
-                "/instances/a%2Fb/drain": [{"event_id": "1"}],
-                "/events/1": [None, {"event_id": "1", "status": "running", "copied_bytes": 5}] + 2 * [{"event_id": "1", "status": "interrupted"}],
-                "/instances": [{"instances": [{"instance_id": "c", "event_id": "3"}, server | {"event_id": event}]} for event in ("1", "2")],
-                "/events/2": [None, {"event_id": "2", "status": "partial", "copied_bytes": 2, "unsaved": [{"reason": "no_room", "bytes": 9}]}],
+                DRAIN_PATH: [STARTED],
+                "/events/1": [UNKNOWN_EVENT, running, interrupted, interrupted],
+                "/instances": [instances(event_id="1"), instances(event_id="2")],
+                "/events/2": [UNKNOWN_EVENT, ended],
             }
         )
         got.raise_for_status()
-        self.assertEqual((got.event_id, got.status, got.copied_bytes, got.unsaved), ("2", "partial", 7, (Unsaved("no_room", 9),)))
-        asked = json.loads(fleet.asked[0].content)
-        self.assertEqual((asked.pop("event_id")[:5], asked), ("Drain", {"max_bytes_per_second": 7}))
+        self.assertEqual(got.event_id, "2")
+        self.assertEqual(got.status, "partial")
+        self.assertEqual(got.copied_bytes, 5 + 2)
+        self.assertEqual(got.unsaved, (Unsaved("no_room", 9),))
+        request = json.loads(fleet.asked[0].content)
+        event_id = request.pop("event_id")
+        self.assertRegex(event_id, "^Drain")
+        self.assertEqual(request, {"max_bytes_per_second": 7})
 
     async def test_drain_waits_for_peers(self) -> None:
         done = {"event_id": "1", "status": "done", "saved_fraction": 1}
         waiting = done | {"can_stop": False, "p2p_peers_left": ["c"]}
-        started = {"event_id": "1"}
-        got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting, done, None, done | {"can_stop": True}]})
+        can_stop = done | {"can_stop": True}
+        got, _ = await self.drained({DRAIN_PATH: [STARTED], "/events/1": [waiting, done, UNKNOWN_EVENT, can_stop]})
         self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", True, ()))
         with patch("kvctrl._copying.WITHDRAWAL_TIMEOUT", 0):
-            got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting]})
+            got, _ = await self.drained({DRAIN_PATH: [STARTED], "/events/1": [waiting]})
         self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", False, ("c",)))
 
     async def test_drain_shows_the_latest_account(self) -> None:
         waiting = {"event_id": "1", "status": "done", "saved_fraction": 1, "can_stop": False, "p2p_peers_left": ["c"]}
         latest = waiting | {"saved_fraction": 0.5, "lost_copy_bytes": 4, "error": "too little", "p2p_peers_left": []}
-        got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [waiting, latest]}, restart=True)
-        self.assertEqual((got.saved_fraction, got.lost_copy_bytes, got.error, got.can_stop), (0.5, 4, "too little", False))
+        got, _ = await self.drained({DRAIN_PATH: [STARTED], "/events/1": [waiting, latest]}, restart=True)
+        self.assertEqual(got.saved_fraction, 0.5)
+        self.assertEqual(got.lost_copy_bytes, 4)
+        self.assertEqual(got.error, "too little")
+        self.assertEqual(got.can_stop, False)
 
     async def test_failed_drain_waits_for_peers(self) -> None:
         failed = {"event_id": "1", "status": "failed", "saved_fraction": 0, "error": "no room", "can_stop": False}
-        got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [failed | {"p2p_peers_left": ["c"]}, failed]})
+        waiting = failed | {"p2p_peers_left": ["c"]}
+        got, _ = await self.drained({DRAIN_PATH: [STARTED], "/events/1": [waiting, failed]})
         self.assertEqual((got.error, got.p2p_peers_left), ("no room", ()))
 
     async def test_drain_in_vain(self) -> None:
-        """Nothing could be copied, or the server has restarted while there was no leader."""
-        failed = {"status": "failed", "unsaved": [{"reason": "no_other_server", "bytes": 9}]}
-        for event, server, why in (
-            (failed, {"draining": True, "drain_failed": True, "event_id": "1"}, "nothing could be copied: no_other_server"),
+        """A drain fails if nothing could be copied, or if the server has restarted while there was no leader."""
+        failed_event = {"status": "failed", "unsaved": [{"reason": "no_other_server", "bytes": 9}]}
+        failed_server = {"draining": True, "drain_failed": True, "event_id": "1"}
+        for event, server, want_error in (
+            (failed_event, failed_server, "nothing could be copied: no_other_server"),
             ({"status": "interrupted"}, {}, "has left or restarted"),
         ):
             got, _ = await self.drained(
                 {
-                    "/instances/a%2Fb/drain": [{"event_id": "1"}],
+                    DRAIN_PATH: [STARTED],
                     "/events/1": [{"event_id": "1"} | event],
                     "/instances": [{"instances": [{"instance_id": "a/b"} | server]}],
                     "/events": [{"events": [{"event_id": "1", "source": {"instance_id": "a/b"}}]}],
                 }
             )
-            with self.assertRaisesRegex(NoAnswer, why):
+            with self.assertRaisesRegex(NoAnswer, want_error):
                 got.raise_for_status()
 
     async def test_warm(self) -> None:
@@ -186,6 +250,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
 
 class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
     async def check(self, fleet: Fleet, *texts: str, deadline: float = FOREVER, tokens: kvctrl.Tokens = PACKED) -> None:
+        """Checks that match() fails with an error that contains all of the texts."""
         async with fleet.client(deadline=deadline) as client:
             answer = await client.match(tokens, "llama")
             self.assertEqual(answer.instances, ())
@@ -196,7 +261,8 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_says_why(self) -> None:
         await self.check(Fleet(a=hangs, b=hangs), "http://a: no answer within 1 ms", deadline=0.001)
-        await self.check(Fleet(a=gone, b=says({"detail": "starting"}, 503)), "http://a: ConnectError: connection refused", "http://b: 503")
+        unavailable = Fleet(a=gone, b=says({"detail": "starting"}, 503))
+        await self.check(unavailable, "http://a: ConnectError: connection refused", "http://b: 503")
         await self.check(Fleet(a=says({"detail": "no key"}, 401)), "no key")
         await self.check(Fleet(a=says({"something": "else"})), "KeyError")
         await self.check(Fleet(a=says(MATCH)), "error", tokens=[-1])
@@ -209,7 +275,8 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(fleet.hosts(), "a")
 
     async def test_wrong_port_gets_a_hint(self) -> None:
-        await self.check(Fleet(a=says({"detail": "Not Found", "code": "not_found"}, 404)), "need the port for MP servers")
+        fleet = Fleet(a=says({"detail": "Not Found", "code": "not_found"}, 404))
+        await self.check(fleet, "need the port for MP servers")
 
     def test_urls(self) -> None:
         urls: str | list[str]
@@ -224,25 +291,28 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
                 kvctrl.AsyncClient("http://a", api_key=key)
 
     def test_certificates_are_checked(self) -> None:
-        with patch("httpx.AsyncClient") as made:
-            for url, checked in (("https://a", True), ("HTTPS://a", True), ("http://a", False)):
+        with patch("httpx.AsyncClient") as constructor:
+            for url, want_verify in (("https://a", True), ("HTTPS://a", True), ("http://a", False)):
                 kvctrl.AsyncClient(url)
-                self.assertEqual(bool(made.call_args.kwargs["verify"]), checked, url)
-                self.assertFalse(made.call_args.kwargs["trust_env"], "HTTP_PROXY would see the key")
+                options = constructor.call_args.kwargs
+                self.assertEqual(bool(options["verify"]), want_verify, url)
+                self.assertFalse(options["trust_env"], "HTTP_PROXY would see the key")
 
     def test_own_ca(self) -> None:
         """With KVCTRL_CACERT, the client trusts no other CA, like kvctrld's own commands."""
-        one = Path(certifi.where()).read_text().partition("-----END CERTIFICATE-----")
-        with NamedTemporaryFile("w", suffix=".pem") as ca, patch("httpx.AsyncClient") as made:
-            ca.write(one[0] + one[1])
+        bundle = Path(certifi.where()).read_text()
+        first_certificate, end_marker, _ = bundle.partition("-----END CERTIFICATE-----")
+        with NamedTemporaryFile("w", suffix=".pem") as ca, patch("httpx.AsyncClient") as constructor:
+            ca.write(first_certificate + end_marker)
             ca.flush()
             with patch.dict("os.environ", KVCTRL_CACERT=ca.name):
                 kvctrl.AsyncClient("https://a")
-            self.assertEqual(len(made.call_args.kwargs["verify"].current.get_ca_certs()), 1)
+            context = constructor.call_args.kwargs["verify"].current
+            self.assertEqual(len(context.get_ca_certs()), 1)
 
 
 # Prints the HTTP modules that are imported during a client's first request.
-FIRST = """
+FIRST_REQUEST_SCRIPT = """
 import asyncio, sys, kvctrl
 
 async def main():
@@ -259,26 +329,29 @@ asyncio.run(main())
 class LoopsTest(unittest.TestCase):
     def test_first_question(self) -> None:
         """The first request imports no modules, because that would take longer than its deadline."""
-        self.assertEqual(subprocess.run([sys.executable, "-c", FIRST], check=True, capture_output=True, text=True).stdout, "[]\n")
+        command = [sys.executable, "-c", FIRST_REQUEST_SCRIPT]
+        result = subprocess.run(command, check=True, capture_output=True, text=True)
+        self.assertEqual(result.stdout, "[]\n")
 
     def test_one_after_the_other(self) -> None:
         """Each asyncio.run has its own event loop, so the client opens new connections for it."""
-        made: list[httpx.AsyncClient] = []
+        http_clients: list[httpx.AsyncClient] = []
         fleet = Fleet(a=found("i1"))
+        real_constructor = httpx.AsyncClient
 
         def connect(**_: Any) -> httpx.AsyncClient:
-            made.append(real(transport=httpx.MockTransport(fleet.handle)))
-            return made[-1]
+            http = real_constructor(transport=httpx.MockTransport(fleet.handle))
+            http_clients.append(http)
+            return http
 
-        real = httpx.AsyncClient
         with patch("httpx.AsyncClient", connect):
             client = kvctrl.AsyncClient("http://a", deadline=FOREVER)
-            initial = len(made)
+            initial = len(http_clients)
             for _ in range(2):
                 self.assertEqual(asyncio.run(client.lookup(TOKENS)).error, "")
-            self.assertEqual(len(made), initial + 1)
+            self.assertEqual(len(http_clients), initial + 1)  # The first loop uses the initial connections.
             asyncio.run(client.aclose())
-        self.assertTrue(made[-1].is_closed)
+        self.assertTrue(http_clients[-1].is_closed)
 
 
 class ReplicasTest(unittest.IsolatedAsyncioTestCase):
@@ -294,7 +367,7 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
         """The client does not hedge when its own event loop is late, because more requests would delay it further."""
 
         async def answers(request: httpx.Request) -> httpx.Response:
-            time.sleep(0.2)  # the program does something else
+            time.sleep(0.2)  # This blocks the event loop for longer than hedge_after.
             for _ in range(9):
                 await asyncio.sleep(0)
             return await found("i1")(request)
@@ -321,7 +394,8 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
         async with Fleet(a=hangs).client(deadline=0.01) as client:
             for backlog, want in (0, 0.01), (1, 1.01), (60, 5.01):  # A backlog extends the deadline by at most 5 s.
                 with self.subTest(backlog=backlog):
-                    began, busy = clock.now, asyncio.create_task(clock.block(backlog))
+                    began = clock.now
+                    busy = asyncio.create_task(clock.block(backlog))
                     self.assertIn("no answer", (await client.lookup(TOKENS)).error)
                     self.assertAlmostEqual(clock.now - began, want, delta=0.1 * want)
                     busy.cancel()
@@ -330,10 +404,11 @@ class ReplicasTest(unittest.IsolatedAsyncioTestCase):
         for staleness in ("60000", ""):  # The header is empty if the replica has had no leader since it started.
             fleet = Fleet(a=says({"layout_info": {}}, x_kvctrl_staleness_ms=staleness), b=found("i1"))
             async with fleet.client() as client:
-                self.assertEqual([(await client.lookup(TOKENS)).replica for _ in range(2)], ["http://a", "http://b"])
+                self.assertEqual((await client.lookup(TOKENS)).replica, "http://a")
+                self.assertEqual((await client.lookup(TOKENS)).replica, "http://b")
 
     async def test_late_requests_go_on(self) -> None:
-        """A request continues after its deadline, so that the next one can use a connection whose TLS handshake was slow."""
+        """A request continues after its deadline, so that the next one can use a connection that was slow to open."""
         connected, arrived = asyncio.Event(), asyncio.Event()
 
         async def connects(request: httpx.Request) -> httpx.Response:

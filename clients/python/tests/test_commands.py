@@ -1,15 +1,16 @@
-"""Commands for in-process engines, with fake replicas."""
+"""Tests the commands for in-process engines, with fake replicas."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import unittest
+from typing import Any
 from unittest import mock
 
 import httpx
 
-from fakes import FOREVER, Fleet, gone, hangs, says
+from fakes import FOREVER, Behaviour, Fleet, gone, hangs, says
 from kvctrl import AsyncClient, CommandResult, Pin, Pins, _ask, _commands
 
 DONE = says({"event_id": "e", "num_tokens": 256})
@@ -20,11 +21,34 @@ async def bad_gateway(request: httpx.Request) -> httpx.Response:
     return httpx.Response(502, text="<html>Bad Gateway</html>")
 
 
+def in_turn(*handlers: Behaviour) -> Behaviour:
+    """Returns a handler that passes each request to the next of these handlers."""
+    remaining = iter(handlers)
+    return lambda request: next(remaining)(request)
+
+
+def with_worker(worker: dict[str, Any]) -> Behaviour:
+    """Returns a handler that lists this worker, and completes every command."""
+    listing = says({"workers": [worker]})
+    return lambda request: listing(request) if request.method == "GET" else DONE(request)
+
+
+def bodies(requests: list[httpx.Request]) -> list[Any]:
+    return [json.loads(request.content or "{}") for request in requests]
+
+
 class CommandTest(unittest.IsolatedAsyncioTestCase):
     async def test_result(self) -> None:
         body = {"event_id": "e", "num_tokens": 256, "warnings": ["2 chunks remain"], "remaining_chunks": 2}
+        want = CommandResult(
+            replica="http://a",
+            event_id="e",
+            num_tokens=256,
+            warnings=("2 chunks remain",),
+            remaining_chunks=2,
+            replayed=True,
+        )
         async with Fleet(a=says(body, Idempotent_Replayed="true")).client() as client:
-            want = CommandResult(replica="http://a", event_id="e", num_tokens=256, warnings=("2 chunks remain",), remaining_chunks=2, replayed=True)
             self.assertEqual(await client.clear("x", event_id="e"), want)
 
     async def test_retries_keep_the_event_id_and_new_calls_do_not(self) -> None:
@@ -33,44 +57,59 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
         with mock.patch.object(_commands, "HEDGE_AFTER", 0.01):
             async with fleet.client() as client:
                 first = (await client.pin("x", [1])).raise_for_status()
-                self.assertEqual([json.loads(request.content)["event_id"] for request in fleet.asked], [first.event_id] * 6)
-                self.assertNotEqual((await client.pin("x", [1])).event_id, first.event_id)
+                event_ids = [body["event_id"] for body in bodies(fleet.asked)]
+                self.assertEqual(event_ids, [first.event_id] * 6)
+                second = await client.pin("x", [1])
+                self.assertNotEqual(second.event_id, first.event_id)
 
     async def test_pin_with_a_ttl_and_unpin(self) -> None:
-        listing = says({"workers": [{"releases_pins": True}]})
-        fleet = Fleet(a=lambda request: (listing if request.method == "GET" else DONE)(request))
+        """The client checks only once that the workers can release pins."""
+        fleet = Fleet(a=with_worker({"releases_pins": True}))
         async with fleet.client() as client:
-            for call in client.pin("x", [1], ttl=1.5), client.pin("y", [1], ttl=60), client.unpin("x", [1]):
-                (await call).raise_for_status()
-        sent = [(request.url.path, json.loads(request.content or "{}").get("ttl_seconds")) for request in fleet.asked]
-        self.assertEqual(sent, [("/controller/workers", None), ("/pin", 1.5), ("/pin", 60), ("/unpin", None)])
+            (await client.pin("x", [1], ttl=1.5)).raise_for_status()
+            (await client.pin("y", [1], ttl=60)).raise_for_status()
+            (await client.unpin("x", [1])).raise_for_status()
+        paths = [request.url.path for request in fleet.asked]
+        self.assertEqual(paths, ["/controller/workers", "/pin", "/pin", "/unpin"])
+        ttls = [body.get("ttl_seconds") for body in bodies(fleet.asked)]
+        self.assertEqual(ttls, [None, 1.5, 60, None])
 
     async def test_clear_of_a_prompt(self) -> None:
-        listing = says({"workers": [{"plugin_protocol": 5}]})
-        fleet = Fleet(a=lambda request: (listing if request.method == "GET" else DONE)(request))
+        fleet = Fleet(a=with_worker({"plugin_protocol": 5}))
         async with fleet.client() as client:
             (await client.clear("x", [1, 2], location="local_disk", cache_salt="t", event_id="e")).raise_for_status()
-            await client.clear("x", [], event_id="e")  # The replica refuses it.
+            await client.clear("x", [], event_id="e")  # An empty prompt is sent as it is, for the replica to refuse.
         target = {"event_id": "e", "instance_id": "x"}
-        self.assertEqual([json.loads(request.content) for request in fleet.asked[1:]], [
-            target | {"location": "local_disk", "cache_salt": "t", "tokens": [1, 2]}, target | {"location": "local_cpu", "tokens": []}])
+        want = [
+            target | {"location": "local_disk", "cache_salt": "t", "tokens": [1, 2]},
+            target | {"location": "local_cpu", "tokens": []},
+        ]
+        self.assertEqual(bodies(fleet.asked[1:]), want)  # The first request lists the workers.
 
     async def test_nothing_that_could_clear_more_is_sent(self) -> None:
         fleet = Fleet(a=says({"workers": [{"releases_pins": True}], "num_tokens": 256}))
         async with fleet.client() as client:
             await client.pin("x", [1], ttl=60)
             self.assertEqual((await client.clear("x", [1])).code, "plugin_required")
-            for call in client.clear("x", cache_salt="t"), client.clear("x", cache_salt=""), client.clear("x", tags={"a": "b"}):
-                self.assertIn("needs tokens", (await call).error)
+            self.assertIn("needs tokens", (await client.clear("x", cache_salt="t")).error)
+            self.assertIn("needs tokens", (await client.clear("x", cache_salt="")).error)
+            self.assertIn("needs tokens", (await client.clear("x", tags={"a": "b"})).error)
             self.assertIn("omit tokens", (await client.clear("x", None)).error)  # type: ignore[arg-type]
         self.assertNotIn("/clear", [request.url.path for request in fleet.asked])
 
     async def test_pins(self) -> None:
-        pin = {"event_id": "e", "location": "LocalCPUBackend", "num_tokens": 256, "expires_in_seconds": 1.5, "worker_ids": [0, 1]}
+        pin = {
+            "event_id": "e",
+            "location": "LocalCPUBackend",
+            "num_tokens": 256,
+            "expires_in_seconds": 1.5,
+            "worker_ids": [0, 1],
+        }
         fleet = Fleet(a=says({"total": 3, "pins": [pin]}))
         async with fleet.client() as client:
             got = await client.pins("x&y", offset=2)
-        self.assertEqual(got, Pins(replica="http://a", pins=(Pin("e", "LocalCPUBackend", 256, 1.5, (0, 1)),), total=3))
+        want_pin = Pin("e", "LocalCPUBackend", 256, 1.5, (0, 1))
+        self.assertEqual(got, Pins(replica="http://a", pins=(want_pin,), total=3))
         self.assertEqual(dict(fleet.asked[0].url.params), {"instance_id": "x&y", "offset": "2", "limit": "10000"})
 
     async def test_unpin_all(self) -> None:
@@ -79,13 +118,14 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
             for location in None, "local_disk":
                 (await client.unpin_all("x", location=location, event_id="e")).raise_for_status()
         everywhere = {"event_id": "e", "instance_id": "x", "all": True}
-        self.assertEqual([json.loads(request.content) for request in fleet.asked], [everywhere, everywhere | {"location": "local_disk"}])
+        self.assertEqual(bodies(fleet.asked), [everywhere, everywhere | {"location": "local_disk"}])
 
     async def test_a_ttl_is_not_sent_to_a_cluster_that_would_ignore_it(self) -> None:
         fleet = Fleet(a=says({"workers": [{"worker_id": 0}], "num_tokens": 256}))
         async with fleet.client() as client:
             result = await client.pin("x", [1], ttl=60)
-        self.assertEqual((result.code, [request.method for request in fleet.asked]), ("plugin_required", ["GET"]))
+        self.assertEqual(result.code, "plugin_required")
+        self.assertEqual([request.method for request in fleet.asked], ["GET"])
 
     async def test_a_ttl_that_has_run_out_does_not_pin_forever(self) -> None:
         fleet = Fleet(a=DONE)
@@ -94,17 +134,23 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(fleet.asked, [])
 
     async def test_a_single_url_is_retried(self) -> None:
-        responses = iter([bad_gateway, gone, DONE])
-        async with Fleet(a=lambda request: next(responses)(request)).client() as client:
+        async with Fleet(a=in_turn(bad_gateway, gone, DONE)).client() as client:
             self.assertEqual((await client.clear("x")).num_tokens, 256)
 
     async def test_failures_are_not_retried(self) -> None:
         detail = "a long explanation, " * 30 + "and advice"
-        for http_status, code, status in (502, "interrupted", "interrupted"), (504, "timeout", "timed_out"), (409, "compressed", ""), (401, "", ""):
+        for http_status, code, status in (
+            (502, "interrupted", "interrupted"),
+            (504, "timeout", "timed_out"),
+            (409, "compressed", ""),
+            (401, "", ""),
+        ):
             fleet = Fleet(a=says({"detail": detail, "code": code, "status": status}, http_status), b=DONE)
             async with fleet.client() as client:
                 result = await client.move("x", "y", [1])
-            self.assertEqual((fleet.hosts(), result.code, result.error), ("a", code, f"http://a: {http_status} {detail}"))
+            self.assertEqual(fleet.hosts(), "a")
+            self.assertEqual(result.code, code)
+            self.assertEqual(result.error, f"http://a: {http_status} {detail}")
 
     async def test_deadline_names_the_event_id(self) -> None:
         async with Fleet(a=hangs).client() as client:
@@ -115,13 +161,13 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
     async def test_replay_warning_is_kept_only_for_a_given_event_id(self) -> None:
         warnings = ('operation "e" was not run again, and this is its earlier result', "nothing was pinned")
         async with Fleet(a=says({"num_tokens": 0, "replayed": True, "warnings": warnings})).client() as client:
-            repeated, retried = await client.pin("x", [1], event_id="e"), await client.pin("x", [1])
+            repeated = await client.pin("x", [1], event_id="e")
+            retried = await client.pin("x", [1])
         self.assertEqual((repeated.replayed, repeated.warnings), (True, warnings))
         self.assertEqual((retried.replayed, retried.warnings), (True, warnings[1:]))
 
     async def test_busy_is_retried(self) -> None:
-        responses = iter([BUSY, DONE])
-        async with Fleet(a=lambda request: next(responses)(request)).client() as client:
+        async with Fleet(a=in_turn(BUSY, DONE)).client() as client:
             self.assertEqual((await client.clear("x")).num_tokens, 256)
 
     async def test_busy_is_reported_unless_an_attempt_may_have_run(self) -> None:
@@ -138,7 +184,9 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
         received = asyncio.Semaphore(0)
 
         async def replica(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            if b"hung" in await reader.readuntil(b"}"):
+            """Responds to every request at once, except to the commands for hung engines."""
+            request = await reader.readuntil(b"}")
+            if b"hung" in request:
                 received.release()
                 await reader.read()
             else:
@@ -147,9 +195,12 @@ class CommandTest(unittest.IsolatedAsyncioTestCase):
 
         asyncio.get_running_loop().set_debug(False)
         server = await asyncio.start_server(replica, "127.0.0.1", 0, backlog=256)
-        async with server, AsyncClient(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=FOREVER) as client:
-            waiting = asyncio.gather(*(client.clear(f"hung-{i % engines}", deadline=10 * FOREVER) for i in range(200)), return_exceptions=True)
+        port = server.sockets[0].getsockname()[1]
+        async with server, AsyncClient(f"http://127.0.0.1:{port}", deadline=FOREVER) as client:
+            commands = [client.clear(f"hung-{i % engines}", deadline=10 * FOREVER) for i in range(200)]
+            waiting = asyncio.gather(*commands, return_exceptions=True)
             try:
+                # Wait until each hung engine has as many commands in flight as the client allows.
                 for _ in range(engines * _commands.MAX_IN_FLIGHT):
                     await asyncio.wait_for(received.acquire(), FOREVER)
                 self.assertEqual((await client.lookup([1])).error, "")

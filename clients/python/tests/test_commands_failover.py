@@ -1,4 +1,7 @@
-"""Every command against three real replicas whose leader is killed. A relay counts what reaches the engine."""
+"""Runs every command against three real replicas, and kills the leader during each.
+
+A relay in front of the simulated engines records what they receive, to show that no command arrives twice.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ from replicas import BINARY, Replicas
 from test_kvctrld import until
 
 LEADER = 2  # The engines report to replica 0, so that no event is lost.
-FIRST, SECOND = range(2000, 2512), range(3000, 3512)
+# The two prompts that the engines hold.
+FIRST = range(2000, 2512)
+SECOND = range(3000, 3512)
 COMMANDS: dict[str, Callable[[kvctrl.AsyncClient], Awaitable[kvctrl.CommandResult]]] = {
     "Move": lambda client: client.move("e-0", "e-1", FIRST, copy=True),  # Without copy, a move takes two messages.
     "Pin": lambda client: client.pin("e-0", FIRST),
@@ -25,6 +30,11 @@ COMMANDS: dict[str, Callable[[kvctrl.AsyncClient], Awaitable[kvctrl.CommandResul
     "Decompress": lambda client: client.decompress("e-0", SECOND),
     "Clear": lambda client: client.clear("e-0"),
 }
+
+
+def advertise_relay(registration: bytes) -> bytes:
+    """Changes the field ip of a worker's MessagePack registration to the address of the relays."""
+    return registration.replace(b"\xa2ip\xa9127.0.0.1", b"\xa2ip\xa9127.0.0.2")
 
 
 @unittest.skipUnless(os.path.exists(BINARY), "make build makes bin/kvctrld")
@@ -40,10 +50,11 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
 
         # The engines appear to register on 127.0.0.2, where relays take their commands.
         ports = self.replicas.ports[0]
-        await self.relay(ports["reply"], lambda data: data.replace(b"\xa2ip\xa9127.0.0.1", b"\xa2ip\xa9127.0.0.2"))
+        await self.relay(ports["reply"], advertise_relay)
         prompts = [f"--prompt={prompt[0]}..{prompt[-1]}" for prompt in (FIRST, SECOND)]
         addresses = ["--ip=127.0.0.1", f"--pull=127.0.0.1:{ports['pull']}", f"--reply=127.0.0.2:{ports['reply']}"]
-        self.replicas.run("counted", "simulate", "--name=e-", "--instances=2", "--rate=-1", "--heartbeat=0", *addresses, *prompts)
+        fleet = ["--name=e-", "--instances=2", "--rate=-1", "--heartbeat=0"]
+        self.replicas.run("counted", "simulate", *fleet, *addresses, *prompts)
 
         async def is_indexed() -> bool:
             response = await self.http.post("/lookup", json={"tokens": list(SECOND)})
@@ -55,9 +66,11 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
                 await self.relay(worker["port"], self.record)
 
     async def relay(self, port: int, on_request: Callable[[bytes], bytes]) -> None:
-        """Forwards a port of 127.0.0.2 to 127.0.0.1."""
+        """Forwards a port of 127.0.0.2 to 127.0.0.1, and passes the data in that direction through on_request."""
 
-        async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, change: Callable[[bytes], bytes]) -> None:
+        async def pump(
+            source: asyncio.StreamReader, sink: asyncio.StreamWriter, change: Callable[[bytes], bytes]
+        ) -> None:
             with contextlib.closing(sink), contextlib.suppress(OSError):
                 while data := await source.read(1 << 16):
                     sink.write(change(data))
@@ -67,7 +80,8 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
                 from_server, to_server = await asyncio.open_connection("127.0.0.1", port)
                 await asyncio.gather(pump(from_client, to_server, on_request), pump(from_server, to_client, bytes))
 
-        self.addCleanup((await asyncio.start_server(serve, "127.0.0.2", port)).close)
+        server = await asyncio.start_server(serve, "127.0.0.2", port)
+        self.addCleanup(server.close)
 
     def record(self, data: bytes) -> bytes:
         before = self.commands_received()
@@ -77,9 +91,12 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
         return data
 
     def commands_received(self) -> list[str]:
-        return re.findall(f"({'|'.join(COMMANDS)})WorkerMsg", self.received.decode("latin-1"))
+        """Returns the names of the commands that have reached the engines, in order."""
+        names = "|".join(COMMANDS)
+        return re.findall(f"({names})WorkerMsg", self.received.decode("latin-1"))
 
     async def restore_leader(self) -> None:
+        """Restarts the replica LEADER if it was killed, and makes it the leader."""
         if not self.replicas.running[LEADER].running():
             self.replicas.running[LEADER] = self.replicas.start(LEADER)
         url = self.replicas.engines[LEADER]
@@ -101,7 +118,8 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
         for command in COMMANDS.values():
             async with kvctrl.AsyncClient(reversed(self.replicas.engines), http=http) as client:
                 results.append(await command(client))
-            self.assertFalse(self.replicas.running[LEADER].running(), f"the leader was not killed during {results[-1]}")
+            leader = self.replicas.running[LEADER]
+            self.assertFalse(leader.running(), f"the leader was not killed during {results[-1]}")
             await self.restore_leader()
         self.assertEqual(self.commands_received(), list(COMMANDS))
         return results
@@ -115,8 +133,11 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
         async with httpx.AsyncClient(event_hooks={"response": [lose_first]}, trust_env=False) as http:
             results = await self.run_all(http)
         self.assertEqual([(r.error, r.num_tokens, r.replayed) for r in results], [("", 512, True)] * len(COMMANDS))
-        self.assertIn("decompress", " ".join(results[2].warnings))
-        self.assertEqual([w for r in results for w in r.warnings if r.event_id in w], [], "the client's own retry is no reason to warn")
+        compress_result = results[2]
+        self.assertIn("decompress", " ".join(compress_result.warnings))
+        for result in results:
+            replay_warnings = [warning for warning in result.warnings if result.event_id in warning]
+            self.assertEqual(replay_warnings, [], "the client's own retry is no reason to warn")
 
     async def test_leader_dies_while_the_engine_works(self) -> None:
         self.kill_on_arrival = True

@@ -1,4 +1,4 @@
-"""The client with real replicas, one of which is killed."""
+"""Tests the client with real replicas. The simulated engine vllm-0 and the MP server mp-0 hold PROMPT."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 import time
 import unittest
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import kvctrl
@@ -27,6 +28,12 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
     await asyncio.wait_for(poll(), FOREVER)
 
 
+async def is_indexed(controller: kvctrl.AsyncClient, coordinator: kvctrl.AsyncClient) -> bool:
+    if not (await controller.lookup(PROMPT)).instances:
+        return False
+    return bool((await coordinator.match(PROMPT, "sim")).instances)
+
+
 @unittest.skipUnless(os.path.exists(BINARY), "make build makes bin/kvctrld")
 class KvctrldTest(unittest.IsolatedAsyncioTestCase):
     replicas: Replicas
@@ -36,18 +43,17 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
         cls.replicas = Replicas()
         cls.addClassCleanup(cls.replicas.close)
 
-    async def whole(self) -> None:
-        """Waits until all replicas have the prompt."""
-        for engines, servers in zip(self.replicas.engines, self.replicas.servers):
-            async with kvctrl.AsyncClient(engines, deadline=1) as a, kvctrl.AsyncClient(servers, deadline=1) as b:
-
-                async def found(a: kvctrl.AsyncClient = a, b: kvctrl.AsyncClient = b) -> bool:
-                    return bool((await a.lookup(PROMPT)).instances and (await b.match(PROMPT, "sim")).instances)
-
-                await until(found)
+    async def wait_for_prompt(self) -> None:
+        """Waits until every replica has indexed the prompt in both planes."""
+        for engines_url, servers_url in zip(self.replicas.engines, self.replicas.servers):
+            async with (
+                kvctrl.AsyncClient(engines_url, deadline=1) as controller,
+                kvctrl.AsyncClient(servers_url, deadline=1) as coordinator,
+            ):
+                await until(partial(is_indexed, controller, coordinator))
 
     async def test_questions(self) -> None:
-        await self.whole()
+        await self.wait_for_prompt()
         async with kvctrl.AsyncClient(self.replicas.engines, deadline=FOREVER) as client:
             found = (await client.lookup(PROMPT)).raise_for_status()
             self.assertEqual(found.instances, (Holder("vllm-0", "LocalCPUBackend", 1024),))
@@ -65,39 +71,52 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             await until(known)
 
     async def test_leases(self) -> None:
-        """An agent's prompt is there when its tool returns. A refusal comes from one replica, which goes on being asked."""
-        await self.whole()
+        """Takes, extends and releases leases, and checks the errors of invalid ones."""
+        await self.wait_for_prompt()
         async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
             before = time.time()
-            lease = (await client.lease(PROMPT, "sim", 600, renew=True, prefetch_to="mp-0", deadline=FOREVER)).raise_for_status()
+            lease = await client.lease(PROMPT, "sim", 600, renew=True, prefetch_to="mp-0", deadline=FOREVER)
+            lease.raise_for_status()
             self.assertTrue(before + 600 <= lease.expires_at <= time.time() + 602, lease)
             self.assertGreater(lease.chunks, 0)
             self.assertEqual(lease.stored, lease.chunks)
+
+            # A shorter lease on the same prompt does not shorten the first.
             again = (await client.lease(PROMPT, "sim", 60, deadline=FOREVER)).raise_for_status()
             self.assertEqual(again.expires_at, lease.expires_at)
             self.assertEqual(again.pin_id, lease.pin_id)
+
+            # A lease with its own ID is independent of the first.
             named = (await client.lease(PROMPT, "sim", 60, pin_id="agent:1", deadline=FOREVER)).raise_for_status()
             self.assertEqual(named.pin_id, "agent:1")
             self.assertLess(named.expires_at, lease.expires_at)
+
+            # A lease can be released only once.
             for pin_id, released in ("agent:1", True), ("agent:1", False), (lease.pin_id, True):
-                self.assertEqual((await client.release(pin_id, deadline=FOREVER)).raise_for_status().released, released, pin_id)
+                result = await client.release(pin_id, deadline=FOREVER)
+                self.assertEqual(result.raise_for_status().released, released, pin_id)
+
+            # A refusal is not a failure of the replica, so the client does not try another.
             refused = await client.lease(PROMPT, "sim", 60, prefetch_to="mp-9", deadline=FOREVER)
             self.assertEqual((refused.expires_at, refused.replica), (0.0, lease.replica))
             self.assertIn("mp-9", refused.error)
+
             misspelled = (await client.lease(PROMPT, "smi", 1, deadline=FOREVER)).raise_for_status()
             self.assertEqual(misspelled.stored, 0)
             self.assertIn("a lease of 0 seconds", (await client.lease(PROMPT, "sim", 0)).error)
 
     async def test_lease_follows_a_conversation(self) -> None:
-        await self.whole()
+        await self.wait_for_prompt()
         async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
 
             async def lease(tokens: list[int], salt: str, **more: Any) -> Any:
                 return await client.lease(tokens, "sim", 60, pin_id="chat", cache_salt=salt, deadline=FOREVER, **more)
 
+            # Two tenants use the same ID. Each lease grows by one chunk with every turn.
             for salt in "a+b", "":
                 for turns in 1, 2:
-                    self.assertEqual((await lease([7] * 256 * turns, salt)).raise_for_status().chunks, turns)
+                    leased = await lease([7] * 256 * turns, salt)
+                    self.assertEqual(leased.raise_for_status().chunks, turns)
             self.assertIn("another prompt", (await lease([8] * 256, "")).error)
             self.assertEqual((await lease([8] * 256, "", replace=True)).raise_for_status().chunks, 1)
             self.assertIn("several tenants", (await client.release("chat", deadline=FOREVER)).error)
@@ -106,15 +125,15 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(result.raise_for_status().released, released, salt)
 
     async def test_copying(self) -> None:
-        """The only MP server has all there is, so nothing is to be copied to it."""
-        await self.whole()
+        """The only MP server already holds every chunk, so a warm-up copies nothing."""
+        await self.wait_for_prompt()
         async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
             copied = (await client.warm("mp-0", deadline=FOREVER)).raise_for_status()
             self.assertEqual((copied.status, copied.copied_bytes, copied.unsaved), ("done", 0, ()))
             self.assertIn("mp-9", (await client.drain("mp-9")).error)
 
     async def test_purge(self) -> None:
-        await self.whole()
+        await self.wait_for_prompt()
         async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
             everything = (await client.preview_purge(model_name="sim", deadline=FOREVER)).raise_for_status()
             self.assertGreater(everything.keys, 0)
@@ -125,16 +144,19 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((await client.preview_purge(model_name="sim", deadline=FOREVER)).keys, everything.keys)
 
     async def test_a_replica_is_killed(self) -> None:
-        """Every question is answered, and the replica is asked again when it is back."""
-        await self.whole()
-        first, killed = self.replicas.engines[0], asyncio.Event()
+        """Every lookup succeeds, and the client returns to the replica after it has restarted."""
+        await self.wait_for_prompt()
+        first = self.replicas.engines[0]
+        killed = asyncio.Event()
         async with kvctrl.AsyncClient(self.replicas.engines, deadline=FOREVER, hedge_after=FOREVER) as client:
 
             async def ask() -> None:
-                after = 0
-                while after < 50:
-                    after += killed.is_set()
-                    self.assertEqual((await client.lookup(PROMPT)).raise_for_status().instances[0].instance_id, "vllm-0")
+                lookups_since_kill = 0
+                while lookups_since_kill < 50:
+                    if killed.is_set():
+                        lookups_since_kill += 1
+                    found = (await client.lookup(PROMPT)).raise_for_status()
+                    self.assertEqual(found.instances[0].instance_id, "vllm-0")
 
             asking = [asyncio.ensure_future(ask()) for _ in range(4)]
             self.assertEqual((await client.lookup(PROMPT)).replica, first)
@@ -151,8 +173,8 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             await until(back)
 
     async def test_readme(self) -> None:
-        """Its examples print what they promise."""
-        await self.whole()
+        """The README's examples print what it promises."""
+        await self.wait_for_prompt()
         with open(os.path.join(HERE, "..", "README.md")) as f:
             examples = re.findall(r"```python\n(.*?)```", f.read(), re.DOTALL)
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.engines)}
@@ -161,7 +183,9 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
                 example = example.replace(f"http://10.0.0.{i}:9300", url)
             self.assertNotIn("10.0.0.", example)
             example = example.replace("AsyncClient(", f"AsyncClient(deadline={FOREVER}, urls=")
-            process = await asyncio.create_subprocess_exec(sys.executable, "-c", example, env=env, stdout=asyncio.subprocess.PIPE)
+            process = await asyncio.create_subprocess_exec(
+                sys.executable, "-c", example, env=env, stdout=asyncio.subprocess.PIPE
+            )
             printed, _ = await process.communicate()
             self.assertEqual(printed.decode(), want)
 

@@ -15,13 +15,20 @@ PACKAGE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..")
 class WheelTest(unittest.TestCase):
     def test_whole(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
-            subprocess.run([sys.executable, "-m", "flit_core.wheel", "--outdir", directory, PACKAGE], check=True, capture_output=True)
+            build = [sys.executable, "-m", "flit_core.wheel", "--outdir", directory, PACKAGE]
+            subprocess.run(build, check=True, capture_output=True)
             (wheel,) = os.listdir(directory)
             path = os.path.join(directory, wheel)
-            self.assertLessEqual({"kvctrl/py.typed", "kvctrl/production_stack.py"}, set(zipfile.ZipFile(path).namelist()))
-            self.assertIn(f"kvctrl-{kvctrl.__version__}.dist-info/licenses/LICENSE", zipfile.ZipFile(path).namelist())
+
+            files = zipfile.ZipFile(path).namelist()
+            self.assertIn("kvctrl/py.typed", files)
+            self.assertIn("kvctrl/production_stack.py", files)
+            self.assertIn(f"kvctrl-{kvctrl.__version__}.dist-info/licenses/LICENSE", files)
+
+            # The package can be imported from the wheel.
             command = [sys.executable, "-c", "import kvctrl; print(kvctrl.__file__)"]
-            printed = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True, capture_output=True, text=True).stdout
+            env = os.environ | {"PYTHONPATH": path}
+            printed = subprocess.run(command, env=env, check=True, capture_output=True, text=True).stdout
             self.assertTrue(printed.startswith(path), printed)
 
 

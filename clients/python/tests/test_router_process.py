@@ -27,12 +27,16 @@ BURST = 24  # requests
 class Engine(BaseHTTPRequestHandler):
     """A fake engine that responds with its own address. A prompt is a number n, and its tokens are 0 to n - 1.
 
-    Extra fields of a request cause faults. refuse, crash and hang name the engine that does so. With fail, any engine closes
-    the connection without a response. With burst, it waits until BURST such requests have arrived.
+    Extra fields of a request cause faults:
+
+    - refuse, crash and hang each name the engine that should do so.
+    - fail makes any engine close the connection without a response.
+    - burst makes any engine wait until BURST such requests have arrived.
     """
 
     burst = threading.Barrier(BURST)
-    is_hanging, was_released = threading.Event(), threading.Event()
+    is_hanging = threading.Event()
+    was_released = threading.Event()
 
     def do_GET(self) -> None:
         self.send_response(200)  # /metrics is empty.
@@ -80,6 +84,7 @@ def post(url: str, **body: Any) -> Any:
 
 
 def knows(replica: str) -> bool:
+    """Reports whether a replica's index has the simulated MP server's prompt."""
     return "mp-0" in post(replica + "/query", model_name="sim", token_ids=PROMPT)["instances"]
 
 
@@ -87,9 +92,8 @@ def knows(replica: str) -> bool:
 @unittest.skipUnless(os.path.exists(BINARY), "make build makes bin/kvctrld")
 class RouterProcessTest(unittest.TestCase):
     def setUp(self) -> None:
-        # The second engine has the same IP address as the simulated MP server, so the router takes it to hold the prompt.
+        # The second engine shares the simulated MP server's IP address, so the router takes it to hold the prompt.
         servers = [ThreadingHTTPServer((ip, 0), Engine) for ip in ("127.0.0.2", "127.0.0.1")]
-        self.holder = servers[1]
         for server in servers:
             server.socket.listen(BURST)
             threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -103,11 +107,19 @@ class RouterProcessTest(unittest.TestCase):
 
         port = Ports().take()
         self.url = f"http://127.0.0.1:{port}"
-        command = f"-m kvctrl.production_stack --host 127.0.0.1 --port {port} --routing-logic kvaware --kv-aware-threshold 3000"
-        command += " --max-instance-failover-reroute-attempts 1"
-        command += f" --service-discovery static --static-models sim,sim --static-backends {','.join('http://' + engine for engine in self.engines)}"
+        command = [
+            sys.executable, "-m", "kvctrl.production_stack",
+            "--host", "127.0.0.1",
+            "--port", str(port),
+            "--routing-logic", "kvaware",
+            "--kv-aware-threshold", "3000",
+            "--max-instance-failover-reroute-attempts", "1",
+            "--service-discovery", "static",
+            "--static-models", "sim,sim",
+            "--static-backends", ",".join(f"http://{engine}" for engine in self.engines),
+        ]
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.servers), "KVCTRL_DEADLINE": str(FOREVER)}
-        router = Process("router", [sys.executable, *command.split()], os.path.join(directory.name, "log"), env, directory.name)
+        router = Process("router", command, os.path.join(directory.name, "log"), env, directory.name)
         wait_until("the router answers", self.ready, 5 * FOREVER, router)
 
     def ready(self) -> bool:
@@ -118,6 +130,7 @@ class RouterProcessTest(unittest.TestCase):
             return False
 
     def ask(self, path: str, **body: Any) -> str:
+        """Sends a request through the router, and returns the engine that has served it, or "" if it has failed."""
         engine: str = post(f"{self.url}/v1/{path}", model="sim", **body)["engine"]
         return engine
 
@@ -134,6 +147,7 @@ class RouterProcessTest(unittest.TestCase):
             self.assertEqual(self.ask("completions", prompt=list(range(512))), second)
         # No engine has most of this prompt, so it goes to the one that has had fewer requests.
         self.assertEqual(self.ask("completions", prompt="5000"), first)
+        # All 31 requests above were looked up in the index.
         with urllib.request.urlopen(self.url + "/metrics") as response:
             self.assertIn(b'kvctrl_router_requests_total{source="index"} 31.0', response.read())
 
@@ -165,8 +179,9 @@ class RouterProcessTest(unittest.TestCase):
 class StartTest(unittest.TestCase):
     def test_refuses_a_routing_logic_that_ignores_kvctrl(self) -> None:
         flags = "--routing-logic roundrobin --service-discovery static --static-models m --static-backends http://127.0.0.1:1"
-        done = subprocess.run([sys.executable, "-m", "kvctrl.production_stack", "--host", "127.0.0.1", *flags.split()],
-                              env=os.environ | {"KVCTRL_ADDR": "http://127.0.0.1:1"}, capture_output=True, text=True, timeout=10 * FOREVER)
+        command = [sys.executable, "-m", "kvctrl.production_stack", "--host", "127.0.0.1", *flags.split()]
+        env = os.environ | {"KVCTRL_ADDR": "http://127.0.0.1:1"}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=10 * FOREVER)
         self.assertEqual(done.returncode, 1)
         self.assertIn("use --routing-logic kvaware", done.stderr)
 

@@ -17,21 +17,31 @@ from typing import Any
 from fakes import FOREVER
 from replicas import Ports, Process, end_all, wait_until
 
-JSON = {"Content-Type": "application/json"}, b'{"model": "m", "prompt": "Hello"}'
-FORM = {"Content-Type": "multipart/form-data; boundary=x"}, (
+# Two kinds of requests, each as its headers and its body.
+JSON = ({"Content-Type": "application/json"}, b'{"model": "m", "prompt": "Hello"}')
+FORM = (
+    {"Content-Type": "multipart/form-data; boundary=x"},
     b'--x\r\nContent-Disposition: form-data; name="model"\r\n\r\nm\r\n'
-    b'--x\r\nContent-Disposition: form-data; name="file"; filename="a.wav"\r\nContent-Type: audio/wav\r\n\r\nRIFF\r\n--x--\r\n')
+    b'--x\r\nContent-Disposition: form-data; name="file"; filename="a.wav"\r\nContent-Type: audio/wav\r\n\r\nRIFF\r\n'
+    b"--x--\r\n",
+)
 FORM_ROUTES = {"/v1/audio/transcriptions", "/v1/images/edits"}
 FAILOVER = "--max-instance-failover-reroute-attempts", "1"
 FAILOVER_WARNING = "failover is off"
 
 
 class Backend(BaseHTTPRequestHandler):
-    """An engine that says who it is, or a kvctrl that has no engines."""
+    """Serves as both an engine and a kvctrl replica, with one response that has the fields of every route."""
 
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body: dict[str, Any] = {"engine": self.headers["Host"], "path": self.path, "instances": {}, "token_ids": [1], "data": [{"id": "m"}]}
+        body: dict[str, Any] = {
+            "engine": self.headers["Host"],  # These two show where the router has sent a request.
+            "path": self.path,
+            "instances": {},  # for kvctrl's /query
+            "token_ids": [1],  # for /render
+            "data": [{"id": "m"}],  # for /v1/models
+        }
         content = b"" if self.path == "/metrics" else json.dumps(body).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
@@ -45,7 +55,10 @@ class Backend(BaseHTTPRequestHandler):
         pass
 
 
-def call(port: int, method: str, path: str, request: tuple[dict[str, str], bytes] = ({}, b""), user: str = "") -> tuple[int, bytes]:
+def call(
+    port: int, method: str, path: str, request: tuple[dict[str, str], bytes] = ({}, b""), user: str = ""
+) -> tuple[int, bytes]:
+    """Returns the status and the body of the response. The status is 0 if the router is not listening yet."""
     headers, body = request
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=FOREVER)) as connection:
         try:
@@ -62,37 +75,55 @@ class RoutesTest(unittest.TestCase):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.addCleanup(end_all)
-        self.directory, self.ports, urls = directory.name, Ports(), []
+        self.directory = directory.name
+        self.ports = Ports()
+        urls = []
         for _ in range(3):
             server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)
             threading.Thread(target=server.serve_forever, daemon=True).start()
             self.addCleanup(server.server_close)
             self.addCleanup(server.shutdown)
             urls.append(f"http://127.0.0.1:{server.server_port}")
-        self.kvctrl, self.backends = urls[0], ",".join(urls[1:])
+        self.kvctrl = urls[0]
+        self.backends = ",".join(urls[1:])
 
     def start(self, module: str, logic: str, *flags: str) -> tuple[Process, int]:
+        """Starts a router, and returns its process and its port once it responds."""
         port = self.ports.take()
-        command = [sys.executable, "-m", module, "--host", "127.0.0.1", "--port", str(port), "--routing-logic", logic, "--session-key", "x-user",
-                   "--service-discovery", "static", "--static-backends", self.backends, "--static-models", "m,m", *flags]
-        router = Process(logic, command, os.path.join(self.directory, f"{port}.log"), os.environ | {"KVCTRL_ADDR": self.kvctrl}, self.directory)
+        command = [
+            sys.executable, "-m", module,
+            "--host", "127.0.0.1",
+            "--port", str(port),
+            "--routing-logic", logic,
+            "--session-key", "x-user",
+            "--service-discovery", "static",
+            "--static-backends", self.backends,
+            "--static-models", "m,m",
+            *flags,
+        ]
+        log = os.path.join(self.directory, f"{port}.log")
+        router = Process(logic, command, log, os.environ | {"KVCTRL_ADDR": self.kvctrl}, self.directory)
         wait_until("the router responds", lambda: call(port, "GET", "/health")[0] == 200, 5 * FOREVER, router)
         return router, port
 
     def test_every_route_responds_as_without_the_wrapper(self) -> None:
-        _, theirs = self.start("vllm_router.app", "session", *FAILOVER)
-        wrapper, ours = self.start("kvctrl.production_stack", "kvaware", *FAILOVER)
+        _, plain_port = self.start("vllm_router.app", "session", *FAILOVER)
+        wrapper, wrapper_port = self.start("kvctrl.production_stack", "kvaware", *FAILOVER)
+        _, openapi = call(plain_port, "GET", "/openapi.json")
         forwarded = set()
-        for path, methods in json.loads(call(theirs, "GET", "/openapi.json")[1])["paths"].items():
+        for path, methods in json.loads(openapi)["paths"].items():
             for method in map(str.upper, methods):
                 with self.subTest(method=method, path=path):
+                    # With the same user, both routers choose the same engine.
                     request = FORM if path in FORM_ROUTES else JSON
-                    (want_status, want), (status, body) = (call(port, method, path, request, user=path) for port in (theirs, ours))
+                    want_status, want_body = call(plain_port, method, path, request, user=path)
+                    status, body = call(wrapper_port, method, path, request, user=path)
                     self.assertEqual(status, want_status)
-                    if b'"engine":' in want:
-                        self.assertEqual(body, want)
+                    if b'"engine":' in want_body:  # The response comes from an engine, not from the router itself.
+                        self.assertEqual(body, want_body)
                         forwarded.add(path)
-        self.assertLessEqual({*FORM_ROUTES, "/v1/chat/completions", "/v1/embeddings", "/v1/audio/voices", "/tokenize"}, forwarded)
+        want_forwarded = {*FORM_ROUTES, "/v1/chat/completions", "/v1/embeddings", "/v1/audio/voices", "/tokenize"}
+        self.assertLessEqual(want_forwarded, forwarded)
         self.assertNotIn(FAILOVER_WARNING, wrapper.log())
 
     def test_warns_if_failover_is_off(self) -> None:
@@ -100,7 +131,12 @@ class RoutesTest(unittest.TestCase):
         self.assertIn(FAILOVER_WARNING, router.log())
 
     def test_warns_if_a_reconfiguration_turns_failover_off(self) -> None:
-        config = {"service_discovery": "static", "routing_logic": "kvaware", "static_backends": self.backends, "static_models": "m,m"}
+        config = {
+            "service_discovery": "static",
+            "routing_logic": "kvaware",
+            "static_backends": self.backends,
+            "static_models": "m,m",
+        }
         path = os.path.join(self.directory, "config.json")
         with open(path, "w") as file:
             json.dump(config, file)
@@ -108,10 +144,17 @@ class RoutesTest(unittest.TestCase):
         with open(path, "w") as file:
             json.dump(config | {"session_key": "x-tenant"}, file)
         wait_until("the wrapper warns", lambda: FAILOVER_WARNING in router.log(), FOREVER, router)
-        wait_until("the router forwards", lambda: call(port, "POST", "/v1/completions", JSON)[0] == 200, FOREVER, router)
+
+        def forwards() -> bool:
+            status, _ = call(port, "POST", "/v1/completions", JSON)
+            return status == 200
+
+        wait_until("the router forwards", forwards, FOREVER, router)
 
     def test_failed_connection_is_told_from_a_broken_one(self) -> None:
+        """The wrapper tells them apart by the attribute os_error, which only a failure to connect has."""
         import aiohttp
 
         self.assertTrue(hasattr(aiohttp.ClientConnectorError, "os_error"))
-        self.assertFalse(hasattr(aiohttp.ClientOSError, "os_error") or hasattr(aiohttp.ServerDisconnectedError, "os_error"))
+        self.assertFalse(hasattr(aiohttp.ClientOSError, "os_error"))
+        self.assertFalse(hasattr(aiohttp.ServerDisconnectedError, "os_error"))

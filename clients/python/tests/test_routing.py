@@ -1,7 +1,8 @@
 """Tests how the router wrapper weighs index, history, load and health.
 
-router_rig explains the attributes that the tests set, and response scripts such as [200, 10, TOKEN]. A prompt has 5,000
-tokens unless a test says otherwise, and a new router chooses engine a if all engines cost the same.
+router_rig explains the attributes that the tests set, and response scripts such as [200, 10, TOKEN]. A prompt has
+5,000 tokens unless a test says otherwise, and a new router chooses engine a if all engines cost the same. A session's
+home is the engine to which the router hashes the session's user.
 """
 
 from __future__ import annotations
@@ -10,11 +11,10 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from types import SimpleNamespace
 from typing import Any
 from unittest import IsolatedAsyncioTestCase, mock
 
-from router_rig import CHAT, CHATS, TOKEN, AbortAwareMonitor, RouterTest, chat, hit, url
+from router_rig import CHAT, TOKEN, AbortAwareMonitor, RouterTest, chat, hit, url
 
 
 def nonzero(counts: Mapping[str, int]) -> Counter[str]:
@@ -39,38 +39,52 @@ class CostTest(RouterTest):
 
     async def test_leaves_a_cache_only_under_heavy_load(self) -> None:
         self.found = {"c": hit(4096)}
-        for prefilling, decoding, want in (1, 8, "c"), (4, 0, "a"), (0, 40, "a"):
+        for prefilling, decoding, want in [(1, 8, "c"), (4, 0, "a"), (0, 40, "a")]:
             with self.subTest(prefilling=prefilling, decoding=decoding):
                 self.start()
-                self.stats[url("c")] = SimpleNamespace(qps=0, in_prefill_requests=prefilling, in_decoding_requests=decoding)
+                self.stats[url("c")].in_prefill_requests = prefilling
+                self.stats[url("c")].in_decoding_requests = decoding
                 self.assertEqual(await self.route(), want)
 
     async def test_queue_is_measured_in_tokens(self) -> None:
+        """A request waits behind a short prompt on the engine with its cache, but not behind a long one."""
         for length, want in (5000, "c"), (50_000, "a"):
             self.reset()
-            self.found, self.responses["c"] = {"c": hit(4096)}, [200, 10, TOKEN]
+            self.found = {"c": hit(4096)}
+            self.responses["c"] = [200, 10, TOKEN]
             waiting = asyncio.create_task(self.route({"prompt": [1] * length}))
             await asyncio.sleep(1)
-            self.assertEqual((await self.route(), await waiting, await self.route()), (want, "c", "c"))
+            self.assertEqual(await self.route(), want)
+            self.assertEqual(await waiting, "c")
+            self.assertEqual(await self.route(), "c")  # The queue is empty again.
 
     async def test_burst_is_spread_before_the_statistics_change(self) -> None:
-        self.found, self.responses = {"c": hit(1024)}, dict.fromkeys("abc", [200, 1, TOKEN])
-        counts = Counter(await asyncio.gather(*(self.route() for _ in range(30))))
+        self.found = {"c": hit(1024)}
+        self.respond_with([200, 1, TOKEN])
+        counts = await self.burst(30)
         self.assertLessEqual(max(counts.values()), 13, counts)  # An even spread gives each engine 10.
 
     async def test_system_prompt_does_not_keep_light_traffic_on_one_engine(self) -> None:
-        self.prompt_tokens, self.found = 2012, {"c": hit(512)}
+        self.prompt_tokens = 2012
+        self.found = {"c": hit(512)}
         self.assertEqual(set(await self.spread(30)), set("abc"))
 
     async def test_lone_conversation_stays_on_its_engine(self) -> None:
         for length in range(300, 3000, 50):
-            self.prompt_tokens, self.found = length + 50, {"c": hit(length // 256 * 256)}
+            # Each turn adds 50 tokens, and c has the full chunks of the previous turn.
+            self.prompt_tokens = length + 50
+            self.found = {"c": hit(length // 256 * 256)}
             self.assertEqual(await self.route(), "c", f"at {length} tokens")
 
     async def test_explicit_threshold_ignores_short_hits(self) -> None:
         self.found = {"c": hit(1024)}
         # The hit leaves 3,976 tokens to compute, so a lower threshold ignores it.
-        for threshold, argv, want in (10, [], "a"), (4000, [], "c"), (2000, ["--kv-aware-threshold=2000"], "a"), (None, [], "c"):
+        for threshold, argv, want in (
+            (10, [], "a"),
+            (4000, [], "c"),
+            (2000, ["--kv-aware-threshold=2000"], "a"),  # The router's default counts if it is on the command line.
+            (None, [], "c"),
+        ):
             with self.subTest(threshold=threshold), mock.patch.object(sys, "argv", argv):
                 self.start(threshold)
                 self.assertEqual(await self.route(), want)
@@ -93,31 +107,43 @@ class CostTest(RouterTest):
     async def test_stored_responses_stay_on_the_sessions_engine(self) -> None:
         (home,) = await self.spread(user="ann")
         self.stats[url(home)].in_prefill_requests = 8
-        for fields, want_home in ({}, True), ({"store": False, "previous_response_id": "1"}, True), ({"store": False}, False):
+        for fields, want_home in (
+            ({}, True),  # The Responses API stores a conversation by default.
+            ({"store": False, "previous_response_id": "1"}, True),
+            ({"store": False}, False),
+        ):
             chosen = await self.route({"input": chat(1)["messages"]} | fields, user="ann", path="/v1/responses")
             self.assertEqual(chosen == home, want_home, fields)
 
 
 class HistoryTest(RouterTest):
     async def test_follow_ups_return_without_the_index(self) -> None:
-        for cause, setting, value, source in (
-            ("only on the GPU", "found", {}, "index"),
-            ("kvctrl fails", "status", 503, "history"),
-            ("kvctrl hangs", "status", 0, "history"),
-            ("no tokens", "prompt_tokens", 0, "history"),
+        # The metrics count the 8 first turns and the 8 follow-ups by the source of the router's knowledge.
+        for cause, setting, value, want_sources in (
+            ("only on the GPU", "found", {}, {"index": 16}),
+            ("kvctrl fails", "status", 503, {"none": 8, "history": 8}),
+            ("kvctrl hangs", "status", 0, {"none": 8, "history": 8}),
+            ("no tokens", "prompt_tokens", 0, {"none": 8, "history": 8}),
         ):
             with self.subTest(cause):
                 self.reset()
                 setattr(self, setting, value)
-                first = {i: await self.route(chat(i)) for i in range(8)}
-                self.assertEqual(set(first.values()), set("abc"))
-                self.assertEqual({i: await self.route(chat(i, turn=1)) for i in reversed(first)}, first)
-                want = {"index": 16} if source == "index" else {"none": 8, "history": 8}
-                self.assertEqual(nonzero(self.router.counts.requests), want)
+                first_turns = {i: await self.route(chat(i)) for i in range(8)}
+                self.assertEqual(set(first_turns.values()), set("abc"))
+                follow_ups = {i: await self.route(chat(i, turn=1)) for i in reversed(range(8))}
+                self.assertEqual(follow_ups, first_turns)
+                self.assertEqual(nonzero(self.router.counts.requests), want_sources)
 
     async def test_longer_prefix_wins_and_history_ages(self) -> None:
         # History says that a had the previous turn age seconds ago, and the index says that c has the indexed tokens.
-        for indexed, age, want in (1024, 0, "a"), (1024, 600, "a"), (4096, 0, "a"), (4096, 600, "c"), (5000, 0, "c"), (0, 3000, "a"):
+        for indexed, age, want in (
+            (1024, 0, "a"),
+            (1024, 600, "a"),
+            (4096, 0, "a"),
+            (4096, 600, "c"),
+            (5000, 0, "c"),
+            (0, 3000, "a"),
+        ):
             with self.subTest(indexed=indexed, age=age):
                 self.reset()
                 self.assertEqual(await self.route(chat(1)), "a")
@@ -157,7 +183,9 @@ class HistoryTest(RouterTest):
         self.assertEqual(await self.route(chat(1)), "a")
         self.unavailable = "a"
         other = await self.route(chat(1))
-        self.status, self.stats[url(other)].in_decoding_requests = 503, 8
+        # Without a lookup, only history decides, and it must not lead back to a although the other engine is busy.
+        self.status = 503
+        self.stats[url(other)].in_decoding_requests = 8
         self.assertEqual(await self.route(chat(1)), other)
 
     async def test_lookup_is_skipped_only_if_it_can_add_nothing(self) -> None:
@@ -174,16 +202,14 @@ class HistoryTest(RouterTest):
                 first = await self.route(chat(1))
                 await asyncio.sleep(pause)
                 self.assertEqual(await self.route(chat(1, turn)), first)
+                # The first request is always looked up, and want is the result for the second.
                 self.assertEqual(nonzero(self.router.counts.lookups), Counter(["ok", want]))
                 self.assertEqual(len(self.tokenized), self.router.counts.lookups["ok"])
 
     async def test_routing_logic_works_without_the_outcomes(self) -> None:
-        async def route(body: dict[str, Any]) -> str:
-            request = SimpleNamespace(headers={}, scope={"path": CHATS})
-            return await asyncio.create_task(self.router.route_request(self.endpoints, {}, self.stats, request, {"model": "llama"} | body))
-
-        first = await route(chat(1))
-        self.assertEqual({await route(chat(1, turn)) for turn in range(1, 9)}, {first})
+        first = await self.choose({"model": "llama"} | chat(1))
+        for turn in range(1, 9):
+            self.assertEqual(await self.choose({"model": "llama"} | chat(1, turn)), first)
 
 
 class FailureTest(RouterTest):
@@ -198,18 +224,23 @@ class FailureTest(RouterTest):
                 self.assertNotIn("a", [await self.route(user=f"user-{i}") for i in range(9)])
 
     async def test_burst_waits_for_the_check_of_a_frozen_engine(self) -> None:
-        self.frozen, self.found, self.responses = "a", {"a": hit(4096), "c": hit(1024)}, dict.fromkeys("abc", [200, 1, TOKEN])
-        self.assertEqual(set(await asyncio.gather(*(self.route() for _ in range(30)))), set("bc"))
+        self.frozen = "a"
+        self.found = {"a": hit(4096), "c": hit(1024)}
+        self.respond_with([200, 1, TOKEN])
+        self.assertEqual(set(await self.burst(30)), set("bc"))
 
     async def test_suspect_is_used_only_if_it_responds(self) -> None:
         for frozen, want in ("a", "bc"), ("", "abc"):
             self.reset()
-            self.suspect, self.frozen, began = "a", frozen, self.clock.now
+            self.suspect = "a"
+            self.frozen = frozen
+            began = self.clock.now
             self.assertEqual(set(await self.spread()), set(want))
             self.assertLess(self.clock.now - began, 0.1, "a request has waited for the suspect")
 
     async def test_engine_that_tokenizes_slowly_keeps_its_conversations(self) -> None:
-        self.slow, self.found = "a", {"a": hit(4096)}
+        self.slow = "a"
+        self.found = {"a": hit(4096)}
         self.assertEqual(await self.spread(3), {"a": 3})
 
     async def test_check_that_all_engines_fail_is_ignored(self) -> None:
@@ -234,18 +265,26 @@ class FailureTest(RouterTest):
         backlog.cancel()
 
     async def test_engines_that_work_through_a_burst_are_waited_for(self) -> None:
-        self.found, self.seconds_per_call = {"c": hit(4096)}, 0.3
-        await asyncio.gather(*(self.route() for _ in range(30)))
-        self.assertEqual((len(self.tokenized), self.router.counts.lookups["ok"]), (30, 30))
+        self.found = {"c": hit(4096)}
+        self.seconds_per_call = 0.3
+        await self.burst(30)
+        self.assertEqual(len(self.tokenized), 30)
+        self.assertEqual(self.router.counts.lookups["ok"], 30)
 
     async def test_requests_do_not_wait_for_kvctrl_during_an_outage(self) -> None:
-        self.status, self.found = 0, {"c": hit(4096)}
+        # kvctrl hangs, and the router declares an outage after three failed lookups.
+        self.status = 0
+        self.found = {"c": hit(4096)}
         await self.spread(3)
-        began, self.tokenized = self.clock.now, []
-        await self.spread()
+
+        began = self.clock.now
+        self.tokenized.clear()
+        await self.spread(9)
         self.assertEqual(self.clock.now - began, 0)
         self.assertEqual(self.tokenized, [])
-        self.assertEqual(self.router.counts.lookups["failed"], 3 + 9)  # the requests of both calls to spread
+        self.assertEqual(self.router.counts.lookups["failed"], 3 + 9)
+
+        # Lookups resume when kvctrl has recovered.
         self.status = 200
         await asyncio.sleep(1)
         self.found = {"c:8000": hit(4096)}
@@ -253,7 +292,10 @@ class FailureTest(RouterTest):
 
     async def test_failures_fall_back_to_load_and_sessions_with_one_warning(self) -> None:
         for setting, value, warning in (
-            ("status", 401, "401"), ("status", 404, "404"), ("prompt_tokens", 0, "cannot tokenize"), ("render_status", 403, "--enable-scale-out"),
+            ("status", 401, "401"),
+            ("status", 404, "404"),
+            ("prompt_tokens", 0, "cannot tokenize"),
+            ("render_status", 403, "--enable-scale-out"),
             ("found", {"z": hit(256)}, "second network card"),
         ):
             with self.subTest(warning):
@@ -275,11 +317,18 @@ class FailureTest(RouterTest):
         ):
             with self.subTest(name):
                 self.reset()
-                self.status, self.registered, self.found = status, registered, {holder: hit(256)}
-                with self.assertNoLogs("kvctrl", "WARNING") if want == "ok" else self.assertLogs("kvctrl", "WARNING"):
-                    await self.spread(4)
+                self.status = status
+                self.registered = registered
+                self.found = {holder: hit(256)}
+                if want == "ok":
+                    with self.assertNoLogs("kvctrl", "WARNING"):
+                        await self.spread(4)
+                else:
+                    with self.assertLogs("kvctrl", "WARNING"):
+                        await self.spread(4)
                 self.assertEqual(nonzero(self.router.counts.lookups), {want: 4})
-                self.assertEqual(nonzero(self.router.counts.requests), {"index" if want == "ok" else "none": 4})
+                want_source = "index" if want == "ok" else "none"
+                self.assertEqual(nonzero(self.router.counts.requests), {want_source: 4})
 
     async def test_empty_index_does_not_hide_a_later_outage(self) -> None:
         with self.assertLogs("kvctrl", "WARNING") as logs:
@@ -289,24 +338,29 @@ class FailureTest(RouterTest):
         self.assertEqual(len(logs.output), 2, logs.output)
 
     async def test_forms_are_spread_over_the_engines_that_are_alive(self) -> None:
-        async def route_form() -> str:
-            request = SimpleNamespace(headers={}, scope={"path": "/v1/audio/transcriptions"})
-            return await asyncio.create_task(self.router.route_request(self.endpoints, {}, self.stats, request, {}))
-
+        """The router passes an empty body for a request that is a multipart form."""
         self.dead = "a"
-        self.assertEqual(Counter([await route_form() for _ in range(8)]), {url("b"): 4, url("c"): 4})
-        self.assertEqual((self.tokenized, self.queries), ([], []))
+        chosen = [await self.choose({}, path="/v1/audio/transcriptions") for _ in range(8)]
+        self.assertEqual(Counter(chosen), {url("b"): 4, url("c"): 4})
+        self.assertEqual(self.tokenized, [])
+        self.assertEqual(self.queries, [])
 
     async def test_malformed_requests_are_left_to_the_engine(self) -> None:
         nested: list[Any] = []
         for _ in range(2000):
             nested = [nested]
-        values: list[Any] = [None, 7, "x", "\ud800" * 2000, [], [[]], [None], [-1], [2**70], {"x": 1}, [{"type": [], "url": {}}], nested]
-        names = "prompt", "messages", "input", "system", "tools", "kv_transfer_params", "cache_salt", "truncate_prompt_tokens", "store"
-        for name in names:
+        values: list[Any] = [
+            None, 7, "x", "\ud800" * 2000, [], [[]], [None], [-1], [2**70], {"x": 1}, [{"type": [], "url": {}}], nested,
+        ]
+        fields = [
+            "prompt", "messages", "input", "system", "tools",
+            "kv_transfer_params", "cache_salt", "truncate_prompt_tokens", "store",
+        ]
+        for field in fields:
+            base = {} if field in ("prompt", "input") else CHAT  # These two fields replace a chat's messages.
             for number, value in enumerate(values):
-                with self.subTest(name, number=number):
-                    self.assertIn(await self.route(({} if name in ("prompt", "input") else CHAT) | {name: value}), "abc")
+                with self.subTest(field, number=number):
+                    self.assertIn(await self.route(base | {field: value}), "abc")
 
 
 def new_monitor() -> AbortAwareMonitor:
@@ -318,17 +372,28 @@ def new_monitor() -> AbortAwareMonitor:
 class MonitorTest(IsolatedAsyncioTestCase):
     async def test_request_is_counted_until_it_ends_in_any_way(self) -> None:
         monitor = new_monitor()
-        new, respond, complete = monitor.on_new_request, monitor.on_request_response, monitor.on_request_complete
+        new = monitor.on_new_request
+        respond = monitor.on_request_response
+        complete = monitor.on_request_complete
 
         async def handle(*steps: Any) -> None:
             for step in steps:
                 step("a", "the same ID", 1)
 
-        await handle(new, respond, new)  # These two requests stay open: one is decoding, and the other is in prefill.
-        for name, steps in {"failed": [new], "canceled": [new, respond], "empty": [new, complete], "complete": [new, respond, complete]}.items():
+        # These two requests stay open: one is decoding, and the other is in prefill.
+        await handle(new, respond, new)
+
+        # Each further request runs in a task of its own, and must not be counted once that task has ended.
+        for name, steps in {
+            "failed": [new],
+            "canceled": [new, respond],
+            "empty": [new, complete],
+            "complete": [new, respond, complete],
+        }.items():
             with self.subTest(name):
                 await asyncio.wait([asyncio.create_task(handle(*steps))])
-                self.assertEqual((monitor.in_prefill_requests, monitor.in_decoding_requests), ({"a": 1}, {"a": 1}))
+                self.assertEqual(monitor.in_prefill_requests, {"a": 1})
+                self.assertEqual(monitor.in_decoding_requests, {"a": 1})
 
     async def test_ended_requests_take_no_memory(self) -> None:
         monitor = new_monitor()

@@ -1,11 +1,13 @@
-"""Tests the rules of _routing/DESIGN.md with seeded traffic. MediaTest in test_routing_prompts.py tests the last rule.
+"""Tests the rules of _routing/DESIGN.md with seeded traffic. test_routing_prompts.py tests the rule about media.
 
-Lists such as [200, 0.5, TOKEN] are response scripts: a status, followed by chunks, pauses in seconds and faults. See router_rig.
+Lists such as [200, 0.5, TOKEN] are response scripts: a status, followed by chunks, pauses in seconds and faults.
+router_rig explains them, and the attributes that the tests set. A new router chooses engine a if all cost the same.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import random
 from collections import Counter
@@ -21,7 +23,7 @@ from kvctrl._routing.engine import Engine
 from kvctrl._routing.health import MAX_DRAIN_GAP, MAX_REFUSALS, MAX_STRIKES, PAUSE, Record
 from kvctrl._routing.index import Indexed
 from kvctrl._routing.load import Hit
-from kvctrl._routing.prompt import BLOCK_BYTES, Prompt
+from kvctrl._routing.prompt import BLOCK_BYTES, BYTES_PER_TOKEN, Prompt
 from kvctrl._routing.sharing import Shared
 from router_rig import CRASH, TOKEN, RouterTest, chat, hit, url
 
@@ -31,11 +33,16 @@ CLIENT_CLOSED = 499  # the status of a request whose client has disconnected
 
 
 def event(**fields: Any) -> bytes:
+    """Returns a server-sent event with these fields."""
     return b"event: x\r\ndata: %s\r\n\r\n" % json.dumps(fields).encode()
 
 
 # What the Responses API streams before its first output. The instructions only look like an error event.
-CREATED = event(type="response.created", instructions='data: {"error": 1}\n') + b": keep-alive\n\n" + event(type="response.in_progress")
+CREATED = (
+    event(type="response.created", instructions='data: {"error": 1}\n')
+    + b": keep-alive\n\n"
+    + event(type="response.in_progress")
+)
 SERVER_ERRORS: dict[str, list[Any]] = {
     "draining": [500, b"{}"],
     "refusing": [503, b"{}"],
@@ -48,7 +55,10 @@ CRASHES: dict[str, tuple[list[Any], int]] = {  # with the status that the client
     "a broken connection": ([200, 0.5, CRASH, ConnectionResetError()], 502),
 }
 CLIENT_ERRORS: list[list[Any]] = [
-    *([status, b"{}"] for status in (400, 401, 404, 501)),
+    [400, b"{}"],
+    [401, b"{}"],
+    [404, b"{}"],
+    [501, b"{}"],
     [200, event(error={"code": 400})],
     [200, event(type="error", error={"type": "invalid_request_error"})],
 ]
@@ -56,13 +66,14 @@ CLIENT_ERRORS: list[list[Any]] = [
 
 def turns(*texts: str) -> dict[str, Any]:
     """Returns a chat whose messages alternate between the user and the assistant."""
-    return {"messages": [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(texts)]}
+    roles = itertools.cycle(["user", "assistant"])
+    return {"messages": [{"role": role, "content": text} for role, text in zip(roles, texts)]}
 
 
 class RuleTest(RouterTest):
     def reset(self) -> None:
         super().reset()
-        self.prompt_tokens = 0  # Without a lookup, a request is cheap.
+        self.prompt_tokens = 0  # This disables lookups, which makes the tests faster.
 
     def engine_at(self, name: str) -> Engine:
         return self.router._fleet[url(name)]
@@ -78,7 +89,9 @@ class FailoverTest(RuleTest):
                 self.reset()
                 self.allow_reroutes(1)
                 rng = random.Random(seed)
-                self.prompt_tokens, self.found, self.responses["a"] = 512, {"a": hit(512)}, response
+                self.prompt_tokens = 512
+                self.found = {"a": hit(512)}
+                self.responses["a"] = response
 
                 async def client(delay: float, conversation: int) -> int:
                     await asyncio.sleep(delay)
@@ -96,19 +109,25 @@ class FailoverTest(RuleTest):
             with self.subTest(crash):
                 self.reset()
                 self.allow_reroutes(2)
-                self.responses = dict.fromkeys("abc", [500, b"{}"])
-                for _ in range(MAX_REFUSALS):  # These errors are forgotten once the engines have served other requests.
+
+                # All engines fail for a while and then recover, so the router must not take them to be draining.
+                self.respond_with([500, b"{}"])
+                for _ in range(MAX_REFUSALS):
                     await self.send()
                 await asyncio.sleep(1)
-                self.responses = dict.fromkeys("abc", [200, TOKEN])
+                self.respond_with([200, TOKEN])
                 await self.spread()
-                self.responses = dict.fromkeys("abc", response)
+
+                # The next request would crash any engine that receives it.
+                self.respond_with(response)
                 self.assertEqual((await self.send()).status, want_status)
                 self.assertEqual(len(self.crashed), 1)
-                self.responses = dict.fromkeys("abc", [200, TOKEN])
+                self.respond_with([200, TOKEN])
                 self.assertNotIn(self.crashed, await self.spread())
 
     async def test_check_from_before_a_crash_does_not_count(self) -> None:
+        """A health check begins at 1.9 s, the engine crashes at 2 s, and the check reports success at 2.1 s."""
+
         async def respond_late(_: str) -> httpx.Response:
             status = 503 if self.crashed else 200
             await asyncio.sleep(0.2)
@@ -129,18 +148,28 @@ class FailoverTest(RuleTest):
 
         self.allow_reroutes(1)
         self.responses["a"] = [200, CRASH, CannotConnect()]
-        self.assertEqual(((await self.send()).status, self.attempts), (200, ["a", "b"]))
+        reply = await self.send()
+        self.assertEqual(reply.status, 200)
+        self.assertEqual(self.attempts, ["a", "b"])
 
     async def test_drain_fails_no_request_even_as_the_engine_exits(self) -> None:
         self.allow_reroutes(1)
         self.responses["a"] = [200, 5, TOKEN]
-        self.prompt_tokens, self.found = 2048, {"a": hit(2048)}
-        last = asyncio.create_task(self.send())
+        self.prompt_tokens = 2048
+        self.found = {"a": hit(2048)}
+
+        # Engine a begins to drain while it serves a request. It finishes that one, and refuses new ones.
+        in_flight = asyncio.create_task(self.send())
         await asyncio.sleep(1)
         self.draining = "a"
-        replies = [await self.send() for _ in range(MAX_REFUSALS)] + [await last]
+        replies = [await self.send() for _ in range(MAX_REFUSALS)]
+        replies.append(await in_flight)
+
+        # It then exits during a request, in either of two ways. After a drain, that is not the request's fault.
         for response in [500, CRASH, b"{}"], [200, CRASH, ConnectionResetError()]:
-            self.draining, self.crashed, self.responses["a"] = "", "", response
+            self.draining = ""
+            self.crashed = ""
+            self.responses["a"] = response
             await asyncio.sleep(2)
             replies.append(await self.send())
             self.assertEqual(self.crashed, "a")
@@ -154,17 +183,18 @@ class FailoverTest(RuleTest):
         self.assertIn("failover is off", logs.output[0])
 
     async def test_last_engines_error_reaches_the_client(self) -> None:
-        for reroutes, dead, want_attempts in (0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1):
+        for reroutes, dead, want_attempts in [(0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1)]:
             self.reset()
             self.allow_reroutes(reroutes)
             self.dead = dead
-            self.responses = dict.fromkeys("abc", [503, b"busy"])
+            self.respond_with([503, b"busy"])
             reply = await self.send()
-            self.assertEqual((reply.status, reply.body, len(self.attempts)), (503, b"busy", want_attempts))
+            self.assertEqual((reply.status, reply.body), (503, b"busy"))
+            self.assertEqual(len(self.attempts), want_attempts)
 
     async def test_stored_conversation_does_not_fail_over(self) -> None:
         self.allow_reroutes(1)
-        self.responses = dict.fromkeys("abc", [503, b"{}"])
+        self.respond_with([503, b"{}"])
         for _ in range(2):
             await self.send({"input": "x", "previous_response_id": "1"}, user="ann", path="/v1/responses")
         self.assertEqual(self.attempts, [self.attempts[0]] * 2)
@@ -179,8 +209,11 @@ class FailoverTest(RuleTest):
         self.assertFalse(record.is_draining(MAX_DRAIN_GAP + 1))
 
     async def test_draining_engine_costs_no_lookup(self) -> None:
-        self.prompt_tokens, self.draining, self.found = 512, "a", {"c": hit(512)}
-        self.assertEqual((await self.spread(3), self.router.counts.lookups["ok"]), ({"c": 3}, 3))
+        self.prompt_tokens = 512
+        self.draining = "a"
+        self.found = {"c": hit(512)}
+        self.assertEqual(await self.spread(3), {"c": 3})
+        self.assertEqual(self.router.counts.lookups["ok"], 3)
 
 
 class PauseTest(RuleTest):
@@ -188,14 +221,20 @@ class PauseTest(RuleTest):
         return [name for name in "abc" if self.clock.now < self.engine_at(name).record.paused_until]
 
     async def test_retries_leave_a_hung_engine_until_it_has_recovered(self) -> None:
-        self.prompt_tokens, self.found, self.responses["a"] = 2048, {"a": hit(2048)}, [200, FOREVER]
+        self.prompt_tokens = 2048
+        self.found = {"a": hit(2048)}
+        self.responses["a"] = [200, FOREVER]
 
-        async def client(number: int) -> list[str]:
+        async def give_up_and_retry(number: int) -> str:
+            """Returns the engine that the first try went to."""
             first = await self.send(turns(str(number)), patience=8)
             await asyncio.sleep(1)
-            return [first.engine, await self.route(turns(str(number)))]
+            await self.send(turns(str(number)))
+            return first.engine
 
-        self.assertEqual(await asyncio.gather(*map(client, range(MAX_STRIKES))), [["a", mock.ANY]] * MAX_STRIKES)
+        # Every first try goes to a, and none of the retries does.
+        first_tries = await asyncio.gather(*(give_up_and_retry(number) for number in range(MAX_STRIKES)))
+        self.assertEqual(first_tries, ["a"] * MAX_STRIKES)
         self.assertEqual(self.attempts.count("a"), MAX_STRIKES)
         await asyncio.sleep(PAUSE)
         # After the pause, the engine gets one more request. It still hangs, and is paused again at once.
@@ -217,18 +256,19 @@ class PauseTest(RuleTest):
         for patience in 0.2, 2, 2, 30, 30:
             reply = await self.send(chat(1, turn=1), patience=patience)
             self.assertEqual((reply.engine, reply.status), (home, CLIENT_CLOSED))
-        self.assertEqual(await self.route(chat(1, 1)), home)
+        self.assertEqual(await self.route(chat(1, turn=1)), home)
 
     async def test_interrupted_job_is_spread_whenever_it_restarts(self) -> None:
         async def run_job() -> Counter[str]:
-            self.responses = dict.fromkeys("abc", [200, 60, TOKEN])
+            self.respond_with([200, 60, TOKEN])
             replies = await asyncio.gather(*(self.send(turns(str(number)), patience=10) for number in range(30)))
             return Counter(reply.engine for reply in replies)
 
         for pause in 0, 1, PAUSE, 20, 0, 100, 1:
-            self.assertLessEqual(max((await run_job()).values()), 12, pause)  # An even spread gives each engine 10.
+            counts = await run_job()
+            self.assertLessEqual(max(counts.values()), 12, pause)  # An even spread gives each engine 10.
             await asyncio.sleep(pause)
-            self.responses = dict.fromkeys("abc", [200, TOKEN])
+            self.respond_with([200, TOKEN])
             await self.send()
 
     async def test_errors_cost_no_conversation_its_engine(self) -> None:
@@ -237,83 +277,125 @@ class PauseTest(RuleTest):
             self.allow_reroutes(1)
             rng = random.Random(seed)
             homes = {conversation: await self.route(chat(conversation)) for conversation in range(3)}
-            changed_mind = [200, 0.5, TOKEN]
+            too_slow = [200, 0.5, TOKEN]  # The client disconnects before the token.
             for number in range(30):
-                self.responses = dict.fromkeys("abc", rng.choice([rng.choice(CLIENT_ERRORS), changed_mind, [500, b"{}"], [503, b"{}"]]))
+                client_error = rng.choice(CLIENT_ERRORS)
+                self.respond_with(rng.choice([client_error, too_slow, [500, b"{}"], [503, b"{}"]]))
                 await self.send(turns(str(number)), patience=0.2)
                 self.assertEqual(self.paused(), [])
-            self.responses = dict.fromkeys("abc", [200, TOKEN])
-            self.assertEqual({conversation: await self.route(chat(conversation, 1)) for conversation in homes}, homes)
+            self.respond_with([200, TOKEN])
+            for conversation, home in homes.items():
+                self.assertEqual(await self.route(chat(conversation, turn=1)), home)
 
     async def test_engine_that_is_only_busy_is_not_paused(self) -> None:
         await self.spread()
-        self.endpoints, self.responses["a"] = self.endpoints[:1], [200, 10, TOKEN]
+        self.endpoints = self.endpoints[:1]
+        self.responses["a"] = [200, 10, TOKEN]
+        # Five clients give up on the engine, but it serves another one while they wait.
         patient = asyncio.create_task(self.send())
         await asyncio.sleep(4)
-        replies = await asyncio.gather(*(self.send(turns(str(number)), patience=8) for number in range(5)), patient)
+        impatient = [self.send(turns(str(number)), patience=8) for number in range(5)]
+        replies = await asyncio.gather(*impatient, patient)
         self.assertEqual([reply.status for reply in replies], [CLIENT_CLOSED] * 5 + [200])
         self.assertEqual(self.paused(), [])
 
 
 class KnowledgeTest(RuleTest):
     async def test_longer_match_never_scores_less(self) -> None:
-        rng, blocks, tokens = random.Random(1), list(range(40)), 40 * 256
+        """The expected work never rises as history or the index learns more about an engine's cache."""
+        rng = random.Random(1)
+        blocks = list(range(40))
+        tokens = len(blocks) * 256
+        end_time = 5000
+        base_facts = Facts(
+            prompt=Prompt(blocks, size=len(blocks) * BLOCK_BYTES, key=-1),
+            prompt_tokens=tokens,
+            indexed=Indexed("ok"),
+            shared=Shared(),
+            untracked={},
+            session=None,
+            threshold=0,
+        )
         for _ in range(200):
             engine = Engine(url("a"), self.router.engines)
-            facts = Facts(Prompt(blocks, 40 * BLOCK_BYTES, -1), tokens, Indexed("ok"), Shared(), {}, None, 0)
-            indexed, works = 0, []
-            times = sorted(rng.uniform(0, 5000) for _ in range(6))
-            for now in times:  # Each step adds knowledge, and all are judged at the same time.
+            indexed_tokens = 0
+            work_after_step = []
+            times = sorted(rng.uniform(0, end_time) for _ in range(6))
+            for now in times:
                 if rng.random() < 0.7:
-                    engine.history.add(blocks[:rng.randrange(41)], now)
+                    accepted_blocks = rng.randrange(len(blocks) + 1)
+                    engine.history.add(blocks[:accepted_blocks], now)
                 else:
-                    indexed = rng.randint(indexed, tokens)
-                found = replace(facts, indexed=Indexed("ok", {engine: Hit(indexed, indexed)}))
-                works.append(expected_hits(found, [engine], None, 5000)[engine].work(tokens))
-            self.assertEqual(works, sorted(works, reverse=True))
+                    indexed_tokens = rng.randint(indexed_tokens, tokens)
+                indexed_hit = Hit(tokens=indexed_tokens, in_memory=indexed_tokens)
+                facts = replace(base_facts, indexed=Indexed("ok", {engine: indexed_hit}))
+                # Every step is judged at end_time, so that aging does not affect the comparison.
+                hits = expected_hits(facts, [engine], home=None, now=end_time)
+                work_after_step.append(hits[engine].work(tokens))
+            self.assertEqual(work_after_step, sorted(work_after_step, reverse=True))
 
     async def test_history_has_only_what_an_engine_has_accepted(self) -> None:
-        self.endpoints, rng = self.endpoints[:1], random.Random(1)
+        self.endpoints = self.endpoints[:1]
+        rng = random.Random(1)
         for conversation in range(30):
-            self.responses["a"] = rng.choice([[200, TOKEN], [200, TOKEN], [200, FOREVER], [503, b"{}"], *CLIENT_ERRORS])
-            was_accepted = (await self.send(chat(conversation), patience=5)).body == TOKEN
-            self.responses["a"], before = [200, TOKEN], self.router.counts.requests["history"]
-            await self.send(chat(conversation, 1))
-            self.assertEqual(self.router.counts.requests["history"] - before, was_accepted)
+            script: list[Any] = rng.choice([[200, TOKEN], [200, TOKEN], [200, FOREVER], [503, b"{}"], *CLIENT_ERRORS])
+            self.responses["a"] = script
+            first_turn = await self.send(chat(conversation), patience=5)
+            was_accepted = first_turn.body == TOKEN
+
+            self.responses["a"] = [200, TOKEN]
+            before = self.router.counts.requests["history"]
+            await self.send(chat(conversation, turn=1))
+            routed_by_history = self.router.counts.requests["history"] - before
+            self.assertEqual(routed_by_history, 1 if was_accepted else 0)
 
     async def test_skipping_a_lookup_never_loses_a_document(self) -> None:
+        """Two prompts share an opening. The second goes to the holder of its document, not to the first's engine."""
         for seed in SEEDS:
             self.reset()
-            rng, self.has_plugin = random.Random(seed), True
+            self.has_plugin = True
+            rng = random.Random(seed)
             for number in range(8):
-                example = f"{number} " + "example " * rng.randrange(10, 3000)
+                opening = f"{number} " + "example " * rng.randrange(10, 3000)
                 document = "document " * rng.randrange(1000, 2000)
-                # The example is a prefix of other prompts. As a prompt of its own, it is a greeting, and shorter than the document.
-                is_greeting = len(example) < len(document) and rng.random() < 0.5
-                self.found, self.prompt_tokens = {}, 0
-                first = await self.route(turns(example) if is_greeting else turns(example, "Yes.", "Another document."))
-                holder, self.prompt_tokens = rng.choice([name for name in "abc" if name != first]), len(example + document) // 4
+
+                # The first prompt either has another document, or is only the opening, like a short greeting.
+                is_greeting = len(opening) < len(document) and rng.random() < 0.5
+                first_prompt = turns(opening) if is_greeting else turns(opening, "Yes.", "Another document.")
+                self.found = {}
+                self.prompt_tokens = 0
+                first_engine = await self.route(first_prompt)
+
+                # Another engine holds all of the second prompt, which only a lookup can reveal.
+                holder = rng.choice([name for name in "abc" if name != first_engine])
+                self.prompt_tokens = len(opening + document) // BYTES_PER_TOKEN
                 self.found = {holder: hit(self.prompt_tokens)}
-                self.assertEqual(await self.route(turns(example, "Yes.", document), user=rng.choice(["", "ann"])), holder, (seed, number))
+                chosen = await self.route(turns(opening, "Yes.", document), user=rng.choice(["", "ann"]))
+                self.assertEqual(chosen, holder, (seed, number))
 
     async def test_conversation_that_must_leave_its_engine_is_looked_up(self) -> None:
-        self.has_plugin, self.prompt_tokens = True, 5000
+        self.has_plugin = True
+        self.prompt_tokens = 5000
         self.assertEqual(await self.route(chat(1)), "a")
-        self.stats[url("a")].in_prefill_requests, self.found = 20, {"c": hit(4096)}
-        self.assertEqual(await self.route(chat(1, 1)), "c")
+        self.stats[url("a")].in_prefill_requests = 20
+        self.found = {"c": hit(4096)}
+        self.assertEqual(await self.route(chat(1, turn=1)), "c")
 
 
 class LoadTest(RuleTest):
     async def test_request_waits_until_its_first_output_and_runs_until_it_ends(self) -> None:
-        self.endpoints, rng = self.endpoints[:1], random.Random(1)
+        self.endpoints = self.endpoints[:1]
+        rng = random.Random(1)
         for _ in range(40):
-            preamble, cut = rng.choice([b"", CREATED]), rng.randrange(len(CREATED))
+            # The engine may send a preamble, in up to two chunks. Its output follows at 10 s, and its ending at 20 s.
+            preamble = rng.choice([b"", CREATED])
+            cut = rng.randrange(len(CREATED))
             output = rng.choice([TOKEN, event(type="message_start"), event(type="response.output_item.added")])
             ending: list[Any] = rng.choice([[], [ConnectionResetError()], [FOREVER]])
             split_preamble = [chunk for chunk in (preamble[:cut], preamble[cut:]) if chunk]
             self.responses["a"] = [200, *split_preamble, 10, output, 10, *ending]
             request = asyncio.create_task(self.send())
-            phases = []  # the waiting and running requests before the output, after it, and after the last pause
+            phases = []  # the numbers of waiting and running requests at 5 s, 15 s and 25 s
             for pause in 5, 10, 10:
                 await asyncio.sleep(pause)
                 load = self.engine_at("a").load
@@ -330,16 +412,20 @@ class LoadTest(RuleTest):
         for seed in SEEDS:
             self.reset()
             rng = random.Random(seed)
-            system, per_second = "system " * rng.choice([1000, 10_000]), rng.choice([1, 5])
-            self.responses = dict.fromkeys("abcd", [200, 0.1, TOKEN, 5])
+            system = "system " * rng.choice([1000, 10_000])
+            per_second = rng.choice([1, 5])
+            self.respond_with([200, 0.1, TOKEN, 5])
             requests = []
             for number in range(140):
                 if number == 100:
                     self.endpoints = [*self.endpoints, SimpleNamespace(url=url("d"))]
-                requests.append(asyncio.create_task(self.route(turns(f"{system}{number}" + "?" * 2000))))
+                body = turns(f"{system}{number}" + "?" * 2000)
+                requests.append(asyncio.create_task(self.route(body)))
                 await asyncio.sleep(rng.expovariate(per_second))
             fair_share = 40 / 4  # The last 40 requests have four engines.
-            self.assertGreaterEqual((await asyncio.gather(*requests)).count("d"), fair_share / 2, seed)
+            chosen = await asyncio.gather(*requests)
+            self.assertGreaterEqual(chosen.count("d"), fair_share / 2, seed)
 
     async def test_conversations_own_prefix_is_not_worth_computing_twice(self) -> None:
-        self.assertEqual(len({await self.route(chat(1, turn)) for turn in range(60)}), 1)
+        engines = {await self.route(chat(1, turn)) for turn in range(60)}
+        self.assertEqual(len(engines), 1)

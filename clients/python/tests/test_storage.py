@@ -10,7 +10,13 @@ from kvctrl import Finding, NoAnswer, StorageProblem
 
 COUNTS = {"deleted_keys": 0, "deleted_bytes": 0, "left_keys": 0, "released_pins": 0}
 PENDING = {"purge_id": "a/b", "status": "pending", "obstacles": [], "warnings": [], **COUNTS}
-DOWN = {"reason": "replica_unreachable", "subject": "n2", "keys": 0, "detail": "replica n2 has not confirmed", "advice": "start it"}
+DOWN = {
+    "reason": "replica_unreachable",
+    "subject": "n2",
+    "keys": 0,
+    "detail": "replica n2 has not confirmed",
+    "advice": "start it",
+}
 
 
 def replies(*bodies: Any) -> Fleet:
@@ -19,7 +25,9 @@ def replies(*bodies: Any) -> Fleet:
 
     async def answer(request: httpx.Request) -> httpx.Response:
         body = remaining.pop(0)
-        return httpx.Response(200, json=body) if body else httpx.Response(503, json={"detail": "no leader", "code": "no_leader"})
+        if body is None:
+            return httpx.Response(503, json={"detail": "no leader", "code": "no_leader"})
+        return httpx.Response(200, json=body)
 
     return Fleet(a=answer)
 
@@ -27,21 +35,33 @@ def replies(*bodies: Any) -> Fleet:
 @patch("kvctrl._storage.POLL_INTERVAL", 0)
 class PurgeTest(unittest.IsolatedAsyncioTestCase):
     async def test_waits_through_a_leader_change(self) -> None:
-        disk = {"instance_id": "mp-1", "storage": "mp-1/fs", "method": "scan", "location": "/l2", "store_id": "net:1", "time_us": 7}
+        disk = {
+            "instance_id": "mp-1",
+            "storage": "mp-1/fs",
+            "method": "scan",
+            "location": "/l2",
+            "store_id": "net:1",
+            "time_us": 7,
+        }
         result = {"status": "completed", "deleted_keys": 8, "verified": True, "scope": "s", "inspected": [disk]}
         fleet = replies(PENDING, None, PENDING, PENDING | result)
         async with fleet.client() as client:
             purged = (await client.purge(cache_salt="")).raise_for_status()
         self.assertEqual((purged.status, purged.deleted_keys, purged.verified), ("completed", 8, True))
-        self.assertEqual((purged.scope, [vars(i) for i in purged.inspected]), ("s", [disk]))
+        self.assertEqual(purged.scope, "s")
+        self.assertEqual([vars(inspection) for inspection in purged.inspected], [disk])
         request = json.loads(fleet.asked[0].content)
-        self.assertEqual((request.pop("event_id")[:5], request), ("Purge", {"cache_salt": "", "force": False}))
+        event_id = request.pop("event_id")
+        self.assertRegex(event_id, "^Purge")
+        self.assertEqual(request, {"cache_salt": "", "force": False})
         self.assertEqual(fleet.asked[-1].url.raw_path, b"/cache/purges/a%2Fb?consistency=linearizable")
 
     async def test_failure_names_the_replica(self) -> None:
-        async with replies(PENDING, PENDING | {"status": "failed", "error": DOWN["detail"], "obstacles": [DOWN]}).client() as client:
+        failed = PENDING | {"status": "failed", "error": DOWN["detail"], "obstacles": [DOWN]}
+        async with replies(PENDING, failed).client() as client:
             purged = await client.purge(model_name="m", force=True)
-        self.assertEqual(purged.obstacles, (Finding("replica_unreachable", "n2", "replica n2 has not confirmed", "start it"),))
+        want = Finding("replica_unreachable", "n2", "replica n2 has not confirmed", "start it")
+        self.assertEqual(purged.obstacles, (want,))
         with self.assertRaisesRegex(NoAnswer, "n2"):
             purged.raise_for_status()
 
@@ -52,7 +72,15 @@ class PurgeTest(unittest.IsolatedAsyncioTestCase):
 
 class StorageTest(unittest.IsolatedAsyncioTestCase):
     async def test_unknown_values_stay_none(self) -> None:
-        shared = {"name": "shared/s3", "instance_id": None, "backend": "s3", "used_bytes": 5, "keys": 1, "limit_bytes": None, "evicted": None}
+        shared = {
+            "name": "shared/s3",
+            "instance_id": None,
+            "backend": "s3",
+            "used_bytes": 5,
+            "keys": 1,
+            "limit_bytes": None,
+            "evicted": None,
+        }
         disk = shared | {
             "name": "mp-1/fs",
             "limit_bytes": 4,
