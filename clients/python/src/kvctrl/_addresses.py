@@ -34,7 +34,9 @@ class Addresses:
         """Returns the ID of the instance at an address. It waits only for the first list, and at most until deadline
         seconds after that fetch began."""
         instance = self._at(address)
-        return self._at(address) if await self._refresh(REFRESH if instance else REFRESH_UNKNOWN, deadline) else instance
+        max_age = REFRESH if instance else REFRESH_UNKNOWN
+        has_waited = await self._refresh(max_age, deadline)
+        return self._at(address) if has_waited else instance
 
     async def have_plugin(self, deadline: float) -> bool:
         """Reports whether every in-process engine runs the engine plugin."""
@@ -68,7 +70,10 @@ class Addresses:
         try:
             rows = (await self._fetch())["instances"]
             self._known = by_address(rows)
-            self.suspects = {row["instance_id"] for row in rows for worker in row.get("workers", ()) if worker.get("liveness") == "suspect"}
+            self.suspects = set()
+            for row in rows:
+                if any(worker.get("liveness") == "suspect" for worker in row.get("workers", ())):
+                    self.suspects.add(row["instance_id"])
             self._have_plugin = all(worker.get("plugin") for row in rows for worker in row.get("workers", ()))
             self._are_servers = any("http_port" in row for row in rows)
         except Exception as e:  # The old list stays in use.
@@ -93,4 +98,5 @@ def by_address(rows: Iterable[Any]) -> dict[str, str]:
                 everybody[address].add(row["instance_id"])
                 if place.get("liveness") != "suspect":
                     alive[address].add(row["instance_id"])
-    return {address: ids.pop() for address, ids in (everybody | alive).items() if len(ids) == 1}
+    candidates = everybody | alive  # Where an address has live instances, they replace the others.
+    return {address: ids.pop() for address, ids in candidates.items() if len(ids) == 1}

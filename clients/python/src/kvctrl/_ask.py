@@ -26,10 +26,10 @@ with contextlib.suppress(ImportError):
 FINAL = (400, 404, 409, 413, 422)
 # A replica that has not heard from a leader for this many milliseconds is used only if there is no better one.
 STALE = 10_000
-# A request continues in the background after its deadline, so that the next request finds a slow connection established.
-# MOST_LATE limits the number of such requests. LATE_STEP is the minimum timeout, in seconds, of each of a request's steps:
-# connecting, writing and reading.
-MOST_LATE, LATE_STEP = 64, 1.0
+# A request continues in the background after its deadline, so that the next request can use a connection that was slow
+# to open. This limits the number of such requests.
+MOST_LATE = 64
+LATE_STEP = 1.0  # the minimum timeout, in seconds, of each step of a request: connecting, writing and reading
 CONNECT_TIMEOUT = 5.0  # seconds
 # The response for an unknown route, as opposed to an unknown model or server.
 NO_SUCH_ROUTE = re.compile(r'"detail":\s*"Not Found"')
@@ -71,7 +71,9 @@ def is_answer(response: httpx.Response) -> bool:
 class Asker:
     """Sends requests to a cluster, with hedging and failover among its replicas."""
 
-    def __init__(self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str], grace: float = 0) -> None:
+    def __init__(
+        self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str], grace: float = 0
+    ) -> None:
         """If the event loop is running late, deadlines are extended by up to grace seconds."""
         self._connect = connect
         self._grace = grace
@@ -113,17 +115,20 @@ class Asker:
             while waiting or asked:
                 if waiting:
                     replica = waiting.pop(0)
-                    asked[asyncio.create_task(self._send(replica, method, path, body, deadline, is_final))] = replica
+                    task = asyncio.create_task(self._send(replica, method, path, body, deadline, is_final))
+                    asked[task] = replica
                 done = await limit.wait(asked, hedge_after if waiting else math.inf)
                 for task in done:
-                    replica, outcome = asked.pop(task), task.result()
+                    replica = asked.pop(task)
+                    outcome = task.result()
                     if not isinstance(outcome, Failure):
                         return replica.url, outcome
                     failures.append(outcome)
                 if not done:
                     slow.update(asked.values())
                     if limit.has_passed:
-                        failures += [Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms") for replica in asked.values()]
+                        for replica in asked.values():
+                            failures.append(Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms"))
                         break
             raise AllFailed(failures)
         finally:
@@ -133,20 +138,29 @@ class Asker:
                 self._leave(task)
 
     async def _send(
-        self, replica: Replica, method: str, path: str, body: str | None, deadline: float, is_final: Callable[[httpx.Response], bool]
+        self,
+        replica: Replica,
+        method: str,
+        path: str,
+        body: str | None,
+        deadline: float,
+        is_final: Callable[[httpx.Response], bool],
     ) -> Outcome:
-        began, step = time.monotonic(), max(deadline, self._grace, LATE_STEP)
+        began = time.monotonic()
+        step = max(deadline, self._grace, LATE_STEP)
         timeout = httpx.Timeout(step, connect=min(step, CONNECT_TIMEOUT))
         try:
-            response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=timeout)
+            url = replica.url + path
+            response = await self.http.request(method, url, content=body, headers=self._headers, timeout=timeout)
         except Exception as e:  # httpx raises many types, and none of them may fail a user's request
             replica.failed()
             return Failure.from_error(replica.url, e)
         if not is_final(response):
             replica.failed()
             return Failure(f"{replica.url}: {reason(response)}", response)
+        # The header has no number if the replica has never heard from a leader.
         staleness = response.headers.get("x-kvctrl-staleness-ms", "0")
-        if not staleness.isdigit() or int(staleness) > STALE:  # The header has no number if the replica has never heard from a leader.
+        if not staleness.isdigit() or int(staleness) > STALE:
             replica.failed()
         elif time.monotonic() - began <= deadline:
             replica.succeeded()
@@ -156,7 +170,8 @@ class Asker:
         """Creates a new HTTP client if the event loop has changed, as with each asyncio.run. Connections cannot move between loops."""
         loop = asyncio.get_running_loop()
         if self._loop not in (None, loop):
-            self.http, self._late = self._connect(), set()
+            self.http = self._connect()
+            self._late = set()
         self._loop = loop
 
     def _leave(self, task: asyncio.Task[Outcome]) -> None:

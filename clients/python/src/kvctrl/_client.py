@@ -1,4 +1,4 @@
-"""The client."""
+"""AsyncClient, which has a method for each of kvctrl's operations."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ HOUR = 3600.0
 
 
 class AsyncClient:
-    """Asks the replicas of one kvctrl cluster, on port 9000 or 9300.
+    """A client for the replicas of one kvctrl cluster, on port 9000 or 9300.
 
-    A question takes no longer than its deadline and raises nothing. Without an answer, the
-    result is empty and its error says why; raise_for_status() raises it. The deadline of a
-    lookup does not count the time in which your own event loop is late, up to five seconds.
+    A request that fails or misses its deadline raises no exception. Its result is empty, and has an error field that
+    says why. raise_for_status() raises that error. If your own event loop runs late, a lookup's deadline is extended
+    by up to five seconds.
 
-    urls: of the replicas, those to prefer first; several in one string have commas between them
+    urls: the replicas' URLs in order of preference, as an iterable or as one comma-separated string
     api_key: sent as Authorization: Bearer
-    deadline: seconds for a question
-    hedge_after: seconds after which the next replica is asked, too
-    http: the client to send with, if it needs settings such as certificates. It stays open
+    deadline: the default deadline of a lookup, in seconds
+    hedge_after: the seconds after which a lookup is also sent to the next replica
+    http: your own HTTP client, for settings such as certificates. aclose() leaves it open
     """
 
     def __init__(
@@ -54,24 +54,29 @@ class AsyncClient:
         self.deadline = deadline
         self.hedge_after = hedge_after
         replicas = bases(urls)
-        # Reading the system's certificates takes long, and only https needs them.
+        # Loading the system's certificates is slow, and only HTTPS needs them.
         verify = trusted() if any(url.startswith("https:") for url in replicas) else False
         self._lent = http is not None
         headers = {"Content-Type": "application/json"}
-        if key := (api_key or "").strip():  # files with a key end with a line break
+        key = (api_key or "").strip()  # A key from a file usually ends with a newline.
+        if key:
             if not (key.isascii() and key.isprintable()):  # httpx's own error would show the key
                 raise ValueError("api_key has characters that a header cannot have")
             headers["Authorization"] = f"Bearer {key}"
 
         def asker(limits: httpx.Limits, grace: float = 0) -> Asker:
-            # trust_env=False ignores HTTP_PROXY.
-            return Asker(lambda: http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False), replicas, headers, grace)
+            def connect() -> httpx.AsyncClient:
+                # trust_env=False ignores HTTP_PROXY.
+                return http or httpx.AsyncClient(limits=limits, verify=verify, trust_env=False)
+
+            return Asker(connect, replicas, headers, grace)
 
         # Other requests can wait for an engine or a leader, so lookups have their own connections and their own record
         # of slow replicas. Commands are limited per target, because a few hung engines could use up a common limit.
         self._lookups = asker(httpx.Limits(max_connections=100, keepalive_expiry=60), GRACE)
         self._asker = asker(httpx.Limits(max_connections=100, keepalive_expiry=60))
-        self._command_asker = asker(httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=60))
+        command_limits = httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=60)
+        self._command_asker = asker(command_limits)
         self._commands = Commands(self._command_asker)
         self._addresses = Addresses(self._instances)
 
@@ -84,9 +89,9 @@ class AsyncClient:
         adapter: Adapter | None = None,
         deadline: float | None = None,
     ) -> Lookup:
-        """Which engines have the beginning of a prompt (port 9000).
+        """Returns the engines that hold a prefix of the prompt (port 9000).
 
-        Engines with the plugin keep tenants, tags and adapters apart, so pass those of the request, here and in commands.
+        Engines with the plugin keep tenants, tags and adapters apart, so pass the request's scope here and to commands.
 
         cache_salt: the tenant
         tags: the request's lmcache.tag.NAME parameters, without that prefix
@@ -122,7 +127,9 @@ class AsyncClient:
         Like the other commands, it is retried until the deadline, and runs at most once for an event_id. A busy cluster
         may forget that ID after 150 seconds."""
         fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
-        return await self._commands.run("/move", f"{source} and {destination}", fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
+        scope = Scope(cache_salt, tags, adapter)
+        target = f"{source} and {destination}"
+        return await self._commands.run("/move", target, fields, tokens, event_id, deadline, scope)
 
     async def pin(
         self,
@@ -148,11 +155,16 @@ class AsyncClient:
         if not ttl > 0:  # The API takes 0 for no expiry.
             return CommandResult(error=f"ValueError: a TTL of {ttl} seconds")
         began = time.monotonic()
-        error = f"{instance_id} would ignore the TTL: it needs version 0.11 or later of the engine plugin, and a cluster at format level 10"
-        if refusal := await self._commands.check_cluster(instance_id, "releases_pins", error, deadline):  # Older replicas pin forever.
+        # An older replica would ignore the TTL, and pin the prompt forever.
+        error = (
+            f"{instance_id} would ignore the TTL: "
+            "it needs version 0.11 or later of the engine plugin, and a cluster at format level 10"
+        )
+        if refusal := await self._commands.check_cluster(instance_id, "releases_pins", error, deadline):
             return refusal
         remaining = deadline - (time.monotonic() - began)
-        return await self._commands.run("/pin", instance_id, fields | {"ttl_seconds": ttl}, tokens, event_id, remaining, scope)
+        fields["ttl_seconds"] = ttl
+        return await self._commands.run("/pin", instance_id, fields, tokens, event_id, remaining, scope)
 
     async def unpin(
         self,
@@ -168,13 +180,16 @@ class AsyncClient:
     ) -> CommandResult:
         """Releases a prompt's pin in an engine that has the engine plugin (port 9000). For MP servers, use release()."""
         fields = {"instance_id": instance_id, "location": location}
-        return await self._commands.run("/unpin", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
+        scope = Scope(cache_salt, tags, adapter)
+        return await self._commands.run("/unpin", instance_id, fields, tokens, event_id, deadline, scope)
 
     async def unpin_all(
         self, instance_id: str, *, location: str | None = None, event_id: str | None = None, deadline: float = DEADLINE
     ) -> CommandResult:
         """Releases all pins of an engine that has the engine plugin, or those in one location (port 9000)."""
-        fields = {"instance_id": instance_id, "all": True} | ({} if location is None else {"location": location})
+        fields = {"instance_id": instance_id, "all": True}
+        if location is not None:
+            fields["location"] = location
         return await self._commands.run("/unpin", instance_id, fields, None, event_id, deadline)
 
     async def pins(self, instance_id: str, *, offset: int = 0, limit: int = 10_000, deadline: float = DEADLINE) -> Pins:
@@ -207,8 +222,12 @@ class AsyncClient:
         if isinstance(tokens, EllipsisType):
             return await self._commands.run("/clear", instance_id, fields, None, event_id, deadline)
         began = time.monotonic()
-        error = f"{instance_id} cannot clear a prompt: it needs version 0.14 or later of the engine plugin, and a cluster at format level 12"
-        if refusal := await self._commands.check_cluster(instance_id, "plugin_protocol", error, deadline):  # Older replicas can clear everything.
+        # An older replica could ignore the tokens, and clear the whole location.
+        error = (
+            f"{instance_id} cannot clear a prompt: "
+            "it needs version 0.14 or later of the engine plugin, and a cluster at format level 12"
+        )
+        if refusal := await self._commands.check_cluster(instance_id, "plugin_protocol", error, deadline):
             return refusal
         remaining = deadline - (time.monotonic() - began)
         return await self._commands.run("/clear", instance_id, fields, tokens, event_id, remaining, scope)
@@ -230,7 +249,8 @@ class AsyncClient:
 
         Without the engine plugin, it destroys an FP8 cache, and a request for a compressed prompt crashes the engine."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
+        scope = Scope(cache_salt, tags, adapter)
+        return await self._commands.run("/compress", instance_id, fields, tokens, event_id, deadline, scope)
 
     async def decompress(
         self,
@@ -247,7 +267,8 @@ class AsyncClient:
     ) -> CommandResult:
         """Makes a compressed prompt usable again (port 9000). Its answers can differ, because compression is lossy."""
         fields = {"instance_id": instance_id, "location": location, "method": method}
-        return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline, Scope(cache_salt, tags, adapter))
+        scope = Scope(cache_salt, tags, adapter)
+        return await self._commands.run("/decompress", instance_id, fields, tokens, event_id, deadline, scope)
 
     async def match(
         self,
@@ -261,8 +282,8 @@ class AsyncClient:
         instance_ids: Iterable[str] = (),
         deadline: float | None = None,
     ) -> Match:
-        """Which MP servers have the beginning of a prompt (port 9300). Without a world_size, an engine may have
-        any number of ranks."""
+        """Returns the MP servers that hold a prefix of the prompt (port 9300). Without a world_size, it matches the
+        chunks of engines with any number of ranks."""
 
         def body() -> str:
             asked = {
@@ -288,11 +309,16 @@ class AsyncClient:
         adapter: Adapter | None = None,
         deadline: float | None = None,
     ) -> Query:
-        """How much of a prompt each pod has (both ports)."""
+        """Returns how much of the prompt each pod holds (both ports)."""
 
         def body() -> str:
             adapter_name = adapter[0] if adapter and lora_name is None else lora_name
-            more = {"model_name": model_name, "lora_name": adapter_name, "cache_salt": cache_salt, "tags": tags_of(tags, adapter)}
+            more = {
+                "model_name": model_name,
+                "lora_name": adapter_name,
+                "cache_salt": cache_salt,
+                "tags": tags_of(tags, adapter),
+            }
             rest = json.dumps({name: value for name, value in more.items() if value is not None})
             return f'{{"token_ids":{as_json(tokens)},{rest[1:]}'
 
@@ -401,14 +427,22 @@ class AsyncClient:
         window: int | None = None,
         deadline: float = HOUR,
     ) -> Copied:
-        """Has an MP server load what the fleet uses most, and returns as drain does (port 9300)."""
-        return await copy(self._asker, "warm", instance_id, limits(max_bytes_per_second, max_requests, window), deadline)
+        """Copies the fleet's most used chunks to an MP server, and returns when the warm-up ends (port 9300)."""
+        spec = limits(max_bytes_per_second, max_requests, window)
+        return await copy(self._asker, "warm", instance_id, spec, deadline)
 
     async def storage(self, *, deadline: float = LIST) -> Storage:
         """Lists the L2 pools with their usage, limits, evictions and problems (port 9300)."""
         return await self._ask(Storage, "GET", "/storage", lambda: None, deadline, LIST / 5)
 
-    async def purge(self, *, cache_salt: str | None = None, model_name: str | None = None, force: bool = False, deadline: float = HOUR) -> Purged:
+    async def purge(
+        self,
+        *,
+        cache_salt: str | None = None,
+        model_name: str | None = None,
+        force: bool = False,
+        deadline: float = HOUR,
+    ) -> Purged:
         """Deletes a tenant, a model, or one tenant in one model from every MP server, and returns when every replica has
         erased the token IDs (port 9300). For certainty, check that the result is verified and has no warnings.
         Earlier backups are not changed. The purge continues after the deadline; the same call attaches to it.
@@ -418,14 +452,17 @@ class AsyncClient:
         """
         return await purge(self._asker, purge_filter(cache_salt, model_name), force, deadline)
 
-    async def preview_purge(self, *, cache_salt: str | None = None, model_name: str | None = None, deadline: float = LIST) -> PurgePreview:
+    async def preview_purge(
+        self, *, cache_salt: str | None = None, model_name: str | None = None, deadline: float = LIST
+    ) -> PurgePreview:
         """Returns what purge() would delete, and changes nothing (port 9300)."""
         body = json.dumps(purge_filter(cache_salt, model_name))
-        return await self._ask(PurgePreview, "POST", "/cache/purge-preview?consistency=linearizable", lambda: body, deadline, LIST / 5)
+        path = "/cache/purge-preview?consistency=linearizable"
+        return await self._ask(PurgePreview, "POST", path, lambda: body, deadline, LIST / 5)
 
     async def instance(self, address: str, *, deadline: float | None = None) -> str | None:
-        """The engine or MP server at ip, ip:port or a URL. None if it is not known, or if several share the ip
-        and none of them has the port."""
+        """Returns the ID of the engine or MP server at an IP address, ip:port or URL. It returns None if the address is
+        unknown, or if several instances share the IP address and none of them has the port."""
         return await self._addresses.find(address, self.deadline if deadline is None else deadline)
 
     async def is_suspect(self, address: str, *, deadline: float | None = None) -> bool:
@@ -453,11 +490,15 @@ class AsyncClient:
     async def __aenter__(self) -> AsyncClient:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         await self.aclose()
 
     async def _post(self, kind: type[A], path: str, body: Callable[[], str], deadline: float | None) -> A:
-        return await self._ask(kind, "POST", path, body, self.deadline if deadline is None else deadline, self.hedge_after, asker=self._lookups)
+        if deadline is None:
+            deadline = self.deadline
+        return await self._ask(kind, "POST", path, body, deadline, self.hedge_after, asker=self._lookups)
 
     async def _ask(
         self,
@@ -480,7 +521,7 @@ class AsyncClient:
             return kind.read(replica, response.json())
         except NoAnswer as e:
             return kind(error=str(e))
-        except Exception as e:  # tokens that are none, or an answer of something else than kvctrl
+        except Exception as e:  # The tokens are invalid, or the response does not come from kvctrl.
             return kind(error=f"{type(e).__name__}: {e}")
 
     async def _instances(self) -> Any:
@@ -495,9 +536,11 @@ def limits(max_bytes_per_second: int | None, max_requests: int | None, window: i
 
 def bases(urls: str | Iterable[str]) -> list[str]:
     """Returns the URLs with a lowercase scheme and without a trailing slash."""
+    texts = urls.split(",") if isinstance(urls, str) else urls
     found = []
-    for text in urls.split(",") if isinstance(urls, str) else urls:
-        if text := text.strip():
+    for text in texts:
+        text = text.strip()
+        if text:
             url = httpx.URL(text)
             if url.scheme not in ("http", "https") or not url.host:
                 raise ValueError(f"{text!r} is no URL of a replica, such as http://10.0.0.1:9000")

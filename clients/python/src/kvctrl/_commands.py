@@ -23,7 +23,8 @@ from ._tokens import Tokens, as_json
 CPU = "local_cpu"
 DEADLINE = 120.0  # seconds; longer than a replica waits for an engine by default
 HEDGE_AFTER = 5.0  # seconds after which a replica may be frozen, so that the next one gets the request too
-FIRST_PAUSE, LONGEST_PAUSE = 0.1, 1.0  # seconds between two rounds through the replicas
+FIRST_PAUSE = 0.1  # seconds between two rounds through the replicas
+LONGEST_PAUSE = 1.0  # The pause doubles after each round, up to this limit.
 MAX_IN_FLIGHT = 8  # commands per target; each can hold a connection to every replica
 QUEUE_SHARE = 0.9  # of the deadline; a command that is sent later is likely to end with an unknown outcome
 REPLAY_WARNING = "was not run again"
@@ -89,7 +90,8 @@ class Commands:
         scope: Scope = NO_SCOPE,
     ) -> CommandResult:
         is_new = not event_id
-        event_id, end = event_id or str(uuid.uuid4()), time.monotonic() + deadline
+        event_id = event_id or str(uuid.uuid4())
+        end = time.monotonic() + deadline
         try:
             body = json.dumps({"event_id": event_id, **fields, **scope.fields()})
             if tokens is not None:
@@ -108,18 +110,24 @@ class Commands:
         finally:
             slots.release()
         if is_new:  # Only this call can have run the command, so the warning about a replay would mislead.
-            return replace(result, warnings=tuple(warning for warning in result.warnings if REPLAY_WARNING not in warning))
+            warnings = tuple(warning for warning in result.warnings if REPLAY_WARNING not in warning)
+            return replace(result, warnings=warnings)
         return result
 
     async def _send(self, path: str, body: str, event_id: str, end: float) -> CommandResult:
         """Retries until a replica gives the outcome. Every attempt has the same event_id, so the command runs at most once."""
-        pause, may_have_run = FIRST_PAUSE, False
+        pause = FIRST_PAUSE
+        may_have_run = False
         while True:
             try:
-                replica, response = await self._asker.ask("POST", path, body, end - time.monotonic(), HEDGE_AFTER, is_final=has_outcome, probe=False)
+                remaining = end - time.monotonic()
+                replica, response = await self._asker.ask(
+                    "POST", path, body, remaining, HEDGE_AFTER, is_final=has_outcome, probe=False
+                )
                 return result_of(replica, response, event_id)
             except AllFailed as e:
-                error, failures = str(e), e.failures
+                error = str(e)
+                failures = e.failures
             sent = [failure for failure in failures if failure.sent]
             may_have_run = may_have_run or not all(map(is_busy, sent))
             untrusted = not sent and any(failure.untrusted for failure in failures)

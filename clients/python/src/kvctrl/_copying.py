@@ -30,19 +30,23 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
         replica, begun = await ask(asker, "POST", f"/instances/{quote(instance_id, safe='')}/{kind}", order)
     except (NoAnswer, ValueError) as e:
         return Copied(error=str(e))
-    # now is the latest known state of the job's current event, and before counts the bytes that its earlier events copied.
-    now, before = Copied.read(replica, begun), 0
+    now = Copied.read(replica, begun)  # the latest known state of the job's current event
+    before = 0  # the bytes that the job's earlier events have copied
     answered = time.monotonic()  # when a replica last knew the event
     while True:
         why = ""
         try:
-            seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))
-            answered, last = time.monotonic(), now.event_id
+            path = f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"
+            replica, event = await ask(asker, "GET", path)
+            seen = Copied.read(replica, event)
+            answered = time.monotonic()
+            last = now.event_id
             # A change of leader can end the event in either of these ways while the job continues.
             if seen.status == "interrupted" or (seen.status == "failed" and seen.saved_fraction is None):
                 last = await latest(asker, kind, instance_id, now.event_id)
             if last != now.event_id:  # The job continues under a new event ID.
-                before, now = before + now.copied_bytes, Copied(replica=seen.replica, event_id=last, status="running")
+                before += now.copied_bytes
+                now = Copied(replica=seen.replica, event_id=last, status="running")
             elif seen.status == "interrupted":
                 why = f"{instance_id} has left or restarted, or the job was cancelled"
                 return replace(now, copied_bytes=before + now.copied_bytes, status=seen.status, error=why)
@@ -50,7 +54,8 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
                 now = seen
                 if now.status not in ("pending", "running"):
                     now = await await_withdrawal(asker, now, min(end, time.monotonic() + WITHDRAWAL_TIMEOUT))
-                    return replace(now, copied_bytes=before + now.copied_bytes, error=now.error or failure_message(now))
+                    error = now.error or failure_message(now)
+                    return replace(now, copied_bytes=before + now.copied_bytes, error=error)
         except NoAnswer as e:
             why = f": {e}"
         except ValueError as e:
@@ -68,7 +73,9 @@ async def await_withdrawal(asker: Asker, now: Copied, end: float) -> Copied:
     while now.p2p_peers_left and time.monotonic() < end:
         await asyncio.sleep(min(POLL_INTERVAL, end - time.monotonic()))
         with contextlib.suppress(NoAnswer, ValueError):
-            seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))
+            path = f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"
+            replica, event = await ask(asker, "GET", path)
+            seen = Copied.read(replica, event)
             if seen.can_stop is not None:  # Otherwise the replica runs an older release, or the drain was cancelled.
                 now = seen
     return now
@@ -76,7 +83,10 @@ async def await_withdrawal(asker: Asker, now: Copied, end: float) -> Copied:
 
 def failure_message(now: Copied) -> str:
     """Returns why a failed job copied nothing, or an empty string if the job did not fail."""
-    return f"nothing could be copied: {', '.join(u.reason for u in now.unsaved)}" if now.status == "failed" else ""
+    if now.status != "failed":
+        return ""
+    reasons = ", ".join(unsaved.reason for unsaved in now.unsaved)
+    return f"nothing could be copied: {reasons}"
 
 
 async def latest(asker: Asker, kind: str, instance_id: str, event_id: str) -> str:
@@ -91,7 +101,10 @@ async def latest(asker: Asker, kind: str, instance_id: str, event_id: str) -> st
                 raise NoAnswer("the leader has not yet recorded whether the job continues")
             return str(noted)
     _, known = await ask(asker, "GET", f"/events?kind={kind}&limit=1000&consistency=linearizable")  # the newest first
-    return next((str(e["event_id"]) for e in known["events"] if e["source"]["instance_id"] == instance_id), event_id)
+    for event in known["events"]:
+        if event["source"]["instance_id"] == instance_id:
+            return str(event["event_id"])
+    return event_id
 
 
 async def ask(asker: Asker, method: str, path: str, body: str | None = None) -> tuple[str, Any]:

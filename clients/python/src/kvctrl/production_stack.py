@@ -64,11 +64,14 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self.threshold = explicit_threshold(kv_aware_threshold)
         self.hash_ring = routing_logic.HashRing()
         self.counts = Counts()
-        replicas, key = os.environ["KVCTRL_ADDR"], os.getenv("KVCTRL_TOKEN") or os.getenv("LMCACHE_API_KEY")
+        replicas = os.environ["KVCTRL_ADDR"]
+        key = os.getenv("KVCTRL_TOKEN") or os.getenv("LMCACHE_API_KEY")
         deadline = float(os.getenv("KVCTRL_DEADLINE", DEFAULT_DEADLINE))
         self._replicas = http_client(trusted() if "https:" in replicas.lower() else True)
         self.engines = http_client()
-        self.index = Index(AsyncClient(replicas, api_key=key, deadline=deadline, hedge_after=DEFAULT_DEADLINE / 10, http=self._replicas))
+        hedge_after = DEFAULT_DEADLINE / 10
+        client = AsyncClient(replicas, api_key=key, deadline=deadline, hedge_after=hedge_after, http=self._replicas)
+        self.index = Index(client)
         self.tokenizer = Tokenizer(self.engines, deadline)
         self.adapters = Adapters(self.engines)
         self._fleet: dict[str, Engine] = {}
@@ -104,7 +107,9 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         await self._replicas.aclose()
         await self.engines.aclose()
 
-    async def route_request(self, endpoints: list[Any], engine_stats: Any, request_stats: Any, request: Any, request_json: dict[str, Any]) -> str:
+    async def route_request(
+        self, endpoints: list[Any], engine_stats: Any, request_stats: Any, request: Any, request_json: dict[str, Any]
+    ) -> str:
         """Returns the URL of an engine. To fail over, the router calls it again with the same request and fewer endpoints."""
         self._loop = asyncio.get_running_loop()
         urls = {endpoint.url for endpoint in endpoints}
@@ -122,7 +127,8 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         untracked = self._track(endpoints, request_stats)  # The statistics are current only until the first await.
         engines = await self._without_silent(list(untracked))
         scope = await self._scope(alive(engines), request, body)
-        prompt, session = Prompt.of(body, scope), self.extract_session_id(request, body)
+        prompt = Prompt.of(body, scope)
+        session = self.extract_session_id(request, body)
         known = max(engine.history.known(prompt.blocks) for engine in engines)
         shared = self._prefixes[body.get("model", "")].note(prompt.blocks, known, len(engines))
         facts = Facts(prompt, prompt.estimated_tokens, Indexed("skipped"), shared, untracked, session, self.threshold)
@@ -135,10 +141,13 @@ class KvctrlRouter(routing_logic.KvawareRouter):
 
     def _track(self, endpoints: list[Any], request_stats: Any) -> dict[Engine, Untracked]:
         """Starts to track the engines that are new, and returns the requests on each that the wrapper does not know."""
-        now, untracked = current_time(), {}
+        now = current_time()
+        untracked = {}
         for endpoint in endpoints:
             if endpoint.url not in self._fleet:
-                self._fleet = {url: engine for url, engine in self._fleet.items() if now - engine.offered_at < FORGET_AFTER}
+                self._fleet = {
+                    url: engine for url, engine in self._fleet.items() if now - engine.offered_at < FORGET_AFTER
+                }
                 self._fleet[endpoint.url] = Engine(endpoint.url, self.engines)
             engine = self._fleet[endpoint.url]
             engine.offered_at = now
@@ -147,19 +156,22 @@ class KvctrlRouter(routing_logic.KvawareRouter):
 
     async def _without_silent(self, engines: list[Engine]) -> list[Engine]:
         """Omits the engines that neither kvctrl nor the wrapper hears from. A suspect may only be cut off from kvctrl."""
-        now, heard = current_time(), []
+        now = current_time()
+        heard = []
         for engine in engines:
             is_suspect = await self.index.is_suspect(engine.url)
             if is_suspect or engine.is_down:
-                engine.check(now)  # No request would be routed to it, and so have it checked.
+                engine.check(now)  # Routing checks only the engine that it chooses, which this one would never be.
             if not is_suspect or engine.has_responded_since(now - ALIVE_FOR):
                 heard.append(engine)
         return heard or engines
 
     async def _scope(self, engines: list[Engine], request: Any, body: dict[str, Any]) -> Scope:
-        if "model" not in body or await self.index.has_mp_servers():  # kvctrl's pod map translates the names of their adapters.
+        # For MP servers, kvctrl's pod map translates the names of adapters.
+        if "model" not in body or await self.index.has_mp_servers():
             return Scope.of(body)
-        return Scope.of(body, await self.adapters.tag(body["model"], engines, request.headers.get("authorization")))
+        adapter_tag = await self.adapters.tag(body["model"], engines, request.headers.get("authorization"))
+        return Scope.of(body, adapter_tag)
 
     async def _needs_lookup(self, engines: list[Engine], facts: Facts, scope: Scope, body: dict[str, Any]) -> bool:
         """Reports whether a lookup could change the choice. It could not if a conversation stays where its previous turn went."""
@@ -171,15 +183,29 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             return False
         now = current_time()
         holders = {engine for engine in engines if holds_previous_turn(engine, facts.prompt, now)}
-        return not holders or not holders.issuperset(self._best(engines, facts, now)[0])
+        if not holders:
+            return True
+        best, _ = self._best(engines, facts, now)
+        return not holders.issuperset(best)
 
-    async def _look_up(self, engines: list[Engine], facts: Facts, scope: Scope, endpoints: list[Any], request: Any, body: dict[str, Any]) -> Facts:
+    async def _look_up(
+        self,
+        engines: list[Engine],
+        facts: Facts,
+        scope: Scope,
+        endpoints: list[Any],
+        request: Any,
+        body: dict[str, Any],
+    ) -> Facts:
         text_only = before_media(body)
         tokens = await self.tokenizer.tokens(alive(engines), request, text_only, facts.prompt_tokens)
         if not tokens:
             return replace(facts, indexed=Indexed("no_tokens"))
-        indexed = await self.index.look_up(engines, tokens, *model_and_adapter(endpoints, body["model"]), scope)
-        return replace(facts, indexed=indexed, prompt_tokens=len(tokens) if text_only is body else max(len(tokens), facts.prompt_tokens))
+        model, adapter = model_and_adapter(endpoints, body["model"])
+        indexed = await self.index.look_up(engines, tokens, model, adapter, scope)
+        # If the prompt has media, the tokens cover only the text before them, so the estimate may be closer.
+        prompt_tokens = len(tokens) if text_only is body else max(len(tokens), facts.prompt_tokens)
+        return replace(facts, indexed=indexed, prompt_tokens=prompt_tokens)
 
     async def _choose(self, engines: list[Engine], facts: Facts, request_stats: Any) -> tuple[Engine, dict[Engine, Hit]]:
         """Chooses an engine that has just passed a health check. A dead one would attract requests by being idle."""
@@ -204,7 +230,13 @@ class KvctrlRouter(routing_logic.KvawareRouter):
     def _begin(self, routing: Routing, chosen: Engine, hits: dict[Engine, Hit]) -> Attempt:
         facts = routing.facts
         if not routing.attempts:
-            self.counts.requests["index" if facts.indexed.result == "ok" else "history" if any(hit.tokens for hit in hits.values()) else "none"] += 1
+            if facts.indexed.result == "ok":
+                source = "index"
+            elif any(hit.tokens for hit in hits.values()):
+                source = "history"
+            else:
+                source = "none"
+            self.counts.requests[source] += 1
         for engine in routing.engines:
             engine.load.decay(len(routing.engines))
         routing.engines = [engine for engine in routing.engines if engine is not chosen]
@@ -229,7 +261,10 @@ def at_url(engines: list[Engine], url: str) -> Engine:
 
 
 def without_unavailable(engines: list[Engine], indexed: Indexed, prompt: Prompt) -> list[Engine]:
-    """Omits the engines that the prompt would crash, unless that is all. They also leave its history, in case the next lookup fails."""
+    """Omits the engines that the prompt would crash, unless it would crash all of them.
+
+    Their histories forget the prompt too, so that it does not reach them if a later lookup fails.
+    """
     for engine in engines:
         if engine in indexed.unavailable:
             engine.history.forget(prompt.blocks)

@@ -22,9 +22,11 @@ class Attempt:
     """
 
     def __init__(self, engine: Engine, prompt: Prompt, work: int, can_fail_over: bool) -> None:
-        self.engine, self.can_fail_over = engine, can_fail_over
+        self.engine = engine
+        self.can_fail_over = can_fail_over
         self.phase = Phase.WAITING
-        self._prompt, self._work = prompt, work
+        self._prompt = prompt
+        self._work = work
         self._now = asyncio.get_running_loop().time
         self._sent_at = self._now()
         engine.load.enqueue(work)

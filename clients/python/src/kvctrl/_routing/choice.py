@@ -63,43 +63,53 @@ def eligible(engines: list[Engine], facts: Facts, now: float) -> list[Engine]:
 
 
 def holds_previous_turn(engine: Engine, prompt: Prompt, now: float) -> bool:
-    """Reports whether the engine has recently accepted the request that a prompt continues, and that is most of the prompt.
+    """Reports whether the engine has recently accepted the previous turn, and that turn is at least half of the prompt.
 
-    The rest is then new. A long rest could be a document that follows a common greeting.
+    A short remainder is taken to be new text. A long one could be a cached document that follows a common greeting.
     """
-    return prompt.previous_key is not None and 2 * prompt.previous_size >= prompt.size and (
-        engine.history.age(prompt.previous_key, now) < TRUST_HISTORY_FOR)
+    if prompt.previous_key is None or 2 * prompt.previous_size < prompt.size:
+        return False
+    return engine.history.age(prompt.previous_key, now) < TRUST_HISTORY_FOR
 
 
 def expected_hits(facts: Facts, engines: list[Engine], home: Engine | None, now: float) -> dict[Engine, Hit]:
     """Returns the prefix that each engine is likely to have. The index is certain, and history counts for less as it ages."""
-    blocks, block_tokens = facts.prompt.blocks, facts.tokens_in(BLOCK_BYTES)
+    blocks = facts.prompt.blocks
+    block_tokens = facts.tokens_in(BLOCK_BYTES)
 
     def remembered(engine: Engine, beyond: int) -> float:
         """Returns how many tokens history expects the engine to have after the first beyond tokens."""
         return block_tokens * engine.history.likely(blocks, beyond / block_tokens, now) if blocks else 0
 
-    hits = {engine: facts.indexed.hits.get(engine, Hit()).extended(partial(remembered, engine)) for engine in engines}
+    hits = {}
+    for engine in engines:
+        indexed_hit = facts.indexed.hits.get(engine, Hit())
+        hits[engine] = indexed_hit.extended(partial(remembered, engine))
     if home:
         previous_turn = facts.tokens_in(facts.prompt.previous_size)
         found = max(max(hit.tokens, block_tokens * engine.history.known(blocks)) for engine, hit in hits.items())
-        if previous_turn > found + 2 * SLACK:  # No engine is known to have the previous turn, so assume that the home has it.
+        # If no engine is known to have the previous turn, assume that the home has it.
+        if previous_turn > found + 2 * SLACK:
             hits[home] = hits[home].extended(lambda beyond: min(max(previous_turn - beyond, 0), MAX_HOME_HIT))
     return hits
 
 
 def cheapest(facts: Facts, hits: dict[Engine, Hit], home: Engine | None) -> list[Engine]:
     """Returns the engines with the lowest cost."""
-    prompt, tokens, longest = facts.prompt, facts.prompt_tokens, max(hit.tokens for hit in hits.values())
+    prompt = facts.prompt
+    tokens = facts.prompt_tokens
+    longest = max(hit.tokens for hit in hits.values())
     ignores_caches = tokens - longest > facts.threshold
     if ignores_caches:
-        hits, longest = dict.fromkeys(hits, Hit()), 0
+        hits = dict.fromkeys(hits, Hit())
+        longest = 0
     is_untraceable = not (longest or prompt.blocks)  # Only its session could lead the next turn to the same engine.
     # The session decides alone if its engine stores the conversation, or if the caches give no reason to choose another.
     if home and (prompt.is_stored or prompt.continues_stored or ignores_caches or is_untraceable):
         return [home]
     # shared is the length in tokens of the prefix that other conversations use too, as far as any engine has it.
-    shared, costs = min(facts.tokens_in(facts.shared.blocks * BLOCK_BYTES) + SLACK, longest), {}
+    shared = min(facts.tokens_in(facts.shared.blocks * BLOCK_BYTES) + SLACK, longest)
+    costs = {}
     for engine, hit in hits.items():
         work = hit.work(tokens)
         if not engine.load.waiting:  # Computing a shared prefix delays no other request, and serves later ones too.

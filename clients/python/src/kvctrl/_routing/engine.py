@@ -19,7 +19,7 @@ from .log import logger
 CHECK_INTERVAL = 1.0
 CHECK_TIMEOUT = 3.0
 
-MAX_TIMEOUTS = 4  # that one call waits for a busy engine
+MAX_TIMEOUTS = 4  # A call to a busy engine waits for at most this many timeouts in a row.
 
 
 class Engine:
@@ -44,8 +44,12 @@ class Engine:
         self._check: asyncio.Task[None] | None = None
 
     async def wait_for(self, timeout: float, call: Coroutine[Any, Any, T]) -> T:
-        """Returns the result of a call to the engine, or raises TimeoutError. One that answers other calls meanwhile is busy, and gets more time."""
-        task, now = asyncio.create_task(call), asyncio.get_running_loop().time
+        """Returns the result of a call to the engine, or raises TimeoutError.
+
+        An engine that answers other calls meanwhile is only busy, so it gets more time.
+        """
+        task = asyncio.create_task(call)
+        now = asyncio.get_running_loop().time
         try:
             for _ in range(MAX_TIMEOUTS):
                 began = now()
@@ -98,4 +102,6 @@ class Engine:
             logger.warning("avoiding %s, which has failed its health check: %s", self.url, failure)
         elif self.is_down and not failure:
             logger.warning("%s has passed its health check again", self.url)
-        self.is_down, self._checked_at, self._check = bool(failure), asyncio.get_running_loop().time(), None
+        self.is_down = bool(failure)
+        self._checked_at = asyncio.get_running_loop().time()
+        self._check = None

@@ -16,7 +16,8 @@ from .request_stats import current_request
 Forward = Callable[..., AsyncGenerator[Any, None]]
 
 NOT_IMPLEMENTED = 501  # such as embeddings from a model that generates text
-CLIENT_CLOSED_REQUEST, BAD_GATEWAY = 499, 502
+CLIENT_CLOSED_REQUEST = 499
+BAD_GATEWAY = 502
 CRASHED = b'{"error":{"message":"The engine exited before it responded.","type":"BadGateway","code":502}}'
 PREAMBLE = "response.created", "response.queued", "response.in_progress", "ping"  # events that do not wait for the prefill
 MAX_EVENT_BYTES = 16 << 20  # response.created repeats the request's instructions and tools.
@@ -35,7 +36,8 @@ def announce(request: Any, attempt: Attempt) -> None:
         attempt.accepted()
         attempt.end()
 
-    request.kvctrl_attempt = attempt, asyncio.get_running_loop().call_soon(assume_served)
+    assumption = asyncio.get_running_loop().call_soon(assume_served)  # The observer cancels it.
+    request.kvctrl_attempt = attempt, assumption
 
 
 def observed(forward: Forward) -> Forward:
@@ -84,7 +86,10 @@ async def follow(request: Any, attempt: Attempt, response: AsyncGenerator[Any, N
 
 
 async def read_beginning(attempt: Attempt, reader: Reader, response: AsyncGenerator[Any, None]) -> list[Any]:
-    """Returns a response's head and its first chunk, or raises an exception to make the router fail over. It cannot once it has the head."""
+    """Returns a response's head and its first chunk, or raises an exception to make the router fail over.
+
+    It holds the head back until the first chunk, because the router cannot fail over once it has received the head.
+    """
     try:
         headers, status = await anext(response)
         reader.read_head(headers.get("content-type", ""), status)
@@ -145,7 +150,8 @@ class Reader:
             return
         *ends, rest = chunk.split(b"\n")
         for end in ends:
-            line, self._line = self._line + end, bytearray()
+            line = self._line + end
+            self._line = bytearray()
             if line.startswith(b"data:") and self._attempt.phase is Phase.WAITING:
                 self._read_event(line.removeprefix(b"data:"))
         self._line += rest
@@ -173,4 +179,6 @@ def status_of(error: Any) -> int:
     """Returns the HTTP status that an error in a stream stands for. The messages API has types instead of codes."""
     fields = error if isinstance(error, dict) else {}
     code = fields.get("code")
-    return code if isinstance(code, int) else 400 if fields.get("type") == "invalid_request_error" else 500
+    if isinstance(code, int):
+        return code
+    return 400 if fields.get("type") == "invalid_request_error" else 500

@@ -25,7 +25,10 @@ class Record:
         self._url = url
         self._strikes: set[int] = set()  # the keys of the prompts, so that the retries of a request count once
         self._refusals = 0
-        self._served_at = self._refusing_since = self._refused_at = self.paused_until = -math.inf
+        self._served_at = -math.inf
+        self._refusing_since = -math.inf  # the time of the first refusal that still counts
+        self._refused_at = -math.inf  # the time of the latest refusal
+        self.paused_until = -math.inf
 
     def is_draining(self, now: float) -> bool:
         return self._refusals >= MAX_REFUSALS and now - self._refused_at <= MAX_DRAIN_GAP
@@ -38,13 +41,17 @@ class Record:
 
     def refused(self, now: float) -> None:
         if not self._refusals or now - self._refused_at > MAX_DRAIN_GAP:
-            self._refusals, self._refusing_since = 0, now
-        self._refusals, self._refused_at = self._refusals + 1, now
+            self._refusals = 0
+            self._refusing_since = now
+        self._refusals += 1
+        self._refused_at = now
 
     def abandoned(self, key: int, sent_at: float, now: float) -> None:
         """Records that a client has left before its first token. An engine that has served others meanwhile is only busy."""
         # It is a strike only if the engine served nothing during the second half of the wait, and for at least MIN_SILENCE.
-        if now - max(sent_at, self._served_at) < max((now - sent_at) / 2, MIN_SILENCE):
+        waited = now - sent_at
+        silence = now - max(sent_at, self._served_at)
+        if silence < max(waited / 2, MIN_SILENCE):
             return
         if len(self._strikes) < MAX_STRIKES:
             self._strikes.add(key)

@@ -39,11 +39,15 @@ class History:
 
     def add(self, blocks: list[int], now: float) -> None:
         if len(self._current) >= GENERATION_BLOCKS:
-            self._previous, self._current = self._current, {}
+            self._previous = self._current
+            self._current = {}
         self._current.update(dict.fromkeys(blocks, now))
 
     def age(self, block: int, now: float) -> float:
-        return 0.0 if block in self._expected else now - self._current.get(block, self._previous.get(block, -math.inf))
+        if block in self._expected:
+            return 0.0
+        previous_time = self._previous.get(block, -math.inf)
+        return now - self._current.get(block, previous_time)
 
     def known(self, blocks: list[int]) -> int:
         """Returns how many of a prompt's first blocks are remembered."""
@@ -57,7 +61,8 @@ class History:
         Each block is weighted by its own age, so a longer match never counts for less. The weight never reaches zero,
         because an idle engine evicts nothing.
         """
-        total, known = 0.0, self.known(blocks)
+        total = 0.0
+        known = self.known(blocks)
         while start < known:  # Each iteration adds a run of blocks of the same age.
             age = self.age(blocks[int(start)], now)
             end = bisect.bisect(blocks, age, int(start) + 1, known, key=lambda block: self.age(block, now))
@@ -72,7 +77,8 @@ class History:
             self._previous.pop(block, None)
 
     def clear(self) -> None:
-        self._current, self._previous = {}, {}
+        self._current = {}
+        self._previous = {}
 
     def _is_unknown(self, block: int) -> bool:
         return block not in self._current and block not in self._previous and block not in self._expected

@@ -30,7 +30,8 @@ class Indexed:
 class Index:
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._failures = self._unmatched = 0
+        self._failures = 0
+        self._unmatched = 0
         self._recovery: asyncio.Task[None] | None = None
         self._warnings = Warnings()
 
@@ -48,10 +49,14 @@ class Index:
     async def has_mp_servers(self) -> bool:
         return await self._client.has_mp_servers(deadline=0 if self.is_down else None)
 
-    async def look_up(self, engines: list[Engine], tokens: Sequence[int], model: str, adapter: str | None, scope: Scope) -> Indexed:
+    async def look_up(
+        self, engines: list[Engine], tokens: Sequence[int], model: str, adapter: str | None, scope: Scope
+    ) -> Indexed:
         found = await self._client.query(tokens, model, lora_name=adapter, cache_salt=scope.cache_salt, tags=scope.tags)
-        if scope.tags and not (found.instances or found.unavailable or found.error) and await self.has_mp_servers():
-            found = await self._client.query(tokens, model, lora_name=adapter, cache_salt=scope.cache_salt)  # LMCache 0.5.7 ignores tags.
+        is_miss = not (found.instances or found.unavailable or found.error)
+        if scope.tags and is_miss and await self.has_mp_servers():
+            # The MP servers of LMCache 0.5.7 ignore tags, so they may have stored the prompt without any.
+            found = await self._client.query(tokens, model, lora_name=adapter, cache_salt=scope.cache_salt)
         if not found.replica:
             self._warnings.log("routing without kvctrl: %s", found.error)
             self._failures += 1
@@ -77,7 +82,9 @@ class Index:
             if any(name in found.unavailable for name in names):
                 indexed.unavailable.add(engine)
             elif entries := [found.instances[name] for name in names if name and name in found.instances]:
-                indexed.hits[engine] = Hit(max(entry.longest_matched for entry in entries), max(entry.cpu for entry in entries))
+                longest = max(entry.longest_matched for entry in entries)
+                in_memory = max(entry.cpu for entry in entries)
+                indexed.hits[engine] = Hit(longest, in_memory)
                 engine.is_in_index = True
         if indexed.hits:
             self._unmatched = 0
@@ -87,11 +94,16 @@ class Index:
         return indexed
 
     async def _could_be_among(self, engines: list[Engine], found: Query) -> bool:
-        """Reports whether a prompt's holder could be one of these engines under another name. If not, it serves another model or router."""
+        """Reports whether a prompt's holder could be one of these engines under another name.
+
+        If it could not, the holder serves another model or another router.
+        """
         instances = {await self._client.instance(engine.url) for engine in engines if not engine.is_in_index}
-        if None in instances:
+        if None in instances:  # kvctrl knows no instance at an engine's address.
             return True
-        return not instances.isdisjoint([await self._client.instance(name) for name in found.instances])  # The pod map has a wrong port.
+        # If a holder's name leads to the same instance as an engine's URL, the pod map has a wrong port.
+        holders = [await self._client.instance(name) for name in found.instances]
+        return not instances.isdisjoint(holders)
 
     def _note_unmatched(self, engines: list[Engine], found: Query) -> None:
         self._unmatched += 1

@@ -33,7 +33,8 @@ class Hit(NamedTuple):
     def extended(self, likely: Callable[[int], float]) -> Hit:
         """Returns the hit to expect. likely estimates how many tokens beyond a known prefix the engine has on its GPU."""
         tokens = self.tokens + likely(self.tokens)
-        return Hit(round(tokens), round(tokens if self.in_memory == self.tokens else self.in_memory + likely(self.in_memory)))
+        in_memory = tokens if self.in_memory == self.tokens else self.in_memory + likely(self.in_memory)
+        return Hit(round(tokens), round(in_memory))
 
 
 class Untracked(NamedTuple):
@@ -47,20 +48,27 @@ class Load:
     """The requests that were routed to one engine. One waits until its first output token, and then runs."""
 
     def __init__(self) -> None:
-        self.waiting = self.running = 0
+        self.waiting = 0
+        self.running = 0
         self.queued = 0  # the work of the waiting requests
         self._recent = 0.0
 
     def untracked(self, stats: Any) -> Untracked:
         """Compares the load with the router's current statistics. There are none before an engine's first request."""
-        prefilling, decoding = getattr(stats, "in_prefill_requests", 0), getattr(stats, "in_decoding_requests", 0)
-        return Untracked(max(prefilling - self.waiting, 0), max(prefilling + decoding - self.waiting - self.running, 0))
+        prefilling = getattr(stats, "in_prefill_requests", 0)
+        decoding = getattr(stats, "in_decoding_requests", 0)
+        return Untracked(
+            waiting=max(prefilling - self.waiting, 0),
+            unfinished=max(prefilling + decoding - self.waiting - self.running, 0),
+        )
 
     def cost(self, untracked: Untracked, work: float, prompt_tokens: int, longest_hit: int) -> float:
         """Returns the cost of adding work to this engine. longest_hit is the best hit of any engine."""
-        queued = self.queued + untracked.waiting * prompt_tokens  # Requests of unknown size are assumed to resemble this one.
-        unfinished = (self.waiting + self.running + untracked.unfinished) / MAX_IMBALANCE * max(longest_hit, MIN_HIT)
-        return queued + WORK_WEIGHT * (work + unfinished) + self._recent
+        # Requests of unknown size are assumed to resemble this one.
+        queued = self.queued + untracked.waiting * prompt_tokens
+        unfinished = self.waiting + self.running + untracked.unfinished
+        unfinished_cost = unfinished / MAX_IMBALANCE * max(longest_hit, MIN_HIT)
+        return queued + WORK_WEIGHT * (work + unfinished_cost) + self._recent
 
     def enqueue(self, work: int) -> None:
         self.waiting += 1

@@ -15,7 +15,10 @@ MEDIA = frozenset({
 
 def has_embeddings(body: Mapping[str, Any]) -> bool:
     """Reports whether a part of the prompt has no tokens. The engine plugin does not cache such a request."""
-    return body.get(EMBEDDINGS) is not None or any(EMBEDDINGS in media_in(item) for item in conversation(body)[1])
+    if body.get(EMBEDDINGS) is not None:
+        return True
+    _, items = conversation(body)
+    return any(EMBEDDINGS in media_in(item) for item in items)
 
 
 def before_media(body: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -28,7 +31,7 @@ def before_media(body: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def shortened(item: dict[str, Any]) -> list[Any]:
-    """Cuts a message before its first media. It stays even if that empties it, because some chat templates need a user's message."""
+    """Cuts a message before its first media. An emptied message stays, because some chat templates require one."""
     if "role" not in item or not isinstance(item.get("content"), list):
         return []
     parts = []
@@ -54,8 +57,11 @@ def media_in(item: Any) -> Iterator[str]:
         if not isinstance(part, dict):
             continue
         kind = part.get("type")
-        # A part with a type is judged by that. A message has a role, and is not media itself. Any other part is judged by its fields.
-        yield from MEDIA.intersection([kind] if isinstance(kind, str) else () if "role" in part else part)
+        if isinstance(kind, str):
+            if kind in MEDIA:
+                yield kind
+        elif "role" not in part:  # A message has a role. A part without a type is judged by the names of its fields.
+            yield from MEDIA.intersection(part)
         for name in "content", "output":
             if isinstance(part.get(name), list):
                 parts += part[name]

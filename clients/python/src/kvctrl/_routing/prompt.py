@@ -51,20 +51,30 @@ class Prompt:
         try:
             earlier, latest = split_text(body)
             text = earlier + latest
-            seed = hash(repr((body.get("model"), scope, None if text else body)))  # Other APIs have their text in other fields.
+            # Other APIs have their text in fields that split_text does not know, so their whole body is hashed.
+            seed = hash(repr((body.get("model"), scope, None if text else body)))
         except RecursionError:
             return cls([], 0, 0)
         hashes = [seed]
-        for start in range(0, len(text) - BLOCK_BYTES + 1, BLOCK_BYTES)[:MAX_BLOCKS]:
+        full_blocks = min(len(text) // BLOCK_BYTES, MAX_BLOCKS)
+        for start in range(0, full_blocks * BLOCK_BYTES, BLOCK_BYTES):
             hashes.append(hash((hashes[-1], text[start:start + BLOCK_BYTES])))
 
         def key(size: int) -> int:
+            """Returns a hash of the first size bytes of the text."""
             blocks = min(size // BLOCK_BYTES, MAX_BLOCKS)
             return hash((hashes[blocks], text[blocks * BLOCK_BYTES:size], size))
 
         is_response = "input" in body
-        return cls(hashes[1:], len(text), key(len(text)), key(len(earlier)) if earlier else None, len(earlier),
-                   is_response and body.get("store") is not False, is_response and bool(body.get("previous_response_id")))
+        return cls(
+            blocks=hashes[1:],
+            size=len(text),
+            key=key(len(text)),
+            previous_key=key(len(earlier)) if earlier else None,
+            previous_size=len(earlier),
+            is_stored=is_response and body.get("store") is not False,
+            continues_stored=is_response and bool(body.get("previous_response_id")),
+        )
 
     @property
     def estimated_tokens(self) -> int:
@@ -78,18 +88,26 @@ def split_text(body: Mapping[str, Any]) -> tuple[bytes, bytes]:
     pieces = [json.dumps(body["tools"])] if body.get("tools") else []
     append_text([body.get("system"), body.get("instructions"), first_prompt(body)], pieces)
     items = body.get("messages") or body.get("input")
-    reply_start, was_reply = 0, False
-    for item in items if isinstance(items, list) else [items]:
-        if (in_reply := is_reply(item)) and not was_reply:
+    if not isinstance(items, list):
+        items = [items]
+    reply_start = 0
+    was_reply = False
+    for item in items:
+        in_reply = is_reply(item)
+        if in_reply and not was_reply:
             reply_start = len(pieces)
         was_reply = in_reply
         append_text(item, pieces)
-    return "".join(pieces[:reply_start]).encode(errors="replace"), "".join(pieces[reply_start:]).encode(errors="replace")
+    earlier = "".join(pieces[:reply_start])
+    latest = "".join(pieces[reply_start:])
+    return earlier.encode(errors="replace"), latest.encode(errors="replace")
 
 
 def is_reply(item: Any) -> bool:
     """Reports whether the model has generated an item. In the responses API, a reply can consist of several."""
-    return isinstance(item, dict) and (item.get("role") == "assistant" or item.get("type") in ("reasoning", "function_call", "custom_tool_call"))
+    if not isinstance(item, dict):
+        return False
+    return item.get("role") == "assistant" or item.get("type") in ("reasoning", "function_call", "custom_tool_call")
 
 
 def append_text(value: Any, pieces: list[str]) -> None:
@@ -101,8 +119,11 @@ def append_text(value: Any, pieces: list[str]) -> None:
             append_text(element, pieces)
     elif isinstance(value, dict):
         for name, field in value.items():
-            if name not in IGNORED_FIELDS:
-                append_text(str(hash(field)) if name in MEDIA_FIELDS and isinstance(field, str) else field, pieces)
+            if name in IGNORED_FIELDS:
+                continue
+            if name in MEDIA_FIELDS and isinstance(field, str):
+                field = str(hash(field))
+            append_text(field, pieces)
 
 
 def first_prompt(body: Mapping[str, Any]) -> Any:

@@ -40,14 +40,15 @@ class Scope:
         if adapter_tag:
             given[ADAPTER_TAG] = adapter_tag
         tags = {name: str(value) for name, value in sorted(given.items()) if not isinstance(value, list | dict)}
-        return cls(body.get("cache_salt") or None, tags, all(type(value) in (str, int) for value in given.values()))
+        is_valid = all(type(value) in (str, int) for value in given.values())
+        return cls(body.get("cache_salt") or None, tags, is_valid)
 
 
 @dataclass
 class Model:
     adapter_tag: str | None = None
     expires_at: float = -math.inf
-    is_new: bool = True  # No call for it has ended yet.
+    is_new: bool = True  # until its first refresh has ended
     refresh: asyncio.Task[None] | None = None
 
 
@@ -64,7 +65,8 @@ class Adapters:
         """Returns the value of an adapter's tag, or None for a base model. Only a model's first requests wait for it."""
         model = self._models.setdefault(name, Model())
         if model.refresh is None and asyncio.get_running_loop().time() >= model.expires_at:
-            model.refresh = asyncio.create_task(self._refresh(name, engines[next(self._turns) % len(engines)], authorization))
+            engine = engines[next(self._turns) % len(engines)]
+            model.refresh = asyncio.create_task(self._refresh(name, engine, authorization))
         if model.is_new and model.refresh:
             await asyncio.wait([model.refresh])
         return model.adapter_tag
@@ -75,13 +77,17 @@ class Adapters:
                 model.refresh.cancel()
 
     async def _refresh(self, name: str, engine: Engine, authorization: str | None) -> None:
-        model, headers = self._models[name], {"Authorization": authorization} if authorization else {}
+        model = self._models[name]
+        headers = {"Authorization": authorization} if authorization else {}
         try:
             response = await engine.wait_for(TIMEOUT, self._http.get(f"{engine.url}/v1/models", headers=headers))
-            card = {card["id"]: card for card in response.raise_for_status().json()["data"]}[name]
+            cards = {card["id"]: card for card in response.raise_for_status().json()["data"]}
+            card = cards[name]
             model.adapter_tag = Adapter(name, card["root"]).tag if card.get("parent") else None
             lifetime = REFRESH
         except Exception as e:  # The previous answer is the best there is.
             self._warnings.log("%s did not say whether %s is an adapter: %s: %s", engine.url, name, type(e).__name__, e)
             lifetime = RETRY
-        model.expires_at, model.is_new, model.refresh = asyncio.get_running_loop().time() + lifetime, False, None
+        model.expires_at = asyncio.get_running_loop().time() + lifetime
+        model.is_new = False
+        model.refresh = None

@@ -49,11 +49,14 @@ class SharedPrefixes:
         if known:
             self._branch(blocks[known - 1], known)
         prefixes = [Shared()]
-        for block in self._shared.intersection(blocks) if self._shared else ():
+        shared_blocks = self._shared.intersection(blocks) if self._shared else ()
+        for block in shared_blocks:
             self._forks.move_to_end(block)
             fork = self._forks[block]
             # The count decays with every request, so it covers about the last RECENT_REQUESTS requests of each engine.
-            fork.uses = 1 + fork.uses * (1 - 1 / (RECENT_REQUESTS * engines)) ** (self._requests - fork.last_request)
+            decay = 1 - 1 / (RECENT_REQUESTS * engines)
+            requests_since_use = self._requests - fork.last_request
+            fork.uses = 1 + fork.uses * decay**requests_since_use
             fork.last_request = self._requests
             prefixes.append(Shared(fork.blocks, max(fork.uses / engines, 1)))
         return max(prefixes, key=lambda prefix: prefix.blocks * prefix.saving)
@@ -65,4 +68,5 @@ class SharedPrefixes:
         if fork.branches >= MIN_BRANCHES:
             self._shared.add(block)
         if len(self._forks) > MAX_FORKS:
-            self._shared.discard(self._forks.popitem(last=False)[0])
+            oldest_block, _ = self._forks.popitem(last=False)
+            self._shared.discard(oldest_block)

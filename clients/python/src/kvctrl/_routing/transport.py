@@ -26,14 +26,21 @@ class AiohttpClient(httpx.AsyncClient):
         self._verify = verify
         self._session: aiohttp.ClientSession | None = None  # The router creates its routing logic before its event loop.
 
-    async def request(self, method: str, url: Any, *, content: Any = None, headers: Any = None, timeout: Any = None, **_: Any) -> httpx.Response:
+    async def request(
+        self, method: str, url: Any, *, content: Any = None, headers: Any = None, timeout: Any = None, **_: Any
+    ) -> httpx.Response:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=0, ssl=self._verify, keepalive_timeout=KEEPALIVE),
-                cookie_jar=aiohttp.DummyCookieJar(), skip_auto_headers=["Accept-Encoding"], auto_decompress=False)
+                cookie_jar=aiohttp.DummyCookieJar(),
+                skip_auto_headers=["Accept-Encoding"],
+                auto_decompress=False,
+            )
         limit = aiohttp.ClientTimeout(total=timeout.read if isinstance(timeout, httpx.Timeout) else None)
         try:
-            async with self._session.request(method, url, data=content, headers=headers, timeout=limit, allow_redirects=False) as response:
+            async with self._session.request(
+                method, url, data=content, headers=headers, timeout=limit, allow_redirects=False
+            ) as response:
                 body = await response.read()
         except aiohttp.ClientConnectorError as e:
             raise httpx.ConnectError(str(e)) from e
@@ -41,7 +48,8 @@ class AiohttpClient(httpx.AsyncClient):
             raise httpx.ReadTimeout("timed out") from e
         except aiohttp.ClientError as e:
             raise httpx.NetworkError(str(e)) from e
-        return httpx.Response(response.status, headers=response.raw_headers, content=body, request=httpx.Request(method, parse_url(url)))
+        request = httpx.Request(method, parse_url(url))
+        return httpx.Response(response.status, headers=response.raw_headers, content=body, request=request)
 
     async def aclose(self) -> None:
         if self._session:
