@@ -65,6 +65,7 @@ class DeferralTest(unittest.TestCase):
     def test_requests_that_do_not_read(self) -> None:
         self.assertFalse(self.start(request(lora_request=object())))
         self.assertFalse(self.start(request(skip_reading_prefix_cache=True)))
+        self.assertFalse(self.start(SimpleNamespace(request_id="of vLLM 0.36", lora_request=None, skip_reading_external_kv=True)))
         self.assertFalse(self.start(request(), computed_tokens=2 * CHUNK))
         self.ranks.assert_not_called()
 

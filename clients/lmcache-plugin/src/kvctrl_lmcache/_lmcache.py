@@ -604,7 +604,8 @@ class Request(Protocol):
     all_token_ids: Tokens
     output_token_ids: Tokens
     prompt_embeds: object | None
-    skip_reading_prefix_cache: bool
+    skip_reading_external_kv: bool  # in vLLM 0.36
+    skip_reading_prefix_cache: bool  # in earlier releases
     mm_features: Sequence[Medium]
     cache_salt: str | None
     lora_request: Adapter | None

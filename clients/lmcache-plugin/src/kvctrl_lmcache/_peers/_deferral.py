@@ -31,7 +31,7 @@ class Deferrals:
         if self._deadlines.pop(request.request_id, None) is not None:
             return False
         # No checksum shows that two engines have the same files under an adapter's path.
-        if request.lora_request or request.skip_reading_prefix_cache:
+        if request.lora_request or _ignores_hits(request):
             return False
         now = time.monotonic()
         self._deadlines = {name: deadline for name, deadline in self._deadlines.items() if now < deadline + FORGET_SECONDS}
@@ -51,6 +51,13 @@ class Deferrals:
         """Reports whether any rank is reading for the request. Hashes start a new read."""
         responses = self._client.transport.send_and_recv_all([hashes, [], request.request_id, json.dumps({READ: computed})])
         return any(int.from_bytes(response, "big") for response in responses)
+
+
+def _ignores_hits(request: Request) -> bool:
+    """Reports whether vLLM will compute a request in spite of any hit in LMCache, as for the prompt's log probabilities."""
+    if hasattr(request, "skip_reading_external_kv"):
+        return request.skip_reading_external_kv
+    return request.skip_reading_prefix_cache
 
 
 _by_connector: WeakKeyDictionary[Connector, Deferrals] = WeakKeyDictionary()
