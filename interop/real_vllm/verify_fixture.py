@@ -159,6 +159,8 @@ def blocked(ports: list[int]) -> Iterator[None]:
     finally:
         for _ in ports:
             rule("del", "priority", "10")
+        rule("add", "priority", "0", "lookup", "local")
+        rule("del", "priority", "100")
 
 
 def _test_plugins() -> list[str]:
