@@ -24,7 +24,7 @@ PROMPTS = 24  # The steps use the prompts below this number, and work() makes up
 CHUNKS = 4  # the chunks of a prompt
 TOKENS = 256  # the tokens of a chunk
 CHUNK_KIB = 64  # the size of a chunk on each of an engine's two workers
-PATIENCE = 240  # The timeout of all waits, in seconds. The coordinator avoids a server that has failed for a minute.
+PATIENCE = 240  # In seconds. It exceeds the minute for which the coordinator avoids a failed server.
 
 
 class AdaptersFixture:

@@ -26,7 +26,7 @@ ROUNDING = 1e-9
 
 @dataclass(frozen=True)
 class Case:
-    """One drain. Its settings cycle with different periods of its number, so that each server gets a mix of them."""
+    """One drain. Its settings and its server follow from its number."""
 
     number: int
 

@@ -22,6 +22,7 @@ CACHE_AWARE = "kv_aware"
 ROUND_ROBIN = "round_robin"
 ROUTER_HISTORY = "cache_aware"
 SESSION_AFFINITY = "consistent_hash"
+# Two more setups with the policy ROUTER_HISTORY.
 HISTORY_REPLICAS = "cache_aware, 3 replicas"
 HISTORY_RESTARTED = "cache_aware, restarted"
 # The ports of the router replicas of each setup. A setup's name begins with its policy.

@@ -107,7 +107,7 @@ def _check_read(outputs: OutputChecker, holder: Engine, reader: Engine) -> None:
         return cached_tokens == prompt.hit
 
     wait_until("kvctrl finds the prompt", is_indexed)
-    # On a busy machine, a read can exceed the example's timeout and become a miss, so the request is repeated.
+    # On a busy machine, a read can exceed the default lookup_timeout_ms and become a miss, so the request is repeated.
     wait_until(f"{reader.name} reads the prompt", reader_hits, RECOVERY_SECONDS, interval=3)
 
 

@@ -161,7 +161,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         for engine in engines:
             is_suspect = await self.index.is_suspect(engine.url)
             if is_suspect or engine.is_down:
-                engine.check(now)  # Routing checks only the engine that it chooses, which this one would never be.
+                engine.check(now)  # Routing checks only the engine that it chooses, so an avoided one must be checked here.
             if not is_suspect or engine.has_responded_since(now - ALIVE_FOR):
                 heard.append(engine)
         return heard or engines

@@ -31,7 +31,7 @@ def before_media(body: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def shortened(item: dict[str, Any]) -> list[Any]:
-    """Cuts a message before its first media. An emptied message stays, because some chat templates require one."""
+    """Cuts a message before its first media. It stays even if it becomes empty, because some chat templates require a user message."""
     if "role" not in item or not isinstance(item.get("content"), list):
         return []
     parts = []
