@@ -33,10 +33,9 @@ var nextFormat = []struct{ file, line, becomes string }{
 		becomes: "\tif f.Version >= nextLevel {\n\t\tf.Int(&s.Terms)\n\t}\n\tcodec.List(f, \"sessions\",",
 	},
 	{ // Update the field when an existing kind of entry is applied.
-		file: "registry/replicas.go",
-		line: "\tr.state.Term, r.state.Leader = t.Term, t.Node\n",
-		becomes: "\tr.state.Term, r.state.Leader = t.Term, t.Node\n" +
-			"\tif r.state.Level >= nextLevel {\n\t\tr.state.Terms++\n\t}\n",
+		file:    "registry/replicas.go",
+		line:    "\tr.state.Term = t.Term\n",
+		becomes: "\tr.state.Term = t.Term\n\tif r.state.Level >= nextLevel {\n\t\tr.state.Terms++\n\t}\n",
 	},
 }
 
