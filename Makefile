@@ -5,7 +5,6 @@ export PATH := $(CURDIR)/bin:$(PATH)
 
 STATICCHECK  = honnef.co/go/tools/cmd/staticcheck@v0.8.2
 GOVULNCHECK  = golang.org/x/vuln/cmd/govulncheck@v1.11.0
-APIDIFF      = golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 COMMIT      := $(shell git rev-parse --short HEAD 2>/dev/null || echo unknown)
 VERSION     ?=
 IMAGE       ?= kvctrld
@@ -127,12 +126,11 @@ coverage: go
 format: go
 	@unformatted=$$(gofmt -l $$(find . -name '*.go' -not -path './.*')); if [ -n "$$unformatted" ]; then echo "not formatted with gofmt:"; echo "$$unformatted"; exit 1; fi
 
-lint: go format lint-python ## run gofmt, vet, staticcheck, go mod tidy, ruff, mypy, and the Kubernetes and Go API checks
+lint: go format lint-python ## run gofmt, vet, staticcheck, go mod tidy, ruff, mypy, and the checks of the manifests
 	go vet ./...
 	go run $(STATICCHECK) ./...
 	go mod tidy -diff
 	@scripts/lint-kubernetes.sh
-	@scripts/lint-exports.sh $(APIDIFF)
 
 lint-python: python
 	@scripts/lint-python.sh

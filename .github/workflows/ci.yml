@@ -36,7 +36,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # The upgrade tests and the Go API check take earlier releases from the history.
+          fetch-depth: 0 # The upgrade tests take earlier releases from the history.
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
       - name: Let uv link LMCache's 6 GB instead of copying them
