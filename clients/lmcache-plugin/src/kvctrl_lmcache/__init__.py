@@ -12,7 +12,7 @@ from ._hooks import after_import, wrap
 from ._peers import _metrics
 from ._worker import _address, _grace
 
-__version__ = "0.15.0.dev0"
+__version__ = "0.16.0.dev0"
 __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds in-process mode in each.
