@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/zeebo/xxh3"
+
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
@@ -49,20 +51,32 @@ type P2PHit struct {
 //
 // Concurrency: any goroutine, without the registry's lock. Cost: as for a Search.
 func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found bool) {
-	return r.findPeer(requester, keys, func(*stream, string) bool { return true })
+	return r.findPeer(requester, keys, func(*stream, string) bool { return true }, compareStreams)
 }
 
 // P2PLookupForReader is P2PLookup for the engine plugin, which reads only from the CPU cache of a worker with its own
 // rank. It also passes over the peer addresses in skip.
+//
+// It chooses among equal peers by rendezvous hashing, so that the reads of a popular prompt spread over its holders.
+// The choice depends only on the reader's instance and the first key. All ranks of an engine therefore get the same
+// peer from any replica, and keep it when other holders leave.
 func (r *Registry) P2PLookupForReader(reader WorkerRef, keys []Key, skip map[string]bool) (hit P2PHit, found bool) {
-	return r.findPeer(reader, keys, func(st *stream, url string) bool {
+	if len(keys) == 0 {
+		return hit, false
+	}
+	isUsable := func(st *stream, url string) bool {
 		return st.worker.Worker == reader.Worker && st.Location == CPULocation && !skip[url]
+	}
+	seed := xxh3.HashStringSeed(reader.Instance, uint64(keys[0]))
+	return r.findPeer(reader, keys, isUsable, func(a, b *stream) int {
+		return cmp.Compare(xxh3.HashStringSeed(a.worker.Instance, seed), xxh3.HashStringSeed(b.worker.Instance, seed))
 	})
 }
 
-// findPeer implements P2PLookup among the streams that are usable, given their worker's peer address.
+// findPeer implements P2PLookup among the streams that are usable, given their worker's peer address. breakTie orders
+// the streams that are equally good.
 func (r *Registry) findPeer(requester WorkerRef, keys []Key,
-	isUsable func(st *stream, url string) bool) (hit P2PHit, found bool) {
+	isUsable func(st *stream, url string) bool, breakTie func(a, b *stream) int) (hit P2PHit, found bool) {
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
@@ -84,8 +98,11 @@ func (r *Registry) findPeer(requester WorkerRef, keys []Key,
 		if !isUsable(run.stream, *url) {
 			continue
 		}
-		if best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
-			continue
+		if best != nil {
+			order := comparePeers(run, best, requester.Worker, now)
+			if order > 0 || order == 0 && breakTie(run.stream, best.stream) >= 0 {
+				continue
+			}
 		}
 		if r.marks.mayServeCompressed(w.WorkerRef, keys[:s.ends[run.steps-1]]) {
 			continue
@@ -108,7 +125,6 @@ func comparePeers(a, b *streamRun, rank int64, now Micros) int {
 		falseFirst(aw.quietSince(now) != 0, bw.quietSince(now) != 0),
 		falseFirst(a.stream.Lossy.Load(), b.stream.Lossy.Load()),
 		cmp.Compare(b.steps, a.steps),
-		compareStreams(a.stream, b.stream),
 	)
 }
 
