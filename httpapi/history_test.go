@@ -20,7 +20,8 @@ func TestHistory(t *testing.T) {
 		Commit  plot    `json:"commit_ms"`
 	}
 	const none = `{"time_ms":[],"events_per_second":[],"lookups_per_second":[],"lookup_ms":[],"commit_ms":[],` +
-		`"lookup_tokens_per_second":[],"found_tokens_per_second":[],"served_hit_rate":[],` +
+		`"lookup_tokens_per_second":[],"found_tokens_per_second":[],` +
+		`"p2p_lookups_per_second":[],"p2p_hits_per_second":[],"served_hit_rate":[],` +
 		`"served_l1_hit_rate":[],"recomputed_share":[],` +
 		`"l2_used_bytes":[],"l2_limit_bytes":[],"l2_unlimited_bytes":[],"l2_fullest_ratio":[]}`
 	r := newRig(t)

@@ -54,9 +54,10 @@ func (s *Server) countHits(promptTokens int, hits []promptkeys.Hit) {
 
 // historyCounters returns the counters from which the activity history is sampled.
 func (s *Server) historyCounters() replica.HistoryCounters {
+	stats := s.opts.Ingest.Stats()
 	return replica.HistoryCounters{Events: s.opts.State.Stats().Operations,
-		Lookups: s.Counts.Seconds("/lookup", "/query"),
-		Commits: s.opts.Ingest.Stats().CommitSeconds}
+		Lookups: s.Counts.Seconds("/lookup", "/query"), Commits: stats.CommitSeconds,
+		P2PLookups: stats.P2PHits + stats.P2PMisses, P2PHits: stats.P2PHits}
 }
 
 // sample is the state of the controller plane at one scrape.
@@ -229,6 +230,13 @@ func ingestMetrics() []family {
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.ingest.Admits), "admit")
 				emit(float64(s.ingest.Evicts), "evict")
+			}},
+		{Name: "kvctrl_p2p_lookups_total", Help: "Number of times that a worker asked for a peer from which to read " +
+			"a prompt. The result is hit if the response named a peer, and miss otherwise.",
+			Kind: scrape.Counter, Labels: []string{"result"},
+			Values: func(s *sample, emit func(float64, ...string)) {
+				emit(float64(s.ingest.P2PHits), "hit")
+				emit(float64(s.ingest.P2PMisses), "miss")
 			}},
 		{Name: "kvctrl_ingest_bad_frames_total", Help: "Messages from workers that could not be decoded.",
 			Kind: scrape.Counter, Labels: []string{"reason"},

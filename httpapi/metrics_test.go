@@ -62,6 +62,8 @@ func testIngestMetrics(t *testing.T) {
 		UndeliveredReplies: 26,
 		SyncsAsked:         27,
 		SyncsNotStarted:    62,
+		P2PHits:            63,
+		P2PMisses:          64,
 	}
 	wantMetrics(t, r,
 		`lmcache:cache_controller_pull_socket_message_count{role="controller"} 100`,
@@ -109,6 +111,8 @@ func testIngestMetrics(t *testing.T) {
 		`kvctrl_ingest_undelivered_replies_total 26`,
 		`kvctrl_ingest_syncs_asked_total 27`,
 		`kvctrl_ingest_syncs_not_started_total 62`,
+		`kvctrl_p2p_lookups_total{result="hit"} 63`,
+		`kvctrl_p2p_lookups_total{result="miss"} 64`,
 	)
 }
 

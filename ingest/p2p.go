@@ -49,9 +49,17 @@ func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	return func(context.Context) lmcache.Message {
 		until := time.Now().Add(s.probeWait)
 		layout := s.bestPeer(until, query)
-		if !time.Now().Before(until) {
-			s.stats.count(func(n *Stats) { n.LateAnswers++ })
-		}
+		isLate := !time.Now().Before(until)
+		s.stats.count(func(n *Stats) {
+			if layout.HitChunks > 0 {
+				n.P2PHits++
+			} else {
+				n.P2PMisses++
+			}
+			if isLate {
+				n.LateAnswers++
+			}
+		})
 		return &lmcache.BatchedP2PLookupRetMsg{LayoutInfo: []lmcache.P2PLayout{layout}}
 	}
 }

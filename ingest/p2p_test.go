@@ -78,17 +78,19 @@ func TestP2PLookup_MissesWhileProbeHangs(t *testing.T) {
 	}
 }
 
-// A reader gets the best of the peers that it has not excluded, although the excluded ones registered earlier.
+// A reader gets the best of the peers that it has not excluded, although the excluded ones hold more.
 func TestP2PLookup_PassesOverSkippedPeers(t *testing.T) {
 	ts := startServer(t, func(o *Options) {
 		o.PeerAnswers = func(context.Context, string, string) error { return nil }
 	})
-	for _, instance := range []string{"a", "b", "c"} {
+	prompt := []lmcache.Key{1, 2, 3}
+	for i, instance := range []string{"a", "b", "c"} {
 		m := registerMsg(instance)
 		m.PeerInitURL = ptr(instance + ":8200")
 		ts.dialReply().call(m)
-		ts.dialPull().send(admitMsg(instance, registry.CPULocation, 0, 1))
-		eventually(t, "keys of "+instance, func() bool { return ts.keyCount(instance) == 1 })
+		held := prompt[:len(prompt)-i]
+		ts.dialPull().send(admitMsg(instance, registry.CPULocation, 0, held...))
+		eventually(t, "keys of "+instance, func() bool { return ts.keyCount(instance) == int64(len(held)) })
 	}
 	others := func(n int) string {
 		var list strings.Builder
@@ -106,11 +108,14 @@ func TestP2PLookup_PassesOverSkippedPeers(t *testing.T) {
 		{"at the limit", others(maxSkippedPeers-1) + "a:8200", "b"},
 		{"beyond the limit", others(maxSkippedPeers) + "a:8200", "a"},
 	} {
-		response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}, InstanceID: "reader",
+		response := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: prompt, InstanceID: "reader",
 			WorkerID: 1, Reader: true, Skip: tt.skip})
 		if got := response.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID; got != tt.want {
 			t.Errorf("%s: got peer %q, want %q", tt.name, got, tt.want)
 		}
+	}
+	if stats := ts.server.Stats(); stats.P2PHits != 6 || stats.P2PMisses != 1 {
+		t.Errorf("counted %d hits and %d misses, want 6 and 1", stats.P2PHits, stats.P2PMisses)
 	}
 }
 

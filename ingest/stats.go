@@ -94,6 +94,8 @@ type Stats struct {
 	LastBadFrame   BadFrame                  // the zero value if there has been none
 	Refused        map[Refusal]uint64
 
+	P2PHits, P2PMisses uint64 // P2P lookups that named a peer, and that named none
+
 	BatchBytes        histogram.Snapshot    // sizes of the acknowledged batches
 	CommitSeconds     histogram.Snapshot    // their times from the first attempt to the acknowledgement
 	ForwardSeconds    histogram.Snapshot    // the same, for batches that another replica put into the log

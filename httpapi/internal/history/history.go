@@ -34,6 +34,8 @@ type Counters struct {
 	Lookups, Commits histogram.Snapshot
 	// PromptTokens counts the tokens that clients looked up. FoundTokens counts the looked-up tokens that were cached.
 	PromptTokens, FoundTokens uint64
+	// P2PLookups counts the engines' lookups of a peer, which Lookups omits. P2PHits counts those that found one.
+	P2PLookups, P2PHits uint64
 	// Fleet holds the current rates of the MP servers. Unlike the counters, it is recorded as it is.
 	Fleet hitrate.Rates
 	// Storage is the current usage of the L2 pools, or nil if there are none.
@@ -52,6 +54,8 @@ type Point struct {
 	LookupMs, CommitMs float64   // p99 latency in milliseconds
 	// PromptTokens and FoundTokens are per second. Their ratio is the predicted hit rate.
 	PromptTokens, FoundTokens float64
+	// P2PLookups and P2PHits are per second.
+	P2PLookups, P2PHits float64
 	// Served, ServedL1 and Recomputed are the served hit rate, its L1 part and the recomputed share.
 	Served, ServedL1, Recomputed float64
 	// L2Used, L2Limit, L2Unlimited and L2Fullest are the values of Storage.
@@ -84,7 +88,8 @@ func (r *Recorder) Run(ctx context.Context, sample func() Counters) {
 func (r *Recorder) add(now time.Time, c Counters) {
 	nan := math.NaN()
 	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
-		PromptTokens: nan, FoundTokens: nan, L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
+		PromptTokens: nan, FoundTokens: nan, P2PLookups: nan, P2PHits: nan,
+		L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
 		Served: orNaN(c.Fleet.Served), ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
 	if s := c.Storage; s != nil {
 		p.L2Unlimited = float64(s.Unlimited)
@@ -99,6 +104,8 @@ func (r *Recorder) add(now time.Time, c Counters) {
 		p.Lookups = float64(c.Lookups.Count-r.previous.Lookups.Count) / elapsed.Seconds()
 		p.PromptTokens = float64(c.PromptTokens-r.previous.PromptTokens) / elapsed.Seconds()
 		p.FoundTokens = float64(c.FoundTokens-r.previous.FoundTokens) / elapsed.Seconds()
+		p.P2PLookups = float64(c.P2PLookups-r.previous.P2PLookups) / elapsed.Seconds()
+		p.P2PHits = float64(c.P2PHits-r.previous.P2PHits) / elapsed.Seconds()
 		p.LookupMs = p99Millis(c.Lookups, r.previous.Lookups)
 		p.CommitMs = p99Millis(c.Commits, r.previous.Commits)
 	}

@@ -76,6 +76,21 @@ func TestRecorder_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
 	}
 }
 
+func TestRecorder_KeepsP2PLookupsApart(t *testing.T) {
+	var h Recorder
+	start := time.Unix(1e9, 0)
+	h.add(start, Counters{P2PLookups: 100, P2PHits: 100})
+	h.add(start.Add(SampleInterval), Counters{P2PLookups: 200, P2PHits: 125})
+	s := SeriesOf(h.Since(time.Time{}))
+	if !math.IsNaN(float64(s.P2PLookups[0])) || !math.IsNaN(float64(s.P2PHits[0])) {
+		t.Errorf("first point: got %g hits of %g lookups/s, want NaN for both", s.P2PHits[0], s.P2PLookups[0])
+	}
+	if s.P2PLookups[1] != 20 || s.P2PHits[1] != 5 || s.Lookups[1] != 0 {
+		t.Errorf("second point: got %g hits of %g lookups/s, and %g by routers; want 5 of 20, and 0",
+			s.P2PHits[1], s.P2PLookups[1], s.Lookups[1])
+	}
+}
+
 func TestRecorder_KeepsOneHour(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var (

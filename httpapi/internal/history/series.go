@@ -40,6 +40,8 @@ type Series struct {
 	CommitMs    []Value `json:"commit_ms"`
 	Tokens      []Value `json:"lookup_tokens_per_second"`
 	Found       []Value `json:"found_tokens_per_second"`
+	P2PLookups  []Value `json:"p2p_lookups_per_second"`
+	P2PHits     []Value `json:"p2p_hits_per_second"`
 	Served      []Value `json:"served_hit_rate"`
 	ServedL1    []Value `json:"served_l1_hit_rate"`
 	Recomputed  []Value `json:"recomputed_share"`
@@ -67,6 +69,8 @@ var columns = []struct {
 	{func(s *Series) *[]Value { return &s.CommitMs }, func(p Point) float64 { return p.CommitMs }, slices.Max[[]Value]},
 	{func(s *Series) *[]Value { return &s.Tokens }, func(p Point) float64 { return p.PromptTokens }, sum},
 	{func(s *Series) *[]Value { return &s.Found }, func(p Point) float64 { return p.FoundTokens }, sum},
+	{func(s *Series) *[]Value { return &s.P2PLookups }, func(p Point) float64 { return p.P2PLookups }, sum},
+	{func(s *Series) *[]Value { return &s.P2PHits }, func(p Point) float64 { return p.P2PHits }, sum},
 	// Every replica has a copy of the leader's hit rates.
 	{func(s *Series) *[]Value { return &s.Served }, func(p Point) float64 { return p.Served }, median},
 	{func(s *Series) *[]Value { return &s.ServedL1 }, func(p Point) float64 { return p.ServedL1 }, median},
