@@ -17,7 +17,7 @@ CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
 RECIPE = "deploy/kubernetes/lmcache-operator"
 RESTRICTED_NAMESPACE = "restricted"
-RELEASED_COMMIT = "c93a852a"  # version 0.14.0
+RELEASED_COMMIT = "d16c42c7"  # version 0.15.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.14.0.
+// The commits of releases 0.1.0 to 0.15.0.
 const (
 	firstRelease      = "075946ad2b73"
 	secondRelease     = "63fd4a1d58d3"
@@ -26,14 +26,15 @@ const (
 	twelfthRelease    = "198d630f9c61"
 	thirteenthRelease = "bb52c77ac134"
 	fourteenthRelease = "c93a852a88af"
-	previousRelease   = fourteenthRelease
+	fifteenthRelease  = "d16c42c79939"
+	previousRelease   = fifteenthRelease
 )
 
 // releaseLevels gives the newest format level of each release.
 var releaseLevels = map[string]int{
 	firstRelease: 1, secondRelease: 2, thirdRelease: 3, fourthRelease: 4, fifthRelease: 5, sixthRelease: 6,
 	seventhRelease: 7, eighthRelease: 7, ninthRelease: 8, tenthRelease: 9, eleventhRelease: 10, twelfthRelease: 11,
-	thirteenthRelease: 12, fourteenthRelease: 13,
+	thirteenthRelease: 12, fourteenthRelease: 13, fifteenthRelease: 13,
 }
 
 // releases holds the binaries of earlier releases that this test process has built.
