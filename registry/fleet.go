@@ -50,6 +50,7 @@ type worker struct {
 	syncsStarted uint64
 	lastEvent    Micros      // of the latest cache event, which LastHeard shows only seconds later
 	lastEvicting *EventEntry // the latest command that can evict its chunks, or nil
+	activity     storeActivity
 	duplicates   duplicateDetector
 	asksForPeers atomic.Bool
 	cacheFailure atomic.Pointer[string] // the worker's reason, which can be empty, or nil
@@ -67,6 +68,7 @@ func (w *worker) resetForRegistration(at Micros) {
 	w.SyncFailures = 0
 	w.SyncFailed = 0
 	w.lastEvicting = nil
+	w.activity = storeActivity{}
 	w.Suspect.Store(false)
 	w.asksForPeers.Store(false)
 	w.cacheFailure.Store(nil)

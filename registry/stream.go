@@ -91,6 +91,9 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 	before := st.Holder.Count()
 	admitted := r.applyRun(st, o)
 	st.observeSize(o, before, marked)
+	if !w.Plugin {
+		r.observeStores(st, o, marked)
+	}
 	if st.Sync != nil {
 		r.applyToShadow(st, o)
 	}
