@@ -34,6 +34,8 @@ type Options struct {
 	Tokens *EncodedTokens
 	// Prompt, if set, is written in place of the message's list of tokens. A nil pointer to a list stays null.
 	Prompt *EncodedTokens
+	// Fence is written after the message's own fields, unless it is the zero value.
+	Fence Fence
 }
 
 // Append appends m as MessagePack, byte for byte as msgspec writes it in LMCache 0.5.6:
@@ -49,23 +51,38 @@ func AppendWith(dst []byte, m Message, o Options) []byte {
 	if !ok {
 		panic("bug: append of unknown message type " + m.Type())
 	}
-	return appendFields(dst, mt.name, reflect.ValueOf(m).Elem(), mt.fields, o)
+	body := reflect.ValueOf(m).Elem()
+	n := 1 + countWritten(body, mt.fields, o.Gen)
+	var fence reflect.Value
+	if o.Fence != (Fence{}) {
+		fence = reflect.ValueOf(new(o.Fence)).Elem()
+		n += countWritten(fence, fenceFields, o.Gen)
+	}
+	dst = msgpack.AppendStr(msgpack.AppendStr(msgpack.AppendMap(dst, n), "type"), mt.name)
+	dst = appendFields(dst, body, mt.fields, o)
+	if fence.IsValid() {
+		dst = appendFields(dst, fence, fenceFields, o)
+	}
+	return dst
 }
 
-// appendFields appends the struct m as a map: the tag, if there is one, then the fields.
-func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Options) []byte {
-	n := len(fields)
+// appendStruct appends the struct m as a map without a tag.
+func appendStruct(dst []byte, m reflect.Value, fields []field, o Options) []byte {
+	return appendFields(msgpack.AppendMap(dst, countWritten(m, fields, o.Gen)), m, fields, o)
+}
+
+// countWritten returns the number of map entries that appendFields writes.
+func countWritten(m reflect.Value, fields []field, g Gen) (n int) {
 	for i := range fields {
-		if !fields[i].isWritten(o.Gen, m.Field(i)) {
-			n--
+		if fields[i].isWritten(g, m.Field(i)) {
+			n++
 		}
 	}
-	if tag == "" {
-		dst = msgpack.AppendMap(dst, n)
-	} else {
-		dst = msgpack.AppendMap(dst, n+1)
-		dst = msgpack.AppendStr(msgpack.AppendStr(dst, "type"), tag)
-	}
+	return n
+}
+
+// appendFields appends the fields of the struct m as map entries.
+func appendFields(dst []byte, m reflect.Value, fields []field, o Options) []byte {
 	for i := range fields {
 		if fields[i].isWritten(o.Gen, m.Field(i)) {
 			name := fields[i].nameIn(o.Gen)
@@ -134,12 +151,12 @@ func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
 	case *[]HeartbeatCommand:
 		dst = msgpack.AppendArray(dst, len(*p))
 		for i := range *p {
-			dst = appendFields(dst, "", v.Index(i), commandFields, o)
+			dst = appendStruct(dst, v.Index(i), commandFields, o)
 		}
 	case *[]WorkerInfo:
 		dst = msgpack.AppendArray(dst, len(*p))
 		for i := range *p {
-			dst = appendFields(dst, "", v.Index(i), workerInfoFields, o)
+			dst = appendStruct(dst, v.Index(i), workerInfoFields, o)
 		}
 	case *[]InstanceLayout:
 		dst = msgpack.AppendMap(dst, len(*p))

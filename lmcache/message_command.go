@@ -33,6 +33,12 @@ type (
 		NewPosition   [2]string `wire:"new_position"` // target's peer_init_url, location
 		Tokens        *[]Token  `wire:"tokens,optional"`
 		Copy          *bool     `wire:"copy,optional" missing:"true"`
+		// DestInstance and DestWorker name the destination. The engine plugin passes them on with the transfer, which
+		// any other worker with the plugin rejects.
+		DestInstance string `wire:"kvctrl_destination_instance,optional" omit:"zero"`
+		DestWorker   int64  `wire:"kvctrl_destination_worker,optional" omit:"zero"`
+		// PromptDigest tells the engine plugin whose pin to end, because Tokens may be only the start of the prompt.
+		PromptDigest string `wire:"kvctrl_prompt,optional" omit:"zero"`
 	}
 	HealthWorkerMsg struct {
 		WorkerEventID string `wire:"worker_event_id"`
@@ -49,9 +55,16 @@ type (
 		// Pins is the engine plugin's response to a listing, in JSON.
 		Pins string `wire:"kvctrl_pins,optional" omit:"zero"`
 	}
-	CompressWorkerRetMsg   ClearWorkerRetMsg
+	CompressWorkerRetMsg struct {
+		NumTokens int64 `wire:"num_tokens"`
+		// EndedPin is true if the engine plugin has ended the pin of the command's prompt.
+		EndedPin bool `wire:"kvctrl_ended_pin,optional" omit:"zero"`
+		// PinnedTokens is how many of the first NumTokens tokens the engine plugin has left as they were, because the
+		// pins of other prompts cover them.
+		PinnedTokens int64 `wire:"kvctrl_pinned_tokens,optional" omit:"zero"`
+	}
 	DecompressWorkerRetMsg ClearWorkerRetMsg
-	MoveWorkerRetMsg       ClearWorkerRetMsg
+	MoveWorkerRetMsg       CompressWorkerRetMsg
 	HealthWorkerRetMsg     struct {
 		ErrorCode int64 `wire:"error_code" until0303:"alive"`
 	}

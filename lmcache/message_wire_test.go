@@ -186,7 +186,10 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 // deleteUnsetPluginFields deletes the fields of kvctrl's engine plugin from a rendered message if they have their zero
 // values. LMCache lacks these fields.
 func deleteUnsetPluginFields(v map[string]any) {
-	zeroValues := map[string]any{"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "pins": ""}
+	zeroValues := map[string]any{
+		"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "pins": "",
+		"dest_instance": "", "dest_worker": "0", "prompt_digest": "", "ended_pin": false, "pinned_tokens": "0",
+	}
 	for field, zero := range zeroValues {
 		if v[field] == zero {
 			delete(v, field)

@@ -111,6 +111,29 @@ class PinsTest(unittest.TestCase):
         self.assertEqual(self.unpin("abc"), 1)
         self.assertEqual(self.memory.held(), "bd")
 
+    def test_removal_of_a_prompt_spares_the_pins_of_others(self) -> None:
+        # The pinned prompts, how many chunks of "abc" must stay, and whether it has a pin of its own.
+        for prompts, pinned, has_pin in (
+            ([], 0, False),
+            (["abc"], 0, True),
+            (["a"], 1, False),
+            (["a", "abc", "abd"], 2, True),
+            (["abcd"], 3, False),
+            (["abc?"], 3, False),  # the same chunks, but another prompt
+            (["d"], 0, False),
+        ):
+            with self.subTest(prompts), mock.patch.dict(_pins._by_backend, {self.memory: self.pins}):
+                self.pins.unpin_all()
+                for prompt in prompts:
+                    self.pin(prompt)
+                name = _pins.digest(list(map(ord, "abc")))
+                self.assertEqual(_pins.count_pinned_by_others(self.memory, name, list(map(key, "abc"))), pinned)
+                self.assertEqual(_pins.end(self.memory, name), has_pin)
+                self.assertCountEqual(self.listed(), set(prompts) - {"abc"})
+
+    def test_digest_matches_that_of_kvctrl(self) -> None:
+        self.assertEqual(_pins.digest([1, 2, 2**40]), "f537992fa302fe8c54c91207199bf218")
+
     def test_pin_moves_to_a_new_copy_when_it_is_repeated(self) -> None:
         self.pin("a")
         old = self.memory.hot_cache["a"]

@@ -15,6 +15,7 @@ const (
 	PhraseIncompatible       = "cannot use the chunks"                     // see IsIncompatible
 	PhraseClearUnfinished    = "ran out of time"                           // a clear has reached its time limit
 	PhraseCachePaused        = "LMCache has paused its cache"              // see ReasonForPause
+	PhraseFenced             = "the command was fenced off"                // it failed the check of its lmcache.Fence
 )
 
 // incompatiblePhrases has PhraseIncompatible, and the phrases that version 0.13 of the plugin uses instead.

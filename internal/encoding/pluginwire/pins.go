@@ -1,6 +1,9 @@
 package pluginwire
 
 import (
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -70,4 +73,14 @@ func ParsePinPage(text string, request ListPins) (page PinPage, err error) {
 		previous = pin.Prompt
 	}
 	return page, nil
+}
+
+// PromptDigest returns the name under which the plugin keeps a prompt's pin.
+func PromptDigest(tokens []int64) string {
+	encoded := make([]byte, 0, 8*len(tokens))
+	for _, token := range tokens {
+		encoded = binary.LittleEndian.AppendUint64(encoded, uint64(token))
+	}
+	sum := sha256.Sum256(encoded)
+	return hex.EncodeToString(sum[:16])
 }

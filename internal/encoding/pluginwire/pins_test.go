@@ -29,3 +29,10 @@ func TestListPins(t *testing.T) {
 		}
 	}
 }
+
+// The plugin's test_pins.py has the same example.
+func TestPromptDigest_MatchesThePlugin(t *testing.T) {
+	if got, want := PromptDigest([]int64{1, 2, 1 << 40}), "f537992fa302fe8c54c91207199bf218"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}

@@ -15,7 +15,7 @@ const pluginSource = "../../../clients/lmcache-plugin/src/kvctrl_lmcache"
 func TestPhrases_AreRaisedByThePlugin(t *testing.T) {
 	const warning = "# kvctrl matches "
 	phrases := []string{PhraseNoRoom, PhraseTransferUnfinished, PhrasePeerSilent, PhraseClearUnfinished,
-		PhraseIncompatible, PhraseCachePaused}
+		PhraseIncompatible, PhraseCachePaused, PhraseFenced}
 	files, err := filepath.Glob(filepath.Join(pluginSource, "*", "*.py"))
 	if err != nil {
 		t.Fatal(err)

@@ -15,9 +15,10 @@ const (
 	RepairsCopies   = 4 // chunks are copied whole between the GPU and the cache (LMCache issue 4463)
 	Clears          = 5 // the engine understands a Pin's Clear, and can clear its disk
 	ReadsPeers      = 6 // asynchronous loading is off, and the engine can share with peers and report a paused cache
+	Fences          = 7 // the engine checks an lmcache.Fence, and a move or a compression spares other prompts' pins
 
 	// Current is the version that the plugin of this release announces.
-	Current = ReadsPeers
+	Current = Fences
 )
 
 // IsOutdated reports whether a protocol version is known, and lacks the repair of the copies on a GPU. 0 is unknown.
@@ -37,6 +38,7 @@ func Release(protocol int64) string {
 		RepairsCopies:   "0.13",
 		Clears:          "0.14",
 		ReadsPeers:      "0.15",
+		Fences:          "0.16",
 	}[protocol]
 }
 

@@ -150,9 +150,11 @@ class P2PBackend(Protocol):
 
 
 class PutRequest(Protocol):
-    """BatchedLookupAndPutMsg. The plugin adds the first attribute."""
+    """BatchedLookupAndPutMsg. The plugin adds the first three attributes."""
 
     kvctrl_source: Mapping[str, str]
+    kvctrl_instance: str  # of the destination, or ""
+    kvctrl_worker: int
     sender_id: str
     keys: list[str]
     offsets: list[int]

@@ -23,8 +23,8 @@ from ._sharing import _keys, _reset, _rules
 from ._worker import _address, _command_socket, _data_parallel, _departure, _nodes, _registration, _start
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
-# 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, and 6 the reads from peers.
-PROTOCOL = 6
+# 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, 6 the reads from peers, and 7 the fence.
+PROTOCOL = 7
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
@@ -43,7 +43,9 @@ def of_engine(package: str) -> list[Repair]:
     eviction = load("cache_controller.message").OpType.EVICT
     registration = _extend(_extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL), "kvctrl_registration", 0)
     pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
-    put_request = _extend(p2p.BatchedLookupAndPutMsg, "kvctrl_source", {})
+    move_response = _extend(_extend(worker.MoveWorkerRetMsg, "kvctrl_ended_pin", False), "kvctrl_pinned_tokens", 0)
+    compress_response = _extend(_extend(worker.CompressWorkerRetMsg, "kvctrl_ended_pin", False), "kvctrl_pinned_tokens", 0)
+    put_request = _extend(_extend(_extend(p2p.BatchedLookupAndPutMsg, "kvctrl_source", {}), "kvctrl_instance", ""), "kvctrl_worker", 0)
     get_request = _extend(_extend(_extend(p2p.BatchedLookupAndGetMsg, "kvctrl_reader", {}), "kvctrl_keys", []), "kvctrl_loan", "")
     extended = {p2p.BatchedLookupAndPutMsg: put_request, p2p.BatchedLookupAndGetMsg: get_request}
     peer_messages = tuple(extended.get(kind, kind) for kind in get_args(p2p.P2PMsg))
@@ -66,7 +68,10 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(worker.LMCacheWorker, "_send_heartbeat_msg", partial(_departure.send_heartbeat_msg, worker.HeartbeatRetMsg)),
         # Pins never end, and can fill a cache.
         (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
-        # A clear ignores its tokens, and does nothing on a disk.
+        # A move or a compression ends the pins of other prompts, without a word (also move and compress).
+        (worker, "MoveWorkerRetMsg", partial(_pins.respond_to_removal, move_response)),
+        (worker, "CompressWorkerRetMsg", partial(_pins.respond_to_removal, compress_response)),
+        # A worker obeys commands that are late, or meant for another. A clear ignores its tokens, and does nothing on a disk.
         _wrapped(worker.LMCacheWorker, "handle_request", partial(_command_socket.handle_request, worker)),
         # Commands, full syncs and 0.5.6's pin timeout take away the chunks that a lookup has promised.
         _wrapped(engine, "lookup", _lookups.lookup, partial(_reader.answer_scheduler, partial(_zmq.Network, p2p))),

@@ -28,17 +28,22 @@ def compress(create_serde: CreateSerde, original: Callable[..., int], engine: En
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
     serializer, _ = create_serde(method, engine.metadata, engine.config)
-    with _cached_prefix(engine, tokens) as chunks:
+    with _cached_prefix(engine, tokens) as cached:
+        name = _pins.digest(tokens)
+        pinned = _pins.count_pinned_by_others(cpu, name, [chunk.key for chunk in cached])
+        chunks = cached[pinned:]
         # Everything is compressed before anything is replaced, so an error leaves the cache unchanged.
         compressed = {chunk.key: chunk.entry if _cpu.is_compressed(chunk.entry) else serializer.serialize(chunk.entry) for chunk in chunks}
         for key, entry in compressed.items():
             if cpu.hot_cache.get(key) is entry:
                 # kvctrl expects two evictions for each compression, so report the end of the previous one.
                 cpu.submit_put_task(key, entry)
-        _pins.cut(cpu, compressed)
+        removal = _pins.Removal(cached[-1].end if cached else 0)
+        removal.pinned_tokens = cached[pinned - 1].end if pinned else 0
+        removal.has_ended_pin = bool(chunks) and _pins.end(cpu, name)
         _cpu.evict(cpu, compressed)
         cpu.batched_submit_put_task(list(compressed), list(compressed.values()))
-        return chunks[-1].end if chunks else 0
+        return removal
 
 
 def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,

@@ -40,6 +40,13 @@ class Listing(int):
     page: str  # in JSON
 
 
+class Removal(int):
+    """The result of a move or a compression, with what it has done about pins."""
+
+    has_ended_pin = False
+    pinned_tokens = 0  # the length of the prefix that it has left as it was, because other prompts' pins cover it
+
+
 @dataclass
 class _Pin:
     command_id: str  # of the command that has made or last repeated it
@@ -63,7 +70,7 @@ class Pins:
 
     def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> int:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
-        name = _digest(prompt)
+        name = digest(prompt)
         with self._lock:
             pin, is_limited = _Pin(command_id[:MAX_COMMAND_ID], [], None), False
             for length, hold in chunks:
@@ -78,12 +85,12 @@ class Pins:
             self._remove(name)
             if pin.chunks:
                 self._pins[name] = pin
-                pin.timer = None if ttl is None else self._loop.call_later(ttl, self._end, name)
+                pin.timer = None if ttl is None else self._loop.call_later(ttl, self.end, name)
             return Limited(pin.tokens) if is_limited else pin.tokens
 
     def unpin(self, prompt: Tokens) -> int:
         """Returns the length of the prefix that was pinned."""
-        return self._end(_digest(prompt))
+        return self.end(digest(prompt))
 
     def unpin_all(self) -> int:
         """Returns the total length of the prefixes that were pinned."""
@@ -100,6 +107,16 @@ class Pins:
         """It does not take the lock of the pins, so the caller may hold that of a backend."""
         return copy in self._usage
 
+    def covered_by_others(self, name: str) -> set[Key]:
+        """Returns the chunks of all pins but that of the prompt with this digest."""
+        with self._lock:
+            return {hold.key for other, pin in self._pins.items() if other != name for _, hold in pin.chunks}
+
+    def end(self, name: str) -> int:
+        """Is like unpin, for a prompt's digest."""
+        with self._lock:
+            return self._remove(name)
+
     def cut(self, keys: Iterable[Key]) -> None:
         """Ends every pin at the first of these chunks, which are leaving the cache."""
         leaving = set(keys)
@@ -114,10 +131,6 @@ class Pins:
         # kvctrl gets the time that is left, because its clock may differ from ours.
         remaining = None if pin.timer is None else round(max(pin.timer.when() - self._loop.time(), 0), 3)
         return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "ttl": remaining}
-
-    def _end(self, name: str) -> int:
-        with self._lock:
-            return self._remove(name)
 
     def _remove(self, name: str) -> int:
         pin = self._pins.pop(name, None)
@@ -203,6 +216,19 @@ def cut(backend: object, keys: Iterable[Key]) -> None:
         pins.cut(keys)
 
 
+def count_pinned_by_others(backend: object, name: str, keys: list[Key]) -> int:
+    """Returns how many of a prompt's leading chunks must stay for the pins of other prompts. name is the prompt's digest."""
+    pins = _by_backend.get(backend)
+    covered = pins.covered_by_others(name) if pins else set()
+    return max((count for count, key in enumerate(keys, 1) if key in covered), default=0)
+
+
+def end(backend: object, name: str) -> bool:
+    """Ends the pin of the prompt with this digest, and reports whether it had one."""
+    pins = _by_backend.get(backend)
+    return pins is not None and pins.end(name) > 0
+
+
 def covers(backend: object, copy: object) -> bool:
     """Reports whether a pin holds a page or a file."""
     pins = _by_backend.get(backend)
@@ -214,6 +240,11 @@ def respond(message: Callable[..., object], num_tokens: int) -> object:
     return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited), kvctrl_pins=page)
 
 
+def respond_to_removal(message: Callable[..., object], num_tokens: int) -> object:
+    removal = num_tokens if isinstance(num_tokens, Removal) else Removal()
+    return message(num_tokens=int(num_tokens), kvctrl_ended_pin=removal.has_ended_pin, kvctrl_pinned_tokens=removal.pinned_tokens)
+
+
 def keys_of(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
     """Yields each key of a prompt with the length of the prefix that is complete up to it."""
     for start, end, key in engine.token_database.process_tokens(prompt):
@@ -222,5 +253,6 @@ def keys_of(engine: Engine, prompt: Tokens) -> Iterator[tuple[int, Key]]:
         yield end, last
 
 
-def _digest(prompt: Tokens) -> str:
+def digest(prompt: Tokens) -> str:
+    """Returns the name of a prompt's pin. kvctrl computes it too."""
     return hashlib.sha256(array("q", prompt)).hexdigest()[:32]

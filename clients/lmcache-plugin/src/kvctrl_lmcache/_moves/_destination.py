@@ -11,6 +11,7 @@ from lmcache.utils import CacheEngineKey
 from .._cache import _cpu
 from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
 from .._sharing import _weights
+from .._worker._fence import Name, name_of
 from . import _compatibility, _transfer
 
 
@@ -28,6 +29,8 @@ async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, requ
 
 async def _store(p2p: P2PBackend, request: PutRequest) -> int:
     cpu = p2p.local_cpu_backend
+    if (wanted := Name(request.kvctrl_instance, request.kvctrl_worker)).excludes(p2p.lmcache_worker):
+        raise RuntimeError(f"it is worker {name_of(p2p.lmcache_worker)}, which has taken the address of {wanted}")
     if not cpu.use_hot:
         raise RuntimeError("its CPU cache is disabled")
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.sender_id):

@@ -18,7 +18,8 @@ import zmq
 from .._cache import _cpu, _disk, _pins
 from .._cache._eviction_holds import hold_file
 from .._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
-from . import _compatibility
+from .._worker._fence import Name, name_of
+from . import _compatibility, _options
 
 CONNECT_SECONDS = 15.0
 LATE_RESPONSE_SECONDS = 600.0
@@ -39,22 +40,30 @@ def move(protocol: ModuleType, original: Callable[..., int], engine: Engine, tok
     if not pages:
         return 0
     keys = keys[:len(pages)]
+    options = _options.of_running_move()
+    destination = Name(options.kvctrl_destination_instance, options.kvctrl_destination_worker)
     try:
         if peer == p2p.peer_init_url:
+            if destination.excludes(p2p.lmcache_worker):
+                raise RuntimeError(f"the destination's address {peer} now belongs to the source, {name_of(p2p.lmcache_worker)}")
             cpu.batched_submit_put_task(keys, pages)
             do_copy = do_copy or old_position == CPU or not cpu.use_hot  # Never delete the only copy.
         else:
-            _transfer(protocol, engine, p2p, peer, keys, pages)
+            _transfer(protocol, engine, p2p, peer, destination, keys, pages)
     finally:
         _cpu.release(pages)
+    ends = [0, *(end for _, end, _ in chunks)]  # the length of the prefix, by its number of chunks
+    removal = _pins.Removal(ends[len(keys)])
     if not do_copy:
-        _pins.cut(backends[old_position], keys)
+        name = options.kvctrl_prompt or _pins.digest(tokens)
+        pinned = _pins.count_pinned_by_others(backends[old_position], name, keys)
+        removal.pinned_tokens = ends[pinned]
+        removal.has_ended_pin = _pins.end(backends[old_position], name)
         if old_position == CPU:
-            _cpu.evict(cpu, keys)
+            _cpu.evict(cpu, keys[pinned:])
         else:
-            _disk.evict(disk, keys)
-    _, end, _ = chunks[len(keys) - 1]
-    return end
+            _disk.evict(disk, keys[pinned:])
+    return removal
 
 
 def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
@@ -74,11 +83,13 @@ def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
     return pages
 
 
-def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, keys: list[Key], pages: list[Entry]) -> None:
+def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, destination: Name, keys: list[Key], pages: list[Entry]) -> None:
     """Has the destination read the pages, and raises an error unless it reports success."""
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=p2p.peer_init_url,
         kvctrl_source=_compatibility.describe(engine),
+        kvctrl_instance=destination.instance,
+        kvctrl_worker=destination.worker,
         keys=[key.to_string() for key in keys],
         offsets=[page.get_num_tokens() for page in pages],
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))

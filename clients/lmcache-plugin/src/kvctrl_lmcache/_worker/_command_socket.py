@@ -1,4 +1,4 @@
-"""Takes the clears of a prompt and of a disk from the worker's command socket, and passes everything else on to LMCache.
+"""Fences the commands on the worker's socket, runs the clears of a prompt and of a disk, and passes everything else on to LMCache.
 
 LMCache calls a command's function without awaiting it, so a long command would hold up the heartbeats. It does await its socket.
 
@@ -15,15 +15,17 @@ import msgspec
 
 from .._cache import _clearing
 from .._lmcache import DISK, Engine, Worker
+from .._moves import _options
+from . import _fence
 
 CLEAR = ";clear"
 
 
 @dataclass
-class _Header:
-    """The fields that tell a clear from other commands."""
+class _Header(_fence.Fields, _options.Options):
+    """The fields of a command that the plugin reads."""
 
-    type: str
+    type: str = ""
     location: str = ""
     kvctrl_time_limit_ms: int = 30_000  # less than kvctrl's default deadline
 
@@ -31,25 +33,26 @@ class _Header:
 class _CommandSocket:
     def __init__(self, protocol: ModuleType, worker: Worker) -> None:
         self._protocol, self._worker, self._socket = protocol, worker, worker.reply_socket
+        self._fence = _fence.Fence(worker)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._socket, name)
 
     async def recv(self) -> bytes:
-        """Returns the next request for LMCache. If a clear raises an exception, LMCache responds with its text."""
+        """Returns the next request for LMCache. If the fence or a clear raises an exception, LMCache responds with its text."""
         while True:
+            self._fence.finish()
             request: bytes = await self._socket.recv()
-            response = await self._run_clear(self._worker.lmcache_engine, request)
+            header = msgspec.msgpack.decode(request, type=_Header)
+            self._fence.admit(header)
+            _options.remember(header)
+            response = await self._run_clear(self._worker.lmcache_engine, header, request)
             if response is None:
                 return request
             await self._socket.send(msgspec.msgpack.encode(response))
 
-    async def _run_clear(self, engine: Engine, request: bytes) -> object:
+    async def _run_clear(self, engine: Engine, header: _Header, request: bytes) -> object:
         """Returns None for any other request."""
-        try:
-            header = msgspec.msgpack.decode(request, type=_Header)
-        except msgspec.DecodeError:
-            return None
         seconds = header.kvctrl_time_limit_ms / 1000
         if header.type == "ClearWorkerMsg" and header.location == DISK:
             return self._protocol.ClearWorkerRetMsg(num_tokens=await _clearing.clear_disk(engine, seconds))
