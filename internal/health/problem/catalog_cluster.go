@@ -23,20 +23,20 @@ var (
 		Alerts: leaderless,
 	})
 	NoLeader = Cluster.define(Type{
-		Code: "no_leader", Severity: Urgent, NormalTime: electionTime,
+		Code: "no_leader", Severity: Urgent, NormalTime: electionTime, Hides: "replica_silent",
 		Cause:  "A quorum is reachable, but has not elected a leader",
 		Remedy: "check that the replicas can reach each other's peer ports",
 		Alerts: leaderless,
 	})
 	NoQuorum = Cluster.define(Type{
-		Code: "no_quorum", Severity: Urgent, NormalTime: electionTime, EarlyNotice: true,
+		Code: "no_quorum", Severity: Urgent, NormalTime: electionTime, EarlyNotice: true, Hides: "replica_silent",
 		Cause: "Too few voters are reachable, so writes are blocked",
 		Remedy: "start the missing replicas; if they are permanently lost, see " +
 			"docs/troubleshooting.md#recovering-from-quorum-loss",
 		Alerts: leaderless,
 	})
 	Partitioned = Cluster.define(Type{
-		Code: "partitioned", Severity: Urgent,
+		Code: "partitioned", Severity: Urgent, Hides: "replica_silent",
 		Cause: "The replica is [cut off](../failures.md#network-partition) from the others",
 		Remedy: "check the other replicas' status and the network between the replicas; if the other machines have " +
 			"failed, see docs/troubleshooting.md#recovering-from-quorum-loss",

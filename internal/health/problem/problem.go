@@ -45,6 +45,9 @@ type Type struct {
 	NoticeTime time.Duration
 	// EarlyNotice makes the problem a notice during its normal time, because an operator may be waiting for it to end.
 	EarlyNotice bool
+	// Hides is the code of the findings that cannot be observed while this condition holds. They keep their age. If one
+	// of them was being reported, this type has no normal time, so that a second failure never improves the status.
+	Hides string
 
 	// Alerts names the rules in deploy/alerts.yml that are specific to this cause, if there are any. The catch-all
 	// alert stays quiet while one of them is active.

@@ -26,6 +26,7 @@ type condition struct {
 	began      time.Time
 	ended      time.Time // zero while the condition holds
 	lastCall   uint64    // the last of Tracker.calls that included the condition
+	isReported bool      // it has outlasted its normal time
 }
 
 // Lasting records the findings that hold now, and returns those that should be reported. It must be called regularly,
@@ -43,8 +44,13 @@ func (t *Tracker) Lasting(current []Finding, now time.Time) []Finding {
 	var lasting []Finding
 	for _, f := range current {
 		declared := Lookup(f.Code)
+		if declared == nil {
+			lasting = append(lasting, f)
+			continue
+		}
+		hidesReported := declared.Hides != "" && t.keepHidden(declared.Hides, now)
 		switch {
-		case declared == nil || t.hasOutlasted(f, declared.normalTimeOf(f), now):
+		case t.hasOutlasted(f, declared.normalTimeOf(f), now) || hidesReported:
 			lasting = append(lasting, f)
 		case declared.EarlyNotice:
 			lasting = append(lasting, f.NoticeIf(true))
@@ -78,7 +84,20 @@ func (t *Tracker) hasOutlasted(f Finding, normalTime time.Duration, now time.Tim
 	}
 	c.ended = time.Time{}
 	c.lastCall = t.calls
-	return now.Sub(c.began) >= normalTime
+	c.isReported = now.Sub(c.began) >= normalTime
+	return c.isReported
+}
+
+// keepHidden treats the conditions with a code as if they still held, and reports whether any was being reported.
+func (t *Tracker) keepHidden(code string, now time.Time) (isReported bool) {
+	for id, c := range t.conditions {
+		if id.code == code && !c.isOver(now) {
+			c.ended = time.Time{}
+			c.lastCall = t.calls
+			isReported = isReported || c.isReported
+		}
+	}
+	return isReported
 }
 
 func (c *condition) isOver(now time.Time) bool {

@@ -9,6 +9,7 @@ import (
 func TestTracker_ReportsAConditionOnceItHasOutlastedItsNormalTime(t *testing.T) {
 	silent := func(node string) []Finding { return []Finding{ReplicaSilent.New("").On(node)} }
 	forming := []Finding{Forming.New("")}
+	noLeader, noQuorum := []Finding{NoLeader.New("")}, []Finding{NoQuorum.New("")}
 	withoutPods := ServerWithoutPods.New("").Of(Server, "mp-1")
 	asProblem, asNotice := []Finding{withoutPods}, []Finding{withoutPods.NoticeIf(true)}
 
@@ -45,6 +46,26 @@ func TestTracker_ReportsAConditionOnceItHasOutlastedItsNormalTime(t *testing.T) 
 			{second: 32},
 			{second: 34},
 			{second: 36, current: silent("n1"), want: "replica_silent!"},
+		},
+		"second failure": {
+			{second: 0, current: silent("n1")},
+			{second: 30, current: silent("n1"), want: "replica_silent!"},
+			{second: 31, current: noLeader, want: "no_leader!"},
+			{second: 32, current: noQuorum, want: "no_quorum!"},
+			{second: 100, current: noQuorum, want: "no_quorum!"},
+			{second: 101, current: silent("n1"), want: "replica_silent!"},
+		},
+		"election during a restart": {
+			{second: 0, current: silent("n1")},
+			{second: 5, current: noLeader},
+			{second: 6, current: noQuorum, want: "no_quorum"},
+			{second: 7, current: silent("n1")},
+		},
+		"election after a recovery": {
+			{second: 0, current: silent("n1")},
+			{second: 30, current: silent("n1"), want: "replica_silent!"},
+			{second: 31},
+			{second: 41, current: noLeader},
 		},
 		"early notice": {
 			{second: 0, current: forming, want: "forming"},
