@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/registry"
@@ -132,6 +134,17 @@ func (l *leaderInfo) update(response reportResponse, receivedAt time.Time) {
 	l.members.Store(&memberList{nodes: response.Members, commit: response.Commit, receivedAt: receivedAt})
 }
 
+// lastContacts returns the time of the leader's last contact with each member, by this replica's clock.
+func lastContacts(nodes []NodeStatus, receivedAt time.Time) map[raft.ServerID]time.Time {
+	last := make(map[raft.ServerID]time.Time, len(nodes))
+	for _, node := range nodes {
+		if node.LastContactMS != nil {
+			last[raft.ServerID(node.NodeID)] = receivedAt.Add(-time.Duration(*node.LastContactMS) * time.Millisecond)
+		}
+	}
+	return last
+}
+
 // reportToLeader sends reports while this replica follows a leader. Owner: Node, until it stops.
 func (n *Node) reportToLeader() {
 	for {
@@ -186,6 +199,7 @@ func (n *Node) sendReport() time.Duration {
 
 	n.partition.RecordLeaderContact()
 	n.leaderInfo.update(response, receivedAt)
+	n.resources.transport.InheritContacts(lastContacts(response.Members, receivedAt))
 	if n.diverged() != nil || n.instance.Load() != instance {
 		return reportInterval
 	}

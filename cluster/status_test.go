@@ -154,3 +154,27 @@ func TestSim_StatusIsTheLeadersView(t *testing.T) {
 		wantDown(old.id)
 	})
 }
+
+// TestSim_SilenceOutlastsLeaders tests that the time since a dead replica's last contact keeps counting after a change
+// of leader, and after the loss of the quorum.
+func TestSim_SilenceOutlastsLeaders(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 3, replicas: 5, latency: time.Millisecond})
+		c.commitNoop()
+		time.Sleep(5 * time.Second)
+		dead := c.followers()[0].replica
+		dead.crash()
+		crashedAt := time.Now()
+		for range 2 { // The second crash leaves two of five replicas.
+			time.Sleep(time.Minute)
+			c.waitLeader().replica.crash()
+			time.Sleep(10 * time.Second)
+			want := time.Since(crashedAt).Milliseconds()
+			for _, node := range c.nodes() {
+				if got := node.statusOf(dead.id); !inRange(got.LastContactMS, want-1000, want+1000) {
+					t.Errorf("%s: got %s, want no contact for %d ms", node.id, mustMarshal(got), want)
+				}
+			}
+		}
+	})
+}

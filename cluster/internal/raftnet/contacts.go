@@ -14,11 +14,14 @@ import (
 type contacts struct {
 	mu    sync.Mutex
 	peers map[raft.ServerID]*contact
+	// earlier has the last contacts from before the current history, by this replica or by the leader that it followed.
+	earlier map[raft.ServerID]time.Time
 }
 
 // contact is the RPC history of one peer.
 type contact struct {
 	last      time.Time     // send time of the latest successful request, or of the first request if none succeeded
+	responded bool          // a request has succeeded
 	recovered chan struct{} // non-nil while the peer is unresponsive; closed when the peer recovers
 	// termConfirmedAt is the send time of the latest request that the peer acknowledged while it was in term, which is
 	// the term in which this node is the leader.
@@ -46,6 +49,7 @@ func (c *contacts) record(id raft.ServerID, sent time.Time, term uint64, err err
 		return
 	}
 	p.markRecovered()
+	p.responded = true
 	if sent.After(p.last) {
 		p.last = sent
 	}
@@ -112,7 +116,7 @@ func (t *Transport) awaitPeer(id raft.ServerID) error {
 }
 
 // LastContact returns the time of a peer's last successful Raft RPC, and whether the peer is responsive at present.
-// known is false if no RPC was sent to the peer.
+// known is false if no RPC was sent to the peer. The time does not start again with a new leader.
 func (t *Transport) LastContact(id raft.ServerID) (last time.Time, responsive, known bool) {
 	c := &t.contacts
 	c.mu.Lock()
@@ -121,17 +125,35 @@ func (t *Transport) LastContact(id raft.ServerID) (last time.Time, responsive, k
 	if p == nil {
 		return time.Time{}, false, false
 	}
+	if earlier, ok := c.earlier[id]; ok && !p.responded {
+		return earlier, p.recovered == nil, true
+	}
 	return p.last, p.recovered == nil, true
 }
 
-// ResetContacts discards the history of all peers. Without a leader, peers receive only vote requests, so their earlier
-// responses are outdated.
-func (t *Transport) ResetContacts() {
+// InheritContacts records the leader's last contact with each member, in case this replica succeeds it. The transport
+// keeps the map.
+func (t *Transport) InheritContacts(last map[raft.ServerID]time.Time) {
 	t.contacts.mu.Lock()
 	defer t.contacts.mu.Unlock()
-	for id, p := range t.contacts.peers {
+	t.contacts.earlier = last
+}
+
+// ResetContacts discards the history of all peers, except for the time of the last contact. Without a leader, peers
+// receive only vote requests, so their earlier responses are outdated.
+func (t *Transport) ResetContacts() {
+	c := &t.contacts
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.earlier == nil {
+		c.earlier = map[raft.ServerID]time.Time{}
+	}
+	for id, p := range c.peers {
+		if earlier, ok := c.earlier[id]; !ok || p.responded && p.last.After(earlier) {
+			c.earlier[id] = p.last
+		}
 		p.markRecovered()
-		delete(t.contacts.peers, id)
+		delete(c.peers, id)
 	}
 }
 
