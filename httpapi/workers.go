@@ -328,8 +328,7 @@ func unresponsiveProblem(instance string, all []executor.WorkerHealth) *rest.Pro
 	if len(faults) == 0 {
 		return nil
 	}
-	return &rest.Problem{Code: worst,
-		Detail: strings.Join(faults, "; ") + "; error_codes lists all workers", Plain: true, More: failedHealth(all)}
+	return &rest.Problem{Code: worst, Detail: strings.Join(faults, "; "), Plain: true, More: failedHealth(all)}
 }
 
 // failedHealth adds the results of /health to the answer if some workers did not answer.

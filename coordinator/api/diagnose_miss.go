@@ -24,7 +24,7 @@ func (d *diagnoser) explainShortPrompt() bool {
 		return false
 	}
 	d.Add("short_prompt", "No action needed: MP servers store only complete chunks.",
-		"the prompt has %d tokens, fewer than the chunk size of %d", len(d.request.Tokens), d.Size)
+		"the prompt is shorter than a chunk: it has %d of %d tokens", len(d.request.Tokens), d.Size)
 	return true
 }
 

@@ -22,7 +22,7 @@ func (x *explainer) checkShortPrompt() bool {
 		x.Reasons.Add("short_prompt", "No action needed for short prompts: engines store only complete chunks, "+
 			"unless save_unfull_chunk is on (the default before LMCache 0.3.11). If the engines' chunk_size is "+
 			"smaller, set it with --chunk-size, or in --chunk-sizes with --hash auto.",
-			"the prompt has %d tokens, fewer than the chunk size of %d", x.Tokens, smallest)
+			"the prompt has %s, fewer than the chunk size of %d", pluralize(x.Tokens, "token"), smallest)
 	}
 	return x.Tokens < smallest
 }

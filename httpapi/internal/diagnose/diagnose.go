@@ -119,8 +119,8 @@ func (x *explainer) explainHit() bool {
 	case hit.Tokens == x.Tokens:
 	case hit.Chunks >= profile.FullChunks:
 		x.Reasons.Add("tail_missing", "No action needed: since LMCache 0.3.11, engines store only complete chunks.",
-			"only the last %d tokens are missing, fewer than the chunk size of %d", x.Tokens-hit.Tokens,
-			profile.ChunkSize)
+			"the cache lacks only the last %s, fewer than the chunk size of %d",
+			pluralize(x.Tokens-hit.Tokens, "token"), profile.ChunkSize)
 	default:
 		x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on. "+
 			"Otherwise see any reasons below, and check that the engine's cache is large enough.",
