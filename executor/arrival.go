@@ -16,8 +16,9 @@ const arrivalTimeout = 10 * time.Second
 type verdict int
 
 const (
-	missing  verdict = iota // the destination has not reported them, and its index has no gaps
-	doubtful                // the index has lost events, or the keys are unknown
+	restarted verdict = iota // the destination has restarted, so its index says nothing about the transfer
+	missing                  // the destination has not reported them, and its index has no gaps
+	doubtful                 // the index has lost events, or the keys are unknown
 	confirmed
 )
 
@@ -64,6 +65,8 @@ func (a *arrival) await(ctx context.Context, needsReport bool) {
 		a.verdict = worst
 		a.isPostponed = c.hasPartner() && m.dest.isBusy()
 		switch {
+		case worst == restarted:
+			return true
 		case worst == missing && !needsReport && a.isPostponed && m.executor.queues.hasFollowers(m.place):
 			return true
 		case time.Since(began) < min(eventLag, c.Deadline/2):
@@ -106,6 +109,10 @@ func (a *arrival) judge(partner registry.WorkerInfo) verdict {
 	isIndexReliable := len(keys) > 0 && !now.Lossy
 	isCredible := isIndexReliable || hasAdmitted
 	switch {
+	case !a.move.executor.isCurrent(processOf(partner)):
+		// The chunks may have reached the old process, or another engine at its address. A request may since have
+		// stored the same prompt on the new one.
+		return restarted
 	case isListed && isCredible:
 		return confirmed
 	case isListed || now.Lossy:

@@ -107,7 +107,11 @@ func TestCheckCaches_FindsALaterPauseAndItsEnd(t *testing.T) {
 		f.startCachingEngine("other error", duringOutage(replyWith(&lmcache.ErrorMsg{Error: "Worker error: "})))
 		f.startCachingEngine("slow", duringOutage(noReply))
 		working := f.startCachingEngine("working", healthy)
-		older := f.startEngine("plugin of 0.14", healthy)[0]
+		older := f.startEngine("older", healthy)[0]
+		f.commitBatch(2, func(b *fsm.Batch) {
+			b.Register(registry.Registration{WorkerRef: workerRef("older", 0), IP: "127.0.0.1", Port: older.port, At: 2,
+				Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.Clears})
+		})
 		entries := f.log.Len()
 		wantFailed := func(want ...registry.WorkerRef) {
 			if got := slices.Collect(maps.Keys(f.log.Registry().CacheFailures())); !slices.Equal(got, want) {

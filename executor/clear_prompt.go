@@ -64,11 +64,19 @@ func (op *operation) reportUnclearedPrompt(removedTokens int64) {
 	op.warnOfRemaining("the prompt's chunks in "+source.Location, "they are pinned, in use or stored again")
 
 	// The keys are unknown if the engine has lost the first chunk, as after the clear of a prompt that shared it.
-	isUntraceable := !op.chunks.known() && removedTokens > 0
+	op.warnOfOtherLocations(!op.chunks.known() && removedTokens > 0)
+}
+
+// warnOfOtherLocations names the source's locations that hold chunks of the prompt, apart from those in the command.
+// If the chunks are untraceable, it names every location that is not empty.
+func (op *operation) warnOfOtherLocations(isUntraceable bool) {
+	source := op.command.Source
 	var others []string
 	for _, w := range op.registry().Workers(source.Instance) {
 		for _, l := range w.Locations {
-			if l.Location != source.Location && (op.countListed(w, l.Location) > 0 || isUntraceable && l.Keys > 0) {
+			target := registry.Target{Instance: source.Instance, Location: l.Location}
+			isOther := target != source && target != op.command.Dest
+			if isOther && (op.countListed(w, l.Location) > 0 || isUntraceable && l.Keys > 0) {
 				others = append(others, l.Location)
 			}
 		}

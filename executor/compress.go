@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -16,6 +17,10 @@ import (
 // Afterward, it removes them from the chunks that were certainly not compressed.
 func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	c := op.command
+	op.pinOwner = op.readPinOwner()
+	if op.pinOwner == otherPrompt && !op.executor.opts.UnsafeCommands {
+		return failure(codePluginRequired, "compress: nothing was sent, because "+reasonPinned)
+	}
 	kind := registry.MarkCompressed
 	keys := op.chunks.keys
 	if !op.chunks.known() { // Without its keys, the prompt is marked as a whole.
@@ -38,8 +43,9 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 		unchanged := keys
 		switch {
 		case !mayHaveCompressed(result): // All chunks are unchanged.
-		case result.cause == "" && op.chunks.known(): // The chunks after the first NumTokens tokens are unchanged.
-			unchanged = keys[min(int((result.NumTokens-1)/op.chunks.size)+1, len(keys)):]
+		case result.cause == "" && op.chunks.known(): // Those that are pinned or after NumTokens are unchanged.
+			after := keys[min(int((result.NumTokens-1)/op.chunks.size)+1, len(keys)):]
+			unchanged = slices.Concat(op.chunks.within(result.pinnedTokens), after)
 		default: // Any chunk may be compressed, so all marks stay.
 			continue
 		}
@@ -56,13 +62,25 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 		op.warnf("the prompt was not in the index, so until you decompress it, the instance is excluded from P2P " +
 			"reads, and from moves of prompts that begin with the same tokens")
 	}
-	return finishOf(c, results)
+	f := finishOf(c, results)
+	pinnedTokens := op.reportPins(results)
+	switch {
+	case f.NumTokens > pinnedTokens:
+		f.NumTokens -= pinnedTokens
+	case f.NumTokens > 0:
+		f.NumTokens = 0
+		f.State = registry.EventFailed
+		f.Cause = string(CauseNoEffect)
+		f.Detail = fmt.Sprintf("compress had no effect: the pins of other prompts cover this one on instance %q; "+
+			"unpin them first", c.Source.Instance)
+	}
+	return f
 }
 
 // mayHaveCompressed reports whether a worker may have compressed chunks. LMCache compresses all of them before it
 // replaces the first, so an error means that it has not.
 func mayHaveCompressed(r workerResult) bool {
-	return r.NumTokens > 0 || r.cause == CauseTimeout || r.cause == CauseBadAnswer
+	return r.NumTokens > r.pinnedTokens || r.cause == CauseTimeout || r.cause == CauseBadAnswer
 }
 
 // decompress sends the command, and removes the marks of the chunks that each rank has decompressed.

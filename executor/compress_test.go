@@ -129,8 +129,10 @@ func TestCompress_Uncertain(t *testing.T) {
 	})
 	withFleet(t, "prompt is not indexed, and a pin keeps it through a clear", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, otherKey1)
-		f.locked(func() { f.engines["a"].put(cpu, chunk{pinnedUntil: time.Now().Add(time.Hour)}, key1) })
+		f.locked(func() { f.engines["a"].put(cpu, chunk{}, key1) })
 		wantWarnings(t, f.wantDone(compressOf("a", twoChunks), oneChunk), "not in the index")
+		pins := map[string]time.Time{"prompt": time.Now().Add(time.Hour)}
+		f.locked(func() { f.engines["a"].chunks[cpu][key1].pins = pins })
 		f.wantDone(clearOf("a"), oneChunk)
 		f.wantProtected(true)
 	})
@@ -142,7 +144,7 @@ func TestCompress_Uncertain(t *testing.T) {
 	withFleet(t, "move is queued behind it", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, key1, key2)
 		f.locked(func() { f.engines["a"].pause(false) })
-		f.detach(pinOf("a", oneChunk))
+		f.detach(pinOf("a", twoChunks))
 		f.detach(compressOf("a", twoChunks))
 		time.AfterFunc(time.Second, func() { f.locked(f.engines["a"].resume) })
 		f.wantFailure(moveOf("a", "b", twoChunks), registry.EventFailed, CauseCompressed, "decompress")

@@ -28,8 +28,7 @@ const (
 // destination is what a move knows about the health of the engine that it sends to. Its workers are the partners of the
 // move's tasks.
 type destination struct {
-	op       *operation
-	accepted time.Time // when the move arrived, in cluster time
+	op *operation
 
 	watched      []*probe  // the latest probes of its workers
 	watchedSince time.Time // when the move first probed it
@@ -70,7 +69,7 @@ func (d *destination) noteSilence() {
 // this one waited. A transfer that failed while the destination was silent does not count, because the silence explains
 // it, and the destination has responded since.
 func (d *destination) isStuck() bool {
-	since := d.accepted
+	since := d.op.accepted
 	if recovered := d.silentAt.Add(2 * probeInterval); recovered.After(since) {
 		since = recovered
 	}
@@ -224,7 +223,7 @@ func (d *destination) isExcused(p *probe, s silence) bool {
 	case s.probed < shortCheck && d.op.executor.queues.isClearing(p.WorkerRef):
 		return false // A clear is quick, and would undo a copy.
 	}
-	return !timeouts.HasStalledTransfer(d.op.registry(), p.worker, d.accepted)
+	return !timeouts.HasStalledTransfer(d.op.registry(), p.worker, d.op.accepted)
 }
 
 // awaitResponse waits for at most the given time for the end of a probe, and repeats the probe if that is due.

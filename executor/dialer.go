@@ -41,11 +41,12 @@ type payload struct {
 	size     int // of its long parts, in bytes
 }
 
-func payloadOf(m lmcache.Message, prompt *lmcache.EncodedTokens) (p payload) {
+func payloadOf(m lmcache.Message, prompt *lmcache.EncodedTokens, fence lmcache.Fence) (p payload) {
 	if prompt != nil {
 		p.size = len(prompt.Bytes())
 	}
-	p.appendTo = func(dst []byte) []byte { return lmcache.AppendWith(dst, m, lmcache.Options{Prompt: prompt}) }
+	options := lmcache.Options{Prompt: prompt, Fence: fence}
+	p.appendTo = func(dst []byte) []byte { return lmcache.AppendWith(dst, m, options) }
 	return p
 }
 

@@ -233,7 +233,7 @@ func TestDialer_LongRequestNeedsTheBudget(t *testing.T) {
 	if !d.unsent.TryAcquire(maxUnsent) {
 		t.Fatal("got a budget in use, want an empty one")
 	}
-	conn, request := d.connectionTo(w.peerURL()), payloadOf(&lmcache.ClearWorkerMsg{}, nil)
+	conn, request := d.connectionTo(w.peerURL()), payloadOf(&lmcache.ClearWorkerMsg{}, nil, lmcache.Fence{})
 	defer conn.close()
 	_, err := conn.ask(t.Context(), request) // A short one does not. It also connects, which can take a while.
 	wantError(t, err, nil)
@@ -253,7 +253,7 @@ func TestConnection_ReleasesScarceSocket(t *testing.T) {
 		d := newZMQDialer()
 		d.sockets = make(chan struct{}, limit)
 		conn := d.connectionTo(w.peerURL())
-		_, err := conn.ask(t.Context(), payloadOf(&lmcache.ClearWorkerMsg{}, nil))
+		_, err := conn.ask(t.Context(), payloadOf(&lmcache.ClearWorkerMsg{}, nil, lmcache.Fence{}))
 		if got := len(d.sockets); err != nil || got != wantKept {
 			t.Errorf("limit %d: got %d sockets in use and error %v, want %d", limit, got, err, wantKept)
 		}

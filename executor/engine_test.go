@@ -27,7 +27,9 @@ type rank struct {
 	*worker
 	engine  *engine
 	id      int64
-	clears  bool // its plugin can clear a prompt and a disk
+	clears  bool  // its plugin can clear a prompt and a disk
+	fences  bool  // its plugin checks fences, and spares the pins of other prompts
+	term    int64 // the highest that it has accepted, which it never forgets, because no test replaces its cluster
 	started time.Time
 	died    time.Time
 	alive   context.Context
@@ -58,14 +60,24 @@ type removal struct {
 
 type chunk struct {
 	compressed     bool
-	wasIndexBehind bool // cache events were on their way when it was compressed
-	pinnedUntil    time.Time
-	moved          bool // has a reference that LMCache never releases
+	wasIndexBehind bool                 // cache events were on their way when it was compressed
+	pins           map[string]time.Time // their ends, by the name of the prompt
+	moved          bool                 // has a reference that LMCache never releases
 	page           *page
 	used           int
 }
 
-func (c *chunk) isEvictable() bool { return !c.moved && !time.Now().Before(c.pinnedUntil) }
+func (c *chunk) isEvictable() bool { return !c.moved && !c.isPinned("") }
+
+// isPinned reports whether the chunk has a pin, apart from that of one prompt.
+func (c *chunk) isPinned(except string) bool {
+	for name, end := range c.pins {
+		if name != except && time.Now().Before(end) {
+			return true
+		}
+	}
+	return false
+}
 
 // page is the memory of one chunk. It is finalized once Python has run its finalizer; see release.
 type page struct{ finalized bool }
@@ -163,6 +175,23 @@ func (r *rank) prefix(location string, keys []registry.Key) []registry.Key {
 	return keys
 }
 
+// checkFence returns an error if the worker's plugin rejects a request.
+func (r *rank) checkFence(f lmcache.Fence) error {
+	switch {
+	case !r.fences:
+	case r.isOtherThan(f.Instance, f.Worker):
+		return errors.New(pluginwire.PhraseFenced + ": its address now belongs to another worker")
+	case f.Term != noTerm && f.Term < r.term:
+		return errors.New(pluginwire.PhraseFenced + ": it is from an earlier term")
+	}
+	r.term = max(r.term, f.Term)
+	return nil
+}
+
+func (r *rank) isOtherThan(instance string, worker int64) bool {
+	return instance != "" && workerRef(instance, worker) != workerRef(r.engine.name, r.id)
+}
+
 // execute runs a request, and returns the chunks that it has acted on.
 func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	keysOf := r.engine.fleet.keys
@@ -174,7 +203,7 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	case *lmcache.PinWorkerMsg:
 		switch pin := pluginwire.ParsePin(m.Location); {
 		case !pin.Clear:
-			keys = r.pin(pin, keysOf(m.Tokens))
+			keys = r.pin(req.pinName, pin, keysOf(m.Tokens))
 		case r.clears:
 			keys = r.clear(req, pin.Location, keysOf(m.Tokens))
 		case r.engine.plugin:
@@ -200,34 +229,68 @@ func (r *rank) clear(req *request, location string, keys []registry.Key) []regis
 	return keys
 }
 
-// pin sets or ends the pins of a prompt's chunks. Unlike the plugin, it does not count the prompts that share one.
-func (r *rank) pin(p pluginwire.Pin, keys []registry.Key) []registry.Key {
+// pin sets or ends the pin of a prompt.
+func (r *rank) pin(name string, p pluginwire.Pin, keys []registry.Key) []registry.Key {
 	keys = r.prefix(p.Location, keys)
 	for _, key := range keys {
 		c := r.chunks[p.Location][key]
-		c.pinnedUntil = time.Now().Add(cmp.Or(p.TTL, 24*time.Hour))
+		if c.pins == nil {
+			c.pins = map[string]time.Time{}
+		}
+		c.pins[name] = time.Now().Add(cmp.Or(p.TTL, 24*time.Hour))
 		if p.Release {
-			c.pinnedUntil = time.Time{}
+			delete(c.pins, name)
 		}
 	}
 	return keys
 }
 
-// convert compresses or decompresses the leading chunks of a prompt. It fails if any of them is already in that form.
+// spare returns the chunks that a move or a compression may take, which follow those that other prompts have pinned.
+func (r *rank) spare(req *request, location string, keys []registry.Key) []registry.Key {
+	for i, key := range keys {
+		if c := r.chunks[location][key]; r.fences && c != nil && c.isPinned(req.pinName) {
+			req.pinnedChunks = i + 1
+		}
+	}
+	return keys[req.pinnedChunks:]
+}
+
+// endPin ends the pin of a request's prompt, if the worker's plugin knows which that is.
+func (r *rank) endPin(req *request, location string) {
+	for _, c := range r.chunks[location] {
+		if r.fences && time.Now().Before(c.pins[req.pinName]) {
+			req.endedPin = true
+			delete(c.pins, req.pinName)
+		}
+	}
+}
+
+// convert compresses or decompresses the leading chunks of a prompt. It fails if any of them is already in that form,
+// except for a decompression with the current plugin.
 func (r *rank) convert(req *request, keys []registry.Key, compressed bool) ([]registry.Key, error) {
-	keys = r.prefix(cpu, keys)
-	if slices.ContainsFunc(keys, func(key registry.Key) bool { return r.chunks[cpu][key].compressed == compressed }) {
+	held := r.prefix(cpu, keys)
+	isConverted := func(key registry.Key) bool { return r.chunks[cpu][key].compressed == compressed }
+	keys = slices.Clone(held)
+	if compressed {
+		keys = r.spare(req, cpu, keys)
+	} else if r.fences {
+		keys = slices.DeleteFunc(keys, isConverted)
+	}
+	if slices.ContainsFunc(keys, isConverted) {
 		return nil, errors.New("") // a failed assertion
+	}
+	if compressed && len(keys) > 0 {
+		r.endPin(req, cpu)
 	}
 	for _, key := range keys {
 		c := r.chunks[cpu][key]
 		c.compressed = compressed
-		c.moved = false // LMCache replaces the object.
+		c.moved, c.pins = false, nil // LMCache replaces the object.
 		c.wasIndexBehind = req.wasIndexBehind || r.isIndexBehind()
 	}
 	r.report(cpu, keys, true)
 	r.report(cpu, keys, false)
-	return keys, nil
+	return held, nil
 }
 
 // isIndexBehind reports whether some of the rank's cache events are on their way, or were lost without a sign.
@@ -254,7 +317,7 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 		return nil, err
 	}
 
-	if err := r.transfer(req, keys); err != nil {
+	if err := r.transfer(req, m, keys); err != nil {
 		return nil, err
 	}
 	if err := r.sleep(f.timing.reply(r)); err != nil {
@@ -262,7 +325,8 @@ func (r *rank) move(req *request, m *lmcache.MoveWorkerMsg) (keys []registry.Key
 	}
 	if m.Copy == nil || !*m.Copy {
 		req.longestBefore = f.longestPrefix(r.id, req.prompt)
-		r.remove(m.OldPosition, keys...)
+		r.endPin(req, m.OldPosition)
+		r.remove(m.OldPosition, r.spare(req, m.OldPosition, keys)...)
 		req.deleted = true
 		req.longestAfter = f.longestPrefix(r.id, req.prompt)
 		req.peerDropped = len(req.peer.prefix(cpu, keys)) < len(keys) || req.peer.alive.Err() != nil
@@ -329,7 +393,7 @@ func (r *rank) readWithPlugin(location string, keys []registry.Key) ([]registry.
 }
 
 // transfer has the destination store the chunks that it lacks.
-func (r *rank) transfer(req *request, keys []registry.Key) error {
+func (r *rank) transfer(req *request, m *lmcache.MoveWorkerMsg, keys []registry.Key) error {
 	req.sent = len(keys)
 	dest := req.peer
 	timeout := transferTimeout
@@ -354,6 +418,9 @@ func (r *rank) transfer(req *request, keys []registry.Key) error {
 	r.peers[dest] = true
 
 	switch {
+	case r.fences && dest.fences && dest.isOtherThan(m.DestInstance, m.DestWorker):
+		req.isMisdirected = true
+		return errors.New("the destination stored nothing: it is another worker")
 	case dest.engine.plugin:
 		if err := dest.receiveWithPlugin(keys); err != nil {
 			return err
@@ -433,7 +500,7 @@ func (req *request) blame(h harm, culprit *rank) {
 	req.culprit = culprit
 	req.blamed = time.Now()
 	for _, c := range culprit.chunks[cpu] {
-		if time.Now().Before(c.pinnedUntil) && !c.moved {
+		if c.isPinned("") && !c.moved {
 			req.pinnedPages++
 		}
 	}

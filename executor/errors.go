@@ -49,19 +49,21 @@ type ConflictError = lifecycle.ConflictError
 type Cause string
 
 const (
-	CauseWorkerError Cause = "worker_error" // a worker answered with an error
-	CauseBadAnswer   Cause = "bad_answer"   // a worker sent an invalid answer
-	CauseTimeout     Cause = "timeout"      // a worker did not answer in time
-	CauseUnreachable Cause = "unreachable"  // no connection to a worker: nothing was sent to it
-	CauseNoLocation  Cause = "no_location"  // no worker of the instance has the location
-	CauseNoEffect    Cause = "no_effect"    // the workers did nothing, although the index lists chunks to act on
-	CauseNotArrived  Cause = "not_arrived"  // the destination of a move did not report the chunks
-	CauseDisagree    Cause = "disagree"     // all ranks carried it out, but reported different counts
-	CausePartial     Cause = "partial"      // some ranks carried it out, others did not
-	CauseCompressed  Cause = "compressed"   // a move was not sent, because a command before it compressed the prompt
-	CauseNoRoom      Cause = "no_room"      // the prompt does not fit into the CPU cache of an engine
-	CauseUnsent      Cause = lifecycle.CauseUnsent
-	CauseInterrupted Cause = "interrupted" // the leader that ran it was lost
+	CauseWorkerError   Cause = "worker_error"   // a worker answered with an error
+	CauseBadAnswer     Cause = "bad_answer"     // a worker sent an invalid answer
+	CauseTimeout       Cause = "timeout"        // a worker did not answer in time
+	CauseUnreachable   Cause = "unreachable"    // no connection to a worker: nothing was sent to it
+	CauseNoLocation    Cause = "no_location"    // no worker of the instance has the location
+	CauseNoEffect      Cause = "no_effect"      // the workers did nothing, although the index lists chunks to act on
+	CauseNotArrived    Cause = "not_arrived"    // the destination of a move did not report the chunks
+	CauseDisagree      Cause = "disagree"       // all ranks carried it out, but reported different counts
+	CausePartial       Cause = "partial"        // some ranks carried it out, others did not
+	CauseCompressed    Cause = "compressed"     // a move was not sent, because a command before it compressed the prompt
+	CauseNoRoom        Cause = "no_room"        // the prompt does not fit into the CPU cache of an engine
+	CauseFenced        Cause = "fenced"         // the plugin rejected it as another engine's, or as a deposed leader's
+	CauseEngineServing Cause = "engine_serving" // it was not sent, because it could harm the requests of an unmodified engine
+	CauseUnsent        Cause = lifecycle.CauseUnsent
+	CauseInterrupted   Cause = "interrupted" // the leader that ran it was lost
 )
 
 // CommandError is returned when a command ended in any state other than done.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -31,6 +32,7 @@ type Executor struct {
 	moves      runningMoves
 	spent      spentMarks
 	stats      *counters
+	term       atomic.Int64 // the latest in which this replica has led; set by Lead
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
 	pauseClock func() time.Time
 }
@@ -58,6 +60,7 @@ func New(o Options) (*Executor, error) {
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
 func (e *Executor) Lead(ctx context.Context, term uint64) error {
+	e.term.Store(int64(term))
 	e.unanswered.load(e.opts.Registry())
 	e.probes.beginTerm(ctx)
 	defer e.probes.running.Wait()
@@ -86,7 +89,7 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 		c.Deadline = e.opts.Deadline
 	}
 	c.requiresPlugin = e.opts.RequirePlugin
-	op := &operation{executor: e, command: &c, prompt: c.takePrompt()}
+	op := &operation{executor: e, command: &c, prompt: c.takePrompt(), accepted: e.opts.Now()}
 	job := c.job(op.prompt) // The plain tokens identify a retry, even if the engine's plugin has changed.
 	op.applyScope()
 	var task lifecycle.Task = op
@@ -124,6 +127,8 @@ type Options struct {
 
 	// RequirePlugin refuses to move, clear or compress on an engine without the engine plugin.
 	RequirePlugin bool
+	// UnsafeCommands sends moves, clears and compressions even where they can harm an engine without the plugin.
+	UnsafeCommands bool
 	// Deadline is the default of Command.Deadline (DefaultDeadline).
 	Deadline time.Duration
 	// LogWait is the longest wait for an entry to be committed (10 s).

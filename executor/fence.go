@@ -2,12 +2,29 @@ package executor
 
 import (
 	"context"
+	"strings"
 	"sync"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
+
+// noTerm is the term of the requests that change nothing, and that any replica may send.
+const noTerm = 0
+
+// fenceOf returns the fence of a request to a worker. An unmodified engine gets none, and so only LMCache's fields.
+func fenceOf(w registry.WorkerInfo, term int64) lmcache.Fence {
+	if !w.Plugin {
+		return lmcache.Fence{}
+	}
+	return lmcache.Fence{Instance: w.Instance, Worker: w.Worker, Term: term}
+}
+
+// isFenced reports whether a worker's error says that it has not executed a request because of its fence.
+func isFenced(workerError string) bool { return strings.Contains(workerError, pluginwire.PhraseFenced) }
 
 // leadershipProof keeps the proof of leadership from Execution.Begin valid until a command's requests are sent. Seconds
 // can pass in between, while the dialer waits for a socket and connects.

@@ -140,7 +140,7 @@ func hasPlugin(instance string) bool { return strings.HasPrefix(instance, "plugi
 // protocolOf returns the protocol version that an instance announces at first.
 func protocolOf(instance string) int64 {
 	if hasPlugin(instance) {
-		return pluginwire.Clears
+		return pluginwire.Current
 	}
 	return 0
 }

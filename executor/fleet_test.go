@@ -30,6 +30,8 @@ type fleet struct {
 	engines  map[string]*engine
 	ranks    map[string]*rank // by address, including dead ones
 	requests []*request
+	// isCutOff means that the network holds up the commands for workers that check fences; see deliverLate.
+	isCutOff bool
 }
 
 // timing decides how long things take, and what is lost.
@@ -43,6 +45,8 @@ type timing interface {
 	pick(r *rank, n int) int
 	// losesTransfer reports whether an unmodified destination fails to store a transfer, which it does not report.
 	losesTransfer(*rank) bool
+	// retransmission is how long after the end of its term a late request arrives.
+	retransmission(*rank) time.Duration
 }
 
 // reportDelay is how long after a response its cache events arrive, with fixedTiming.
@@ -57,6 +61,7 @@ func (fixedTiming) reply(*rank) time.Duration                      { return 0 }
 func (fixedTiming) events(*rank) (time.Duration, bool)             { return reportDelay, false }
 func (fixedTiming) pick(_ *rank, n int) int                        { return n - 1 }
 func (fixedTiming) losesTransfer(*rank) bool                       { return false }
+func (fixedTiming) retransmission(*rank) time.Duration             { return dialTimeout }
 
 // engine is an instance. It embeds its first rank.
 type engine struct {
@@ -78,6 +83,14 @@ type engine struct {
 	// The history of the CPU caches, across restarts.
 	admissions []chunkEvent // when a chunk was stored, and again when the index learned of that
 	lostEvents []chunkEvent
+	stores     []store // in any location
+}
+
+// store is the arrival of a worker's admissions in the index.
+type store struct {
+	at    time.Time
+	rank  *rank
+	first registry.Key
 }
 
 type chunkEvent struct {
@@ -122,8 +135,9 @@ const (
 
 // request is the record of a message that has reached a worker.
 type request struct {
-	rank *rank
-	msg  lmcache.Message
+	rank  *rank
+	msg   lmcache.Message
+	fence lmcache.Fence
 
 	asked    time.Time // when the executor began to send it
 	arrived  time.Time // when it reached the worker's socket
@@ -134,6 +148,12 @@ type request struct {
 	tokens   int64
 	err      error
 	answered bool // the executor has received the response
+	isLate   bool // the network has held it up beyond the end of its term
+	isFenced bool // the worker has rejected it, so it has neither begun nor ended
+
+	pinName      string // the name of its prompt
+	pinnedChunks int    // the leading chunks that it has left for the pins of other prompts
+	endedPin     bool
 
 	harm         harm
 	culprit      *rank     // the worker whose state has caused the harm
@@ -156,6 +176,7 @@ type request struct {
 	reloaded                    []registry.Key // the evictable chunks that an unmodified source loaded again
 	received                    []registry.Key // the chunks that an unmodified peer lacked
 	transferred                 int            // the leading chunks that the peer held after the transfer
+	isMisdirected               bool           // the peer has rejected the transfer as another worker's
 	peerSilent                  bool           // the source has given up on the peer
 	wasLost                     bool           // the peer has silently stored nothing
 	peerDropped                 bool           // the peer lacks some of the chunks at the delete
@@ -238,7 +259,7 @@ func (e *engine) restartAt(others []*rank) {
 		r := &rank{
 			worker: &worker{port: port}, engine: e, id: int64(id), clears: e.protocol >= pluginwire.Clears,
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
-			peers: map[*rank]bool{}, started: time.Now(),
+			peers: map[*rank]bool{}, started: time.Now(), fences: e.protocol >= pluginwire.Fences,
 		}
 		r.alive, r.kill = context.WithCancel(context.Background())
 		for range e.capacity {
@@ -431,7 +452,10 @@ func (r *rank) report(location string, keys []registry.Key, evict bool) {
 		}
 		f.report(r.engine.name, r.id, location, ops)
 		if !evict {
-			f.locked(func() { r.note(&r.engine.admissions, location, keys) })
+			f.locked(func() {
+				r.note(&r.engine.admissions, location, keys)
+				r.engine.stores = append(r.engine.stores, store{time.UnixMicro(int64(ops.At)), r, keys[0]})
+			})
 		}
 	})
 }
@@ -485,8 +509,18 @@ func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, e
 	if err != nil {
 		return nil, unreachable(err)
 	}
-	req, replies := f.record(r, msg, asked), make(chan []byte, 1)
-	r.post(&r.inbox, func() { r.handle(req, replies) })
+	fence, err := lmcache.DecodeFence(message)
+	if err != nil {
+		return nil, unreachable(err)
+	}
+	req, replies := &request{rank: r, msg: msg, fence: fence, asked: asked}, make(chan []byte, 1)
+	f.record(ctx, req)
+	deliver := func() { r.post(&r.inbox, func() { r.handle(req, replies) }) }
+	if req.isLate {
+		f.deliverLate(ctx, r, deliver)
+	} else {
+		deliver()
+	}
 	select {
 	case reply := <-replies:
 		f.locked(func() { req.released, req.answered = time.Now(), true })
@@ -497,10 +531,23 @@ func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, e
 	}
 }
 
-func (f *fleet) record(r *rank, msg lmcache.Message, asked time.Time) *request {
+// deliverLate delivers a request some seconds after its sender has stopped waiting, as the kernel of a leader that was
+// cut off can.
+func (f *fleet) deliverLate(ctx context.Context, r *rank, deliver func()) {
+	f.running.Go(func() {
+		<-ctx.Done()
+		time.Sleep(f.timing.retransmission(r))
+		deliver()
+	})
+}
+
+func (f *fleet) record(ctx context.Context, req *request) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	req := &request{rank: r, msg: msg, asked: asked, arrived: time.Now(), wasIndexBehind: r.isIndexBehind()}
+	r, msg := req.rank, req.msg
+	req.arrived, req.wasIndexBehind, req.pinName = time.Now(), r.isIndexBehind(), pinNameOf(msg)
+	deadline, _ := ctx.Deadline()
+	req.isLate = f.isCutOff && r.fences && !req.isHealthCheck() && time.Until(deadline) > dialTimeout
 	f.requests = append(f.requests, req)
 	if m, ok := msg.(*lmcache.MoveWorkerMsg); ok {
 		req.peer = f.ranks[m.NewPosition[0]]
@@ -511,7 +558,24 @@ func (f *fleet) record(r *rank, msg lmcache.Message, asked time.Time) *request {
 	if f.onSend != nil {
 		f.onSend(req)
 	}
-	return req
+}
+
+// pinNameOf returns the name under which the plugin looks for the pin of a message's prompt.
+func pinNameOf(msg lmcache.Message) string {
+	switch m := msg.(type) {
+	case *lmcache.PinWorkerMsg:
+		return digestOf(m.Tokens)
+	case *lmcache.CompressWorkerMsg:
+		return digestOf(*m.Tokens)
+	case *lmcache.MoveWorkerMsg:
+		return cmp.Or(m.PromptDigest, digestOf(*m.Tokens))
+	}
+	return ""
+}
+
+func digestOf(tokens []lmcache.Token) string {
+	ids, _ := lmcache.EncodeTokens(tokens).AppendIDs(nil)
+	return pluginwire.PromptDigest(ids)
 }
 
 func (req *request) isHealthCheck() bool {
@@ -521,6 +585,11 @@ func (req *request) isHealthCheck() bool {
 
 func (r *rank) handle(req *request, replies chan<- []byte) {
 	f := r.engine.fleet
+	if err := r.checkFence(req.fence); err != nil {
+		req.isFenced = true
+		replies <- lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()})
+		return
+	}
 	req.began = time.Now()
 	if r.sleep(f.timing.execution(r, req.msg)) != nil {
 		return
@@ -532,10 +601,16 @@ func (r *rank) handle(req *request, replies chan<- []byte) {
 	req.ended = time.Now()
 	req.tokens = int64(f.chunkSize * len(keys))
 	req.err = err
+	removal := lmcache.CompressWorkerRetMsg{NumTokens: req.tokens, EndedPin: req.endedPin,
+		PinnedTokens: int64(f.chunkSize * req.pinnedChunks)}
 	switch {
 	case r.silent:
 	case err != nil:
 		replies <- lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()})
+	case req.msg.Type() == "CompressWorkerMsg":
+		replies <- lmcache.Append(nil, &removal)
+	case req.msg.Type() == "MoveWorkerMsg":
+		replies <- lmcache.Append(nil, new(lmcache.MoveWorkerRetMsg(removal)))
 	default:
 		replies <- replyTokens(req.tokens)(req.msg)
 	}

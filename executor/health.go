@@ -15,7 +15,7 @@ const (
 	CodeOtherAnswer   = -1002 // the worker sent another message
 	CodeBadAnswer     = -1003 // the answer could not be decoded
 	CodeNotAnswering  = -1004 // ours: no answer within the deadline
-	CodeNotReached    = -1005 // ours: no connection, or the address is from a backup and was not tried
+	CodeNotReached    = -1005 // ours: no connection, or the address is another worker's or from a backup
 	CodeNotAsked      = -1006 // ours: busy with an earlier command for the whole deadline
 	maxHealthDeadline = 10 * time.Second
 )
@@ -73,7 +73,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 			w = now
 		}
 	}
-	reply, err := e.askForHealth(ctx, w, idPrefix)
+	reply, err := e.askForHealth(ctx, w, idPrefix, noTerm)
 	switch {
 	case errors.Is(err, errUnreachable):
 		return CodeNotReached, ""
@@ -88,14 +88,18 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 	case *lmcache.HealthWorkerRetMsg:
 		return m.ErrorCode, ""
 	case *lmcache.ErrorMsg:
+		if isFenced(m.Error) {
+			return CodeNotReached, ""
+		}
 		return CodeErrorAnswer, m.Error
 	}
 	return CodeOtherAnswer, ""
 }
 
-func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string) ([]byte, error) {
+func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string,
+	term int64) ([]byte, error) {
 	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
 	conn := e.zmq.connectionTo(w.Address())
 	defer conn.close()
-	return e.ask(ctx, processOf(w), conn, payloadOf(msg, nil))
+	return e.ask(ctx, processOf(w), conn, payloadOf(msg, nil, fenceOf(w, term)))
 }

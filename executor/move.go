@@ -47,7 +47,7 @@ var (
 )
 
 func newMove(op *operation) *move {
-	op.dest = &destination{op: op, accepted: op.executor.opts.Now()}
+	op.dest = &destination{op: op}
 	m := &move{operation: op}
 	m.prepareCompressionCheck()
 	return m
@@ -70,7 +70,7 @@ func (m *move) Execute(execution *lifecycle.Execution) (registry.EventFinish, er
 	m.execution = execution
 
 	// Steps 2 and 3: wait behind the source's earlier commands, and then check that the destination responds, because
-	// the source would otherwise wait for it.
+	// the source would otherwise wait for it. An unmodified source is watched for requests in between.
 	if err := m.awaitTurn(); err != nil {
 		return m.failBeforeTurn(err)
 	}
@@ -105,7 +105,9 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 	f := m.sendCopy(ctx)
 
 	// A prompt is tooShort if it has no full chunk, so the index cannot confirm its arrival.
-	if f.NumTokens > 0 && !m.facts.tooShort {
+	if f.NumTokens > 0 && m.facts.tooShort {
+		m.reportShortMove()
+	} else if f.NumTokens > 0 {
 		// Step 7: wait until the destination's cache events have added the chunks to the index.
 		arrival := m.awaitArrival(ctx, &f)
 
@@ -124,13 +126,16 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 func (m *move) decide(taken map[registry.WorkerRef]takenRoom) {
 	m.facts = m.readFacts(taken)
 	m.plan = decideMove(m.facts)
-	threat := m.threatToCopy()
+	m.pinOwner = m.readPinOwner()
+	threat, harm := m.threatToCopy(), m.harmOfDelete()
 	switch {
 	case m.plan.strategy == refuse:
 	case m.plan.strategy == copyOnly, m.plan.strategy == sendNothing:
 		if threat != "" {
 			m.warnf("instance %q may lose the prompt again, because %s", m.command.Dest.Instance, threat)
 		}
+	case harm != "":
+		m.plan.keepOnSource(harm) // unmodified
 	case m.facts.tooShort:
 	case threat != "":
 		m.plan.keepOnSource(threat)
@@ -153,9 +158,13 @@ func (m *move) threatToCopy() string {
 
 // sendCopy is step 6. It sends the first message, and returns the outcome of the move so far.
 func (m *move) sendCopy(ctx context.Context) registry.EventFinish {
-	if m.facts.tooShort {
+	isKept := m.command.deletes() && m.plan.strategy == copyOnly
+	switch {
+	case m.facts.tooShort && isKept:
+		m.copies = m.sendAll(ctx, m.messages(m.command.Source.Location, m.prompt, isKept))
+	case m.facts.tooShort:
 		m.copies = m.sendAll(ctx, m.tasks) // the request as the client made it
-	} else {
+	default:
 		keep := m.plan.strategy != oneMove
 		tasks := m.messages(m.readLocation(), m.prompt, keep) // With the plugin, that is the command's location.
 		m.copies = m.sendTransfers(ctx, tasks)
@@ -172,7 +181,7 @@ func (m *move) sendCopy(ctx context.Context) registry.EventFinish {
 
 // mayHaveTransferred reports whether a worker may have begun a transfer. Even one that fails keeps its memory.
 func mayHaveTransferred(r workerResult) bool {
-	hasFailedAfterSending := r.cause != "" && r.cause != CauseUnreachable
+	hasFailedAfterSending := r.cause != "" && r.cause != CauseUnreachable && r.cause != CauseFenced
 	return r.NumTokens > 0 || hasFailedAfterSending
 }
 
@@ -201,6 +210,8 @@ func (m *move) awaitArrival(ctx context.Context, f *registry.EventFinish) *arriv
 	switch {
 	case a.verdict == confirmed, isConfirmedLater:
 		f.Confirm = a.confirmation()
+	case a.verdict == restarted:
+		m.failUndelivered(f, "restarted or left while the chunks were on their way", "")
 	case a.verdict == doubtful:
 		m.warnf("the index cannot confirm that instance %q has the prompt: %s", dest, a.doubt())
 	case m.facts.destPlugin:
@@ -212,9 +223,41 @@ func (m *move) awaitArrival(ctx context.Context, f *registry.EventFinish) *arriv
 	return a
 }
 
+// failUndelivered fails a move whose destination may lack the chunks, although the source has reported success.
+// problem says what the destination has done.
+func (m *move) failUndelivered(f *registry.EventFinish, problem, advice string) {
+	fate := "keeps them"
+	if m.plan.strategy == oneMove {
+		fate = "has deleted them"
+	}
+	f.NumTokens = 0
+	f.State = registry.EventFailed
+	f.Cause = string(CauseNotArrived)
+	f.Detail = fmt.Sprintf("move: instance %q %s, and %q %s%s",
+		m.command.Dest.Instance, problem, m.command.Source.Instance, fate, advice)
+}
+
+// reportShortMove says what has become of a prompt that is tooShort on the source.
+func (m *move) reportShortMove() {
+	switch {
+	case !m.command.deletes():
+	case m.plan.strategy == oneMove:
+		m.reportPins(m.copies)
+	default:
+		m.warnOfKept(m.plan.reason)
+	}
+}
+
+func (m *move) warnOfKept(reason string) {
+	m.warnf("instance %q keeps the prompt, because %s", m.command.Source.Instance, reason)
+}
+
 // deleteOnSource is step 8. The source keeps the prompt, and the move succeeds with a warning, if the copy is
 // unconfirmed or incomplete, or if a concurrent move relies on the source's chunks.
 func (m *move) deleteOnSource(ctx context.Context, a *arrival, f *registry.EventFinish) {
+	if m.plan.strategy == copyAndDelete && m.isServing() { // unmodified; it has begun to serve since step 4
+		m.plan.keepOnSource(reasonServing)
+	}
 	facts := m.readTransferFacts(a.verdict, *f)
 	needsMessage := m.plan.strategy == copyAndDelete
 	if needsMessage {
@@ -223,15 +266,25 @@ func (m *move) deleteOnSource(ctx context.Context, a *arrival, f *registry.Event
 	}
 	if reason := reasonToKeep(facts); reason != "" {
 		m.effects.Remaining = m.countOnSource(a.keys())
-		m.warnf("instance %q keeps the prompt, because %s", m.command.Source.Instance, reason)
+		m.warnOfKept(reason)
 		return
 	}
 	if needsMessage {
 		m.sendDelete(ctx, f)
 	}
+	pinnedTokens := m.reportPins(m.deleteResults())
 	if f.State == registry.EventDone {
-		m.awaitDelete(ctx, a.keys(), f)
+		m.awaitDelete(ctx, a.keys(), pinnedTokens)
+		m.warnOfOtherLocations(!m.chunks.known())
 	}
+}
+
+// deleteResults returns the responses to the message that has deleted the source's chunks, if there was one.
+func (m *move) deleteResults() []workerResult {
+	if m.plan.strategy == oneMove {
+		return m.copies
+	}
+	return m.deletions
 }
 
 // sendDelete sends the second message, and makes the move partial if that fails. LMCache has no command that deletes
@@ -243,7 +296,14 @@ func (m *move) sendDelete(ctx context.Context, f *registry.EventFinish) {
 	} else {
 		const keep = false
 		copied := m.prompt.Prefix(int(f.NumTokens))
-		m.deletions = m.sendAll(ctx, m.messages(c.Source.Location, copied, keep))
+		tasks := m.messages(c.Source.Location, copied, keep)
+		if pluginsOf(c, tasks).source {
+			digest := m.promptDigest()
+			for _, t := range tasks {
+				t.msg.(*lmcache.MoveWorkerMsg).PromptDigest = digest
+			}
+		}
+		m.deletions = m.sendAll(ctx, tasks)
 		deleted := finishOf(c, m.deletions)
 		f.Workers = deleted.Workers
 		f.Detail = deleted.Detail
@@ -257,15 +317,23 @@ func (m *move) sendDelete(ctx context.Context, f *registry.EventFinish) {
 	}
 }
 
-// awaitDelete waits for the source's evictions, and reports the chunks that it still has.
-func (m *move) awaitDelete(ctx context.Context, keys []registry.Key, f *registry.EventFinish) {
+// awaitDelete waits for the source's evictions, and reports the chunks that it still has. It expects none within the
+// first pinnedTokens tokens.
+func (m *move) awaitDelete(ctx context.Context, keys []registry.Key, pinnedTokens int64) {
 	if !m.chunks.known() {
-		m.awaitEvictions(ctx, f)
+		var deleted registry.EventFinish
+		for _, r := range m.deleteResults() {
+			deleted.Workers = append(deleted.Workers, registry.WorkerOutcome{NumTokens: r.NumTokens - r.pinnedTokens})
+		}
+		m.awaitEvictions(ctx, &deleted)
 		return
 	}
-	isGone := m.awaitIndex(ctx, eventLag, func() bool { return !m.anyOnSource(keys) })
-	if !isGone {
+	unpinned := without(keys, m.chunks.within(pinnedTokens))
+	isGone := m.awaitIndex(ctx, eventLag, func() bool { return !m.anyOnSource(unpinned) })
+	if !isGone || pinnedTokens > 0 {
 		m.effects.Remaining = m.countOnSource(keys)
+	}
+	if !isGone {
 		m.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them%s",
 			m.effects.Remaining, m.command.Source.Instance, lateEvictions)
 	}

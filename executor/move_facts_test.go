@@ -216,8 +216,12 @@ func TestMove_Plugin(t *testing.T) {
 			if got := len(f.engines[tt.source].chunks[disk]); got != 0 {
 				t.Errorf("got %d chunks on the source's disk, want 0", got)
 			}
-			if want := c.CaveatsIn(f.log.Registry()); !slices.Equal(ev.Warnings, want) {
-				t.Errorf("got warnings %q, want those of a detached move: %q", ev.Warnings, want)
+			want := c.CaveatsIn(f.log.Registry()) // those of a detached move
+			if !hasPlugin(tt.source) {
+				want = append(want, `instance "a" still holds chunks of the prompt in `+cpu)
+			}
+			if !slices.Equal(ev.Warnings, want) {
+				t.Errorf("got warnings %q, want %q", ev.Warnings, want)
 			}
 			warnings := strings.Join(ev.Warnings, "")
 			if got, want := strings.Contains(warnings, "wrong KV"), !hasPlugin(tt.source); got != want {

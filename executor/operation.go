@@ -24,6 +24,7 @@ type operation struct {
 	prompt    *lmcache.EncodedTokens // the command's tokens, which command.Tokens no longer has
 	execution *lifecycle.Execution
 
+	accepted time.Time // in cluster time
 	sendBy   time.Time // if the command has not begun by then, it is not sent
 	deadline time.Time // of its requests, and of its waits for the index
 
@@ -35,11 +36,13 @@ type operation struct {
 	connections map[process]*connection // to those ranks
 	place       *place
 	chunks      promptChunks
+	pinOwner    pinOwner              // on an unmodified source, before a move or a compression
 	effects     registry.EventEffects // recorded by begin, and when the command ends
 
 	dest *destination // nil unless the command is a move
 
 	recordedWarnings []string // those that the log already has
+	foundServing     bool     // see isServing
 	hasLateEvictions bool     // a clear has stopped waiting for them
 }
 

@@ -49,7 +49,7 @@ func (e *Executor) Pins(ctx context.Context, instance string, deadline time.Dura
 	}
 	var all []Pin
 	for _, l := range mapConcurrently(tasks, func(t task) (l listing) {
-		l.pins, l.err = e.pinsOf(ctx, t.worker)
+		l.pins, l.err = e.pinsOf(ctx, t.source)
 		return l
 	}) {
 		if l.err != nil {
@@ -61,8 +61,8 @@ func (e *Executor) Pins(ctx context.Context, instance string, deadline time.Dura
 }
 
 // pinsOf returns the pins in both caches of one worker.
-func (e *Executor) pinsOf(ctx context.Context, w process) (pins []Pin, err error) {
-	conn := e.zmq.connectionTo(w.addr)
+func (e *Executor) pinsOf(ctx context.Context, w registry.WorkerInfo) (pins []Pin, err error) {
+	conn := e.zmq.connectionTo(w.Address())
 	defer conn.close()
 	idPrefix := "Worker" + strconv.FormatInt(w.Worker, 10) // see plan
 	for _, location := range []string{cpuBackend, diskBackend} {
@@ -90,17 +90,17 @@ func (e *Executor) pinsOf(ctx context.Context, w process) (pins []Pin, err error
 	return pins, nil
 }
 
-func (e *Executor) askForPins(ctx context.Context, w process, conn *connection,
+func (e *Executor) askForPins(ctx context.Context, w registry.WorkerInfo, conn *connection,
 	request pluginwire.ListPins) (pluginwire.PinPage, error) {
 	fail := func(cause Cause, format string, args ...any) (pluginwire.PinPage, error) {
 		return pluginwire.PinPage{}, planErrorf(string(cause), "the pins cannot be listed: worker %q/%d %s",
 			w.Instance, w.Worker, fmt.Sprintf(format, args...))
 	}
 	msg := &lmcache.PinWorkerMsg{WorkerEventID: "Pins" + newWorkerEventID(w.Worker), Location: request.String()}
-	reply, err := e.ask(ctx, w, conn, payloadOf(msg, nil))
+	reply, err := e.ask(ctx, processOf(w), conn, payloadOf(msg, nil, fenceOf(w, noTerm)))
 	switch {
 	case errors.Is(err, errUnreachable):
-		return fail(CauseUnreachable, "could not be reached at %s: %v", w.addr, err)
+		return fail(CauseUnreachable, "could not be reached at %s: %v", w.Address(), err)
 	case errors.Is(err, errRestarted):
 		return fail(CauseTimeout, "registered again before it responded")
 	case errors.Is(err, errConnectionLost):
@@ -114,7 +114,7 @@ func (e *Executor) askForPins(ctx context.Context, w process, conn *connection,
 	}
 	switch m := m.(type) {
 	case *lmcache.ErrorMsg:
-		return fail(CauseWorkerError, "returned an error: %.1000s", m.Error)
+		return fail(causeOfError(m.Error), "returned an error: %.1000s", m.Error)
 	case *lmcache.PinWorkerRetMsg:
 		page, err := pluginwire.ParsePinPage(m.Pins, request)
 		if err != nil {

@@ -99,8 +99,13 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 			t.msg = &lmcache.DecompressWorkerMsg{WorkerEventID: "Decompress" + newWorkerEventID(w.Worker), Location: at,
 				Method: c.Method, Tokens: c.Tokens}
 		case registry.CommandMove:
-			t.msg = &lmcache.MoveWorkerMsg{WorkerEventID: "Move" + newWorkerEventID(w.Worker), OldPosition: at,
+			msg := &lmcache.MoveWorkerMsg{WorkerEventID: "Move" + newWorkerEventID(w.Worker), OldPosition: at,
 				NewPosition: [2]string{*dest[i].PeerInitURL, c.Dest.Location}, Tokens: c.Tokens, Copy: c.Copy}
+			if w.Plugin {
+				msg.DestInstance = dest[i].Instance
+				msg.DestWorker = dest[i].Worker
+			}
+			t.msg = msg
 			t.partner = dest[i]
 		default:
 			panic(fmt.Sprintf("bug: no message for command %q", c.Kind))

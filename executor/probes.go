@@ -168,7 +168,8 @@ func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 		if pr.kind == greeting {
 			return e.opts.PeerAnswers(ctx, *pr.worker.PeerInitURL, pr.addr)
 		}
-		_, err := e.askForHealth(ctx, pr.worker, "Check") // Any response will do.
+		// Any response will do. The term makes the plugin reject what an earlier leader may still have on its way.
+		_, err := e.askForHealth(ctx, pr.worker, "Check", e.term.Load())
 		return err
 	})
 	var err error

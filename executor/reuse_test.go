@@ -246,7 +246,7 @@ func TestConnection_FirstAttemptFails(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
-	_, err := conn.ask(ctx, payloadOf(&lmcache.ClearWorkerMsg{}, nil))
+	_, err := conn.ask(ctx, payloadOf(&lmcache.ClearWorkerMsg{}, nil, lmcache.Fence{}))
 	wantError(t, err, nil)
 	w.wantRequests(t, 1)
 }

@@ -59,7 +59,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	}
 	e := op.executor
 	began := e.opts.Now()
-	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt))
+	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt), fenceOf(t.source, e.term.Load()))
 	reply, err := op.ask(ctx, t.worker, request)
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
@@ -120,6 +120,10 @@ type workerResult struct {
 	cause  Cause // "" if the worker executed the command
 
 	pinLimited bool // see lmcache.PinWorkerRetMsg.Limited
+
+	// See lmcache.CompressWorkerRetMsg, which is also the response to a move.
+	endedPin     bool
+	pinnedTokens int64
 }
 
 // finishOf combines the workers' results into the entry that finishes the operation.
@@ -166,7 +170,7 @@ func finishOf(c *Command, answers []workerResult) (f registry.EventFinish) {
 
 // severity orders the causes, with the most severe last. A timeout outranks definite failures, because the worker may
 // still execute the command.
-var severity = []Cause{CauseWorkerError, CauseBadAnswer, CauseUnreachable, CauseTimeout}
+var severity = []Cause{CauseWorkerError, CauseBadAnswer, CauseFenced, CauseUnreachable, CauseTimeout}
 
 func stateOf(c Cause) registry.EventState {
 	switch c {
@@ -200,7 +204,7 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		if strings.TrimSpace(m.Error) == "" { // as of a failed assertion in an engine
 			m.Error = "(empty error message)"
 		}
-		a.cause = CauseWorkerError
+		a.cause = causeOfError(m.Error)
 		a.Error = "returned an error: " + m.Error
 		return
 	case *lmcache.ClearWorkerRetMsg:
@@ -209,11 +213,11 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		a.NumTokens = m.NumTokens
 		a.pinLimited = m.Limited
 	case *lmcache.CompressWorkerRetMsg:
-		a.NumTokens = m.NumTokens
+		a.setRemoval(*m)
 	case *lmcache.DecompressWorkerRetMsg:
 		a.NumTokens = m.NumTokens
 	case *lmcache.MoveWorkerRetMsg:
-		a.NumTokens = m.NumTokens
+		a.setRemoval(lmcache.CompressWorkerRetMsg(*m))
 	}
 	want := strings.TrimSuffix(msg.Type(), "Msg") + "RetMsg"
 	switch {
@@ -226,4 +230,17 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		a.Error = fmt.Sprintf("responded with a token count of %d", a.NumTokens)
 		a.NumTokens = 0
 	}
+}
+
+func (a *workerResult) setRemoval(m lmcache.CompressWorkerRetMsg) {
+	a.NumTokens = m.NumTokens
+	a.endedPin = m.EndedPin
+	a.pinnedTokens = max(min(m.PinnedTokens, m.NumTokens), 0)
+}
+
+func causeOfError(workerError string) Cause {
+	if isFenced(workerError) {
+		return CauseFenced
+	}
+	return CauseWorkerError
 }

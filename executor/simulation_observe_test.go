@@ -2,6 +2,7 @@ package executor
 
 import (
 	"bytes"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -100,6 +101,9 @@ func (s *simulation) observeRequest(req *request) {
 		s.commandOf[req] = c
 		c.requests = append(c.requests, req)
 		req.prompt = c.keys
+		if c.Tokens != nil && req.pinName == digestOf(*c.Tokens) { // The tag must not set a command's pin apart.
+			req.pinName = fmt.Sprint(c.keys, len(*c.Tokens))
+		}
 		req.indexed = s.indexedPrefix(c, req.rank)
 		w, _ := s.log.Registry().Worker(workerRef(req.rank.engine.name, req.rank.id))
 		req.looksEmpty = !w.Stores

@@ -82,6 +82,8 @@ var expectedCoverage = []string{
 	"a command follows an unanswered one", "an unmodified source waits for a busy destination",
 	"a prompt is cleared", "a disk is cleared", "a cleared prompt is still listed", "outcome: plugin_required",
 	"a move gives way to the clear of a prompt", "a move gives way to another move",
+	"outcome: engine_serving", "a serving source keeps the prompt", "a command waits until its engine is idle",
+	"a late request is rejected", "a command ends its prompt's pin", "a command spares another pin",
 }
 
 // oracle judges a finished simulation.
@@ -107,10 +109,13 @@ func (s *simulation) judge() *oracle {
 		o.checkMovesDuringClear(c)
 		o.checkIsolation(c)
 		o.checkProgress(c)
+		o.checkServing(c)
+		o.checkPins(c)
 		for _, req := range c.requests {
 			o.checkLoss(c, req)
 			o.checkHarm(c, req)
 			o.checkCleared(c, req)
+			o.checkFence(c, req)
 		}
 	}
 	for i := range s.statuses {
@@ -158,6 +163,33 @@ func (o *oracle) checkOrder(c *simCommand) {
 			}
 		}
 	}
+}
+
+// checkFence checks that only engines with the plugin get more than LMCache's fields, and that they reject only a
+// request whose term has ended.
+func (o *oracle) checkFence(c *simCommand, req *request) {
+	hasPlugin := req.rank.engine.plugin
+	o.check((req.fence.Instance != "") == hasPlugin && (req.fence.Term != noTerm) == hasPlugin, "no harm",
+		"%s has the fence %+v", c, req.fence)
+	if m, isMove := req.msg.(*lmcache.MoveWorkerMsg); isMove && !hasPlugin {
+		o.check(m.DestInstance == "" && m.PromptDigest == "", "no harm", "%s has fields that LMCache lacks", c)
+	}
+	o.check(!req.isFenced || c.event.State == registry.EventInterrupted, "progress", "%s was rejected in its term", c)
+	o.cover(req.isFenced, "a late request is rejected")
+	o.cover(req.isMisdirected, "another engine rejects a transfer")
+}
+
+// checkPins checks that a successful command says what the plugin has done about pins.
+func (o *oracle) checkPins(c *simCommand) {
+	if c.event.State != registry.EventDone || !o.fleet.engines[c.Source.Instance].plugin {
+		return
+	}
+	hasEnded := slices.ContainsFunc(c.requests, func(req *request) bool { return req.endedPin })
+	hasSpared := slices.ContainsFunc(c.requests, func(req *request) bool { return req.pinnedChunks > 0 })
+	o.cover(hasEnded, "a command ends its prompt's pin")
+	o.cover(hasSpared, "a command spares another pin")
+	o.check(c.warns("has ended") == hasEnded && c.warns("another pin covers") == hasSpared, "truth",
+		"%s misreports its effect on pins", c)
 }
 
 // checkLoss checks that a move's delete has not shortened the longest prefix of its prompt that the fleet holds.
@@ -329,6 +361,11 @@ func (o *oracle) checkOutcome(c *simCommand) {
 				tokens = max(tokens, other.tokens)
 			}
 		}
+		if c.Kind == registry.CommandCompress { // Pinned chunks do not count.
+			for _, other := range c.requests {
+				tokens = min(tokens, req.tokens-int64(other.pinnedChunks*simChunk))
+			}
+		}
 		o.check(tokens == ev.NumTokens, "truth", "%s reports %d tokens instead of %d", c, ev.NumTokens, tokens)
 		if c.Kind == registry.CommandMove && req.tokens > 0 {
 			o.checkSuccessfulMove(c, req)
@@ -349,6 +386,7 @@ func (o *oracle) checkSuccessfulMove(c *simCommand, transfer *request) {
 		o.excuse(transfer.wasLost && isUnconfirmable, unconfirmedLoss) ||
 		o.excuse(transfer.wasLost && c.wasOnPeer(transfer, transfer.sent), staleConfirmation)
 	o.check(isAcceptable, "truth", "%s is done, but has not arrived", c)
+	o.check(transfer.peer.engine.name == c.Dest.Instance, "truth", "%s is done, but went to another engine", c)
 
 	requests := c.requestsTo(transfer.rank)
 	last := requests[len(requests)-1]

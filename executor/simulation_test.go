@@ -63,12 +63,16 @@ type conditions struct {
 	lostTransfers  bool
 	leaderChanges  bool
 	shortDeadlines bool
+	cutOffs        bool // a leader is cut off from the engines shortly before its term ends
+	steadyTraffic  bool // the first engine has periods in which it keeps storing new prompts
 }
 
 const (
 	slowCommit = 2500 * time.Millisecond
 	// longestStall is shorter than half of the default deadline, but a source with the plugin may give up.
 	longestStall = 18 * time.Second
+	// firstTrafficKey is the lowest key of the steady traffic. No other chunk has such a key.
+	firstTrafficKey = 1 << 41
 )
 
 // simCommand is the record of a client's command.
@@ -123,6 +127,10 @@ func (c conditions) pick(r *rank, n int) int { return int(c.draw(time.Duration(n
 
 func (c conditions) losesTransfer(r *rank) bool {
 	return c.lostTransfers && c.oneIn(5, "transfer", r.port)
+}
+
+func (c conditions) retransmission(r *rank) time.Duration {
+	return c.draw(dialTimeout, "retransmission", r.port)
 }
 
 // diskDelay returns the time that slow disks add to a commit.
@@ -189,6 +197,8 @@ func drawConditions(r *rand.Rand, seed uint64) conditions {
 		leaderChanges:  r.IntN(4) == 0,
 		shortDeadlines: r.IntN(3) == 0,
 	}
+	c.cutOffs = c.leaderChanges && c.oneIn(2, "cut off")
+	c.steadyTraffic = c.oneIn(4, "traffic")
 	if r.IntN(6) == 0 {
 		from := time.Now().Add(time.Duration(r.IntN(30)) * time.Second)
 		c.slowDisks = interval{from, from.Add(oneOf(r, 10*time.Second, 2*time.Minute))}
@@ -236,7 +246,12 @@ func simulate(t *testing.T, seed uint64) *simulation {
 		term := uint64(1)
 		repeat(15*time.Second, func(r *rand.Rand) {
 			began := time.Now()
+			if s.cutOffs {
+				s.locked(func() { s.isCutOff = true })
+				time.Sleep(2 * time.Second)
+			}
 			s.stepDown()
+			s.locked(func() { s.isCutOff = false })
 			pause(r, time.Second)
 			term++
 			s.elect(term)
@@ -245,6 +260,15 @@ func simulate(t *testing.T, seed uint64) *simulation {
 	}
 	for range 1 + r.IntN(4) {
 		actor(&s.actors, s.runClient)
+	}
+	if s.steadyTraffic {
+		began, key := time.Now(), registry.Key(firstTrafficKey)
+		repeat(time.Second, func(*rand.Rand) {
+			if time.Since(began)%time.Minute < 40*time.Second {
+				key++
+				s.storeTraffic(key)
+			}
+		})
 	}
 	s.actors.Wait()
 	stop()
@@ -343,6 +367,17 @@ func (s *simulation) serveRequest(r *rand.Rand) {
 	}
 }
 
+// storeTraffic makes the first engine serve a new prompt of one chunk.
+func (s *simulation) storeTraffic(key registry.Key) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if e := s.engines[0]; !e.isFailing() {
+		for _, r := range e.ranks {
+			r.serve([]registry.Key{key})
+		}
+	}
+}
+
 // injectFault repairs some engines, and makes others fail together, as those of a node do.
 func (s *simulation) injectFault(r *rand.Rand) {
 	s.mu.Lock()
@@ -371,12 +406,13 @@ func (s *simulation) injectFault(r *rand.Rand) {
 	}
 }
 
-// choosePlugin sometimes gives an engine's next process the previous plugin, which clears only the whole CPU cache.
+// choosePlugin sometimes gives an engine's next process an older plugin, which clears only the whole CPU cache, and
+// checks no fences.
 func (s *simulation) choosePlugin(e *engine) {
 	e.protocol = protocolOf(e.name)
 	if e.plugin && s.oneIn(3, "plugin", e.name) {
 		e.protocol = pluginwire.RepairsCopies
-		s.logf("%s gets the previous plugin", e.name)
+		s.logf("%s gets an older plugin", e.name)
 	}
 }
 

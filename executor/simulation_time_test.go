@@ -223,8 +223,9 @@ func (o *oracle) checkIsolation(c *simCommand) {
 }
 
 // reasonsToWait returns the times in which a command may wait: for an election, for slow commits, for its engine, for
-// the earlier commands of that engine, and for the destinations of those that are moves. A destination is a reason
-// while it is silent or, if the source is unmodified, busy.
+// the earlier commands of that engine, for their watch of an unmodified engine that may be serving, and for the
+// destinations of those that are moves. A destination is a reason while it is silent or, if the source is unmodified,
+// busy.
 //
 // doubted are the times in which a destination was busy after another move had given up on it. Waiting for those
 // needs an exception.
@@ -246,6 +247,9 @@ func (o *oracle) reasonsToWait(c *simCommand) (reasons, doubted []interval) {
 		}
 		if !isEarlier {
 			continue
+		}
+		if o.mayWatch(other) {
+			reasons = append(reasons, interval{other.accepted, other.accepted.Add(longestWatch)})
 		}
 		if len(other.requests) > 0 {
 			reasons = append(reasons, interval{other.requests[0].asked, other.ended})

@@ -36,8 +36,8 @@ func (op *operation) leaveQueuesEarly() {
 	op.dequeue()
 }
 
-// awaitTurn waits until the command is first in its queues, its workers have finished all earlier requests, and its
-// destination, if it has one, has just responded.
+// awaitTurn waits until the command is first in its queues, its workers have finished all earlier requests, it knows
+// whether they are serving, and its destination, if it has one, has just responded.
 func (op *operation) awaitTurn() error {
 	termCtx := op.execution.Context()
 	ctx, cancel := context.WithTimeout(termCtx, op.command.Deadline)
@@ -60,12 +60,15 @@ func (op *operation) awaitWorkers(ctx context.Context) error {
 	for {
 		checked := op.tasks
 		unanswered := op.executor.unanswered.among(op.tasks)
-		if len(unanswered) == 0 && !op.command.hasPartner() {
+		if len(unanswered) == 0 && !op.command.hasPartner() && !op.mayHarmRequests() {
 			return nil
 		}
 		err := op.awaitUnanswered(ctx, unanswered)
 		hasDrained := err == nil
-		if hasDrained && op.command.hasPartner() {
+		if hasDrained {
+			err = op.watchRequests(ctx) // unmodified
+		}
+		if err == nil && op.command.hasPartner() {
 			err = op.dest.await(ctx)
 		}
 		if err := op.replan(); err != nil {
@@ -126,8 +129,9 @@ func (op *operation) replan() error {
 		return planErrorf("ranks", "the workers of instance %q changed while the %s command waited for "+
 			"them: send it again with a new event id", c.Source.Instance, c.Kind)
 	}
-	if tasks[0].worker != op.tasks[0].worker { // The new process may hash differently.
+	if tasks[0].worker != op.tasks[0].worker { // The new process may hash differently, and be idle.
 		op.chunks = promptChunks{}
+		op.foundServing = false
 	}
 	op.tasks = tasks
 	return nil

@@ -111,11 +111,7 @@ func (m *move) noteSpentMarks() {
 	if m.command.Source.Location != cpuBackend {
 		return
 	}
-	deletions := m.deletions
-	if m.plan.strategy == oneMove {
-		deletions = m.copies
-	}
-	for i, result := range deletions {
+	for i, result := range m.deleteResults() {
 		if result.NumTokens > 0 && result.Error == "" && m.chunks.known() {
 			cpu := streamOf(m.tasks[i].source, cpuBackend)
 			deleted := m.chunks.within(result.NumTokens)

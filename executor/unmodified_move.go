@@ -19,6 +19,17 @@ func (m *move) readLocation() string {
 	return m.command.Source.Location
 }
 
+// harmOfDelete returns why the source's requests or pins would suffer if it deleted the prompt, or "".
+func (m *move) harmOfDelete() string {
+	switch {
+	case m.isServing():
+		return reasonServing
+	case m.pinOwner == otherPrompt && !m.executor.opts.UnsafeCommands:
+		return reasonPinned
+	}
+	return ""
+}
+
 // beginUnconfirmedDelete prepares a move whose first message also deletes. It becomes a copy if a concurrent move
 // relies on the source's chunks.
 func (m *move) beginUnconfirmedDelete() {
@@ -54,18 +65,11 @@ func (m *move) listedResult(t rankTransfer) workerResult {
 
 // failNotArrived fails a move whose destination has not reported the chunks. The source reports success even then.
 func (m *move) failNotArrived(f *registry.EventFinish) {
-	fate := "keeps them"
-	if m.plan.strategy == oneMove {
-		fate = "has deleted them"
-	}
-	f.NumTokens = 0
-	f.State = registry.EventFailed
-	f.Cause = string(CauseNotArrived)
-	f.Detail = fmt.Sprintf("move: instance %[1]q has not reported the chunks, and %[2]q %[3]s. Check that %[1]q can "+
-		"reach a replica, which takes a load balancer if one is down, and that it has a CPU cache (local_cpu: true) "+
-		"with free space. If it has restarted since an earlier move, copy any prompt from it to %[2]q to renew their "+
-		"connection. A decompressed prompt can be moved only with the engine plugin",
-		m.command.Dest.Instance, m.command.Source.Instance, fate)
+	m.failUndelivered(f, "has not reported the chunks", fmt.Sprintf(". Check that %q can reach a replica, which "+
+		"takes a load balancer if one is down, and that it has a CPU cache (local_cpu: true) with free space. If it "+
+		"has restarted since an earlier move, copy any prompt from it to %q to renew their connection. A "+
+		"decompressed prompt can be moved only with the engine plugin",
+		m.command.Dest.Instance, m.command.Source.Instance))
 }
 
 // settleMarks makes the marks from markMoved agree with what the engines did.
