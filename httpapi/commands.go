@@ -320,6 +320,8 @@ var (
 	_ = rest.Define("same_place", rest.ErrorClass{Status: 409})
 	_ = rest.Define("compressed", rest.ErrorClass{Status: 409})
 	_ = rest.Define("plugin_required", rest.ErrorClass{Status: 409})
+	_ = rest.Define("engine_serving", rest.ErrorClass{Status: 409})
+	_ = rest.Define("fenced", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_room", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_location", rest.ErrorClass{Status: 404})
 	_ = rest.Define("unregistered", rest.ErrorClass{Status: 409})

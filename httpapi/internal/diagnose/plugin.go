@@ -11,8 +11,10 @@ import (
 )
 
 // ReportMissingPlugins reports the engines that have a worker without the engine plugin. A worker announces the plugin
-// when it registers and in its heartbeats, so nothing is known of one that has done neither.
-func ReportMissingPlugins(reg *registry.Registry, engines []registry.InstanceInfo, add func(problem.Finding)) {
+// when it registers and in its heartbeats, so nothing is known of one that has done neither. The finding is only a
+// notice unless the plugin is required.
+func ReportMissingPlugins(reg *registry.Registry, engines []registry.InstanceInfo, isRequired bool,
+	add func(problem.Finding)) {
 	if reg.Level() < registry.Level9 { // The announcements are not recorded.
 		return
 	}
@@ -33,7 +35,7 @@ func ReportMissingPlugins(reg *registry.Registry, engines []registry.InstanceInf
 			where = " on " + formatRanks(without)
 		}
 		add(problem.PluginMissing.Newf("the engine plugin is not active%s, so vLLM can give wrong answers", where).
-			Of(problem.Engine, engine.Instance))
+			NoticeIf(!isRequired).Of(problem.Engine, engine.Instance))
 	}
 }
 

@@ -10,8 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func missingPlugins(reg *registry.Registry) (findings []problem.Finding) {
-	ReportMissingPlugins(reg, reg.Instances(), func(f problem.Finding) { findings = append(findings, f) })
+func missingPlugins(reg *registry.Registry, isRequired bool) (findings []problem.Finding) {
+	add := func(f problem.Finding) { findings = append(findings, f) }
+	ReportMissingPlugins(reg, reg.Instances(), isRequired, add)
 	return findings
 }
 
@@ -48,12 +49,15 @@ func TestReportMissingPlugins(t *testing.T) {
 			if tt.then != nil {
 				tt.then(reg)
 			}
-			got := missingPlugins(reg)
+			got := missingPlugins(reg, true)
 			if tt.want == "" {
 				if len(got) > 0 {
 					t.Errorf("got %+v, want no findings", got)
 				}
 				return
+			}
+			if optional := missingPlugins(reg, false); len(optional) != 1 || optional[0].Urgent {
+				t.Errorf("unless the plugin is required: got %+v, want one notice", optional)
 			}
 			if len(got) != 1 || !got[0].Urgent || got[0].Name != "a" || !strings.Contains(got[0].Detail, tt.want) ||
 				!strings.Contains(got[0].Advice, "VLLM_PLUGINS") {
@@ -78,7 +82,7 @@ func TestReportMissingPlugins_WaitsForAHeartbeat(t *testing.T) {
 			healthy.ByHeartbeat, healthy.At = true, 40e6
 			reg.Register(healthy)
 		}
-		reported = tracker.Lasting(missingPlugins(reg), time.Unix(second, 0))
+		reported = tracker.Lasting(missingPlugins(reg, true), time.Unix(second, 0))
 		for _, f := range reported {
 			if f.Name == "healthy" {
 				t.Fatalf("after %d s, got %+v", second, f)

@@ -56,6 +56,7 @@ type Config struct {
 	MaxSyncs            int
 	WorkerDeadline      time.Duration
 	RequireEnginePlugin bool
+	UnsafeCommands      bool
 
 	MaxBody     int64
 	TLSCert     string

@@ -233,6 +233,7 @@ func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
 		Log: p.node, Registry: p.state.Registry, Progress: p.state, Deadline: p.WorkerDeadline,
 		Logger: p.log.Named("executor"), Panics: p.panics, RequirePlugin: p.RequireEnginePlugin,
+		UnsafeCommands: p.UnsafeCommands,
 		KeysOf: func(r *registry.Registry, instance string, tokens []int64) (func(int) (registry.Key, bool), bool) {
 			keys, ok := p.prompts.KeysOf(r, instance, tokens)
 			return keys.Last, ok

@@ -216,13 +216,18 @@ const enginePortsClosed = "the ports for in-process engines are closed; to open 
 // printProblems prints the number of problems, then each problem and each notice with its advice.
 func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage string) {
 	problems, notices := splitNotices(problemsAndNotices)
+	hasNotice := func(t *problem.Type) bool {
+		return slices.ContainsFunc(notices, func(p replica.Problem) bool { return p.Code == t.Code })
+	}
 	switch {
 	case len(problems) > 0:
 		row(w, formatCount(len(problems), "problem"))
-	case slices.ContainsFunc(notices, func(p replica.Problem) bool { return p.Code == problem.NoQuorum.Code }):
+	case hasNotice(problem.NoQuorum):
 		row(w, "No quorum: writes are blocked until a majority of the replicas is running")
 	case outage != "":
 		row(w, "No problem yet: "+outage+", which is normal during a start or a restart")
+	case hasNotice(problem.PluginMissing):
+		row(w, "No problems, but engines without the plugin can give wrong answers")
 	default:
 		row(w, "All is well")
 	}

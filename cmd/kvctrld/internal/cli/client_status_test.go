@@ -18,6 +18,11 @@ func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
 		{problems: "", deadAddr: false, wantStrict: 0, wantOutput: "All is well\nNODE"},
 		{problems: notice, deadAddr: false, wantStrict: 0, wantOutput: "All is well\n1 notice\n- one replica\n"},
 		{
+			problems:   notice + `,{"code":"plugin_missing","urgent":false}`,
+			wantStrict: 0,
+			wantOutput: "No problems, but engines without the plugin can give wrong answers\n2 notices\n",
+		},
+		{
 			problems:   problem + "," + notice,
 			deadAddr:   false,
 			wantStrict: exitFailed,

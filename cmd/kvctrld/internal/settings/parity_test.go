@@ -57,8 +57,9 @@ func TestServeAndCoordinatorLackNoSetting(t *testing.T) {
 	}
 	serveOnly := slices.DeleteFunc(optionNames(Serve.Options), func(name string) bool { return shared[name] })
 	engineOnly := []string{"port", "in-process", "monitor-ports", "monitor-port", "health-check-interval",
-		"lmcache-worker-timeout", "advertise-host", "require-engine-plugin", "hash", "chunk-size", "chunk-sizes",
-		"hash-seeds", "full-sync-completion-threshold", "full-sync-timeout", "max-syncs", "worker-deadline"}
+		"lmcache-worker-timeout", "advertise-host", "require-engine-plugin", "unsafe-commands", "hash", "chunk-size",
+		"chunk-sizes", "hash-seeds", "full-sync-completion-threshold", "full-sync-timeout", "max-syncs",
+		"worker-deadline"}
 	if diff := cmp.Diff(engineOnly, serveOnly); diff != "" {
 		t.Errorf("settings that kvctrld coordinator lacks (-want +got):\n%s", diff)
 	}
