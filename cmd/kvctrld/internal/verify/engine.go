@@ -34,6 +34,7 @@ type engine struct {
 	process      string // identifies an engine with the plugin
 	ownID        string // the instance ID of an in-process engine with the plugin
 	readsPeers   bool   // the plugin reads from peers
+	noStores     string // the setting that keeps the engine from caching what it computes
 	isSeveral    bool   // the URL has turned out to lead to several engines
 
 	// From the index.
@@ -113,6 +114,7 @@ type completionResponse struct {
 			Instance   string `json:"instance_id"`
 			Loaded     *int   `json:"loaded_tokens"`
 			ReadsPeers bool   `json:"reads_peers"`
+			NoStores   string `json:"no_stores"`
 		} `json:"kvctrl_verify"`
 	} `json:"kv_transfer_params"`
 }
@@ -156,6 +158,7 @@ func (e *engine) complete(ctx context.Context, r request) (completion, error) {
 		e.process = plugin.Process
 		e.ownID = plugin.Instance
 		e.readsPeers = plugin.ReadsPeers
+		e.noStores = plugin.NoStores
 	}
 	return result, nil
 }

@@ -47,6 +47,7 @@ type fakeEngine struct {
 	silent        bool // it sends no cache events
 	dropsSalt     bool // as a proxy in front of it may
 	readsPeers    bool
+	isConsumer    bool // its kv_role is kv_consumer
 	// A hybrid model has a recurrent state only at the end of a stored prompt. Without separateGroups, its MP server
 	// serves an empty one elsewhere.
 	hybrid, separateGroups bool
@@ -277,7 +278,7 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 	e.hits += loaded
 	if e.skipsStore(request) {
 		wrong += e.noise
-	} else if !e.storesNothing {
+	} else if !e.storesNothing && !e.isConsumer {
 		e.store(scope, tokens, 0)
 	}
 
@@ -313,6 +314,9 @@ func (e *fakeEngine) connectorReport(salt string, loaded int) map[string]any {
 		if e.readsPeers {
 			pluginReport["reads_peers"] = true
 		}
+	}
+	if e.isConsumer {
+		pluginReport["no_stores"] = "kv_role kv_consumer"
 	}
 	hasCurrentPlugin := !e.unmodified && !e.oldPlugin
 	if hasCurrentPlugin && e.scope(salt, nil) == e.scope(Tenant, nil) {

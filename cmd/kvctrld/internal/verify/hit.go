@@ -32,8 +32,7 @@ func (e *engine) damageAdvice() string {
 		return stopTraffic + "The likely cause is LMCache issue 4463, which copies only half of each block. " +
 			installPlugin
 	case e.usesMPServer:
-		return stopTraffic + "If the model has Mamba or linear-attention layers, as Qwen3.5 does, restart its MP " +
-			"server with --separate-object-groups and an empty L2. Otherwise, check that the server runs a supported " +
+		return stopTraffic + "Check that it has the current engine plugin, and that its MP server runs a supported " +
 			"version of LMCache, with working GPU kernels and no lossy serde, and restart both. If this repeats, " +
 			"report it as a bug."
 	}

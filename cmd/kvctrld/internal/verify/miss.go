@@ -28,10 +28,16 @@ const (
 		"Without that variable, each vLLM process picks a random seed."
 	capacityAdvice = "Check that the cache has room for a few dozen chunks, and that kvctrld status reports no " +
 		"lost events."
+	noStoresAdvice = "This is no fault, but the checks need an engine that caches what it computes. Verify one with " +
+		"the same versions, model and type of GPU, and without that setting."
 )
 
 // explainMiss returns the finding for a prompt that the engine has computed, but that a lookup does not find in full.
 func (v *verifier) explainMiss(e *engine, tokens []int64) *finding {
+	if e.noStores != "" {
+		return doubt("the engine does not cache its prompts, because it runs with %s", e.noStores).
+			advise(noStoresAdvice)
+	}
 	if e.usesMPServer {
 		diagnosis, err := v.Cluster.DiagnoseServers(tokens)
 		if err != nil {

@@ -97,7 +97,7 @@ func TestPartial_FindsDamageThatWholeHitsLack(t *testing.T) {
 			name:   "hybrid without separate groups",
 			engine: &fakeEngine{mp: true, hybrid: true},
 			want:   Failed,
-			texts:  []string{wrongBeginning, "--separate-object-groups"},
+			texts:  []string{wrongBeginning, "the current engine plugin"},
 		},
 		{
 			name:   "beginning",

@@ -103,6 +103,13 @@ func (v *verifier) discover(ctx context.Context, url string) []*engine {
 // checkEngine makes the checks that need no other engine. The hit check is useful even if the index check has failed.
 func (v *verifier) checkEngine(ctx context.Context, e *engine) {
 	missing, f := v.scout(ctx, e)
+	if f == nil && missing != nil && e.noStores != "" {
+		e.record(ctx, missing.check(indexCheck))
+		for next := e.nextCheck(); next == hitCheck || next == partialCheck; next = e.nextCheck() {
+			e.skipCheck("it needs prompts that the engine has cached")
+		}
+		return
+	}
 	if f == nil {
 		e.trial, f = e.newTrial(ctx)
 	}

@@ -190,6 +190,18 @@ func TestRun_Hit(t *testing.T) {
 			texts:  []string{"hit inconclusive"},
 		},
 		{
+			name:   "consumer",
+			engine: &fakeEngine{isConsumer: true},
+			want:   Inconclusive,
+			texts:  []string{"index inconclusive", "runs with kv_role kv_consumer", "hit skipped", "partial skipped"},
+		},
+		{
+			name:   "consumer with an MP server",
+			engine: &fakeEngine{mp: true, isConsumer: true},
+			want:   Inconclusive,
+			texts:  []string{"index inconclusive", "runs with kv_role kv_consumer"},
+		},
+		{
 			name:   "nothing is stored",
 			engine: &fakeEngine{storesNothing: true, silent: true},
 			want:   Failed,
