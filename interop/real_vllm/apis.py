@@ -171,7 +171,7 @@ class APIsTest:
         os.mkdir(directory)
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
             config.write(recipe.lmcache_yaml(name, self._cluster.endpoint, self._ports, model, disk=False))
-        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
+        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port, self._launcher.with_plugin)
         flags = ["--served-model-name", MODEL, "--api-key", API_KEY, "--chat-template", CHAT_TEMPLATE,
                  "--enable-auto-tool-choice", "--tool-call-parser", "hermes", "--shutdown-timeout", str(DRAIN_SECONDS)]
         return self._launcher.start(name, [*command, *flags], directory, variables)

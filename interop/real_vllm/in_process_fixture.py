@@ -257,7 +257,8 @@ class InProcessFixture:
             Path(directory, "repair-only-copies").touch()
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
             config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self.ports, model, disk) + yaml)
-        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
+        has_plugin = self.has_plugin and {"VLLM_PLUGINS", "PYTHONPATH"}.isdisjoint(more_variables or ())  # These select an older one, or none.
+        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port, has_plugin)
         if self._recompute:
             index = command.index("--kv-transfer-config") + 1
             command[index] = json.dumps(json.loads(command[index]) | {"kv_load_failure_policy": "recompute"})

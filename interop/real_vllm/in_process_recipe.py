@@ -1,8 +1,10 @@
 """Reads the commands and files of docs/in-process.md, and adapts them to a single machine. Every adaptation is in this file."""
 
+import json
 import os
 import re
 import shlex
+from typing import Any
 
 import release
 from controllers import Endpoint
@@ -11,6 +13,7 @@ from real_vllm.manual import ROOT, Page
 from real_vllm.model import BLOCK_TOKENS, Model
 
 PAGE = os.path.join(ROOT, "docs", "in-process.md")
+UNMODIFIED_PAGE = os.path.join(ROOT, "docs", "reference", "without-plugin.md")
 CPU_CACHE_CHUNKS = 24
 DOCUMENTED_MODEL = "Qwen/Qwen3-0.6B"
 PLUGIN = "./clients/lmcache-plugin"
@@ -53,12 +56,23 @@ class Recipe:
         """Returns the lines that turn on reads from peers."""
         return self._page.block("enable_async_loading:", {})
 
-    def engine(self, model: Model, lmcache_version: str, port: int) -> tuple[dict[str, str], list[str]]:
-        """Returns the environment variables and the command that start an engine."""
+    def engine(self, model: Model, lmcache_version: str, port: int, has_plugin: bool = True) -> tuple[dict[str, str], list[str]]:
+        """Returns the environment variables and the command that start an engine, with or without the current plugin."""
         words = self._page.command("PYTHONHASHSEED=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
         program = words.index("vllm")
         variables = dict(word.split("=", 1) for word in words[:program])
         command = words[program:]
-        if release.numbers(lmcache_version) < (0, 5, 7):
-            command[command.index("--kv-transfer-config") + 1] = self._page.block('{"kv_connector"', {})
+        if not has_plugin and release.numbers(lmcache_version) >= (0, 5, 7):
+            command[command.index("--kv-transfer-config") + 1] = json.dumps(self.lmcaches_connector())
         return variables, [*command, "--port", str(port), *engine_flags(model)]
+
+    def connector(self) -> dict[str, Any]:
+        return dict(json.loads(self._page.command("PYTHONHASHSEED=", {})[-1]))
+
+    def prefill_decode_connector(self) -> dict[str, Any]:
+        return dict(json.loads(self._page.block('{"kv_connector": "MultiConnector"', {})))
+
+    @staticmethod
+    def lmcaches_connector() -> dict[str, Any]:
+        """Returns the configuration that selects LMCache's own connector instead of vLLM's."""
+        return dict(json.loads(Page(UNMODIFIED_PAGE).block('{"kv_connector"', {})))

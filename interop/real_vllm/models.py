@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
-import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
+from processes import GaveUp, wait_until
 from real_vllm import models_table
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.mp_fixture import MPFixture
-from real_vllm.mp_recipe import NODES
-from real_vllm.outputs import HIT, PROMPT_CHUNKS, SUFFIX, TOLERANCE, Engine, OutputChecker, Prompt, difference, eventually, expect, must_fail
+from real_vllm.mp_recipe import NODES, Node
+from real_vllm.outputs import (
+    HIT,
+    PROMPT_CHUNKS,
+    SUFFIX,
+    TOLERANCE,
+    CheckFailed,
+    Engine,
+    OutputChecker,
+    Prompt,
+    difference,
+    eventually,
+    expect,
+    must_fail,
+)
 from real_vllm.verify import MOVED, PASSED, WRONG_PART
-from real_vllm.verify_fixture import REQUEST_TIMEOUT, RUN_SECONDS, Verification
+from real_vllm.verify_fixture import verify
 
 # The families of models, by their names in the table.
 DENSE = "SmolLM2"
@@ -29,7 +42,7 @@ FAMILIES = DENSE, WINDOWED, EXPERTS, MLA, HYBRID
 
 CACHE_CHUNKS = 72  # enough for the prompts of kvctrld verify
 BFLOAT16_TOLERANCE = 0.2  # the limit of kvctrld verify; a logit between 16 and 32 is rounded to a multiple of 0.125
-HYBRID_WARNING = "Make sure that its MP server runs with --separate-object-groups"
+UNSAFE_SERVER = "Restart the server with --separate-object-groups"
 
 
 class ModelsTest:
@@ -116,20 +129,46 @@ class ModelsTest:
         model = self._model("qwen", values_per_token=128)
         server_flags = {NODES[0]: models_table.row_of(HYBRID).settings}
         fixture = MPFixture(self._launcher, model, server_flags=server_flags)
-        fixture.start(CACHE_CHUNKS)
+        fixture.start(CACHE_CHUNKS, engines=[])
+        safe, unsafe = NODES
         with_flag, without_flag = (Engine(node.server_id, node.engine_url) for node in NODES)
-        expect("whether the engine has logged its warning", HYBRID_WARNING in fixture.engine_log(NODES[0]), True)
+        with contextlib.suppress(GaveUp):
+            fixture.launch_engine(unsafe, model)
+            fixture.wait_engine(unsafe)
+            raise CheckFailed("a hybrid model has started with an unsafe server")
+        expect("whether the engine has named the flag", UNSAFE_SERVER in fixture.engine_log(unsafe), True)
 
         def hits_without_flag() -> None:
             self._check_hits(without_flag, lambda _: fixture.wait_index_current(), has_states=True)
 
         # The server without the flag goes first. Once the other one has stored recurrent states under keys of their
         # own, lookups consider chunks without such keys incomplete.
-        must_fail(hits_without_flag, "without the table's flag", "wrong output for the branching prompt")
-        _verify(fixture.kvctrld, without_flag).expect(WRONG_PART, advice="--separate-object-groups")
+        with fixture.probes[unsafe].enabled("without-probe_server"):
+            fixture.launch_engine(unsafe, model)
+            fixture.wait_engine(unsafe)
+            must_fail(hits_without_flag, "without the test of the server", "wrong output for the branching prompt")
+            verify(fixture.kvctrld, without_flag).expect(WRONG_PART)
+        fixture.stop_engine(unsafe)
+        fixture.launch_engine(safe, model)
+        fixture.wait_engine(safe)
         self._check_hits(with_flag, lambda _: fixture.wait_index_current(), has_states=True)
         self._check_eviction(with_flag, cached=HIT)  # from the server's disk
-        _verify(fixture.kvctrld, with_flag).expect(PASSED, details=("for a hybrid model",))
+        verify(fixture.kvctrld, with_flag).expect(PASSED, details=("for a hybrid model",))
+        self._check_loss_of_flag(fixture, server_flags)
+
+    def _check_loss_of_flag(self, fixture: MPFixture, server_flags: dict[Node, list[str]]) -> None:
+        """A running engine bypasses a server that has restarted without the flag, and returns once it has the flag again."""
+        node = NODES[0]
+        engine = Engine(node.server_id, node.engine_url)
+        flags, server_flags[node] = server_flags[node], []
+        fixture.kill_servers([node])
+        fixture.start_servers([node], CACHE_CHUNKS)
+        wait_until("the engine leaves the server", lambda: UNSAFE_SERVER in fixture.engine_log(node), 120)
+        whole = self._outputs.store(engine, "whole")
+        self._outputs.check(engine, whole, self._outputs.cold(engine, "branching", whole.tokens[:CHUNK_TOKENS] + SUFFIX), cached=0)
+        server_flags[node] = flags
+        fixture.restart_servers([node], CACHE_CHUNKS)
+        self._check_hits(engine, lambda _: fixture.wait_index_current(), has_states=True)
 
     def _check_pair(self, source: Engine, destination: Engine, tolerance: float = TOLERANCE) -> None:
         """Checks hits, evictions, a move and kvctrld verify, and stops both engines. The source has no disk."""
@@ -141,7 +180,7 @@ class ModelsTest:
         fixture.command(moved, "move", f"{source.name}/{CPU}", destination.name, *SLOW)
         fixture.wait_lookup(moved, {destination: CPU})
         self._check_load(destination, moved, HIT)
-        _verify(fixture.cluster.cli, source, destination).expect(MOVED, MOVED)
+        verify(fixture.cluster.cli, source, destination).expect(MOVED, MOVED)
         fixture.check_logs("degraded mode", "Double free")
         for engine in source, destination:
             fixture.stop_engine(engine)
@@ -212,9 +251,3 @@ class ModelsTest:
 
     def _model(self, directory: str, values_per_token: int) -> Model:
         return Model(os.path.join(self._launcher.installation.families, directory), values_per_token=values_per_token)
-
-
-def _verify(kvctrld: Callable[..., subprocess.CompletedProcess[str]], *engines: Engine) -> Verification:
-    start = time.monotonic()
-    result = kvctrld("verify", *(engine.url for engine in engines), "--json", REQUEST_TIMEOUT, timeout=RUN_SECONDS)
-    return Verification.of(result, time.monotonic() - start)

@@ -1,18 +1,21 @@
-"""Checks that an engine caches again soon after its MP server has forgotten it, and answers correctly meanwhile."""
+"""Checks that an engine caches again soon after its MP server has forgotten it or has stalled, and answers correctly meanwhile."""
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from processes import wait_until
 from real_vllm import traffic
 from real_vllm.launcher import Launcher
-from real_vllm.model import Model
-from real_vllm.mp_fixture import MPFixture
+from real_vllm.model import MAX_MODEL_TOKENS, Model
+from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
 from real_vllm.mp_recipe import NODES, Node
-from real_vllm.outputs import HIT, SUFFIX, CheckFailed, Engine, OutputChecker
+from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail, reset_prefix_cache
 
 ONE_RANK, TWO_RANKS = NODES
 L1_CHUNKS = 128  # so that nothing is evicted
@@ -20,11 +23,13 @@ SHORT_OUTAGE, LONG_OUTAGE = 3, 60  # in seconds. A heartbeat fails only during t
 RECOVERY_SECONDS = 30
 DROP_SOON = "--worker-reap-timeout-seconds", "30", "--worker-registration-grace-seconds", "30"  # instead of after an hour
 DROPPED = "Reaped"  # from the server's log
+WAITING = "s for its MP server, which may still copy"  # from the engine's
 
 
 class MPRestartsTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._outputs = OutputChecker(seed)
+        self._frozen = Path(launcher.run_dir, "frozen")  # See inside/vllm_plugins/lmcache_cpu_server.py.
         self._two_rank_model = Model(launcher.installation.two_rank_model, ranks=2)
         self._server_flags: dict[Node, Sequence[str]] = {ONE_RANK: DROP_SOON}
         self._fixture = MPFixture(launcher, Model(launcher.installation.truncated_model), server_flags=self._server_flags)
@@ -34,10 +39,14 @@ class MPRestartsTest:
         fixture.start(L1_CHUNKS, engines=[ONE_RANK])
         fixture.launch_engine(TWO_RANKS, self._two_rank_model)
         fixture.wait_engine(TWO_RANKS)
-        for scenario in self.long_outage_before_first_request, self.dropped_while_idle, self.short_outage_before_first_request, self.under_traffic:
+        for scenario in (self.long_outage_before_first_request, self.dropped_while_idle, self.short_outage_before_first_request,
+                         self.under_traffic, self.lost_transfers, self.frozen_during_store, self.frozen_during_load, self.killed_while_frozen):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         print(f"  {self._outputs.summary()}", flush=True)
+        for repair, scenario in ("submit_store_request", self.frozen_during_store), ("submit_retrieve_request", self.frozen_during_load):
+            with fixture.probes[ONE_RANK].enabled(f"without-{repair}"):
+                must_fail(scenario, f"without the repair {repair}", "wrong output")
 
     def long_outage_before_first_request(self) -> None:
         self._check_outage([TWO_RANKS], LONG_OUTAGE)
@@ -62,6 +71,68 @@ class MPRestartsTest:
                 for client in clients:
                     self._outputs.check_while_busy(*client)
                 self._check_outage(NODES, seconds)
+
+    def lost_transfers(self) -> None:
+        """The server responds to no store or load. The engine's blocks suffice for only one of the long prompts."""
+        engine = _engine_of(ONE_RANK)
+        prompts = [self._outputs.store(engine, "unloaded"), *self._long_prompts(engine)]
+        reset_prefix_cache(engine)
+        with self._fixture.server_switches.enabled("drop-transfers"):
+            for prompt in prompts:
+                self._outputs.check_while_busy(engine, prompt)
+            reset_prefix_cache(engine)  # It succeeds once all blocks are free.
+        self._check_recovery(ONE_RANK, time.monotonic())
+
+    def frozen_during_store(self) -> None:
+        """After the failed heartbeat, LMCache frees the blocks of the store, which the server reads when it resumes."""
+        engine = _engine_of(ONE_RANK)
+        prompt = self._outputs.cold(engine, "frozen", self._outputs.random_tokens(HIT) + SUFFIX)
+        _, has_waited = self._freeze(prompt, signal.SIGCONT)
+        self._outputs.check(engine, prompt)
+        expect("whether the engine has logged its wait", has_waited, True)
+
+    def frozen_during_load(self) -> None:
+        """The late load must not reach the blocks of another prompt, which vLLM's own cache then serves."""
+        engine = _engine_of(ONE_RANK)
+        last, _ = self._freeze(self._outputs.store(engine, "frozen"), signal.SIGCONT)
+        expect("whether vLLM has cached the last prompt", self._outputs.check_while_busy(engine, last, shares_blocks=True) > HIT, True)
+
+    def killed_while_frozen(self) -> None:
+        self._freeze(self._outputs.store(_engine_of(ONE_RANK), "frozen"), signal.SIGKILL)
+        self._check_recovery(ONE_RANK, time.monotonic())
+
+    def _freeze(self, prompt: Prompt, end: signal.Signals) -> tuple[Prompt, bool]:
+        """Freezes the server at a prompt's transfer, and sends it a signal once other prompts have reused all blocks or wait for them.
+
+        It returns when the engine has reconnected, with the last of those prompts, and whether the engine has waited.
+        """
+        fixture, engine = self._fixture, _engine_of(ONE_RANK)
+        others = self._long_prompts(engine)
+        reset_prefix_cache(engine)  # It succeeds once the stores have ended.
+        earlier = len(fixture.engine_log(ONE_RANK))
+
+        def log() -> str:
+            return fixture.engine_log(ONE_RANK)[earlier:]
+
+        with ThreadPoolExecutor(1) as pool:
+            with fixture.server_switches.enabled("freeze"):
+                requests = [pool.submit(self._outputs.check_with_fields, engine, each, {}) for each in (prompt, *others)]
+                server = int(wait_until("the server freezes", lambda: self._frozen.exists() and self._frozen.read_text()))
+            try:
+                wait_until("the requests wait or end", lambda: WAITING in log() or requests[-1].done(), 100)
+            finally:
+                self._frozen.unlink()
+                os.kill(server, end)
+            for request in requests:
+                request.result()
+        if end == signal.SIGKILL:
+            fixture.start_servers([ONE_RANK], L1_CHUNKS)
+        wait_until("the engine reconnects", lambda: log().count(RECONNECTED) >= HEARTBEATS_PER_ENGINE)
+        return others[-1], WAITING in log()
+
+    def _long_prompts(self, engine: Engine) -> list[Prompt]:
+        """Returns new prompts that together use every block of the engine."""
+        return [self._outputs.cold(engine, "long", self._outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)) for _ in range(2)]
 
     def _check_outage(self, nodes: Sequence[Node], seconds: float) -> None:
         killed = time.monotonic()

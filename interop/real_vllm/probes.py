@@ -56,6 +56,9 @@ class Probes(Switches):
         finally:
             shutil.rmtree(loads)
 
+    def queued_events(self) -> int:
+        return int((self._dir / "queued-events").read_text())
+
     def disk_files(self) -> list[Path]:
         return sorted((self._dir / "disk").iterdir())
 

@@ -11,11 +11,12 @@ from functools import partial
 
 from processes import GaveUp
 from real_vllm import odd_requests
-from real_vllm.client import call
+from real_vllm.client import call, metric_sum
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
-from real_vllm.model import Model
+from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, Model
 from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, Engine, OutputChecker, expect, must_fail
+from real_vllm.prefill_decode import PrefillDecodeTest
 from real_vllm.variants import Variants
 
 FATAL_ERROR = "EngineCore encountered a fatal error"
@@ -33,8 +34,8 @@ class SetupsTest:
         self._fixture = InProcessFixture(launcher, self._model)
 
     def run(self) -> None:
-        for scenario in (self.odd_fields, self.other_models, self.sliding_window, self.mean_pooling, self.data_parallel,
-                         self.draft_model):
+        for scenario in (self.odd_fields, self.prefill_decode, self.unloaded_hit, self.other_models, self.sliding_window,
+                         self.mean_pooling, self.data_parallel, self.draft_model):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_logs("Double free")
@@ -48,6 +49,24 @@ class SetupsTest:
         engine = self._fixture.b
         odd_requests.send_all(self._outputs, engine)
         self._outputs.check(engine, self._outputs.store(engine, "ordinary"))
+
+    def prefill_decode(self) -> None:
+        PrefillDecodeTest(self._fixture, self._outputs).run()
+
+    def unloaded_hit(self) -> None:
+        """A preempted request resumes without its hit, which is too short. Only the V1 model runner crashed, which vLLM 0.34 has removed."""
+        has_v1_runner = self._fixture.vllm_version < (0, 34)
+        engine = self._fixture.add_engine("vllm-long-hits", "--no-enable-prefix-caching", yaml=f"min_retrieve_tokens: {4 * HIT}\n",
+                                          has_gpu_defaults=not has_v1_runner, variables={"VLLM_USE_V2_MODEL_RUNNER": str(int(not has_v1_runner))})
+        # Both prompts fit in vLLM's cache, but their outputs do not.
+        length = ENGINE_CACHE_TOKENS // 2 - BLOCK_TOKENS - 4
+        prompts = [self._outputs.cold(engine, "preempted", self._outputs.random_tokens(length), output_tokens=12) for _ in range(2)]
+        self._outputs.check_together(engine, *prompts)
+        expect("whether a request was preempted", metric_sum(engine.url, "vllm:num_preemptions_total") > 0, True)
+        if has_v1_runner:
+            self._crashes_without("describe_resumed_requests", engine, lambda _: self._outputs.check_together(engine, *prompts),
+                                  "has num_computed_tokens 0")
+        self._fixture.stop_engine(engine)
 
     def other_models(self) -> None:
         """A move to another path, or to other weights under the same path, fails and loses nothing."""

@@ -90,9 +90,10 @@ class InProcessRecipeTest(unittest.TestCase):
         self.assertIn(",".join(map(deployment_recipe.url, deployment_recipe.ENGINES)), router)
         self.assertIn("vllm serve /model ", deployment_recipe.engine(Model("/model")))
 
-    def test_each_lmcache_version_gets_its_connector(self):
-        for version, want in ("0.5.6", "LMCacheConnectorV1"), ("0.5.7.post1", "LMCacheConnectorV1Dynamic"):
-            variables, command = self.recipe.engine(Model("/my model"), version, 8000)
+    def test_only_an_unmodified_engine_needs_lmcaches_connector(self):
+        for version, has_plugin, want in (("0.5.6", False, "LMCacheConnectorV1"), ("0.5.7.post1", True, "LMCacheConnectorV1"),
+                                          ("0.5.7.post1", False, "LMCacheConnectorV1Dynamic")):
+            variables, command = self.recipe.engine(Model("/my model"), version, 8000, has_plugin)
             self.assertIn("PYTHONHASHSEED", variables)
             self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
             config = json.loads(flag(command, "--kv-transfer-config"))

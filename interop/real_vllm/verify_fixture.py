@@ -8,7 +8,7 @@ import json
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,7 +20,7 @@ from processes import Ports, Process
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import CPU_PLUGINS, Launcher, wait_healthy
 from real_vllm.model import Model
-from real_vllm.outputs import CheckFailed
+from real_vllm.outputs import CheckFailed, Engine
 from real_vllm.probes import Switches
 
 CPU_CACHE_CHUNKS = 256
@@ -105,7 +105,7 @@ class VerifyFixture:
         if reads_peers:
             yaml += recipe.peer_reads_yaml()
         (directory / "lmcache.yaml").write_text(yaml)
-        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port)
+        variables, command = recipe.engine(model, self._launcher.installation.versions["lmcache"], port, has_plugin)
         # The guide uses neither this flag nor vLLM's development mode, so kvctrld verify must work without them.
         command.remove("--enable-prompt-tokens-details")
         plugins = _test_plugins()
@@ -141,6 +141,13 @@ class VerifyFixture:
         env = inherited_environment() | {"VLLM_API_KEY": api_key, "KVCTRL_TOKEN": role}
         result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=RUN_SECONDS)
         return Verification.of(result, time.monotonic() - start)
+
+
+def verify(kvctrld: Callable[..., subprocess.CompletedProcess[str]], *engines: Engine) -> Verification:
+    """Runs kvctrld verify with the CLI of another fixture."""
+    start = time.monotonic()
+    result = kvctrld("verify", *(engine.url for engine in engines), "--json", REQUEST_TIMEOUT, timeout=RUN_SECONDS)
+    return Verification.of(result, time.monotonic() - start)
 
 
 @contextmanager

@@ -18,6 +18,20 @@ print(plugin.name, plugin.load()(), "lmcache" in sys.modules)
 INSTALL = "import kvctrl_lmcache; kvctrl_lmcache.install()"
 REPORT = "import kvctrl_lmcache; print(kvctrl_lmcache.install())"
 IMPORT = "from lmcache.v1.cache_engine import LMCacheEngine"
+CONNECTORS = "vllm/distributed/kv_transfer/kv_connector"
+VLLM = {
+    f"{CONNECTORS}/v1/base.py": "class KVConnectorBase_V1:\n    def __init__(self, vllm_config): pass\n",
+    f"{CONNECTORS}/factory.py": """
+from types import SimpleNamespace
+from .v1.base import KVConnectorBase_V1
+
+class KVConnectorFactory:
+    @classmethod
+    def create_connector(cls, *names, **extra):
+        config = SimpleNamespace(kv_transfer_config=SimpleNamespace(get_from_extra_config=extra.get))
+        return [type(name, (KVConnectorBase_V1,), {})(vllm_config=config) for name in names]  # as in a MultiConnector
+""",
+}
 
 
 class InstallTest(unittest.TestCase):
@@ -37,12 +51,24 @@ class InstallTest(unittest.TestCase):
 
     def add_lmcache(self, version: str) -> None:
         """Adds a stand-in that has an engine, but none of the backends."""
-        for name, content in {
-            f"lmcache-{version}.dist-info/METADATA": f"Name: lmcache\nVersion: {version}\n",
-            "lmcache/v1/cache_engine.py": "class LMCacheEngine:\n    def move(self): return 'unmodified'\n",
-        }.items():
-            (self.site / name).parent.mkdir(parents=True)
+        self.add_distribution("lmcache", version)
+        self.add_files({"lmcache/v1/cache_engine.py": "class LMCacheEngine:\n    pass\n"})
+
+    def add_files(self, files: dict[str, str]) -> None:
+        for name, content in files.items():
+            (self.site / name).parent.mkdir(parents=True, exist_ok=True)
             (self.site / name).write_text(content)
+
+    def refusal(self, *statements: str) -> str:
+        """Returns the ValueError of the last statement, which must also be the only line of the log."""
+        logged, raised = self.python(*statements[:-1], "try:", f"    {statements[-1]}", "except ValueError as error:", "    print(error)")
+        self.assertEqual(logged, raised)
+        return raised
+
+    def connector_statements(self, arguments: str) -> list[str]:
+        self.add_files(VLLM)
+        return [INSTALL, f"from {CONNECTORS.replace('/', '.')}.factory import KVConnectorFactory",
+                f"KVConnectorFactory.create_connector({arguments})"]
 
     def check_installs(self, requirement: str | Path) -> None:
         self.run_command(sys.executable, "-m", "pip", "install", "--no-index", "--no-build-isolation", "--target", self.site, requirement)
@@ -61,21 +87,40 @@ class InstallTest(unittest.TestCase):
         self.run_command("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
         self.check_installs(f"git+{self.home.as_uri()}#subdirectory=clients/lmcache-plugin")
 
-    def test_logs_one_line_without_lmcache(self) -> None:
+    def test_engine_without_lmcache_starts_silently(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
-        (line,) = self.python(INSTALL, INSTALL)
-        self.assertRegex(line, "inactive.*found none")
+        statements = self.connector_statements("'NixlConnector'")
+        self.assertEqual(self.python(*statements), [])
+        self.add_lmcache("0.5.8")
+        self.assertEqual(self.python(*statements), [])
 
-    def test_leaves_untested_release_alone(self) -> None:
+    def test_refuses_unsupported_release(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.6.post1")
-        line, result = self.python(INSTALL, IMPORT, "print(LMCacheEngine().move())")
-        self.assertRegex(line, "inactive.*found 0.5.6.post1")
-        self.assertEqual(result, "unmodified")
+        self.assertEqual(self.python(REPORT), ["False"])
+        for statements in ([INSTALL, IMPORT, "LMCacheEngine()"], self.connector_statements("'LMCacheConnectorV1'"),
+                           self.connector_statements("'NixlConnector', 'LMCacheMPConnector'")):
+            self.assertRegex(self.refusal(*statements), r"\(0.5.6.post1\). Install LMCache 0.5.7.post1 with vLLM 0.33.0, or .* uninstall")
+
+    def test_refuses_connectors_that_no_repair_reaches(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.6")
+        for arguments, reason in (("'LMCacheConnectorV1', use_native=True", "Remove use_native"),
+                                  ("'NixlConnector', 'LMCacheMPConnectorUpstream'", "vLLM's own copy of LMCache's MP connector"),
+                                  ("'NixlConnector', 'PatchedLMCacheConnector'", "PatchedLMCacheConnector does not build on LMCache's own")):
+            self.assertIn(reason, self.refusal(*self.connector_statements(arguments)))
+
+    def test_vllms_connector_finds_the_moved_module(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.5.7.post1")
+        self.add_files({**VLLM, "lmcache/inprocess/integration/vllm/vllm_v1_adapter.py": "NAME = __name__\n"})
+        lines = self.python(*self.connector_statements("")[:2], "import kvctrl_lmcache; kvctrl_lmcache._repaired.add('connector')",
+                            "KVConnectorFactory.create_connector('LMCacheConnectorV1')",
+                            "from lmcache.integration.vllm.vllm_v1_adapter import NAME; print(NAME)")
+        self.assertEqual(lines, ["lmcache.inprocess.integration.vllm.vllm_v1_adapter"])
 
     def add_distribution(self, name: str, version: str) -> None:
-        (self.site / f"{name}-{version}.dist-info").mkdir()
-        (self.site / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+        self.add_files({f"{name}-{version}.dist-info/METADATA": f"Name: {name}\nVersion: {version}\n"})
 
     def test_accepts_local_versions(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
@@ -91,13 +136,11 @@ class InstallTest(unittest.TestCase):
         self.assertRegex(line, "not been tested with vLLM 0.34.0.*use vLLM 0.33.0 or 0.36.0")
         self.assertEqual(result, "True")
 
-    def test_leaves_the_separate_package_alone(self) -> None:
+    def test_refuses_the_separate_package(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.7.post1")
         self.add_distribution("lmcache_inprocess", "0.1.0")
-        line, result = self.python(REPORT)
-        self.assertRegex(line, "inactive.*lmcache_inprocess")
-        self.assertEqual(result, "False")
+        self.assertIn("lmcache_inprocess has replaced", self.refusal(INSTALL, IMPORT, "LMCacheEngine()"))
 
     def test_checks_the_engine_host(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
@@ -113,15 +156,13 @@ class InstallTest(unittest.TestCase):
             (line,) = install(value)
             self.assertIn(f"KVCTRL_ENGINE_HOST is {value!r}: set it to the IPv4 address", line)
 
-    def test_engine_starts_unmodified_if_repairs_cannot_load(self) -> None:
+    def test_refuses_if_a_repair_finds_no_target(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.6")
         for order in (INSTALL, IMPORT), (IMPORT, INSTALL):
             with self.subTest(first=order[0]):
                 self.assertEqual(self.python(*order), [], "nothing should happen before an engine is created")
-                line, result = self.python(*order, "print(LMCacheEngine().move())")
-                self.assertRegex(line, "inactive.*differs from the tested release")
-                self.assertEqual(result, "unmodified")
+                self.assertRegex(self.refusal(*order, "LMCacheEngine()"), "lacks something that it needs: No module named .* vLLM 0.32.0")
 
 
 if __name__ == "__main__":

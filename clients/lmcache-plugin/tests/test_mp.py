@@ -82,20 +82,6 @@ def tensor(*shape: int) -> SimpleNamespace:
     return SimpleNamespace(shape=shape)
 
 
-class HybridTest(unittest.TestCase):
-    def test_warns_only_of_a_hybrid(self) -> None:
-        def start(is_hybrid: bool) -> None:
-            config = SimpleNamespace(model_config=SimpleNamespace(is_hybrid=is_hybrid))
-            connector: Any = SimpleNamespace(_vllm_config=config)
-            _mp_connector.warn_of_hybrid(lambda *_: None, connector, {})
-
-        with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
-            start(is_hybrid=True)
-            start(is_hybrid=False)
-        self.assertEqual(len(logs.output), 1)
-        self.assertIn("--separate-object-groups", logs.output[0])
-
-
 class SplitBlocksTest(unittest.TestCase):
     def test_refuses_split_blocks(self) -> None:
         # The first dimension counts blocks. The pool has 100, so these caches split each into two and four.

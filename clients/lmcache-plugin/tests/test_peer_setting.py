@@ -18,7 +18,6 @@ def configured(from_command_line: bool = False, **settings: object) -> Any:
         enable_async_loading=False,
         enable_p2p=False,
         local_cpu=True,
-        enable_kv_events=False,
         lookup_server_worker_ids=None,
         **dict.fromkeys(_setting.CONFLICTS, None),
     )

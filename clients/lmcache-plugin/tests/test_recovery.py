@@ -53,8 +53,8 @@ class RecoveryTest(unittest.TestCase):
             _recovery.cancel_streams(nothing, self.connection)
 
     def test_broken_connection_counts_as_a_failed_heartbeat(self) -> None:
-        # The scheduler has three servers. The gRPC client has no message queue, and the connection to b breaks.
-        clients = {"a": mock.Mock(), "b": mock.Mock(), "grpc": object()}
+        # The scheduler has two servers, and the connection to b breaks.
+        clients = {"a": mock.Mock(), "b": mock.Mock()}
         health = {server: healthy() for server in clients}
         scheduler = mock.Mock(req_clients=clients, _health_events=health)
         _recovery.create_scheduler_adapter(nothing, scheduler)
@@ -63,7 +63,27 @@ class RecoveryTest(unittest.TestCase):
                 _recovery.cancel_streams(nothing, client._message_queue_client)
         self.assertFalse(self.worker._health_event.is_set())
         is_healthy = {server: event.is_set() for server, event in scheduler._health_events.items()}
-        self.assertEqual(is_healthy, {"a": True, "b": False, "grpc": True})
+        self.assertEqual(is_healthy, {"a": True, "b": False})
+
+    def test_grpc_channel_breaks_when_it_stops_being_ready(self) -> None:
+        observers: list[Any] = []
+        worker = mock.Mock(_health_event=healthy(), req_client=SimpleNamespace(_channel=SimpleNamespace(subscribe=observers.append)))
+        _recovery.create_worker_adapter(nothing, worker)
+        for state in "IDLE", "CONNECTING", "READY":
+            observers[0](SimpleNamespace(name=state))
+        self.assertTrue(worker._health_event.is_set())
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            observers[0](SimpleNamespace(name="IDLE"))
+        self.assertFalse(worker._health_event.is_set())
+
+    def test_heartbeat_does_not_hide_a_break_that_follows_its_response(self) -> None:
+        def beat(heartbeat: Any) -> None:
+            _recovery.cancel_streams(nothing, self.connection)
+            heartbeat._health_event.set()
+
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            _recovery.run_heartbeat(beat, self.heartbeat)
+        self.assertFalse(self.worker._health_event.is_set())
 
     def test_transfers_of_a_surviving_server_end_before_they_are_given_up(self) -> None:
         store = mock.Mock()
@@ -71,7 +91,6 @@ class RecoveryTest(unittest.TestCase):
         self.worker.store_futures["request"] = store
         self.break_connection()
         with mock.patch.object(_recovery, "SETTLE_SECONDS", 3600):
-            self.assertTrue(_recovery.has_just_broken(self.worker))
             polls_before_lmcache_runs = _recovery.check_transfers(lambda _: store.query.call_count, self.worker)
         self.assertEqual(polls_before_lmcache_runs, 3)
         self.worker._ensure_heartbeat_started.assert_called_once()

@@ -5,6 +5,7 @@ import unittest
 from types import SimpleNamespace
 from typing import Any
 
+from kvctrl_lmcache import _refusals
 from kvctrl_lmcache._worker import _start
 
 
@@ -71,3 +72,30 @@ class StartTest(unittest.TestCase):
 
     def test_does_not_blame_the_ports_if_only_the_first_rank_needs_them(self) -> None:
         self.assertEqual(self.reason(connector("no memory", p2p_ports=1, use_mla=True)), "no memory")
+
+
+class UnsafeSettingsTest(unittest.TestCase):
+    def check_disaggregation(self, group: SimpleNamespace, enable_pd: bool = True) -> None:
+        parent = SimpleNamespace(_kv_cache_config=SimpleNamespace(kv_cache_groups=[group]))
+        prefiller: Any = SimpleNamespace(config=SimpleNamespace(enable_pd=enable_pd), _parent=parent)
+        _start.check_disaggregation(prefiller)
+
+    def test_refuses_enable_pd_only_if_vllm_frees_blocks(self) -> None:
+        def groups(kind: str) -> list[SimpleNamespace]:
+            """Returns a group as vLLM describes it before 0.36, and since."""
+            spec = type("ModelSpec", (type(f"{kind}Spec", (), {}),), {})()
+            return [SimpleNamespace(kv_cache_spec=spec, layer_names=["layer"]),
+                    SimpleNamespace(kv_cache_specs={"layer": object()}, manager_cls=type(f"{kind}Manager", (), {}))]
+
+        for group in groups("FullAttention"):
+            self.check_disaggregation(group)
+        for group in groups("SlidingWindow") + groups("ChunkedLocalAttention"):
+            self.check_disaggregation(group, enable_pd=False)
+            with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, "sliding window.*Remove enable_pd"):
+                self.check_disaggregation(group)
+
+    def test_refuses_asynchronous_loading_outside_vllm(self) -> None:
+        engine: Any = object()
+        config: Any = SimpleNamespace(enable_async_loading=True)
+        with self.assertLogs("kvctrl_lmcache", "ERROR"), self.assertRaisesRegex(ValueError, "enable_async_loading gives wrong answers"):
+            _refusals.check_engine(lambda *_: self.fail("the engine was created"), engine, config)

@@ -221,7 +221,7 @@ mpServers:
   isolatedIPC: true
   # Other flags of "lmcache server", such as --max-gpu-workers=8. The servers share the replicas'
   # config.hash-algorithm, config.mp-chunk-size, and PYTHONHASHSEED in the top-level extraEnv.
-  # Hybrid models such as Qwen3.5 give wrong answers without --separate-object-groups. Do not set
+  # Hybrid models such as Qwen3.5 do not start without --separate-object-groups. Do not set
   # it for other models, because drains would skip those with a sliding window.
   extraArgs: []
   extraEnv: []

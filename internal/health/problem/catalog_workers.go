@@ -90,8 +90,7 @@ var (
 		NoticeIf: "`require-engine-plugin` is not set",
 		Cause:    "An engine or one of its ranks runs without the [plugin](engine-plugin.md)",
 		Remedy: "install kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. If " +
-			"VLLM_PLUGINS is set, it must include kvctrl_lmcache. If the plugin is loaded but inactive, the " +
-			"engine's log says why",
+			"VLLM_PLUGINS is set, it must include kvctrl_lmcache",
 		NormalTime: announcementTime,
 	})
 	PluginOutdated = Workers.define(Type{

@@ -1,10 +1,16 @@
 """Makes an MP server on a CPU copy with LMCache's CUDA kernel, which real_vllm/kernels.py has compiled, instead of with PyTorch.
 
-While the server's directory has a file hold-copies, the kernel waits before it touches the engine's blocks.
+These files in the server's directory disturb its transfers while they exist:
+
+    hold-copies     the kernel waits before it touches the engine's blocks
+    freeze          the server instead writes its process ID to the file frozen, and stops until it gets SIGCONT
+    drop-transfers  each store and load raises an exception, so the server never responds to it
 """
 
 import ctypes
 import functools
+import os
+import signal
 import time
 from pathlib import Path
 from typing import Any
@@ -28,6 +34,9 @@ def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], block
     assert all(tensor.is_contiguous() and tensor.dtype == torch.int64 for tensor in (layers, blocks))
     while Path("hold-copies").exists():
         time.sleep(0.02)
+    if Path("freeze").exists():
+        Path("frozen").write_text(str(os.getpid()))
+        signal.raise_signal(signal.SIGSTOP)
     transfer = kernel()
     chunk_addresses = (ctypes.c_void_p * len(chunks))(*chunks)
     shape_values = [getattr(shape, name) for name in SHAPE_FIELDS]
@@ -39,6 +48,19 @@ def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], block
         raise RuntimeError(error.decode())
 
 
+def allow_dropped_transfers() -> None:
+    from lmcache.v1.multiprocess.modules import lmcache_driven_transfer
+    original = lmcache_driven_transfer.downsample_and_stage_block_ids
+
+    def stage(*args: Any) -> Any:
+        if Path("drop-transfers").exists():
+            raise RuntimeError("the test drops this transfer")
+        return original(*args)
+
+    lmcache_driven_transfer.downsample_and_stage_block_ids = stage
+
+
 def use_kernel() -> None:
     from lmcache import device_ops
+    allow_dropped_transfers()
     device_ops.multi_layer_block_kv_transfer = multi_layer_block_kv_transfer

@@ -7,11 +7,13 @@
     fail-loads      makes loads from the CPU cache fail while it exists, and fail-loads-N only those of rank N
     load-failed     is created by such a load
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
+    queued-events   gets the number of events that LMCache keeps after each store, with enable_kv_events
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
     short-loans     while it exists, the pages that the engine lends to a reader return at once
 
 A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
 With TEST_HUB_CACHE in its environment, an engine reads models from that cache, and names them as if it were online.
+With TEST_WITHOUT_READ_FILE, its LMCache lacks a method that kvctrl-lmcache repairs.
 
 An engine with an MP server has own_blocks too, but only these files:
 
@@ -67,6 +69,18 @@ def watch_loads() -> None:
                 Path("loads", str(start)).write_bytes(chunk.tensor.float().numpy().tobytes())
 
     connector.batched_to_gpu = load
+
+
+def watch_events() -> None:
+    engine = in_process_module("cache_engine").LMCacheEngine
+    original = engine.store
+
+    def store(self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        if self.kv_events_enabled:
+            Path("queued-events").write_text(str(len(self.kv_events)))
+
+    engine.store = store
 
 
 def allow_failed_loads() -> None:
@@ -164,7 +178,7 @@ def watch_awaited_stores() -> None:
         Path("awaiting-store").touch()
         time.sleep(seconds)
 
-    importlib.import_module("kvctrl_lmcache._mp._pending_stores").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+    importlib.import_module("kvctrl_lmcache._mp._pending_transfers").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
 
 
 def split_blocks() -> None:
@@ -177,11 +191,14 @@ def register() -> None:
     if Path("transfers").exists():
         watch_transfers()
         watch_loads()
+        watch_events()
         allow_failed_loads()
         allow_awaited_aborts()
         allow_own_blocks()
         if directory := os.environ.get("TEST_HUB_CACHE"):
             use_hub_cache(directory)
+        if os.environ.get("TEST_WITHOUT_READ_FILE"):
+            del in_process_module("storage_backend.local_disk_backend").LocalDiskBackend.read_file
     elif Path("retrieves").exists():
         allow_held_retrieves()
         allow_own_blocks()

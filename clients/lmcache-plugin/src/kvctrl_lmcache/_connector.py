@@ -35,6 +35,7 @@ def init_connector_state(original: Callable[..., None], connector: Connector, *a
 
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:
     if engine := connector.lmcache_engine:
+        _start.check_disaggregation(connector)
         _layers.check(connector, engine, kv_caches)
         _self_test.check(engine, list(kv_caches.values()))
     original(connector, kv_caches)
@@ -95,6 +96,8 @@ def with_attention_metadata(context: ForwardContext) -> ForwardContext:
 
 
 def wait_for_save(original: Callable[..., None], connector: Connector) -> None:
+    if engine := connector.lmcache_engine:
+        engine.get_kv_events()  # Discards the previous step's events. If anything publishes them, it has taken them by now.
     with _lookups.setting(_saving, connector):
         original(connector)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -221,8 +222,9 @@ class Config(Protocol):
     enable_async_loading: bool
     enable_blending: bool
     enable_controller: bool
-    enable_kv_events: bool
     enable_p2p: bool
+    enable_pd: bool
+    priority_limit: int | None
     save_unfull_chunk: bool
     use_gpu_connector_v3: bool
     lookup_timeout_ms: int
@@ -276,6 +278,7 @@ class Engine(Protocol):
     fmt: object
     _init_failed: bool
 
+    def get_kv_events(self) -> Iterable[object]: ...
     def is_healthy(self) -> bool: ...
     def lookup_unpin(self, lookup_id: str) -> None: ...
 
@@ -415,6 +418,8 @@ class CacheConfig(Protocol):
 class TransferConfig(Protocol):
     engine_id: str | None
 
+    def get_from_extra_config(self, key: str, default: object) -> object: ...
+
 
 class VllmConfig(Protocol):
     cache_config: CacheConfig
@@ -467,6 +472,7 @@ class Connector(Protocol):
 
     config: Config
     kv_caches: Mapping[str, Tensor]  # only in a rank
+    force_skip_save: bool
     kv_role: str
     lmcache_engine: Engine | None
     lmcache_engine_metadata: Metadata | None
@@ -489,6 +495,9 @@ class MPTracker(Protocol):
     cache_salt: str
     max_offload_tokens: object
     mm_adjusted_prompt_ids: list[int]
+    num_lmcache_hit_tokens: int
+    num_vllm_hit_tokens: int
+    state: Enum
     kvctrl_has_states: bool
 
 
@@ -509,11 +518,32 @@ class MPStepMetadata(Protocol):
 
 
 class MPFuture(Protocol):
-    """MessagingFuture. If the server does the copying, it also has event_, which marks the end of that."""
+    """MessagingFuture. If the server does the copying, it also has event_, which marks the end of that, and raw_future_."""
 
     result_: bool | None
+    raw_future_: MPFuture  # the server's response
 
     def query(self) -> bool: ...
+    def wait(self, timeout: float) -> bool: ...
+    def result(self, timeout: float) -> Any: ...
+    def set_result(self, result: object) -> None: ...
+
+
+class MPClient(Protocol):
+    """RequestClient."""
+
+    def store(self, key: object, instance_id: int, block_ids: list[list[int]], event: bytes) -> MPFuture: ...
+    def lookup(self, key: object, tp_size: int) -> MPFuture: ...
+    def wait_prefetch_status(self, request_id: str, timeout: float) -> MPFuture: ...
+    def free_lookup_locks(self, key: object, tp_size: int) -> MPFuture: ...
+    def end_session(self, request_id: str) -> MPFuture: ...
+
+
+class MPLayerGroup(Protocol):
+    """EngineGroupInfo."""
+
+    recurrent_state: bool
+    tokens_per_block: int
 
 
 class MPHeartbeat(Protocol):
@@ -525,6 +555,9 @@ class MPHeartbeat(Protocol):
 
 class MPTransferContext(Protocol):
     def create_recorded_event(self) -> object: ...
+    def submit_store(self, request_id: str, key: object, kv_caches: Mapping[str, Tensor], block_ids: list[list[int]], event: object,
+                     blocks_in_chunk: int) -> MPFuture: ...
+    def unregister(self) -> MPFuture | None: ...
     def _mark_closed(self) -> None: ...
 
 
@@ -534,14 +567,22 @@ class MPSchedulerAdapter(Protocol):
 
 
 class MPWorkerAdapter(Protocol):
-    is_healthy: bool
-    req_client: object
+    req_client: MPClient
+    model_name: str
+    world_size: int
+    worker_id: int
+    kv_caches: Mapping[str, Tensor]
+    engine_group_infos: Sequence[MPLayerGroup]
+    lmcache_tokens_per_chunk: int
+    blocks_in_chunk: int
     transfer_ctx: MPTransferContext
     store_futures: Mapping[str, MPFuture]  # by request
     retrieve_futures: Mapping[str, tuple[MPFuture, list[int]]]
     _health_event: threading.Event
     _heartbeat: MPHeartbeat | None  # from the first request on
+    _mq_timeout: float
 
+    def _create_key(self, tokens: bytes, start: int, end: int, request_id: str) -> object: ...
     def _ensure_heartbeat_started(self) -> None: ...
 
 
@@ -557,6 +598,8 @@ class BlockPool(Protocol):
 
 class MPConnector(VllmConnector, Protocol):
     request_trackers: Mapping[str, MPTracker]
+    lazy_offload: bool
+    _can_store: bool
     _gpu_block_pool: BlockPool | None  # only in the scheduler
 
 
@@ -573,7 +616,12 @@ class NewRequest(Protocol):
     prompt_embeds: Sized  # if there are no token IDs
 
 
+class CachedRequests(Protocol):
+    resumed_req_ids: Iterable[str]  # only with the V1 model runner
+
+
 class SchedulerOutput(Protocol):
+    scheduled_cached_reqs: CachedRequests
     kv_connector_metadata: object
     scheduled_new_reqs: list[NewRequest]
     num_scheduled_tokens: Mapping[str, int]
@@ -604,6 +652,7 @@ class Request(Protocol):
 
     request_id: str
     all_token_ids: Tokens
+    num_computed_tokens: int
     output_token_ids: Tokens
     prompt_embeds: object | None
     skip_reading_external_kv: bool  # in vLLM 0.36

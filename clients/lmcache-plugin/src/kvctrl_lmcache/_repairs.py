@@ -4,6 +4,7 @@ The functions return the attributes to set. They change nothing, so an error lea
 """
 
 import importlib
+import importlib.util
 import sys
 from collections.abc import Callable
 from functools import partial, reduce
@@ -12,19 +13,21 @@ from typing import Union, get_args
 
 import msgspec
 
-from . import _connector, _request_fields, _verify
+from . import _connector, _request_fields, _unloaded_hits, _verify
 from ._cache import _compression, _cpu, _disk, _emptying, _lookups, _pins
 from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
-from ._mp import _mp_connector, _pending_stores, _recovery
+from ._mp import _hybrid_probe, _mp_connector, _pending_transfers, _recovery
 from ._peers import _lender, _reader, _zmq
 from ._sharing import _keys, _reset, _rules
-from ._worker import _address, _command_socket, _data_parallel, _departure, _nodes, _registration, _start
+from ._worker import _address, _command_socket, _data_parallel, _departure, _grace, _nodes, _registration, _start
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
 # 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, 6 the reads from peers, and 7 the fence.
 PROTOCOL = 7
+
+_V2_RUNNER = "vllm.v1.worker.gpu.model_runner"
 
 Repair = tuple[object, str, object]  # the owner, name and new value of an attribute
 
@@ -122,6 +125,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     core = importlib.import_module("vllm.v1.engine.core").EngineCore
     executor = importlib.import_module("vllm.v1.executor.abstract").Executor
     vllm_connector = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1.lmcache_connector").LMCacheConnectorV1
+    _require(_grace.MODULE, "CoreEngineProcManager", "shutdown")  # That repair runs in the API server.
     return [
         # Half of every chunk is neither stored nor loaded (LMCache issue 4463).
         _wrapped(importlib.import_module("lmcache").device_ops, "multi_layer_kv_transfer", _copies.transfer),
@@ -154,10 +158,12 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(connector, "shutdown", _departure.shutdown),
         _wrapped(vllm_connector, "shutdown", _departure.shutdown_vllm_connector),
         # Loads are skipped without an error: before a full CUDA graph, and for the output of a preempted request.
-        _wrapped(connector, "build_connector_meta", partial(_connector.build_connector_meta, adapter.RequestTracker)),
+        # A preempted request whose hit is not loaded crashes the engine.
+        _wrapped(connector, "build_connector_meta", partial(_unloaded_hits.describe_resumed_requests, adapter.LoadSpec),
+                 partial(_connector.build_connector_meta, adapter.RequestTracker)),
         _wrapped(connector, "start_load_kv", _connector.start_load_kv),
         _wrapped(adapter.RequestTracker, "from_new_request", _connector.from_new_request),
-        # What the model computes from a failed load is stored.
+        # What the model computes from a failed load is stored. Events that nothing publishes fill the memory (LMCache pull request 3578).
         _wrapped(connector, "wait_for_save", _connector.wait_for_save),
         _wrapped(storage, "batched_put", _connector.batched_put),
         # vLLM recomputes wrongly after a failed load (vLLM issue 49250), and overlooks requests that have stopped running.
@@ -173,7 +179,10 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
 def of_mp_connector() -> list[Repair]:
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
     pool = importlib.import_module("vllm.v1.core.block_pool").BlockPool
-    runner = sys.modules.get("vllm.v1.worker.gpu.model_runner")  # only in a rank with the V2 model runner
+    _require("vllm.v1.kv_cache_interface", "KVCacheGroupSpec")  # LMCache's connector needs it too.
+    if importlib.util.find_spec(_V2_RUNNER) is None:
+        raise ModuleNotFoundError(f"No module named {_V2_RUNNER!r}")
+    runner = sys.modules.get(_V2_RUNNER)  # only in a rank that uses it
     module = importlib.import_module("lmcache.integration.vllm.lmcache_mp_connector")
     connector = module.LMCacheMPConnector
     adapters = importlib.import_module("lmcache.integration.vllm.vllm_multi_process_adapter")
@@ -181,17 +190,21 @@ def of_mp_connector() -> list[Repair]:
     queue = importlib.import_module("lmcache.v1.multiprocess.transport.zmq_impl.mq").MessageQueueClient
     context = importlib.import_module("lmcache.v1.multiprocess.transfer_context.worker_transfer").LMCacheDrivenTransferContext
     operation = importlib.import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestMetadata
+    key = importlib.import_module("lmcache.v1.multiprocess.custom_types").IPCCacheServerKey
+    devices = importlib.import_module("lmcache").torch_dev
     return [
         # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
         _wrapped(connector, "_get_or_create_request_tracker", _mp_connector.get_or_create_request_tracker),
         # Garbage is stored from before a sliding window.
         _wrapped(operation, "GetStoreMetadata", _mp_connector.get_store_metadata),
-        # Blocks that vLLM frees during a request are overwritten while they are being stored (compare LMCache issue 5001).
-        _wrapped(pool, "get_new_blocks", _pending_stores.get_new_blocks),
-        _wrapped(connector, "build_connector_meta", _pending_stores.build_connector_meta),
-        _wrapped(adapter, "submit_store_request", _pending_stores.submit_store_request),
-        _wrapped(connector, "handle_preemptions", _pending_stores.handle_preemptions),
-        *([_wrapped(runner.GPUModelRunner, "update_requests", _pending_stores.update_requests)] if runner else []),
+        # Blocks that vLLM frees during a request, or after a failed heartbeat, are reused while the server copies them (compare
+        # LMCache issue 5001). A transfer that raises an exception in the server never ends.
+        _wrapped(pool, "get_new_blocks", _pending_transfers.get_new_blocks),
+        _wrapped(connector, "build_connector_meta", _pending_transfers.build_connector_meta),
+        _wrapped(adapter, "submit_store_request", _pending_transfers.submit_store_request),
+        _wrapped(adapter, "submit_retrieve_request", _pending_transfers.submit_retrieve_request),
+        _wrapped(connector, "handle_preemptions", _pending_transfers.handle_preemptions),
+        *([_wrapped(runner.GPUModelRunner, "update_requests", _pending_transfers.update_requests)] if runner else []),
         # An engine that misses its server's restart never caches again (LMCache issues 4642 and 4715).
         _wrapped(adapters.LMCacheMPSchedulerAdapter, "__init__", _recovery.create_scheduler_adapter),
         _wrapped(adapter, "__init__", _recovery.create_worker_adapter),
@@ -205,8 +218,10 @@ def of_mp_connector() -> list[Repair]:
         (context, "close", _recovery.close_context),
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
         _wrapped(module, "apply_kv_cache_group_edits", partial(_mp_connector.apply_kv_cache_group_edits, module.is_scratch_spec)),
-        # Not a repair: by default, the server stores empty states for a hybrid model.
-        _wrapped(connector, "register_kv_caches", _mp_connector.warn_of_hybrid),
+        # By default, the server stores empty states for a hybrid model.
+        _wrapped(adapter, "_send_register_kv_caches_request", partial(_hybrid_probe.probe_server, key.from_token_ids, devices.device)),
+        # A hit that is not loaded counts as computed, so a store can include tokens that are not. The second wrapper is for kvctrld verify.
+        _wrapped(connector, "update_state_after_alloc", _unloaded_hits.forget_mp_hit, _verify.update_mp_state_after_alloc),
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _request_fields.add_request),
         _wrapped(connector, "request_finished", _mp_connector.request_finished),
@@ -226,6 +241,11 @@ def for_vllm_0_36() -> list[Repair]:
         (requests, "resumed_req_ids", frozenset()),  # The V2 model runner gets resumed requests as new ones.
         (speculation, "use_eagle", lambda config: config.uses_target_hidden_states),
     ]
+
+
+def _require(module: str, *names: str) -> None:
+    for name in names:
+        getattr(importlib.import_module(module), name)
 
 
 def _wrapped(owner: object, name: str, *wrappers: Callable[..., object]) -> Repair:

@@ -38,15 +38,6 @@ def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original
     return caches
 
 
-def warn_of_hybrid(original: Callable[..., None], connector: MPConnector, *args: object, **kwargs: object) -> None:
-    """vLLM keeps a recurrent state only where a step ends. The server stores a null block for the others, and we cannot see its flags."""
-    if connector._vllm_config.model_config.is_hybrid:
-        _logger.warning("kvctrl-lmcache: this model has Mamba or linear-attention layers. Make sure that its MP server runs with "
-                        "--separate-object-groups, or a request that shares only the beginning of a stored prompt gets a wrong answer. "
-                        "kvctrld verify checks that")
-    original(connector, *args, **kwargs)
-
-
 def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:
     """Masks the tokens of an adapter's request. The MP server separates tenants itself, and needs their names for its quotas."""
     known = connector.request_trackers.get(request.request_id)

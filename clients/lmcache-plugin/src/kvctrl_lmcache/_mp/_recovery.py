@@ -10,9 +10,11 @@ the engine before its first request, which starts the heartbeats. Two more event
 """
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
+from enum import Enum
 from weakref import WeakKeyDictionary, WeakSet
 
 from .._lmcache import MPFuture, MPHeartbeat, MPSchedulerAdapter, MPTransferContext, MPWorkerAdapter
@@ -22,7 +24,8 @@ _POLL_SECONDS = 0.001
 
 _logger = logging.getLogger(__package__)
 _health: WeakKeyDictionary[object, threading.Event] = WeakKeyDictionary()  # by connection; set while its server is healthy
-_breaks: WeakKeyDictionary[threading.Event, float] = WeakKeyDictionary()  # when a connection broke, until its rank's next step
+_unsettled: WeakSet[threading.Event] = WeakSet()  # the connections that have broken since their rank's last step
+_last_breaks: WeakKeyDictionary[threading.Event, float] = WeakKeyDictionary()
 _refused: WeakSet[MPHeartbeat] = WeakSet()
 
 
@@ -38,17 +41,37 @@ def create_worker_adapter(original: Callable[..., None], adapter: MPWorkerAdapte
 
 
 def _watch(client: object, health: threading.Event) -> None:
-    if connection := getattr(client, "_message_queue_client", None):  # A gRPC client has none.
+    if connection := getattr(client, "_message_queue_client", None):
         _health[connection] = health
+    elif channel := getattr(client, "_channel", None):
+        was_ready = False
+
+        def observe(state: Enum) -> None:
+            nonlocal was_ready
+            if was_ready and state.name != "READY":
+                _record_break(health)
+            was_ready = state.name == "READY"
+
+        channel.subscribe(observe)
+
+
+def uses_zmq(adapter: MPWorkerAdapter) -> bool:
+    """The alternative is gRPC."""
+    return hasattr(adapter.req_client, "_message_queue_client")
 
 
 def cancel_streams(original: Callable[..., None], connection: object) -> None:
-    """LMCache calls this when a connection breaks, or is closed."""
+    """LMCache calls this when a connection over ZMQ breaks, or is closed."""
     original(connection)
     if health := _health.get(connection):
-        _logger.warning("kvctrl-lmcache: the connection to the MP server has broken, so requests bypass it until it answers a heartbeat")
-        _breaks[health] = time.monotonic()
-        health.clear()
+        _record_break(health)
+
+
+def _record_break(health: threading.Event) -> None:
+    _logger.warning("kvctrl-lmcache: the connection to the MP server has broken, so requests bypass it until it answers a heartbeat")
+    _unsettled.add(health)
+    health.clear()
+    _last_breaks[health] = time.monotonic()  # No transfer begins after this time.
 
 
 def close_queue(original: Callable[..., None], connection: object) -> None:
@@ -56,9 +79,9 @@ def close_queue(original: Callable[..., None], connection: object) -> None:
     original(connection)
 
 
-def has_just_broken(adapter: MPWorkerAdapter) -> bool:
-    broken = _breaks.get(adapter._health_event)
-    return broken is not None and time.monotonic() < broken + SETTLE_SECONDS
+def last_break(adapter: MPWorkerAdapter) -> float:
+    """Returns the time at which the rank's connection last broke."""
+    return _last_breaks.get(adapter._health_event, -math.inf)
 
 
 def create_recorded_event(original: Callable[..., object], adapter: MPWorkerAdapter) -> object:
@@ -69,7 +92,8 @@ def create_recorded_event(original: Callable[..., object], adapter: MPWorkerAdap
 
 def check_transfers(original: Callable[..., object], adapter: MPWorkerAdapter, *args: object, **kwargs: object) -> object:
     transfers = [*adapter.store_futures.values(), *(future for future, _ in adapter.retrieve_futures.values())]
-    if _breaks.pop(adapter._health_event, None) is not None:
+    if adapter._health_event in _unsettled:
+        _unsettled.discard(adapter._health_event)
         _settle(adapter, transfers)
         adapter._ensure_heartbeat_started()  # Otherwise, the rank would recover only after its first load has failed.
     finished = original(adapter, *args, **kwargs)
@@ -103,7 +127,10 @@ def _was_refused(transfer: MPFuture) -> bool:
 def run_heartbeat(original: Callable[..., object], heartbeat: MPHeartbeat) -> object:
     """If the registration fails, so does the next transfer, and another heartbeat tries again."""
     must_register = heartbeat in _refused and heartbeat._health_event.is_set()  # Otherwise, LMCache registers.
+    began = time.monotonic()
     summary = original(heartbeat)
+    if _last_breaks.get(heartbeat._health_event, -math.inf) >= began and heartbeat._health_event.is_set():
+        _record_break(heartbeat._health_event)  # The response may be the last one of a server that is gone.
     if must_register and heartbeat._health_event.is_set():
         heartbeat._recover_callback()
         _refused.discard(heartbeat)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from .._lmcache import Config, Connector, VllmConfig
 from .._peers import _setting
-from . import _kv_events, _mla
+from . import _mla
 
 WORKER_PORTS, P2P_PORTS = ("lmcache_worker_ports",), ("p2p_init_ports", "p2p_lookup_ports")
 
@@ -22,7 +22,6 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
         return  # A scheduler and a worker in one process share their configuration.
     original(connector, config, vllm_config)
     _mla.include_all_ranks(config, vllm_config)
-    _kv_events.disable_if_unpublished(config, connector)
     # With a dense model, vLLM resets data_parallel_size and data_parallel_rank in every rank. Only this suffix remains.
     if match := re.search(r"_dp(\d+)$", vllm_config.kv_transfer_config.engine_id or ""):
         parallel = vllm_config.parallel_config

@@ -1,27 +1,38 @@
-"""Refuses to serve if LMCache has failed to start, and fails the health check while it has paused its cache.
+"""Refuses to serve if LMCache has failed to start or has unsafe settings, and fails the health check while it has paused its cache.
 
 LMCache only logs a failed start, and never tries again. The engine then caches nothing and may never register, and every request waits
 for a lookup to time out. A controller or a remote store that is down does not make the start fail, because LMCache connects later.
 """
 
-import logging
 import os
 import re
 from collections.abc import Callable
 
+from .._gpu import _layers
 from .._lmcache import Config, Connector, Engine, Metadata
+from .._refusals import refuse
 from ._data_parallel import P2P_PORTS
 
-_logger = logging.getLogger(__package__)
+# The names of vLLM's specs, and since 0.36 of its managers, that free blocks while their request runs begin with one of these.
+_WINDOWS = "SlidingWindow", "ChunkedLocalAttention", "RSWA"
 
 
 def check(connector: Connector) -> None:
     if not connector._manager._init_failed:
         return
     reason = _missing_p2p_ports(connector.config, connector.lmcache_engine_metadata) or _last_error(connector._manager._init_failed_reason)
-    message = f"kvctrl-lmcache: this engine would serve without a cache, because LMCache has failed to start: {reason}"
-    _logger.error(message)  # LMCache's shutdown can abort the process before vLLM prints the error.
-    raise ValueError(message)
+    refuse(f"this engine would serve without a cache, because LMCache has failed to start: {reason}")
+
+
+def check_disaggregation(connector: Connector) -> None:
+    """A prefiller sends a prompt from its first token, even if vLLM has already freed and reused the blocks before a window."""
+    if not connector.config.enable_pd:
+        return
+    kinds: list[type] = [type(spec) for spec in _layers.specs(connector._parent).values()]
+    kinds += [getattr(group, "manager_cls", object) for group in connector._parent._kv_cache_config.kv_cache_groups]
+    if any(base.__name__.startswith(_WINDOWS) for kind in kinds for base in kind.__mro__):
+        refuse("enable_pd gives wrong answers with this model, because vLLM frees the blocks before its sliding window, and a prefiller "
+               "would still send them. Remove enable_pd from lmcache.yaml, and connect prefillers and decoders with vLLM's NixlConnector")
 
 
 def health(original: Callable[..., int], engine: Engine) -> int:

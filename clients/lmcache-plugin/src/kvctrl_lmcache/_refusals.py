@@ -1,0 +1,43 @@
+"""Stops an engine that uses LMCache, but that the plugin cannot repair."""
+
+import logging
+import os
+from collections.abc import Callable
+from typing import NoReturn
+
+from ._lmcache import Config, Engine, VllmConfig
+
+UNINSTALL = "To run without the repairs, and with the risk of wrong answers, uninstall kvctrl-lmcache"
+CONNECTORS = 'Set "kv_connector" to "LMCacheConnectorV1" or "LMCacheMPConnector"'
+
+_logger = logging.getLogger(__package__)
+
+
+def refuse(reason: str) -> NoReturn:
+    message = f"kvctrl-lmcache: {reason}"
+    _logger.error(message)  # LMCache's shutdown can abort the process before vLLM prints the error.
+    raise ValueError(message)
+
+
+def uses_lmcache(connector: type) -> bool:
+    """Reports whether a KV connector is one of LMCache's or of vLLM's for LMCache, or a subclass or copy of one."""
+    return any("lmcache" in kind.__name__.lower() or kind.__module__.startswith("lmcache") for kind in connector.__mro__)
+
+
+def check_connector(connector: type, config: VllmConfig) -> None:
+    """Refuses vLLM's own copies of LMCache's connectors, which no repair reaches."""
+    names = {kind.__name__ for kind in connector.__mro__}
+    if "LMCacheConnectorV1" in names and config.kv_transfer_config.get_from_extra_config("use_native", False):
+        refuse("use_native selects vLLM's own copy of LMCache's connector, which the plugin does not repair. "
+               "Remove use_native from kv_connector_extra_config")
+    if "LMCacheMPConnectorUpstream" in names:
+        remedy = ("Unset LMCACHE_USE_UPSTREAM_MP" if os.environ.get("LMCACHE_USE_UPSTREAM_MP") else
+                  f"{CONNECTORS}. If it is, vLLM has logged why it cannot import LMCache's connector")
+        refuse(f"this engine uses vLLM's own copy of LMCache's MP connector, which the plugin does not repair. {remedy}")
+
+
+def check_engine(original: Callable[..., None], engine: Engine, config: Config, *args: object, **kwargs: object) -> None:
+    """Applies to programs other than vLLM. There, the plugin has already replaced this setting with its own reads from peers."""
+    if config.enable_async_loading:
+        refuse("enable_async_loading gives wrong answers, because LMCache then releases each page twice. Remove it from lmcache.yaml")
+    original(engine, config, *args, **kwargs)

@@ -1,0 +1,193 @@
+"""Tests which steps wait for the MP server's transfers, and for how long. The clock advances only while a rank sleeps."""
+
+import math
+import pickle
+import threading
+import unittest
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from kvctrl_lmcache._hooks import wrap
+from kvctrl_lmcache._mp import _pending_transfers, _recovery
+
+
+class Clock:
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += 0.25
+
+
+class Pool:
+    def _allocate(self, *blocks: int) -> list[SimpleNamespace]:
+        return [SimpleNamespace(block_id=block) for block in blocks]
+
+    allocate = wrap(_allocate, _pending_transfers.get_new_blocks)
+
+
+class Future:
+    """The server responds when it has begun to copy, and the copy ends later."""
+
+    def __init__(self, clock: Clock, responds_at: float, ends_at: float) -> None:
+        self.clock, self.ends_at = clock, ends_at
+        self.result: object = None
+        self.raw_future_ = SimpleNamespace(query=lambda: clock.now >= responds_at or self.result is not None, set_result=self._set_result)
+
+    def _set_result(self, result: object) -> None:
+        self.result = result
+
+    def query(self) -> bool:
+        return self.clock.now >= self.ends_at or self.result is not None
+
+
+class Adapter:
+    """Like LMCache's, it remembers only the last store of a request. Its server responds to barriers from the time resumes_at."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._health_event = threading.Event()
+        self.store_futures: dict[str, object] = {}
+        self.retrieve_futures: dict[str, object] = {}
+        self.resumes_at = 0.0
+        self.req_client = mock.Mock()
+        self.req_client.store.return_value.query = lambda: clock.now >= self.resumes_at
+        self._create_key = mock.Mock()
+
+    def _submit(self, request: str, op: object, future: object) -> None:
+        if future:
+            self.store_futures[request] = future
+
+    def _load(self, request: str, blocks: list[int], future: object) -> None:
+        self.retrieve_futures[request] = future, blocks
+
+    submit = wrap(_submit, _pending_transfers.submit_store_request)
+    load = wrap(_load, _pending_transfers.submit_retrieve_request)
+
+
+class TransfersTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.clock, self.pool = Clock(), Pool()
+        self.adapter = Adapter(self.clock)
+        self.breaks: list[float] = []
+        self.log = mock.Mock()
+
+        def last_break(_: object) -> float:
+            return max((time for time in self.breaks if time <= self.clock.now), default=-math.inf)
+
+        patches: list[Any] = [mock.patch.multiple(_pending_transfers, time=self.clock, _transfers=[], _logger=self.log),
+                              mock.patch.object(_recovery, "last_break", last_break)]
+        for patch in patches:
+            patch.start()
+            self.addCleanup(patch.stop)
+
+    def store(self, *groups: list[int], responds_at: float = 0, ends_at: float = math.inf) -> Future:
+        """Submits a store that reads these groups of GPU blocks until the time ends_at."""
+        future = Future(self.clock, responds_at, ends_at)
+        self.adapter.submit("request", SimpleNamespace(block_ids=groups), future)
+        return future
+
+    def warnings(self) -> list[str]:
+        return [call.args[0] % call.args[1:] for call in self.log.warning.call_args_list]
+
+    def schedule(self, *blocks: int) -> object:
+        """Allocates the blocks, and returns the step's metadata as a worker receives it from the scheduler."""
+        for block in blocks:
+            self.pool.allocate(block)
+        build = wrap(lambda *_: SimpleNamespace(), _pending_transfers.build_connector_meta)
+        return pickle.loads(pickle.dumps(build(SimpleNamespace(_gpu_block_pool=self.pool), None)))
+
+    def start_of_step(self, *blocks: int) -> float:
+        """Runs a step that has allocated these blocks, and returns the time at which it may write to them."""
+        times = []
+        wrap(lambda *_: times.append(self.clock.now), _pending_transfers.handle_preemptions)(None, self.schedule(*blocks))
+        return times[0]
+
+    def test_step_waits_only_for_the_stores_that_read_its_new_blocks(self) -> None:
+        self.store([1, 2], [3, 4], ends_at=2)
+        self.store([5, 6], [7, 8], ends_at=5)
+        self.store([9], [10], ends_at=7)
+        self.assertEqual(self.start_of_step(), 0)
+        self.assertEqual(self.start_of_step(11, 12), 0)  # No store reads these blocks.
+        self.assertEqual(self.start_of_step(11, 4), 2)  # It waits for the first store.
+        self.assertEqual(self.start_of_step(1), 2)  # That store has already ended.
+        self.assertEqual(self.start_of_step(10, 5), 7)  # It waits for both other stores.
+        self.start_of_step()
+        self.assertEqual(_pending_transfers._transfers, [])
+        self.assertEqual(self.warnings(), [])
+
+    def test_store_of_a_block_does_not_delay_the_steps_after_its_allocation(self) -> None:
+        self.start_of_step(1)
+        self.store([1])
+        self.assertEqual(self.start_of_step(), 0)
+
+    def test_v2_runner_waits_before_it_zeroes_blocks(self) -> None:
+        self.store([1], ends_at=2)
+        self.store([2], ends_at=3)
+        times = []
+        update = wrap(lambda *_: times.append(self.clock.now), _pending_transfers.update_requests)
+        for metadata in None, self.schedule(1), SimpleNamespace(metadata=(object(), self.schedule(2))):  # The last is MultiConnector's.
+            update(None, SimpleNamespace(kv_connector_metadata=metadata))
+        self.assertEqual(times, [0, 2, 3])
+
+    def test_waits_for_a_stalled_server_and_says_so(self) -> None:
+        self.adapter.resumes_at = 100
+        self.store([1], responds_at=100, ends_at=101)
+        self.store([2], responds_at=100, ends_at=102)
+        self.adapter.store_futures.clear()  # LMCache gives up when a heartbeat fails.
+        self.assertEqual(self.start_of_step(1, 2), 102)
+        self.adapter.req_client.store.assert_called_once()
+        first, reminder, last = self.warnings()
+        self.assertIn("has waited 5 s for its MP server", first)
+        self.assertIn("has waited 65 s", reminder)
+        self.assertIn("continues after waiting 102 s", last)
+
+    def test_waits_for_a_load_that_lmcache_has_given_up(self) -> None:
+        self.adapter.resumes_at = 40
+        self.adapter.load("request", [1, 2], Future(self.clock, 40, 41))
+        self.adapter.retrieve_futures.clear()
+        self.assertEqual([self.start_of_step(3), self.start_of_step(2)], [0, 41])
+
+    def test_lost_stores_fail_and_delay_the_engine_once(self) -> None:
+        stores = [self.store([block], responds_at=math.inf) for block in (1, 2, 3)]
+        self.assertEqual([self.start_of_step(1, 2), self.start_of_step(3)], [5.25, 5.25])
+        self.assertEqual([store.result for store in stores], [(b"", False)] * 3)
+
+    def test_lost_store_fails_even_if_no_step_needs_its_blocks(self) -> None:
+        """LMCache keeps the blocks of its request until then."""
+        store = self.store([1], responds_at=math.inf)
+        self.clock.now = _pending_transfers.SLOW_SECONDS
+        for _ in range(2):
+            self.start_of_step()
+        self.assertTrue(store.query())
+
+    def test_barrier_says_nothing_of_later_stores(self) -> None:
+        self.store([1], responds_at=math.inf)
+        self.start_of_step(1)
+        later = self.store([2], responds_at=8, ends_at=9)
+        self.assertEqual(self.start_of_step(2), 9)
+        self.assertIsNone(later.result)
+
+    def test_grpc_needs_no_barrier(self) -> None:
+        self.adapter.req_client = mock.Mock(spec=[])
+        self.store([1], responds_at=20, ends_at=21)
+        self.assertEqual(self.start_of_step(1), 21)
+
+    def test_first_break_of_the_connection_ends_the_wait(self) -> None:
+        self.adapter.resumes_at = 20.5  # A response over the next connection proves nothing.
+        self.store([1], responds_at=math.inf)
+        self.breaks += range(20, 100)  # A proxy accepts connections, and closes them.
+        self.assertEqual(self.start_of_step(1), 20 + _recovery.SETTLE_SECONDS)
+
+    def test_earlier_break_does_not_end_the_wait(self) -> None:
+        self.breaks.append(-1)
+        self.store([1], ends_at=30)
+        self.assertEqual(self.start_of_step(1), 30)
+
+    def test_failed_or_skipped_store_delays_nothing(self) -> None:
+        self.adapter.submit("failed", SimpleNamespace(block_ids=[[1]]), SimpleNamespace(query=mock.Mock(side_effect=ConnectionError)))
+        self.store([2])
+        self.adapter.submit("request", SimpleNamespace(block_ids=[[3]]), None)
+        self.assertEqual(self.start_of_step(1, 3), 0)
