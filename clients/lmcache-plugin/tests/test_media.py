@@ -18,7 +18,7 @@ class Connector:
 
 def is_cacheable(*identifiers: str, has_prefix_cache: bool = True, processor_cache_gb: float = 4) -> bool:
     connector: Any = Connector(has_prefix_cache, processor_cache_gb)
-    request: Any = SimpleNamespace(prompt_embeds=None, mm_features=[SimpleNamespace(identifier=name) for name in identifiers])
+    request: Any = SimpleNamespace(prompt_embeds=None, lora_request=None, mm_features=[SimpleNamespace(identifier=name) for name in identifiers])
     _rules._model_can_resume[connector] = True
     return _rules.is_cacheable(connector, request)
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from typing import cast
 from unittest import mock
 
-from kvctrl_lmcache._lmcache import Model, VllmConfig
-from kvctrl_lmcache._sharing import _checksum, _weights
+from kvctrl_lmcache._lmcache import CacheLayout, Model, VllmConfig
+from kvctrl_lmcache._sharing import _checksum, _settings, _weights
 from kvctrl_lmcache._sharing._weights import Identity
 
 # The configuration files of the models, by file name, repository and revision.
@@ -17,6 +17,8 @@ FILES = {
     ("config.json", "org/config", "first"): {"rope_theta": 3, "vocab_size": 8},
     ("params.json", "org/mistral", "first"): {"rope_theta": 1},
     ("params.json", "org/mistral", "new rope"): {"rope_theta": 2},
+    ("preprocessor_config.json", "org/model", "fewer pixels"): {"max_pixels": 1},
+    ("config.json", "org/model", "fewer pixels"): {"rope_theta": 1, "vocab_size": 8},
 }
 DEFAULT_MODEL_CONFIG: dict[str, object] = {
     "model": "org/model",
@@ -27,6 +29,7 @@ DEFAULT_MODEL_CONFIG: dict[str, object] = {
     "hf_overrides": {},
     "hf_config_path": None,
     "multimodal_config": None,
+    "trust_remote_code": False,
 }
 DEFAULT_MULTIMODAL_CONFIG: dict[str, object] = {
     "mm_processor_kwargs": None,
@@ -36,20 +39,29 @@ DEFAULT_MULTIMODAL_CONFIG: dict[str, object] = {
 }
 
 
-def settings(cache_dtype: str = "auto", has_long_rope: bool = False, **changes: object) -> str:
-    """Returns the digest of an engine's settings. The changes apply to DEFAULT_MODEL_CONFIG."""
-    config = SimpleNamespace(
+def settings(cache_dtype: str = "auto", switch: str = "", cache: dict[str, object] | None = None, **changes: object) -> tuple[str, str]:
+    """Returns the digests of an engine's basic and further settings. The changes apply to DEFAULT_MODEL_CONFIG."""
+    config = cast(VllmConfig, SimpleNamespace(
         model_config=SimpleNamespace(**(DEFAULT_MODEL_CONFIG | changes)),
-        cache_config=SimpleNamespace(cache_dtype=cache_dtype),
-    )
+        cache_config=SimpleNamespace(cache_dtype=cache_dtype, **(cache or {})),
+        attention_config=SimpleNamespace(),
+    ))
+    switches = _settings.switches_of(cast(Model, SimpleNamespace(modules=lambda: [object(), SimpleNamespace(**{switch: True})])))
     repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location))
     with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
-        return _weights.digest_settings(cast(VllmConfig, config), has_long_rope)
+        return _settings.digest_basic(config, switches), _settings.digest_further(config, switches)
 
 
-def media(**changes: object) -> str:
-    """Returns the digest of a multimodal engine's settings. The changes apply to DEFAULT_MULTIMODAL_CONFIG."""
-    return settings(multimodal_config=SimpleNamespace(**(DEFAULT_MULTIMODAL_CONFIG | changes)))
+def media(revision: str = "first", **changes: object) -> tuple[str, str]:
+    """Returns the digests of a multimodal engine's settings. The changes apply to DEFAULT_MULTIMODAL_CONFIG."""
+    return settings(revision=revision, multimodal_config=SimpleNamespace(**(DEFAULT_MULTIMODAL_CONFIG | changes)))
+
+
+def layers(*ranks: list[str], layout: str = "LBNHC", **changes: object) -> str:
+    """Returns the digest of the layers that each rank has."""
+    spec = SimpleNamespace(**({"block_size": 16, "num_kv_heads": 2} | changes))
+    groups = ([SimpleNamespace(layer_names=names, kv_cache_spec=spec)] for names in ranks)
+    return _settings.digest_layers(cast(CacheLayout, SimpleNamespace(kv_cache_groups=each, kv_cache_layout=layout)) for each in groups)
 
 
 def checksum_of(model: SimpleNamespace) -> tuple[str, bool]:
@@ -76,6 +88,7 @@ class IdentityTest(unittest.TestCase):
             settings(revision="new readme"),
             settings(hf_overrides=None),
             media(),
+            settings(cache={"mamba_cache_dtype": "auto", "kv_cache_dtype_skip_layers": []}),
         }
         self.assertEqual(digests, {settings()})
 
@@ -87,7 +100,7 @@ class IdentityTest(unittest.TestCase):
             settings(cache_dtype="fp8"),
             settings(quantization="fp8"),
             settings(hf_overrides={"rope_theta": 1}),
-            settings(has_long_rope=True),
+            settings(switch="use_long_rope"),
             settings(quantization="fp8", quantization_config=SimpleNamespace(ignore=["attn"])),
             media(video_pruning_rate=0.5),
             media(mm_processor_kwargs={"max_pixels": 1}),
@@ -95,6 +108,25 @@ class IdentityTest(unittest.TestCase):
             settings(model="org/mistral"),
             settings(model="org/mistral", revision="new rope"),
         ]
+        self.assertEqual(len(set(digests)), len(digests))
+
+    def test_further_settings_leave_the_own_keys_as_they_are(self) -> None:
+        engines = [settings(), settings(switch="attn_temperature_tuning"), media("fewer pixels"), settings(disable_sliding_window=True),
+                   settings(cache={"mamba_ssm_cache_dtype": "float32"}), settings(cache={"kv_cache_dtype_skip_layers": ["0"]})]
+        basic, further = zip(*engines)
+        self.assertEqual(set(basic), {"aa1ec96302d3bab5"}, "the plugin of 0.15 computes this digest")
+        self.assertEqual(len({Identity(further_settings=digest).shared for digest in further}), len(engines))
+
+    def test_move_compares_further_settings_if_the_source_reports_them(self) -> None:
+        weights = _weights.Weights()
+        weights.identity = Identity("s", "checksum", further_settings="own")
+        weights.check(Identity("s", "checksum"))
+        self.assertRaisesRegex(RuntimeError, "other settings", weights.check, Identity("s", "checksum", further_settings="other"))
+
+    def test_layers_tell_the_kinds_of_parallelism_apart(self) -> None:
+        both = ["layer 0", "layer 1"]
+        digests = [layers(both, both), layers(both[:1], both[1:]), layers(both, both, num_kv_heads=1), layers(both, both, block_size=32),
+                   layers(both, both, layout="LBHNC")]
         self.assertEqual(len(set(digests)), len(digests))
 
     def test_checksum_covers_what_decides_the_values_of_a_chunk(self) -> None:

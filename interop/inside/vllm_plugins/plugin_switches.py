@@ -22,11 +22,10 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 def install() -> None:
     """Adds a switch to every repair. It must be called before the engine is created."""
     from kvctrl_lmcache import _connector, _failed_loads, _hooks, _repairs
-    from kvctrl_lmcache._cache import _emptying
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._peers import _peer
-    from kvctrl_lmcache._sharing import _reset, _rules, _scope, _weights
+    from kvctrl_lmcache._sharing import _generations, _keys, _reset, _rules, _scope, _weights
     from kvctrl_lmcache._worker import _mla, _start
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
@@ -46,14 +45,15 @@ def install() -> None:
         (_layers, "check", lambda *_: None),
         (_mla, "include_all_ranks", lambda *_: None),
         (_peer, "check_loan", lambda _: None),
-        (_reset, "verify_weights", lambda: None),
+        (_reset, "verify_weights", lambda *_: None),
         (_scope, "adapter_tags", lambda _: {}),
         (_scope, "mask_of", lambda _: ()),
         (_rules, "identifies_media", lambda *_: True),
         (_rules, "is_cacheable", lambda *_: True),
         (_rules, "track_mock_requests", lambda *_: None),
         (_rules, "_stores_dropped_blocks", lambda *_: False),
-        (_emptying, "abandon_shared_stores", lambda _: None),
+        (_keys, "shared_key", lambda _, key: key),
+        (_generations, "assign", lambda *_: None),
         (_weights.Identity, "differs_from", lambda *_: False),
     ):
         setattr(owner, name, switched(name, getattr(owner, name), substitute))

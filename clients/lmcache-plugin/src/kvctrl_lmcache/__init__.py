@@ -12,6 +12,7 @@ from . import _refusals
 from ._hooks import after_import, wrap
 from ._lmcache import VllmConfig
 from ._peers import _metrics
+from ._sharing import _reset
 from ._worker import _address, _grace
 
 __version__ = "0.16.0.dev0"
@@ -58,6 +59,7 @@ def install() -> bool:
         _logger.warning("kvctrl-lmcache has not been tested with vLLM %s, and may overlook a reason not to share a cache. With LMCache %s, "
                         "use vLLM %s", _version("vllm"), version, " or ".join(_TESTED_VLLM[version]))
     _address.configured()  # LMCache would catch a later error, and run without a cache.
+    _reset.watch_start()
     after_import(_grace.MODULE, _grace.watch)
     for package in _PACKAGES.values():
         after_import(f"{package}.integration.vllm.lmcache_connector_v1", functools.partial(_metrics.attach, "LMCacheConnectorV1Dynamic"))

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from ._worker._nodes import Address
 
 CPU, DISK, P2P = "LocalCPUBackend", "LocalDiskBackend", "P2PBackend"
+OWN_BACKENDS = frozenset({CPU, DISK, P2P, "PDBackend"})  # The others are shared stores, which outlive the engine.
 
 T = TypeVar("T")
 Tokens = Sequence[int]
@@ -25,6 +26,7 @@ class Key(Protocol):
     model_name: str
     chunk_hash: int
     dtype: dtype
+    request_configs: Mapping[str, object] | None
 
     def to_string(self) -> str: ...
     def split_layers(self, num_layers: int) -> list[Key]: ...
@@ -185,7 +187,6 @@ class StorageManager(Protocol):
 
     def batched_contains(self, keys: list[Key], search_range: list[str]) -> tuple[int, object]: ...
     def get_active_storage_backends(self, location: str) -> Iterable[tuple[str, object]]: ...
-    def set_backend_bypass(self, backend_name: str, bypassed: bool) -> None: ...
 
 
 class TokenDatabase(Protocol):
@@ -407,6 +408,7 @@ class ModelConfig(Protocol):
     is_hybrid: bool
     is_prefix_caching_supported: bool
     multimodal_config: MediaConfig | None
+    trust_remote_code: bool
     use_mla: bool
 
 
@@ -415,8 +417,14 @@ class CacheConfig(Protocol):
     enable_prefix_caching: bool
 
 
+class LoadConfig(Protocol):
+    load_format: str
+
+
 class TransferConfig(Protocol):
     engine_id: str | None
+    kv_connector: str
+    kv_connector_extra_config: Mapping[str, object]
 
     def get_from_extra_config(self, key: str, default: object) -> object: ...
 
@@ -424,6 +432,7 @@ class TransferConfig(Protocol):
 class VllmConfig(Protocol):
     cache_config: CacheConfig
     kv_transfer_config: TransferConfig
+    load_config: LoadConfig
     lora_config: object | None
     model_config: ModelConfig
     parallel_config: ParallelConfig
@@ -490,7 +499,7 @@ class Connector(Protocol):
 
 
 class MPTracker(Protocol):
-    """LMCacheMPRequestTracker. The plugin adds the last attribute."""
+    """LMCacheMPRequestTracker. The plugin adds the last two attributes."""
 
     cache_salt: str
     max_offload_tokens: object
@@ -499,6 +508,7 @@ class MPTracker(Protocol):
     num_vllm_hit_tokens: int
     state: Enum
     kvctrl_has_states: bool
+    kvctrl_request: Request
 
 
 class MPOperation(Protocol):
@@ -562,11 +572,15 @@ class MPTransferContext(Protocol):
 
 
 class MPSchedulerAdapter(Protocol):
+    model_name: str
     req_clients: Mapping[str, object]  # by server
     _health_events: Mapping[str, threading.Event]
 
+    def cleanup_lookup_result(self, request_id: str) -> None: ...
+
 
 class MPWorkerAdapter(Protocol):
+    is_healthy: bool
     req_client: MPClient
     model_name: str
     world_size: int
@@ -584,6 +598,7 @@ class MPWorkerAdapter(Protocol):
 
     def _create_key(self, tokens: bytes, start: int, end: int, request_id: str) -> object: ...
     def _ensure_heartbeat_started(self) -> None: ...
+    def _reregister_kv_caches_callback(self) -> bool: ...
 
 
 class Block(Protocol):
@@ -594,10 +609,14 @@ class BlockPool(Protocol):
     """The plugin adds this attribute, which holds the blocks allocated since the last step."""
 
     kvctrl_new_blocks: set[int]
+    num_gpu_blocks: int
+
+    def evict_blocks(self, block_ids: set[int]) -> None: ...
 
 
 class MPConnector(VllmConnector, Protocol):
-    request_trackers: Mapping[str, MPTracker]
+    request_trackers: dict[str, MPTracker]
+    scheduler_adapter: MPSchedulerAdapter
     lazy_offload: bool
     _can_store: bool
     _gpu_block_pool: BlockPool | None  # only in the scheduler
@@ -639,6 +658,7 @@ class Adapter(Protocol):
     lora_path: str
     lora_int_id: int
     load_inplace: bool
+    is_3d_lora_weight: bool
 
 
 class Medium(Protocol):
@@ -648,7 +668,7 @@ class Medium(Protocol):
 
 
 class Request(Protocol):
-    """The plugin adds the last attribute."""
+    """The plugin adds the attributes that begin with kvctrl_."""
 
     request_id: str
     all_token_ids: Tokens
@@ -661,13 +681,23 @@ class Request(Protocol):
     cache_salt: str | None
     lora_request: Adapter | None
     kv_transfer_params: dict[str, object] | None
+    status: Enum
+    block_hashes: list[bytes]
+    _block_hasher: Callable[[Request], list[bytes]] | None
     kvctrl_load: dict[str, object]
+    kvctrl_adapter: str  # the digest of its adapter's files
+    kvctrl_is_stale: bool
+
+    def update_block_hashes(self) -> None: ...
 
 
 class Scheduler(Protocol):
+    connector: object
     kv_cache_manager: BlockManager
     recompute_kv_load_failures: bool
     requests: Mapping[str, Request]  # until their blocks are freed
+
+    def has_unfinished_requests(self) -> bool: ...
 
 
 class Executor(Protocol):
@@ -681,6 +711,13 @@ class Executor(Protocol):
 class EngineCore(Protocol):
     scheduler: Scheduler
     model_executor: Executor
+    vllm_config: VllmConfig
+
+
+class EmbeddingClient(Protocol):
+    """InprocClient."""
+
+    engine_core: EngineCore
 
 
 class Model(Protocol):
@@ -692,7 +729,10 @@ class Model(Protocol):
 class RankWorker(Protocol):
     """vLLM's worker."""
 
+    vllm_config: VllmConfig
+
     def get_model(self) -> Model: ...
+    def list_loras(self) -> set[int]: ...
 
 
 class TransferReports(Protocol):

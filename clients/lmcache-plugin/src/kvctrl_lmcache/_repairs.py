@@ -18,7 +18,7 @@ from ._cache import _compression, _cpu, _disk, _emptying, _lookups, _pins
 from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
-from ._mp import _hybrid_probe, _mp_connector, _pending_transfers, _recovery
+from ._mp import _hybrid_probe, _mp_connector, _names, _pending_transfers, _recovery
 from ._peers import _lender, _reader, _zmq
 from ._sharing import _keys, _reset, _rules
 from ._worker import _address, _command_socket, _data_parallel, _departure, _grace, _nodes, _registration, _start
@@ -118,11 +118,12 @@ def of_engine(package: str) -> list[Repair]:
 
 def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
     connector = adapter.LMCacheConnectorV1Impl
-    storage = importlib.import_module(f"{package}.v1.storage_backend.storage_manager").StorageManager
+    manager = importlib.import_module(f"{package}.v1.storage_backend.storage_manager")
+    storage = manager.StorageManager
+    external_client = importlib.import_module(f"{package}.v1.lookup_client.mooncake_lookup_client").MooncakeLookupClient
     transport = importlib.import_module(f"{package}.v1.rpc.zmq_transport")
     lookup_server = importlib.import_module(f"{package}.v1.lookup_client.lmcache_lookup_client").LMCacheLookupServer
     scheduler = importlib.import_module("vllm.v1.core.sched.scheduler").Scheduler
-    core = importlib.import_module("vllm.v1.engine.core").EngineCore
     executor = importlib.import_module("vllm.v1.executor.abstract").Executor
     vllm_connector = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1.lmcache_connector").LMCacheConnectorV1
     _require(_grace.MODULE, "CoreEngineProcManager", "shutdown")  # That repair runs in the API server.
@@ -131,13 +132,10 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         _wrapped(importlib.import_module("lmcache").device_ops, "multi_layer_kv_transfer", _copies.transfer),
         # Adapters, tenants and embeddings share chunks, and garbage is stored from before a sliding window (also build_connector_meta).
         _wrapped(connector, "get_num_new_matched_tokens", partial(_rules.get_num_new_matched_tokens, adapter.LoadSpec)),
-        # A reset reports success and removes nothing.
-        _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
-        _wrapped(core, "_reset_caches", _reset.reset_caches),
-        _wrapped(core, "add_lora", _reset.add_lora),
-        _wrapped(core, "wake_up", _reset.wake_up),
-        _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
-        _wrapped(storage, "set_backend_bypass", _emptying.set_backend_bypass),
+        # Remote stores serve the chunks of other weights, adapters and settings.
+        _wrapped(manager, "CreateStorageBackends", _keys.create_backends),
+        _wrapped(external_client, "lookup", _keys.ask_store),
+        *_of_engine_core(),
         _wrapped(executor, "init_kv_output_aggregator", _reset.init_kv_output_aggregator),
         # An engine whose LMCache has failed to start serves without a cache (also register_kv_caches).
         _wrapped(connector, "_init_connector_state", _connector.init_connector_state),
@@ -195,6 +193,9 @@ def of_mp_connector() -> list[Repair]:
     return [
         # Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks.
         _wrapped(connector, "_get_or_create_request_tracker", _mp_connector.get_or_create_request_tracker),
+        # Keys cover neither the weights nor the settings (also _send_register_kv_caches_request).
+        _wrapped(module, "get_dcp_decorated_model_name", _names.get_model_name),
+        *_of_engine_core(),
         # Garbage is stored from before a sliding window.
         _wrapped(operation, "GetStoreMetadata", _mp_connector.get_store_metadata),
         # Blocks that vLLM frees during a request, or after a failed heartbeat, are reused while the server copies them (compare
@@ -219,7 +220,8 @@ def of_mp_connector() -> list[Repair]:
         # Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids).
         _wrapped(module, "apply_kv_cache_group_edits", partial(_mp_connector.apply_kv_cache_group_edits, module.is_scratch_spec)),
         # By default, the server stores empty states for a hybrid model.
-        _wrapped(adapter, "_send_register_kv_caches_request", partial(_hybrid_probe.probe_server, key.from_token_ids, devices.device)),
+        _wrapped(adapter, "_send_register_kv_caches_request", _names.register,
+                 partial(_hybrid_probe.probe_server, key.from_token_ids, devices.device)),
         # A hit that is not loaded counts as computed, so a store can include tokens that are not. The second wrapper is for kvctrld verify.
         _wrapped(connector, "update_state_after_alloc", _unloaded_hits.forget_mp_hit, _verify.update_mp_state_after_alloc),
         # A request's kv_transfer_params crash the engine.
@@ -230,6 +232,22 @@ def of_mp_connector() -> list[Repair]:
         _wrapped(scheduler, "_update_from_kv_xfer_finished", _mp_connector.update_from_kv_xfer_finished),
         # Not a repair: the report for kvctrld verify.
         _wrapped(scheduler, "_connector_finished", _verify.connector_finished),
+    ]
+
+
+def _of_engine_core() -> list[Repair]:
+    """New weights and retrained adapters hit the old chunks, even after a reset, which reports success. See also _reset.watch_start."""
+    core = importlib.import_module("vllm.v1.engine.core").EngineCore
+    return [
+        _wrapped(core, "collective_rpc", _reset.collective_rpc),
+        _wrapped(core, "add_lora", _reset.add_lora),
+        _wrapped(core, "add_request", _reset.admit_request),
+        _wrapped(core, "step", _reset.step),
+        _wrapped(core, "step_with_batch_queue", _reset.step),
+        _wrapped(core, "reset_prefix_cache", _reset.reset_prefix_cache),
+        _wrapped(core, "_reset_caches", _reset.reset_caches),
+        _wrapped(core, "wake_up", _reset.wake_up),
+        _wrapped(core, "resume_scheduler", _reset.resume_scheduler),
     ]
 
 

@@ -1,24 +1,15 @@
-"""Empties the stores of one rank.
-
-LMCache cannot empty a shared store. A rank uses one only while it is known to have the weights that it started with.
-"""
+"""Empties the memory and the disk of one rank. LMCache cannot empty a shared store, where new weights get other keys instead."""
 
 import asyncio
 import concurrent.futures
-import logging
 import time
-from collections.abc import Callable
 from typing import cast
 
-from .._lmcache import CPU, DISK, P2P, DiskBackend, Engine, StorageManager
+from .._lmcache import CPU, DISK, DiskBackend, Engine
 from .._sharing import _weights
 from . import _cpu, _disk, _lookups, _pins
 
-PD = "PDBackend"  # It holds a request's chunks only until that request has loaded them.
 RESET_SECONDS = 120.0  # for a command that is running, and then again for the writes to disk
-
-_logger = logging.getLogger(__package__)
-_abandoned: set[str] = set()  # the shared stores that this process no longer uses
 
 
 def weights(engine: Engine) -> _weights.Weights:
@@ -46,24 +37,6 @@ def empty(engine: Engine, identity: _weights.Identity) -> str | None:
         return asyncio.run_coroutine_threadsafe(between_commands(), worker.loop).result(2 * RESET_SECONDS)
     except concurrent.futures.TimeoutError:
         return "a command or the disk is still busy"
-
-
-def shared(engine: Engine) -> list[str]:
-    return sorted(engine.storage_manager.storage_backends.keys() - {CPU, DISK, P2P, PD})
-
-
-def abandon_shared_stores(engine: Engine) -> None:
-    weights(engine).is_original = False  # Peers are a shared store too.
-    for name in set(shared(engine)) - _abandoned:
-        _logger.warning("kvctrl-lmcache: the weights may have changed, so this engine does not use %s until it restarts. "
-                        "If they have, give the model a new path first", name)
-        _abandoned.add(name)
-        engine.storage_manager.set_backend_bypass(name, True)
-
-
-def set_backend_bypass(original: Callable[..., None], storage: StorageManager, backend_name: str, bypassed: bool) -> None:
-    """LMCache's health monitor ends a bypass when the store recovers."""
-    original(storage, backend_name, bypassed or backend_name in _abandoned)
 
 
 def _remove_all(engine: Engine) -> str | None:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NoReturn
 
-from .._lmcache import Connector, Engine, LayerSpec, VllmConnector
+from .._lmcache import CacheLayout, Connector, Engine, LayerSpec, VllmConnector
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,9 +29,13 @@ def refuse(reason: str) -> NoReturn:
 
 
 def specs(connector: VllmConnector) -> dict[str, LayerSpec]:
+    return specs_in(connector._kv_cache_config)
+
+
+def specs_in(layout: CacheLayout) -> dict[str, LayerSpec]:
     """Returns vLLM's description of each layer that has a cache of its own."""
     found: dict[str, LayerSpec] = {}
-    for group in connector._kv_cache_config.kv_cache_groups:
+    for group in layout.kv_cache_groups:
         holder = getattr(group, "kv_cache_spec", group)  # Since vLLM 0.36, a group holds its layers' specs itself.
         found |= getattr(holder, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, holder)
     return found

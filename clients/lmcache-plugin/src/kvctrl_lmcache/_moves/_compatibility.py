@@ -6,6 +6,7 @@ that of a reader.
 """
 
 import hashlib
+import json
 from collections.abc import Container, Mapping
 
 from .._lmcache import Engine, Key
@@ -30,12 +31,19 @@ def describe(engine: Engine) -> dict[str, str]:
         "settings": identity.settings,
         "samples": identity.checksum,
         "division": identity.division,
+        "further_settings": identity.further_settings,
         KEY_FORMAT: str(CAPABILITIES[KEY_FORMAT]),
     }
 
 
+def describe_source(engine: Engine) -> dict[str, str]:
+    """Only a move can carry an adapter's chunks, because a request with an adapter does not read from peers."""
+    return describe(engine) | {"adapters": json.dumps(_weights.of(engine.storage_manager.local_cpu_backend).identity.adapters)}
+
+
 def weights_in(description: Mapping[str, str]) -> _weights.Identity:
-    return _weights.Identity(description.get("settings", ""), description.get("samples", ""), description.get("division", ""))
+    return _weights.Identity(description.get("settings", ""), description.get("samples", ""), description.get("division", ""),
+                             description.get("further_settings", ""), json.loads(description.get("adapters", "{}")))
 
 
 def check_destination(engine: Engine, response: Container[str], peer: str) -> None:

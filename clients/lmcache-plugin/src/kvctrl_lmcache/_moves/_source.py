@@ -87,7 +87,7 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
     """Has the destination read the pages, and raises an error unless it reports success."""
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=p2p.peer_init_url,
-        kvctrl_source=_compatibility.describe(engine),
+        kvctrl_source=_compatibility.describe_source(engine),
         kvctrl_instance=destination.instance,
         kvctrl_worker=destination.worker,
         keys=[key.to_string() for key in keys],

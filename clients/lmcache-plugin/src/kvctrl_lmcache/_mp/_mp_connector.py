@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from .. import _request_fields
 from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
-from .._sharing import _rules, _scope
+from .._sharing import _generations, _rules, _scope
 
 _logger = logging.getLogger(__package__)
 
@@ -39,7 +39,7 @@ def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original
 
 
 def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:
-    """Masks the tokens of an adapter's request. The MP server separates tenants itself, and needs their names for its quotas."""
+    """Masks the tokens of a request with its adapter's name, path and files. The MP server separates tenants itself, and needs their names for its quotas."""
     known = connector.request_trackers.get(request.request_id)
     tracker = original(connector, request)
     if tracker is known:
@@ -47,18 +47,23 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
     tracker.cache_salt = _scope.tenant_of(request)
     if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
         tracker.max_offload_tokens = None
-    mask = _scope.mask("", _scope.adapter_tags(request))
-    if not _rules.is_cacheable(connector, request):
+    if _rules.is_cacheable(connector, request):
+        tags = _scope.adapter_tags(request)
+        mask = _scope.mask(request.kvctrl_adapter, tags) if tags else ()
+    else:
         mask, tracker.max_offload_tokens = _scope.mask(uuid.uuid4().hex, {}), 0  # It finds nothing, and stores nothing.
     if mask:  # The connector hashes this list in place of the request's first tokens.
         tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(mask)], mask))
     model = connector._vllm_config.model_config
+    tracker.kvctrl_request = request
     tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
     return tracker
 
 
 def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTracker, *args: object, **kwargs: object) -> MPStore | None:
     """Skips a store from before a sliding window. The server notices only chunks whose blocks are null in every layer."""
+    if _generations.is_stale(tracker.kvctrl_request):
+        return None
     store = original(tracker, *args, **kwargs)
     if store is None or tracker.kvctrl_has_states:  # The null blocks of Mamba's layers are normal.
         return store

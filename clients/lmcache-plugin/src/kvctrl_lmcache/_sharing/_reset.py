@@ -1,73 +1,121 @@
-"""Keeps LMCache from serving the chunks of old weights. LMCache's connector has no reset, which vLLM takes for success.
+"""Notices when an engine's weights may have changed. LMCache's connector has no reset, which vLLM takes for success.
 
-Callers replace the weights either just before a reset or just after it. After any reset, and before the next lookup, the
-scheduler therefore has all ranks compute a checksum of their weights, and empties their caches if it has changed. It also checks
-during the reset and when the engine resumes, so that the index and moves do not have to wait for a request.
+Callers replace the weights with a call to the ranks, or by other means just before or after a reset. After either, and before the
+next step, the scheduler therefore has all ranks compute a checksum of their weights. It also checks during a reset and when the
+engine resumes, so that the index and moves do not have to wait for a request.
 """
 
-import dataclasses
 import logging
-import uuid
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
-from weakref import WeakKeyDictionary, WeakSet
+from functools import partial
+from types import ModuleType
+from weakref import WeakKeyDictionary
 
-from .._cache import _emptying, _lookups
-from .._lmcache import Adapter, Connector, Engine, EngineCore, Executor, RankWorker
+from .._cache import _lookups
+from .._hooks import after_import, wrap
+from .._lmcache import Adapter, CacheLayout, Connector, EmbeddingClient, EngineCore, Executor, RankWorker, Request
 from .._worker import _exit, _nodes
-from . import _checksum, _keys, _weights
+from . import _checkpoint, _ranks
+from ._tracker import Tracker, ask_ranks
 
-
-@dataclasses.dataclass
-class _Cache:
-    """What the scheduler knows about the chunks of its ranks."""
-
-    identity: _weights.Identity
-    can_miss_changes: bool
-    adapter_ids: dict[tuple[str, str], int] = dataclasses.field(default_factory=dict)  # by name and path
-
+HARMLESS_CALLS = "get_", "list_", "compute_", "release_late_interaction"  # the beginnings of the methods after which no checksum is needed
+ADAPTER_CALLS = re.compile("lora|adapter|weight")  # the methods that may replace an adapter in a rank's memory
 
 _logger = logging.getLogger(__package__)
 _is_pausing: ContextVar[bool] = ContextVar("is_pausing", default=False)
 _is_waking_weights: ContextVar[bool] = ContextVar("is_waking_weights", default=False)
-_connectors: WeakSet[Connector] = WeakSet()  # of this process: the scheduler's, a rank's, or both
-_caches: WeakKeyDictionary[Executor, _Cache] = WeakKeyDictionary()
-_unverified: WeakSet[EngineCore] = WeakSet()  # from a reset to the next lookup
+_trackers: WeakKeyDictionary[Executor, Tracker] = WeakKeyDictionary()  # Other engines of the process may have no LMCache.
+
+
+def watch_start() -> None:
+    """Hooks into the steps of a start that precede the connector, and so the repairs. They change nothing in an engine without LMCache."""
+
+    def hook(owner: str, name: str, wrapper: Callable[..., object], module: ModuleType) -> None:
+        if original := getattr(getattr(module, owner, None), name, None):
+            setattr(getattr(module, owner), name, wrap(original, wrapper))
+
+    loaders = "vllm.model_executor.model_loader"
+    after_import(f"{loaders}.default_loader", partial(hook, "DefaultModelLoader", "_prepare_weights", _checkpoint.prepare_weights))
+    after_import(f"{loaders}.runai_streamer_loader", partial(hook, "RunaiModelStreamerLoader", "_prepare_weights", _checkpoint.prepare_weights))
+    after_import("vllm.v1.executor.abstract", partial(hook, "Executor", "initialize_from_config", initialize_from_config))
+    after_import("vllm.v1.engine.core_client", partial(hook, "InprocClient", "__init__", embed))
 
 
 def add_connector(connector: Connector) -> None:
-    _connectors.add(connector)
+    _ranks.connectors.add(connector)
+
+
+def initialize_from_config(original: Callable[..., None], executor: Executor, layouts: list[CacheLayout]) -> None:
+    """The ranks are about to register with their MP servers, and need their name first."""
+    if executor not in _trackers and _checkpoint.uses_mp_server(executor.vllm_config):
+        _trackers[executor] = Tracker(executor, layouts)
+    original(executor, layouts)
 
 
 def init_kv_output_aggregator(original: Callable[..., None], executor: Executor, connector: object) -> None:
-    """vLLM calls this once the scheduler and all ranks have their connectors, however it sizes their caches."""
+    """vLLM calls this once the scheduler and all ranks have their in-process connectors, however it sizes their caches."""
     original(executor, connector)
     _nodes.connect(executor)
-    config = executor.vllm_config
-    settings = _weights.digest_settings(config, any(executor.collective_rpc(rank_has_long_rope, args=())))
-    checksum, is_complete = _checksum_of(executor)
-    identity = _weights.Identity(settings, checksum, _weights.describe_division(config.parallel_config))
-    _start_process(identity)  # With enable_scheduler_bypass_lookup, the scheduler makes keys too.
-    executor.collective_rpc(start_rank, args=(identity,))
-    # The checksum does not cover adapters, which can be replaced without add_lora.
-    _caches[executor] = _Cache(identity, can_miss_changes=config.lora_config is not None or not is_complete)
+    if executor not in _trackers:
+        _trackers[executor] = Tracker(executor)
+    _trackers[executor].measure(executor)  # for moves
+    _trackers[executor].start(executor)
+    _exit.mark_started()
+    ask_ranks(executor, mark_started)
 
 
-def _start_process(identity: _weights.Identity) -> None:
-    _keys.set_settings(identity.settings)
+def mark_started(_worker: RankWorker) -> None:
     _exit.mark_started()
 
 
+def embed(original: Callable[..., None], client: EmbeddingClient, *args: object, **kwargs: object) -> None:
+    """A program that runs the engine in its own process, as a trainer does, can replace the weights at any time."""
+    original(client, *args, **kwargs)
+    executor = client.engine_core.model_executor
+    if tracker := _trackers.get(executor):
+        tracker.is_embedded = True
+        tracker.measure(executor)
+
+
+def collective_rpc(original: Callable[..., object], core: EngineCore, method: object, *args: object, **kwargs: object) -> object:
+    """Worker extensions choose their own names, so nearly any method counts as a possible update."""
+    tracker = _trackers.get(core.model_executor)
+    if tracker and not (isinstance(method, str) and method.startswith(HARMLESS_CALLS)):
+        tracker.measure(core.model_executor)
+        tracker.is_verified, tracker.was_called = False, True
+        if isinstance(method, str) and ADAPTER_CALLS.search(method):
+            tracker.adapters.doubt_all(f"the ranks have run {method}", tracker.listener(core))
+    return original(core, method, *args, **kwargs)
+
+
 def add_lora(original: Callable[..., bool], core: EngineCore, adapter: Adapter) -> bool:
-    """An adapter that is loaded again from the same path keeps its scope, so it counts as new weights."""
-    result = original(core, adapter)
-    if cache := _caches.get(core.model_executor):
-        key = adapter.lora_name, adapter.lora_path
-        # Each API server adds the adapters of --lora-modules, under the same IDs.
-        if key in cache.adapter_ids and (adapter.load_inplace or cache.adapter_ids[key] != adapter.lora_int_id):
-            cache.identity = _unlike_any(cache.identity)
-        cache.adapter_ids[key] = adapter.lora_int_id
-    return result
+    tracker, load = _trackers.get(core.model_executor), partial(original, core, adapter)
+    return tracker.adapters.add(adapter, load, tracker.listener(core)) if tracker else load()
+
+
+def admit_request(original: Callable[..., None], core: EngineCore, request: Request, *args: object, **kwargs: object) -> None:
+    if tracker := _trackers.get(core.model_executor):
+        tracker.admit(core, request)
+    original(core, request, *args, **kwargs)
+
+
+def step(original: Callable[..., object], core: EngineCore, *args: object, **kwargs: object) -> object:
+    """An engine also steps while it is paused, when its weights can be garbage."""
+    tracker = _trackers.get(core.model_executor)
+    if tracker and core.scheduler.has_unfinished_requests():
+        if not tracker.is_verified:
+            verify_weights(tracker, core)
+        if core.vllm_config.lora_config is not None:
+            tracker.check_adapters(core)
+        tracker.has_blocks = True
+    return original(core, *args, **kwargs)
+
+
+def verify_weights(tracker: Tracker, core: EngineCore) -> None:
+    tracker.verify(core)
+    tracker.is_verified = not core.model_executor.is_sleeping
 
 
 def reset_caches(original: Callable[..., None], core: EngineCore, *args: object, **kwargs: object) -> None:
@@ -77,23 +125,17 @@ def reset_caches(original: Callable[..., None], core: EngineCore, *args: object,
 
 
 def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_running_requests: bool = False, reset_connector: bool = False) -> bool:
-    has_succeeded, executor = original(core, reset_running_requests, reset_connector), core.model_executor
-    if executor not in _caches:
-        return has_succeeded  # Another engine of this process has installed the repairs.
-    cache, identity = _caches[executor], _current_identity(executor)
+    has_succeeded, tracker = original(core, reset_running_requests, reset_connector), _trackers.get(core.model_executor)
+    if tracker is None:
+        return has_succeeded
     if has_succeeded:
-        _unverified.add(core)
-    elif identity != cache.identity:
-        # vLLM keeps blocks of the old weights, which requests can store again. The next reset must therefore find a change too.
-        identity = _unlike_any(identity)
-    may_have_changed = identity != cache.identity or (reset_connector and cache.can_miss_changes)
+        tracker.forget_blocks()
+        tracker.is_verified = False
     is_external = reset_connector and not _is_pausing.get()
-    if may_have_changed:
-        executor.collective_rpc(abandon_rank_stores, args=())
-    if may_have_changed or is_external:
-        has_succeeded &= _empty(core, identity)
-    if is_external:
-        has_succeeded &= _succeeds(executor, check_rank_stores)
+    has_succeeded &= tracker.reset(core, must_empty=is_external, distrust=reset_connector)
+    if is_external and (stores := sorted(set().union(*ask_ranks(core.model_executor, _ranks.shared_stores)))):
+        _logger.error("kvctrl-lmcache: the reset has failed, because LMCache cannot empty %s", " or ".join(stores))
+        return False
     return has_succeeded
 
 
@@ -103,95 +145,7 @@ def wake_up(original: Callable[..., object], core: EngineCore, *args: object, **
 
 
 def resume_scheduler(original: Callable[..., None], core: EngineCore) -> None:
-    if core in _unverified and not _is_waking_weights.get():  # After a sleep at level 2, they are garbage until they are reloaded.
-        _empty_if_changed(core)
+    tracker = _trackers.get(core.model_executor)
+    if tracker and not tracker.is_verified and not _is_waking_weights.get():  # After a sleep at level 2, they are garbage until they are reloaded.
+        tracker.verify(core)
     original(core)
-
-
-def verify_weights() -> None:
-    """Call it before a lookup."""
-    while _unverified:
-        _empty_if_changed(_unverified.pop())
-
-
-def _empty_if_changed(core: EngineCore) -> None:
-    executor = core.model_executor
-    if (identity := _current_identity(executor)) != _caches[executor].identity:
-        executor.collective_rpc(abandon_rank_stores, args=())
-        _empty(core, identity)
-
-
-def _current_identity(executor: Executor) -> _weights.Identity:
-    known = _caches[executor].identity
-    if executor.is_sleeping:  # The GPU's memory is not mapped.
-        return known
-    checksum, _ = _checksum_of(executor)
-    return dataclasses.replace(known, checksum=checksum)
-
-
-def _unlike_any(identity: _weights.Identity) -> _weights.Identity:
-    """Returns an identity from which the next checksum differs."""
-    return dataclasses.replace(identity, checksum=uuid.uuid4().hex)
-
-
-def _checksum_of(executor: Executor) -> tuple[str, bool]:
-    """Combines the checksums of all ranks, because each rank's chunks also depend on the weights of the others."""
-    checksums, are_complete = zip(*executor.collective_rpc(checksum_rank, args=()))
-    return _weights.digest(checksums), all(are_complete)
-
-
-def _empty(core: EngineCore, identity: _weights.Identity) -> bool:
-    """Each rank gets the call after the steps that were scheduled before, and so after their stores."""
-    for connector in _connectors:
-        if connector.lookup_client is not None:
-            for request in core.scheduler.requests:
-                connector.lookup_client.clear_lookup_status(request)  # Waiting requests look up again.
-    if not _succeeds(core.model_executor, empty_rank, identity):
-        return False  # The old identity makes the next reset try again.
-    _caches[core.model_executor].identity = identity
-    return True
-
-
-def _succeeds(executor: Executor, step: Callable[..., str | None], *args: object) -> bool:
-    """Runs a step of a reset, for which each rank returns its obstacle."""
-    obstacles = sorted({obstacle for obstacle in executor.collective_rpc(step, args=args) if obstacle})
-    if obstacles:
-        _logger.error("kvctrl-lmcache: the reset has failed, because %s", " and ".join(obstacles))
-    return not obstacles
-
-
-# The remaining functions run on each rank.
-
-
-def checksum_rank(worker: RankWorker) -> tuple[str, bool]:
-    return _checksum.of_model(worker.get_model())
-
-
-def rank_has_long_rope(worker: RankWorker) -> bool:
-    return _weights.has_long_rope(worker.get_model())
-
-
-def start_rank(_worker: RankWorker, identity: _weights.Identity) -> None:
-    _start_process(identity)
-    if engine := _storing_engine():
-        _emptying.weights(engine).identity = identity
-
-
-def abandon_rank_stores(_worker: RankWorker) -> None:
-    if engine := _storing_engine():
-        _emptying.abandon_shared_stores(engine)
-
-
-def empty_rank(_worker: RankWorker, identity: _weights.Identity) -> str | None:
-    return _emptying.empty(engine, identity) if (engine := _storing_engine()) else None
-
-
-def check_rank_stores(_worker: RankWorker) -> str | None:
-    shared = _emptying.shared(engine) if (engine := _storing_engine()) else []
-    return f"LMCache cannot empty {' or '.join(shared)}" if shared else None
-
-
-def _storing_engine() -> Engine | None:
-    """With save_only_first_rank, the other ranks have none."""
-    engines = (connector.lmcache_engine for connector in _connectors if connector.kv_caches)
-    return next((engine for engine in engines if engine and engine.storage_manager), None)

@@ -10,7 +10,7 @@
 | Some models turn the cache off                       | All their requests bypass LMCache           |
 | Some requests skip it, as for prompt_logprobs        | vLLM ignores the connector's hit too        |
 | It drops the blocks that have left a sliding window  | Nothing is stored from those blocks         |
-| It is reset, as for new weights                      | See _reset                                  |
+| It is reset, as for new weights                      | See _reset, _adapters and _generations      |
 """
 
 import contextlib
@@ -36,7 +36,7 @@ from .._lmcache import (
     VllmConnector,
 )
 from .._peers import _deferral
-from . import _reset, _scope
+from . import _generations, _keys, _scope
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
 MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
@@ -48,6 +48,8 @@ def is_cacheable(connector: VllmConnector, request: Request) -> bool:
     """Reports whether the request's scope and tokens identify its KV cache, and the model can resume from that."""
     if connector not in _model_can_resume:
         _model_can_resume[connector] = _can_resume(connector)
+    if _generations.is_stale(request):
+        return False
     return request.prompt_embeds is None and identifies_media(connector._vllm_config, request) and _model_can_resume[connector]
 
 
@@ -61,7 +63,6 @@ def identifies_media(config: VllmConfig, request: Request) -> bool:
 
 def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Callable[..., int | None], connector: Connector, request: Request,
                                num_computed_tokens: int) -> int | None:
-    _reset.verify_weights()
     if connector.lookup_client is None:
         return original(connector, request, num_computed_tokens)
     mask = _mask_of(connector, request)
@@ -75,7 +76,7 @@ def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Cal
     def must_wait(tokens: Tokens) -> bool:
         return deferrals is not None and deferrals.start(request, tokens, num_computed_tokens)
 
-    with _masking(connector.lookup_client, mask, must_wait):
+    with _masking(connector.lookup_client, request, mask, must_wait):
         count = original(connector, request, num_computed_tokens)
     if not count:
         return count
@@ -87,11 +88,12 @@ def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
     """Masks the tokens of a step's loads and stores, and removes those that must not happen."""
     allowed = []
     for scheduled in metadata.requests:
-        mask = _mask_of(connector, connector._unfinished_requests[scheduled.req_id])
+        request = connector._unfinished_requests[scheduled.req_id]
+        mask = _mask_of(connector, request)
         if mask is None:
             continue
         scheduled.token_ids = _scope.masked(scheduled.token_ids, mask)
-        scheduled.request_configs = _scope.without_tags(scheduled.request_configs)
+        scheduled.request_configs = _parameters(request, scheduled.request_configs)
         if _stores_dropped_blocks(connector, scheduled):
             scheduled.save_spec.can_save = False
             scheduled.save_spec.skip_leading_tokens = len(scheduled.token_ids)  # for a producer, which ignores can_save
@@ -140,8 +142,14 @@ def _mask_of(connector: Connector, request: Request) -> _scope.Mask | None:
     return mask
 
 
+def _parameters(request: Request, configs: dict[str, object] | None) -> dict[str, object] | None:
+    """Returns what LMCache attaches to the request's keys."""
+    configs = _scope.without_tags(configs)
+    return configs if request.lora_request is None else (configs or {}) | {_keys.ADAPTER: request.kvctrl_adapter}
+
+
 @contextlib.contextmanager
-def _masking(client: LookupClient, mask: _scope.Mask, must_wait: Callable[[Tokens], bool]) -> Iterator[None]:
+def _masking(client: LookupClient, request: Request, mask: _scope.Mask, must_wait: Callable[[Tokens], bool]) -> Iterator[None]:
     """Masks the tokens on their way to the lookup client, and lets a read from a peer precede the lookup.
 
     By then, LMCache has replaced the placeholders of images.
@@ -151,7 +159,7 @@ def _masking(client: LookupClient, mask: _scope.Mask, must_wait: Callable[[Token
         tokens = _scope.masked(tokens, mask)
         if must_wait(tokens):
             return None
-        return original(tokens, lookup_id=lookup_id, request_configs=_scope.without_tags(request_configs))
+        return original(tokens, lookup_id=lookup_id, request_configs=_parameters(request, request_configs))
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:

@@ -51,7 +51,7 @@ def tenant_of(request: Request) -> str:
 
 
 def adapter_tags(request: Request) -> dict[str, str]:
-    """Returns the tag that LMCache 0.5.8 uses on MP servers. As in vLLM's own cache, new weights need a new name or path."""
+    """Returns the tag that LMCache 0.5.8 uses on MP servers. kvctrl has to compute it, so it cannot cover the adapter's files."""
     adapter = request.lora_request
     if adapter is None:
         return {}

@@ -1,21 +1,20 @@
 """Identifies the weights that an engine computes its chunks with.
 
-A key identifies its model only by path and settings, but weights can be replaced under that path, or in the engine's memory.
+An engine's own keys identify its model only by path and settings, but weights can be replaced under that path, or in its memory.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import importlib
 import json
 import threading
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NoReturn
 from weakref import WeakKeyDictionary
 
-from .._lmcache import CPUBackend, MediaConfig, Model, ParallelConfig, VllmConfig
+from .._lmcache import CPUBackend, ParallelConfig
 
 SOURCE = "the source"  # the role of the other engine in a move, as refusals name it
 
@@ -27,14 +26,30 @@ class Identity:
     settings: str = ""
     checksum: str = ""  # It also depends on how the GPU's kernels arrange the weights, and on how the ranks divide them.
     division: str = field(default="", compare=False)  # It only explains a difference.
+    further_settings: str = field(default="", compare=False)  # The plugin of 0.15 reports neither these nor its adapters.
+    adapters: Mapping[str, str] = field(default_factory=dict, compare=False)  # the digest of each one's files, by NAME=PATH
+    origin: str = field(default="", compare=False)  # what identifies the weights in a shared key: their files, or else the checksum
+
+    @property
+    def shared(self) -> str:
+        """The part of a shared key that identifies the model."""
+        return digest([self.settings, self.further_settings, self.origin])
 
     def differs_from(self, other: Identity) -> bool:
-        return self != other
+        return self != other or self._has_other_settings(other) or self.conflicting_adapter(other.adapters) is not None
+
+    def conflicting_adapter(self, adapters: Mapping[str, str]) -> str | None:
+        return next((name for name, files in adapters.items() if self.adapters.get(name, files) != files), None)
+
+    def _has_other_settings(self, other: Identity) -> bool:
+        return self.settings != other.settings or other.further_settings not in ("", self.further_settings)
 
     def explain_difference(self, other: Identity, role: str) -> str:
-        if self.settings != other.settings:
+        if self._has_other_settings(other):
             return (f"it runs the same model path with other settings than {role}; give both engines the same config.json, "
-                    "--hf-overrides, quantization, data types and options for media")
+                    "--hf-overrides, quantization, data types, and files and options for media")
+        if self == other:
+            return f"it has other files for the adapter {self.conflicting_adapter(other.adapters)} than {role}; load the same ones on both engines"
         if self.division != other.division:
             return ("the engines divide the weights differently, so they cannot compare them: "
                     f"it has {self.division}, and {role} {other.division}")
@@ -59,7 +74,7 @@ class Weights:
 
     def __init__(self) -> None:
         self.identity = Identity()
-        self.is_original = True  # False after a possible change, which the identity can miss
+        self.is_original = True
         self._is_changing = False
         self._lock = threading.Lock()
 
@@ -74,10 +89,26 @@ class Weights:
 
     @contextlib.contextmanager
     def accepting(self, other: Identity, role: str = SOURCE) -> Iterator[None]:
-        """Checks the other engine, and keeps a change from beginning until the block ends."""
+        """Checks the other engine, and keeps a change from beginning until the block ends.
+
+        A chunk does not show its adapter, so the rank records all of the other engine's. It may load one later, or pass the chunk on.
+        """
         with self._lock:
             self.check(other, role)
+            self._record(other.adapters)
             yield
+
+    def add_adapter(self, name: str, files: str) -> bool:
+        """Records an adapter, or returns False if the cache may hold chunks from other files with its name and path."""
+        with self._lock:
+            if self.identity.conflicting_adapter({name: files}):
+                return False
+            self._record({name: files})
+            return True
+
+    def _record(self, adapters: Mapping[str, str]) -> None:
+        if adapters:
+            self.identity = replace(self.identity, adapters={**self.identity.adapters, **adapters})
 
     @contextlib.contextmanager
     def changing_to(self, identity: Identity) -> Iterator[None]:
@@ -95,38 +126,6 @@ _by_backend: WeakKeyDictionary[CPUBackend, Weights] = WeakKeyDictionary()
 
 def of(cpu: CPUBackend) -> Weights:
     return _by_backend.setdefault(cpu, Weights())
-
-
-def digest_settings(config: VllmConfig, has_long_rope: bool) -> str:
-    """Covers what the checksum cannot show, such as the base of RoPE. Call it at the start, because the files may be replaced later."""
-    model = config.model_config
-    dtype = str(model.dtype).removeprefix("torch.")
-    cache_dtype = {"auto": dtype, "fp8": "fp8_e4m3"}.get(config.cache_config.cache_dtype, config.cache_config.cache_dtype)
-    quantization = model.quantization, repr(model.quantization_config)  # The second selects what is quantized at the start.
-    return digest([dtype, cache_dtype, quantization, model.hf_overrides or {}, read_model_config(config), has_long_rope,
-                   _media_settings(model.multimodal_config)])
-
-
-def _media_settings(media: MediaConfig | None) -> object:
-    """An image's ID covers the options of its request, but not those of the engine, such as max_pixels."""
-    if media is None:
-        return None
-    pruning = (media.video_pruning_rate, media.video_pruning_method) if media.video_pruning_rate else None
-    settings = media.mm_processor_kwargs or None, media.media_io_kwargs or None, pruning
-    return settings if any(settings) else None
-
-
-def read_model_config(config: VllmConfig) -> object:
-    """Returns the file's contents, because the loaded configuration also depends on the release of Transformers."""
-    read = importlib.import_module("vllm.transformers_utils.repo_utils").get_hf_file_to_dict
-    model = config.model_config
-    location = model.hf_config_path or model.model, model.revision
-    return read("config.json", *location) or read("params.json", *location)  # The second is Mistral's format.
-
-
-def has_long_rope(model: Model) -> bool:
-    """With Phi-3's long RoPE, --max-model-len decides which of two tables encodes every position."""
-    return any(getattr(module, "use_long_rope", False) for module in model.modules())
 
 
 def describe_division(parallel: ParallelConfig) -> str:

@@ -1,0 +1,140 @@
+"""Tracks the files from which the ranks have loaded each LoRA adapter. vLLM identifies an adapter only by its name and path.
+
+The ranks read the files when the adapter is added, and again whenever it has been evicted, which by default happens at every switch
+between two adapters. Once the files have changed, nobody knows which weights a step will use. The adapter is then in doubt, and its
+requests bypass LMCache, until it is certain that the ranks read the files again.
+"""
+
+import importlib
+import logging
+import os
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from .._lmcache import Adapter
+from . import _digests, _weights
+
+FILES = "adapter_config.json", "adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt"
+OPTIONS = "lora_dtype", "target_modules", "enable_tower_connector_lora"  # of the engine
+
+_logger = logging.getLogger(__package__)
+
+
+@dataclass
+class Loaded:
+    id: int
+    directory: str
+    files: list[_digests.File]
+    digest: str
+    generation: str  # see _generations
+    is_in_doubt: bool = False
+
+
+def name_of(adapter: Adapter) -> str:
+    return f"{adapter.lora_name}={adapter.lora_path}"
+
+
+def locate(path: str) -> str:
+    """The path can also name a repository of the Hub."""
+    try:
+        return str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(path))
+    except Exception:  # The ranks report why the adapter cannot be found.
+        return path
+
+
+@dataclass(frozen=True)
+class Listener:
+    """The engine's side. It identifies an adapter by name_of."""
+
+    loaded_ids: Callable[[], set[int]]  # asks the ranks
+    on_load: Callable[[str, str], None]  # gets the name of an adapter whose weights may be new, and their digest
+    on_doubt: Callable[[str], None]  # gets the name of one whose requests may not get the weights that they were admitted with
+
+
+class Adapters:
+    """Only the scheduler's thread uses it."""
+
+    def __init__(self, config: object) -> None:
+        self._options = [str(getattr(config, name, None)) for name in OPTIONS]
+        self._by_name: dict[str, Loaded] = {}
+
+    def digests(self) -> dict[str, str]:
+        return {name: loaded.digest for name, loaded in self._by_name.items() if not loaded.is_in_doubt}
+
+    def add(self, adapter: Adapter, load: Callable[[], bool], engine: Listener) -> bool:
+        """Has the ranks load an adapter. Each API server adds those of --lora-modules, but the ranks read them only once."""
+        if not adapter.load_inplace and adapter.lora_int_id in engine.loaded_ids():
+            return load()
+        directory = locate(adapter.lora_path)
+        files = _examine(directory)
+        result = load()
+        self._record(adapter, directory, files, engine)
+        return result
+
+    def of_request(self, adapter: Adapter, engine: Listener) -> Loaded | None:
+        """Returns None if the adapter is in doubt. Programs that embed vLLM need not add an adapter before they use it."""
+        self.check(adapter, engine)
+        if adapter.load_inplace or (self._certain(adapter) is None and adapter.lora_int_id not in engine.loaded_ids()):
+            known = self._by_name.get(name_of(adapter))
+            directory = known.directory if known else locate(adapter.lora_path)
+            self._record(adapter, directory, _examine(directory), engine)
+        return self._certain(adapter)
+
+    def check(self, adapter: Adapter, engine: Listener) -> None:
+        """Notices new files. Those that are deleted cannot be read again, so they change nothing."""
+        loaded = self._certain(adapter)
+        if loaded is None or not (files := _examine(loaded.directory)) or _are_same(files, loaded.files):
+            return
+        if self._digest(adapter, files) == loaded.digest:
+            loaded.files = files
+        else:
+            self._doubt(name_of(adapter), "its files have changed", engine)
+
+    def doubt_all(self, reason: str, engine: Listener) -> None:
+        for name in self.digests():
+            self._doubt(name, reason, engine)
+
+    def _certain(self, adapter: Adapter) -> Loaded | None:
+        loaded = self._by_name.get(name_of(adapter))
+        return loaded if loaded and loaded.id == adapter.lora_int_id and not loaded.is_in_doubt else None
+
+    def _record(self, adapter: Adapter, directory: str, files: list[_digests.File], engine: Listener) -> None:
+        name = name_of(adapter)
+        for other_name, other in self._by_name.items():
+            if other.id == adapter.lora_int_id and other_name != name and not other.is_in_doubt:  # It is replaced from another path.
+                other.is_in_doubt = True
+                engine.on_doubt(other_name)
+        old = self._by_name.get(name)
+        digest = old.digest if old and old.digest and _are_same(files, old.files) else self._digest(adapter, files)
+        if old and not old.is_in_doubt and old.digest == digest:
+            old.id, old.files = adapter.lora_int_id, files
+            return
+        if old:
+            engine.on_doubt(name)
+        elif not digest:
+            _logger.warning("kvctrl-lmcache: requests for the adapter %s bypass LMCache, because the scheduler cannot read its files", name)
+        self._by_name[name] = Loaded(adapter.lora_int_id, directory, files, digest, uuid.uuid4().hex if old else "", is_in_doubt=not digest)
+        if digest:
+            engine.on_load(name, digest)
+
+    def _doubt(self, name: str, reason: str, engine: Listener) -> None:
+        _logger.warning("kvctrl-lmcache: requests for the adapter %s bypass LMCache until it is loaded again, because %s", name, reason)
+        self._by_name[name].is_in_doubt = True
+        engine.on_doubt(name)
+
+    def _digest(self, adapter: Adapter, files: list[_digests.File]) -> str:
+        """Returns an empty string if the files are missing, or are being written."""
+        try:
+            return _weights.digest([_digests.of_files(files), adapter.is_3d_lora_weight, self._options]) if files else ""
+        except OSError:
+            return ""
+
+
+def _examine(directory: str) -> list[_digests.File]:
+    return _digests.examine(os.path.join(directory, name) for name in FILES)
+
+
+def _are_same(files: list[_digests.File], others: list[_digests.File]) -> bool:
+    """A copy can keep the time of modification, and an adapter is small enough to hash again after any change."""
+    return files == others and all(file.changed == other.changed for file, other in zip(files, others))

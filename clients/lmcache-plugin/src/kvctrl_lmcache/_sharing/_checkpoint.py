@@ -1,0 +1,98 @@
+"""Identifies the files from which a rank has loaded its weights.
+
+Unlike a checksum of the weights in memory, their digest depends on neither the GPU nor the parallelism. It is computed in the
+background while vLLM loads and compiles the model, so both read the files through the same page cache.
+"""
+
+import concurrent.futures
+import importlib
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from .._lmcache import VllmConfig
+from . import _digests
+
+# With these values of --load-format, the weights come from the files that the loader lists, and from nowhere else.
+FORMATS = "auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "pt", "runai_streamer"
+STORE_SETTINGS = "remote_url", "remote_storage_plugins", "storage_plugins", "gds_path", "maru_path"
+
+_logger = logging.getLogger(__package__)
+
+
+class _Source:
+    """The files of a model, or of a part with a checkpoint of its own, such as a draft model."""
+
+    def __init__(self, paths: list[str]) -> None:
+        self._files = _digests.examine(sorted(paths))
+        self._is_local = 0 < len(self._files) == len(paths)  # They can be in a bucket.
+        self._digest: concurrent.futures.Future[str] | None = None
+
+    def start(self) -> concurrent.futures.Future[str]:
+        """The thread ends with the hashing, or with the process."""
+        if self._digest is None:
+            self._digest = concurrent.futures.Future()
+            threading.Thread(target=self._hash, args=(self._digest,), name="kvctrl-checkpoint", daemon=True).start()
+        return self._digest
+
+    def digest(self) -> str:
+        """Returns an empty string unless the files are still those that the loader has read."""
+        digest = self.start().result()
+        if digest and not _digests.are_unchanged(self._files):
+            _logger.warning("kvctrl-lmcache: the model's files have changed during the start, so they do not identify its weights")
+            return ""
+        return digest
+
+    def _hash(self, result: concurrent.futures.Future[str]) -> None:
+        digest = ""
+        try:
+            digest = _digests.once_per_node(self._files) if self._is_local else ""
+        except OSError as error:
+            _logger.warning("kvctrl-lmcache cannot identify the weights by their files: %s", error)
+        finally:
+            result.set_result(digest)
+
+
+_sources: list[_Source] = []
+_has_started = threading.Event()  # Later loads are updates in place, which the checksum identifies.
+
+
+def prepare_weights(original: Callable[..., Any], loader: Any, *args: object, **kwargs: object) -> object:
+    """Records the files that vLLM's loader is about to read. The default loader returns them as the second of several values."""
+    result = original(loader, *args, **kwargs)
+    config = importlib.import_module("vllm.config").get_current_vllm_config_or_none()
+    if config is not None and config.kv_transfer_config is not None and not _has_started.is_set():
+        is_known = loader.load_config.load_format in FORMATS
+        _sources.append(source := _Source(list(result[1] if isinstance(result, tuple) else result) if is_known else []))
+        if uses_mp_server(config) or _names_a_store(config):
+            source.start()
+    return result
+
+
+def identify(config: VllmConfig, is_needed: bool) -> list[str]:
+    """Returns the digest of each source, or nothing if any is unknown."""
+    _has_started.set()
+    sources, _sources[:] = _sources.copy(), []
+    digests = [source.digest() for source in sources] if is_needed and config.load_config.load_format in FORMATS else []
+    return digests if all(digests) else []
+
+
+def uses_mp_server(config: VllmConfig) -> bool:
+    """The connector does not exist yet. It can be one of several in a MultiConnector, or a subclass with a name of its own."""
+    transfer = config.kv_transfer_config
+    return transfer is not None and bool(re.search(r"lmcache[._]?mp", f"{transfer.kv_connector} {transfer.kv_connector_extra_config}", re.IGNORECASE))
+
+
+def _names_a_store(config: VllmConfig) -> bool:
+    """Predicts whether LMCache, which has not started yet, will have a shared store. If it is wrong, the hashing only begins later."""
+    settings: dict[str, object] = {}
+    try:
+        with open(os.environ["LMCACHE_CONFIG_FILE"]) as file:
+            settings |= importlib.import_module("yaml").safe_load(file)
+    except Exception:  # There is no file, or LMCache will report what is wrong with it.
+        pass
+    extra = config.kv_transfer_config.kv_connector_extra_config
+    return any(settings.get(name) or extra.get(f"lmcache.{name}") or os.environ.get(f"LMCACHE_{name.upper()}") for name in STORE_SETTINGS)

@@ -1,0 +1,64 @@
+"""What the scheduler asks of each rank, when the engine starts and when its weights may have changed."""
+
+from weakref import WeakSet
+
+from .._cache import _emptying
+from .._lmcache import OWN_BACKENDS, Connector, Engine, RankWorker
+from .._mp import _names
+from . import _checkpoint, _checksum, _keys, _settings, _weights
+
+connectors: WeakSet[Connector] = WeakSet()  # the in-process ones of this process: the scheduler's, a rank's, or both
+
+
+def switches(worker: RankWorker) -> set[str]:
+    return _settings.switches_of(worker.get_model())
+
+
+def shared_stores(_worker: RankWorker) -> list[str]:
+    engine = _storing_engine()
+    return sorted(engine.storage_manager.storage_backends.keys() - OWN_BACKENDS) if engine else []
+
+
+def identify_files(worker: RankWorker, is_needed: bool) -> list[str]:
+    return _checkpoint.identify(worker.vllm_config, is_needed)
+
+
+def checksum(worker: RankWorker) -> tuple[str, bool]:
+    return _checksum.of_model(worker.get_model())
+
+
+def start(_worker: RankWorker | None, identity: _weights.Identity, layers: str) -> None:
+    """The scheduler calls it too, because it can make keys, and has its own connection to the MP servers."""
+    set_names(identity, layers)
+    if engine := _storing_engine():
+        _emptying.weights(engine).identity = identity
+
+
+def set_names(identity: _weights.Identity, layers: str) -> None:
+    _keys.set_identity(identity)
+    if layers:
+        _names.set_identity(identity, layers)
+
+
+def loaded_adapters(worker: RankWorker) -> set[int]:
+    return worker.list_loras()
+
+
+def add_adapter(_worker: RankWorker, name: str, files: str) -> bool:
+    engine = _storing_engine()
+    return engine is None or _emptying.weights(engine).add_adapter(name, files)
+
+
+def change(_worker: RankWorker, identity: _weights.Identity, layers: str) -> str | None:
+    """Empties the rank's own cache, and gives it the shared keys of this identity. It returns why old chunks may have survived."""
+    engine = _storing_engine()
+    obstacle = _emptying.empty(engine, identity) if engine else None
+    set_names(identity, layers)
+    _names.rename_rank()
+    return obstacle
+
+
+def _storing_engine() -> Engine | None:
+    """With save_only_first_rank, the other ranks have none."""
+    engines = (connector.lmcache_engine for connector in connectors if connector.kv_caches)
+    return next((engine for engine in engines if engine and engine.storage_manager), None)

@@ -1,0 +1,79 @@
+"""Digests the settings that change an engine's KV cache. Call these functions at the start, because the files may be replaced later.
+
+The basic settings are part of an engine's own keys, and the plugin of 0.15 compares them too, so their digest must not change.
+"""
+
+import glob
+import importlib
+import os
+from collections.abc import Iterable, Mapping
+
+from .._gpu import _layers
+from .._lmcache import CacheLayout, MediaConfig, Model, VllmConfig
+from . import _digests
+from ._weights import digest
+
+# Attributes of a model's modules that depend on --max-model-len. With Phi-3's long RoPE, it decides which of two tables
+# encodes every position, and above 32,768, it turns on Llama 4's temperature tuning.
+LONG_ROPE, TEMPERATURE_TUNING = "use_long_rope", "attn_temperature_tuning"
+PROCESSOR_FILES = "preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json"
+FURTHER_OPTIONS = {
+    "attention_config": ("indexer_kv_dtype", "use_non_causal"),
+    "cache_config": ("kv_cache_dtype_skip_layers", "mamba_cache_dtype", "mamba_ssm_cache_dtype"),
+    "model_config": ("disable_sliding_window", "model_class_overrides"),
+}
+LAYER_FIELDS = ("block_size", "page_size_bytes", "num_kv_heads", "head_size", "dtype", "shapes", "dtypes", "cache_dtype_str", "sliding_window",
+                "attention_chunk_size", "bounded_replay")
+
+
+def switches_of(model: Model) -> set[str]:
+    return {name for module in model.modules() for name in (LONG_ROPE, TEMPERATURE_TUNING) if getattr(module, name, False)}
+
+
+def digest_basic(config: VllmConfig, switches: set[str]) -> str:
+    """Covers what the weights cannot show, such as the base of RoPE."""
+    model = config.model_config
+    dtype = str(model.dtype).removeprefix("torch.")
+    cache_dtype = {"auto": dtype, "fp8": "fp8_e4m3"}.get(config.cache_config.cache_dtype, config.cache_config.cache_dtype)
+    quantization = model.quantization, repr(model.quantization_config)  # The second selects what is quantized at the start.
+    location = model.hf_config_path or model.model, model.revision
+    contents = read_json("config.json", *location) or read_json("params.json", *location)  # The second is Mistral's format.
+    return digest([dtype, cache_dtype, quantization, model.hf_overrides or {}, contents, LONG_ROPE in switches,
+                   _media_settings(model.multimodal_config)])
+
+
+def digest_further(config: VllmConfig, switches: set[str]) -> str:
+    """Omits the options that are unset, so that a release of vLLM which lacks one computes the same digest."""
+    model = config.model_config
+    settings = {name: getattr(getattr(config, part), name, None) for part, names in FURTHER_OPTIONS.items() for name in names}
+    settings[TEMPERATURE_TUNING] = TEMPERATURE_TUNING in switches
+    if model.multimodal_config is not None:
+        settings |= {name: read_json(name, model.model, model.revision) for name in PROCESSOR_FILES}
+        settings["mm_encoder_attn_dtype"] = getattr(model.multimodal_config, "mm_encoder_attn_dtype", None)
+    if model.trust_remote_code and (code := _digests.examine(sorted(glob.glob(os.path.join(glob.escape(model.model), "*.py"))))):
+        settings["code"] = _digests.of_files(code)
+    return digest([{name: value for name, value in settings.items() if value and value != "auto"}])
+
+
+def digest_layers(layouts: Iterable[CacheLayout]) -> str:
+    """Covers which layers each rank has, and how it arranges them. An MP server's keys have only the number of ranks."""
+    return digest([[getattr(layout, "kv_cache_layout", None), [group.layer_names for group in layout.kv_cache_groups],
+                    _describe_layers(_layers.specs_in(layout))] for layout in layouts])
+
+
+def _describe_layers(specs: Mapping[str, object]) -> dict[str, list[str]]:
+    return {layer: [type(spec).__name__, *(str(getattr(spec, name, None)) for name in LAYER_FIELDS)] for layer, spec in specs.items()}
+
+
+def _media_settings(media: MediaConfig | None) -> object:
+    """An image's ID covers the options of its request, but not those of the engine, such as max_pixels."""
+    if media is None:
+        return None
+    pruning = (media.video_pruning_rate, media.video_pruning_method) if media.video_pruning_rate else None
+    settings = media.mm_processor_kwargs or None, media.media_io_kwargs or None, pruning
+    return settings if any(settings) else None
+
+
+def read_json(name: str, model: str, revision: str | None) -> object:
+    """Returns a file's contents, because the loaded configuration also depends on the release of Transformers."""
+    return importlib.import_module("vllm.transformers_utils.repo_utils").get_hf_file_to_dict(name, model, revision)

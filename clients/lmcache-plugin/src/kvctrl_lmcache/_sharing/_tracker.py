@@ -1,0 +1,166 @@
+"""What the scheduler knows about the weights and adapters of its ranks, and what it does when they change."""
+
+import dataclasses
+import logging
+import uuid
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TypeVar
+
+from .._lmcache import CacheLayout, EngineCore, Executor, Request
+from .._mp import _names
+from . import _adapters, _generations, _ranks, _settings, _weights
+
+T = TypeVar("T")
+
+_logger = logging.getLogger(__package__)
+
+
+def ask_ranks(executor: Executor, step: Callable[..., T], *args: object) -> list[T]:
+    """Each rank gets the call after the steps that were scheduled before, and so after their stores."""
+    return executor.collective_rpc(step, args=args)
+
+
+class Tracker:
+    """Only the scheduler's thread uses it. It keeps no reference to the engine, so that a program can discard that."""
+
+    def __init__(self, executor: Executor, layouts: Iterable[CacheLayout] | None = None) -> None:
+        """Identifies the model, and tells the ranks. The layouts of their caches are given only with MP servers."""
+        config = executor.vllm_config
+        switches = set().union(*ask_ranks(executor, _ranks.switches))
+        is_shared = layouts is not None or any(ask_ranks(executor, _ranks.shared_stores))
+        files = ask_ranks(executor, _ranks.identify_files, is_shared)
+        self._layers = "" if layouts is None else _settings.digest_layers(layouts)
+        self._first_checksum = self._checksum = ""
+        self._is_complete = True  # The checksum covers all weights.
+        self._identity = _weights.Identity(_settings.digest_basic(config, switches), division=_weights.describe_division(config.parallel_config),
+                                           further_settings=_settings.digest_further(config, switches))
+        if all(files):
+            self._first_origin = _weights.digest(sorted(set().union(*files)))  # Only the last pipeline stage loads a draft model.
+        else:
+            self.measure(executor)
+            self._first_origin = self._checksum if self._is_complete else uuid.uuid4().hex
+            if is_shared and not self._is_complete:
+                _logger.warning("kvctrl-lmcache can identify these weights neither by their files nor by a checksum, so no other engine "
+                                "shares their chunks. Load them from a directory, or from the Hub")
+        self._identity = dataclasses.replace(self._identity, origin=self._first_origin)
+        self._generation = ""
+        self._has_old_chunks = False  # An attempt to empty the ranks' caches has failed.
+        self.adapters = _adapters.Adapters(config.lora_config)
+        self.has_blocks = False  # vLLM has computed something since its cache was last empty.
+        self.is_verified = True  # Nothing suggests that the weights have changed since the last checksum.
+        self.was_called = False  # Since then, the ranks have run a caller's method.
+        self.is_embedded = False  # The program can reach the weights without such a call.
+        self.start(executor)
+
+    def start(self, executor: Executor) -> None:
+        _ranks.start(None, self._identity, self._layers)
+        ask_ranks(executor, _ranks.start, self._identity, self._layers)
+
+    def measure(self, executor: Executor) -> None:
+        """Computes the checksum of the weights that the engine has started with. Call it before anything can change them."""
+        if not self._first_checksum and not executor.is_sleeping:
+            self._first_checksum = self._checksum = self._compute_checksum(executor)
+            self._identity = dataclasses.replace(self._identity, checksum=self._checksum)
+
+    def verify(self, core: EngineCore, distrust: bool = False) -> bool | None:
+        """Follows a change of the weights, and reports whether the old chunks are gone. It returns None if nothing has changed.
+
+        A checksum that omits some weights can miss a change. It is distrusted if a caller may have made one.
+        """
+        executor = core.model_executor
+        if executor.is_sleeping:  # The GPU's memory is not mapped.
+            return None
+        if not self._first_checksum:
+            self.measure(executor)
+            return None
+        checksum = self._compute_checksum(executor)
+        is_unknown = not self._is_complete and (self.was_called or (distrust and self.is_embedded))
+        self.was_called = False
+        if checksum == self._checksum and not is_unknown:
+            return None
+        self._checksum = checksum
+        if not self._is_complete:
+            checksum = uuid.uuid4().hex
+        origin = self._first_origin if checksum == self._first_checksum else checksum
+        self._identity = dataclasses.replace(self._identity, checksum=checksum, origin=origin)
+        self._begin_generation(core)
+        return self.empty(core)
+
+    def empty(self, core: EngineCore) -> bool:
+        """Empties the ranks' own caches, and gives the engine the shared keys of its current weights."""
+        for connector in _ranks.connectors:
+            if connector.lookup_client is not None:
+                for request in core.scheduler.requests:
+                    connector.lookup_client.clear_lookup_status(request)  # Waiting requests look up again.
+        identity = dataclasses.replace(self._identity, adapters=self.adapters.digests())
+        obstacles = sorted({obstacle for obstacle in ask_ranks(core.model_executor, _ranks.change, identity, self._layers) if obstacle})
+        _ranks.set_names(identity, self._layers)
+        _names.rename_scheduler(core.scheduler.connector)
+        self._has_old_chunks = bool(obstacles)
+        if obstacles:
+            _logger.error("kvctrl-lmcache cannot empty the cache, because %s. Requests bypass it until a reset succeeds", " and ".join(obstacles))
+            for waiting in core.scheduler.requests.values():
+                _generations.mark_stale(waiting)
+        return not obstacles
+
+    def reset(self, core: EngineCore, must_empty: bool, distrust: bool) -> bool:
+        """Reports whether the ranks have no chunks left that the reset should remove."""
+        if (has_emptied := self.verify(core, distrust)) is not None:
+            return has_emptied
+        return self.empty(core) if must_empty or self._has_old_chunks else True
+
+    def forget_blocks(self) -> None:
+        """vLLM's own cache is empty."""
+        self.has_blocks, self._generation = False, ""
+
+    def admit(self, core: EngineCore, request: Request) -> None:
+        """Records the weights with which a new request will be computed."""
+        generation = self._generation
+        if request.lora_request is not None and (loaded := self.adapters.of_request(request.lora_request, self.listener(core))):
+            request.kvctrl_adapter = loaded.digest
+            generation += loaded.generation
+        if self._has_old_chunks:
+            _generations.mark_stale(request)
+        _generations.assign(request, generation)
+
+    def check_adapters(self, core: EngineCore) -> None:
+        """An adapter can be evicted and read again while its request waits."""
+        requests = core.scheduler.requests.values()
+        adapters = {request.lora_request for request in requests if request.lora_request and not request.num_computed_tokens}
+        for adapter in adapters:
+            self.adapters.check(adapter, self.listener(core))
+
+    def listener(self, core: EngineCore) -> _adapters.Listener:
+        return _adapters.Listener(partial(_loaded_adapters, core), partial(self._add_adapter, core), partial(_retire_adapter, core))
+
+    def _add_adapter(self, core: EngineCore, name: str, files: str) -> None:
+        """A chunk does not show its adapter, so new files cost the whole cache."""
+        if _ranks.connectors and not all(ask_ranks(core.model_executor, _ranks.add_adapter, name, files)):
+            self.empty(core)
+
+    def _begin_generation(self, core: EngineCore) -> None:
+        if not self.has_blocks:
+            return
+        self._generation = uuid.uuid4().hex
+        for request in core.scheduler.requests.values():
+            if _generations.has_blocks(request):
+                _generations.mark_stale(request)
+            else:
+                _generations.assign(request, self._generation)
+
+    def _compute_checksum(self, executor: Executor) -> str:
+        """Combines the checksums of all ranks, because each rank's chunks also depend on the weights of the others."""
+        checksums, are_complete = zip(*ask_ranks(executor, _ranks.checksum))
+        self._is_complete = all(are_complete)
+        return _weights.digest(checksums)
+
+
+def _loaded_adapters(core: EngineCore) -> set[int]:
+    return set().union(*ask_ranks(core.model_executor, _ranks.loaded_adapters))
+
+
+def _retire_adapter(core: EngineCore, name: str) -> None:
+    for request in core.scheduler.requests.values():
+        if request.lora_request is not None and _adapters.name_of(request.lora_request) == name:
+            _generations.mark_stale(request)

@@ -1,0 +1,158 @@
+"""A stand-in for vLLM's engine with two ranks, which calls the plugin in the order of EngineCore."""
+
+import enum
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+from kvctrl_lmcache._cache import _emptying
+from kvctrl_lmcache._hooks import wrap
+from kvctrl_lmcache._sharing import _checkpoint, _checksum, _generations, _keys, _ranks, _reset, _settings, _weights
+
+Status = enum.Enum("Status", "WAITING RUNNING")
+
+
+class Rank:
+    """It stands in for vLLM's worker, its model and its LMCache engine."""
+
+    def __init__(self, files: list[str], stores: tuple[str, ...]) -> None:
+        self.weights, self.files, self.has_chunks = "old", files, True
+        self.vllm_config = self
+        self.storage_manager = SimpleNamespace(storage_backends=dict.fromkeys(("LocalCPUBackend", *stores)))
+        self.cache = _weights.Weights()
+        self.adapter_ids: set[int] = set()
+        self.obstacle: str | None = None
+        self.checksums = self.hashings = 0
+
+    def get_model(self) -> "Rank":
+        return self
+
+    def list_loras(self) -> set[int]:
+        return self.adapter_ids
+
+    def identify(self, is_needed: bool) -> list[str]:
+        self.hashings += is_needed
+        return self.files if is_needed else []
+
+    def empty(self, identity: _weights.Identity) -> str | None:
+        with self.cache.changing_to(identity):
+            self.has_chunks = bool(self.obstacle)
+        return self.obstacle
+
+
+class Executor:
+    def __init__(self, ranks: list[Rank], connector: str, is_checksum_complete: bool) -> None:
+        transfer = SimpleNamespace(kv_connector=connector, kv_connector_extra_config={})
+        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=None, kv_transfer_config=transfer)
+        self.ranks = ranks
+        self.is_checksum_complete = is_checksum_complete
+        self.sleeping_tags: set[str] = set()
+
+    @property
+    def is_sleeping(self) -> bool:
+        return bool(self.sleeping_tags)
+
+    def collective_rpc(self, method: Callable[..., object], args: tuple[object, ...]) -> list[object]:
+        results = []
+        for rank in self.ranks:
+            with (mock.patch.object(_ranks, "_storing_engine", return_value=rank),
+                  mock.patch.object(_checksum, "of_model", self._checksum),
+                  mock.patch.object(_checkpoint, "identify", Rank.identify),
+                  mock.patch.multiple(_emptying, empty=Rank.empty, weights=lambda rank: rank.cache)):
+                results.append(method(rank, *args))
+        return results
+
+    def _checksum(self, rank: Rank) -> tuple[str, bool]:
+        assert "weights" not in self.sleeping_tags, "the weights are not mapped"
+        rank.checksums += 1
+        return rank.weights, self.is_checksum_complete
+
+
+class Request:
+    """Its one block hash consists of its salt."""
+
+    def __init__(self, adapter: object = None) -> None:
+        self.lora_request, self.cache_salt = adapter, None
+        self.num_computed_tokens, self.status = 0, Status.WAITING
+        self._block_hasher: Callable[[Request], list[object]] = lambda request: [request.cache_salt]
+        self.block_hashes: list[object] = []
+        self.update_block_hashes()
+
+    def update_block_hashes(self) -> None:
+        self.block_hashes += self._block_hasher(self)
+
+    def is_stale(self) -> bool:
+        return _generations.is_stale(cast(Any, self))
+
+
+class Adapter:
+    def __init__(self, path: str, number: int = 1, in_place: bool = False) -> None:
+        self.lora_name, self.lora_path, self.lora_int_id, self.load_inplace = "sql", path, number, in_place
+        self.is_3d_lora_weight = False
+
+
+class Core:
+    """Only the first rank gets new weights. The process's keys are those of the last engine that has started or changed."""
+
+    def __init__(self, files: str | None = "files", stores: tuple[str, ...] = ("RemoteBackend",), is_checksum_complete: bool = True,
+                 has_mp_server: bool = False) -> None:
+        self.first, self.last = ranks = [Rank([files] if files else [], stores) for _ in range(2)]
+        self.model_executor = Executor(ranks, "LMCacheMPConnector" if has_mp_server else "LMCacheConnectorV1", is_checksum_complete)
+        self.vllm_config = self.model_executor.vllm_config
+        self.requests: dict[int, Request] = {}
+        self.scheduler = SimpleNamespace(requests=self.requests, connector=None, has_unfinished_requests=lambda: bool(self.requests))
+        self.connector = mock.Mock(lookup_client=None)
+        _reset.add_connector(self.connector)
+        executor = cast(Any, self.model_executor)
+        with (mock.patch.multiple(_settings, switches_of=lambda _: set(), digest_basic=lambda *_: "basic", digest_further=lambda *_: "further",
+                                  digest_layers=lambda _: "layers"),
+              mock.patch.object(_weights, "describe_division", str)):
+            _reset.initialize_from_config(lambda *_: None, executor, [])
+            if not has_mp_server:
+                _reset.init_kv_output_aggregator(lambda *_: None, executor, None)
+
+    @property
+    def shared_keys(self) -> str:
+        return _keys._shared
+
+    def _pause(self) -> None:
+        assert self.reset(True, True)
+
+    def _wake_up(self, tags: set[str] | None = None) -> None:
+        self.model_executor.sleeping_tags -= tags or {"weights", "kv_cache"}
+        if not self.model_executor.is_sleeping:
+            self.resume()
+
+    def _step(self) -> None:
+        for request in self.requests.values():
+            request.num_computed_tokens, request.status = 1, Status.RUNNING
+
+    def _add_lora(self, adapter: Adapter) -> bool:
+        for rank in self.first, self.last:
+            rank.adapter_ids.add(adapter.lora_int_id)
+        return True
+
+    reset = wrap(lambda core, *_: not any(request.num_computed_tokens for request in core.requests.values()), _reset.reset_prefix_cache)
+    pause = wrap(_pause, _reset.reset_caches)
+    resume = wrap(lambda core: None, _reset.resume_scheduler)
+    wake_up = wrap(_wake_up, _reset.wake_up)
+    step = wrap(_step, _reset.step)
+    add_lora = wrap(_add_lora, _reset.add_lora)
+    add_request = wrap(lambda core, request: core.requests.setdefault(id(request), request), _reset.admit_request)
+    call = wrap(lambda core, method, weights=None: weights and setattr(core.first, "weights", weights), _reset.collective_rpc)
+
+    def sleep(self) -> None:
+        self.pause()
+        self.model_executor.sleeping_tags = {"weights", "kv_cache"}
+
+    def admit(self, adapter: Adapter | None = None) -> Request:
+        self.add_request(request := Request(adapter))
+        return request
+
+    def serve(self, adapter: Adapter | None = None) -> Request:
+        """Runs a request to its end."""
+        request = self.admit(adapter)
+        self.step()
+        del self.requests[id(request)]
+        return request
