@@ -1,5 +1,6 @@
 """A real LMCache engine on the CPU: its configuration, its life cycle, and what its log says about the controller."""
 
+import glob
 import json
 import os
 import re
@@ -42,6 +43,10 @@ class Engine:
         self._patience = patience
         self._starts = 0
         self.process = None
+
+    def count_files(self):
+        """Returns the number of chunks on the disk. The plugin puts them in a subdirectory."""
+        return len(glob.glob(os.path.join(self.disk_path, "**", "*.pt"), recursive=True))
 
     def start(self, same_ports=False):
         self._starts += 1

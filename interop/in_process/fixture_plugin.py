@@ -123,7 +123,7 @@ class PluginFixture(Stand):
         wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance) == [CPU, chunks * CHUNK], 30)
         wait_until("the disk has no writes in progress", lambda: isinstance(engine.room(), int), 30)
         if engine.disk_gb and on_disk:  # Each location sends its own events.
-            wait_until("the disk is indexed", lambda: self.indexed_on_disk(engine) == len(os.listdir(engine.disk_path)), 30)
+            wait_until("the disk is indexed", lambda: self.indexed_on_disk(engine) == engine.count_files(), 30)
         return prompt
 
     def refill(self, engine: PluginEngine) -> int:

@@ -27,9 +27,9 @@ def store_despite_sync(engine: Engine, start: int, end: int) -> None:
 
 def write_chunk(engine: Engine, start: int) -> None:
     """Stores a chunk and waits for its file, because LMCache writes and reports it in the background."""
-    files = len(os.listdir(engine.disk_path))
+    files = engine.count_files()
     store_despite_sync(engine, start, start + CHUNK)
-    wait_until("the chunk is on disk", lambda: len(os.listdir(engine.disk_path)) > files, 60, engine.process)
+    wait_until("the chunk is on disk", lambda: engine.count_files() > files, 60, engine.process)
 
 
 def rank_after_lost_disk_events(stand: Any) -> Any:

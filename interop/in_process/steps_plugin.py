@@ -206,13 +206,13 @@ def _(f: PluginFixture) -> Any:
     f.command("/pin", f.second, pinned, DISK)
     finish = f.second.admit(awaited)
     remaining = f.clear_disk(f.second)["remaining_chunks"]  # the pinned chunk and the two awaited ones
-    files = [len(os.listdir(f.second.disk_path))]
+    files = [f.second.count_files()]
     indexed = [f.indexed_on_disk(f.second)]
     waiting = finish()
 
     f.command("/unpin", f.second, pinned, DISK)
     f.clear_disk(f.second)
-    files.append(len(os.listdir(f.second.disk_path)))
+    files.append(f.second.count_files())
     indexed.append(f.indexed_on_disk(f.second))
     return f.with_room(remaining=remaining, files=files, indexed=indexed, waiting=waiting)
 
@@ -228,7 +228,7 @@ def _(f: PluginFixture) -> Any:
         first = f.clear_disk(f.second, timeout="8s")
         heartbeats = f.second.heartbeats_answered() - before
     wait_until("a clear finishes", lambda: "num_tokens" in f.clear_disk(f.second), 300)
-    files = len(os.listdir(f.second.disk_path))
+    files = f.second.count_files()
     enough_heartbeats = True if heartbeats >= 3 else heartbeats  # A failure shows the count.
     results = f.with_room(first=first.get("code"), heartbeats=enough_heartbeats, files=files)
     return lambda: {**results(), "indexed": f.indexed_on_disk(f.second)}
@@ -271,7 +271,7 @@ def _(f: PluginFixture) -> Any:
         f.clear(f.second)
         stored_again.append(f.second.request(prompt))
     results = f.with_room(loaded=loaded, stored_again=stored_again)
-    return lambda: {**results(), "indexed": f.indexed_on_disk(f.second) == len(os.listdir(f.second.disk_path))}
+    return lambda: {**results(), "indexed": f.indexed_on_disk(f.second) == f.second.count_files()}
 
 
 @step("truncated", "without that repair, load a truncated file", whole_caches(unrepaired={"wrong": 1}))
@@ -325,11 +325,11 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     prompt = f.new_prompt(f.second, 8)
     finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS - 4))
-    files = len(os.listdir(f.second.disk_path))
+    files = f.second.count_files()
     moved = f.send(f.second, f.first, prompt, location=DISK)
     finish()
     arrived = f.first.request(prompt)
-    deleted = files - len(os.listdir(f.second.disk_path))
+    deleted = files - f.second.count_files()
     return f.with_room(moved=moved, arrived=arrived, deleted=deleted)
 
 

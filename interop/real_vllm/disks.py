@@ -1,4 +1,4 @@
-"""Clears the disk of a restarted engine, in a directory that also has the files of others."""
+"""Checks that engines with the same local_disk neither load nor delete each other's files, and that those of exited ones are deleted."""
 
 from __future__ import annotations
 
@@ -7,57 +7,67 @@ from pathlib import Path
 from real_vllm.in_process_fixture import DISK, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
-from real_vllm.outputs import PROMPT_CHUNKS, Engine, OutputChecker, eventually, expect
+from real_vllm.outputs import PROMPT_CHUNKS, TOLERANCE, Engine, OutputChecker, Prompt, difference, eventually, expect
+from real_vllm.variants import ModelLink, Variants
+
+CHUNK_FILES = "kvctrl-*/*.pt"
 
 
 class DisksTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._installation = launcher.installation
         self._outputs = OutputChecker(seed)
-        self._fixture = InProcessFixture(launcher, Model(self._installation.truncated_model), has_engines=False)
+        self._link = ModelLink(str(Path(launcher.run_dir, "model")), self._installation.truncated_model)
+        self._fixture = InProcessFixture(launcher, Model(self._link.path), has_engines=False)
         self._root = Path(launcher.run_dir, "disk")
+        self._yaml = f"local_disk: {self._root}\nmax_local_disk_size: 1\n"
 
     def run(self) -> None:
-        """Checks that a clear deletes the files of one rank, including those of an earlier run, and no others.
+        for scenario in self.rolling_update, self.earlier_runs:
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
 
-        The earlier engine has two tensor-parallel ranks, which both write to dp0. The current one has two
-        data-parallel ranks, which write to dp0 and dp1.
-        """
+    def rolling_update(self) -> None:
+        """An engine with two data-parallel ranks replaces one with other weights at the same path. All three get the same prompt."""
         fixture = self._fixture
-        directory = self._root / "dp0"
-        earlier = fixture.add_engine("vllm-earlier", model=Model(self._installation.two_rank_model, ranks=2), yaml=_disk_at(directory))
-        self._outputs.store(earlier, "earlier")
-        eventually("number of files of the earlier run", lambda: len(self._files()), 2 * PROMPT_CHUNKS)
-        fixture.stop_engine(earlier)
-        files_of_second_rank = set(directory.glob("*@2@1@*"))  # A file's name contains the world size and the rank.
-        expect("number of files of the second tensor-parallel rank", len(files_of_second_rank), PROMPT_CHUNKS)
-        unrelated_files = {directory / "notes.txt", directory / "adapter.pt", directory / "run@1@0@5@final.pt"}
-        for path in unrelated_files:
-            path.touch()
-
-        model = Model(self._installation.truncated_model, replicas=2)
-        server = fixture.add_engine("vllm", model=model, yaml=_disk_at(self._root))
+        outputs = self._outputs
+        old = fixture.add_engine("vllm-old", yaml=self._yaml)
+        before = outputs.store(old, "old")
+        self._link.point_at(Variants(self._installation.variants).tuned_model)
+        server = fixture.add_engine("vllm-new", model=Model(self._link.path, replicas=2), yaml=self._yaml)
         first, second = (Engine(f"{server.name}-dp{rank}", server.url, rank) for rank in range(2))
-        kept = self._outputs.store(second, "kept")
-        eventually("number of files of the second data-parallel rank", lambda: len(list(self._root.glob("dp1/*"))), PROMPT_CHUNKS)
-        others = files_of_second_rank | unrelated_files | set(self._root.glob("dp1/*"))  # These must survive.
+        after = outputs.cold(first, "new", before.tokens)
+        expect("whether the weights change the output", difference(before.cold_output, after.cold_output) > TOLERANCE, True)
+        for rank in first, second:
+            outputs.check(rank, after, cached=0)
+        eventually("number of files", lambda: len(self._chunks()), 3 * PROMPT_CHUNKS)
 
-        print("  a clear before the first store", flush=True)
-        expect("cleared tokens", fixture.kvctrld("clear", f"{first.name}/{DISK}")["num_tokens"], kept.hit)
-        expect("files after the clear", self._files(), others)
+        expect("cleared tokens", fixture.kvctrld("clear", f"{first.name}/{DISK}")["num_tokens"], after.hit)
+        expect("number of files after the clear", len(self._chunks()), 2 * PROMPT_CHUNKS)
+        self._check_from_disk(old, before)
+        self._check_from_disk(second, after)
+        for engine in old, server:
+            fixture.kill_engine(engine)
 
-        print("  a clear after a store", flush=True)
-        self._outputs.store(first, "cleared")
-        eventually("number of new files", lambda: len(self._files() - others), PROMPT_CHUNKS)
-        expect("cleared tokens", fixture.kvctrld("clear", f"{first.name}/{DISK}")["num_tokens"], kept.hit)
-        expect("files after the clear", self._files(), others)
-        fixture.kvctrld("clear", second.name)
-        fixture.wait_lookup(kept, {second: DISK})
-        self._outputs.check(second, kept)
+    def earlier_runs(self) -> None:
+        """A clear deletes the files of the killed engines, and of this one's two ranks, but not a user's."""
+        fixture = self._fixture
+        unrelated = {self._root / name for name in ("notes.txt", "adapter.pt", "run@1@0@5@final.pt")}
+        for path in *unrelated, self._root / "model@1@0@ab@float.pt":  # The last is a chunk of an engine without the plugin.
+            path.touch()
+        earlier = self._chunks()
+        engine = fixture.add_engine("vllm-ranks", model=Model(self._installation.two_rank_model, ranks=2), yaml=self._yaml)
+        prompt = self._outputs.store(engine, "two ranks")
+        eventually("number of new files", lambda: len(self._chunks() - earlier), 2 * PROMPT_CHUNKS)
+        self._check_from_disk(engine, prompt)
+        fixture.kvctrld("clear", f"{engine.name}/{DISK}")
+        expect("files after the clear", self._chunks() | {path for path in self._root.iterdir() if path.is_file()}, unrelated)
+        eventually("number of directories", lambda: len(list(self._root.glob("kvctrl-*"))), 2, seconds=180)
 
-    def _files(self) -> set[Path]:
-        return set(self._root.glob("*/*"))
+    def _check_from_disk(self, engine: Engine, prompt: Prompt) -> None:
+        self._fixture.kvctrld("clear", engine.name)
+        eventually(f"location of the {prompt.name} prompt", lambda: self._fixture.lookup(prompt.flag).get(engine.name), [DISK, prompt.hit])
+        self._outputs.check(engine, prompt)
 
-
-def _disk_at(directory: Path) -> str:
-    return f"local_disk: {directory}\nmax_local_disk_size: 1\n"
+    def _chunks(self) -> set[Path]:
+        return set(self._root.glob(CHUNK_FILES))

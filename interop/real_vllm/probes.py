@@ -60,7 +60,7 @@ class Probes(Switches):
         return int((self._dir / "queued-events").read_text())
 
     def disk_files(self) -> list[Path]:
-        return sorted((self._dir / "disk").iterdir())
+        return sorted((self._dir / "disk").rglob("*.pt"))
 
 
 class MPProbes(Switches):

@@ -15,7 +15,7 @@ from real_vllm.client import call, metric_sum
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.launcher import Launcher
 from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, Model
-from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, Engine, OutputChecker, expect, must_fail
+from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, Engine, OutputChecker, eventually, expect, must_fail
 from real_vllm.prefill_decode import PrefillDecodeTest
 from real_vllm.variants import Variants
 
@@ -130,8 +130,7 @@ class SetupsTest:
                 self._outputs.check(rank, prompt)
             fixture.wait_lookup(prompt, {source: CPU})
             self._outputs.check(destination, prompt, cached=0)
-            directories = [path.name for path in fixture.probes[engine].disk_files()]
-            expect("directories on the disk", directories, ["dp0", "dp1"])
+            eventually("directories with files", lambda: len({path.parent for path in fixture.probes[engine].disk_files()}), 2)
             prompt = fixture.cache(self._outputs, source, self._outputs.store(source, "moved"))
             fixture.command(prompt, "move", f"{source.name}/{CPU}", destination.name, *SLOW)
             self._outputs.check(destination, prompt)

@@ -133,6 +133,9 @@ class Core:
             rank.adapter_ids.add(adapter.lora_int_id)
         return True
 
+    def _call(self, _method: object, weights: str | None = None) -> None:
+        self.first.weights = weights or self.first.weights
+
     reset = wrap(lambda core, *_: not any(request.num_computed_tokens for request in core.requests.values()), _reset.reset_prefix_cache)
     pause = wrap(_pause, _reset.reset_caches)
     resume = wrap(lambda core: None, _reset.resume_scheduler)
@@ -140,7 +143,7 @@ class Core:
     step = wrap(_step, _reset.step)
     add_lora = wrap(_add_lora, _reset.add_lora)
     add_request = wrap(lambda core, request: core.requests.setdefault(id(request), request), _reset.admit_request)
-    call = wrap(lambda core, method, weights=None: weights and setattr(core.first, "weights", weights), _reset.collective_rpc)
+    call = wrap(_call, _reset.collective_rpc)
 
     def sleep(self) -> None:
         self.pause()

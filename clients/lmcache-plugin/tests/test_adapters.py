@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, cast
 
 from fake_engine import Adapter, Core
-
 from kvctrl_lmcache._sharing._weights import Identity, Incompatible
 
 

@@ -87,7 +87,8 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
-        self.memory, self.disk = Memory("abcdef"), Disk(directory.name, "abcdef")
+        os.mkdir(own := os.path.join(directory.name, "own"))
+        self.memory, self.disk = Memory("abcdef"), Disk(own, "abcdef")
         self.backends: dict[str, object] = {CPU: self.memory, DISK: self.disk, "RemoteBackend": mock.NonCallableMock(spec=[])}
         self.engine = cast(Engine, SimpleNamespace(
             storage_manager=SimpleNamespace(storage_backends=self.backends),
@@ -154,7 +155,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         other_ranks = ["m@2@0@ab@half.pt", "m@16@11@ab@half.pt", "m@1@0@1@half.pt", f"dp1/{OLD}"]
         not_chunks = ["weights.pt", "run@2@1@ab@final.pt", f"{OLD}.bak"]
         others = other_ranks + not_chunks
-        directory = Path(self.disk.path)
+        directory = Path(self.disk.path).parent
         for name in "dp1", "m@2@1@cd@half.pt":
             (directory / name).mkdir()
         for name in own + others:
@@ -162,7 +163,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         (directory / "m@2@1@ef@half.pt").symlink_to("weights.pt")
         self.assertEqual(await self.clear_disk(), 6 + len(own))
         self.assertCountEqual([str(path.relative_to(directory)) for path in directory.rglob("*")],
-                              [*others, "dp1", "m@2@1@cd@half.pt", "m@2@1@ef@half.pt"])
+                              [*others, "own", "dp1", "m@2@1@cd@half.pt", "m@2@1@ef@half.pt"])
 
     async def test_a_prompts_clear_deletes_only_its_own_files_of_earlier_runs(self) -> None:
         for name in "g", OLD:

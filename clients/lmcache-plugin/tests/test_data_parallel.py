@@ -14,7 +14,6 @@ def separated(ports: int, rank: int, local_rank: int, gpus: int = 1) -> Any:
         lmcache_instance_id="vllm",
         enable_controller=True,
         enable_p2p=True,
-        local_disk="/a, /b",
         lmcache_worker_ports=list(range(8500, 8500 + ports)),
         p2p_init_ports=list(range(8200, 8200 + ports)),
         p2p_lookup_ports=list(range(8300, 8300 + ports)),
@@ -35,7 +34,6 @@ class SeparateTest(unittest.TestCase):
                 configs = [separated(8, rank, local_rank, gpus=2) for rank, local_rank in zip(ranks, local_ranks)]
                 instance_ids = [config.lmcache_instance_id for config in configs]
                 self.assertEqual(instance_ids, [f"vllm-dp{rank}" for rank in ranks])
-                self.assertEqual(len({config.local_disk for config in configs}), 4)
                 for setting in _data_parallel.WORKER_PORTS + _data_parallel.P2P_PORTS:
                     used_ports = set()
                     for config in configs:
@@ -46,7 +44,6 @@ class SeparateTest(unittest.TestCase):
         config = separated(ports=2, rank=3, local_rank=0, gpus=2)
         self.assertEqual(config.lmcache_instance_id, "vllm")
         self.assertEqual(config.lmcache_worker_ports, [8500, 8501])
-        self.assertEqual(config.local_disk, "/a/dp3,/b/dp3")
 
     def test_rank_without_ports_caches_alone(self) -> None:
         with self.assertLogs("kvctrl_lmcache", "ERROR") as logs:

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
 from fake_engine import Core
-
 from kvctrl_lmcache._mp import _names
 from kvctrl_lmcache._sharing import _reset
 
@@ -63,7 +62,7 @@ class ResetTest(unittest.TestCase):
         for steps in ("update reset", "update pause", "reset update request", "pause update resume", "pause resume update request",
                       "sleep wake-weights update wake", "sleep wake update request", "external store update request",
                       "request call-update request", "request call-function request"):
-            self.assertEqual(run(Core(), steps), EMPTIED_AND_RENAMED, steps)
+            self.assertEqual(run(Core(stores=()), steps), EMPTIED_AND_RENAMED, steps)
 
     def test_new_weights_empty_it_only_once(self) -> None:
         self.assertEqual(run(Core(), "update reset store request reset request"), REFILLED_AND_RENAMED)

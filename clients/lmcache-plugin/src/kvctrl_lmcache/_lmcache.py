@@ -110,6 +110,9 @@ class DiskWorker(Protocol):
 
 
 class DiskBackend(Protocol):
+    """LocalDiskBackend. The plugin adds the first attribute."""
+
+    kvctrl_is_closed: threading.Event
     path: str
     disk_lock: threading.Lock
     dict: MutableMapping[Key, File]

@@ -14,7 +14,7 @@ from typing import Union, get_args
 import msgspec
 
 from . import _connector, _request_fields, _unloaded_hits, _verify
-from ._cache import _compression, _cpu, _disk, _emptying, _lookups, _pins
+from ._cache import _compression, _cpu, _directories, _disk, _lookups, _pins
 from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
@@ -92,6 +92,9 @@ def of_engine(package: str) -> list[Repair]:
         # A load from disk waits forever for memory.
         _wrapped(cpu, "allocate", _cpu.allocate),
         _wrapped(disk, "batched_get_blocking", _disk.batched_get_blocking),
+        # Engines with the same local_disk load and evict each other's files, and those of earlier runs stay forever.
+        _wrapped(disk, "__init__", _directories.create_disk),
+        _wrapped(disk, "close", _directories.close_disk),
         # A missing file crashes the engine, and a truncated one gives a wrong answer.
         _wrapped(disk, "read_file", _disk.read_file),
         _wrapped(disk, "remove", partial(_disk.remove, eviction)),
@@ -144,7 +147,7 @@ def of_connector(package: str, adapter: ModuleType) -> list[Repair]:
         # A request's kv_transfer_params crash the engine.
         _wrapped(scheduler, "add_request", _request_fields.add_request),
         _wrapped(connector, "request_finished", _request_fields.request_finished),
-        # Data-parallel ranks claim the same ID, ports and files. With MLA, the first rank answers for chunks that others store.
+        # Data-parallel ranks claim the same ID and ports. With MLA, the first rank answers for chunks that others store.
         # Asynchronous loading releases each page twice.
         _wrapped(connector, "_apply_extra_config", _data_parallel.apply_extra_config),
         # Lookups cannot reach the ranks on other machines (LMCache issue 2755; also init_kv_output_aggregator).

@@ -45,7 +45,7 @@ async def clear_disk(engine: Engine, seconds: float) -> int:
     with disk.disk_lock:
         keys = [*disk.dict, *writing]
     clear = _DiskClear(disk, engine.config.chunk_size, seconds)
-    await clear.run(keys, _files.paths_of_rank(disk.path, engine.metadata.worker_id))
+    await clear.run(keys, _files.paths_to_clear(disk.path, engine.metadata.worker_id))
     return sum(clear.removed.values())
 
 

@@ -6,17 +6,28 @@ import re
 from collections.abc import Iterable, Iterator
 
 from .._lmcache import DiskBackend, Key
-from . import _disk
+from . import _directories, _disk
 
 # The model, the number of ranks, the rank, the hash, the data type, and optionally a layer and tags.
 NAME = re.compile(r".+@\d+@(?P<rank>\d+)@-?[0-9a-f]+@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
 
 
-def paths_of_rank(directory: str, rank: int) -> Iterator[str]:
-    """Yields a rank's chunk files, for any model. The directory also has those of the other ranks, and perhaps a user's own files."""
+def paths_to_clear(directory: str, rank: int) -> Iterator[str]:
+    """Yields the chunk files in a rank's directory, and those of earlier runs, for any model.
+
+    An engine without the plugin leaves the files of all its ranks in local_disk itself, perhaps among a user's own.
+    """
+    root = os.path.dirname(directory)
+    yield from _chunk_files(directory)
+    for abandoned in _directories.abandoned(root):
+        yield from _chunk_files(abandoned)
+    yield from _chunk_files(root, rank)
+
+
+def _chunk_files(directory: str, rank: int | None = None) -> Iterator[str]:
     with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:
-            if (match := NAME.fullmatch(entry.name)) and int(match["rank"]) == rank and entry.is_file(follow_symlinks=False):
+            if (match := NAME.fullmatch(entry.name)) and rank in (None, int(match["rank"])) and entry.is_file(follow_symlinks=False):
                 yield entry.path
 
 

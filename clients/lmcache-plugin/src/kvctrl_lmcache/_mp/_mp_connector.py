@@ -39,7 +39,7 @@ def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original
 
 
 def get_or_create_request_tracker(original: Callable[..., MPTracker], connector: MPConnector, request: Request) -> MPTracker:
-    """Masks the tokens of a request with its adapter's name, path and files. The MP server separates tenants itself, and needs their names for its quotas."""
+    """Masks the tokens with the adapter and its files. The MP server separates tenants itself, and needs their names for its quotas."""
     known = connector.request_trackers.get(request.request_id)
     tracker = original(connector, request)
     if tracker is known:

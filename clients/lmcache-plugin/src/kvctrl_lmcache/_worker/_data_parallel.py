@@ -1,10 +1,9 @@
-"""Gives each data-parallel rank an instance ID, ports and a directory of its own.
+"""Gives each data-parallel rank an instance ID and ports of its own.
 
 LMCache chooses a worker's ports by a rank that is 0 in every data-parallel engine, so all but one fail to bind them.
 """
 
 import logging
-import os
 import re
 from collections.abc import Callable
 
@@ -35,8 +34,6 @@ def separate(config: Config, rank: int, local_rank: int, gpus: int) -> None:
 
     A configuration that lists more ports than one rank needs is shared. Other ones keep their ID, because each rank may have its own.
     """
-    if config.local_disk:  # The ranks' files have the same names, and each rank deletes what it evicts.
-        config.local_disk = ",".join(os.path.join(path.strip(), f"dp{rank}") for path in config.local_disk.split(","))
     if not config.enable_controller:
         return
     settings = WORKER_PORTS + (P2P_PORTS if config.enable_p2p else ())
