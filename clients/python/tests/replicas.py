@@ -19,9 +19,12 @@ PORT_NAMES = ("rest", "coordinator", "peer", "pull", "reply", "heartbeat")
 
 
 class Replicas:
-    """A running cluster. engines and servers list the replicas' URLs for in-process engines and for MP servers."""
+    """A running cluster. engines and servers list the replicas' URLs for in-process engines and for MP servers.
 
-    def __init__(self) -> None:
+    engine_flags are added to those of the engines' simulation.
+    """
+
+    def __init__(self, *engine_flags: str) -> None:
         self.directory = tempfile.TemporaryDirectory()
         free_ports = Ports()
         self.ports = []  # the ports of each replica, by name
@@ -34,7 +37,7 @@ class Replicas:
         pull = ",".join(self.addresses("pull"))
         reply = ",".join(self.addresses("reply"))
         common_flags = ["--prompt", f"0..{len(PROMPT) - 1}", "--instances", "1", "--rate", "-1", "--ip", "127.0.0.1"]
-        self.run("engines", "simulate", "--name", "vllm-", "--pull", pull, "--reply", reply, *common_flags)
+        self.run("engines", "simulate", "--name", "vllm-", "--pull", pull, "--reply", reply, *common_flags, *engine_flags)
         self.run("servers", "simulate", "--mp", "--coordinator", ",".join(self.servers), *common_flags)
 
     def addresses(self, port_name: str) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import kvctrl
 from fakes import FOREVER
-from kvctrl import Holder, Reach
+from kvctrl import Holder, Instance, Reach
 from replicas import BINARY, PROMPT, Replicas
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -59,11 +59,15 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(found.instances, (Holder("vllm-0", "LocalCPUBackend", 1024),))
             reach = (await client.query(PROMPT, "any")).raise_for_status().instances
             self.assertEqual(reach["vllm-0"], Reach(1024, gpu=0, cpu=1024, disk=1024))
+            engines = (await client.instances(deadline=FOREVER)).raise_for_status().instances
+            self.assertEqual(engines, (Instance("vllm-0", "127.0.0.1", ranks=1, chunks={"LocalCPUBackend": 4}),))
         async with kvctrl.AsyncClient(",".join(self.replicas.servers), deadline=FOREVER) as client:
             reach = (await client.query(PROMPT, "sim")).raise_for_status().instances
             self.assertEqual(reach["mp-0"], Reach(1024, gpu=0, cpu=1024, disk=1024))
             (server,) = (await client.match(PROMPT, "sim")).raise_for_status().instances
             self.assertEqual((server.instance_id, server.tokens, server.l1), ("mp-0", 1024, 1024))
+            servers = (await client.instances(deadline=FOREVER)).raise_for_status().instances
+            self.assertEqual(servers, (Instance("mp-0", server.ip, server.http_port),))
 
             async def known() -> bool:
                 return await client.instance(f"{server.ip}:{server.http_port}") == "mp-0"
@@ -173,10 +177,10 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             await until(back)
 
     async def test_readme(self) -> None:
-        """The README's examples print what it promises."""
+        """The README's lookups print what it promises. test_programs.py runs its other examples."""
         await self.wait_for_prompt()
         with open(os.path.join(HERE, "..", "README.md")) as f:
-            examples = re.findall(r"```python\n(.*?)```", f.read(), re.DOTALL)
+            examples = re.findall(r"```python\n(import .*?)```", f.read(), re.DOTALL)
         env = os.environ | {"KVCTRL_ADDR": ",".join(self.replicas.engines)}
         for example, want in zip(examples, ("vllm-0 1024\n", "mp-0 127.0.0.1 1024\n"), strict=True):
             for i, url in enumerate(self.replicas.servers, 1):

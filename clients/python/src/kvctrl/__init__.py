@@ -3,6 +3,7 @@
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
 from ._commands import CommandResult
+from ._instances import Instance, Instances
 from ._pins import Pin, Pins
 from ._scope import Adapter
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
@@ -19,6 +20,8 @@ __all__ = [
     "Finding",
     "Holder",
     "Inspection",
+    "Instance",
+    "Instances",
     "Lease",
     "Lookup",
     "Match",

@@ -18,6 +18,7 @@ from ._ask import Asker, reason
 from ._commands import CPU, DEADLINE, HEDGE_AFTER, CommandResult, Commands
 from ._copying import copy
 from ._deadline import GRACE
+from ._instances import Instances
 from ._pins import Pins
 from ._scope import NO_SCOPE, Adapter, Scope, tags_of
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
@@ -459,6 +460,10 @@ class AsyncClient:
         body = json.dumps(purge_filter(cache_salt, model_name))
         path = "/cache/purge-preview?consistency=linearizable"
         return await self._ask(PurgePreview, "POST", path, lambda: body, deadline, LIST / 5)
+
+    async def instances(self, *, deadline: float = LIST) -> Instances:
+        """Lists the engines (port 9000) or the MP servers (port 9300). Unlike instance(), it asks a replica every time."""
+        return await self._ask(Instances, "GET", "/instances", lambda: None, deadline, LIST / 5)
 
     async def instance(self, address: str, *, deadline: float | None = None) -> str | None:
         """Returns the ID of the engine or MP server at an IP address, ip:port or URL. It returns None if the address is
