@@ -78,6 +78,8 @@ tests:
       - {series: 'kvctrl_http_panics_total{instance="a"}', values: 0x300}
       - {series: 'kvctrl_task_panics_total{instance="a"}', values: 0x300}
       - {series: 'kvctrl_commands_total{instance="a", command="pin", outcome="done"}', values: 0+1x300}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="vllm-a", result="hit"}', values: 0+50x300}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="vllm-a", result="timeout"}', values: 0+1x300}
       - {series: 'kvctrl_http_connections{instance="a"}', values: 900x300}
       - {series: 'kvctrl_http_connections_max{instance="a"}', values: 8192x300}
     promql_expr_test:
@@ -400,6 +402,29 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlWorkersSuspect"}', value: 1}, {labels: '{alertname="KvctrlCommandsFail"}', value: 1}]
       - {eval_time: 30m, expr: *firing}
+
+  - name: one engine's reads fail for an hour, a quiet one loses a peer, and a third is refused by another model
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="firewalled", result="hit"}', values: 0+1x100}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="firewalled", result="failed"}', values: 0+1x60 60x40}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="firewalled", result="timeout"}', values: 0+1x60 60x40}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="quiet", result="hit"}', values: 0x100}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="quiet", result="failed"}', values: 0x9 8x90}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="other-model", result="hit"}', values: 0x100}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="other-model", result="failed"}', values: 0x100}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="other-model", result="refused"}', values: 0+2x100}
+      - {series: 'vllm:kvctrl_peer_reads_total{instance="other-model", result="miss"}', values: 0+2x100}
+    promql_expr_test:
+      - {eval_time: 14m, expr: *firing}
+      - eval_time: 20m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlPeerReadsFail"}', value: 1}]
+      - eval_time: 25m
+        expr: 'group by (instance) (max_over_time(ALERTS{alertstate="firing"}[25m]))'
+        exp_samples: [{labels: '{instance="firewalled"}', value: 1}]
+      - {eval_time: 70m, expr: *firing}
 
   - name: a background task panics
     interval: 1m

@@ -23,11 +23,13 @@ import (
 const (
 	clusterLabel   = "kvctrl_cluster"
 	clusterMatcher = clusterLabel + `="$cluster"`
+	// engineMatcher also selects series without the label, because users scrape vLLM with their own jobs.
+	engineMatcher = clusterLabel + `=~"$cluster|"`
 )
 
-// TestAlerts_UseOnlyExportedSeries checks that a running replica exports every metric, label and label value in
-// deploy/alerts.yml and in the dashboard, and that the scrape configuration keeps the metric. An alert on a missing
-// series would never fire, and a panel would stay empty.
+// TestAlerts_UseOnlyExportedSeries checks that a running replica or the engine plugin exports every metric, label and
+// label value in deploy/alerts.yml and in the dashboard, and that the scrape configuration keeps the metric. An alert
+// on a missing series would never fire, and a panel would stay empty.
 func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
@@ -56,7 +58,7 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 		Start(t, Options{Args: []string{"--kv-events-map", podMap}}): regexp.MustCompile(`.`),
 		coordinator: coordinatorKeepPattern(t, root),
 	}
-	var lines []string
+	lines := pluginSeries(t, root)
 	for r, keep := range ports {
 		Eventually(t, readyTimeout, "all metrics are there", func() error {
 			resp, err := r.client.Get(r.URL("/metrics"))
@@ -85,9 +87,34 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 		wantExported(t, name, expr, lines)
 	}
 	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
-		withoutCluster := strings.NewReplacer("{"+clusterMatcher+"}", "", clusterMatcher+", ", "").Replace(expr)
+		withoutCluster := strings.NewReplacer("{"+clusterMatcher+"}", "", clusterMatcher+", ", "",
+			"{"+engineMatcher+"}", "", engineMatcher+", ", "").Replace(expr)
 		wantExported(t, name, withoutCluster, lines)
 	}
+}
+
+// pluginSeries returns the series that the engine plugin adds to vLLM's /metrics, according to its source.
+func pluginSeries(t *testing.T, root string) (lines []string) {
+	t.Helper()
+	source, err := os.ReadFile(filepath.Join(root, "clients/lmcache-plugin/src/kvctrl_lmcache/_peers/_metrics.py"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	results := regexp.MustCompile(`"\w+"`).FindAll(regexp.MustCompile(`RESULTS = .*`).Find(source), -1)
+	declaration := regexp.MustCompile(`(counter|histogram)\(name="(.*?)"(.*)`)
+	for _, m := range declaration.FindAllStringSubmatch(string(source), -1) {
+		switch kind, name, arguments := m[1], m[2], m[3]; {
+		case kind == "histogram":
+			lines = append(lines, name+`_bucket{le="+Inf"} 0`)
+		case strings.Contains(arguments, `"result"`):
+			for _, result := range results {
+				lines = append(lines, fmt.Sprintf("%s_total{result=%s} 0", name, result))
+			}
+		default:
+			lines = append(lines, name+"_total 0")
+		}
+	}
+	return lines
 }
 
 // coordinatorKeepPattern returns the pattern of the metrics that deploy/prometheus.yml keeps of the coordinator port.
@@ -113,8 +140,12 @@ func TestAlerts_KeepClustersApart(t *testing.T) {
 	}
 	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
 		for _, m := range regexp.MustCompile(selector.String()+`|\bup\b(\{[^}]*\})?`).FindAllString(expr, -1) {
-			if !strings.Contains(m, clusterMatcher) {
-				t.Errorf("%s: got the selector %s, want one with %s", name, m, clusterMatcher)
+			want := clusterMatcher
+			if strings.HasPrefix(m, "vllm:") {
+				want = engineMatcher
+			}
+			if !strings.Contains(m, want) {
+				t.Errorf("%s: got the selector %s, want one with %s", name, m, want)
 			}
 		}
 	}
@@ -211,7 +242,7 @@ func dashboardQueries(t *testing.T, file string) map[string]string {
 }
 
 // selector finds the metrics in an expression, and their labels.
-var selector = regexp.MustCompile(`\b(kvctrl_[a-z0-9_]+|lmcache[:_][a-z0-9_:]+)(?:\{([^}]*)\})?`)
+var selector = regexp.MustCompile(`\b((?:vllm:)?kvctrl_[a-z0-9_]+|lmcache[:_][a-z0-9_:]+)(?:\{([^}]*)\})?`)
 
 // seriesSelector is a metric in an expression, with the label matchers between its braces.
 type seriesSelector struct{ metric, labels string }
