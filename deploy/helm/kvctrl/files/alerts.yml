@@ -305,6 +305,18 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommandsFail"
           summary: "An engine failed a {{ $labels.command }} command in the last 15 minutes"
           description: "Run kvctrld events to find the operation, and kvctrld events ID for each worker's error."
+      - alert: KvctrlPeerReadsFail
+        # These are vLLM's metrics. Misses are normal, and so are refusals by a peer with another model. "for" outlasts
+        # the range, so that the failures at one peer's crash do not count.
+        expr: >-
+          sum by (kvctrl_cluster, instance) (increase(vllm:kvctrl_peer_reads_total{result=~"failed|timeout"}[10m]))
+          > clamp_min(sum by (kvctrl_cluster, instance) (increase(vllm:kvctrl_peer_reads_total{result="hit"}[10m])), 2)
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPeerReadsFail"
+          summary: "Most reads from peers fail on engine {{ $labels.instance }}"
+          description: "The engine computes those prompts instead. Its log names the peers. Engines must reach each other on all ports."
       - alert: KvctrlBadFrames
         expr: sum by (kvctrl_cluster, instance, reason) (increase(kvctrl_ingest_bad_frames_total[10m])) > 10
         labels: {severity: ticket}
