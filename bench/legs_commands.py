@@ -132,7 +132,7 @@ def commands(leg: Leg) -> list[Row]:
     with contextlib.ExitStack() as running:
         lmcache = systems.lmcache()
         older = systems.three(*FLAGS, binary=older_binary(systems.home()))
-        current = systems.three(*FLAGS)
+        current = systems.three(*FLAGS, "--unsafe-commands")  # The source stores in every round, and so looks like a serving engine.
         subjects = [Subject(leg, running.enter_context(system)) for system in (lmcache, older, current)]
         for _ in range(WARMUP_ROUNDS + leg.part_of(ROUNDS)):
             for length in LENGTHS:

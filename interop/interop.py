@@ -98,6 +98,7 @@ TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plug
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
               "purges", "minio", *RESTARTS}
 NEED_THE_PLUGIN = {"plugin", "scaling", "networks", "starts"}
+WITH_TRAFFIC = {"repair", "soak"}  # These clear and move on unmodified engines that keep storing.
 BEHIND_THE_FRONT = {"cluster": ClusterStand, "soak": SoakStand, "starts": StartsFixture}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
@@ -186,7 +187,8 @@ def main():
     def stand(name, home):
         profile = package.hash_profile()
         if name in BEHIND_THE_FRONT:
-            return BEHIND_THE_FRONT[name](Cluster(binary, haproxy, profile, ports, home), package, ports)
+            settings = ["--set", "unsafe-commands=true"] if name in WITH_TRAFFIC else []
+            return BEHIND_THE_FRONT[name](Cluster(binary, haproxy, profile, ports, home, init_flags=settings), package, ports)
         if name == "coordinator":
             return CoordinatorFixture(Coordinators(binary, ports, home), package, ports, rclone)
         if name == "lmcache-coordinator":
@@ -232,7 +234,8 @@ def main():
         if name == "plugin":
             return PluginFixture(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand
-        return kind(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports, 3 if name == "gone" else 2)
+        flags = ["--unsafe-commands"] if name in WITH_TRAFFIC else []
+        return kind(Kvctrld(binary, profile, Endpoint.take(ports), home, more=flags), package, ports, 3 if name == "gone" else 2)
 
     run_dir = tempfile.mkdtemp(prefix="kvctrl-interop-")
     ports, answers, faults = Ports(), {}, []

@@ -5,8 +5,8 @@
               of the weights, without an engine
   copies      that repair and the plugin's self-test in real engines
   in-process  docs/in-process.md: the model's outputs across the five operations
-  busy        the same page: commands on unmodified engines that are serving requests
-  plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs and pins that end
+  busy        the same page: commands on unmodified engines that are serving requests, with unsafe-commands
+  plugin      the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs, pins that end and stray commands
   ranks       the plugin on engines with two ranks
   sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
@@ -59,6 +59,7 @@ from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
 from real_vllm.deployment import DeploymentTest
 from real_vllm.disks import DisksTest
+from real_vllm.fences import FenceTest
 from real_vllm.in_process import InProcessTest
 from real_vllm.in_process_fixture import InProcessFixture
 from real_vllm.in_process_recipe import Recipe
@@ -304,9 +305,11 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
     elif part == "in-process":
         InProcessTest(InProcessFixture(launcher, truncated), seed).run()
     elif part == "busy":
-        BusyTest(InProcessFixture(launcher, truncated), seed).run_unmodified()
+        BusyTest(InProcessFixture(launcher, truncated, settings=["unsafe-commands=true"]), seed).run_unmodified()
     elif part == "plugin":
-        BusyTest(InProcessFixture(launcher, truncated), seed).run_with_plugin()
+        fixture = InProcessFixture(launcher, truncated)
+        BusyTest(fixture, seed).run_with_plugin()
+        FenceTest(launcher, fixture, truncated, seed + 1).run()
     elif part == "ranks":
         two_ranks = model.Model(installation.two_rank_model, ranks=2)
         BusyTest(InProcessFixture(launcher, two_ranks, recompute=True), seed).run_with_two_ranks()

@@ -168,10 +168,12 @@ class NetworksFixture:
         return response if isinstance(response, str) else int(response["num_tokens"]) // CHUNK
 
     def reports(self) -> dict[str, str]:
-        """Returns the severity and the code of what the status reports about each engine."""
+        """Returns the severity and the code of what the status reports about each engine, apart from a missing plugin."""
         _, status = self.replica.request("GET", "/admin/status?problems=detailed")
         reports: dict[str, list[str]] = {}
         for problem in status["problems"]:
+            if problem["code"] == "plugin_missing":
+                continue
             for subject in problem.get("subjects", []):
                 severity = "problem" if problem["urgent"] else "notice"
                 reports.setdefault(subject["name"], []).append(f"{severity} {problem['code']}")

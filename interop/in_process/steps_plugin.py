@@ -426,6 +426,33 @@ def _(f: PluginFixture) -> Any:
     return f.with_room(pinned=pinned, left=left, released=released)
 
 
+@step("pin-shared", "pin a system prompt and two chats that begin with it; move one chat and compress the other",
+      whole_caches(moved=[3, 1, True], compressed=[2, True], kept=1, pins=["system"], loaded=exact(3)))
+def _(f: PluginFixture) -> Any:
+    start, end = f.new_prompt(f.first, 3)
+    system = start, start + CHUNK
+    f.command("/pin", f.first, system, event_id="system")
+
+    def run_on_pinned_chat(path: str, **body: Any) -> Any:
+        """The chat ends with a partial chunk, which the second message of a move omits."""
+        f.command("/pin", f.first, (start, end + 1))
+        return f.controller.endpoint.request("POST", path, {"tokens": list(range(start, end + 1)), **body}, 60)[1]
+
+    moved = run_on_pinned_chat("/move", old_position=[f.first.instance, CPU], new_position=[f.second.instance, CPU])
+    loaded = f.second.request((start, end))
+    f.first.store(start, end)
+    wait_until("the chat is indexed again", lambda: f.lookup(start, end).get(f.first.instance) == [CPU, end - start])
+    compressed = run_on_pinned_chat("/compress", instance_id=f.first.instance, location=CPU, method="cachegen")
+    f.command("/decompress", f.first, (start, end))
+    kept = f.survivors(f.first, system)
+    pins = [pin["event_id"] for pin in f.pins(f.first)]
+    f.command("/unpin", f.first, system)
+    return f.with_room(
+        moved=[moved["num_tokens"] // CHUNK, moved["remaining_chunks"], "has ended" in str(moved["warnings"])],
+        compressed=[compressed["num_tokens"] // CHUNK, "has ended" in str(compressed["warnings"])],
+        kept=kept, pins=pins, loaded=loaded)
+
+
 @step("pin-lost", "list the pins that have used up the limit, and release them without their tokens",
       whole_caches(listed=[["lost", CPU, CACHE_CHUNKS // 2, None], ["lost-on-disk", DISK, 2, 1]], blocked=True,
                    released=CACHE_CHUNKS // 2 + 2, left=[], files=[False, False], kept=0, unmodified=409))

@@ -28,11 +28,11 @@ class InProcessFixture:
     """Engine a has a disk, and engine b has only its CPU cache."""
 
     def __init__(self, launcher: Launcher, model: Model, recompute: bool = False, flags: Sequence[str] = (),
-                 settings: Sequence[str] = (), yaml: str = "", has_engines: bool = True) -> None:
+                 settings: Sequence[str] = (), yaml: str = "", has_engines: bool = True, cluster_dir: str = "") -> None:
         """Starts all processes. With recompute, the engines have the load failure policy that earlier guides recommended.
 
         The flags are vLLM's, the settings those of the replicas, and yaml has more lines for lmcache.yaml. Without has_engines, a and b
-        do not exist.
+        do not exist. A second cluster needs a cluster_dir of its own.
         """
         if launcher.with_plugin and "require-engine-plugin=false" not in settings:
             settings = ["require-engine-plugin=true", *settings]
@@ -45,7 +45,9 @@ class InProcessFixture:
         self.probes: dict[Engine, Probes] = {}
         self.has_plugin = launcher.with_plugin
         self.vllm_version = release.numbers(launcher.installation.versions["vllm"])
-        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, launcher.run_dir,
+        home = Path(launcher.run_dir, cluster_dir)
+        home.mkdir(exist_ok=True)
+        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, str(home),
                                init_flags=[f"--set={setting}" for setting in settings])
         self.cluster.start()
         if not has_engines:

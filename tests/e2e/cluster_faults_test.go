@@ -52,7 +52,7 @@ func (ft faultTest) run(t *testing.T) {
 			"without it, and make e2e GOTESTFLAGS=-race with it")
 	}
 	ft.options.Args = slices.Concat(clusterArgs, frequentChecks, ft.options.Args) // the last of repeated flags applies
-	ft.options.ProductionTimeouts = true
+	ft.options.ProductionTimeouts, ft.options.UnsafeCommands = true, true
 	began := time.Now()
 	size, want := 3, fullRates()
 	if ft.single {

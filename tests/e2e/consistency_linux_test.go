@@ -93,7 +93,7 @@ func TestCluster_CorruptedMemory(t *testing.T) {
 	}
 	const interval = 2 * time.Second
 	args := append(slices.Clone(clusterArgs), "--consistency-check-interval", interval.String())
-	c := StartCluster(t, 3, ClusterOptions{Args: args})
+	c := StartCluster(t, 3, ClusterOptions{Args: args, UnsafeCommands: true})
 	mpURL := map[*Replica]string{}
 	for _, r := range c.Replicas() {
 		port := FreePorts(t, 1)

@@ -23,9 +23,10 @@ const (
 
 // ClusterOptions are the differences from a default cluster.
 type ClusterOptions struct {
-	Args        []string // additional flags for every replica
-	Binary      string   // default: built from this checkout
-	Coordinator bool     // as in Options
+	Args           []string // additional flags for every replica
+	Binary         string   // default: built from this checkout
+	Coordinator    bool     // as in Options
+	UnsafeCommands bool     // as in Options
 	// ProductionTimeouts is for tests of timing. Other tests use longer election timeouts, so that a busy machine does
 	// not change the leader. Benchmarks and released binaries always use the production timeouts.
 	ProductionTimeouts bool
@@ -89,7 +90,8 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 // newReplica adds a replica that is not started.
 func (c *Cluster) newReplica() *Replica {
 	c.t.Helper()
-	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator, Args: c.o.Args, security: c.o.security}
+	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator, Args: c.o.Args, security: c.o.security,
+		UnsafeCommands: c.o.UnsafeCommands}
 	if !c.o.ProductionTimeouts && c.o.Binary == "" && !isBenchmark(c.t) {
 		o.Env = []string{"KVCTRL_RAFT_MULTIPLIER=5"}
 	}

@@ -100,7 +100,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 // Between two restarts, an MP server registers, reports and gets a quota at the replica that was restarted last.
 func upgradeBothPlanes(t *testing.T, release string) {
 	old, today, oldLevel := Released(t, release), Binary(t), releaseLevels[release]
-	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
+	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old, UnsafeCommands: true})
 	c.awaitLevel(oldLevel)
 	l := startClusterLoad(t, c, upgradeRates())
 	servers, url := 0, ""

@@ -44,7 +44,7 @@ var nextFormat = []struct{ file, line, becomes string }{
 func TestUpgrade_NextFormat(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	today, next := Binary(t), nextRelease(t)
-	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs})
+	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, UnsafeCommands: true})
 	c.awaitLevel(registry.NewestLevel)
 	l := startClusterLoad(t, c, upgradeRates())
 

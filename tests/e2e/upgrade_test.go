@@ -24,7 +24,7 @@ var upgradeArgs = append(slices.Clone(clusterArgs), "--log-bytes-snapshot", "104
 func TestUpgrade_Rolling(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	old, today := Released(t, firstRelease), Binary(t)
-	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
+	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old, UnsafeCommands: true})
 	l := startClusterLoad(t, c, upgradeRates())
 
 	c.roll(today, "--format-level", "1")
