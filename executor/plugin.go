@@ -37,8 +37,7 @@ func (c *Command) checkPlugin(reg *registry.Registry, source, dest []registry.Wo
 		if w.Plugin {
 			continue
 		}
-		advice := "Install it and restart the engine. If VLLM_PLUGINS is set, it must include kvctrl_lmcache. If the " +
-			"plugin is loaded but inactive, the engine's log says why"
+		advice := "Install it and restart the engine. If VLLM_PLUGINS is set, it must include kvctrl_lmcache"
 		if reg.Level() < registry.Level9 {
 			advice = "The cluster recognizes it only from format level 9, so finish the upgrade"
 		}
