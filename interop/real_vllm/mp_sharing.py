@@ -1,11 +1,15 @@
 """Checks that MP servers store the right blocks, and share chunks only as vLLM would share blocks. The model has a sliding window."""
 
 import contextlib
+import json
+import os
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import release
 from processes import GaveUp, wait_until
 from real_vllm import odd_requests
+from real_vllm.client import call
 from real_vllm.launcher import Launcher
 from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, MAX_MODEL_TOKENS, Model
 from real_vllm.mp import A, B
@@ -18,13 +22,14 @@ from real_vllm.outputs import (
     TOLERANCE,
     CheckFailed,
     OutputChecker,
+    Prompt,
     difference,
     expect,
     must_fail,
     request,
     reset_prefix_cache,
 )
-from real_vllm.variants import PLAIN, Variants, tenant
+from real_vllm.variants import PLAIN, ModelLink, Variants, negate, tenant
 
 L1_CHUNKS = 128  # so that nothing is evicted
 # A store that begins after its request has ended leaves a session on the server, which then never looks idle.
@@ -35,7 +40,11 @@ class MPSharingTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._files = Variants(launcher.installation.variants)
         self._outputs = OutputChecker(seed)
-        self._fixture = MPFixture(launcher, Model(self._files.windowed_model), self._files.engine_flags())
+        self._link = ModelLink(os.path.join(launcher.run_dir, "model"), self._files.windowed_model)
+        self._adapter_link = ModelLink(os.path.join(launcher.run_dir, "adapter"), self._files.adapters["sql"])
+        self._tuned = Path(launcher.run_dir, "tuned")
+        negate(self._link.original, self._tuned, "model.layers.0.self_attn.v_proj.weight")
+        self._fixture = MPFixture(launcher, Model(self._link.path), self._files.engine_flags())
         self._full_attention = Model(launcher.installation.truncated_model)
         self._lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
 
@@ -51,6 +60,66 @@ class MPSharingTest:
         for repair, scenario in repairs.items():
             with self._fixture.probes[NODES[0]].enabled(f"without-{repair}"):
                 must_fail(scenario, f"without the repair {repair}", "wrong output")
+        for scenario in self.retrained_adapter, self.new_weights, self.restarts:
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+
+    def retrained_adapter(self) -> None:
+        tokens = self._outputs.random_tokens(HIT) + SUFFIX
+        trained = self._files.adapter("trained", self._adapter_link.path)
+        cold = {name: tenant("cold", self._files.adapter(name)).send(A, tokens)[1] for name in self._files.adapters}
+        for like, want_cached in ("sql", 0), ("chat", 0), ("chat", HIT), ("sql", HIT):
+            self._adapter_link.point_at(self._files.adapters[like])
+            call(f"{A.url}/v1/load_lora_adapter", {"lora_name": "trained", "lora_path": self._adapter_link.path, "load_inplace": True})
+            cached, output = trained.send(A, tokens)
+            expect(f"whether the output is that of the adapter {like}", difference(output, cold[like]) <= TOLERANCE, True)
+            expect(f"cached tokens with the files of the adapter {like}", cached, want_cached)
+            self._fixture.wait_index_current()
+
+    def new_weights(self) -> None:
+        """The engine gets new weights during a pause, and then its first ones without a pause or a reset. Both keep their chunks."""
+        outputs = self._outputs
+        old = self._store("old")
+        call(f"{A.url}/sleep", {})
+        call(f"{A.url}/wake_up", {})
+        outputs.check(A, old)
+        reset_prefix_cache(A)  # It succeeds once the transfers have ended.
+        call(f"{A.url}/pause", {})
+        self._link.load(A, str(self._tuned))
+        call(f"{A.url}/resume", {})
+        self._check_own_chunks(old)
+        self._link.load(A, self._link.original)
+        expect("cached tokens", outputs.check_while_busy(A, old, shares_blocks=True), HIT)
+
+    def restarts(self) -> None:
+        """The server keeps running while its engine restarts with another loader, with a longer context, and with new weights."""
+        old = self._store("old")
+        self._restart("--load-format", "safetensors", "--safetensors-load-strategy", "eager")
+        self._outputs.check(A, old)
+        yarn = {"rope_type": "yarn", "rope_theta": 100_000, "factor": 4.0, "original_max_position_embeddings": 8192}
+        self._restart("--hf-overrides", json.dumps({"rope_parameters": yarn}))
+        self._check_own_chunks(old)
+        self._link.point_at(str(self._tuned))
+        self._restart()
+        self._check_own_chunks(old)
+
+    def _store(self, name: str) -> Prompt:
+        prompt = self._outputs.store(A, name)
+        self._fixture.wait_index_current()
+        return prompt
+
+    def _restart(self, *flags: str) -> None:
+        self._fixture.stop_engine(NODES[0])
+        self._fixture.launch_engine(NODES[0], self._fixture.model, *flags)
+        self._fixture.wait_engine(NODES[0])
+
+    def _check_own_chunks(self, old: Prompt) -> None:
+        """Checks that the engine, whose output has changed, first misses the old prompt, and then hits what it has stored itself."""
+        new = self._outputs.cold(A, "new", old.tokens)
+        expect("whether the output has changed", difference(old.cold_output, new.cold_output) > TOLERANCE, True)
+        self._outputs.check(A, new, cached=0)
+        self._fixture.wait_index_current()
+        self._outputs.check(A, new)
 
     def variants(self) -> None:
         files = self._files

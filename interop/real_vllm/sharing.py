@@ -14,9 +14,10 @@ from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
 from real_vllm.mp_recipe import SERVED_MODEL
-from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, Output, OutputChecker, difference, eventually, expect, reset_prefix_cache
+from real_vllm.outputs import HIT, SUFFIX, TOLERANCE, CheckFailed, Engine, Output, OutputChecker, difference, eventually, expect, request
 from real_vllm.sharing_media import MediaTest
 from real_vllm.sharing_moves import MovesTest
+from real_vllm.sharing_stores import StoresTest
 from real_vllm.sharing_weights import WeightsTest
 from real_vllm.variants import PLAIN, ModelLink, Variant, Variants, tagged, tenant
 
@@ -25,7 +26,7 @@ ACTIONS = {"request": 16, "move": 4, "clear": 1, "evict": 1, "reset": 1}  # with
 
 
 class SharingTest:
-    """Tests the scopes of requests, and then runs the tests of weights, moves and media on the same cluster.
+    """Tests the scopes of requests, and then runs the tests of weights, remote stores, moves and media on the same cluster.
 
     All requests of a scenario have the same tokens. The test tracks which variants each engine should have cached, and
     compares every response and lookup with that.
@@ -42,6 +43,8 @@ class SharingTest:
         settings = ["require-engine-plugin=false"]
         self._fixture = InProcessFixture(launcher, Model(self._link.path), flags=flags, settings=settings)
         self._a, self._b = self._fixture.a, self._fixture.b
+        self._adapter_link = ModelLink(os.path.join(launcher.run_dir, "adapter"), self._files.adapters["sql"])
+        self._trained = self._files.adapter("trained", self._adapter_link.path)
         self._tokens: list[int] = []
         self._cold: dict[Variant, Output] = {}
         self._in_memory: dict[Engine, set[Variant]] = {self._a: set(), self._b: set()}
@@ -49,7 +52,8 @@ class SharingTest:
         self._counts: Counter[str] = Counter()
 
     def run(self) -> None:
-        for scenario in self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path, self.adapter_with_new_weights:
+        for scenario in (self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path, self.adapter_with_new_weights,
+                         self.evicted_adapter_with_new_weights, self.move_between_other_adapters):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_logs("degraded mode", "Double free")
@@ -58,12 +62,14 @@ class SharingTest:
         sql = self._files.adapter("sql")
         # Each of these scenarios must fail while the named repair of the plugin is off.
         self._without("adapter_tags", self._pair(PLAIN, sql), "wrong output")
-        self._without("add_lora", self.adapter_with_new_weights, "wrong output")
+        self._without("add_adapter", self.adapter_with_new_weights, "wrong output")
+        self._without("assign", self.adapter_with_new_weights, "wrong output")
         self._without("mask_of", self._pair(tenant("alice"), tenant("bob")), "cached tokens")
         self._without("mask_of", self._pair(tagged("x"), tagged("y")), "cached tokens")
         self._without("is_cacheable", self._pair(self._files.chat(1), self._files.chat(2)), "wrong output")
 
         WeightsTest(self._launcher, self._fixture, self._outputs, self._link).run()
+        StoresTest(self._launcher, self._fixture, self._outputs).run()
         MovesTest(self._launcher, self._fixture, self._outputs).run()
         MediaTest(self._launcher, self._fixture, self._outputs).run()
 
@@ -116,28 +122,55 @@ class SharingTest:
         for variant in after, after, chat:
             self._request(self._b, variant)
         self._load_adapter("sql", self._files.adapters["sql"])
-        self._in_memory[self._b].clear()  # The files at an earlier path may have changed.
-        for variant in before, before, chat:
+        for variant in before, chat:
             self._request(self._b, variant)
 
     def adapter_with_new_weights(self) -> None:
-        """An adapter is loaded again from the same path, and a plain reset follows."""
-        sql = self._files.adapter("sql")
-        chat = self._files.adapter("chat")
-        link = ModelLink(os.path.join(self._launcher.run_dir, "adapter"), self._files.adapters["sql"])
-        trained = self._files.adapter("trained", link.path)
-        self._new_prompt(sql, chat)
-        for name, variant in ("sql", sql), ("chat", chat):
-            link.point_at(self._files.adapters[name])
-            self._load_adapter("trained", link.path)
-            self._cold[trained] = self._cold[variant]
-            self._in_memory[self._b].clear()
-            self._request(self._b, trained)
-            self._request(self._b, trained)
+        """An adapter is loaded again from the same path, with new files and then with equal ones. vLLM's own cache is not reset."""
+        self._begin_training()
+        self._retrain("chat")
+        self._load_adapter("trained", self._adapter_link.path)
+        cached, output = request(self._b, self._tokens, **self._trained.fields)
+        if self._differs(self._trained, output):
+            raise CheckFailed(f"wrong output for the retrained adapter, with {cached} cached tokens")
+        self._load_adapter("trained", self._adapter_link.path)
+        self._request(self._b, self._trained)
 
-    def _load_adapter(self, name: str, path: str) -> None:
-        call(f"{self._b.url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path, "load_inplace": True})
-        reset_prefix_cache(self._b)
+    def evicted_adapter_with_new_weights(self) -> None:
+        """vLLM keeps only one adapter, so it reads the new files by itself after a request for another."""
+        self._begin_training()
+        self._retrain("chat")
+        self._files.adapter("sql").send(self._b, self._tokens, store=False)
+        self._in_memory[self._b].clear()
+        for _ in range(2):
+            self._request(self._b, self._trained)
+
+    def move_between_other_adapters(self) -> None:
+        """Engine a loads the adapter after it has been retrained, and engine b only later."""
+        self._begin_training()
+        self._retrain("chat")
+        self._load_adapter("trained", self._adapter_link.path, self._a)
+        result = self._fixture.cluster.cli("move", self._b.name, self._a.name, self._tokens_flag(), *self._trained.flags, *SLOW)
+        expect(f"whether the move was refused, in {result.stderr!r}", "other files for the adapter trained" in result.stderr, True)
+        self._request(self._a, self._trained)
+        self._load_adapter("trained", self._adapter_link.path)
+        self._in_memory[self._b].clear()
+        self._move(self._a, self._trained, copy=True)
+        self._request(self._b, self._trained)
+
+    def _begin_training(self) -> None:
+        """Has engine b cache a new prompt for the adapter trained, which has the files of the adapter sql."""
+        self._new_prompt(self._files.adapter("sql"), self._files.adapter("chat"))
+        self._retrain("sql")
+        self._load_adapter("trained", self._adapter_link.path)
+        self._request(self._b, self._trained)
+
+    def _retrain(self, like: str) -> None:
+        self._adapter_link.point_at(self._files.adapters[like])
+        self._cold[self._trained] = self._cold[self._files.adapter(like)]
+
+    def _load_adapter(self, name: str, path: str, engine: Engine | None = None) -> None:
+        call(f"{(engine or self._b).url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path, "load_inplace": True})
 
     def _pair(self, first: Variant, second: Variant) -> Callable[[], None]:
         """Returns a scenario in which the second variant must not hit the chunks of the first."""

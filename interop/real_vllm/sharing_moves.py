@@ -84,15 +84,21 @@ class MovesTest:
             self._fixture.stop_engine(engine)
 
     def pipeline_stages(self) -> None:
-        """An update changes only the first stage's weights, on which the second stage's chunks depend too."""
+        """Equal engines share a store. An update changes only the first stage's weights, on which the second stage's chunks depend too."""
         fixture = self._fixture
         outputs = self._outputs
         link = ModelLink(str(self._dir / "two-rank-model"), self._installation.two_rank_model)
         model = Model(link.path, ranks=2)
         tuned = negate(link.original, self._dir / "negated", "model.layers.0.self_attn.v_proj.weight")
-        first = fixture.add_engine("vllm-stages-1", *PIPELINE, model=model)
-        second = fixture.add_engine("vllm-stages-2", *PIPELINE, model=model)
-        tensor_parallel = fixture.add_engine("vllm-tensor-parallel", model=model)
+        (store := self._dir / "stages-store").mkdir()
+        yaml = f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n"
+        first = fixture.add_engine("vllm-stages-1", *PIPELINE, model=model, yaml=yaml)
+        second = fixture.add_engine("vllm-stages-2", *PIPELINE, model=model, yaml=yaml)
+        tensor_parallel = fixture.add_engine("vllm-tensor-parallel", model=model, yaml=yaml)
+        shared = outputs.store(first, "shared")
+        eventually("chunks in the remote store", lambda: len(list(store.glob("*.data"))), 2 * PROMPT_CHUNKS)
+        outputs.check(second, shared)
+        outputs.check(tensor_parallel, shared, cached=0)
         self._refused_move(first, tensor_parallel, "same parallelism")
         fixture.stop_engine(tensor_parallel)
 

@@ -1,4 +1,4 @@
-"""Checks that a reset empties LMCache if the weights have changed, and otherwise only if that is requested."""
+"""Checks that new weights in a running engine never hit old chunks, and that equal ones keep them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from real_vllm.launcher import Launcher
 from real_vllm.model import BLOCK_TOKENS
 from real_vllm.outputs import (
     CONCURRENCY,
-    DO_NOT_STORE,
     HIT,
     PROMPT_CHUNKS,
     SUFFIX,
@@ -63,27 +62,27 @@ class WeightsTest:
     def run(self) -> None:
         fixture = self._fixture
         pair = [self._a, self._b]
-        for scenario in (self.hit_from_store, self.update_then_reset, self.reset_then_update, self.rollout,
-                         self.equal_engines, self.sleep, self.deep_sleep):
+        for scenario in (self.hit_from_store, self.update_then_reset, self.reset_then_update, self.update_without_reset, self.rollout,
+                         self.equal_engines, self.sleep, self.deep_sleep, self.update_with_store):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
-        fixture.must_fail_without("reset_prefix_cache", pair, self.update_then_reset, "wrong output")
         fixture.must_fail_without("verify_weights", pair, self.reset_then_update, "wrong output")
+        fixture.must_fail_without("collective_rpc", pair, self.update_without_reset, "wrong output")
+        fixture.must_fail_without("assign", pair, self.update_without_reset, "wrong output")
         fixture.must_fail_without("differs_from", pair, self.rollout, "whether the move failed")
         fixture.must_fail_without("resume_scheduler", pair, self.rollout, "other weights")
+        fixture.must_fail_without("wake_up", pair, self.deep_sleep, "cached tokens")
         fixture.must_fail_without("reset_caches", [self._c], self.sleep, "/sleep")
-        fixture.must_fail_without("abandon_shared_stores", [self._c], self.update_with_store, "wrong output")
-        # From its first update on, engine c no longer uses the store.
-        for scenario in self.updates_under_load, self.update_with_store, self.sparse_update:
+        fixture.must_fail_without("shared_key", [self._c], self.update_with_store, "wrong output")
+        for scenario in self.updates_under_load, self.sparse_update:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
-        fixture.must_fail_without("wake_up", [self._c], self.deep_sleep, "cached tokens")
         fixture.check_logs("degraded mode", "Double free")
         fixture.stop_engine(self._c)
         self._start_over(*pair)
 
     def hit_from_store(self) -> None:
-        """The store survives a reset and a sleep. This leaves the original prompt there for the later scenarios."""
+        """The store survives a reset and a sleep."""
         engine = self._c
         self._outputs.check(engine, self._original, cached=0)
         eventually("chunks in the remote store", self._stored_chunks, PROMPT_CHUNKS)
@@ -113,6 +112,15 @@ class WeightsTest:
         self._update(engine)
         expect("cached tokens", self._outputs.check_while_busy(engine, self._tuned), 0)
 
+    def update_without_reset(self) -> None:
+        """The old blocks in vLLM's own cache are neither served nor stored."""
+        engine = self._a
+        self._start_over(engine)
+        self._fixture.cache(self._outputs, engine, self._original)
+        self._update(engine)
+        expect("cached tokens", self._outputs.check_while_busy(engine, self._tuned, shares_blocks=True), 0)
+        self._outputs.check(engine, self._tuned)
+
     def rollout(self) -> None:
         """Two engines exchange prompts only while they have the same weights. The destination serves no request in between."""
         source = self._b
@@ -136,7 +144,7 @@ class WeightsTest:
             self._outputs.check(destination, prompt)
 
     def sleep(self) -> None:
-        """An engine keeps its memory, its disk and its pins, unless LoRA is enabled."""
+        """An engine keeps its memory, its disk and its pins, with or without LoRA."""
         fixture = self._fixture
         engine = self._c
         on_disk = fixture.cache(self._outputs, engine, self._outputs.store(engine, "on disk"))
@@ -150,7 +158,7 @@ class WeightsTest:
                 call(f"{sleeper.url}/sleep", {})
             finally:
                 call(f"{sleeper.url}/wake_up", {})
-        self._outputs.check(self._a, self._original, cached=0)
+        self._outputs.check(self._a, self._original)
         self._outputs.check(engine, pinned)
         fixture.wait_lookup(on_disk, {engine: DISK})
         self._outputs.check(engine, on_disk)
@@ -162,7 +170,7 @@ class WeightsTest:
 
         On a CPU, the weights survive the sleep, so the tuned weights play the part of the garbage.
         """
-        engine = self._c
+        engine = self._a
         self._start_over(engine)
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "sleeping"))
         call(f"{engine.url}/sleep?level=2", {})
@@ -173,18 +181,25 @@ class WeightsTest:
         self._fixture.wait_lookup(prompt, {engine: CPU})
 
     def update_with_store(self) -> None:
-        """After an update, the engine neither loads old chunks from the remote store, nor adds new ones to it."""
+        """The remote store keeps the chunks of both weights, and each gets its own."""
         engine = self._c
+        outputs = self._outputs
+
+        def wait_stored(count: int) -> None:
+            eventually("chunks in the remote store", self._stored_chunks, count)
+
         self._start_over(engine)
-        stored = self._stored_chunks()
+        before = self._stored_chunks()
+        old = outputs.store(engine, "old")
+        wait_stored(before + PROMPT_CHUNKS)
         self._update(engine)
-        reset_prefix_cache(engine)
-        try:
-            expect("cached tokens", self._outputs.check_with_fields(engine, self._tuned, DO_NOT_STORE), 0)
-            self._outputs.check(engine, self._outputs.store(engine, "new"))
-        finally:
-            self._start_over(engine)  # With the repair switched off, the engine then still uses the store.
-        expect("chunks in the remote store", self._stored_chunks(), stored)
+        new = outputs.cold(engine, "new", old.tokens)
+        outputs.check(engine, new, cached=0)
+        wait_stored(before + 2 * PROMPT_CHUNKS)
+        call(f"{engine.url}/reset_prefix_cache?reset_external=true", {})
+        outputs.check(engine, new)
+        self._start_over(engine)
+        outputs.check(engine, old)
 
     def sparse_update(self) -> None:
         """The manual's procedure replaces the embedding of one token."""

@@ -54,6 +54,7 @@ def install() -> None:
         (_rules, "_stores_dropped_blocks", lambda *_: False),
         (_keys, "shared_key", lambda _, key: key),
         (_generations, "assign", lambda *_: None),
+        (_weights.Weights, "add_adapter", lambda *_: True),
         (_weights.Identity, "differs_from", lambda *_: False),
     ):
         setattr(owner, name, switched(name, getattr(owner, name), substitute))
