@@ -41,8 +41,8 @@ func (v *verifier) checkPeer(ctx context.Context, r route) Check {
 			damagedTransferAdvice,
 		noisy: noisyPairAdvice,
 		notLoaded: fmt.Sprintf("This engine's log says why it does not read from %s. Both engines need the same "+
-			"weights and settings, must not have replaced their weights since they started, and must be able to "+
-			"reach each other on all ports. After a failure, wait 30 s before you run the command again.", source),
+			"weights and settings, and must be able to reach each other on all ports. "+
+			"After a failure, wait 30 s before you run the command again.", source),
 	}}
 	before := reader.readCounters(ctx)
 	if f := reader.compare(ctx, &c, func(int) (*trial, *finding) { return v.storeOnSource(ctx, r) }); f != nil {
