@@ -144,6 +144,13 @@ func (m *move) decide(taken map[registry.WorkerRef]takenRoom) {
 	}
 }
 
+// addCaveats adds the warnings of the messages that the move will send, which may be only a copy.
+func (m *move) addCaveats() {
+	planned := *m.command
+	planned.Copy = new(m.plan.strategy == copyOnly)
+	m.effects.Warnings = append(m.effects.Warnings, planned.caveats(pluginsOf(m.command, m.tasks))...)
+}
+
 // threatToCopy returns why an earlier command may remove the prompt from the destination again, or "". A move does not
 // wait in the destination's queues, so it can overtake a clear that was accepted first.
 func (m *move) threatToCopy() string {

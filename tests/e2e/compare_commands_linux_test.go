@@ -267,7 +267,8 @@ type submittedCommand struct {
 }
 
 func (w commandWorkload) run(t *testing.T, binary string, isMixed bool) (results []commandResult) {
-	c := StartCluster(t, 1, ClusterOptions{Binary: binary, Args: []string{"--raft-multiplier", "10"}})
+	c := StartCluster(t, 1, ClusterOptions{Binary: binary, Args: []string{"--raft-multiplier", "10"},
+		UnsafeCommands: true})
 	r := &workloadRun{t: t, cluster: c, leader: c.Leader()}
 	r.prepare = sync.OnceFunc(func() { delayFsyncs(t, r.leader, w.fsync) })
 	Eventually(t, formTimeout, "the format level", func() error {

@@ -113,3 +113,20 @@ func TestPins_FillAnUnmodifiedEngine(t *testing.T) {
 	wantCLI(t, addr, 0, []string{"pinned 1280"}, "pin", "a", "--tokens", "0..1279")
 	awaitCLI(t, addr, 1, []string{"pins have taken the memory of 5 of the"}, "status", "--strict")
 }
+
+func TestEngines_MoveLeavesPinnedPrefix(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r, addr, peers := c.replicas[0], c.urls(), new(simworker.Peers)
+	chat := slices.Concat(prompt(0), prompt(256))
+	engine(t, r, simworker.Options{Instance: "a", Peers: peers, Plugin: pluginwire.Current}).Store(chat)
+	engine(t, r, simworker.Options{Instance: "b", Peers: peers, Plugin: pluginwire.Current})
+	newClient(t, r).found(t, chat, "a")
+
+	wantCLI(t, addr, 0, nil, "pin", "a", "--tokens", "0..255", "--event-id", "system-prompt")
+	wantCLI(t, addr, 0, nil, "pin", "a", "--tokens", "0..519")
+	wantCLI(t, addr, 0, []string{"moved 512", "has ended", "keeps the first 256 tokens"},
+		"move", "a", "b", "--tokens", "0..519")
+	wantCLI(t, addr, 0, []string{"system-prompt"}, "pins", "a")
+}

@@ -74,17 +74,9 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 	case *lmcache.PinWorkerMsg:
 		return w.pin(m)
 	case *lmcache.CompressWorkerMsg:
-		n, bad := w.compress(m.Method, m.Location, m.Tokens)
-		if bad != nil {
-			return bad
-		}
-		return &lmcache.CompressWorkerRetMsg{NumTokens: n}
+		return w.compress(m)
 	case *lmcache.DecompressWorkerMsg:
-		n, bad := w.compress(m.Method, m.Location, m.Tokens)
-		if bad != nil {
-			return bad
-		}
-		return &lmcache.DecompressWorkerRetMsg{NumTokens: n}
+		return w.decompress(m)
 	case *lmcache.MoveWorkerMsg:
 		return w.move(m)
 	default:
@@ -110,17 +102,31 @@ func (w *Worker) tokens(keys []lmcache.Key) (n int64) {
 }
 
 // compress removes the leading chunks that are held, and puts them back in another form.
-func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int64, lmcache.Message) {
-	if tokens == nil {
-		return 0, &lmcache.ErrorMsg{Error: "Worker error: "} // a failed assertion
+func (w *Worker) compress(m *lmcache.CompressWorkerMsg) lmcache.Message {
+	if m.Tokens == nil {
+		return &lmcache.ErrorMsg{Error: "Worker error: "} // a failed assertion
 	}
-	if method != "cachegen" {
-		return 0, nil
+	keys, response := w.sparePins(m.Location, pluginwire.PromptDigest(toTokenIDs(*m.Tokens)), w.convertible(m))
+	w.store.replace(m.Location, keys)
+	return &response
+}
+
+func (w *Worker) decompress(m *lmcache.DecompressWorkerMsg) lmcache.Message {
+	if m.Tokens == nil {
+		return &lmcache.ErrorMsg{Error: "Worker error: "}
 	}
-	keys := w.Chunks(toTokenIDs(*tokens))
-	n := w.store.prefix(location, keys)
-	w.store.replace(location, keys[:n])
-	return w.tokens(keys[:n]), nil
+	keys := w.convertible((*lmcache.CompressWorkerMsg)(m))
+	w.store.replace(m.Location, keys)
+	return &lmcache.DecompressWorkerRetMsg{NumTokens: w.tokens(keys)}
+}
+
+// convertible returns the chunks that a compression or a decompression acts on.
+func (w *Worker) convertible(m *lmcache.CompressWorkerMsg) []lmcache.Key {
+	if m.Method != "cachegen" {
+		return nil
+	}
+	keys := w.Chunks(toTokenIDs(*m.Tokens))
+	return keys[:w.store.prefix(m.Location, keys)]
 }
 
 // move copies the leading chunks that are held to another worker, which admits them, and
@@ -144,10 +150,13 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 		return &lmcache.ErrorMsg{Error: fmt.Sprintf("Worker error: no peer at %s", m.NewPosition[0])}
 	}
 	target.store.put(LocalCPU, keys) // LMCache ignores how many chunks the destination has stored.
-	if m.Copy == nil || !*m.Copy {
-		w.store.remove(m.OldPosition, keys)
+	if m.Copy != nil && *m.Copy {
+		return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(keys)}
 	}
-	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(keys)}
+	prompt := cmp.Or(m.PromptDigest, pluginwire.PromptDigest(toTokenIDs(*m.Tokens)))
+	keys, response := w.sparePins(m.OldPosition, prompt, keys)
+	w.store.remove(m.OldPosition, keys)
+	return new(lmcache.MoveWorkerRetMsg(response))
 }
 
 // Peers is a set of workers that can move chunks to each other. The zero value is empty. It is safe for concurrent use.

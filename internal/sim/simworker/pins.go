@@ -13,6 +13,7 @@ type pinSet map[lmcache.Key]promptPin
 
 type promptPin struct {
 	commandID string
+	prompt    string    // its pluginwire.PromptDigest
 	expiry    time.Time // The zero time means never.
 }
 
@@ -54,7 +55,7 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 	case pin.Release:
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, keys))}
 	}
-	added := promptPin{commandID: m.WorkerEventID}
+	added := promptPin{commandID: m.WorkerEventID, prompt: pluginwire.PromptDigest(toTokenIDs(m.Tokens))}
 	if pin.TTL > 0 {
 		added.expiry = time.Now().Add(pin.TTL)
 	}
@@ -103,4 +104,40 @@ func (s *store) unpin(location string, keys []lmcache.Key) (released []lmcache.K
 		}
 	}
 	return released
+}
+
+// sparePins prepares the move or the compression of a prompt's leading keys, as the plugin does. It returns those that
+// no other prompt has pinned, and the response. prompt is the digest of the whole prompt.
+func (w *Worker) sparePins(location, prompt string, keys []lmcache.Key) ([]lmcache.Key, lmcache.CompressWorkerRetMsg) {
+	response := lmcache.CompressWorkerRetMsg{NumTokens: w.tokens(keys)}
+	if w.opts.Plugin < pluginwire.Fences {
+		return keys, response
+	}
+	pinned, ended := w.store.endPin(location, prompt, keys)
+	response.PinnedTokens = w.tokens(keys[:pinned])
+	response.EndedPin = ended
+	return keys[pinned:], response
+}
+
+// endPin ends the pin of a prompt, and returns how many of its leading keys other prompts have pinned.
+func (s *store) endPin(location, prompt string, keys []lmcache.Key) (pinned int, ended bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i, key := range keys {
+		e := s.cacheOf(location).chunks[key]
+		if e == nil {
+			continue
+		}
+		pins := e.Value.(*chunk).pins
+		for last, pin := range pins {
+			if pin.prompt == prompt {
+				ended = ended || pin.isActive()
+				delete(pins, last)
+			}
+		}
+		if pins.isActive() {
+			pinned = i + 1
+		}
+	}
+	return pinned, ended
 }
