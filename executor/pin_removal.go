@@ -34,7 +34,7 @@ func (op *operation) reportPins(results []workerResult) (pinnedTokens int64) {
 	}
 	switch {
 	case pinnedTokens == 0:
-	case op.command.Kind == registry.CommandMove:
+	case op.command.Kind == registry.CommandMove: // kvctrld move recognizes this warning.
 		op.warnf("instance %q keeps the first %d tokens, because another pin covers them", source, pinnedTokens)
 	default:
 		op.warnf("the first %d tokens are not compressed, because another pin covers them", pinnedTokens)

@@ -40,7 +40,7 @@ func TestEngines_ServingEngineKeepsItsChunks(t *testing.T) {
 	busy.Store(prompt(0))
 	newClient(t, r).found(t, prompt(0), "busy")
 	wantCLI(t, addr, 1, []string{"409 engine_serving"}, "clear", "busy")
-	wantCLI(t, addr, 0, []string{"moved 256", "because it is serving"}, "move", "busy", "other", "--tokens", "0..255")
+	wantCLI(t, addr, 0, []string{"copied 256", "because it is serving"}, "move", "busy", "other", "--tokens", "0..255")
 	newClient(t, r).found(t, prompt(0), "busy", "other")
 
 	stopTraffic()

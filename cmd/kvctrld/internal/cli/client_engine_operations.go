@@ -94,7 +94,8 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	err = c.explainWrongPlane(err, replica.Engines, body["instance_id"])
 	result, err := decodeResponse[engineResult](response, err)
 	defer c.printOperationWarnings(operationID, result.Warnings, err) // after the result
-	if c.Name() == "move" && result.Remaining > 0 {
+	keepsOnlyPinned := strings.Contains(strings.Join(result.Warnings, "\n"), "because another pin covers them")
+	if c.Name() == "move" && result.Remaining > 0 && !keepsOnlyPinned {
 		pastTense = "copied"
 	}
 	if err == nil && op.wait && result.Tokens == 0 && tokens != nil {
