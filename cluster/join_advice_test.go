@@ -97,3 +97,58 @@ func TestJoin_LoopbackAddressThatTheReplicaCanReach(t *testing.T) {
 		c.waitMembers(n1, n2)
 	})
 }
+
+// TestJoin_WaitsForThePeerPortToOpen tests a join request that arrives while the new replica is still starting.
+func TestJoin_WaitsForThePeerPortToOpen(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader, n4 := c.waitLeader(), c.addEmpty("n4", 0).start()
+		n4.stop()
+		joined := make(chan error, 1)
+		go func() {
+			_, err := leader.Join(t.Context(), joinRequest(n4))
+			joined <- err
+		}()
+		time.Sleep(time.Second)
+		n4.start()
+		must(t, <-joined)
+		c.waitMembers(n1, n2, n3, n4)
+	})
+}
+
+// TestJoin_RejectsAReplicaWithoutAuthentication tests each way in which such a replica could become a member.
+func TestJoin_RejectsAReplicaWithoutAuthentication(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		unauthenticated := func(o *Options) { o.Unauthenticated = true }
+		n1, n2, n3 := c.addThreeEmpty()
+		n1.tune = unauthenticated // It would be the founder.
+		c.startAll()
+		time.Sleep(30 * time.Second)
+		for _, r := range []*simReplica{n1, n2, n3} {
+			wantEqual(t, "cluster ID of "+r.id, r.node().Identity().ClusterID, "")
+		}
+		wantError(t, "Ready", n2.node().Ready(), ErrForming, "has no authentication")
+		n1.stop()
+		n1.tune = nil
+		n1.start()
+		c.waitMembers(n1, n2, n3)
+
+		added, joining := c.addEmpty("n4", 0), c.addEmpty("n5", 1, "n1")
+		added.tune, joining.tune = unauthenticated, unauthenticated
+		added.start()
+		joining.start()
+		_, err := c.waitLeader().Join(t.Context(), joinRequest(added))
+		wantError(t, "Join", err, ErrConflict, "--auth-file")
+		time.Sleep(30 * time.Second)
+		wantError(t, "Ready with --join", joining.node().Ready(), ErrForming, "--auth-file")
+		c.waitMembers(n1, n2, n3)
+
+		// A member can restart without authentication, so that a cluster can turn it off.
+		n3.stop()
+		n3.tune = unauthenticated
+		n3.start()
+		c.waitMembers(n1, n2, n3)
+	})
+}

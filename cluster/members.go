@@ -60,7 +60,8 @@ func (n *Node) loadMembership() error {
 	n.membership, err = members.Load(members.Config{
 		NodeID: n.id, URL: o.URL, DataDir: o.DataDir,
 		JoinURLs: o.Join, Expect: o.BootstrapExpect, NoVote: o.NoVote, Alone: o.formsAlone(), Discover: o.Discover,
-		LeaderWait: n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(), Members: o.Members,
+		Unauthenticated: o.Unauthenticated,
+		LeaderWait:      n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(), Members: o.Members,
 		Port: n.port, Cluster: n.cluster, Files: files, Log: n.log,
 	})
 	return err

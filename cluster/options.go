@@ -117,6 +117,9 @@ type Options struct {
 	// and the node does not found a cluster. Only used by a node without data; a later
 	// call of Join at the leader can give it a vote.
 	NoVote bool
+	// Unauthenticated says that the replica's clients need no credentials. A replica that does authenticate its clients
+	// neither adds such a replica nor bootstraps a cluster with it, because it would open the cluster to everyone.
+	Unauthenticated bool
 	// Discover asks which replica answers at a REST URL. Required with Join.
 	Discover func(ctx context.Context, url string) (Identity, error)
 	// CheckReady reports whether the replica with the given ID is ready. It returns an error if that replica does not

@@ -47,6 +47,8 @@ type Description struct {
 	WasMember bool `json:"was_member"`
 	// NoVote is true if the replica joins as a non-voter. Such a replica does not count toward a bootstrap.
 	NoVote bool `json:"no_vote,omitempty"`
+	// Unauthenticated is true if the replica's clients need no credentials. Releases before 0.16 omit the field.
+	Unauthenticated bool `json:"unauthenticated,omitempty"`
 	// Sees lists the node IDs of the empty replicas that the replica's last discovery found.
 	Sees []string `json:"sees"`
 	// Reads is the newest format level that the replica can read. Release 0.1 omits the field.
@@ -59,6 +61,16 @@ func (d Description) process() peer.Process {
 		return peer.Process{}
 	}
 	return peer.Process{Run: d.Run, Progress: *d.Progress}
+}
+
+// checkAuthenticates returns an error if the described replica would let clients bypass this replica's authentication.
+// It is only for new members, so that a running cluster can turn authentication on or off one replica at a time.
+func (m *Membership) checkAuthenticates(d Description) error {
+	if d.Unauthenticated && !m.Unauthenticated {
+		return conflict("node %q has no authentication, and would give every client full access to the cluster: "+
+			"start it with the same --auth-file, API key or --tls-ca as the other replicas", d.NodeID)
+	}
+	return nil
 }
 
 // Describe requests a replica's Description.
@@ -85,7 +97,7 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 func (m *Membership) handleDescribe(context.Context, peer.Identity, none) (Description, error) {
 	r := Description{
 		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote,
-		Reads: registry.NewestLevel, Progress: new(m.Progress()),
+		Reads: registry.NewestLevel, Progress: new(m.Progress()), Unauthenticated: m.Unauthenticated,
 	}
 	if len(m.JoinURLs) > 0 {
 		r.Expect = m.Expect

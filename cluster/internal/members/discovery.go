@@ -80,7 +80,7 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 		return Description{Identity: who}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
 			who.NodeID, who.PeerAddr, err)
 	}
-	return description, nil
+	return description, m.checkAuthenticates(description)
 }
 
 // severalClusters is used instead of a cluster id if there is more than one.

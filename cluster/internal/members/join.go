@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"syscall"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -13,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -50,8 +53,19 @@ type joinCall struct {
 
 // Join implements cluster.Node.Join, which documents the behavior.
 func (m *Membership) Join(ctx context.Context, r JoinRequest) (JoinResult, error) {
-	return m.joinAs(ctx, joinCall{JoinRequest: r})
+	// A replica responds on its REST port before it has opened its log and its peer port. A script that has waited for
+	// /healthz would lose that race.
+	giveUp := time.Now().Add(startupGrace)
+	for {
+		result, err := m.joinAs(ctx, joinCall{JoinRequest: r})
+		if !errors.Is(err, syscall.ECONNREFUSED) || time.Now().After(giveUp) || !backoff.Sleep(ctx, startupGrace/20) {
+			return result, err
+		}
+	}
 }
+
+// startupGrace is how long a join request waits for the new replica's peer port to open.
+const startupGrace = 2 * time.Second
 
 func (m *Membership) joinAs(ctx context.Context, r joinCall) (JoinResult, error) {
 	if err := r.check(); err != nil {
@@ -219,10 +233,13 @@ func (m *Membership) checkJoiner(ctx context.Context, conf raft.Configuration, a
 			return err
 		}
 	}
-	if empty {
-		return m.checkReachableFrom(ctx, at)
+	if !empty {
+		return nil
 	}
-	return nil
+	if err := m.checkAuthenticates(d); err != nil {
+		return err
+	}
+	return m.checkReachableFrom(ctx, at)
 }
 
 // recordMember writes the member to the replicated state, and returns the member's current status.

@@ -47,6 +47,7 @@ type Config struct {
 	JoinURLs             []string // Options.Join
 	Expect               int      // Options.BootstrapExpect
 	NoVote               bool
+	Unauthenticated      bool
 	Alone                bool // an empty replica immediately bootstraps a single-node cluster
 	Discover             func(ctx context.Context, url string) (peer.Identity, error)
 
