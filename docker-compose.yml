@@ -34,7 +34,6 @@ x-settings: &settings
   # The peer port is not authenticated: keep it on this network and never publish it.
   KVCTRL_PEER_ADDR: 0.0.0.0:9400
   KVCTRL_COORDINATOR_PORT: "9300" # for MP servers
-  KVCTRL_HEALTH_CHECK_INTERVAL: 60s # expires dead in-process engines
   KVCTRL_ADVERTISE_HOST: ${KVCTRL_ADVERTISE_HOST:-front}
 
 x-fleet: &fleet

@@ -94,10 +94,7 @@ start_replicas() {
 	for n in 1 2 3 4; do
 		if "$kvctrld" alive "http://$1.$n:$rest/healthz" 2>/dev/null; then return 1; fi
 	done
-	cat >"$dir/demo.yaml" <<-END
-		port: $rest
-		health-check-interval: 60s
-	END
+	echo "port: $rest" >"$dir/demo.yaml"
 	if has_mp; then
 		printf 'coordinator-port: %d\nl2-limit: 10GiB\n' "$mp"
 	else

@@ -57,9 +57,9 @@ for n in 1 2 3; do
 	machine $n
 	follow $n '## Three nodes'
 done
-three() { [ "$(on 2 kvctrld status | grep -c ' ok ')" = 3 ]; }
+three() { [ "$(on 2 kvctrld status --addr 10.0.0.2:9000 | grep -c ' ok ')" = 3 ]; }
 await three
-shown on 2 kvctrld status
+shown on 2 kvctrld status --addr 10.0.0.2:9000
 
 say "a GPU node runs no replica, even if the package was installed first"
 machine 5

@@ -93,6 +93,21 @@ type Backup struct {
 	Keep  int           // number of backups to retain
 }
 
+// apiKeys returns the API keys that the REST ports accept. LMCache's controller requires none, even if the environment
+// has one, so only a replica that serves MP servers has any.
+func (c Config) apiKeys() []string {
+	if c.Coordinator.Addr == "" {
+		return nil
+	}
+	return c.Coordinator.Keys
+}
+
+// RequiresToken reports whether REST clients need an API token or an API key.
+func (c Config) RequiresToken() bool { return c.Access.AuthFile != "" || len(c.apiKeys()) > 0 }
+
+// Authenticates reports whether REST clients need any credential, which may also be a certificate.
+func (c Config) Authenticates() bool { return c.RequiresToken() || c.TLSCA != "" }
+
 // Finder returns a promptkeys.Finder for the configured hash profile, seeds and chunk sizes.
 func (c Config) Finder(log hclog.Logger) (*promptkeys.Finder, error) {
 	return promptkeys.New(promptkeys.Options{Profile: c.Hash, Seeds: c.HashSeeds,

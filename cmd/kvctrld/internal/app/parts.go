@@ -43,14 +43,10 @@ import (
 // addAccess creates the authenticator and the rate limiter of the REST ports.
 func (p *process) addAccess() (err error) {
 	log := p.log.Named("access")
-	keys := p.Coordinator.Keys
-	if p.Coordinator.Addr == "" { // LMCache's controller requires no API key, even if the environment has one.
-		keys = nil
-	}
 	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
 	p.access, err = access.New(access.Options{
 		File: p.Access.AuthFile,
-		Keys: keys,
+		Keys: p.apiKeys(),
 		Failed: func(err error) {
 			log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 		},

@@ -77,7 +77,7 @@ func noReplicaError(failedProbes []probeResult) error {
 	}
 	if allUnreachable {
 		const advice = "To start a local replica, run kvctrld serve. " +
-			"For a remote cluster, set --addr or KVCTRL_ADDR."
+			"For one that listens on another address, set --addr or KVCTRL_ADDR."
 		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
 		errs = append(errs, errors.New(advice))
 	}

@@ -46,7 +46,8 @@ func checkDeployedVariables(t *testing.T) {
 		}
 		for _, match := range matches {
 			name := match[1]
-			if oneOf(name, "NAME", "TOKEN", "LISTEN") { // a placeholder, the CLI's API token, and the agent's address
+			// These are a placeholder, the CLI's API token, the agent's address, and the image's default for --host.
+			if oneOf(name, "NAME", "TOKEN", "LISTEN", "DEFAULT_HOST") {
 				continue
 			}
 			if settings.Serve.FindOption(name) == nil {

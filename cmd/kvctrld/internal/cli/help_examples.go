@@ -18,7 +18,7 @@ func addExamples(cmd *cobra.Command) {
 // examples are the help examples by command. A test checks that every line parses.
 var examples = map[string]string{
 	"serve": `
-# A single replica
+# A single replica for local clients
 kvctrld serve
 
 # One replica of a three-node cluster
@@ -29,7 +29,7 @@ kvctrld serve --peer-addr 10.0.0.1:9400 --bootstrap-expect 3 \
 kvctrld serve --coordinator-port 9300`,
 
 	"coordinator": `
-# A single replica
+# A single replica for local clients
 kvctrld coordinator
 
 # One replica of a three-node cluster

@@ -18,6 +18,10 @@ func runReplica(ctx context.Context, c replicaConfig, log hclog.Logger) error {
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
 	}
+	if c.HostIsPeerHost {
+		log.Info("authentication is off, so listening only on the host of --peer-addr", "host", c.Host,
+			"hint", "to accept clients on all interfaces, set --host 0.0.0.0 or --auth-file")
+	}
 	if err := c.prepare(); err != nil {
 		return configError(err)
 	}

@@ -64,6 +64,10 @@ func newCheckCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
 				fmt.Fprintln(cmd.OutOrStdout(), "L2 storage:", line)
 			}
 		}
+		if err == nil && c.HostIsPeerHost {
+			fmt.Fprintf(cmd.OutOrStdout(), "Authentication is off, so the replica listens only on %s. "+
+				"To accept clients on all interfaces, set --host 0.0.0.0 or --auth-file.\n", c.Host)
+		}
 		switch {
 		case err != nil:
 			return configError(err)

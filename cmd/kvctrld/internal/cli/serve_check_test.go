@@ -23,7 +23,7 @@ func TestCheckConfig_ValidatesSettingsAndTheirFiles(t *testing.T) {
 		"OTHERCA", testcert.New(t, "theirs").File,
 		"CA", ca.File,
 		"JUNK", tempFile(t, "junk: [\n"),
-		"BLANK", tempFile(t, "auth-file:\n"),
+		"BLANK", tempFile(t, "backup-dir:\n"),
 		"MAP", tempFile(t, `servers: {mp-1: {pods: ["10.0.0.5:8000"]}}`),
 	)
 	for args, want := range map[string]struct {
@@ -36,7 +36,10 @@ func TestCheckConfig_ValidatesSettingsAndTheirFiles(t *testing.T) {
 		"--tls-cert CERT --tls-key KEY --tls-ca CA":                {0, "is valid."},
 		"--peer-tls-cert CERT --peer-tls-key KEY --peer-tls-ca CA": {0, "is valid."},
 		"coordinator --port 9000 --chunk-size 512":                 {0, "is valid."},
-		"--config BLANK":                     {0, "authentication is off"},
+		"--config BLANK":                     {0, "no scheduled backups"},
+		"--peer-addr 10.0.0.1:9400 --strict": {0, "listens only on 10.0.0.1"},
+		"--auth-file=":                       {2, "authentication would be off"},
+		"--auth-file JUNK --peer-addr kv:1":  {2, "--trust-peer-network"},
 		"--config BLANK --strict":            {2, "has 1 warning"},
 		"coordinator --l2-limit 1TB,s3=9TB":  {0, "each s3 pool is limited to 9TB"},
 		"--config missing":                   {2, "missing"},

@@ -75,7 +75,6 @@ func (c replicaConfig) client() (*restClient, error) {
 			return nil, err
 		}
 	}
-	// The other replicas may require a token, even if this one does not.
 	token, err := ownToken(c.TokenFile, c.Coordinator.Keys...)
 	transport := &http.Transport{TLSClientConfig: tlsConfig} // Traffic within the cluster ignores HTTP_PROXY.
 	return &restClient{http: &http.Client{Transport: transport}, token: token, idleTimeout: 3 * time.Second}, err

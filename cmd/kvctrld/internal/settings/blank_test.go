@@ -37,25 +37,20 @@ func TestBlank_EverySettingIsReportedFromEverySource(t *testing.T) {
 
 func TestBlank_WarningStatesTheEffect(t *testing.T) {
 	for _, tt := range []struct{ yaml, args, environ, want string }{
-		{yaml: "auth-file:", want: ":1: auth-file is empty, so authentication is off"},
 		{yaml: "auth-file:", environ: "LMCACHE_API_KEY=k", want: "only API keys are accepted"},
-		{yaml: "auth-file: a.yaml", environ: "KVCTRL_AUTH_FILE=", want: "authentication is off"},
-		{yaml: "auth-file: a.yaml", args: "--auth-file=", want: "--auth-file is empty, so authentication is off"},
 		{yaml: "auth-file:", args: "--auth-file=a.yaml"},
-		{environ: "LMCACHE_API_KEY=", want: "LMCACHE_API_KEY is empty, so authentication is off"},
-		{environ: "LMCACHE_HTTP_API_KEY_FILE=", want: "authentication is off"},
+		{args: "--auth-file=a.yaml", environ: "LMCACHE_API_KEY=", want: "no API key is accepted"},
 		{environ: "LMCACHE_API_KEY_FILE= LMCACHE_API_KEY=k"},
 		{yaml: "tls-cert:\ntls-key:", want: "the REST ports do not use TLS"},
 		{args: "--peer-tls-ca=", want: "accepts any peer"},
-		{args: "--host=", want: "listens on all interfaces"},
+		{args: "--host=", want: "listens on 127.0.0.1"},
 		{yaml: "host: 127.0.0.1", environ: "KVCTRL_HOST=", want: "has no effect: the value from "},
 		{yaml: "data-dir:", want: "the data is in ./kvctrl-data"},
 		{yaml: "token-memory:", want: "the default 67108864 applies"},
 		{args: "--join=http://:9300", want: "has an empty host"},
 		{args: "--config=", want: "--config is empty"},
 		{environ: "KVCTRL_CONFIG=", want: "KVCTRL_CONFIG is empty"},
-		{yaml: "# nothing was rendered\n", want: "has no settings"},
-		{yaml: "port: 1\n---\nauth-file: a.yaml", want: ":2: only the first YAML document is read"},
+		{yaml: "{}"},
 		{yaml: "---\nport: 1\n---\n"},
 	} {
 		args := strings.Fields(tt.args)

@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/executor"
-	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
 // This file has the settings for in-process engines. Only kvctrld serve accepts them.
@@ -20,8 +19,7 @@ const defaultLegacyPort = 9001
 // listenSettings returns the settings for the listen address.
 func listenSettings(c *Config) Group {
 	return Group{Title: "listen address", serveOnly: true, Options: []*Option{
-		setting(&c.Host, "host", "0.0.0.0", "controller_host",
-			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
+		hostSetting(c, "controller_host", "the REST ports and the worker sockets"),
 		setting(&c.Port, "port", 9000, "controller_port",
 			"port of the REST API and the web UI for in-process engines", portNumber),
 	}}
@@ -43,10 +41,12 @@ func engineSettings(c *Config) Group {
 			"event port for engines with LMCache older than 0.3.12; 0 disables it. The port is also disabled if you "+
 				"set --monitor-ports but not this flag",
 			portNumber),
-		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval",
+		setting(&c.HealthCheckInterval, "health-check-interval", time.Minute, "health_check_interval",
 			"interval between checks for expired workers; -1 disables expiry. A worker that has never sent a "+
 				"heartbeat can expire only if none of its ports respond",
-			satisfies("-1 (off) or at least 1s", func(d time.Duration) bool { return d >= time.Second })),
+			satisfies("-1 (off) or at least 1s", func(d time.Duration) bool {
+				return d == -time.Second || d >= time.Second
+			})),
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
 			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
@@ -74,11 +74,6 @@ func engineSettings(c *Config) Group {
 		}
 		if err := c.setWorkerPorts(monitorPorts, legacyPort); err != nil {
 			s.errorf("%w", err)
-		}
-		for _, host := range []string{c.Host, c.AdvertiseHost} {
-			if strings.Count(host, ":") > 1 && !loopback.IsWildcard(host) { // An IPv4 host:port has one colon.
-				s.warnf("LMCache workers cannot reach %s because they support only IPv4", host)
-			}
 		}
 	}}
 }

@@ -14,8 +14,8 @@ func TestWorkerPorts_CanAllBeClosed(t *testing.T) {
 		{wantPorts: true},
 		{args: "--monitor-ports {}", wantPorts: true}, // LMCache's controller opens its legacy port.
 		{args: "--monitor-ports {} --monitor-port 0"},
-		{args: "--in-process=false", wantAddr: "0.0.0.0:9300"},
-		{args: "--in-process=no --coordinator-port 9301 --monitor-ports pull:1,reply:2", wantAddr: "0.0.0.0:9301"},
+		{args: "--in-process=false", wantAddr: "127.0.0.1:9300"},
+		{args: "--in-process=no --coordinator-port 9301 --monitor-ports pull:1,reply:2", wantAddr: "127.0.0.1:9301"},
 	} {
 		c := mustLoad(t, sources{flags: strings.Fields(test.args)})
 		hasPorts := len(c.PullPorts) > 0 || c.ReplyPort > 0 || c.HeartbeatPort > 0

@@ -79,7 +79,7 @@ func (sc Command) loadFile(s *loadState, path, source string) {
 	}
 }
 
-// loadYAML loads the settings in the first YAML document of content.
+// loadYAML loads the settings in content, which must be one YAML document.
 func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 	var byKey map[string]any
 	var document yaml.Node
@@ -95,12 +95,13 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 			return
 		}
 	}
-	if len(byKey) == 0 {
-		s.warnf("the config file %s has no settings", path)
+	if byKey == nil { // A failed template or copy leaves such a file, and the defaults have no authentication.
+		s.errorf("the config file %s has no settings: add them, or remove %s to run with the defaults", path, source)
 	}
 	for next := new(yaml.Node); decoder.Decode(next) == nil; {
 		if next.Content[0].Tag != "!!null" {
-			s.warnf("%s:%d: only the first YAML document is read; remove the ---", path, next.Line)
+			s.errorf("%s:%d: the file has a second YAML document, which would be ignored; remove the ---",
+				path, next.Line)
 			break
 		}
 	}

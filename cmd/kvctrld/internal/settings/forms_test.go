@@ -172,6 +172,9 @@ func TestConfig_EmptyVariablesKeepTheDefaults(t *testing.T) {
 		"KVCTRL_HEALTH_CHECK_INTERVAL= "}
 	var all []string
 	for _, o := range Serve.Options {
+		if oneOf(o.Name, "auth-file", "api-key-file") { // These are errors, because they turn authentication off.
+			continue
+		}
 		all = append(all, variableOf(o.Name)+"=")
 		if o.LMCacheKey != "" {
 			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.LMCacheKey)+"=")

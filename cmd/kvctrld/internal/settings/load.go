@@ -98,8 +98,10 @@ func (sc Command) Load(c *Config, flags *pflag.FlagSet, environ []string) error 
 	for _, finish := range sc.finishers {
 		finish(s)
 	}
-	if len(s.errs) == 0 {
-		sc.warnAboutBlanks(s, c)
+	c.setListenHost(s)
+	if len(s.errs) == 0 { // An invalid setting could look like a missing one.
+		sc.reportBlanks(s, c)
+		c.checkAuthentication(s)
 	}
 	c.Warnings = append(s.warnings, environmentWarnings(s.environ)...)
 	return errors.Join(s.errs...)
@@ -191,7 +193,7 @@ func (sc Command) loadEnvironment(s *loadState) {
 				s.warnf("%s has no effect, because it is a variable of kvctrld agent", name)
 			case o == nil || values.Unquote(value) != "":
 				sc.set(s, strings.ToLower(key), []string{value}, source)
-			case o.kind == "[]string" || o.defaultValue == "":
+			case (o.kind == "[]string" || o.defaultValue == "") && !o.ignoresEmptyVariable:
 				// An empty variable, such as ${JOIN:-} in a Compose file, resets a setting whose default is empty.
 				// It is ignored for all other settings.
 				sc.set(s, o.Name, []string{value}, source)
@@ -215,7 +217,7 @@ func UnknownVariables(environ map[string]string, known []string) []string {
 func isReservedVariable(name string) bool {
 	switch name {
 	case "KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_TOKEN", "KVCTRL_CACERT", "KVCTRL_CERT", "KVCTRL_KEY",
-		"LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
+		defaultHostVariable, "LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
 		return true
 	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL",
 		"KVCTRL_ENGINE_HOST", "KVCTRL_SELF_TEST", "KVCTRL_DEADLINE",

@@ -85,7 +85,7 @@ func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
 	for text, want := range map[string]string{
 		"port: 1\nport: 2\n": "already defined",
 		"- port\n":           "cannot unmarshal",
-		"":                   "", // An empty file is valid.
+		"":                   "has no settings",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)

@@ -42,7 +42,6 @@ func (c *Config) mpName(name string) string {
 func mpSettings(c *Config) Group {
 	var (
 		mp                 = &c.Coordinator
-		host               string
 		port, chunkSize    int
 		keyFiles           []string
 		algorithm          string
@@ -62,14 +61,14 @@ func mpSettings(c *Config) Group {
 	fraction := satisfies("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 
 	var listener []*Option
-	if c.Controller { // In serve, both REST ports use the --host of engineSettings.
+	if c.Controller { // In serve, both REST ports use the --host of listenSettings.
 		listener = []*Option{
 			setting(&port, c.mpName("port"), 0, "",
 				"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
 		}
 	} else {
 		listener = []*Option{
-			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", values.ParseListenHost),
+			hostSetting(c, "", "the REST API"),
 			setting(&port, "port", defaultMPPort, "", "port of the REST API and the web UI", portNumber),
 		}
 	}
@@ -151,13 +150,12 @@ func mpSettings(c *Config) Group {
 		if c.Controller && !c.InProcess && !s.isSet(c.mpName("port")) {
 			port = defaultMPPort
 		}
-		if !c.Controller {
-			mp.Addr = net.JoinHostPort(host, strconv.Itoa(port))
-			if level, err := ParseLogLevel(s.environ["LMCACHE_LOG_LEVEL"]); err == nil && !s.isSet("log-level") {
-				c.LogLevel = level
-			}
-		} else if port != 0 {
-			mp.Addr = net.JoinHostPort(c.Host, strconv.Itoa(port))
+		if !c.Controller || port != 0 {
+			mp.Addr = ":" + strconv.Itoa(port) // setListenHost adds the host.
+		}
+		level, err := ParseLogLevel(s.environ["LMCACHE_LOG_LEVEL"])
+		if err == nil && !c.Controller && !s.isSet("log-level") {
+			c.LogLevel = level
 		}
 		if s.isSet(c.mpName("chunk-size")) {
 			mp.ChunkSize = int64(chunkSize)
@@ -200,10 +198,6 @@ func warnWithoutMPPort(s *loadState, options []*Option) {
 	if len(names) > 0 {
 		s.warnf("settings for MP servers are set (%s), but this replica does not serve MP servers: add "+
 			"--coordinator-port 9300", strings.Join(names, ", "))
-	}
-	if s.isSet("api-key-file") && !s.isSet("auth-file") {
-		s.warnf("authentication is off: api-key-file enables it only together with --coordinator-port. To protect " +
-			"the port for in-process engines, set --auth-file")
 	}
 }
 

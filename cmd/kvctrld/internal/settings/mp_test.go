@@ -32,11 +32,11 @@ func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := plain.Coordinator
-	if plain.Controller || c.Addr != "0.0.0.0:9300" || c.Timeout != 30*time.Second ||
+	if plain.Controller || c.Addr != "127.0.0.1:9300" || c.Timeout != 30*time.Second ||
 		c.CheckInterval != 10*time.Second || c.ChunkSize != 0 {
 		t.Errorf("got defaults %+v, want those of LMCache", plain)
 	}
-	const everyFlag = `--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0
+	const everyFlag = `--host 127.0.0.1 --port 9300 --instance-timeout 30 --health-check-interval 10.0
 		--eviction-check-interval 5 --eviction-ratio 0.2 --trigger-watermark 1.0
 		--chunk-size 256 --hash-algorithm blake3 --blend-probe-stride 1
 		--checkpoint-interval 60 --timeout-keep-alive 10
@@ -47,6 +47,7 @@ func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 		t.Errorf("got chunk size %d, want 256", explicit.Coordinator.ChunkSize)
 	}
 	explicit.Coordinator.ChunkSize = 0
+	explicit.HostIsPeerHost = true
 	if diff := cmp.Diff(plain, explicit); err != nil || diff != "" {
 		t.Errorf("with every flag: got error %v and this difference from the defaults:\n%s", err, diff)
 	}

@@ -29,6 +29,8 @@ type Option struct {
 
 	// strictOnlyAsFlag turns an invalid value into a warning, unless the value comes from the flag.
 	strictOnlyAsFlag bool
+	// ignoresEmptyVariable keeps an empty environment variable from resetting a setting whose default is empty.
+	ignoresEmptyVariable bool
 
 	parse    func(texts []string) error // stores the value that one source specifies
 	validate func() error               // checks the final value, after all sources have been parsed

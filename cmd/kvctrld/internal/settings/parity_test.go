@@ -134,7 +134,7 @@ func TestServeReportsMPSettingsWithoutCoordinatorPort(t *testing.T) {
 	}{
 		{args: "--instance-timeout 30 --mp-chunk-size 512", wantWarning: "(instance-timeout, mp-chunk-size)"},
 		{args: "--hash-algorithm builtin", wantWarning: "add --coordinator-port 9300"},
-		{args: "--api-key-file " + key, wantWarning: "authentication is off"},
+		{args: "--api-key-file " + key, wantError: "set --auth-file"},
 		{args: "--api-key-file " + key + ".missing", wantError: "api-key-file"},
 		{args: "--checkpoint-path /a", wantError: "checkpoint-path needs --coordinator-port"},
 		{args: "--metadata-path /a", wantError: "metadata-path needs --coordinator-port"},

@@ -27,7 +27,9 @@ type Config struct {
 	LogFormat string
 	Warnings  []string // problems that do not prevent the start, such as a setting that has no effect
 
-	InProcess bool // false if the replica opens no ports for in-process workers
+	InProcess        bool // false if the replica opens no ports for in-process workers
+	TrustPeerNetwork bool // true if the operator vouches that only replicas can reach the Raft port
+	HostIsPeerHost   bool // true if Host has defaulted to the host of PeerAddr, for lack of authentication
 }
 
 // settingsTable returns all settings of kvctrld serve and kvctrld coordinator, and sets c to their defaults. The caller
@@ -229,6 +231,9 @@ func tlsSettings(c *Config) Group {
 			"certificate file for mutual TLS between replicas; needs --peer-tls-key and --peer-tls-ca"),
 		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for --peer-tls-cert"),
 		setting(&c.PeerTLS.CA, "peer-tls-ca", "", "", "CA file for verifying the Raft certificates of other replicas"),
+		setting(&c.TrustPeerNetwork, "trust-peer-network", false, "",
+			"allow authentication without TLS between replicas. Whoever reaches the Raft port then has full access, "+
+				"so a firewall or network policy must let only replicas reach it"),
 	}, finish: func(s *loadState) {
 		if (c.TLSCert == "") != (c.TLSKey == "") {
 			s.errorf("tls-cert and tls-key must be set together, got %q and %q", c.TLSCert, c.TLSKey)

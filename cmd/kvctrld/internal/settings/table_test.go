@@ -46,17 +46,22 @@ func TestConfig_ExistingMemberNeedsNoJoinList(t *testing.T) {
 	mustLoad(t, sources{flags: []string{"--data-dir", dir, "--bootstrap-expect", "3"}})
 }
 
-func TestConfig_DefaultsAreLMCaches(t *testing.T) {
+func TestConfig_DefaultPortsAreLMCaches(t *testing.T) {
 	c := mustLoad(t, sources{})
-	if c.Host != "0.0.0.0" || c.Port != 9000 || c.ReplyPort != 8400 || c.HeartbeatPort != 8082 {
-		t.Errorf("host %q port %d reply %d heartbeat %d, want 0.0.0.0 9000 8400 8082", c.Host, c.Port, c.ReplyPort,
-			c.HeartbeatPort)
+	if c.Port != 9000 || c.ReplyPort != 8400 || c.HeartbeatPort != 8082 {
+		t.Errorf("port %d reply %d heartbeat %d, want 9000 8400 8082", c.Port, c.ReplyPort, c.HeartbeatPort)
 	}
 	if diff := cmp.Diff([]int{8300, 9001}, c.PullPorts); diff != "" {
 		t.Errorf("pull ports (-want +got):\n%s", diff)
 	}
-	if c.HealthCheckInterval > 0 || c.WorkerTimeout != 300*time.Second {
-		t.Errorf("health check %s, timeout %s, want off and 300s", c.HealthCheckInterval, c.WorkerTimeout)
+}
+
+func TestConfig_WorkersExpireUnlessTurnedOff(t *testing.T) {
+	if c := mustLoad(t, sources{}); c.HealthCheckInterval <= 0 || c.WorkerTimeout != 300*time.Second {
+		t.Errorf("health check %s, timeout %s, want expiry after 300s", c.HealthCheckInterval, c.WorkerTimeout)
+	}
+	if c := mustLoad(t, sources{args: []string{"health_check_interval=-1"}}); c.HealthCheckInterval > 0 {
+		t.Errorf("with -1: health check %s, want off", c.HealthCheckInterval)
 	}
 }
 
@@ -342,7 +347,7 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 	for _, o := range Serve.Options {
 		v := sampleValue(o.Name, o.defaultValue)
 		// These options are valid only in combination with others.
-		if strings.Contains(o.Name, "tls-") || o.Name == "kv-events-connect" {
+		if strings.Contains(o.Name, "tls-") || oneOf(o.Name, "kv-events-connect", "token-file") {
 			continue
 		}
 		if o.Name != "coordinator-port" && isMPSetting(o.Name) { // parity_test.go covers these settings.
@@ -427,7 +432,8 @@ func TestConfig_AsReleased(t *testing.T) {
 	}
 	defer f.Close()
 	file := filepath.Join(t.TempDir(), "c.yaml")
-	defaults := fieldsOf(t, mustLoad(t, sources{}))
+	env := []string{defaultHostVariable + "=0.0.0.0"} // The recordings list the differences from this host.
+	defaults := fieldsOf(t, mustLoad(t, sources{env: env}))
 	lines := bufio.NewScanner(f)
 	for lines.Scan() {
 		var c struct {
@@ -443,10 +449,13 @@ func TestConfig_AsReleased(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		got, err := load(t, sources{flags: []string{c.Flag}})
+		got, err := load(t, sources{flags: []string{c.Flag}, env: env})
 		if err != nil {
 			t.Errorf("%s %s: %v", c.Flag, c.YAML, err)
 			continue
+		}
+		if strings.Contains(c.YAML, `health-check-interval: "-1"`) { // This was the default, so it is not recorded.
+			c.Sets["HealthCheckInterval"] = float64(-time.Second)
 		}
 		changed := map[string]any{}
 		for name, v := range fieldsOf(t, got) {

@@ -101,8 +101,7 @@ func (c *cluster) replicaSettings(name string) settingMap {
 		"join":             c.urls(c.clientPort()),
 		"bootstrap-expect": strconv.Itoa(len(c.Replicas)), // A replica that finds a cluster joins it instead.
 
-		"in-process":            strconv.FormatBool(c.namesController()),
-		"health-check-interval": "60", // With LMCache's default, dead in-process engines would never expire.
+		"in-process": strconv.FormatBool(c.namesController()),
 
 		"auth-file":     etc + "tokens.yaml",
 		"token-file":    etc + "replica.token",
