@@ -22,7 +22,7 @@ func TestClear_SelectsAPromptOrEverything(t *testing.T) {
 		got = &c
 		return registry.Event{State: registry.EventDone}, nil
 	}
-	for _, fields := range []string{``, `,"tokens":null`, `,"tokens":null,"cache_salt":null,"prompt":null`} {
+	for _, fields := range []string{``, `,"cache_salt":null,"event_id":null`} {
 		wantResponse(t, r.post("/clear", clearOfA+fields+"}"), 200)
 		wantEqual(t, "whether the command has tokens", got.Tokens != nil, false)
 	}
@@ -39,19 +39,19 @@ func TestClear_SelectsAPromptOrEverything(t *testing.T) {
 		{"tokens", []string{
 			`"tokens":""`, `"tokens":{}`, `"tokens":0`, `"tokens":false`, `"tokens":[[1]]`, `"tokens":[null]`,
 		}},
-		{"more than once", []string{`"tokens":[1],"tokens":null`}},
-		{"did you mean", []string{`"token":[1]`, `"tokns":[1]`, `"Tokens":[1]`}},
+		{"is null", []string{`"tokens":null`, `"tokens":[1],"tokens":null`, `"tokens":null,"cache_salt":"a"`}},
+		{"more than once", []string{`"tokens":null,"tokens":[1]`}},
 		{"token_ids", []string{`"token_ids":[1]`}},
 		{"tokenIds", []string{`"tokenIds":[1]`}},
 		{"prompt_token_ids", []string{`"prompt_token_ids":[1]`}},
 		{"hashes", []string{`"hashes":[1]`}},
-		{"as tokens", []string{
+		{"use one of instance_id, location, event_id, tokens,", []string{
+			`"token":[1]`, `"Tokens":[1]`, `"token_ids":null`, `"seq":[1]`, `"extra":{"tokens":[1]}`, `"comment":"x"`,
 			`"prompt":[1]`, `"text":"hi"`, `"messages":[]`, `"input_ids":[1]`, `"prompt_text":"hi"`,
 			`"input_text":"hi"`, `"ids":[1]`,
 		}},
 		{"needs tokens", []string{
 			`"cache_salt":"a"`, `"cache_salt":""`, `"tags":{"a":"b"}`, `"lora_name":"a","lora_path":"/a"`,
-			`"tokens":null,"cache_salt":"a"`,
 		}},
 	} {
 		for _, fields := range tt.bodies {
@@ -75,7 +75,7 @@ func TestClear_OfAPromptNeverReachesAnOlderLeader(t *testing.T) {
 		ofPrompt := []string{
 			clearOfA + `,"tokens":[1]}`,
 			" \n" + clearOfA + ` , "tok\u0065ns" : [ "1" ] } `,
-			`{"x":{"tokens":null},"tokens":[1],` + clearOfA[1:] + `}`,
+			`{"tags":{"tokens":"x"},"tokens":[1],` + clearOfA[1:] + `}`,
 		}
 		c.rigs[0].state.Registry().RaiseLevel(registry.Level11)
 		follower.state.Registry().RaiseLevel(registry.Level11)
@@ -101,8 +101,6 @@ func TestClear_OfAPromptNeverReachesAnOlderLeader(t *testing.T) {
 			wantResponse(t, follower.post("/clear", body), 404, "older version")
 		}
 		wantEqual(t, "commands", len(c.attempts()), len(ofPrompt))
-		for _, fields := range []string{``, `,"tokens":null`} {
-			wantResponse(t, follower.post("/clear", clearOfA+fields+"}"), 200)
-		}
+		wantResponse(t, follower.post("/clear", clearOfA+"}"), 200)
 	})
 }

@@ -98,7 +98,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 		err = checkUnpinFields(vs)
 		tokens.Null = c.All
 	case registry.CommandClear:
-		err = checkClearFields(vs, c.Source.Location)
+		err = checkClearFields(vs)
 		tokens.Null = !tokens.Present
 		if tokens.Present { // They are converted later, but the level depends on whether there are any.
 			c.Tokens = new([]lmcache.Token)

@@ -18,6 +18,7 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 	r := newRig(t, func(o *Options) {
 		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
 	})
+	r.state.Registry().RaiseLevel(registry.NewestLevel)
 	r.register("a", 0)
 	executed := 0
 	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
@@ -36,6 +37,8 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 		{"misspelled worker_id", "/admin/forget", `{"instance_id":"a","wroker_id":1}`, `did you mean \"worker_id\"?`},
 		{"forget with ranks", "/admin/forget", `{"instance_id":"a","ranks":[1]}`, "ranks"},
 		{"unpin with a restriction", "/unpin?older_than=1h", clear + `,"tokens":[1]}`, "older_than"},
+		{"unpin of all with an unknown field", "/unpin", `{"instance_id":"a","all":true,"prompt":[1]}`, "prompt"},
+		{"unpin of all with null tokens", "/unpin", `{"instance_id":"a","all":true,"tokens":null}`, "tokens"},
 		{"pin with a lookalike of a TTL", "/pin?expires_in=60", clear + `,"tokens":[1]}`, "in the JSON body"},
 		{"semicolon before a dry run", "/pin?x=1;dry_run=true", clear + `,"tokens":[1]}`, `["query","dry_run"]`},
 		{"leave with dry_run", "/admin/leave?dry_run=1", `{"node_id":"n2"}`, "dry_run"},
@@ -47,8 +50,9 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 
 	for _, tt := range []struct{ name, target, body string }{
 		{"repeated equal values", "/clear?timeout=5&timeout=5", clear + `,"instance_id":"a"}`},
-		{"harmless extra fields", "/clear",
-			clear + `,"tokens":null,"comment":"x","request_id":"r","client_id":"c","extra":{"dry_run":1}}`},
+		{"harmless extra fields", "/move",
+			move + `,"comment":"x","request_id":"r","client_id":"c","extra":{"dry_run":1}}`},
+		{"unpin with the body of a pin", "/unpin", clear + `,"tokens":[1],"ttl_seconds":null}`},
 		{"alias of should_copy", "/move", move + `,"copy":true}`},
 		{"pin is not destructive", "/pin?tier=l1", clear + `,"tokens":[1],"tier":"l1"}`},
 		{"no scope in another spelling", "/pin?tenant=&trace=1", clear + `,"tokens":[1],"model":"m","tenant":null,` +

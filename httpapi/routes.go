@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	_ "embed"
+	"errors"
 	"maps"
 	"math"
 	"net/http"
@@ -146,7 +147,16 @@ var bodyUnpin = slices.Concat(rest.Schema{
 	fieldEventID,
 	{Name: "all", Kind: rest.KindBool, Nullable: true,
 		Doc: "Release the pins of all prompts and tenants. num_tokens is then the sum of their lengths."},
+	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Check: rejectTTL}, // A client may reuse a pin's body.
+	rest.Closed, // With all, an ignored field would release the pins that it was meant to spare.
 }, scopeFields)
+
+func rejectTTL(v rest.Value) error {
+	if v.Float != 0 {
+		return errors.New("an unpin takes no TTL, and releases the pin at once")
+	}
+	return nil
+}
 
 // bodyPin: ttl_seconds is kvctrl's own field.
 var bodyPin = slices.Concat(rest.Schema{

@@ -17,6 +17,7 @@ var bodyDelete = slices.Concat(rest.Schema{fieldInstanceID}, promptFields, rest.
 	{Name: "tier", Kind: rest.KindString, Words: tierNames, Doc: "Tier to delete from. Default: all."},
 	{Name: "force", Kind: rest.KindBool, Doc: "Also delete pinned and locked keys, and remove their pins."},
 	fieldEventID,
+	rest.Closed, // An ignored tier would delete from all tiers.
 })
 
 // deleteResponse is the response of POST /cache/delete.

@@ -7,6 +7,7 @@ import (
 	"math/big"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // kind is the type of a field. Values are converted as leniently as pydantic does, so "1" and 1.0 are valid integers.
@@ -173,11 +174,18 @@ func (sc Schema) validate(found []Value, object []byte) (Values, error) {
 
 // rejectUnknown adds a fault for each field of object that the schema does not list.
 func (sc Schema) rejectUnknown(object []byte, faults *Faults) {
+	message := ""
 	eachField(object, func(rawName, value []byte) {
-		if sc.fieldIndex(rawName) < 0 {
-			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", decodeString(rawName)},
-				Msg: "Extra inputs are not permitted", Input: value})
+		if sc.fieldIndex(rawName) >= 0 {
+			return
 		}
+		if message == "" {
+			documented := slices.DeleteFunc(slices.Clone(sc), func(f Field) bool { return f.Doc == "" })
+			message = "Extra inputs are not permitted: remove this field, or use one of " +
+				strings.Join(documented.Names(), ", ")
+		}
+		faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", decodeString(rawName)}, Msg: message,
+			Input: value})
 	})
 }
 

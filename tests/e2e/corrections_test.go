@@ -56,11 +56,17 @@ var corrections = []rule{
 	// Errors that state their cause.
 	{
 		names: []string{
-			`^empty: /(clear|pin|compress|decompress|move) (nobody registered|extra field)$`,
+			`^empty: /(clear|pin|compress|decompress|move) nobody registered$`,
+			`^empty: /(pin|compress|decompress|move) extra field$`,
 			`^empty: /(compress|decompress|move) (without tokens|tokens null|without should_copy|should_copy null)$`,
 		},
 		reason: "an unknown instance is 404 and named",
 		want:   unknownInstance("nobody"),
+	},
+	{
+		names:  []string{"empty: /clear extra field"},
+		reason: "an unknown field could be meant to select a prompt, so ignoring it could empty the location",
+		want:   expectation{status: 422, list: true},
 	},
 	{
 		names:  []string{"empty: /move old flag name"},
