@@ -33,6 +33,7 @@ func newClear() *clientCommand {
 		"engine give wrong answers from then on, so stop its traffic first. kvctrld instances shows which engines " +
 		"have the plugin."
 	c.addOptionalPromptFlags()
+	c.addModelFlag()
 	c.addScopeFlags()
 	return c
 }
@@ -46,7 +47,9 @@ func (c *clientCommand) clearRequest(args []string) (map[string]any, error) {
 		}
 		return c.locationRequest(args)
 	}
-	for _, flag := range []string{"tenant", "salt", "tag", "lora", "tokenizer", "tokenize-url", "no-special-tokens"} {
+	for _, flag := range []string{
+		"model", "tenant", "salt", "tag", "lora", "tokenizer", "tokenize-url", "no-special-tokens",
+	} {
 		if c.Flags().Changed(flag) {
 			return nil, usageErrorf("--%s needs --tokens or --text, because clear selects chunks only by prompt", flag)
 		}
@@ -131,7 +134,9 @@ func (c *clientCommand) deleteOnEngine(instance string, locations []string) erro
 	if err := c.checkPromptToClear(); err != nil {
 		return err
 	}
-	c.warnOfModelForEngines()
+	if err := c.checkModelForEngines(); err != nil {
+		return err
+	}
 	c.allowForWorkers(executor.DefaultDeadline)
 	var results []clearedLocation // of the locations that had the prompt
 	var cleared []string          // the locations from which tokens were removed

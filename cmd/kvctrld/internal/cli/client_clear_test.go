@@ -148,7 +148,7 @@ func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
 		{12, []string{"clear", "a", "--tokenize-url", "http://127.0.0.1:1"}, "needs --tokens"},
 		{12, []string{"delete", "a", "--tokens", ""}, "--tokens"},
 		{12, []string{"delete", "a", "--tokens", "1", "--force"}, "only to MP servers"},
-		{12, []string{"delete", "a", "--tokens", "1", "--model", "m"}, "only to MP servers"},
+		{12, []string{"delete", "a", "--tokens", "1", "--model", "m"}, "cannot select chunks by model"},
 		{12, []string{"delete", "a", "--tokens", "1", "--tier", "l3"}, "--tier"},
 		{8, []string{"clear", "a", "--tokens", "1"}, "format level 12"},
 		{0, []string{"delete", "a", "--tokens", "1"}, "format level 12"},

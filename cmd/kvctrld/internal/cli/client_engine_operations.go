@@ -64,7 +64,7 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	if err != nil {
 		return err
 	}
-	warnIgnored(c.Command, "it applies only to MP servers", "model", "ranks")
+	warnIgnored(c.Command, "it applies only to MP servers", "ranks")
 	pastTense := op.pastTense
 	if body["should_copy"] == true {
 		pastTense = "copied"
@@ -77,7 +77,9 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		if err != nil {
 			return err
 		}
-		c.warnOfModelForEngines()
+		if err := c.checkModelForEngines(); err != nil {
+			return err
+		}
 		body["tokens"] = tokens
 		c.addScope(body)
 	}
@@ -170,6 +172,7 @@ func newCompress(name string) *clientCommand {
 	c := newEngineOperation(name+" INSTANCE[/LOCATION] "+promptUsage,
 		name+" a prompt's chunks on an in-process engine", name+"ed", buildRequest)
 	c.Long = compressHelp[name]
+	c.addModelFlag()
 	c.addScopeFlags()
 	c.Flags().StringVar(&method, "method", "cachegen", "compression method")
 	return c

@@ -76,9 +76,8 @@ func newDelete() *clientCommand {
 				return err
 			case !isEngine:
 				return c.deleteOnServer(args[0], tier, force)
-			case force || c.Flags().Changed("model") || c.Flags().Changed("ranks"):
-				return usageErrorf("%q is an engine, but --force, --model and --ranks apply only to MP servers",
-					args[0])
+			case force || c.Flags().Changed("ranks"):
+				return usageErrorf("%q is an engine, but --force and --ranks apply only to MP servers", args[0])
 			}
 			locations, err := locationsOfTier(tier)
 			if err != nil {

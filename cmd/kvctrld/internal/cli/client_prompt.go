@@ -165,20 +165,6 @@ func (c *clientCommand) checkSavedOptions(fields map[string]json.RawMessage) err
 	return nil
 }
 
-// warnOfModelForEngines warns of a prompt file that names a model or a world size, because engines report neither.
-func (c *clientCommand) warnOfModelForEngines() {
-	hasModel := c.prompt.Model != "" && c.prompt.Model != c.adapter.name
-	if !hasModel && c.prompt.WorldSize == 0 {
-		return
-	}
-	advice := ""
-	if hasModel && c.selector.Tags[adapterTag] == "" {
-		advice = fmt.Sprintf("; if %.80q is a LoRA adapter, add --lora NAME=PATH", c.prompt.Model)
-	}
-	warnf(c.Command, "in-process engines do not report a model or world size, "+
-		"so those fields of the prompt file are not checked for engines%s", advice)
-}
-
 // runPromptQuery runs a read-only query about the prompt on each plane that can serve it. If the flags select a model
 // or a world size, only MP servers can. readPrompt must have succeeded.
 func (c *clientCommand) runPromptQuery(engines, servers func() error) error {

@@ -112,13 +112,18 @@ func (t *textFlags) tokenizeLocally(text string, addSpecialTokens bool) ([]int64
 	return model.EncodeBare(text), nil
 }
 
+// vllmURL returns the base URL of the vLLM server that --tokenize-url names.
+func (t *textFlags) vllmURL() (string, error) {
+	base, err := values.ParseRESTURL(t.tokenizeURL)
+	return strings.TrimSuffix(strings.TrimSuffix(base, "/tokenize"), "/v1"), err // OpenAI clients use the /v1 URL
+}
+
 // tokenizeRemotely posts body to /tokenize on the vLLM server of --tokenize-url, and returns the token IDs.
 func (t *textFlags) tokenizeRemotely(c *clientCommand, body map[string]any) ([]int64, error) {
-	base, err := values.ParseRESTURL(t.tokenizeURL)
+	base, err := t.vllmURL()
 	if err != nil {
 		return nil, usageErrorf("--tokenize-url: %w", err)
 	}
-	base = strings.TrimSuffix(strings.TrimSuffix(base, "/tokenize"), "/v1") // OpenAI clients use the /v1 URL
 	vllm := restClient{http: http.DefaultClient, idleTimeout: c.idleTimeout()}
 	response, err := vllm.send(c.Context(), base, restRequest{method: http.MethodPost, path: "/tokenize", body: body})
 	if err != nil {
@@ -146,6 +151,9 @@ var requestField = regexp.MustCompile(`"(?:messages|prompt|conversations|role)"\
 // requestLookalike matches a part of a saved request in any syntax: JSON, also with escaped quotes, Python or YAML.
 var requestLookalike = regexp.MustCompile(
 	`["'](?:messages|prompt|prompt_token_ids|conversations|role)\\?["']\s*:|\bmessages\s*[:=][\s\[{-]+role:`)
+
+// requestStart matches the start of a saved request or of a list of chat messages.
+var requestStart = regexp.MustCompile(`^\[?\s*\{`)
 
 // parseText parses plain text, a list of chat messages, or a saved OpenAI chat or completion request. Other request
 // formats are rejected, because the engine would not tokenize their JSON text.
@@ -185,8 +193,8 @@ func parseText(text string) (in textInput, err error) {
 	return in, err
 }
 
-// parsePlainText builds the /tokenize request for a text that is not a saved request. It rejects a series of requests,
-// and warns about a text that resembles one.
+// parsePlainText builds the /tokenize request for a text that is not a saved request. It rejects a series of requests
+// and one that is invalid JSON, and warns about a text that resembles one.
 func parsePlainText(text string) (textInput, error) {
 	in := textInput{request: map[string]any{"prompt": text}}
 	trimmed := strings.TrimSpace(text)
@@ -194,7 +202,12 @@ func parsePlainText(text string) (textInput, error) {
 	if startsLikeJSON && continuesAfterRequest(trimmed) {
 		return in, errors.New("the input has more than one request: pass one prompt at a time")
 	}
-	isJSON := startsLikeJSON && json.Valid([]byte(trimmed))
+	syntaxErr := json.Unmarshal([]byte(trimmed), new(json.RawMessage))
+	if syntaxErr != nil && requestStart.MatchString(trimmed) && requestLookalike.MatchString(trimmed) {
+		return in, fmt.Errorf(`the saved request is not valid JSON, which allows no trailing comma, comment or single `+
+			`quotes: %w; if this is the prompt's own text, pass it as {"prompt": "..."}`, syntaxErr)
+	}
+	isJSON := startsLikeJSON && syntaxErr == nil
 	if isJSON || requestLookalike.MatchString(trimmed) {
 		in.warning = "--text looks like a saved request but is not one, so it is tokenized as plain text; a " +
 			"saved request is the JSON body of a chat or completion, without comments or a Markdown fence"

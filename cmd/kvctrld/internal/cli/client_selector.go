@@ -100,15 +100,16 @@ type modelSelector struct {
 	anyDeployment bool // if true, the deploymentTags that are not in Tags match any value
 }
 
+// inferredUsage is the default in the usage of a flag that selects among the chunks on MP servers.
+const inferredUsage = " (default: the value in the prompt file; otherwise a lookup searches all values, and a change " +
+	"applies to the only value under which the prompt is stored)"
+
 // addModelFlags adds the flags that select a model, tenant, tags and world size.
 func (c *clientCommand) addModelFlags() {
-	flags := c.Flags()
-	m := &c.modelFlags
-	const inferred = "; applies only to MP servers (default: the value in the prompt file; otherwise a lookup " +
-		"searches all values, and a change applies to the only value under which the prompt is stored)"
-	flags.StringVar(&m.Name, "model", "", "model name, in LMCache or in requests according to the pod map"+inferred)
+	c.addModelFlag()
 	c.addScopeFlags()
-	flags.IntVar(&m.WorldSize, "ranks", 0, "number of ranks (world_size) of the engine"+inferred)
+	c.Flags().IntVar(&c.modelFlags.WorldSize, "ranks", 0,
+		"number of ranks (world_size) of the engine; applies only to MP servers"+inferredUsage)
 }
 
 // flagSelector returns the selector that the flags alone specify.

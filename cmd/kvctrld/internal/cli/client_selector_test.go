@@ -181,6 +181,9 @@ func TestEnginesGetThePromptsScope(t *testing.T) {
 					command, args, code, r.requests, stderr, want)
 			}
 		}
+		if oneOf(command[0], "compress", "unpin", "move") {
+			continue // These refuse a model that may be an adapter.
+		}
 		r := startFakeReplica(t, 200, map[string]string{"/" + command[0]: `{"num_tokens":1}`})
 		code, _, stderr := kvctrld(append(command, "--tokens", `{"prompt":[1],"model":"m"}`, "--addr", r.URL)...)
 		if code != 0 || !strings.HasPrefix(stderr, "warning: in-process engines do not report a model") {
@@ -298,9 +301,7 @@ func TestTextWarnsOfLookalikesOfSavedRequests(t *testing.T) {
 		"```json\n" + chat + "\n```":               true,
 		"// from the log\n" + chat:                 true,
 		"curl -d '{\"prompt\": \"hi\"}' URL":       true,
-		chat[:len(chat)-1]:                         true,
 		strconv.Quote(chat):                        true,
-		strings.ReplaceAll(chat, `"`, "'"):         true,
 		"model: m\nmessages:\n  - role: user\n":    true,
 		`{"question": "hi"}`:                       true,
 		chat:                                       false,

@@ -389,7 +389,9 @@ func ParsePrompt(text string) (p Prompt, err error) {
 	if p.Tokens, err = Parse(text); err != nil {
 		return Prompt{}, err
 	}
-	p.JoinedRows = countPromptRows(text)
+	if p.JoinedRows, err = checkRows(text); err != nil {
+		return Prompt{}, err
+	}
 	if rows, column := readTable(text); column >= 0 && len(rows[0]) > 1 {
 		p.Attributes, err = attributesOfTable(rows)
 	} else if strings.ContainsAny(text, ":=") {

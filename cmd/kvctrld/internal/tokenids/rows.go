@@ -1,19 +1,20 @@
 package tokenids
 
-import "strings"
+import (
+	"fmt"
+	"strings"
+)
 
 // maxWrappedValues is the most values that fit on a line of a wrapped list.
 const maxWrappedValues = 64
 
-// countPromptRows returns the number of rows in a plain list of numbers, if each of them looks like a prompt of its
-// own. It returns 0 for a single row, a single column, a wrapped list, and all other formats.
-//
-// The lines of a wrapped list are short, and end in a comma. A list that is wrapped in another way looks just like
-// several prompts, which is why such input gets a warning rather than an error.
-func countPromptRows(text string) int {
+// checkRows rejects a plain list of numbers whose rows are too long for a wrapped list, since each is then a prompt of
+// its own. Short rows are too short to be cached with the usual chunk sizes, so they are joined. Unless they end in a
+// comma, checkRows returns their number for a warning. It returns 0 for a single row or column, and for other formats.
+func checkRows(text string) (joined int, err error) {
 	numbers, err := stripIndexColumn(text)
 	if err != nil {
-		return 0
+		return 0, nil
 	}
 	var rows []string
 	widest := 0
@@ -24,15 +25,19 @@ func countPromptRows(text string) int {
 		}
 	}
 	if len(rows) < 2 || widest < 2 {
-		return 0
+		return 0, nil
 	}
 	if widest <= maxWrappedValues && allContinue(rows[:len(rows)-1]) {
-		return 0
+		return 0, nil
 	}
 	if _, err := parseNumbers(numbers); err != nil { // JSON, a log, or a table with a header row
-		return 0
+		return 0, nil
 	}
-	return len(rows)
+	if widest > maxWrappedValues {
+		return 0, fmt.Errorf("the input has %d rows of up to %d token IDs, which look like separate prompts: pass one "+
+			"row at a time, or save a single prompt as one row, one column or a JSON list", len(rows), widest)
+	}
+	return len(rows), nil
 }
 
 // allContinue reports whether each row ends in a single comma. A spreadsheet pads its shorter rows with several.

@@ -16,7 +16,6 @@ func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
 		{name: "rows of equal length", text: "5,6,7\r\n8,9,10\r\n", want: 2},
 		{name: "tabs and blank lines", text: "5\t6\t7\n\n8\t9\n\n", want: 2},
 		{name: "rows that a spreadsheet has padded", text: "5,6,,\n7,8,9,10\n,,,\n", want: 2},
-		{name: "long rows that end in a comma", text: long + "\n" + long + "\n", want: 2},
 		{name: "a prompt of one token among others", text: "5\n6,7,8\n", want: 2},
 
 		{name: "one row", text: long + "\n"},
@@ -35,5 +34,21 @@ func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
 				t.Errorf("got %d joined rows and error %v, want %d", prompt.JoinedRows, err, tt.want)
 			}
 		})
+	}
+}
+
+func TestParsePrompt_RejectsOnePromptPerRow(t *testing.T) {
+	row := strings.Repeat("13,", 299) + "13"
+	for name, text := range map[string]string{
+		"CSV":                         row + "\r\n" + row + "\r\n",
+		"spaces":                      strings.ReplaceAll(row+"\n"+row, ",", " "),
+		"rows that end in a comma":    row + ",\n" + row + ",\n",
+		"one long row and many short": row + strings.Repeat("\n5,6", 100),
+		"numbered rows":               "0," + row + "\n1," + row,
+		"a header of column numbers":  "0,1,2\n" + row,
+	} {
+		if prompt, err := ParsePrompt(text); err == nil || !strings.Contains(err.Error(), "separate prompts") {
+			t.Errorf("%s: got %d tokens and error %v, want an error about the rows", name, len(prompt.Tokens), err)
+		}
 	}
 }

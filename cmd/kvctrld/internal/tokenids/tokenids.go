@@ -2,7 +2,7 @@
 // It returns the token IDs, and the attributes that select among chunks with the same tokens: model, world size,
 // cache salt, tags and adapter. Input that could describe more than one prompt is rejected. As an exception,
 // if a JSON object has several fields with token IDs, the first in this order is used: tokens, prompt_token_ids,
-// token_ids, input_ids, ids, prompt. Rows of plain numbers are joined, and Prompt.JoinedRows lets the caller warn.
+// token_ids, input_ids, ids, prompt. Short rows of plain numbers are joined, as a wrapped list.
 //
 // Callers: cmd/kvctrld, for --tokens and --text.
 package tokenids
