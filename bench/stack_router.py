@@ -25,7 +25,7 @@ from stack_fleet import TOKENIZE_SPEED, Engine, State
 from stack_traffic import RESPONSES, Request, body_for
 
 SESSION_KEY = "x-session-id"
-REROUTES = 1  # as in the guide
+REROUTES = 1  # the wrapper's default
 
 # In seconds:
 ROUND_TRIP = 0.001  # of each call that the wrapper makes

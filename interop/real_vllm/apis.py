@@ -184,7 +184,6 @@ class APIsTest:
             "--routing-logic", "kvaware", "--service-discovery", "static",
             "--static-backends", f"{other_engine_url},{self._engine_url}",
             "--static-models", f"{MODEL},{MODEL}",
-            "--max-instance-failover-reroute-attempts", "1",
         ]
         # The deadline is long because the router shares the CPU with the engine.
         env = inherited_environment() | {"KVCTRL_ADDR": kvctrl_url, "KVCTRL_DEADLINE": "30"}

@@ -113,7 +113,6 @@ class RouterProcessTest(unittest.TestCase):
             "--port", str(port),
             "--routing-logic", "kvaware",
             "--kv-aware-threshold", "3000",
-            "--max-instance-failover-reroute-attempts", "1",
             "--service-discovery", "static",
             "--static-models", "sim,sim",
             "--static-backends", ",".join(f"http://{engine}" for engine in self.engines),

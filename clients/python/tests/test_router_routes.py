@@ -26,12 +26,21 @@ FORM = (
     b"--x--\r\n",
 )
 FORM_ROUTES = {"/v1/audio/transcriptions", "/v1/images/edits"}
-FAILOVER = "--max-instance-failover-reroute-attempts", "1"
-FAILOVER_WARNING = "failover is off"
+FAILOVER = "--max-instance-failover-reroute-attempts"
+
+
+def unique_request(number: int) -> tuple[dict[str, str], bytes]:
+    return JSON[0], json.dumps({"model": "m", "prompt": f"{number} bottles"}).encode()
+
+
+class BackendServer(ThreadingHTTPServer):
+    is_draining = False
 
 
 class Backend(BaseHTTPRequestHandler):
     """Serves as both an engine and a kvctrl replica, with one response that has the fields of every route."""
+
+    server: BackendServer
 
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -43,7 +52,7 @@ class Backend(BaseHTTPRequestHandler):
             "data": [{"id": "m"}],  # for /v1/models
         }
         content = b"" if self.path == "/metrics" else json.dumps(body).encode()
-        self.send_response(200)
+        self.send_response(503 if self.server.is_draining and self.command == "POST" else 200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
@@ -78,8 +87,8 @@ class RoutesTest(unittest.TestCase):
         self.directory = directory.name
         self.ports = Ports()
         urls = []
-        for _ in range(3):
-            server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)
+        self.servers = [BackendServer(("127.0.0.1", 0), Backend) for _ in range(3)]
+        for server in self.servers:
             threading.Thread(target=server.serve_forever, daemon=True).start()
             self.addCleanup(server.server_close)
             self.addCleanup(server.shutdown)
@@ -107,8 +116,8 @@ class RoutesTest(unittest.TestCase):
         return router, port
 
     def test_every_route_responds_as_without_the_wrapper(self) -> None:
-        _, plain_port = self.start("vllm_router.app", "session", *FAILOVER)
-        wrapper, wrapper_port = self.start("kvctrl.production_stack", "kvaware", *FAILOVER)
+        _, plain_port = self.start("vllm_router.app", "session", FAILOVER, "1")
+        _, wrapper_port = self.start("kvctrl.production_stack", "kvaware")
         _, openapi = call(plain_port, "GET", "/openapi.json")
         forwarded = set()
         for path, methods in json.loads(openapi)["paths"].items():
@@ -124,13 +133,17 @@ class RoutesTest(unittest.TestCase):
                         forwarded.add(path)
         want_forwarded = {*FORM_ROUTES, "/v1/chat/completions", "/v1/embeddings", "/v1/audio/voices", "/tokenize"}
         self.assertLessEqual(want_forwarded, forwarded)
-        self.assertNotIn(FAILOVER_WARNING, wrapper.log())
 
-    def test_warns_if_failover_is_off(self) -> None:
-        router, _ = self.start("kvctrl.production_stack", "kvaware")
-        self.assertIn(FAILOVER_WARNING, router.log())
+    def statuses_while_one_engine_drains(self, port: int) -> set[int]:
+        """Sends requests of several users, some of whom hash to each engine."""
+        self.servers[1].is_draining = True
+        return {call(port, "POST", "/v1/completions", unique_request(user), user=str(user))[0] for user in range(30)}
 
-    def test_warns_if_a_reconfiguration_turns_failover_off(self) -> None:
+    def test_failover_can_be_turned_off(self) -> None:
+        _, port = self.start("kvctrl.production_stack", "kvaware", FAILOVER, "0")
+        self.assertEqual(self.statuses_while_one_engine_drains(port), {200, 503})
+
+    def test_fails_over_by_default_even_after_a_reconfiguration(self) -> None:
         config = {
             "service_discovery": "static",
             "routing_logic": "kvaware",
@@ -140,16 +153,15 @@ class RoutesTest(unittest.TestCase):
         path = os.path.join(self.directory, "config.json")
         with open(path, "w") as file:
             json.dump(config, file)
-        router, port = self.start("kvctrl.production_stack", "kvaware", *FAILOVER, "--dynamic-config-json", path)
+        router, port = self.start("kvctrl.production_stack", "kvaware", "--dynamic-config-json", path)
         with open(path, "w") as file:
             json.dump(config | {"session_key": "x-tenant"}, file)
-        wait_until("the wrapper warns", lambda: FAILOVER_WARNING in router.log(), FOREVER, router)
+        wait_until("the router reloads its file", lambda: "Config reconfiguration complete" in router.log(), FOREVER, router)
+        self.assertEqual(self.statuses_while_one_engine_drains(port), {200})
 
-        def forwards() -> bool:
-            status, _ = call(port, "POST", "/v1/completions", JSON)
-            return status == 200
-
-        wait_until("the router forwards", forwards, FOREVER, router)
+    def test_refuses_the_routers_health_checks(self) -> None:
+        with self.assertRaisesRegex(Exception, "remove --static-backend-health-checks"):
+            self.start("kvctrl.production_stack", "kvaware", "--static-backend-health-checks", "--static-model-types", "chat,chat")
 
     def test_failed_connection_is_told_from_a_broken_one(self) -> None:
         """The wrapper tells them apart by the attribute os_error, which only a failure to connect has."""

@@ -175,13 +175,6 @@ class FailoverTest(RuleTest):
             self.assertEqual(self.crashed, "a")
         self.assertEqual({(reply.status, reply.body) for reply in replies}, {(200, TOKEN)})
 
-    async def test_warns_if_failover_is_off(self) -> None:
-        with self.assertNoLogs("kvctrl", "WARNING"):
-            self.allow_reroutes(1)
-        with self.assertLogs("kvctrl", "WARNING") as logs:
-            self.allow_reroutes(0)
-        self.assertIn("failover is off", logs.output[0])
-
     async def test_last_engines_error_reaches_the_client(self) -> None:
         for reroutes, dead, want_attempts in [(0, "", 1), (1, "", 2), (5, "", 3), (5, "ab", 1)]:
             self.reset()

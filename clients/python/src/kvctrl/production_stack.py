@@ -13,6 +13,7 @@ import ssl
 import sys
 from collections import defaultdict
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import httpx
@@ -25,7 +26,6 @@ from ._routing.engine import Engine
 from ._routing.forwarding import announce, observed
 from ._routing.index import Index, Indexed
 from ._routing.load import Hit, Untracked
-from ._routing.log import logger
 from ._routing.media import before_media, has_embeddings
 from ._routing.metrics import Collector, Counts
 from ._routing.prompt import Prompt
@@ -77,19 +77,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
         self._fleet: dict[str, Engine] = {}
         self._prefixes: defaultdict[str, SharedPrefixes] = defaultdict(SharedPrefixes)  # by model
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._reroutes = 0
-
-    @property
-    def max_instance_failover_reroute_attempts(self) -> int:
-        """The router sets it from its flag when it starts, and to 0 whenever it is reconfigured."""
-        return self._reroutes
-
-    @max_instance_failover_reroute_attempts.setter
-    def max_instance_failover_reroute_attempts(self, attempts: int) -> None:
-        self._reroutes = attempts
-        if attempts < 1:
-            logger.warning("failover is off, so requests will fail while an engine drains. Set --max-instance-failover-reroute-attempts 1, "
-                           "and do not use --dynamic-config-json or --dynamic-config-yaml, with which the router drops that flag")
+        self.max_instance_failover_reroute_attempts = 0  # The router sets it.
 
     def start_kv_manager(self) -> None:
         """Does nothing, because kvctrl replaces the embedded controller."""
@@ -241,7 +229,7 @@ class KvctrlRouter(routing_logic.KvawareRouter):
             engine.load.decay(len(routing.engines))
         routing.engines = [engine for engine in routing.engines if engine is not chosen]
         routing.attempts += 1
-        can_fail_over = (routing.attempts <= self._reroutes and not facts.prompt.continues_stored
+        can_fail_over = (routing.attempts <= self.max_instance_failover_reroute_attempts and not facts.prompt.continues_stored
                          and any(not engine.is_down for engine in routing.engines))
         return Attempt(chosen, facts.prompt, round(hits[chosen].work(facts.prompt_tokens)), can_fail_over)
 
@@ -305,17 +293,22 @@ def main() -> None:
 
     from ._routing.request_stats import AbortAwareMonitor
 
+    # Without failover, requests fail while an engine drains. The user's own flag comes later, and takes precedence.
+    sys.argv.insert(1, "--max-instance-failover-reroute-attempts=1")
     args = parse_args()
     if args.routing_logic != ROUTING_LOGIC:
         raise SystemExit(f"the routing logic {args.routing_logic} would ignore kvctrl: use --routing-logic {ROUTING_LOGIC} (with Helm, routingLogic)")
     if "KVCTRL_ADDR" not in os.environ:
         raise SystemExit("set KVCTRL_ADDR to the URLs of kvctrl's replicas, such as http://10.0.0.1:9000,http://10.0.0.2:9000")
     if args.static_backend_health_checks:
-        logger.warning("remove --static-backend-health-checks: it drops engines that are busy or need an API key, and the wrapper has its own checks")
+        raise SystemExit("remove --static-backend-health-checks: it drops engines that are busy or need an API key, and the wrapper has its own checks")
 
     # The router has no plugin interface, so its classes are replaced before its other modules import them.
     routing_logic.KvawareRouter = KvctrlRouter  # type: ignore[misc]
     request_stats.RequestStatsMonitor = AbortAwareMonitor  # type: ignore[misc]
+    # The router omits this argument when it reloads its dynamic configuration, which would turn failover off.
+    routing_logic.initialize_routing_logic = partial(
+        routing_logic.initialize_routing_logic, max_instance_failover_reroute_attempts=args.max_instance_failover_reroute_attempts)
     from vllm_router.app import app
     from vllm_router.app import main as run_router
     from vllm_router.services.request_service import request as request_service
