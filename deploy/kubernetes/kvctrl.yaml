@@ -121,7 +121,6 @@ spec:
             - {name: KVCTRL_BOOTSTRAP_EXPECT, value: "3"}
             - {name: KVCTRL_PEER_ADDR, value: "0.0.0.0:9400"}
             - {name: KVCTRL_COORDINATOR_PORT, value: "9300"} # for MP servers
-            - {name: KVCTRL_HEALTH_CHECK_INTERVAL, value: 60s} # expires dead in-process engines
             # To publish KV events to routers, using the ConfigMap below:
             # - {name: KVCTRL_KV_EVENTS_MAP, value: /etc/kvctrl/map.yaml}
           # A replica receives traffic once it has replayed its log, and then for as long as it
@@ -151,6 +150,21 @@ metadata: {name: kvctrl}
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: kvctrl}}
+---
+# Allows only the replicas to connect to the Raft port, which API tokens do not protect.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: kvctrl}
+spec:
+  podSelector: {matchLabels: {app: kvctrl}}
+  policyTypes: [Ingress]
+  ingress:
+    # Replicas connect to each other's Raft port and REST port.
+    - from: [{podSelector: {matchLabels: {app: kvctrl}}}]
+      ports: [{port: 9400}, {port: 9000}]
+    # Clients connect to all other ports. The usual ones are listed for network plugins that ignore endPort.
+    - ports: [{port: 8082}, {port: 8300}, {port: 8400}, {port: 9000}, {port: 9001}, {port: 9300},
+        {port: 1, endPort: 9399}, {port: 9401, endPort: 65535}]
 ---
 # Maps MP servers to the engine pods that routers address: all ready pods that match the
 # selector and run on the same node as the server.

@@ -37,7 +37,9 @@ def _set_up_agent(machine: int) -> str:
 
 def _start_server(machine: int) -> str:
     start = block("mp/servers.md", "Starting the MP server", "systemctl")
-    return start.adapted({"10.0.0.5": f"10.0.0.{machine}", "systemctl": f"{_EDIT_UNIT}\nsystemctl"})
+    address = {"10.0.0.5": f"10.0.0.{machine}"}
+    enable_p2p = block("mp/servers.md", "P2P requirements", "P2P_FLAGS").adapted(address)
+    return start.adapted(address | {"systemctl": f"{enable_p2p}{_EDIT_UNIT}\nsystemctl"})
 
 
 def _drain_and_restart_servers() -> str:

@@ -60,13 +60,18 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "config": {"tls-ca": "/etc/kvctrl-tls/ca.crt"},
         "serviceMonitor": {"enabled": True},
     },
-    "network-policy": {"networkPolicy": {"enabled": True}},
+    "own-firewall": {"auth": {"existingSecret": "tokens"}, "networkPolicy": {"enabled": False}, "config": {"trustPeerNetwork": True}},
+    "secure": {"auth": {"existingSecret": "tokens"}, "tls": {"existingSecret": "tls"}, "networkPolicy": {"enabled": False}},
     "network-clients": {
-        "networkPolicy": {"enabled": True, "clients": [{"podSelector": {}}]},
+        "networkPolicy": {"clients": [{"podSelector": {}}]},
         "service": {"kvEventPorts": [5601]},
     },
-    "mp-only": {"inProcess": {"enabled": False}, "networkPolicy": {"enabled": True}},
-    "external": {"httpService": {"enabled": True, "type": "NodePort"}, "service": {"kvEventPorts": [5601]}},
+    "mp-only": {"inProcess": {"enabled": False}},
+    "external": {
+        "auth": {"existingSecret": "tokens"},
+        "httpService": {"enabled": True, "type": "NodePort"},
+        "service": {"kvEventPorts": [5601]},
+    },
     "monitoring": {
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
         "prometheusRule": {"enabled": True},
@@ -79,7 +84,6 @@ OPTIONS: dict[str, dict[str, Any]] = {
     ]}},
     "openshift": {"openshift": {"enabled": True}},
     "config": {
-        "networkPolicy": {"enabled": True},
         "config": {
             "controller_port": 9100,
             "coordinator-port": 0,
@@ -110,6 +114,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "shared-backup": {"backup": {"enabled": True, "existingClaim": "backups"}},
     # The values that users know from other charts, and config keys in camelCase.
     "habits": {
+        "auth": {"existingSecret": "tokens"},
         "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"]},
         "image": {"tag": "1.0"},
         "commonLabels": {"team": "llm"},
@@ -129,13 +134,14 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "auth": {"existingSecret": "tokens"},
         "config": {"auth-file": None},
         "rbac": {"create": None},
+        "networkPolicy": {"enabled": None},
         "preStopDelaySeconds": None,
         "image": {"pullPolicy": None},
         "serviceMonitor": {"enabled": True, "interval": None},
         "backup": None,
         "serviceAccount": None,
     },
-    "blank-secrets": {"auth": {"existingSecret": None}, "tls": {"existingSecret": None}},
+    "blank-secret": {"tls": {"existingSecret": None}},
     "a-release-name-that-has-the-maximum-length-of-53-char": {},
 }
 
@@ -226,7 +232,7 @@ class Manifests:
         return ""
 
     def kustomize(self, name: str, overlay: str) -> str:
-        """Renders an overlay, in which ../kubernetes is the base, with the optional ServiceMonitor and NetworkPolicy."""
+        """Renders an overlay, in which ../kubernetes is the base, with the optional ServiceMonitor and tokens."""
         directory = os.path.join(self._overlays, name)
         os.makedirs(directory)
         shutil.copy(os.path.join(self._root, KUSTOMIZE_BASE, "servicemonitor.yaml"), directory)

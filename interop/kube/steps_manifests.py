@@ -24,6 +24,7 @@ step = STEPS.step
 
 HOOK_PATH = "/etc/kvctrl-drain-hook/drain-hook.py"
 HOOK = ["python3", HOOK_PATH]
+L2 = {"limit": "200GiB"}
 SEED = {"name": "PYTHONHASHSEED", "value": "7"}
 SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
 
@@ -78,7 +79,7 @@ def _(fixture: ManifestsFixture) -> Any:
         return dict(option(release, "StatefulSet")["spec"]["template"])
 
     def ports(rules: list[Resource]) -> list[int]:
-        return sorted(port["port"] for rule in rules for port in rule["ports"])
+        return sorted(port["port"] for rule in rules for port in rule["ports"] if "endPort" not in port)
 
     def service_ports(release: str, name_suffix: str = "kvctrl") -> list[int]:
         return ports([option(release, "Service", name_suffix)["spec"]])
@@ -86,6 +87,10 @@ def _(fixture: ManifestsFixture) -> Any:
     def open_ports(release: str) -> list[int]:
         """Returns the ports that the NetworkPolicy opens to every source."""
         return ports([rule for rule in option(release, "NetworkPolicy")["spec"]["ingress"] if "from" not in rule])
+
+    def open_ranges(release: str) -> list[list[int]]:
+        rules = option(release, "NetworkPolicy")["spec"]["ingress"]
+        return [[port["port"], port["endPort"]] for rule in rules for port in rule["ports"] if "endPort" in port]
 
     def checksum(values: dict[str, Any]) -> list[str]:
         return re.findall("checksum/config: .*", fixture.manifests.render("kvctrl", values))
@@ -107,7 +112,8 @@ def _(fixture: ManifestsFixture) -> Any:
         check(f"join URLs of {release}", len(config(release).get("join", [])), urls)
 
     # The config file
-    check("overridden default", config("config")["health-check-interval"], -1)
+    check("overridden default", config("config")["coordinator-port"], 0)
+    check("LMCache's spelling", config("config")["health-check-interval"], -1)
     check("large number", repr(config("config")["token-disk"]), "17179869184")
     check("overridden variable", "KVCTRL_ADVERTISE_URL" in env("config"), False)
     camel_case_settings = {"instance-timeout": "60s", "ready-dns-name": "ready", "l2-max-idle": "1d", "join-ca": "ca.crt"}
@@ -124,9 +130,13 @@ def _(fixture: ManifestsFixture) -> Any:
     # Ports and Services
     check("probe port", container("config")["readinessProbe"]["httpGet"]["port"], 9100)
     check("Service ports", service_ports("config"), [8301, 8401, 9100])
-    check("open ports", open_ports("network-policy"), [8082, 8300, 8400, 9000, 9001, 9300])
+    check("open ports", open_ports("defaults"), [8082, 8300, 8400, 9000, 9001, 9300])
     check("open ports with config", open_ports("config"), [8301, 8401, 9100])
     check("open ports with clients", open_ports("network-clients"), [])
+    check("open ranges", open_ranges("config"), [[1, 9499], [9501, 65535]])
+    check("open ranges with clients", open_ranges("network-clients"), [])
+    for release, trusts in {"defaults": None, "auth": "true", "mutual-tls": "true", "secure": None, "own-firewall": None}.items():
+        check(f"KVCTRL_TRUST_PEER_NETWORK of {release}", env(release).get("KVCTRL_TRUST_PEER_NETWORK"), trusts)
     check("in-process with MP servers only", config("mp-only")["in-process"], False)
     check("open ports with MP servers only", open_ports("mp-only"), [9000, 9300])
     check("Service ports with MP servers only", service_ports("mp-only"), [9000, 9300])
@@ -169,8 +179,8 @@ def _(fixture: ManifestsFixture) -> Any:
 
     # Blank values
     check("blank auth-file stays visible", config("blanks").get("auth-file"), "")
-    for key in ("auth-file", "tls-cert"):
-        check(f"blank Secret for {key} stays visible", config("blank-secrets").get(key), "")
+    check("blank Secret for TLS stays visible", config("blank-secret").get("tls-cert"), "")
+    check("blank networkPolicy.enabled keeps its default", open_ports("blanks"), open_ports("defaults"))
     check("blank rbac.create keeps its default", option("blanks", "Role")["rules"], default_rules)
     default_lifecycle = container("defaults")["lifecycle"]
     check("blank preStopDelaySeconds keeps its default", container("blanks")["lifecycle"], default_lifecycle)
@@ -180,12 +190,18 @@ def _(fixture: ManifestsFixture) -> Any:
 @step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
 def _(fixture: ManifestsFixture) -> Any:
     def servers(**values: Any) -> dict[str, Any]:
-        return {"mpServers": {"enabled": True, **values}}
+        return {"mpServers": {"enabled": True, **values}, "l2": L2}
 
     invalid: dict[str, dict[str, Any]] = {  # a part of the expected error, and the values that cause it
         "replicaCount": {"replicaCount": 0},
         "replicas": {"replicas": 3},
         "existingSecrets": {"auth": {"existingSecrets": "tokens"}},
+        "auth.existingSecret is blank": {"auth": {"existingSecret": None}},
+        "httpService.enabled would give": {"httpService": {"enabled": True}},
+        "service.type=NodePort would give": {"service": {"type": "NodePort"}},
+        "networkPolicy.enabled=true": {"auth": {"existingSecret": "tokens"}, "networkPolicy": {"enabled": False}},
+        "set l2.limit": {"mpServers": {"enabled": True}},
+        "fs=200GiB": {**servers(), "l2": {"limit": ["s3=10 TB", "declared"]}},
         "tag": {"image": {"tag": 1234567}},
         "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
         "size": {"persistence": {"size": "20GB"}},
@@ -365,7 +381,7 @@ def _(fixture: ManifestsFixture) -> Any:
 @step("mp-servers", "the values of mpServers have their documented effect: the differences", [])
 def _(fixture: ManifestsFixture) -> Any:
     def render(servers: Resource, **values: Any) -> list[Resource]:
-        values["mpServers"] = {"enabled": True, **servers}
+        values = {"l2": L2, **values, "mpServers": {"enabled": True, **servers}}
         return fixture.manifests.dry_run(fixture.manifests.render("kvctrl", values, namespace="default"))
 
     def pod(resources: list[Resource], kind: str = "DaemonSet") -> Resource:
@@ -414,16 +430,16 @@ def _(fixture: ManifestsFixture) -> Any:
         auth={"existingSecret": "tokens"},
         tls={"existingSecret": "tls"},
         serviceMonitor={"enabled": True},
-        networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]},
+        networkPolicy={"clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]},
     )
     bare = render({
         "disk": {"enabled": False},
         "isolatedIPC": False,
-        "recomputeFailedLoads": True,
+        "recomputeFailedLoads": False,
         "minReadySeconds": 0,
         "l1SizeGB": 1.5,
-    })
-    rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
+    }, l2={})
+    rescaled = render({}, replicaCount=1, l2={"limit": ["s3=10TB", "*/fs = 1 TiB"]})
     hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
                     extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
     shared = render({
@@ -438,7 +454,7 @@ def _(fixture: ManifestsFixture) -> Any:
     # Upgrade a release that has no mpServers values, like one of a chart before 0.8.0.
     old_chart = fixture.manifests.copy_chart("without-servers")
     fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart}")
-    fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
+    fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true,l2.limit=200GiB")
     reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
 
     differences = Differences()
@@ -471,8 +487,8 @@ def _(fixture: ManifestsFixture) -> Any:
     for resources, is_isolated in [(defaults, True), (bare, False)]:
         check("isolated IPC in the server", "--isolated-ipc" in server(resources)["args"], is_isolated)
         check("isolated IPC in the engines", 'isolated_ipc": true' in connector_config(resources), is_isolated)
-    check("default for failed loads", json.loads(connector_config(defaults)).get("kv_load_failure_policy"), None)
-    check("recomputed failed loads", json.loads(connector_config(bare)).get("kv_load_failure_policy"), "recompute")
+    check("default for failed loads", json.loads(connector_config(defaults)).get("kv_load_failure_policy"), "recompute")
+    check("failed loads without recomputing", json.loads(connector_config(bare)).get("kv_load_failure_policy"), None)
     check("memory", server(bare)["resources"]["requests"]["memory"], "7Gi")
     check("default hashing", hashing(defaults), [])
     check("hashing", hashing(hashed), ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"])
@@ -495,7 +511,7 @@ def _(fixture: ManifestsFixture) -> Any:
     "no pod": [1, "kvctrl-new-lmcache has no running pod"],
 })
 def _(fixture: ManifestsFixture) -> Any:
-    rendered = fixture.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}}, namespace="default")
+    rendered = fixture.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}, "l2": L2}, namespace="default")
     test_pod = find(fixture.manifests.dry_run(rendered), "Pod", "-test")
     command = test_pod["spec"]["containers"][0]["command"]
 
@@ -525,7 +541,6 @@ def _(fixture: ManifestsFixture) -> Any:
     manifests = fixture.manifests
     values = {
         "auth": {"existingSecret": "kvctrl-tokens"},
-        "networkPolicy": {"enabled": True},
         "serviceMonitor": {"enabled": True},
     }
     helm = normalize(manifests.dry_run(manifests.render("kvctrl", values)))
@@ -544,7 +559,7 @@ def _(fixture: ManifestsFixture) -> Any:
     for name, overlay in {"first": "resources: [../kubernetes]", "second": documented("namePrefix")}.items():
         fixture.api.run("kubectl", "apply", "--filename=-", stdin=fixture.manifests.kustomize(name, overlay))
 
-    all_selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    all_selectors = {"serviceMonitor": {"enabled": True}}
     parent = fixture.manifests.copy_chart("parent", aliases=["dense", "hybrid"])
     parent_values = {"dense": all_selectors, "hybrid": {**all_selectors, "nameOverride": "hybrid"}}
     for release, chart, values in [("blue", CHART, all_selectors), ("green", parent, parent_values)]:

@@ -39,7 +39,7 @@ inProcess:
   # it off if you run only MP servers.
   enabled: true
 
-# Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks. Both are off by default.
+# Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks.
 # docs/mp/storage.md in the kvctrl repository explains them.
 l2:
   # The limit of each disk or shared store, as [POOLS=]SIZE or a list of them: 500GiB, declared,
@@ -86,16 +86,17 @@ tls:
 
 networkPolicy:
   # Allows only the replicas to connect to the Raft port. With mpServers, it also closes the
-  # servers' HTTP and P2P ports to other pods.
-  enabled: false
+  # servers' HTTP and P2P ports to other pods. Authentication without peer TLS relies on this policy,
+  # so your network plugin must enforce it.
+  enabled: true
   # NetworkPolicy peers that may connect to the other ports: routers, engines and Prometheus. An
   # empty list allows all clients.
   clients: []
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
 
 service:
-  # NodePort and LoadBalancer also expose the ZeroMQ ports and kvEventPorts, which authentication
-  # does not protect. To expose only the HTTP ports, use httpService.
+  # NodePort and LoadBalancer require authentication. They also expose the ZeroMQ ports and
+  # kvEventPorts, which it does not protect. To expose only the HTTP ports, use httpService.
   type: ClusterIP
   loadBalancerSourceRanges: []
   # For dual-stack clusters. Both values also apply to the headless Services.
@@ -106,7 +107,7 @@ service:
   kvEventPorts: []
 
 # A second Service, NAME-http, with only the HTTP ports, for clients outside of the Kubernetes
-# cluster. Enable authentication and TLS first.
+# cluster. It requires authentication, and should have TLS.
 httpService:
   enabled: false
   type: LoadBalancer
@@ -199,7 +200,7 @@ mpServers:
     pullPolicy: IfNotPresent
   # The size of each server's cache in CPU memory.
   l1SizeGB: 20
-  # L2 storage in a directory of each node, which is given to the pod's user. Limit it with l2.limit.
+  # L2 storage in a directory of each node, which is given to the pod's user. It requires l2.limit.
   # Releases that share a node need different directories.
   disk:
     enabled: true
@@ -215,7 +216,7 @@ mpServers:
   # A Secret with the key engine-key, which the servers accept from engines, and kvctrl does not.
   engineKeySecret: ""
   # Sets vLLM's kv_load_failure_policy to recompute. Without it, a failed load can crash vLLM.
-  recomputeFailedLoads: false
+  recomputeFailedLoads: true
   # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
   # /dev/shm, and so must the engines.
   isolatedIPC: true

@@ -1,4 +1,4 @@
-# Allows only the replicas to connect to the Raft port, which API tokens do not protect.
+# kvctrl.yaml includes the NetworkPolicy, so this component changes nothing. Overlays can still list it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-resources: [network-policy.yaml]
+resources: []

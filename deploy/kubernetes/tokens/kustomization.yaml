@@ -6,6 +6,9 @@
 # to each other, and that "kubectl exec ... kvctrld status" uses. It needs only the read role.
 # api-key is the MP servers' API key, and is optional. Changes to tokens.yaml take effect within
 # about two minutes. Changes to the other keys require a restart.
+#
+# Only the NetworkPolicy in kvctrl.yaml keeps clients from bypassing the tokens through the Raft
+# port, so your network plugin must enforce it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -21,6 +24,7 @@ patches:
                 env:
                   - {name: KVCTRL_AUTH_FILE, value: /etc/kvctrl-tokens/tokens.yaml}
                   - {name: KVCTRL_TOKEN_FILE, value: /etc/kvctrl-tokens/replica.token}
+                  - {name: KVCTRL_TRUST_PEER_NETWORK, value: "true"}
                   - {name: KVCTRL_TOKEN, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: replica.token}}}
                   - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
                 volumeMounts: [{name: tokens, mountPath: /etc/kvctrl-tokens, readOnly: true}]

@@ -64,6 +64,25 @@ replicas would never form a cluster. Helm cannot parse a certificate, but the na
 {{- end -}}
 {{- end -}}
 
+{{/* kvctrl.checkAccess fails if the release would publish an open API, or let clients bypass its authentication. */}}
+{{- define "kvctrl.checkAccess" -}}
+{{- if not (include "kvctrl.authenticates" .) -}}
+  {{- if kindIs "invalid" .Values.auth.existingSecret -}}
+    {{- fail "auth.existingSecret is blank, so authentication would be off: name the Secret, or remove the value" -}}
+  {{- end -}}
+  {{- $isOpen := "%s would give clients outside of Kubernetes full access without credentials: set auth.existingSecret" -}}
+  {{- if has .Values.service.type (list "NodePort" "LoadBalancer") -}}
+    {{- fail (printf $isOpen (print "service.type=" .Values.service.type)) -}}
+  {{- end -}}
+  {{- if and (.Values.httpService).enabled (ne (toString .Values.httpService.type) "ClusterIP") -}}
+    {{- fail (printf $isOpen "httpService.enabled") -}}
+  {{- end -}}
+{{- end -}}
+{{- if and (include "kvctrl.needsPeerTrust" .) (not (include "kvctrl.hasNetworkPolicy" .)) -}}
+  {{- fail "any pod could bypass authentication through the Raft port: set networkPolicy.enabled=true, or enable peer TLS with tls.existingSecret, or set config.trust-peer-network=true if something else protects that port" -}}
+{{- end -}}
+{{- end -}}
+
 {{/* kvctrl.file is the content of a file of the chart. Its argument is a list of the root context and the path. */}}
 {{- define "kvctrl.file" -}}
 {{- (first .).Files.Get (last .) | required (printf "the chart's %s is missing or empty" (last .)) -}}

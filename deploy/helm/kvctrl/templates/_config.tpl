@@ -43,7 +43,6 @@ their data there.
   "bootstrap-expect" $bootstrapCount
   "coordinator-port" 9300
   "data-dir" "/data/kvctrl"
-  "health-check-interval" "60s"
   "peer-addr" "0.0.0.0:9400"
   "ready-dns-name" (printf "%s-ready.%s.svc" $name .Release.Namespace)
 -}}
@@ -61,9 +60,6 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
 {{- if .Values.auth.existingSecret -}}
   {{- $_ := set $config "auth-file" "/etc/kvctrl-tokens/tokens.yaml" -}}
   {{- $_ := set $config "token-file" "/etc/kvctrl-tokens/replica.token" -}}
-{{- else if kindIs "invalid" .Values.auth.existingSecret -}}
-  {{- /* The value was left blank. The replicas warn about a blank setting. */ -}}
-  {{- $_ := set $config "auth-file" "" -}}
 {{- end -}}
 {{- if .Values.tls.existingSecret -}}
   {{- $_ := set $config "tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
@@ -103,7 +99,7 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
 
 {{- /*
 This loop replaces mergeOverwrite, which treats 0, false and "" as unset. A null value removes a setting. If that turns
-off authentication or TLS, the setting stays in the file as a blank, about which the replicas warn.
+off authentication or TLS, the setting stays in the file as a blank, which the replicas report.
 */ -}}
 {{- range $key, $value := $overrides -}}
   {{- if not (kindIs "invalid" $value) -}}
@@ -115,6 +111,45 @@ off authentication or TLS, the setting stays in the file as a blank, about which
   {{- end -}}
 {{- end -}}
 {{- toJson $config -}}
+{{- end -}}
+
+{{/*
+kvctrl.hasSetting is "true" if config or extraEnv sets any of some settings, and otherwise empty. Its argument is a list
+of the root context and the settings' names.
+*/}}
+{{- define "kvctrl.hasSetting" -}}
+{{- $config := include "kvctrl.config" (first .) | fromJson -}}
+{{- $found := false -}}
+{{- range $name := rest . -}}
+  {{- $found = or $found (get $config $name) -}}
+  {{- range (first $).Values.extraEnv -}}
+    {{- if eq .name (printf "KVCTRL_%s" ($name | upper | replace "-" "_")) -}}
+      {{- $found = or $found .value .valueFrom -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- if $found }}true{{ end -}}
+{{- end -}}
+
+{{/* kvctrl.authenticates is "true" if the replicas require credentials or refuse to start, and otherwise empty. */}}
+{{- define "kvctrl.authenticates" -}}
+{{- $found := or .Values.auth.existingSecret (include "kvctrl.hasSetting" (list . "auth-file" "api-key-file" "tls-ca")) -}}
+{{- range .Values.extraEnv -}}
+  {{- if and (regexMatch "^LMCACHE_(HTTP_)?API_KEY(_FILE)?$" .name) (include "kvctrl.ports" $ | fromJson).coordinator -}}
+    {{- $found = true -}}
+  {{- end -}}
+{{- end -}}
+{{- if $found }}true{{ end -}}
+{{- end -}}
+
+{{/* kvctrl.needsPeerTrust is "true" if the replicas start only with trust-peer-network, and otherwise empty. */}}
+{{- define "kvctrl.needsPeerTrust" -}}
+{{- if and (include "kvctrl.authenticates" .) (not (include "kvctrl.hasSetting" (list . "peer-tls-cert" "trust-peer-network"))) }}true{{ end -}}
+{{- end -}}
+
+{{/* kvctrl.hasNetworkPolicy is "true" unless networkPolicy.enabled is false. A blank value keeps the default. */}}
+{{- define "kvctrl.hasNetworkPolicy" -}}
+{{- if ne (toString .Values.networkPolicy.enabled) "false" }}true{{ end -}}
 {{- end -}}
 
 {{/*

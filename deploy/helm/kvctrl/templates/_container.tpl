@@ -93,6 +93,13 @@ repository that names its own registry keeps it.
   {{- $_ := set $variables "KVCTRL_TOKEN" (dict "valueFrom" (dict "secretKeyRef" $token)) -}}
   {{- $_ := set $variables "LMCACHE_API_KEY" (dict "valueFrom" (dict "secretKeyRef" $apiKey)) -}}
 {{- end -}}
+{{- /*
+kvctrl.checkAccess has required the NetworkPolicy. This is not in the config file, which pods of an older release would
+reject if they restarted during an upgrade.
+*/ -}}
+{{- if and (include "kvctrl.needsPeerTrust" .) (not (hasKey $overrides "trust-peer-network")) -}}
+  {{- $_ := set $variables "KVCTRL_TRUST_PEER_NETWORK" (dict "value" "true") -}}
+{{- end -}}
 
 {{- range .Values.extraEnv -}}
   {{- $_ := unset $variables .name -}}

@@ -1,4 +1,4 @@
-{{- if .Values.networkPolicy.enabled }}
+{{- if include "kvctrl.hasNetworkPolicy" . }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.fullname" .)) | nindent 2 }}
@@ -19,6 +19,11 @@ spec:
     - ports:
         {{- range $port := omit $ports "peer" }}
         - {port: {{ $port }}}
+        {{- end }}
+        {{- if not .Values.networkPolicy.clients }}
+        {{- /* These cover the pod map's ports and those of sidecars. Some network plugins ignore endPort. */}}
+        - {port: 1, endPort: {{ sub $ports.peer 1 }}}
+        - {port: {{ add1 $ports.peer }}, endPort: 65535}
         {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}

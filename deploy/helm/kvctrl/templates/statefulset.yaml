@@ -4,6 +4,7 @@
 {{- include "kvctrl.checkDistinct" . -}}
 {{- include "kvctrl.checkImmutable" . -}}
 {{- include "kvctrl.checkCertificate" . -}}
+{{- include "kvctrl.checkAccess" . -}}
 {{- if and .Values.separateNodes .Values.affinity -}}
   {{- fail "affinity replaces the rule of separateNodes: add a required podAntiAffinity to it, and turn separateNodes off" -}}
 {{- end -}}

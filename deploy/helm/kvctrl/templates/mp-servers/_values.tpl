@@ -14,7 +14,7 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
 "helm upgrade --reuse-values" from a chart that did not have them.
 */}}
 {{- define "kvctrl.mp.values" -}}
-{{- $defaults := dict "l1SizeGB" 20 "isolatedIPC" true "minReadySeconds" 20 -}}
+{{- $defaults := dict "l1SizeGB" 20 "recomputeFailedLoads" true "isolatedIPC" true "minReadySeconds" 20 -}}
 {{- $mp := include "kvctrl.override" (list $defaults .Values.mpServers) | fromYaml -}}
 {{- $user := dict -}}
 {{- if not .Values.openshift.enabled -}}
@@ -80,6 +80,7 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
 {{- end -}}
 {{- include "kvctrl.mp.checkHashing" . -}}
 {{- include "kvctrl.mp.checkStorage" . -}}
+{{- include "kvctrl.mp.checkDiskLimit" . -}}
 {{- end -}}
 
 {{/* kvctrl.mp.checkHashing fails if the servers and the replicas would not compute the same keys for a prompt. */}}
@@ -140,5 +141,23 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
 {{- end -}}
 {{- if and $mp.drain.enabled (not $hasTarget) -}}
   {{- fail `mpServers.drain.enabled requires mpServers.p2p.enabled, or an --l2-adapter with "shared": true in mpServers.extraArgs` -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+kvctrl.mp.checkDiskLimit fails unless a limit covers the pools NODE/fs, which LMCache would let grow until the nodes'
+disks are full. The limit "declared" does not count, because that adapter declares no capacity.
+*/}}
+{{- define "kvctrl.mp.checkDiskLimit" -}}
+{{- $disk := (include "kvctrl.mp.values" . | fromJson).disk -}}
+{{- $limits := get (include "kvctrl.config" . | fromJson) "l2-limit" | toStrings | join "," -}}
+{{- range .Values.extraEnv -}}
+  {{- if eq .name "KVCTRL_L2_LIMIT" -}}
+    {{- $limits = .valueFrom | empty | ternary (toString .value) "1" -}}
+  {{- end -}}
+{{- end -}}
+{{- $coversDisk := regexReplaceAll `\s*=\s*` $limits "=" | regexMatch `(^|[,\s])((fs|[^=,\s]*(/fs|\*))=)?[0-9.]+ ?[A-Za-z]*($|[,\s])` -}}
+{{- if and $disk.enabled (not $coversDisk) -}}
+  {{- fail (printf "%s would grow on each node until its disk is full: set l2.limit to a size such as 200GiB or fs=200GiB, or set mpServers.disk.enabled=false" $disk.hostPath) -}}
 {{- end -}}
 {{- end -}}

@@ -1,4 +1,4 @@
-{{- if and (.Values.mpServers).enabled .Values.networkPolicy.enabled }}
+{{- if and (.Values.mpServers).enabled (include "kvctrl.hasNetworkPolicy" .) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.mp.fullname" .)) | nindent 2 }}
