@@ -14,9 +14,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
+import fake_nixl
 import fakes
-from kvctrl_lmcache._lmcache import CPU, CPUBackend, P2PBackend
-from kvctrl_lmcache._peers import _lender, _reader
+from kvctrl_lmcache._lmcache import CPU, DISK, CPUBackend, P2PBackend
+from kvctrl_lmcache._peers import _handshake, _lender, _reader
 from kvctrl_lmcache._peers._network import Message, Network
 from kvctrl_lmcache._sharing import _weights
 
@@ -91,7 +92,7 @@ class Rank:
         self.local_cpu_backend = Pool(size)
         self.weights = _weights.of(cast(CPUBackend, self.local_cpu_backend))
         self.weights.identity = _weights.Identity("settings", checksum)
-        self.links: dict[str, Rank] = {}
+        self.stores: dict[str, str] = {DISK: ""}  # the chunks in each location other than the CPU cache
         self.transfers = 0  # the number of transfers that this rank has started
 
         # Tests set these to inject faults.
@@ -99,6 +100,12 @@ class Rank:
         self.lost_requests = 0  # This many of the next requests get no response.
         self.late_responses = 0  # This many of the next requests are served after the reader has given up.
         self.before_transfer: Callable[[], Any] = mock.AsyncMock()
+
+        # The attributes of LMCache's transfer channel.
+        self.nixl_agent = fake_nixl.Agent(fleet.agents)
+        self.nixl_wrapper = SimpleNamespace(xfer_descs=fake_nixl.Descriptors("DRAM", [(0, 1, 0)]))
+        self.remote_xfer_handlers_dict: dict[str, fake_nixl.Handle] = {}
+        self.peer_lookup_url = name
 
         # The attributes of LMCache's P2P backend.
         self.loop = asyncio.get_running_loop()
@@ -115,17 +122,25 @@ class Rank:
         def process_tokens(tokens: Any = (), hashes: Any = (), offsets: Any = ()) -> list[tuple[int, int, Key]]:
             return [(0, 1, Key(str(value))) for value in tokens or hashes]
 
-        def batched_contains(keys: list[Key], _locations: object) -> tuple[int, dict[str, object]]:
-            return self.prefix([key.chunk_hash for key in keys]), {}
+        def batched_contains(keys: list[Key], locations: list[str]) -> tuple[int, dict[str, object]]:
+            stored = "".join(self.chunks() if name == CPU else self.stores[name] for name in locations)
+            return next((i for i, key in enumerate(keys) if key.chunk_hash not in stored), len(keys)), {}
+
+        def batched_put(_keys: list[Key], pages: list[Page], location: str) -> None:
+            for page in pages:
+                self.stores[location] += page.content
+                page.ref_count_down()
 
         engine = mock.Mock(
-            config=SimpleNamespace(chunk_size=1, lookup_timeout_ms=1000 * timeout_seconds),
+            config=SimpleNamespace(chunk_size=1, lookup_timeout_ms=1000 * timeout_seconds, min_retrieve_tokens=0),
+            store_location=None,
             metadata=SimpleNamespace(model_name="model", kv_dtype="half", kv_shape=(1,), worker_id=number),
         )
         engine.token_database.process_tokens = process_tokens
         engine.storage_manager = SimpleNamespace(
             local_cpu_backend=self.local_cpu_backend,
-            get_active_storage_backends=lambda name: [(name, self)],
+            get_active_storage_backends=lambda location: [(name, self) for name in ([location] if location else [CPU, *self.stores])],
+            batched_put=batched_put,
             batched_contains=batched_contains,
         )
         return engine
@@ -138,10 +153,10 @@ class Rank:
             self.local_cpu_backend.batched_submit_put_task([Key(chunk)], [page])
             page.ref_count_down()
 
-    async def read(self, prompt: str, computed: int = 0) -> str:
+    async def read(self, prompt: str, known: int = 0, may_store: bool = False) -> str:
         """Returns the cache's chunks after the read has ended."""
         request = uuid.uuid4().hex
-        self.reader.start(request, cast(list[int], list(prompt)), computed)
+        self.reader.start(request, cast(list[int], list(prompt)), known, may_store)
         await until(lambda: not self.reader.is_reading(request))
         return self.chunks()
 
@@ -179,12 +194,16 @@ class Rank:
         return SimpleNamespace(call=lambda request, _: server.respond(request), close=lambda: None)
 
     async def shake_hands(self, peer: str, link: str) -> str:
-        self.links[link] = self.fleet.ranks[peer]
-        self.fleet.ranks[peer].links[link] = self
-        return peer
+        async def call(request: Message, _seconds: float) -> Message:
+            try:
+                return _handshake.respond(cast(Any, self.fleet.ranks[peer]), request, self.name)
+            except RuntimeError as error:
+                return {"type": str(error)}
+
+        return await _handshake.initiate(cast(Any, self), cast(Any, SimpleNamespace(call=call)), peer, link, link)
 
     def remote_xfer_handler_exists(self, link: str) -> bool:
-        return link in self.links
+        return link in self.remote_xfer_handlers_dict
 
     def get_local_mem_indices(self, pages: list[Page]) -> list[int]:
         return [page.address for page in pages]
@@ -192,8 +211,11 @@ class Rank:
     async def async_batched_read(self, pages: list[Page], spec: Message) -> None:
         self.transfers += 1
         await self.before_transfer()
+        handle = self.remote_xfer_handlers_dict[spec["sender_id"]]
+        self.nixl_agent.transfer(handle)
+        peer = next(rank for rank in self.fleet.ranks.values() if rank.nixl_agent is handle.endpoint.peer)
         for page, address in zip(pages, spec["remote_indexes"], strict=True):
-            page.content = self.links[spec["sender_id"]].local_cpu_backend.pages[address].content
+            page.content = peer.local_cpu_backend.pages[address].content
 
 
 class Fleet:
@@ -201,6 +223,7 @@ class Fleet:
 
     def __init__(self) -> None:
         self.ranks: dict[str, Rank] = {}
+        self.agents: dict[bytes, fake_nixl.Agent] = {}
         self.lookups = 0
         self.is_silent = False  # Lookups time out.
         self.ignores_skip = False  # Like an older kvctrl, it names peers that the reader asks it to skip.

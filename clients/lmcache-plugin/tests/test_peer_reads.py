@@ -6,14 +6,15 @@ Rank.read returns all chunks that the cache holds after the read.
 
 import asyncio
 import logging
+import threading
 import unittest
 from typing import Any, cast
 from unittest import mock
 
 from fake_fleet import Fleet, Key, Rank, until
 from fakes import PAGE_BYTES
-from kvctrl_lmcache._cache import _cpu
 from kvctrl_lmcache._cache._eviction_holds import hold_page
+from kvctrl_lmcache._lmcache import CPU, DISK
 from kvctrl_lmcache._moves import _transfer
 from kvctrl_lmcache._peers import _deferral, _lender, _locator, _metrics, _peer, _reader
 from kvctrl_lmcache._sharing import _weights
@@ -60,11 +61,70 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([event[:2] for event in stats.events], [("hit", 2 * PAGE_BYTES)])
 
     async def test_reads_nothing_that_the_engine_has(self) -> None:
-        self.assertEqual(await self.reader.read("abcd", computed=3), "")
-        self.assertEqual(await self.reader.read("abcd", computed=2), "abc")
+        self.assertEqual(await self.reader.read("abcd", known=3), "")
+        self.assertEqual(await self.reader.read("abcd", known=2), "abc")
         lookups = self.fleet.lookups
         await self.reader.read("ab")
         self.assertEqual(self.fleet.lookups, lookups)
+
+    async def test_read_must_add_the_minimum_to_what_the_engine_would_load(self) -> None:
+        self.holder.store("d")
+        for own, minimum, want in ("", 4, "abcd"), ("", 5, ""), ("a", 4, "abcd"), ("ab", 2, "abcd"), ("abc", 2, "abc"):
+            with self.subTest(own=own, minimum=minimum):
+                reader = self.fleet.add("reader", own)
+                reader.engine.config.min_retrieve_tokens = minimum
+                self.assertEqual(await reader.read("abcde", known=minimum - 1), want)
+
+    async def test_stores_its_chunks_where_a_computed_request_would(self) -> None:
+        for location, may_store, want in (
+            (None, True, {DISK: "abc", "remote": "abc"}),
+            (None, False, {DISK: "", "remote": "ab"}),
+            (DISK, True, {DISK: "abc", "remote": "ab"}),
+            (CPU, True, {DISK: "", "remote": "ab"}),
+        ):
+            with self.subTest(location=location, may_store=may_store):
+                reader = self.fleet.add("reader")
+                reader.stores["remote"] = "ab"
+                reader.engine.store_location = location
+                self.assertEqual(await reader.read("abc", may_store=may_store), "abc")
+                await until(lambda: not self.fleet.ranks["reader"].held_pages())
+                self.assertEqual(reader.stores, want)
+
+    async def test_slow_store_delays_no_read_and_gets_no_chunks_of_old_weights(self) -> None:
+        storage, gate = self.reader.engine.storage_manager, threading.Event()
+        contains = storage.batched_contains
+        storage.batched_contains = lambda keys, names: (CPU in names or gate.wait()) and contains(keys, names)
+        self.assertEqual(await self.reader.read("abc", may_store=True), "abc")
+        self.reader.weights.identity = _weights.Identity("settings", "tuned")
+        gate.set()
+        await until(lambda: not self.reader.held_pages())
+        self.assertEqual(self.reader.stores, {DISK: ""})
+
+    async def test_unreachable_peer_costs_no_pages_and_delays_one_request_after_each_pause(self) -> None:
+        self.reader.store("12345678")
+        self.holder.nixl_agent.rejects = True
+        with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+            self.assertEqual(await self.reader.read("abc"), "12345678")
+        self.assertRegex(logs.output[-1], "the peer holder .* on all ports")
+        self.assertEqual((self.holder.held_pages(), self.reader.held_pages()), (0, 0))
+
+        self.holder.nixl_agent.rejects = False
+        self.reader.reader._peers["holder"]._paused_until -= _peer.PAUSE_SECONDS
+        read, gate = await self.held_read(self.reader, "abc")
+        self.assertEqual(await self.reader.read("abc"), "45678")
+        gate.set()
+        self.assertEqual(await read, "45678abc")
+        self.assertEqual(results(), ["failed", "hit"])
+
+    async def test_requests_do_not_wait_for_a_blocked_event_loop(self) -> None:
+        reader = self.reader.reader
+        for request in "12":  # The loop runs only when this test awaits something.
+            reader.start(request, cast(Any, list("abc")), 0, False)
+        with mock.patch("time.monotonic", return_value=reader._reads["1"].need.deadline + 1e-6):
+            reader.start("3", cast(Any, list("abc")), 0, False)
+            self.assertEqual([reader.is_reading(request) for request in "23"], [False, False])
+        await until(lambda: not any(read.is_running for read in reader._reads.values()))
+        self.assertEqual(await self.reader.read("abc"), "abc")
 
     async def test_concurrent_requests_share_one_transfer(self) -> None:
         await asyncio.gather(*(self.reader.read("abc") for _ in range(5)))
@@ -78,9 +138,9 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_skips_a_transfer_that_could_not_exceed_what_the_engine_has(self) -> None:
         small = self.fleet.add("small-reader", size=4)
-        self.assertEqual(await small.read("abc", computed=2), "")
+        self.assertEqual(await small.read("abc", known=2), "")
         holder = self.fleet.add("small-holder", "wxyz", size=4)
-        self.assertEqual(await self.reader.read("wxyz", computed=2), "")
+        self.assertEqual(await self.reader.read("wxyz", known=2), "")
         self.assertEqual(holder.held_pages(), 0)
         self.assertEqual(results(), ["miss", "miss"])
 
@@ -121,14 +181,13 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.fleet.add("tuned", "abcd", checksum="tuned")
         self.fleet.add("second-rank", "abcd", number=1)
         self.fleet.add("old", "abcd").has_plugin = False
-        self.fleet.add("reloaded", "abcd").weights.is_original = False
         with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
             self.assertEqual(await self.reader.read("abcd"), "abc")
-        reasons = "other weights than the reader", "it is rank 1", "no engine plugin", "may have changed"
+        reasons = "other weights than the reader", "it is rank 1", "no engine plugin"
         for line, reason in zip(logs.output, reasons, strict=True):
             self.assertIn(reason, line)
         self.assertEqual(await self.reader.read("abcd"), "abc")
-        self.assertEqual(results(), 4 * ["refused"] + ["hit"])
+        self.assertEqual(results(), 3 * ["refused"] + ["hit"])
 
     async def test_older_kvctrl_that_names_a_skipped_peer_causes_a_miss(self) -> None:
         self.fleet.ignores_skip = True
@@ -137,21 +196,10 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.fleet.lookups, 2)
 
     async def test_change_of_weights_discards_a_running_read(self) -> None:
-        for name, attribute, value in (
-            ("noticed", "identity", _weights.Identity("settings", "tuned")),
-            ("possible", "is_original", False),
-        ):
-            with self.subTest(name):
-                reader = self.fleet.add(name)
-                read, gate = await self.held_read(reader, "abc")
-                setattr(reader.weights, attribute, value)
-                gate.set()
-                self.assertEqual(await read, "")
-
-    async def test_does_not_read_after_a_possible_change_of_weights(self) -> None:
-        self.reader.weights.is_original = False
-        self.assertEqual(await self.reader.read("abc"), "")
-        self.assertEqual(self.fleet.lookups, 0)
+        read, gate = await self.held_read(self.reader, "abc")
+        self.reader.weights.identity = _weights.Identity("settings", "tuned")
+        gate.set()
+        self.assertEqual(await read, "")
 
     async def test_repeats_its_handshake_with_a_restarted_peer(self) -> None:
         await self.reader.read("abc")
@@ -174,7 +222,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(results(), ["timeout"])
         self.reader.reader._peers["holder"]._paused_until -= _peer.PAUSE_SECONDS
         self.assertEqual(await self.reader.read("abc"), "abc")
-        self.assertEqual(len(self.holder.links), 1)
+        self.assertEqual(len(self.holder.nixl_agent.handles), 1)
 
     async def test_skips_a_frozen_peer_until_its_transfer_ends(self) -> None:
         reader = self.fleet.add("impatient")
@@ -182,10 +230,12 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         await reader.read("a")
         results()  # Discard the outcome of that read.
         peer = reader.reader._peers["holder"]
-        peer._timeout_seconds = 0
-        with mock.patch.object(_peer, "PAUSE_SECONDS", 0):
-            read, gate = await self.held_read(reader, "abc")
-            await until(peer.is_skipped)
+        read, gate = await self.held_read(reader, "abc")
+        queued = asyncio.create_task(reader.read("ab"))
+        await until(lambda: self.fleet.lookups == 3)
+        peer._declare_overdue()
+        self.assertEqual(await queued, "a")
+        peer._paused_until = 0
         reader.before_transfer = mock.AsyncMock()
         self.assertEqual(await reader.read("abc"), "a")
         self.assertEqual(await reader.read("xy"), "axy")
@@ -198,7 +248,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def test_queue_does_not_count_against_a_healthy_peer(self) -> None:
         read, gate = await self.held_read(self.reader, "abc")
         peer = self.reader.reader._peers["holder"]
-        await peer.read([], known=0, deadline=0)
+        await peer.read(_peer.Need([], known=0, may_store=False, deadline=0))
         gate.set()
         self.assertEqual(await read, "abc")
         self.assertIs(peer.is_skipped(), False)
@@ -212,7 +262,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         ):
             with (self.subTest(error),
                   mock.patch.object(_transfer, "DISCONNECT_SECONDS", delay),
-                  mock.patch.object(_cpu, "_leaked", [])):
+                  mock.patch.object(_transfer, "_leaked", [])):
                 fleet = Fleet()
                 fleet.add("holder", "abc")
                 reader = fleet.add("reader")
@@ -227,7 +277,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
             fleet.add(f"holder-{number}", "abc")
         reader = fleet.add("reader")
         reader.before_transfer = mock.AsyncMock(side_effect=RuntimeError)
-        with mock.patch.object(_cpu, "_leaked", []), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+        with mock.patch.object(_transfer, "_leaked", []), self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
             for _ in range(2):
                 await reader.read("abc")
         self.assertEqual(reader.transfers, 1)
@@ -237,7 +287,7 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def test_burst_waits_inline_only_for_its_first_lookup(self) -> None:
         with mock.patch("threading.Event.wait") as wait:
             for request in "123":
-                self.reader.reader.start(request, cast(Any, list("xyz")), 0)
+                self.reader.reader.start(request, cast(Any, list("xyz")), 0, False)
         self.assertEqual(wait.call_count, 1)
         await until(lambda: not any(map(self.reader.reader.is_reading, "123")))
 

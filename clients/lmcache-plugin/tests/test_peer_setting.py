@@ -19,6 +19,7 @@ def configured(from_command_line: bool = False, **settings: object) -> Any:
         enable_p2p=False,
         local_cpu=True,
         lookup_server_worker_ids=None,
+        retrieve_locations=None,
         **dict.fromkeys(_setting.CONFLICTS, None),
     )
     vllm: Any = SimpleNamespace(
@@ -51,7 +52,7 @@ class SettingTest(unittest.TestCase):
         self.assertTrue(_setting.reads_peers(config))
 
     def test_log_says_why_an_engine_does_not_read(self) -> None:
-        obstacles: dict[str, Any] = {"enable_p2p": False, "local_cpu": False, "lookup_server_worker_ids": [0]}
+        obstacles: dict[str, Any] = {"enable_p2p": False, "local_cpu": False, "lookup_server_worker_ids": [0], "retrieve_locations": ["Remote"]}
         obstacles |= dict.fromkeys(_setting.CONFLICTS, True)
         for name, value in obstacles.items():
             settings = {"enable_async_loading": True, "enable_p2p": True, name: value}

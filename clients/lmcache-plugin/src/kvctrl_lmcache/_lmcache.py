@@ -128,7 +128,50 @@ class DiskBackend(Protocol):
     def remove(self, key: Key, force: bool) -> bool: ...
 
 
+class Descriptors(Protocol):
+    """nixlXferDList: the address, length and device of each region of memory."""
+
+    def __init__(self, kind: object, regions: list[tuple[int, int, int]]) -> None: ...
+    def __getitem__(self, index: int) -> tuple[int, int, int]: ...
+    def getType(self) -> object: ...
+
+
+class Agent(Protocol):
+    """nixl_agent."""
+
+    def get_agent_metadata(self) -> bytes: ...
+    def add_remote_agent(self, metadata: bytes) -> bytes: ...
+    def check_remote_metadata(self, agent: bytes) -> bool: ...
+    def remove_remote_agent(self, agent: bytes) -> None: ...
+    def register_memory(self, regions: list[tuple[int, int, int, str]], kind: str) -> object: ...
+    def get_xfer_descs(self, regions: list[tuple[int, int, int]], kind: str) -> Descriptors: ...
+    def get_serialized_descs(self, pages: Descriptors) -> bytes: ...
+    def deserialize_descs(self, data: bytes) -> Descriptors: ...
+    def prep_xfer_dlist(self, agent: bytes, pages: Descriptors) -> object: ...
+    def release_dlist_handle(self, handle: object) -> None: ...
+    def initialize_xfer(self, operation: str, local: Descriptors, remote: Descriptors, agent: bytes) -> object: ...
+    def transfer(self, handle: object) -> str: ...
+    def check_xfer_state(self, handle: object) -> str: ...
+    def release_xfer_handle(self, handle: object) -> None: ...
+
+
+class RegisteredPool(Protocol):
+    """NixlAgentWrapper."""
+
+    xfer_descs: Descriptors
+
+
 class TransferChannel(Protocol):
+    """NixlChannel."""
+
+    nixl_agent: Agent
+    nixl_wrapper: RegisteredPool
+    remote_xfer_handlers_dict: dict[str, object]
+    peer_init_url: str
+    peer_lookup_url: str | None
+    running: bool
+    zmq_context: Any
+
     def remote_xfer_handler_exists(self, peer: str) -> bool: ...
     def get_local_mem_indices(self, pages: list[Entry]) -> list[int]: ...
     async def async_batched_read(self, pages: list[Entry], spec: Mapping[str, object]) -> object: ...
@@ -139,20 +182,30 @@ class Peer(Protocol):
     peer_lookup_url: str
 
 
+class StatsMonitor(Protocol):
+    def on_p2p_transfer_request(self, num_tokens: int) -> int: ...
+    def on_p2p_transfer_finished(self, request_id: int) -> None: ...
+
+
 class P2PBackend(Protocol):
     local_cpu_backend: CPUBackend
     transfer_channel: TransferChannel
-    target_peer_info_mapping: Mapping[str, Peer]
     loop: asyncio.AbstractEventLoop
     peer_init_url: str
+    peer_lookup_url: str
+    async_context: Any
+    async_peer_socket: Any
+    stats_monitor: StatsMonitor
     lmcache_worker: Worker
     socket_recv_timeout_ms: int
+    chunk_size: int
     full_size_shapes: list[Size]
     dtypes: list[dtype]
     fmt: object
 
     def _get_unfull_chunk_shapes(self, num_tokens: int) -> list[Size]: ...
-    async def _ensure_peer_connection(self, peer: str, force_update: bool) -> None: ...
+    async def _handle_batched_lookup_and_get(self, request: GetRequest) -> object: ...
+    async def _handle_batched_lookup_and_put(self, request: PutRequest) -> object: ...
 
 
 class PutRequest(Protocol):
@@ -189,7 +242,8 @@ class StorageManager(Protocol):
     local_cpu_backend: CPUBackend
 
     def batched_contains(self, keys: list[Key], search_range: list[str]) -> tuple[int, object]: ...
-    def get_active_storage_backends(self, location: str) -> Iterable[tuple[str, object]]: ...
+    def batched_put(self, keys: list[Key], pages: list[Entry], *, location: str) -> None: ...
+    def get_active_storage_backends(self, location: str | None) -> Iterable[tuple[str, object]]: ...
 
 
 class TokenDatabase(Protocol):
@@ -232,6 +286,8 @@ class Config(Protocol):
     save_unfull_chunk: bool
     use_gpu_connector_v3: bool
     lookup_timeout_ms: int
+    min_retrieve_tokens: int
+    retrieve_locations: list[str] | None
     kvctrl_is_separated: bool
     kvctrl_reads_peers: bool
 
@@ -277,6 +333,7 @@ class Engine(Protocol):
     lookup_pins: Mapping[str, object]
     async_loading: bool
     save_only_first_rank: bool
+    store_location: str | None
     use_layerwise: bool
     num_layers: int
     fmt: object
@@ -496,6 +553,7 @@ class Connector(Protocol):
     _vllm_config: VllmConfig
     _block_size: int
     _lmcache_chunk_size: int
+    _max_tokens_per_load: int
     _request_trackers: dict[str, Tracker]
     _unfinished_requests: Mapping[str, Request]
     _invalid_block_ids: set[int]
@@ -674,6 +732,8 @@ class Request(Protocol):
     """The plugin adds the attributes that begin with kvctrl_."""
 
     request_id: str
+    num_tokens: int
+    priority: int
     all_token_ids: Tokens
     num_computed_tokens: int
     output_token_ids: Tokens

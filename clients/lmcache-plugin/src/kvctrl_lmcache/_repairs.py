@@ -19,7 +19,7 @@ from ._gpu import _copies
 from ._hooks import wrap
 from ._moves import _destination, _source
 from ._mp import _hybrid_probe, _mp_connector, _names, _pending_transfers, _recovery
-from ._peers import _lender, _reader, _zmq
+from ._peers import _lender, _nixl, _reader, _server, _zmq
 from ._sharing import _keys, _reset, _rules
 from ._worker import _address, _command_socket, _data_parallel, _departure, _grace, _nodes, _registration, _start
 
@@ -41,6 +41,7 @@ def of_engine(package: str) -> list[Repair]:
     cpu = load("storage_backend.local_cpu_backend").LocalCPUBackend
     disk = load("storage_backend.local_disk_backend").LocalDiskBackend
     p2p = load("storage_backend.p2p_backend")
+    channel = load("transfer_channel.nixl_channel").NixlChannel
     create_serde = load("storage_backend.naive_serde").CreateSerde
     worker = load("cache_controller.worker")
     eviction = load("cache_controller.message").OpType.EVICT
@@ -100,6 +101,14 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(disk, "remove", partial(_disk.remove, eviction)),
         # A failed write leaks its page.
         _wrapped(disk, "async_save_bytes_to_disk", _disk.async_save_bytes_to_disk),
+        # NIXL's progress thread spins, and a connection that a firewall drops blocks the storage's event loop.
+        _wrapped(p2p.P2PBackend, "__init__", _nixl.create_backend),
+        # One failed handshake ends all later ones, and a failed connection is never replaced.
+        _wrapped(channel, "_async_init_loop", _server.serve_handshakes),
+        # A handshake that fails leaks its socket.
+        _wrapped(channel, "async_lazy_init_peer_connection", partial(_zmq.initiate_handshake, p2p)),
+        # A stalled transfer blocks the requests of all peers.
+        _wrapped(p2p.P2PBackend, "_handle_peer_requests", partial(_server.serve_requests, p2p)),
         # Moves leak pages on both engines, and cannot report a failure.
         _wrapped(engine, "move", partial(_source.move, p2p)),
         _wrapped(p2p.P2PBackend, "_handle_batched_lookup_and_put", partial(_destination.receive, p2p)),

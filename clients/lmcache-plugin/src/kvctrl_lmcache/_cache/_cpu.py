@@ -100,10 +100,6 @@ def leak(pages: list[Entry], reason: str) -> None:
     _logger.warning("kvctrl-lmcache: the memory of %d chunks stays reserved until the engine restarts: %s", len(pages), reason)
 
 
-def leaked_bytes() -> int:
-    return sum(page.get_physical_size() for page in _leaked)
-
-
 def evict(cpu: CPUBackend, keys: Iterable[Key]) -> None:
     """Removes chunks from the cache. Requests that hold their pages can still load them."""
     evict_if(cpu, keys, lambda _: True)

@@ -1,6 +1,7 @@
 """The requests of other engines: the destination's side of a move, and LMCache's own P2P reads."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from types import ModuleType
@@ -10,9 +11,14 @@ from lmcache.utils import CacheEngineKey
 
 from .._cache import _cpu
 from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
+from .._peers import _links
 from .._sharing import _weights
 from .._worker._fence import Name, name_of
 from . import _compatibility, _transfer
+
+PROBE_SECONDS = 10.0  # It is well below the time for which the source waits by default.
+
+_logger = logging.getLogger(__package__)
 
 
 async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, request: PutRequest) -> object:
@@ -24,6 +30,7 @@ async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, requ
     try:
         return protocol.BatchedLookupAndPutRetMsg(num_read_chunks=await _store(p2p, request))
     except Exception as error:
+        _logger.warning("kvctrl-lmcache has stored nothing of a move from %s: %s", request.sender_id, error)
         return {"type": f"the destination stored nothing: {error}"}
 
 
@@ -42,8 +49,9 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
     pages: list[Entry] = []
     try:
         if missing:
-            pages = await _allocate(p2p, [request.offsets[i] for i in missing])
-            await _transfer.pull(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            async with _links.transferring(p2p.transfer_channel, request.sender_id, PROBE_SECONDS):
+                pages = await _allocate(p2p, [request.offsets[i] for i in missing])
+                await _transfer.pull(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
             with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
                 cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
@@ -71,10 +79,13 @@ async def _allocate(p2p: P2PBackend, lengths: list[int]) -> list[Entry]:
 async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[object]], p2p: P2PBackend, request: GetRequest) -> object:
     """Holds the pages that a peer reads. If a command removed one meanwhile, LMCache would free it twice."""
     cpu = p2p.local_cpu_backend
+    if not p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
+        return await original(p2p, request)  # It asks for a handshake.
     pages = _cpu.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
-    if not pages and p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
+    if not pages:
         return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | _compatibility.CAPABILITIES
     try:
-        return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
+        async with _links.transferring(p2p.transfer_channel, request.receiver_id, PROBE_SECONDS):
+            return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
     finally:
         _cpu.release(pages)

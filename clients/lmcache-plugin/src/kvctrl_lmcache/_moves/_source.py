@@ -6,6 +6,7 @@ messages, the pages must not be reused.
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ import zmq
 from .._cache import _cpu, _disk, _pins
 from .._cache._eviction_holds import hold_file
 from .._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
+from .._peers import _links
 from .._worker._fence import Name, name_of
 from . import _compatibility, _options
 
@@ -119,34 +121,39 @@ def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -
 def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -> zmq.Socket:
     """Returns a new socket on which the destination has just responded to an empty read.
 
-    This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new
-    handshake. It is repeated because an idle LMCache reopens its socket regularly, and drops what arrives meanwhile.
-    The response also reveals a destination with an older plugin, or none.
+    Every attempt begins with a handshake, so that no earlier failure or restart affects it. The read keeps pages from being offered
+    to a destination that is hung, and reveals one with an older plugin, or none. Such a destination can also drop a request.
     """
     probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
     unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
-    deadline, wait, has_restarted = time.monotonic() + CONNECT_SECONDS, 0.5, False
-    while (remaining := deadline - time.monotonic()) > 0:
-        handshake = asyncio.run_coroutine_threadsafe(p2p._ensure_peer_connection(peer, has_restarted), p2p.loop)
-        try:
-            handshake.result(remaining)
-        except concurrent.futures.TimeoutError:
-            handshake.cancel()
-            break
-        socket = zmq.Context.instance().socket(zmq.REQ)
-        socket.linger = 0
-        socket.connect(f"tcp://{p2p.target_peer_info_mapping[peer].peer_lookup_url}")
-        socket.send(msgspec.msgpack.encode(probe))
-        response = socket.recv() if socket.poll(int(min(wait, remaining) * 1000)) else None
-        has_restarted = response is not None and msgspec.msgpack.decode(response, type=protocol.P2PMsg) == unknown_sender
-        if response is not None and not has_restarted:
-            try:
-                _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer)
-            except RuntimeError:
-                socket.close()
-                raise
-            return socket
-        socket.close()
+    deadline, wait = time.monotonic() + CONNECT_SECONDS, 0.5
+    while (address := _shake_hands(protocol, p2p, peer, deadline)) is not None:
+        with contextlib.ExitStack() as cleanup:
+            socket = cleanup.enter_context(zmq.Context.instance().socket(zmq.REQ))
+            socket.linger = 0
+            socket.connect(f"tcp://{address}")
+            socket.send(msgspec.msgpack.encode(probe))
+            if socket.poll(int(max(min(wait, deadline - time.monotonic()), 0) * 1000)):
+                response = socket.recv()
+                if msgspec.msgpack.decode(response, type=protocol.P2PMsg) != unknown_sender:
+                    _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer)
+                    cleanup.pop_all()
+                    return socket
         wait *= 2
     # kvctrl matches "does not respond; nothing was transferred", so do not reword it.
-    raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred")
+    raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred ({_links.ADVICE})")
+
+
+def _shake_hands(protocol: ModuleType, p2p: P2PBackend, peer: str, deadline: float) -> str | None:
+    """Returns the address at which the destination takes requests, or None at the deadline."""
+    if (remaining := deadline - time.monotonic()) <= 0:
+        return None
+    handshake = asyncio.run_coroutine_threadsafe(
+        p2p.transfer_channel.async_lazy_init_peer_connection(p2p.peer_init_url, peer, peer, protocol.P2PInitSideMsg()), p2p.loop)
+    try:
+        return handshake.result(remaining).peer_lookup_url
+    except (concurrent.futures.TimeoutError, asyncio.TimeoutError):
+        handshake.cancel()
+        return None
+    except Exception as error:
+        raise RuntimeError(f"cannot connect to the destination {peer}, so nothing was transferred: {error}") from error

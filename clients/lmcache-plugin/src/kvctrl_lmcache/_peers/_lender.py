@@ -52,14 +52,11 @@ def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]
         _end(link, _loans[link].id)
     cpu = p2p.local_cpu_backend
     own = describe(p2p.lmcache_worker.lmcache_engine)
-    weights = _weights.of(cpu)
     if own["rank"] != reader["rank"]:  # Replicas before 0.15 can name another rank.
         _weights.refuse(f"it is rank {own['rank']}, and the reader is rank {reader['rank']}")
     _compatibility.check_description(own, reader, READER)
     keys = keys[:_cpu.spare_room(cpu, len(keys))]
-    with weights.accepting(_compatibility.weights_in(reader), READER):
-        if not weights.is_original:
-            _weights.refuse("its weights may have changed since it started")
+    with _weights.of(cpu).accepting(_compatibility.weights_in(reader), READER):
         pages = _cpu.acquire_prefix(cpu, keys)
     if not pages:
         return {"loan": "", "addresses": []}

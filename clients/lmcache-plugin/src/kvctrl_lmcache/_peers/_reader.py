@@ -5,17 +5,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from .._cache import _cpu
-from .._lmcache import CPU, DISK, P2P, Engine, Key, P2PBackend
-from .._sharing import _weights
+from .._lmcache import CPU, DISK, P2P, Engine, P2PBackend
+from .._moves import _transfer
 from . import _deferral, _metrics
 from ._locator import Locator
 from ._network import Network
-from ._peer import Peer
+from ._peer import Need, Peer
 
 INLINE_SECONDS = 0.005  # Most misses are known by then, and need not wait for the scheduler's next step.
 MAX_LEAKED_SHARE = 0.25  # of the CPU cache. Reads repeat by themselves, so failing transfers could otherwise use all of it up.
@@ -25,7 +25,7 @@ _logger = logging.getLogger(__package__)
 
 @dataclass
 class _Read:
-    deadline: float
+    need: Need
     is_running: bool = True
     has_answer: threading.Event = field(default_factory=threading.Event)  # kvctrl has named a peer, or the read has ended
 
@@ -45,58 +45,62 @@ class Reader:
         self._is_disabled = False
         _metrics.record(_metrics.STARTED)
 
-    def start(self, request: str, hashes: list[int], computed: int) -> None:
-        """Starts a read, unless the rank or vLLM has all chunks already. vLLM has the first `computed` chunks."""
+    def start(self, request: str, hashes: list[int], known: int, may_store: bool) -> None:
+        """Starts a read, unless it cannot pay. The engine would not load a prefix of at most `known` chunks."""
         self._reads = {name: read for name, read in self._reads.items() if read.is_running and name != request}
-        if not self._may_read():
+        if not self._may_read() or self._is_stalled():
             return
         chunks = self._engine.token_database.process_tokens(hashes=hashes, offsets=[self._engine.config.chunk_size] * len(hashes))
         keys = [key for _, _, key in chunks]
         local, _ = self._engine.storage_manager.batched_contains(keys, [CPU, DISK])
-        if local == len(keys):
+        if local > known:  # The engine loads these chunks anyway, so the read must add the minimum to them.
+            known = local + max(self._engine.config.min_retrieve_tokens - 1, 0) // self._engine.config.chunk_size
+        if known >= len(keys):
             return
-        read = _Read(time.monotonic() + self._timeout_seconds)
+        read = _Read(Need(keys, known, may_store, time.monotonic() + self._timeout_seconds))
         is_kvctrl_slow = not all(other.has_answer.is_set() for other in self._reads.values())
         self._reads[request] = read
-        asyncio.run_coroutine_threadsafe(self._run(read, keys, max(local, computed)), self._p2p.loop)
+        asyncio.run_coroutine_threadsafe(self._run(read), self._p2p.loop)
         if not is_kvctrl_slow:  # Otherwise, each request of a burst would delay the step.
             read.has_answer.wait(INLINE_SECONDS)
 
     def is_reading(self, request: str) -> bool:
-        return request in self._reads and self._reads[request].is_running
+        return request in self._reads and self._reads[request].is_running and not self._is_stalled()
+
+    def _is_stalled(self) -> bool:
+        """Reports whether something blocks the event loop, which would have given up on kvctrl long before a read's deadline."""
+        now = time.monotonic()
+        return any(now > read.need.deadline and not read.has_answer.is_set() for read in self._reads.values())
 
     def _may_read(self) -> bool:
-        if not self._is_disabled and (reason := self._reason_to_stop()):
-            _logger.warning("kvctrl-lmcache: this engine does not read from peers until it restarts, because %s", reason)
+        if not self._is_disabled and self._has_leaked_too_much():
+            _logger.warning("kvctrl-lmcache: this engine does not read from peers until it restarts, because failed transfers have "
+                            "reserved a quarter of its CPU cache")
             self._is_disabled = True
         is_active = any(self._engine.storage_manager.get_active_storage_backends(P2P))  # not during a full sync
         return is_active and self._cpu.use_hot and self._engine.is_healthy() and not self._is_disabled and not self._locator.is_paused()
 
-    def _reason_to_stop(self) -> str | None:
-        if not _weights.of(self._cpu).is_original:
-            return "its weights may have changed"
-        if _cpu.leaked_bytes() >= MAX_LEAKED_SHARE * _cpu.capacity(self._cpu):
-            return "failed transfers have reserved a quarter of its CPU cache"
-        return None
+    def _has_leaked_too_much(self) -> bool:
+        return _transfer.leaked_bytes() >= MAX_LEAKED_SHARE * _cpu.capacity(self._cpu)
 
-    async def _run(self, read: _Read, keys: list[Key], known: int) -> None:
+    async def _run(self, read: _Read) -> None:
         try:
-            await self._try_peers(read, keys, known)
+            await self._try_peers(read)
         except Exception:
             _logger.exception("kvctrl-lmcache: a read from peers has failed")
         finally:
             read.is_running = False
             read.has_answer.set()
 
-    async def _try_peers(self, read: _Read, keys: list[Key], known: int) -> None:
-        """Only a peer with more than the known chunks is worth a read."""
-        while time.monotonic() < read.deadline and not self._reason_to_stop():
+    async def _try_peers(self, read: _Read) -> None:
+        need, keys = read.need, read.need.keys
+        while time.monotonic() < need.deadline and not self._has_leaked_too_much():
             # A lookup ignores chunks in memory that follow one on disk, so a read begins where the prefix in memory ends.
             first = _cpu.count_prefix(self._cpu, keys)
             if first == len(keys):
                 return
             address, count = await self._locator.find(keys[first:], [address for address, peer in self._peers.items() if peer.is_skipped()])
-            if first + count <= max(first, known):
+            if first + count <= max(first, need.known):
                 return
             if address not in self._peers:
                 self._peers[address] = Peer(address, self._engine, self._p2p, self._network)
@@ -104,7 +108,7 @@ class Reader:
             if peer.is_skipped():
                 return
             read.has_answer.set()
-            await peer.read(keys[:first + count], known, read.deadline)
+            await peer.read(replace(need, keys=keys[:first + count]))
             if not peer.is_skipped():
                 return
 
@@ -123,7 +127,7 @@ def answer_scheduler(create_network: Callable[[P2PBackend], Network], original: 
             _by_engine[engine] = Reader(engine, p2p, create_network(p2p))
         reader = _by_engine[engine]
         if kwargs["hashes"]:
-            reader.start(kwargs["lookup_id"], kwargs["hashes"], parameters[_deferral.READ])
+            reader.start(kwargs["lookup_id"], kwargs["hashes"], parameters[_deferral.READ], not parameters.get(_deferral.SKIP_SAVE))
         return int(reader.is_reading(kwargs["lookup_id"]))
     except Exception:
         _logger.exception("kvctrl-lmcache cannot read from peers")

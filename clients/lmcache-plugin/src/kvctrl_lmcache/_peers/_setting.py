@@ -5,7 +5,7 @@ With that setting, LMCache releases every loaded page twice, which crashes the e
 
 import logging
 
-from .._lmcache import Config, VllmConfig
+from .._lmcache import CPU, Config, VllmConfig
 
 # Reads need whole chunks with chained hashes, and lookups that go through the ranks.
 CONFLICTS = "use_layerwise", "enable_blending", "enable_scheduler_bypass_lookup", "external_lookup_client"
@@ -31,6 +31,8 @@ def _obstacle(config: Config, vllm_config: VllmConfig) -> str | None:
     for name in "enable_p2p", "local_cpu":
         if not getattr(config, name):
             return f"{name} is off"
+    if config.retrieve_locations and CPU not in config.retrieve_locations:
+        return f"retrieve_locations omits {CPU}"
     # Such a rank would not read what the others promise. With MLA, either all ranks are listed, or only the first stores.
     ranks = set(config.lookup_server_worker_ids or ())
     if ranks and len(ranks) < vllm_config.parallel_config.world_size and not vllm_config.model_config.use_mla:

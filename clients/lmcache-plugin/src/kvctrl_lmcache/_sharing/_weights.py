@@ -74,7 +74,6 @@ class Weights:
 
     def __init__(self) -> None:
         self.identity = Identity()
-        self.is_original = True
         self._is_changing = False
         self._lock = threading.Lock()
 

@@ -1,0 +1,190 @@
+"""A rank's NIXL connections to its peers, for reads and moves in both directions.
+
+A link is an ID under which a handshake has mapped a peer's memory. All links to one process share a connection.
+
+NIXL keeps a failed connection, and reuses it in later handshakes. It reports the failure only to a transfer, whose pages are then
+unusable for a while. A probe therefore precedes every transfer: it reads one byte, reconnects if that fails, and forgets the peer
+if it fails again. Two rules limit when a connection is closed:
+
+1. Never during a transfer or a probe, because NIXL cannot cancel them.
+2. Never while it works, because that can break the peer's end, from which plugins before 0.16 do not recover.
+"""
+
+import asyncio
+import ctypes
+import logging
+import time
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from .._lmcache import Descriptors, TransferChannel
+
+ADVICE = "engines must be able to reach each other on all ports"
+SWEEP_SECONDS = 60.0  # between the probes that find departed peers
+ABANDONED_SECONDS = 60.0  # after which a handshake will not be completed
+MAX_POLL_SECONDS = 0.05
+
+_logger = logging.getLogger(__package__)
+
+
+@dataclass
+class _Connection:
+    agent: bytes  # the name of the peer's NIXL agent, which is unique to its process
+    metadata: bytes
+    peer: str  # its address, for messages
+    greeted_at: float = 0.0  # when the last handshake began
+    pages: Descriptors | None = None  # None until a handshake has been completed
+    transfers: set[str] = field(default_factory=set)  # the links on which one is running
+    probe: "asyncio.Task[str | None] | None" = None
+
+
+class Links:
+    """Only the event loop of the P2P backend uses it."""
+
+    def __init__(self, channel: TransferChannel) -> None:
+        self._agent = channel.nixl_agent
+        self._handles = channel.remote_xfer_handlers_dict  # by link. LMCache's transfers look them up there.
+        self._connections: dict[bytes, _Connection] = {}  # by agent
+        self._by_link: dict[str, _Connection] = {}
+        self._scratch = ctypes.create_string_buffer(1)  # Probes read into it.
+        self._agent.register_memory([(ctypes.addressof(self._scratch), 1, 0, "")], "DRAM")
+
+    def connect(self, metadata: bytes, peer: str) -> bytes:
+        """Begins to connect to a process, unless it is known, and returns the name of its agent."""
+        if metadata == self._agent.get_agent_metadata():
+            raise RuntimeError("the engine has reached itself; give each engine its own p2p_host or ports")
+        for known in self._connections.values():
+            if known.metadata == metadata and not self._agent.check_remote_metadata(known.agent):
+                self._disconnect(known)  # NIXL has dropped the agent, which invalidates the handles.
+        agent = self._agent.add_remote_agent(metadata)
+        connection = self._connections.setdefault(agent, _Connection(agent, metadata, peer))
+        connection.greeted_at = time.monotonic()
+        return agent
+
+    def add(self, link: str, agent: bytes, pages: Descriptors) -> None:
+        """Completes a handshake."""
+        connection = self._connections.get(agent)
+        if connection is None:
+            raise ConnectionError(f"the connection was lost during the handshake; {ADVICE}")
+        if self._by_link.get(link) is connection:
+            return
+        self._unmap(link)  # The peer has restarted.
+        self._map(link, connection, pages)
+        connection.pages = pages
+
+    @asynccontextmanager
+    async def transferring(self, link: str, seconds: float) -> AsyncIterator[None]:
+        connection = self._by_link.get(link)
+        if connection is None:
+            raise ConnectionError(f"the connection was lost; {ADVICE}")
+        if link in connection.transfers:  # A frozen peer ties up the pages of only one transfer.
+            raise RuntimeError(f"an earlier transfer with {connection.peer} has not ended")
+        probe = self._start_probe(connection)
+        await asyncio.wait([probe], timeout=seconds)
+        if failure := probe.result() if probe.done() else "it does not respond":
+            raise ConnectionError(f"NIXL cannot reach {connection.peer}: {failure}; {ADVICE}")
+        if self._by_link.get(link) is not connection or link in connection.transfers:
+            raise RuntimeError(f"{connection.peer} has restarted, or has begun another transfer")
+        connection.transfers.add(link)
+        try:
+            yield
+        finally:
+            connection.transfers.remove(link)
+
+    def sweep(self) -> None:
+        """Frees what departed peers and abandoned handshakes have left behind."""
+        for connection in list(self._connections.values()):
+            if connection.pages is None:
+                if time.monotonic() - connection.greeted_at > ABANDONED_SECONDS:
+                    self._forget(connection, "it has not completed its handshake")
+            elif not connection.transfers:
+                self._start_probe(connection)
+
+    def _start_probe(self, connection: _Connection) -> "asyncio.Task[str | None]":
+        if connection.probe is None or connection.probe.done():
+            connection.probe = asyncio.create_task(self._probe(connection))
+        return connection.probe
+
+    async def _probe(self, connection: _Connection) -> str | None:
+        """Returns None if the connection works, and otherwise the reason why it has forgotten the peer."""
+        try:
+            await self._read_byte(connection)
+            return None
+        except Exception as error:
+            _logger.debug("kvctrl-lmcache reconnects to the peer %s: %s", connection.peer, error)
+        while connection.transfers:  # They fail too.
+            await asyncio.sleep(MAX_POLL_SECONDS)
+        try:
+            self._reconnect(connection)
+            await self._read_byte(connection)
+            return None
+        except Exception as error:
+            reason = str(error) or type(error).__name__
+        self._forget(connection, reason)
+        return reason
+
+    async def _read_byte(self, connection: _Connection) -> None:
+        assert connection.pages is not None
+        address, _, device = connection.pages[0]
+        local = self._agent.get_xfer_descs([(ctypes.addressof(self._scratch), 1, 0)], "DRAM")
+        remote = type(connection.pages)(connection.pages.getType(), [(address, 1, device)])
+        handle = self._agent.initialize_xfer("READ", local, remote, connection.agent)
+        try:
+            start = time.monotonic()
+            state = self._agent.transfer(handle)
+            while state == "PROC":
+                # A timer takes at least a millisecond, which is longer than the round trip to a healthy peer.
+                waited = time.monotonic() - start
+                await asyncio.sleep(0 if waited < 0.001 else min(waited / 4, MAX_POLL_SECONDS))
+                state = self._agent.check_xfer_state(handle)
+        finally:
+            self._agent.release_xfer_handle(handle)
+        if state != "DONE":
+            raise ConnectionError("the probe has failed")
+
+    def _reconnect(self, connection: _Connection) -> None:
+        assert connection.pages is not None
+        links = self._disconnect(connection)
+        self._agent.add_remote_agent(connection.metadata)
+        for link in links:
+            self._map(link, connection, connection.pages)
+
+    def _forget(self, connection: _Connection, reason: str) -> None:
+        _logger.warning("kvctrl-lmcache has lost the peer %s: %s. If it is still running, check the network: %s", connection.peer, reason, ADVICE)
+        del self._connections[connection.agent]
+        self._disconnect(connection)
+
+    def _disconnect(self, connection: _Connection) -> list[str]:
+        """Returns the links that it has removed. Their handles point into what NIXL frees with the agent."""
+        links = [link for link, other in self._by_link.items() if other is connection]
+        for link in links:
+            self._unmap(link)
+        if self._agent.check_remote_metadata(connection.agent):  # NIXL drops an agent by itself after some errors.
+            self._agent.remove_remote_agent(connection.agent)
+        return links
+
+    def _map(self, link: str, connection: _Connection, pages: Descriptors) -> None:
+        self._handles[link] = self._agent.prep_xfer_dlist(connection.agent, pages)
+        self._by_link[link] = connection
+
+    def _unmap(self, link: str) -> None:
+        if self._by_link.pop(link, None):
+            self._agent.release_dlist_handle(self._handles.pop(link))
+
+
+_by_channel: WeakKeyDictionary[TransferChannel, Links] = WeakKeyDictionary()
+
+
+def of(channel: TransferChannel) -> Links:
+    if channel not in _by_channel:
+        _by_channel[channel] = Links(channel)
+    return _by_channel[channel]
+
+
+def transferring(channel: TransferChannel, link: str, seconds: float) -> AbstractAsyncContextManager[None]:
+    """Encloses a transfer and the allocation of its pages. It raises an error unless a probe succeeds within the time."""
+    if not hasattr(channel, "nixl_agent"):  # LMCache's channel mock_memory has no connections.
+        return nullcontext()
+    return of(channel).transferring(link, seconds)
