@@ -13,6 +13,8 @@ from processes import CannotHave
 
 BASE = "0.5.7.post1"
 NIXL = ("nixl==1.5.2", "nixl-cu13==1.5.1")  # what engines and MP servers read from each other with; it works without CUDA
+NIXL_DIRECTORY = NIXL[0].replace("==", "-")
+SLEEPING_NIXL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "inside", "sleeping_nixl")  # for programs without the plugin
 GLIDE = "valkey-glide-sync==2.6.0"
 FREE_GB_NEEDED = 9  # 6.2 GB installed; the rest is for unpacking
 INSTALL_SECONDS = 1800
@@ -46,8 +48,8 @@ class Release:
 
     def add_p2p(self) -> None:
         """Adds what P2P needs (230 MB)."""
-        self._add("nixl", *NIXL)
-        _let_nixl_sleep(self._packages[-1])
+        self._add(NIXL_DIRECTORY, *NIXL)
+        self._packages.append(SLEEPING_NIXL)
         self.p2p = True
 
     def add_valkey(self) -> None:
@@ -66,20 +68,6 @@ class Release:
     def hash_profile(self) -> str | None:
         """Returns the --hash that kvctrld needs for this release, or None if its default finds the keys."""
         return "builtin-none@0" if numbers(self.version) < (0, 4, 1) else None
-
-
-def _let_nixl_sleep(home: str) -> None:
-    """Makes NIXL's progress thread wait for events, for up to 10 ms at a time.
-
-    It otherwise spins, so that every P2P server takes a whole core. Its Python API has no setting for that.
-    """
-    path = os.path.join(home, "nixl_cu13", "_api.py")
-    with _installing(home):
-        with open(path, encoding="utf-8") as file:
-            source = file.read()
-        if "pthrDelay = 0\n" in source:
-            with open(path, "w", encoding="utf-8") as file:
-                file.write(source.replace("pthrDelay = 0\n", "pthrDelay = 10000\n"))
 
 
 def numbers(version: str) -> tuple[int, ...]:
@@ -135,7 +123,8 @@ def _install_beside(venv: str, home: str, *packages: str) -> None:
     """Installs packages without their dependencies into the directory home, unless it exists."""
     with _installing(venv):
         if not os.path.isdir(home):
-            _install(venv, "--no-deps", "--target", home + ".part", *packages)
+            # uv links to the files in its cache, where tests of earlier releases have edited NIXL.
+            _install(venv, "--no-deps", "--no-cache", "--target", home + ".part", *packages)
             os.rename(home + ".part", home)
 
 

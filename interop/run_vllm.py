@@ -11,7 +11,7 @@
   sharing     the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not
   setups      the plugin with other models, data-parallel ranks and odd request fields
   starts      the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down
-  peers       reads from peers: LMCache's own example, failures, unlike engines and several ranks. --steps runs only some of it
+  peers       reads from peers: LMCache's own example, firewalls, failures, unlike engines and several ranks. --steps runs only some of it
   nodes       the plugin on an engine that spans two machines
   disks       the plugin's clear of a disk that has the files of an earlier run, of other ranks and of a user
   mp-restarts the plugin while MP servers restart, or drop an idle engine
@@ -193,7 +193,7 @@ class Run:
         if uses_plugin(part, installation):
             install.install_plugin(installation)
         if part == "peers":
-            install.unpack_released_plugin(installation)
+            install.unpack_released_plugins(installation)
             python = os.path.join(installation.bin_dir, "python3")
             kernels.download(python, installation.versions["lmcache"], peers_example.DIRECTORY)
         if part == "deployment":

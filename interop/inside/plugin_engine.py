@@ -17,6 +17,7 @@ import torch
 from starlette.requests import Request
 
 if os.environ["INTEROP_PLUGIN"] != "off":
+    os.environ["INTEROP_NIXL"] = "released"
     sys.path += [str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"), str(Path(__file__).parent / "vllm_plugins")]
     assert importlib.import_module("kvctrl_lmcache").install()
     importlib.import_module("plugin_switches").install()

@@ -3,10 +3,11 @@
     vllm_forks.py serve SOCKET                      prints "ready" after the imports
     vllm_forks.py run SOCKET PROGRAM [ARGUMENT...]  runs vllm or lmcache in a fork of the server
 
-The fork takes its directory, environment and output from the `run` process, and each ends when the other does.
+The fork takes its directory, environment, network namespace and output from the `run` process, and each ends when the other does.
 """
 
 import contextlib
+import ctypes
 import gc
 import importlib
 import json
@@ -21,6 +22,7 @@ ENTRY_POINTS = {"vllm": "vllm.entrypoints.cli.main", "lmcache": "lmcache.cli.mai
 PRELOADED = ("vllm.entrypoints.cli.serve", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama",
              "lmcache.integration.vllm.lmcache_connector_v1", *ENTRY_POINTS.values())
 MAX_REQUEST_BYTES = 1 << 20
+NETWORK = "/proc/self/ns/net"
 
 
 def serve(path: str) -> None:
@@ -63,8 +65,11 @@ def supervise(client: socket.socket, program: int) -> None:
 
 def start_program(client: socket.socket) -> None:
     os.setsid()
-    request, streams, _, _ = socket.recv_fds(client, MAX_REQUEST_BYTES, 3)
+    request, (*streams, network), _, _ = socket.recv_fds(client, MAX_REQUEST_BYTES, 4)
     client.close()
+    if not os.path.samestat(os.fstat(network), os.stat(NETWORK)) and ctypes.CDLL(None, use_errno=True).setns(network, 0):
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+    os.close(network)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
     sys.argv, directory, environment = json.loads(request)
@@ -79,7 +84,7 @@ def start_program(client: socket.socket) -> None:
 def run(path: str, *command: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
         server.connect(path)
-        socket.send_fds(server, [json.dumps([command, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+        socket.send_fds(server, [json.dumps([command, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2, os.open(NETWORK, os.O_RDONLY)])
         signal.signal(signal.SIGTERM, lambda *_: server.shutdown(socket.SHUT_WR))
         sys.exit(int(server.recv(16)))
 

@@ -14,6 +14,7 @@ from engine import INSIDE
 from kube.api import NAMESPACE_PATH, Client, Resource
 from kube.manual import documented
 from processes import START, Process
+from release import NIXL_DIRECTORY
 
 IMAGE = "localhost/lmcache"
 CHUNK_KIB = 64
@@ -28,7 +29,7 @@ def cpu_values(venv: str) -> Resource:
         "/opt/venv": venv,
         venv: venv,
         python_prefix: python_prefix,
-        "/opt/nixl": os.path.join(os.path.dirname(venv), "nixl"),
+        "/opt/nixl": os.path.join(os.path.dirname(venv), NIXL_DIRECTORY),
         "/opt/inside": INSIDE,
         "/dev/shm": "/dev/shm",  # On a CPU, engines pass their KV cache through shared memory.
     }
@@ -43,7 +44,7 @@ def cpu_values(venv: str) -> Resource:
         "resources": {"requests": {"cpu": "500m"}},
         # Without a GPU, P2P needs an L1 that is allocated at startup.
         "extraArgs": ["--max-gpu-workers=8", "--no-l1-use-lazy"],
-        "extraEnv": [{"name": "PYTHONPATH", "value": "/opt/nixl"}],
+        "extraEnv": [{"name": "PYTHONPATH", "value": "/opt/nixl:/opt/inside/sleeping_nixl"}],
         "extraVolumes": volumes,
         "extraVolumeMounts": mounts,
     }

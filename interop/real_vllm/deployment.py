@@ -68,7 +68,7 @@ class DeploymentTest:
 
     def _start_engines(self) -> None:
         variables = ENVIRONMENT | CPU_ENVIRONMENT | {
-            "UCX_NET_DEVICES": "eth0", "VLLM_CACHE_ROOT": self._installation.cache_dir,
+            "UCX_NET_DEVICES": "eth0", "INTEROP_NIXL": "released", "VLLM_CACHE_ROOT": self._installation.cache_dir,
             "PYTHONPATH": os.pathsep.join([CPU_PLUGINS, self._installation.plugin_path, *self._installation.paths])}
         del variables["VLLM_ENABLE_V1_MULTIPROCESSING"]  # Here, the scheduler and the worker are separate processes, as usual.
         engines = {}

@@ -22,6 +22,7 @@ HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
 ROUTER = "vllm-router==0.1.17"
 PLUGIN_WITHOUT_READS = "c93a852a"  # version 0.14.0
+PREVIOUS_PLUGIN = "d16c42c7"  # version 0.15.0
 SETUP_TIMEOUT_SECONDS = 1800
 
 
@@ -95,14 +96,14 @@ def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
 
 def install_packages(venv: str, commands: list[list[str]]) -> list[str]:
     """Installs the packages of the guide's commands, except the plugin, and returns the directories for PYTHONPATH."""
-    nixl = release.NIXL[0]  # The tests share a copy that does not spin while it is idle.
+    nixl = release.NIXL[0]  # All environments share one copy.
     for packages in commands:
         release.prepare_environment(venv, (3, 11), ROUTER, *(package for package in packages if package not in (nixl, PLUGIN)))
     if nixl not in commands[-1]:
         return []  # The tests fail, as a reader's engines would.
     lmcache = release.Release(release.BASE, venv, None)
     lmcache.add_p2p()
-    return [lmcache.env()["PYTHONPATH"]]
+    return lmcache.env()["PYTHONPATH"].split(os.pathsep)
 
 
 def install_plugin(installation: Installation) -> None:
@@ -112,17 +113,17 @@ def install_plugin(installation: Installation) -> None:
         "--target", installation.plugin_path, os.path.join(ROOT, PLUGIN))
 
 
-def released_plugin_path(installation: Installation) -> str:
-    return f"{installation.plugin_path}-{PLUGIN_WITHOUT_READS}"
+def released_plugin_path(installation: Installation, commit: str) -> str:
+    return f"{installation.plugin_path}-{commit}"
 
 
-def unpack_released_plugin(installation: Installation) -> None:
-    """Writes the package of the last plugin that could not lend its chunks."""
-    path = released_plugin_path(installation)
+def unpack_released_plugins(installation: Installation) -> None:
+    """Writes the packages of the previous plugin, and of the last one that could not lend its chunks."""
     source = os.path.normpath(os.path.join(PLUGIN, "src"))
-    run(f"find the commit {PLUGIN_WITHOUT_READS}, which needs the whole history", "git", "-C", ROOT, "archive", f"--output={path}.tar",
-        f"{PLUGIN_WITHOUT_READS}:{source}")
-    shutil.unpack_archive(f"{path}.tar", path)
+    for commit in PREVIOUS_PLUGIN, PLUGIN_WITHOUT_READS:
+        path = released_plugin_path(installation, commit)
+        run(f"find the commit {commit}, which needs the whole history", "git", "-C", ROOT, "archive", f"--output={path}.tar", f"{commit}:{source}")
+        shutil.unpack_archive(f"{path}.tar", path)
 
 
 def check_import_of_kernels(installation: Installation) -> None:

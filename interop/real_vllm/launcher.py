@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Sequence
 
 from cluster_files import inherited_environment
 from engine import INSIDE
@@ -62,14 +63,17 @@ class Launcher:
         self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         self._fork_server: Process | None = None
 
-    def start(self, name: str, command: list[str], directory: str = "", variables: dict[str, str] | None = None) -> Process:
-        """Starts a command of the manual, by default in run_dir."""
+    def start(self, name: str, command: list[str], directory: str = "", variables: dict[str, str] | None = None,
+              prefix: Sequence[str] = ()) -> Process:
+        """Starts a command of the manual, by default in run_dir. The prefix can move it to another network namespace."""
         env = self.env | (variables or {})
+        if self.with_plugin and command[0] == "vllm" and "kvctrl_lmcache" in env.get("VLLM_PLUGINS", "kvctrl_lmcache"):
+            env.setdefault("INTEROP_NIXL", "released")  # See inside/sleeping_nixl.
         env["PATH"] = self.installation.bin_dir + os.pathsep + env["PATH"]
         # Forking relies on the internals of one vLLM release, and does not work with CUDA.
         if command[0] in ("vllm", "lmcache") and not self.installation.user_supplied:
             command = self._forked(command, env)
-        return Process(name, command, os.path.join(self.run_dir, f"{name}.log"), env, directory or self.run_dir)
+        return Process(name, [*prefix, *command], os.path.join(self.run_dir, f"{name}.log"), env, directory or self.run_dir)
 
     def check_gpu_defaults(self, engine: Process) -> None:
         """Checks that an engine which has started behaves as on a GPU."""

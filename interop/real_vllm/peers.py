@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection
 
 from processes import wait_until
-from real_vllm import install, peers_example, traffic
+from real_vllm import install, peers_example, peers_faults, traffic
 from real_vllm.client import call
 from real_vllm.crowd import CrowdTest
 from real_vllm.in_process_fixture import CPU, DISK
@@ -31,14 +31,15 @@ from real_vllm.outputs import (
     expect,
     request,
 )
-from real_vllm.peers_fixture import RECOVERY_SECONDS, TIMEOUT_SECONDS, PeersFixture, counted_reads, metric, reads_yaml
+from real_vllm.peers_fixture import RECOVERY_SECONDS, TIMEOUT_SECONDS, PeersFixture, counted_reads, metric, reads_yaml, released_plugin_variables
 from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
-# Each step can run alone. The last one ends the reads of engine b.
-STEPS = ("example", "reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
-         "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
-         "data_parallel", "new_weights")
+# Each step can run alone.
+OWN_STEPS = ("example", "reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
+             "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
+             "data_parallel", "new_weights")
+STEPS = (*peers_faults.STEPS, *OWN_STEPS)
 COMPUTE_SECONDS = 12  # what a request may take on a busy machine, apart from its wait for a read
 
 
@@ -54,13 +55,15 @@ class PeersTest:
         return PeersFixture(self._launcher, self._outputs)
 
     def run(self, steps: Collection[str]) -> None:
-        selected = [step for step in STEPS if step in steps]
+        if faults := [step for step in peers_faults.STEPS if step in steps]:
+            peers_faults.FaultsTest(self._launcher, self._seed).run(faults)
+        selected = [step for step in OWN_STEPS if step in steps]
         for step in selected:
             print(f"  {step}", flush=True)
             getattr(self, step)()
             if step != "example":
                 self._fixture.check_logs("degraded mode", "Double free", "a read from peers has failed", "cannot read from peers")
-        if set(steps) != {"example"}:
+        if set(selected) - {"example"}:
             for engine in self._fixture.a, self._fixture.b:
                 self._fixture.check_capacity(self._outputs, engine)
         print(f"  {self._outputs.summary()}", flush=True)
@@ -237,10 +240,7 @@ class PeersTest:
         fixture = self._fixture
         b = fixture.b
         ports = f"p2p_init_ports: [{fixture.ports.take()}]\np2p_lookup_ports: [{fixture.ports.take()}]\n"
-        released_plugin = install.released_plugin_path(self._launcher.installation)
-        path = os.pathsep.join([released_plugin, self._launcher.env["PYTHONPATH"]])
-        plugins = "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", "")
-        old = fixture.add_engine("vllm-old", yaml=ports, variables={"PYTHONPATH": path, "VLLM_PLUGINS": plugins})
+        old = fixture.add_engine("vllm-old", yaml=ports, variables=released_plugin_variables(self._launcher, install.PLUGIN_WITHOUT_READS))
         self._check_passed_over(old, "older than 0.15.0")
         self._outputs.check(old, self._outputs.store(old, "later"))
         fixture.stop_engine(old)
@@ -294,7 +294,7 @@ class PeersTest:
         self._fixture.stop_engine(server)
 
     def new_weights(self) -> None:
-        """An engine gets new weights during a read. It discards those chunks, and then neither reads nor lends."""
+        """An engine gets new weights during a read. It discards those chunks, and shares again once it has its peer's weights."""
         fixture = self._fixture
         outputs = self._outputs
         a, b = fixture.a, fixture.b
@@ -308,9 +308,8 @@ class PeersTest:
         fixture.check_read(b, new, cached=0)
 
         self._replace_weights(b, fixture.link.original)
-        fixture.check_read(b, fixture.held_by(a), cached=0)
-        fixture.check_read(a, fixture.held_by(b), cached=0)
-        fixture.wait_log(a.name, "its weights may have changed")
+        fixture.wait_until_reads(b, a)
+        fixture.wait_until_reads(a, b)
 
     def _replace_weights(self, engine: Engine, model: str) -> None:
         call(f"{engine.url}/pause", {})

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 from processes import wait_until
+from real_vllm import install
 from real_vllm.client import call, metric_sum
 from real_vllm.in_process_fixture import CPU, InProcessFixture
 from real_vllm.in_process_recipe import Recipe
@@ -16,6 +18,7 @@ from real_vllm.launcher import Launcher
 from real_vllm.model import Model
 from real_vllm.mp_recipe import SERVED_MODEL
 from real_vllm.outputs import DO_NOT_STORE, PROMPT_CHUNKS, Engine, OutputChecker, Prompt, eventually, expect, reset_prefix_cache
+from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import ModelLink, Variants
 
 TIMEOUT_SECONDS = 18  # On a busy machine, the default would turn reads into misses.
@@ -25,6 +28,12 @@ METRIC_PREFIX = "vllm:kvctrl_peer_"
 
 def reads_yaml() -> str:
     return Recipe().peer_reads_yaml().replace("lookup_timeout_ms: 3000", f"lookup_timeout_ms: {1000 * TIMEOUT_SECONDS}")
+
+
+def released_plugin_variables(launcher: Launcher, commit: str) -> dict[str, str]:
+    """Returns the environment of an engine with an earlier plugin, which neither fits the probes nor lets NIXL sleep."""
+    path = os.pathsep.join([install.released_plugin_path(launcher.installation, commit), launcher.env["PYTHONPATH"]])
+    return {"PYTHONPATH": path, "VLLM_PLUGINS": "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", ""), "INTEROP_NIXL": "sleeping"}
 
 
 def counted_reads(engine: Engine, result: str) -> int:
