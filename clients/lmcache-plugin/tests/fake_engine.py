@@ -42,9 +42,8 @@ class Rank:
 
 
 class Executor:
-    def __init__(self, ranks: list[Rank], connector: str, is_checksum_complete: bool) -> None:
-        transfer = SimpleNamespace(kv_connector=connector, kv_connector_extra_config={})
-        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=None, kv_transfer_config=transfer)
+    def __init__(self, ranks: list[Rank], is_checksum_complete: bool) -> None:
+        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=None)
         self.ranks = ranks
         self.is_checksum_complete = is_checksum_complete
         self.sleeping_tags: set[str] = set()
@@ -98,7 +97,7 @@ class Core:
     def __init__(self, files: str | None = "files", stores: tuple[str, ...] = ("RemoteBackend",), is_checksum_complete: bool = True,
                  has_mp_server: bool = False) -> None:
         self.first, self.last = ranks = [Rank([files] if files else [], stores) for _ in range(2)]
-        self.model_executor = Executor(ranks, "LMCacheMPConnector" if has_mp_server else "LMCacheConnectorV1", is_checksum_complete)
+        self.model_executor = Executor(ranks, is_checksum_complete)
         self.vllm_config = self.model_executor.vllm_config
         self.requests: dict[int, Request] = {}
         self.scheduler = SimpleNamespace(requests=self.requests, connector=None, has_unfinished_requests=lambda: bool(self.requests))
@@ -107,7 +106,7 @@ class Core:
         executor = cast(Any, self.model_executor)
         with (mock.patch.multiple(_settings, switches_of=lambda _: set(), digest_basic=lambda *_: "basic", digest_further=lambda *_: "further",
                                   digest_layers=lambda _: "layers"),
-              mock.patch.object(_weights, "describe_division", str)):
+              mock.patch.object(_weights, "describe_division", str), mock.patch.object(_checkpoint, "uses_mp_server", lambda _: has_mp_server)):
             _reset.initialize_from_config(lambda *_: None, executor, [])
             if not has_mp_server:
                 _reset.init_kv_output_aggregator(lambda *_: None, executor, None)

@@ -5,7 +5,6 @@ import multiprocessing
 import os
 import shutil
 import tempfile
-import threading
 import unittest
 from pathlib import Path
 from types import SimpleNamespace
@@ -48,12 +47,17 @@ class FilesTest(unittest.TestCase):
         """Returns what identifies an engine whose loader has read these files."""
         loading = SimpleNamespace(load_format=load_format)
         config: Any = SimpleNamespace(load_config=loading, kv_transfer_config=SimpleNamespace(kv_connector=connector, kv_connector_extra_config={}))
-        with (mock.patch.dict("sys.modules", {"vllm.config": SimpleNamespace(get_current_vllm_config_or_none=lambda: config)}),
-              mock.patch.object(_checkpoint, "_has_started", threading.Event())):
-            listing = paths if load_format == "runai_streamer" else ("directory", paths, True, "index")
-            self.assertIs(_checkpoint.prepare_weights(lambda _: listing, SimpleNamespace(load_config=loading)), listing)
-            meanwhile()
-            return _checkpoint.identify(config, is_needed)
+        listing = paths if load_format == "runai_streamer" else ("directory", paths, True, "index")
+
+        def load(loader: object, _config: object = None) -> object:
+            return _checkpoint.prepare_weights(lambda _: listing, loader)
+
+        self.assertIs(_checkpoint.load_model(load, loader := SimpleNamespace(load_config=loading), config), listing)
+        meanwhile()
+        digests = _checkpoint.identify(config, is_needed)
+        load(loader)
+        self.assertEqual(_checkpoint._sources, [], "a reload is not recorded")
+        return digests
 
     def test_equal_files_are_equal_anywhere_and_with_any_loader(self) -> None:
         first = self.start(self.write("a", b"first", b"second"))
@@ -108,6 +112,15 @@ class FilesTest(unittest.TestCase):
         self.assertEqual(self.reads(), len(files))
         self.assertEqual({results.get() for _ in ranks}, {_digests.once_per_node(files)})
         self.assertEqual(self.reads(), 2 * len(files), "the result of ranks that have exited is not trusted")
+
+    def test_mp_connector_is_recognized_under_any_name(self) -> None:
+        classes = {"Custom": type("Custom", (type("LMCacheMPConnector", (), {}),), {})}
+        factory = SimpleNamespace(get_connector_class=lambda transfer: classes.get(transfer.kv_connector, object))
+        for connector, extra, want in (("Custom", {}, True), ("MultiConnector", {"connectors": [{"kv_connector": "LMCacheMPConnector"}]}, True),
+                                       ("LMCacheConnectorV1", {}, False), (None, {}, False)):
+            config: Any = SimpleNamespace(kv_transfer_config=SimpleNamespace(kv_connector=connector, kv_connector_extra_config=extra))
+            with mock.patch.dict("sys.modules", {"vllm.distributed.kv_transfer.kv_connector.factory": SimpleNamespace(KVConnectorFactory=factory)}):
+                self.assertEqual(_checkpoint.uses_mp_server(config), want, connector)
 
     def test_temporary_directory_is_optional(self) -> None:
         files = _digests.examine(self.write("a", b"first"))

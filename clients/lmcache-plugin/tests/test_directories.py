@@ -24,7 +24,7 @@ class DirectoriesTest(unittest.TestCase):
 
     def run_rank(self, has_exited: bool = False) -> Path:
         """Returns the file of its one chunk."""
-        directory, lock = _directories.claim(str(self.root))
+        lock = _directories.lock_new(directory := _directories.new_path(str(self.root)))
         if has_exited:
             os.close(lock)
         else:
@@ -56,13 +56,15 @@ class DirectoriesTest(unittest.TestCase):
         _directories.sweep(str(self.root))
         self.assertTrue(chunk.exists())
 
-    def test_running_rank_sweeps_until_it_is_closed(self) -> None:
+    def test_running_rank_keeps_its_directory_and_sweeps_until_it_is_closed(self) -> None:
         for name, size, period in ("regularly", 0, 0.01), ("at once if the disk needs the room", 1 << 80, 3600):
             sweeps: queue.Queue[str] = queue.Queue()
             disk: Any = mock.Mock(path=str(self.root), max_cache_size=size)
             with self.subTest(name), mock.patch.multiple(_directories, sweep=sweeps.put, SWEEP_SECONDS=period):
                 _directories.create_disk(lambda _: None, disk)
                 self.assertEqual(sweeps.get(timeout=300), str(self.root))
+                shutil.rmtree(disk.path)  # An operator makes room.
+                _directories.restore(disk)
                 self.assertNotIn(disk.path, list(_directories.abandoned(str(self.root))))
                 _directories.close_disk(lambda _: None, disk)
                 for thread in threading.enumerate():

@@ -110,9 +110,6 @@ class DiskWorker(Protocol):
 
 
 class DiskBackend(Protocol):
-    """LocalDiskBackend. The plugin adds the first attribute."""
-
-    kvctrl_is_closed: threading.Event
     path: str
     disk_lock: threading.Lock
     dict: MutableMapping[Key, File]
@@ -462,6 +459,7 @@ class ModelConfig(Protocol):
     dtype: dtype
     quantization: str | None
     quantization_config: object
+    hf_config: Any  # Transformers' configuration
     hf_config_path: str | None
     hf_overrides: object
     is_attention_free: bool
@@ -483,7 +481,7 @@ class LoadConfig(Protocol):
 
 class TransferConfig(Protocol):
     engine_id: str | None
-    kv_connector: str
+    kv_connector: str | None
     kv_connector_extra_config: Mapping[str, object]
 
     def get_from_extra_config(self, key: str, default: object) -> object: ...

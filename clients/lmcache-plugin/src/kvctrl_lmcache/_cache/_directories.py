@@ -13,6 +13,7 @@ import shutil
 import threading
 import uuid
 from collections.abc import Callable, Iterator
+from weakref import WeakKeyDictionary
 
 from .._lmcache import DiskBackend
 
@@ -23,36 +24,76 @@ SWEEP_SECONDS = 60.0  # In a rolling update, the old engine exits after the new 
 _logger = logging.getLogger(__package__)
 
 
+class _Claim:
+    """A rank's hold on its directory."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.is_released = threading.Event()
+        self._lock = lock_new(path)
+
+    def renew(self) -> None:
+        """If several threads try at once, all but one fail."""
+        self._lock, old = lock_new(self.path), self._lock
+        os.close(old)
+
+    def keep(self, needs_room: bool) -> None:
+        """Runs in a thread until the claim is released. Deleting many files can take minutes, for which the start should not wait."""
+        if needs_room:
+            sweep(os.path.dirname(self.path))
+        while not self.is_released.wait(SWEEP_SECONDS):
+            sweep(os.path.dirname(self.path))
+        os.close(self._lock)
+
+
+_claims: WeakKeyDictionary[DiskBackend, _Claim] = WeakKeyDictionary()
+
+
 def create_disk(original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
     original(disk, *args, **kwargs)
     root = disk.path
     try:
-        disk.path, lock = claim(root)
+        claim = _Claim(new_path(root))
     except OSError:  # The files of earlier runs may have filled the disk.
         sweep(root)
-        disk.path, lock = claim(root)
-    disk.kvctrl_is_closed = threading.Event()
+        claim = _Claim(new_path(root))
+    disk.path, _claims[disk] = claim.path, claim
     needs_room = shutil.disk_usage(root).free < disk.max_cache_size
-    threading.Thread(target=_keep, args=(root, lock, needs_room, disk.kvctrl_is_closed), name="kvctrl-disk", daemon=True).start()
+    threading.Thread(target=claim.keep, args=(needs_room,), name="kvctrl-disk", daemon=True).start()
 
 
 def close_disk(original: Callable[..., None], disk: DiskBackend) -> None:
     original(disk)
-    disk.kvctrl_is_closed.set()
+    _claims[disk].is_released.set()
 
 
-def claim(root: str) -> tuple[str, int]:
-    """Returns a new directory, and the descriptor of its lock. It gets its name only once it is locked, so no sweep can come between."""
-    path = os.path.join(root, f"kvctrl-{uuid.uuid4().hex}")
-    os.mkdir(f"{path}.new")
-    lock = os.open(os.path.join(f"{path}.new", LOCK), os.O_RDWR | os.O_CREAT, 0o644)
+def restore(disk: DiskBackend) -> None:
+    """Creates the rank's directory again if someone has emptied local_disk."""
+    if not os.path.exists(disk.path):
+        with contextlib.suppress(OSError):
+            _claims[disk].renew()
+
+
+def new_path(root: str) -> str:
+    return os.path.join(root, f"kvctrl-{uuid.uuid4().hex}")
+
+
+def lock_new(path: str) -> int:
+    """Creates a directory, and returns the descriptor of its lock. It gets its name only once it is locked, so no sweep can come between."""
+    os.mkdir(draft := new_path(os.path.dirname(path)) + ".new")
+    lock = os.open(os.path.join(draft, LOCK), os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
     except OSError as error:
         _logger.warning("kvctrl-lmcache cannot lock %s, so you must delete it after this engine has exited: %s", path, error)
-        os.remove(os.path.join(f"{path}.new", LOCK))
-    os.rename(f"{path}.new", path)
-    return path, lock
+        os.remove(os.path.join(draft, LOCK))
+    try:
+        os.rename(draft, path)
+    except OSError:
+        os.close(lock)
+        shutil.rmtree(draft)
+        raise
+    return lock
 
 
 def abandoned(root: str) -> Iterator[str]:
@@ -78,12 +119,3 @@ def sweep(root: str) -> None:
                 with contextlib.suppress(FileNotFoundError):
                     os.remove(os.path.join(directory, name))
             shutil.rmtree(directory)
-
-
-def _keep(root: str, lock: int, needs_room: bool, is_closed: threading.Event) -> None:
-    """The thread ends when the disk is closed. Deleting many files can take minutes, for which the start should not wait."""
-    if needs_room:
-        sweep(root)
-    while not is_closed.wait(SWEEP_SECONDS):
-        sweep(root)
-    os.close(lock)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Sized
 
 from .._lmcache import DiskBackend, Entry, Key
-from . import _cpu, _pins
+from . import _cpu, _directories, _pins
 
 _logger = logging.getLogger(__package__)
 
@@ -59,6 +59,7 @@ def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, k
             disk.cache_policy.update_on_force_evict(key)
         memory_obj.ref_count_down()
         disk.disk_worker.remove_put_task(key)
+        _directories.restore(disk)
 
 
 def remove(eviction: object, original: Callable[..., bool], disk: DiskBackend, key: Key, force: bool = True) -> bool:

@@ -11,14 +11,17 @@ import os
 import re
 import threading
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
+from .._cache import _lookups
 from .._lmcache import VllmConfig
 from . import _digests
 
 # With these values of --load-format, the weights come from the files that the loader lists, and from nowhere else.
 FORMATS = "auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "pt", "runai_streamer"
 STORE_SETTINGS = "remote_url", "remote_storage_plugins", "storage_plugins", "gds_path", "maru_path"
+MP_CONNECTOR = re.compile(r"lmcache[._]?mp", re.IGNORECASE)  # its name, its module, or one of its options
 
 _logger = logging.getLogger(__package__)
 
@@ -56,34 +59,50 @@ class _Source:
             result.set_result(digest)
 
 
-_sources: list[_Source] = []
-_has_started = threading.Event()  # Later loads are updates in place, which the checksum identifies.
+_sources: list[_Source] = []  # of the engine that this process is starting
+_loading: ContextVar[VllmConfig | None] = ContextVar("loading", default=None)
+
+
+def load_model(original: Callable[..., object], loader: object, vllm_config: VllmConfig, *args: object, **kwargs: object) -> object:
+    """Other loads are updates in place, which the checksum identifies."""
+    with _lookups.setting(_loading, vllm_config if vllm_config.kv_transfer_config is not None else None):
+        return original(loader, vllm_config, *args, **kwargs)
 
 
 def prepare_weights(original: Callable[..., Any], loader: Any, *args: object, **kwargs: object) -> object:
     """Records the files that vLLM's loader is about to read. The default loader returns them as the second of several values."""
     result = original(loader, *args, **kwargs)
-    config = importlib.import_module("vllm.config").get_current_vllm_config_or_none()
-    if config is not None and config.kv_transfer_config is not None and not _has_started.is_set():
+    if config := _loading.get():
         is_known = loader.load_config.load_format in FORMATS
         _sources.append(source := _Source(list(result[1] if isinstance(result, tuple) else result) if is_known else []))
-        if uses_mp_server(config) or _names_a_store(config):
+        connector = _describe_connector(config)
+        if MP_CONNECTOR.search(connector) or ("lmcache" in connector.lower() and _names_a_store(config)):
             source.start()
     return result
 
 
 def identify(config: VllmConfig, is_needed: bool) -> list[str]:
     """Returns the digest of each source, or nothing if any is unknown."""
-    _has_started.set()
     sources, _sources[:] = _sources.copy(), []
     digests = [source.digest() for source in sources] if is_needed and config.load_config.load_format in FORMATS else []
     return digests if all(digests) else []
 
 
 def uses_mp_server(config: VllmConfig) -> bool:
-    """The connector does not exist yet. It can be one of several in a MultiConnector, or a subclass with a name of its own."""
-    transfer = config.kv_transfer_config
-    return transfer is not None and bool(re.search(r"lmcache[._]?mp", f"{transfer.kv_connector} {transfer.kv_connector_extra_config}", re.IGNORECASE))
+    """The connector does not exist yet. It can be a subclass with a name of its own, or one of several in a MultiConnector."""
+    if config.kv_transfer_config is None or config.kv_transfer_config.kv_connector is None:
+        return False
+    if MP_CONNECTOR.search(_describe_connector(config)):
+        return True
+    try:
+        factory = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.factory").KVConnectorFactory
+        return any(MP_CONNECTOR.search(kind.__name__) for kind in factory.get_connector_class(config.kv_transfer_config).__mro__)
+    except Exception:  # vLLM reports a connector that it cannot find.
+        return False
+
+
+def _describe_connector(config: VllmConfig) -> str:
+    return f"{config.kv_transfer_config.kv_connector} {config.kv_transfer_config.kv_connector_extra_config}"
 
 
 def _names_a_store(config: VllmConfig) -> bool:

@@ -37,6 +37,7 @@ def watch_start() -> None:
             setattr(getattr(module, owner), name, wrap(original, wrapper))
 
     loaders = "vllm.model_executor.model_loader"
+    after_import(f"{loaders}.base_loader", partial(hook, "BaseModelLoader", "load_model", _checkpoint.load_model))
     after_import(f"{loaders}.default_loader", partial(hook, "DefaultModelLoader", "_prepare_weights", _checkpoint.prepare_weights))
     after_import(f"{loaders}.runai_streamer_loader", partial(hook, "RunaiModelStreamerLoader", "_prepare_weights", _checkpoint.prepare_weights))
     after_import("vllm.v1.executor.abstract", partial(hook, "Executor", "initialize_from_config", initialize_from_config))

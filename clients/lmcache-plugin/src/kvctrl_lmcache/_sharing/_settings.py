@@ -47,11 +47,15 @@ def digest_further(config: VllmConfig, switches: set[str]) -> str:
     model = config.model_config
     settings = {name: getattr(getattr(config, part), name, None) for part, names in FURTHER_OPTIONS.items() for name in names}
     settings[TEMPERATURE_TUNING] = TEMPERATURE_TUNING in switches
+    settings["stages"] = os.environ.get("VLLM_PP_LAYER_PARTITION")
     if model.multimodal_config is not None:
         settings |= {name: read_json(name, model.model, model.revision) for name in PROCESSOR_FILES}
         settings["mm_encoder_attn_dtype"] = getattr(model.multimodal_config, "mm_encoder_attn_dtype", None)
-    if model.trust_remote_code and (code := _digests.examine(sorted(glob.glob(os.path.join(glob.escape(model.model), "*.py"))))):
-        settings["code"] = _digests.of_files(code)
+    if callable(model.hf_overrides):  # The basic settings have only its name.
+        settings["hf_overrides"] = model.hf_config.to_json_string()
+    patterns = "params.json", *(["*.py"] if model.trust_remote_code else [])  # With Mistral's format, vLLM ignores config.json.
+    if files := _digests.examine(sorted(path for pattern in patterns for path in glob.glob(os.path.join(glob.escape(model.model), pattern)))):
+        settings["files"] = _digests.of_files(files)
     return digest([{name: value for name, value in settings.items() if value and value != "auto"}])
 
 
