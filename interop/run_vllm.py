@@ -13,9 +13,9 @@
   starts      the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down
   peers       reads from peers: LMCache's own example, firewalls, failures, unlike engines and several ranks. --steps runs only some of it
   nodes       the plugin on an engine that spans two machines
-  disks       the plugin's clear of a disk that has the files of an earlier run, of other ranks and of a user
+  disks       the plugin on engines that share a disk, and its clear of the files of earlier runs
   mp-restarts the plugin while MP servers restart, or drop an idle engine
-  mp-sharing  the plugin with MP servers: adapters, embeddings, a sliding window, a slow store, split blocks and odd request fields
+  mp-sharing  the plugin with MP servers: adapters, new weights, restarts, a sliding window, a slow store, split blocks and odd request fields
   models      the table of supported models: an engine of each family, with the table's settings
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
   round-robin the hit rate and the time to first token behind round robin, with and without reads from peers
@@ -25,6 +25,7 @@
   tenants     the router with adapters, tenants and two models, which needs PRODUCTION_STACK too
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
+  hashing     what 10 GB of files add to a start. It needs an idle machine, and runs only if you name it
 
 The parts up to mp-sharing run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
 first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
@@ -53,7 +54,7 @@ from acceptance.pages import PageError
 from acceptance.shell import CommandFailed
 from engine import INSIDE
 from processes import CannotHave, GaveUp
-from real_vllm import install, kernels, model, peers, peers_example, routing
+from real_vllm import hashing, install, kernels, model, peers, peers_example, routing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -83,7 +84,7 @@ PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ran
                        "peers", "nodes", "disks", "mp-restarts", "mp-sharing")
 PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify",
                      "round-robin", "deployment", "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts",
-                     "mp-sharing")
+                     "mp-sharing", "hashing")
 PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
@@ -94,7 +95,7 @@ FAILURES = (CheckFailed, CommandFailed, GaveUp, PageError, RecipeError, OSError)
 def main() -> int:
     pairs = list(Recipe().pairs())
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS, help="run these parts")
+    parser.add_argument("--only", choices=(*PARTS, "hashing"), nargs="+", default=PARTS, help="run these parts")
     parser.add_argument("--steps", choices=peers.STEPS, nargs="+", default=peers.STEPS, metavar="STEP",
                         help="run these steps of peers: %(choices)s")
     parser.add_argument("--pair", choices=pairs, help="run only the pair with this version of vLLM")
@@ -323,6 +324,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         NodesTest(launcher, seed).run()
     elif part == "disks":
         DisksTest(launcher, seed).run()
+    elif part == "hashing":
+        hashing.run(launcher)
     elif part == "mp-restarts":
         MPRestartsTest(launcher, seed).run()
     elif part == "models":
