@@ -75,6 +75,7 @@ func (o Options) clientOptions() []kgo.Opt {
 		// FetchMaxWait also delays the first fetch of newly added partitions.
 		kgo.FetchMaxBytes(maxFetchBytes), kgo.FetchMaxWait(500 * time.Millisecond),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+		kgo.KeepControlRecords(), // The marker that ends a transaction has an offset, and can be a partition's last.
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.MetadataMinAge(o.Refresh / 5), // how long the client caches topic metadata
 	}

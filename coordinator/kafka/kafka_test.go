@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -427,5 +428,30 @@ func TestNew_Invalid(t *testing.T) {
 		if _, err := New(o); err == nil {
 			t.Errorf("got no error for the options %+v", o)
 		}
+	}
+}
+
+// The marker that ends a transaction is no record, but the partition has been read only once its offset has.
+func TestConsumer_Transactions(t *testing.T) {
+	w := newWorld(t, 1)
+	producer, err := kgo.NewClient(append(producerOptions(w.broker), kgo.TransactionalID("mirror"))...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer producer.Close()
+	c, _ := w.lead()
+	for i, end := range []kgo.TransactionEndTry{kgo.TryCommit, kgo.TryAbort} {
+		err := errors.Join(producer.BeginTransaction(),
+			producer.ProduceSync(t.Context(), oneKeyReport("a", i+1)).FirstErr(),
+			producer.EndTransaction(t.Context(), end))
+		if err != nil {
+			t.Fatal(err)
+		}
+		ended := time.Now()
+		w.await("the end of the partition", func() bool { return c.AppliedUntil().After(ended) })
+	}
+	w.wantAppliedOnce(1, 1)
+	if got := c.Stats(); got.Counts != (Counts{Applied: 1}) || got.Unread[0] != 0 {
+		t.Errorf("got %+v, want one applied record and no lag", got)
 	}
 }

@@ -205,6 +205,12 @@ func (s *session) enqueueRecords(p *kgo.FetchPartition) error {
 				"hint", "increase the topic's retention.ms or retention.bytes")
 		}
 		state.next = r.Offset + 1
+		if r.Attrs.IsControl() {
+			if err := s.queue.Feed(state.source, positions, nil, func(error) {}); err != nil {
+				return err
+			}
+			continue
+		}
 		batches, decodeErr := wire.ReadEvents(r.Value, s.queue.TokenIDFilter())
 		if decodeErr != nil {
 			s.logLimit.Log(s.opts.Logger.Warn, "undecodable",
