@@ -265,6 +265,36 @@ func TestChunkSize_ChangeDropsPlacementsAndPinsButKeepsQuotas(t *testing.T) {
 	})
 }
 
+func TestChunkSize_StartingServerKeepsPinsAndChunks(t *testing.T) {
+	for name, fill := range map[string]func(*testing.T, *replicas){
+		"a pin": func(t *testing.T, c *replicas) {
+			mustSend(t, c.all[0], "POST", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]}`)
+		},
+		"a disk": func(_ *testing.T, c *replicas) {
+			disk := chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}
+			c.store(disk, 1, sequence(8), singleRank)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+				r := c.all[0]
+				mustSend(t, r, "PUT", "/config/chunk-size", `{"chunk_size":4}`)
+				fill(t, c)
+				const server = `{"instance_id":"b","ip":"h","http_port":1,"chunk_size":8}`
+				for path, method := range map[string]string{"/config/chunk-size": "PUT", "/instances": "POST"} {
+					w := r.send(t, method, path, server)
+					if w.Code != 409 || !strings.Contains(w.Body.String(), "kvctrld chunk-size 8") {
+						t.Errorf("%s: got %d %s, want 409 and the command that changes the size", path, w.Code, w.Body)
+					}
+				}
+				want(t, r.send(t, "GET", "/admin/chunk-size", ""), 200, `{"chunk_size":4}`)
+				mustSend(t, r, "POST", "/admin/chunk-size", `{"chunk_size":8}`)
+				mustSend(t, r, "POST", "/instances", server)
+			})
+		})
+	}
+}
+
 func TestChunkSize_MinimumAppliesOnlyUntilSizeIsBound(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]

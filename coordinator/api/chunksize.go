@@ -16,8 +16,8 @@ import (
 )
 
 // An engine starts only after the coordinator has confirmed its chunk size. Its MP server sends that request once and
-// waits up to 10 s. The first size becomes the fleet's chunk size. Another size replaces it if no server is registered,
-// or if an administrator sets it.
+// waits up to 10 s. The first size becomes the fleet's chunk size. Another size replaces it if the fleet has no server,
+// chunk or pin, or if an administrator sets it.
 
 // chunkSizeErrorStatuses are the documented error statuses of the routes whose body contains a chunk size.
 var chunkSizeErrorStatuses = []int{400, 409, 413, 422, 503}
@@ -92,21 +92,28 @@ func (s *Server) handleBindChunkSize(w http.ResponseWriter, r *http.Request, bod
 	return s.writeChunkSize(w, size)
 }
 
-// reconcileChunkSize returns a 409 error if a server's chunk size differs from the fleet's. If no server is registered,
+// reconcileChunkSize returns a 409 error if a server's chunk size differs from the fleet's. If that loses nothing,
 // it first tries to change the fleet's chunk size to the server's.
 func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id string, fleetSize, size int64) error {
 	if fleetSize == size {
 		return nil
 	}
 	// The size may have changed without this replica. If it cannot catch up, it uses its local state.
-	if _, known := s.opts.Node.Leader(); known && s.UpToDate(r, chunkSizeCatchUpTimeout) == nil {
+	_, hasLeader := s.opts.Node.Leader()
+	isCurrent := hasLeader && s.UpToDate(r, chunkSizeCatchUpTimeout) == nil
+	if isCurrent {
 		fleetSize = s.opts.Directory.ChunkSize()
 	}
 	if fleetSize == size {
 		return nil
 	}
-	mayChange := size >= s.opts.ChunkSize && len(s.opts.Directory.Members().IDs) == 0 &&
+	mayChange := isCurrent && size >= s.opts.ChunkSize && len(s.opts.Directory.Members().IDs) == 0 &&
 		s.opts.State.Registry().Level() >= registry.Level3
+	if mayChange && s.hasChunksOrPins() {
+		return s.rejectChunkSize(r, id, fmt.Sprintf("%s. No MP server is registered, but a change would empty the "+
+			"index and release all pins; to accept that, run kvctrld chunk-size %d",
+			chunkSizeMismatch(fleetSize, size), size))
+	}
 	if mayChange {
 		if result, err := s.changeChunkSize(w, r, size, false); err == nil {
 			fleetSize = result.Size
@@ -116,6 +123,13 @@ func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id s
 		return s.rejectChunkSize(r, id, chunkSizeMismatch(fleetSize, size))
 	}
 	return nil
+}
+
+// hasChunksOrPins reports whether a change of the chunk size would discard anything. The chunks of an expired server
+// count, because it may only be cut off.
+func (s *Server) hasChunksOrPins() bool {
+	pins, _ := s.opts.Directory.PinObjects("", "", 0, 0)
+	return pins > 0 || len(s.opts.Directory.Chunks().Models()) > 0
 }
 
 // handleGetChunkSize handles GET /admin/chunk-size. The chunk size is 0 until the first engine starts.
