@@ -65,3 +65,19 @@ func TestRepair_LeavesAnotherModelWithTheCleanedNameAlone(t *testing.T) {
 		}
 	})
 }
+
+// The fleet's model has no object in the bucket, so no listing shows that the bucket keeps names as they are.
+func TestRepair_DoesNotGuessThatTheBucketChangesNames(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		f.model = "/models/m"
+		f.addServer(f.newBucket(), false).storeEach(0, 1)
+		f.model = "models/m"
+		s := f.addServer(f.newBucket(), true)
+		s.LeaveFiles(tokens(1), 0)
+		f.startHealer()
+		f.Run(2 * time.Minute)
+		if wrong := s.wrongChunks(1, 2); len(wrong) > 0 {
+			t.Errorf("the index is wrong about the chunks %v", wrong)
+		}
+	})
+}

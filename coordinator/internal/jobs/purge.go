@@ -151,9 +151,9 @@ func newPurger(r *Run) *purger {
 
 // prepare lets the index catch up with the servers' reports and, unless the deletes have already begun, their disks.
 func (p *purger) prepare(t *plan.Task) error {
+	p.observeNames(t)
+	p.progressAt = p.Now()
 	if p.spec.Model != "" {
-		p.observeNames(t)
-		p.progressAt = p.Now()
 		p.initialWrites = p.readWrites(t)
 		p.began = p.Now()
 		p.lastDeleteAt = p.Now()

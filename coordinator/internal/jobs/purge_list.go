@@ -1,7 +1,6 @@
 package jobs
 
 import (
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -22,29 +21,6 @@ const (
 	// listPageDelay is the pause between two pages.
 	listPageDelay = 50 * time.Millisecond
 )
-
-func (p *purger) resolverFor(i *inspection) *spelling.Resolver {
-	return p.Inspector.Spellings.Resolver(p.Inspector.Directory(), i.pool, i.server.ID)
-}
-
-// observeNames reads the first page of each pool before a model with an absolute path is deleted. Its objects may be
-// the only evidence that the store preserves names, and they sort before letters and digits. After a failure, the purge
-// only lacks that evidence.
-func (p *purger) observeNames(t *plan.Task) {
-	if spelling.Normalize(p.spec.Model) == p.spec.Model || !p.canVerify() {
-		return
-	}
-	inspections := slices.DeleteFunc(p.newInspections(), (*inspection).isDisk)
-	onePerPool := slices.CompactFunc(inspections, func(a, b *inspection) bool { return a.pool == b.pool })
-	plan.ForEach(t, onePerPool, maxListedPools, func(t *plan.Task, i *inspection) {
-		names := p.resolverFor(i)
-		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend)}
-		t.Do(page)
-		for _, object := range page.Objects {
-			names.Observe(object.Model)
-		}
-	})
-}
 
 // listPools completes the inspections other than those of disks.
 func (p *purger) listPools(t *plan.Task, inspections []*inspection) error {
@@ -68,7 +44,10 @@ func (p *purger) listPool(t *plan.Task, inspections []*inspection) error {
 	if err := p.deleteListed(t, first); err != nil {
 		return err
 	}
-	look := func(t *plan.Task, i *inspection) error { return p.list(t, i, false) }
+	look := func(t *plan.Task, i *inspection) error {
+		i.preservesNames = first.preservesNames
+		return p.list(t, i, false)
+	}
 	if err := plan.TryEach(t, others, maxListers, look); err != nil {
 		return err
 	}
@@ -97,7 +76,7 @@ func (p *purger) deleteListed(t *plan.Task, i *inspection) error {
 		p.progress.DeletedKeys += max(keys-i.keys, 0)
 		p.progress.DeletedBytes += max(bytes-i.bytes, 0)
 		if i.keys >= keys {
-			break
+			return p.testGuesses(t, i)
 		}
 	}
 	return nil
@@ -113,6 +92,7 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	token := ""
 	respondedAt := p.Now()
 	i.ambiguous = 0
+	i.guessed = nil
 	names := p.resolverFor(i)
 	for {
 		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
@@ -126,6 +106,7 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 			if page.Next == "" {
 				i.done = true
 				i.at = p.Now()
+				i.err = p.listingGap(names)
 				return nil
 			}
 			token = page.Next
@@ -146,16 +127,19 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *spelling.Resolver, deletes bool) error {
 	q := &purgeRequest{holder: i.pool.Holder(), server: i.server}
 	for _, object := range page.Objects {
-		key := object.Key
-		if p.spec.Model != "" { // A tenant's objects are deleted under their listed names, which every store accepts.
-			key = names.Resolve(key)
+		key := names.Guess(object.Key)
+		if p.spec.Model == "" || i.preservesNames { // Every store accepts the listed names of a tenant's objects.
+			key = object.Key
 		}
 		switch {
 		case p.spec.Matches(key.Space()):
 			q.keys = append(q.keys, key)
 			i.keys++
 			i.bytes += object.Size
-		case names.MayStandFor(object.Model, p.spec.Model) &&
+			if key.Model != object.Model && len(i.guessed) < maxTestedGuesses {
+				i.guessed = append(i.guessed, key)
+			}
+		case !i.preservesNames && names.MayStandFor(object.Model, p.spec.Model) &&
 			p.spec.Matches(chunks.Space{Model: p.spec.Model, Salt: key.Salt}):
 			i.ambiguous++
 		}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
@@ -27,7 +28,8 @@ const inspectionPatience = 15 * time.Second
 type inspection struct {
 	pool   directory.Pool
 	server directory.Server
-	// done is true if the whole store was seen. Otherwise err says why not, or is empty if nothing can look there.
+	// done is true if the scan or the listing has reached its end. err says why the whole store was not seen. Neither is
+	// set if nothing can look there.
 	done bool
 	err  string
 	at   time.Time // when it was done
@@ -38,6 +40,10 @@ type inspection struct {
 	leftover  string
 	// ambiguous counts the objects that may belong to the purged model or to another, because of their listed name.
 	ambiguous int64
+	// guessed holds the first matches that were listed under another name. preservesNames is true if testGuesses has
+	// shown that such objects are another model's.
+	guessed        []chunks.Key
+	preservesNames bool
 }
 
 func (i *inspection) isDisk() bool {
@@ -230,7 +236,7 @@ func (p *purger) coverPool(c *coverage, pool directory.Pool, servers []directory
 			missed = append(missed, server.ID)
 			continue
 		}
-		if !i.done || i.server.Lease != server.Lease { // A new process may have another store.
+		if !i.done || i.err != "" || i.server.Lease != server.Lease { // A new process may have another store.
 			missed = append(missed, server.ID)
 		}
 		if i.err != "" {

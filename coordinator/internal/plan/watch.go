@@ -37,6 +37,8 @@ type Watch struct {
 	Chunks map[Chunk]bool
 	// Accesses also subscribes to access events and to the position of the event stream. It requires Server.
 	Accesses bool
+	// L2Deletes also subscribes to the deletes in L2.
+	L2Deletes bool
 	// Reports subscribes to the arrival of reports, whichever chunks they name.
 	Reports bool
 }
@@ -138,6 +140,11 @@ func (c *Collector) record(list *[]Copy, listed map[Copy]bool, server string, sp
 func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamState) {
 	if c.watch.Reports {
 		c.recordReport(b)
+	}
+	if c.watch.L2Deletes && b.Type == directory.Delete && b.Tier == chunks.L2 {
+		for key := range chunks.Keys(b.Families, b.Runs) {
+			c.Deleted(b.Instance, key.Space(), key.Hash)
+		}
 	}
 	if !c.watch.Accesses {
 		return

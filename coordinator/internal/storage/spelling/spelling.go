@@ -1,9 +1,11 @@
 // Package spelling recognizes a model under the name that a bucket lists.
 //
-// The name of an object begins with its model, which is often a path. Amazon S3 keeps such a name as it is. MinIO lists
-// /models//llama as models/llama, and accepts either in requests. Unless a store is known to preserve names (see
-// Stores), a listed name is therefore compared with the models of the fleet. A delete under the fleet's spelling is
-// harmless if that guess is wrong, because a store that preserves names has no such object.
+// The name of an object begins with its model, which is often a path. Amazon S3 and Ceph keep such a name as it is.
+// MinIO lists /models//llama as models/llama, and accepts either in requests. SeaweedFS also lists ./llama as llama,
+// and does not list ../llama at all. Nothing says which kind a store is, so its listings must show that (see Stores).
+//
+// Until they have, a repair indexes the listed names, and a purge deletes under the fleet's spelling. That is harmless
+// if the guess is wrong, because a store that preserves names has no such object.
 //
 // Callers: the repair of L2 pools in coordinator/heal, and the planner of purges.
 package spelling
@@ -18,14 +20,18 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 )
 
-// Normalize returns a model's name, normalized as MinIO lists it. Only absolute paths change, because MinIO refuses
-// relative ones such as ./llama. A trailing slash stays, because the rest of the object's name follows it.
+// restOfName stands for what follows the model in the name of an object.
+const restOfName = "@"
+
+// Normalize returns a model's name as a store lists it if it treats names as paths. A trailing slash stays, because
+// the rest of the object's name follows it.
 func Normalize(model string) string {
-	if !path.IsAbs(model) {
-		return model
-	}
-	const rest = "@"
-	return strings.TrimSuffix(path.Clean(model + rest)[1:], rest)
+	return strings.TrimSuffix(path.Clean("/" + model + restOfName)[1:], restOfName)
+}
+
+// LeavesBucket reports whether such a store keeps a model's objects outside the bucket, where no listing finds them.
+func LeavesBucket(model string) bool {
+	return strings.HasPrefix(path.Clean("./"+model+restOfName), "../")
 }
 
 // FleetModels returns the sorted names of the models that the fleet has served, or for which an engine is attached.
@@ -64,33 +70,45 @@ func NewResolver(models []string, isIndexed func(chunks.Key) bool) *Resolver {
 	return r
 }
 
-// Observe notes a listed name as evidence about the store. Resolve does that too.
-func (r *Resolver) Observe(listed string) {
-	if path.IsAbs(listed) {
-		r.store.preservesNames.Store(true)
-	}
-}
+// PreservesNames reports whether the store is known to list every name as it was written.
+func (r *Resolver) PreservesNames() bool { return r.store.preservesNames.Load() }
+
+// IsUndecided reports whether no listing has shown yet how the store treats names.
+func (r *Resolver) IsUndecided() bool { return !r.PreservesNames() && !r.store.normalizesNames.Load() }
 
 // MayStandFor reports whether the store may have listed an object of model under the given name.
 func (r *Resolver) MayStandFor(listed, model string) bool {
-	return listed == model || !r.store.preservesNames.Load() && listed == Normalize(model)
+	return listed == model || !r.PreservesNames() && listed == Normalize(model)
 }
 
-// Resolve returns a listed key with the model that has stored it. If several models of the fleet could have, and the
-// index does not say which, the key stays as it is.
+// Resolve returns a listed key with the model that has stored it, and notes what the key shows about the store. The key
+// stays as it is unless the index has it under another spelling, or the store is known to normalize names and only one
+// model of the fleet fits.
 func (r *Resolver) Resolve(listed chunks.Key) chunks.Key {
-	r.Observe(listed.Model)
+	return r.resolve(listed, r.store.normalizesNames.Load())
+}
+
+// Guess is like Resolve, but assumes that the store normalizes names unless it is known to preserve them.
+func (r *Resolver) Guess(listed chunks.Key) chunks.Key { return r.resolve(listed, true) }
+
+func (r *Resolver) resolve(listed chunks.Key, normalizesNames bool) chunks.Key {
+	if Normalize(listed.Model) != listed.Model {
+		r.store.preservesNames.Store(true)
+	}
 	candidates := r.models[listed.Model]
-	if len(candidates) == 0 || r.store.preservesNames.Load() {
+	if len(candidates) == 0 || r.PreservesNames() {
 		return listed
 	}
 	if slices.Contains(candidates, listed.Model) && r.isIndexed(listed) {
 		return listed
 	}
 	key := listed
-	for _, model := range candidates {
-		key.Model = model
-		if len(candidates) == 1 || r.isIndexed(key) {
+	for _, key.Model = range candidates {
+		if len(candidates) == 1 && normalizesNames {
+			return key
+		}
+		if r.isIndexed(key) {
+			r.store.normalizesNames.Store(true)
 			return key
 		}
 	}

@@ -20,10 +20,10 @@ func TestNormalize(t *testing.T) {
 		"/my models/llama 3": "my models/llama 3",
 		"a%20b":              "a%20b",
 		".":                  ".",
-		// MinIO refuses these.
-		"./llama":       "./llama",
-		"../llama":      "../llama",
-		"models//llama": "models//llama",
+		// MinIO refuses these, and SeaweedFS accepts them.
+		"./llama":       "llama",
+		"models//llama": "models/llama",
+		"a/../llama":    "llama",
 	} {
 		if got := Normalize(model); got != want {
 			t.Errorf("%q: got %q, want %q", model, got, want)
@@ -31,7 +31,29 @@ func TestNormalize(t *testing.T) {
 	}
 }
 
-func TestResolver(t *testing.T) {
+func TestLeavesBucket(t *testing.T) {
+	for model, want := range map[string]bool{
+		"../llama": true, "a/../../llama": true, "/../llama": true, "../": true,
+		"": false, "..": false, "./llama": false, "a/../llama": false, "..llama": false, "/models/llama": false,
+	} {
+		if got := LeavesBucket(model); got != want {
+			t.Errorf("%q: got %t, want %t", model, got, want)
+		}
+	}
+}
+
+func TestResolver_RenamesOnlyAfterEvidence(t *testing.T) {
+	r := NewResolver([]string{"/a"}, func(key chunks.Key) bool { return key.Model == "/a" && key.Rank == 1 })
+	var got []string
+	for rank := range int64(3) {
+		got = append(got, r.Resolve(chunks.Key{Model: "a", Rank: rank}).Model)
+	}
+	if want := []string{"a", "/a", "/a"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestResolver_Guess(t *testing.T) {
 	type names = []string
 	for name, tc := range map[string]struct {
 		fleet   names // the fleet's models
@@ -43,6 +65,8 @@ func TestResolver(t *testing.T) {
 		"a misnamed index entry":  {fleet: names{"/a"}, indexed: names{"a"}, listed: names{"a"}, want: names{"/a"}},
 		"a trailing slash":        {fleet: names{"/a/"}, listed: names{"a/", "a"}, want: names{"/a/", "a"}},
 		"a store that keeps them": {fleet: names{"/a"}, listed: names{"/a", "a"}, want: names{"/a", "a"}},
+		"a relative path":         {fleet: names{"./a"}, listed: names{"a"}, want: names{"./a"}},
+		"a store that keeps it":   {fleet: names{"./a"}, listed: names{"./a", "a"}, want: names{"./a", "a"}},
 		"both, none indexed":      {fleet: names{"/a", "a"}, listed: names{"a"}, want: names{"a"}},
 		"both, the path indexed": {
 			fleet: names{"/a", "a"}, indexed: names{"/a"}, listed: names{"a"}, want: names{"/a"},
@@ -56,7 +80,7 @@ func TestResolver(t *testing.T) {
 		r := NewResolver(tc.fleet, func(key chunks.Key) bool { return slices.Contains(tc.indexed, key.Model) })
 		var got names
 		for _, model := range tc.listed {
-			got = append(got, r.Resolve(chunks.Key{Model: model}).Model)
+			got = append(got, r.Guess(chunks.Key{Model: model}).Model)
 		}
 		if !slices.Equal(got, tc.want) {
 			t.Errorf("%s: got %q, want %q", name, got, tc.want)

@@ -17,9 +17,8 @@ import (
 var amazonS3 = regexp.MustCompile(
 	`^([^/]*\.)?s3[a-z0-9-]*(\.dualstack)?(\.[a-z]{2}(-[a-z]+)+-\d+)?(\.vpce)?\.amazonaws\.com(\.cn)?([:/]|$)`)
 
-// Stores remembers which stores preserve names: Amazon S3, and any store that has listed an absolute path. The evidence
-// must outlast a listing, because a purge deletes the objects that provide it. The zero value is ready, and is safe for
-// concurrent use.
+// Stores remembers how each store treats names. The evidence must outlast a listing, because a purge deletes the
+// objects that provide it. The zero value is ready, and is safe for concurrent use.
 type Stores struct {
 	mu   sync.Mutex
 	byID map[storeID]*store
@@ -31,7 +30,13 @@ type storeID struct {
 	endpoint string
 }
 
-type store struct{ preservesNames atomic.Bool }
+type store struct {
+	// preservesNames is true for Amazon S3, and for a store that has listed a name that is not normalized.
+	preservesNames atomic.Bool
+	// normalizesNames is true if the store has listed an indexed key under its normalized name. That can also be another
+	// model's object for the same prompt, so preservesNames takes precedence.
+	normalizesNames atomic.Bool
+}
 
 // Resolver returns a Resolver for a listing of a pool that begins now, through the given server.
 func (s *Stores) Resolver(d *directory.Directory, pool directory.Pool, server string) *Resolver {
