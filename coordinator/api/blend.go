@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -53,7 +54,9 @@ func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) (s
 	chunkSize := s.prompts.ChunkSize()
 	bufs.blendMatches = bufs.blendMatches[:0]
 	table := s.opts.Directory.Chunks()
-	if keyGroups := table.FamiliesIn(prompt.Space(), prompt.World); len(keyGroups) > 0 {
+	space := prompt.Space()
+	space.Tags = s.prompts.ChooseSuffix(chunks.Prompt{Space: space}, nil)
+	if keyGroups := table.FamiliesIn(space, prompt.World); len(keyGroups) > 0 {
 		var hash []byte
 		isCached := func(chunk *blend.Chunk) bool {
 			hash = append(hash[:0], chunk.Hash...)

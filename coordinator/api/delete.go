@@ -52,11 +52,13 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 			return servers.Removed{}, err
 		}
 		skipPinned := request.Tier != "l1" && !request.Force
-		keys, numSkipped := s.expandObjectGroups(keys, skipPinned)
-		if len(keys) == 0 {
-			return servers.Removed{Chunks: int64(numChunks), Skipped: numSkipped}, nil
+		selection := s.selectForDelete(ctx, request.Server, keys, max(prompt.World, 1))
+		selection.Chunks = int64(numChunks)
+		selection.Keys, selection.Pinned = s.expandObjectGroups(selection.Keys, skipPinned)
+		if len(selection.Keys) == 0 {
+			return servers.Removed{Chunks: selection.Chunks, Skipped: selection.Pinned}, nil
 		}
-		return s.opts.Commander.Delete(ctx, request, keys, int64(numChunks), numSkipped)
+		return s.opts.Commander.Delete(ctx, request, selection)
 	}
 	server := request.Server
 	toResponse := func(operationID string, outcome servers.Removed) any {

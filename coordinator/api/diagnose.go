@@ -67,6 +67,7 @@ type prefixHolder struct {
 
 	isRequested bool // the request selects this cacheIdentity
 	registered  bool // the holder is a registered MP server or a shared pool
+	superseded  bool // the request would select it, but the engines run another variant
 	needsGPU    bool // the prefix starts in the GPU memory of one of the server's engines
 }
 
@@ -170,13 +171,23 @@ func (d *diagnoser) explain() {
 // instance, the diagnosis covers all of them.
 func (d *diagnoser) inScope(id string) bool { return d.instance == "" || d.instance == id }
 
+// isSuperseded reports whether the engines of the fleet, or those of a server, run the model of an identity only with
+// other suffixes. server may be "". The result is false if the request names a suffix.
+func (d *diagnoser) isSuperseded(server string, identity cacheIdentity) bool {
+	engines := d.server.opts.Directory.Attached()
+	suffix := identity.Tags.Suffix()
+	return d.request.Tags.Suffix() == "" &&
+		(engines.IsObsolete(identity.Model, suffix) || engines.IsSuperseded(server, identity.Model, suffix))
+}
+
 // findHolders matches the prompt against every stored model and against the engines' own caches. It fills in
 // allHolders, shortfalls and engines.
 func (d *diagnoser) findHolders() {
 	d.matchPrompt(d.request.Space(), d.request.World, true)
 	for _, model := range d.models {
 		isRequested := d.isRequested(model.cacheIdentity)
-		d.matchPrompt(model.space(), model.World, isRequested)
+		isObsolete := isRequested && d.isSuperseded("", model.cacheIdentity)
+		d.matchPrompt(model.space(), model.World, isRequested && !isObsolete)
 		if isRequested {
 			d.shortfalls = append(d.shortfalls, d.Shortfalls...)
 		}
@@ -184,11 +195,13 @@ func (d *diagnoser) findHolders() {
 		for i := range d.Servers {
 			server := &d.Servers[i]
 			if server.Served > 0 {
+				superseded := isRequested && d.isSuperseded(server.ID, model.cacheIdentity)
 				d.allHolders = append(d.allHolders, prefixHolder{
 					Instance:      server.ID,
 					cacheIdentity: model.cacheIdentity,
 					Tokens:        server.Served * d.Size,
-					isRequested:   isRequested,
+					isRequested:   isRequested && !superseded,
+					superseded:    superseded,
 					registered:    server.Registered,
 					needsGPU:      server.Served > server.Usable,
 				})
@@ -199,7 +212,8 @@ func (d *diagnoser) findHolders() {
 				Backend:       topology.Type(pool.Backend),
 				cacheIdentity: model.cacheIdentity,
 				Tokens:        pool.Chunks * d.Size,
-				isRequested:   isRequested,
+				isRequested:   isRequested && !isObsolete,
+				superseded:    isObsolete,
 				registered:    true,
 			})
 		}

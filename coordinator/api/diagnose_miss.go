@@ -67,7 +67,11 @@ func (d *diagnoser) explainOtherModel() bool {
 	advice := fmt.Sprintf(
 		"Look the prompt up with model_name %q, cache_salt %q and world_size %d: all three must match the engine.",
 		holder.Model, holder.Salt, holder.World)
-	if !d.request.Tags.Selects(holder.Tags) {
+	switch {
+	case holder.superseded:
+		code = "other_tags"
+		advice = "No action needed: the engines now run other weights or settings, so they compute the prompt again."
+	case !d.request.Tags.Selects(holder.Tags):
 		code = "other_tags"
 		advice = fmt.Sprintf("Look the prompt up with \"tags\": %s. Each set of tags has its "+
 			"own chunks. Only revision and kv_dtype match any value if a lookup leaves them out.",

@@ -139,6 +139,7 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 	}
 
 	space := s.lookupSpace(&bufs.request, &bufs.search)
+	space.Tags = s.prompts.ChooseSuffix(bufs.search.Prompt(space, bufs.request.World), nil)
 	for i := range engineRanks {
 		engineRanks[i].Model = space.Model
 		engineRanks[i].Tags = space.Tags
@@ -220,7 +221,9 @@ func (s *Server) serveLookupByKeys(out *listWriter, bufs *lookupBuffers) {
 	hits := 0
 	var entry chunks.Entry
 	for _, key := range bufs.request.Keys {
-		hit := table.Find(key.Key, &entry)
+		indexed := key.Key
+		indexed.Model, indexed.Tags = wire.Indexed(key.Model, key.Tags)
+		hit := table.Find(indexed, &entry)
 		if hit {
 			hits++
 		}

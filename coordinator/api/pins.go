@@ -364,8 +364,9 @@ func inScope(prompt wire.Lookup, scope directory.PinScope) wire.Lookup {
 // worldToPrefetch returns the world size with which an MP server prefetches a pinned prompt. If the pin has none, that
 // is the size of the server's engines, and among several the one that stores most of the prompt.
 func (s *Server) worldToPrefetch(prompt chunks.Prompt, serverID string) int {
+	engines, known := s.opts.Directory.Attached().Of(serverID)
 	worlds := best(s.worldSizesOf(prompt.Model, prompt.World), func(world int) int {
-		return score(s.opts.Directory.Attached().MayLoad(serverID, attached.Engine{Model: prompt.Model, World: world}))
+		return score(!known || len(attached.Suffixes(engines, prompt.Model, world)) > 0)
 	})
 	worlds = best(worlds, func(world int) int {
 		prompt.World = world
@@ -383,7 +384,8 @@ func (s *Server) prefetchPinned(r *http.Request, serverID string, prompt wire.Lo
 	var search prompts.Search
 	if s.prompts.Hash(prompt.Tokens, &search) == nil { // the pin has just used the same hasher
 		prompt.World = s.worldToPrefetch(search.Prompt(prompt.Space(), prompt.World), serverID)
-		prompt.Tags = s.prompts.ChooseVariant(search.Prompt(prompt.Space(), prompt.World), "", serverID)
+		variant := s.prompts.ChooseVariant(search.Prompt(prompt.Space(), prompt.World), "", serverID)
+		prompt.Tags = variant.WithoutSuffix().WithSuffix(prompt.Tags.Suffix()) // The prefetch chooses its own suffix.
 	}
 	body, err := rest.PlainJSON(struct {
 		Server string `json:"instance_id"`

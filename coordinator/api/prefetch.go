@@ -82,6 +82,9 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 		Prompt:   toServerPrompt(prompt),
 		Unpolled: body[fieldUnpolled.Name].Boolean,
 	}
+	if prompt.Tags.Suffix() == "" {
+		request.ChooseSuffix = s.suffixChooser(prompt)
+	}
 	server := request.Server
 	unpolled := request.Unpolled
 	execute := func(ctx context.Context, request servers.Request) (servers.Submitted, error) {

@@ -57,6 +57,7 @@ func promptFromBody(body rest.Values) wire.Lookup {
 	// Neither conversion can fail, because the body's schema has validated both fields.
 	prompt.Tags, _ = wire.TagsOf(body["tags"].Texts)
 	prompt.Tokens, _ = rest.TokenIDs(body["token_ids"].Ints, nil)
+	prompt.Model, prompt.Tags = wire.Indexed(prompt.Model, prompt.Tags)
 	return prompt
 }
 

@@ -103,7 +103,10 @@ func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
 	salt := body["cache_salt"]
 	model := body["model_name"]
 	filter := purge.Filter{BySalt: salt.Present, Salt: salt.Str, Model: model.Str}
-	switch {
+	switch name, suffix := chunks.CutSuffix(model.Str); {
+	case suffix != "":
+		return filter, valueError(fmt.Sprintf("a purge covers every variant of a model, so name it %q, without the "+
+			"engine plugin's suffix", name), nil, "body", "model_name")
 	case model.Present && model.Str == "":
 		return filter, valueError("must not be empty; leave it out to select all models", nil, "body", "model_name")
 	case !filter.Valid():

@@ -123,7 +123,7 @@ func (s *Server) storedChunks(prompt chunks.Prompt) (n int) {
 	table := s.opts.Directory.Chunks()
 	worlds := s.worldSizesOf(prompt.Model, prompt.World)
 	var families []chunks.Family
-	for _, prompt.Tags = range table.Variants(prompt.Space, nil) {
+	for _, prompt.Tags = range s.prompts.Variants(prompt.Space, nil) {
 		for _, world := range worlds {
 			families = append(families, table.FamiliesIn(prompt.Space, world)...)
 		}

@@ -115,12 +115,12 @@ const (
 	taggedFamilyOverheadBytes = 256
 )
 
-// Admits reports whether a store into a key family fits the memory budget for families with tags. A family without
-// tags, or one that the table already knows, is always admitted.
+// Admits reports whether a store into a key family fits the memory budget for families with tags. A family that
+// the table already knows is always admitted, and so is one whose only tag, if any, is the plugin's suffix.
 //
 // The result may differ between replicas. Call Admits before proposing a Raft entry, and never while applying one.
 func (t *Table) Admits(f *Family) bool {
-	if f.Tags == "" {
+	if f.Tags.WithoutSuffix() == "" {
 		return true
 	}
 	t.mu.RLock()
@@ -129,9 +129,9 @@ func (t *Table) Admits(f *Family) bool {
 }
 
 // accountTaggedFamily updates the memory estimate that Admits checks. delta is 1 when a family is interned, and -1 when
-// its ID is reclaimed. Families without tags are not counted.
+// its ID is reclaimed. The plugin's suffix does not count as a tag.
 func (t *Table) accountTaggedFamily(f *Family, delta int) {
-	if f.Tags != "" {
+	if f.Tags.WithoutSuffix() != "" {
 		t.taggedFamilyBytes += delta * (taggedFamilyOverheadBytes + len(f.Tags))
 	}
 }

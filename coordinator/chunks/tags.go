@@ -30,12 +30,14 @@ func NewTags(valueByName map[string]string) Tags {
 	}
 	var encoded []byte
 	for _, name := range slices.Sorted(maps.Keys(valueByName)) {
-		for _, field := range []string{name, valueByName[name]} {
-			encoded = binary.AppendUvarint(encoded, uint64(len(field)))
-			encoded = append(encoded, field...)
-		}
+		encoded = appendTag(encoded, name, valueByName[name])
 	}
 	return Tags(encoded)
+}
+
+func appendTag(encoded []byte, name, value string) []byte {
+	encoded = append(binary.AppendUvarint(encoded, uint64(len(name))), name...)
+	return append(binary.AppendUvarint(encoded, uint64(len(value))), value...)
 }
 
 // All yields the name and the value of each tag, sorted by name.
@@ -73,6 +75,16 @@ func (t Tags) Get(name string) (value string, found bool) {
 		}
 	}
 	return "", false
+}
+
+// with returns the tags with the named tag added or replaced.
+func (t Tags) with(name, value string) Tags {
+	if t == "" {
+		return Tags(appendTag(make([]byte, 0, 32), name, value))
+	}
+	valueByName := t.Map()
+	valueByName[name] = value
+	return NewTags(valueByName)
 }
 
 // without returns the tags without the named tag. It allocates only if that tag is between two others.

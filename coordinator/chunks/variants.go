@@ -26,26 +26,30 @@ func IsDeploymentTag(name string) bool { return name == TagRevision || name == T
 func (t Tags) WithoutDeployment() Tags { return t.without(TagRevision).without(TagKVDType) }
 
 // Selects reports whether a request with the tags t refers to chunks with the stored tags. A deployment tag that the
-// request does not name matches any value. All other tags must be equal.
+// request does not name matches any value, and a revision without the plugin's suffix matches any suffix. All other
+// tags must be equal.
 func (t Tags) Selects(stored Tags) bool {
 	for _, name := range [...]string{TagRevision, TagKVDType} {
 		if _, named := t.Get(name); !named {
 			stored = stored.without(name)
 		}
 	}
-	return t == stored
+	return t == stored || t == stored.WithoutSuffix()
 }
 
 // AppendSelectors appends to dst every set of request tags that selects chunks stored with the tags t: first t itself,
-// and then t with each combination of its deployment tags removed.
+// and then t with each combination of its suffix and its deployment tags removed.
 func (t Tags) AppendSelectors(dst []Tags) []Tags {
 	start := len(dst)
 	dst = append(dst, t)
-	for _, name := range [...]string{TagRevision, TagKVDType} {
-		if _, present := t.Get(name); present {
-			for _, selector := range dst[start:] {
-				dst = append(dst, selector.without(name))
-			}
+	for _, wider := range [...]Tags{t.WithoutSuffix(), t.without(TagRevision)} {
+		if wider != dst[len(dst)-1] {
+			dst = append(dst, wider)
+		}
+	}
+	if _, present := t.Get(TagKVDType); present {
+		for _, selector := range dst[start:] {
+			dst = append(dst, selector.without(TagKVDType))
 		}
 	}
 	return dst
@@ -53,8 +57,9 @@ func (t Tags) AppendSelectors(dst []Tags) []Tags {
 
 // variantStats holds the totals of one variant, that is, of one namespace that has deployment tags.
 type variantStats struct {
-	families int   // number of interned key families in the namespace; serves as the reference count
-	keys     int64 // number of placements in those families
+	suffix   string // the plugin's suffix in the variant's tags, or ""
+	families int    // number of interned key families in the namespace; serves as the reference count
+	keys     int64  // number of placements in those families
 }
 
 // acquireVariant returns the totals of a newly interned family's variant, creates them if necessary, and increments
@@ -69,7 +74,7 @@ func (t *Table) acquireVariant(f *Family) *variantStats {
 	}
 	variant := t.variants[base][f.Tags]
 	if variant == nil {
-		variant = &variantStats{}
+		variant = &variantStats{suffix: f.Tags.Suffix()}
 		t.variants[base][f.Tags] = variant
 	}
 	variant.families++
@@ -96,25 +101,51 @@ func (t *Table) releaseVariant(f *Family, variant *variantStats) {
 // Variants appends to dst the tags under which a request for the namespace s may find chunks: first s.Tags, and then
 // the tags of the other stored variants that s.Tags selects, by descending number of keys. It appends at most
 // MaxVariants elements. The result is the same on all replicas.
-func (t *Table) Variants(s Space, dst []Tags) []Tags {
+func (t *Table) Variants(s Space, dst []Tags) []Tags { return t.PreferredVariants(s, nil, false, dst) }
+
+// PreferredVariants is like Variants, but puts the variants with the given suffixes before the other stored ones, and
+// has room for one of each. If only is true, it leaves the others out.
+func (t *Table) PreferredVariants(s Space, suffixes []string, only bool, dst []Tags) []Tags {
 	dst = append(dst, s.Tags)
 	start := len(dst)
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	stored := t.variants[Space{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}]
-	largestFirst := func(a, b Tags) int { return cmp.Or(cmp.Compare(stored[b].keys, stored[a].keys), a.compare(b)) }
+	rank := func(variant *variantStats) int {
+		if slices.Contains(suffixes, variant.suffix) {
+			return 0
+		}
+		return 1
+	}
+	bestFirst := func(a, b Tags) int {
+		x, y := stored[a], stored[b]
+		return cmp.Or(rank(x)-rank(y), cmp.Compare(y.keys, x.keys), a.compare(b))
+	}
 	for tags, variant := range stored {
-		if variant.keys > 0 && tags != s.Tags && s.Tags.Selects(tags) {
-			i, _ := slices.BinarySearchFunc(dst[start:], tags, largestFirst)
+		if variant.keys > 0 && (!only || rank(variant) == 0) && tags != s.Tags && s.Tags.Selects(tags) {
+			i, _ := slices.BinarySearchFunc(dst[start:], tags, bestFirst)
 			dst = slices.Insert(dst, start+i, tags)
-			dst = dst[:min(len(dst), start+MaxVariants-1)]
+			dst = dst[:min(len(dst), start+max(MaxVariants-1, len(suffixes)))]
 		}
 	}
 	return dst
 }
 
+// Suffixes returns every suffix with which chunks of a namespace are stored, sorted. s.Tags must have none.
+func (t *Table) Suffixes(s Space) (suffixes []string) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for tags, variant := range t.variants[Space{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}] {
+		if variant.keys > 0 && variant.suffix != "" && tags.WithoutSuffix() == s.Tags {
+			suffixes = append(suffixes, variant.suffix)
+		}
+	}
+	slices.Sort(suffixes)
+	return suffixes
+}
+
 // RunsVariant reports whether a server holds any chunk with the same model and deployment tags as s, for any tenant or
-// LoRA adapter. Such a chunk is the only evidence of how the server's engines were started.
+// LoRA adapter. Without a suffix, such a chunk is the only evidence of how the server's engines were started.
 //
 // Cost: linear in the number of the server's key families.
 func (t *Table) RunsVariant(instance string, s Space) bool {

@@ -14,7 +14,7 @@ const MaxPins = 1_000_000
 //
 // A pin that leaves out a deployment tag covers every value of that tag (see chunks.Tags.Selects). The exception keeps
 // LMCache's behavior for its own counted pins: such a pin applies only to the key with exactly its tags, if that key
-// existed when the pin was made and still exists.
+// existed when the pin was made and still exists. LMCache knows no suffixes, so even such a pin covers them all.
 //
 // Cost: a few map lookups.
 func (d *Directory) Pinned(key chunks.Key) (count int64) {
@@ -25,6 +25,7 @@ func (d *Directory) Pinned(key chunks.Key) (count int64) {
 	}
 	var buffer [4]chunks.Tags
 	selectors := key.Tags.AppendSelectors(buffer[:0]) // The first selector is the key's own tags.
+	unsuffixed := key.Tags.WithoutSuffix()
 	leased := false
 	for i, tags := range selectors {
 		key.Tags = tags
@@ -34,7 +35,7 @@ func (d *Directory) Pinned(key chunks.Key) (count int64) {
 		count += legacy.Count + objects.pins
 
 		exactPins := legacy.Count + objects.exactPins
-		if i > 0 && exactPins > 0 && d.isStored(key) {
+		if i > 0 && tags != unsuffixed && exactPins > 0 && d.isStored(key) {
 			count -= exactPins
 		}
 	}

@@ -46,7 +46,13 @@ func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string)
 			return !mounted
 		})
 	}
-	for _, parts := range table.EnginesIn(space) {
+	var layouts [][]chunks.RankSet
+	for _, tags := range f.prompts.Variants(space, nil) {
+		if tags.WithoutSuffix() == space.Tags {
+			layouts = append(layouts, table.EnginesIn(chunks.Space{Model: space.Model, Salt: space.Salt, Tags: tags})...)
+		}
+	}
+	for _, parts := range layouts {
 		if parts[0].Width != len(hash) {
 			continue
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -20,6 +21,8 @@ const anyTier = 0
 type copyBuilder struct {
 	// members says which servers are registered and which shared pools they mount.
 	members *directory.Members
+	// engines says which suffixes the servers can still use.
+	engines *attached.Table
 	// seed is the seed of the checksums.
 	seed maphash.Seed
 	// holders holds the holders that were added since the last build.
@@ -41,15 +44,19 @@ type holder struct {
 	shared bool
 	// tiers is the set of tiers in which the holder has the chunk: CPU for L1, and Disk for L2.
 	tiers routers.Tiers
+	// model and suffix identify the engines that can load the holder's copy.
+	model, suffix string
 }
 
 // newCopyBuilder returns a builder with a random checksum seed. Call setMembers before the first build.
-func newCopyBuilder() *copyBuilder { return &copyBuilder{seed: maphash.MakeSeed()} }
+func newCopyBuilder(engines *attached.Table) *copyBuilder {
+	return &copyBuilder{engines: engines, seed: maphash.MakeSeed()}
+}
 
 // setMembers sets the summary of registered servers and pool mounts that build uses. It discards the cached result and
 // any added holders.
 func (b *copyBuilder) setMembers(members *directory.Members) {
-	*b = copyBuilder{members: members, seed: b.seed}
+	*b = copyBuilder{members: members, engines: b.engines, seed: b.seed}
 }
 
 // add records a server or shared pool that holds the current chunk, with its storage tiers, for the next call of build.
@@ -59,7 +66,7 @@ func (b *copyBuilder) setMembers(members *directory.Members) {
 // A holder that has all groups counts in the tiers that have all groups. Any other holder counts in the tiers that have
 // one of its usable groups. L1 counts as CPU and L2 as Disk. A shared pool always counts as Disk, and so does a chunk
 // that is complete only in L1 and L2 combined.
-func (b *copyBuilder) add(h *chunks.CompleteGroups, allGroups, usableGroups uint32) {
+func (b *copyBuilder) add(f *chunks.Family, h *chunks.CompleteGroups, allGroups, usableGroups uint32) {
 	isIn := func(tier chunks.Tier) bool {
 		if h.Groups[anyTier] == allGroups {
 			return h.Groups[tier] == allGroups
@@ -73,7 +80,8 @@ func (b *copyBuilder) add(h *chunks.CompleteGroups, allGroups, usableGroups uint
 			tiers |= routers.Disk
 		}
 	}
-	b.holders = append(b.holders, holder{name: h.Name, shared: h.Shared, tiers: tiers})
+	b.holders = append(b.holders,
+		holder{name: h.Name, shared: h.Shared, tiers: tiers, model: f.Model, suffix: f.Tags.Suffix()})
 }
 
 // build returns one routers.Copy, sorted by server ID, for each server that can serve the current chunk according to
@@ -91,24 +99,25 @@ func (b *copyBuilder) build() (copies []routers.Copy, checksum uint64) {
 
 // routableCopies returns one routers.Copy, sorted by server ID, for each server that is among a chunk's holders or
 // mounts a shared pool among them. It omits servers that are unregistered, drained, or unverified after a restore from
-// a backup. The tiers of a server's holders are merged. A shared pool is ignored if every server with an L2 mounts it.
+// a backup, and those whose engines have another suffix. The tiers of a server's holders are merged. A shared pool is
+// ignored if every server with an L2 mounts it.
 func (b *copyBuilder) routableCopies(holders []holder) []routers.Copy {
 	var copies []routers.Copy
-	add := func(server string, tiers routers.Tiers) {
-		if b.isRoutable(server) {
-			copies = append(copies, routers.Copy{Server: server, Tiers: tiers})
+	add := func(server string, h holder) {
+		if b.isRoutable(server) && !b.engines.IsSuperseded(server, h.model, h.suffix) {
+			copies = append(copies, routers.Copy{Server: server, Tiers: h.tiers})
 		}
 	}
 	for _, h := range holders {
 		if !h.shared {
-			add(h.name, h.tiers)
+			add(h.name, h)
 			continue
 		}
 		// A pool that every server mounts cannot influence routing, so it is omitted. Servers that have not
 		// used any L2 yet are not counted. Otherwise each new server would briefly publish the entire pool.
 		if mountedBy := b.members.Mounts[h.name]; len(mountedBy) < b.members.Stored {
 			for _, server := range mountedBy {
-				add(server, h.tiers)
+				add(server, h)
 			}
 		}
 	}

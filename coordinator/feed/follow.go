@@ -72,7 +72,8 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 	defer f.directory.Unwatch()
 	s := &subscription{
 		feed: f, deliver: update, placementWatch: watch, storeWatch: f.directory.Prefixes().Watch(watch.Wake),
-		namespaces: map[chunks.Space]*namespace{}, published: newPublishedChunks(), copies: newCopyBuilder(),
+		namespaces: map[chunks.Space]*namespace{}, published: newPublishedChunks(),
+		copies: newCopyBuilder(f.directory.Attached()),
 	}
 	defer s.close()
 
@@ -92,6 +93,7 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 		select {
 		case <-ctx.Done():
 		case <-watch.Changed():
+		case <-s.enginesChanged:
 		case <-backoffOver:
 		}
 	}
@@ -117,7 +119,10 @@ type subscription struct {
 	tableVersion uint64
 	// members is the summary of the registered servers as of the last requestRescanIfStale.
 	members *directory.Members
-	// generation is incremented when table, tableVersion or members changes. It invalidates the namespaces' cached
+	// enginesVersion and enginesChanged are the results of attached.Table.Version in the last requestRescanIfStale.
+	enginesVersion uint64
+	enginesChanged <-chan struct{}
+	// generation is incremented when table, members or a version changes. It invalidates the namespaces' cached
 	// layouts.
 	generation int
 
@@ -190,13 +195,16 @@ func (s *subscription) processChanges() {
 
 // requestRescanIfStale sets needsRescan, which requests a comparison of all chunks with their published state, after a
 // change that can affect any number of chunks: the directory's chunk table was replaced, or the table's
-// VisibilityVersion or the summary of the registered servers has changed. It then also stores the current values, and
+// VisibilityVersion, the registered servers or their engines have changed. It then also stores the current values, and
 // invalidates the cached engine layouts and the cached result of the copyBuilder.
 func (s *subscription) requestRescanIfStale() {
 	table := s.feed.directory.Chunks()
 	members := s.feed.directory.Members()
 	version := table.VisibilityVersion()
-	if table != s.table || version != s.tableVersion || members != s.members {
+	enginesVersion, enginesChanged := s.feed.directory.Attached().Version()
+	s.enginesChanged = enginesChanged
+	if table != s.table || version != s.tableVersion || members != s.members || enginesVersion != s.enginesVersion {
+		s.enginesVersion = enginesVersion
 		s.table = table
 		s.tableVersion = version
 		s.members = members
@@ -289,6 +297,7 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 // returns nil if the family has a client-defined tag, because such chunks are never published.
 func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 	space := family.Space()
+	space.Tags = space.Tags.WithoutSuffix()
 	ns := s.namespaces[space]
 	if ns == nil && hasPublishableTags(space.Tags) {
 		if len(s.freeScopes) == 0 {
@@ -300,6 +309,11 @@ func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 		s.freeScopes = s.freeScopes[:last]
 		s.namespaces[space] = ns
 		s.byScope[ns.scope] = ns
+	}
+	if ns != nil {
+		engines := s.feed.directory.Attached()
+		ns.refreshLayouts(s.table, engines, s.generation)
+		ns.addSuffix(s.table, engines, family.Tags.Suffix())
 	}
 	return ns
 }

@@ -4,19 +4,25 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
 // namespace records what a subscription has published for the chunks of one model, tenant (cache salt) and set of tags.
+//
+// It covers all suffixes of the model. Routers know a chunk by its tokens alone, so if each suffix were published
+// separately, the eviction of a chunk with old weights would make them forget the one with the new.
 type namespace struct {
-	// space is the model, cache salt and tags that the chunks share.
+	// space is the model, cache salt and tags that the chunks share. The tags have no suffix.
 	space chunks.Space
 	// model is the name under which routers know the model or its LoRA adapter.
 	model string
 
 	// layouts has one element for each kind of engine that uses the model, listing the ranks and object groups that
-	// make up a complete chunk. Kinds of engine differ in their world size or hash width.
+	// make up a complete chunk. Kinds of engine differ in their suffix, world size or hash width.
 	layouts [][]chunks.RankSet
+	// suffixes holds the suffixes that addSuffix has seen since layouts was read.
+	suffixes map[string]bool
 	// generation is the subscription.generation at which layouts was read.
 	generation int
 
@@ -46,23 +52,45 @@ func hasPublishableTags(tags chunks.Tags) bool {
 }
 
 // refreshLayouts reads the namespace's engine layouts from the table, unless they were already read at the given
-// subscription.generation. It creates the hybrid index if any layout has several object groups, and drops the index
-// otherwise.
-func (ns *namespace) refreshLayouts(table *chunks.Table, generation int) {
+// subscription.generation.
+func (ns *namespace) refreshLayouts(table *chunks.Table, engines *attached.Table, generation int) {
 	if ns.generation == generation {
 		return
 	}
-	ns.layouts = table.EnginesIn(ns.space)
 	ns.generation = generation
-	isHybrid := slices.ContainsFunc(ns.layouts, func(parts []chunks.RankSet) bool {
-		return parts[0].Group != parts[len(parts)-1].Group
-	})
-	if !isHybrid {
+	ns.layouts = nil
+	ns.suffixes = map[string]bool{}
+	if table.HasSpace(ns.space) {
+		ns.addSuffix(table, engines, "")
+	}
+	for _, suffix := range table.Suffixes(ns.space) {
+		ns.addSuffix(table, engines, suffix)
+	}
+	if !slices.ContainsFunc(ns.layouts, isHybrid) {
 		ns.hybrid = nil
-	} else if ns.hybrid == nil {
+	}
+}
+
+// addSuffix appends the layouts of a suffix, unless it has been added or no engine runs it any more. It creates the
+// hybrid index if a layout needs it.
+func (ns *namespace) addSuffix(table *chunks.Table, engines *attached.Table, suffix string) {
+	if ns.suffixes[suffix] {
+		return
+	}
+	ns.suffixes[suffix] = true
+	if engines.IsObsolete(ns.space.Model, suffix) {
+		return
+	}
+	variant := ns.space
+	variant.Tags = variant.Tags.WithSuffix(suffix)
+	ns.layouts = append(ns.layouts, table.EnginesIn(variant)...)
+	if ns.hybrid == nil && slices.ContainsFunc(ns.layouts, isHybrid) {
 		ns.hybrid = hybridIndex{}
 	}
 }
+
+// isHybrid reports whether an engine layout has several object groups.
+func isHybrid(parts []chunks.RankSet) bool { return parts[0].Group != parts[len(parts)-1].Group }
 
 // chunkKey returns the hash under which the subscriber knows a chunk: the chunk hash followed by the tags.
 // The tags keep two revisions of a model apart. The key of "" (no parent) is "".

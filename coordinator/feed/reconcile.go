@@ -33,7 +33,7 @@ type chunkState struct {
 //
 // Each step up the prefix either changes state or ends the walk, so the total cost is linear in the changes.
 func (s *subscription) reconcile(ns *namespace, hash string) {
-	ns.refreshLayouts(s.table, s.generation)
+	ns.refreshLayouts(s.table, s.feed.directory.Attached(), s.generation)
 	chain := s.chain[:0]
 	for hash != "" {
 		state, affectsParent := s.computeChunkState(ns, hash)
@@ -87,7 +87,7 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 				paths = appendResumePaths(paths, layout, holder, usableGroups)
 			}
 			if usableGroups != 0 {
-				s.copies.add(holder, allGroups, usableGroups)
+				s.copies.add(&parts[0].Family, holder, allGroups, usableGroups)
 			}
 		}
 	}

@@ -187,6 +187,7 @@ func (c *Checkpoint) readKey(r *msgpackReader) {
 	r.readTuple(readIdentity, &k.lastAccess, &k.accesses, readPlacements)
 	var tagsOK bool
 	k.Tags, tagsOK = parseTags(extra)
+	k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
 	if !tagsOK || !isStorable(&k.Key) {
 		c.Skipped++
 		return

@@ -79,6 +79,7 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 			return nil, fmt.Errorf("the file is damaged: pin %q: %w", e.Key.Hash, err)
 		}
 		k := chunks.Key{Hash: hash, Model: e.Key.Model, Salt: e.Key.Salt, Tags: e.Key.Tags, Rank: e.Key.Rank}
+		k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
 		if e.Count > 0 && isStorable(&k) {
 			m.Pins = append(m.Pins, directory.Pin{Key: k, Count: e.Count})
 		}

@@ -9,7 +9,9 @@ import (
 
 	"github.com/google/uuid"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -77,6 +79,8 @@ type Request struct {
 	Force bool
 	// Unpolled says that the caller will not ask for the result of a prefetch, so the leader polls it at once.
 	Unpolled bool
+	// ChooseSuffix, if set, returns the tags of a prefetch for a server with the given engines.
+	ChooseSuffix func([]attached.Engine) chunks.Tags
 }
 
 // operation converts the request to the description from which lifecycle.Runner creates the operation record in the
@@ -138,14 +142,33 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
 	prompt := client.Compact(r.Prompt)
 	unpolled := r.Unpolled
+	choose := r.ChooseSuffix
 	send := func(ctx context.Context, server directory.Server, _ *warnings) (Submitted, int64, error) {
-		submitted, err := prompt.Prefetch(ctx, c.opts.Client, server)
+		submitted, err := c.submitPrefetch(ctx, server, prompt, choose)
 		if unpolled {
 			client.Abandon(c.opts.Client, server.ID, submitted.ID)
 		}
 		return submitted, submitted.Chunks, err
 	}
 	return runCommand(ctx, c, r.operation(), "prefetch submit to", send)
+}
+
+// submitPrefetch sends a prefetch for an engine of the server. The latest probe can be a minute old, so if the server
+// has no such engine, submitPrefetch asks it for its engines and chooses once more.
+func (c *Commander) submitPrefetch(ctx context.Context, server directory.Server, prompt client.CompactPrompt,
+	choose func([]attached.Engine) chunks.Tags) (Submitted, error) {
+	if choose == nil {
+		return prompt.Prefetch(ctx, c.opts.Client, server)
+	}
+	engines, isProbed := c.opts.Directory.Attached().Of(server.ID)
+	tags := choose(engines)
+	submitted, err := prompt.WithTags(tags).Prefetch(ctx, c.opts.Client, server)
+	if isProbed && Refuses(err, plan.NoLayout) {
+		if current := choose(c.opts.Client.Engines(ctx, server)); current != tags {
+			return prompt.WithTags(current).Prefetch(ctx, c.opts.Client, server)
+		}
+	}
+	return submitted, err
 }
 
 // warnings collects what a command's record and response must tell the client.

@@ -32,14 +32,25 @@ type Removed struct {
 	Skipped int64 `json:"skipped"`
 }
 
-// Delete deletes keys of the request's prompt on its server. chunks is the prompt's number of chunks, and
-// pinned is the number of keys that the caller has left out because they are pinned.
+// Selection holds the keys that a delete command applies to.
+type Selection struct {
+	// Keys are the keys to delete.
+	Keys []chunks.Key
+	// Unlisted are keys of other variants that an incomplete index may lack. They are deleted too, but not counted.
+	Unlisted []chunks.Key
+	// Prompt holds the keys of the whole prompt with the request's own tags, or nil if Keys does.
+	Prompt []chunks.Key
+	// Chunks is the prompt's number of chunks, and Pinned the number of keys that were left out because of pins.
+	Chunks, Pinned int64
+}
+
+// Delete deletes the selected keys of the request's prompt on its server.
 //
 // A delete that includes L2 also skips keys that are pinned by the time that a request is sent. With
 // Force, it deletes them and removes their pins.
 //
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
-func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
+func (c *Commander) Delete(ctx context.Context, r Request, selection Selection) (Removed, error) {
 	job := r.operation()
 	var pins pinnedPrompt
 	if r.Force {
@@ -48,14 +59,24 @@ func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, ch
 	r.Prompt.Tokens = nil
 	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
 		// For L2, LMCache also counts the keys that did not exist, so only the index can tell.
-		seemsAbsent := r.Tier != "l1" && !isAnyListed(c.opts.Directory, r, keys)
-		result, err := c.executeDelete(ctx, r, server, keys, pins, w)
+		seemsAbsent := r.Tier != "l1" && !isAnyListed(c.opts.Directory, r, selection.Keys)
+		pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
+		result, err := c.executeDelete(ctx, r, server, selection.Keys, w)
+		if err == nil && len(selection.Unlisted) > 0 {
+			_, err = c.executeDelete(ctx, r, server, selection.Unlisted, new(warnings))
+		}
+		if err == nil && r.Force && r.Tier != "l1" {
+			if err = c.releasePins(ctx, pins, selection, pinRevision); err != nil {
+				err = fmt.Errorf("%d keys deleted, but some are still pinned: %w", result.Deleted, err)
+			}
+		}
 		if err == nil && result.Deleted == 0 {
 			w.addf("delete did nothing: MP server %q holds no chunk of the prompt that it may delete", r.Server)
 		} else if err == nil && seemsAbsent {
 			w.addf("delete probably did nothing: the index listed none of these chunks for MP server %q", r.Server)
 		}
-		return Removed{Chunks: chunks, Deleted: result.Deleted, Skipped: pinned + result.Skipped}, result.Deleted, err
+		removed := Removed{Chunks: selection.Chunks, Deleted: result.Deleted, Skipped: selection.Pinned + result.Skipped}
+		return removed, result.Deleted, err
 	}
 	return runCommand(ctx, c, job, "delete to", send)
 }
@@ -74,11 +95,9 @@ func isAnyListed(d *directory.Directory, r Request, keys []chunks.Key) bool {
 
 // executeDelete deletes keys on the command's server, with separate requests for each L2 adapter, and returns the
 // totals. A copy in a shared pool is first deleted through the server that stored it. Afterwards it removes from the
-// directory the copies whose deletion no server will report. A forced delete that includes L2 also releases the
-// keys' pins.
+// directory the copies whose deletion no server will report.
 func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
-	keys []chunks.Key, pins pinnedPrompt, w *warnings) (Deleted, error) {
-	pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
+	keys []chunks.Key, w *warnings) (Deleted, error) {
 	var copies l2Copies
 	if r.Tier != "l1" {
 		copies = findL2Copies(c.opts.Directory, r.Server, keys)
@@ -150,11 +169,6 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		keys = slices.DeleteFunc(keys, func(key chunks.Key) bool { return protected[key.Name()] })
 		if err := c.removePlacements(ctx, holder, keys); err != nil {
 			return total, fmt.Errorf("%d keys deleted, but lookups may still return some: %w", total.Deleted, err)
-		}
-	}
-	if r.Force && r.Tier != "l1" {
-		if err := c.releasePins(ctx, pins, keys, pinRevision); err != nil {
-			return total, fmt.Errorf("%d keys deleted, but some are still pinned: %w", total.Deleted, err)
 		}
 	}
 	return total, nil

@@ -42,7 +42,7 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all", Force: true}
-		if _, err := f.Delete(t.Context(), r, keysOf(1), 1, 0); !errors.Is(err, lifecycle.ErrNotLeading) {
+		if _, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(1), Chunks: 1}); !errors.Is(err, lifecycle.ErrNotLeading) {
 			t.Errorf("without a leader: got %v, want ErrNotLeading", err)
 		}
 		defer f.lead()()
@@ -51,7 +51,7 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		const numChunks, numPinned = 7, 3 // Delete only passes these on to its result.
 		want := Removed{Chunks: numChunks, Deleted: numKeys, Skipped: numPinned}
 		for range 2 {
-			if got, err := f.Delete(t.Context(), r, keysOf(numKeys), numChunks, numPinned); err != nil || got != want {
+			if got, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(numKeys), Chunks: numChunks, Pinned: numPinned}); err != nil || got != want {
 				t.Errorf("got %+v, %v, want %+v", got, err, want)
 			}
 		}
@@ -68,7 +68,7 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		var conflict *lifecycle.ConflictError
 		other := r
 		other.Force = false
-		if _, err := f.Delete(t.Context(), other, keysOf(1), 1, 0); !errors.As(err, &conflict) {
+		if _, err := f.Delete(t.Context(), other, Selection{Keys: keysOf(1), Chunks: 1}); !errors.As(err, &conflict) {
 			t.Errorf("a different delete with the same ID: got %v, want a ConflictError", err)
 		}
 		ev, _ := f.state.Registry().Event("e")
@@ -90,7 +90,7 @@ func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 		keys := []chunks.Key{keyOf("01"), keyOf("03"), keyOf("05")}
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
-		if got, err := f.Delete(t.Context(), r, keys, 3, 0); err != nil || got.Deleted != 3 {
+		if got, err := f.Delete(t.Context(), r, Selection{Keys: keys, Chunks: 3}); err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
 		f.wantDeletesAfter(time.Minute, "both", "a all: 01/0 03/0 05/0; b l2: 03/0 05/0")
@@ -110,7 +110,7 @@ func TestDelete_ReachesEveryAdapter(t *testing.T) {
 		defer f.lead()()
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
-		got, err := f.Delete(t.Context(), r, []chunks.Key{keyOf("01"), keyOf("02")}, 2, 0)
+		got, err := f.Delete(t.Context(), r, Selection{Keys: []chunks.Key{keyOf("01"), keyOf("02")}, Chunks: 2})
 		if err != nil || got.Deleted != 3 {
 			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
@@ -146,7 +146,7 @@ func TestDelete_MissingL2AdapterIsNoError(t *testing.T) {
 			for tier, want := range map[string]Removed{"l2": {Chunks: 4}, "all": {Chunks: 4, Deleted: 3, Skipped: 1}} {
 				r := Request{EventID: tier, Kind: registry.CommandDelete, Server: "a",
 					Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: tier}
-				if got, err := f.Delete(t.Context(), r, keysOf(4), 4, 0); err != nil || got != want {
+				if got, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(4), Chunks: 4}); err != nil || got != want {
 					t.Errorf("%s, tier %s: got %+v, %v, want %+v", detail, tier, got, err, want)
 				}
 			}
@@ -213,7 +213,7 @@ func TestCommand_RecordsStateAndReasonOfFailure(t *testing.T) {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "a"}
 			var err error
 			if tt.deleteKeys > 0 {
-				_, err = f.Delete(t.Context(), r, keysOf(tt.deleteKeys), 1, 0)
+				_, err = f.Delete(t.Context(), r, Selection{Keys: keysOf(tt.deleteKeys), Chunks: 1})
 			} else {
 				r.Kind = registry.CommandPrefetch
 				_, err = f.Prefetch(t.Context(), r)
@@ -276,7 +276,8 @@ func TestDelete_ReportsDeletedKeysWhenUnpinFails(t *testing.T) {
 			return true, nil
 		})
 		_, err := f.Delete(t.Context(),
-			Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Force: true, Tier: "l2"}, keysOf(1), 1, 0)
+			Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Force: true, Tier: "l2"},
+			Selection{Keys: keysOf(1), Chunks: 1})
 		var failed *lifecycle.CommandError
 		if !errors.As(err, &failed) || failed.Event.State != registry.EventPartial ||
 			!strings.Contains(err.Error(), "1 keys deleted, but some are still pinned: no room") {
@@ -299,7 +300,7 @@ func TestOptions_DeadlineLimitsOnlyTheCommandersRequests(t *testing.T) {
 			defer f.lead()()
 			want := cmp.Or(deadline, DefaultDeadline)
 			for what, send := range map[string]func(r Request) error{
-				"delete":   func(r Request) error { return second(f.Delete(t.Context(), r, keysOf(1), 1, 0)) },
+				"delete":   func(r Request) error { return second(f.Delete(t.Context(), r, Selection{Keys: keysOf(1), Chunks: 1})) },
 				"prefetch": func(r Request) error { return second(f.Prefetch(t.Context(), r)) },
 				"list": func(Request) error {
 					ctx, cancel := context.WithTimeout(t.Context(), want)

@@ -79,7 +79,8 @@ func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
 	deleteOn := func(server string) func(*fleet) {
 		return func(f *fleet) {
 			request := Request{EventID: "e", Kind: registry.CommandDelete, Server: server, Tier: "l2"}
-			_, _ = f.Delete(f.t.Context(), request, []chunks.Key{tenantKey("01"), tenantKey("02")}, 2, 0)
+			_, _ = f.Delete(f.t.Context(), request,
+				Selection{Keys: []chunks.Key{tenantKey("01"), tenantKey("02")}, Chunks: 2})
 		}
 	}
 	senders := map[string]func(*fleet){
@@ -290,7 +291,7 @@ func TestRestore_NothingIsSentUntilTheServerRegisters(t *testing.T) {
 				"Client.Prefetch":    second(client.Prefetch(ctx, server, Prompt{})),
 				"Client.Prefetched":  statusErr,
 				"Commander.Prefetch": second(f.Prefetch(ctx, prefetch)),
-				"Commander.Delete":   second(f.Delete(ctx, remove, keysOf(1), 1, 0)),
+				"Commander.Delete":   second(f.Delete(ctx, remove, Selection{Keys: keysOf(1), Chunks: 1})),
 			} {
 				if err == nil || !strings.Contains(err.Error(), "restored from a backup") {
 					t.Errorf("level %d, %s: got %v, want an error that names the restore", level, name, err)

@@ -38,7 +38,7 @@ func TestHungServer_LeavesRoomForOthers(t *testing.T) {
 		},
 		"deletes": func(f *jobFleet, m Move) error {
 			r := Request{EventID: m.EventID, Kind: registry.CommandDelete, Server: m.To, Prompt: m.Prompt, Tier: "l1"}
-			return second(f.Delete(f.t.Context(), r, m.Keys, 1, 0))
+			return second(f.Delete(f.t.Context(), r, Selection{Keys: m.Keys, Chunks: 1}))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -96,7 +96,7 @@ func TestHungWriter_DelaysOnlyTheFirstDelete(t *testing.T) {
 		for i, want := range []time.Duration{writerTimeout(1), 0} {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "healthy", Tier: "all"}
 			began := time.Now()
-			got, err := f.Delete(t.Context(), r, keys, 1, 0)
+			got, err := f.Delete(t.Context(), r, Selection{Keys: keys, Chunks: 1})
 			if took := time.Since(began); err != nil || got.Deleted != 1 || took != want {
 				t.Errorf("got %+v, %v after %v, want 1 deleted key after %v", got, err, took, want)
 			}

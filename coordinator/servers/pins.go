@@ -25,14 +25,24 @@ type pinnedPrompt struct {
 //
 // A pin that omits a deployment tag of the keys, or the world size, also covers other keys. Such a pin is released
 // only if none of these is stored.
-func (c *Commander) releasePins(ctx context.Context, prompt pinnedPrompt, keys []chunks.Key, revision uint64) error {
+func (c *Commander) releasePins(ctx context.Context, prompt pinnedPrompt, deleted Selection, revision uint64) error {
+	keys := deleted.Keys
+	if deleted.Prompt != nil {
+		keys = deleted.Prompt
+	}
 	if len(keys) == 0 {
 		return nil
+	}
+	selectors := keys[0].Tags.AppendSelectors(nil)
+	for _, key := range deleted.Keys { // A pin can also name one of the deleted suffixes.
+		if !slices.Contains(selectors, key.Tags) {
+			selectors = append(selectors, key.Tags)
+		}
 	}
 	table := c.opts.Directory.Chunks()
 	world := prompt.worldSize
 	hasAnyWorldPins := c.opts.Directory.PinTargets()[directory.PinTarget{Model: keys[0].Model}] > 0
-	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
+	for _, selector := range selectors {
 		if selector != keys[0].Tags && selectsOtherVariant(table, selector, keys) {
 			continue
 		}
@@ -75,7 +85,8 @@ func selectsOtherVariant(table *chunks.Table, selector chunks.Tags, keys []chunk
 	var entry chunks.Entry
 	isStored := func(key chunks.Key) bool { return table.Find(key, &entry) }
 	return slices.ContainsFunc(variants, func(tags chunks.Tags) bool {
-		return tags != keys[0].Tags && slices.ContainsFunc(withTags(keys, tags), isStored)
+		wasDeleted := tags == keys[0].Tags || tags.WithoutSuffix() == keys[0].Tags
+		return !wasDeleted && slices.ContainsFunc(withTags(keys, tags), isStored)
 	})
 }
 

@@ -47,7 +47,7 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "01")
 		wantRepairAfter(50*time.Minute, "soon after an eviction", false)
 		_, err := f.Delete(t.Context(), Request{EventID: "by hand", Kind: registry.CommandDelete, Server: "a"},
-			nil, 0, 0)
+			Selection{})
 		if err != nil {
 			t.Error(err)
 		}

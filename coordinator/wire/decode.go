@@ -274,7 +274,7 @@ func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
 	var keyErr error
 	entryFields[:entrySize].Read(v, raw, loc, &d.faults)
 	if v[entryKey].Present {
-		key, keyErr = d.decodeKey(childLoc(loc, "key"), v[entryKey].Raw)
+		key, keyErr = d.decodeEventKey(childLoc(loc, "key"), v[entryKey].Raw)
 	}
 	entryFields[entrySize:].Read(v[entrySize:], raw, loc, &d.faults)
 	if len(d.faults) > faultsBefore {

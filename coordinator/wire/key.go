@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -65,6 +66,24 @@ func (d *decoder) decodeKey(loc []any, raw []byte) (k Key, err error) {
 	return k, err
 }
 
+// decodeEventKey is decodeKey for a key that an MP server reports. It returns the key as the index has it.
+func (d *decoder) decodeEventKey(loc []any, raw []byte) (k Key, err error) {
+	k, err = d.decodeKey(loc, raw)
+	k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
+	return k, cmp.Or(err, checkTagsLength(k.Tags))
+}
+
+// Indexed returns the model and the tags of a request as the index has them. A client may name a variant either way,
+// because the MP servers are clients too.
+func Indexed(name string, tags chunks.Tags) (string, chunks.Tags) {
+	if _, suffix := chunks.CutSuffix(name); suffix != "" {
+		if model, converted := chunks.FromServer(name, tags); checkTagsLength(converted) == nil {
+			return model, converted
+		}
+	}
+	return name, tags
+}
+
 // CheckModel validates a model name. The error has LMCache's wording.
 func CheckModel(name string) error {
 	if strings.Contains(name, "@") {
@@ -91,10 +110,17 @@ func TagsOf(byName map[string]string) (chunks.Tags, error) {
 		return "", errors.New("tags require non-empty string names and string values")
 	}
 	tags := chunks.NewTags(byName)
-	if len(tags) > chunks.MaxTags {
-		return "", fmt.Errorf("tags have %d bytes, the limit is %d", len(tags), chunks.MaxTags)
+	if err := checkTagsLength(tags); err != nil {
+		return "", err
 	}
 	return tags, nil
+}
+
+func checkTagsLength(tags chunks.Tags) error {
+	if len(tags) > chunks.MaxTags {
+		return fmt.Errorf("tags have %d bytes, the limit is %d", len(tags), chunks.MaxTags)
+	}
+	return nil
 }
 
 // validateTags is the rest.Field.Check function of FieldTags.

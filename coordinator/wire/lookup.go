@@ -183,6 +183,7 @@ func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) e
 	q.World = max(int(v[lookupWorld].Int()), 1)
 	q.Salt = v[lookupSalt].Str
 	q.Tags, _ = TagsOf(v[lookupTags].Texts) // validateTags has already reported any error.
+	q.Model, q.Tags = Indexed(q.Model, q.Tags)
 	if numFields > lookupPacked && v[lookupPacked].Present {
 		if q.Tokens, err = Unpack(v[lookupPacked].Str, q.Tokens); err != nil {
 			d.addValueError([]any{"body", "tokens_b64"}, v[lookupPacked].Raw, err)

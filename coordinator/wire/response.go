@@ -36,11 +36,15 @@ func appendKeyFields(b []byte, s chunks.Space, rank, group int64) []byte {
 
 // AppendTags appends tags as a JSON object.
 func AppendTags(b []byte, tags chunks.Tags) []byte {
-	if tags == "" {
-		return append(b, `{}`...)
+	b = append(b, '{')
+	start := len(b)
+	for name, value := range tags.All() {
+		if len(b) > start {
+			b = append(b, ',')
+		}
+		b = rest.AppendString(append(rest.AppendString(b, name), ':'), value)
 	}
-	text, _ := rest.PlainJSON(tags.Map()) // Encoding a map of strings cannot fail.
-	return append(b, text...)
+	return append(b, '}')
 }
 
 // AppendPlacements appends placements as a JSON array.

@@ -113,7 +113,7 @@ func (s *scanner) findLayout(i int) *layout {
 
 	// The layout is new. Its key is validated once here, for all entries that share it.
 	var d decoder
-	k, err := d.decodeKey(nil, s.body[key.start:key.end])
+	k, err := d.decodeEventKey(nil, s.body[key.start:key.end])
 	if err != nil || len(d.faults) > 0 {
 		return nil
 	}

@@ -1,5 +1,5 @@
-// Package attached tracks which engines are attached to each MP server. A server can load only the chunks of a model
-// and world size for which an engine has registered its KV cache, so routers must not be sent to it for any others.
+// Package attached tracks which engines are attached to each MP server. A server can load only the chunks of a model,
+// suffix and world size for which an engine has registered its KV cache, so routers must not be sent to it for others.
 //
 // The knowledge is local to a replica. It comes from the server's status, which the prober requests about once a
 // minute, and in between from the server's stores and reads, which only an attached engine causes.
@@ -8,6 +8,7 @@
 package attached
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"sync"
@@ -23,10 +24,11 @@ const (
 	maxWorld = 0xff
 )
 
-// Engine stands for all engines with one model name, as LMCache knows it, and one world size.
+// Engine stands for all engines with one model name, as the index has it, one suffix and one world size.
 type Engine struct {
-	Model string
-	World int
+	Model  string
+	Suffix string // what the engine plugin has appended to the name, or ""
+	World  int
 }
 
 // Table holds the engines of the servers that are being probed. The zero value is empty.
@@ -35,6 +37,13 @@ type Engine struct {
 type Table struct {
 	mu      sync.RWMutex
 	servers map[string]*server
+
+	// The totals of the fleet; see suffixes.go.
+	models    map[string]running
+	unknown   int // the number of servers whose engines are not known
+	sawSuffix bool
+	version   uint64
+	changed   chan struct{} // nil while nobody waits
 }
 
 type server struct {
@@ -50,17 +59,25 @@ type sighting struct {
 	activity uint64
 }
 
-// add records an engine. If there are too many, the server's engines become unknown.
+// find returns the sighting of an engine, or nil.
+func (s *server) find(e Engine) *sighting {
+	e.World = min(e.World, maxWorld+1)
+	if i := slices.IndexFunc(s.engines, func(seen sighting) bool { return seen.Engine == e }); i >= 0 {
+		return &s.engines[i]
+	}
+	return nil
+}
+
+// add records an engine that find does not know. If there are too many, it replaces the one that has been idle for
+// longest, and the server's engines become unknown.
 func (s *server) add(e Engine, activity uint64) {
 	e.World = min(e.World, maxWorld+1)
-	switch i := slices.IndexFunc(s.engines, func(seen sighting) bool { return seen.Engine == e }); {
-	case i >= 0:
-		s.engines[i].activity = max(s.engines[i].activity, activity)
-	case len(s.engines) < maxEngines:
-		s.engines = append(s.engines, sighting{Engine: e, activity: activity})
-	default:
+	if len(s.engines) == maxEngines {
+		idlest := slices.MinFunc(s.engines, func(a, b sighting) int { return cmp.Compare(a.activity, b.activity) })
+		s.engines = slices.DeleteFunc(s.engines, func(seen sighting) bool { return seen == idlest })
 		s.known = false
 	}
+	s.engines = append(s.engines, sighting{Engine: e, activity: activity})
 }
 
 // Track starts tracking a server, or starts again after a new registration. Its engines are unknown until Set.
@@ -69,15 +86,27 @@ func (t *Table) Track(id string) {
 	defer t.mu.Unlock()
 	if t.servers == nil {
 		t.servers = map[string]*server{}
+		t.models = map[string]running{}
 	}
+	t.remove(id)
 	t.servers[id] = &server{}
+	t.count(t.servers[id], 1)
 }
 
 // Forget stops tracking a server.
 func (t *Table) Forget(id string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.servers, id)
+	t.remove(id)
+}
+
+// remove deletes a server, if it is tracked. The caller holds t.mu, and may add the server again before it unlocks.
+func (t *Table) remove(id string) {
+	if s := t.servers[id]; s != nil {
+		t.count(s, -1)
+		delete(t.servers, id)
+	}
+	t.notify()
 }
 
 // Set replaces a server's engines with those in its status, or marks them as unknown if engines is nil. since is the
@@ -89,11 +118,19 @@ func (t *Table) Set(id string, engines []Engine, since uint64) {
 	if s == nil {
 		return
 	}
-	s.known = engines != nil
-	s.engines = slices.DeleteFunc(s.engines, func(seen sighting) bool { return seen.activity <= since })
-	for _, e := range engines {
-		s.add(e, 0)
-	}
+	t.update(s, func() {
+		s.known = engines != nil
+		s.engines = slices.DeleteFunc(s.engines, func(seen sighting) bool {
+			// Without a status, the suffix that was used last is the best guess for lookups.
+			isBestGuess := !s.known && seen.Suffix != "" && seen.activity == s.activity
+			return seen.activity <= since && !isBestGuess && !slices.Contains(engines, seen.Engine)
+		})
+		for _, e := range engines {
+			if s.find(e) == nil {
+				s.add(e, 0)
+			}
+		}
+	})
 }
 
 // Observe records that a server has stored or read keys of the given families.
@@ -106,7 +143,13 @@ func (t *Table) Observe(id string, families []chunks.Family) {
 	}
 	s.activity++
 	for i := range families {
-		s.add(Engine{Model: families[i].Model, World: max(int(families[i].Ranks>>24), 1)}, s.activity)
+		f := &families[i]
+		e := Engine{Model: f.Model, Suffix: f.Tags.Suffix(), World: max(int(f.Ranks>>24), 1)}
+		if seen := s.find(e); seen != nil {
+			seen.activity = s.activity
+		} else {
+			t.update(s, func() { s.add(e, s.activity) })
+		}
 	}
 }
 
@@ -120,13 +163,12 @@ func (t *Table) Activity(id string) uint64 {
 	return 0
 }
 
-// MayLoad reports whether a server has an engine with a model and world size, or whether that is unknown.
+// MayLoad reports whether a server has an engine, or whether that is unknown.
 func (t *Table) MayLoad(id string, e Engine) bool {
-	e.World = min(e.World, maxWorld+1)
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	s := t.servers[id]
-	return s == nil || !s.known || slices.ContainsFunc(s.engines, func(seen sighting) bool { return seen.Engine == e })
+	return s == nil || !s.known || s.find(e) != nil
 }
 
 // Models returns the sorted names of the models that a server is known to have engines for. It is no method, because

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
@@ -38,7 +39,14 @@ func (p CompactPrompt) Expand() Prompt {
 	return prompt
 }
 
+// WithTags returns the prompt with other tags.
+func (p CompactPrompt) WithTags(tags chunks.Tags) CompactPrompt {
+	p.prompt.Tags = tags
+	return p
+}
+
 // Prefetch is like Client.Prefetch, but expands the prompt only when the request has a slot.
 func (p CompactPrompt) Prefetch(ctx context.Context, c *Client, server directory.Server) (Submitted, error) {
+	p.prompt.Model, p.prompt.Tags = chunks.ToServer(p.prompt.Model, p.prompt.Tags)
 	return c.submitPrefetch(ctx, server, p)
 }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 )
@@ -92,7 +93,8 @@ func (s *serverStatus) engines() []attached.Engine {
 			if worker.Model == "" || worker.World < 1 {
 				return nil
 			}
-			engines = append(engines, attached.Engine(worker))
+			model, suffix := chunks.CutSuffix(worker.Model)
+			engines = append(engines, attached.Engine{Model: model, Suffix: suffix, World: worker.World})
 		}
 	}
 	if len(engines) < len(s.LMCacheDriven)+len(s.EngineDriven) {

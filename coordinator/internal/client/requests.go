@@ -28,8 +28,8 @@ type Deleted struct {
 	Skipped int64
 }
 
-// objectKey is the JSON form of a chunks.Key in the MP server's API. Its fields are those of chunks.Key, with the
-// chunk hash in hexadecimal.
+// objectKey is the JSON form of a chunks.Key in the MP server's API. It has the chunk hash in
+// hexadecimal, and the model and the tags as the server knows them.
 type objectKey struct {
 	Hash  string      `json:"chunk_hash_hex"`
 	Model string      `json:"model_name"`
@@ -49,6 +49,7 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion
 		Adapter string      `json:"adapter,omitempty"`
 	}{Keys: make([]objectKey, len(d.Keys)), Tier: d.Tier, Force: d.Force, Adapter: d.Adapter}
 	for i, k := range d.Keys {
+		k.Model, k.Tags = chunks.ToServer(k.Model, k.Tags)
 		request.Keys[i] = objectKey{
 			Hash: hex.EncodeToString(k.Hash), Model: k.Model, Rank: k.Rank, Group: k.Group, Salt: k.Salt, Tags: k.Tags,
 		}
@@ -117,6 +118,7 @@ func (c *Client) List(ctx context.Context, server directory.Server, adapter, tok
 	page.Entries = make([]Object, len(body.Entries))
 	for i, entry := range body.Entries {
 		k := entry.Key
+		k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
 		hash, err := hex.DecodeString(k.Hash)
 		if err != nil {
 			return Page{}, errorf(BadAnswer, "the listing contains the invalid chunk hash %.80q", k.Hash)
@@ -163,6 +165,7 @@ func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt
 	if p.Tokens == nil {
 		p.Tokens = []int64{} // The server rejects null.
 	}
+	p.Model, p.Tags = chunks.ToServer(p.Model, p.Tags)
 	return c.submitPrefetch(ctx, server, p)
 }
 

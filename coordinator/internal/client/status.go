@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -57,6 +58,15 @@ func (c *Client) validStatus(ctx context.Context, server directory.Server) (*ser
 		return nil, sample.Err
 	}
 	return sample.Value, sample.Value.invalid
+}
+
+// Engines returns the engines that are attached to a server now, or nil if it does not say.
+func (c *Client) Engines(ctx context.Context, server directory.Server) []attached.Engine {
+	status, err := c.validStatus(ctx, server)
+	if err != nil {
+		return nil
+	}
+	return status.engines()
 }
 
 // P2PPeers returns the IDs of the servers that a server currently uses as P2P peers. known is false if the server does

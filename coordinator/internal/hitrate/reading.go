@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -31,8 +32,10 @@ func (m byModel) add(model string, tokens figures.Tokens) {
 	m[model] = m[model].Plus(tokens)
 }
 
-// modelLabel returns a model name that is valid as a Prometheus label and survives JSON unchanged.
+// modelLabel returns a model name without the plugin's suffix, which is valid as a Prometheus label and survives JSON
+// unchanged.
 func modelLabel(name string) string {
+	name, _ = chunks.CutSuffix(name)
 	return strings.ToValidUTF8(name[:min(len(name), maxModelBytes)], "\uFFFD")
 }
 

@@ -22,7 +22,7 @@ func (c *copier) handleFailure(l *load, err error) {
 	switch {
 	case probed && !prefetchable, errors.Is(err, errNotStaged):
 		// The cause is the model or the drained server, and has already been recorded.
-	case plan.Refuses(err, noLayoutMessage):
+	case plan.Refuses(err, plan.NoLayout):
 		engine := entryOf(c.engines, t.engine(l.last.engineKind))
 		engine.missingAt = c.Now()
 		engine.servesOtherModel = t.status.HasEngine

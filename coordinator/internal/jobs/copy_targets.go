@@ -84,12 +84,12 @@ type serverHistory struct {
 
 // engineModel identifies the engines that use the same KV layout.
 type engineModel struct {
-	model     string
-	worldSize int
+	model, suffix string
+	worldSize     int
 }
 
 func (k engineKind) engineModel() engineModel {
-	return engineModel{model: k.Model, worldSize: k.worldSize}
+	return engineModel{model: k.Model, suffix: k.Tags.Suffix(), worldSize: k.worldSize}
 }
 
 // targetEngine identifies an engine of one registration, so a server that registers again starts without failures.

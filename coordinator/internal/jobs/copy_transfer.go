@@ -21,9 +21,6 @@ const (
 	// longPrefetchTimeout and longTimeoutBytesPerSecond apply if no other target is available.
 	longPrefetchTimeout       = 2 * time.Minute
 	longTimeoutBytesPerSecond = 10 << 20
-
-	// noLayoutMessage is part of LMCache's rejection of a prefetch while no engine for the model is connected.
-	noLayoutMessage = "no layout registered"
 )
 
 // Reasons why a transfer fails, besides those of a prefetch.

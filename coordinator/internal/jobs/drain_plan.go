@@ -31,7 +31,8 @@ func (d *drain) planPass(sample fleetSample) passPlan {
 	d.assessFleet(sample)
 	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
 	d.scan(d.candidates(d.scope), func(c *chunks.Candidate) bool {
-		return c.Pinned || c.IdleMinutes <= d.scope.WindowMinutes || d.wasAtRisk(c)
+		isValuable := c.Pinned || c.IdleMinutes <= d.scope.WindowMinutes || d.wasAtRisk(c)
+		return isValuable && !isObsolete(d.Directory, &c.Family)
 	})
 	d.setTargets(sample.peers, sample.statuses)
 	for _, t := range d.targets {

@@ -106,7 +106,9 @@ func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 func (d *drain) probePrefixes(selection chunks.Selection) []*prefix {
 	selected := page{size: maxProbeChunks, order: byValue}
 	for _, c := range d.Directory.Chunks().EachCandidate([]string{d.server.ID}, selection, withoutWindow(d.scope)) {
-		selected.add(&wantedChunk{Candidate: *c})
+		if !isSuperseded(d.Directory, d.server.ID, &c.Family) {
+			selected.add(&wantedChunk{Candidate: *c})
+		}
 	}
 	prefixes, _ := groupIntoPrefixes(selected.chunks, d.tokens())
 	return prefixes

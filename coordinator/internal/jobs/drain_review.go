@@ -71,7 +71,7 @@ func ReviewDrains(dir Directory, drains []directory.Job, now registry.Micros) ma
 			t.held[chunks.L1] += bytes
 		}
 		hasOtherCopy := chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0
-		if hasOtherCopy || IsPartial(dir, chunk.Hash) {
+		if hasOtherCopy || IsPartial(dir, chunk.Hash) || isObsolete(dir, &chunk.Family) {
 			continue
 		}
 		switch {

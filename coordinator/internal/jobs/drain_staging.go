@@ -76,7 +76,7 @@ func (c *copier) stagingObstacle(p *prefix) (reason string) {
 func (c *copier) handleStagingFailure(l *load, err error) {
 	c.Logger.Debug("staging failed", "event_id", c.job.ID, "instance", l.source.ID, "error", err)
 	switch s := &c.staging; {
-	case plan.Refuses(err, noLayoutMessage):
+	case plan.Refuses(err, plan.NoLayout):
 		s.noEngineAt[l.last.engineModel()] = c.Now()
 	case errors.Is(err, errPrefetchTimeout):
 		s.failures += 2

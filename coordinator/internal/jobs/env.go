@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/registry"
@@ -85,6 +86,8 @@ type Directory interface {
 	// OmitsTokenIDs reports whether a server has stored new chunks, and never with token IDs.
 	OmitsTokenIDs(id string) bool
 
+	// Attached returns what this replica knows of the engines of each server.
+	Attached() *attached.Table
 	// Chunks returns the index of where each chunk is stored.
 	Chunks() *chunks.Table
 	// Scope returns the parameters for a scan of the chunks that were used within window before now.

@@ -83,8 +83,11 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 	return prompts
 }
 
-// heldPromptsUpTo is like promptsUpTo, but returns nil unless the server has all ranks of c in L1.
+// heldPromptsUpTo is like promptsUpTo, but returns nil unless the server has all ranks of c in L1, and can use them.
 func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Prompt {
+	if isSuperseded(env.Directory, server, &c.Family) {
+		return nil
+	}
 	table := env.Directory.Chunks()
 	for _, part := range slices.Concat(table.EnginesIn(c.Family.Space())...) {
 		incomplete := table.RanksAt(server, chunks.L1, part.Family, []byte(c.Hash))&part.All != part.All

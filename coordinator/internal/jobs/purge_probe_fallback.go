@@ -48,7 +48,7 @@ func (p *purger) fallbackPrompts(servers []directory.Server, held map[string][]p
 	visited := 0
 	ids := slices.Sorted(maps.Keys(searches))
 	for id, c := range p.Directory.Chunks().EachCandidate(ids, chunks.MissingInL1, scope) {
-		if search := searches[id]; search != nil {
+		if search := searches[id]; search != nil && !isSuperseded(p.Directory, id, &c.Family) {
 			fallbacks[id] = append(fallbacks[id], p.fallbackFor(search, c)...)
 			if len(fallbacks[id]) == promptsPerProbe || search.traced == maxProbeChunks {
 				delete(searches, id)

@@ -83,7 +83,7 @@ func (w *warmUp) scanMissing(server directory.Server) {
 	window := time.Duration(w.job.Copy.WindowSeconds)*time.Second + max(w.age(w.job.Created), 0)
 	w.scope = w.Directory.Scope(w.timestamp(), window)
 	w.scan(w.Directory.Chunks().EachCandidate([]string{server.ID}, chunks.MissingInL1, w.scope),
-		func(*chunks.Candidate) bool { return true })
+		func(c *chunks.Candidate) bool { return !isSuperseded(w.Directory, server.ID, &c.Family) })
 	for _, missing := range w.scanned {
 		missing.reset()
 	}

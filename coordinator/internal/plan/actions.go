@@ -57,8 +57,8 @@ type Sample struct {
 	Status Status
 }
 
-// Prompt is a token sequence with the fields that determine its keys. Its JSON form is the body of a
-// prefetch request.
+// Prompt is a token sequence with the fields that determine its keys. After chunks.ToServer, its JSON
+// form is the body of a prefetch request.
 type Prompt struct {
 	// Model is the name of the model.
 	Model string `json:"model_name"`
@@ -71,6 +71,9 @@ type Prompt struct {
 	// Tags are the additional labels that are part of each key.
 	Tags chunks.Tags `json:"tags,omitempty"`
 }
+
+// NoLayout is part of LMCache's rejection of a prefetch while no engine for the model is connected.
+const NoLayout = "no layout registered"
 
 // Prefetch asks a server to load a prompt into L1. The server loads it in the background.
 type Prefetch struct {

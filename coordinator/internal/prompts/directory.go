@@ -3,11 +3,13 @@ package prompts
 import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 )
 
 // Directory is the part of *directory.Directory that a Finder uses.
 type Directory interface {
+	Attached() *attached.Table
 	BatchStats() directory.BatchStats
 	ChunkSize() int64
 	Chunks() *chunks.Table

@@ -15,13 +15,13 @@ func (f *Finder) Learn(space chunks.Space, tokens []uint32, s *Search) {
 	store.Offer(prefixstore.Prompt{Tokens: tokens, ChunkSize: s.Size, Hashes: s.Hashes, Cached: f.cachedIn(space)})
 }
 
-// cachedIn returns a function that reports whether a server holds a chunk in any variant of a namespace.
+// cachedIn returns a function that reports whether a server holds a chunk in any of the Variants of a namespace.
 func (f *Finder) cachedIn(space chunks.Space) func(hash []byte) bool {
 	var families []chunks.Family
 	return func(hash []byte) bool {
 		table := f.directory.Chunks()
 		if len(families) == 0 {
-			for _, tags := range table.Variants(space, nil) {
+			for _, tags := range f.Variants(space, nil) {
 				variant := chunks.Space{Model: space.Model, Salt: space.Salt, Tags: tags}
 				for _, layout := range table.EnginesIn(variant) {
 					for _, ranks := range layout {

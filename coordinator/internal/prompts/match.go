@@ -125,13 +125,9 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	if selector.ExactTags {
 		s.variants = append(s.variants[:0], selector.Tags)
 	} else {
-		s.variants = table.Variants(selector.Space, s.variants[:0])
+		s.variants = f.Variants(selector.Space, s.variants[:0])
 	}
-	variants := s.variants
-	if len(variants) > 1 && !table.HasSpace(selector.Space) {
-		variants = variants[1:] // The first variant has the selector's own tags, and is listed even if it is empty.
-	}
-	for _, m.tags = range variants {
+	for _, m.tags = range s.variants {
 		prompt := s.Prompt(selector.Space, selector.World)
 		prompt.Tags = m.tags
 		table.Cover(prompt, maxStart, &s.coverage, m.addCoverage)
@@ -179,10 +175,10 @@ func (m *matcher) addCoverage() {
 		return
 	}
 	m.assignSources()
-	engine := attached.Engine{Model: m.selector.Model, World: max(m.coverage.World, 1)}
+	engine := attached.Engine{Model: m.selector.Model, Suffix: m.tags.Suffix(), World: max(m.coverage.World, 1)}
 	for i := range m.Servers {
 		server := &m.Servers[i]
-		if m.selector.Attached != nil && !m.selector.Attached.MayLoad(server.ID, engine) {
+		if !m.countsFor(server.ID, engine) {
 			server.own = noOwner
 			server.pools = server.pools[:0]
 		}
@@ -196,6 +192,15 @@ func (m *matcher) addCoverage() {
 	for i := range m.engines {
 		m.extendEngine(&m.engines[i])
 	}
+}
+
+// countsFor reports whether the chunks of an engine count for a server.
+func (m *matcher) countsFor(server string, engine attached.Engine) bool {
+	if m.selector.Attached != nil {
+		return m.selector.Attached.MayLoad(server, engine)
+	}
+	isRequested := m.selector.ExactTags || m.selector.Tags.Suffix() != ""
+	return isRequested || !m.directory.Attached().IsSuperseded(server, engine.Model, engine.Suffix)
 }
 
 // assignSources sets ServerMatch.own and ServerMatch.pools from the owners of the current coverage, and adds results

@@ -30,7 +30,8 @@ func (f Filter) Valid() bool { return f.BySalt || f.Model != "" && f.Salt == "" 
 
 // Matches reports whether the filter selects a namespace, whatever its tags.
 func (f Filter) Matches(s chunks.Space) bool {
-	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && (f.Model == "" || s.Model == f.Model)
+	unsuffixed, _ := chunks.CutSuffix(s.Model) // A replica of release 0.15 indexes a suffix as part of the name.
+	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && (f.Model == "" || f.Model == s.Model || f.Model == unsuffixed)
 }
 
 // Spec is the request for a purge.

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -44,41 +45,102 @@ func TestPurge_FindsAModelUnderItsListedName(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newScript(t, "")
-			engines := []mpmodel.Engine{{Model: path, Ranks: 1}, {Model: listed, Ranks: 1}, {Model: other, Ranks: 1}}
-			config := baseConfig(engines, 1000, objectBytes)
-			config.Adapter = "s3"
-			config.BufferOnly = true
-			server := s.addServer(config)
-			server.cleansNames = !tc.preservesNames
-			s.oracle.history(server).diskUnknowable = true
-			store := func(models []string, firstToken int64) {
-				for _, model := range models {
-					tokens := make([]int64, 2*chunkSize)
-					tokens[0] = firstToken
-					p := s.newPrompt(mpmodel.Engine{Model: model, Ranks: 1}, "", tokens)
-					server.process.cache.Store(s.time(), p.Prompt)
-				}
-				s.runFor(3 * time.Second)
+			s, server := newBucketScript(t, !tc.preservesNames, path, listed, other)
+			s.startWithOldObjects(server, tc.stored...)
+			for _, model := range tc.served {
+				s.storeInBucket(server, model, "", 2)
 			}
-			server.reportFault = reportsLost
-			server.start()
-			s.runFor(10 * time.Second)
-			store(tc.stored, 1)
-			server.stop(false)
-			server.reportFault = reportsDelivered
-			server.start()
-			s.runFor(10 * time.Second)
-			s.repairPool(directory.Pool{Instance: server.id, Backend: "s3"}, false, directory.Begin, directory.Complete)
-			// Served models are recorded from the first update of the layout on.
-			layout := coordinator.EncodeLayout(topology.Update{})
-			s.cluster.submit(func() []byte { return layout }, nil)
-			s.runFor(time.Second)
-			store(tc.served, 2)
 
 			s.wantPurgeOf(purge.Filter{Model: path}, tc.want)
 			s.wantVerification(tc.want == "success")
 			s.wantInL2(server, tc.left)
 		})
 	}
+}
+
+// newBucketScript returns a script, and a server that keeps the chunks of the given models only in a bucket.
+func newBucketScript(t *testing.T, cleansNames bool, models ...string) (*script, *server) {
+	s := newScript(t, "")
+	var engines []mpmodel.Engine
+	for _, model := range models {
+		engines = append(engines, mpmodel.Engine{Model: model, Ranks: 1})
+	}
+	config := baseConfig(engines, 1000, objectBytes)
+	config.Adapter = "s3"
+	config.BufferOnly = true
+	config.ReportsAbsentDeletes = true
+	server := s.addServer(config)
+	server.cleansNames = cleansNames
+	s.oracle.history(server).diskUnknowable = true
+	return s, server
+}
+
+// storeInBucket stores a prompt of two chunks.
+func (s *script) storeInBucket(on *server, model, tenant string, firstToken int64) {
+	tokens := make([]int64, 2*chunkSize)
+	tokens[0] = firstToken
+	on.process.cache.Store(s.time(), s.newPrompt(mpmodel.Engine{Model: model, Ranks: 1}, tenant, tokens).Prompt)
+	s.runFor(3 * time.Second)
+}
+
+// startWithOldObjects starts a server whose bucket has two objects of each model that no event has reported.
+func (s *script) startWithOldObjects(server *server, models ...string) {
+	server.reportFault = reportsLost
+	server.start()
+	s.runFor(10 * time.Second)
+	for _, model := range models {
+		s.storeInBucket(server, model, "", 1)
+	}
+	server.stop(false)
+	server.reportFault = reportsDelivered
+	server.start()
+	s.runFor(10 * time.Second)
+	s.repairPool(directory.Pool{Instance: server.id, Backend: "s3"}, false, directory.Begin, directory.Complete)
+	// Served models are recorded from the first update of the layout on.
+	layout := coordinator.EncodeLayout(topology.Update{})
+	s.cluster.submit(func() []byte { return layout }, nil)
+	s.runFor(time.Second)
+}
+
+// The model has no objects left, so no listing shows that the bucket preserves names.
+func TestPurge_RecognizesAnotherModelByItsOwnDeletes(t *testing.T) {
+	s, server := newBucketScript(t, false, "/models/m", "models/m")
+	s.startWithOldObjects(server, "models/m")
+	s.storeInBucket(server, "/models/m", "a", 2)
+	s.wantPurgeOf(purge.Filter{BySalt: true, Salt: "a"}, "success")
+
+	s.wantPurgeOf(purge.Filter{Model: "/models/m"}, "success")
+	s.wantVerified()
+	s.wantInL2(server, 2)
+}
+
+func TestPurge_IsNotVerifiedForAPathThatMayLeaveTheBucket(t *testing.T) {
+	const model = "../m"
+	for name, filter := range map[string]purge.Filter{"model": {Model: model}, "tenant": {BySalt: true}} {
+		for _, cleansNames := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, " ", cleansNames), func(t *testing.T) {
+				s, server := newBucketScript(t, cleansNames, model)
+				s.startWithOldObjects(server)
+				s.storeInBucket(server, model, "", 2)
+				if cleansNames {
+					s.wantPurgeOf(filter, "success, not_listed mp-2/s3")
+					s.wantUnverified("mp-2/s3")
+				} else {
+					s.wantPurgeOf(filter, "success")
+					s.wantVerified()
+				}
+			})
+		}
+	}
+}
+
+func TestPurge_OfAModelIsNotVerifiedByAnAgentThatKnowsNoVariants(t *testing.T) {
+	s, server := newSinglePoolScript(t, "fs")
+	s.fill(server, 1)
+	s.addSidecar(server, func(sc *sidecar) { sc.knowsNoVariants = true })
+	s.wantPurgeOf(purge.Filter{Model: dense.Model}, "success, not_listed mp-2/fs")
+	s.wantUnverified("mp-2/fs")
+
+	s.wantPurgeOf(purge.Filter{BySalt: true}, "success")
+	s.wantVerified()
 }

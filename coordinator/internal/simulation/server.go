@@ -51,7 +51,7 @@ type server struct {
 	backlog        time.Duration    // delays every report, as a relay does that has fallen behind
 	undeletable    []mpmodel.Object // stay in L2 when they are deleted
 
-	// cleansNames makes the server's bucket list names as MinIO does.
+	// cleansNames makes the server's bucket list names as MinIO and SeaweedFS do.
 	cleansNames bool
 	// relayedUntil is when the last report of a backlog arrives. No later report overtakes it.
 	relayedUntil time.Duration

@@ -47,7 +47,8 @@ type Line struct {
 	End    bool    `json:"end,omitempty"`
 }
 
-// Family is what the keys of a Group have in common.
+// Family is what the keys of a Group have in common. It has the model and the tags as the MP server knows them, so a
+// scan compares file names without interpreting the plugin's suffix.
 type Family struct {
 	Model string      `json:"model_name"`
 	Salt  string      `json:"cache_salt"`
@@ -56,13 +57,15 @@ type Family struct {
 	Group int64       `json:"object_group_id"`
 }
 
-// FamilyOf returns the family of a key.
+// FamilyOf returns the family of a key in the index.
 func FamilyOf(key chunks.Key) Family {
+	key.Model, key.Tags = chunks.ToServer(key.Model, key.Tags)
 	return Family{Model: key.Model, Salt: key.Salt, Tags: key.Tags, Rank: key.Rank, Group: key.Group}
 }
 
-// Key returns the family's key with a chunk hash.
+// Key returns the family's key with a chunk hash, as the index has it.
 func (f Family) Key(hash []byte) chunks.Key {
+	f.Model, f.Tags = chunks.FromServer(f.Model, f.Tags)
 	return chunks.Key{Hash: hash, Model: f.Model, Salt: f.Salt, Tags: f.Tags, Rank: f.Rank, Group: f.Group}
 }
 

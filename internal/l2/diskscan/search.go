@@ -29,6 +29,8 @@ type SearchResult struct {
 	// Leftovers counts the leftovers that match or whose names cannot be read, and Leftover is the path of the first.
 	Leftovers int64  `json:"leftovers"`
 	Leftover  string `json:"first_leftover,omitempty"`
+	// AllVariants is true if the search has covered every suffix of its model, as it does from release 0.16 on.
+	AllVariants bool `json:"all_variants,omitempty"`
 	// Error is set if the scan proves nothing.
 	Error string `json:"error,omitempty"`
 }
@@ -53,8 +55,9 @@ type PurgeActivity struct {
 
 // matches compares model names as file names spell them, because "-SEP-" in a file name is ambiguous.
 func (s Search) matches(f Family) bool {
-	return (s.Salt == nil || *s.Salt == f.Salt) &&
-		(s.Model == "" || s.Model == f.Model || modelInName(s.Model) == modelInName(f.Model))
+	isModel := func(name string) bool { return s.Model == name || modelInName(s.Model) == modelInName(name) }
+	unsuffixed, _ := chunks.CutSuffix(f.Model)
+	return (s.Salt == nil || *s.Salt == f.Salt) && (s.Model == "" || isModel(unsuffixed) || isModel(f.Model))
 }
 
 // isSearched reports whether a running purge is looking for the files of a family.

@@ -21,19 +21,23 @@ func TestSearch_FindsFilesAndLeftovers(t *testing.T) {
 	search := Search{Salt: new("a"), Model: "org/m"}
 	const file, leftover, neither = "file", "leftover", "neither"
 	for name, want := range map[string]string{
-		"org-SEP-m@0x01000100@0@ab@a.data":         file,
-		"org-SEP-m@0x01000100@0@ab@ab.data":        neither,
-		"org-SEP-m@0x01000100@0@ab.data":           neither,
-		"m@0x01000100@0@ab@a.data":                 neither,
-		"org-SEP-m@0x01000100@0@ab@a.tmp":          leftover,
-		"org-SEP-m@0x01000100@0@ab@b.tmp":          neither,
-		"tmp/org-SEP-m@0x01000100@0@ab@a.data":     leftover,
-		"tmp/org-SEP-m@0x01000100@0@ab@b.data":     neither,
-		"org-SEP-m@0x01000100@0@ab@a@x2-AAAA.data": leftover,
-		"org-SEP-m@0x01000100@0@ab@b@x2-AAAA.data": neither,
-		"org-SEP-m@0x01000100@0@ab@a.data.bak":     leftover,
-		"a later@format@of names.data":             leftover,
-		"notes.txt":                                neither,
+		"org-SEP-m@0x01000100@0@ab@a.data":                     file,
+		"org-SEP-m@0x01000100@0@ab@ab.data":                    neither,
+		"org-SEP-m@0x01000100@0@ab.data":                       neither,
+		"org-SEP-m~kv0123456789abcdef@0x01000100@0@ab@a.data":  file,
+		"org-SEP-m~kv0123456789abcdef@0x01000100@0@ab@a.tmp":   leftover,
+		"org-SEP-m2~kv0123456789abcdef@0x01000100@0@ab@a.data": neither,
+		"org-SEP-m~kv0123@0x01000100@0@ab@a.data":              neither,
+		"m@0x01000100@0@ab@a.data":                             neither,
+		"org-SEP-m@0x01000100@0@ab@a.tmp":                      leftover,
+		"org-SEP-m@0x01000100@0@ab@b.tmp":                      neither,
+		"tmp/org-SEP-m@0x01000100@0@ab@a.data":                 leftover,
+		"tmp/org-SEP-m@0x01000100@0@ab@b.data":                 neither,
+		"org-SEP-m@0x01000100@0@ab@a@x2-AAAA.data":             leftover,
+		"org-SEP-m@0x01000100@0@ab@b@x2-AAAA.data":             neither,
+		"org-SEP-m@0x01000100@0@ab@a.data.bak":                 leftover,
+		"a later@format@of names.data":                         leftover,
+		"notes.txt":                                            neither,
 	} {
 		root := t.TempDir()
 		path := filepath.Join(root, name)

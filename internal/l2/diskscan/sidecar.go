@@ -116,6 +116,7 @@ func (s *Sidecar) answerSearches(scan *Scan, result Result, err error) {
 				cmp.Or(scan.scanned.BasePath, "DIR"), scan.Instance)
 		default:
 			found = scan.results[i]
+			found.AllVariants = search.Model != ""
 		}
 		found.ID = search.ID
 		s.results[search.ID] = found

@@ -77,12 +77,12 @@ func TestSidecar_AnswersSearches(t *testing.T) {
 	_, _ = sidecar.Run(t.Context())
 	purges.err = nil
 	wait(false)
-	wantResult(SearchResult{ID: "first"})
+	wantResult(SearchResult{ID: "first", AllVariants: true})
 
 	// A search that opens during a scan needs another one.
 	purges.search = "second"
 	_, _ = sidecar.Run(t.Context())
 	wait(true)
 	_, _ = sidecar.Run(t.Context())
-	wantResult(SearchResult{ID: "second"})
+	wantResult(SearchResult{ID: "second", AllVariants: true})
 }

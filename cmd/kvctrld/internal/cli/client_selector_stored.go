@@ -7,6 +7,7 @@ import (
 	"net/url"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
@@ -55,6 +56,25 @@ type modelList struct {
 // listModels returns the largest stored models. If there are more than one page holds, the result also has those with
 // the selector's name and tenant, and those that store the prompt.
 func (c *clientCommand) listModels() (modelList, error) {
+	list, err := c.fetchModels()
+	for i := range list.Models {
+		list.Models[i].modelIdentity = c.selector.stripSuffix(list.Models[i].modelIdentity)
+	}
+	list.Models = distinctModels(list.Models, func(m storedModel) modelIdentity { return m.modelIdentity })
+	return list, err
+}
+
+// stripSuffix removes the engine plugin's suffix from the revision of m, unless the selector names one. The replica
+// then chooses the suffix for a lookup or a prefetch, and covers all of them in a delete.
+func (s modelSelector) stripSuffix(m modelIdentity) modelIdentity {
+	if tags := chunks.NewTags(m.Tags); tags.Suffix() != "" && chunks.NewTags(s.Tags).Suffix() == "" {
+		m.Tags = tags.WithoutSuffix().Map()
+	}
+	return m
+}
+
+// fetchModels returns the models of listModels as the replica lists them. A model can occur twice.
+func (c *clientCommand) fetchModels() (modelList, error) {
 	const path = "/directory/models"
 	list, err := decodeResponse[modelList](c.get(replica.Servers, path))
 	if err != nil || list.Total <= len(list.Models) {
@@ -79,7 +99,7 @@ func (c *clientCommand) listModels() (modelList, error) {
 			models = append(models, storedModel{modelIdentity: m})
 		}
 	}
-	list.Models = distinctModels(models, func(m storedModel) modelIdentity { return m.modelIdentity })
+	list.Models = models
 	return list, nil
 }
 
@@ -244,6 +264,9 @@ func (c *clientCommand) modelsWithPrompt(selector modelSelector) []modelIdentity
 	diagnosis, err := decodeResponse[struct{ Holders []modelIdentity }](response, err)
 	if err != nil {
 		return nil
+	}
+	for i, holder := range diagnosis.Holders {
+		diagnosis.Holders[i] = selector.stripSuffix(holder)
 	}
 	return diagnosis.Holders
 }

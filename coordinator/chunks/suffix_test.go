@@ -1,0 +1,69 @@
+package chunks
+
+import (
+	"slices"
+	"testing"
+)
+
+const testSuffix = "~kv0123456789abcdef"
+
+func revisionTags(revision string) Tags {
+	if revision == "" {
+		return ""
+	}
+	return NewTags(map[string]string{TagRevision: revision})
+}
+
+func TestFromServer_IsReversible(t *testing.T) {
+	for _, tc := range []struct{ name, revision, wantModel, wantRevision string }{
+		{"m", "", "m", ""},
+		{"m", "main", "m", "main"},
+		{"/a/m/" + testSuffix, "", "/a/m/", testSuffix},
+		{"m" + testSuffix, "main", "m", "main" + testSuffix},
+		// These names have no suffix.
+		{testSuffix, "", testSuffix, ""},
+		{"m~kv0123456789ABCDEF", "", "m~kv0123456789ABCDEF", ""},
+		{"m~kv01234567_9abcdef", "", "m~kv01234567_9abcdef", ""},
+		{"m" + testSuffix + "0", "", "m" + testSuffix + "0", ""},
+		// A client has chosen these revisions.
+		{"m", "main~kv", "m", "main~kv"},
+		{"m", testSuffix, "m", testSuffix + "~kv"},
+		{"m", testSuffix + "~kv", "m", testSuffix + "~kv~kv"},
+		{"m" + testSuffix, testSuffix, "m", testSuffix + testSuffix},
+	} {
+		model, tags := FromServer(tc.name, revisionTags(tc.revision))
+		if model != tc.wantModel || tags != revisionTags(tc.wantRevision) {
+			t.Errorf("%+v: got %q and %v", tc, model, tags.Map())
+		}
+		if name, tags := ToServer(model, tags); name != tc.name || tags != revisionTags(tc.revision) {
+			t.Errorf("%+v: got %q and %v back", tc, name, tags.Map())
+		}
+	}
+}
+
+func TestTags_RevisionWithoutSuffixSelectsEverySuffix(t *testing.T) {
+	stored := revisionTags("main"+testSuffix).with(TagKVDType, "bf16")
+	for revision, want := range map[string]bool{
+		"": true, "main": true, "main" + testSuffix: true,
+		"other": false, testSuffix: false, "main~kv0000000000000000": false,
+	} {
+		for _, request := range []Tags{revisionTags(revision), revisionTags(revision).with(TagKVDType, "bf16")} {
+			listed := slices.Contains(stored.AppendSelectors(nil), request)
+			if got := request.Selects(stored); got != want || listed != want {
+				t.Errorf("%v: Selects returns %t and AppendSelectors lists it: %t, want %t",
+					request.Map(), got, listed, want)
+			}
+		}
+	}
+}
+
+// Every tenant has a family for each suffix, so they must not use up the budget for the tags that clients choose.
+func TestAdmits_DoesNotCountSuffixes(t *testing.T) {
+	table := &Table{taggedFamilyBytes: maxTaggedFamilyBytes}
+	if !table.Admits(&Family{Model: "m", Tags: revisionTags(testSuffix)}) {
+		t.Error("a family with only a suffix was not admitted")
+	}
+	if table.Admits(&Family{Model: "m", Tags: revisionTags("main" + testSuffix)}) {
+		t.Error("a family with a revision was admitted beyond the budget")
+	}
+}
