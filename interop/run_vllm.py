@@ -24,6 +24,7 @@
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
   tenants     the router with adapters, tenants and two models, which needs PRODUCTION_STACK too
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
+  mp-variants lookups, pins, deletes, prefetches and a purge by the served name, after an engine's settings have changed
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
   hashing     what 10 GB of files add to a start. It needs an idle machine, and runs only if you name it
 
@@ -71,6 +72,7 @@ from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_restarts import MPRestartsTest
 from real_vllm.mp_sharing import MPSharingTest
+from real_vllm.mp_variants import MPVariantsTest
 from real_vllm.nodes import NodesTest
 from real_vllm.outputs import CheckFailed
 from real_vllm.round_robin import RoundRobinTest
@@ -84,8 +86,8 @@ PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ran
                        "peers", "nodes", "disks", "mp-restarts", "mp-sharing")
 PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify",
                      "round-robin", "deployment", "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts",
-                     "mp-sharing", "hashing")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
+                     "mp-sharing", "hashing", "mp-variants")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "mp-variants", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -238,7 +240,7 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
     """Returns the reason why a part does not apply to an installation, if there is one."""
     if part in ("kernels", "copies") and installation.user_supplied:
         return "it needs the official wheels on a CPU"
-    if part in ("mp", "routing"):
+    if part in ("mp", "mp-variants", "routing"):
         return None
     if part in ("mp-restarts", "mp-sharing") and release.numbers(installation.versions["vllm"]) >= (0, 34):
         return "this vLLM is not supported with MP servers"
@@ -336,6 +338,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         VerifyTest(launcher, seed).run()
     elif part == "round-robin":
         RoundRobinTest(launcher, seed).run()
+    elif part == "mp-variants":
+        MPVariantsTest(launcher, truncated, seed).run()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:
