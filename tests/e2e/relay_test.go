@@ -162,8 +162,7 @@ func TestCoordinator_WarmStart(t *testing.T) {
 			return nil
 		})
 	}
-	// The chunk size is imported too. A change is refused only while a server is registered.
-	registerMP(t, c.Leader().URL(""), "mp-0")
+	// The chunk size is imported too.
 	status, answer := doRequest(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`)
 	if status != http.StatusConflict || !strings.Contains(answer, "256") {
 		t.Errorf("another chunk size: %d %s", status, answer)
