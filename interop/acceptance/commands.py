@@ -74,7 +74,7 @@ DRAIN_AND_RESTART_SERVERS = _drain_and_restart_servers()
 REMOVE_SERVER = block("mp/draining.md", "Removing a server").adapted({"drain mp-3 &&": "drain mp-4 &&", "mp-3": "mp-4"})
 _PURGE_BLOCK = block("mp/storage.md", "Purging a tenant or a model")
 PURGE = _PURGE_BLOCK.commands
-FORCED_PURGE = _PURGE_BLOCK.adapted({"--require-verified": "--require-verified --force"})
+FORCED_PURGE = _PURGE_BLOCK.adapted({"--tenant tenant-a": "--tenant tenant-a --force"})
 BACK_UP = block("backup.md", "Taking a backup").commands
 RENEW_CERTIFICATES = define_functions("mp-1", "mp-2", "mp-3") + block("security.md", "Renewing certificates").commands
 

@@ -35,7 +35,7 @@ SPARE_NODE = "node-4"
 TEST_VALUES = ("--set image.repository=localhost/kvctrld,image.tag=test,"
                "resources.requests.cpu=250m,resources.requests.memory=256Mi")
 LIMIT_FILES = 128  # the limit of each disk, in chunk files
-PURGE = "kvctrld purge --tenant tenant-a --require-verified"
+PURGE = "kvctrld purge --tenant tenant-a"
 OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--http-host"]
 KEY_WORKS = {"accepted by the server": True, "another key refused": True, "refused by kvctrl": True}
 

@@ -61,7 +61,7 @@ class MinIOFixture(AdaptersFixture):
 
     def purge(self, model: str) -> list[Any]:
         """Purges a model. Returns whether the exit code reports a verified purge, and the reasons of its warnings."""
-        command = [self._binary, "purge", "--model", model, "--require-verified", "--yes", "--json",
+        command = [self._binary, "purge", "--model", model, "--yes", "--json",
                    "--addr", url(self.coordinator.endpoint)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
         result = json.loads(done.stdout)

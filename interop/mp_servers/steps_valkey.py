@@ -87,7 +87,7 @@ def _(fixture: StorageFixture) -> Any:
       {"verified": False, "warns": True, "differences": {}})
 def _(fixture: StorageFixture) -> Any:
     _valkey(fixture).ask("flushall")
-    report = fixture.kvctrld("purge", "--tenant", SALT, "--yes", "--force")
+    report = fixture.kvctrld("purge", "--tenant", SALT, "--yes", "--force", "--require-verified=false")
     if report.get("error"):
         return report
     warns = any(warning["reason"] == "not_confirmed" for warning in report["warnings"])

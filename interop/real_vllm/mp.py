@@ -99,7 +99,7 @@ class MPTest:
     def drain(self) -> Prompt:
         # The destination needs room for everything that the drain copies.
         self._fixture.wait_index_current()
-        self._kvctrld("purge", "--tenant", "_default", "--yes")
+        self._kvctrld("purge", "--tenant", "_default", "--yes", "--require-verified=false")  # The recipe has no agents.
         prompts = [self._store(A, "drained") for _ in range(4)]
         self._kvctrld("delete", A.name, "--tier", L1, prompts[0].flag)
         self._wait_lookup(prompts[0], {A: L2})

@@ -184,7 +184,7 @@ func TestPurge_ErasesATenant(t *testing.T) {
 	go func() {
 		defer close(finished)
 		wantCLI(t, f.urls(), 0, []string{"deleted 88 keys", "released 1 pin", "succeeded", "earlier backups",
-			"warning: mp-0/fs"}, "purge", "--salt", "leaver", "--force", "--yes")
+			"warning: mp-0/fs"}, "purge", "--salt", "leaver", "--force", "--yes", "--require-verified=false")
 	}()
 	defer func() { <-finished }()
 	Eventually(t, readyTimeout, "the server has deleted the chunks", func() error {

@@ -35,7 +35,7 @@ func (w level5Writer) purge() {
 		}
 		return nil
 	})
-	w.run("purge", "--salt", "purged", "--yes")
+	w.run("purge", "--salt", "purged", "--yes", "--require-verified=false")
 	if err := server.Stop(); err != nil {
 		w.t.Fatal(err)
 	}

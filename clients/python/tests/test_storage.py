@@ -65,6 +65,14 @@ class PurgeTest(unittest.IsolatedAsyncioTestCase):
         with self.assertRaisesRegex(NoAnswer, "n2"):
             purged.raise_for_status()
 
+    async def test_unverified_purge_is_an_error_unless_it_is_accepted(self) -> None:
+        unverified = PENDING | {"status": "completed", "verified": False, "unverified": ["mp-1/fs"]}
+        async with Fleet(a=says(unverified)).client() as client:
+            with self.assertRaisesRegex(NoAnswer, "mp-1/fs.*require_verified=False"):
+                (await client.purge(model_name="m")).raise_for_status()
+            accepted = (await client.purge(model_name="m", require_verified=False)).raise_for_status()
+        self.assertFalse(accepted.verified)
+
     async def test_unfinished_purge_is_an_error(self) -> None:
         async with Fleet(a=says(PENDING)).client() as client:
             self.assertIn("still running", (await client.purge(model_name="m", deadline=0)).error)

@@ -442,16 +442,18 @@ class AsyncClient:
         cache_salt: str | None = None,
         model_name: str | None = None,
         force: bool = False,
+        require_verified: bool = True,
         deadline: float = HOUR,
     ) -> Purged:
         """Deletes a tenant, a model, or one tenant in one model from every MP server, and returns when every replica has
-        erased the token IDs (port 9300). For certainty, check that the result is verified and has no warnings.
+        erased the token IDs (port 9300).
         Earlier backups are not changed. The purge continues after the deadline; the same call attaches to it.
 
         cache_salt: the tenant. An empty string is the tenant without a salt, and None selects all tenants of the model
         force: also releases the matching pins and leases. Without it, a purge that matches any is refused
+        require_verified: makes an unverified purge an error. A disk needs an agent, and Redis can never be verified
         """
-        return await purge(self._asker, purge_filter(cache_salt, model_name), force, deadline)
+        return await purge(self._asker, purge_filter(cache_salt, model_name), force, require_verified, deadline)
 
     async def preview_purge(
         self, *, cache_salt: str | None = None, model_name: str | None = None, deadline: float = LIST

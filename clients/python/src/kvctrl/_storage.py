@@ -113,7 +113,7 @@ class Inspection:
 
 @dataclass(frozen=True)
 class Purged(Answer):
-    """The result of a purge. error says why it failed or was refused, or that it is still running after the deadline.
+    """The result of a purge. error says why it failed, was refused or is not verified, or that it outlasted the deadline.
 
     obstacles names the servers and replicas that kept it from succeeding. warnings says what may remain nonetheless.
     verified is true if everything that scope describes was inspected after the deletes, and nothing matched.
@@ -158,7 +158,7 @@ def purge_filter(cache_salt: str | None, model_name: str | None) -> dict[str, st
     return {name: value for name, value in (("cache_salt", cache_salt), ("model_name", model_name)) if value is not None}
 
 
-async def purge(asker: Asker, selected: Mapping[str, str], force: bool, deadline: float) -> Purged:
+async def purge(asker: Asker, selected: Mapping[str, str], force: bool, require_verified: bool, deadline: float) -> Purged:
     """Starts a purge, and waits until it finishes."""
     end = time.monotonic() + deadline
     request = json.dumps({"event_id": f"Purge{uuid.uuid4()}", "force": force, **selected})
@@ -179,4 +179,9 @@ async def purge(asker: Asker, selected: Mapping[str, str], force: bool, deadline
             cause = f": {e}"
         except ValueError as e:
             return replace(latest, error=str(e))
+    if require_verified and latest.status == "completed" and not latest.verified:
+        causes = [warning.detail for warning in latest.warnings] or [f"{store} was not inspected" for store in latest.unverified]
+        cause = f": {'; '.join(causes)}" if causes else ""
+        return replace(latest, error=f"purge {latest.purge_id} is not verified{cause}. To accept that chunks may remain, "
+                                     "pass require_verified=False")
     return latest

@@ -41,8 +41,8 @@ func newPurge() *clientCommand {
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
 		"Exit codes: 0 if the chunks and their token IDs are gone, except for those that a warning names. 1 if the " +
-		"purge failed or was refused, if its outcome is unknown, or, with --require-verified, if it is not " +
-		"verified. 130 after Ctrl-C; the purge continues."
+		"purge failed, was refused or is not verified, or if its outcome is unknown. 130 after Ctrl-C; the purge " +
+		"continues."
 	flags := c.Flags()
 	flags.StringVar(&c.salt, "salt", "",
 		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
@@ -52,8 +52,9 @@ func newPurge() *clientCommand {
 	flags.BoolVar(&c.force, "force", false,
 		"also release the matching pins and leases, delete keys that stay locked, and finish unverified if a "+
 			"store that cannot be inspected, such as Redis, does not confirm its deletes")
-	flags.BoolVar(&c.requireVerified, "require-verified", false,
-		"exit with 1 unless every server and store was inspected after the deletes and nothing was found")
+	flags.BoolVar(&c.requireVerified, "require-verified", true,
+		"exit with 1 unless every server and store was inspected after the deletes and nothing was found; "+
+			"pass --require-verified=false for a store that cannot be inspected, such as Redis")
 	return c.withYesFlag()
 }
 
@@ -149,7 +150,7 @@ func (c *purgeCommand) run() error {
 	if err != nil {
 		return err
 	}
-	if c.dryRun && c.requireVerified {
+	if c.dryRun && c.requireVerified && c.Flags().Changed("require-verified") {
 		return usageErrorf("--require-verified cannot be combined with --dry-run, which verifies nothing")
 	}
 	response, err := c.postQuery(replica.Servers, "/cache/purge-preview?consistency=linearizable", body)
@@ -188,7 +189,9 @@ func (c *purgeCommand) run() error {
 	if response, err = c.follow(&report); err != nil {
 		return err
 	}
-	printErr := printResponse(c.clientCommand, response, nil, func(w io.Writer, _ any) { report.print(w, what) })
+	printErr := printResponse(c.clientCommand, response, nil, func(w io.Writer, _ any) {
+		report.print(w, what, c.requireVerified)
+	})
 	return errors.Join(printErr, c.outcome(&report, what))
 }
 
@@ -200,7 +203,8 @@ func (c *purgeCommand) outcome(report *purgeReport, what string) error {
 	case report.Status != "completed":
 		return fmt.Errorf("purge of %s failed: %s", what, report.Error)
 	case c.requireVerified && !report.Verified:
-		return fmt.Errorf("purge of %s is not verified, and --require-verified is set", what)
+		return fmt.Errorf("purge of %s is not verified; follow the hints and purge again, or accept that chunks "+
+			"may remain with --require-verified=false", what)
 	}
 	return nil
 }
@@ -268,7 +272,7 @@ func (r *purgeReport) progress() string {
 }
 
 // print prints the result of a finished purge.
-func (r *purgeReport) print(w io.Writer, what string) {
+func (r *purgeReport) print(w io.Writer, what string, requireVerified bool) {
 	r.printInspected(w)
 	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), bytesize.Format(r.DeletedBytes))
 	if r.ReleasedPins > 0 {
@@ -283,6 +287,9 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	r.printUninspected(w)
 	if r.Status == "completed" {
 		outcome := "succeeded"
+		if requireVerified && !r.Verified {
+			outcome = "ended"
+		}
 		if len(r.Warnings) > 0 {
 			outcome += " with " + formatCount(int64(len(r.Warnings)), "warning")
 		}

@@ -8,9 +8,10 @@ import (
 
 func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 	const (
-		preview   = `{"keys":8,"bytes":2048,"pins":0,"storages":[{"name":"mp-1/fs","keys":8,"bytes":2048}]}`
-		pinned    = `{"keys":8,"bytes":2048,"pins":2}`
-		completed = `{"purge_id":"p","status":"completed","deleted_keys":8,"deleted_bytes":2048}`
+		preview    = `{"keys":8,"bytes":2048,"pins":0,"storages":[{"name":"mp-1/fs","keys":8,"bytes":2048}]}`
+		pinned     = `{"keys":8,"bytes":2048,"pins":2}`
+		completed  = `{"purge_id":"p","status":"completed","deleted_keys":8,"deleted_bytes":2048,"verified":true}`
+		unverified = `{"purge_id":"p","status":"completed","deleted_keys":8}`
 	)
 	for _, tt := range []struct {
 		name        string
@@ -34,7 +35,7 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		{name: "pins with force", args: []string{"--model", "m", "--force"}, preview: pinned, started: true,
 			wantRequest: `"force":true`},
 		{name: "no match", args: []string{"--model", "m"}, preview: `{"keys":0}`, started: true, output: "spelling"},
-		{name: "warning", args: []string{"--model", "m"}, started: true,
+		{name: "warning", args: []string{"--model", "m", "--require-verified=false"}, started: true,
 			final:  `{"purge_id":"p","status":"completed","warnings":[{"reason":"r","detail":"d","advice":"a"}]}`,
 			output: "warning: d\n  hint: a\npurge of model \"m\" succeeded with 1 warning, but is not verified"},
 		{name: "verified", args: []string{"--model", "m"}, started: true,
@@ -43,22 +44,22 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		{name: "scope", args: []string{"--model", "m"}, started: true,
 			final: `{"status":"completed","verified":true,"scope":"s"}`, output: "is verified\nverification covers s"},
 		{name: "inspected", args: []string{"--model", "m"}, started: true, output: "net:1\nand 2 more",
-			final: `{"status":"completed","inspected":[{"store_id":"net:1"}],"inspected_omitted":2}`},
+			final: `{"status":"completed","verified":true,"inspected":[{"store_id":"net:1"}],"inspected_omitted":2}`},
 		{name: "verified as required", args: []string{"--model", "m", "--require-verified"}, started: true,
 			final: `{"purge_id":"p","status":"completed","verified":true}`, output: "is verified"},
-		{name: "not verified as required", args: []string{"--model", "m", "--require-verified"}, started: true,
-			code: 1, output: "is not verified, and --require-verified is set"},
-		{name: "not verified as required, in JSON", args: []string{"--model", "m", "--require-verified", "--json"},
+		{name: "not verified", args: []string{"--model", "m"}, started: true, final: unverified,
+			code: 1, output: "--require-verified=false"},
+		{name: "not verified, in JSON", args: []string{"--model", "m", "--json"}, final: unverified,
 			started: true, code: 1, output: `"deleted_keys"`},
 		{name: "dry run cannot be verified", args: []string{"--model", "m", "--require-verified", "--dry-run"},
 			code: 2, output: "verifies nothing"},
-		{name: "unverified stores", args: []string{"--model", "m"}, started: true,
+		{name: "unverified stores", args: []string{"--model", "m"}, started: true, code: 1,
 			final:  `{"purge_id":"p","status":"completed","unverified":["mp-1/fs","mp-2/fs"]}`,
 			output: "not inspected after the deletes: mp-1/fs, mp-2/fs\n  hint:"},
 		{name: "failure before the verification", args: []string{"--model", "m"}, started: true, code: 1,
 			final:  `{"status":"failed","phase":"delete","unverified":["mp-1/fs"]}`,
 			output: "deleted 0 keys (0 B)\nengines keep"},
-		{name: "stores with their own warnings", args: []string{"--model", "m"}, started: true,
+		{name: "stores with their own warnings", args: []string{"--model", "m"}, started: true, code: 1,
 			final: `{"status":"completed","unverified":["a/fs","b/fs","c/fs"],"warnings":[` +
 				`{"reason":"not_listed","subject":"a/fs","detail":"a","advice":"erase"},` +
 				`{"reason":"not_listed","subject":"b/fs","detail":"b","advice":"scan"}]}`,
