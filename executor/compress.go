@@ -19,7 +19,8 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	c := op.command
 	op.pinOwner = op.readPinOwner()
 	if op.pinOwner == otherPrompt && !op.executor.opts.UnsafeCommands {
-		return failure(codePluginRequired, "compress: nothing was sent, because "+reasonPinned)
+		return failure(codePluginRequired, "compress: nothing was sent, because "+reasonPinned+
+			". Install the plugin, or set unsafe-commands")
 	}
 	kind := registry.MarkCompressed
 	keys := op.chunks.keys

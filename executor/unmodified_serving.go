@@ -87,6 +87,6 @@ func (op *operation) watchRequests(ctx context.Context) error {
 		return nil
 	}
 	return planErrorf(string(CauseEngineServing), "%s is refused on instance %q, because %s. Install the plugin, or "+
-		"take the engine out of your router and send the command again %s after its last request. The setting "+
-		"unsafe-commands turns this check off", c.Kind, c.Source.Instance, reasonServing, watchTime)
+		"take the engine out of your router, and then send the command with a new event id. The setting "+
+		"unsafe-commands turns this check off", c.Kind, c.Source.Instance, reasonServing)
 }
