@@ -35,15 +35,16 @@ func awaitPredictedHitRate(t *testing.T, p *browser.Page, want, url string, body
 func TestPage_Engines(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)
-	c := StartCluster(t, 3, ClusterOptions{})
-	all := c.LeaderLast() // The UI uses a follower, which applies each write late.
+	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--unsafe-commands"}}) // The engines are busy and unmodified.
+	all := c.LeaderLast()                                                        // The UI uses a follower, which applies each write late.
 	const name = "<b>sim</b>-"
 	runFleet(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "500ms",
 		"--pull", all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[1].ReplyAddr()+","+all[2].ReplyAddr())
 
 	p := b.Open(all[0].URL("/"), 1440, 900)
 	awaitText(p, ".tiles", "In-process workers 8 no problems")
-	p.Expect(`text(".attention").includes("All is well") === !$(".pill")`, "true") // A busy machine has slow disks.
+	// A busy machine has slow disks.
+	p.Expect(`/All is well|No problem/.test(text(".attention")) === !$(".pill")`, "true")
 	visit(p, "engines")
 	p.Await(`texts("tbody tr").filter(row => /^<b>sim.* healthy 2 [\d,]+ in memory/.test(row)).length === 4`)
 	checkLayout(p)
@@ -102,14 +103,14 @@ func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) 
 	chooseAction(p, name+"0", "Move to another engine")
 	p.Await(`$("dialog button.danger") && /^[^.]*wrong answers/.test(text(".description"))`)
 	confirmAction(p, "Moved 1,024 tokens")
+	p.Await(`$$("tbody tr").length === 1`)
 	awaitRow(p, name+"1 CPU 1,024")
-	p.Expect(`$$("tbody tr").length`, "1")
 
+	chooseAction(p, name+"1", "Pin")
 	send(t, "POST", r.URL("/move"), jsonMap{
 		"old_position": []string{name + "1", "local_cpu"}, "new_position": []string{name + "2", "local_cpu"},
 		"tokens": tokenRange(0, 1024),
 	})
-	chooseAction(p, name+"1", "Pin")
 	confirmAction(p, "Nothing was pinned. did nothing")
 
 	chooseAction(p, name+"2", "Compress")
@@ -247,6 +248,8 @@ func TestPage_EngineClears(t *testing.T) {
 	confirmAction(p, "Cleared 512 tokens")
 	wantHolds(t, a, simworker.LocalDisk)
 	wantHolds(t, a, simworker.LocalCPU, shared)
+	visit(p, "")
+	p.Await(`/^clear a disk .* clear \(prompt\) a disk /.test(text(".feed"))`)
 }
 
 // TestPage_DialogClosesWithItsView goes back in the browser's history while an action waits for confirmation.
@@ -288,8 +291,37 @@ func TestPage_PluginReleases(t *testing.T) {
 	awaitRow(p, "^newer .* none newer than "+pluginwire.Release(pluginwire.Current))
 	awaitRow(p, "^unmodified .* none no")
 	checkLayout(p)
+	p.Fill("[type=search]", "0.15")
+	p.Await(`texts("tbody td:first-child a").includes("mixed") && !text("tbody").includes("unmodified")`)
 	visit(p, "engines/mixed")
 	awaitText(p, ".action-bar", "Plugin: 0.14, 0.15")
 	visit(p, "engines/a")
 	awaitText(p, "main", "cache hits on a GPU give wrong answers")
+}
+
+// TestPage_ReadsFromPeers shows the engines' lookups apart from the routers'.
+func TestPage_ReadsFromPeers(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	r := StartCluster(t, 1, ClusterOptions{}).Leader()
+	var peers simworker.Peers
+	holder := engine(t, r, simworker.Options{Instance: "holder", Plugin: pluginwire.Current, Peers: &peers})
+	reader := engine(t, r, simworker.Options{Instance: "reader", Plugin: pluginwire.Current, Peers: &peers})
+	holder.Store(prompt(0))
+	p := b.Open(r.URL("/"), 1440, 900)
+	awaitText(p, ".tiles", "Cached chunks 1")
+	p.Expect(`text(".view").includes("Peer hit rate")`, "false")
+
+	Eventually(t, browser.AwaitTimeout, "the page shows the engines' lookups", func() error {
+		for _, tokens := range [][]int64{prompt(0), prompt(1000)} {
+			if _, err := reader.Lookup(t.Context(), reader.Chunks(tokens)); err != nil {
+				return err
+			}
+		}
+		return p.Eval(`/Peer hit rate [1-9]\d?(\.\d)?%/.exec(text(".tiles"))[0]`, nil)
+	})
+	awaitText(p, ".tiles", "Predicted hit rate – no lookups by routers")
+	awaitText(p, ".charts", "Lookups by engines")
+	checkLayout(p)
+	checkAccessibility(t, p)
 }

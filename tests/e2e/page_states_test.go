@@ -53,6 +53,7 @@ func TestPage_States(t *testing.T) {
 	checkOperations(p, proxy)
 	checkEvictionSummary(p, proxy)
 	checkReplicasUp(t, p, proxy, replica)
+	checkHeadlines(p, proxy)
 	checkStorage(t, p, proxy)
 	checkUnknownValuesAndRowOrder(p, proxy)
 
@@ -97,6 +98,34 @@ func checkReplicasUp(t *testing.T, p *browser.Page, proxy *proxy, replica *Repli
 		if reachable == false {
 			awaitText(p, ".attention", "No problem yet: replica other is unreachable")
 		}
+	}
+	proxy.override("/admin/status", nil)
+}
+
+// checkHeadlines checks that the overview says "All is well" only if nothing is amiss.
+func checkHeadlines(p *browser.Page, proxy *proxy) {
+	finding := func(code string, urgent bool, engines ...string) jsonMap {
+		subjects := []jsonMap{}
+		for _, name := range engines {
+			subjects = append(subjects, jsonMap{"name": name})
+		}
+		return jsonMap{"code": code, "urgent": urgent, "kind": "engine", "subjects": subjects, "detail": "", "advice": ""}
+	}
+	for _, tt := range []struct {
+		reachable any
+		finding   jsonMap
+		want      string
+	}{
+		{true, finding("few_replicas", false), "Health 1 notice All is well"},
+		{nil, finding("few_replicas", false), "No problem yet: the state of replica n1 is unknown"},
+		{true, finding("plugin_missing", false, "a"), "Health 1 notice No problems, but a lacks the plugin"},
+		{true, finding("plugin_missing", false, "a", "b", "c", "d", "e"), "a, b, c and 2 other engines lack the"},
+		{false, finding("no_quorum", true), "Needs attention 1 problem No quorum: writes are blocked"},
+	} {
+		status, _ := json.Marshal(jsonMap{"node_id": "n1", "leader": jsonMap{"node_id": "n1"}, "ports": jsonMap{},
+			"nodes": []jsonMap{{"node_id": "n1", "reachable": tt.reachable}}, "problems": []jsonMap{tt.finding}})
+		proxy.override("/admin/status", respond(200, string(status)))
+		awaitText(p, ".attention", tt.want)
 	}
 	proxy.override("/admin/status", nil)
 }

@@ -179,6 +179,27 @@ func (p *Page) Press(key string) {
 	}
 }
 
+// Center returns the position of the element that matches a CSS selector.
+func (p *Page) Center(selector string) (x, y float64) {
+	p.b.t.Helper()
+	var box struct{ X, Y, Width, Height float64 }
+	if err := p.Eval(`$(`+Quote(selector)+`).getBoundingClientRect().toJSON()`, &box); err != nil {
+		p.b.t.Fatalf("%s: %v", selector, err)
+	}
+	return box.X + box.Width/2, box.Y + box.Height/2
+}
+
+// DoubleClick clicks a position twice with the mouse. Each click reaches the element that is there at that time.
+func (p *Page) DoubleClick(x, y float64) {
+	p.b.t.Helper()
+	for count := 1; count <= 2; count++ {
+		for _, kind := range []string{"mousePressed", "mouseReleased"} {
+			p.b.mustCall(p.session, "Input.dispatchMouseEvent",
+				map[string]any{"type": kind, "x": x, "y": y, "button": "left", "clickCount": count}, nil)
+		}
+	}
+}
+
 // Resize sets the size of the viewport. A width below 600 emulates a mobile device.
 func (p *Page) Resize(width, height int) {
 	p.b.t.Helper()

@@ -2,9 +2,9 @@
 
 import {
   chunksByLocation, clearsPromptsAndDisks, cpuLocation, diskLocation, hasPlugin, listsPins, releasesPins,
-  separatesScopes,
+  separatesScopes, tierName,
 } from "../lib/engines.js";
-import {list, plural} from "../lib/format.js";
+import {list, plural, sentence} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
 const ttls = [["0", "none (until unpinned)"], ["600", "10 minutes"], ["3600", "1 hour"], ["86400", "1 day"]];
@@ -17,8 +17,9 @@ const tokenResult = pastTense => ({
 });
 
 // wrongAnswers returns the warning for a command that deletes chunks on an engine without the plugin.
-const wrongAnswers = (command, id, advice) =>
-  `If ${id} is busy, ${command} can make it give wrong answers, because it lacks the plugin kvctrl-lmcache. ${advice} `;
+const wrongAnswers = (command, id, precaution) =>
+  `If ${id} is busy, ${command} can make it give wrong answers, because it lacks the plugin kvctrl-lmcache. `
+  + `By default, ${precaution} if it sees the engine store chunks, but stop its traffic to be sure. `;
 
 export function engineActions({instance_id: id, key_count: keys, workers}) {
   const chunks = chunksByLocation(workers);
@@ -26,12 +27,13 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     name: "Check health", confirm: "Check",
     describe: () => `Runs a health check on each worker of ${id}. The cache is not changed.`,
     request: () => ({path: "/health", body: {instance_id: id}}),
+    hasFailed: body => Object.values(body.error_codes).some(Boolean),
     result: body => list(Object.entries(body.error_codes)
       .map(([worker, code]) => `worker ${worker}: ${code ? "error " + code : "healthy"}`)),
   };
   const clear = {
     name: "Clear CPU cache", confirm: "Clear", danger: true,
-    describe: () => (hasPlugin({workers}) ? "" : wrongAnswers("a clear", id, "Stop its traffic first."))
+    describe: () => (hasPlugin({workers}) ? "" : wrongAnswers("a clear", id, "kvctrl refuses the clear"))
       + `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
       + `(${plural(workers.length, "worker")}), except chunks that are `
       + (hasPlugin({workers}) ? "pinned or in use. " : "pinned, in use or moved. ")
@@ -41,9 +43,11 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   };
   const clearDisk = {
     name: "Clear disk", confirm: "Clear", danger: true,
-    describe: () => `Deletes ${plural(chunks.get(diskLocation), "chunk")} from the disk of ${id} `
-      + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
-      + "The CPU cache is not changed. From plugin 0.15 on, the files of earlier runs are deleted too.",
+    describe: () => (chunks.has(diskLocation)
+      ? `Deletes ${plural(chunks.get(diskLocation), "chunk")} from the disk of ${id} `
+        + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
+      : `Empties the disk of ${id}, if it has one. The index lists no chunks there. `)
+      + "From plugin 0.15 on, the files of earlier runs are deleted too. The CPU cache is not changed.",
     request: () => ({path: "/clear", body: {instance_id: id, location: diskLocation}}),
     ...tokenResult("Cleared"),
   };
@@ -64,7 +68,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   return [
     check,
     chunks.has(cpuLocation) && clear,
-    chunks.has(diskLocation) && clearsPromptsAndDisks({workers}) && clearDisk,
+    clearsPromptsAndDisks({workers}) && clearDisk,
     listsPins({workers}) && unpinAll,
     forget,
   ].filter(Boolean);
@@ -87,49 +91,71 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
   const transfer = (verb, pastTense, keepsSource) => ({
     name: verb + " to another engine", confirm: verb, danger: !keepsSource && isUnmodified(source),
     fields: [{name: "to", label: "Destination", options: targets}],
-    describe: ({to}) => (keepsSource || !isUnmodified(source) ? "" : wrongAnswers("a move", source, "Copy instead."))
+    describe: ({to}) =>
+      (keepsSource || !isUnmodified(source) ? "" : wrongAnswers("a move", source, "kvctrl only copies"))
       + `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. ${source} `
-      + (keepsSource ? "keeps its copy." : "then deletes its copy, including a prefix that other prompts share.")
+      + (keepsSource ? "keeps its copy." : "then deletes that copy and ends its pin. A shared prefix is deleted too, "
+        + "unless another pin covers it.")
       + memoryCost([source, to].filter(isUnmodified)),
     request: ({to}) => ({
       path: "/move",
       body: {old_position: [source, location], new_position: [to, cpuLocation], ...prompt, should_copy: keepsSource},
     }),
     ...tokenResult(pastTense),
+    // The response's warnings say why the source has kept chunks.
+    result: body => tokenResult(body.remaining_chunks ? "Copied" : pastTense).result(body),
   });
-  const inPlace = (verb, pastTense, description, options) => ({
-    name: verb, confirm: verb, describe: () => description,
-    request: () => ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location, ...prompt, ...options}}),
+  // A lookup names one location of each engine, but the prompt may be in its other one too.
+  const locations = [location, ...[cpuLocation, diskLocation]
+    .filter(other => other !== location && chunksByLocation(byId.get(source)?.workers ?? []).has(other))];
+  const locationFields = (...extra) => locations.length < 2 ? []
+    : [{name: "at", label: "Location", options: [...extra, ...locations.map(at => [at, tierName(at)])]}];
+  const chunksIn = at => `this prompt's chunks in ${at} on ${source}`;
+  const command = (verb, at, options) =>
+    ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location: at, ...prompt, ...options}});
+  // describe receives the phrase for the chunks in the selected location.
+  const inPlace = (verb, pastTense, describe, options) => ({
+    name: verb, confirm: verb, describe: ({at = location} = {}) => describe(chunksIn(at)),
+    request: ({at = location} = {}) => command(verb, at, options),
     ...tokenResult(pastTense),
   });
-  const chunks = `this prompt's chunks in ${location} on ${source}`, cachegen = {method: "cachegen"};
-  const permanentPin = inPlace("Pin", "Pinned", `Pins can fill the cache of ${source}, which then stops caching or `
-    + "hangs. Without the current plugin kvctrl-lmcache, a pin lasts until the engine restarts (or 5 minutes, up to "
-    + `LMCache 0.5.6). Protects ${chunks} from eviction.`);
+  const permanentPin = {
+    ...inPlace("Pin", "Pinned", chunks => `Pins can fill the cache of ${source}, which then stops caching or `
+      + "hangs. Without the current plugin kvctrl-lmcache, a pin lasts until the engine restarts (or 5 minutes, up to "
+      + `LMCache 0.5.6). Protects ${chunks} from eviction.`),
+    fields: locationFields(),
+  };
   const expiringPin = {
-    ...inPlace("Pin", "Pinned", `Protects ${chunks} from eviction until the pin expires or is released. `
+    ...inPlace("Pin", "Pinned", chunks => `Protects ${chunks} from eviction until the pin expires or is released. `
       + "Pins take at most half of the cache."),
-    fields: [{name: "ttl", label: "TTL", options: ttls}],
-    request: ({ttl}) => ({path: "/pin", body: {instance_id: source, location, ...prompt, ttl_seconds: Number(ttl)}}),
+    fields: [...locationFields(), {name: "ttl", label: "TTL", options: ttls}],
+    request: ({at = location, ttl}) => command("Pin", at, {ttl_seconds: Number(ttl)}),
   };
-  const unpin = inPlace("Unpin", "Unpinned", `Releases the pin of ${chunks}.`);
+  const unpin = {
+    name: "Unpin", confirm: "Unpin", fields: locationFields(["", list(locations.map(tierName))]),
+    describe: ({at = location}) => `Releases the pin of ${chunksIn(at || list(locations))}.`,
+    request: ({at = location} = {}) => at ? command("Unpin", at)
+      : locations.map(each => ({...command("Unpin", each), label: sentence(tierName(each))})),
+    ...tokenResult("Unpinned"),
+  };
   const clear = {
-    ...inPlace("Clear", "Cleared", `Deletes ${chunks}, including a prefix that other prompts share. `
+    ...inPlace("Clear", "Cleared", chunks => `Deletes ${chunks}, including a prefix that other prompts share. `
       + "Pinned chunks stay, and so do copies in other locations and in vLLM's own cache."),
-    danger: true,
+    fields: locationFields(), danger: true,
   };
+  const cachegen = {method: "cachegen"};
   const lossy = "Compression is lossy, so this prompt can get different answers";
   return [
     ...releasesPins(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
     ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
     {
-      ...inPlace("Compress", "Compressed", `${lossy} afterwards. `
+      ...inPlace("Compress", "Compressed", chunks => `${lossy} afterwards. `
         + (isUnmodified(source) ? "Without the plugin kvctrl-lmcache, it destroys the values of an FP8 cache. " : "")
         + `Compresses ${chunks} with CacheGen. Until you decompress them, a request with this prefix `
         + (isUnmodified(source) ? `crashes ${source}.` : "is a cache miss."), cachegen),
       danger: isUnmodified(source),
     },
-    inPlace("Decompress", "Decompressed", `${lossy} than before. Decompresses ${chunks}.`, cachegen),
+    inPlace("Decompress", "Decompressed", chunks => `${lossy} than before. Decompresses ${chunks}.`, cachegen),
     ...clearsPromptsAndDisks(byId.get(source)) ? [clear] : [],
   ];
 }

@@ -6,9 +6,10 @@ import {clock, plural} from "../lib/format.js";
 import {isUrgent} from "../lib/problems.js";
 import {failedOverFrom, otherReplicas, replicaName} from "../lib/replicas.js";
 import {hrefWith, route} from "../lib/route.js";
-import {state, viewState} from "../lib/store.js";
+import {isFresh, state, viewState} from "../lib/store.js";
 import {viewOf, views} from "../views/index.js";
 import {Dialog} from "./dialog.js";
+import {backgroundRuns} from "./outcome.js";
 import {problemCard} from "./problems.js";
 import {Sidebar} from "./sidebar.js";
 import {SignIn} from "./sign-in.js";
@@ -20,18 +21,22 @@ function healthPrefix({status, connectionError}) {
   return urgent > 0 && "⚠ " + plural(urgent, "problem");
 }
 
-function connection({status, connectionError, updatedAt}) {
+// dataTime returns the time of the oldest data on the screen.
+const dataTime = loaded => Math.min(state.updatedAt, loaded.updatedAt ?? Infinity);
+
+function connection({status, connectionError}, loaded) {
   if (!status) return null;
   const switched = status.nodes.some(n => n.node_id === failedOverFrom)
     && `switched from ${replicaName(status, failedOverFrom)}, which stopped responding`;
   return el("p.connection", {class: connectionError && "lost"},
-    joined([`Replica ${replicaName(status, status.node_id)}`, switched, `updated ${clock(updatedAt)}`]));
+    joined([`Replica ${replicaName(status, status.node_id)}`, switched, `updated ${clock(dataTime(loaded))}`]));
 }
 
 // failure explains why the view is stale or missing, or returns null if it is up to date.
-function failure({status, connectionError, needsLogin}, {error, updatedAt}, hasContent) {
+function failure({status, connectionError, needsLogin}, loaded, hasContent) {
+  const {error} = loaded;
   if (!connectionError && !error) return null;
-  const age = hasContent && ` The data below is from ${clock(updatedAt ?? state.updatedAt)}.`;
+  const age = hasContent && ` The data below is from ${clock(dataTime(loaded))}.`;
   if (needsLogin) {
     return banner("bad", "Your session has expired.", connectionError, age, " ",
       el("button", {type: "button", onClick: () => location.reload()}, "Reload"));
@@ -62,6 +67,7 @@ export function App() {
   const view = viewOf(route), loaded = viewState(), title = view.title ?? route.id;
   const hasContent = Boolean(state.status && (!view.load || loaded.updatedAt));
   const error = failure(state, loaded, hasContent);
+  const isStale = Boolean(error || view.load && !isFresh(loaded));
   document.title = joined([healthPrefix(state), title, "kvctrl"]).join("");
   return el("div.app",
     el("button.skip", {type: "button", onClick: () => document.querySelector("h1").focus()}, "Skip to content"),
@@ -71,9 +77,10 @@ export function App() {
         el("div.page-title",
           !view.title && el("span.breadcrumb", link(views[route.name].title, route.name), " /"),
           el("h1", {tabindex: -1}, title)),
-        connection(state)),
+        connection(state, loaded)),
       error,
-      hasContent ? el(View, {key: route.name + "/" + route.id, view, data: loaded.data, isStale: Boolean(error)})
+      hasContent ? el(View, {key: route.name + "/" + route.id, view, data: loaded.data, isStale})
         : error ? problemCard(state.status?.problems.filter(isUrgent) ?? []) : skeleton),
+    backgroundRuns(state.backgroundRuns),
     state.dialog && el(Dialog, state.dialog));
 }

@@ -2,7 +2,7 @@
 
 import {el} from "../lib/dom.js";
 import {bytes, compact, latency, plural, rate} from "../lib/format.js";
-import {marks, predictedHitRates, samples, series} from "../lib/history.js";
+import {marks, peerHitRate, predictedHitRate, samples, series} from "../lib/history.js";
 import {replicaName} from "../lib/replicas.js";
 import {Chart, timeRangeMs} from "./chart.js";
 import {markList} from "./marks.js";
@@ -27,12 +27,22 @@ export const recomputedChart = {
 
 export const predictedChart = {
   title: "Predicted hit rate", hint: "Best match of the routers' lookups", format: rate, max: () => 1,
-  lines: {"best match": predictedHitRates}, idle: "No lookups by routers",
+  lines: {"best match": predictedHitRate.bySample}, idle: "No lookups by routers",
 };
 
 export const lookupsChart = {
-  title: "Lookups", hint: "Per second, on all replicas", format: compact,
+  title: "Lookups by routers", hint: "Per second, on all replicas", format: compact,
   lines: {lookups: line("lookups_per_second")},
+};
+
+export const peerHitChart = {
+  title: "Peer hit rate", hint: "Engines' lookups that found a peer", format: rate, max: () => 1,
+  lines: {"found a peer": peerHitRate.bySample}, idle: "No lookups by engines",
+};
+
+export const peerLookupsChart = {
+  title: "Lookups by engines", hint: "Per second, for reads from peers", format: compact,
+  lines: {lookups: line("p2p_lookups_per_second"), hits: line("p2p_hits_per_second")},
 };
 
 export const eventsChart = {

@@ -4,42 +4,24 @@
 //   danger            true if the action destroys something
 //   fields            its inputs: {name, label} with options ([value, text] pairs), or with attributes of an input
 //   describe(values)  returns the description of its effect
-//   request(values)   returns the request to send: {path, method, body}
+//   request(values)   returns the request to send, {path, method, body}, or a list of requests, each with a label
 //   result(body)      returns the message for a successful response
 //   didNothing(body)  optional; reports whether a successful response means that nothing has changed
-//   after()           optional; is called when the action has ended, with any outcome
+//   hasFailed(body)   optional; reports whether it describes a failure
 
 import {useLayoutEffect, useRef, useState} from "preact/hooks";
-import {ApiError, get, request, sleep} from "../lib/api.js";
 import {el} from "../lib/dom.js";
-import {getOperation} from "../lib/operations.js";
-import {refresh, update} from "../lib/store.js";
-import {operationBadge, operationResults} from "./operation.js";
-
-const openActions = (title, actions) => update({dialog: {title, actions}});
+import {closeDialog, openDialog, startRun} from "../lib/runs.js";
+import {runOutcome} from "./outcome.js";
 
 // actionsButton is the button at the end of a table row. getActions is called when it is clicked.
 export const actionsButton = (subject, getActions) => el("button.more",
-  {type: "button", "aria-label": `Actions for ${subject}`, onClick: () => openActions(subject, getActions())}, "…");
+  {type: "button", "aria-label": `Actions for ${subject}`, onClick: () => openDialog(subject, getActions())}, "…");
 
 // actionBar shows the state of a detail page's subject, and a button for each of its actions.
 export const actionBar = (subject, actions, badges, extra) => el("div.action-bar", el("span.badges", badges), extra,
   actions.map(action =>
-    el("button", {key: action.name, type: "button", onClick: () => openActions(subject, [action])}, action.name)));
-
-// watchOperation waits until the replica has applied a write. If the write started an operation, it polls the
-// operation and passes each state to onUpdate, until the operation finishes or onUpdate returns false.
-async function watchOperation({body, index}, onUpdate) {
-  if (!index) return;
-  const id = body?.event_id ?? body?.move_id;
-  try {
-    if (!id || body.error_codes) return await get("/events", {limit: 1, min_index: index});
-    for (;; await sleep(500)) {
-      const operation = await getOperation(id, {min_index: index});
-      if (!operation || !onUpdate(operation) || operation.finished_us) return;
-    }
-  } catch { /* The result appears under Operations. */ }
-}
+    el("button", {key: action.name, type: "button", onClick: () => openDialog(subject, [action])}, action.name)));
 
 const initialValues = action => Object.fromEntries((action.fields ?? []).map(field =>
   [field.name, field.type === "checkbox" ? false : field.value ?? field.options?.[0][0] ?? ""]));
@@ -55,57 +37,46 @@ function input({name, label, options, ...attributes}, value, setValue) {
     : el("input", {...attributes, name, value, onInput}));
 }
 
-export function Dialog({title, actions}) {
-  const dialog = useRef(), closeButton = useRef();
-  const [choice, setChoice] = useState(0);
-  const [values, setValues] = useState(initialValues(actions[0]));
-  const [outcome, setOutcome] = useState(null); // {tone, message, operation} once the action is confirmed
-  const action = actions[choice];
-  useLayoutEffect(() => dialog.current.showModal(), []);
+// ignoreRepeatedClick discards the second click of a double click, which may have been aimed at the page below.
+function ignoreRepeatedClick(event) {
+  if (event.detail < 2 || !event.target.closest("button, [type=checkbox], .check")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
+// Repeated input must neither confirm an action nor dismiss its outcome. The focus therefore starts on the heading,
+// and stays on the confirm button afterwards. The outcome appears below the buttons, so that they do not move.
+export function Dialog({title, actions, run}) {
+  const dialog = useRef(), heading = useRef(), confirmButton = useRef();
+  const [action, setAction] = useState(run?.action ?? actions[0]);
+  const [values, setValues] = useState(run?.values ?? initialValues(action));
+  useLayoutEffect(() => {
+    dialog.current.showModal();
+    heading.current.focus();
+  }, []);
 
   const choose = i => {
-    setChoice(Number(i));
+    setAction(actions[i]);
     setValues(initialValues(actions[i]));
   };
-  const onSubmit = async event => {
+  const onSubmit = event => {
     event.preventDefault();
-    if (outcome) return;
-    closeButton.current.focus();
-    setOutcome({tone: "dim", message: "Waiting for the response…"});
-    const {path, method = "POST", body} = action.request(values);
-    let response, result;
-    try {
-      response = await request(path, {method, body, timeoutMs: 60000});
-      const tone = action.didNothing?.(response.body) ? "text-warn" : "text-good";
-      result = {tone, message: action.result(response.body)};
-    } catch (error) {
-      response = error;
-      result = {tone: "text-bad", message: error instanceof ApiError ? error.message
-        : "No response. The operation may still have run: check Operations before you retry."};
-    }
-    setOutcome(result);
-    await watchOperation(response, operation => {
-      setOutcome({...result, operation});
-      return dialog.current?.open;
-    });
-    action.after?.();
-    refresh();
+    confirmButton.current.focus();
+    startRun(action, values);
   };
 
   const menu = {name: "action", label: "Action", options: actions.map((a, i) => [i, a.name])};
-  return el("dialog", {ref: dialog, "aria-labelledby": "dialog-title", onClose: () => update({dialog: null})},
-    el("form", {onSubmit},
-      el("h2", {id: "dialog-title"}, title),
-      el("fieldset", {disabled: Boolean(outcome)},
-        actions.length > 1 && input(menu, choice, choose),
+  return el("dialog", {ref: dialog, "aria-labelledby": "dialog-title", onClose: closeDialog},
+    el("form", {onSubmit, onClickCapture: ignoreRepeatedClick},
+      el("h2", {ref: heading, id: "dialog-title", tabindex: -1}, title),
+      el("fieldset", {disabled: Boolean(run)},
+        actions.length > 1 && input(menu, actions.indexOf(action), choose),
         (action.fields ?? []).map(field =>
           input(field, values[field.name], value => setValues(old => ({...old, [field.name]: value}))))),
       el("p.description", action.describe(values)),
-      el("div.outcome", {role: "status"},
-        outcome && el("p." + outcome.tone, outcome.message),
-        outcome?.operation && [operationBadge(outcome.operation), operationResults(outcome.operation)]),
       el("div.buttons",
-        el("button", {ref: closeButton, type: "button", onClick: () => dialog.current.close()},
-          outcome ? "Close" : "Cancel"),
-        !outcome && el("button", {type: "submit", class: action.danger ? "danger" : "primary"}, action.confirm))));
+        el("button", {type: "button", onClick: () => dialog.current.close()}, run ? "Close" : "Cancel"),
+        el("button", {ref: confirmButton, type: "submit", class: action.danger ? "danger" : "primary",
+          "aria-disabled": Boolean(run)}, action.confirm)),
+      runOutcome(run)));
 }

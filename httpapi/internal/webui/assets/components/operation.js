@@ -77,12 +77,20 @@ const purgeResults = ({purge, finished_us: finished}) => [
   [...purge.obstacles ?? [], ...purge.warnings ?? []].map(finding => note(`${finding.detail}: ${finding.advice}`)),
 ];
 
+// errorText returns the error of an operation. If all failed workers report the same, it appears only once.
+function errorText(operation) {
+  const errors = [...new Set(operation.workers.map(worker => worker.error).filter(Boolean))];
+  const text = errorOf(operation);
+  return errors.length === 1 ? text.replaceAll(` ${errors[0]}; worker `, ", worker ") : text;
+}
+
 // workerResults shows an operation's result on each worker. Workers of one instance with equal results share a line.
-function workerResults(operation) {
+// It does not repeat the errors that shownError includes.
+function workerResults(operation, shownError) {
   const groups = new Map();
   for (const w of operation.workers) {
     const result = words(w.status) + (w.num_tokens ? ", " + amount(w.num_tokens, operation) : "")
-      + (w.error ? ": " + w.error : "");
+      + (w.error && !shownError.includes(w.error) ? ": " + w.error : "");
     const key = w.instance_id + "\n" + result;
     if (!groups.has(key)) groups.set(key, {instance: w.instance_id, result, tone: toneOf(w.status), ids: []});
     groups.get(key).ids.push(w.worker_id);
@@ -93,7 +101,9 @@ function workerResults(operation) {
     el("div", dim(label(group) + ": "), el("span", {class: group.tone === "bad" && "text-bad"}, group.result)));
 }
 
-const allWarnings = ({warnings}) => warnings.map(warning => note(`Warning: ${warning}`));
+export const warningLines = warnings => warnings.map(warning => el("div.text-warn", `Warning: ${warning}`));
+
+const allWarnings = ({warnings}) => warningLines(warnings);
 const warningCount = ({warnings, event_id: id}) => note(link(plural(warnings.length, "warning"), "operations", id));
 
 // operationResults shows everything that is known about the outcome of an operation.
@@ -101,11 +111,11 @@ export function operationResults(operation, showWarnings = allWarnings) {
   if (operation.purge) return purgeResults(operation);
   if (isCopyJob(operation)) return jobResults(operation);
   const skipped = operation.kind === "move" && reportOf(operation)?.skipped;
-  const showsError = statusOf(operation) !== "done" || operation.kind === "evict";
+  const error = statusOf(operation) !== "done" || operation.kind === "evict" ? errorText(operation) : "";
   return [
-    operation.workers.length ? workerResults(operation)
+    operation.workers.length ? workerResults(operation, error)
       : operation.num_tokens > 0 && el("div", amount(operation.num_tokens, operation)),
-    showsError && errorOf(operation) && note(errorOf(operation)),
+    error && el("div", error),
     operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
     operation.warnings?.length > 0 && showWarnings(operation),
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),

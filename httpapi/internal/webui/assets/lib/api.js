@@ -7,15 +7,28 @@ export const token = {
   set: value => value ? sessionStorage.setItem("token", value) : sessionStorage.removeItem("token"),
 };
 
+// describeField names the invalid field of a request. The location of a syntax error is only an offset.
+function describeField({loc = [], type, msg}) {
+  const field = type === "json_invalid" ? "" : loc.slice(1).join(" ");
+  return field ? `${field}: ${msg}` : msg;
+}
+
 // ApiError is an error response. Its message is the response's detail.
 export class ApiError extends Error {
   constructor({status, headers}, body, path) {
-    const describeField = field => `${(field.loc ?? []).slice(1).join(" ")}: ${field.msg}`;
     const detail = Array.isArray(body?.detail) ? body.detail.map(describeField).join("; ") : body?.detail;
     super(detail || `HTTP ${status} from ${path.split("?")[0]}`);
     this.status = status;
     this.body = body;
     this.index = headers.get("X-Kvctrl-Index");
+    this.isFromReplica = headers.has("X-Kvctrl-Node");
+  }
+}
+
+// NoResponseError means that a request has timed out or lost its connection.
+export class NoResponseError extends Error {
+  constructor() {
+    super(`${location.host} is not responding`);
   }
 }
 
@@ -56,6 +69,8 @@ export function request(path, {method = "GET", body, timeoutMs = 8000, idempoten
   return send().catch(error => {
     if (!idempotent || !(error instanceof TypeError)) throw error;
     return send();
+  }).catch(error => {
+    throw error instanceof ApiError || error instanceof ProxyError ? error : new NoResponseError();
   });
 }
 

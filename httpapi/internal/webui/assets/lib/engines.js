@@ -16,7 +16,7 @@ export const tierPhrase = location =>
 // chunksByLocation returns the number of chunks that some workers hold in each location.
 export function chunksByLocation(workers) {
   const counts = new Map();
-  for (const {location, key_count: keys} of workers.flatMap(worker => worker.locations)) {
+  for (const {location, key_count: keys} of workers.flatMap(worker => worker.locations ?? [])) {
     counts.set(location, (counts.get(location) ?? 0) + keys);
   }
   return new Map([...counts].sort());

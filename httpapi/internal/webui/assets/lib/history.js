@@ -27,16 +27,22 @@ export async function fetchHistory() {
 
 export const series = name => samples?.[name] ?? [];
 
-// predictedHitRates returns the hit rate of each sample's lookups, or null for a sample without lookups.
-export function predictedHitRates() {
-  const found = series("found_tokens_per_second");
-  return series("lookup_tokens_per_second").map((tokens, i) => tokens ? Math.min(found[i] / tokens, 1) : null);
+// hitRate divides one series by another. bySample returns the rate of each sample, and recent that of the last five
+// minutes. A rate is null if there were no lookups.
+function hitRate(hits, total) {
+  const ratio = (part, whole) => whole ? Math.min(part / whole, 1) : null;
+  return {
+    bySample: () => series(total).map((whole, i) => ratio(series(hits)[i], whole)),
+    recent() {
+      const times = series("time_ms"), since = times.at(-1) - 300_000;
+      const sum = name => series(name).reduce((sum, value, i) => times[i] > since ? sum + value : sum, 0);
+      return ratio(sum(hits), sum(total));
+    },
+  };
 }
 
-// recentPredictedHitRate returns the hit rate of the lookups in the last five minutes, or null if there were none.
-export function recentPredictedHitRate() {
-  const times = series("time_ms"), since = times.at(-1) - 300_000;
-  const sum = name => series(name).reduce((total, value, i) => times[i] > since ? total + value : total, 0);
-  const tokens = sum("lookup_tokens_per_second");
-  return tokens ? Math.min(sum("found_tokens_per_second") / tokens, 1) : null;
-}
+export const predictedHitRate = hitRate("found_tokens_per_second", "lookup_tokens_per_second");
+export const peerHitRate = hitRate("p2p_hits_per_second", "p2p_lookups_per_second");
+
+// hasPeerLookups reports whether an engine has asked for a peer in the last hour.
+export const hasPeerLookups = () => series("p2p_lookups_per_second").some(Boolean);

@@ -20,7 +20,9 @@ export function replicaName(status, id) {
 export function describeOutage(status) {
   if (!status.leader.node_id) return "the cluster has no leader";
   const down = status.nodes.find(n => n.reachable === false);
-  return down ? `replica ${replicaName(status, down.node_id)} is unreachable` : "";
+  if (down) return `replica ${replicaName(status, down.node_id)} is unreachable`;
+  const unknown = status.nodes.find(n => n.reachable === null);
+  return unknown ? `the state of replica ${replicaName(status, unknown.node_id)} is unknown` : "";
 }
 
 const portOf = url => Number(url.port || (url.protocol === "https:" ? 443 : 80));
@@ -54,16 +56,17 @@ export function otherReplicas(status) {
   return replicas;
 }
 
+// responds reports whether the server of a page answers in time, with any status.
+export function responds(page, timeoutMs) {
+  const options = new URL(page).origin === location.origin ? {redirect: "manual"} : {mode: "no-cors"};
+  return fetch(page + "healthz", {...options, cache: "no-store", signal: AbortSignal.timeout(timeoutMs)})
+    .then(() => true, () => false);
+}
+
 // failOver opens the current view on the first other replica that is reachable.
 export async function failOver(status) {
   for (const {page} of otherReplicas(status)) {
-    try {
-      await fetch(page + "healthz", {mode: "no-cors", cache: "no-store", signal: AbortSignal.timeout(2000)});
-    } catch {
-      continue;
-    }
-    location.replace(page + hrefWith({from: status.node_id}));
-    return;
+    if (await responds(page, 2000)) return location.replace(page + hrefWith({from: status.node_id}));
   }
 }
 

@@ -1,13 +1,15 @@
 // Holds everything that the UI shows, and keeps it fresh. It polls the cluster's status and the current view's data.
 
-import {ApiError, ProxyError, request, sleep, token} from "./api.js";
+import {ApiError, NoResponseError, ProxyError, request, sleep, token} from "./api.js";
 import {indexProblems} from "./problems.js";
-import {failOver} from "./replicas.js";
+import {failOver, responds} from "./replicas.js";
 import {route} from "./route.js";
 
 const refreshIntervalMs = 3000;
 const retryIntervalMs = 1000;
 const failOverAfterMs = 4000; // The UI switches to another replica after the status has failed for this long.
+const probeAfterMs = 1000;    // A replica whose status takes longer may be frozen.
+const maxAgeMs = 30_000;      // Older data is shown as stale.
 const maxCachedViews = 8;     // The back button shows these at once.
 
 export const state = {
@@ -17,7 +19,8 @@ export const state = {
   connectionError: null, // why the last request for the status failed
   needsLogin: false,     // whether that was because a proxy wants the user to log in
   signIn: null,          // {error} while the UI asks for an API token
-  dialog: null,          // {title, actions} while the action dialog is open
+  dialog: null,          // {title, actions, run} while the action dialog is open; see runs.js
+  backgroundRuns: [],    // the runs whose dialog was closed before they ended
 };
 
 if (document.body.dataset.needsToken === "true" && !token.get()) state.signIn = {};
@@ -26,7 +29,9 @@ let listener = () => {};
 let currentView;
 let clockOffsetMs = 0;
 let failingSince = null;
-const loaded = new Map(); // view key -> {data, error, updatedAt, pending}
+let statusRequestedAt = 0; // of the latest request that has ended
+let invalidations = 0;
+const loaded = new Map(); // view key -> {data, error, updatedAt, invalidations, pending}
 
 // onChange sets the function that draws the UI.
 export function onChange(f) {
@@ -52,31 +57,43 @@ export function viewState() {
   return entry;
 }
 
-function describe(error) {
-  if (error instanceof ProxyError) return error.message + ".";
-  if (error instanceof ApiError) return `${location.host} returned an error: ${error.message}.`;
-  return `${location.host} is not responding.`;
+// isFresh reports whether a view's data is recent, and was requested after the user's last action.
+export const isFresh = entry => entry.invalidations === invalidations && Date.now() - entry.updatedAt < maxAgeMs;
+
+const describe = error =>
+  error instanceof ApiError ? `${location.host} returned an error: ${error.message}.` : error.message + ".";
+
+// isFrozen waits for a request, and returns true as soon as the replica fails to answer even a health check. It tells
+// a frozen replica from one that is only slow.
+async function isFrozen(pending) {
+  const ended = pending.then(() => true);
+  if (await Promise.race([ended, sleep(probeAfterMs)])) return false;
+  return !await Promise.race([ended, responds(location.origin + location.pathname, failOverAfterMs - probeAfterMs)]);
+}
+
+async function reportFailure(error, requestedAt) {
+  const needsLogin = error instanceof ProxyError;
+  failingSince = needsLogin ? null : failingSince ?? requestedAt;
+  update({connectionError: describe(error), needsLogin, signIn: null});
+  const showsRun = state.dialog?.run || state.backgroundRuns.length; // Another page would lose its outcome.
+  if (needsLogin || showsRun || !state.status) return;
+  if (performance.now() - failingSince >= failOverAfterMs) await failOver(state.status);
 }
 
 async function refreshStatus() {
-  const sentToken = token.get();
-  let response;
-  try {
-    response = await request("/admin/status?problems=detailed");
-  } catch (error) {
-    if (error.status === 401) {
-      if (token.get() !== sentToken) return;
-      token.set(null);
-      update({signIn: {error: sentToken ? "Invalid API token." : state.signIn?.error}});
-      return;
-    }
-    const needsLogin = error instanceof ProxyError;
-    failingSince = needsLogin ? null : failingSince ?? performance.now();
-    update({connectionError: describe(error), needsLogin, signIn: null});
-    if (needsLogin) return;
-    if (state.status && performance.now() - failingSince > failOverAfterMs) await failOver(state.status);
-    return;
+  const sentToken = token.get(), requestedAt = performance.now();
+  const isOvertaken = () => requestedAt < statusRequestedAt;
+  const pending = request("/admin/status?problems=detailed").then(response => ({response}), error => ({error}));
+  while (await isFrozen(pending) && !isOvertaken()) await reportFailure(new NoResponseError(), requestedAt);
+  const {response, error} = await pending;
+  if (isOvertaken()) return;
+  statusRequestedAt = requestedAt;
+  if (error?.status === 401) {
+    if (token.get() !== sentToken) return;
+    token.set(null);
+    return update({signIn: {error: sentToken ? "Invalid API token." : state.signIn?.error}});
   }
+  if (error) return reportFailure(error, requestedAt);
   const {body: status, time} = response;
   failingSince = null;
   clockOffsetMs = Math.abs(time - Date.now()) > 2000 ? time - Date.now() : 0; // The Date header has whole seconds.
@@ -85,11 +102,12 @@ async function refreshStatus() {
 }
 
 // refreshView loads the current view's data. A call during a load returns the promise of that load.
-export function refreshView({ifMissing = false} = {}) {
+export function refreshView({unlessFresh = false} = {}) {
   const {load} = currentView(), entry = viewState();
-  if (!load || ifMissing && entry.updatedAt) return Promise.resolve();
+  if (!load || unlessFresh && isFresh(entry)) return Promise.resolve();
+  const age = {updatedAt: Date.now(), invalidations};
   entry.pending ??= load(route)
-    .then(data => ({data, error: null, updatedAt: Date.now()}),
+    .then(data => ({data, error: null, ...age}),
       error => ({error: error.status === 401 ? null : describe(error)}))
     .then(result => {
       Object.assign(entry, result, {pending: null});
@@ -104,16 +122,34 @@ export async function refresh() {
   await Promise.all([refreshStatus(), refreshView()]);
 }
 
-// startPolling refreshes the UI while its tab is visible. getView returns the current view.
-export async function startPolling(getView) {
-  currentView = getView;
-  const isActive = () => !document.hidden && !state.signIn;
-  document.addEventListener("visibilitychange", () => isActive() && refresh());
+// invalidate marks the data of all views as stale, and reloads the current one.
+export function invalidate() {
+  invalidations++;
+  listener();
+  return refresh();
+}
+
+const isActive = () => !document.hidden && !state.signIn;
+
+async function poll(refreshPart) {
   for (;;) {
     const start = performance.now();
-    if (isActive()) await Promise.all([refreshStatus(), refreshView()]).catch(reportError);
+    if (isActive()) await refreshPart().catch(reportError);
     // Back off when refreshes are slow, so that open tabs do not add to the load of a busy replica.
     const pause = Math.min(Math.max(refreshIntervalMs, 2 * (performance.now() - start)), 3 * refreshIntervalMs);
     await sleep(failingSince === null ? pause : retryIntervalMs);
   }
+}
+
+// startPolling refreshes the UI while its tab is visible. getView returns the current view. The status has its own
+// loop, so that a slow view does not delay the detection of a failure.
+export function startPolling(getView) {
+  currentView = getView;
+  document.addEventListener("visibilitychange", () => {
+    if (!isActive()) return;
+    listener(); // The data has aged in the meantime.
+    refresh();
+  });
+  poll(refreshStatus);
+  poll(refreshView);
 }

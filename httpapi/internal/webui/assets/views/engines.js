@@ -80,7 +80,8 @@ export const engines = {
     const rows = data.instances.map(e => ({...e, problems: problemsOf("engine", e.instance_id)}));
     return el(Table, {
       label: "Engines", noun: "engine", columns, rows, defaultSort: "-status", keyOf: e => e.instance_id,
-      textOf: e => [e.instance_id, hostsOf(e), problemText(e)].join(" "), filters: [problemFilter(rows)],
+      textOf: e => [e.instance_id, hostsOf(e), pluginText(e), problemText(e)].join(" "),
+      filters: [problemFilter(rows)],
       actions: e => actionsButton(`Engine ${e.instance_id}`, () => engineActions(e)),
       empty: emptyState("No in-process engines are registered", status?.engine_ports_closed
         ? "This replica's ports for engines are closed. To open them, set in-process=true and restart the replicas."

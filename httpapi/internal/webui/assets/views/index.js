@@ -1,6 +1,6 @@
 // The views of this plane, in the order of the navigation. A view has these properties:
 //   title, icon  its entry in the navigation
-//   load(route)  gets its data, at every refresh
+//   load(route)  gets its data, at every refresh. Only data that comes from here is kept fresh
 //   loadParams   the URL parameters on which load depends
 //   render       its component, with the properties data, status and problemsOf
 //   detail       the view of one item, whose ID is in the URL

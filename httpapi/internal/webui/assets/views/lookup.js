@@ -40,11 +40,20 @@ async function diagnoseOnEngines(ids, scope) {
 
 const diagnose = plane === "engines" ? diagnoseOnEngines : diagnoseOnServers;
 
-// results shows a diagnosis. An action may change it, and therefore calls repeat.
-const results = ({ids: {length}, holders, reasons, time}, repeat) => [
+const find = async (ids, scope) => ({...await diagnose(ids, scope), ids, scope, time: Date.now()});
+
+// withKeys gives each holder a key that stays the same when others come and go.
+function withKeys(holders) {
+  const counts = new Map();
+  return holders.map(holder => {
+    counts.set(holder.name, (counts.get(holder.name) ?? 0) + 1);
+    return {...holder, key: `${holder.name} ${counts.get(holder.name)}`};
+  });
+}
+
+const results = ({ids: {length}, holders, reasons, time}) => [
   el(Table, {
-    label: "Locations", noun: "location", defaultSort: "-tokens",
-    rows: holders.map((holder, i) => ({...holder, key: `${holder.name} ${i}`})), keyOf: h => h.key,
+    label: "Locations", noun: "location", defaultSort: "-tokens", rows: withKeys(holders), keyOf: h => h.key,
     textOf: h => `${h.name} ${h.detail}`,
     columns: [
       {id: "name", label: "Location", wide: true, value: h => h.name,
@@ -53,8 +62,7 @@ const results = ({ids: {length}, holders, reasons, time}, repeat) => [
       {id: "tokens", label: "Cached tokens", descending: true, value: h => h.tokens,
         cell: h => meter(h.tokens / length, `${number(h.tokens)} of ${number(length)}`)},
     ],
-    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`,
-      () => h.actions().map(action => ({...action, after: repeat}))),
+    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`, h.actions),
     empty: emptyState("Cache miss", "No prefix of this prompt is cached."),
   }),
   reasons.length > 0 && card("Diagnosis", el("span.dim", clock(time)), el("ul.problems", reasons.map(reason =>
@@ -70,22 +78,19 @@ function Lookup() {
   const set = changes => redraw(saved = {...saved, ...changes});
   const {text, asText, file, hasSpecialTokens, busy, error, result} = saved;
 
-  const lookUp = async (getIds, getScope) => {
+  const onSubmit = async event => {
+    event.preventDefault();
     if (saved.busy) return;
     set({busy: true, error: null});
     try {
-      const scope = getScope(), ids = await getIds();
-      set({result: {...await diagnose(ids, scope), ids, scope, time: Date.now()}, busy: false});
+      const scope = parseScope(saved);
+      const ids = saved.asText ? await tokenize(saved.text, saved.file, !saved.hasSpecialTokens)
+        : parseTokenIds(saved.text);
+      set({result: await find(ids, scope), busy: false});
     } catch (failure) {
       set({error: failure.message, result: null, busy: false});
     }
   };
-  const onSubmit = event => {
-    event.preventDefault();
-    lookUp(() => saved.asText ? tokenize(saved.text, saved.file, !saved.hasSpecialTokens) : parseTokenIds(saved.text),
-      () => parseScope(saved));
-  };
-  const repeat = () => saved.result && lookUp(() => saved.result.ids, () => saved.result.scope);
   const scopeField = (label, name, tag, properties) => el("label.field", label, el(tag,
     {...properties, name, spellcheck: false, value: saved[name], onInput: event => set({[name]: event.target.value})}));
   const format = (label, value) => el("label.check",
@@ -113,8 +118,16 @@ function Lookup() {
       el("div.inline", el("button.primary", "Look up"), el("span.dim", {role: "status"},
         busy ? "Looking up…" : result && `Found in ${plural(result.holders.length, "location")}.`))),
     error && banner("bad", "Lookup failed.", error),
-    result && results(result, repeat),
+    result && results(result),
   ];
 }
 
-export const lookup = {title: "Prompt lookup", icon: "lookup", render: Lookup};
+// repeatLookup refreshes the result, unless the user replaces it in the meantime.
+async function repeatLookup() {
+  const {result} = saved;
+  if (!result) return;
+  const newer = await find(result.ids, result.scope);
+  if (saved.result === result) saved = {...saved, result: newer};
+}
+
+export const lookup = {title: "Prompt lookup", icon: "lookup", load: repeatLookup, render: Lookup};

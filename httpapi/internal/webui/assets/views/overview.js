@@ -1,7 +1,8 @@
 // The first screen: fleet totals, what needs attention, and the charts.
 
 import {
-  charts, eventsChart, latencyChart, lookupsChart, predictedChart, recomputedChart, servedChart,
+  charts, eventsChart, latencyChart, lookupsChart, peerHitChart, peerLookupsChart, predictedChart, recomputedChart,
+  servedChart,
 } from "../components/charts.js";
 import {icon} from "../components/icons.js";
 import {evictionSummary, operationBadge, operationTarget} from "../components/operation.js";
@@ -9,13 +10,14 @@ import {problemList} from "../components/problems.js";
 import {banner, bar, card, link, relativeTime, tiles, usageTile} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {isKnown, number, plural, rate, unknown, words} from "../lib/format.js";
-import {fetchHistory, recentPredictedHitRate} from "../lib/history.js";
-import {withProgress} from "../lib/operations.js";
+import {isKnown, list, number, plural, rate, unknown, words} from "../lib/format.js";
+import {fetchHistory, hasPeerLookups, peerHitRate, predictedHitRate} from "../lib/history.js";
+import {kindOf, withProgress} from "../lib/operations.js";
 import {countAffected, isUrgent} from "../lib/problems.js";
 import {describeOutage, otherPlane, replicaName} from "../lib/replicas.js";
 
 const maxProblems = 4;
+const maxNamedEngines = 3;
 const maxModels = 4;
 const maxOperations = 5;
 
@@ -59,30 +61,48 @@ function clusterTile(status) {
 }
 
 function engineTiles(status) {
-  const predicted = recentPredictedHitRate();
+  const predicted = predictedHitRate.recent(), onPeers = peerHitRate.recent();
   const problems = status.problems.filter(p => p.urgent && (p.kind === "engine" || p.kind === "worker")).length;
   const fine = status.workers ? "no problems"
     : status.engine_ports_closed ? "ports closed (in-process=false)" : "none registered";
   return [
     {label: "Predicted hit rate", value: rate(predicted),
       detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
+    hasPeerLookups() && {label: "Peer hit rate", value: rate(onPeers),
+      detail: isKnown(onPeers) ? "last 5 min" : "no lookups by engines"},
     {label: "In-process workers", value: number(status.workers), target: ["engines"],
       detail: problems ? el("span.text-bad", plural(problems, "problem")) : fine},
     {label: "Cached chunks", value: number(status.keys), detail: "counted per worker", target: ["engines"]},
   ];
 }
 
+// withoutPlugin names the engines that lack the plugin, or returns "".
+function withoutPlugin(problems) {
+  const names = problems.filter(p => p.code === "plugin_missing").flatMap(p => p.subjects.map(s => s.name));
+  const others = names.length - maxNamedEngines;
+  const named = others > 0 ? [...names.slice(0, maxNamedEngines), plural(others, "other engine")] : names;
+  return names.length ? `${list(named)} ${names.length > 1 ? "lack" : "lacks"} the plugin` : "";
+}
+
+// headline sums up the cluster's health, unless the list of problems does.
+function headline(problems, outage) {
+  if (problems.some(problem => problem.code === "no_quorum")) {
+    return el("p.card-foot.text-bad", "No quorum: writes are blocked until a majority of the replicas is running.");
+  }
+  if (problems.some(isUrgent)) return null;
+  if (outage) return el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`);
+  const unmodified = withoutPlugin(problems);
+  return unmodified ? el("p.card-foot.text-warn", `No problems, but ${unmodified} and can give wrong answers.`)
+    : el("p.all-well", icon("check"), "All is well");
+}
+
 function attention(problems, outage) {
   const urgent = problems.filter(isUrgent).length, hidden = problems.length - maxProblems;
   const notices = problems.length - urgent;
   const counts = joined([urgent > 0 && plural(urgent, "problem"), notices > 0 && plural(notices, "notice")], ", ");
-  const hasNoQuorum = problems.some(problem => problem.code === "no_quorum");
   return el("div.attention", card(urgent ? "Needs attention" : "Health",
     counts.length > 0 && link(counts, "problems"),
-    el("div", {role: "status"}, !urgent && (hasNoQuorum
-      ? el("p.card-foot.text-bad", "No quorum: writes are blocked until a majority of the replicas is running.")
-      : outage ? el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`)
-      : el("p.all-well", icon("check"), "All is well"))),
+    el("div", {role: "status"}, headline(problems, outage)),
     problemList(problems.slice(0, maxProblems)),
     hidden > 0 && el("p.card-foot", link(`View ${number(hidden)} more`, "problems"))));
 }
@@ -99,7 +119,7 @@ function busiestModels(report) {
 
 const recentOperations = (operations, evictions) => card("Recent operations", link("View all", "operations"),
   el("ul.feed", operations.map(op => el("li", {key: op.event_id},
-    el("span", el("b", link(op.kind, "operations", op.event_id)), " ", operationTarget(op)),
+    el("span", el("b", link(kindOf(op), "operations", op.event_id)), " ", operationTarget(op)),
     operationBadge(op),
     el("span.dim", relativeTime(op.created_us / 1e6))))),
   evictions ? el("p.card-foot.dim", evictionSummary(evictions))
@@ -133,6 +153,7 @@ export const overview = {
     el("div.overview",
       attention(status.problems, describeOutage(status)),
       charts(status, ...totals ? [servedChart, recomputedChart] : [],
+        ...hasPeerLookups() ? [peerHitChart, peerLookupsChart] : [],
         predictedChart, lookupsChart, eventsChart, latencyChart),
       el("div.recent", totals && busiestModels(status.hit_rate),
         recentOperations(events, totals && evictions))),

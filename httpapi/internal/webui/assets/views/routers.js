@@ -8,7 +8,7 @@ import {emptyState, tiles} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {isKnown, number, plural, rate, unknown} from "../lib/format.js";
-import {fetchHistory, recentPredictedHitRate} from "../lib/history.js";
+import {fetchHistory, predictedHitRate} from "../lib/history.js";
 
 // The codes of package routehealth, apart from those that the table shows.
 const routingCodes = new Set([
@@ -18,7 +18,7 @@ const routingCodes = new Set([
 ]);
 
 function totals({kv_events: events, pod_map: pods, vllm_engines: engines} = {}) {
-  const predicted = recentPredictedHitRate();
+  const predicted = predictedHitRate.recent();
   return tiles(
     {label: "Predicted hit rate", value: rate(predicted),
       detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
