@@ -1,14 +1,14 @@
 """Runs the five operations on in-process engines, each after the leader was killed, and checks the model's outputs."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.outputs import LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect, must_fail
 
-SERVING_SECONDS = 11  # after which an unmodified engine counts as serving
+SERVING_SECONDS = 15  # An engine counts as serving 10 s after its first store.
 
 
 class InProcessTest:
@@ -39,24 +39,29 @@ class InProcessTest:
         """An unmodified engine that keeps storing gets no clear, no compression and no delete."""
         print("  commands_while_serving", flush=True)
         a, b = self._a, self._b
-        began = time.monotonic()
-        while time.monotonic() - began < SERVING_SECONDS:
-            self._outputs.store(b, "traffic", chunks=1)
         prompt = self._store(b, "in use")
+        self._fixture.command(prompt, "pin", b.name)  # Otherwise, the traffic would evict it.
+        done = threading.Event()
 
-        def post_while_serving(path: str, **body: object) -> Any:
-            with ThreadPoolExecutor(1) as pool:
-                result = pool.submit(self._fixture.cluster.endpoint.request, "POST", path, body)
-                while not result.done():
-                    self._outputs.store(b, "traffic", chunks=1)
-                    self._outputs.check(b, prompt)
-            return result.result()[1]
+        def serve() -> None:
+            while not done.is_set():
+                self._outputs.store(b, "traffic", chunks=1)
 
-        cleared = post_while_serving("/clear", instance_id=b.name, location=CPU)
-        compressed = post_while_serving("/compress", instance_id=b.name, location=CPU, method="cachegen", tokens=prompt.tokens)
-        expect("responses to a clear and a compression", [cleared.get("code"), compressed.get("code")], ["engine_serving"] * 2)
-        moved = post_while_serving("/move", old_position=[b.name, CPU], new_position=[a.name, CPU], tokens=prompt.tokens)
-        expect(f"whether {moved} says that it is a copy", "is serving" in str(moved.get("warnings")), True)
+        def post(path: str, **body: object) -> str:
+            return str(self._fixture.cluster.endpoint.request("POST", path, body))
+
+        with ThreadPoolExecutor(1) as pool:
+            traffic = pool.submit(serve)
+            try:
+                time.sleep(SERVING_SECONDS)
+                refusals = [post("/clear", instance_id=b.name, location=CPU),
+                            post("/compress", instance_id=b.name, location=CPU, method="cachegen", tokens=prompt.tokens)]
+                moved = post("/move", old_position=[b.name, CPU], new_position=[a.name, CPU], tokens=prompt.tokens)
+            finally:
+                done.set()
+            traffic.result()
+        expect(f"refusals in {refusals}", ["engine_serving" in response for response in refusals], [True, True])
+        expect(f"whether {moved} says that it is a copy", "is serving" in moved, True)
         for engine in a, b:
             self._outputs.check(engine, prompt)
 
