@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import re
+import socket
 import sys
 import unittest
 from types import SimpleNamespace
@@ -69,6 +71,17 @@ class LinksTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((self.a.transfers, len(self.a.nixl_agent.handles)), (0, 2))
         self.b.nixl_agent.drops = False
         await self.transfer(self.a)
+
+    async def test_only_a_connection_that_has_never_worked_is_aborted(self) -> None:
+        await self.transfer(self.b)
+        self.a.nixl_agent.drops = self.b.nixl_agent.drops = True
+        abort = mock.Mock(side_effect=lambda _: self.a.nixl_agent.break_connections())
+        with mock.patch.object(_links, "CONNECT_SECONDS", 0), mock.patch.object(_nixl, "abort_sockets", abort):
+            self.sweep(self.b)
+            with self.assertRaisesRegex(ConnectionError, "DISCONNECT"):
+                await self.transfer(self.a)
+        self.assert_has_nothing(self.a)
+        self.assertEqual({call.args[0] for call in abort.call_args_list}, {self.b.nixl_agent.name})
 
     async def test_connection_is_kept_until_its_transfers_have_ended(self) -> None:
         await self.a.shake_hands("b", "other")
@@ -142,6 +155,26 @@ class AgentTest(unittest.TestCase):
             _nixl.create_backend(create)
             create()
         self.assertEqual(agents, [(_nixl.PROGRESS_DELAY_MICROSECONDS, own | {"UCX_TCP_CONN_NB": "y"}), (0, own)])
+
+    def test_agent_whose_name_is_rejected_gets_another(self) -> None:
+        head, name, tail = _nixl.NAME_PREFIX + (36).to_bytes(8, "little"), 36 * b"n", b"|Conns"
+        agent = mock.Mock(add_remote_agent=mock.Mock(side_effect=[RuntimeError, b"alias"]))
+        self.assertEqual(_nixl.add_agent(agent, head + name + tail), b"alias")
+        self.assertRegex(agent.add_remote_agent.call_args.args[0], re.escape(head) + b"[0-9a-f]{36}" + re.escape(tail))
+
+    @unittest.skipUnless(sys.platform == "linux", "engines run on Linux")
+    def test_abort_spares_other_peers_and_other_libraries(self) -> None:
+        def connect(server: socket.socket, timeout_ms: int) -> socket.socket:
+            client = socket.create_connection(server.getsockname())
+            self.addCleanup(client.close)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+            return client
+
+        with socket.create_server(("127.0.0.1", 0)) as peer, socket.create_server(("127.0.0.1", 0)) as other:
+            stuck, spared = connect(peer, 30_000), [connect(peer, 0), connect(other, 30_000)]
+            _nixl.abort_sockets(peer.getsockname()[1].to_bytes(2, "big"))
+            self.assertRaises(BrokenPipeError, stuck.send, b"x")
+            self.assertEqual([(client.send(b"x"), os.get_blocking(client.fileno())) for client in spared], 2 * [(1, True)])
 
 
 if __name__ == "__main__":

@@ -21,10 +21,10 @@ async def initiate(channel: TransferChannel, connection: Connection, peer: str, 
 
     links, agent = _links.of(channel), channel.nixl_agent
     greeting = await call({"type": "NixlInitRequest", "local_meta_bytes": agent.get_agent_metadata()}, "NixlInitResponse")
-    name = links.connect(greeting["remote_meta_bytes"], peer)
+    connection_id = links.connect(greeting["remote_meta_bytes"], peer)
     memory = await call({"type": "NixlMemRegRequest", "remote_agent_name": greeting["remote_agent_name"], "local_id": peer_link,
                          "local_xfer_dlist_bytes": _describe_pages(channel)}, "NixlMemRegResponse")
-    links.add(own_link, name, agent.deserialize_descs(memory["remote_xfer_dlist_bytes"]))
+    links.add(own_link, connection_id, agent.deserialize_descs(memory["remote_xfer_dlist_bytes"]))
     address: str = (await call({"type": "P2PInitSideMsg"}, "P2PInitSideRetMsg"))["peer_lookup_url"]
     return address
 
@@ -33,8 +33,8 @@ def respond(channel: TransferChannel, request: Message, peer: str) -> Message:
     links, agent = _links.of(channel), channel.nixl_agent
     match request["type"]:
         case "NixlInitRequest":
-            name = links.connect(request["local_meta_bytes"], peer)
-            return {"type": "NixlInitResponse", "remote_agent_name": name, "remote_meta_bytes": agent.get_agent_metadata()}
+            connection_id = links.connect(request["local_meta_bytes"], peer)  # The peer only returns it in its next message.
+            return {"type": "NixlInitResponse", "remote_agent_name": connection_id, "remote_meta_bytes": agent.get_agent_metadata()}
         case "NixlMemRegRequest":
             links.add(request["local_id"], request["remote_agent_name"], agent.deserialize_descs(request["local_xfer_dlist_bytes"]))
             return {"type": "NixlMemRegResponse", "remote_xfer_dlist_bytes": _describe_pages(channel)}

@@ -14,16 +14,19 @@ import asyncio
 import ctypes
 import logging
 import time
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from .._lmcache import Descriptors, TransferChannel
+from . import _nixl
 
 ADVICE = "engines must be able to reach each other on all ports"
 SWEEP_SECONDS = 60.0  # between the probes that find departed peers
 ABANDONED_SECONDS = 60.0  # after which a handshake will not be completed
+CONNECT_SECONDS = 8.0  # for the first probe of a connection
 MAX_POLL_SECONDS = 0.05
 
 _logger = logging.getLogger(__package__)
@@ -31,11 +34,13 @@ _logger = logging.getLogger(__package__)
 
 @dataclass
 class _Connection:
-    agent: bytes  # the name of the peer's NIXL agent, which is unique to its process
-    metadata: bytes
+    id: bytes
+    metadata: bytes  # of the peer's NIXL agent. It is unique to its process.
+    agent: bytes  # the name under which NIXL knows that agent
     peer: str  # its address, for messages
     greeted_at: float = 0.0  # when the last handshake began
     pages: Descriptors | None = None  # None until a handshake has been completed
+    has_worked: bool = False  # since it was opened
     transfers: set[str] = field(default_factory=set)  # the links on which one is running
     probe: "asyncio.Task[str | None] | None" = None
 
@@ -46,33 +51,34 @@ class Links:
     def __init__(self, channel: TransferChannel) -> None:
         self._agent = channel.nixl_agent
         self._handles = channel.remote_xfer_handlers_dict  # by link. LMCache's transfers look them up there.
-        self._connections: dict[bytes, _Connection] = {}  # by agent
+        self._connections: dict[bytes, _Connection] = {}  # by ID
         self._by_link: dict[str, _Connection] = {}
         self._scratch = ctypes.create_string_buffer(1)  # Probes read into it.
         self._agent.register_memory([(ctypes.addressof(self._scratch), 1, 0, "")], "DRAM")
 
     def connect(self, metadata: bytes, peer: str) -> bytes:
-        """Begins to connect to a process, unless it is known, and returns the name of its agent."""
+        """Begins to connect to a process, unless it is known, and returns the connection's ID."""
         if metadata == self._agent.get_agent_metadata():
             raise RuntimeError("the engine has reached itself; give each engine its own p2p_host or ports")
-        for known in self._connections.values():
-            if known.metadata == metadata and not self._agent.check_remote_metadata(known.agent):
-                self._disconnect(known)  # NIXL has dropped the agent, which invalidates the handles.
-        agent = self._agent.add_remote_agent(metadata)
-        connection = self._connections.setdefault(agent, _Connection(agent, metadata, peer))
+        connection = next((known for known in self._connections.values() if known.metadata == metadata), None)
+        if connection is None:
+            connection = _Connection(uuid.uuid4().bytes, metadata, _nixl.add_agent(self._agent, metadata), peer)
+            self._connections[connection.id] = connection
+        elif not self._agent.check_remote_metadata(connection.agent):  # NIXL has dropped the agent, which invalidates the handles.
+            self._reconnect(connection)
         connection.greeted_at = time.monotonic()
-        return agent
+        return connection.id
 
-    def add(self, link: str, agent: bytes, pages: Descriptors) -> None:
+    def add(self, link: str, connection_id: bytes, pages: Descriptors) -> None:
         """Completes a handshake."""
-        connection = self._connections.get(agent)
+        connection = self._connections.get(connection_id)
         if connection is None:
             raise ConnectionError(f"the connection was lost during the handshake; {ADVICE}")
         if self._by_link.get(link) is connection:
             return
         self._unmap(link)  # The peer has restarted.
-        self._map(link, connection, pages)
         connection.pages = pages
+        self._map(link, connection)
 
     @asynccontextmanager
     async def transferring(self, link: str, seconds: float) -> AsyncIterator[None]:
@@ -133,31 +139,36 @@ class Links:
         handle = self._agent.initialize_xfer("READ", local, remote, connection.agent)
         try:
             start = time.monotonic()
+            deadline = start + CONNECT_SECONDS
             state = self._agent.transfer(handle)
             while state == "PROC":
                 # A timer takes at least a millisecond, which is longer than the round trip to a healthy peer.
                 waited = time.monotonic() - start
                 await asyncio.sleep(0 if waited < 0.001 else min(waited / 4, MAX_POLL_SECONDS))
                 state = self._agent.check_xfer_state(handle)
+                if state == "PROC" and not connection.has_worked and time.monotonic() > deadline:
+                    await asyncio.to_thread(_nixl.abort_sockets, connection.metadata)
+                    deadline = time.monotonic() + CONNECT_SECONDS
         finally:
             self._agent.release_xfer_handle(handle)
         if state != "DONE":
             raise ConnectionError("the probe has failed")
+        connection.has_worked = True
 
     def _reconnect(self, connection: _Connection) -> None:
-        assert connection.pages is not None
         links = self._disconnect(connection)
-        self._agent.add_remote_agent(connection.metadata)
+        connection.agent = _nixl.add_agent(self._agent, connection.metadata)
         for link in links:
-            self._map(link, connection, connection.pages)
+            self._map(link, connection)
 
     def _forget(self, connection: _Connection, reason: str) -> None:
         _logger.warning("kvctrl-lmcache has lost the peer %s: %s. If it is still running, check the network: %s", connection.peer, reason, ADVICE)
-        del self._connections[connection.agent]
+        del self._connections[connection.id]
         self._disconnect(connection)
 
     def _disconnect(self, connection: _Connection) -> list[str]:
         """Returns the links that it has removed. Their handles point into what NIXL frees with the agent."""
+        connection.has_worked = False
         links = [link for link, other in self._by_link.items() if other is connection]
         for link in links:
             self._unmap(link)
@@ -165,8 +176,9 @@ class Links:
             self._agent.remove_remote_agent(connection.agent)
         return links
 
-    def _map(self, link: str, connection: _Connection, pages: Descriptors) -> None:
-        self._handles[link] = self._agent.prep_xfer_dlist(connection.agent, pages)
+    def _map(self, link: str, connection: _Connection) -> None:
+        assert connection.pages is not None
+        self._handles[link] = self._agent.prep_xfer_dlist(connection.agent, connection.pages)
         self._by_link[link] = connection
 
     def _unmap(self, link: str) -> None:
