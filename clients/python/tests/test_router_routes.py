@@ -7,6 +7,7 @@ import http.client
 import importlib.util
 import json
 import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -96,10 +97,8 @@ class RoutesTest(unittest.TestCase):
         self.kvctrl = urls[0]
         self.backends = ",".join(urls[1:])
 
-    def start(self, module: str, logic: str, *flags: str) -> tuple[Process, int]:
-        """Starts a router, and returns its process and its port once it responds."""
-        port = self.ports.take()
-        command = [
+    def command(self, module: str, logic: str, port: int) -> list[str]:
+        return [
             sys.executable, "-m", module,
             "--host", "127.0.0.1",
             "--port", str(port),
@@ -108,8 +107,12 @@ class RoutesTest(unittest.TestCase):
             "--service-discovery", "static",
             "--static-backends", self.backends,
             "--static-models", "m,m",
-            *flags,
         ]
+
+    def start(self, module: str, logic: str, *flags: str) -> tuple[Process, int]:
+        """Starts a router, and returns its process and its port once it responds."""
+        port = self.ports.take()
+        command = [*self.command(module, logic, port), *flags]
         log = os.path.join(self.directory, f"{port}.log")
         router = Process(logic, command, log, os.environ | {"KVCTRL_ADDR": self.kvctrl}, self.directory)
         wait_until("the router responds", lambda: call(port, "GET", "/health")[0] == 200, 5 * FOREVER, router)
@@ -160,8 +163,11 @@ class RoutesTest(unittest.TestCase):
         self.assertEqual(self.statuses_while_one_engine_drains(port), {200})
 
     def test_refuses_the_routers_health_checks(self) -> None:
-        with self.assertRaisesRegex(Exception, "remove --static-backend-health-checks"):
-            self.start("kvctrl.production_stack", "kvaware", "--static-backend-health-checks", "--static-model-types", "chat,chat")
+        command = self.command("kvctrl.production_stack", "kvaware", self.ports.take())
+        result = subprocess.run([*command, "--static-backend-health-checks", "--static-model-types", "chat,chat"],
+                                env=os.environ | {"KVCTRL_ADDR": self.kvctrl}, capture_output=True, text=True, timeout=5 * FOREVER)
+        self.assertEqual(result.returncode, 1)
+        self.assertIn("remove --static-backend-health-checks", result.stderr)
 
     def test_failed_connection_is_told_from_a_broken_one(self) -> None:
         """The wrapper tells them apart by the attribute os_error, which only a failure to connect has."""

@@ -301,7 +301,8 @@ def main() -> None:
     if "KVCTRL_ADDR" not in os.environ:
         raise SystemExit("set KVCTRL_ADDR to the URLs of kvctrl's replicas, such as http://10.0.0.1:9000,http://10.0.0.2:9000")
     if args.static_backend_health_checks:
-        raise SystemExit("remove --static-backend-health-checks: it drops engines that are busy or need an API key, and the wrapper has its own checks")
+        raise SystemExit("remove --static-backend-health-checks: it drops engines that are busy or need an API key, "
+                         "and the wrapper has its own checks")
 
     # The router has no plugin interface, so its classes are replaced before its other modules import them.
     routing_logic.KvawareRouter = KvctrlRouter  # type: ignore[misc]
