@@ -197,6 +197,7 @@ def _(fixture: ManifestsFixture) -> Any:
         "replicas": {"replicas": 3},
         "existingSecrets": {"auth": {"existingSecrets": "tokens"}},
         "auth.existingSecret is blank": {"auth": {"existingSecret": None}},
+        "config.auth-file is blank": {"config": {"auth-file": None}},
         "httpService.enabled would give": {"httpService": {"enabled": True}},
         "service.type=NodePort would give": {"service": {"type": "NodePort"}},
         "networkPolicy.enabled=true": {"auth": {"existingSecret": "tokens"}, "networkPolicy": {"enabled": False}},

@@ -70,6 +70,9 @@ replicas would never form a cluster. Helm cannot parse a certificate, but the na
   {{- if kindIs "invalid" .Values.auth.existingSecret -}}
     {{- fail "auth.existingSecret is blank, so authentication would be off: name the Secret, or remove the value" -}}
   {{- end -}}
+  {{- range $name, $_ := pick (include "kvctrl.config" . | fromJson) "auth-file" "api-key-file" -}}
+    {{- fail (printf "config.%s is blank, so authentication would be off: give it a value, or remove it" $name) -}}
+  {{- end -}}
   {{- $isOpen := "%s would give clients outside of Kubernetes full access without credentials: set auth.existingSecret" -}}
   {{- if has .Values.service.type (list "NodePort" "LoadBalancer") -}}
     {{- fail (printf $isOpen (print "service.type=" .Values.service.type)) -}}
