@@ -26,3 +26,7 @@ class KvawareRouter:
 
     def extract_session_id(self, request: Any, request_json: dict[str, Any]) -> str | None:
         return request.headers.get(self.session_key) if self.session_key else None
+
+
+def initialize_routing_logic(routing_logic: str, **settings: Any) -> KvawareRouter:
+    raise NotImplementedError("only the real router starts the wrapper")
