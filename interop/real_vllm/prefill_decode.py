@@ -51,6 +51,7 @@ class PrefillDecodeTest:
         expect("events that LMCache keeps after a store", self._fixture.probes[self._prefiller].queued_events(), PROMPT_CHUNKS)
 
     def _start(self, name: str) -> Engine:
+        """The NIXL agent of vLLM's connector spins, which would take a whole core for each engine."""
         return self._fixture.add_engine(name, "--kv-transfer-config", json.dumps(Recipe().prefill_decode_connector()),
                                         yaml="enable_kv_events: true\n",
-                                        variables={"VLLM_NIXL_SIDE_CHANNEL_PORT": str(self._fixture.ports.take())})
+                                        variables={"VLLM_NIXL_SIDE_CHANNEL_PORT": str(self._fixture.ports.take()), "INTEROP_NIXL": "sleeping"})
