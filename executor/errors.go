@@ -58,10 +58,10 @@ const (
 	CauseNotArrived    Cause = "not_arrived"    // the destination of a move did not report the chunks
 	CauseDisagree      Cause = "disagree"       // all ranks carried it out, but reported different counts
 	CausePartial       Cause = "partial"        // some ranks carried it out, others did not
-	CauseCompressed    Cause = "compressed"     // a move was not sent, because a command before it compressed the prompt
+	CauseCompressed    Cause = "compressed"     // a move was not sent, because an earlier command compressed the prompt
 	CauseNoRoom        Cause = "no_room"        // the prompt does not fit into the CPU cache of an engine
 	CauseFenced        Cause = "fenced"         // the plugin rejected it as another engine's, or as a deposed leader's
-	CauseEngineServing Cause = "engine_serving" // it was not sent, because it could harm the requests of an unmodified engine
+	CauseEngineServing Cause = "engine_serving" // it was not sent, because it could harm an unmodified engine
 	CauseUnsent        Cause = lifecycle.CauseUnsent
 	CauseInterrupted   Cause = "interrupted" // the leader that ran it was lost
 )

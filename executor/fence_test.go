@@ -34,7 +34,8 @@ func TestFence_ProtectsAnotherEngine(t *testing.T) {
 	withFleet(t, "from transfers", func(t *testing.T, f *fleet) {
 		f.store("plugin-a", cpu, key1, key2)
 		stranger := f.replaceWithStranger("plugin-b")
-		f.wantFailure(moveOf("plugin-a", "plugin-b", twoChunks), registry.EventFailed, CauseWorkerError, "another worker")
+		f.wantFailure(moveOf("plugin-a", "plugin-b", twoChunks), registry.EventFailed, CauseWorkerError,
+			"another worker")
 		if got := len(stranger.chunks[cpu]); got != 0 {
 			t.Errorf("got %d chunks on the other engine, want 0", got)
 		}

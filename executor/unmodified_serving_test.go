@@ -31,7 +31,8 @@ func (f *fleet) keepServing(name string) {
 func (f *fleet) wantRefusedAsServing(c Command) {
 	f.t.Helper()
 	ev, err := f.do(c)
-	if refusal, ok := errors.AsType[*PlanError](err); !ok || refusal.Code != "engine_serving" || ev.Cause != refusal.Code {
+	refusal, ok := errors.AsType[*PlanError](err)
+	if !ok || refusal.Code != "engine_serving" || ev.Cause != refusal.Code {
 		f.t.Errorf("got %+v, %v, want a refusal with engine_serving", ev, err)
 	}
 }
