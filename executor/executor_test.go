@@ -177,12 +177,12 @@ func TestDo_MaxOpen(t *testing.T) {
 	release := make(chan struct{})
 	w := f.startEngine("i", replyAfter(release, 3))[0]
 	f.startEngine("j", replyTokens(1))
-	first := f.start(clearOf("i"))
+	first := f.start(pinOf("i", 4))
 	<-w.arrived
-	wantError(t, <-f.start(clearOf("j")), ErrBusy)
+	wantError(t, <-f.start(pinOf("j", 4)), ErrBusy)
 	close(release)
 	wantError(t, <-first, nil)
-	if s := f.exec.Stats(); s.Open != 0 || s.Finished[Outcome{registry.CommandClear, "done"}] != 1 {
+	if s := f.exec.Stats(); s.Open != 0 || s.Finished[Outcome{registry.CommandPin, "done"}] != 1 {
 		t.Errorf("got stats %+v, want 0 open commands and 1 done", s)
 	}
 }

@@ -33,6 +33,7 @@ func (op *operation) leaveQueuesEarly() {
 		}
 	}
 	op.disconnect()
+	op.execution.EndTurn()
 	op.dequeue()
 }
 
@@ -98,7 +99,11 @@ func (op *operation) awaitQueues(ctx context.Context) error {
 			return op.errBusy()
 		}
 	}
-	return nil
+	err := op.execution.TakeTurn()
+	if err != nil {
+		op.dequeue()
+	}
+	return err
 }
 
 // sameProcesses reports whether two plans involve the same processes, as sources and as destinations.

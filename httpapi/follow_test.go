@@ -6,7 +6,9 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"runtime"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -25,13 +27,16 @@ import (
 // hangs is the response time of an engine that never responds during a test.
 const hangs = time.Hour
 
-// commandFleet is a leader and a follower with a real executor. They share one log, and its engines accept only pins.
+// commandFleet is a leader and a follower with a real executor. They share one log.
 type commandFleet struct {
 	*fakeCluster
 	log      *memlog.Log
-	delays   map[string]time.Duration // the response time of each address
-	requests atomic.Int64             // received by engines
+	requests atomic.Int64 // received by engines
 	stepDown context.CancelFunc
+
+	mu       sync.Mutex
+	delays   map[string]time.Duration // the response time of each address
+	messages []string                 // the beginning of each request
 }
 
 // The ways in which a command reaches the leader. In a mixed cluster, one side does not know the header Kvctrl-Follow.
@@ -80,17 +85,38 @@ func newCommandFleet(t *testing.T) *commandFleet {
 // addEngine registers an engine with one rank, which responds after the given time.
 func (f *commandFleet) addEngine(instance string, delay time.Duration) {
 	port := int64(len(f.delays) + 1)
-	f.delays[fmt.Sprint("127.0.0.1:", port)] = delay
+	f.setDelay(fmt.Sprint("127.0.0.1:", port), delay)
 	f.log.Registry().Register(registry.Registration{
 		WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port, At: 1,
 	})
 }
 
-// Ask implements executor.Dialer.
-func (f *commandFleet) Ask(ctx context.Context, addr string, _ []byte) ([]byte, error) {
+func (f *commandFleet) setDelay(addr string, delay time.Duration) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.delays[addr] = delay
+}
+
+// received returns the beginnings of the requests that the engines have received, in order.
+func (f *commandFleet) received() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.Clone(f.messages)
+}
+
+// Ask implements executor.Dialer. Only pins, unpins and clears succeed.
+func (f *commandFleet) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
 	f.requests.Add(1)
+	message := string(request[:min(len(request), 256)])
+	f.mu.Lock()
+	f.messages = append(f.messages, message)
+	delay := f.delays[addr]
+	f.mu.Unlock()
 	select {
-	case <-time.After(f.delays[addr]):
+	case <-time.After(delay):
+		if strings.Contains(message, "ClearWorkerMsg") {
+			return lmcache.Append(nil, &lmcache.ClearWorkerRetMsg{NumTokens: 5}), nil
+		}
 		return lmcache.Append(nil, &lmcache.PinWorkerRetMsg{NumTokens: 5}), nil
 	case <-ctx.Done():
 		return nil, ctx.Err()

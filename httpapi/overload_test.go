@@ -122,7 +122,7 @@ func TestOverload_RetryGetsItsResult(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("a", time.Second)
 		wantResponse(t, r.post("/pin", pinBody("a", "e1", 1)), 200)
-		f.delays["127.0.0.1:1"] = hangs // the address of engine a
+		f.setDelay("127.0.0.1:1", hangs) // the address of engine a
 		f.overfill(t, r, "a", 5*time.Second)
 
 		for _, body := range []string{

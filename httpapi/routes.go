@@ -99,9 +99,23 @@ func (s *Server) commandRoute(path string, kind registry.CommandKind, body rest.
 	if kind == registry.CommandMove {
 		targets = []string{"old_position", "new_position"}
 	}
-	return replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
+	route := replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
 		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome", Command: true, Targets: targets,
 		Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
+	if kind == registry.CommandClear || kind == registry.CommandUnpin {
+		route.HasPriority = lacksPrompt
+	}
+	return route
+}
+
+// lacksPrompt reports whether the body of a clear or an unpin applies to all prompts, if it is valid.
+func lacksPrompt(body []byte) bool {
+	for name, value := range rest.RawFields(body) {
+		if name == "tokens" && string(value) != "null" {
+			return false
+		}
+	}
+	return true
 }
 
 // There is a table for the body of each POST route. LMCache's fields come first, in

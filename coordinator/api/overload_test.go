@@ -19,7 +19,7 @@ func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 		numRequests int    // enough waiting requests to make the hung server busy
 	}{
 		{path: "/cache/prefetches", members: `"instance_id":%q`, numRequests: 819},
-		{path: "/cache/delete", members: `"instance_id":%q`, numRequests: 819},
+		{path: "/cache/delete", members: `"instance_id":%q`, numRequests: 819 + 32}, // with the reserve
 		{path: "/cache/moves", members: `"source_instance_id":"other","target_instance_id":%q`, numRequests: 200},
 	} {
 		t.Run(tt.path, func(t *testing.T) {

@@ -1,7 +1,7 @@
 // Package lifecycle records the execution of a cache command in the Raft log, as an operation (a registry.Event). Both
 // planes use it. Only the leader runs commands. Runner.Do takes these steps:
 //
-//  1. Plan the command, and admit it (limits.go). A rejected command is not logged.
+//  1. Plan the command, and admit it (admit.go). A rejected command is not logged.
 //  2. Call the command's Work, which may wait for its workers.
 //  3. Before it sends anything, the Work calls Begin, which commits the entries "created" and "running" in one round
 //     (log.go). The event ID now stands for this command, and others may have received it. If a command is detached or

@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Execution is a running command. Its fields are pointers where that keeps it comparable.
+// Execution is a running command.
 type Execution struct {
 	runner   *Runner
 	termCtx  context.Context
@@ -23,6 +23,9 @@ type Execution struct {
 	job      Job
 	options  registry.CommandOptions
 	accepted registry.Micros
+
+	entry          *entry // nil unless the job has a timeout
+	releaseReserve func() // nil unless the reserve has admitted the command
 
 	creating atomic.Bool // the entry "created" has been proposed
 	creation *creation
@@ -66,7 +69,7 @@ func (e *Execution) run(task Task, createFirst bool, dequeue func()) {
 	}
 	r.mu.Lock()
 	delete(r.executions, e.job.ID)
-	r.limits.release(e.job, e.accepted)
+	r.release(e, event, err)
 	r.mu.Unlock()
 	r.recordOutcome(e.job, event, err)
 	if r.opts.Ended != nil {

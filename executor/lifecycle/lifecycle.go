@@ -53,6 +53,8 @@ type Runner struct {
 
 	mu         sync.Mutex
 	limits     limits
+	reserve    reserve
+	queues     queues
 	ctx        context.Context       // ends when leadership is lost
 	term       uint64                // 0 while this replica does not lead
 	executions map[string]*Execution // event ID -> running command of this term
@@ -60,13 +62,15 @@ type Runner struct {
 	resumed    chan struct{}         // closed when pauses returns to 0
 }
 
-// Job describes a command with the fields that are recorded in the log.
+// Job describes a command. All fields except Timeout are recorded in the log.
 type Job struct {
 	ID           string
 	Kind         registry.CommandKind
 	Source, Dest registry.Target
 	Fingerprint  [16]byte // hash of the command; detects the reuse of an ID for another command
 	Tokens       int64    // number of tokens in the command
+	// Timeout is how long a QueuedTask waits for its turn before it ends with ErrBusy. It is 0 for other tasks.
+	Timeout time.Duration
 }
 
 // Work executes a command, and returns the entry that finishes its operation. The Runner fills in the entry's ID, term
@@ -116,8 +120,8 @@ func New(o Options) *Runner {
 	if o.PauseClock == nil {
 		o.PauseClock = o.Now
 	}
-	return &Runner{opts: o, limits: newLimits(o), executions: map[string]*Execution{},
-		routineLog: loglimit.ForRoutineCommands()}
+	return &Runner{opts: o, limits: newLimits(o), reserve: newReserve(o), queues: queues{byMember: map[string]*queue{}},
+		executions: map[string]*Execution{}, routineLog: loglimit.ForRoutineCommands()}
 }
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have
@@ -221,21 +225,21 @@ func (r *Runner) start(ctx context.Context, j Job, detach bool, task Task) (e *E
 	if err := task.Plan(); err != nil {
 		return nil, ev, err
 	}
-	accepted := registry.Micros(r.opts.Now().UnixMicro())
-	if err := r.limits.admit(j, accepted); err != nil {
+	e = &Execution{runner: r, termCtx: r.ctx, term: r.term, job: j, done: make(chan struct{})}
+	e.accepted = e.now()
+	mayWait, err := r.admit(e)
+	if err != nil {
 		r.recordRefusal(j)
 		return nil, ev, err
 	}
-	e = &Execution{runner: r, termCtx: r.ctx, term: r.term, job: j, done: make(chan struct{})}
 	if described, ok := task.(TaskWithOptions); ok {
 		e.options = described.RecordedOptions()
 	}
-	e.accepted = accepted
 	e.creation = &creation{ended: make(chan struct{})}
 	e.ctx, e.creation.cancel = context.WithCancel(r.ctx)
 	r.executions[j.ID] = e
 	// A command that may have to wait for another one must be visible meanwhile.
-	createFirst := detach || r.limits.commands.held[j.Source.Instance] > 1
+	createFirst := detach || mayWait
 	dequeue := func() {}
 	if queued, ok := task.(QueuedTask); ok {
 		dequeue = queued.Enqueue()
@@ -288,7 +292,7 @@ var (
 	ErrNotLeading = errors.New("this replica is not the leader")
 
 	// ErrBusy is returned when there are too many open commands, in total or for the target, or when earlier commands
-	// kept a worker busy for the whole deadline. Nothing was sent.
+	// have kept a worker busy for the whole timeout, or would do so. Nothing was sent.
 	ErrBusy = errors.New("too many commands are waiting")
 
 	// ErrEffectsRefused is returned by Execution.Begin if the staged effects exceed a limit.

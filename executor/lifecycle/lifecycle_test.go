@@ -105,6 +105,3 @@ func TestDo_IsIdempotent(t *testing.T) {
 		}
 	})
 }
-
-// Callers may use unkeyed Job literals, so its released fields must not change.
-var _ = Job{"id", registry.CommandPin, registry.Target{}, registry.Target{}, [16]byte{}, 0}

@@ -17,8 +17,8 @@ func (r *Runner) LimitUsage() []telemetry.Usage {
 	return append(r.limits.commands.usage("open_commands"), r.limits.tokens.usage("command_tokens")...)
 }
 
-// limits is the only bound on open commands. It counts them and their tokens, in total and for each engine or MP
-// server. A move counts for its source, in whose queue it waits. Runner.mu guards it.
+// limits bounds the open commands and their tokens, in total and for each engine or MP server.
+// A move counts for its source, in whose queue it waits. Runner.mu guards it.
 type limits struct {
 	commands, tokens limit
 	// accepted is the sum of the times at which a pair's open commands were accepted, from which queue computes their

@@ -24,6 +24,8 @@ import (
 const (
 	// maxLagToRefuse is the staleness up to which a replica trusts itself to recognize a retry.
 	maxLagToRefuse = time.Second
+	// minDecoderWait is how long a command may wait for a decoder even if its timeout is shorter, so that a burst passes.
+	minDecoderWait = time.Second
 	// maxProposing limits the commands of a route that the leader proposes directly, such as the coordinator's pins.
 	// Further ones would time out on the way to the log, and hold up the cache events there.
 	maxProposing = 256
@@ -46,8 +48,15 @@ func newRouteLoad() *routeLoad { return &routeLoad{proposing: semaphore.NewWeigh
 // Ownership: after an error, the caller must not use text.
 func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved *reservations) (validBody, error) {
 	command := admission.Scan(rt.Path, rt.Targets, text)
-	err := s.awaitTurn(r.Context(), rt, command, reserved)
-	if err != nil && s.mayBeRetry(r, command.EventID) {
+	command.Timeout = rest.QueryOf(r).Timeout()
+	var err error
+	hasPriority := rt.HasPriority != nil && len(text) <= shortBody && rt.HasPriority(text)
+	if hasPriority {
+		command = admission.Command{} // If the leader refuses it, that says nothing about the route's other commands.
+	} else {
+		err = s.awaitTurn(r, rt, command, reserved)
+	}
+	if hasPriority || err != nil && s.mayBeRetry(r, command.EventID) {
 		err = s.opts.Planes.decoders.Acquire(r.Context())
 	}
 	if err != nil {
@@ -61,7 +70,7 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved 
 }
 
 // awaitTurn waits until a command has a decoder, which the caller must release, or refuses it.
-func (s *Server) awaitTurn(ctx context.Context, rt Route, command admission.Command, reserved *reservations) error {
+func (s *Server) awaitTurn(r *http.Request, rt Route, command admission.Command, reserved *reservations) error {
 	if reserved.isOverflow {
 		return s.refuse(rt, errQueueFull)
 	}
@@ -71,11 +80,11 @@ func (s *Server) awaitTurn(ctx context.Context, rt Route, command admission.Comm
 		return s.refuse(rt, fmt.Errorf("%d other commands of this kind are waiting", admission.MaxBacklog))
 	}
 	if rt.Mutate == nil {
-		if err := s.awaitProposing(ctx, rt, reserved); err != nil {
+		if err := s.awaitProposing(r.Context(), rt, reserved); err != nil {
 			return err
 		}
 	}
-	return s.awaitDecoder(ctx, command)
+	return s.awaitDecoder(r, rt, command)
 }
 
 // awaitProposing waits until a command that this replica proposes directly may start.
@@ -101,11 +110,11 @@ func (s *Server) awaitProposing(ctx context.Context, rt Route, reserved *reserva
 }
 
 // awaitDecoder waits for a decoder. It refuses a command whose queue is full, or fills up during the wait.
-func (s *Server) awaitDecoder(ctx context.Context, command admission.Command) error {
+func (s *Server) awaitDecoder(r *http.Request, rt Route, command admission.Command) error {
 	decoders := s.opts.Planes.decoders
 	verdict, throttle := s.throttles.Check(command)
 	if verdict != admission.Refused {
-		if err := decoders.Acquire(ctx); err != nil {
+		if err := s.acquireDecoder(r, rt, command.Timeout); err != nil {
 			return err
 		}
 		if verdict == admission.Unthrottled {
@@ -118,6 +127,23 @@ func (s *Server) awaitDecoder(ctx context.Context, command admission.Command) er
 	}
 	refusal := notAdmitted(fmt.Errorf("too many commands are waiting for %s", command.Member))
 	return &share.FullError{Err: refusal, Throttle: throttle}
+}
+
+// acquireDecoder waits for a decoder, but refuses a command once its timeout, if it has one, has passed.
+func (s *Server) acquireDecoder(r *http.Request, rt Route, timeout time.Duration) error {
+	if timeout == 0 {
+		return s.opts.Planes.decoders.Acquire(r.Context())
+	}
+	wait := remainingTime(r, max(timeout, minDecoderWait))
+	ctx, cancel := context.WithTimeout(r.Context(), wait)
+	defer cancel()
+	if s.opts.Planes.decoders.Acquire(ctx) == nil {
+		return nil
+	}
+	if err := r.Context().Err(); err != nil {
+		return err
+	}
+	return s.refuse(rt, fmt.Errorf("other commands have kept it waiting for %s", wait))
 }
 
 // mayBeRetry reports whether a request may repeat an operation that has been started. id is the client's, or "".

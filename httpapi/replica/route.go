@@ -40,6 +40,9 @@ type Route struct {
 	// Targets are the fields of a command's Body that name its engines or MP servers. While their queue is full, the
 	// route refuses further commands for them without decoding the body.
 	Targets []string
+	// HasPriority reports whether a command's short, unvalidated body is one that a flood on the same route must not
+	// lock out. Such a request still waits in order, but only the leader can refuse it. It may be nil.
+	HasPriority func(body []byte) bool
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.
 	Quick func(contentType string, body, into []byte) (response []byte, miss string, ok bool)

@@ -10,11 +10,17 @@ type Decoders struct{ slots chan struct{} }
 
 // NewDecoders returns a semaphore that leaves half of the cores to other work.
 func NewDecoders() *Decoders {
-	return &Decoders{slots: make(chan struct{}, max(runtime.GOMAXPROCS(0)/2, 1))}
+	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0)) // A replica that serves MP servers raises GOMAXPROCS.
+	return &Decoders{slots: make(chan struct{}, max(cores/2, 1))}
 }
 
 // Acquire waits for a slot, or returns the error of ctx. Its holder must not wait for anything but the CPU.
 func (d *Decoders) Acquire(ctx context.Context) error {
+	select {
+	case d.slots <- struct{}{}:
+		return nil
+	default:
+	}
 	select {
 	case d.slots <- struct{}{}:
 		return nil

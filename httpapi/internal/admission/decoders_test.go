@@ -3,11 +3,19 @@ package admission
 import (
 	"context"
 	"errors"
+	"runtime"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 )
+
+func TestDecoders_TakeHalfOfTheCores(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU() + 2))
+	if got, want := cap(NewDecoders().slots), max(runtime.NumCPU()/2, 1); got != want {
+		t.Errorf("got %d decoders for %d cores, want %d", got, runtime.NumCPU(), want)
+	}
+}
 
 func TestDecoders_BoundTheWorkAndHonorCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

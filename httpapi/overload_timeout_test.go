@@ -1,0 +1,216 @@
+package httpapi
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// streamResult counts how the commands of a stream have ended.
+type streamResult struct{ sent, succeeded, expired, refused int }
+
+// stream posts a body at fixed intervals without waiting for the responses. wait waits for them.
+func stream(r *rig, path, body string, interval, duration time.Duration) (wait func() streamResult) {
+	var result streamResult
+	var mu sync.Mutex
+	var clients sync.WaitGroup
+	for range duration / interval {
+		result.sent++
+		clients.Go(func() {
+			w := r.post(path, body)
+			mu.Lock()
+			defer mu.Unlock()
+			switch {
+			case w.Code == http.StatusOK:
+				result.succeeded++
+			case strings.Contains(w.Body.String(), "were busy with earlier commands"):
+				result.expired++
+			case strings.Contains(w.Body.String(), `"code":"busy"`):
+				result.refused++
+			}
+		})
+		time.Sleep(interval)
+	}
+	return func() streamResult {
+		clients.Wait()
+		return result
+	}
+}
+
+// addPluginEngine registers the only engine of a fleet, with the current plugin.
+func (f *commandFleet) addPluginEngine(instance string, delay time.Duration) {
+	f.setDelay("127.0.0.1:1", delay)
+	f.log.Registry().Register(registry.Registration{
+		WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: 1, PeerInitURL: new("127.0.0.1:2"),
+		At: 1, Plugin: true, ReleasesPins: true, SeparatesScopes: true, PluginProtocol: pluginwire.Current,
+	})
+}
+
+func wantAllSucceed(t *testing.T, n int, responses chan *httptest.ResponseRecorder) {
+	t.Helper()
+	for range n {
+		wantResponse(t, <-responses, http.StatusOK)
+	}
+}
+
+func TestOverload_LateCommandsAreRefusedEarly(t *testing.T) {
+	const perCommand, duration = 50 * time.Millisecond, 4 * time.Second
+	for _, timeout := range []time.Duration{500 * time.Millisecond, time.Second, 2 * time.Second} {
+		for _, factor := range []time.Duration{2, 6} {
+			t.Run(fmt.Sprintf("%s at %d times the capacity", timeout, factor), func(t *testing.T) {
+				atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+					f.addEngine("a", perCommand)
+					path, body := "/pin?timeout="+timeout.String(), pinBody("a", "", 1)
+					defer stream(r, path, body, perCommand/factor, 4*timeout)()
+
+					before := f.requests.Load()
+					wait := stream(r, path, body, perCommand/factor, duration)
+					executed := f.requests.Load() - before
+					if got := wait(); got.expired > 0 || got.succeeded+got.refused != got.sent {
+						t.Errorf("got %+v, want only successes and early refusals", got)
+					}
+					if want := int64(duration/perCommand) - 1; executed < want {
+						t.Errorf("the engine got %d commands, want %d", executed, want)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestOverload_EveryKindIsRefusedEarly(t *testing.T) {
+	for path, body := range map[string]string{
+		"/clear":      `{"instance_id":"a","location":"l"}`,
+		"/compress":   `{"instance_id":"a","location":"l","method":"cachegen","tokens":[1]}`,
+		"/decompress": `{"instance_id":"a","location":"l","method":"cachegen","tokens":[1]}`,
+		"/move":       `{"old_position":["a","disk"],"new_position":["a","cpu"],"tokens":[1]}`,
+	} {
+		runInVirtualTime(t, path[1:], func(t *testing.T) {
+			f := newCommandFleet(t)
+			f.addPluginEngine("a", 100*time.Millisecond)
+			defer stream(f.rigs[1], path+"?timeout=1s", body, 25*time.Millisecond, 4*time.Second)()
+			got := stream(f.rigs[1], path+"?timeout=1s", body, 25*time.Millisecond, 2*time.Second)()
+			if got.expired > 0 || got.refused < got.sent/2 {
+				t.Errorf("got %+v, want the excess to be refused early", got)
+			}
+		})
+	}
+}
+
+// floodFor floods engine a, which takes 50 ms, until r throttles the pins that have a timeout of a second.
+func (f *commandFleet) floodFor(t *testing.T, r *rig) (wait func() streamResult) {
+	t.Helper()
+	wait = stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 10*time.Millisecond, 4*time.Second)
+	postConcurrently(r, 3, "/pin?timeout=1s", pinBody("a", "", 1))
+	wantResponse(t, r.post("/pin?timeout=1s", undecodable("a", "", 1)), 503, `waiting for \"a\"`)
+	return wait
+}
+
+func TestOverload_ShortTimeoutsAffectNoOtherCommand(t *testing.T) {
+	for name, tt := range map[string]struct{ path, body string }{
+		"longer timeout":  {"/pin?timeout=2s", pinBody("a", "", 1)},
+		"default timeout": {"/pin", pinBody("a", "", 1)},
+		"fast engine":     {"/pin?timeout=1s", pinBody("fast", "", 1)},
+		"retry":           {"/pin?timeout=1s", pinBody("a", "e1", 1)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+				f.addEngine("a", 50*time.Millisecond)
+				f.addEngine("fast", time.Millisecond)
+				wantResponse(t, r.post("/pin", pinBody("a", "e1", 1)), 200)
+				defer f.floodFor(t, r)()
+				wantAllSucceed(t, 20, postConcurrently(r, 20, tt.path, tt.body))
+			})
+		})
+	}
+}
+
+func TestOverload_BurstThatFitsItsTimeoutSucceeds(t *testing.T) {
+	const path, fits = "/pin?timeout=1s", 19
+	for name, before := range map[string]func(t *testing.T, f *commandFleet, r *rig){
+		"idle engine": func(*testing.T, *commandFleet, *rig) {},
+		"after a burst that did not fit": func(t *testing.T, f *commandFleet, r *rig) {
+			responses := postConcurrently(r, 100, path, pinBody("a", "", 1))
+			for range 100 {
+				<-responses
+			}
+		},
+		"after a flood": func(t *testing.T, f *commandFleet, r *rig) {
+			f.floodFor(t, r)()
+			time.Sleep(time.Second) // Retry-After
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+				f.addEngine("a", 50*time.Millisecond)
+				before(t, f, r)
+				wantAllSucceed(t, fits, postConcurrently(r, fits, path, pinBody("a", "", 1)))
+			})
+		})
+	}
+}
+
+// A router uses 80% of an engine's capacity, and one command stalls it for five seconds.
+func TestOverload_StallRefusesNothing(t *testing.T) {
+	const perCommand, interval, address = 40 * time.Millisecond, 50 * time.Millisecond, "127.0.0.1:1"
+	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+		f.addEngine("a", perCommand)
+		pins := func(d time.Duration) func() streamResult {
+			return stream(r, "/pin?timeout=1s", pinBody("a", "", 1), interval, d)
+		}
+		before := pins(time.Second)
+		f.setDelay(address, 5*time.Second)
+		postConcurrently(r, 1, "/pin", pinBody("a", "", 1))
+		f.setDelay(address, perCommand)
+		during := pins(4500 * time.Millisecond)
+		after := pins(3 * time.Second) // The first of them wait for the end of the stall.
+
+		if got := during(); got.expired == 0 || got.refused > 0 {
+			t.Errorf("during the stall: got %+v, want expired commands and no refusals", got)
+		}
+		for _, got := range []streamResult{before(), after()} {
+			if got.succeeded != got.sent {
+				t.Errorf("got %+v, want only successes", got)
+			}
+		}
+	})
+}
+
+// The flood fills the engine's share, and most of its commands expire.
+func TestOverload_OperatorPassesAFlood(t *testing.T) {
+	for name, tt := range map[string]struct{ floodPath, path, body, message string }{
+		"clear beside pins":       {"/pin", "/clear", `{"instance_id":"a","location":"cpu"}`, "ClearWorkerMsg"},
+		"clear of a prompt":       {"/pin", "/clear", `{"instance_id":"a","location":"cpu","tokens":[2]}`, ";clear"},
+		"clear beside clears":     {"/clear", "/clear", `{"instance_id":"a","location":"cpu"}`, "ClearWorkerMsg"},
+		"unpin all beside pins":   {"/pin", "/unpin", `{"instance_id":"a","all":true}`, ";unpin-all"},
+		"unpin all beside unpins": {"/unpin", "/unpin", `{"instance_id":"a","all":"true"}`, ";unpin-all"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+				const perCommand, attempts = 300 * time.Millisecond, 3
+				const flood = `{"instance_id":"a","location":"cpu","tokens":[1]}`
+				f.addPluginEngine("a", perCommand)
+				postConcurrently(f.rigs[0], commandShare+40, tt.floodPath+"?timeout=5s", flood)
+				stream(r, tt.floodPath+"?timeout=5s", flood, 10*time.Millisecond, 200*time.Millisecond)
+				wantResponse(t, r.post(tt.floodPath+"?timeout=5s", flood), 503, `"code":"busy"`)
+
+				responses := postConcurrently(r, attempts, tt.path+"?timeout=5s", tt.body)
+				wantAllSucceed(t, attempts, responses)
+				isOperator := func(message string) bool { return strings.Contains(message, tt.message) }
+				received := f.received()
+				first := slices.IndexFunc(received, isOperator)
+				if first < 10 || first != len(received)-attempts {
+					t.Errorf("got the first at position %d of %d, want it after the flood", first, len(received))
+				}
+			})
+		})
+	}
+}
