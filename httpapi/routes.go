@@ -134,7 +134,7 @@ var bodyLookup = slices.Concat(rest.Schema{
 
 var bodyDiagnose = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc},
-	{Name: "instance_id", Kind: rest.KindString, Nullable: true,
+	{Name: "instance_id", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 		Doc: "Explain why this instance does not hold the prompt. Default: any instance."},
 }, scopeFields)
 
@@ -145,7 +145,7 @@ var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable:
 
 // What most commands act on.
 var (
-	fieldInstance = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true,
+	fieldInstance = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "The instance to act on."}
 	fieldLocation = rest.Field{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "A storage backend of the instance. local_cpu (or cpu), local_disk (or disk), remote and p2p are " +
@@ -187,7 +187,8 @@ var bodyPin = slices.Concat(rest.Schema{
 
 var bodyCompress = slices.Concat(rest.Schema{
 	fieldInstance,
-	{Name: "method", Kind: rest.KindString, Required: true, Doc: "Compression method. LMCache supports cachegen."},
+	{Name: "method", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "Compression method. LMCache supports cachegen."},
 	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Doc: tokensDoc + " Default: none.", Shape: rest.Int64s},
 	fieldEventID,
@@ -209,26 +210,32 @@ var bodyMove = slices.Concat(rest.Schema{
 }, scopeFields)
 
 var bodyHealth = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance whose workers are checked."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "The instance whose workers are checked."},
 }
 
 var bodyCheckFinish = rest.Schema{
-	{Name: "event_id", Kind: rest.KindString, Required: true, Doc: "The command's id."},
+	{Name: "event_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "The command's id."},
 }
 
 var bodyQueryInstance = rest.Schema{
-	{Name: "event_id", Kind: rest.KindString, Required: true, Doc: "Required but not used."},
-	{Name: "ip", Kind: rest.KindString, Required: true, Doc: "A worker's IP address, as registered."},
+	{Name: "event_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "Required but not used."},
+	{Name: "ip", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "A worker's IP address, as registered."},
 }
 
 var bodyQueryWorkerInfo = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "Instance ID, or \"all\" for every instance."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "Instance ID, or \"all\" for every instance."},
 	{Name: "worker_ids", Kind: rest.KindInts, Nullable: true,
 		Doc: "Ranks to return, in this order. Default: every rank.", Shape: rest.Int64s},
 }
 
 var bodyForget = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "Instance ID of the engine to remove."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "Instance ID of the engine to remove."},
 	{Name: "worker_id", Kind: rest.KindInt, Nullable: true,
 		Doc: "Remove only this worker. Default: all workers of the instance.", Shape: rest.Int64},
 }

@@ -268,7 +268,8 @@ func (s *Server) commitRemoval(w http.ResponseWriter, r *http.Request, timeout t
 
 // bodyForget is the body of POST /admin/forget. It accepts the same fields as the controller plane's route.
 var bodyForget = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "ID of the MP server to remove."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "ID of the MP server to remove."},
 	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only; MP servers have none."},
 	{Name: "storage", Kind: rest.KindBool, Nullable: true,
 		Doc: "Also remove the chunks on the server's local L2 storage from the directory."},

@@ -102,7 +102,7 @@ var (
 		{Name: "replace", Kind: rest.KindBool, Nullable: true,
 			Doc: "Move the pin with pin_id to this prompt even if it does not continue the pinned prompt, as after " +
 				"a client has compacted its context."},
-		{Name: "event_id", Kind: rest.KindString, Nullable: true,
+		{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 			Doc: "An idempotency key: the request cannot create a second pin after the first was released. " +
 				"Without pin_id, the key is also the pin's ID. Default: the Idempotency-Key header."},
 		{Name: "ttl_seconds", Kind: rest.KindInt, Nullable: true, Most: pinttl.MaxSeconds,

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -17,7 +18,7 @@ import (
 // bodyUnpin is the body of DELETE /cache/pins.
 var bodyUnpin = slices.Concat(pinnedPromptFields, rest.Schema{
 	withDoc(fieldPinID, "Release only the pin with this ID, which must belong to the prompt."),
-	{Name: "event_id", Kind: rest.KindString, Nullable: true,
+	{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 		Doc: "An idempotency key: a repeated request releases nothing twice. Default: the Idempotency-Key header."},
 	{Name: "ttl_seconds", Kind: rest.KindAny, Shape: map[string]any{"type": "integer"},
 		Doc: "Accepted so that the body that created a lease can also release it. The release is immediate."},

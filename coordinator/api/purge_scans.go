@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
@@ -22,7 +23,8 @@ import (
 
 // bodyCheckIn is the body of POST /cache/purge-scans, a diskscan.CheckIn.
 var bodyCheckIn = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The MP server whose disk the sidecar scans."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Doc: "The MP server whose disk the sidecar scans."},
 	{Name: "adapter", Kind: rest.KindString, Words: l2type.ScannableNames(),
 		Doc: "The disk's adapter, if it is known."},
 	{Name: "results", Kind: rest.KindAny, Doc: "What the sidecar has found for the open searches.",

@@ -47,6 +47,10 @@ func newRouteLoad() *routeLoad { return &routeLoad{proposing: semaphore.NewWeigh
 //
 // Ownership: after an error, the caller must not use text.
 func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved *reservations) (validBody, error) {
+	if err := admission.CheckComplexity(text); err != nil {
+		bodypool.Put(text)
+		return validBody{}, err
+	}
 	command := admission.Scan(rt.Path, rt.Targets, text)
 	command.Timeout = rest.QueryOf(r).Timeout()
 	var err error
