@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
@@ -37,7 +38,17 @@ type destination struct {
 }
 
 // partnerError is the reason why a move's destination cannot take it.
-type partnerError struct{ error }
+type partnerError struct {
+	error
+	silence time.Duration // the longest time for which one of its workers has not responded, or 0
+}
+
+// silentError is the result of a probe that has had no response for the given time.
+type silentError time.Duration
+
+func (e silentError) Error() string {
+	return "it has been silent for " + time.Duration(e).Round(10*time.Millisecond).String()
+}
 
 // hasPartner reports whether the command is a move to another engine.
 func (c *Command) hasPartner() bool {
@@ -144,7 +155,12 @@ func (d *destination) drain(ctx context.Context, began time.Time) error {
 
 // fail finishes a move that was not sent because of a partnerError.
 func (d *destination) fail(err error) registry.EventFinish {
-	return failure(CauseUnreachable, fmt.Sprintf(
+	cause := Cause(fault.DestinationUnreachable)
+	waited := d.op.executor.opts.Now().Sub(d.op.accepted)
+	if e, _ := errors.AsType[partnerError](err); e.silence > 0 && max(e.silence, waited) >= timeouts.MinWait {
+		cause = fault.DestinationSilent
+	}
+	return failure(cause, fmt.Sprintf(
 		"move: nothing was sent to instance %q, because it would wait for the destination: %v",
 		d.op.command.Source.Instance, err))
 }
@@ -153,12 +169,15 @@ func (d *destination) fail(err error) registry.EventFinish {
 func (d *destination) awaitProbes(ctx context.Context, probes []*probe) error {
 	for {
 		var faults []string
+		var silent time.Duration
 		var open *probe
 		timeout := probeTick
 		for _, p := range probes {
 			remaining, err := d.judgeProbe(p, ctx.Err() != nil)
 			if err != nil {
 				faults = append(faults, describeFault(p, err))
+				s, _ := errors.AsType[silentError](err)
+				silent = max(silent, time.Duration(s))
 			} else if remaining > 0 {
 				open = cmp.Or(open, p)
 				timeout = min(timeout, remaining)
@@ -166,7 +185,7 @@ func (d *destination) awaitProbes(ctx context.Context, probes []*probe) error {
 		}
 		switch {
 		case len(faults) > 0:
-			return partnerError{errors.New(strings.Join(faults, "; "))}
+			return partnerError{errors.New(strings.Join(faults, "; ")), silent}
 		case open == nil:
 			return nil
 		case ctx.Err() != nil:
@@ -201,9 +220,9 @@ func (d *destination) judgeProbe(p *probe, isLastChance bool) (remaining time.Du
 	case remaining > 0:
 		return remaining, nil
 	case s.isBusy:
-		return 0, fmt.Errorf("%w; it has not finished its running command", timeouts.Silent(s.total))
+		return 0, fmt.Errorf("%w; it has not finished its running command", silentError(s.total))
 	}
-	return 0, timeouts.Silent(s.total)
+	return 0, silentError(s.total)
 }
 
 func describeFault(p *probe, err error) string {

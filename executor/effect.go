@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
-	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -183,15 +182,16 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	c := op.command
 	source := op.tasks[0].source
 	partner := op.tasks[0].partner
-	mayBeStuck := timeouts.IsPeerSilent(f.Detail) || f.Cause == string(CauseTimeout)
+	failed := failuresOf(f)
+	mayBeStuck := failed.has(pluginwire.PeerSilent) || f.Cause == string(CauseTimeout)
 	switch {
 	case c.Kind == registry.CommandMove && !partner.Plugin && mayBeStuck:
 		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",
 			partner.Instance)
 	case f.Cause != string(CauseWorkerError):
-	case strings.Contains(f.Detail, pluginwire.PhraseNoRoom):
+	case failed.has(pluginwire.NoRoom), failed.has(pluginwire.SourceNoRoom):
 		f.Cause = string(CauseNoRoom)
-	case strings.Contains(f.Detail, pluginwire.PhraseClearUnfinished):
+	case failed.has(pluginwire.ClearUnfinished):
 		f.State = registry.EventPartial
 		f.Cause = string(CausePartial)
 	case c.Kind != registry.CommandClear && c.Tokens == nil && !c.All:

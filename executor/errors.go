@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -45,7 +46,8 @@ func planErrorf(code, format string, args ...any) error {
 // ConflictError is returned when the event id already belongs to another command.
 type ConflictError = lifecycle.ConflictError
 
-// Cause is the reason why a command did not succeed.
+// Cause is the reason why a command did not succeed, and its error code. Package fault lists who is at fault for each,
+// and the more precise causes that the record of a move can have.
 type Cause string
 
 const (
@@ -81,7 +83,7 @@ func ErrorOf(ev registry.Event) error { return convertError(lifecycle.ErrorOf(ev
 func convertError(err error) error {
 	var failed *lifecycle.CommandError
 	if errors.As(err, &failed) {
-		return &CommandError{Event: failed.Event, Cause: Cause(failed.Event.Cause)}
+		return &CommandError{Event: failed.Event, Cause: Cause(fault.Code(&failed.Event))}
 	}
 	return err
 }

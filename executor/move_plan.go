@@ -1,6 +1,10 @@
 package executor
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/internal/health/fault"
+)
 
 // strategy is the sequence of messages that a move sends.
 type strategy string
@@ -80,18 +84,18 @@ func decideMove(f moveFacts) movePlan {
 	case f.compressedOn != "":
 		return movePlan{strategy: refuse, cause: CauseCompressed, reason: explainCompressed(f.compressedOn)}
 	case f.destStalled:
-		return movePlan{strategy: refuse, cause: CauseUnreachable,
+		return movePlan{strategy: refuse, cause: fault.DestinationUnreachable,
 			reason: "the destination did not respond to the transfer of an earlier move"}
 	case f.old.allTransfersEmpty, loadLeaks && !f.deletes && f.destHasPrompt == yes:
 		return plan(sendNothing, "the index already lists the prompt on the destination, and another transfer "+
 			"could hang the source")
 	case loadLeaks && !f.loadedByMove && f.sourceRoom.shortfall() > 0:
-		return f.sourceRoom.refusal()
+		return f.sourceRoom.refusal(fault.SourceNoRoom)
 	case !f.sourcePlugin && f.crowdsTransfer:
-		return movePlan{strategy: refuse, cause: CauseNoRoom, reason: "a transfer to the source is running, which " +
-			"would hang if the prompt became unevictable there; send the move again when that has ended"}
+		return movePlan{strategy: refuse, cause: fault.SourceNoRoom, reason: "a transfer to the source is running, " +
+			"which would hang if the prompt became unevictable there; send the move again when that has ended"}
 	case !f.destPlugin && f.destRoom.shortfall() > 0:
-		return f.destRoom.refusal()
+		return f.destRoom.refusal(CauseNoRoom)
 	case !f.deletes:
 		return plan(copyOnly, "a copy was requested")
 	case f.tooShort:
@@ -152,13 +156,13 @@ func reasonToKeep(f transferFacts) string {
 }
 
 // refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
-func (r room) refusal() movePlan {
+func (r room) refusal(cause Cause) movePlan {
 	advice := "restart it, because pins or other moves have filled its cache"
 	if r.free > 0 {
 		advice = fmt.Sprintf("move at most %d tokens, or restart it if pins or earlier moves have filled its cache",
 			r.free*r.chunkSize)
 	}
-	return movePlan{strategy: refuse, cause: CauseNoRoom, reason: fmt.Sprintf(
+	return movePlan{strategy: refuse, cause: cause, reason: fmt.Sprintf(
 		"instance %q would hang: it needs room for %d chunks in its CPU cache, and has room for %d; %s. With %s, "+
 			"moves return their memory", r.instance, r.need, r.free, advice, pluginName)}
 }

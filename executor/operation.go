@@ -250,6 +250,9 @@ func (op *operation) runAndCheck(ctx context.Context, run work) registry.EventFi
 	}
 	op.reportNothingDone(&f)
 	op.explainWorkerError(&f)
+	if c.Kind == registry.CommandMove {
+		refineMoveCause(&f)
+	}
 	return f
 }
 

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -101,7 +102,7 @@ func (s *simulation) judge() *oracle {
 			o.check(!errors.Is(c.err, ErrBusy), "progress", "%s was refused far below the limits: %v", c, c.err)
 			continue
 		}
-		o.seen["outcome: "+cmp.Or(c.event.Cause, "done")] = true
+		o.seen["outcome: "+cmp.Or(fault.Code(&c.event), "done")] = true
 		o.cover(c.sharesCommit, "two commits suffice")
 		o.cover(c.warns(reasonCrossed), "a move gives way to another move")
 		o.checkOrder(c)
@@ -335,7 +336,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 	ev := c.event
 	o.check(ev.State.Final() && (c.err == nil) == (ev.State == registry.EventDone), "truth",
 		"%s is %s, with the error %v", c, ev.State, c.err)
-	hasFailedCheck := ev.Cause == string(CauseUnreachable) && len(ev.Workers) == 0
+	hasFailedCheck := fault.Code(&ev) == string(CauseUnreachable) && len(ev.Workers) == 0
 	claimsUnsent := ev.Cause == string(CauseUnsent) || hasFailedCheck ||
 		strings.HasPrefix(ev.Detail, "move: nothing was sent") || strings.Contains(ev.Detail, notSent) ||
 		c.warns("nothing was sent")
@@ -500,7 +501,7 @@ func (o *oracle) checkHungEnginesAreNamed(now statusSample, c *simCommand) {
 	if !isDestHung {
 		return
 	}
-	hasSourceGivenUp := c.event.Cause == string(CauseWorkerError) && c.requests[0].peerSilent
+	hasSourceGivenUp := fault.Code(&c.event) == string(CauseWorkerError) && c.requests[0].peerSilent
 	hasFailedLongCheck := strings.Contains(c.event.Detail, "has been silent") && c.deadline()/2 > time.Second
 	if hasSourceGivenUp || hasFailedLongCheck {
 		o.check(namesDest, "status", "after %s, status omits %s, for which %s waited",

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -130,7 +131,7 @@ func (o *oracle) checkProgress(c *simCommand) {
 	took := c.ended.Sub(c.accepted)
 	ranUntilDeadline := c.ended.Sub(c.decided) >= c.deadline()
 	isJustified := false // whether the cause is true even if both engines were healthy
-	switch Cause(c.event.Cause) {
+	switch Cause(fault.Code(&c.event)) {
 	case "":
 		o.cover(dest != nil && dest.failedWithin(c.accepted, c.accepted) && took > 5*time.Second,
 			"a move outlasts a stall")

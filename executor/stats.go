@@ -74,7 +74,16 @@ func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, 
 
 // Problems returns the engines whose commands keep being refused or keep failing. Only the leader knows them.
 func (e *Executor) Problems() []problem.Finding {
-	return e.commands.Problems(problem.EngineCommandsFail, problem.Engine)
+	return e.commands.Problems(problem.EngineCommandsFail, problem.Engine, e.lastRegistered)
+}
+
+// lastRegistered returns the time at which the newest worker of an instance has registered.
+func (e *Executor) lastRegistered(instance string) (at registry.Micros, isRegistered bool) {
+	workers := e.opts.Registry().Workers(instance)
+	for _, w := range workers {
+		at = max(at, w.Registered)
+	}
+	return at, len(workers) > 0
 }
 
 // Stats returns the current counters.

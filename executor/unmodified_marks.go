@@ -1,7 +1,7 @@
 package executor
 
 import (
-	"github.com/kvctrl/kvctrl/internal/health/timeouts"
+	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -67,7 +67,8 @@ func (m *move) correctMovedMarks() {
 	for _, moved := range m.marks {
 		result := m.copies[moved.task]
 		hasFailedMidway := mayHaveTransferred(result) && result.cause != ""
-		isDestUntouched := !moved.isSource && result.cause == CauseWorkerError && !timeouts.IsPeerSilent(result.Error)
+		isStalled := pluginwire.FailureOf(result.Error) == pluginwire.PeerSilent
+		isDestUntouched := !moved.isSource && result.cause == CauseWorkerError && !isStalled
 		if hasFailedMidway && !isDestUntouched { // Any chunk may have been sent, so all the new marks stay.
 			m.executor.spent.remove(moved.stream, moved.expected)
 			continue

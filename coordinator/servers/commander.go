@@ -156,7 +156,10 @@ func (c *Commander) LimitUsage() []limits.Usage { return c.commands.LimitUsage()
 
 // Problems returns the MP servers whose commands keep being refused or keep failing. Only the leader knows them.
 func (c *Commander) Problems() []problem.Finding {
-	return c.commands.Problems(problem.ServerCommandsFail, problem.Server)
+	return c.commands.Problems(problem.ServerCommandsFail, problem.Server, func(id string) (registry.Micros, bool) {
+		server, isRegistered := c.opts.Directory.Server(id)
+		return server.At, isRegistered
+	})
 }
 
 // InFlightOperations returns the number of running operations that a leader change would interrupt: deletes,

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -47,7 +48,7 @@ func (r *Runner) release(e *Execution, ev registry.Event, err error) {
 	switch {
 	case errors.Is(err, ErrBusy):
 		how = expired
-	case !slices.Contains([]string{"timeout", "unreachable", CauseUnsent}, ev.Cause):
+	case !slices.Contains([]string{"timeout", "unreachable", CauseUnsent}, fault.Code(&ev)):
 		how = served
 	}
 	e.entry.leave(how, time.Now())

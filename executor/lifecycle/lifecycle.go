@@ -49,7 +49,8 @@ type Runner struct {
 	checker atomic.Pointer[statecheck.Checker] // of the latest commit, or nil before the first
 
 	routineLog *loglimit.Limiter
-	outcomes   failing.Tracker
+	outcomes   failing.Tracker // by source
+	arrivals   failing.Tracker // of moves, by destination
 
 	mu         sync.Mutex
 	limits     limits
@@ -127,6 +128,7 @@ func New(o Options) *Runner {
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
 func (r *Runner) Lead(ctx context.Context, term uint64) error {
+	r.forgetOutcomes()
 	r.setTerm(ctx, term)
 	<-ctx.Done()
 	r.setTerm(ctx, 0)

@@ -19,7 +19,16 @@ const (
 	// Failures are only a burst unless they span minSpan seconds, and occur in minSeconds of them.
 	minSpan    = window / 2
 	minSeconds = 5
+
+	// At any rate, minStreak failures in a row are reported once they span the window.
+	minStreak = 5
+	// A streak is reported until its next command is overdue by streakGaps of its mean intervals, and forgotten after
+	// streakMemory seconds without one.
+	streakGaps   = 5
+	streakMemory = 3600
 )
+
+const busyDetail = "its commands keep being refused as busy, because too many are waiting"
 
 const busyAdvice = "send fewer commands, and check that neither it nor a destination of its moves is slow or hung; " +
 	"see docs/sizing.md#commands"
@@ -36,6 +45,34 @@ type history struct {
 	seconds [window]second // indexed by Unix seconds modulo window
 	latest  int64
 	cause   string // of the latest failure
+	streak  streak
+}
+
+// streak counts the failures since a member's latest success.
+type streak struct {
+	failed, busy int64
+	first, last  int64 // in Unix seconds
+}
+
+func (s *streak) add(at int64) {
+	if s.failed == 0 || at-s.last > streakMemory {
+		*s = streak{first: at}
+	}
+	s.failed++
+	s.last = at
+}
+
+func (s streak) isFailing(now int64) bool {
+	span := s.last - s.first
+	if s.failed < minStreak || span < window {
+		return false
+	}
+	return now-s.last < min(max(window, streakGaps*span/(s.failed-1)), streakMemory)
+}
+
+func (h *history) isObsolete(now int64) bool {
+	hasStreak := h.streak.failed > 0 && now-h.streak.last <= streakMemory
+	return !isRecent(h.latest, now) && !hasStreak
 }
 
 type second struct {
@@ -47,7 +84,10 @@ type second struct {
 
 // Succeeded records a command that has succeeded.
 func (t *Tracker) Succeeded(member string, now time.Time) {
-	t.record(member, now, func(_ *history, s *second) { s.succeeded++ })
+	t.record(member, now, func(h *history, s *second) {
+		s.succeeded++
+		h.streak = streak{}
+	})
 }
 
 // Failed records a command that has failed for the given cause.
@@ -55,24 +95,36 @@ func (t *Tracker) Failed(member, cause string, now time.Time) {
 	t.record(member, now, func(h *history, s *second) {
 		s.failed++
 		h.cause = cause
+		h.streak.add(s.at)
 	})
 }
 
 // Expired records a command that was accepted, but did not get its turn within its deadline.
 func (t *Tracker) Expired(member string, now time.Time) {
-	t.record(member, now, func(_ *history, s *second) {
-		s.failed++
-		s.busy++
-	})
+	t.record(member, now, recordBusy)
 }
 
 // Refused records that a command was not accepted, because too many were open.
 func (t *Tracker) Refused(member string, now time.Time) {
-	t.record(member, now, func(_ *history, s *second) {
-		s.failed++
-		s.busy++
+	t.record(member, now, func(h *history, s *second) {
+		recordBusy(h, s)
 		s.hasRefused = true
 	})
+}
+
+func recordBusy(h *history, s *second) {
+	s.failed++
+	s.busy++
+	h.streak.add(s.at)
+	h.streak.busy++
+}
+
+// Forget drops the outcomes of the members for which isStale is true. latest is the time of a member's latest outcome,
+// rounded up to a second.
+func (t *Tracker) Forget(isStale func(member string, latest time.Time) bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	maps.DeleteFunc(t.members, func(member string, h *history) bool { return isStale(member, time.Unix(h.latest+1, 0)) })
 }
 
 func (t *Tracker) record(member string, now time.Time, change func(*history, *second)) {
@@ -80,7 +132,7 @@ func (t *Tracker) record(member string, now time.Time, change func(*history, *se
 	defer t.mu.Unlock()
 	at := now.Unix()
 	if !isRecent(t.pruned, at) {
-		maps.DeleteFunc(t.members, func(_ string, h *history) bool { return !isRecent(h.latest, at) })
+		maps.DeleteFunc(t.members, func(_ string, h *history) bool { return h.isObsolete(at) })
 		t.pruned = at
 	}
 	h := t.members[member]
@@ -104,8 +156,8 @@ func isRecent(at, now int64) bool { return now-window < at && at <= now }
 func (h *history) slot(at int64) *second { return &h.seconds[uint64(at)%window] }
 
 // Findings returns a finding of the given type for each failing member, in the order of their names. kind is the kind
-// of its subject, such as problem.Engine.
-func (t *Tracker) Findings(typ *problem.Type, kind string, now time.Time) (findings []problem.Finding) {
+// of its subject, such as problem.Engine, and commands is what to call the commands, such as "its commands".
+func (t *Tracker) Findings(typ *problem.Type, kind, commands string, now time.Time) (findings []problem.Finding) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, member := range slices.Sorted(maps.Keys(t.members)) {
@@ -113,10 +165,23 @@ func (t *Tracker) Findings(typ *problem.Type, kind string, now time.Time) (findi
 		seconds := h.sinceFirstFailure(now.Unix())
 		// Each half is judged by itself, so that one burst does not decide, and a recovery soon ends the finding.
 		half := len(seconds) / 2
-		if isBurst(seconds) || !sum(seconds[:half]).isFailing() || !sum(seconds[half:]).isFailing() {
+		isMostlyFailing := !isBurst(seconds) && sum(seconds[:half]).isFailing() && sum(seconds[half:]).isFailing()
+		all := sum(seconds)
+		isBusy := all.isRefusing() || 2*all.busy > all.failed
+		var finding problem.Finding
+		switch {
+		case isMostlyFailing && isBusy:
+			finding = typ.New(busyDetail).WithAdvice(busyAdvice)
+		case isMostlyFailing:
+			finding = typ.Newf("most of %s in the last half minute have failed, the latest with %s", commands, h.cause)
+		case !h.streak.isFailing(now.Unix()):
 			continue
+		case 2*h.streak.busy > h.streak.failed:
+			finding = typ.New(busyDetail).WithAdvice(busyAdvice)
+		default:
+			finding = typ.Newf("%d of %s in a row have failed, the latest with %s", h.streak.failed, commands, h.cause)
 		}
-		findings = append(findings, h.describe(typ, sum(seconds)).Of(kind, member))
+		findings = append(findings, finding.Of(kind, member))
 	}
 	return findings
 }
@@ -134,13 +199,6 @@ func (t *Tracker) Refusing(now time.Time) (names []string) {
 		}
 	}
 	return names
-}
-
-func (h *history) describe(typ *problem.Type, all totals) problem.Finding {
-	if all.isRefusing() || 2*all.busy > all.failed {
-		return typ.New("its commands keep being refused as busy, because too many are waiting").WithAdvice(busyAdvice)
-	}
-	return typ.Newf("most of its commands in the last half minute have failed, the latest with %s", h.cause)
 }
 
 // sinceFirstFailure returns every second from the first failure in the window until now.

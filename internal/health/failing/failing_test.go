@@ -53,6 +53,12 @@ func TestFindings(t *testing.T) {
 		{"sample of a flood's refusals", []load{healthy, flood}, busy},
 		{"failures", []load{healthy, {seconds: 20, succeeded: 1, failed: 2}}, failed},
 		{"failures of a slow client", []load{{seconds: 60, failed: 1, every: 5}}, failed},
+		{"rare failures", []load{healthy, {seconds: 41, failed: 1, every: 10}}, failed},
+		{"very rare failures", []load{{seconds: 3000, failed: 1, every: 600}}, failed},
+		{"rare expiries", []load{{seconds: 300, expired: 1, every: 60}}, busy},
+		{"success after rare failures", []load{{seconds: 300, failed: 1, every: 60}, {seconds: 1, succeeded: 1}}, ""},
+		{"end of rare failures", []load{{seconds: 41, failed: 1, every: 10}, {seconds: 50}}, ""},
+		{"unrelated failures", []load{{seconds: 20_000, failed: 1, every: 4000}}, ""},
 		{"rare refusals", []load{{seconds: 60, succeeded: 400, refused: 3, every: 4}}, ""},
 		{"minority of failures", []load{{seconds: 60, succeeded: 10, failed: 3, expired: 3}}, ""},
 		{"an operator's mistakes", []load{{seconds: 30, failed: 1, every: 8}}, ""},
@@ -71,7 +77,7 @@ func TestFindings(t *testing.T) {
 				now = phase.run(&tracker, now)
 			}
 			tracker.Succeeded("other", now)
-			got := tracker.Findings(problem.EngineCommandsFail, problem.Engine, now)
+			got := tracker.Findings(problem.EngineCommandsFail, problem.Engine, "its commands", now)
 			if tt.want == "" && len(got) > 0 {
 				t.Errorf("got %+v, want no finding", got)
 			}
@@ -86,7 +92,7 @@ func TestTracker_ForgetsIdleMembers(t *testing.T) {
 	var tracker Tracker
 	now := time.Unix(1_800_000_000, 0)
 	tracker.Refused("gone", now)
-	tracker.Succeeded("a", now.Add(time.Minute))
+	tracker.Succeeded("a", now.Add(2*time.Hour))
 	if got := len(tracker.members); got != 1 {
 		t.Errorf("got %d members, want 1", got)
 	}

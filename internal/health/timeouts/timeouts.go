@@ -5,13 +5,12 @@
 package timeouts
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -25,8 +24,6 @@ const (
 	maxReportDelay = registry.Micros(10 * time.Second / time.Microsecond)
 	// NoRequest is the error text of a worker to which a command sent nothing. Its state says nothing about its health.
 	NoRequest = "got no request"
-	// silentFor precedes a duration in the record of a failed check. Stored records are parsed, so do not reword it.
-	silentFor = "it has been silent for "
 )
 
 // Unanswered holds, for each member that has responded to no command since, the latest command that timed out.
@@ -134,46 +131,33 @@ func (h history) unanswered(registered func(member string) registry.Micros) Unan
 // isBetterEvidence prefers a timeout that has lasted MinWait, and then the command that was created later, which is
 // more likely to have gone to the member's current process.
 func isBetterEvidence(a, b *registry.Event) bool {
-	if isLong := duration(a) >= MinWait; isLong != (duration(b) >= MinWait) {
+	if isLong := hasWaited(a); isLong != hasWaited(b) {
 		return isLong
 	}
 	return a.Created > b.Created
-}
-
-// IsPeerSilent reports whether an error text is how LMCache or the engine plugin says that the destination of a move
-// has not responded.
-func IsPeerSilent(text string) bool {
-	return slices.ContainsFunc([]string{
-		"Resource temporarily unavailable", pluginwire.PhraseTransferUnfinished, pluginwire.PhrasePeerSilent,
-	}, func(phrase string) bool { return strings.Contains(text, phrase) })
 }
 
 // HasStalledTransfer reports whether the source of a move has given up on a worker's current process since the given
 // time.
 func HasStalledTransfer(reg *registry.Registry, w registry.WorkerInfo, since time.Time) bool {
 	for command := range reg.FinishedSince(registry.Micros(since.UnixMicro())) {
-		if command.Dest.Instance == w.Instance && command.Created >= w.Registered && isTransferStalled(command) {
+		if command.Dest.Instance == w.Instance && command.Created >= w.Registered && command.Cause == fault.TransferStalled {
 			return true
 		}
 	}
 	return false
 }
 
-func isTransferStalled(command *registry.Event) bool {
-	return slices.ContainsFunc(command.Workers, func(w registry.WorkerOutcome) bool { return IsPeerSilent(w.Error) })
-}
-
 // hasDestinationTimedOut reports whether the destination of a move did not respond to its check, or to the source. A
 // port that refuses connections is no timeout, however long the move has waited for its turn.
 func hasDestinationTimedOut(command *registry.Event) bool {
-	hasFailedCheck := command.Cause == "unreachable" && silence(command) > 0
-	return command.Dest.Instance != "" && (hasFailedCheck || isTransferStalled(command)) && duration(command) >= MinWait
+	return command.Cause == fault.DestinationSilent || command.Cause == fault.TransferStalled && hasWaited(command)
 }
 
 // hasTimedOut reports whether a command timed out while it waited for a response or a connection.
 func hasTimedOut(command *registry.Event) bool {
 	hasAwaitedConnection := command.Cause == "unreachable" && slices.ContainsFunc(command.Workers, mayHaveWaited) &&
-		duration(command) >= MinWait
+		hasWaited(command)
 	return hasWorker(command, registry.EventTimedOut) || hasAwaitedConnection
 }
 
@@ -185,7 +169,7 @@ func mayHaveWaited(w registry.WorkerOutcome) bool {
 
 // hasResponded reports whether a command's source has responded, if only with an error.
 func hasResponded(command *registry.Event) bool {
-	return !hasTimedOut(command) && (hasWorker(command, registry.EventDone) || command.Cause == "worker_error")
+	return !hasTimedOut(command) && (hasWorker(command, registry.EventDone) || fault.Code(command) == "worker_error")
 }
 
 // hasWorker reports whether the request to one of a command's workers has ended in the given state.
@@ -195,23 +179,11 @@ func hasWorker(command *registry.Event, state registry.EventState) bool {
 	})
 }
 
-// duration returns how long a command has waited. A move that fails quickly because earlier ones have found its
-// destination silent counts with that whole silence.
-func duration(command *registry.Event) time.Duration {
-	return max(time.Duration(command.Finished-command.Created)*time.Microsecond, silence(command))
-}
-
-// Silent returns the error of a check to which a worker has not responded for the given time.
-func Silent(d time.Duration) error {
-	return errors.New(silentFor + d.Round(10*time.Millisecond).String())
-}
-
-// silence returns the time that the first error from Silent in a command's record states, or 0.
-func silence(command *registry.Event) time.Duration {
-	_, rest, _ := strings.Cut(command.Detail, silentFor)
-	text, _, _ := strings.Cut(rest, ";")
-	d, _ := time.ParseDuration(text)
-	return d
+// hasWaited reports whether a command has waited for MinWait. A move that fails quickly because earlier ones have found
+// its destination silent counts with that whole silence.
+func hasWaited(command *registry.Event) bool {
+	took := time.Duration(command.Finished-command.Created) * time.Microsecond
+	return took >= MinWait || command.Cause == fault.DestinationSilent
 }
 
 // of returns a member's timeout. A command from before its latest registration does not count, because it may have
@@ -224,7 +196,7 @@ func (u Unanswered) of(member string, registered registry.Micros) (_ *registry.E
 // IsHung reports whether a member's finding is urgent.
 func (u Unanswered) IsHung(member string, registered registry.Micros) bool {
 	command, ok := u.of(member, registered)
-	return ok && duration(command) >= MinWait
+	return ok && hasWaited(command)
 }
 
 // Finding returns the finding for a member, without a subject.

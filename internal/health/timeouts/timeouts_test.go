@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -18,8 +19,7 @@ type outcome struct {
 	ranks   []registry.EventState
 	dest    string
 	error   string // of each rank
-	detail  string
-	isEmpty bool // it has found no tokens
+	isEmpty bool   // it has found no tokens
 }
 
 func (o outcome) to(dest string) outcome {
@@ -33,7 +33,7 @@ func (o outcome) saying(text string) outcome {
 }
 
 // failedCheck is a move to "b", which has been silent for 5 s.
-var failedCheck = outcome{cause: "unreachable", took: 5 * time.Second, dest: "b", detail: silentFor + "5s"}
+var failedCheck = outcome{cause: fault.DestinationSilent, took: 5 * time.Second, dest: "b"}
 
 func outcomeOf(cause string, took time.Duration, ranks ...registry.EventState) outcome {
 	return outcome{cause: cause, took: took, ranks: ranks}
@@ -52,7 +52,7 @@ func record(t *testing.T, reg *registry.Registry, outcomes []outcome) time.Time 
 		}
 		reg.CreateEvent(create)
 		now += registry.Micros(o.took.Microseconds())
-		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, Detail: o.detail, At: now}
+		finish := registry.EventFinish{ID: id, State: registry.EventFailed, Cause: o.cause, At: now}
 		if o.cause == "" && !o.isEmpty {
 			finish.NumTokens = 256
 		}
@@ -115,11 +115,11 @@ func TestFind(t *testing.T) {
 func TestFind_Moves(t *testing.T) {
 	var (
 		timeout    = outcomeOf("timeout", time.Minute, registry.EventTimedOut)
-		closedPort = outcomeOf("unreachable", time.Minute).to("b") // after a long wait for its turn
+		closedPort = outcomeOf(fault.DestinationUnreachable, time.Minute).to("b") // after a long wait for its turn
 		success    = outcomeOf("", time.Millisecond, registry.EventDone)
 		failed     = outcomeOf("worker_error", 30*time.Second, registry.EventFailed).to("b")
 		empty      = outcome{ranks: success.ranks, dest: "b", isEmpty: true}
-		stalled    = failed.saying("Resource temporarily unavailable")
+		stalled    = outcomeOf(fault.TransferStalled, 30*time.Second, registry.EventFailed).to("b")
 		refused    = outcomeOf("unreachable", time.Minute, registry.EventFailed).to("b").saying(NoRequest)
 	)
 	for name, tt := range map[string]struct {
@@ -195,8 +195,8 @@ func TestFind_LateConfirmation(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			move("a", second, registry.EventFinish{ID: "failed", State: registry.EventFailed, Cause: "unreachable",
-				Detail: silentFor + "3s", At: 4 * second})
+			move("a", second, registry.EventFinish{ID: "failed", State: registry.EventFailed,
+				Cause: fault.DestinationSilent, At: 4 * second})
 			move(tt.source, tt.created, registry.EventFinish{ID: "done", State: registry.EventDone, NumTokens: 256,
 				Workers: []registry.WorkerOutcome{{State: registry.EventDone}},
 				Confirm: &registry.Confirmation{Key: 1, Ranks: []int64{0}}, At: tt.finished})
