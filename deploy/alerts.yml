@@ -287,10 +287,11 @@ groups:
           summary: "{{ $value }} workers are unresponsive"
           description: "The workers have stopped sending heartbeats, or their ports are unreachable. Lookups rank them last. Run kvctrld instances to list them."
       - alert: KvctrlWorkersExpired
-        # A rollout also expires workers, but does not shrink the fleet.
+        # A rollout also expires workers, but does not shrink the fleet. kvctrld forget ends the problem.
         expr: >-
           max by (kvctrl_cluster) (kvctrl_registry_instances offset 1h) - max by (kvctrl_cluster) (kvctrl_registry_instances) > 0
           and on (kvctrl_cluster) sum by (kvctrl_cluster) (increase(kvctrl_ingest_expired_workers_total[1h])) > 0
+          and on (kvctrl_cluster) max by (kvctrl_cluster) (kvctrl_problems{code="worker_expired"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:

@@ -435,18 +435,20 @@ tests:
       - {eval_time: 9m, expr: *firing}
       - {eval_time: 12m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlPanics"}', value: 1}]}
 
-  - name: a rollout expires workers, and later six engines crash
+  - name: a rollout expires workers, later six engines crash, and an operator forgets them
     interval: 1m
     input_series:
       - *leader
-      - {series: 'kvctrl_registry_instances{instance="a"}', values: 8x19 4x3 8x75 2x20}
-      - {series: 'kvctrl_ingest_expired_workers_total{instance="a"}', values: 0x19 4x79 10x20}
+      - {series: 'kvctrl_registry_instances{instance="a"}', values: 8x19 4x3 8x75 2x30}
+      - {series: 'kvctrl_ingest_expired_workers_total{instance="a"}', values: 0x19 4x79 10x30}
+      - {series: 'kvctrl_problems{instance="a", code="worker_expired", severity="notice"}', values: 0x19 4x59 0x19 6x19 0x10}
     promql_expr_test:
       - {eval_time: 75m, expr: *firing}
       - {eval_time: 105m, expr: *firing}
       - eval_time: 115m
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlWorkersExpired"}', value: 1}]
+      - {eval_time: 125m, expr: *firing}
 
   - name: events of MP servers are lost, reconciliation repairs L2, and a restart repairs L1
     interval: 1m

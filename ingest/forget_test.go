@@ -51,3 +51,29 @@ func TestForget(t *testing.T) {
 		t.Errorf("Forget with a blocked log = %v, want ErrUnknownOutcome", err)
 	}
 }
+
+func TestForget_DismissesExpiredWorkers(t *testing.T) {
+	ts := startServer(t, nil)
+	reg := ts.log.Registry()
+	expired := []registry.WorkerRef{{Instance: "a", Worker: 1}, {Instance: "a", Worker: 2}, {Instance: "b", Worker: 3}}
+	for _, w := range expired {
+		reg.Register(registry.Registration{WorkerRef: w, At: 1})
+	}
+	reg.ApplyLivenessReport(registry.LivenessReport{At: 1e9, Expired: expired})
+
+	for _, step := range []struct {
+		instance string
+		worker   *int64
+		want     []int64
+	}{
+		{"a", nil, []int64{1, 2}},
+		{"a", nil, nil},
+		{"b", ptr[int64](0), nil},
+		{"b", ptr[int64](3), []int64{3}},
+	} {
+		got, err := ts.server.Forget(t.Context(), step.instance, step.worker)
+		if err != nil || !slices.Equal(got, step.want) {
+			t.Errorf("Forget(%q) = %v, %v, want %v", step.instance, got, err, step.want)
+		}
+	}
+}

@@ -131,8 +131,8 @@ func isAmbiguousHost(host string) bool {
 }
 
 // Forget removes a worker and its keys, or every worker of an instance if worker is nil, as if the workers had
-// deregistered. It returns the IDs of the removed workers, which is empty if none was registered. A running engine
-// registers again with its next message.
+// deregistered. If none is registered, it dismisses those that have expired, so that they are no longer reported. It
+// returns the IDs of the removed or dismissed workers. A running engine registers again with its next message.
 //
 // Errors: after cluster.ErrBusy and ErrStopped, nothing was removed. After ErrUnknownOutcome, the workers may have been
 // removed. Forget is idempotent.
@@ -143,6 +143,9 @@ func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (fo
 		isOtherWorker := worker != nil && w.Worker != *worker
 		return isOtherInstance || isOtherWorker
 	})
+	if len(workers) == 0 {
+		return s.dismiss(ctx, instance, worker)
+	}
 	outcomes := make([]chan outcome, len(workers))
 	for i, w := range workers {
 		outcomes[i] = make(chan outcome, 1)
@@ -152,23 +155,17 @@ func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (fo
 		switch {
 		case err != nil && i > 0:
 			return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, err)
-		case errors.Is(err, errQueueFull):
-			return nil, fmt.Errorf("%w: %w", cluster.ErrBusy, err)
 		case err != nil:
-			return nil, fmt.Errorf("%w: %w", cluster.ErrStopped, err)
+			return nil, notQueued(err)
 		}
 	}
 	for i, w := range workers {
-		select {
-		case o := <-outcomes[i]:
-			if o.Err != nil {
-				return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, o.Err)
-			}
-			if o.Duplicate || o.Result.Deregistered {
-				forgotten = append(forgotten, w.Worker)
-			}
-		case <-ctx.Done():
-			return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, ctx.Err())
+		o, err := awaitRemoval(ctx, outcomes[i])
+		if err != nil {
+			return nil, err
+		}
+		if o.Duplicate || o.Result.Deregistered {
+			forgotten = append(forgotten, w.Worker)
 		}
 	}
 	if len(forgotten) > 0 {
@@ -176,4 +173,50 @@ func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (fo
 		s.opts.Logger.Info("Removed instance-workers on request", "instance", instance, "workers", forgotten)
 	}
 	return forgotten, nil
+}
+
+// dismiss is Forget for workers that are not registered. It logs the deregistration of one, which dismisses them all. A
+// replica that has restarted may not know of an expiry that the others report, so it does that for any instance.
+func (s *Server) dismiss(ctx context.Context, instance string, worker *int64) (dismissed []int64, err error) {
+	ref := registry.WorkerRef{Instance: instance}
+	for _, d := range s.opts.State.Registry().DepartedSince(0) {
+		if d.Instance == instance && d.Why == registry.DepartedExpired && (worker == nil || d.Worker == *worker) {
+			ref = d.WorkerRef
+			dismissed = append(dismissed, d.Worker)
+		}
+	}
+	if instance == "" || worker != nil && len(dismissed) == 0 {
+		return nil, nil
+	}
+	done := make(chan outcome, 1)
+	const longAgo = 1 // This spares a worker that registers meanwhile.
+	if err := s.deregister(ref, longAgo, priorityRequest, func(o outcome) { done <- o }); err != nil {
+		return nil, notQueued(err)
+	}
+	if _, err := awaitRemoval(ctx, done); err != nil {
+		return nil, err
+	}
+	slices.Sort(dismissed)
+	return slices.Compact(dismissed), nil
+}
+
+// notQueued converts an error of deregister to one of Forget.
+func notQueued(err error) error {
+	if errors.Is(err, errQueueFull) {
+		return fmt.Errorf("%w: %w", cluster.ErrBusy, err)
+	}
+	return fmt.Errorf("%w: %w", cluster.ErrStopped, err)
+}
+
+// awaitRemoval waits until a deregistration is committed.
+func awaitRemoval(ctx context.Context, done <-chan outcome) (o outcome, _ error) {
+	select {
+	case o = <-done:
+	case <-ctx.Done():
+		o.Err = ctx.Err()
+	}
+	if o.Err != nil {
+		return o, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, o.Err)
+	}
+	return o, nil
 }

@@ -270,12 +270,14 @@ func (r *Registry) copyRegistration(w *worker, g Registration, known bool) {
 // Deregister removes a worker and everything it holds, in O(1) for any number of keys. It
 // reports whether the worker was known. A deregistration from before the worker's
 // registration came late from another replica; it is about an earlier process and changes
-// nothing.
+// nothing. That of an unknown worker only updates the hint Departed.
 func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	w, known := r.workers[ref]
-	if known && !w.registeredAfter(at) {
+	if !known {
+		r.dismissExpiries(ref.Instance)
+	} else if !w.registeredAfter(at) {
 		r.deregister(w, at, DepartedDeregistered)
 	}
 	return known

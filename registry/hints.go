@@ -85,6 +85,15 @@ func (r *Registry) recordDeparture(w *worker, at Micros, why string) {
 	r.departed = append(r.departed, gone)
 }
 
+// dismissExpiries notes that the expired workers of an instance are not expected to return.
+func (r *Registry) dismissExpiries(instance string) {
+	for i := range r.departed {
+		if r.departed[i].Instance == instance {
+			r.departed[i].Why = DepartedDeregistered
+		}
+	}
+}
+
 // SetPeerRefuses records the result of the latest probe of a worker's ports: whether they refuse connections. Peer
 // lookups never return such a worker, because the requesting engine would hang, and all other queries treat it as
 // suspect. instance and url are those of a P2PHit; the URL alone is ambiguous if it has a loopback address. An empty

@@ -27,3 +27,19 @@ func TestReportExpired_CountsAWholeFleetForAnHour(t *testing.T) {
 		}
 	}
 }
+
+func TestReportExpired_EndsWithADeregistration(t *testing.T) {
+	reg, now := registry.New(registry.Options{Shards: 1}), time.Unix(1e9, 0)
+	workers := []registry.WorkerRef{{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"}}
+	for _, worker := range workers {
+		reg.Register(registry.Registration{WorkerRef: worker, At: 1})
+	}
+	reg.ApplyLivenessReport(registry.LivenessReport{At: registry.Micros(now.UnixMicro()), Expired: workers})
+	reg.Deregister(workers[0], 1)
+
+	var got []string
+	ReportExpired(reg, nil, now, func(f problem.Finding) { got = append(got, f.Name) })
+	if len(got) != 1 || got[0] != "b" {
+		t.Errorf("got the expired engines %q, want only b", got)
+	}
+}

@@ -19,15 +19,15 @@ var (
 	})
 	EngineCommandsFail = Workers.define(Type{
 		Code: "engine_commands_fail", Severity: Urgent,
-		Cause: "In the last half minute, an engine's commands have kept getting `busy`, or most have failed. " +
-			"A burst of under 15 s does not count",
+		Cause: "An engine's commands keep getting `busy`, or it causes them or the moves to it to fail: most of them " +
+			"for 15 s, or five in a row over 30 s or more",
 		Remedy: "see kvctrld events for the errors, and check the engine's log",
 	})
 	WorkerExpired = Workers.define(Type{
 		Code: "worker_expired", Severity: Urgent,
 		NoticeIf: "a new engine may have replaced it",
 		Cause:    "A worker has expired within the last hour",
-		Remedy:   "if it was not stopped on purpose, check its log and restart it; this report ends after an hour",
+		Remedy:   "check its log and restart it; if it is permanently gone, run kvctrld forget NAME, or wait an hour",
 		Alerts:   []string{"KvctrlWorkersExpired"},
 	})
 	WorkerUnregistered = Workers.define(Type{

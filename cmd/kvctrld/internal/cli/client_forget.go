@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strconv"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -18,7 +20,7 @@ func newForget() *clientCommand {
 		"remove a permanently stopped engine, worker or MP server from the index", send, printForgotten)
 	c.Long = "Removes an engine, one worker of an engine, or an MP server from the index, together with its " +
 		"in-memory chunks. No cached data is deleted. An instance that is still running registers again with its " +
-		"next heartbeat or cache event."
+		"next heartbeat or cache event. An engine that has already expired is no longer reported by kvctrld status."
 	c.Flags().BoolVar(&includeStorage, "storage", false,
 		"also remove the chunks on the MP server's local disks from the index; use this flag if the server's machine "+
 			"is permanently gone")
@@ -50,11 +52,33 @@ func (c *clientCommand) forget(name string, includeStorage bool) ([]byte, error)
 	if includeStorage {
 		return response, c.explainMPOnlyFlag(err, "--storage", name)
 	}
-	if oneOf(asResponseError(err).code, "unknown_instance", "unknown_server") {
+	if isUnknownMember(err) && instance.kind == kindMPServer && c.preferredReplica().Ports.Engines > 0 {
+		response, err = c.forgetExpired(name, instance.plane, err)
+	}
+	if isUnknownMember(err) {
 		return nil, unknownNameError{
 			fmt.Errorf("no instance is named %q; kvctrld instances lists them", name)}
 	}
 	return response, err
+}
+
+// forgetExpired tries an unknown name as that of an expired engine or worker, which no list shows. err is the response
+// of the plane that has been tried.
+func (c *clientCommand) forgetExpired(name string, tried replica.Plane, err error) (response []byte, _ error) {
+	if tried != replica.Engines {
+		response, err = c.mutate(replica.Engines, http.MethodPost, "/admin/forget", map[string]any{"instance_id": name})
+	}
+	i := strings.LastIndexByte(name, '/')
+	rank, parseErr := strconv.ParseInt(name[i+1:], 10, 64)
+	if !isUnknownMember(err) || i <= 0 || parseErr != nil {
+		return response, err
+	}
+	worker := map[string]any{"instance_id": name[:i], "worker_id": rank}
+	return c.mutate(replica.Engines, http.MethodPost, "/admin/forget", worker)
+}
+
+func isUnknownMember(err error) bool {
+	return oneOf(asResponseError(err).code, "unknown_instance", "unknown_worker", "unknown_server")
 }
 
 // forgetResponse is the response of POST /admin/forget.

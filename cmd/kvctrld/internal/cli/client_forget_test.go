@@ -3,6 +3,7 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -65,4 +66,37 @@ func TestForget_TreatsAServerWithUnknownHeartbeatAgeAsAlive(t *testing.T) {
 		"POST /admin/forget": {`{"instance_id":"a"}`},
 	})
 	checkExit(t, 0, "MP server a is alive", "forget", "a", "--addr", url)
+}
+
+// No list shows an expired engine, so its name may as well be that of an MP server.
+func TestForget_FindsAnExpiredEngineBesideMPServers(t *testing.T) {
+	for arg, want := range map[string]string{
+		"spot":   `{"instance_id":"spot"}`,
+		"spot/1": `{"instance_id":"spot","worker_id":1}`,
+	} {
+		var engines, servers *httptest.Server
+		handler := func(plane, code string) http.HandlerFunc {
+			return func(w http.ResponseWriter, r *http.Request) {
+				switch body, _ := io.ReadAll(r.Body); {
+				case r.Method == http.MethodGet:
+					fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"plane":%q,"ports":{"engines":%s,"servers":%s}}`,
+						plane, portOf(engines.URL), portOf(servers.URL))
+				case plane == "engines" && strings.TrimSpace(string(body)) == want:
+					fmt.Fprint(w, `{"instance_id":"spot","workers":[1]}`)
+				default:
+					w.WriteHeader(http.StatusNotFound)
+					fmt.Fprintf(w, `{"detail":"not registered","code":%q}`, code)
+				}
+			}
+		}
+		engines = httptest.NewServer(handler("engines", "unknown_instance"))
+		defer engines.Close()
+		servers = httptest.NewServer(handler("servers", "unknown_server"))
+		defer servers.Close()
+		for _, addr := range []string{engines.URL, servers.URL} {
+			if code, _, stderr := kvctrld("forget", arg, "--addr", addr); code != 0 {
+				t.Errorf("forget %s: got exit code %d and %q, want success", arg, code, stderr)
+			}
+		}
+	}
 }
