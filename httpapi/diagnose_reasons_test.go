@@ -318,7 +318,7 @@ func notCachedCases(prompt []int64) []diagnosisCase {
 				r.register("b", 0)
 				r.expire("a", 0)
 			},
-			wantReasons: []string{"worker_expired", "not_stored"},
+			wantReasons: []string{"not_stored", "worker_expired"},
 			wantMiss:    "worker_expired",
 		},
 		{
@@ -394,7 +394,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 				r.register("b", 0)
 				r.expire("a", 0)
 			},
-			wantReasons: []string{"worker_expired", "not_stored"},
+			wantReasons: []string{"not_stored", "worker_expired"},
 			wantMiss:    "worker_expired",
 			wantText: `worker "a"/0 expired at ` +
 				`2023-11-14T22:13:30Z after it stopped sending messages; it held 3 chunks and has not registered again`,
@@ -408,7 +408,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 					r.expire("b", rank)
 				}
 			},
-			wantReasons: []string{"worker_expired", "worker_expired", "worker_expired", "not_stored"},
+			wantReasons: []string{"not_stored", "worker_expired", "worker_expired", "worker_expired"},
 			wantMiss:    "worker_expired",
 		},
 		{
@@ -438,7 +438,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 				r.expire("a", 0)
 				r.register("a", 0)
 			},
-			wantReasons: []string{"worker_expired", "not_stored"},
+			wantReasons: []string{"not_stored", "worker_expired"},
 			wantMiss:    "not_stored",
 			wantText:    "now holds 0 after registering again",
 		},
@@ -449,7 +449,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 				r.register("b", 0)
 				r.state.Registry().Deregister(registry.WorkerRef{Instance: "a"}, registeredAt)
 			},
-			wantReasons: []string{"worker_deregistered", "not_stored"},
+			wantReasons: []string{"not_stored", "worker_deregistered"},
 			wantMiss:    "not_stored",
 			wantText:    `worker "a"/0 deregistered at 2023-11-14T22:13:20Z`,
 		},
@@ -464,7 +464,7 @@ func absentWorkerCases(prompt []int64) []diagnosisCase {
 					At: registeredAt + 20_000_000, ByHeartbeat: true})
 				r.admit("a", 0, registry.CPULocation, chain(r.t, "builtin@int=1234567", counting(10_000, 600))...)
 			},
-			wantReasons: []string{"worker_expired", "syncing", "unknown_profile", "not_stored"},
+			wantReasons: []string{"syncing", "unknown_profile", "not_stored", "worker_expired"},
 			wantMiss:    "syncing",
 		},
 	}

@@ -112,6 +112,15 @@ func TestProblems_OfTheCluster(t *testing.T) {
 				"reports of crashed MP servers",
 			},
 		},
+		"a format level that was held too late": {
+			status: cluster.Status{
+				NodeID:      "n1",
+				Leader:      cluster.Leader{NodeID: "n1"},
+				FormatLevel: registry.NewestLevel,
+				Nodes:       []cluster.NodeStatus{{NodeID: "n1", FormatLevel: registry.Level12}},
+			},
+			want: []string{"urgent=false --format-level on n1 has no effect"},
+		},
 		"an old certificate": {
 			status: statusOfLeader(voterUp, voterUp, voterUp),
 			change: func(r *rig) { r.node.counters.PeerCertificateEnd = time.Now().Add(-time.Hour) },

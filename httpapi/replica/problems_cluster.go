@@ -153,14 +153,23 @@ func addUpgradeProblems(st *Status, problems *Problems) {
 	case len(versions) > 1:
 		problems.AddFinding(problem.Versions.Newf("replicas run different versions: %s", List(versions)))
 	case len(holders) > 0:
-		var off []string
-		for level := registry.NewestLevel; level > max(st.FormatLevel, registry.Level1); level-- {
-			off = append(off, levelFeatures[level])
-		}
-		problems.AddFinding(problem.FormatLevelHeld.Newf(
-			"--format-level on %s holds the format level at %d of %d, so these features are off: %s",
-			List(holders), st.FormatLevel, registry.NewestLevel, strings.Join(off, ", ")))
+		problems.AddFinding(describeHeldLevel(st.FormatLevel, holders))
 	}
+}
+
+// describeHeldLevel returns the notice for replicas whose --format-level is below the newest level.
+func describeHeldLevel(current int, holders []string) Finding {
+	if current >= registry.NewestLevel {
+		return problem.FormatLevelHeld.Newf("--format-level on %s has no effect, because the cluster has already "+
+			"reached format level %d", List(holders), current).WithAdvice("remove --format-level")
+	}
+	var off []string
+	for level := registry.NewestLevel; level > max(current, registry.Level1); level-- {
+		off = append(off, levelFeatures[level])
+	}
+	return problem.FormatLevelHeld.Newf(
+		"--format-level on %s holds the format level at %d of %d, so these features are off: %s",
+		List(holders), current, registry.NewestLevel, strings.Join(off, ", "))
 }
 
 // addMemberProblem adds a problem if the replica n is unreachable or lagging, in a cluster that has a leader.

@@ -183,7 +183,13 @@ func (x *explainer) checkMissingFirstChunk() bool {
 const maxListedWorkers = 3
 
 // checkRemovedWorkers detects workers that held chunks and were removed, or that registered again with an empty cache.
+// A fleet that scales always has some, and nothing shows that they held this prompt. They therefore rank last, unless
+// the request names their instance, or no engine is left.
 func (x *explainer) checkRemovedWorkers() {
+	reasons := &x.unlikely
+	if x.instance != "" || len(x.engines) == 0 {
+		reasons = &x.Reasons
+	}
 	told := map[string]int{}
 	for _, d := range x.departed {
 		isOtherInstance := x.instance != "" && d.Instance != x.instance
@@ -204,7 +210,7 @@ func (x *explainer) checkRemovedWorkers() {
 		if w, back := x.reg.Worker(d.WorkerRef); back {
 			now = fmt.Sprintf("now holds %d after registering again", w.Keys)
 		}
-		x.Reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
+		reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
 			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), pluralize(d.Keys, "chunk"), now)
 	}
 }
