@@ -35,22 +35,27 @@ type overloadCase struct {
 	members     int  // the engines or MP servers that the requests are spread over
 	atLeader    bool // The requests go to the leader instead of the followers.
 	secured     bool
+	timeout     time.Duration // the requests' timeout parameter, or 0
 	// maxOpen limits the client, if it would otherwise take the CPU time of the replicas with its own connections.
 	maxOpen int
 }
 
 // BenchmarkOverload measures what three replicas complete for 32 clients, and then sends a multiple of that without
-// waiting. The leader must stay, every request must succeed or get busy, and no pin may run twice. Meanwhile, engines
-// outside the flood must keep their events and their liveness, and move a prompt.
+// waiting. The leader must stay, every request must succeed, get busy or miss a short timeout, and no pin may run twice.
+// Meanwhile, engines outside the flood must keep their events and their liveness, and move a prompt.
 //
 //	go test -run '^$' -bench Overload -benchtime 1x -timeout 1h -v ./tests/e2e -e2e.overload-factor 2
 func BenchmarkOverload(b *testing.B) {
 	for _, o := range []overloadCase{
 		{name: "followers", path: "/pin", members: 16},
+		{name: "timeout-2s", path: "/pin", members: 16, timeout: 2 * time.Second},
+		{name: "timeout-1s", path: "/pin", members: 16, timeout: time.Second},
+		{name: "timeout-500ms", path: "/pin", members: 16, timeout: 500 * time.Millisecond},
 		{name: "leader", path: "/pin", members: 16, atLeader: true},
 		{name: "tls-followers", path: "/pin", members: 16, secured: true},
 		{name: "tls-leader", path: "/pin", members: 16, secured: true, atLeader: true},
 		{name: "large-fleet", path: "/pin", members: 500},
+		{name: "large-fleet-timeout-1s", path: "/pin", members: 500, timeout: time.Second},
 		{name: "lookups", path: "/lookup", members: 16, atLeader: true, maxOpen: 2000},
 		{name: "prefetches", path: "/cache/prefetches", members: 16, coordinator: true},
 		{name: "leases", path: "/cache/pins", members: 1, coordinator: true},
@@ -77,6 +82,12 @@ func (o overloadCase) run(b *testing.B) {
 	flood := &floodClient{replicas: entries, security: c.o.security, path: o.path, body: o.bodies(),
 		dials: make(chan struct{}, maxDials), idle: map[*Replica][]*floodConn{}, outcomes: map[string]int{}}
 	defer flood.close()
+	expected := []string{outcomeOK, "busy"}
+	if o.timeout > 0 {
+		flood.path += "?timeout=" + o.timeout.String()
+		// The engines share the cores, so a pin that has been admitted can miss its timeout at any later step.
+		expected = append(expected, "unsent", "unreachable", "timeout")
+	}
 	var others *bystanders
 	if o.coordinator {
 		startInstantServers(b, c, o.members)
@@ -119,8 +130,8 @@ func (o overloadCase) run(b *testing.B) {
 	b.ReportMetric(100*succeeded/usual, "%-of-usual")
 	b.ReportMetric(drained.Seconds(), "s-to-drain")
 	for outcome, n := range outcomes {
-		if outcome != outcomeOK && outcome != "busy" {
-			b.Errorf("%d requests ended as %q, want success or busy", n, outcome)
+		if !slices.Contains(expected, outcome) {
+			b.Errorf("%d requests ended as %q, want one of %q", n, outcome, expected)
 		}
 	}
 	if got := c.term(c.Leader()); got != term {
