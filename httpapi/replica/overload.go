@@ -24,7 +24,7 @@ import (
 const (
 	// maxLagToRefuse is the staleness up to which a replica trusts itself to recognize a retry.
 	maxLagToRefuse = time.Second
-	// minDecoderWait is how long a command may wait for a decoder even if its timeout is shorter, so that a burst passes.
+	// minDecoderWait is how long a command with a shorter timeout may wait for a decoder, so that a burst passes.
 	minDecoderWait = time.Second
 	// maxProposing limits the commands of a route that the leader proposes directly, such as the coordinator's pins.
 	// Further ones would time out on the way to the log, and hold up the cache events there.

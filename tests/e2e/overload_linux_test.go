@@ -41,8 +41,8 @@ type overloadCase struct {
 }
 
 // BenchmarkOverload measures what three replicas complete for 32 clients, and then sends a multiple of that without
-// waiting. The leader must stay, every request must succeed, get busy or miss a short timeout, and no pin may run twice.
-// Meanwhile, engines outside the flood must keep their events and their liveness, and move a prompt.
+// waiting. The leader must stay, every request must succeed, get busy or miss a short timeout, and no pin may run
+// twice. Meanwhile, engines outside the flood must keep their events and their liveness, and move a prompt.
 //
 //	go test -run '^$' -bench Overload -benchtime 1x -timeout 1h -v ./tests/e2e -e2e.overload-factor 2
 func BenchmarkOverload(b *testing.B) {

@@ -124,7 +124,9 @@ func recordBusy(h *history, s *second) {
 func (t *Tracker) Forget(isStale func(member string, latest time.Time) bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	maps.DeleteFunc(t.members, func(member string, h *history) bool { return isStale(member, time.Unix(h.latest+1, 0)) })
+	maps.DeleteFunc(t.members, func(member string, h *history) bool {
+		return isStale(member, time.Unix(h.latest+1, 0))
+	})
 }
 
 func (t *Tracker) record(member string, now time.Time, change func(*history, *second)) {

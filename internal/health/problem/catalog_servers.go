@@ -121,8 +121,8 @@ var (
 	})
 	ServerCommandsFail = ServerHealth.define(Type{
 		Code: "server_commands_fail", Severity: Urgent,
-		Cause: "The server's deletes and prefetches keep getting `busy`, or fail: most of them for 15 s, or five in a " +
-			"row over 30 s or more",
+		Cause: "The server's deletes and prefetches keep getting `busy`, or fail: most of them for 15 s, or five " +
+			"in a row over 30 s or more",
 		Remedy: "see kvctrld events for the errors, and check the server's log",
 	})
 	Vanished = ServerHealth.define(Type{

@@ -141,7 +141,8 @@ func isBetterEvidence(a, b *registry.Event) bool {
 // time.
 func HasStalledTransfer(reg *registry.Registry, w registry.WorkerInfo, since time.Time) bool {
 	for command := range reg.FinishedSince(registry.Micros(since.UnixMicro())) {
-		if command.Dest.Instance == w.Instance && command.Created >= w.Registered && command.Cause == fault.TransferStalled {
+		isToProcess := command.Dest.Instance == w.Instance && command.Created >= w.Registered
+		if isToProcess && command.Cause == fault.TransferStalled {
 			return true
 		}
 	}
