@@ -8,6 +8,7 @@ import {list, plural, sentence} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
 const ttls = [["0", "none (until unpinned)"], ["600", "10 minutes"], ["3600", "1 hour"], ["86400", "1 day"]];
+const everywhere = "all"; // the choice of all locations
 
 // tokenResult returns the properties with which an action reports the tokens that it has affected.
 const tokenResult = pastTense => ({
@@ -132,9 +133,9 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     request: ({at = location, ttl}) => command("Pin", at, {ttl_seconds: Number(ttl)}),
   };
   const unpin = {
-    name: "Unpin", confirm: "Unpin", fields: locationFields(["", list(locations.map(tierName))]),
-    describe: ({at = location}) => `Releases the pin of ${chunksIn(at || list(locations))}.`,
-    request: ({at = location} = {}) => at ? command("Unpin", at)
+    name: "Unpin", confirm: "Unpin", fields: locationFields([everywhere, list(locations.map(tierName))]),
+    describe: ({at = location}) => `Releases the pin of ${chunksIn(at === everywhere ? list(locations) : at)}.`,
+    request: ({at = location} = {}) => at !== everywhere ? command("Unpin", at)
       : locations.map(each => ({...command("Unpin", each), label: sentence(tierName(each))})),
     ...tokenResult("Unpinned"),
   };
