@@ -49,7 +49,8 @@ func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string)
 	var layouts [][]chunks.RankSet
 	for _, tags := range f.prompts.Variants(space, nil) {
 		if tags.WithoutSuffix() == space.Tags {
-			layouts = append(layouts, table.EnginesIn(chunks.Space{Model: space.Model, Salt: space.Salt, Tags: tags})...)
+			variant := chunks.Space{Model: space.Model, Salt: space.Salt, Tags: tags}
+			layouts = append(layouts, table.EnginesIn(variant)...)
 		}
 	}
 	for _, parts := range layouts {

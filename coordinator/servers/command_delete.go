@@ -75,8 +75,8 @@ func (c *Commander) Delete(ctx context.Context, r Request, selection Selection) 
 		} else if err == nil && seemsAbsent {
 			w.addf("delete probably did nothing: the index listed none of these chunks for MP server %q", r.Server)
 		}
-		removed := Removed{Chunks: selection.Chunks, Deleted: result.Deleted, Skipped: selection.Pinned + result.Skipped}
-		return removed, result.Deleted, err
+		skipped := selection.Pinned + result.Skipped
+		return Removed{Chunks: selection.Chunks, Deleted: result.Deleted, Skipped: skipped}, result.Deleted, err
 	}
 	return runCommand(ctx, c, job, "delete to", send)
 }

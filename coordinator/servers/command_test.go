@@ -42,7 +42,8 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all", Force: true}
-		if _, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(1), Chunks: 1}); !errors.Is(err, lifecycle.ErrNotLeading) {
+		selection := Selection{Keys: keysOf(1), Chunks: 1}
+		if _, err := f.Delete(t.Context(), r, selection); !errors.Is(err, lifecycle.ErrNotLeading) {
 			t.Errorf("without a leader: got %v, want ErrNotLeading", err)
 		}
 		defer f.lead()()
@@ -51,7 +52,8 @@ func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 		const numChunks, numPinned = 7, 3 // Delete only passes these on to its result.
 		want := Removed{Chunks: numChunks, Deleted: numKeys, Skipped: numPinned}
 		for range 2 {
-			if got, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(numKeys), Chunks: numChunks, Pinned: numPinned}); err != nil || got != want {
+			selection := Selection{Keys: keysOf(numKeys), Chunks: numChunks, Pinned: numPinned}
+			if got, err := f.Delete(t.Context(), r, selection); err != nil || got != want {
 				t.Errorf("got %+v, %v, want %+v", got, err, want)
 			}
 		}
@@ -146,7 +148,8 @@ func TestDelete_MissingL2AdapterIsNoError(t *testing.T) {
 			for tier, want := range map[string]Removed{"l2": {Chunks: 4}, "all": {Chunks: 4, Deleted: 3, Skipped: 1}} {
 				r := Request{EventID: tier, Kind: registry.CommandDelete, Server: "a",
 					Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: tier}
-				if got, err := f.Delete(t.Context(), r, Selection{Keys: keysOf(4), Chunks: 4}); err != nil || got != want {
+				selection := Selection{Keys: keysOf(4), Chunks: 4}
+				if got, err := f.Delete(t.Context(), r, selection); err != nil || got != want {
 					t.Errorf("%s, tier %s: got %+v, %v, want %+v", detail, tier, got, err, want)
 				}
 			}
@@ -300,7 +303,9 @@ func TestOptions_DeadlineLimitsOnlyTheCommandersRequests(t *testing.T) {
 			defer f.lead()()
 			want := cmp.Or(deadline, DefaultDeadline)
 			for what, send := range map[string]func(r Request) error{
-				"delete":   func(r Request) error { return second(f.Delete(t.Context(), r, Selection{Keys: keysOf(1), Chunks: 1})) },
+				"delete": func(r Request) error {
+					return second(f.Delete(t.Context(), r, Selection{Keys: keysOf(1), Chunks: 1}))
+				},
 				"prefetch": func(r Request) error { return second(f.Prefetch(t.Context(), r)) },
 				"list": func(Request) error {
 					ctx, cancel := context.WithTimeout(t.Context(), want)

@@ -28,8 +28,8 @@ const inspectionPatience = 15 * time.Second
 type inspection struct {
 	pool   directory.Pool
 	server directory.Server
-	// done is true if the scan or the listing has reached its end. err says why the whole store was not seen. Neither is
-	// set if nothing can look there.
+	// done is true if the scan or the listing has reached its end. err says why the whole store was not seen. Neither
+	// is set if nothing can look there.
 	done bool
 	err  string
 	at   time.Time // when it was done

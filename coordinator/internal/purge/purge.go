@@ -31,7 +31,8 @@ func (f Filter) Valid() bool { return f.BySalt || f.Model != "" && f.Salt == "" 
 // Matches reports whether the filter selects a namespace, whatever its tags.
 func (f Filter) Matches(s chunks.Space) bool {
 	unsuffixed, _ := chunks.CutSuffix(s.Model) // A replica of release 0.15 indexes a suffix as part of the name.
-	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && (f.Model == "" || f.Model == s.Model || f.Model == unsuffixed)
+	isModel := f.Model == "" || f.Model == s.Model || f.Model == unsuffixed
+	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && isModel
 }
 
 // Spec is the request for a purge.

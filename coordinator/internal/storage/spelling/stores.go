@@ -33,8 +33,8 @@ type storeID struct {
 type store struct {
 	// preservesNames is true for Amazon S3, and for a store that has listed a name that is not normalized.
 	preservesNames atomic.Bool
-	// normalizesNames is true if the store has listed an indexed key under its normalized name. That can also be another
-	// model's object for the same prompt, so preservesNames takes precedence.
+	// normalizesNames is true if the store has listed an indexed key under its normalized name. That can also be
+	// another model's object for the same prompt, so preservesNames takes precedence.
 	normalizesNames atomic.Bool
 }
 
