@@ -35,8 +35,9 @@ func awaitPredictedHitRate(t *testing.T, p *browser.Page, want, url string, body
 func TestPage_Engines(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)
-	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--unsafe-commands"}}) // The engines are busy and unmodified.
-	all := c.LeaderLast()                                                        // The UI uses a follower, which applies each write late.
+	// The simulated engines are busy and lack the plugin, so they would get no move or compression.
+	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--unsafe-commands"}})
+	all := c.LeaderLast() // The UI uses a follower, which applies each write late.
 	const name = "<b>sim</b>-"
 	runFleet(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "500ms",
 		"--pull", all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[1].ReplyAddr()+","+all[2].ReplyAddr())

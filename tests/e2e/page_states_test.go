@@ -109,7 +109,8 @@ func checkHeadlines(p *browser.Page, proxy *proxy) {
 		for _, name := range engines {
 			subjects = append(subjects, jsonMap{"name": name})
 		}
-		return jsonMap{"code": code, "urgent": urgent, "kind": "engine", "subjects": subjects, "detail": "", "advice": ""}
+		return jsonMap{"code": code, "urgent": urgent, "kind": "engine", "subjects": subjects,
+			"detail": "", "advice": ""}
 	}
 	for _, tt := range []struct {
 		reachable any
