@@ -50,8 +50,6 @@ USER 10001:10001
 WORKDIR /data
 VOLUME /data
 ENV KVCTRL_DATA_DIR=/data
-# Published ports cannot reach the container's loopback address. Any setting of the host overrides this default.
-ENV KVCTRL_DEFAULT_HOST=0.0.0.0
 # REST; PULL, and PULL of LMCache before 0.3.12; ROUTER; heartbeats; other replicas
 EXPOSE 9000 8300 9001 8400 8082 9300 9400
 # Healthy if it answers, whatever its port, with or without TLS. Not "if there is a leader":

@@ -46,8 +46,7 @@ func checkDeployedVariables(t *testing.T) {
 		}
 		for _, match := range matches {
 			name := match[1]
-			// These are a placeholder, the CLI's API token, the agent's address, and the image's default for --host.
-			if oneOf(name, "NAME", "TOKEN", "LISTEN", "DEFAULT_HOST") {
+			if oneOf(name, "NAME", "TOKEN", "LISTEN") { // a placeholder, the CLI's API token, and the agent's address
 				continue
 			}
 			if settings.Serve.FindOption(name) == nil {

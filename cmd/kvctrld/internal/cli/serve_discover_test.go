@@ -201,7 +201,7 @@ func TestAlive_FindsTheReplicaOnAnyPortAndWithTLS(t *testing.T) {
 
 func TestAlive_ReadsTheReplicasFlagsBehindAnInitProcess(t *testing.T) {
 	t.Setenv("KVCTRL_PORT", "9001")
-	t.Setenv("KVCTRL_DEFAULT_HOST", "0.0.0.0") // as in the image
+	t.Setenv("KVCTRL_PEER_ADDR", "0.0.0.0:9400")
 	for line, want := range map[string]string{
 		"kvctrld serve": "http://localhost:9001",
 		"/usr/local/bin/kvctrld serve --port 9100":          "http://localhost:9100",

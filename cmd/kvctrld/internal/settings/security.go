@@ -1,7 +1,6 @@
 package settings
 
 import (
-	"cmp"
 	"net"
 	"strings"
 
@@ -11,10 +10,6 @@ import (
 
 // This file decides where a replica listens by default, and rejects the configurations in which authentication would
 // fail open. Both depend on several groups of settings, so they run after all groups have finished.
-
-// defaultHostVariable replaces the default of --host. The image sets it, because a container's ports are private until
-// they are published. KVCTRL_HOST would not do, since it overrides a host in the config file.
-const defaultHostVariable = "KVCTRL_DEFAULT_HOST"
 
 // hostSetting returns the option --host. ports names the ports that listen on it.
 func hostSetting(c *Config, lmcacheKey, ports string) *Option {
@@ -27,7 +22,6 @@ func hostSetting(c *Config, lmcacheKey, ports string) *Option {
 // setListenHost applies the default of --host. Without authentication, it is the host of the Raft port, because whoever
 // can reach that port controls the replica anyway.
 func (c *Config) setListenHost(s *loadState) {
-	c.Host = cmp.Or(c.Host, s.environ[defaultHostVariable])
 	if c.Host == "" {
 		c.Host = "0.0.0.0"
 		if peerHost := c.peerHost(); !c.Authenticates() && !loopback.IsWildcard(peerHost) {

@@ -21,7 +21,6 @@ func (s startup) parse(t *testing.T, sc Command) (Config, error) {
 const (
 	withPeerTLS   = " --peer-tls-cert=c --peer-tls-key=k --peer-tls-ca=ca"
 	withMutualTLS = " --tls-cert=c --tls-key=k --tls-ca=ca"
-	inImage       = defaultHostVariable + "=0.0.0.0"
 )
 
 func TestHost_FollowsThePeerAddressWithoutAuthentication(t *testing.T) {
@@ -45,9 +44,6 @@ func TestHost_FollowsThePeerAddressWithoutAuthentication(t *testing.T) {
 		{startup{args: "--api-key-file=KEY"}, "0.0.0.0", false},
 		{startup{args: withMutualTLS}, "0.0.0.0", false},
 		{startup{args: "--auth-file=a", yaml: "host: 10.0.0.1", environ: "KVCTRL_HOST="}, "10.0.0.1", false},
-
-		{startup{environ: inImage}, "0.0.0.0", false},
-		{startup{environ: inImage, yaml: "host: 127.0.0.1"}, "127.0.0.1", false},
 	} {
 		for _, sc := range []Command{Serve, Coordinator} {
 			in := tt.startup

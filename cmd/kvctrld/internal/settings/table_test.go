@@ -432,8 +432,8 @@ func TestConfig_AsReleased(t *testing.T) {
 	}
 	defer f.Close()
 	file := filepath.Join(t.TempDir(), "c.yaml")
-	env := []string{defaultHostVariable + "=0.0.0.0"} // The recordings list the differences from this host.
-	defaults := fieldsOf(t, mustLoad(t, sources{env: env}))
+	const releasedHost = "0.0.0.0" // The recordings list the differences from this default.
+	defaults := fieldsOf(t, mustLoad(t, sources{flags: []string{"--host=" + releasedHost}}))
 	lines := bufio.NewScanner(f)
 	for lines.Scan() {
 		var c struct {
@@ -449,10 +449,13 @@ func TestConfig_AsReleased(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		got, err := load(t, sources{flags: []string{c.Flag}, env: env})
+		got, err := load(t, sources{flags: []string{c.Flag}})
 		if err != nil {
 			t.Errorf("%s %s: %v", c.Flag, c.YAML, err)
 			continue
+		}
+		if got.HostIsPeerHost {
+			got.Host, got.HostIsPeerHost = releasedHost, false
 		}
 		if strings.Contains(c.YAML, `health-check-interval: "-1"`) { // This was the default, so it is not recorded.
 			c.Sets["HealthCheckInterval"] = float64(-time.Second)
