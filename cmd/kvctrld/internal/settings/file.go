@@ -38,6 +38,7 @@ func (f *configFlag) Type() string { return "string" }
 // configFile returns the path of the config file, and the flag or variable that names it. The path is empty if there
 // is no config file.
 func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source string) {
+	blank := ""
 	if path, _ := flags.GetString("config"); path != "" {
 		for _, earlier := range *sc.configPaths {
 			if earlier != "" && values.Unquote(earlier) != values.Unquote(path) {
@@ -47,6 +48,7 @@ func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source s
 		return path, "--config"
 	} else if flags.Changed("config") {
 		s.warnf("--config is empty and names no config file")
+		blank = "--config"
 	}
 	for _, name := range sc.configFileVariables {
 		value, isSet := s.environ[name]
@@ -55,8 +57,10 @@ func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source s
 		}
 		if isSet {
 			s.warnf("environment %s is empty and names no config file", name)
+			blank = "environment " + name
 		}
 	}
+	s.blankConfig = blank
 	return "", ""
 }
 

@@ -33,6 +33,8 @@ type loadState struct {
 	// layer identifies the level of precedence that is being read. Values within one layer must not conflict.
 	layer       string
 	assignments map[string][]assignment // by option name, in order of increasing precedence
+
+	blankConfig string // the empty flag or variable that should have named the config file, if no file was read
 }
 
 // isSet reports whether any source sets the named option.

@@ -47,12 +47,17 @@ func (c *Config) peerHost() string {
 	return host
 }
 
+// isLocal reports whether only this machine can reach a port that listens on host.
+func isLocal(host string) bool { return loopback.Is(host) && !loopback.IsWildcard(host) }
+
 // checkAuthentication reports the settings with which an operator would expect the replica to be protected, although it
 // is not. reportBlanks covers those that were left blank.
 func (c *Config) checkAuthentication(s *loadState) {
-	peerHost := c.peerHost()
-	isRaftLocal := loopback.Is(peerHost) && !loopback.IsWildcard(peerHost)
-	if c.Authenticates() && !isRaftLocal && c.PeerTLS.Cert == "" && !c.TrustPeerNetwork {
+	if s.blankConfig != "" && !c.Authenticates() && !isLocal(c.Host) {
+		s.errorf("%s is empty, so the replica would listen on %s without authentication: name the config file, or "+
+			"remove the setting", s.blankConfig, c.Host)
+	}
+	if c.Authenticates() && !isLocal(c.peerHost()) && c.PeerTLS.Cert == "" && !c.TrustPeerNetwork {
 		s.errorf("authentication is on, but anyone who can reach the Raft port %s can bypass it: set --peer-tls-cert, "+
 			"--peer-tls-key and --peer-tls-ca, or set --trust-peer-network if a firewall or network policy lets only "+
 			"replicas reach that port", c.PeerAddr)

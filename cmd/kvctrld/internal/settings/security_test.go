@@ -104,6 +104,10 @@ func TestAuthentication_NeverFailsOpen(t *testing.T) {
 		{Coordinator, startup{environ: "LMCACHE_API_KEY="}, "LMCACHE_API_KEY is empty"},
 		{Coordinator, startup{environ: "LMCACHE_HTTP_API_KEY_FILE="}, "LMCACHE_HTTP_API_KEY_FILE is empty"},
 
+		{Serve, startup{args: "--config= --host=0.0.0.0"}, "--config is empty"},
+		{Coordinator, startup{args: routable, environ: "KVCTRL_CONFIG="}, "KVCTRL_CONFIG is empty"},
+		{Serve, startup{args: "--config= --auth-file=a"}, ""},
+		{Serve, startup{args: routable, environ: "KVCTRL_CONFIG=", yaml: "port: 1"}, ""},
 		{Serve, startup{yaml: "\n"}, "has no settings"},
 		{Serve, startup{yaml: "---\n# nothing was rendered\n"}, "has no settings"},
 		{Serve, startup{yaml: "port: 1\n---\nauth-file: a"}, ":2: the file has a second YAML document"},
