@@ -85,14 +85,20 @@ func (c *clientCommand) parsePromptFlags() (tokenids.Prompt, error) {
 	return prompt, nil
 }
 
-// readPromptArg parses a command's argument with parsePromptArg, and warns if it may hold several prompts.
+// readPromptArg parses a command's argument with parsePromptArg. If it may hold several prompts, that is an error for a
+// command that destroys chunks, and a warning for the others.
 func readPromptArg(cmd *cobra.Command, arg string) (tokenids.Prompt, error) {
 	prompt, err := parsePromptArg(arg, cmd.InOrStdin())
-	if err == nil && prompt.JoinedRows > 0 {
-		warnf(cmd, "the %d rows of the input were joined into one prompt of %d tokens; if each row is a prompt, "+
-			"pass one at a time", prompt.JoinedRows, len(prompt.Tokens))
+	if err != nil || prompt.JoinedRows == 0 {
+		return prompt, err
 	}
-	return prompt, err
+	if destroysChunks(cmd) {
+		return prompt, fmt.Errorf("the input has %d rows, which may be separate prompts: pass one row at a time, or "+
+			"end each line with a comma if they are one prompt", prompt.JoinedRows)
+	}
+	warnf(cmd, "the %d rows of the input were joined into one prompt of %d tokens; if each row is a prompt, "+
+		"pass one at a time", prompt.JoinedRows, len(prompt.Tokens))
+	return prompt, nil
 }
 
 // parsePromptArg parses "1,2,3", a range such as "0..1023", "@FILE", or "-" for standard input. Package tokenids lists

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+
+	"github.com/spf13/cobra"
 )
 
 // A saved request names a LoRA adapter in the same field as a base model, and in-process engines report neither. If
@@ -27,7 +29,7 @@ func (c *clientCommand) checkModelForEngines() error {
 		warnIgnored(c.Command, "in-process engines do not report a model", "model")
 	case c.Flags().Changed("model"):
 		return nil
-	case c.destroysChunks() && c.selector.Tags[adapterTag] == "" && !c.prompt.ExactTags:
+	case destroysChunks(c.Command) && c.selector.Tags[adapterTag] == "" && !c.prompt.ExactTags:
 		return c.requireBaseModel(c.prompt.Model)
 	}
 	c.warnOfModelForEngines()
@@ -35,12 +37,12 @@ func (c *clientCommand) checkModelForEngines() error {
 }
 
 // destroysChunks reports whether the command deletes or degrades a prompt's chunks, or exposes them to eviction.
-func (c *clientCommand) destroysChunks() bool {
-	if c.Name() == "move" {
-		isCopy, _ := c.Flags().GetBool("copy")
+func destroysChunks(cmd *cobra.Command) bool {
+	if cmd.Name() == "move" {
+		isCopy, _ := cmd.Flags().GetBool("copy")
 		return !isCopy
 	}
-	return oneOf(c.Name(), "clear", "delete", "compress", "unpin")
+	return oneOf(cmd.Name(), "clear", "delete", "compress", "unpin")
 }
 
 // servedModel is an element of vLLM's GET /v1/models.

@@ -59,3 +59,31 @@ func TestParseText_RejectsARequestThatIsNotJSON(t *testing.T) {
 		}
 	}
 }
+
+func TestRowsOfTokens_NothingIsDestroyedUnlessTheyAreOnePrompt(t *testing.T) {
+	const done = `{"event_id":"E","num_tokens":1}`
+	for _, command := range []string{"clear a", "delete a", "compress a", "unpin a", "move a b", "move a b --copy"} {
+		for tokens, isAmbiguous := range map[string]bool{
+			"5,6,7\n8,9\n":       true,
+			"0..511\n600..999\n": true,
+			"5,6,7,\n8,9\n":      false,
+			"5\n6\n7\n":          false,
+			strings.Repeat("5 6 7 8 9 10 11 12\n", 64): false,
+		} {
+			r := startFakeReplica(t, 200, map[string]string{
+				"/admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines",` +
+					`"ports":{"engines":9000},"workers":1,"format_level":12}`,
+				"/instances": `{"instances":[{"instance_id":"a"},{"instance_id":"b"}]}`,
+				"/clear":     done, "/compress": done, "/unpin": done, "/move": done,
+			})
+			code, _, stderr := kvctrld(append(strings.Fields(command), "--tokens", tokens, "--addr", r.URL)...)
+			wasSent := strings.Contains(strings.Join(r.requests, "\n"), "POST ")
+			wantRefusal := isAmbiguous && !strings.HasSuffix(command, "--copy")
+			wasRefused := code == exitConfig && strings.Contains(stderr, "separate prompts")
+			if wasSent == wantRefusal || wasRefused != wantRefusal {
+				t.Errorf("%s with %.30q: got exit code %d, %q and the requests %.200q, want a refusal: %t",
+					command, tokens, code, stderr, r.requests, wantRefusal)
+			}
+		}
+	}
+}

@@ -5,12 +5,17 @@ import (
 	"strings"
 )
 
-// maxWrappedValues is the most values that fit on a line of a wrapped list.
-const maxWrappedValues = 64
+// Limits on the shape of a wrapped list.
+const (
+	maxWrappedValues = 64  // values on a line
+	maxGridValues    = 32  // values on a line, if the lines have the same number of values and no final comma
+	maxFilledBytes   = 160 // bytes on a line, if the lines have about the same length and no final comma
+	minWrappedValues = 256 // values in all, if the lines have no final comma; this is LMCache's default chunk size
+)
 
-// checkRows rejects a plain list of numbers whose rows are too long for a wrapped list, since each is then a prompt of
-// its own. Short rows are too short to be cached with the usual chunk sizes, so they are joined. Unless they end in a
-// comma, checkRows returns their number for a warning. It returns 0 for a single row or column, and for other formats.
+// checkRows examines a plain list of numbers with several rows. It returns an error if they are too long for a wrapped
+// list, and their number if they could be either a wrapped list or separate prompts. It returns 0 for a single row, a
+// column, a list that is evidently wrapped, and all other formats.
 func checkRows(text string) (joined int, err error) {
 	numbers, err := stripIndexColumn(text)
 	if err != nil {
@@ -19,15 +24,16 @@ func checkRows(text string) (joined int, err error) {
 	var rows []string
 	widest := 0
 	for line := range strings.Lines(newlineNormalizer.Replace(numbers)) {
-		if values := len(strings.FieldsFunc(line, isSeparator)); values > 0 {
+		if values := countValues(line); values > 0 {
 			rows = append(rows, strings.TrimSpace(line))
 			widest = max(widest, values)
 		}
 	}
-	if len(rows) < 2 || widest < 2 {
+	isColumn := widest < 2 && !strings.Contains(numbers, "..") // A range can be a whole prompt.
+	if len(rows) < 2 || isColumn {
 		return 0, nil
 	}
-	if widest <= maxWrappedValues && allContinue(rows[:len(rows)-1]) {
+	if widest <= maxWrappedValues && (allContinue(rows[:len(rows)-1]) || allFull(rows, widest)) {
 		return 0, nil
 	}
 	if _, err := parseNumbers(numbers); err != nil { // JSON, a log, or a table with a header row
@@ -49,3 +55,21 @@ func allContinue(rows []string) bool {
 	}
 	return true
 }
+
+// allFull reports whether the rows are a long list that was broken into lines at a fixed number of values, as by xargs,
+// or at a fixed width, as by fmt. widest is the most values in a row.
+func allFull(rows []string, widest int) bool {
+	total, longest := 0, 0
+	for _, row := range rows {
+		total += countValues(row)
+		longest = max(longest, len(row))
+	}
+	isGrid, isFilled := widest <= maxGridValues, longest <= maxFilledBytes
+	for _, row := range rows[:len(rows)-1] {
+		isGrid = isGrid && countValues(row) == widest
+		isFilled = isFilled && len(row) >= longest*3/4
+	}
+	return total >= minWrappedValues && widest > 1 && (isGrid || isFilled)
+}
+
+func countValues(row string) int { return len(strings.FieldsFunc(row, isSeparator)) }

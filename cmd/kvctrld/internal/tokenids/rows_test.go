@@ -7,6 +7,7 @@ import (
 
 func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
 	long := strings.Repeat("13, ", 300)
+	row := func(values int, value string) string { return strings.Repeat(value+",", values-1) + value + "\n" }
 	for _, tt := range []struct {
 		name string
 		text string
@@ -17,10 +18,16 @@ func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
 		{name: "tabs and blank lines", text: "5\t6\t7\n\n8\t9\n\n", want: 2},
 		{name: "rows that a spreadsheet has padded", text: "5,6,,\n7,8,9,10\n,,,\n", want: 2},
 		{name: "a prompt of one token among others", text: "5\n6,7,8\n", want: 2},
+		{name: "one range per row", text: "0..255\n1000..1255\n", want: 2},
+		{name: "a few prompts of equal length", text: strings.Repeat(row(32, "1234"), 3), want: 3},
+		{name: "many prompts of equal length", text: strings.Repeat(row(48, "1234"), 20), want: 20},
+		{name: "many prompts of different lengths", text: strings.Repeat(row(12, "1234")+row(20, "1234"), 10), want: 20},
 
 		{name: "one row", text: long + "\n"},
 		{name: "one column", text: "5\n6\n7\n"},
-		{name: "one column of ranges", text: "0..255\n1000..1255\n"},
+		{name: "a wrapped list of ranges", text: "0..255,\n1000..1255\n"},
+		{name: "16 values per line", text: strings.Repeat(row(16, "7")+row(16, "12345"), 10) + row(3, "7")},
+		{name: "lines of 80 columns", text: strings.Repeat(row(40, "7")+row(13, "12345"), 10) + row(3, "7")},
 		{name: "a wrapped list", text: "5, 6, 7,\n8, 9, 10, \n11"},
 		{name: "numbered rows", text: "0,15\n1,16\n2,17\n"},
 		{name: "a row of pandas", text: ",0,1,2\n0,15,16,17\n"},
