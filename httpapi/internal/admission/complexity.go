@@ -8,7 +8,7 @@ import (
 )
 
 // A prompt takes a nanosecond per byte to decode, but these parts of a body take up to a thousand times as long. With
-// the limits, no body holds a decoder for much longer than the longest prompt does.
+// the limits, no body holds a decoder for more than a few times as long as the longest prompt.
 const (
 	// maxSlowValues limits the sum of a body's fields, strings with escapes, and numbers that are hard to convert.
 	maxSlowValues = 8192
