@@ -21,7 +21,7 @@ func TestParsePrompt_CountsRowsThatLookLikePrompts(t *testing.T) {
 		{name: "one range per row", text: "0..255\n1000..1255\n", want: 2},
 		{name: "a few prompts of equal length", text: strings.Repeat(row(32, "1234"), 3), want: 3},
 		{name: "many prompts of equal length", text: strings.Repeat(row(48, "1234"), 20), want: 20},
-		{name: "many prompts of different lengths", text: strings.Repeat(row(12, "1234")+row(20, "1234"), 10), want: 20},
+		{name: "many prompts of two lengths", text: strings.Repeat(row(12, "1234")+row(20, "1234"), 10), want: 20},
 
 		{name: "one row", text: long + "\n"},
 		{name: "one column", text: "5\n6\n7\n"},
