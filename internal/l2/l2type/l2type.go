@@ -88,9 +88,10 @@ var types = []Type{
 	},
 	{
 		Name: "s3", Storage: "Amazon S3, or a compatible store such as MinIO or Ceph",
-		Note: "MinIO lists the model `/models/llama` as `models/llama`, and kvctrl shows that name until an engine " +
-			"serves the model. Except on Amazon S3, a leader assumes this until the bucket lists a leading slash. " +
-			"MinIO refuses to store `./llama`, `../llama` and `models//llama`.",
+		Note: "MinIO and SeaweedFS list the model `/models/llama` as `models/llama`, and kvctrl shows that name " +
+			"until an engine stores a chunk of the model there. MinIO refuses `./llama`, `../llama` and " +
+			"`models//llama`. SeaweedFS accepts them, but does not list `../llama`. A purge that covers `../llama` " +
+			"is therefore verified only on Amazon S3, or after the bucket has listed such a path.",
 		Listable: true, Reports: ReportsAllKeys, Restart: Persistent,
 		StatusType: "S3L2Adapter", LocationField: Endpoint,
 	},
