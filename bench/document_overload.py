@@ -28,8 +28,8 @@ LMCache's controller queues no commands: it fails a pin while its engine has ano
 {rows}
 
 At six times the rate, sending and refusing the excess takes most of both cores, so lookups wait, and an election remains possible.
-With TLS, the excess must also be decrypted. At twice the rate and without a timeout, `BenchmarkOverload` in `tests/e2e` then had 63% of the usual rate
-succeed at the leader and 67% through the followers, against 76% and 89% without TLS, and no election.
+With TLS, the excess must also be decrypted. At twice the rate and without a timeout, `BenchmarkOverload` in `tests/e2e` then had
+63% of the usual rate succeed at the leader and 67% through the followers, against 76% and 89% without TLS, and no election.
 
 Command: `make bench LEGS=overload`. Add `OVERLOAD=2x,6x-0.5s` to repeat only those runs.
 """
