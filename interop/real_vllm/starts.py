@@ -6,6 +6,7 @@ import dataclasses
 import json
 import os
 import socket
+from collections.abc import Mapping
 from pathlib import Path
 
 from real_vllm.in_process_fixture import CPU, InProcessFixture
@@ -86,6 +87,8 @@ class StartsTest:
         native = Recipe().connector() | {"kv_connector_extra_config": {"use_native": True}}
         nested = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"connectors": [native]}}
         self._fixture.check_refused_start("vllm-native", "Remove use_native", *_transfer_config(nested))
+        if self._fixture.vllm_version >= (0, 34):  # It cannot import either MP connector.
+            return
         self._fixture.check_refused_start("vllm-own-mp", "Unset LMCACHE_USE_UPSTREAM_MP",
                                           *_transfer_config({"kv_connector": "LMCacheMPConnector", "kv_role": "kv_both"}),
                                           variables={"LMCACHE_USE_UPSTREAM_MP": "1"})
@@ -158,5 +161,5 @@ class StartsTest:
         fixture.command(prompt, "pin", engine.name)
 
 
-def _transfer_config(connector: dict[str, object]) -> tuple[str, str]:
+def _transfer_config(connector: Mapping[str, object]) -> tuple[str, str]:
     return "--kv-transfer-config", json.dumps(connector)
