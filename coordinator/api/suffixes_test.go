@@ -100,6 +100,17 @@ func TestSuffixes_LookupsFindTheRunningVariant(t *testing.T) {
 	})
 }
 
+// The engine has started with new weights, and has stored nothing yet.
+func TestSuffixes_LookupsMissUntilTheRunningVariantIsStored(t *testing.T) {
+	withUpdatedFleet(t, nil, func(t *testing.T, f *updatedFleet) {
+		f.dir.Attached().Set("a", []attached.Engine{{Model: "m", Suffix: suffixOf(weightUpdates + 1), World: 2}}, 0)
+		lookup := f.send(t, "POST", "/directory/lookup", promptBody(f.prompt, ""))
+		if lookup.Code != 200 || strings.Contains(lookup.Body.String(), `"instance_id"`) {
+			t.Errorf("got %d %s, want no placements", lookup.Code, lookup.Body)
+		}
+	})
+}
+
 func TestSuffixes_DeleteCoversEveryVariantUnlessItIsPinned(t *testing.T) {
 	withUpdatedFleet(t, nil, func(t *testing.T, f *updatedFleet) {
 		// The prompt is stored with exactly the tags of this pin, which must cover the suffixes nevertheless.

@@ -17,8 +17,12 @@ func (f *Finder) Variants(space chunks.Space, buffer []chunks.Tags) []chunks.Tag
 	onlyRunning := complete && space.Tags.Suffix() == ""
 	variants := table.PreferredVariants(space, running, onlyRunning, buffer[:0])
 	// The first element has the request's own tags, whether or not they are of any use.
-	if len(variants) > 1 && (onlyRunning && !slices.Contains(running, "") || !table.HasSpace(space)) {
+	isObsolete := onlyRunning && !slices.Contains(running, "")
+	switch {
+	case len(variants) > 1 && (isObsolete || !table.HasSpace(space)):
 		return slices.Delete(variants, 0, 1)
+	case isObsolete: // The engines have stored nothing yet.
+		variants[0] = space.Tags.WithSuffix(running[0])
 	}
 	return variants
 }
