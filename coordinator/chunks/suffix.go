@@ -26,7 +26,7 @@ func CutSuffix(name string) (before, suffix string) {
 
 // FromServer converts the model name and the tags in an MP server's key to those in the index.
 func FromServer(name string, tags Tags) (string, Tags) {
-	if model, suffix := CutSuffix(name); suffix != "" && model != "" {
+	if model, suffix := CutSuffix(name); suffix != "" {
 		return model, tags.WithSuffix(suffix)
 	}
 	// The client of an engine can choose any revision. One that resembles a suffix is escaped with another mark.
@@ -50,11 +50,16 @@ func ToServer(model string, tags Tags) (string, Tags) {
 
 // resemblesSuffix reports whether a revision ends with a suffix and any number of marks.
 func resemblesSuffix(revision string) bool {
+	_, suffix := CutSuffix(trimMarks(revision))
+	return suffix != ""
+}
+
+// trimMarks returns a revision without the marks at its end.
+func trimMarks(revision string) string {
 	for strings.HasSuffix(revision, suffixMark) {
 		revision = strings.TrimSuffix(revision, suffixMark)
 	}
-	_, suffix := CutSuffix(revision)
-	return suffix != ""
+	return revision
 }
 
 // Suffix returns the plugin's suffix in the revision tag, or "".
@@ -69,7 +74,10 @@ func (t Tags) WithSuffix(suffix string) Tags {
 	if suffix == "" {
 		return t
 	}
-	revision, _ := t.Get(TagRevision)
+	revision, found := t.Get(TagRevision)
+	if found && trimMarks(revision) == "" { // Another mark keeps an empty revision apart from a missing one.
+		revision += suffixMark
+	}
 	return t.with(TagRevision, revision+suffix)
 }
 
@@ -81,6 +89,8 @@ func (t Tags) WithoutSuffix() Tags {
 		return t
 	case before == "":
 		return t.without(TagRevision)
+	case trimMarks(before) == "":
+		return t.with(TagRevision, strings.TrimSuffix(before, suffixMark))
 	default:
 		return t.with(TagRevision, before)
 	}

@@ -20,8 +20,8 @@ func TestFromServer_IsReversible(t *testing.T) {
 		{"m", "main", "m", "main"},
 		{"/a/m/" + testSuffix, "", "/a/m/", testSuffix},
 		{"m" + testSuffix, "main", "m", "main" + testSuffix},
+		{testSuffix, "", "", testSuffix}, // how some buckets list the model ./
 		// These names have no suffix.
-		{testSuffix, "", testSuffix, ""},
 		{"m~kv0123456789ABCDEF", "", "m~kv0123456789ABCDEF", ""},
 		{"m~kv01234567_9abcdef", "", "m~kv01234567_9abcdef", ""},
 		{"m" + testSuffix + "0", "", "m" + testSuffix + "0", ""},
@@ -37,6 +37,17 @@ func TestFromServer_IsReversible(t *testing.T) {
 		}
 		if name, tags := ToServer(model, tags); name != tc.name || tags != revisionTags(tc.revision) {
 			t.Errorf("%+v: got %q and %v back", tc, name, tags.Map())
+		}
+	}
+}
+
+// LMCache's keys differ in an empty revision, so a delete must name it.
+func TestWithSuffix_KeepsAnEmptyRevision(t *testing.T) {
+	for _, revision := range []string{"", "~kv", "~kv~kv"} {
+		tags := NewTags(map[string]string{TagRevision: revision})
+		model, indexed := FromServer("m"+testSuffix, tags)
+		if name, got := ToServer(model, indexed); name != "m"+testSuffix || got != tags || !tags.Selects(indexed) {
+			t.Errorf("revision %q: got %v in the index, and %q and %v back", revision, indexed.Map(), name, got.Map())
 		}
 	}
 }
