@@ -28,6 +28,7 @@ from real_vllm.outputs import (
     eventually,
     expect,
     must_fail,
+    reset_prefix_cache,
 )
 from real_vllm.verify import MOVED, PASSED, WRONG_PART
 from real_vllm.verify_fixture import verify
@@ -168,7 +169,8 @@ class ModelsTest:
         self._outputs.check(engine, whole, self._outputs.cold(engine, "branching", whole.tokens[:CHUNK_TOKENS] + SUFFIX), cached=0)
         server_flags[node] = flags
         fixture.restart_servers([node], CACHE_CHUNKS)
-        self._check_hits(engine, lambda _: fixture.wait_index_current(), has_states=True)
+        # Without an agent, the index lacks the disk of a restarted server. A reset succeeds once the stores have ended.
+        self._check_hits(engine, lambda _: reset_prefix_cache(engine), has_states=True)
 
     def _check_pair(self, source: Engine, destination: Engine, tolerance: float = TOLERANCE) -> None:
         """Checks hits, evictions, a move and kvctrld verify, and stops both engines. The source has no disk."""
