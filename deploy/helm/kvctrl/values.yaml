@@ -215,7 +215,8 @@ mpServers:
     timeoutSeconds: 570
   # A Secret with the key engine-key, which the servers accept from engines, and kvctrl does not.
   engineKeySecret: ""
-  # Sets vLLM's kv_load_failure_policy to recompute. Without it, a failed load can crash vLLM.
+  # Sets vLLM's kv_load_failure_policy to recompute. Otherwise, a failed load fails its request, and
+  # can crash an engine that lacks kvctrl's plugin.
   recomputeFailedLoads: true
   # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
   # /dev/shm, and so must the engines.
