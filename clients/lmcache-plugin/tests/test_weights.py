@@ -1,5 +1,6 @@
 """Tests the digests by which a move's destination decides whether the source has the same weights and settings."""
 
+import threading
 import unittest
 from types import SimpleNamespace
 from typing import cast
@@ -172,6 +173,30 @@ class IdentityTest(unittest.TestCase):
                 self.assertRaisesRegex(RuntimeError, "being reset", weights.accepting(source).__enter__)
         self.assertRaisesRegex(RuntimeError, "other weights", weights.accepting(old).__enter__)
         weights.check(new)
+
+    def test_slow_store_delays_a_reset_but_not_the_event_loop(self) -> None:
+        old, new = Identity("s", "old"), Identity("s", "new")
+        weights = _weights.Weights()
+        weights.identity = old
+
+        def lend() -> None:
+            with weights.accepting(old):
+                pass
+
+        def reset() -> None:
+            with weights.changing_to(new):
+                pass
+
+        loop, scheduler = (threading.Thread(target=work, daemon=True) for work in (lend, reset))
+        with weights.accepting(old):
+            loop.start()
+            loop.join(30)
+            self.assertFalse(loop.is_alive())
+            scheduler.start()
+            scheduler.join(0.1)
+            self.assertEqual(weights.identity, old)
+        scheduler.join(30)
+        self.assertEqual(weights.identity, new)
 
 
 if __name__ == "__main__":

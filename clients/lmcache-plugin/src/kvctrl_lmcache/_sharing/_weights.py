@@ -75,7 +75,8 @@ class Weights:
     def __init__(self) -> None:
         self.identity = Identity()
         self._is_changing = False
-        self._lock = threading.Lock()
+        self._accepting = 0  # the number of such blocks that are running
+        self._lock = threading.Condition()
 
     def check(self, other: Identity, role: str = SOURCE) -> None:
         """Raises an error unless the rank can share chunks with the other engine."""
@@ -91,11 +92,18 @@ class Weights:
         """Checks the other engine, and keeps a change from beginning until the block ends.
 
         A chunk does not show its adapter, so the rank records all of the other engine's. It may load one later, or pass the chunk on.
+        The block runs without the lock, because a store can wait for the storage's event loop, which accepts chunks too.
         """
         with self._lock:
             self.check(other, role)
             self._record(other.adapters)
+            self._accepting += 1
+        try:
             yield
+        finally:
+            with self._lock:
+                self._accepting -= 1
+                self._lock.notify_all()
 
     def add_adapter(self, name: str, files: str) -> bool:
         """Records an adapter, or returns False if the cache may hold chunks from other files with its name and path."""
@@ -114,6 +122,7 @@ class Weights:
         """Refuses all chunks while the block removes the old ones."""
         with self._lock:
             self._is_changing = True
+            self._lock.wait_for(lambda: not self._accepting)
         try:
             yield
         finally:
