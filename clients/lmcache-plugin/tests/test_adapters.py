@@ -92,6 +92,10 @@ class AdaptersTest(unittest.TestCase):
             self.core.call("update_lora")
         self.assertEqual(self.outcome(), "none")
 
+    def test_readiness_check_leaves_adapters_alone(self) -> None:
+        self.core.call("has_incomplete_weight_update")
+        self.assertEqual(self.outcome(), "first")
+
     def test_adapter_that_was_never_added(self) -> None:
         self.assertFalse(self.core.serve(Adapter(self.train("second", "other"), number=2)).is_stale())
         with self.assertLogs("kvctrl_lmcache", "WARNING"):

@@ -42,6 +42,7 @@ def run(core: Core, steps: str) -> CacheState:
         "call-update": lambda: core.call("sync_from_trainer", "new"),
         "call-restore": lambda: core.call("reload_weights", "old"),
         "call-function": lambda: core.call(print, "new"),
+        "call-handles": lambda: core.call("get_ipc_handles"),
     }
     first_keys = core.shared_keys
     for step in steps.split():
@@ -91,7 +92,8 @@ class ResetTest(unittest.TestCase):
         core = Core()
         run(core, "reset request")
         before = core.first.checksums
-        core.call("get_model_inspection")
+        for method in "get_model_inspection", "has_incomplete_weight_update", "flush_aux_output":
+            core.call(method)
         run(core, "request request")
         self.assertEqual(core.first.checksums, before)
 
@@ -147,7 +149,7 @@ class StartTest(unittest.TestCase):
         self.assertEqual([core.first.hashings for core in engines], [0, 1, 1])
 
     def test_engine_with_an_mp_server_does_not_read_its_weights_until_they_can_change(self) -> None:
-        for steps in "call-update request", "pause update resume", "embed update reset":
+        for steps in "call-update request", "pause update resume", "embed update reset", "call-handles update reset":
             core = Core(stores=(), has_mp_server=True)
             name = _names.get_model_name(lambda: "org/model")
             self.assertRegex(name, r"^org/model~kv[0-9a-f]{16}$")

@@ -20,7 +20,8 @@ from .._worker import _exit, _nodes
 from . import _checkpoint, _ranks
 from ._tracker import Tracker, ask_ranks
 
-HARMLESS_CALLS = "get_", "list_", "compute_", "release_late_interaction"  # the beginnings of the methods after which no checksum is needed
+# The beginnings of the methods after which no checksum is needed. vLLM 0.36 calls has_incomplete_weight_update to see if it is ready.
+HARMLESS_CALLS = "get_", "has_", "list_", "compute_", "release_late_interaction", "flush_aux_output"
 ADAPTER_CALLS = re.compile("lora|adapter|weight")  # the methods that may replace an adapter in a rank's memory
 
 _logger = logging.getLogger(__package__)
@@ -83,8 +84,9 @@ def embed(original: Callable[..., None], client: EmbeddingClient, *args: object,
 def collective_rpc(original: Callable[..., object], core: EngineCore, method: object, *args: object, **kwargs: object) -> object:
     """Worker extensions choose their own names, so nearly any method counts as a possible update."""
     tracker = _trackers.get(core.model_executor)
+    if tracker:
+        tracker.measure(core.model_executor)  # Even a harmless call can return handles through which its caller writes the weights later.
     if tracker and not (isinstance(method, str) and method.startswith(HARMLESS_CALLS)):
-        tracker.measure(core.model_executor)
         tracker.is_verified, tracker.was_called = False, True
         if isinstance(method, str) and ADAPTER_CALLS.search(method):
             tracker.adapters.doubt_all(f"the ranks have run {method}", tracker.listener(core))
