@@ -21,12 +21,12 @@ const (
 	Current = Fences
 )
 
-// IsOutdated reports whether a protocol version is known, and lacks the repair of the copies on a GPU. 0 is unknown.
-func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < RepairsCopies }
+// IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
+func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Fences }
 
 // OutdatedAdvice tells an operator what to do about an outdated plugin, and why.
 const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
-	"With a plugin older than 0.13, cache hits on a GPU give wrong answers"
+	"With a plugin older than 0.16, cache hits can give wrong answers, as after an update of the weights"
 
 // Release returns the release of the plugin that introduced a protocol version, or "" if the version is unknown or
 // newer than Current.

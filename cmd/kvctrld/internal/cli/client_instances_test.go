@@ -35,9 +35,8 @@ func TestFormatPlugin_NamesTheRelease(t *testing.T) {
 	for protocol, want := range map[int64]string{
 		0:                          "version unknown",
 		pluginwire.SeparatesScopes: "outdated (0.12)",
-		pluginwire.RepairsCopies:   "0.13",
-		pluginwire.Clears:          "0.14",
-		pluginwire.ReadsPeers:      "0.15",
+		pluginwire.ReadsPeers:      "outdated (0.15)",
+		pluginwire.Fences:          "0.16",
 		pluginwire.Current + 1:     "newer than " + pluginwire.Release(pluginwire.Current),
 	} {
 		if got := formatPlugin(true, protocol, pluginwire.IsOutdated(protocol)); got != want {
