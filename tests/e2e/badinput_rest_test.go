@@ -69,7 +69,7 @@ func badRequests() []badRequest {
 		{name: "an instance without a name", method: "POST", path: "/clear",
 			body: `{"instance_id":"",` + location + `}`, status: 404, words: "unknown_instance"},
 		{name: "an instance of 2000 bytes", method: "POST", path: "/clear",
-			body: `{"instance_id":"` + large[:2000] + `",` + location + `}`, status: 404, words: "unknown_instance"},
+			body: `{"instance_id":"` + large[:2000] + `",` + location + `}`, status: 422, words: "at most 1024"},
 		{name: "an event id of 129 bytes", method: "POST", path: "/clear",
 			body: `{"event_id":"` + large[:129] + `",` + clear[1:], status: 422, words: "at most 128"},
 		{name: "an event id of another command", method: "POST", path: "/clear",
