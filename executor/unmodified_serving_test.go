@@ -68,8 +68,10 @@ func TestServing_SparesRequests(t *testing.T) {
 		f.keepServing("a")
 		ev := f.wantDone(moveOf("a", "b", twoChunks), twoChunks)
 		wantWarnings(t, ev, `"a" keeps the prompt, because it is serving`)
-		if held := f.engines["a"].prefix(cpu, []registry.Key{key1, key2}); len(held) != 2 || ev.Remaining != 2 {
-			t.Errorf("got %d chunks on the source and %d reported, want 2", len(held), ev.Remaining)
+		var held int
+		f.locked(func() { held = len(f.engines["a"].prefix(cpu, []registry.Key{key1, key2})) })
+		if held != 2 || ev.Remaining != 2 {
+			t.Errorf("got %d chunks on the source and %d reported, want 2", held, ev.Remaining)
 		}
 	})
 	withFleet(t, "so does that of a prompt that is not indexed", func(t *testing.T, f *fleet) {
