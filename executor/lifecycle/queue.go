@@ -24,6 +24,8 @@ const (
 	// than minSamples, or if the latest is older than sampleMemory.
 	minSamples, maxSamples = 3, 9
 	sampleMemory           = time.Minute
+	// minFlood is the length from which a queue can count as flooded before any of its commands has expired.
+	minFlood = 16
 )
 
 // queues tracks the commands that have a Job.Timeout, by member. Runner.mu guards it.
@@ -172,7 +174,7 @@ func (e *entry) mustYield(now time.Time) bool {
 			}
 			free = free.Add(s.median)
 		} else if other.class == e.class {
-			isFlooded = isFlooded || start.After(other.expires)
+			isFlooded = isFlooded || start.After(other.expires) && len(q.entries) >= minFlood
 			start = start.Add(s.median)
 		}
 	}
