@@ -127,6 +127,30 @@ leader does not change. Its anonymous memory peaks at 605 MiB for the controller
 Command: `go test -run '^$' -bench LongCommandsUnderMemoryLimit -benchtime 1x -timeout 2h ./tests/e2e`
 """
 
+# Nor this one.
+PEER_READS = """
+## Reads from peers
+
+Three engines get 12 interleaved conversations of five turns, one request at a time, with and without
+[reads from peers](in-process.md#sharing-between-engines). A conversation begins with about 2,000 tokens, and each turn adds about 200.
+The table covers the follow-up turns, and the hit rate is the share of their tokens that vLLM or LMCache has cached. Each large CPU cache
+holds all conversations, a small one holds a third, and vLLM's own cache is half as large.
+
+| Routing | Hit rate, large caches | Hit rate, small caches | Time to first token, large caches (median / p90) |
+|---|---|---|---|
+| Session affinity | 91% | 89% | 153 / 177 ms |
+| Round robin with reads | 87% | 78% | 214 / 278 ms |
+| Round robin without reads | 46% | 30% | 543 / 1,159 ms |
+
+Reads transfer only whole chunks, so they fall further behind session affinity with shorter conversations. They add 1.0 ms to a request of
+518 tokens that misses everywhere (the median of 300 pairs, with a 95% confidence interval of 0.1 to 2.2 ms).
+
+The engines ran vLLM 0.33 with two layers of SmolLM2-135M, on two cores of an AMD EPYC, and read over loopback TCP.
+**A CPU computes far more slowly than a GPU, so the times do not carry over.**
+
+Command: `make interop-vllm PART=round-robin`
+"""
+
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
 FREEZE_ROW = ("failover", "SIGSTOP of the leader, until a write succeeds: p50")
 FAILOVER = """
@@ -250,6 +274,7 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         LONG_COMMANDS,
         of("production-stack", document_production_stack.section),
         of("production-stack-cpu", document_production_stack.cpu_section),
+        PEER_READS,
         failover(named),
         comparison(EVENTS_TITLE, ENGINE_EVENTS, named) + EVENTS_NOTES,
         METHOD,
