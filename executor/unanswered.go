@@ -37,20 +37,23 @@ type unansweredWorkers struct {
 }
 
 // load reads the workers that earlier leaders have left with an unanswered request.
+//
+// Only a response to a command that was accepted later shows that a worker is past such a request. The order in which
+// the operations have finished does not show that, because a command can leave its queues before it finishes.
 func (u *unansweredWorkers) load(reg *registry.Registry) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.since = map[registry.WorkerRef]time.Time{}
-	hasResponded := map[registry.WorkerRef]bool{}
+	answered := map[registry.WorkerRef]registry.Micros{} // when each worker's latest answered command was accepted
 	for command := range reg.FinishedSince(0) {
 		if _, isForEngine := eventIDPrefixes[command.Kind]; !isForEngine {
 			continue
 		}
 		for _, w := range command.Workers {
 			switch {
-			case hasResponded[w.WorkerRef] || w.Error == timeouts.NoRequest:
+			case answered[w.WorkerRef] > command.Created || w.Error == timeouts.NoRequest:
 			case w.State == registry.EventDone:
-				hasResponded[w.WorkerRef] = true
+				answered[w.WorkerRef] = command.Created
 			case w.State == registry.EventTimedOut, w.State == registry.EventInterrupted:
 				u.since[w.WorkerRef] = time.Now()
 			}

@@ -1,6 +1,9 @@
 package executor
 
 import (
+	"context"
+	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -46,6 +49,51 @@ func TestOrder_AfterUnansweredRequest(t *testing.T) {
 			if got := f.healthChecks("plugin-a") - checks; got != 0 {
 				t.Errorf("got %d health checks after the worker's response, want 0", got)
 			}
+		})
+	}
+}
+
+// A command that has left its queues can finish after the next one. Its response says nothing about that one's request.
+func TestOrder_EarlierCommandFinishesAfterTimeout(t *testing.T) {
+	for name, delay := range map[string]func(f *fleet){
+		"it waits for the index": func(f *fleet) {
+			f.locked(func() { f.engines["a"].chunks[cpu][key1].moved = true }) // The clear has no effect.
+		},
+		"its commit is slow": func(f *fleet) {
+			var isDelayed atomic.Bool
+			f.log.SetFault(func(_ context.Context, entry []byte) (bool, error) {
+				if fsm.Type(entry[0]) == fsm.TypeFinishEvent && isDelayed.CompareAndSwap(false, true) {
+					time.Sleep(eventLag)
+				}
+				return true, nil
+			})
+		},
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.store("a", cpu, key1)
+			delay(f)
+			clear := f.detach(clearOf("a"))
+			f.settle()
+			f.store("a", cpu, key1)
+			f.stall("a", false, 10*time.Second)
+			pin := pinOf("a", oneChunk)
+			pin.Deadline = 100 * time.Millisecond
+			timedOut := f.wantFailure(pin, registry.EventTimedOut, CauseTimeout, "")
+			if ev, _ := f.exec.opts.Registry().Event(clear.EventID); ev.State.Final() {
+				t.Fatalf("got %+v, want the clear to finish after %+v", ev, timedOut)
+			}
+			time.Sleep(eventLag)
+			f.stepDown()
+			f.lead(2)
+
+			f.detach(clearOf("a"))
+			time.Sleep(time.Minute)
+			f.locked(func() {
+				commands := slices.DeleteFunc(slices.Clone(f.requests), (*request).isHealthCheck)
+				if len(commands) != 3 || commands[2].arrived.Before(commands[1].ended) {
+					t.Errorf("got %d commands, want 3, of which the last is sent after the pin has run", len(commands))
+				}
+			})
 		})
 	}
 }
