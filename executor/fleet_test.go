@@ -141,6 +141,7 @@ type request struct {
 
 	asked    time.Time // when the executor began to send it
 	arrived  time.Time // when it reached the worker's socket
+	rejected time.Time // when the worker rejected it because of its fence, in which case it never begins
 	began    time.Time // when the worker began to execute it
 	ended    time.Time // when the worker finished it
 	released time.Time // when the executor stopped waiting for it
@@ -149,7 +150,6 @@ type request struct {
 	err      error
 	answered bool // the executor has received the response
 	isLate   bool // the network has held it up beyond the end of its term
-	isFenced bool // the worker has rejected it, so it has neither begun nor ended
 
 	pinName      string // the name of its prompt
 	pinnedChunks int    // the leading chunks that it has left for the pins of other prompts
@@ -586,7 +586,7 @@ func (req *request) isHealthCheck() bool {
 func (r *rank) handle(req *request, replies chan<- []byte) {
 	f := r.engine.fleet
 	if err := r.checkFence(req.fence); err != nil {
-		req.isFenced = true
+		req.rejected = time.Now()
 		replies <- lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()})
 		return
 	}

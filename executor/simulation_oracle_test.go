@@ -176,8 +176,12 @@ func (o *oracle) checkFence(c *simCommand, req *request) {
 	if m, isMove := req.msg.(*lmcache.MoveWorkerMsg); isMove && !hasPlugin {
 		o.check(m.DestInstance == "" && m.PromptDigest == "", "no harm", "%s has fields that LMCache lacks", c)
 	}
-	o.check(!req.isFenced || c.event.State == registry.EventInterrupted, "progress", "%s was rejected in its term", c)
-	o.cover(req.isFenced, "a late request is rejected")
+	if !req.rejected.IsZero() { // Its command was interrupted, or had timed out before.
+		term := int(req.fence.Term)
+		hasTermEnded := term <= len(o.elections) && req.rejected.After(o.elections[term-1].from)
+		o.check(hasTermEnded && !req.answered, "progress", "%s was rejected in its term", c)
+		o.seen["a late request is rejected"] = true
+	}
 	o.cover(req.isMisdirected, "another engine rejects a transfer")
 }
 
