@@ -42,8 +42,11 @@ class Rank:
 
 
 class Executor:
-    def __init__(self, ranks: list[Rank], is_checksum_complete: bool) -> None:
-        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=None)
+    __module__ = "vllm.v1.executor"
+
+    def __init__(self, ranks: list[Rank], is_checksum_complete: bool, parallel: dict[str, object]) -> None:
+        defaults = {"data_parallel_size": 1, "worker_cls": "vllm.v1.worker.gpu_worker.Worker", "worker_extension_cls": ""}
+        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=SimpleNamespace(**(defaults | parallel)))
         self.ranks = ranks
         self.is_checksum_complete = is_checksum_complete
         self.sleeping_tags: set[str] = set()
@@ -95,9 +98,9 @@ class Core:
     """Only the first rank gets new weights. The process's keys are those of the last engine that has started or changed."""
 
     def __init__(self, files: str | None = "files", stores: tuple[str, ...] = ("RemoteBackend",), is_checksum_complete: bool = True,
-                 has_mp_server: bool = False) -> None:
+                 has_mp_server: bool = False, **parallel: object) -> None:
         self.first, self.last = ranks = [Rank([files] if files else [], stores) for _ in range(2)]
-        self.model_executor = Executor(ranks, is_checksum_complete)
+        self.model_executor = Executor(ranks, is_checksum_complete, parallel)
         self.vllm_config = self.model_executor.vllm_config
         self.requests: dict[int, Request] = {}
         self.scheduler = SimpleNamespace(requests=self.requests, connector=None, has_unfinished_requests=lambda: bool(self.requests))

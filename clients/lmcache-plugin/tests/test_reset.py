@@ -88,6 +88,10 @@ class ResetTest(unittest.TestCase):
         for steps in "call-restore request", "embed pause":
             self.assertEqual(run(Core(is_checksum_complete=False), steps), EMPTIED_AND_RENAMED, steps)
 
+    def test_checksum_does_not_vouch_for_the_experts_of_other_data_parallel_ranks(self) -> None:
+        self.assertEqual(run(Core(data_parallel_size=2), "sleep wake request"), KEPT)
+        self.assertEqual(run(Core(data_parallel_size=2), "call-restore request"), EMPTIED_AND_RENAMED)
+
     def test_requests_compute_no_checksum(self) -> None:
         core = Core()
         run(core, "reset request")
@@ -159,6 +163,14 @@ class StartTest(unittest.TestCase):
             self.assertNotEqual(_names.get_model_name(lambda: "org/model"), name, steps)
             run(core, "call-restore request")
             self.assertEqual(_names.get_model_name(lambda: "org/model"), name, steps)
+
+    def test_engine_with_custom_ranks_notices_an_update_that_nothing_announces(self) -> None:
+        for option in "worker_cls", "worker_extension_cls":
+            custom: dict[str, Any] = {option: "trainer.Receiver"}
+            core = Core(stores=(), has_mp_server=True, **custom)
+            name = _names.get_model_name(lambda: "org/model")
+            run(core, "request update reset")
+            self.assertNotEqual(_names.get_model_name(lambda: "org/model"), name, option)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 import threading
 import unittest
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
 from unittest import mock
 
 from kvctrl_lmcache._lmcache import CacheLayout, Model, VllmConfig
@@ -19,11 +19,14 @@ FILES = {
     ("params.json", "org/mistral", "first"): {"rope_theta": 1},
     ("params.json", "org/mistral", "new rope"): {"rope_theta": 2},
     ("preprocessor_config.json", "org/model", "fewer pixels"): {"max_pixels": 1},
+    ("processor_config.json", "org/model", "custom processor"): {"auto_map": {"AutoProcessor": "org/code--processing.Processor"}},
     ("config.json", "org/model", "fewer pixels"): {"rope_theta": 1, "vocab_size": 8},
 }
+HEADS = {"org/code": "first"}  # the latest commit of each repository
 DEFAULT_MODEL_CONFIG: dict[str, object] = {
     "model": "org/model",
     "revision": "first",
+    "code_revision": None,
     "dtype": "torch.bfloat16",
     "quantization": None,
     "quantization_config": None,
@@ -48,7 +51,8 @@ def settings(cache_dtype: str = "auto", switch: str = "", cache: dict[str, objec
         attention_config=SimpleNamespace(),
     ))
     switches = _settings.switches_of(cast(Model, SimpleNamespace(modules=lambda: [object(), SimpleNamespace(**{switch: True})])))
-    repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location))
+    repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location),
+                                   try_get_local_file=lambda repository, name, revision: f"/hub/snapshots/{revision or HEADS[repository]}/{name}")
     with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
         return _settings.digest_basic(config, switches), _settings.digest_further(config, switches)
 
@@ -117,6 +121,23 @@ class IdentityTest(unittest.TestCase):
         basic, further = zip(*engines)
         self.assertEqual(set(basic), {"aa1ec96302d3bab5"}, "the plugin of 0.15 computes this digest")
         self.assertEqual(len({Identity(further_settings=digest).shared for digest in further}), len(engines))
+
+    def test_further_settings_cover_custom_code_from_the_hub(self) -> None:
+        def further(*classes: object, **changes: Any) -> str:
+            config = SimpleNamespace(auto_map=dict(enumerate(classes)))
+            return settings(trust_remote_code=True, hf_config=config, **changes)[1]
+
+        self.assertEqual(further(["tokenization.Tokenizer", None], revision="new readme"), settings()[1])
+        own = [further("modeling.Model", **changes) for changes in ({}, {"revision": "second"}, {"code_revision": "third"})]
+        self.assertEqual(len(set(own)), len(own))
+
+        def borrowed() -> set[str]:
+            multimodal = SimpleNamespace(**DEFAULT_MULTIMODAL_CONFIG)
+            return {further("org/code--modeling.Model"), further(revision="custom processor", multimodal_config=multimodal)}
+
+        before = borrowed()
+        with mock.patch.dict(HEADS, {"org/code": "second"}):
+            self.assertEqual(before & borrowed(), set())
 
     def test_move_compares_further_settings_if_the_source_reports_them(self) -> None:
         weights = _weights.Weights()

@@ -439,6 +439,8 @@ class ParallelConfig(Protocol):
     enable_expert_parallel: bool
     pipeline_parallel_size: int
     tensor_parallel_size: int
+    worker_cls: str
+    worker_extension_cls: str
     world_size: int
 
 
@@ -455,6 +457,7 @@ class MediaConfig(Protocol):
 class ModelConfig(Protocol):
     model: str
     revision: str | None
+    code_revision: str | None
     architecture: str | None
     dtype: dtype
     quantization: str | None

@@ -6,10 +6,11 @@ The basic settings are part of an engine's own keys, and the plugin of 0.15 comp
 import glob
 import importlib
 import os
+import re
 from collections.abc import Iterable, Mapping
 
 from .._gpu import _layers
-from .._lmcache import CacheLayout, MediaConfig, Model, VllmConfig
+from .._lmcache import CacheLayout, MediaConfig, Model, ModelConfig, VllmConfig
 from . import _digests
 from ._weights import digest
 
@@ -53,6 +54,8 @@ def digest_further(config: VllmConfig, switches: set[str]) -> str:
         settings["mm_encoder_attn_dtype"] = getattr(model.multimodal_config, "mm_encoder_attn_dtype", None)
     if callable(model.hf_overrides):  # The basic settings have only its name.
         settings["hf_overrides"] = model.hf_config.to_json_string()
+    if model.trust_remote_code:
+        settings["code"] = _commits_of_code(model, [vars(model.hf_config), *map(settings.get, PROCESSOR_FILES)])
     patterns = "params.json", *(["*.py"] if model.trust_remote_code else [])  # With Mistral's format, vLLM ignores config.json.
     if files := _digests.examine(sorted(path for pattern in patterns for path in glob.glob(os.path.join(glob.escape(model.model), pattern)))):
         settings["files"] = _digests.of_files(files)
@@ -67,6 +70,19 @@ def digest_layers(layouts: Iterable[CacheLayout]) -> str:
 
 def _describe_layers(specs: Mapping[str, object]) -> dict[str, list[str]]:
     return {layer: [type(spec).__name__, *(str(getattr(spec, name, None)) for name in LAYER_FIELDS)] for layer, spec in specs.items()}
+
+
+def _commits_of_code(model: ModelConfig, configs: Iterable[object]) -> list[str]:
+    """Identifies the custom code that comes from the Hub. Its classes are named [REPOSITORY--]MODULE.CLASS."""
+    find = importlib.import_module("vllm.transformers_utils.repo_utils").try_get_local_file
+    classes = (name for config in configs if isinstance(config, dict) for name in (config.get("auto_map") or {}).values())
+    commits: set[str] = set()
+    for name in (name for name in classes if isinstance(name, str)):  # A tokenizer has a list, and does not affect the chunks.
+        repository, _, module = name.rpartition(".")[0].rpartition("--")
+        repository = repository or model.model
+        revision = model.code_revision or (model.revision if repository == model.model else None)
+        commits.update(re.findall(r"/snapshots/([^/]+)/", str(find(repository, f"{module}.py", revision))))
+    return sorted(commits)
 
 
 def _media_settings(media: MediaConfig | None) -> object:

@@ -37,6 +37,8 @@ class Tracker:
                                            further_settings=_settings.digest_further(config, switches))
         if all(files):
             self._first_origin = _weights.digest(sorted(set().union(*files)))  # Only the last pipeline stage loads a draft model.
+            if _runs_custom_code(executor):
+                self.measure(executor)
         else:
             self.measure(executor)
             self._first_origin = self._checksum if self._is_complete else uuid.uuid4().hex
@@ -150,10 +152,20 @@ class Tracker:
                 _generations.assign(request, self._generation)
 
     def _compute_checksum(self, executor: Executor) -> str:
-        """Combines the checksums of all ranks, because each rank's chunks also depend on the weights of the others."""
+        """Combines the checksums of all ranks, because each rank's chunks also depend on the weights of the others.
+
+        Other data-parallel ranks are out of reach. They matter only if the model has experts, or else vLLM reports a size of 1.
+        """
         checksums, are_complete = zip(*ask_ranks(executor, _ranks.checksum))
-        self._is_complete = all(are_complete)
+        self._is_complete = all(are_complete) and executor.vllm_config.parallel_config.data_parallel_size == 1
         return _weights.digest(checksums)
+
+
+def _runs_custom_code(executor: Executor) -> bool:
+    """Reports whether the ranks have code that can replace their weights without a call through the scheduler."""
+    parallel = executor.vllm_config.parallel_config
+    classes = parallel.worker_cls, parallel.worker_extension_cls, type(executor).__module__
+    return any(name and not name.startswith("vllm.") for name in classes)
 
 
 def _loaded_adapters(core: EngineCore) -> set[int]:
